@@ -148,7 +148,7 @@ pub enum InitError {
 pub async fn init(options: InitOptions, env: Arc<dyn Env>) -> Result<NewCluster, InitError> {
     let InitOptions { data_dir, address, admin_name, admin_unix_login, build } = options;
     tls::endpoint(&address).map_err(InitError::Address)?;
-    let atomic_dir = AtomicDir::new(&data_dir, "new")?;
+    let atomic_dir = AtomicDir::new(&data_dir, /* suffix */ "new")?;
     atomic_dir.check_target()?;
     let _lock = atomic_dir.lock_empty_staging_dir()?;
     let outcome = bootstrap_cluster(
@@ -238,13 +238,18 @@ pub(crate) fn issue_identity(
     address: &str,
     issued_wall_ms: u64,
 ) -> Result<Identity, IdentityError> {
-    let request = KeyRequest::new()?;
+    let key_and_csr = KeyRequest::new()?;
     let server_names: Vec<String> = host_of(address).into_iter().collect();
     let lifetime_ms = CERTIFICATE_LIFETIME_MS;
-    let issuance =
-        authority.issue(request.der(), principal, &server_names, issued_wall_ms, lifetime_ms)?;
+    let issued_certificate = authority.issue(
+        key_and_csr.der(),
+        principal,
+        &server_names,
+        issued_wall_ms,
+        lifetime_ms,
+    )?;
     let trust: Trust = authority.trust().clone();
-    request.complete(&issuance.certificate, trust)
+    key_and_csr.complete(&issued_certificate.certificate, trust)
 }
 
 /// Issues a user's key and certificate offline, with the CA keys in a data directory. This needs
@@ -280,10 +285,10 @@ pub(crate) fn storage_identity_of(
     identity: &Identity,
     incarnation: Incarnation,
 ) -> Option<storage::Identity> {
-    let peer = identity.peer();
-    match peer.principal {
+    let subject = identity.peer();
+    match subject.principal {
         Principal::Member(member) => {
-            Some(storage::Identity { cluster: peer.cluster, incarnation, member })
+            Some(storage::Identity { cluster: subject.cluster, incarnation, member })
         }
         Principal::Node(_) | Principal::User(_) => None,
     }

@@ -67,7 +67,7 @@ impl CompiledJob {
             .locality
             .iter()
             .flat_map(|keys| keys.inputs.iter().chain(&keys.packages).chain(&keys.image).copied());
-        // The same key as `LocalityKey::of_code` derives from the hexadecimal hash.
+        // This must yield the key that `LocalityKey::of_code` derives from the hexadecimal hash.
         let hash_prefix =
             |code: &CodeRef| code.manifest_sha256.first_chunk().copied().map(u64::from_be_bytes);
         let code_key = self.code.as_deref().and_then(hash_prefix).map(LocalityKey);

@@ -7,7 +7,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use yard_client::{ClientError, INVALID_ARGUMENT};
 use yard_present::problems;
-use yard_sdk::{Error, ErrorKind};
+use yard_sdk::{Error as SdkError, ErrorKind};
 
 pub(crate) type Result<T> = std::result::Result<T, WebError>;
 
@@ -73,14 +73,16 @@ impl WebError {
 
 impl From<problems::Problem> for Problem {
     fn from(problem: problems::Problem) -> Problem {
-        let problems::Problem { field, line, value, message, fix, nearest, .. } = problem;
-        let fix = nearest.map_or(fix, |nearest| format!("did you mean {nearest}?"));
+        let problems::Problem {
+            field, line, value, message, fix, nearest: closest_spelling, ..
+        } = problem;
+        let fix = closest_spelling.map_or(fix, |spelling| format!("did you mean {spelling}?"));
         Problem { field, line, value, message, fix }
     }
 }
 
-impl From<Error> for WebError {
-    fn from(Error { kind, code, message, fix, problems }: Error) -> WebError {
+impl From<SdkError> for WebError {
+    fn from(SdkError { kind, code, message, fix, problems }: SdkError) -> WebError {
         let status = match kind {
             ErrorKind::Invalid => StatusCode::BAD_REQUEST,
             ErrorKind::NotFound => StatusCode::NOT_FOUND,
@@ -105,7 +107,7 @@ impl From<ClientError> for WebError {
     fn from(error: ClientError) -> WebError {
         let is_invalid =
             matches!(&error, ClientError::Refused(refusal) if refusal.status == INVALID_ARGUMENT);
-        let error = WebError::from(Error::from(error));
+        let error = WebError::from(SdkError::from(error));
         WebError {
             status: if is_invalid { StatusCode::BAD_REQUEST } else { error.status },
             ..error

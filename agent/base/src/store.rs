@@ -6,14 +6,15 @@
 //! changes is any number of `CONTINUED_FRAME`s followed by one `FINAL_FRAME`. A batch without its
 //! final frame is ignored.
 //!
-//! On a full disk, the state is written over the preallocated *spare file*, `store.spare`, which is
-//! then swapped with the log. Both files have space for further changes, and the compacted state is
-//! smaller than its history, so this can repeat for as long as the disk is full. The log is
-//! compacted before it outgrows its spare file, and sooner if space could not be reserved for
-//! either file.
+//! A full disk must not stop the agent, so a *spare file*, `store.spare`, is preallocated. If there
+//! is no space for a new log, compaction writes the state into the spare file, and swaps the two
+//! files. Both have space for further changes, and the compacted state is smaller than its history,
+//! so this can repeat for as long as the disk is full. The log is compacted before it outgrows the
+//! spare file, and sooner if space could not be reserved for either file.
 //!
 //! **Invariants:** changes are durable once [`Store::persist`] returns. A file with damage before
-//! its end is rejected: an agent must not continue under its old fence after losing state.
+//! its end is rejected: an agent that has lost state must not continue with the old fence (the
+//! version of the last desired set that it accepted).
 
 use crate::disk::STAT_BLOCK_BYTES;
 use crate::frames::{self, ChecksumChain, FileIntegrity};
@@ -570,7 +571,8 @@ mod tests {
         std::fs::remove_file(spare_path(&path)).unwrap();
         std::fs::remove_file(&path).unwrap();
         std::fs::write(&path, bytes).unwrap();
-        let placeholder = disk.0.path().join("little");
+        // Keep 64 KiB free while the disk is filled.
+        let placeholder = disk.0.path().join("placeholder");
         std::fs::write(&placeholder, vec![0; 64 * 1024]).unwrap();
         disk.fill();
         std::fs::remove_file(placeholder).unwrap();

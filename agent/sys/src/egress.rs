@@ -14,7 +14,7 @@ use std::io;
 use std::net::Ipv6Addr;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 
-// Opcodes.
+// Opcodes. Their operand registers share one byte, which is written `destination | source << 4`.
 const STORE_IMMEDIATE: u8 = 0x62;
 const STORE_REGISTER: u8 = 0x63;
 const MOVE_IMMEDIATE: u8 = 0xb7;
@@ -23,7 +23,7 @@ const ADD: u8 = 0x07;
 const LOAD_WIDE: u8 = 0x18;
 const SKIP_IF_EQUAL: u8 = 0x15;
 const CALL: u8 = 0x85;
-/// The register that points to the end of the stack.
+/// The register that points just past the program's stack, so stack offsets are negative.
 const FRAME_POINTER: u8 = 10;
 
 /// The offset from the frame pointer of the lookup key, which each program builds on its stack. The
@@ -74,7 +74,8 @@ fn exit_with_map_verdict(map: &OwnedFd) -> Vec<Instruction> {
     code
 }
 
-/// Runs `body` if the word at `offset` of the program's context equals `value`.
+/// Runs `body` if the word at `offset` of the program's context equals `value`. `load_word` reads
+/// through `R1`, which points to the context when a program starts.
 fn if_word_equals(offset: i16, value: u32, body: &[Instruction]) -> Vec<Instruction> {
     [&[load_word(R2, offset), skip_unless_equal(R2, value, body.len() as i16)], body].concat()
 }
@@ -84,6 +85,7 @@ fn if_word_equals(offset: i16, value: u32, body: &[Instruction]) -> Vec<Instruct
 fn connect_program(map: &OwnedFd, address_offset: i16, address_bytes: i16) -> Vec<Instruction> {
     const SOCKET_TYPE_OFFSET: i16 = 32;
     let mut body = init_key();
+    // Copy the address, word by word, to the end of the key.
     for word_offset in (0..address_bytes).step_by(4) {
         body.extend([
             load_word(R2, address_offset + word_offset),

@@ -185,7 +185,8 @@ async fn a_recalled_task_does_not_wait_for_staging() {
     )
     .await;
     assert_eq!(next_request(&mut requests).await, StageRequest::Fetch(assignment_id(1)));
-    // Recall (take back) the last two tasks of the chain, by allowing only one to start.
+    // Recall the last two tasks of the chain (return them to the queue), by allowing only one to
+    // start.
     entry.startable_task_count = 1;
     node.send_desired_set(vec![entry], Vec::new()).await;
     node.wait_until(|reports| reports.recalled_count(assignment_id(1)) == 2).await;

@@ -13,6 +13,7 @@ use yard_core::agent::{Chain, ChainLink, DesiredPhase};
 const REOPEN_STREAMS_SCRIPT: &str = "echo a; echo b > /dev/stdout; echo c | tee /dev/stderr; \
                      echo d > /proc/self/fd/2; sh -c 'echo e > /dev/stdout'; echo f";
 
+/// Covers a job of root and one of an unprivileged user.
 #[tokio::test]
 async fn reopening_stdout_or_stderr_appends_to_the_log_for_any_user_as_root() {
     let mut node = TestNode::start().await;
@@ -21,14 +22,14 @@ async fn reopening_stdout_or_stderr_appends_to_the_log_for_any_user_as_root() {
     std::fs::set_permissions(node.data_dir.path(), mode).unwrap();
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     for (allocation, login) in (1..).zip(["root", "nobody"]) {
-        let mut job_assignment = assignment_from_yaml(&format!(
+        let mut assignment = assignment_from_yaml(&format!(
             "prepare: {REOPEN_STREAMS_SCRIPT}\ncommand: {REOPEN_STREAMS_SCRIPT}"
         ));
-        job_assignment.login = Some(login.into());
+        assignment.login = Some(login.into());
         // Both allocations run the same task, so remove the logs of the previous one.
         let job_log_dir = Paths::new(node.data_dir.path()).logs_root().join(JOB_ID.to_string());
         let _ = std::fs::remove_dir_all(job_log_dir);
-        node.start_assignment(allocation, job_assignment).await;
+        node.start_assignment(allocation, assignment).await;
         node.wait_until(|reports| reports.is_reaped(assignment_id(allocation))).await;
         for writer in [WriterId::Prepare, WriterId::Rank(0)] {
             let stdout = node.read_log(FIRST_TASK, writer, StreamKind::Stdout);
@@ -65,13 +66,13 @@ async fn logs_are_complete_when_the_job_exits() {
 async fn a_shim_uses_one_inotify_instance_for_all_its_tasks() {
     const TASK_COUNT: u32 = 5;
     let mut node = TestNode::start().await;
-    let job_assignment =
+    let assignment =
         assignment_from_yaml("command: 'grep -h ^inotify /proc/$PPID/fdinfo/*'\narray: 0-4");
     let tasks = TaskRange { first: 0, len: TASK_COUNT };
     let chain = Chain(vec![ChainLink { tasks, attempt: AttemptNumber(1) }]);
     node.send_desired_set(
         vec![desired_entry(1, chain, DesiredPhase::Run)],
-        vec![(assignment_id(1), job_assignment)],
+        vec![(assignment_id(1), assignment)],
     )
     .await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;

@@ -24,7 +24,8 @@ const TEST_YARD_EXECUTABLE: &str = env!("CARGO_BIN_EXE_yard-agent-host");
 pub(crate) const NODE_NAME: &str = "n1";
 pub(crate) const JOB_ID: u64 = 812;
 /// The allocation number of a test's first job. It also serves as that job's task index. So the
-/// assignment's directories are named `57-0`, and its logs are in `logs/812/57.1`.
+/// assignment's directories are named `57-0` (`ALLOCATION-GROUP`), and its logs are in
+/// `logs/812/57.1` (`logs/JOB/TASK.ATTEMPT`).
 pub(crate) const ALLOCATION: u64 = 57;
 
 /// An agent's data directory. Dropping it kills the test's remaining processes.
@@ -84,6 +85,7 @@ pub(crate) fn agent_options(data_dir: &DataDirectory) -> Options {
     let mut options = Options::new(data_dir.path().into(), TEST_YARD_EXECUTABLE.into());
     options.fake_gpu_count = Some(2);
     options.address = Some("127.0.0.1".into());
+    // The name `none` disables cgroups.
     options.cgroup_name_override = Some("none".into());
     options.listen_address = None;
     // Jobs run as the user who runs the tests.

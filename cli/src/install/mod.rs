@@ -194,6 +194,7 @@ pub(crate) fn install_coordinator(args: &InstallArgs, user: Option<&str>) -> Res
         },
         enable_step(Daemon::Coordinator),
     ];
+    // The subdirectory `data` holds the Raft log, and exists once `init` or `join` has succeeded.
     let has_identity = options.data_dir.join("data").exists();
     let exit_code = install(args, Daemon::Coordinator, paths, steps, has_identity)?;
     if !is_new_config && options.user.is_none() {
@@ -211,8 +212,8 @@ fn enable_step(daemon: Daemon) -> Step {
     Step::CreateSymlink { path: daemon.enable_link_path(), target: daemon.unit_file() }
 }
 
-/// Applies the steps, or only prints them in a dry run. Returns whether they changed this machine;
-/// `None` for a dry run or an image.
+/// Applies the steps, or only prints them in a dry run. Returns whether they changed this machine,
+/// or `None` if they were not applied to it: in a dry run, or when installing into an image.
 fn apply_or_print_steps(
     args: &InstallArgs,
     paths: UnitPaths<'_>,
@@ -377,8 +378,10 @@ mod tests {
         let path = root.path().join("x.toml");
         let settings = yard_agent::service::Options::describe_settings();
         fs::write(&path, template("x", &settings, &[])).unwrap();
-        let agent_options = yard_agent::service::Options::read(&path, "p".into()).unwrap();
-        let defaults = yard_agent::service::Options::new("/var/lib/yard/agent".into(), "p".into());
+        let program = "p";
+        let agent_options = yard_agent::service::Options::read(&path, program.into()).unwrap();
+        let defaults =
+            yard_agent::service::Options::new("/var/lib/yard/agent".into(), program.into());
         assert_eq!(agent_options, defaults);
         let settings = yard_coordinator::Options::describe_settings();
         fs::write(&path, template("x", &settings, &[("user", "yard")])).unwrap();

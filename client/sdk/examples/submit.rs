@@ -12,7 +12,8 @@ fn main() -> Result<(), Error> {
             print!("{}", String::from_utf8_lossy(&chunk.data));
         }
         job.wait_for_success().await?;
-        job.download("model", "model").await?;
+        let local_directory = "model";
+        job.download("model", local_directory).await?;
         Ok(())
     })
 }

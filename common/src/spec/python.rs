@@ -13,6 +13,8 @@ use crate::ErrorCode;
 use crate::limits::NAME_BYTES_MAX;
 use minicbor::{Decode, Encode};
 
+// `manual`: `SpecValue` is implemented by hand below. `check`: `check_python` validates
+// combinations of fields.
 record! {
     /// A Python environment that each node installs before the ranks start.
     pub struct Python manual check check_python {

@@ -36,7 +36,8 @@ pub(crate) fn read_rows(bytes: &[u8], file: &str, problems: &mut Problems) -> Ro
         let Location { line, column, .. } = file_problem.at;
         problems.push(Problem { at: rows.location(line, column), ..file_problem.clone() });
     }
-    (0..file_problems.left_out()).for_each(|_| problems.increment_omitted_count());
+    let omitted_count = file_problems.left_out();
+    (0..omitted_count).for_each(|_| problems.increment_omitted_count());
     rows
 }
 

@@ -8,6 +8,8 @@ fn job_with_search(fields: &str) -> String {
 
 #[test]
 fn parameters_keep_their_names_and_distributions() {
+    // `+opt.lr` is a name in Hydra's syntax. The parameter `seed` is under `params`, because
+    // `search` has a field of that name.
     let fields = "+opt.lr: LOG 1e-5 .. 1e-1, b: int 0..1, c: uniform 0..1, d: log 2..64, \
                   params: {seed: [1]}";
     let spec =

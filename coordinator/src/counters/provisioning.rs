@@ -6,7 +6,7 @@ use prometheus_client::registry::Registry;
 use std::time::Duration;
 use yard_core::provision::{Observation, ProviderFailureKind};
 
-/// The counters of managed pools. Except for `downloads`, only the leader increases them.
+/// The counters of managed pools. Except for `program_downloads`, only the leader increases them.
 #[derive(Default)]
 pub(crate) struct ProvisioningCounters {
     rounds: Counter,

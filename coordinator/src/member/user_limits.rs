@@ -17,7 +17,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until};
 use yard_common::id::PrincipalId;
 
-/// The processing time that a user's watches may use in a burst, before they are rate-limited.
+/// The processing time that a user's watches (event streams) may use in a burst, before they are
+/// rate-limited.
 const WATCH_BURST: Duration = Duration::from_millis(2);
 
 /// The cost of a job file of this size in the per-user rate limit: the time that its bytes take at
@@ -33,7 +34,7 @@ pub(crate) struct UserLimits {
     /// Bytes of buffered requests that wait for a permit of `calls`. One permit stands for one
     /// byte.
     buffered_bytes: PerUserLimit,
-    /// Open watches.
+    /// Open watches (event streams).
     pub(crate) watches: PerUserLimit,
     /// Limits the share of time that a user's watches spend on scanning and sending events.
     pub(crate) watch_rate: RateLimit,

@@ -89,7 +89,7 @@ impl Item {
     }
 }
 
-/// How the state uses an item: for whom, and whether jobs depend on it.
+/// What the state needs an item for: who owns it, and whether jobs depend on it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ItemUsage {
     /// The user whose quota the item counts toward. Keys and attempt records have none.
@@ -181,7 +181,8 @@ fn qualified_secret_name(state: &State, secret: &SecretName) -> String {
     }
 }
 
-/// The code bundles of all unfinished jobs.
+/// The code bundles of all unfinished jobs, each identified by its owner and the hash of its file
+/// list.
 pub(crate) fn code_of_unfinished_jobs(state: &State) -> BTreeSet<TreeId> {
     let unfinished_jobs = state.jobs.iter().filter(|(_, job)| !job.state.is_terminal());
     unfinished_jobs

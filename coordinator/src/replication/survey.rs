@@ -54,7 +54,7 @@ pub(crate) struct Row {
 
 pub(super) type Sites = BTreeMap<MemberId, Site>;
 
-/// The status of one coordinator in its role as a store of copies, a *site*.
+/// A *site* is a coordinator in its role as a store of copies. This is its status.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Site {
     pub(super) inventory_status: InventoryStatus,
@@ -134,12 +134,12 @@ impl Survey {
 
 impl Row {
     pub(super) fn new(item: Item, usage: ItemUsage) -> Row {
-        let bytes = usage.size_bytes;
+        let size_bytes = usage.size_bytes;
         Row {
             item,
             usage,
             version: 0,
-            size_bytes: bytes,
+            size_bytes,
             last_used_wall_ms: 0,
             holders: Vec::new(),
             outdated_holders: Vec::new(),
@@ -171,7 +171,7 @@ impl Row {
 
 /// Surveys all items on all coordinators.
 pub(crate) async fn survey(member: &Arc<Member>) -> Result<Survey, ReplicationError> {
-    // No leader is needed here; this is also the timeout for slow calls between coordinators.
+    // Despite its name, this timeout applies to all slow calls between coordinators.
     let response_timeout = member.timeouts.leader_request();
     survey_with_timeout(member, Scope::All, response_timeout).await
 }
@@ -212,7 +212,8 @@ pub(super) async fn survey_with_timeout(
             wall_ms,
         );
         // Stores evict old attempt records and logs. Replicating more than a store can hold would
-        // never finish, so leave those out.
+        // never finish, so leave those out. Only half of the attempt journal's limit is used, since
+        // a full journal first evicts the records of jobs without saved files, down to that number.
         remove_excess_rows(&mut rows, ItemKind::Attempt, ATTEMPT_RECORDS_MAX / 2, u64::MAX);
         let excess_logs = remove_excess_rows(
             &mut rows,
@@ -301,8 +302,8 @@ fn build_rows(
     rows.into_values().filter(|row| row.usage.is_required || has_any_copy(row)).collect()
 }
 
-/// Removes and returns the rows of a kind that a store with these limits would evict as soon as it
-/// had them: the oldest rows of the owners who store the most.
+/// Removes and returns the rows of `kind` that do not fit into a store with these limits. It
+/// chooses the rows that the store would evict: the oldest ones of the owners who store the most.
 fn remove_excess_rows(
     rows: &mut Vec<Row>,
     kind: ItemKind,

@@ -30,7 +30,8 @@ pub(crate) enum TurnEnd {
     Waiting(WaitReason),
 }
 
-/// Counts the tasks of a job that are not being repaired, and have neither a placement nor a hold.
+/// Counts the tasks of a job that have neither a placement nor a hold. Gangs that are being
+/// repaired after the loss of a node are excluded.
 pub(crate) struct Backlog {
     queued_count: u32,
     /// Multi-node tasks whose backoff ends soon.
@@ -106,7 +107,7 @@ impl<'a> Round<'a> {
         TurnEnd::Done
     }
 
-    /// Adds a gang to the plan. It gets its tasks when the round ends.
+    /// Adds a gang to the plan. The placement's `tasks` are filled in when the round ends.
     pub(crate) fn add_placement(
         &mut self,
         job_id: JobId,
@@ -134,11 +135,13 @@ impl<'a> Round<'a> {
         request: &PlacementRequest<'_>,
         options: &PoolOptions<'_>,
     ) -> WaitReason {
+        // A job that has waited too long is promoted in the order of turns, but only for one task.
         let tasks_max = if turn.tier == Tier::Promoted { 1 } else { u32::MAX };
         let backlog = self.backlog(turn.job);
         let startable_count = backlog.startable_count().min(tasks_max);
         let mut waiting_count = backlog.waiting_count().min(tasks_max);
-        if self.has_victims(turn.class.preemption_profile(), &QuotaUsage::default()) {
+        let min_usage = QuotaUsage::default();
+        if self.has_victims(turn.class.preemption_profile(), &min_usage) {
             let awaiting_machines_count =
                 self.claim_future_machines(request, &options.allowed, startable_count);
             let try_preempt = |_: &u32| self.try_preempt(turn.job, request, &options.allowed);
@@ -163,9 +166,10 @@ impl<'a> Round<'a> {
             (HoldOutcome::NeverFits, Some(over_quota)) => {
                 return self.claim_blocking_quota(job_id, request, &over_quota);
             }
-            // Let the round skip similar jobs, unless they might fit. That is possible if this job
-            // excludes a node on which it keeps failing, or if they have alternative task shapes
-            // that quotas allow in other pools.
+            // Let the round skip similar jobs, except in two cases in which they might still fit.
+            // One: this job excludes a node on which it keeps failing. Two: the class has
+            // alternative task shapes (`alternatives_key` is not 0) and is subject to a quota,
+            // which may allow those shapes in other pools.
             (HoldOutcome::PartlyHeld | HoldOutcome::NeverFits, None)
                 if request.failing_node_name.is_none()
                     && (class.alternatives_key == 0
@@ -227,10 +231,11 @@ impl<'a> Round<'a> {
         let view = self.view;
         let job = &self.view.jobs[job_id];
         let decisions = self.job_decisions.get(&job_id);
-        let new_shape = decisions.and_then(|decisions| {
+        let chosen_alternative = decisions.and_then(|decisions| {
             job.compiled.alternatives().nth(decisions.new_shape_index?.into())
         });
-        let mut shape = Cow::Borrowed(new_shape.unwrap_or(view.task_shapes.get(job.task_shape_id)));
+        let mut shape =
+            Cow::Borrowed(chosen_alternative.unwrap_or(view.task_shapes.get(job.task_shape_id)));
         let sizing = job.compiled.sizing();
         if sizing.spare_count > 0 && view.feature_level >= feature::SHARING {
             let queued_tasks = job.tasks.queued().flat_map(|(range, _)| range.indices());

@@ -92,7 +92,8 @@ impl Agent {
         match input {
             Input::Desired(desired) => self.reconcile(desired, &mut effects),
             Input::Shim(id, event) => self.on_shim_event(id, &event, &mut effects),
-            // A lease that no coordinator has renewed yet has no deadline that could expire.
+            // The expiry, `strict_until_ms`, is 0 until a coordinator first renews the lease. Such
+            // a lease is ignored, so that it does not count as expired.
             Input::Lease(lease) => {
                 self.lease = Some(lease).filter(|lease| lease.strict_until_ms > 0)
             }
@@ -231,8 +232,9 @@ impl Agent {
         !is_older(&id) && older_records.any(|(_, record)| record.state != AssignmentState::Reaped)
     }
 
-    /// Whether a rank may start now: the lease under which the desired set was created is the one
-    /// that a majority has renewed, and it has not expired.
+    /// Whether a rank may start now: the state is confirmed, and the node has an unexpired lease
+    /// that a majority has renewed. It must be the same lease under which the desired set was
+    /// created.
     fn may_start(&self) -> bool {
         let is_valid = |lease: LeaseDeadlines| {
             lease.id == self.persistent.lease && self.now_ms < lease.strict_until_ms
@@ -267,7 +269,7 @@ impl Agent {
             return;
         }
         effects.dirty_records.insert(id);
-        let is_live = record.is_unfinished();
+        let is_unfinished = record.is_unfinished();
         let reports: Vec<ReportKind> = match event {
             ShimEvent::Prepared => {
                 let ready_report = record.on_prepared();
@@ -277,7 +279,7 @@ impl Agent {
                 ready_report.into_iter().collect()
             }
             // During a stop, the cause of the stop takes precedence over the failure.
-            ShimEvent::Failed(cause) if is_live && record.stop.is_none() => {
+            ShimEvent::Failed(cause) if is_unfinished && record.stop.is_none() => {
                 record.on_failed(*cause)
             }
             ShimEvent::Failed(_) => Vec::new(),
@@ -286,10 +288,12 @@ impl Agent {
                 record.on_exited(*first_position, exits).into_iter().collect()
             }
             // The reply to a recall may race with a failure that ended the whole chain.
-            ShimEvent::Truncated(len) if is_live => record.recall_from(*len).into_iter().collect(),
+            ShimEvent::Truncated(len) if is_unfinished => {
+                record.recall_from(*len).into_iter().collect()
+            }
             ShimEvent::Truncated(_) => Vec::new(),
             ShimEvent::Died { started_count } => {
-                if is_live {
+                if is_unfinished {
                     record.started_count =
                         record.started_count.max((*started_count).min(record.effective_len));
                     let cause = if mutant!("unknown_is_success") {
@@ -378,9 +382,8 @@ impl Agent {
 
     /// Handles a new control stream, whose leader has received reports up to `last_received`.
     fn on_connected(&mut self, last_received: Sequence, effects: &mut Effects) {
-        if self.persistent.last_sequence_before_start.is_some()
-            || last_received > self.last_acknowledged_sequence()
-        {
+        let is_marked_unconfirmed = self.persistent.last_sequence_before_start.is_some();
+        if is_marked_unconfirmed || last_received > self.last_acknowledged_sequence() {
             let checkpoints_to_resend = self.checkpoints_to_resend(last_received);
             effects.apply_change(&mut self.persistent, StateChange::Acknowledged(last_received));
             checkpoints_to_resend

@@ -1,8 +1,8 @@
 //! Capabilities: named features that a node's agent offers to jobs.
 //!
-//! A job requires only the capabilities that older agents lack
-//! ([`crate::job::NodeSelector::required_capabilities`]). So an agent that reports no capabilities
-//! still gets the jobs that it can run.
+//! A job lists a capability as required ([`crate::job::NodeSelector::required_capabilities`]) only
+//! if older agents lack it. So an old agent, which reports no capabilities, still gets the jobs
+//! that it can run.
 
 use crate::detail::{self, Detail};
 use crate::feature;
@@ -11,19 +11,19 @@ pub use yard_common::capability::*;
 use yard_common::id::FeatureLevel;
 use yard_common::limits::{CAPABILITIES_MAX, LABEL_BYTES_MAX};
 
-/// The name prefix of the capabilities that stand for reaching a volume. A hash of the volume's
-/// definition follows it. A node reports such a capability, as unavailable, only if the volume is
-/// unreachable.
+/// The name prefix of a *reachability capability*: the ability to reach one volume. A hash of the
+/// volume's definition follows the prefix. A node reports such a capability, as unavailable, only
+/// if the volume is unreachable.
 const VOLUME_PREFIX: &str = "volume.";
 
-/// The name of the capability that stands for reaching the volume whose definition has this hash.
+/// The name of the reachability capability of the volume whose definition has this hash.
 #[must_use]
 pub fn for_volume_reachability(hash: u64) -> Box<str> {
     format!("{VOLUME_PREFIX}{hash:016x}").into()
 }
 
-/// Whether a capability stands for reaching a volume. A node has such a capability unless it
-/// reports otherwise.
+/// Whether this is a reachability capability. A node has such a capability unless it reports
+/// otherwise.
 #[must_use]
 pub fn is_volume_reachability(name: &str) -> bool {
     name.starts_with(VOLUME_PREFIX)
@@ -62,10 +62,11 @@ pub fn is_for_job_data(name: &str) -> bool {
         || name.starts_with("mount.")
 }
 
-/// The feature level that a job needs if it requires a capability, because older coordinators
-/// cannot read the job fields for that capability. `None` for an unknown capability. Also `None`
-/// for a capability from before 0.3.0: those versions had several levels each, so the version does
-/// not identify a level.
+/// The feature level that a job needs if it requires this capability. Coordinators below that level
+/// cannot read the job fields that use the capability.
+///
+/// Returns `None` for an unknown capability, and for one from before 0.3.0. Those versions had
+/// several levels each, so the version does not identify a level.
 pub(super) fn required_level(name: &str) -> Option<FeatureLevel> {
     let first_version =
         KNOWN_CAPABILITIES.iter().find(|known_capability| known_capability.name == name)?.since;

@@ -34,8 +34,8 @@ pub struct ImageSpec {
     /// Whether ranks start in the `WORKDIR` of the image, if it has one.
     #[n(8)]
     pub uses_image_workdir: bool,
-    /// The digest that was pinned for an earlier attempt, which was therefore authorized to run it;
-    /// `None` if there was no such attempt.
+    /// The digest that was pinned for an earlier attempt; `None` if there was none. It shows that
+    /// the job has already been granted access to that image.
     #[n(9)]
     pub previous_digest: Option<Digest>,
 }
@@ -73,8 +73,9 @@ pub enum PullPolicy {
 
 impl From<&Image> for ImageSpec {
     fn from(image: &Image) -> ImageSpec {
+        let secret_name = image.login.as_ref();
         let secret_source =
-            image.login.as_ref().map(|name| RegistryCredentialSource::Secret(name.as_str().into()));
+            secret_name.map(|name| RegistryCredentialSource::Secret(name.as_str().into()));
         ImageSpec {
             reference: image.reference.as_str().into(),
             digest: None,

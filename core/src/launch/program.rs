@@ -64,9 +64,12 @@ fn compile_shell_text(spec: &JobSpec, source: &str, args: &[&str]) -> Program {
     };
     let literal = |argument: &&str| Argument::Text((*argument).into());
     let args = args.iter().map(literal);
-    if let Some((runner, extension, interpreter_kind)) = script_runner(&shell_command, &text) {
-        let runner = runner.into_iter().map(|argument| Argument::Text(argument.into()));
-        let arguments = runner.chain([Argument::Script]).chain(args).collect();
+    if let Some((interpreter_command, extension, interpreter_kind)) =
+        script_runner(&shell_command, &text)
+    {
+        let interpreter_arguments =
+            interpreter_command.into_iter().map(|argument| Argument::Text(argument.into()));
+        let arguments = interpreter_arguments.chain([Argument::Script]).chain(args).collect();
         let script = Script { text, extension: extension.into(), interpreter_kind };
         return Program { arguments, script: Some(script) };
     }
@@ -87,10 +90,10 @@ fn script_runner(
     shell_command: &[&str],
     text: &str,
 ) -> Option<(Vec<String>, &'static str, InterpreterKind)> {
-    if let Some(runner) = shebang_runner(text).filter(|_| shell_command == DEFAULT_SHELL) {
-        return Some(runner);
+    if let Some(invocation) = shebang_runner(text).filter(|_| shell_command == DEFAULT_SHELL) {
+        return Some(invocation);
     }
-    let (interpreter, file_runner) = interpreter::script_file_command(shell_command)?;
+    let (interpreter, interpreter_command) = interpreter::script_file_command(shell_command)?;
     let is_too_long = text.len() >= ARGUMENT_BYTES_MAX;
     let is_multiline = || text.trim_end().contains('\n');
     let prefers_file = match interpreter.name() {
@@ -100,7 +103,7 @@ fn script_runner(
         _ => text.starts_with("#!") || !interpreter.is_shell() && is_multiline(),
     };
     (prefers_file || is_too_long)
-        .then(|| (file_runner, interpreter.extension(), interpreter_kind_of(interpreter)))
+        .then(|| (interpreter_command, interpreter.extension(), interpreter_kind_of(interpreter)))
 }
 
 fn interpreter_kind_of(interpreter: &Interpreter) -> InterpreterKind {
@@ -113,21 +116,24 @@ fn interpreter_kind_of(interpreter: &Interpreter) -> InterpreterKind {
     }
 }
 
-/// Like [`script_runner`], for the interpreter that the text's `#!` line names. `None` without such
-/// a line, or if the default shell can run the text.
+/// Like [`script_invocation`], for the interpreter that the text's `#!` line names. `None` if there
+/// is no such line, or if it names a shell that the default shell, Bash, can replace.
 fn shebang_runner(text: &str) -> Option<(Vec<String>, &'static str, InterpreterKind)> {
     let shebang = text.lines().next()?.strip_prefix("#!")?;
-    let runner: Vec<String> = shebang.split_whitespace().map(str::to_string).collect();
+    let interpreter_command: Vec<String> = shebang.split_whitespace().map(str::to_string).collect();
     let is_option = |argument: &&String| argument.starts_with('-') || argument.contains('=');
-    let mut program_paths = runner.iter().filter(|argument| !is_option(argument));
+    let mut program_paths = interpreter_command.iter().filter(|argument| !is_option(argument));
     let interpreter_path = program_paths.find(|path| path.rsplit('/').next() != Some("env"))?;
     let interpreter = Interpreter::of(interpreter_path);
-    // Bash runs scripts for all of these shells.
     let is_bash_compatible = interpreter
         .is_some_and(|interpreter| matches!(interpreter.name(), "bash" | "sh" | "dash" | "ash"));
     let extension = interpreter.map_or("", Interpreter::extension);
     (!is_bash_compatible).then(|| {
-        (runner.clone(), extension, interpreter.map_or(InterpreterKind::Other, interpreter_kind_of))
+        (
+            interpreter_command.clone(),
+            extension,
+            interpreter.map_or(InterpreterKind::Other, interpreter_kind_of),
+        )
     })
 }
 

@@ -16,15 +16,17 @@ pub fn workspace_volume(state: &State, workspace: WorkspaceId, name: &str) -> Op
     let volume = Volume::read(&state.volumes.get(volume_id)?.definition).ok()?;
     let mut mount_spec = to_mount_spec(workspace, &volume);
     if volume.kind == VolumeKind::Node {
-        // The export name is added after the reachability capability is computed, so that volumes
-        // with the same definition share that capability.
+        // The reachability capability, by which nodes report that they cannot reach a volume,
+        // depends on the options. The export name is added only afterwards, so that volumes with
+        // the same definition share that capability.
         mount_spec.options.push((EXPORT_OPTION.into(), export_name(name, volume_id)));
     }
     Some(mount_spec)
 }
 
-/// Parses a stored volume definition for use in apply. All coordinators get the same result,
-/// whatever the validation rules of their version.
+/// Parses a stored volume definition for `State::apply`. Unlike [`workspace_volume`], it does not
+/// validate, so all coordinators get the same result, whatever the validation rules of their
+/// version.
 pub(crate) fn parse_stored_volume(workspace: WorkspaceId, definition: &str) -> Option<MountSpec> {
     Some(to_mount_spec(workspace, &Volume::read_stored(definition)?))
 }

@@ -10,7 +10,7 @@
 use std::path::{Path, PathBuf};
 use yard_common::Amounts;
 use yard_common::spec::JobSpec;
-use yard_core::compile::{self, CompileContext};
+use yard_core::compile::{CompileContext, compile as compile_job};
 use yard_core::launch::{
     Argument, DataSources, Gang, GangNode, LAUNCHERS, LaunchSpec, Network, Program, Route,
     StartMode, StarterProgram, Variable, Wrapper, compile,
@@ -30,7 +30,7 @@ fn golden_files() -> Vec<PathBuf> {
 
 /// The nodes of a job's gang at its minimum size.
 fn gang_nodes(job_spec: &JobSpec) -> Vec<GangNode<'static>> {
-    let compiled = compile::compile(job_spec, &CompileContext::EMPTY);
+    let compiled = compile_job(job_spec, &CompileContext::EMPTY);
     let nodes_of_group = |(group_index, group): (usize, &yard_core::job::Group)| {
         let group_index = u8::try_from(group_index).unwrap();
         let node = GangNode { group_index, address: "", rank_count: group.ranks_per_node };
@@ -108,9 +108,10 @@ fn render_spec(launch_spec: &LaunchSpec) -> (String, Vec<String>) {
         // Not rendered: these come from the job, and are the same for all launchers.
         locality: _,
         image: _,
-        // Not rendered either. The launcher's variables already show the chosen network.
+        // Not rendered: the launcher's variables already show the chosen network.
         interface: _,
         gang_devices: _,
+        // Not rendered: these come from the job too.
         metrics: _,
         tracker: _,
         trial: _,
@@ -218,7 +219,8 @@ fn launch_specs_match_the_golden_files() {
 fn every_launcher_has_a_golden_file() {
     let paths = golden_files();
     for launcher in LAUNCHERS {
-        let name = format!("{}.txt", launcher.launch);
+        let launcher_name = &launcher.launch;
+        let name = format!("{launcher_name}.txt");
         assert!(paths.iter().any(|path| path.ends_with(&name)), "tests/launch has no {name}");
     }
 }

@@ -13,7 +13,7 @@ use yard_core::voters::{MembershipStep, MembershipView};
 
 const SECRET_SHA256: [u8; 32] = [3; 32];
 
-/// An operation. A `u8` field is a random seed that selects one of the existing members.
+/// An operation. A `u8` field selects one of the existing members; see `pick_member`.
 #[derive(Clone, Debug)]
 enum Operation {
     Join,
@@ -39,7 +39,7 @@ fn any_operation() -> impl Strategy<Value = Operation> {
         2 => any::<u8>().prop_map(Operation::Crash),
         3 => any::<u8>().prop_map(Operation::Recover),
         1 => any::<u8>().prop_map(Operation::FallBehind),
-        12 => (0..8u8).prop_map(|seed| Operation::LeaderStep { is_interrupted: seed == 0 }),
+        12 => (0..8u8).prop_map(|roll| Operation::LeaderStep { is_interrupted: roll == 0 }),
     ]
 }
 
@@ -85,9 +85,9 @@ impl RaftModel {
         members.into_iter().copied().collect()
     }
 
-    fn pick_member(&self, seed: u8) -> MemberId {
+    fn pick_member(&self, selector: u8) -> MemberId {
         let members = self.members();
-        members[usize::from(seed) % members.len()]
+        members[usize::from(selector) % members.len()]
     }
 
     fn has_quorum(&self) -> bool {
@@ -210,6 +210,7 @@ impl RaftModel {
     }
 
     fn apply_operation(&mut self, operation: &Operation) {
+        let request_id = None;
         match *operation {
             Operation::Join => {
                 self.join_count += 1;
@@ -231,7 +232,8 @@ impl RaftModel {
                     level_max,
                 };
                 let highest_id_before = self.cluster.state.last_member_id;
-                let reply = self.cluster.apply(Actor::Bearer, None, Command::Access(join)).reply;
+                let reply =
+                    self.cluster.apply(Actor::Bearer, request_id, Command::Access(join)).reply;
                 if let Ok(reply) = reply {
                     assert_eq!(
                         reply,
@@ -240,25 +242,25 @@ impl RaftModel {
                     );
                 }
             }
-            Operation::Promote(seed) => {
+            Operation::Promote(selector) => {
                 let promote =
-                    Command::Cluster(ClusterCommand::PromoteToVoter(self.pick_member(seed)));
+                    Command::Cluster(ClusterCommand::PromoteToVoter(self.pick_member(selector)));
                 let promotion_reply =
-                    self.cluster.apply(self.cluster.admin_actor(), None, promote).reply;
+                    self.cluster.apply(self.cluster.admin_actor(), request_id, promote).reply;
                 self.was_promotion_requested |= promotion_reply.is_ok();
             }
-            Operation::Remove(seed) => {
+            Operation::Remove(selector) => {
                 // Like the API, refuse the removal if the remaining voters would have no quorum.
-                let id = self.pick_member(seed);
+                let id = self.pick_member(selector);
                 let view = self.membership_view();
                 let remaining_voters = view.voters_without(id, &self.cluster.state.members);
                 if !view.voters.contains(&id) || view.has_quorum(&remaining_voters) {
                     let remove = Command::Cluster(ClusterCommand::RemoveCoordinator(id));
-                    let _ = self.cluster.apply(self.cluster.admin_actor(), None, remove);
+                    let _ = self.cluster.apply(self.cluster.admin_actor(), request_id, remove);
                 }
             }
-            Operation::Crash(seed) => {
-                let id = self.pick_member(seed);
+            Operation::Crash(selector) => {
+                let id = self.pick_member(selector);
                 self.dead_members.insert(id);
                 // Undo a crash that would cost the cluster its quorum.
                 if !self.has_quorum() {
@@ -267,13 +269,13 @@ impl RaftModel {
                     self.elect_leader();
                 }
             }
-            Operation::Recover(seed) => {
-                let id = self.pick_member(seed);
+            Operation::Recover(selector) => {
+                let id = self.pick_member(selector);
                 self.dead_members.remove(&id);
                 self.lagging_members.remove(&id);
             }
-            Operation::FallBehind(seed) => {
-                let id = self.pick_member(seed);
+            Operation::FallBehind(selector) => {
+                let id = self.pick_member(selector);
                 if id != self.leader {
                     self.lagging_members.insert(id);
                 }

@@ -7,7 +7,8 @@ use serde_json::Value;
 use std::fs;
 
 /// Submits a job that doubles the numbers below 100, and returns its id. Workers run the Python
-/// code `hook` before they reply to each batch.
+/// code `hook` before they reply to each batch. They append a line to the file `starts` whenever
+/// they start, and the first item of each batch to the file `requests`.
 fn submit_doubling_job(cluster: &Cluster, batch_fields: &str, hook: &str) -> String {
     let program = format!(
         "import json, os, sys, time

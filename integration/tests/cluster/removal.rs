@@ -11,11 +11,13 @@ fn stored_copy_names(cluster: &Cluster) -> Vec<String> {
     let entries_of = |subdirectory: &str| {
         fs::read_dir(data_directory.join(subdirectory)).into_iter().flatten().flatten()
     };
-    let names = entries_of("copies").chain(entries_of("outputs")).map(|entry| entry.file_name());
+    let log_replicas = entries_of("copies");
+    let names = log_replicas.chain(entries_of("outputs")).map(|entry| entry.file_name());
     names.map(|name| name.to_string_lossy().into_owned()).collect()
 }
 
-/// Runs a job that writes a log, an output that the node stores, and an output in `user_directory`.
+/// Runs a job that writes a log and two outputs: `model`, which the node stores, and `own`, which
+/// is in `user_directory`.
 fn run_job_with_outputs(cluster: &Cluster, user_directory: &Path) -> u64 {
     let job_yaml = format!(
         "outputs: {{model: , own: {{path: {}}}}}\nresources: {{cpus: 0.1, memory: 32MiB}}\n\
@@ -65,6 +67,7 @@ fn removing_a_finished_job_deletes_its_logs_outputs_and_copies() {
         let remaining_copies = stored_copy_names(&cluster);
         let has_copies_of =
             |job: u64| remaining_copies.iter().any(|name| name.starts_with(&format!("{job}.")));
+        // Each output copy is one `.pack` file. Only that of the second job may remain.
         !has_copies_of(first_job)
             && remaining_copies.iter().filter(|name| name.ends_with(".pack")).count() == 1
     });

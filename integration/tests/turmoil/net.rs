@@ -97,11 +97,11 @@ impl Connections {
         let peer_address = stream.peer_addr()?;
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         state.opened_count += 1;
-        let open_order = state.opened_count;
+        let connection_number = state.opened_count;
         drop(state);
         Ok(Box::new(TracedStream {
             stream: Some(stream),
-            connection_number: open_order,
+            connection_number,
             connections: self.clone(),
             local_address,
             peer_address,

@@ -25,12 +25,14 @@ pub(super) fn has_all_required_claims(config: &OidcConfig, sources: &[Value]) ->
         && !lacks_email_verification(config, sources)
 }
 
-/// The settings that name a claim which users may be able to edit, and so use to choose their own
-/// Unix account or roles. Yields the key of each such setting, with its claim.
+/// The settings that name a claim which users may be able to edit. Such users could choose their
+/// own Unix account or roles. Yields the key of each such setting, with its claim.
 pub(super) fn settings_with_editable_claims(
     config: &OidcConfig,
 ) -> impl Iterator<Item = (&'static str, &str)> {
     let unix_setting = config.unix_claim.as_deref().map(|name| ("oidc.unix_claim", name));
+    // `email` is exempt as the groups claim. By default, a sign-in then requires a verified
+    // address.
     let groups_setting =
         Some(("oidc.groups_claim", &*config.groups_claim)).filter(|(_, name)| *name != EMAIL_CLAIM);
     unix_setting

@@ -9,7 +9,7 @@ use yard_proto::internal::Egress;
 /// Returns the network restrictions of `node`'s pool, with every known IP address of the gang's
 /// nodes. Returns `None` if the pool has no restrictions.
 pub(crate) fn egress_restrictions(state: &State, node: NodeId, gang: &[NodeId]) -> Option<Egress> {
-    let policy = state.pools.get(state.nodes.get(node)?.pool)?.settings.networks.clone()?;
+    let egress_policy = state.pools.get(state.nodes.get(node)?.pool)?.settings.networks.clone()?;
     let mut addresses = BTreeSet::new();
     for inventory in gang.iter().filter_map(|id| Some(&state.nodes.get(*id)?.inventory)) {
         let interfaces =
@@ -18,5 +18,5 @@ pub(crate) fn egress_restrictions(state: &State, node: NodeId, gang: &[NodeId]) 
         addresses.extend(interface_addresses.chain(inventory.address.parse().ok()));
     }
     let gang_addresses = addresses.iter().map(ToString::to_string).collect();
-    Some(Egress { allow: policy.allow, deny: policy.deny, gang: gang_addresses })
+    Some(Egress { allow: egress_policy.allow, deny: egress_policy.deny, gang: gang_addresses })
 }

@@ -108,6 +108,8 @@ impl AzureDriver {
         self.settings.endpoint.url(path, &[&[("api-version", api_version)], query].concat())
     }
 
+    /// The URL of `path` below the resource group's VMs: empty for the list of VMs, `NAME` for one
+    /// VM, or `NAME/ACTION`.
     fn vm_url(&self, path: &str, query: &[(&str, &str)]) -> Url {
         let path = format!(
             "{}/providers/Microsoft.Compute/virtualMachines/{path}",
@@ -258,8 +260,8 @@ impl Driver for AzureDriver {
         if let Some(vm) = self.find_cluster_vm(key).await? {
             return Ok(response::vm_state(&vm));
         }
-        // The VM is gone. Each call now deletes one leftover part, and reports `Deleting` until
-        // none remains.
+        // The VM is gone. Each call deletes one leftover part, and reports `Deleting` until none
+        // remains.
         let prefix = request::part_name_prefix(key);
         let may_have_leftover_parts = self.leftover_part_prefixes.lock().await.contains(&prefix);
         if may_have_leftover_parts && self.delete_leftover_part(&prefix).await? {

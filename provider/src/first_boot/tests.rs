@@ -34,7 +34,7 @@ fn parse_settings(text: &str) -> Result<Settings, config::ConfigError> {
     config::read(file.path(), |root| Some(Settings::read(root)))
 }
 
-/// A fake VM: a temporary directory that serves as its root file system.
+/// A temporary directory that serves as the root file system of a VM.
 struct Guest(TempDir);
 
 impl Guest {
@@ -60,18 +60,18 @@ impl Guest {
         let program = ProgramDownload { url, sha256: hex(&sha256.finish()) };
         let programs = [(std::env::consts::ARCH.to_string(), program)].into();
         let settings = Settings { cloud: None, programs, agent_toml: agent_toml.into() };
-        let guest = Guest(tempfile::tempdir().unwrap());
+        let vm = Guest(tempfile::tempdir().unwrap());
         let settings_json = script_settings_json("gpu-a", TOKEN, &bootstrap(), &settings);
-        guest.write("run/yard-first-boot/settings.json", &settings_json);
+        vm.write("run/yard-first-boot/settings.json", &settings_json);
         let meta_data = json!({"yard_address": "198.18.0.9", "yard_hypervisor": "127.0.0.2"});
         let instance_data = json!({"ds": {"meta_data": meta_data}}).to_string();
-        guest.write("run/cloud-init/instance-data.json", &instance_data);
-        guest.write("etc/hosts", "127.0.0.1 localhost\n127.0.1.1 gpu-a\n");
-        guest.write("join.py", &minified_join_script());
-        guest.write("bin/systemctl", RECORDING_PROGRAM);
-        guest.write("bin/sync", "#!/bin/sh\n");
-        guest.write("bin/journalctl", "#!/bin/sh\necho '1 INFO a: noise'; echo '2 WARN a: odd'\n");
-        guest
+        vm.write("run/cloud-init/instance-data.json", &instance_data);
+        vm.write("etc/hosts", "127.0.0.1 localhost\n127.0.1.1 gpu-a\n");
+        vm.write("join.py", &minified_join_script());
+        vm.write("bin/systemctl", RECORDING_PROGRAM);
+        vm.write("bin/sync", "#!/bin/sh\n");
+        vm.write("bin/journalctl", "#!/bin/sh\necho '1 INFO a: noise'; echo '2 WARN a: odd'\n");
+        vm
     }
 
     fn path(&self, path: &str) -> PathBuf {
@@ -111,12 +111,12 @@ impl Guest {
 fn largest_settings_fit_and_cannot_inject_commands() {
     let addresses =
         (1..=5).map(|number| format!("coordinator-{number}.internal.example.org:7100").into());
-    let bootstrap = FirstBootInputs { coordinator_addresses: addresses.collect(), ..bootstrap() };
+    let inputs = FirstBootInputs { coordinator_addresses: addresses.collect(), ..bootstrap() };
     let injection = "\nEND\n$(reboot) \u{2028} `x` '\n";
     let agent_toml = format!("{injection}{}", "#".repeat(AGENT_TOML_BYTES_MAX - injection.len()));
     let settings = Settings { agent_toml, ..Settings::default() };
-    let data = user_data("gpu-a", TOKEN, &bootstrap, &settings).unwrap();
-    assert_eq!(data, user_data("gpu-a", TOKEN, &bootstrap, &settings).unwrap());
+    let data = user_data("gpu-a", TOKEN, &inputs, &settings).unwrap();
+    assert_eq!(data, user_data("gpu-a", TOKEN, &inputs, &settings).unwrap());
     assert!(data.starts_with("#cloud-config\n") && data.is_ascii());
     // `END` appears only as the terminator of the three here-documents: the one in `agent_toml` is
     // escaped.
@@ -127,9 +127,9 @@ fn largest_settings_fit_and_cannot_inject_commands() {
     assert_eq!(script_settings["path"], "/boot/gpu-a/public/yard");
 
     let oversized = Settings { agent_toml: "#".repeat(USER_DATA_BYTES_MAX), ..settings.clone() };
-    let error = user_data("gpu-a", TOKEN, &bootstrap, &oversized).unwrap_err();
+    let error = user_data("gpu-a", TOKEN, &inputs, &oversized).unwrap_err();
     assert!(error.message.contains("the limit is 16384"), "{error:?}");
-    assert!(user_data("a\"\nruncmd: x", TOKEN, &bootstrap, &settings).is_err());
+    assert!(user_data("a\"\nruncmd: x", TOKEN, &inputs, &settings).is_err());
 }
 
 #[test]
@@ -153,9 +153,9 @@ fn invalid_settings_are_refused() {
 #[test]
 fn vm_rejects_a_wrong_digest_and_joins_only_once() {
     let forged_program = b"#!/bin/sh\necho forged >>\"$CALLS\"\n";
-    let guest =
+    let vm =
         Guest::new(RECORDING_PROGRAM.as_bytes(), &[forged_program, RECORDING_PROGRAM.as_bytes()]);
-    let (code, console) = guest.boot();
+    let (code, console) = vm.boot();
     assert_eq!(code, Some(0), "{console}");
     assert!(console.contains("wrong digest") && console.contains("agent: 2 WARN"), "{console}");
     assert!(!["secret", "hidden", "noise"].iter().any(|word| console.contains(word)), "{console}");
@@ -165,27 +165,27 @@ fn vm_rejects_a_wrong_digest_and_joins_only_once() {
     // The calls of one boot that installs the agent and joins, in the format of
     // `RECORDING_PROGRAM`.
     let expected_calls = format!("yard --version <\nyard agent install <\n{join_call}{start_call}");
-    assert_eq!(guest.read("calls"), expected_calls);
-    let config: toml::Table = guest.read("etc/yard/agent.toml").parse().unwrap();
+    assert_eq!(vm.read("calls"), expected_calls);
+    let config: toml::Table = vm.read("etc/yard/agent.toml").parse().unwrap();
     assert_eq!(config["address"].as_str(), Some("198.18.0.9"));
     assert_eq!(config["create_accounts"].as_bool(), Some(true));
     assert_eq!(config["labels"][0].as_str(), Some("site=Köln"));
     assert_eq!(config["power_off_command"].to_string(), r#"["systemctl", "poweroff"]"#);
     for private_file in ["etc/yard/agent.toml", "run/cloud-init/instance-data.json"] {
-        assert_eq!(guest.mode(private_file), 0o600, "{private_file}");
+        assert_eq!(vm.mode(private_file), 0o600, "{private_file}");
     }
 
     // Imitate a reboot just before the join was recorded. The HTTP server has exited, so the script
     // must reuse the downloaded program.
-    fs::remove_file(guest.path("var/lib/yard/joined")).unwrap();
-    let (code, _) = guest.boot();
+    fs::remove_file(vm.path("var/lib/yard/joined")).unwrap();
+    let (code, _) = vm.boot();
     assert_eq!(code, Some(0));
-    assert_eq!(guest.read("calls"), expected_calls.repeat(2));
+    assert_eq!(vm.read("calls"), expected_calls.repeat(2));
     // Once the VM has joined, a boot only starts the agent.
-    let (code, _) = guest.boot();
+    let (code, _) = vm.boot();
     assert_eq!(code, Some(0));
-    assert_eq!(guest.read("calls"), expected_calls.repeat(2) + start_call);
-    assert_eq!(guest.read("etc/hosts"), "127.0.0.1 localhost\n198.18.0.9 gpu-a\n");
+    assert_eq!(vm.read("calls"), expected_calls.repeat(2) + start_call);
+    assert_eq!(vm.read("etc/hosts"), "127.0.0.1 localhost\n198.18.0.9 gpu-a\n");
 }
 
 #[test]
@@ -212,32 +212,32 @@ fn a_vm_that_cannot_join_powers_off() {
     let broken_program = b"#!/bin/sh\nexit 1\n";
     // Either the download fails, or the downloaded program does not run.
     for responses in [&[][..], &[&broken_program[..]]] {
-        let guest = Guest::with_agent_toml(broken_program, responses, FAKE_POWER_OFF_TOML);
-        let (_, console) = guest.boot();
-        assert_eq!(guest.read("calls"), "off\n", "{console}");
+        let vm = Guest::with_agent_toml(broken_program, responses, FAKE_POWER_OFF_TOML);
+        let (_, console) = vm.boot();
+        assert_eq!(vm.read("calls"), "off\n", "{console}");
         assert!(console.contains("powering off: this VM has not joined"), "{console}");
     }
 }
 
 #[test]
 fn a_vm_that_has_joined_leaves_the_power_off_to_its_agent() {
-    let guest = Guest::with_agent_toml(b"", &[], FAKE_POWER_OFF_TOML);
-    guest.write("var/lib/yard/joined", "");
+    let vm = Guest::with_agent_toml(b"", &[], FAKE_POWER_OFF_TOML);
+    vm.write("var/lib/yard/joined", "");
     // Pretend that the script started long ago, so that the power-off would be due.
-    guest.write("run/yard-first-boot/started", "-1e9");
+    vm.write("run/yard-first-boot/started", "-1e9");
     // This `systemctl` fails once, which makes the script check for a power-off before it retries.
-    guest.write("bin/systemctl", "#!/bin/sh\n[ -e $CALLS ] || { : >$CALLS; exit 1; }\n");
-    let (code, console) = guest.boot();
+    vm.write("bin/systemctl", "#!/bin/sh\n[ -e $CALLS ] || { : >$CALLS; exit 1; }\n");
+    let (code, console) = vm.boot();
     assert!(console.contains("retrying"), "{console}");
-    assert_eq!((code, guest.read("calls")), (Some(0), String::new()), "{console}");
+    assert_eq!((code, vm.read("calls")), (Some(0), String::new()), "{console}");
 }
 
 #[test]
 fn an_older_agent_gets_no_setting_that_it_would_refuse() {
     let old_program = b"#!/bin/sh\necho yard 0.10.0\n";
-    let guest = Guest::new(old_program, &[old_program]);
-    let (code, console) = guest.boot();
+    let vm = Guest::new(old_program, &[old_program]);
+    let (code, console) = vm.boot();
     assert_eq!(code, Some(0), "{console}");
     assert!(console.contains("warning: yard 0.10.0 does not power off"), "{console}");
-    assert!(!guest.read("etc/yard/agent.toml").contains("power_off"));
+    assert!(!vm.read("etc/yard/agent.toml").contains("power_off"));
 }

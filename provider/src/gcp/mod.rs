@@ -95,6 +95,7 @@ impl GcpDriver {
         for _ in 0..PAGES_MAX {
             let page = self.api.get(operation, url).await?;
             let zones = page["items"].as_object().into_iter().flatten();
+            // Each zone lists its entries under the last segment of the path, such as `instances`.
             let aggregated_entries =
                 zones.flat_map(|(_, zone)| zone[base_name(path)].array_items());
             entries.extend(aggregated_entries.chain(page["items"].array_items()).cloned());

@@ -50,7 +50,8 @@ const DELETING_MARKER: &str = "deleting";
 const TAIL_BYTES_MAX: u64 = 64 * 1024;
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The machines (called VMs in names, even if they are plain processes) of one data directory.
+/// The machines of one data directory. This module calls a machine a VM even if it is a plain
+/// process.
 #[derive(Clone, Debug)]
 pub struct VmStore {
     root: PathBuf,
@@ -166,7 +167,7 @@ impl VmStore {
     }
 }
 
-/// Each method fails if a file of the machine or `/proc` cannot be accessed.
+/// Each method fails if it cannot access `/proc` or one of the machine's files.
 impl LockedVm {
     /// The machine's directory, which only the service's Unix user can enter.
     #[must_use]
@@ -192,16 +193,17 @@ impl LockedVm {
             return Ok(false);
         }
         create_directory(&self.directory)?;
-        // An interrupted call may have left a process. That process cannot be reused: if its parent
-        // died before releasing it, it exits without running its program.
+        // An interrupted call may have left a process, which cannot be reused. A new process waits
+        // for a go-ahead from its parent, and exits without running its program if the parent dies
+        // first.
         self.kill().await?;
         Ok(true)
     }
 
     /// If this is a spot machine, writes the marker that makes the exit of its process count as a
     /// spot eviction.
-    pub fn record_capacity_type(&self, capacity: Capacity) -> Result<(), ProviderError> {
-        if capacity == Capacity::Spot { self.write_file(SPOT_MARKER, b"") } else { Ok(()) }
+    pub fn record_capacity_type(&self, capacity_type: Capacity) -> Result<(), ProviderError> {
+        if capacity_type == Capacity::Spot { self.write_file(SPOT_MARKER, b"") } else { Ok(()) }
     }
 
     /// Writes a private file in the machine's directory, atomically and durably.

@@ -24,8 +24,8 @@ const CONCURRENT_FILES_MAX: usize = 4;
 /// entry.
 type VersionsByPath = BTreeMap<String, Vec<(usize, DownloadItem)>>;
 
-/// Downloads a directory into `local_directory`, which is created if necessary. Existing files with
-/// the same names are replaced.
+/// Downloads `directory`, a remote path with the nodes that have it, into `local_directory`, which
+/// is created if necessary. Existing files with the same names are replaced.
 ///
 /// # Errors
 /// If a node stops answering, the directory is too large, or the local disk cannot be written.
@@ -149,7 +149,8 @@ impl<R: RemoteDirectory> TreeWriter<'_, R> {
                 }
                 Err(DownloadError::Remote(error)) if !error.is_unreachable() => {
                     let node_suffix = node_suffix(remote, file.node);
-                    self.report.missing.push(format!("{path}{node_suffix}: {}", error.cause()));
+                    let message = format!("{path}{node_suffix}: {}", error.cause());
+                    self.report.missing.push(message);
                 }
                 Err(error) => return Err(error),
             }

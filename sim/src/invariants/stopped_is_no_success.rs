@@ -1,12 +1,13 @@
 //! When the cluster stops one rank of a gang, the others may save and exit with 0. That must not
-//! count as a successful attempt. Part of guarantee P4 (see the parent module).
+//! count as a successful attempt. Part of guarantee P4 in the parent module: an exit status is
+//! never invented.
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
 use yard_core::event::Event;
 
-/// Checks the rule against the ground truth, which lists the allocations whose ranks exited that
-/// way.
+/// Checks that no attempt succeeds if, according to the ground truth, its ranks exited only because
+/// another rank was stopped.
 #[derive(Debug, Default)]
 pub struct StoppedIsNoSuccess;
 
@@ -20,8 +21,8 @@ impl Invariant for StoppedIsNoSuccess {
         observation: &Observation<'_>,
         truth: &GroundTruth,
     ) -> Result<(), String> {
-        let Observation::CommandApplied(step) = observation else { return Ok(()) };
-        for event in &step.applied.events {
+        let Observation::CommandApplied(applied_command) = observation else { return Ok(()) };
+        for event in &applied_command.applied.events {
             if let Event::AttemptEnded { job, attempt, cause, allocation, .. } = event
                 && cause.is_success()
                 && truth.exited_after_peer_stopped.contains(allocation)

@@ -1,7 +1,9 @@
 //! The cluster time keeps pace with true time (the simulator's own clock) while a majority of the
-//! coordinators is up, even in an idle cluster and across leader changes, because each coordinator
-//! advances it. Small losses do not accumulate either: the total lag is at most the time lost
-//! without a majority, plus a constant. Part of guarantee P8 (see the parent module).
+//! coordinators is up. This holds even in an idle cluster and across leader changes, because every
+//! coordinator keeps counting the cluster time. Time is *lost* when the cluster time falls further
+//! behind. Small losses must not accumulate either: the total lag is at most the time lost without
+//! a majority, plus a constant. Part of guarantee P8 in the parent module, which covers faulty
+//! disks and clocks.
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;

@@ -56,6 +56,7 @@ impl CgroupSupport {
                 cgroups.filter_map(read_limit).filter(|bytes| *bytes <= NODE_CAPACITY_BYTES_MAX);
             limits.fold(0, u64::saturating_add)
         });
+        // Only one of the two hierarchies has the memory controller, so the other's sum is 0.
         sums_by_hierarchy.max().unwrap_or(0)
     }
 }
@@ -145,6 +146,7 @@ mod tests {
         }
         let counters = support.cgroup_named("57-0").oom_counters();
         assert_eq!(counters, OomCounters { kill_count: 2, limit_hit_count: 3 });
+        // An entry that is not a directory must not be counted, even if it links to a cgroup.
         std::os::unix::fs::symlink("57-0", directory.path().join("no-directory")).unwrap();
         assert_eq!(support.granted_memory_bytes(), 5_096);
     }

@@ -1,5 +1,5 @@
-//! `yard report NAME=VALUE`: writes one line to the job's metrics socket. Like [`super::call`], it
-//! uses only the standard library.
+//! `yard report NAME=VALUE`: writes one line to the job's metrics socket. This file is also
+//! compiled into the standalone helper program (`main.rs`), so it uses only the standard library.
 
 use super::call::{ReportError, connect};
 use std::io::{self, Read, Write};

@@ -18,7 +18,8 @@ const MINOR_VERSIONS: RangeInclusive<u32> = 7..=20;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Python {
     pub(super) path: PathBuf,
-    /// The version and build as the interpreter reports them. Another build gets another cache key.
+    /// The version and build as the interpreter reports them, so that different builds get
+    /// different cache keys.
     pub(super) version: String,
 }
 
@@ -32,13 +33,13 @@ pub(super) struct VersionRequest {
 }
 
 impl VersionRequest {
-    /// Reads the request from `UV_PYTHON`, else from the nearest `.python-version` in the job's
-    /// code.
+    /// Reads the pinned version from `UV_PYTHON` in the job's environment, else from the nearest
+    /// `.python-version` in the job's code. The allowed range is the project's `requires-python`.
     pub(super) fn read(
         packages: &RequestedPackages,
-        variables: &Variables,
+        job_env: &Variables,
     ) -> Result<VersionRequest, PackageFailure> {
-        let mut pin_and_source = variables.get("UV_PYTHON").map(|pin| (pin.clone(), "UV_PYTHON"));
+        let mut pin_and_source = job_env.get("UV_PYTHON").map(|pin| (pin.clone(), "UV_PYTHON"));
         let candidates =
             packages.working_directory.ancestors().map(|directory| directory.join(VERSION_FILE));
         let version_file = candidates

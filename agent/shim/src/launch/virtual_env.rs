@@ -11,8 +11,9 @@ use yard_core::launch::Variable;
 const VIRTUAL_ENV_VARIABLE_NAMES: [&str; 2] = ["VIRTUAL_ENV", "CONDA_PREFIX"];
 
 /// Activates the virtual environments that were active at submission: prepends their `bin`
-/// directories to `PATH`, unless the job sets `PATH` itself. `to_shim_path` maps a path of the job
-/// to the shim's path for it, or to `None` if only the job sees it.
+/// directories to `PATH`, unless the job sets `PATH` itself. `to_shim_path` translates a path as
+/// the job sees it into one that the shim can access. It returns `None` if the shim cannot see that
+/// file.
 pub(super) fn activate_submitted(
     job_env: &[Variable],
     to_shim_path: impl Fn(&Path) -> Option<PathBuf>,
@@ -31,8 +32,8 @@ pub(super) fn activate_submitted(
 
 /// Activates the virtual environment that the node prepared for the job.
 pub(super) fn activate_prepared(activation: &Activation, variables: &mut Variables) {
-    // Remove the variables of other Python installations, whose modules would keep this one from
-    // starting.
+    // Remove the variables of other Python installations, whose modules would keep the prepared
+    // environment's Python from starting.
     for name in VIRTUAL_ENV_VARIABLE_NAMES.into_iter().chain(["PYTHONHOME"]) {
         variables.remove(name);
     }

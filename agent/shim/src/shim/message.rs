@@ -26,8 +26,8 @@ pub enum ToShim {
     /// The agent has made this many task exits durable.
     #[n(4)]
     ExitsSaved(#[n(0)] u32),
-    /// The lease was regained, or one of its deadlines became earlier. Also sent whenever an agent
-    /// connects.
+    /// The shim must read the lease again: the node has a lease again after losing it, or one of
+    /// the lease's deadlines became earlier. Also sent whenever an agent connects.
     #[n(5)]
     LeaseChanged,
     /// Exit. Ignored until all processes have been reaped.
@@ -44,7 +44,7 @@ pub enum ToShim {
     /// clock, at which the stop signal is sent at the latest.
     #[n(9)]
     CheckpointBeforeStop(#[n(0)] ExitCause, #[n(1)] u64),
-    /// The checkpoint with this number has been published: the coordinators have committed it.
+    /// The coordinators have committed the report of the checkpoint with this number.
     #[n(10)]
     CheckpointPublished(#[n(0)] u64),
     /// Allows a trial or a batch worker to continue.
@@ -134,7 +134,7 @@ pub struct ShimState {
 /// How a task exited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct TaskExit {
-    /// The exit cause.
+    /// The exit code or signal, or another cause of the exit.
     #[n(0)]
     pub status: ExitCause,
     /// Whether a stop had been requested.
@@ -210,7 +210,7 @@ pub enum ExecReply {
     /// The process ids of the assignment.
     #[n(3)]
     ProcessIds(#[n(0)] Vec<i32>),
-    /// A checkpoint was requested from this many main processes.
+    /// A checkpoint was requested from this many processes: the ranks, or their launcher.
     #[n(4)]
     CheckpointRequested(#[n(0)] u32),
 }

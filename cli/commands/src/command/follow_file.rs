@@ -22,7 +22,8 @@ const ALL_LINES: usize = usize::MAX;
 /// Follows a job's file until its task finishes, or a volume's file until the user interrupts.
 pub(super) async fn follow(session: &Session, args: &FilesFollowArgs) -> Result<u8, Failure> {
     let scope = args.spot.to_file_scope();
-    let remote_file = Place::read_all(&args.place)?.find(session, &scope).await?;
+    let location = Place::read_all(&args.place)?;
+    let remote_file = location.find(session, &scope).await?;
     let mut follower =
         FileFollower { session, writer: OutputWriter::open()?, has_noted_missing_file: false };
     let is_job_file = remote_file.volume.is_empty();
@@ -128,11 +129,11 @@ impl FileFollower<'_> {
         if !remote_file.volume.is_empty() {
             return Ok(true);
         }
-        let task_run =
+        let task_status =
             read_task_status(self.session, remote_file.job_id, remote_file.task).await?.run;
         let is_active =
-            matches!(task_run.state(), v1::TaskState::Preparing | v1::TaskState::Running);
-        Ok(task_run.attempt == remote_file.attempt && is_active)
+            matches!(task_status.state(), v1::TaskState::Preparing | v1::TaskState::Running);
+        Ok(task_status.attempt == remote_file.attempt && is_active)
     }
 
     /// Follows one file to its end. Fails with `exit::NOT_FOUND` if the file does not exist.

@@ -56,6 +56,7 @@ fn resolve_time_of_day(
     match day {
         Day::Today => at_clock_time(now.date()),
         Day::Tomorrow => at_clock_time(now.date().tomorrow().ok()?),
+        // No day was given: today, or tomorrow if the time has passed.
         Day::Next => upcoming_instants.next(),
         Day::Weekday(weekday) => upcoming_instants.find(|instant| {
             usize::try_from(instant.weekday().to_monday_zero_offset()) == Ok(weekday)
@@ -80,8 +81,8 @@ pub(super) fn format_wall_ms(wall_ms: u64) -> String {
     local_time.strftime("%a %F %H:%M %Z").to_string()
 }
 
-fn timestamp_from_ms(wall_ms: u64) -> Option<Timestamp> {
-    Timestamp::from_millisecond(wall_ms.try_into().ok()?).ok()
+fn timestamp_from_ms(epoch_ms: u64) -> Option<Timestamp> {
+    Timestamp::from_millisecond(epoch_ms.try_into().ok()?).ok()
 }
 
 #[cfg(test)]

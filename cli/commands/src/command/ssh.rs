@@ -38,7 +38,8 @@ pub(super) async fn ssh(
     let target = resolve_rank(session, job, args.rank, /* attempt */ None).await?;
     wait_until_running_or_finished(session, target.job_id).await?;
     let login = args.login.as_deref().unwrap_or_default();
-    let arguments = ["/bin/sh", "-c", SSHD_SCRIPT, "yard-ssh", login];
+    let script_name = "yard-ssh";
+    let arguments = ["/bin/sh", "-c", SSHD_SCRIPT, script_name, login];
     let command = arguments.map(String::from).into_iter().chain(keys).collect();
     let uses_pty = false;
     run_exec_session(&session.client, target, command, uses_pty).await

@@ -2,7 +2,8 @@
 //!
 //! The released keys use `shares` for assignments, `granted` for scheduled, `silent` for stalled,
 //! `unheard` for unreachable, and `late` for logs whose export is delayed. `Plan` is the output of
-//! `yard plan`, not the scheduler's plan, and `progress` is the status of an unfinished attempt.
+//! `yard plan`, not the scheduler's plan, and `progress` is the status of an unfinished attempt. A
+//! field "for people" holds human-readable text.
 
 use super::{
     Cause, Checkpoint, LateOutput, Mount, PreparingStep, Stamp, StuckProcesses, convert_all,

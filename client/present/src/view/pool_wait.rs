@@ -2,6 +2,14 @@
 //!
 //! `PoolWait::machines` is a count whose meaning depends on the kind of wait: the VMs that the job
 //! waits for or needs, those that the pool has, or those that failed in a row.
+//!
+//! Some kinds have terse names in the API:
+//!
+//! - `Machines`: VMs are being created for the job.
+//! - `Measuring`: the pool first starts one VM, to measure the resources of its shape.
+//! - `Paused`: the pool's circuit breaker is open.
+//! - `Undescribed`: the provider has not reported the resources of the shape.
+//! - `Unfit`: the job does not fit the shape.
 
 use super::constraint::{
     format_cpus, format_disk, format_gpus, format_memory, format_nodes, relative_time,
@@ -211,6 +219,7 @@ fn suggested_fix(wait: &v1::PoolWait) -> Option<String> {
 fn compare_request_with_shape(misfit: &v1::ShapeMisfit) -> String {
     let requested = misfit.requested.unwrap_or_default();
     let offered = misfit.offers.unwrap_or_default();
+    // The resources were either measured on a VM, or estimated from its shape.
     let verb = if misfit.measured { "offers" } else { "has" };
     let compare = |requested: String, offered: String| {
         format!("it needs {requested} per node, and a VM {verb} {offered}")
@@ -235,6 +244,7 @@ fn compare_request_with_shape(misfit: &v1::ShapeMisfit) -> String {
         v1::Unfit::GpuKind | v1::Unfit::GpusEver => compare(requested_gpus, offered_gpus),
         v1::Unfit::Label => format!("its VMs lack the label {}", misfit.missing),
         v1::Unfit::Incapable => format!("its VMs lack the capability {}", misfit.missing),
+        // In a new VM, `Lacks` stands for an unreachable volume.
         v1::Unfit::Lacks => "a volume of the job is unavailable on its VMs".into(),
         v1::Unfit::NotNamed => "the job names other nodes in place.only_nodes".into(),
         _ => "its VMs do not match the job's constraints".into(),

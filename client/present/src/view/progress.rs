@@ -10,9 +10,9 @@ use yard_proto::v1::{BatchStatus, GetJobResponse};
 /// One line that counts the trials of a search or the items of a batch scoring job; `None` for
 /// other jobs.
 #[must_use]
-pub fn summary(details: &GetJobResponse) -> Option<String> {
-    let job = details.job.as_ref()?;
-    if let Some(status) = &details.search {
+pub fn summary(response: &GetJobResponse) -> Option<String> {
+    let job = response.job.as_ref()?;
+    if let Some(status) = &response.search {
         return Some(search::trial_counts(job, status));
     }
     let BatchStatus {
@@ -21,7 +21,7 @@ pub fn summary(details: &GetJobResponse) -> Option<String> {
         failed: failed_count,
         items_per_second,
         merged: is_merged,
-    } = details.batch?;
+    } = response.batch?;
     if item_count == 0 {
         return Some("the items have not been listed".into());
     }
@@ -30,7 +30,7 @@ pub fn summary(details: &GetJobResponse) -> Option<String> {
     parts.extend((failed_count > 0).then(|| format!("{failed_count} failed")));
     parts.extend((done_count > 0).then(|| format!("{} items/s", format_number(items_per_second))));
     parts.extend(
-        remaining_ms(details).map(|time_left_ms| format!("{} left", text::duration(time_left_ms))),
+        remaining_ms(response).map(|time_left_ms| format!("{} left", text::duration(time_left_ms))),
     );
     parts.extend(
         (done_count == item_count && !is_merged && job.ended.is_none()).then(|| "merging".into()),
@@ -40,25 +40,26 @@ pub fn summary(details: &GetJobResponse) -> Option<String> {
 
 /// A line that names the best trial or the file of merged results; `None` if neither exists yet.
 #[must_use]
-pub fn result_line(details: &GetJobResponse) -> Option<String> {
-    let merged_batch = details.batch.filter(|batch| batch.merged);
+pub fn result_line(response: &GetJobResponse) -> Option<String> {
+    let merged_status = response.batch.filter(|status| status.merged);
     let results_line =
-        merged_batch.map(|_| format!("results: {}", batch_output_path(details, "results.jsonl")));
-    results_line.or_else(|| search::best_line(details.search.as_ref()?))
+        merged_status.map(|_| format!("results: {}", batch_output_path(response, "results.jsonl")));
+    results_line.or_else(|| search::best_line(response.search.as_ref()?))
 }
 
 /// The warnings of a search (failed or suspicious trials), or those of a batch scoring job (failed
 /// items, failed workers and unmerged results).
 #[must_use]
-pub fn warnings(details: &GetJobResponse) -> Vec<String> {
-    let Some(job) = &details.job else { return Vec::new() };
-    let Some(batch) = details.batch else {
-        let trial_warnings = details.search.iter().flat_map(|status| search::warnings(job, status));
-        return trial_warnings.chain(failure_limit_warning(details)).collect();
+pub fn warnings(response: &GetJobResponse) -> Vec<String> {
+    let Some(job) = &response.job else { return Vec::new() };
+    let Some(batch) = response.batch else {
+        let trial_warnings =
+            response.search.iter().flat_map(|status| search::warnings(job, status));
+        return trial_warnings.chain(failure_limit_warning(response)).collect();
     };
     let failed_worker_count = job.counts.map_or(0, |counts| counts.failed);
     let failure_location = if batch.merged {
-        batch_output_path(details, "failed.jsonl")
+        batch_output_path(response, "failed.jsonl")
     } else {
         "the workers' logs".into()
     };
@@ -76,7 +77,7 @@ pub fn warnings(details: &GetJobResponse) -> Vec<String> {
         (job.ended.is_some() && !batch.merged && batch.done > 0).then(|| {
             format!(
                 "the results were not merged; finished batches are in {}",
-                batch_output_path(details, &format!(".yard-{}", job.id))
+                batch_output_path(response, &format!(".yard-{}", job.id))
             )
         }),
     ];
@@ -84,12 +85,12 @@ pub fn warnings(details: &GetJobResponse) -> Vec<String> {
 }
 
 /// The `search` or `batch` section of `yard show`; empty for other jobs.
-pub(super) fn describe(details: &GetJobResponse) -> String {
-    let mut lines = Vec::from_iter(summary(details).into_iter().chain(result_line(details)));
-    let title = if let Some(status) = &details.search {
+pub(super) fn describe(response: &GetJobResponse) -> String {
+    let mut lines = Vec::from_iter(summary(response).into_iter().chain(result_line(response)));
+    let title = if let Some(status) = &response.search {
         lines.extend(search::leaderboard(status).lines().map(String::from));
         "search"
-    } else if details.batch.is_some() {
+    } else if response.batch.is_some() {
         "batch"
     } else {
         return String::new();
@@ -97,27 +98,28 @@ pub(super) fn describe(details: &GetJobResponse) -> String {
     text::sanitize(&format!("{title}\n  {}\n", lines.join("\n  ")))
 }
 
-fn failure_limit_warning(details: &GetJobResponse) -> Option<String> {
-    details.search.as_ref()?;
-    let failed_trial_count = details.job.as_ref()?.counts?.failed;
-    let limit = JobSpec::from_json(&details.spec).ok()?.search.as_ref()?.max_failures?.get();
+fn failure_limit_warning(response: &GetJobResponse) -> Option<String> {
+    response.search.as_ref()?;
+    let failed_trial_count = response.job.as_ref()?.counts?.failed;
+    let limit = JobSpec::from_json(&response.spec).ok()?.search.as_ref()?.max_failures?.get();
     (failed_trial_count >= limit)
         .then(|| format!("search.max_failures ({limit}) is reached, so no more trials start"))
 }
 
 /// The estimated time until a batch scoring job has scored all items; `None` unless it is running.
-pub(crate) fn remaining_ms(details: &GetJobResponse) -> Option<u64> {
+pub(crate) fn remaining_ms(response: &GetJobResponse) -> Option<u64> {
     let batch =
-        details.batch.filter(|batch| batch.items_per_second > 0.0 && batch.done < batch.items)?;
+        response.batch.filter(|batch| batch.items_per_second > 0.0 && batch.done < batch.items)?;
     let seconds = f64::from(batch.items - batch.done) / batch.items_per_second;
-    (details.job.as_ref()?.allocations > 0).then_some((seconds * 1_000.0) as u64)
+    let is_running = response.job.as_ref()?.allocations > 0;
+    is_running.then_some((seconds * 1_000.0) as u64)
 }
 
 /// The path of the file `name` in the output directory of a batch scoring job.
-fn batch_output_path(details: &GetJobResponse, name: &str) -> String {
-    let batch = JobSpec::from_json(&details.spec).ok().and_then(|spec| spec.batch.clone());
-    let Some(batch) = batch else { return name.into() };
-    format!("{}/{name}", batch.output.as_str().trim_end_matches('/'))
+fn batch_output_path(response: &GetJobResponse, name: &str) -> String {
+    let batch_spec = JobSpec::from_json(&response.spec).ok().and_then(|spec| spec.batch.clone());
+    let Some(batch_spec) = batch_spec else { return name.into() };
+    format!("{}/{name}", batch_spec.output.as_str().trim_end_matches('/'))
 }
 
 // Former names, which released programs use.

@@ -42,7 +42,8 @@ impl LogStore {
         bytes_max: usize,
     ) -> Result<Vec<RaftEntry>, io::Error> {
         let start_index = index_to_ours(start);
-        // The same conversion as `index_to_ours`, but saturating, because `end` may be `u64::MAX`.
+        // Our log indexes start at 1, and openraft's at 0. Add 1 as `index_from_raft` does, but
+        // saturate, because `end` may be `u64::MAX`.
         let end_index = LogIndex(end.saturating_add(1));
         let read_result = self.log.read(start_index, end_index, bytes_max).await;
         let entries = read_result.map_err(|error| self.record_fatal_error(error))?;

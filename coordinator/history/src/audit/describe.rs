@@ -24,7 +24,8 @@ pub fn build_audit_record(
     command: &Command,
     reply: &Result<Reply, Rejection>,
 ) -> Option<AuditRecord> {
-    let is_level_raise = matches!(command, Command::Cluster(ClusterCommand::RaiseFeatureLevel(_)));
+    let raises_feature_level =
+        matches!(command, Command::Cluster(ClusterCommand::RaiseFeatureLevel(_)));
     let user_name = match (envelope.actor, reply) {
         (Actor::User(_), _) => state.name_of_actor(envelope.actor),
         // A bearer is a caller that has only a token. If the token signed a user in, name that
@@ -35,7 +36,9 @@ pub fn build_audit_record(
         (Actor::Bearer, _) => "(token)".into(),
         // The leader proposes a raise of the feature level on behalf of an administrator, whom the
         // Raft log does not name.
-        (Actor::Leader, _) if is_level_raise && envelope.request_id.is_some() => "(admin)".into(),
+        (Actor::Leader, _) if raises_feature_level && envelope.request_id.is_some() => {
+            "(admin)".into()
+        }
         (Actor::Leader | Actor::Node(_), _) => return None,
     };
     let record = match command {
@@ -118,6 +121,7 @@ fn describe_job_command(command: &JobCommand, reply: Option<&Reply>) -> AuditRec
             Interaction::Forward(port) => job_record("forward", job, &format!("port: {port}")),
             Interaction::Checkpoint => job_record("checkpoint", job, ""),
         },
+        // This command assigns sampled parameters to the trials of a search.
         JobCommand::AdvanceSearch { job, .. } => job_record("sample", job, ""),
         JobCommand::Remove(job) => job_record("remove", job, ""),
     }
@@ -149,11 +153,11 @@ fn describe_portal_command(
     reply: Option<&Reply>,
 ) -> Option<AuditRecord> {
     match command {
-        PortalCommand::SignIn(user) => {
+        PortalCommand::SignIn(sign_in) => {
             let detail = format!(
                 "{}; {}",
-                user.subject,
-                roles_detail(state, &user.grants, user.unix_login.as_deref())
+                sign_in.subject,
+                roles_detail(state, &sign_in.grants, sign_in.unix_login.as_deref())
             );
             // Prefer the user's name in the state: the name from the identity provider may be that
             // of another user of the cluster.
@@ -161,10 +165,10 @@ fn describe_portal_command(
                 Some(Reply::LoggedIn(id)) if state.principals.get(*id).is_some() => {
                     &*state.principals[*id].name
                 }
-                _ => &user.name,
+                _ => &sign_in.name,
             };
             let link_suffix =
-                user.link_token.as_ref().map(|token| format!("; linked by token {}", token.id));
+                sign_in.link_token.as_ref().map(|token| format!("; linked by token {}", token.id));
             Some(audit_record(
                 "sign-in",
                 &format!("user {name}"),

@@ -88,13 +88,13 @@ impl Api {
         check_exec_start(&start)?;
         let target = self.resolve_session_target(caller, start.place.as_ref()).await?;
         self.audit_session(caller, target.job, target.task, Interaction::Exec).await?;
-        let session_request = ExecWant {
+        let exec_request = ExecWant {
             assignment: Some(target.assignment),
             local_rank: target.local_rank,
             start: Some(start),
         };
         let agent_inputs = inputs.scan((), |(), input| ready(wrap_exec_input(input)));
-        let agent_request = member_data::What::Exec(session_request);
+        let agent_request = member_data::What::Exec(exec_request);
         let agent_stream = self.open_session(caller, &target, agent_request, agent_inputs).await?;
         let node_name = target.node_name;
         let job = target.job;
@@ -124,14 +124,14 @@ impl Api {
         let port = port.ok_or_else(|| Refusal::invalid("start.port", "must be from 1 to 65535"))?;
         let target = self.resolve_session_target(caller, start.place.as_ref()).await?;
         self.audit_session(caller, target.job, target.task, Interaction::Forward(port)).await?;
-        let session_request = ForwardWant {
+        let forward_request = ForwardWant {
             assignment: Some(target.assignment),
             port: u32::from(port),
             probe: start.probe,
             wait_ms: start.wait_ms,
         };
         let agent_inputs = inputs.scan((), |(), input| ready(wrap_forward_input(input)));
-        let agent_request = member_data::What::Forward(session_request);
+        let agent_request = member_data::What::Forward(forward_request);
         let agent_stream = self.open_session(caller, &target, agent_request, agent_inputs).await?;
         let node_name = target.node_name;
         let job = target.job;
@@ -168,36 +168,37 @@ impl Api {
             .await?)
     }
 
-    /// Locates the rank that `rank_address` names, if the caller may open a session in its job.
+    /// Locates `requested_rank`, if the caller may open a session in its job.
     async fn resolve_session_target(
         &self,
         caller: &ApiCaller,
-        rank_address: Option<&v1::RankPlace>,
+        requested_rank: Option<&v1::RankPlace>,
     ) -> Result<SessionTarget, Refusal> {
-        let rank_address =
-            rank_address.ok_or_else(|| Refusal::invalid("start.place", "the field is required"))?;
+        let requested_rank = requested_rank
+            .ok_or_else(|| Refusal::invalid("start.place", "the field is required"))?;
         let view = self.view(caller, None).await?;
-        let (id, _) = view.job(rank_address.job_id)?;
+        let (id, _) = view.job(requested_rank.job_id)?;
         let job = view.authorize_session(id)?;
-        let task = task_position(job, rank_address.task, rank_address.task_index)?;
+        // `task_index` is the older form of `task`, and applies only if `task` is absent.
+        let task = task_position(job, requested_rank.task, requested_rank.task_index)?;
         let location =
-            self.locate_attempt(&view, id, job, task, AttemptNumber(rank_address.attempt))?;
+            self.locate_attempt(&view, id, job, task, AttemptNumber(requested_rank.attempt))?;
         let contains_rank = |first_rank: u32, rank_count: u32| {
-            (first_rank..first_rank.saturating_add(rank_count)).contains(&rank_address.rank)
+            (first_rank..first_rank.saturating_add(rank_count)).contains(&requested_rank.rank)
         };
         let assignment_location = location
             .assignments
             .iter()
             .find(|candidate| contains_rank(candidate.first_rank, candidate.rank_count));
         let assignment_location =
-            assignment_location.ok_or_else(|| Refusal::not_found("rank", rank_address.rank))?;
+            assignment_location.ok_or_else(|| Refusal::not_found("rank", requested_rank.rank))?;
         Ok(SessionTarget {
             job: id,
             task,
             node: assignment_location.node,
             node_name: node_display_name(&view.state, assignment_location.node),
             assignment: assignment_location.assignment,
-            local_rank: rank_address.rank - assignment_location.first_rank,
+            local_rank: requested_rank.rank - assignment_location.first_rank,
         })
     }
 
@@ -219,7 +220,8 @@ impl Api {
 }
 
 impl View {
-    /// Returns the job, if the user may open a session in it.
+    /// Returns the job, if the user may open a session in it: as its owner, or as an admin of its
+    /// workspace.
     pub(crate) fn authorize_session(&self, id: JobId) -> Result<&Job, Refusal> {
         let (_, job) = self.job(id.0)?;
         if self.has_role_for_job(job, Role::Admin) {
@@ -249,16 +251,17 @@ pub(crate) async fn receive_first_message<T>(inputs: &mut Streaming<T>) -> Resul
 }
 
 fn check_exec_start(start: &v1::ExecStart) -> Result<(), Refusal> {
-    let args_bytes: usize = start.words.iter().map(String::len).sum();
-    if start.words.len() > EXEC_ARGUMENTS_MAX || args_bytes > EXEC_ARGS_BYTES_MAX {
+    let arguments = &start.words;
+    let args_bytes: usize = arguments.iter().map(String::len).sum();
+    if arguments.len() > EXEC_ARGUMENTS_MAX || args_bytes > EXEC_ARGS_BYTES_MAX {
         let problem = format!(
             "the command has {} arguments and {args_bytes} bytes; the limits are \
              {EXEC_ARGUMENTS_MAX} arguments and {EXEC_ARGS_BYTES_MAX} bytes",
-            start.words.len()
+            arguments.len()
         );
         return Err(Refusal::invalid("start.words", &problem));
     }
-    if start.words.iter().any(|argument| argument.contains('\0')) {
+    if arguments.iter().any(|argument| argument.contains('\0')) {
         return Err(Refusal::invalid("start.words", "an argument contains a NUL byte"));
     }
     let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"-+._".contains(&byte);

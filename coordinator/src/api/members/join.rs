@@ -101,7 +101,7 @@ impl Api {
         request_id: &[u8],
         key_sha256: &[u8; 32],
     ) -> Result<(), Refusal> {
-        let state = self.fresh_state(LogIndex(0)).await?;
+        let state = self.fresh_state(/* min_index */ LogIndex(0)).await?;
         if state
             .coordinator_joined_with(presented_token.id, &presented_token.secret_sha256, key_sha256)
             .is_some()
@@ -117,9 +117,8 @@ impl Api {
         member: MemberId,
         csr: &[u8],
     ) -> Result<internal::MemberCertificate, Refusal> {
-        let address =
-            self.address_of(member).ok_or_else(|| Refusal::not_found("member", member))?;
-        let host_names = crate::data_dir::host_of(&address.address).into_iter().collect::<Vec<_>>();
+        let entry = self.address_of(member).ok_or_else(|| Refusal::not_found("member", member))?;
+        let host_names = crate::data_dir::host_of(&entry.address).into_iter().collect::<Vec<_>>();
         let issued_certificate =
             self.issue_certificate(csr, Principal::Member(member), &host_names)?;
         self.member_certificate_response(issued_certificate)
@@ -130,7 +129,8 @@ impl Api {
         issued_certificate: IssuedCertificate,
     ) -> Result<internal::MemberCertificate, Refusal> {
         let expires_wall_ms = issued_certificate.peer.not_after_wall_ms;
-        // The trust roots are in this order: coordinators, nodes, users.
+        // An agent's response has the same contents, with all trust roots in one list. Split that
+        // list, whose order is: coordinators, nodes, users.
         let certificate = self.agent_certificate_response(issued_certificate)?;
         let mut trust_roots = certificate.trust_der.into_iter().map(|der| vec![der]);
         let mut next_root = || trust_roots.next().unwrap_or_default();

@@ -94,8 +94,8 @@ impl Api {
         Ok(v1::LatestSamplesResponse { samples, missing_nodes, more: is_truncated })
     }
 
-    /// How long each rank of an attempt has been stalled. Omits the ranks of nodes that do not
-    /// answer within a short timeout.
+    /// How long each rank of an attempt has been stalled (*silent*, in the API). Omits the ranks of
+    /// nodes that do not answer within a short timeout.
     pub(crate) async fn fetch_rank_stall_times(
         &self,
         state: &State,
@@ -172,8 +172,8 @@ pub(crate) async fn fetch_gpu_utilization(
     let answers: Vec<_> = answers.buffer_unordered(CONCURRENT_REQUESTS_MAX).collect().await;
     let mut percents_by_allocation: BTreeMap<u64, Vec<u32>> = BTreeMap::new();
     for sample in answers.into_iter().flatten().flatten() {
-        if let Some((assignment_id, percent)) = sample.assignment.zip(sample.gpu_busy_percent) {
-            percents_by_allocation.entry(assignment_id.allocation_id).or_default().push(percent);
+        if let Some((reference, percent)) = sample.assignment.zip(sample.gpu_busy_percent) {
+            percents_by_allocation.entry(reference.allocation_id).or_default().push(percent);
         }
     }
     let highest_percent = |id: &AllocationId| {
@@ -196,8 +196,8 @@ impl SampleRequests {
                 continue;
             }
             self.assignment_count += 1;
-            let assignment_id = assignment_ref(id, allocation.job, assignment);
-            self.assignments_by_node.entry(assignment.node).or_default().push(assignment_id);
+            let reference = assignment_ref(id, allocation.job, assignment);
+            self.assignments_by_node.entry(assignment.node).or_default().push(reference);
         }
     }
 }
@@ -205,10 +205,10 @@ impl SampleRequests {
 /// Converts a sample to its API message. Returns `None` if the allocation no longer exists, or has
 /// no such assignment on `node`.
 fn sample_message(view: &View, node: NodeId, sample: &AssignmentSample) -> Option<v1::Sample> {
-    let assignment_id = sample.assignment?;
-    let allocation = view.state.allocations.get(AllocationId(assignment_id.allocation_id))?;
+    let reference = sample.assignment?;
+    let allocation = view.state.allocations.get(AllocationId(reference.allocation_id))?;
     let is_sampled = |assignment: &&Assignment| {
-        assignment.node == node && u32::from(assignment.group_index) == assignment_id.group
+        assignment.node == node && u32::from(assignment.group_index) == reference.group
     };
     let assignment = allocation.assignments.iter().find(is_sampled)?;
     let job = view.state.jobs.get(allocation.job)?;
@@ -218,8 +218,8 @@ fn sample_message(view: &View, node: NodeId, sample: &AssignmentSample) -> Optio
         job_id: allocation.job.0,
         job_name: job.compiled.name.to_string(),
         owner: owner.map_or(String::new(), |owner| owner.name.to_string()),
-        task_index: TaskIndices::for_job(&job.compiled).to_user_index(assignment_id.task_index),
-        attempt: assignment_id.attempt,
+        task_index: TaskIndices::for_job(&job.compiled).to_user_index(reference.task_index),
+        attempt: reference.attempt,
         node: node_display_name(&view.state, node),
         ranks: group.ranks_per_node,
         age_ms: sample.age_ms,

@@ -84,10 +84,11 @@ impl Api {
         &self,
         issued_certificate: IssuedCertificate,
     ) -> Result<internal::AgentCertificate, Refusal> {
+        let subject = &issued_certificate.peer;
         Ok(internal::AgentCertificate {
             chain_der: vec![issued_certificate.certificate.into()],
             trust_der: self.trust_roots_der()?,
-            expires_wall_ms: issued_certificate.peer.not_after_wall_ms,
+            expires_wall_ms: subject.not_after_wall_ms,
         })
     }
 
@@ -97,11 +98,12 @@ impl Api {
         issued_certificate: IssuedCertificate,
         name: String,
     ) -> Result<v1::CertificateResponse, Refusal> {
+        let subject = &issued_certificate.peer;
         Ok(v1::CertificateResponse {
             chain_der: vec![issued_certificate.certificate.into()],
             trust_der: self.trust_roots_der()?,
-            expires_wall_ms: issued_certificate.peer.not_after_wall_ms,
-            principal: issued_certificate.peer.principal.uri(self.cluster),
+            expires_wall_ms: subject.not_after_wall_ms,
+            principal: subject.principal.uri(self.cluster),
             name,
             cluster_id: convert::cluster_id_bytes(self.cluster),
         })
@@ -154,23 +156,21 @@ impl Api {
         request_id: &[u8],
     ) -> Result<(), Refusal> {
         let parsed_request_id = convert::request_id(request_id)?;
-        let state = self.fresh_state(LogIndex(0)).await?;
+        let state = self.fresh_state(/* min_index */ LogIndex(0)).await?;
         let stored_token = state.tokens.get(&presented_token.id);
         let is_valid =
             stored_token.is_some_and(|token| token.matches_secret(&presented_token.secret_sha256));
-        if is_valid || state.dedup.get(Actor::Bearer, parsed_request_id).is_some() {
-            Ok(())
-        } else {
-            Err(invalid_token_error())
-        }
+        let is_retry = || state.dedup.get(Actor::Bearer, parsed_request_id).is_some();
+        if is_valid || is_retry() { Ok(()) } else { Err(invalid_token_error()) }
     }
 }
 
 /// Binds the request id of a token-authenticated call to the public key in its CSR.
 ///
 /// A retry gets the original reply, and with it a certificate. With this binding, a retry with
-/// another key is a new request, which fails because the token is consumed. Below the feature level
-/// `USER_QUOTAS`, the id is returned unchanged, since older agents generate a new key for each try.
+/// another key is a new request, which fails because the token is consumed. Older agents generate a
+/// new key for each try. So the id is returned unchanged until the cluster reaches the feature
+/// level that introduced the binding, `USER_QUOTAS`.
 pub(crate) fn key_bound_request_id(
     state: &State,
     request_id: &bytes::Bytes,

@@ -21,7 +21,7 @@ fn a_machine_boots_works_drains_and_is_deleted_with_its_node() {
     cloud.cluster.report_observation(id, Observation::Created);
     assert_eq!(desired_action_text(&cloud), "Watch(reachable: false)");
     cloud.cluster.advance_time(1_000);
-    let node = cloud.cluster.boot_machine(id, 2);
+    let node = cloud.cluster.boot_machine(id, /* gpu_count */ 2);
     assert_eq!(desired_action_text(&cloud), "Watch(reachable: true)");
     cloud.cluster.advance_time(2_000);
     let job = cloud.cluster.submit(single_task_job());
@@ -39,7 +39,7 @@ fn a_machine_boots_works_drains_and_is_deleted_with_its_node() {
             .apply_refused_with_message(Command::Provision(delete_idle_command(id)))
             .contains("the only copy")
     );
-    cloud.cluster.report_evacuation(id, None);
+    cloud.cluster.report_evacuation(id, /* unsaved_data */ None);
     cloud.cluster.apply_provision_command(delete_idle_command(id));
     assert_eq!(desired_action_text(&cloud), "Delete(boot_log: false)");
     cloud.cluster.advance_time(8_000);
@@ -93,7 +93,7 @@ fn a_join_token_is_valid_only_for_its_machine_and_until_the_agent_connects() {
         "a retried join gets the same reply"
     );
     assert_eq!(cloud.machine(id).ready_at_ms, None);
-    cloud.cluster.boot_machine(id, 2);
+    cloud.cluster.boot_machine(id, /* gpu_count */ 2);
     assert_eq!(cloud.cluster.apply_refused(Actor::Bearer, join), Rejection::BadToken);
     cloud.cluster.apply_provision_command(delete_idle_command(other_machine));
     assert_eq!(
@@ -137,7 +137,7 @@ fn only_the_evacuation_report_for_the_current_drain_allows_a_deletion() {
     // Each drain needs a new evacuation report.
     let backup_state = cloud.cluster.state.clone();
     cloud.drain(id, RunningJobs::Wait);
-    cloud.cluster.report_evacuation(id, None);
+    cloud.cluster.report_evacuation(id, /* unsaved_data */ None);
     assert!(may_delete(&cloud));
     let evacuated_inventory = (*cloud.cluster.state.nodes[node].inventory).clone();
     cloud.cluster.apply_provision_command(ProvisionCommand::CancelDrain(id));
@@ -172,7 +172,7 @@ fn a_drained_machine_leaves_the_arbiter_set_before_it_is_deleted() {
         };
         rotate_arbiters(&mut cloud.cluster);
         cloud.drain(id, RunningJobs::Requeue);
-        cloud.cluster.report_evacuation(id, None);
+        cloud.cluster.report_evacuation(id, /* unsaved_data */ None);
         // After one rotation the machine is still in the previous arbiter set. It leaves with the
         // next rotation, or after a timeout.
         rotate_arbiters(&mut cloud.cluster);
@@ -233,8 +233,8 @@ fn node_commands_cannot_leave_a_vm_without_its_machine_record() {
 fn replacing_many_machines_does_not_grow_the_state_or_reach_the_node_limit() {
     let mut cloud = CloudFixture::new();
     cloud.cluster.should_audit = false;
-    // The size of the state after each round of `DELETED_MACHINES_MAX` machines. No record expires
-    // by age.
+    // The size of the state after each round of `DELETED_MACHINES_MAX` machines. Too little time
+    // passes for records to expire, so only that limit removes them.
     let state_sizes = [(); 5].map(|()| {
         for _ in 0..DELETED_MACHINES_MAX {
             let (id, _) = cloud.add_ready_machine();
@@ -248,5 +248,5 @@ fn replacing_many_machines_does_not_grow_the_state_or_reach_the_node_limit() {
     println!("bytes of the state: {state_sizes:?}");
     // The last size may exceed the second by 10%, since larger ids and times take a few more bytes.
     assert!(state_sizes[4] < state_sizes[1] + state_sizes[1] / 10, "{state_sizes:?}");
-    assert_eq!(cloud.cluster.state.check(), []);
+    assert_eq!(cloud.cluster.state.check(), [], "the state must violate no invariant");
 }

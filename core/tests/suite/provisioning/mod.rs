@@ -99,8 +99,8 @@ impl CloudFixture {
         });
     }
 
-    /// The `ProviderWork` message that the provider would receive now: its intents for machines,
-    /// and its queries.
+    /// The message that the provider would receive now. It lists the desired state (the *intent*)
+    /// of each machine, and the requests that the provider must answer.
     fn provider_work(&self) -> ProviderWork {
         let fake_join_token = |machine: &Machine| machine.token_id.to_string().into();
         provider_work(&self.cluster.state, self.provider, fake_join_token)

@@ -1,4 +1,5 @@
-//! Coordinators are killed or frozen under load.
+//! Coordinators of a cluster of three (a `Trio`) are killed or frozen under load. Meanwhile a job
+//! keeps running: its rank waits at a `Gate` until the test opens it.
 
 use super::{HISTORY_REQUIREMENTS, RECOVERY_TIME_MAX, SEED, await_recovery, let_load_run_for};
 use crate::world::await_some;
@@ -30,10 +31,10 @@ fn leaders_are_killed_under_load() {
     let load = ClientLoad::start(&cluster, SEED);
     let gate = Gate::in_home(&cluster.home, "held");
     let job = load.submit_test_job(&cluster, &gate.script());
-    let rank = gate.await_sole_process(0);
+    let rank = gate.await_sole_process(/* rank */ 0);
     let mut fault_periods = Vec::new();
     for _ in 0..3 {
-        load.await_more_answers(80);
+        load.await_more_answers(/* call_count */ 80);
         let leader = cluster.await_leader();
         let killed_at_ms = load.now_ms();
         cluster.kill(leader);
@@ -52,8 +53,8 @@ fn coordinators_are_frozen_under_load() {
     let load = ClientLoad::start(&cluster, SEED);
     let gate = Gate::in_home(&cluster.home, "held");
     let job = load.submit_test_job(&cluster, &gate.script());
-    gate.await_sole_process(0);
-    load.await_more_answers(80);
+    gate.await_sole_process(/* rank */ 0);
+    load.await_more_answers(/* call_count */ 80);
     let leader = cluster.await_leader();
     let leader_frozen_at_ms = load.now_ms();
     cluster.process(leader).freeze();
@@ -91,15 +92,16 @@ fn coordinators_are_frozen_under_load() {
     assert!(recovery_time < RECOVERY_TIME_MAX);
     cluster.await_caught_up();
     let history = finish_and_verify(&cluster, load, &gate, job, &fault_periods);
+    // No write was acknowledged during the outage, so the longest gap covers all of it.
     assert_eq!(
         longest_write_gap_ms(&history, outage_start_at_ms, outage_start_at_ms + outage_ms),
         outage_ms
     );
 }
 
-/// Lets the job at `gate` exit, and stops the load. Checks that the job kept its original process,
-/// that the history is valid, and that no outage in `fault_periods` was too long. Each period is a
-/// start and an end time in milliseconds.
+/// Opens `gate`, which lets the job exit, and stops the load. Checks that the job kept its original
+/// process, that the history is valid, and that no outage in `fault_periods` was too long. Each
+/// period is a start and an end time in milliseconds.
 fn finish_and_verify(
     cluster: &Trio,
     load: ClientLoad,
@@ -107,8 +109,8 @@ fn finish_and_verify(
     job: u64,
     fault_periods: &[(u64, u64)],
 ) -> yard_integration::history::History {
-    gate.await_sole_process(0);
-    gate.open(0);
+    gate.await_sole_process(/* rank */ 0);
+    gate.open(/* exit_code */ 0);
     let job = job.to_string();
     let timeout_flag = ["--timeout", "1m"];
     cluster.yard(&[&["wait", &job][..], &timeout_flag].concat()).run_ok();

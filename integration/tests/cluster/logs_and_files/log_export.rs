@@ -116,9 +116,10 @@ fn export_does_not_write_through_symlinks_or_special_files() {
     let [export_directory, outside_file] = ["share", "outside"].map(|name| cluster.home.path(name));
     fs::write(&outside_file, "kept").expect("a file can be written");
     let logs_dir_field = format!("logs.dir={}", export_directory.display());
-    let attempt_pattern = format!("{}/$YARD_JOB_ID/attempt-1", export_directory.display());
+    let attempt_directory_in_shell =
+        format!("{}/$YARD_JOB_ID/attempt-1", export_directory.display());
     let script = format!(
-        "cd {attempt_pattern}; ln -s {} 0.out; mkfifo 1.out; mkdir 2.out",
+        "cd {attempt_directory_in_shell}; ln -s {} 0.out; mkfifo 1.out; mkdir 2.out",
         outside_file.display()
     );
     let prepare_field = format!("prepare={script}");

@@ -46,12 +46,12 @@ fn await_large_copy(cluster: &Cluster) {
         let partial_copies = stored_copies(cluster, COORDINATOR, "new");
         partial_copies.iter().filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum()
     };
-    let mut received_bytes_max = 0;
+    let mut most_received_bytes = 0;
     while !is_done() {
         await_true("the copy makes progress", || {
-            is_done() || received_bytes() > received_bytes_max
+            is_done() || received_bytes() > most_received_bytes
         });
-        received_bytes_max = received_bytes_max.max(received_bytes());
+        most_received_bytes = most_received_bytes.max(received_bytes());
     }
 }
 
@@ -60,9 +60,9 @@ fn results_outlive_their_machines() {
     let cluster = Cluster::start(1);
     create_local_pool(&cluster, "p", &["--max", "2", "--idle", "1s"]);
     fs::write(cluster.home.work_dir().join("README"), "code").expect("a file can be written");
-    // The hard links make the output exceed 256 MiB, the limit for copies of outputs outside of an
-    // evacuation. Equal files are stored once, so the test stays fast. The log has 4.8 MB, which is
-    // more than a log replica holds.
+    // The hard links make the output exceed 256 MiB, so that only an evacuation copies it. Equal
+    // files are stored once, so the test stays fast. The log has 4.8 MB, which is more than a log
+    // replica holds.
     let script = "cd $YARD_OUTPUT_MODEL
         if [ $YARD_NODE_RANK = 0 ]; then
             mkdir shards; seq 700000 | tee weights

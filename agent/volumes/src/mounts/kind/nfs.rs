@@ -15,8 +15,8 @@ pub(super) static KIND: VolumeKind = VolumeKind {
         supports_writes: true,
         stays_in_foreground: false,
         build_invocation: nfs_invocation,
-        // None of these errors blames the volume, since several of them also occur while a server
-        // is still starting.
+        // All of these errors are blamed on the node, not on the volume, since several of them also
+        // occur while a server is still starting.
         known_errors: &[
             (
                 "access denied",

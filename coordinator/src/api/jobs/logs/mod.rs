@@ -29,12 +29,12 @@ impl Api {
         let view = self.view(caller, None).await?;
         self.check_not_archived(&view, request.job_id).await?;
         let (id, job) = view.job(request.job_id)?;
+        // `task_index` is the older form of `task`, and applies only if `task` is absent.
         let task = task_position(job, request.task, request.task_index)?;
         let location = self.locate_attempt(&view, id, job, task, AttemptNumber(request.attempt))?;
         let requests = node_requests(&location, &request)?;
         let header = v1::LogHead { attempt: location.attempt.0, ranks: location.rank_count() };
-        // There is one request for each assignment. The requests run concurrently.
-        let is_only_node = requests.len() == 1;
+        let reads_single_node = requests.len() == 1;
         let user = caller.user().ok();
         let new_reader = |(assignment, node_request): (&AssignmentLocation, LogWant)| {
             NodeLogs::new(
@@ -42,7 +42,7 @@ impl Api {
                 user,
                 (assignment.node, assignment.first_rank),
                 node_request,
-                is_only_node,
+                reads_single_node,
             )
         };
         let mut readers: Vec<NodeLogs> = requests.into_iter().map(new_reader).collect();
@@ -72,7 +72,8 @@ fn node_requests<'a>(
     if let Some(rank) = selected_ranks.iter().find(|rank| **rank >= location.rank_count()) {
         return Err(Refusal::not_found("rank", rank));
     }
-    let log_count = if request.prepare {
+    let wants_prepare_logs = request.prepare;
+    let log_count = if wants_prepare_logs {
         location.assignments.len()
     } else if selected_ranks.is_empty() {
         location.rank_count() as usize
@@ -98,9 +99,9 @@ fn node_requests<'a>(
             assignment.first_rank..assignment.first_rank.saturating_add(assignment.rank_count);
         let is_selected = selected_ranks.is_empty()
             || assignment_ranks.clone().any(|rank| selected_ranks.contains(&rank));
-        let reads_prepare_log = request.prepare && is_selected;
+        let reads_prepare_log = wants_prepare_logs && is_selected;
         // An assignment has one prepare log, which is addressed as its first rank.
-        let local_ranks = if request.prepare {
+        let local_ranks = if wants_prepare_logs {
             0..u32::from(reads_prepare_log)
         } else {
             0..assignment.rank_count
@@ -132,7 +133,7 @@ fn node_requests<'a>(
             requests.push((assignment, node_request));
         }
     }
-    // Merging the logs of several nodes needs the time of each chunk.
+    // To merge the logs of several nodes, ask each for the write times of its chunks.
     let needs_merge = requests.len() > 1;
     requests.iter_mut().for_each(|(_, node_request)| node_request.times |= needs_merge);
     Ok(requests)
