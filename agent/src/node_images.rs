@@ -4,7 +4,6 @@ use crate::cluster::{Cluster, link};
 use crate::peers;
 use futures_util::StreamExt;
 use std::sync::Arc;
-use yard_agent_images as images;
 use yard_agent_images::{
     BlobPiece, BlobStream, ImageFailure, Images, PeerSource, RegistryCredentials,
 };
@@ -25,7 +24,8 @@ pub(crate) async fn pull_shared_image(
         return Err(ImageFailure::job_error("not a registry image reference"));
     };
     let credentials = shared_credentials(image_store, cluster, &registry_image).await?;
-    images::pull_for_all_jobs(image_store, registry_image, credentials, report_progress).await
+    yard_agent_images::pull_for_all_jobs(image_store, registry_image, credentials, report_progress)
+        .await
 }
 
 /// The registry credentials for an image that all workspaces may use: those of the node's
@@ -35,13 +35,15 @@ pub(crate) async fn shared_credentials(
     cluster: &Cluster,
     image: &RegistryImage,
 ) -> Result<Option<RegistryCredentials>, ImageFailure> {
-    match image_store.settings.helper_for(image, None) {
+    let any_workspace = None;
+    match image_store.settings.helper_for(image, any_workspace) {
         Some(helper) => helper.fetch_credentials().await.map(Some),
         None => fetch_cluster_credentials(cluster, &image.host).await,
     }
 }
 
-/// Fetches from a coordinator the credentials that operators have set for a registry, if any.
+/// Fetches from a coordinator the credentials that operators have set for a registry, if any. The
+/// protocol calls them a login.
 pub(crate) async fn fetch_cluster_credentials(
     cluster: &Cluster,
     host: &str,
@@ -61,8 +63,8 @@ pub(crate) async fn fetch_cluster_credentials(
     })
 }
 
-/// Returns a function that reads image blobs from the other node `source`, which pulls the same
-/// image for `assignment`.
+/// Returns a function that reads image blobs from another node, which pulls the same image for
+/// `assignment`. `source` is that node's address; despite its type's name, it serves blobs too.
 pub(crate) fn peer_blob_source(
     tls: Arc<ClientTls>,
     source: TreeSource,

@@ -48,7 +48,8 @@ pub enum ExitCause {
     /// A GPU failed, with this XID (the driver's error number).
     #[n(13)]
     GpuFault(#[n(0)] u32),
-    /// The attempt used more of a node's disk than the job requests.
+    /// The attempt used more disk space on a node than the job requests. The node's disk need not
+    /// be full.
     #[n(14)]
     DiskFull,
     /// The attempt made no progress for longer than the job allows.
@@ -78,8 +79,8 @@ pub enum ExitCause {
     InputMissing(#[n(0)] u16),
 }
 
-/// A step that an agent takes before the ranks of an attempt start. Each variant's comment
-/// describes how the step fails. Users see the variant names, as in `PrepareFailed(Mount)`.
+/// Why the preparation of an attempt failed: the step that failed before the ranks started or, for
+/// some steps, a more specific cause. Users see the variant names, as in `PrepareFailed(Mount)`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 #[cbor(index_only)]
 pub enum PrepareStep {
@@ -101,7 +102,8 @@ pub enum PrepareStep {
     /// A secret could not be read or delivered.
     #[n(5)]
     Secret,
-    /// The job's own `prepare` command failed. This is unrelated to a pool's setup script.
+    /// The job's own `prepare` command failed, or another step failed through the job's fault, such
+    /// as an invalid mount. This is unrelated to a pool's setup script.
     #[n(6)]
     Setup,
     /// A GPU of the assignment did not respond, or was not idle.
@@ -110,8 +112,8 @@ pub enum PrepareStep {
     /// Resource limits or a cgroup could not be set up.
     #[n(8)]
     Limits,
-    /// The gang did not become ready to start: it timed out, a port was unavailable, or a network
-    /// check between its nodes failed.
+    /// The gang did not pass its start barrier, where all nodes wait for each other: it timed out,
+    /// a port was unavailable, or a network check between its nodes failed.
     #[n(9)]
     Barrier,
     /// The node's disk is nearly full.

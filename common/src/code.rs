@@ -8,8 +8,8 @@ macro_rules! codes {
         /// A stable error code. `Y1...`: problems in a job file; `Y2...`: requests that the state
         /// machine rejects; `Y3...`: problems of coordinators and services.
         ///
-        /// The variant names are public API. In them, `Folder` means a data directory, and `Member`
-        /// a coordinator.
+        /// The variant names are public API. In them, `Folder` means a data directory, `Member` a
+        /// coordinator, and `Rule` an invariant.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum ErrorCode {
             $($(#[$doc])* $variant,)+
@@ -61,7 +61,7 @@ codes! {
     ReservedName = 1012, "Reserved name";
     /// A job file has too many bytes, nesting levels or values.
     FileTooLarge = 1013, "Job file too large or too deeply nested";
-    /// A field's feature is not implemented yet.
+    /// A field needs a feature that is not implemented yet.
     NotInThisVersion = 1014, "Feature not supported in this version";
     /// A path is not absolute, or escapes from its root.
     BadPath = 1015, "Invalid path";
@@ -98,7 +98,8 @@ codes! {
     QueueClosed = 2014, "Queue closed";
     /// The principal is disabled or revoked.
     Revoked = 2015, "Identity disabled or revoked";
-    /// The job's code was not uploaded, or has been deleted since.
+    /// The job's source files (`code` in the job file) were not uploaded, or have been deleted
+    /// since.
     CodeMissing = 2016, "Job code not uploaded or expired";
 
     /// Too many coordinators lack the disk space for new work.

@@ -1,9 +1,14 @@
-//! Checks a history by replaying the Raft log on the model.
+//! Checks a [`History`], the recorded calls of test clients, by replaying the Raft log on the
+//! [`Model`], a small reference implementation of the cluster.
+//!
+//! Each call in the history is an [`Operation`]: its arguments ([`Call`]), its timing and its
+//! outcome. A *request* is all calls with one request id: a write and its retries.
 //!
 //! The log gives the order of the calls, so this check is cheap. It verifies that:
 //!
 //! - the state machine gave the same answers as the model;
-//! - each client received the state machine's answer or, for a read, the model's at that log index;
+//! - each write received the state machine's answer, and each read the model's answer at the read's
+//!   log index;
 //! - each acknowledged change is in the log exactly once, and every later read reflects it;
 //! - the order of the log agrees with real time;
 //! - the log contains no request that no client sent.
@@ -95,8 +100,8 @@ pub fn check(
                 let occurrences = logged_requests.get(&request).map_or(&[][..], Vec::as_slice);
                 let is_first_call = first_call_by_request.get(&request) == Some(&position);
                 check_real_time_order(occurrences, is_first_call, floor).and_then(|()| {
-                    let freshness_result = check_not_stale(operation, floor, log);
-                    check_write(operation, occurrences).and(freshness_result)
+                    let stale_check_result = check_not_stale(operation, floor, log);
+                    check_write(operation, occurrences).and(stale_check_result)
                 })
             }
             None => check_not_stale(operation, floor, log)
@@ -203,7 +208,7 @@ fn compute_floors(
         else {
             continue;
         };
-        // An answer without an index is at least as recent as its first occurrence in the log.
+        // An answer without a log index reveals at least the first entry that has this answer.
         let occurrences = operation.request_id.and_then(|request| logged_requests.get(&request));
         let first_index = || {
             occurrences?.iter().find(|logged| logged.answer == answer).map(|logged| logged.index)

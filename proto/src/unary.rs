@@ -1,5 +1,6 @@
-//! Unary calls over encoded messages, so that tonic's framing is compiled once instead of for each
-//! method. `build.rs` makes the generated clients and servers call this module.
+//! Makes and serves unary gRPC calls with messages that are already encoded as bytes. So tonic's
+//! framing is compiled once, instead of once for each method. `build.rs` makes the generated
+//! clients and servers call this module.
 
 use bytes::{Buf, BufMut, Bytes};
 use prost::Message;
@@ -9,7 +10,8 @@ use tonic::codegen::{Body, BoxFuture, StdError, http};
 use tonic::server::UnaryService;
 use tonic::{Request, Response, Status};
 
-/// The request of a public unary RPC. Each RPC has its own request type, which identifies it.
+/// The request of a unary RPC of the public API. Each RPC has its own request type, which
+/// identifies it.
 pub trait UnaryRequest: Message {
     /// The RPC's response.
     type Response: Message + Default;
@@ -42,7 +44,7 @@ where
     Ok(Response::from_parts(metadata, decode(bytes)?, extensions))
 }
 
-/// The handler of one RPC on a server, with its message types erased.
+/// A method of a gRPC server: the handler of one RPC, with its message types erased.
 pub(crate) struct Method(Box<dyn FnMut(Request<Bytes>) -> ResponseFuture<Bytes> + Send>);
 
 type ResponseFuture<T> = BoxFuture<Response<T>, Status>;

@@ -11,8 +11,8 @@ const CACHED_INPUTS_MAX: usize = 3;
 /// The size of each input that jobs share, by its locality key.
 const INPUT_SIZES_GIB: [u64; 6] = [1, 2, 4, 20, 80, 300];
 
-/// The input of the job that the request with this number submits, as a locality key. Every third
-/// job has no input.
+/// The locality keys of a job's inputs. `request_number` is the number of the request that submits
+/// the job. Every third job has no input, and the others have one.
 #[must_use]
 pub fn inputs_of(request_number: u64) -> Option<Box<LocalityKeys>> {
     let key = LocalityKey(request_number / 3 % INPUT_SIZES_GIB.len() as u64);

@@ -1,5 +1,5 @@
-//! Queries about how a new quota, a held job or a drain affects allocations that were granted
-//! earlier.
+//! How an operator's changes, such as a new quota, a job hold or a drain, affect existing
+//! allocations.
 
 use yard_common::state::AttemptState;
 use yard_core::command::{
@@ -7,10 +7,11 @@ use yard_core::command::{
 };
 use yard_core::state::{Allocation, QuotaKey, State};
 
-/// Whether a task of an allocation has started, or may have: the ranks of a gang start together.
+/// Whether a task of an allocation has started, or may have.
 ///
-/// An allocation whose tasks were all withdrawn during its preparation never starts, even though it
-/// passes through `Stopping`.
+/// A `Running` gang on several nodes counts as started even before a node reports that, since its
+/// ranks start together. An allocation whose tasks all returned to the queue during its preparation
+/// never starts, even though it passes through `Stopping`.
 #[must_use]
 pub fn may_have_started(allocation: &Allocation) -> bool {
     allocation.started_task_count > 0
@@ -25,14 +26,10 @@ pub fn may_have_started(allocation: &Allocation) -> bool {
 pub fn usage_keys_in_scope(state: &State, scope: QuotaScope) -> impl Iterator<Item = QuotaKey> {
     let keys = state.quota_table.iter().map(|(key, _)| *key);
     keys.filter(move |key| match (*key, scope) {
-        (QuotaKey::Queue(queue), QuotaScope::Queue(limited_id)) => queue == limited_id,
-        (QuotaKey::OwnerInQueue(queue, _), QuotaScope::EachOwner(limited_id)) => {
-            queue == limited_id
-        }
-        (QuotaKey::Owner(owner), QuotaScope::Owner(limited_id)) => owner == limited_id,
-        (QuotaKey::Workspace(workspace), QuotaScope::Workspace(limited_id)) => {
-            workspace == limited_id
-        }
+        (QuotaKey::Queue(queue), QuotaScope::Queue(scope_id)) => queue == scope_id,
+        (QuotaKey::OwnerInQueue(queue, _), QuotaScope::EachOwner(scope_id)) => queue == scope_id,
+        (QuotaKey::Owner(owner), QuotaScope::Owner(scope_id)) => owner == scope_id,
+        (QuotaKey::Workspace(workspace), QuotaScope::Workspace(scope_id)) => workspace == scope_id,
         _ => false,
     })
 }

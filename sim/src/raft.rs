@@ -85,7 +85,7 @@ impl World {
         self.schedule_election_timer(member_index);
     }
 
-    /// Stops a member. Unless only its process crashed, it may lose unflushed writes.
+    /// Stops a member. After a power loss or a failed flush, it may lose unflushed writes.
     pub fn stop_member(&mut self, member_index: usize, cause: StopCause) {
         let member = &self.members[member_index];
         if !member.is_up {
@@ -96,8 +96,7 @@ impl World {
         if matches!(member.role, Role::Leader(_)) && has_uncommitted_entries {
             self.record_coverage("leader lost with uncommitted entries");
         }
-        let surviving_count =
-            if unflushed_count > 0 { self.rng.below(unflushed_count + 1) } else { 0 };
+        let kept_count = if unflushed_count > 0 { self.rng.below(unflushed_count + 1) } else { 0 };
         let now_us = self.now_us;
         let member = &mut self.members[member_index];
         member.is_up = false;
@@ -112,13 +111,13 @@ impl World {
                 member.disk.durable.promise_count = member.disk.promises.len();
             }
             StopCause::FlushFailure | StopCause::PowerLoss => {
-                member.disk.lose_unflushed_writes(surviving_count)
+                member.disk.lose_unflushed_writes(kept_count)
             }
         }
         if cause == StopCause::PowerLoss {
             member.clock.reboot(now_us);
         }
-        if cause != StopCause::Crash && surviving_count < unflushed_count {
+        if cause != StopCause::Crash && kept_count < unflushed_count {
             self.record_coverage("unsynced entries lost");
         }
         self.write_trace(|_| format!("member {member_index} stops: {cause:?}"));
@@ -190,8 +189,8 @@ impl World {
                 if member.disk.vote != vote {
                     return;
                 }
-                if let Some((to, message)) = reply {
-                    self.send(Party::Member(member_index), to, message);
+                if let Some((candidate, response)) = reply {
+                    self.send(Party::Member(member_index), candidate, response);
                 } else if let Role::Candidate(votes) = &mut member.role {
                     votes.insert(member.id);
                     let last_position = member.disk.last_position();
@@ -384,8 +383,8 @@ impl World {
             unreachable!("only leaders append")
         };
         let leader_id = leadership.id;
-        // The time invariants ignore a deposed leader's stamps: it commits none of them, and
-        // forwards only old ones.
+        // A deposed leader's timestamps are not checked: it commits none, and forwards only old
+        // ones.
         let is_deposed = self
             .members
             .iter()
@@ -431,7 +430,7 @@ impl World {
         let member = &mut self.members[member_index];
         let last_index = member.disk.last_position().index;
         let commit_index = member.commit_index;
-        let base = member.disk.compacted_position();
+        let compacted = member.disk.compacted_position();
         let Role::Leader(leadership) = &mut member.role else { return };
         let leader = leadership.id;
         let progress = &mut leadership.follower_progress[follower_index];
@@ -442,7 +441,7 @@ impl World {
             progress.next_index = progress.match_index + 1;
         }
         progress.has_responded &= !is_heartbeat;
-        if progress.next_index <= base.index {
+        if progress.next_index <= compacted.index {
             let snapshot = member.disk.snapshot.clone().expect("a compacted log has a snapshot");
             progress.next_index = snapshot.last_position.index + 1;
             let install = Message::InstallSnapshot { leader, snapshot, commit_index };
@@ -453,11 +452,11 @@ impl World {
             return;
         }
         let first_index = progress.next_index;
-        let end_index = last_index.min(first_index + APPEND_ENTRIES_MAX - 1);
-        progress.next_index = end_index + 1;
+        let last_sent_index = last_index.min(first_index + APPEND_ENTRIES_MAX - 1);
+        progress.next_index = last_sent_index + 1;
         let previous_position =
             member.disk.position(first_index - 1).expect("the next index is within the log");
-        let entries = (first_index..=end_index)
+        let entries = (first_index..=last_sent_index)
             .filter_map(|index| member.disk.entry(index).cloned())
             .collect();
         let append = Message::AppendEntries { leader, previous_position, entries, commit_index };
@@ -504,8 +503,8 @@ impl World {
             return self.send(Party::Member(member_index), from, refusal(vote, 0));
         }
         let member = &mut self.members[member_index];
-        let base_index = member.disk.compacted_position().index;
-        if previous_position.index >= base_index
+        let compacted_index = member.disk.compacted_position().index;
+        if previous_position.index >= compacted_index
             && member.disk.position(previous_position.index) != Some(previous_position)
         {
             let index =
@@ -513,10 +512,10 @@ impl World {
             let vote = member.disk.vote;
             return self.send(Party::Member(member_index), from, refusal(vote, index));
         }
-        let mut matched_index = previous_position.index.max(base_index);
+        let mut matched_index = previous_position.index.max(compacted_index);
         let mut has_truncated = false;
         let mut has_appended = false;
-        for entry in entries.iter().filter(|entry| entry.position.index > base_index) {
+        for entry in entries.iter().filter(|entry| entry.position.index > compacted_index) {
             let index = entry.position.index;
             matched_index = index;
             if member.disk.position(index) == Some(entry.position) {
@@ -626,7 +625,6 @@ impl World {
                 Some(leadership.follower_progress[voter_index].match_index)
             }
         };
-        // Despite its name, this function works for any ordered value: here, a log index.
         let Some(majority_index) =
             member.disk.membership().majority_reached_at_ms(durable_index_of)
         else {
@@ -678,26 +676,26 @@ impl World {
         member_index: usize,
         membership: &Membership,
     ) -> Option<VoterSets> {
-        let (new_index, old_index) = self.pending_replacement?;
-        let new_id = self.members[new_index].id;
-        let old_id = old_index.map(|old_index| self.members[old_index].id);
+        let (new_member, old_member) = self.pending_replacement?;
+        let new_id = self.members[new_member].id;
+        let old_id = old_member.map(|old_member| self.members[old_member].id);
         if membership.is_voter(new_id) && old_id.is_none_or(|old_id| !membership.is_voter(old_id)) {
             self.pending_replacement = None;
-            let Some(old_index) = old_index else {
+            let Some(old_member) = old_member else {
                 self.record_coverage("cluster grew");
                 return None;
             };
-            self.stop_member(old_index, StopCause::Crash);
-            self.members[old_index].is_enrolled = false;
+            self.stop_member(old_member, StopCause::Crash);
+            self.members[old_member].is_enrolled = false;
             self.record_coverage("member replaced");
             return None;
         }
         let member = &self.members[member_index];
         let Role::Leader(leadership) = &member.role else { return None };
-        let is_caught_up = leadership.follower_progress[new_index].match_index
+        let is_caught_up = leadership.follower_progress[new_member].match_index
             + CATCH_UP_LAG_ENTRIES
             > member.commit_index;
-        if !is_caught_up || old_index == Some(member_index) {
+        if !is_caught_up || old_member == Some(member_index) {
             return None;
         }
         let mut new_voters = membership.voters.clone();

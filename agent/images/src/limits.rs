@@ -16,7 +16,8 @@ pub(crate) const IMAGE_RECORDS_MAX: usize = 512;
 
 // --- Credential helpers ----------------------------------------------------------------------
 
-/// How long a credential helper may run, in milliseconds. Then it is killed, and the pull fails.
+/// How long a credential helper, a program that supplies registry credentials, may run, in
+/// milliseconds. Then it is killed, and the pull fails.
 pub(crate) const HELPER_TIMEOUT_MS: u64 = 30_000;
 /// The size limit of a credential helper's output. Longer output counts as no credentials.
 pub(crate) const HELPER_OUTPUT_BYTES_MAX: u64 = 64 << 10;

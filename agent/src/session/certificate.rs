@@ -67,10 +67,10 @@ pub(crate) enum CertificateError {
     Tls(#[from] TlsError),
 }
 
-/// Combines a key and its issued certificate into an identity. A trust bundle in the message must
-/// belong to the same cluster as the current `trust`.
+/// Combines a private key and the certificate that was issued for it into an identity. Any CA
+/// certificates in the message must belong to the same cluster as the current ones, `trust`.
 pub(crate) fn build_identity(
-    key: KeyRequest,
+    key_and_csr: KeyRequest,
     message: &AgentCertificate,
     trust: &Trust,
 ) -> Result<Identity, CertificateError> {
@@ -86,7 +86,7 @@ pub(crate) fn build_identity(
     if new_trust.cluster() != trust.cluster() {
         return Err(IdentityError::BadBundle("it belongs to another cluster").into());
     }
-    Ok(key.complete(leaf_der, new_trust)?)
+    Ok(key_and_csr.complete(leaf_der, new_trust)?)
 }
 
 /// The Tokio task that renews the node's certificate.
@@ -158,18 +158,19 @@ impl CertificateRenewer {
     }
 
     async fn request_certificate(&self, address: &str) -> Result<Identity, CertificateError> {
-        let key = KeyRequest::new()?;
+        let key_and_csr = KeyRequest::new()?;
         let mut client = link::direct_client(
             address,
             &self.shared.cluster.tls,
             ExpectedServer::Any(PrincipalKind::Member),
         )?;
-        let request = RenewAgentCertificateRequest { csr_der: key.der().to_vec().into() };
+        let request = RenewAgentCertificateRequest { csr_der: key_and_csr.der().to_vec().into() };
         let response = timeout(RESPONSE_TIMEOUT, client.renew_certificate(request)).await;
         let response = response.map_err(|_| CertificateError::TimedOut)?;
         let certificate_response =
             response.map_err(|status| CertificateError::Status(Box::new(status)))?;
-        let identity = build_identity(key, certificate_response.get_ref(), self.identity.trust())?;
+        let identity =
+            build_identity(key_and_csr, certificate_response.get_ref(), self.identity.trust())?;
         let actual = identity.peer().principal;
         let expected = self.identity.peer().principal;
         if actual != expected {

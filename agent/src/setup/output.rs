@@ -1,4 +1,5 @@
-//! The logs of setup runs. Only the last few runs are kept, and only the end of each log.
+//! The logs of the runs of the pool's setup script. Only the last few runs are kept, and only the
+//! end of each log.
 //!
 //! ```text
 //! setup/7.log    the current log of run 7
@@ -65,9 +66,9 @@ impl SetupLog {
     /// Copies `reader` to the log, until all writers have closed it.
     pub(super) async fn copy_from(&mut self, reader: &mut (impl AsyncRead + Unpin)) {
         let mut buffer = vec![0; READ_BUFFER_BYTES];
-        while let Ok(read_bytes @ 1..) = reader.read(&mut buffer).await {
-            let bytes = &buffer[..read_bytes];
-            self.tail.extend_from_slice(&bytes[read_bytes.saturating_sub(TAIL_BYTES)..]);
+        while let Ok(read_len @ 1..) = reader.read(&mut buffer).await {
+            let bytes = &buffer[..read_len];
+            self.tail.extend_from_slice(&bytes[read_len.saturating_sub(TAIL_BYTES)..]);
             self.tail.drain(..self.tail.len().saturating_sub(TAIL_BYTES));
             if let Err(error) = self.write(bytes).await {
                 tracing::warn!(%error, "cannot write the setup log; discarding the rest");

@@ -1,5 +1,7 @@
 //! The stage that mounts a job's volumes on the node, once for all jobs that use them. The prepare
 //! step of the same name then binds them into the job's mount namespace.
+//!
+//! A volume's *client* is the program that mounts it, such as `rclone`.
 
 use super::{Stage, StageFuture, StagedAssignment, secrets};
 use crate::driver::StartFailure;
@@ -55,7 +57,8 @@ impl Stage for MountsStage {
                      mount it elsewhere",
                     spec.target
                 );
-                // Reported as `Setup`, because a failure of that step counts as the job's fault.
+                // Failures that are the job's fault are reported as `Setup`, because a failure of
+                // `Mount` counts as the infrastructure's fault.
                 return Err(StartFailure { step: PrepareStep::Setup, reason });
             }
             let secrets = if staged.launch.mounts.iter().any(|spec| spec.secret.is_some()) {
@@ -65,6 +68,7 @@ impl Stage for MountsStage {
             };
             let result = mount_volumes(staged, secrets).await;
             result.map_err(|MountFailure { reason, is_job_fault }| {
+                // As above, `Setup` blames the job.
                 let step = if is_job_fault { PrepareStep::Setup } else { PrepareStep::Mount };
                 StartFailure { step, reason }
             })
@@ -178,7 +182,7 @@ fn display_path(bind: &BindMount) -> &str {
     relative_path.unwrap_or(&bind.target)
 }
 
-/// The log of an assignment's last task.
+/// The log of the last task in the assignment's chain.
 fn last_task_log(staged: &StagedAssignment) -> Option<JobLog> {
     let last_position = staged.shim_input.chain.tasks().count().checked_sub(1)?;
     JobLog::for_task(&staged.context.paths, &staged.shim_input, last_position)
@@ -200,7 +204,6 @@ async fn mount_volumes(staged: &StagedAssignment, secrets: Secrets) -> Result<()
     let groups = identity.map_or_else(|| vec![agent_gid], |identity| identity.groups);
     let scratch =
         staged.context.paths.scratch(staged.shim_input.assignment.job, staged.shim_input.id);
-    // A mount that the job did not request comes from its pool, and is not required.
     let job_spec = JobSpec::from_json(&staged.shim_input.assignment.job_file_json).ok();
     let requested_mounts = job_spec.iter().flat_map(|job_spec| &job_spec.mounts);
     let requested_paths: Vec<&str> = requested_mounts.map(|mount| mount.path.as_str()).collect();
@@ -211,10 +214,10 @@ async fn mount_volumes(staged: &StagedAssignment, secrets: Secrets) -> Result<()
         scratch_dir: scratch.to_string_lossy().into(),
         bind_mounts: Vec::new(),
     };
-    for spec in &staged.launch.mounts {
-        let with_target = |reason| format!("mounts: {}: {reason}", spec.target);
+    for mount_spec in &staged.launch.mounts {
+        let with_target = |reason| format!("mounts: {}: {reason}", mount_spec.target);
         let (source, request) =
-            source_and_request(staged, spec, owner, &secrets).map_err(with_target)?;
+            source_and_request(staged, mount_spec, owner, &secrets).map_err(with_target)?;
         if let BindSource::Local(directory) = &source {
             let context = &staged.context;
             context
@@ -223,9 +226,10 @@ async fn mount_volumes(staged: &StagedAssignment, secrets: Secrets) -> Result<()
                 .await
                 .map_err(with_target)?;
         }
-        mount_requests.extend(request.map(|request| (&spec.target, request)));
-        let is_required = requested_paths.contains(&&*spec.target);
-        binds.bind_mounts.push(build_bind(spec, source, is_required));
+        mount_requests.extend(request.map(|request| (&mount_spec.target, request)));
+        // A mount that the job did not request comes from its pool, and is not required.
+        let is_required = requested_paths.contains(&&*mount_spec.target);
+        binds.bind_mounts.push(build_bind(mount_spec, source, is_required));
     }
     // Record the binds before mounting, so that `release` can find every mount.
     let bytes = minicbor::to_vec(&binds).expect("writing to memory does not fail");
@@ -322,13 +326,13 @@ pub(super) fn volume_of(staged: &StagedAssignment, path: &str) -> Option<ImageVo
     let BindMount { source, subdirectory, target, .. } =
         binds.rfind(|bind| Path::new(path).starts_with(&bind.target))?;
     let subdirectory = subdirectory.as_deref().unwrap_or(".");
-    let (mount_point, path) = match source {
+    let (mount_point, source_path) = match source {
         // A volume is mounted on the subdirectory `at` of its directory.
         BindSource::Volume(directory) => (Some(format!("{directory}/at")), subdirectory.into()),
         BindSource::Local(directory) => (None, format!("{directory}/{subdirectory}")),
         BindSource::Tmpfs(_) => return None,
     };
-    Some(ImageVolume { job_path: target, mount_point, source_path: path })
+    Some(ImageVolume { job_path: target, mount_point, source_path })
 }
 
 fn read_binds(shim_dir: &Path) -> Option<BindList> {

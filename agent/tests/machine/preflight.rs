@@ -1,4 +1,5 @@
-//! The preflight check of a gang: whether it runs its all-reduce test, and on which port.
+//! The preflight check, in which the nodes of a gang test their connections before the ranks start:
+//! whether it runs its all-reduce test, and on which port.
 
 use crate::machine::gangs::{start_gang, start_nodes};
 use crate::machine::harness::{FIRST_TASK, assignment_id};
@@ -22,9 +23,11 @@ async fn run_preflight(fake_python_script: Option<&str>) -> String {
         format!("nodes: 2\npreflight: true\nenv: {{PATH: {search_path}}}\ncommand: [/bin/true]");
     let ranks_per_node = 1;
     start_gang(&mut nodes, &yaml, ranks_per_node).await;
+    let allocation_id = 1;
+    let assignment = assignment_id(allocation_id);
     for node in &mut nodes {
-        node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
-        assert_eq!(node.report_log.exit_causes(assignment_id(1)), [ExitCause::Exited(0)]);
+        node.wait_until(|reports| reports.is_reaped(assignment)).await;
+        assert_eq!(node.report_log.exit_causes(assignment), [ExitCause::Exited(0)]);
     }
     [StreamKind::Stdout, StreamKind::Stderr]
         .map(|kind| nodes[0].read_log(FIRST_TASK, WriterId::Prepare, kind))

@@ -16,7 +16,7 @@ use yard_proto::v1::TerminalSize;
 
 /// The most bytes that are read from standard input at a time.
 const CHUNK_BYTES: usize = 32 * 1024;
-/// The pause before the next check, while another process is reading from the terminal.
+/// How often to check whether the terminal may be read again, while another process is using it.
 const INPUT_OWNER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The most chunks that may be read but not yet sent. Reading pauses while the queue is full.
 const QUEUE_LEN_MAX: usize = 8;
@@ -121,7 +121,7 @@ pub(crate) enum TerminalSignal {
     Terminate(u8),
 }
 
-/// Listeners for the signals after which the terminal must be resized, restored or set to raw mode.
+/// Listens for the signals in [`TerminalSignal`], which all affect the use of the terminal.
 #[derive(Debug)]
 pub(crate) struct SignalListener(Vec<(Signal, TerminalSignal)>);
 
@@ -145,7 +145,8 @@ impl SignalListener {
         ];
         let listeners = actions.into_iter().map(|(kind, action)| Ok((signal(kind)?, action)));
         let listeners: io::Result<Vec<_>> = listeners.collect();
-        listeners.map(SignalListener).map_err(|error| Failure::local(&error, ""))
+        let no_fix = "";
+        listeners.map(SignalListener).map_err(|error| Failure::local(&error, no_fix))
     }
 
     /// Waits for the next signal. Cancel-safe.
@@ -179,8 +180,9 @@ pub(crate) fn spawn_stdin_reader(is_raw_mode: bool) -> mpsc::Receiver<Vec<u8>> {
 }
 
 /// Passes chunks of standard input to `on_chunk`, until end of file or until it returns false.
-/// `is_raw_mode` says whether this process has put the terminal into raw mode. If not, another
-/// process may be using the terminal, and its input is left unread.
+///
+/// `is_raw_mode` says whether this process has put the terminal into raw mode. Without raw mode,
+/// the terminal may be shared, so this function does not read while another process is using it.
 pub(crate) fn read_stdin_chunks(is_raw_mode: bool, mut on_chunk: impl FnMut(Vec<u8>) -> bool) {
     let is_shared_terminal = io::stdin().is_terminal() && !is_raw_mode;
     let mut buffer = [0; CHUNK_BYTES];

@@ -1,4 +1,6 @@
 //! `yard agent`: joins this machine to a cluster as a node, and runs its agent.
+//!
+//! The imported module `service` is the agent daemon, and `service::Options` is its configuration.
 
 use super::{absolute_path, find_config_file, init_logging};
 use std::path::{Path, PathBuf};
@@ -59,6 +61,7 @@ pub(crate) async fn join(args: &AgentJoinArgs) -> Result<u8, Failure> {
         Some(name) => name.clone(),
         None => host_name()?,
     };
+    // `--patience` is how long to retry while no coordinator is reachable.
     let retry_timeout = Duration::from_millis(args.patience.ms());
     let node = join_cluster(&options, &token, args.addresses.clone(), name, retry_timeout).await?;
     print_message(&format!("this machine is node {} of cluster {}", node.name, node.cluster));
@@ -77,7 +80,7 @@ pub(crate) async fn join_cluster(
     let hint = "ask an operator for a new token: yard node invite";
     let token = Token::parse_for(TokenKind::Join, token);
     let token = token.map_err(|error| Failure::usage(format_error_chain(&error), hint))?;
-    let options = join::Options {
+    let join_options = join::Options {
         data_dir: options.data_dir.clone(),
         token,
         coordinator_addresses: addresses,
@@ -89,7 +92,7 @@ pub(crate) async fn join_cluster(
         health: options.health.clone(),
         retry_timeout,
     };
-    join::join(options).await.map_err(|error| Failure::local(&error, ""))
+    join::join(join_options).await.map_err(|error| Failure::local(&error, ""))
 }
 
 /// The host name of this machine, in lower case as node names require.
@@ -101,6 +104,7 @@ pub(crate) fn host_name() -> Result<String, Failure> {
 }
 
 /// Runs the agent until a stop signal or a fatal error. The node's jobs keep running afterwards.
+/// `build` describes this version of the program.
 pub(crate) async fn run(args: &AgentRunArgs, build: Build) -> Result<u8, Failure> {
     init_logging(args.log_json)?;
     let mut options = load_options(args.config.as_deref(), args.directory.as_deref())?;

@@ -13,6 +13,7 @@ fn yaml_examples(page: &str) -> Vec<String> {
 
 /// The error codes of an example's problems. An example may omit `command`.
 fn error_codes(example: &str, features: &Features) -> Vec<ErrorCode> {
+    // A job with `roles` has its commands there.
     let has_command = example.contains("command") || example.contains("roles:");
     let text = if has_command { example.to_string() } else { format!("command: a\n{example}") };
     match Draft::read(text.as_bytes(), None).validate(features) {
@@ -32,10 +33,11 @@ fn each_page_has_an_invalid_and_a_fixed_example() {
         assert!(page.starts_with(&format!("# {code}: {}\n", code.title())), "{code}");
         let [invalid_example, fixed_example] = yaml_examples(&page).try_into().unwrap();
         let features = match code {
+            // This page's example uses `any_of`, so pretend that it is not implemented.
             ErrorCode::NotInThisVersion => Features::all().without(Feature::Alternatives),
             _ => Features::all(),
         };
-        // An example that causes this error would be too long for a page.
+        // An example that causes `FileTooLarge` would be too long for a page.
         if code != ErrorCode::FileTooLarge {
             assert!(
                 error_codes(&invalid_example, &features).contains(&code),

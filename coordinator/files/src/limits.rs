@@ -34,7 +34,7 @@ pub const UNCOPIED_LOGS_MAX: usize = 10_000;
 /// time, a missing replica is not reported.
 pub const LOG_ARRIVAL_GRACE_MS: u64 = 60_000;
 
-// --- Code ------------------------------------------------------------------------------------
+// --- Code and output copies ------------------------------------------------------------------
 
 /// Number of nodes to which a coordinator sends code concurrently. Further nodes wait.
 pub const CODE_READERS_MAX: usize = 8;
@@ -43,26 +43,27 @@ pub const CODE_READERS_MAX: usize = 8;
 pub const CODE_DIRECT_READERS_MAX: usize = 2;
 /// Number of nodes that are redirected to one node for the same code.
 pub const CODE_READERS_PER_NODE_MAX: usize = 2;
-/// Bytes of code on a coordinator, and separately of output copies. Beyond this, unused bundles are
-/// evicted, starting with the user who stores the most; then uploads are refused.
+/// Total size of the code bundles on a coordinator. Output copies have a separate limit of the same
+/// size. Beyond it, unused bundles are evicted, starting with the user who stores the most; then
+/// uploads are refused.
 pub const BUNDLES_BYTES_MAX: u64 = 16 << 30;
-/// One owner's quota: a quarter of [`BUNDLES_BYTES_MAX`].
+/// Total size of one owner's bundles: a quarter of [`BUNDLES_BYTES_MAX`].
 pub const BUNDLES_PER_OWNER_BYTES_MAX: u64 = BUNDLES_BYTES_MAX / 4;
 /// Number of bundles. Enforced like [`BUNDLES_BYTES_MAX`].
 pub const BUNDLES_MAX: usize = 40_000;
-/// One owner's quota: a quarter of [`BUNDLES_MAX`].
+/// Number of one owner's bundles: a quarter of [`BUNDLES_MAX`].
 pub const BUNDLES_PER_OWNER_MAX: usize = BUNDLES_MAX / 4;
 /// Number of files in all bundles, limited because each code file has an index entry in memory.
 /// Enforced like [`BUNDLES_BYTES_MAX`].
 pub const BUNDLED_FILES_MAX: usize = 4_000_000;
-/// One owner's quota: a quarter of [`BUNDLED_FILES_MAX`].
+/// Number of files in one owner's bundles: a quarter of [`BUNDLED_FILES_MAX`].
 pub const BUNDLED_FILES_PER_OWNER_MAX: usize = BUNDLED_FILES_MAX / 4;
-/// The lower target for free disk space. If eviction cannot reach its normal target, such as
-/// [`BUNDLES_FREE_BYTES_MIN`], it tries to free this much for the Raft log.
+/// Free disk space that eviction aims for if it cannot reach its normal target, such as
+/// [`BUNDLES_FREE_BYTES_MIN`]. This space is for the Raft log.
 pub const FALLBACK_FREE_BYTES_MIN: u64 = 256 << 20;
-/// Size up to which a file without block checksums is hashed before any part of it is served.
-/// Larger files exist only in evacuated copies from before data format 13, and only the background
-/// scrub verifies them.
+/// Size up to which a file without block checksums is hashed before any part of it is served. A
+/// larger file without them is verified only by the background scrub. Such files exist only in
+/// evacuated copies from before data format 13.
 pub const HASHED_ON_READ_BYTES_MAX: u64 = CODE_BYTES_MAX;
 /// Size up to which a code bundle is verified at every submission. The verification of a larger
 /// bundle stays valid for [`VERIFICATION_TTL_MS`], unless its file changes.
@@ -78,9 +79,9 @@ pub const BUNDLES_FREE_BYTES_MIN: u64 = 2 * LOG_REPLICAS_FREE_BYTES_MIN;
 pub const BUNDLE_EVICTION_GRACE_MS: u64 = 3_600 * 1_000;
 /// How long an unused bundle is kept, in milliseconds: 14 days.
 pub const BUNDLE_RETENTION_MS: u64 = 14 * 24 * 3_600 * 1_000;
-/// Bytes of one read from a bundle.
+/// Bytes of one read from a bundle: the same as from a rank's log.
 pub const BUNDLE_READ_BYTES_MAX: usize = LOG_READ_BYTES_MAX;
-/// Bytes that are written to a bundle between two flushes.
+/// Bytes that are written to a bundle between two flushes: the same as to the Raft log.
 pub const BUNDLE_UNFLUSHED_BYTES_MAX: usize = LOG_FLUSH_BYTES_MAX;
 /// Size of any file list in a backup. Evacuated copies have the longest lists.
 pub const BACKUP_FILE_LIST_BYTES_MAX: usize = EVACUATED_LIST_BYTES_MAX;
@@ -101,6 +102,7 @@ pub const EVACUATED_WRITERS_MAX: usize = 2;
 /// Size of an attempt's output listing, which has the name and size of each output. A longer
 /// listing is refused.
 pub const OUTPUT_LISTING_BYTES_MAX: usize = 256 << 10;
-/// Number of file trees whose parsed file list or stream layout is cached in memory. The oldest
-/// entry is dropped first.
+/// Number of entries in each of two in-memory caches: of parsed file lists, and of the locations of
+/// files in bundles. An entry is for one *tree*: a file list with the contents that it names. The
+/// oldest entry is dropped first.
 pub const CACHED_TREES_MAX: usize = 8;

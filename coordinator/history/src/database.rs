@@ -1,4 +1,5 @@
-//! Connections and transactions. One writer and any number of readers work concurrently.
+//! Connections and transactions. One write transaction and any number of read transactions can run
+//! concurrently.
 
 use crate::damage::DamagedRows;
 use crate::limits::{IDLE_READERS_MAX, JOB_METRIC_BYTES_MAX, USER_METRIC_BYTES_MAX};
@@ -63,6 +64,7 @@ pub struct Database {
     writer_connection: Mutex<Connection>,
     idle_read_connections: Mutex<Vec<Connection>>,
     quotas: Quotas,
+    /// The rows of the records that were found to be damaged.
     damaged_rows: DamagedRows,
 }
 
@@ -96,15 +98,15 @@ impl Database {
             // mode.
             File::options().append(true).create(true).mode(0o600).open(path)?;
         }
-        let writer =
+        let writer_connection =
             connect(path.as_deref().unwrap_or(Path::new(":memory:")), OpenFlags::default())?;
         // Sync every commit: a change that another coordinator has already copied must keep its
         // sequence number after a power failure.
-        writer.execute_batch(
+        writer_connection.execute_batch(
             "PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL; PRAGMA foreign_keys = ON;
              PRAGMA cache_size = -16384; PRAGMA journal_size_limit = 16777216",
         )?;
-        let database = Database::new(path, writer, quotas);
+        let database = Database::new(path, writer_connection, quotas);
         // Write only if needed, so that a database locked by another process can still be opened.
         if !database.reader(&lock(&database.writer_connection)).is_schema_current()? {
             database.write(|transaction| transaction.migrate(database_id))?;
@@ -155,11 +157,11 @@ impl Database {
         Ok(value)
     }
 
-    fn new(path: Option<PathBuf>, writer: Connection, quotas: Quotas) -> Database {
+    fn new(path: Option<PathBuf>, writer_connection: Connection, quotas: Quotas) -> Database {
         let damaged_rows = DamagedRows::default();
         Database {
             path,
-            writer_connection: writer.into(),
+            writer_connection: writer_connection.into(),
             idle_read_connections: Mutex::default(),
             quotas,
             damaged_rows,

@@ -1,8 +1,8 @@
 //! Failover of services: the leader chooses the active instance of each service, and commits every
 //! change of that choice.
 //!
-//! A new leader's first entry clears all active instances, so an instance that does not reconnect
-//! is no longer active.
+//! A new leader's first log entry clears all active instances, so an instance that does not
+//! reconnect is no longer active.
 
 use crate::instances::{CloseReason, OldestInstance};
 use crate::member::Member;
@@ -28,7 +28,8 @@ pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
 
 async fn supervise(member: &Member) {
     loop {
-        let mut wake_at = member.instances.remove_timed_out();
+        let next_timeout_at = member.instances.remove_timed_out();
+        let mut wake_at = next_timeout_at;
         let (_, state) = member.raft.state();
         for (id, service) in state.services.iter() {
             if let Err(error) = reconcile_active_instance(member, &state, *id, service).await {
@@ -52,8 +53,10 @@ async fn reconcile_active_instance(
     service: &Service,
 ) -> Result<(), ProposeError> {
     let name = &*state.principals[id].name;
-    let Some(OldestInstance { serial, instance, activated }) = member.instances.oldest(id) else {
-        // The command is rejected only if the service was removed meanwhile.
+    let Some(OldestInstance { serial: instance_serial, instance, activated: activation_signal }) =
+        member.instances.oldest(id)
+    else {
+        // `is_ok` is false for a rejection, which occurs only if the service was removed meanwhile.
         if service.active_instance.is_some()
             && commit_active_instance(member, id, None).await?.is_ok()
         {
@@ -61,8 +64,8 @@ async fn reconcile_active_instance(
         }
         return Ok(());
     };
-    // Cancelling the `activated` token is the signal that activates the instance.
-    let is_already_active = activated.is_cancelled();
+    // The signal is a `CancellationToken` that serves as a one-time event: "cancelled" means sent.
+    let is_already_active = activation_signal.is_cancelled();
     if is_already_active {
         return Ok(());
     }
@@ -77,9 +80,10 @@ async fn reconcile_active_instance(
     match activation_result {
         Ok(()) => {
             tracing::info!(service = name, host = &*instance.host, "a service instance is active");
-            activated.cancel();
+            // Send the signal.
+            activation_signal.cancel();
         }
-        Err(reason) => member.instances.detach(id, serial, reason),
+        Err(reason) => member.instances.detach(id, instance_serial, reason),
     }
     Ok(())
 }

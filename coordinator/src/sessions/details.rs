@@ -44,9 +44,11 @@ impl DetailCache {
         let layout = if allocation.assignments.len() >= CACHED_GANG_NODES_MIN {
             self.layouts.get_or_insert_cell((id.allocation, now_ms / LAYOUT_LIFETIME_MS))
         } else {
+            // An empty cell outside the cache.
             Arc::default()
         };
         let layout = layout.get_or_init(|| GangLayout::new(state, allocation, parsed_spec));
+        // "Packed" is the compact encoding of the layout.
         let packed_detail = build_detail(state, node, id, parsed_spec, layout)?;
         Some(if supports_packed_layout {
             packed_detail

@@ -42,7 +42,7 @@ pub struct GpuReading {
     /// Whether the kernel manages the GPU's memory like system memory, as on NVIDIA Grace. The
     /// kernel then keeps pages cached after their processes have exited.
     pub uses_system_memory: bool,
-    /// The GPU's utilization. Also 0 if the driver does not report it.
+    /// The GPU's utilization, or 0 if the driver does not report it.
     pub busy_percent: u32,
     /// The number of uncorrectable memory errors since the driver was loaded.
     pub uncorrected_error_count: u64,
@@ -91,9 +91,9 @@ impl GpuReading {
     /// Whether the GPU is *dirty*: much of its memory is in use, although no process uses the GPU.
     #[must_use]
     pub fn is_dirty(&self) -> bool {
-        // The driver itself may use this much memory, plus 2% of the GPU's total.
         const DRIVER_RESERVE_BYTES: u64 = 1 << 30;
         let is_usage_attributable = self.can_list_processes && !self.uses_system_memory;
+        // The driver itself may use the fixed reserve plus 2% of the GPU's memory.
         let exceeds_reserve = self.used_bytes > DRIVER_RESERVE_BYTES + self.memory_bytes / 50;
         is_usage_attributable && self.processes.is_empty() && exceeds_reserve
     }

@@ -1,12 +1,13 @@
-//! When the resources of each node are expected to be released. Part of the cache.
+//! When the resources of each node are expected to be released. The scheduler caches this between
+//! rounds.
 //!
 //! To find the node that fits a demand soonest without scanning all nodes, nodes are sorted by when
 //! their free resources reach a **threshold**. The threshold indexes are:
 //!
-//! - 0: no resources
-//! - `1..THRESHOLDS_PER_RESOURCE`: free CPUs, doubling from `SMALLEST_CPU_MILLI`
-//! - `THRESHOLDS_PER_RESOURCE`: an empty node
-//! - above that: free GPUs, doubling from `SMALLEST_GPU_PARTS`
+//! - 0: reached by every node, even without free resources
+//! - `1..THRESHOLDS_PER_RESOURCE`: an amount of free CPUs, doubling from `SMALLEST_CPU_MILLI`
+//! - `THRESHOLDS_PER_RESOURCE`: reached when the node is empty
+//! - higher indexes: an amount of free GPUs, doubling from `SMALLEST_GPU_PARTS`
 //!
 //! A node *kind* is a set of nodes with the same pool, zone and GPUs.
 
@@ -21,7 +22,7 @@ use yard_core::fit::Demand;
 use yard_core::mutant;
 use yard_core::state::{Allocation, Job, State};
 
-/// Stands for the end time of an attempt without a time limit.
+/// The placeholder for the end time of an attempt without a time limit.
 pub(crate) const UNKNOWN_TIME_MS: u64 = u64::MAX - 1;
 /// The number of thresholds for CPUs, and for GPUs.
 const THRESHOLDS_PER_RESOURCE: usize = 16;
@@ -53,9 +54,10 @@ impl Moment {
         Moment { at_ms, tie_breaker: 0 }
     }
 
-    /// The moment at which an allocation ends; `at_ms` is at least [`UNKNOWN_TIME_MS`] if that is
-    /// unknown.
+    /// The moment at which an allocation ends. An `at_ms` of [`UNKNOWN_TIME_MS`] or more means that
+    /// the end is unknown.
     pub(crate) fn of_allocation_end(at_ms: u64, allocation_id: AllocationId) -> Moment {
+        // The mutant is a deliberate bug that expects the newest attempt to end first.
         let tie_breaker =
             if mutant!("claim_wanders") { u64::MAX - allocation_id.0 } else { allocation_id.0 };
         if at_ms < UNKNOWN_TIME_MS {
@@ -94,12 +96,12 @@ pub(crate) fn expected_release_at_ms(job: &Job, allocation: &Allocation) -> u64 
 }
 
 /// All future releases on a node, in order.
-pub(crate) fn releases_of(view: &State, node_id: NodeId) -> Vec<Release> {
-    let node = &view.nodes[node_id];
+pub(crate) fn releases_of(state: &State, node_id: NodeId) -> Vec<Release> {
+    let node = &state.nodes[node_id];
     let to_release = |allocation_id: AllocationId, amounts, gpus| {
-        let allocation = &view.allocations[allocation_id];
+        let allocation = &state.allocations[allocation_id];
         let moment = Moment::of_allocation_end(
-            expected_release_at_ms(&view.jobs[allocation.job], allocation),
+            expected_release_at_ms(&state.jobs[allocation.job], allocation),
             allocation_id,
         );
         Release {
@@ -112,7 +114,7 @@ pub(crate) fn releases_of(view: &State, node_id: NodeId) -> Vec<Release> {
     };
     let mut releases = Vec::with_capacity(node.allocations.len());
     for (allocation_id, ()) in node.allocations.iter() {
-        let assignments = view.allocations[*allocation_id]
+        let assignments = state.allocations[*allocation_id]
             .assignments
             .iter()
             .filter(|assignment| assignment.node == node_id);
@@ -122,7 +124,8 @@ pub(crate) fn releases_of(view: &State, node_id: NodeId) -> Vec<Release> {
         );
     }
     releases.extend(
-        view.spares_on(node_id)
+        state
+            .spares_on(node_id)
             .map(|(allocation_id, spare)| to_release(allocation_id, spare.amounts, spare.gpus)),
     );
     // Leftovers are the assignments of finished attempts that are not reaped yet. One is in doubt
@@ -150,33 +153,34 @@ type ThresholdKey = (usize, Moment, NodeId);
 
 impl Timeline {
     fn threshold_key(&self, threshold_index: usize) -> ThresholdKey {
-        let mut free_key = self.index_entry.free_key;
+        let mut free_resources = self.index_entry.free_key;
         let mut moment = Moment::NOW;
         for release in &self.releases {
             let is_reached = match threshold_index {
                 0 => true,
                 1..THRESHOLDS_PER_RESOURCE => {
-                    free_key.cpu_milli >= SMALLEST_CPU_MILLI << (threshold_index - 1)
+                    free_resources.cpu_milli >= SMALLEST_CPU_MILLI << (threshold_index - 1)
                 }
                 // The node is empty only after its last release.
                 THRESHOLDS_PER_RESOURCE => false,
                 _ => {
-                    free_key.gpu_parts
+                    free_resources.gpu_parts
                         >= SMALLEST_GPU_PARTS << (threshold_index - THRESHOLDS_PER_RESOURCE - 1)
                 }
             };
             if is_reached {
                 break;
             }
-            free_key.gpu_parts += release.gpus.total_parts();
-            free_key.cpu_milli += release.amounts.cpu_milli;
+            free_resources.gpu_parts += release.gpus.total_parts();
+            free_resources.cpu_milli += release.amounts.cpu_milli;
             moment = release.moment;
         }
-        (self.index_entry.kind_index, moment, free_key.node)
+        (self.index_entry.kind_index, moment, free_resources.node)
     }
 }
 
-/// The index of the highest threshold that a node must reach for a demand to fit.
+/// The index of the highest threshold that does not exceed a demand. A node must reach it before
+/// the demand can fit.
 fn threshold_index_of(demand: &Demand<'_>) -> usize {
     // `multiple` is the demand, in units of the resource's lowest threshold.
     let doubling_index_of = |multiple: u64| {
@@ -203,9 +207,11 @@ pub(crate) struct Timelines {
 
 impl Timelines {
     /// Updates a node's timeline, or removes it if the node is not in the node index.
-    pub(crate) fn update(&mut self, view: &State, node_id: NodeId, indexed: Option<IndexedNode>) {
-        let new_timeline = indexed
-            .map(|indexed| Timeline { index_entry: indexed, releases: releases_of(view, node_id) });
+    pub(crate) fn update(&mut self, state: &State, node_id: NodeId, indexed: Option<IndexedNode>) {
+        let new_timeline = indexed.map(|indexed| Timeline {
+            index_entry: indexed,
+            releases: releases_of(state, node_id),
+        });
         let old_timeline = self.timelines_by_node.get(node_id);
         if old_timeline == new_timeline.as_ref() {
             return;

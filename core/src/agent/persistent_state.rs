@@ -20,7 +20,7 @@ pub struct PersistentState {
     /// The lease of that set.
     #[n(2)]
     pub lease: LeaseId,
-    /// The records of that set's assignments, and of others that are not reaped yet.
+    /// A record for each assignment that is in that set, or has left it and is not reaped yet.
     #[n(3)]
     pub records: BTreeMap<AssignmentId, AssignmentRecord>,
     /// The queue of reports that the leader has not acknowledged, oldest first.
@@ -29,9 +29,11 @@ pub struct PersistentState {
     /// The sequence number of the last report created.
     #[n(5)]
     pub last_sequence: Sequence,
-    /// The sequence number of the last report that was created before the agent process started. It
-    /// becomes `None` once a leader **confirms** the state: the leader has received no later
-    /// report. Until then this state may be stale, and reports created since the start may reuse
+    /// The value of `last_sequence` when the agent process started, or `None` once the state is
+    /// confirmed.
+    ///
+    /// A leader **confirms** the state if it has received no report with a higher sequence number
+    /// than this. Until then the state may be stale, and reports created since the start may reuse
     /// the sequence numbers of reports that the leader already has.
     #[n(6)]
     #[cbor(default)]

@@ -10,6 +10,7 @@ use yard_common::id::JobId;
 /// The fixed text of a key: before, between and after its two values.
 type KeyFormat = [&'static str; 3];
 
+// In these frozen texts, "at last" means "most recently with the cause".
 const JOBS_FAILED_FORMAT: KeyFormat = ["attempts of jobs ", " failed here, at last: ", ""];
 const JOBS_FAILED_ONLY_HERE_FORMAT: KeyFormat =
     ["attempts of jobs ", " failed here and succeeded elsewhere, at last: ", ""];
@@ -50,7 +51,7 @@ fn with_signal_name(cause: &str) -> String {
     }
 }
 
-/// The key for attempts of several jobs that failed through the node's fault.
+/// The key for a node that is blamed for the failed attempts of several jobs.
 pub(crate) fn jobs_failed_key(jobs: &[JobId], last_cause: ExitCause) -> String {
     encode(JOBS_FAILED_FORMAT, &job_list(jobs), &cause_key(last_cause))
 }
@@ -87,10 +88,13 @@ fn job_list(jobs: &[JobId]) -> String {
 fn cause_key(cause: ExitCause) -> String {
     match cause {
         ExitCause::GpuFault(xid) => format!("GpuFault(xid {xid})"),
-        // The errno values are ENOENT or ENOTDIR, E2BIG, ENOEXEC and EACCES.
+        // ENOENT or ENOTDIR.
         ExitCause::StartFailed(2 | 20) => "StartFailed(not found)".into(),
+        // E2BIG.
         ExitCause::StartFailed(7) => "StartFailed(too many arguments)".into(),
+        // ENOEXEC.
         ExitCause::StartFailed(8) => "StartFailed(not a program)".into(),
+        // EACCES.
         ExitCause::StartFailed(13) => "StartFailed(not executable)".into(),
         ExitCause::StartFailed(errno) => format!("StartFailed(errno {errno})"),
         ExitCause::InputMissing(_) => "InputMissing".into(),

@@ -7,10 +7,14 @@
 
 use super::spec::Wrapper;
 
-/// The start of every wrapper, with `PROGRAM` in place of the program's name. It sets `$next` to
-/// the real program, and `$each` to the number of processes that the program must start on this
-/// node: one per GPU. Outside a rank, as in `prepare`, it runs the real program with no added
-/// arguments.
+/// The start of every wrapper, with `PROGRAM` in place of the program's name. It sets two variables
+/// for the rest of the script:
+///
+/// - `$next`: the real program, which is the next one of that name on `PATH`. The search tries each
+///   directory, `$at`, except the wrapper's own.
+/// - `$each`: the number of processes that the program must start on this node, one per GPU.
+///
+/// Outside a rank, as in `prepare`, it runs the real program with no added arguments.
 const PREAMBLE: &str = r#"#!/bin/sh
 next=
 set -f

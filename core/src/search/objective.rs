@@ -1,5 +1,5 @@
-//! The metric of a search, and the reports of its values. A node reports only the values that
-//! decide which trials continue and which is best.
+//! The metric that a search optimizes, and how trials report its values. A node reports only the
+//! values that decide which trials continue and which is best.
 
 use super::Halving;
 use minicbor::{Decode, Encode};
@@ -18,8 +18,8 @@ pub struct Objective {
     pub halving: Option<Halving>,
 }
 
-/// A metric value, stored as the bits of an `f64`. Scores are only compared, never computed with,
-/// so all coordinators get the same results.
+/// A metric value, stored as the bits of an `f64`. Scores are only compared, never used in
+/// arithmetic, so all coordinators get the same results.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(transparent)]
 pub struct Score(#[n(0)] u64);

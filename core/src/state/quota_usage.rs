@@ -16,7 +16,8 @@ pub struct QuotaUsage {
     /// GPUs in ten-thousandths.
     #[n(1)]
     pub gpu_parts: u64,
-    /// The number of allocations, each of which runs one task at a time.
+    /// The number of tasks that hold resources. A chain counts once, since it runs one task at a
+    /// time.
     #[n(2)]
     pub task_count: u64,
     /// The number of unfinished jobs.
@@ -64,7 +65,8 @@ impl QuotaUsage {
     }
 }
 
-/// Identifies a set of jobs whose usage is totaled.
+/// Identifies a set of jobs whose usage is totaled. Quotas are set on a [`QuotaScope`] instead,
+/// which may cover several totals: one for each owner in a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum QuotaKey {
     /// All jobs of a queue.
@@ -137,7 +139,7 @@ pub struct QuotaExcess {
     pub resource: &'static str,
     /// The value of the quota.
     pub limit: u64,
-    /// The amount that is already held.
+    /// The amount that is already in use.
     pub held: u64,
     /// The additional amount that was requested.
     pub requested: u64,
@@ -191,37 +193,44 @@ impl QuotaTable {
         requested: &QuotaUsage,
     ) -> Option<QuotaExcess> {
         let quota = self.quotas.get(&scope)?;
-        let held = self.get(key);
+        let used = self.get(key);
         let nonzero = |amount: u64| (amount > 0).then_some(amount);
         let checks = [
             (
                 "cpus",
                 nonzero(quota.amounts.cpu_milli),
-                held.amounts.cpu_milli,
+                used.amounts.cpu_milli,
                 requested.amounts.cpu_milli,
             ),
             (
                 "memory",
                 nonzero(quota.amounts.memory_bytes),
-                held.amounts.memory_bytes,
+                used.amounts.memory_bytes,
                 requested.amounts.memory_bytes,
             ),
             (
                 "disk",
                 nonzero(quota.amounts.disk_bytes),
-                held.amounts.disk_bytes,
+                used.amounts.disk_bytes,
                 requested.amounts.disk_bytes,
             ),
-            ("gpus", quota.gpu_parts, held.gpu_parts, requested.gpu_parts),
-            ("tasks", quota.tasks, held.task_count, requested.task_count),
-            ("jobs", quota.jobs, held.job_count, requested.job_count),
-            ("job_bytes", quota.job_bytes, held.job_bytes, requested.job_bytes),
+            ("gpus", quota.gpu_parts, used.gpu_parts, requested.gpu_parts),
+            ("tasks", quota.tasks, used.task_count, requested.task_count),
+            ("jobs", quota.jobs, used.job_count, requested.job_count),
+            ("job_bytes", quota.job_bytes, used.job_bytes, requested.job_bytes),
         ];
-        checks.into_iter().find_map(|(resource, limit, held, requested_amount)| {
+        checks.into_iter().find_map(|(resource, limit, used, requested_amount)| {
             let limit = limit.filter(|limit| {
-                requested_amount > 0 && held.saturating_add(requested_amount) > *limit
+                requested_amount > 0 && used.saturating_add(requested_amount) > *limit
             })?;
-            Some(QuotaExcess { scope, reason, resource, limit, held, requested: requested_amount })
+            Some(QuotaExcess {
+                scope,
+                reason,
+                resource,
+                limit,
+                held: used,
+                requested: requested_amount,
+            })
         })
     }
 
@@ -235,41 +244,41 @@ impl QuotaTable {
     ) -> Option<QuotaExcess> {
         let scope = QuotaScope::Owner(owner);
         let configured_quota = self.quotas.get(&scope).copied().unwrap_or_default();
-        let held = self.get(QuotaKey::Owner(owner));
+        let used = self.get(QuotaKey::Owner(owner));
         let checks = [
-            ("jobs", configured_quota.jobs, OWNER_JOBS_MAX, held.job_count, requested.job_count),
+            ("jobs", configured_quota.jobs, OWNER_JOBS_MAX, used.job_count, requested.job_count),
             (
                 "job_bytes",
                 configured_quota.job_bytes,
                 OWNER_JOB_BYTES_MAX,
-                held.job_bytes,
+                used.job_bytes,
                 requested.job_bytes,
             ),
         ];
         checks.into_iter().find_map(
-            |(resource, configured_limit, limit, held, requested_amount)| {
+            |(resource, configured_limit, limit, used, requested_amount)| {
                 let is_exceeded = configured_limit.is_none()
                     && requested_amount > 0
-                    && held.saturating_add(requested_amount) > limit;
+                    && used.saturating_add(requested_amount) > limit;
                 let reason = PendingReason::OwnerLimit;
                 is_exceeded.then_some(QuotaExcess {
                     scope,
                     reason,
                     resource,
                     limit,
-                    held,
+                    held: used,
                     requested: requested_amount,
                 })
             },
         )
     }
 
-    /// The keys of the totals in which the scheduler sets quota aside for a request that must wait
-    /// for it; empty if the request exceeds no quota.
+    /// The keys of the totals in which the scheduler sets quota aside for a request that exceeds a
+    /// quota. Empty if it exceeds none.
     ///
-    /// The keys are ordered from the narrowest total to wider ones, and end with the first whose
-    /// quota is exceeded. The narrower totals are included because the request needs them too.
-    /// Wider ones are omitted: reserving them would not help a job that a narrower quota blocks.
+    /// The keys run from the narrowest total up to the first one whose quota is exceeded. The
+    /// narrower totals are included because the request needs their quota too. Wider ones are
+    /// omitted: their quota would not help a job that a narrower quota blocks.
     #[must_use]
     pub fn totals_to_reserve(
         &self,
@@ -315,7 +324,7 @@ impl QuotaTable {
         subjects.keys_with_scopes().iter().all(|(key, _, _)| {
             self.totals
                 .get(key)
-                .is_none_or(|held| held.amounts.checked_add(&added.amounts).is_some())
+                .is_none_or(|used| used.amounts.checked_add(&added.amounts).is_some())
         })
     }
 
@@ -334,16 +343,16 @@ impl QuotaTable {
     /// # Panics
     /// If the total overflows.
     pub fn add_to(&mut self, key: QuotaKey, added: &QuotaUsage) {
-        let Some(held) = self.totals.get_mut(&key) else {
+        let Some(total) = self.totals.get_mut(&key) else {
             self.totals.insert(key, *added);
             return;
         };
-        let amounts = held.amounts.checked_add(&added.amounts);
-        held.amounts = amounts.expect("the caller has checked `can_add`");
-        held.gpu_parts += added.gpu_parts;
-        held.task_count += added.task_count;
-        held.job_count += added.job_count;
-        held.job_bytes += added.job_bytes;
+        let amounts = total.amounts.checked_add(&added.amounts);
+        total.amounts = amounts.expect("the caller has checked `can_add`");
+        total.gpu_parts += added.gpu_parts;
+        total.task_count += added.task_count;
+        total.job_count += added.job_count;
+        total.job_bytes += added.job_bytes;
     }
 
     /// Subtracts from all totals of `subjects`.
@@ -352,12 +361,13 @@ impl QuotaTable {
     /// If more is subtracted than was added.
     pub(crate) fn subtract(&mut self, subjects: &QuotaSubjects, removed: &QuotaUsage) {
         for (key, _, _) in subjects.keys_with_scopes() {
-            let held = self.totals.get_mut(&key);
-            let remaining_usage = held.as_deref().copied().unwrap_or_default().checked_sub(removed);
+            let total = self.totals.get_mut(&key);
+            let remaining_usage =
+                total.as_deref().copied().unwrap_or_default().checked_sub(removed);
             let remaining_usage =
                 remaining_usage.unwrap_or_else(|| panic!("{key:?} released more than it held"));
-            match held {
-                Some(held) if remaining_usage != QuotaUsage::default() => *held = remaining_usage,
+            match total {
+                Some(total) if remaining_usage != QuotaUsage::default() => *total = remaining_usage,
                 Some(_) => drop(self.totals.remove(&key)),
                 None => (),
             }

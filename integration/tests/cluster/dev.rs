@@ -5,7 +5,8 @@ use crate::world::gate::Gate;
 use crate::world::{COORDINATOR, Cluster, Home, process, require_root};
 use serde_json::Value;
 
-/// The name of each daemon, and whether it runs, according to `yard dev status`.
+/// The name of each daemon, and whether it runs, according to `yard dev status`. That command must
+/// exit with `expected_exit_code`: 0 if the daemons run, and 1 if they are stopped.
 fn daemon_states(home: &Home, expected_exit_code: i32) -> Vec<(String, bool)> {
     let status = home.yard(&["dev", "status", "-o", "json"]).exits(expected_exit_code).json();
     let items = status["items"].as_array().cloned().unwrap_or_default();
@@ -55,6 +56,7 @@ fn first_start_creates_a_cluster_and_reset_removes_it() {
 #[test]
 fn stop_leaves_no_process_and_the_next_start_retries_the_job() {
     let cluster = Cluster::start_with_short_lease(2);
+    // The job's ranks wait at the gate until the test opens it with an exit code.
     let gate = Gate::new(&cluster, "long");
     let job = gate.submit(&cluster, &["--nodes", "2"]);
     let ranks = [0, 1].map(|rank| gate.await_sole_process(rank));

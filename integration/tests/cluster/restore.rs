@@ -1,5 +1,8 @@
 //! Backup and restore: a cluster that has lost its coordinators is restored from a backup file, or
 //! from one surviving data directory.
+//!
+//! Long-running jobs wait at a [`Gate`] until the test opens it with an exit code.
+//! `gate.await_starts(0, n)` waits until rank 0 has started `n` times.
 
 use crate::exit_code;
 use crate::members::{ReplicatedCluster, coordinator_process_name, coordinator_status};
@@ -46,7 +49,8 @@ fn cluster_is_restored_from_its_backup() {
     save_and_check_backup(&cluster, &backup);
     let index_at_backup = cluster.json(&["cluster", "status"])["applied_index"].clone();
 
-    // The restore loses these two jobs: one that finishes, and one that still runs at the crash.
+    // These two jobs are newer than the backup, so they are unknown to the restored cluster. One
+    // finishes, and one still runs at the crash.
     let job_after_backup = cluster.submit(&["--", "true"]);
     assert_eq!(cluster.wait(job_after_backup), 0);
     let unknown_job_gate = Gate::new(&cluster, "unknown");
@@ -78,8 +82,8 @@ fn cluster_is_restored_from_its_backup() {
     let users = cluster.yard(&["user", "ls", "-o", "name"]).run_ok().stdout;
     assert!(users.contains("bob"), "{users}");
 
-    // The agent reconnects automatically. Known jobs get a new attempt, and unknown jobs are
-    // killed.
+    // The agent reconnects automatically. Jobs that are in the backup get a new attempt, and
+    // unknown jobs are killed.
     gate.await_starts(0, 2);
     assert!(!first_rank.is_alive(), "the former attempt overlaps with the new one");
     await_true("the unknown job is killed", || !unknown_job_rank.is_alive());
@@ -123,12 +127,13 @@ fn save_and_check_backup(cluster: &Cluster, backup: &str) {
     assert!(!cluster.home.path("other").exists());
     let summary =
         cluster.yard(&["cluster", "snapshot", "show", backup, "-o", "json"]).run_ok().json();
+    // `jobs_live` counts the unfinished jobs.
     assert_eq!((&summary["jobs"], &summary["jobs_live"]), (&2.into(), &1.into()), "{summary}");
 }
 
 /// Checks that an interrupted save leaves no file behind, since a partial one could contain keys.
 fn check_interrupted_save_leaves_no_file(cluster: &Cluster) {
-    let directory = cluster.home.path("half");
+    let directory = cluster.home.path("interrupted");
     crate::world::create_private_dir(&directory);
     let backup = directory.join("backup").display().to_string();
     let coordinator = cluster.daemon(COORDINATOR);
@@ -285,7 +290,8 @@ fn corrupt_stored_code(cluster: &Cluster, name: &str) {
     });
 }
 
-/// Runs a job that prints a line and writes it to the output `m`, and waits for the copy.
+/// Runs a job that prints a line and writes it to the output `m`. Waits until the coordinator has a
+/// copy of that output.
 fn run_with_output(cluster: &Cluster, text: &str) -> String {
     let script = format!("echo {text} | tee $YARD_OUTPUT_M/m");
     let job = cluster.submit(&["--outputs", "m", "--", "bash", "-c", &script]);
@@ -344,13 +350,13 @@ fn stored_files_survive_a_restore_or_are_reported_missing() {
     let [alpha_job, bravo_job] = ["alpha", "bravo"].map(|name| submit_with_code(&cluster, name));
     let snapshot_command =
         |args: &[&str]| cluster.yard(&[&["cluster", "snapshot"][..], args].concat());
-    let [full_backup, small_backup, partial_backup] =
+    let [full_backup, state_only_backup, incomplete_backup] =
         ["whole", "small", "partial"].map(|name| home_path(&cluster, name));
     snapshot_command(&["save", &full_backup])
         .run_ok()
         .assert_stderr_has(&["verified", "2 code uploads, 1 output copy"]);
     let save_result =
-        snapshot_command(&["save", &small_backup, "--no-code", "--no-copies"]).run_ok();
+        snapshot_command(&["save", &state_only_backup, "--no-code", "--no-copies"]).run_ok();
     save_result.assert_stderr_has(&[
         "code of jobs 1-2: left out with --no-code",
         "--no-copies leaves out",
@@ -360,28 +366,27 @@ fn stored_files_survive_a_restore_or_are_reported_missing() {
     // The only coordinator has a damaged copy.
     corrupt_stored_code(&cluster, "alpha");
     let lost_code_message = format!("code of job {alpha_job}: ");
-    snapshot_command(&["save", &partial_backup]).exits(exit_code::REJECTED).assert_stderr_has(&[
-        "Y3012",
-        &lost_code_message,
-        "--allow-incomplete",
-    ]);
-    assert!(!Path::new(&partial_backup).exists());
+    snapshot_command(&["save", &incomplete_backup])
+        .exits(exit_code::REJECTED)
+        .assert_stderr_has(&["Y3012", &lost_code_message, "--allow-incomplete"]);
+    assert!(!Path::new(&incomplete_backup).exists());
     assert!(
         save_backup_as_old_client(&cluster)
             .is_err_and(|error| error.to_string().contains(&lost_code_message))
     );
-    snapshot_command(&["save", &partial_backup, "--allow-incomplete"])
+    snapshot_command(&["save", &incomplete_backup, "--allow-incomplete"])
         .run_ok()
         .assert_stderr_has(&["is incomplete", &lost_code_message]);
     let summary =
-        snapshot_command(&["show", &partial_backup, "-o", "json"]).exits(EXIT_INCOMPLETE).json();
+        snapshot_command(&["show", &incomplete_backup, "-o", "json"]).exits(EXIT_INCOMPLETE).json();
     assert_eq!(summary["missing"][0]["job_ids"][0].to_string(), alpha_job, "{summary}");
 
-    // The backup file is damaged, and the old directory has a job that is newer than the backup.
+    // The backup file is damaged.
     assert!(corrupt_code_in_file(Path::new(&full_backup), "alpha"));
     snapshot_command(&["show", &full_backup])
         .exits(exit_code::REJECTED)
         .assert_stderr_has(&["Y3006", &lost_code_message]);
+    // This job is newer than the backup, so only the former data directory has its copies.
     let newer_job = run_with_output(&cluster, "newer");
     cluster.kill(COORDINATOR);
     fs::rename(cluster.dev_path(COORDINATOR), cluster.dev_path("former"))
@@ -400,7 +405,8 @@ fn stored_files_survive_a_restore_or_are_reported_missing() {
     ]);
     assert!(!restore_result.stderr.contains("attempt history"), "{restore_result}");
     fs::remove_dir_all(&data_directory).expect("the directory was restored");
-    // The history and the first job's copy must come from the backup.
+    // Force the restore to take the attempt history and the first job's output copy from the
+    // backup, not from the former data directory.
     fs::remove_dir_all(cluster.dev_path("former/attempts")).expect("the path exists");
     fs::remove_file(cluster.dev_path("former/outputs/output-1.pack")).expect("the path exists");
     let restore_with_copies =
@@ -443,16 +449,16 @@ fn check_removal_keeps_copies_of_lost_job(cluster: &Cluster, known_job: &str, lo
             job,
         ])
     };
-    extract("before", known_job).run_ok();
+    extract("known", known_job).run_ok();
     let logs_on_node = cluster.dev_path("n1/logs").join(known_job);
     assert!(logs_on_node.exists());
     cluster.yard(&["rm", known_job, "--yes"]).run_ok();
     await_true("the node has removed the files", || !logs_on_node.exists());
     await_true("the copies are removed", || {
-        extract("before", known_job).run().exit_code == exit_code::NOT_FOUND
+        extract("known", known_job).run().exit_code == exit_code::NOT_FOUND
     });
-    extract("after", lost_job).run_ok();
-    let copy = cluster.home.path(&format!("after/{lost_job}/0.1/node-0/outputs/m/m"));
+    extract("lost", lost_job).run_ok();
+    let copy = cluster.home.path(&format!("lost/{lost_job}/0.1/node-0/outputs/m/m"));
     assert_eq!(fs::read_to_string(copy).expect("the output was extracted"), "newer\n");
 }
 
@@ -474,9 +480,10 @@ fn cluster_is_restored_from_one_of_three_data_directories() {
     });
     // The attempt journal, which locates a job's logs and outputs, is written once a second.
     let attempt_journal = cluster.dev_path("coordinator-2/attempts/attempts.book");
+    let journal_header = "ydbook01";
     await_true("the journal has more than its header", || {
         fs::metadata(&attempt_journal)
-            .is_ok_and(|metadata| metadata.len() > "ydbook01".len() as u64)
+            .is_ok_and(|metadata| metadata.len() > journal_header.len() as u64)
     });
     let address = cluster.port.address();
     let args = [

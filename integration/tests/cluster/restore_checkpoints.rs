@@ -3,33 +3,38 @@
 use crate::world::{COORDINATOR, Cluster, await_some, await_true};
 use std::fs;
 
-/// A job that saves a checkpoint whenever the test changes the file `step` in the control directory
-/// `$AT`, and keeps only the newest. A checkpoint's file name does not reveal its step.
+/// A job that saves a checkpoint whenever the test changes the file `step` in `$CONTROL_DIR`, and
+/// keeps only the newest. A checkpoint's file name does not reveal its step.
+///
+/// The job reports to the test through two kinds of files in that directory:
+///
+/// - `JOB-TASK-began-RANK` holds the number of the attempt, and the step from which it resumed.
+/// - `JOB-TASK-saved-STEP` exists once the checkpoint of that step is saved.
 const TRAINING_JOB_YAML: &str = r#"
 resources: { cpus: 0.1, memory: 64MiB }
 stop: { grace: 0s }
 command: |
   set -eu
-  own=$AT/$YARD_JOB_ID-$YARD_TASK_INDEX
-  older=$YARD_RESUME_FROM saved=$YARD_RESUME_STEP
-  [ -z "$older" ] || [ "$(cat "$older")" = "$own $saved" ]
-  echo "$YARD_ATTEMPT $saved" > "$own-began-$YARD_RANK"
+  prefix=$CONTROL_DIR/$YARD_JOB_ID-$YARD_TASK_INDEX
+  previous=$YARD_RESUME_FROM saved_step=$YARD_RESUME_STEP
+  [ -z "$previous" ] || [ "$(cat "$previous")" = "$prefix $saved_step" ]
+  echo "$YARD_ATTEMPT $saved_step" > "$prefix-began-$YARD_RANK"
   [ "$YARD_RANK" = 0 ] || exec sleep 600
   while sleep 0.1; do
-    read -r step < "$AT/step" && [ "$step" != "$saved" ] || continue
+    read -r step < "$CONTROL_DIR/step" && [ "$step" != "$saved_step" ] || continue
     new=$(mktemp -p "$YARD_CHECKPOINT_DIR")
-    echo "$own $step" > "$new"
+    echo "$prefix $step" > "$new"
     yard report --checkpoint "$new" --step "$step" --wait
-    rm -f "$older"
-    older=$new saved=$step
-    touch "$own-saved-$step"
+    rm -f "$previous"
+    previous=$new saved_step=$step
+    touch "$prefix-saved-$step"
   done
 "#;
 
 #[test]
 fn tasks_resume_from_checkpoints_that_the_backup_lacks() {
     let cluster = Cluster::start(2);
-    let control_directory = cluster.home.path("at");
+    let control_directory = cluster.home.path("control");
     fs::create_dir(&control_directory).unwrap();
     fs::write(control_directory.join("step"), "0\n").unwrap();
     fs::write(cluster.home.work_dir().join("job.yaml"), TRAINING_JOB_YAML).unwrap();
@@ -38,7 +43,7 @@ fn tasks_resume_from_checkpoints_that_the_backup_lacks() {
             "checkpoint={{dir: {}, mode: {mode}, notice: 0s}}",
             control_directory.display()
         );
-        let control_variable = format!("AT={}", control_directory.display());
+        let control_variable = format!("CONTROL_DIR={}", control_directory.display());
         cluster.submit(
             &[&["job.yaml", "--set", &checkpoint_field, "--env", &control_variable], flags]
                 .concat(),

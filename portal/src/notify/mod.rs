@@ -24,6 +24,7 @@ use yard_service::ActiveWork;
 /// The longest description of a failed delivery that the cluster accepts.
 const FAILURE_BYTES_MAX: usize = 512;
 
+/// Delivers notifications to the configured webhooks.
 pub(crate) struct Notifier {
     /// The webhooks' names and workspaces, as they are reported to the leader.
     webhook_list: WebhookList,
@@ -50,19 +51,17 @@ impl Notifier {
         Ok(Notifier { webhook_list, webhooks })
     }
 
-    /// Delivers notifications while this instance of the portal is the active one. `active_rx` has
-    /// the leader's latest outbox, or `None` while the instance is not active.
-    pub(crate) async fn run(
-        &self,
-        mut active_rx: watch::Receiver<Option<ActiveWork>>,
-    ) -> Infallible {
+    /// Delivers notifications while this instance of the portal is the active one. `work_rx` has
+    /// the latest work from the leader, which is the encoded outbox, or `None` while the instance
+    /// is not active.
+    pub(crate) async fn run(&self, mut work_rx: watch::Receiver<Option<ActiveWork>>) -> Infallible {
         let mut current_work = None::<ActiveWork>;
         // The key of the notification that each webhook is delivering. An entry stays until its
         // notification leaves the outbox.
         let mut in_flight_key_by_webhook = BTreeMap::new();
         let mut deliveries = JoinSet::new();
-        while active_rx.changed().await.is_ok() {
-            let new_work = active_rx.borrow_and_update().clone();
+        while work_rx.changed().await.is_ok() {
+            let new_work = work_rx.borrow_and_update().clone();
             let is_same_stream = current_work
                 .zip(new_work.as_ref())
                 .is_some_and(|(old_work, new_work)| old_work.is_same_stream(new_work));
@@ -80,7 +79,8 @@ impl Notifier {
             }
             current_work = new_work;
             let Some(active_work) = &current_work else { continue };
-            let Ok(outbox) = PortalWork::decode(active_work.work.clone()) else {
+            let encoded_outbox = active_work.work.clone();
+            let Ok(outbox) = PortalWork::decode(encoded_outbox) else {
                 tracing::error!("cannot read the notifications from the leader");
                 continue;
             };

@@ -128,7 +128,8 @@ macro_rules! payloads {
     };
 }
 
-// Each line gives a type, its name in error messages, and its size limit.
+// Each line gives a type, its name in error messages, and its size limit. Some of those names
+// differ from the type's: "arbiter request" for a vouch query, and "looks" for path checks.
 payloads! {
     Renewal = "renewal", SMALL_PAYLOAD_BYTES_MAX;
     RenewalAck = "ack", SMALL_PAYLOAD_BYTES_MAX;
@@ -136,7 +137,6 @@ payloads! {
     VouchQuery = "arbiter request", SMALL_PAYLOAD_BYTES_MAX;
     Fence = "fence", SMALL_PAYLOAD_BYTES_MAX;
     Inventory = "inventory", SMALL_PAYLOAD_BYTES_MAX;
-    // Error messages call path checks "looks".
     Vec<PathCheck> = "looks", SMALL_PAYLOAD_BYTES_MAX;
     LaunchSpec = "launch spec", LAUNCH_BYTES_MAX;
     ForwardedCommand = "forwarded command", PAYLOAD_BYTES_MAX;
@@ -152,6 +152,8 @@ impl Payload for DesiredSet {
     }
 }
 
+// The "terms" are the arbiter and fencing settings that the leader sends to a node, and are
+// unrelated to Raft's terms. The "receipt" below is the node's acknowledgment of them.
 impl Payload for ArbiterTerms {
     const NAME: &'static str = "terms of an arbiter";
     const BYTES_MAX: usize = SMALL_PAYLOAD_BYTES_MAX;
@@ -175,6 +177,7 @@ impl Payload for Vec<CacheEntry> {
     const BYTES_MAX: usize = SMALL_PAYLOAD_BYTES_MAX;
 
     fn validate(&self) -> Result<(), String> {
+        // Error messages call cache entries "things".
         check_count("things", self.len(), LOCALITY_KEYS_MAX)
     }
 }
@@ -223,9 +226,9 @@ pub struct ForwardedCommandReply {
     /// The result of applying the command.
     #[n(1)]
     pub outcome: Result<Reply, Rejection>,
-    /// The human-readable message of a rejection's `Detail`. It is sent separately, because the
-    /// encoding of a `Detail` holds only a stable key. Earlier versions neither send nor read this
-    /// field.
+    /// The human-readable message of a rejection's detail (its specific cause). It is sent
+    /// separately, because the encoding of a detail holds only a stable key. Earlier versions
+    /// neither send nor read this field.
     #[n(2)]
     rejection_message: Option<String>,
 }
@@ -254,8 +257,8 @@ impl ForwardedCommandReply {
     }
 }
 
-/// The leader's periodic request to a coordinator: report the heartbeat age of every node, and
-/// promise not to renew the listed leases.
+/// A *sweep* over all leases: the leader's periodic request to a coordinator to report the
+/// heartbeat age of every node, and to promise not to renew the listed leases.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct LeaseSweep {
     /// The requesting leader. A coordinator that has voted for a later leader ignores the request.
@@ -300,6 +303,7 @@ impl Payload for LeaseSweepReply {
 
     fn validate(&self) -> Result<(), String> {
         check_count("nodes", self.heartbeat_ages_ms.len(), NODES_MAX)?;
+        // Error messages call votes "answers".
         check_count("answers", self.votes.len(), NODES_MAX)
     }
 }

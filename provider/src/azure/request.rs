@@ -51,12 +51,13 @@ pub(super) fn image_reference(name: &str) -> Result<Value, ProviderError> {
     })
 }
 
-/// Builds the body of the request that creates `vm`. `size` is the catalog entry of its shape.
+/// Builds the body of the request that creates `vm`. `size_entry` is the catalog entry of its
+/// shape, which Azure calls a size.
 pub(super) fn create_vm_body(
     vm: &NewVm,
     settings: &VmSettings,
     location: &str,
-    size: &Value,
+    size_entry: &Value,
 ) -> Result<Value, ProviderError> {
     let common = &settings.common;
     let is_spot = vm.capacity == Capacity::Spot;
@@ -68,7 +69,7 @@ pub(super) fn create_vm_body(
              `scale_set` for this pool",
         ));
     }
-    let has_premium_io = size_capability(size, "PremiumIO") == "True";
+    let has_premium_io = size_capability(size_entry, "PremiumIO") == "True";
     let default_disk_type = if has_premium_io { "Premium_LRS" } else { "StandardSSD_LRS" };
     let disk_type = common.disk_type.as_deref().unwrap_or(default_disk_type);
     let disk = json!({
@@ -87,16 +88,17 @@ pub(super) fn create_vm_body(
         "tags": common.all_tags(vm),
         "identity": common.identity.as_deref().map(identity_json),
         "properties": {
-            "hardwareProfile": {"vmSize": size["name"]},
+            "hardwareProfile": {"vmSize": size_entry["name"]},
             "storageProfile": {
                 "imageReference": image_reference(common.image(vm)?)?,
                 "osDisk": disk,
             },
             "osProfile": os_profile(vm, settings)?,
-            "networkProfile": network_profile(vm, settings, size)?,
+            "networkProfile": network_profile(vm, settings, size_entry)?,
             "diagnosticsProfile": {"bootDiagnostics": {"enabled": true}},
             "priority": is_spot.then_some("Spot"),
             "evictionPolicy": is_spot.then_some("Delete"),
+            // A maximum price of -1 accepts any price up to the on-demand one.
             "billingProfile": is_spot.then(|| json!({"maxPrice": -1})),
             "capacityReservation": common.reservation(vm).map(reservation_json),
             "availabilitySet": settings.availability_set,
@@ -122,8 +124,8 @@ fn os_profile(vm: &NewVm, settings: &VmSettings) -> Result<Value, ProviderError>
     Ok(json!({
         "computerName": vm.key.name,
         "adminUsername": "azureuser",
-        // `customData` keeps the join token private: unlike `userData`, it is not served by the
-        // metadata service.
+        // The first-boot data contains the join token, so send it as `customData`. Azure's
+        // alternative, `userData`, is served by the metadata service.
         "customData": data_encoding::BASE64.encode(vm.user_data.as_bytes()),
         "linuxConfiguration": {
             "disablePasswordAuthentication": true,
@@ -135,7 +137,7 @@ fn os_profile(vm: &NewVm, settings: &VmSettings) -> Result<Value, ProviderError>
 fn network_profile(
     vm: &NewVm,
     settings: &VmSettings,
-    size: &Value,
+    size_entry: &Value,
 ) -> Result<Value, ProviderError> {
     let prefix = part_name_prefix(&vm.key);
     let public_ip = json!({
@@ -148,7 +150,7 @@ fn network_profile(
         "subnet": settings.subnet.as_ref().ok_or_else(|| missing_setting("subnet", &vm.pool))?,
         "publicIPAddressConfiguration": settings.common.has_public_address.then_some(public_ip),
     });
-    let is_accelerated = size_capability(size, "AcceleratedNetworkingEnabled") == "True";
+    let is_accelerated = size_capability(size_entry, "AcceleratedNetworkingEnabled") == "True";
     let nic = json!({
         "primary": true,
         "enableAcceleratedNetworking": is_accelerated,
@@ -169,6 +171,7 @@ fn set_delete_options(body: &mut Value) {
         // A disk that existed before the VM is kept.
         let create_option = disk["createOption"].as_str().unwrap_or_default();
         if !create_option.eq_ignore_ascii_case("attach") {
+            // The empty JSON pointer is the disk object itself.
             mark_for_deletion(disk, "");
         }
     }

@@ -24,7 +24,8 @@ pub(crate) trait TokenSource: Send + Sync {
 /// the kind that the HTTP status implies.
 pub(crate) type ClassifyError = fn(&Value, ProviderFailureKind) -> ProviderError;
 
-/// Sends authenticated requests to one cloud's API, and caches the access token.
+/// Sends authenticated requests to one cloud's API, and caches the access token. The `operation`
+/// argument of its methods names the call in error messages.
 pub(crate) struct RestClient {
     pub(crate) http: HttpClient,
     token_source: Box<dyn TokenSource>,
@@ -45,7 +46,7 @@ impl RestClient {
     }
 
     /// Sends a request, and returns the response even if its status is an error. After a 401,
-    /// retries once with a new token. A `PUT` only creates: it never updates an existing resource.
+    /// retries once with a new token.
     async fn send(
         &self,
         operation: &'static str,
@@ -58,6 +59,8 @@ impl RestClient {
             let token = self.token_cache.get_or_fetch(self.fetch_token()).await?;
             let mut request = self.http.request(method.clone(), url.clone()).bearer_auth(&*token);
             if method == Method::PUT {
+                // Make the request conditional, so that it only creates, and never updates an
+                // existing resource.
                 request = request.header("if-none-match", "*");
             }
             request = match body {
@@ -119,6 +122,7 @@ impl RestClient {
         url: Url,
     ) -> Result<bool, ProviderError> {
         let response = self.send(operation, Method::DELETE, url, None).await?;
+        // Azure responds with 204 (No Content) if there is nothing to delete.
         if is_not_found(&response) || response.status == StatusCode::NO_CONTENT {
             return Ok(false);
         }

@@ -1,4 +1,5 @@
-//! Answers the leader's query for the VMs that exist in the provider's account.
+//! Answers the leader's query for the VMs that exist in the provider's account. In the answer's
+//! `error`, "it" is the provider.
 
 use super::{DriverCaller, sanitize_error};
 use crate::driver::{ListedVm, VmState};
@@ -39,10 +40,10 @@ impl DeleteErrors {
 }
 
 /// Lists the VMs that exist, including stopped ones, which may still cost money.
-pub(super) async fn list(caller: &DriverCaller, cluster: ClusterId) -> v1::ProviderVms {
-    let result = timeout(QUERY_TIMEOUT, caller.driver.list(cluster)).await;
+pub(super) async fn list(driver_caller: &DriverCaller, cluster: ClusterId) -> v1::ProviderVms {
+    let result = timeout(QUERY_TIMEOUT, driver_caller.driver.list(cluster)).await;
     match result.unwrap_or_else(|_| Err(transient_error("the call timed out"))) {
-        Ok(listed_vms) => build_answer(listed_vms, &caller.delete_errors),
+        Ok(listed_vms) => build_answer(listed_vms, &driver_caller.delete_errors),
         Err(error) => {
             let error = format!("its list call failed: {}", sanitize_error(error).message);
             v1::ProviderVms { error, ..Default::default() }
@@ -62,6 +63,7 @@ fn build_answer(mut listed_vms: Vec<ListedVm>, delete_errors: &DeleteErrors) -> 
         delete_error: errors.get(&vm.name).map(ToString::to_string).unwrap_or_default(),
         name: vm.name.into(),
         zone: vm.zone.unwrap_or_default().into(),
+        // The VM is in the provider's list, as opposed to being known only to the cluster.
         listed: true,
         ..Default::default()
     }));

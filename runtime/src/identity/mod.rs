@@ -7,6 +7,11 @@
 //! of that kind issued it. So a certificate from the user CA never grants a coordinator's access,
 //! whatever it contains.
 //!
+//! - An [`Identity`] is a private key with its certificate.
+//! - A [`KeyRequest`] is a private key with its certificate signing request.
+//! - A [`Peer`] is the information in a certificate, such as its principal.
+//! - A [`Trust`] is the CA certificates of a cluster.
+//!
 //! Invariants: the issuer chooses the names in a certificate, and never takes them from a signing
 //! request; private keys are generated where they are used and stay there, except in a
 //! [`Credential`]; `Debug` output shows neither keys nor secrets.
@@ -34,7 +39,8 @@ pub use trust::{Fingerprint, Trust};
 
 use crate::files::FileError;
 
-/// A failed operation on certificates or keys.
+/// A failed operation on certificates or keys. The variant names are a released API; in them,
+/// `Request` means a certificate signing request (CSR).
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     /// A file could not be read or written.
@@ -49,7 +55,7 @@ pub enum IdentityError {
     /// A certificate of a CA cannot be read.
     #[error("cannot read the certificate of the {0} CA")]
     ReadAuthority(PrincipalKind, #[source] rcgen::Error),
-    /// The certificate signing request (CSR) could not be created.
+    /// The CSR could not be created.
     #[error("cannot create the certificate signing request")]
     WriteRequest(#[source] rcgen::Error),
     /// The CSR is too large. The number is its size in bytes.

@@ -15,8 +15,9 @@ use std::sync::{Arc, OnceLock};
 /// Why an identity cannot be used for connections.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// The certificate has expired. The string names its principal. Despite the message, a
-    /// certificate that is not valid yet is accepted.
+    /// The certificate has expired. The string names its principal.
+    ///
+    /// The message also says "not valid yet", but such a certificate is accepted.
     #[error("the certificate of {0} has expired or is not valid yet; check the system clock")]
     NotCurrent(String),
     /// rustls rejects the certificate or key.
@@ -133,6 +134,7 @@ impl fmt::Debug for ClientTls {
 
 /// Fails if the certificate has expired, since peers would reject it.
 fn check_unexpired(identity: &Identity) -> Result<(), TlsError> {
+    // This checks a server's identity too: its certificate is also valid for client authentication.
     let verification = identity.trust().verify_client(identity.certificate(), UnixTime::now());
     verification.map(drop).map_err(|_| TlsError::NotCurrent(identity.peer().principal.to_string()))
 }
@@ -179,7 +181,7 @@ fn client_config_builder(
 ) -> rustls::ConfigBuilder<ClientConfig, rustls::client::WantsClientCert> {
     ClientConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(&[&TLS13])
-        .expect("the provider speaks TLS 1.3")
+        .expect("the crypto provider supports TLS 1.3")
         .dangerous()
         .with_custom_certificate_verifier(verifier)
 }

@@ -1,11 +1,12 @@
 //! Two attempts of a `strict` job's task never run at the same time, provided that clocks drift by
-//! at most a thousandth and no machine was frozen. Part of guarantee P2 (see the parent module).
+//! at most a thousandth and no machine was frozen. Part of guarantee P2: only one attempt of a task
+//! has any effect.
 
 use super::{Invariant, Observation};
 use crate::ground_truth::{Execution, GroundTruth};
 use yard_core::job::IsolationClass;
 
-/// Checks the rule above. Needs no data of its own.
+/// Checks that the attempts of a `strict` job's task do not overlap.
 #[derive(Debug, Default)]
 pub struct NoOverlapStrict;
 

@@ -43,8 +43,8 @@ pub(super) struct Leadership {
     pub(super) detector: FailureDetector,
     /// The lease that each node last reported as valid, and when, by the leader's boot clock.
     pub(super) reported_leases: BTreeMap<NodeId, (LeaseId, u64)>,
-    /// For each arbiter, the leases for which it must promise not to vouch. To vouch is to confirm
-    /// to a node without a lease that the coordinators are unavailable, so that its ranks may keep
+    /// For each arbiter, the leases for which it must promise not to vouch. An arbiter vouches by
+    /// answering a node without a lease that it has none either, so that the node's ranks may keep
     /// running.
     pub(super) requested_promises: BTreeMap<NodeId, Vec<NodeLease>>,
 }
@@ -116,13 +116,18 @@ impl Cluster {
             AccessCommand::AddToken { token, secret_sha256, scope, lifetime_ms: 60_000 };
         self.commit_or_panic(ADMIN, Command::Access(add_token));
         let cpu_count = 8;
-        let machine = Machine::new(node_index, Clock::new(0, 0), cpu_count, Vec::new());
+        let (booted_at_us, drift_ppm) = (0, 0);
+        let clock = Clock::new(booted_at_us, drift_ppm);
+        let machine = Machine::new(node_index, clock, cpu_count, Vec::new());
         let name = machine.name.clone();
         let inventory = machine.inventory();
         let join = NodeCommand::Join { token, secret_sha256, name, inventory };
+        // A joining node acts as the bearer of a token.
         self.commit_or_panic(Actor::Bearer, Command::Node(join));
         for isolation in isolations {
-            let (mut submission, _) = Workload::new(0).draw_lowest_priority_submission(0);
+            let (seed, request_number) = (0, 0);
+            let (mut submission, _) =
+                Workload::new(seed).draw_lowest_priority_submission(request_number);
             submission.compiled.isolation = *isolation;
             submission.compiled.shape.groups[0].gpus = Default::default();
             let submit_command = Command::Job(JobCommand::Submit(submission.into()));

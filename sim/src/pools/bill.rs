@@ -28,11 +28,12 @@ pub(super) struct WasteTracker {
 struct PoolWaste {
     /// When the pool last finished a task.
     last_task_finished_at_ms: u64,
-    /// The machine time of the VMs above the pool's minimum size, while the pool ran no job.
+    /// The machine time of *idle* VMs: those above the pool's minimum size, while the pool ran no
+    /// job.
     wasted_ms: u64,
-    /// The largest number of those idle VMs at one time.
+    /// The largest number of idle VMs at one time.
     idle_vms_peak: u64,
-    /// Whether the cluster's status has reported a cause of the waste: an "alarm".
+    /// Whether the cluster has raised an *alarm*: its status has reported why the pool wastes time.
     has_alarmed: bool,
 }
 
@@ -53,13 +54,14 @@ impl World {
             waste.wasted_ms += idle_vm_count * elapsed_ms;
             waste.idle_vms_peak = waste.idle_vms_peak.max(idle_vm_count);
             waste.has_alarmed |= has_alarm;
-            let waste_per_round_max_ms = waste.idle_vms_peak
+            // A period lasts until the time without a job opens the pool's circuit breaker.
+            let waste_per_period_max_ms = waste.idle_vms_peak
                 * (self.scenario.pools[pool_index].jobless_ms_max() + DETECTION_SLACK_MS);
             // After an alarm, the pool may waste that much again after each pause of its circuit
             // breaker.
-            let breaker_rounds =
+            let period_count =
                 if waste.has_alarmed { u64::from(BREAKER_PAUSES_MAX) + 1 } else { 1 };
-            if waste.wasted_ms > breaker_rounds * waste_per_round_max_ms {
+            if waste.wasted_ms > period_count * waste_per_period_max_ms {
                 let message = format!(
                     "pool{pool_index} has spent {} machine-minutes without a job; alarm: {}",
                     waste.wasted_ms / MINUTE_MS,
@@ -96,9 +98,11 @@ impl World {
     /// Checks that an accepted order was within all budgets. A budget may be exceeded by the cost
     /// of one review interval.
     pub(super) fn check_budgets(&mut self, order: &Order) {
+        // Allows for machines that were billed recently, but are already deleted.
+        const DELETED_MACHINES_MARGIN: u64 = 16;
         let state = &self.state;
-        // The margin of 16 allows for machines that were billed recently, but are already deleted.
-        let machines_with_margin = state.machine_index.not_deleted.len() as u64 + 16;
+        let machines_with_margin =
+            state.machine_index.not_deleted.len() as u64 + DELETED_MACHINES_MARGIN;
         let slack_micros = machines_with_margin * HOURLY_PRICE_MICROS * BUDGET_REVIEW_INTERVAL_MS
             / (60 * MINUTE_MS);
         let spent_by_budget =
@@ -125,6 +129,7 @@ impl World {
         let pool_times = self.pool_ids.iter().map(|pool| state.machine_time(*pool, state.now_ms()));
         let machines_total = pool_times.fold(MachineTime::default(), MachineTime::plus);
         let costs = state.costs_at(state.clock);
+        // `UNDATED_DAY` precedes all other days, so this selects all rows.
         let row_times = costs.rows_since(UNDATED_DAY).map(|(_, cost)| cost.time);
         let rows_total = row_times.fold(MachineTime::default(), MachineTime::plus);
         if rows_total != machines_total {
@@ -136,9 +141,10 @@ impl World {
     }
 
     /// Counts a pool's billed VMs above its minimum size, or returns 0 if any of its VMs runs a
-    /// job. VMs that a restore removed from the state, or whose deletion fails, do not count, since
-    /// the cluster can only report them. Records a violation if an overdue deletion has raised no
-    /// alarm.
+    /// job. Records a violation if an overdue deletion has raised no alarm.
+    ///
+    /// VMs that a restore removed from the state, or that are being deleted, do not count: the
+    /// cluster can only report a VM that it does not know or cannot delete.
     fn count_idle_vms_and_check_deletions(&mut self, pool_index: usize) -> u64 {
         let mut idle_count: u64 = 0;
         let mut unreported_stuck_deletion = None;

@@ -3,7 +3,8 @@
 use super::cluster::GPUS_PER_MACHINE;
 use yard_core::limits::ORDER_MACHINES_MAX;
 
-/// The columns that are read. Others are ignored.
+/// The columns that are read. Others are ignored. `nodes_or_tasks` is always taken as the number of
+/// nodes.
 const COLUMNS: [&str; 4] = ["submit_s", "duration_s", "nodes_or_tasks", "gpus_total"];
 
 /// One job of a trace.
@@ -26,14 +27,14 @@ pub struct TraceJob {
 pub fn read_trace(csv: &str) -> Result<Vec<TraceJob>, String> {
     let mut lines = csv.lines();
     let header: Vec<&str> = lines.next().unwrap_or_default().split(',').collect();
-    let mut column_indexes = [0; COLUMNS.len()];
-    for (column_index, name) in column_indexes.iter_mut().zip(COLUMNS) {
+    let mut cell_indexes = [0; COLUMNS.len()];
+    for (cell_index, name) in cell_indexes.iter_mut().zip(COLUMNS) {
         let header_index = header.iter().position(|column| *column == name);
-        *column_index =
+        *cell_index =
             header_index.ok_or_else(|| format!("the header line has no column {name}"))?;
     }
     let read_numbered_row = |(line_number, line)| {
-        read_row(line, column_indexes).map_err(|error| format!("line {line_number}: {error}"))
+        read_row(line, cell_indexes).map_err(|error| format!("line {line_number}: {error}"))
     };
     // The header is line 1.
     let mut jobs = (2..).zip(lines).map(read_numbered_row).collect::<Result<Vec<_>, _>>()?;
@@ -41,14 +42,15 @@ pub fn read_trace(csv: &str) -> Result<Vec<TraceJob>, String> {
     Ok(jobs)
 }
 
-fn read_row(line: &str, column_indexes: [usize; COLUMNS.len()]) -> Result<TraceJob, String> {
+/// Parses one line. `cell_indexes` has the position in the line of each of `COLUMNS`.
+fn read_row(line: &str, cell_indexes: [usize; COLUMNS.len()]) -> Result<TraceJob, String> {
     let cells: Vec<&str> = line.split(',').collect();
     let parse_column = |column: usize| {
-        let cell = cells.get(column_indexes[column]).copied().unwrap_or_default();
+        let cell = cells.get(cell_indexes[column]).copied().unwrap_or_default();
         cell.parse::<u32>()
             .map_err(|_| format!("{} is {cell:?}, not a whole number", COLUMNS[column]))
     };
-    // The arguments are indexes into `COLUMNS`.
+    // The numbers 0 to 3 are indexes into `COLUMNS`.
     let submit_s = parse_column(0)?;
     let duration_s = parse_column(1)?;
     let node_count = parse_column(2)?;

@@ -1,5 +1,5 @@
 //! The node's cache of data for later jobs. Python virtual environments and input copies are cached
-//! per account; image layers are shared by all accounts.
+//! per Unix account; image layers are shared by all accounts.
 //!
 //! ```text
 //! cache/packages/1000/   private to the account with this UID
@@ -10,8 +10,8 @@
 //! ```
 //!
 //! - `entry`: locking and filling an entry, for programs that run as the job's user.
-//! - `request`: a prepare step's request to the program that fills the entries, and that program's
-//!   response, which lists the entries in use.
+//! - `request`: the messages between a prepare step and the program that fills the entries. The
+//!   program's response lists the entries in use.
 //! - `eviction`: the agent's eviction of the least recently used entries.
 //! - `locality`: the locality keys, by which the cache contents are reported to the leader.
 //!
@@ -20,8 +20,8 @@
 //!
 //! **Invariants:** before an assignment uses an entry, it records the key in its shim's directory
 //! while holding the entry's lock. So no entry in use is evicted, and no incomplete entry is
-//! treated as complete. In an account's directory, root opens only entries, each by its name, and
-//! follows no symlinks.
+//! treated as complete. In an account's directory, a process that runs as root opens nothing but
+//! the entries, each by its name, and follows no symlinks.
 
 mod entry;
 mod eviction;

@@ -1,6 +1,8 @@
-//! The request of a prepare step to the program that fills cache entries as the job's user, and
-//! that program's response. Both use one file in the shim's directory, which the program receives
-//! as its standard input. The job has no other access to that file.
+//! The messages between a prepare step and the program that fills cache entries, which runs as the
+//! job's user.
+//!
+//! The step's request and the program's response use one file in the shim's directory, which the
+//! program receives as its standard input. The job has no other access to that file.
 
 use super::{CacheKind, is_key};
 use crate::paths::Paths;
@@ -60,7 +62,8 @@ impl ResponseWriter {
     }
 }
 
-/// The lines of a program's response. They are untrusted, since the program ran as the job's user.
+/// The lines of a program's response; empty if it cannot be read. They are untrusted, since the
+/// program ran as the job's user.
 pub fn read_response(shim_dir: &Path, kind: CacheKind) -> Vec<String> {
     try_read_response(shim_dir, kind).unwrap_or_default()
 }

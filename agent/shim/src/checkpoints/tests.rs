@@ -1,5 +1,7 @@
 //! Tests of choosing a checkpoint, of detecting damaged ones, and of the check that nodes share the
 //! checkpoint directory.
+//!
+//! A damaged checkpoint is *set aside*: moved into the directory `.set-aside`.
 
 use super::sharing::{self, SharingProblem};
 use super::{CheckpointFilesInput, ResumeChoice, integrity, resume};
@@ -23,6 +25,7 @@ fn safetensors_file() -> Vec<u8> {
     [&(header.len() as u64).to_le_bytes()[..], header, b"data"].concat()
 }
 
+/// A `trainer_state.json` that is hard to parse: it has a `NaN`, and closing brackets in a string.
 const TRAINER_STATE_JSON: &[u8] = br#"{"log": [{"loss": NaN, "note": "\"}]}"}]}"#;
 
 struct Fixture {
@@ -31,6 +34,7 @@ struct Fixture {
 }
 
 impl Fixture {
+    /// `format` is the job's `checkpoint.format`; `None` if the job reports its checkpoints itself.
     fn new(format: Option<&str>) -> Fixture {
         let directory = tempfile::tempdir().unwrap();
         let root = directory.path().display().to_string();
@@ -59,6 +63,7 @@ impl Fixture {
         self.write(name, &bytes[..bytes.len() - 1]);
     }
 
+    /// The path and step of a checkpoint, in the form that `ResumeChoice` and the input use.
     fn location(&self, name: &str, step: u64) -> Option<(Box<str>, u64)> {
         Some((self.path_of(name).to_string_lossy().into(), step))
     }
@@ -130,7 +135,7 @@ fn a_trainer_checkpoint_with_any_file_missing_or_truncated_is_set_aside() {
             ..fixture.input.clone()
         })
         .unwrap();
-        assert!(fixture.path_of("checkpoint-100").exists(), "only the first node moves it");
+        assert!(fixture.path_of("checkpoint-100").exists(), "only the first node sets it aside");
         let ResumeChoice { resume_from, previous_checkpoint: previous, notes } =
             fixture.choose_checkpoint();
         assert_eq!(resume_from, fixture.location("checkpoint-10", 10), "{name}");
@@ -214,6 +219,7 @@ fn a_missing_checkpoint_falls_back_to_the_previous_one_or_the_error_names_its_no
     }
 }
 
+/// Each node writes a marker file with its step into the directory, and the first node checks them.
 #[test]
 fn markers_reveal_an_unshared_directory_or_a_different_step_and_are_removed() {
     let mut fixture = Fixture::new(None);

@@ -1,5 +1,5 @@
-//! The export worker for one directory and user. It sends new log data in pieces to a writer
-//! process, which runs as that user.
+//! The export worker for one directory and user. It works in *rounds*: each sends the new log data
+//! in pieces to a writer process, which runs as that user.
 //!
 //! **Invariants:** the size of the destination file determines where a piece is written, so an
 //! interrupted writer and its successor write the same bytes at the same offsets. A marker line
@@ -51,6 +51,8 @@ pub(super) struct ExportWorker {
     /// The path of the agent's own executable.
     agent_executable: PathBuf,
     paths: Paths,
+    /// How far each stream has been exported, shared with the log monitor, which enforces the size
+    /// limit.
     exported_offsets: ExportedOffsets,
     writer: Option<WriterProcess>,
     /// The streams whose position in the destination is known.
@@ -61,7 +63,8 @@ pub(super) struct ExportWorker {
 struct StreamPosition {
     /// The path of the destination file, relative to the target directory.
     path: String,
-    /// Maps offsets in the destination file to offsets in the stream.
+    /// Maps offsets in the destination file to offsets in the stream. It is saved in a sidecar file
+    /// next to the stream's log file.
     export_offset: ExportOffset,
     /// The size of the destination file.
     file_len: u64,
@@ -202,12 +205,13 @@ impl ExportWorker {
         logs: &AttemptLogs,
         stream: StreamInfo,
     ) -> Result<bool, ExportError> {
-        let local_path = logs.path(stream.writer, stream.kind);
+        let stream_path = logs.path(stream.writer, stream.kind);
         let position = self.positions.get(&stream_id);
         if position.is_none_or(|position| position.needs_reopen) {
-            let len_max = position.map(|position| position.file_len);
+            let acknowledged_len = position.map(|position| position.file_len);
             let path = item.export.relative_path(stream.writer, stream.kind);
-            let position = self.open_destination(path, len_max, local_path.clone()).await?;
+            let position =
+                self.open_destination(path, acknowledged_len, stream_path.clone()).await?;
             self.positions.insert(stream_id, position);
         }
         let Some(position) = self.positions.get(&stream_id) else { return Ok(false) };
@@ -235,7 +239,7 @@ impl ExportWorker {
                 };
                 // Record the offset first, so that a restarted agent can account for the marker.
                 let offset_to_save = new_export_offset.clone();
-                run_blocking(move || offset_to_save.save(&local_path)).await?;
+                run_blocking(move || offset_to_save.save(&stream_path)).await?;
                 (Some(new_export_offset), marker.into_bytes())
             }
         };
@@ -265,21 +269,22 @@ impl ExportWorker {
         }
     }
 
-    /// Opens a destination file and recovers the stream's position. Bytes beyond `len_max` are not
-    /// trusted.
+    /// Opens a destination file and recovers the stream's position. A file that is longer than
+    /// `acknowledged_len` is truncated to it. `stream_path` is the stream's log file on this node.
     async fn open_destination(
         &mut self,
         path: String,
-        len_max: Option<u64>,
-        local_path: PathBuf,
+        acknowledged_len: Option<u64>,
+        stream_path: PathBuf,
     ) -> Result<StreamPosition, ExportError> {
-        let open_request = WriterRequest::Open { path: path.clone(), acknowledged_len: len_max };
+        let open_request = WriterRequest::Open { path: path.clone(), acknowledged_len };
         let WriterReply::Size(file_len) = self.request_from_writer(&open_request).await? else {
             return Err(ExportError::Destination(Errno::EPROTO, path));
         };
         let needs_reopen = false;
-        let offset_path = local_path.clone();
-        let saved_offset = run_blocking(move || Ok(ExportOffset::read(&offset_path))).await?;
+        let stream_path_to_read = stream_path.clone();
+        let saved_offset =
+            run_blocking(move || Ok(ExportOffset::read(&stream_path_to_read))).await?;
         if let Some(export_offset) = saved_offset {
             if export_offset.next_stream_offset(file_len).is_some() {
                 return Ok(StreamPosition { path, export_offset, file_len, needs_reopen });
@@ -312,7 +317,7 @@ impl ExportWorker {
             gap_marker: String::new(),
         };
         let offset_to_save = export_offset.clone();
-        run_blocking(move || offset_to_save.save(&local_path)).await?;
+        run_blocking(move || offset_to_save.save(&stream_path)).await?;
         Ok(StreamPosition { path, export_offset, file_len, needs_reopen })
     }
 

@@ -63,7 +63,7 @@ pub(super) type ReleaseCallback = Option<extern "C" fn(*mut c_void)>;
 /// The callback through which this server passes data to the library; `None` for a null pointer.
 // SAFETY: callers must call it only once, and keep the data valid until it is released.
 pub(super) type OptionalReplyCallback = Option<ReplyCallback>;
-// SAFETY: callers must meet the requirements above.
+// SAFETY: callers must call it only once, and keep the data valid until it is released.
 type ReplyCallback = unsafe extern "C" fn(
     status: Status,
     data: *const c_char,
@@ -82,7 +82,7 @@ pub(super) type RankDataCallback = extern "C" fn(Status, *const c_char, usize, *
 /// the library tolerates where possible.
 #[repr(C)]
 pub(super) struct ServerCallbacks {
-    /// The predecessor of `client_connected2`, which this server implements instead.
+    /// Unused: this server implements the successor, `client_connected2`.
     pub(super) client_connected: Unimplemented,
     pub(super) finalized:
         extern "C" fn(*const ProcessId, *mut c_void, DoneCallback, *mut c_void) -> Status,
@@ -170,10 +170,10 @@ macro_rules! functions {
             pub(super) $name: unsafe extern "C" fn($($param),*) $(-> $result)?,)*
         }
 
-        fn resolve_functions(library: *mut c_void) -> Result<Library, PmixError> {
+        fn resolve_functions(dl_handle: *mut c_void) -> Result<Library, PmixError> {
             Ok(Library {
                 $($name: {
-let address = resolve_symbol(library, $symbol)?;
+                    let address = resolve_symbol(dl_handle, $symbol)?;
                     // SAFETY: the symbol has this type in all supported versions.
                     unsafe {
                         std::mem::transmute::<
@@ -188,14 +188,15 @@ let address = resolve_symbol(library, $symbol)?;
     };
 }
 
+// Each entry gives the field of `Library`, the C symbol, and the signature.
 functions! {
     /// Returns the library's version text.
     version, c"PMIx_Get_version", () -> *const c_char;
     /// Creates an attribute list.
     list, c"PMIx_Info_list_start", () -> *mut c_void;
-    /// Adds an attribute to a list, given its name, value and type. The value is copied.
+    /// Adds an attribute to an attribute list, given its name, value and type. The value is copied.
     add, c"PMIx_Info_list_add", (*mut c_void, *const c_char, *const c_void, u16) -> Status;
-    /// Copies a list into an array.
+    /// Copies an attribute list into an array.
     convert, c"PMIx_Info_list_convert", (*mut c_void, *mut AttributeArray) -> Status;
     /// Frees an attribute list.
     release, c"PMIx_Info_list_release", (*mut c_void);
@@ -228,11 +229,11 @@ pub(super) fn load(path: &Path) -> Result<Library, PmixError> {
     // The plugins that the library loads need its symbols.
     let flags = libc::RTLD_NOW | libc::RTLD_GLOBAL;
     // SAFETY: this process exists to run the library's code; see the parent module.
-    let library = unsafe { libc::dlopen(c_path.as_ptr(), flags) };
-    if library.is_null() {
+    let dl_handle = unsafe { libc::dlopen(c_path.as_ptr(), flags) };
+    if dl_handle.is_null() {
         return Err(PmixError::Load(format!("cannot be loaded: {}", last_dl_error())));
     }
-    let library = resolve_functions(library)?;
+    let library = resolve_functions(dl_handle)?;
     // SAFETY: the result is a static C string, such as `OpenPMIx 4.2.2 (PMIx Standard: ...)`.
     let version = unsafe { CStr::from_ptr((library.version)()) }.to_string_lossy().into_owned();
     if parse_version(&version)
@@ -254,11 +255,11 @@ pub fn is_supported_pmix(path: &Path) -> bool {
 }
 
 /// The major and minor version that follow the first `OpenPMIx ` near the start of a library file.
-fn find_version(library: impl Read) -> Option<(u32, u32)> {
-    let mut library = library.take(VERSION_SCAN_BYTES_MAX);
+fn find_version(library_file: impl Read) -> Option<(u32, u32)> {
+    let mut library_file = library_file.take(VERSION_SCAN_BYTES_MAX);
     let mut chunk = Vec::new();
     loop {
-        let is_eof = library.by_ref().take(CHUNK_BYTES).read_to_end(&mut chunk).ok()? == 0;
+        let is_eof = library_file.by_ref().take(CHUNK_BYTES).read_to_end(&mut chunk).ok()? == 0;
         // A version text that starts in the last bytes may continue in the next chunk.
         let scan_end =
             if is_eof { chunk.len() } else { chunk.len().saturating_sub(VERSION_TEXT_BYTES_MAX) };
@@ -278,9 +279,9 @@ fn find_version(library: impl Read) -> Option<(u32, u32)> {
     }
 }
 
-fn resolve_symbol(library: *mut c_void, name: &CStr) -> Result<*mut c_void, PmixError> {
+fn resolve_symbol(dl_handle: *mut c_void, name: &CStr) -> Result<*mut c_void, PmixError> {
     // SAFETY: the library is loaded, and the name is a valid C string.
-    let address = unsafe { libc::dlsym(library, name.as_ptr()) };
+    let address = unsafe { libc::dlsym(dl_handle, name.as_ptr()) };
     if address.is_null() {
         return Err(PmixError::Load(format!("has no symbol {}", name.to_string_lossy())));
     }

@@ -32,8 +32,8 @@ pub(crate) async fn secret(session: &Session, command: &SecretCommand) -> Result
             .await?;
             session.print_list(&view::admin::secret_listing(&secrets))?;
         }
-        SecretCommand::Set { secret, raw, .. } => {
-            let description = format!("the value of {secret}");
+        SecretCommand::Set { secret: name, raw, .. } => {
+            let description = format!("the value of {name}");
             let value = if *raw {
                 read_raw_value(&description)?
             } else {
@@ -41,18 +41,18 @@ pub(crate) async fn secret(session: &Session, command: &SecretCommand) -> Result
             };
             let request = v1::SetSecretRequest {
                 workspace: workspace.clone(),
-                name: secret.clone(),
+                name: name.clone(),
                 value: Some(v1::SecretValue { data: value.into() }),
                 ..Default::default()
             };
             session.client.set_secret(request).await?;
             print_message(&format!(
-                "{secret} is set; to use it in a job:\n  \
-                 its value in a variable: --secret VARIABLE={secret}, or \
-                 secrets: {{VARIABLE: {{secret: {secret}, as: env}}}}\n  \
-                 the path of a file with the value: secrets: {{VARIABLE_FILE: {secret}}}"
+                "{name} is set; to use it in a job:\n  \
+                 its value in a variable: --secret VARIABLE={name}, or \
+                 secrets: {{VARIABLE: {{secret: {name}, as: env}}}}\n  \
+                 the path of a file with the value: secrets: {{VARIABLE_FILE: {name}}}"
             ));
-            super::volumes::note_secret_rotation(session, workspace, secret).await;
+            super::volumes::note_secret_rotation(session, workspace, name).await;
         }
         SecretCommand::Rm { secrets, .. } => {
             for name in secrets {

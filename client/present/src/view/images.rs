@@ -13,7 +13,8 @@ const BAR_WIDTH: u64 = 20;
 pub fn listing(images: &[(String, v1::NodeImage)], now_wall_ms: u64) -> Listing {
     const SHORT_DIGEST_LEN: usize = 12;
     let to_row = |(node, image): &(String, v1::NodeImage)| {
-        let idle_time = text::duration(now_wall_ms.saturating_sub(image.used_wall_ms));
+        let last_used_at_wall_ms = image.used_wall_ms;
+        let idle_time = text::duration(now_wall_ms.saturating_sub(last_used_at_wall_ms));
         let last_use = if image.in_use { "now".into() } else { format!("{idle_time} ago") };
         Row {
             cells: vec![
@@ -35,6 +36,7 @@ pub fn listing(images: &[(String, v1::NodeImage)], now_wall_ms: u64) -> Listing 
                 preloaded: image.preloaded,
             }),
             name: image.reference.clone(),
+            // No cell is colored.
             tones: Vec::new(),
         }
     };
@@ -85,6 +87,6 @@ pub fn progress_bar(done_bytes: u64, total_bytes: u64) -> String {
     format!("[{bar}] {} of {total_size}", done_size.strip_suffix(unit).unwrap_or(&done_size))
 }
 
-// Former names, which released programs use.
+// Aliases that keep the former names of a released API.
 #[doc(hidden)]
 pub use self::{listing as list, progress_bar as progress};

@@ -25,6 +25,7 @@ impl TrackedPaths {
 
     /// Whether a directory contains a tracked file, at any depth.
     pub(super) fn has_any_below(&self, directory: &Path) -> bool {
+        // In the sorted set, the paths below a directory directly follow the directory itself.
         let mut following_paths =
             self.0.range::<Path, _>((Bound::Excluded(directory), Bound::Unbounded));
         following_paths.next().is_some_and(|path| path.starts_with(directory))
@@ -49,7 +50,8 @@ impl Repository {
         let queries = [
             Query::start(directory, &["ls-files", "-z"]),
             Query::start(work_tree, &["config", "--path", "core.excludesFile"]),
-            // In a linked work tree or a submodule, `.git` is a file.
+            // Query git for this path, because in a linked work tree or a submodule `.git` is not a
+            // directory.
             Query::start(work_tree, &["rev-parse", "--git-path", "info/exclude"]),
         ];
         let [tracked, global_excludes, local_excludes] =
@@ -122,7 +124,7 @@ impl RevisionQuery {
     pub(super) fn start(root: &Path) -> Option<RevisionQuery> {
         Some(RevisionQuery {
             commit_query: Query::start(root, &["rev-parse", "--verify", "HEAD"])?,
-            // Unlike `describe --dirty`, `status` obeys `GIT_OPTIONAL_LOCKS`.
+            // `git describe --dirty` would be simpler, but ignores `GIT_OPTIONAL_LOCKS`.
             status_query: Query::start(root, &["status", "--porcelain", "--untracked-files=no"])?,
             tracked_files_query: Query::start(root, &["ls-files", "-z", "--recurse-submodules"])?,
         })

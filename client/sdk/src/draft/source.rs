@@ -8,8 +8,9 @@ use std::path::PathBuf;
 pub struct JobSource {
     /// A job file (YAML or JSON), or a script with `#YARD key=value` lines.
     pub file: Option<PathBuf>,
-    /// The command and its arguments or, with `file`, only the arguments for that file's command. A
-    /// command that is a single string with white space is run by the shell.
+    /// The command line. Without `file`, it is the command and its arguments, and a single string
+    /// with white space is run by the shell. With `file`, it is only the arguments for that file's
+    /// command.
     pub words: Vec<String>,
     /// Overrides of the form `FIELD=VALUE`, for any field of the job file. They are applied last.
     pub set: Vec<String>,
@@ -19,7 +20,7 @@ pub struct JobSource {
     pub each: Option<PathBuf>,
     /// With `each`, the number of rows that one task gets.
     pub rows_per_task: Option<NonZeroUsize>,
-    /// Selectors of the jobs that must succeed first.
+    /// The jobs that must succeed first, in the syntax that selects jobs on the command line.
     pub after: Vec<String>,
     /// Files that are uploaded with the code, into its directory `.yard-attached`.
     pub attach: Vec<PathBuf>,

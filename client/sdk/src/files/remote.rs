@@ -26,11 +26,12 @@ pub struct TaskFiles<'a> {
     pub files: Result<RemoteFiles<'a>, Error>,
 }
 
-/// A path below a root directory that one or more nodes have.
+/// A path to download, below a root directory. That directory exists on one or more nodes.
 #[derive(Debug)]
 pub struct RemoteFiles<'a> {
     cluster: &'a Cluster,
-    /// The root directory. Its `path` is the name of an output, or empty for any other root.
+    /// The location of the root directory. Its `path` is the name of an output, or empty for any
+    /// other root.
     root: v1::FilePlace,
     /// The names of the nodes, in rank order. An empty name lets the coordinator choose the node.
     nodes: Vec<String>,
@@ -58,10 +59,10 @@ impl<'a> RemoteFiles<'a> {
     pub(crate) async fn keep_nodes_with_root(&mut self) -> bool {
         let mut nodes_with_root = Vec::new();
         for (node_index, name) in self.nodes.iter().enumerate() {
-            // "Not found" with an error code means that the node is lost. Such a node is kept,
-            // so that the download reports it. The agent's own "not found" has no code.
             let count_max = 1;
             let listing = self.list(node_index, "", "", count_max).await;
+            // "Not found" with an error code means that the node is lost. Such a node is kept, so
+            // that the download reports it. The agent's own "not found" has no code.
             let lacks_root =
                 listing.is_err_and(|error| error.is_not_found() && error.code.is_none());
             if !lacks_root {
@@ -116,8 +117,8 @@ impl<'a> RemoteFiles<'a> {
                 "this is {path} of {first_node}; also on {other_nodes}: choose with --node"
             ));
         }
-        for line in &file.missing {
-            self.cluster.note(format!("not searched: {}", text::sanitize(line)));
+        for node_problem in &file.missing {
+            self.cluster.note(format!("not searched: {}", text::sanitize(node_problem)));
         }
     }
 }
@@ -143,7 +144,8 @@ impl RemoteDirectory for RemoteFiles<'_> {
         });
         let request = v1::ListFilesRequest { place: Some(self.place(node_index, path)), page };
         let mut response = self.cluster.client.list_files(request).await?;
-        if self.root.root() == v1::FileRoot::Logs && path.is_empty() {
+        let root_kind = self.root.root();
+        if root_kind == v1::FileRoot::Logs && path.is_empty() {
             // Hide the outputs here: users address them by their own names, not below `logs`.
             response
                 .entries

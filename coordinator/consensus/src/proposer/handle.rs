@@ -205,8 +205,8 @@ impl Handle {
         !lacks_space_for_new_work(disk_space, checker, &consensus.voters())
     }
 
-    /// The number of state slices that matched another member's in consistency checks, and the
-    /// number of differences found.
+    /// The number of slices (fixed parts of the state) whose hashes matched another member's in
+    /// consistency checks, and the number of differences found.
     #[must_use]
     pub fn consistency_match_and_difference_counts(&self) -> (u64, u64) {
         self.0.consistency_checker.match_and_difference_counts()
@@ -259,8 +259,9 @@ impl Handle {
         (index, state, Subscription(updates))
     }
 
-    /// Speeds up the replay of the log: the entries up to `index` are published to subscribers in
-    /// batches, without the states before and after each entry. Call this method at most once.
+    /// Speeds up the replay of the log. Subscribers receive the entries up to `index` in batches,
+    /// and those updates omit the copies of the state before and after each entry. Call this method
+    /// at most once.
     pub fn batch_updates_through(&self, index: LogIndex) {
         self.0.shared_state.batch_updates_through(index);
     }
@@ -271,8 +272,9 @@ impl Handle {
         self.0.consensus.replay(self.0.build)
     }
 
-    /// The lock with which the history recorder delays log compaction. It blocks nothing unless the
-    /// member was started with `Service::start_subscribed`.
+    /// The lock with which the history recorder delays log compaction until it has read the
+    /// entries. It has no effect unless the member was started with a subscriber, by
+    /// `Service::start_subscribed`.
     #[must_use]
     pub fn compaction_hold(&self) -> &CompactionHold {
         &self.0.shared_state.compaction_hold
@@ -329,12 +331,12 @@ impl Handle {
     /// with [`Handle::propose`], a rejection of the command is the inner error.
     pub async fn init_cluster(
         &self,
-        peer: Peer,
+        own_address: Peer,
         first_command: &Command,
     ) -> Result<Result<Reply, Rejection>, MembershipError> {
         let peers = self.peers();
         if peers.is_empty() {
-            self.0.consensus.initialize(peer).await?;
+            self.0.consensus.initialize(own_address).await?;
         } else if peers.len() > 1 {
             return Err(MembershipError::Refused(
                 "this coordinator is part of a cluster already".into(),
@@ -525,7 +527,7 @@ impl Handle {
         self.0.fatal_error.set_if_first(error);
     }
 
-    /// Asks the service to stop; `Service::wait` returns when it has.
+    /// Asks this member to stop; `Service::wait` returns when it has.
     pub fn shutdown(&self) {
         self.0.stop.cancel();
     }

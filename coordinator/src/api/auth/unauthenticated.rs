@@ -1,7 +1,8 @@
-//! Limits the number and size of the calls of unauthenticated callers.
+//! Limits the number and size of the calls of unauthenticated callers, which have no certificate
+//! and present only a token.
 //!
 //! **Invariant.** Before a token is checked, one connection can make a coordinator buffer at most
-//! `UNAUTHENTICATED_CALLS_MAX` messages of `UNAUTHENTICATED_BYTES_MAX` each. A message whose header
+//! `UNAUTHENTICATED_CALLS_MAX` calls of `UNAUTHENTICATED_BYTES_MAX` each. A message whose header
 //! declares a greater length is refused before any memory is allocated for it.
 
 use crate::limits::{UNAUTHENTICATED_BYTES_MAX, UNAUTHENTICATED_CALLS_MAX};
@@ -152,14 +153,14 @@ mod tests {
 
     #[test]
     fn concurrent_calls_are_limited_per_connection() {
-        let limits = UnauthenticatedLimits::default();
+        let limiter = UnauthenticatedLimits::default();
         let permits: Vec<_> =
-            (0..UNAUTHENTICATED_CALLS_MAX).map(|_| limits.try_acquire(address(1))).collect();
-        assert!(permits.iter().all(Option::is_some) && limits.try_acquire(address(1)).is_none());
-        assert!(limits.try_acquire(address(2)).is_some(), "another connection");
+            (0..UNAUTHENTICATED_CALLS_MAX).map(|_| limiter.try_acquire(address(1))).collect();
+        assert!(permits.iter().all(Option::is_some) && limiter.try_acquire(address(1)).is_none());
+        assert!(limiter.try_acquire(address(2)).is_some(), "another connection");
         drop(permits);
-        assert!(limits.try_acquire(address(1)).is_some());
-        assert!(limits.0.lock().unwrap().is_empty(), "finished calls leave no entry");
+        assert!(limiter.try_acquire(address(1)).is_some());
+        assert!(limiter.0.lock().unwrap().is_empty(), "finished calls leave no entry");
     }
 
     #[test]

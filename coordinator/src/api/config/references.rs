@@ -82,10 +82,11 @@ fn find_references(
 }
 
 fn volumes_with_secret(state: &State, workspace: WorkspaceId, secret: &str) -> Vec<String> {
-    let workspace_volumes = state.volumes.iter().filter(|(_, mount)| mount.workspace == workspace);
+    let workspace_volumes =
+        state.volumes.iter().filter(|(_, volume)| volume.workspace == workspace);
     let uses_secret = |name: &String| {
         let volume = launch::workspace_volume(state, workspace, name);
         volume.is_some_and(|volume| volume.secret.as_deref() == Some(secret))
     };
-    workspace_volumes.map(|(_, mount)| mount.name.to_string()).filter(uses_secret).collect()
+    workspace_volumes.map(|(_, volume)| volume.name.to_string()).filter(uses_secret).collect()
 }

@@ -22,6 +22,8 @@ use yard_proto::v1::service_service_server::ServiceService;
 use yard_proto::{convert, v1};
 use yard_runtime::identity::TokenKind;
 
+// Each line is `rpc: Request => Response = handler;`. The square brackets list the stream types of
+// the gRPC service, each with the type of its items.
 serve!(ServiceService [] {
     add: v1::AddServiceRequest => v1::Changed = add_service;
     create_token: v1::CreateServiceTokenRequest => v1::CreateLoginTokenResponse
@@ -95,8 +97,9 @@ impl Api {
         let state = self.view(caller, None).await?.state;
         let id = state.service_named(name).ok_or_else(|| Refusal::not_found("service", name))?;
         let unknown_vms = &state.services[id].unknown_vms;
-        // Skip this check for a provider that a pool uses: `State::apply` refuses its removal
-        // anyway, even with `force`.
+        // Unknown VMs have the cluster's tag, but belong to none of its machines. They are not
+        // checked if a pool uses the provider: `State::apply` then refuses the removal anyway, even
+        // with `force`.
         if !request.force && !unknown_vms.is_empty() && state.pools_of_provider(id).next().is_none()
         {
             let message = format!(

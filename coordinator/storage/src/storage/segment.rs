@@ -1,4 +1,7 @@
-//! A segment, which is one file of the log, and the encoding of the records in its frames.
+//! A segment, which is one file of the log, and the encoding of the records in it.
+//!
+//! A segment is a sequence of *frames*, the units that are written and flushed. The CRC of each
+//! frame *chains from* that of the previous frame: it covers that CRC too.
 
 use super::StorageError;
 use super::frame::{self, FrameScan};
@@ -9,8 +12,8 @@ use crate::limits::{LOG_PREALLOCATION_STEP_BYTES, LOG_SEGMENT_BYTES};
 use std::sync::Arc;
 
 /// Bytes that stay free between a frame's end and the end of its file. The segment's end frame fits
-/// into them, and so does the header of any other frame. So the next frame's header stays readable
-/// even if the file grows and is then truncated to its earlier length.
+/// into them, and so does the header of any other frame. So if a file that has grown is truncated
+/// to its earlier length, the header of the first lost frame is still readable.
 const TAIL_PADDING_BYTES: u64 = 512;
 /// An upper limit on the size of a segment's first frame.
 const HEADER_FRAME_BYTES_MAX: usize = 512;
@@ -117,7 +120,7 @@ impl Segment {
         directory: &dyn DirectoryHandle,
         header: SegmentHeader,
         previous_crc: u32,
-        grow_bytes: u64,
+        growth_step_bytes: u64,
     ) -> Result<Segment, StorageError> {
         let name = segment_file_name(header.number);
         let temporary_name = format!("{name}{TEMPORARY_SUFFIX}");
@@ -136,18 +139,19 @@ impl Segment {
             let _ = directory.remove(&temporary_name);
             return Err(error);
         }
-        let segment = Segment::new(number, file, end_offset, length_bytes, crc, grow_bytes);
+        let segment = Segment::new(number, file, end_offset, length_bytes, crc, growth_step_bytes);
         segment.flush_and_rename(directory, &temporary_name)?;
         Ok(segment)
     }
 
-    /// Turns the reserve file into a segment. The file must consist of `header.length_bytes` zeros.
+    /// Turns the reserve file, which sets space aside for when the disk is full, into a segment.
+    /// The file must consist of `header.length_bytes` zeros.
     pub(super) fn create_from_reserve(
         directory: &dyn DirectoryHandle,
         reserve_name: &str,
         header: SegmentHeader,
         previous_crc: u32,
-        grow_bytes: u64,
+        growth_step_bytes: u64,
     ) -> Result<Segment, StorageError> {
         let file = directory.open(reserve_name).map_err(StorageError::io("open", reserve_name))?;
         let number = header.number;
@@ -157,7 +161,7 @@ impl Segment {
         // Pad with zeros, because a failed earlier try may have left a longer header.
         buffer.resize(buffer.len() + HEADER_FRAME_BYTES_MAX, 0);
         file.write_at(0, &buffer).map_err(StorageError::io("overwrite", reserve_name))?;
-        let segment = Segment::new(number, file, end_offset, length_bytes, crc, grow_bytes);
+        let segment = Segment::new(number, file, end_offset, length_bytes, crc, growth_step_bytes);
         segment.flush_and_rename(directory, reserve_name)?;
         Ok(segment)
     }
@@ -168,7 +172,7 @@ impl Segment {
         end_offset: u64,
         allocated_bytes: u64,
         last_crc: u32,
-        grow_bytes: u64,
+        growth_step_bytes: u64,
     ) -> Segment {
         let name = segment_file_name(number).as_str().into();
         Segment {
@@ -178,7 +182,7 @@ impl Segment {
             end_offset,
             allocated_bytes,
             is_length_recorded: true,
-            growth_step_bytes: grow_bytes,
+            growth_step_bytes,
             last_crc,
         }
     }
@@ -271,7 +275,7 @@ impl Segment {
         directory: &dyn DirectoryHandle,
         number: u64,
         previous_crc: Option<u32>,
-        grow_bytes: u64,
+        growth_step_bytes: u64,
     ) -> Result<(Segment, Vec<u8>, FrameScan), StorageError> {
         let name = segment_file_name(number);
         let file = directory.open(&name).map_err(StorageError::io("open", &name))?;
@@ -284,7 +288,7 @@ impl Segment {
             scan.end_offset as u64,
             allocated_bytes,
             scan.last_crc,
-            grow_bytes,
+            growth_step_bytes,
         );
         Ok((segment, bytes, scan))
     }
@@ -335,13 +339,13 @@ fn build_header_frame(header: SegmentHeader, previous_crc: u32) -> (Vec<u8>, u32
 
 /// Checks that a file has the supported format version and belongs to this coordinator.
 pub(super) fn check_format_and_identity(
-    file: &str,
+    file_name: &str,
     format: u32,
     actual: &Identity,
     expected: &Identity,
 ) -> Result<(), StorageError> {
     if format != FORMAT_VERSION {
-        let file = file.into();
+        let file = file_name.into();
         return Err(StorageError::UnsupportedFormat {
             file,
             actual: format,
@@ -351,7 +355,7 @@ pub(super) fn check_format_and_identity(
     if actual != expected {
         let actual = Box::new(*actual);
         let expected = Box::new(*expected);
-        return Err(StorageError::IdentityMismatch { file: file.into(), actual, expected });
+        return Err(StorageError::IdentityMismatch { file: file_name.into(), actual, expected });
     }
     Ok(())
 }

@@ -59,8 +59,8 @@ impl TestNetwork {
         self.0.lock().unwrap().partitioned_members.remove(&member);
     }
 
-    /// Drops a member's outgoing messages and incoming log entries. The member still receives
-    /// heartbeats, as it would over connections that are already open.
+    /// Drops a member's outgoing messages, and also its incoming log entries. It still receives
+    /// heartbeats, because those use connections that are already open.
     pub(crate) fn mute(&self, member: MemberId) {
         self.0.lock().unwrap().muted_members.insert(member);
     }
@@ -107,6 +107,7 @@ impl TestNetwork {
                 bytes[offset..offset + new_text.len()].copy_from_slice(new_text.as_bytes());
             }
         }
+        // Only the RPCs that carry log entries are corrupted.
         if rpc_kind == RpcKind::Append { bytes.into() } else { body }
     }
 
@@ -136,8 +137,8 @@ impl Transport for MemberTransport {
             let OutboundRpc { recipient: to, kind, lane, body, .. } = request;
             let unreachable_error = || TransportError::Unreachable(to, "partitioned".into());
             tokio::time::sleep(Duration::from_millis(1)).await;
+            // `Lane::Log` is the connection that carries log entries.
             let handle = net
-                // `Lane::Log` is the connection that carries log entries.
                 .reachable_handle(from, to)
                 .filter(|_| lane != Lane::Log || net.can_receive_entries(to));
             let handle = handle.filter(|_| !net.is_muted(from)).ok_or_else(unreachable_error)?;

@@ -4,8 +4,9 @@
 //! libraries use to recognize a machine: the host name, the address, shared memory, process ids and
 //! the boot id. Machines can be switched off and on, and frozen; [`Network`] partitions them.
 //!
-//! Hosts and coordinators are each numbered from 1. A *machine number* is separate from both: it
-//! identifies any machine in the [`Network`].
+//! Hosts and coordinators are each numbered from 1; their files are named `n1`, `n2`, ... and `m1`,
+//! `m2`, ... A *machine number* identifies any machine in the [`Network`]. Those numbers go, in
+//! order, to the first coordinator, the user, the hosts, and the other coordinators.
 
 use crate::world::network::Network;
 use crate::world::process::{Process, processes_mentioning_path};
@@ -29,8 +30,9 @@ pub(crate) const COORDINATOR_MACHINE: u8 = 1;
 /// The machine number of the user. The test itself runs there.
 pub(crate) const USER_MACHINE: u8 = 2;
 const FIRST_HOST_MACHINE: u8 = 3;
-/// The default cgroup setting of agents. A test overrides it with settings that begin with
-/// `cgroup`, in which `NODE` is replaced by the host's name.
+/// The line that disables cgroups in an agent's configuration. It is added unless the test's agent
+/// settings begin with their own `cgroup` line. In such settings, `NODE` stands for the host's
+/// name.
 const NO_CGROUP_SETTING: &str = "cgroup = \"none\"";
 const COORDINATOR_PORT: u16 = 7100;
 
@@ -51,7 +53,7 @@ const LOG_TAIL_LINES: usize = 25;
 
 /// A cluster of hosts `n1`, `n2` and so on, and of one or more coordinators.
 pub(crate) struct Hosts {
-    /// The root process of each host, or `None` while the host is off.
+    /// The root process of each host, or `None` while the host is off. Dropping a process kills it.
     host_processes: Vec<Option<RunningCommand>>,
     /// The process of each coordinator, or `None` while it is not running.
     coordinator_processes: Vec<Option<RunningCommand>>,
@@ -79,7 +81,8 @@ impl Hosts {
         Hosts::start_with_coordinators(1, host_count, "")
     }
 
-    /// Starts a cluster with the default lease and several coordinators, each on its own machine.
+    /// Starts a cluster with the default lease and the given number of coordinators, each on its
+    /// own machine.
     pub(crate) fn start_with_coordinators(
         coordinator_count: u8,
         host_count: u8,
@@ -94,7 +97,8 @@ impl Hosts {
         host_count: u8,
         agent_settings: &str,
     ) -> Hosts {
-        let network = Network::new(USER_MACHINE + host_count + coordinator_count - 1);
+        let machine_count = USER_MACHINE + host_count + coordinator_count - 1;
+        let network = Network::new(machine_count);
         let home = Home::new();
         network.enter(USER_MACHINE);
         create_private_dir(&home.path("config"));
@@ -190,6 +194,7 @@ impl Hosts {
     /// Kills a coordinator. Its machine stays on, so the kernel closes the connections to its
     /// peers.
     pub(crate) fn kill_coordinator(&mut self, coordinator: u8) {
+        // Dropping the process kills it.
         self.coordinator_processes[usize::from(coordinator) - 1] = None;
     }
 
@@ -354,6 +359,7 @@ impl Hosts {
             processes.iter().for_each(|process| process.freeze());
             frozen_processes = processes;
         }
+        // Make the switch drop the machine's packets.
         self.network.set_forwarding(machine, false);
     }
 

@@ -1,5 +1,5 @@
-//! Starting a gang whose nodes communicate through their agents, despite network and process
-//! faults.
+//! The nodes of a gang communicate through their agents while it starts. These tests check that
+//! start under network and process faults.
 
 use super::hosts::Hosts;
 use crate::exit_code;
@@ -41,6 +41,7 @@ fn gang_starts_on_four_hosts_before_and_after_an_agent_restart() {
 fn gang_starts_through_the_coordinator_if_the_agent_port_is_blocked() {
     require_mpi();
     let hosts = Hosts::start(4);
+    // 7101 is the port on which agents accept connections from other agents.
     hosts.drop_packets(1, "iif eth0 ipproto tcp dport 7101");
     assert_gang_runs_on_all_hosts(&hosts);
 }
@@ -53,11 +54,13 @@ fn preflight_names_the_pair_of_nodes_that_cannot_connect() {
                     preflight: true\nretry: {infra: 0}\nenv: {PATH: /nonexistent}\n\
                     command: [/bin/echo, ran]\n";
     assert_eq!(hosts.yard_run_command(job_yaml).run_ok().stdout.matches("ran").count(), 4);
-    // 10.77.0.4 is the address of n2.
+    // Make n3 drop TCP packets from n2 (10.77.0.4) to high ports, which include those of the
+    // preflight.
     hosts.drop_packets(3, "from 10.77.0.4 ipproto tcp dport 20000-65000");
     let result = hosts.yard_run_command(job_yaml).exits(exit_code::NO_STATUS);
     result.assert_stderr_has(&["PrepareFailed(Barrier)"]);
-    // The rule also drops n2's replies to n3, so both fail, and either may report first.
+    // The rule also drops n2's replies to n3, so the check fails on both nodes, and either may
+    // report first.
     let possible_errors = ["n2 cannot reach n3 at 10.77.0.5:", "n3 cannot reach n2 at 10.77.0.4:"];
     assert!(possible_errors.iter().any(|error| result.stderr.contains(error)), "{result}");
 }

@@ -1,4 +1,7 @@
 //! Managed pools as an operator uses them, with the `local` provider.
+//!
+//! Long-running jobs wait at a [`Gate`] until the test opens it with an exit code.
+//! `gate.await_starts(0, n)` waits until rank 0 has started `n` times.
 
 use super::{local_agent, local_vms};
 use crate::exit_code;
@@ -116,8 +119,8 @@ fn check_blocked_jobs_order_no_machine(cluster: &Cluster) {
 }
 
 fn check_settings_are_validated_and_preserved(cluster: &Cluster) {
-    // A client that predates managed pools sends the same request as this command. The request must
-    // not reset the pool's managed settings.
+    // This command's request has no managed settings, like that of a client that predates managed
+    // pools. It must not reset those settings.
     yard_line(cluster, "pool set vms --description plain").run_ok();
     assert_eq!(pool_status(cluster)["max"], 2);
     let unknown_provider = yard_line(cluster, "pool create typo --provider locl --shape 1cpu-1gb")
@@ -208,8 +211,8 @@ fn a_resize_requeues_terminates_or_awaits_running_jobs() {
 fn a_killed_spot_machine_is_replaced_and_costs_no_retry() {
     let cluster = Cluster::start(1);
     create_pool(&cluster, "--spot --max 1 --idle 1h");
-    // The loss is detected only when the lease expires, so restore the cluster's short default
-    // lease, which `0s` selects.
+    // The loss is detected only when the lease expires, so shorten the lease. `0s` selects the
+    // cluster's default, which is short.
     yard_line(&cluster, "pool set vms --lease 0s").run_ok();
     let gate = Gate::new(&cluster, "job");
     let job = submit(&cluster, &["--set", "retry={infra: 0, preempted: 0}"], &gate.script());
@@ -332,8 +335,8 @@ fn a_restore_keeps_known_machines_and_reports_newer_ones() {
     assert_eq!(cluster.wait(submit(&cluster, &["--nodes", "2"], "true")), 0);
     assert!(kept_agent.is_alive() && machine_names(&cluster, "").contains(kept_machine));
 
-    // The restored cluster does not know the later jobs. Their results keep the machine from being
-    // deleted, and each of those jobs is named.
+    // The restored cluster does not know the later jobs. Their results are on the machine, so it is
+    // not deleted, and `yard pool show` names each of those jobs.
     yard_line(&cluster, "pool scale vms 0").run_ok();
     let pool_details = await_some("the machine is kept", || {
         Some(yard_line(&cluster, "pool show vms").run_ok().stdout)

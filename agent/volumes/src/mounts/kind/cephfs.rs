@@ -17,7 +17,8 @@ pub(super) static KIND: VolumeKind = VolumeKind {
         supports_writes: true,
         stays_in_foreground: false,
         build_invocation: cephfs_invocation,
-        // `mount.ceph` reports errno values: 13 is EACCES, 1 EPERM, 2 ENOENT and 110 ETIMEDOUT.
+        // `mount.ceph` reports errno values: 13 is EACCES, 1 EPERM, 2 ENOENT and 110 ETIMEDOUT. A
+        // trailing space keeps a one-digit number from matching a longer one.
         known_errors: &[
             ("error 13", Blame::Volume, "the file system rejected the volume's user and key"),
             ("error 1 ", Blame::Volume, "the file system rejected the volume's user and key"),
