@@ -11,16 +11,15 @@ use tokio::time::{Instant, sleep};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 use yard_proto::v1::job_service_client::JobServiceClient;
-use yard_proto::v1::write_files_request::What as Input;
+use yard_proto::v1::write_files_request::What as RequestPayload;
 use yard_proto::v1::write_files_response::What as Reply;
 use yard_proto::v1::{FileBegin, FileEnd, FilePlace, WriteFilesRequest, WriteFilesResponse};
 use yard_runtime::digest::Sha256;
 
 /// The capacity of the send queue. Senders wait while it is full.
 const SEND_QUEUE_LEN_MAX: usize = 8;
-/// How long a file is retried while no further bytes reach the node. It is long because, after a
-/// network partition, the previous stream keeps the file locked until the node detects that the
-/// stream is dead.
+/// How long a transfer is retried without progress. It is long because, after a network partition,
+/// the previous stream keeps the file locked until the node detects that the stream is dead.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The delay before each retry.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -67,7 +66,7 @@ impl From<Status> for SendTryError {
     }
 }
 
-fn to_request(payload: Input) -> WriteFilesRequest {
+fn to_request(payload: RequestPayload) -> WriteFilesRequest {
     WriteFilesRequest { what: Some(payload) }
 }
 
@@ -92,26 +91,26 @@ impl FileWriter {
         self.send_with_retries(&header, &mut |_| Ok(Bytes::new())).await
     }
 
-    /// Writes a file. `id` identifies its content: an interrupted transfer with the same id is
-    /// resumed. `mode` only determines whether the file is executable, and whether it is private to
-    /// its owner. `read` returns the bytes at an offset, and no bytes at the end of the file.
+    /// Writes a file. An interrupted transfer with the same `content_id` is resumed. `mode` only
+    /// determines whether the file is executable, and whether it is private to its owner. `read_at`
+    /// returns the bytes at an offset, and no bytes at the end of the file.
     ///
     /// # Errors
-    /// If `read` fails, or the cluster refuses the file or is unreachable.
+    /// If `read_at` fails, or the cluster refuses the file or is unreachable.
     pub async fn write(
         &mut self,
         (path, mode): (&str, u32),
-        id: [u8; 16],
-        read: &mut dyn FnMut(u64) -> io::Result<Bytes>,
+        content_id: [u8; 16],
+        read_at: &mut dyn FnMut(u64) -> io::Result<Bytes>,
     ) -> Result<(), WriteError> {
         let header = FileBegin {
             path: path.into(),
             is_directory: false,
             is_executable: mode & 0o100 != 0,
-            id: id.to_vec().into(),
+            id: content_id.to_vec().into(),
             is_private: is_private(mode),
         };
-        self.send_with_retries(&header, read).await
+        self.send_with_retries(&header, read_at).await
     }
 
     /// Sends a file or directory, and retries transient failures until the transfer has stalled for
@@ -119,13 +118,13 @@ impl FileWriter {
     async fn send_with_retries(
         &mut self,
         header: &FileBegin,
-        read: &mut dyn FnMut(u64) -> io::Result<Bytes>,
+        read_at: &mut dyn FnMut(u64) -> io::Result<Bytes>,
     ) -> Result<(), WriteError> {
         let mut stalled_since = None::<Instant>;
         let mut highest_offset = 0;
         loop {
             let mut resume_offset = 0;
-            let status = match self.try_send(header, read, &mut resume_offset).await {
+            let status = match self.try_send(header, read_at, &mut resume_offset).await {
                 Ok(()) => return Ok(()),
                 Err(SendTryError::Permanent(error)) => {
                     self.stream = None;
@@ -150,15 +149,16 @@ impl FileWriter {
     async fn try_send(
         &mut self,
         header: &FileBegin,
-        read: &mut dyn FnMut(u64) -> io::Result<Bytes>,
+        read_at: &mut dyn FnMut(u64) -> io::Result<Bytes>,
         resume_offset: &mut u64,
     ) -> Result<(), SendTryError> {
         if self.stream.is_none() {
             let new_stream = open_stream(&self.client, &self.directory).await;
             self.stream = Some(new_stream.map_err(|error| SendTryError::Permanent(error.into()))?);
         }
+        // The stream was opened above, so it always exists here.
         let Some(stream) = &mut self.stream else { return Ok(()) };
-        stream.send(Input::Begin(header.clone())).await;
+        stream.send(RequestPayload::Begin(header.clone())).await;
         if !header.is_directory {
             let Reply::Offset(offset) = stream.next_reply().await? else {
                 return Err(unexpected_reply_error());
@@ -167,7 +167,7 @@ impl FileWriter {
             let mut hasher = Sha256::default();
             let mut read_offset = 0;
             loop {
-                let chunk = read(read_offset)
+                let chunk = read_at(read_offset)
                     .map_err(|error| SendTryError::Permanent(WriteError::Source(error)))?;
                 if chunk.is_empty() {
                     break;
@@ -177,12 +177,12 @@ impl FileWriter {
                 read_offset += chunk.len() as u64;
                 let unsent = chunk.slice(usize::try_from(skipped_bytes).unwrap_or(chunk.len())..);
                 // If the stream has closed, the response below has the reason.
-                if !unsent.is_empty() && !stream.send(Input::Data(unsent)).await {
+                if !unsent.is_empty() && !stream.send(RequestPayload::Data(unsent)).await {
                     break;
                 }
             }
             let sha256 = hasher.finish().to_vec().into();
-            stream.send(Input::End(FileEnd { sha256 })).await;
+            stream.send(RequestPayload::End(FileEnd { sha256 })).await;
         }
         match stream.next_reply().await? {
             Reply::Stored(_) => Ok(()),
@@ -204,7 +204,7 @@ async fn open_stream(client: &Client, directory: &FilePlace) -> Result<WriteStre
         .call_with_retries(|channel| {
             let (sender, receiver) = mpsc::channel(SEND_QUEUE_LEN_MAX);
             // This cannot fail: the queue is empty, and its receiver is alive.
-            let _ = sender.try_send(to_request(Input::Directory(directory.clone())));
+            let _ = sender.try_send(to_request(RequestPayload::Directory(directory.clone())));
             async move {
                 let mut client = JobServiceClient::new(channel);
                 let response = client.write_files(ReceiverStream::new(receiver)).await?;
@@ -216,7 +216,7 @@ async fn open_stream(client: &Client, directory: &FilePlace) -> Result<WriteStre
 
 impl WriteStream {
     /// Returns false if the stream has closed.
-    async fn send(&self, payload: Input) -> bool {
+    async fn send(&self, payload: RequestPayload) -> bool {
         self.requests.send(to_request(payload)).await.is_ok()
     }
 

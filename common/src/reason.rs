@@ -1,4 +1,5 @@
-//! Pending reasons: why a task waits. The set is closed, and users see the variant names.
+//! Pending reasons: why a task waits. There are no reasons other than these, and users see their
+//! variant names.
 
 use minicbor::{Decode, Encode};
 use std::fmt;
@@ -11,7 +12,7 @@ pub enum PendingReason {
     /// No suitable set of nodes is free, and no task with higher precedence waits for those nodes.
     #[n(0)]
     Resources,
-    /// The scheduler reserves the nodes that the task could use for a task with higher precedence.
+    /// The nodes that the task could use are kept free for a task with higher precedence.
     #[n(1)]
     Priority,
     /// A limit of the job's queue is reached.
@@ -23,7 +24,7 @@ pub enum PendingReason {
     /// A limit of the job's workspace is reached.
     #[n(4)]
     WorkspaceLimit,
-    /// The queue currently starts no jobs.
+    /// The job's queue is configured not to start jobs.
     #[n(5)]
     QueueClosed,
     /// The job's owner or an operator has put the job on hold (`yard hold`). This is unrelated to

@@ -117,6 +117,7 @@ pub enum JoinError {
     },
 }
 
+/// Formats a stable error code, which `Refused` calls `reason`, for the end of a message.
 fn error_code_suffix(code: &str) -> String {
     if code.is_empty() { String::new() } else { format!(" ({code})") }
 }
@@ -125,8 +126,8 @@ fn error_code_suffix(code: &str) -> String {
 ///
 /// # Errors
 /// If the join did not complete. It can be retried with the same token, unless all coordinators
-/// refused. Retry even after an error from another cluster or from an earlier incarnation: a
-/// coordinator that comes earlier in the address list may have accepted the request.
+/// refused. That includes errors from a server of another cluster or of an earlier incarnation,
+/// because a coordinator that was tried before that server may have accepted the request.
 pub async fn join(options: JoinOptions) -> Result<JoinOutcome, JoinError> {
     validate_options(&options)?;
     let atomic_dir = AtomicDir::new(&options.data_dir, "join")?;
@@ -135,19 +136,19 @@ pub async fn join(options: JoinOptions) -> Result<JoinOutcome, JoinError> {
     }
     atomic_dir.check_target()?;
     let _lock = atomic_dir.lock_staging_dir()?;
-    let request = load_or_create_request(atomic_dir.staging_dir(), options.token.id)?;
-    let answer = match try_all_coordinators(&options, &request).await {
-        Ok(answer) => answer,
+    let pending_join = load_or_create_request(atomic_dir.staging_dir(), options.token.id)?;
+    let verified_response = match try_all_coordinators(&options, &pending_join).await {
+        Ok(verified_response) => verified_response,
         Err(JoinFailure { error, is_refused_by_all }) => {
             // Delete the key only if it is certain that no coordinator has accepted it. An earlier
             // run, or a try without a response, may have succeeded.
-            if is_refused_by_all && request.is_new {
+            if is_refused_by_all && pending_join.is_new {
                 atomic_dir.remove_staging_dir()?;
             }
             return Err(error);
         }
     };
-    let outcome = save_credentials(atomic_dir.staging_dir(), request.key, answer)?;
+    let outcome = save_credentials(atomic_dir.staging_dir(), pending_join.key, verified_response)?;
     atomic_dir.commit()?;
     // Remove the key file only now, since a retry after an earlier crash needs it. The saved
     // identity contains the key.
@@ -194,7 +195,7 @@ fn read_join_ids(directory: &Path) -> Option<(TokenId, RequestId)> {
     Some((token.parse().ok()?, request.parse().ok()?))
 }
 
-/// The id and the key of a join request, which stay the same across retries.
+/// The id and the private key of a join request, which stay the same across retries.
 struct PendingJoin {
     id: RequestId,
     key: KeyRequest,
@@ -253,7 +254,7 @@ impl From<JoinError> for JoinFailure {
 /// when the timeout expires.
 async fn try_all_coordinators(
     options: &JoinOptions,
-    request: &PendingJoin,
+    pending_join: &PendingJoin,
 ) -> Result<VerifiedResponse, JoinFailure> {
     let mut backoff = Backoff::new(RETRY_DELAY_MS_MIN, RETRY_DELAY_MS_MAX);
     let started_at = Instant::now();
@@ -261,8 +262,8 @@ async fn try_all_coordinators(
         let mut refusals = Vec::new();
         let mut last_error = String::new();
         for address in &options.coordinator_addresses {
-            match try_coordinator(options, request, address).await {
-                Ok(answer) => return Ok(answer),
+            match try_coordinator(options, pending_join, address).await {
+                Ok(verified_response) => return Ok(verified_response),
                 Err(ContactError::Permanent(error)) => return Err(error.into()),
                 Err(ContactError::Refused(incarnation, refusal)) => {
                     refusals.push((incarnation, refusal))
@@ -287,7 +288,7 @@ async fn try_all_coordinators(
 
 async fn try_coordinator(
     options: &JoinOptions,
-    request: &PendingJoin,
+    pending_join: &PendingJoin,
     address: &str,
 ) -> Result<VerifiedResponse, ContactError> {
     let connection = connect_pinned(address, options.token.fingerprint).await;
@@ -298,10 +299,10 @@ async fn try_coordinator(
         BootstrapError::Unreachable { .. } => ContactError::Transient(error.to_string()),
     })?;
     let message = JoinMemberRequest {
-        request_id: convert::request_id_bytes(request.id),
+        request_id: convert::request_id_bytes(pending_join.id),
         token_id: convert::token_id_bytes(options.token.id),
         token_secret: Some(v1::Secret::from(options.token.secret.reveal().to_string())),
-        csr_der: request.key.der().to_vec().into(),
+        csr_der: pending_join.key.der().to_vec().into(),
         address: options.address.clone(),
         version: options.build.version.into(),
         feature_level_max: options.build.feature_level_max.0,
@@ -341,15 +342,15 @@ fn classify_status(address: &str, status: &Status) -> ContactError {
 /// Validates the response, and saves the coordinator's identity, the CA keys and the incarnation.
 fn save_credentials(
     directory: &Path,
-    key: KeyRequest,
-    answer: VerifiedResponse,
+    key_request: KeyRequest,
+    verified_response: VerifiedResponse,
 ) -> Result<JoinOutcome, JoinError> {
-    let VerifiedResponse { response, tls } = answer;
+    let VerifiedResponse { response, tls } = verified_response;
     let trust = tls.pinned_trust().ok_or(JoinError::MissingField("authority"))?;
     let certificate =
         response.certificate.as_ref().ok_or(JoinError::MissingField("certificate"))?;
     let leaf = certificate.chain_der.first().ok_or(JoinError::MissingField("certificate"))?;
-    let identity = key.complete(leaf, trust.clone())?;
+    let identity = key_request.complete(leaf, trust.clone())?;
     let member = MemberId(response.member_id);
     let in_response = Principal::Member(member);
     let in_certificate = identity.peer().principal;
@@ -360,7 +361,8 @@ fn save_credentials(
     if cluster != trust.cluster() {
         return Err(IdentityError::BadBundle("it belongs to another cluster").into());
     }
-    // An older coordinator omits the incarnation (0), and only knows the first one.
+    // An older coordinator does not send the incarnation, which then reads as 0. Such a coordinator
+    // supports only the first incarnation.
     let incarnation = Incarnation(response.incarnation.max(1));
     let keys: Vec<&str> = response.authority_key_pem.iter().map(|key| &*key.text).collect();
     let authority = Authority::from_keys(&trust, &keys)?;

@@ -1,8 +1,8 @@
 //! Offline access to the data directory of a stopped coordinator, for the administrator of its
 //! host.
 //!
-//! **Invariant.** The directory is opened in the same way as by the coordinator itself. So every
-//! operation here fails if the coordinator is running, or if its files are damaged.
+//! **Invariant.** These operations open the directory exactly as the coordinator does. So each of
+//! them fails if the coordinator is running, or if its files are damaged.
 
 use crate::address_changes::{self, AddressChange};
 use crate::backup::{BackupHead, RestoreContents, RestoreSource};
@@ -77,9 +77,10 @@ async fn load_offline_coordinator(
 ) -> Result<OfflineCoordinator, OfflineError> {
     let identity_error = |error| OfflineError::Identity(data_dir.to_path_buf(), error);
     let dir = DataDir::new(data_dir);
-    let identity = yard_runtime::identity::Identity::load(&dir.identity).map_err(identity_error)?;
+    let tls_identity =
+        yard_runtime::identity::Identity::load(&dir.identity).map_err(identity_error)?;
     let empty_error = || OfflineError::Empty(data_dir.to_path_buf());
-    let storage_identity = storage_identity_of(&identity, read_incarnation(&dir)?)
+    let storage_identity = storage_identity_of(&tls_identity, read_incarnation(&dir)?)
         .filter(|_| Store::is_initialized(&dir.raft_storage));
     let storage_identity = storage_identity.ok_or_else(empty_error)?;
     let store =
@@ -113,21 +114,21 @@ pub async fn read_offline_contents(
     env: Arc<dyn Env>,
     build: Build,
 ) -> Result<RestoreContents, OfflineError> {
-    let OfflineCoordinator { identity, offline_state, last_position } =
+    let OfflineCoordinator { identity: storage_identity, offline_state, last_position } =
         load_offline_coordinator(data_dir, &env, build).await?;
     let authority = Authority::load(&DataDir::new(data_dir).authority);
     let authority =
         authority.map_err(|error| OfflineError::Identity(data_dir.to_path_buf(), error))?;
     let OfflineState { state, members, .. } = offline_state;
-    let members = members.peers.into_iter().map(|(id, peer)| (id, peer.address)).collect();
+    let member_addresses = members.peers.into_iter().map(|(id, peer)| (id, peer.address)).collect();
     let wall_ms = state.clock.wall_ms;
     let head = BackupHead::from_state(
-        identity.cluster,
+        storage_identity.cluster,
         &state,
         last_position,
         wall_ms,
         build.version,
-        members,
+        member_addresses,
     );
     let state_bytes = minicbor::to_vec(&state).expect("writing to memory does not fail");
     let source = RestoreSource::Directory(data_dir.to_path_buf());
@@ -152,8 +153,9 @@ pub struct CoordinatorAddresses {
     pub overrides: BTreeMap<MemberId, String>,
 }
 
-/// Saves `new_addresses`, in addition to earlier overrides, and returns all addresses. The key
-/// `None` means the directory's own coordinator. The changes take effect at its next start.
+/// Saves `new_addresses`, in addition to earlier overrides, and returns all addresses. In
+/// `new_addresses`, `None` stands for the coordinator that owns the directory. The changes take
+/// effect at its next start.
 ///
 /// # Errors
 /// If the coordinator is running, an id is unknown, or an address is invalid or used twice.
@@ -163,19 +165,21 @@ pub async fn set_coordinator_addresses(
     env: Arc<dyn Env>,
     build: Build,
 ) -> Result<CoordinatorAddresses, OfflineError> {
-    let OfflineCoordinator { identity, offline_state, .. } =
+    let OfflineCoordinator { identity: storage_identity, offline_state, .. } =
         load_offline_coordinator(data_dir, &env, build).await?;
     let raft_log_addresses =
         offline_state.members.peers.into_iter().map(|(id, peer)| (id, peer.address));
     let raft_log_addresses: BTreeMap<MemberId, String> = raft_log_addresses.collect();
     let overrides_file = DataDir::new(data_dir).address_changes;
+    // Overrides are stored as address changes. One is obsolete once the Raft log no longer has the
+    // address that it replaces.
     let mut overrides: BTreeMap<MemberId, String> = address_changes::read(&overrides_file)
         .into_iter()
         .filter(|(id, change)| raft_log_addresses.get(id) == Some(&change.from))
         .map(|(id, change)| (id, change.to))
         .collect();
     for (id, address) in new_addresses {
-        let id = id.unwrap_or(identity.member);
+        let id = id.unwrap_or(storage_identity.member);
         endpoint(address).map_err(|error| OfflineError::Address(id, error))?;
         let raft_log_address = raft_log_addresses.get(&id).ok_or_else(|| {
             let descriptions: Vec<_> = raft_log_addresses
@@ -191,7 +195,8 @@ pub async fn set_coordinator_addresses(
             overrides.insert(id, address.clone())
         };
     }
-    let addresses = CoordinatorAddresses { own_id: identity.member, raft_log_addresses, overrides };
+    let addresses =
+        CoordinatorAddresses { own_id: storage_identity.member, raft_log_addresses, overrides };
     let mut id_by_address = BTreeMap::new();
     for (id, address) in addresses.effective() {
         if let Some(other_id) = id_by_address.insert(address.to_string(), id) {

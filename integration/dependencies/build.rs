@@ -1,4 +1,5 @@
-//! Does nothing. Cargo builds a package's build dependencies only if it has a build script.
+//! An empty build script. It exists because Cargo compiles a package's build dependencies only if
+//! the package has a build script.
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");

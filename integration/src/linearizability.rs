@@ -8,7 +8,7 @@
 //! and Wing 1990) and makes the search far cheaper.
 //!
 //! A call that never ended may take effect at any later moment, or never. The search has limits on
-//! steps and memory; exceeding them is a separate error, never a pass.
+//! time and memory; exceeding them is a separate error, never a pass.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -17,7 +17,7 @@ use std::fmt::Debug;
 pub trait SequentialSpec {
     /// The object's state between calls.
     type State: Clone + Ord + Debug;
-    /// A call, with its answer if it has one.
+    /// One step of the object's history: a call, with its answer if it has one.
     type Step: Debug;
 
     /// The state before the first call.
@@ -42,7 +42,7 @@ pub struct CallInterval<S> {
 /// Limits on the cost of a search.
 #[derive(Clone, Copy, Debug)]
 pub struct SearchLimits {
-    /// The maximum number of steps that the search tries.
+    /// The maximum number of times that the search applies a step to a state.
     pub steps_max: u64,
     /// The maximum number of configurations that the search stores at a time.
     pub configurations_max: usize,
@@ -73,16 +73,16 @@ const OPEN_CALLS_MAX: usize = 64;
 
 /// A state, and a bit mask of the open calls that have already taken effect. Bit `i` stands for the
 /// call in `Search::slots[i]`.
-type Configuration<O> = (<O as SequentialSpec>::State, u64);
+type Configuration<Spec> = (<Spec as SequentialSpec>::State, u64);
 
 /// A search in progress: the open calls, and the configurations that are still possible.
-struct Search<'a, O: SequentialSpec> {
-    object: &'a O,
-    calls: &'a [CallInterval<O::Step>],
+struct Search<'a, Spec: SequentialSpec> {
+    object: &'a Spec,
+    calls: &'a [CallInterval<Spec::Step>],
     limits: SearchLimits,
     /// The index of the open call in each slot.
     slots: [Option<usize>; OPEN_CALLS_MAX],
-    configurations: BTreeSet<Configuration<O>>,
+    configurations: BTreeSet<Configuration<Spec>>,
     step_count: u64,
 }
 
@@ -93,9 +93,9 @@ struct Search<'a, O: SequentialSpec> {
 ///
 /// # Panics
 /// If two starts or ends have the same sequence number.
-pub fn check<O: SequentialSpec>(
-    object: &O,
-    calls: &[CallInterval<O::Step>],
+pub fn check<Spec: SequentialSpec>(
+    spec: &Spec,
+    calls: &[CallInterval<Spec::Step>],
     limits: SearchLimits,
 ) -> Result<(), CheckError> {
     let mut events = Vec::with_capacity(2 * calls.len());
@@ -110,9 +110,9 @@ pub fn check<O: SequentialSpec>(
     events.sort_unstable_by_key(|event| event.sequence);
     let is_strictly_ordered = events.windows(2).all(|pair| pair[0].sequence < pair[1].sequence);
     assert!(is_strictly_ordered, "sequence numbers must be distinct");
-    let configurations = BTreeSet::from([(object.initial_state(), 0)]);
+    let configurations = BTreeSet::from([(spec.initial_state(), 0)]);
     let slots = [None; OPEN_CALLS_MAX];
-    let mut search = Search { object, calls, limits, slots, configurations, step_count: 0 };
+    let mut search = Search { object: spec, calls, limits, slots, configurations, step_count: 0 };
     for CallEvent { call_index, is_end, .. } in events {
         if is_end { search.close_call(call_index)? } else { search.open_call(call_index)? }
     }
@@ -126,7 +126,7 @@ struct CallEvent {
     is_end: bool,
 }
 
-impl<O: SequentialSpec> Search<'_, O> {
+impl<Spec: SequentialSpec> Search<'_, Spec> {
     fn open_call(&mut self, call_index: usize) -> Result<(), CheckError> {
         let free_slot = self.slots.iter().position(Option::is_none);
         let free_slot = free_slot.ok_or(CheckError::LimitExceeded("too many calls are open"))?;
@@ -134,14 +134,15 @@ impl<O: SequentialSpec> Search<'_, O> {
         Ok(())
     }
 
-    /// Ends a call. Only the configurations in which the call can have taken effect remain.
+    /// Ends a call. Keeps only the configurations that can be reached with the call applied.
     fn close_call(&mut self, call_index: usize) -> Result<(), CheckError> {
         let slot = self.slots.iter().position(|occupant| *occupant == Some(call_index));
         let slot = slot.expect("a call starts before it ends");
         let closing_bit = 1u64 << slot;
         let initial_configurations = std::mem::take(&mut self.configurations);
         let mut visited = initial_configurations.clone();
-        let mut worklist: Vec<Configuration<O>> = initial_configurations.iter().cloned().collect();
+        let mut worklist: Vec<Configuration<Spec>> =
+            initial_configurations.iter().cloned().collect();
         let mut surviving_configurations = BTreeSet::new();
         while let Some((state, applied_mask)) = worklist.pop() {
             if applied_mask & closing_bit != 0 {

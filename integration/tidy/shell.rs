@@ -7,7 +7,7 @@ const STRICT_MODE: &str = "set -euo pipefail";
 
 /// Whether a file is a shell script to which these rules apply.
 fn is_script(file: &File) -> bool {
-    // This script runs in jobs, whose images may lack bash.
+    // `sshd.sh` is exempt, because it runs in job images that may lack bash.
     if file.name() == "sshd.sh" {
         return false;
     }
@@ -65,6 +65,7 @@ fn scripts_are_executable() {
     repo::assert_no_findings("Fix these scripts:", &findings);
 }
 
+/// Checks that the rules above report bad input.
 #[cfg(test)]
 mod the_rules_can_fail {
     use super::*;

@@ -33,12 +33,12 @@ impl World {
         state.arbiter_terms(node_id, promises).map(Rc::new)
     }
 
-    /// Stores the terms that an agent has received. Its next hello acknowledges them.
+    /// Stores the terms that an agent has received. The agent acknowledges them in its next hello.
     pub fn on_terms(&mut self, machine_index: usize, received_terms: &ArbiterTerms) {
         let machine = &mut self.machines[machine_index];
-        let Some(host) = &mut machine.agent else { return };
+        let Some(agent) = &mut machine.agent else { return };
         let merged_terms = received_terms.merged_with(machine.arbiter_terms.as_ref());
-        host.terms_ack = Some(received_terms.acknowledgment(&merged_terms));
+        agent.terms_ack = Some(received_terms.acknowledgment(&merged_terms));
         machine.arbiter_terms = Some(merged_terms);
     }
 
@@ -46,60 +46,61 @@ impl World {
     pub fn poll_arbiters(&mut self, machine_index: usize) {
         let machine = &mut self.machines[machine_index];
         let now_ms = machine.clock.now_ms(self.now_us);
-        let (Some(host), Some(terms)) = (&mut machine.agent, &machine.arbiter_terms) else {
+        let (Some(agent), Some(terms)) = (&mut machine.agent, &machine.arbiter_terms) else {
             return;
         };
-        let poll_interval_ms = host.lease_holder.times().poll_interval_ms();
-        let is_due = host
+        let poll_interval_ms = agent.lease_holder.times().poll_interval_ms();
+        let is_due = agent
             .arbiter_poll
             .as_ref()
             .is_none_or(|poll| now_ms >= poll.sent_at_ms + poll_interval_ms);
-        // `may_start` is true while the node holds a valid lease.
-        if host.lease_holder.may_start(now_ms) || !is_due {
+        let holds_lease = agent.lease_holder.may_start(now_ms);
+        if holds_lease || !is_due {
             return;
         }
-        let poll = ArbiterPoll::new(terms, host.lease_holder.lease(), now_ms);
+        let poll = ArbiterPoll::new(terms, agent.lease_holder.lease(), now_ms);
         let query = Message::ArbiterQuery { query: poll.query, sent_at_ms: now_ms };
         let arbiter_indexes: Vec<usize> =
             terms.arbiters.iter().map(|arbiter| arbiter.node.0 as usize).collect();
-        host.arbiter_poll = Some(poll);
+        agent.arbiter_poll = Some(poll);
         for arbiter_index in arbiter_indexes {
             self.send(Party::Machine(machine_index), Party::Machine(arbiter_index), query.clone());
         }
     }
 
-    /// Handles a query from the node `asker_index` at the arbiter `machine_index`. The arbiter
-    /// either vouches for that node, or does not answer.
+    /// Handles a query that an arbiter has received. The arbiter either vouches for the asking
+    /// node, or does not answer.
     pub fn on_arbiter_query(
         &mut self,
-        machine_index: usize,
+        arbiter_index: usize,
         asker_index: usize,
         query: VouchQuery,
-        sent_at_ms: u64,
+        poll_sent_at_ms: u64,
     ) {
-        let machine = &self.machines[machine_index];
-        let (Some(host), Some(terms)) = (&machine.agent, &machine.arbiter_terms) else { return };
-        let holds_lease = host.lease_holder.may_start(machine.clock.now_ms(self.now_us));
+        let machine = &self.machines[arbiter_index];
+        let (Some(agent), Some(terms)) = (&machine.agent, &machine.arbiter_terms) else { return };
+        let holds_lease = agent.lease_holder.may_start(machine.clock.now_ms(self.now_us));
         if terms.vouches_for(NodeId(asker_index as u32), query, holds_lease) {
             self.send(
-                Party::Machine(machine_index),
+                Party::Machine(arbiter_index),
                 Party::Machine(asker_index),
-                Message::Vouch { sent_at_ms },
+                Message::Vouch { sent_at_ms: poll_sent_at_ms },
             );
         }
     }
 
-    /// Records that the arbiter `sender_index` has vouched. Once enough arbiters have vouched,
-    /// postpones the deadlines at which the node kills its ranks.
-    pub fn on_vouch(&mut self, machine_index: usize, sender_index: usize, sent_at_ms: u64) {
-        let Some(host) = &mut self.machines[machine_index].agent else { return };
-        let Some(poll) = host.arbiter_poll.as_mut().filter(|poll| poll.sent_at_ms == sent_at_ms)
+    /// Records that an arbiter has vouched for the polling node, `machine_index`. Once enough
+    /// arbiters have vouched, postpones the deadlines at which that node kills its ranks.
+    pub fn on_vouch(&mut self, machine_index: usize, arbiter_index: usize, poll_sent_at_ms: u64) {
+        let Some(agent) = &mut self.machines[machine_index].agent else { return };
+        let Some(poll) =
+            agent.arbiter_poll.as_mut().filter(|poll| poll.sent_at_ms == poll_sent_at_ms)
         else {
             return;
         };
-        if poll.on_vouch(NodeId(sender_index as u32)) {
-            host.lease_holder.on_poll_won(poll);
-            let deadlines = host.lease_holder.deadlines();
+        if poll.on_vouch(NodeId(arbiter_index as u32)) {
+            agent.lease_holder.on_poll_won(poll);
+            let deadlines = agent.lease_holder.deadlines();
             self.record_coverage("arbiters vouched for a node");
             self.publish_lease_deadlines(machine_index, deadlines);
         }

@@ -1,5 +1,9 @@
 //! Fault injection: which component fails, when, and for how long. Each seed enables a random
 //! subset of the fault kinds, so that rare combinations occur (swarm testing: Groce et al. 2012).
+//!
+//! Faults that affect a machine are recorded in `truth`, the simulator's ground truth, for the
+//! invariants to check against. This file also grows the cluster, and delivers messages to the
+//! parties that are up.
 
 use crate::clock::{MS, Micros};
 use crate::inventory_changes::InventoryChange;
@@ -131,6 +135,8 @@ impl World {
             FaultEvent::RestoreDiskSpeed(member_index) => {
                 self.members[member_index].disk_slowdown_factor = 1
             }
+            // This event exists only to trigger the update of the machines' faults, which follows
+            // every fault event.
             FaultEvent::MaintenanceExpired => {}
             FaultEvent::EndLossyNetwork => {
                 self.net.loss_permille = 0;
@@ -144,9 +150,12 @@ impl World {
         self.fault_rng.log_uniform(min_ms, max_ms) * MS
     }
 
-    /// If `winner_index` is the first candidate of a `RivalCampaigns` fault, partitions it and
-    /// starts the second candidate's election, before the voters receive the winner's first entry.
-    /// Only then can both win the same term, and random timing alone rarely produces that.
+    /// Continues a `RivalCampaigns` fault once its first candidate, `winner_index`, has won:
+    /// partitions the winner, and starts the second candidate's election before the voters receive
+    /// the winner's first log entry.
+    ///
+    /// Leaders are ordered by (term, coordinator id), so the second candidate can then win the same
+    /// term. Random timing alone rarely produces that.
     pub fn start_rival_election(&mut self, winner_index: usize) {
         let Some((_, rival_index)) =
             self.rival_candidates.take_if(|(candidate_index, _)| *candidate_index == winner_index)
@@ -298,8 +307,8 @@ impl World {
                 let links = bidirectional_links(Party::Machine(machine_index), members.into_iter());
                 self.truth.record_local_fault(machine_index, self.now_us);
                 if self.scenario.should_grow {
-                    // The partition must outlast the fence time of a cluster with several
-                    // coordinators.
+                    // In a cluster that grows from one coordinator, make the partition long: it
+                    // must outlast the fence time that applies once there are several.
                     let partition_id = self.net.add_partition(links);
                     let wait_us = self.fault_rng.between(outage_max_ms / 2, outage_max_ms) * MS;
                     return self.schedule_after(
@@ -349,8 +358,8 @@ impl World {
                 self.members[member_index].should_fail_flush = self.members[member_index].is_up;
             }
             FaultKind::RivalCampaigns => {
-                // The second candidate receives nothing from the first, so both may win the same
-                // term.
+                // The second candidate receives nothing from the first. Leaders are ordered by
+                // (term, coordinator id), so it can then win the same term if its id is higher.
                 let first_index = self.pick_member_index();
                 let second_index = self.pick_member_index();
                 if first_index != second_index {
@@ -439,9 +448,9 @@ impl World {
                 let member_index = self.pick_member_index();
                 let hour_ms = 3_600_000;
                 let year_ms = 8_766 * hour_ms;
-                let errors_ms = [-10 * year_ms, -hour_ms, 0, 7_000, hour_ms, 30 * year_ms];
-                let error_ms = self.fault_rng.pick(&errors_ms);
-                self.members[member_index].clock.set_wall_offset(error_ms);
+                let offsets_ms = [-10 * year_ms, -hour_ms, 0, 7_000, hour_ms, 30 * year_ms];
+                let offset_ms = self.fault_rng.pick(&offsets_ms);
+                self.members[member_index].clock.set_wall_offset(offset_ms);
                 self.record_coverage("wall clock jumped");
             }
             FaultKind::MemberReplacement => self.replace_member(),
@@ -571,8 +580,8 @@ impl World {
 }
 
 impl Member {
-    /// Whether the coordinator is up and has the leader's role, even if it has not yet applied its
-    /// first entry.
+    /// Whether the coordinator is up and has the leader's role, even if it has not yet applied the
+    /// first log entry of its term.
     fn has_leader_role(&self) -> bool {
         self.is_up && matches!(self.role, Role::Leader(_))
     }

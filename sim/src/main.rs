@@ -223,8 +223,8 @@ fn replay_job_trace(options: &traces::Options) -> bool {
     metrics.is_ok()
 }
 
-/// Runs `yard-sim pools` or `yard-sim shared`. A *schedule* is the random sequence of commands and
-/// faults of one seed.
+/// Runs `yard-sim pools` or `yard-sim shared`. In their help and output, a *schedule* is the random
+/// sequence of commands and faults of one seed; it is unrelated to the scheduler.
 fn run_schedules(
     subcommand: &str,
     run_seed: fn(u64, bool) -> pools::Outcome,
@@ -405,8 +405,8 @@ fn check_coverage(coverage: &Coverage, seeds: &[u64]) -> bool {
     missing_points.is_empty()
 }
 
-/// Runs each of the first `seed_count` seeds twice, and returns whether both runs of each are
-/// identical.
+/// Runs `yard-sim meta`: runs each of the first `seed_count` seeds twice, and returns whether both
+/// runs of each are identical.
 fn check_determinism(seed_count: u64) -> bool {
     (1..=seed_count).all(|seed| {
         let with_trace = true;

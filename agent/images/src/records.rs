@@ -1,7 +1,7 @@
-//! Image records, which store the image that each reference resolved to on this node. There is one
-//! file per reference and grantee (the party that was granted access to the image). With a record,
-//! a job can use a cached image without reading its manifest and configuration, and even while its
-//! registry is unreachable.
+//! Image records, which store the image that each reference (such as `ubuntu:24.04`) resolved to on
+//! this node. There is one file per reference and grantee (the party that was granted access to the
+//! image). With a record, a job can use a cached image without reading its manifest and
+//! configuration, and even while its registry is unreachable.
 
 use crate::limits::IMAGE_RECORDS_MAX;
 use crate::pulled::PulledImage;
@@ -25,8 +25,9 @@ pub(crate) struct ImageRecord {
     /// The fully qualified reference.
     #[n(0)]
     pub(crate) reference: String,
-    /// Who was granted access to the image: the name of the registry credentials, of the job's
-    /// workspace, or of the account that read the image file. Never the credentials themselves.
+    /// The name of the party that was granted access to the image: a set of registry credentials,
+    /// the job's workspace, or the account that read the image file. The record never contains the
+    /// credentials themselves.
     #[n(1)]
     pub(crate) grantee: String,
     /// For an image file: its size, inode and timestamps. Empty for an image from a registry.

@@ -25,12 +25,14 @@ pub(crate) struct Connections {
     pub(crate) certificate_generation: watch::Receiver<u64>,
     pub(crate) roster: watch::Receiver<Roster>,
     pub(crate) pacing: ReconnectPacing,
-    /// The heartbeat interval. It is published again at each lease renewal, so that the control
-    /// stream's ping can share a packet with the renewal.
+    /// The heartbeat interval. Each lease renewal sets it again, which wakes the control stream, so
+    /// that the stream's ping can be sent in the same packet as the renewal.
     pub(crate) heartbeat_interval_ms: watch::Sender<u64>,
     clients: Mutex<BTreeMap<MemberId, CachedClient>>,
 }
 
+/// A gRPC client that owns a persistent connection, with the address and the certificate for which
+/// it was created.
 #[derive(Debug)]
 struct CachedClient {
     address: String,
@@ -70,8 +72,8 @@ impl Connections {
         Duration::from_millis(rand::random_range(delay_ms_max / 4..=delay_ms_max))
     }
 
-    /// Returns the persistent connection to a coordinator. Creates a new one if there is none, or
-    /// if the address or the certificate has changed.
+    /// Returns a client on the persistent connection to a coordinator. Creates a new connection if
+    /// there is none, or if the address or the certificate has changed.
     pub(crate) fn persistent_client(
         &self,
         member: MemberId,
@@ -98,8 +100,8 @@ impl Connections {
         Ok(client)
     }
 
-    /// Returns the persistent connection to an address if its coordinator is reachable, or else a
-    /// new connection.
+    /// Returns a client for an address: on the persistent connection if that coordinator is
+    /// reachable, or else on a new connection.
     pub(crate) fn client_for_address(&self, address: &str) -> Result<Client, ConnectError> {
         match self.reachable_member_at(address) {
             Some(member) => self.persistent_client(member, address),
@@ -109,7 +111,8 @@ impl Connections {
         }
     }
 
-    /// The coordinator at an address, unless its last direct lease renewal failed.
+    /// The coordinator at an address, unless the last lease renewal on a direct (not relayed)
+    /// connection to it failed.
     pub(crate) fn reachable_member_at(&self, address: &str) -> Option<MemberId> {
         self.member_at(address)
             .filter(|_| !self.pacing.unreachable_addresses.borrow().contains(address))

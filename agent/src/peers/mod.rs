@@ -4,13 +4,13 @@
 //! - Code bundles and image blobs that many nodes need pass from node to node ([`mod@fetch`]).
 //! - Nodes without a lease ask each other whether the cluster has a leader ([`arbiters`]).
 //!
-//! Every agent listens on one TLS port. For each assignment that needs a link, the agent connects
-//! to the agent of its parent in the gang's tree (`yard_agent_shim::shim::gang`), and splices that
-//! connection to a socket of its own shim. A broken link is reopened, and the shims lose no
-//! messages.
+//! Every agent listens on one TLS port. The nodes of a gang form a tree
+//! (`yard_agent_shim::shim::gang`). For each assignment that needs a link, the agent connects to
+//! the agent of the parent node, and splices that connection to a socket of its own shim. A broken
+//! link is reopened, and the shims lose no messages.
 //!
-//! **Invariant:** a link leads only to the shim of one assignment, and is open only to the nodes
-//! that are this node's children in the gang's tree ([`admission`]). The agent has their node ids
+//! **Invariant:** a link gives access to the shim of one assignment and to nothing else. Only this
+//! node's children in the gang's tree may open it ([`admission`]). The agent has their node ids
 //! from the coordinator, and their certificates prove those ids, so no secret is needed.
 
 mod admission;
@@ -59,7 +59,7 @@ pub(crate) struct GangLinks {
     pub(crate) node_name: String,
     pub(crate) paths: Paths,
     pub(crate) tls: Arc<ClientTls>,
-    /// The list of coordinators, which relay a link if there is no direct connection.
+    /// The cluster's coordinators. One of them relays a link if there is no direct connection.
     pub(crate) roster_rx: watch::Receiver<Roster>,
 }
 

@@ -1,5 +1,5 @@
-//! Spawns a child as `vfork` does: it shares the parent's memory but has its own stack, and the
-//! parent is suspended until the child calls `exec` or exits.
+//! Spawns a child as `vfork` does. The child shares the parent's memory but has its own stack, and
+//! the parent is suspended until the child calls `exec` or exits.
 
 use nix::errno::Errno;
 use nix::libc;
@@ -88,7 +88,7 @@ unsafe fn spawn_in_current_cgroup<T>(
 unsafe fn spawn_in_cgroup<T>(
     cgroup: RawFd,
     stack: &mut Stack,
-    child: ChildEntry<T>,
+    child_entry: ChildEntry<T>,
     argument: &T,
 ) -> Result<libc::pid_t, Errno> {
     // SAFETY: all zeros is a valid `clone_args` with no options set.
@@ -110,11 +110,11 @@ unsafe fn spawn_in_cgroup<T>(
             "jnz 2f",
             "xor ebp, ebp",
             "mov rdi, {argument}",
-            "call {child}",
+            "call {child_entry}",
             "ud2",
             "2:",
             argument = in(reg) argument,
-            child = in(reg) child,
+            child_entry = in(reg) child_entry,
             inout("rax") libc::SYS_clone3 as isize => result,
             in("rdi") &args,
             in("rsi") size_of::<libc::clone_args>(),
@@ -130,11 +130,11 @@ unsafe fn spawn_in_cgroup<T>(
             "cbnz x0, 2f",
             "mov x29, xzr",
             "mov x0, {argument}",
-            "blr {child}",
+            "blr {child_entry}",
             "brk 1",
             "2:",
             argument = in(reg) argument,
-            child = in(reg) child,
+            child_entry = in(reg) child_entry,
             in("x8") libc::SYS_clone3,
             inout("x0") &args => result,
             in("x1") size_of::<libc::clone_args>(),
@@ -145,7 +145,7 @@ unsafe fn spawn_in_cgroup<T>(
 }
 
 /// Always fails, since the assembly code exists only for x86-64 and AArch64. On other
-/// architectures, the child enters the cgroup itself.
+/// architectures, the child must be spawned without a cgroup, and then move itself into one.
 ///
 /// # Safety
 /// See [`spawn`].

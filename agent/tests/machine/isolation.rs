@@ -17,7 +17,8 @@ const UNUSUAL_AGENT_SETUP_SCRIPT: &str = "\
     exec 7</etc/passwd 8</dev/null; trap '' INT HUP USR1; umask 077; \
     ulimit -c 4096; cd /usr; SECRET=x; export SECRET; exec nice -n -5 \"$@\"";
 
-/// A shell script that prints every attribute that a process inherits.
+/// A shell script that prints every attribute that a process inherits. Field 41 of
+/// `/proc/self/stat` is the scheduling policy.
 const PRINT_INHERITED_STATE_SCRIPT: &str = "\
     at=/proc/self/fd; for f in $at/*; do n=${f##*/}; [ -e $at/$n ] && echo fd $n; \
     done; cat /proc/self/status; echo oom $(cat /proc/self/oom_score_adj); \
@@ -42,15 +43,20 @@ fn a_rank_inherits_no_process_state_from_the_agent_as_root() {
     ));
     job_assignment.login = Some("nobody".into());
     agent.grant_lease(ONE_HOUR_MS);
+    let allocation = 1;
+    let id = assignment_id(allocation);
     agent.send_desired_set(
-        &desired_set(Generation(1), vec![desired_entry(1, single_task_chain(), DesiredPhase::Run)]),
-        &[(assignment_id(1), job_assignment)],
+        &desired_set(
+            Generation(1),
+            vec![desired_entry(allocation, single_task_chain(), DesiredPhase::Run)],
+        ),
+        &[(id, job_assignment)],
     );
     let mut reports = ReportLog::default();
-    agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(1)));
+    agent.wait_until(&mut reports, |reports| reports.is_reaped(id));
     let stdout = read_log(data_dir.path(), FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout);
     let stderr = read_log(data_dir.path(), FIRST_TASK, WriterId::Rank(0), StreamKind::Stderr);
-    assert_eq!(reports.exit_causes(assignment_id(1)), [ExitCause::Exited(0)], "{stdout}{stderr}");
+    assert_eq!(reports.exit_causes(id), [ExitCause::Exited(0)], "{stdout}{stderr}");
     // The rest of the line of stdout that starts with `name`.
     let value_after = |name: &str| {
         let line = stdout.lines().find_map(|line| line.strip_prefix(name));
@@ -146,7 +152,8 @@ async fn temporary_files_are_private_to_each_attempt_as_root() {
     node.driver.shutdown().await.unwrap();
 }
 
-/// The shim stays outside the job's mount namespace, so the job cannot redirect root's paths.
+/// The shim runs as root and stays outside the job's mount namespace, so the job cannot change
+/// where the shim's paths lead.
 #[tokio::test]
 async fn only_the_job_enters_its_mount_namespace_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
@@ -155,7 +162,8 @@ async fn only_the_job_enters_its_mount_namespace_as_root() {
     std::fs::copy(TEST_YARD_EXECUTABLE, &program).unwrap();
     let mut node =
         TestNode::start_with(data_dir, "n1", |options| options.yard_executable = program).await;
-    // The shim finds the environment that `prepare` creates in the attempt's private /tmp.
+    // `prepare` creates a virtual environment in the attempt's private /tmp. The shim must still
+    // find it, and add it to `PATH`.
     let yaml = "prepare: 'mkdir -p /tmp/venv/bin; ln -s /bin/true /tmp/venv/bin/python'\n\
                 env: {VIRTUAL_ENV: /tmp/venv}\n\
                 command: 'echo $PATH | cut -d: -f1; echo $$ $PPID; exec sleep 1000'";
@@ -181,6 +189,7 @@ async fn only_the_job_enters_its_mount_namespace_as_root() {
 
 /// A Python script in which the first rank creates a new System V shared memory segment, and the
 /// second rank waits until it finds that segment. The test replaces `KEY` with the segment's key.
+/// `0o3600` is `IPC_CREAT | IPC_EXCL | 0o600`.
 const SHARED_MEMORY_SCRIPT: &str = "
 import ctypes, os, sys, time
 get = ctypes.CDLL(None).shmget

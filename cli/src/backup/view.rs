@@ -11,48 +11,49 @@ use yard_present::text;
 use yard_present::view::format_fields;
 
 /// Summarizes a saved backup in one line.
-pub(crate) fn summary_line(head: &BackupHead, file: &Path) -> String {
-    let job_count = head.job_count;
-    let unfinished_count = head.unfinished_job_count;
+pub(crate) fn summary_line(header: &BackupHead, file: &Path) -> String {
+    let job_count = header.job_count;
+    let unfinished_count = header.unfinished_job_count;
     let noun = if job_count == 1 { "job" } else { "jobs" };
-    let cluster = head.cluster;
+    let cluster = header.cluster;
     let file = file.display();
     format!("{file}: cluster {cluster}, {job_count} {noun}, {unfinished_count} unfinished")
 }
 
 /// Formats a backup's header, which a restore shows before it reads the stored files.
-pub(crate) fn format_header(head: &BackupHead, secret_count: u64) -> String {
-    format_fields(&header_rows(head, secret_count))
+pub(crate) fn format_header(header: &BackupHead, secret_count: u64) -> String {
+    format_fields(&header_rows(header, secret_count))
 }
 
-fn header_rows(head: &BackupHead, secret_count: u64) -> Vec<(&'static str, String)> {
+fn header_rows(header: &BackupHead, secret_count: u64) -> Vec<(&'static str, String)> {
     let coordinators: Vec<String> =
-        head.coordinators.iter().map(|(id, address)| format!("{id} at {address}")).collect();
-    let secrets = match (head.has_sealing_keys, secret_count) {
+        header.coordinators.iter().map(|(id, address)| format!("{id} at {address}")).collect();
+    let secrets = match (header.has_sealing_keys, secret_count) {
         (true, _) => "with their keys, encrypted with a passphrase".into(),
         (false, 0) => String::new(),
         (false, count) => format!("{count}, without their keys"),
     };
     vec![
-        ("cluster", head.cluster.to_string()),
-        ("life", head.incarnation.to_string()),
-        ("made", text::timestamp(head.created_wall_ms)),
-        ("log", head.last_applied.index.to_string()),
-        ("jobs", format!("{} live of {} known", head.unfinished_job_count, head.job_count)),
-        ("nodes", head.node_count.to_string()),
+        ("cluster", header.cluster.to_string()),
+        // "life" is the released label for the incarnation.
+        ("life", header.incarnation.to_string()),
+        ("made", text::timestamp(header.created_wall_ms)),
+        ("log", header.last_applied.index.to_string()),
+        ("jobs", format!("{} live of {} known", header.unfinished_job_count, header.job_count)),
+        ("nodes", header.node_count.to_string()),
         ("members", coordinators.join(", ")),
         ("secrets", secrets),
-        ("version", format!("{}, feature level {}", head.version, head.feature_level)),
+        ("version", format!("{}, feature level {}", header.version, header.feature_level)),
     ]
 }
 
 /// Describes a backup that was read completely, as text and as JSON.
-pub(crate) fn verified_backup_item(head: &BackupHead, report: &Report) -> Item {
-    let id = head.cluster.to_string();
-    let mut rows = header_rows(head, report.secret_count);
+pub(crate) fn verified_backup_item(header: &BackupHead, report: &Report) -> Item {
+    let id = header.cluster.to_string();
+    let mut rows = header_rows(header, report.secret_count);
     rows.push(("stored", stored_item_counts(report)));
     rows.push(("complete", if report.is_complete() { "yes" } else { "no" }.into()));
-    let value = to_value(Backup::new(head, report));
+    let value = to_value(Backup::new(header, report));
     Item::new("Backup", id, value, format_fields(&rows))
 }
 
@@ -70,17 +71,22 @@ pub(crate) fn stored_item_counts(report: &Report) -> String {
     )
 }
 
-/// A warning for each kind of data that was left out on purpose.
+/// A warning for each kind of data that was left out on purpose. The report describes a backup
+/// file, or a data directory that a restore reads instead of one.
 pub(crate) fn omission_warnings(report: &Report) -> Vec<String> {
-    // A report without a file format describes a data directory that was read like a backup.
-    let source_kind = if report.format.is_some() { "backup" } else { "data directory" };
-    report.omitted.iter().map(|loss| format!("warning: not in the {source_kind}: {loss}")).collect()
+    let is_backup_file = report.format.is_some();
+    let source_kind = if is_backup_file { "backup" } else { "data directory" };
+    report
+        .omitted
+        .iter()
+        .map(|omission| format!("warning: not in the {source_kind}: {omission}"))
+        .collect()
 }
 
 /// The [`omission_warnings`], and a warning if the backup has secrets without their keys.
-pub(crate) fn all_warnings(head: &BackupHead, report: &Report) -> Vec<String> {
+pub(crate) fn all_warnings(header: &BackupHead, report: &Report) -> Vec<String> {
     let mut lines = omission_warnings(report);
-    if report.secret_count > 0 && !head.has_sealing_keys {
+    if report.secret_count > 0 && !header.has_sealing_keys {
         lines.push(format!(
             "warning: the backup has {} without the encryption keys, so it cannot restore \
              secrets. Save it with --keys, or keep a copy of the coordinator's key directory",
@@ -92,7 +98,8 @@ pub(crate) fn all_warnings(head: &BackupHead, report: &Report) -> Vec<String> {
 
 /// Appends the list of missing data, if any, to `sentence`.
 pub(crate) fn with_missing_data(sentence: &str, report: &Report) -> String {
-    let list: String = report.missing.iter().map(|loss| format!("\n  {loss}")).collect();
+    let list: String =
+        report.missing.iter().map(|description| format!("\n  {description}")).collect();
     if list.is_empty() { sentence.into() } else { format!("{sentence}. These are missing:{list}") }
 }
 

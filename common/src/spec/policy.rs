@@ -1,5 +1,10 @@
 //! The fields that control a job's lifecycle: priority, dependencies, checkpoints, isolation,
 //! stopping, stall detection and notifications.
+//!
+//! `words!` declares an enum of keywords, and `record!` a mapping of the job file. In `record!`,
+//! `short "x"` and `reads "x"` accept a scalar as the field `x`, `manual` omits the `SpecValue`
+//! implementation, and `check f` validates with the function `f`. A `Node` is a YAML node, and a
+//! `Walk` is a traversal of those nodes that collects problems.
 
 mod checkpoint_format;
 
@@ -164,7 +169,7 @@ fn check_after(after: &After, map: &MapView<'_>, walk: &mut Walk<'_>) {
 }
 
 words! {
-    /// A signal that a job may request. A job file may also write it with the prefix `SIG`.
+    /// The name of a signal that a job may request, without the prefix `SIG`.
     pub enum SignalName("a signal name") {
         /// Hang up.
         Hup = "HUP",
@@ -256,8 +261,8 @@ impl Checkpoint {
         }
     }
 
-    /// Whether a field is set that is unknown to the agents and coordinators of versions below
-    /// feature level 10.
+    /// Whether a field is set that requires feature level 10. Earlier agents and coordinators do
+    /// not know these fields.
     #[must_use]
     pub fn needs_resume_support(&self) -> bool {
         self.format.is_some() || self.resume_flag.is_some() || self.per_task.is_some()

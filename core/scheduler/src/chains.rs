@@ -6,8 +6,8 @@
 //! the end of the array and all slots finish together.
 //!
 //! A chain saves one round trip to the coordinator per task, which matters only for short tasks. So
-//! its length is limited to a short run time, estimated from the array's recent task durations.
-//! Until a task has finished, each slot gets a single task.
+//! a chain gets only as many tasks as can finish in a short time, judging by the array's recent
+//! task durations. Until a task has finished, each slot gets a single task.
 
 use yard_common::id::{TaskIndex, TaskRange};
 use yard_core::feature;
@@ -24,9 +24,9 @@ pub(crate) fn chain_len(queued_count: u32, slot_count: u32, len_max: u32) -> u32
 }
 
 /// The maximum number of tasks in one of the job's chains.
-pub(crate) fn chain_len_max(view: &State, job: &Job, inputs: &SchedulerInputs) -> u32 {
-    // Earlier feature levels do not record task durations.
-    let lacks_durations = view.feature_level < feature::NODE_FAULTS;
+pub(crate) fn chain_len_max(state: &State, job: &Job, inputs: &SchedulerInputs) -> u32 {
+    // Task durations are recorded only from the feature level `NODE_FAULTS` on.
+    let lacks_durations = state.feature_level < feature::NODE_FAULTS;
     let len_max_by_duration =
         job.task_duration.map_or(1, |task_duration| task_duration.chain_len_max());
     inputs.chain_len_max.min(if lacks_durations { CHAIN_TASKS_MAX } else { len_max_by_duration })
@@ -38,20 +38,20 @@ pub(crate) fn build_chains(
     job: &Job,
     chain_lens: impl IntoIterator<Item = u32>,
 ) -> Vec<Vec<TaskRange>> {
-    let mut ranges = job
-        .tasks
-        .queued()
-        .map(|(range, status)| (range, status.retry_counts == RetryCounts::default()));
+    let mut ranges = job.tasks.queued().map(|(range, status)| {
+        let is_first_attempt = status.retry_counts == RetryCounts::default();
+        (range, is_first_attempt)
+    });
     let mut next_range = ranges.next();
     let mut chains = Vec::new();
     for requested_len in chain_lens {
         let mut chain: Vec<TaskRange> = Vec::new();
-        let mut missing_count = requested_len;
+        let mut remaining_len = requested_len;
         while let Some((range, is_first_attempt)) = next_range {
-            if missing_count == 0 || !is_first_attempt && !chain.is_empty() {
+            if remaining_len == 0 || !is_first_attempt && !chain.is_empty() {
                 break;
             }
-            let taken_count = if is_first_attempt { range.len.min(missing_count) } else { 1 };
+            let taken_count = if is_first_attempt { range.len.min(remaining_len) } else { 1 };
             let tasks = TaskRange { first: range.first, len: taken_count };
             match chain.last_mut() {
                 Some(last_range) if last_range.end() == tasks.first => {
@@ -64,7 +64,7 @@ pub(crate) fn build_chains(
             } else {
                 ranges.next()
             };
-            missing_count = if is_first_attempt { missing_count - taken_count } else { 0 };
+            remaining_len = if is_first_attempt { remaining_len - taken_count } else { 0 };
         }
         if chain.is_empty() {
             break;

@@ -9,7 +9,7 @@ use yard_core::state::Node;
 #[derive(Clone, Copy)]
 pub(crate) struct NodeAvailability<'r> {
     pub(crate) node: &'r Node,
-    /// The available resources. With `None`, the free resources in the node's record are used.
+    /// If set, replaces the free resources in the node's record.
     pub(crate) available: Option<&'r FreeResources>,
 }
 
@@ -17,7 +17,7 @@ impl NodeAvailability<'_> {
     /// The free fraction of one GPU, in *parts*: ten-thousandths of a GPU.
     pub(crate) fn free_parts(&self, device_index: usize) -> u16 {
         match self.available {
-            Some(available) => available.gpu_parts[device_index],
+            Some(free) => free.gpu_parts[device_index],
             None => self.node.free_parts(device_index),
         }
     }
@@ -26,7 +26,7 @@ impl NodeAvailability<'_> {
     /// gang's GPU model.
     pub(crate) fn choose_gpus(&self, demand: &Demand<'_>, model: Option<&str>) -> Option<GpuGrant> {
         let (free_amounts, is_idle) = match self.available {
-            Some(available) => (available.amounts, available.is_idle),
+            Some(free) => (free.amounts, free.is_idle),
             None => (self.node.free_amounts(), self.node.is_idle()),
         };
         if !demand.amounts_on(self.node).fits(&free_amounts) || demand.is_exclusive && !is_idle {
@@ -41,8 +41,8 @@ impl NodeAvailability<'_> {
         self.choose_free_gpus(demand, model)
     }
 
-    /// Like [`NodeAvailability::choose_gpus`], but among whole GPUs, first chooses those whose
-    /// index satisfies `is_preferred`.
+    /// Like [`NodeAvailability::choose_gpus`], but a request for whole GPUs gets the preferred ones
+    /// first. `is_preferred` takes a device index.
     pub(crate) fn choose_gpus_preferring(
         &self,
         demand: &Demand<'_>,
@@ -64,7 +64,8 @@ impl NodeAvailability<'_> {
         Some(GpuGrant::whole(free_devices.into_iter().take(grant.devices.len() as usize).collect()))
     }
 
-    /// The indexes of the healthy GPUs that an assignment accepts.
+    /// The indexes of the healthy GPUs that match `demand` and `model`, whether or not they are
+    /// free.
     fn accepted_devices(
         &self,
         demand: &Demand<'_>,
@@ -90,7 +91,7 @@ impl NodeAvailability<'_> {
             return 1;
         }
         let free_amounts =
-            self.available.map_or_else(|| self.node.free_amounts(), |available| available.amounts);
+            self.available.map_or_else(|| self.node.free_amounts(), |free| free.amounts);
         let free_gpu_parts: u64 = self
             .node
             .grantable_devices()

@@ -1,5 +1,8 @@
 //! Paths that a job did not find on a node. Other nodes are asked to check the path: if they have
 //! it, the node is at fault and the task is retried elsewhere; otherwise the job is at fault.
+//!
+//! Path checks are part of a node's desired set, so a check is sent by incrementing that set's
+//! generation.
 
 use super::Context;
 use crate::feature;
@@ -7,7 +10,7 @@ use crate::limits::{
     MISSING_PATH_CHECK_NODES, MISSING_PATH_CHECK_TIMEOUT_MS, MISSING_PATH_RETENTION_MS,
     MISSING_PATH_WAITERS_MAX, PARTLY_MISSING_PATH_RETENTION_MS,
 };
-use crate::retry::{RelocationTiming, RetryCounts, decide};
+use crate::retry::{self, RelocationTiming, RetryCounts};
 use crate::state::{Allocation, PathBlame, PathStatus, State, TaskPhase, TaskStatus, Timer};
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, JobId, NodeId, TaskRange};
@@ -31,18 +34,18 @@ impl State {
         let node = node_with_exit(self.allocations.get(allocation_id)?, cause)?;
         let login = self.principals.get(job.owner).and_then(|owner| owner.unix_login.clone());
         let path_index = self.find_or_insert_missing_path(&path, login, context.now_ms);
-        let is_new_node = !self.missing_paths[path_index].has_status(node);
+        let is_first_miss_on_node = !self.missing_paths[path_index].has_status(node);
         let needs_new_check =
             self.missing_paths[path_index].record_job_miss(node, context.now_ms, context.wall_ms);
         if needs_new_check {
             self.resend_path_check(context, path_index);
         }
         self.set_missing_path_timer(context.now_ms);
-        // Ask further nodes if too few were asked so far. Also ask whenever a new node is blamed:
-        // it may turn out that most nodes lack the path.
+        // Ask further nodes if too few were asked so far. Also ask each time that another node is
+        // blamed, because it may turn out that most nodes lack the path.
         let is_node_fault =
             self.missing_path_blame(path_index, job_id, context.now_ms) == PathBlame::Node;
-        if is_new_node && is_node_fault
+        if is_first_miss_on_node && is_node_fault
             || self.count_checking_nodes(path_index, job_id, node) < MISSING_PATH_CHECK_NODES
         {
             self.request_path_checks(context, job_id, node, path_index);
@@ -112,8 +115,8 @@ impl State {
         self.bump_generation(context, failing_node);
     }
 
-    /// Sends new desired sets to the nodes that check a path, after the check has got a new
-    /// sequence number.
+    /// Sends a path check again to all nodes that perform it. Call this when the check's sequence
+    /// number has changed, which invalidates earlier results.
     fn resend_path_check(&mut self, context: &mut Context, path_index: usize) {
         let nodes: Vec<NodeId> =
             self.missing_paths[path_index].node_statuses.iter().map(|(id, _)| *id).collect();
@@ -221,7 +224,8 @@ impl State {
             let counts_without_relocations =
                 RetryCounts { relocation_count: None, ..status.retry_counts };
             let policy = &self.jobs[job_id].compiled.retry;
-            let verdict = decide(self.feature_level, cause, policy, counts_without_relocations);
+            let verdict =
+                retry::decide(self.feature_level, cause, policy, counts_without_relocations);
             self.apply_verdict(context, job_id, subrange, status, cause, verdict);
         }
     }

@@ -11,15 +11,18 @@ use crate::mutant;
 use crate::notice::{NOTICE_RETENTION_MS, NoticeKind, NoticeReport};
 use crate::state::{Notice, State, Timer};
 use yard_common::ExitCause;
-use yard_common::id::NodeId;
+use yard_common::id::{FeatureLevel, NodeId};
 use yard_common::state::NodeState;
 
 /// How long before the announced event the ranks are killed, so that their exit can still be
 /// reported.
 const EXIT_REPORT_MARGIN_MS: u64 = 2_000;
-/// If the cloud announces no time, agents assume that the event is this far away. So a repeated
-/// notice with a longer delay comes from the cloud, and means that the event was postponed.
+/// The delay that agents report if the cloud announces no time. A longer delay in a repeated notice
+/// must therefore come from the cloud, and means that the event was postponed.
 const ASSUMED_EVENT_DELAY_MS: u64 = 30_000;
+/// The feature level from which a managed machine with an `AtRisk` notice is not drained. Budgets
+/// were introduced at the same level.
+const KEEP_AT_RISK_MACHINES_LEVEL: FeatureLevel = feature::BUDGETS;
 
 impl State {
     /// Replaces a node's notice with the cloud's current announcement, if any.
@@ -29,6 +32,7 @@ impl State {
         id: NodeId,
         announcement: Option<&NoticeReport>,
     ) -> Result<Reply, Rejection> {
+        // Reject an unknown node.
         self.node(id)?;
         if let Some(announcement) = announcement {
             check_max_bytes("name", announcement.name.as_bytes(), NOTICE_NAME_BYTES_MAX)?;
@@ -43,9 +47,9 @@ impl State {
         }
         let Some(announcement) = announcement else { return Ok(Reply::Done) };
         let event_at_ms = context.now_plus_ms(announcement.starts_in_ms);
-        // A repeated notice that the machine will be reclaimed (`Gone`) keeps the earlier time:
-        // some clouds announce no time, and a restarted agent would count the assumed delay from
-        // its restart.
+        // `Gone` announces that the machine will be reclaimed. If such a notice is repeated, keep
+        // the earlier time. Some clouds announce no time, so a restarted agent would otherwise
+        // postpone the event by reporting the assumed delay again.
         let is_repeat = |old_notice: &&Notice| {
             old_notice.kind == NoticeKind::Gone && *old_notice.name == *announcement.name
         };
@@ -57,7 +61,7 @@ impl State {
         // is likely to be at risk too.
         let keeps_taking_work = announcement.kind == NoticeKind::AtRisk
             && self.nodes[id].machine.is_some()
-            && self.feature_level >= feature::BUDGETS;
+            && self.feature_level >= KEEP_AT_RISK_MACHINES_LEVEL;
         let drain_delay_ms = announcement.drains_in_ms().filter(|_| !keeps_taking_work);
         let notice = Notice {
             kind: announcement.kind,
@@ -96,6 +100,7 @@ impl State {
         if notice.drain_at_ms.is_none_or(|at_ms| at_ms > context.now_ms) {
             return;
         }
+        // Take back the tasks that are assigned to the node but have not started.
         self.recall_node_tasks(context, id);
         if notice.kind.stops_jobs() && !mutant!("notice_stops_nothing") {
             let cause = ExitCause::PlannedEvent;

@@ -1,15 +1,15 @@
-//! A job for fault tests that records when it runs. Every millisecond it writes a timestamp to its
-//! own file in the given directory, which the cluster never reads. All hosts of a test share one
-//! monotonic clock, so the timestamps show which ranks ran when, and whether two attempts
-//! overlapped.
+//! A program that fault tests submit as a job, and that records the times at which it is running.
+//! Every millisecond, each rank writes a timestamp to its own file in the given directory. Only the
+//! test reads these files, not the cluster. All hosts of a test share one monotonic clock, so the
+//! timestamps show which ranks ran when, and whether two attempts overlapped.
 //!
-//! The file is named `JOB.ATTEMPT.RANK.NODE.FIRST`, where `FIRST` is the first timestamp, and is
-//! locked while the process is alive. It holds five little-endian `u64` values: the latest
-//! timestamp and the longest pause between two timestamps, in microseconds; then the initial step,
-//! the latest step, and the last saved step.
+//! The file is named `JOB.ATTEMPT.RANK.NODE.START_TIME`, and is locked while the process is alive.
+//! It holds five little-endian `u64` values: the latest timestamp and the longest pause between two
+//! timestamps, in microseconds; then the initial step, the latest step, and the last saved step.
 //!
 //! The program counts steps like a training job, and rank 0 saves a checkpoint on request. A test
-//! controls it by writing `save` or `exit CODE` to `JOB.ATTEMPT.order` in the same directory.
+//! controls the program by writing `save` or `exit CODE` to the control file, `JOB.ATTEMPT.order`
+//! in the same directory.
 #![forbid(unsafe_code)]
 
 use rustix::time::{ClockId, clock_gettime};
@@ -50,7 +50,7 @@ fn main() -> Result<(), AnyError> {
     fs::rename(temp_path, directory.join(file_name))?;
     let timestamp_file = file.try_clone()?;
     std::thread::spawn(move || {
-        eprintln!("no more stamps: {}", write_timestamps(&timestamp_file, started_at_us));
+        eprintln!("cannot write timestamps: {}", write_timestamps(&timestamp_file, started_at_us));
         std::process::exit(1);
     });
     let is_first_rank = rank == "0";
@@ -80,7 +80,7 @@ fn write_timestamps(file: &File, started_at_us: u64) -> std::io::Error {
         let now_us = now_us();
         longest_pause_us = longest_pause_us.max(now_us - previous_us);
         previous_us = now_us;
-        // A single write updates both values.
+        // A single write updates the latest timestamp and the longest pause, which follows it.
         let packed = u128::from(longest_pause_us) << 64 | u128::from(now_us);
         if let Err(error) = file.write_all_at(&packed.to_le_bytes(), TIMESTAMPS_OFFSET) {
             return error;

@@ -5,6 +5,11 @@ use crate::world::gate::Gate;
 use crate::world::{Cluster, await_true};
 use serde_json::Value;
 
+/// The only rank of each task in these tests.
+const FIRST_RANK: u32 = 0;
+/// The exit code with which an opened gate lets its tasks succeed.
+const SUCCESS_EXIT_CODE: u8 = 0;
+
 /// The state and the exit code of each task.
 fn task_results(cluster: &Cluster, job: u64) -> Vec<(String, Option<i64>)> {
     let list = cluster.json(&["results", &job.to_string()]);
@@ -59,15 +64,15 @@ fn results_list_every_task_with_its_exit_code() {
 #[test]
 fn array_respects_its_concurrency_limit() {
     let cluster = Cluster::start(2);
-    let gate = Gate::new(&cluster, "four");
+    let gate = Gate::new(&cluster, "limited");
     let job = gate.submit(&cluster, &["--array", "0-9%3"]);
     let running_count = |cluster: &Cluster| cluster.job(job)["counts"]["running"].clone();
     await_true("3 tasks run", || running_count(&cluster) == 3);
     // Running a later job proves that the scheduler has had another round.
     cluster.yard(&["run", "--cpus", "0.1", "--", "true"]).run_ok();
     assert_eq!(running_count(&cluster), 3);
-    assert_eq!(gate.await_starts(0, 3).len(), 3);
-    gate.open(0);
+    assert_eq!(gate.await_starts(FIRST_RANK, 3).len(), 3);
+    gate.open(SUCCESS_EXIT_CODE);
     assert_eq!(cluster.wait(job), 0);
     assert_eq!(task_results(&cluster, job), vec![successful_result(); 10]);
 }
@@ -75,13 +80,13 @@ fn array_respects_its_concurrency_limit() {
 #[test]
 fn range_of_tasks_can_be_cancelled() {
     let cluster = Cluster::start(1);
-    let gate = Gate::new(&cluster, "part");
+    let gate = Gate::new(&cluster, "cancelled");
     let job = gate.submit(&cluster, &["--array", "0-9%5"]);
     // The cancelled range has both running and queued tasks.
-    assert_eq!(gate.await_starts(0, 5).len(), 5);
+    assert_eq!(gate.await_starts(FIRST_RANK, 5).len(), 5);
     let result = cluster.yard(&["cancel", &format!("{job}[3-7]")]).run_ok();
     result.assert_stderr_has(&["5 tasks"]);
-    gate.open(0);
+    gate.open(SUCCESS_EXIT_CODE);
     assert_eq!(cluster.wait(job), exit_code::NO_STATUS, "cancelled tasks have no exit status");
     let expected = (0..10).map(|task| match task {
         3..=7 => ("Cancelled".to_string(), None),
@@ -93,10 +98,10 @@ fn range_of_tasks_can_be_cancelled() {
 #[test]
 fn commands_default_to_the_first_task_if_the_array_does_not_start_at_0() {
     let cluster = Cluster::start(1);
-    let gate = Gate::new(&cluster, "from1");
+    let gate = Gate::new(&cluster, "one-based");
     let script = format!("echo task $YARD_TASK_INDEX; {}", gate.script());
     let job = cluster.submit(&["--array", "1-3", "--", "bash", "-c", &script]);
-    gate.await_starts(0, 3);
+    gate.await_starts(FIRST_RANK, 3);
     let job_id = job.to_string();
     let yard = |args: &[&str]| cluster.yard(args);
     let log_follower = yard(&["logs", &job_id, "-f"]).spawn();
@@ -119,7 +124,7 @@ fn commands_default_to_the_first_task_if_the_array_does_not_start_at_0() {
     ] {
         yard(args).exits(exit_code::NOT_FOUND).assert_stderr_has(&["there is no task \"0\""]);
     }
-    gate.open(0);
+    gate.open(SUCCESS_EXIT_CODE);
     assert_eq!(cluster.wait(job), 0);
     let result = log_follower.wait();
     assert_eq!((result.exit_code, result.stdout.as_str()), (0, "task 1\n"), "{result}");
@@ -128,6 +133,7 @@ fn commands_default_to_the_first_task_if_the_array_does_not_start_at_0() {
 #[test]
 fn sweep_results_show_the_parameters() {
     let cluster = Cluster::start(1);
+    // Only the task with lr 0.1 and seed 2 fails: its two parameters concatenate to `0.12`.
     let script = "[ $YARD_PARAM_LR$YARD_PARAM_SEED != 0.12 ]";
     let sweep = "sweep={lr: [0.1, 0.2], seed: 1..3}";
     let job = cluster.submit(&["--set", sweep, "--", "bash", "-c", script]);
@@ -154,6 +160,7 @@ fn sweep_results_show_the_parameters() {
 #[test]
 fn dependencies_delay_or_fail_jobs() {
     let cluster = Cluster::start(1);
+    // An unrelated job, on which no other job depends.
     cluster.submit(&["--", "true"]);
     let gate = Gate::new(&cluster, "first");
     let first_job = gate.submit(&cluster, &[]);
@@ -166,8 +173,9 @@ fn dependencies_delay_or_fail_jobs() {
     let transitively_dependent_job = submit_after("ok", after_ok_job);
     let why = cluster.json(&["why", &after_ok_job.to_string()]);
     assert_eq!(why["reason"], "Dependency", "{why}");
-    gate.open(6);
-    assert_eq!(cluster.wait(first_job), 6);
+    let failure_exit_code: u8 = 6;
+    gate.open(failure_exit_code);
+    assert_eq!(cluster.wait(first_job), i32::from(failure_exit_code));
     assert_eq!(cluster.wait(after_any_job), 0);
     assert_eq!(cluster.wait(after_failed_job), 0);
     for (job, state) in [(after_ok_job, "Failed"), (transitively_dependent_job, "Failed")] {
@@ -180,7 +188,7 @@ fn dependencies_delay_or_fail_jobs() {
     let gate = Gate::new(&cluster, "second");
     let second_job = gate.submit(&cluster, &[]);
     let after_ok_job = submit_after("ok", second_job);
-    gate.open(0);
+    gate.open(SUCCESS_EXIT_CODE);
     assert_eq!(cluster.wait(after_ok_job), 0);
     // With several jobs, `yard wait` exits with the code of the first listed one that did not
     // succeed.
@@ -190,5 +198,5 @@ fn dependencies_delay_or_fail_jobs() {
         &first_job.to_string(),
         &transitively_dependent_job.to_string(),
     ];
-    cluster.yard(&wait_args).exits(6);
+    cluster.yard(&wait_args).exits(i32::from(failure_exit_code));
 }

@@ -5,7 +5,7 @@ use crate::world::Home;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The start of a YAML block that is a complete job file.
+/// A YAML block that begins with this comment is a complete job file.
 const JOB_FILE_MARKER: &str = "# job";
 /// The fewest job files that the test must find, so that broken extraction cannot pass by finding
 /// none.
@@ -31,8 +31,9 @@ pub(crate) fn yaml_blocks(text: &str) -> Vec<(usize, String)> {
     let mut complete_blocks = Vec::new();
     let mut open_block: Option<(usize, String)> = None;
     for (line_index, line) in text.lines().enumerate() {
+        let line_number = line_index + 1;
         match (&mut open_block, line.trim()) {
-            (None, "```yaml") => open_block = Some((line_index + 2, String::new())),
+            (None, "```yaml") => open_block = Some((line_number + 1, String::new())),
             (Some(_), "```") => complete_blocks.extend(open_block.take()),
             (Some((_, block)), _) => {
                 block.push_str(line);

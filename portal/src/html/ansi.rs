@@ -1,16 +1,16 @@
 //! A log line as HTML: basic colors and bold are kept, and all other escape sequences are removed.
 
 use aho_corasick::AhoCorasick;
-use anstream::adapter::WinconBytes;
+use anstream::adapter::WinconBytes as StyledSpanParser;
 use maud::{Markup, html};
 
-/// Renders a log line. In each span of text with one style, highlights the first match of
-/// `matcher`.
+/// Renders a log line. `matcher` finds the text that the user has searched for. In each span of
+/// text with one style, the first match is highlighted.
 pub(crate) fn render_line(text: &str, matcher: Option<&AhoCorasick>) -> Markup {
     if !text.contains(char::is_control) {
         return highlight_first_match(text, matcher);
     }
-    let styled_spans: Vec<_> = WinconBytes::new().extract_next(text.as_bytes()).collect();
+    let styled_spans: Vec<_> = StyledSpanParser::new().extract_next(text.as_bytes()).collect();
     html! {
         @for (style, text) in styled_spans {
             // The style sheet has the classes `a0` to `a7` for the eight ANSI colors.

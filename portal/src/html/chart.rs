@@ -15,12 +15,13 @@ pub(crate) struct Chart {
     /// Whether x is a time in seconds since 1970. Otherwise it is a training step.
     #[serde(rename = "is_time")]
     pub(crate) has_time_axis: bool,
-    /// Whether y is a size in bytes.
+    /// Whether the y values are sizes in bytes.
     pub(crate) is_bytes: bool,
     /// Whether the curve is a step function: each value lasts until the next point.
     pub(crate) is_stepped: bool,
     pub(crate) series: Vec<Series>,
-    /// The labels of vertical marker lines, by their x value.
+    /// The labels of vertical marker lines, by their x value. They show where a restarted attempt
+    /// begins.
     pub(crate) marks: BTreeMap<u64, String>,
 }
 
@@ -38,12 +39,13 @@ impl Series {
         Series { label, x, y }
     }
 
-    /// Joins the series of a task's attempts into one curve.
+    /// Joins the series of a task's attempts into one curve. The x value is each point's `step`,
+    /// which for a system metric is a time.
     pub(crate) fn from_attempts<'a>(
         label: String,
-        attempts: impl IntoIterator<Item = &'a v1::MetricSeries>,
+        series_per_attempt: impl IntoIterator<Item = &'a v1::MetricSeries>,
     ) -> Series {
-        let points = attempts.into_iter().flat_map(|attempt| &attempt.points);
+        let points = series_per_attempt.into_iter().flat_map(|series| &series.points);
         Series::new(label, points.map(|point| (point.step, point.value)).collect())
     }
 }
@@ -52,8 +54,8 @@ impl Chart {
     /// One chart per metric of a task, with a mark where each later attempt begins. The series of a
     /// metric, one per attempt, must be adjacent in `task_series`.
     pub(crate) fn for_task_metrics(task_series: &[v1::MetricSeries]) -> Vec<Chart> {
-        let chart_for_metric = |attempts: &[v1::MetricSeries]| {
-            let name = attempts[0].name.as_str();
+        let chart_for_metric = |series_per_attempt: &[v1::MetricSeries]| {
+            let name = series_per_attempt[0].name.as_str();
             let title = match name {
                 "system/cpus" => "CPUs",
                 "system/memory_bytes" => "Memory",
@@ -61,13 +63,13 @@ impl Chart {
                 "system/gpu_memory_bytes" => "GPU memory",
                 other => other,
             };
-            let later_attempts = attempts.iter().filter(|series| series.attempt > 1);
+            let later_attempts = series_per_attempt.iter().filter(|series| series.attempt > 1);
             Chart {
                 title: title.into(),
                 has_time_axis: name.starts_with("system/"),
                 is_bytes: name.ends_with("_bytes"),
                 is_stepped: false,
-                series: vec![Series::from_attempts(title.into(), attempts)],
+                series: vec![Series::from_attempts(title.into(), series_per_attempt)],
                 marks: later_attempts
                     .filter_map(|series| {
                         Some((series.points.first()?.step, format!("attempt {}", series.attempt)))
@@ -131,6 +133,7 @@ impl maud::Render for Chart {
                 }
                 details {
                     summary { "Values" }
+                    // A leading `>` right-aligns a column.
                     (table(&self.title, &["Series", ">First", ">Last", ">Min", ">Max"], rows))
                     @for (step, label) in self.marks.iter().filter(|_| !self.has_time_axis) {
                         p { "Restart: " (label) " begins at step " (step) }

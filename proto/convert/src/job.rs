@@ -12,8 +12,9 @@ use yard_core::job::{CompiledJob, Group, RequestedAmount};
 use yard_core::state::{Job, State, TaskCounts, TaskPhase, TaskStatus};
 use yard_proto::v1;
 
-/// Converts a job. The fields that summarize its tasks (cause, attempt, nodes) consider only the
-/// first `SUMMARY_TASK_RUNS_MAX` runs: ranges of consecutive tasks with the same status.
+/// Converts a job. Tasks are stored run-length encoded, as ranges of consecutive tasks with the
+/// same status. The fields that summarize the tasks (cause, attempt, nodes) consider only the first
+/// `SUMMARY_TASK_RUNS_MAX` ranges.
 #[must_use]
 pub fn job_to_proto(state: &State, id: JobId, job: &Job) -> v1::Job {
     let compiled = &job.compiled;
@@ -40,7 +41,7 @@ pub fn job_to_proto(state: &State, id: JobId, job: &Job) -> v1::Job {
         groups: (0..compiled.shape.groups.len())
             .map(|group_index| group_to_proto(compiled, group_index))
             .collect(),
-        // Here `nodes` is a count: the minimum number of nodes on which a task runs.
+        // `nodes` is the minimum number of nodes that run the ranks of a task, without spares.
         nodes: compiled.running_nodes_min(),
         gpu_parts: gpu_parts_min(compiled),
         spares: compiled.sizing().spare_count,
@@ -63,7 +64,7 @@ pub fn job_to_proto(state: &State, id: JobId, job: &Job) -> v1::Job {
         waits_for_jobs: job.blockers.unfinished_dependency_count,
         deadline_cluster_ms: summary.deadline_at_ms,
         granted_cluster_ms: summary.granted_at_ms,
-        // The nodes that the job's attempts occupy.
+        // `nodes_held` names the nodes that the job's attempts occupy.
         nodes_held: first_node_names(state, &summary.nodes),
         nodes_held_count: u32::try_from(summary.nodes.len()).unwrap_or(u32::MAX),
         // The API calls a stalled attempt "silent".
@@ -88,8 +89,8 @@ pub fn job_to_proto(state: &State, id: JobId, job: &Job) -> v1::Job {
 }
 
 fn image_digests(job: &Job) -> Vec<v1::ImageDigest> {
-    let pins_by_attempt = job.image_pins.iter().flat_map(|image_pins| &image_pins.digests);
-    pins_by_attempt
+    let digests_by_first_attempt = job.image_pins.iter().flat_map(|image_pins| &image_pins.digests);
+    digests_by_first_attempt
         .map(|(first_attempt, digest)| v1::ImageDigest {
             digest: digest.to_string(),
             first_attempt: first_attempt.0,
@@ -101,7 +102,7 @@ fn or_empty(name: Option<&str>) -> String {
     name.unwrap_or_default().to_string()
 }
 
-/// The minimum number of GPUs of one task, in ten-thousandths of a GPU.
+/// The minimum number of GPUs of one task, without spare nodes, in ten-thousandths of a GPU.
 fn gpu_parts_min(compiled: &CompiledJob) -> u64 {
     let group_gpu_parts = |(group_index, group): (usize, &Group)| {
         let nodes_min = *compiled.running_node_range(group_index).start();

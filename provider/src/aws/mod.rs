@@ -5,9 +5,11 @@
 //! - `check`: `yard pool check`
 //!
 //! EC2 chooses the ID of an instance, so the driver finds an instance by its tags. EC2's *client
-//! token*, an idempotency key, makes the creation of an instance safe to repeat. An instance counts
-//! as deleted when it is `terminated`, or when EC2 still does not list it after `visibility_ms`,
-//! the configured time that a new instance may take to appear.
+//! token*, an idempotency key, makes the creation of an instance safe to repeat. A new instance may
+//! take up to the configured `visibility_ms` to appear in listings. So an instance counts as
+//! deleted when it is `terminated`, or when it is still not listed after that time.
+//!
+//! In EC2's XML responses, the field `item` holds all elements of a list.
 
 mod check;
 mod credentials;
@@ -195,8 +197,8 @@ impl AwsDriver {
     }
 
     /// The instances of a machine, terminated ones last. EC2 deduplicates create calls only within
-    /// one zone, so a machine can have two instances if the setting `subnets` changed between two
-    /// of them.
+    /// one zone, so a machine can have two instances if the setting `subnets` changed before a
+    /// create call was repeated.
     async fn find_instances(&self, key: &VmKey) -> Result<Vec<Instance>, ProviderError> {
         let mut instances = self
             .instances_with_tags(&[
@@ -333,10 +335,10 @@ impl Driver for AwsDriver {
 
     async fn boot_log(&self, key: &VmKey) -> Result<String, ProviderError> {
         let instance_id = self.find_instance_id(key).await?;
-        let get_console_output = |latest_parameter| {
+        let get_console_output = |is_latest_requested| {
             self.call(
                 "GetConsoleOutput",
-                Form::from_pairs(&[("InstanceId", &instance_id), ("Latest", latest_parameter)]),
+                Form::from_pairs(&[("InstanceId", &instance_id), ("Latest", is_latest_requested)]),
             )
         };
         let mut base64_output = match get_console_output("true").await {

@@ -2,7 +2,7 @@
 //!
 //! - `http`: requests, `Retry-After`, and the error kinds of HTTP statuses
 //! - `rest`: JSON APIs with bearer tokens
-//! - `cache`: a cache for credentials and catalogs, which expire
+//! - `cache`: an expiring cache, for credentials and catalogs
 //! - `settings`: endpoints, tags, and per-pool settings
 //! - `patch`: the operator's changes to a request
 
@@ -26,7 +26,7 @@ pub(crate) const CLUSTER_TAG: &str = "yard-cluster";
 pub(crate) const MACHINE_TAG: &str = "yard-machine";
 /// The most pages that are fetched for one list. A longer list is an error.
 pub(crate) const PAGES_MAX: usize = 1_000;
-/// The size limit of a credentials file.
+/// The size limit of a file that [`read_secret`] reads.
 const SECRET_BYTES_MAX: usize = 1 << 16;
 
 /// A SHA-256 of the cluster id and the VM's name, as 64 hexadecimal digits. Idempotency keys and

@@ -1,12 +1,12 @@
 //! Connections between principals (coordinators, nodes and users), over TLS 1.3. Each side
 //! authenticates with a certificate from the CA for its kind of principal.
 //!
-//! - [`ServerTls`] and [`ClientTls`] hold the TLS configuration, and can replace it: open
-//!   connections continue, and new ones use the new certificate. Session resumption is disabled, so
-//!   every connection is verified against current certificates.
-//! - [`Incoming`] accepts connections within limits. A client that sends nothing, garbage or plain
-//!   text occupies a handshake slot for a few seconds, and does not affect other clients. No peer
-//!   can take all connections, and users cannot take those reserved for agents and coordinators.
+//! - [`ServerTls`] and [`ClientTls`] hold the TLS configuration, which can be replaced at run time:
+//!   open connections continue, and new ones use the new certificate. Session resumption is
+//!   disabled, so every connection is verified against current certificates.
+//! - [`Incoming`] accepts connections within limits. A client that stalls or does not speak TLS
+//!   occupies a handshake slot for a few seconds, and does not affect other clients. No peer can
+//!   take all connections, and users cannot take those reserved for agents and coordinators.
 //! - [`Connector`] opens connections for tonic, and rejects any peer but the expected one before
 //!   application data is sent.
 //! - [`Tunnel`] carries a connection inside a streaming call, for peers that cannot reach each
@@ -35,8 +35,8 @@ use std::sync::{Arc, OnceLock};
 
 /// The ALPN identifier of HTTP/2, the protocol of all gRPC connections.
 const ALPN_HTTP2: &[u8] = b"h2";
-/// The ALPN identifier of HTTP/1.1, with which a new machine downloads the `yard` program, using
-/// only the tools of a stock VM image.
+/// The ALPN identifier of HTTP/1.1. A new machine downloads the `yard` program over this protocol,
+/// because it has only the tools of a stock VM image.
 const ALPN_HTTP1: &[u8] = b"http/1.1";
 
 /// The cryptography provider for all TLS. It is passed explicitly: no global default is installed.

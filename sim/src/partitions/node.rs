@@ -15,8 +15,8 @@ const KILL_DURATION_US: Micros = 200 * MS;
 /// The ranks of one job.
 pub(super) struct Ranks {
     pub(super) isolation: IsolationPolicy,
-    /// When the last rank dies. It is set when the stop signal is sent, and so may be in the
-    /// future.
+    /// The time at which the last rank dies. The time is computed when the stop signal is sent, so
+    /// it may be in the future.
     pub(super) dead_at_us: Option<Micros>,
 }
 
@@ -32,7 +32,7 @@ pub(super) struct Node {
     /// `None` while the agent is down.
     pub(super) lease_holder: Option<LeaseHolder>,
     pub(super) arbiter_poll: Option<ArbiterPoll>,
-    /// The current lease. It survives an agent restart, as on a disk.
+    /// The current lease. It survives an agent restart, because a real agent stores it on disk.
     pub(super) lease_id: LeaseId,
     /// The arbiter set, and the node's own promises as an arbiter. They survive an agent restart
     /// too.
@@ -81,6 +81,7 @@ impl Node {
         let deadlines = self
             .deadlines
             .map_or(new_deadlines, |old_deadlines| new_deadlines.merged_with(old_deadlines));
+        // `strict_until_ms` is 0 until the node has its first lease.
         self.deadlines = Some(deadlines)
             .filter(|deadlines| deadlines.strict_until_ms > 0 && self.terms.is_some());
     }
@@ -98,10 +99,13 @@ impl Node {
         let Some(deadlines) = self.deadlines else { return };
         for ranks in self.job_ranks.iter_mut().filter(|ranks| ranks.dead_at_us.is_none()) {
             let class = ranks.isolation.class;
-            let extra_ms = ranks.lease_extra_ms();
-            let grace_ms = u64::MAX;
-            if self.clock.now_ms(now_us) >= deadlines.signal_at_ms(class, extra_ms, grace_ms) {
-                let kill_at_us = self.clock.true_time_us(deadlines.kill_at_ms(class, extra_ms));
+            let lease_excess_ms = ranks.lease_extra_ms();
+            let unlimited_grace_ms = u64::MAX;
+            if self.clock.now_ms(now_us)
+                >= deadlines.signal_at_ms(class, lease_excess_ms, unlimited_grace_ms)
+            {
+                let kill_at_us =
+                    self.clock.true_time_us(deadlines.kill_at_ms(class, lease_excess_ms));
                 ranks.dead_at_us = Some(kill_at_us + KILL_DURATION_US);
             }
         }

@@ -1,8 +1,9 @@
 //! CUDA forward compatibility: whether ranks use the `libcuda` of their image instead of the
 //! node's.
 //!
-//! As in the `enable-cuda-compat` hook of NVIDIA's container toolkit, the library must be newer
-//! than the driver, and must list the driver's branch in its ELF note.
+//! The image's library is used only if it is newer than the node's driver, and lists the driver's
+//! branch in its ELF note. The `enable-cuda-compat` hook of NVIDIA's container toolkit has the same
+//! rule.
 
 use super::tree::ImageTree;
 use serde::Deserialize;
@@ -134,6 +135,7 @@ mod tests {
     }
 
     fn choose_for(note_json: &str, driver_version: &str, model: &str) -> LibcudaChoice {
+        // Fill the header with `{`, which the parser must not mistake for the start of the JSON.
         let note = [
             &[b'{'; NOTE_HEADER_BYTES][..],
             b"NVIDIA Corporation\0\0",

@@ -38,7 +38,7 @@ const DRIVER_PROGRAMS: [&str; 4] = [
     "/usr/bin/nvidia-cuda-mps-control",
     "/usr/bin/nvidia-cuda-mps-server",
 ];
-/// The devices that all GPUs need.
+/// The device files that a process needs in order to use any GPU.
 const CONTROL_DEVICES: [&str; 3] = ["/dev/nvidiactl", "/dev/nvidia-uvm", "/dev/nvidia-uvm-tools"];
 /// Devices for graphics. They are created on demand, so a CDI spec may list one that is missing.
 const GRAPHICS_DEVICES: [&str; 2] = ["/dev/nvidia-modeset", "/dev/dri"];
@@ -64,19 +64,19 @@ pub struct ContainerGpus {
 
 impl ContainerGpus {
     /// Returns the edits (CDI's term for mounts, variables and hooks) that give a container these
-    /// GPUs. Also stores in `info` which `libcuda` ranks use, and any notes for the user.
+    /// GPUs. Also stores in `root_info` which `libcuda` the ranks use, and any notes for the user.
     pub(super) fn container_edits(
         &self,
         tree: &ImageTree,
-        info: &mut RootInfo,
+        root_info: &mut RootInfo,
     ) -> Result<MergedEdits, ImageFailure> {
-        self.choose_libcuda(tree, info);
-        let mut edits = self.driver_edits(tree, info)?;
-        adapt_to_existing_devices(&mut edits, &Path::exists, &mut info.notes)?;
+        self.choose_libcuda(tree, root_info);
+        let mut edits = self.driver_edits(tree, root_info)?;
+        adapt_to_existing_devices(&mut edits, &Path::exists, &mut root_info.notes)?;
         Ok(edits)
     }
 
-    fn choose_libcuda(&self, tree: &ImageTree, info: &mut RootInfo) {
+    fn choose_libcuda(&self, tree: &ImageTree, root_info: &mut RootInfo) {
         let Some(library) = compat::CompatLibrary::find(tree) else { return };
         let version_text =
             std::fs::read_to_string(Path::new(&self.device_files.directory).join("../version"));
@@ -87,8 +87,8 @@ impl ContainerGpus {
         let models: Vec<&str> = granted_gpus.map(|gpu| gpu.model.as_str()).collect();
         match library.choose_libcuda(version_text.as_deref().unwrap_or_default(), &models) {
             LibcudaChoice::Node => {}
-            LibcudaChoice::Image(directory) => info.library_directory = Some(directory.into()),
-            LibcudaChoice::ImageUnsupported(reason) => info.notes.push(format!(
+            LibcudaChoice::Image(directory) => root_info.library_directory = Some(directory.into()),
+            LibcudaChoice::ImageUnsupported(reason) => root_info.notes.push(format!(
                 "image: the image's CUDA is newer than the node's driver, and {reason}; ranks use \
                  the node's libcuda, so if CUDA fails, use an older image"
             )),
@@ -100,7 +100,7 @@ impl ContainerGpus {
     fn driver_edits(
         &self,
         tree: &ImageTree,
-        info: &mut RootInfo,
+        root_info: &mut RootInfo,
     ) -> Result<MergedEdits, ImageFailure> {
         let node_gpus = self.device_files.list_gpus();
         let minor_of =
@@ -116,7 +116,7 @@ impl ContainerGpus {
             };
         }
         if node_gpus.is_empty() {
-            info.notes.push(format!(
+            root_info.notes.push(format!(
                 "image: {no_spec_reason}, and no GPU driver was found, so the container has no GPU \
                  devices"
             ));
@@ -131,13 +131,15 @@ impl ContainerGpus {
             ))
         };
         let edits = edits_without_cdi(&minors.ok_or_else(mig_failure)?, tree);
-        info.notes
+        root_info
+            .notes
             .push(format!("image: {no_spec_reason}, so the driver libraries were located by name"));
         Ok(edits)
     }
 }
 
-/// Adds the devices of `images.devices`, and the node's files that their libraries read.
+/// Mounts `devices`, from the agent's setting `images.devices`, and the node's files that the
+/// libraries for these devices read.
 pub(super) fn add_devices(edits: &mut MergedEdits, devices: &[String]) {
     devices.iter().for_each(|path| add_node_file(edits, path));
     if devices.iter().any(|path| path.starts_with("/dev/nvidia-fs")) {
@@ -148,8 +150,8 @@ pub(super) fn add_devices(edits: &mut MergedEdits, devices: &[String]) {
     }
 }
 
-/// Mounts a file of the node at the same path, unless the edits already have a mount there. Only
-/// devices are writable.
+/// Adds a bind mount of `path` from the node to the same path in the container, unless the edits
+/// already have a mount there. Only devices are writable.
 fn add_node_file(edits: &mut MergedEdits, path: &str) {
     if edits.files.iter().all(|file| file.target != Path::new(path)) {
         let is_read_only = !path.starts_with("/dev/");
@@ -213,8 +215,8 @@ fn edits_without_cdi(minors: &[u32], tree: &ImageTree) -> MergedEdits {
         let is_read_only = !path.starts_with("/dev");
         files.push(FileMount { source: path.clone(), target: path, is_read_only });
     }
-    // Triton, and therefore `torch.compile`, searches the loader's cache for `libcuda`. No hook has
-    // updated that cache, so name the directory explicitly.
+    // Triton, and therefore `torch.compile`, searches the loader's cache for `libcuda`. Without
+    // CDI, no hook adds the driver's libraries to that cache, so name the directory explicitly.
     let env = vec![("TRITON_LIBCUDA_PATH".into(), directory.into())];
     MergedEdits { files, env, ..MergedEdits::default() }
 }
@@ -224,10 +226,10 @@ fn parse_driver_libraries(listing: &str) -> Vec<(&str, PathBuf)> {
     let mut driver_libraries: Vec<(&str, PathBuf)> = Vec::new();
     for (description, path) in listing.lines().filter_map(|line| line.trim().split_once(" => ")) {
         let (name, abi) = description.split_once(' ').unwrap_or_default();
+        let is_64_bit = abi.contains("64");
         // The CUDA toolkit's stubs are only for linking, and its compat libraries are not the
         // driver's.
-        let is_driver_file =
-            abi.contains("64") && !path.contains("/stubs/") && !path.contains("/compat/");
+        let is_driver_file = is_64_bit && !path.contains("/stubs/") && !path.contains("/compat/");
         let is_new = driver_libraries.iter().all(|(listed_name, _)| *listed_name != name);
         if is_driver_file
             && is_new

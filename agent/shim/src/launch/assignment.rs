@@ -27,7 +27,8 @@ pub struct Assignment {
     /// The name of the job's owner.
     #[n(4)]
     pub owner: String,
-    /// The owner's Unix account; `None` for the agent's own account, if the agent is not root.
+    /// The owner's Unix account. `None` selects the agent's own account, which is allowed only if
+    /// the agent is not root.
     #[n(5)]
     pub login: Option<String>,
     /// The job file in canonical form, for agents that predate launch specs.
@@ -69,7 +70,7 @@ pub struct Assignment {
     /// How the task's previous attempt ended.
     #[n(18)]
     pub last_exit_cause: Option<ExitCause>,
-    /// Maps the positions of the chain's tasks within the job to their user-visible indexes. Tasks
+    /// The user-visible indexes of the chain's tasks, by each task's position within the job. Tasks
     /// whose index equals their position are omitted.
     #[n(19)]
     #[cbor(default)]
@@ -173,10 +174,10 @@ impl Assignment {
     /// `is_single_host` means that all nodes run on this host, as in `yard dev`.
     pub fn needs_gang_link(&self, is_single_host: bool) -> bool {
         let needs_link = |launch: LaunchSpec| match launch.start_mode {
+            // A program such as `mpirun` starts the ranks of all nodes through the link.
             StartMode::Program(_) => true,
-            // Here the first rank starts the others, and may have its own way to reach their nodes.
-            // So the link is optional, and is skipped if some agent does not listen for other
-            // agents.
+            // The first rank starts the others, and may reach their nodes without the link. So the
+            // link is optional, and is skipped if some agent does not listen for other agents.
             StartMode::FirstRank => {
                 launch.has_preflight_check
                     || is_single_host
@@ -187,12 +188,13 @@ impl Assignment {
         self.nodes.len() > 1 && self.launch_spec().is_ok_and(needs_link)
     }
 
-    /// A node that other nodes must connect to, but whose agent does not listen for other agents.
+    /// Finds a node that would prevent a gang link: it is a parent in the gang's tree, but its
+    /// agent does not listen for other agents.
     pub(super) fn non_listening_node(&self) -> Option<&GangNode> {
         let last_node_rank = (self.nodes.len() as u32).checked_sub(1)?;
         let is_single_host = false;
-        // Nodes connect to their parents in the gang's tree. The parents are exactly the nodes up
-        // to the last node's parent.
+        // Nodes connect to their parents. The tree is filled in order of node rank, so every node
+        // up to the last node's parent is a parent, and no later node is.
         let last_parent =
             parent_node_rank(last_node_rank).filter(|_| self.needs_gang_link(is_single_host))?;
         self.nodes.iter().take(last_parent as usize + 1).find(|node| node.agent_port == 0)

@@ -1,5 +1,5 @@
-//! Passes the secrets that staging has fetched to the job: each as a file that only the job's user
-//! can read, or as the value of a variable.
+//! The prepare step that gives a job its secrets, which the agent has already fetched. Each becomes
+//! a file that only the job's user can read, or the value of an environment variable.
 
 use super::{Step, StepProgram};
 use crate::launch::Sandbox;
@@ -11,7 +11,7 @@ use yard_agent_base::task_files::create_directories;
 use yard_common::cause::PrepareStep;
 use yard_runtime::mask::Masker;
 
-/// The timeout of the helper, which only writes a few files to a tmpfs.
+/// The timeout of the program that writes the secret files. It only writes a few files to a tmpfs.
 const WRITE_TIMEOUT_MS: u64 = 60_000;
 
 pub(super) struct PassSecrets;
@@ -50,8 +50,8 @@ impl Step for PassSecrets {
             })?;
             sandbox.set_variable(&secret.variable, text);
         }
-        // Create the directory for the secret files here: a job that shares the node's tmpfs lacks
-        // the permission to do so.
+        // Create the directory for the secret files here: the job's user has no permission to
+        // create it on the node's own tmpfs.
         create_directories(&directory.files_dir(), 0o700)?;
         sandbox.account.chown(&directory.files_dir())
     }

@@ -1,4 +1,5 @@
-//! Enforces the size limits of logs while no agent is connected. Otherwise the agent enforces them.
+//! Enforces the size limits of logs while no agent is connected. A connected agent enforces them
+//! itself.
 
 use super::run::Shim;
 use yard_agent_base::logs::{AttemptLogs, enforce_attempt_size_limits};
@@ -33,11 +34,11 @@ impl Shim {
             let logs = AttemptLogs::new(&paths, sandbox.input.assignment.job, task, attempt);
             // Only an agent exports logs to `logs.dir`. Raise the limit, so that the next agent
             // finds the bytes that have not been exported yet.
-            let export_lag_bytes =
+            let unexported_bytes_max =
                 if sandbox.launch.logs.export_dir.is_some() { LOG_EXPORT_LAG_BYTES_MAX } else { 0 };
             enforce_attempt_size_limits(
                 &logs,
-                sandbox.launch.logs.rank_bytes_max.saturating_add(export_lag_bytes),
+                sandbox.launch.logs.rank_bytes_max.saturating_add(unexported_bytes_max),
             );
         }
     }

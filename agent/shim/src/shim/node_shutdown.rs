@@ -1,5 +1,5 @@
-//! Recognizes the shutdown of a node without systemd, whose init sends SIGTERM to all processes
-//! together.
+//! Recognizes the shutdown of a node that does not run systemd. Other init systems send SIGTERM to
+//! all processes together.
 //!
 //! The agent cannot distinguish such a shutdown from its own restart, and the ranks exit before any
 //! stop is requested. But a restart of the agent never signals a shim. So a task that exits soon
@@ -15,14 +15,14 @@ use yard_agent_sys::boot_ms;
 use yard_common::ExitCause;
 use yard_common::cause::LostReason;
 
-/// For this long after the shim's SIGTERM, exits are attributed to a shutdown. Init systems send
-/// SIGKILL sooner.
+/// For this long after the shim has received SIGTERM, exits are attributed to a shutdown. Init
+/// systems send SIGKILL sooner.
 const SHUTDOWN_DURATION_MS_MAX: u64 = 120_000;
-/// The longest expected delay between a rank's SIGTERM and the shim's, if init signals processes
-/// one by one.
+/// If init signals processes one by one, the shim is expected to receive SIGTERM at most this long
+/// after a rank.
 const SIGNAL_DELAY_MAX: Duration = Duration::from_millis(100);
 
-/// Detects a shutdown of the node from the shim's own SIGTERM.
+/// Detects a shutdown of the node from a SIGTERM that the shim receives.
 #[derive(Debug, Default)]
 pub(super) struct ShutdownDetector {
     /// When the shim last received SIGTERM, by the boot clock.
@@ -42,7 +42,7 @@ impl ShutdownDetector {
         self.sigterm_at_ms = None;
     }
 
-    /// Reads a SIGTERM that has arrived since the shim's loop read its signals.
+    /// Checks for a pending SIGTERM that the shim's event loop has not read yet.
     fn poll_sigterm(&mut self) {
         let flags = SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC;
         let signal_fd = SignalFd::with_flags(&SigSet::from(Signal::SIGTERM), flags);
@@ -53,9 +53,9 @@ impl ShutdownDetector {
 }
 
 impl Shim {
-    /// Returns the cause to report for a task or prepare step that exited with `cause` without
-    /// being stopped: `Lost` if the node is shutting down, and otherwise `cause`. After an exit by
-    /// SIGTERM, this method sleeps briefly, since the shim's own SIGTERM may still arrive.
+    /// Returns the cause to report for a task or prepare step that exited although no stop was
+    /// requested: `Lost` if the node is shutting down, and otherwise `cause`. After an exit by
+    /// SIGTERM, this method sleeps briefly, since the shim may be about to receive SIGTERM too.
     pub(super) fn override_cause_if_shutting_down(&mut self, cause: ExitCause) -> ExitCause {
         let sigterm_causes = [ExitCause::Signaled(SIGTERM), ExitCause::Exited(128 + SIGTERM)];
         if self.shutdown_detector.sigterm_at_ms.is_none() && sigterm_causes.contains(&cause) {

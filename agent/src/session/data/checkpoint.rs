@@ -12,17 +12,18 @@ use yard_proto::internal::agent_data::What as Reply;
 use yard_proto::internal::{AssignmentRef, CheckpointAsked, CheckpointWant};
 
 /// Requests a checkpoint from each assignment, and skips those that no longer run. An error does
-/// not stop the remaining requests; the reply reports only the first one.
+/// not stop the remaining requests; the reply reports only the first error.
 pub(super) async fn handle_request(
-    shared: &Arc<SessionState>,
+    session: &Arc<SessionState>,
     request: CheckpointWant,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
     let task_range = convert::range(request.tasks.as_ref());
     let task_range = task_range.map_err(|_| DataError::not_found("invalid task range"))?;
     let mut summary = CheckpointAsked::default();
-    for reference in request.assignments.into_iter().take(ASSIGNMENTS_PER_REQUEST_MAX) {
-        match request_checkpoint(shared, reference, ExecRequest::Checkpoint(task_range)).await {
+    for assignment_ref in request.assignments.into_iter().take(ASSIGNMENTS_PER_REQUEST_MAX) {
+        match request_checkpoint(session, assignment_ref, ExecRequest::Checkpoint(task_range)).await
+        {
             Ok(rank_count) => summary.ranks += rank_count,
             Err(problem) if summary.problem.is_empty() => summary.problem = problem,
             Err(_) => {}
@@ -35,19 +36,20 @@ pub(super) async fn handle_request(
 /// Sends the request to the shim of one assignment. Returns the number of ranks that received it; 0
 /// if the shim has exited.
 async fn request_checkpoint(
-    shared: &Arc<SessionState>,
-    reference: AssignmentRef,
+    session: &Arc<SessionState>,
+    assignment_ref: AssignmentRef,
     request: ExecRequest,
 ) -> Result<u32, String> {
-    let attempt_ref = AttemptRef::new(shared, Some(reference)).map_err(|error| error.message)?;
-    let shim_dir = shared.paths.shim_dir(attempt_ref.assignment_id);
-    let send_to_shim =
+    let attempt_ref =
+        AttemptRef::new(session, Some(assignment_ref)).map_err(|error| error.message)?;
+    let shim_dir = session.paths.shim_dir(attempt_ref.assignment_id);
+    let send_future =
         run_blocking(move || match exec_client::send_request(&shim_dir, &request, &[]) {
             Ok(stream) => Ok(Some(stream)),
             Err(ExecError::NoShim) => Ok(None),
             Err(error) => Err(error.into()),
         });
-    let Some(stream) = send_to_shim.await.map_err(|error| error.message)? else { return Ok(0) };
+    let Some(stream) = send_future.await.map_err(|error| error.message)? else { return Ok(0) };
     let reply = async { ExecClient::new(stream)?.receive().await }.await;
     match reply.map_err(|error| DataError::from(error).message)? {
         ExecReply::CheckpointRequested(rank_count) => Ok(rank_count),

@@ -1,12 +1,12 @@
-//! How far each stream has been exported. The exporter writes these offsets. The log monitor reads
-//! them before it punches holes in a log to enforce the size limit.
+//! How far each log stream has been exported to the job's `logs.dir`. The exporter writes these
+//! offsets. The log monitor reads them before it discards part of a log to enforce the size limit.
 
 use super::monitor::Attempt;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use yard_agent_base::logs::{StreamKind, WriterId};
 
-/// A stream of an attempt on this node.
+/// A log stream of an attempt on this node.
 pub(super) type StreamId = (Attempt, WriterId, StreamKind);
 
 /// The offset of each stream's first unexported byte. Clones share the same map.

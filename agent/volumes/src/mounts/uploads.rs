@@ -4,7 +4,8 @@
 //! whether the file is *dirty*: not uploaded yet. Only state files are read here: nothing touches
 //! the mount, which may hang.
 
-use super::{BIND_LIST_FILE, BindList, BindSource, kind};
+use super::kind::upload_states_dir;
+use super::{BIND_LIST_FILE, BindList, BindSource};
 use serde_json::Value;
 use std::fs;
 use std::io::ErrorKind;
@@ -15,7 +16,8 @@ use std::path::{Path, PathBuf};
 pub struct PendingUploads {
     /// The files to wait for.
     files: Vec<DirtyFile>,
-    /// A file of the checkpoint that the job has not closed. Its upload starts only after that.
+    /// A file of the checkpoint that the job still has open. rclone uploads a file only once it is
+    /// closed.
     pub open_checkpoint_file: Option<PathBuf>,
 }
 
@@ -23,7 +25,8 @@ pub struct PendingUploads {
 #[derive(Debug)]
 struct DirtyFile {
     state_path: PathBuf,
-    /// The modification time in the state file. JSON `null` matches any modification time.
+    /// The modification time in the state file. It is JSON `null` if the time is unknown, or if the
+    /// file is still open; `null` matches any modification time.
     modified_at: Value,
 }
 
@@ -46,9 +49,11 @@ impl PendingUploads {
         for bind in bind_list.bind_mounts.iter().filter(|bind| !bind.is_read_only) {
             let BindSource::Volume(directory) = &bind.source else { continue };
             let mount_path = Path::new(&bind_list.scratch_dir).join(&bind.target);
-            let states_dir = kind::upload_states_dir(Path::new(directory));
+            let state_files_dir = upload_states_dir(Path::new(directory));
             dirty_files.extend(
-                find_dirty_files(&states_dir).into_iter().map(|file| (mount_path.clone(), file)),
+                find_dirty_files(&state_files_dir)
+                    .into_iter()
+                    .map(|file| (mount_path.clone(), file)),
             );
         }
         let open_paths =
@@ -65,7 +70,8 @@ impl PendingUploads {
     ) -> PendingUploads {
         let mut uploads = PendingUploads::default();
         for (mount_path, DirtyFile { state_path, modified_at }) in dirty_files {
-            // Skip Trainyard's own files, such as the record of the previous checkpoint report.
+            // Skip the files that `yard` itself writes, such as the record of the previous
+            // checkpoint report.
             if state_path
                 .file_name()
                 .is_some_and(|name| name.to_string_lossy().starts_with(".yard-"))
@@ -114,15 +120,15 @@ impl PendingUploads {
 /// the form `BUCKET/PATH`.
 #[must_use]
 pub fn files_pending_upload(directory: &str) -> Vec<String> {
-    let states_dir = kind::upload_states_dir(Path::new(directory));
+    let state_files_dir = upload_states_dir(Path::new(directory));
     let to_bucket_path = |file: DirtyFile| {
         // The first component is the name of rclone's remote.
         let path: PathBuf =
-            file.state_path.strip_prefix(&states_dir).ok()?.components().skip(1).collect();
+            file.state_path.strip_prefix(&state_files_dir).ok()?.components().skip(1).collect();
         Some(path.to_string_lossy().into_owned())
     };
     let mut bucket_paths: Vec<String> =
-        find_dirty_files(&states_dir).into_iter().filter_map(to_bucket_path).collect();
+        find_dirty_files(&state_files_dir).into_iter().filter_map(to_bucket_path).collect();
     bucket_paths.sort();
     bucket_paths
 }
@@ -138,8 +144,8 @@ fn modified_at_if_dirty(state_path: &Path) -> Option<Value> {
     (state["Dirty"] != false).then(|| state["ModTime"].clone())
 }
 
-fn find_dirty_files(states_dir: &Path) -> Vec<DirtyFile> {
-    let mut directories = vec![states_dir.to_path_buf()];
+fn find_dirty_files(state_files_dir: &Path) -> Vec<DirtyFile> {
+    let mut directories = vec![state_files_dir.to_path_buf()];
     let mut files = Vec::new();
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(directory).into_iter().flatten().flatten() {

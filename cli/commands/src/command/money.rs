@@ -11,12 +11,13 @@ pub(super) enum Error {
     TooLarge,
 }
 
-/// Parses an amount such as `3.06`, `$3.06` or `3.06 EUR` into millionths.
+/// Parses an amount such as `3.06`, `$3.06` or `3.06 EUR` into millionths of the currency unit.
 pub(super) fn parse_micros(amount: &str) -> Result<u64, Error> {
     let is_currency_char = |c: char| "$€£¥₹ ".contains(c) || c.is_ascii_uppercase();
     // Strip uppercase letters only if there are three, as in `EUR`. The `K` of `5K` must remain, so
     // that the amount is rejected.
-    let can_strip_currency = [0, 3].contains(&amount.matches(char::is_uppercase).count());
+    let uppercase_count = amount.matches(char::is_uppercase).count();
+    let can_strip_currency = [0, 3].contains(&uppercase_count);
     let number = if can_strip_currency { amount.trim_matches(is_currency_char) } else { amount };
     let (integer_part, fraction) = number.split_once('.').unwrap_or((number, "0"));
     let is_digits = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());

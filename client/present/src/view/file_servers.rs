@@ -3,12 +3,9 @@
 use super::format_fields;
 use crate::json::{self, to_value};
 use crate::output::{Listing, Row, Tone, column};
-use crate::text;
+use crate::text::{self, NONE};
 use std::fmt::Write;
 use yard_proto::v1;
-
-/// The placeholder for an absent value.
-const NONE: &str = "-";
 
 /// The listing of file servers.
 pub fn listing(servers: &[v1::FileServer]) -> Listing {
@@ -20,16 +17,16 @@ pub fn listing(servers: &[v1::FileServer]) -> Listing {
 fn server_row(server: &v1::FileServer) -> Row {
     const STATE_COLUMN: usize = 3;
     let (state_name, tone) = state_name_and_tone(server);
-    let or_dash = |text: String| if text.is_empty() { NONE.to_string() } else { text };
+    let dash_if_empty = |text: String| if text.is_empty() { NONE.to_string() } else { text };
     Row {
         cells: vec![
             server.name.clone(),
             server.node.clone(),
             server.directory.clone(),
             state_name.into(),
-            or_dash(free_space(server)),
-            or_dash(mounting_jobs_and_pools(server)),
-            or_dash(server.problem.clone()),
+            dash_if_empty(free_space(server)),
+            dash_if_empty(mounting_jobs_and_pools(server)),
+            dash_if_empty(server.problem.clone()),
             server.workspace.clone(),
         ],
         value: to_value(json::FileServer::from(server)),
@@ -38,6 +35,7 @@ fn server_row(server: &v1::FileServer) -> Row {
     }
 }
 
+/// The state that users see. `Away` means that the server is unavailable.
 pub(crate) fn state_name_and_tone(server: &v1::FileServer) -> (&'static str, Tone) {
     let is_starting = server.starts;
     if server.problem.is_empty() {
@@ -63,7 +61,8 @@ fn free_space(server: &v1::FileServer) -> String {
 fn mounting_jobs_and_pools(server: &v1::FileServer) -> String {
     let mut out: String =
         server.job_ids.iter().map(u64::to_string).collect::<Vec<String>>().join(", ");
-    let unlisted_count = (server.jobs as usize).saturating_sub(server.job_ids.len());
+    let job_count = server.jobs as usize;
+    let unlisted_count = job_count.saturating_sub(server.job_ids.len());
     // Writing to a String never fails.
     if unlisted_count > 0 {
         let _ = if out.is_empty() {

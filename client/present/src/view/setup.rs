@@ -31,14 +31,15 @@ pub fn describe(pool: &v1::Pool) -> String {
         ("setup", format!("revision {}", setup.revision)),
         ("nodes", format!("{done_count} done, {failed_count} failed, {pending_count} pending")),
     ];
-    if let Some(script) = &setup.setup {
+    let script = setup.setup.as_ref();
+    if let Some(script) = script {
         fields.push(("time", format!("at most {}", text::duration(script.timeout_ms))));
         let variables =
             script.variables.iter().map(|variable| format!("{}={}", variable.name, variable.value));
         fields.push(("env", sanitize(&variables.collect::<Vec<_>>().join(" "))));
     }
     let mut out = format!("\n{}", format_fields(&fields));
-    if let Some(script) = &setup.setup {
+    if let Some(script) = script {
         for line in script.command.lines() {
             out.push_str(&format!("    {}\n", sanitize(line)));
         }
@@ -114,6 +115,7 @@ mod tests {
             node_line(&v1::Node { setup: Some(*setup), ..v1::Node::default() })
         };
         assert_eq!(line(&setup), "revision 3 pending");
+        // The node reports that it has the current revision.
         setup.told_revision = 3;
         setup.stage = v1::SetupStage::Failed.into();
         assert!(line(&setup).starts_with("revision 3 failed; see `yard node logs`, since "));

@@ -1,8 +1,9 @@
-//! Predicates on the state of a job.
+//! Whether a job has finished.
 
 use yard_proto::v1;
 
-/// Whether a job is in a terminal state. A state that this version does not know is not terminal.
+/// Whether a job has succeeded, failed or been cancelled. False for a state that this version does
+/// not know.
 pub fn has_ended(job: &v1::Job) -> bool {
     matches!(
         v1::JobState::try_from(job.state),

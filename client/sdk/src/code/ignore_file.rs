@@ -8,6 +8,9 @@ use ignore::gitignore::{Gitignore, GitignoreBuilder, Glob};
 use std::path::Path;
 use yard_common::limits::JOB_FILE_BYTES_MAX;
 
+/// An ignore file has the same size limit as a job file.
+const IGNORE_FILE_BYTES_MAX: usize = JOB_FILE_BYTES_MAX;
+
 /// The ignore file that takes precedence over those of git.
 pub(super) const YARDIGNORE: &str = ".yardignore";
 
@@ -40,8 +43,8 @@ pub(super) struct Rule {
 #[derive(Debug)]
 pub(super) struct IgnoreFile {
     all_patterns: Gitignore,
-    /// The patterns that apply inside an excluded directory: all except `!` lines without a `/`.
-    /// Otherwise `!*.json` would upload parts of every ignored virtual environment.
+    /// The patterns that apply inside an excluded directory. A `!` line applies there only if it
+    /// contains a `/`. Otherwise `!*.json` would upload parts of every ignored virtual environment.
     patterns_inside_excluded: Gitignore,
     /// The ancestor directories of the paths that `!` lines name.
     parents_of_included: Gitignore,
@@ -55,7 +58,7 @@ impl IgnoreFile {
         if !path.is_file() {
             return Ok(None);
         }
-        let bytes = input::read(path, JOB_FILE_BYTES_MAX).map_err(|error| {
+        let bytes = input::read(path, IGNORE_FILE_BYTES_MAX).map_err(|error| {
             let message = format!("cannot read the ignore file {name}: {}", error.message);
             Error::invalid(message, "make the file readable and at most 1 MiB, or remove it")
         })?;
@@ -63,7 +66,7 @@ impl IgnoreFile {
     }
 
     fn parse(text: &str, base: &Path, name: &str) -> Result<IgnoreFile, Error> {
-        let [mut all_patterns, mut patterns_inside_excluded, mut parents_of_included] =
+        let [mut all_patterns, mut patterns_in_excluded_dirs, mut parents_of_included_paths] =
             [(); 3].map(|()| GitignoreBuilder::new(base));
         let is_yardignore = name.ends_with(YARDIGNORE);
         let mut warnings = Vec::new();
@@ -73,15 +76,16 @@ impl IgnoreFile {
             if line.starts_with('#') || line.trim().is_empty() {
                 continue;
             }
-            let source = format!("{name}:{}", index + 1);
+            let location = format!("{name}:{}", index + 1);
             let mut warn = |problem: &str, fix: &str| {
-                warnings.push(format!("{source}: the pattern \"{line}\" {problem}\n  fix: {fix}"));
+                warnings
+                    .push(format!("{location}: the pattern \"{line}\" {problem}\n  fix: {fix}"));
             };
             if let Some((problem, fix)) = find_mistake(line, is_yardignore) {
                 warn(problem, fix);
             }
             let pattern = to_glob_syntax(line);
-            if all_patterns.add_line(Some(source.clone().into()), &pattern).is_err() {
+            if all_patterns.add_line(Some(location.clone().into()), &pattern).is_err() {
                 warn("is invalid and has no effect", "check its brackets and backslashes");
                 continue;
             }
@@ -93,10 +97,10 @@ impl IgnoreFile {
             let included_path =
                 pattern.strip_prefix('!').map(|path| path.trim_end_matches([' ', '/']));
             if included_path.is_none_or(|path| path.contains('/')) {
-                let _ = patterns_inside_excluded.add_line(Some(source.into()), &pattern);
+                let _ = patterns_in_excluded_dirs.add_line(Some(location.into()), &pattern);
             }
             for parent in included_path.into_iter().flat_map(parent_patterns) {
-                let _ = parents_of_included.add_line(None, &parent);
+                let _ = parents_of_included_paths.add_line(None, &parent);
             }
         }
         let build = |builder: GitignoreBuilder| {
@@ -107,8 +111,8 @@ impl IgnoreFile {
         };
         Ok(IgnoreFile {
             all_patterns: build(all_patterns)?,
-            patterns_inside_excluded: build(patterns_inside_excluded)?,
-            parents_of_included: build(parents_of_included)?,
+            patterns_inside_excluded: build(patterns_in_excluded_dirs)?,
+            parents_of_included: build(parents_of_included_paths)?,
             warnings,
         })
     }
@@ -134,7 +138,7 @@ impl IgnoreFile {
         }
     }
 
-    /// Whether a `!` line may name a path below this directory.
+    /// Whether this directory is an ancestor of a path that a `!` line may include.
     pub(super) fn may_include_below(&self, directory: &Path) -> bool {
         let is_dir = true;
         !self.parents_of_included.matched(directory, is_dir).is_none()
@@ -161,8 +165,8 @@ fn decode(bytes: &[u8], name: &str) -> Result<String, Error> {
     };
     // Detect mixed encodings. They arise from `>>`, which appends UTF-16 in PowerShell and UTF-8 in
     // other shells, whatever the file's encoding.
-    let ends_as_utf8 = is_utf16 && bytes.ends_with(b"\n") && !bytes.ends_with(b"\0\n");
-    if text.contains('\0') || ends_as_utf8 {
+    let is_utf16_with_utf8_ending = is_utf16 && bytes.ends_with(b"\n") && !bytes.ends_with(b"\0\n");
+    if text.contains('\0') || is_utf16_with_utf8_ending {
         let message = format!("cannot read {name}: the file mixes encodings, or is UTF-32");
         let fix = "check its lines and save it as UTF-8; `>>` in PowerShell appends UTF-16";
         return Err(Error::invalid(message, fix));

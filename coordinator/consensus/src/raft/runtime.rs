@@ -1,7 +1,7 @@
 //! The Tokio runtime for openraft, with randomness from [`Env`].
 //!
-//! Election timeouts must derive from a test's seed. openraft requests random numbers without
-//! passing a context, so the environment is kept in a task-local variable.
+//! In tests, election timeouts must depend only on the seed. openraft requests random numbers
+//! without passing a context, so the environment is kept in a Tokio task-local variable.
 
 use crate::env::Env;
 use openraft::OptionalSend;

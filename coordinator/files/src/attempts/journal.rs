@@ -1,10 +1,10 @@
 //! The attempt journal, which stores the attempt history on disk. From it, a restarted coordinator
 //! learns where attempts ran, and thus which nodes have their logs and outputs.
 //!
-//! The journal is one append-only file of records, in which the last record of an allocation
-//! supersedes earlier ones. The file is flushed only when a restore creates it, so a power loss can
-//! drop the latest records. The records are not in the replicated state, where each finished task
-//! would enlarge every snapshot with data that is rarely read.
+//! The journal is one append-only file of records, each an [`AllocationEntry`]. The last record of
+//! an allocation supersedes earlier ones. Writes are not flushed, except during a restore from a
+//! backup, so a power loss can drop the latest records. The records are not in the replicated
+//! state, where each finished task would enlarge every snapshot with data that is rarely read.
 //!
 //! **Invariants.** The journal never uses disk space that the Raft log needs. A journal error is
 //! never fatal: the file is rewritten with the next change.
@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use yard_common::id::AllocationId;
 
+/// The journal's file. "Book", here and in [`MAGIC`], is the disk format's word for the journal.
 const FILE_NAME: &str = "attempts.book";
 /// The name of a new journal file while it is being written.
 const TEMPORARY_FILE_NAME: &str = "attempts.new";
@@ -130,8 +131,8 @@ impl AttemptJournal {
         let mut encoded_records = Vec::new();
         let mut len = MAGIC.len();
         // Newest first, so that the size limit drops the oldest records.
-        for entry in all_records.iter().rev() {
-            let encoded_record = encode_record(entry)?;
+        for record in all_records.iter().rev() {
+            let encoded_record = encode_record(record)?;
             if (len + encoded_record.len()) as u64 > ATTEMPT_JOURNAL_BYTES_MAX / 2 {
                 break;
             }
@@ -166,8 +167,8 @@ impl OpenFile {
     fn append(&mut self, changed_records: &[AllocationEntry]) -> io::Result<()> {
         check_free_space(&*self.directory)?;
         let mut bytes = Vec::new();
-        for entry in changed_records {
-            bytes.extend_from_slice(&encode_record(entry)?);
+        for record in changed_records {
+            bytes.extend_from_slice(&encode_record(record)?);
         }
         self.file.write_at(self.len_bytes, &bytes)?;
         self.len_bytes += bytes.len() as u64;
@@ -201,8 +202,8 @@ fn check_free_space(directory: &dyn DirectoryHandle) -> io::Result<()> {
     }
 }
 
-fn encode_record(entry: &AllocationEntry) -> io::Result<Vec<u8>> {
-    let body = minicbor::to_vec(entry).map_err(io::Error::other)?;
+fn encode_record(record: &AllocationEntry) -> io::Result<Vec<u8>> {
+    let body = minicbor::to_vec(record).map_err(io::Error::other)?;
     let body_len = u32::try_from(body.len()).map_err(io::Error::other)?;
     let mut encoded_record = body_len.to_le_bytes().to_vec();
     encoded_record.extend_from_slice(&crc32fast::hash(&body).to_le_bytes());
@@ -315,13 +316,13 @@ mod tests {
     fn rewrites_limit_the_size_of_a_growing_file() {
         let disk = MemoryDisk::default();
         let (mut journal, _) = open_journal(&disk);
-        let entries: Vec<AllocationEntry> = (0..2_000).map(|id| test_entry(id, 8)).collect();
+        let records: Vec<AllocationEntry> = (0..2_000).map(|id| test_entry(id, 8)).collect();
         for _ in 0..100 {
-            journal.write_changes(&entries, || entries.clone()).unwrap();
+            journal.write_changes(&records, || records.clone()).unwrap();
             let len = journal.open_file.as_ref().unwrap().len_bytes;
             assert!(len < 2 * REWRITE_BYTES_MIN, "{len}");
         }
-        assert_eq!(stored_records(&disk), entries);
+        assert_eq!(stored_records(&disk), records);
     }
 
     #[test]

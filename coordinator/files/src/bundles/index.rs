@@ -44,7 +44,7 @@ pub(super) struct CopyInfo {
     pub(super) label: CopyLabel,
     /// The hash and length of the file list, which is the first content in the bundle.
     pub(super) file_list: ContentId,
-    /// Present for an evacuated copy, which must not be evicted.
+    /// Present for an evacuated copy, which must not be evicted before it expires.
     pub(super) pin: Option<EvacuationPin>,
     /// A damaged copy is not deleted, since it may be the last one. It no longer counts as stored,
     /// but its intact files can be read until it is replaced.
@@ -65,9 +65,9 @@ pub(super) struct OwnerAccount {
     pub(super) usage: SpaceUsage,
     /// The usage of evacuated copies, which have their own limits.
     pub(super) evacuated_usage: SpaceUsage,
-    /// The completely written bundles, except evacuated copies, in eviction order. Each element is
-    /// the time of last use divided by `use_granularity_ms`, and the bundle number. On a tie, the
-    /// newer bundle is evicted first, because its trees may depend on contents of the older one.
+    /// The completely written bundles, except evacuated copies, in eviction order, as (time of last
+    /// use / `use_granularity_ms`, bundle number). On a tie, the newer bundle is evicted first,
+    /// because its trees may depend on contents of the older one.
     pub(super) eviction_order: BTreeSet<(u64, Reverse<u64>)>,
 }
 
@@ -206,7 +206,10 @@ impl Index {
         match read_result.map_err(ReadFault::from) {
             Ok(Some(metadata)) => self.insert_bundle(directory, number, metadata),
             Ok(None) | Err(ReadFault::Damaged(_)) if self.settings.is_code => {
-                tracing::error!(name, "discarding a damaged pack: its table cannot be read");
+                tracing::error!(
+                    name,
+                    "discarding a damaged bundle: its table of contents cannot be read"
+                );
                 self.files_to_delete.push(name);
             }
             Ok(None) | Err(ReadFault::Damaged(_)) => {
@@ -301,8 +304,7 @@ impl Index {
         number: u64,
         metadata: Metadata,
     ) {
-        let Metadata { table, used_at_ms, has_block_checksums: has_checksums, is_marked_damaged } =
-            metadata;
+        let Metadata { table, used_at_ms, has_block_checksums, is_marked_damaged } = metadata;
         let owner = table.owner;
         let usage = SpaceUsage::from_table(&table);
         let used_at_ms = used_at_ms.unwrap_or(self.opened_at_ms);
@@ -311,7 +313,7 @@ impl Index {
             Arc::clone(directory),
             (number, name),
             table.data_bytes(),
-            has_checksums,
+            has_block_checksums,
         );
         let mut content_hashes = Vec::new();
         for (hash, range) in table.content_ranges().filter(|_| table.label.is_none()) {
@@ -319,11 +321,11 @@ impl Index {
                 .insert((owner, hash, number), ContentEntry { range, used_at_ms });
             content_hashes.push(hash);
         }
-        let label_and_list = table.label.zip(table.contents.first().copied());
-        let copy = label_and_list.map(|(label, list)| CopyInfo {
+        let label_and_file_list = table.label.zip(table.contents.first().copied());
+        let copy = label_and_file_list.map(|(label, file_list)| CopyInfo {
             is_damaged: is_marked_damaged,
             label,
-            file_list: list,
+            file_list,
             pin: table.pin,
         });
         let label = copy.as_ref().map(|copy| copy.label.clone());
@@ -340,7 +342,7 @@ impl Index {
         let account = self.accounts.entry(owner).or_default();
         *account.usage_mut(bundle.pin().is_some()) += usage;
         match bundle.pin() {
-            Some(pin) => self.expiry_queue.insert((pin.expires_wall_ms, number)),
+            Some(retention) => self.expiry_queue.insert((retention.expires_wall_ms, number)),
             None => account
                 .eviction_order
                 .insert((used_at_ms / self.settings.use_granularity_ms, Reverse(number))),
@@ -384,8 +386,8 @@ impl Index {
         account
             .eviction_order
             .remove(&(bundle.used_at_ms / self.settings.use_granularity_ms, Reverse(number)));
-        if let Some(pin) = bundle.pin() {
-            self.expiry_queue.remove(&(pin.expires_wall_ms, number));
+        if let Some(retention) = bundle.pin() {
+            self.expiry_queue.remove(&(retention.expires_wall_ms, number));
         }
         if let Some(copy) = &bundle.copy
             && self.copies_by_label.get(&copy.label) == Some(&number)
@@ -406,10 +408,10 @@ impl Index {
 
     /// Removes the evacuated and unidentified copies whose retention period is over.
     pub(super) fn remove_expired(&mut self, now_wall_ms: u64) {
-        let trash = &mut self.files_to_delete;
+        let files_to_delete = &mut self.files_to_delete;
         self.unidentified_copies.retain(|name, expires_at_ms| {
             if *expires_at_ms < now_wall_ms {
-                trash.push(name.clone());
+                files_to_delete.push(name.clone());
             }
             *expires_at_ms >= now_wall_ms
         });
@@ -449,7 +451,8 @@ impl Index {
         self.find_by_hash(owner, content.sha256).filter(|(_, range)| range.len == content.len)
     }
 
-    /// Marks contents as used.
+    /// Marks contents as used. Also writes the time of last use to their bundles' files, at most
+    /// once per [`LAST_USE_WRITE_INTERVAL_MS`].
     pub(super) fn touch(&mut self, owner: PrincipalId, contents: &[ContentId], now_wall_ms: u64) {
         let mut used_bundles = BTreeSet::new();
         for ContentId { sha256, .. } in contents {
@@ -512,7 +515,7 @@ pub(super) fn delete_files(directory: &dyn DirectoryHandle, names: Vec<String>) 
         match directory.remove(&name) {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => tracing::warn!(name, %error, "cannot delete a pack"),
+            Err(error) => tracing::warn!(name, %error, "cannot delete a bundle"),
         }
     }
 }

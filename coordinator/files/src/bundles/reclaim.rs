@@ -1,7 +1,7 @@
 //! Removes bundles: to free space, because they have expired, or because they are damaged.
 //!
-//! A code bundle that is only partly in use is *compacted*: the contents (file data) still in use
-//! are copied to a new bundle, and the old one is removed.
+//! A code bundle that is only partly in use is *compacted*: its *live* contents (file data), those
+//! used at or after a cutoff time, are copied to a new bundle, and the old one is removed.
 
 use super::bundle_file::{BundleFile, ReadFault, check_hash, read_exact, split_range};
 use super::format::{self, ByteRange, TableOfContents, Writer};
@@ -93,7 +93,8 @@ impl BundleStore {
         self.compact(&to_compact, cutoff_wall_ms)
     }
 
-    /// Evicts and compacts bundles until a new one fits, and begins to write it. Blocks.
+    /// Evicts and compacts bundles until a new one fits, and begins to write it. Performs blocking
+    /// I/O.
     pub(super) fn evict_and_begin_bundle(
         &self,
         table: TableOfContents,
@@ -103,7 +104,7 @@ impl BundleStore {
         let mut pending_table = Some(table);
         for _ in 0..COMPACTION_ROUNDS_MAX {
             let now_wall_ms = self.env.wall_ms();
-            let (creation_result, to_compact, cutoff_wall_ms) =
+            let (begin_result, to_compact, cutoff_wall_ms) =
                 self.with_index(|index, directory| {
                     let request = index.space_request(&**directory, owner, required_usage)?;
                     let cutoff_wall_ms = index.protected_since_wall_ms(now_wall_ms);
@@ -113,19 +114,16 @@ impl BundleStore {
                     // Create the bundle under the same lock, so that no other upload takes the
                     // space.
                     let table = pending_table.take_if(|_| eviction_plan.to_compact.is_empty());
-                    let creation_result =
+                    let begin_result =
                         table.map(|table| index.begin_bundle(&**directory, table, now_wall_ms));
-                    Ok::<_, BundleError>((
-                        creation_result,
-                        eviction_plan.to_compact,
-                        cutoff_wall_ms,
-                    ))
+                    Ok::<_, BundleError>((begin_result, eviction_plan.to_compact, cutoff_wall_ms))
                 })??;
-            if let Some(creation_result) = creation_result {
-                return creation_result;
+            if let Some(begin_result) = begin_result {
+                return begin_result;
             }
             self.compact(&to_compact, cutoff_wall_ms)?;
         }
+        // This error cannot occur: the loop returns once it has taken the table.
         let table = pending_table.ok_or(BundleError::LengthMismatch)?;
         let now_wall_ms = self.env.wall_ms();
         self.with_index(|index, directory| {
@@ -170,7 +168,8 @@ impl BundleStore {
         cutoff_wall_ms: u64,
     ) -> Result<(), BundleError> {
         let live_contents = sources.iter().flat_map(|source| &source.live_contents);
-        let handled_hashes: BTreeSet<Hash> = live_contents.map(|(hash, _)| *hash).collect();
+        let copied_or_damaged_hashes: BTreeSet<Hash> =
+            live_contents.map(|(hash, _)| *hash).collect();
         let mut damaged_count = 0;
         for source in &mut sources {
             damaged_count += drop_damaged_contents(source)?;
@@ -201,7 +200,7 @@ impl BundleStore {
                 let is_replaced = index.bundles.get(&number).is_some_and(|bundle| {
                     index
                         .live_contents(bundle, cutoff_wall_ms)
-                        .all(|(hash, _)| handled_hashes.contains(&hash))
+                        .all(|(hash, _)| copied_or_damaged_hashes.contains(&hash))
                 });
                 if is_replaced {
                     index.remove_bundle(number);
@@ -214,7 +213,8 @@ impl BundleStore {
         Ok(())
     }
 
-    /// Handles a failed read: discards damaged data, and returns the error for the caller. Blocks.
+    /// Handles a failed read: discards damaged data, and returns the error for the caller. Performs
+    /// blocking I/O.
     pub(super) fn handle_read_fault(&self, bundle: &BundleFile, fault: ReadFault) -> io::Error {
         let cause = match fault {
             ReadFault::Damaged(cause) => cause,
@@ -259,9 +259,9 @@ impl BundleStore {
     fn mark_copy_damaged(&self, file: &BundleFile, cause: &str) -> io::Result<bool> {
         let number = file.number;
         let name = &file.name;
-        // The result is `None` if the copy was removed, and `Some(None)` if it is already marked.
-        // Otherwise it has the damage record to write.
-        let lookup = self.with_index(|index, directory| {
+        // The outer option is `None` if the copy was removed. The inner one has the damage record
+        // to write, and is `None` if the copy is already marked.
+        let record_if_stored = self.with_index(|index, directory| {
             let copy = index.bundles.get_mut(&number)?.copy.as_mut()?;
             if std::mem::replace(&mut copy.is_damaged, true) {
                 return Some(None);
@@ -273,7 +273,7 @@ impl BundleStore {
             let record = damage_record::encode(bundle, bundle.copy.as_ref()?);
             Some(Some((Arc::clone(directory), index.damage_record_name(number), record)))
         })?;
-        let Some(pending_record) = lookup else { return Ok(false) };
+        let Some(pending_record) = record_if_stored else { return Ok(false) };
         let Some((directory, record_name, record)) = pending_record else { return Ok(true) };
         // The damage is recorded twice, and either write suffices: the mark inside the bundle needs
         // no free space, and the separate record file needs no readable bundle.
@@ -295,7 +295,7 @@ impl BundleStore {
     }
 }
 
-/// Prepares the rewrite of a bundle, and returns it with the bundle's owner. Returns `None` if the
+/// Returns a bundle's owner, and the bundle as the source of a rewrite. Returns `None` if the
 /// bundle was removed.
 fn prepare_rewrite(
     index: &Index,

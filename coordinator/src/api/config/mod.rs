@@ -1,5 +1,6 @@
-//! The cluster's configuration: queues, pools, workspaces, quotas, settings and experiments. The
-//! gRPC service for these is called `HolderService`.
+//! The cluster's configuration: queues, pools, workspaces, quotas, settings and experiments.
+//!
+//! The API keeps its released names: the gRPC service is `HolderService`, and a quota is a "limit".
 
 mod managed;
 mod pool_setup;
@@ -67,9 +68,9 @@ impl Api {
         let view = self.view(caller, request.page.as_ref()).await?;
         let after_id = page::after_number::<u32>(request.page.as_ref())?;
         let queues = view.state.queues.iter();
-        let queues_after_key =
+        let queues_after_id =
             queues.filter(|(id, _)| after_id.is_none_or(|after_id| id.0 > after_id));
-        let rows = queues_after_key
+        let rows = queues_after_id
             .map(|(id, queue)| (id, yard_convert::queue_to_proto(&view.state, id, queue)));
         let (queues, next_key) = collect_page(rows, request.page.as_ref());
         Ok(v1::ListQueuesResponse { queues, page: Some(view.page_info(next_key)) })
@@ -153,11 +154,11 @@ impl Api {
     ) -> Result<v1::ListPoolsResponse, Refusal> {
         let after_id = page::after_number::<u32>(request.page.as_ref())?;
         let pools = view.state.pools.iter();
-        let pools_after_key =
+        let pools_after_id =
             pools.filter(|(id, _)| after_id.is_none_or(|after_id| id.0 > after_id));
         let setup_counts = yard_convert::setup_counts(&view.state);
         let should_include_script = false;
-        let rows = pools_after_key.map(|(id, pool)| {
+        let rows = pools_after_id.map(|(id, pool)| {
             let setup = yard_convert::pool_setup_to_proto(
                 pool,
                 setup_counts_of(&setup_counts, id),
@@ -188,7 +189,7 @@ impl Api {
         request: &v1::GetPoolRequest,
     ) -> Result<v1::GetPoolResponse, Refusal> {
         let id = yard_convert::pool_id(&view.state, &request.pool)?;
-        // A setup script should contain no secret, but might. So only operators see its text.
+        // Only operators see the text of a setup script, in case it contains a secret.
         let should_include_script = view.has_cluster_role(Role::Operator);
         let managed_status = self.managed_pool_details(view, id).await;
         let setup_counts = yard_convert::setup_counts(&view.state);
@@ -278,9 +279,9 @@ impl Api {
         let after_id = page::after_number::<u32>(request.page.as_ref())?;
         let visible_workspaces =
             view.state.workspaces.iter().filter(|(id, _)| view.can_see_workspace(*id));
-        let workspaces_after_key =
+        let workspaces_after_id =
             visible_workspaces.filter(|(id, _)| after_id.is_none_or(|after_id| id.0 > after_id));
-        let rows = workspaces_after_key.map(|(id, workspace)| {
+        let rows = workspaces_after_id.map(|(id, workspace)| {
             (id, yard_convert::workspace_to_proto(&view.state, id, workspace))
         });
         let (workspaces, next_key) = collect_page(rows, request.page.as_ref());
@@ -327,12 +328,12 @@ impl Api {
         request: v1::ListLimitsRequest,
     ) -> Result<v1::ListLimitsResponse, Refusal> {
         let view = self.view(caller, request.page.as_ref()).await?;
-        // Quotas have no id, so the page key is a position in the sorted list of quota scopes, as
-        // of the page's log index.
+        // Quotas have no id, so the page key is a position in the sorted list of quota scopes. That
+        // list is taken from the state from which the page is read.
         let after_position = page::after_number::<usize>(request.page.as_ref())?;
         let first_position = after_position.map_or(0, |position| position.saturating_add(1));
-        let limits = view.state.quota_table.quotas().enumerate().skip(first_position);
-        let rows = limits.map(|(position, (scope, quota))| {
+        let quotas = view.state.quota_table.quotas().enumerate().skip(first_position);
+        let rows = quotas.map(|(position, (scope, quota))| {
             let scope = Some(yard_convert::quota_scope_to_proto(&view.state, *scope));
             (position, v1::Limit { scope, limit: Some(quota.to_proto()) })
         });

@@ -45,9 +45,9 @@ impl Api {
         let ran_on_node = |job, task, attempt, rank| {
             ranks_on_node(self, node, (JobId(job), task, AttemptNumber(attempt))).contains(&rank)
         };
-        // Stamp the records with the current cluster time, not with the time of the last applied
-        // command. That earlier time may precede an eviction of the job's metrics, whose tombstone
-        // would then also discard this batch.
+        // Stamp the records with the current cluster time. The time of the last applied command is
+        // older, and may precede an eviction of the job's metrics. The tombstone of that eviction
+        // would then discard this batch too.
         let cluster_ms = self.now(&state).cluster_ms;
         let mut records = Vec::new();
         let mut refused_positions = Vec::new();
@@ -89,7 +89,8 @@ impl Api {
         let tasks_max = page::rows_max(request.page.as_ref());
         let (mut response, next_task) =
             self.history.read(move |db| db.read_series(&request, first_task, tasks_max)).await?;
-        response.warnings.extend(self.history_warnings(None));
+        let extra_problems = None;
+        response.warnings.extend(self.history_warnings(extra_problems));
         let page = Some(view.page_info(next_task.map(|task| task.to_string())));
         Ok(v1::ReadMetricsResponse { job_finished: is_job_finished, page, ..response })
     }
@@ -105,20 +106,24 @@ impl Api {
         let page_key = page::after_number::<u128>(request.page.as_ref())?.unwrap_or(0);
         let first_task = TaskKey { job: (page_key >> 32) as u64, task: page_key as u32 };
         let tasks_max = page::rows_max(request.page.as_ref());
-        let scopes = view.history_scopes(ALL_WORKSPACES)?;
+        let visible_workspaces = view.history_scopes(ALL_WORKSPACES)?;
         let (mut visible_jobs, jobs_not_in_state): (BTreeSet<u64>, _) =
             request.job_ids.into_iter().partition(|id| view.job(*id).is_ok());
-        let query = self.history.read(move |db| {
+        let read_future = self.history.read(move |db| {
             for id in jobs_not_in_state {
                 let job = JobId(id);
-                if db.job(job, &scopes)?.is_some() || db.absence_reason(job, &scopes)?.is_some() {
+                // A job whose record is absent for a known reason is visible too.
+                if db.job(job, &visible_workspaces)?.is_some()
+                    || db.absence_reason(job, &visible_workspaces)?.is_some()
+                {
                     visible_jobs.insert(id);
                 }
             }
             db.read_latest(&visible_jobs, first_task, tasks_max)
         });
-        let (mut response, next_task) = query.await?;
-        response.warnings.extend(self.history_warnings(None));
+        let (mut response, next_task) = read_future.await?;
+        let extra_problems = None;
+        response.warnings.extend(self.history_warnings(extra_problems));
         let next_key =
             next_task.map(|key| (u128::from(key.job) << 32 | u128::from(key.task)).to_string());
         Ok(v1::LatestMetricsResponse { page: Some(view.page_info(next_key)), ..response })

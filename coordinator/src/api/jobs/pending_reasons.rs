@@ -28,8 +28,8 @@ impl<'a> PendingReasons<'a> {
         PendingReasons { state, unsatisfiable_cache: BTreeMap::new(), now_ms, forecast: None }
     }
 
-    /// Sets the pending reason in a job's message. Reasons such as jobs ahead or an exceeded quota
-    /// need a scheduling round, so only `explain` reports them.
+    /// Sets the pending reason in a job's message. Other reasons, such as a job with higher
+    /// precedence or an exceeded quota, need a scheduling round, so only `explain` reports them.
     pub(crate) fn set_reason(&mut self, id: JobId, job: &Job, message: &mut v1::Job) {
         let is_queued =
             job.state == JobState::Queued && job.tasks.counts().in_state(TaskState::Queued) > 0;
@@ -38,7 +38,8 @@ impl<'a> PendingReasons<'a> {
             return;
         }
         let state = self.state;
-        if job.compiled.other_shapes.is_empty() && self.lookup_or_check_unsatisfiable(job) {
+        let has_single_task_shape = job.compiled.other_shapes.is_empty();
+        if has_single_task_shape && self.lookup_or_check_unsatisfiable(job) {
             message.set_reason(PendingReason::Unsatisfiable.into());
         } else if !state.managed_pools.is_empty()
             && state.pending_jobs.len() <= LIST_FORECAST_JOBS_MAX

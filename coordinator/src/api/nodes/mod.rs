@@ -21,9 +21,9 @@ use yard_proto::v1::node_service_server::NodeService;
 use yard_proto::{convert, v1};
 use yard_runtime::identity::TokenKind;
 
-/// The longest maintenance window for a node that is shutting down, if the feature level is too low
-/// for the `ShuttingDown` command. By the end of the window, the node has stopped its jobs itself,
-/// or is about to do so.
+/// If the feature level is too low for the `ShuttingDown` command, a node that shuts down gets a
+/// maintenance window of at most this length instead. By the end of the window, the node has
+/// stopped its jobs itself, or is about to do so.
 const SHUTDOWN_MAINTENANCE_DURATION_MS_MAX: u64 = 10_000;
 
 serve!(NodeService [SetupLogStream = v1::SetupLogResponse] {
@@ -51,7 +51,8 @@ fn resolve_actor_and_node(
         Ok(caller_node) if state.nodes.find(name) == Some(caller_node) => {
             Ok((Actor::Node(caller_node), caller_node))
         }
-        // An agent must not learn whether another node has this name.
+        // Return the same error for any other name, so that an agent cannot probe which nodes
+        // exist.
         Ok(_) => {
             let message = "an agent may query only its own node";
             Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message))
@@ -161,13 +162,17 @@ impl Api {
         request: v1::DrainRequest,
     ) -> Result<v1::Changed, Refusal> {
         let node = self.resolve_node_id(caller, &request.node).await?;
-        let v1::DrainRequest { in_ms, deadline_ms, reason, gpu, request_id, .. } = request;
+        let v1::DrainRequest {
+            in_ms: delay_ms,
+            deadline_ms: grace_ms,
+            reason,
+            gpu,
+            request_id,
+            ..
+        } = request;
         let command = if gpu.is_empty() {
-            NodeCommand::Drain {
-                node,
-                schedule: DrainSchedule { delay_ms: in_ms, grace_ms: deadline_ms, reason },
-            }
-        } else if in_ms > 0 || deadline_ms.is_some() {
+            NodeCommand::Drain { node, schedule: DrainSchedule { delay_ms, grace_ms, reason } }
+        } else if delay_ms > 0 || grace_ms.is_some() {
             return Err(Refusal::unsupported("in_ms and deadline_ms for a single GPU"));
         } else {
             NodeCommand::DrainGpu { node, gpu_uuid: gpu, reason }
@@ -228,9 +233,10 @@ impl Api {
     ) -> Result<v1::Changed, Refusal> {
         let state = self.fresh_state(LogIndex(0)).await?;
         let (actor, node) = resolve_actor_and_node(caller, &state, &request.node)?;
-        let ends_maintenance = request.back;
-        let command = match (ends_maintenance, request.for_ms) {
-            (false, duration_ms) if request.goes_down => {
+        let is_agent_back = request.back;
+        let is_shutting_down = request.goes_down;
+        let command = match (is_agent_back, request.for_ms) {
+            (false, duration_ms) if is_shutting_down => {
                 let command = NodeCommand::ShuttingDown { node, duration_ms };
                 if required_level(&Command::Node(command.clone())) <= state.feature_level {
                     command

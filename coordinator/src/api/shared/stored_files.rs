@@ -1,5 +1,6 @@
 //! Receives and reads the files that coordinators store. Agents upload copies of outputs, which are
-//! read when the node no longer has them. The uploaded code of a job is read in the same way.
+//! read when the node no longer has them. The uploaded code of a job is read in the same way. Each
+//! is stored as a directory tree, whose file list is also called its *manifest*.
 //!
 //! **Invariant.** An agent can only upload outputs of attempts that ran on its own node, so an
 //! earlier attempt cannot overwrite the files of a later one.
@@ -36,14 +37,14 @@ use yard_runtime::digest::Hash;
 
 /// A path in a directory tree that coordinators store: an output, evacuated logs or a code bundle.
 pub(crate) struct StoredPath {
-    /// Identifies the tree. Despite the name of its type, it can also request logs or code.
+    /// The request that reads the tree. This message type serves outputs, logs and code alike.
     request: ReadOutputRequest,
     /// Relative to the root of the tree.
     path: String,
     /// The error message if no coordinator has the tree.
     missing_message: String,
-    /// Whether the node that wrote the tree was removed from the cluster. In that case, listing the
-    /// root without any copy is an error, and does not return an empty list.
+    /// Whether the node that wrote the tree was removed from the cluster. If so, and there is no
+    /// copy, listing the root returns an error instead of an empty list.
     is_node_removed: bool,
 }
 
@@ -138,10 +139,12 @@ impl Api {
         }
         let owner = self.validate_label_and_get_owner(&label)?;
         let (_, state) = self.raft.state();
+        // The file list of an output copy has the same size limit as that of a code bundle.
         let (manifest_bytes, initial_data) =
             read_file_list(&mut messages, CODE_LIST_BYTES_MAX).await?;
         let contents = self.parse_manifest(manifest_bytes.clone()).await?.contents();
-        // The upload may evict copies, but only of outputs that their nodes still serve.
+        // To make space, the upload may evict copies of outputs that are still available on their
+        // nodes.
         self.output_copies.set_serving_nodes(crate::replication::serving_nodes(&state)).await?;
         let mut upload =
             self.output_copies.begin_upload(owner, manifest_bytes, contents, Some(label)).await?;
@@ -265,7 +268,7 @@ impl Api {
         {
             return stored_path.missing_error();
         }
-        // As in an agent's response, there is no Trainyard error code. That is how clients
+        // Omit the stable error code, as an agent does in this case. That is how clients
         // distinguish an empty output from a lost one.
         Refusal::without_error_code(
             Code::NotFound,
@@ -408,6 +411,7 @@ impl StoredTreeReader {
     /// Reads the list of the tree's files. Returns `None` if there is no copy.
     pub(super) async fn file_list(&mut self) -> Option<Arc<FileList>> {
         let first_chunk = self.read(0).await.data;
+        // Any tree may be an evacuated copy, whose file list has the highest size limit.
         let Range { start, end } =
             manifest_byte_range(&first_chunk, EVACUATED_LIST_BYTES_MAX).ok()??;
         if let Some(list) = self.api.output_copies.file_list_cache.get(&self.tree_hash) {

@@ -16,8 +16,9 @@ use yard_core::state::State;
 use yard_proto::{convert, v1};
 use yard_runtime::identity::{Token, TokenKind};
 
-/// Unix accounts that an OIDC claim cannot select: those of Trainyard's daemons and of the system,
-/// and the administrator accounts of cloud images. An admin can still assign them, except for root.
+/// Unix accounts that an OIDC claim cannot select: those of the `yard` daemons and of the system,
+/// and the administrator accounts of cloud images. A cluster admin can still assign any of them
+/// except `root` to a user.
 const RESERVED_ACCOUNTS: &str = "root yard yard-portal yard-provider adm backup bin daemon \
     nobody operator sshd sync sys syslog www-data admin azureuser centos cloud-user debian \
     ec2-user rocky ubuntu";
@@ -96,8 +97,9 @@ impl Api {
             return Ok(v1::LinkSsoResponse { sso_subject, ..response });
         }
         let user = &state.principals[id];
-        // An older coordinator would let any account with the same name sign in as a user that has
-        // no subject yet.
+        // Below `SUBJECT_LINKS_LEVEL`, set the role source only for a user with a subject.
+        // Otherwise an older coordinator would let any account with the same name sign in as that
+        // user.
         let may_set_role_source =
             state.feature_level >= SUBJECT_LINKS_LEVEL || user.sso_subject().is_some();
         let has_role_source = user.sso.is_some();
@@ -108,17 +110,17 @@ impl Api {
         if let Some(subject) = user.sso_subject().filter(|_| !state.has_other_issuer(user)) {
             return Ok(v1::LinkSsoResponse { sso_subject: subject.into(), ..response });
         }
-        let purpose = (TokenKind::Sso, TokenScope::SsoLink { user: id, role_source });
+        let kind_and_scope = (TokenKind::Sso, TokenScope::SsoLink { user: id, role_source });
         let token_lifetime_ms = request.life_ms;
         let token =
-            self.mint_token(caller, &request.request_id, purpose, token_lifetime_ms).await?;
+            self.mint_token(caller, &request.request_id, kind_and_scope, token_lifetime_ms).await?;
         let expires_wall_ms = token.expires_wall_ms;
         Ok(v1::LinkSsoResponse { token: Some(token.text), expires_wall_ms, ..response })
     }
 }
 
-/// The request id for the other command of a call that commits two. It is derived from the call's
-/// own id, so that a retry uses the same one.
+/// A second request id, for a call that commits two commands. It is derived from the call's own id,
+/// so that a retry uses the same one.
 fn derived_request_id(request_id: &[u8]) -> Result<Bytes, Refusal> {
     let call_id = convert::request_id(request_id)?;
     Ok(convert::request_id_bytes(RequestId::from_u128(!call_id.to_u128())))
@@ -154,8 +156,8 @@ fn issuer_and_subject(state: &State, request: &v1::LinkSsoRequest) -> Result<Str
     Ok(format!("{issuer} {subject}"))
 }
 
-/// Builds the sign-in command without the grants and the Unix account that cannot be applied. Also
-/// returns warnings about those.
+/// Builds the sign-in command. Omits grants for unknown workspaces, and a Unix account that is
+/// reserved or taken, and returns warnings about these omissions.
 fn sanitize_sign_in(
     state: &State,
     request: &v1::SignInRequest,
@@ -177,7 +179,7 @@ fn sanitize_sign_in(
         grants: yard_convert::grants_from_proto(state, &valid_grants)?,
         link_token: request.link_token.as_ref().map(parse_link_token).transpose()?,
     };
-    // From `SUBJECT_LINKS_LEVEL` on, apply checks the name itself.
+    // From `SUBJECT_LINKS_LEVEL` on, `State::apply` performs this check.
     if state.feature_level < SUBJECT_LINKS_LEVEL {
         let name_check = state.check_sign_in_name(&sign_in);
         name_check.map_err(|rejection| Refusal::from_rejection(&rejection, state))?;
@@ -199,9 +201,10 @@ fn sanitize_sign_in(
             let name = &user.name;
             warnings.push(format!("{problem}; an admin runs `yard user set {name} --unix LOGIN`"));
         }
-        // No warning is needed: an existing Unix account is not replaced anyway, a user that is
-        // only now being linked is warned at the next sign-in, and apply rejects a name that is
-        // taken.
+        // The remaining cases need no warning:
+        // - a user's existing Unix account is not replaced anyway;
+        // - a user that is only now being linked is warned at the next sign-in;
+        // - `State::apply` rejects a name that is taken.
         Some(_) | None => {}
     }
     Ok((sign_in, warnings))

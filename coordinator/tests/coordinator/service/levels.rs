@@ -1,5 +1,5 @@
-//! The feature level: which coordinators block a raise of the level, which coordinators may join
-//! afterwards, and which errors users get.
+//! The feature level: which coordinators prevent raising it, which coordinators may join once it is
+//! raised, and which errors users get.
 
 use crate::service::agent::{FakeAgent, default_inventory};
 use crate::service::cluster::{TEST_TIMEOUT, TestCluster, request_id};
@@ -25,6 +25,11 @@ fn next_version_build() -> Build {
     Build { version: "9.0.0", feature_level_max: FeatureLevel(NEXT_LEVEL), ..Build::CURRENT }
 }
 
+/// The stable error code in a status, such as `Y3007`.
+fn error_code(status: &tonic::Status) -> String {
+    Refused::read(status).reason
+}
+
 fn raise_request(level: u32) -> v1::RaiseFeatureLevelRequest {
     v1::RaiseFeatureLevelRequest { request_id: request_id(), level }
 }
@@ -35,7 +40,7 @@ async fn raise_to_an_unsupported_level_names_the_blocking_coordinator() {
     let mut admin = cluster.admin();
     let error = admin.cluster.raise_feature_level(raise_request(NEXT_LEVEL)).await.unwrap_err();
     assert_eq!(error.code(), Code::FailedPrecondition);
-    assert_eq!(Refused::read(&error).reason, VERSION_TOO_OLD);
+    assert_eq!(error_code(&error), VERSION_TOO_OLD);
     let version = Build::CURRENT.version;
     let expected_text =
         format!("coordinator 1 (version {version}) supports levels up to {CURRENT_LEVEL}");
@@ -73,7 +78,7 @@ async fn raised_level_rejects_older_coordinators_at_join_and_at_restart() {
     let key = KeyRequest::new().unwrap();
     let join_error =
         send_join_request(&cluster, &token, &key, "127.0.0.1:1", CURRENT_LEVEL).await.unwrap_err();
-    assert_eq!(Refused::read(&join_error).reason, VERSION_TOO_OLD);
+    assert_eq!(error_code(&join_error), VERSION_TOO_OLD);
     assert!(join_error.message().contains("install version 9.0.0 or a later one"), "{join_error}");
     let join_response =
         send_join_request(&cluster, &token, &key, "127.0.0.1:1", NEXT_LEVEL).await.unwrap();
@@ -83,6 +88,7 @@ async fn raised_level_rejects_older_coordinators_at_join_and_at_restart() {
         admin.cluster.raise_feature_level(raise_request(NEXT_LEVEL + 1)).await.unwrap_err();
     assert!(blocked_error.message().contains("coordinator 2 "), "{blocked_error}");
 
+    // After a downgrade, the coordinator exits at startup, and its data directory remains.
     let (temp_dir, service_task) = cluster.restart_without_waiting(Build::CURRENT).await;
     let error = timeout(TEST_TIMEOUT, service_task).await.unwrap().unwrap().unwrap_err();
     assert!(error.is_version_too_old() && !error.is_bad_data_dir(), "{error:?}");
@@ -100,6 +106,7 @@ async fn agent_capabilities_are_stored_only_once_the_feature_level_allows_it() {
     let required_feature_level = required_level(&Command::Node(update)).0;
     let earlier_build =
         Build { feature_level_max: FeatureLevel(required_feature_level - 1), ..Build::CURRENT };
+    // The restart upgrades to the current version, but the cluster keeps its earlier level.
     let cluster = TestCluster::start_with_build(earlier_build).await.restart().await;
     let mut agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
     agent.inventory.capabilities = capabilities.clone();
@@ -130,6 +137,7 @@ async fn agent_capabilities_are_stored_only_once_the_feature_level_allows_it() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn errors_name_the_feature_level_that_a_request_needs() {
     let level_zero_build = Build { feature_level_max: FeatureLevel(0), ..Build::CURRENT };
+    // The restart upgrades to the current version, but the cluster stays at level 0.
     let cluster = TestCluster::start_with_build(level_zero_build).await.restart().await;
     let mut admin = cluster.admin();
     let error = admin.submit("name: train_v2\ncommand: a").await.unwrap_err();

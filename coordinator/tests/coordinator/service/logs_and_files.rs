@@ -53,9 +53,9 @@ pub(crate) async fn open_data_stream(
     let (frame_tx, frame_rx) = mpsc::channel(16);
     frame_tx.send(data_message(DataFrame::Ticket(ticket))).await.unwrap();
     let response = agent.client(cluster).data(ReceiverStream::new(frame_rx)).await?;
-    let mut requests = response.into_inner();
-    let request = requests.message().await?.unwrap();
-    Ok((frame_tx, request.what.unwrap(), requests))
+    let mut inbound_stream = response.into_inner();
+    let request = inbound_stream.message().await?.unwrap();
+    Ok((frame_tx, request.what.unwrap(), inbound_stream))
 }
 
 /// A chunk of a rank's stdout or stderr.
@@ -76,12 +76,12 @@ async fn logs_are_read_through_a_single_use_ticket() {
         positions: vec![v1::LogPosition { rank: 1, stream: STDOUT, offset: 5 }],
         ..Default::default()
     };
-    let mut log_reader = admin.clone();
-    let logs_call = tokio::spawn(async move { log_reader.jobs.logs(request).await });
+    let mut admin_clone = admin.clone();
+    let logs_call = tokio::spawn(async move { admin_clone.jobs.logs(request).await });
     let call = wait_for_data_call(&mut stream).await;
     assert_eq!(call.address, cluster.address());
     assert!(call.user_id.is_some(), "the call names the reading user");
-    let (frame_tx, data_request, _requests) =
+    let (frame_tx, data_request, _inbound_stream) =
         open_data_stream(&cluster, &agent, call.ticket.clone()).await.unwrap();
     let reuse_error = open_data_stream(&cluster, &agent, call.ticket).await.err().unwrap();
     assert_eq!(reuse_error.code(), Code::PermissionDenied, "{reuse_error}");
@@ -116,7 +116,7 @@ async fn logs_are_read_through_a_single_use_ticket() {
     let request = v1::LogsRequest { job_id: submitted_job.job_id, ..Default::default() };
     let logs_call = tokio::spawn(async move { admin.jobs.logs(request).await });
     let call = wait_for_data_call(&mut stream).await;
-    let (_frame_tx, data_request, _requests) =
+    let (_frame_tx, data_request, _inbound_stream) =
         open_data_stream(&cluster, &agent, call.ticket).await.unwrap();
     let member_data::What::Log(log_request) = data_request else { panic!("{data_request:?}") };
     let assignment = log_request.assignment.unwrap();
@@ -136,11 +136,11 @@ async fn file_is_streamed_in_parts_and_agent_errors_keep_their_kind() {
     let location =
         v1::FilePlace { job_id: job.job_id, path: "model/weights".into(), ..Default::default() };
     let request = v1::ReadFileRequest { place: Some(location), offset: 2, len: 0, follow: false };
-    let mut reader = admin.clone();
+    let mut admin_clone = admin.clone();
     let read_request = request.clone();
-    let read_call = tokio::spawn(async move { reader.jobs.read_file(read_request).await });
+    let read_call = tokio::spawn(async move { admin_clone.jobs.read_file(read_request).await });
     let call = wait_for_data_call(&mut stream).await;
-    let (frame_tx, data_request, _requests) =
+    let (frame_tx, data_request, _inbound_stream) =
         open_data_stream(&cluster, &agent, call.ticket).await.unwrap();
     let member_data::What::File(file_request) = data_request else { panic!("{data_request:?}") };
     assert_eq!((file_request.path.as_str(), file_request.offset), ("model/weights", 2));
@@ -156,11 +156,11 @@ async fn file_is_streamed_in_parts_and_agent_errors_keep_their_kind() {
         (DataErrorKind::NotAllowed, "the path is outside the root", Code::PermissionDenied),
         (DataErrorKind::Busy, "too many concurrent reads", Code::Unavailable),
     ] {
-        let mut reader = admin.clone();
+        let mut admin_clone = admin.clone();
         let read_request = request.clone();
-        let read_call = tokio::spawn(async move { reader.jobs.read_file(read_request).await });
+        let read_call = tokio::spawn(async move { admin_clone.jobs.read_file(read_request).await });
         let call = wait_for_data_call(&mut stream).await;
-        let (frame_tx, _request, _requests) =
+        let (frame_tx, _request, _inbound_stream) =
             open_data_stream(&cluster, &agent, call.ticket).await.unwrap();
         frame_tx.send(error_message(kind, message)).await.unwrap();
         let mut parts = read_call.await.unwrap().unwrap().into_inner();
@@ -207,7 +207,7 @@ async fn data_call_is_repeated_after_the_agent_reconnects() {
     stream.close().await;
     let mut stream = agent.connect(&cluster).await;
     let call = wait_for_data_call(&mut stream).await;
-    let (_frame_tx, _request, _requests) =
+    let (_frame_tx, _request, _inbound_stream) =
         open_data_stream(&cluster, &agent, call.ticket).await.unwrap();
     logs_call.await.unwrap().unwrap();
     cluster.stop().await;
@@ -249,13 +249,13 @@ async fn coordinator_restarted_from_a_snapshot_knows_the_running_attempts() {
     assert!(matches!(first_item, Some(v1::watch_response::What::Compacted(_))), "{first_item:?}");
     let get_request = v1::GetJobRequest { job_id: job.job_id };
     let applied_index = admin.jobs.get(get_request).await.unwrap().into_inner().applied_index;
-    // Watch from after the snapshot: `wait_for_job_state` starts at this response's
-    // `applied_index`.
-    let watch_start = v1::SubmitResponse { applied_index: applied_index + 1, ..job.clone() };
+    // `wait_for_job_state` watches from the `applied_index` of a submit response, so raise that
+    // index to one after the snapshot.
+    let job_after_snapshot = v1::SubmitResponse { applied_index: applied_index + 1, ..job.clone() };
     let reports = agent.next_run_reports(&desired.assignments[0], ExitCause::Exited(3));
     stream.send_reports(&reports).await;
     stream.wait_for_ack(agent.last_report_sequence).await;
-    admin.wait_for_job_state(&watch_start, JobState::Failed).await;
+    admin.wait_for_job_state(&job_after_snapshot, JobState::Failed).await;
     let request = v1::ExplainRequest { job_id: job.job_id, task_index: None };
     let explain_response = admin.jobs.explain(request).await.unwrap().into_inner();
     let failure = explain_response.explanation.unwrap().failure.unwrap();
@@ -265,7 +265,7 @@ async fn coordinator_restarted_from_a_snapshot_knows_the_running_attempts() {
     // The `explain` call above sent a data call for the log's tail, which has timed out. Skip it.
     wait_for_data_call(&mut stream).await;
     let call = wait_for_data_call(&mut stream).await;
-    let (_frame_tx, data_request, _requests) =
+    let (_frame_tx, data_request, _inbound_stream) =
         open_data_stream(&cluster, &agent, call.ticket).await.unwrap();
     let member_data::What::Log(log_request) = data_request else { panic!("{data_request:?}") };
     assert_eq!(
@@ -302,10 +302,10 @@ async fn disconnected_node_does_not_block_the_logs_of_other_nodes() {
     second_stream.close().await;
     let request = v1::LogsRequest { job_id: job.job_id, ..Default::default() };
     let logs_request = request.clone();
-    let mut reader = admin.clone();
-    let logs_call = tokio::spawn(async move { reader.jobs.logs(logs_request).await });
+    let mut admin_clone = admin.clone();
+    let logs_call = tokio::spawn(async move { admin_clone.jobs.logs(logs_request).await });
     let call = wait_for_data_call(&mut stream).await;
-    let (frame_tx, _request, _requests) =
+    let (frame_tx, _request, _inbound_stream) =
         open_data_stream(&cluster, &first_agent, call.ticket).await.unwrap();
     let log = log_data(0, STDOUT, 0, "hi\n");
     frame_tx.send(data_message(DataFrame::Log(log))).await.unwrap();
@@ -357,7 +357,7 @@ async fn following_logs_resumes_after_a_data_stream_breaks() {
     let (_first_frame_tx, ..) =
         open_data_stream(&cluster, &first_agent, call.ticket).await.unwrap();
     let call = wait_for_data_call(&mut second_stream).await;
-    let (frame_tx, _request, _requests) =
+    let (frame_tx, _request, _inbound_stream) =
         open_data_stream(&cluster, &second_agent, call.ticket).await.unwrap();
     let log_frame = |offset, text: &'static str| {
         data_message(DataFrame::Log(log_data(0, STDOUT, offset, text)))
@@ -387,11 +387,11 @@ async fn following_logs_resumes_after_a_data_stream_breaks() {
     // If the agent replies that it is busy, the coordinator retries, without closing the reader's
     // stream or sending another gap marker.
     let call = wait_for_data_call(&mut second_stream).await;
-    let (frame_tx, _request, _requests) =
+    let (frame_tx, _request, _inbound_stream) =
         open_data_stream(&cluster, &second_agent, call.ticket).await.unwrap();
     frame_tx.send(error_message(DataErrorKind::Busy, "too many streams")).await.unwrap();
     let call = wait_for_data_call(&mut second_stream).await;
-    let (frame_tx, data_request, _requests) =
+    let (frame_tx, data_request, _inbound_stream) =
         open_data_stream(&cluster, &second_agent, call.ticket).await.unwrap();
     let member_data::What::Log(log_request) = data_request else { panic!("{data_request:?}") };
     let offsets: Vec<u64> = log_request.sources.iter().map(|source| source.offset).collect();
@@ -418,21 +418,21 @@ async fn log_replicas_are_accepted_only_for_the_nodes_own_ranks() {
     let job_id = job.job_id;
     let mut refused_indexes = Vec::new();
     for agent in [&first_agent, &second_agent] {
-        let copies = vec![
+        let chunks = vec![
             replica_chunk(job_id, 0, "zero\n"),
             replica_chunk(job_id, 1, "one\n"),
             replica_chunk(job_id + 1, 0, "nobody's\n"),
         ];
-        let request = internal::CopyLogsRequest { copies };
+        let request = internal::CopyLogsRequest { copies: chunks };
         let response = agent.client(&cluster).copy_logs(request).await.unwrap();
         refused_indexes.push(response.into_inner().refused);
     }
-    // For each node, the copies of the other node's rank and of the unknown job were refused.
+    // For each node, the chunks of the other node's rank and of the unknown job were refused.
     refused_indexes.sort();
     assert_eq!(refused_indexes, [[0, 2], [1, 2]]);
-    let too_many_copies =
+    let too_many_chunks =
         vec![replica_chunk(job_id, 0, ""); yard_common::limits::LOG_REPLICA_CHUNKS_MAX + 1];
-    let request = internal::CopyLogsRequest { copies: too_many_copies };
+    let request = internal::CopyLogsRequest { copies: too_many_chunks };
     let status = first_agent.client(&cluster).copy_logs(request).await.unwrap_err();
     assert_eq!(status.code(), Code::InvalidArgument, "{status}");
     cluster.stop().await;
@@ -452,7 +452,7 @@ async fn failure_report_includes_the_stderr_tail_of_the_failed_rank() {
     let request = v1::ExplainRequest { job_id: job.job_id, task_index: None };
     let explain_call = tokio::spawn(async move { admin.jobs.explain(request).await });
     let call = wait_for_data_call(&mut stream).await;
-    let (frame_tx, data_request, _requests) =
+    let (frame_tx, data_request, _inbound_stream) =
         open_data_stream(&cluster, &agent, call.ticket).await.unwrap();
     let member_data::What::Log(log_request) = data_request else { panic!("{data_request:?}") };
     let source = &log_request.sources[0];

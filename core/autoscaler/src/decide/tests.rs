@@ -3,7 +3,7 @@
 
 use super::*;
 use crate::support::machines::{configure_pool_command, default_provisioning_settings};
-use crate::support::{TestCluster, checkpoint_report, gang_of};
+use crate::support::{NODE_CPU_COUNT, TestCluster, checkpoint_report, gang_of};
 use yard_common::id::{AllocationId, JobId, TaskRange};
 use yard_core::command::{
     Actor, ClusterCommand, Command, ConfigCommand, DrainSchedule, NodeCommand,
@@ -75,7 +75,9 @@ impl TestPool {
     fn place_checkpointing_job(&mut self, nodes: &[NodeId]) -> AllocationId {
         let checkpoint =
             Some(CheckpointPolicy { wait_ms: MINUTE_MS, total_wait_ms_max: MINUTE_MS });
-        let job = self.cluster.submit(CompiledJob { checkpoint, ..gang_of(nodes.len() as u32, 4) });
+        let job = self
+            .cluster
+            .submit(CompiledJob { checkpoint, ..gang_of(nodes.len() as u32, NODE_CPU_COUNT) });
         self.cluster.place(job, TaskRange::one(0), nodes)
     }
 
@@ -94,8 +96,8 @@ impl TestPool {
 
     /// Advances the clock, as the leader would, until the autoscaler has commands, and applies
     /// them. Returns the elapsed minutes and the commands: `10: Drain 1 Idle` means that after 10
-    /// minutes, machine 1 was drained because it was idle. `Keep` stands for a cancelled drain.
-    /// Returns `never` if there is no command within ten hours.
+    /// minutes, machine 1 was drained because it was idle. Returns `never` if there is no command
+    /// within ten hours.
     fn apply_next_commands(&mut self) -> String {
         let started_at_ms = self.cluster.now_ms;
         let commands = loop {
@@ -117,7 +119,7 @@ impl TestPool {
                 format!("Delete {machine} {reason:?}")
             }
             ProvisionCommand::Reboot(machine, reason) => format!("Reboot {machine} {reason:?}"),
-            ProvisionCommand::CancelDrain(machine) => format!("Keep {machine}"),
+            ProvisionCommand::CancelDrain(machine) => format!("CancelDrain {machine}"),
             other => panic!("{other:?}"),
         };
         let text = commands.iter().map(format_command).collect::<Vec<_>>().join(", ");
@@ -154,10 +156,11 @@ fn a_machine_is_kept_until_its_results_are_saved() {
     assert_eq!(pool.apply_next_commands(), "10: Drain 1 Idle");
     let unsaved_data = UnsavedData { bytes: 1, jobs: Vec::new(), reason: "no space".into() };
     pool.cluster.report_evacuation(id, Some(unsaved_data));
-    assert_eq!(pool.apply_next_commands(), "0: Keep 1, Drain 2 Idle");
+    assert_eq!(pool.apply_next_commands(), "0: CancelDrain 1, Drain 2 Idle");
     pool.set_fixed_size(0);
     assert_eq!(pool.apply_next_commands(), "10: Drain 1 Resized");
-    pool.cluster.report_evacuation(id, None);
+    let no_unsaved_data = None;
+    pool.cluster.report_evacuation(id, no_unsaved_data);
     assert_eq!(pool.apply_next_commands(), "0: Delete 1 Resized");
 }
 
@@ -172,7 +175,7 @@ fn a_machine_is_deleted_after_a_last_evacuation_at_the_unsaved_data_timeout() {
     let (id, _) = pool.add_ready_machines(1)[0];
     let unsaved_data = UnsavedData { bytes: 1, jobs: Vec::new(), reason: "no space".into() };
     for (minutes_until_drain, outcome) in
-        [(10, "Keep 1"), (10, "Keep 1"), (5, "Delete 1 KeptTooLong")]
+        [(10, "CancelDrain 1"), (10, "CancelDrain 1"), (5, "Delete 1 KeptTooLong")]
     {
         assert_eq!(pool.apply_next_commands(), format!("{minutes_until_drain}: Drain 1 Idle"));
         pool.cluster.report_evacuation(id, Some(unsaved_data.clone()));
@@ -253,7 +256,7 @@ fn a_resize_removes_the_machines_that_lose_the_least_work_and_counts_whole_gangs
 #[test]
 fn the_healthy_machines_of_a_gang_wait_four_boot_timeouts_for_a_replacement() {
     let mut pool = TestPool::new(0, 8);
-    let job = pool.cluster.submit(gang_of(3, 4));
+    let job = pool.cluster.submit(gang_of(3, NODE_CPU_COUNT));
     let ids = pool.order_for_gang(job, 3);
     pool.cluster.boot_machine(ids[0], GPUS_PER_MACHINE);
     pool.cluster.boot_machine(ids[1], GPUS_PER_MACHINE);
@@ -296,8 +299,8 @@ fn boot_timeout_needs_a_provider_and_a_half_open_breaker_orders_one_machine() {
 #[test]
 fn machine_repairs_are_slower_while_many_nodes_are_unreachable() {
     let mut pool = TestPool::new(8, 8);
-    // With a shorter idle timeout, the hours without a job would count as waste, and open the
-    // circuit breaker.
+    // Lengthen the idle timeout. Otherwise this test's hours without a job would count as wasted
+    // machine time, and open the pool's circuit breaker.
     pool.settings.idle_timeout_ms = 600 * MINUTE_MS;
     pool.set_fixed_size(8);
     let machines = pool.add_ready_machines(8);

@@ -16,6 +16,9 @@ use yard_core::limits::{
 };
 use yard_scheduler::{Cache, SchedulerInputs, WorkBudget, explain, lint, plan};
 
+const ONE_CPU: u64 = 1;
+/// The last feature level before `REQUIRED_PATHS`.
+const LEVEL_BEFORE_REQUIRED_PATHS: FeatureLevel = feature::NODE_FAULTS;
 const MISSING_WORKDIR_CAUSE: ExitCause = ExitCause::PrepareFailed(PrepareStep::Workdir);
 /// The error number 2 is `ENOENT`.
 const MISSING_PROGRAM_CAUSE: ExitCause = ExitCause::StartFailed(2);
@@ -88,7 +91,7 @@ fn explained_missing_paths(cluster: &TestCluster, job: JobId) -> String {
 fn a_path_missing_on_one_node_moves_the_job_without_using_a_retry() {
     let mut cluster = TestCluster::new();
     let [node_without_share, busy_node, other_busy_node] =
-        ["n1", "n2", "n3"].map(|name| cluster.join_node(name, 1, &[]));
+        ["n1", "n2", "n3"].map(|name| cluster.join_node(name, ONE_CPU, NO_GPUS));
     for node in [busy_node, other_busy_node] {
         let job = cluster.submit(single_task_job());
         cluster.place(job, TaskRange::one(0), &[node]);
@@ -120,6 +123,7 @@ fn a_path_missing_on_one_node_moves_the_job_without_using_a_retry() {
     assert_eq!(node, node_without_share);
     cluster.run_to_end(node_without_share, allocation, ExitCause::Exited(0));
     assert_eq!(task_state(&cluster, local_job), "Succeeded");
+    // The node is reported as lacking a path that is common on other nodes, but is not cordoned.
     assert_eq!(cluster.state.common_paths_missing_on(node_without_share).count(), 1);
     assert!(!cluster.state.nodes[node_without_share].is_cordoned);
 
@@ -136,7 +140,7 @@ fn a_path_missing_on_one_node_moves_the_job_without_using_a_retry() {
 fn a_path_missing_everywhere_fails_the_job_after_few_checks() {
     let mut cluster = TestCluster::new();
     let nodes: Vec<_> =
-        (0..9).map(|index| cluster.join_node(&format!("n{index}"), 1, &[])).collect();
+        (0..9).map(|index| cluster.join_node(&format!("n{index}"), ONE_CPU, NO_GPUS)).collect();
     let job = cluster.submit(job_in_directory("/share/tpyo"));
     let [(allocation, node)] = schedule(&mut cluster)[..] else { panic!("one attempt starts") };
     cluster.run_to_end(node, allocation, MISSING_WORKDIR_CAUSE);
@@ -164,8 +168,9 @@ fn a_path_missing_everywhere_fails_the_job_after_few_checks() {
 fn a_job_moves_to_a_node_that_has_its_inputs() {
     let mut cluster = TestCluster::new();
     let [node_without_input, node_with_input] =
-        ["n1", "n2"].map(|name| cluster.join_node(name, 1, &[]));
-    let inputs = Some(["/tmp/a", "", "/sets/b"].map(Into::into).into());
+        ["n1", "n2"].map(|name| cluster.join_node(name, ONE_CPU, NO_GPUS));
+    let optional_input = "";
+    let inputs = Some(["/tmp/a", optional_input, "/sets/b"].map(Into::into).into());
     let required_paths = Some(RequiredPaths { workdir: None, program: None, inputs });
     let job = cluster.submit(CompiledJob { required_paths, ..single_task_job() });
     let [(allocation, node)] = schedule(&mut cluster)[..] else { panic!("one attempt starts") };
@@ -192,7 +197,7 @@ fn fail_with_missing_directory(cluster: &mut TestCluster, node: NodeId, path: &s
 #[test]
 fn a_missing_path_record_expires_after_a_day() {
     let mut cluster = TestCluster::new();
-    let [node_a, node_b] = ["a", "b"].map(|name| cluster.join_node(name, 4, &[]));
+    let [node_a, node_b] = ["a", "b"].map(|name| cluster.join_node(name, NODE_CPU_COUNT, NO_GPUS));
     for path in ["/tmp/run1", "/tmp/run2"] {
         fail_with_missing_directory(&mut cluster, node_a, path);
         report_path_checks(&mut cluster, node_a, &["/tmp/run1", "/tmp/run2"]);
@@ -209,12 +214,12 @@ fn a_missing_path_record_expires_after_a_day() {
 fn node_that_never_reports_its_path_check_is_used_again_after_the_retention_period() {
     let mut cluster = TestCluster::new();
     let [unreporting_node, node_a, node_b] =
-        ["earlier", "a", "b"].map(|name| cluster.join_node(name, 4, &[]));
+        ["unreporting", "a", "b"].map(|name| cluster.join_node(name, NODE_CPU_COUNT, NO_GPUS));
     fail_with_missing_directory(&mut cluster, unreporting_node, "/share");
     let job = fail_with_missing_directory(&mut cluster, node_a, "/share");
     report_path_checks(&mut cluster, node_a, &["/share"]);
     report_path_checks(&mut cluster, node_b, &[]);
-    let lacking_nodes = |cluster: &TestCluster| -> Vec<NodeId> {
+    let nodes_lacking_path = |cluster: &TestCluster| -> Vec<NodeId> {
         cluster
             .state
             .nodes_lacking_paths(&cluster.state.jobs[job])
@@ -222,17 +227,18 @@ fn node_that_never_reports_its_path_check_is_used_again_after_the_retention_peri
             .map(|(id, _)| id)
             .collect()
     };
-    assert_eq!(lacking_nodes(&cluster), [unreporting_node, node_a]);
+    assert_eq!(nodes_lacking_path(&cluster), [unreporting_node, node_a]);
     cluster.advance_time(MISSING_PATH_RETENTION_MS);
-    assert_eq!(lacking_nodes(&cluster), [node_a]);
+    assert_eq!(nodes_lacking_path(&cluster), [node_a]);
 }
 
 #[test]
 fn a_gang_fails_quickly_if_only_one_node_has_its_directory() {
     let mut cluster = TestCluster::new();
-    let nodes = ["a", "b", "c"].map(|name| cluster.join_node(name, 4, &[]));
+    let nodes = ["a", "b", "c"].map(|name| cluster.join_node(name, NODE_CPU_COUNT, NO_GPUS));
     let required_paths = job_in_directory("/home/ann/run").required_paths;
-    let job = cluster.submit(CompiledJob { required_paths, ..gang_of(2, 4) });
+    let node_count = 2;
+    let job = cluster.submit(CompiledJob { required_paths, ..gang_of(node_count, NODE_CPU_COUNT) });
     while task_state(&cluster, job) != "Failed" {
         let [(allocation, _)] = schedule(&mut cluster)[..] else { panic!("one attempt starts") };
         let assignments = cluster.state.allocations[allocation].assignments.clone();
@@ -255,7 +261,7 @@ fn a_gang_fails_quickly_if_only_one_node_has_its_directory() {
 #[test]
 fn a_path_missing_on_the_only_node_fails_the_job() {
     let mut cluster = TestCluster::new();
-    let node = cluster.join_node("n1", 4, &[]);
+    let node = cluster.join_node("n1", NODE_CPU_COUNT, NO_GPUS);
     let job = cluster.submit(job_in_directory("/share/tpyo"));
     let allocation = cluster.place(job, TaskRange::one(0), &[node]);
     cluster.run_to_end(node, allocation, MISSING_WORKDIR_CAUSE);
@@ -265,7 +271,8 @@ fn a_path_missing_on_the_only_node_fails_the_job() {
 #[test]
 fn an_unanswered_path_check_times_out() {
     let mut cluster = TestCluster::new();
-    let [node_a, _unresponsive] = ["a", "b"].map(|name| cluster.join_node(name, 4, &[]));
+    let [node_a, _unresponsive] =
+        ["a", "b"].map(|name| cluster.join_node(name, NODE_CPU_COUNT, NO_GPUS));
     let job = cluster.submit(job_in_directory("/share/tpyo"));
     let allocation = cluster.place(job, TaskRange::one(0), &[node_a]);
     cluster.run_to_end(node_a, allocation, MISSING_PROGRAM_CAUSE);
@@ -279,7 +286,7 @@ fn an_unanswered_path_check_times_out() {
 #[test]
 fn a_path_missing_everywhere_uses_a_user_retry() {
     let mut cluster = TestCluster::new();
-    let nodes = ["a", "b", "c"].map(|name| cluster.join_node(name, 4, &[]));
+    let nodes = ["a", "b", "c"].map(|name| cluster.join_node(name, NODE_CPU_COUNT, NO_GPUS));
     let mut compiled = job_in_directory("/share/tpyo");
     compiled.retry.user = 1;
     let job = cluster.submit(compiled);
@@ -296,7 +303,7 @@ fn a_path_missing_everywhere_uses_a_user_retry() {
 #[test]
 fn an_existing_program_that_never_starts_fails_the_job() {
     let mut cluster = TestCluster::new();
-    let nodes = ["a", "b", "c"].map(|name| cluster.join_node(name, 4, &[]));
+    let nodes = ["a", "b", "c"].map(|name| cluster.join_node(name, NODE_CPU_COUNT, NO_GPUS));
     let job = cluster.submit(job_in_directory("/share"));
     let mut attempt_count = 0;
     while task_state(&cluster, job) != "Failed" {
@@ -312,8 +319,8 @@ fn an_existing_program_that_never_starts_fails_the_job() {
 
 #[test]
 fn missing_path_fails_the_job_below_the_required_paths_feature_level() {
-    let mut cluster = TestCluster::at_level(feature::NODE_FAULTS);
-    let [node_a, _] = ["a", "b"].map(|name| cluster.join_node(name, 4, &[]));
+    let mut cluster = TestCluster::at_level(LEVEL_BEFORE_REQUIRED_PATHS);
+    let [node_a, _] = ["a", "b"].map(|name| cluster.join_node(name, NODE_CPU_COUNT, NO_GPUS));
     let submission = cluster.submission(job_in_directory("/share"));
     let command = Command::Job(yard_core::command::JobCommand::Submit(Box::new(submission)));
     let rejection = cluster.apply_refused(cluster.admin_actor(), command);
@@ -326,14 +333,14 @@ fn missing_path_fails_the_job_below_the_required_paths_feature_level() {
 
 #[test]
 fn finished_task_keeps_its_retry_counts_at_an_older_feature_level() {
-    let mut cluster = TestCluster::at_level(feature::NODE_FAULTS);
-    let node = cluster.join_node("a", 4, &[]);
+    let mut cluster = TestCluster::at_level(LEVEL_BEFORE_REQUIRED_PATHS);
+    let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
     let job = cluster.submit(single_task_job());
     let allocation = cluster.place(job, TaskRange::one(0), &[node]);
     cluster.run_to_end(node, allocation, ExitCause::NodeOutOfMemory);
     cluster.advance_time(60_000);
     let allocation = cluster.place(job, TaskRange::one(0), &[node]);
-    cluster.report_started(node, allocation, 1);
+    cluster.report_started(node, allocation, ONE_TASK);
     cluster.advance_time(RETRY_RESET_RUNTIME_MS + 1);
     cluster.report_exited(node, allocation, ExitCause::Exited(0));
     let status = cluster.state.jobs[job].tasks.get(0).copied().unwrap();
@@ -343,9 +350,10 @@ fn finished_task_keeps_its_retry_counts_at_an_older_feature_level() {
 #[test]
 fn a_node_accepts_jobs_once_it_has_the_required_paths_of_its_pool() {
     let mut cluster = TestCluster::new();
-    let [node_a, node_b] = ["a", "b"].map(|name| cluster.join_node(name, 1, &[]));
+    let [node_a, node_b] = ["a", "b"].map(|name| cluster.join_node(name, ONE_CPU, NO_GPUS));
     let pool = cluster.pool;
     let require_paths = |paths: &[&str]| {
+        // `required_mounts` is the setting for the paths that a pool requires.
         let required_mounts = Some(paths.iter().map(|path| (*path).to_string()).collect());
         Command::Config(ConfigCommand::SetPool(
             pool,

@@ -4,7 +4,10 @@ use crate::agent::{Action, AssignmentId, ObservedExit, ObservedShim, ShimEvent};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use yard_common::ExitCause;
 
-/// A fake shim, including its record on disk.
+const SIGKILL: i32 = 9;
+
+/// A fake shim. It also stands for the record that a real shim keeps on disk, so it remains after
+/// the shim has died.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct FakeShim {
     pub(super) is_dead: bool,
@@ -12,7 +15,8 @@ pub(super) struct FakeShim {
     /// Why the preparation failed, if it did.
     pub(super) failure: Option<ExitCause>,
     pub(super) has_received_start: bool,
-    /// The length of the chain without its recalled tasks.
+    /// The number of tasks that the chain may run: its length, minus the unstarted tasks that were
+    /// taken back.
     pub(super) effective_len: u32,
     /// The number of tasks of the chain that have started.
     pub(super) started_count: u32,
@@ -29,7 +33,7 @@ pub(super) enum ShimStep {
     Prepare,
     FailPrepare(ExitCause),
     StartNextTask,
-    /// The running task exits with this status.
+    /// The running task exits with this cause.
     ExitTask(ExitCause),
     Die,
     /// A requested kill completes, and the assignment is reaped.
@@ -53,8 +57,8 @@ pub(super) struct FakeNode {
     pub(super) destroyed_shims: BTreeSet<AssignmentId>,
     /// Assignments that have no shim, and whose requested kill has not completed yet.
     kills_without_shim: BTreeSet<AssignmentId>,
-    /// Until when a task may start: the lease's `strict` deadline, which the agent gives to real
-    /// shims through shared memory.
+    /// The time until which tasks may start: the lease's `strict` deadline, which the agent gives
+    /// to real shims through shared memory.
     pub(super) start_until_ms: u64,
 }
 
@@ -153,11 +157,11 @@ impl FakeNode {
                 // The event carries the number of tasks that have started.
                 self.events.push_back((id, ShimEvent::Started(position + 1)));
             }
-            ShimStep::ExitTask(status)
+            ShimStep::ExitTask(cause)
                 if !shim.is_dead && !shim.has_received_kill && shim.has_running_ranks =>
             {
                 let was_stopped = shim.has_received_stop;
-                self.record_exit(id, ObservedExit { status, was_stopped, rank: None });
+                self.record_exit(id, ObservedExit { status: cause, was_stopped, rank: None });
             }
             ShimStep::Die if !shim.is_dead => {
                 shim.is_dead = true;
@@ -169,8 +173,11 @@ impl FakeNode {
                     // The dead shim cannot record a wait status.
                     shim.has_running_ranks = false;
                 } else if shim.has_running_ranks {
-                    let status = ExitCause::Signaled(9);
-                    self.record_exit(id, ObservedExit { status, was_stopped: true, rank: None });
+                    let cause = ExitCause::Signaled(SIGKILL);
+                    self.record_exit(
+                        id,
+                        ObservedExit { status: cause, was_stopped: true, rank: None },
+                    );
                 }
                 self.shims.entry(id).or_default().is_dead = true;
                 self.events.push_back((id, ShimEvent::Reaped));

@@ -10,6 +10,8 @@ const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
 /// The cost of one machine of the test's shape for one minute, in millionths of the currency.
 const MICROS_PER_MINUTE: u64 = 60_000;
+/// The earliest day in the cost table, so that the rows since this day are all rows.
+const EARLIEST_DAY: u32 = UNDATED_DAY;
 
 /// The minutes of machine time in each row of the cost table, formatted as `pool/workspace
 /// total=busy+idle+boot`. The workspace is empty for time that is charged to the pool.
@@ -21,17 +23,21 @@ fn cost_rows(cloud: &CloudFixture) -> Vec<String> {
             .map(|duration_ms| duration_ms / MINUTE_MS);
         format!("{}/{} {total}={busy}+{idle}+{boot}", key.pool, key.workspace)
     };
-    state.costs_at(state.clock).rows_since(UNDATED_DAY).map(render_row).collect()
+    state.costs_at(state.clock).rows_since(EARLIEST_DAY).map(render_row).collect()
 }
 
 fn total_cost_micros(cloud: &CloudFixture) -> u64 {
     let state = &cloud.cluster.state;
-    state.costs_at(state.clock).rows_since(UNDATED_DAY).map(|(_, cost)| cost.time.cost_micros).sum()
+    state
+        .costs_at(state.clock)
+        .rows_since(EARLIEST_DAY)
+        .map(|(_, cost)| cost.time.cost_micros)
+        .sum()
 }
 
-/// A value of `set_budget`'s argument `stops_jobs`: an exhausted budget stops the running jobs.
+/// For [`set_budget`]: an exhausted budget stops the running jobs.
 const STOPS_JOBS: bool = true;
-/// A value of `set_budget`'s argument `stops_jobs`: running jobs continue.
+/// For [`set_budget`]: running jobs continue when the budget is exhausted.
 const KEEPS_JOBS_RUNNING: bool = false;
 
 /// Sets a daily budget that pays for `machine_minutes` minutes of one machine, and warns at 80%.
@@ -87,12 +93,15 @@ fn a_workspace_pays_for_the_boot_and_the_idle_time_that_it_causes() {
     let mut cloud = CloudFixture::new();
     advance_to_midnight(&mut cloud);
     let workspace = Some(cloud.cluster.workspace);
-    let order = Order { workspace, ..cloud.cluster.build_order(cloud.pool, FIRST_OFFERING, 1) };
+    let machine_count = 1;
+    let order =
+        Order { workspace, ..cloud.cluster.build_order(cloud.pool, FIRST_OFFERING, machine_count) };
     cloud.cluster.apply_provision_command(ProvisionCommand::Order(Box::new(order)));
     let id = MachineId(1);
     cloud.cluster.report_observation(id, Observation::Created);
     cloud.cluster.advance_time(3 * MINUTE_MS);
-    let node = cloud.cluster.boot_machine(id, 2);
+    let gpu_count = 2;
+    let node = cloud.cluster.boot_machine(id, gpu_count);
     let allocation = cloud.start_job(node);
     cloud.cluster.advance_time(20 * MINUTE_MS);
     cloud.finish_job(node, allocation);
@@ -156,8 +165,8 @@ fn machine_time_during_an_outage_is_charged_and_the_order_time_is_unchanged() {
 
 #[test]
 fn raising_the_feature_level_keeps_the_earlier_cost() {
-    // The last level before `BUDGETS`.
-    let mut cluster = TestCluster::at_level(feature::TASK_DEADLINES);
+    let level_before_budgets = feature::TASK_DEADLINES;
+    let mut cluster = TestCluster::at_level(level_before_budgets);
     let provider = cluster.add_provider("cloud");
     let pool = cluster.add_managed_pool("gpu", default_provisioning_settings(provider));
     let mut cloud = CloudFixture { cluster, provider, pool };
@@ -193,8 +202,12 @@ fn a_daily_budget_warns_then_refuses_orders_and_resets_at_midnight() {
         cloud.cluster.advance_time(minutes * MINUTE_MS);
         assert_eq!(budget_level(&cloud), expected_level);
     }
-    let order =
-        ProvisionCommand::Order(Box::new(cloud.cluster.build_order(cloud.pool, FIRST_OFFERING, 1)));
+    let machine_count = 1;
+    let order = ProvisionCommand::Order(Box::new(cloud.cluster.build_order(
+        cloud.pool,
+        FIRST_OFFERING,
+        machine_count,
+    )));
     cloud.cluster.apply_refused(Actor::Leader, Command::Provision(order));
     assert_eq!(
         cloud.cluster.state.allocations[allocation].stop_cause, None,

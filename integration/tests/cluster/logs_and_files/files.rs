@@ -6,6 +6,11 @@ use crate::world::{Cluster, await_true, require_root};
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
+/// The only rank of each job in these tests.
+const FIRST_RANK: u32 = 0;
+/// The exit code with which an opened gate lets its job succeed.
+const SUCCESS_EXIT_CODE: u8 = 0;
+
 #[test]
 fn files_are_listed_printed_and_downloaded_with_resumption() {
     let cluster = Cluster::start(1);
@@ -15,7 +20,7 @@ fn files_are_listed_printed_and_downloaded_with_resumption() {
         gate.script()
     );
     let job = cluster.submit(&["--", "bash", "-c", &script]).to_string();
-    gate.await_starts(0, 1);
+    gate.await_starts(FIRST_RANK, 1);
     let big_content: String = (1..=200_000).map(|line| format!("{line}\n")).collect();
     let list_names = |path: &str| -> Vec<String> {
         let list = cluster.json(&["files", "ls", &job, path]);
@@ -72,7 +77,7 @@ fn files_are_listed_printed_and_downloaded_with_resumption() {
     cluster.yard(&["files", "cat", &job, "scratch/none"]).exits(exit_code::NOT_FOUND);
     // The job has no output of this name.
     cluster.yard(&["files", "cat", &job, "output/x"]).exits(exit_code::NOT_FOUND);
-    gate.open(0);
+    gate.open(SUCCESS_EXIT_CODE);
 }
 
 #[test]
@@ -80,7 +85,7 @@ fn files_are_uploaded_to_a_running_job_and_followed_as_they_grow() {
     let cluster = Cluster::start(1);
     let gate = Gate::new(&cluster, "put");
     let job = cluster.submit(&["--", "bash", "-c", &gate.script()]).to_string();
-    gate.await_starts(0, 1);
+    gate.await_starts(FIRST_RANK, 1);
     let local_directory = cluster.home.work_dir().join("data");
     fs::create_dir_all(local_directory.join("sub")).expect("a directory can be created");
     let big_content: String = (1..=200_000).map(|line| format!("{line}\n")).collect();
@@ -117,16 +122,17 @@ fn files_are_uploaded_to_a_running_job_and_followed_as_they_grow() {
     let await_printed = |text: &str| {
         await_true(text, || fs::read_to_string(&stdout_file).is_ok_and(|printed| printed == text));
     };
-    let upload = |text: &str| {
+    let replace_followed_file = |text: &str| {
         fs::write(&growing_file, text).expect("the disk has space");
         cluster.yard(&["files", "put", "grown", &job_path("scratch/in/")]).run_ok();
     };
-    upload("one\n");
+    replace_followed_file("one\n");
     await_printed("one\n");
     // An upload replaces the file, so the follower reads the new file from its start.
-    upload("two\n");
+    replace_followed_file("two\n");
     await_printed("one\ntwo\n");
-    let job_directory = cluster.dev_path("n1").join(format!("jobs/{job}"));
+    let node_data_dir = cluster.dev_path("n1");
+    let job_directory = node_data_dir.join(format!("jobs/{job}"));
     let scratch_dir = fs::read_dir(job_directory)
         .expect("the job has a directory")
         .flatten()
@@ -136,7 +142,7 @@ fn files_are_uploaded_to_a_running_job_and_followed_as_they_grow() {
     std::io::Write::write_all(&mut file.expect("the file exists"), b"three\n")
         .expect("a file can be written");
     await_printed("one\ntwo\nthree\n");
-    gate.open(0);
+    gate.open(SUCCESS_EXIT_CODE);
     assert_eq!(follower.wait().exit_code, 0);
     put_data_dir("scratch/in").exits(1).assert_stderr_has(&["a running job"]);
 }
@@ -147,26 +153,27 @@ fn volume_files_are_accessed_with_the_permissions_of_the_caller_as_root() {
     let cluster = Cluster::start(1);
     let volume_directory = cluster.home.path("disk");
     fs::create_dir(&volume_directory).expect("a directory can be created");
+    // `out` is a symlink that leads out of the volume.
     std::os::unix::fs::symlink("/etc", volume_directory.join("out")).expect("a link can be made");
     let source = volume_directory.display().to_string();
-    cluster.yard(&["mount", "create", "sets", "local", &source]).run_ok();
-    cluster.yard(&["mount", "create", "fixed", "local", &source, "--read-only"]).run_ok();
+    cluster.yard(&["mount", "create", "writable", "local", &source]).run_ok();
+    cluster.yard(&["mount", "create", "readonly", "local", &source, "--read-only"]).run_ok();
     fs::write(cluster.home.work_dir().join("a"), "inside").expect("the disk has space");
     let yard_files = |args: &[&str]| cluster.yard(&[&["files"], args].concat());
-    yard_files(&["put", "a", "mount:sets/"]).run_ok();
+    yard_files(&["put", "a", "mount:writable/"]).run_ok();
     assert_eq!(
         fs::read_to_string(volume_directory.join("a")).expect("the file was uploaded"),
         "inside"
     );
-    let listing = yard_files(&["ls", "mount:fixed", "-o", "name"]).run_ok().stdout;
+    let listing = yard_files(&["ls", "mount:readonly", "-o", "name"]).run_ok().stdout;
     assert_eq!(listing, "a\nout\n");
-    yard_files(&["get", "mount:fixed/a", "back"]).run_ok();
-    let downloaded_content = fs::read_to_string(cluster.home.work_dir().join("back"));
+    yard_files(&["get", "mount:readonly/a", "downloaded"]).run_ok();
+    let downloaded_content = fs::read_to_string(cluster.home.work_dir().join("downloaded"));
     assert_eq!(downloaded_content.expect("the file was downloaded"), "inside");
-    yard_files(&["put", "a", "mount:fixed/b"])
+    yard_files(&["put", "a", "mount:readonly/b"])
         .exits(exit_code::DENIED)
         .assert_stderr_has(&["read-only"]);
-    yard_files(&["cat", "mount:sets/out/passwd"]).exits(exit_code::DENIED);
+    yard_files(&["cat", "mount:writable/out/passwd"]).exits(exit_code::DENIED);
     yard_files(&["ls", "mount:none"]).exits(exit_code::NOT_FOUND);
     // Access has the permissions of the user's Unix account, and no others.
     let users = cluster.json(&["user", "ls"]);
@@ -180,8 +187,8 @@ fn volume_files_are_accessed_with_the_permissions_of_the_caller_as_root() {
         fs::set_permissions(path, fs::Permissions::from_mode(mode))
             .expect("the test owns the path");
     }
-    yard_files(&["cat", "mount:sets/a"]).exits(exit_code::DENIED);
-    yard_files(&["put", "a", "mount:sets/c"]).run_ok();
+    yard_files(&["cat", "mount:writable/a"]).exits(exit_code::DENIED);
+    yard_files(&["put", "a", "mount:writable/c"]).run_ok();
     assert_ne!(fs::metadata(volume_directory.join("c")).expect("the file was uploaded").uid(), 0);
 }
 
@@ -199,7 +206,7 @@ fn symlinks_and_special_files_of_a_job_are_not_read() {
         secret_file = secret_file.display()
     );
     let job = cluster.submit(&["--", "bash", "-c", &script]).to_string();
-    gate.await_starts(0, 1);
+    gate.await_starts(FIRST_RANK, 1);
     let secret_path = secret_file.display().to_string();
     for path in [
         "link",
@@ -218,8 +225,9 @@ fn symlinks_and_special_files_of_a_job_are_not_read() {
     }
     // While the file is repeatedly swapped with a symlink, a read returns the plain file or fails.
     // It never returns the symlink's target.
-    let attempt_dirs = fs::read_dir(cluster.dev_path("n1").join(format!("jobs/{job}")))
-        .expect("the job has a directory");
+    let node_data_dir = cluster.dev_path("n1");
+    let attempt_dirs =
+        fs::read_dir(node_data_dir.join(format!("jobs/{job}"))).expect("the job has a directory");
     let scratch_dir = attempt_dirs.flatten().next().expect("the job has an attempt").path();
     let swapped_file = scratch_dir.join("f");
     let plain_file = scratch_dir.join("g");
@@ -244,6 +252,6 @@ fn symlinks_and_special_files_of_a_job_are_not_read() {
         }
         should_stop.store(true, std::sync::atomic::Ordering::Relaxed);
     });
-    gate.open(0);
+    gate.open(SUCCESS_EXIT_CODE);
     await_true("the job has succeeded", || cluster.json(&["show", &job])["state"] == "Succeeded");
 }

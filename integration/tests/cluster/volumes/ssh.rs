@@ -12,6 +12,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 pub(super) const SSH_PORT: u16 = 2_222;
+/// The prepare step in which a job fails if its volume is misconfigured.
+const MISCONFIGURATION_STEP: &str = "Setup";
+/// The prepare step in which a job fails if the volume's server is unreachable.
+const MOUNT_STEP: &str = "Mount";
 
 /// An SSH server on the user's machine, for the account that runs the test.
 pub(super) struct Sshd {
@@ -84,7 +88,8 @@ pub(super) fn create_ssh_volume(
 
 #[test]
 fn two_nodes_read_and_write_an_ssh_volume() {
-    let hosts = Hosts::start(2);
+    let node_count = 2;
+    let hosts = Hosts::start(node_count);
     let sshd = Sshd::start(&hosts);
     let served_dir = hosts.home.path("share");
     fs::create_dir_all(served_dir.join("in")).expect("a directory can be created");
@@ -98,28 +103,29 @@ fn two_nodes_read_and_write_an_ssh_volume() {
         assert!(actual == expected, "{name} has {} bytes", actual.len());
     }
     // Each misconfigured volume fails with a message that names its problem.
-    create_ssh_volume(&hosts, "gone", "key", &served_dir.join("none"), &host_key);
+    create_ssh_volume(&hosts, "no-dir", "key", &served_dir.join("none"), &host_key);
     assert!(
-        run_job_with_failing_mount(&hosts, "gone", "Setup")
+        run_job_with_failing_mount(&hosts, "no-dir", MISCONFIGURATION_STEP)
             .contains("the server has no such directory")
     );
-    create_ssh_volume(
-        &hosts,
-        "other",
-        "key",
-        &served_dir,
-        "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIA",
-    );
-    assert!(run_job_with_failing_mount(&hosts, "other", "Setup").contains("host_key must be"));
-    hosts.yard(&["secret", "set", "wrong"]).input(&sshd.read_key("host")).run_ok();
-    create_ssh_volume(&hosts, "wrong", "wrong", &served_dir, &host_key);
+    let wrong_host_key = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIA";
+    create_ssh_volume(&hosts, "bad-host", "key", &served_dir, wrong_host_key);
     assert!(
-        run_job_with_failing_mount(&hosts, "wrong", "Setup")
+        run_job_with_failing_mount(&hosts, "bad-host", MISCONFIGURATION_STEP)
+            .contains("host_key must be")
+    );
+    let unauthorized_secret = "wrong";
+    hosts.yard(&["secret", "set", unauthorized_secret]).input(&sshd.read_key("host")).run_ok();
+    create_ssh_volume(&hosts, "bad-user", unauthorized_secret, &served_dir, &host_key);
+    assert!(
+        run_job_with_failing_mount(&hosts, "bad-user", MISCONFIGURATION_STEP)
             .contains("must hold a private key authorized")
     );
     drop(sshd);
     assert!(
-        run_job_with_failing_mount(&hosts, "data", "Mount").contains("no SSH server is listening")
+        run_job_with_failing_mount(&hosts, "data", MOUNT_STEP)
+            .contains("no SSH server is listening")
     );
-    await_volume_cleanup(&hosts, 2, &["sshfs", "ssh "]);
+    let mount_programs = ["sshfs", "ssh "];
+    await_volume_cleanup(&hosts, node_count, &mount_programs);
 }

@@ -46,8 +46,9 @@ pub(super) fn read_items(
         skipped_count: 0,
         on_match,
     };
-    let first_component_index = 0;
-    glob.scan_directory(Path::new(base_dir), [first_component_index].into())?;
+    // The entries of the base directory are matched against the pattern's first component.
+    let component_indexes = [0].into();
+    glob.scan_directory(Path::new(base_dir), component_indexes)?;
     if glob.skipped_count > 0 {
         let warning = format!(
             "batch.items: skipped {} hidden entries, special files or symlinks to directories",
@@ -88,11 +89,12 @@ fn read_manifest(path: &Path, on_item: &mut ItemSink<'_>) -> io::Result<()> {
         })?;
         let byte_order_mark = '\u{feff}';
         let line = line.trim_start_matches(byte_order_mark).trim_end_matches(['\r', '\n']);
+        let is_valid_json = || json::parse_top_level_parts(line).is_some();
         if line.trim().is_empty() {
             continue;
         } else if !["jsonl", "ndjson"].contains(&&*extension) {
             on_item(&json::quote(line))?;
-        } else if json::parse_top_level_parts(line).is_some() {
+        } else if is_valid_json() {
             on_item(&line.replace('\r', " "))?;
         } else {
             return Err(manifest_error(format!(

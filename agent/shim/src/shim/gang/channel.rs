@@ -19,7 +19,7 @@ const FRAME_HEADER_BYTES: usize = 4;
 /// A message on a connection between two shims of a gang. The agents relay that connection.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum ChannelMessage {
-    /// The first message that a shim receives. Its own agent sends it, with the authenticated node
+    /// Sent by this node's agent to its shim at the start of a connection: the authenticated node
     /// rank of the peer.
     #[n(0)]
     Neighbour(#[n(0)] u32),
@@ -27,7 +27,8 @@ pub enum ChannelMessage {
     /// unreachable. `None` if that agent is reachable, but its shim has not started yet.
     #[n(1)]
     ParentUnreachable(#[n(0)] Option<String>),
-    /// A shim's first message: the number of bytes that it has received on the channel so far.
+    /// Sent by each shim at the start of a connection: the number of bytes that it has received on
+    /// the channel so far.
     #[n(2)]
     Resume(#[n(0)] u64),
     /// A chunk of the stream.
@@ -81,7 +82,7 @@ pub(super) struct Channel {
     received_bytes: u64,
     /// The number of received bytes that were acknowledged to the peer.
     acknowledged_bytes: u64,
-    /// The received part of the next frame.
+    /// The received bytes that have not been returned as frames yet.
     partial_frame: Vec<u8>,
 }
 
@@ -129,7 +130,7 @@ impl Channel {
         None
     }
 
-    /// Handles a message from the peer. Returns the frames that it completes.
+    /// Handles a message from the peer. Returns the bodies of the frames that it completes.
     ///
     /// # Errors
     /// If the message violates the protocol. The connection must then be closed.
@@ -187,7 +188,7 @@ impl Channel {
         Ok(())
     }
 
-    /// Removes the complete frames from `partial_frame`, and returns their bodies.
+    /// Removes the complete frames from `receive_buffer`, and returns their bodies.
     fn take_frames(&mut self, frame_bytes_max: usize) -> Result<Vec<Vec<u8>>, ChannelError> {
         let mut frames = Vec::new();
         let mut offset = 0;
@@ -216,8 +217,8 @@ mod tests {
 
     const FRAME_BYTES_MAX: usize = 1 << 20;
 
-    /// Delivers up to `count` messages from one side to the other. Returns the frames that they
-    /// complete.
+    /// Delivers up to `count` messages from one side to the other. Returns the bodies of the frames
+    /// that they complete.
     fn deliver(sender: &mut Channel, receiver: &mut Channel, count: usize) -> Vec<Vec<u8>> {
         let messages: Vec<ChannelMessage> =
             std::iter::from_fn(|| sender.take_outgoing()).take(count).collect();

@@ -16,8 +16,8 @@ use yard_core::launch::{Finding, Program};
 const RETRY_INTERVAL_MS_MIN: u64 = 50;
 /// The longest interval between two tries to deliver the signal.
 const RETRY_INTERVAL_MS_MAX: u64 = 2_000;
-/// A process has the handlers of its parent between `fork` and `exec`. So it gets the signal only
-/// once it is this old, in milliseconds.
+/// The minimum age of a process that gets the signal, in milliseconds. A younger one may be between
+/// `fork` and `exec`, where it still has the handlers of its parent.
 const PROCESS_AGE_MS_MIN: u64 = 100;
 /// A clock tick of `/proc`, in milliseconds.
 const TICK_MS: u64 = 10;
@@ -46,8 +46,8 @@ struct PendingRequest {
     /// this is the time of that earlier request.
     requested_at_ms: u64,
     retry_at_ms: u64,
-    /// The processes that have received the signal, by the pid of their rank's main process. A rank
-    /// is removed once all its targets have received it.
+    /// For each rank that still awaits the signal, by the pid of its main process: the targets that
+    /// have already received it.
     signalled_targets_by_main_pid: BTreeMap<i32, BTreeSet<Target>>,
     /// When the first process got the signal.
     first_sent_at_ms: Option<u64>,
@@ -104,9 +104,10 @@ impl CheckpointSignal {
         {
             self.pending_request = None;
         }
-        let cleared_text = Finding::UNHANDLED_SIGNAL.cleared_prefix;
+        // If the user was warned, report that the problem is resolved.
+        let resolved_message = Finding::UNHANDLED_SIGNAL.cleared_prefix;
         std::mem::take(&mut self.has_warned)
-            .then(|| format!("{cleared_text} after {}", format_rounded_duration(age_ms)))
+            .then(|| format!("{resolved_message} after {}", format_rounded_duration(age_ms)))
     }
 
     /// Drops the pending request after the task has exited with `exit_cause`. Returns a warning for
@@ -135,20 +136,20 @@ impl CheckpointSignal {
     /// Returns the warning that no process handles the signal, unless the user has already been
     /// warned.
     fn warn_once(&mut self, signal: i32) -> Option<String> {
-        let prefix = Finding::UNHANDLED_SIGNAL.raised_prefix;
+        let warning_prefix = Finding::UNHANDLED_SIGNAL.raised_prefix;
         let name = signal_name(signal);
         (!std::mem::replace(&mut self.has_warned, true)).then(|| {
             format!(
-                "{prefix} ({name}), so a checkpoint request is pending until the program installs \
-                 a SIG{name} handler. If it checks for $YARD_CHECKPOINT_REQUEST instead, remove \
-                 checkpoint.signal"
+                "{warning_prefix} ({name}), so a checkpoint request is pending until the program \
+                 installs a SIG{name} handler. If it checks for $YARD_CHECKPOINT_REQUEST instead, \
+                 remove checkpoint.signal"
             )
         })
     }
 }
 
 impl PendingRequest {
-    /// Signals the targets that have not received the signal yet. Returns whether there were any.
+    /// Signals the targets that have not received the signal yet. Returns whether it signalled any.
     fn send(&mut self, signal: i32, program: &Program, now_ms: u64) -> bool {
         let is_usr1_or_usr2 = matches!(signal, libc::SIGUSR1 | libc::SIGUSR2);
         let main_pids: Vec<i32> = self.signalled_targets_by_main_pid.keys().copied().collect();
