@@ -36,10 +36,11 @@ pub(crate) struct PoolImagePreloader {
 
 /// One health condition for each failed check. The node accepts jobs despite these conditions.
 pub(crate) fn health_conditions(results: &[v1::PoolImageCheck]) -> Vec<v1::HealthCondition> {
+    // An unusable image is reported like a missing path, whatever the cause.
     let kind = ConditionKind::Missing;
     let to_condition = |result: &v1::PoolImageCheck| v1::HealthCondition {
         kind: v1::ConditionKind::from(kind).into(),
-        // `bars` (as in "to bar") is the kind of work that the condition blocks.
+        // `bars` is the API's name for the kind of work that the condition blocks.
         bars: v1::Bars::from(kind.block_scope()).into(),
         since_wall_ms: result.since_wall_ms,
         why: format!("the pool's image {}: {}", result.reference, result.problem),

@@ -26,6 +26,7 @@ impl ClusterClock {
     pub fn now_ms(&self, local_ms: u64) -> u64 {
         let Some((anchor_cluster_ms, anchor_local_ms)) = self.anchor else { return 0 };
         let elapsed_ms = local_ms.saturating_sub(anchor_local_ms);
+        // With this mutant, cluster time stops half a second after it was last adopted.
         let elapsed_ms = if mutant!("quiet_time_lost") { elapsed_ms.min(500) } else { elapsed_ms };
         anchor_cluster_ms.saturating_add(elapsed_ms)
     }

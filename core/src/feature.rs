@@ -56,7 +56,8 @@ levels! {
 /// The highest feature level that this version supports.
 pub const FEATURE_LEVEL_MAX: FeatureLevel = LEVELS[LEVELS.len() - 1].number;
 
-/// The number of the stored data format of a feature level, as docs/operating/upgrade.md lists it.
+/// The version of the data format that a cluster writes at this feature level.
+/// docs/operating/upgrade.md lists these versions.
 #[must_use]
 pub const fn data_format(level: FeatureLevel) -> u32 {
     level.0 + 1

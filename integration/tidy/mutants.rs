@@ -57,7 +57,7 @@ fn unmatched_mutants(list: &File, sources: &[File]) -> Vec<Finding> {
         };
     let mut findings =
         find_unmatched(&code_mutants, &listed_mutants, &format!("is not in {MUTANT_LIST_FILE}"));
-    findings.extend(find_unmatched(&listed_mutants, &code_mutants, "stands nowhere in the code"));
+    findings.extend(find_unmatched(&listed_mutants, &code_mutants, "is not used in the code"));
     findings
 }
 
@@ -75,7 +75,7 @@ fn unlisted_and_stale_mutants_are_reported() {
         MUTANT_LIST_FILE,
         "// \"old_one\"\nmutant(\"late_lease\", \"a lease\"),\nmutant(\n\"b_c\",",
     );
-    let code = "if mutant!(\"late_lease\") {}\n// mutant!(\"spoken_of\")\n\
+    let code = "if mutant!(\"late_lease\") {}\n// mutant!(\"commented\")\n\
                 if yard_core::mutant!(\"half_gang\") {}\n";
     let findings = unmatched_mutants(&list, &[File::new("core/src/a.rs", code)]);
     let findings: Vec<String> = findings.iter().map(ToString::to_string).collect();
@@ -83,7 +83,7 @@ fn unlisted_and_stale_mutants_are_reported() {
         findings,
         [
             "core/src/a.rs:3: mutant \"half_gang\" is not in sim/src/mutants.rs",
-            "sim/src/mutants.rs:4: mutant \"b_c\" stands nowhere in the code",
+            "sim/src/mutants.rs:4: mutant \"b_c\" is not used in the code",
         ]
     );
 }

@@ -34,7 +34,7 @@ const DEFAULT_HEADERS: [(&str, &str); 6] = [
 pub(crate) fn router(app: Arc<App>) -> Router {
     let routes = pages::routes()
         .merge(api::routes())
-        // Percent-encoding can triple the size of a job file.
+        // Percent-encoding can triple the size of a job file, and the request has other fields too.
         .layer(DefaultBodyLimit::max(4 * JOB_FILE_BYTES_MAX))
         .merge(sign_in::routes())
         .route("/assets/{version}/{name}", get(assets::serve))
@@ -48,9 +48,10 @@ pub(crate) fn router(app: Arc<App>) -> Router {
 async fn handle_request(State(app): State<Arc<App>>, request: Request, next: Next) -> Response {
     let target = request.uri().path_and_query().map_or("/", |target| target.as_str());
     let relative_url = app.site.relative_url(target).to_string();
+    let is_poll_from_open_page = request.headers().contains_key(PAGE_VERSION_HEADER);
     let should_send_json =
         ["api/", "auth/device"].iter().any(|prefix| relative_url.starts_with(prefix))
-            || request.headers().contains_key(PAGE_VERSION_HEADER);
+            || is_poll_from_open_page;
     let url_after_sign_in = if request.method().is_safe() && !relative_url.starts_with("auth/") {
         &relative_url
     } else {
@@ -120,7 +121,9 @@ async fn check_and_route(
         return Err(WebError::new(StatusCode::FORBIDDEN, message, "programs use a bearer token"));
     }
     if let (Mode::Local { .. }, Some(token)) = (&app.mode, relative_url.strip_prefix("?token=")) {
-        return sign_in::sign_in_with_token(app, token, "", Vec::new()).await;
+        let next_url = "";
+        let warnings = Vec::new();
+        return sign_in::sign_in_with_token(app, token, next_url, warnings).await;
     }
     *request.uri_mut() =
         format!("/{relative_url}").parse().map_err(|_| WebError::invalid("invalid address", ""))?;

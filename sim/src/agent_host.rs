@@ -44,8 +44,7 @@ pub struct AgentHost {
     stream_id: u64,
     /// Whether the leader has accepted the current stream.
     is_connected: bool,
-    /// When the stream's timeout was last restarted. Normally that is when the leader's last
-    /// message arrived.
+    /// The start of the stream's timeout: normally, when the leader's last message arrived.
     last_contact_at_us: Micros,
     /// The route to each coordinator, by its index.
     pub routes: Vec<Route>,
@@ -100,6 +99,7 @@ impl World {
         }
         machine.agent_start_count += 1;
         machine.maintenance_ends_at_us = 0;
+        // Unflushed writes survive an agent crash, so the new agent finds them on its disk.
         for change in std::mem::take(&mut machine.unflushed_changes) {
             machine.disk.apply(change);
         }
@@ -505,7 +505,8 @@ impl World {
     }
 }
 
-/// The state that a new agent finds for an assignment whose shim was never created.
+/// The placeholder that a new agent uses for an assignment whose shim was never created: a live
+/// shim that has done nothing yet. It makes the automaton prepare the assignment again.
 fn uncreated_shim(id: AssignmentId) -> ObservedShim {
     ObservedShim {
         id,

@@ -63,12 +63,12 @@ struct SimulatedShim {
 }
 
 impl SimulatedShim {
-    /// Finishes the running task. Starts the next one, if there is one and `is_stopped` is false.
+    /// Finishes the running task. Starts the next one, if there is one, unless `should_stop`.
     /// Returns the events that a real shim would report.
-    fn advance(&mut self, is_stopped: bool) -> Vec<ShimEvent> {
+    fn advance(&mut self, should_stop: bool) -> Vec<ShimEvent> {
         let exits = vec![ObservedExit {
             status: ExitCause::Exited(0),
-            was_stopped: is_stopped,
+            was_stopped: should_stop,
             rank: None,
         }];
         let exit_event = self
@@ -76,7 +76,7 @@ impl SimulatedShim {
             .take()
             .map(|_| ShimEvent::Exited { first_position: self.started_count - 1, exits });
         let mut events = Vec::from_iter(exit_event);
-        if is_stopped || self.started_count >= self.task_count {
+        if should_stop || self.started_count >= self.task_count {
             events.extend([ShimEvent::Truncated(self.started_count), ShimEvent::Reaped]);
         } else {
             self.started_count += 1;
@@ -122,7 +122,12 @@ impl SimulatedMachine {
             name: device.model.clone(),
             ..v1::GpuFacts::default()
         });
-        v1::NodeFacts { told_wall_ms: wall_ms(), gpus: gpus.collect(), ..v1::NodeFacts::default() }
+        let reported_wall_ms = wall_ms();
+        v1::NodeFacts {
+            told_wall_ms: reported_wall_ms,
+            gpus: gpus.collect(),
+            ..v1::NodeFacts::default()
+        }
     }
 
     /// Creates the shim of an assignment, unless it exists.
@@ -166,11 +171,11 @@ impl SimulatedMachine {
         let now_ms = boot_ms();
         let due_tick = self.tick_at_ms.take_if(|tick_at_ms| *tick_at_ms <= now_ms);
         let mut inputs = Vec::from_iter(due_tick.map(|_| Input::Tick));
-        let is_stopped = false;
+        let should_stop = false;
         for (id, shim) in &mut self.shims {
             if shim.exit_at_ms.is_some_and(|exit_at_ms| exit_at_ms <= now_ms) {
                 inputs.extend(
-                    shim.advance(is_stopped).into_iter().map(|event| Input::Shim(*id, event)),
+                    shim.advance(should_stop).into_iter().map(|event| Input::Shim(*id, event)),
                 );
             }
         }
@@ -197,8 +202,8 @@ impl SimulatedMachine {
             Action::Start { id, len: task_count } => {
                 let shim = self.shims.get_mut(&id).filter(|shim| shim.started_count == 0)?;
                 shim.task_count = task_count;
-                let is_stopped = false;
-                return Some((id, shim.advance(is_stopped)));
+                let should_stop = false;
+                return Some((id, shim.advance(should_stop)));
             }
             Action::Truncate { id, len: task_count } => {
                 let shim = self.shims.get_mut(&id)?;
@@ -206,9 +211,9 @@ impl SimulatedMachine {
                 return Some((id, vec![ShimEvent::Truncated(shim.task_count)]));
             }
             Action::SignalStop(id) | Action::Kill(id) => {
-                let is_stopped = true;
+                let should_stop = true;
                 let shim = self.shims.get_mut(&id);
-                let events = shim.map_or(vec![ShimEvent::Reaped], |shim| shim.advance(is_stopped));
+                let events = shim.map_or(vec![ShimEvent::Reaped], |shim| shim.advance(should_stop));
                 return Some((id, events));
             }
             Action::Release(id) => drop(self.shims.remove(&id)),

@@ -186,9 +186,10 @@ pub(crate) fn replace(
 ) -> io::Result<()> {
     const PROG_DETACH: libc::c_int = 9;
     let old_programs = attached_programs(cgroup, hook)?;
-    // Attaching fails if the cgroup has a program that was attached without `ALLOW_MULTI`, as by
-    // agents before 0.8.0. In that case, retry after the old programs are detached.
-    let unattached_program = new_program.filter(|program| attach(cgroup, program, hook).is_err());
+    // Attach the new program first. That fails if the cgroup has a program that was attached
+    // without `ALLOW_MULTI`, as by agents before 0.8.0. In that case, retry after the old programs
+    // are detached.
+    let program_to_retry = new_program.filter(|program| attach(cgroup, program, hook).is_err());
     for program in old_programs {
         let mut detach_args = AttachArgs {
             cgroup_fd: cgroup.as_raw_fd() as u32,
@@ -199,7 +200,7 @@ pub(crate) fn replace(
         // SAFETY: the argument contains no pointers.
         unsafe { bpf(PROG_DETACH, &mut detach_args)? };
     }
-    unattached_program.map_or(Ok(()), |program| attach(cgroup, program, hook))
+    program_to_retry.map_or(Ok(()), |program| attach(cgroup, program, hook))
 }
 
 fn attached_programs(cgroup: BorrowedFd<'_>, hook: Hook) -> io::Result<Vec<OwnedFd>> {
@@ -278,8 +279,8 @@ pub(crate) fn interpret(code: &[Instruction], context: &[u32]) -> bool {
     let mut registers = [0u32; 6];
     let mut program_counter = 0;
     loop {
-        let [opcode, register, offset_0, offset_1, value @ ..] = code[program_counter];
-        let register = usize::from(register & 0xf);
+        let [opcode, register_pair, offset_0, offset_1, value @ ..] = code[program_counter];
+        let register = usize::from(register_pair & 0xf);
         let offset = i16::from_ne_bytes([offset_0, offset_1]);
         let value = u32::from_ne_bytes(value);
         program_counter += 1;

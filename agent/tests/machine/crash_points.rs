@@ -101,7 +101,7 @@ fn run_with_injected_kill(
     job_assignment.amounts.memory_bytes = 32 << 20;
     let desired =
         desired_set(Generation(1), vec![desired_entry(1, single_task_chain(), DesiredPhase::Run)]);
-    let details = [(assignment_id(1), job_assignment)];
+    let assignment_details = [(assignment_id(1), job_assignment)];
     let mut reports = ReportLog::default();
     let mut agent = AgentProcess::start(data_dir.path());
     eventually("the agent has started", || {
@@ -113,14 +113,14 @@ fn run_with_injected_kill(
     {
         let _kill_injector = KillInjector::attach(&traced_threads(&agent), syscall, nth);
         agent.grant_lease(ONE_HOUR_MS);
-        agent.send_desired_set(&desired, &details);
+        agent.send_desired_set(&desired, &assignment_details);
         if !agent
             .wait_until_or_agent_exit(&mut reports, |reports| reports.is_reaped(assignment_id(1)))
         {
             agent.kill();
             agent = AgentProcess::start(data_dir.path());
             agent.grant_lease(ONE_HOUR_MS);
-            agent.send_desired_set(&desired, &details);
+            agent.send_desired_set(&desired, &assignment_details);
             agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(1)));
         }
     }

@@ -12,8 +12,9 @@ use yard_runtime::config::template;
 /// Installs the portal as a service.
 pub(crate) fn install_portal(args: &PortalInstallArgs) -> Result<u8, Failure> {
     let install_args = &args.service.install;
-    // With `--root`, the install goes into an image: `target` is the path as the installed machine
-    // will see it, and `local` is the same path below `--root`.
+    // With `--root`, the files are installed below another root directory, such as a mounted disk
+    // image: `target` is the path as the installed machine will see it, and `local` is the same
+    // path below `--root`.
     let InstallPaths { target: config_path, local: local_config_path } =
         install_paths(&install_args.root, install_args.config.as_ref(), DEFAULT_CONFIG_PATH);
     let url = args.url.as_ref().map(ToString::to_string);
@@ -43,7 +44,8 @@ pub(crate) fn install_portal(args: &PortalInstallArgs) -> Result<u8, Failure> {
         runs_machines: false,
         directory,
     };
-    service::install(&args.service, service, Vec::new())
+    let extra_steps = Vec::new();
+    service::install(&args.service, service, extra_steps)
 }
 
 /// Removes the portal service from this machine.

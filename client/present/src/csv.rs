@@ -30,7 +30,8 @@ fn is_formula(text: &str) -> bool {
     // A spreadsheet may trim leading spaces and control characters on import, so they do not hide a
     // formula.
     let text = text.trim_start_matches(|c: char| c.is_whitespace() || c.is_control());
-    text.starts_with(FORMULA_STARTS) && text != NONE && text.parse::<f64>().is_err()
+    let is_placeholder_dash = text == NONE;
+    text.starts_with(FORMULA_STARTS) && !is_placeholder_dash && text.parse::<f64>().is_err()
 }
 
 #[cfg(test)]

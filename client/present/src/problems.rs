@@ -17,8 +17,8 @@ pub struct Problem {
     pub line: usize,
     /// The column in that line, from 1.
     pub column: usize,
-    /// The source of the value if it is not the job file: the command-line flag that set it, or a
-    /// parameter file with the line in it.
+    /// The source of the value if it is not the job file: a command-line flag, or else a location
+    /// in a parameter file, such as `params.csv:3`.
     pub flag: Option<String>,
     /// The path of the field, such as `resources.memory`.
     pub field: String,
@@ -37,6 +37,7 @@ pub fn from_parser(problems: &Problems) -> Vec<Problem> {
     let convert = |problem: &problem::Problem| {
         let flag = match &problem.at.origin {
             Origin::Flag(flag) => Some(flag.to_string()),
+            // A row of an array's parameter file.
             Origin::Rows(_) => Some(problem.at.to_string()),
             Origin::File | Origin::Directive => None,
         };

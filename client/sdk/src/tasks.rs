@@ -1,4 +1,5 @@
-//! The tasks that a selector such as `812[0-5]` names, and the nodes that they ran on.
+//! Resolves a selector such as `812[0-5]` (tasks 0 to 5 of job 812) to its tasks, and finds the
+//! nodes that they ran on.
 
 use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind};
@@ -31,7 +32,7 @@ pub async fn selected_tasks(
         tasks: covering_range(selected_job),
         ..Default::default()
     };
-    let Rows { rows: task_runs, .. } = all_pages(
+    let Rows { rows: task_ranges, .. } = all_pages(
         |notice| cluster.notify(notice),
         |page| {
             let request = v1::ListTasksRequest { page: Some(page), ..request.clone() };
@@ -41,12 +42,13 @@ pub async fn selected_tasks(
         },
     )
     .await?;
-    // A "run" is a range of consecutive tasks with the same state and attempt.
-    let tasks = task_runs.iter().flat_map(|run| {
-        task_indices(run.tasks).map(|index| Task {
+    // Each row (a "run" in the API) is a range of consecutive tasks with the same state and
+    // attempt.
+    let tasks = task_ranges.iter().flat_map(|task_range| {
+        task_indices(task_range.tasks).map(|index| Task {
             index,
-            attempt: run.attempt,
-            state: run.state(),
+            attempt: task_range.attempt,
+            state: task_range.state(),
         })
     });
     let is_selected = |task: &Task| {
@@ -66,7 +68,7 @@ pub async fn selected_tasks(
     let missing_index = selected_indices
         .find(|index| tasks.binary_search_by_key(index, |task| task.index).is_err());
     // If the list was truncated, the index may exist, and `all_pages` has sent a note already.
-    if let Some(index) = missing_index.filter(|_| task_runs.len() < ROWS_MAX) {
+    if let Some(index) = missing_index.filter(|_| task_ranges.len() < ROWS_MAX) {
         let count = tasks.len();
         cluster.note(format!(
             "{selected_job} includes indices that the job does not have, such as {index}; it \

@@ -1,4 +1,5 @@
-//! Property tests: no input panics, stored jobs round-trip, and suggested fields exist.
+//! Property tests: no input panics, stored jobs round-trip, and a "did you mean" hint names only
+//! fields that exist.
 
 use crate::{fixture_directory, parse_valid, recipes};
 use proptest::prelude::*;

@@ -13,10 +13,9 @@ use yard_core::command::{Actor, Command};
 use yard_core::sharing::{IdleGpuPolicy, SharingCommand};
 use yard_core::state::{Allocation, State};
 
-/// The shortest pause between two polls. Within these limits, the pause is a tenth of the shortest
-/// warning timeout of any queue's policy.
+/// The poll interval is a tenth of the shortest warning timeout of any queue, but at least this.
 const PAUSE_MS_MIN: u64 = 1_000;
-/// The longest pause between two polls.
+/// The longest poll interval.
 const PAUSE_MS_MAX: u64 = 30_000;
 
 /// Runs until `stop` is cancelled.
@@ -28,15 +27,15 @@ pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
         let (_, state) = member.raft.state();
         let Some(now_ms) = member.raft.leader_cluster_ms() else { continue };
         let policies = state.queues.iter().filter_map(|(_, queue)| queue.settings.policy);
-        let pauses_ms = policies.map(|policy| {
+        let intervals_ms = policies.map(|policy| {
             policy
                 .idle_gpus
                 .effective_warn_timeout_ms()
                 .map_or(PAUSE_MS_MAX, |warn_timeout_ms| warn_timeout_ms / 10)
         });
-        if pauses_ms
+        if intervals_ms
             .min()
-            .is_some_and(|pause_ms| polled_at_ms + pause_ms.min(PAUSE_MS_MAX) <= now_ms)
+            .is_some_and(|interval_ms| polled_at_ms + interval_ms.min(PAUSE_MS_MAX) <= now_ms)
         {
             polled_at_ms = now_ms;
             ticker
@@ -51,46 +50,50 @@ pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
     }
 }
 
-/// `idle_since_by_attempt` maps each idle attempt to the cluster time at which it became idle, and
-/// is updated here.
+/// Fetches the GPU utilization of the running attempts, and commits the warnings and stops that are
+/// due. Also updates `idle_since_by_attempt`: the cluster time at which each attempt became idle,
+/// by the id of its allocation.
 async fn poll_utilization(
     member: &Arc<Member>,
     state: &State,
     now_ms: u64,
     idle_since_by_attempt: &mut BTreeMap<AllocationId, u64>,
 ) {
-    let policy_of = |attempt: &Allocation| {
-        state.queues[state.jobs[attempt.job].queue].settings.policy().idle_gpus
+    let policy_of = |allocation: &Allocation| {
+        state.queues[state.jobs[allocation.job].queue].settings.policy().idle_gpus
     };
-    let monitored_attempts = state.allocations.iter().filter(|(_, attempt)| {
-        let has_policy_or_warning = policy_of(attempt).effective_warn_timeout_ms().is_some()
-            || attempt.gpus_idle_since_ms.is_some();
-        let is_running =
-            attempt.stop_cause.is_none() && attempt.started_task_count > attempt.ended_task_count;
+    let monitored_allocations = state.allocations.iter().filter(|(_, allocation)| {
+        let has_policy_or_warning = policy_of(allocation).effective_warn_timeout_ms().is_some()
+            || allocation.gpus_idle_since_ms.is_some();
+        let is_running = allocation.stop_cause.is_none()
+            && allocation.started_task_count > allocation.ended_task_count;
         has_policy_or_warning && is_running
     });
-    let monitored_ids: Vec<AllocationId> = monitored_attempts.map(|(id, _)| id).collect();
+    let monitored_ids: Vec<AllocationId> = monitored_allocations.map(|(id, _)| id).collect();
     let utilization_percent = fetch_gpu_utilization(member, state, &monitored_ids).await;
     let previous_idle_since = std::mem::take(idle_since_by_attempt);
     for id in monitored_ids {
-        let attempt = &state.allocations[id];
-        let policy = policy_of(attempt);
+        let allocation = &state.allocations[id];
+        let policy = policy_of(allocation);
         let is_idle =
             utilization_percent.get(&id).is_some_and(|percent| *percent < policy.threshold_percent);
-        let idle_since_ms =
-            previous_idle_since.get(&id).copied().or(attempt.gpus_idle_since_ms).unwrap_or(now_ms);
+        let idle_since_ms = previous_idle_since
+            .get(&id)
+            .copied()
+            .or(allocation.gpus_idle_since_ms)
+            .unwrap_or(now_ms);
         let idle_since_ms = is_idle.then_some(idle_since_ms);
         if let Some(idle_since_ms) = idle_since_ms {
             idle_since_by_attempt.insert(id, idle_since_ms);
         }
-        let is_warned = attempt.gpus_idle_since_ms.is_some();
+        let is_warned = allocation.gpus_idle_since_ms.is_some();
         let Some(command) = next_command(id, policy, is_warned, idle_since_ms, now_ms) else {
             continue;
         };
         if let Err(error) =
             member.raft.propose(Actor::Leader, None, &Command::Sharing(command)).await
         {
-            tracing::debug!(%error, job = %attempt.job, "cannot commit the state of idle GPUs");
+            tracing::debug!(%error, job = %allocation.job, "cannot commit the state of idle GPUs");
         }
     }
 }

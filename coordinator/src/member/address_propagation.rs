@@ -34,7 +34,7 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
                 tracing::info!(
                     from = previous_address,
                     to = current_address,
-                    renewed = ?renewal_outcome,
+                    certificate_renewal = ?renewal_outcome,
                     "coordinator address changed"
                 );
                 previous_address = current_address;
@@ -76,7 +76,7 @@ async fn probe_and_commit(member: &Member) {
         match member.peers.probe_address(*id, address, moves.clone()).await {
             Ok(()) => changes.mark_verified(*id, address),
             Err(error) => {
-                tracing::debug!(member = %id, at = address, %error, "address probe failed")
+                tracing::debug!(member = %id, address, %error, "address probe failed")
             }
         }
     }))
@@ -84,16 +84,16 @@ async fn probe_and_commit(member: &Member) {
     if !member.is_leader() {
         return;
     }
-    let verified_peers = changes
+    let verified_changes = changes
         .prune_and_list_pending(&peers)
         .into_iter()
         .filter(|(_, tracked)| tracked.is_verified);
     let verified_peers: Peers =
-        verified_peers.map(|(id, tracked)| (id, Peer { address: tracked.change.to })).collect();
+        verified_changes.map(|(id, tracked)| (id, Peer { address: tracked.change.to })).collect();
     if verified_peers.is_empty() {
         return;
     }
-    tracing::info!(there = ?verified_peers, "recording new coordinator addresses");
+    tracing::info!(addresses = ?verified_peers, "recording new coordinator addresses");
     match timeout(COMMIT_TIMEOUT, member.raft.update_addresses(verified_peers)).await {
         Ok(Ok(())) => {}
         // This coordinator or the next leader retries in a later round.

@@ -19,7 +19,7 @@ pub struct ProviderHello {
 /// Everything that a provider service is responsible for.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ProviderWork {
-    /// The cluster, whose id is the tag of its VMs.
+    /// The cluster's id, with which its VMs are tagged.
     #[n(0)]
     pub cluster: ClusterId,
     /// The service's machines that are not deleted, sorted by name.
@@ -45,7 +45,7 @@ pub struct ProviderWork {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct VmQuery {
-    /// The cluster, whose id is the tag of its VMs.
+    /// The cluster's id, with which its VMs are tagged.
     #[n(0)]
     pub cluster: ClusterId,
 }

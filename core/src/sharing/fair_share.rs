@@ -39,7 +39,8 @@ pub struct UsageAccount {
     average_fixed_point: u64,
     #[n(2)]
     updated_at_ms: u64,
-    /// When one of this user's jobs last started because aging had moved it ahead, in cluster time.
+    /// For a user's account: when one of the user's jobs last started because its long wait had
+    /// moved it ahead in the queue (aging), in cluster time.
     #[n(3)]
     pub promoted_at_ms: u64,
 }

@@ -111,6 +111,7 @@ fn no_acknowledged_job_is_lost_when_the_coordinator_is_killed() {
     let starts_dir = cluster.home.path("starts");
     fs::create_dir(&starts_dir).expect("a directory can be created");
 
+    // A gate keeps a job running until the test opens it with an exit code.
     let long_gate = Gate::new(&cluster, "long");
     let long_job = long_gate.submit(&cluster, &["--name", "long", "--nodes", "2"]);
     let long_ranks = [0, 1].map(|rank| long_gate.await_sole_process(rank));
@@ -122,7 +123,8 @@ fn no_acknowledged_job_is_lost_when_the_coordinator_is_killed() {
             (gate, job)
         })
         .collect();
-    let ranks: Vec<_> = outage_gates.iter().map(|(gate, _)| gate.await_sole_process(0)).collect();
+    let outage_ranks: Vec<_> =
+        outage_gates.iter().map(|(gate, _)| gate.await_sole_process(0)).collect();
 
     let should_stop = AtomicBool::new(false);
     let acked_jobs = Mutex::new(Vec::new());
@@ -137,12 +139,11 @@ fn no_acknowledged_job_is_lost_when_the_coordinator_is_killed() {
                 acked_count() > acked_count_before || submit_thread.is_finished()
             });
             // The delay is deliberately random: the kill must be harmless at any moment.
-            std::thread::sleep(Duration::from_micros(
-                next_random(&mut rng_state) % KILL_DELAY_MAX_US,
-            ));
+            let delay_us = next_random(&mut rng_state) % KILL_DELAY_MAX_US;
+            std::thread::sleep(Duration::from_micros(delay_us));
             cluster.kill(COORDINATOR);
             gate.open(OUTAGE_EXIT_CODE_BASE + kill_index as u8);
-            ranks[kill_index].await_exit();
+            outage_ranks[kill_index].await_exit();
             cluster.restart_stopped();
         }
     });

@@ -23,6 +23,7 @@ impl LoneCoordinator {
         let coordinator = LoneCoordinator { home: Home::new(), port: Port::reserve() };
         let directory = coordinator.data_directory();
         let listen = coordinator.port.address();
+        // `folder` is the configuration key of the data directory.
         let text = format!(
             "folder = {directory:?}\nlisten = {listen:?}\n\
              disk_floor_mib = 2\ndisk_reserve_mib = 2\n"
@@ -107,7 +108,12 @@ fn second_process_cannot_open_the_data_directory() {
         .yard(&args)
         .exits(1)
         .assert_stderr_has(&["another process uses this data directory"]);
-    assert_eq!(coordinator.submit("after"), Ok(0), "the first process must keep serving");
+    let first_job_id = 0;
+    assert_eq!(
+        coordinator.submit("after"),
+        Ok(first_job_id),
+        "the first process must keep serving"
+    );
 }
 
 #[test]
@@ -120,19 +126,24 @@ fn damaged_or_foreign_files_are_refused_and_not_modified() {
     }
     drop(process);
     let log_path = coordinator.data_file("log-00000000000000000001");
-    let bytes = fs::read(&log_path).expect("the log can be read");
-    let middle_offset = bytes.iter().rposition(|byte| *byte != 0).expect("the log has entries") / 2;
-    write_at(&log_path, middle_offset as u64, &[!bytes[middle_offset]]);
+    let intact_log = fs::read(&log_path).expect("the log can be read");
+    let middle_offset =
+        intact_log.iter().rposition(|byte| *byte != 0).expect("the log has entries") / 2;
+    write_at(&log_path, middle_offset as u64, &[!intact_log[middle_offset]]);
     coordinator.assert_start_fails(
         BAD_DATA_EXIT_CODE,
         &["[Y3002]", "log-00000000000000000001", "byte", "yard coordinator reset"],
     );
-    assert_ne!(fs::read(&log_path).expect("the log exists"), bytes, "the log must not be modified");
-    write_at(&log_path, middle_offset as u64, &[bytes[middle_offset]]);
+    assert_ne!(
+        fs::read(&log_path).expect("the log exists"),
+        intact_log,
+        "the log must stay damaged"
+    );
+    write_at(&log_path, middle_offset as u64, &[intact_log[middle_offset]]);
     // A truncated log, as after an incomplete copy of the disk.
-    fs::write(&log_path, &bytes[..middle_offset]).expect("the log can be written");
+    fs::write(&log_path, &intact_log[..middle_offset]).expect("the log can be written");
     coordinator.assert_start_fails(BAD_DATA_EXIT_CODE, &["[Y3002]", "log-00000000000000000001"]);
-    fs::write(&log_path, &bytes).expect("the log can be written");
+    fs::write(&log_path, &intact_log).expect("the log can be written");
     // A metadata file from another cluster.
     let other_coordinator = LoneCoordinator::new();
     other_coordinator.init();
@@ -152,12 +163,12 @@ fn write_at(path: &Path, offset: u64, bytes: &[u8]) {
     file.write_all_at(bytes, offset).expect("the file can be written");
 }
 
-/// Mounts a small tmpfs, initializes a cluster on it, and then runs the script's arguments. The
-/// caller provides a private mount namespace.
+/// Mounts a small tmpfs, initializes a cluster on it, and then runs `yard` (which is `$0`) with the
+/// script's arguments. The caller provides a private mount namespace.
 const SMALL_DISK_SCRIPT: &str = r#"
 set -e
 mount -t tmpfs -o size=16m,mode=0700 tmpfs "$DISK"
-"$0" coordinator init "$ADDRESS" --name lone --config "$SETTINGS"
+"$0" coordinator init "$ADDRESS" --name lone --config "$CONFIG_FILE"
 exec "$0" "$@"
 "#;
 
@@ -181,7 +192,7 @@ fn full_disk_rejects_new_jobs_loses_none_and_recovers_as_root() {
         .yard(&args)
         .env("DISK", &coordinator.home.path("disk"))
         .env("ADDRESS", Path::new(&coordinator.port.address()))
-        .env("SETTINGS", &config_file)
+        .env("CONFIG_FILE", &config_file)
         .wrapped_in(&[
             "unshare",
             "--mount",

@@ -21,16 +21,16 @@ pub(crate) struct LogConverter {
 }
 
 impl LogConverter {
-    /// Adds the records for one command of the log entry `index`. `applied` is its result.
+    /// Adds the records for one command of the log entry `index`.
     pub(crate) fn add_command(
         &mut self,
         index: u64,
         envelope: &Envelope,
         command: &Command,
-        applied: &ApplyResult,
+        apply_result: &ApplyResult,
     ) {
-        self.record_client_call(index, envelope, command, applied);
-        self.record_attempt_events(index, command, applied);
+        self.record_client_call(index, envelope, command, apply_result);
+        self.record_attempt_events(index, command, apply_result);
     }
 
     pub(crate) fn into_records(self) -> Vec<LogRecord> {
@@ -47,13 +47,13 @@ impl LogConverter {
         index: u64,
         envelope: &Envelope,
         command: &Command,
-        applied: &ApplyResult,
+        apply_result: &ApplyResult,
     ) {
         let (Actor::User(_), Some(request_id)) = (envelope.actor, envelope.request_id) else {
             return;
         };
         let Some(call) = call_of(command) else { return };
-        if let Some(answer) = answer_of(&applied.reply) {
+        if let Some(answer) = answer_of(&apply_result.reply) {
             self.push_record(
                 index,
                 LogEvent::Request { request: request_id.to_u128(), call, answer },
@@ -63,9 +63,9 @@ impl LogConverter {
 
     /// Records the attempts that a command places, ends or cleans up. The model derives the use of
     /// GPUs from these records.
-    fn record_attempt_events(&mut self, index: u64, command: &Command, applied: &ApplyResult) {
+    fn record_attempt_events(&mut self, index: u64, command: &Command, apply_result: &ApplyResult) {
         if let (Command::Plan(plan), Ok(Reply::PlanApplied { placements })) =
-            (command, &applied.reply)
+            (command, &apply_result.reply)
         {
             for (placement, placement_result) in plan.placements.iter().zip(placements) {
                 let Ok(allocation) = placement_result else { continue };
@@ -82,7 +82,7 @@ impl LogConverter {
                 );
             }
         }
-        for event in &applied.events {
+        for event in &apply_result.events {
             match event {
                 Event::AttemptEnded { allocation, cause, .. } => {
                     self.ended_allocations.insert(*allocation);
@@ -94,8 +94,8 @@ impl LogConverter {
                         },
                     );
                 }
-                // The allocation was taken back before its attempt started, so there was no
-                // `AttemptEnded`.
+                // A release without an earlier `AttemptEnded` means that the attempt never started.
+                // The model treats that as an exit after which the job is requeued.
                 Event::AllocationReleased(allocation)
                     if !self.ended_allocations.remove(allocation) =>
                 {
@@ -110,7 +110,7 @@ impl LogConverter {
                 _ => {}
             }
         }
-        let (Command::Report(report), Ok(_)) = (command, &applied.reply) else { return };
+        let (Command::Report(report), Ok(_)) = (command, &apply_result.reply) else { return };
         for assignment_report in &report.reports {
             let last_sequence = self.last_report_sequences.entry(report.node).or_default();
             if assignment_report.sequence.0 == *last_sequence + 1 {

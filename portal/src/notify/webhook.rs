@@ -58,9 +58,9 @@ impl Webhook {
         let job = notification.job.as_ref();
         // A budget alert has no job, and so no workspace to check. Only operators can choose its
         // webhook.
-        if !allowed_workspaces.is_empty()
-            && job.is_some_and(|job| !allowed_workspaces.contains(&job.workspace))
-        {
+        let is_workspace_denied = !allowed_workspaces.is_empty()
+            && job.is_some_and(|job| !allowed_workspaces.contains(&job.workspace));
+        if is_workspace_denied {
             return Err("the job's workspace may no longer use it".into());
         }
         let mut backoff = Backoff::new(RETRY_DELAY_MS_MIN, RETRY_DELAY_MS_MAX);
@@ -142,20 +142,20 @@ fn payload(notification: &Notification, portal_url: &PublicUrl, is_slack: bool) 
         "cancelled" => "was canceled",
         other => other,
     };
-    let description = format!("of {} {verb}{cause}", job.owner);
+    let owner_and_event = format!("of {} {verb}{cause}", job.owner);
     if is_slack {
         return to_value(SlackMessage {
             text: format!(
                 "<{url}|{}> {}",
                 escape_for_slack(&title),
-                escape_for_slack(&description)
+                escape_for_slack(&owner_and_event)
             ),
         });
     }
     to_value(Payload {
         event: format!("job.{event}"),
         timestamp: text::timestamp(notification.wall_ms),
-        data: JobEvent { url, text: format!("{title} {description}"), job: (&job).into() },
+        data: JobEvent { url, text: format!("{title} {owner_and_event}"), job: (&job).into() },
     })
 }
 

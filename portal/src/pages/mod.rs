@@ -1,4 +1,5 @@
-//! The web pages and their routes. `job_frame`, `runs` and `timeline` render parts of pages.
+//! The web pages and their routes. Three modules render only parts of pages: `job_frame` (a job's
+//! title and tabs), `runs` (leaderboards and curves) and `timeline` (a task's attempts).
 
 mod compare;
 mod experiments;

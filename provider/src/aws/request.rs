@@ -39,6 +39,7 @@ pub(super) fn run_instances_form(
     check_image(vm, image, instance_type)?;
     let common = &settings.common;
     let mut form = Form::from_pairs(&[
+        // EC2's idempotency key: a repeated call creates no second VM.
         ("ClientToken", &cloud::vm_digest(&vm.key)),
         ("ImageId", common.image(vm)?),
         ("InstanceType", &vm.offering.shape),
@@ -173,6 +174,8 @@ fn add_interfaces(form: &mut Form, settings: &VmSettings, subnet: &Subnet, types
     for (card_index, interface_type) in types.iter().enumerate() {
         let key = |field| format!("NetworkInterface.{}.{field}", card_index + 1);
         form.set(key("NetworkCardIndex"), card_index);
+        // The primary interface has device index 0, and the interface of each further card has
+        // index 1.
         form.set(key("DeviceIndex"), card_index.min(1));
         form.set(key("InterfaceType"), interface_type);
         form.set(key("SubnetId"), &subnet.subnet_id);

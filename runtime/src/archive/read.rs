@@ -1,4 +1,4 @@
-//! Reads an archive stream, and verifies the hash of each file's content.
+//! Reads an archive stream, and verifies the hash of each *content*: the data of one file.
 
 use super::build::copy_hashed;
 use super::manifest::{ContentId, Manifest};
@@ -11,7 +11,8 @@ use std::ops::Range;
 /// `prefix` is shorter than the header.
 ///
 /// # Errors
-/// If the stream is not an archive, or its manifest is larger than `manifest_bytes_max`.
+/// [`ArchiveError::Magic`] if the stream is not an archive, and also if its manifest is larger than
+/// `manifest_bytes_max`.
 pub fn manifest_byte_range(
     prefix: &[u8],
     manifest_bytes_max: usize,

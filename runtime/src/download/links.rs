@@ -8,8 +8,8 @@ use super::split_parent;
 use std::path::{Path, PathBuf};
 
 /// Returns the path that a link points to, relative to the root of the remote directory. Returns
-/// `None` if the target leaves that root. Also returns `None` if a `..` in the target follows
-/// another symlink, since that cannot be resolved from the text alone.
+/// `None` if the target leaves that root. Also returns `None` if a `..` in the target comes right
+/// after another symlink, since that cannot be resolved from the text alone.
 pub(super) fn resolve_target(
     link_path: &str,
     target: &str,

@@ -84,6 +84,7 @@ fn an_invalid_csr_is_refused() {
         matches!(issue_error(&damaged_csr), IdentityError::ReadRequest(_)),
         "not signed by its key"
     );
+    // `WeakKey` stands for any unsupported type of key, even a strong one such as P-384.
     let p384_key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).unwrap();
     let p384_csr = rcgen::CertificateParams::default().serialize_request(&p384_key).unwrap();
     assert!(matches!(issue_error(p384_csr.der()), IdentityError::WeakKey));
@@ -255,6 +256,7 @@ fn derived_token_depends_only_on_authority_kind_and_request() {
     let directory = directory.path().join("authority");
     original_authority.save(&directory).unwrap();
     let loaded_authority = Authority::load(&directory).unwrap();
+    // The last argument identifies the caller and the request.
     let token = original_authority.derive_token(TokenKind::Join, b"ada.1");
     assert_eq!(
         token,

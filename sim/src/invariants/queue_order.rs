@@ -1,6 +1,6 @@
 //! Every plan follows the scheduler's own rules: no job overtakes one with higher precedence,
 //! limits and throttles hold, and gangs are complete. A plan made with the cache equals one made
-//! without it. Part of guarantee P3 (see the parent module).
+//! without it. This is part of the scheduling guarantee, P3 in the parent module's list.
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;

@@ -110,7 +110,8 @@ impl World {
             .get(&self.pool_ids[pool_index])
             .is_some_and(|pool| pool.settings != settings)
         {
-            self.configure_pool(pool_index, settings, None);
+            let should_remeasure = None;
+            self.configure_pool(pool_index, settings, should_remeasure);
         }
     }
 
@@ -162,6 +163,7 @@ impl World {
         self.history.allows_cancelled_jobs |= drain_policy == RunningJobs::Terminate;
         let original_settings = self.scenario.pools[pool_index].clone();
         self.count_coverage("resize");
+        let should_remeasure = None;
         self.configure_pool(
             pool_index,
             ProvisioningSettings {
@@ -170,14 +172,14 @@ impl World {
                 drain_policy,
                 ..original_settings
             },
-            None,
+            should_remeasure,
         );
         let delay_ms = self.draw_fault_duration_ms(MINUTE_MS, 30 * MINUTE_MS);
         self.schedule_after(delay_ms, Event::ResetPoolSettings(pool_index));
     }
 
-    /// Commits new settings for a pool, unless there is no leader. `should_remeasure` discards the
-    /// resources that the cluster has measured on the pool's machine types.
+    /// Commits new settings for a pool, unless there is no leader. If `should_remeasure` is
+    /// `Some(true)`, the cluster discards the resources that it has measured on the pool's shapes.
     pub(super) fn configure_pool(
         &mut self,
         pool_index: usize,

@@ -81,6 +81,8 @@ fn random_pool_settings(rng: &mut Rng) -> ProvisioningSettings {
         fallback_capacity_type: None,
         unsaved_data_timeout_ms: None,
     };
+    // Some spot pools fall back to dedicated machines. The parity of the random maximum size serves
+    // as the coin toss.
     let has_fallback =
         settings.capacity_type == Capacity::Spot && settings.machines_max.is_multiple_of(2);
     ProvisioningSettings {
@@ -112,6 +114,7 @@ pub(super) fn random_job(rng: &mut Rng, pool: PoolId) -> CompiledJob {
         dependencies: Dependencies::default(),
         starts_held: false,
         preemptible: None,
+        // `infra` is the number of retries after infrastructure faults.
         retry: RetryPolicy { infra: 1_000, ..RetryPolicy::default() },
         grace_ms: 5 * SECOND_MS,
         prepare_timeout_ms: 60 * MINUTE_MS,

@@ -1,4 +1,5 @@
-//! A cluster with one managed pool, whose machines take a fixed time to boot.
+//! The cluster on which a job trace is replayed. It has one managed pool, whose machines take a
+//! fixed time to boot.
 
 use super::TraceJob;
 use crate::instant_cluster::{ADMIN, InstantCluster, SECRET_SHA256, build_inventory};
@@ -232,13 +233,12 @@ impl ReplayCluster {
             token_id: TokenId::from_u128(id.into()),
             secret_sha256: SECRET_SHA256,
         };
-        let bootstrap = FirstBootInputs::default();
         let machines = ids.clone().map(new_machine).collect();
         let order = Box::new(Order {
             pool,
             offering,
             gang_job,
-            bootstrap,
+            bootstrap: FirstBootInputs::default(),
             machines,
             last_machine_id,
             workspace,
@@ -256,6 +256,7 @@ impl ReplayCluster {
 
     fn report_observation(&mut self, observation: Observation) {
         let observe = Command::Provision(ProvisionCommand::RecordObservations(vec![observation]));
+        // `Actor::User` covers services too.
         self.instant_cluster.apply(Actor::User(self.provider), &observe);
     }
 
@@ -265,6 +266,7 @@ impl ReplayCluster {
         let token = machine.token_id;
         let name = machine.name.to_string();
         let node = self.instant_cluster.state.nodes.next_id();
+        // The node joins without capabilities, and then reports them in an inventory update.
         let join_inventory = Inventory { capabilities: None, ..inventory.clone() };
         let join = NodeCommand::Join {
             token,

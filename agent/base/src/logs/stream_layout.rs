@@ -2,8 +2,8 @@
 //! offsets.
 //!
 //! A log file may hold only part of its stream: a hole may have been punched in the middle to limit
-//! disk use, and the job may have truncated the file. A sidecar file records both. It has one
-//! record, and is locked during changes; jobs cannot write it.
+//! disk use, and the job may have truncated the file. A sidecar file, `*.cut`, describes both in a
+//! single record. It is locked during changes, and jobs cannot write it.
 //!
 //! **Invariant:** a hole is recorded before it is punched. So if the sidecar did not change during
 //! a read, the bytes that were read are those that the rank wrote.

@@ -122,11 +122,12 @@ impl StreamTimestamps {
         }
     }
 
-    /// The offset up to which the stream had been written at `wall_ms`, but at least `offset`.
-    pub fn end_offset_written_until(&self, offset: u64, wall_ms: u64) -> u64 {
-        let first_index = self.0.partition_point(|mark| mark.stream_len <= offset);
+    /// The offset up to which the stream had been written at `wall_ms`, but at least
+    /// `start_offset`.
+    pub fn end_offset_written_until(&self, start_offset: u64, wall_ms: u64) -> u64 {
+        let first_index = self.0.partition_point(|mark| mark.stream_len <= start_offset);
         let marks = self.0.iter().skip(first_index).take_while(|mark| mark.wall_ms <= wall_ms);
-        marks.last().map_or(offset, |mark| mark.stream_len)
+        marks.last().map_or(start_offset, |mark| mark.stream_len)
     }
 
     /// The mark that covers the byte at `offset`.

@@ -1,5 +1,5 @@
-//! Safely walks and removes directory trees that users control. `sweep` has the *sweeper*, the
-//! process that empties the agent's trash directory.
+//! Safely walks and removes directory trees that users control. The module `sweep` implements the
+//! *sweeper*, the process that empties the agent's trash directory.
 //!
 //! **Invariants:** the caller may be root, and the tree may be pathological or malicious. So a walk
 //! never recurses, keeps a limited number of directories open, and can be stopped by its caller at

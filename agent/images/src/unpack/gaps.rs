@@ -1,7 +1,7 @@
 //! Layer gaps: the parts of a layer that depend on the layers below it.
 //!
 //! Layers are unpacked in parallel and shared between images, so these parts are only recorded, in
-//! a file next to the layer's directory. `patch` resolves them for each image.
+//! a file next to the layer's directory. The module `patch` resolves them for each image.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;

@@ -26,7 +26,9 @@ impl Sandbox {
         let job = assignment.job;
         let task_index = assignment.display_index(task_index);
         let run_id = format!("yard-{}-{job}-{task_index}", tracker.cluster);
-        let run_name = if self.launch.logs.has_export_dir_per_task {
+        // Only arrays have a log directory per task.
+        let is_array = self.launch.logs.has_export_dir_per_task;
+        let run_name = if is_array {
             format!("{}-{job}-{task_index}", assignment.job_name)
         } else {
             format!("{}-{job}", assignment.job_name)

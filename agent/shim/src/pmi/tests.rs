@@ -3,13 +3,13 @@
 
 use super::{PmiAction, PmiServer};
 
-/// The name and the text of each transcript.
+/// The subject and the text of each transcript. The files are in the directory `conversations`.
 const TRANSCRIPTS: [(&str, &str); 6] = [
     ("mpich", include_str!("conversations/mpich.txt")),
     ("two_nodes", include_str!("conversations/two_nodes.txt")),
-    ("refused", include_str!("conversations/refused.txt")),
-    ("released", include_str!("conversations/released.txt")),
-    ("left_alone", include_str!("conversations/left_alone.txt")),
+    ("refused_requests", include_str!("conversations/refused.txt")),
+    ("barrier_released_early", include_str!("conversations/released.txt")),
+    ("barrier_without_an_exited_rank", include_str!("conversations/left_alone.txt")),
     ("sessions", include_str!("conversations/sessions.txt")),
 ];
 
@@ -49,6 +49,7 @@ impl SimulatedGang {
     fn perform_actions(&mut self, node_rank: usize, actions: Vec<PmiAction>) {
         for action in actions {
             let first_rank = self.first_ranks[node_rank];
+            // The wording must match the transcript files.
             let text = match action {
                 PmiAction::Reply(rank, line) => format!("{} <- {line}", first_rank + rank),
                 PmiAction::Disconnect(rank, reason) => {
@@ -84,6 +85,8 @@ impl SimulatedGang {
         let (rank, event) = line.split_once(' ').expect("a line has a rank and a request or event");
         let (node_rank, local_rank) =
             self.locate_rank(rank.parse().expect("a line starts with a rank number"));
+        // In the transcript files, "ends" is a rank's exit, and "waits for long" is a long wait in
+        // a barrier.
         let actions = match event {
             "ends" => self.servers[node_rank].on_exit(local_rank),
             "waits for long" => self.servers[node_rank].release_barrier_early(),

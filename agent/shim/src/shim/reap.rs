@@ -109,8 +109,8 @@ impl Shim {
         }
     }
 
-    /// Whether this child must be left for other code to reap: a step's program, a main process, or
-    /// a zombie whose exit is not durable yet.
+    /// Whether this child must be left for other code to reap: the program of a prepare step, a
+    /// main process, or a zombie whose exit is not durable yet.
     fn must_not_reap(&self, pid: i32) -> bool {
         let is_step_program =
             self.step_execution.as_ref().is_some_and(|execution| execution.has_pid(pid));
@@ -138,8 +138,8 @@ impl Shim {
         !self.remote_command_pids().is_empty()
     }
 
-    /// The live children that belong to remote commands, on a node that runs such commands. Exec
-    /// sessions and other auxiliary processes do not count.
+    /// The live children, except exec sessions and other auxiliary processes. On a node that runs
+    /// remote commands, they all belong to those commands.
     pub(super) fn remote_command_pids(&self) -> Vec<i32> {
         self.live_children().into_iter().filter(|pid| !self.is_auxiliary(*pid)).collect()
     }
@@ -208,8 +208,8 @@ impl Shim {
             self.is_killing = self.journal.recorded_state.kill_reason.is_some();
             return self.finish_task();
         }
-        // Leftover processes that got the stop signal have the grace period. They are killed
-        // afterwards, at the agent's command or when the task's `kill_at_ms` expires.
+        // Leftover processes that got the stop signal may run until the grace period ends. They are
+        // killed afterwards, at the agent's command or when the task's `kill_at_ms` expires.
         let have_all_received_stop_signal = running_task.has_signalled_all_processes
             && (self.journal.recorded_state.has_sent_stop_signal || running_task.is_fenced);
         let is_in_grace_period = (have_all_received_stop_signal

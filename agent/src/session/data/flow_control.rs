@@ -92,14 +92,15 @@ impl Window {
     }
 }
 
-/// Writes the client's input to a sink until the client disconnects or exceeds its window.
-/// `grant_reply` builds the reply that grants a number of bytes.
+/// Writes the client's input to a sink until the client disconnects or exceeds its window, and
+/// returns which of the two happened. `grant_reply` builds the reply that grants a number of bytes.
+/// `extract_input` finds the client's input in a message that the coordinator has relayed.
 pub(super) async fn forward_input(
     sink: Sink,
     inputs: &mut Streaming<MemberData>,
     replies: &ReplySender,
     grant_reply: fn(u64) -> Reply,
-    mut classify: impl FnMut(MemberData) -> ClientInput,
+    mut extract_input: impl FnMut(MemberData) -> ClientInput,
 ) -> ServeError {
     let mut sink = Some(sink);
     let mut window = Window::new();
@@ -110,7 +111,7 @@ pub(super) async fn forward_input(
         }
         tokio::select! {
             message = inputs.message() => match message {
-                Ok(Some(client_message)) => match classify(client_message) {
+                Ok(Some(client_message)) => match extract_input(client_message) {
                     ClientInput::Bytes(bytes) => {
                         let is_sink_open = sink.is_some() && !has_input_ended;
                         if let Err(error) = window.receive(&bytes, is_sink_open) {

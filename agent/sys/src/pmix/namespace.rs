@@ -8,7 +8,8 @@ pub struct PmixNamespace {
     /// The namespace's name, which is the same on all nodes and unique to the gang.
     #[n(0)]
     pub name: String,
-    /// The name and the number of ranks of each node, in the order of their ranks.
+    /// Each node's name and rank count. Ranks are numbered consecutively, in the order of this
+    /// list.
     #[n(1)]
     pub nodes: Vec<(String, u32)>,
     /// The index of this node in `nodes`.

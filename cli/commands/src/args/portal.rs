@@ -1,5 +1,4 @@
-//! The arguments of `yard ui` and `yard portal`. The field `life` is a lifetime, named after its
-//! flag.
+//! The arguments of `yard ui` and `yard portal`.
 
 use super::{ServiceInstallArgs, UninstallArgs};
 use clap::{Args, Subcommand};
@@ -45,6 +44,7 @@ pub enum PortalCommand {
     Link,
     /// Print a bearer token for the REST API of the shared portal
     Token {
+        // The field is named after its flag, `--life`.
         /// Token lifetime, from 1m to 30d [default: 1d; with single sign-on, that of your login]
         #[arg(long, value_name = "DURATION")]
         life: Option<DurationMs>,

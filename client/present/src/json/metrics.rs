@@ -1,7 +1,7 @@
 //! Metrics, the trials of a search, and samples of resource use.
 //!
-//! The released keys use `granted` for allocated, `silent` for inactive, and `progress` for a
-//! task's training step.
+//! The JSON keys cannot change. In them, `granted` means allocated, `silent` means inactive, and
+//! `progress` is a task's training step.
 
 use crate::view;
 use schemars::JsonSchema;

@@ -1,6 +1,6 @@
 //! Formats API messages as table rows, JSON and text. The functions do no I/O.
 //!
-//! Module names are released, and some do not show the module's subject:
+//! The module names are public API and cannot change. These do not show their subject:
 //!
 //! - [`lease`]: findings about pools whose lease is too long.
 //! - [`lines`]: merges the logs of several ranks.

@@ -6,7 +6,7 @@
 //! intends this behavior, and suppresses the warning.
 
 use super::shell::{self, AndOrList, CommandList, Pipeline, Statement, Token};
-use crate::spec::interpreter::{self, Interpreter, normalize_script};
+use crate::spec::interpreter::{self, InlineCode, Interpreter, normalize_script};
 use crate::spec::problem::escaped_excerpt;
 use std::collections::BTreeMap;
 
@@ -215,11 +215,11 @@ impl FailureFinder<'_> {
         let texts: Vec<&str> = words.iter().map(|word| word.text.as_str()).collect();
         let shell_words = texts.iter().skip_while(|word| !is_posix_shell(word));
         let shell: Vec<String> = shell_words.map(|word| (*word).to_string()).collect();
-        let code = interpreter::find_inline_code(&texts)
+        let shell_code = interpreter::find_inline_code(&texts)
             .into_iter()
-            .find(|code| is_posix_shell(code.by.name()));
-        if let Some(code) = code {
-            return self.analyze_script(&shell, texts[code.at], file);
+            .find(|InlineCode { by: interpreter, .. }| is_posix_shell(interpreter.name()));
+        if let Some(InlineCode { at: code_index, .. }) = shell_code {
+            return self.analyze_script(&shell, texts[code_index], file);
         }
         let path = if shell.is_empty() {
             texts.first().copied()
@@ -336,10 +336,9 @@ impl ShellState<'_, '_> {
                 let outer_options = self.options;
                 let step = self.visit_list(list);
                 self.options = outer_options;
-                let is_before_and = false;
                 return step.map(|step| Step {
                     errexit: outer_options.errexit,
-                    is_before_and,
+                    is_before_and: false,
                     ..step
                 });
             }
@@ -365,6 +364,7 @@ impl ShellState<'_, '_> {
             |list: &str| arguments.iter().any(|word| list_contains(list, &word.text));
         match name {
             "set" => self.options.apply(arguments.iter().map(|word| word.text.as_str())),
+            // A script with an `ERR` trap handles failures itself, like one with `set +e`.
             "trap" if has_argument_in("ERR") => {
                 self.options.errexit = self.options.errexit.or(Some(false))
             }

@@ -119,8 +119,8 @@ pub(super) enum Record {
     /// Drops the entries up to and including this position, which a snapshot covers.
     #[n(4)]
     Purge(#[n(0)] Position),
-    /// Records that the file is at least this many bytes long, so that a later truncation can be
-    /// detected. The length was durable before this record was written.
+    /// Records that the file is at least this many bytes long, so that a file that has lost its end
+    /// is detected. The file's length was flushed to disk before this record was written.
     #[n(5)]
     FileLength(#[n(0)] u64),
     /// The last record of a segment. It is written once the next segment exists.

@@ -52,6 +52,7 @@ pub(crate) struct TestCluster {
     data_dir: PathBuf,
     listen_address: SocketAddr,
     pub(crate) init_result: NewCluster,
+    /// Controls the running coordinator.
     pub(crate) handle: Handle,
     service_join_handle: JoinHandle<Result<(), ServeError>>,
 }
@@ -77,16 +78,9 @@ impl TestCluster {
             build,
         };
         let init_result = init(options, Arc::new(SystemEnv)).await.unwrap();
-        let (handle, service_task) =
+        let (handle, service_join_handle) =
             TestCluster::spawn_and_wait_until_ready(&data_dir, listen_address, build).await;
-        TestCluster {
-            temp_dir,
-            data_dir,
-            listen_address,
-            init_result,
-            handle,
-            service_join_handle: service_task,
-        }
+        TestCluster { temp_dir, data_dir, listen_address, init_result, handle, service_join_handle }
     }
 
     async fn spawn_and_wait_until_ready(
@@ -94,10 +88,10 @@ impl TestCluster {
         listen_address: SocketAddr,
         build: Build,
     ) -> (Handle, JoinHandle<Result<(), ServeError>>) {
-        let (handle, service_task) =
+        let (handle, service_join_handle) =
             TestCluster::spawn_coordinator(data_dir, listen_address, build).await;
         assert!(handle.wait_until_ready().await);
-        (handle, service_task)
+        (handle, service_join_handle)
     }
 
     async fn spawn_coordinator(
@@ -120,10 +114,10 @@ impl TestCluster {
     pub(crate) async fn restart_with_build(mut self, build: Build) -> TestCluster {
         self.handle.shutdown();
         timeout(TEST_TIMEOUT, &mut self.service_join_handle).await.unwrap().unwrap().unwrap();
-        let (handle, service_task) =
+        let (handle, service_join_handle) =
             TestCluster::spawn_and_wait_until_ready(&self.data_dir, self.listen_address, build)
                 .await;
-        TestCluster { handle, service_join_handle: service_task, ..self }
+        TestCluster { handle, service_join_handle, ..self }
     }
 
     /// Starts a copy of the cluster's current data directory at another address. The copy acts like
@@ -140,18 +134,11 @@ impl TestCluster {
         };
         assert!((0..10).any(try_copy));
         let listen_address = reserve_address();
-        let (handle, service_task) =
+        let (handle, service_join_handle) =
             TestCluster::spawn_and_wait_until_ready(&data_dir, listen_address, Build::CURRENT)
                 .await;
         let init_result = self.init_result.clone();
-        TestCluster {
-            temp_dir,
-            data_dir,
-            listen_address,
-            init_result,
-            handle,
-            service_join_handle: service_task,
-        }
+        TestCluster { temp_dir, data_dir, listen_address, init_result, handle, service_join_handle }
     }
 
     /// Restarts the coordinator as the program version `build`, and does not wait until it is
@@ -163,9 +150,9 @@ impl TestCluster {
     ) -> (TempDir, JoinHandle<Result<(), ServeError>>) {
         self.handle.shutdown();
         timeout(TEST_TIMEOUT, &mut self.service_join_handle).await.unwrap().unwrap().unwrap();
-        let (_, service_task) =
+        let (_, service_join_handle) =
             TestCluster::spawn_coordinator(&self.data_dir, self.listen_address, build).await;
-        (self.temp_dir, service_task)
+        (self.temp_dir, service_join_handle)
     }
 
     /// Restarts the coordinator with its log deleted. No other coordinator can supply the log, so
@@ -174,10 +161,10 @@ impl TestCluster {
         self.handle.shutdown();
         timeout(TEST_TIMEOUT, &mut self.service_join_handle).await.unwrap().unwrap().unwrap();
         std::fs::remove_dir_all(self.data_dir.join("data")).unwrap();
-        let (handle, service_task) =
+        let (handle, service_join_handle) =
             TestCluster::spawn_coordinator(&self.data_dir, self.listen_address, Build::CURRENT)
                 .await;
-        TestCluster { handle, service_join_handle: service_task, ..self }
+        TestCluster { handle, service_join_handle, ..self }
     }
 
     /// Shuts the coordinator down cleanly.
@@ -287,8 +274,8 @@ impl UserClients {
     }
 
     pub(crate) async fn create_login_token(&mut self, user: &str) -> Token {
+        // A `life_ms` of 0 requests the maximum lifetime.
         let request =
-            // A `life_ms` of 0 requests the maximum lifetime.
             v1::CreateLoginTokenRequest { request_id: request_id(), user: user.into(), life_ms: 0 };
         let response = self.users.create_login_token(request).await.unwrap().into_inner();
         response.token.unwrap().text.parse().unwrap()

@@ -24,24 +24,25 @@ pub struct CandidateShape<'a> {
 }
 
 /// The machine shapes that fit a job, or whose resources are not known yet. They are grouped by
-/// pool, and sorted by the pool's preference.
+/// pool, and sorted by the pool's preference. `queue_pools` lists the pools that the job's queue
+/// allows; empty means all.
 #[must_use]
 pub fn candidate_shapes<'a>(
-    view: &'a State,
-    compiled: &CompiledJob,
+    state: &'a State,
+    job: &CompiledJob,
     queue_pools: &[PoolId],
 ) -> Vec<CandidateShape<'a>> {
-    let running_max = compiled.array.as_ref().and_then(|array| array.running_max);
-    let concurrent_task_count = compiled.tasks().len.min(running_max.unwrap_or(u32::MAX));
+    let running_max = job.array.as_ref().and_then(|array| array.running_max);
+    let concurrent_task_count = job.tasks().len.min(running_max.unwrap_or(u32::MAX));
     let mut candidates = Vec::new();
-    for (&pool, managed_pool) in view.managed_pools.iter() {
+    for (&pool, managed_pool) in state.managed_pools.iter() {
         let settings = &managed_pool.settings;
-        let allowed_task_shapes = compiled
+        let allowed_task_shapes = job
             .alternatives()
             .filter(|task_shape| fit::may_use_pool(task_shape, queue_pools, pool));
         let machine_shapes_by_task_shape: Vec<_> = allowed_task_shapes
             .map(|task_shape| {
-                (task_shape, possibly_fitting_shape_names(view, pool, managed_pool, task_shape))
+                (task_shape, possibly_fitting_shape_names(state, pool, managed_pool, task_shape))
             })
             .collect();
         for choice in &settings.shapes {
@@ -73,14 +74,15 @@ pub fn candidate_shapes<'a>(
 
 /// The names of the pool's machine shapes that are not ruled out for a task shape.
 fn possibly_fitting_shape_names(
-    view: &State,
+    state: &State,
     pool: PoolId,
     managed_pool: &ManagedPool,
     task_shape: &TaskShape,
 ) -> Vec<Box<str>> {
-    let assessments = assess_shapes(view, pool, managed_pool, task_shape).into_iter();
+    let assessments = assess_shapes(state, pool, managed_pool, task_shape).into_iter();
     let names = assessments.filter_map(|assessment| match assessment {
         Ok(suitable_shape) => Some(suitable_shape.name.into()),
+        // The provider has not answered yet, so the shape may still fit.
         Err(WaitCause::UnknownResources(name, None)) => Some(name),
         Err(WaitCause::ShapeMismatch(mismatch)) if !mismatch.failed_check.is_permanent() => {
             Some(mismatch.shape)

@@ -18,9 +18,9 @@ use yard_common::id::{AllocationId, JobId, MachineId, TaskRange};
 use yard_common::state::NodeState;
 
 impl State {
-    /// If tasks were stopped by a machine's drain with `RunningJobs::Terminate`, records their
-    /// cancellation and returns `Cancelled`. Otherwise returns `cause`. Such tasks are first
-    /// stopped as `Drained`, since a cancel would not wait for a checkpoint.
+    /// Turns the cause `Drained` into `Cancelled`, and records the cancellation, if one of the
+    /// tasks' machines is drained with the policy `Terminate`. Otherwise returns `cause`. Such
+    /// tasks are first stopped as `Drained`, since a cancel would not wait for a checkpoint.
     pub(in crate::apply) fn cancel_if_drain_terminates(
         &mut self,
         allocation: AllocationId,
@@ -72,9 +72,11 @@ impl State {
             let is_lost = node.state == NodeState::Lost;
             let is_reclaimed =
                 machine.reason == Some(PhaseReason::Reclaimed) || node.reclaim_at_ms().is_some();
+            let was_drained_for_removal = machine.last_drain_policy.is_some();
             let is_retry_free = if cause == ExitCause::Drained {
-                machine.last_drain_policy.is_some()
+                was_drained_for_removal
             } else if cause == ExitCause::PlannedEvent {
+                // The node was shut down, or is about to be, as after a cloud's notice.
                 is_spot || is_reclaimed
             } else {
                 is_lost && is_reclaimed

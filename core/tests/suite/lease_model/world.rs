@@ -94,8 +94,8 @@ pub(crate) struct MemberState {
 pub(crate) enum Entry {
     /// A change to the next entry of `World::memberships`.
     MembershipChange,
-    /// Ends the members' promises not to renew the current lease: replaces it with a new lease, to
-    /// which the promises do not apply.
+    /// Replaces the current lease with a new one. The members' promises not to renew apply only to
+    /// the old lease, so this ends them.
     LiftPromises,
     /// Marks the node `Lost` under the lease that is current at this entry. The value is the index
     /// of the membership under which the members promised.
@@ -268,6 +268,8 @@ impl World {
         let started_at_ms = self.member_clock_ms(member_state.process_age);
         let mut grantor =
             LeaseGrantor::new(MemberId(1), initial_membership, self.member_times(), started_at_ms);
+        // Replay the events in their original order: a lease and its last ack come before a pending
+        // promise for that lease, but after a pending promise for an older one.
         if pending_lease.is_none_or(|lease| lease == applied_log.lease) {
             self.replay_lease(&mut grantor, member_state, applied_log.lease);
         }
@@ -318,11 +320,11 @@ impl World {
         &self,
         member_state: &MemberState,
         log: &[Entry],
-        lease: u64,
+        lease_number: u64,
         age: u8,
     ) -> Option<u8> {
         let (mut grantor, _) = self.build_grantor(member_state, log);
-        let renewal = self.renewal(LeaseId(lease), age);
+        let renewal = self.renewal(LeaseId(lease_number), age);
         let ack = grantor.on_renewal(&renewal, self.member_clock_ms(0)).ok()?;
         assert_eq!(ack.sent_at_ms, renewal.sent_at_ms);
         let membership_index =
@@ -379,17 +381,17 @@ impl World {
         vote
     }
 
-    /// Rebuilds the node's automaton, which holds the lease with the number `lease`.
-    /// `previous_lease_age` is the age of the last renewal that a majority had acknowledged when
-    /// the node switched from lease 1 to lease 2.
+    /// Rebuilds the node's automaton, which holds the lease `lease_number`. `previous_lease_age` is
+    /// the age of the last renewal that a majority had acknowledged when the node switched from
+    /// lease 1 to lease 2.
     pub(crate) fn build_holder(
         &self,
         members: &[MemberState; MEMBER_COUNT],
-        lease: u8,
+        lease_number: u8,
         previous_lease_age: u8,
     ) -> LeaseHolder {
         let mut holder = LeaseHolder::new(NODE, LeaseId(1), self.holder_times());
-        if lease > 1 {
+        if lease_number > 1 {
             if previous_lease_age < self.expired_age() {
                 let sent_at_ms =
                     holder.create_renewal(self.holder_clock_ms(previous_lease_age)).sent_at_ms;
@@ -400,7 +402,7 @@ impl World {
                     holder.on_ack(&ack, sent_at_ms);
                 }
             }
-            holder.switch_lease(LeaseId(u64::from(lease)), self.holder_times());
+            holder.switch_lease(LeaseId(u64::from(lease_number)), self.holder_times());
         }
         for age in (0..self.expired_age()).rev() {
             let sent_at_ms = holder.create_renewal(self.holder_clock_ms(age)).sent_at_ms;
@@ -409,7 +411,7 @@ impl World {
                     if member_state.acked_renewal_ages[membership_index] == age {
                         let ack = self.ack(
                             index as u64 + 1,
-                            u64::from(lease),
+                            u64::from(lease_number),
                             sent_at_ms,
                             membership_index,
                         );
@@ -424,7 +426,13 @@ impl World {
         holder
     }
 
-    fn ack(&self, member: u64, lease: u64, sent_at_ms: u64, membership_index: usize) -> RenewalAck {
+    fn ack(
+        &self,
+        member: u64,
+        lease_number: u64,
+        sent_at_ms: u64,
+        membership_index: usize,
+    ) -> RenewalAck {
         let membership = if self.has_weakening(Weakening::OneAck) {
             // Each ack names a distinct membership in which its sender is the only voter.
             membership(100 + member, &[member], None)
@@ -434,7 +442,7 @@ impl World {
         RenewalAck {
             member: MemberId(member),
             node: NODE,
-            lease: LeaseId(lease),
+            lease: LeaseId(lease_number),
             sent_at_ms,
             membership,
         }

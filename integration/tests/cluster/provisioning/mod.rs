@@ -19,8 +19,8 @@ use serde_json::Value;
 use std::fs;
 use std::path::PathBuf;
 
-/// Creates a pool of `local` machines. Its lease is long, so that no node is marked `Lost` on a
-/// busy host.
+/// Creates a pool of the provider `local`, whose machines are processes on this host. The pool's
+/// lease is long, so that no node is marked `Lost` on a busy host.
 fn create_local_pool(cluster: &Cluster, name: &str, flags: &[&str]) {
     let provider_flags = ["--provider", "local", "--shape", "1cpu-512mb", "--lease", "1m"];
     cluster.yard(&[&["pool", "create", name], &provider_flags[..], flags].concat()).run_ok();

@@ -26,7 +26,8 @@ const ITEMS_MAX: u32 = 10_000_000;
 /// Limits the cost of a job: each batch takes a file, and an entry in the cluster's Raft log.
 const BATCHES_MAX: u32 = 1_000_000;
 const BATCH_BYTES_MAX: u64 = 256 << 20;
-/// The number of sample items that must fail before the program counts as broken.
+/// The most items in the sample that tests the scoring program. The program counts as broken only
+/// if they all fail.
 const SAMPLE_COUNT: u32 = 8;
 /// How long a file that another node wrote may take to appear. NFS caches directories for up to a
 /// minute.
@@ -126,7 +127,7 @@ impl BatchStore {
         Ok(items)
     }
 
-    /// Up to `SAMPLE_COUNT` items, spread evenly over the whole list.
+    /// Up to `SAMPLE_ITEMS_MAX` items, spread evenly over the whole list.
     pub(super) fn sample_items(&self) -> io::Result<Vec<String>> {
         let item_count = self.read_item_count()?;
         let positions = (0..item_count).rev().step_by(item_count.div_ceil(SAMPLE_COUNT) as usize);

@@ -55,7 +55,8 @@ pub(super) fn summarize(problems: &[EvacuationProblem]) -> Option<UnsavedData> {
     Some(UnsavedData {
         bytes: problems.iter().fold(0, |sum, problem| sum.saturating_add(problem.unsaved_bytes)),
         jobs: jobs.into_iter().take(UNSAVED_JOBS_MAX).collect(),
-        // A longer text would make the coordinators reject the whole inventory.
+        // The summary is sent in the node's inventory, which the coordinators would reject if this
+        // text were longer.
         reason: reason[..reason.floor_char_boundary(REASON_BYTES_MAX)].into(),
     })
 }

@@ -50,8 +50,8 @@ const SERVICE_ACCOUNT_FIELDS: [&str; 6] =
     ["type", "project_id", "private_key_id", "private_key", "client_email", "client_id"];
 
 /// Rebuilds the secret's service account file from known fields only. Other types of Google
-/// credentials can refer to files and URLs, with which a user could make the client read any file
-/// as root and send it anywhere.
+/// credentials can refer to files and URLs, with which a user could make `gcsfuse` or `rclone` read
+/// any file as root and send it anywhere.
 fn sanitize_service_account(secret: &str) -> Result<String, MountFailure> {
     let original: Value = serde_json::from_str(secret).unwrap_or_default();
     if original["type"] != "service_account" {

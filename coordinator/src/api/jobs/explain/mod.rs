@@ -1,5 +1,15 @@
 //! Explains a job for `yard why`: the scheduler's reasons, how the last attempt failed, and the
-//! status of the current attempt (a `ProgressReport` in the API).
+//! status of the current attempt.
+//!
+//! The public API has its own names for some of these:
+//!
+//! - `progress`, `ProgressReport`: the status of the current attempt
+//! - `share`: an assignment
+//! - `silent`: stalled
+//! - `contrast`: the ranks whose activity differs from the others'
+//! - `late`: delayed log exports
+//! - `unheard`: unreachable nodes
+//! - `NodeFacts`: a node's report
 
 mod failure_report;
 mod findings;
@@ -132,8 +142,8 @@ impl Api {
         attempt_status.unheard = unreachable_nodes_of(state, status, now_ms);
     }
 
-    /// Notes and warnings about a task. A message that is both in the job's stderr and in a note is
-    /// listed once.
+    /// All remarks about a task. A checkpoint note or a warning that is also in the job's stderr is
+    /// listed only once.
     async fn notes_and_warnings(
         &self,
         view: &View,
@@ -149,16 +159,16 @@ impl Api {
             self.describe_task_drains(view, (id, job), (task, status), explanation)
         };
         remarks.extend(self.saving_remarks(&view.state, (id, job), (task, status)).await);
-        let mut notes = self.finding_warnings((id, job), task, status).await;
-        notes.extend(
+        let mut notes_and_warnings = self.finding_warnings((id, job), task, status).await;
+        notes_and_warnings.extend(
             self.checkpoint_notes(&view.state, (id, job), (task, status), explanation).await,
         );
         remarks.retain(|remark| {
-            !notes
+            !notes_and_warnings
                 .iter()
                 .any(|note| note == remark || note.strip_prefix("warning: ") == Some(remark))
         });
-        remarks.extend(notes);
+        remarks.extend(notes_and_warnings);
         remarks.extend(self.lease_warnings(&view.state, job, status).await);
         remarks.extend(policies::policy_remarks(view, job, task, status));
         remarks.extend(crate::api::services::portal::notification_warnings(
@@ -166,7 +176,8 @@ impl Api {
             id,
             self.env.wall_ms(),
         ));
-        if job.compiled.reports_progress() {
+        let is_search_or_batch = job.compiled.reports_progress();
+        if is_search_or_batch {
             let details = super::job_details(&view.state, id, job);
             let search_status = details.search.as_ref();
             remarks.extend(search_status.and_then(|status| search::explain_decision(status, task)));
@@ -336,9 +347,9 @@ fn most_relevant_task(job: &Job) -> TaskIndex {
         TaskState::Cancelled => 7,
         TaskState::Succeeded => 8,
     };
-    let runs = job.tasks.iter();
-    let most_relevant_run = runs.min_by_key(|(_, status)| sort_key(status.phase.state()));
-    most_relevant_run.map_or(job.tasks.range().first, |(run, _)| run.first)
+    let task_ranges = job.tasks.iter();
+    let most_relevant_range = task_ranges.min_by_key(|(_, status)| sort_key(status.phase.state()));
+    most_relevant_range.map_or(job.tasks.range().first, |(range, _)| range.first)
 }
 
 impl Api {

@@ -106,6 +106,7 @@ fn unsatisfiable_job_is_explained_with_node_counts_and_queue_name() {
     // The group needs one node, the cluster has one, and none could ever run the group.
     assert_eq!((group.wanted, group.nodes, group.ever), (1, 1, 0));
     assert_eq!(group.gpu_parts, 8 * u64::from(GPU_PARTS));
+    // `GpusEver`: the node has too few GPUs even when it is empty.
     assert_eq!(group.unfit[0].why(), v1::Unfit::GpusEver);
     assert!(message.constraints.iter().all(|constraint| !constraint.text.is_empty()));
     let position = message.constraints.iter().find_map(|constraint| match &constraint.what {
@@ -134,8 +135,13 @@ fn hidden_jobs_are_counted_but_not_named() {
     let explanation = explain(&state, NOW_MS, &SchedulerInputs::default(), id, task.index).unwrap();
     let explanation = Explanation { task, constraints, ..explanation };
     let message = explanation_to_proto(&state, &explanation, NOW_MS, &|job| job == id);
-    let [used_by, jobs_ahead, dependency] = &message.constraints[..] else { panic!("{message:?}") };
-    let Some(ConstraintKind::HeldBy(occupants)) = &used_by.what else { panic!("{used_by:?}") };
+    // In the API, the first two constraints are called `HeldBy` and `Claimed`.
+    let [occupying_jobs, jobs_ahead, dependency] = &message.constraints[..] else {
+        panic!("{message:?}")
+    };
+    let Some(ConstraintKind::HeldBy(occupants)) = &occupying_jobs.what else {
+        panic!("{occupying_jobs:?}")
+    };
     let visible_ids: Vec<u64> = occupants.holders.iter().map(|occupant| occupant.job_id).collect();
     let hidden_jobs = occupants.hidden.unwrap();
     assert_eq!(visible_ids, vec![id.0]);
@@ -144,6 +150,7 @@ fn hidden_jobs_are_counted_but_not_named() {
     assert_eq!((claims.claims.len(), claims.hidden.unwrap().nodes), (1, 2));
     let Some(ConstraintKind::Dependency(jobs)) = &dependency.what else { panic!("{dependency:?}") };
     assert_eq!((jobs.job_ids.len(), jobs.hidden), (0, 1));
+    // No text mentions the hidden job 7.
     assert!(
         message.constraints.iter().all(|constraint| !constraint.text.contains('7')),
         "{message:?}"
