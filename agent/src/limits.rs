@@ -4,8 +4,8 @@ pub use yard_common::limits::*;
 
 // --- Nodes -----------------------------------------------------------------------------------
 
-/// The number of standby shims on a node. On a node with one CPU, starting more than one shim would
-/// only delay the first job.
+/// The number of standby shims on a node. A node with one CPU has only one, because starting more
+/// would take CPU time from the first job.
 #[must_use]
 pub fn standby_shim_count() -> usize {
     if std::thread::available_parallelism().is_ok_and(|cpus| cpus.get() == 1) { 1 } else { 4 }
@@ -33,8 +33,8 @@ pub const GPU_PROBE_TIMEOUT_MS: u64 = 10_000;
 
 // --- Logs of ranks ---------------------------------------------------------------------------
 
-/// Released assignments that wait for log replication and export; beyond this limit, the oldest are
-/// dropped.
+/// Assignments whose resources were released, and whose logs still await replication and export;
+/// beyond this limit, the oldest are dropped.
 pub const RELEASED_ASSIGNMENTS_MAX: usize = 1_024;
 /// The number of coordinators that keep a copy of a job's logs, or of an output.
 pub const REPLICA_COUNT: usize = 2;
@@ -128,7 +128,8 @@ pub const XID_QUEUE_LEN_MAX: usize = 256;
 /// The difference from the coordinator's wall clock above which a node reports clock skew, in
 /// milliseconds.
 pub const CLOCK_SKEW_MS_MAX: u64 = 10_000;
-/// Network interfaces that a node reports; the others are omitted. Also limits its NUMA nodes.
+/// Network interfaces that a node reports; the others are omitted. The reported NUMA nodes have no
+/// limit of their own, and use this one too.
 pub const NETWORK_INTERFACES_MAX: usize = 64;
 /// Disks that a node reports; the others are omitted.
 pub const DISKS_MAX: usize = 64;

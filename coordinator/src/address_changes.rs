@@ -5,10 +5,10 @@
 //! sets the new addresses on one coordinator (`yard coordinator address`), the coordinators pass
 //! them on to each other, and the next leader commits them to the log.
 //!
-//! **Invariants.** A new address is used only after the coordinator has been reached there; this
-//! also applies to a coordinator's own address. A change is valid only while the log still has the
-//! address that the change replaces. So a stale change, reported by a coordinator that was down for
-//! a long time, cannot make any coordinator unreachable.
+//! **Invariants.** A new address is used only after the coordinator has been reached there. Even a
+//! coordinator's own new address is used only after a peer has called it there. A change is valid
+//! only while the log still has the address that the change replaces. So a stale change, reported
+//! by a coordinator that was down for a long time, cannot make any coordinator unreachable.
 
 use crate::storage::Peer;
 use std::collections::BTreeMap;
@@ -47,7 +47,7 @@ pub(crate) struct TrackedChange {
 /// The address changes, by coordinator. A change is kept after it is committed, because Raft
 /// connections that were created earlier still use the old address.
 type TrackedChanges = BTreeMap<MemberId, TrackedChange>;
-/// The coordinators' addresses according to the Raft log.
+/// All coordinators, including this one, with their addresses according to the Raft log.
 pub(crate) type Peers = BTreeMap<MemberId, Peer>;
 
 /// Reads the address changes in a file. Returns an empty map if the file is missing or unreadable.

@@ -12,8 +12,8 @@ pub const UNREACHABLE_NODES_LISTED_MAX: usize = 100;
 
 // --- An agent and its coordinator ------------------------------------------------------------
 
-/// Nodes that one request for resource usage samples covers. Also limits the nodes that are queried
-/// concurrently for outputs that have no copy.
+/// Nodes that are queried concurrently: for resource usage samples, or for outputs that have no
+/// copy. A request for samples covers no further nodes.
 pub const SAMPLE_NODES_MAX: usize = 256;
 /// Jobs that one request for resource usage samples may name.
 pub const SAMPLE_JOBS_MAX: usize = 1_000;
@@ -22,7 +22,7 @@ pub const SAMPLE_JOBS_MAX: usize = 1_000;
 pub const EXEC_ARGS_BYTES_MAX: usize = 128 * 1024;
 /// Bytes of a terminal type, the value of `TERM`.
 pub const TERMINAL_NAME_BYTES_MAX: usize = 64;
-/// Tasks of an array whose outputs are one input of another job; a larger array is refused.
+/// Tasks of an array whose outputs another job uses as one input; a larger array is refused.
 pub const INPUT_TASKS_MAX: u32 = 10_000;
 
 // --- Connections and files -------------------------------------------------------------------
@@ -37,9 +37,9 @@ pub const UNAUTHENTICATED_CALLS_MAX: usize = 2;
 /// Distinct resource requests (`TaskShape`s) of pending jobs that are checked against the nodes for
 /// one page of a list. Further ones are not reported as unsatisfiable.
 pub const CHECKED_TASK_SHAPES_MAX: usize = 64;
-/// The largest number of pending jobs at which job lists still show why each job waits for a
-/// managed pool. With more, only `yard why` shows that, since it can run the forecast on a blocking
-/// thread.
+/// Pending jobs up to which a job list runs a forecast, to show why jobs wait for a managed pool.
+/// With more pending jobs, only `yard why` shows the reason, since it runs the forecast on a
+/// blocking thread.
 pub const LIST_FORECAST_JOBS_MAX: usize = 2_000;
 
 // --- Coordinators ----------------------------------------------------------------------------
@@ -135,7 +135,8 @@ pub const EVACUATED_BYTES_DEFAULT: u64 = 256 << 30;
 pub const LOG_INDEX_BYTES_MAX: u64 = 160 << 20;
 /// How far back from its end an evacuated log is searched for its last lines, in bytes.
 pub const EVACUATED_TAIL_SCAN_BYTES_MAX: u64 = 16 << 20;
-/// Checkpoints that a draining node is asked to locate; further ones are not checked.
+/// Checkpoints that waiting tasks still need, and that a draining node is asked to locate; further
+/// ones are not checked.
 pub const NEEDED_CHECKPOINTS_MAX: usize = 256;
 
 // --- Replication of stored data --------------------------------------------------------------
@@ -156,7 +157,8 @@ pub const INVENTORY_PAGE_ITEMS: usize = 4_096;
 pub const INVENTORY_ITEMS_MAX: usize = 4_000_000;
 /// Outputs and logs without a copy that one request to a node names; more take several requests.
 pub const UNCOPIED_REQUEST_ITEMS_MAX: usize = 2_000;
-/// Jobs, and secrets, that a report on stored data names; further ones are only counted.
+/// Names in each list of affected jobs or secrets in a report on stored data; further ones are only
+/// counted.
 pub const AFFECTED_NAMES_MAX: usize = 50;
 
 // --- Drains and cloud notices ----------------------------------------------------------------

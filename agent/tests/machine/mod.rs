@@ -1,9 +1,11 @@
-//! The agent with real processes: every test runs a driver, its shims, and ranks that exit, hang,
-//! fork and are killed.
+//! The agent with real processes: every test runs the agent's driver, its shims, and ranks that
+//! exit, hang, fork and are killed.
 //!
-//! Tests identify an assignment by the number of its allocation, usually 1: it is the first
-//! argument of `start_job`, `run_to_exit`, `desired_entry` and `assignment_id`. A *gate file* is a
-//! file that a job waits for, so that the test decides when the job continues.
+//! Conventions of these tests:
+//!
+//! - An assignment is identified by the number of its allocation, usually 1. Helpers such as
+//!   `start_job` and `run_to_exit` take that number as their first argument.
+//! - A *gate file* is a file that a job waits for, so that the test decides when the job continues.
 
 mod adoption;
 mod checkpoint;

@@ -115,7 +115,8 @@ async fn a_minority_of_coordinators_grants_no_lease() {
 async fn a_running_agent_renews_its_certificate_and_reconnects_with_it() {
     let data_dir = DataDirectory::new();
     let mut cluster = FakeCluster::start(1).await;
-    // The certificate's validity starts an hour in the past, so it is already due for renewal.
+    // Certificates are backdated by an hour, so one that expires in ten minutes is already due for
+    // renewal.
     cluster.shared_state.lock().unwrap().certificate_lifetime_ms = 10 * 60_000;
     join_cluster(&data_dir, &cluster).await;
     let identity_dir = data_dir.path().join("identity");
@@ -131,9 +132,9 @@ async fn a_running_agent_renews_its_certificate_and_reconnects_with_it() {
             _ => None,
         })
         .await;
-    let new_peer = Identity::load(&identity_dir).unwrap().peer().clone();
-    assert_eq!(new_peer.serial, new_serial);
-    assert_eq!(new_peer.principal.numeric_id(), u64::from(FIRST_NODE_ID));
+    let new_certificate = Identity::load(&identity_dir).unwrap().peer().clone();
+    assert_eq!(new_certificate.serial, new_serial);
+    assert_eq!(new_certificate.principal.numeric_id(), u64::from(FIRST_NODE_ID));
     agent.reload_certificate().unwrap();
     agent.stop().await.unwrap();
 }
@@ -203,8 +204,7 @@ async fn jobs_keep_running_during_a_planned_agent_restart() {
     std::fs::write(&gate_file, "").unwrap();
     let agent = Service::start(agent_options(&data_dir)).await.unwrap();
     let (_, hello) = cluster.wait_for_hello().await;
-    let sent_batch_count = hello.sent;
-    assert_eq!(sent_batch_count, 0, "the new stream has had no batch yet");
+    assert_eq!(hello.sent, 0, "no batch of reports was sent on the new stream yet");
     let exit_reports =
         cluster.acknowledge_reports_until(|report| matches!(report.kind, ReportKind::Reaped)).await;
     let exits = exit_reports.iter().find_map(|report| match &report.kind {

@@ -1,4 +1,5 @@
-//! The cache of a cluster's coordinator addresses, which is stored in the directory of a context.
+//! The cache of a cluster's coordinator addresses. It is stored in the directory of a *context*:
+//! the user's saved login to that cluster.
 //!
 //! The cache is separate from `config.toml`, because the user edits that file, while any number of
 //! concurrent commands may write the cache. Losing the cache only costs one extra API call.
@@ -20,12 +21,12 @@ pub(crate) fn load(directory: &Path) -> Option<Roster> {
         return None;
     }
     let parse_roster = |section: &mut config::Section<'_>| {
-        let index = section.number("index", 0, 0..=u64::MAX);
+        let log_index = section.number("index", 0, 0..=u64::MAX);
         let addresses = section.list("addresses", MEMBERS_MAX, "\"HOST:PORT\"");
-        // The key `life` holds the cluster's incarnation.
+        // The file and `Roster` call the cluster's incarnation `life`.
         let incarnation = section.number("life", 0, 0..=u64::from(u32::MAX));
         let incarnation = u32::try_from(incarnation).unwrap_or(0);
-        Some(Roster { index, addresses, life: incarnation })
+        Some(Roster { index: log_index, addresses, life: incarnation })
     };
     config::read(&path, parse_roster).ok().filter(|roster| !roster.addresses.is_empty())
 }
@@ -34,13 +35,14 @@ pub(crate) fn load(directory: &Path) -> Option<Roster> {
 pub(crate) fn save(directory: &Path, roster: &Roster) -> Result<(), Error> {
     let quoted_addresses: Vec<String> =
         roster.addresses.iter().map(|address| format!("{address:?}")).collect();
-    let Roster { index, life: incarnation, .. } = roster;
+    let Roster { index: log_index, life: incarnation, .. } = roster;
     let text = format!(
-        "index = {index}\nlife = {incarnation}\naddresses = [{}]\n",
+        "index = {log_index}\nlife = {incarnation}\naddresses = [{}]\n",
         quoted_addresses.join(", ")
     );
+    let no_fix = "";
     files::write_durably(&directory.join(CACHE_FILE_NAME), text.as_bytes(), files::PRIVATE_MODE)
-        .map_err(|error| Error::local(&error, ""))
+        .map_err(|error| Error::local(&error, no_fix))
 }
 
 /// Deletes the cache. Call it when a context is replaced, since it may then refer to another

@@ -26,18 +26,18 @@ const LOGIN_TIMEOUT: Duration = Duration::from_secs(35);
 const CLOCK_CHECK_INTERVAL_MS: u64 = 600_000;
 
 /// Redeems the token for a new identity if there is an unused token, and otherwise returns the
-/// stored identity. The default token file takes precedence over `options.token_file`, and is
-/// deleted after use.
+/// stored identity. The default token file, [`TOKEN_FILE`] in the data directory, takes precedence
+/// over `options.token_file`. Only the default file is deleted after use.
 pub(super) async fn load_or_redeem(
     options: &Options,
     identity_directory: &Path,
     roster: &RefCell<Roster>,
 ) -> Result<Identity, ServiceError> {
-    let refused_error = ServiceError::Refused;
+    let to_refusal = ServiceError::Refused;
     let stored_identity =
         has_identity(&options.directory).then(|| Identity::load(identity_directory));
     let stored_identity =
-        stored_identity.transpose().map_err(|error| refused_error(format_error_chain(&error)))?;
+        stored_identity.transpose().map_err(|error| to_refusal(format_error_chain(&error)))?;
     let default_token_file = options.directory.join(TOKEN_FILE);
     let configured_token_file =
         options.token_file.as_ref().filter(|_| !default_token_file.exists());
@@ -45,11 +45,10 @@ pub(super) async fn load_or_redeem(
     if !token_file.exists() {
         let message =
             format!("the service has no certificate, and {} is missing", token_file.display());
-        return stored_identity.ok_or_else(|| refused_error(format!("{message}; {NEW_TOKEN_FIX}")));
+        return stored_identity.ok_or_else(|| to_refusal(format!("{message}; {NEW_TOKEN_FIX}")));
     }
-    let unusable_token_error = |reason| {
-        refused_error(format!("cannot use the token in {}: {reason}", token_file.display()))
-    };
+    let unusable_token_error =
+        |reason| to_refusal(format!("cannot use the token in {}: {reason}", token_file.display()));
     let token_text = files::read_private(token_file, TOKEN_BYTES_MAX)
         .map_err(|error| unusable_token_error(format_error_chain(&error)))?;
     let token_text = Zeroizing::new(token_text);
@@ -91,7 +90,7 @@ pub(super) async fn load_or_redeem(
 }
 
 fn remove_used_token(token_file: &Path) {
-    // Ignore errors: the file may not exist, and a used token grants no access.
+    // Ignore errors: the file may not exist, and a redeemed or rejected token grants no access.
     let _ = std::fs::remove_file(token_file);
 }
 

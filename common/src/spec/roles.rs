@@ -13,8 +13,10 @@ const TENSORFLOW_TASK_TYPES: [&str; 5] = ["chief", "master", "worker", "ps", "ev
 /// Names of roles that serve other roles, and that usually never exit on their own.
 const SERVER_ROLE_NAMES: [&str; 3] = ["ps", "server", "evaluator"];
 
+/// Checks the `roles` in `map`, the job file's top-level mapping. Adds errors and warnings to
+/// `walk`.
 pub(super) fn check_roles(job: &JobFields, map: &MapView<'_>, walk: &mut Walk<'_>) {
-    let Some(node) = map.get("roles") else { return };
+    let Some(roles_yaml) = map.get("roles") else { return };
     if job.roles.is_empty() {
         return;
     }
@@ -23,8 +25,8 @@ pub(super) fn check_roles(job: &JobFields, map: &MapView<'_>, walk: &mut Walk<'_
             .or_else(|| tensorflow_name_issue(job))
             .or_else(|| deciding_roles_issue(job));
         match issue {
-            Some(issue) => walk.reject(node, issue),
-            None => warn_if_waiting_for_server(job, node, walk),
+            Some(issue) => walk.reject(roles_yaml, issue),
+            None => warn_if_waiting_for_server(job, roles_yaml, walk),
         }
     });
 }
@@ -76,14 +78,15 @@ fn deciding_roles_issue(job: &JobFields) -> Option<Issue> {
 }
 
 /// Warns if the job would wait for a server role, which may never exit.
-fn warn_if_waiting_for_server(job: &JobFields, node: &Node, walk: &mut Walk<'_>) {
+fn warn_if_waiting_for_server(job: &JobFields, roles_yaml: &Node, walk: &mut Walk<'_>) {
     let is_server = |name: &str| SERVER_ROLE_NAMES.contains(&name);
     let server = job.roles.iter().find(|role| role.decides && is_server(role.name.as_str()));
     if let Some(role) = server.filter(|_| job.roles.iter().all(|role| role.decides)) {
         let message =
             format!("the job finishes only when every role has exited, including {}", role.name);
         let fix = "to finish with the first role, write decides: false in the others";
-        walk.warn(&node.at, message, fix);
+        let location = &roles_yaml.at;
+        walk.warn(location, message, fix);
     }
 }
 

@@ -186,12 +186,12 @@ fn too_long_issue() -> Issue {
         .with_nearest(Some("400d".into()))
 }
 
-/// Multiplies the decimal number `count`, which may have up to nine decimal places, by `unit_ms`.
-/// Fails unless the product is a whole number of milliseconds.
-fn count_to_ms(count: &str, unit_ms: u64) -> Result<u64, Issue> {
-    let (whole, fraction) = count.split_once('.').unwrap_or((count, ""));
+/// Multiplies `number`, which may have up to nine decimal places, by `unit_ms`. Fails unless the
+/// product is a whole number of milliseconds.
+fn count_to_ms(number: &str, unit_ms: u64) -> Result<u64, Issue> {
+    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     let is_digits = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
-    if count.is_empty() || !is_digits(whole) || !is_digits(fraction) || count.ends_with('.') {
+    if number.is_empty() || !is_digits(whole) || !is_digits(fraction) || number.ends_with('.') {
         return Err(not_a_duration_issue());
     }
     let sub_millisecond_issue =
@@ -387,7 +387,8 @@ impl Scalar for NotBefore {
         match Time::parse_normalized(text, Direction::Future)? {
             Time::At(wall_ms) => Ok(NotBefore::At(wall_ms)),
             Time::After(delay) => Ok(NotBefore::After(delay)),
-            // A job file has no time zone to resolve these forms with. Parsing the text as RFC 3339
+            // A date without an offset (`Civil`) or a time of day needs a time zone, which a job
+            // file lacks. A time in the past is not accepted either. Parsing the text as RFC 3339
             // yields an error that names the missing part.
             Time::Civil(_) | Time::OfDay { .. } | Time::Ago(_) => {
                 parse_rfc3339(text).map(NotBefore::At)

@@ -32,25 +32,26 @@ pub(crate) fn join_token(authority: &Authority, machine_name: &str) -> Token {
 /// Builds the order for a request. `last_machine_id` is the id of the last machine of all earlier
 /// orders.
 pub(crate) async fn build_order(
-    member: &Member,
+    this_coordinator: &Member,
     state: &State,
     request: &OrderRequest,
     last_machine_id: MachineId,
 ) -> Result<Order, OrderError> {
-    let authority = member.authority.as_ref().ok_or(OrderError::NoCaKeys)?;
-    let program_sha256 = member.executable.open(&*member.env).await?.sha256;
+    let authority = this_coordinator.authority.as_ref().ok_or(OrderError::NoCaKeys)?;
+    let program_sha256 = this_coordinator.executable.open(&*this_coordinator.env).await?.sha256;
     let settings =
         &state.managed_pools.get(&request.pool).ok_or(OrderError::UnmanagedPool)?.settings;
     let new_machine = |_| {
-        let name = generate_machine_name(&state.pools[request.pool].name, member.env.random());
+        let name =
+            generate_machine_name(&state.pools[request.pool].name, this_coordinator.env.random());
         let token = join_token(authority, &name);
         NewMachine { name, token_id: token.id, secret_sha256: token.secret.sha256() }
     };
     // List this coordinator, the leader, first: during an upgrade, it may be the only one that
-    // serves this executable.
-    let mut coordinators = member.member_addresses().members;
-    coordinators.sort_by_key(|coordinator| coordinator.member_id != member.id.0);
-    let bootstrap = FirstBootInputs {
+    // serves this version of the program.
+    let mut coordinators = this_coordinator.member_addresses().members;
+    coordinators.sort_by_key(|coordinator| coordinator.member_id != this_coordinator.id.0);
+    let first_boot_inputs = FirstBootInputs {
         coordinator_addresses: coordinators
             .into_iter()
             .map(|coordinator| coordinator.address.into())
@@ -64,7 +65,7 @@ pub(crate) async fn build_order(
         offering: request.offering.clone(),
         gang_job: request.gang_job,
         workspace: request.workspace,
-        bootstrap,
+        bootstrap: first_boot_inputs,
         machines: (0..request.count).map(new_machine).collect(),
         last_machine_id,
     })

@@ -1,4 +1,5 @@
-//! Decides which copies to add, and which items are at risk. Every coordinator computes the same
+//! Decides which copies to add, and which items are at risk. The input is a *survey*: a list of the
+//! stored items, with the coordinators that have each. Every coordinator computes the same
 //! replication plan from the same survey, so they need no further agreement. A `Site` is a
 //! coordinator as a store of copies.
 
@@ -26,10 +27,11 @@ pub(super) enum ReplicationHealth {
 /// Candidates are considered in the order in which agents choose coordinators for log replicas. Two
 /// kinds are special:
 ///
-/// - A candidate that is restarting, or whose software is too old to list the item, probably has a
-///   copy, so it counts as having one. That does not apply while a coordinator is being removed.
-/// - A candidate whose last repair failed becomes a target, but its copy is not counted on. So the
-///   next candidate becomes a target too.
+/// - A candidate that is restarting, or whose software is too old to list the item (`Legacy`),
+///   probably has a copy, so it counts as having one. That does not apply while a coordinator is
+///   being removed.
+/// - A candidate whose last repair failed becomes a target, but may fail again. So the next
+///   candidate becomes a target too.
 pub(super) fn pull_targets(row: &Row, sites: &Sites, leaving: Option<MemberId>) -> Vec<MemberId> {
     // An outdated log replica of a running attempt needs no repair: the node is still sending data
     // to that replica.
@@ -93,7 +95,7 @@ pub(super) fn replication_health(row: &Row, sites: &Sites) -> ReplicationHealth 
 pub(super) struct Departure {
     pub(super) id: MemberId,
     /// Whether it is an unreachable voter. Such a coordinator must be assumed to have every
-    /// required item.
+    /// required item, which is an item without which jobs cannot start.
     pub(super) may_have_required_items: bool,
     /// The remaining coordinators whose copies count as safe, for example because they have
     /// verified them.
@@ -197,17 +199,17 @@ mod tests {
         let mut sites = sites(&[1, 2, 3]);
         let first_target = pull_targets(&row, &sites, None)[0];
         // Whichever of the coordinators 2 and 3 is not the first target.
-        let second_target = [if first_target == MemberId(2) { MemberId(3) } else { MemberId(2) }];
+        let second_target = if first_target == MemberId(2) { MemberId(3) } else { MemberId(2) };
         for site in [
             unreachable_site(WITHIN_GRACE),
             Site { inventory_status: InventoryStatus::Legacy, ..Site::default() },
         ] {
             sites.insert(first_target, site);
             assert_eq!(pull_targets(&row, &sites, None), []);
-            assert_eq!(pull_targets(&row, &sites, Some(MemberId(1))), second_target);
+            assert_eq!(pull_targets(&row, &sites, Some(MemberId(1))), [second_target]);
         }
         sites.insert(first_target, unreachable_site(OVERDUE));
-        assert_eq!(pull_targets(&row, &sites, None), second_target);
+        assert_eq!(pull_targets(&row, &sites, None), [second_target]);
     }
 
     #[test]

@@ -23,8 +23,9 @@ pub struct Plan {
     /// Additional nodes for running attempts; `None` if there are none.
     #[n(3)]
     pub node_additions: Option<Vec<NodeAddition>>,
-    /// The decisions of queue policies: preemptions, switches to a job's alternative resource
-    /// request (`any_of`), and promotions of jobs that have waited long; `None` if there are none.
+    /// The decisions of queue policies; `None` if there are none. A policy may preempt attempts,
+    /// switch a job to an alternative resource request (`any_of`), or promote a job that has waited
+    /// long.
     #[n(4)]
     pub policy_decisions: Option<Box<PolicyDecisions>>,
 }
@@ -100,7 +101,7 @@ pub struct AttemptStop {
     pub cause: ExitCause,
 }
 
-/// A hold of the scheduler: nodes that it promises to a waiting task for a later start.
+/// Nodes that the scheduler keeps for the later start of a waiting task.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ResourcePromise {
     /// The job.
@@ -109,10 +110,10 @@ pub struct ResourcePromise {
     /// The task.
     #[n(1)]
     pub task: TaskIndex,
-    /// The promised nodes.
+    /// The held nodes.
     #[n(2)]
     pub nodes: Vec<NodeId>,
-    /// When the promise takes effect, in cluster time.
+    /// When the hold takes effect, in cluster time.
     #[n(3)]
     pub starts_at_ms: u64,
 }

@@ -1,5 +1,5 @@
 //! The coordinators' vote on whether an unreachable node is lost. A coordinator votes for the loss
-//! with a [`Promise`] never to renew the node's lease again.
+//! with a [`Promise`] never to renew the node's current lease again.
 
 use crate::lease::membership::{Membership, MembershipId};
 use crate::lease::message::{LiftPromises, MarkLost, Promise};
@@ -21,7 +21,7 @@ pub struct LossVote {
     votes: BTreeMap<MemberId, Vote>,
 }
 
-/// A coordinator's latest vote. A promise is never withdrawn.
+/// A coordinator's latest vote. A promise is never withdrawn for this lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Vote {
     Promised,
@@ -36,8 +36,8 @@ pub enum VoteOutcome {
     Undecided,
     /// The node is lost.
     Lost(MarkLost),
-    /// Some coordinators have promised, but the node is alive. It gets a new lease, so that it can
-    /// renew with all coordinators again.
+    /// Some coordinators have promised, but the node is alive. It gets a new lease, which their
+    /// promises do not cover, so that it can renew with all coordinators again.
     LiftPromises(LiftPromises),
 }
 
@@ -54,8 +54,8 @@ impl LossVote {
         (self.node, self.lease, self.membership.id) == (node, lease, membership)
     }
 
-    /// Counts a promise. Returns whether it counts: it must be for this node, lease and
-    /// membership, by a voter.
+    /// Records a promise if it is valid, and returns whether it is. A valid promise comes from a
+    /// voter, and is for this node, lease and membership.
     pub fn on_promise(&mut self, promise: &Promise) -> bool {
         let is_valid = promise.node == self.node
             && promise.lease == self.lease
@@ -172,7 +172,7 @@ mod tests {
         assert_eq!(
             vote.outcome(),
             VoteOutcome::Undecided,
-            "the coordinator's own wait is not over"
+            "coordinator 2 has no recent heartbeat, but has not promised yet"
         );
         vote.on_promise(&promise(2));
         vote.on_not_promised(MemberId(2), 0);

@@ -20,10 +20,10 @@ pub struct Meter {
     /// The time up to which the machine is accounted for in [`Costs`], in cluster time.
     #[n(0)]
     pub read_at_ms: u64,
-    /// The machine's time and cost until `read_at_ms`.
+    /// The machine's time and cost up to `metered_until_ms`.
     #[n(1)]
     pub time: MachineTime,
-    /// The machine's activity since `read_at_ms`.
+    /// The machine's activity since `metered_until_ms`.
     #[n(2)]
     pub activity: MachineActivity,
     /// The workspaces that pay for that activity. If it is empty, only the pool is charged.
@@ -55,13 +55,13 @@ pub enum MachineActivity {
     #[default]
     #[n(0)]
     Absent,
-    /// The machine has never been ready.
+    /// The VM exists, but its node has not accepted jobs yet.
     #[n(1)]
     Booting,
     /// The machine holds jobs.
     #[n(2)]
     Busy,
-    /// The machine has been ready, and holds no job.
+    /// The machine has finished booting, and holds no job.
     #[n(3)]
     Idle,
 }
@@ -95,7 +95,7 @@ pub struct CostKey {
 /// The cost of one workspace in one pool on one day: a row of [`Costs`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Cost {
-    /// The machine time, and its price.
+    /// The machine time, and its cost.
     #[n(0)]
     pub time: MachineTime,
     /// The machine-milliseconds that were charged while all coordinators were down. They are an
@@ -171,7 +171,7 @@ impl Meter {
 }
 
 impl Cost {
-    /// The sum of both.
+    /// Adds two costs, field by field.
     #[must_use]
     pub fn plus(self, other: Cost) -> Cost {
         Cost {

@@ -1,12 +1,13 @@
-//! Derives the work of a provider service from the state.
+//! Builds the intent list of a provider service from the state.
 
 use super::{DesiredAction, Intent, Machine, MachinePhase, PhaseReason, ProviderWork};
 use crate::state::State;
 use yard_common::id::{ClusterId, PrincipalId};
 use yard_common::state::NodeState;
 
-/// Everything that a provider service is responsible for. `join_token_of` returns the join token of
-/// a machine that is still to be created.
+/// Builds the intent list of a provider service: the desired action for each of its machines, and
+/// the shapes and unknown VMs that it must handle. `join_token_of` returns the join token of a
+/// machine that is still to be created.
 #[must_use]
 pub fn provider_work(
     state: &State,
@@ -32,10 +33,10 @@ pub fn provider_work(
     let pools = state.managed_pools.iter().filter(|(_, pool)| pool.settings.provider == service);
     let mut shapes_to_describe: Vec<Box<str>> = pools
         .flat_map(|(_, pool)| pool.settings.shapes.iter().zip(&pool.shape_infos))
-        .filter(|(choice, shape_info)| {
-            choice.resources.is_none() && !matches!(shape_info.described_resources, Some(Ok(_)))
+        .filter(|(shape, shape_info)| {
+            shape.resources.is_none() && !matches!(shape_info.described_resources, Some(Ok(_)))
         })
-        .map(|(choice, _)| choice.name.clone())
+        .map(|(shape, _)| shape.name.clone())
         .collect();
     shapes_to_describe.sort_unstable();
     shapes_to_describe.dedup();

@@ -1,9 +1,12 @@
-//! Tests of stall detection and reporting.
+//! Tests of stall detection and reporting. The *noise allowance* is the small amount of CPU time
+//! and I/O that does not count as activity; [`NoiseScale`] determines its size.
 
 use super::*;
 use proptest::prelude::*;
 
 const ONE_RANK_SCALE: NoiseScale = NoiseScale { rank_count: 1, stall_threshold_ms: 600_000 };
+/// The idle time after which a stall is reported.
+const REPORT_AFTER_MS: Option<u64> = Some(20_000);
 
 /// A timer that has recorded these samples: pairs of a time and the counters at that time.
 fn timer_after(samples: &[(u64, ActivityCounters)], scale: NoiseScale) -> IdleTimer {
@@ -76,7 +79,7 @@ fn a_gap_between_samples_adds_limited_idle_time() {
     // The node was suspended overnight.
     timer.record_sample(36_000_000, ActivityCounters::default(), ONE_RANK_SCALE);
     assert_eq!(timer.idle_ms(), 5_000 + STALL_SAMPLE_GAP_MS_MAX);
-    // A stopped clock is accepted.
+    // A second sample with the same time adds no idle time, and does not panic.
     timer.record_sample(36_000_000, ActivityCounters::default(), ONE_RANK_SCALE);
     // A counter reset is not activity.
     let mut timer =
@@ -96,7 +99,7 @@ fn a_stall_and_its_end_are_each_reported_once() {
         now_ms += 5_000;
         timer.record_sample(now_ms, activity, ONE_RANK_SCALE);
         if let Some(report) =
-            reporter.take_due_report(&timer, now_ms, Some(20_000), *is_reported_stalled)
+            reporter.take_due_report(&timer, now_ms, REPORT_AFTER_MS, *is_reported_stalled)
         {
             *is_reported_stalled = matches!(report, StallReport::Stalled(_));
             reports.push((now_ms, report));
@@ -127,20 +130,20 @@ fn a_restarted_agent_reports_the_end_of_a_stall_only_after_activity() {
     let mut timer =
         IdleTimer::new(0, ActivityCounters { log_bytes: 7, ..ActivityCounters::default() });
     let is_reported_stalled = true;
-    assert_eq!(reporter.take_due_report(&timer, 0, Some(20_000), is_reported_stalled), None);
+    assert_eq!(reporter.take_due_report(&timer, 0, REPORT_AFTER_MS, is_reported_stalled), None);
     timer.record_sample(
         5_000,
         ActivityCounters { log_bytes: 7, ..ActivityCounters::default() },
         ONE_RANK_SCALE,
     );
-    assert_eq!(reporter.take_due_report(&timer, 5_000, Some(20_000), is_reported_stalled), None);
+    assert_eq!(reporter.take_due_report(&timer, 5_000, REPORT_AFTER_MS, is_reported_stalled), None);
     timer.record_sample(
         10_000,
         ActivityCounters { log_bytes: 8, ..ActivityCounters::default() },
         ONE_RANK_SCALE,
     );
     assert_eq!(
-        reporter.take_due_report(&timer, 10_000, Some(20_000), is_reported_stalled),
+        reporter.take_due_report(&timer, 10_000, REPORT_AFTER_MS, is_reported_stalled),
         Some(StallReport::Active)
     );
     let is_reported_stalled = false;

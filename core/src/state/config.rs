@@ -62,7 +62,8 @@ pub struct Pool {
     #[n(5)]
     #[cbor(default)]
     pub setup_id: SetupId,
-    /// The sizes of the pool's nodes and shapes, sorted; `None` below `feature::NODE_FAULTS`.
+    /// The sizes of the pool's nodes and shapes, sorted; `None` while the cluster's feature level
+    /// is below `feature::NODE_FAULTS`.
     #[n(6)]
     pub node_sizes: Option<Vec<NodeSize>>,
     /// The capabilities that nodes need for the pool's volumes, sorted; `None` if the pool has no
@@ -90,8 +91,10 @@ impl Pool {
         let completion_report = inventory
             .setup
             .filter(|report| report.id == self.setup_id && report.stage == SetupStage::Done);
+        // An agent reports its capabilities when it first connects.
+        let has_agent_connected = inventory.capabilities.is_some();
         (self.setup.is_some() && completion_report.is_none())
-            || (is_managed && inventory.capabilities.is_none())
+            || (is_managed && !has_agent_connected)
     }
 
     /// The path checks for the file systems that the pool requires to be mounted on its nodes.

@@ -15,7 +15,7 @@ pub struct ImagePins {
     /// never empty.
     #[n(0)]
     pub digests: Vec<(AttemptNumber, Digest)>,
-    /// The last attempt whose digest is pinned.
+    /// The highest attempt number that has a digest. Later attempts have yet to resolve theirs.
     #[n(1)]
     pub last_attempt: AttemptNumber,
 }
@@ -73,8 +73,8 @@ impl State {
         self.jobs.get(allocation.job)?.image_digest(allocation.attempt()?)
     }
 
-    /// The image digest of the attempt before this allocation's attempt, or else of the latest
-    /// attempt that has a pinned digest.
+    /// The image digest of the attempt before this allocation's attempt. If that attempt has no
+    /// digest, returns the digest of the latest attempt that has one.
     #[must_use]
     pub fn previous_image_digest(&self, id: AllocationId) -> Option<Digest> {
         let allocation = self.allocations.get(id)?;
@@ -87,9 +87,9 @@ impl State {
         job.image_digest(AttemptNumber(previous_attempt).min(job.image_pins.as_ref()?.last_attempt))
     }
 
-    /// The allocation and node that resolve the image reference to a digest. They do so for all
-    /// allocations with the same job and attempt number as `id`. The result is the first of those
-    /// allocations that is preparing, with its first node.
+    /// The allocation and node that must resolve the image reference on behalf of allocation `id`.
+    /// All allocations with the same job and attempt number share one resolver: the first node of
+    /// the first such allocation that is preparing.
     #[must_use]
     pub fn image_resolver(&self, id: AllocationId) -> Option<(AllocationId, NodeId)> {
         let allocation = self.allocations.get(id)?;

@@ -79,7 +79,7 @@ pub struct Job {
     #[n(17)]
     pub failures: Option<FailuresByNode>,
     /// The bytes that count against the owner's quota until the job finishes. `None` for a job that
-    /// was submitted below `feature::USER_QUOTAS`.
+    /// was submitted while the feature level was below `feature::USER_QUOTAS`.
     #[n(18)]
     pub quota_bytes: Option<u64>,
     /// The last checkpoint of each task that has reported one.
@@ -89,7 +89,8 @@ pub struct Job {
     #[n(20)]
     pub image_pins: Option<Box<ImagePins>>,
     /// Set by a restore: new attempts get numbers above this one, because the numbers up to it may
-    /// have been used after the backup. Always `None` below `feature::OPERATIONS`.
+    /// have been used after the backup. Always `None` while the feature level is below
+    /// `feature::OPERATIONS`.
     #[n(21)]
     pub attempt_floor: Option<AttemptNumber>,
     /// The job's trials, if it is a search.
@@ -173,10 +174,10 @@ impl Job {
     /// The weight of the finished job, in bytes, which decides whose finished jobs are evicted
     /// first.
     ///
-    /// The weight has a minimum, so that a limit on the total weight limits both the number and the
-    /// size of retained jobs. A separate limit on their number would be unfair: it would also evict
-    /// from the owner with the most bytes, so one large job among many small ones would be evicted
-    /// as soon as it finished.
+    /// The weight has a minimum, so that one limit on the total weight limits both the number and
+    /// the size of retained jobs. A separate limit on their number would be unfair, because
+    /// eviction picks the owner with the most bytes: if many small jobs exceeded that limit,
+    /// another user's single large job would be evicted as soon as it finished.
     #[must_use]
     pub fn retention_weight(&self) -> u64 {
         self.memory_bytes().max(FINISHED_JOB_BYTES_MIN)
@@ -201,7 +202,8 @@ impl Job {
         let counts = self.tasks.counts();
         let has_task_in = |state| counts.in_state(state) > 0;
         if counts.finished_count() == self.tasks.range().len {
-            return if self.compiled.reports_progress() {
+            let is_search_or_batch_scoring = self.compiled.reports_progress();
+            return if is_search_or_batch_scoring {
                 self.state_by_result()
             } else if has_task_in(TaskState::Failed) {
                 JobState::Failed
@@ -227,7 +229,9 @@ impl Job {
     fn state_by_result(&self) -> JobState {
         let all_tasks = self.tasks.range();
         let failed_count = self.tasks.counts().in_state(TaskState::Failed);
-        if self.work_queue.as_ref().is_some_and(|work_queue| work_queue.is_merged) {
+        let are_results_merged =
+            self.work_queue.as_ref().is_some_and(|work_queue| work_queue.is_merged);
+        if are_results_merged {
             JobState::Succeeded
         } else if self.cancellations.iter().any(|cancellation| cancellation.tasks == all_tasks) {
             JobState::Cancelled

@@ -11,6 +11,7 @@ use yard_core::provision::*;
 pub const MACHINE_SECRET_SHA256: [u8; 32] = [3; 32];
 /// The number of CPUs that every machine reports.
 const CPU_COUNT: u64 = 4;
+/// Identifies a machine's boot; these machines never reboot.
 const FIRST_BOOT_NUMBER: u128 = 1;
 
 /// Settings for up to 8 dedicated machines of the shape `small`: 4 CPUs, 16 GiB and 2 GPUs.
@@ -157,9 +158,9 @@ impl TestCluster {
         make_observation: impl FnOnce(Box<str>) -> Observation,
     ) {
         let machine = &self.state.machines[id];
-        let observe =
+        let command =
             ProvisionCommand::RecordObservations(vec![make_observation(machine.name.clone())]);
-        self.apply_ok(Actor::User(machine.provider), Command::Provision(observe));
+        self.apply_ok(Actor::User(machine.provider), Command::Provision(command));
     }
 
     /// The command with which a machine joins. Its inventory has neither GPUs nor capabilities.
@@ -177,6 +178,7 @@ impl TestCluster {
     #[track_caller]
     pub fn boot_machine(&mut self, id: MachineId, gpu_count: usize) -> NodeId {
         self.report_observation(id, Observation::Created);
+        // A joining machine has no certificate yet, so it acts as the bearer of its join token.
         self.apply_ok(Actor::Bearer, self.join_command(id));
         let machine = &self.state.machines[id];
         let node = machine.node.unwrap();

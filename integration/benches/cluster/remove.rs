@@ -41,7 +41,7 @@ fn measure(copy_count: u32) {
         started_at.elapsed()
     };
     // A starting coordinator scans for the copies of removed jobs, and then pauses for five
-    // seconds. Waits until that pause is over.
+    // seconds. Wait for the pause to end, so that it does not count toward the removal time.
     sleep(Duration::from_secs(7));
     let job_times_before_removal: Vec<Duration> = (0..10).map(|_| time_job()).collect();
     let (removal_time, job_times_during_removal) = scope(|threads| {
@@ -77,7 +77,7 @@ fn measure(copy_count: u32) {
 
 /// Writes one output copy per task directly to disk, and returns the last one's file name. Real
 /// tasks would take longer, and could not create that many: a user's quota allows only 10,000
-/// copies, apart from those of evacuated nodes.
+/// copies. Only the copies from evacuated nodes can exceed that quota.
 fn write_output_copies(directory: &Path, job: JobId, copy_count: u32) -> String {
     std::fs::create_dir_all(directory).expect("the directory can be created");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
@@ -104,8 +104,8 @@ async fn encode_output_copy(job: JobId, task: u32) -> Vec<u8> {
     };
     let manifest =
         Manifest::new(contents.iter().map(to_entry).collect()).expect("the names are valid");
-    // The last task's copy is the newest, so a full store does not evict it.
     let disk = MemoryDisk::default();
+    // Give later tasks newer copies, so that a full store does not evict the last task's copy.
     let wall_ms = yard_sdk::now_wall_ms() + u64::from(task) - 60_000;
     let store = BundleStore::new(
         "/".into(),

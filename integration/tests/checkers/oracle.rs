@@ -8,19 +8,20 @@ use yard_integration::linearizability::{
 };
 use yard_integration::objects::{GpuObject, GpuStep, JobObject, JobStep};
 
-/// Whether some order of all ended calls, plus any subset of the others, explains the answers.
-/// In a valid order, no call precedes one that ended before it started.
+/// Whether the calls can be put in a sequence in which `spec` gives the recorded answers. The
+/// sequence must contain every call that ended, and may contain the others. No call may precede one
+/// that ended before it started.
 fn is_linearizable_by_brute_force<O: SequentialSpec>(
-    object: &O,
+    spec: &O,
     calls: &[CallInterval<O::Step>],
 ) -> bool {
-    can_complete_order(object, calls, &mut Vec::new(), &object.initial_state())
+    can_complete_order(spec, calls, &mut Vec::new(), &spec.initial_state())
 }
 
 /// Whether the sequence `ordered_indexes`, which leads to `state`, can be extended to a valid order
 /// of the calls.
 fn can_complete_order<O: SequentialSpec>(
-    object: &O,
+    spec: &O,
     calls: &[CallInterval<O::Step>],
     ordered_indexes: &mut Vec<usize>,
     state: &O::State,
@@ -37,9 +38,9 @@ fn can_complete_order<O: SequentialSpec>(
         if remaining_indexes.iter().any(must_come_first) {
             continue;
         }
-        if let Some(next_state) = object.apply(state, &calls[*candidate].step) {
+        if let Some(next_state) = spec.apply(state, &calls[*candidate].step) {
             ordered_indexes.push(*candidate);
-            let is_complete = can_complete_order(object, calls, ordered_indexes, &next_state);
+            let is_complete = can_complete_order(spec, calls, ordered_indexes, &next_state);
             ordered_indexes.pop();
             if is_complete {
                 return true;
@@ -101,8 +102,8 @@ fn job_steps() -> impl Strategy<Value = JobStep> + Clone {
 }
 
 fn gpu_steps() -> impl Strategy<Value = GpuStep> + Clone {
-    (any::<bool>(), 0u64..2).prop_map(|(is_grant, attempt_key)| {
-        if is_grant { GpuStep::Allocated(attempt_key) } else { GpuStep::Freed(attempt_key) }
+    (any::<bool>(), 0u64..2).prop_map(|(is_allocation, attempt_key)| {
+        if is_allocation { GpuStep::Allocated(attempt_key) } else { GpuStep::Freed(attempt_key) }
     })
 }
 
@@ -115,12 +116,12 @@ struct CaseCounts {
 
 /// Asserts that both searches agree, and counts the case.
 fn check_searches_agree<O: SequentialSpec>(
-    object: &O,
+    spec: &O,
     calls: &[CallInterval<O::Step>],
     counts: &CaseCounts,
 ) -> Result<(), TestCaseError> {
-    let is_linearizable = is_linearizable_by_brute_force(object, calls);
-    let result = linearizability::check(object, calls, SearchLimits::default());
+    let is_linearizable = is_linearizable_by_brute_force(spec, calls);
+    let result = linearizability::check(spec, calls, SearchLimits::default());
     prop_assert_eq!(is_linearizable, result.is_ok(), "{:?}", result);
     let exceeds_limit = matches!(result, Err(CheckError::LimitExceeded(_)));
     prop_assert!(!exceeds_limit, "seven calls are within the search limits");

@@ -90,16 +90,20 @@ fn jobs_prefer_the_node_with_a_cached_input_while_it_has_capacity() {
     };
     assert_eq!(run_and_get_node("place: {only_nodes: n3}"), "n3\n");
     await_true("the leader knows of the copy", || {
-        cluster.json(&["node", "show", "n3"])["kept_bytes"].as_u64() >= Some(INPUT_BYTES)
+        let cached_bytes = cluster.json(&["node", "show", "n3"])["kept_bytes"].as_u64();
+        cached_bytes >= Some(INPUT_BYTES)
     });
     // The nodes are identical, and a job without inputs is placed on the first one.
     assert_eq!(run_job_file(&cluster, "command: echo $YARD_NODE_NAME\n").stdout, "n1\n");
     assert_eq!([run_and_get_node(""), run_and_get_node("")], ["n3\n", "n3\n"]);
-    let gate = Gate::new(&cluster, "whole");
+    // Occupy n3 with an exclusive job, which runs until its gate is opened.
+    let gate = Gate::new(&cluster, "exclusive");
     gate.submit(&cluster, &["--set", "exclusive=true", "--set", "place.only_nodes=n3"]);
-    gate.await_starts(0, 1);
+    let (rank, start_count) = (0, 1);
+    gate.await_starts(rank, start_count);
     assert_eq!(run_and_get_node(""), "n1\n");
-    gate.open(0);
+    let exit_code = 0;
+    gate.open(exit_code);
 }
 
 /// A custom mount program. It mounts a tmpfs that holds a copy of the volume's source directory.
@@ -170,7 +174,8 @@ fn cached_input_from_a_public_volume_is_shared_by_all_accounts_as_root() {
     let (nobody_uid, copy_for_nobody) = read_input("open");
     assert_ne!(nobody_uid, root_uid);
     assert_eq!(copy_for_nobody, public_copy, "both accounts must read the same copy");
-    // An account other than root reads the output of another job, which root has downloaded.
+    // The agent runs as root when it downloads another job's output as an input. A job that runs as
+    // `nobody` must still be able to read that input.
     let small_job_fields = "resources: {cpus: 0.1, memory: 64MiB}\nretry: none\nworkdir: /\n";
     hosts
         .yard_run_command(&format!(

@@ -1,4 +1,4 @@
-//! Runs the Rust SDK's example program, built from its own source file, against a real cluster.
+//! Runs the Rust SDK's example program, `client/sdk/examples/submit.rs`, against a real cluster.
 
 use crate::world::yard::YardCommand;
 use crate::world::{Cluster, Home};

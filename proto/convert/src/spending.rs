@@ -77,7 +77,7 @@ pub fn budgets_with_spending(
         .collect()
 }
 
-/// Converts the event that a budget's level (ok, warning or exhausted) has changed.
+/// Converts the event for a change of a budget's level (ok, warning or exhausted).
 #[must_use]
 pub fn budget_change_to_proto(state: &State, change: &BudgetChange) -> v1::BudgetChanged {
     v1::BudgetChanged {
@@ -137,6 +137,8 @@ pub fn cost_report(
         since_wall_ms: u64::from(first_day) * DAY_MS,
         until_wall_ms: ((u64::from(last_day) + 1) * DAY_MS).min(now.wall_ms),
         undated: Some(undated_time.to_proto()),
+        // `partial` marks a report that covers only the user's workspaces. Setting it is up to the
+        // caller.
         partial: false,
     }
 }

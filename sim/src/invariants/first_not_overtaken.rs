@@ -20,6 +20,7 @@ use yard_core::state::{Job, Node, State};
 struct NodeStatus {
     id: NodeId,
     accepts_work: bool,
+    /// Whether the node accepts work, apart from short interruptions.
     is_in_service: bool,
     amounts: Amounts,
     healthy_gpu_count: usize,
@@ -30,16 +31,16 @@ struct NodeStatus {
 
 impl NodeStatus {
     fn from_node(id: NodeId, node: &Node, now_ms: u64) -> NodeStatus {
+        let unreaped_assignments = &node.leftovers;
         NodeStatus {
             id,
             accepts_work: node.accepts_work(now_ms),
             is_in_service: is_in_service(node),
             amounts: node.inventory.amounts,
             healthy_gpu_count: node.grantable_devices().count(),
-            in_doubt_assignment_count: node
-                .leftovers
+            in_doubt_assignment_count: unreaped_assignments
                 .iter()
-                .filter(|(_, leftover)| leftover.may_still_run)
+                .filter(|(_, assignment)| assignment.may_still_run)
                 .count(),
         }
     }
@@ -97,10 +98,10 @@ impl Invariant for FirstNotOvertaken {
             return Ok(());
         };
         // The check restarts in three cases:
-        // - Repairs take precedence over the job, for some minutes.
-        // - A job that a limit may block gets no holds until the limit is lifted.
-        // - Before a planned drain, the job may hold the draining node instead of others, if it
-        //   would finish in time.
+        // - A gang is being repaired. For some minutes, it takes precedence over the job.
+        // - A limit may block the job, which then gets no holds until the limit is lifted.
+        // - A drain is planned. If the job would finish before the drain, its hold may be on that
+        //   node, which leaves the other nodes to later jobs.
         let mut drain_times_ms = state.nodes.iter().filter_map(|(_, node)| node.drain_at_ms());
         if !state.repairs.is_empty()
             || is_exempt(state, job)
@@ -174,7 +175,7 @@ fn is_in_service(node: &Node) -> bool {
 }
 
 /// Whether a job is exempt from the check: an array throttle or a quota may block it, or it has
-/// several node groups, which may use the same nodes.
+/// several groups (roles), which may use the same nodes.
 fn is_exempt(state: &State, job: &Job) -> bool {
     let has_limit = |scope| state.quota_table.quota(scope).is_some();
     let is_throttled = job.compiled.array.as_ref().is_some_and(|array| array.running_max.is_some());

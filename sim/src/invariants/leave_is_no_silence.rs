@@ -1,6 +1,6 @@
-//! A maintenance window ("leave") does not count as missed heartbeats ("silence"). Once a leader
-//! has seen a node's window end, it must wait a whole lease duration before it marks the node
-//! `Lost`. Part of guarantee P7 (see the parent module).
+//! A maintenance window does not count as missed heartbeats. Once a leader has seen a node's window
+//! end, it must wait a whole lease duration before it marks the node `Lost`. Part of guarantee P7
+//! (see the parent module).
 
 use super::{Invariant, Observation};
 use crate::clock::{MS, Micros};
@@ -19,7 +19,8 @@ const VISIBLE_WINDOW_US_MIN: Micros = 2_500 * MS;
 /// Tracks the maintenance windows, and their ends.
 #[derive(Debug, Default)]
 pub struct LeaveIsNoSilence {
-    /// Each node's maintenance window: its end in cluster time, and its start in true time.
+    /// Each node's maintenance window: its end in cluster time, and its start by the simulator's
+    /// own, exact clock.
     maintenance_windows: BTreeMap<NodeId, (u64, Micros)>,
     /// The current leader, and when its first command was applied.
     leader: Option<(LeaderId, Micros)>,

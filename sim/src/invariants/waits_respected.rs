@@ -1,8 +1,10 @@
-//! A job gets no resources while a user has held or suspended it, while it has an unmet dependency,
-//! or while its queue is closed. No job gets a node that is drained or not up. An allocation that
-//! was granted before such a change is *recalled*: its tasks that have not started are withdrawn,
-//! and none of them starts once the node obeys the desired set with the recall. Part of guarantee
-//! P3 (see the parent module).
+//! Jobs that must wait do not start. A job gets no resources while a user has held or suspended it,
+//! while it has an unmet dependency, or while its queue is *closed*, that is, set not to start
+//! tasks. No job gets a node that is drained or not up.
+//!
+//! An allocation that was granted before such a change is *recalled*: its tasks that have not
+//! started are withdrawn. None of them starts once the node's agent has put the desired set with
+//! the recall into effect, or *obeys* it. Part of guarantee P3 (see the parent module).
 
 use super::{ApplyStep, Invariant, Observation};
 use crate::clock::Micros;
@@ -133,7 +135,8 @@ impl WaitsRespected {
         else {
             return Ok(());
         };
-        // An agent that has crashed since may not have passed the recall on to its shims.
+        // If the agent has crashed since it obeyed the desired set, it may not have passed the
+        // recall on to its shims.
         let last_fault_at_us =
             truth.faults_at_us.get(&execution.machine_index).and_then(|times| times.last());
         if obeyed_generation < recall_generation

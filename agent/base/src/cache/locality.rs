@@ -59,9 +59,9 @@ pub(super) fn read_recorded_keys(paths: &Paths) -> RecordedKeys {
     keys.collect()
 }
 
-/// Keeps the locality keys of the `keys_max` largest entries with at least `bytes_min` bytes, and
-/// returns them for the report. Deletes all other keys. `bytes_by_path` has the sizes of the
-/// complete entries.
+/// Selects the cache entries to report, and deletes the locality keys of all others. It selects the
+/// largest entries: at most `keys_max`, and none smaller than `bytes_min`. `bytes_by_path` has the
+/// sizes of the complete entries.
 pub(super) fn retain_keys_of_largest_entries(
     paths: &Paths,
     recorded_keys: RecordedKeys,

@@ -1,6 +1,7 @@
-//! Segmented streams, for file systems without holes. The head of the stream is in its main file,
-//! and the tail in two segment files, each named after its start offset. There is only one writer,
-//! so nothing is moved or renamed: starting a segment deletes the oldest one.
+//! Segmented log streams, for file systems that cannot punch holes in a file. The head of the
+//! stream is in its main file, and the tail in two segment files, each named after its start
+//! offset. A stream has a single writer, which never moves or renames data: it deletes the oldest
+//! segment when it starts a new one.
 //!
 //! Bytes that cannot be written are dropped, so the job never blocks on them.
 
@@ -245,10 +246,10 @@ mod tests {
 
     #[test]
     fn a_segmented_stream_keeps_its_head_and_tail() {
-        let node = test_node();
+        let stream = test_node();
         let mut writer =
-            SegmentWriter::new(&node.stream_path, LIMIT_BYTES, own_uid_and_gid()).unwrap();
-        assert_eq!(node.present_ranges(), []);
+            SegmentWriter::new(&stream.stream_path, LIMIT_BYTES, own_uid_and_gid()).unwrap();
+        assert_eq!(stream.present_ranges(), []);
         let mut len = 0;
         let chunk_bytes = 33_333;
         let mut grow_to = |len_min: u64| {
@@ -259,11 +260,11 @@ mod tests {
             len
         };
         let end = grow_to(LIMIT_BYTES / 8);
-        assert_eq!(node.present_ranges(), [(0, end)]);
+        assert_eq!(stream.present_ranges(), [(0, end)]);
         let end = grow_to(LIMIT_BYTES / 2);
-        assert_eq!(node.present_ranges(), [(0, end)], "nothing is missing yet");
+        assert_eq!(stream.present_ranges(), [(0, end)], "nothing is missing yet");
         let end = grow_to(10 * LIMIT_BYTES);
-        let ranges = node.present_ranges();
+        let ranges = stream.present_ranges();
         assert_eq!(ranges.len(), 2);
         assert_eq!(ranges[0], (0, LIMIT_BYTES / 4));
         let (tail_start, tail_end) = ranges[1];
@@ -274,17 +275,17 @@ mod tests {
 
     #[test]
     fn bytes_that_cannot_be_written_become_a_gap() {
-        let node = test_node();
+        let stream = test_node();
         let mut writer =
-            SegmentWriter::new(&node.stream_path, LIMIT_BYTES, own_uid_and_gid()).unwrap();
+            SegmentWriter::new(&stream.stream_path, LIMIT_BYTES, own_uid_and_gid()).unwrap();
         writer.write(&stream_bytes(0, LIMIT_BYTES / 4));
         // A file in place of the segment directory makes creating a segment fail.
-        fs::write(segment_directory(&node.stream_path), "").unwrap();
+        fs::write(segment_directory(&stream.stream_path), "").unwrap();
         writer.write(&stream_bytes(LIMIT_BYTES / 4, LIMIT_BYTES / 4 + 1_000));
-        fs::remove_file(segment_directory(&node.stream_path)).unwrap();
+        fs::remove_file(segment_directory(&stream.stream_path)).unwrap();
         writer.write(&stream_bytes(LIMIT_BYTES / 4 + 1_000, LIMIT_BYTES / 4 + 3_000));
         assert_eq!(
-            node.present_ranges(),
+            stream.present_ranges(),
             [(0, LIMIT_BYTES / 4), (LIMIT_BYTES / 4 + 1_000, LIMIT_BYTES / 4 + 3_000)]
         );
     }

@@ -10,7 +10,7 @@ use yard_common::decode;
 use yard_common::spec::python::PythonOptions;
 
 pub(super) const PYPROJECT_FILE: &str = "pyproject.toml";
-// The key paths of settings in the file.
+// The settings in the file, as dotted TOML keys that are split at the dots.
 const NAME_KEY: [&str; 2] = ["project", "name"];
 const DEPENDENCIES_KEY: [&str; 2] = ["project", "dependencies"];
 const EXTRAS_KEY: [&str; 2] = ["project", EXTRAS_FIELD];
@@ -73,7 +73,8 @@ impl Pyproject {
         )))
     }
 
-    /// The project's dependencies and those of `extras`, as far as the file lists them.
+    /// The requirements that the file lists for the project and for `extras`. Dynamic ones, which
+    /// the build backend computes, are not included.
     pub(super) fn dependencies(&self, extras: &[String]) -> Result<Vec<String>, PackageFailure> {
         let mut requirements: Vec<String> =
             string_items(value_at(&self.document, &DEPENDENCIES_KEY)).collect();
@@ -222,8 +223,8 @@ pub(super) struct UvIndexes {
 /// Reads the index settings in the `uv.toml` and `pyproject.toml` of a directory.
 pub(super) fn read_uv_indexes(directory: &Path) -> UvIndexes {
     let uv_toml = read_optional_toml(&directory.join("uv.toml"));
-    let project = read_optional_toml(&directory.join(PYPROJECT_FILE));
-    let tool_uv = value_at(&project, &["tool", "uv"]).and_then(Value::as_table);
+    let pyproject = read_optional_toml(&directory.join(PYPROJECT_FILE));
+    let tool_uv = value_at(&pyproject, &["tool", "uv"]).and_then(Value::as_table);
     let mut replaces_default = false;
     let mut adds_index = false;
     for settings in tool_uv.into_iter().chain([&uv_toml]) {
@@ -240,8 +241,8 @@ pub(super) fn read_uv_indexes(directory: &Path) -> UvIndexes {
 
 /// The files and directories that `[tool.uv.sources]` of the project in a directory names.
 pub(super) fn uv_source_paths(directory: &Path) -> Vec<PathBuf> {
-    let project = read_optional_toml(&directory.join(PYPROJECT_FILE));
-    let sources = value_at(&project, &["tool", "uv", "sources"]).and_then(Value::as_table);
+    let pyproject = read_optional_toml(&directory.join(PYPROJECT_FILE));
+    let sources = value_at(&pyproject, &["tool", "uv", "sources"]).and_then(Value::as_table);
     // A package may have one source for each platform.
     let sources = sources
         .into_iter()
@@ -253,8 +254,8 @@ pub(super) fn uv_source_paths(directory: &Path) -> Vec<PathBuf> {
 /// A fingerprint of the settings that determine the dependencies of the project in a directory. A
 /// new version number, a comment or the settings of another tool leave it unchanged.
 pub(super) fn dependency_fingerprint(directory: &Path) -> String {
-    let project = read_optional_toml(&directory.join(PYPROJECT_FILE));
-    let settings = DEPENDENCY_KEYS.map(|key_path| value_at(&project, key_path));
+    let pyproject = read_optional_toml(&directory.join(PYPROJECT_FILE));
+    let settings = DEPENDENCY_KEYS.map(|key_path| value_at(&pyproject, key_path));
     let files = uv_source_paths(directory).into_iter().map(|path| directory.join(path));
     let file_hashes: Vec<String> =
         files.filter(|file| file.is_file()).map(|file| local::hash_file(&file)).collect();

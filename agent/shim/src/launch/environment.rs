@@ -16,8 +16,9 @@ use yard_core::launch::Variable;
 /// The variables of one process.
 pub(crate) type Variables = BTreeMap<String, String>;
 
-/// The `NAME=value` variable that marks every process of the assignment whose `assignment_tag` is
-/// `tag`. Without a cgroup, the processes are found by searching `/proc` for the marker.
+/// The `NAME=value` variable that marks every process of an assignment. `tag` identifies the
+/// assignment on its node. Without a cgroup, the processes are found by searching `/proc` for the
+/// marker.
 pub fn assignment_marker(settings: &NodeSettings, tag: &str) -> String {
     format!("YARD_ASSIGNMENT={}/{tag}", settings.data_directory)
 }
@@ -74,6 +75,7 @@ impl Sandbox {
         if let Some(path) = env.get_mut("PATH") {
             path.push_str(&format!(":{}", self.yard_program_directory().display()));
         }
+        // The wrapper programs come first, so that they run instead of the programs that they wrap.
         if let Some(wrapper_directory) = self.wrapper_directory() {
             let existing_path = env.get("PATH").map_or("", String::as_str);
             let path = format!("{}:{existing_path}", wrapper_directory.display());
@@ -82,6 +84,8 @@ impl Sandbox {
         let yard_package_path =
             python_package::python_path_entry(&self.yard_program_directory()).display().to_string();
         let job_python_path = env.remove("PYTHONPATH").filter(|path| !path.is_empty());
+        // A job's Python script runs from a copy, but must still find the modules next to the
+        // original.
         let module_directory = self.script_module_directory().map(str::to_string);
         let python_paths = [module_directory, job_python_path, Some(yard_package_path)];
         set_variable(
@@ -223,6 +227,7 @@ impl Sandbox {
     fn cuda_index_of(&self, gpu: &GrantedGpu) -> usize {
         let settings = &self.input.settings;
         let granted_gpus = &self.input.assignment.gpus;
+        // The cgroup hides the other GPUs only if a device access rule exists for the granted ones.
         let are_other_gpus_hidden = settings.cgroups().isolates_gpus()
             && settings.gpu_device_files.device_rule(granted_gpus).is_some();
         if are_other_gpus_hidden || self.launch.image.is_some() {

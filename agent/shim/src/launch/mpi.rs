@@ -2,6 +2,9 @@
 //!
 //! The shim starts MPI ranks like any others, and serves the protocol by which they find each
 //! other. `mpirun` is used only for Open MPI, and only if some node lacks a usable PMIx library.
+//!
+//! Before any rank starts, the nodes of a gang exchange *offers* (`GangOffer`). An offer names the
+//! MPI that the node has detected, and says whether the node can run a PMIx server.
 
 use super::bridges::NetworkDevices;
 use super::cpus;
@@ -42,10 +45,10 @@ pub(crate) struct PmixSetup {
 }
 
 impl Sandbox {
-    /// The job's MPI settings; `None` if it is not an MPI job.
+    /// The job's MPI options; `None` if it is not an MPI job.
     fn mpi_settings(&self) -> Option<&MpiOptions> {
         match &self.launch.start_mode {
-            StartMode::Program(starter) => starter.mpi.as_ref(),
+            StartMode::Program(launcher) => launcher.mpi.as_ref(),
             StartMode::Ranks | StartMode::FirstRank => None,
         }
     }
@@ -73,13 +76,14 @@ impl Sandbox {
             PathLookupContext { search_path, library_path, workdir, to_shim_path },
         )?;
         drop(fs_identity);
-        // A single rank works with any MPI, so a wrong guess is harmless and counts as certain.
+        // A single rank works with any MPI, so even an uncertain detection is treated as certain.
         let is_single_rank = self.input.assignment.world_size() == 1;
         // The PMIx server cannot load an image's library, so the image's `mpirun` starts the ranks.
-        let servable_open_mpi = detected.servable_open_mpi.filter(|_| self.container.is_none());
+        let pmix_compatible_open_mpi =
+            detected.servable_open_mpi.filter(|_| self.container.is_none());
         Ok(Some(DetectedMpi {
             is_certain: detected.is_certain || is_single_rank,
-            servable_open_mpi,
+            servable_open_mpi: pmix_compatible_open_mpi,
             ..detected
         }))
     }
@@ -103,9 +107,10 @@ impl Sandbox {
         } else {
             self.gang_offers.clone()
         };
+        // An offer has a nonce only if its node can run a PMIx server, so this is `None` unless all
+        // nodes can.
         let nonces = offers.iter().map(|offer| offer.pmix_nonce).collect::<Option<Vec<u64>>>();
-        // If this node can serve PMIx, `build_offer` has stored its libraries in
-        // `servable_open_mpi`.
+        // If this node can run a PMIx server, `build_offer` has stored its Open MPI libraries.
         let nonces_and_libraries = nonces.zip(self.servable_open_mpi.take());
         self.pmix_setup = nonces_and_libraries.map(|(nonces, libraries)| {
             let first_node_nonce = nonces[0];

@@ -37,17 +37,17 @@ const LISTED_PORTS_MAX: usize = 16;
 /// Connects to the port, and relays data until the process closes the connection or the client
 /// disconnects.
 pub(super) async fn handle_request(
-    shared: &Arc<SessionState>,
+    session: &Arc<SessionState>,
     request: ForwardWant,
     replies: &ReplySender,
     inputs: &mut Streaming<MemberData>,
 ) -> Result<(), ServeError> {
-    let attempt_ref = AttemptRef::new(shared, request.assignment)?;
+    let attempt_ref = AttemptRef::new(session, request.assignment)?;
     let port = u16::try_from(request.port).ok().filter(|port| *port > 0);
     let port =
         port.ok_or_else(|| DataError::not_found(format!("invalid port {}", request.port)))?;
     let address =
-        wait_for_listener(shared, &attempt_ref, port, Duration::from_millis(request.wait_ms))
+        wait_for_listener(session, &attempt_ref, port, Duration::from_millis(request.wait_ms))
             .await?;
     let opened_reply =
         Output::Opened(ForwardOpened { attempt: attempt_ref.attempt.0, node: String::new() });
@@ -78,18 +78,19 @@ pub(super) async fn handle_request(
 /// Waits until a process of the assignment listens on a port. Returns the address of the listening
 /// socket.
 async fn wait_for_listener(
-    shared: &Arc<SessionState>,
+    session: &Arc<SessionState>,
     attempt_ref: &AttemptRef,
     port: u16,
     time_limit: Duration,
 ) -> Result<SocketAddr, ServeError> {
     let started_at = Instant::now();
     loop {
-        let shim_dir = shared.paths.shim_dir(attempt_ref.assignment_id);
-        let send_to_shim = run_blocking(move || {
+        let shim_dir = session.paths.shim_dir(attempt_ref.assignment_id);
+        let shim_connection = run_blocking(move || {
             Ok(exec_client::send_request(&shim_dir, &ExecRequest::ListProcesses, &[])?)
-        });
-        let mut shim = ExecClient::new(send_to_shim.await?).map_err(DataError::from)?;
+        })
+        .await?;
+        let mut shim = ExecClient::new(shim_connection).map_err(DataError::from)?;
         let ExecReply::ProcessIds(pids) = shim.receive().await.map_err(DataError::from)? else {
             return Err(DataError::from(ExecError::InvalidReply).into());
         };
@@ -156,7 +157,8 @@ fn classify_input(message: MemberData) -> ClientInput {
     }
 }
 
-/// The reply that allows the client to send this many more bytes.
+/// The flow-control reply that allows the client to send this many more bytes. The API calls a
+/// forwarded stream a *visit*.
 fn grant_reply(granted_bytes: u64) -> Reply {
     Reply::Forward(ForwardOutput { what: Some(Output::Grant(VisitGrant { bytes: granted_bytes })) })
 }

@@ -1,8 +1,7 @@
 //! Arguments of `yard files`, which accesses the files of jobs and volumes.
 //!
-//! In the help and in the fields `place`, a *place* is a remote path: `JOB:PATH` or
-//! `mount:VOLUME/PATH`. Each command's `spot` holds the flags that select the attempt, node and
-//! workspace of that path; it is unrelated to spot VMs.
+//! The help calls a remote path a *place*. It is one argument, `JOB:PATH` or `mount:VOLUME/PATH`,
+//! or the two arguments `JOB PATH`.
 
 use clap::{Args, Subcommand};
 use std::path::PathBuf;

@@ -73,8 +73,8 @@ pub(super) fn count_staying_machines(pool: &v1::ManagedPool) -> u32 {
     managed_pool::count_machines(pool, |state| !vm::is_being_removed(state))
 }
 
-/// The machines that a new maximum may remove, or whose jobs it may stop; empty if the pool is
-/// within that maximum.
+/// The machines that lowering the pool's maximum to `max` may affect, by removing them or by
+/// stopping their jobs. Empty if the pool is already within that maximum.
 pub(super) async fn removal_candidates(
     session: &Session,
     name: &str,
@@ -97,7 +97,8 @@ pub(super) async fn removal_candidates(
     Ok(machines)
 }
 
-/// The machines of a pool, or of all pools if `pool` is empty, with the cluster's time.
+/// Lists the machines of a pool, or of all pools if `pool` is empty. The result also has the
+/// cluster's time at the listing.
 pub(super) async fn list_machines(
     client: &Client,
     pool: &str,
@@ -206,7 +207,7 @@ async fn wait_for_size(
     let count = args.count;
     let mut wait_status = WaitStatusPrinter::new(&args.wait);
     let mut known_errors = pool_before.errors.clone();
-    let mut last_unstuck_at = Instant::now();
+    let mut last_progress_at = Instant::now();
     loop {
         let pool = get_pool(session, name).await?.managed.unwrap_or_default();
         let is_known = |error: &v1::MachineError| {
@@ -228,12 +229,13 @@ async fn wait_for_size(
         if let Some(problem_and_fix) = blocking_problem(name, &pool, count) {
             return Err(to_failure(problem_and_fix));
         }
-        // The pool is stuck if it is too large, and none of its machines is being removed.
+        // The resize makes no progress if the pool is too large, and none of its machines is being
+        // removed.
         if machine_count <= count || count_staying_machines(&pool) < machine_count {
-            last_unstuck_at = Instant::now();
-        } else if last_unstuck_at.elapsed() >= STUCK_TIMEOUT {
-            // `stuck` lists machines that are kept for their data, or whose provider calls keep
-            // failing.
+            last_progress_at = Instant::now();
+        } else if last_progress_at.elapsed() >= STUCK_TIMEOUT {
+            // `pool.stuck` lists machines that are kept for their data, or whose provider calls
+            // keep failing.
             let kept_machine_problem = pool.stuck.iter().find_map(vm::kept_machine_problem);
             return Err(to_failure(kept_machine_problem.unwrap_or_else(|| {
                 let problem = format!("pool {name} keeps {machine_count} of its machines");

@@ -1,4 +1,5 @@
-//! Budgets, as rows, alarms and messages.
+//! Formats budgets as table rows, JSON and messages, and describes their problems. An *alert* is
+//! the notification that is sent to a budget's webhook when the budget's level changes.
 
 use super::doctor::{Finding, finding};
 use super::proportional_bar;
@@ -43,6 +44,7 @@ pub fn listing(budgets: &[v1::Budget], format: Format) -> Listing {
         cells.extend(has_bar.then(|| proportional_bar(spent_micros, settings.limit_micros)));
         let tone = match budget.level() {
             BudgetLevel::Ok | BudgetLevel::Unspecified => Tone::Good,
+            // `Busy` is used for its color, as there is no tone for warnings.
             BudgetLevel::Warning => Tone::Busy,
             BudgetLevel::Exhausted => Tone::Bad,
         };
@@ -74,8 +76,8 @@ pub fn summary(budget: &v1::Budget) -> String {
     )
 }
 
-/// The problems of a budget that need an operator's attention. The coordinator raises an alarm for
-/// each.
+/// The problems of a budget that need an operator's attention, each with its fix. The coordinator
+/// reports each as a cluster alarm.
 pub fn findings(budget: &v1::Budget, now_wall_ms: u64) -> Vec<Finding> {
     let key = budget.key.clone().unwrap_or_default();
     let mut findings = Vec::new();
@@ -93,8 +95,8 @@ pub fn findings(budget: &v1::Budget, now_wall_ms: u64) -> Vec<Finding> {
         }
     }
     let v1::MachineTime { unpriced_ms, total_ms, .. } = budget.spent.unwrap_or_default();
-    // VMs often run briefly before their pool gets a price. That should not raise an alarm for the
-    // rest of the budget's period, so the unpriced time must also exceed 1% of the total.
+    // VMs often run briefly before their pool gets a price. That should not count as a problem for
+    // the rest of the budget's period, so the unpriced time must also exceed 1% of the total.
     let has_significant_unpriced_time =
         unpriced_ms > UNPRICED_WARNING_THRESHOLD_MS.max(total_ms / 100);
     if has_significant_unpriced_time && !key.pool.is_empty() {
@@ -111,8 +113,8 @@ pub fn findings(budget: &v1::Budget, now_wall_ms: u64) -> Vec<Finding> {
             ),
         ));
     }
-    let is_overdue = budget
-        .undelivered_wall_ms
+    let oldest_alert_queued_wall_ms = budget.undelivered_wall_ms;
+    let is_overdue = oldest_alert_queued_wall_ms
         .is_some_and(|queued_wall_ms| queued_wall_ms + ALERT_OVERDUE_AFTER_MS < now_wall_ms);
     if is_overdue || !budget.delivery_failure.is_empty() {
         let reason = if is_overdue { "it is still waiting" } else { &budget.delivery_failure };
@@ -154,7 +156,7 @@ pub fn describe_change(change: &v1::BudgetChanged) -> String {
     )
 }
 
-/// A budget's change of state, as JSON.
+/// A change of a budget's level, as JSON.
 pub fn change_value(change: &v1::BudgetChanged) -> Value {
     to_value(json::BudgetChange::from(change))
 }

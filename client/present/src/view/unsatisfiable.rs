@@ -7,8 +7,8 @@ use yard_proto::v1::constraint::What;
 const TOO_FEW_NODES_FIX: &str = "request fewer resources or nodes, or add nodes";
 
 /// The warning that too few nodes match a group (one role of a gang). `largest_amounts` has the
-/// most CPUs, memory and disk of any node that the job may use. `missing_capability` names a node
-/// that would match if it had that capability.
+/// most CPUs, memory and disk of any node that the job may use. `missing_capability` is set if a
+/// node is large enough, but lacks a capability.
 pub fn too_few_nodes_warning(
     group: &v1::GroupNumbers,
     largest_amounts: Option<v1::ResourceAmounts>,
@@ -50,10 +50,12 @@ pub fn from_explanation(
         TOO_FEW_NODES_FIX.into()
     };
     let first_constraint_text = explanation.constraints.first().map(|constraint| {
-        // `ever` counts the nodes that could run the group if they were empty, and `wanted` those
-        // that the group needs.
+        let has_too_few_nodes = |group: &&v1::GroupNumbers| {
+            let (suitable_node_count, needed_node_count) = (group.ever, group.wanted);
+            suitable_node_count < needed_node_count
+        };
         let unsatisfiable_group = match &constraint.what {
-            Some(What::Nodes(list)) => list.groups.iter().find(|group| group.ever < group.wanted),
+            Some(What::Nodes(list)) => list.groups.iter().find(has_too_few_nodes),
             _ => None,
         };
         unsatisfiable_group.map_or_else(
@@ -71,8 +73,8 @@ fn shortage_message(
     largest_amounts: Option<v1::ResourceAmounts>,
 ) -> String {
     let requested = group.amounts.unwrap_or_default();
-    // For the first resource of which the request exceeds every node: the amount on the largest
-    // node.
+    // Find the first resource that no node has enough of, and format the largest node's amount of
+    // it.
     let largest_node_amount = largest_amounts.and_then(|largest_amounts| {
         if requested.cpu_milli > largest_amounts.cpu_milli {
             Some(constraint::format_cpus(largest_amounts.cpu_milli))
@@ -84,8 +86,9 @@ fn shortage_message(
             None
         }
     });
-    let suitable_count = group.ever;
-    let reason = match (suitable_count, largest_node_amount) {
+    // `ever` counts the nodes that could run the group if they were empty.
+    let suitable_node_count = group.ever;
+    let reason = match (suitable_node_count, largest_node_amount) {
         _ if group.nodes == 0 => "the cluster has no nodes".into(),
         _ if group.lacks_gpus => "no node has a GPU".into(),
         (0, Some(amount)) => format!("the largest node has {amount}"),

@@ -50,8 +50,8 @@ const TOKEN_PREFIXES: [&str; 7] = ["hf_", "ghp_", "github_pat_", "glpat-", "sk-"
 /// The shortest string that counts as a generated token or key.
 const TOKEN_LEN_MIN: usize = 20;
 
-/// A warning that names the files which appear to contain credentials. Files that `.yardignore`
-/// includes by name are skipped.
+/// A warning that names the files which appear to contain credentials. Skips a file that the user
+/// has explicitly included, with a `!NAME` line in `.yardignore`.
 pub(super) fn warning(root: &Path, selected: &[SelectedEntry]) -> Option<String> {
     let is_small =
         |entry: &&SelectedEntry| entry.metadata.is_file() && entry.metadata.len() <= FILE_BYTES_MAX;

@@ -1,10 +1,10 @@
-//! Flags that set fields of a job.
+//! Applies command-line flags such as `--gpus` to the fields of a job.
 
 use super::JobFields;
 use crate::error::Error;
 use yard_common::spec::Draft;
 
-/// Sets the fields that have flags of their own.
+/// Overrides fields of the draft with the values in `flags`, which has one member per flag.
 pub(super) fn apply_flags(draft: &mut Draft, flags: &JobFields) -> Result<(), Error> {
     let fields: [(&str, &str, &Option<String>); 16] = [
         ("name", "--name", &flags.name),

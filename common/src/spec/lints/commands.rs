@@ -1,9 +1,13 @@
 //! Lints of the commands, arguments and secrets of a job. They run only at submission.
+//!
+//! A *hidden failure* is a script's failing step that does not fail the job, as in `train; date`.
+//!
+//! Each `Node` is a value in the job file's syntax tree, and its field `at` is its location.
 
 use super::steps::{self, ReadScript};
 use super::variables::{self, LintWarning};
 use crate::spec::confidential::is_confidential;
-use crate::spec::interpreter::{self, normalize_script};
+use crate::spec::interpreter::{self, InlineCode, normalize_script};
 use crate::spec::job::JobFields;
 use crate::spec::run::{Command, SecretAs};
 use crate::spec::text::Text;
@@ -18,7 +22,7 @@ const SECRET_VALUE_SUFFIXES: [&str; 6] =
 const PATH_VARIABLES: [&str; 3] = ["GOOGLE_APPLICATION_CREDENTIALS", "SSH_KEY", "PGSSLKEY"];
 
 /// Runs the lints of this module and of [`super::launchers`]. `root` is the tree from which `job`
-/// was read.
+/// was read. `read_script` returns the text of a script file that a command names.
 pub(in crate::spec) fn lint_at_submission(
     job: &JobFields,
     root: &Node,
@@ -69,12 +73,15 @@ fn lint_command(
         Command::Shell(text) => {
             let shell: Vec<&str> = job.shell.iter().map(|word| word.as_str()).collect();
             let text = normalize_script(text.as_str());
-            let is_posix_shell = !steps::effective_shell(&shell, &text).is_empty();
+            let posix_shell_command = steps::effective_shell(&shell, &text);
+            let is_posix_shell = !posix_shell_command.is_empty();
             let unset_variable_warning =
                 is_posix_shell.then(|| variables::lint_script(job, &text)).flatten();
-            let replaces_placeholders = false;
+            let agent_expands_placeholders = false;
             let literal_variable_warning = args
-                .filter_map(|word| variables::lint_literal_argument(word, replaces_placeholders))
+                .filter_map(|word| {
+                    variables::lint_literal_argument(word, agent_expands_placeholders)
+                })
                 .next();
             (
                 steps::find_hidden_failure_in_shell_text(&shell, &text, read_script),
@@ -84,15 +91,20 @@ fn lint_command(
         Command::Exec(words) => {
             let words: Vec<&str> = words.iter().map(Text::as_str).chain(args).collect();
             let code_arguments = interpreter::find_inline_code(&words);
-            let mut shell_code_arguments =
-                code_arguments.iter().filter(|code| steps::is_posix_shell(code.by.name()));
+            let mut shell_code_indexes = code_arguments
+                .iter()
+                .filter(|InlineCode { by: interpreter, .. }| {
+                    steps::is_posix_shell(interpreter.name())
+                })
+                .map(|InlineCode { at: index, .. }| *index);
             let unset_variable_warning =
-                shell_code_arguments.find_map(|code| variables::lint_script(job, words[code.at]));
-            let mut non_code_indexes = (0..words.len())
-                .filter(|index| code_arguments.iter().all(|code| code.at != *index));
-            let replaces_placeholders = true;
+                shell_code_indexes.find_map(|index| variables::lint_script(job, words[index]));
+            let mut non_code_indexes = (0..words.len()).filter(|index| {
+                code_arguments.iter().all(|InlineCode { at: code_index, .. }| code_index != index)
+            });
+            let agent_expands_placeholders = true;
             let literal_variable_warning = non_code_indexes.find_map(|index| {
-                variables::lint_literal_argument(words[index], replaces_placeholders)
+                variables::lint_literal_argument(words[index], agent_expands_placeholders)
             });
             let assignment_warning = words.first().and_then(|word| lint_leading_assignment(word));
             (

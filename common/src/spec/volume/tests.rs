@@ -104,14 +104,14 @@ fn manual_lists_the_abilities_of_each_kind() {
             |Abilities {
                  renames: has_atomic_rename,
                  locks: has_shared_locks,
-                 seen_after_s,
+                 seen_after_s: visibility_delay_s,
                  appends,
                  overwrites,
              }| {
                 assert!(appends && overwrites, "the manual promises both for all kinds");
                 let rename = if has_atomic_rename { "atomic" } else { "copies" };
                 let lock_scope = if has_shared_locks { "all nodes" } else { "one node" };
-                let visibility = match seen_after_s {
+                let visibility = match visibility_delay_s {
                     None => "never: each node has its own".to_string(),
                     Some(0) => "immediately".to_string(),
                     Some(seconds) => format!("within {seconds} s"),

@@ -104,8 +104,8 @@ impl Service {
     }
 
     /// Like [`Service::start`], but also returns a subscription that includes the entries replayed
-    /// at startup. From then on, the log is compacted only up to the entry that the subscriber has
-    /// released through [`Handle::compaction_hold`].
+    /// at startup. The subscriber then controls log compaction: an entry is kept until the
+    /// subscriber releases it through [`Handle::compaction_hold`].
     pub async fn start_subscribed(
         options: Options,
         env: Arc<dyn Env>,
@@ -126,11 +126,19 @@ impl Service {
     ) -> Result<Service, StartError> {
         let Options { identity, directory, disk, round_trip_ms, build } = options;
         let store = Store::open(&env, &directory, identity).await?;
-        let Store { log, snapshots, promises, reserve, writer_exit, lock_guard } = store;
+        let Store {
+            log,
+            snapshots,
+            promises: lease_promises,
+            reserve: reserve_file,
+            writer_exit,
+            lock_guard,
+        } = store;
         let fatal_error = FatalErrorSlot::new();
         let stop = CancellationToken::new();
         let disk_space =
-            DiskSpace::new(log.view(), reserve, disk.free_bytes_min, disk.reserve_bytes);
+            DiskSpace::new(log.view(), reserve_file, disk.free_bytes_min, disk.reserve_bytes);
+        // Raft records each member's latest acknowledgement here, for the consistency checker.
         let acks = Acks::default();
         let dependencies = raft::Dependencies {
             own_id: identity.member,
@@ -170,7 +178,7 @@ impl Service {
             consensus,
             shared_state,
             env,
-            lease_promises: promises,
+            lease_promises,
             consistency_checker: checker,
             disk_space,
             build,
@@ -290,8 +298,8 @@ fn spawn_monitoring_tasks(tasks: &mut JoinSet<()>, handle: &Handle, log: Log, di
     tasks.spawn(stop_on_fatal_error(consensus.clone(), fatal_error.clone(), stop.clone()));
 }
 
-/// Returns at the first fatal error; an exit of Raft counts as one. When this Tokio task returns,
-/// the service stops all others.
+/// Waits for the first fatal error, or for Raft to exit, which counts as one. When this Tokio task
+/// then returns, the service stops all others.
 async fn stop_on_fatal_error(
     consensus: Consensus,
     fatal_error: FatalErrorSlot,

@@ -60,8 +60,8 @@ impl UncopiedData {
         self.is_damaged || if self.is_logs() { self.predates_restore } else { self.is_successful }
     }
 
-    /// Like [`UncopiedData::may_have_files`], but assumes that only one node of a gang writes each
-    /// output, as is usual.
+    /// Like [`UncopiedData::is_expected_on_node`], but assumes that only one node of a gang writes
+    /// each output, as is usual. So it is false if another node's files have a copy.
     #[must_use]
     pub fn likely_has_files(&self) -> bool {
         self.may_have_files() && !self.is_partly_copied
@@ -79,7 +79,8 @@ struct JobRetention {
 type Candidate = (AllocationRecord, bool);
 
 impl AttemptHistory {
-    /// The outputs and logs that have no intact copy and have not expired, grouped by node. Blocks.
+    /// The outputs and logs that have no intact copy and have not expired, grouped by node. This
+    /// call blocks the thread.
     pub fn find_uncopied(
         &self,
         state: &State,
@@ -134,9 +135,11 @@ fn find_uncopied_among(
             continue;
         };
         let nodes: BTreeSet<NodeId> = record.assignments.iter().map(|(node, _)| *node).collect();
-        let ends_with_age =
+        let attempt_ends_and_ages =
             record.ends.iter().map(|end| (end, now_wall_ms.saturating_sub(end.ended_at.wall_ms)));
-        for (end, age_ms) in ends_with_age.filter(|(_, age_ms)| *age_ms <= retention.retention_ms) {
+        for (end, age_ms) in
+            attempt_ends_and_ages.filter(|(_, age_ms)| *age_ms <= retention.retention_ms)
+        {
             let attempt = end.attempt;
             let is_successful = end.cause.is_success();
             let should_check_logs =
@@ -221,8 +224,8 @@ mod tests {
         CopyLabel { job: JobId(7), task, attempt: ATTEMPT, node: NodeId(node), name: name.into() }
     }
 
-    /// The label of each uncopied output or log on node 1, with the results of `may_have_files` and
-    /// `likely_has_files`.
+    /// The label of each uncopied output or log on node 1, with the results of
+    /// `is_expected_on_node` and `is_expected_assuming_one_writer`.
     fn uncopied_on_node_1(
         candidates: &[Candidate],
         copies: &CopyInventory,
@@ -261,8 +264,8 @@ mod tests {
             ..CopyInventory::default()
         };
         let expected = [(1, true, false), (2, true, true), (3, false, false), (4, true, true)];
-        let expected = expected.map(|(task, may_have_files, likely_has_files)| {
-            (label(task, 1, OUTPUT_NAME), may_have_files, likely_has_files)
+        let expected = expected.map(|(task, is_expected, is_expected_with_one_writer)| {
+            (label(task, 1, OUTPUT_NAME), is_expected, is_expected_with_one_writer)
         });
         assert_eq!(uncopied_on_node_1(&candidates, &copies, 0), expected);
         assert!(

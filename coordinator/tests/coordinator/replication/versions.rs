@@ -18,8 +18,8 @@ use yard_core::command::{
 /// The feature level at which clusters of this version start.
 const CURRENT_LEVEL: FeatureLevel = Build::CURRENT.feature_level_max;
 const NEXT_LEVEL: FeatureLevel = FeatureLevel(CURRENT_LEVEL.0 + 1);
-/// The next version's new command is simulated by adding the user with this name. That version
-/// encodes the command with a variant number that the current version does not know.
+/// The tests treat `AddUser` with this user name as the new command of the next version. That
+/// version encodes it with a variant number that the current version does not know.
 const NEW_COMMAND_USER: &str = "later";
 
 fn is_new_command(command: &Command) -> bool {
@@ -174,11 +174,8 @@ async fn entries_of_a_newer_version_stop_the_member() {
     let net = TestNetwork::default();
     let disk = MemoryDisk::default();
     // A buggy version that forgets to require the new level for its new command.
-    let required_level_of_current_version = required_level;
-    let codec = CommandCodec {
-        required_level: required_level_of_current_version,
-        ..next_version_build().codec
-    };
+    let required_level = Build::CURRENT.codec.required_level;
+    let codec = CommandCodec { required_level, ..next_version_build().codec };
     let buggy_build = Build { codec, ..next_version_build() };
     init_cluster_and_stop(&net, &disk, Build::CURRENT).await;
     let member = start_member(&net, &disk, buggy_build).await.unwrap();

@@ -54,7 +54,8 @@ async fn job_with_an_image_runs_on_an_old_agent_only_if_no_other_node_could_run_
     stream.close().await;
     let request = v1::ExplainRequest { job_id: job.job_id, task_index: None };
     let explanation = admin.jobs.explain(request).await.unwrap().into_inner().explanation.unwrap();
-    let failure_details = explanation.failure.unwrap().facts;
+    let failure_report = explanation.failure.unwrap();
+    let failure_details = failure_report.facts;
     assert!(
         failure_details.iter().any(|detail| detail.contains("agent (0.4.0)")),
         "{failure_details:?}"

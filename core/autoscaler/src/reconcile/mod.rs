@@ -1,11 +1,11 @@
 //! The automaton of a provider service: which driver call comes next, and what its result means
 //! (docs/adr/0061).
 //!
-//! The leader sends the service its *intent list* ([`ProviderWork`]): the desired action for each
-//! of the provider's machines, and the names of deleted machines, unknown VMs and shapes to
-//! describe. The service passes new intent lists, lost connections and call results to the
-//! [`Reconciler`]. After each of these, and at [`Step::wake_at_ms`], it calls [`Reconciler::step`].
-//! Times are milliseconds of any monotonic clock.
+//! The leader sends the service its [`IntentList`]: the desired action for each of the provider's
+//! machines, and the names of deleted machines, unknown VMs and shapes to describe. The service
+//! passes new intent lists, lost connections and call results to the [`Reconciler`]. After each of
+//! these, and at [`Step::wake_at_ms`], it calls [`Reconciler::step`]. Times are milliseconds of any
+//! monotonic clock.
 //!
 //! An *unknown* VM has the cluster's tag, but belongs to none of its machines.
 //!
@@ -34,8 +34,9 @@ use yard_core::provision::{
     DesiredAction, ListedVm, Observation, ProviderError, ProviderFailureKind, ProviderWork, VmState,
 };
 
-/// An unknown VM that the cluster has on record may never appear in a `list` result. After this
-/// many successful `list` calls, such a VM is checked with a `get` that specifies no zone.
+/// The cluster may have an unknown VM on record that no `list` result contains, so its zone is not
+/// known. After this many successful `list` calls, such a VM is checked with a `get` that specifies
+/// no zone.
 const LISTS_BEFORE_GET_WITHOUT_ZONE: u32 = 3;
 
 /// The timing properties of a provider's driver.
@@ -53,7 +54,8 @@ pub struct ReconcilerSettings {
 #[must_use]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Step {
-    /// Calls to start. Each must be finished eventually, with a `Transient` error if it times out.
+    /// Calls to start. The service must pass the result of each to [`Reconciler::finish_call`], as
+    /// a `Transient` error if the call times out.
     pub calls: Vec<Call>,
     /// Observations to send, in this order. They may be lost.
     pub observations: Vec<Observation>,
@@ -240,6 +242,9 @@ impl Reconciler {
             ..Step::default()
         };
         let recorded_unknown_vms = &self.recorded_unknown_vms;
+        // Stop tracking a VM without an intent once nothing remains to be done for it. For an
+        // unknown VM, that is when a `get` has found it gone, and the cluster no longer has it on
+        // record.
         self.vms.retain(|name, vm| match vm.goal {
             Goal::Intent(_) => true,
             Goal::DeleteAgain => vm.has_pending_call(),
@@ -272,7 +277,8 @@ impl Reconciler {
         step
     }
 
-    /// The goal for a VM that has no intent.
+    /// The goal for a VM that has no intent. If its machine was deleted, a create call has taken
+    /// effect late, so the VM must be deleted again.
     fn goal_without_intent(&self, name: &str) -> Goal {
         let is_deleted = self.deleted_names.binary_search_by(|other| (**other).cmp(name)).is_ok();
         if is_deleted { Goal::DeleteAgain } else { Goal::Unknown }
@@ -361,7 +367,8 @@ impl Reconciler {
                 return;
             }
         }
-        // The shape is described again for as long as it is in the intent list.
+        // Schedule another `describe` call, in case this observation is lost. The calls stop once
+        // the shape leaves the intent list.
         query.resend.advance_if_due(now_ms);
         query.due_at_ms = query.resend.due_at_ms();
         self.one_shot_observations.push(Observation::ShapeDescribed(shape, result));

@@ -36,7 +36,8 @@ enum TimeLimits {
 }
 
 fn main() {
-    // Without an argument, all cases run.
+    // The argument selects one case by its name, such as `unlike` for time limits that all differ,
+    // or `limited` for exhausted quotas. Without an argument, all cases run.
     let selected_case = std::env::args().nth(1).filter(|argument| !argument.starts_with('-'));
     let cases: [(&str, fn()); 6] = [
         ("policies", policies::measure_with_all_policies),
@@ -222,6 +223,8 @@ fn measure_busy_cluster(time_limits: TimeLimits) {
     occupy_all_nodes(&mut cluster);
     submit_all_jobs(&mut cluster, &owners, time_limits);
     if time_limits == TimeLimits::AllDifferent {
+        // A planned drain makes the time limits matter: a job may use that node only if it finishes
+        // before the drain.
         let schedule =
             DrainSchedule { delay_ms: 90 * 24 * 3_600_000, grace_ms: None, reason: String::new() };
         cluster.apply_ok(

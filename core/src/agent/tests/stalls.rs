@@ -10,7 +10,7 @@ use crate::stall::StallReport;
 use yard_common::ExitCause;
 
 /// Passes the agent the stall status of the task at `position` in the chain, and returns the
-/// resulting reports.
+/// resulting reports. Each report starts with the id of the assignment, which is `0`.
 fn reports_after_stall_input(world: &mut World, position: u32, report: StallReport) -> Vec<String> {
     world.step(Input::Stall { id: FIRST_ID, position, report });
     take_reports(world)
@@ -80,5 +80,6 @@ fn stall_reports_are_dropped_when_the_outbox_is_half_full() {
         let _ = agent.step(stall_input(index), world.now_ms);
     }
     assert_eq!(agent.persistent_state().outbox.len(), AGENT_REPORT_BACKLOG_MAX / 2);
+    // The cloned agent bypassed the world's invariant checks, so run them on one such input.
     world.step(stall_input(0));
 }

@@ -23,6 +23,7 @@ pub(super) struct ReceivedReports {
     pub(super) is_ready: bool,
     pub(super) started_positions: Vec<u32>,
     pub(super) exits: BTreeMap<u32, Exit>,
+    /// The tasks that the coordinator withdrew before they started.
     pub(super) recalled_positions: Vec<u32>,
     pub(super) is_reaped: bool,
 }
@@ -116,10 +117,11 @@ impl World {
 
     // --- The coordinator --------------------------------------------------------------------
 
-    /// Adds a desired assignment whose chain has `task_count` tasks in attempt 1. If `task_count`
-    /// is above two, the chain ends with one extra task in attempt 2. Assignment `n` uses the task
-    /// indexes from `10 * n` on, and its extra task is `10 * n + 9`. Each pair of consecutive
-    /// assignments belongs to one allocation.
+    /// Adds a desired assignment with a chain of `task_count` tasks, all in attempt 1.
+    ///
+    /// - The `n`th assignment, counted from 0, uses the task indexes from `10 * n` on.
+    /// - If `task_count` is above two, the chain also has task `10 * n + 9`, in attempt 2.
+    /// - Assignments 0 and 1 belong to one allocation, 2 and 3 to the next, and so on.
     pub(super) fn add_assignment(
         &mut self,
         phase: DesiredPhase,
@@ -141,13 +143,13 @@ impl World {
             let tasks = TaskRange::one(assignment_index * 10 + 9);
             chain.0.push(ChainLink { tasks, attempt: AttemptNumber(2) });
         }
-        let startable_tasks = chain.len();
+        let task_count_in_chain = chain.len();
         let job = JobId(1);
         let assignment = DesiredAssignment {
             id,
             job,
             chain,
-            startable_task_count: startable_tasks,
+            startable_task_count: task_count_in_chain,
             phase,
             isolation,
             time_limit_ms: None,
@@ -310,8 +312,8 @@ impl World {
         if self.agent.is_some() {
             self.lease = Some(lease);
             self.step(Input::Lease(lease));
-            // The step above has enforced the old deadline. Shims get the new deadline only after
-            // it.
+            // The order matters: the agent first enforces the old deadline in `step`, and only then
+            // do the shims get the new deadline.
             self.node.start_until_ms = lease.strict_until_ms;
         }
     }
@@ -544,8 +546,8 @@ impl World {
 
     // --- Stabilization ----------------------------------------------------------------------
 
-    /// Runs without faults until nothing has changed for longer than any grace period of the random
-    /// schedules. Each round takes one second.
+    /// Runs without faults until nothing has changed for longer than any grace period that the
+    /// randomized tests use. Each round takes one second.
     pub(super) fn run_until_stable(&mut self) {
         const ROUNDS_MAX: u32 = 200;
         const QUIET_ROUNDS_MIN: u32 = 6;

@@ -78,6 +78,7 @@ fn read_scalars_with_tensorboard(cluster: &Cluster, directory: &str) -> Value {
 #[test]
 #[ignore = "slow: needs PyTorch 2, TensorFlow and TensorBoard"]
 fn metrics_from_event_files_match_tensorboard() {
+    // The Python environment `frameworks/today` has a current TensorFlow.
     for (environment, program) in
         [("training", PYTORCH_WRITER_SCRIPT), ("frameworks/today", TENSORFLOW_WRITER_SCRIPT)]
     {
@@ -100,8 +101,8 @@ fn metrics_from_event_files_match_tensorboard() {
         assert_eq!(cluster.json(&["show", &job])["warnings"], json!([]));
 
         cluster.yard(&["tensorboard", &job, "--export", "export"]).run_ok();
-        // The export has 32-bit floats, so skip the 50 points of the 64-bit series `double`, which
-        // sorts first.
+        // The export has only 32-bit floats. So skip the first 50 points, which in the PyTorch case
+        // are the 64-bit series `double`.
         let exported_points = read_scalars_with_tensorboard(&cluster, &format!("export/{job}-a"));
         assert_eq!(exported_points.as_array().unwrap()[50..], yard_points[50..]);
     }
@@ -138,7 +139,8 @@ fn metrics_from_trainer_logs_match_its_log_history() {
     );
 }
 
-/// Job fields for two tasks that run one after the other, and are each retried once.
+/// Job fields for the experiment `e`, with tasks 0 and 1. They run one at a time (`%1`), and are
+/// each retried once.
 const RETRIED_ARRAY_FIELDS: &str = "experiment: e\narray: 0-1%1\nretry: {user: 1, backoff: 1s..1s}";
 
 #[test]
@@ -203,5 +205,6 @@ assert os.environ['YARD_ATTEMPT'] == '2'";
     runs.sort_unstable();
     // Each attempt wrote one line: expect two pairs of equal lines, one pair per task.
     assert!(runs[0] == runs[1] && runs[1] != runs[2] && runs[2] == runs[3], "{text}");
+    // A line has the run's id, its group (the experiment `e`), and its resume mode.
     assert!(runs[0].starts_with("yard-") && runs[0].ends_with(" e allow"), "{text}");
 }

@@ -17,11 +17,13 @@ const JOB_WITHOUT_COMMAND: &str = "nodes: 4\nranks_per_node: 2\n\
 
 /// How many times in a row a gang is started.
 const GANG_START_COUNT: usize = 3;
-/// Replaces [`GANG_START_COUNT`] in `scripts/test --all`, which sets `YARD_ALL_MOMENTS`.
+/// Replaces [`GANG_START_COUNT`] in the slow test tier. `scripts/test --all` selects that tier by
+/// setting the variable `YARD_ALL_MOMENTS`.
 const SLOW_TIER_GANG_START_COUNT: usize = 200;
 
-/// Builds `ring.c`, which passes a number around a ring of ranks, with one of the MPI libraries.
-/// Returns the program's path.
+/// Builds `ring.c` with one of the MPI libraries, and returns the program's path. The program
+/// computes 1 + 2 + ... + N over its N ranks twice: by passing the sum around a ring, and with an
+/// all-reduce. Each rank prints both results, as `ring SUM, all SUM`.
 pub(super) fn build_ring_program(hosts: &Hosts, library: &str) -> PathBuf {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../agent/tests/support/ring.c");
     let program = hosts.home.path(library);
@@ -117,7 +119,8 @@ fn ranks_avoid_docker0_in_a_shared_subnet_and_a_wrong_interface_is_reported() {
         }
     }
     let common_fields = "nodes: 2\nresources: {cpus: 0.2, memory: 512MiB}";
-    // MPICH may hang in `MPI_Finalize` under `mpiexec`, so this checks only its setting.
+    // MPICH may hang in `MPI_Finalize` under `mpiexec`, so only Open MPI runs here. For MPICH, the
+    // test only checks the variable `UCX_NET_DEVICES`.
     let command = format!(
         "echo devices $UCX_NET_DEVICES; mpirun.openmpi --mca btl_tcp_if_exclude lo,docker0 {}",
         build_ring_program(&hosts, "openmpi").display()
@@ -171,7 +174,7 @@ fn drain_queried_names(server: &UdpSocket) -> BTreeSet<String> {
 #[test]
 fn killed_rank_ends_the_gang_and_yard_why_names_it() {
     let hosts = Hosts::start(4);
-    for (job, library) in [(0, "mpich"), (1, "openmpi")] {
+    for (job_id, library) in [(0, "mpich"), (1, "openmpi")] {
         // Rank 5 is killed, so the exit code is 128 + SIGKILL.
         hosts
             .yard_run_command(&format!(
@@ -179,7 +182,7 @@ fn killed_rank_ends_the_gang_and_yard_why_names_it() {
                 build_ring_program(&hosts, library).display()
             ))
             .exits(137);
-        let why = hosts.yard(&["why", &job.to_string()]).run_ok();
+        let why = hosts.yard(&["why", &job_id.to_string()]).run_ok();
         assert!(why.stdout.contains("first at rank 5"), "{library}: {why}");
         // Open MPI may leave behind the shared-memory file of a killed rank, so check only MPICH.
         for host in (1..=4).filter(|_| library == "mpich") {

@@ -31,7 +31,8 @@ const CONNECTIONS_MAX: usize = 512;
 /// How long a coordinator may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// One direction between two machines, as their numbers: `(from, to)`.
+/// One direction between two machines: `(from, to)`. A machine's number is the last octet of its
+/// address.
 pub(crate) type Link = (u8, u8);
 
 /// How the proxy treats the data on a link.
@@ -112,7 +113,7 @@ impl FaultProxy {
                 accept_loops.shutdown().await;
             });
         };
-        let thread = std::thread::Builder::new().name("wires".into()).spawn(run_proxy);
+        let thread = std::thread::Builder::new().name("fault-proxy".into()).spawn(run_proxy);
         ready_rx.recv().expect("the proxy listens");
         FaultProxy { link_states, stop_tx, thread: Some(thread.expect("a thread can be created")) }
     }
@@ -148,15 +149,16 @@ impl Drop for FaultProxy {
 }
 
 /// All links among these coordinators, in both directions.
-pub(crate) fn links_between(members: &[u8]) -> Vec<Link> {
-    let pairs = members.iter().flat_map(|from| members.iter().map(move |to| (*from, *to)));
+pub(crate) fn links_between(coordinators: &[u8]) -> Vec<Link> {
+    let pairs =
+        coordinators.iter().flat_map(|from| coordinators.iter().map(move |to| (*from, *to)));
     pairs.filter(|(from, to)| from != to).collect()
 }
 
 /// The links between one coordinator and the other two, in both directions.
-pub(crate) fn links_of(member: u8) -> Vec<Link> {
+pub(crate) fn links_of(coordinator: u8) -> Vec<Link> {
     let links = links_between(&[1, 2, 3]);
-    links.into_iter().filter(|(from, to)| *from == member || *to == member).collect()
+    links.into_iter().filter(|(from, to)| *from == coordinator || *to == coordinator).collect()
 }
 
 /// Accepts the connections for one coordinator, whose machine and port are `target`.
@@ -245,7 +247,7 @@ async fn proxy_connection(
 
 /// Derives an independent generator, for one direction of a connection.
 fn fork_rng(rng: &mut SeededRng) -> SeededRng {
-    SeededRng::new(rng.next_u64(), "pump")
+    SeededRng::new(rng.next_u64(), "direction")
 }
 
 /// The links of a connection's two directions.
@@ -391,7 +393,7 @@ mod tests {
                 reader,
                 writer,
                 TEST_LINK,
-                SeededRng::new(1, "line"),
+                SeededRng::new(1, "test link"),
                 states_rx,
             ));
             TestConnection {

@@ -9,29 +9,29 @@ use std::io::Write;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 
-/// Kills all processes whose command line contains `$FOLDER`, and removes that directory. It also
-/// runs `yard dev reset`, because the command lines of ranks do not contain that path.
+/// Kills all processes whose command line contains `$GUARDED_DIR`, and removes that directory. It
+/// also runs `yard dev reset`, because the command lines of ranks do not contain that path.
 const HOME_CLEANUP: &str = r#"
-end_all() {
-    for file in $(printf '%s\n' "$FOLDER" | grep -lsaF -f - /proc/[0-9]*/cmdline); do
+kill_all() {
+    for file in $(printf '%s\n' "$GUARDED_DIR" | grep -lsaF -f - /proc/[0-9]*/cmdline); do
         pid="${file#/proc/}"
         kill -9 "${pid%/cmdline}" 2>/dev/null
     done
 }
-end_all
+kill_all
 "$PROGRAM" dev reset --yes
-end_all
-rm -rf -- "$FOLDER"
+kill_all
+rm -rf -- "$GUARDED_DIR"
 "#;
 
 /// Removes the network namespaces `$NAMES`.
 const NETWORK_CLEANUP: &str = r#"for name in $NAMES; do ip netns del "$name"; done"#;
 
-/// Unmounts everything in `$FOLDER`, and removes that directory. The processes that were blocked on
-/// those mounts were killed with the test.
+/// Unmounts everything in `$GUARDED_DIR`, and removes that directory. The processes that were
+/// blocked on those mounts were killed with the test.
 const MOUNTS_CLEANUP: &str = r#"
-for part in "$FOLDER"/*; do umount -l "$part"; done
-rm -rf --one-file-system -- "$FOLDER"
+for mount_point in "$GUARDED_DIR"/*; do umount -l "$mount_point"; done
+rm -rf --one-file-system -- "$GUARDED_DIR"
 "#;
 
 /// A shell that runs a cleanup script if the test dies before it drops this value.
@@ -46,7 +46,7 @@ impl CleanupGuard {
         program: &OsStr,
         vars: &[(&str, &OsStr)],
     ) -> CleanupGuard {
-        let all_vars = [&[("FOLDER", directory), ("PROGRAM", program)], vars].concat();
+        let all_vars = [&[("GUARDED_DIR", directory), ("PROGRAM", program)], vars].concat();
         CleanupGuard::start(HOME_CLEANUP, &all_vars)
     }
 
@@ -57,11 +57,11 @@ impl CleanupGuard {
 
     /// Guards a directory in which file systems are mounted.
     pub(crate) fn for_mounts(directory: &OsStr) -> CleanupGuard {
-        CleanupGuard::start(MOUNTS_CLEANUP, &[("FOLDER", directory)])
+        CleanupGuard::start(MOUNTS_CLEANUP, &[("GUARDED_DIR", directory)])
     }
 
     fn start(cleanup_script: &str, vars: &[(&str, &OsStr)]) -> CleanupGuard {
-        let script = format!("read -r told && exit 0\n{cleanup_script}");
+        let script = format!("read -r line && exit 0\n{cleanup_script}");
         let mut shell = Command::new("sh");
         // Paths are passed in the environment, and the shell runs in `/`. So it neither matches a
         // search for the test's processes nor keeps the test's directories busy.
@@ -81,7 +81,7 @@ impl Drop for CleanupGuard {
     fn drop(&mut self) {
         if let Some(mut pipe) = self.0.stdin.take() {
             // The write only fails if the shell has already exited.
-            let _ = pipe.write_all(b"over\n");
+            let _ = pipe.write_all(b"finished\n");
         }
         let _ = self.0.wait();
     }

@@ -1,4 +1,5 @@
-//! Tests of the obstacles to a teardown. `Outlook` says whether waiting can resolve one.
+//! Tests of the obstacles to a teardown, which stops or removes pools. An obstacle's `Outlook` says
+//! whether waiting can resolve it.
 
 use super::*;
 use serde_json::Value;
@@ -22,8 +23,9 @@ fn each_obstacle_has_an_outlook_and_a_fix() {
     let with_unsaved_data =
         v1::Machine { unsaved: Some(Default::default()), ..machine(MachineState::Idle) };
     let kind = v1::ProviderErrorKind::Invalid.into();
-    let retrying = Some(v1::ProviderError { kind, message: "credentials expired".into() });
-    let deletion_refused = v1::Machine { retrying, ..machine(MachineState::Deleting) };
+    let retried_error = Some(v1::ProviderError { kind, message: "credentials expired".into() });
+    let deletion_refused =
+        v1::Machine { retrying: retried_error, ..machine(MachineState::Deleting) };
     // The machine, whether its provider is connected, the outlook, and a part of the fix.
     let cases = [
         (deletion_refused, true, Outlook::Doubtful, "fix the cause"),
@@ -38,9 +40,10 @@ fn each_obstacle_has_an_outlook_and_a_fix() {
         assert_eq!(obstacles.outlook(), Some(outlook), "{obstacles:?}");
         assert!(obstacles.findings()[0].fix.contains(expected_fix), "{obstacles:?}");
     }
-    let is_connected = true;
-    let stopped_pool = pool(0, !is_connected);
+    let is_connected = false;
+    let stopped_pool = pool(0, is_connected);
     assert_eq!(TeardownObstacles::of_pools(&[stopped_pool], &[]).outlook(), None);
+    let is_connected = true;
     let pool_that_can_order = pool(2, is_connected);
     assert_eq!(
         TeardownObstacles::of_pools(&[pool_that_can_order], &[]).outlook(),
@@ -59,16 +62,17 @@ fn report_lists_each_vm_once_and_includes_provider_errors() {
         vms: vec![vm("gpu-1"), v1::Vm { unknown: true, ..vm("gpu-2") }],
         error: "throttled".into(),
     };
-    obstacles.add_listed(&[list], |_| true);
-    let item = obstacles.report(&[PreviousSize { pool: "gpu".into(), min: 1, max: 4 }]);
+    let include_every_vm = |_: &v1::Vm| true;
+    obstacles.add_listed(&[list], include_every_vm);
+    let report = obstacles.report(&[PreviousSize { pool: "gpu".into(), min: 1, max: 4 }]);
     let summary = "2 VMs left (1 deleting, 1 unknown), and there may be more\n";
-    assert!(item.text.starts_with(summary), "{}", item.text);
-    let value = item.row.value;
-    assert_eq!(value["complete"], false);
-    assert_eq!(value["pools"][0]["undo"], "yard pool set gpu --min 1 --max 4");
-    assert_eq!(value["vms"][1]["pool"], Value::Null);
+    assert!(report.text.starts_with(summary), "{}", report.text);
+    let json = report.row.value;
+    assert_eq!(json["complete"], false);
+    assert_eq!(json["pools"][0]["undo"], "yard pool set gpu --min 1 --max 4");
+    assert_eq!(json["vms"][1]["pool"], Value::Null);
     assert_eq!(
-        value["problems"][0]["problem"],
+        json["problems"][0]["problem"],
         "cannot check which VMs provider cloud has: throttled"
     );
 }

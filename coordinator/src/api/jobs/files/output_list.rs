@@ -1,5 +1,5 @@
-//! Lists a job's outputs, and the *undeclared* files that it wrote in addition, both on its nodes
-//! and in the coordinators' copies.
+//! Lists a job's outputs and its *undeclared* files, which are the other files that it wrote. The
+//! list covers the job's nodes and the coordinators' copies.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -45,8 +45,8 @@ impl Api {
         let mut response = if request.warnings_only {
             self.list_output_warnings(&view, id, job).await
         } else {
-            let default_index = 0;
-            let task = task_position(job, request.task, default_index)?;
+            let default_task_index = 0;
+            let task = task_position(job, request.task, default_task_index)?;
             let location =
                 self.locate_attempt(&view, id, job, task, AttemptNumber(request.attempt))?;
             self.list_attempt_outputs(&view, &location).await
@@ -167,17 +167,19 @@ impl Api {
         sizes_request: OutputSizesWant,
     ) -> v1::ListOutputsResponse {
         let (_, state) = self.raft.state();
-        let is_evacuable = may_be_evacuated(&state, node);
+        let may_have_evacuated_copies = may_be_evacuated(&state, node);
         if !is_lost_or_removed(self, node) {
             let mut rows =
                 rows_from_sizes(node_name, self.fetch_output_sizes(node, sizes_request).await);
-            rows.outputs.iter_mut().for_each(|row| row.evacuation_pending = is_evacuable);
+            rows.outputs
+                .iter_mut()
+                .for_each(|row| row.evacuation_pending = may_have_evacuated_copies);
             return rows;
         }
-        if is_evacuable {
-            let all_outputs = "";
+        if may_have_evacuated_copies {
+            let no_name_filter = "";
             let request =
-                output_request(node, &sizes_request.assignment.unwrap_or_default(), all_outputs);
+                output_request(node, &sizes_request.assignment.unwrap_or_default(), no_name_filter);
             let responses = self.query_all_coordinators(&request).await.into_iter();
             let listings = responses.filter_map(|response| response.listing);
             let row_count = |sizes: &OutputSizes| sizes.outputs.len() + sizes.undeclared.len();
@@ -207,9 +209,9 @@ impl Api {
 
     /// The copies of an assignment's outputs, with one entry for each coordinator that stores one.
     async fn output_copies_of(&self, node: NodeId, assignment: &AssignmentRef) -> Vec<OutputCopy> {
-        let all_outputs = "";
+        let no_name_filter = "";
         let responses =
-            self.query_all_coordinators(&output_request(node, assignment, all_outputs)).await;
+            self.query_all_coordinators(&output_request(node, assignment, no_name_filter)).await;
         responses.into_iter().flat_map(|response| response.copies).collect()
     }
 }
