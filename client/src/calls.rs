@@ -283,7 +283,7 @@ shorthands! {
     /// Issues a new certificate for the caller.
     renew_certificate(RenewCertificateRequest);
 
-    // ServiceService
+    // ServiceService: providers and portals
     /// Adds a service.
     add_service(AddServiceRequest);
     /// Creates a token with which one instance of a service logs in.
@@ -309,7 +309,7 @@ shorthands! {
     replication_status(ReplicationStatusRequest);
     /// Transfers the leadership to another coordinator. Idempotent.
     transfer_leader(TransferLeaderRequest);
-    /// Raises the feature level by one. Idempotent.
+    /// Raises the cluster's feature level by one. Idempotent.
     raise_level(RaiseFeatureLevelRequest);
 }
 

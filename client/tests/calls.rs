@@ -138,8 +138,8 @@ impl UserService for FakeCoordinator {
     }
 }
 
-/// Starts a fake coordinator that follows `script` and runs until `tasks` stop. Returns its address
-/// and the shared script.
+/// Starts a fake coordinator that follows `script`, as one of the Tokio `tasks`. Returns its
+/// address and the shared script.
 async fn start_coordinator(
     tasks: &mut TokioTasks,
     authority: &Arc<Authority>,
@@ -230,7 +230,7 @@ async fn refusal_from_an_earlier_incarnation_is_ignored() {
     let authority = new_authority();
     let mut tasks = new_tokio_tasks();
     let known_incarnation = 7;
-    let revoking_script = |incarnation: u32| {
+    let revoked_user_script = |incarnation: u32| {
         let refusal = Refused::new(Code::Unauthenticated, ErrorCode::Revoked, "you are revoked");
         let mut status = Status::from(refusal);
         status.metadata_mut().insert(yard_proto::INCARNATION, incarnation.into());
@@ -238,9 +238,10 @@ async fn refusal_from_an_earlier_incarnation_is_ignored() {
     };
     let stale_incarnation = 1;
     let (stale_address, stale_script) =
-        start_coordinator(&mut tasks, &authority, revoking_script(stale_incarnation)).await;
+        start_coordinator(&mut tasks, &authority, revoked_user_script(stale_incarnation)).await;
     let (current_address, _) = start_coordinator(&mut tasks, &authority, Script::default()).await;
     let addresses = [stale_address, current_address].iter().map(ToString::to_string).collect();
+    // `life` is the latest incarnation that the client knows.
     let options = Options {
         life: known_incarnation,
         ..Options::new(addresses, issue_identity(&authority, USER))
@@ -254,7 +255,7 @@ async fn refusal_from_an_earlier_incarnation_is_ignored() {
     );
     // A refusal from the known incarnation, or from a later one, is final.
     let (newer_address, _) =
-        start_coordinator(&mut tasks, &authority, revoking_script(known_incarnation + 1)).await;
+        start_coordinator(&mut tasks, &authority, revoked_user_script(known_incarnation + 1)).await;
     let options = Options {
         life: known_incarnation,
         ..Options::new(vec![newer_address.to_string()], options.identity)

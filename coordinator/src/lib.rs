@@ -1,11 +1,11 @@
-//! The coordinator as a library. A `Service` is a running coordinator: it is started with
+//! The coordinator as a library. The type `Service` is a running coordinator: it is started with
 //! `Options`, and controlled through a `Handle`.
 //!
 //! A call is authenticated by its certificate alone. A read then gets a state that reflects every
 //! acknowledged write, and a write is proposed by the leader, whichever coordinator received it.
-//! One Tokio task follows the applied entries, and notifies the lease grantor, watches and control
-//! streams. Only the leader schedules, advances the cluster time, detects node failures and holds
-//! control streams; all of that stops when its term as leader ends.
+//! One Tokio task follows the applied entries, and passes them on to the lease grantor, to clients'
+//! watches and to control streams. Only the leader schedules, advances the cluster time, detects
+//! node failures and holds control streams; all of that stops when its term as leader ends.
 //!
 //! | module | contents |
 //! |---|---|
@@ -28,7 +28,8 @@
 //! | `peers` | connections to the other coordinators |
 //! | `join`, `reset` | joining a cluster (docs/adr/0011); deleting a coordinator's data |
 //! | `config`, `certificate`, `executable` | settings; the coordinator's certificate and binary |
-//! | `counters`, `metrics` | Prometheus counters; the response to a scrape |
+//! | `counters` | the Prometheus counters |
+//! | `metrics` | the response to a Prometheus scrape |
 //! | `volumes` | volumes that are defined inline in job files |
 //! | `history` | finished jobs, metrics, usage and audit records |
 //! | [`limits`] | the limits that this crate enforces |

@@ -1,8 +1,8 @@
 //! CBOR helpers: encoding to bytes, streaming hashes of the encoding, and decoding of lists.
 //!
-//! Apply hashes the reply and the events of every command, and some records of the state. Their
-//! bytes go into a small buffer on the stack, which is hashed whenever it is full. The hash depends
-//! only on the bytes, and not on how they were split into writes.
+//! `State::apply` hashes the reply and the events of every command, and some records of the state.
+//! Their bytes go into a small buffer on the stack, which is hashed whenever it is full. The hash
+//! depends only on the bytes, and not on how they were split into writes.
 
 use minicbor::decode::{Decode, Decoder, Error as DecodeError};
 use minicbor::encode::{Encode, Encoder, Write};
@@ -40,14 +40,15 @@ impl Write for VecWriter<'_> {
     }
 }
 
-/// Decodes a list into a vector without unused capacity. The default decoder allocates at least
-/// four elements, while most jobs have a list of one group. With that decoder, a million jobs would
-/// use more memory after a restart than before it.
+/// Decodes a list into a vector without unused capacity. minicbor's default decoder allocates at
+/// least four elements, while most jobs have a list of one group. So a million jobs would use more
+/// memory after a restart than before it.
 pub(crate) fn decode_list_with_exact_capacity<'b, C, T: Decode<'b, C>>(
     decoder: &mut Decoder<'b>,
     context: &mut C,
 ) -> Result<Vec<T>, DecodeError> {
-    let len = decoder.array()?.ok_or_else(|| DecodeError::message("a list has a length"))?;
+    let unknown_length_error = || DecodeError::message("a list has a length");
+    let len = decoder.array()?.ok_or_else(unknown_length_error)?;
     // The declared length may be corrupt, so limit the preallocation.
     let preallocated_max = 16;
     let mut list = Vec::with_capacity(len.min(preallocated_max) as usize);

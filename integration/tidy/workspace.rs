@@ -72,6 +72,7 @@ fn packages_come_from_the_public_registry() {
     repo::assert_no_findings("Anyone must be able to build this from crates.io:", &findings);
 }
 
+/// Tests that each rule reports bad input.
 #[cfg(test)]
 mod the_rules_can_fail {
     use super::*;

@@ -58,9 +58,9 @@ pub struct Stats {
     pub snapshots_taken: u64,
     /// Events taken from the event queue.
     pub events_handled: u64,
-    /// Job inputs that machines had to copy.
+    /// The GiB of job inputs that machines had to copy.
     pub inputs_copied_gib: u64,
-    /// Job inputs that machines already had in their caches.
+    /// The GiB of job inputs that machines already had in their caches.
     pub inputs_cached_gib: u64,
 }
 
@@ -106,12 +106,14 @@ pub struct World {
     pub violation: Option<Violation>,
     /// The highest log index that any coordinator has applied.
     pub highest_applied_index: u64,
-    /// Each coordinator's start count when a leader last stamped an entry with the cluster time; 0
-    /// if the coordinator was down, or its cluster time was far behind.
+    /// How often each coordinator had started when a leader last gave an entry its timestamp; 0 if
+    /// the coordinator was down then, or its cluster time was far behind. An unchanged count shows
+    /// that the coordinator has stayed up since.
     pub start_counts_at_last_stamp: Vec<u32>,
     /// The number of control streams that agents have opened, and so the id of the latest.
     pub opened_stream_count: u64,
-    /// The number of sessions that leaders have opened.
+    /// The number of sessions that leaders have opened. A session is the leader's side of a control
+    /// stream.
     pub opened_session_count: u64,
     /// The run's counters.
     pub stats: Stats,
@@ -143,7 +145,7 @@ impl World {
         let members = create_members(&scenario, &mut rng);
         let mut truth = GroundTruth::new(seed);
         let machines = create_machines(&scenario, &mut rng, &mut truth);
-        // Client 0 is the operator. The last two clients share one user.
+        // Client 0 is the operator. Clients 2 and above share one user.
         let clients: Vec<_> = (0..scenario.client_count as u32)
             .map(|client_index| Client::new(client_index.min(2)))
             .collect();
@@ -430,8 +432,15 @@ impl World {
             Message::SessionOpened { stream_id, session_id } => {
                 self.on_session_opened(machine_index, stream_id, session_id)
             }
-            Message::Welcome { stream_id, last_committed_report, terms, desired_set } => {
-                terms.iter().for_each(|terms| self.on_terms(machine_index, terms));
+            Message::Welcome {
+                stream_id,
+                last_committed_report,
+                terms: arbiter_terms,
+                desired_set,
+            } => {
+                arbiter_terms
+                    .iter()
+                    .for_each(|arbiter_terms| self.on_terms(machine_index, arbiter_terms));
                 self.on_welcome(
                     machine_index,
                     stream_id,

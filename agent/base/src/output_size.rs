@@ -52,8 +52,8 @@ pub fn directory_size(path: &Path) -> DirectorySize {
     DirectorySize { bytes, file_count }
 }
 
-/// Calls `visit` for each entry below a directory, depth first. The arguments are the entry's name
-/// (only for entries directly in that directory), its kind, and its size in bytes.
+/// Calls `visit(top_level_name, kind, size_bytes)` for each entry below a directory, depth first.
+/// `top_level_name` is the entry's name, or `None` if the entry is in a subdirectory.
 pub fn visit_entry_sizes(path: &Path, visit: &mut dyn FnMut(Option<String>, EntryKind, u64)) {
     let Ok(directory) = WalkRoot::open(path).and_then(|root| root.entry().open_directory()) else {
         return;
@@ -80,8 +80,8 @@ pub fn visit_entry_sizes(path: &Path, visit: &mut dyn FnMut(Option<String>, Entr
                 );
                 entry_count += 1;
             }
-            // The current directory could not be listed completely. Its `DirectoryEnd` still
-            // follows.
+            // The name `.` means that the current directory could not be listed completely. Its
+            // `DirectoryEnd` still follows.
             WalkEvent::Unreadable(_) if name == c"." => {}
             // Each of these events ends a directory for which a `Directory` event increased the
             // depth.

@@ -5,7 +5,8 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-/// The name and the content of each of the package's files.
+/// The name and the content of each of the package's files. This reduced package has an
+/// `__init__.py` of its own, whose source is `_preinstalled.py`.
 const FILES: [(&str, &str); 4] = [
     ("runtime.py", include_str!("../../../python/src/yardwork/runtime.py")),
     ("lightning.py", include_str!("../../../python/src/yardwork/lightning.py")),
@@ -13,7 +14,8 @@ const FILES: [(&str, &str); 4] = [
     ("__init__.py", include_str!("../../../python/src/yardwork/_preinstalled.py")),
 ];
 
-/// The directory to add to `PYTHONPATH`. `bin_dir` is the directory that has the job's `yard`.
+/// The directory to add to `PYTHONPATH`. `bin_dir` is the directory of the `yard` executable that
+/// jobs use.
 #[must_use]
 pub fn python_path_entry(bin_dir: &Path) -> PathBuf {
     bin_dir.join("yard-python")

@@ -108,15 +108,16 @@ impl PullProgress {
     /// The completed and the total bytes.
     pub(crate) fn completed_and_total_bytes(&self) -> (u64, u64) {
         let TrackedLayers { total_bytes, cached_bytes, missing_layers } = &*lock(&self.layers);
-        let unpacked_bytes =
+        let consumed_bytes =
             missing_layers.iter().map(|layer| layer.unpacked_bytes.load(Ordering::Relaxed));
-        let completed_bytes = unpacked_bytes.fold(*cached_bytes, u64::saturating_add);
+        let completed_bytes = consumed_bytes.fold(*cached_bytes, u64::saturating_add);
         (completed_bytes.min(*total_bytes), *total_bytes)
     }
 }
 
 impl Images {
-    /// Opens a blob to serve it to another node. Returns `None` if its download has not started.
+    /// Opens the blob with this cache key, to serve it to another node. Returns `None` if its
+    /// download has not started.
     pub fn open_blob(&self, key: &str) -> Option<SharedDownload> {
         let fetch_state = lock(&self.fetch_states.states_by_key).get(key).and_then(Weak::upgrade);
         let download = fetch_state.and_then(|fetch_state| lock(&fetch_state.download).clone());
@@ -183,6 +184,7 @@ pub(crate) async fn fetch_layer(
     };
     let clean_up = move || {
         if should_keep_blob {
+            // Remove everything but the partial blob.
             entry.clear(should_keep_blob)?;
         } else {
             entry.discard();
@@ -202,7 +204,8 @@ async fn download_and_unpack(
 ) -> Result<LayerOutcome, ImageFailure> {
     let blocking_entry = Arc::clone(entry);
     let prepare = move || {
-        blocking_entry.clear(should_resume)?;
+        let keeps_partial_blob = should_resume;
+        blocking_entry.clear(keeps_partial_blob)?;
         let file = blocking_entry.open_blob()?;
         Ok((file.metadata()?.len(), Arc::new(file), blocking_entry.create_unpack_directory()?))
     };
@@ -224,6 +227,7 @@ async fn download_and_unpack(
     let blocking_entry = Arc::clone(entry);
     let destination = unpack_directory.clone();
     let digest = blob.digest;
+    // A blob from a registry is kept, so that other nodes can fetch it from this one.
     let should_keep_blob = source.is_registry();
     let mut unpacking = std::pin::pin!(run_blocking(move || {
         let outcome = unpack_and_verify(blob_reader, &destination, digest)?;

@@ -9,7 +9,8 @@ use tokio::time::timeout;
 /// The addresses of the coordinators that are unreachable, or whose reconnection is paused.
 #[derive(Debug, Default)]
 pub(crate) struct ReconnectPacing {
-    /// Coordinators that did not answer their last direct lease renewal.
+    /// Coordinators that did not answer the last lease renewal that was sent to them directly,
+    /// without a relay.
     pub(crate) unreachable_addresses: watch::Sender<BTreeSet<String>>,
     /// Coordinators whose next connection attempt is postponed.
     paused_addresses: watch::Sender<BTreeSet<String>>,
@@ -85,7 +86,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_pause_ends_early_if_it_is_resumed_or_a_majority_needs_the_coordinator() {
-        for (address, pause_if_unreachable_s, pause_if_resumed_s) in
+        for (address, seconds_when_unreachable, seconds_when_resumed) in
             [("a", 20, 3), ("b", 3, 20), ("removed", 20, 20)]
         {
             let mark_unreachable = async |pacing: &ReconnectPacing| {
@@ -95,13 +96,13 @@ mod tests {
             };
             assert_eq!(
                 measure_pause_seconds(mark_unreachable).await,
-                pause_if_unreachable_s,
+                seconds_when_unreachable,
                 "{address}"
             );
             let resume = async |pacing: &ReconnectPacing| {
                 pacing.resume_and_wait(address, Duration::from_secs(60)).await
             };
-            assert_eq!(measure_pause_seconds(resume).await, pause_if_resumed_s, "{address}");
+            assert_eq!(measure_pause_seconds(resume).await, seconds_when_resumed, "{address}");
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Reads XID errors, the numbered errors of NVIDIA's driver, from the kernel log. Unlike NVML's
-//! events, that log has all of them.
+//! Reads XID errors, the numbered errors of NVIDIA's driver, from the kernel log. The kernel log
+//! has all of them, whereas NVML's events omit some.
 
 use minicbor::{Decode, Encode};
 use std::fs::{File, OpenOptions};
@@ -56,8 +56,8 @@ pub(super) struct KmsgReader {
 }
 
 impl KmsgReader {
-    /// Opens the log, and resumes after `saved_position`. Without one, this is the node's first
-    /// agent: it skips all existing messages, whose causes may have been fixed long ago.
+    /// Opens the log, and resumes after `saved_position`. The node's first agent has no saved
+    /// position, and skips all existing messages: their causes may have been fixed long ago.
     pub(super) fn open(path: &Path, saved_position: Option<u64>) -> std::io::Result<KmsgReader> {
         let flags = nix::libc::O_NONBLOCK | nix::libc::O_CLOEXEC;
         let file = OpenOptions::new().read(true).custom_flags(flags).open(path)?;

@@ -1,7 +1,5 @@
 //! Transfers *content*, a code bundle or an image blob, between nodes. An agent fetches content
 //! from other agents, and serves content to them, even content that it is still downloading.
-//!
-//! In the protocol, a `TreePiece` is a chunk of content, and a `TreeSource` is a node that has it.
 
 use super::link::host_and_port;
 use crate::cluster::link::describe_status;
@@ -33,6 +31,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a connected node may take to respond, in addition to `CONNECT_TIMEOUT`. Its ranks may
 /// saturate its CPUs.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The size limit of a piece, which is the same as that of one read of a log.
+const PIECE_BYTES_MAX: usize = LOG_READ_BYTES_MAX;
 /// How many pieces are read ahead of the receiver.
 pub(super) const READ_AHEAD_PIECES: usize = 2;
 /// How often an empty piece is sent while no new data is available.
@@ -56,7 +56,8 @@ pub(crate) async fn fetch_code(
     source: &TreeSource,
     offset: u64,
 ) -> Result<Streaming<TreePiece>, FetchError> {
-    // Both `content` and `name` are the bundle's secret name, which authorizes the download.
+    // The source serves the bundle under a random name, and knowing that name authorizes the
+    // download.
     let request = FetchRequest { content: source.name.clone(), offset };
     open_stream(tls, source, |mut client| async move { client.fetch(request).await }).await
 }
@@ -165,10 +166,8 @@ impl ContentSender {
     async fn read_piece(&self, downloaded_bytes: u64) -> io::Result<Bytes> {
         let file = Arc::clone(&self.content.file);
         let offset = self.offset;
-        // Pieces have the same size limit as reads of logs.
-        let len = usize::try_from(downloaded_bytes - offset)
-            .unwrap_or(usize::MAX)
-            .min(LOG_READ_BYTES_MAX);
+        let len =
+            usize::try_from(downloaded_bytes - offset).unwrap_or(usize::MAX).min(PIECE_BYTES_MAX);
         let read_blocking = move || {
             let mut bytes = vec![0; len];
             file.read_exact_at(&mut bytes, offset).map(|()| bytes.into())

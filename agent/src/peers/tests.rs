@@ -38,7 +38,8 @@ use yard_runtime::shutdown::CancellationToken;
 use yard_runtime::tls::ClientTls;
 
 const CERTIFICATE_LIFETIME_MS: u64 = 3_600_000;
-/// The secret name of the code bundle that `start_content_server` serves.
+/// The name under which `start_content_server` serves its code bundle. Knowing the name authorizes
+/// the download.
 const SECRET_NAME: [u8; 32] = [7; 32];
 const ASSIGNMENT_ID: AssignmentId = AssignmentId { allocation: AllocationId(7), group_index: 0 };
 
@@ -134,6 +135,7 @@ fn shim_input(assignment: Assignment, paths: &Paths) -> ShimInput {
     }
 }
 
+/// The nodes of a gang form a tree, and each node connects to its parent.
 #[test]
 fn only_children_in_the_same_gang_are_admitted() {
     let authority = create_authority();

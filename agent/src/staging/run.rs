@@ -45,7 +45,7 @@ pub(crate) async fn run(
                 secret_sweep_paths.shim_dir(id).exists()
             })
         };
-        // Both sweeps remove leftovers of assignments that this agent does not know.
+        // Remove the secrets and mounts of assignments that this agent does not know.
         let _ = tokio::task::spawn_blocking(sweep_secrets).await;
         mounts::clean_up_leftovers(&paths, &agent_executable).await;
     });
@@ -69,6 +69,7 @@ struct StageRunner {
     /// For each fetch, a token that cancels it, and a channel that closes when its Tokio task has
     /// exited.
     fetches: BTreeMap<AssignmentId, (CancellationToken, oneshot::Receiver<()>)>,
+    /// The deadline of each assignment's save. A later request can only move it earlier.
     save_deadlines: BTreeMap<AssignmentId, watch::Sender<Instant>>,
 }
 
@@ -121,6 +122,8 @@ impl StageRunner {
     }
 }
 
+/// Creates the account of the job's user if needed, and calls `fetch` on each stage of an
+/// assignment.
 async fn fetch(context: &Arc<StageContext>, id: AssignmentId) -> Result<(), StartFailure> {
     let staged = load_assignment(context, id)?;
     // Create the account first, because stages make it the owner of files.
@@ -175,6 +178,7 @@ async fn wait_for_deadline(deadline_rx: &mut watch::Receiver<Instant>) {
     }
 }
 
+/// Calls `release` on each stage of an assignment, in reverse order.
 async fn release(context: &Arc<StageContext>, id: AssignmentId) {
     // If the shim's input is unreadable, nothing was fetched.
     let Ok(staged) = load_assignment(context, id) else { return };

@@ -12,7 +12,8 @@ use yard_core::agent::DesiredPhase;
 /// Runs a job that must succeed, and returns the stdout of rank 0.
 async fn run_and_read_stdout(yaml: &str) -> String {
     let mut node = TestNode::start().await;
-    let cause = node.run_to_exit(1, yaml).await;
+    let allocation = 1;
+    let cause = node.run_to_exit(allocation, yaml).await;
     let stderr = node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stderr);
     assert_eq!(cause, ExitCause::Exited(0), "{stderr}");
     node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout)
@@ -49,10 +50,10 @@ const MULTIPROCESSING_JOB_YAML: &str = r#"shell: [/usr/bin/env, python3, -c]
 command: |
   #!/usr/bin/env python3
   import multiprocessing, os, sys
-  import beside
+  import helper
 
   def work(number):
-      return beside.twice(number)
+      return helper.twice(number)
 
   if __name__ == "__main__":
       with multiprocessing.get_context("spawn").Pool(1) as pool:
@@ -62,7 +63,7 @@ command: |
 #[tokio::test]
 async fn a_python_script_runs_from_a_file_and_imports_from_the_workdir() {
     let directory = tempfile::tempdir().unwrap();
-    std::fs::write(directory.path().join("beside.py"), "def twice(x):\n  return 2 * x\n").unwrap();
+    std::fs::write(directory.path().join("helper.py"), "def twice(x):\n  return 2 * x\n").unwrap();
     let workdir = directory.path().display();
     let yaml =
         format!("name: train\nworkdir: {workdir}\nargs: [--lr, '3']\n{MULTIPROCESSING_JOB_YAML}");
@@ -94,19 +95,19 @@ async fn only_the_job_user_can_read_a_script() {
 
 #[tokio::test]
 async fn a_script_may_exceed_the_size_limit_of_an_argument() {
-    let filler = "  # what was tried before\n".repeat(7_000);
+    let filler = "  # a comment as padding.\n".repeat(7_000);
     for first_line in ["#!/bin/bash", ":"] {
         let yaml = format!("command: |\n  {first_line}\n{filler}  echo \"end $1\"\nargs: [x]");
         assert_eq!(run_and_read_stdout(&yaml).await, "end x\n");
     }
 }
 
-/// A job whose script waits for a long-running child. The child prints `on` once it is ready, and
-/// `saved` when it receives SIGTERM.
+/// A job whose script waits for a long-running child. The child prints `ready` when it starts to
+/// wait for SIGTERM, and `saved` when it receives that signal.
 const SAVE_ON_SIGTERM_JOB_YAML: &str = "command: |\n  #!/bin/bash\n  cd /\n  \
     /usr/bin/python3 -u -c '\n  \
     import signal\n  signals = [signal.SIGTERM]\n  \
-    signal.pthread_sigmask(signal.SIG_BLOCK, signals)\n  print(\"on\")\n  \
+    signal.pthread_sigmask(signal.SIG_BLOCK, signals)\n  print(\"ready\")\n  \
     signal.sigwait(signals)\n  print(\"saved\")\n  \
     '\n  echo never\n";
 
@@ -119,11 +120,11 @@ async fn the_child_of_a_script_gets_the_grace_period() {
     node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
     let data_dir = node.data_dir.path().to_path_buf();
     let read_stdout = || read_log(&data_dir, FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout);
-    eventually("the child runs", || read_stdout() == "on\n");
+    eventually("the child runs", || read_stdout() == "ready\n");
     let stop = DesiredPhase::Stop { cause: ExitCause::Preempted, grace_ms: ONE_HOUR_MS };
     node.send_desired_set(vec![desired_entry(1, single_task_chain(), stop)], Vec::new()).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
-    assert_eq!(read_stdout(), "on\nsaved\n");
+    assert_eq!(read_stdout(), "ready\nsaved\n");
 }
 
 #[tokio::test]

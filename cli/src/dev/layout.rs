@@ -19,6 +19,8 @@ use yard_sdk::context::Environment;
 
 /// The component name of the first coordinator.
 pub(super) const FIRST_COORDINATOR: &str = "coordinator";
+/// How much of the end of a log is searched for its last lines. The exact value does not matter.
+const LOG_TAIL_BYTES_MAX: usize = CONFIG_FILE_BYTES_MAX;
 
 /// The component name of a coordinator. Numbers start at 1.
 pub(super) fn coordinator_name(number: u16) -> String {
@@ -124,8 +126,7 @@ impl Layout {
     /// The last `line_count` lines of a component's log, indented.
     pub(super) fn log_tail(&self, component: &str, line_count: usize) -> String {
         let bytes = std::fs::read(self.log_file(component)).unwrap_or_default();
-        // Decode only the end of the log. Any moderate limit would do.
-        let start_offset = bytes.len().saturating_sub(CONFIG_FILE_BYTES_MAX);
+        let start_offset = bytes.len().saturating_sub(LOG_TAIL_BYTES_MAX);
         let text = String::from_utf8_lossy(&bytes[start_offset..]).into_owned();
         let lines: Vec<&str> = text.lines().collect();
         let tail = &lines[lines.len().saturating_sub(line_count)..];

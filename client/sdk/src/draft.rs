@@ -119,7 +119,8 @@ impl PreparedJob {
     /// If the name is invalid.
     pub fn in_workspace(&self, workspace: &str) -> Result<PreparedJob, Error> {
         let mut job = self.unchecked.clone();
-        job.draft.set_text("workspace", workspace, "your role");
+        let origin = "your role";
+        job.draft.set_text("workspace", workspace, origin);
         job.check(&Features::all())
     }
 }
@@ -192,6 +193,7 @@ fn build_unchecked_job(
         return Err(Error::invalid(message, "add --each FILE"));
     }
     let row_files = source.rows_per_task.map(|count| rows::group_rows(&mut draft, count));
+    // `words` is the part of the command line after `--`.
     let arguments: Vec<&str> = source.words.iter().map(String::as_str).collect();
     if !arguments.is_empty() {
         if content.is_some() {
@@ -298,7 +300,7 @@ impl UncheckedJob {
     /// job file is relative to that file.
     fn code_root(&self, spec: &JobSpec) -> Result<Option<PathBuf>, Error> {
         let path = spec.code.as_ref().map(|path| path.as_str());
-        // `ROWS_DIRECTORY` means that only in-memory files are uploaded.
+        // As the value of `code`, `ROWS_DIRECTORY` is a marker: only in-memory files are uploaded.
         let Some(path) = path.filter(|path| *path != ROWS_DIRECTORY) else { return Ok(None) };
         if let Cow::Owned(path) = expand_tilde(path) {
             return Ok(Some(path.into()));
@@ -422,8 +424,8 @@ impl UncheckedJob {
             |has_image| self.extra_variables(&spec, code_root.as_deref(), &inherited, has_image);
         // The job may run in its pool's default image, so also find the variables that it would not
         // get with an image.
-        let has_image = true;
-        let variables_with_image = extra_variables(has_image);
+        let assume_image = true;
+        let variables_with_image = extra_variables(assume_image);
         let variables = extra_variables(spec.container().is_some());
         let host_only_variable_names = variables
             .iter()
@@ -467,8 +469,7 @@ impl UncheckedJob {
         })
     }
 
-    /// The selectors of the jobs that this job depends on, for the caller to resolve in place. See
-    /// [`Draft::jobs_before`].
+    /// The selectors of the jobs that this job depends on, for the caller to resolve in place.
     pub(crate) fn dependency_selectors_mut(&mut self) -> Vec<&mut String> {
         self.draft.jobs_before()
     }

@@ -97,6 +97,7 @@ impl From<ClientError> for Error {
                      `yard --address HOST:PORT cluster status`";
                 Error::new(ErrorKind::Unreachable, message, fix)
             }
+            // The server's CAs do not match the fingerprint in the token.
             ClientError::Distrusted(_) => {
                 let fix = "check the address: a token is valid only for the cluster that issued \
                      it; an administrator creates one with `yard user invite`";
@@ -159,7 +160,7 @@ impl From<ClientError> for Error {
     }
 }
 
-// Former names, which released programs use.
+// The former name, which released programs use.
 #[doc(hidden)]
 pub use self::format_error_chain as chain;
 

@@ -34,11 +34,11 @@ const UNSUPPORTED_PACKAGE_FILES: [(&str, &str); 3] = [
 ];
 
 /// Checks the rules for one job, and reports their problems to `walk`.
-struct RuleChecker<'r, 'w, 'n> {
-    job: &'r JobFields,
+struct RuleChecker<'job, 'walk, 'tree> {
+    job: &'job JobFields,
     /// The top-level mapping from which `job` was read.
-    map: &'r MapView<'n>,
-    walk: &'r mut Walk<'w>,
+    map: &'job MapView<'tree>,
+    walk: &'job mut Walk<'walk>,
 }
 
 pub(crate) fn check_job(job: &JobFields, map: &MapView<'_>, walk: &mut Walk<'_>) {
@@ -63,9 +63,9 @@ pub(crate) fn check_job(job: &JobFields, map: &MapView<'_>, walk: &mut Walk<'_>)
     lints::lint_job(job, map, walk);
 }
 
-impl<'n> RuleChecker<'_, '_, 'n> {
+impl<'tree> RuleChecker<'_, '_, 'tree> {
     /// The location of a top-level field, or of the whole job if the field is absent.
-    fn field_location(&self, key: &str) -> &'n Location {
+    fn field_location(&self, key: &str) -> &'tree Location {
         self.map.get(key).map_or(self.map.at, |node| &node.at)
     }
 
@@ -74,10 +74,12 @@ impl<'n> RuleChecker<'_, '_, 'n> {
         self.report(key, Issue::new(ErrorCode::Conflict, message, fix));
     }
 
+    /// Reports a problem at a top-level field. An [`Issue`] is a problem without its field and
+    /// location.
     fn report(&mut self, key: &str, issue: Issue) {
-        let at = self.field_location(key);
+        let location = self.field_location(key);
         let value = self.map.get(key).map_or(String::new(), Node::shown);
-        self.walk.within(key, |walk| walk.report(at, value, issue));
+        self.walk.within(key, |walk| walk.report(location, value, issue));
     }
 
     /// Whether no problem was reported for this top-level field or its subfields. An invalid field
@@ -262,9 +264,9 @@ impl<'n> RuleChecker<'_, '_, 'n> {
         // -c`, is left out, because placeholders are not replaced in it.
         let expandable_args = |args: &[Text], first_index: usize| -> IndexedArgs {
             let texts: Vec<&str> = args.iter().map(|arg| arg.as_str()).collect();
-            let code_arguments = interpreter::find_inline_code(&texts);
-            let is_inline_code =
-                |index: usize| code_arguments.iter().any(|code_argument| code_argument.at == index);
+            let code_indexes: Vec<usize> =
+                interpreter::find_inline_code(&texts).iter().map(|code| code.at).collect();
+            let is_inline_code = |index: usize| code_indexes.contains(&index);
             let args = args.iter().cloned().enumerate().skip(first_index);
             args.filter(|(index, _)| !is_inline_code(*index))
                 .map(|(index, arg)| (index - first_index, arg))
@@ -305,13 +307,13 @@ impl<'n> RuleChecker<'_, '_, 'n> {
                 }
             };
             let item = args_node.and_then(|args_node| args_node.item(index)).or(args_node);
-            let at = item.map_or(self.map.at, |node| &node.at);
+            let location = item.map_or(self.map.at, |node| &node.at);
             let value = item.map_or(String::new(), Node::shown);
             let field = match role_index {
                 None => format!("{key}[{index}]"),
                 Some(role_index) => format!("roles[{role_index}].command[{index}]"),
             };
-            self.walk.within(&field, |walk| walk.report(at, value, issue));
+            self.walk.within(&field, |walk| walk.report(location, value, issue));
         }
     }
 
@@ -406,9 +408,9 @@ impl<'n> RuleChecker<'_, '_, 'n> {
             };
         let is_uppercase = !name.bytes().any(|byte| byte.is_ascii_lowercase());
         let is_declared = if let Some(param) = name.strip_prefix(PARAM_PREFIX) {
-            let each = self.map.get("array").and_then(|array| array.get("each"));
+            let rows_node = self.map.get("array").and_then(|array| array.get("each"));
             // A parameter file may define any parameter. Inline rows all have the same keys.
-            let is_in_rows = match each.map(|each| &each.value) {
+            let is_in_rows = match rows_node.map(|node| &node.value) {
                 Some(Value::List(rows)) => {
                     rows.first().is_some_and(|row| has_matching_key(row, param))
                 }
@@ -560,13 +562,13 @@ impl<'n> RuleChecker<'_, '_, 'n> {
             let (path, index) = &pair[1];
             if is_at_or_below(path, previous_path) {
                 let mount = self.map.get("mounts").and_then(|list| list.item(*index));
-                let at =
+                let location =
                     mount.and_then(|mount| mount.get("path")).map_or(self.map.at, |node| &node.at);
                 let message = format!("the job already has a mount at {previous_path}");
                 let fix = "choose a path outside that mount";
                 let issue = Issue::new(ErrorCode::Conflict, message, fix);
                 let field = format!("mounts[{index}].path");
-                self.walk.within(&field, |walk| walk.report(at, path.clone(), issue));
+                self.walk.within(&field, |walk| walk.report(location, path.clone(), issue));
             }
         }
     }
@@ -590,12 +592,12 @@ impl<'n> RuleChecker<'_, '_, 'n> {
                 continue;
             }
             let input_node = self.map.get("inputs").and_then(|inputs| inputs.get(id.as_str()));
-            let at = input_node.map_or(self.map.at, |node| &node.at);
+            let location = input_node.map_or(self.map.at, |node| &node.at);
             let message = "the path must be absolute: it is not on a mount of the job, and the job \
                  uploads no code";
             let issue = Issue::new(ErrorCode::BadPath, message, "start it with /");
             let field = format!("inputs.{id}");
-            self.walk.within(&field, |walk| walk.report(at, path.to_string(), issue));
+            self.walk.within(&field, |walk| walk.report(location, path.to_string(), issue));
         }
     }
 

@@ -174,11 +174,11 @@ impl State {
         }
         let volumes = settings.volumes.iter().flatten().filter_map(|mount| self.volume_of(mount));
         let volume_capabilities = volumes.flat_map(|volume| {
-            let saves_results = volume.has_server() && !volume.read_only;
+            let needs_flush = volume.has_server() && !volume.read_only;
             let mount_capability = capability::for_mount_kind(&volume.kind);
             let tuning_capability =
                 volume.has_tuning_options().then(|| capability::BUCKET_OPTIONS.into());
-            let save_capability = saves_results.then(|| capability::SAVE.into());
+            let save_capability = needs_flush.then(|| capability::SAVE.into());
             [
                 volume.reachability_capability,
                 save_capability,
@@ -236,10 +236,12 @@ impl State {
     fn check_pool_settings(&self, settings: &PoolConfig) -> Result<(), Rejection> {
         check_max_bytes("description", settings.description.as_bytes(), REASON_BYTES_MAX)?;
         if let Some(Err(problem)) = settings.required_mounts.as_deref().map(check_required_mounts) {
+            // `needs` is the name of this setting in the API.
             return Err(Rejection::invalid("needs", problem));
         }
         let mounts = settings.volumes.as_deref().unwrap_or_default();
         let paths: Vec<String> = mounts.iter().map(|mount| mount.path.clone()).collect();
+        // The mount points of volumes follow the same rules as the paths of required mounts.
         check_required_mounts(&paths).map_err(|problem| Rejection::invalid("mounts", problem))?;
         let volume_key = |mount: &PoolMount| (mount.workspace, mount.name.as_str().into());
         if let Some(unknown_mount) =
@@ -263,8 +265,9 @@ impl State {
             check_range("networks", policy.allow.len().max(policy.deny.len()), 0, NETWORKS_MAX)?;
             let invalid_network_detail =
                 |entry| detail::not_a_network(detail::quote(entry, QUOTED_CHARS_MAX));
+            let always_allowed_hosts = [];
             policy
-                .rules([])
+                .rules(always_allowed_hosts)
                 .map_err(|entry| Rejection::invalid("networks", invalid_network_detail(entry)))?;
         }
         check_pool_images(settings)?;
@@ -310,15 +313,16 @@ impl State {
         let pool_nodes = self.nodes.iter().filter(|(_, node)| node.pool == id);
         let setup_changes: Vec<_> = pool_nodes
             .filter_map(|(node_id, node)| {
-                let is_setup_due =
+                let is_setup_incomplete =
                     pool.is_setup_incomplete(&node.inventory, node.machine.is_some());
-                (is_setup_due != node.is_setup_incomplete).then_some((node_id, is_setup_due))
+                (is_setup_incomplete != node.is_setup_incomplete)
+                    .then_some((node_id, is_setup_incomplete))
             })
             .collect();
-        for (node_id, is_setup_due) in setup_changes {
-            self.nodes[node_id].is_setup_incomplete = is_setup_due;
+        for (node_id, is_setup_incomplete) in setup_changes {
+            self.nodes[node_id].is_setup_incomplete = is_setup_incomplete;
             context.emit_changed(Object::Node(node_id));
-            if is_setup_due {
+            if is_setup_incomplete {
                 self.recall_node_tasks(context, node_id);
             }
         }
@@ -564,8 +568,8 @@ fn check_not_default(object: Object, name: &str) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// A pool's settings after a change. Fields that the change omits keep their values, so that a
-/// client that does not know them cannot remove them. An empty value, or 0, removes a field.
+/// A pool's settings after a change. Fields that the change omits keep their values, so an older
+/// client cannot remove fields that it does not know. An empty value, or 0, removes a field.
 fn merge_pool_settings(change: &PoolConfig, old_settings: PoolConfig) -> PoolConfig {
     let required_mounts = change
         .required_mounts

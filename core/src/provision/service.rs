@@ -27,8 +27,9 @@ pub struct Service {
     /// When `active_instance` last changed, in milliseconds since 1970. For display.
     #[n(2)]
     pub changed_wall_ms: u64,
-    /// The [`ServiceInstance::account`] of the last active instance. While the service has
-    /// machines, an instance with another account is refused: it would create them all again.
+    /// The [`ServiceInstance::account_or_url`] of the last active instance. While a provider has
+    /// machines, an instance with another account is refused: it would not find their VMs, and
+    /// would create them again.
     #[n(3)]
     pub account: Option<Box<str>>,
     /// The sorted names of the VMs that have this cluster's tag but no machine record.

@@ -397,6 +397,8 @@ fn nodes_take_work_only_if_they_can_mount_the_pool_volumes() {
     );
     apply_as_admin(&mut cluster, set_volumes(vec![pool_mount("sets", "/data")]));
     assert!(cluster.state.nodes[node].is_unhealthy, "the node has reported no capabilities yet");
+    // A writable volume also needs the capability `save`: the node flushes a job's writes after it
+    // exits.
     let capabilities = [("mount.nfs", None), ("save", None)];
     report_capabilities(&mut cluster, node, &capabilities);
     assert!(!cluster.state.nodes[node].is_unhealthy);
@@ -426,6 +428,7 @@ fn nodes_take_work_only_if_they_can_mount_the_pool_volumes() {
         (None, vec![])
     );
 
+    // This feature level predates the volumes of pools.
     let mut old_cluster = TestCluster::at_level(feature::JOB_DATA);
     let pool = old_cluster.pool;
     let workspace = old_cluster.workspace;
@@ -537,7 +540,8 @@ fn a_pool_volume_has_the_same_capability_name_in_all_workspaces() {
         .unwrap();
     assert!(!required_capabilities.contains(&other_capability));
 
-    // A job's own mount at, below or above the path replaces the pool's volume.
+    // A job's own mount replaces the pool's volume if their paths are equal, or if one contains the
+    // other.
     let volumes = || pool_volumes(&cluster.state, pool, default_workspace);
     let (_, pool_volume) = &volumes()[0];
     let is_mounted_despite_job_mount =
@@ -674,6 +678,8 @@ fn changing_a_volume_updates_the_capabilities_that_unfinished_jobs_require() {
         let assignments = vec![AssignmentChoice { node, group_index: 0, gpus: GpuGrant::NONE }];
         let second_task =
             Placement { job: mounting_job, tasks: vec![TaskRange::one(1)], assignments };
+        // The node has only `mount.nfs`, so it can take the task only if the job's requirements
+        // have not changed.
         assert_eq!(cluster.try_place(second_task).is_ok(), level < feature::OPERATIONS);
         cluster.run_to_end(node, allocation, ExitCause::Exited(0));
         assert_eq!(cluster.state.check(), []);

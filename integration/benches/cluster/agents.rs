@@ -69,8 +69,8 @@ pub(crate) fn run_agents(address: &str, directory: &Path) {
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let runtime = runtime.expect("a thread can be started");
     // The first agent joins alone, because it writes the list of coordinators that all agents
-    // share. The second agent gets the only slot once that list exists, and the other slots are
-    // added then.
+    // share. So the semaphore starts with one slot, and gets the others once the first agent has
+    // released it.
     let join_slots = Arc::new(Semaphore::new(1));
     for (agent_index, line) in std::io::stdin().lines().map_while(Result::ok).enumerate() {
         let permit = runtime.block_on(join_slots.clone().acquire_owned());

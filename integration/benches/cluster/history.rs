@@ -65,6 +65,7 @@ pub(crate) fn run() {
 /// GPU models, 5 pools, 23 values of a label, and 10,000 experiments.
 fn job_and_usage_records(id: u64, now_wall_ms: u64) -> [HistoryRecord; 2] {
     let ended_wall_ms = now_wall_ms - (JOB_COUNT - id) * 365 * DAY_MS / JOB_COUNT;
+    // The workspace's id and name.
     let workspace_scope = String::from("0/default");
     let owner = format!("u{}", id % 199);
     let queue = String::from("default");

@@ -16,6 +16,8 @@ const LINKS: [(u8, u8); 6] = [(1, 2), (2, 1), (1, 3), (3, 1), (2, 3), (3, 2)];
 
 /// A set of blocked links, as a bit mask over [`LINKS`].
 type Partition = u8;
+/// The partition in which every link is blocked.
+const ALL_LINKS_BLOCKED: Partition = 0b11_1111;
 
 /// Three coordinators whose links can be blocked.
 struct PartitionedCluster {
@@ -114,11 +116,12 @@ fn distinct_partitions() -> Vec<Partition> {
 #[test]
 fn there_are_sixteen_distinct_partitions() {
     assert_eq!(distinct_partitions().len(), 16);
-    assert!(has_connected_majority(0) && !has_connected_majority(63));
+    assert!(has_connected_majority(0) && !has_connected_majority(ALL_LINKS_BLOCKED));
+    // Each of the three pairs of hosts can be disconnected in three ways: 3 * 3 * 3.
     assert_eq!((0..64).filter(|partition| !has_connected_majority(*partition)).count(), 27);
 }
 
-/// `YARD_ALL_CUTS=1` tests all 64 partitions instead of the 16 distinct ones.
+/// Tests the 16 distinct partitions, or all 64 if `YARD_ALL_CUTS=1` is set.
 #[test]
 fn only_a_connected_majority_accepts_writes_in_every_partition_as_root() {
     let should_test_all = std::env::var_os("YARD_ALL_CUTS").is_some();

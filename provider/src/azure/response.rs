@@ -5,10 +5,10 @@ use crate::driver::VmState;
 use serde_json::Value;
 use yard_core::provision::{MachineResources, ProviderError, ProviderFailureKind};
 
-/// Classifies an Azure error object by its code. Unknown codes get `default_kind`.
+/// Classifies an Azure error object by its code. Unknown codes get `default_kind`. If that is
+/// `Throttled`, it applies whatever the code.
 pub(super) fn classify_error(error: &Value, default_kind: ProviderFailureKind) -> ProviderError {
-    // In a VM's `instanceView`, the code is `ProvisioningState/failed/CODE`, so take the last
-    // segment.
+    // In a VM's `instanceView`, the code has the form `ProvisioningState/failed/CODE`.
     let code = cloud::base_name(error["code"].str_or_empty());
     let message = error["message"].str_or_empty();
     let kind = match code {
@@ -51,8 +51,8 @@ pub(super) fn vm_state(vm: &Value) -> VmState {
         .map_or("", |status| cloud::base_name(status["code"].str_or_empty()));
     match (properties["provisioningState"].str_or_empty(), power_state) {
         ("Deleting", _) => VmState::Deleting,
-        // Both count as running: Azure briefly shows a new VM as stopped, and a VM keeps running
-        // after a failed update.
+        // A VM that is being created counts as running, although Azure briefly shows it as stopped.
+        // So does any VM that is powered on, even after a failed update.
         ("Creating", _) | (_, "running") => VmState::Running,
         ("Failed" | "Canceled", _) => {
             let status = find_status("ProvisioningState/").unwrap_or(&Value::Null);

@@ -41,19 +41,20 @@ pub enum ArchiveError {
     /// The stream ended early, or reading or writing it failed.
     #[error("the archive stream was interrupted")]
     Stream(#[source] io::Error),
-    /// The header has the wrong magic number, or announces a manifest that is too large.
+    /// The header is invalid: it has the wrong magic number, or announces an oversized manifest.
     #[error("the data is not an archive, or needs a newer version of Trainyard")]
     Magic,
     /// The manifest is invalid.
     #[error(transparent)]
     Manifest(#[from] ManifestError),
-    /// A file's content, or the manifest, does not match the expected hash that this variant holds.
+    /// The SHA-256 of a file's content, or of the manifest, is not this expected one.
     #[error("a received file is corrupt: its SHA-256 is not {}", crate::digest::hex(.0))]
     Damaged(Hash),
     /// A file has changed since the manifest was built.
     #[error("{} changed while it was being read", .0.display())]
     Changed(PathBuf),
-    /// The directory has too many entries, or the stream has more data than its manifest lists.
+    /// A limit is exceeded: the directory has too many entries, or the stream has more data than
+    /// its manifest lists.
     #[error("{}", .0)]
     TooMuch(String),
 }

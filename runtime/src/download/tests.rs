@@ -1,4 +1,4 @@
-//! Tests that download from fake nodes, each described by a line of text, to a real disk.
+//! Tests of downloads to a real disk. The nodes are fakes, each described by a line of text.
 
 use super::*;
 use futures_util::{StreamExt, stream};
@@ -144,8 +144,16 @@ async fn nodes_are_merged_and_equal_files_are_stored_once() {
     let remote = fake_nodes(&["c/ c/s0=a cfg=x run*=r last>c", "c/ c/s1=b cfg=x last>./c"]);
     let report = locate_and_download(&remote, "", destination.path()).await;
     assert_eq!(describe_tree(destination.path()), "c/s0=a c/s1=b cfg=x last>c run*=r");
-    let by_node = vec![("n1".into(), 4), ("n2".into(), 3)];
-    assert_eq!(report, DownloadReport { files: 5, bytes: 4, by_node, ..DownloadReport::default() });
+    let file_counts_by_node = vec![("n1".into(), 4), ("n2".into(), 3)];
+    assert_eq!(
+        report,
+        DownloadReport {
+            files: 5,
+            bytes: 4,
+            by_node: file_counts_by_node,
+            ..DownloadReport::default()
+        }
+    );
 }
 
 #[tokio::test]
@@ -195,7 +203,7 @@ async fn links_to_files_outside_a_subdirectory_become_files() {
 #[tokio::test]
 async fn symlinks_cannot_redirect_writes_outside_the_destination() {
     let parent = tempfile::tempdir().unwrap();
-    let destination = parent.path().join("to");
+    let destination = parent.path().join("destination");
     let outside = parent.path().join("outside");
     fs::create_dir_all(&destination).unwrap();
     fs::create_dir_all(&outside).unwrap();

@@ -112,9 +112,9 @@ impl fmt::Display for Principal {
     }
 }
 
-/// The identity in a certificate, whether of this process or of the other end of a connection. It
-/// can be trusted only if the certificate was verified. Connections of `crate::tls` provide only
-/// verified identities.
+/// The identity in a certificate. The certificate may be that of the other end of a connection, or
+/// this process's own. The identity can be trusted only if the certificate was verified.
+/// Connections of `crate::tls` provide only verified identities.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
     /// The subject of the certificate.
@@ -184,6 +184,8 @@ impl Peer {
     /// When the certificate was issued, as Unix time in milliseconds, rounded down to a second.
     #[must_use]
     pub fn issued_wall_ms(&self) -> u64 {
+        // The validity period starts before the time of issue, for machines whose clocks are
+        // behind.
         self.not_before_wall_ms.saturating_add(BACKDATING_MS)
     }
 
@@ -191,6 +193,7 @@ impl Peer {
     /// [`super::Credential`] may not: a renewal would evade both its expiry and its revocation.
     #[must_use]
     pub fn is_renewable(&self) -> bool {
+        // The CA marks a non-renewable certificate by the length of its serial number.
         self.serial.len() != CREDENTIAL_SERIAL_BYTES
     }
 
@@ -294,30 +297,42 @@ mod tests {
 
     #[test]
     fn renewal_is_due_after_two_thirds_of_the_lifetime() {
-        let current_peer = Peer {
+        let current_certificate = Peer {
             principal: Principal::User(PrincipalId(1)),
             cluster: CLUSTER.parse().unwrap(),
             serial: vec![1],
             not_before_wall_ms: 3_000,
             not_after_wall_ms: 33_000,
         };
-        assert_eq!(current_peer.renew_at_wall_ms(0), 23_000);
-        assert_eq!(current_peer.renew_at_wall_ms(u64::MAX), 25_999);
-        assert!(current_peer.is_unexpired(32_999) && !current_peer.is_unexpired(33_000));
-        let future_peer =
-            Peer { not_before_wall_ms: 40_000, not_after_wall_ms: 90_000, ..current_peer.clone() };
-        assert!(!future_peer.may_replace(&current_peer, 32_000), "a valid certificate is kept");
+        assert_eq!(current_certificate.renew_at_wall_ms(0), 23_000);
+        assert_eq!(current_certificate.renew_at_wall_ms(u64::MAX), 25_999);
         assert!(
-            future_peer.may_replace(&current_peer, 33_000)
-                && future_peer.may_replace(&current_peer, 40_000)
+            current_certificate.is_unexpired(32_999) && !current_certificate.is_unexpired(33_000)
         );
-        assert!(!current_peer.may_replace(&future_peer, 32_000), "the local clock may be behind");
+        let future_certificate = Peer {
+            not_before_wall_ms: 40_000,
+            not_after_wall_ms: 90_000,
+            ..current_certificate.clone()
+        };
         assert!(
-            !future_peer.should_request_renewal(32_000, 0) && future_peer.should_reissue(32_000, 0)
+            !future_certificate.may_replace(&current_certificate, 32_000),
+            "a valid certificate is kept"
         );
         assert!(
-            !current_peer.should_reissue(22_999, 0)
-                && current_peer.should_request_renewal(23_000, 0)
+            future_certificate.may_replace(&current_certificate, 33_000)
+                && future_certificate.may_replace(&current_certificate, 40_000)
+        );
+        assert!(
+            !current_certificate.may_replace(&future_certificate, 32_000),
+            "the local clock may be behind"
+        );
+        assert!(
+            !future_certificate.should_request_renewal(32_000, 0)
+                && future_certificate.should_reissue(32_000, 0)
+        );
+        assert!(
+            !current_certificate.should_reissue(22_999, 0)
+                && current_certificate.should_request_renewal(23_000, 0)
         );
     }
 

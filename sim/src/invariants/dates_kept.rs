@@ -1,6 +1,6 @@
 //! A job's `not_before` date is enforced by the leader's wall clock: no job starts before its date,
 //! and none waits for a date that has passed, even after a long time without a leader. Part of
-//! guarantee P8 (see the parent module).
+//! guarantee P8, which the parent module defines.
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
@@ -25,13 +25,15 @@ impl Invariant for DatesKept {
     }
 
     fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
-        let Observation::CommandApplied(step) = observation else { return Ok(()) };
-        let state = step.state;
-        let now_wall_ms = step.state.clock.wall_ms;
+        let Observation::CommandApplied(observed) = observation else { return Ok(()) };
+        let state = observed.state;
+        let now_wall_ms = observed.state.clock.wall_ms;
         // A repeated request gets its old reply, but has no events. It must not be tracked again,
         // because the wall clock may have jumped back since.
-        let is_new_request = !step.applied.events.is_empty();
-        if let Some(Reply::Job(id)) = step.applied.reply.as_ref().ok().filter(|_| is_new_request) {
+        let is_new_request = !observed.applied.events.is_empty();
+        if let Some(Reply::Job(id)) =
+            observed.applied.reply.as_ref().ok().filter(|_| is_new_request)
+        {
             let not_before_wall_ms =
                 state.jobs.get(*id).and_then(|job| job.compiled.not_before_wall_ms);
             // A replaced job takes the date of its replacement, which may have none.
@@ -42,7 +44,8 @@ impl Invariant for DatesKept {
         self.not_before_wall_ms_by_job.retain(|_, not_before_wall_ms| {
             *not_before_wall_ms > now_wall_ms.saturating_add(CLOCK_TOLERANCE_MS)
         });
-        for event in &step.applied.events {
+        for event in &observed.applied.events {
+            // `Granted` means that the job has received an allocation.
             if let Event::Granted { job: id, .. } = event
                 && let Some(not_before_wall_ms) = self.not_before_wall_ms_by_job.get(id)
             {

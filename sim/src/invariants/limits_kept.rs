@@ -1,7 +1,7 @@
-//! No new allocation takes a queue, workspace or owner over its quota ("limit"), or an array over
-//! its throttle, the maximum number of running tasks. Usage is counted from the allocations
-//! themselves. An allocation that was granted before a limit was set, and has not started, may
-//! start only within that limit. Part of guarantee P3 (see the parent module).
+//! No new allocation takes a queue, workspace or owner over its quota, or an array over its
+//! throttle, the maximum number of running tasks. Usage is counted from the allocations themselves.
+//! An allocation that was granted before a quota or throttle was set, and has not started, may
+//! start only within the new limit. Part of guarantee P3, which the parent module defines.
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
@@ -11,7 +11,7 @@ use yard_core::command::{Command, ConfigCommand, JobCommand, QuotaScope};
 use yard_core::event::Event;
 use yard_core::state::{Allocation, QuotaKey, QuotaUsage, State};
 
-/// Checks the rule above. Needs no data of its own.
+/// Checks quotas and throttles after each command.
 #[derive(Debug, Default)]
 pub struct LimitsKept;
 
@@ -54,19 +54,19 @@ fn is_started_or_startable(allocation: &Allocation) -> bool {
     may_start(allocation) || may_have_started(allocation)
 }
 
-/// Checks, after a limit was set, that the allocations that may still start fit within it.
+/// Checks, after a quota was set, that the allocations that can still start a task fit within it.
 fn check_limit(state: &State, scope: QuotaScope) -> Result<(), String> {
-    let Some(limit) = state.quota_table.quota(scope) else { return Ok(()) };
+    let Some(quota) = state.quota_table.quota(scope) else { return Ok(()) };
     for key in usage_keys_in_scope(state, scope) {
         let total_usage = sum_usage(state, key, is_started_or_startable);
         let startable_usage = sum_usage(state, key, may_start);
         let exceeds_tasks = startable_usage.task_count > 0
-            && limit.tasks.is_some_and(|max| total_usage.task_count > max);
+            && quota.tasks.is_some_and(|max| total_usage.task_count > max);
         let exceeds_gpus = startable_usage.gpu_parts > 0
-            && limit.gpu_parts.is_some_and(|max| total_usage.gpu_parts > max);
+            && quota.gpu_parts.is_some_and(|max| total_usage.gpu_parts > max);
         if exceeds_tasks || exceeds_gpus {
             return Err(format!(
-                "{key:?} may start more than {limit:?}: {startable_usage:?} of {total_usage:?}"
+                "{key:?} may start more than {quota:?}: {startable_usage:?} of {total_usage:?}"
             ));
         }
     }
@@ -119,10 +119,10 @@ impl Invariant for LimitsKept {
                 ));
             }
             for (key, scope, _) in State::quota_subjects(job).keys_with_scopes() {
-                let Some(limit) = state.quota_table.quota(scope) else { continue };
+                let Some(quota) = state.quota_table.quota(scope) else { continue };
                 let usage = sum_usage(state, key, |_| true);
-                let exceeds_tasks = limit.tasks.is_some_and(|max| usage.task_count > max);
-                let exceeds_gpus = limit.gpu_parts.is_some_and(|max| {
+                let exceeds_tasks = quota.tasks.is_some_and(|max| usage.task_count > max);
+                let exceeds_gpus = quota.gpu_parts.is_some_and(|max| {
                     let job_allocations =
                         state.allocations.iter().filter(|(_, allocation)| allocation.job == *id);
                     let mut assignments =
@@ -131,7 +131,7 @@ impl Invariant for LimitsKept {
                         && assignments.any(|assignment| !assignment.gpus.devices.is_empty())
                 });
                 if exceeds_tasks || exceeds_gpus {
-                    return Err(format!("{key:?} uses {usage:?}, above its limit {limit:?}"));
+                    return Err(format!("{key:?} uses {usage:?}, above its limit {quota:?}"));
                 }
             }
         }

@@ -16,9 +16,9 @@ use thiserror::Error;
 /// The most directories that are open at a time.
 const DEPTH_MAX: usize = 64;
 
-/// The most passes that are repeated because entries remain, not counting passes that moved a
-/// subtree to the root. Entries can remain because a process keeps writing, or because some file
-/// systems keep a deleted file under another name while it is open.
+/// How many times a pass is repeated because entries remain. Passes that moved a subtree to the
+/// tree's root do not count. Entries can remain because a process keeps writing, or because some
+/// file systems keep a deleted file under another name while it is open.
 const RETRIES_MAX: u32 = 8;
 
 /// The outcome of a removal.
@@ -95,8 +95,9 @@ pub fn remove(path: &Path, should_continue: &mut dyn FnMut() -> bool) -> RemoveO
     }
 }
 
-/// Removes a directory whose own path is trusted, with everything that users left in it. If the
-/// directory is a mount point, it is only emptied. A missing directory is not an error.
+/// Removes a daemon's data directory, with everything that users left in it. Symlinks in the path
+/// `directory` are followed, so the path must be trusted. If the directory is a mount point, it is
+/// only emptied. A missing directory is not an error.
 ///
 /// # Errors
 /// If an entry cannot be removed. All other entries are still removed.
@@ -129,7 +130,6 @@ struct RemovalPass<'a> {
     /// The tree's root, to which subtrees that exceed the depth limit are moved.
     root: BorrowedFd<'a>,
     has_moved_subtree: bool,
-    /// The number of entries that were removed or moved.
     handled_entry_count: u64,
     /// The reason for the first failure.
     first_failure: Option<String>,
@@ -160,8 +160,8 @@ impl RemovalPass<'_> {
     }
 }
 
-/// Restores the owner's permissions on a directory, if this process owns it. Does nothing as root,
-/// which needs no permissions.
+/// Restores the owner's permissions on a directory, if this process owns it. Does nothing for the
+/// superuser, who needs no permissions.
 fn make_accessible(entry: TreeEntry<'_>) {
     if geteuid().is_root() {
         return;

@@ -1,4 +1,5 @@
-//! Handles registry requests in the reader process, with `oci-client`, and classifies their errors.
+//! Sends requests to a registry with `oci-client`, and classifies their errors. Runs in the
+//! *reader*, the child process that reads images for the agent.
 
 use super::program::ReplyWriter;
 use super::{PIECE_BYTES, ReaderRequest, RegistryAccess, certificates};
@@ -103,11 +104,11 @@ impl Registry {
             ));
         };
         let host = self.access.host.clone();
-        let path = repository.clone();
+        let repository_path = repository.clone();
         let image = if tag_or_digest.contains(':') {
-            Reference::with_digest(host, path, tag_or_digest.clone())
+            Reference::with_digest(host, repository_path, tag_or_digest.clone())
         } else {
-            Reference::with_tag(host, path, tag_or_digest.clone())
+            Reference::with_tag(host, repository_path, tag_or_digest.clone())
         };
         Arc::clone(&self.runtime).block_on(async {
             let is_token_reused = self.authenticated_repository.as_ref() == Some(repository);
@@ -279,7 +280,8 @@ fn is_refusal(text: &str) -> bool {
     mentions(&refusal_phrases) && !mentions(&outage_phrases)
 }
 
-/// Converts an error into a failure for the user. It includes no text from the server.
+/// Converts an error into a failure for the user. The failure never quotes the body of a server's
+/// response.
 fn classify_error(access: &RegistryAccess, error: &OciDistributionError) -> ImageFailure {
     let host = &access.host;
     let refusal_failure = || {

@@ -47,7 +47,7 @@ pub(super) struct Shim {
     _lock: OwnedFd,
     signal_fd: SignalFd,
     agent_listener: UnixListener,
-    /// The shim's file of state changes (its *record*), and the connection to the agent.
+    /// Writes state changes to the shim's *record*, a file, and reports them to the agent.
     pub(super) journal: Journal,
     pub(super) lease_file: Option<LeaseFile>,
     /// The environment of the job's processes; `None` if it could not be created from the shim's
@@ -78,7 +78,8 @@ pub(super) struct Shim {
     pub(super) shutdown_detector: ShutdownDetector,
     /// How long a task may run, as set by the agent.
     pub(super) time_limit_ms: Option<u64>,
-    /// When the stop signal is sent at the latest. Set once a stop has requested a checkpoint.
+    /// The latest time for the stop signal, while a stop waits for the checkpoint that it
+    /// requested.
     pub(super) stop_signal_at_ms: Option<u64>,
     pub(super) checkpoint_reports: CheckpointReports,
     pub(super) metrics: MetricsCollector,
@@ -189,8 +190,8 @@ impl Shim {
             self.enforce_time_limit();
             self.request_due_checkpoint();
             self.deliver_checkpoint_signal();
-            let has_task_exited = false;
-            self.watch_connections(has_task_exited);
+            let is_final_sample = false;
+            self.watch_connections(is_final_sample);
             self.serve_reports();
             self.advance_assignment()?;
             self.start_checkpoint_watcher();
@@ -251,6 +252,7 @@ impl Shim {
     /// their metrics and answers their MPI requests, none of which needs a pass of the main loop.
     fn wait_for_event(&mut self) -> Result<(), ShimError> {
         let mut due_at_ms = self.next_timer_at_ms();
+        // Repeat for as long as only the ranks' I/O is ready.
         while self.poll_for_rank_io_only(due_at_ms)? {
             self.copy_rank_logs();
             self.serve_metrics();
@@ -268,8 +270,8 @@ impl Shim {
         Ok(())
     }
 
-    /// Calls `poll` once. Returns `true` if only logs, metrics or MPI requests are ready, and no
-    /// timer is due.
+    /// Calls `poll` once, on all descriptors. Returns `true` if only the ranks' I/O (logs, metrics
+    /// or MPI requests) is ready, and no timer is due.
     fn poll_for_rank_io_only(&self, due_at_ms: Option<u64>) -> Result<bool, ShimError> {
         let remaining_ms = due_at_ms
             .map(|due_at_ms| due_at_ms.saturating_sub(sys::boot_ms()).min(POLL_TIMEOUT_MS_MAX));
@@ -368,11 +370,11 @@ impl Shim {
                 continue;
             }
             self.receive_agent_commands()?;
-            let Ok(wire) = FramedConnection::new(stream) else { continue };
+            let Ok(connection) = FramedConnection::new(stream) else { continue };
             // Forget the time limit. A current agent sends it again, but an agent of an earlier
             // version would not report changes to it.
             self.time_limit_ms = None;
-            self.journal.attach_agent(wire);
+            self.journal.attach_agent(connection);
             self.shutdown_detector.on_agent_connected();
             // The state that the new agent receives does not include stuck processes and slow
             // steps, so report them again.

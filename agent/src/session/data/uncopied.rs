@@ -13,15 +13,15 @@ use yard_proto::EVACUATED_LOGS;
 use yard_proto::internal::{UncopiedItem, UncopiedPresent, UncopiedWant};
 
 pub(super) async fn handle_request(
-    shared: &Arc<SessionState>,
+    session: &Arc<SessionState>,
     request: UncopiedWant,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
-    let shared = Arc::clone(shared);
+    let session = Arc::clone(session);
     let find_present_items = move || {
         let items = (0u32..).zip(&request.items);
         let present_items =
-            items.filter(|(_, item)| find_and_requeue(&shared, item, request.copy_again));
+            items.filter(|(_, item)| find_and_requeue(&session, item, request.copy_again));
         Ok(present_items.map(|(position, _)| position).collect::<Vec<u32>>())
     };
     let present_positions = run_blocking(find_present_items).await?;
@@ -30,11 +30,11 @@ pub(super) async fn handle_request(
 
 /// Returns whether an item has files on this node. If it has, and `should_copy` is set, also queues
 /// it for copying. Performs blocking I/O.
-fn find_and_requeue(shared: &SessionState, item: &UncopiedItem, should_copy: bool) -> bool {
+fn find_and_requeue(session: &SessionState, item: &UncopiedItem, should_copy: bool) -> bool {
     let job = JobId(item.job_id);
     let task = item.task_index;
     let attempt = AttemptNumber(item.attempt);
-    let paths = &shared.paths;
+    let paths = &session.paths;
     // This reserved name stands for the attempt's logs instead of an output.
     if item.name == EVACUATED_LOGS {
         let streams = AttemptLogs::new(paths, job, task, attempt).streams().unwrap_or_default();
@@ -42,7 +42,8 @@ fn find_and_requeue(shared: &SessionState, item: &UncopiedItem, should_copy: boo
             .iter()
             .any(|stream| matches!(stream.writer, WriterId::Rank(_)) && stream.size > 0);
         if has_files && should_copy {
-            shared.lost_logs.enqueue(job, task, attempt);
+            // Queues the logs to be replicated again.
+            session.lost_logs.enqueue(job, task, attempt);
         }
         return has_files;
     }

@@ -5,11 +5,12 @@
 //!
 //! ```text
 //! /run/yard/<agent>/volumes/   a tmpfs, so that credentials never reach a disk
-//!   <key>/at                   the mount point; see `mount_key` for the key
-//!         uses/57-0            one file per consumer, which holds the volume's path in that job
-//!         what                 the volume's spec, without its credentials
-//!         said                 the log of its client
-//!         running              the record of its client, with its credentials
+//!   <key>/                     one mounted volume; see `mount_key` for the key
+//!     at                       the mount point
+//!     uses/57-0                one file per consumer, which holds the volume's path in that job
+//!     what                     the volume's spec, without its credentials
+//!     said                     the log of its client
+//!     running                  the record of its client, with its credentials
 //! ```
 //!
 //! - `kind` has the clients of each kind of volume, and their command lines.
@@ -292,17 +293,17 @@ mod tests;
 pub const CLIENT_CGROUP: &str = "volumes";
 
 /// The name of a volume's directory: a hash of everything that jobs must have in common to share a
-/// mount. `exclusive_to` restricts the sharing. Its first element is the uid and gid, if only one
-/// user may use the mount. Its second is the consumer, if only one consumer may.
+/// mount. If only one user may use the mount, `exclusive_owner` is that user's uid and gid. If only
+/// one consumer may, `exclusive_consumer` is its name.
 pub fn mount_key(
     spec: &MountSpec,
     credentials: Option<&str>,
-    exclusive_to: (Option<(u32, u32)>, Option<String>),
+    (exclusive_owner, exclusive_consumer): (Option<(u32, u32)>, Option<String>),
 ) -> String {
     let MountSpec { kind, source, options, secret, read_only, reachability_capability, .. } = spec;
-    // `reachability_capability` is a name that depends on the workspace of the secret, so hashing
-    // it separates workspaces. Two workspaces must not share a mount even if their secrets are
-    // equal now: one of them may rotate its secret.
+    // Two workspaces must not share a mount even if their secrets are equal now: one of them may
+    // rotate its secret. So the hash includes `reachability_capability`, which differs with the
+    // workspace of the secret.
     let settings = (
         kind,
         source,
@@ -313,7 +314,8 @@ pub fn mount_key(
     );
     let mut hash = Sha256::default();
     hash.update(
-        &minicbor::to_vec((settings, exclusive_to)).expect("writing to memory does not fail"),
+        &minicbor::to_vec((settings, (exclusive_owner, exclusive_consumer)))
+            .expect("writing to memory does not fail"),
     );
     hash.update(credentials.unwrap_or_default().as_bytes());
     hash.finish()[..16].iter().map(|byte| format!("{byte:02x}")).collect()

@@ -106,14 +106,14 @@ pub async fn run(cli: Cli, hooks: ProgramHooks) -> Result<u8, Failure> {
         Command::Config(crate::args::ConfigCommand::Use { context }) => {
             return local::use_context(context);
         }
-        Command::Run(RunArgs { submit: source_args, .. })
-        | Command::Submit(SubmitArgs { submit: source_args, .. })
-            if source_args.dry_run =>
+        Command::Run(RunArgs { submit: job_args, .. })
+        | Command::Submit(SubmitArgs { submit: job_args, .. })
+            if job_args.dry_run =>
         {
-            return submit::dry_run(&global, source_args).await;
+            return submit::dry_run(&global, job_args).await;
         }
-        Command::Run(RunArgs { submit: source_args, pty: true, .. }) => {
-            return exec::run_on_terminal(&global, source_args).await;
+        Command::Run(RunArgs { submit: job_args, pty: true, .. }) => {
+            return exec::run_on_terminal(&global, job_args).await;
         }
         // Prepare the job before connecting, so that errors in the job file are reported even
         // without a cluster.
@@ -198,6 +198,7 @@ async fn run_on_cluster(
         Command::Queue(command) => queues_and_workspaces::queue(session, command).await,
         Command::Config(command) => config::config(session, command, hooks.setting_names).await,
         Command::Workspace(command) => queues_and_workspaces::workspace(session, command).await,
+        // `yard mount` manages volumes.
         Command::Mount(command) => volumes::volume(session, command).await,
         Command::Fileserver(command) => file_servers::file_server(session, command).await,
         Command::Image(command) => images::image(session, command, hooks).await,

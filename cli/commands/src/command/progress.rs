@@ -25,7 +25,7 @@ pub(super) struct LiveProgress {
 
 impl LiveProgress {
     /// Updates the progress from `details`, and prints it unless the job has finished. Does nothing
-    /// for other kinds of jobs.
+    /// unless the job is a search or a batch scoring job.
     pub(super) async fn update_and_show(
         &mut self,
         session: &Session,
@@ -66,11 +66,11 @@ impl LiveProgress {
         // after each tenth of the items, and for each new best trial.
         let tenths_done =
             details.batch.map(|batch| u64::from(batch.done) * 10 / u64::from(batch.items.max(1)));
-        let phase_key = format!("{:?}", (tenths_done, &self.result_line, job.attempt > 0));
+        let reprint_key = format!("{:?}", (tenths_done, &self.result_line, job.attempt > 0));
         if let Some(search) = details.search.as_mut().filter(|search| !search.trials.is_empty()) {
             view::search::update_running_trials(search, &self.latest_metrics);
             text = format!("{text}\n{}", view::search::leaderboard(search).trim_end());
         }
-        printer.show_progress(&text, &phase_key);
+        printer.show_progress(&text, &reprint_key);
     }
 }

@@ -34,7 +34,9 @@ impl JobToRemove {
         for (name, output) in &spec.outputs.0 {
             match output {
                 Output::Default | Output::Workdir(_) => stored_outputs.push(name.to_string()),
-                Output::Under { under, .. } => external_paths.push(under.to_string()),
+                Output::Under { under: parent_dir, .. } => {
+                    external_paths.push(parent_dir.to_string())
+                }
                 Output::Path(path) => external_paths.push(path.to_string()),
             }
         }
@@ -120,7 +122,8 @@ async fn fetch_finished_job(
     session: &Session,
     selected: &SelectedJob,
 ) -> Result<JobToRemove, Failure> {
-    let job_id = selected.whole("rm")?;
+    let command_name = "rm";
+    let job_id = selected.whole(command_name)?;
     let response = session.client.job(v1::GetJobRequest { job_id }).await?;
     let job = response.job.unwrap_or_default();
     if !has_ended(&job) {
@@ -131,7 +134,9 @@ async fn fetch_finished_job(
             format!("cancel it first: yard cancel {job_id}"),
         ));
     }
-    if response.search.is_some_and(|search| search.has_best) {
+    // A later search may extend this one, and refer to its completed trials.
+    let has_completed_trial = response.search.is_some_and(|search| search.has_best);
+    if has_completed_trial {
         print_message(&format!(
             "note: a search that extends job {job_id} also loses the files of its trials"
         ));
@@ -141,8 +146,9 @@ async fn fetch_finished_job(
 
 fn report_removal(job: &JobToRemove, response: &v1::RemoveJobResponse) {
     print_message(&format!("{}: removed", job.id));
-    if !response.missing_nodes.is_empty() {
-        let nodes = response.missing_nodes.join(", ");
+    let nodes_with_remaining_files = &response.missing_nodes;
+    if !nodes_with_remaining_files.is_empty() {
+        let nodes = nodes_with_remaining_files.join(", ");
         print_message(&format!(
             "{}: its logs remain on {nodes} until they expire (logs.keep): {}",
             job.id, response.problem

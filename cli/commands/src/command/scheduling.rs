@@ -9,6 +9,7 @@ use yard_common::gpu::GPU_PARTS;
 use yard_present::view::scheduling as view;
 use yard_proto::v1;
 
+/// Fetches the scheduler settings, the fair shares and the reservations.
 async fn get_scheduling(session: &Session) -> Result<v1::GetSchedulingResponse, Failure> {
     Ok(session.client.scheduling(v1::GetSchedulingRequest {}).await?)
 }
@@ -88,6 +89,7 @@ pub(super) async fn reserve(session: &Session, args: &ReserveArgs) -> Result<u8,
         .clone()
         .unwrap_or_else(|| format!("{:.40}-{}", args.workspace, start.strftime("%m%d-%H%M")));
     let start_wall_ms = local_time::to_wall_ms(&start);
+    let duration_ms = args.length.ms();
     let request = v1::CreateReservationRequest {
         name: name.clone(),
         workspace: args.workspace.clone(),
@@ -96,15 +98,15 @@ pub(super) async fn reserve(session: &Session, args: &ReserveArgs) -> Result<u8,
         nodes: args.nodes,
         // 0 starts the reservation immediately, whatever this machine's clock shows.
         from_wall_ms: if start == now { 0 } else { start_wall_ms },
-        for_ms: args.length.ms(),
+        for_ms: duration_ms,
         ..Default::default()
     };
     session.client.create_reservation(request).await?;
     let mut reservations = get_scheduling(session).await?.reservations;
     reservations.retain(|reservation| reservation.name == name);
     let listing = view::reservation_listing(&reservations, local_time::format_wall_ms);
-    let extra_text = "";
-    super::queues_and_workspaces::print_single_row(session, listing, extra_text)?;
+    let text_below_table = "";
+    super::queues_and_workspaces::print_single_row(session, listing, text_below_table)?;
     print_warnings(reservations.iter().flat_map(view::reservation_warnings));
     Ok(0)
 }

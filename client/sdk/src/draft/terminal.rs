@@ -24,9 +24,8 @@ impl UncheckedJob {
             Some(keepalive_command.iter().map(|word| (*word).to_string()).collect());
     }
 
-    /// Replaces the draft's command with the one that [`UncheckedJob::hold_terminal`] has set, and
-    /// returns the job's original command. Without `--pty`, changes nothing and returns an empty
-    /// list.
+    /// Replaces the draft's command with the keepalive command, and returns the job's original
+    /// command. Without `--pty`, changes nothing and returns an empty list.
     pub(super) fn swap_in_keepalive_command(
         &self,
         draft: &mut Draft,
@@ -78,13 +77,14 @@ fn exec_session_command(spec: &JobSpec) -> Result<Vec<String>, Error> {
 /// Quotes the words as a shell command line in which only placeholders are expanded. Inline code is
 /// quoted as a whole.
 fn quote_except_placeholders(words: &[&str]) -> String {
-    let code_arguments = interpreter::find_inline_code(words);
+    let code_indexes: Vec<usize> =
+        interpreter::find_inline_code(words).iter().map(|code| code.at).collect();
     let quote_piece = |piece: Piece<'_>| match piece {
         Piece::Text(text) => shell_quote(text),
         Piece::Placeholder(name) => format!("\"${{{name}}}\""),
     };
     let quote_word = |(index, word): (usize, &&str)| {
-        let is_code = code_arguments.iter().any(|code| code.at == index);
+        let is_code = code_indexes.contains(&index);
         if is_code || word.is_empty() {
             shell_quote(word)
         } else {
@@ -110,7 +110,8 @@ fn script_command(spec: &JobSpec, text: &str) -> Vec<String> {
     };
     let interpreter_words: Vec<String> =
         interpreter_words.iter().map(|word| shell_quote(word)).collect();
-    // Python finds modules next to a script file, but not in the working directory, so add that.
+    // Python searches the script's directory for modules, but not the working directory. So add the
+    // working directory to `PYTHONPATH`.
     let python_path_prefix =
         if extension == "py" { "PYTHONPATH=\"${PYTHONPATH:+$PYTHONPATH:}$PWD\" " } else { "" };
     let line = format!(
@@ -130,7 +131,7 @@ fn script_command(spec: &JobSpec, text: &str) -> Vec<String> {
 mod tests {
     use super::*;
 
-    /// Runs the job's exec command locally, and returns its standard output.
+    /// Runs the command for the job's exec session locally, and returns its standard output.
     fn run_locally(yaml: &str) -> String {
         let words = exec_session_command(&JobSpec::from_yaml(yaml).unwrap()).unwrap();
         let scratch = tempfile::tempdir().unwrap();

@@ -41,14 +41,10 @@ fn find_yard_references(word: &str) -> impl Iterator<Item = VariableReference<'_
         let has_braces = word[dollar_offset + 1..].starts_with('{');
         let end = rest.find(|c: char| !c.is_ascii_alphanumeric() && c != '_');
         let (name, after_name) = rest.split_at(end.unwrap_or(rest.len()));
-        let is_guarded =
+        let handles_empty_value =
             has_braces && after_name.trim_start_matches(':').starts_with(['-', '+', '=']);
         let is_yard_reference = name.starts_with("YARD_") && !word[..dollar_offset].ends_with('\\');
-        is_yard_reference.then_some(VariableReference {
-            name,
-            has_braces,
-            handles_empty_value: is_guarded,
-        })
+        is_yard_reference.then_some(VariableReference { name, has_braces, handles_empty_value })
     })
 }
 
@@ -72,8 +68,8 @@ fn assigned_variable(token: &Token) -> Option<&str> {
 }
 
 /// Warns if a simple command has a single-quoted argument that starts with a `YARD_` variable.
-/// There is no warning if the program only prints or configures (see [`is_harmless`]), or if it
-/// runs inline code, which may expand the variable itself.
+/// There is no warning if the program only prints or configures, or if it runs inline code, which
+/// may expand the variable itself.
 fn lint_single_quotes(words: &[Token]) -> Option<LintWarning> {
     let (program, arguments) = strip_command_prefixes(words).split_first()?;
     let is_quoted_variable = |word: &&Token| {

@@ -87,8 +87,8 @@ impl Watchdog {
             appended_bytes_when_blocked = self.limit_compaction_delay(appended_bytes_when_blocked);
             let snapshot_bytes = self.consensus.latest_snapshot().map_or(0, |(_, bytes)| bytes);
             let has_replayed_log = *applied_index_rx.borrow() >= startup_last_index;
-            // On a nearly full disk, a snapshot that runs out of space can stop the member, whereas
-            // the log can continue in its reserve.
+            // Take no snapshot on a nearly full disk: one that runs out of space can stop the
+            // member. The log can still grow there, into the disk space that is reserved for it.
             if has_replayed_log
                 && !self.disk_space.is_low()
                 && self.log.appended_bytes() - appended_bytes_at_snapshot
@@ -128,11 +128,11 @@ impl Watchdog {
         }
     }
 
-    /// Lets a blocked log compaction proceed if the log threatens to fill the disk. Normally, the
-    /// compaction waits until the history recorder has processed the entries.
+    /// Log compaction is blocked until the history recorder has processed the entries. This
+    /// function unblocks it early if the log threatens to fill the disk.
     ///
     /// `appended_bytes_when_blocked` is the log's count of appended bytes at the first check that
-    /// found the compaction blocked. Returns that argument for the next check: `None` if the
+    /// found the compaction blocked. Returns the count to pass at the next check, or `None` if the
     /// compaction is not blocked.
     fn limit_compaction_delay(&self, appended_bytes_when_blocked: Option<u64>) -> Option<u64> {
         let snapshot_index = self.shared_state.compaction_hold.blocked_snapshot_index()?;

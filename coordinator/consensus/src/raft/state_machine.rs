@@ -58,8 +58,8 @@ fn record_fatal_error(slot: &FatalErrorSlot, error: FatalError) -> io::Error {
     io::Error::other(message)
 }
 
-/// The results of an entry. The first element has the replies, for the callers that proposed the
-/// commands. The second has each command with its envelope and outcome, for subscribers.
+/// The results of an entry: the replies for the callers that proposed its commands, and, for
+/// subscribers, each command with its envelope and outcome.
 type EntryResults = (CommandReplies, Vec<(Envelope, Command, ApplyResult)>);
 
 /// Applies the commands of one entry. Without `should_record_outcomes`, only the replies are
@@ -163,18 +163,19 @@ impl StateMachine {
         entry: &Entry,
         should_record_outcomes: bool,
     ) -> Result<EntryResults, FatalError> {
-        let reapply = |mut state: State, entry: &Entry| {
+        let replay_earlier_entry = |mut state: State, entry: &Entry| {
             let commands =
                 commands_to_apply(&self.build, &state, entry, decode_commands(&self.build, entry))?;
             let index = entry.position.index;
-            // Subscribers have already received the outcomes of these entries.
+            // This closure replays earlier entries, whose outcomes subscribers have already
+            // received.
             let should_record_earlier_outcomes = false;
             apply_commands(commands, should_record_earlier_outcomes, |envelope, command| {
                 state.apply(index, envelope, command)
             });
             Ok::<_, FatalError>(state)
         };
-        locked_state.state = locked_state.rollback.rebuild_state(reapply)?;
+        locked_state.state = locked_state.rollback.rebuild_state(replay_earlier_entry)?;
         let index = entry.position.index;
         let decode_result = decode_commands(&self.build, entry);
         let commands = commands_to_apply(&self.build, &locked_state.state, entry, decode_result)?;
@@ -262,10 +263,10 @@ async fn make_current(
     let snapshot_clone = snapshot.clone();
     run_blocking(&**snapshots.env(), move || snapshots_clone.commit(&snapshot_clone)).await?;
     let mut current_snapshot = current_snapshot.lock().unwrap_or_else(PoisonError::into_inner);
-    let is_superseded_by_new = |existing: &Snapshot| {
+    let is_not_newer = |existing: &Snapshot| {
         existing.meta().last_included.index <= snapshot.meta().last_included.index
     };
-    if current_snapshot.as_ref().is_none_or(is_superseded_by_new) {
+    if current_snapshot.as_ref().is_none_or(is_not_newer) {
         *current_snapshot = Some(snapshot);
     }
     Ok(())

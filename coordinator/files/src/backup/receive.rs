@@ -64,7 +64,7 @@ struct IncomingBundle {
     key: ItemKey,
     header: BundleHeader,
     verifier: ContentVerifier,
-    /// The bytes of the file list that have arrived.
+    /// The bytes that have arrived of the bundle's file list, an encoded [`Manifest`].
     file_list: Vec<u8>,
     /// The length of the complete file list.
     file_list_len: usize,
@@ -93,8 +93,8 @@ impl ItemReceiver {
             .extend(store_result.err().map(|cause| database::describe_loss(&cause)));
     }
 
-    /// Handles a part that follows the state. Any part other than bundle data abandons an
-    /// unfinished bundle.
+    /// Handles one of the parts that a backup has after the replicated state. Any part other than
+    /// bundle data abandons an unfinished bundle.
     pub(super) async fn receive_part(&mut self, kind: PartKind, body: Vec<u8>) {
         if kind == PartKind::BundleData {
             return self.receive_bundle_data(body.into()).await;
@@ -136,6 +136,7 @@ impl ItemReceiver {
     pub(super) fn begin_bundle(&mut self, header: BundleHeader) {
         self.abandon_bundle();
         let Some(list_content) = header.contents.first().copied() else { return };
+        // Only an output copy has a label.
         let key = header
             .label
             .clone()
@@ -174,9 +175,10 @@ impl ItemReceiver {
     }
 
     fn finish_bundle(&mut self, IncomingBundle { key, header, file_list, .. }: IncomingBundle) {
-        // A code bundle (which has no label) omits the files that earlier bundles had. So it is
-        // intact only if those files have arrived too.
-        if header.label.is_none() {
+        // A code bundle omits the files that earlier bundles had. So it is intact only if those
+        // files have arrived too.
+        let is_code = header.label.is_none();
+        if is_code {
             self.code_files
                 .extend(header.contents.iter().map(|content| (header.owner, content.sha256)));
             let has_all_files = |manifest: Manifest| {
@@ -189,7 +191,8 @@ impl ItemReceiver {
                 return;
             }
         }
-        self.evacuated_copies.extend(header.label.filter(|_| header.pin.is_some()));
+        let is_evacuated = header.pin.is_some();
+        self.evacuated_copies.extend(header.label.filter(|_| is_evacuated));
         self.outcomes.intact_items.insert(key);
     }
 
@@ -200,8 +203,8 @@ impl ItemReceiver {
             let valid_pieces = pieces.into_iter().filter(|(offset, _)| *offset <= u64::MAX / 2);
             let pieces =
                 valid_pieces.map(|(offset, data)| ReplicaPiece { stream, offset, data }).collect();
-            let is_piece_stored = stores.logs.store_without_owners(pieces).await;
-            if is_piece_stored.contains(&false) {
+            let stored_flags = stores.logs.store_without_owners(pieces).await;
+            if stored_flags.contains(&false) {
                 let cause = "cannot write to the data directory; its disk may be nearly full";
                 self.outcomes.failed_items.insert(key, cause.into());
                 return;

@@ -22,9 +22,9 @@ pub struct BackupPlan {
     pub format: u8,
     /// Whether missing items are recorded, instead of failing the backup.
     pub allows_incomplete: bool,
-    /// The pages of the attempt history.
+    /// The pages of the attempt history: where attempts ran and how they ended.
     pub attempt_pages: Vec<AttemptPage>,
-    /// The pages of the history database.
+    /// The pages of the history database: finished jobs, metrics, usage and audit records.
     pub history_database_pages: Option<DatabasePages>,
     /// The code bundles.
     pub code: Vec<PlannedItem>,
@@ -78,11 +78,14 @@ impl Backup<'_> {
             return Err(error.into_write().expect("encoding fails only on write errors"));
         }
         let mut item_writer = ItemWriter::new(fetch, plan.summary);
+        // Both kinds of history share one kind of part. Each page follows a *mark*, at which a
+        // reader can resume after damage.
         for page in &plan.attempt_pages {
             writer.write_marked_part(PartKind::History, page)?;
             item_writer.summary.attempt_page_count += 1;
         }
-        // Losses of the history database belong to no particular job, so their job lists are empty.
+        // A lost page of the history database belongs to no particular job, so `[]` lists no
+        // affected jobs.
         for page in plan.history_database_pages.into_iter().flatten() {
             match page {
                 DatabasePage::Records(page) => {
@@ -106,7 +109,7 @@ impl Backup<'_> {
             }
         }
         // The code is written and checked first, so that missing code fails the backup early.
-        // Writing the copies can take hours.
+        // Writing the outputs and logs can take hours.
         for items in [&plan.code, &plan.copies] {
             for item in items {
                 item_writer.write_item(&mut writer, item)?;

@@ -1,4 +1,5 @@
-//! Copies the changes of the other coordinators' databases, and their copies of damaged records.
+//! Pulls new changes from the other coordinators' databases, and replaces damaged local records
+//! with their intact copies.
 
 use super::health::Concern;
 use super::{History, Host, lock, maintenance};
@@ -16,11 +17,12 @@ const SYNC_PERIOD: Duration = Duration::from_secs(5);
 /// A coordinator that is this many pages behind warns that its query results are incomplete.
 const BACKLOG_WARNING_PAGES: usize = 64;
 
+/// Pulls from every other coordinator, periodically and on request.
 pub(super) async fn run(host: &dyn Host) {
     let history = host.history();
     // Pull concurrently, so that a coordinator that hangs does not delay the others.
     let mut pulls = FuturesUnordered::new();
-    let mut busy_peers = BTreeSet::new();
+    let mut peers_being_pulled = BTreeSet::new();
     let mut ticks = interval(SYNC_PERIOD);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut previous_damaged_count = 0;
@@ -28,7 +30,7 @@ pub(super) async fn run(host: &dyn Host) {
         tokio::select! {
             biased;
             Some((id, outcome)) = pulls.next() => {
-                busy_peers.remove(&id);
+                peers_being_pulled.remove(&id);
                 if let Err::<(), String>(error) = outcome {
                     tracing::debug!(%id, error, "cannot copy the job history of a coordinator");
                 }
@@ -45,7 +47,7 @@ pub(super) async fn run(host: &dyn Host) {
         // The peers include this coordinator. It does not pull from itself, and repairs its own
         // indexes instead.
         for id in history.store.raft.peers().into_keys() {
-            let is_new_pull = busy_peers.insert(id);
+            let is_new_pull = peers_being_pulled.insert(id);
             if !is_new_pull {
                 continue;
             }
@@ -104,7 +106,8 @@ pub async fn pull(host: &dyn Host, peer: MemberId) -> Result<(), String> {
     repair_from_peer(host, peer).await
 }
 
-/// Removes from the gaps the log ranges whose records were just copied.
+/// Shrinks the gaps in the local history by `copied_ranges`: the ranges of the Raft log whose
+/// records were just copied.
 async fn fill_gaps(history: &History, copied_ranges: Vec<LogRange>) -> Result<(), String> {
     let gaps = history.health().gaps;
     if gaps.iter().all(|gap| subtract_ranges(gap.entries, &copied_ranges) == [gap.entries]) {

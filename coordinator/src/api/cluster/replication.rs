@@ -51,7 +51,8 @@ impl Api {
         let id = MemberId(request.member_id);
         let mut response = v1::DecommissionMemberResponse::default();
         let mut removal_guard = self.replication.removal.lock().await;
-        if self.prepare_removal(id).await? {
+        let must_move_data = self.prepare_removal(id).await?;
+        if must_move_data {
             match removal_guard.poll(self, id).await? {
                 DrainStatus::InProgress { items, bytes } => {
                     response.copies_left = items;
@@ -97,8 +98,8 @@ fn hide_secret_names(status: &mut v1::ReplicationStatusResponse) {
         .kinds
         .iter_mut()
         .flat_map(|kind| [&mut kind.under_replicated, &mut kind.unavailable, &mut kind.lost]);
-    let affected_by_member = status.members.iter_mut().map(|member| &mut member.lacks_required);
-    for affected in affected_by_kind.chain(affected_by_member).flatten() {
+    let missing_by_member = status.members.iter_mut().map(|member| &mut member.lacks_required);
+    for affected in affected_by_kind.chain(missing_by_member).flatten() {
         affected.secret_names.clear();
     }
 }
@@ -109,6 +110,7 @@ fn data_loss_error(id: MemberId, outcome: &DrainOutcome) -> Refusal {
     for loss in &outcome.losses {
         message.push_str(&format!("\n  - {loss}"));
     }
+    // The warnings of a drain include the reasons why data was not moved.
     for cause in &outcome.warnings {
         message.push_str(&format!("\n  cause: {cause}"));
     }

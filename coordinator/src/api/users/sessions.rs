@@ -62,8 +62,7 @@ impl Api {
     }
 }
 
-/// The URL of the portal that was last connected, or an empty string if there was none. A portal
-/// reports its URL in the `account` field that every service has.
+/// The URL of the portal that was last connected, or an empty string if there was none.
 pub(super) fn portal_url(state: &State) -> String {
     state.portal().and_then(|(_, portal)| portal.account.as_deref()).unwrap_or_default().into()
 }

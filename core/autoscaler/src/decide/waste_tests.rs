@@ -52,7 +52,8 @@ struct Simulation {
 }
 
 impl Simulation {
-    /// A pool of up to 8 machines with a boot timeout of 10 seconds.
+    /// A pool with the default settings for tests (up to 8 machines), and a boot timeout of 10
+    /// seconds.
     fn new(edit_settings: impl FnOnce(&mut ProvisioningSettings)) -> Simulation {
         let mut cluster = TestCluster::new();
         let provider = cluster.add_provider("cloud");
@@ -68,7 +69,8 @@ impl Simulation {
         Simulation { cluster, pool, shutdowns: Vec::new() }
     }
 
-    /// A pool of spot machines of two shapes in two zones, which falls back to on-demand machines.
+    /// A pool of spot machines of two shapes in two zones, which falls back to on-demand
+    /// (`Dedicated`) machines.
     fn with_spot_offerings_and_fallback() -> Simulation {
         Simulation::new(|settings| {
             settings
@@ -81,8 +83,11 @@ impl Simulation {
     }
 
     fn submit_gang(&mut self, node_count: u32) -> JobId {
-        self.cluster
-            .submit(CompiledJob { prepare_timeout_ms: 30 * DAY_MS, ..gang_of(node_count, 4) })
+        let cpus_per_node = 4;
+        self.cluster.submit(CompiledJob {
+            prepare_timeout_ms: 30 * DAY_MS,
+            ..gang_of(node_count, cpus_per_node)
+        })
     }
 
     fn managed_pool(&self) -> &ManagedPool {
@@ -263,6 +268,7 @@ fn orders_for_an_incomplete_gang_pause_then_stop_and_other_jobs_still_run() {
     };
     simulation.run(2 * MINUTE_MS, behavior);
     let failed_gang = &simulation.managed_pool().failed_gangs()[0];
+    // The gang's healthy machines were released once, and its orders were paused once.
     assert_eq!((failed_gang.job, failed_gang.release_count, failed_gang.pause_count), (job, 1, 1));
     assert!(
         failed_gang.cost_micros > 0 && simulation.ordered_machine_count() <= 10,

@@ -88,7 +88,11 @@ impl Fixture {
             };
             self.cluster.apply_provision_command(ProvisionCommand::Order(Box::new(order)));
         }
-        assert_eq!(self.formatted_requests(), [""; 0], "ordered machines count as supply");
+        assert_eq!(
+            self.formatted_requests(),
+            Vec::<String>::new(),
+            "ordered machines count as supply"
+        );
         (last_machine_before + 1..=self.cluster.state.last_machine_id).map(MachineId).collect()
     }
 
@@ -244,7 +248,7 @@ fn a_gang_holds_free_nodes_while_its_new_machines_boot() {
 
 #[test]
 fn a_gang_spans_zones_only_if_it_cannot_fit_in_one() {
-    for (machines_max, expected_count) in [(8, 1), (4, 0)] {
+    for (machines_max, expected_new_machines) in [(8, 1), (4, 0)] {
         let mut fixture = Fixture::with_two_zones(machines_max);
         fixture.add_idle_machines(FIRST_OFFERING, 2);
         fixture.add_idle_machines(SECOND_OFFERING, 2);
@@ -252,7 +256,7 @@ fn a_gang_spans_zones_only_if_it_cannot_fit_in_one() {
         fixture.schedule();
         assert_eq!(
             (fixture.is_placed(job), fixture.requested_machine_count()),
-            (expected_count == 0, expected_count),
+            (expected_new_machines == 0, expected_new_machines),
             "max {machines_max}"
         );
     }
@@ -298,6 +302,8 @@ fn create_errors_fall_through_to_the_next_zone_shape_and_pool() {
     };
     fixture.cluster.add_managed_pool("cheap", spot_settings);
     let job = fixture.cluster.submit(single_task_job());
+    // A capacity error affects one zone. A quota error affects all zones, so `gpu/other/b` is
+    // skipped.
     for (expected_request, error_kind) in [
         ("1 gpu/small/a", ProviderFailureKind::Capacity),
         ("1 gpu/small/b", ProviderFailureKind::Capacity),
@@ -325,6 +331,7 @@ fn create_errors_fall_through_to_the_next_zone_shape_and_pool() {
 fn on_demand_machines_are_ordered_only_while_no_spot_shape_is_available() {
     let mut fixture = Fixture::with_settings(|settings| {
         settings.capacity_type = Capacity::Spot;
+        // `Dedicated` means on-demand.
         settings.fallback_capacity_type = Some(Capacity::Dedicated);
         settings.shapes[0].fallback_price_micros = Some(9);
         settings.shapes.push(ShapeChoice { name: "other".into(), ..settings.shapes[0].clone() });
@@ -366,6 +373,7 @@ fn a_job_that_does_not_fit_its_first_machine_orders_no_second() {
     let (reason, causes) = fixture.explain_wait(job);
     assert_eq!(reason, Some(PendingReason::Unsatisfiable));
     let [WaitCause::ShapeMismatch(mismatch)] = &causes[..] else { panic!("{causes:?}") };
+    // `MemoryEver`: even an empty machine has too little memory.
     assert_eq!(
         (mismatch.failed_check, mismatch.machine_amounts.memory_bytes),
         (Unfit::MemoryEver, 16 * GIB)
@@ -517,6 +525,7 @@ fn an_elastic_gang_gets_its_minimum_and_its_spares() {
     job.shape.groups[0].nodes_max = 6;
     fixture.cluster.submit(job);
     let machines = fixture.order_requested_machines();
+    // The minimum of three nodes includes the spare.
     assert_eq!(machines.len(), 3);
     fixture.boot(&machines);
     fixture.schedule();

@@ -14,8 +14,9 @@ use yard_scheduler::{
     lint, plan,
 };
 
-/// Three nodes on which all four pending jobs fit. Job ids and placement indexes are 0 for a gang
-/// of two nodes, 1 for a job with two GPUs, 2 for a gang of three nodes, and 3 for a small job.
+/// Three nodes on which all four pending jobs fit. Job 0 is a gang of two nodes, job 1 needs two
+/// GPUs, job 2 is a gang of three nodes, and job 3 is small. The index of each job's placement
+/// equals its id.
 fn cluster_with_four_jobs() -> TestCluster {
     let mut cluster = TestCluster::new();
     for name in ["a", "b", "c"] {
@@ -208,6 +209,8 @@ fn avoidable_copy_is_detected() {
     let mut inputs = SchedulerInputs::default();
     inputs.locality.set_node_entries(NodeId(1), vec![CacheEntry { key, bytes }]);
     let violations = |result: &RoundResult| lint(&cluster.state, cluster.now_ms, &inputs, result);
+    // `run_round` plans without knowing the nodes' caches, so it chooses the node that lacks the
+    // input.
     let violation_kinds: Vec<ViolationKind> =
         violations(&run_round(&cluster)).into_iter().map(|violation| violation.kind).collect();
     assert_eq!(violation_kinds, [ViolationKind::AvoidableCopy(NodeId(1))]);
@@ -253,10 +256,10 @@ fn taking_the_quota_of_a_waiting_job_is_detected() {
     let assignments =
         vec![AssignmentChoice { node: NodeId(1), group_index: 0, gpus: whole_gpus([0]) }];
     let placement = Placement { job: small_job, tasks: vec![TaskRange::one(0)], assignments };
-    let is_lost_quota = |kind: &ViolationKind| matches!(kind, ViolationKind::LosesQuota(_));
+    let is_quota_taken = |kind: &ViolationKind| matches!(kind, ViolationKind::LosesQuota(_));
     assert!(
         violations_after(&cluster, |plan| plan.placements.push(placement))
             .iter()
-            .any(is_lost_quota)
+            .any(is_quota_taken)
     );
 }

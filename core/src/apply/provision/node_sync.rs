@@ -51,8 +51,8 @@ impl State {
     /// Updates a machine's ready time and health from its node.
     fn sync_machine_health(&mut self, context: &mut Context, id: MachineId, node: NodeId) {
         if self.nodes[node].state == NodeState::Up {
-            // The node is reachable, so any earlier loss was not a reclaim, and its retries are
-            // charged.
+            // The node is reachable, so the cloud has not reclaimed it. If it was lost earlier, the
+            // attempts that were lost with it now count against their tasks' retry limits.
             let should_charge = true;
             self.resolve_provisional_retries(context, id, should_charge);
         }
@@ -125,13 +125,14 @@ impl State {
         machine.deletion_postponed_since_ms =
             machine.deletion_postponed_since_ms.filter(|_| !is_busy);
         if is_idle && machine.phase == MachinePhase::Draining {
+            // Limit how long the deletion waits for the node to be removed from the arbiters.
             self.timers.set(context.now_plus_ms(ARBITER_EXIT_TIMEOUT_MS), Timer::ArbiterExit(id));
         }
     }
 
-    /// Records the resources of a ready and healthy machine as those of its shape: the next machine
-    /// will be most like it. A machine with fewer GPUs than an earlier one is not healthy, so it
-    /// never shrinks the shape.
+    /// Records the resources of a ready and healthy machine as those of its shape, since they are
+    /// the best estimate for the next machine. A machine with fewer GPUs than an earlier one is not
+    /// healthy, so it never shrinks the shape.
     pub(in crate::apply) fn measure_shape(&mut self, context: &mut Context, id: MachineId) {
         let machine = &self.machines[id];
         let Some(node) = machine.node else { return };
@@ -155,7 +156,9 @@ impl State {
             .is_some_and(|measured| measured.gpu_count == new_resources.gpu_count);
         // A measurement with fewer GPUs than expected expires, unless another machine confirms it.
         let unconfirmed_measurement = if has_same_gpu_count {
-            old_info.unconfirmed_measurement.filter(|(measured_machine, _)| *measured_machine == id)
+            old_info
+                .unconfirmed_measurement
+                .filter(|(measured_machine, _expires_at_ms)| *measured_machine == id)
         } else {
             (new_resources.gpu_count < expected_gpu_count)
                 .then(|| (id, context.now_plus_ms(UNCONFIRMED_SHAPE_RETENTION_MS)))
@@ -165,6 +168,7 @@ impl State {
         // is newer.
         let old_source =
             old_info.measurement_source.clone().filter(|source| is_unchanged && source.id >= id);
+        // Measurement sources were added at the same feature level as budgets.
         let should_record_source = self.feature_level >= feature::BUDGETS;
         let source = old_source.or_else(|| {
             should_record_source.then(|| measurement_source(id, node, context.wall_ms))

@@ -29,9 +29,9 @@ use std::collections::BTreeSet;
 use yard_common::id::{AllocationId, MachineId, NodeId, PoolId};
 use yard_common::state::{AssignmentState, NodeState};
 
-/// After this many early losses, a pool with a fallback capacity type (such as on-demand instead of
-/// spot) tries that next, even if it has further shapes and zones. Otherwise its circuit breaker
-/// would open first.
+/// After this many early losses, a pool switches to its fallback capacity type (such as on-demand
+/// instead of spot), even if some shapes and zones are still untried. Trying all of them first
+/// would open its circuit breaker.
 const LOSSES_BEFORE_FALLBACK: u32 = EARLY_LOSSES_MAX - 2;
 
 /// The activity of a pool's machines at a review of spending.
@@ -54,6 +54,7 @@ impl State {
     /// Records that an attempt's machines have done work: the attempt has finished or saved a
     /// checkpoint.
     pub(in crate::apply) fn record_work_done(&mut self, context: &mut Context, id: AllocationId) {
+        // Only the machines of managed pools have a probation.
         if self.machine_index.not_deleted.is_empty() {
             return;
         }
@@ -62,7 +63,8 @@ impl State {
         for machine in machines.collect::<Vec<_>>() {
             // Skip machines that are being removed: their work must not clear the early loss that
             // was just counted for them.
-            if self.machines[machine].counts_toward_min() {
+            let is_being_removed = !self.machines[machine].counts_toward_min();
+            if !is_being_removed {
                 self.record_running_job(context, self.machines[machine].pool);
                 self.end_probation(context, machine);
             }
@@ -110,10 +112,8 @@ impl State {
         let avoid_from_ms = pool.paused_until_ms.max(context.now_ms);
         pool.avoid_offering(&offering, avoid_from_ms);
         if loss_count >= LOSSES_BEFORE_FALLBACK && pool.settings.fallback_capacity_type.is_some() {
-            let primary_offerings = pool
-                .settings
-                .offerings()
-                .filter(|candidate| candidate.fallback_capacity_type.is_none());
+            let is_primary = |candidate: &Offering| candidate.fallback_capacity_type.is_none();
+            let primary_offerings = pool.settings.offerings().filter(is_primary);
             for offering in primary_offerings.collect::<Vec<_>>() {
                 pool.avoid_offering(&offering, avoid_from_ms);
             }
@@ -250,17 +250,18 @@ impl State {
         }
     }
 
-    /// Clears the waste of a pool that has been inactive for `WASTE_RETENTION_MS`, unless the pool
-    /// is paused until an operator resets it.
+    /// Clears the waste of a pool that has neither ordered machines, wasted money nor been paused
+    /// for `WASTE_RETENTION_MS`. Does nothing if the pool is paused until an operator resets it.
     fn forget_old_waste(&mut self, context: &mut Context, id: PoolId) {
         let pool = &self.managed_pools[id];
         let Some(waste) = pool.waste.as_ref().filter(|waste| waste.last_active_at_ms > 0) else {
             return;
         };
         let gang_pause_end_times_ms = waste.failed_gangs.iter().map(|gang| gang.paused_until_ms);
-        let inactive_since_ms = gang_pause_end_times_ms
+        let retention_start_ms = gang_pause_end_times_ms
             .fold(waste.last_active_at_ms.max(pool.paused_until_ms), u64::max);
-        if !pool.is_paused_until_reset() && inactive_since_ms + WASTE_RETENTION_MS <= context.now_ms
+        if !pool.is_paused_until_reset()
+            && retention_start_ms + WASTE_RETENTION_MS <= context.now_ms
         {
             self.clear_waste(context, id);
         }
@@ -334,8 +335,8 @@ impl ManagedPool {
         waste.alarm = Some(cause);
     }
 
-    /// Makes an offering a last resort until `avoid_from_ms + OFFERING_AVOIDANCE_MS`. The offerings
-    /// that are already avoided are then avoided for as long.
+    /// Makes an offering a last resort until `avoid_from_ms + OFFERING_AVOIDANCE_MS`. All avoided
+    /// offerings share one deadline, so this also extends the avoidance of the others.
     pub(super) fn avoid_offering(&mut self, offering: &Offering, avoid_from_ms: u64) {
         let is_offered = self.settings.offerings().any(|candidate| candidate == *offering);
         let Some(waste) = self.waste.as_mut().filter(|_| is_offered) else { return };

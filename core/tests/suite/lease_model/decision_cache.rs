@@ -6,12 +6,13 @@ use super::world::{Entry, MEMBER_COUNT, MEMBERSHIPS_MAX, MemberState, World};
 use std::collections::BTreeMap;
 use yard_common::id::LeaseId;
 
-/// A member's state, the log entries that it has appended, and a renewal's lease and age.
+/// The inputs of a renewal: the member's state and appended log entries, the lease, and the
+/// renewal's age.
 type RenewalKey = (MemberState, Vec<Entry>, u8, u8);
-/// A member's state, the log entries that it has appended, and the lease of a promise request.
+/// The inputs of a promise request: the member's state and appended log entries, and the lease.
 type PromiseKey = (MemberState, Vec<Entry>, u64);
-/// The holder's inputs: the ages of its acks per member and membership, its lease, and the age of
-/// its previous lease.
+/// The inputs of the holder: the age of the last renewal that each member acknowledged under each
+/// membership, the holder's lease, and the age of its previous lease.
 type HolderKey = ([[u8; MEMBERSHIPS_MAX]; MEMBER_COUNT], u8, u8);
 
 /// Caches decisions by their inputs, which many states share.
@@ -56,10 +57,10 @@ impl DecisionCache {
         let key_state = without_sent_messages(member_state);
         let appended_log = &log[..usize::from(member_state.appended_len)];
         let key = (key_state, appended_log.to_vec(), lease, renewal_age);
-        let deliver = || {
+        let compute_result = || {
             world.ack_membership_for_renewal(member_state, appended_log, lease.into(), renewal_age)
         };
-        *self.renewal_results.entry(key).or_insert_with(deliver)
+        *self.renewal_results.entry(key).or_insert_with(compute_result)
     }
 
     /// The cached result of [`World::request_promise`].
@@ -73,8 +74,8 @@ impl DecisionCache {
         let key_state = without_sent_messages(member_state);
         let appended_log = &log[..usize::from(member_state.appended_len)];
         let key = (key_state, appended_log.to_vec(), lease);
-        let request = || world.request_promise(member_state, appended_log, LeaseId(lease));
-        *self.promise_replies.entry(key).or_insert_with(request)
+        let compute_reply = || world.request_promise(member_state, appended_log, LeaseId(lease));
+        *self.promise_replies.entry(key).or_insert_with(compute_reply)
     }
 
     /// The status of the holder's lease in `state`.

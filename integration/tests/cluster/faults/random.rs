@@ -13,6 +13,8 @@ const DEFAULT_SCHEDULE_DURATION_MS: u64 = 6_000;
 const ANSWERS_WITHOUT_FAULTS_MIN: usize = 100;
 /// The number of calls that must be answered during the faults.
 const ANSWERS_DURING_FAULTS_MIN: usize = 20;
+/// The most times that the schedule is run.
+const SCHEDULE_PASSES_MAX: usize = 5;
 
 /// The start or the end of a fault.
 #[derive(Clone, Debug)]
@@ -112,7 +114,7 @@ fn random_faults_lose_no_acknowledged_write() {
     let answer_count_before = load.answered_count();
     let mut killed_members = Vec::new();
     // The schedule is repeated if needed, because a busy machine answers too few calls in one pass.
-    for _ in (0..5)
+    for _ in (0..SCHEDULE_PASSES_MAX)
         .take_while(|_| load.answered_count() - answer_count_before < ANSWERS_DURING_FAULTS_MIN)
     {
         let started_at = Instant::now();
@@ -139,6 +141,7 @@ fn random_faults_lose_no_acknowledged_write() {
     );
     load.await_more_answers(ANSWERS_WITHOUT_FAULTS_MIN);
     cluster.proxy().set_link_state(&links_between(&MEMBERS), LinkState::default());
+    // Check the history of the clients' calls and their answers.
     load.stop_and_check(&cluster, HISTORY_REQUIREMENTS);
 }
 

@@ -87,7 +87,8 @@ fn gang_uses_the_mpi_of_its_image_and_pulls_each_layer_once() {
             expected.collect::<Vec<_>>(),
             "{library}: {result}"
         );
-        let mut expected_requests = requests_of_one_pull(&image, "1");
+        let tag = "1";
+        let mut expected_requests = requests_of_one_pull(&image, tag);
         expected_requests.retain(|request| !cached_layer_requests.contains(request));
         assert_eq!(registry.take_request_summaries(), expected_requests, "{library}");
         // Both images have the same first layer, so the second job does not request it.
@@ -108,13 +109,13 @@ fn layer_download_resumes_after_the_registry_restarts() {
     let job = jobs.submit(&image_field, "true");
     await_true("part of the layer is downloaded", || {
         let cache_entries = directory_entries(&hosts.home.path("n1/agent/cache/images/0"));
-        // A cache entry gets the file `whole` once it is complete.
+        // A complete cache entry has a marker file named `whole`.
         let incomplete_entries = cache_entries.iter().filter(|entry| !entry.join("whole").exists());
         incomplete_entries
             .filter_map(|entry| entry.join("blob").metadata().ok())
             .any(|metadata| metadata.len() > 100_000)
     });
-    // "of 7." is the beginning of the download's total size.
+    // The progress reads "<done> of <total>", and this image's total starts with "7.".
     await_true("`yard why` shows the download's progress", || {
         hosts.yard(&["why", &job]).run().stdout.contains("of 7.")
     });
@@ -153,11 +154,12 @@ fn torch_all_reduce_runs_in_a_debian_image() {
     fs::write(hosts.home.work_dir().join("job.yaml"), job_yaml).expect("a file can be written");
     let job = hosts.yard(&["submit", "job.yaml"]).run_ok().stdout.trim().to_string();
     // On a busy machine, pulling gigabytes can exceed the timeout of a single test command.
-    let wait_for_end =
+    let finishes_within_timeout =
         |_| hosts.yard(&["wait", &job, "--timeout", "50s"]).run().exit_code != exit_code::TIMED_OUT;
-    assert!((0..4).any(wait_for_end), "{}", hosts.yard(&["why", &job]).run());
+    assert!((0..4).any(finishes_within_timeout), "{}", hosts.yard(&["why", &job]).run());
     let stdout = JobRunner(&hosts.home).await_success(&job);
     let expected = [0, 1].map(|rank| format!("[r{rank}] rank {rank} of 2: the sum is 3"));
     assert_eq!(sorted_lines(&stdout), expected);
-    assert_eq!(registry.take_request_summaries(), requests_of_one_pull(&image, "1"));
+    let tag = "1";
+    assert_eq!(registry.take_request_summaries(), requests_of_one_pull(&image, tag));
 }

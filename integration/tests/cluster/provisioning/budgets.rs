@@ -32,7 +32,7 @@ fn an_exhausted_budget_lets_running_jobs_finish_and_starts_nothing_else() {
     yard_line(&cluster, "pool set vms --min 1 --max 4 --price 3600").run_ok();
     let gate = Gate::new(&cluster, "job");
     let running_job = gate.submit(&cluster, &["--pool", "vms"]);
-    let rank = gate.await_sole_process(0);
+    let rank_process = gate.await_sole_process(0);
 
     yard_line(&cluster, "budget set --pool vms 100000/month --warn-at 90%")
         .run_ok()
@@ -58,7 +58,7 @@ fn an_exhausted_budget_lets_running_jobs_finish_and_starts_nothing_else() {
     yard_line(&cluster, "pool show vms")
         .run_ok()
         .assert_stdout_has(&[exhausted_message, "of 0.01 per month"]);
-    assert!(rank.is_alive());
+    assert!(rank_process.is_alive());
 
     // With an exhausted budget, the pool shrinks even below its minimum size.
     gate.open(0);
@@ -100,9 +100,9 @@ fn exhausted_workspace_budget_affects_only_paid_vms_and_is_hidden_from_others() 
     yard_line(&cluster, "workspace create team").run_ok();
     let gate = Gate::new(&cluster, "job");
     let job = gate.submit(&cluster, &["--pool", "vms", "--workspace", "team"]);
-    let rank = gate.await_sole_process(0);
+    let rank_process = gate.await_sole_process(0);
     yard_line(&cluster, "budget set --workspace team 0/day --running requeue").run_ok();
-    rank.await_exit();
+    rank_process.await_exit();
     await_true("the job is requeued", || cluster.job(job)["state"] == "Queued");
     let exhausted_message = "the daily budget of workspace team (0.00) is exhausted";
     let why = yard_line(&cluster, &format!("why {job}")).run_ok();

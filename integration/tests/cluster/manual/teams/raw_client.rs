@@ -38,10 +38,10 @@ impl RawClient {
         let mut stream = grpc.streaming(request, path, PassthroughCodec).await?.into_inner();
         let mut responses = Vec::new();
         while let Some(response) = stream.message().await? {
-            let should_continue =
+            let is_watch_catching_up =
                 method == "JobService/Watch" && decode_watch_event(&response).is_some();
             responses.push(response);
-            if !should_continue {
+            if !is_watch_catching_up {
                 break;
             }
         }
