@@ -16,7 +16,8 @@
 //! - `subprograms`: the table of helper programs that run as hidden subcommands of `yard`; see
 //!   [`run_subprogram`].
 //! - [`service`] starts and stops the daemon; [`join`] makes a machine a node.
-//! - `kill_all` kills the jobs of a node that leaves its cluster; [`count_live_shims`] counts jobs.
+//! - `kill_all` kills the jobs of a node that leaves its cluster; [`count_live_shims`] counts the
+//!   running assignments.
 //! - `session` implements the protocol between a node and the coordinators.
 //! - `staging` fetches an assignment's code, image and inputs, and saves its outputs.
 //! - `pool_images` preloads and checks the images of the node's pool.
@@ -31,7 +32,7 @@
 //! - `file_server` serves directories of this node to other nodes (docs/adr/0043).
 //! - `cluster` holds the addresses of the coordinators and connects to them.
 //! - [`accounts`] creates the Unix accounts of jobs; `shutdown` detects a shutdown of the node.
-//! - [`simulated`] agents put the load of a large fleet on real coordinators.
+//! - [`simulated`]: fake agents, for testing real coordinators under the load of a large fleet.
 //! - `fatal`: the errors that stop the agent.
 //! - `limits`: the limits that this crate enforces.
 //!

@@ -56,9 +56,9 @@ macro_rules! states {
 
 states! {
     /// The state of a job. An array's state is derived from the states of its tasks. A job that is
-    /// on hold, suspended or in backoff stays in `Queued`, with a pending reason.
+    /// on hold, suspended or in backoff stays in `Queued`.
     JobState {
-        /// Waiting to start, with a pending reason.
+        /// Waiting to start. The job's pending reason tells users why.
         0 Queued => [Preparing, Running, Stopping, Succeeded, Failed, Cancelled],
         /// Holds resources, but no rank has started yet.
         1 Preparing => [Queued, Running, Stopping, Succeeded, Failed, Cancelled],
@@ -126,7 +126,7 @@ states! {
         2 Running => [Exited, Gone, Reaped],
         /// All ranks on the node have exited.
         3 Exited => [Gone, Reaped],
-        /// The node is marked `Lost`, so it is unknown whether the ranks are still running.
+        /// Unreachable: the node is marked `Lost`. The ranks may still be running.
         4 Gone => [Reaped],
         /// No process remains, and the assignment's resources are free.
         5 Reaped => [],

@@ -1,4 +1,5 @@
-//! Append-only files of records: a header with magic and version, then frames.
+//! Append-only files of records: a header with a magic number and a version, then one *frame* for
+//! each record.
 //!
 //! A frame is `length u32 | kind u16 | crc u32 | body`, little endian. Each checksum covers the
 //! previous frame's checksum, so a frame missing from the middle is detected. Readers skip unknown

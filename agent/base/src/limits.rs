@@ -35,16 +35,17 @@ pub(crate) const LOG_GUARANTEED_DISK_PERCENT: u64 = 1;
 pub(crate) const LOG_REMOVAL_BATCH_MAX: usize = 4_096;
 /// The smallest size limit of a rank's log file. A lower limit in a job is raised to this.
 pub(crate) const LOG_LIMIT_BYTES_MIN: u64 = 64 * 1024;
-/// The most timestamp marks (see `logs::timestamps`) per stream. Beyond that, the older ones are
-/// thinned out.
+/// The most timestamps recorded per log stream (*marks* in `logs::timestamps`). Beyond that, the
+/// older ones are thinned out.
 pub(crate) const LOG_MARKS_MAX: usize = 4_096;
-/// The most write turns (see `logs::write_order`) per attempt. Beyond that, the older ones are
-/// thinned out.
+/// The most switches between an attempt's log streams that are recorded to preserve the order of
+/// writes (*turns* in `logs::write_order`). Beyond that, the older ones are thinned out.
 pub(crate) const LOG_TURNS_MAX: usize = 16_384;
 
 // --- Results of jobs -------------------------------------------------------------------------
 
-/// The most paths in the `result_paths` of one attempt; further ones are not recorded.
+/// The most paths of checkpoints and outputs that are recorded for one attempt (see the module
+/// `result_paths`).
 pub(crate) const RESULT_PATHS_MAX: usize = 256;
 
 // --- Cache -----------------------------------------------------------------------------------

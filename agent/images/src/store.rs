@@ -10,6 +10,8 @@
 //!   whole                 the completion marker, written last; its mtime is the last use
 //! ```
 //!
+//! The cache has a directory for each uid, and images are stored under `0`, that of root.
+//!
 //! No job waits for an entry to be flushed to disk. Until the flush, the entry's marker contains
 //! the boot id, and is valid only during that boot.
 
@@ -149,14 +151,16 @@ impl LockedEntry {
         open_valid_marker(&self.path, &self.boot_id).is_some()
     }
 
-    /// Removes the contents of the entry, except for the downloaded blob if `keeps_blob` is set.
-    pub(crate) fn clear(&self, keeps_blob: bool) -> io::Result<()> {
+    /// Removes the contents of the entry, except for the downloaded blob if `should_keep_blob` is
+    /// set.
+    pub(crate) fn clear(&self, should_keep_blob: bool) -> io::Result<()> {
         // Remove the marker first, so that a partly cleared entry never looks complete.
         let _ = fs::remove_file(self.path.join(COMPLETE_MARKER));
+        let mut should_continue = || true;
         for child in fs::read_dir(&self.path)? {
             let child = child?;
-            if !(keeps_blob && child.file_name() == BLOB_FILE)
-                && let RemoveOutcome::Failed(message) = remove(&child.path(), &mut || true)
+            if !(should_keep_blob && child.file_name() == BLOB_FILE)
+                && let RemoveOutcome::Failed(message) = remove(&child.path(), &mut should_continue)
             {
                 return Err(io::Error::other(message));
             }
@@ -167,8 +171,8 @@ impl LockedEntry {
     /// Removes the entry with its directory.
     pub(crate) fn discard(&self) {
         // Any leftovers are removed by the cache's next eviction pass.
-        let keeps_blob = false;
-        let _ = self.clear(keeps_blob).and_then(|()| fs::remove_dir(&self.path));
+        let should_keep_blob = false;
+        let _ = self.clear(should_keep_blob).and_then(|()| fs::remove_dir(&self.path));
     }
 
     /// Opens or creates the file for the downloaded blob.
@@ -185,16 +189,16 @@ impl LockedEntry {
     }
 
     /// Marks the entry complete and unlocks it. For a layer, `unpack_directory` holds its files.
-    /// The downloaded blob is removed unless `keeps_blob` is set.
+    /// The downloaded blob is removed unless `should_keep_blob` is set.
     pub(crate) fn mark_complete(
         &self,
         unpack_directory: Option<&Path>,
-        keeps_blob: bool,
+        should_keep_blob: bool,
     ) -> io::Result<()> {
         if let Some(unpack_directory) = unpack_directory {
             fs::rename(unpack_directory, self.path.join(LAYER_ROOT_DIRECTORY))?;
         }
-        if !keeps_blob {
+        if !should_keep_blob {
             let _ = fs::remove_file(self.path.join(BLOB_FILE));
         }
         write_marker(&self.path, &self.boot_id)?;
@@ -264,9 +268,9 @@ mod tests {
         for key in &keys {
             let entry = store.lock_entry(key).unwrap();
             assert!(!entry.is_complete());
-            let keeps_blob = true;
+            let should_keep_blob = true;
             entry
-                .mark_complete(Some(&entry.create_unpack_directory().unwrap()), keeps_blob)
+                .mark_complete(Some(&entry.create_unpack_directory().unwrap()), should_keep_blob)
                 .unwrap();
         }
         store.flush(&keys[..1]).unwrap();

@@ -1,4 +1,5 @@
-//! The topology of the tree in which the shims of a gang are connected.
+//! The topology of the tree in which the shims of a gang are connected. A node is identified by its
+//! *node rank*: its index among the nodes of the gang.
 
 /// The maximum number of children per node.
 pub(crate) const FAN_OUT: u32 = 32;

@@ -69,7 +69,7 @@ pub(crate) fn prepare_for_export(directory: &Path, data_dir: &Path) -> Result<()
     }
 }
 
-/// Checks that a directory is still the one that [`prepare_for_export`] prepared.
+/// Checks that a directory is still the one that [`prepare_for_serving`] prepared.
 pub(crate) fn check_prepared(directory: &Path, data_dir: &Path) -> Result<(), String> {
     check_not_system_directory(directory, data_dir)?;
     check_only_root_can_replace(directory)?;
@@ -150,17 +150,17 @@ fn check_not_system_directory(directory: &Path, data_dir: &Path) -> Result<(), S
     Ok(())
 }
 
-/// Checks that only root can replace the existing components of the path.
+/// Checks that only root can replace `directory` or any of its ancestors, as far as they exist.
 fn check_only_root_can_replace(directory: &Path) -> Result<(), String> {
-    let mut components: Vec<&Path> = directory.ancestors().collect();
-    components.reverse();
+    let mut ancestors: Vec<&Path> = directory.ancestors().collect();
+    ancestors.reverse();
     let mut is_parent_writable_by_others = false;
-    for component in components {
-        let display_path = component.display();
-        let metadata = match fs::symlink_metadata(component) {
+    for ancestor in ancestors {
+        let display_path = ancestor.display();
+        let metadata = match fs::symlink_metadata(ancestor) {
             Ok(metadata) => metadata,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            Err(error) => return Err(io_error_formatter("read", component)(error)),
+            Err(error) => return Err(io_error_formatter("read", ancestor)(error)),
         };
         if metadata.is_symlink() {
             return Err(format!("{display_path} is a symlink: specify its target directory"));
@@ -168,7 +168,7 @@ fn check_only_root_can_replace(directory: &Path) -> Result<(), String> {
         if !metadata.is_dir() {
             return Err(format!("{display_path} is not a directory"));
         }
-        let is_served_directory = component == directory;
+        let is_served_directory = ancestor == directory;
         let is_writable_by_others = metadata.mode() & 0o022 != 0;
         // A user may own the served directory itself, unless its parent is writable by others: the
         // user could then rename the directory.
@@ -229,6 +229,7 @@ mod tests {
         prepare_for_export(&served_dir, data_dir).unwrap();
     }
 
+    /// Like all tests whose names end in `_as_root`, this one must be run by root.
     #[test]
     fn system_and_replaceable_directories_are_refused_as_root() {
         assert!(geteuid().is_root(), "this test needs root: run it with sudo");

@@ -55,6 +55,7 @@ pub(crate) struct HealthMonitor {
     pub(crate) cgroups: CgroupSupport,
     pub(crate) node_files: NodeFiles,
     pub(crate) driver: Arc<driver::DriverHandle>,
+    /// Polls the GPUs in the background. Each poll of all GPUs is a *round*.
     pub(crate) probe: GpuProbe,
     pub(crate) xid_events: XidStream,
     pub(crate) condition_tracker: ConditionTracker,
@@ -81,7 +82,7 @@ pub(crate) struct HealthMonitor {
     pub(crate) path_results: watch::Receiver<Vec<PathResult>>,
     /// The volumes of jobs, and whether they respond.
     pub(crate) volumes: watch::Receiver<Vec<VolumeStatus>>,
-    /// The directories that this node exports to other nodes as a file server.
+    /// The directories that this node serves to other nodes as a file server.
     pub(crate) served_directories: watch::Receiver<Vec<v1::ServedDirectory>>,
     /// The check results for the images of the node's pool.
     pub(crate) pool_images: watch::Receiver<Vec<v1::PoolImageCheck>>,
@@ -127,6 +128,8 @@ impl HealthMonitor {
         let mut cleanup_failure = self.driver.watch_cleanup_failure();
         self.start_requested_check();
         loop {
+            // Every branch that does not continue or return leads to a new publication. `changed()`
+            // fails once its sender is dropped. For most channels, that stops the monitor.
             let result = tokio::select! {
                 () = stop.cancelled() => return Ok(()),
                 xid = self.xid_events.next() => self.on_xid(&xid).await,
@@ -427,7 +430,7 @@ impl HealthMonitor {
 
     fn publish_node_details(&self, probe_result: &ProbeResult, volumes: &[VolumeStatus]) {
         let AssignmentDelays { stuck_processes, slow_prepare_steps } = self.delays.borrow().clone();
-        let export_problems = self.export_problems.borrow().clone();
+        let log_export_problems = self.export_problems.borrow().clone();
         let cleanup_condition = self
             .driver
             .watch_cleanup_failure()
@@ -444,7 +447,7 @@ impl HealthMonitor {
         let details = v1::NodeFacts {
             stuck: stuck_processes,
             preparing: slow_prepare_steps,
-            late: export_problems,
+            late: log_export_problems,
             conditions,
             mounts: volumes.iter().map(|volume| volume.details.clone()).collect(),
             served: served_directories,
@@ -453,9 +456,9 @@ impl HealthMonitor {
         };
         self.node_details.send_if_modified(|published| {
             // A new timestamp alone is not a change.
+            let new_timestamp_ms = details.told_wall_ms;
             let is_unchanged =
-                v1::NodeFacts { told_wall_ms: details.told_wall_ms, ..published.clone() }
-                    == details;
+                v1::NodeFacts { told_wall_ms: new_timestamp_ms, ..published.clone() } == details;
             *published = details;
             !is_unchanged
         });

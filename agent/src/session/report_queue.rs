@@ -49,9 +49,10 @@ impl ReportQueue {
 fn may_be_delayed(report: &Report) -> bool {
     match &report.kind {
         ReportKind::Started(chain) => chain.len() > 1,
-        ReportKind::Exited(exits) => {
-            exits.iter().all(|exit| exit.cause.is_success() && exit.link.tasks.len > 1)
-        }
+        ReportKind::Exited(exits) => exits.iter().all(|exit| {
+            let exited_task_count = exit.link.tasks.len;
+            exit.cause.is_success() && exited_task_count > 1
+        }),
         _ => false,
     }
 }

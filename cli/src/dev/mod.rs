@@ -79,13 +79,15 @@ async fn run(layout: &Layout, args: &DevArgs, build: Build) -> Result<u8, Failur
         "try in another terminal: yard run -- hostname, or yard ui; Ctrl-C stops the cluster",
     );
     let mut signals = Signals::install().map_err(|error| Failure::local(&error, ""))?;
-    let mut exited_components = Vec::new();
+    let mut exited_daemons = Vec::new();
     loop {
         tokio::select! {
             signal = signals.next() => if signal == Signal::Stop { break },
-            () = sleep(POLL_INTERVAL) => report_exited_daemons(layout, &mut exited_components),
+            () = sleep(POLL_INTERVAL) => report_exited_daemons(layout, &mut exited_daemons),
         }
-        if !layout.exists() || list_components(layout).iter().all(|(_, daemon)| daemon.is_none()) {
+        if !layout.exists()
+            || list_components(layout).iter().all(|(_, running_process)| running_process.is_none())
+        {
             print_message("the cluster was stopped");
             return Ok(0);
         }
@@ -95,33 +97,31 @@ async fn run(layout: &Layout, args: &DevArgs, build: Build) -> Result<u8, Failur
     Ok(0)
 }
 
-/// Reports each daemon that has exited. `exited_components` lists those already reported.
-fn report_exited_daemons(layout: &Layout, exited_components: &mut Vec<String>) {
-    for (component, daemon) in list_components(layout) {
-        match daemon {
-            Some(_) => {
-                exited_components.retain(|reported_component| *reported_component != component)
-            }
-            None if exited_components.contains(&component) => {}
+/// Reports each daemon that has exited. `exited_daemons` lists those already reported.
+fn report_exited_daemons(layout: &Layout, exited_daemons: &mut Vec<String>) {
+    for (name, running_process) in list_components(layout) {
+        match running_process {
+            Some(_) => exited_daemons.retain(|reported_name| *reported_name != name),
+            None if exited_daemons.contains(&name) => {}
             None => {
-                let log_path = layout.log_file(&component);
+                let log_path = layout.log_file(&name);
                 let fix = format!("see {}; `yard dev` starts it again", log_path.display());
-                print_message(&format!("the {component} process exited: {fix}"));
-                exited_components.push(component);
+                print_message(&format!("the {name} process exited: {fix}"));
+                exited_daemons.push(name);
             }
         }
     }
 }
 
-/// The name of every component (a coordinator, a node's agent or a provider), with its process if
-/// it is running.
+/// The name of every daemon (a coordinator, a node's agent or a provider), with its process if it
+/// is running.
 fn list_components(layout: &Layout) -> Vec<(String, Option<process::DaemonProcess>)> {
     let names = layout.coordinators().into_iter().chain(layout.nodes()).chain(layout.providers());
-    let components = names.map(|name| {
-        let daemon = process::find_running(&layout.pid_file(&name));
-        (name, daemon)
+    let daemons = names.map(|name| {
+        let running_process = process::find_running(&layout.pid_file(&name));
+        (name, running_process)
     });
-    components.collect()
+    daemons.collect()
 }
 
 /// The JSON of a process of the development cluster.
@@ -145,13 +145,15 @@ fn status(layout: &Layout, global: &GlobalArgs) -> Result<u8, Failure> {
         let hint = "start one: yard dev";
         return Err(Failure::new(exit::NOT_FOUND, "there is no development cluster", hint));
     }
-    let components = list_components(layout);
-    let rows = components.iter().map(|(name, daemon)| {
-        let state = if daemon.is_some() { "running" } else { "stopped" };
-        let pid = daemon.as_ref().map(|daemon| daemon.pid);
+    let daemons = list_components(layout);
+    let rows = daemons.iter().map(|(name, running_process)| {
+        let state = if running_process.is_some() { "running" } else { "stopped" };
+        let pid = running_process.as_ref().map(|running_process| running_process.pid);
         let log_path = layout.log_file(name).display().to_string();
+        // The names of all coordinators start with that of the first: `coordinator-2`, and so on.
         // Only coordinators have an address. An unreadable configuration must not hide the process.
-        let address = if name.starts_with(FIRST_COORDINATOR) {
+        let is_coordinator = name.starts_with(FIRST_COORDINATOR);
+        let address = if is_coordinator {
             layout.coordinator_address(name).unwrap_or_default()
         } else {
             String::new()
@@ -176,6 +178,6 @@ fn status(layout: &Layout, global: &GlobalArgs) -> Result<u8, Failure> {
     ];
     let listing = Listing { kind: "DevProcess", columns, rows: rows.collect() };
     print_to_stdout(&listing.render(global.output.unwrap_or_default()))?;
-    let is_any_stopped = components.iter().any(|(_, daemon)| daemon.is_none());
+    let is_any_stopped = daemons.iter().any(|(_, running_process)| running_process.is_none());
     Ok(u8::from(is_any_stopped))
 }

@@ -14,12 +14,13 @@ use yard_cli::output::print_message;
 
 /// Removes an agent from this machine. With `force`, its running assignments are killed.
 pub(crate) fn uninstall_agent(args: &UninstallArgs, force: bool) -> Result<u8, Failure> {
-    check_privileges(Path::new("/"))?;
+    let system_root = Path::new("/");
+    check_privileges(system_root)?;
     let config_path =
-        install_paths(Path::new("/"), args.config.as_ref(), agent::DEFAULT_CONFIG_PATH).target;
+        install_paths(system_root, args.config.as_ref(), agent::DEFAULT_CONFIG_PATH).target;
     let options = agent::load_options_or_defaults(&config_path)?;
     let data_dir = &options.data_dir;
-    let assignments_running_failure = |count: usize| {
+    let node_busy_failure = |count: usize| {
         let message =
             format!("cannot uninstall the agent: {count} assignments are running on this node");
         let hint = "run yard node drain NAME --wait first, or kill them with --force";
@@ -27,7 +28,7 @@ pub(crate) fn uninstall_agent(args: &UninstallArgs, force: bool) -> Result<u8, F
     };
     let running_count = count_running_assignments(data_dir)?;
     if running_count > 0 && !force {
-        return Err(assignments_running_failure(running_count));
+        return Err(node_busy_failure(running_count));
     }
     let node = yard_agent::join::read_joined_node(data_dir).ok().flatten();
     let unit_path = Daemon::Agent.unit_file();
@@ -61,7 +62,7 @@ pub(crate) fn uninstall_agent(args: &UninstallArgs, force: bool) -> Result<u8, F
         if was_active {
             systemd::systemctl(&["enable", "--now", Daemon::Agent.unit_name()])?;
         }
-        return Err(assignments_running_failure(running_count));
+        return Err(node_busy_failure(running_count));
     }
     let cgroups = options.detect_all_cgroups(node.as_ref().map(|node| node.name.as_str()));
     if force {
@@ -78,10 +79,10 @@ pub(crate) fn uninstall_agent(args: &UninstallArgs, force: bool) -> Result<u8, F
 
 /// Removes a coordinator from this machine.
 pub(crate) fn uninstall_coordinator(args: &UninstallArgs) -> Result<u8, Failure> {
-    check_privileges(Path::new("/"))?;
+    let system_root = Path::new("/");
+    check_privileges(system_root)?;
     let config_path =
-        install_paths(Path::new("/"), args.config.as_ref(), coordinator::DEFAULT_CONFIG_PATH)
-            .target;
+        install_paths(system_root, args.config.as_ref(), coordinator::DEFAULT_CONFIG_PATH).target;
     let options = coordinator::load_options_or_defaults(&config_path)?;
     let data_dir = &options.data_dir;
     let unit_path = Daemon::Coordinator.unit_file();
@@ -106,6 +107,7 @@ pub(crate) fn uninstall_coordinator(args: &UninstallArgs) -> Result<u8, Failure>
     stop_and_disable(Daemon::Coordinator)?;
     remove_unit(Daemon::Coordinator)?;
     if args.purge && data_dir.exists() {
+        // Delete the coordinator's data and its keys.
         let result = yard_coordinator::reset(data_dir, &options.keys_dir);
         result.map_err(|error| {
             Failure::local(&error, "if you are sure, remove the directory manually")

@@ -18,7 +18,7 @@ use yard_runtime::identity::{Identity, KeyRequest};
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Which cluster to connect to, and the callbacks that the SDK uses. The default uses the current
-/// context and discards notices, which here are the SDK's messages to the user.
+/// context, and discards the SDK's messages to the user (see [`Notice`]).
 #[derive(Clone)]
 pub struct ConnectOptions {
     /// The name of the context. By default, the connection uses the [`credential`] in the
@@ -32,7 +32,7 @@ pub struct ConnectOptions {
     /// Called with the reason once an API call has waited a second for a coordinator. It runs at
     /// most once per API call.
     pub on_wait: fn(&str),
-    /// Supplies the list of jobs that the selector `-` stands for.
+    /// Called to read the list of jobs when a job selector is `-`. The CLI reads it from stdin.
     pub job_list: fn() -> Result<String, Error>,
 }
 
@@ -102,16 +102,20 @@ impl Cluster {
         }
         let config_dir = environment.folder()?;
         let contexts = Contexts::load(&config_dir)?;
-        // `addresses_only` means that the addresses were overridden, so cached ones are not used.
-        let SelectedContext { context, addresses_only, .. } = contexts.choose(
-            options.context.as_deref(),
-            options.address.as_deref(),
-            &environment,
-        )?;
+        let SelectedContext { context, addresses_only: should_skip_cached_addresses, .. } =
+            contexts.choose(
+                options.context.as_deref(),
+                options.address.as_deref(),
+                &environment,
+            )?;
         let identity = context.load_identity()?;
-        let client =
-            Client::connect(&context.options(identity.clone(), addresses_only, options.on_wait))?;
-        let coordinator_cache_dir = context.identity.parent().map(Path::to_path_buf);
+        let client = Client::connect(&context.options(
+            identity.clone(),
+            should_skip_cached_addresses,
+            options.on_wait,
+        ))?;
+        let identity_path = &context.identity;
+        let coordinator_cache_dir = identity_path.parent().map(Path::to_path_buf);
         let mut renewer = CertificateRenewer { client: client.clone(), context, identity };
         if let Err(error) = renewer.renew_if_due().await {
             // The failure is not fatal: either the old certificate is still valid, or the next API
@@ -209,7 +213,8 @@ impl CertificateRenewer {
         }
         let saved_identity =
             self.context.load_identity().ok().filter(|saved_identity| !is_due(saved_identity));
-        let replacement = match (saved_identity, self.context.identity.parent()) {
+        let identity_path = &self.context.identity;
+        let replacement = match (saved_identity, identity_path.parent()) {
             (Some(saved_identity), _) => saved_identity,
             (None, Some(directory)) => self.request_and_save_certificate(directory).await?,
             (None, None) => return Ok(()),

@@ -1,5 +1,5 @@
-//! Macros that declare the types of a job file: `record!` for a mapping, and `words!` for an enum
-//! of keywords.
+//! Macros that declare the types of a job file: `record!` for a mapping, and `keyword_enum!` for an
+//! enum of keywords.
 //!
 //! One line gives a field's name, type and default. Reading, writing, the check for unknown keys
 //! and the output of `Draft::print_resolved` are all derived from it. The doc comment of a field is
@@ -10,10 +10,12 @@
 ///
 /// These options may follow the struct's name:
 ///
-/// - `short "x"`: a scalar in place of the mapping is read as the field `x`. This *short form* is
-///   also written, if `x` is the only field to write.
-/// - `reads "x"`: the short form is read but never written, because older versions cannot read it.
-/// - `manual`: the type implements `SpecValue` itself, using `read_record` and `write_record`.
+/// - `short "x"`: the mapping has a *short form*, a scalar that is read as its field `x`. The short
+///   form is also written, if `x` is the only field to write.
+/// - `reads "x"`: like `short "x"`, but the short form is only read. It is never written, because
+///   older versions cannot read it.
+/// - `manual`: no `SpecValue` implementation is generated. Write one by hand, using `read_record`
+///   and `write_record`.
 /// - `check f`: `f(&value, &map, walk)` reports problems that involve several fields.
 macro_rules! record {
     ($(#[$doc:meta])* pub struct $name:ident manual $($rest:tt)*) => {

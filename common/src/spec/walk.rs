@@ -2,12 +2,13 @@
 //! first.
 //!
 //! Each type that can appear in a job file implements [`SpecValue`], which reads it from a tree
-//! node and writes it as JSON. The macros `record!` and `words!` in `declare.rs` implement the
-//! trait for mappings and for keyword enums. An invalid value is reported and replaced by its
+//! node and writes it as JSON. The macros `record!` and `keyword_enum!` in `declare.rs` implement
+//! the trait for mappings and for keyword enums. An invalid value is reported and replaced by its
 //! default, so that the rest of the file can be checked; the file is rejected in any case.
 //!
-//! A value that is valid but probably unintended causes a [`Warning`], whether it comes from a
-//! file, a script or a flag.
+//! A parser returns an [`Issue`], which becomes a *problem* once the walk has added the field and
+//! its location. A value that is valid but probably unintended causes a [`Warning`], whether it
+//! comes from a file, a script or a flag.
 
 use super::feature::{Feature, Features};
 use super::json::Json;
@@ -56,7 +57,7 @@ pub(crate) trait SpecValue: Sized + Clone + PartialEq {
     }
 
     /// The values that `read` accepts, for the JSON Schema. The default is a mapping with the
-    /// fields of `outline`, or any value if there are none.
+    /// fields of `field_outlines`, or any value if there are none.
     fn schema() -> Schema {
         let fields = Self::outline();
         if fields.is_empty() { Schema::default() } else { Schema::record(fields) }
@@ -283,8 +284,7 @@ impl Walk<'_> {
         result.map_err(|issue| self.reject(node, issue)).ok()
     }
 
-    /// Reports a problem in the current field if this version of Trainyard lacks the job-file
-    /// `feature`.
+    /// Reports a problem in the current field if this version lacks the job-file `feature`.
     pub(crate) fn require_feature(&mut self, feature: Feature, location: &Location) {
         if let Some(issue) = self.missing_feature_issue(feature) {
             self.report(location, String::new(), issue);
@@ -315,6 +315,8 @@ impl Walk<'_> {
                 wrong_type_issue(node, expected, "write a value, or leave the field out")
             }
             Value::Scalar(text, style) => {
+                // `Plain` is unquoted YAML, whose type a YAML parser would infer. `Bare` is text
+                // that did not come from YAML, such as the value of a flag.
                 let ambiguity_check = match (style, mode) {
                     (Style::Quoted | Style::Bare, _) | (_, ReadMode::Octal) => Ok(()),
                     (Style::Plain, ReadMode::Structured) => check_decimal(text),
@@ -389,7 +391,6 @@ pub(crate) fn wrong_type_issue(node: &Node, expected: &str, fix: &str) -> Issue 
 /// A mapping that is read field by field. It records the keys that were looked up as fields, so
 /// that the remaining keys can be reported as unknown.
 pub(crate) struct MapView<'n> {
-    /// The location of the mapping.
     pub(crate) at: &'n Location,
     entries: &'n [(Key, Node)],
     known_keys: Vec<&'static str>,

@@ -7,7 +7,7 @@
 //! - The grantor receives each lease before any membership that was applied after that lease.
 //!   Leases and memberships both come from the applied state, so neither ever moves backward.
 //! - Before every answer, the grantor records that this process is running. So if the process was
-//!   paused (a *stall*), the grantor detects that before it answers.
+//!   paused, the grantor detects that before it answers.
 
 use crate::env::Env;
 use crate::limits::PROMISE_BATCHES_MAX;
@@ -28,7 +28,8 @@ use yard_core::lease::{
 };
 use yard_core::state::State;
 
-/// How often the grantor records that this process is running, even without requests.
+/// How often the grantor records that this process is running, even without requests. Well below
+/// `STALL_THRESHOLD_MS`, the gap from which the grantor concludes that the process was paused.
 const LIVENESS_INTERVAL: Duration = Duration::from_millis(STALL_THRESHOLD_MS / 4);
 /// The delay before a promise is written again after the disk was full.
 const DISK_FULL_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -59,20 +60,24 @@ pub(crate) struct PromiseWriter {
 impl Leases {
     /// Creates the grantor of a coordinator that starts now, and restores its persisted promises.
     pub(crate) fn new(
-        member: MemberId,
+        member_id: MemberId,
         longest_lease: LeaseTimes,
         env: Arc<dyn Env>,
         raft: &Handle,
         state: &State,
     ) -> (Leases, PromiseWriter) {
-        let mut grantor =
-            LeaseGrantor::new(member, state.membership.clone(), longest_lease, env.monotonic_ms());
+        let mut grantor = LeaseGrantor::new(
+            member_id,
+            state.membership.clone(),
+            longest_lease,
+            env.monotonic_ms(),
+        );
         grantor.load_promises(raft.lease_promises().records());
         let grantor = Arc::new(Mutex::new(grantor));
         let (write_tx, queue) = mpsc::channel(PROMISE_BATCHES_MAX);
         let promise_writer =
             PromiseWriter { grantor: Arc::clone(&grantor), raft: raft.clone(), queue };
-        let leases = Leases { member_id: member, longest_lease, env, grantor, write_tx };
+        let leases = Leases { member_id, longest_lease, env, grantor, write_tx };
         leases.update_from_state(state, state.nodes.iter().map(|(id, _)| id));
         (leases, promise_writer)
     }
@@ -87,7 +92,7 @@ impl Leases {
     }
 
     /// Locks the grantor and records that this process is running, which lets the grantor detect a
-    /// stall. Also returns the current boot-clock time.
+    /// pause of the process. Also returns the current monotonic time.
     fn lock_and_mark_alive(&self) -> (MutexGuard<'_, LeaseGrantor>, u64) {
         let mut grantor = self.lock();
         // Read the clock under the lock, so that the grantor never gets a time that is earlier than

@@ -33,7 +33,7 @@ struct OpenStream<Req, Resp> {
     responses: BoxStream<'static, Result<Resp, Status>>,
 }
 
-/// The request side of a stream.
+/// The stream of requests that is passed to the gRPC method.
 pub(super) type Requests<Req> = tokio_stream::wrappers::ReceiverStream<Req>;
 
 impl<Req: Message + Clone, Resp> StreamPool<Req, Resp> {
@@ -61,11 +61,11 @@ impl<Req: Message + Clone, Resp> StreamPool<Req, Resp> {
         {
             return Some(Ok(Response::new(response)));
         }
-        let (requests, receiver) = mpsc::channel(1);
-        requests.try_send(request.clone()).ok()?;
-        match open(Requests::new(receiver)).await.map(Response::into_parts) {
+        let (request_tx, request_rx) = mpsc::channel(1);
+        request_tx.try_send(request.clone()).ok()?;
+        match open(Requests::new(request_rx)).await.map(Response::into_parts) {
             Ok((headers, responses, extensions)) => {
-                let stream = OpenStream { requests, responses: responses.boxed() };
+                let stream = OpenStream { requests: request_tx, responses: responses.boxed() };
                 let response = self.receive_and_return_to_pool(stream).await;
                 Some(response.map(|message| Response::from_parts(headers, message, extensions)))
             }

@@ -1,5 +1,8 @@
 //! Runs *repairs*, in the background and on request. In a repair, this coordinator pulls the stored
 //! items that the replication plan assigns to it. This is unrelated to the repair of a gang.
+//!
+//! A repair starts with a *survey*, which lists each stored item with the coordinators that have a
+//! copy, and the status of each coordinator.
 
 use super::inventory::wait_for_applied_index;
 use super::item::{Item, ItemKind, code_of_unfinished_jobs, scan_referenced_items, serving_nodes};
@@ -28,7 +31,7 @@ pub(super) const REPAIR_INTERVAL_MS: u64 = 5 * 60 * 1_000;
 pub(super) const RETRY_BACKOFF: Backoff = Backoff::new(1_000, REPAIR_INTERVAL_MS);
 /// How often the set of coordinators is compared with that of the last repair.
 const MEMBERSHIP_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The pause between two surveys, as a multiple of the duration of the first.
+/// The pause after a survey, as a multiple of the time that the survey took.
 pub(super) const SURVEY_PAUSE_FACTOR: u32 = 4;
 
 /// Repairs in the background, and applies the stores' retention, until the coordinator stops.
@@ -61,9 +64,9 @@ async fn apply_retention(member: &Member) -> Result<(), ReplicationError> {
     let (_, state) = member.raft.state();
     let find_in_use =
         move || Ok::<_, io::Error>((code_of_unfinished_jobs(&state), serving_nodes(&state)));
-    let (needed_code, up_nodes) = run_blocking(&*member.env, find_in_use).await?;
+    let (needed_code, serving_node_ids) = run_blocking(&*member.env, find_in_use).await?;
     member.code_bundles.collect_garbage(needed_code).await?;
-    member.output_copies.set_serving_nodes(up_nodes).await?;
+    member.output_copies.set_serving_nodes(serving_node_ids).await?;
     let protected_trees = BTreeSet::new();
     Ok(member.output_copies.collect_garbage(protected_trees).await?)
 }
@@ -210,12 +213,12 @@ async fn pull_assigned_items_of_kind(
     if pulled_count > 0 {
         tracing::info!(kind = kind.name(), items = pulled_count, "replicated stored data");
     }
-    let mut problems = lock(&member.replication.repair_errors);
+    let mut repair_errors = lock(&member.replication.repair_errors);
     let Some(error) = first_error else {
-        problems.remove(&kind);
+        repair_errors.remove(&kind);
         return Ok(());
     };
-    if problems.insert(kind, error.to_string()) != Some(error.to_string()) {
+    if repair_errors.insert(kind, error.to_string()) != Some(error.to_string()) {
         tracing::warn!(kind = kind.name(), %error, "cannot replicate stored data; retrying");
     }
     Err(error)
@@ -282,6 +285,7 @@ async fn run_requested_repair(
     let scope = if request.required_only { Scope::Required } else { Scope::All };
     let mut survey = survey_with_timeout(member, scope, member.timeouts.leader_request()).await?;
     if let Some(leaving) = leaving.filter(|_| request.verify) {
+        // Copy the records of the leaving coordinator's history database.
         crate::history::pull(member.as_ref(), leaving).await.map_err(ReplicationError::Message)?;
         let is_intact = verify_shared_copies(member, &survey, leaving).await?;
         *is_verified = true;
@@ -308,7 +312,8 @@ async fn run_requested_repair(
 }
 
 /// Verifies the local copies of the items that a leaving coordinator also has, because they may
-/// become the only ones. Damaged copies then count as missing. Returns whether all were intact.
+/// become the only ones. If it is unreachable, verifies all local copies. Damaged copies then count
+/// as missing. Returns whether all were intact.
 async fn verify_shared_copies(
     member: &Member,
     survey: &Survey,

@@ -156,7 +156,7 @@ struct ControlStream {
     /// The feature level for which `reported_inventory` was proposed. Lower levels omit newer
     /// fields.
     inventory_level: FeatureLevel,
-    /// An inventory that waits for `inventory_update` to finish before it is proposed.
+    /// An inventory that waits for `inventory_proposal` to finish before it is proposed.
     pending_inventory: Option<Inventory>,
     /// The proposal of an inventory that is in progress.
     inventory_update: Option<BoxFuture<'static, InventoryUpdateResult>>,
@@ -391,8 +391,8 @@ impl ControlStream {
             let check_results = inventory.path_results.iter().flatten();
             self.sent_path_checks = check_results.map(|result| result.check.clone()).collect();
             self.sent_preload_images = inventory.has_capability(capability::IMAGE).then(Vec::new);
-            let is_first_setup = true;
-            self.send_setup(&state, node, is_first_setup)?;
+            let is_new_stream = true;
+            self.send_setup(&state, node, is_new_stream)?;
             self.file_server.is_supported = inventory.capability(capability::SERVE).is_some();
             self.send_file_server_config();
             self.sent_terms =
@@ -447,7 +447,7 @@ impl ControlStream {
         }
     }
 
-    /// Proposes the pending inventory, unless a proposal is already in progress.
+    /// Proposes the queued inventory, unless a proposal is already in progress.
     fn propose_inventory(&mut self) {
         if self.inventory_update.is_some() {
             return;
@@ -473,6 +473,7 @@ impl ControlStream {
         }
     }
 
+    /// Handles a notification that the state may have changed, and sends the agent any updates.
     fn on_wake(&mut self) -> Result<(), CloseReason> {
         if self.agent_boot_id.is_none() {
             return Ok(());
@@ -487,8 +488,8 @@ impl ControlStream {
             self.enqueue(What::Members(members));
         }
         if let Some(node) = state.nodes.get(self.node) {
-            let is_first_setup = false;
-            self.send_setup(&state, node, is_first_setup)?;
+            let is_new_stream = false;
+            self.send_setup(&state, node, is_new_stream)?;
             self.send_file_server_config();
             if self.inventory_level < state.feature_level {
                 self.sync_inventory(&state, node);
@@ -497,14 +498,14 @@ impl ControlStream {
         self.send_desired_set()
     }
 
-    /// Sends the pool's setup, path checks and images, if they have changed. With `is_first_setup`,
+    /// Sends the pool's setup, path checks and images, if they have changed. With `is_new_stream`,
     /// also sends unchanged ones, because the agent runs no setup until it has received one on the
     /// current stream. The setup's text is included only if the agent has a different setup.
     fn send_setup(
         &mut self,
         state: &State,
         node: &Node,
-        is_first_setup: bool,
+        is_new_stream: bool,
     ) -> Result<(), CloseReason> {
         let pool = &state.pools[node.pool];
         let agent_setup_id = self.agent_setup_id;
@@ -522,7 +523,7 @@ impl ControlStream {
         // from a certain level on may it report expired registry credentials.
         let has_level_risen =
             self.sent_preload_images.is_some() && self.inventory_level < state.feature_level;
-        if has_changed || has_level_risen || is_first_setup && needs_initial_message {
+        if has_changed || has_level_risen || is_new_stream && needs_initial_message {
             self.sent_default_image = default_image.into();
             let encoded_path_checks =
                 path_checks.to_payload().map_err(|error| error.to_string())?;
@@ -540,7 +541,7 @@ impl ControlStream {
         if self
             .sent_preload_images
             .as_ref()
-            .is_some_and(|sent_images| is_first_setup || sent_images != image_references)
+            .is_some_and(|sent_images| is_new_stream || sent_images != image_references)
         {
             self.sent_preload_images = Some(image_references.to_vec());
             self.enqueue(What::Preload(PoolImages { references: image_references.to_vec() }));

@@ -1,4 +1,5 @@
-//! Classes of pending jobs that the scheduler treats alike. Gangs in backoff count as pending.
+//! Classes of pending jobs that the scheduler treats alike. A multi-node job in backoff counts as
+//! pending too, since the scheduler plans for retries of gangs that are due soon.
 //!
 //! Whatever blocks the first job of a class, its **head**, blocks all its jobs, so the round skips
 //! the whole class. A hundred thousand pending jobs are usually a few hundred classes.
@@ -59,8 +60,9 @@ impl ClassKey {
         let PreemptionProfile { queue, workspace, priority, uses_gpus } = job.preemption_profile();
         let compiled = &job.compiled;
         let has_run = || job.tasks.iter().any(|(_, status)| status.attempt.0 > 0);
+        let has_alternatives = !compiled.other_shapes.is_empty();
         let needs_separate_class =
-            (compiled.sizing().spare_count > 0 || !compiled.other_shapes.is_empty()) && has_run();
+            (compiled.sizing().spare_count > 0 || has_alternatives) && has_run();
         ClassKey {
             task_shape_id: job.task_shape_id,
             lane: LaneKey { queue, workspace, owner: job.owner, uses_gpus },
@@ -115,12 +117,12 @@ fn is_pending(job: &Job) -> bool {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Family {
     classes: BTreeMap<JobDuration, BTreeSet<JobId>>,
-    /// The first job of each class, with the duration of that class.
+    /// The head of each class, with the duration of that class.
     pub(crate) heads: BTreeMap<JobId, JobDuration>,
 }
 
 impl Family {
-    /// The first job of each class, shortest class first, starting at the bound `min_duration`.
+    /// The head of each class, shortest class first, starting at the bound `min_duration`.
     pub(crate) fn heads_by_duration(
         &self,
         min_duration: Bound<JobDuration>,
@@ -149,15 +151,15 @@ pub(crate) struct JobClasses {
 
 impl JobClasses {
     /// Builds the classes of all pending jobs.
-    pub(crate) fn from_view(view: &State) -> JobClasses {
+    pub(crate) fn from_view(state: &State) -> JobClasses {
         let mut jobs_by_class: BTreeMap<ClassKey, Vec<JobId>> = BTreeMap::new();
-        let jobs_in_backoff = view.timers.iter().filter_map(|(_, timer)| {
+        let jobs_in_backoff = state.timers.iter().filter_map(|(_, timer)| {
             let Timer::Backoff(job_id, _) = timer else { return None };
-            view.jobs.get(job_id).is_some_and(is_pending).then_some(job_id)
+            state.jobs.get(job_id).is_some_and(is_pending).then_some(job_id)
         });
-        for job_id in view.pending_jobs.iter().map(|(key, ())| key.job).chain(jobs_in_backoff) {
+        for job_id in state.pending_jobs.iter().map(|(key, ())| key.job).chain(jobs_in_backoff) {
             jobs_by_class
-                .entry(ClassKey::for_job(job_id, &view.jobs[job_id]))
+                .entry(ClassKey::for_job(job_id, &state.jobs[job_id]))
                 .or_default()
                 .push(job_id);
         }
@@ -182,7 +184,7 @@ impl JobClasses {
         self.families.get(&key.family_key())
     }
 
-    /// The first job of each class.
+    /// The head of each class.
     pub(crate) fn heads(&self) -> impl Iterator<Item = JobId> {
         self.families.values().flat_map(|family| family.heads.keys().copied())
     }

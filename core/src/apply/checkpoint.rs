@@ -72,8 +72,9 @@ impl State {
     }
 
     /// Ignores a checkpoint from a node that does not know yet that its attempt has ended: the task
-    /// may have resumed elsewhere from an earlier checkpoint. The body has an effect only under a
-    /// mutant, which stores the checkpoint.
+    /// may have resumed elsewhere from an earlier checkpoint. This function does nothing in
+    /// production. Its body is a mutant, a deliberate bug for the simulator, that stores the
+    /// checkpoint.
     pub(super) fn on_late_checkpoint_report(
         &mut self,
         context: &mut Context,
@@ -81,10 +82,12 @@ impl State {
         id: AssignmentId,
         report: &CheckpointReport,
     ) {
-        let leftover = self.nodes[node].leftovers.get(&id);
-        let leftover = leftover.filter(|leftover| self.jobs.get(leftover.job).is_some());
-        let ended_attempt =
-            leftover.and_then(|leftover| Some((leftover.job, leftover.chain.tasks().next()?)));
+        let unreaped_assignment = self.nodes[node].leftovers.get(&id);
+        let unreaped_assignment = unreaped_assignment
+            .filter(|unreaped_assignment| self.jobs.get(unreaped_assignment.job).is_some());
+        let ended_attempt = unreaped_assignment.and_then(|unreaped_assignment| {
+            Some((unreaped_assignment.job, unreaped_assignment.chain.tasks().next()?))
+        });
         if let Some((job, task_and_attempt)) =
             ended_attempt.filter(|_| mutant!("late_checkpoint_published"))
         {
@@ -107,10 +110,11 @@ impl State {
         let checkpoints = self.jobs[job].checkpoints.get_or_insert_default();
         // The node, and the fallback (an earlier checkpoint, in case this one is unusable), are
         // recorded only from the feature level `RESULTS` on.
-        let node = (self.feature_level >= feature::RESULTS).then_some(node);
-        let fallback = node
-            .and(checkpoints.get(&task))
-            .and_then(|last_checkpoint| last_checkpoint.fallback_for(&uri, step));
+        let has_results_level = self.feature_level >= feature::RESULTS;
+        let node = has_results_level.then_some(node);
+        let last_checkpoint = checkpoints.get(&task).filter(|_| has_results_level);
+        let fallback =
+            last_checkpoint.and_then(|last_checkpoint| last_checkpoint.fallback_for(&uri, step));
         checkpoints.insert(task, Checkpoint { uri, step, attempt, committed_at, node, fallback });
         context.events.push(Event::CheckpointRecorded { job, task, attempt, step });
         if let Some(allocation_id) =

@@ -36,6 +36,7 @@ pub(super) fn check_pool_images(settings: &PoolConfig) -> Result<(), Rejection> 
     let check_image = |field: &'static str, text: &str| {
         let quoted_text = || detail::quote(text, QUOTED_CHARS_MAX);
         let problem = match text.parse::<Reference>() {
+            // `NO_IMAGE` is the keyword for running directly on the node, and so names no image.
             _ if text == NO_IMAGE => detail::image_is_host(quoted_text()),
             Err(error) => detail::invalid_image(quoted_text(), &error.key, error.to_string()),
             Ok(Reference::File(_)) if field == "preload" => detail::preload_of_file(quoted_text()),

@@ -24,16 +24,16 @@ impl State {
         context: &mut Context,
         (token, secret_sha256, key_sha256): JoinProof<'_>,
         address: &str,
-        level_max: FeatureLevel,
+        highest_supported_level: FeatureLevel,
     ) -> Result<Reply, Rejection> {
         if let Some(id) = self.coordinator_joined_with(token, secret_sha256, key_sha256) {
             return Ok(Reply::CoordinatorJoined(id));
         }
-        let is_member_scope = |scope: &TokenScope| *scope == TokenScope::JoinAsCoordinator;
-        self.check_token(context, token, secret_sha256, is_member_scope)?;
+        let is_coordinator_scope = |scope: &TokenScope| *scope == TokenScope::JoinAsCoordinator;
+        self.check_token(context, token, secret_sha256, is_coordinator_scope)?;
         check_range("address", address.len(), 1, LABEL_BYTES_MAX)?;
-        if level_max < self.feature_level {
-            let problem = detail::level_unsupported(level_max, self.feature_level);
+        if highest_supported_level < self.feature_level {
+            let problem = detail::level_unsupported(highest_supported_level, self.feature_level);
             return Err(Rejection::invalid("level_max", problem));
         }
         let uses_address =
@@ -51,7 +51,7 @@ impl State {
             .map(MemberId)
             .ok_or(limit_reached(detail::member_ids_exhausted(), last_id))?;
         let token_expires_at_ms = self.tokens.get(&token).map_or(0, |token| token.expires_at_ms);
-        self.redeem_token(context, token, secret_sha256, is_member_scope)?;
+        self.redeem_token(context, token, secret_sha256, is_coordinator_scope)?;
         let join_record = JoinRecord {
             token,
             secret_sha256: *secret_sha256,
@@ -95,8 +95,8 @@ impl State {
     }
 
     /// The coordinators that must support the feature level, because they apply every log entry:
-    /// the voters, and those that have joined. Excludes those that are leaving, which may be
-    /// permanently down.
+    /// the voters, and the learners that have joined but do not vote yet. Excludes those that are
+    /// leaving, which may be permanently down.
     #[must_use]
     pub fn coordinators_required_for_level(&self) -> BTreeSet<MemberId> {
         let Membership { voters, new_voters, .. } = &self.membership;

@@ -17,6 +17,7 @@ use yard_common::id::{JobId, PrincipalId};
 impl State {
     /// Starts the per-owner accounting, when the feature level is raised to `USER_QUOTAS`.
     pub(super) fn begin_user_quotas(&mut self) {
+        // Index the remembered request ids by the user who sent them.
         self.dedup.enable_actor_index();
         let finished_jobs: Vec<JobId> =
             self.finished_jobs.iter().map(|((_, id), ())| *id).collect();
@@ -34,13 +35,13 @@ impl State {
             .dependencies
             .job_ids()
             .filter_map(|dependency| self.jobs.get(dependency));
-        let extended_search = submission
+        let base_search_job = submission
             .compiled
             .search
             .as_ref()
             .and_then(|search| self.jobs.get(search.extended_search?));
         let trial_bytes = submission.compiled.search_memory_bytes()
-            + extended_search.map_or(0, |job| job.compiled.search_memory_bytes());
+            + base_search_job.map_or(0, |job| job.compiled.search_memory_bytes());
         let bytes = job_memory_bytes(&submission.spec)
             + trial_bytes
             + dependencies.map(Job::memory_bytes).sum::<u64>();
@@ -83,7 +84,7 @@ impl State {
                 |excess: QuotaExcess| Err(limit_reached(detail::unfinished_jobs(), excess.limit));
             return excess.map_or(Ok(()), reject);
         }
-        let replaced_job_keys =
+        let replaced_job_quotas =
             replaced_job.map(|job| State::quota_subjects(job).keys_with_scopes());
         // A job that was submitted below `USER_QUOTAS` has no recorded size, but still uses memory.
         let replaced_bytes =
@@ -93,12 +94,12 @@ impl State {
         let usage_to_add = |is_already_charged: bool| {
             if is_already_charged { &usage_increase } else { requested_usage }
         };
-        let mut keys = quota_subjects.keys_with_scopes().into_iter();
-        let excess = keys.find_map(|key| {
-            let is_already_charged = replaced_job_keys
+        let mut applicable_quotas = quota_subjects.keys_with_scopes().into_iter();
+        let excess = applicable_quotas.find_map(|quota| {
+            let is_already_charged = replaced_job_quotas
                 .as_ref()
-                .is_some_and(|replaced_job_keys| replaced_job_keys.contains(&key));
-            self.quota_table.excess_of(key, usage_to_add(is_already_charged))
+                .is_some_and(|replaced_job_quotas| replaced_job_quotas.contains(&quota));
+            self.quota_table.excess_of(quota, usage_to_add(is_already_charged))
         });
         let default_quota_excess = || {
             self.quota_table

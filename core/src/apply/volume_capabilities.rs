@@ -16,11 +16,11 @@ use yard_common::id::{AllocationId, JobId, MountId};
 impl State {
     /// Makes the unfinished jobs that mount a volume require the capabilities for its current
     /// definition. No requirement is removed, since a job may need it for another volume.
-    pub(super) fn require_volume_support(&mut self, context: &mut Context, id: MountId) {
+    pub(super) fn require_volume_support(&mut self, context: &mut Context, volume_id: MountId) {
         if self.feature_level < feature::OPERATIONS {
             return;
         }
-        let volume_record = &self.volumes[id];
+        let volume_record = &self.volumes[volume_id];
         let Some(volume) = parse_stored_volume(volume_record.workspace, &volume_record.definition)
         else {
             return;
@@ -47,8 +47,7 @@ impl State {
                 changed_jobs.insert(id);
             }
         }
-        // An allocation must have the same resource request (`request_shape`) as its job, so update
-        // the allocations too.
+        // An allocation must have the same task shape as its job, so update the allocations too.
         let affected_allocations = self
             .allocations
             .iter()

@@ -22,6 +22,7 @@ pub(crate) fn capabilities_for_fields(spec: &JobSpec, sources: &DataSources<'_>)
     let python = spec.python.as_ref();
     let package_format = python.map(Python::format);
     let image = spec.container();
+    let runs_as_root_in_image = image.is_some_and(|image| image.root);
     let reference = image.and_then(|image| image.reference.as_str().parse().ok());
     let is_squashfs =
         matches!(reference, Some(Reference::File(file)) if file.format == Format::Squashfs);
@@ -32,7 +33,7 @@ pub(crate) fn capabilities_for_fields(spec: &JobSpec, sources: &DataSources<'_>)
         (image.is_some(), capability::IMAGE),
         // The files of a squashfs image all belong to the user, so running as root in it needs no
         // subordinate user ids.
-        (image.is_some_and(|image| image.root) && !is_squashfs, capability::IMAGE_ROOT),
+        (runs_as_root_in_image && !is_squashfs, capability::IMAGE_ROOT),
         (is_squashfs, capability::IMAGE_SQUASHFS),
         (spec.code.is_some(), capability::CODE),
         (package_format.is_some_and(|format| format != PackageFile::Conda), capability::PACKAGES),
@@ -64,9 +65,9 @@ pub(crate) fn capabilities_for_fields(spec: &JobSpec, sources: &DataSources<'_>)
 }
 
 /// Whether each task of an array gets its own directory below `checkpoint.dir`. This applies only
-/// with `checkpoint.mode: simple`. Unless `checkpoint.per_task` is set, tasks get their own
-/// directories, except if the command builds a per-task path itself: such a job must keep finding
-/// its existing checkpoints.
+/// with `checkpoint.mode: simple`. If `checkpoint.per_task` is set, it decides. The default is
+/// true, except for a command that builds a per-task path itself: such a job must keep finding its
+/// existing checkpoints.
 fn has_task_directories(spec: &JobSpec) -> bool {
     let is_array = spec.is_array();
     let contains_task_path = |text: &str| {

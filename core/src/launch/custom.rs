@@ -1,7 +1,8 @@
 //! `custom`: the job's program runs once, as the first rank, and starts the others itself.
 //!
 //! The program may call the `mpirun` or `mpiexec` of any MPI implementation. As with the `mpi`
-//! launcher, environment variables give these commands the hostfile and the replacement for `ssh`.
+//! launcher, environment variables point these commands to the hostfile, and to `$YARD_RSH`, which
+//! they run instead of `ssh` to start processes on other nodes.
 
 use super::mpi::open_mpi_variables;
 use super::{Launcher, StartMode, SuccessRule, Wiring};

@@ -51,8 +51,8 @@ impl ArbiterTracker {
         }
     }
 
-    /// Whether the lease's node can win no further poll under this lease, whichever arbiter set it
-    /// uses, because enough of its arbiters have promised.
+    /// Whether so many of a node's arbiters have promised to refuse this lease that too few can
+    /// still vouch for the node, whichever arbiter set it uses.
     pub(crate) fn is_outvoted(&self, state: &State, lease: NodeLease) -> bool {
         let (node, _) = lease;
         state.arbiter_sets.is_outvoted(node, |arbiter| {
@@ -81,9 +81,9 @@ impl ArbiterTracker {
             |id| self.acks.get(&id).is_some_and(|ack| ack.arbiter_set == state.arbiter_set_id());
         let may_run_jobs =
             |node: &Node| node.state != NodeState::Lost && !state.is_out_of_service(node);
-        let mut active_nodes = state.nodes.iter().filter(|(_, node)| may_run_jobs(node));
-        let is_persisted_everywhere =
-            active_nodes.all(|(id, node)| !node.supports_arbiters() || has_current_set(id));
+        let mut nodes_that_may_run_jobs = state.nodes.iter().filter(|(_, node)| may_run_jobs(node));
+        let is_persisted_everywhere = nodes_that_may_run_jobs
+            .all(|(id, node)| !node.supports_arbiters() || has_current_set(id));
         (is_persisted_everywhere || mutant!("roll_not_awaited"))
             .then_some(ClusterCommand::RotateArbiters { persisted_set_number: arbiter_sets.number })
     }

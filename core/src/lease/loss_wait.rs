@@ -54,9 +54,10 @@ impl State {
         let unexpectedly_unreachable =
             self.unreachable_nodes().filter(|(_, node)| !self.is_expected_to_disconnect(node));
         let arbiter_sets = &self.arbiter_sets;
+        // An arbiter that is reachable has a lease, and so refuses to vouch for the node.
         let may_still_run_jobs = self.has_ranks_that_outlive_lease(node)
             && !arbiter_sets.is_outvoted(node_id, is_reachable);
-        let wait = if may_still_run_jobs {
+        let blocker = if may_still_run_jobs {
             LossWait::PowerOffConfirmation
         } else if node.maintenance_until_ms > now_ms {
             LossWait::Maintenance { until_ms: node.maintenance_until_ms }
@@ -68,7 +69,7 @@ impl State {
         } else {
             LossWait::Lease { lease_ms: job_lease_ms.unwrap_or(0).max(self.lease_ms(node.pool)) }
         };
-        Some(wait)
+        Some(blocker)
     }
 
     /// The nodes that are not `Up`, whether or not they are marked `Lost`.

@@ -117,7 +117,7 @@ impl<K: Ord + Clone, V: Clone> OrderedMap<K, V> {
     /// The first entry.
     #[must_use]
     pub fn first(&self) -> Option<(&K, &V)> {
-        // No key is "before", which selects the first leaf.
+        // Search for a position before all keys, which is in the first leaf.
         let (first_leaf, _) = self.find_leaf(&|_| false);
         first_leaf.first().map(entry_refs)
     }
@@ -125,7 +125,7 @@ impl<K: Ord + Clone, V: Clone> OrderedMap<K, V> {
     /// The last entry.
     #[must_use]
     pub fn last(&self) -> Option<(&K, &V)> {
-        // Every key is "before", which selects the last leaf.
+        // Search for a position after all keys, which is in the last leaf.
         let (last_leaf, _) = self.find_leaf(&|_| true);
         last_leaf.last().map(entry_refs)
     }
@@ -262,6 +262,7 @@ where
     V: Clone + Decode<'b, C>,
 {
     fn decode(decoder: &mut Decoder<'b>, ctx: &mut C) -> Result<Self, DecodeError> {
+        // `array` returns `None` for an array of indefinite length, which `encode` never writes.
         let item_count =
             decoder.array()?.ok_or_else(|| DecodeError::message("a map has a length"))?;
         let mut map = OrderedMap::default();

@@ -12,6 +12,8 @@ use yard_core::job::CompiledJob;
 use yard_core::limits::STALL_DEFER_MS;
 
 const FIRST_TASK: TaskRange = TaskRange { first: 0, len: 1 };
+const GANG_NODE_COUNT: u32 = 2;
+const CPUS_PER_NODE: u64 = 2;
 
 fn stall_report(inactive_for_ms: u64) -> ReportKind {
     ReportKind::Stalled { inactive_for_ms }
@@ -54,7 +56,8 @@ fn with_stall_timeout(compiled: CompiledJob, timeout_ms: u64) -> CompiledJob {
 #[test]
 fn a_gang_is_stalled_only_when_all_its_nodes_are_stalled() {
     let mut cluster = TestCluster::new();
-    let (job, allocation, [node_a, node_b]) = start_gang(&mut cluster, gang_of(2, 2));
+    let (job, allocation, [node_a, node_b]) =
+        start_gang(&mut cluster, gang_of(GANG_NODE_COUNT, CPUS_PER_NODE));
     cluster.advance_time(700_000);
     let first_report_at_ms = cluster.state.now_ms();
     cluster.report(node_a, allocation, stall_report(600_000));
@@ -91,7 +94,8 @@ fn a_gang_is_stalled_only_when_all_its_nodes_are_stalled() {
 #[test]
 fn nodes_whose_ranks_have_exited_do_not_prevent_a_stall() {
     let mut cluster = TestCluster::new();
-    let (_, allocation, [node_a, node_b]) = start_gang(&mut cluster, gang_of(2, 2));
+    let (_, allocation, [node_a, node_b]) =
+        start_gang(&mut cluster, gang_of(GANG_NODE_COUNT, CPUS_PER_NODE));
     cluster.advance_time(700_000);
     cluster.report(node_a, allocation, stall_report(1_000));
     cluster.report_exited(node_b, allocation, ExitCause::Exited(0));
@@ -109,13 +113,15 @@ fn nodes_whose_ranks_have_exited_do_not_prevent_a_stall() {
 #[test]
 fn an_attempt_is_stopped_after_the_stall_timeout_of_its_job() {
     let mut cluster = TestCluster::new();
-    let mut compiled = with_stall_timeout(gang_of(2, 2), 3_600_000);
+    let mut compiled = with_stall_timeout(gang_of(GANG_NODE_COUNT, CPUS_PER_NODE), 3_600_000);
+    // Allow one retry after a failure that is the job's own fault.
     compiled.retry.user = 1;
     let (job, allocation, [node_a, node_b]) = start_gang(&mut cluster, compiled);
     cluster.advance_time(700_000);
     cluster.report(node_a, allocation, stall_report(600_000));
     cluster.advance_time(10_000);
     cluster.report(node_b, allocation, stall_report(600_000));
+    // Ten seconds short of the timeout: the gang's stall began 600 s before the last report.
     cluster.advance_time(2_990_000);
     // Activity resets the timeout.
     cluster.report(node_a, allocation, ReportKind::Active);

@@ -1,5 +1,9 @@
-//! Tests of the checkers: valid histories pass, injected violations fail, and the linearizability
-//! search agrees with a brute-force search.
+//! Tests of the consistency checkers in `yard_integration`, which examine a *history*: the recorded
+//! calls of clients to a cluster, with their answers.
+//!
+//! - `reference` generates valid histories, and `valid` tests that they pass.
+//! - `violations` injects errors into them, which the checkers must detect.
+//! - `oracle` compares the linearizability search with a brute-force search.
 #![allow(clippy::unwrap_used)]
 
 mod oracle;

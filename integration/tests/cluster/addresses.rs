@@ -61,14 +61,14 @@ fn coordinators_find_each_other_after_all_addresses_change() {
     let replicated =
         ReplicatedCluster::from_cluster(Cluster::start(1), "longest_lease_ms = 60000\n");
     let cluster = &replicated.cluster;
-    let gate = Gate::new(cluster, "moved");
+    let gate = Gate::new(cluster, "gate");
     let job = gate.submit(cluster, &[]);
     let rank = gate.await_sole_process(0);
     let config_file = cluster.dev_path("coordinator.toml").display().to_string();
-    let set_addresses = |args: &[&str]| {
+    let address_command = |args: &[&str]| {
         cluster.yard(&[&["coordinator", "address", "--config", &config_file], args].concat())
     };
-    set_addresses(&[]).exits(1).assert_stderr_has(&["the coordinator is running; stop it first"]);
+    address_command(&[]).exits(1).assert_stderr_has(&["the coordinator is running; stop it first"]);
 
     (1..=3).for_each(|id| cluster.kill(&coordinator_process_name(id)));
     let ports = [(); 3].map(|()| Port::reserve());
@@ -76,19 +76,20 @@ fn coordinators_find_each_other_after_all_addresses_change() {
     for (id, address) in (1..).zip(&new_addresses) {
         set_config_value(cluster, &coordinator_process_name(id), "listen", &format!("{address:?}"));
     }
-    // Only one coordinator is given the new addresses, and it sends them to the others. The command
-    // is first run with three invalid inputs and a wrong address, which the last run must override.
-    set_addresses(&["4=127.0.0.1:1"])
+    // Only one coordinator is given the new addresses, and it sends them to the others. Invalid
+    // arguments are rejected. A valid but wrong address is accepted, and the last run must override
+    // it.
+    address_command(&["4=127.0.0.1:1"])
         .exits(1)
         .assert_stderr_has(&["there is no coordinator 4; the coordinators are 1 at"]);
-    set_addresses(&["127.0.0.1"]).exits(1).assert_stderr_has(&["write HOST:PORT"]);
-    set_addresses(&[&new_addresses[1], &format!("2={}", new_addresses[1])])
+    address_command(&["127.0.0.1"]).exits(1).assert_stderr_has(&["write HOST:PORT"]);
+    address_command(&[&new_addresses[1], &format!("2={}", new_addresses[1])])
         .exits(1)
         .assert_stderr_has(&["cannot both be at"]);
-    set_addresses(&["127.0.0.1:1"]).run_ok();
+    address_command(&["127.0.0.1:1"]).run_ok();
     let other_address_args = [format!("2={}", new_addresses[1]), format!("3={}", new_addresses[2])];
     let result =
-        set_addresses(&[&new_addresses[0], &other_address_args[0], &other_address_args[1]])
+        address_command(&[&new_addresses[0], &other_address_args[0], &other_address_args[1]])
             .run_ok();
     result
         .assert_stderr_has(&["coordinator 1 (this one) moved from", "next: yard coordinator run"]);
@@ -121,9 +122,8 @@ fn coordinators_find_each_other_after_all_addresses_change() {
     });
 
     // The addresses are now replicated, so they survive the loss of the leader.
-    await_true("the file of pending addresses is removed", || {
-        !cluster.dev_path("coordinator/moved").exists()
-    });
+    let pending_addresses_file = cluster.dev_path("coordinator/moved");
+    await_true("the file of pending addresses is removed", || !pending_addresses_file.exists());
     let leader_id =
         cluster.json(&["cluster", "status"])["leader"].as_u64().expect("there is a leader");
     drop(coordinators[usize::try_from(leader_id).expect("the id is small") - 1].take());

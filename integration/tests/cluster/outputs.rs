@@ -1,5 +1,7 @@
 //! Nothing that a job produces is lost silently: outputs below the working directory, undeclared
 //! files, and copies on coordinators.
+//!
+//! Tests whose names end in `_as_root` must be run by root.
 
 use crate::multi_host::hosts::Hosts;
 use crate::world::gate::Gate;

@@ -145,7 +145,7 @@ impl ApiBuilder {
         let handler = move |viewer: Viewer, Path(id), body: Bytes| async move {
             let app = Arc::clone(&viewer.app);
             let session = Arc::clone(&viewer.session);
-            let (object_url, _verb) = viewer.relative_url.rsplit_once('/').unwrap_or_default();
+            let (object_url, _action) = viewer.relative_url.rsplit_once('/').unwrap_or_default();
             let object_url = object_url.to_string();
             let result = async { operation(viewer, id, input::parse_form(&body)?).await }.await;
             match result {

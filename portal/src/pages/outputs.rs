@@ -43,7 +43,8 @@ pub(super) async fn page(
 
 /// Adds warnings about the empty or lost outputs and the undeclared files of a finished job.
 pub(super) async fn add_output_warnings(viewer: &Viewer, JobFrame { job, details, .. }: &JobFrame) {
-    if job.ended.is_none() || job.archived {
+    let is_finished = job.ended.is_some();
+    if !is_finished || job.archived {
         return;
     }
     let Ok(spec) = JobSpec::from_json(&details.spec) else { return };
@@ -111,6 +112,7 @@ async fn render_outputs(
             }
         }
     };
+    // A leading `>` right-aligns a column.
     let titles = ["Output", "Node", ">Files", ">Size", "Kept until", "Notes", "Download"];
     let spec = JobSpec::from_json(&details.spec).ok();
     let outputs_at_user_paths = spec
@@ -120,13 +122,14 @@ async fn render_outputs(
     let spans_several_nodes = all_outputs()
         .zip(all_outputs().skip(1))
         .any(|(output, next_output)| output.node != next_output.node);
+    let is_still_running_or_collecting = !response.busy_nodes.is_empty();
     let body = html! {
         @if all_outputs().count() > 0 { (html::table("Outputs", &titles, rows)) }
         @else { (html::empty_state("No stored outputs. Declare them in the job field `outputs`.")) }
         @for (name, _) in outputs_at_user_paths {
             p { (name.as_str()) " is written to the path in the spec." }
         }
-        @if !response.busy_nodes.is_empty() { p.muted { "The files may still change." } }
+        @if is_still_running_or_collecting { p.muted { "The files may still change." } }
         @if job.is_array || spans_several_nodes {
             p.muted {
                 "Each download has the files of one task on one node. "
@@ -169,6 +172,7 @@ async fn render_directory(viewer: &Viewer, job_id: u64, query: &FileQuery) -> Re
             a.button href=(urls_of(parent_path).browse) { "Up" }
             a.button href=(urls_of(&query.path).download) { "Download as tar" }
         }
+        // A leading `>` right-aligns a column.
         (html::table("Files", &["Name", ">Size", "Modified"], rows))
         (html::pager(&viewer.relative_url, &response.page.unwrap_or_default().next_key))
     };

@@ -21,6 +21,7 @@ pub(super) struct Settings {
     pub(super) project: String,
     pub(super) default_zone: String,
     pub(super) credentials: CredentialSource,
+    /// The timing with which the reconciler polls the API for VMs.
     pub(super) polling: reconcile::ReconcilerSettings,
     pub(super) vm_settings: PerPool<VmSettings>,
 }
@@ -106,6 +107,7 @@ impl VmSettings {
     /// Overrides these settings with the keys that are set in `section`.
     fn override_from(&mut self, section: &mut Section<'_>) {
         self.common.override_from(section);
+        // Google Cloud calls tags *labels*, and restricts their characters.
         let is_invalid_char =
             |c: char| c.is_uppercase() || !(c.is_alphanumeric() || "-_".contains(c));
         let is_invalid_label = |tag: &mut KeyValue| {

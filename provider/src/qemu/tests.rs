@@ -57,14 +57,14 @@ async fn invalid_create_call_explains_the_problem_and_leaves_a_deletable_vm() {
         ("bridge = \"br0\"", "1cpu-1gb", Some("/a.img"), "cannot reach the coordinator"),
     ] {
         let qemu = qemu_driver(directory.path(), settings_text);
-        let vm = new_vm("gpu-a", shape, image);
-        let error = qemu.create(&vm).await.unwrap_err();
+        let request = new_vm("gpu-a", shape, image);
+        let error = qemu.create(&request).await.unwrap_err();
         assert!(
             error.kind == ProviderFailureKind::Invalid && error.message.contains(expected_message),
             "{error:?}"
         );
-        qemu.delete(&vm.key).await.unwrap();
-        assert_eq!(qemu.get(&vm.key).await.unwrap(), VmState::NotFound);
+        qemu.delete(&request.key).await.unwrap();
+        assert_eq!(qemu.get(&request.key).await.unwrap(), VmState::NotFound);
     }
 }
 

@@ -1,6 +1,6 @@
 //! A cloud's notice sets a time at which its node is drained. From that time on, every attempt on
-//! the node must be stopping, until the notice is withdrawn or expires. Part of guarantee P7 (see
-//! the parent module).
+//! the node must be stopping, until the notice is withdrawn or expires. The parent module lists
+//! this invariant under guarantee P7, on planned stops of agents.
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
@@ -18,9 +18,9 @@ impl Invariant for NoticeEmptiesNode {
     }
 
     fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
-        let Observation::CommandApplied(step) = observation else { return Ok(()) };
-        let state = step.state;
-        for event in &step.applied.events {
+        let Observation::CommandApplied(applied_command) = observation else { return Ok(()) };
+        let state = applied_command.state;
+        for event in &applied_command.applied.events {
             let (Event::ObjectChanged(Object::Node(id))
             | Event::DesiredSetChanged { node: id, .. }) = event
             else {

@@ -24,8 +24,8 @@ impl KillTimer {
         *self = KillTimer::default();
     }
 
-    /// Returns whether to report the remaining processes as stuck now, and if so, records the
-    /// report. Called at each poll while killed processes remain; the first call starts the timer.
+    /// Records a poll that found killed processes still alive; the first call starts the timer.
+    /// Returns whether to report them as stuck now. If so, the report counts as sent.
     pub(super) fn take_due_report(&mut self, now_ms: u64) -> bool {
         let started_at_ms = *self.started_at_ms.get_or_insert(now_ms);
         let due_at_ms =
@@ -39,7 +39,7 @@ impl KillTimer {
         is_due
     }
 
-    /// Makes the next poll repeat the report, for a new agent.
+    /// Forgets the last report, so that the next poll reports stuck processes to a restarted agent.
     pub(super) fn reset_stuck_report(&mut self) {
         self.reported_at_ms = None;
     }

@@ -41,6 +41,7 @@ pub enum ImageCommand {
 
 #[derive(Debug, Args)]
 pub struct ImageNodeSelection {
+    // Singular, because clap derives the flag `--node` from the field's name.
     /// Select these nodes, by name
     #[arg(long, value_name = "NODE,...", value_delimiter = ',', conflicts_with = "pool")]
     pub node: Vec<String>,

@@ -52,8 +52,8 @@ pub(crate) async fn node(session: &Session, command: &NodeCommand) -> Result<u8,
                 life_ms: lifetime.ms(),
                 ..v1::CreateJoinTokenRequest::default()
             };
-            let response = session.client.join_token(request).await?;
-            super::users::print_token(session, response.token, response.expires_wall_ms)?;
+            let created_token = session.client.join_token(request).await?;
+            super::users::print_token(session, created_token.token, created_token.expires_wall_ms)?;
         }
     }
     Ok(0)

@@ -33,8 +33,9 @@ impl IdlePolicy {
     /// `None` if the notebook has no idle limit.
     pub(super) fn choose(flag: Option<IdleLimit>, pools: &[v1::Pool]) -> Option<IdlePolicy> {
         match flag {
-            Some(IdleLimit(limit)) => {
-                Some(IdlePolicy { limit: limit?, is_only_on_managed_nodes: false })
+            Some(IdleLimit(None)) => None,
+            Some(IdleLimit(Some(limit))) => {
+                Some(IdlePolicy { limit, is_only_on_managed_nodes: false })
             }
             None if pools.iter().all(|pool| pool.managed.is_none()) => None,
             None => Some(IdlePolicy {

@@ -58,7 +58,8 @@ pub(crate) async fn tensorboard(session: &Session, args: &TensorboardArgs) -> Re
         jobs: BTreeMap::new(),
         point_count: 0,
     };
-    for selector in &args.runs {
+    let selectors = &args.runs;
+    for selector in selectors {
         exporter.add_selection(selector).await?;
     }
     exporter.export_new_points().await?;
@@ -95,7 +96,8 @@ pub(crate) async fn tensorboard(session: &Session, args: &TensorboardArgs) -> Re
 }
 
 impl<'a> MetricsExporter<'a> {
-    /// Selects the experiment that `selector` names if there is one, and otherwise the job.
+    /// Adds the experiment named `selector`. If there is no such experiment, adds the job that
+    /// `selector` selects.
     async fn add_selection(&mut self, selector: &'a str) -> Result<(), Failure> {
         let Selector { job, tasks, is_best } = select::parse(selector)?;
         let is_plain_name = matches!(job, JobRef::Name(_)) && tasks.is_empty() && !is_best;
@@ -106,8 +108,9 @@ impl<'a> MetricsExporter<'a> {
             return Ok(());
         }
         let selected = select::resolve_one(self.session, selector).await?;
-        let job = self.session.client.job(v1::GetJobRequest { job_id: selected.job }).await?.job;
-        self.add_job(selected, job.unwrap_or_default());
+        let request = v1::GetJobRequest { job_id: selected.job };
+        let response = self.session.client.job(request).await?;
+        self.add_job(selected, response.job.unwrap_or_default());
         Ok(())
     }
 

@@ -1,5 +1,6 @@
-//! Single sign-on: linked accounts, the single-use URLs that link an account to a user, and the
-//! users who need such a URL.
+//! Single sign-on. An account at the identity provider must be *linked* to a user of the cluster,
+//! who does that by opening a single-use URL. This module presents linked accounts, those URLs, and
+//! the users who need one.
 
 use super::access::abbreviated_list;
 use super::doctor::{Finding, finding};
@@ -29,7 +30,8 @@ pub fn user_lines(user: &User) -> String {
     text
 }
 
-/// The single-use URL that links an account. If no portal is connected, only its token is shown.
+/// The output of `yard user sso`: the single-use URL that links an account. If no portal is
+/// connected, only the URL's token is shown.
 pub fn link_item(response: &LinkSsoResponse) -> Item {
     let token = response.token.as_ref().map_or("", |token| &token.text);
     let url =
@@ -63,6 +65,7 @@ pub fn portal_warning(response: &LinkSsoResponse) -> Option<String> {
 /// Users with local roles and users with roles from groups get separate findings, since the fixes
 /// differ.
 pub fn findings(users: &[User]) -> Vec<Finding> {
+    // A user's `Sso` value says where their roles come from: an admin, or their groups.
     let finding_for = |role_source: Sso| {
         let is_affected =
             |user: &&User| user.sso_needs_link && !user.disabled && user.sso() == role_source;
@@ -90,6 +93,6 @@ fn relink_command(user_name: &str, role_source: Sso) -> String {
     )
 }
 
-// Former names, which released programs use.
+// Former names, kept so that programs written against earlier releases still compile.
 #[doc(hidden)]
 pub use self::{describe_account as account, link_item as link, user_lines as details};

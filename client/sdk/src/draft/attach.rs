@@ -9,6 +9,8 @@ use std::path::{Path, PathBuf};
 const ATTACHMENT_DIRECTORY: &str = ".yard-attached";
 /// The size limit of one attached file, which is held in memory.
 const ATTACHMENT_BYTES_MAX: usize = 512 << 20;
+/// The value of `code` that uploads only in-memory files, and no local directory.
+const NO_CODE_DIRECTORY: &str = ROWS_DIRECTORY;
 
 impl UncheckedJob {
     /// Reads the files and adds them to the job's upload.
@@ -22,9 +24,7 @@ impl UncheckedJob {
                 return Err(Error::invalid(message, "rename one"));
             }
             if !self.draft.has("code") {
-                // As the value of `code`, `ROWS_DIRECTORY` means that only in-memory files are
-                // uploaded, and no local directory.
-                self.draft.set_text("code", ROWS_DIRECTORY, "--attach");
+                self.draft.set_text("code", NO_CODE_DIRECTORY, "--attach");
             }
         }
         Ok(self)

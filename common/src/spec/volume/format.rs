@@ -180,7 +180,8 @@ fn is_shell_safe_path(text: &str) -> bool {
     is_relative_path(text) && has_only_alphanumerics_and(text, "./-_")
 }
 
-/// Whether `text` is valid after the leading slash of an absolute path.
+/// Whether `text` is empty, or a relative path without `..`. Such a text may follow the leading
+/// slash of an absolute path.
 fn is_empty_or_relative_path(text: &str) -> bool {
     text.is_empty() || is_relative_path(text)
 }

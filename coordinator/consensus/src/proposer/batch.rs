@@ -16,7 +16,6 @@ pub(super) type ProposalResult = Result<Result<Reply, Rejection>, ProposeError>;
 pub(super) struct Proposal {
     pub(super) actor: Actor,
     pub(super) request_id: Option<RequestId>,
-    /// The encoded command.
     pub(super) encoded_command: Vec<u8>,
     pub(super) result_tx: oneshot::Sender<ProposalResult>,
     /// Counts the command's size against the queue's byte limit, until the permit is dropped.
@@ -68,22 +67,15 @@ pub(super) fn encode_batch(
         batch.iter().map(|proposal| proposal.encoded_command.len() + envelope_bytes_estimate).sum();
     let mut bytes = Vec::with_capacity(capacity);
     let mut result_senders = Vec::with_capacity(batch.len());
-    let infallible_reason = "writing to memory does not fail";
-    Encoder::new(&mut bytes).array(batch.len() as u64).expect(infallible_reason);
-    for Proposal {
-        actor,
-        request_id,
-        encoded_command: command,
-        result_tx,
-        queue_bytes_permit: permit,
-    } in batch
-    {
+    let expect_message = "writing to memory does not fail";
+    Encoder::new(&mut bytes).array(batch.len() as u64).expect(expect_message);
+    for Proposal { actor, request_id, encoded_command, result_tx, queue_bytes_permit } in batch {
         let envelope = Envelope { actor, leader, stamp, request_id };
-        Encoder::new(&mut bytes).array(2).expect(infallible_reason);
-        minicbor::encode(&envelope, &mut bytes).expect(infallible_reason);
-        bytes.extend_from_slice(&command);
+        Encoder::new(&mut bytes).array(2).expect(expect_message);
+        minicbor::encode(&envelope, &mut bytes).expect(expect_message);
+        bytes.extend_from_slice(&encoded_command);
         result_senders.push(result_tx);
-        drop(permit);
+        drop(queue_bytes_permit);
     }
     (bytes.into(), result_senders)
 }
@@ -96,11 +88,11 @@ mod tests {
 
     fn proposal(command: &Command) -> Proposal {
         let (result_tx, _) = oneshot::channel();
-        let command = minicbor::to_vec(command).unwrap();
+        let encoded_command = minicbor::to_vec(command).unwrap();
         Proposal {
             actor: Actor::Leader,
             request_id: None,
-            encoded_command: command,
+            encoded_command,
             result_tx,
             queue_bytes_permit: None,
         }
@@ -139,11 +131,8 @@ mod tests {
         let first_proposal = queue.try_recv().unwrap();
         assert_eq!(collect_batch(first_proposal, &mut queue, &mut carried_over).len(), 3);
         let large_proposal = || {
-            let command = vec![0; BATCH_BYTES_MAX / 2 + 1];
-            Proposal {
-                encoded_command: command,
-                ..proposal(&Command::Cluster(ClusterCommand::Tick))
-            }
+            let encoded_command = vec![0; BATCH_BYTES_MAX / 2 + 1];
+            Proposal { encoded_command, ..proposal(&Command::Cluster(ClusterCommand::Tick)) }
         };
         queue_tx.try_send(large_proposal()).ok().unwrap();
         assert_eq!(collect_batch(large_proposal(), &mut queue, &mut carried_over).len(), 1);

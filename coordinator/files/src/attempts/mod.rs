@@ -1,8 +1,12 @@
 //! The attempt history: where attempts ran, and how they finished.
 //!
 //! The state drops an attempt when its resources are freed, but users ask for its logs and its
-//! failure afterwards. The history is derived from the applied commands, stored in a [`journal`]
-//! and replicated between coordinators. It has a limit: the oldest records are dropped first.
+//! failure afterwards. The history is derived from the applied commands, kept in memory, persisted
+//! in the attempt [`journal`], and replicated between coordinators. It has a limit: the oldest
+//! records are dropped first.
+//!
+//! There is one *record* per allocation. An *entry* is a record together with its allocation id. A
+//! *link* is a range of an allocation's tasks that have the same attempt number.
 
 pub mod journal;
 mod record;
@@ -41,7 +45,8 @@ struct HistoryTables {
     records: BTreeMap<AllocationId, AllocationRecord>,
     /// Each job's allocations, in ascending order.
     allocations_by_job: BTreeMap<JobId, Vec<AllocationId>>,
-    /// Allocations of jobs that save no files. Evicted first while they exceed half of the limit.
+    /// Allocations of jobs that save no files. Their records are evicted first, as long as they
+    /// number more than half of `ATTEMPT_RECORDS_MAX`.
     expendable_ids: BTreeSet<AllocationId>,
     /// Allocations whose records have changed since they were last taken for the journal.
     changed_ids: BTreeSet<AllocationId>,
@@ -347,8 +352,8 @@ impl HistoryTables {
         }
     }
 
-    fn record_reports(&mut self, node_report: &NodeReportBatch, reported_at: Stamp) {
-        for report in &node_report.reports {
+    fn record_reports(&mut self, report_batch: &NodeReportBatch, reported_at: Stamp) {
+        for report in &report_batch.reports {
             let Some(record) = self.records.get_mut(&report.assignment.allocation) else {
                 continue;
             };
@@ -371,7 +376,7 @@ impl HistoryTables {
             for exit in exits.iter().filter(|exit| !exit.cause.is_success()) {
                 let failure = AssignmentFailure {
                     link: exit.link,
-                    node: node_report.node,
+                    node: report_batch.node,
                     group_index: report.assignment.group_index,
                     local_rank: exit.rank,
                     cause: exit.cause,
@@ -435,6 +440,7 @@ impl HistoryTables {
                 }
             }
             Event::SparesAllocated { allocation, group_index, nodes } => {
+                // Spares run nothing, so they are not among the nodes on which the attempt ran.
                 if let Some(record) = self.records.get_mut(allocation) {
                     record.assignments.retain(|(node, assignment_group)| {
                         assignment_group != group_index || !nodes.contains(node)

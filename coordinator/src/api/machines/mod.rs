@@ -69,8 +69,10 @@ impl Api {
         let pool = Some(&request.pool).filter(|name| !name.is_empty());
         let pool = pool.map(|name| yard_convert::pool_id(&view.state, name)).transpose()?;
         let first_id = MachineId(after_id.map_or(0, |after_id| after_id.saturating_add(1)));
+        let should_include_deleted = request.deleted;
         let matching_machines = view.state.machines.range(first_id..).filter(|(_, machine)| {
-            (request.deleted || machine.may_exist()) && pool.is_none_or(|id| id == machine.pool)
+            (should_include_deleted || machine.may_exist())
+                && pool.is_none_or(|id| id == machine.pool)
         });
         let rows = matching_machines.map(|(id, machine)| (id.0, view.machine_message(machine)));
         let (machines, next_key) = collect_page(rows, request.page.as_ref());
@@ -102,10 +104,12 @@ impl Api {
             .collect();
         // Only operators see console output, since the image and the setup script might print
         // secrets.
-        let should_include_logs = view.has_cluster_role(Role::Operator);
+        let should_include_console_output = view.has_cluster_role(Role::Operator);
         let errors: Vec<_> = error_entries
             .iter()
-            .map(|(_, entry)| yard_convert::machine_error_to_proto(entry, should_include_logs))
+            .map(|(_, entry)| {
+                yard_convert::machine_error_to_proto(entry, should_include_console_output)
+            })
             .collect();
         let machine = match (machine_lookup, error_entries.last().zip(errors.last())) {
             (Ok(machine), _) => view.machine_message(machine),
@@ -132,8 +136,10 @@ impl Api {
         request: v1::RemoveMachineRequest,
     ) -> Result<v1::Changed, Refusal> {
         let view = self.view(caller, None).await?;
+        // `--forget` declares that the VM no longer exists, if the provider cannot confirm that.
+        let is_declared_deleted = request.forget;
         if request.force
-            && !request.forget
+            && !is_declared_deleted
             && let Some(command) = vms::unknown_vm_deletion_command(&view.state, &request.machine)?
         {
             return self
@@ -145,7 +151,7 @@ impl Api {
         let reason = PhaseReason::Operator;
         let force = request.force;
         let command = match machine.phase {
-            _ if request.forget => ProvisionCommand::ConfirmDeleted(machine_id),
+            _ if is_declared_deleted => ProvisionCommand::ConfirmDeleted(machine_id),
             // The machine is already being deleted. This also covers a retry, which would otherwise
             // produce a different command for the same request id.
             MachinePhase::Deleting | MachinePhase::Deleted => {

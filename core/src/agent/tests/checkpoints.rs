@@ -40,7 +40,8 @@ fn signals_after(world: &mut World, duration_ms: u64) -> ReceivedSignals {
     received_signals(world)
 }
 
-/// The number of the last checkpoint that the cluster has accepted, as far as the agent knows.
+/// The number of the last checkpoint that the agent knows to be *published*: stored by the cluster,
+/// so that the next attempt resumes from it.
 fn published_checkpoint(world: &World) -> Option<u64> {
     let persistent_state = world.agent.as_ref().expect("the agent is running").persistent_state();
     persistent_state.published_checkpoint(&persistent_state.records[&FIRST_ID])
@@ -77,7 +78,7 @@ fn a_checkpoint_is_reported_once_and_published_when_acknowledged() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
     world.step(Input::Checkpoint(FIRST_ID, checkpoint_report(1)));
     assert_eq!(published_checkpoint(&world), None);
-    // The line shows the checkpoint's step, which is ten times its number.
+    // The 10 is the checkpoint's step, which `checkpoint_report` sets to ten times its number.
     assert_eq!(take_reports(&mut world), ["0: checkpoint 10"]);
     assert_eq!(published_checkpoint(&world), Some(1));
     crash_and_reconnect(&mut world);

@@ -52,6 +52,7 @@ fn a_queue_keeps_its_spot_preference_if_a_change_omits_it() {
 fn a_service_gets_no_roles_and_observes_only_its_own_machines() {
     let mut cloud = CloudFixture::new();
     let id = cloud.order_machine();
+    // The fixture's provider is a service named `cloud`.
     let service = cloud.provider;
     let grants = vec![RoleGrant { workspace: None, role: Role::Admin }];
     let grant_admin_role =
@@ -240,7 +241,8 @@ fn an_order_is_accepted_once_and_never_exceeds_the_maximum() {
     );
     // A stopped VM no longer counts toward the pool's maximum, but only a limited number of them
     // may await deletion.
-    cloud.report_reclaimed(MachineId(1));
+    let second_machine = MachineId(1);
+    cloud.report_reclaimed(second_machine);
     for _ in 0..2 {
         let id = cloud.order_machine();
         cloud.report_reclaimed(id);
@@ -276,7 +278,8 @@ fn auto_memory_in_a_pool_without_nodes_is_derived_from_its_machine_shape() {
     let auto_memory_bytes = |cloud: &CloudFixture| {
         cloud.cluster.state.pools[cloud.pool].per_node_amounts(&group).memory_bytes
     };
-    // The shape has 16 GiB and 2 GPUs. A job with one GPU gets 15/16 of half of the memory.
+    // The shape has 16 GiB and 2 GPUs. A job with one GPU gets half of the memory, less a margin of
+    // 1/16.
     assert_eq!(auto_memory_bytes(&cloud), 15 * GIB / 2);
     // The resources that a machine reported replace those of the shape, until the VM image changes.
     let (id, node) = cloud.add_ready_machine();

@@ -187,6 +187,7 @@ fn a_job_reports_while_its_agent_and_the_coordinator_are_down() {
     let spool_files = || {
         fs::read_dir(cluster.dev_path("n1/metrics")).unwrap().flatten().map(|entry| entry.path())
     };
+    // The task's final spool file has the extension `last`.
     await_true("the task has finished", || {
         spool_files().any(|path| path.extension().unwrap() == "last")
     });

@@ -23,10 +23,10 @@ import provider
 
 class Cloud(provider.Cloud):
     def list_vms(self, request):
-        tagged = self.root / request["cluster"]
-        if not tagged.exists():
+        cluster_dir = self.root / request["cluster"]
+        if not cluster_dir.exists():
             for name in ("gpu-3f9k2m0c7tq1x", "database"):
-                (tagged / name).mkdir(parents=True)
+                (cluster_dir / name).mkdir(parents=True)
         return super().list_vms(request)
 
     def delete(self, request):

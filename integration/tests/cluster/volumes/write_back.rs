@@ -7,10 +7,11 @@ use std::fs;
 use std::process::{Child, Command};
 
 /// A mock of Google Cloud Storage, sufficient for rclone to mount an empty bucket and upload to it.
-/// It creates a file for each object that it has received.
+/// Its arguments are the address to listen on, and a directory. In that directory, it creates the
+/// file `listening` once it is ready, and an empty file for each object that it receives.
 const MOCK_SERVER_SCRIPT: &str = r#"
 import http.server, json, pathlib, re, sys
-place = pathlib.Path(sys.argv[2])
+received_dir = pathlib.Path(sys.argv[2])
 class Store(http.server.BaseHTTPRequestHandler):
     def reply(self, code, value):
         self.send_response(code)
@@ -24,12 +25,12 @@ class Store(http.server.BaseHTTPRequestHandler):
             body += self.rfile.read(size + 2)[:-2]
         self.rfile.readline()
         name = re.search(rb'"name":"([^"]*)"', body)[1].decode()
-        (place / name.rsplit("/")[-1]).touch()
+        (received_dir / name.rsplit("/")[-1]).touch()
         size = len(body.rsplit(b"\r\n--", 1)[0].rsplit(b"\r\n\r\n", 1)[1])
         self.reply(200, {"name": name, "size": str(size), "updated": "2024-01-01T00:00:00Z"})
     def log_message(self, *_): pass
 server = http.server.ThreadingHTTPServer((sys.argv[1], 9024), Store)
-(place / "listening").touch()
+(received_dir / "listening").touch()
 server.serve_forever()
 "#;
 

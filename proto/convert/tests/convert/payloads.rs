@@ -154,7 +154,7 @@ proptest! {
         let _ = v1::SubmitRequest::decode(&*bytes);
         let _ = v1::SetQueueRequest::decode(&*bytes);
         let status = tonic::Status::with_details(tonic::Code::Internal, "", bytes.into());
-        let _ = yard_proto::convert::error::Refused::read(&status);
+        let _decoded_error = yard_proto::convert::error::Refused::read(&status);
     }
 
     /// Nearly valid input exercises more of the decoders than random bytes do.
@@ -173,10 +173,11 @@ fn one_corrupt_byte_causes_no_panic(index in any::<prop::sample::Index>(), byte 
 
 #[test]
 fn a_forwarded_rejection_keeps_its_message_and_works_across_versions() {
-    let mut detail = Detail::from_key("key");
-    detail.set_message("message");
+    // A rejection has a stable key, and a message for users. Version 0.2.0 has only the key.
+    let mut reason = Detail::from_key("key");
+    reason.set_message("message");
     let index = LogIndex(4);
-    let outcome = Err(Rejection::DoesNotFit(detail));
+    let outcome = Err(Rejection::DoesNotFit(reason));
     let rejection_text = |bytes: &[u8]| {
         ForwardedCommandReply::from_payload(bytes).unwrap().into_outcome().unwrap_err().to_string()
     };
