@@ -40,7 +40,8 @@ pub(crate) type Query = (Bytes, oneshot::Sender<Bytes>);
 pub(crate) struct Attachment {
     /// Identifies the instance in the registry.
     pub(crate) serial: u64,
-    /// A signal: the token is cancelled when the instance becomes active.
+    /// Fires when the instance becomes active. The token serves as a one-time event: to cancel it
+    /// is to fire it.
     pub(crate) activated: CancellationToken,
     /// Resolves when the instance is removed from the registry.
     pub(crate) closed: oneshot::Receiver<CloseReason>,
@@ -52,7 +53,7 @@ pub(crate) struct Attachment {
 pub(crate) struct OldestInstance {
     pub(crate) serial: u64,
     pub(crate) instance: ServiceInstance,
-    /// The leader cancels this token to signal to the instance's stream that it is now active.
+    /// The leader fires this, by cancelling the token, once the instance is active.
     pub(crate) activated: CancellationToken,
 }
 
@@ -93,7 +94,7 @@ impl Instances {
         registry.services.clear();
     }
 
-    /// Registers an instance, after all others of its service in the order of succession.
+    /// Registers an instance. Of its service's instances, it is the last in line to become active.
     pub(crate) fn attach(
         &self,
         service: PrincipalId,
@@ -113,7 +114,7 @@ impl Instances {
                 "the service has reached its limit of {SERVICE_INSTANCES_MAX} instances; stop one"
             )));
         }
-        let activated = CancellationToken::new();
+        let activation_signal = CancellationToken::new();
         let (close_tx, closed) = oneshot::channel();
         let heartbeat_deadline = Instant::now() + HEARTBEAT_TIMEOUT;
         let (query_tx, queries) = mpsc::channel(QUERIES_MAX);
@@ -121,12 +122,12 @@ impl Instances {
             serial,
             instance,
             heartbeat_deadline,
-            activated: activated.clone(),
+            activated: activation_signal.clone(),
             close_tx,
             query_tx,
         });
         self.changed.notify_one();
-        Ok(Attachment { serial, activated, closed, queries })
+        Ok(Attachment { serial, activated: activation_signal, closed, queries })
     }
 
     /// Removes an instance, and closes its stream.
@@ -170,11 +171,12 @@ impl Instances {
     /// The instance of a service that has been connected longest.
     pub(crate) fn oldest(&self, service: PrincipalId) -> Option<OldestInstance> {
         let registry = self.lock();
-        let Entry { serial, instance, activated, .. } = registry.services.get(&service)?.first()?;
+        let Entry { serial, instance, activated: activation_signal, .. } =
+            registry.services.get(&service)?.first()?;
         Some(OldestInstance {
             serial: *serial,
             instance: instance.clone(),
-            activated: activated.clone(),
+            activated: activation_signal.clone(),
         })
     }
 

@@ -81,7 +81,7 @@ pub struct Options {
     pub inline_mounts: Vec<AllowedServers>,
     /// The limits on free disk space.
     pub disk: DiskOptions,
-    /// The space for the outputs and logs of deleted machines, in bytes.
+    /// The limit on the space for the outputs and logs of deleted machines, in bytes.
     pub evacuated_bytes: u64,
     /// The settings of the history database.
     pub history: HistoryOptions,
@@ -114,8 +114,9 @@ impl Options {
         }
     }
 
-    /// Replaces the data directory. If the key directory was the default one, it becomes the new
-    /// default, unless only the old one exists: clusters from before feature level 6 have their
+    /// Replaces the data directory. If `keys_dir` was the default for the old data directory, it
+    /// becomes the default for the new one. But if the new data directory exists and only the old
+    /// key directory does too, `keys_dir` is kept: clusters from before feature level 6 have their
     /// keys there.
     #[must_use]
     pub fn with_data_dir(self, data_dir: PathBuf) -> Options {
@@ -303,7 +304,8 @@ fn load_credentials(dir: &DataDir, env: &dyn Env) -> Result<Credentials, ServeEr
     // while the clock was ahead.
     if let Some(authority) = authority.as_ref().filter(|_| !identity.peer().is_valid(env.wall_ms()))
     {
-        identity = issue_identity(authority, identity.peer().principal, "", env.wall_ms())?;
+        let no_address = "";
+        identity = issue_identity(authority, identity.peer().principal, no_address, env.wall_ms())?;
         identity.save(&dir.identity)?;
     }
     Ok(Credentials { identity, authority })
@@ -322,7 +324,7 @@ fn load_attempts_and_addresses(
     (journal, attempts)
 }
 
-/// Spawns the coordinator's background Tokio tasks.
+/// Spawns the coordinator's background Tokio tasks. The strings only label them in logs and errors.
 fn spawn_background_tasks(
     member: &Arc<Member>,
     data_dir: PathBuf,
@@ -371,11 +373,12 @@ async fn bind_listener(
 fn open_stores(
     dir: &DataDir,
     env: &Arc<dyn Env>,
-    evacuated_bytes: u64,
+    evacuated_bytes_max: u64,
 ) -> (LogReplicas, BundleStore, BundleStore) {
     let code = BundleStore::new(dir.bundles.clone(), Arc::clone(env), bundles::CODE_STORE_SETTINGS);
-    let limits = bundles::OUTPUT_STORE_SETTINGS.with_evacuated_bytes_max(evacuated_bytes);
-    let outputs = BundleStore::new(dir.outputs.clone(), Arc::clone(env), limits);
+    let output_settings =
+        bundles::OUTPUT_STORE_SETTINGS.with_evacuated_bytes_max(evacuated_bytes_max);
+    let outputs = BundleStore::new(dir.outputs.clone(), Arc::clone(env), output_settings);
     (LogReplicas::new(dir.log_replicas.clone(), Arc::clone(env)), code, outputs)
 }
 
@@ -726,7 +729,7 @@ mod tests {
         }
         match feature {
             Feature::Preflight => Some("command: a\npreflight: true".into()),
-            // The client writes the variables into env.
+            // The client copies the inherited variables into the job's `env`.
             Feature::InheritEnv => None,
             // Only the scheduler reads these fields.
             Feature::Preemption | Feature::Topology => None,

@@ -92,8 +92,9 @@ impl SnapshotSimulator {
     }
 }
 
-/// Runs one chain of an array to its end. Each exit report covers `tasks_per_exit` tasks, so 1 is
-/// the slowest case. About one in `failure_interval` reports is a failure; 0 means no failures.
+/// Runs one chain of an array to its end. Its tasks are reported in ranges of `tasks_per_exit`,
+/// with one `Exit` for each range, so 1 is the slowest case. About one in `failure_interval` exits
+/// is a failure; 0 means no failures.
 fn run_chain(
     cluster: &mut TestCluster,
     job: JobId,
@@ -217,13 +218,14 @@ fn bench_million_jobs() {
     let baseline_bytes = resident_bytes();
     let (mut cluster, _) = cluster_with_nodes(10);
     let started_at = Instant::now();
-    for nth in 0..MILLION {
+    for seed in 0..MILLION {
         let mut job = single_task_job();
-        job.name = format!("job-{nth}").into();
+        job.name = format!("job-{seed}").into();
         let request_id = cluster.next_request_id();
         let mut submission = cluster.submission(job);
         submission.spec = format!(
-            r#"{{"name":"job-{nth}","command":"python3 train.py --seed {nth}","time_limit":"2h"}}"#
+            "{{\"name\":\"job-{seed}\",\"command\":\"python3 train.py --seed {seed}\",\
+             \"time_limit\":\"2h\"}}"
         )
         .into();
         let command = Command::Job(JobCommand::Submit(Box::new(submission)));
@@ -295,6 +297,7 @@ fn bench_array_memory(name: &str, failure_interval: Option<u32>) {
         (resident_bytes() - baseline_bytes) / f64::from(1 << 20),
         "MiB",
     );
+    // The output calls a range of tasks with the same status a "run".
     print_measurement(&format!("runs_array_{name}"), range_count as f64, "runs");
     bench_snapshot(&format!("array_{name}"), &cluster.state);
 }

@@ -1,5 +1,5 @@
 //! The routes from agents to coordinators: direct, or relayed by another coordinator while the
-//! direct link is partitioned.
+//! direct link is partitioned. The simulator calls a coordinator a *member*, as Raft does.
 
 use crate::clock::{MS, Micros, SECOND};
 use crate::message::Party;

@@ -35,12 +35,12 @@ const BACKOFF_MAX_MS: u64 = 3_000;
 
 /// The requester of an image: its identity, credentials and pull policy.
 pub struct Requester<'a> {
-    /// The name under which the node's image records list the requester's access: the name of its
-    /// registry credentials or, for an image file, of its account.
+    /// The node records who has proved access to each cached image, by *grantee name*. This is the
+    /// requester's: the name of its registry credentials or, for an image file, of its account.
     pub grantee_name: String,
-    /// The name of the job's workspace in those records, if the job has no credentials of its own.
-    /// If a peer rather than this node proved access to the image, the access is recorded under
-    /// this name, since the peer may have used a credential helper that serves only this workspace.
+    /// The grantee name of the job's workspace, if the job has no credentials of its own. It is
+    /// recorded when a peer, rather than this node, proved access to the image: the peer may have
+    /// used a credential helper that serves only this workspace.
     pub workspace_grantee_name: Option<String>,
     /// Fetches the credentials. It is called only if the registry is contacted.
     pub fetch_credentials: Box<
@@ -163,9 +163,15 @@ impl<'a> Source<'a> {
         reference: Reference,
         requester: Requester<'a>,
     ) -> Self {
-        let are_peers_disabled =
+        let is_peer_disabled =
             AtomicBool::new(requester.peer.is_none() || !is_registry_reference(&reference));
-        Source { images, reference, requester, reader_setup: OnceCell::new(), are_peers_disabled }
+        Source {
+            images,
+            reference,
+            requester,
+            reader_setup: OnceCell::new(),
+            are_peers_disabled: is_peer_disabled,
+        }
     }
 
     pub(crate) fn images(&self) -> &'a Arc<Images> {
@@ -186,9 +192,9 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// The cache key of a blob. Manifests and configurations use a different scope than layers:
-    /// otherwise an image that names a layer as its configuration would mark that layer complete,
-    /// without its files.
+    /// The cache key of a blob. Manifests and configurations use a different scope than layers,
+    /// which is formed by appending a newline. Otherwise an image that names a layer as its
+    /// configuration would mark that layer complete, without its files.
     pub(crate) fn cache_key(&self, role: BlobRole, digest: Digest) -> String {
         match role {
             BlobRole::Layer => store::cache_key(self.cache_scope(), digest),

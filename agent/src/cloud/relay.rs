@@ -20,7 +20,8 @@ const REEVALUATE_INTERVAL: Duration = Duration::from_secs(1);
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the maintenance window (a period in which the node is not marked `Lost`) lasts beyond a
 /// freeze. The margin is short, because a node that dies within the window is marked `Lost` only
-/// afterwards. The window is renewed when half of the margin has passed.
+/// afterwards. The window is renewed once it would outlast a freeze that starts now by only half of
+/// this margin.
 const MAINTENANCE_MARGIN_MS: u64 = 30_000;
 
 /// The notice that was last sent to the cluster.
@@ -70,7 +71,7 @@ impl<'a> NoticeRelay<'a> {
                 continue;
             };
             let now_ms = boot_ms();
-            let NoticeResponse { notice, freeze_duration_ms, approval_ids } =
+            let NoticeResponse { notice, freeze_duration_ms, approval_ids: ids_to_approve } =
                 derive_response(&events, polled_at_ms, self.settings.drain_lead_ms, now_ms);
             if let Some(freeze_duration_ms) = freeze_duration_ms {
                 self.extend_lease_if_due(freeze_duration_ms).await;
@@ -88,7 +89,7 @@ impl<'a> NoticeRelay<'a> {
                     if last_sent.is_accepted {
                         // Approve only in an iteration after the one that sent the notice. By then,
                         // any assignments that were placed before the notice have arrived.
-                        self.approve_events(approval_ids).await;
+                        self.approve_events(ids_to_approve).await;
                     } else if must_stop_jobs {
                         self.announce_shutdown_if_due().await;
                     }
@@ -184,14 +185,16 @@ impl<'a> NoticeRelay<'a> {
     }
 
     /// Lets the events with these ids start early, if the settings allow it and the node is unused.
-    async fn approve_events(&mut self, mut approval_ids: Vec<String>) {
-        self.approved_ids.retain(|id| approval_ids.contains(id));
-        approval_ids.retain(|id| !self.approved_ids.contains(id));
-        if approval_ids.is_empty() || !self.settings.approves_early_start || !self.is_unused().await
+    async fn approve_events(&mut self, mut ids_to_approve: Vec<String>) {
+        self.approved_ids.retain(|id| ids_to_approve.contains(id));
+        ids_to_approve.retain(|id| !self.approved_ids.contains(id));
+        if ids_to_approve.is_empty()
+            || !self.settings.approves_early_start
+            || !self.is_unused().await
         {
             return;
         }
-        for id in approval_ids {
+        for id in ids_to_approve {
             match azure::approve_event(MetadataService(self.settings.endpoint), &id).await {
                 Ok(()) => {
                     tracing::info!(?id, "approved a scheduled event: the node is empty");

@@ -72,7 +72,8 @@ pub(super) fn scan_shim_directories(
             .filter(|record| record.instruction == ShimInstruction::Start)
             .map(|record| record.effective_len);
         let durable_exit_count = agent_record.map_or(0, |record| record.exited_count);
-        // If the shim record is unreadable, assume that every task may have started.
+        // Treat an unreadable shim record as damaged. If the shim is dead, that means that every
+        // task may have started.
         let recorded_state = RecordedState::read(&shim_record_path).unwrap_or(RecordedState {
             is_damaged: true,
             boot_id: Some(boot_id),
@@ -155,8 +156,8 @@ fn probe_shim(shim: &mut ShimHandle, live_state: &mut ShimState) -> bool {
             std::thread::sleep(Duration::from_millis(1));
             continue;
         }
-        let Some(wire) = shim.connection() else { continue };
-        let mut fds = [PollFd::new(wire.fd(), PollFlags::POLLIN)];
+        let Some(connection) = shim.connection() else { continue };
+        let mut fds = [PollFd::new(connection.fd(), PollFlags::POLLIN)];
         let _ = poll(&mut fds, PollTimeout::from(POLL_TIMEOUT_MS));
         let mut has_responded = false;
         for message in shim.receive() {

@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 /// The timeout of each wait. It is generous, so that only a hang exceeds it.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// The problem text of an export that is served.
+/// Stands for "no problem" in a list of expected problems: the export is served.
 const SERVED: &str = "";
 
 /// A node whose agent can be stopped and restarted.
@@ -55,6 +55,7 @@ impl TestNode {
     fn start_agent(&mut self) {
         let (desired_tx, desired_rx) = watch::channel(None);
         let (status_tx, status_rx) = watch::channel(Vec::new());
+        // The supervisor serves NFS on the port after the agent's peer port.
         let peer_port = Ok(self.port - 1);
         let supervisor = Supervisor::new(
             &self.paths(),
@@ -94,11 +95,11 @@ impl TestNode {
     async fn wait_for_export_statuses(&mut self, problems: &[&str]) {
         let status_rx = &mut self.agent.as_mut().unwrap().status_rx;
         let matches_problems = |statuses: &Vec<v1::ServedDirectory>| {
-            let has_problem = |(status, problem): (&v1::ServedDirectory, &&str)| match *problem {
+            let is_as_expected = |(status, problem): (&v1::ServedDirectory, &&str)| match *problem {
                 SERVED => status.problem.is_empty() && status.bytes > 0,
                 problem => status.problem.contains(problem),
             };
-            statuses.len() == problems.len() && statuses.iter().zip(problems).all(has_problem)
+            statuses.len() == problems.len() && statuses.iter().zip(problems).all(is_as_expected)
         };
         let result = timeout(TIMEOUT, status_rx.wait_for(matches_problems)).await.map(drop);
         assert!(result.is_ok(), "expected {problems:?}, got {:?}", *status_rx.borrow());

@@ -22,31 +22,33 @@ pub(super) async fn run(options: &Options, last_received: Sequence) -> Result<()
     let data_dir = options.data_dir.clone();
     tracing::error!(
         directory = %data_dir.display(),
-        heard = %last_received,
+        %last_received,
         "the agent's directory lacks recent jobs of this node, as after a \
          restore from a backup; killing all jobs on this node and resetting its state"
     );
     let reset = move || {
         let node_files = NodeFiles::new(&data_dir);
-        let Some(node_file) = node_files.read_node_identity()? else {
+        let Some(node_identity) = node_files.read_node_identity()? else {
             return Err(ServiceError::NotJoined(data_dir));
         };
-        let killed_count = kill_all(&data_dir, &options.detect_all_cgroups(Some(&node_file.name)))?;
+        let killed_count =
+            kill_all(&data_dir, &options.detect_all_cgroups(Some(&node_identity.name)))?;
         let boot_id = process::boot_id().map_err(ServiceError::BootId)?;
+        // The kernel has not rebooted, so report a new, random id for the same boot.
         node_files.save_replacement_boot(&ReplacementBootFile {
             kernel_boot: boot_id,
             reported_boot: boot_id.with_alias(rand::random()),
         })?;
-        // The agent may have requested a maintenance window after the backup. The *pending return*
-        // marker makes the next agent end that window.
+        // The agent may have requested a maintenance window after the backup. So make the next
+        // agent announce its return from maintenance, which ends any such window.
         node_files.save_pending_maintenance_return()?;
         let store_path = Paths::new(&data_dir).state_log();
         Store::replace(
             &store_path,
-            &PersistentState::new(boot_id, node_file.initial_fence(), last_received),
+            &PersistentState::new(boot_id, node_identity.initial_fence(), last_received),
         )
         .map_err(crate::driver::DriverError::Store)?;
-        tracing::warn!(ended = killed_count, "node state reset");
+        tracing::warn!(killed_count, "node state reset");
         Ok(())
     };
     tokio::task::spawn_blocking(reset).await.expect("the reset does not panic")

@@ -23,8 +23,8 @@ const FAKE_LAUNCHER: &str = "#!/bin/sh\n\
     for word; do at=$((at + 1)); printf 'word %02d=%s\\n' $at \"$word\"; done\n\
     tr '\\0' '\\n' </proc/$$/environ\n";
 
-/// Runs a job with a launcher. Returns two environments: that of its command, which is read from
-/// the log of `writer`, and that of its `prepare` command.
+/// Runs a job with a launcher, and returns the environments of its `command` and of its `prepare`
+/// command. The first is read from the log of `writer`.
 async fn capture_environments(launcher: &str, writer: WriterId) -> [BTreeMap<String, String>; 2] {
     // With `launch: custom`, the job's command runs once, and starts any further ranks itself.
     let rank_count = if launcher == "custom" { 1 } else { 2 };
@@ -38,6 +38,7 @@ async fn capture_environments(launcher: &str, writer: WriterId) -> [BTreeMap<Str
         options.job_search_path = search_path
     })
     .await;
+    // `OWN` is a variable that the job sets itself. Its `${HOME}` must arrive unexpanded.
     let mut job_assignment = assignment_from_yaml(&format!(
         "command: [env]\nprepare: [env]\nlaunch: {launcher}\nranks_per_node: {rank_count}\n\
          env: {{OWN: '${{HOME}}'}}\ncheckpoint: {{dir: /share/checkpoints}}\n\

@@ -48,8 +48,8 @@ os.kill(loader, signal.SIGKILL)
 os.wait()
 "#;
 
-/// A training script that prints `on` once it is ready, and takes a while to save on TERM. Like a
-/// real script, it fails if its stdout has been closed.
+/// A training script that prints `ready` once its handler is installed, and takes a while to save
+/// on TERM. Like a real script, it fails if its stdout has been closed.
 const SAVE_ON_TERM_SCRIPT: &str = r#"
 import os, signal, sys, time
 def save(*_):
@@ -57,7 +57,7 @@ def save(*_):
     os.write(1, b"saved\n")
     sys.exit(0)
 signal.signal(signal.SIGTERM, save)
-os.write(1, b"on\n")
+os.write(1, b"ready\n")
 time.sleep(1000)
 "#;
 
@@ -75,8 +75,8 @@ impl RunningJob {
         let files = [
             ("torchrun", FAKE_TORCHRUN_SCRIPT),
             ("deepspeed", FAKE_DEEPSPEED_SCRIPT),
-            ("checkpoints.py", SAVE_ON_USR1_SCRIPT),
-            ("stops.py", SAVE_ON_TERM_SCRIPT),
+            ("save_on_usr1.py", SAVE_ON_USR1_SCRIPT),
+            ("save_on_term.py", SAVE_ON_TERM_SCRIPT),
         ];
         for (name, text) in files {
             std::fs::write(scripts_dir.path().join(name), text).unwrap();
@@ -110,12 +110,12 @@ const CHECKPOINT_YAML: &str = "checkpoint: { dir: /c, signal: USR1, notice: 10m 
 #[tokio::test]
 async fn a_checkpoint_signal_waits_for_the_handler_and_reaches_only_the_program() {
     let cases = [
-        ("exec python3 checkpoints.py", "saved\n"),
-        ("cd .; python3 checkpoints.py | cat; echo after", "saved\nafter\n"),
-        ("trap 'echo exit' EXIT; python3 checkpoints.py & wait", "saved\nexit\n"),
-        ("python3 torchrun checkpoints.py", "saved\nsaved\n"),
-        ("timeout 100 python3 deepspeed checkpoints.py; echo after", "saved\nsaved\nafter\n"),
-        ("trap 'echo trap' EXIT USR1; python3 checkpoints.py", "saved\ntrap\ntrap\n"),
+        ("exec python3 save_on_usr1.py", "saved\n"),
+        ("cd .; python3 save_on_usr1.py | cat; echo after", "saved\nafter\n"),
+        ("trap 'echo exit' EXIT; python3 save_on_usr1.py & wait", "saved\nexit\n"),
+        ("python3 torchrun save_on_usr1.py", "saved\nsaved\n"),
+        ("timeout 100 python3 deepspeed save_on_usr1.py; echo after", "saved\nsaved\nafter\n"),
+        ("trap 'echo trap' EXIT USR1; python3 save_on_usr1.py", "saved\ntrap\ntrap\n"),
     ];
     let run_case = async |(command, expected_stdout): (&str, &str)| {
         let mut job = RunningJob::start(command, CHECKPOINT_YAML).await;
@@ -148,17 +148,17 @@ async fn a_trap_that_forwards_a_fatal_checkpoint_signal_is_reported() {
 #[tokio::test]
 async fn workers_receive_the_stop_signal_and_have_time_to_save() {
     let cases = [
-        ("python3 stops.py | cat; echo never", "", 1),
-        ("trap true EXIT; python3 stops.py & wait", "", 1),
-        ("trap exit TERM; python3 stops.py; echo never", "", 1),
-        ("python3 torchrun stops.py", "", 2),
-        ("python3 torchrun stops.py", "env: { BARRIER: '1' }", 2),
-        ("python3 torchrun stops.py", "stop: { to: all }", 2),
-        ("python3 deepspeed stops.py; echo never", "", 2),
+        ("python3 save_on_term.py | cat; echo never", "", 1),
+        ("trap true EXIT; python3 save_on_term.py & wait", "", 1),
+        ("trap exit TERM; python3 save_on_term.py; echo never", "", 1),
+        ("python3 torchrun save_on_term.py", "", 2),
+        ("python3 torchrun save_on_term.py", "env: { BARRIER: '1' }", 2),
+        ("python3 torchrun save_on_term.py", "stop: { to: all }", 2),
+        ("python3 deepspeed save_on_term.py; echo never", "", 2),
     ];
     let run_case = async |(command, extra_yaml, worker_count): (&str, &str, usize)| {
         let mut job = RunningJob::start(command, extra_yaml).await;
-        let startup_output = "on\n".repeat(worker_count);
+        let startup_output = "ready\n".repeat(worker_count);
         eventually("the handlers are installed", || {
             job.read_log(StreamKind::Stdout) == startup_output
         });

@@ -45,7 +45,7 @@ async fn run_three_ranks(program: &Path, yaml_tail: &str) -> (ExitCause, Option<
 #[tokio::test]
 async fn ranks_communicate_with_either_mpi_implementation() {
     for mpi in ["mpich", "openmpi"] {
-        let (cause, _, node) = run_three_ranks(&build_ring_program(mpi, "whichever"), "").await;
+        let (cause, _, node) = run_three_ranks(&build_ring_program(mpi, "communicate"), "").await;
         let stderr = node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stderr);
         assert_eq!(cause, ExitCause::Exited(0), "{mpi}: {stderr}");
         for rank in 0..3 {
@@ -58,7 +58,7 @@ async fn ranks_communicate_with_either_mpi_implementation() {
 #[tokio::test]
 async fn the_first_failing_rank_stops_the_others_and_is_blamed() {
     for mpi in ["mpich", "openmpi"] {
-        let program = build_ring_program(mpi, "fails");
+        let program = build_ring_program(mpi, "failing-rank");
         for (failure_mode, expected_cause) in [
             ("exit", ExitCause::Exited(9)),
             ("kill", ExitCause::Signaled(9)),
@@ -75,7 +75,8 @@ async fn the_first_failing_rank_stops_the_others_and_is_blamed() {
 #[tokio::test]
 async fn ranks_do_not_wait_for_a_rank_that_exits_without_finalizing() {
     for mpi in ["mpich", "openmpi"] {
-        let (cause, _, _) = run_three_ranks(&build_ring_program(mpi, "left"), "2 leave").await;
+        let (cause, _, _) =
+            run_three_ranks(&build_ring_program(mpi, "no-finalize"), "2 leave").await;
         assert!(!cause.is_success(), "{mpi}: the job fails if a rank leaves the ring");
     }
 }
@@ -83,7 +84,7 @@ async fn ranks_do_not_wait_for_a_rank_that_exits_without_finalizing() {
 #[tokio::test]
 async fn ranks_do_not_wait_for_a_node_whose_only_rank_has_exited() {
     for mpi in ["mpich", "openmpi"] {
-        let program = build_ring_program(mpi, "only").display().to_string();
+        let program = build_ring_program(mpi, "sole-rank").display().to_string();
         let yaml = format!("nodes: 2\nranks_per_node: 1\nlaunch: mpi\ncommand: {program} 0 leave");
         let (_shared_dir, mut nodes) = start_nodes(2).await;
         let ranks_per_node = 1;
@@ -96,7 +97,8 @@ async fn ranks_do_not_wait_for_a_node_whose_only_rank_has_exited() {
                 .send_desired_set(vec![desired_entry(1, single_task_chain(), stop)], Vec::new())
                 .await;
         }
-        // Without that stop, the other rank exits because it has noticed that its peer is gone.
+        // The second rank exits either way: if it was not stopped, it notices that its peer is
+        // gone.
         nodes[1].wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
         let causes =
             [&nodes[0], &nodes[1]].map(|node| node.report_log.exit_causes(assignment_id(1)));
@@ -142,9 +144,11 @@ async fn ranks_are_bound_to_cpus_as_requested() {
 
 #[tokio::test]
 async fn a_program_linked_against_a_different_mpi_than_configured_is_rejected() {
-    let (cause, _, node) =
-        run_three_ranks(&build_ring_program("mpich", "other"), "\nlaunch_options: {mpi: openmpi}")
-            .await;
+    let (cause, _, node) = run_three_ranks(
+        &build_ring_program("mpich", "wrong-mpi"),
+        "\nlaunch_options: {mpi: openmpi}",
+    )
+    .await;
     assert_eq!(cause, ExitCause::PrepareFailed(PrepareStep::Setup));
     let prepare_log = node.read_log(FIRST_TASK, WriterId::Prepare, StreamKind::Stderr);
     let expected_message = "uses MPICH (libmpich.so.12), but its ranks are started for Open MPI: \

@@ -13,7 +13,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// The number of queued bytes at which [`OutputWriter::ready`] starts to wait.
+/// The number of queued bytes at which [`OutputWriter::wait_for_space`] starts to wait.
 const QUEUE_BYTES_MAX: u64 = 1 << 20;
 /// The pause before a write to a full pipe is retried. Such a write fails only if another program
 /// has made the pipe non-blocking.
@@ -71,7 +71,8 @@ impl OutputWriter {
         Ok(OutputWriter { queue, queued_bytes_total: 0, progress_rx })
     }
 
-    /// Queues bytes without blocking. Call [`OutputWriter::ready`] to limit the queue's size.
+    /// Queues bytes without blocking. Call [`OutputWriter::wait_for_space`] to limit the queue's
+    /// size.
     pub(crate) fn push(&mut self, stream: StdStream, bytes: impl Into<Bytes>) {
         let bytes = bytes.into();
         if !bytes.is_empty() {
@@ -175,9 +176,9 @@ mod tests {
         let large_payload = vec![7; 3 << 20];
         writer.push(StdStream::Err, "first");
         writer.push(StdStream::Out, large_payload.clone());
-        // The pipe is not read yet, so `ready` stays pending without blocking the runtime.
-        let ready_result = timeout(Duration::from_millis(50), writer.ready()).await;
-        assert!(ready_result.is_err(), "the queue must be full");
+        // The pipe is not read yet, so `wait_for_space` stays pending without blocking the runtime.
+        let wait_result = timeout(Duration::from_millis(50), writer.ready()).await;
+        assert!(wait_result.is_err(), "the queue must be full");
         let reader_thread = std::thread::spawn(move || {
             let mut received = Vec::new();
             stdout_reader.read_to_end(&mut received).map(|_| received)

@@ -177,6 +177,7 @@ mod tests {
         for name in ["key", "outside"] {
             std::fs::write(path_of(name), "").unwrap();
         }
+        // `keys` gets one regular file, and two links to the file `outside`.
         let keys_dir = path_of("keys");
         std::fs::create_dir(&keys_dir).unwrap();
         std::fs::rename(path_of("key"), keys_dir.join("key")).unwrap();

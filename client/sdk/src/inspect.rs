@@ -18,7 +18,7 @@ use yard_proto::v1;
 /// How long [`details`] waits for nodes that are still collecting the files of a finished job.
 const COLLECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A job as `yard show` prints it.
+/// The details of a job as a printable [`Item`], for `yard show`.
 ///
 /// # Errors
 /// If the job is unknown, or no coordinator answers.
@@ -29,7 +29,7 @@ pub async fn details(cluster: &Cluster, job_id: u64) -> Result<Item, Error> {
         outputs,
         task_metrics,
         warnings,
-        resource_series: series,
+        resource_series: resource_usage,
     } = read_job(cluster, job_id).await?;
     let mut item = view::job_details::details_item(
         job_response,
@@ -39,12 +39,12 @@ pub async fn details(cluster: &Cluster, job_id: u64) -> Result<Item, Error> {
         &warnings,
     );
     if let Some(attempt) = last_attempt(&latest_attempts) {
-        view::utilization::add_to_job_details(&mut item, attempt, &series);
+        view::utilization::add_to_job_details(&mut item, attempt, &resource_usage);
     }
     Ok(item)
 }
 
-/// A job as `yard show -o json` prints it.
+/// The details of a job as a type of the stable JSON, for `yard show -o json`.
 ///
 /// # Errors
 /// If the job is unknown, or no coordinator answers.
@@ -55,9 +55,10 @@ pub async fn typed_details(cluster: &Cluster, job_id: u64) -> Result<JobDetails,
         outputs,
         task_metrics,
         warnings,
-        resource_series: series,
+        resource_series: resource_usage,
     } = read_job(cluster, job_id).await?;
-    let measure_utilization = |attempt| view::utilization::compare_with_request(attempt, &series);
+    let measure_utilization =
+        |attempt| view::utilization::compare_with_request(attempt, &resource_usage);
     Ok(JobDetails {
         utilization: last_attempt(&latest_attempts).and_then(measure_utilization),
         ..JobDetails::new(
@@ -114,7 +115,7 @@ async fn read_job(cluster: &Cluster, job_id: u64) -> Result<JobData, Error> {
     let task_metrics =
         metrics::latest_or_warn(cluster, has_metrics.then_some(job_id).as_slice()).await.pop();
     warnings.extend(view::metrics::warnings(&task_metrics));
-    let mut series = Vec::new();
+    let mut resource_usage = Vec::new();
     if let Some(attempt) = last_attempt(&latest_attempts) {
         let request = v1::ReadMetricsRequest {
             job_id,
@@ -125,7 +126,7 @@ async fn read_job(cluster: &Cluster, job_id: u64) -> Result<JobData, Error> {
             ..Default::default()
         };
         // Coordinators before 0.6.0 record no metrics.
-        series = cluster.client.metrics(request).await.unwrap_or_default().series;
+        resource_usage = cluster.client.metrics(request).await.unwrap_or_default().series;
     }
     Ok(JobData {
         job_response,
@@ -133,7 +134,7 @@ async fn read_job(cluster: &Cluster, job_id: u64) -> Result<JobData, Error> {
         outputs,
         task_metrics,
         warnings,
-        resource_series: series,
+        resource_series: resource_usage,
     })
 }
 
@@ -154,10 +155,11 @@ pub fn parse_job_state(state_name: &str) -> Result<i32, Error> {
 pub async fn warnings(cluster: &Cluster, job_id: u64, spec: &JobSpec) -> Vec<String> {
     let is_gang = spec.nodes.max() > 1 || !spec.roles.is_empty();
     let is_search_or_batch = spec.search.is_some() || spec.batch.is_some();
+    let uses_gpus = spec.resources.gpu_request().parts() > 0;
     if spec.notify.is_empty()
         && !is_gang
         && !is_search_or_batch
-        && spec.resources.gpu_request().parts() == 0
+        && !uses_gpus
         && spec.checkpoint.as_ref().is_none_or(|checkpoint| checkpoint.signal.is_none())
     {
         return Vec::new();
@@ -228,10 +230,10 @@ pub async fn read_diff_side(cluster: &Cluster, selector: &str) -> Result<Compari
     let details = cluster.client.job(v1::GetJobRequest { job_id }).await?;
     let mut side =
         ComparisonSide { label: selected_job.to_string(), details, ..ComparisonSide::default() };
-    if let Some(first) = task_index {
+    if let Some(index) = task_index {
         let request = v1::ListTasksRequest {
             job_id,
-            tasks: Some(v1::TaskRange { first, len: 1 }),
+            tasks: Some(v1::TaskRange { first: index, len: 1 }),
             ..Default::default()
         };
         let no_such_task =
@@ -270,13 +272,13 @@ pub async fn runs_with_parameters<'a>(
     if spec.is_none() {
         cluster.note(format!("cannot read the parameters of job {}; upgrade this client", job.id));
     }
-    for task_group in task_runs(cluster, job.id, &[]).await? {
-        let range = task_group.tasks.unwrap_or_default();
+    for same_state_tasks in task_runs(cluster, job.id, &[]).await? {
+        let range = same_state_tasks.tasks.unwrap_or_default();
         for task_index in
             (range.first..range.first.saturating_add(range.len)).take(count_max - runs.len())
         {
             let parameters = view::results::parameters(&details, spec.as_ref(), task_index);
-            runs.push(Run { job, task: Some((task_index, task_group.state)), parameters });
+            runs.push(Run { job, task: Some((task_index, same_state_tasks.state)), parameters });
         }
     }
     let omitted_count = (job.task_count as usize).saturating_sub(runs.len());
@@ -294,10 +296,10 @@ pub async fn runs_with_parameters<'a>(
 pub async fn outputs(
     cluster: &Cluster,
     job: &v1::Job,
-    spec: &str,
+    spec_json: &str,
     timeout: Duration,
 ) -> v1::ListOutputsResponse {
-    let Ok(spec) = JobSpec::from_json(spec) else { return Default::default() };
+    let Ok(spec) = JobSpec::from_json(spec_json) else { return Default::default() };
     let deadline = Instant::now() + timeout;
     let mut poll_interval = Duration::from_millis(5);
     loop {

@@ -51,8 +51,8 @@ impl PatternParser {
 /// progress bar on stderr and draws it again. So the nth redrawn bar shows the step of the nth
 /// metrics line, even if the two streams are read at different times.
 ///
-/// Scripts also print evaluation results before and after the training, without a bar. These get
-/// step 0 and the last step, respectively.
+/// Scripts also print evaluation results for which no bar is redrawn. A result from before the
+/// training gets step 0, and one from after the training gets the last step.
 ///
 /// A *read round* is one pass of the caller over the new lines of both streams.
 #[derive(Debug, Default)]
@@ -88,6 +88,7 @@ impl HuggingFaceParser {
             self.is_bar_blanked = true;
         } else if let Some(start) = line.find("{'").filter(|_| line.contains("'epoch': ")) {
             let report = Report::parse(&line[start..]);
+            // Metrics of epoch 0 come from an evaluation before the training.
             if line.contains("'epoch': 0}") || line.contains("'epoch': '0'}") {
                 self.initial_evaluations.push(Report { step: Some(0), ..report })
             } else {
@@ -114,8 +115,8 @@ impl HuggingFaceParser {
     /// Removes and returns the reports whose step is known, or will never be known. `is_round_over`
     /// means that the current read round has reached the end of both streams.
     pub fn take_reports(&mut self, is_round_over: bool) -> Vec<Report> {
-        // This many reports are returned even without a bar, because they are overdue or exceed the
-        // limit.
+        // The oldest `forced_count` reports are returned even without a bar, because they are
+        // overdue or too many are waiting.
         let forced_count = if is_round_over {
             self.overdue_count
         } else {

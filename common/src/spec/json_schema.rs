@@ -36,6 +36,7 @@ pub(crate) struct Schema {
 }
 
 impl Schema {
+    /// Any scalar.
     pub(crate) fn scalar() -> Schema {
         Schema::default().or_scalar()
     }
@@ -86,6 +87,8 @@ impl Schema {
         )
     }
 
+    /// Adds the scalar types to the accepted types. If the type was not restricted, only scalars
+    /// are accepted afterwards.
     pub(crate) fn or_scalar(mut self) -> Schema {
         self.types.extend(SCALAR_TYPES);
         self

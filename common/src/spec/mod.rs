@@ -17,7 +17,8 @@
 //!   fields, and `lints` the warnings about likely mistakes.
 //! - [`producer`] parses inputs that name the output of another job.
 //! - A field is declared in one place, with its name, type and default (`declare`). Reading,
-//!   writing, the check for unknown keys and the printed form are all derived from that.
+//!   writing and the check for unknown keys are all derived from that. So are the commented job
+//!   file that `yard schema` prints (`schema`) and the JSON Schema for editors (`json_schema`).
 //!
 //! Invariants: only validation creates a [`JobSpec`]; `from_json(to_json(spec)) == spec`; no input
 //! causes a panic; and the size limits of a job file also limit the time to validate it.
@@ -127,8 +128,8 @@ impl JobSpec {
         self.fields.write_record(Detail::NonDefaultFields).to_string()
     }
 
-    /// Like [`JobSpec::to_json`], but includes the isolation class even if it is the default, so
-    /// that the pool's class does not replace it.
+    /// Like [`JobSpec::to_json`], but includes `isolation` even if it has its default value, so
+    /// that the pool's isolation class does not replace it.
     #[must_use]
     pub fn to_json_with_class(&self) -> String {
         let mut json = self.fields.write_record(Detail::NonDefaultFields);
@@ -163,8 +164,8 @@ impl JobSpec {
         }
     }
 
-    /// The name and value of each parameter of the task `index`, from the sweep or from
-    /// `array.each`. `index` is the task index that users see.
+    /// The name and value of each parameter of a task, from the sweep or from `array.each`. `index`
+    /// is the task's index as users see it, not its position among the job's tasks.
     #[must_use]
     pub fn parameters(&self, index: TaskIndex) -> Vec<(&str, String)> {
         if let Some(sweep) = self.sweep.as_ref().filter(|sweep| index < sweep.count()) {

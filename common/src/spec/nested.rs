@@ -90,11 +90,11 @@ pub(super) fn check_nested_launchers(job: &JobFields, map: &MapView<'_>, walk: &
     if job.launch == Launch::Custom {
         return;
     }
-    if let (Some(command), Some(node)) = (&job.command, map.get("command")) {
+    if let (Some(command), Some(command_node)) = (&job.command, map.get("command")) {
         let copies_per_node = ranks_per_node(job.ranks_per_node, &job.resources, job.launch);
         let copies = CommandCopies { command, copies_per_node, node_count: job.nodes.max() };
         walk.within("command", |walk| {
-            let launcher_program = check_launcher_program(job, copies, node, walk);
+            let launcher_program = check_launcher_program(job, copies, command_node, walk);
             let is_plain_multi_node = copies.node_count != 1 && job.launch == Launch::Plain;
             if launcher_program.is_none()
                 && is_plain_multi_node
@@ -103,18 +103,20 @@ pub(super) fn check_nested_launchers(job: &JobFields, map: &MapView<'_>, walk: &
                 let node_count = copies.node_count;
                 let message =
                     format!("each of {node_count} nodes runs an independent copy of this command");
-                walk.warn(&node.at, message, INDEPENDENT_COPIES_FIX);
+                walk.warn(&command_node.at, message, INDEPENDENT_COPIES_FIX);
             }
         });
     }
     for (index, role) in job.roles.iter().enumerate() {
-        let node = map.get("roles").and_then(|roles| roles.item(index));
-        let Some(node) = node.and_then(|role| role.get("command")) else { continue };
+        let role_node = map.get("roles").and_then(|roles| roles.item(index));
+        let Some(command_node) = role_node.and_then(|role| role.get("command")) else {
+            continue;
+        };
         let copies_per_node = ranks_per_node(role.ranks_per_node, &role.resources, job.launch);
         let copies =
             CommandCopies { command: &role.command, copies_per_node, node_count: role.nodes.max() };
         let field = format!("roles[{index}].command");
-        walk.within(&field, |walk| check_launcher_program(job, copies, node, walk));
+        walk.within(&field, |walk| check_launcher_program(job, copies, command_node, walk));
     }
 }
 
@@ -123,7 +125,7 @@ pub(super) fn check_nested_launchers(job: &JobFields, map: &MapView<'_>, walk: &
 fn check_launcher_program(
     job: &JobFields,
     CommandCopies { command, copies_per_node, node_count }: CommandCopies<'_>,
-    node: &Node,
+    command_node: &Node,
     walk: &mut Walk<'_>,
 ) -> Option<&'static LauncherProgram> {
     let program = find_launcher_program(command)?;
@@ -153,9 +155,9 @@ fn check_launcher_program(
     // The ranks of `plain` are independent, so several copies of the program may be intended, and
     // only cause a warning.
     if copies_per_node > 1 && launch != Launch::Plain && !walk.is_stored_job {
-        walk.reject(node, Issue::new(ErrorCode::Conflict, message, fix));
+        walk.reject(command_node, Issue::new(ErrorCode::Conflict, message, fix));
     } else {
-        walk.warn(&node.at, message, fix);
+        walk.warn(&command_node.at, message, fix);
     }
     Some(program)
 }
@@ -174,27 +176,29 @@ fn mentions_yard_variables(job: &JobFields, command: &Command) -> bool {
 
 impl LauncherProgram {
     /// The suggested fix, which names only launchers that are available.
-    fn fix(&self, launch: Launch, walk: &Walk<'_>) -> String {
+    fn fix(&self, job_launch: Launch, walk: &Walk<'_>) -> String {
         let is_available = |launch: &Launch| {
             Feature::of_launch(*launch)
                 .is_none_or(|feature| walk.missing_feature_issue(feature).is_none())
         };
         let name = self.name;
         match self.launch.filter(is_available) {
-            Some(matching_launch) if self.stays_in_command && matching_launch == launch => {
-                format!("leave ranks_per_node out: launch: {launch} starts it once on each node")
+            Some(program_launch) if self.stays_in_command && program_launch == job_launch => {
+                format!(
+                    "leave ranks_per_node out: launch: {job_launch} starts it once on each node"
+                )
             }
-            Some(matching_launch) if self.stays_in_command => {
-                format!("write launch: {matching_launch}, which starts it once on each node")
+            Some(program_launch) if self.stays_in_command => {
+                format!("write launch: {program_launch}, which starts it once on each node")
             }
             None if self.stays_in_command => "write ranks_per_node: 1".into(),
-            Some(matching_launch) if !launch.is_over_mpi() => {
-                format!("write launch: {matching_launch}, and the command without {name}")
+            Some(program_launch) if !job_launch.is_over_mpi() => {
+                format!("write launch: {program_launch}, and the command without {name}")
             }
-            Some(_) | None if launch == Launch::Plain => {
+            Some(_) | None if job_launch == Launch::Plain => {
                 format!("write the launcher of your framework, and the command without {name}")
             }
-            Some(_) | None => format!("leave {name} out: launch: {launch} starts the ranks"),
+            Some(_) | None => format!("leave {name} out: launch: {job_launch} starts the ranks"),
         }
     }
 }

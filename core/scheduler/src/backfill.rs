@@ -165,8 +165,8 @@ impl Round<'_> {
         let waited_ms =
             self.now_ms.saturating_sub(self.view.jobs[hold.job].submitted_at.cluster_ms);
         let starts_at_ms = hold.starts_at_ms.filter(|at_ms| *at_ms > self.now_ms);
-        // If the start time is known, cap the wait at the time that remains until the start, since
-        // an extension cannot save more time than that.
+        // The extension grows with the time that the task has waited. If the start time is known,
+        // count at most the time that remains until then: the extension cannot save more than that.
         let capped_wait_ms =
             starts_at_ms.map_or(waited_ms, |at_ms| waited_ms.min(at_ms - self.now_ms));
         let node_count =
@@ -213,7 +213,7 @@ impl Round<'_> {
         let group_index = request.hardest_group_index();
         let nodes_min = request.shape.groups[group_index].nodes_min as usize;
         let kind_indexes: Vec<usize> = self.suitable_kinds(request, option, group_index).collect();
-        let unknown_end_nodes =
+        let nodes_with_unknown_end =
             self.cache.timelines.nodes_with_unknown_end.iter().filter_map(|&node_id| {
                 self.cache
                     .node_index
@@ -224,14 +224,15 @@ impl Round<'_> {
                     self.first_fitting_moment(request, option, group_index, node_id, Moment::NOW)?;
                 (moment.at_ms == UNKNOWN_TIME_MS).then_some((moment, node_id))
             });
-        let unknown_end_nodes: Vec<_> = unknown_end_nodes.take(node_count.max(nodes_min)).collect();
-        if unknown_end_nodes.is_empty() {
-            return unknown_end_nodes;
+        let nodes_with_unknown_end: Vec<_> =
+            nodes_with_unknown_end.take(node_count.max(nodes_min)).collect();
+        if nodes_with_unknown_end.is_empty() {
+            return nodes_with_unknown_end;
         }
         let early_nodes = self
             .nodes_by_fit_time(request, option, group_index)
             .take_while(|(free_at, _)| *free_at < start_moment);
-        let nodes: Vec<_> = early_nodes.take(nodes_min).chain(unknown_end_nodes).collect();
+        let nodes: Vec<_> = early_nodes.take(nodes_min).chain(nodes_with_unknown_end).collect();
         if nodes.len() < nodes_min { Vec::new() } else { nodes }
     }
 
@@ -248,8 +249,8 @@ impl Round<'_> {
         self.choose_held_assignment(option, group_index, node_id, &available, has_known_start)
     }
 
-    /// Holds the entire capacity of every node that the job could use: without backfill, no later
-    /// job may overtake it there.
+    /// Extends a task's hold to the entire capacity of every node that the job could use: without
+    /// backfill, no later job may overtake it there.
     fn hold_all_capable_nodes(
         &mut self,
         job_id: JobId,
@@ -314,6 +315,7 @@ impl Round<'_> {
             });
             (option, assignments.collect::<Vec<_>>())
         });
+        // The choice with the most assignments; of equal ones, the first.
         let largest_choice = choices.min_by_key(|(_, assignments)| Reverse(assignments.len()));
         let Some((option, assignments)) = largest_choice else { return HoldOutcome::NeverFits };
         self.ledger.add_hold(Hold::new(job_id, HoldKind::Waiting, assignments));

@@ -9,8 +9,8 @@ pub(crate) use yard_common::limits::*;
 pub(crate) const HOLD_EXTENSION_INTERVAL_MS: u64 = 30_000;
 /// The maximum number of nodes that such an extension adds.
 pub(crate) const HOLD_EXTENSION_NODES_MAX: u64 = 256;
-/// How many of the best-fitting nodes are compared for a task. The task gets the one where it
-/// leaves the fewest free GPUs without CPUs or memory.
+/// How many of the best-fitting nodes are compared for a task. The task gets the node where it
+/// strands the fewest GPUs. A free GPU is stranded if its node lacks the CPUs or memory to use it.
 pub(crate) const PACKING_CANDIDATES_MAX: usize = 16;
 /// When victims are chosen for a preemption: how many more nodes are sampled than the task needs.
 pub(crate) const VICTIM_SAMPLE_EXTRA_NODES: usize = 64;

@@ -57,10 +57,11 @@ impl Topology {
         path
     }
 
-    /// Updates the domains after a change of a node's labels or of its entry in the node index.
+    /// Updates the domains after a change of a node's labels or of its entry in the node index. The
+    /// `free_key` of an entry has the node's free resources.
     pub(crate) fn update(
         &mut self,
-        view: &State,
+        state: &State,
         node_id: NodeId,
         old_entry: Option<IndexedNode>,
         new_entry: Option<IndexedNode>,
@@ -76,9 +77,9 @@ impl Topology {
             domain.free_cpu_milli = domain.free_cpu_milli.wrapping_sub(entry.free_key.cpu_milli);
         }
         let mut new_indexes = DomainIndexes::default();
-        for (level_index, label) in view.sharing.settings.topology_labels.iter().enumerate() {
+        for (level_index, label) in state.sharing.settings.topology_labels.iter().enumerate() {
             let Some(entry) = new_entry else { break };
-            let Some(name) = fit::label_value(&view.nodes[node_id], label) else { continue };
+            let Some(name) = fit::label_value(&state.nodes[node_id], label) else { continue };
             let domain_index =
                 self.indexes_by_name[level_index].get(name).copied().unwrap_or(self.domains.len());
             if domain_index == self.domains.len() {

@@ -44,8 +44,8 @@ pub(super) fn split_off_spares(
 }
 
 impl State {
-    /// Registers a new allocation whose job has spares or an elastic size, and allocates the spares
-    /// that were placed with it.
+    /// If the job of a new allocation has spares or an elastic size, adds the allocation to
+    /// `expandable_allocations`, and allocates the spares that were placed with it.
     pub(super) fn init_spares(
         &mut self,
         context: &mut Context,
@@ -73,25 +73,30 @@ impl State {
         addition: &NodeAddition,
     ) -> Result<(), Rejection> {
         let id = addition.allocation;
-        let choices = &addition.assignments;
+        let proposed_assignments = &addition.assignments;
         let allocation =
             self.allocations.get(id).filter(|_| self.expandable_allocations.contains(&id));
         let allocation = allocation.ok_or(Rejection::NotFound(Object::Allocation(id)))?;
         let job = &self.jobs[allocation.job];
         let sizing = job.compiled.sizing();
         let nodes_max = self.usable_extra_node_count(allocation, context.now_ms) as usize;
-        let is_valid_addition = choices.len() <= nodes_max
-            && choices.is_sorted_by(|left, right| left.node < right.node)
-            && choices.iter().all(|choice| {
-                choice.group_index == sizing.group_index
-                    && self.can_join_gang(allocation, choice.node, &choice.gpus)
+        let is_valid_addition = proposed_assignments.len() <= nodes_max
+            && proposed_assignments.is_sorted_by(|left, right| left.node < right.node)
+            && proposed_assignments.iter().all(|proposed| {
+                proposed.group_index == sizing.group_index
+                    && self.can_join_gang(allocation, proposed.node, &proposed.gpus)
             });
         if !is_valid_addition {
             return Err(Rejection::DoesNotFit(detail::nodes_not_wanted()));
         }
-        let new_spares =
-            self.validated_assignments(context.now_ms, job, &job.compiled.shape, choices)?;
+        let new_spares = self.validated_assignments(
+            context.now_ms,
+            job,
+            &job.compiled.shape,
+            proposed_assignments,
+        )?;
         let added_task_count = 0;
+        // Only check the quotas here; `allocate_spares` charges them.
         self.validated_quota_usage(job, &new_spares, added_task_count)?;
         self.allocate_spares(context, id, &new_spares);
         if self.allocations[id].spares().len() > sizing.spare_count as usize {

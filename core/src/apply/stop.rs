@@ -98,16 +98,17 @@ impl State {
         self.set_stop_times(id, times);
     }
 
-    /// Whether an attempt's ranks are running, under agents that can delay the stop signal.
+    /// Whether an attempt can be asked for a checkpoint. All of its unfinished assignments must be
+    /// running, under agents that can request one and delay the stop signal meanwhile.
     fn can_request_checkpoint(&self, allocation: &Allocation) -> bool {
         let supports_request = |assignment: &Assignment| {
             let node = self.nodes.get(assignment.node);
             assignment.state == AssignmentState::Running
                 && node.is_some_and(|node| node.inventory.has_capability(capability::CHECKPOINT))
         };
-        let mut running_assignments =
+        let mut unfinished_assignments =
             allocation.assignments.iter().filter(|assignment| !assignment.is_over()).peekable();
-        running_assignments.peek().is_some() && running_assignments.all(supports_request)
+        unfinished_assignments.peek().is_some() && unfinished_assignments.all(supports_request)
     }
 
     /// Handles another stop of an attempt that is already stopping. An unplanned stop, such as a

@@ -230,8 +230,8 @@ impl State {
         }
     }
 
-    /// Records that a job has finished, releases its quota and dependencies, and sets timers so
-    /// that the jobs that depend on it are checked again.
+    /// Records that a job has finished, releases its quota, and unregisters it as a dependent of
+    /// other jobs. Sets timers so that the jobs that depend on it are checked again.
     fn finish_job(&mut self, context: &mut Context, id: JobId) {
         let now_ms = context.now_ms;
         let finished_at = self.clock;
@@ -257,18 +257,17 @@ impl State {
         }
     }
 
-    /// Drops the scheduler's resource promises (its holds for waiting tasks) that include a node
-    /// which is being removed.
+    /// Drops the scheduler's holds that include a node which is being removed.
     pub(super) fn drop_promises_of_node(&mut self, node: NodeId) {
-        let promises = self.resource_promises.iter();
-        let promises_on_node = promises.filter(|(_, promise)| promise.nodes.contains(&node));
-        let keys: Vec<_> = promises_on_node.map(|(key, _)| *key).collect();
+        let holds = self.resource_promises.iter();
+        let holds_on_node = holds.filter(|(_, hold)| hold.nodes.contains(&node));
+        let keys: Vec<_> = holds_on_node.map(|(key, _)| *key).collect();
         for key in keys {
             self.resource_promises.remove(&key);
         }
     }
 
-    /// Drops the scheduler's resource promises for these tasks, which no longer wait for resources.
+    /// Drops the scheduler's holds for these tasks, which no longer wait for resources.
     pub(super) fn drop_promises(&mut self, id: JobId, tasks: TaskRange) {
         if self.resource_promises.is_empty() {
             return;

@@ -58,7 +58,8 @@ pub enum JobCommand {
         #[n(1)]
         tasks: Option<TaskRange>,
     },
-    /// Puts a job on hold: its pending tasks do not start.
+    /// Puts a job on hold: its pending tasks do not start. This is unrelated to the scheduler's
+    /// holds on resources.
     #[n(5)]
     Hold {
         /// The job.
@@ -160,7 +161,7 @@ pub struct JobAdjustment {
     /// The time limit of an attempt in milliseconds, counted from its start; 0 for no limit.
     #[n(1)]
     pub time_limit_ms: Option<u64>,
-    /// How many tasks of the array may hold resources concurrently; 0 for no limit.
+    /// How many tasks of the array may have an allocation concurrently; 0 for no limit.
     #[n(2)]
     pub running_max: Option<u32>,
 }

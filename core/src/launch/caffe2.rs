@@ -1,6 +1,6 @@
-//! `caffe2`: each node starts the command once. Ranks rendezvous through files in a shared
-//! directory. The job's script selects its shard by `AZ_BATCHAI_TASK_INDEX`, the variable that
-//! Azure Batch AI set for this purpose.
+//! `caffe2`: each node starts its own ranks, by default one. Ranks rendezvous through files in a
+//! shared directory. The job's script selects its shard by `AZ_BATCHAI_TASK_INDEX`, the variable
+//! that Azure Batch AI set for this purpose.
 
 use super::{Launcher, StartMode, SuccessRule, Wiring};
 use crate::command::capability;

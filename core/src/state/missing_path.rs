@@ -57,15 +57,16 @@ pub enum PathStatus {
 pub(crate) enum PathBlame {
     /// The node, because another node has the path.
     Node,
-    /// The job, because the path was not found on enough other nodes.
+    /// The job, because too few of the nodes that it may use have the path.
     Job,
     /// Undecided: other nodes have not reported the results of their checks yet.
     Undecided,
 }
 
 impl MissingPathRecord {
-    /// A record without results. The check's sequence number is the current time. So if the record
-    /// is dropped and the path goes missing again, an old result does not match the new check.
+    /// A record without results. `login` is the Unix account that runs the check. The check's
+    /// sequence number is the current time. So if the record is dropped and the path goes missing
+    /// again, an old result does not match the new check.
     fn new(path: &str, login: Option<Box<str>>, now_ms: u64) -> MissingPathRecord {
         let check =
             PathCheck { path: path.into(), login, must_be_mounted: false, sequence: now_ms };
@@ -172,8 +173,8 @@ impl State {
         pool_checks.chain(missing_path_checks).take(crate::limits::PATH_CHECKS_MAX).collect()
     }
 
-    /// The nodes that lack a path that the job needs, each with the missing part. A path counts
-    /// only if the job could run on other nodes that have it.
+    /// The nodes that lack a path that the job needs, each with the part of the path that is
+    /// missing. A node is listed only if the job could run on other nodes that have the path.
     #[must_use]
     pub fn nodes_lacking_paths(&self, job: &Job) -> Vec<(NodeId, &AbsentPath)> {
         let mut lacking_nodes: Vec<(NodeId, &AbsentPath)> = Vec::new();
@@ -277,8 +278,10 @@ impl State {
     /// Whether a job's pools and node selector allow it to use a node.
     pub(crate) fn job_allows_node(&self, job: &Job, id: NodeId) -> bool {
         let pools = &self.queues[job.queue].settings.pools;
-        let request = self.task_shapes.get(job.task_shape_id);
-        self.nodes.get(id).is_some_and(|node| self.check_node_allowed(request, pools, node).is_ok())
+        let task_shape = self.task_shapes.get(job.task_shape_id);
+        self.nodes
+            .get(id)
+            .is_some_and(|node| self.check_node_allowed(task_shape, pools, node).is_ok())
     }
 
     /// The index of a path's record in `State::missing_paths`. Creates the record if necessary, and

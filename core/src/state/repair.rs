@@ -42,8 +42,8 @@ pub struct Repair {
 }
 
 impl Repair {
-    /// The cluster time until which the task waits for its surviving nodes to reap the last
-    /// attempt, even if other nodes are free.
+    /// The cluster time until which the task waits for the processes of its last attempt to be
+    /// reaped on the surviving nodes, even if other nodes are free.
     #[must_use]
     pub fn reap_wait_until_ms(&self) -> u64 {
         self.earliest_start_at_ms.saturating_add(REPAIR_REAP_TIMEOUT_MS)
@@ -159,7 +159,8 @@ impl State {
     }
 
     /// How many more nodes an attempt can use at `now_ms`. These are its missing spares, plus the
-    /// nodes by which an elastic gang could grow if it has a recent checkpoint.
+    /// nodes by which an elastic gang could grow if it has a recent checkpoint. The job's `sizing`
+    /// gives the number of spares, and the group that can grow.
     #[must_use]
     pub fn usable_extra_node_count(&self, allocation: &Allocation, now_ms: u64) -> u32 {
         let job = &self.jobs[allocation.job];
@@ -185,13 +186,13 @@ impl State {
             || self.expandable_allocations.iter().any(|(id, ())| can_use_more_nodes(id))
     }
 
-    /// Whether a node with these GPUs could join the gang of an attempt, and is not in it yet. A
-    /// gang stays within one pool and one topology domain, and has GPUs of one model.
+    /// Whether a node could join the gang of an attempt with the GPUs `gpus`, and is not in it yet.
+    /// A gang stays within one pool and one topology domain, and has GPUs of one model.
     #[must_use]
-    pub fn can_join_gang(&self, allocation: &Allocation, id: NodeId, gpus: &GpuGrant) -> bool {
+    pub fn can_join_gang(&self, allocation: &Allocation, node_id: NodeId, gpus: &GpuGrant) -> bool {
         let compiled = &self.jobs[allocation.job].compiled;
         let (Some(node), Some(first_assignment)) =
-            (self.nodes.get(id), allocation.assignments.first())
+            (self.nodes.get(node_id), allocation.assignments.first())
         else {
             return false;
         };
@@ -210,7 +211,7 @@ impl State {
             && fit::granted_gpu_model(node, gpus)
                 .zip(gang_models.next())
                 .is_none_or(|(node_model, gang_model)| node_model == gang_model)
-            && allocation.assignment_index(id, group_index).is_none()
-            && allocation.spares().iter().all(|spare| spare.node != id)
+            && allocation.assignment_index(node_id, group_index).is_none()
+            && allocation.spares().iter().all(|spare| spare.node != node_id)
     }
 }

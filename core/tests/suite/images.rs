@@ -96,10 +96,10 @@ fn a_job_gets_a_default_image_only_if_all_its_pools_agree() {
     let queue = cluster.queue;
     let config_with_image =
         |image: &str| PoolConfig { image: Some(image.into()), ..PoolConfig::default() };
-    let set_pool = |change| Command::Config(ConfigCommand::SetPool(pool, change));
+    let set_pool = |config| Command::Config(ConfigCommand::SetPool(pool, config));
     cluster.join_node("a", 1, &[]);
     cluster.apply_ok(admin, set_pool(config_with_image("a:1")));
-    // A client that predates images omits the image from its change, which keeps it.
+    // A client that predates images sends a config without an image. The pool then keeps its image.
     cluster.apply_ok(admin, set_pool(PoolConfig::default()));
     assert_eq!(cluster.state.default_image(None, queue), Some("a:1"));
     cluster.apply_ok(
@@ -114,14 +114,14 @@ fn a_job_gets_a_default_image_only_if_all_its_pools_agree() {
     let config_with_preloads =
         |images: Vec<String>| PoolConfig { preload_images: Some(images), ..PoolConfig::default() };
     let too_many_images = config_with_preloads(vec!["a".into(); IMAGES_PRELOADED_MAX + 1]);
-    for change in [
+    for config in [
         config_with_image("A B"),
         config_with_image("a.sqsh"),
         config_with_preloads(vec!["/a.sqsh".into()]),
         too_many_images,
     ] {
         assert!(matches!(
-            cluster.apply_refused(admin, set_pool(change)),
+            cluster.apply_refused(admin, set_pool(config)),
             Rejection::InvalidArgument { .. }
         ));
     }

@@ -36,9 +36,9 @@ fn populated_state() -> State {
     let finished_job = cluster.submit(single_task_job());
     cluster.cancel(finished_job, None);
     let queued_job = cluster.submit(single_task_job());
-    let promises =
+    let holds =
         vec![ResourcePromise { job: queued_job, task: 0, nodes: vec![node_b], starts_at_ms: 0 }];
-    cluster.apply_ok(Actor::Leader, Command::Plan(Plan { promises, ..Plan::default() }));
+    cluster.apply_ok(Actor::Leader, Command::Plan(Plan { promises: holds, ..Plan::default() }));
     let workspace = cluster.workspace;
     let name = "data".to_string();
     let definition = "nfs".to_string();
@@ -158,6 +158,7 @@ fn job_and_node_corruptions() -> Vec<(Rule, Corruption)> {
 }
 
 fn index_and_reference_corruptions() -> Vec<(Rule, Corruption)> {
+    const VOLUME: MountId = MountId(0);
     vec![
         (Rule::TaskShapes, |state| {
             state.jobs[QUEUED_JOB].task_shape_id = state.jobs[RUNNING_JOB].task_shape_id
@@ -182,16 +183,16 @@ fn index_and_reference_corruptions() -> Vec<(Rule, Corruption)> {
         (Rule::ContentCounts, |state| state.queues[QueueId(0)].job_count = 0),
         (Rule::References, |state| state.jobs[QUEUED_JOB].owner = PrincipalId(404)),
         (Rule::References, |state| state.queues[QueueId(0)].settings.pools = vec![PoolId(404)]),
-        (Rule::References, |state| state.volumes[MountId(0)].workspace = WorkspaceId(404)),
+        (Rule::References, |state| state.volumes[VOLUME].workspace = WorkspaceId(404)),
         (Rule::References, |state| {
             let grant = RoleGrant { workspace: Some(WorkspaceId(404)), role: Role::User };
             state.principals[PrincipalId(0)].role_grants.push(grant);
         }),
         (Rule::SchedulingRecords, |state| {
-            let (key, promise) = state.resource_promises.first().expect("a promise");
+            let (key, hold) = state.resource_promises.first().expect("a hold");
             let key = *key;
-            let promise = ResourcePromise { nodes: vec![NodeId(404)], ..promise.clone() };
-            state.resource_promises.insert(key, promise);
+            let hold = ResourcePromise { nodes: vec![NodeId(404)], ..hold.clone() };
+            state.resource_promises.insert(key, hold);
         }),
         (Rule::SchedulingRecords, |state| drop(state.jobs.remove(QUEUED_JOB))),
         (Rule::Admin, |state| state.principals[PrincipalId(0)].is_disabled = true),

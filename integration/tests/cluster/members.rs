@@ -213,7 +213,8 @@ fn coordinators_are_discovered_and_a_removed_leader_hands_over() {
         .exits(exit_code::NOT_FOUND)
         .assert_stderr_has(&["there is no coordinator 9"]);
 
-    // A client with a credential cannot discover coordinators, so the error suggests `YARD_ADDR`.
+    // A client that uses a CI credential knows only the addresses that it is given, and discovers
+    // no others. So if they are unreachable, the error suggests `YARD_ADDR`.
     cluster.yard(&["user", "add", "ci"]).run_ok().assert_stderr_has(&["ci has no Unix account"]);
     cluster.yard(&["user", "credential", "ci", "--file", "ci.credential"]).run_ok();
     let unused_port = Port::reserve();
@@ -231,13 +232,21 @@ fn interrupted_join_does_not_block_a_development_cluster() {
     // Simulate a coordinator that was admitted, and killed before it stored its identity.
     let first_address = cluster.port.address();
     let address = replicated.ports[0].address();
-    let lost_directory = cluster.home.path("lost");
-    let lost_path = lost_directory.display().to_string();
+    let abandoned_directory = cluster.home.path("lost");
+    let abandoned_path = abandoned_directory.display().to_string();
     let token = cluster.yard(&["cluster", "token"]).run_ok().stdout;
-    let join_args =
-        ["coordinator", "join", &first_address, "-", "--address", &address, "--folder", &lost_path];
+    let join_args = [
+        "coordinator",
+        "join",
+        &first_address,
+        "-",
+        "--address",
+        &address,
+        "--folder",
+        &abandoned_path,
+    ];
     assert_joins_as(cluster, &join_args, &token, 2);
-    fs::remove_dir_all(&lost_directory).expect("a directory can be removed");
+    fs::remove_dir_all(&abandoned_directory).expect("a directory can be removed");
     cluster.yard(&["dev", "--coordinators", "3", "--detach"]).run_ok();
     assert_eq!(coordinator_status(cluster, 2), None);
     for id in [1, 3, 4] {

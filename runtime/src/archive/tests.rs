@@ -19,12 +19,12 @@ fn create_tree(paths: &[&str]) -> tempfile::TempDir {
     }
     std::fs::set_permissions(root.path().join("run.sh"), Permissions::from_mode(0o755)).unwrap();
     std::fs::create_dir(root.path().join("empty")).unwrap();
-    symlink("../../etc/passwd", root.path().join("lib/away")).unwrap();
+    symlink("../../etc/passwd", root.path().join("lib/link-to-outside")).unwrap();
     root
 }
 
 /// Includes two files with the same content (`a.py`), and names that are awkward to sort or print.
-const FILE_PATHS: [&str; 6] = ["run.sh", "lib/a.py", "lib/b/a.py", "lib-2", "new\nline", "none"];
+const FILE_PATHS: [&str; 6] = ["run.sh", "lib/a.py", "lib/b/a.py", "lib-2", "new\nline", "plain"];
 
 fn archive_bytes(root: &Path) -> Vec<u8> {
     let manifest = build_manifest(root, ENTRIES_MAX, hash_file).unwrap();
@@ -109,6 +109,7 @@ fn a_stream_is_verified_incrementally() {
             "changed at {offset}"
         );
     }
+    // `TooMuch` here means more data than the manifest lists.
     let with_trailing_byte = [&bytes[..], b"x"].concat();
     assert!(matches!(
         verify_in_chunks(&with_trailing_byte, chunk_len),
@@ -123,6 +124,7 @@ fn a_changed_file_or_too_many_entries_is_an_error() {
     std::fs::write(source.path().join("lib-2"), "longer than it was").unwrap();
     let error = write_contents(source.path(), &manifest, |_| true, &mut io::sink()).unwrap_err();
     assert!(error.to_string().contains("lib-2"), "{error}");
+    // `TooMuch` here means more entries than the limit.
     let entries_max = 3;
     assert!(matches!(
         build_manifest(source.path(), entries_max, hash_file),

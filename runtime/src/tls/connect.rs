@@ -29,8 +29,9 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 /// How long an answer to a ping may take.
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
-/// The size limit on the headers of one response. It is far above the size of current errors,
-/// because coordinators of the first release send up to 32 KiB of error details, in Base64.
+/// The size limit on the headers of one response. Errors are sent in headers. Those of this version
+/// are much smaller, but coordinators of the first release send up to 32 KiB of error details, in
+/// Base64.
 const HEADERS_BYTES_MAX: u32 = 128 * 1024;
 
 /// The identity that the server must have.

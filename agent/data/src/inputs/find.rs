@@ -79,24 +79,26 @@ fn check_inputs(
 /// Why an input is unusable.
 struct InputProblem {
     reason: String,
-    /// Whether the job itself must be fixed. Another node would not help, and the job fails even if
-    /// the input is `optional`.
+    /// Whether the job fails even if the input is `optional`, and no other node would help: the job
+    /// itself must be fixed.
     is_job_error: bool,
 }
 
 /// Checks one input. Returns `None` if it is usable. An I/O error is the fault of the node or of a
 /// file server.
 fn check_input(path: &Path, input: &Input, node: &str) -> io::Result<Option<InputProblem>> {
-    let job_error = |reason: String| Ok(Some(InputProblem { reason, is_job_error: true }));
-    // Users know uploaded files by their relative path, so messages omit the code directory.
-    let code_directory = input
+    let fatal_problem = |reason: String| Ok(Some(InputProblem { reason, is_job_error: true }));
+    // Users know staged files, such as uploaded code, by their relative path. So messages omit the
+    // directory in which the node has staged them.
+    let staging_directory = input
         .path
         .strip_suffix(&*input.spec.path)
         .filter(|_| input.location == Location::InStagedFiles);
-    let strip_code_directory = |text: String| {
-        code_directory.map_or(text.clone(), |code_directory| text.replace(code_directory, ""))
+    let strip_staging_directory = |text: String| {
+        staging_directory
+            .map_or(text.clone(), |staging_directory| text.replace(staging_directory, ""))
     };
-    let shown_path = strip_code_directory(input.path.clone());
+    let shown_path = strip_staging_directory(input.path.clone());
     let access_mode = match path.metadata() {
         Ok(metadata) if metadata.is_dir() => AccessFlags::R_OK | AccessFlags::X_OK,
         Ok(_) => AccessFlags::R_OK,
@@ -108,19 +110,19 @@ fn check_input(path: &Path, input: &Input, node: &str) -> io::Result<Option<Inpu
                 Location::InTempDirectory => {
                     let explanation =
                         "each job starts with its own empty /tmp, /var/tmp and /dev/shm";
-                    return job_error(format!(
+                    return fatal_problem(format!(
                         "{shown_path} is not visible to the job: {explanation}"
                     ));
                 }
             };
             let reason = format!(
                 "{shown_path} {absence_phrase}{}",
-                strip_code_directory(missing_path_hint(path))
+                strip_staging_directory(missing_path_hint(path))
             );
             return Ok(Some(InputProblem { reason, is_job_error: false }));
         }
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {
-            return job_error(format!("{shown_path} is not accessible to the job's user"));
+            return fatal_problem(format!("{shown_path} is not accessible to the job's user"));
         }
         Err(error) => {
             return Err(io::Error::other(format!(
@@ -130,7 +132,7 @@ fn check_input(path: &Path, input: &Input, node: &str) -> io::Result<Option<Inpu
     };
     match access(path, access_mode) {
         Ok(()) => Ok(None),
-        Err(_) => job_error(format!("{shown_path} is not readable by the job's user")),
+        Err(_) => fatal_problem(format!("{shown_path} is not readable by the job's user")),
     }
 }
 
@@ -251,7 +253,10 @@ mod tests {
             ]);
             assert_eq!(
                 response_lines,
-                ["-".to_string(), format!("lacks 1 inputs.sets: {expected_reason}")]
+                [
+                    RESPONSE_PRESENT.to_string(),
+                    format!("{RESPONSE_MISSING_ON_NODE} 1 inputs.sets: {expected_reason}")
+                ]
             );
             assert_eq!(job_error, None, "another node may have the input");
         }
@@ -288,7 +293,7 @@ mod tests {
             assert!(job_error.unwrap().contains(expected_reason));
             assert_eq!(
                 run_check(vec![optional_input(&missing_path, location)]),
-                (vec!["!".into()], None)
+                (vec![RESPONSE_ABSENT.into()], None)
             );
         }
         let alternative_path = Some(directory.path().display().to_string());

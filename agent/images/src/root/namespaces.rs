@@ -14,8 +14,8 @@ use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
 use std::process::{Command, ExitCode, Stdio};
 
-/// Enters a new mount namespace. Returns that namespace, and the ranks' user namespace if they need
-/// one. They do if the agent is not root, or if they run as root in the container.
+/// Enters a new mount namespace, and returns it. Also returns a user namespace for the ranks if the
+/// agent is not root, or if the ranks of an ordinary user run as root in the container.
 pub(super) fn enter_new_namespaces(
     request: &RootRequest,
 ) -> Result<(OwnedFd, Option<OwnedFd>), ImageFailure> {
@@ -28,6 +28,7 @@ pub(super) fn enter_new_namespaces(
             .and_then(|()| write_id_maps("self", id_maps))
             .map(Some)
     } else if container_uid == uid {
+        // The ranks have the same uid inside and outside the container, so nothing is mapped.
         Ok(None)
     } else {
         create_user_namespace((id_map_line(0, uid), id_map_line(0, gid))).map(Some)
@@ -107,6 +108,7 @@ fn write_id_maps(process: &str, (uid_map, gid_map): (String, String)) -> io::Res
 /// Creates a user namespace with these uid and gid maps, without entering it. That requires a child
 /// process.
 fn create_user_namespace(id_maps: (String, String)) -> io::Result<OwnedFd> {
+    // Without further arguments, `yard image-root` runs `run_user_namespace_child`.
     let mut command = Command::new("/proc/self/exe");
     let mut child =
         command.arg("image-root").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;

@@ -1,8 +1,8 @@
 //! Unpacks the archive of a layer into a directory that overlayfs reads.
 //!
 //! Each layer is unpacked without the others. `gaps` records the parts that depend on lower layers,
-//! and `patch` completes those parts once all layers of an image are unpacked. `stack` looks paths
-//! up in unpacked layers.
+//! such as a hard link to a file in one of them. `patch` completes those parts once all layers of
+//! an image are unpacked. `stack` looks paths up in unpacked layers.
 //!
 //! **Invariants:** the agent may be root, and the archive is untrusted. So each name is resolved
 //! with the layer's directory as its root, and its last component is never followed. Whiteouts are
@@ -82,6 +82,7 @@ struct LayerUnpacker<'a> {
     /// The mode and the mtime, in seconds, of each directory. They are applied last, after the
     /// directory's contents are written.
     deferred_attributes: BTreeMap<PathBuf, (u32, i64)>,
+    /// The parts of the layer that depend on lower layers.
     gaps: LayerGaps,
     /// The memory that the paths in `deferred_attributes` and `gaps` take.
     path_memory_bytes: usize,
@@ -214,14 +215,14 @@ pub(crate) fn open_in_root(root: impl AsFd, path: &Path, flags: OFlags) -> Resul
 
 fn read_attributes<R: Read>(entry: &mut tar::Entry<'_, R>) -> io::Result<Attributes> {
     let header = entry.header();
-    let id_or_root = |header_id: io::Result<u64>| {
+    let valid_id_or_zero = |header_id: io::Result<u64>| {
         let id = header_id.ok().and_then(|id| u32::try_from(id).ok());
         id.filter(|id| *id != u32::MAX).unwrap_or(0)
     };
     let mut parsed = Attributes {
         mode: header.mode().unwrap_or(0o755) & 0o7777,
-        uid: id_or_root(header.uid()),
-        gid: id_or_root(header.gid()),
+        uid: valid_id_or_zero(header.uid()),
+        gid: valid_id_or_zero(header.gid()),
         mtime_s: header.mtime().ok().and_then(|time| time.try_into().ok()).unwrap_or(0),
         xattrs: Vec::new(),
     };
@@ -561,7 +562,8 @@ fn create_or_replace<T>(
 
 /// Removes a file or a whole directory, if it exists. A symlink is removed, not followed.
 fn remove_tree(path: &Path) -> io::Result<()> {
-    match tree::remove(path, &mut || true) {
+    let mut should_continue = || true;
+    match tree::remove(path, &mut should_continue) {
         RemoveOutcome::Failed(message) => Err(io::Error::other(message)),
         RemoveOutcome::Complete | RemoveOutcome::Interrupted => Ok(()),
     }

@@ -39,8 +39,8 @@ pub(super) struct CompleteCheckpoint {
 pub(super) struct ScanResult {
     /// The complete checkpoints, best first, as [`CompleteCheckpoint::preference_key`] ranks them.
     pub(super) complete_checkpoints: Vec<CompleteCheckpoint>,
-    /// Incomplete checkpoints that a program might load instead of the best one, with their
-    /// defects.
+    /// Incomplete checkpoints that a program might load instead of the best one, each with a
+    /// description of its defect.
     pub(super) incomplete_checkpoints: Vec<(PathBuf, String)>,
 }
 
@@ -59,8 +59,9 @@ pub(super) fn file_name(path: &Path) -> &str {
     path.file_name().and_then(|component| component.to_str()).unwrap_or_default()
 }
 
-/// Examines checkpoints, newest first, until two complete ones are found. Candidates without a step
-/// in their name are all examined, since their order is unknown.
+/// Examines checkpoints, newest first, until two complete ones are found: the best one and its
+/// predecessor. Candidates without a step in their name are all examined, since their order is
+/// unknown.
 pub(super) fn scan(format: &CheckpointFormat, directory: &Path) -> io::Result<ScanResult> {
     let mut scan = ScanResult::default();
     for candidate in list_candidates(format, directory)? {
@@ -223,10 +224,10 @@ fn lightning_step(path: &Path) -> Result<Option<u64>, String> {
 
 /// Checks that a checkpoint of Hugging Face's Trainer has all its files.
 ///
-/// Rank 0 writes the model, `optimizer.pt`, `scheduler.pt` and finally `trainer_state.json`. That
-/// last file is still no proof of completeness: every rank writes its own shards and then its RNG
-/// state, with no barrier afterwards, and a volume that uploads files in the background keeps no
-/// order at all.
+/// Rank 0 writes the model, `optimizer.pt`, `scheduler.pt` and finally `trainer_state.json`. Yet
+/// `trainer_state.json` does not prove that the checkpoint is complete. Every rank writes its own
+/// shards and then its RNG state, with no barrier afterwards. And a volume that uploads files in
+/// the background may store them in any order.
 fn check_trainer_files(checkpoint: &Path) -> Result<(), String> {
     require_file(checkpoint, "trainer_state.json")?;
     let entries =

@@ -1,8 +1,8 @@
 //! Batches the starts and exits of tasks for the agent.
 //!
 //! Events are delayed briefly while more may follow: however many tasks a batch covers, it costs
-//! one disk flush in the agent and one Raft log entry. An exit after which no task starts is sent
-//! immediately, preceded by all delayed events.
+//! one disk flush in the agent and one Raft log entry. If a task exits and no further task starts,
+//! the shim does not wait, and sends the whole batch immediately.
 
 use super::message::{FromShim, TaskExit};
 use crate::limits::SHIM_BATCH_DELAY_MS;

@@ -48,18 +48,18 @@ impl StandbyShim {
     pub(super) fn wait_for_assignment(mut self) -> io::Result<Option<Handover>> {
         // If the agent has exited already, the read below detects that.
         let _ = self.agent_stream.write_all(&wire::encode_frame(&FromShim::Standby));
-        let mut header = [0; 4];
-        let (received_bytes, fds) = match sys::receive_files(self.agent_stream.as_fd(), &mut header)
-        {
-            // The agent died without reading the `Standby` message.
-            Err(error) if error.kind() == io::ErrorKind::ConnectionReset => return Ok(None),
-            result => result?,
-        };
+        let mut path_len_bytes = [0; 4];
+        let (received_bytes, fds) =
+            match sys::receive_files(self.agent_stream.as_fd(), &mut path_len_bytes) {
+                // The agent died without reading the `Standby` message.
+                Err(error) if error.kind() == io::ErrorKind::ConnectionReset => return Ok(None),
+                result => result?,
+            };
         if received_bytes == 0 {
             return Ok(None);
         }
-        self.agent_stream.read_exact(&mut header[received_bytes..])?;
-        let path_len = u32::from_le_bytes(header) as usize;
+        self.agent_stream.read_exact(&mut path_len_bytes[received_bytes..])?;
+        let path_len = u32::from_le_bytes(path_len_bytes) as usize;
         let [lock, log] = <[OwnedFd; 2]>::try_from(fds).map_err(|fds| {
             io::Error::other(format!("expected 2 file descriptors, received {}", fds.len()))
         })?;
@@ -84,15 +84,15 @@ pub fn assign_standby(
     if path.len() > SHIM_PATH_BYTES_MAX {
         return Err(io::Error::other(format!("assignment path too long: {} bytes", path.len())));
     }
-    let header = (path.len() as u32).to_le_bytes();
+    let path_len_bytes = (path.len() as u32).to_le_bytes();
     let fds = [lock.as_raw_fd(), log.as_raw_fd()];
     let control_messages = [ControlMessage::ScmRights(&fds)];
-    let parts = [IoSlice::new(&header), IoSlice::new(path)];
+    let parts = [IoSlice::new(&path_len_bytes), IoSlice::new(path)];
     let sent_bytes =
         sendmsg::<()>(socket.as_raw_fd(), &parts, &control_messages, MsgFlags::MSG_NOSIGNAL, None)?;
     // This is the first message, and much smaller than the socket's buffer, so a short write is not
     // retried.
-    if sent_bytes == header.len() + path.len() {
+    if sent_bytes == path_len_bytes.len() + path.len() {
         Ok(())
     } else {
         Err(io::Error::other("short write while sending the assignment to the shim"))

@@ -86,6 +86,7 @@ struct LogFollower {
     should_split_by_time: bool,
     /// Whether the request is for the log of the prepare steps, instead of the ranks' logs.
     is_prepare_log: bool,
+    /// The gang-wide number of the assignment's first rank; `None` until it is known.
     first_rank: Option<u32>,
     /// Whether the files that existed at the start of the request have been opened. Files that
     /// appear later are sent in full.
@@ -142,6 +143,8 @@ impl LogFollower {
                 self.open_cursor_file(index, phase == AttemptPhase::Finished).await?;
             }
         }
+        // The logs of ranks cannot be opened until `first_rank` is known, so earlier calls do not
+        // count.
         self.has_opened_existing_files |= self.is_prepare_log || self.first_rank.is_some();
         let mut cursors = std::mem::take(&mut self.cursors);
         let should_split_by_time = self.should_split_by_time;
@@ -206,6 +209,7 @@ impl LogFollower {
         let has_opened_existing_files = self.has_opened_existing_files;
         let open_reader = run_blocking(move || {
             let requested_log = match first_rank {
+                // In a request for the prepare log, this special rank selects the findings file.
                 _ if is_prepare_log && local_rank == Finding::FINDINGS_FILE_LOCAL_RANK => {
                     logs.open_findings()
                 }
@@ -296,9 +300,9 @@ impl StartFilter {
     }
 }
 
-/// The offset of the first byte written at or after `wall_ms`. A stream has no timestamps if it was
-/// written between two scans, about a second apart. Its file's modification time then applies to
-/// all of its bytes.
+/// The offset of the first byte written at or after `wall_ms`. The agent records timestamps by
+/// polling the sizes of the files, about once a second. A stream that was written entirely between
+/// two polls has no timestamps; its file's modification time then applies to all of its bytes.
 fn since_offset(reader: &LogStreamReader, wall_ms: u64) -> Result<u64, DataError> {
     if reader.modified_wall_ms().is_some_and(|modified_wall_ms| modified_wall_ms < wall_ms) {
         return reader.size().map_err(log_error_to_data_error);

@@ -240,14 +240,16 @@ async fn connect_and_serve(
     let Some(request) = request.and_then(|request| request.what) else {
         return Err("the coordinator sent no request".into());
     };
-    // The permit is held until the coordinator has received all replies. A gang connection releases
-    // it immediately, since the connection lasts as long as its job. The coordinator limits the
-    // number of gang connections.
+    // The permit is held until the coordinator has received all replies. The exception is a `Gang`
+    // request, which relays a connection between two shims of a gang and lasts as long as their
+    // job: it releases the permit immediately. The coordinator limits the number of such
+    // connections.
     let _permit = Some(permit).filter(|_| !matches!(request, Request::Gang(_)));
     let node_name = &shared.node_name;
     let handle_request = async {
         if let Some(reached_limit) = reached_limit {
             sleep(LIMIT_ERROR_DELAY).await;
+            // The message to the user calls data requests "questions".
             return Err(limit_reached_error(node_name, "questions", reached_limit));
         }
         let acquire_interactive_permit = |requester: Requester| {

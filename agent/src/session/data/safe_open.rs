@@ -115,11 +115,8 @@ impl SafeRoot {
                 "this kernel cannot open files safely; Linux 5.6 or later is required",
             )),
             Err(Errno::EACCES | Errno::EPERM) => {
-                let account = if self.resolve_flags == NO_SYMLINKS_OR_MOUNTS {
-                    "the job's user"
-                } else {
-                    "your account"
-                };
+                let is_attempt_directory = self.resolve_flags == NO_SYMLINKS_OR_MOUNTS;
+                let account = if is_attempt_directory { "the job's user" } else { "your account" };
                 Err(DataError::not_allowed(format!("{account} may not read {display_path}")))
             }
             Err(errno) => Err(DataError::io(format!("cannot open {display_path}: {errno}"))),
@@ -272,7 +269,7 @@ mod tests {
         }
         assert_eq!(root.open_directory("dir").unwrap_err().kind, DataErrorKind::NotAllowed);
         // A root directory that is a symlink is rejected.
-        symlink(directory.path(), directory.path().join("planted")).unwrap();
-        assert!(SafeRoot::open(&directory.path().join("planted"), Creator::Job).is_err());
+        symlink(directory.path(), directory.path().join("symlinked-root")).unwrap();
+        assert!(SafeRoot::open(&directory.path().join("symlinked-root"), Creator::Job).is_err());
     }
 }

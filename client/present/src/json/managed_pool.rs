@@ -1,7 +1,8 @@
 //! The autoscaling settings and status of a pool that has a provider.
 //!
-//! The released keys use `capacity` for the purchase option, such as spot, `running` for the policy
-//! on running jobs at scale-in, and `for_ms` for a remaining duration.
+//! The released keys use `capacity` for the purchase option, such as spot or dedicated (on-demand);
+//! `shape` for a VM size, that is, a provider's machine type; `running` for the policy on running
+//! jobs at scale-in; and `for_ms` for a remaining duration.
 
 use super::{Amounts, Budget, Machine, MachineError, MachineTime, ProviderError, convert_all};
 use crate::text;

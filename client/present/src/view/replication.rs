@@ -7,9 +7,11 @@ use yard_proto::v1;
 /// Lists the secrets and jobs that the affected items belong to, such as `secret a/b; jobs 4, 7`.
 pub fn describe_affected_secrets_and_jobs(affected: &v1::AffectedData) -> String {
     let job_ids: Vec<String> = affected.job_ids.iter().map(u64::to_string).collect();
+    let secret_count = affected.secrets;
+    let job_count = affected.jobs;
     let lists = [
-        sample_list("secret", affected.secrets, &affected.secret_names),
-        sample_list("job", affected.jobs, &job_ids),
+        sample_list("secret", secret_count, &affected.secret_names),
+        sample_list("job", job_count, &job_ids),
     ];
     lists.into_iter().flatten().collect::<Vec<String>>().join("; ")
 }
@@ -147,11 +149,10 @@ pub(super) fn status_lines(
                  they are not counted"
             ));
         }
-        // An unreachable coordinator gets no note here, because the table of coordinators already
-        // marks it.
-        if !storage.unreachable.is_empty()
-            && member.is_none_or(|member| member.unreachable.is_empty())
-        {
+        // The `unreachable` fields hold a reason, or are empty. Omit the note if the table of
+        // coordinators already marks this one as unreachable.
+        let is_marked_unreachable = member.is_some_and(|member| !member.unreachable.is_empty());
+        if !storage.unreachable.is_empty() && !is_marked_unreachable {
             let reason = &storage.unreachable;
             lines.push(format!("note: the copies of coordinator {id} are not counted: {reason}"));
         }

@@ -9,7 +9,8 @@ use yard_common::spec::run::Command;
 const ARGUMENT_REFERENCES: [&str; 8] =
     ["$@", "${@", "$*", "${*", "$#", "getopts", "BASH_ARGV", "$argv"];
 
-/// The warnings about a job's command.
+/// The warnings about a job's command. `is_script` is whether the user submitted a script file
+/// instead of a job file.
 ///
 /// # Errors
 /// If the job's `command` has several lines and would ignore the job's arguments. For a script
@@ -83,8 +84,8 @@ fn unexpanded_placeholder_warning(words: &[&str]) -> Option<String> {
     })
 }
 
-/// Whether `text` is a shell script of several lines, none of which reads the arguments. A single
-/// line never ignores them, because they are appended to it.
+/// Whether `text` is shell code of several lines, none of which reads the arguments. A single line
+/// never ignores them, because they are appended to it.
 fn ignores_arguments(interpreter: Option<&Interpreter>, text: &str) -> bool {
     let is_shell = interpreter.is_some_and(Interpreter::is_shell);
     let is_positional_parameter = |(dollar_index, _): (usize, &str)| {

@@ -6,9 +6,9 @@
 //! CA keys   the CA certificates and their private keys
 //! keys      optional: the sealing keys, encrypted with a passphrase
 //! state     the encoded state, in chunks
-//! items     each after a mark: a page of the attempt history or of the history database, code,
-//!           an output copy, a log replica
-//! summary   after a mark: the items that were written, and the data that is missing
+//! items     each starts with a mark, and is one of: job code, an output copy, a log replica,
+//!           a page of the attempt history, a page of the history database
+//! summary   starts with a mark; lists the items that were written, and the data that is missing
 //! end       the length of the state, and the SHA-256 of all preceding bytes
 //! ```
 //!
@@ -16,9 +16,9 @@
 //! have no marks and no summary, and code is their only kind of item.
 //!
 //! **Invariants.** A truncated file is never mistaken for a complete one. An item counts as present
-//! only after both the writer and the reader have verified all of its hashes. In format 4, damage
-//! affects only the items that it touches. All data that a backup or a restore lacks is listed in
-//! its [`Report`], which is derived from the items that were read.
+//! in the backup only after both the writer and the reader have verified all of its hashes. In
+//! format 4, damage affects only the items that it touches. The [`Report`] of a backup or a restore
+//! lists all data that is missing; it is derived from the items that were actually read.
 
 mod database;
 mod directory;

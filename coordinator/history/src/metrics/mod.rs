@@ -31,6 +31,8 @@ const RECORDING_OVERHEAD_BYTES: usize = 256;
 /// How many recordings are downsampled per quota when one batch arrives. If the quota is still
 /// exceeded, the next batch triggers more downsampling.
 const DOWNSAMPLES_PER_BATCH_MAX: usize = 8;
+/// A sequence number below those of all batches.
+const BEFORE_FIRST_SEQ: i64 = 0;
 
 /// The result of merging batches of a recording.
 #[derive(Default)]
@@ -45,8 +47,7 @@ struct MergedBatches {
 }
 
 impl Reader<'_> {
-    /// Merges the batches of a recording whose sequence numbers are above `after_seq`. 0 selects
-    /// all.
+    /// Merges the batches of a recording whose sequence numbers are above `after_seq`.
     fn merge_batches(&self, recording_id: i64, after_seq: i64) -> Result<MergedBatches> {
         let mut merged = MergedBatches::default();
         let sql = "SELECT body, seq, key FROM records WHERE recording = ? AND seq > ? ORDER BY seq";
@@ -72,7 +73,7 @@ impl Reader<'_> {
         if let Some(latest_points) = verified_blob(row).and_then(Recording::from_bytes) {
             return Ok(latest_points);
         }
-        let mut latest_points = self.merge_batches(row.get(1)?, 0)?.recording;
+        let mut latest_points = self.merge_batches(row.get(1)?, BEFORE_FIRST_SEQ)?.recording;
         latest_points.keep_last_points();
         Ok(latest_points)
     }
@@ -121,7 +122,10 @@ impl Writer<'_> {
             "INSERT INTO records (recording, body) VALUES (?, ?)",
             params![recording_id, body],
         )?;
-        // Updates the recording's sizes, and returns whether its tail is due for compaction.
+        // Updates the recording's sizes, and returns whether its tail is due for compaction. `?N`
+        // is the Nth of `values`. `bytes` grows by the batch, and by the change in the size of
+        // `latest`. A new recording has no `latest` yet, so `coalesce` adds its overhead (`?4`)
+        // once.
         let sql = "UPDATE recordings SET latest = ?2, tail_batches = tail_batches + 1,
                    tail_bytes = tail_bytes + ?3,
                    bytes = bytes + ?3 + length(?2) - coalesce(length(latest), -?4) WHERE id = ?1
@@ -147,9 +151,9 @@ impl Writer<'_> {
         self.execute("DELETE FROM quotas WHERE holder = ?", [job.0])
     }
 
-    /// Makes space for a new recording of the batch's job, and returns whether it may be stored. It
-    /// may not if the job was removed, or a quota is exceeded. In the latter case, records that
-    /// metrics of the job were dropped.
+    /// Makes space for a new recording of the batch's job. Returns false if the recording must not
+    /// be stored, because the job was removed or a quota is exceeded. For an exceeded quota, also
+    /// records that metrics of the job were dropped.
     fn admit_recording(&self, batch: &MetricBatch) -> Result<bool> {
         if self.record_version(&jobs::record_key(JobId(batch.job_id)))?
             == Some(jobs::REMOVAL_VERSION)
@@ -201,7 +205,7 @@ impl Writer<'_> {
     /// lacks one of the batches. Damaged batches are kept until they are replaced.
     fn compact(&self, recording_id: i64) -> Result<()> {
         let MergedBatches { mut recording, last_batch, intact_seqs, .. } =
-            self.merge_batches(recording_id, 0)?;
+            self.merge_batches(recording_id, BEFORE_FIRST_SEQ)?;
         let Some((mut record, seq)) = last_batch else { return Ok(()) };
         let level = self
             .query_value("SELECT level FROM recordings WHERE id = ?", [recording_id])?

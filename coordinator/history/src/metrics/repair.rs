@@ -1,6 +1,6 @@
 //! Replaces the damaged metric batches of a recording with a copy from another coordinator.
 
-use super::MergedBatches;
+use super::{BEFORE_FIRST_SEQ, MergedBatches};
 use crate::database::{Reader, Result, Writer};
 use crate::records::append_checksum;
 use prost::Message;
@@ -33,7 +33,7 @@ impl Reader<'_> {
     pub(crate) fn merged_recording(&self, identity: &MetricBatch) -> Result<Option<HistoryRecord>> {
         let Some((_, recording_id)) = self.find_recording(identity)? else { return Ok(None) };
         let MergedBatches { mut recording, last_batch, .. } =
-            self.merge_batches(recording_id, 0)?;
+            self.merge_batches(recording_id, BEFORE_FIRST_SEQ)?;
         let Some((mut record, _)) = last_batch else { return Ok(None) };
         recording.downsample(SERIES_POINTS_MAX);
         if let Some(What::Metrics(batch)) = &mut record.what {
@@ -45,8 +45,8 @@ impl Reader<'_> {
 
 impl Writer<'_> {
     /// Replaces the damaged batches of a recording with `copy`, the metric batch that `record`
-    /// contains. Does nothing if data would still be missing, that is, unless the copy and the
-    /// intact batches together reach the recording's latest points.
+    /// contains. Does so only if no data would be missing afterwards: the copy and the intact
+    /// batches together must reach the recording's latest points.
     pub(crate) fn replace_damaged_batches(
         &self,
         record: &HistoryRecord,
@@ -54,7 +54,7 @@ impl Writer<'_> {
     ) -> Result<()> {
         let Some((latest_points, recording_id)) = self.find_recording(copy)? else { return Ok(()) };
         let MergedBatches { mut recording, damaged_seqs, .. } =
-            self.merge_batches(recording_id, 0)?;
+            self.merge_batches(recording_id, BEFORE_FIRST_SEQ)?;
         recording.merge(Recording::from_bytes(&copy.recording).unwrap_or_default());
         if damaged_seqs.is_empty() || !recording.covers(&latest_points) {
             return Ok(());

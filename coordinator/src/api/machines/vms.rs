@@ -67,8 +67,9 @@ impl Api {
         let error_listing = |error: String| v1::ProviderVms { error, ..Default::default() };
         let (Some(oldest_instance), Some(cluster)) = (self.instances.oldest(id), state.cluster)
         else {
-            // A provider that never connected has no VMs. After a restore that is uncertain, since
-            // the backup may predate its first connection.
+            // A provider's cloud account is recorded when its first instance becomes active. A
+            // provider without an account never connected, and so has no VMs. After a restore that
+            // is uncertain, since the backup may predate its first connection.
             let was_restored = state.incarnation > FIRST_INCARNATION;
             let was_never_connected = state.services[id].account.is_none() && !was_restored;
             if was_never_connected {
@@ -81,6 +82,8 @@ impl Api {
         }
         let query =
             async { self.instances.query_active(id, VmQuery { cluster }.to_payload().ok()?).await };
+        // Wait slightly longer than the instance may work on the query, so that its reply can
+        // arrive.
         let reply = timeout(QUERY_TIMEOUT + HEARTBEAT, query).await.ok().flatten();
         let reply = reply.and_then(|bytes| Message::decode(bytes).ok());
         reply.unwrap_or_else(|| error_listing("its instance did not answer".into()))

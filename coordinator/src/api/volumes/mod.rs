@@ -73,7 +73,7 @@ impl Api {
         let id = resolve_volume_id(&view, &request.workspace, &request.name)?;
         let volume = parse_definition(&request.definition)?;
         let old_volume =
-            view.state.volumes.get(id).and_then(|mount| Volume::read(&mount.definition).ok());
+            view.state.volumes.get(id).and_then(|record| Volume::read(&record.definition).ok());
         let old_server = old_volume.as_ref().and_then(Volume::server);
         let is_server_changed = old_server != volume.server();
         if is_server_changed {
@@ -183,12 +183,14 @@ pub(crate) fn check_job_volumes(
     let Some(missing_name) =
         names.find(|name| workspace_volume(state, workspace, name.as_str()).is_none())
     else {
-        for PersistentPath { field, path, kind, is_read_only: read_only } in
+        for PersistentPath { field, path, kind, is_read_only } in
             persistent_paths(state, workspace, spec)
         {
             let prefix = format!("{path} is on a volume");
             let problem = match kind {
-                _ if read_only => format!("{prefix} that is read-only; mount a writable one there"),
+                _ if is_read_only => {
+                    format!("{prefix} that is read-only; mount a writable one there")
+                }
                 Some(VolumeKind::Tmpfs) => {
                     format!(
                         "{prefix} in memory, which is deleted with the attempt; mount a share \
@@ -219,8 +221,7 @@ struct PersistentPath<'a> {
     is_read_only: bool,
 }
 
-/// The paths of the job's outputs, checkpoint directory and batch results, as far as they are on
-/// volumes.
+/// Those paths of the job's outputs, checkpoint directory and batch results that are on volumes.
 fn persistent_paths<'a>(
     state: &State,
     workspace: WorkspaceId,
@@ -252,8 +253,8 @@ fn persistent_paths<'a>(
             // A mount that names no volume is an inline NFS mount.
             None => Some(VolumeKind::Nfs),
         };
-        let read_only = mount.read_only || named_volume.is_some_and(|volume| volume.read_only);
-        Some(PersistentPath { field, path, kind, is_read_only: read_only })
+        let is_read_only = mount.read_only || named_volume.is_some_and(|volume| volume.read_only);
+        Some(PersistentPath { field, path, kind, is_read_only })
     });
     paths.collect()
 }
@@ -280,6 +281,7 @@ pub(crate) fn checkpoint_warnings(
     affected_paths.map(to_warning).collect()
 }
 
+/// Looks up a volume by name. The id type of volumes is named after the command `yard mount`.
 fn resolve_volume_id(view: &View, workspace: &str, name: &str) -> Result<MountId, Refusal> {
     let key = (view.workspace(workspace)?, Box::from(name));
     let id = view.state.volume_names.get(&key).copied();

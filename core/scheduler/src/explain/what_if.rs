@@ -116,12 +116,13 @@ pub(super) fn could_ever_start(dry_run: &DryRun<'_>) -> bool {
     emptied_view.sharing.preemptions = OrderedMap::default();
     emptied_view.quota_table = QuotaTable::default();
     emptied_view.pending_jobs = PendingIndex::default();
-    // Clear the timers too: they list the tasks in backoff, which would hold nodes.
+    // Clear the timers too: they list the tasks in backoff, which would get holds on nodes.
     emptied_view.timers = Timers::default();
     let job = &mut emptied_view.jobs[dry_run.task.job];
     job.allocation_count = 0;
     emptied_view.pending_jobs.insert(job.pending_key(dry_run.task.job), ());
     let result = DryRun { view: &emptied_view, ..*dry_run }.run();
+    // `would_start` is about the explained task only; a placement of any task of the job suffices.
     result.would_start || result.placement_count > 0
 }
 

@@ -73,8 +73,10 @@ impl Round<'_> {
                 >= request.shape.nodes_min() as usize
     }
 
-    /// How many more nodes a managed pool may get: its maximum, less the machines that have become
-    /// ready and are not being removed. In a forecast, the latent nodes in use are subtracted too.
+    /// How many more nodes a managed pool may get: its maximum, less its current size. That size is
+    /// the number of machines that have become ready and are not being removed, or the number of
+    /// schedulable nodes if that is larger. In a forecast, those nodes include the latent ones in
+    /// use.
     pub(crate) fn future_machine_count(&self, pool: PoolId) -> usize {
         let machines_max =
             self.view.managed_pools.get(&pool).map_or(0, |pool| pool.settings.machines_max);

@@ -79,8 +79,8 @@ impl ProcessTree {
 /// each write a checkpoint.
 ///
 /// `is_usr1_or_usr2` is whether the signal is one of those two. For other signals, the children of
-/// a plain program are not examined unless a launcher is among its descendants: libraries catch
-/// those signals only to exit.
+/// a `ProcessKind::Program` are not examined unless a launcher is among its descendants: libraries
+/// catch those signals only to exit.
 pub(super) fn select_for_checkpoint(
     tree: &ProcessTree,
     is_usr1_or_usr2: bool,
@@ -169,7 +169,8 @@ impl StopTargets {
     fn add_survivor(&mut self, tree: &ProcessTree, position: TreePosition) {
         let has_handler = tree.disposition == Disposition::Handles;
         self.is_handled |= has_handler;
-        // Helpers such as Python's resource tracker ignore the signal, and are not waited for.
+        // A process that ignores the signal is a target only if it is a rank. Any other is a
+        // helper, such as Python's resource tracker, and the shim does not wait for it.
         if has_handler || position == TreePosition::Rank {
             self.immediate_targets.push(tree.root_target());
         }

@@ -18,6 +18,7 @@ pub(crate) fn now_ms() -> f64 {
 pub(crate) struct RankRecord {
     pub(crate) attempt: u32,
     pub(crate) rank: u32,
+    /// The number in the name of the rank's node: 2 for `n2`.
     pub(crate) host: u8,
     pub(crate) started_at_ms: f64,
     pub(crate) last_seen_at_ms: f64,
@@ -138,9 +139,10 @@ impl Witness {
         await_some(&description, || Some(saved_step()).filter(|step| *step > previous_step))
     }
 
-    /// Sends an instruction to the ranks of an attempt: `save` or `exit CODE`.
+    /// Sends an instruction to the ranks of an attempt: `save` or `exit CODE`. They read it from
+    /// the file `JOB.ATTEMPT.order`.
     pub(crate) fn send_instruction(&self, job: u64, attempt: u32, instruction: &str) {
-        let temporary_file = self.directory.join("part-order");
+        let temporary_file = self.directory.join("instruction.tmp");
         fs::write(&temporary_file, instruction).expect("a file can be written");
         fs::rename(temporary_file, self.directory.join(format!("{job}.{attempt}.order")))
             .expect("the path exists");
