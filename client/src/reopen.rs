@@ -8,11 +8,14 @@ use tonic::Status;
 
 /// The delay after each consecutive failure except the first.
 const REOPEN_DELAY: Duration = Duration::from_millis(500);
+/// The number of consecutive failures at which the caller is notified.
+const FAILURES_BEFORE_NOTIFYING: u32 = 3;
 
 /// Counts the failures of a stream since it last delivered data, and delays its reopening.
 #[derive(Debug)]
 pub(crate) struct ReopenPacer {
-    /// Called with the reason for the failure once the stream has failed three times in a row.
+    /// Notifies the caller that the stream is delayed. Called with the reason when the consecutive
+    /// failures reach [`FAILURES_BEFORE_NOTIFYING`].
     pub(crate) on_wait: fn(&str),
     consecutive_failures: u32,
     /// The earliest time at which the stream may be reopened, if there is a delay.
@@ -34,7 +37,7 @@ impl ReopenPacer {
     pub(crate) fn record_failure(&mut self, status: &Status) {
         self.consecutive_failures = self.consecutive_failures.saturating_add(1);
         self.reopen_at = (self.consecutive_failures > 1).then(|| Instant::now() + REOPEN_DELAY);
-        if self.consecutive_failures == 3 {
+        if self.consecutive_failures == FAILURES_BEFORE_NOTIFYING {
             (self.on_wait)(&describe_status(status));
         }
     }

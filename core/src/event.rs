@@ -46,7 +46,7 @@ pub enum Event {
         #[n(3)]
         cause: Option<ExitCause>,
     },
-    /// Attempts were granted an allocation: a placement was committed.
+    /// A placement was committed: new attempts of these tasks have received an allocation.
     #[n(3)]
     Granted {
         /// The allocation.

@@ -140,9 +140,9 @@ impl From<RetryCause> for CausePattern {
 /// tasks with the same status.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct RetryCounts {
-    /// The retries spent from [`RetryPolicy::infra`]. The count can exceed that limit by one: the
-    /// loss of a spot machine may first count as a preemption, and be moved to this budget later,
-    /// even if the budget is already spent.
+    /// The retries spent from [`RetryPolicy::infra`]. The count can exceed that limit by one: if
+    /// the loss of a spot machine was first counted as a preemption and is later reclassified, its
+    /// retry moves to this budget even if the budget is already spent.
     #[n(0)]
     pub infra: u16,
     /// The retries spent from [`RetryPolicy::user`].
@@ -228,9 +228,12 @@ pub fn decide(
         (ExitCause::Resized, _) if level >= feature::RECOVERY => {
             return RetryVerdict::Retry { delay_ms: 0, counts };
         }
+        // Any other stop that the owner or an operator requested, such as a requeue, costs no
+        // retry.
         (_, Fault::Request) => return RetryVerdict::Retry { delay_ms: 0, counts },
-        // `StoppedWithGang` is never a gang's first cause. If it is passed anyway, it spends the
-        // `infra` budget: the user is not to blame, and a free retry could repeat forever.
+        // This includes `StoppedWithGang`, which is never the cause of a gang's first failure. If
+        // it is passed anyway, it spends the `infra` budget: the user is not to blame, and a free
+        // retry could repeat forever.
         (_, fault @ (Fault::User | Fault::Infra | Fault::Reclaim)) => fault,
     };
     let mut new_counts = counts;

@@ -1,8 +1,8 @@
 //! Raft membership changes: the leader's next step in adding and removing learners and voters.
 //!
-//! The state holds the desired membership: which members (coordinators) have joined, and which must
-//! leave. The Raft log holds the actual membership. A leader moves toward the desired one a step at
-//! a time, and the next leader continues from there.
+//! The state holds the desired membership, as one *record* per member (coordinator): whether it has
+//! joined, and whether it must leave. The Raft log holds the actual membership. A leader moves
+//! toward the desired one a step at a time, and the next leader continues from there.
 //!
 //! **Invariants.** A member becomes a voter only if it responds and has nearly all of the log. The
 //! leader never proposes a voter set without a responsive majority, since that change could not be
@@ -172,10 +172,10 @@ mod tests {
     }
 
     /// The records of members that have joined or are marked for removal. An operator has requested
-    /// the promotion of those in `requested_voter_ids`.
+    /// the promotion of those in `ids_to_promote`.
     fn member_records(
         joined_ids: &[u64],
-        requested_voter_ids: &[u64],
+        ids_to_promote: &[u64],
         leaving_ids: &[u64],
     ) -> OrderedMap<MemberId, Member> {
         let mut members = OrderedMap::default();
@@ -189,7 +189,7 @@ mod tests {
             let member = Member {
                 address: "a:1".into(),
                 join_record: joined_ids.contains(&id.0).then_some(join_record),
-                is_promotion_requested: requested_voter_ids.contains(&id.0),
+                is_promotion_requested: ids_to_promote.contains(&id.0),
                 is_leaving: leaving_ids.contains(&id.0),
             };
             members.insert(*id, member);
@@ -208,11 +208,11 @@ mod tests {
 
     #[test]
     fn the_number_of_voters_stays_odd_unless_a_promotion_is_requested() {
-        let next_step = |voters: &[u64], learners: &[u64], requested_voter_ids: &[u64]| {
+        let next_step = |voters: &[u64], learners: &[u64], ids_to_promote: &[u64]| {
             let joined_ids: Vec<u64> = voters[1..].iter().chain(learners).copied().collect();
             healthy_view(voters, learners).next_step(&member_records(
                 &joined_ids,
-                requested_voter_ids,
+                ids_to_promote,
                 &[],
             ))
         };

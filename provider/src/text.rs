@@ -1,23 +1,24 @@
-//! Redacts tokens from driver errors and boot logs, and truncates such text to fit the cluster's
-//! state.
+//! Redacts tokens from driver errors and boot logs, and truncates such text to the size limits of
+//! the cluster's state.
 
-/// A token is one of these prefixes, followed by its id, secret and fingerprint in hexadecimal.
+/// A token is one of these prefixes, followed by its id, secret and fingerprint in hexadecimal,
+/// with dots between them.
 const TOKEN_PREFIXES: [&str; 4] = ["yard-join-", "yard-login-", "yard-member-", "yard-renew-"];
-/// The fewest hexadecimal digits after a prefix that count as a token. A shorter run is part of an
-/// ordinary name.
+/// The fewest hexadecimal digits and dots after a prefix that count as a token. A shorter run is
+/// part of an ordinary name.
 const TOKEN_DIGITS_MIN: usize = 16;
 
-/// Replaces the digits of all tokens with `***`. Tokens are recognized by their format, since a
-/// restarted service does not know the token of a machine that was created earlier.
+/// Replaces the part of each token after its prefix with `***`. Tokens are recognized by their
+/// format, since a restarted service does not know the token of a machine that was created earlier.
 pub(crate) fn redact_tokens(text: &str) -> String {
     TOKEN_PREFIXES.iter().fold(text.to_string(), |text, prefix| {
         let mut parts = text.split(prefix);
         let mut redacted = parts.next().unwrap_or_default().to_string();
         for part in parts {
-            let after_digits = part.trim_start_matches(|c: char| c.is_ascii_hexdigit() || c == '.');
+            let after_body = part.trim_start_matches(|c: char| c.is_ascii_hexdigit() || c == '.');
             redacted.push_str(prefix);
-            if part.len() - after_digits.len() >= TOKEN_DIGITS_MIN {
-                redacted.extend(["***", after_digits])
+            if part.len() - after_body.len() >= TOKEN_DIGITS_MIN {
+                redacted.extend(["***", after_body])
             } else {
                 redacted.push_str(part)
             }

@@ -33,7 +33,7 @@ pub enum PowerState {
     Off,
 }
 
-/// The simulated host of the node whose id equals the machine's index.
+/// The simulated host of one node. Its index in `World::machines` equals the node's id.
 #[derive(Debug)]
 pub struct Machine {
     /// The node's name.
@@ -46,7 +46,7 @@ pub struct Machine {
     pub state_reset_count: u64,
     /// The boot clock and the wall clock.
     pub clock: Clock,
-    /// The original number of CPUs.
+    /// The number of CPUs, before any `inventory_change`.
     pub cpu_count: u64,
     /// The model of each GPU.
     pub gpu_models: Vec<&'static str>,
@@ -60,7 +60,7 @@ pub struct Machine {
     pub disk: PersistentState,
     /// The node's arbiter set, and its own promises as an arbiter. They survive a power loss.
     pub arbiter_terms: Option<ArbiterTerms>,
-    /// An earlier copy of `disk`, for a rollback.
+    /// An earlier copy of `flushed_state`, which a disk rollback restores.
     pub disk_copy: Option<PersistentState>,
     /// Changes to the agent's state that are written but not flushed. They survive an agent crash,
     /// but not a power loss.
@@ -139,6 +139,7 @@ impl Machine {
             mig: None,
             healthy: true,
         };
+        // `SAVE` is the capability for outputs and volumes.
         let capabilities = [CHECKPOINT, FENCING, GANG, LAUNCH, SAVE];
         let capabilities = capabilities.map(|name| Capability {
             name: name.into(),
@@ -201,7 +202,8 @@ impl World {
         self.machines[machine_index].unflushed_changes.clear();
         let assignment_ids: Vec<_> = self.machines[machine_index].shims.keys().copied().collect();
         for id in assignment_ids {
-            self.end_processes(machine_index, id, None);
+            let recorded_exit = None;
+            self.end_processes(machine_index, id, recorded_exit);
             if let Some(shim) = self.machines[machine_index].shims.get_mut(&id) {
                 shim.is_dead = true;
                 shim.is_kill_requested = false;

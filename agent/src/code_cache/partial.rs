@@ -98,13 +98,13 @@ impl<'a> PartialBundle<'a> {
         let mut checker = std::mem::replace(&mut self.checker, new_checker(self.bundle_hash));
         let write_and_check = move || {
             let write_result = file.write_all_at(&piece.data, offset);
-            let check_result = write_result.map(|()| checker.update(&piece.data));
-            (checker, check_result)
+            let write_and_check_result = write_result.map(|()| checker.update(&piece.data));
+            (checker, write_and_check_result)
         };
         let task_result = tokio::task::spawn_blocking(write_and_check).await;
-        let (checker, check_result) = task_result.map_err(|error| error.to_string())?;
+        let (checker, write_and_check_result) = task_result.map_err(|error| error.to_string())?;
         // The outer result is that of the write, and the inner one that of the verification.
-        match check_result {
+        match write_and_check_result {
             Ok(Ok(())) => {
                 self.checker = checker;
                 self.progress.send_replace(progress);

@@ -39,8 +39,8 @@ pub(super) struct ShimHandle {
     is_stop_requested: bool,
     is_kill_requested: bool,
     time_limit_ms: Option<u64>,
-    /// The cause of a stop that waits for a checkpoint, and the deadline at which its signal is
-    /// sent anyway.
+    /// The cause of a stop that waits for a checkpoint, and the time of the boot clock at which the
+    /// stop signal is sent even without one.
     checkpoint_before_stop: Option<(ExitCause, u64)>,
     /// The number of the last checkpoint whose report the cluster has acknowledged.
     published_checkpoint_number: Option<u64>,
@@ -100,7 +100,7 @@ impl ShimHandle {
         let mut options = OpenOptions::new();
         options.append(true).create(true).mode(0o600);
         let log = options.open(directory.join(LOG_FILE))?;
-        let ShimProcess { connection: wire, child, .. } = loop {
+        let ShimProcess { connection, child, .. } = loop {
             let process = standby_shims.take_or_spawn(id)?;
             match assign_standby(process.connection.fd(), &directory, &lock, &log) {
                 Ok(()) => break process,
@@ -111,7 +111,11 @@ impl ShimHandle {
                 Err(error) => return Err(error),
             }
         };
-        Ok(ShimHandle { connection: Some(wire), child: Some(child), ..ShimHandle::new(directory) })
+        Ok(ShimHandle {
+            connection: Some(connection),
+            child: Some(child),
+            ..ShimHandle::new(directory)
+        })
     }
 
     /// A shim that an earlier agent started. It is not connected yet.
@@ -168,8 +172,8 @@ impl ShimHandle {
         }
     }
 
-    /// Returns the processes that the agent must kill now, if the shim has not completed a
-    /// requested kill.
+    /// If the shim has failed to complete a requested kill in time, returns the processes that the
+    /// agent must now kill itself.
     pub(super) fn poll_kill(&mut self, now_ms: u64) -> Option<KillTarget> {
         self.pending_kill.as_mut().filter(|_| !self.is_dead)?.poll(now_ms)
     }
@@ -203,8 +207,9 @@ impl ShimHandle {
 
     /// Returns the pending messages. An error or EOF marks the shim as disconnected.
     pub(super) fn receive(&mut self) -> Vec<FromShim> {
-        let Some(wire) = &mut self.connection else { return Vec::new() };
-        let result: Result<Vec<FromShim>, WireError> = wire.flush().and_then(|()| wire.receive());
+        let Some(connection) = &mut self.connection else { return Vec::new() };
+        let result: Result<Vec<FromShim>, WireError> =
+            connection.flush().and_then(|()| connection.receive());
         let Ok(messages) = result else {
             self.disconnect();
             return Vec::new();
@@ -226,8 +231,8 @@ impl ShimHandle {
     }
 
     fn send(&mut self, message: &ToShim) {
-        if let Some(wire) = &mut self.connection
-            && wire.send(message).is_err()
+        if let Some(connection) = &mut self.connection
+            && connection.send(message).is_err()
         {
             self.disconnect();
         }

@@ -127,7 +127,8 @@ impl EventLoop {
         true
     }
 
-    /// Records a slow stage, for status reports.
+    /// Records that a stage's fetch is slow, so that status reports show it as the current prepare
+    /// step. Ignored once the fetch has finished.
     pub(super) fn on_slow_stage(&mut self, id: AssignmentId, stage: &str, started_wall_ms: u64) {
         if self.staging.fetching.contains(&id) {
             self.set_preparing_step(id, Some((stage.into(), started_wall_ms)));
@@ -270,7 +271,8 @@ impl EventLoop {
         true
     }
 
-    /// Removes the shim directory once the staged data has been released.
+    /// Removes the shim directory once the staged data has been released, unless the driver still
+    /// has a shim for the assignment.
     pub(super) fn on_stages_released(&self, id: AssignmentId) {
         if !self.shims.contains_key(&id) {
             self.cleaner.remove(&self.paths.shim_dir(id));

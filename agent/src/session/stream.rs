@@ -54,8 +54,8 @@ use yard_proto::v1;
 use yard_runtime::identity::PrincipalKind;
 use yard_runtime::tls::ExpectedServer;
 
-/// The minimum interval between two messages with the node details (`NodeFacts`), which are only
-/// shown to users.
+/// The minimum interval between two messages with the node details (`NodeFacts`): information about
+/// the node that is only shown to users. They are unrelated to assignment details.
 pub(crate) const NODE_DETAILS_INTERVAL: Duration = Duration::from_secs(5);
 /// After this many heartbeat intervals without a message, the leader counts as unreachable.
 pub(crate) const LEADER_TIMEOUT_HEARTBEATS: u32 = 3;
@@ -163,7 +163,7 @@ struct ControlStream<'a> {
     node_details_sent_at: Option<Instant>,
     /// The assignments whose details, such as the launch spec, arrived ahead of their desired set.
     pending_assignments: BTreeMap<AssignmentId, Assignment>,
-    /// The encoded size of the details in `pending_assignments`.
+    /// The encoded size of the details in `buffered_assignments`.
     pending_details_bytes: usize,
 }
 
@@ -327,7 +327,6 @@ impl ControlStream<'_> {
                 changed = subscriptions.cache_contents.changed(), if welcomed_at.is_some() => {
                     changed.map_err(|_| StreamError::Closed)?;
                     let payload = subscriptions.cache_contents.borrow_and_update().to_payload()?;
-                    // `Kept` carries the contents of the node's cache.
                     let message = agent_message(Outbound::Kept(internal::KeptThings { payload }));
                     outbound_tx.send(message).await.map_err(|_| StreamError::Closed)?;
                 }
@@ -482,7 +481,7 @@ impl ControlStream<'_> {
     /// Publishes the pool's setup, path checks and default image. The message includes the setup
     /// script only if the agent does not have it.
     fn on_setup(&self, message: internal::PoolSetup) -> Result<(), StreamError> {
-        // The field `looks` has the path checks. A coordinator of an earlier version sends none.
+        // A coordinator of an earlier version sends no path checks.
         let path_checks = if message.looks.is_empty() {
             Vec::new()
         } else {
@@ -676,7 +675,7 @@ async fn apply_desired_set(
 ) -> Result<(), StreamError> {
     let fence = desired_set.fence;
     let lease = desired_set.lease;
-    let check_number = desired_set.health_check_number;
+    let health_check_number = desired_set.health_check_number;
     let current_fence = *shared.fence.borrow();
     let is_newer = fence > current_fence;
     let previous_lease = shared.lease.borrow().id;
@@ -693,17 +692,18 @@ async fn apply_desired_set(
     let first_ranks: Vec<_> = details_needing_first_rank_file
         .map(|(id, assignment)| (*id, assignment.job, assignment.first_rank()))
         .collect();
-    if is_newer && check_number > *shared.requested_check_number.borrow() {
+    if is_newer && health_check_number > *shared.requested_check_number.borrow() {
         // Save the health check request first: the leader does not resend a set that the agent has
         // applied.
         let node_files = shared.node_files.clone();
         let save_result = tokio::task::spawn_blocking(move || {
-            node_files.save_requested_check_number(check_number)
+            node_files.save_requested_check_number(health_check_number)
         })
         .await;
         save_result.expect("writing a file does not panic").map_err(FatalError::from)?;
     }
-    // A gang link is a connection between the shims of different nodes.
+    // Find the assignments that need a gang link, a connection between the shims of different
+    // nodes. Agents provide links only between hosts, so decide as if the gang spanned several.
     let is_single_host = false;
     let ids_needing_gang_link: Vec<AssignmentId> = details
         .iter()
@@ -728,8 +728,8 @@ async fn apply_desired_set(
     }
     shared.fence.send_replace(fence);
     shared.requested_check_number.send_if_modified(|requested_number| {
-        let is_new_check = check_number > *requested_number;
-        *requested_number = check_number.max(*requested_number);
+        let is_new_check = health_check_number > *requested_number;
+        *requested_number = health_check_number.max(*requested_number);
         is_new_check
     });
     if has_new_lease {

@@ -1,5 +1,8 @@
-//! The stage that fetches a job's code bundle, once per node, from any coordinator that has it or
-//! from a node that the coordinator names. An interrupted download resumes from another source.
+//! The stage that fetches a job's code bundle, once per node, from any coordinator that has it. An
+//! interrupted download resumes from another source.
+//!
+//! A coordinator serves only a few downloads at a time, each in a *download slot*. If none is free,
+//! it may redirect the caller to another node that has the bundle or is downloading it.
 
 use super::{Stage, StageContext, StageFuture, StagedAssignment};
 use crate::cluster::link;
@@ -116,7 +119,7 @@ async fn download_to_cache(
         Bytes::new()
     };
     let mut download = Download { context, job, partial_bundle, secret_name, may_use_peers };
-    let mut received_bytes_max = 0;
+    let mut furthest_offset = 0;
     let mut deadline = Instant::now() + STALL_TIMEOUT;
     // Many nodes start together; spread them over the coordinators.
     let mut coordinator_index = rand::random::<u32>() as usize;
@@ -136,8 +139,8 @@ async fn download_to_cache(
                 Err(DownloadFailure::Other(error)) => last_error = error,
                 Err(failure @ DownloadFailure::BundleLost(_)) => return Err(failure),
             }
-            if download.partial_bundle.received_bytes() > received_bytes_max {
-                received_bytes_max = download.partial_bundle.received_bytes();
+            if download.partial_bundle.received_bytes() > furthest_offset {
+                furthest_offset = download.partial_bundle.received_bytes();
                 deadline = Instant::now() + STALL_TIMEOUT;
             }
         }
@@ -210,8 +213,8 @@ impl Download<'_> {
             &self.context.cluster.tls,
         );
         let mut client = client.map_err(|error| error.to_string())?;
+        // The protocol calls a code bundle a "tree".
         let request = FetchTreeRequest {
-            // The protocol calls a code bundle a "tree".
             job_id: self.job.0,
             offset: self.partial_bundle.received_bytes(),
             from_nodes: self.may_use_peers,

@@ -50,9 +50,10 @@ pub(super) async fn save(
     let temp_file = AtomicFile::create(directory.unwrap_or(Path::new(".")), files::PRIVATE_MODE);
     let mut temp_file = temp_file.map_err(to_failure)?;
     let has_temp_name = temp_file.has_temporary_name();
-    let (head, report, size_bytes) = tokio::select! {
+    let (header, report, size_bytes) = tokio::select! {
             biased;
-            // The temporary file contains keys, so a signal must not leave it behind.
+            // The temporary file contains keys, so a signal must not leave it behind. A file
+            // without a name needs no cleanup: it disappears with the process.
     failure = wait_for_stop_signal(), if has_temp_name => return Err(failure),
             result = download_and_verify(session, (temp_file.file(), path), request) => result?,
         };
@@ -64,7 +65,7 @@ pub(super) async fn save(
         ));
     }
     temp_file.commit(path).map_err(to_failure)?;
-    print_message(&view::summary_line(&head, path));
+    print_message(&view::summary_line(&header, path));
     print_message(&format!(
         "verified {}: {}",
         text::bytes(size_bytes),
@@ -77,14 +78,14 @@ pub(super) async fn save(
     if report.format < Some(FORMAT_CURRENT) {
         print_message("note: the coordinator is too old to include outputs and logs; upgrade it");
     }
-    view::all_warnings(&head, &report).iter().for_each(|line| print_message(line));
+    view::all_warnings(&header, &report).iter().for_each(|line| print_message(line));
     if !report.missing.is_empty() {
         print_message(&format!(
             "warning: {}",
             view::with_missing_data("the backup is incomplete", &report)
         ));
     }
-    if passphrase.is_some() && !head.has_sealing_keys {
+    if passphrase.is_some() && !header.has_sealing_keys {
         let hint =
             "upgrade the coordinators; until then, copy their keys manually: docs/secrets.md";
         let message = "the backup was saved without the secret encryption keys: this cluster \
@@ -94,9 +95,9 @@ pub(super) async fn save(
     Ok(0)
 }
 
-/// Builds the request. With a passphrase, the request contains a key that is derived from it, and
-/// the parameters of that derivation, but never the passphrase itself. The coordinator uses that
-/// key to encrypt the sealing keys in the backup.
+/// Builds the request. With a passphrase, the request contains a key that is derived from it
+/// (`seal_keys_with`), and the parameters of that derivation (`seal_recipe`), but never the
+/// passphrase itself. The coordinator uses that key to encrypt the sealing keys in the backup.
 fn build_request(
     args: &SnapshotSaveArgs,
     passphrase: Option<&[u8]>,
@@ -160,12 +161,12 @@ async fn download_and_verify(
     let mut on_read = |read_bytes| progress.show_bytes_read("verifying", read_bytes, size_bytes);
     let result =
         backup::verify((&*file, path), Build::CURRENT.feature_level_max, &mut on_read).await;
-    let (head, report) = result.map_err(|error| Failure::local(&error, RETRY_HINT))?;
+    let (header, report) = result.map_err(|error| Failure::local(&error, RETRY_HINT))?;
     if let Some(offset) = report.first_damage_offset {
         let message = format!("{} is damaged at byte {offset} after writing it", path.display());
         return Err(Failure::new(exit::REFUSED, message, "no backup was saved; check the disk"));
     }
-    Ok((head, report, size_bytes))
+    Ok((header, report, size_bytes))
 }
 
 /// Requests the backup stream. Falls back to the RPC of earlier versions, so that a cluster can be
@@ -176,7 +177,7 @@ async fn open_backup_stream(
 ) -> Result<BoxStream<'static, Result<v1::BackupPiece, ClientError>>, Failure> {
     match session.client.save_backup(request.clone()).await {
         Err(ClientError::Refused(refusal)) if refusal.status == yard_client::UNIMPLEMENTED => {}
-        chunks => return Ok(chunks?.map_err(ClientError::from).boxed()),
+        result => return Ok(result?.map_err(ClientError::from).boxed()),
     }
     let v1::SaveBackupRequest { omit_code, seal_keys_with, seal_recipe, .. } = request;
     let request = v1::SaveSnapshotRequest { with_code: !omit_code, seal_keys_with, seal_recipe };

@@ -42,7 +42,7 @@ struct LocalDriverConfig {
     gang_dir: PathBuf,
 }
 
-/// The component name of a provider.
+/// The name under which [`Layout`] keeps the files of a provider's daemon.
 pub(super) fn component_name(name: &str) -> String {
     format!("provider-{name}")
 }
@@ -118,7 +118,8 @@ pub(super) async fn stop(layout: &Layout, timeout: Duration) -> Result<usize, Fa
     Ok(stopped_count)
 }
 
-/// Removes the cgroups of stopped machines, which are outside the cluster's directory.
+/// Removes the cgroups and data directories of the agents on stopped `local` machines. The cgroups
+/// are outside the cluster's directory, so deleting that directory would leave them behind.
 pub(super) async fn remove_machine_cgroups(layout: &Layout) -> Result<(), Failure> {
     let Some((vm_store, keys)) = open_vm_store(layout, "local")? else { return Ok(()) };
     for key in keys {

@@ -146,7 +146,7 @@ enum_name_functions! {
     condition_kind(ConditionKind, "CONDITION_KIND_");
     /// The stage of the pool's setup script on a node.
     setup_stage(SetupStage, "SETUP_STAGE_");
-    /// The scope that a health condition excludes from scheduling: nothing, a GPU or the node.
+    /// What a health condition excludes from scheduling: nothing, a GPU or the node.
     bars(Bars, "BARS_");
     /// Why a task is pending.
     reason(PendingReason, "PENDING_REASON_");
@@ -207,8 +207,8 @@ pub fn signal_name(number: u8) -> Option<String> {
 }
 
 /// Replaces the signal number by its name in a text that ends with a [`cause_code`]: `Signaled(11)`
-/// becomes `Signaled(SIGSEGV)`. This is a separate step because tables and event lines are built
-/// from the same strings as CSV and JSON, which keep the number.
+/// becomes `Signaled(SIGSEGV)`. CSV and JSON keep the number. Tables and event lines are built from
+/// the same strings, so they apply this function afterwards.
 pub(crate) fn with_signal_name(text: &str) -> String {
     let text_with_name = text.rsplit_once("Signaled(").and_then(|(head, tail)| {
         let name = signal_name(tail.strip_suffix(')')?.parse().ok()?)?;

@@ -10,6 +10,7 @@ use super::tree::Node;
 use super::walk::{Detail, MapView, SpecValue, Walk};
 use crate::limits::{BATCH_SIZE_MAX, BATCH_WORKERS_MAX};
 
+// In `record!`, `check check_batch` names the function that validates the parsed struct.
 record! {
     /// The items of a batch scoring job, its workers, and the directory for its results.
     pub struct Batch check check_batch {

@@ -23,7 +23,8 @@ fn parameter_file_problems(file_name: &str, bytes: &[u8]) -> Vec<Problem> {
     draft_with_rows(None, file_name, bytes).validate(&Features::all()).unwrap_err().list().to_vec()
 }
 
-/// Formats each problem as `LOCATION FIELD`.
+/// Formats each problem as `LOCATION FIELD`. If a problem names no field, its text ends with the
+/// space.
 fn locations_and_fields(problems: &[Problem]) -> Vec<String> {
     problems.iter().map(|problem| format!("{} {}", problem.at, problem.field)).collect()
 }
@@ -53,7 +54,7 @@ fn csv_quoting_is_parsed_and_errors_have_a_location() {
     let expected = [("a", "x, \"y\"".to_string()), ("b", "two\nlines".to_string())];
     assert_eq!(spec.parameters(0), expected);
     assert_eq!(spec.parameters(1), [("a", String::new()), ("b", "last".to_string())]);
-    for (text, location) in [
+    for (text, expected) in [
         ("a,b\n1,2\n1,\"x\n", "p.csv:3 "),
         ("a,b\n1,x\"y\n", "p.csv:2 "),
         ("a,b\n\"1\"2,3\n", "p.csv:2 "),
@@ -64,7 +65,7 @@ fn csv_quoting_is_parsed_and_errors_have_a_location() {
     ] {
         assert_eq!(
             locations_and_fields(&parameter_file_problems("p.csv", text.as_bytes())),
-            [location],
+            [expected],
             "{text:?}"
         );
     }
@@ -115,7 +116,7 @@ fn rows_beyond_the_spec_limits_are_rejected_with_a_fix() {
     let csv_above_row_limit: String = std::iter::once("a\n".to_string())
         .chain((0..=EACH_ROWS_MAX).map(|row| format!("{row}\n")))
         .collect();
-    // The row alone is below the size limit, but the whole spec is not.
+    // This file is just below the size limit, but the spec that contains it exceeds the limit.
     let csv_with_huge_row = format!("a\n{}\n", "x".repeat(SPEC_BYTES_MAX - 40));
     // The header and the maximum number of rows: within the row limit, but above the size limit.
     let csv_above_size_limit: String = csv_above_row_limit

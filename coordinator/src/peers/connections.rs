@@ -110,7 +110,9 @@ impl Connections {
     }
 }
 
-/// A call in progress. Dropping it without [`PendingCall::mark_answered`] counts as a timeout.
+/// A call in progress. If it is dropped without [`PendingCall::finish_in_time`], it counts as
+/// unanswered. A connection whose calls stay unanswered for `unresponsive_timeout` is then
+/// replaced.
 #[must_use]
 pub(super) struct PendingCall {
     connections: Connections,
@@ -137,7 +139,7 @@ impl Drop for PendingCall {
             let (member, purpose) = self.key;
             tracing::debug!(
                 %member,
-                line = ?purpose,
+                ?purpose,
                 "coordinator connection is unresponsive; reconnecting"
             );
             // Calls that still wait on the connection keep their clones of it.

@@ -1,6 +1,6 @@
 //! Assembles the inventory of a coordinator that runs release 0.4.0, which has no inventory RPC.
-//! Its other RPCs reveal which keys, attempt records, evacuated copies and code of unfinished jobs
-//! it stores.
+//! Its other RPCs reveal these items: sealing keys, the code of unfinished jobs, attempt records,
+//! and evacuated copies.
 
 use super::inventory::{Inventory, InventoryEntry, InventoryQuery};
 use super::item::{EVACUATED_VERSION, Item};
@@ -25,14 +25,16 @@ pub(super) async fn assemble_inventory(
         }
     }
     if query.scope == Scope::All {
-        let mut next_page_start = Some(AllocationId(0));
-        while let Some(page_start) = next_page_start {
-            let (records, following_start) =
+        let mut cursor = Some(AllocationId(0));
+        while let Some(page_start) = cursor {
+            let (records, next_page_start) =
                 pull::fetch_attempt_page(member, id, page_start).await?;
             entries.extend(
-                records.iter().map(|(id, record)| InventoryEntry::for_attempt(*id, record)),
+                records
+                    .iter()
+                    .map(|(allocation, record)| InventoryEntry::for_attempt(*allocation, record)),
             );
-            next_page_start = following_start;
+            cursor = next_page_start;
         }
         let mut after_label = None;
         loop {
@@ -57,6 +59,7 @@ pub(super) async fn assemble_inventory(
 async fn has_item(member: &Member, id: MemberId, item: &Item) -> Result<bool, ReplicationError> {
     match item {
         Item::Key(key_id) => {
+            // A request without a key fetches the key.
             let request = SealingKeyRequest { id: *key_id, key: None };
             let response = member
                 .peers

@@ -4,7 +4,8 @@ use yard_common::Amounts;
 use yard_common::gpu::GpuGrant;
 use yard_common::id::{JobId, NodeId, TaskIndex};
 
-/// Resources that a later placement may use only if it releases them before the hold starts.
+/// Resources that are set aside for a waiting task. Another task may still be placed on them if it
+/// will finish before the hold starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hold {
     /// The waiting job.
@@ -27,8 +28,8 @@ pub struct Hold {
 pub enum HoldKind {
     /// The hold covers the nodes on which a waiting task will fit first.
     Waiting,
-    /// The hold adds further nodes to a `Waiting` hold, since the task waits for attempts without a
-    /// time limit, or its queue does not backfill.
+    /// The hold covers further nodes, in addition to a `Waiting` hold. A task gets one if it waits
+    /// for attempts without a time limit, or if its queue does not backfill.
     Extension,
     /// The hold covers the surviving nodes of the given task, which is being repaired.
     Survivors(TaskIndex),

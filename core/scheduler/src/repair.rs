@@ -24,8 +24,8 @@ use yard_core::fit::Demand;
 use yard_core::job::TaskShape;
 use yard_core::state::{Job, QuotaTable, Repair, State, TaskPhase};
 
-/// `Repair::surviving_nodes` takes the group index to report for spares. Callers that ignore group
-/// indexes pass this placeholder.
+/// The group index that `Repair::surviving_nodes` assigns to spares, in calls that use only the
+/// node ids. Its value does not matter.
 const PLACEHOLDER_GROUP_INDEX: u8 = 0;
 
 /// Why a repair has to wait, and which nodes it has and needs.
@@ -117,9 +117,10 @@ impl Round<'_> {
         repairs.sort_by_key(|(task, _)| repair_precedence(view, **task));
         let survivors =
             repairs.iter().flat_map(|(_, repair)| repair.surviving_nodes(PLACEHOLDER_GROUP_INDEX));
-        let repair_survivors: BTreeSet<NodeId> = survivors.map(|(node_id, _)| node_id).collect();
+        let survivors_of_all_repairs: BTreeSet<NodeId> =
+            survivors.map(|(node_id, _)| node_id).collect();
         for (task, repair) in &repairs {
-            match self.take_repair_turn(**task, repair, &repair_survivors) {
+            match self.take_repair_turn(**task, repair, &survivors_of_all_repairs) {
                 Some(shortage) => drop(self.repair_shortages.insert(**task, shortage)),
                 None => self.placed_repairs.push(**task),
             }
@@ -145,7 +146,8 @@ impl Round<'_> {
         repairs
     }
 
-    /// Places a task and returns `None`, or holds its surviving nodes and returns why it waits.
+    /// Tries to place a repair's task. If it must wait, holds its surviving nodes and returns the
+    /// shortage. Returns `None` if it was placed.
     fn take_repair_turn(
         &mut self,
         task: TaskId,
@@ -379,8 +381,8 @@ impl Round<'_> {
         if best_choice.is_some() || self.view.repairs.len() == 1 {
             return best_choice;
         }
-        // The gang needs nodes of other repairs. Try all other free nodes first, so that it takes
-        // as few of their nodes as possible.
+        // The gang needs surviving nodes of other repairs. Prefer all free nodes that no repair has
+        // claimed, so that it takes as few of those survivors as possible.
         let all_options = request
             .pool_options(self.view, &self.ledger.kinds, &self.quota_used_or_claimed)
             .allowed;

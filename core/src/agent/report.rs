@@ -39,9 +39,9 @@ pub enum ReportKind {
     /// These tasks have exited on this node, in this order.
     #[n(2)]
     Exited(#[n(0)] Vec<Exit>),
-    /// These tasks never started on this node and never will, so they return to the queue. Either
-    /// the leader truncated the chain, or stopped or released the assignment, or an earlier task's
-    /// failure ended the chain.
+    /// These tasks never started on this node and never will, so they return to the queue. This
+    /// happens if the leader truncates the chain, if it stops or releases the assignment, or if an
+    /// earlier task's failure ends the chain.
     #[n(3)]
     Recalled(#[n(0)] Chain),
     /// No process of the assignment remains on the node; its resources are free.
@@ -174,7 +174,7 @@ mod tests {
     #[test]
     fn causes_are_downgraded_for_older_feature_levels() {
         let link = ChainLink { tasks: TaskRange::one(0), attempt: AttemptNumber(1) };
-        let exit = |cause, status| Exit { link, cause, overridden_status: status, rank: None };
+        let exit = |cause, overridden_status| Exit { link, cause, overridden_status, rank: None };
         let report = |exit| Report {
             sequence: Sequence(1),
             assignment: AssignmentId { allocation: AllocationId(1), group_index: 0 },

@@ -45,11 +45,11 @@ impl State {
         id: AllocationId,
         scope: RecallScope,
     ) {
-        let is_below_node_faults_level = self.feature_level < feature::NODE_FAULTS;
+        let may_recall_current_task = self.feature_level >= feature::NODE_FAULTS;
         let allocation = &mut self.allocations[id];
         let startable_count = match scope {
             RecallScope::AllUnstarted
-                if !is_below_node_faults_level && !is_too_late_to_recall(allocation) =>
+                if may_recall_current_task && !is_too_late_to_recall(allocation) =>
             {
                 allocation.started_task_count
             }
@@ -121,6 +121,7 @@ impl State {
     /// allocations that were granted earlier take precedence.
     pub(super) fn recall_tasks_over_quota(&mut self, context: &mut Context, scope: QuotaScope) {
         let Some(quota) = self.quota_table.quota(scope) else { return };
+        // Quotas count unstarted tasks only from the feature level `REQUIRED_PATHS` on.
         if self.feature_level < feature::REQUIRED_PATHS || mutant!("limit_keeps_granted") {
             return;
         }
@@ -161,9 +162,9 @@ impl State {
         self.recall_from_allocations(context, ids_over_quota, RecallScope::AllUnstarted);
     }
 
-    /// Applies a change of an array's `max_running`. Tasks that wait behind others in a chain are
-    /// recalled, to be placed again. If the array has more allocations than the limit, the excess
-    /// ones that have not started are recalled entirely.
+    /// Applies a change of an array's limit on running tasks. Tasks that wait behind others in a
+    /// chain are recalled, to be placed again. If the array has more allocations than the limit,
+    /// the excess ones that have not started are recalled entirely.
     pub(super) fn recall_tasks_over_max_running(&mut self, context: &mut Context, id: JobId) {
         if mutant!("throttle_keeps_granted") {
             return;
@@ -172,8 +173,8 @@ impl State {
         let running_max = array
             .and_then(|array| array.running_max)
             .map_or(usize::MAX, |running_max| running_max as usize);
-        // A stopping attempt may be running even if its start was not reported, so it counts as
-        // started from the feature level `REQUIRED_PATHS` on.
+        // An attempt that is too late to recall, such as a stopping one, may be running even if its
+        // start was not reported. From the feature level `REQUIRED_PATHS` on, it counts as started.
         let counts_unreported_starts = self.feature_level >= feature::REQUIRED_PATHS;
         let has_started = |id: &AllocationId| {
             let allocation = &self.allocations[*id];
@@ -245,9 +246,9 @@ impl State {
         self.start_chain_task_timer(now_ms, id);
     }
 
-    /// Handles a task that has been at the front of its chain for `CHAIN_DURATION_MS`, which the
-    /// whole chain was expected to take. The tasks behind it are recalled, so that they can start
-    /// elsewhere.
+    /// Handles a task that has been at the front of its chain for `CHAIN_DURATION_MS`, the time
+    /// that the whole chain was expected to take. The tasks behind it are recalled, so that they
+    /// can start elsewhere.
     pub(super) fn on_chain_task_timer(&mut self, context: &mut Context, id: AllocationId) {
         let Some(allocation) = self.allocations.get(id) else { return };
         let since_ms = allocation.chain_front_since_ms.filter(|_| allocation.has_waiting_tasks());

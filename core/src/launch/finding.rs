@@ -14,12 +14,13 @@ pub struct Finding {
 }
 
 impl Finding {
-    /// A request for a node's prepare log returns the findings file instead if it names this local
-    /// rank. An older agent ignores the rank, and answers with the prepare log, which has no
-    /// findings.
+    /// A special value for the local rank in a request for a node's prepare log: it requests the
+    /// findings file instead. An older agent ignores the rank, and answers with the prepare log,
+    /// which has no findings.
     pub const FINDINGS_FILE_LOCAL_RANK: u32 = 1;
 
-    /// A checkpoint signal is withheld: no process handles it, so it would terminate all of them.
+    /// The checkpoint signal was not sent: no process of the job has a handler for it, so it would
+    /// terminate them.
     pub const UNHANDLED_SIGNAL: Finding = Finding {
         raised_prefix: "no process of the job handles checkpoint.signal",
         cleared_prefix: "the pending checkpoint.signal was delivered",
@@ -34,8 +35,8 @@ impl Finding {
     /// The line of a findings file that raised this finding; `None` if there is none, or a later
     /// line cleared it.
     #[must_use]
-    pub fn active_line_in(self, log: &str) -> Option<&str> {
-        let mut lines = log.lines().rev();
+    pub fn active_line_in(self, findings_text: &str) -> Option<&str> {
+        let mut lines = findings_text.lines().rev();
         let last_line = lines.find(|line| {
             line.starts_with(self.raised_prefix) || line.starts_with(self.cleared_prefix)
         });

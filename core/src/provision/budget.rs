@@ -90,7 +90,7 @@ pub struct Budget {
     /// The operator's settings.
     #[n(0)]
     pub settings: BudgetSettings,
-    /// How much of the budget was spent at the last review.
+    /// The level that the spending had reached at the last review.
     #[n(1)]
     pub level: BudgetLevel,
     /// Why its last alert was not delivered.
@@ -102,13 +102,14 @@ pub struct Budget {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum BudgetLevel {
-    /// Less than the warning threshold.
+    /// The spending is below the warning threshold.
     #[n(0)]
     Ok,
-    /// At least the warning threshold.
+    /// The spending has reached the warning threshold.
     #[n(1)]
     Warning,
-    /// The whole limit: no VM is ordered, and no job starts on a machine that costs money.
+    /// The spending has reached the limit: no VM is ordered, and no job starts on a machine that
+    /// costs money.
     #[n(2)]
     Exhausted,
 }

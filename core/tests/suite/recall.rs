@@ -37,8 +37,8 @@ fn report_recall_from(
     allocation: AllocationId,
     first_position: u32,
 ) {
-    let record = &cluster.state.allocations[allocation];
-    let recalled_tasks = record.chain.slice(first_position, record.chain_len);
+    let allocation_state = &cluster.state.allocations[allocation];
+    let recalled_tasks = allocation_state.chain.slice(first_position, allocation_state.chain_len);
     cluster.report(node, allocation, ReportKind::Recalled(recalled_tasks));
 }
 
@@ -262,7 +262,7 @@ fn a_lower_running_max_applies_immediately() {
     assert_eq!(
         startable_counts(&cluster, &allocations),
         [1, 1, 0, 0],
-        "the running task, and one more"
+        "only the running task and one other task may run"
     );
 }
 
@@ -283,7 +283,7 @@ fn a_lower_quota_recalls_unstarted_tasks() {
     assert_eq!(
         set_quota_and_count_startable(2),
         [10, 10, 0, 0],
-        "the running chain and the oldest"
+        "only the running chain and the oldest unstarted chain are kept"
     );
     assert_eq!(set_quota_and_count_startable(0), [0, 1, 0, 0], "the running task continues");
 }
@@ -357,9 +357,8 @@ fn the_recall_timer_restarts_with_each_task_of_a_chain() {
 #[test]
 fn the_time_limit_of_a_task_does_not_stop_the_next_task_of_its_chain() {
     let prepare_timeout = ExitCause::PrepareFailed(PrepareStep::Barrier);
-    for (level, expected_cause) in
-        [(feature::USER_QUOTAS, Some(prepare_timeout)), (FEATURE_LEVEL_MAX, None)]
-    {
+    let old_level = feature::USER_QUOTAS;
+    for (level, expected_cause) in [(old_level, Some(prepare_timeout)), (FEATURE_LEVEL_MAX, None)] {
         let mut cluster = TestCluster::at_level(level);
         let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
         let mut compiled = array_of(2);
@@ -417,7 +416,8 @@ fn a_recall_keeps_the_deadline_of_the_current_task() {
         ("the task reaches its limit", time_limit_ms, true, 600, [None, Some(ExitCause::TimedOut)]),
     ];
     for (case, time_limit_ms, is_started, wait_ms, expected_causes) in cases {
-        let levels = [feature::SHARING, feature::TASK_DEADLINES];
+        let previous_level = feature::SHARING;
+        let levels = [previous_level, feature::TASK_DEADLINES];
         let causes =
             levels.map(|level| stop_cause_after_recall(level, time_limit_ms, is_started, wait_ms));
         assert_eq!(causes, expected_causes, "{case}");

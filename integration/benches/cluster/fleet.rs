@@ -61,8 +61,8 @@ pub(crate) fn run(node_count: usize) {
     });
 }
 
-/// The number of nodes in the gang, and the number that the `grow` scenario adds. The `lost`
-/// scenario pauses half as many.
+/// A quarter of the fleet, up to 1,000 nodes. It is the size of the gang, and the number of nodes
+/// that the `grow` scenario adds. The `lost` scenario pauses half as many.
 fn scenario_node_count(node_count: usize) -> usize {
     (node_count / 4).min(1_000)
 }
@@ -110,8 +110,8 @@ impl Fleet {
         fleet
     }
 
-    /// Runs one scenario. Returns how many nodes it paused: marking those `Lost` is not a false
-    /// loss.
+    /// Runs one scenario. Returns how many nodes it paused on purpose; those are expected to be
+    /// marked `Lost`.
     async fn run_scenario(&mut self, name: &str) -> usize {
         let leader_pid = leader_pid(&self.cluster, &self.client).await;
         let started_at = Instant::now();
@@ -215,9 +215,11 @@ impl Fleet {
         }
     }
 
-    /// Submits a job that requests a GPU, which keeps it off the only real node.
+    /// Submits a job that requests a GPU, which keeps it off the only real node. A simulated agent
+    /// takes the run time in milliseconds from the suffix of the job's name.
     async fn submit(&self, mut spec: Value) -> u64 {
         spec["command"] = json!(["true"]);
+        // A simulated node has 64 CPUs, so it runs only one such task at a time.
         spec["resources"] = json!({"gpus": 1, "cpus": 33});
         let response =
             self.client.submit(submit_request(spec.to_string(), &self.cluster.scratch_dir())).await;
@@ -236,8 +238,7 @@ impl Fleet {
         .await;
     }
 
-    /// Runs a gang whose ranks exit immediately. A simulated agent takes the run time in
-    /// milliseconds from the suffix of the job's name.
+    /// Runs a gang whose ranks exit immediately.
     async fn run_gang(&self, name: &str, started_at: Instant) {
         let node_count = scenario_node_count(self.node_count);
         let spec = json!({"name": "gang-0", "nodes": node_count, "launch": "torch"});

@@ -88,9 +88,10 @@ mod volumes;
 mod wire;
 mod world;
 
-/// The special exit codes of `yard`; see docs/cli.md. Most other failures exit with 1.
+/// The exit codes of `yard`; see docs/cli.md.
 mod exit_code {
-    /// The cluster refused the request, or a check found a problem.
+    /// The cluster refused the request, or a check found a problem. Most failures without a more
+    /// specific code also exit with this one.
     pub(crate) const REJECTED: i32 = 1;
     /// The command line or the job file is invalid.
     pub(crate) const USAGE: i32 = 64;

@@ -15,7 +15,7 @@ use yard_coordinator::raft::Update;
 use yard_coordinator::storage::Peer;
 use yard_coordinator::{Handle, Options, ServeError, Service};
 
-/// The parts of a coordinator that persist across its restarts.
+/// A coordinator of the test cluster. It holds only the parts that persist across restarts.
 #[derive(Clone)]
 pub(crate) struct Member {
     pub(crate) id: u64,
@@ -29,8 +29,9 @@ impl Member {
     pub(crate) async fn run(self, shared: SharedState, seed: u64) -> turmoil::Result {
         let Member { id, data_dir, disk, clock_skew } = self;
         let connections = Connections::new(shared.trace.clone());
-        // The guard belongs to the host's main future, so it is dropped after all spawned Tokio
-        // tasks, and so after all connections.
+        // If the coordinator is killed, this guard closes its connections in a deterministic order.
+        // It must be dropped after all connections. It is, because the host's main future is
+        // dropped after all spawned Tokio tasks.
         let _close_guard = connections.close_guard();
         shared.register_connections(id, connections.clone());
         let env = Arc::new(SimEnv::new(disk, seed, clock_skew, connections));

@@ -10,12 +10,12 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
-/// How long a test script may run. It only catches hangs.
+/// How long a test script may run. Only a script that hangs reaches this limit.
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(1_800);
 /// How many lines of the script's log, and of the console, a failure shows.
 const TAIL_LINES: usize = 60;
-/// The start of the last line that the guest prints, which the exit code follows. The guest's paths
-/// and messages call the test script the "story".
+/// The guest's last line is this prefix, followed by the script's exit code. In the guest's paths
+/// and messages, "story" means the test script.
 const EXIT_LINE_PREFIX: &str = "story: exit ";
 
 /// A virtual machine that has not been booted yet.

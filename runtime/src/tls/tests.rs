@@ -46,9 +46,9 @@ fn identity_issued_at(
 type Listener = Incoming<TcpConnections, TcpStream>;
 
 async fn listen(tls: &Arc<ServerTls>, limits: ListenerLimits) -> (Listener, SocketAddr) {
-    let sockets = TcpConnections::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
-    let address = sockets.local_addr().unwrap();
-    (Incoming::new(sockets, tls.clone(), limits), address)
+    let tcp_listener = TcpConnections::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
+    let address = tcp_listener.local_addr().unwrap();
+    (Incoming::new(tcp_listener, tls.clone(), limits), address)
 }
 
 /// Starts a server that sends a line with the client's principal, such as `user/3`, and then echoes
@@ -136,6 +136,7 @@ async fn an_unexpected_server_is_rejected_before_data_is_sent() {
 async fn a_server_without_the_right_certificate_is_refused() {
     let authority = new_authority();
     let client_tls = ClientTls::new(&issue_identity(&authority, USER)).unwrap();
+    // The forged CA claims the same cluster id as the real one.
     let forged_ca = Authority::create(ClusterId::from_u128(1), now_wall_ms()).unwrap();
     let other_cluster_ca = Authority::create(ClusterId::from_u128(2), now_wall_ms()).unwrap();
     let impostors = [
@@ -301,23 +302,28 @@ async fn spawn_impostor(
 async fn a_joining_client_sends_nothing_to_an_impostor() {
     let authority = new_authority();
     let forged_ca = Authority::create(ClusterId::from_u128(1), now_wall_ms()).unwrap();
-    let real_cas = authority.trust().certificates();
-    let forged_cas = forged_ca.trust().certificates();
+    let real_ca_certificates = authority.trust().certificates();
+    let forged_ca_certificates = forged_ca.trust().certificates();
     let impostor = issue_identity(&forged_ca, COORDINATOR);
     // A user and a node that impersonate a coordinator with their own authentic certificates.
     let user = issue_identity(&authority, USER);
     let node = issue_identity(&authority, NODE);
-    let chain_of = |leaf: &Identity, cas: &[rustls::pki_types::CertificateDer<'static>]| {
-        let mut chain = vec![leaf.certificate().clone()];
-        chain.extend_from_slice(cas);
-        chain
-    };
+    let chain_of =
+        |leaf: &Identity, ca_certificates: &[rustls::pki_types::CertificateDer<'static>]| {
+            let mut chain = vec![leaf.certificate().clone()];
+            chain.extend_from_slice(ca_certificates);
+            chain
+        };
     let cases = [
-        (chain_of(&impostor, forged_cas), &impostor, "CAs of its own"),
-        (chain_of(&impostor, real_cas), &impostor, "the real CAs behind a forged certificate"),
+        (chain_of(&impostor, forged_ca_certificates), &impostor, "CAs of its own"),
+        (
+            chain_of(&impostor, real_ca_certificates),
+            &impostor,
+            "the real CAs behind a forged certificate",
+        ),
         (chain_of(&impostor, &[]), &impostor, "no CAs"),
-        (chain_of(&user, real_cas), &user, "the certificate of a user"),
-        (chain_of(&node, real_cas), &node, "the certificate of a node"),
+        (chain_of(&user, real_ca_certificates), &user, "the certificate of a user"),
+        (chain_of(&node, real_ca_certificates), &node, "the certificate of a node"),
     ];
     for (chain, key_owner, case) in cases {
         let (address, impostor_task) = spawn_impostor(chain, key_owner).await;

@@ -22,10 +22,10 @@ use yard_scheduler::{Cache, Outlook, RoundResult, SchedulerInputs, WorkBudget, e
 mod limits;
 mod nodes;
 
-/// Only one in this many audits (periodic inspections of the state) is checked, because an
+/// An audit is a periodic inspection of the state. Audits are sampled at this interval, because an
 /// explanation costs as much as several plans.
 const AUDITS_PER_CHECK: u64 = 40;
-/// Likewise, only one in this many plans is checked.
+/// Plans are sampled at this interval, for the same reason.
 const PLANS_PER_CHECK: u64 = 400;
 
 /// Samples audits and plans, and checks the explanations of up to two tasks in each.
@@ -91,11 +91,13 @@ impl PendingReasonMatches {
         }
         let plan = &round_result.plan;
         let unfinished_jobs = || state.jobs.iter().filter(|(_, job)| job.finished_at.is_none());
-        let range_boundaries = |(id, job): (JobId, &Job)| -> Vec<(JobId, TaskIndex)> {
-            let ranges = job.tasks.iter();
-            ranges.flat_map(|(range, _)| [(id, range.first), (id, range.end() - 1)]).collect()
-        };
-        let mut candidates: Vec<_> = unfinished_jobs().flat_map(range_boundaries).collect();
+        let first_and_last_task_of_each_range =
+            |(id, job): (JobId, &Job)| -> Vec<(JobId, TaskIndex)> {
+                let ranges = job.tasks.iter();
+                ranges.flat_map(|(range, _)| [(id, range.first), (id, range.end() - 1)]).collect()
+            };
+        let mut candidates: Vec<_> =
+            unfinished_jobs().flat_map(first_and_last_task_of_each_range).collect();
         candidates.dedup();
         let has_queued_tasks =
             |(_, job): &(JobId, &Job)| job.tasks.counts().in_state(TaskState::Queued) > 0;
@@ -132,8 +134,7 @@ struct Oracle<'a> {
     state: &'a State,
     now_ms: u64,
     plan: &'a Plan,
-    /// The nodes and resources that the explained task waits for. This "shape" is not a machine
-    /// type.
+    /// The nodes and resources that the explained task waits for.
     shape: TaskShape,
 }
 
@@ -190,7 +191,8 @@ impl Oracle<'_> {
             Reason::QueueLimit | Reason::OwnerLimit | Reason::WorkspaceLimit => {
                 self.check_limit_reason(job, reason)
             }
-            // A repair needs fewer resources than the job's first attempt did.
+            // If a quota blocks the job everywhere, the reason must name that quota. Repairs are
+            // exempt, since they need fewer resources than the job's first attempt did.
             _ if !is_repair && self.is_limited_everywhere(job) => Err("a quota blocks it".into()),
             Reason::Unsatisfiable
             | Reason::NodesInDoubt
@@ -329,8 +331,9 @@ fn precedence(state: &State, id: JobId) -> (Reverse<i32>, Reverse<i32>, JobId) {
 }
 
 /// The nodes and resources that a task waits for. Repairs and retries do not wait for their spares.
-/// Except for repairs, the tasks of a job start by ascending index, so a task counts as a retry if
-/// the job's first unplaced task is one.
+///
+/// A job's tasks start by ascending index, except for repairs. So a task really waits for whatever
+/// the job's first unplaced task needs, and counts as a retry if that task is a retry.
 fn required_task_shape(state: &State, plan: &Plan, task: TaskId) -> TaskShape {
     let job = &state.jobs[task.job];
     let is_repair = |index| state.repairs.contains(&TaskId { job: task.job, index });

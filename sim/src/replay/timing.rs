@@ -26,19 +26,21 @@ pub fn time_decisions() -> Vec<(&'static str, Duration)> {
     let new_cluster =
         || ReplayCluster::new(BOOT_DURATION_MS, idle_timeout_ms, machines_min, POOL_SIZE_MAX);
     let million_tasks = 1_000_000;
+    let no_time_limit = None;
     let mut decision_durations = Vec::new();
 
     let mut cluster = new_cluster();
-    cluster.submit(&job_with_gpus(0), million_tasks, None);
+    cluster.submit(&job_with_gpus(0), million_tasks, no_time_limit);
     decision_durations.push(("ordering_for_a_million_tasks", time_decision(&cluster)));
+    // Let the autoscaler order its machines, without advancing the time.
     cluster.run_until(cluster.instant_cluster.now_ms);
     decision_durations.push(("booting_for_a_million_tasks", time_decision(&cluster)));
 
     let mut cluster = new_cluster();
-    cluster.submit(&job_with_gpus(GPUS_PER_MACHINE), POOL_SIZE_MAX, None);
+    cluster.submit(&job_with_gpus(GPUS_PER_MACHINE), POOL_SIZE_MAX, no_time_limit);
     cluster.run_until(cluster.instant_cluster.now_ms + BOOT_DURATION_MS);
     decision_durations.push(("full_with_nothing_waiting", time_decision(&cluster)));
-    cluster.submit(&job_with_gpus(1), million_tasks, None);
+    cluster.submit(&job_with_gpus(1), million_tasks, no_time_limit);
     decision_durations.push(("full_with_a_million_tasks", time_decision(&cluster)));
     for job_number in 0..100_000 {
         // Distinct time limits put the jobs into 200 job classes.

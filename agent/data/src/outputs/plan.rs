@@ -16,8 +16,9 @@ use yard_runtime::files;
 /// The name of the plan's file. Files that changed after the plan was written count as written by
 /// the job.
 pub const COLLECTION_PLAN_FILE: &str = "collect";
-/// The scratch directory is moved to this name in the shim's directory if the assignment is
-/// released before its files are collected, for example after a reboot.
+/// The name of a retained scratch directory, inside the shim's directory. A scratch directory is
+/// moved there if its assignment is released before its files are collected, for example after a
+/// reboot.
 pub const RETAINED_SCRATCH_DIRECTORY: &str = "scratch";
 
 /// The files to collect for an assignment, and the user who collects them.
@@ -87,7 +88,8 @@ pub struct PathInBase {
     pub path: String,
 }
 
-/// A directory that is deleted with the assignment. Only the agent can change the path to it.
+/// A directory that is deleted with the assignment. The job cannot redirect the path to it: only
+/// the agent can change that path's components.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum BaseDirectory {
     /// The scratch directory of the assignment.
@@ -132,7 +134,7 @@ impl CollectionPlan {
 }
 
 impl OutputSource {
-    /// The source of the path `relative_path` inside this source.
+    /// Where the file or directory at `relative_path` within this output is stored.
     pub fn join(&self, relative_path: &str) -> OutputSource {
         match self {
             OutputSource::Temporary(PathInBase { base, path }) => {

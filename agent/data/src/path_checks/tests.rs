@@ -12,7 +12,7 @@ fn checker_with_script(
     directory: &Path,
     script: &str,
 ) -> (PathChecker, watch::Sender<Option<Vec<PathCheck>>>) {
-    let program = directory.join("look");
+    let program = directory.join("check-program");
     fs::write(&program, format!("#!/bin/sh\n{script}\n")).unwrap();
     fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
     let requests_tx = watch::Sender::new(None);
@@ -46,7 +46,8 @@ async fn wait_for_result(
 #[tokio::test]
 async fn a_path_that_appears_later_is_reported_as_present() {
     let directory = tempfile::tempdir().unwrap();
-    // `$5` is the path to check.
+    // `$5` is the path to check. A check reports an absent path by printing the path, a NUL byte
+    // and the reason.
     let script = "[ -e \"$5\" ] || printf '%s\\0is not there' \"$5\"";
     let (checker, requests_tx) = checker_with_script(directory.path(), script);
     let mut results = checker.results.subscribe();

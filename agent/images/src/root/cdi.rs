@@ -150,6 +150,7 @@ fn parse_spec(text: &str) -> Result<Spec, String> {
         match stack.last_mut() {
             Some((Value::Array(items), _)) => items.push(value),
             Some((Value::Object(fields), pending_key)) => match pending_key.take() {
+                // Omit a field whose value is null, so that it gets its default.
                 Some(_) if value == "null" => {}
                 Some(key) => drop(fields.insert(key, value)),
                 None => *pending_key = Some(value.as_str().unwrap_or_default().into()),
@@ -186,7 +187,7 @@ impl Device {
     /// Whether this entry describes exactly one whole GPU, the one with the device file `gpu_file`,
     /// rather than a MIG instance or several GPUs.
     fn is_whole_gpu(&self, gpu_file: &Path) -> bool {
-        let paths = self.container_edits.device_nodes.iter().map(|node| &*node.path);
+        let paths = self.container_edits.device_nodes.iter().map(|device_node| &*device_node.path);
         let gpu_paths = paths.filter(|path| path.to_string_lossy().starts_with("/dev/nvidia"));
         gpu_paths.eq([gpu_file])
     }

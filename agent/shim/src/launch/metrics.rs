@@ -14,7 +14,7 @@ use yard_agent_base::shim_dir::METRICS_SOCKET;
 use yard_agent_sys::EXTRA_FD;
 use yard_core::launch::MetricSources;
 
-/// The file with the reader's input, in the shim's directory.
+/// The reader's configuration file, in the shim's directory.
 const READER_CONFIG_FILE: &str = "metric-sources";
 
 impl Sandbox {
@@ -29,7 +29,7 @@ impl Sandbox {
         (local_rank < assignment.this_node()?.rank_count).then_some(sources)
     }
 
-    /// Writes the metric reader's input file, if this node runs a reader.
+    /// Writes the metric reader's configuration file, if this node runs a reader.
     pub(crate) fn write_metric_reader_config(&self) -> Result<(), PrepareError> {
         let Some(mut sources) = self.local_metric_sources().cloned() else { return Ok(()) };
         let context = self.first_task_context()?;
@@ -38,10 +38,9 @@ impl Sandbox {
         let mut problems = Vec::new();
         for path in sources.jsonl_file.iter_mut().chain(&mut sources.tensorboard_dir) {
             let has_private_workdir = self.launch.code.is_some() || self.launch.image.is_some();
-            if assignment.task_count > 1
-                && !path.contains('$')
-                && (!has_private_workdir || path.starts_with('/'))
-            {
+            let is_same_file_for_all_tasks =
+                !path.contains('$') && (!has_private_workdir || path.starts_with('/'));
+            if assignment.task_count > 1 && is_same_file_for_all_tasks {
                 problems.push(format!(
                     "tasks that share {path} record each other's values; \
                      put $YARD_TASK_INDEX in the path"
@@ -53,6 +52,8 @@ impl Sandbox {
         }
         let config = MetricReaderConfig {
             sources,
+            // The reader reaches the root directory of a container through an inherited file
+            // descriptor.
             rank_root: if self.container.is_some() {
                 format!("/proc/self/fd/{EXTRA_FD}")
             } else {
@@ -64,6 +65,7 @@ impl Sandbox {
             task: context.task,
             attempt: context.attempt,
             problems,
+            // The reader fills in the files' end positions before the ranks start.
             baseline: Default::default(),
         };
         let path = self.shim_dir.join(READER_CONFIG_FILE);
@@ -79,7 +81,8 @@ impl Sandbox {
         write_result.map_err(|source| PrepareError::CreatePath { path, source })
     }
 
-    /// The process for a subcommand of `yard read-metrics`; `None` if this node runs no reader.
+    /// Describes the process that runs `yard read-metrics SUBCOMMAND`; `None` if this node runs no
+    /// reader.
     pub(crate) fn metric_reader_process(
         &self,
         subcommand: &str,

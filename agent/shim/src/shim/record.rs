@@ -103,7 +103,7 @@ pub enum Entry {
         #[n(3)]
         failed_rank: Option<u32>,
     },
-    /// No task from this position on will start.
+    /// The chain is truncated to this many tasks: no later task will start.
     #[n(10)]
     ChainTruncated(#[n(0)] u32),
     /// The stop signal was sent.
@@ -262,7 +262,8 @@ pub struct RecordedState {
     pub prepare_failure: Option<ExitCause>,
     /// Whether the agent's start command has arrived.
     pub has_received_start: bool,
-    /// The effective length of the chain: the number of tasks that have started or may still start.
+    /// The number of the chain's tasks that have started or may still start: the count in the start
+    /// command, lowered by any truncation.
     pub effective_len: u32,
     /// The number of tasks that have started or are about to start.
     pub started_or_starting_count: u32,
@@ -381,16 +382,16 @@ impl RecordedState {
             progress: None,
         };
         let has_rebooted = self.boot_id != Some(current_boot_id);
-        if has_rebooted && let Some(requested_len) = requested_start_count {
+        if has_rebooted && let Some(requested_count) = requested_start_count {
             // The last entries may not have reached the disk. But the shim starts at most
             // `SHIM_STARTS_AHEAD_MAX` tasks beyond the last durable exit, which limits how many can
             // have started.
             observed_shim.has_received_start = true;
-            observed_shim.effective_len = requested_len;
+            observed_shim.effective_len = requested_count;
             let known_exit_count = durable_exit_count.max(self.exits.len() as u32);
             let started_count_max = known_exit_count.saturating_add(SHIM_STARTS_AHEAD_MAX);
             observed_shim.started_count =
-                observed_shim.started_count.max(started_count_max).min(requested_len);
+                observed_shim.started_count.max(started_count_max).min(requested_count);
         }
         if self.is_damaged && !is_alive {
             observed_shim.has_received_start = true;

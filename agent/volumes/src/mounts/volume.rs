@@ -1,5 +1,6 @@
 //! `yard mount-volume`, the helper process that mounts, probes, flushes or releases a volume. It
-//! reads its request from stdin, and writes errors to stderr.
+//! reads its request from stdin, and writes errors to stderr. A volume's *client* is the program
+//! that mounts it, such as `s3fs`.
 //!
 //! A helper that mounts or unmounts holds the volume's lock, which is released when it exits.
 //! Before a mounting helper takes that lock, it records its *consumer* (the assignment or temporary
@@ -28,7 +29,8 @@ use yard_core::launch::MountSpec;
 
 /// The limit on mounts stacked on one mount point. Dead clients may leave such stacks behind.
 const STACKED_MOUNTS_MAX: usize = 8;
-/// The name of the mount point in a volume's directory.
+/// The name of the mount point in a volume's directory. This name and the next two are stored on
+/// disk, and cannot change.
 pub const MOUNT_POINT_DIR: &str = "at";
 /// The subdirectory of a volume's directory that has one file for each consumer.
 pub const USES_DIR: &str = "uses";
@@ -344,10 +346,10 @@ impl<'a> VolumeDirectory<'a> {
         // Log to a file: a pipe would stay open for as long as the client's daemon runs.
         command.stdout(log).stderr(stderr_log);
         let to_message = |error| format!("{}: {error}", client.program());
-        let mut process = command.spawn().map_err(to_message)?;
-        // A foreground client is ready when its mount responds.
+        let mut client_process = command.spawn().map_err(to_message)?;
+        // Wait until the client exits or, if it stays in the foreground, until its mount responds.
         let is_ready = loop {
-            match process.try_wait().map_err(to_message)? {
+            match client_process.try_wait().map_err(to_message)? {
                 // A custom program may either stay in the foreground or daemonize.
                 Some(status) => {
                     break status.success()
@@ -363,7 +365,7 @@ impl<'a> VolumeDirectory<'a> {
             }
         };
         if is_ready {
-            return Ok(process.id());
+            return Ok(client_process.id());
         }
         Err(client.explain_failure(&client_log::read_from_offset(self.directory, start_offset)))
     }

@@ -11,7 +11,7 @@ use yard_proto::v1;
 
 /// Prints the cluster's events up to the current log index, or indefinitely with `--follow`.
 pub(crate) async fn events(session: &Session, args: &EventsArgs) -> Result<u8, Failure> {
-    let last_index = if args.follow {
+    let stop_index = if args.follow {
         u64::MAX
     } else {
         session.client.status(v1::StatusRequest { brief: true }).await?.applied_index
@@ -22,19 +22,20 @@ pub(crate) async fn events(session: &Session, args: &EventsArgs) -> Result<u8, F
         session.client.events(v1::EventsRequest { from_index, ..v1::EventsRequest::default() })
     };
     let mut events = watch_from(from_index);
-    // Events are printed as they arrive. A format that needs the whole list becomes JSON lines.
+    // Events are printed as they arrive. JSON, YAML and CSV need the whole list first, so JSON
+    // Lines is used instead.
     let format = match session.format {
         Format::Json | Format::Yaml | Format::Csv => Format::Jsonl,
         other => other,
     };
     while let Some(item) = events.next().await? {
         match item {
-            WatchItem::Event(event) if event.index > last_index => return Ok(0),
+            WatchItem::Event(event) if event.index > stop_index => return Ok(0),
             WatchItem::Event(event) => {
                 print_to_stdout(&view::event::to_item(&event).render(format))?;
             }
             // All events up to this log index have been delivered.
-            WatchItem::Progress(index) if index >= last_index => return Ok(0),
+            WatchItem::Progress(index) if index >= stop_index => return Ok(0),
             WatchItem::Progress(_) => {}
             // Without `--from`, restart at the oldest event that is still retained.
             WatchItem::Compacted { first_index } if args.from.is_none() => {

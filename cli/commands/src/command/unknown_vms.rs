@@ -11,7 +11,8 @@ use yard_present::view::doctor::Finding;
 use yard_present::view::teardown::TeardownObstacles;
 use yard_proto::v1;
 
-/// How long a provider may take to report a VM from its cloud's list to the cluster as unknown.
+/// How long a provider may take to report an unknown VM to the cluster, after its cloud has listed
+/// the VM.
 const UNKNOWN_VM_REPORT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The time between two polls of the unknown VMs that providers have reported to the cluster.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -66,17 +67,18 @@ pub(super) async fn find_leftover_vms(
     let mut vm_lists = list_vms(session, vec![provider.into()]).await?;
     // That request also makes the provider recheck the VMs that the cluster has a record of, but
     // that the cloud no longer lists. If there are any, wait for the recheck, and list again.
+    let is_missing_from_cloud = |vm: &v1::Vm| !vm.listed;
     if vm_lists
         .iter()
-        .any(|vm_list| vm_list.error.is_empty() && vm_list.vms.iter().any(|vm| !vm.listed))
+        .any(|vm_list| vm_list.error.is_empty() && vm_list.vms.iter().any(is_missing_from_cloud))
     {
         sleep(CLOUD_POLL_INTERVAL).await;
         vm_lists = list_vms(session, vec![provider.into()]).await?;
     }
-    let mut survey = TeardownObstacles::default();
-    survey.add_listed(&vm_lists, |vm| vm.pool.is_empty());
+    let mut obstacles = TeardownObstacles::default();
+    obstacles.add_listed(&vm_lists, |vm| vm.pool.is_empty());
     let has_vms = vm_lists.iter().flat_map(|vm_list| &vm_list.vms).any(|vm| vm.pool.is_empty());
-    Ok(LeftoverVms { has_vms, findings: survey.findings() })
+    Ok(LeftoverVms { has_vms, findings: obstacles.findings() })
 }
 
 /// Prints a warning about each leftover VM of a provider.
@@ -155,10 +157,10 @@ pub(super) async fn wait_until_deleted(
     let mut last_cloud_poll_at = Instant::now();
     while is_reported_as_unknown(session, name).await? {
         if last_cloud_poll_at.elapsed() >= CLOUD_POLL_INTERVAL {
-            let mut survey = TeardownObstacles::default();
+            let mut obstacles = TeardownObstacles::default();
             let vm_lists = list_vms(session, vec![vm.provider.clone()]).await?;
-            survey.add_listed(&vm_lists, |listed_vm| listed_vm.name == *name);
-            status_line = survey.findings().pop().map_or(status_line, |finding| finding.problem);
+            obstacles.add_listed(&vm_lists, |listed_vm| listed_vm.name == *name);
+            status_line = obstacles.findings().pop().map_or(status_line, |finding| finding.problem);
             last_cloud_poll_at = Instant::now();
         }
         wait_status.print_and_sleep(status_line.clone()).await?;

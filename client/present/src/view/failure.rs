@@ -34,7 +34,8 @@ pub struct Failure {
     pub next: NextAction,
     /// Whether the job runs in an image.
     pub has_image: bool,
-    /// The version of the node's agent, if it is too old to support the `USER` of the job's image.
+    /// The version of the node's agent if that agent is too old to support the `USER` of the job's
+    /// image; otherwise `None`.
     pub old_image_agent: Option<String>,
     /// Set if the job uses its pool's default image, and the node could not use that image.
     pub pool_image: Option<PoolImage>,
@@ -149,7 +150,8 @@ impl Failure {
             ExitCause::Exited(1..) | ExitCause::PrepareFailed(PrepareStep::Setup)
                 if self.networks.is_some() =>
             {
-                format!("if a connection failed: jobs in this pool {}", self.networks.as_ref()?)
+                let network_restrictions = self.networks.as_ref()?;
+                format!("if a connection failed: jobs in this pool {network_restrictions}")
             }
             ExitCause::Signaled(signal) => {
                 format!("the process crashed: {}", crash_description(signal)?)
@@ -311,7 +313,7 @@ impl Failure {
         }
     }
 
-    /// The command that shows the attempt's logs. `flag` is empty, or starts with a space.
+    /// The command that shows the attempt's logs. `flag_suffix` is empty, or starts with a space.
     fn logs_command(&self, flag_suffix: &str) -> String {
         let attempt_flag = self.earlier_attempt.map(|attempt| format!(" --attempt {attempt}"));
         format!(

@@ -60,8 +60,10 @@ pub(super) fn estimate_blocks(start: &v1::StartEstimate) -> Vec<Block> {
     if !start.nodes.is_empty() {
         blocks.push(Block::Detail(format!("nodes: {}", abbreviated_list(&start.nodes))));
     }
-    if start.alternative > 0 {
-        blocks.push(Block::Detail(format!("with entry {} of any_of", start.alternative)));
+    // Entries of `any_of` count from 1; 0 is the job's first choice.
+    let any_of_entry = start.alternative;
+    if any_of_entry > 0 {
+        blocks.push(Block::Detail(format!("with entry {any_of_entry} of any_of")));
     }
     let victims = start.victims.iter().map(|victim| {
         let task = victim.task_index.map(|index| format!("[{index}]")).unwrap_or_default();
@@ -82,14 +84,14 @@ pub(super) fn estimate_blocks(start: &v1::StartEstimate) -> Vec<Block> {
 pub fn plan_command_item(job_name: &str, explanation: v1::Explanation) -> Item {
     let immediate_start =
         explanation.start.as_ref().filter(|start| start.basis() == StartBasis::Free);
-    let text = immediate_start.map(|start| report::render(&estimate_blocks(start)));
+    let immediate_start_text = immediate_start.map(|start| report::render(&estimate_blocks(start)));
     let response = v1::ExplainResponse { explanation: Some(explanation), ..Default::default() };
     let value = to_value(json::Plan::from(json::Explanation::from(&response)));
     Item::new(
         "Plan",
         job_name.into(),
         value,
-        text.unwrap_or_else(|| super::explain::render_without_headline(&response)),
+        immediate_start_text.unwrap_or_else(|| super::explain::render_without_headline(&response)),
     )
 }
 

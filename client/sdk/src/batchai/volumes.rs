@@ -4,7 +4,7 @@ use super::source::Field;
 use super::{Import, last_segment, quote_with_expansion, to_valid_name};
 use yard_present::text::shell_quote;
 
-/// A placeholder for the storage account's name. Azure's CLI replaced it with the environment
+/// The placeholder for the storage account's name in Batch AI files. It stands for the environment
 /// variable of the same name.
 const ACCOUNT_PLACEHOLDER: &str = "<AZURE_BATCHAI_STORAGE_ACCOUNT>";
 
@@ -47,7 +47,7 @@ pub(super) fn translate(
 /// Adds the commands for an Azure Files share, and returns the volume's name.
 fn translate_file_share(entry: &Field<'_>, import: &mut Import) -> Result<String, String> {
     let url_field = entry.get("azureFileUrl");
-    // The account is taken from the URL instead.
+    // The account is taken from the URL instead. Only mark the field as read.
     entry.get("accountName").mark_read_and_check_exists();
     let url = url_field.read_required()?;
     let parse_url = || {
@@ -83,6 +83,7 @@ fn add_storage_volume(
     options: &str,
     import: &mut Import,
 ) -> String {
+    // The credentials are not imported, but replaced by a secret. Only mark the field as read.
     entry.get("credentials").mark_read_and_check_exists();
     let options = format!("{options}{}", read_only_flag(&entry.get("mountOptions"), import));
     let account_name = account.replace(ACCOUNT_PLACEHOLDER, "account");
@@ -146,7 +147,7 @@ fn translate_mount_command(
 }
 
 /// The `--read-only` flag if the mount options call for it, and otherwise an empty string. No other
-/// mount option is imported.
+/// mount option is imported; if there are any, adds a note to `import`.
 fn read_only_flag(options: &Field<'_>, import: &mut Import) -> &'static str {
     let text = options.read_text().unwrap_or_default();
     if !["", "ro", "rw"].contains(&text.trim_start_matches("-o ")) {

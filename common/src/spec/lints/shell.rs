@@ -60,8 +60,9 @@ pub(super) enum Statement {
     Group(CommandList),
     /// `( ... )`
     Subshell(CommandList),
-    /// `if` or `case`: the tokens of the first `if` condition or of the word that `case` matches,
-    /// and the body of each branch.
+    /// An `if` or a `case`. The first field has the tokens that select the branch: the first
+    /// condition of an `if`, or the word that a `case` matches. The second has the body of each
+    /// branch.
     Branches(Vec<Token>, Vec<CommandList>),
     /// The body of `for`, `while` and `until`.
     Loop(CommandList),
@@ -82,7 +83,8 @@ pub(super) fn tokenize(script: &str) -> Option<Vec<Token>> {
         if after_digits.starts_with(['<', '>']) {
             rest = after_digits;
         }
-        // These begin like operators, but start an arithmetic command or a process substitution.
+        // `((` starts an arithmetic command, and `<(` and `>(` a process substitution. They are
+        // scanned as words, although they begin like operators.
         let starts_word = ["((", "<(", ">("].iter().any(|start| rest.starts_with(start));
         let operator =
             OPERATORS.iter().find(|operator| !starts_word && rest.starts_with(**operator));
@@ -272,7 +274,7 @@ impl<'a> Parser<'a> {
             return None;
         }
         self.depth += 1;
-        let is_function = self.rest.get(1).is_some_and(|second| second.raw == "(");
+        let is_name_then_parenthesis = self.rest.get(1).is_some_and(|second| second.raw == "(");
         let statement = if self.consume(&["("]) {
             Statement::Subshell(self.parse_list_until(")")?)
         } else if self.consume(&["{"]) {
@@ -286,7 +288,7 @@ impl<'a> Parser<'a> {
         } else if self.consume(&["for", "select", "while", "until"]) {
             self.consume_through("do")?;
             Statement::Loop(self.parse_list_until("done")?)
-        } else if self.consume(&["function"]) || is_function {
+        } else if self.consume(&["function"]) || is_name_then_parenthesis {
             let name = self.next_token()?.text.clone();
             self.consume_through("{")?;
             Statement::Function(name, self.parse_list_until("}")?)

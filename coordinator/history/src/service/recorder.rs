@@ -2,7 +2,7 @@
 //! applies.
 //!
 //! Records are written in batches, each with a *checkpoint*: the last log entry whose records are
-//! stored.
+//! stored. A *gap* is a range of entries that were compacted before they were recorded.
 //!
 //! **Invariants.** The recorder holds one batch, and derives no further records until that batch is
 //! stored. The log is not compacted beyond the checkpoint, so a stall or a crash loses nothing
@@ -34,7 +34,7 @@ use yard_proto::internal::history_record::What as RecordPayload;
 const BATCH_WINDOW: Duration = Duration::from_millis(250);
 /// The longest wait between two steps of the recorder, and so also the delay before a retry.
 const STEP_INTERVAL_MAX: Duration = Duration::from_secs(2);
-/// How long a reader waits for the recorder.
+/// How long a query of the history waits for the recorder to catch up.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 /// The number of jobs that one step of `backfill_job_records` compares with the database.
 const SCAN_BATCH_JOBS: usize = 1_000;
@@ -42,12 +42,13 @@ const SCAN_BATCH_JOBS: usize = 1_000;
 /// checkpoint costs a disk flush.
 const CHECKPOINT_INTERVAL_ENTRIES: u64 = 256;
 
-/// How far the recorder has come, and how often it has failed. Readers wait for it to change.
+/// How far the recorder has come, and how often it has failed. [`History::flush`] waits for it to
+/// change.
 #[derive(Clone, Copy)]
 pub(super) struct RecorderStatus {
     /// The index up to which the records of all entries are stored.
     recorded_index: LogIndex,
-    /// Counts failed steps, so that readers do not wait for a failing database.
+    /// Counts failed steps, so that a flush does not wait for a failing database.
     failure_count: u64,
 }
 
@@ -88,7 +89,10 @@ pub(super) async fn run(host: &Arc<dyn Host>, updates: Subscription, stop: &Canc
     else {
         return;
     };
+    // The entries up to the checkpoint are already recorded, so Raft may replay them in bulk,
+    // without their states.
     history.store.raft.batch_updates_through(checkpoint);
+    // This lock keeps Raft from compacting entries that are not recorded yet.
     let compaction_hold = history.store.raft.compaction_hold();
     compaction_hold.release_through(checkpoint);
     let feed = Feed::new(history.store.raft.clone(), history.incarnation, updates, checkpoint);
@@ -163,8 +167,8 @@ async fn read_checkpoint_with_retries(history: &History) -> LogIndex {
     }
 }
 
-/// Publishes the result of a step: sets or clears the health concern, and wakes readers after a
-/// failure.
+/// Publishes the result of a step: sets or clears the health concern, and wakes waiting flushes
+/// after a failure.
 fn publish_outcome(history: &History, failure: Option<&String>) {
     lock(&history.store.health).set_concern(Concern::RecorderFailure, failure.cloned());
     if failure.is_some() {
@@ -250,7 +254,7 @@ fn next_batch(host: &dyn Host, feed: &mut Feed, applied_index: LogIndex) -> io::
     let mut records = Vec::new();
     let mut gap = None;
     let mut batch_bytes = 0;
-    for step_index in 0..HISTORY_BATCH_ENTRIES_MAX {
+    for item_index in 0..HISTORY_BATCH_ENTRIES_MAX {
         if feed.delivered_index() >= applied_index
             || batch_bytes >= HISTORY_BATCH_BYTES_MAX
             || gap.is_some()
@@ -265,7 +269,7 @@ fn next_batch(host: &dyn Host, feed: &mut Feed, applied_index: LogIndex) -> io::
             }
             Ok(Some(Item::Gap(new_gap))) => gap = Some(new_gap),
             Ok(Some(Item::Empty)) => {}
-            Err(error) if step_index == 0 => return Err(io::Error::other(error.to_string())),
+            Err(error) if item_index == 0 => return Err(io::Error::other(error.to_string())),
             // After an error, store the records so far. The next batch reports the error.
             Ok(None) | Err(_) => break,
         }

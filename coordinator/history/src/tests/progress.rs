@@ -1,4 +1,5 @@
-//! The recorder's checkpoint in the Raft log, and the gaps before it.
+//! The recorder's checkpoint (the last Raft log entry whose records are stored), and the gaps
+//! before it.
 
 use super::*;
 use crate::progress::Gap;
@@ -6,7 +7,10 @@ use yard_common::id::{Incarnation, LogIndex};
 use yard_proto::internal::LogRange;
 
 const FIRST_INCARNATION: Incarnation = Incarnation(1);
+const LOCAL_DATABASE_ID: u64 = 1;
+const PEER_DATABASE_ID: u64 = 2;
 
+/// Adds a gap of the log entries from `after + 1` to `through`, inclusive.
 fn add_gap(database: &Database, after: u64, through: u64) {
     let gap = Gap { entries: LogRange { after, through }, last_entry_at: Default::default() };
     database.write(|db| db.add_gap(FIRST_INCARNATION, gap)).unwrap();
@@ -19,7 +23,7 @@ fn gaps(database: &Database) -> Vec<(u64, u64)> {
 
 #[test]
 fn a_checkpoint_applies_only_to_the_log_of_its_incarnation() {
-    let database = database_with(1, &[]);
+    let database = database_with(LOCAL_DATABASE_ID, &[]);
     let checkpoint =
         |incarnation| database.read(|db| db.checkpoint(Incarnation(incarnation))).unwrap().0;
     assert_eq!(checkpoint(1), 0);
@@ -30,10 +34,11 @@ fn a_checkpoint_applies_only_to_the_log_of_its_incarnation() {
 #[test]
 fn gap_survives_a_restart_and_shrinks_only_by_ranges_that_a_peer_recorded() {
     let directory = tempfile::tempdir().unwrap();
-    let open = || Database::open(Some(directory.path()), 1, Quotas::default()).unwrap();
+    let open =
+        || Database::open(Some(directory.path()), LOCAL_DATABASE_ID, Quotas::default()).unwrap();
     add_gap(&open(), 10, 100);
     let local_db = open();
-    let peer_db = database_with(2, &[]);
+    let peer_db = database_with(PEER_DATABASE_ID, &[]);
     let fill_from_peer = || {
         let recorded = peer_db.read(|db| db.recorded_ranges(FIRST_INCARNATION)).unwrap();
         local_db.write(|db| db.fill_gaps(FIRST_INCARNATION, &recorded)).unwrap();
@@ -49,8 +54,9 @@ fn gap_survives_a_restart_and_shrinks_only_by_ranges_that_a_peer_recorded() {
 
 #[test]
 fn lagging_checkpoint_of_an_earlier_version_is_not_a_gap() {
-    let upgraded_db = database_with(1, &[]);
-    // This row marks a checkpoint from an earlier version, which may lag by up to 256 entries.
+    let upgraded_db = database_with(LOCAL_DATABASE_ID, &[]);
+    // This row marks the checkpoint as written by an earlier version, which let it lag by up to 256
+    // entries. So gaps of at most that length are ignored until a new checkpoint is set.
     execute_sql(&upgraded_db, "INSERT INTO cursors VALUES (-2, 0, 0)");
     add_gap(&upgraded_db, 1_000, 1_256);
     add_gap(&upgraded_db, 2_000, 2_257);

@@ -152,8 +152,7 @@ impl SnapshotStore {
         Ok(snapshots)
     }
 
-    /// The environment that callers must pass to `run_blocking` to call this store's blocking
-    /// methods.
+    /// The environment, for running this store's blocking methods with `run_blocking`.
     #[must_use]
     pub fn env(&self) -> &Arc<dyn Env> {
         &self.env
@@ -171,7 +170,8 @@ impl SnapshotStore {
             |problem| StorageError::Damaged { file: name.into(), offset: 0, problem };
         let file = self.directory.open(name).map_err(StorageError::io("open", name))?;
         let bytes = file.read_all().map_err(StorageError::io("read", name))?;
-        let scan = frame::scan(name, &bytes, Some(0))?;
+        let initial_crc = Some(0);
+        let scan = frame::scan(name, &bytes, initial_crc)?;
         let [header_range, chunk_ranges @ .., trailer_range] = &scan.body_ranges[..] else {
             return Err(damage_error("the file is truncated"));
         };
@@ -376,7 +376,9 @@ impl Snapshot {
         let mut bytes = vec![0; usize::try_from(chunk_len).unwrap_or(0) + FRAME_OVERHEAD_BYTES];
         let read_result = self.file.read_at(offset, &mut bytes);
         read_result.map_err(StorageError::io("read", &self.name))?;
-        let scan = frame::scan(&self.name, &bytes, None)?;
+        // The previous frame is not read, so its CRC is unknown.
+        let previous_crc = None;
+        let scan = frame::scan(&self.name, &bytes, previous_crc)?;
         match &scan.body_ranges[..] {
             [body_range] if body_range.len() as u64 == chunk_len => {
                 Ok(bytes[body_range.clone()].to_vec())

@@ -79,8 +79,8 @@ pub enum Reply {
     State(VmState),
     /// The VMs with the cluster's tag.
     VmList(Vec<ListedVm>),
-    /// The end of a VM's console output, with the join token removed, and truncated to the size
-    /// limit of the replicated state.
+    /// The end of a VM's console output, with the join token removed. It is truncated to the length
+    /// that the cluster's state allows for a boot log.
     BootLog(Box<str>),
 }
 

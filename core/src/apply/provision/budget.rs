@@ -50,8 +50,8 @@ impl State {
         }
     }
 
-    /// Removes an alert that the portal has delivered, or has failed to deliver. `failure` is the
-    /// reason in that case.
+    /// Removes an alert once the portal has tried to deliver it. `failure` says why the delivery
+    /// failed, and is `None` if it succeeded.
     pub(super) fn acknowledge_alert(
         &mut self,
         alert_number: u64,

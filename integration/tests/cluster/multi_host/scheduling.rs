@@ -19,7 +19,8 @@ fn small_jobs_are_backfilled_and_do_not_delay_a_gang() {
     let hosts = Hosts::start_with_settings(5, "gpus_fake = 1\n");
     let blocker_gate = Gate::in_home(&hosts.home, "blocker");
     submit_gpu_job(&hosts, &["--nodes=2", "--time-limit=1h"], &blocker_gate.script());
-    blocker_gate.await_starts(1, 1);
+    let (rank, start_count) = (1, 1);
+    blocker_gate.await_starts(rank, start_count);
     hosts.yard(&["queue", "set", "default", "--starts=false"]).run_ok();
     // Queue 100 pairs of a long and a short job. Only the short ones fit before the gang's start.
     let short_jobs = (0..100).map(|_| {
@@ -37,7 +38,8 @@ fn small_jobs_are_backfilled_and_do_not_delay_a_gang() {
     let why = hosts.yard(&["why", &gang_job]).run_ok().stdout;
     assert!(why.contains("by the time limits of the jobs ahead"), "{why}");
     // The long jobs never end, so the gang runs only if it waits for nothing but the blocker.
-    blocker_gate.open(0);
+    let exit_code = 0;
+    blocker_gate.open(exit_code);
     hosts.yard(&["wait", &gang_job]).run_ok();
 }
 
@@ -47,19 +49,22 @@ fn preempted_job_resumes_at_its_last_step() {
     let hosts = &fleet.hosts;
     hosts.yard(&["queue", "set", "default", "--preemption=true", "--min-run=none"]).run_ok();
     let should_ignore_sigterm = false;
+    // The job runs `yard-witness`, a test program whose ranks record their training steps.
     let job =
         fleet.submit_witness_job("preemptible: true\nretry: {infra: 0}\n", should_ignore_sigterm);
-    fleet.await_running(job, 1);
+    let (first_attempt, rank_count) = (1, 1);
+    fleet.await_running(job, rank_count);
     let urgent_job = submit_gpu_job(hosts, &["--nodes=5", "--priority=high"], "true");
     hosts.yard(&["wait", &urgent_job]).run_ok();
 
-    let new_rank = fleet.witness.await_later_attempt(job, 1, 1).remove(0);
-    let old_rank = fleet.witness.await_end(job, 1).remove(0);
+    let new_rank = fleet.witness.await_later_attempt(job, first_attempt, rank_count).remove(0);
+    let old_rank = fleet.witness.await_end(job, first_attempt).remove(0);
     assert!(
         new_rank.resumed_step > 0 && new_rank.resumed_step == old_rank.last_step,
         "{old_rank:?} {new_rank:?}"
     );
     let why = hosts.yard(&["why", &job.to_string()]).run_ok().stdout;
     assert!(why.contains(&format!("preempted for job {urgent_job}")), "{why}");
-    assert_eq!(fleet.finish_job(job, new_rank.attempt, 0), 0);
+    let exit_code = 0;
+    assert_eq!(fleet.finish_job(job, new_rank.attempt, exit_code), exit_code);
 }

@@ -63,11 +63,14 @@ fn data_moves_to_a_replacement_coordinator_and_last_copies_are_kept() {
 
     // A removal also detects and repairs damage in the remaining copies, while the intact ones
     // still exist.
-    corrupt_text(&fixture.coordinators[&second_id].bundle_files("outputs"), "CODE-OF-1");
-    corrupt_text(&fixture.coordinators[&second_id].bundle_files("packs"), "code-of-2");
+    let text_in_job_1_output_and_logs = "CODE-OF-1";
+    let text_in_job_2_code = "code-of-2";
+    let remaining_coordinator = &fixture.coordinators[&second_id];
+    corrupt_text(&remaining_coordinator.bundle_files("outputs"), text_in_job_1_output_and_logs);
+    corrupt_text(&remaining_coordinator.bundle_files("packs"), text_in_job_2_code);
     corrupt_text(
-        &files_in(&fixture.coordinators[&second_id].directory.join("copies")),
-        "CODE-OF-1",
+        &files_in(&remaining_coordinator.directory.join("copies")),
+        text_in_job_1_output_and_logs,
     );
     let removal = fixture.remove_coordinator(first_id, &[]);
     assert!(removal.exit_code == 0 && !removal.stderr.contains("lost"), "{removal}");
@@ -154,7 +157,7 @@ fn a_coordinator_needs_a_working_store_to_vote_and_pulls_a_shared_file_once_afte
         let log = fs::read_to_string(fixture.cluster.dev_path("coordinator.log")).unwrap();
         log.lines().any(|line| line.contains("cannot vote") && line.contains("cannot access"))
     });
-    assert_ne!(is_learner(&fixture), Some(false));
+    assert_ne!(is_learner(&fixture), Some(false), "the new coordinator must not vote yet");
     fs::remove_file(&code_store).unwrap();
     await_true("the new coordinator votes", || is_learner(&fixture) == Some(false));
 

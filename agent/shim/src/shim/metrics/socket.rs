@@ -11,7 +11,8 @@ use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 use yard_metrics::report::{LineSplitter, Report};
 
-/// One call stops reading after this many bytes, so that the shim can check its deadlines.
+/// [`MetricsSocket::serve`] stops reading after this many bytes, so that the shim can check its
+/// deadlines.
 const READ_BYTES_PER_CALL: usize = 32 * 1024;
 const MIXED_RANKS_WARNING: &str = "several processes report one metric without a rank, so its \
     series mixes their values; add \"_rank\" to each line, or report from one rank";
@@ -19,8 +20,8 @@ const MIXED_RANKS_WARNING: &str = "several processes report one metric without a
 pub(super) struct MetricsSocket {
     listener: UnixListener,
     clients: VecDeque<Client>,
-    /// The [`Client::first_unranked_metric`] that was set most recently, among the clients of the
-    /// current task.
+    /// The `first_rankless_metric` of the client that set it most recently during the current task.
+    /// It is kept after that client has disconnected, to compare successive clients.
     pub(super) last_unranked_metric: Option<String>,
     /// Clients that have sent everything, and wait for the shim to close their connection.
     pub(super) finished_clients: Vec<UnixStream>,
@@ -93,19 +94,22 @@ impl MetricsSocket {
             };
             for line in client.line_splitter.push(bytes) {
                 let mut report = Report::parse(&line);
-                let may_be_first_unranked =
+                let is_first_report_without_rank =
                     report.rank.is_none() && client.first_unranked_metric.is_none();
-                if let Some((name, _)) = report.values.first().filter(|_| may_be_first_unranked) {
+                if let Some((name, _)) =
+                    report.values.first().filter(|_| is_first_report_without_rank)
+                {
                     client.first_unranked_metric = Some(name.clone());
-                    let is_same_as_last_client = self.last_unranked_metric.replace(name.clone())
-                        == client.first_unranked_metric;
+                    let is_same_as_previous_client =
+                        self.last_unranked_metric.replace(name.clone())
+                            == client.first_unranked_metric;
                     let has_same_metric = |other: &Client| {
                         other.first_unranked_metric == client.first_unranked_metric
                     };
                     // Warn if several clients report the same metric without a rank. Successive
                     // clients may belong to one rank, so they cause the warning only on a node with
                     // several ranks. Concurrent clients always cause it.
-                    if (is_same_as_last_client && has_several_ranks)
+                    if (is_same_as_previous_client && has_several_ranks)
                         || self.clients.iter().any(has_same_metric)
                     {
                         report.problems.push(MIXED_RANKS_WARNING.into());
