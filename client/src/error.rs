@@ -25,7 +25,8 @@ pub enum ClientError {
     /// No coordinator responded. Contains each address with its last error.
     #[error("no coordinator is reachable: {}", format_last_errors(.0))]
     Unreachable(Vec<(String, String)>),
-    /// The server cannot prove that it belongs to the cluster that issued the token.
+    /// The client does not trust the server, which cannot prove that it belongs to the cluster that
+    /// issued the token.
     #[error("this is not the cluster that issued the token: {0}")]
     Distrusted(String),
     /// Coordinators responded, but none could serve the call in time, for example without a leader.
@@ -63,7 +64,8 @@ fn format_last_errors(last_errors: &[(String, String)]) -> String {
     lines.join("; ")
 }
 
-/// A server's refusal of a request.
+/// A server's refusal of a request: the parts of the full wire form, [`Refused`], that callers
+/// need.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
     /// The gRPC status code.
@@ -94,8 +96,8 @@ pub(crate) enum RetryDecision {
 /// Decides whether to retry after `status`. Every call is safe to repeat, because mutating calls
 /// carry a request id.
 pub(crate) fn decide_retry(status: &Status) -> RetryDecision {
-    let refused = Refused::read(status);
-    if let Some(leader) = refused.metadata.get(LEADER_METADATA_KEY) {
+    let decoded_status = Refused::read(status);
+    if let Some(leader) = decoded_status.metadata.get(LEADER_METADATA_KEY) {
         return RetryDecision::Redirect(leader.clone());
     }
     // A status that tonic created from a connection error has that error as its source.
@@ -110,7 +112,7 @@ pub(crate) fn decide_retry(status: &Status) -> RetryDecision {
         // The try timed out in tonic's channel or on the server. Both use the same timeout as the
         // client's own timer, so treat their timeouts like that timer's. An empty `reason` means
         // that the status has no stable error code.
-        Code::Cancelled | Code::DeadlineExceeded if refused.reason.is_empty() => {
+        Code::Cancelled | Code::DeadlineExceeded if decoded_status.reason.is_empty() => {
             RetryDecision::Retry
         }
         _ => RetryDecision::Fail,
@@ -119,13 +121,13 @@ pub(crate) fn decide_retry(status: &Status) -> RetryDecision {
 
 impl From<Status> for ClientError {
     fn from(status: Status) -> ClientError {
-        let refused = Refused::read(&status);
-        let message = refused.message;
-        if let Some(problems) = refused.problems {
+        let Refused { code: grpc_code, reason: error_code, message, problems, .. } =
+            Refused::read(&status);
+        if let Some(problems) = problems {
             return ClientError::Problems { message, problems };
         }
-        let code = (!refused.reason.is_empty()).then_some(refused.reason);
-        let refusal = Refusal { status: refused.code, code, message };
+        let error_code = (!error_code.is_empty()).then_some(error_code);
+        let refusal = Refusal { status: grpc_code, code: error_code, message };
         match refusal.status {
             Code::PermissionDenied | Code::Unauthenticated => ClientError::Denied(refusal),
             _ => ClientError::Refused(refusal),

@@ -59,7 +59,7 @@ fn unused_codes(codes: &[ErrorCode], sources: &[File]) -> Vec<Finding> {
     };
     let unused = codes.iter().filter(|code| !is_used(&format!("ErrorCode::{code:?}")));
     unused
-        .map(|code| Finding::new(ERROR_CODES_FILE, 1, format!("{code} ({code:?}) is never given")))
+        .map(|code| Finding::new(ERROR_CODES_FILE, 1, format!("{code} ({code:?}) is never used")))
         .collect()
 }
 
@@ -97,6 +97,7 @@ fn unlisted_submodules(parent: &File, sources: &[File]) -> Vec<Finding> {
         modules.extend(first_component.map(|name| name.trim_end_matches(".rs")));
     }
     let is_named = |name: &str| {
+        // The second form matches a link with a rustdoc prefix, such as `mod@env`.
         documentation.contains(&format!("`{name}`")) || documentation.contains(&format!("@{name}`"))
     };
     let unlisted = modules.iter().filter(|name| !is_named(name));
@@ -122,7 +123,7 @@ fn every_error_code_has_its_page() {
 fn every_error_code_is_used() {
     let product_files = repo::rust_files().filter(|file| file.path.contains("/src/"));
     let sources: Vec<File> = product_files.cloned().collect();
-    let remedy = "Give the code where it belongs; its number may not be used again:";
+    let remedy = "Return the code where it applies; its number must not be reassigned:";
     repo::assert_no_findings(remedy, &unused_codes(ErrorCode::ALL, &sources));
 }
 
@@ -136,7 +137,7 @@ fn every_error_page_has_its_code() {
 fn module_documentation_lists_every_submodule() {
     let sources: Vec<File> = repo::rust_files().cloned().collect();
     let check_module = |path: &&str| unlisted_submodules(repo::get(path), &sources);
-    let remedy = "Say in the documentation of this module what the one below is for:";
+    let remedy = "Describe the submodule in the documentation of its parent:";
     repo::assert_no_findings(
         remedy,
         &MODULES_WITH_OVERVIEW.iter().flat_map(check_module).collect::<Vec<Finding>>(),
@@ -175,7 +176,7 @@ mod the_rules_can_fail {
         let codes = [ErrorCode::Stale, ErrorCode::StaleLeader];
         let source = File::new("a.rs", "// ErrorCode::Stale\nf(ErrorCode::StaleLeader)\n");
         let findings = to_strings(unused_codes(&codes, &[source]));
-        assert_eq!(findings, ["common/src/code.rs:1: Y2009 (Stale) is never given"]);
+        assert_eq!(findings, ["common/src/code.rs:1: Y2009 (Stale) is never used"]);
     }
 
     #[test]

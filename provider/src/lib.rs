@@ -1,16 +1,17 @@
 //! `yard provider`: the service that creates and deletes the VMs of managed pools.
 //!
 //! - `runner`: makes the driver calls that the reconciler chooses
-//! - `text`: redacts and truncates their results
+//! - `text`: redacts and truncates driver errors and boot logs
 //! - `driver`: the provider contract, and the traits that a driver implements
 //! - `error`: constructors of the errors that drivers return
 //! - `config`: the configuration file, and the list of drivers
 //! - `first_boot`: the cloud-init data that turns a stock image into a node
-//! - `local`, `qemu`, `command`: the drivers for agent processes, VMs on this host, and the
-//!   operator's program
+//! - `local`: the driver that runs each machine as an agent process on this host
+//! - `qemu`: the driver that runs each machine as a VM on this host
+//! - `shape`, `host`: the shapes, directories and processes of `local` and `qemu` machines
+//! - `command`: the driver that calls the operator's program
 //! - `azure`, `aws`, `gcp`: the drivers of the public clouds; `cloud`: their shared code
 //! - `check`: `yard pool check`; `conformance`: `yard provider test`
-//! - `shape`, `host`: shapes and directories of machines that are processes of this host
 #![forbid(unsafe_code)]
 
 mod aws;

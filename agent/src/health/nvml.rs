@@ -128,13 +128,13 @@ pub(super) fn scan_gpus(
     nvml: &Nvml,
     job_processes: &JobProcessMatcher,
     cache: &mut ScanCache,
-    step_tracker: &StepTracker,
+    hang_tracker: &StepTracker,
 ) -> Result<GpuScan, NvmlError> {
     let uuids_by_index = &mut cache.uuids_by_index;
     let mut scan = GpuScan { versions: read_versions(nvml), ..GpuScan::default() };
     let mut responsive_gpus = Vec::new();
     for index in 0..nvml.device_count()?.min(NODE_DEVICES_MAX as u32) {
-        step_tracker.begin_step(uuids_by_index.get(&index));
+        hang_tracker.begin_step(uuids_by_index.get(&index));
         let result = nvml.device_by_index(index).and_then(|device| {
             scan_gpu(&device, job_processes, &mut scan)?;
             Ok(device)
@@ -147,6 +147,7 @@ pub(super) fn scan_gpus(
                 }
             }
             Err(error) => match uuids_by_index.get(&index) {
+                // The GPU has no measurements, so all fields but `response` get neutral values.
                 Some(uuid) => scan.readings.push(GpuReading {
                     response: driver_response_for(&error),
                     ..GpuReading::healthy(uuid, 0)
@@ -160,7 +161,7 @@ pub(super) fn scan_gpus(
             },
         }
     }
-    step_tracker.begin_step(None);
+    hang_tracker.begin_step(None);
     scan.nvlink_domain =
         responsive_gpus.first().and_then(|(_, gpu)| yard_agent_sys::nvlink_domain(gpu));
     if !responsive_gpus.iter().all(|(uuid, _)| cache.connections_by_uuid.contains_key(uuid)) {

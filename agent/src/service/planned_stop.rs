@@ -84,12 +84,12 @@ impl RunningAgent {
         let started_at = Instant::now();
         loop {
             let (_, statuses) = self.driver.statuses().await?;
-            // Do not wait for stop requests forever: older coordinators send none.
-            let may_be_stopping = statuses.iter().any(|status| status.is_stopping)
+            // Wait only briefly for the first stop request, because older coordinators send none.
+            let is_stop_expected = statuses.iter().any(|status| status.is_stopping)
                 || started_at.elapsed() < JOB_STOP_REQUEST_TIMEOUT;
             let has_time_left =
                 started_at.elapsed() < Duration::from_millis(self.maintenance_window_ms);
-            if statuses.is_empty() || !may_be_stopping || !has_time_left {
+            if statuses.is_empty() || !is_stop_expected || !has_time_left {
                 tracing::info!(
                     target: LOG_TARGET,
                     left = statuses.len(),
@@ -178,8 +178,8 @@ async fn announce_return(
             }
         }
     }
-    let is_window_in_use = shared.driver.recovered_maintenance_until_ms() > boot_ms();
-    let action = if is_window_in_use {
+    let do_ranks_need_window = shared.driver.recovered_maintenance_until_ms() > boot_ms();
+    let action = if do_ranks_need_window {
         MaintenanceAction::ResumeWork
     } else {
         MaintenanceAction::CancelWindow

@@ -34,8 +34,8 @@ struct LeaderCandidates {
     /// The coordinator that can relay a stream to the current candidate, if one is known.
     relay_address: Option<String>,
     followed_hint_count: u32,
-    /// The number of consecutive tries of supposedly reachable addresses that no coordinator has
-    /// answered.
+    /// How many tries in a row got no answer. Only tries of addresses that are thought to be
+    /// reachable count.
     unanswered_try_count: usize,
     /// Counts the tries of unreachable addresses, so that each address gets its turn.
     unreachable_try_count: usize,
@@ -191,12 +191,13 @@ pub(crate) async fn maintain_stream(
     cluster: &Cluster,
     handler: &mut impl StreamHandler,
 ) -> FatalError {
-    let pacing = &cluster.connections.pacing;
+    let reconnect_pacing = &cluster.connections.pacing;
     let mut candidates = LeaderCandidates::default();
     let mut backoff = Backoff::new(RETRY_DELAY_MS_MIN, RETRY_DELAY_MS_MAX);
     loop {
         let addresses = cluster.roster_store.addresses();
-        let next_route = candidates.next_route(&addresses, &pacing.unreachable_addresses.borrow());
+        let next_route =
+            candidates.next_route(&addresses, &reconnect_pacing.unreachable_addresses.borrow());
         let Some(route) = next_route else {
             sleep(backoff.next_delay(rand::random())).await;
             continue;
@@ -225,8 +226,10 @@ pub(crate) async fn maintain_stream(
                 if let Some(leader) = goodbye.leader {
                     let leader_address = roster_store.effective_address(&leader.address);
                     let wait_timeout = 2 * cluster.connections.heartbeat_interval();
-                    pacing.resume_and_wait(&leader_address, wait_timeout).await;
-                    let unreachable = pacing.unreachable_addresses.borrow().clone();
+                    // If reconnecting to the leader was postponed, reconnect now, to learn whether
+                    // it is reachable.
+                    reconnect_pacing.resume_and_wait(&leader_address, wait_timeout).await;
+                    let unreachable = reconnect_pacing.unreachable_addresses.borrow().clone();
                     if candidates.follow_hint(leader_address, route, &unreachable) {
                         if welcomed_at.is_some() {
                             sleep(cluster.connections.random_stagger_delay()).await;

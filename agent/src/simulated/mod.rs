@@ -148,8 +148,8 @@ async fn upload_samples(cluster: Arc<Cluster>, usage_rx: watch::Receiver<Vec<Usa
     loop {
         tokio::time::sleep(SAMPLE_INTERVAL).await;
         series.add_samples(&usage_rx.borrow(), yard_agent_sys::wall_ms());
-        let latest_upload_at = Instant::now() + sample_upload_delay(&cluster);
-        upload_at = upload_at.into_iter().chain([latest_upload_at]).min();
+        let upload_deadline = Instant::now() + sample_upload_delay(&cluster);
+        upload_at = upload_at.into_iter().chain([upload_deadline]).min();
         // Upload now only if the upload is due before the next sample.
         let next_sample_at = Instant::now() + SAMPLE_INTERVAL;
         if upload_at.take_if(|upload_at| *upload_at < next_sample_at).is_none() {

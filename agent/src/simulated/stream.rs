@@ -25,7 +25,7 @@ pub(super) struct SimulatedStreamHandler<'a> {
     pub(super) machine: SimulatedMachine,
     pub(super) lease_rx: watch::Receiver<LeaseDeadlines>,
     pub(super) new_lease_tx: mpsc::Sender<LeaseId>,
-    /// The node's terms as an arbiter, which a real agent stores on disk.
+    /// The arbiter and fencing settings from the leader, which a real agent stores on disk.
     pub(super) arbiter_terms: Option<ArbiterTerms>,
 }
 
@@ -69,7 +69,8 @@ impl SimulatedStreamHandler<'_> {
             .map_err(to_stream_error)?;
         let mut last_received_at = Instant::now();
         let mut details_due_at = last_received_at;
-        let mut heartbeats = self.cluster.connections.heartbeat_interval_ms.subscribe();
+        // Each lease renewal sets the interval again, so this channel changes once per heartbeat.
+        let mut heartbeat_ticks = self.cluster.connections.heartbeat_interval_ms.subscribe();
         loop {
             let interval = self.cluster.connections.heartbeat_interval();
             let timer_delay_ms = self
@@ -88,7 +89,7 @@ impl SimulatedStreamHandler<'_> {
                     last_received_at = Instant::now();
                     welcomed_at.get_or_insert(last_received_at);
                 }
-                Ok(()) = heartbeats.changed() => {
+                Ok(()) = heartbeat_ticks.changed() => {
                     let now = Instant::now();
                     if now > last_received_at + LEADER_TIMEOUT_HEARTBEATS * interval {
                         return Err(StreamError::TimedOut);

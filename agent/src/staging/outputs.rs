@@ -2,7 +2,8 @@
 //! too large stays on the node only.
 //!
 //! While no coordinator is reachable, the attempt's completion is delayed, at most until the
-//! deadline for saving. The [`super::copy_queue`] later retries the copies that are still missing.
+//! driver's timeout for [`Stage::save`]. The [`super::copy_queue`] later retries the copies that
+//! are still missing.
 
 use super::collect::{new_record, truncate_for_record};
 use super::copy_queue::AttemptKey;
@@ -70,20 +71,21 @@ impl Stage for OutputCopyStage {
         cluster_stored_outputs(launch).next().is_some()
     }
 
-    /// Retries while no coordinator is reachable, until the caller drops this future at the
-    /// deadline for saving.
+    /// Retries while no coordinator is reachable, until the caller times out and drops this future.
     fn save<'a>(&'a self, staged: &'a StagedAssignment) -> StageFuture<'a, Vec<String>> {
         Box::pin(async move {
             let Some(key) = AttemptKey::for_assignment(staged) else { return Vec::new() };
             let stored_record = OutputRecord::read(&key.directory(&staged.context.paths));
             let mut record = stored_record.unwrap_or_else(|| new_record(staged));
             let mut backoff = Backoff::new(FIRST_RETRY_DELAY_MS, RETRY_DELAY_MS_MAX);
-            let mut last_unreachable_at = Instant::now();
+            let mut catch_up_started_at = Instant::now();
             loop {
                 match copy_missing(&staged.context, key, &mut record).await {
-                    CopyOutcome::Unreachable => last_unreachable_at = Instant::now(),
+                    // A coordinator can begin to catch up only once it is reachable again.
+                    CopyOutcome::Unreachable => catch_up_started_at = Instant::now(),
+                    // The coordinator may not have applied the attempt yet, so retry.
                     CopyOutcome::AttemptUnknown
-                        if last_unreachable_at.elapsed() < CATCH_UP_TIMEOUT => {}
+                        if catch_up_started_at.elapsed() < CATCH_UP_TIMEOUT => {}
                     CopyOutcome::Done | CopyOutcome::RetryLater | CopyOutcome::AttemptUnknown => {
                         return Vec::new();
                     }
@@ -174,6 +176,7 @@ async fn copy_output(
     // Keep the best outcome: once one coordinator has refused, there is no need to wait for
     // unreachable ones.
     let mut outcome = CopyOutcome::Unreachable;
+    // Output copies go to the same coordinators as the job's log replicas.
     for coordinator in
         coordinators_by_log_replica_preference(key.job, coordinators.iter().map(|(id, _)| *id))
     {
@@ -286,7 +289,8 @@ async fn upload_archive(
             if request_tx.blocking_send(PutOutputRequest { what: Some(message) }).is_err() {
                 return;
             }
-            let mut data = vec![0; LOG_READ_BYTES_MAX];
+            let chunk_bytes = LOG_READ_BYTES_MAX;
+            let mut data = vec![0; chunk_bytes];
             let read_bytes = archive.read_at(&mut data, offset).unwrap_or(0);
             data.truncate(read_bytes);
             offset += data.len() as u64;

@@ -83,7 +83,8 @@ async fn whole_cpus_are_exclusive_as_root() {
     node.send_desired_set(vec![run_entry(3)], vec![(assignment_id(3), all_cpus_job)]).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(3))).await;
     let stdout = std::fs::read_to_string(data_dir.join("logs/3/0.1/0.out")).unwrap();
-    assert!(!stdout.trim().ends_with(&format!("\t{}", printed_cpu(1).unwrap_or(0))), "{stdout}");
+    let single_cpu_list = format!("\t{}", printed_cpu(1).unwrap_or(0));
+    assert!(!stdout.trim().ends_with(&single_cpu_list), "{stdout}");
 }
 
 #[tokio::test]
@@ -212,12 +213,12 @@ async fn a_job_cannot_reach_blocked_addresses_as_root() {
     let port_of = |listener: &TcpListener| listener.local_addr().unwrap().port();
     let yaml = format!(
         "command: 'reach() {{ exec 3<>/dev/$1/$2/$3 && echo $1 $2 && exec 3>&-; }}; \
-         reach tcp 127.0.0.78 {open}; reach tcp 127.0.0.77 {closed}; \
-         reach tcp ::ffff:127.0.0.77 {closed}; reach udp 127.0.0.77 {datagrams}; \
+         reach tcp 127.0.0.78 {allowed_port}; reach tcp 127.0.0.77 {blocked_port}; \
+         reach tcp ::ffff:127.0.0.77 {blocked_port}; reach udp 127.0.0.77 {blocked_udp_port}; \
          reach udp 127.0.0.77 53; echo done'",
-        open = port_of(&allowed_listener),
-        closed = port_of(&blocked_listener),
-        datagrams = blocked_udp_socket.local_addr().unwrap().port(),
+        allowed_port = port_of(&allowed_listener),
+        blocked_port = port_of(&blocked_listener),
+        blocked_udp_port = blocked_udp_socket.local_addr().unwrap().port(),
     );
     cgroups.block_addresses(&[blocked_listener.local_addr().unwrap().ip()]);
     // Changing the blocked addresses and changing them back, as across agent restarts, restores the

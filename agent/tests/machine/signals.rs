@@ -15,8 +15,8 @@ const SHELL_JOB_YAML: &str = r#"command: |
   echo after
 "#;
 
-/// A job whose program has two workers, which it stops with SIGUSR1 before it exits. A test sets
-/// the variable `ASKED` if the shim signals the workers too; the program then only waits for them.
+/// A job whose program has two workers, which it stops with SIGUSR1 before it exits. If the
+/// variable `SHIM_SIGNALS_WORKERS` is set, the program only waits for them.
 const TWO_WORKERS_JOB_YAML: &str = r#"command: |
   exec /usr/bin/python3 -u -c '
   import os, signal
@@ -35,7 +35,7 @@ const TWO_WORKERS_JOB_YAML: &str = r#"command: |
   signal.sigwait([signal.SIGTERM])
   out("saved")
   for pid in pids:
-      if "ASKED" not in os.environ:
+      if "SHIM_SIGNALS_WORKERS" not in os.environ:
           os.kill(pid, signal.SIGUSR1)
       os.waitpid(pid, 0)
   '
@@ -93,7 +93,8 @@ async fn a_program_has_time_to_stop_its_workers() {
 
 #[tokio::test]
 async fn signaling_all_processes_reaches_workers_directly() {
-    let yaml = format!("{TWO_WORKERS_JOB_YAML}stop: {{ to: all }}\nenv: {{ ASKED: '1' }}\n");
+    let stop_fields = "stop: { to: all }\nenv: { SHIM_SIGNALS_WORKERS: '1' }\n";
+    let yaml = format!("{TWO_WORKERS_JOB_YAML}{stop_fields}");
     let (status, lines) = run_and_preempt(&yaml, 2).await;
     assert_eq!(status, ExitCause::Exited(0));
     assert_eq!(lines, ["saved", "worker SIGTERM", "worker SIGTERM"]);

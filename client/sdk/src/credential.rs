@@ -1,5 +1,5 @@
-//! The credential of a service account. If the environment provides one, it is used instead of the
-//! user's contexts (see [`crate::context`]).
+//! A credential in the environment: a user's certificate, key and coordinator addresses in one
+//! line, for CI and scripts. It is used instead of the saved contexts (see [`crate::context`]).
 
 use crate::cluster::now_wall_ms;
 use crate::context::split_addresses;

@@ -71,10 +71,9 @@ pub(crate) struct Member {
     pub(crate) leases: Leases,
     /// The latest events, for watches.
     pub(crate) recent_events: RecentEvents,
-    /// The attempt history: where attempts ran, and how they finished. The attempt journal stores
-    /// it on disk.
+    /// Where attempts ran, and how they finished. The module `attempt_journal` records them.
     pub(crate) attempts: AttemptHistory,
-    /// Finished jobs, metrics, usage and audit records.
+    /// The history database: finished jobs, metrics, usage and audit records.
     pub(crate) history: History,
     /// Limits concurrent dry runs of the scheduler.
     pub(crate) dry_runs: DryRunLimiter,

@@ -4,7 +4,7 @@
 //! may run.
 //!
 //! A node *kind* is a set of nodes with the same pool, zone and GPUs. An *open* node accepts tasks
-//! now.
+//! now; it leaves [`NodeKind::open_nodes`] if holds need all of its free CPUs.
 
 use crate::cache::Cache;
 use crate::candidates::MinimumFree;
@@ -57,8 +57,8 @@ pub(crate) struct Ledger<'a> {
     view: &'a State,
     cache: &'a Cache,
     now_ms: u64,
-    /// A copy of the cache's node kinds. Their open nodes, those that accept tasks now, are updated
-    /// with this round's placements and holds.
+    /// A copy of the cache's node kinds, whose open nodes are updated with this round's placements
+    /// and holds.
     pub(crate) kinds: Vec<NodeKind>,
     /// All holds, indexed by [`HoldId`]. A removed hold keeps its slot, without assignments.
     pub(crate) holds: Vec<Hold>,
@@ -356,13 +356,13 @@ impl<'a> Ledger<'a> {
             ));
         }
         change(&mut self.entries[index]);
-        let available_past_holds = self.compute_available_past_holds(node_id, &self.entries[index]);
+        let available_by_start = self.compute_available_past_holds(node_id, &self.entries[index]);
         let entry = &mut self.entries[index];
         entry.free_key = FreeKey::from_resources(node_id, &entry.free_resources);
-        entry.unheld_key = available_past_holds
+        entry.unheld_key = available_by_start
             .last()
             .map_or(entry.free_key, |(_, available)| FreeKey::from_resources(node_id, available));
-        entry.available_past_holds = available_past_holds;
+        entry.available_past_holds = available_by_start;
         if entry.remaining_allocation_count > 0
             && (entry.holds.is_empty() || entry.unheld_key.cpu_milli > 0)
         {
@@ -395,7 +395,7 @@ impl<'a> Ledger<'a> {
         index
     }
 
-    /// Computes [`NodeEntry::available_past_holds`]. No entry exceeds the previous one, since an
+    /// Computes [`NodeEntry::available_by_hold_start`]. No entry exceeds the previous one, since an
     /// attempt that starts now needs its resources at all earlier times too.
     fn compute_available_past_holds(
         &self,
@@ -406,7 +406,7 @@ impl<'a> Ledger<'a> {
             entry.holds.iter().map(|hold| hold.starts_at_ms).collect();
         start_times_ms.sort_unstable();
         start_times_ms.dedup();
-        let mut available_past_holds: Vec<(u64, FreeResources)> =
+        let mut available_by_start: Vec<(u64, FreeResources)> =
             Vec::with_capacity(start_times_ms.len());
         for at_ms in start_times_ms {
             let mut available = self.available_assuming(
@@ -414,9 +414,8 @@ impl<'a> Ledger<'a> {
                 |release| at_ms > self.now_ms && release.moment.at_ms <= at_ms,
                 |hold| (hold.starts_at_ms..hold.ends_at_ms).contains(&at_ms),
             );
-            let available_earlier = available_past_holds
-                .last()
-                .map_or(&entry.free_resources, |(_, available)| available);
+            let available_earlier =
+                available_by_start.last().map_or(&entry.free_resources, |(_, available)| available);
             available.amounts = Amounts::min(&available.amounts, &available_earlier.amounts);
             for (parts, earlier_parts) in
                 available.gpu_parts.iter_mut().zip(&available_earlier.gpu_parts)
@@ -424,8 +423,8 @@ impl<'a> Ledger<'a> {
                 *parts = (*parts).min(*earlier_parts);
             }
             available.is_idle = false;
-            available_past_holds.push((at_ms, available));
+            available_by_start.push((at_ms, available));
         }
-        available_past_holds
+        available_by_start
     }
 }

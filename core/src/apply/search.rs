@@ -18,7 +18,8 @@ use yard_common::state::TaskState;
 
 impl State {
     /// Validates a new search. If it extends an earlier search, numbers its tasks after the earlier
-    /// one's, and adds the memory that the earlier trials occupy to `memory_bytes`.
+    /// one's, and adds the coordinator memory that the earlier trials occupy to that of the new
+    /// search.
     pub(super) fn validate_and_link_search(
         &self,
         workspace: WorkspaceId,
@@ -168,7 +169,7 @@ impl State {
 }
 
 impl Job {
-    /// Updates the trial of a task that holds no resources.
+    /// Updates a trial after its task has moved to `state`, in which it holds no resources.
     pub(super) fn update_trial(&mut self, task: TaskIndex, state: TaskState) {
         let has_checkpoint = self.checkpoint_of(task).is_some();
         let Some(trial) = self.search.as_mut().and_then(|search| search.trials.get_mut(&task))

@@ -37,7 +37,7 @@ pub struct SetupId {
     pub hash: u64,
 }
 
-/// The status of a setup on a node; unrelated to the staging of a job's data.
+/// How far a node has got with its setup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 #[cbor(index_only)]
 pub enum SetupStage {

@@ -1,7 +1,8 @@
 //! Gangs that have spare nodes, or whose size may change.
 //!
 //! The node counts of such a job's groups include the spares. So placement, queueing and quotas
-//! treat the gang like any other, and only apply distinguishes spares from nodes that run ranks.
+//! treat the gang like any other, and only `State::apply` distinguishes spares from nodes that run
+//! ranks.
 
 use super::CompiledJob;
 use minicbor::{Decode, Encode};

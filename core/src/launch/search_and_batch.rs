@@ -31,7 +31,7 @@ pub struct WorkerSpec {
     /// The number of items per batch.
     #[n(2)]
     pub batch_size: u32,
-    /// How often a failed item is retried.
+    /// How many times a failed item is retried.
     #[n(3)]
     pub retries_per_item: u32,
     /// How long the job's program may take to answer one request of the worker.

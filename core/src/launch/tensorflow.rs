@@ -1,5 +1,5 @@
-//! `tensorflow`: each node starts its ranks, which read the addresses of all ranks and their own
-//! identity from `TF_CONFIG`.
+//! The launcher `tensorflow`: each node starts its ranks, which read the addresses of all ranks and
+//! their own identity from `TF_CONFIG`.
 //!
 //! In this file, a *task* and a *cluster* are TensorFlow's: a rank, and all ranks of the gang. The
 //! roles of a job are TensorFlow's task types. Without roles, all ranks are workers.
@@ -103,9 +103,9 @@ fn batch_ai_task_index(
     local_task_type: &str,
     local_node_index: usize,
 ) -> String {
-    let follows_chief = local_task_type == "worker"
+    let shares_list_with_chief = local_task_type == "worker"
         && tasks.iter().any(|task| CHIEF_TASK_TYPES.contains(&task.task_type));
-    if !follows_chief {
+    if !shares_list_with_chief {
         return "${YARD_ROLE_RANK}".into();
     }
     let earlier_tasks = tasks.iter().take_while(|task| task.node_index != local_node_index);

@@ -19,11 +19,11 @@ pub const STALL_THRESHOLD_MS: u64 = 1_000;
 /// Invariants: from the instant at which a promise for a lease is created, that lease is never
 /// acknowledged again. Only a node's committed lease is acknowledged, and only while the latest
 /// membership in this coordinator's log is applied. An acknowledgment under a membership therefore
-/// reflects every loss that was committed before that membership.
+/// reflects every loss of a node that was committed before that membership.
 #[derive(Clone, Debug)]
 pub struct LeaseGrantor {
     member: MemberId,
-    /// The times of the longest lease that any node may have. A restart forgets all
+    /// The durations that apply to the longest lease that any node may have. A restart forgets all
     /// acknowledgments, so a restarted coordinator must assume that lease for every node.
     longest_times: LeaseTimes,
     started_at_ms: u64,
@@ -316,8 +316,8 @@ impl LeaseGrantor {
                 PromiseResponse::Promised(promise)
             }
             Some(existing) if existing.lease >= lease => PromiseResponse::Persisting,
-            // The node's last renewal may have been refused, so that it is about to switch to the
-            // next lease. A promise before its first renewal of that lease would force yet another
+            // If the node's last renewal was refused, the node may be about to switch to the next
+            // lease. A promise before its first renewal of that lease would force yet another
             // lease, and so on forever.
             Some(_) | None if now_ms <= record.no_promise_until_ms => {
                 let remaining_wait_ms = (record.no_promise_until_ms - now_ms).saturating_add(1);

@@ -7,20 +7,20 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The script of each rank. It writes its process id and the world size into the control directory
-/// `$AT`, and ignores SIGTERM. Rank 0 fails once the file `peer` exists there, like a rank that has
-/// lost a peer, and reports checkpoints while the file `save` exists. The other ranks hang.
+/// `$DIR`, and ignores SIGTERM. Rank 0 fails once the file `fail` exists there, like a rank that
+/// has lost a peer, and reports checkpoints while the file `save` exists. The other ranks hang.
 const RANK_SCRIPT: &str = r#"trap '' TERM
-echo $WORLD_SIZE > $AT/world.$YARD_ATTEMPT.$RANK; echo $$ > $AT/pid.$YARD_ATTEMPT.$RANK
+echo $WORLD_SIZE > $DIR/world.$YARD_ATTEMPT.$RANK; echo $$ > $DIR/pid.$YARD_ATTEMPT.$RANK
 while sleep 0.05; do
-  if [ $RANK = 0 ] && rm $AT/peer 2> /dev/null; then exit 1; fi
-  if [ $RANK = 0 ] && [ -e $AT/save ]; then yard report --checkpoint $AT --step 1; fi
+  if [ $RANK = 0 ] && rm $DIR/fail 2> /dev/null; then exit 1; fi
+  if [ $RANK = 0 ] && [ -e $DIR/save ]; then yard report --checkpoint $DIR --step 1; fi
 done"#;
 
 /// Submits the test job. Returns its id and its control directory.
 fn submit(cluster: &Cluster, flags: &[&str]) -> (String, PathBuf) {
-    let control_directory = cluster.home.path("at");
+    let control_directory = cluster.home.path("control");
     fs::create_dir(&control_directory).expect("the disk has space");
-    let directory_variable = format!("AT={}", control_directory.display());
+    let directory_variable = format!("DIR={}", control_directory.display());
     let common_flags = ["--set", "launch=torch", "--env", &directory_variable];
     let job = cluster.submit(&[flags, &common_flags, &["--", "bash", "-c", RANK_SCRIPT]].concat());
     (job.to_string(), control_directory)
@@ -86,7 +86,7 @@ fn gang_that_loses_two_of_four_nodes_restarts_on_the_survivors_a_spare_and_a_fre
     for node_index in [1, 2] {
         switch_off(&cluster, &old_nodes[node_index], first_attempt_ranks[node_index]);
     }
-    fs::write(control_directory.join("peer"), "").expect("the disk has space");
+    fs::write(control_directory.join("fail"), "").expect("the disk has space");
     await_ranks(&control_directory, 2, 4);
     assert!(
         !first_attempt_ranks[3].is_alive(),
@@ -107,7 +107,7 @@ fn gang_that_loses_two_of_four_nodes_restarts_on_the_survivors_a_spare_and_a_fre
 fn elastic_gang_resumes_with_fewer_nodes_and_grows_at_a_checkpoint() {
     let cluster = Cluster::start_with_short_lease(3);
     let elastic_flags = ["--nodes", "2..4", "--set", "regrow_after=3s", "--set", "stop.grace=0s"];
-    let checkpoint_dir_field = format!("checkpoint.dir={}", cluster.home.path("at").display());
+    let checkpoint_dir_field = format!("checkpoint.dir={}", cluster.home.path("control").display());
     let checkpoint_flags = ["--set", &checkpoint_dir_field, "--set", "checkpoint.notice=0s"];
     // An elastic job starts on whichever nodes are ready, so first run a job that needs all three.
     let warm_up_args =

@@ -200,7 +200,7 @@ pub(super) fn overview_tile(node: &v1::Node, jobs: &[v1::Job]) -> Markup {
 
 fn resource_summary(
     node: &v1::Node,
-    inventory: Option<&v1::NodeFacts>,
+    node_facts: Option<&v1::NodeFacts>,
     jobs: &[v1::Job],
 ) -> Markup {
     let used = node.used.unwrap_or_default();
@@ -212,9 +212,9 @@ fn resource_summary(
     let allocated_memory = format_ratio(used.memory_bytes, capacity.memory_bytes, text::bytes);
     let rows = html! {
         @for (index, gpu) in node.gpus.iter().enumerate() {
-            @let load = inventory
+            @let load = node_facts
                 .iter()
-                .flat_map(|inventory| &inventory.gpus)
+                .flat_map(|facts| &facts.gpus)
                 .find(|load| load.uuid == gpu.uuid);
             tr {
                 td { i.(gpu_class(node, gpu)) {} " " (index) }

@@ -5,8 +5,8 @@ use crate::driver::VmState;
 use serde_json::Value;
 use yard_core::provision::{MachineResources, ProviderError, ProviderFailureKind};
 
-/// Classifies the error of an HTTP response, whose code is in `reason`, or of a long-running
-/// operation, whose code is in `code`. Unknown codes get `default_kind`.
+/// Classifies an error by Google's error code. An HTTP response has that code in the field
+/// `reason`, and a long-running operation in the field `code`. Unknown codes get `default_kind`.
 pub(super) fn classify_error(error: &Value, default_kind: ProviderFailureKind) -> ProviderError {
     let first_error = &error["errors"][0];
     let code = first_error["reason"]

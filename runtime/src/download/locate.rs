@@ -24,7 +24,8 @@ pub struct Located {
     /// The indexes in [`RemoteDirectory::node_names`] of the nodes on which the path has that type,
     /// in rank order. There is at least one.
     pub nodes: Vec<usize>,
-    /// One message for each node whose files cannot be downloaded, with the cause.
+    /// Describes the missing data: one message for each node whose files cannot be downloaded, with
+    /// the cause.
     pub missing: Vec<String>,
 }
 

@@ -1,8 +1,8 @@
 //! A partitioned attempt of a `fenced` job runs concurrently with its successor for at most the
 //! fence time: 60 s after its last renewal, plus the duration of the kill. In a cluster with a
-//! single coordinator, the fence time is one hour. That longer limit applies to a machine until a
-//! majority of several coordinators has renewed its lease. Part of guarantee P2 (see the parent
-//! module).
+//! single coordinator, the fence time is one hour. After more coordinators join, a machine keeps
+//! that longer limit until a majority of them has renewed its lease. Part of guarantee P2 (see the
+//! parent module).
 
 use super::{Invariant, Observation};
 use crate::clock::{MS, SECOND};
@@ -38,7 +38,8 @@ impl Invariant for FencedOverlapBounded {
         let successor = truth.executions_of(execution.job, execution.task).find(is_newer);
         let overlap_us =
             successor.map_or(0, |other| truth.now_us.saturating_sub(other.started_at_us));
-        // A replicated renewal is one that a majority of several coordinators acknowledged.
+        // A renewal is *replicated* if the cluster had more than one coordinator, and a majority
+        // acknowledged it.
         let first_replicated_renewal_at_us =
             truth.first_replicated_renewal_at_us.get(&execution.machine_index);
         let since_replicated_renewal_us =

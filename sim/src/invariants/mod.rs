@@ -88,7 +88,7 @@ pub struct Violation {
     pub description: String,
 }
 
-/// One command, as the first coordinator to reach it has applied it.
+/// A command and its effects, recorded when the first coordinator applies it.
 #[derive(Clone, Copy, Debug)]
 pub struct ApplyStep<'a> {
     /// The index of the command's log entry.

@@ -11,7 +11,7 @@
 //! |---|---|
 //! | `strict_cut` | `strict` ranks are dead when their node is marked `Lost` |
 //! | `fenced_cut` | `fenced` ranks are dead one fence time after their node is marked `Lost` |
-//! | `outage` | no `fenced` rank is killed because no node reaches the coordinators |
+//! | `outage` | `fenced` ranks keep running while the coordinators are unreachable for all nodes |
 //! | `lone_cut` | a single partitioned node is soon `Lost`, and kills its ranks in time |
 
 mod cluster;

@@ -198,6 +198,7 @@ mod tests {
         let entry_metadata = node.path("cache").join(&key).metadata().unwrap();
         assert_eq!(entry_metadata.mode() & 0o777, 0o711);
         assert_eq!(node.copy_input("/sets"), Ok(key), "the copy is reused");
+        // The copy of a whole volume is named `all`.
         let volume_key = node.copy_input("/").unwrap();
         assert!(node.path("cache").join(volume_key).join("all/sets/deep/one").exists());
         assert_eq!(std::env::current_dir().unwrap(), initial_directory);

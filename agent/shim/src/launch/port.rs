@@ -77,7 +77,8 @@ mod tests {
         assert!(!is_free(port));
         drop(listener);
         assert!(is_free(port));
-        // The rendezvous port is derived from the allocation id.
+        // The default rendezvous port is the start of `RENDEZVOUS_PORTS`, plus the allocation id
+        // modulo the length of that range.
         assert_eq!(default_port(AllocationId(24_007)), 20_007);
     }
 

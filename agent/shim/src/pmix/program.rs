@@ -101,10 +101,10 @@ fn start_server(
     shim: &Arc<ShimConnection>,
 ) -> Result<PmixLibraryServer, PmixError> {
     let ranks = namespace.local_ranks();
-    let callback_shim = shim.clone();
+    let shim_for_events = shim.clone();
     let first_rank = ranks.start;
     let server = PmixLibraryServer::start(library_path, namespace, move |event| {
-        callback_shim.on_event(event, first_rank)
+        shim_for_events.on_event(event, first_rank)
     })?;
     let variables = ranks.map(|rank| server.rank_variables(rank)).collect::<Result<_, _>>()?;
     shim.send(&FromServer::Ready(variables));

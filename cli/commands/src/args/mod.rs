@@ -1,4 +1,4 @@
-//! This module only parses the arguments. The module `command` interprets them.
+//! The commands and flags of `yard`. This module parses them, and the module `command` runs them.
 //!
 //! Clap derives the names of commands and flags from those of variants and fields, so these keep
 //! their released spelling: `Share` is fair share, `Mount` manages volumes, and a job's `words` are

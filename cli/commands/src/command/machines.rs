@@ -49,8 +49,8 @@ async fn resolve_removal_targets(
     let mut machines = Vec::new();
     let mut unknown_vm_list = Vec::new();
     for name in &args.machines {
-        // `Ok` if the machine is already deleted, and `Err` if there is no such machine.
-        let deleted_or_not_found = match get_machine(session, name).await {
+        // A not-found error is deferred, because the name may still be that of an unknown VM.
+        let lookup_result = match get_machine(session, name).await {
             Ok(machine) if machine.state() != MachineState::Deleted => {
                 machines.push(machine);
                 continue;
@@ -65,7 +65,7 @@ async fn resolve_removal_targets(
             unknown_vm_list.push(vm);
             continue;
         }
-        deleted_or_not_found?;
+        lookup_result?;
         print_message(&format!("{name}: already deleted"));
     }
     Ok((machines, unknown_vm_list))

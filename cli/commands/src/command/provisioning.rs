@@ -62,6 +62,7 @@ pub(super) fn apply_provisioning_flags(
             || (current.create_accounts && !args.no_create_accounts),
         on_demand_fallback: args.on_demand_fallback
             || (current.on_demand_fallback && !args.no_on_demand_fallback),
+        // How long an unneeded machine is kept while it holds the only copy of some data.
         keep_limit: args.keep_at_most.map_or(current.keep_limit, |MachineRetentionLimit(limit)| {
             Some(v1::KeepLimit { for_ms: limit.map(|duration| duration.ms()) })
         }),

@@ -22,7 +22,7 @@ pub struct ComparisonSide {
     pub details: v1::GetJobResponse,
     /// The task, if one is selected.
     pub task: Option<v1::TaskRun>,
-    /// The latest value of each metric.
+    /// The job's or task's metrics, each with its latest value.
     pub values: Vec<v1::MetricValue>,
     /// The installed Python packages, as `name-version`.
     pub packages: Vec<String>,

@@ -249,8 +249,15 @@ impl RaftNetworkV2<Config> for Link {
         let transport = Arc::clone(&self.network.transport);
         let target = self.target;
         let lane = self.lane;
-        let is_urgent = move || !matches!(lane, Lane::Log) || transport.is_awaiting_commits(target);
-        stream_append_sequential(self, piggyback_commit_index(appends, is_urgent).boxed(), option)
+        // An append that only carries a new commit index is normally delayed, so that the next
+        // append can carry that index instead.
+        let must_send_immediately =
+            move || !matches!(lane, Lane::Log) || transport.is_awaiting_commits(target);
+        stream_append_sequential(
+            self,
+            piggyback_commit_index(appends, must_send_immediately).boxed(),
+            option,
+        )
     }
 
     async fn vote(

@@ -7,15 +7,15 @@ use crate::multi_host::hosts::Hosts;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 
-/// Mounts a tmpfs whose file `told` lists the settings that the program received. The list is
+/// Mounts a tmpfs whose file `settings` lists the settings that the program received. The list is
 /// complete before the mount appears, because jobs start as soon as it does.
 const MOUNT_PROGRAM: &str = r#"#!/bin/sh
 [ "$YARD_VOLUME_SOURCE" != slow ] || sleep 15
 [ "$YARD_VOLUME_SOURCE" != broken ] || { echo "no such thing: $YARD_VOLUME_SOURCE" >&2; exit 1; }
 staged="$(dirname "$0")/staged"
 mkdir -p "$staged" && mount -t tmpfs -o nosuid,nodev tmpfs "$staged" || exit 1
-env | grep ^YARD_VOLUME_ | grep -v SECRET_FILE | sort >"$staged/told"
-cat "$YARD_VOLUME_SECRET_FILE" >>"$staged/told"
+env | grep ^YARD_VOLUME_ | grep -v SECRET_FILE | sort >"$staged/settings"
+cat "$YARD_VOLUME_SECRET_FILE" >>"$staged/settings"
 mount --bind "$staged" "$1" && umount "$staged"
 "#;
 
@@ -40,7 +40,7 @@ fn custom_volumes_are_mounted_and_dry_runs_report_volume_problems() {
     let job_yaml =
         |fields: &str| format!("resources: {{cpus: 0.1, memory: 64MiB}}\nretry: none\n{fields}\n");
     let reader_fields =
-        "command: cat \"$YARD_JOB_MOUNT_ROOT/data/told\"\nmounts: [{name: data, path: data}]";
+        "command: cat \"$YARD_JOB_MOUNT_ROOT/data/settings\"\nmounts: [{name: data, path: data}]";
     let result = hosts.yard_run_command(&job_yaml(reader_fields)).run_ok();
     assert_eq!(
         result.stdout,
@@ -60,7 +60,7 @@ fn custom_volumes_are_mounted_and_dry_runs_report_volume_problems() {
     let mount_point = mount_point.display();
     hosts.yard(&["pool", "set", "default", "--mount", &format!("slow:{mount_point}")]).run_ok();
     let result = hosts
-        .yard_run_command(&job_yaml(&format!("command: grep SOURCE {mount_point}/told")))
+        .yard_run_command(&job_yaml(&format!("command: grep SOURCE {mount_point}/settings")))
         .run_ok();
     assert_eq!(result.stdout.trim(), "YARD_VOLUME_SOURCE=slow");
     hosts.yard(&["pool", "set", "default", "--mount="]).run_ok();

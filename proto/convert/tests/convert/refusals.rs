@@ -1,5 +1,6 @@
-//! Tests of gRPC errors, which the code calls refusals (`Refused`): each rejection has a status
-//! code and an error code, and a client decodes the refusal that the server sent.
+//! Tests of gRPC errors, which the code calls refusals (`Refused`). Each rejection becomes a
+//! refusal with a gRPC status code (`code`) and a stable error code (`reason`), and a client
+//! decodes the refusal that the server sent.
 
 use prost::Message;
 use std::collections::BTreeSet;

@@ -24,14 +24,14 @@ pub(super) async fn find_problems(
 ) -> Vec<EvacuationProblem> {
     // The size of this data is not measured, and 0 means unknown.
     let unsaved_bytes = 0;
-    let export_count =
+    let served_volume_count =
         shared.file_server.desired_tx.borrow().as_ref().map(|desired| desired.exports.len());
-    let export_problem = export_count.filter(|count| *count > 0).map(|_| {
+    let served_volume_problem = served_volume_count.filter(|count| *count > 0).map(|_| {
         let reason = "the node serves a volume to other nodes; see yard fileserver ls";
         EvacuationProblem::permanent(None, unsaved_bytes, reason.into())
     });
     let mut checkpoints = checkpoints.to_vec();
-    let find_local_checkpoints = spawn_blocking(move || {
+    let checkpoint_scan = spawn_blocking(move || {
         checkpoints.retain(|checkpoint| is_on_local_disk(Path::new(&checkpoint.path)));
         checkpoints
     });
@@ -43,8 +43,8 @@ pub(super) async fn find_problems(
         );
         EvacuationProblem::permanent(Some(JobId(job_id)), unsaved_bytes, reason)
     };
-    let local_checkpoints = find_local_checkpoints.await.unwrap_or_default();
-    export_problem.into_iter().chain(local_checkpoints.into_iter().map(to_problem)).collect()
+    let local_checkpoints = checkpoint_scan.await.unwrap_or_default();
+    served_volume_problem.into_iter().chain(local_checkpoints.into_iter().map(to_problem)).collect()
 }
 
 /// Whether a path is on a local file system, and is a file or a non-empty directory.

@@ -67,8 +67,9 @@ fn format_constraint(constraint: &Constraint) -> String {
             });
             format!("held by job {}", join_with_commas(jobs))
         }
-        Constraint::NodesInDoubt { unreachable_count: unreachable, unreaped_count: unreaped } => {
-            format!("in doubt: {unreachable} silent, {unreaped} with processes not seen gone")
+        Constraint::NodesInDoubt { unreachable_count, unreaped_count } => {
+            let unreaped_text = format!("{unreaped_count} with processes not seen gone");
+            format!("in doubt: {unreachable_count} silent, {unreaped_text}")
         }
         Constraint::CordonedNodes(nodes) => format!("cordoned: {}", format_node_ids(nodes)),
         Constraint::AvoidedNodes(nodes) if nodes.iter().all(|avoided| !avoided.is_excluded) => {
@@ -96,15 +97,15 @@ fn format_constraint(constraint: &Constraint) -> String {
 fn format_repair(repair: &RepairStatus) -> String {
     let RepairStatus {
         cause,
-        needed_node_count: nodes_needed,
+        needed_node_count,
         surviving_nodes,
-        unreaped_node_count: reaping_count,
-        shrink_time_and_min_nodes: shrink_option,
+        unreaped_node_count,
+        shrink_time_and_min_nodes,
         expires_at_ms,
     } = repair;
     let surviving_count = u32::try_from(surviving_nodes.len()).unwrap();
-    let needed_text = format_node_count(*nodes_needed);
-    let mut lines = vec![match nodes_needed.saturating_sub(surviving_count) {
+    let needed_text = format_node_count(*needed_node_count);
+    let mut lines = vec![match needed_node_count.saturating_sub(surviving_count) {
         0 => format!("repair after {cause}: it has the {needed_text} that it needs"),
         missing_count => {
             let node_tally = format!("it has {surviving_count} of {needed_text}");
@@ -114,13 +115,13 @@ fn format_repair(repair: &RepairStatus) -> String {
     if surviving_count > 0 {
         lines.push(format!("reserved for it: {}", format_node_ids(surviving_nodes)));
     }
-    if *reaping_count > 0 {
-        let reaping_nodes_text = format_node_count(*reaping_count);
+    if *unreaped_node_count > 0 {
+        let unreaped_nodes_text = format_node_count(*unreaped_node_count);
         lines.push(format!(
-            "processes of the last attempt are not gone yet on {reaping_nodes_text}"
+            "processes of the last attempt are not gone yet on {unreaped_nodes_text}"
         ));
     }
-    if let Some((at_ms, nodes_min)) = shrink_option {
+    if let Some((at_ms, nodes_min)) = shrink_time_and_min_nodes {
         lines.push(format!(
             "shrinks, with at least {}, at {at_ms} ms",
             format_node_count(*nodes_min)

@@ -1,5 +1,5 @@
-//! The script commands for the policies by which workspaces share a cluster, and `estimate` and
-//! `unprepared`. `script.rs` lists their syntax.
+//! The script commands for queue policies, fair share and reservations. Also those that print a
+//! start estimate and that fail a node's preparation. `script.rs` lists their syntax.
 
 use super::args::Args;
 use super::script::Script;
