@@ -5,7 +5,7 @@
 //! asks the coordinators for a *maintenance window*, a period in which the node is not marked
 //! `Lost`. It passes the window to the shims, which keep running.
 //!
-//! **Invariant:** a storage error stops this process, but no process that it has started.
+//! **Invariant:** a storage error stops the agent only. Its shims and their ranks keep running.
 
 mod health;
 mod options;
@@ -73,7 +73,7 @@ pub enum ServiceError {
     PrincipalMismatch {
         /// The principal in the certificate.
         found: Principal,
-        /// The principal in the node file.
+        /// The principal in the node's identity file.
         expected: Principal,
     },
     /// The certificate cannot be used.
@@ -94,7 +94,7 @@ pub enum ServiceError {
     /// A Tokio task exited unexpectedly.
     #[error("the background task {name:?} {}", describe_outcome(.outcome))]
     TaskExited {
-        /// The task's name.
+        /// The Tokio task's name.
         name: &'static str,
         /// How it exited.
         outcome: TokioTaskOutcome,
@@ -126,7 +126,7 @@ impl ServiceError {
     }
 }
 
-/// The namespace of [`Service::start`], which starts an agent.
+/// The agent daemon. This type has no data: [`AgentDaemon::start`] returns a [`RunningAgent`].
 #[derive(Debug)]
 pub struct Service;
 
@@ -151,15 +151,15 @@ pub struct RunningAgent {
 
 fn load_identity(
     node_files: &NodeFiles,
-    node_file: &NodeIdentityFile,
+    identity_file: &NodeIdentityFile,
 ) -> Result<Identity, ServiceError> {
     let identity = Identity::load(node_files.directory()).map_err(NodeFilesError::from)?;
     let in_certificate = identity.peer().principal;
-    let in_node_file = Principal::Node(node_file.node);
-    if in_certificate != in_node_file {
+    let in_identity_file = Principal::Node(identity_file.node);
+    if in_certificate != in_identity_file {
         return Err(ServiceError::PrincipalMismatch {
             found: in_certificate,
-            expected: in_node_file,
+            expected: in_identity_file,
         });
     }
     Ok(identity)
@@ -308,6 +308,7 @@ pub async fn run(options: Options) -> Result<(), ServiceError> {
         tracing::info!(node = agent.node_name(), "agent started");
         systemd.notify_ready();
         match supervise(agent, &mut signals, &systemd).await {
+            // The data directory was restored to an earlier state. Reset it, and start again.
             Err(ServiceError::Driver(DriverError::StaleState { last_received })) => {
                 reset::run(&options, last_received).await?;
             }

@@ -1,5 +1,5 @@
-//! Streams into a running job: exec sessions, which run a program next to its ranks, and
-//! connections to its ports.
+//! Interactive streams to a running job: exec sessions, which run a program next to its ranks, and
+//! forwarded connections to its ports.
 
 use crate::{Client, ClientError};
 use bytes::Bytes;
@@ -11,7 +11,8 @@ use yard_common::limits::{EXEC_CHUNK_BYTES_MAX, EXEC_WINDOW_BYTES};
 use yard_proto::v1::interactive_service_client::InteractiveServiceClient;
 use yard_proto::v1::{
     ExecInput, ExecInputEnd, ExecOutput, ExecStart, ForwardEnd, ForwardInput, ForwardOutput,
-    ForwardStart, TerminalSize, VisitGrant, exec_input, exec_output, forward_input, forward_output,
+    ForwardStart, TerminalSize, VisitGrant as CreditGrant, exec_input, exec_output, forward_input,
+    forward_output,
 };
 
 /// The capacity of the send queue. Senders wait while it is full.
@@ -120,7 +121,7 @@ impl<In> Clone for Inputs<In> {
 impl<In> Inputs<In> {
     /// Adds the bytes that the node has granted to the send credit. The credit never exceeds
     /// `EXEC_WINDOW_BYTES`, however much the node grants.
-    fn add_credit(&self, grant: VisitGrant) {
+    fn add_credit(&self, grant: CreditGrant) {
         let grant_bytes_max =
             EXEC_WINDOW_BYTES.saturating_sub(self.send_credit.available_permits());
         self.send_credit.add_permits(
@@ -164,7 +165,7 @@ impl Inputs<ExecInput> {
     /// Closes the program's standard input.
     ///
     /// # Errors
-    /// See [`Inputs::write`].
+    /// See [`InputSender::write`].
     pub async fn end(&self) -> Result<(), StreamClosed> {
         self.send(ExecInput { what: Some(exec_input::What::End(ExecInputEnd {})) }).await
     }
@@ -172,7 +173,7 @@ impl Inputs<ExecInput> {
     /// Resizes the program's terminal.
     ///
     /// # Errors
-    /// See [`Inputs::write`].
+    /// See [`InputSender::write`].
     pub async fn resize(&self, size: TerminalSize) -> Result<(), StreamClosed> {
         self.send(ExecInput { what: Some(exec_input::What::Size(size)) }).await
     }
@@ -191,7 +192,7 @@ impl Inputs<ForwardInput> {
     /// Closes the sending direction of the connection.
     ///
     /// # Errors
-    /// See [`Inputs::write`].
+    /// See [`InputSender::write`].
     pub async fn end(&self) -> Result<(), StreamClosed> {
         self.send(ForwardInput { what: Some(forward_input::What::End(ForwardEnd {})) }).await
     }

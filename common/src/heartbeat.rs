@@ -13,8 +13,8 @@ pub const INTERVAL_MS_MIN: u64 = 500;
 pub const INTERVAL_MS_MAX: u64 = 4_000;
 /// A fleet of up to this many nodes uses the shortest interval.
 const SMALL_FLEET_NODES_MAX: usize = 1_000;
-/// A lease must last at least this many intervals: detecting a hung connection takes three
-/// intervals from its last response, and replacing it takes one more.
+/// A lease must last at least this many intervals: a connection is recognized as hung three
+/// intervals after its last response, and replacing it takes one more interval.
 const INTERVALS_PER_LEASE_MIN: u64 = 4;
 
 /// The interval that coordinators propose: in a large fleet, about a millisecond per node.
@@ -41,8 +41,8 @@ pub fn clamp_interval_ms(interval_ms: u64, lease_ms: u64) -> u64 {
 }
 
 /// How much longer the failure detector waits for a node's heartbeat than it would with the
-/// shortest interval. With this addition, every node becomes suspect after two of its own
-/// intervals.
+/// shortest interval. With this addition, it suspects any node of having failed after two of that
+/// node's intervals without a heartbeat.
 #[must_use]
 pub fn extra_grace_ms(interval_ms: u64, lease_ms: u64) -> u64 {
     2 * (clamp_interval_ms(interval_ms, lease_ms) - INTERVAL_MS_MIN)

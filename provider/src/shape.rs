@@ -32,17 +32,18 @@ impl Shape {
         let syntax_error =
             || invalid_shape("write CPUs and memory, such as 2cpu-4gb or 1cpu-512mb".into());
         let parts: Vec<&str> = name.split('-').collect();
-        let (cpus, memory, gpus) = match parts.as_slice() {
+        let (cpu_text, memory_text, gpus) = match parts.as_slice() {
             [cpu_text, memory_text] => (cpu_text, memory_text, Some(0)),
             [cpu_text, memory_text, gpu_text] => {
                 (cpu_text, memory_text, parse_with_unit(gpu_text, "gpu"))
             }
             _ => return Err(syntax_error()),
         };
-        let parse_gib_as_mib = || parse_with_unit(memory, "gb").map(|gib| gib.saturating_mul(1024));
+        let parse_gib_as_mib =
+            || parse_with_unit(memory_text, "gb").map(|gib| gib.saturating_mul(1024));
         let (Some(cpus), Some(memory_mib), Some(gpus)) = (
-            parse_with_unit(cpus, "cpu"),
-            parse_with_unit(memory, "mb").or_else(parse_gib_as_mib),
+            parse_with_unit(cpu_text, "cpu"),
+            parse_with_unit(memory_text, "mb").or_else(parse_gib_as_mib),
             gpus,
         ) else {
             return Err(syntax_error());

@@ -12,7 +12,7 @@ const DELAY_MIN_MS: u64 = 200;
 const DELAY_MAX_MS: u64 = 8_000;
 
 impl World {
-    /// With a probability of `DELAYED_PERMILLE`, creates the first hello of a new stream, and
+    /// With a probability of `DELAYED_PERMILLE`, creates the hello of a new control stream, and
     /// stores it for [`World::schedule_delayed_hello`]. Must be called before the machine's boot id
     /// changes.
     pub(crate) fn maybe_delay_hello(&mut self, machine_index: usize) {

@@ -1,5 +1,5 @@
 //! Mutants: deliberate bugs that test the invariants. Each is a small change behind
-//! `mutant!("name")`, in the product's decision code or in the simulator's driver of it. The
+//! `mutant!("name")`, in the product's decision code or in the simulator code that calls it. The
 //! simulator must catch every one.
 
 use crate::progress::FIRST_SEARCH_SEED;
@@ -239,7 +239,8 @@ pub const MUTANTS: &[Mutant] = &[
 
 /// The maximum number of seeds to try for one mutant, as a command-line argument.
 const SEED_COUNT_MAX: &str = "1000";
-/// The same for the subcommands `pools` and `shared`, whose runs are much shorter.
+/// The maximum number of seeds for the subcommands `pools` and `shared`, whose runs are much
+/// shorter.
 const SHORT_RUN_SEED_COUNT_MAX: &str = "10000";
 /// The file of recorded seeds, relative to the repository root.
 pub const RECORDED_SEEDS_FILE: &str = "sim/mutant-seeds.txt";
@@ -294,7 +295,8 @@ pub fn try_mutant(program: &Path, mutant: &Mutant, threads: usize) -> std::io::R
     };
     if partitions::RULES.contains(&mutant.caught_by) {
         // A control run without the mutant is not needed, since `scripts/test` does one.
-        let violation = find_violation(&["cuts"], Some(mutant.name))?;
+        let partitions_subcommand = "cuts";
+        let violation = find_violation(&[partitions_subcommand], Some(mutant.name))?;
         return Ok(violation.map_or(Verdict::Missed, Verdict::Caught));
     }
     let threads = threads.to_string();
@@ -307,10 +309,11 @@ pub fn try_mutant(program: &Path, mutant: &Mutant, threads: usize) -> std::io::R
     };
     let last_catching_seed = recorded_seed(mutant.name);
     let replay_arguments = last_catching_seed.map(|seed| vec![subcommand, "--seed", seed]);
-    // Only high seeds have searches and batch scoring jobs, which some mutants need.
-    let needs_high_seeds =
+    // Some mutants need searches or batch scoring jobs, which occur only from `FIRST_SEARCH_SEED`
+    // on.
+    let needs_search_seeds =
         last_catching_seed.and_then(|seed| seed.parse().ok()) >= Some(FIRST_SEARCH_SEED);
-    let first_seed = if needs_high_seeds { FIRST_SEARCH_SEED } else { 1 }.to_string();
+    let first_seed = if needs_search_seeds { FIRST_SEARCH_SEED } else { 1 }.to_string();
     let scan_arguments =
         vec![subcommand, "--from", &first_seed, "--seeds", seed_count, "--threads", &threads];
     for arguments in replay_arguments.into_iter().chain([scan_arguments]) {

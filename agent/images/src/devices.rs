@@ -22,8 +22,8 @@ const ADDITIONAL_DEVICES_MAX: usize = 256;
 pub(crate) struct DevicePattern(String);
 
 /// The character devices and directories that the patterns match now. `dev_directory` is the node's
-/// `/dev`. The device files of individual GPUs never match, because a job must get only the files
-/// of its own GPUs.
+/// `/dev`. GPU-related patterns apply only if the job `has_gpus`. The device files of individual
+/// GPUs never match, because a job must get only the files of its own GPUs.
 pub(crate) fn matching_devices(
     patterns: &[DevicePattern],
     dev_directory: &Path,
@@ -49,8 +49,9 @@ pub(crate) fn matching_devices(
 /// Whether a path relative to `/dev` is a standard device or the device file of one GPU.
 fn is_standard_or_gpu_device(path: &str) -> bool {
     let first_component = path.split('/').next().unwrap_or_default();
-    let is_gpu =
-        first_component.strip_prefix("nvidia").is_some_and(|minor| minor.parse::<u32>().is_ok());
+    let is_gpu = first_component
+        .strip_prefix("nvidia")
+        .is_some_and(|gpu_number| gpu_number.parse::<u32>().is_ok());
     is_gpu || STANDARD_DEVICES.contains(&first_component)
 }
 
@@ -62,13 +63,13 @@ impl DevicePattern {
 
     fn expand(&self, dev_directory: &Path) -> Vec<PathBuf> {
         let relative_pattern = self.0.trim_start_matches("/dev/");
-        let Some(prefix) = relative_pattern.strip_suffix('*') else {
+        let Some(path_prefix) = relative_pattern.strip_suffix('*') else {
             return vec![dev_directory.join(relative_pattern)];
         };
-        let (directory, prefix) = prefix.rsplit_once('/').unwrap_or(("", prefix));
+        let (directory, name_prefix) = path_prefix.rsplit_once('/').unwrap_or(("", path_prefix));
         let entries = fs::read_dir(dev_directory.join(directory)).into_iter().flatten().flatten();
         let entries =
-            entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix));
+            entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(name_prefix));
         entries.map(|entry| entry.path()).collect()
     }
 }

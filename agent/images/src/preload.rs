@@ -7,8 +7,11 @@ use tokio::sync::watch;
 use yard_agent_base::paths::Paths;
 use yard_common::image::Reference;
 
-/// The name by which log filters select this module.
+/// The `tracing` target. It differs from the module path so that existing log filters keep
+/// matching.
 const LOG_TARGET: &str = "yard_agent::images::wanted";
+/// The name of the saved list in the images directory.
+const PRELOAD_LIST_FILE: &str = "wanted";
 
 /// The references of the images to preload.
 #[derive(Debug)]
@@ -22,7 +25,7 @@ pub(crate) struct PreloadList {
 
 impl PreloadList {
     pub(crate) fn new(paths: &Paths) -> PreloadList {
-        let file = paths.images().join("wanted");
+        let file = paths.images().join(PRELOAD_LIST_FILE);
         let text = fs::read_to_string(&file).unwrap_or_default();
         let saved_references = text.lines().map(String::from).collect();
         PreloadList { file, saved_references, received_references: watch::Sender::default() }
@@ -43,8 +46,10 @@ impl PreloadList {
             }
         }
         let references = Some(references);
-        self.received_references
-            .send_if_modified(|current| std::mem::replace(current, references) != *current);
+        self.received_references.send_if_modified(|current| {
+            let previous = std::mem::replace(current, references);
+            previous != *current
+        });
     }
 
     /// Subscribes to the received list.

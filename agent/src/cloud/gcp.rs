@@ -12,6 +12,7 @@ const METADATA_HEADER: (&str, &str) = ("Metadata-Flavor", "Google");
 /// interval.
 const PREEMPTION_NOTICE_PERIOD_MS: u64 = 29_000;
 
+/// Polls Google Compute Engine for notices.
 #[derive(Debug, Default)]
 pub(super) struct Gcp {
     /// When the agent first saw the preemption, on the boot clock.
@@ -37,9 +38,8 @@ impl Gcp {
         let kind = match &*maintenance_event {
             "NONE" => return Ok(Vec::new()),
             "MIGRATE_ON_HOST_MAINTENANCE" => NoticeKind::Freeze,
-            // `Down` rather than `Gone`, because the stop time is unknown: it is a minute or an
-            // hour after the notice, depending on the machine type, and the notice has no
-            // timestamp.
+            // Not `Gone`, which requires an exact stop time. The VM stops a minute or an hour after
+            // the notice, depending on the machine type, and the notice has no timestamp.
             "TERMINATE_ON_HOST_MAINTENANCE" => NoticeKind::Down,
             _ => return Err(MetadataError::InvalidResponse("unknown maintenance-event value")),
         };

@@ -1,4 +1,5 @@
-//! The settings `cloud` and `cloud_*` of an agent.
+//! The settings `cloud` and `cloud_*` of an agent. They control how it reacts to *events* that the
+//! cloud announces, such as a reboot or a preemption of the VM.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -6,11 +7,11 @@ use yard_runtime::config::Section;
 
 /// All three providers use this address for their metadata service.
 const DEFAULT_ENDPOINT: ([u8; 4], u16) = ([169, 254, 169, 254], 80);
-/// The default for `cloud_lead_ms`, the time between the drain of a node and its event. It equals
-/// Azure's notice period for a reboot, so such a notice, or a shorter one, stops jobs immediately.
+/// The default for `cloud_lead_ms`: how long before an event the node is drained. It equals Azure's
+/// notice period for a reboot, so such a notice, or a shorter one, stops jobs immediately.
 const DEFAULT_DRAIN_LEAD_MS: u64 = 15 * 60_000;
-/// The valid values of `cloud_lead_ms`. Jobs cannot stop in less than the minimum. If they need
-/// more than the maximum, drain the node instead.
+/// The valid values of `cloud_lead_ms`. Jobs cannot stop in less time than the minimum. For jobs
+/// that need more time than the maximum, an operator should drain the node.
 const DRAIN_LEAD_MS_RANGE: std::ops::RangeInclusive<u64> = 10_000..=24 * 60 * 60_000;
 
 /// The cloud that hosts the node.
@@ -39,21 +40,21 @@ pub struct CloudSettings {
 
 impl CloudSettings {
     /// Reads the settings. Returns `None` if `cloud` is not set.
-    pub(crate) fn read(root: &mut Section<'_>) -> Option<CloudSettings> {
-        root.describe(
+    pub(crate) fn read(section: &mut Section<'_>) -> Option<CloudSettings> {
+        section.describe(
             "Cloud provider to watch for maintenance notices: azure, ec2 or gcp; default: \
              none",
         );
-        let provider = root.optional("cloud", "\"azure\", \"ec2\" or \"gcp\"");
-        root.describe("Address of the cloud's metadata service");
+        let provider = section.optional("cloud", "\"azure\", \"ec2\" or \"gcp\"");
+        section.describe("Address of the cloud's metadata service");
         let expected = "an address and port such as \"[fd00:ec2::254]:80\"";
         let endpoint =
-            root.value_or("cloud_endpoint", SocketAddr::from(DEFAULT_ENDPOINT), expected);
-        root.describe("How long before an announced event jobs are stopped");
+            section.value_or("cloud_endpoint", SocketAddr::from(DEFAULT_ENDPOINT), expected);
+        section.describe("How long before an announced event jobs are stopped");
         let drain_lead_ms =
-            root.duration_ms("cloud_lead_ms", DEFAULT_DRAIN_LEAD_MS, DRAIN_LEAD_MS_RANGE);
-        root.describe("Whether Azure may begin an event early once the node is empty");
-        let approves_early_start = root.flag("cloud_approve", true);
+            section.duration_ms("cloud_lead_ms", DEFAULT_DRAIN_LEAD_MS, DRAIN_LEAD_MS_RANGE);
+        section.describe("Whether Azure may begin an event early once the node is empty");
+        let approves_early_start = section.flag("cloud_approve", true);
         provider.map(|provider| CloudSettings {
             provider,
             endpoint,

@@ -1,9 +1,10 @@
 //! Maintenance requests: before a planned stop, the agent asks the cluster for a *window* in which
 //! the node is not marked `Lost`.
 //!
-//! If ranks are running, their shims receive the granted window and rely on its deadline. So the
-//! window can be cancelled early only if no rank was running. Otherwise the agent requests
-//! `ResumeWork`: the node gets new jobs again, and the window stays in effect.
+//! The restarted agent ends the maintenance in one of two ways. If no rank was running at the stop,
+//! it requests `CancelWindow`. If ranks were running, their shims have received the granted window
+//! and rely on its deadline, so the window must stay in effect. The agent then requests
+//! `ResumeWork`, which only lets the node get new jobs again.
 
 use crate::cluster::Cluster;
 use std::time::Duration;
@@ -90,7 +91,8 @@ pub(crate) async fn request_maintenance(
             for address in cluster.roster_store.addresses().iter().take(MEMBERS_MAX) {
                 match send_to_coordinator(cluster, address, request_id, action).await {
                     Ok(()) => return,
-                    // Keep an "unsupported" error: it is more informative than any later one.
+                    // If a coordinator does not support the request, keep that error: it is more
+                    // informative than any later one.
                     Err(_) if last_error.is_unsupported() => {}
                     Err(error) => last_error = error,
                 }

@@ -55,34 +55,31 @@ impl Roster {
         Roster { log_index: file.log_index, members }
     }
 
-    fn with_effective_addresses(mut self, seeds: &[String]) -> Roster {
+    fn with_effective_addresses(mut self, configured_addresses: &[String]) -> Roster {
         self.members
             .iter_mut()
-            .for_each(|(_, address)| *address = effective_address(address, seeds));
+            .for_each(|(_, address)| *address = effective_address(address, configured_addresses));
         self
     }
 }
 
-/// The address at which this node reaches a coordinator that advertises `advertised`. `seeds` are
-/// the coordinator addresses in the agent's configuration.
+/// The address at which this node reaches a coordinator that advertises `advertised`.
+/// `configured_addresses` are the coordinator addresses in the agent's configuration.
 ///
-/// A coordinator that advertises a loopback address may run on this VM's hypervisor, where the VM
-/// reaches it at another address, such as `10.0.2.2`. So the first seed with the same port is used
-/// instead, provided that no seed with that port is a loopback address.
-fn effective_address(advertised: &str, seeds: &[String]) -> String {
+/// If this node is a VM, a coordinator that advertises a loopback address may run on the VM's host,
+/// which the VM reaches at another address, such as `10.0.2.2`. So the first configured address
+/// with the same port is used instead, provided that none with that port is a loopback address.
+fn effective_address(advertised: &str, configured_addresses: &[String]) -> String {
     let is_loopback = |address: &str| match address.parse::<SocketAddr>() {
         Ok(address) => address.ip().is_loopback(),
         Err(_) => address.starts_with("localhost:"),
     };
     let port = advertised.rsplit(':').next();
-    let mut same_port_seeds = seeds.iter().filter(|seed| seed.rsplit(':').next() == port);
-    let should_use_seed =
-        is_loopback(advertised) && !same_port_seeds.clone().any(|seed| is_loopback(seed));
-    same_port_seeds
-        .next()
-        .filter(|_| should_use_seed)
-        .map_or(advertised, String::as_str)
-        .to_string()
+    let mut candidates =
+        configured_addresses.iter().filter(|candidate| candidate.rsplit(':').next() == port);
+    let should_substitute =
+        is_loopback(advertised) && !candidates.clone().any(|candidate| is_loopback(candidate));
+    candidates.next().filter(|_| should_substitute).map_or(advertised, String::as_str).to_string()
 }
 
 /// Stores the newest roster, for all Tokio tasks that call coordinators.
@@ -99,14 +96,16 @@ impl RosterStore {
     /// Loads the roster from disk.
     pub(crate) fn load(
         node_files: NodeFiles,
-        seeds: Vec<String>,
+        configured_addresses: Vec<String>,
     ) -> Result<RosterStore, NodeFilesError> {
         let stored_roster =
             node_files.read_coordinators()?.map(Roster::from_file).unwrap_or_default();
         Ok(RosterStore {
-            newest: watch::Sender::new(stored_roster.with_effective_addresses(&seeds)),
+            newest: watch::Sender::new(
+                stored_roster.with_effective_addresses(&configured_addresses),
+            ),
             node_files,
-            seeds,
+            seeds: configured_addresses,
         })
     }
 
@@ -154,13 +153,13 @@ impl RosterStore {
         save_task.await.expect("writing a file does not panic")
     }
 
-    /// All known coordinator addresses: those in the roster, then the seeds.
+    /// All known coordinator addresses: those in the roster, then the configured ones.
     pub(crate) fn addresses(&self) -> Vec<String> {
         let mut addresses: Vec<String> =
             self.newest.borrow().members.iter().map(|(_, address)| address.clone()).collect();
-        for seed in &self.seeds {
-            if !addresses.contains(seed) {
-                addresses.push(seed.clone());
+        for configured_address in &self.seeds {
+            if !addresses.contains(configured_address) {
+                addresses.push(configured_address.clone());
             }
         }
         addresses
@@ -184,9 +183,10 @@ mod tests {
     async fn an_older_roster_never_replaces_a_newer_one() {
         let directory = tempfile::tempdir().unwrap();
         let node_files = NodeFiles::create(directory.path()).unwrap();
-        let seeds = vec!["a:1".to_string(), "s:9".to_string()];
-        let roster_store = RosterStore::load(node_files.clone(), seeds.clone()).unwrap();
-        assert_eq!(roster_store.addresses(), seeds);
+        let configured_addresses = vec!["a:1".to_string(), "s:9".to_string()];
+        let roster_store =
+            RosterStore::load(node_files.clone(), configured_addresses.clone()).unwrap();
+        assert_eq!(roster_store.addresses(), configured_addresses);
         roster_store.update_if_newer(&members_message(5, &[(2, "b:1"), (1, "a:1")])).await.unwrap();
         roster_store.update_if_newer(&members_message(4, &[(9, "old:1")])).await.unwrap();
         roster_store.update_if_newer(&members_message(6, &[])).await.unwrap();
@@ -198,11 +198,11 @@ mod tests {
 
     #[test]
     fn a_coordinator_on_the_hypervisors_loopback_is_reached_at_the_configured_address() {
-        let seeds = ["10.0.2.2:1", "10.0.2.2:2", "127.0.0.1:2"].map(String::from);
-        assert_eq!(effective_address("127.0.0.1:1", &seeds), "10.0.2.2:1");
-        assert_eq!(effective_address("[::1]:1", &seeds), "10.0.2.2:1");
+        let configured_addresses = ["10.0.2.2:1", "10.0.2.2:2", "127.0.0.1:2"].map(String::from);
+        assert_eq!(effective_address("127.0.0.1:1", &configured_addresses), "10.0.2.2:1");
+        assert_eq!(effective_address("[::1]:1", &configured_addresses), "10.0.2.2:1");
         for unchanged in ["127.0.0.1:2", "127.0.0.1:3", "head:1", "10.0.0.5:1"] {
-            assert_eq!(effective_address(unchanged, &seeds), unchanged);
+            assert_eq!(effective_address(unchanged, &configured_addresses), unchanged);
         }
     }
 

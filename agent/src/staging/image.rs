@@ -48,6 +48,7 @@ impl Stage for ImageStage {
                 image.reference.parse::<Reference>().map(|reference| reference.to_string());
             let display_name = full_reference.unwrap_or_else(|_| image.reference.to_string());
             let feature_level = staged.shim_input.assignment.feature_level;
+            // A known digest shows that the image was resolved for this job before.
             let mut had_access = image.digest.or(image.previous_digest).is_some();
             let pull_result = pull_image(staged, image, &account, &mut had_access).await;
             pull_result.map_err(|failure| {
@@ -119,7 +120,8 @@ async fn pull_image(
     // A job's own credentials take precedence over the node's credential helper.
     let uses_shared_credentials =
         matches!(image.credential_source, None | Some(RegistryCredentialSource::Cluster));
-    // A grantee name identifies credentials in the node's record of who may use a cached image.
+    // The node records who has proved access to each cached image, by *grantee name*: the name of
+    // the registry credentials or, for an image file, of the account.
     let (host, credential_helper, grantee_name) = match &reference {
         Reference::File(_) => (None, None, format!("account {}", account.uid)),
         Reference::Registry(remote) => {
@@ -163,13 +165,14 @@ async fn pull_image(
         pull_policy: image.pull_policy,
         peer,
     };
+    // This file lists the cache entries that the assignment uses.
     let claims_file = staged.shim_dir.join(CacheKind::Images.name());
     let mut pull = ImagePull::new(&staged.context.images, reference, requester)
         .for_assignment(id, claims_file);
-    let is_file = host.is_none();
-    let digest = agree_on_digest(staged, image, &mut pull, is_file).await?;
+    let is_image_file = host.is_none();
+    let digest = agree_on_digest(staged, image, &mut pull, is_image_file).await?;
     *had_access = true;
-    if !is_file && reusable_digest(image) == Some(digest) {
+    if !is_image_file && reusable_digest(image) == Some(digest) {
         pull.reuse_previous_digest(digest).await;
     }
     let pulled_image = pull.fetch(digest).await?;
@@ -194,18 +197,21 @@ async fn agree_on_digest(
     staged: &StagedAssignment,
     image: &ImageSpec,
     pull: &mut ImagePull<'_>,
-    is_file: bool,
+    is_image_file: bool,
 ) -> Result<Digest, ImageFailure> {
     let assignment = &staged.shim_input.assignment;
-    let should_resolve_without_waiting = assignment.node_rank == 0 && assignment.task_count == 1;
+    // The first node of a job with one task resolves the tag without asking a coordinator first.
+    let is_designated_resolver = assignment.node_rank == 0 && assignment.task_count == 1;
     let known_digest = match image.digest {
-        None if !should_resolve_without_waiting && !is_file => {
+        None if !is_designated_resolver && !is_image_file => {
             pin_at_coordinator(staged, None).await?
         }
         known_digest => known_digest,
     };
-    if let Some(digest) = known_digest.filter(|_| !is_file) {
+    if let Some(digest) = known_digest.filter(|_| !is_image_file) {
         if let Some(spec_digest) = image.digest {
+            // Pull by digest if the node's cache has another digest for the tag, so that this pull
+            // does not overwrite the newer one.
             pull.pin_digest_if_tag_moved(spec_digest);
         }
         return Ok(digest);
@@ -218,7 +224,7 @@ async fn agree_on_digest(
         None => pin_at_coordinator(staged, Some(resolved_digest)).await?.unwrap_or(resolved_digest),
         Some(known_digest) => known_digest,
     };
-    if is_file && pinned_digest != resolved_digest {
+    if is_image_file && pinned_digest != resolved_digest {
         return Err(ImageFailure::job_error(format!(
             "the image on {} differs from the one that the job started with; give a new \
              image a new name",

@@ -66,7 +66,8 @@ const WATCHER_CONSUMER: &str = "watcher";
 struct LastMount {
     request: HelperRequest,
     requested_at: Instant,
-    /// Whether a mount of this volume has succeeded or timed out.
+    /// Whether any mount of this volume has succeeded or timed out. Until then, the volume's first
+    /// mount counts as in progress.
     has_first_mount_finished: bool,
     /// Whether the mount timed out, and the watcher has not processed that yet.
     has_unprocessed_timeout: bool,
@@ -152,6 +153,7 @@ impl VolumeMounter {
 /// A watched volume.
 struct WatchedVolume {
     spec: MountSpec,
+    /// The assignments that use the volume.
     uses: VolumeUses,
     server: VolumeServer,
     /// When the volume's problem last started or cleared.
@@ -302,7 +304,8 @@ impl Watcher {
     fn start_or_time_out_probes(&mut self) {
         let now = Instant::now();
         let mut active_probe_count = 0;
-        // The name of a volume's reachability capability serves as the identity of its server.
+        // Volumes on the same server have the same `reachability_capability`, so it identifies the
+        // server.
         let mut hung_probes_by_server = BTreeMap::<Option<Box<str>>, usize>::new();
         for volume in self.volumes.values().filter(|volume| volume.is_probing) {
             if volume.server.is_unresponsive() {
@@ -423,11 +426,12 @@ impl Watcher {
     fn abort_mounts_of_killed_jobs(&mut self, assignments: &[AssignmentStatus]) {
         let now = Instant::now();
         for (directory, volume) in &self.volumes {
-            // A read-only mount may be aborted even if its server responds: its client may retry a
-            // throttled read for a minute, and aborting a read loses nothing.
-            let duration_if_read_only = volume.spec.read_only.then_some(Duration::ZERO);
+            // A read-only mount may be aborted even if its server responds, which counts as
+            // unresponsive for zero time. Its client may retry a throttled read for a minute, and
+            // aborting a read loses nothing.
+            let read_only_fallback = volume.spec.read_only.then_some(Duration::ZERO);
             let Some(unresponsive_duration) =
-                volume.server.unresponsive_duration(now).or(duration_if_read_only)
+                volume.server.unresponsive_duration(now).or(read_only_fallback)
             else {
                 continue;
             };
@@ -445,9 +449,10 @@ impl Watcher {
                 let yard_executable = self.context.yard_executable.clone();
                 let directory = directory.clone();
                 let assignment_tag = assignment_tag(*id);
-                let is_unresponsive = true;
+                let should_force_unmount = true;
                 self.abort_tasks.spawn(async move {
-                    release(&yard_executable, &directory, &assignment_tag, is_unresponsive).await
+                    release(&yard_executable, &directory, &assignment_tag, should_force_unmount)
+                        .await
                 });
             }
         }
@@ -580,7 +585,8 @@ fn is_abortable(fs_type: &str, unresponsive_duration: Duration, is_shared: bool)
         || fs_type.starts_with("nfs") && unresponsive_duration >= NFS_ABORT_DELAY && !is_shared
 }
 
-/// Reads the agent's volumes and their uses from disk, without accessing any mount.
+/// Reads the spec of each of the agent's volumes, and the assignments that use it, from disk.
+/// Accesses no mount.
 fn read_volumes(volumes_dir: &Path) -> BTreeMap<String, (MountSpec, VolumeUses)> {
     let entries = |path: &Path| fs::read_dir(path).into_iter().flatten().flatten();
     let read_volume = |directory: &Path| {
@@ -594,8 +600,8 @@ fn read_volumes(volumes_dir: &Path) -> BTreeMap<String, (MountSpec, VolumeUses)>
     volumes.collect()
 }
 
-/// Reads the current uses of a volume. The record of a use is removed before the volume is
-/// unmounted.
+/// Reads which assignments use a volume. Each has a file in `USES_DIR`, which is removed before the
+/// volume is unmounted.
 fn read_uses(directory: &Path) -> VolumeUses {
     let entries = fs::read_dir(directory.join(USES_DIR)).into_iter().flatten().flatten();
     let uses = entries.filter_map(|entry| {

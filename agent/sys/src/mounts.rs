@@ -1,4 +1,6 @@
-//! Sets the attributes of detached mounts with `mount_setattr(2)`, which needs Linux 5.12.
+//! Sets the attributes of detached mounts with `mount_setattr(2)`, which needs Linux 5.12. A
+//! detached mount is not in the directory tree yet, and is known only by its descriptor from
+//! `open_tree(2)`.
 
 use nix::errno::Errno;
 use nix::libc;

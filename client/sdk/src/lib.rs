@@ -6,8 +6,9 @@
 //!
 //! The high-level API and the `yard` program are both built from these modules:
 //!
-//! - [`context`] reads the user's clusters and certificates, and [`credential`] those of a service
-//!   account; [`select`] and [`tasks`] resolve job selectors such as `last` and `812[3-7]`.
+//! - [`context`] reads the user's clusters and certificates, and [`credential`] reads the
+//!   credential of a service account. [`select`] and [`tasks`] resolve job selectors such as `last`
+//!   and `812[3-7]`.
 //! - [`draft`] builds a job from files and fields, [`code`] scans and uploads its files, and
 //!   [`submit`] sends it.
 //! - [`follow`] and [`wait`] track a job, [`hints`] explains common failures, and [`files`]
@@ -60,7 +61,8 @@ pub use yard_proto::v1;
 /// If it is called from within a runtime.
 pub fn block_on<T, E: From<Error>>(future: impl Future<Output = Result<T, E>>) -> Result<T, E> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(|error| Error::local(&error, ""))?.block_on(future)
+    let no_fix = "";
+    runtime.map_err(|error| Error::local(&error, no_fix))?.block_on(future)
 }
 
 #[cfg(test)]

@@ -37,8 +37,8 @@ pub struct Series {
 impl Series {
     /// Adds the points of `other` that this series lacks.
     pub fn merge(&mut self, other: Series) {
-        // The existing points are sorted, so only the last of them and the new points need to be
-        // checked.
+        // The existing points are already sorted. To find out whether a sort is needed, check only
+        // the order of the last existing point and the new points.
         let last_existing_position = self.points.len().saturating_sub(1);
         self.is_downsampled |= other.is_downsampled;
         self.points.extend(other.points);
@@ -58,7 +58,9 @@ impl Series {
         }
         // Two points are reserved for the first and the last. Each bucket keeps up to three: its
         // minimum, its maximum and its first non-finite point.
-        let bucket_count = (points_max as u64 - 2) / 3;
+        let reserved_point_count = 2;
+        let points_per_bucket_max = 3;
+        let bucket_count = (points_max as u64 - reserved_point_count) / points_per_bucket_max;
         let width_min = last.index.saturating_sub(first.index) / bucket_count;
         // The width is a power of two, so each bucket of a later call is a union of this call's
         // buckets.

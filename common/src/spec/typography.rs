@@ -19,9 +19,9 @@ fn to_ascii_equivalent(c: char) -> Option<char> {
     })
 }
 
-/// Trims `text`. If it is not ASCII, also converts its typographic characters and removes the
-/// quotes around it. Use this only for names and structured values: text for the user's own program
-/// must stay unchanged.
+/// Trims `text`. If the text contains any non-ASCII character, also converts its typographic
+/// characters and removes the quotes around it. Use this only for names and structured values: text
+/// for the user's own program must stay unchanged.
 pub(crate) fn normalize_typography(text: &str) -> Cow<'_, str> {
     let text = text.trim();
     if text.is_ascii() {

@@ -1,10 +1,11 @@
 //! The coordinator's part in managed pools. The decisions are made by `yard-autoscaler`, in the
 //! loop of `leader/autoscaling.rs`.
 //!
-//! - `order`: turns the autoscaler's requests into orders for machines, and derives join tokens
+//! - `order`: builds the orders for the machines that the autoscaler requests, and their join
+//!   tokens
 //! - `provider`: handles the messages of a provider service
 //! - `program`: serves this coordinator's executable to booting machines
-//! - `metrics`: metrics, and the alarms about providers
+//! - `metrics`: the metrics of managed pools, and the alarms about providers
 //! - `spending_alarms`: the alarms about wasted spending and budgets
 
 pub(crate) mod metrics;

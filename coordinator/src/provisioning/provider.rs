@@ -1,6 +1,6 @@
-//! Handles the messages of a provider service: its hello (the first message of its stream), the
-//! work that it is sent (the VMs to create and delete), and its observations (reports about VMs and
-//! shapes).
+//! The messages between the coordinator and a provider service. The provider opens its stream with
+//! a *hello*. It receives its *work*, the VMs to create and delete, and reports *observations*
+//! about VMs and shapes.
 
 use super::order::join_token;
 use crate::instances::CloseReason;
@@ -66,9 +66,9 @@ pub(crate) fn encode_work(
     let no_keys_message = "this coordinator does not have the certificate authority's keys";
     let authority =
         member.authority.as_ref().ok_or_else(|| CloseReason::Redirect(no_keys_message.into()))?;
-    let token_for =
+    let join_token_for =
         |machine: &Machine| join_token(authority, &machine.name).reveal().as_str().into();
-    provider_work(state, service, token_for).to_payload().map_err(|error| {
+    provider_work(state, service, join_token_for).to_payload().map_err(|error| {
         tracing::error!(%error, "cannot send a provider its work");
         CloseReason::Redirect(error.to_string())
     })

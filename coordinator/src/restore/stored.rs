@@ -1,6 +1,7 @@
 //! Restores the data outside the Raft log: code, output copies, log replicas and the history.
 //!
-//! **Invariant.** An item that cannot be restored never fails the restore. The report lists it.
+//! **Invariant.** If an item cannot be restored, the restore continues, and its report lists the
+//! item.
 
 use super::RestoreOptions;
 use crate::backup::{
@@ -48,7 +49,7 @@ pub(super) async fn restore_stored_data(
 ) -> Result<(Report, BTreeSet<JobId>), BackupError> {
     let Target { dir, env, state, lost_jobs } = *target;
     let open_store =
-        |path: &PathBuf, limits| BundleStore::new(path.clone(), Arc::clone(env), limits);
+        |path: &PathBuf, settings| BundleStore::new(path.clone(), Arc::clone(env), settings);
     let mut receiver = ItemReceiver::with_stores(Stores {
         code: open_store(&dir.bundles, bundles::CODE_STORE_SETTINGS),
         // Evacuated outputs exist nowhere else, so restore them without a quota, as far as the disk

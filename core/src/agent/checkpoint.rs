@@ -3,8 +3,8 @@
 //! A checkpoint is *published* once the cluster has committed and accepted its report. A shim
 //! numbers the checkpoints of its job, and reports the next one only after the previous one is
 //! published. So an assignment has one report in flight, however often its job reports and however
-//! long the cluster has no leader. One more may follow when the assignment exits or its agent
-//! restarts.
+//! long the cluster has no leader. The exception is that a second report may be sent when the
+//! assignment exits or its agent restarts.
 
 use super::automaton::{Agent, Effects};
 use super::desired::{AssignmentId, DesiredPhase};
@@ -49,10 +49,12 @@ impl Agent {
         }
     }
 
-    /// The latest checkpoint of each assignment, if its report is unacknowledged and has a sequence
-    /// number up to `last_received`. The agent must report these checkpoints again: a new control
-    /// stream acknowledges their reports before it delivers a desired set, so the agent cannot know
-    /// whether the cluster accepted them.
+    /// The checkpoints to report again on a new control stream, whose leader has received the
+    /// reports up to `last_received`: the latest checkpoint of each assignment, if its report is
+    /// among those and is still in the outbox.
+    ///
+    /// A new stream acknowledges these reports before it delivers a desired set, so the agent
+    /// cannot know whether the cluster accepted them.
     pub(super) fn checkpoints_to_resend(
         &self,
         last_received: Sequence,
@@ -105,11 +107,11 @@ impl AssignmentRecord {
 }
 
 impl PersistentState {
-    /// The number of an assignment's last checkpoint, once it is published.
+    /// The number of an assignment's last checkpoint, if it is published.
     ///
-    /// A report that is rejected because its attempt has finished is acknowledged too. But the
-    /// leader sends the desired set before each acknowledgment, so by then the record shows that
-    /// the attempt has finished, and the checkpoint does not count as published.
+    /// An acknowledgment alone does not prove that: the leader also acknowledges a report that was
+    /// rejected because its attempt had finished. But the leader sends the desired set before each
+    /// acknowledgment, so in that case the record already shows that the attempt has finished.
     #[must_use]
     pub fn published_checkpoint(&self, record: &AssignmentRecord) -> Option<u64> {
         let (number, sequence) = record.last_checkpoint?;

@@ -153,8 +153,9 @@ impl State {
         Ok(Reply::AffectedTaskCount(affected_count))
     }
 
-    /// Puts a job on hold: its pending tasks are blocked, and those that are placed but have not
-    /// started are recalled (taken back from their nodes).
+    /// Applies `yard hold`, which is unrelated to the scheduler's holds. The job's pending tasks
+    /// are blocked, and those that are placed but have not started are recalled (taken back from
+    /// their nodes).
     pub(super) fn hold_job(
         &mut self,
         context: &mut Context,
@@ -172,7 +173,7 @@ impl State {
         Ok(Reply::AffectedTaskCount(self.block_tasks(context, id)))
     }
 
-    /// Releases a job from its hold.
+    /// Applies `yard release`, which reverses `yard hold`.
     fn release_job(&mut self, context: &mut Context, id: JobId) -> Result<Reply, Rejection> {
         self.check_unfinished(id)?;
         if self.jobs[id].blockers.hold_reason.is_none() {
@@ -184,6 +185,7 @@ impl State {
         Ok(Reply::AffectedTaskCount(self.unblock_tasks(context, id, range)))
     }
 
+    /// Blocks a job's pending tasks and stops its running ones, until the job is resumed.
     fn suspend_job(
         &mut self,
         context: &mut Context,
@@ -211,9 +213,9 @@ impl State {
         Ok(Reply::AffectedTaskCount(self.unblock_tasks(context, id, range)))
     }
 
-    /// Checks that a job is unfinished and has this task, before a user execs into the task,
-    /// forwards a port to it or requests a checkpoint from it. The agent decides which attempt that
-    /// applies to, and whether that attempt is running yet.
+    /// Checks that a job is unfinished and has this task, before a user opens an exec session in
+    /// the task, forwards a port to it or requests a checkpoint from it. The agent decides which
+    /// attempt that applies to, and whether that attempt is running yet.
     fn check_interaction(&self, id: JobId, task: TaskIndex) -> Result<Reply, Rejection> {
         self.check_unfinished(id)?;
         let tasks = self.jobs[id].tasks.range();
@@ -239,8 +241,9 @@ impl State {
         copy
     }
 
-    /// Re-evaluates a job's dependencies on entire jobs, as opposed to per-index dependencies. Its
-    /// tasks are unblocked, keep waiting, or fail.
+    /// Re-evaluates a job's dependencies on entire jobs, as opposed to those in which each task of
+    /// an array waits for the task with the same index in another. The job's tasks are unblocked,
+    /// keep waiting, or fail.
     pub(super) fn resolve_dependencies(&mut self, context: &mut Context, id: JobId) {
         let Some(job) = self.jobs.get(id).filter(|job| !job.state.is_terminal()) else { return };
         let dependencies = job.compiled.dependencies.whole_jobs();

@@ -52,9 +52,9 @@ fn commit_preemption(
         cluster.admin_actor(),
         Command::Config(ConfigCommand::SetQueue(cluster.queue, queue_config)),
     );
-    // Each plan replaces the scheduler's holds, so the last plan below repeats them.
-    let holds =
-        cluster.state.resource_promises.iter().map(|(_, promise)| promise.clone()).collect();
+    // Each plan replaces all of the scheduler's holds, so keep the current ones for the
+    // preemption's plan.
+    let holds = cluster.state.resource_promises.iter().map(|(_, hold)| hold.clone()).collect();
     let node = cluster.join_node("contested", 1, &[]);
     let preemptible = Some(victim_kind == VictimKind::Preemptible);
     let victim_job = cluster.submit(CompiledJob { preemptible, ..single_task_job() });

@@ -1,7 +1,6 @@
-//! How soon jobs resume after a fault, and whether two attempts of a job ever overlap. It repeats
-//! the fault trials in `tests/cluster/multi_host/trials`, each of which injects one fault under
-//! running jobs (they are unrelated to the trials of a search). docs/benchmarks/resume.md describes
-//! the method.
+//! Measures how soon jobs resume after a fault, and whether two attempts of a job ever overlap. It
+//! repeats the *fault trials* of `tests/cluster/multi_host/trials`: experiments that each inject
+//! one fault while jobs run. docs/benchmarks/resume.md describes the method.
 //!
 //! Prints one measurement per line: `name value unit`. Each run is also described on stderr.
 //! `scripts/bench` runs this program.
@@ -51,10 +50,12 @@ const PARTITION_FAULTS: [Fault; 4] = [
     Fault::CoordinatorPartition,
 ];
 /// The number of hosts that are partitioned together, each with its own job. They must be a
-/// minority of the fleet, and too few to trigger the eviction limit, which would delay the new
-/// attempts until the old ones have exited.
+/// minority of the fleet, and must not trigger the eviction limit: that limit would delay the new
+/// attempts until the old ones have exited, and so hide any overlap.
 const PARTITIONED_HOST_COUNT: usize = 2;
 const FLEET_SIZE: u8 = 5;
+/// The name of the random stream that chooses when a fault or a stop occurs.
+const TIMING_RNG_NAME: &str = "phase";
 
 fn main() {
     let args: Vec<String> = std::env::args().collect();
@@ -66,7 +67,10 @@ fn main() {
         .collect();
     // A plain `cargo bench` on the workspace must not start hosts.
     if selected_scenarios.is_empty() {
-        println!("# give: resume, or of it {}", SCENARIOS.map(|(name, _)| name).join(", "));
+        println!(
+            "# pass `resume` for all scenarios, or any of: {}",
+            SCENARIOS.map(|(name, _)| name).join(", ")
+        );
     }
     for scenario in selected_scenarios {
         // Each scenario needs a new thread, which permanently enters its fleet's network namespace.
@@ -79,7 +83,7 @@ fn run_trials(
     fleet: &mut Fleet,
     trials: impl Iterator<Item = FaultTrial>,
 ) -> Vec<(FaultTrial, TrialOutcome)> {
-    let mut rng = SeededRng::new(1, "phase");
+    let mut rng = SeededRng::new(1, TIMING_RNG_NAME);
     let mut results = Vec::new();
     for trial in trials {
         let trial = FaultTrial { fault_delay_ms: rng.in_range(0, 500), ..trial };
@@ -160,7 +164,7 @@ fn measure_gang_repair() {
 /// Counts the training steps that planned stops lose.
 fn measure_planned_stops() {
     let fleet = Fleet::start(2);
-    let mut rng = SeededRng::new(1, "phase");
+    let mut rng = SeededRng::new(1, TIMING_RNG_NAME);
     for (name, stop_reason) in [("drain", StopReason::Drain), ("time_limit", StopReason::TimeLimit)]
     {
         let run_once = |_| {
@@ -248,7 +252,7 @@ fn print_disturbances(name: &str, report: &resilience::DisturbanceReport) {
     println!("{name}_lost {} times", report.lost_event_count);
 }
 
-/// Hosts are frozen briefly.
+/// Hosts lose packets, and are frozen briefly.
 fn measure_short_freezes() {
     let job_count = 5;
     let minutes = 10;

@@ -1,5 +1,5 @@
 //! Mounting and cleanup of volumes, even if processes are killed or a server hangs. Mounting needs
-//! root.
+//! root, which the suffix `_as_root` of a test's name indicates.
 
 use crate::exit_code;
 use crate::seeded_rng::SeededRng;
@@ -19,19 +19,19 @@ struct Workload {
 }
 
 const DEFAULT_WORKLOAD: Workload = Workload { task_count: 24, kill_count: 12 };
-/// Used if `YARD_ALL_MOMENTS` is set.
+/// Used in the slow test tier, which sets `YARD_ALL_MOMENTS`.
 const LARGE_WORKLOAD: Workload = Workload { task_count: 200, kill_count: 120 };
 /// The time within which all tasks must finish.
 const WORKLOAD_TIMEOUT: Duration = Duration::from_secs(1_200);
 const KILL_INTERVAL_MS_MIN: u64 = 100;
 const KILL_INTERVAL_MS_MAX: u64 = 700;
-/// The command of each task. While it runs, the directory `$RANKS` has a file named after its
-/// process id. It uses all of its volumes.
+/// The command of each task, which reads or writes each volume of the job. While the command runs,
+/// the directory `$PID_DIR` has a file named after its process id.
 const TASK_SCRIPT: &str = r#"
 set -e
 cd "$YARD_JOB_MOUNT_ROOT"
-touch "$RANKS/$$"
-trap 'rm -f "$RANKS/$$"' EXIT
+touch "$PID_DIR/$$"
+trap 'rm -f "$PID_DIR/$$"' EXIT
 [ "$(cat sets/one local/one)" = "11" ]
 echo "$YARD_TASK_INDEX" >"share/$YARD_TASK_INDEX"
 head -c 64k /dev/zero | tee fast/x >memory/x
@@ -43,15 +43,15 @@ sleep 0.3
 struct Node<'a> {
     cluster: &'a Cluster,
     data_directory: PathBuf,
+    /// The directory below which this agent keeps all its volumes.
     volumes_root: PathBuf,
 }
 
 impl Node<'_> {
     fn new(cluster: &Cluster) -> Node<'_> {
         let data_directory = cluster.dev_path("n1");
-        // The parent directory holds all volumes of this agent.
-        let volumes_root = Paths::new(&data_directory).volume_mounts();
-        let volumes_root = volumes_root.parent().expect("the path has a parent").to_path_buf();
+        let volume_mounts = Paths::new(&data_directory).volume_mounts();
+        let volumes_root = volume_mounts.parent().expect("the path has a parent").to_path_buf();
         Node { cluster, data_directory, volumes_root }
     }
 
@@ -90,8 +90,8 @@ impl Node<'_> {
         }
     }
 
-    /// Kills a process that a job needs, and returns its description. `victim_choice` selects the
-    /// kind: 0 the agent, 1 or 2 a shim, 3 a volume's client, and any other number a rank.
+    /// Kills a process that a job needs, and returns its description. `victim_choice` is a random
+    /// number that selects the kind of process; kinds with more numbers are killed more often.
     fn kill_random_process(
         &self,
         victim_choice: u64,
@@ -156,7 +156,7 @@ fn volumes_are_cleaned_up_despite_random_kills_as_root() {
     let mounts = mounts.map(|name| format!("{{name: {name}, path: {name}}}")).join(", ");
     let script: String = TASK_SCRIPT.lines().map(|line| format!("  {line}\n")).collect();
     let job_yaml = format!(
-        "mounts: [{mounts}]\nenv: {{RANKS: '{}'}}\nretry: {{infra: 500, user: 500, backoff: \
+        "mounts: [{mounts}]\nenv: {{PID_DIR: '{}'}}\nretry: {{infra: 500, user: 500, backoff: \
          100ms..200ms}}\ncommand: |\n{script}",
         pid_directory.display()
     );

@@ -1,4 +1,5 @@
-//! Jobs that are rejected or cannot run, and the explanations that users get.
+//! Jobs that are rejected, cannot run or leave processes behind, and the explanations that users
+//! get.
 
 use crate::exit_code;
 use crate::world::{Cluster, Home};
@@ -26,7 +27,7 @@ fn oversized_job_stays_queued_with_an_explanation() {
         assert!(why.stdout.contains(part), "{part:?} is not in {why}");
     }
 
-    // Each node would fit, but the job needs more nodes than the cluster has.
+    // One node has enough CPUs for the job, but the job needs more nodes than the cluster has.
     let result =
         cluster.yard(&["submit", "--nodes", "3", "--cpus", "0.1", "--", "hostname"]).run_ok();
     result.assert_stderr_has(&["it needs 3 nodes with 0.1 CPUs", "only 2 nodes could ever run it"]);
@@ -44,6 +45,7 @@ fn oversized_job_stays_queued_with_an_explanation() {
 
     let args = ["submit", "--strict", "--cpus", "1000", "--", "hostname"];
     cluster.yard(&args).exits(exit_code::USAGE);
+    // The job that `--strict` rejected was not created: only the three earlier jobs exist.
     assert_eq!(cluster.yard(&["ls", "--all", "-o", "name"]).run_ok().stdout, "0\n1\n2\n");
 }
 
@@ -107,6 +109,7 @@ fn why_explains_jobs_that_never_ran() {
         "{job_details}"
     );
 
+    // A node command that has nothing to do explains that too.
     let rejection = cluster.yard(&["node", "undrain", "n1"]).run();
     rejection.assert_stderr_has(&["node n1 is neither drained nor cordoned"]);
 }
@@ -170,16 +173,16 @@ fn malformed_job_files_are_rejected_with_a_short_error() {
     let oversized = format!("command: x\nlabels: {{ a: {} }}\n", "b".repeat(2 << 20));
     let alias_bomb = "a: &a [x, x]\nb: &b [*a, *a]\nc: &c [*b, *b]\ncommand: *c\n";
     for (case, bytes) in [
-        ("nothing", &b""[..]),
-        ("a list", b"[1, 2]\n"),
-        ("not closed", b"command: [x\n"),
-        ("no text", b"command: \xff\xfe\n"),
-        ("zero", b"command: \"a\\0b\"\n"),
-        ("a wrong type", b"command: {}\nnodes: [1]\n"),
-        ("twice", b"command: x\ncommand: y\n"),
-        ("deep", deeply_nested.as_bytes()),
-        ("long", oversized.as_bytes()),
-        ("a bomb", alias_bomb.as_bytes()),
+        ("empty file", &b""[..]),
+        ("top-level list", b"[1, 2]\n"),
+        ("unclosed bracket", b"command: [x\n"),
+        ("invalid UTF-8", b"command: \xff\xfe\n"),
+        ("NUL character", b"command: \"a\\0b\"\n"),
+        ("wrong value types", b"command: {}\nnodes: [1]\n"),
+        ("duplicate key", b"command: x\ncommand: y\n"),
+        ("deep nesting", deeply_nested.as_bytes()),
+        ("oversized file", oversized.as_bytes()),
+        ("alias bomb", alias_bomb.as_bytes()),
     ] {
         fs::write(home.work_dir().join("job.yaml"), bytes).expect("a file can be written");
         let result = home.yard(&["submit", "job.yaml"]).run();

@@ -4,7 +4,8 @@ use super::initial_cluster::{MEMBER_COUNT, NODE_COUNT};
 use crate::seeded_rng::SeededRng;
 use yard_coordinator::env::Crash;
 
-/// The start or the end of a fault. The first `u64` is a coordinator's id, unless noted otherwise.
+/// An event that starts or ends a fault. A `u64` field is a coordinator's id, unless the variant's
+/// comment gives it another meaning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
     /// Kills a coordinator.
@@ -58,9 +59,9 @@ pub(crate) fn random_schedule(seed: u64) -> Vec<(u64, Fault)> {
     let mut at_ms = 1_000;
     // When the current fault of each coordinator, node and link ends. None of them gets a new fault
     // before then.
-    let mut member_free_at_ms = [0; MEMBER_COUNT as usize + 1];
-    let mut node_free_at_ms = [0; NODE_COUNT as usize];
-    let mut link_free_at_ms = [[0; MEMBER_COUNT as usize + 1]; MEMBER_COUNT as usize + 1];
+    let mut member_healthy_at_ms = [0; MEMBER_COUNT as usize + 1];
+    let mut node_healthy_at_ms = [0; NODE_COUNT as usize];
+    let mut link_healthy_at_ms = [[0; MEMBER_COUNT as usize + 1]; MEMBER_COUNT as usize + 1];
     loop {
         at_ms += rng.in_range(50, 1_500);
         if at_ms + 50 > FAULT_PERIOD_MS {
@@ -72,18 +73,18 @@ pub(crate) fn random_schedule(seed: u64) -> Vec<(u64, Fault)> {
         let peer = member % MEMBER_COUNT + 1;
         let lower_id = member.min(peer) as usize;
         let higher_id = member.max(peer) as usize;
-        let is_link_healthy = link_free_at_ms[lower_id][higher_id] <= at_ms;
+        let is_link_healthy = link_healthy_at_ms[lower_id][higher_id] <= at_ms;
         let mut add_outage = |start, end| {
             schedule.push((at_ms, start));
             schedule.push((end_at_ms, end));
         };
-        // Each kind of fault gets as many of the 14 random values as its weight. A fault is skipped
-        // if an earlier fault of its target has not ended.
+        // Choose a kind of fault at random; an arm that matches more numbers is more likely. A
+        // fault is skipped if an earlier fault of its target has not ended.
         match rng.in_range(0, 14) {
-            0..3 if member_free_at_ms[member as usize] <= at_ms => {
+            0..3 if member_healthy_at_ms[member as usize] <= at_ms => {
                 let crash = random_crash(&mut rng);
                 add_outage(Fault::Kill(member, crash), Fault::Restart(member));
-                member_free_at_ms[member as usize] = end_at_ms + 1;
+                member_healthy_at_ms[member as usize] = end_at_ms + 1;
             }
             3 | 4 if is_link_healthy => {
                 add_outage(Fault::HoldMessages(member, peer), Fault::ReleaseMessages(member, peer))
@@ -94,9 +95,9 @@ pub(crate) fn random_schedule(seed: u64) -> Vec<(u64, Fault)> {
             6 if is_link_healthy => {
                 add_outage(Fault::PartitionOneWay(member, peer), Fault::Heal(member, peer))
             }
-            7 if link_free_at_ms.iter().flatten().all(|free_at_ms| *free_at_ms <= at_ms) => {
+            7 if link_healthy_at_ms.iter().flatten().all(|healthy_ms| *healthy_ms <= at_ms) => {
                 add_outage(Fault::Isolate(member), Fault::Rejoin(member));
-                link_free_at_ms =
+                link_healthy_at_ms =
                     [[end_at_ms + 1; MEMBER_COUNT as usize + 1]; MEMBER_COUNT as usize + 1];
             }
             8 => add_outage(
@@ -109,18 +110,20 @@ pub(crate) fn random_schedule(seed: u64) -> Vec<(u64, Fault)> {
             }
             10 => schedule.push((at_ms, Fault::TransferLeadership(member))),
             11 => schedule.push((at_ms, Fault::WriteSnapshot(member))),
-            12 => schedule.extend(random_node_outage(&mut rng, at_ms, &mut node_free_at_ms)),
-            13 if member_free_at_ms[member as usize] <= at_ms => {
+            12 => schedule.extend(random_node_outage(&mut rng, at_ms, &mut node_healthy_at_ms)),
+            13 if member_healthy_at_ms[member as usize] <= at_ms => {
                 schedule.push((at_ms, Fault::FailDisk(member, rng.in_range(1, 40))));
                 schedule
                     .push((end_at_ms, Fault::Kill(member, Crash::LoseRandomly(rng.next_u64()))));
                 schedule.push((end_at_ms, Fault::Restart(member)));
-                member_free_at_ms[member as usize] = end_at_ms + 1;
+                member_healthy_at_ms[member as usize] = end_at_ms + 1;
             }
             _ => continue,
         }
+        // If the last event ends a fault of a link, that link is unavailable for new faults until
+        // then.
         if matches!(schedule.last(), Some((_, Fault::ReleaseMessages(..) | Fault::Heal(..)))) {
-            link_free_at_ms[lower_id][higher_id] = end_at_ms + 1;
+            link_healthy_at_ms[lower_id][higher_id] = end_at_ms + 1;
         }
     }
     // The sort is stable, so faults with the same time keep their order.
@@ -140,13 +143,13 @@ fn random_crash(rng: &mut SeededRng) -> Crash {
 fn random_node_outage(
     rng: &mut SeededRng,
     at_ms: u64,
-    node_free_at_ms: &mut [u64],
+    node_healthy_at_ms: &mut [u64],
 ) -> Vec<(u64, Fault)> {
     let node = rng.in_range(0, u64::from(NODE_COUNT)) as u32;
-    if node_free_at_ms[node as usize] > at_ms {
+    if node_healthy_at_ms[node as usize] > at_ms {
         return Vec::new();
     }
     let end_at_ms = (at_ms + rng.in_range(500, 8_000)).min(FAULT_PERIOD_MS);
-    node_free_at_ms[node as usize] = end_at_ms + 1;
+    node_healthy_at_ms[node as usize] = end_at_ms + 1;
     vec![(at_ms, Fault::DisconnectNode(node)), (end_at_ms, Fault::ReconnectNode(node))]
 }

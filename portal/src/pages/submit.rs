@@ -34,7 +34,7 @@ const FIELDS: [[&str; 3]; 15] = [
     ["experiment", "Experiment", "None"],
     ["priority", "Priority", "0"],
 ];
-/// The index of the command in [`FIELDS`].
+/// The index of the command in [`FORM_INPUTS`].
 const COMMAND_FIELD_INDEX: usize = 0;
 const EXAMPLE_JOB_FILE: &str =
     "name: hello\nnodes: 1\ncommand: echo \"hello from $YARD_NODE_NAME\"\n";
@@ -73,9 +73,10 @@ impl Form {
     async fn submit_job(&self, viewer: &Viewer) -> Result<Outcome> {
         let spec = self.spec()?;
         let workspace = self.input_value("workspace").trim().to_string();
-        // The request id includes the form's content, so a double click submits only one job, but
-        // an edited form submits another.
-        let request_id = self.0.get("request").map(|id| format!("{id} {workspace} {spec}"));
+        // The request id consists of the rendered form's nonce and the entered values. So a double
+        // click submits only one job, but an edited form submits another.
+        let form_nonce = self.0.get("request");
+        let request_id = form_nonce.map(|nonce| format!("{nonce} {workspace} {spec}"));
         let dry_run = self.input_value("action") == "check";
         submit::submit(
             viewer,
@@ -132,6 +133,7 @@ async fn render(viewer: &Viewer, form: &Form, result: Result<Outcome>) -> Respon
     ];
     let problems = result.as_ref().err().map_or(&[][..], |error| &error.problems);
     let aria_current = |is_selected: bool| is_selected.then_some("page");
+    let form_nonce = new_secret();
     let body = html! {
         nav.tabs aria-label="Editor" {
             a href="submit" aria-current=[aria_current(!form.is_yaml())] { "Form" }
@@ -147,7 +149,7 @@ async fn render(viewer: &Viewer, form: &Form, result: Result<Outcome>) -> Respon
             Err(error) => (banner(Tone::Bad, &error.message_with_fix())),
         }
         form.card.stack method="post" action="submit" {
-            input type="hidden" name="request" value=(new_secret());
+            input type="hidden" name="request" value=(form_nonce);
             input type="hidden" name="mode" value=(form.input_value("mode"));
             @if form.is_yaml() { (render_editor(&form.input_value("spec"), problems)) }
             @else { (render_fields(form, problems)) }

@@ -8,24 +8,25 @@ use yard_common::id::{PoolId, PrincipalId};
 use yard_common::{Amounts, Bytes};
 use yard_core::provision::{
     BudgetKey, BudgetPeriod, BudgetScope, Capacity, MachineResources, OfferingBackoff,
-    ProvisioningSettings, RunningJobs, ShapeChoice, ShapeInfo,
+    ProvisioningSettings, RunningJobs as DrainPolicy, ShapeChoice, ShapeInfo,
 };
 use yard_core::state::State;
 use yard_proto::convert::ConvertError;
 use yard_proto::v1;
 
-/// Converts a managed pool at the cluster time `now_ms`. Sets only the fields that the response to
-/// a pool listing includes. Returns `None` if the pool is not managed.
+/// Converts a managed pool at the cluster time `now_ms`, for a list of pools. Fields that such a
+/// list does not include keep their defaults. Returns `None` if the pool is not managed.
 #[must_use]
 pub fn managed_pool_to_proto(state: &State, id: PoolId, now_ms: u64) -> Option<v1::ManagedPool> {
     let pool = state.managed_pools.get(&id)?;
     let mut machine_counts = BTreeMap::<i32, u32>::new();
-    let mut hourly_micros = 0_u64;
+    // The price of all machines, in millionths of the currency per hour.
+    let mut hourly_price_micros = 0_u64;
     for (_, machine) in state.machines_of(id) {
         *machine_counts.entry(machine_state(state, machine).into()).or_default() += 1;
         // A machine costs nothing until its VM is created.
         let price = machine.created_at_ms.and(machine.hourly_price_micros);
-        hourly_micros = hourly_micros.saturating_add(price.unwrap_or(0));
+        hourly_price_micros = hourly_price_micros.saturating_add(price.unwrap_or(0));
     }
     let machine_counts = machine_counts
         .into_iter()
@@ -38,13 +39,16 @@ pub fn managed_pool_to_proto(state: &State, id: PoolId, now_ms: u64) -> Option<v
             since_wall_ms: service.changed_wall_ms,
         })
     });
-    let backoff_to_proto = |backoff: &OfferingBackoff| v1::OfferingBackoff {
-        shape: backoff.offering.shape.to_string(),
-        zone: backoff.offering.zone.as_deref().unwrap_or_default().into(),
-        error: Some(backoff.error.to_proto()),
-        failures: backoff.consecutive_failures,
-        fallback: backoff.offering.fallback_capacity_type.is_some(),
-        for_ms: backoff.until_ms - now_ms,
+    let backoff_to_proto = |backoff: &OfferingBackoff| {
+        let remaining_ms = backoff.until_ms - now_ms;
+        v1::OfferingBackoff {
+            shape: backoff.offering.shape.to_string(),
+            zone: backoff.offering.zone.as_deref().unwrap_or_default().into(),
+            error: Some(backoff.error.to_proto()),
+            failures: backoff.consecutive_failures,
+            fallback: backoff.offering.fallback_capacity_type.is_some(),
+            for_ms: remaining_ms,
+        }
     };
     let shapes = pool.settings.shapes.iter().zip(&pool.shape_infos);
     let overdue_deletions =
@@ -70,7 +74,7 @@ pub fn managed_pool_to_proto(state: &State, id: PoolId, now_ms: u64) -> Option<v
             .checked_sub(now_ms)
             .filter(|remaining_ms| *remaining_ms > 0),
         time: Some(state.machine_time(id, now_ms).to_proto()),
-        hourly_micros,
+        hourly_micros: hourly_price_micros,
         // The number of initial machines that have yet to be ordered.
         initial: pool.initial_machines_remaining,
         waste: Some(pool_waste_to_proto(pool, now_ms)),
@@ -159,13 +163,14 @@ pub fn provisioning_from_proto(
         capacity_type,
         machines_min: settings.min,
         machines_max: settings.max,
-        drain_policy: RunningJobs::from_number_or_default("running", settings.running)?,
+        drain_policy: DrainPolicy::from_number_or_default("running", settings.running)?,
         idle_timeout_ms: settings.idle_ms,
         boot_timeout_ms: settings.boot_timeout_ms,
         vm_image: Some(settings.vm_image.as_str())
             .filter(|image| !image.is_empty())
             .map(Into::into),
         should_create_accounts: settings.create_accounts,
+        // `Dedicated` is on-demand capacity.
         fallback_capacity_type: Some(Capacity::Dedicated)
             .filter(|fallback| settings.on_demand_fallback && *fallback != capacity_type),
         unsaved_data_timeout_ms: settings.keep_limit.and_then(|limit| limit.for_ms),

@@ -16,6 +16,8 @@ use yard_runtime::config::Section;
 
 /// How long a new VM may take to appear in Azure's API, unless the configuration sets another time.
 const DEFAULT_VISIBILITY_DELAY_MS: u64 = 60_000;
+/// The maximum number of entries in `boot_log_domains`.
+const BOOT_LOG_DOMAINS_MAX: usize = 8;
 
 /// The settings of the `azure` driver.
 #[derive(Clone, Debug)]
@@ -26,6 +28,7 @@ pub(super) struct Settings {
     pub(super) location: String,
     pub(super) credentials: CredentialSource,
     pub(super) boot_log_domains: Vec<String>,
+    /// How often the reconciler lists the VMs, and how long a new one may take to appear.
     pub(super) polling: reconcile::ReconcilerSettings,
     pub(super) vm_settings: PerPool<VmSettings>,
 }
@@ -38,6 +41,7 @@ pub(super) enum CredentialSource {
         client_id: Option<String>,
     },
     ServicePrincipal {
+        /// The Microsoft Entra ID server that issues the tokens.
         authority: Endpoint,
         tenant: String,
         client_id: String,
@@ -92,7 +96,8 @@ impl Settings {
             ],
         );
         section.describe("Domains from which boot logs may be downloaded");
-        let boot_log_domains = section.list("boot_log_domains", 8, "\"blob.storage.azure.net\"");
+        let boot_log_domains =
+            section.list("boot_log_domains", BOOT_LOG_DOMAINS_MAX, "\"blob.storage.azure.net\"");
         Some(Settings {
             polling: settings::read_polling(section, DEFAULT_VISIBILITY_DELAY_MS),
             vm_settings: PerPool::read(section, VmSettings::override_from),

@@ -27,11 +27,12 @@ const JOIN_SCRIPT: &str = include_str!("join.py");
 
 /// Shell commands that start the join script as a systemd service.
 ///
-/// The service waits for cloud-init, so that the image's own provisioning precedes the pool's
-/// setup. The script's arguments are the root directory, and the seconds to wait before it copies
-/// the agent's log to the console. Exit code 78 means that a retry cannot help. The `chmod`
-/// protects the join token: before version 25.2, cloud-init leaves Google's user data unredacted in
-/// `instance-data.json`, which every user can read.
+/// - The service waits for cloud-init, so that the image's own provisioning finishes before the
+///   pool's setup script runs.
+/// - The join script's arguments are the root directory, `/`, and the 10 seconds to wait before it
+///   copies the agent's log to the console. Its exit code 78 means that a retry cannot help.
+/// - The `chmod` protects the join token: before version 25.2, cloud-init leaves Google's user data
+///   unredacted in `instance-data.json`, which every user can read.
 const START_SERVICE_COMMANDS: &str = "\
 chmod -f 600 /run/cloud-init/instance-data.json
 python=$(command -v python3 || echo /usr/libexec/platform-python)
@@ -58,15 +59,15 @@ systemctl start --no-block yard-first-boot.service
 pub fn user_data(
     name: &str,
     token: &str,
-    bootstrap: &FirstBootInputs,
-    settings: &Settings,
+    first_boot_inputs: &FirstBootInputs,
+    operator_settings: &Settings,
 ) -> Result<Zeroizing<String>, ProviderError> {
     let is_label_byte =
         |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     if name.is_empty() || !name.bytes().all(is_label_byte) {
         return Err(invalid_error(format!("the machine name {name:?} is not a DNS label")));
     }
-    let settings_json = script_settings_json(name, token, bootstrap, settings);
+    let settings_json = script_settings_json(name, token, first_boot_inputs, operator_settings);
     // Here-documents keep the token out of every argument list.
     let command = Zeroizing::new(format!(
         "mkdir -p -m 700 /run/yard-first-boot\n\
@@ -98,16 +99,16 @@ pub fn user_data(
 /// The join script without comment lines, and with one space for each level of indentation. That
 /// leaves more of [`USER_DATA_BYTES_MAX`] for the operator's additions.
 fn minified_join_script() -> String {
-    let mut compacted_script = String::new();
+    let mut minified_script = String::new();
     for line in JOIN_SCRIPT.lines() {
         let code = line.trim_start();
         if !code.starts_with('#') {
             let indent_level = (line.len() - code.len()) / 4;
             // Writing to a string cannot fail.
-            let _ = writeln!(compacted_script, "{}{code}", " ".repeat(indent_level));
+            let _ = writeln!(minified_script, "{}{code}", " ".repeat(indent_level));
         }
     }
-    compacted_script
+    minified_script
 }
 
 /// The script's settings as one line of ASCII JSON, so that no character in them has a meaning for
@@ -115,25 +116,25 @@ fn minified_join_script() -> String {
 fn script_settings_json(
     name: &str,
     token: &str,
-    bootstrap: &FirstBootInputs,
-    settings: &Settings,
+    first_boot_inputs: &FirstBootInputs,
+    operator_settings: &Settings,
 ) -> Zeroizing<String> {
     // A token's public part, before the first dot, authorizes the download of `yard`.
     let public_part = token.split_once('.').map_or("", |(public_part, _)| public_part);
     let token_id = public_part.trim_start_matches("yard-join-");
-    let programs = settings.programs.iter().map(|(architecture, program)| {
+    let programs = operator_settings.programs.iter().map(|(architecture, program)| {
         (architecture.clone(), json!({"url": program.url, "sha256": program.sha256}))
     });
     let script_settings = json!({
         "name": name,
         "token": token,
-        "servers": bootstrap.coordinator_addresses,
+        "servers": first_boot_inputs.coordinator_addresses,
         "path": format!("/boot/{name}/{token_id}/yard"),
-        "sha256": hex(&bootstrap.program_sha256),
+        "sha256": hex(&first_boot_inputs.program_sha256),
         "programs": programs.collect::<serde_json::Map<_, _>>(),
-        "create_accounts": bootstrap.should_create_accounts,
-        "agent_toml": settings.agent_toml,
-        "cloud": settings.cloud,
+        "create_accounts": first_boot_inputs.should_create_accounts,
+        "agent_toml": operator_settings.agent_toml,
+        "cloud": operator_settings.cloud,
     });
     let mut ascii_json = Zeroizing::new(String::new());
     for code_unit in Zeroizing::new(script_settings.to_string()).encode_utf16() {

@@ -115,7 +115,8 @@ impl Manifest {
         hasher.finish()
     }
 
-    /// Returns the start of a stream: the header, followed by the encoded manifest.
+    /// Returns the first bytes of an archive: the header, followed by the encoded manifest. The
+    /// file contents come after them.
     #[must_use]
     pub fn stream_prefix(manifest_bytes: &[u8]) -> Vec<u8> {
         let manifest_len = u32::try_from(manifest_bytes.len()).unwrap_or(u32::MAX);
@@ -140,7 +141,7 @@ impl Manifest {
         })
     }
 
-    /// The ids of the distinct file contents, in the order in which the stream holds them.
+    /// The ids of the distinct file contents, in the order in which the archive stores them.
     #[must_use]
     pub fn contents(&self) -> Vec<ContentId> {
         let mut seen_hashes = HashSet::new();
@@ -148,8 +149,7 @@ impl Manifest {
         contents.filter(|content| seen_hashes.insert(content.sha256)).collect()
     }
 
-    /// The total size of all files, in bytes. This is not the encoded manifest: see
-    /// [`Manifest::to_bytes`].
+    /// The total size of all files, in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.files().fold(0, |sum: u64, (_, content)| sum.saturating_add(content.len))

@@ -1,10 +1,10 @@
-//! A job that needs a capability never starts on a machine whose agent is too old to have it. Part
-//! of guarantee P7 (see the parent module).
+//! A job that needs a capability never starts on a machine whose agent is too old to have it. This
+//! is part of the guarantee that upgrades of agents harm no job (P7 in the parent module's list).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
 
-/// Checks the rule above. Needs no data of its own.
+/// Checks the agent's version whenever the ranks of a job that needs a capability start.
 #[derive(Debug, Default)]
 pub struct CapableOnly;
 

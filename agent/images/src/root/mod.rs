@@ -105,11 +105,12 @@ pub struct RootRequest {
     /// Files and directories of the node to mount at the same paths in the container.
     #[n(8)]
     pub host_paths: Vec<String>,
-    /// The job's working directory: the node's directory if it exists, otherwise the image's.
+    /// The path of the job's working directory. It refers to the node's directory if the node has
+    /// one at that path, and otherwise to the directory in the image.
     #[n(9)]
     pub workdir: String,
-    /// `Some` if the job did not set its working directory explicitly. Ranks then start in the
-    /// image's `WORKDIR`, if it has one.
+    /// The image's `WORKDIR` setting, which takes precedence over a default `workdir`. `None` if
+    /// the job set its working directory explicitly.
     #[n(10)]
     pub image_workdir_if_default: Option<ImageWorkdir>,
     /// The GPUs of the assignment, if it has any.
@@ -241,8 +242,11 @@ impl ContainerRoot {
     }
 }
 
-/// Runs `yard image-root`. The argument is the file with the [`RootRequest`]. Without an argument,
-/// the process only creates a user namespace, and keeps it alive until its parent has opened it.
+/// Runs `yard image-root`. The argument is the file with the [`RootRequest`].
+///
+/// To get a user namespace without entering it, `yard image-root` starts a child of itself without
+/// an argument. That child only creates the namespace, and keeps it alive until the parent has
+/// opened it.
 #[must_use]
 pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let Some(path) = arguments.next() else { return namespaces::run_user_namespace_child() };
@@ -322,13 +326,14 @@ fn build_root(request: &RootRequest) -> Result<ContainerRoot, SetupError> {
     // Ignore errors: some accounts have a home directory that cannot be created, such as
     // `/dev/null`.
     let _ = tree.make_home(Path::new(accounts::home_directory(request)));
-    let edits =
+    // Collect the mounts, variables and hooks that GPUs and additional devices need.
+    let device_edits =
         request.gpus.as_ref().map(|gpus| gpus.container_edits(&tree, &mut info)).transpose()?;
-    let mut edits = edits.unwrap_or_default();
-    gpus::add_devices(&mut edits, &request.devices);
-    let gpu_binds = edits.open_binds()?;
-    let hooks = edits.hooks;
-    info.env.extend(edits.env);
+    let mut device_edits = device_edits.unwrap_or_default();
+    gpus::add_devices(&mut device_edits, &request.devices);
+    let gpu_binds = device_edits.open_binds()?;
+    let hooks = device_edits.hooks;
+    info.env.extend(device_edits.env);
     let system_binds = tree.create_mount_points(system_binds)?;
     let job_binds = tree.create_mount_points(job_binds)?;
     let gpu_binds = tree.create_mount_points(gpu_binds)?;

@@ -205,16 +205,16 @@ impl ImageTree {
         // Without `volatile`, unmounting after each attempt would flush the node's whole disk.
         let mut options = format!("lowerdir={lower},upperdir={upper},workdir={work},volatile");
         options.push_str(if is_rootless { ",userxattr" } else { ",index=off" });
-        let path = writable_layer.join("root");
+        let mount_point = writable_layer.join("root");
         let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-        mount(Some("overlay"), &path, Some("overlay"), flags, Some(&*options)).map_err(
+        mount(Some("overlay"), &mount_point, Some("overlay"), flags, Some(&*options)).map_err(
             node_failure(
                 "mount an overlay (the agent's directory must be on ext4, XFS, Btrfs or tmpfs)",
             ),
         )?;
         Ok(ImageTree {
             root_fd: open_subdirectory("root").map_err(node_failure("open the overlay"))?,
-            mount_point: path,
+            mount_point,
             new_file_owner: owner,
         })
     }
@@ -283,8 +283,8 @@ impl ImageTree {
         self.create_directory_all(path, DANGLING_SYMLINKS_MAX).map_err(creation_failure(path))
     }
 
-    /// Creates the home directory. If it already exists in `/home`, the user becomes its owner,
-    /// regardless of its owner in the image.
+    /// Creates the home directory. If it is directly below `/home`, the user becomes its owner,
+    /// even if the image has that directory with another owner.
     pub(super) fn make_home(&self, path: &Path) -> Result<(), ImageFailure> {
         let home = self.make_directory(path)?;
         if path.parent() == Some(Path::new("/home")) {
@@ -378,7 +378,8 @@ impl ImageTree {
     }
 
     /// Mounts the attempt's private `/dev`, `/dev/shm` and temporary directories. Returns the binds
-    /// for the node's standard devices, `/proc` and `/sys`.
+    /// that the caller still has to attach: those of the node's standard devices, `/proc` and
+    /// `/sys`.
     pub(super) fn mount_private_directories(
         &self,
         request: &RootRequest,

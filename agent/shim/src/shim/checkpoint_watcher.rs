@@ -24,9 +24,9 @@ pub(super) const WATCHER_FINISH_TIMEOUT_MS: u64 = 3_000;
 /// it starts.
 const FINISH_SIGNAL_INTERVAL_MS: u64 = 20;
 
-/// The state of a process that scans files next to the ranks: the checkpoint watcher or the metric
-/// reader. A task with such a process is always the only task of its chain, so the state is never
-/// reset.
+/// The state of a *scanner*, a process that scans files next to the ranks: the checkpoint watcher
+/// or the metric reader. The state is never reset for a next task, because a shim with a scanner
+/// runs only one task.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum WatcherState {
     #[default]
@@ -57,7 +57,7 @@ impl WatcherState {
         now_ms < deadline_at_ms
     }
 
-    /// When [`WatcherState::request_last_scan`] has to be called again.
+    /// When [`ScannerState::request_last_scan`] has to be called again.
     pub(super) fn due_at_ms(self) -> Option<u64> {
         matches!(self, Self::Finishing { .. }).then(|| sys::boot_ms() + FINISH_SIGNAL_INTERVAL_MS)
     }
@@ -88,11 +88,14 @@ impl Shim {
             return false;
         }
         self.checkpoint_reports.checkpoint_watcher = WatcherState::Done;
+        // These exit codes fail the attempt as if a prepare step had failed. The step assigns the
+        // blame: `Setup` is the job's fault, while after `Mount` another attempt may succeed.
         let fatal_exit_codes =
             [(EXIT_JOB_ERROR, PrepareStep::Setup), (EXIT_NODES_DISAGREE, PrepareStep::Mount)];
         for (exit_code, step) in fatal_exit_codes {
             if status == WaitStatus::Exited(exit_code.into()) {
-                self.on_rank_failed(ExitCause::PrepareFailed(step), None);
+                let failed_rank = None;
+                self.on_rank_failed(ExitCause::PrepareFailed(step), failed_rank);
             }
         }
         true
@@ -109,8 +112,9 @@ fn start_watcher_process(
     };
     let [_, watcher_log_path] = &watcher.log_files;
     let watcher_log = open_for_appending_with_owner(watcher_log_path, sandbox.owner_ids())?;
-    // The watcher's warnings go to the first rank's stderr. Without hole punching, they are
-    // discarded: the log is then split into segment files, which allow only one writer.
+    // The watcher's warnings go to the first rank's stderr. They are discarded if the file system
+    // cannot punch holes in files: logs are then split into segment files, which allow only one
+    // writer.
     let warnings_file =
         match first_rank_process.filter(|_| !sandbox.input.settings.lacks_hole_punching) {
             Some(Process { log_files: [_, stderr_path], .. }) => {
@@ -123,7 +127,13 @@ fn start_watcher_process(
     // The start needs no lease deadline: the ranks have just started under the lease, and fencing
     // kills the watcher together with them.
     let no_deadline = u64::MAX;
-    let start_result =
-        start_with_stdio(sandbox, &watcher, (stdio, None), SessionKind::ProcessGroup, no_deadline);
+    let extra_fd = None;
+    let start_result = start_with_stdio(
+        sandbox,
+        &watcher,
+        (stdio, extra_fd),
+        SessionKind::ProcessGroup,
+        no_deadline,
+    );
     start_result.map(Some).map_err(|error| io::Error::from_raw_os_error(error.errno))
 }

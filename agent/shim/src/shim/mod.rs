@@ -1,19 +1,24 @@
 //! The shim: one small, single-threaded process per assignment that outlives the agent.
 //!
-//! The shim is the `yard` binary with a hidden subcommand, `yard shim CGROUP...`. Some shims are
-//! started ahead of their assignment, see `standby`. A shim has its own Unix session and cgroup,
-//! and is the subreaper of its ranks' descendants. It communicates with the agent over a socket in
-//! its directory, so agents can restart and reconnect. It holds a lock on its directory until it
-//! exits, so the lock shows whether it is alive. It appends its state changes to a file, its
-//! *record*.
+//! The shim is the `yard` binary with a hidden subcommand, `yard shim CGROUP...`, whose arguments
+//! are the cgroups that it enters. Some shims are started ahead of their assignment, see `standby`.
+//! A shim has its own Unix session and cgroup, and is the subreaper of its ranks' descendants. It
+//! communicates with the agent over a socket in its directory, so agents can restart and reconnect.
+//! It holds a lock on its directory until it exits, so the lock shows whether it is alive. It
+//! appends its state changes to a file, its *record*; the module `journal` writes them and reports
+//! them to the agent.
 //!
 //! Each exit is handled in this order: detect it with `waitid(WNOWAIT)`, append it to the record,
-//! make it durable, and reap the process. While an agent is connected, the shim sends it starts and
-//! exits in batches, at most `SHIM_BATCH_DELAY_MS` late, or immediately when no further task
-//! starts. The agent makes them durable, together with those of other shims, before it reports them
-//! to the leader. The shim flushes its own record if that takes longer than `SHIM_FLUSH_DELAY_MS`,
-//! and always when no agent is connected. At most `SHIM_STARTS_AHEAD_MAX` tasks start beyond the
-//! last durable exit.
+//! make it durable, and reap the process. To save flushes, the agent usually makes it durable:
+//!
+//! - The shim sends a connected agent the starts and exits of tasks in batches, at most
+//!   `SHIM_BATCH_DELAY_MS` late. It sends an exit immediately if no further task will start.
+//! - The agent flushes them to disk, together with those of other shims, before it reports them to
+//!   the leader.
+//! - The shim flushes its own record if the agent has not made an exit durable within
+//!   `SHIM_FLUSH_DELAY_MS`, or if no agent is connected.
+//! - At most `SHIM_STARTS_AHEAD_MAX` tasks of a chain start after the last task whose exit is
+//!   durable.
 //!
 //! **Invariants:** a task starts only under a valid lease, which is checked again between fork and
 //! exec. A rank's status is in the record before the rank is reaped. When the shim reports

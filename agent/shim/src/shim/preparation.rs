@@ -1,8 +1,11 @@
 //! Runs the steps of [`crate::prepare`]. The assignment is prepared when all have succeeded.
 //!
-//! The processes of the steps' programs are not listed in the shim's record, its file of state
-//! changes. If the shim dies, the agent finds them by their cgroup or by an environment variable
-//! that marks them, like the leftover processes of ranks.
+//! A step may run a program. That program is a *probe* if it only tests for something: its failure
+//! is recorded as a result, and the preparation continues.
+//!
+//! The shim does not list these programs in its record, its file of state changes. If the shim
+//! dies, the agent finds their processes by their cgroup or by an environment variable that marks
+//! them, like the leftover processes of ranks.
 
 use super::ShimError;
 use super::message::FromShim;
@@ -103,8 +106,9 @@ impl StepExecution {
 }
 
 impl Shim {
-    /// Runs the steps from `first_step_index` on. Returns when all are done, at the gang's barrier,
-    /// or at a step that has a program, which the main loop then starts.
+    /// Runs the steps from `first_step_index` on. Returns when all are done, at a step that must
+    /// wait for the other nodes of the gang (the *barrier*), or at a step that has a program, which
+    /// the main loop then starts.
     pub(super) fn prepare_from(&mut self, first_step_index: usize) -> Result<(), ShimError> {
         for (step_index, step) in PREPARE_STEPS.iter().enumerate().skip(first_step_index) {
             if step.needs_gang_barrier() && self.enter_barrier_if_needed(step_index) {
@@ -216,6 +220,7 @@ impl Shim {
 
     fn start_step_program(&mut self) -> Result<(), ShimError> {
         let lease = self.lease_file.as_ref().and_then(LeaseFile::read);
+        // Starting a process needs an unexpired lease, by the deadline of `strict` isolation.
         let lease_expires_at_ms = lease.map_or(0, |lease| lease.strict_until_ms);
         let (Some(sandbox), Some(execution)) = (&mut self.sandbox, &mut self.step_execution) else {
             return Ok(());
@@ -336,8 +341,8 @@ impl Shim {
 }
 
 /// Returns the kind of failure to report for a step's program, which is usually `default_kind`. A
-/// failure that the job itself causes is reported as `PrepareStep::Setup`, like a failure of its
-/// `prepare` command, since a retry would not fix it.
+/// kind is a `PrepareStep`, as in `PrepareFailed(Mount)`. `Setup` stands for a failure that the job
+/// itself causes, such as that of its `prepare` command, which a retry would not fix.
 fn classify_failure(
     default_kind: PrepareStep,
     has_timed_out: bool,
@@ -350,7 +355,8 @@ fn classify_failure(
         PrepareStep::Mount | PrepareStep::Code if is_job_error => PrepareStep::Setup,
         PrepareStep::Image if is_job_error => PrepareStep::ImageRefused,
         PrepareStep::Image if lacks_workdir => PrepareStep::Workdir,
-        // The job sets the time and memory limits for installing its packages.
+        // The `Code` step includes installing the job's packages, whose time and memory limits the
+        // job sets.
         PrepareStep::Code if has_timed_out || oom_cause == Some(OomCause::Limit) => {
             PrepareStep::Setup
         }

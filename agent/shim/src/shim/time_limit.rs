@@ -13,7 +13,8 @@ use yard_common::ExitCause;
 const COORDINATOR_LEAD_MS: u64 = 2_000;
 
 impl Shim {
-    /// When the shim stops or kills the running task for exceeding its time limit.
+    /// When the shim must next act on the running task's time limit: send the stop signal or, if
+    /// that was already sent, kill the ranks.
     pub(super) fn time_limit_due_at_ms(&self) -> Option<u64> {
         let is_killing = self.journal.recorded_state.kill_reason.is_some() || self.is_killing;
         let is_active = |running_task: &&RunningTask| {
@@ -22,8 +23,8 @@ impl Shim {
                 && !running_task.have_main_processes_exited()
         };
         let running_task = self.running_task.as_ref().filter(is_active).filter(|_| !is_killing)?;
-        // A task that already got the stop signal keeps its grace period. Normally the agent kills
-        // it afterwards; the shim does so in case the agent has died.
+        // If the stop signal was already sent, wait for the grace period too. Normally the agent
+        // then has the ranks killed; the shim kills them in case the agent has died.
         let grace_ms = match (self.journal.recorded_state.has_sent_stop_signal, &self.sandbox) {
             (true, Some(sandbox)) => sandbox.launch.stop.grace_ms,
             (true, None) | (false, _) => 0,
@@ -48,7 +49,8 @@ impl Shim {
             running_task.kill_at_ms = Some(now_ms);
             return;
         }
-        running_task.failure = Some((ExitCause::TimedOut, None));
+        let failed_rank = None;
+        running_task.failure = Some((ExitCause::TimedOut, failed_rank));
         running_task.send_stop_signal(sandbox);
         running_task.kill_at_ms = Some(now_ms.saturating_add(sandbox.launch.stop.grace_ms));
     }

@@ -4,15 +4,14 @@ use super::{DataError, ReplySender, ServeError};
 use crate::node_images;
 use crate::session::SessionState;
 use std::sync::Arc;
-use yard_agent_images as images;
-use yard_agent_images::{ImageFailure, ImageInfo};
+use yard_agent_images::{ImageFailure, ImageInfo, list_images, remove_image};
 use yard_proto::internal::agent_data::What as Reply;
 use yard_proto::internal::image_want::What as ImageRequest;
 use yard_proto::internal::{AgentData, ImageWant};
 use yard_proto::v1;
 
 pub(super) async fn handle_request(
-    shared: &Arc<SessionState>,
+    session: &Arc<SessionState>,
     request: ImageWant,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
@@ -23,9 +22,9 @@ pub(super) async fn handle_request(
     };
     let reply = match request.what {
         Some(ImageRequest::List(_)) => {
-            let images = images::list_images(shared.images.clone(), shared.cache.clone()).await;
-            let images = images.map_err(|failure| to_data_error("images", failure))?;
-            let images = images.into_iter().map(image_to_proto).collect();
+            let list_result = list_images(session.images.clone(), session.cache.clone()).await;
+            let cached_images = list_result.map_err(|failure| to_data_error("images", failure))?;
+            let images = cached_images.into_iter().map(image_to_proto).collect();
             Reply::Images(v1::ListImagesResponse { images })
         }
         Some(ImageRequest::Pull(v1::PullImageRequest { reference, .. })) => {
@@ -37,8 +36,8 @@ pub(super) async fn handle_request(
                     replies.queue.try_send(AgentData { what: Some(Reply::ImagePulled(progress)) });
             };
             let digest = node_images::pull_shared_image(
-                &shared.images,
-                &shared.cluster,
+                &session.images,
+                &session.cluster,
                 &reference,
                 report_progress,
             )
@@ -47,15 +46,11 @@ pub(super) async fn handle_request(
             Reply::ImagePulled(v1::PullImageResponse { digest, ..Default::default() })
         }
         Some(ImageRequest::Remove(v1::RemoveImageRequest { reference, .. })) => {
-            let image_store = shared.images.clone();
-            let cache = shared.cache.clone();
-            let remove_result = images::remove_image(
-                image_store,
-                cache,
-                shared.node_name.clone(),
-                reference.clone(),
-            )
-            .await;
+            let image_store = session.images.clone();
+            let cache = session.cache.clone();
+            let remove_result =
+                remove_image(image_store, cache, session.node_name.clone(), reference.clone())
+                    .await;
             let freed_bytes =
                 remove_result.map_err(|failure| to_data_error(&reference, failure))?;
             Reply::ImageRemoved(v1::RemoveImageResponse { freed_bytes })

@@ -12,12 +12,13 @@ use yard_proto::v1;
 
 /// How long to wait for nodes that are still collecting the files of a finished job.
 const COLLECTION_TIMEOUT: Duration = Duration::from_secs(10);
+/// The additional time that is allowed for the requests to the coordinators.
+const REQUESTS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Prints the warnings about the files of a finished job. They do not change the exit code.
 pub(super) async fn print_warnings(session: &Session, job_id: u64) -> Result<(), Failure> {
     let mut interrupts = listen_for_interrupts()?;
-    // Allow one timeout for the nodes to finish collecting, and another for the requests.
-    let total_timeout = 2 * COLLECTION_TIMEOUT;
+    let total_timeout = COLLECTION_TIMEOUT + REQUESTS_TIMEOUT;
     let text = tokio::select! {
         result = timeout(total_timeout, fetch_warnings(session, job_id)) => result.ok().flatten(),
         _ = interrupts.recv() => None,

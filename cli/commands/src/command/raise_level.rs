@@ -57,6 +57,8 @@ fn levels_to_request(
     requested_level: Option<u32>,
 ) -> RangeInclusive<u32> {
     let next_level = current_level.saturating_add(1);
+    // If the cluster is already at the highest supported level, request the next one, so that the
+    // leader explains why it cannot be raised.
     let target_level = requested_level.unwrap_or(highest_supported.max(next_level));
     if target_level > highest_supported {
         target_level..=target_level

@@ -8,11 +8,14 @@ use yard_client::{ClientError, UNIMPLEMENTED};
 use yard_present::{text, view};
 use yard_proto::v1;
 
+/// The API's role source for a user without single sign-on.
+const SSO_OFF: v1::Sso = v1::Sso::Unspecified;
+
 /// Runs `yard user sso`.
 pub(super) async fn run(session: &Session, args: &SsoArgs) -> Result<(), Failure> {
     let name = &args.user;
     if args.off {
-        set_role_source(session, name, v1::Sso::Unspecified).await?;
+        set_role_source(session, name, SSO_OFF).await?;
         print_message(&format!(
             "{name} is unlinked; to end current sign-ins: yard user revoke {name}"
         ));
@@ -23,22 +26,23 @@ pub(super) async fn run(session: &Session, args: &SsoArgs) -> Result<(), Failure
     } else {
         (v1::Sso::Local, "their groups do not change their roles")
     };
+    let link_lifetime_ms = args.life.ms();
     let request = v1::LinkSsoRequest {
         user: name.clone(),
         sso: role_source.into(),
         subject: args.subject.clone().unwrap_or_default(),
         issuer: args.issuer.clone().unwrap_or_default(),
-        life_ms: args.life.ms(),
+        life_ms: link_lifetime_ms,
         ..Default::default()
     };
-    let old_user = super::users::get_user(session, name).await?;
+    let user_before_change = super::users::get_user(session, name).await?;
     let response = match session.client.link_sso(request).await {
-        // Older coordinators have only `SetSso`, which lets any account with a matching name claim
-        // the user. Fall back to it only for a user who already has single sign-on.
+        // Older coordinators have only `SetSso`, which lets any account with a matching name sign
+        // in as the user. Fall back to it only for a user who already has single sign-on.
         Err(ClientError::Refused(refusal))
             if refusal.status == UNIMPLEMENTED
                 && args.subject.is_none()
-                && old_user.sso() != v1::Sso::Unspecified =>
+                && user_before_change.sso() != SSO_OFF =>
         {
             set_role_source(session, name, role_source).await?;
             print_message(&format!("{name} has single sign-on, and {roles_note}"));
@@ -66,10 +70,12 @@ pub(super) async fn run(session: &Session, args: &SsoArgs) -> Result<(), Failure
             print_message(&format!(
                 "note: for a link to another account, first run: yard user sso {name} --off"
             ));
-        } else if !old_user.sso_subject.is_empty() && old_user.sso_subject != response.sso_subject {
+        } else if !user_before_change.sso_subject.is_empty()
+            && user_before_change.sso_subject != response.sso_subject
+        {
             print_message(&format!(
                 "note: this replaces {}; to end its sign-ins: yard user revoke {name}",
-                view::sso::describe_account(&old_user.sso_subject)
+                view::sso::describe_account(&user_before_change.sso_subject)
             ));
         }
     }
@@ -79,7 +85,7 @@ pub(super) async fn run(session: &Session, args: &SsoArgs) -> Result<(), Failure
     Ok(())
 }
 
-/// Sets where a user's roles come from at a sign-in. `Unspecified` turns single sign-on off.
+/// Sets where a user's roles come from at a sign-in. [`SSO_OFF`] turns single sign-on off.
 async fn set_role_source(
     session: &Session,
     name: &str,

@@ -1,4 +1,5 @@
-//! Findings about pools whose lease is longer than the maximum that a coordinator grants.
+//! Reports pools whose lease is longer than the maximum that a coordinator grants. Each problem is
+//! returned with its fix, as a [`Finding`] of `yard doctor`.
 
 use super::doctor::{Finding, finding};
 use crate::text;
@@ -31,8 +32,9 @@ pub fn excessive_lease_finding(
     Some(finding(problem, fix))
 }
 
-/// The findings of `yard doctor`: one for each pool whose lease is too long. If there is no such
-/// pool, the result has a single finding if the coordinators' `longest_lease_ms` settings differ.
+/// The findings of `yard doctor`: one for each pool whose lease is too long. If no lease is too
+/// long, but the coordinators' `longest_lease_ms` settings differ, that difference is the only
+/// finding.
 pub fn findings(pools: &[v1::Pool], members: &[v1::Member]) -> Vec<Finding> {
     let check_pool = |pool: &v1::Pool| {
         excessive_lease_finding(&pool.name, pool.settings.as_ref()?.lease_ms, members)
@@ -68,12 +70,13 @@ mod tests {
         let member =
             |id, longest_lease_ms| v1::Member { id, longest_lease_ms, ..Default::default() };
         let members = [member(1, Some(20_000)), member(2, Some(3_000)), member(3, None)];
-        let pool = |lease_ms| v1::Pool {
+        let pool_with_lease_ms = |lease_ms| v1::Pool {
             name: "cloud".into(),
             settings: Some(v1::PoolSettings { lease_ms, ..Default::default() }),
             ..Default::default()
         };
-        let pool_findings = findings(&[pool(0), pool(10_000)], &members);
+        let pool_findings =
+            findings(&[pool_with_lease_ms(0), pool_with_lease_ms(10_000)], &members);
         let [pool_finding] = &pool_findings[..] else { panic!("{pool_findings:?}") };
         assert!(
             pool_finding.problem.contains("10s, but coordinator 2 grants at most 3s"),
@@ -81,7 +84,7 @@ mod tests {
         );
         let mismatch_problem =
             "longest_lease_ms differs: 20000 on coordinator 1, 3000 on coordinator 2";
-        assert_eq!(findings(&[pool(3_000)], &members)[0].problem, mismatch_problem);
-        assert_eq!(findings(&[pool(3_000)], &members[1..]), []);
+        assert_eq!(findings(&[pool_with_lease_ms(3_000)], &members)[0].problem, mismatch_problem);
+        assert_eq!(findings(&[pool_with_lease_ms(3_000)], &members[1..]), []);
     }
 }

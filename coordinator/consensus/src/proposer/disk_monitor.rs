@@ -1,11 +1,11 @@
 //! Monitors free disk space, and decides when a leader must reject new work.
 //!
-//! A member whose disk is nearly full rejects new work, such as job submissions. It uses the
-//! remaining space for commands that finish or cancel jobs, for membership changes and for leader
-//! changes. Part of that space is permanently reserved in a file (`storage::Reserve`), which
-//! becomes part of the log when the disk has no other space. Once the reserve is used up too, the
-//! member stores only Raft votes. It keeps running throughout, and recovers automatically when
-//! space is freed.
+//! A Raft member (a coordinator) whose disk is nearly full rejects new work, such as job
+//! submissions. It uses the remaining space for commands that finish or cancel jobs, for membership
+//! changes and for leader changes. Part of that space is permanently reserved in a file
+//! (`storage::Reserve`), which becomes part of the log when the disk has no other space. Once the
+//! reserve is used up too, the member stores only Raft votes. It keeps running throughout, and
+//! recovers automatically when space is freed.
 
 use crate::consistency::ConsistencyChecker;
 use crate::disk_space::DiskSpace;
@@ -42,7 +42,7 @@ impl DiskMonitor {
     pub(super) async fn run(self) {
         let mut ticks = interval(CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut checks_until_transfer = 0;
+        let mut checks_to_skip = 0;
         loop {
             tokio::select! {
                 () = self.stop.cancelled() => return,
@@ -72,16 +72,16 @@ impl DiskMonitor {
                 }
                 Err(error) => return self.fatal_error.set_if_first(FatalError::Storage(error)),
             }
-            checks_until_transfer = if self.disk_space.is_low() && checks_until_transfer == 0 {
+            checks_to_skip = if self.disk_space.is_low() && checks_to_skip == 0 {
                 self.try_transfer_leadership().await
             } else {
-                checks_until_transfer.saturating_sub(1)
+                checks_to_skip.saturating_sub(1)
             };
         }
     }
 
-    /// If this member is the leader, asks a voter with free space to take over. Returns the number
-    /// of checks to skip before the next try.
+    /// If this member is the leader, asks a voter with free space to take over. Returns the
+    /// backoff: the number of checks to skip before the next try.
     async fn try_transfer_leadership(&self) -> u32 {
         if !matches!(self.consensus.watch_role().current(), Role::Leader(_)) {
             return 0;

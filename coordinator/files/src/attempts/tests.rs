@@ -10,7 +10,10 @@ use yard_core::event::Audit;
 
 const JOB: JobId = JobId(3);
 const NODE: NodeId = NodeId(7);
+/// Matches any attempt in `find_attempt`.
+const ANY_ATTEMPT: AttemptNumber = AttemptNumber(0);
 
+/// Records an applied command. Where only the events matter, tests pass an empty plan.
 fn apply(history: &AttemptHistory, command: Command, reply: Reply, events: Vec<Event>) {
     apply_at(history, Stamp { cluster_ms: 5, wall_ms: 6 }, command, reply, events);
 }
@@ -35,7 +38,8 @@ fn apply_at(
     history.record_applied(&envelope, &command, &ApplyResult { reply: Ok(reply), events, audit });
 }
 
-/// Allocates `id` to tasks 0 to 3 of `JOB`, in a plan whose placement of job 9 is refused.
+/// Records a plan that grants the allocation `id` to tasks 0 to 3 of `JOB`. The plan also has a
+/// placement of job 9, which is refused.
 fn allocate(history: &AttemptHistory, id: u64, attempt: u32) {
     let assignment = AssignmentChoice { node: NODE, group_index: 0, gpus: GpuGrant::NONE };
     let tasks = TaskRange { first: 0, len: 4 };
@@ -92,11 +96,7 @@ fn finished_attempt_records_its_first_failure() {
     let success = AttemptEnd { cause: ExitCause::Exited(0), ..*end };
     assert_eq!(record.exit_cause_of((NODE, 1), &success), Some(ExitCause::Exited(0)));
     assert_eq!(history.find_attempt(JOB, 1, AttemptNumber(2)), None);
-    assert_eq!(
-        history.find_attempt(JobId(9), 1, AttemptNumber(0)),
-        None,
-        "the placement was refused"
-    );
+    assert_eq!(history.find_attempt(JobId(9), 1, ANY_ATTEMPT), None, "the placement was refused");
 }
 
 #[test]
@@ -141,9 +141,8 @@ fn lost_node_is_the_root_failure_and_not_the_ranks_stopped_after_it() {
 fn only_the_first_start_report_of_a_task_is_recorded() {
     let history = AttemptHistory::default();
     allocate(&history, 1, 1);
-    let report_start = |cluster_ms, first_task, task_count, attempt| {
-        let tasks = TaskRange { first: first_task, len: task_count };
-        let link = ChainLink { tasks, attempt: AttemptNumber(attempt) };
+    let report_start = |cluster_ms, tasks, attempt| {
+        let link = ChainLink { tasks, attempt };
         let report = Report {
             sequence: Sequence(1),
             assignment: AssignmentId { allocation: AllocationId(1), group_index: 0 },
@@ -153,14 +152,16 @@ fn only_the_first_start_report_of_a_task_is_recorded() {
         let stamp = Stamp { cluster_ms, wall_ms: cluster_ms + 1 };
         apply_at(&history, stamp, command, Reply::ReportsApplied(Sequence(1)), Vec::new());
     };
-    report_start(7, 0, 1, 1);
-    report_start(7, 1, 1, 1);
+    let start_ms = 7;
+    let later_ms = 8;
+    report_start(start_ms, TaskRange::one(0), AttemptNumber(1));
+    report_start(start_ms, TaskRange::one(1), AttemptNumber(1));
     // A repeated report.
-    report_start(8, 0, 2, 1);
+    report_start(later_ms, TaskRange { first: 0, len: 2 }, AttemptNumber(1));
     // A report for an attempt that was not granted.
-    report_start(9, 2, 1, 2);
+    report_start(later_ms + 1, TaskRange::one(2), AttemptNumber(2));
     let (_, record) = history.find_attempt(JOB, 0, AttemptNumber(1)).unwrap();
-    let first_stamp = Some(Stamp { cluster_ms: 7, wall_ms: 8 });
+    let first_stamp = Some(Stamp { cluster_ms: start_ms, wall_ms: start_ms + 1 });
     assert_eq!(
         [0, 1, 2, 3].map(|task| record.start_of(task)),
         [first_stamp, first_stamp, None, None]
@@ -191,6 +192,7 @@ fn replayed_event_does_not_change_a_loaded_record() {
         (restarted_history.all_entries(), restarted_history.take_changed()),
         (entries, Vec::new())
     );
+    // Archiving the job removes both its loaded and its new records.
     allocate(&restarted_history, 2, 2);
     apply(
         &restarted_history,
@@ -210,8 +212,7 @@ fn latest_allocation_of_an_attempt_is_found_until_the_job_is_evicted() {
     allocate(&history, 1, 1);
     allocate(&history, 2, 2);
     let allocation_of = |attempt| history.find_attempt(JOB, 0, attempt).map(|(id, _)| id);
-    let any_attempt = AttemptNumber(0);
-    assert_eq!(allocation_of(any_attempt), Some(AllocationId(2)));
+    assert_eq!(allocation_of(ANY_ATTEMPT), Some(AllocationId(2)));
     assert_eq!(allocation_of(AttemptNumber(1)), Some(AllocationId(1)));
     assert_eq!(history.entries_of_job(JOB).len(), 2);
     apply(&history, Command::Plan(Plan::default()), Reply::Done, vec![Event::JobArchived(JOB)]);

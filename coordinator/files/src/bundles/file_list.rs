@@ -1,5 +1,6 @@
-//! A cache of the parsed file lists of stored file trees. A download reads each file with a
-//! separate call, and would otherwise transfer and parse the list again for every file.
+//! A cache of parsed file lists. A file list describes a stored *tree* of files, such as an output
+//! copy. A download reads each file with a separate call, and would otherwise transfer and parse
+//! the list again for every file.
 
 use crate::limits::CACHED_TREES_MAX;
 use std::collections::{BTreeMap, VecDeque};
@@ -8,7 +9,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use yard_runtime::archive::{EntryKind, Manifest};
 use yard_runtime::digest::Hash;
 
-/// The files of a tree, and their offsets in the stream that concatenates them.
+/// The files of a tree, and their offsets in its *stream*: the byte sequence in which their data is
+/// concatenated.
 pub struct FileList {
     list_hash: Hash,
     /// The paths and metadata of the files.
@@ -18,9 +20,10 @@ pub struct FileList {
 }
 
 impl FileList {
-    /// Parses an encoded file list (a `Manifest`). `offset` is the position in the stream at which
-    /// the first file's data begins. Returns `None` if the list is invalid.
-    pub fn parse(bytes: &[u8], mut offset: u64) -> Option<FileList> {
+    /// Parses an encoded file list (a `Manifest`). `data_offset` is the position in the stream at
+    /// which the first file's data begins. Returns `None` if the list is invalid.
+    pub fn parse(bytes: &[u8], data_offset: u64) -> Option<FileList> {
+        let mut offset = data_offset;
         let manifest = Manifest::from_bytes(bytes).ok()?;
         let mut offsets = BTreeMap::new();
         for content in manifest.contents() {

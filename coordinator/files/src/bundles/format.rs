@@ -44,7 +44,8 @@ const TRAILER_BYTES: usize = 16;
 pub(super) const TABLE_ENTRY_BYTES: u64 = 64;
 /// The size of the largest valid table, that of an evacuated copy: an entry per file, 16 more
 /// entries to allow for the other fields, and the output listing.
-const TABLE_BYTES_MAX: usize = 64 * (EVACUATED_FILES_MAX + 16) + OUTPUT_LISTING_BYTES_MAX;
+const TABLE_BYTES_MAX: usize =
+    TABLE_ENTRY_BYTES as usize * (EVACUATED_FILES_MAX + 16) + OUTPUT_LISTING_BYTES_MAX;
 
 /// The table of contents of a bundle.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -63,8 +64,7 @@ pub(super) struct TableOfContents {
     pub(super) pin: Option<EvacuationPin>,
 }
 
-/// Protects an evacuated copy from eviction, because its node is deleted or about to be. It is
-/// unrelated to the pin of an image.
+/// Protects an evacuated copy from eviction, because its node is deleted or about to be.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct EvacuationPin {
     /// When the copy expires, in milliseconds since 1970.
@@ -139,15 +139,16 @@ impl TableOfContents {
     /// The size that counts against limits: an upper bound on the file's size without its block
     /// checksums.
     pub(super) fn charged_bytes(&self) -> u64 {
-        let listing_bytes = self.pin.as_ref().map_or(0, |pin| pin.output_listing.len() as u64);
+        let listing_bytes =
+            self.pin.as_ref().map_or(0, |retention| retention.output_listing.len() as u64);
         let table_bytes = TABLE_ENTRY_BYTES * (self.contents.len() as u64 + 1) + listing_bytes;
         self.data_bytes().saturating_add(DATA_OFFSET + table_bytes)
     }
 }
 
 /// Writes a bundle's time of last use.
-pub(super) fn write_last_use(file: &dyn File, used_at_ms: u64) -> io::Result<()> {
-    let mut bytes = [MAGIC.to_le_bytes(), used_at_ms.to_le_bytes()].concat();
+pub(super) fn write_last_use(file: &dyn File, last_use_wall_ms: u64) -> io::Result<()> {
+    let mut bytes = [MAGIC.to_le_bytes(), last_use_wall_ms.to_le_bytes()].concat();
     let checksum = crc32fast::hash(&bytes);
     bytes.extend_from_slice(&checksum.to_le_bytes());
     file.write_at(0, &bytes)
@@ -298,9 +299,9 @@ impl Writer {
     pub(super) fn new(
         file: Arc<dyn File>,
         table: TableOfContents,
-        used_at_ms: u64,
+        last_use_wall_ms: u64,
     ) -> io::Result<Writer> {
-        write_last_use(&*file, used_at_ms)?;
+        write_last_use(&*file, last_use_wall_ms)?;
         Ok(Writer {
             file,
             table,
@@ -354,11 +355,11 @@ impl Writer {
         if !self.written_bytes.is_multiple_of(BLOCK_BYTES) {
             self.finish_block();
         }
-        let table_bytes = minicbor::to_vec(&self.table).map_err(io::Error::other)?;
-        let table_len = table_bytes.len() as u32;
-        let checksum = crc32fast::hash(&table_bytes);
+        let encoded_table = minicbor::to_vec(&self.table).map_err(io::Error::other)?;
+        let table_len = encoded_table.len() as u32;
+        let checksum = crc32fast::hash(&encoded_table);
         let mut bytes = self.checksums;
-        bytes.extend_from_slice(&table_bytes);
+        bytes.extend_from_slice(&encoded_table);
         bytes.extend_from_slice(&table_len.to_le_bytes());
         bytes.extend_from_slice(&checksum.to_le_bytes());
         bytes.extend_from_slice(&MAGIC.to_le_bytes());

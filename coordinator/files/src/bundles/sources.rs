@@ -1,7 +1,9 @@
 //! Chooses the source from which each node downloads when many nodes need the same content, such as
 //! a job's code. The first few nodes read *directly* from this coordinator. Each later one is
-//! *redirected* to a node that requested the content earlier. The nodes thus form a tree, and no
-//! network link carries the content more than a few times, however many nodes there are.
+//! *redirected* to a node that requested the content earlier, and becomes that node's *child*. The
+//! nodes thus form a tree, and no network link carries the content more than a few times, however
+//! many nodes there are. When the coordinator has capacity again, it *takes over* a redirected
+//! download: it sends the rest of the content itself.
 //!
 //! **Invariants.**
 //! - A node reads only from a node that requested the content earlier, and is redirected at most
@@ -22,11 +24,11 @@ use yard_runtime::digest::Hash;
 /// How long after its own download a node is still chosen as a source, in milliseconds. The period
 /// is short, because the node's ranks start soon afterwards.
 const SOURCE_GRACE_MS: u64 = 3_000;
-/// The delay between the end of a direct download and this coordinator's takeover of a redirected
-/// one, in milliseconds. Redirected downloads of normal speed finish within this time.
+/// How long after the end of a direct download this coordinator waits before it takes over a
+/// redirected one, in milliseconds. Redirected downloads of normal speed finish within this time.
 const TAKEOVER_DELAY_MS: u64 = 2_000;
 
-/// A node that requests a content.
+/// A node that requests a download.
 #[derive(Clone, Debug)]
 pub struct RequestingNode {
     /// The node.

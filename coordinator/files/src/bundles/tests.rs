@@ -37,7 +37,7 @@ fn file_text(name: &str) -> &str {
     if name == "empty" { "" } else { name }
 }
 
-/// The file list of the test files with these names.
+/// The manifest (file list) of the test files with these names.
 fn manifest_of(names: &[&str]) -> Manifest {
     let entry = |name: &&str| Entry {
         path: name.as_bytes().to_vec(),
@@ -46,6 +46,7 @@ fn manifest_of(names: &[&str]) -> Manifest {
     Manifest::new(names.iter().map(entry).collect()).unwrap()
 }
 
+/// The id of the *tree* of the named files: their manifest together with their contents.
 fn tree_id(owner: PrincipalId, names: &[&str]) -> TreeId {
     (owner, Manifest::hash_of(&manifest_of(names).to_bytes()))
 }
@@ -191,7 +192,8 @@ async fn unused_code_is_evicted_unless_a_job_needs_it() {
         upload_files(&store, ANN, &[name]).await.unwrap();
         tokio::time::advance(Duration::from_secs(60)).await;
     }
-    change_limits(&store, |limits| limits.total_max.content_count = 6);
+    // The store is full: each of its three bundles has two contents, a manifest and a file.
+    change_limits(&store, |settings| settings.total_max.content_count = 6);
     let error = upload_files(&store, ANN, &["d"]).await.unwrap_err();
     assert!(
         matches!(error, BundleError::Full(Shortage::Total { .. })),
@@ -226,11 +228,11 @@ async fn uploads_respect_the_owner_quota_and_the_minimum_free_space() {
     upload_files(&store, ANN, &["a"]).await.unwrap();
     tokio::time::advance(Duration::from_millis(BUNDLE_EVICTION_GRACE_MS + 1)).await;
     store.collect_garbage([tree_id(ANN, &["a"])].into()).await.unwrap();
-    change_limits(&store, |limits| limits.per_owner_max.bytes = 400);
+    change_limits(&store, |settings| settings.per_owner_max.bytes = 400);
     let error = upload_files(&store, ANN, &["b"]).await.unwrap_err();
     assert!(matches!(error, BundleError::Full(Shortage::Owner { .. })), "{error}");
     upload_files(&store, BEN, &["b"]).await.unwrap();
-    change_limits(&store, |limits| limits.per_owner_max.bytes = BUNDLES_PER_OWNER_BYTES_MAX);
+    change_limits(&store, |settings| settings.per_owner_max.bytes = BUNDLES_PER_OWNER_BYTES_MAX);
     disk.set_capacity(Some(BUNDLES_FREE_BYTES_MIN));
     let error = upload_files(&store, BEN, &["c"]).await.unwrap_err();
     assert!(matches!(error, BundleError::Full(Shortage::Disk(_))), "{error}");
@@ -271,15 +273,21 @@ async fn store_copy(
     let list = manifest_of(&[name]).to_bytes().into();
     let contents = vec![content_of(name)];
     let version = content_of(name).sha256;
-    let pin = expires_wall_ms.map(|expires_wall_ms| EvacuationPin {
+    let retention = expires_wall_ms.map(|expires_wall_ms| EvacuationPin {
         expires_wall_ms,
         version,
         output_listing: Vec::new(),
     });
-    let mut upload = match pin {
-        Some(pin) => {
+    let mut upload = match retention {
+        Some(retention) => {
             store
-                .begin_evacuated(ANN, list, contents, (copy_label(job), pin), EvacuationQuota::All)
+                .begin_evacuated(
+                    ANN,
+                    list,
+                    contents,
+                    (copy_label(job), retention),
+                    EvacuationQuota::All,
+                )
                 .await?
         }
         None => store.begin_upload(ANN, list, contents, Some(copy_label(job))).await?,
@@ -291,7 +299,8 @@ async fn store_copy(
 #[tokio::test(start_paused = true)]
 async fn evacuated_copy_is_kept_until_it_expires_and_excess_copies_are_refused() {
     let disk = MemoryDisk::default();
-    let store = open_output_store(&disk, 500);
+    let evacuated_bytes_max = 500;
+    let store = open_output_store(&disk, evacuated_bytes_max);
     let expires_wall_ms = START_WALL_MS + 2 * BUNDLE_RETENTION_MS;
     store.set_serving_nodes([NodeId(2)].into()).await.unwrap();
     store_copy(&store, 1, "a", Some(expires_wall_ms)).await.unwrap();
@@ -301,7 +310,7 @@ async fn evacuated_copy_is_kept_until_it_expires_and_excess_copies_are_refused()
         "{error}"
     );
     // Ordinary copies have their own limits, and evict only each other.
-    change_limits(&store, |limits| limits.total_max.bundle_count = 1);
+    change_limits(&store, |settings| settings.total_max.bundle_count = 1);
     for (job, name) in [(3, "c"), (4, "d")] {
         tokio::time::advance(Duration::from_secs(60)).await;
         store_copy(&store, job, name, None).await.unwrap();
@@ -310,17 +319,14 @@ async fn evacuated_copy_is_kept_until_it_expires_and_excess_copies_are_refused()
     tokio::time::advance(Duration::from_millis(BUNDLE_RETENTION_MS + 1)).await;
     store.collect_garbage(BTreeSet::new()).await.unwrap();
     for store in [&store, &open_output_store(&disk, 0)] {
-        assert!(
-            store
-                .probe_evacuated(
-                    ANN,
-                    (copy_label(1), content_of("a").sha256),
-                    1,
-                    EvacuationQuota::All
-                )
-                .await
-                .unwrap()
+        let copy_bytes = 1;
+        let is_already_stored = store.probe_evacuated(
+            ANN,
+            (copy_label(1), content_of("a").sha256),
+            copy_bytes,
+            EvacuationQuota::All,
         );
+        assert!(is_already_stored.await.unwrap());
         assert_eq!(
             store.list_output_copies(copy_label(1)).await.unwrap()[0].until_wall_ms,
             expires_wall_ms
@@ -333,7 +339,7 @@ async fn evacuated_copy_is_kept_until_it_expires_and_excess_copies_are_refused()
     let is_already_stored = store.probe_evacuated(
         ANN,
         (copy_label(5), content_of("e").sha256),
-        500,
+        evacuated_bytes_max,
         EvacuationQuota::All,
     );
     assert!(!is_already_stored.await.unwrap(), "the space is free again");

@@ -24,8 +24,8 @@ pub struct Upload {
 /// The rule by which an upload gets its disk space.
 #[derive(Clone, Copy)]
 enum Admission {
-    /// New data. Other bundles are evicted for it, unless it is an evacuated copy. Such a copy
-    /// evicts nothing, and must fit into this quota.
+    /// New data. An evacuated copy must fit into the given quota, and evicts nothing. Any other
+    /// upload ignores the quota, and evicts bundles if necessary.
     New(EvacuationQuota),
     /// A replica of another coordinator's bundle, with that bundle's time of last use. Nothing is
     /// evicted.
@@ -52,10 +52,10 @@ impl BundleStore {
         owner: PrincipalId,
         file_list: Bytes,
         contents: Vec<ContentId>,
-        (label, pin): (CopyLabel, EvacuationPin),
+        (label, retention): (CopyLabel, EvacuationPin),
         quota: EvacuationQuota,
     ) -> Result<Upload, BundleError> {
-        let table = TableOfContents { owner, contents, label: Some(label), pin: Some(pin) };
+        let table = TableOfContents { owner, contents, label: Some(label), pin: Some(retention) };
         self.begin_with_admission(table, file_list, Admission::New(quota)).await
     }
 
@@ -68,18 +68,18 @@ impl BundleStore {
         file_list: Bytes,
         contents: Vec<ContentId>,
         label: Option<CopyLabel>,
-        pin: Option<EvacuationPin>,
-        used_at_ms: u64,
+        retention: Option<EvacuationPin>,
+        last_use_wall_ms: u64,
     ) -> Result<Upload, BundleError> {
-        let table = TableOfContents { owner, contents, label, pin };
-        self.begin_with_admission(table, file_list, Admission::Replica(used_at_ms)).await
+        let table = TableOfContents { owner, contents, label, pin: retention };
+        self.begin_with_admission(table, file_list, Admission::Replica(last_use_wall_ms)).await
     }
 
     async fn begin_with_admission(
         &self,
         mut table: TableOfContents,
         file_list: Bytes,
-        admission: Admission,
+        space_policy: Admission,
     ) -> Result<Upload, BundleError> {
         let file_list_clone = file_list.clone();
         // Create the `Upload` on the blocking thread, so that its `Drop` releases the reservation
@@ -91,17 +91,17 @@ impl BundleStore {
             };
             table.contents.insert(0, list_content);
             let is_evacuated = table.pin.is_some();
-            let (number, writer) = store.reserve_space_and_begin_bundle(table, admission)?;
-            let used_at_ms = match admission {
+            let (number, writer) = store.reserve_space_and_begin_bundle(table, space_policy)?;
+            let last_use_wall_ms = match space_policy {
                 Admission::New(_) => None,
-                Admission::Replica(used_at_ms) => Some(used_at_ms),
+                Admission::Replica(last_use_wall_ms) => Some(last_use_wall_ms),
             };
             let writer = Some(writer);
             Ok(Upload {
                 store: store.clone(),
                 bundle_number: Some(number),
                 is_evacuated,
-                used_at_ms,
+                used_at_ms: last_use_wall_ms,
                 writer,
             })
         };
@@ -113,10 +113,10 @@ impl BundleStore {
     fn reserve_space_and_begin_bundle(
         &self,
         table: TableOfContents,
-        admission: Admission,
+        space_policy: Admission,
     ) -> Result<(u64, Writer), BundleError> {
         let now_wall_ms = self.env.wall_ms();
-        match admission {
+        match space_policy {
             Admission::New(_) if table.pin.is_none() => self.evict_and_begin_bundle(table),
             Admission::New(quota) => self.with_index(|index, directory| {
                 index.remove_expired(now_wall_ms);
@@ -128,8 +128,8 @@ impl BundleStore {
                 )?;
                 index.begin_bundle(&**directory, table, now_wall_ms)
             })?,
-            Admission::Replica(used_at_ms) => self.with_index(|index, directory| {
-                index.begin_bundle_if_fits(&**directory, table, used_at_ms)
+            Admission::Replica(last_use_wall_ms) => self.with_index(|index, directory| {
+                index.begin_bundle_if_fits(&**directory, table, last_use_wall_ms)
             })?,
         }
     }
@@ -139,13 +139,14 @@ impl BundleStore {
         &self,
         number: u64,
         writer: Writer,
-        used_at_ms: u64,
+        last_use_wall_ms: u64,
     ) -> Result<(), BundleError> {
         let (directory, [final_name, temporary_name]) =
             self.with_index(|index, directory| (directory.clone(), index.file_names(number)))?;
         match writer.finish(&*directory, &temporary_name, &final_name) {
             Ok(table) => {
-                Ok(self.with_index(|index, _| index.commit_bundle(number, table, used_at_ms))?)
+                Ok(self
+                    .with_index(|index, _| index.commit_bundle(number, table, last_use_wall_ms))?)
             }
             Err(error) => {
                 self.with_index(|index, _| index.remove_bundle(number))?;
@@ -158,6 +159,7 @@ impl BundleStore {
 impl Upload {
     /// Writes the next bytes of the concatenated contents.
     pub async fn write(&mut self, data: Bytes) -> Result<(), BundleError> {
+        // An earlier write has failed, so the upload can no longer reach its announced length.
         let Some(mut writer) = self.writer.take() else { return Err(BundleError::LengthMismatch) };
         let _write_permit = if self.is_evacuated {
             self.store.evacuation_write_permits.acquire().await.ok()
@@ -175,9 +177,9 @@ impl Upload {
         let Some(number) = self.bundle_number.take() else {
             return Err(BundleError::LengthMismatch);
         };
-        let used_at_ms = self.used_at_ms.unwrap_or_else(|| self.store.env.wall_ms());
+        let last_use_wall_ms = self.used_at_ms.unwrap_or_else(|| self.store.env.wall_ms());
         self.store
-            .on_blocking_thread(move |store| store.finish_bundle(number, writer, used_at_ms))
+            .on_blocking_thread(move |store| store.finish_bundle(number, writer, last_use_wall_ms))
             .await
     }
 }
@@ -186,7 +188,10 @@ impl Drop for Upload {
     fn drop(&mut self) {
         let Some(number) = self.bundle_number else { return };
         let store = self.store.clone();
-        let clean_up = move || drop(store.with_index(|index, _| index.remove_bundle(number)));
+        let clean_up = move || {
+            // Errors are ignored, since `drop` cannot report them.
+            let _ = store.with_index(|index, _| index.remove_bundle(number));
+        };
         // The blocking work runs even though its future is dropped.
         drop(self.store.env.spawn_blocking(Box::new(clean_up)));
     }

@@ -7,7 +7,8 @@ use crate::progress::Gap;
 use std::collections::BTreeMap;
 use yard_present::text::{self, count};
 
-/// How long the status reports an eviction, unless the size limit is raised.
+/// How long after an eviction `yard cluster status` still reports it. Raising the size limit ends
+/// the report earlier.
 const EVICTION_REPORT_DURATION_MS: u64 = 7 * DAY_MS;
 
 /// A condition that may make every query result incomplete while it lasts.
@@ -16,6 +17,7 @@ pub(super) enum Concern {
     Corruption,
     WriteFailure,
     RecorderFailure,
+    /// The database is still copying many records from another coordinator.
     CopyInProgress,
 }
 
@@ -47,14 +49,14 @@ impl Health {
         self.configured_bytes_max.min(self.low_disk_bytes_max.unwrap_or(u64::MAX))
     }
 
-    /// Sets the description of a concern, or clears the concern if `problem` is `None`.
-    pub(super) fn set_concern(&mut self, concern: Concern, problem: Option<String>) {
-        let Some(problem) = problem else {
+    /// Sets the description of a concern, or clears the concern if `description` is `None`.
+    pub(super) fn set_concern(&mut self, concern: Concern, description: Option<String>) {
+        let Some(description) = description else {
             self.concerns.remove(&concern);
             return;
         };
-        if self.concerns.insert(concern, problem.clone()).is_none() {
-            tracing::warn!(problem, "the job history is incomplete");
+        if self.concerns.insert(concern, description.clone()).is_none() {
+            tracing::warn!(problem = description, "the job history is incomplete");
         }
     }
 
@@ -103,6 +105,7 @@ impl Health {
         let gaps: Vec<&Gap> =
             self.gaps.iter().filter(|gap| gap.last_entry_at.wall_ms >= since_wall_ms).collect();
         let (first_gap, last_gap) = gaps.first().zip(gaps.last())?;
+        // A gap covers the log indexes from `after + 1` to `through`.
         let entry_count: u64 = gaps.iter().map(|gap| gap.entries.through - gap.entries.after).sum();
         Some(format!(
             "the job history lacks the audit and usage records of {entry_count} log entries ({} to \
@@ -132,7 +135,8 @@ impl Health {
         ]
     }
 
-    /// All problems to show to an operator. `now_ms` is the cluster time.
+    /// All problems to show to an operator: concerns, damaged records, gaps and evictions. `now_ms`
+    /// is the cluster time.
     pub fn problems(&self, now_ms: u64) -> Vec<String> {
         let mut problems: Vec<String> = self
             .concern_descriptions()

@@ -1,5 +1,5 @@
-//! Implements the history service's `Host` for this coordinator: builds job records from API
-//! messages, and calls the other coordinators.
+//! Implements [`HostCoordinator`], through which the history service accesses this coordinator:
+//! builds job records from API messages, and calls the other coordinators.
 
 use crate::api::jobs::{ended_attempts, job_details, job_labels};
 use crate::member::Member;
@@ -29,11 +29,13 @@ impl Host for Member {
     }
 
     fn watch_journal_index(&self) -> watch::Receiver<LogIndex> {
+        // An entry reaches `recent_events` only after the attempt journal has recorded it.
         self.recent_events.subscribe()
     }
 
     fn job_record(&self, state: &State, id: JobId) -> Option<HistoryRecord> {
         let job = state.jobs.get(id).filter(|job| job.finished_at.is_some())?;
+        // A *run* is a range of consecutive tasks with the same status.
         let (mut task_runs, _) = yard_convert::task_runs(
             state,
             job,
@@ -63,10 +65,10 @@ impl Host for Member {
 
     fn peer_changes(&self, peer: MemberId, cursor: HistoryCursor) -> PeerResponse<'_, HistoryPage> {
         Box::pin(async move {
-            let Some(target) = self.address_of(peer) else { return Ok(None) };
+            let Some(peer_info) = self.address_of(peer) else { return Ok(None) };
             // Versions before 0.6.0 have no history database, and lack this RPC.
             none_if_unimplemented(
-                self.peers.read_history_changes(peer, &target.address, cursor).await,
+                self.peers.read_history_changes(peer, &peer_info.address, cursor).await,
             )
         })
     }
@@ -77,9 +79,9 @@ impl Host for Member {
         request: FetchHistoryRequest,
     ) -> PeerResponse<'_, Vec<HistoryRecord>> {
         Box::pin(async move {
-            let Some(target) = self.address_of(peer) else { return Ok(None) };
+            let Some(peer_info) = self.address_of(peer) else { return Ok(None) };
             // Versions before 0.11.0 lack this RPC.
-            let result = self.peers.fetch_history_records(peer, &target.address, request).await;
+            let result = self.peers.fetch_history_records(peer, &peer_info.address, request).await;
             none_if_unimplemented(result.map(|response| response.records))
         })
     }

@@ -43,16 +43,16 @@ impl Api {
     ) -> Result<v1::Changed, Refusal> {
         let view = self.view(caller, None).await?;
         let value = request.value.unwrap_or_default().data;
-        let key = resolve_secret_name(&view, &request.workspace, &request.name)?;
-        let workspace = key.workspace;
-        let name = key.name.to_string();
+        let qualified_name = resolve_secret_name(&view, &request.workspace, &request.name)?;
+        let workspace = qualified_name.workspace;
+        let name = qualified_name.name.to_string();
         let make_command =
             |ciphertext, version| AccessCommand::PutSecret { workspace, name, ciphertext, version };
         self.seal_and_commit_secret(
             caller,
             &view,
             &request.request_id,
-            (&key, &value),
+            (&qualified_name, &value),
             make_command,
         )
         .await
@@ -65,7 +65,7 @@ impl Api {
         caller: &ApiCaller,
         view: &View,
         request_id: &[u8],
-        (key, value): (&SecretName, &[u8]),
+        (qualified_name, value): (&SecretName, &[u8]),
         make_command: impl FnOnce(Vec<u8>, u32) -> AccessCommand,
     ) -> Result<v1::Changed, Refusal> {
         let bytes_max = SECRET_BYTES_MAX - SEAL_OVERHEAD_BYTES;
@@ -74,8 +74,8 @@ impl Api {
                 format!("the value has {} bytes; it must have 1 to {bytes_max}", value.len());
             return Err(Refusal::invalid("value", &problem));
         }
-        let version = view.state.secrets.get(key).map_or(0, |secret| secret.version) + 1;
-        let ciphertext = secrets::seal(self, key, version, value).await?;
+        let version = view.state.secrets.get(qualified_name).map_or(0, |secret| secret.version) + 1;
+        let ciphertext = secrets::seal(self, qualified_name, version, value).await?;
         let command = Command::Access(make_command(ciphertext, version));
         let outcome = self.write_and_acknowledge(caller, request_id, command).await;
         // A retry produces a different ciphertext, so `State::apply` rejects it as a reused request
@@ -128,7 +128,8 @@ impl Api {
     }
 
     /// The secrets of a job, for a node that has one of its assignments. The job and the node's
-    /// pool determine which secrets are returned; the request cannot name any.
+    /// pool determine which secrets are returned; the request cannot name any. It can only restrict
+    /// them to the existing secrets of volumes, with `volumes_only`.
     pub(crate) async fn secrets_for_assignment(
         &self,
         node: NodeId,
@@ -160,13 +161,14 @@ impl Api {
                 .filter_map(|(secret_workspace, volume)| {
                     Some((volume.secret?.to_string(), secret_workspace))
                 });
-            // If the job and the pool use the same name, they refer to the same secret.
             let job_secrets = if volumes_only {
                 volume_secret_names(&state_snapshot, workspace, &spec)
             } else {
                 job_secret_names(&state_snapshot, workspace, &spec)
             };
             let job_secrets = job_secrets.into_iter().map(|name| (name, workspace));
+            // Merging by name loses nothing: if the job and the pool use the same name, they refer
+            // to the same secret.
             Ok(job_secrets.chain(pool_secrets).collect())
         };
         let secret_names = run_blocking(&*self.env, list_secret_names).await;
@@ -176,15 +178,18 @@ impl Api {
         for (name, workspace) in secret_names {
             // The name of another workspace's secret has the prefix `<workspace id>/`.
             let bare_name = name.rsplit_once('/').map_or(&*name, |(_, bare_name)| bare_name);
-            let key = SecretName { workspace, name: bare_name.into() };
-            if volumes_only && !state.secrets.contains(&key) {
+            let qualified_name = SecretName { workspace, name: bare_name.into() };
+            if volumes_only && !state.secrets.contains(&qualified_name) {
                 continue;
             }
-            let secret =
-                state.secrets.get(&key).ok_or_else(|| missing_secret_error(&state, &key))?;
-            let value = secrets::unseal(self, &key, secret).await.map_err(|error| match error {
-                // The `DataLoss` code lets the agent distinguish a lost sealing key from a removed
-                // secret.
+            let secret = state
+                .secrets
+                .get(&qualified_name)
+                .ok_or_else(|| missing_secret_error(&state, &qualified_name))?;
+            let unseal_result = secrets::unseal(self, &qualified_name, secret).await;
+            let value = unseal_result.map_err(|error| match error {
+                // Override the default code of `NoKey`, `NotFound`, so that the agent can
+                // distinguish a lost sealing key from a removed secret.
                 SecretError::NoKey => {
                     Refusal::without_error_code(Code::DataLoss, format!("secret {name}: {error}"))
                 }
@@ -211,9 +216,9 @@ impl Api {
         };
         let mut values = Vec::new();
         for name in job_secret_names(state, job.workspace, &spec) {
-            let key = SecretName { workspace: job.workspace, name: name.into() };
-            let Some(secret) = state.secrets.get(&key) else { continue };
-            let Ok(value) = secrets::unseal(self, &key, secret).await else {
+            let qualified_name = SecretName { workspace: job.workspace, name: name.into() };
+            let Some(secret) = state.secrets.get(&qualified_name) else { continue };
+            let Ok(value) = secrets::unseal(self, &qualified_name, secret).await else {
                 return WITHHELD_EXCERPT_TEXT.into();
             };
             values.push(value);
@@ -266,14 +271,16 @@ pub(crate) fn check_secrets_exist(
     spec: &JobSpec,
 ) -> Result<(), Refusal> {
     let names = job_secret_names(state, workspace, spec).into_iter();
-    let mut keys = names.map(|name| SecretName { workspace, name: name.into() });
-    let missing_key = keys.find(|key| state.secrets.get(key).is_none());
-    missing_key.map_or(Ok(()), |key| Err(missing_secret_error(state, &key)))
+    let mut qualified_names = names.map(|name| SecretName { workspace, name: name.into() });
+    let missing_name =
+        qualified_names.find(|qualified_name| state.secrets.get(qualified_name).is_none());
+    missing_name.map_or(Ok(()), |qualified_name| Err(missing_secret_error(state, &qualified_name)))
 }
 
-fn missing_secret_error(state: &State, key: &SecretName) -> Refusal {
-    let workspace = state.workspaces.get(key.workspace).map_or("", |workspace| &workspace.name);
-    let name = &key.name;
+fn missing_secret_error(state: &State, qualified_name: &SecretName) -> Refusal {
+    let workspace =
+        state.workspaces.get(qualified_name.workspace).map_or("", |workspace| &workspace.name);
+    let name = &qualified_name.name;
     let message = format!(
         "secrets: workspace {workspace} has no secret {name}; a workspace admin can set it: \
          yard secret set {name} --workspace {workspace}"

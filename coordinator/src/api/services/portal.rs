@@ -23,16 +23,16 @@ use yard_proto::internal::{
 /// A notification that has been pending for this long gets a warning.
 const OVERDUE_AGE_MS: u64 = 10_000;
 
-/// Decodes the first message of a portal's stream, its *hello*. Returns the instance, and warnings
-/// about its configuration.
+/// Decodes the first message of a portal's stream, its *hello*. Returns a description of that
+/// running portal, and warnings about its configuration.
 pub(super) fn parse_hello(
     state: &State,
     hello: &[u8],
 ) -> Result<(ServiceInstance, Vec<String>), CloseReason> {
     let PortalHello { host, version, url, issuer, workspaces } =
         PortalHello::decode(hello).map_err(undecodable_message_refusal)?;
-    // `ServiceInstance` and its validation are shared with providers. For a portal, `driver` holds
-    // the OIDC issuer, and `account` the portal's URL.
+    // Portals reuse the types `ServiceInstance` and `ProviderHello` of providers, and their
+    // validation.
     let instance = ServiceInstance {
         host: host.into(),
         version: version.into(),

@@ -28,9 +28,10 @@ async fn connect_agent(
         unavailable_reason: None,
     };
     let nfs_port = "7102";
-    let capabilities =
-        [capability("mount.nfs", ""), capability("save", ""), capability("serve", nfs_port)];
-    agent.inventory.capabilities = Some(capabilities.into());
+    let nfs_client = capability("mount.nfs", "");
+    let outputs_and_volumes = capability("save", "");
+    let file_server = capability("serve", nfs_port);
+    agent.inventory.capabilities = Some([nfs_client, outputs_and_volumes, file_server].into());
     agent.inventory.address = address.into();
     let mut stream = agent.connect(cluster).await;
     stream.expect_welcome().await;
@@ -64,7 +65,7 @@ async fn create_volume(
     };
     let create_call = tokio::spawn(async move { volumes.create(request).await });
     let call = wait_for_data_call(stream).await;
-    let (frame_tx, data_request, _requests) =
+    let (frame_tx, data_request, _open_inbound_stream) =
         open_data_stream(cluster, agent, call.ticket).await.unwrap();
     let member_data::What::Serve(serve_request) = data_request else { panic!("{data_request:?}") };
     assert_eq!(serve_request.directory, "/srv/data");
@@ -115,8 +116,10 @@ async fn node_exports_a_prepared_directory_to_all_nodes_of_the_cluster() {
     let job_id = admin.submit(spec).await.unwrap().job_id;
     let mut mounts = Vec::new();
     for stream in [&mut server_stream, &mut client_stream] {
-        let (_, details) = stream.wait_for_assignments().await;
-        mounts.push(LaunchSpec::from_payload(&details[0].launch).unwrap().mounts.remove(0));
+        let (_, assignment_details) = stream.wait_for_assignments().await;
+        mounts.push(
+            LaunchSpec::from_payload(&assignment_details[0].launch).unwrap().mounts.remove(0),
+        );
     }
     let [server_mount, client_mount] = &mounts[..] else { unreachable!() };
     assert_eq!((&*server_mount.kind, &*server_mount.source), ("local", "/srv/data"));

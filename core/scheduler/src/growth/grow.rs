@@ -1,5 +1,9 @@
-//! Chooses latent nodes for one task: the fewest with which the scheduler can place it. The latent
-//! nodes of machines that are not ordered yet come from an offering's *stock*; see `world`.
+//! Chooses latent nodes for one task: the fewest with which the scheduler can place it.
+//!
+//! The latent nodes for machines that could still be ordered from an offering are its *stock*; see
+//! `world`. A latent node is *opened* to placements while they are tried out, and is *admitted* to
+//! the round once it is chosen. A `shape` variable is a machine type, while `request.shape` is the
+//! task shape.
 
 use super::supply::{self, SuitableShape};
 use super::turns::Forecaster;
@@ -185,7 +189,7 @@ impl Forecaster<'_> {
         option_index: usize,
         last_tier: MachineTier,
     ) -> Vec<NodeId> {
-        let shape = task.request.shape;
+        let task_shape = task.request.shape;
         let option = &task.options[option_index];
         let latent_nodes = &self.unused_latent_nodes[&option.pool];
         let tiers = MachineTier::ALL.into_iter().filter(|tier| *tier <= last_tier);
@@ -199,7 +203,7 @@ impl Forecaster<'_> {
             .filter(|node_id| self.round.latent_node_suits(*node_id, task.request, option));
         // With several groups, a node may suit only one of them, so the number needed is unknown.
         let nodes_max =
-            if shape.groups.len() == 1 { shape.nodes_min() as usize } else { usize::MAX };
+            if task_shape.groups.len() == 1 { task_shape.nodes_min() as usize } else { usize::MAX };
         nodes.take(nodes_max).collect()
     }
 
@@ -224,7 +228,8 @@ impl Forecaster<'_> {
     }
 
     /// The offerings that a job avoids because their machines were lost early. After a single such
-    /// loss, a gang may still order a replacement from the offering of its healthy machines.
+    /// loss, a gang may still order a replacement from the offering of its other machines, unless
+    /// they are draining or being deleted.
     fn avoided_offerings(&self, job_id: JobId, pool: PoolId) -> Vec<Offering> {
         let view = self.round.view;
         let Some(managed_pool) = view.managed_pools.get(&pool) else { return Vec::new() };
@@ -232,9 +237,8 @@ impl Forecaster<'_> {
         if managed_pool.waste.as_ref().is_some_and(|waste| waste.early_losses <= 1) {
             avoided_offerings.retain(|offering| {
                 !view.machines_of(pool).any(|(_, machine)| {
-                    machine.gang_job == Some(job_id)
-                        && machine.counts_toward_min()
-                        && machine.offering == *offering
+                    let is_staying = machine.counts_toward_min();
+                    machine.gang_job == Some(job_id) && is_staying && machine.offering == *offering
                 })
             });
         }
@@ -255,7 +259,7 @@ impl Forecaster<'_> {
             return Ok(OrderOutcome::NotPlaced);
         };
         let nodes_min = task.request.shape.nodes_min();
-        let blocker = supply::find_order_blocker(view, now_ms, task.request, pool);
+        let pool_blocker = supply::find_order_blocker(view, now_ms, task.request, pool);
         for assessment in supply::assess_shapes(view, pool, managed_pool, task.request.shape) {
             // Use the fallback capacity type only if the primary one has no offering to try.
             if let Ok(shape @ SuitableShape { fallback_capacity_type: Some(_), .. }) = assessment
@@ -270,9 +274,9 @@ impl Forecaster<'_> {
             {
                 continue;
             }
-            let cause = match (assessment, blocker.clone()) {
-                // A blocker, such as a missing provider, also explains why a shape's resources are
-                // unknown.
+            let cause = match (assessment, pool_blocker.clone()) {
+                // If the shape is unsuitable, that is the cause. The exception is a shape with
+                // unknown resources: a blocker, such as a missing provider, explains that too.
                 (Err(WaitCause::UnknownResources(_, None)) | Ok(_), Some(cause))
                 | (Err(cause), _) => cause,
                 (Ok(shape), None) => {
@@ -325,6 +329,7 @@ impl Forecaster<'_> {
             let backoffs =
                 offerings().filter_map(|offering| managed_pool.active_backoff(&offering, now_ms));
             let first_to_end = backoffs.min_by_key(|backoff| backoff.until_ms).cloned();
+            // If no offering is in backoff either, there is none to try, so the pool cannot grow.
             return Err(first_to_end.map_or(WaitCause::PoolAtMax, WaitCause::Backoff));
         };
         let is_zone_in_use = |offering: &Offering| {
@@ -397,7 +402,8 @@ impl Forecaster<'_> {
         let has_shape = |other: &Offering| *other.shape == *shape.name;
         let view = self.round.view;
         let will_be_measured = |(id, machine): (MachineId, &Machine)| {
-            machine.counts_toward_min()
+            let is_staying = machine.counts_toward_min();
+            is_staying
                 && has_shape(&machine.offering)
                 && view.managed_pools[pool].is_representative(id, machine)
         };
@@ -568,7 +574,7 @@ impl Forecaster<'_> {
 }
 
 impl Round<'_> {
-    /// Takes a latent node out of the round.
+    /// Takes a latent node out of the round, which reverses `admit_node`.
     pub(super) fn withdraw_node(&mut self, node_id: NodeId) {
         let Some(index_entry) = self.cache.node_index.get(node_id) else {
             return;
@@ -577,7 +583,7 @@ impl Round<'_> {
         self.close_node(node_id);
     }
 
-    /// Makes a latent node part of the round.
+    /// Adds a latent node to the round's schedulable nodes, and opens it.
     fn admit_node(&mut self, node_id: NodeId) {
         let Some(index_entry) = self.cache.node_index.get(node_id) else {
             return;
@@ -586,7 +592,7 @@ impl Round<'_> {
         self.open_node(node_id);
     }
 
-    /// Lets placements use a latent node.
+    /// Lets placements use a latent node, even if it is not admitted.
     fn open_node(&mut self, node_id: NodeId) {
         let Some(index_entry) = self.cache.node_index.get(node_id) else { return };
         self.ledger.kinds[index_entry.kind_index].open_nodes.insert(index_entry.free_key, ());

@@ -1,7 +1,7 @@
-//! Tests with random schedules: sequences of operations, faults included. The invariants must hold
-//! in every generated schedule. Once the faults stop, every task must be reported as exited or
-//! recalled, and no record, report or shim may remain. Each operation selects its target by a
-//! number, so that proptest can shrink a failing schedule.
+//! Tests with random sequences of operations, faults included. The invariants must hold in every
+//! generated sequence. Once the faults stop, every task must be reported as exited or recalled, and
+//! no record, report or shim may remain. Each operation selects its target by a number, so that
+//! proptest can shrink a failing sequence.
 
 use super::fake_node::ShimStep;
 use super::world::World;
@@ -11,8 +11,8 @@ use proptest::prelude::*;
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 
-/// One step of a schedule. Each `target` field, and each unnamed `u8` field without a comment,
-/// selects an assignment: see `pick_assignment`.
+/// One step of a generated sequence. An operation on one assignment has a `u8`, its target, from
+/// which `pick_assignment` selects that assignment.
 #[derive(Clone, Copy, Debug)]
 enum Operation {
     Add {
@@ -33,7 +33,7 @@ enum Operation {
     RemoveFromDesiredSet(u8),
     MarkNodeLost,
     DeliverLatestSet,
-    /// Delivers one of the sets that were sent so far, chosen by this number.
+    /// Delivers one of the desired sets that were sent so far, chosen by this number.
     DeliverAnySet(u8),
     StepShim {
         target: u8,
@@ -43,6 +43,7 @@ enum Operation {
     DeliverEvents(u8),
     ReportStall {
         target: u8,
+        /// The task's position in the assignment's chain.
         position: u32,
         is_stalled: bool,
     },
@@ -132,6 +133,7 @@ fn apply_operation(world: &mut World, operation: Operation) {
     let ids_on_node = world.node.assignment_ids();
     match operation {
         Operation::Add { skips_gang_wait, isolation_index, task_count } => {
+            // `Run` prepares and starts immediately. `Prepare` waits for the phase `Start`.
             let phase = if skips_gang_wait { DesiredPhase::Run } else { DesiredPhase::Prepare };
             let isolations = [Isolation::Strict, Isolation::Fenced, Isolation::Tolerant];
             world.add_assignment(phase, isolations[usize::from(isolation_index)], task_count);
@@ -194,7 +196,7 @@ fn apply_operation(world: &mut World, operation: Operation) {
         Operation::StartAgent => world.start_agent(),
         Operation::RebootNode => world.reboot(),
         Operation::DestroyShim(target) => {
-            // A running agent would first receive the shim's death as an event.
+            // Only while no agent runs: a running agent would receive the shim's death as an event.
             if let (Some(id), None) = (pick_assignment(&ids_on_node, target), &world.agent) {
                 world.node.destroy_shim(id);
             }

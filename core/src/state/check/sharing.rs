@@ -1,5 +1,6 @@
 //! Checks the invariants of the scheduling policies: fair-share accounts match the running
-//! attempts, and preemptions and reservations refer to existing objects.
+//! attempts, a preempting job has a queued task, and reservations refer to existing workspaces and
+//! nodes.
 
 use super::{Checker, Rule};
 use crate::feature;
@@ -10,19 +11,22 @@ use std::collections::BTreeMap;
 pub(super) fn check(state: &State, checker: &mut Checker) {
     let rule = Rule::SchedulingRecords;
     let sharing = &state.sharing;
-    let mut recomputed = BTreeMap::new();
+    let mut recomputed_costs = BTreeMap::new();
     for (_, allocation) in state.allocations.iter() {
         let Some(job) = state.jobs.get(allocation.job) else { continue };
-        for key in [(job.workspace, None), (job.workspace, Some(job.owner))] {
-            let running_cost: &mut u64 = recomputed.entry(key).or_default();
+        let workspace_account = (job.workspace, None);
+        let owner_account = (job.workspace, Some(job.owner));
+        for key in [workspace_account, owner_account] {
+            let running_cost: &mut u64 = recomputed_costs.entry(key).or_default();
             *running_cost = running_cost.wrapping_add(fair_share_cost(&allocation.quota_usage()));
         }
     }
-    recomputed
+    recomputed_costs
         .retain(|_, running_cost| *running_cost > 0 && state.feature_level >= feature::SHARING);
-    let stored = sharing.accounts.iter().map(|(key, account)| (*key, account.running_cost));
-    let stored: BTreeMap<_, _> = stored.filter(|(_, running_cost)| *running_cost > 0).collect();
-    checker.require_eq(rule, || "fair-share accounts".into(), &stored, &recomputed);
+    let stored_costs = sharing.accounts.iter().map(|(key, account)| (*key, account.running_cost));
+    let stored_costs: BTreeMap<_, _> =
+        stored_costs.filter(|(_, running_cost)| *running_cost > 0).collect();
+    checker.require_eq(rule, || "fair-share accounts".into(), &stored_costs, &recomputed_costs);
     for ((job, _), _) in sharing.preemptions.iter() {
         let has_queued_task =
             state.jobs.get(*job).is_some_and(|job| job.tasks.queued().next().is_some());

@@ -39,7 +39,8 @@ fn operators_can_pull_and_remove_images_on_a_node() {
     registry.take_requests();
     image_command("pull", &first_reference).run_ok().assert_stderr_has(&[&image.manifest().digest]);
     registry.await_layers_sent(&image);
-    assert_eq!(registry.take_request_summaries(), requests_of_one_pull(&image, "1"));
+    let first_tag = "1";
+    assert_eq!(registry.take_request_summaries(), requests_of_one_pull(&image, first_tag));
     cluster
         .yard(&["image", "pull", &second_reference])
         .exits(exit_code::USAGE)
@@ -60,7 +61,7 @@ fn operators_can_pull_and_remove_images_on_a_node() {
         "{first_cached_image}"
     );
 
-    let gate = Gate::new(&cluster, "held");
+    let gate = Gate::new(&cluster, "running");
     let fields = format!("image: {first_reference}\nworkdir: {}", gate.directory().display());
     let job = jobs.submit(&fields, &gate.script());
     gate.await_sole_process(0);
@@ -129,10 +130,12 @@ fn pool_has_a_default_image_and_preloads_images() {
     assert_eq!(jobs.run("image: host", script), "none\n");
     // Each of the two jobs with an image only resolves the tag `1`.
     assert_eq!(registry.take_request_summaries(), ["HEAD 1", "HEAD 1"]);
-    let args = ["run", "--set", "inherit_env=all", "--", "sh", "-c", "echo $OURS $PYTHONHOME"];
+    // A job in an image inherits the submitter's variables, except for host-specific ones such as
+    // `PYTHONHOME`.
+    let args = ["run", "--set", "inherit_env=all", "--", "sh", "-c", "echo $CUSTOM $PYTHONHOME"];
     let inherit_env_command =
-        cluster.yard(&args).env("OURS", "ours".as_ref()).env("PYTHONHOME", "/here".as_ref());
-    assert_eq!(inherit_env_command.run_ok().stdout, "ours\n");
+        cluster.yard(&args).env("CUSTOM", "inherited".as_ref()).env("PYTHONHOME", "/host".as_ref());
+    assert_eq!(inherit_env_command.run_ok().stdout, "inherited\n");
     let remove_image = || cluster.yard(&["image", "rm", &other_reference, "--node", "n1"]).run();
     assert_eq!(remove_image().assert_stderr_has(&["--preload"]).exit_code, 1);
     cluster
@@ -145,6 +148,7 @@ fn pool_has_a_default_image_and_preloads_images() {
         .exits(exit_code::NOT_FOUND)
         .assert_stderr_has(&["no credentials are stored"]);
 
+    // The registry has no tag `10`.
     let missing_reference = format!("{default_reference}0");
     let missing_file = "/opt/images/typo.tar";
     for (image, expected_error) in
@@ -176,7 +180,7 @@ fn full_cache_evicts_unused_images_and_keeps_those_in_use() {
     let (cluster, registry) = start_with_registry();
     reconfigure_agent(&cluster, |settings| format!("cache_size = \"1MiB\"\n{settings}"));
     let jobs = JobRunner(&cluster.home);
-    let gate = Gate::new(&cluster, "held");
+    let gate = Gate::new(&cluster, "running");
     let used_reference = registry.put_image("used:1", &Image::busybox_with_name("used"));
     let fields = format!(
         "{}\nworkdir: {}",
@@ -185,11 +189,11 @@ fn full_cache_evicts_unused_images_and_keeps_those_in_use() {
     );
     let job = jobs.submit(&fields, &format!("({}); cat /name", gate.script()));
     gate.await_sole_process(0);
-    let image_cache_dir = cluster.dev_path("n1/cache/images/0");
+    let layers_dir = cluster.dev_path("n1/cache/images/0");
     let large_image = Image::busybox().with_layer(Layer::new().random_file("large", 1 << 20));
     jobs.run(&private_image_field(&registry.put_image("large:1", &large_image)), "test -s /large");
     await_true("the unused layer is evicted", || {
-        directory_entries(&image_cache_dir).iter().all(|entry| !entry.join("root/large").exists())
+        directory_entries(&layers_dir).iter().all(|entry| !entry.join("root/large").exists())
     });
     assert_eq!(cached_references(&cluster), [used_reference]);
     gate.open(0);

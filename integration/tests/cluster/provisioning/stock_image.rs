@@ -6,8 +6,8 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use yard_fake_nvml::Script;
 
-/// Runs a program with private, writable overlays of `/etc` and `/home`, which are stored under
-/// `$0`.
+/// A script for `sh -c SCRIPT DIRECTORY PROGRAM...`. It runs the program with private, writable
+/// overlays of `/etc` and `/home`, which it stores in the directory (`$0`).
 const PRIVATE_OVERLAYS_SCRIPT: &str = r#"set -e; mount -t tmpfs tmpfs "$0"
 for top in etc home; do
   mkdir "$0/$top" "$0/$top.work"
@@ -55,10 +55,11 @@ fn a_fresh_node_gets_gpus_from_its_setup_and_creates_accounts() {
     let fake_gpus = node_directory.path().join("gpus");
     // Configures the fake NVML library with two GPUs.
     Script::new(&fake_gpus, 2).expect("a file can be written");
-    // Make the health interval so long that only the probe after the setup can find the GPUs.
+    // The pool's setup command installs the NVML library. Make the health interval so long that
+    // only the GPU probe that follows this command can find the GPUs.
     let config = format!(
         "directory = {:?}\naddress = \"127.0.0.1\"\ncgroup = \"none\"\nlisten = \"none\"\n\
-         create_accounts = true\naccount_ids = [\"pinned=43210\"]\n\
+         create_accounts = true\naccount_ids = [\"fixed=43210\"]\n\
          [health]\nevery_ms = 600000\nnvml = {nvml_library:?}\n",
         path("agent")
     );
@@ -98,9 +99,9 @@ fn a_fresh_node_gets_gpus_from_its_setup_and_creates_accounts() {
     // The uid and gid 2089378578 are derived from the account's name.
     run_and_await_logs(&cluster, "fresh", "yard-admin 2089378578 2089378578 700\n");
     for (login, pool, expected) in [
-        ("pinned", "fresh", "pinned 43210 43210 700\n"),
+        ("fixed", "fresh", "fixed 43210 43210 700\n"),
         ("daemon", "fresh", "the node has a system account of this name"),
-        ("pinned", "default", "yard pool set POOL --create-accounts"),
+        ("fixed", "default", "yard pool set POOL --create-accounts"),
     ] {
         cluster.yard(&["user", "set", "admin", "--unix", login]).run_ok();
         run_and_await_logs(&cluster, pool, expected);
@@ -118,8 +119,8 @@ fn submit_warns_about_paths_that_a_vm_lacks_or_loses() {
         let flags = ["--provider", provider, "--shape", "1cpu-1gb", "--max", "1"];
         cluster.yard(&[&["pool", "create", pool][..], &flags].concat()).run_ok();
     };
-    create_pool("here", "local");
-    assert!(!suggests_code_upload(&[]) && !suggests_code_upload(&["--pool", "here"]));
+    create_pool("same-host", "local");
+    assert!(!suggests_code_upload(&[]) && !suggests_code_upload(&["--pool", "same-host"]));
     cluster.yard(&["service", "add", "cloud", "--kind", "provider"]).run_ok();
     create_pool("vms", "cloud");
     assert!(
@@ -133,6 +134,7 @@ fn submit_warns_about_paths_that_a_vm_lacks_or_loses() {
     );
     fs::write(cluster.home.work_dir().join("train.py"), "").expect("a file can be written");
     assert!(!suggests_code_upload(&["--pool", "vms", "--code", "."]));
+    // `--needs` declares that the pool's nodes have `/home` mounted.
     cluster.yard(&["pool", "set", "vms", "--needs", "/home"]).run_ok();
     assert!(!suggests_code_upload(&["--workdir", "/home/ann"]));
 
@@ -143,7 +145,7 @@ fn submit_warns_about_paths_that_a_vm_lacks_or_loses() {
         ("vms", "checkpoint.dir=/data/saved", true),
         ("vms", "outputs={m: {path: m}}", false),
         ("vms", "outputs={m: {path: /home/ann/m}}", false),
-        ("here", "outputs={m: {path: /data/m}}", false),
+        ("same-host", "outputs={m: {path: /data/m}}", false),
     ] {
         let submit_args = ["submit", "--dry-run", "--pool", pool, "--set", field, "--", "true"];
         let result = cluster.yard(&submit_args).run_ok();

@@ -11,6 +11,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 
+/// The names of the two mount points in the temporary directory.
+const HUNG_MOUNT_NAME: &str = "hung";
+const FUSECTL_MOUNT_NAME: &str = "control";
+
 /// A mounted file system that reads every request, but answers only `FUSE_INIT`. The kernel sends
 /// no other request before that answer.
 pub(crate) struct HungFilesystem {
@@ -54,11 +58,11 @@ impl HungFilesystem {
         super::require_root();
         let device = File::options().read(true).write(true).open("/dev/fuse");
         let device = device.expect("this test needs FUSE: modprobe fuse");
-        let directory = tempfile::Builder::new().prefix("yard-silence-").tempdir();
+        let directory = tempfile::Builder::new().prefix("yard-hung-fs-").tempdir();
         let directory = directory.expect("a directory can be created");
         let guard = CleanupGuard::for_mounts(directory.path().as_os_str());
-        let mount_point = directory.path().join("place");
-        let control_dir = directory.path().join("control");
+        let mount_point = directory.path().join(HUNG_MOUNT_NAME);
+        let control_dir = directory.path().join(FUSECTL_MOUNT_NAME);
         [&mount_point, &control_dir].into_iter().for_each(|path| create_private_dir(path));
         let options = "fd=0,rootmode=40000,user_id=0,group_id=0";
         assert!(
@@ -88,10 +92,11 @@ impl HungFilesystem {
 
     /// The path of a file on this file system. Opening it blocks.
     pub(crate) fn file(&self) -> PathBuf {
-        self.directory.path().join("place/file")
+        self.directory.path().join(HUNG_MOUNT_NAME).join("file")
     }
 
-    /// Whether the server has read a request. Only from then on is the waiting process unkillable.
+    /// Whether the server has read a request that it will not answer. Only from then on is the
+    /// waiting process unkillable.
     pub(crate) fn has_pending_request(&self) -> bool {
         self.has_pending_request.load(Ordering::Relaxed)
     }
@@ -99,7 +104,7 @@ impl HungFilesystem {
     /// Aborts the FUSE connection, so that all waiting requests fail.
     pub(crate) fn abort(&mut self) {
         let Some(server) = self.server.take() else { return };
-        // The server thread reads from the device until the abort, so joining it first would hang.
+        // Abort before joining: the server thread exits only when the connection is aborted.
         fs::write(&self.abort_file, "1").expect("the file system can be aborted");
         let _ = server.join();
     }
@@ -110,7 +115,7 @@ impl Drop for HungFilesystem {
         if self.abort_file.exists() {
             self.abort();
         }
-        for mount_name in ["control", "place"] {
+        for mount_name in [FUSECTL_MOUNT_NAME, HUNG_MOUNT_NAME] {
             let _ = Command::new("umount")
                 .arg("-l")
                 .arg(self.directory.path().join(mount_name))
@@ -143,6 +148,6 @@ fn serve_only_init(mut device: File, has_pending_request: &AtomicBool) {
             reply.extend(field.to_ne_bytes());
         }
         reply.resize(INIT_REPLY_BYTES as usize, 0);
-        device.write_all(&reply).expect("the kernel waits for this");
+        device.write_all(&reply).expect("the kernel accepts the reply to FUSE_INIT");
     }
 }

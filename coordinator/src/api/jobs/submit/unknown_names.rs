@@ -56,8 +56,8 @@ impl ProblemCollector {
             "cannot submit the job: unknown {} {}",
             first_problem.field, first_problem.value
         );
-        let refused = Refused::new(Code::NotFound, ErrorCode::NotFound, message);
+        let error_details = Refused::new(Code::NotFound, ErrorCode::NotFound, message);
         let problems = Some(v1::ProblemList { problems: self.problems, left_out: 0 });
-        Err(Refused { problems, ..refused }.into())
+        Err(Refused { problems, ..error_details }.into())
     }
 }

@@ -1,5 +1,5 @@
 //! Damages every byte of a small storage directory in several ways. The store must either reject
-//! the damage or be unaffected by it.
+//! the damage or be unaffected by it. A *frame* is one checksummed record in a file.
 
 use super::*;
 use std::fmt;
@@ -13,14 +13,18 @@ struct Fixture {
 
 /// The state in the fixture's snapshot.
 const SNAPSHOT_STATE: [u8; 300] = [5; 300];
+/// The file that reserves space for a full disk. It holds no data.
+const RESERVE_FILE: &str = "reserve";
+const SECTOR_BYTES: usize = 512;
 
 impl Fixture {
     async fn new() -> Fixture {
         let disk = MemoryDisk::default();
         let store = open_store(&disk).await.unwrap();
-        Operation::Vote { term: 1 }.run(&store.log).await.unwrap();
+        let term = 1;
+        Operation::Vote { term }.run(&store.log).await.unwrap();
         for index in 1..20 {
-            append_durably(&store.log, vec![entry(1, index)]).await.unwrap();
+            append_durably(&store.log, vec![entry(term, index)]).await.unwrap();
         }
         for node in 3..5 {
             let record = PromiseRecord { node: NodeId(node), lease: LeaseId(4) };
@@ -121,12 +125,13 @@ async fn truncated_file_is_rejected_or_harmless() {
         let used_len = len_without_trailing_zeros(&bytes);
         // Try lengths up to a little more than a sector past the last frame: longer ones all behave
         // alike.
-        for len in (0..bytes.len()).filter(|len| *len < used_len + 600) {
+        let margin_bytes = 600;
+        for len in (0..bytes.len()).filter(|len| *len < used_len + margin_bytes) {
             let is_rejected = fixture
                 .is_damage_rejected(&name, &bytes[..len], format!("truncated at {len}"))
                 .await;
             assert!(
-                is_rejected || len >= used_len || name == "reserve",
+                is_rejected || len >= used_len || name == RESERVE_FILE,
                 "{name}: truncated at {len}"
             );
             rejected_count += u64::from(is_rejected);
@@ -146,8 +151,7 @@ async fn zeroed_sector_drops_entries_only_at_the_end_of_the_log() {
         // sector.
         for offset in 0..len_without_trailing_zeros(&bytes) {
             let mut damaged_bytes = bytes.clone();
-            let sector_bytes = 512;
-            let sector_end = damaged_bytes.len().min((offset / sector_bytes + 1) * sector_bytes);
+            let sector_end = damaged_bytes.len().min((offset / SECTOR_BYTES + 1) * SECTOR_BYTES);
             damaged_bytes[offset..sector_end].fill(0);
             let disk = fixture.disk.deep_copy();
             disk.overwrite_file(&name, &damaged_bytes);
@@ -169,7 +173,7 @@ async fn zeroed_sector_drops_entries_only_at_the_end_of_the_log() {
             total_lost_count += lost_count;
         }
     }
-    assert!(total_lost_count > 0, "the last frame can be torn");
+    assert!(total_lost_count > 0, "zeroing the last frame must lose an entry");
 }
 
 #[tokio::test]
@@ -181,7 +185,7 @@ async fn missing_file_is_rejected() {
         let remaining_names = damaged_disk.file_names();
         // The reserve file and the snapshot are optional: the reserve can be re-created, and a log
         // that has not been purged needs no snapshot.
-        if name == "reserve" || name.starts_with("snapshot") {
+        if name == RESERVE_FILE || name.starts_with("snapshot") {
             continue;
         }
         let error = open_store(&damaged_disk)
