@@ -146,8 +146,9 @@ fn list_assignments(data_dir: &Path) -> Result<Vec<(AssignmentId, PathBuf)>, Kil
     Ok(shim_dirs.collect())
 }
 
-/// Removes the lease file, which also records the maintenance window (in which the node is not
-/// marked `Lost`). No rank depends on that window any more, so the next agent can end it.
+/// Removes the lease file. It also records the node's maintenance window, which keeps the node from
+/// being marked `Lost` while ranks run without an agent. With all ranks killed, the next agent may
+/// end that window.
 fn remove_lease_file(data_dir: &Path) -> Result<(), KillAllError> {
     let lease_path = Paths::new(data_dir).lease_file();
     match std::fs::remove_file(&lease_path) {

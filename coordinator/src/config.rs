@@ -14,8 +14,8 @@ use yard_runtime::config::{self, ConfigError, Section, Setting};
 /// The largest supported round-trip time between coordinators. The limit exists because some
 /// timeouts between coordinators do not scale with the round-trip time.
 const ROUND_TRIP_MS_MAX: u64 = 300;
-/// The maximum length of `inline_mounts`: the servers from which a job may mount a volume that its
-/// own job file describes.
+/// The maximum number of entries in `inline_mounts`. That setting lists the servers whose volumes a
+/// job file may describe and mount directly.
 const INLINE_MOUNTS_MAX: usize = 256;
 /// The largest value of a disk space setting, in MiB: 1 TiB.
 const DISK_MIB_MAX: u64 = 1 << 20;
@@ -95,10 +95,9 @@ impl Options {
 }
 
 fn disk_options(root: &mut Section<'_>) -> DiskOptions {
-    let DiskOptions { flush_timeout_ms, free_bytes_min: floor_bytes, reserve_bytes } =
-        DiskOptions::DEFAULT;
+    let DiskOptions { flush_timeout_ms, free_bytes_min, reserve_bytes } = DiskOptions::DEFAULT;
     root.describe("Free disk space, in MiB, below which the coordinator rejects new work");
-    let floor_mib = root.number("disk_floor_mib", floor_bytes >> 20, 0..=DISK_MIB_MAX);
+    let free_mib_min = root.number("disk_floor_mib", free_bytes_min >> 20, 0..=DISK_MIB_MAX);
     // The reserve must hold at least one frame (a batch of entries) of the Raft log, hence the
     // minimum of 1 MiB.
     root.describe("Disk space, in MiB, reserved for essential writes when the disk is full");
@@ -107,13 +106,14 @@ fn disk_options(root: &mut Section<'_>) -> DiskOptions {
     let flush_timeout_ms = root.duration_ms("disk_stuck_ms", flush_timeout_ms, 100..=60_000);
     DiskOptions {
         flush_timeout_ms,
-        free_bytes_min: floor_mib << 20,
+        free_bytes_min: free_mib_min << 20,
         reserve_bytes: reserve_mib << 20,
     }
 }
 
-/// The renewal period and kill timeout for a lease of `lease_ms`, which must be in the range of
-/// `longest_lease_ms`. Like the default lease, it is renewed six times within its length.
+/// The renewal period and kill timeout for a lease of `lease_ms`, which must be between
+/// `LEASE_MS_MIN` and `LEASE_MS_MAX`. Like the default lease, it is renewed six times within its
+/// length.
 fn lease_times(lease_ms: u64) -> LeaseTimes {
     let renew_period_ms = lease_ms / 6;
     let kill_timeout_ms = 200;

@@ -43,8 +43,9 @@ pub(crate) struct LogQuery {
     pub(crate) stream: String,
     #[serde(rename = "q")]
     pub(crate) search_text: String,
-    /// Where the window starts in each stream: `RANK.STREAM.OFFSET`, separated by dashes. `0` is
-    /// the start of the log.
+    /// Where the window starts in each stream: one `RANK.STREAM.OFFSET` per stream, joined by
+    /// dashes. `STREAM` is the number of a [`LogStream`]. The value `0` alone is the start of the
+    /// log.
     #[serde(rename = "from")]
     pub(crate) start_positions: Option<String>,
     /// The byte offset at which the window ends, in the selected rank and stream.
@@ -277,6 +278,7 @@ fn is_line_break(byte: &u8) -> bool {
     b"\n\r".contains(byte)
 }
 
+/// Reads the window that `query` selects, with the permissions of `viewer`, the signed-in user.
 pub(crate) async fn read_window(viewer: &Viewer, job_id: u64, query: &LogQuery) -> Result<Window> {
     let request = query.to_request(job_id)?;
     let mut window = Window::new(query)?;

@@ -83,7 +83,7 @@ pub trait Driver: Send + Sync {
     }
 }
 
-/// A driver's settings, read from its table in the configuration file. They create the driver.
+/// A driver's settings, read from its table in the configuration file.
 pub trait DriverSettings: Debug + Send + Sync {
     /// Checks the prerequisites of the driver, and creates it.
     ///

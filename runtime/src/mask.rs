@@ -25,8 +25,8 @@ pub struct Masker {
 /// Masks a stream that arrives in chunks, which may split a value.
 pub struct MaskedStream {
     masker: Arc<Masker>,
-    /// The bytes at the end of the stream that are held back, because they could begin a secret
-    /// value.
+    /// The received bytes that have not been returned yet. Between calls, these are the bytes that
+    /// could begin a secret value.
     held_back_bytes: Vec<u8>,
 }
 
@@ -45,7 +45,8 @@ impl Masker {
     /// Masks an excerpt of a log, which may begin in the middle of a secret value.
     #[must_use]
     pub fn mask_excerpt(&self, text: &[u8]) -> Vec<u8> {
-        // The length of the longest prefix of `text` that is a suffix of the pattern.
+        // The length of the longest prefix of `text` that is a suffix of the pattern. An overlap
+        // shorter than `LINE_BYTES_MIN` is ignored, since it would match ordinary text.
         let overlap_len = |pattern: &Vec<u8>| {
             let mut candidate_lens = (LINE_BYTES_MIN..=pattern.len().min(text.len())).rev();
             candidate_lens.find(|len| pattern.ends_with(&text[..*len]))
@@ -104,7 +105,7 @@ impl MaskedStream {
         self.drain_masked(self.held_back_bytes.len())
     }
 
-    /// Removes the held-back bytes before the offset `end`, and returns them masked.
+    /// Removes the pending bytes before the offset `end`, and returns them masked.
     fn drain_masked(&mut self, end: usize) -> Vec<u8> {
         let mut masked = Vec::with_capacity(end);
         let consumed_len = self.masker.mask_before(&self.held_back_bytes, end, &mut masked);

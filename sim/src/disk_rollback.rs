@@ -29,7 +29,8 @@ impl World {
     ///   obey the same desired sets again.
     pub fn roll_back_disk(&mut self, machine_index: usize) {
         let machine = &self.machines[machine_index];
-        let has_reported_everything = machine.disk.outbox.is_empty()
+        let unacknowledged_reports = &machine.disk.outbox;
+        let has_reported_everything = unacknowledged_reports.is_empty()
             && machine.shims.iter().all(|(id, shim)| {
                 let record = machine.disk.records.get(id);
                 record.is_some_and(|record| record.started_count == shim.started_count)
@@ -51,6 +52,7 @@ impl World {
     /// Restarts an agent with an empty state, after it has detected that its disk was rolled back.
     pub fn reset_agent_state(&mut self, machine_index: usize, last_committed_report: Sequence) {
         self.record_coverage("agent found its disk older than the truth");
+        // The replaced agent's hello may still be in the network, and arrive late.
         self.maybe_delay_hello(machine_index);
         self.machines[machine_index].agent = None;
         self.destroy_all_shims(machine_index);
@@ -64,10 +66,12 @@ impl World {
 
     /// Kills the processes of all assignments on a machine, and removes all shim records.
     fn destroy_all_shims(&mut self, machine_index: usize) {
+        // The invariants must expect the loss of all processes, as in a reboot.
         self.truth.record_momentary_fault(machine_index, MachineFaultKind::Reboot);
         let assignment_ids: Vec<_> = self.machines[machine_index].shims.keys().copied().collect();
         for id in assignment_ids {
-            self.end_processes(machine_index, id, None);
+            let observed_exit = None;
+            self.end_processes(machine_index, id, observed_exit);
         }
         self.machines[machine_index].shims.clear();
     }

@@ -22,8 +22,8 @@ pub struct SpoolFile {
     pub first_rank: u32,
     /// The sequence number of the file within its shim.
     pub sequence: u64,
-    /// Whether this is the attempt's last file: the ranks have exited, and the task waits for its
-    /// upload.
+    /// Whether this is the shim's last file for the attempt: the ranks have exited, and the task
+    /// finishes once this file is uploaded.
     pub is_last: bool,
 }
 

@@ -15,7 +15,7 @@
 //!   heard          the position up to which the kernel log was scanned for driver errors
 //!   boot           a replacement boot id, if the agent had to reset its state during this boot
 //!   away           present until the agent announces its return from maintenance
-//!   .spare-*       preallocated replacements for the other files, for a full disk
+//!   .spare-*       preallocated space, so that the other files can be replaced on a full disk
 //! ```
 //!
 //! **Invariants:** each file is either complete or absent. The join request is on disk before it is
@@ -34,6 +34,15 @@ use yard_common::limits::SMALL_PAYLOAD_BYTES_MAX;
 use yard_core::agent::Fence;
 use yard_core::command::Inventory;
 use yard_runtime::files::{self, FileError};
+
+const NODE_IDENTITY_FILE: &str = "node";
+const JOIN_REQUEST_FILE: &str = "join";
+const COORDINATORS_FILE: &str = "members";
+const LEASE_ID_FILE: &str = "lease";
+const INVENTORY_FILE: &str = "inventory";
+const CHECK_NUMBER_FILE: &str = "check";
+const REPLACEMENT_BOOT_FILE: &str = "boot";
+const PENDING_MAINTENANCE_RETURN_FILE: &str = "away";
 
 /// The node's identity in its cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -204,67 +213,67 @@ impl NodeFiles {
 
     /// Reads the node's identity; `None` if the machine has not joined a cluster.
     pub fn read_node_identity(&self) -> Result<Option<NodeIdentityFile>, NodeFilesError> {
-        self.read("node")
+        self.read(NODE_IDENTITY_FILE)
     }
 
     /// Stores the node's identity.
     pub fn save_node_identity(&self, identity: &NodeIdentityFile) -> Result<(), NodeFilesError> {
-        self.write("node", identity)
+        self.write(NODE_IDENTITY_FILE, identity)
     }
 
     /// Reads the pending join request.
     pub fn read_join_request(&self) -> Result<Option<JoinRequestFile>, NodeFilesError> {
-        self.read("join")
+        self.read(JOIN_REQUEST_FILE)
     }
 
     /// Stores the pending join request.
     pub fn save_join_request(&self, request: &JoinRequestFile) -> Result<(), NodeFilesError> {
-        self.write("join", request)
+        self.write(JOIN_REQUEST_FILE, request)
     }
 
     /// Removes the pending join request.
     pub fn remove_join_request(&self) -> Result<(), NodeFilesError> {
-        self.remove("join")
+        self.remove(JOIN_REQUEST_FILE)
     }
 
     /// Reads the addresses of the coordinators.
     pub fn read_coordinators(&self) -> Result<Option<CoordinatorsFile>, NodeFilesError> {
-        self.read("members")
+        self.read(COORDINATORS_FILE)
     }
 
     /// Stores the addresses of the coordinators.
     pub fn save_coordinators(&self, coordinators: &CoordinatorsFile) -> Result<(), NodeFilesError> {
-        self.write("members", coordinators)
+        self.write(COORDINATORS_FILE, coordinators)
     }
 
     /// Reads which lease the node renews.
     pub fn read_lease(&self) -> Result<Option<LeaseIdFile>, NodeFilesError> {
-        self.read("lease")
+        self.read(LEASE_ID_FILE)
     }
 
     /// Stores which lease the node renews.
     pub fn save_lease(&self, lease: &LeaseIdFile) -> Result<(), NodeFilesError> {
-        self.write("lease", lease)
+        self.write(LEASE_ID_FILE, lease)
     }
 
     /// Reads the last stored inventory.
     pub fn read_inventory(&self) -> Result<Option<Inventory>, NodeFilesError> {
-        self.read("inventory")
+        self.read(INVENTORY_FILE)
     }
 
     /// Stores the inventory.
     pub fn save_inventory(&self, inventory: &Inventory) -> Result<(), NodeFilesError> {
-        self.write("inventory", inventory)
+        self.write(INVENTORY_FILE, inventory)
     }
 
     /// The number of the last health check that was requested of this node; 0 if there was none.
     pub fn read_requested_check_number(&self) -> Result<u32, NodeFilesError> {
-        Ok(self.read("check")?.unwrap_or(0))
+        Ok(self.read(CHECK_NUMBER_FILE)?.unwrap_or(0))
     }
 
     /// Stores the number of the last health check that was requested of this node.
     pub fn save_requested_check_number(&self, check_number: u32) -> Result<(), NodeFilesError> {
-        self.write("check", &check_number)
+        self.write(CHECK_NUMBER_FILE, &check_number)
     }
 
     /// The boot id that replaces `kernel_boot` in reports to the cluster, if there is one.
@@ -272,28 +281,29 @@ impl NodeFiles {
         &self,
         kernel_boot: BootId,
     ) -> Result<Option<BootId>, NodeFilesError> {
-        let file: Option<ReplacementBootFile> = self.read("boot")?;
+        let file: Option<ReplacementBootFile> = self.read(REPLACEMENT_BOOT_FILE)?;
         Ok(file.filter(|file| file.kernel_boot == kernel_boot).map(|file| file.reported_boot))
     }
 
     /// Stores the boot id that is reported to the cluster in place of the kernel's.
     pub fn save_replacement_boot(&self, boot: &ReplacementBootFile) -> Result<(), NodeFilesError> {
-        self.write("boot", boot)
+        self.write(REPLACEMENT_BOOT_FILE, boot)
     }
 
     /// Whether the agent has yet to announce its return from maintenance.
     pub fn has_pending_maintenance_return(&self) -> bool {
-        self.directory.join("away").exists()
+        self.directory.join(PENDING_MAINTENANCE_RETURN_FILE).exists()
     }
 
     /// Records that the agent must announce its return from maintenance when it starts again.
     pub fn save_pending_maintenance_return(&self) -> Result<(), NodeFilesError> {
-        Ok(files::write_durably(&self.directory.join("away"), b"", files::PRIVATE_MODE)?)
+        let path = self.directory.join(PENDING_MAINTENANCE_RETURN_FILE);
+        Ok(files::write_durably(&path, b"", files::PRIVATE_MODE)?)
     }
 
     /// Records that the agent has announced its return from maintenance.
     pub fn clear_pending_maintenance_return(&self) -> Result<(), NodeFilesError> {
-        self.remove("away")
+        self.remove(PENDING_MAINTENANCE_RETURN_FILE)
     }
 
     /// Reads and verifies the value in the file with this name; `None` if the file does not exist.

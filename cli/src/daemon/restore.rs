@@ -25,6 +25,7 @@ const LISTED_JOBS_MAX: usize = 10;
 /// Creates the data directory of a coordinator from a backup.
 pub(crate) async fn restore(args: &CoordinatorRestoreArgs, build: Build) -> Result<u8, Failure> {
     let (options, address) = options_and_address(&args.place)?;
+    // `file` is a backup file, or the data directory of a stopped coordinator.
     let backup = if args.file.is_dir() {
         read_data_directory(&args.file, build).await?
     } else {
@@ -55,7 +56,7 @@ pub(crate) async fn restore(args: &CoordinatorRestoreArgs, build: Build) -> Resu
     let mut on_read = |read_bytes| progress.show_bytes_read("restoring", read_bytes, size_bytes);
     let restore_future =
         yard_coordinator::restore(options, backup, Arc::new(SystemEnv), &mut on_read);
-    let restored = restore_future.await.map_err(|error| restore_failure(&error))?;
+    let outcome = restore_future.await.map_err(|error| restore_failure(&error))?;
     drop(progress);
     if !sealing_keys.is_empty() {
         let hint = "the cluster is restored; restore the secret encryption keys manually: \
@@ -74,16 +75,12 @@ pub(crate) async fn restore(args: &CoordinatorRestoreArgs, build: Build) -> Resu
             unreadable_secret_names.join(", ")
         ));
     }
-    report_outcome(&restored, &data_dir, &address)
+    report_outcome(&outcome, &data_dir, &address)
 }
 
 /// Reports the outcome. If data is missing, the cluster is usable, but the command fails.
-fn report_outcome(
-    restored: &RestoreOutcome,
-    data_dir: &Path,
-    address: &str,
-) -> Result<u8, Failure> {
-    let RestoreOutcome { member: coordinator_id, incarnation, report, newer_jobs, .. } = restored;
+fn report_outcome(outcome: &RestoreOutcome, data_dir: &Path, address: &str) -> Result<u8, Failure> {
+    let RestoreOutcome { member: coordinator_id, incarnation, report, newer_jobs, .. } = outcome;
     let directory = data_dir.display();
     view::omission_warnings(report).iter().for_each(|line| print_message(line));
     if !newer_jobs.is_empty() {
@@ -169,10 +166,10 @@ async fn read_data_directory(data_dir: &Path, build: Build) -> Result<RestoreCon
 
 /// Prints the backup's header, and the consequences of restoring it.
 fn print_consequences(backup: &RestoreContents, args: &CoordinatorRestoreArgs, address: &str) {
-    let head = &backup.head;
-    let header = view::format_header(head, backup.secret_count());
-    print_message(header.trim_end());
-    let age_ms = now_wall_ms().saturating_sub(head.created_wall_ms);
+    let header = &backup.head;
+    let header_text = view::format_header(header, backup.secret_count());
+    print_message(header_text.trim_end());
+    let age_ms = now_wall_ms().saturating_sub(header.created_wall_ms);
     let listed_jobs: Vec<String> = backup
         .running_jobs()
         .take(LISTED_JOBS_MAX)
@@ -193,16 +190,16 @@ fn print_consequences(backup: &RestoreContents, args: &CoordinatorRestoreArgs, a
     ));
     print_message("running jobs will be stopped, and unfinished tasks will run again");
     print_message("the previous coordinators must not run again: stop and reset them");
-    // Each item is stored on two coordinators, so warn only if two or more data directories are
-    // missing.
+    // Code, output copies and logs are each stored on two coordinators, so warn only if two or more
+    // data directories are missing.
     let given_directory_count = 1 + args.copies_from.len();
-    if args.file.is_dir() && head.coordinators.len() > given_directory_count + 1 {
+    if args.file.is_dir() && header.coordinators.len() > given_directory_count + 1 {
         print_message(
             "warning: each coordinator has only some of the code, output copies and logs. If \
              other data directories have survived, add --copies-from DIR for each",
         );
     }
-    if !head.coordinators.iter().any(|(_, previous_address)| previous_address == address) {
+    if !header.coordinators.iter().any(|(_, previous_address)| previous_address == address) {
         print_message(&format!(
             "note: no previous coordinator was at {address}; agents connect only to the \
              previous addresses"

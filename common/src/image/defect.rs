@@ -24,7 +24,8 @@ pub(super) enum Defect<'a> {
 }
 
 impl Defect<'_> {
-    /// The frozen key: the text that version 0.2.0 showed as its message. Users no longer see it.
+    /// The frozen key: the text that version 0.2.0 showed as its message. Its wording is awkward,
+    /// but must stay; users no longer see it.
     pub(super) fn key(self) -> String {
         match self {
             Defect::Malformed => "this is no reference to an image; \

@@ -1,7 +1,9 @@
 //! The storage fields of a job: mounts, inputs, outputs and logs.
 //!
-//! The mappings are declared with `record!`; `declare.rs` explains its options `check`, `short` and
-//! `reads`.
+//! The mappings are declared with `record!` (see `declare.rs`). After a struct's name, `check f`
+//! names a function that validates the whole mapping. `short "x"` accepts a scalar in place of the
+//! mapping, as the value of its field `x`. `reads "x"` does too, but never writes that form. A
+//! `Node` here is a node of the parsed file, and `at` is its location.
 
 use super::declare::{record, words};
 use super::json::Json;

@@ -11,6 +11,10 @@ use yard_common::id::{JobId, MemberId};
 use yard_proto::internal::history_record::What as RecordPayload;
 use yard_proto::internal::{HistoryCursor, HistoryPage, HistoryRecord};
 
+/// The signs with which a usage record enters the daily sums, or leaves them.
+const ADD: i32 = 1;
+const SUBTRACT: i32 = -1;
+
 /// Appends a CRC-32, because SQLite does not checksum its data.
 pub(crate) fn append_checksum(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
@@ -68,7 +72,8 @@ impl Reader<'_> {
     /// The cursor after the last change in this database.
     pub fn head_cursor(&self) -> Result<HistoryCursor> {
         let sequence = self.query_value("SELECT seq FROM sqlite_sequence", [])?.unwrap_or(0);
-        // The id of this database is stored in the `cursors` table under the reserved id 0.
+        // No coordinator has the id 0. That row of the `cursors` table holds the `database_id` of
+        // this database.
         Ok(HistoryCursor { sequence, ..self.peer_cursor(MemberId(0))? })
     }
 
@@ -143,6 +148,7 @@ impl Writer<'_> {
             {
                 return Ok(());
             }
+            // The stored record is replaced: here an intact one, in the next arm a damaged one.
             Some(_) if self.record(key)?.is_some() => self.delete_record(key)?,
             Some((seq, stored_version)) => self.delete_damaged(seq, stored_version, record)?,
             None if self.is_evicted_job_record(record)? => return Ok(()),
@@ -163,7 +169,7 @@ impl Writer<'_> {
             RecordPayload::Job(job) => self.index_job(seq, job),
             RecordPayload::RemovedJobId(job_id) => self.delete_metrics(JobId(*job_id)),
             RecordPayload::Audit(audit) => self.index_audit_record(seq, key, audit),
-            RecordPayload::Usage(usage) => self.update_usage_sums(usage, 1),
+            RecordPayload::Usage(usage) => self.update_usage_sums(usage, ADD),
             RecordPayload::EvictedJob(job) => self.index_evicted_job(job, *cluster_ms),
             RecordPayload::Metrics(_) | RecordPayload::EvictedMetricsJobId(_) => Ok(()),
         }
@@ -214,7 +220,7 @@ impl Writer<'_> {
         let parse_payload = |row: &Row<'_>| Ok(decode_record(row).unwrap_or_default().what);
         let deleted_payload = self.query_rows(sql, [key], parse_payload)?.pop().flatten();
         match deleted_payload {
-            Some(RecordPayload::Usage(usage)) => self.update_usage_sums(&usage, -1),
+            Some(RecordPayload::Usage(usage)) => self.update_usage_sums(&usage, SUBTRACT),
             _ => Ok(()),
         }
     }

@@ -23,9 +23,10 @@ pub(crate) async fn run(member: Arc<Member>, mut journal: AttemptJournal, stop: 
         let changed_records = member.attempts.take_changed();
         if !changed_records.is_empty() {
             let member_for_thread = Arc::clone(&member);
+            // The journal moves to the blocking thread, which returns it with the result.
             let write_records = move || {
-                let result = journal
-                    .write_changes(&changed_records, || member_for_thread.attempts.all_entries());
+                let all_records = || member_for_thread.attempts.all_entries();
+                let result = journal.write_changes(&changed_records, all_records);
                 Ok::<_, io::Error>((journal, result))
             };
             let Ok((returned_journal, result)) = run_blocking(&*member.env, write_records).await

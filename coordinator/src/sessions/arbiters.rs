@@ -1,8 +1,9 @@
-//! Connects the failure detector with the control streams. An arbiter *vouches* for another node's
-//! lease when it confirms to that node that the cluster has no leader, so that its ranks may keep
-//! running. The detector asks arbiters to promise never to vouch for certain leases again. The
-//! streams send these requests as part of each node's *terms* ([`ArbiterTerms`]), and collect a
-//! [`TermsAck`] once the node has persisted them.
+//! Connects the failure detector with the control streams.
+//!
+//! An arbiter *vouches* for a node without a lease by answering that it has no lease either, so
+//! that the node's ranks may keep running. The detector asks arbiters to promise never to vouch for
+//! certain leases again. The streams send these requests in each node's [`ArbiterTerms`] (*terms*
+//! as in a contract, not Raft terms), and collect a [`TermsAck`] once the node has persisted them.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -86,12 +87,13 @@ impl SentTerms {
     pub(super) fn take_if_due(
         &mut self,
         state: &State,
-        id: NodeId,
+        node_id: NodeId,
         exchange: &ArbiterExchange,
     ) -> Option<ArbiterTerms> {
-        let node = state.nodes.get(id).filter(|_| state.feature_level >= feature::RECOVERY)?;
+        // Arbiters exist only from this feature level on.
+        let node = state.nodes.get(node_id).filter(|_| state.feature_level >= feature::RECOVERY)?;
         let requested_promises =
-            exchange.lock().requested_promises.get(&id).cloned().unwrap_or_default();
+            exchange.lock().requested_promises.get(&node_id).cloned().unwrap_or_default();
         let fence_times_ms = [false, true]
             .map(|is_single_coordinator| state.fence_ms(node.pool, is_single_coordinator));
         let summary = TermsSummary {
@@ -107,7 +109,7 @@ impl SentTerms {
         {
             return None;
         }
-        let terms = state.arbiter_terms(id, summary.requested_promises.clone());
+        let terms = state.arbiter_terms(node_id, summary.requested_promises.clone());
         self.0 = Some((summary, now + RESEND_INTERVAL));
         terms
     }

@@ -47,7 +47,8 @@ pub(crate) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>>
 #[derive(Default)]
 pub(crate) struct Sessions {
     registry: Arc<Mutex<StreamRegistry>>,
-    /// Caches parts of the assignment details that were sent recently.
+    /// Caches parts of the per-assignment data, such as launch specs, that was sent to agents
+    /// recently.
     details: DetailCache,
     /// The directories that nodes export to each other.
     pub(crate) file_servers: FileServers,
@@ -64,10 +65,11 @@ struct StreamRegistry {
     /// unregistering its successor when it is dropped.
     last_serial: u64,
     /// The lease that each agent reported holding, and the monotonic time of that report. An entry
-    /// outlives its stream, because the stream of a `Lost` node is closed whenever that node sends
-    /// a report.
+    /// outlives its stream: a `Lost` node loses its stream each time that it sends a report, and
+    /// its lease must still be known.
     held_leases: BTreeMap<NodeId, (LeaseId, u64)>,
-    /// The latest details that each connected node has reported, such as GPU readings.
+    /// The latest details that each connected node has reported about itself, such as GPU readings.
+    /// The API calls them *facts*.
     node_details: BTreeMap<NodeId, NodeFacts>,
     /// The data that connected nodes have cached, and that jobs would otherwise copy there.
     locality: LocalityIndex,
@@ -189,9 +191,9 @@ impl Sessions {
     }
 
     /// Records which coordinator relays a node's stream, if any.
-    pub(crate) fn set_relay(&self, node: NodeId, relay: Option<MemberId>) {
+    pub(crate) fn set_relay(&self, node: NodeId, coordinator: Option<MemberId>) {
         if let Some(entry) = lock(&self.registry).streams.get_mut(&node) {
-            entry.relaying_coordinator = relay;
+            entry.relaying_coordinator = coordinator;
         }
     }
 

@@ -90,13 +90,14 @@ impl Drop for RelayPermit {
     }
 }
 
-/// The host and port of coordinator `target`, or of the leader if `target` is `None`.
+/// The host and port of coordinator `target`, or of the leader if `target` is `None`. `member` is
+/// this coordinator.
 fn target_address(member: &Member, target: Option<MemberId>) -> Result<(String, u16), RelayError> {
     let id = target.or_else(|| member.leader()).ok_or(RelayError::NoLeader)?;
     if id == member.id {
         return Err(RelayError::TargetIsSelf);
     }
-    let address = member.address_of(id).and_then(|entry| host_and_port(&entry.address));
+    let address = member.address_of(id).and_then(|peer| host_and_port(&peer.address));
     address.ok_or(RelayError::UnknownMember(id))
 }
 
@@ -114,19 +115,19 @@ pub(crate) async fn relay_connection(
     let (outbound_tx, outbound_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
     let agent_side = Tunnel::new(inbound.map(|piece| piece.map(|piece| piece.data)), outbound_tx);
     let stop = member.stop.clone();
-    let mut relay_task = JoinSet::new();
+    let mut copy_tasks = JoinSet::new();
     // Copy in a separate Tokio task, so that data from the agent keeps flowing even while the
     // response stream is not polled. Dropping the response stream aborts that task.
-    relay_task.spawn(async move {
+    copy_tasks.spawn(async move {
         tokio::select! {
             () = stop.cancelled() => {}
             () = copy_both_ways(agent_side, coordinator_side) => {}
         }
         drop(permit);
     });
-    Ok(Box::pin(stream::unfold((outbound_rx, relay_task), |(mut outbound_rx, relay_task)| async {
+    Ok(Box::pin(stream::unfold((outbound_rx, copy_tasks), |(mut outbound_rx, copy_tasks)| async {
         let data: Bytes = outbound_rx.recv().await?;
-        Some((Ok::<_, Status>(RelayPiece { data }), (outbound_rx, relay_task)))
+        Some((Ok::<_, Status>(RelayPiece { data }), (outbound_rx, copy_tasks)))
     })))
 }
 
@@ -174,14 +175,14 @@ mod tests {
 
     #[test]
     fn permits_are_limited_per_node_and_in_total() {
-        let relays = RelayLimiter::default();
-        let acquire = |node| relays.try_acquire(NodeId(node));
+        let limiter = RelayLimiter::default();
+        let acquire = |node| limiter.try_acquire(NodeId(node));
         let mut permits: Vec<_> = (0..RELAYS_PER_NODE_MAX).map(|_| acquire(1).unwrap()).collect();
         assert!(acquire(1).is_none() && acquire(2).is_some());
         permits.pop();
         assert!(acquire(1).is_some());
         drop(permits);
-        assert!(relays.lock().is_empty());
+        assert!(limiter.lock().is_empty());
         let node_count = (RELAYS_MAX / RELAYS_PER_NODE_MAX) as u32;
         let requesting_nodes = (0..node_count).flat_map(|node| [node; RELAYS_PER_NODE_MAX]);
         let all_permits: Vec<_> = requesting_nodes.map(|node| acquire(node).unwrap()).collect();

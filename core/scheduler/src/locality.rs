@@ -1,14 +1,19 @@
-//! Data locality: how much copying a node saves a job ([`yard_core::locality`]), and when that
-//! outweighs best fit.
+//! Data locality: a job that starts on a node which has cached its data ([`yard_core::locality`])
+//! need not copy that data. This module decides when that saving outweighs best fit.
 //!
-//! The best-fitting node is found first, as for any other job. A node that saves more copying is
-//! used instead, with two exceptions: the job must not move to an idle node, and a job without GPUs
-//! must not move to a GPU node, since gangs wait hours for such nodes. Both exceptions are waived
-//! for a copy that would take minutes, but even then an idle node is used only if another equally
-//! free node remains. So locality never makes a job wait, and costs only a few lookups.
+//! The best-fitting node is found first, as for any other job. A node with a larger saving is used
+//! instead, except in two cases, which protect the nodes that gangs wait hours for:
+//!
+//! - The job would move to an idle node.
+//! - A job without GPUs would move to a GPU node.
+//!
+//! Both exceptions are waived if the copy would take minutes. Even then, an idle node is used only
+//! if another equally free node remains. So locality never makes a job wait, and costs only a few
+//! lookups.
 //!
 //! An *option* is a pool, zone and GPU model that a gang could use. A node *kind* is a set of nodes
-//! with the same pool, zone and GPUs.
+//! with the same pool, zone and GPUs. A [`FreeKey`] sorts nodes by their free resources, least
+//! first.
 
 use crate::limits::{LOCALITY_CANDIDATES_MAX, SLOW_COPY_BYTES_MIN};
 use crate::node_index::FreeKey;
@@ -28,7 +33,8 @@ pub(crate) struct LocalitySavings {
     /// The job's data items (inputs, packages, image) that nodes may have cached, each with its
     /// size in bytes.
     cached_items: Vec<(LocalityKey, u64)>,
-    /// The nodes with their savings: largest saving first, and then the fullest node.
+    /// The nodes with their savings, largest saving first. Among equal savings, the node with the
+    /// least free resources comes first.
     nodes: Vec<NodeSaving>,
 }
 
@@ -119,14 +125,14 @@ impl Round<'_> {
     }
 
     /// A node that saves enough copying to be used instead of `best_fit`, with the GPUs that it
-    /// would grant. `grant_on` returns those GPUs for a node, or `None` if the assignment does not
-    /// fit there. `gang_size` is the number of nodes that the gang has so far.
+    /// would grant. `gpu_grant_on` returns those GPUs for a node, or `None` if the assignment does
+    /// not fit there. `chosen_node_count` is the number of nodes that the gang has so far.
     pub(crate) fn find_better_locality(
         &self,
         request: &PlacementRequest<'_>,
         best_fit: NodeId,
-        gang_size: usize,
-        grant_on: impl Fn(NodeId) -> Option<GpuGrant>,
+        chosen_node_count: usize,
+        gpu_grant_on: impl Fn(NodeId) -> Option<GpuGrant>,
     ) -> Option<(NodeId, GpuGrant)> {
         let savings = &request.locality_savings;
         let bytes_saved_by_best_fit = savings.saved_bytes_on(best_fit, &self.inputs.locality);
@@ -138,11 +144,11 @@ impl Round<'_> {
                     saved_bytes - bytes_saved_by_best_fit,
                     *node_id,
                     best_fit,
-                    gang_size,
+                    chosen_node_count,
                     request.shape.uses_gpus(),
                 )
             });
-        worthwhile_nodes.find_map(|saving| Some((saving.node, grant_on(saving.node)?)))
+        worthwhile_nodes.find_map(|saving| Some((saving.node, gpu_grant_on(saving.node)?)))
     }
 
     /// Whether saving `saved_bytes` of copying justifies using `node_id` instead of `best_fit`.
@@ -151,7 +157,7 @@ impl Round<'_> {
         saved_bytes: u64,
         node_id: NodeId,
         best_fit: NodeId,
-        gang_size: usize,
+        chosen_node_count: usize,
         uses_gpus: bool,
     ) -> bool {
         let Some(((kind_index, free_key), (best_fit_kind_index, best_fit_key))) =
@@ -174,7 +180,7 @@ impl Round<'_> {
         // At least one equally free node must remain after this one and the gang's other nodes are
         // taken.
         saved_bytes >= SLOW_COPY_BYTES_MIN
-            && (!wastes_idle_node || equally_free_nodes().nth(gang_size + 1).is_some())
+            && (!wastes_idle_node || equally_free_nodes().nth(chosen_node_count + 1).is_some())
     }
 
     /// Whether an assignment of some group fits on a node now, given the holds of jobs ahead.

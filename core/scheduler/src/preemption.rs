@@ -1,6 +1,6 @@
 //! Preemption: when a task may stop running attempts, its **victims**, and how it holds the freed
 //! resources across rounds. A workspace's **guarantee** is the amount of resources that it may
-//! reclaim from other workspaces.
+//! reclaim from other workspaces; its `entitlement` *covers* a usage that is within the guarantee.
 //!
 //! An *option* is a pool, zone and GPU model that a gang could use.
 
@@ -39,12 +39,12 @@ impl VictimIndex {
         self.preemptible_by_profile.is_empty()
     }
 
-    pub(crate) fn insert(&mut self, view: &State, allocation_id: AllocationId) {
-        let Some(allocation) = view.allocations.get(allocation_id) else { return };
-        let job = &view.jobs[allocation.job];
+    pub(crate) fn insert(&mut self, state: &State, allocation_id: AllocationId) {
+        let Some(allocation) = state.allocations.get(allocation_id) else { return };
+        let job = &state.jobs[allocation.job];
         if allocation.stop_cause.is_some() {
             self.stopping_attempts.insert(allocation_id);
-        } else if view.is_preemptible(job) {
+        } else if state.is_preemptible(job) {
             let attempts = self.preemptible_by_profile.entry(job.preemption_profile()).or_default();
             attempts.insert((
                 allocation.unsaved_since_ms(),
@@ -54,9 +54,9 @@ impl VictimIndex {
         }
     }
 
-    pub(crate) fn remove(&mut self, view: &State, allocation_id: AllocationId) {
-        let Some(allocation) = view.allocations.get(allocation_id) else { return };
-        let profile = view.jobs[allocation.job].preemption_profile();
+    pub(crate) fn remove(&mut self, state: &State, allocation_id: AllocationId) {
+        let Some(allocation) = state.allocations.get(allocation_id) else { return };
+        let profile = state.jobs[allocation.job].preemption_profile();
         self.stopping_attempts.remove(&allocation_id);
         let Some(attempts) = self.preemptible_by_profile.get_mut(&profile) else { return };
         attempts.remove(&(
@@ -99,9 +99,9 @@ pub(crate) struct RoundPreemptions {
 }
 
 impl RoundPreemptions {
-    fn add_stopping_usage(&mut self, view: &State, allocation_id: AllocationId) {
-        let allocation = &view.allocations[allocation_id];
-        let sum = self.stopping_usage.entry(view.jobs[allocation.job].workspace).or_default();
+    fn add_stopping_usage(&mut self, state: &State, allocation_id: AllocationId) {
+        let allocation = &state.allocations[allocation_id];
+        let sum = self.stopping_usage.entry(state.jobs[allocation.job].workspace).or_default();
         *sum = sum.plus_resources(&allocation.quota_usage());
     }
 }
@@ -149,10 +149,11 @@ impl Round<'_> {
     /// Rebuilds the hold of a preemption that an earlier round decided.
     fn build_stored_hold(&self, preemption: &Preemption) -> Hold {
         let shape = &self.view.jobs[preemption.job].compiled.shape;
-        let open_assignments =
+        // Skip the nodes that no longer accept tasks.
+        let usable_assignments =
             preemption.assignments.iter().filter(|assignment| self.ledger.is_open(assignment.node));
         let assignments =
-            open_assignments.map(|&AssignmentChoice { node: node_id, group_index, gpus }| {
+            usable_assignments.map(|&AssignmentChoice { node: node_id, group_index, gpus }| {
                 let node = &self.view.nodes[node_id];
                 let demand = Demand::for_group(
                     shape,
@@ -206,7 +207,7 @@ impl Round<'_> {
             let switches_shape = self
                 .job_decisions
                 .get(&job_id)
-                .is_some_and(|progress| progress.new_shape_index.is_some());
+                .is_some_and(|decision| decision.new_shape_index.is_some());
             // A switch to another task shape increments the job's revision before the preemption is
             // stored.
             let revision = self.view.jobs[job_id].revision + u32::from(switches_shape);
@@ -264,7 +265,8 @@ impl Round<'_> {
 
     /// Whether a preemption could start an endless cycle of three jobs:
     ///
-    /// 1. This job replaces guaranteed work of its own workspace, which then exceeds its guarantee.
+    /// 1. This job preempts guaranteed work of its own workspace, and takes the workspace's usage
+    ///    above the guarantee.
     /// 2. A waiting job of another workspace may therefore preempt this job.
     /// 3. The first victim reclaims the guarantee by preempting that other job.
     fn could_start_preemption_cycle(
@@ -291,6 +293,8 @@ impl Round<'_> {
         let usage_after =
             usage_without_victims.plus_resources(&quota_usage_of(&victim_set.assignments));
         let entitlement = view.sharing.entitlement(profile.workspace);
+        // A lane is a set of waiting jobs that guarantees treat alike, so its first job represents
+        // it.
         let lanes = self.cache.job_classes.family_heads_by_lane.values();
         let waiting_profiles =
             lanes.filter_map(|heads| Some(heads.values().next()?.class.preemption_profile()));
@@ -421,14 +425,14 @@ impl Round<'_> {
             )
     }
 
-    /// The attempts that a task may preempt now, starting with the one that saved a checkpoint
-    /// last. For a task with GPUs, attempts without GPUs come last, since they free none.
+    /// The attempts that a task may preempt now, those with the least unsaved work first. For a
+    /// task with GPUs, attempts without GPUs come last, since they free none.
     pub(crate) fn preemptible_attempts(
         &self,
         rights: PreemptionRights,
     ) -> impl Iterator<Item = AllocationId> {
         // Merge the sorted lists of all profiles with a heap that holds the next attempt of each.
-        let (is_useful_by_list, mut lists): (Vec<_>, Vec<_>) = self
+        let (is_preferred_by_list, mut lists): (Vec<_>, Vec<_>) = self
             .preemptible_attempts_by_profile(rights)
             .map(|(victim_profile, list)| {
                 (victim_profile.uses_gpus || !rights.profile.uses_gpus, list)
@@ -436,7 +440,7 @@ impl Round<'_> {
             .unzip();
         let list_count = lists.len();
         let mut next_of_list = move |list_index: usize| {
-            Some((is_useful_by_list[list_index], lists[list_index].next()?, list_index))
+            Some((is_preferred_by_list[list_index], lists[list_index].next()?, list_index))
         };
         let mut heads: BinaryHeap<_> = (0..list_count).filter_map(&mut next_of_list).collect();
         std::iter::from_fn(move || {

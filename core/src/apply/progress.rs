@@ -13,19 +13,21 @@ impl State {
     pub(super) fn on_progress_report(
         &mut self,
         context: &mut Context,
-        id: AllocationId,
+        allocation_id: AllocationId,
         progress: &Progress,
     ) {
-        let allocation = &self.allocations[id];
+        let allocation = &self.allocations[allocation_id];
         let job_id = allocation.job;
+        // The running task is the first one of the chain that has not ended.
         let Some((task, _)) = allocation.remaining_chain().tasks().next() else { return };
         match progress {
             Progress::Trial(report) => self.on_trial_report(context, job_id, task, report),
             Progress::Work(report) => {
                 let Some(work_queue) = &mut self.jobs[job_id].work_queue else { return };
                 for changed_allocation in
-                    work_queue.record_report(task, id, *report, context.now_ms)
+                    work_queue.record_report(task, allocation_id, *report, context.now_ms)
                 {
+                    // A new generation makes the leader send the desired set, with its permit.
                     self.bump_generations(context, changed_allocation);
                 }
             }
@@ -33,16 +35,18 @@ impl State {
         context.mark_job_for_update(job_id);
     }
 
-    /// Grants waiting batches to running workers. If the job's results are already merged, cancels
-    /// the workers that have not started instead.
-    pub(super) fn update_batch_scoring(&mut self, context: &mut Context, id: JobId) {
-        let Job { work_queue: Some(work_queue), tasks, .. } = &mut self.jobs[id] else { return };
+    /// Assigns queued batches to running workers. Once the job's results are merged, it only
+    /// cancels the workers that have not started.
+    pub(super) fn update_batch_scoring(&mut self, context: &mut Context, job_id: JobId) {
+        let Job { work_queue: Some(work_queue), tasks, .. } = &mut self.jobs[job_id] else {
+            return;
+        };
         if work_queue.is_merged {
             let range = tasks.range();
             let is_pending = |phase: TaskPhase| phase.state().is_pending();
             self.move_tasks(
                 context,
-                id,
+                job_id,
                 range,
                 is_pending,
                 TaskPhase::Cancelled,

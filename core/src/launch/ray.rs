@@ -27,9 +27,11 @@ const WORKER_FLAGS: &str = "--address \"$RAY_ADDRESS\" --block";
 const STORE_MEMORY_PERMILLE: u64 = 300;
 const STORE_BYTES_MIN: u64 = 75 << 20;
 const STORE_BYTES_MAX: u64 = 200_000_000_000;
-/// Ray refuses to start with a larger store than this unless it fits into `/dev/shm`.
+/// Ray refuses to start with a larger store than this unless it fits into `/dev/shm`. A smaller one
+/// may be on disk.
 const STORE_ON_DISK_BYTES_MAX: u64 = 10_000_000_000;
 
+/// Builds the commands and variables with which one node joins the Ray cluster.
 fn build_wiring(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
     let cpus = (gang.amounts.cpu_milli / 1_000).max(1);
     let (preamble, memory_flags) = memory_settings(spec, gang.amounts.memory_bytes);
@@ -73,7 +75,8 @@ fn memory_settings(spec: &JobSpec, memory_bytes: u64) -> (String, String) {
     let store_bytes = memory_bytes / 1_000 * permille.unwrap_or(STORE_MEMORY_PERMILLE);
     let store_bytes =
         store_bytes.min(store_bytes_max.unwrap_or(STORE_BYTES_MAX)).max(STORE_BYTES_MIN);
-    let heap_bytes = memory_bytes.saturating_sub(store_bytes).max(STORE_BYTES_MIN);
+    let heap_bytes_min = STORE_BYTES_MIN;
+    let heap_bytes = memory_bytes.saturating_sub(store_bytes).max(heap_bytes_min);
     if store_bytes <= STORE_ON_DISK_BYTES_MAX {
         return (
             String::new(),

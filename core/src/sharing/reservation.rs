@@ -46,7 +46,7 @@ pub struct Reservation {
     pub nodes: Vec<NodeId>,
 }
 
-/// The period of a reservation, in cluster time.
+/// When a reservation applies, in cluster time, and for which workspace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ReservationWindow {
     /// The workspace that has the reservation.
@@ -61,7 +61,8 @@ pub struct ReservationWindow {
 }
 
 impl ReservationWindow {
-    /// Whether the window overlaps the given period. The ends of both are exclusive.
+    /// Whether the window overlaps the given period. Both include their start, and exclude their
+    /// end.
     #[must_use]
     pub fn overlaps(&self, starts_at_ms: u64, ends_at_ms: u64) -> bool {
         self.starts_at_ms < ends_at_ms && starts_at_ms < self.ends_at_ms

@@ -1,7 +1,7 @@
 //! Random administrative commands from random actors: a rejected command changes nothing, an
 //! accepted one passes the audit (`State::check`), and none panics.
 
-use crate::provisioning::arbitrary;
+use crate::provisioning::arbitrary as random_provisioning;
 use crate::support::*;
 use proptest::collection::{btree_set, vec};
 use proptest::option;
@@ -320,22 +320,22 @@ proptest! {
     ) {
         let mut cluster = TestCluster::new();
         if provisioning_seeds.is_some() {
-            arbitrary::add_pools(&mut cluster);
+            random_provisioning::add_pools(&mut cluster);
         }
         for (index, (actor, command, has_request_id, delay_ms)) in steps.into_iter().enumerate() {
             // Fire due timers first, since they would also fire with a rejected command.
             cluster.advance_time(delay_ms);
-            let tables_before = encoded_tables(&cluster.state);
+            let contents_before = encoded_tables(&cluster.state);
             let step_seeds = provisioning_seeds.as_ref().and_then(|seeds| seeds[index]);
             let (default_actor, command) = match step_seeds {
-                Some(seeds) => arbitrary::provisioning_command(&cluster, seeds),
+                Some(seeds) => random_provisioning::provisioning_command(&cluster, seeds),
                 None => (authorized_actor(&command), command),
             };
             let actor = actor.unwrap_or(default_actor);
             let request_id = has_request_id.then(|| cluster.next_request_id());
             let result = cluster.apply(actor, request_id, command.clone());
             if let Err(rejection) = result.reply {
-                let is_unchanged = encoded_tables(&cluster.state) == tables_before;
+                let is_unchanged = encoded_tables(&cluster.state) == contents_before;
                 prop_assert!(is_unchanged, "{:?} by {:?}: {}", command, actor, rejection);
                 prop_assert!(result.events.is_empty(), "{:?}: {:?}", command, result.events);
             }

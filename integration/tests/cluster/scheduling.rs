@@ -9,12 +9,15 @@ fn a_workspace_reclaims_its_guarantee_after_the_minimum_run_time() {
     let cluster = Cluster::start_with_flags(1, &["--gpus-fake", "1"]);
     let yard = |line: &str| cluster.yard(&line.split(' ').collect::<Vec<_>>()).run_ok();
     yard("workspace create vision");
+    // `yard share` sets a workspace's guarantee.
     yard("share set vision --gpus 1")
         .assert_stderr_has(&["borrowed capacity is not reclaimed yet"]);
     yard("queue set default --preemption true --preemptible true --min-run 1h");
+    // The job runs until the gate is opened, which this test never does.
     let gate = Gate::new(&cluster, "borrower");
     let borrower_job = gate.submit(&cluster, &["--gpus=1", "--priority=high"]);
-    gate.await_starts(0, 1);
+    let rank = 0;
+    gate.await_starts(rank, 1);
 
     let job_args = "--workspace vision --gpus 1 --cpus 0.1 -- true";
     let estimated_start = yard(&format!("plan -o json {job_args}")).json()["start"].take();
@@ -27,7 +30,8 @@ fn a_workspace_reclaims_its_guarantee_after_the_minimum_run_time() {
     yard(&format!("cancel {}", waiting_job.trim()));
     yard("queue set default --min-run none");
     yard(&format!("run {job_args}"));
-    gate.await_starts(0, 2);
+    // The borrower was preempted, and starts for the second time.
+    gate.await_starts(rank, 2);
 }
 
 #[test]
@@ -36,6 +40,7 @@ fn mistakes_in_policies_and_topology_are_reported() {
     let yard = |line: &str| cluster.yard(&line.split(' ').collect::<Vec<_>>());
     yard("queue create late --idle-gpu-warn 2h --idle-gpu-stop 1h").exits(exit_code::REJECTED);
     yard("queue show late").exits(exit_code::NOT_FOUND);
+    // `rakc` is a deliberate misspelling of `rack`.
     yard("scheduler set --topology rakc")
         .run_ok()
         .assert_stderr_has(&["no node has a label with the key"]);

@@ -1,11 +1,13 @@
-//! Rolling upgrades, with two versions of `yard` in one cluster. The tests follow
-//! `docs/operating/upgrade.md`: they upgrade one daemon at a time, roll back, and raise the feature
-//! level, which cannot be undone.
+//! Rolling upgrades, with two versions of `yard` in one cluster: the *current* one, and a simulated
+//! *next* one. The tests follow `docs/operating/upgrade.md`: they upgrade one daemon at a time,
+//! roll back, and raise the feature level, which cannot be undone.
+//!
+//! A job that is submitted through a [`Gate`] runs until the test opens the gate.
 
 use crate::exit_code;
 use crate::members::{ReplicatedCluster, coordinator_process_name, coordinator_status};
 use crate::world::gate::Gate;
-use crate::world::yard::program;
+use crate::world::yard::program as current_version_program;
 use crate::world::{Cluster, Port, await_true};
 use std::collections::BTreeSet;
 use std::fs;
@@ -13,7 +15,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use yard_core::command::FEATURE_LEVEL_MAX;
 
-/// The feature level at which this version creates clusters.
+/// The feature level at which the current version creates clusters.
 const CURRENT_LEVEL: u32 = FEATURE_LEVEL_MAX.0;
 /// The feature level that the next version adds.
 const NEXT_LEVEL: u32 = CURRENT_LEVEL + 1;
@@ -21,6 +23,8 @@ const NEXT_LEVEL: u32 = CURRENT_LEVEL + 1;
 const NODES: [&str; 2] = ["n1", "n2"];
 /// The exit code of a coordinator whose version is too old for the cluster's feature level.
 const TOO_OLD_EXIT_CODE: i32 = 78;
+/// A cluster setting that only a command of the next feature level can set.
+const NEXT_LEVEL_SETTING: &str = "next";
 
 /// The commands in one section of the upgrade guide, in order.
 fn guide_commands(section: &str) -> Vec<String> {
@@ -125,18 +129,18 @@ impl Drop for StopOnDrop<'_> {
     }
 }
 
-/// Checks the cluster while coordinator 1 runs the old version and the others run the next one.
+/// Checks the cluster while coordinator 1 runs the current version and the others run the next one.
 fn check_mixed_versions(replicated: &ReplicatedCluster) {
     let cluster = &replicated.cluster;
     let refusal = cluster.yard(&["cluster", "raise-level", "--yes"]).exits(exit_code::REJECTED);
-    let version = program_version(&program(), cluster);
+    let version = program_version(&current_version_program(), cluster);
     let blocker_message =
         format!("coordinator 1 (version {version}) supports levels up to {CURRENT_LEVEL}");
     refusal.assert_stderr_has(&["[Y3007]", &blocker_message]);
     let status = cluster.yard(&["cluster", "status"]).run_ok().stdout;
     assert!(status.contains(&format!("until these coordinators support {NEXT_LEVEL}")), "{status}");
     // Clients of both versions work, whichever version the leader runs.
-    for program in [program(), cluster.home.next_version_program()] {
+    for program in [current_version_program(), cluster.home.next_version_program()] {
         let args = ["run", "--cpus", "0.1", "--memory", "32MiB", "--", "echo", "both"];
         let result = cluster.home.yard_with_program(&program, &args).run_ok();
         assert_eq!(result.stdout, "both\n");
@@ -144,8 +148,8 @@ fn check_mixed_versions(replicated: &ReplicatedCluster) {
     }
 }
 
-/// After the level was raised, the old version can neither run as a coordinator nor join. Its error
-/// names the fix, and the other coordinators keep serving.
+/// After the level was raised, the current version is too old: it can neither run as a coordinator
+/// nor join. Its error names the fix, and the other coordinators keep serving.
 fn check_old_version_is_refused(replicated: &ReplicatedCluster) {
     let cluster = &replicated.cluster;
     let third_process = cluster.daemon(&coordinator_process_name(3));
@@ -155,8 +159,12 @@ fn check_old_version_is_refused(replicated: &ReplicatedCluster) {
     let run_args = ["coordinator", "run", "--config", &config_file];
     let version = program_version(&cluster.home.next_version_program(), cluster);
     let install_hint = format!("install version {version} or a later one");
+    // A second start is refused in the same way.
     for _ in 0..2 {
-        let result = cluster.home.yard_with_program(&program(), &run_args).exits(TOO_OLD_EXIT_CODE);
+        let result = cluster
+            .home
+            .yard_with_program(&current_version_program(), &run_args)
+            .exits(TOO_OLD_EXIT_CODE);
         let level_message = format!("the cluster is at feature level {NEXT_LEVEL}");
         result.assert_stderr_has(&["[Y3007]", &level_message, &install_hint, "nothing is lost"]);
     }
@@ -177,7 +185,7 @@ fn check_old_version_is_refused(replicated: &ReplicatedCluster) {
         ["coordinator", "join", &first_address, "-", "--address", &address, "--folder", &data_dir];
     let refusal = cluster
         .home
-        .yard_with_program(&program(), &join_args)
+        .yard_with_program(&current_version_program(), &join_args)
         .input(&token)
         .exits(exit_code::REJECTED);
     refusal.assert_stderr_has(&["(Y3007)", &install_hint, "the token is still valid"]);
@@ -217,13 +225,14 @@ fn coordinators_are_upgraded_one_by_one_and_back_until_the_level_is_raised() {
         }
         // Until the level is raised, commands of the next feature level are refused, and a rollback
         // is still possible.
-        let refusal = cluster.yard(&["config", "set", "next", "1"]).exits(exit_code::REJECTED);
+        let refusal =
+            cluster.yard(&["config", "set", NEXT_LEVEL_SETTING, "1"]).exits(exit_code::REJECTED);
         let level_message = format!(
             "needs feature level {NEXT_LEVEL}, but the cluster is at level {CURRENT_LEVEL}"
         );
         refusal.assert_stderr_has(&["[Y2013]", &level_message]);
         let leader = replicated.await_leader();
-        upgrade_coordinator(cluster, leader, &program());
+        upgrade_coordinator(cluster, leader, &current_version_program());
         upgrade_coordinator(cluster, leader, &cluster.home.next_version_program());
         assert_states_consistent(cluster);
         drop(stop_guard);
@@ -232,7 +241,7 @@ fn coordinators_are_upgraded_one_by_one_and_back_until_the_level_is_raised() {
     let status = cluster.yard(&["cluster", "status"]).run_ok().stdout;
     assert!(status.contains("`yard cluster raise-level`"), "{status}");
     follow_guide(cluster, "Raising the level", &cluster.home.next_version_program(), &|| ());
-    cluster.yard(&["config", "set", "next", "set by the new command"]).run_ok();
+    cluster.yard(&["config", "set", NEXT_LEVEL_SETTING, "set by the new command"]).run_ok();
     check_old_agent_is_reported(cluster);
     check_level_raise_is_audited_once(cluster);
     let settings = cluster.yard(&["config", "ls"]).run_ok().stdout;
@@ -311,7 +320,7 @@ fn mixed_agent_and_coordinator_versions_work_and_ranks_survive_agent_upgrades() 
     let original_shims: Vec<_> = original_ranks.iter().map(|rank| rank.shim()).collect();
     // Each agent adopts shims of the other version: n2 is upgraded, and n1 is rolled back.
     upgrade_agent(&cluster, "n2", &cluster.home.next_version_program());
-    upgrade_agent(&cluster, "n1", &program());
+    upgrade_agent(&cluster, "n1", &current_version_program());
     assert_eq!(find_ranks(), original_ranks, "ranks were restarted");
     assert_eq!(
         original_ranks.iter().map(|rank| rank.shim()).collect::<Vec<_>>(),

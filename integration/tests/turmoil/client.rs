@@ -101,11 +101,11 @@ impl Client {
             )
             .await;
             let status = match result {
-                Ok(Ok((answer, index))) => {
+                Ok(Ok((answer, log_index))) => {
                     if let Answer::Job(job) = answer {
                         self.shared.add_job(job);
                     }
-                    let outcome = Outcome::Answered { answer, log_index: index };
+                    let outcome = Outcome::Answered { answer, log_index };
                     self.shared.recorder.end(pending_call, outcome, now_ms());
                     return true;
                 }
@@ -115,6 +115,7 @@ impl Client {
             self.fail_over(call, status.as_ref());
             sleep(Duration::from_millis(self.rng.in_range(5, 100))).await;
         }
+        // The call may still take effect, and a history allows one open call per client number.
         self.call_generator.switch_client_number();
         false
     }
@@ -159,7 +160,8 @@ impl Client {
         self.job_clients[index].get_or_insert_with(connect).clone()
     }
 
-    /// Sends a call to the current coordinator, without retrying.
+    /// Sends a call to the current coordinator, without retrying. Returns the answer, and the Raft
+    /// log index of the response if it has one.
     async fn send_call(
         &mut self,
         call: Call,

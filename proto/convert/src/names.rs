@@ -33,10 +33,10 @@ name_resolvers! {
     node_id -> NodeId, nodes, "node";
 }
 
-/// Returns the id of the job with this number.
+/// Converts a job's number in a request to a [`JobId`].
 ///
 /// # Errors
-/// If the state has no such job, or the number does not fit into a `usize`.
+/// If the state has no such job. That includes every number that does not fit into a `usize`.
 pub fn job_id(state: &State, number: u64) -> Result<JobId, ConvertError> {
     let id = JobId(number);
     let exists = usize::try_from(number).is_ok() && state.jobs.contains(id);

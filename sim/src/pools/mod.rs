@@ -32,9 +32,9 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use world::World;
 
-/// The coverage points: faults and events that must each occur within any `COVERAGE_SEEDS_MIN`
-/// runs. The prefix `trouble_` marks persistent faults, and `removed_` the reasons for removing a
-/// machine.
+/// The coverage points: faults and events that a simulation of at least `COVERAGE_SEEDS_MIN` seeds
+/// must each reach at least once. The prefix `trouble_` marks persistent faults, and `removed_` the
+/// reasons for removing a machine.
 pub const COVERAGE_POINTS: &[&str] = &[
     "azure",
     "ec2",
@@ -144,11 +144,11 @@ pub fn run_seed(seed: u64, should_trace: bool) -> Outcome {
     }
 }
 
-/// Runs `seed_count` consecutive seeds in parallel, and stops early after `violations_max`
-/// violations.
+/// Calls `run_one_seed` for `seed_count` consecutive seeds in parallel, and stops early after
+/// `violations_max` violations.
 #[must_use]
 pub fn run_seeds(
-    run_seed: fn(u64, bool) -> Outcome,
+    run_one_seed: fn(u64, bool) -> Outcome,
     first_seed: u64,
     seed_count: u64,
     thread_count: usize,
@@ -162,7 +162,7 @@ pub fn run_seeds(
             return;
         }
         let should_trace = false;
-        let outcome = run_seed(first_seed + offset, should_trace);
+        let outcome = run_one_seed(first_seed + offset, should_trace);
         let mut total = total.lock().expect("`run_seed` catches its panics");
         total.add(outcome);
         if total.violations.len() >= violations_max {

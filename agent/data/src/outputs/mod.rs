@@ -1,13 +1,14 @@
 //! Collects a job's outputs from its working directory on a node.
 //!
-//! Before the ranks start, the shim writes a collection plan (`plan`): where the working directory
-//! is, and which of its paths are outputs. After the last process has exited, `collect` moves these
-//! paths next to the attempt's logs, together with all other files that the job wrote
-//! (`new_files`). The `output_record` module of `yard-agent-base` records when they expire and
-//! which coordinators have copies.
+//! Before the ranks start, the shim writes a [`CollectionPlan`]: where the working directory is,
+//! and which of its paths are outputs. After the last process has exited, a helper process
+//! ([`collect_main`]) moves these paths next to the attempt's logs, together with all other files
+//! that the job wrote (see `new_files`). The `output_record` module of `yard-agent-base` records
+//! when they expire and which coordinators have copies.
 //!
-//! **Invariant:** root only reads the names, sizes and hashes in a working directory, and follows
-//! no link there. Files are moved and copied by a process of the job's user.
+//! **Invariant:** in a working directory, a process that runs as root reads nothing but names,
+//! sizes and hashes, and follows no link. Files are moved and copied by a process of the job's
+//! user.
 
 use yard_core::launch::{LaunchSpec, OutputDestination, OutputSpec};
 

@@ -86,7 +86,8 @@ impl Baseline {
                         is_ignored || is_skipped || is_generated_directory(entry),
                     ));
                 }
-                // The directory could not be read to its end, and `DirectoryEnd` follows.
+                // The name `.` means that the current directory could not be read to its end. Its
+                // `DirectoryEnd` still follows, and removes it from `ancestors`.
                 WalkEvent::Unreadable(_) if name == "." => {}
                 WalkEvent::DirectoryEnd | WalkEvent::TooDeep | WalkEvent::Unreadable(_) => {
                     drop(ancestors.pop())
@@ -135,11 +136,10 @@ impl Baseline {
     }
 }
 
-/// The names of the top-level directories of `undeclared_files_root` that hold no results.
-pub(super) fn skipped_directories(undeclared_files_root: &PathInBase) -> &'static [&'static str] {
-    if undeclared_files_root.base == BaseDirectory::WritableLayer
-        && undeclared_files_root.path.is_empty()
-    {
+/// The names of the top-level directories that the scan for new files skips. `scan_root` is where
+/// the scan starts; only the root of an image's writable layer has such directories.
+pub(super) fn skipped_directories(scan_root: &PathInBase) -> &'static [&'static str] {
+    if scan_root.base == BaseDirectory::WritableLayer && scan_root.path.is_empty() {
         &SYSTEM_DIRECTORIES
     } else {
         &[]
@@ -156,7 +156,7 @@ fn is_generated_directory(entry: TreeEntry<'_>) -> bool {
         || entry.open_directory().is_ok_and(is_venv)
 }
 
-/// Whether a file starts with the content that `content` describes by its length and hash.
+/// Whether the first `content.len` bytes of a file have the hash `content.sha256`.
 fn starts_with_content(entry: TreeEntry<'_>, content: &ContentId) -> io::Result<bool> {
     let flags =
         OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;

@@ -28,11 +28,11 @@ pub(super) struct ProcessOutput {
     pub(super) output_tail: String,
 }
 
-/// Runs a program until it exits. Kills it if the disk of `directory` stays nearly full.
+/// Runs a program until it exits. Kills it if the disk that holds `install_dir` stays nearly full.
 pub(super) fn run(
     mut command: Command,
-    directory: &Path,
-    node: &str,
+    install_dir: &Path,
+    node_name: &str,
 ) -> Result<ProcessOutput, PackageFailure> {
     let program_name = command.get_program().to_string_lossy().into_owned();
     let io_failure =
@@ -70,7 +70,7 @@ pub(super) fn run(
             }
             continue;
         }
-        let Some(shortage) = disk::shortage(directory) else {
+        let Some(low_resource) = disk::shortage(install_dir) else {
             disk_low_since = None;
             continue;
         };
@@ -78,7 +78,7 @@ pub(super) fn run(
             let _ = child.kill();
             return Err(PackageFailure::node_error(format!(
                 "not enough disk space for packages: less than {DISK_RESERVE_PERCENT}% of \
-                 the disk's {shortage} are free on node {node}"
+                 the disk's {low_resource} are free on node {node_name}"
             )));
         }
     }
@@ -107,8 +107,8 @@ fn spawn_line_reader(pipe: io::PipeReader) -> Receiver<String> {
 mod tests {
     use super::*;
 
-    /// Simulates a busy node, on which the reader thread receives the last lines only after the
-    /// exit.
+    /// On a busy node, the reader thread may receive the last lines only after the exit. A
+    /// background process that writes late simulates that.
     #[test]
     fn output_that_arrives_after_the_exit_is_kept() {
         let mut shell = Command::new("/bin/sh");

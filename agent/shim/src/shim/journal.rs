@@ -1,5 +1,5 @@
-//! A shim's journal: writes its state changes to its *record*, an append-only file, and reports
-//! them to the agent.
+//! [`Journal`] makes a shim's state changes known: it appends them to the shim's *record*, a file
+//! that survives a crash, and reports them to the agent.
 //!
 //! **Invariant:** a change is appended to the record before it is reported. If the disk is full,
 //! the entry waits in memory.
@@ -39,12 +39,12 @@ impl Journal {
     pub(super) fn new(
         record: RecordWriter,
         recorded_state: RecordedState,
-        agent: FramedConnection,
+        agent_connection: FramedConnection,
     ) -> Journal {
         Journal {
             record,
             recorded_state,
-            agent_wire: Some(agent),
+            agent_wire: Some(agent_connection),
             unsent_events: EventBatch::default(),
             durable_exit_count: 0,
             flush_at_ms: None,
@@ -94,16 +94,16 @@ impl Journal {
     /// Sends the messages in one write. If the agent does not read them, it is disconnected, and
     /// receives the whole state when it reconnects.
     fn send_to_agent(&mut self, mut messages: impl Iterator<Item = FromShim>) {
-        let Some(agent) = &mut self.agent_wire else { return };
-        let queue_result = messages.try_for_each(|message| agent.enqueue(&message));
-        if queue_result.and_then(|()| agent.flush()).is_err() {
+        let Some(connection) = &mut self.agent_wire else { return };
+        let queue_result = messages.try_for_each(|message| connection.enqueue(&message));
+        if queue_result.and_then(|()| connection.flush()).is_err() {
             self.agent_wire = None;
         }
     }
 
     /// Switches to a new agent, and sends it the whole state.
-    pub(super) fn attach_agent(&mut self, agent: FramedConnection) {
-        self.agent_wire = Some(agent);
+    pub(super) fn attach_agent(&mut self, connection: FramedConnection) {
+        self.agent_wire = Some(connection);
         // The state includes the batched events, so drop them.
         self.unsent_events = EventBatch::default();
         self.report(FromShim::State(self.shim_state()));

@@ -41,7 +41,6 @@ type RankStreamId = (Attempt, u32, StreamKind);
 /// Sends log replicas in rounds.
 pub(super) struct LogReplicator {
     shared: Arc<SessionState>,
-    /// The replication state of each coordinator.
     replicas: BTreeMap<MemberId, ReplicaState>,
     /// The finished attempts that may not be completely replicated, each with the deadline for
     /// retries.
@@ -49,7 +48,7 @@ pub(super) struct LogReplicator {
     round_count: usize,
 }
 
-/// The replication state of one coordinator.
+/// How far replication to one coordinator has progressed, and the connection to it.
 #[derive(Debug, Default)]
 struct ReplicaState {
     /// How far each stream was sent.
@@ -71,9 +70,9 @@ struct Transfer {
 }
 
 impl LogReplicator {
-    pub(super) fn new(shared: &Arc<SessionState>) -> LogReplicator {
+    pub(super) fn new(session: &Arc<SessionState>) -> LogReplicator {
         LogReplicator {
-            shared: shared.clone(),
+            shared: session.clone(),
             replicas: BTreeMap::new(),
             retry_deadlines: BTreeMap::new(),
             round_count: 0,
@@ -92,11 +91,11 @@ impl LogReplicator {
         newly_finished_attempts: BTreeSet<Attempt>,
     ) -> LogReplicator {
         let now = Instant::now();
-        let capacity = LOG_REPLICA_FINISHED_MAX.saturating_sub(self.retry_deadlines.len());
+        let free_slot_count = LOG_REPLICA_FINISHED_MAX.saturating_sub(self.retry_deadlines.len());
         self.retry_deadlines.extend(
             newly_finished_attempts
                 .into_iter()
-                .take(capacity)
+                .take(free_slot_count)
                 .map(|attempt| (attempt, now + FINAL_RETRY_PERIOD)),
         );
         // An attempt may be listed twice: two assignments of a gang can share a node.
@@ -136,14 +135,16 @@ impl LogReplicator {
             *deadline > now && missing_replica_counts.get(attempt) != Some(&0)
         });
         let retry_deadlines = &self.retry_deadlines;
-        for replica in self.replicas.values_mut() {
-            let is_done = |attempt: &Attempt| {
+        for progress in self.replicas.values_mut() {
+            // A finished attempt has just left `retry_deadlines` if it is replicated or has timed
+            // out.
+            let has_left_backlog = |attempt: &Attempt| {
                 missing_replica_counts.contains_key(attempt)
                     && !retry_deadlines.contains_key(attempt)
             };
-            replica
-                .sent_offsets
-                .retain(|(attempt, ..), _| active_attempts.contains(attempt) && !is_done(attempt));
+            progress.sent_offsets.retain(|(attempt, ..), _| {
+                active_attempts.contains(attempt) && !has_left_backlog(attempt)
+            });
         }
         self
     }
@@ -203,15 +204,15 @@ impl Transfer {
         let mut incomplete_attempts = BTreeSet::new();
         let mut messages = unsent_logs.messages.into_iter();
         for message in messages.by_ref() {
-            let pieces: Vec<(RankStreamId, u64)> = message.iter().map(stream_and_end).collect();
+            let chunks: Vec<(RankStreamId, u64)> = message.iter().map(stream_and_end).collect();
             match self.send_message(&tls, message.clone()).await {
-                Ok(refused_positions) => {
-                    for (index, (stream, end_offset)) in pieces.into_iter().enumerate() {
-                        if refused_positions.contains(&(index as u32)) {
+                Ok(refused_indexes) => {
+                    for (index, (stream, end_offset)) in chunks.into_iter().enumerate() {
+                        if refused_indexes.contains(&(index as u32)) {
                             let (attempt, ..) = stream;
                             incomplete_attempts.insert(attempt);
                         } else {
-                            // An earlier piece that was refused becomes a gap in the replica.
+                            // An earlier chunk that was refused becomes a gap in the replica.
                             self.replica.sent_offsets.insert(stream, end_offset);
                         }
                     }
@@ -224,23 +225,23 @@ impl Transfer {
                     );
                     self.replica.client = None;
                     incomplete_attempts
-                        .extend(pieces.into_iter().map(|((attempt, ..), _)| attempt));
+                        .extend(chunks.into_iter().map(|((attempt, ..), _)| attempt));
                     break;
                 }
             }
         }
-        let unsent_pieces = messages.flatten().map(|piece| stream_and_end(&piece));
-        incomplete_attempts.extend(unsent_pieces.map(|((attempt, ..), _)| attempt));
+        let unsent_chunks = messages.flatten().map(|chunk| stream_and_end(&chunk));
+        incomplete_attempts.extend(unsent_chunks.map(|((attempt, ..), _)| attempt));
         self.up_to_date_attempts =
             unsent_logs.up_to_date_attempts.difference(&incomplete_attempts).copied().collect();
         self
     }
 
-    /// Sends one message. Returns the positions of the pieces that the coordinator refused.
+    /// Sends one message. Returns the indexes of the chunks that the coordinator refused.
     async fn send_message(
         &mut self,
         tls: &Arc<ClientTls>,
-        pieces: Vec<LogCopy>,
+        chunks: Vec<LogCopy>,
     ) -> Result<Vec<u32>, String> {
         let cached_client =
             self.replica.client.take().filter(|(address, _)| *address == self.address);
@@ -253,7 +254,7 @@ impl Transfer {
             }
         };
         let response =
-            timeout(RESPONSE_TIMEOUT, client.copy_logs(CopyLogsRequest { copies: pieces })).await;
+            timeout(RESPONSE_TIMEOUT, client.copy_logs(CopyLogsRequest { copies: chunks })).await;
         let response = response.map_err(|_| "the coordinator does not respond".to_string())?;
         let response = response.map_err(|status| link::describe_status(&status))?;
         self.replica.client = Some((self.address.clone(), client));
@@ -270,17 +271,17 @@ struct UnsentLogs {
 }
 
 impl UnsentLogs {
-    fn push(&mut self, piece: LogCopy) {
+    fn push(&mut self, chunk: LogCopy) {
         let fits = self.messages.last().is_some_and(|message| {
-            let bytes: usize = message.iter().map(|piece| piece.data.len()).sum();
+            let bytes: usize = message.iter().map(|chunk| chunk.data.len()).sum();
             message.len() < LOG_REPLICA_CHUNKS_MAX
-                && bytes + piece.data.len() <= LOG_REPLICA_MESSAGE_BYTES_MAX
+                && bytes + chunk.data.len() <= LOG_REPLICA_MESSAGE_BYTES_MAX
         });
         if !fits {
             self.messages.push(Vec::new());
         }
         if let Some(message) = self.messages.last_mut() {
-            message.push(piece);
+            message.push(chunk);
         }
     }
 }
@@ -329,7 +330,7 @@ fn read_unsent(
     unsent_logs
 }
 
-/// Pieces without data that give the final size of each non-empty stream. A coordinator needs them
+/// Chunks without data that give the final size of each non-empty stream. A coordinator needs them
 /// to know that its replica is complete.
 fn end_markers(sizes: &BTreeMap<RankStreamId, u64>) -> impl Iterator<Item = LogCopy> {
     sizes.iter().map(|(&(attempt, rank, kind), size)| {
@@ -343,7 +344,7 @@ fn end_markers(sizes: &BTreeMap<RankStreamId, u64>) -> impl Iterator<Item = LogC
     })
 }
 
-/// A piece of a stream, without data.
+/// A chunk of a stream, without data.
 fn empty_piece((attempt, rank, kind): RankStreamId, offset: u64) -> LogCopy {
     let stream = match kind {
         StreamKind::Stdout => LogStream::Stdout,
@@ -397,18 +398,18 @@ fn read_range(
     }
 }
 
-/// The stream of a piece, and the offset at which the piece ends.
-fn stream_and_end(piece: &LogCopy) -> (RankStreamId, u64) {
+/// The stream of a chunk, and the offset at which the chunk ends.
+fn stream_and_end(chunk: &LogCopy) -> (RankStreamId, u64) {
     let attempt = Attempt {
-        job: yard_common::id::JobId(piece.job_id),
-        task: piece.task_index,
-        attempt: yard_common::id::AttemptNumber(piece.attempt),
+        job: yard_common::id::JobId(chunk.job_id),
+        task: chunk.task_index,
+        attempt: yard_common::id::AttemptNumber(chunk.attempt),
     };
-    let kind = match piece.stream() {
+    let kind = match chunk.stream() {
         LogStream::Stderr => StreamKind::Stderr,
         LogStream::Stdout | LogStream::Unspecified => StreamKind::Stdout,
     };
-    ((attempt, piece.rank, kind), piece.offset + piece.data.len() as u64)
+    ((attempt, chunk.rank, kind), chunk.offset + chunk.data.len() as u64)
 }
 
 #[cfg(test)]
@@ -463,14 +464,14 @@ mod tests {
         let mut sent_offsets = BTreeMap::new();
         let unsent_logs = read_unsent(&paths, &sent_offsets, &attempts, &BTreeSet::new());
         let bytes: usize =
-            unsent_logs.messages.iter().flatten().map(|piece| piece.data.len()).sum();
+            unsent_logs.messages.iter().flatten().map(|chunk| chunk.data.len()).sum();
         assert!(
             bytes as u64 <= BUDGET_BYTES && bytes as u64 > BUDGET_BYTES - TAIL_BYTES,
             "{bytes}"
         );
         assert_eq!(unsent_logs.up_to_date_attempts, [attempt(1), attempt(2)].into());
         for message in &unsent_logs.messages {
-            let bytes: usize = message.iter().map(|piece| piece.data.len()).sum();
+            let bytes: usize = message.iter().map(|chunk| chunk.data.len()).sum();
             assert!(
                 bytes <= LOG_REPLICA_MESSAGE_BYTES_MAX && message.len() <= LOG_REPLICA_CHUNKS_MAX
             );

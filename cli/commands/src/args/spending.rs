@@ -28,7 +28,7 @@ pub struct CostArgs {
     pub workspace: Option<String>,
 }
 
-/// What distinguishes the rows of a cost report.
+/// A dimension by which a cost report is grouped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum CostGroup {
     Day,

@@ -24,7 +24,7 @@ pub(super) fn print_single_row(
     session.print_row(kind, &row, &text)
 }
 
-/// Runs a subcommand of `yard queue`.
+/// Runs a subcommand of `yard queue`, and returns the exit code.
 pub(crate) async fn queue(session: &Session, command: &QueueCommand) -> Result<u8, Failure> {
     match command {
         QueueCommand::Ls => {
@@ -38,10 +38,10 @@ pub(crate) async fn queue(session: &Session, command: &QueueCommand) -> Result<u
         }
         QueueCommand::Show { queue } => {
             let details = get_queue(session, queue).await?;
-            let per_user_line =
-                view::quota::quota_line("per-user quota", details.limit_each_owner.as_ref());
-            let usage = details.held.as_ref();
-            let detail_lines = view::quota::quota_and_usage_lines(details.limit.as_ref(), usage)
+            let v1::Queue { limit: quota, limit_each_owner: per_user_quota, held: usage, .. } =
+                &details;
+            let per_user_line = view::quota::quota_line("per-user quota", per_user_quota.as_ref());
+            let detail_lines = view::quota::quota_and_usage_lines(quota.as_ref(), usage.as_ref())
                 + &per_user_line
                 + view::admin::capacity_order_line(&details)
                 + &view::scheduling::policy_lines(&details);
@@ -73,7 +73,7 @@ pub(crate) async fn queue(session: &Session, command: &QueueCommand) -> Result<u
             let name = args.queue.clone();
             let settings = apply_queue_flags(current_settings.clone(), args)?;
             super::scheduling::set_policy(session, args).await?;
-            // Skip this request if only quotas change.
+            // Send the settings, unless the command changes only quotas.
             if settings != current_settings || !quotas::has_quota_flag(quota_args) {
                 let queue = name.clone();
                 let settings = Some(settings);
@@ -136,7 +136,7 @@ fn check_per_user_flags(args: &QueueArgs, quota_args: &QuotaArgs) -> Result<(), 
     Ok(())
 }
 
-/// Runs a subcommand of `yard workspace`.
+/// Runs a subcommand of `yard workspace`, and returns the exit code.
 pub(crate) async fn workspace(
     session: &Session,
     command: &WorkspaceCommand,
@@ -154,8 +154,9 @@ pub(crate) async fn workspace(
         WorkspaceCommand::Show { workspace } => {
             let workspace = session.workspace(workspace.as_deref()).await?;
             let details = get_workspace(session, &workspace).await?;
+            let quota = details.limit.as_ref();
             let usage = details.held.as_ref();
-            let quota_lines = view::quota::quota_and_usage_lines(details.limit.as_ref(), usage);
+            let quota_lines = view::quota::quota_and_usage_lines(quota, usage);
             print_single_row(session, view::admin::workspace_listing(&[details]), &quota_lines)?;
         }
         WorkspaceCommand::Create { workspace } => {

@@ -1,8 +1,8 @@
 //! A node's inventory: the hardware, software and problems that its agent reports.
 //!
-//! The released keys and type names use `facts` for the inventory, `told` for reported, and `late`
-//! for logs whose export is delayed. The `Output` of `LateOutput` means logs, not a declared
-//! output.
+//! The keys and type names are released, and cannot change. In them, `facts` means the inventory,
+//! and `told` means reported. `late` and `LateOutput` concern logs whose export to `logs.dir` is
+//! delayed, not a job's declared outputs.
 
 use super::convert_all;
 use schemars::JsonSchema;

@@ -8,9 +8,11 @@ use yard_proto::v1::{Grant, Role, User};
 pub const DEFAULT_WORKSPACE: &str = "default";
 /// The maximum number of names that one message lists. Further names are only counted.
 const NAMES_MAX: usize = 10;
+/// The workspace name in a grant of a cluster-wide role.
+const ALL_WORKSPACES: &str = "";
 
-/// The highest role that applies in a workspace. For an empty workspace name, returns the
-/// cluster-wide role.
+/// The highest role that applies in a workspace. If `workspace` is `""`, returns the cluster-wide
+/// role.
 pub fn role_in(grants: &[Grant], workspace: &str) -> Role {
     let applies = |grant: &&Grant| grant.workspace.is_empty() || grant.workspace == workspace;
     grants.iter().filter(applies).map(Grant::role).max().unwrap_or(Role::Unspecified)
@@ -43,7 +45,7 @@ pub fn choose_workspace_hint(grants: &[Grant]) -> String {
 /// The line that lists all roles of a user.
 pub fn roles_line(user: &str, grants: &[Grant]) -> String {
     let describe_grant = |grant: &Grant| match grant.workspace.as_str() {
-        "" => format!("{} in all workspaces (cluster-wide)", role_name(grant.role())),
+        ALL_WORKSPACES => format!("{} in all workspaces (cluster-wide)", role_name(grant.role())),
         workspace => format!("{} in workspace {workspace}", role_name(grant.role())),
     };
     let roles: Vec<String> = grants.iter().map(describe_grant).collect();
@@ -60,8 +62,8 @@ pub fn role_change_warnings(
     changed_workspaces: &[String],
 ) -> Vec<String> {
     let mut lines = Vec::new();
-    let old_cluster_role = role_in(old_grants, "");
-    let cluster_role = role_in(new_grants, "");
+    let old_cluster_role = role_in(old_grants, ALL_WORKSPACES);
+    let cluster_role = role_in(new_grants, ALL_WORKSPACES);
     let remove_command = format!("yard user set {user} --role none");
     let cluster_role_name = role_name(cluster_role);
     if cluster_role > old_cluster_role {
@@ -153,7 +155,8 @@ pub fn shared_account_warning(user: &User, all_users: &[User]) -> Option<String>
 /// workspace.
 pub fn cluster_wide_access_note(workspace: &str, users: &[User]) -> Option<String> {
     let has_access = |user: &&User| {
-        !user.disabled && !matches!(role_in(&user.grants, ""), Role::Unspecified | Role::Admin)
+        !user.disabled
+            && !matches!(role_in(&user.grants, ALL_WORKSPACES), Role::Unspecified | Role::Admin)
     };
     let names = abbreviated_list(users.iter().filter(has_access).map(|user| &user.name));
     (!names.is_empty()).then(|| {
@@ -189,7 +192,7 @@ pub use self::{
 mod tests {
     use super::*;
 
-    /// Parses roles such as `user admin@vision`.
+    /// Parses space-separated grants. Each is `ROLE@WORKSPACE`, or `ROLE` for a cluster-wide role.
     fn parse_grants(text: &str) -> Vec<Grant> {
         let parse_grant = |text: &str| {
             let (role, workspace) = text.split_once('@').unwrap_or((text, ""));

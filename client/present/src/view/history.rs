@@ -12,7 +12,7 @@ const BAR_WIDTH_MAX: f64 = 20.0;
 /// The listing of audit records.
 #[must_use]
 pub fn audit_listing(records: &[v1::AuditRecord]) -> Listing {
-    const RESULT_COLUMN: usize = 5;
+    const RESULT_COLUMN_INDEX: usize = 5;
     let to_row = |record: &v1::AuditRecord| {
         let v1::AuditRecord { wall_ms, user, action, object, detail, error } = record;
         let result = if error.is_empty() { "ok".into() } else { format!("rejected: {error}") };
@@ -27,7 +27,7 @@ pub fn audit_listing(records: &[v1::AuditRecord]) -> Listing {
             ],
             value: to_value(json::AuditRecord::from(record)),
             name: text::sanitize(object),
-            tones: Vec::from_iter((!error.is_empty()).then_some((RESULT_COLUMN, Tone::Bad))),
+            tones: Vec::from_iter((!error.is_empty()).then_some((RESULT_COLUMN_INDEX, Tone::Bad))),
         }
     };
     let columns = ["TIME", "USER", "ACTION", "OBJECT", "DETAIL", "RESULT"].map(column).into();
@@ -76,7 +76,8 @@ pub fn usage_listing(group_title: &str, rows: &[v1::UsageReportRow], format: For
         let lost_fraction = fraction_of(amounts.lost_gpu_hours, amounts.gpu_hours)
             .or(fraction_of(amounts.lost_cpu_hours, amounts.cpu_hours));
         let idle_fraction = fraction_of(amounts.idle_gpu_hours, amounts.gpu_hours);
-        let cost = (amounts.priced_cpu_hours > 0.0).then_some(amounts.cost);
+        let has_price = amounts.priced_cpu_hours > 0.0;
+        let cost = has_price.then_some(amounts.cost);
         let mut cells = vec![
             name_cell(&row.name),
             name_cell(&row.gpu_model),
@@ -143,7 +144,7 @@ pub fn experiment_listing(experiments: &[v1::ExperimentSummary]) -> Listing {
     Listing { kind: "Experiment", columns, rows: experiments.iter().map(to_row).collect() }
 }
 
-/// A job of an experiment, or one task of an array.
+/// One run of an experiment: a job, or one task if the job is an array.
 #[derive(Debug)]
 pub struct Run<'a> {
     /// The job.

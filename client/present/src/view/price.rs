@@ -36,7 +36,8 @@ fn price_note(price: &v1::VmPrice) -> String {
         sanitize_to_one_line(&price.shape),
         hourly_price(price.price_micros, price.vms_max)
     );
-    if price.fallback {
+    let has_on_demand_fallback = price.fallback;
+    if has_on_demand_fallback {
         note += &format!(
             "; on-demand fallback: {}",
             hourly_price(price.fallback_price_micros, price.vms_max)
@@ -45,7 +46,8 @@ fn price_note(price: &v1::VmPrice) -> String {
     note
 }
 
-/// The hourly price per VM, and the total for `vm_count` VMs if there are several.
+/// The hourly price per VM, and the total for `vm_count` VMs if there are several. `price_micros`
+/// is in millionths of the currency unit.
 fn hourly_price(price_micros: Option<u64>, vm_count: u32) -> String {
     let Some(micros) = price_micros else { return "no price is set".into() };
     let per_vm = text::price(micros);

@@ -39,8 +39,8 @@ fn timeline_events(job: &v1::Job, attempts: &[v1::Attempt]) -> Vec<TimelineEvent
     for attempt in shown_attempts(attempts) {
         let label = attempt_label(job, attempt);
         if let Some(cluster_ms) = attempt.granted_cluster_ms {
-            // Older coordinators report only the cluster time at which an attempt was scheduled
-            // (`granted`), so the wall time is estimated from that of the submission.
+            // `granted` is when the attempt was placed. Older coordinators send only its cluster
+            // time, so the wall time is then estimated from that of the submission.
             let since_submit_ms = cluster_ms.saturating_sub(submitted_at.cluster_ms);
             let wall_ms = submitted_at.wall_ms.saturating_add(since_submit_ms);
             let at = attempt.granted.unwrap_or(v1::Stamp { cluster_ms, wall_ms });
@@ -97,7 +97,8 @@ fn attempt_label(job: &v1::Job, attempt: &v1::Attempt) -> String {
 /// The nodes of an attempt and its network. If the attempt has several ranks, each node is followed
 /// by its ranks.
 fn describe_placement(attempt: &v1::Attempt) -> String {
-    let total_ranks: u32 = attempt.shares.iter().map(|assignment| assignment.ranks).sum();
+    let assignments = &attempt.shares;
+    let total_ranks: u32 = assignments.iter().map(|assignment| assignment.ranks).sum();
     let describe_assignment = |assignment: &v1::AttemptShare| match (total_ranks, assignment.ranks)
     {
         (0 | 1, _) | (_, 0) => assignment.node.clone(),
@@ -108,8 +109,8 @@ fn describe_placement(attempt: &v1::Attempt) -> String {
         }
     };
     let listed_nodes: Vec<String> =
-        attempt.shares.iter().take(NODES_SHOWN).map(describe_assignment).collect();
-    let omitted_count = attempt.shares.len().saturating_sub(NODES_SHOWN);
+        assignments.iter().take(NODES_SHOWN).map(describe_assignment).collect();
+    let omitted_count = assignments.len().saturating_sub(NODES_SHOWN);
     let network = match attempt.network.as_str() {
         "" => String::new(),
         network => format!("; network {network}"),
@@ -133,7 +134,8 @@ pub fn render(job: &v1::Job, attempts: &[v1::Attempt], has_earlier_attempts: boo
         let date = text::timestamp(event.at.wall_ms);
         out.push_str(&format!("  {offset:>width$}  {date}  {}\n", text::sanitize(&event.text)));
     }
-    if attempts.is_empty() && job.attempt > 0 {
+    let has_had_attempts = job.attempt > 0;
+    if attempts.is_empty() && has_had_attempts {
         out.push_str("  no attempt history: the coordinator was started after the attempts\n");
     } else if has_earlier_attempts || attempts.len() > ATTEMPTS_SHOWN {
         out.push_str(&format!("  earlier attempts: yard show {} --attempts\n", job.id));

@@ -11,7 +11,7 @@ pub(super) struct Source {
     read_paths: RefCell<BTreeSet<String>>,
 }
 
-/// A value in a [`Source`]; null if it is absent.
+/// A value in a [`SourceFile`]; null if it is absent.
 #[derive(Clone)]
 pub(super) struct Field<'a> {
     source: &'a Source,

@@ -37,7 +37,7 @@ pub(super) fn translate(
         ));
     };
     let toolkit = job.get(key);
-    // `read_count` takes the lowest valid value, and then the default.
+    // `nodeCount` must be at least 1, and defaults to 1.
     let node_count = job.get("nodeCount").read_count(1, 1)?;
     let program = base_command(&toolkit, launcher)?;
     // The arguments are taken from the first of these keys that is set.
@@ -108,8 +108,8 @@ fn base_command(toolkit: &Field<'_>, launcher: &str) -> Result<String, String> {
     let quoted_path =
         |key| toolkit.get(key).read_required().map(|path| quote_with_expansion(&path));
     let has_config = toolkit.get("configFilePath").exists();
-    // The script's language follows from which path is set, so `languageType` is ignored without a
-    // note.
+    // The script's language follows from which path is set. Mark `languageType` as read, so that
+    // the user is not warned that it was ignored.
     toolkit.get("languageType").mark_read_and_check_exists();
     Ok(match launcher {
         "mpi" | "custom" => toolkit.get("commandLine").read_required()?,
@@ -126,18 +126,18 @@ fn base_command(toolkit: &Field<'_>, launcher: &str) -> Result<String, String> {
 /// The roles of a distributed TensorFlow job. `worker_count` includes the master, and the job ends
 /// when the master exits.
 fn tensorflow_roles(
-    nodes: u32,
+    node_count: u32,
     worker_count: u32,
     parameter_server_count: u32,
     gpus_per_node: Option<u32>,
     build_command: &dyn Fn(&[&str]) -> String,
 ) -> Vec<Value> {
-    let workers_per_node = worker_count.div_ceil(nodes);
+    let workers_per_node = worker_count.div_ceil(node_count);
     // The workers of a node divide its GPUs, but each gets at least one if the node has any.
     let gpus_per_worker =
         gpus_per_node.map_or(1, |gpus| (gpus / workers_per_node).max(gpus.min(1)));
     let worker_ranks_per_node = largest_divisor(worker_count - 1, workers_per_node);
-    // Each role's name, nodes, ranks per node, GPUs per rank, and the key of its arguments.
+    // Each role's name, node count, ranks per node, GPUs per rank, and the key of its arguments.
     let roles = [
         ("master", 1, 1, gpus_per_worker, "masterCommandLineArgs"),
         (
@@ -149,8 +149,8 @@ fn tensorflow_roles(
         ),
         ("ps", parameter_server_count, 1, 0, "parameterServerCommandLineArgs"),
     ];
-    let roles = roles.into_iter().filter(|(_, nodes, ..)| *nodes > 0);
-    let roles = roles.map(|(name, nodes, ranks_per_node, gpus_per_rank, arguments_key)| {
+    let roles = roles.into_iter().filter(|(_, node_count, ..)| *node_count > 0);
+    let roles = roles.map(|(name, node_count, ranks_per_node, gpus_per_rank, arguments_key)| {
         // CPUs and memory are set explicitly. By default, a role with all GPUs of a node would also
         // get all its CPUs and memory, and no parameter server would fit next to it.
         let resources = json!({
@@ -160,9 +160,10 @@ fn tensorflow_roles(
         });
         json!({
             "name": name,
-            "nodes": nodes,
+            "nodes": node_count,
             "ranks_per_node": ranks_per_node,
             "resources": resources,
+            // The job waits only for the master.
             "decides": name == "master",
             "command": build_command(&[arguments_key, "masterCommandLineArgs"]),
         })

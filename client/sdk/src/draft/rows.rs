@@ -16,9 +16,11 @@ use yard_common::spec::{Draft, JobSpec};
 /// The directory of the row files, relative to the root of the code. As the value of a job's
 /// `code`, it means that only in-memory files are uploaded, and no local directory.
 pub const ROWS_DIRECTORY: &str = ".yard-rows";
+/// The flag's name. Error messages show it as the origin of the fields that this module sets.
 pub(super) const ROWS_PER_TASK_FLAG: &str = "--rows-per-task";
 
-/// In-memory files that are added to a job's upload: one row file per task, and any attachments.
+/// In-memory files that are added to a job's upload: one row file per task, and the files of
+/// `--attach`.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ExtraFiles {
     pub(super) files: GeneratedFiles,

@@ -35,15 +35,15 @@ const INTERPRETERS_BY_EXTENSION: [(&str, &str); 10] = [
     ("fish", "fish"),
 ];
 
-fn file_extension(name: Option<&str>) -> Option<&str> {
-    name.and_then(|name| name.rsplit_once('.')).map(|(_, extension)| extension)
+fn file_extension(file_name: Option<&str>) -> Option<&str> {
+    file_name.and_then(|file_name| file_name.rsplit_once('.')).map(|(_, extension)| extension)
 }
 
 /// Whether a file is a script, judging by its extension, a shebang, or a `#YARD` or `#SBATCH`
 /// directive in its first 100 lines.
-pub(super) fn is_script(name: Option<&str>, bytes: &[u8]) -> bool {
+pub(super) fn is_script(file_name: Option<&str>, bytes: &[u8]) -> bool {
     let is_directive = |line: &[u8]| line.starts_with(b"#YARD") || line.starts_with(b"#SBATCH");
-    match file_extension(name) {
+    match file_extension(file_name) {
         Some("yaml" | "yml" | "json") => false,
         Some("sh" | "bash") => true,
         Some(extension)
@@ -63,14 +63,14 @@ pub(super) fn is_script(name: Option<&str>, bytes: &[u8]) -> bool {
 /// Makes the whole script the job's command, and sets `shell` to the script's interpreter.
 pub(super) fn set_script_as_command(
     draft: &mut Draft,
-    name: Option<&str>,
+    file_name: Option<&str>,
     bytes: &[u8],
 ) -> Result<(), Error> {
     let text = String::from_utf8_lossy(bytes);
     let text = &*normalize_script(&text);
     let interpreter_line = text.lines().next().and_then(|first_line| first_line.strip_prefix("#!"));
     let interpreter_line =
-        interpreter_line.map_or_else(|| default_interpreter(name), str::to_string);
+        interpreter_line.map_or_else(|| default_interpreter(file_name), str::to_string);
     // Drop `-` and `--`, which end the options: the `-c` or `-e` that is appended below would no
     // longer be read as an option.
     let is_not_end_of_options = |word: &&str| !matches!(*word, "-" | "--");
@@ -88,14 +88,15 @@ pub(super) fn set_script_as_command(
         return Err(Error::invalid(format!("cannot pass a script to {program:?}"), fix));
     };
     words.push(inline_code_option);
-    draft.set_words("shell", &words, "script");
-    draft.set_text("command", text, "script");
+    let origin = "script";
+    draft.set_words("shell", &words, origin);
+    draft.set_text("command", text, origin);
     Ok(())
 }
 
 /// The interpreter command for a script without a shebang line: by its extension, or else bash.
-fn default_interpreter(name: Option<&str>) -> String {
-    let extension = file_extension(name);
+fn default_interpreter(file_name: Option<&str>) -> String {
+    let extension = file_extension(file_name);
     let entry = INTERPRETERS_BY_EXTENSION
         .iter()
         .find(|(known_extension, _)| Some(*known_extension) == extension);

@@ -14,7 +14,8 @@ const WEEKDAYS: [&str; 7] =
 /// A point in time, as it was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Time {
-    /// A timestamp with a UTC offset, such as `2027-01-31T08:00Z`, in milliseconds since 1970.
+    /// An absolute time: a timestamp with a UTC offset, such as `2027-01-31T08:00Z`, in
+    /// milliseconds since 1970.
     At(u64),
     /// A date and time without a time zone: `2027-01-31 08:00`, `2027-01-31` or `2027-01`. The
     /// value is in milliseconds since 1970, as if the text were in UTC.
@@ -35,7 +36,7 @@ pub enum Time {
 /// The day of a time that has no date.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Day {
-    /// Today, or tomorrow if the time has passed.
+    /// The next occurrence of the time of day: today, or tomorrow if that time has passed.
     Next,
     /// Today.
     Today,
@@ -152,20 +153,21 @@ fn parse_delay_or_time_of_day(text: &str) -> Result<Time, Issue> {
 /// `2027-01-31t9:30`. `text` must be in lower case.
 fn parse_day_and_time(text: &str) -> Option<Time> {
     let (day, time_text) = text.rsplit_once([' ', 't']).unwrap_or(("", text));
-    let clock_ms = parse_time_of_day_ms(time_text)?;
+    let time_of_day_ms = parse_time_of_day_ms(time_text)?;
     let day = match day.trim() {
         "" => Day::Next,
         "today" => Day::Today,
         "tomorrow" => Day::Tomorrow,
         date if date.contains('-') => {
-            return Some(Time::Civil(rfc3339_to_wall_ms(&format!("{date}T00:00Z"))? + clock_ms));
+            let midnight_ms = rfc3339_to_wall_ms(&format!("{date}T00:00Z"))?;
+            return Some(Time::Civil(midnight_ms + time_of_day_ms));
         }
         name if name.len() >= 3 => {
             Day::Weekday(WEEKDAYS.iter().position(|weekday| weekday.starts_with(name))?)
         }
         _ => return None,
     };
-    Some(Time::OfDay { day, clock_ms })
+    Some(Time::OfDay { day, clock_ms: time_of_day_ms })
 }
 
 /// Parses `9:30` or `09:30:15` into milliseconds after 00:00.

@@ -29,14 +29,14 @@ impl Replay {
         current_snapshot: Arc<Mutex<Option<Snapshot>>>,
         build: Build,
     ) -> Replay {
-        let entries = VecDeque::new();
+        let read_ahead_entries = VecDeque::new();
         Replay {
             log,
             current_snapshot,
             build,
             index: LogIndex(0),
             state: Arc::default(),
-            read_ahead_entries: entries,
+            read_ahead_entries,
         }
     }
 
@@ -72,8 +72,8 @@ impl Replay {
             let read_result =
                 self.log.read(next_index, LogIndex(applied_index.0 + 1), ENTRIES_READ_BYTES_MAX);
             // The snapshot is checked after the read, because a new one may purge the log at any
-            // time. If it covers the next entry, the read is discarded: entries that a leader's
-            // snapshot has replaced may never have been committed.
+            // time. If the snapshot covers the next entry, the entries just read are discarded: a
+            // snapshot from the leader may have replaced local entries that were never committed.
             let snapshot =
                 self.current_snapshot.lock().unwrap_or_else(PoisonError::into_inner).clone();
             if let Some(snapshot) =
@@ -95,15 +95,15 @@ impl Replay {
         let commands = commands_to_apply(&self.build, &self.state, entry, decode_result)?;
         let mut state = State::clone(&self.state);
         let should_record_outcomes = true;
-        let (_, outcomes) =
+        let (_replies, outcomes) =
             apply_commands(commands, should_record_outcomes, |envelope, command| {
-                let (applied, _) = state.apply_or_refuse(index, envelope, command);
-                applied
+                let (result, _violation_message) = state.apply_or_refuse(index, envelope, command);
+                result
             });
         self.read_ahead_entries.pop_front();
         self.index = index;
         let state_before = std::mem::replace(&mut self.state, Arc::new(state));
-        let states = Some(StateTransition { before: state_before, after: Arc::clone(&self.state) });
-        Ok(Update::Entry(Arc::new(AppliedEntry { index, outcomes, states })))
+        let transition = StateTransition { before: state_before, after: Arc::clone(&self.state) };
+        Ok(Update::Entry(Arc::new(AppliedEntry { index, outcomes, states: Some(transition) })))
     }
 }

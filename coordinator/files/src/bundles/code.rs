@@ -1,8 +1,8 @@
 //! Finds and reads job code.
 //!
 //! A *content* is the data of one file, identified by its hash. A *tree* is a file list with the
-//! contents that it names, and is *complete* if all of them are stored. The contents of one tree
-//! may be spread over several bundles.
+//! contents that it names, and is identified by its owner and the hash of that list. It is
+//! *complete* if all its contents are stored. They may be spread over several bundles.
 
 use super::bundle_file::{BundleFile, ReadFault};
 use super::format::ByteRange;
@@ -25,7 +25,7 @@ const READ_TRIES_MAX: usize = 3;
 /// Contents, grouped by the number of the bundle from which they are read.
 type ContentsByBundle = BTreeMap<u64, (Arc<BundleFile>, Vec<(Hash, ByteRange)>)>;
 
-/// Whether a verification may rely on the result of a recent one.
+/// Whether a verification may skip the recently verified contents of large bundles.
 #[derive(Clone, Copy)]
 enum VerifyMode {
     SkipRecentlyVerified,
@@ -33,7 +33,7 @@ enum VerifyMode {
 }
 
 impl BundleStore {
-    /// Verifies `contents`, and returns the indexes of those that are damaged or not stored for
+    /// Verifies `contents`, and returns the positions of those that are damaged or not stored for
     /// this owner. The stored ones are marked as used, which protects them from eviction for an
     /// hour.
     pub async fn verify_and_find_missing(
@@ -99,7 +99,8 @@ impl BundleStore {
         self.verify_tree_with_mode(tree, VerifyMode::VerifyAll).await
     }
 
-    /// Like [`BundleStore::verify_tree`], but skips large bundles that were verified recently.
+    /// Like [`BundleStore::verify_tree`], but skips the recently verified contents of large
+    /// bundles.
     pub async fn verify_tree_unless_recent(&self, tree: TreeId) -> Result<bool, BundleError> {
         self.verify_tree_with_mode(tree, VerifyMode::SkipRecentlyVerified).await
     }
@@ -126,7 +127,9 @@ impl BundleStore {
     pub async fn open_tree(&self, tree: TreeId) -> Result<Option<ContentReader>, BundleError> {
         self.on_blocking_thread(move |store| {
             let (owner, _) = tree;
-            let mut stream_layout = store.with_index(|index, _| index.cached_layout(tree, None))?;
+            let bundle_filter = None;
+            let mut stream_layout =
+                store.with_index(|index, _| index.cached_layout(tree, bundle_filter))?;
             if stream_layout.is_none()
                 && let Some((file_list, contents)) = store.read_file_list_of_tree(tree)?
             {
@@ -212,6 +215,7 @@ impl BundleStore {
             Ok(value) => Ok(Some(value)),
             Err(ReadFault::Transient(error)) => Err(error),
             Err(fault @ ReadFault::Damaged(_)) => {
+                // This call discards the damaged data. The error that it returns is not needed.
                 drop(self.handle_read_fault(bundle, fault));
                 Ok(None)
             }
@@ -279,11 +283,11 @@ impl BundleStore {
     }
 }
 
-/// The indexes in `contents` of the contents that no bundle of the owner has.
+/// The positions in `contents` of the contents that no bundle of the owner has.
 fn missing_indexes(index: &Index, owner: PrincipalId, contents: &[ContentId]) -> Vec<u32> {
     let missing_contents =
         (0..).zip(contents).filter(|(_, content)| index.find_content(owner, content).is_none());
-    missing_contents.map(|(content_index, _)| content_index).collect()
+    missing_contents.map(|(position, _)| position).collect()
 }
 
 /// The numbers of the bundles from which a tree is read. Returns `None` if the tree is incomplete.

@@ -1,5 +1,5 @@
-//! Reads a log replica directly from its file, without the in-memory index. A restore uses this to
-//! read an old data directory.
+//! Reads a log replica directly from its file, without the in-memory index, so that an old data
+//! directory can be restored like a backup.
 
 use super::stream::{Extent, StreamEnd};
 use crate::env::File;
@@ -18,15 +18,15 @@ pub(crate) struct Replica {
 
 /// Reads all of a replica file. Returns `None` if its header is damaged.
 pub(crate) fn read_replica(file: &dyn File) -> io::Result<Option<Replica>> {
-    let Some(stored_extent) = Extent::read(file)? else { return Ok(None) };
+    let Some(stored_ranges) = Extent::read(file)? else { return Ok(None) };
     let mut pieces = Vec::new();
     let mut next_offset = 0;
     loop {
-        let (offset, data) = stored_extent.read_piece(file, next_offset, LOG_READ_BYTES_MAX)?;
+        let (offset, data) = stored_ranges.read_piece(file, next_offset, LOG_READ_BYTES_MAX)?;
         if data.is_empty() {
             return Ok(Some(Replica {
                 pieces,
-                end: StreamEnd::read(file, stored_extent.end_offset())?,
+                end: StreamEnd::read(file, stored_ranges.end_offset())?,
             }));
         }
         next_offset = offset + data.len() as u64;

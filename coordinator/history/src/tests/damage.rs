@@ -4,9 +4,16 @@ use super::*;
 use crate::jobs::AbsenceReason;
 use yard_common::id::{Incarnation, LogIndex};
 
-/// Scrubs the whole database, and returns the number of records that are still damaged.
+/// The job and the task to which all metrics of these tests belong.
+const JOB: u64 = 1;
+const TASK: u32 = 0;
+const FIRST_PAGE: &str = "";
+
+/// Scrubs (verifies) the whole database, and returns the number of records that are still damaged.
 fn scrub_and_count_damaged(database: &Database) -> usize {
-    assert_eq!(database.read(|db| db.scrub_batch(0)).unwrap(), None);
+    let after_seq = 0;
+    let continuation = database.read(|db| db.scrub_batch(after_seq)).unwrap();
+    assert_eq!(continuation, None, "one batch covers all records");
     // Building a repair request removes repaired records from the set of damaged ones.
     database.read(|db| db.prune_damaged_and_build_fetch_request()).unwrap();
     database.damaged_record_count()
@@ -19,7 +26,11 @@ fn repair(database: &Database, peer: &Database) {
 }
 
 fn metric_steps(database: &Database) -> Vec<u64> {
-    read_metrics(database, 1, "").series[0].points.iter().map(|point| point.step).collect()
+    read_metrics(database, JOB, FIRST_PAGE).series[0]
+        .points
+        .iter()
+        .map(|point| point.step)
+        .collect()
 }
 
 #[test]
@@ -27,7 +38,7 @@ fn each_kind_of_record_is_skipped_and_then_fetched_from_a_peer() {
     let damaged_records = [audit_record(3), job_record(1), usage_record("usage/1", 0, 2.0)];
     let records = [
         &damaged_records[..],
-        &metric_batches(1, 0, 3),
+        &metric_batches(JOB, TASK, 3),
         &[audit_record(1), audit_record(2), job_record(2)],
     ]
     .concat();
@@ -35,6 +46,7 @@ fn each_kind_of_record_is_skipped_and_then_fetched_from_a_peer() {
     local_db.write(|db| db.set_checkpoint(Incarnation(1), LogIndex(9))).unwrap();
     // Damage the first four records: `damaged_records` and the first metric batch.
     execute_sql(&local_db, "UPDATE records SET body = substr(body, 3) WHERE seq <= 4");
+    // While any record is damaged, no range of the log counts as completely recorded.
     let recorded_range_count =
         || local_db.read(|db| db.recorded_ranges(Incarnation(1))).unwrap().len();
     let read_job = || local_db.read(|db| db.job(JobId(1), &ALL_SCOPES)).unwrap();
@@ -43,8 +55,8 @@ fn each_kind_of_record_is_skipped_and_then_fetched_from_a_peer() {
     assert_eq!(read_job(), None);
     let absence = local_db.read(|db| db.absence_reason(JobId(1), &ALL_SCOPES)).unwrap();
     assert_eq!(absence, Some(AbsenceReason::Damaged));
-    assert!(read_metrics(&local_db, 1, "").warnings[0].contains("damaged"));
-    assert_eq!(local_db.damaged_record_count(), 3);
+    assert!(read_metrics(&local_db, JOB, FIRST_PAGE).warnings[0].contains("damaged"));
+    assert_eq!(local_db.damaged_record_count(), 3, "the usage record has not been read yet");
     let page = local_db.read(|db| db.changes(Default::default())).unwrap();
     assert_eq!((page.records.len(), page.damaged), (5, 4));
     assert_eq!(recorded_range_count(), 0);
@@ -58,13 +70,13 @@ fn each_kind_of_record_is_skipped_and_then_fetched_from_a_peer() {
     assert!(read_job().is_some());
     assert_eq!(gpu_hours(&local_db, &[]), [2.0]);
     assert_eq!(metric_steps(&local_db), Vec::from_iter(0..30));
-    assert_eq!(read_metrics(&local_db, 1, "").warnings, [""; 0]);
+    assert_eq!(read_metrics(&local_db, JOB, FIRST_PAGE).warnings, [""; 0]);
     assert_eq!(recorded_range_count(), 1);
 }
 
 #[test]
 fn compaction_keeps_a_damaged_batch_for_repair() {
-    let records = metric_batches(1, 0, 100);
+    let records = metric_batches(JOB, TASK, 100);
     let local_db = database_with(1, &records[..2]);
     execute_sql(&local_db, "UPDATE records SET body = x'00' WHERE seq = 1");
     local_db.write(|db| db.put(&records)).unwrap();
@@ -75,7 +87,7 @@ fn compaction_keeps_a_damaged_batch_for_repair() {
 
 #[test]
 fn damaged_latest_values_are_derived_again() {
-    let local_db = database_with(1, &metric_batches(1, 0, 2));
+    let local_db = database_with(1, &metric_batches(JOB, TASK, 2));
     execute_sql(&local_db, "UPDATE recordings SET latest = x'00'");
     assert_eq!(metric_steps(&local_db), Vec::from_iter(0..20));
 }

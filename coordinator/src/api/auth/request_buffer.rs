@@ -1,9 +1,10 @@
-//! Buffers a user's request before the call waits for a permit from the per-user call limit.
+//! Buffers a user's request before the call waits for a permit from the per-user call limit. A
+//! second per-user limit, with its own *buffer permits*, counts the buffered bytes.
 //!
-//! **Invariant.** No call holds such a permit, or waits for one, while its request is still
-//! arriving. Otherwise all calls of a user could deadlock: the calls on a connection share one
-//! HTTP/2 flow control window, so the unread requests of waiting calls would fill the window and
-//! block the requests of the calls that hold the permits.
+//! **Invariant.** No call holds a permit of the call limit, or waits for one, while its request is
+//! still arriving. Otherwise all calls of a user could deadlock: the calls on a connection share
+//! one HTTP/2 flow control window, so the unread requests of waiting calls would fill the window
+//! and block the requests of the calls that hold the permits.
 
 use crate::api::shared::refusal::Refusal;
 use crate::limits::PUBLIC_REQUEST_BYTES_MAX;
@@ -24,8 +25,8 @@ struct BufferedRequest {
     _buffer_permit: UserPermit,
 }
 
-/// Reads a request into memory, and charges its bytes to `buffer_permit`. Fails if the user's
-/// buffer quota is exhausted.
+/// Reads a request into memory, and charges its bytes to `buffer_permit`. Fails if that would
+/// exceed the user's limit on buffered bytes.
 pub(crate) async fn buffer_request(
     mut body: Body,
     mut buffer_permit: UserPermit,
@@ -50,7 +51,7 @@ pub(crate) async fn buffer_request(
     }))
 }
 
-/// The refusal for a user whose buffered requests exceed their quota.
+/// The refusal for a user whose buffered requests exceed their limit.
 pub(crate) fn buffer_quota_exceeded() -> Refusal {
     Refusal::unavailable("too many of your requests are pending at this coordinator; try again")
 }
@@ -97,9 +98,10 @@ mod tests {
 
     #[tokio::test]
     async fn buffered_bytes_are_limited_and_released_when_the_body_is_consumed() {
-        let quota = PerUserLimit::new(10);
+        // A request counts as its length plus one, for the permit itself.
+        let limit = PerUserLimit::new(10);
         let body = |len: usize| Body::new("x".repeat(len));
-        let new_permit = || quota.try_acquire(USER).unwrap();
+        let new_permit = || limit.try_acquire(USER).unwrap();
         let first_request = buffer_request(body(6), new_permit()).await.unwrap();
         let refusal = buffer_request(body(6), new_permit()).await.err().unwrap();
         assert_eq!(Status::from(refusal).code(), Code::Unavailable);
@@ -113,9 +115,9 @@ mod tests {
 
     #[tokio::test]
     async fn oversized_request_is_passed_on_completely() {
-        let quota = PerUserLimit::new(4 * PUBLIC_REQUEST_BYTES_MAX);
+        let limit = PerUserLimit::new(4 * PUBLIC_REQUEST_BYTES_MAX);
         let oversized = Body::new("x".repeat(2 * PUBLIC_REQUEST_BYTES_MAX));
-        let body = buffer_request(oversized, quota.try_acquire(USER).unwrap()).await.unwrap();
+        let body = buffer_request(oversized, limit.try_acquire(USER).unwrap()).await.unwrap();
         assert_eq!(collect_body(body).await.len(), 2 * PUBLIC_REQUEST_BYTES_MAX, "nothing is lost");
     }
 }

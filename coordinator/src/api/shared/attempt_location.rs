@@ -1,4 +1,5 @@
-//! Finds the nodes and ranks of an attempt, and sends single-reply requests to agents.
+//! Helpers for API calls that reach the agents of an attempt: they find its nodes and ranks, send
+//! single-reply requests, and convert the agents' errors.
 
 use super::read::View;
 use super::refusal::Refusal;
@@ -54,8 +55,9 @@ impl Api {
         request: member_data::What,
         reply_timeout: Duration,
     ) -> Result<AgentPayload, Refusal> {
+        let charged_user = None;
         let exchange = async {
-            match call_agent(self, node, None, request).await?.next().await {
+            match call_agent(self, node, charged_user, request).await?.next().await {
                 Ok(reply) => reply.ok_or_else(unexpected_reply),
                 Err(status) => Err(Refusal::unavailable(status.message())),
             }
@@ -68,7 +70,7 @@ impl Api {
     pub(crate) fn locate_attempt(
         &self,
         view: &View,
-        id: JobId,
+        job_id: JobId,
         job: &Job,
         task: TaskIndex,
         attempt: AttemptNumber,
@@ -79,13 +81,15 @@ impl Api {
             return Err(Refusal::new(
                 tonic::Code::FailedPrecondition,
                 yard_common::ErrorCode::WrongState,
-                format!("task {task} of job {id} has had no attempt yet"),
+                format!("task {task} of job {job_id} has had no attempt yet"),
             ));
         }
         // A running attempt is in the state; a finished one is in the attempt journal.
-        let live_id = status.phase.allocation().filter(|_| attempt_number == status.attempt);
-        let live_allocation =
-            live_id.and_then(|live_id| Some((live_id, view.state.allocations.get(live_id)?)));
+        let live_allocation_id =
+            status.phase.allocation().filter(|_| attempt_number == status.attempt);
+        let live_allocation = live_allocation_id.and_then(|live_allocation_id| {
+            Some((live_allocation_id, view.state.allocations.get(live_allocation_id)?))
+        });
         let (allocation_id, assignments, node_names) = match live_allocation {
             Some((allocation_id, allocation)) => {
                 let assignments = allocation
@@ -96,8 +100,8 @@ impl Api {
             }
             None => {
                 let (allocation_id, record) =
-                    self.attempts.find_attempt(id, task, attempt_number).ok_or_else(|| {
-                        unknown_attempt_error(id, task, attempt_number, status.attempt)
+                    self.attempts.find_attempt(job_id, task, attempt_number).ok_or_else(|| {
+                        unknown_attempt_error(job_id, task, attempt_number, status.attempt)
                     })?;
                 (allocation_id, record.assignments, record.node_names)
             }
@@ -109,7 +113,7 @@ impl Api {
                 job,
                 allocation_id,
                 &assignments,
-                (id, task, attempt_number),
+                (job_id, task, attempt_number),
             ),
         })
     }
@@ -117,19 +121,19 @@ impl Api {
 
 /// The error for an attempt that this coordinator has no record of.
 fn unknown_attempt_error(
-    id: JobId,
+    job_id: JobId,
     task: TaskIndex,
     requested_attempt: AttemptNumber,
     latest_attempt: AttemptNumber,
 ) -> Refusal {
-    let name = format!("{id}[{task}]#{requested_attempt}");
+    let name = format!("{job_id}[{task}]#{requested_attempt}");
     let message = if requested_attempt.0 > latest_attempt.0 {
         format!("there is no attempt {name}: the task's latest attempt is {latest_attempt}")
     } else {
         format!(
             "there is no attempt {name} in this coordinator's history: it may predate this \
              coordinator or a restore from a backup; look for its files on the nodes, under \
-             logs/{id}/ in the agent's data directory"
+             logs/{job_id}/ in the agent's data directory"
         )
     };
     let error = Refused::new(tonic::Code::NotFound, yard_common::ErrorCode::NotFound, message);
@@ -142,7 +146,7 @@ pub(crate) fn assignment_locations(
     job: &Job,
     allocation: AllocationId,
     assignments: &[(NodeId, u8)],
-    (id, task, attempt): (JobId, TaskIndex, AttemptNumber),
+    (job_id, task, attempt): (JobId, TaskIndex, AttemptNumber),
 ) -> Vec<AssignmentLocation> {
     let mut first_rank = 0u32;
     let locate = |(node, group_index): &(NodeId, u8)| {
@@ -153,7 +157,7 @@ pub(crate) fn assignment_locations(
             assignment: AssignmentRef {
                 allocation_id: allocation.0,
                 group: u32::from(*group_index),
-                job_id: id.0,
+                job_id: job_id.0,
                 task_index: task,
                 attempt: attempt.0,
             },
@@ -205,13 +209,14 @@ pub(crate) fn assignment_on_node<'a>(
 }
 
 /// The id by which an agent knows an assignment, regardless of which task of its chain is running.
+/// So the task index and the attempt are left at 0.
 pub(crate) fn assignment_ref(
-    id: AllocationId,
+    allocation_id: AllocationId,
     job: JobId,
     assignment: &Assignment,
 ) -> AssignmentRef {
     AssignmentRef {
-        allocation_id: id.0,
+        allocation_id: allocation_id.0,
         group: u32::from(assignment.group_index),
         job_id: job.0,
         task_index: 0,

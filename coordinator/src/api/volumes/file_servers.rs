@@ -174,9 +174,10 @@ fn file_servers_after<'a>(
     let names = names.filter(move |(key, _)| after_key.is_none_or(|after_key| *key > after_key));
     names.filter_map(|((workspace, name), id)| {
         let is_file_server =
-            state.volumes.get(*id).is_some_and(|mount| is_served_by_node(&mount.definition));
-        let volume = is_file_server.then(|| workspace_volume(state, *workspace, name)).flatten()?;
-        Some(FileServer { workspace: *workspace, name: name.clone(), mount_spec: volume })
+            state.volumes.get(*id).is_some_and(|volume| is_served_by_node(&volume.definition));
+        let mount_spec =
+            is_file_server.then(|| workspace_volume(state, *workspace, name)).flatten()?;
+        Some(FileServer { workspace: *workspace, name: name.clone(), mount_spec })
     })
 }
 
@@ -184,6 +185,7 @@ impl FileServer {
     fn to_message(&self, view: &View, jobs: &[JobId], statuses: &ServerStatuses) -> v1::FileServer {
         let state = &view.state;
         let (node_name, directory) = server_of(&self.mount_spec).unwrap_or_default();
+        // The first option of a file server is its export name.
         let export_name =
             self.mount_spec.options.first().map_or("", |(_, export_name)| export_name);
         let node_id = state.nodes.find(node_name);
@@ -193,9 +195,10 @@ impl FileServer {
                     let reported_directory =
                         directories.iter().find(|served| served.name == export_name);
                     // A node that does not list the export yet is about to receive it.
+                    let is_starting = true;
                     let starting_status = || v1::ServedDirectory {
                         problem: "the file server is starting".into(),
-                        starts: true,
+                        starts: is_starting,
                         ..v1::ServedDirectory::default()
                     };
                     reported_directory.cloned().unwrap_or_else(starting_status)
@@ -290,9 +293,9 @@ fn jobs_per_file_server(state: &State, servers: &[FileServer]) -> Vec<Vec<JobId>
 /// forever.
 pub(crate) fn check_unused(view: &View, workspace: WorkspaceId, name: &str) -> Result<(), Refusal> {
     let file_server =
-        workspace_volume(&view.state, workspace, name).filter(|volume| server_of(volume).is_some());
-    let Some(volume) = file_server else { return Ok(()) };
-    let server = FileServer { workspace, name: name.into(), mount_spec: volume };
+        workspace_volume(&view.state, workspace, name).filter(|spec| server_of(spec).is_some());
+    let Some(mount_spec) = file_server else { return Ok(()) };
+    let server = FileServer { workspace, name: name.into(), mount_spec };
     let jobs = jobs_per_file_server(&view.state, &[server]).pop().unwrap_or_default();
     if jobs.is_empty() {
         return Ok(());

@@ -47,6 +47,7 @@ async fn watch_beyond_the_limit_gets_a_retryable_error() {
     let error = cluster.admin().jobs.watch(request.clone()).await.unwrap_err();
     assert_eq!(error.code(), Code::Unavailable, "{error}");
     assert!(Refused::read(&error).retry_after_ms.is_some(), "{error}");
+    // The watches do not block the user's other calls.
     cluster.admin().submit("name: a\nhold: true\ncommand: x\n").await.unwrap();
     drop(watches);
     cluster.stop().await;

@@ -22,24 +22,26 @@ pub struct IncapableNodes {
 
 /// The nodes that are large enough for an assignment of a job, but lack a required capability,
 /// grouped by capability and reason.
-pub(super) fn missing_capabilities(view: &State, job: &Job) -> Option<Constraint> {
-    let task_shape = view.task_shapes.get(job.task_shape_id);
-    let pools = &view.queues[job.queue].settings.pools;
+pub(super) fn missing_capabilities(state: &State, job: &Job) -> Option<Constraint> {
+    let task_shape = state.task_shapes.get(job.task_shape_id);
+    let pools = &state.queues[job.queue].settings.pools;
     // Most jobs require no capability. Returning early for them avoids a scan of all nodes.
     let required_capabilities = task_shape.selector.required_capabilities.as_ref()?;
+    let any_gpu_model = None;
     let is_large_enough = |node: &Node| {
-        let demand = |group| Demand::for_group(task_shape, group, &view.pools[node.pool]);
+        let demand = |group| Demand::for_group(task_shape, group, &state.pools[node.pool]);
         task_shape
             .groups
             .iter()
-            .any(|group| fit::check_fits_when_empty(&demand(group), None, node).is_ok())
+            .any(|group| fit::check_fits_when_empty(&demand(group), any_gpu_model, node).is_ok())
     };
     let non_removed_nodes =
-        || view.nodes.iter().filter(|(_, node)| node.state != NodeState::Removed);
+        || state.nodes.iter().filter(|(_, node)| node.state != NodeState::Removed);
     let mut entries: Vec<IncapableNodes> = Vec::new();
     for (id, node) in non_removed_nodes() {
-        let failed_check = view.check_node_allowed(task_shape, pools, node).err();
-        // `Unfit::Lacks` covers a missing capability that is temporary: an unreachable volume.
+        let failed_check = state.check_node_allowed(task_shape, pools, node).err();
+        // `Incapable` means that a capability is missing permanently. `Lacks` means that it is
+        // missing temporarily, because a volume is unreachable.
         let lacks_capability = matches!(failed_check, Some(Unfit::Incapable | Unfit::Lacks));
         if !lacks_capability || !is_large_enough(node) {
             continue;
@@ -48,6 +50,7 @@ pub(super) fn missing_capabilities(view: &State, job: &Job) -> Option<Constraint
             .iter()
             .filter_map(|name| Some((name, node.inventory.missing_capability_reason(name)?)));
         let Some((name, reason)) = missing_with_reasons.next() else { continue };
+        // The limit on listed nodes also serves as the limit on entries.
         let is_list_full = entries.len() >= LISTED_NODES_MAX;
         match entries.iter_mut().find(|entry| (&entry.capability, &entry.reason) == (name, &reason))
         {
@@ -71,8 +74,8 @@ pub(super) fn missing_capabilities(view: &State, job: &Job) -> Option<Constraint
 }
 
 /// The nodes that lack paths which a job needs.
-pub(super) fn missing_paths(view: &State, job: &Job) -> Option<Constraint> {
-    let nodes = view.nodes_lacking_paths(job).into_iter().take(LISTED_NODES_MAX);
+pub(super) fn missing_paths(state: &State, job: &Job) -> Option<Constraint> {
+    let nodes = state.nodes_lacking_paths(job).into_iter().take(LISTED_NODES_MAX);
     let nodes: Vec<_> = nodes.map(|(id, absent_path)| (id, absent_path.clone())).collect();
     (!nodes.is_empty()).then_some(Constraint::MissingPaths(nodes))
 }

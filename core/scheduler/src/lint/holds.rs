@@ -22,19 +22,20 @@ impl Linter<'_> {
         let is_default_policy = |policy: &QueuePolicy| {
             *policy == QueuePolicy { backfill_depth: policy.backfill_depth, ..QueuePolicy::DEFAULT }
         };
-        let has_one_shape = |job: &Job| {
+        // Spares are optional after the first attempt, which gives the job a second task shape.
+        let has_one_task_shape = |job: &Job| {
             let has_run = job.tasks.iter().any(|(_, status)| status.attempt.0 > 0);
             job.compiled.other_shapes.is_empty()
                 && !(has_run && job.compiled.sizing().spare_count > 0)
         };
-        let has_only_a_repair = |job_id: JobId| {
+        let is_single_task_in_repair = |job_id: JobId| {
             view.jobs[job_id].compiled.array.is_none() && view.repairs_of(job_id).next().is_some()
         };
         sharing.entitlements.len() + sharing.reservations.len() + sharing.preemptions.len() == 0
             && view.queues.iter().all(|(_, queue)| is_default_policy(queue.settings.policy()))
-            && jobs
-                .iter()
-                .all(|job_id| has_one_shape(&view.jobs[*job_id]) || has_only_a_repair(*job_id))
+            && jobs.iter().all(|job_id| {
+                has_one_task_shape(&view.jobs[*job_id]) || is_single_task_in_repair(*job_id)
+            })
     }
 
     /// Checks a plan whose order of jobs depends on policies, taking the placements in the plan's
@@ -50,9 +51,14 @@ impl Linter<'_> {
                 self.report(placement.job, ViolationKind::NotPending);
                 continue;
             }
-            let (gang_count, placed_tasks) = placed_by_job.entry(placement.job).or_default();
-            self.check_placement(&view.jobs[placement.job], placement, *gang_count, placed_tasks);
-            *gang_count += 1;
+            let (placed_gang_count, placed_tasks) = placed_by_job.entry(placement.job).or_default();
+            self.check_placement(
+                &view.jobs[placement.job],
+                placement,
+                *placed_gang_count,
+                placed_tasks,
+            );
+            *placed_gang_count += 1;
         }
         self.activate_holds(|hold| hold.earlier_placement_count >= placements.len());
         for job_id in pending_jobs
@@ -73,14 +79,14 @@ impl Linter<'_> {
         let task_shape = self.task_shape(job);
         let quota_keys = State::quota_subjects(job).keys_with_scopes();
         let placed_gang_count = 0;
-        let should_check = task_shape.groups.len() == 1
+        let only_nodes_can_block = task_shape.groups.len() == 1
             && job.tasks.counts().in_state(TaskState::Queued) > 0
             && job.failures.is_none()
             && view.nodes_lacking_paths(job).is_empty()
             && view.repairs_of(job_id).next().is_none()
             && !self.is_throttled(job, placed_gang_count)
             && quota_keys.iter().all(|(_, scope, _)| self.quotas.quota(*scope).is_none());
-        for domain in self.placement_domains(task_shape).iter().filter(|_| should_check) {
+        for domain in self.placement_domains(task_shape).iter().filter(|_| only_nodes_can_block) {
             let demand = self.demand(task_shape, FIRST_GROUP, domain.pool);
             let free_nodes = view.nodes.iter().filter(|(node_id, node)| {
                 self.could_fit(job, &demand, domain, node)
@@ -105,7 +111,7 @@ impl Linter<'_> {
             .map(|hold| hold.job)
     }
 
-    /// When an attempt of `job` that starts now would have released its resources.
+    /// The time at which an attempt of `job` that starts now releases its resources, at the latest.
     pub(super) fn release_at_ms(&self, job: &Job) -> u64 {
         self.now_ms.saturating_add(job.compiled.occupancy_ms_max().unwrap_or(u64::MAX))
     }
@@ -123,7 +129,8 @@ impl Linter<'_> {
         for at_ms in node_holds().map(start_of).filter(|at_ms| *at_ms < self.release_at_ms(job)) {
             let mut free_at_hold_start = FreeResources::when_empty(node);
             for release in releases_of(self.view, node_id).iter().chain(&placement_releases) {
-                if at_ms == self.now_ms || release.moment.at_ms > at_ms {
+                let is_still_allocated = at_ms == self.now_ms || release.moment.at_ms > at_ms;
+                if is_still_allocated {
                     free_at_hold_start.subtract(&release.amounts, &release.gpus);
                 }
             }

@@ -1,5 +1,6 @@
-//! Random cluster histories, written as scripts. Every plan is linted, and compared with a plan
-//! without the cache and with the explanations of waiting tasks.
+//! Random cluster histories, written as scripts; `scenario/script.rs` describes their commands.
+//! Every plan is linted, and compared with a plan without the cache and with the explanations of
+//! waiting tasks.
 //!
 //! A failure prints the script that leads to it, which can be saved as a scenario.
 
@@ -52,11 +53,12 @@ struct Step {
 impl Step {
     /// Turns this step into a submission of the given kind that asks for several nodes.
     fn into_multi_node_submission(mut self, kind: u8) -> Step {
-        // `submit_command` reads the node count from this choice modulo 7, where 3 to 6 select
-        // gangs. The first term below is a multiple of 7, so it only varies the other options;
-        // dividing by 8 prevents an overflow.
+        // `submit_command` selects the node count by `size_choice % 7`; 3 to 6 select gangs.
         let size_choice = &mut self.choices[0];
-        *size_choice = *size_choice / 8 / 7 * 7 + 3 + *size_choice % 4;
+        let gang_remainder = 3 + *size_choice % 4;
+        // This varies only the other options. Dividing by 8 prevents an overflow.
+        let multiple_of_7 = *size_choice / 8 / 7 * 7;
+        *size_choice = multiple_of_7 + gang_remainder;
         Step { kind, ..self }
     }
 }
@@ -123,7 +125,7 @@ fn join_command(step: Step, node_count: usize) -> String {
 }
 
 /// The script command for a step, if the step applies in the current state. The width of a range of
-/// kinds is the relative frequency of its command. See `scenario/script.rs` for the commands.
+/// kinds is the relative frequency of its command.
 fn command_for(step: Step, script: &Script) -> Option<String> {
     let Step { kind, choices: [choice, other_choice, _] } = step;
     let state = &script.cluster.state;
@@ -165,6 +167,7 @@ fn command_for(step: Step, script: &Script) -> Option<String> {
         )),
         36 => Some(format!("{} high", ["close", "open"][usize::from(choice % 2)])),
         37 => Some(format!("wait {}s", 1 + choice % 900)),
+        // `keep` sets the contents of a node's cache. Jobs name these items in `reads=`.
         40..=42 => pick(&nodes, choice).map(|node| {
             let caches = ["", "sets=200GiB", "sets=200GiB env=3GiB", "env=3GiB"];
             format!("keep {} {}", node.name, caches[usize::from(other_choice % 4)])
@@ -175,6 +178,7 @@ fn command_for(step: Step, script: &Script) -> Option<String> {
         }
         38 => pick(&unfinished_jobs, choice)
             .map(|job| format!("{} {job}", ["cancel", "hold"][usize::from(other_choice % 2)])),
+        // Kind 39.
         _ => {
             let held_jobs: Vec<_> = unfinished_jobs.iter().filter(is_held).collect();
             pick(&held_jobs, choice).map(|job| format!("release {job}"))
@@ -185,6 +189,7 @@ fn command_for(step: Step, script: &Script) -> Option<String> {
 /// A command that causes or advances a repair.
 fn repair_command(step: Step, state: &State) -> Option<String> {
     let Step { kind, choices: [choice, other_choice, _] } = step;
+    // This leaves out single-node tasks that can run in a chain.
     let gangs = state
         .allocations
         .iter()
@@ -358,12 +363,12 @@ fn check_explanation(
         placement.job == job_id && placement.tasks.iter().any(|range| range.contains(task))
     };
     let is_placed = result.plan.placements.iter().any(places_task);
-    let is_sound = match explanation.outlook {
+    let is_consistent = match explanation.outlook {
         Outlook::StartsNextRound => is_placed,
         Outlook::NotPending => false,
         Outlook::Waits(reason) => !is_placed && oracle.is_consistent_with(reason),
     };
-    if is_sound {
+    if is_consistent {
         Ok(())
     } else {
         Err(format!("the plan: {result:#?}\nexplained as: {explanation:?}"))
@@ -399,13 +404,13 @@ impl ReasonOracle<'_> {
             let (placed_repairs, other_placements): (Vec<_>, Vec<_>) = placements
                 .map(|placement| placement.tasks[0].first)
                 .partition(|index| repairs.contains(index));
-            let gang_count = if repairs.contains(&task) {
+            let gangs_ahead_count = if repairs.contains(&task) {
                 placed_repairs.iter().filter(|index| **index < task).count()
             } else {
                 other_placements.len() + repairs.len()
             };
             let is_throttled = running_max.is_some_and(|running_max| {
-                job.allocation_count as usize + gang_count >= running_max as usize
+                job.allocation_count as usize + gangs_ahead_count >= running_max as usize
             });
             is_throttled.then_some(PendingReason::ArrayThrottle)
         };

@@ -10,7 +10,8 @@ use std::path::Path;
 const SMALL_RESOURCES_FIELD: &str = "resources: {cpus: 0.1, memory: 32MiB}\n";
 
 /// A job in which each node writes its own shard, a file that is equal on both nodes (`config`),
-/// and one that differs (`log`). The first node also writes symlinks, a script and a second output.
+/// and one that differs (`log`). The first node also writes symlinks, a script and a second output,
+/// `first`.
 const SHARDED_JOB_YAML: &str = r#"name: train
 nodes: 2
 outputs: [model, first]
@@ -22,8 +23,9 @@ command: |
   echo 'echo ran' > run.sh; chmod +x run.sh; echo only > $YARD_OUTPUT_FIRST/f
 "#;
 
-fn write_job(cluster: &Cluster, name: &str, text: &str) {
-    fs::write(cluster.home.work_dir().join(name), format!("{SMALL_RESOURCES_FIELD}{text}"))
+/// Writes a job file that has the fields in `text`, and requests few resources.
+fn write_job(cluster: &Cluster, file_name: &str, text: &str) {
+    fs::write(cluster.home.work_dir().join(file_name), format!("{SMALL_RESOURCES_FIELD}{text}"))
         .expect("the disk has space");
 }
 
@@ -64,10 +66,10 @@ fn assert_merged(cluster: &Cluster, directory: &str, second_node: &str) {
 fn download_merges_all_nodes_and_keeps_symlinks_and_modes_even_from_copies() {
     let cluster = Cluster::start_with_short_lease(2);
     write_job(&cluster, "job.yaml", SHARDED_JOB_YAML);
-    let result = cluster.yard(&["run", "job.yaml", "--fetch=got"]).run_ok();
+    let result = cluster.yard(&["run", "job.yaml", "--fetch=fetched"]).run_ok();
     result.assert_stderr_has(&["log differs between nodes", "/etc/passwd"]);
     let [first_node, second_node] = train_job_nodes(&cluster);
-    assert_merged(&cluster, "got/model", &second_node);
+    assert_merged(&cluster, "fetched/model", &second_node);
     // The download prints the same file counts per node as `yard show`.
     let job_details = cluster.json(&["show", "train"]);
     let rows = job_details["outputs"].as_array().expect("the job has outputs");
@@ -100,7 +102,8 @@ fn download_merges_all_nodes_and_keeps_symlinks_and_modes_even_from_copies() {
 #[test]
 fn lost_output_part_fails_the_download_and_the_consuming_job() {
     let cluster = Cluster::start_with_short_lease(2);
-    // The second node's part of the output is too large to be copied to a coordinator.
+    // The second node's part of the output is too large to be copied to a coordinator. Each node
+    // also writes a file whose name is not valid UTF-8.
     let command = "cd $YARD_OUTPUT_MODEL; echo $YARD_RANK > log; touch $'bad\\xff'; \
                    [ $YARD_RANK = 0 ] || truncate -s 300M big";
     let job_yaml = format!("name: train\nnodes: 2\noutputs: [model]\ncommand: |\n  {command}\n");
@@ -122,6 +125,7 @@ fn lost_output_part_fails_the_download_and_the_consuming_job() {
     let consumer_yaml =
         "inputs: {m: {path: 'train:model', optional: true}}\ncommand: echo started\n";
     write_job(&cluster, "next.yaml", consumer_yaml);
+    // The job fails before it starts, so it has no exit code of its own.
     let result = cluster.yard(&["run", "next.yaml"]).exits(exit_code::NO_STATUS);
     result.assert_stderr_has(&["inputs.m", "incomplete", &lost_message]);
     assert!(!result.stdout.contains("started"), "{result}");
@@ -143,6 +147,7 @@ fn one_command_reads_all_tasks_of_a_sweep() {
     assert_eq!(cluster.yard(&["files", "cat", "trials[1-2]:run/lr"]).run_ok().stdout, "6\n7\n");
     let logs = cluster.yard(&["logs", "trials[0-1]"]).run_ok();
     assert_eq!(logs.stdout, "5\n6\n");
+    // Each task's log has a heading that ends like this.
     logs.assert_stderr_has(&["[1] <=="]);
 
     let inputs = "inputs: {all: 'trials:run', one: 'trials[1]:run/lr'}\n";
@@ -154,6 +159,7 @@ fn one_command_reads_all_tasks_of_a_sweep() {
     assert_eq!(cluster.yard(&["run", "next.yaml"]).run_ok().stdout, "5\n6\n7\n6\n");
 
     cluster.submit(&["job.yaml", "--hold"]);
+    // `last` selects the most recent job. It is held, so none of its tasks has an output.
     cluster
         .yard(&["files", "get", "last:run", "none"])
         .exits(1)
@@ -204,10 +210,10 @@ fn job_waits_for_the_output_that_is_its_input() {
     fs::write(cluster.home.work_dir().join("train:model"), "file\n").expect("the disk has space");
     write_job(
         &cluster,
-        "old.yaml",
+        "with_code.yaml",
         "code: .\ninputs: {m: 'train:model'}\ncommand: cat $YARD_INPUT_M",
     );
-    assert_eq!(cluster.yard(&["run", "old.yaml"]).run_ok().stdout, "file\n");
+    assert_eq!(cluster.yard(&["run", "with_code.yaml"]).run_ok().stdout, "file\n");
 }
 
 #[test]
@@ -223,8 +229,8 @@ fn only_the_owner_downloads_the_code_of_a_finished_job_or_uses_its_output() {
     assert!(
         cluster.yard(&["files", "ls", "last", "-o", "name"]).run_ok().stdout.contains("code\n")
     );
-    cluster.yard(&["files", "get", "last:code", "then"]).run_ok();
-    assert_eq!(read_work_file(&cluster, "then/lib/a.py"), "first");
+    cluster.yard(&["files", "get", "last:code", "submitted"]).run_ok();
+    assert_eq!(read_work_file(&cluster, "submitted/lib/a.py"), "first");
 
     cluster.yard(&["user", "add", "ann", "--role", "user"]).run_ok();
     let ann = User::new(&cluster, "ann");

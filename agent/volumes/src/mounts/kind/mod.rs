@@ -204,7 +204,7 @@ pub fn find_kind(name: &str) -> Result<&'static VolumeKind, String> {
 /// Chooses a client for the volume, writes the client's files, and checks the server.
 pub(super) fn prepare_client(
     request: &MountRequest,
-    volume: VolumeDirectory<'_>,
+    volume_dir: VolumeDirectory<'_>,
 ) -> Result<PreparedClient, MountFailure> {
     let kind = find_kind(&request.spec.kind)?;
     let Some(client) = kind.choose_client(&request.spec) else {
@@ -217,7 +217,7 @@ pub(super) fn prepare_client(
             .unwrap_or_else(|| format!("{} volumes cannot be mounted node-wide", kind.name))
             .into());
     };
-    let mut invocation = (client.build_invocation)(request, volume)?;
+    let mut invocation = (client.build_invocation)(request, volume_dir)?;
     if bucket::is_bucket(kind.name) {
         invocation.variables.extend(request.proxy.iter().flat_map(Proxy::variables));
     }
@@ -323,7 +323,8 @@ fn explain_output(program: &str, known_errors: &[KnownError], output: &str) -> M
     }
 }
 
-/// A failure caused by the volume's definition or secret.
+/// A failure caused by the volume's definition or secret. It counts as the job's fault, since it
+/// would recur on every node.
 fn config_error(reason: impl Into<String>) -> MountFailure {
     MountFailure { reason: reason.into(), is_job_fault: true }
 }
@@ -368,10 +369,10 @@ fn cache_time_option_s(request: &MountRequest) -> Option<u32> {
 /// The arguments of a `mount`-style program: source, mount point, `-o` and the options.
 fn mount_args(
     request: &MountRequest,
-    volume: VolumeDirectory<'_>,
+    volume_dir: VolumeDirectory<'_>,
     options: Vec<String>,
 ) -> Vec<String> {
-    mount_args_with_source(request.spec.source.to_string(), request, volume, options)
+    mount_args_with_source(request.spec.source.to_string(), request, volume_dir, options)
 }
 
 /// Like [`mount_args`], for a program that expects the source in a different format from that of
@@ -379,14 +380,14 @@ fn mount_args(
 fn mount_args_with_source(
     source: String,
     request: &MountRequest,
-    volume: VolumeDirectory<'_>,
+    volume_dir: VolumeDirectory<'_>,
     mut options: Vec<String>,
 ) -> Vec<String> {
     options.extend(["nosuid", "nodev"].map(String::from));
     if request.spec.read_only {
         options.push("ro".into());
     }
-    let mount_point = volume.mount_point().to_string_lossy().into_owned();
+    let mount_point = volume_dir.mount_point().to_string_lossy().into_owned();
     vec![source, mount_point, "-o".into(), options.join(",")]
 }
 

@@ -1,4 +1,8 @@
 //! Converts the reasons why a job waits for a managed pool to protobuf messages.
+//!
+//! The released protobuf names cannot change, so they differ from the scheduler's. The field
+//! `machines` holds a count whose meaning depends on the kind of wait, and a `ShapeMisfit` is a
+//! [`ShapeMismatch`].
 
 use yard_common::gpu::GPU_PARTS;
 use yard_common::id::PoolId;
@@ -105,10 +109,12 @@ fn shape_mismatch_to_proto(
     let advice = missing_capabilities
         .find(|(name, _)| *name == mismatch.missing_requirement)
         .map(|(_, advice)| advice);
+    // Mention GPUs that the shape's VMs lack only if the job would fit with them.
     let missing_gpus = state.missing_gpus(pool, &mismatch.shape).filter(|missing| {
         let expected_parts = u64::from(missing.expected_count) * u64::from(GPU_PARTS);
-        matches!(mismatch.failed_check, Unfit::GpuKind | Unfit::GpusEver)
-            && mismatch.requested_gpu_parts <= expected_parts
+        let lacks_model_or_count =
+            matches!(mismatch.failed_check, Unfit::GpuKind | Unfit::GpusEver);
+        lacks_model_or_count && mismatch.requested_gpu_parts <= expected_parts
     });
     v1::ShapeMisfit {
         why: mismatch.failed_check.to_proto().into(),
