@@ -56,7 +56,7 @@ fn changes_a_table(line: &str) -> bool {
 
 #[test]
 fn only_apply_changes_the_state() {
-    let remedy = "State changes only in State::apply (ARCHITECTURE.md, rule 2):";
+    let remedy = "State changes only in State::apply (ARCHITECTURE.md, invariant 2):";
     let findings: Vec<Finding> = repo::rust_files().flat_map(forbidden_state_changes).collect();
     repo::assert_no_findings(remedy, &findings);
 }

@@ -179,7 +179,7 @@ enum RunningJobsPolicy {
 pub(crate) async fn resize_pool(
     viewer: Viewer,
     pool: String,
-    ResizeBody { min, max, running_jobs_policy: running }: ResizeBody,
+    ResizeBody { min, max, running_jobs_policy: requested_policy }: ResizeBody,
 ) -> Result<Outcome> {
     let response = viewer.client.pool(v1::GetPoolRequest { pool: pool.clone() }).await?;
     let managed = response.pool.and_then(|pool| pool.managed).unwrap_or_default();
@@ -191,7 +191,7 @@ pub(crate) async fn resize_pool(
             "add nodes with `yard node invite`",
         ));
     };
-    let running_jobs_policy = match running {
+    let running_jobs_policy = match requested_policy {
         Some(RunningJobsPolicy::Requeue) => v1::RunningJobs::Requeue,
         Some(RunningJobsPolicy::Wait) => v1::RunningJobs::Wait,
         Some(RunningJobsPolicy::Terminate) => v1::RunningJobs::Terminate,

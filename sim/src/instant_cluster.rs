@@ -97,7 +97,8 @@ impl InstantCluster {
         self.apply(ADMIN, &Command::Access(add_token));
         let inventory = build_inventory(resources, &name, node_number.into());
         let join = NodeCommand::Join { token, secret_sha256: SECRET_SHA256, name, inventory };
-        self.apply(Actor::Bearer, &Command::Node(join));
+        let token_bearer = Actor::Bearer;
+        self.apply(token_bearer, &Command::Node(join));
     }
 
     /// Adds a user with a workspace of their own.
@@ -143,6 +144,7 @@ impl InstantCluster {
                 placement_result.expect("a plan is valid for the state that it was computed from");
             let chain = self.state.allocations[id].chain.clone();
             let nodes = self.nodes_of(id);
+            // A task on one node starts without first reporting that it is ready.
             if nodes.len() > 1 {
                 self.report_from_nodes(id, &nodes, &ReportKind::Ready);
             }

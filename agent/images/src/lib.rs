@@ -101,7 +101,7 @@ impl Images {
         cgroups: CgroupSupport,
     ) -> Arc<Images> {
         let store = Store::new(paths);
-        // The previous agent may have exited before it flushed its entries.
+        // The previous agent may have exited before it flushed its cache entries to disk.
         store.flush_in_background(store.list_keys());
         Arc::new(Images {
             settings,

@@ -224,6 +224,8 @@ pub async fn remove_image(
             .for_each(|record| images.records.remove(&record.reference, &record.grantee));
         let mut freed_bytes = 0;
         let should_continue = || true;
+        // Keep flushes from rewriting the entries' marker files: such an entry would appear to be
+        // in use, and would not be removed.
         let _marker_guard = images.store.lock_marker_rewrites();
         for key in keys_of(&selected_records).difference(&keys_of(&other_records)) {
             let path = images.store.entry_path(key);

@@ -52,7 +52,8 @@ pub struct PreflightRequest {
     pub is_exclusive: bool,
 }
 
-/// Why an assignment cannot start on this node: a stage or its preflight check has failed.
+/// Why an assignment cannot start on this node: its preflight check or one of its stages has
+/// failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StartFailure {
     /// The step that failed.
@@ -83,9 +84,9 @@ impl EventLoop {
             return false;
         }
         let gpu_uuids = assignment.gpus.iter().map(|gpu| gpu.uuid.clone()).collect();
-        let request =
-            // The assignment has its GPUs to itself if it has all `GPU_PARTS` fractions of each.
-            PreflightRequest { id, gpu_uuids, is_exclusive: assignment.gpu_parts >= GPU_PARTS };
+        // `GPU_PARTS` parts are a whole GPU.
+        let is_exclusive = assignment.gpu_parts >= GPU_PARTS;
+        let request = PreflightRequest { id, gpu_uuids, is_exclusive };
         if check_options.queue.try_send(HealthCheckRequest::Preflight(request)).is_err() {
             tracing::warn!(
                 assignment = %id,
@@ -108,10 +109,10 @@ impl EventLoop {
             return;
         }
         let now_ms = boot_ms();
-        if self
-            .last_failure_check_at_ms
-            .is_some_and(|checked_at_ms| now_ms < checked_at_ms.saturating_add(HEALTH_CHECK_TTL_MS))
-        {
+        let check_interval_ms_min = HEALTH_CHECK_TTL_MS;
+        if self.last_failure_check_at_ms.is_some_and(|checked_at_ms| {
+            now_ms < checked_at_ms.saturating_add(check_interval_ms_min)
+        }) {
             return;
         }
         let uses_gpus = |shim_input: ShimInput| !shim_input.assignment.gpus.is_empty();
@@ -219,7 +220,8 @@ impl EventLoop {
     pub(super) fn on_gpu_fault(&mut self, gpu_uuids: &[String], xid: u32, is_fatal: bool) {
         let records = self.persistent_state().records.values();
         let active_records = records.filter(|record| {
-            record.is_unfinished() && record.instruction > ShimInstruction::Nothing
+            let has_shim = record.instruction > ShimInstruction::Nothing;
+            record.is_unfinished() && has_shim
         });
         let ids: Vec<AssignmentId> =
             active_records.map(yard_core::agent::AssignmentRecord::id).collect();
@@ -229,7 +231,7 @@ impl EventLoop {
                 tracing::warn!(
                     assignment = %id,
                     xid,
-                    ends = is_fatal,
+                    is_fatal,
                     "a GPU assigned to the job failed"
                 );
                 self.inputs.push_back(Input::GpuFault { id, xid, is_fatal });

@@ -59,7 +59,8 @@ pub struct Options {
     pub boot_id_override: Option<BootId>,
     /// The `PATH` of jobs.
     pub job_search_path: String,
-    /// The port on which the agent listens for other agents, or why it cannot; 0 if none is needed.
+    /// The port on which the agent listens for other agents, or the error that prevents listening.
+    /// 0 if the agent needs no such port.
     pub peer_port: Result<u16, String>,
     /// A directory that all nodes share.
     pub shared_dir: Option<PathBuf>,
@@ -105,8 +106,8 @@ pub enum InventoryError {
     Hostname(nix::errno::Errno),
 }
 
-/// Collects the node's inventory. The caller supplies the GPUs, and the NUMA nodes that represent
-/// their memory. Blocks, possibly forever on a hung file system, so it needs its own thread.
+/// Collects the node's inventory. `gpu_numa_nodes` are the NUMA nodes whose memory is GPU memory.
+/// Blocks, possibly forever on a hung file system, so it needs its own thread.
 ///
 /// # Errors
 /// If a required value cannot be read.
@@ -126,8 +127,8 @@ pub fn collect(
         std::thread::available_parallelism().map_err(InventoryError::Cpus)?.get() as u64;
     let memory =
         memory::detect(options.memory_reserve, gpu_numa_nodes).ok_or(InventoryError::Memory)?;
-    // If the reserve has grown since running jobs got their memory, that memory is still reported
-    // as available until the jobs release it.
+    // Report at least the memory that running jobs have been granted, even if the system's reserve
+    // has grown since then.
     let job_memory_bytes = memory.bytes_for_jobs(cgroups.granted_memory_bytes());
     let overrides = options.resource_overrides;
     let amounts = Amounts {

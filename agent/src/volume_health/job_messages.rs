@@ -20,8 +20,9 @@ const TAIL_BYTES: usize = 4 * 1024;
 /// The problem that is reported for a mount that could not switch to the new value of its secret.
 const PROBLEM_OLD_SECRET: &str = "still uses its previous key";
 
-/// Messages by topic: the cause of a mount client's error, `fault` or `key`. A job's log gets one
-/// message per topic, until the problem clears and recurs.
+/// Messages by topic. A topic is `fault` (the mount fails), `key` (it uses an old secret), or the
+/// cause of an error that the mount client has logged. A job's log gets one message per topic,
+/// until the problem clears and recurs.
 type MessagesByTopic = BTreeMap<&'static str, String>;
 
 /// Decides which messages about one mount each of its jobs gets. It tracks the rotations of the

@@ -56,11 +56,11 @@ fn a_chain_continues_after_its_agent_is_killed_during_each_task() {
     );
     let desired =
         desired_set(Generation(1), vec![desired_entry(1, chain_of_length(6), DesiredPhase::Run)]);
-    let details = [(assignment_id(1), assignment_from_yaml(&yaml))];
+    let assignment_details = [(assignment_id(1), assignment_from_yaml(&yaml))];
     let mut reports = ReportLog::default();
     let mut agent = AgentProcess::start(data_dir.path());
     agent.grant_lease(ONE_HOUR_MS);
-    agent.send_desired_set(&desired, &details);
+    agent.send_desired_set(&desired, &assignment_details);
     for task in 0..6u32 {
         agent.wait_until(&mut reports, |reports| {
             reports.started_count(assignment_id(1)) == task + 1
@@ -79,7 +79,7 @@ fn a_chain_continues_after_its_agent_is_killed_during_each_task() {
         agent = AgentProcess::start(data_dir.path());
         // Send the same state again, as a coordinator does after a reconnect.
         agent.grant_lease(ONE_HOUR_MS);
-        agent.send_desired_set(&desired, &details);
+        agent.send_desired_set(&desired, &assignment_details);
         if !exits_before_restart {
             assert!(is_alive(pid), "the rank did not outlive the adoption");
             std::fs::write(format!("{}.{task}", gate_prefix.display()), "").unwrap();
@@ -110,10 +110,10 @@ fn a_job_runs_exactly_once_if_its_agent_is_killed_during_the_start() {
             Generation(round),
             vec![desired_entry(round, single_task_chain(), DesiredPhase::Run)],
         );
-        let details = [(assignment_id(round), assignment_from_yaml(&yaml))];
+        let assignment_details = [(assignment_id(round), assignment_from_yaml(&yaml))];
         let mut agent = AgentProcess::start(data_dir.path());
         agent.grant_lease(ONE_HOUR_MS);
-        agent.send_desired_set(&desired, &details);
+        agent.send_desired_set(&desired, &assignment_details);
         // Spin a little longer in each round, to vary the timing of the kill.
         for _ in 0..round * 2_000 {
             std::hint::spin_loop();
@@ -137,7 +137,7 @@ fn a_job_runs_exactly_once_if_its_agent_is_killed_during_the_start() {
         agent.kill();
         let mut agent = AgentProcess::start(data_dir.path());
         agent.grant_lease(ONE_HOUR_MS);
-        agent.send_desired_set(&desired, &details);
+        agent.send_desired_set(&desired, &assignment_details);
         agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(round)));
         assert_eq!(
             reports.exit_causes(assignment_id(round)),
@@ -157,13 +157,14 @@ fn an_interrupted_preparation_is_redone_in_a_clean_scratch_directory() {
     let mut reports = ReportLog::default();
     let mut agent = AgentProcess::start(data_dir.path());
     agent.grant_lease(ONE_HOUR_MS);
-    let details = [(assignment_id(1), assignment_from_yaml("command: ls $YARD_JOB_TEMP"))];
+    let assignment_details =
+        [(assignment_id(1), assignment_from_yaml("command: ls $YARD_JOB_TEMP"))];
     agent.send_desired_set(
         &desired_set(
             Generation(1),
             vec![desired_entry(1, single_task_chain(), DesiredPhase::Prepare)],
         ),
-        &details,
+        &assignment_details,
     );
     agent.wait_until(&mut reports, |reports| reports.is_ready(assignment_id(1)));
     let shim_pid = find_shim_pid(data_dir.path(), 1);
@@ -172,8 +173,8 @@ fn an_interrupted_preparation_is_redone_in_a_clean_scratch_directory() {
         .unwrap();
     eventually("the shim is gone", || !is_alive(shim_pid));
     let scratch_dir = Paths::new(data_dir.path()).scratch(JOB_ID, assignment_id(1));
-    // Leave a stale file in the scratch directory. In the shim's directory, keep only the file with
-    // the assignment's description.
+    // Leave a stale file in the scratch directory. In the shim's directory, keep only `detail`, the
+    // file that describes the assignment.
     std::fs::write(scratch_dir.join("old"), "").unwrap();
     for file in std::fs::read_dir(shim_directory(data_dir.path(), 1)).unwrap().flatten() {
         if file.file_name() != "detail" {
@@ -184,7 +185,7 @@ fn an_interrupted_preparation_is_redone_in_a_clean_scratch_directory() {
     agent.grant_lease(ONE_HOUR_MS);
     agent.send_desired_set(
         &desired_set(Generation(2), vec![desired_entry(1, single_task_chain(), DesiredPhase::Run)]),
-        &details,
+        &assignment_details,
     );
     agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(1)));
     assert_eq!(reports.exit_causes(assignment_id(1)), [ExitCause::Exited(0)]);
@@ -237,12 +238,15 @@ fn the_processes_of_a_killed_shim_are_killed_as_root() {
         agent.wait_until(&mut reports, |reports| reports.started_count(assignment_id(1)) == 1);
         let read_stdout =
             || read_log(data_dir.path(), FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout);
-        eventually("the daemon runs", || read_stdout().ends_with('\n'));
-        let daemon_pid = read_stdout().trim().parse().unwrap();
+        eventually("the background process runs", || read_stdout().ends_with('\n'));
+        let background_pid = read_stdout().trim().parse().unwrap();
         let shim_pid = nix::unistd::Pid::from_raw(find_shim_pid(data_dir.path(), 1));
         nix::sys::signal::kill(shim_pid, nix::sys::signal::Signal::SIGKILL).unwrap();
         agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(1)));
-        assert!(!is_alive(daemon_pid), "the daemon outlived the shim and the report");
+        assert!(
+            !is_alive(background_pid),
+            "the background process outlived the shim and the report"
+        );
         assert_eq!(reports.exit_causes(assignment_id(1)), [ExitCause::Lost(LostReason::Shim)]);
         agent.kill();
     }
@@ -267,15 +271,15 @@ fn a_shim_that_died_while_no_agent_ran_is_reported_as_lost() {
     agent.wait_until(&mut reports, |reports| reports.started_count(assignment_id(1)) == 1);
     let read_stdout =
         || read_log(data_dir.path(), FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout);
-    eventually("the daemon runs", || read_stdout().ends_with('\n'));
-    let daemon_pid = read_stdout().trim().parse().unwrap();
+    eventually("the background process runs", || read_stdout().ends_with('\n'));
+    let background_pid = read_stdout().trim().parse().unwrap();
     let shim_pid = nix::unistd::Pid::from_raw(find_shim_pid(data_dir.path(), 1));
     agent.kill();
     nix::sys::signal::kill(shim_pid, nix::sys::signal::Signal::SIGKILL).unwrap();
     let mut agent = AgentProcess::start(data_dir.path());
     agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(1)));
     assert_eq!(reports.exit_causes(assignment_id(1)), [ExitCause::Lost(LostReason::Shim)]);
-    assert!(!is_alive(daemon_pid));
+    assert!(!is_alive(background_pid));
     agent.kill();
 }
 

@@ -47,8 +47,8 @@ async fn a_desired_set_starts_a_process_and_its_exit_is_reported() {
     let inventory = Inventory::from_payload(&hello.inventory).unwrap();
     assert_eq!((inventory.devices.len(), &*inventory.address), (2, "127.0.0.1"));
     assert_eq!(Fence::from_payload(&hello.fence).unwrap(), fence_of_generation(1));
-    // The details (full descriptions) of the assignments arrive before their desired set, and those
-    // of one assignment are invalid.
+    // The details (full descriptions) of both assignments arrive before their desired set. The
+    // second assignment is invalid: it names a GPU that the node does not have.
     let mut invalid_detail = assignment_detail(OTHER_ALLOCATION, "exit 0");
     invalid_detail.gpu_uuids = vec!["none of ours".into()];
     let details_only = internal::Desired {
@@ -59,12 +59,12 @@ async fn a_desired_set_starts_a_process_and_its_exit_is_reported() {
     let desired = desired_set(Generation(2), &[ALLOCATION, OTHER_ALLOCATION]);
     cluster.send_to_agent(leader_id, desired_message(&desired, Vec::new())).await;
     let mut reaped_count = 0;
-    let is_last = |report: &Report| {
+    let are_both_reaped = |report: &Report| {
         reaped_count += u32::from(report.kind == ReportKind::Reaped);
         reaped_count == 2
     };
     let should_acknowledge = true;
-    let reports = cluster.receive_reports_until(should_acknowledge, is_last).await;
+    let reports = cluster.receive_reports_until(should_acknowledge, are_both_reaped).await;
     let sequences: Vec<Sequence> = reports.iter().map(|(_, report)| report.sequence).collect();
     assert_eq!(sequences, (1..=sequences.len() as u64).map(Sequence).collect::<Vec<_>>());
     // Batches are numbered from 1, without gaps.

@@ -5,7 +5,7 @@ use yard_proto::v1;
 
 /// The highest signal number on Linux.
 const SIGNAL_MAX: i64 = 64;
-/// As in a shell, a process that a signal killed has this exit code plus the signal's number.
+/// As in a shell, a process that is killed by signal N gets the exit code 128 + N.
 const SIGNAL_EXIT_BASE: u8 = 128;
 const SIGKILL: u8 = 9;
 

@@ -130,7 +130,8 @@ pub fn find_inline_code(words: &[&str]) -> Vec<InlineCode> {
     let mut code_arguments: Vec<InlineCode> = Vec::new();
     let mut is_after_script = false;
     for (index, word) in words.iter().enumerate() {
-        let is_code = code_arguments.iter().any(|code| code.at == index);
+        let is_code =
+            code_arguments.iter().any(|&InlineCode { at: code_index, .. }| code_index == index);
         let Some(interpreter) = Interpreter::of(word).filter(|_| !is_code) else { continue };
         // The arguments after a script belong to that script, so in `train.py --kind node -e 3`,
         // `node` is not an interpreter. Only a shell is still recognized after a script.
@@ -140,7 +141,7 @@ pub fn find_inline_code(words: &[&str]) -> Vec<InlineCode> {
             is_after_script |= runs_script;
         }
     }
-    code_arguments.retain(|code| code.at < words.len());
+    code_arguments.retain(|&InlineCode { at: code_index, .. }| code_index < words.len());
     code_arguments
 }
 

@@ -3,7 +3,7 @@
 //! their calls are blocking.
 //!
 //! Every item is stored as a *record*, in the table `records`; all other tables are derived from
-//! it. Storing records is idempotent and independent of their order, and each change gets a
+//! that table. Storing records is idempotent and independent of their order, and each change gets a
 //! sequence number (`seq`). Replication, backup and restore all read the changes of one database,
 //! and store them in another.
 //!

@@ -83,7 +83,7 @@ impl RecentEvents {
         self.last_index_tx.send_replace(applied_index);
     }
 
-    /// A receiver for the last log index that was dispatched to this buffer.
+    /// A receiver for the index of the last log entry that this buffer has processed.
     pub(crate) fn subscribe(&self) -> watch::Receiver<LogIndex> {
         self.last_index_tx.subscribe()
     }
@@ -110,8 +110,8 @@ impl RecentEvents {
             entries.last().map_or(from_index, |last: &EntryEvents| last.index.0 + 1);
         // Read the last index under the lock of the ring, so that any entry that is pushed later
         // has a higher index.
-        let index_after_dispatched = self.last_index_tx.borrow().0.min(u64::MAX - 1) + 1;
-        Page::Entries(entries, index_after_page.max(index_after_dispatched).max(from_index))
+        let index_after_last_push = self.last_index_tx.borrow().0.min(u64::MAX - 1) + 1;
+        Page::Entries(entries, index_after_page.max(index_after_last_push).max(from_index))
     }
 }
 

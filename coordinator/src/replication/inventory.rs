@@ -35,9 +35,10 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) struct InventoryEntry {
     #[n(0)]
     pub(super) item: Item,
-    /// A copy with a higher version has more data, and replaces the others. Pulling a copy raises
-    /// the local version to at least that of the source. Keys and code never change, and have
-    /// version 0. Attempt records, outputs and logs each encode their completeness as a version.
+    /// A copy with a higher version has more data, and replaces the others. After a coordinator has
+    /// pulled a copy, its own version is at least that of the source. Keys and code never change,
+    /// and have version 0. For attempt records, outputs and logs, the version encodes how complete
+    /// the copy is.
     #[n(1)]
     pub(super) version: u64,
     #[n(2)]
@@ -58,8 +59,8 @@ pub(super) const HISTORY_PROBLEM_PREFIX: &str = "history";
 #[derive(Default)]
 pub(super) struct Inventory {
     pub(super) entries: Vec<InventoryEntry>,
-    /// The error of the coordinator's last replication pass (repair) for each item kind that
-    /// failed, keyed by the kind's name. Also has the problems of its history database.
+    /// The errors of the coordinator's last repair pass, keyed by the name of the item kind that
+    /// failed. Also has the problems of its history database.
     pub(super) problems: BTreeMap<String, String>,
     /// Whether the coordinator's software is old, so that [`legacy`] had to assemble the inventory,
     /// which is then incomplete.
@@ -90,9 +91,9 @@ impl InventoryEntry {
         }
     }
 
-    /// The entry for an attempt record. A record's lists only grow, so their total length serves as
-    /// the version. The store evicts the records with the lowest ids first, so the id stands in for
-    /// the time of last use.
+    /// The entry for the record of an allocation's attempts. A record's lists only grow, so their
+    /// total length serves as the version. The store evicts the records with the lowest ids first,
+    /// so the id stands in for the time of last use.
     pub(super) fn for_attempt(id: AllocationId, record: &AllocationRecord) -> InventoryEntry {
         let list_entry_count = record.links.len() + record.starts.len() + record.ends.len();
         let version = (list_entry_count + record.failures.len()) as u64;

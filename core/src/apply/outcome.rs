@@ -16,6 +16,7 @@ impl Allocation {
         } else {
             self.assignments.iter().all(Assignment::has_succeeded)
         };
+        // From the feature level `RESULTS` on, an interrupted attempt does not count as a success.
         if has_succeeded
             && level >= feature::RESULTS
             && !mutant!("stopped_is_success")
@@ -24,7 +25,8 @@ impl Allocation {
             return self.stop_cause.filter(|cause| is_interruption(*cause)).unwrap_or(interruption);
         }
         match self.stop_cause {
-            // The attempt finished before the stop reached it.
+            // The attempt finished before the stop reached it. That is a success, unless a user
+            // requested the stop.
             Some(cause) if has_succeeded && cause.fault() != Fault::Request => ExitCause::Exited(0),
             // The stop began because the rank that decides the outcome succeeded, but a node was
             // lost before all results were saved.

@@ -21,24 +21,25 @@ use yard_common::format_duration;
 macro_rules! catalog {
     (
         durations {$(
-            $timed:ident($($ms:ident),*) key $timed_key:literal message $timed_message:literal;
+            $duration_entry:ident($($ms:ident),*)
+                key $duration_key:literal message $duration_message:literal;
         )*}
-        $($name:ident($($part:ident),*) key $key:literal message $message:literal;)*
+        $($name:ident($($parameter:ident),*) key $key:literal message $message:literal;)*
     ) => {
-        $(pub(crate) fn $timed($($ms: u64),*) -> Detail {
-            let key = format!($timed_key);
+        $(pub(crate) fn $duration_entry($($ms: u64),*) -> Detail {
+            let key = format!($duration_key);
             $(let $ms = format_duration($ms);)*
-            Detail::new(format_args!("{key}"), format_args!($timed_message))
+            Detail::new(format_args!("{key}"), format_args!($duration_message))
         })*
 
-        $(pub(crate) fn $name($($part: impl KeyPart),*) -> Detail {
+        $(pub(crate) fn $name($($parameter: impl KeyPart),*) -> Detail {
             Detail::new(format_args!($key), format_args!($message))
         })*
 
         /// The name and key of every entry.
         #[cfg(test)]
         pub(super) const KEYS: &[(&str, &str)] =
-            &[$((stringify!($timed), $timed_key),)* $((stringify!($name), $key)),*];
+            &[$((stringify!($duration_entry), $duration_key),)* $((stringify!($name), $key)),*];
     };
 }
 
@@ -147,6 +148,7 @@ catalog! {
         key "two roles in one place; name the higher one"
         message "a user can have only one role per workspace and one in the cluster; give only \
                  the higher role";
+    // A user has asked to revoke their own certificates.
     revokes_self()
         key "who asks; let another admin do it, who can then invite you anew. If there is none: \
              yard user add NAME --role admin, yard user invite NAME, and log in as that one"
@@ -279,9 +281,11 @@ catalog! {
     paths_unsorted()
         key "sorted, each once"
         message "paths must be sorted and unique";
+    // The reference is `host`, the keyword for running without an image.
     image_is_host(image)
         key "{image}: this is no image; '' takes it away"
         message "{image} is not an image; use '' to remove the pool's image";
+    // `key` and `message` are those of the error from parsing the reference.
     invalid_image(image, key, message)
         key "{image}: {key}"
         message "{image}: {message}";
@@ -485,6 +489,7 @@ catalog! {
     plan_too_large(count)
         key "{count} in one plan"
         message "{count} placements are too many for one plan";
+    // `key` and `message` describe why the node cannot take the task.
     node_does_not_fit(node, key, message)
         key "node {node}: {key}"
         message "node {node} {message}";
@@ -703,6 +708,7 @@ catalog! {
     no_reservation(name)
         key "no_reservation {name}"
         message "there is no reservation {name}; see `yard reservation ls`";
+    // A reservation blocks a placement, or the removal of a pool or workspace.
     reserved(name)
         key "reserved {name}"
         message "reservation {name} uses it; see `yard reservation ls`";

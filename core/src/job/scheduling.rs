@@ -1,5 +1,5 @@
 //! A job's alternative task shapes (`any_of` in a job file), and how long its attempts occupy their
-//! nodes. A task shape is the resources that one task needs, and not a machine type.
+//! nodes. A task shape describes the nodes and resources that one task requests.
 
 use super::{CompiledJob, TaskShape};
 use crate::encoding::chained_hash;
@@ -7,7 +7,7 @@ use crate::limits::TRANSFER_ALLOWANCE_MS;
 use yard_common::gpu::GpuCount;
 
 impl TaskShape {
-    /// Whether some group requests GPUs.
+    /// Whether any node group of the task requests GPUs.
     #[must_use]
     pub fn uses_gpus(&self) -> bool {
         self.groups.iter().any(|group| group.gpus.count != GpuCount::None)

@@ -1,6 +1,6 @@
-//! `mpi`: the nodes detect the MPI implementation ([`super::MpiKind`]) and start the ranks
-//! directly. If a node lacks something that Open MPI needs for a direct start, `mpirun` on the
-//! first node starts all ranks instead.
+//! The `mpi` launcher. The nodes detect the MPI implementation ([`super::MpiKind`]) and start the
+//! ranks directly. If a node lacks something that Open MPI needs for a direct start, `mpirun` on
+//! the first node starts all ranks instead.
 //!
 //! `mpirun` starts its daemon on each other node through a command that replaces `ssh`. So every
 //! process of the gang runs in its own node's assignment, and no key or `sshd` is needed. Known to
@@ -74,10 +74,10 @@ fn mpirun_arguments(spec: &JobSpec) -> Vec<Argument> {
     arguments
 }
 
-/// The commands with which Open MPI may reach other nodes; it uses the first that exists. Its
-/// daemons on other nodes inherit this list, in which `YARD_RSH` is a path on the first node. They
-/// never run these commands, but crash if none exists on their node. `/bin/sh` is listed to prevent
-/// that crash.
+/// The commands with which Open MPI may reach other nodes; it uses the first that exists.
+/// `YARD_RSH` is a path on the first node. Open MPI's daemons on the other nodes inherit this list.
+/// They never run a remote shell, but they crash if no listed command exists on their node, so the
+/// list also has `/bin/sh`.
 const REMOTE_SHELLS: &str = "${YARD_RSH}:/bin/sh";
 
 /// The environment variables that configure Open MPI.

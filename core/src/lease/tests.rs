@@ -116,7 +116,7 @@ fn majorities_do_not_mix_memberships() {
     holder.on_ack(&ack(4, 1_000, &new_membership), 1_500);
     assert!(!holder.may_start(1_500));
     holder.on_ack(&ack(3, 1_500, &joint), 1_500);
-    assert!(!holder.may_start(1_500), "two of the old half, one of the new");
+    assert!(!holder.may_start(1_500), "two of the old voters, but only one of the new");
     holder.on_ack(&ack(5, 1_500, &joint), 1_500);
     assert_eq!(holder.deadline_ms(DeadlineKind::Strict), Some(4_000));
 }

@@ -37,7 +37,8 @@ impl State {
         kind_and_name.map_or_else(|| object.to_string(), |(kind, name)| format!("{kind} {name}"))
     }
 
-    /// The display name of an actor.
+    /// The display name of an actor. The leader, a token's bearer and a deleted actor are all shown
+    /// as "the cluster".
     #[must_use]
     pub fn name_of_actor(&self, actor: Actor) -> String {
         match actor {

@@ -55,7 +55,7 @@ impl FlushTracer {
         let marker_line = trace.lines().rev().find(|line| line.contains("tracing_mark_write"));
         let marker_trace_time = marker_line
             .and_then(parse_timestamp)
-            .ok_or_else(|| io::Error::other("the mark is lost"))?;
+            .ok_or_else(|| io::Error::other("the trace lacks the marker"))?;
         // `sys_f` matches both `sys_fsync` and `sys_fdatasync`.
         let trace_times =
             trace.lines().filter(|line| line.contains("sys_f")).filter_map(parse_timestamp);

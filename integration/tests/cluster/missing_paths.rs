@@ -10,6 +10,8 @@ use std::process::Command;
 const HIDE_SHARE_SCRIPT: &str = r#"mount -t tmpfs none "$SHARE" && exec "$0" "$@""#;
 /// A wrapper script that runs its arguments without mounting anything.
 const PASSTHROUGH_SCRIPT: &str = r#"exec "$0" "$@""#;
+/// A node selector that allows every node: an empty list restricts nothing.
+const ANY_NODE: &str = "place.only_nodes=[]";
 
 /// A cluster whose node `n1` has its own mount namespace, and a directory that acts as a network
 /// share.
@@ -100,11 +102,11 @@ fn job_is_retried_on_a_node_that_has_its_input_as_root() {
         let input = format!("inputs.sets={}/{subdirectory}", fixture.share_dir.display());
         cluster.submit(&["--set", &input, "--set", node_selector, "--", "true"])
     };
-    let jobs: Vec<u64> = (0..6).map(|_| submit("ann", "place.only_nodes=[]")).collect();
+    let jobs: Vec<u64> = (0..6).map(|_| submit("ann", ANY_NODE)).collect();
     for job in &jobs {
         assert_eq!(cluster.wait(*job), 0, "job {job}");
     }
-    let misspelled_job = submit("tpyo", "place.only_nodes=[]");
+    let misspelled_job = submit("tpyo", ANY_NODE);
     assert_ne!(cluster.wait(misspelled_job), 0);
     assert_eq!(
         fixture.attempt_count(misspelled_job),
@@ -125,7 +127,7 @@ fn job_in_an_image_is_retried_on_a_node_that_has_its_workdir_as_root() {
     let exclusive_on_n2 = ["--set", "place.only_nodes=[n2]", "--set", "exclusive=true"];
     let blocking_job = cluster.submit(&[&exclusive_on_n2[..], &["--", "sleep", "1000"]].concat());
     await_true("n2 is busy", || cluster.job(blocking_job)["state"] == "Running");
-    let job = submit("ann", "place.only_nodes=[]");
+    let job = submit("ann", ANY_NODE);
     await_true("the first attempt has failed", || {
         let attempts = cluster.yard(&["show", &job.to_string(), "--attempts"]).run_ok().stdout;
         attempts.contains("PrepareFailed(Workdir)")

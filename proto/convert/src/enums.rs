@@ -40,11 +40,14 @@ macro_rules! same_variants {
 }
 
 same_variants! {
+    // What a cloud has announced for a machine. `Gone`: a power-off or deletion. `Down`: a restart,
+    // migration or long pause. `AtRisk`: a possible reclaim. `Freeze`: a brief pause.
     NoticeKind { Gone, Down, AtRisk, Freeze }
     IsolationClass { Strict, Fenced, Tolerant }
     Role { Viewer, User, Operator, Admin }
-    // Why a node cannot take a task. `...Ever`: not even when the node is empty. `Unwell`:
-    // unhealthy. `Lacks`: a path or volume is missing. `Incapable`: a capability is missing.
+    // Why a node cannot take a task. The suffix `Ever` means that the resource would not suffice
+    // even on the empty node. `Unwell`: the node is unhealthy. `Lacks`: a path or volume is
+    // missing. `Incapable`: a capability is missing.
     Unfit {
         Pool, Excluded, NotNamed, Label, GpuKind, CpusEver, MemoryEver, DiskEver, GpusEver, NotUp,
         Cordoned, Unwell, Maintenance, Draining, PlannedDrain, NotIdle, Full, Cpus, Memory, Disk,

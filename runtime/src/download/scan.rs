@@ -43,7 +43,8 @@ pub(super) async fn scan<R: RemoteDirectory>(
     let entries = list_recursively(remote, node, base_directory, report).await?;
     let node_name = &remote.node_names()[node];
     let file_count = entries.values().filter(|kind| **kind != RemoteEntryKind::Directory).count();
-    report.by_node.push((node_name.clone(), file_count as u64));
+    let file_counts_by_node = &mut report.by_node;
+    file_counts_by_node.push((node_name.clone(), file_count as u64));
     if entries.values().any(|kind| matches!(kind, RemoteEntryKind::File { executable: None, .. })) {
         report.notes.push(format!(
             "executable bits{} are not set: the agent or coordinator is too old to report them",
@@ -130,7 +131,8 @@ async fn resolve_link_item<R: RemoteDirectory>(
                 Ok(Some(RemoteEntryKind::File { len, executable })) => {
                     return Ok(file_item(source_node, located.path, len, executable));
                 }
-                // The target is a directory, or does not exist. "Both" are the link and its target.
+                // The target is a directory, or does not exist. Advise a download that includes
+                // both the link and its target.
                 Ok(_) => "download a directory that contains both".to_string(),
                 Err(error) => error.cause().to_string(),
             }

@@ -1,5 +1,5 @@
 //! No task runs longer than its time limit plus its grace period, whether or not its node can reach
-//! a coordinator. Part of guarantee P7 (see the parent module).
+//! a coordinator. Part of guarantee P7, which the parent module defines.
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
@@ -48,7 +48,7 @@ impl Invariant for TimeLimitsKept {
                     .unwrap_or(execution.started_at_us)
                     .saturating_sub(execution.started_at_us)
                     / 1_000;
-                // Twice the largest drift of a clock, which is a thousandth.
+                // A clock drifts by at most 0.1%. Allow twice that.
                 let clock_drift_ms = ran_ms / 500;
                 let allowed_ms =
                     limit_ms.saturating_add(grace_ms + ENFORCEMENT_DELAY_MS_MAX + clock_drift_ms);

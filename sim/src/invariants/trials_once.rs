@@ -1,7 +1,7 @@
 //! No trial of a search is lost, duplicated or promoted twice. A trial's parameters and its score
 //! at a rung never change. A trial starts only once it has parameters and has passed every rung at
 //! which it has a score. A search that is not cancelled or aborted runs all its trials. Part of
-//! guarantee P1 (see the parent module).
+//! guarantee P1, which the parent module defines.
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;

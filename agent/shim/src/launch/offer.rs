@@ -8,7 +8,8 @@ use yard_core::launch::MpiKind;
 /// and the launcher uses later rounds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct GangOffer {
-    /// Ports that the node has reserved for the preflight.
+    /// Ports that the node has reserved for the job's `preflight`, a test of the network between
+    /// the gang's nodes.
     #[n(0)]
     pub(crate) preflight_ports: Vec<u16>,
     /// The kind of MPI that this node has detected for the job. All nodes use the first node's.
@@ -20,7 +21,7 @@ pub(crate) struct GangOffer {
     #[n(2)]
     #[cbor(default)]
     pub(crate) pmix_nonce: Option<u64>,
-    /// Whether the node can take part in the preflight all-reduce.
+    /// Whether the node can take part in the all-reduce of the job's `preflight`.
     #[n(3)]
     #[cbor(default)]
     pub(crate) can_all_reduce: bool,

@@ -37,7 +37,7 @@ pub(super) struct MetricFileFollower<'a> {
     config: &'a MetricReaderConfig,
     /// The read state of each file, by path.
     followed_files: BTreeMap<String, FollowedFile>,
-    /// The keys of the job's `metrics` section (`file`, `tensorboard`) whose files have yielded a
+    /// The fields of the job's `metrics` section (`file`, `tensorboard`) whose files have yielded a
     /// value.
     fields_with_values: BTreeSet<&'static str>,
     /// For each metric name, the path of the event file and the step of its last value.

@@ -9,9 +9,8 @@ use yard_agent_sys as sys;
 use yard_common::ExitCause;
 use yard_common::cause::LostReason;
 
-/// How far the fencing deadline must advance before it is written again to the shim's record, its
-/// file of state changes. The entry is only for diagnosis, and the record must stay small even if a
-/// job runs for weeks.
+/// How far the kill deadline must advance before the journal records it again. The entry is only
+/// for diagnosis, and the journal's file must stay small even if a job runs for weeks.
 const DEADLINE_RECORD_STEP_MS: u64 = 600_000;
 
 /// The fencing deadlines, as last read from the lease file. All times are by the boot clock.
@@ -21,12 +20,11 @@ pub(super) struct FencingDeadlines {
     signal_at_ms: u64,
     /// When the ranks must be dead; 0 until the lease has been read.
     deadline_at_ms: u64,
-    /// When the lease is next read: at `signal_at_ms` or, once that has passed, at
-    /// `deadline_at_ms`.
+    /// When the lease is next read: at `signal_at_ms` or, once that has passed, at `kill_at_ms`.
     pub(super) check_at_ms: u64,
     /// Whether the agent has reported a lease change, which may have made a deadline earlier.
     pub(super) has_lease_changed: bool,
-    /// The last deadline that was written to the shim's record.
+    /// The last `kill_at_ms` that the journal has recorded.
     recorded_deadline_at_ms: u64,
 }
 
@@ -54,18 +52,16 @@ impl Shim {
             None if deadlines.deadline_at_ms > 0 => {}
             None => return Ok(()),
         }
-        let FencingDeadlines { signal_at_ms, deadline_at_ms, .. } = *deadlines;
-        deadlines.check_at_ms = if now_ms < signal_at_ms { signal_at_ms } else { deadline_at_ms };
-        if now_ms >= deadline_at_ms {
+        let FencingDeadlines { signal_at_ms, deadline_at_ms: kill_at_ms, .. } = *deadlines;
+        deadlines.check_at_ms = if now_ms < signal_at_ms { signal_at_ms } else { kill_at_ms };
+        if now_ms >= kill_at_ms {
             self.begin_kill(KillReason::FenceDeadline)?;
         } else if now_ms >= signal_at_ms {
-            self.stop_for_fencing(deadline_at_ms);
+            self.stop_for_fencing(kill_at_ms);
         }
-        if deadline_at_ms
-            >= self.fencing_deadlines.recorded_deadline_at_ms + DEADLINE_RECORD_STEP_MS
-        {
-            self.fencing_deadlines.recorded_deadline_at_ms = deadline_at_ms;
-            self.journal.write(&Entry::FenceDeadline(deadline_at_ms))?;
+        if kill_at_ms >= self.fencing_deadlines.recorded_deadline_at_ms + DEADLINE_RECORD_STEP_MS {
+            self.fencing_deadlines.recorded_deadline_at_ms = kill_at_ms;
+            self.journal.write(&Entry::FenceDeadline(kill_at_ms))?;
         }
         Ok(())
     }

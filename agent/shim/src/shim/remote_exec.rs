@@ -93,10 +93,10 @@ impl RemoteExec {
         for client in
             self.clients.iter().filter(|client| !is_buffer_full || !client.is_request_unread())
         {
-            let Requester::Process(wire) = &client.requester else { continue };
+            let Requester::Process(connection) = &client.requester else { continue };
             let write_flags =
-                if wire.has_unsent_bytes() { PollFlags::POLLOUT } else { PollFlags::empty() };
-            fds.push(PollFd::new(wire.fd(), PollFlags::POLLIN | write_flags));
+                if connection.has_unsent_bytes() { PollFlags::POLLOUT } else { PollFlags::empty() };
+            fds.push(PollFd::new(connection.fd(), PollFlags::POLLIN | write_flags));
         }
     }
 
@@ -155,10 +155,10 @@ impl RemoteExec {
             std::iter::from_fn(accept_stream).take(REMOTE_COMMANDS_MAX).collect();
         for stream in streams.into_iter().filter(|stream| is_peer_trusted(stream, Some(job_uid))) {
             if self.clients.len() < REMOTE_COMMANDS_MAX
-                && let Ok(wire) =
+                && let Ok(connection) =
                     FramedConnection::with_receive_limit(stream, REMOTE_COMMAND_BYTES_MAX)
             {
-                self.add_client(Requester::Process(wire), ClientState::Reading);
+                self.add_client(Requester::Process(connection), ClientState::Reading);
             }
         }
     }
@@ -171,8 +171,8 @@ impl RemoteExec {
             _ => false,
         };
         let into_report = |client: Client| match (client.requester, client.state) {
-            (Requester::Process(wire), ClientState::Queued(request)) => {
-                Some((wire, request.report?))
+            (Requester::Process(connection), ClientState::Queued(request)) => {
+                Some((connection, request.report?))
             }
             _ => None,
         };
@@ -206,19 +206,22 @@ impl Client {
 
     /// Whether a part of a message has been read.
     fn has_partial_message(&self) -> bool {
-        matches!(&self.requester, Requester::Process(wire) if wire.has_partial_message())
+        match &self.requester {
+            Requester::Process(connection) => connection.has_partial_message(),
+            Requester::Node { .. } => false,
+        }
     }
 
     /// Reads from a local client. Returns whether to keep the connection.
     fn receive_request(&mut self) -> bool {
         let is_reading = matches!(self.state, ClientState::Reading);
-        let Requester::Process(wire) = &mut self.requester else { return true };
-        match wire.flush().and_then(|()| wire.receive::<JobSocketRequest>()) {
+        let Requester::Process(connection) = &mut self.requester else { return true };
+        match connection.flush().and_then(|()| connection.receive::<JobSocketRequest>()) {
             Ok(requests) => {
                 let request = requests.into_iter().next();
                 // A connection carries only one request.
                 let has_extra_data =
-                    !is_reading && (request.is_some() || wire.has_partial_message());
+                    !is_reading && (request.is_some() || connection.has_partial_message());
                 if let Some(request) = request.filter(|_| is_reading) {
                     self.state = ClientState::Queued(request);
                 }
@@ -238,7 +241,7 @@ impl Client {
         self.state = ClientState::Answered;
         match &mut self.requester {
             // The client may have disconnected.
-            Requester::Process(wire) => drop(wire.send(&reply)),
+            Requester::Process(connection) => drop(connection.send(&reply)),
             Requester::Node { reply: pending_reply, .. } => *pending_reply = Some(reply),
         }
     }
@@ -256,8 +259,8 @@ impl Shim {
         let (job_uid, _gid) = sandbox.owner_ids();
         self.remote_exec.accept_clients(job_uid);
         self.remote_exec.receive_requests();
-        for (wire, report) in self.remote_exec.take_reports() {
-            self.on_report(wire, &report);
+        for (connection, report) in self.remote_exec.take_reports() {
+            self.on_report(connection, &report);
         }
         self.serve_queued_requests()?;
         for (node_rank, request_id, reply) in self.remote_exec.take_replies() {
@@ -411,8 +414,9 @@ mod tests {
     use yard_agent_base::wire::encode_frame;
 
     fn add_process_client(remote_exec: &mut RemoteExec, stream: UnixStream) {
-        let wire = FramedConnection::with_receive_limit(stream, REMOTE_COMMAND_BYTES_MAX).unwrap();
-        remote_exec.add_client(Requester::Process(wire), ClientState::Reading);
+        let connection =
+            FramedConnection::with_receive_limit(stream, REMOTE_COMMAND_BYTES_MAX).unwrap();
+        remote_exec.add_client(Requester::Process(connection), ClientState::Reading);
     }
 
     /// Adds a client that has sent the first half of its request. Returns its socket and the second
@@ -456,8 +460,8 @@ mod tests {
         client_socket.write_all(&(REMOTE_COMMAND_BYTES_MAX as u32 + 1).to_le_bytes()).unwrap();
         remote_exec.receive_requests();
         assert!(remote_exec.clients.is_empty());
-        let mut wire = FramedConnection::new(client_socket).unwrap();
-        let reply = wire.receive::<JobSocketReply>().unwrap().remove(0);
+        let mut connection = FramedConnection::new(client_socket).unwrap();
+        let reply = connection.receive::<JobSocketReply>().unwrap().remove(0);
         assert!(reply.error_message.unwrap().ends_with("at most 131072 are allowed"));
     }
 }

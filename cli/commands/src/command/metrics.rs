@@ -145,8 +145,9 @@ async fn print_points(
     let is_document = matches!(format, Format::Json | Format::Yaml);
     let format = if is_document && should_follow { Format::Jsonl } else { format };
     let mut writer = OutputWriter::open()?;
-    let mut document = view::metrics::point_listing(&[]);
-    let csv_header = if format == Format::Csv { document.render(format) } else { String::new() };
+    let mut buffered_points = view::metrics::point_listing(&[]);
+    let csv_header =
+        if format == Format::Csv { buffered_points.render(format) } else { String::new() };
     writer.push(StdStream::Out, csv_header.clone());
     let mut names = BTreeSet::new();
     let mut is_downsampled = false;
@@ -164,7 +165,7 @@ async fn print_points(
         match format {
             Format::Name => writer.push(StdStream::Out, view::sanitized_lines(&new_names)),
             Format::Json | Format::Yaml => {
-                document.rows.extend(view::metrics::point_listing(&page).rows)
+                buffered_points.rows.extend(view::metrics::point_listing(&page).rows)
             }
             // Each rendered CSV page starts with the header, which was already printed.
             _ => writer.push(
@@ -172,7 +173,7 @@ async fn print_points(
                 view::metrics::point_listing(&page).render(format).split_off(csv_header.len()),
             ),
         }
-        if document.rows.len() > DOCUMENT_POINTS_MAX {
+        if buffered_points.rows.len() > DOCUMENT_POINTS_MAX {
             return Err(Failure::usage(
                 format!("the job has more than {DOCUMENT_POINTS_MAX} points"),
                 "use -o jsonl or -o csv",
@@ -181,7 +182,7 @@ async fn print_points(
         writer.flush().await?;
     }
     if is_document && !should_follow {
-        print_to_stdout(&document.render(format))?;
+        print_to_stdout(&buffered_points.render(format))?;
     }
     if is_downsampled && format != Format::Name {
         print_message(

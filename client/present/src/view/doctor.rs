@@ -1,5 +1,4 @@
-//! The findings of `yard doctor`. Here a finding is any problem of a cluster with its fix, not only
-//! one that a node observes.
+//! The report of `yard doctor`: a list of [`Finding`]s, each a problem of the cluster with its fix.
 
 use crate::json::{self, to_value};
 use crate::output::{Format, Listing, Row, column};

@@ -58,7 +58,8 @@ impl Api {
             includes_code: request.with_code,
             ..BackupScope::default()
         };
-        let pieces = self.stream_backup(caller, scope, request.seal_keys_with, request.seal_recipe);
+        let kdf_params = request.seal_recipe;
+        let pieces = self.stream_backup(caller, scope, request.seal_keys_with, kdf_params);
         let to_legacy_piece = |piece: v1::BackupPiece| v1::SnapshotPiece { data: piece.data };
         Ok(Box::pin(pieces.await?.map(move |piece| piece.map(to_legacy_piece))))
     }
@@ -76,7 +77,8 @@ impl Api {
             allows_incomplete: request.allow_incomplete,
             ..BackupScope::default()
         };
-        self.stream_backup(caller, scope, request.seal_keys_with, request.seal_recipe).await
+        let kdf_params = request.seal_recipe;
+        self.stream_backup(caller, scope, request.seal_keys_with, kdf_params).await
     }
 
     /// Starts a backup in the background, and returns the stream of its pieces. With
@@ -102,18 +104,19 @@ impl Api {
         // Wait until the local state includes every acknowledged change.
         self.fresh_state(LogIndex(0)).await?;
         let (index, state) = self.raft.state();
-        let mut sealed_keys = None;
+        let mut encrypted_sealing_keys = None;
         if let Some(wrapping_key) = &wrapping_key {
             let (keys, key_ids) = self.wrap_sealing_keys(&state, wrapping_key, &kdf_params).await?;
-            sealed_keys = Some(keys);
+            encrypted_sealing_keys = Some(keys);
             scope.key_ids = Some(key_ids);
         }
         let head = self.backup_head(index, &state);
-        let head = BackupHead { has_sealing_keys: sealed_keys.is_some(), ..head };
+        let head = BackupHead { has_sealing_keys: encrypted_sealing_keys.is_some(), ..head };
         tracing::info!(user = %caller.user()?, %index, "sending a cluster backup");
         let (piece_tx, mut piece_rx) = mpsc::channel(BACKUP_CHUNKS_MAX);
         let api = self.clone();
-        let prepared = PreparedBackup { head, sealed_keys, state, scope, permit };
+        let prepared =
+            PreparedBackup { head, sealed_keys: encrypted_sealing_keys, state, scope, permit };
         // Write in a separate Tokio task. Otherwise a slow client would stall the fetches from
         // other coordinators until they time out.
         tokio::spawn(async move {
@@ -140,7 +143,8 @@ impl Api {
         prepared: PreparedBackup,
         piece_tx: PieceSender,
     ) -> Result<(), Refusal> {
-        let PreparedBackup { head, sealed_keys, state, scope, permit } = prepared;
+        let PreparedBackup { head, sealed_keys: encrypted_sealing_keys, state, scope, permit } =
+            prepared;
         let backup_failed =
             |error: String| Refusal::unavailable(format!("the backup failed: {error}"));
         let backup_plan = backup::plan_backup(self, &state, &scope).await;
@@ -176,15 +180,10 @@ impl Api {
             };
             let authority = api.authority.as_ref().ok_or(io::ErrorKind::NotFound)?;
             let head = &head;
-            let sealed_keys = sealed_keys.as_ref();
+            let encrypted_sealing_keys = encrypted_sealing_keys.as_ref();
             let state = &state;
-            let backup = Backup {
-                head,
-                authority,
-                encrypted_sealing_keys: sealed_keys,
-                state,
-                plan: backup_plan,
-            };
+            let backup =
+                Backup { head, authority, encrypted_sealing_keys, state, plan: backup_plan };
             let on_item_done = || done_count.set(done_count.get() + 1);
             backup.write(&mut fetch, &mut sink, &on_item_done)
         };

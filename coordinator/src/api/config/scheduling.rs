@@ -115,6 +115,7 @@ impl Api {
             } else {
                 Vec::new()
             },
+            // Whether users were omitted from `shares`.
             more: user_keys.next().is_some(),
         })
     }

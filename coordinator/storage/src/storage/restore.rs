@@ -36,8 +36,8 @@ pub async fn initialize_from_state(
         snapshots.commit(&snapshot)
     });
     snapshot_write.await?;
-    // Start a new term for the new log, because a Raft member's vote must never be for an earlier
-    // term than its snapshot's.
+    // The new log starts in the term after the snapshot's. Save a vote for that term, because a
+    // Raft member's vote must never be for an earlier term than its snapshot's.
     let leader = LeaderId { term: last_included.leader.term + 1, member: identity.member };
     log.save_vote(Vote { leader, is_committed: false }).await?;
     log.purge(last_included).await?;

@@ -38,9 +38,9 @@ impl<'a> PoolRound<'a> {
             let has_create_failure =
                 failure_reasons.iter().any(|reason| matches!(reason, PhaseReason::CreateFailed(_)));
             let wait_timeout_ms = self.pool.settings.gang_wait_ms_max();
-            let is_breaker_open = self.pool.is_paused(self.now_ms);
+            let is_ordering_paused = self.pool.is_paused(self.now_ms);
             let should_release = has_create_failure
-                || is_breaker_open
+                || is_ordering_paused
                 || self.is_job_over_budget(job)
                 || self.has_timed_out_else_wake(oldest_machine.ordered_at_ms, wait_timeout_ms);
             if should_release {

@@ -1,5 +1,8 @@
 //! Tests of an assignment's lifecycle without crashes: prepare, start, stop, deadlines, and the
 //! recall of tasks that have not started.
+//!
+//! The expected report `0: started 2-3#1` means that assignment 0 has started attempt 1 of tasks 2
+//! and 3.
 
 use super::fake_node::ShimStep;
 use super::helpers::*;
@@ -58,7 +61,8 @@ fn a_single_node_task_is_prepared_and_started_in_one_step() {
 
 #[test]
 fn consecutive_tasks_with_the_same_exit_are_reported_as_one_range() {
-    // With more than two tasks, `add_assignment` appends task 9 in attempt 2, so there are five.
+    // The chain has five tasks: 0 to 3 in attempt 1, and task 9 in attempt 2, which the fixture
+    // adds to every chain of more than two tasks.
     let mut world = world_with_assignment(DesiredPhase::Run, Isolation::Fenced, 4);
     world.node.step_shim(FIRST_ID, ShimStep::Prepare, 0);
     for exit_code in [0, 0, 3, 0, 0] {
@@ -83,7 +87,7 @@ fn consecutive_tasks_with_the_same_exit_are_reported_as_one_range() {
 
 #[test]
 fn a_recall_skips_tasks_that_have_started() {
-    // With more than two tasks, `add_assignment` appends task 9 in attempt 2.
+    // The chain has tasks 0 to 3 in attempt 1, and the fixture's extra task 9 in attempt 2.
     let mut world = world_with_running_task(Isolation::Fenced, 4);
     update_desired(&mut world, FIRST_ID, |assignment| assignment.startable_task_count = 0);
     world.deliver_all_events();

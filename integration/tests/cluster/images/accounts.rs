@@ -18,9 +18,9 @@ const ANN_ID: u32 = 4_242;
 /// directory.
 fn start_host_with_account_ann(settings: &str) -> (Hosts, PathBuf) {
     let hosts = Hosts::start_with_settings(1, settings);
-    let home = hosts.home.path("ann");
+    let ann_home = hosts.home.path("ann");
     for (name, entry_tail) in
-        [("passwd", format!("{ANN_ID}::{}:/bin/sh", home.display())), ("group", "".into())]
+        [("passwd", format!("{ANN_ID}::{}:/bin/sh", ann_home.display())), ("group", "".into())]
     {
         let system_file = format!("/etc/{name}");
         let copy = hosts.home.path(name);
@@ -29,31 +29,35 @@ fn start_host_with_account_ann(settings: &str) -> (Hosts, PathBuf) {
             .expect("a file can be written");
         hosts.replace_file(1, &system_file, &copy);
     }
-    fs::create_dir(&home).expect("a directory can be created");
-    for directory in [&home, &hosts.home.work_dir()] {
+    fs::create_dir(&ann_home).expect("a directory can be created");
+    for directory in [&ann_home, &hosts.home.work_dir()] {
         chown(directory, Some(ANN_ID), Some(ANN_ID)).expect("the tests run as root");
     }
     ["", "n1"].iter().for_each(|relative_path| set_mode(&hosts.home.path(relative_path), 0o711));
     JobRunner(&hosts.home).set_unix_account("ann");
-    (hosts, home)
+    (hosts, ann_home)
 }
 
 #[test]
 fn job_runs_as_its_user_and_optional_root_is_confined_to_the_image() {
-    let (hosts, home) = start_host_with_account_ann("");
+    let (hosts, ann_home) = start_host_with_account_ann("");
     let jobs = JobRunner(&hosts.home);
     let program = fs::read("/bin/busybox").expect("install busybox-static");
-    let layer = Layer::new().file("root/own", 0o600, "root's\n").file("setuid/id", 0o4755, program);
+    let layer =
+        Layer::new().file("root/private", 0o600, "root's\n").file("setuid/id", 0o4755, program);
     let reference = Image::busybox().with_layer(layer).write_layout(&hosts.home.path("layout"));
     let image_field = |option: &str| format!("image: {{ref: '{reference}', {option}}}");
     let script = format!(
         "echo $(id -un) $(id -gn) $(/setuid/id -u) $HOME; {PRINT_PRIVILEGES_SCRIPT}; \
-         cat ~root/own || echo closed; touch /bin/new || echo closed; touch made-by-$USER"
+         cat ~root/private || echo denied; touch /bin/new || echo denied; touch made-by-$USER"
     );
     let stdout = jobs.run(&image_field(""), &script);
     assert_eq!(
         stdout,
-        format!("ann ann {ANN_ID} {}\n{NO_PRIVILEGES_OUTPUT}\nclosed\nclosed\n", home.display())
+        format!(
+            "ann ann {ANN_ID} {}\n{NO_PRIVILEGES_OUTPUT}\ndenied\ndenied\n",
+            ann_home.display()
+        )
     );
     let stdout = jobs.run(&image_field("root: true"), &script);
     assert_eq!(stdout, format!("root root 0 /root\n{NO_PRIVILEGES_OUTPUT}\nroot's\n"));
@@ -63,18 +67,18 @@ fn job_runs_as_its_user_and_optional_root_is_confined_to_the_image() {
             ANN_ID
         );
     }
-    let root_only_file = hosts.home.work_dir().join("closed");
+    let root_only_file = hosts.home.work_dir().join("root-only");
     fs::write(&root_only_file, "of the node's root\n").expect("a file can be written");
     set_mode(&root_only_file, 0o600);
-    assert_eq!(jobs.run(&image_field("root: true"), "cat closed || echo closed"), "closed\n");
+    assert_eq!(jobs.run(&image_field("root: true"), "cat root-only || echo denied"), "denied\n");
 
-    fs::write(home.join("notes"), "").expect("a file can be written");
+    fs::write(ann_home.join("notes"), "").expect("a file can be written");
     let script = "touch ~/new && ls ~";
     assert_eq!(jobs.run(&image_field(""), script), "new\n");
-    assert!(!home.join("new").exists());
+    assert!(!ann_home.join("new").exists());
     assert_eq!(jobs.run(&image_field("home: true"), script), "new\nnotes\n");
-    assert!(home.join("new").exists());
-    let job = jobs.submit(&format!("image: '{reference}'\nworkdir: {}", home.display()), "ls");
+    assert!(ann_home.join("new").exists());
+    let job = jobs.submit(&format!("image: '{reference}'\nworkdir: {}", ann_home.display()), "ls");
     assert_eq!(jobs.await_success(&job), "new\nnotes\n");
     assert!(jobs.prepare_log(&job).contains("your home"), "{}", jobs.prepare_log(&job));
 }
@@ -82,7 +86,7 @@ fn job_runs_as_its_user_and_optional_root_is_confined_to_the_image() {
 #[test]
 fn image_files_and_docker_config_are_read_as_the_job_user() {
     let mut registry = Registry::new(&Network::address(hosts::USER_MACHINE));
-    let (hosts, home) = start_host_with_account_ann(&registry.trust_settings());
+    let (hosts, ann_home) = start_host_with_account_ann(&registry.trust_settings());
     registry.start();
     let jobs = JobRunner(&hosts.home);
     let layout = hosts.home.path("layout");
@@ -105,10 +109,10 @@ fn image_files_and_docker_config_are_read_as_the_job_user() {
 
     let reference = registry.put_image("app:1", &Image::busybox_with_name("ours"));
     let image_field = format!("image: {{ref: '{reference}', docker_config: true}}");
-    let config = home.join(".docker/config.json");
+    let config = ann_home.join(".docker/config.json");
     let credentials = json!({"username": REGISTRY_USER, "password": registry.password});
     let login = json!({"auths": {&registry.host: credentials}});
-    fs::create_dir(home.join(".docker")).expect("a directory can be created");
+    fs::create_dir(ann_home.join(".docker")).expect("a directory can be created");
     fs::write(&config, login.to_string()).expect("a file can be written");
     set_mode(&config, 0o600);
     jobs.assert_fails(&jobs.submit(&image_field, "true"), IMAGE_USER_FAULT, "is not readable");
@@ -139,28 +143,29 @@ fn job_account_owns_the_files_of_the_image_user() {
     let (hosts, _) = start_host_with_account_ann("");
     let jobs = JobRunner(&hosts.home);
     let layer = Layer::new().text_file("etc/passwd", "app:x:1234:1234::/srv/app:/bin/sh\n");
-    let layer = layer.directory_owned_by(1_234, "srv/app", 0o700).file("closed", 0o600, "");
+    let layer = layer.directory_owned_by(1_234, "srv/app", 0o700).file("root-only", 0o600, "");
     let layer = layer.file_owned_by(1_234, "srv/app/private", 0o600, b"private\n");
     let layer = layer.file_owned_by(1_234, "srv/app/tool", 0o755, b"#!/bin/sh\nid -u\n");
     let image = Image::busybox().with_layer(layer);
     let image = image.with_config(json!({"User": "app", "WorkingDir": "/srv/app"}));
     let reference = image.write_layout(&hosts.home.path("layout"));
-    let script = "./tool; echo more >>private; cat private; touch new; cat /closed || echo closed";
+    let script =
+        "./tool; echo more >>private; cat private; touch new; cat /root-only || echo denied";
     let job = jobs.submit(&format!("image: '{reference}'"), script);
-    assert_eq!(jobs.await_success(&job), format!("{ANN_ID}\nprivate\nmore\nclosed\n"));
+    assert_eq!(jobs.await_success(&job), format!("{ANN_ID}\nprivate\nmore\ndenied\n"));
     assert!(jobs.prepare_log(&job).contains("own that user's files"), "{}", jobs.prepare_log(&job));
     let root_image_field = format!("image: {{ref: '{reference}', root: true}}");
-    assert_eq!(jobs.run(&root_image_field, "touch new && cat /closed && ./tool"), "0\n");
+    assert_eq!(jobs.run(&root_image_field, "touch new && cat /root-only && ./tool"), "0\n");
 
     // Ownership is remapped only inside the image, not for the node's files.
-    let node_file = hosts.home.work_dir().join("of-node");
+    let node_file = hosts.home.work_dir().join("node-file");
     fs::write(&node_file, "").expect("a file can be written");
     chown(&node_file, Some(1_234), Some(1_234)).expect("the tests run as root");
     set_mode(&node_file, 0o600);
     let node_workdir_field = format!("image: {{ref: '{reference}', use_workdir: false}}");
     assert_eq!(
-        jobs.run(&node_workdir_field, "ls of-node; cat of-node || echo closed"),
-        "of-node\nclosed\n"
+        jobs.run(&node_workdir_field, "ls node-file; cat node-file || echo denied"),
+        "node-file\ndenied\n"
     );
 }
 
@@ -226,7 +231,7 @@ fn files_in_the_working_directory_are_collected_as_the_user() {
         );
     }
     // A symlink gives the job no access to a file that its user cannot read.
-    let root_only_file = hosts.home.path("closed");
+    let root_only_file = hosts.home.path("root-only");
     fs::write(&root_only_file, "root's\n").expect("a file can be written");
     set_mode(&root_only_file, 0o600);
     jobs.run("outputs: {model: {path: link}}", &format!("ln -s {} link", root_only_file.display()));

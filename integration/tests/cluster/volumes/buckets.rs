@@ -11,6 +11,7 @@ use std::process::{Child, Command};
 
 const MOCK_SERVER_SCRIPT: &str = include_str!("mock_s3.py");
 const PROXY_PASSWORD: &str = "sesame";
+const EXIT_SUCCESS: u8 = 0;
 
 /// A mock S3 server, and a one-node cluster whose volume `data` is a bucket on it. Initially, the
 /// server accepts only the access key `OLD`.
@@ -45,6 +46,7 @@ impl BucketFixture {
             BucketFixture { hosts, state_dir, server: server.expect("Python is installed") };
         await_true("the server listens", || bucket.state_dir.join("requests").exists());
         bucket.write_state_file("keys/OLD", "");
+        // The mock server stores the object `set/one` in the file `set%one`.
         bucket.write_state_file("objects/set%one", "one\n");
         bucket.hosts.yard(&["secret", "set", "key"]).input("OLD:x").run_ok();
         // Only the proxy knows this host.
@@ -90,7 +92,9 @@ impl BucketFixture {
         fs::write(self.hosts.home.work_dir().join("job.yaml"), job_yaml)
             .expect("a file can be written");
         let id = self.hosts.yard(&["submit", "job.yaml"]).run_ok().stdout.trim().to_string();
-        gate.await_starts(0, 1);
+        let rank = 0;
+        let start_count = 1;
+        gate.await_starts(rank, start_count);
         (id, gate)
     }
 
@@ -156,16 +160,16 @@ fn rclone_mounts_through_a_proxy_and_switches_to_a_rotated_key() {
         bucket.await_log(job, "the mount uses the new key");
     }
     bucket.revoke_old_key();
-    // By now, the listings are older than the cache time of a writable mount, and the node has
+    // By now, a writable mount's cache of directory listings would have expired, and the node has
     // probed the mount. Even so, each directory must have been listed only once.
-    reader_gate.open(0);
+    reader_gate.open(EXIT_SUCCESS);
     hosts.yard(&["wait", &reader_job]).run_ok();
     // Count the listings of the bucket's root, and those of `set/`.
     assert_eq!(
         (bucket.count_requests("prefix=\n"), bucket.count_requests("prefix=set%2F")),
         (1, 1)
     );
-    writer_gate.open(0);
+    writer_gate.open(EXIT_SUCCESS);
     hosts.yard(&["wait", &writer_job]).run_ok();
     assert_eq!(fs::read_to_string(bucket.state_dir.join("objects/set%after")).unwrap(), "new\n");
     assert!(!bucket.logs(&writer_job).contains("may be lost"));
@@ -197,7 +201,7 @@ fn why_reports_that_an_attempt_waits_for_an_upload() {
     bucket.write_state_file("full", "");
     let run_why = || hosts.yard(&["why", &job]).run_ok().stdout;
     assert!(!run_why().contains("have exited"));
-    gate.open(0);
+    gate.open(EXIT_SUCCESS);
     await_true("`yard why` reports the flush", || {
         run_why().contains("the ranks on n1 have exited")
     });
@@ -227,7 +231,7 @@ fn s3fs_survives_throttling_and_reports_writes_lost_after_key_revocation() {
         hosts.yard(&["why", &job]).run_ok().stdout.contains("still uses its previous key on n1")
     });
     bucket.revoke_old_key();
-    gate.open(0);
+    gate.open(EXIT_SUCCESS);
     hosts
         .yard(&["wait", &job])
         .run_ok()

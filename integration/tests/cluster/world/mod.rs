@@ -273,7 +273,8 @@ impl Cluster {
         Cluster::start_with_long_lease(Home::new(), node_count, &[])
     }
 
-    /// Starts a cluster with the default lease of 3 seconds, for tests in which a lease matters.
+    /// Starts a cluster whose nodes keep `yard`'s default lease of 3 seconds, for tests in which a
+    /// lease must be able to expire.
     pub(crate) fn start_with_short_lease(node_count: u16) -> Cluster {
         Cluster::start_in(Home::new(), node_count, "", &[])
     }
@@ -310,8 +311,8 @@ impl Cluster {
         cluster
             .yard(&[&["dev", "--nodes", &node_count.to_string(), "--detach"], flags].concat())
             .run_ok();
-        // `yard dev` waits only briefly for the capabilities, and a submission prints a warning
-        // while they are missing.
+        // `yard dev` may return before the nodes have reported their capabilities, and a submission
+        // would then print a warning.
         await_true("all nodes have reported their capabilities", || {
             let show_node = |node| cluster.json(&["node", "show", &format!("n{node}")]);
             (1..=node_count).all(|node| show_node(node)["capabilities"].get(0).is_some())

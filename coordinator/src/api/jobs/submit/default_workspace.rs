@@ -8,7 +8,7 @@ use yard_core::command::Role;
 use yard_present::view::access::{self, DEFAULT_WORKSPACE};
 
 impl Api {
-    /// The workspace for a job of the caller that names no workspace. Returns `Some` only if the
+    /// The workspace to use if the caller's job does not name one. Returns `Some` only if the
     /// caller cannot submit to `default` and has a role in another workspace. `None` means
     /// `default`.
     pub(super) async fn default_workspace(
