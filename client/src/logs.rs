@@ -13,7 +13,7 @@ use yard_proto::v1::{LogChunk, LogEnd, LogGap, LogHead, LogPosition, LogsRequest
 /// One item of an attempt's logs.
 #[derive(Clone, Debug, PartialEq)]
 pub enum LogItem {
-    /// Identifies the attempt. It is the first item, and occurs only once.
+    /// The header, which identifies the attempt. It is the first item, and occurs only once.
     Head(LogHead),
     /// Log bytes. Within one stream of a rank, they arrive in order and without duplicates.
     Chunk(LogChunk),
@@ -162,8 +162,8 @@ impl ResumePoint {
                 Some(LogItem::Chunk(chunk))
             }
             Payload::Gap(gap) => {
-                // A gap of unknown length has no range to skip. It only explains why no data
-                // arrives.
+                // A `len` of 0 means that the gap's length is unknown, so there is no range to
+                // skip. Such a gap only explains why no data arrives.
                 if gap.len == 0 {
                     return Some(LogItem::Gap(gap));
                 }

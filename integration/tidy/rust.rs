@@ -103,8 +103,8 @@ fn unjustified_unsafe(file: &File) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (line_index, line) in code.iter().enumerate() {
         let words: Vec<&str> = line.split(|c: char| !c.is_alphanumeric() && c != '_').collect();
-        let allows_unsafe = words.contains(&"unsafe_code") && line.contains("allow(");
-        if !allows_unsafe && !words.contains(&"unsafe") {
+        let is_allow_attribute = words.contains(&"unsafe_code") && line.contains("allow(");
+        if !is_allow_attribute && !words.contains(&"unsafe") {
             continue;
         }
         if !may_use_unsafe(file) {
@@ -115,7 +115,7 @@ fn unjustified_unsafe(file: &File) -> Vec<Finding> {
         let lines_above = (0..line_index).rev().take_while(|index| code[*index].trim().is_empty());
         let has_safety_comment =
             lines_above.into_iter().any(|index| comments[index].contains("SAFETY:"));
-        if !allows_unsafe && !has_safety_comment {
+        if !is_allow_attribute && !has_safety_comment {
             findings.push(Finding::new(
                 &file.path,
                 line_index + 1,
@@ -198,6 +198,7 @@ fn every_crate_root_sets_the_unsafe_code_lint() {
     repo::assert_no_findings(remedy, &check_all_sources(missing_unsafe_lint));
 }
 
+/// Runs each rule on bad input, to prove that it reports a finding.
 #[cfg(test)]
 mod the_rules_can_fail {
     use super::*;

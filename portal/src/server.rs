@@ -29,6 +29,7 @@ pub(crate) const CONNECTIONS_PER_PROXY_MAX: usize = 3_072;
 const _: () = assert!(CONNECTIONS_PER_PROXY_MAX < CONNECTIONS_MAX);
 const HTTP2_STREAMS_MAX: u32 = 64;
 /// The timeout for a TLS handshake, for reading a request's headers, and for an idle connection.
+/// Also the interval of HTTP/2 keepalive pings.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// The minimum time between two log lines about refused connections.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
@@ -62,6 +63,7 @@ impl ConnectionLimits {
     }
 }
 
+/// Accepts connections forever, and serves each with `router`.
 pub(crate) async fn serve(
     listener: TcpListener,
     mut tls: Option<ReloadingTls>,
@@ -81,8 +83,8 @@ pub(crate) async fn serve(
                 continue;
             }
         };
-        let (client, limit) = limits.client_and_limit(peer.ip());
-        let Some(slot) = ConnectionSlot::try_acquire(&counts, client, limit) else {
+        let (client_address, limit) = limits.client_and_limit(peer.ip());
+        let Some(slot) = ConnectionSlot::try_acquire(&counts, client_address, limit) else {
             if last_warning_at.is_none_or(|warned_at| warned_at.elapsed() >= WARNING_INTERVAL) {
                 last_warning_at = Some(Instant::now());
                 let fix = "list a reverse proxy in `proxies`, or raise connections_per_address";
@@ -118,14 +120,14 @@ struct ConnectionSlot {
 impl ConnectionSlot {
     fn try_acquire(
         counts: &ConnectionCounts,
-        client: IpAddr,
+        client_address: IpAddr,
         limit: usize,
     ) -> Option<ConnectionSlot> {
         let mut count_by_client = lock(counts);
-        let count = count_by_client.entry(client).or_default();
+        let count = count_by_client.entry(client_address).or_default();
         (*count < limit).then(|| {
             *count += 1;
-            ConnectionSlot { counts: Arc::clone(counts), client }
+            ConnectionSlot { counts: Arc::clone(counts), client: client_address }
         })
     }
 }
@@ -261,8 +263,8 @@ mod tests {
         let limits = ConnectionLimits { per_address: 2, proxies: vec![[192, 0, 2, 9].into()] };
         let counts = ConnectionCounts::default();
         let try_connect = |address: &str| {
-            let (client, limit) = limits.client_and_limit(address.parse().unwrap());
-            ConnectionSlot::try_acquire(&counts, client, limit)
+            let (client_address, limit) = limits.client_and_limit(address.parse().unwrap());
+            ConnectionSlot::try_acquire(&counts, client_address, limit)
         };
         for [first, second, third] in [
             ["192.0.2.1", "::ffff:192.0.2.1", "192.0.2.1"],

@@ -24,8 +24,9 @@ pub enum Party {
 
 /// An entry of the event queue.
 ///
-/// An event's `start_count`, `boot_count` or generation records that counter's value when the event
-/// was scheduled. If the counter has changed since, the event is stale.
+/// The fields `start_count`, `boot_count`, `shim_generation` and `timer_generation` record a
+/// counter's value when the event was scheduled. If the counter has changed since, the event is
+/// stale.
 #[derive(Debug)]
 pub enum Event {
     /// A message arrives.
@@ -106,7 +107,7 @@ pub enum ShimWork {
 /// A coordinator's write that waits for a flush, with the data needed to continue afterwards.
 #[derive(Debug)]
 pub enum PendingWrite {
-    /// A vote, and the reply to send once it is durable.
+    /// A Raft vote for the candidate `vote`, and the reply to send once it is durable.
     Vote { vote: LeaderId, reply: Option<(Party, Message)> },
     /// The log entries up to and including `last_position`.
     Log { last_position: LogPosition },
@@ -145,7 +146,7 @@ pub enum FaultEvent {
 pub enum Message {
     /// A candidate requests a vote.
     VoteRequest { candidate: LeaderId, last_position: LogPosition },
-    /// The response to a candidate, with the voter's current `vote`.
+    /// The response to a candidate. `vote` is the candidate for which the voter has last voted.
     VoteResponse { candidate: LeaderId, is_granted: bool, vote: LeaderId },
     /// The log entries after `previous_position`. Also serves as Raft's heartbeat.
     AppendEntries {
@@ -157,7 +158,8 @@ pub enum Message {
     /// A snapshot, for a follower that needs compacted entries.
     InstallSnapshot { leader: LeaderId, snapshot: Rc<Snapshot>, commit_index: u64 },
     /// A follower's response. On success, its log is durable and matches the leader's up to
-    /// `index`. Otherwise, `index` is the last one at which the logs may match.
+    /// `index`. Otherwise, `index` is the last one at which the logs may match. `vote` is the
+    /// follower's current Raft vote.
     AppendResponse { leader: LeaderId, is_success: bool, index: u64, vote: LeaderId },
     /// A node renews its lease.
     LeaseRenewal(Renewal),
@@ -189,7 +191,8 @@ pub enum Message {
     /// The leader has opened a session for the stream, and waits for a second hello that confirms
     /// it.
     SessionOpened { stream_id: u64, session_id: u64 },
-    /// The leader's answer to a hello, or its push of a new desired set.
+    /// The leader's answer to a hello. The leader also sends it unasked, to deliver a new desired
+    /// set.
     Welcome {
         stream_id: u64,
         last_committed_report: Sequence,
@@ -210,9 +213,9 @@ pub enum Message {
     Reports { stream_id: u64, batch_number: u64, reports: Vec<Report> },
     /// The reports up to `last_sequence` are committed.
     ReportsCommitted { stream_id: u64, last_sequence: Sequence },
-    /// An agent requests a maintenance window. A duration of 0 reports its return instead. In that
-    /// case, `ends_window` means that the window can end now, because no rank relies on the rest of
-    /// it.
+    /// An agent requests a maintenance window of `duration_ms`. A duration of 0 instead reports
+    /// that the agent has returned, and `ends_window` then says whether the current window can end
+    /// now, because no rank relies on the rest of it.
     MaintenanceRequest { stream_id: u64, duration_ms: u64, ends_window: bool },
     /// The maintenance request is committed.
     MaintenanceGranted { stream_id: u64, duration_ms: u64 },
@@ -237,6 +240,6 @@ pub struct Hello {
     pub held_lease: Option<LeaseId>,
     /// The job inputs in the machine's cache.
     pub cached_inputs: Vec<CacheEntry>,
-    /// The acknowledgment of the latest arbiter settings ("terms", unrelated to Raft's).
+    /// The acknowledgment of the latest arbiter and fencing settings.
     pub terms_ack: Option<TermsAck>,
 }

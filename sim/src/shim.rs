@@ -102,7 +102,8 @@ impl Shim {
         lease_deadlines.kill_at_ms(self.isolation, self.lease_extra_ms)
     }
 
-    /// Whether the shim would still kill its ranks at the lease deadline.
+    /// Whether the shim is alive, and its assignment has been neither killed nor reaped. Only then
+    /// would it still kill its ranks at the lease deadline.
     #[must_use]
     pub fn enforces_deadline(&self) -> bool {
         !self.is_dead && !self.is_kill_requested && !self.is_reaped
@@ -181,6 +182,7 @@ impl World {
         let now_us = self.now_us;
         let machine = &mut self.machines[machine_index];
         let now_ms = machine.clock.now_ms(now_us);
+        // The deadline of `strict` isolation is the expiry of the lease itself.
         let has_valid_lease = machine
             .lease_deadlines
             .is_some_and(|lease_deadlines| now_ms < lease_deadlines.strict_until_ms);

@@ -33,7 +33,8 @@ pub struct ImagePull<'a> {
     /// The file that lists the cache entries in use, which protects them from eviction. Only the
     /// pull of an assignment has one.
     claims_file: Option<PathBuf>,
-    /// The same list in memory, for a pull without an assignment.
+    /// The cache entries in use, in memory. This list protects them for a pull without an
+    /// assignment.
     claimed_keys: Arc<Mutex<Vec<String>>>,
     pub(crate) progress: Arc<PullProgress>,
     /// For an image file: its size, inode and timestamps, by which changes are detected.
@@ -71,10 +72,9 @@ impl Images {
         identity: Option<&Identity>,
         path: String,
     ) -> Result<Vec<u8>, ImageFailure> {
-        let replies = self
-            .readers
-            .send_request(&file_reader_setup(identity), &ReaderRequest::ReadFile(path, None))
-            .await?;
+        let archive_member = None;
+        let request = ReaderRequest::ReadFile(path, archive_member);
+        let replies = self.readers.send_request(&file_reader_setup(identity), &request).await?;
         replies.read_to_end(IMAGE_DOCUMENT_BYTES_MAX).await
     }
 }
@@ -230,8 +230,9 @@ impl<'a> ImagePull<'a> {
     async fn is_cached(&self, digest: Digest) -> bool {
         let images = self.source.images();
         let reference = self.source.reference.clone();
-        let mut offline_pull =
-            ImagePull::new(images, reference, Requester::of_node(None, PullPolicy::Never));
+        let credentials = None;
+        let requester = Requester::of_node(credentials, PullPolicy::Never);
+        let mut offline_pull = ImagePull::new(images, reference, requester);
         let Ok(PlatformManifest { config, layers, .. }) = offline_pull.load_manifest(digest).await
         else {
             return false;
@@ -245,25 +246,30 @@ impl<'a> ImagePull<'a> {
 
     async fn resolve_in_registry(
         &mut self,
-        remote: &RegistryImage,
+        registry_image: &RegistryImage,
     ) -> Result<Digest, ImageFailure> {
         let policy = self.source.requester.pull_policy;
         if policy == PullPolicy::Never
-            && let Some(digest) = self.previously_granted_digest(remote).await?
+            && let Some(digest) = self.previously_granted_digest(registry_image).await?
         {
             return Ok(digest);
         }
-        let tag_or_digest = remote.digest.map_or(remote.tag.clone(), |digest| digest.to_string());
-        let request = ReaderRequest::ResolveDigest(remote.repository.clone(), tag_or_digest);
+        let tag_or_digest =
+            registry_image.digest.map_or(registry_image.tag.clone(), |digest| digest.to_string());
+        let request =
+            ReaderRequest::ResolveDigest(registry_image.repository.clone(), tag_or_digest);
         let mut retries = RetryBudget::new();
         loop {
             let failure = match self.request_digest(&request).await {
                 Ok(digest) => {
-                    return match self.verify_access(remote, remote.digest.unwrap_or(digest)).await {
+                    return match self
+                        .verify_access(registry_image, registry_image.digest.unwrap_or(digest))
+                        .await
+                    {
                         // Docker Hub still resolves tags while its rate limit blocks pulls, so the
                         // access check alone may fail.
                         Err(failure) => {
-                            self.fall_back_to_cache(remote, &failure).await?.ok_or(failure)
+                            self.fall_back_to_cache(registry_image, &failure).await?.ok_or(failure)
                         }
                         verified => verified,
                     };
@@ -277,7 +283,7 @@ impl<'a> ImagePull<'a> {
                 requester
                     .grantee_names()
                     .for_each(|grantee| records.remove(&reference.to_string(), grantee));
-            } else if let Some(digest) = self.fall_back_to_cache(remote, &failure).await? {
+            } else if let Some(digest) = self.fall_back_to_cache(registry_image, &failure).await? {
                 return Ok(digest);
             }
             retries.wait_or_fail(failure).await?;
@@ -287,7 +293,7 @@ impl<'a> ImagePull<'a> {
     /// Falls back to the node's cached copy, if the failure and the pull policy allow that.
     async fn fall_back_to_cache(
         &mut self,
-        remote: &RegistryImage,
+        registry_image: &RegistryImage,
         failure: &ImageFailure,
     ) -> Result<Option<Digest>, ImageFailure> {
         if (failure.blame, self.source.requester.pull_policy)
@@ -295,7 +301,7 @@ impl<'a> ImagePull<'a> {
         {
             return Ok(None);
         }
-        let cached_digest = self.previously_granted_digest(remote).await?;
+        let cached_digest = self.previously_granted_digest(registry_image).await?;
         self.is_access_unconfirmed = cached_digest.is_some();
         self.note = cached_digest.map(|_| format!("{}; using the node's copy", failure.message));
         Ok(cached_digest)
@@ -306,7 +312,7 @@ impl<'a> ImagePull<'a> {
     /// another user's private layers that nodes have cached.
     async fn verify_access(
         &mut self,
-        remote: &RegistryImage,
+        registry_image: &RegistryImage,
         digest: Digest,
     ) -> Result<Digest, ImageFailure> {
         if self.read_record().is_some_and(|record| record.image.digest == digest) {
@@ -316,12 +322,12 @@ impl<'a> ImagePull<'a> {
         let PlatformManifest { nested_digests, config, layers } =
             self.load_manifest(digest).await?;
         self.should_bypass_peers = false;
-        let repository = || remote.repository.clone();
+        let repository = || registry_image.repository.clone();
         let blob_digests =
             layers.iter().chain([&config]).map(|blob| blob.digest.to_string()).collect();
-        let manifest_requests = nested_digests
-            .iter()
-            .map(|child| ReaderRequest::ResolveDigest(repository(), child.to_string()));
+        let manifest_requests = nested_digests.iter().map(|nested_digest| {
+            ReaderRequest::ResolveDigest(repository(), nested_digest.to_string())
+        });
         for request in manifest_requests.chain([ReaderRequest::CheckBlobs(
             repository(),
             digest.to_string(),
@@ -339,23 +345,25 @@ impl<'a> ImagePull<'a> {
     /// credentials that all jobs may use.
     async fn previously_granted_digest(
         &self,
-        remote: &RegistryImage,
+        registry_image: &RegistryImage,
     ) -> Result<Option<Digest>, ImageFailure> {
         let images = Arc::clone(self.source.images());
-        let remote = remote.clone();
+        let registry_image = registry_image.clone();
         let grantee_names: Vec<String> = self.source.requester.grantee_names().cloned().collect();
         run_blocking(move || {
             let is_granted = |record: &&ImageRecord| {
-                let Ok(Reference::Registry(recorded_remote)) = record.reference.parse() else {
+                let Ok(Reference::Registry(recorded_image)) = record.reference.parse() else {
                     return false;
                 };
-                let matches_reference = match remote.digest {
+                let matches_reference = match registry_image.digest {
                     Some(digest) => record.image.digest == digest,
-                    None => recorded_remote.digest.is_none() && recorded_remote.tag == remote.tag,
+                    None => {
+                        recorded_image.digest.is_none() && recorded_image.tag == registry_image.tag
+                    }
                 };
                 matches_reference
-                    && (&recorded_remote.host, &recorded_remote.repository)
-                        == (&remote.host, &remote.repository)
+                    && (&recorded_image.host, &recorded_image.repository)
+                        == (&registry_image.host, &registry_image.repository)
                     && (grantee_names.contains(&record.grantee)
                         || ImagePull::SHARED_GRANTEE_NAMES.contains(&&*record.grantee))
                     && record.image.cache_keys().iter().all(|key| images.store.is_complete(key))
@@ -461,8 +469,8 @@ impl<'a> ImagePull<'a> {
             }
             Reference::File(_) | Reference::Registry(_) => {
                 let PlatformManifest { config, layers, .. } = self.load_manifest(digest).await?;
-                let config = self.load_document(&config, BlobRole::Config).await?;
-                self.fetch_layers(digest, &config, layers).await?
+                let config_bytes = self.load_document(&config, BlobRole::Config).await?;
+                self.fetch_layers(digest, &config_bytes, layers).await?
             }
         };
         self.source.images().store.flush_in_background(image.cache_keys());
@@ -577,11 +585,11 @@ impl<'a> ImagePull<'a> {
     async fn fetch_layers(
         &mut self,
         digest: Digest,
-        config: &[u8],
+        config_bytes: &[u8],
         mut blobs: Vec<Blob>,
     ) -> Result<PulledImage, ImageFailure> {
         let source = &self.source;
-        let config = manifest::parse_config(config, node_architecture())?;
+        let config = manifest::parse_config(config_bytes, node_architecture())?;
         // overlayfs rejects duplicate directories. Of a repeated layer, keep only the highest copy,
         // which covers the others.
         let mut seen_digests = BTreeSet::new();
@@ -603,7 +611,7 @@ impl<'a> ImagePull<'a> {
             |blob: &Blob| source.images().fetch_states.get_or_create(&key_of(blob));
         let fetch_states: Vec<_> = blobs.iter().map(fetch_state_of).collect();
         // An archive does not list the sizes of its layers. The archive's own size, the first field
-        // of `file_stamp`, is a close estimate of their sum.
+        // of `file_fingerprint`, is a close estimate of their sum.
         let file_size = self.file_stamp.split(' ').next().and_then(|size| size.parse().ok());
         let cached_bytes = total_bytes.saturating_sub(sum_sizes(&blobs));
         self.progress.start_tracking(
@@ -619,7 +627,7 @@ impl<'a> ImagePull<'a> {
         self.claim_entries(patch_keys(&layer_keys)).await?;
         let store = source.images().store.clone();
         let keys = layer_keys.clone();
-        let mount_keys = Some(run_blocking(move || create_patches(&store, &keys)).await?);
+        let patched_mount_keys = Some(run_blocking(move || create_patches(&store, &keys)).await?);
         let document_keys = std::mem::take(&mut self.document_keys);
         Ok(PulledImage {
             digest,
@@ -628,7 +636,7 @@ impl<'a> ImagePull<'a> {
             config,
             is_squashfs: false,
             largest_layer_key,
-            patched_mount_keys: mount_keys,
+            patched_mount_keys,
         })
     }
 

@@ -1,5 +1,5 @@
-//! The client of a shim's exec socket, through which the agent sends requests to the shim of an
-//! assignment.
+//! The client of a shim's *exec socket*: the Unix socket through which the agent sends requests,
+//! such as the start of an exec session, to the shim of an assignment.
 
 use crate::shim::message::{ExecReply, ExecRequest};
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
@@ -53,8 +53,8 @@ pub fn send_request(
     let control_messages = if raw_fds.is_empty() { &[][..] } else { &control_messages[..] };
     // Descriptors can be sent only with at least one byte of data, so a dummy byte precedes the
     // request.
-    let payload = [IoSlice::new(&[0])];
-    sendmsg::<()>(stream.as_raw_fd(), &payload, control_messages, MsgFlags::MSG_NOSIGNAL, None)
+    let dummy_byte = [IoSlice::new(&[0])];
+    sendmsg::<()>(stream.as_raw_fd(), &dummy_byte, control_messages, MsgFlags::MSG_NOSIGNAL, None)
         .map_err(io::Error::from)?;
     stream.write_all(&encode_frame(request))?;
     stream.set_nonblocking(true)?;

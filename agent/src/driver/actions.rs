@@ -80,7 +80,8 @@ impl EventLoop {
         let shim_input = self.read_shim_input(id);
         let is_staging =
             shim_input.as_ref().is_some_and(|shim_input| self.request_fetch(id, shim_input));
-        if !is_staging && !self.request_preflight(id, shim_input.as_ref()) {
+        let must_wait = is_staging || self.request_preflight(id, shim_input.as_ref());
+        if !must_wait {
             self.start_shim(id);
         }
     }
@@ -104,7 +105,8 @@ impl EventLoop {
     }
 
     fn signal_stop(&mut self, id: AssignmentId) {
-        if self.cancel_wait_for_shim(id) {
+        let was_waiting_for_shim = self.cancel_wait_for_shim(id);
+        if was_waiting_for_shim {
             // No task has started, and none will.
             self.on_shim_event(id, ShimEvent::Truncated(0));
         } else {
@@ -114,7 +116,8 @@ impl EventLoop {
     }
 
     fn kill_assignment(&mut self, id: AssignmentId) {
-        if !self.cancel_wait_for_shim(id) {
+        let was_waiting_for_shim = self.cancel_wait_for_shim(id);
+        if !was_waiting_for_shim {
             self.log_step_if_prepare_timed_out(id);
         }
         match self.shims.get_mut(&id) {
@@ -149,11 +152,11 @@ impl EventLoop {
     fn kill_orphans(&mut self, id: AssignmentId, recorded_state: RecordedState) {
         let shim_input = self.read_shim_input(id);
         let cgroup = self.assignment_cgroup(id, shim_input.as_ref());
-        let marker =
+        let marker_variable =
             yard_agent_shim::launch::assignment_marker(&self.settings, &assignment_tag(id));
         let is_same_boot = recorded_state.boot_id == Some(self.settings.boot_id);
         let main_processes = if is_same_boot { recorded_state.main_processes } else { Vec::new() };
-        let mut orphans = Orphans::new(cgroup, marker, main_processes);
+        let mut orphans = Orphans::new(cgroup, marker_variable, main_processes);
         if let Some(shim_input) = shim_input {
             orphans =
                 orphans.with_uid_from_scratch(&self.paths.scratch(shim_input.assignment.job, id));
@@ -186,7 +189,8 @@ impl EventLoop {
             self.record_released(shim_input);
         }
         // The shim directory is removed last: while it exists, the next agent repeats this cleanup.
-        if !self.request_stage_release(id, shim_input.as_ref()) {
+        let is_releasing_stages = self.request_stage_release(id, shim_input.as_ref());
+        if !is_releasing_stages {
             self.cleaner.remove(&self.paths.shim_dir(id));
         }
     }
@@ -289,6 +293,7 @@ impl EventLoop {
             self.on_shim_event(id, ShimEvent::Exited { first_position: 0, exits });
         }
         if state.has_received_start {
+            // Report how many tasks may start, in case the shim has truncated the chain.
             self.on_shim_event(id, ShimEvent::Truncated(state.effective_len));
         }
         if state.is_reaped {
@@ -402,13 +407,15 @@ impl EventLoop {
         };
         let mut refusals = Vec::new();
         for desired_assignment in desired.assignments.iter().filter(is_new) {
-            let Some(assignment) = details.remove(&desired_assignment.id) else { continue };
+            let Some(details_of_assignment) = details.remove(&desired_assignment.id) else {
+                continue;
+            };
             let shim_input = ShimInput {
                 id: desired_assignment.id,
                 chain: desired_assignment.chain.clone(),
                 isolation: desired_assignment.isolation,
                 lease_extra_ms: desired_assignment.lease_extra_ms.unwrap_or(0),
-                assignment,
+                assignment: details_of_assignment,
                 settings: self.settings.clone(),
             };
             let directory = self.paths.shim_dir(desired_assignment.id);

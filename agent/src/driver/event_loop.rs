@@ -182,10 +182,10 @@ impl EventLoop {
         };
         event_loop.restore_adopted_assignments();
         adopted.assignments_to_release.into_iter().for_each(|id| event_loop.release_assignment(id));
-        // The releases above have queued their cgroups for background removal, although
-        // `remove_empty_cgroups` has already removed them. Cancel that: the coordinator may send
-        // the same assignment again, and the background removal would then delete the cgroup of its
-        // new shim.
+        // The releases above have queued their cgroups for background removal, but
+        // `remove_empty_cgroups` has already removed those cgroups. Clear the queue: the
+        // coordinator may send the same assignment again, and the background removal would then
+        // delete the cgroup of its new shim.
         event_loop.exiting_shims.clear();
         event_loop.persist_and_execute(vec![actions])?;
         event_loop.process_inputs()?;
@@ -252,6 +252,8 @@ impl EventLoop {
                     must_flush = true;
                 }
                 Action::WriteUnflushed(new_changes) => changes.extend(new_changes),
+                // The state on disk is older than the leader's view of it. The driver stops with an
+                // error, and leaves the reset to its caller.
                 Action::ResetState(last_received) => {
                     return Err(DriverError::StaleState { last_received });
                 }
@@ -331,10 +333,10 @@ impl EventLoop {
             PollFd::new(self.wake_rx.as_fd(), PollFlags::POLLIN),
             PollFd::new(self.quota_monitor.wake_fd(), PollFlags::POLLIN),
         ];
-        for wire in self.shims.values().filter_map(ShimHandle::connection) {
+        for connection in self.shims.values().filter_map(ShimHandle::connection) {
             let write_flag =
-                if wire.has_unsent_bytes() { PollFlags::POLLOUT } else { PollFlags::empty() };
-            fds.push(PollFd::new(wire.fd(), PollFlags::POLLIN | write_flag));
+                if connection.has_unsent_bytes() { PollFlags::POLLOUT } else { PollFlags::empty() };
+            fds.push(PollFd::new(connection.fd(), PollFlags::POLLIN | write_flag));
         }
         match poll(&mut fds, timeout) {
             Ok(_) | Err(nix::errno::Errno::EINTR) => Ok(()),
@@ -438,7 +440,8 @@ impl EventLoop {
             Err(source) => return Err(DriverError::Io { step: "write the lease file", source }),
         };
         // Shims reread the file only when the last deadline that they read expires. Notify them if
-        // a deadline moved earlier, or if the old lease had already expired.
+        // a deadline moved earlier, or if the old lease had already expired, which it does at
+        // `strict_until_ms`.
         let must_notify = old_lease.is_none_or(|old_lease| {
             shortens_deadline(lease, old_lease) || old_lease.strict_until_ms <= sys::boot_ms()
         });

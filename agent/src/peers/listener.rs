@@ -83,7 +83,7 @@ impl PeerListener {
     }
 
     /// Serves until `stop` is cancelled. Reloads the node's certificate from `identity_dir`
-    /// whenever `certificate_generation` changes.
+    /// whenever `certificate_generation`, which counts its renewals, changes.
     pub(crate) async fn run(
         self,
         paths: Paths,
@@ -141,8 +141,8 @@ async fn reload_certificates(
     std::future::pending().await
 }
 
-/// The gRPC service: connects gang links to shims, serves code bundles and image blobs, and answers
-/// as an arbiter.
+/// The gRPC service: accepts *gang links*, the connections between the shims of a gang, serves code
+/// bundles and image blobs, and answers as an arbiter.
 struct PeerServer {
     paths: Paths,
     code_cache: Arc<CodeCache>,
@@ -160,15 +160,15 @@ impl PeerServer {
     /// may have received its assignment before this node.
     async fn connect_to_shim(
         &self,
-        call: &GangLinkEnds,
+        link_ends: &GangLinkEnds,
         caller: &Peer,
     ) -> Result<UnixStream, Status> {
-        let shim_dir = self.paths.shim_dir(call.target_assignment);
+        let shim_dir = self.paths.shim_dir(link_ends.target_assignment);
         let deadline = Instant::now() + SHIM_START_TIMEOUT;
         let not_running_error = || {
             Status::not_found(format!(
                 "assignment {} is not running on this node",
-                call.target_assignment
+                link_ends.target_assignment
             ))
         };
         let shim_input = loop {
@@ -179,7 +179,7 @@ impl PeerServer {
             }
         };
         let authorization =
-            authorize_link(caller, wall_ms(), call.caller_node_rank, &shim_input.assignment);
+            authorize_link(caller, wall_ms(), link_ends.caller_node_rank, &shim_input.assignment);
         authorization.map_err(|error| Status::permission_denied(error.to_string()))?;
         connect_when_ready(&shim_dir).await.map_err(|_| not_running_error())
     }
@@ -217,6 +217,7 @@ impl PeerService for PeerServer {
         request: Request<FetchRequest>,
     ) -> Result<Response<Self::FetchStream>, Status> {
         let caller_id = authenticate_request(&request)?;
+        // The caller names the bundle by a random secret that has the size of a hash.
         let FetchRequest { content: secret_name_bytes, offset } = request.into_inner();
         let secret_name = Hash::try_from(secret_name_bytes.as_ref())
             .map_err(|_| Status::invalid_argument("a content hash must be 32 bytes long"))?;
@@ -268,14 +269,14 @@ impl PeerService for PeerServer {
         request: Request<Streaming<RelayPiece>>,
     ) -> Result<Response<Self::LinkStream>, Status> {
         let caller = calling_node(&request)?;
-        let call = GangLinkEnds::from_metadata(request.metadata());
-        let call = call.ok_or_else(|| {
+        let link_ends = GangLinkEnds::from_metadata(request.metadata());
+        let link_ends = link_ends.ok_or_else(|| {
             Status::invalid_argument("the request does not specify an assignment")
         })?;
-        let mut shim_socket = self.connect_to_shim(&call, &caller).await?;
+        let mut shim_socket = self.connect_to_shim(&link_ends, &caller).await?;
         let unavailable_error = |error: io::Error| Status::unavailable(error.to_string());
         // Report to the shim which child node is at the other end of the link.
-        send_to_shim(&mut shim_socket, &ChannelMessage::Neighbour(call.caller_node_rank))
+        send_to_shim(&mut shim_socket, &ChannelMessage::Neighbour(link_ends.caller_node_rank))
             .await
             .map_err(unavailable_error)?;
         let (outbound_tx, outbound_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);

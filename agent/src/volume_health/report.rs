@@ -97,6 +97,7 @@ pub(crate) fn health_conditions(
     let unhealthy_volumes = volumes.iter().filter(|volume| !volume.details.problem.is_empty());
     unhealthy_volumes.map(move |volume| v1::HealthCondition {
         kind: v1::ConditionKind::from(kind).into(),
+        // `bars` is the scope that the condition excludes from scheduling.
         bars: v1::Bars::from(kind.block_scope()).into(),
         since_wall_ms: volume.details.since_wall_ms,
         why: format!("a volume of kind {} {}", volume.details.kind, volume.details.problem),
@@ -145,11 +146,11 @@ mod tests {
             uses: vec![mount_use; use_count],
             ..v1::MountFacts::default()
         };
-        let capability = Some(format!("volume.{source}").into());
+        let capability_name = Some(format!("volume.{source}").into());
         VolumeStatus {
             details,
             directory: source.into(),
-            capability_name: capability,
+            capability_name,
             is_unresponsive: false,
             blocks_jobs: false,
         }

@@ -98,7 +98,7 @@ pub(crate) struct SharedState {
     pub(crate) coordinator_count_in_join_reply: usize,
 }
 
-/// The behavior of one coordinator, which the test sets.
+/// The behavior of one coordinator, which the test sets, and the coordinator's control stream.
 #[derive(Debug, Default)]
 pub(crate) struct Behavior {
     /// Lease renewals are never answered.
@@ -235,7 +235,6 @@ type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 impl AgentService for FakeCoordinator {
     type RelayStream = ResponseStream<RelayPiece>;
 
-    /// Tunnels a connection to another coordinator.
     async fn relay(
         &self,
         _: Request<Streaming<RelayPiece>>,
@@ -245,7 +244,6 @@ impl AgentService for FakeCoordinator {
 
     type ReachStream = ResponseStream<RelayPiece>;
 
-    /// Tunnels a connection to another agent.
     async fn reach(
         &self,
         _: Request<Streaming<RelayPiece>>,
@@ -278,7 +276,6 @@ impl AgentService for FakeCoordinator {
 
     type FetchTreeStream = ResponseStream<TreePiece>;
 
-    /// Streams a job's code.
     async fn fetch_tree(
         &self,
         _: Request<FetchTreeRequest>,
@@ -420,8 +417,8 @@ impl AgentService for FakeCoordinator {
                             batch,
                         });
                     }
-                    // The tests ignore the node's inventory, its cache contents and its arbiter
-                    // receipts.
+                    // The tests ignore the node's details, its cache contents and its
+                    // acknowledgments of arbiter settings.
                     FromAgent::Facts(_) | FromAgent::Kept(_) | FromAgent::Receipt(_) => {}
                     FromAgent::Ping(_) if coordinator.behavior.lock().unwrap().ignores_pings => {}
                     FromAgent::Ping(_) => {
@@ -473,6 +470,7 @@ impl AgentService for FakeCoordinator {
         request: Request<RenewAgentCertificateRequest>,
     ) -> Result<Response<AgentCertificate>, Status> {
         let (node_id, _) = authenticate_node(&request)?;
+        // The renewed certificate is long-lived, so that the agent renews only once.
         self.shared.lock().unwrap().certificate_lifetime_ms =
             crate::session::cluster::LONG_CERTIFICATE_LIFETIME_MS;
         let certificate = self.issue_certificate(&request.into_inner().csr_der, node_id)?;
@@ -531,8 +529,8 @@ macro_rules! node_service {
                 authenticate_node(&request)?;
                 let request = request.into_inner();
                 assert_eq!(request.node, crate::session::node::NODE_NAME);
-                let call =
-                    MaintenanceCall { window_ms: request.for_ms, keeps_window: request.back };
+                let v1::MaintenanceRequest { for_ms: window_ms, back: keeps_window, .. } = request;
+                let call = MaintenanceCall { window_ms, keeps_window };
                 self.shared.lock().unwrap().maintenance_calls.push(call);
                 if self.behavior.lock().unwrap().delays_maintenance_reply {
                     self.delay_maintenance_reply(call).await;

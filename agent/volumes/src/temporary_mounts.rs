@@ -8,7 +8,8 @@ use yard_agent_base::cgroup::{CgroupLimits, CgroupSupport};
 use yard_agent_base::paths::Paths;
 use yard_core::launch::MountSpec;
 
-/// The name that stands for all temporary mounts in the key of a write-back volume's mount.
+/// The consumer name that stands for all temporary mounts in the key of a write-back volume's
+/// mount. The value, an earlier term for them, is hashed into directory names.
 const SHARED_CONSUMER_NAME: &str = "visits";
 
 /// Where the files of a volume are on this node.
@@ -44,8 +45,9 @@ pub fn resolve_volume(
         );
     }
     let exclusive_owner = kind.is_per_user.then_some(owner);
-    // Temporary mounts of a write-back volume share one mount among themselves, but never with a
-    // job. So they all use one consumer name in the mount's key.
+    // A write-back volume uploads files some time after they are closed, so each consumer gets its
+    // own mount. All temporary mounts count as one consumer: they share a mount among themselves,
+    // but never with a job.
     let exclusive_consumer = kind.is_write_back(spec).then(|| SHARED_CONSUMER_NAME.into());
     let key = mount_key(spec, credentials.as_deref(), (exclusive_owner, exclusive_consumer));
     let directory = paths.volume_mounts().join(&key).to_string_lossy().into_owned();

@@ -33,14 +33,14 @@ pub(super) async fn stop(layout: &Layout) -> Result<(), Failure> {
         let node_cgroups = cgroups_of_node(layout, node);
         let kill_jobs = move || yard_agent::kill_all(&directory, &node_cgroups);
         let join_result = tokio::task::spawn_blocking(kill_jobs).await;
-        let kill_result = join_result.map_err(|error| Failure::local(&error, ""))?;
-        killed_attempt_count += kill_result.map_err(|error| Failure::local(&error, ""))?;
+        let no_fix = "";
+        let kill_result = join_result.map_err(|error| Failure::local(&error, no_fix))?;
+        killed_attempt_count += kill_result.map_err(|error| Failure::local(&error, no_fix))?;
     }
     // Stop the coordinators concurrently. None remains, so no leadership transfer is needed.
     let coordinator_names = layout.coordinators();
-    let coordinators = coordinator_names
-        .iter()
-        .filter_map(|component| process::find_running(&layout.pid_file(component)));
+    let coordinators =
+        coordinator_names.iter().filter_map(|name| process::find_running(&layout.pid_file(name)));
     try_join_all(
         coordinators.map(|daemon| async move { daemon.stop(EXIT_TIMEOUT_PER_SIGNAL).await }),
     )
@@ -53,7 +53,7 @@ pub(super) async fn stop(layout: &Layout) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The cgroups of a node; none if its configuration cannot be read.
+/// The cgroups of a node. If its configuration cannot be read, the node counts as having none.
 fn cgroups_of_node(layout: &Layout, node: &str) -> CgroupSupport {
     let options = yard_agent::service::Options::read(&layout.config_file(node), PathBuf::new());
     options.map_or_else(|_| CgroupSupport::none(), |options| options.detect_all_cgroups(Some(node)))
@@ -61,13 +61,13 @@ fn cgroups_of_node(layout: &Layout, node: &str) -> CgroupSupport {
 
 /// Removes the cgroups, the directory and the context of a stopped cluster.
 pub(super) fn remove(layout: &Layout, lock: DirectoryLock) -> Result<(), Failure> {
-    let hint = "remove the directory as the user who owns it";
+    let fix = "remove the directory as the user who owns it";
     for node in layout.nodes() {
         cgroups_of_node(layout, &node).remove_roots();
     }
     drop(lock);
     let result = yard_agent_base::tree::remove_data_directory(layout.root());
-    result.map_err(|error| Failure::local(&error, hint))?;
+    result.map_err(|error| Failure::local(&error, fix))?;
     let config_dir = Environment::of_process().folder()?;
     let mut contexts = Contexts::load(&config_dir)?;
     if let Some(context) = contexts.remove(CONTEXT_NAME) {

@@ -340,8 +340,8 @@ mod tests {
         assert_eq!(selectors[2].tasks.len(), 2);
         assert_eq!(parse_all(&["8,9".to_string()], || Ok(String::new())).unwrap().len(), 2);
         assert!(parse_all(&[String::new()], || Ok(String::new())).is_err());
-        let panicking_reader = || panic!("standard input must not be read");
-        assert_eq!(parse_all(&texts[..1], panicking_reader).unwrap().len(), 1);
+        let panicking_list_reader = || panic!("standard input must not be read");
+        assert_eq!(parse_all(&texts[..1], panicking_list_reader).unwrap().len(), 1);
     }
 
     #[test]

@@ -4,8 +4,9 @@
 use crate::parse_valid;
 use yard_common::spec::JobSpec;
 
-/// Each case has a field, an invalid value, and the expected suggestions in order. The actual
-/// suggestions may be spelled differently, but must give the same job.
+/// Each case has the path of a field, an invalid value, and the expected suggestions in order. An
+/// actual suggestion may be spelled differently, but must parse to the same job spec as the
+/// expected one.
 const FIX_CASES: &[(&str, &str, &[&str])] = &[
     ("time_limit", "120", &["2m", "2h"]),
     ("time_limit", "7200", &["2h", "5d"]),
@@ -46,7 +47,7 @@ const FIX_CASES: &[(&str, &str, &[&str])] = &[
     ("env.A", "", &["''"]),
 ];
 
-/// A job file that sets the field at `path`, which has one or two keys.
+/// A job file that sets one field. `path` is the field's name, such as `nodes` or `stop.grace`.
 fn job_with_field(path: &str, value: &str) -> String {
     match path.split_once('.') {
         Some((outer, inner)) => format!("command: a\n{outer}:\n  {inner}: {value}\n"),

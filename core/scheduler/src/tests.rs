@@ -21,6 +21,8 @@ use yard_core::retry::{RetryCounts, RetryPolicy};
 use yard_core::state::{Job, JobBlockers, Node, State, TaskPhase, TaskStatus, Tasks};
 use yard_core::table::{OrderedMap, Shared};
 
+/// A set of nodes with the same GPUs. `open_nodes` has the free resources of those that accept
+/// tasks now.
 fn node_kind(gpus_per_node: usize, open_nodes: impl IntoIterator<Item = FreeKey>) -> NodeKind {
     let mut open_node_map = OrderedMap::default();
     for free_key in open_nodes {
@@ -117,6 +119,7 @@ fn gpu_fraction_uses_the_fullest_gpu_that_fits() {
     assert_eq!(choose_fraction(5_001), Some(GpuGrant::part(0, 5_001)));
 }
 
+/// A slot is the capacity for one allocation of the array.
 #[test]
 fn chain_length_is_half_the_queued_tasks_per_concurrent_gang() {
     for (queued_count, slot_count, len_max, expected_len) in [
@@ -227,7 +230,7 @@ fn any_free_key() -> impl Strategy<Value = FreeKey> {
 proptest! {
     /// For assignments without GPUs, the node index and the node's record agree on how many fit.
     #[test]
-    fn slot_count_from_node_index_matches_node_record(
+    fn fitting_assignment_count_from_node_index_matches_node_record(
         (used_cpu_milli, used_gib) in (0..=8_000u64, 0..=64u64),
         (cpu_milli, memory_gib) in (0..=9_000u64, 0..=65u64),
     ) {
@@ -237,10 +240,10 @@ proptest! {
         let amounts = Amounts { cpu_milli, memory_bytes: memory_gib << 30, disk_bytes: 0 };
         let demand = Demand { amounts, gpus: &GpuRequest::NONE, is_exclusive: false };
         let mut node_index = NodeIndex::default();
-        let mut view = State::default();
-        let node_id = view.nodes.push("a", node.clone());
+        let mut state = State::default();
+        let node_id = state.nodes.push("a", node.clone());
         let now_ms = 0;
-        node_index.update(&view, node_id, now_ms);
+        node_index.update(&state, node_id, now_ms);
         let indexed = node_index.get(node_id).unwrap();
         let availability = NodeAvailability { node: &node, available: None };
         let from_record = availability.estimate_fitting_assignments(&demand, None);
@@ -254,16 +257,17 @@ proptest! {
     fn candidates_come_best_fit_first(
         with_gpus in btree_set(any_free_key(), 0..40),
         without_gpus in btree_set(any_free_key(), 0..40),
-        gpus in 0..4u64,
-        cpus in 0..6u64,
+        half_gpu_count in 0..4u64,
+        cpu_count in 0..6u64,
     ) {
         let without_gpus = without_gpus.into_iter().map(|key| FreeKey { gpu_parts: 0, ..key });
         let kinds = [node_kind(2, with_gpus), node_kind(0, without_gpus)];
-        let minimum = MinimumFree { gpu_parts: gpus * 5_000, cpu_milli: cpus * 1_000 };
+        let minimum =
+            MinimumFree { gpu_parts: half_gpu_count * 5_000, cpu_milli: cpu_count * 1_000 };
         let actual: Vec<NodeId> = Candidates::new(&kinds, [0, 1], minimum).collect();
         let mut expected: Vec<(bool, FreeKey)> = Vec::new();
         for kind in &kinds {
-            let wastes_gpus = gpus == 0 && !kind.gpus.is_empty();
+            let wastes_gpus = half_gpu_count == 0 && !kind.gpus.is_empty();
             let fitting = kind.open_nodes.iter().map(|(key, ())| *key).filter(|key| {
                 key.gpu_parts >= minimum.gpu_parts && key.cpu_milli >= minimum.cpu_milli
             });

@@ -76,7 +76,7 @@ impl State {
         context: &mut Context,
         id: NodeId,
     ) -> Result<Reply, Rejection> {
-        self.node(id)?;
+        let _existing_node = self.node(id)?;
         self.request_health_check(context, id);
         Ok(Reply::Done)
     }
@@ -108,8 +108,9 @@ impl State {
     ) {
         let node = &mut self.nodes[id];
         node.is_unhealthy = self.pools[node.pool].is_unhealthy(&node.inventory);
+        let is_managed = node.machine.is_some();
         node.is_setup_incomplete =
-            self.pools[node.pool].is_setup_incomplete(&node.inventory, node.machine.is_some());
+            self.pools[node.pool].is_setup_incomplete(&node.inventory, is_managed);
         if node.is_unhealthy || node.is_setup_incomplete {
             self.recall_node_tasks(context, id);
         }
@@ -117,8 +118,8 @@ impl State {
         let Some(cordon) = node.cordon_details.as_ref().filter(|_| node.is_cordoned) else {
             return;
         };
-        // A check counts only if it is the latest one requested, was due, and has just completed.
-        // Checks are identified by their sequence numbers.
+        // Only a check that has just completed can lift the cordon. Its sequence number must be
+        // that of the latest request, and the cordon's check must be due.
         let is_due = cordon.check_at_ms <= context.now_ms;
         let has_just_completed = node.inventory.completed_health_check_number
             == node.requested_health_check_number
@@ -151,7 +152,7 @@ impl State {
         let node = &mut self.nodes[id];
         let doublings = node.cordon_count.saturating_sub(1).min(CORDON_DOUBLINGS_MAX);
         let check_at_ms = context.now_plus_ms(CORDON_DURATION_MS << doublings);
-        // Mutant: a cordoned node is never checked again.
+        // The deliberate bug `cordon_for_ever` never checks a cordoned node again.
         if let Some(cordon) = node.cordon_details.as_mut().filter(|_| !mutant!("cordon_for_ever")) {
             self.timers.cancel(cordon.check_at_ms, Timer::HealthCheck(id));
             cordon.check_at_ms = check_at_ms;

@@ -1,7 +1,8 @@
 //! Applies the reports of agents. Reports are ordered per node, and may be repeated. Only the
 //! attempt that holds the resources is affected: a late report changes no task.
 //!
-//! A task is **recalled** when it is taken back from its node before it starts.
+//! A task is **recalled** when it is taken back from its node before it starts. A **link** of a
+//! chain is a range of its tasks, with their attempt number.
 
 use super::Context;
 use super::repair::is_node_failure;
@@ -21,22 +22,22 @@ impl State {
     pub(super) fn apply_node_reports(
         &mut self,
         context: &mut Context,
-        node_report: &NodeReportBatch,
+        batch: &NodeReportBatch,
     ) -> Result<Reply, Rejection> {
-        let object = Object::Node(node_report.node);
-        let node = self.nodes.get(node_report.node).ok_or(Rejection::NotFound(object))?;
+        let object = Object::Node(batch.node);
+        let node = self.nodes.get(batch.node).ok_or(Rejection::NotFound(object))?;
         if node.state == NodeState::Lost {
             // The node's attempts may run elsewhere by now. It must first return under a new lease.
             return Err(Rejection::Stale(object));
         }
-        if node_report.reports.iter().map(Report::range_count).sum::<usize>() > REPORT_RANGES_MAX {
+        if batch.reports.iter().map(Report::range_count).sum::<usize>() > REPORT_RANGES_MAX {
             return Err(Rejection::LimitReached {
                 detail: detail::report_too_large(),
                 limit: REPORT_RANGES_MAX as u64,
             });
         }
-        for report in &node_report.reports {
-            let node = &mut self.nodes[node_report.node];
+        for report in &batch.reports {
+            let node = &mut self.nodes[batch.node];
             // Accept a gap in the sequence only after a restore. A report that was refused while
             // the node was `Lost` is sent again, so no other gap is legitimate.
             let is_next = report.sequence.0 == node.last_report_sequence.0.saturating_add(1);
@@ -45,10 +46,10 @@ impl State {
             if is_next || is_gap_after_restore {
                 node.last_report_sequence = report.sequence;
                 node.may_skip_reports = false;
-                self.apply_report(context, node_report.node, report);
+                self.apply_report(context, batch.node, report);
             }
         }
-        Ok(Reply::ReportsApplied(self.nodes[node_report.node].last_report_sequence))
+        Ok(Reply::ReportsApplied(self.nodes[batch.node].last_report_sequence))
     }
 
     /// Applies one report. If its attempt has ended, the report can only free a leftover: the
@@ -185,10 +186,11 @@ impl State {
     /// Records that the first `started_count` tasks of a chain have started. A task that started
     /// while it was being recalled stays in the allocation.
     fn record_started_tasks(&mut self, id: AllocationId, started_count: u32) {
-        let keeps_started_tasks = self.feature_level >= feature::NODE_FAULTS;
+        // The feature level `NODE_FAULTS` also introduced the recall of unstarted tasks.
+        let supports_recall = self.feature_level >= feature::NODE_FAULTS;
         let allocation = &mut self.allocations[id];
         allocation.started_task_count = allocation.started_task_count.max(started_count);
-        if keeps_started_tasks {
+        if supports_recall {
             allocation.startable_task_count =
                 allocation.startable_task_count.max(allocation.started_task_count);
         }
@@ -201,6 +203,7 @@ impl State {
             return;
         }
         // Record the start even without a limit: one that is set later also counts from the start.
+        // The state has this field only from the feature level `NODE_FAULTS` on.
         allocation.task_started_at_ms =
             (self.feature_level >= feature::NODE_FAULTS).then_some(now_ms);
         let limit_ms = self.jobs[allocation.job].compiled.time_limit_ms;
@@ -241,7 +244,7 @@ impl State {
             return;
         }
         let old_stalled_since_ms = self.allocations[id].stalled_since_ms();
-        let ends_attempt = if is_node_failure(exit.cause) {
+        let is_first_cause_of_end = if is_node_failure(exit.cause) {
             let node = self.allocations[id].assignments[assignment_index].node;
             self.blame_node(context, id, node, exit.cause)
         } else {
@@ -258,14 +261,14 @@ impl State {
         let node = allocation.assignments[assignment_index].node;
         let job = allocation.job;
         let decides_outcome = allocation.first_rank_decides && assignment_index == 0;
-        let cause = if ends_attempt { exit.cause } else { ExitCause::StoppedWithGang };
+        let cause = if is_first_cause_of_end { exit.cause } else { ExitCause::StoppedWithGang };
         if decides_outcome || !exit.cause.is_success() {
             self.begin_stop(context, id, exit.cause);
         }
-        // During a stop, `exit.cause` is the stop's cause, so check the actual exit status. Keep
-        // waiting for the checkpoint after a successful exit: those ranks may have saved their part
-        // of it. But no checkpoint can follow once a rank has failed, or the rank that decides the
-        // outcome has exited.
+        // During a stop, `exit.cause` is the stop's cause, so check the actual exit status, which
+        // `overridden_status` keeps. Keep waiting for the checkpoint after a successful exit: those
+        // ranks may have saved their part of it. But no checkpoint can follow once a rank has
+        // failed, or the rank that decides the outcome has exited.
         if decides_outcome || !exit.overridden_status.unwrap_or(exit.cause).is_success() {
             self.end_checkpoint_wait(context, id);
         }
@@ -322,12 +325,12 @@ impl State {
         cause: ExitCause,
     ) {
         let is_preparing = |phase| phase == TaskPhase::Preparing(id);
-        let never_started = matches!(
+        let failed_before_start = matches!(
             exit.cause,
             ExitCause::PrepareFailed(_) | ExitCause::StartFailed(_) | ExitCause::InputMissing(_)
         );
-        let has_started = !matches!(cause.fault(), Fault::Request) && !never_started;
-        if has_started {
+        let was_stopped_by_request = matches!(cause.fault(), Fault::Request);
+        if !was_stopped_by_request && !failed_before_start {
             self.move_tasks(context, job, tasks, is_preparing, TaskPhase::Running(id), None);
         }
         self.end_attempts_and_decide_retries(context, job, tasks, exit.link.attempt, cause, id);

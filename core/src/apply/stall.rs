@@ -102,9 +102,9 @@ impl State {
                 node.state == NodeState::Up && !node.is_in_maintenance(context.now_ms)
             })
         };
-        let mut running_assignments =
+        let mut unfinished_assignments =
             allocation.assignments.iter().filter(|assignment| !assignment.is_over());
-        if !running_assignments.all(can_report) {
+        if !unfinished_assignments.all(can_report) {
             self.set_stall_timer(id, Some(context.now_ms.saturating_add(STALL_DEFER_MS)));
             return;
         }

@@ -90,7 +90,8 @@ pub struct CompiledJob {
     /// How long a stop waits for a checkpoint; `None` if the job reports no checkpoints.
     #[n(19)]
     pub checkpoint: Option<CheckpointPolicy>,
-    /// Spares and elasticity; `None` for a fixed-size gang without spares.
+    /// The gang's spares, and when it may shrink or grow; `None` for a fixed-size gang without
+    /// spares.
     #[n(20)]
     pub sizing: Option<Sizing>,
     /// Present for a hyperparameter search.
@@ -130,8 +131,8 @@ pub struct RequiredPaths {
     /// The program: an absolute path, or a name that is searched in the default `PATH`.
     #[n(1)]
     pub program: Option<Box<str>>,
-    /// The paths of the inputs, sorted by input id. A path is empty if the input is optional or
-    /// cannot be checked on the node.
+    /// The paths of the inputs, in the order of the inputs' ids. A path is empty if the input is
+    /// optional or cannot be checked on the node.
     #[n(2)]
     pub inputs: Option<Vec<Box<str>>>,
 }
@@ -148,7 +149,7 @@ impl RequiredPaths {
     pub fn missing_path(&self, cause: ExitCause) -> Option<&str> {
         match cause {
             ExitCause::PrepareFailed(PrepareStep::Workdir) => self.workdir.as_deref(),
-            // ENOENT, ENOTDIR.
+            // The errno values are ENOENT and ENOTDIR.
             ExitCause::StartFailed(2 | 20) => self.program.as_deref(),
             ExitCause::InputMissing(input_index) => {
                 let input = self.inputs.as_ref()?.get(usize::from(input_index))?;
@@ -186,7 +187,8 @@ pub struct CodeRef {
     /// The number of files.
     #[n(2)]
     pub file_count: u32,
-    /// The git revision of the files, for display. It has a `+` if they have uncommitted changes.
+    /// The git revision of the files, for display. It ends with `+` if they have uncommitted
+    /// changes.
     #[n(3)]
     pub revision: Option<Box<str>>,
 }
@@ -208,9 +210,9 @@ impl CompiledJob {
     /// reported.
     #[must_use]
     pub fn saves_results(&self) -> bool {
-        let mut capabilities = self.shape.selector.required_capabilities.iter().flatten();
+        let mut required_capabilities = self.shape.selector.required_capabilities.iter().flatten();
         // `SAVE` means that the agent saves a job's files before it reports the job as finished.
-        capabilities.any(|name| **name == *capability::SAVE)
+        required_capabilities.any(|name| **name == *capability::SAVE)
     }
 
     /// Whether its tasks report progress to the leader: they are trials or batch workers.
@@ -219,8 +221,8 @@ impl CompiledJob {
         self.search.is_some() || self.batch_size.is_some()
     }
 
-    /// The coordinator memory of all trials of a search, in bytes; 0 for other jobs. It counts
-    /// toward the owner's quota.
+    /// The memory that the trials of a search occupy on each coordinator, in bytes; 0 for other
+    /// jobs. It counts toward the owner's quota.
     #[must_use]
     pub fn search_memory_bytes(&self) -> u64 {
         self.search.as_ref().map_or(0, |search| search.memory_bytes)
@@ -259,11 +261,11 @@ impl CompiledJob {
     /// - the tasks write checkpoints: they run long, and each resumes from its own;
     /// - they run in an image, because each task must get an unmodified image;
     /// - they are trials or batch workers;
-    /// - they have metric sources, whose reader serves only one task.
+    /// - the job sets `metrics` or `tracker`, because a metric reader serves only one task.
     #[must_use]
     pub fn can_chain(&self) -> bool {
-        let mut capabilities = self.shape.selector.required_capabilities.iter().flatten();
-        let has_metric_sources = capabilities.any(|name| **name == *capability::METRICS);
+        let mut required_capabilities = self.shape.selector.required_capabilities.iter().flatten();
+        let has_metric_sources = required_capabilities.any(|name| **name == *capability::METRICS);
         self.shape.is_single_node()
             && self.isolation.class != IsolationClass::Strict
             && !self.saves_results()

@@ -106,29 +106,30 @@ impl State {
         is_candidate.then(|| allocation.started_at_ms().saturating_add(min_run_ms))
     }
 
-    /// Whether `job` may take the resources of the preemptible job `victim`. `is_guaranteed` is
-    /// whether `job` fits within its workspace's guaranteed quota. `victim_workspace_usage` is the
-    /// total of all running jobs of the victim's workspace.
+    /// Whether `job` may take the resources of the preemptible job `victim`. `is_within_guarantee`
+    /// is whether `job` fits within its workspace's guaranteed quota. `victim_workspace_usage` is
+    /// the total of all running jobs of the victim's workspace.
     #[must_use]
     pub fn may_preempt(
         &self,
         job: PreemptionProfile,
-        is_guaranteed: bool,
+        is_within_guarantee: bool,
         victim: PreemptionProfile,
         victim_workspace_usage: &QuotaUsage,
     ) -> bool {
         let precedence = |profile: PreemptionProfile| {
             (self.queues[profile.queue].settings.priority, profile.priority)
         };
-        let outranks = precedence(job) > precedence(victim) || mutant!("preempts_any_priority");
+        let outranks_victim =
+            precedence(job) > precedence(victim) || mutant!("preempts_any_priority");
         let entitlement = self.sharing.entitlement(victim.workspace);
         let is_victim_over_guarantee = !entitlement
             .covers(victim_workspace_usage, victim.uses_gpus)
             || mutant!("guarantee_preempted");
         let is_entitled_to_resources = if job.workspace == victim.workspace {
-            outranks
+            outranks_victim
         } else {
-            is_victim_over_guarantee && (outranks || is_guaranteed)
+            is_victim_over_guarantee && (outranks_victim || is_within_guarantee)
         };
         self.queues[job.queue].settings.policy().may_preempt && is_entitled_to_resources
     }

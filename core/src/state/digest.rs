@@ -1,9 +1,9 @@
 //! A rolling digest of the state's records.
 //!
-//! `State::history_hash`, which covers replies and events, detects when two coordinators decide
-//! differently. It misses a record that was corrupted in memory and not read since. So each command
-//! also hashes the next few records, cycling through the main tables. Coordinators that applied the
-//! same commands have hashed the same records, and must have the same digest.
+//! `State::history_hash`, the running hash of all replies and events, detects when two coordinators
+//! decide differently. It misses a record that was corrupted in memory and not read since. So each
+//! command also hashes the next few records, cycling through the main tables. Coordinators that
+//! applied the same commands have hashed the same records, and must have the same digest.
 
 use super::State;
 use crate::encoding::chained_hash;
@@ -27,7 +27,7 @@ pub struct RollingDigest {
     /// The index of the table that is being scanned; see `hash_next_records`.
     #[n(2)]
     table_index: u8,
-    /// The index of the next record in that table.
+    /// The id, as an index, at which the scan of that table continues.
     #[n(3)]
     record_index: u64,
     /// The next task to hash, if that record is a partly hashed job.
@@ -56,8 +56,8 @@ impl RollingDigest {
 
     /// Hashes a part of the next job. Returns false at the end of the table.
     fn hash_next_job_part(&mut self, state: &State) -> bool {
-        let first_id = DenseId::from_index(self.record_index as usize);
-        let Some((id, job)) = state.jobs.iter_from(first_id).next() else { return false };
+        let next_id = DenseId::from_index(self.record_index as usize);
+        let Some((id, job)) = state.jobs.iter_from(next_id).next() else { return false };
         let all_tasks = job.tasks.range();
         // Start again at the first task in two cases: this is another job, or the job was replaced
         // by one with fewer tasks. A job can be replaced until it starts.

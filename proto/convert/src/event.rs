@@ -11,15 +11,16 @@ use yard_core::state::State;
 use yard_proto::v1::{self, event::What as EventBody};
 
 /// Converts an event to the bodies of its API messages. An event about tasks gives one body per
-/// contiguous range of user indices (the task indices that users see). An internal event gives
-/// none, and any other event gives one.
+/// contiguous range of *user indices*, the task numbers that users see. They differ from the
+/// state's task *positions* in an array with gaps. An internal event gives no body, and any other
+/// event gives one.
 ///
 /// `state` is the state after the command. Only names and indices are read from it, so a later
 /// state gives the same result for objects that still exist.
 #[must_use]
 pub fn event_to_proto(state: &State, event: &Event) -> Vec<EventBody> {
-    let single_task_range = |job: &JobId, position: &u32| {
-        user_ranges(state, *job, TaskRange::one(*position)).pop().map(Into::into)
+    let single_task_range = |job: &JobId, task_position: &u32| {
+        user_ranges(state, *job, TaskRange::one(*task_position)).pop().map(Into::into)
     };
     let body = match event {
         Event::ObjectChanged(object) => EventBody::Changed(object_changed(state, *object)),
@@ -94,11 +95,21 @@ pub fn event_to_proto(state: &State, event: &Event) -> Vec<EventBody> {
     vec![body]
 }
 
-/// Builds an event message from its body, its log index, and its position among the events at that
+/// Builds an event message from its body, its log index, and its number among the events at that
 /// index.
 #[must_use]
-pub fn event_message(index: LogIndex, position: u32, stamp: Stamp, body: EventBody) -> v1::Event {
-    v1::Event { index: index.0, position, at: Some(stamp.to_proto()), what: Some(body) }
+pub fn event_message(
+    index: LogIndex,
+    event_number: u32,
+    stamp: Stamp,
+    body: EventBody,
+) -> v1::Event {
+    v1::Event {
+        index: index.0,
+        position: event_number,
+        at: Some(stamp.to_proto()),
+        what: Some(body),
+    }
 }
 
 fn job_state_changed(job: JobId, job_state: JobState) -> EventBody {

@@ -5,7 +5,8 @@ use tonic::Code;
 use yard_core::command::Rejection;
 use yard_proto::convert::error::Refused;
 
-/// The gRPC status code of a rejection.
+/// The gRPC status code of a rejection. `Rejection::code`, in contrast, is Trainyard's own error
+/// code.
 fn status_code(rejection: &Rejection) -> Code {
     match rejection {
         Rejection::NotFound(_) => Code::NotFound,
@@ -31,7 +32,6 @@ impl ToProto for Rejection {
 
     fn to_proto(&self) -> Refused {
         let refusal = Refused::new(status_code(self), self.code(), self.to_string());
-        // Each call of `with` adds a metadata entry to the error.
         match self {
             Rejection::NotFound(object)
             | Rejection::AlreadyExists(object)
@@ -42,6 +42,7 @@ impl ToProto for Rejection {
             | Rejection::WrongState(object, _)
             | Rejection::InUse(object, _) => refusal.with("object", object),
             Rejection::LimitReached { detail, limit } => {
+                // `what` names the limit, by the frozen key of its message.
                 refusal.with("what", detail.key()).with("limit", limit)
             }
             Rejection::InvalidArgument { field, .. } => refusal.with("field", field),

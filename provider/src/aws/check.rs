@@ -11,18 +11,20 @@ use serde_json::{Value, json};
 use yard_core::provision::{Capacity, PoolCheck, ProviderError};
 
 impl AwsDriver {
+    /// Checks a pool's settings. `sample_vms` has one VM for each of the pool's offerings, and is
+    /// never empty.
     pub(super) async fn check_pool(
         &self,
         pool: &PoolCheck,
-        vms: &[NewVm],
+        sample_vms: &[NewVm],
         report: &mut CheckReport,
     ) {
         let settings = self.settings.vm_settings.for_pool(&pool.name);
         self.settings.vm_settings.check_pool_names(&pool.provider_pools, report);
-        settings.common.check_reservation(&vms[0], report);
-        let image = report.value_or_add_failure("image", self.fetch_image(&vms[0]).await);
+        settings.common.check_reservation(&sample_vms[0], report);
+        let image = report.value_or_add_failure("image", self.fetch_image(&sample_vms[0]).await);
         image.iter().for_each(|image| report.add_pass("image", &image.name));
-        for vm in vms {
+        for vm in sample_vms {
             let shape = &vm.offering.shape;
             let Some(instance_type) =
                 report.value_or_add_failure("shape", self.fetch_instance_type(shape).await)
@@ -36,6 +38,7 @@ impl AwsDriver {
                     format!("{shape} has EFA, which gangs use only with efa = true"),
                 );
             }
+            // The vCPU quota is checked only for VMs without a capacity reservation.
             if settings.common.reservation(vm).is_none() {
                 match self.fetch_quota(vm).await {
                     Ok(quota) => {
@@ -126,6 +129,7 @@ impl AwsDriver {
             .ok_or_else(|| invalid_error("set aws.quotas_endpoint"))?;
         let shape = &vm.offering.shape;
         let family = shape.split(|c: char| !c.is_alphabetic()).next();
+        // The Service Quotas codes of each instance family's vCPU limits.
         let (on_demand_code, spot_code) = match family {
             Some("p") => ("L-417A185B", "L-7212CCBC"),
             Some("g" | "gr" | "vt") => ("L-DB2E81BA", "L-3819A6DF"),

@@ -26,6 +26,9 @@ const PROTECTED_PARAMETERS: &[&str] = &[
 /// How long a new instance may take to appear in EC2's lists, unless the configuration sets another
 /// time.
 const DEFAULT_VISIBILITY_DELAY_MS: u64 = 120_000;
+const SUBNETS_MAX: usize = 16;
+const SECURITY_GROUPS_MAX: usize = 16;
+const EXTRA_PARAMETERS_MAX: usize = 256;
 
 /// The settings of the `aws` driver.
 #[derive(Clone, Debug)]
@@ -35,6 +38,8 @@ pub(super) struct Settings {
     pub(super) region: String,
     pub(super) account: String,
     pub(super) credentials: CredentialSource,
+    /// How often the reconciler lists instances, and how long a new one may be missing from EC2's
+    /// responses.
     pub(super) polling: reconcile::ReconcilerSettings,
     pub(super) vm_settings: PerPool<VmSettings>,
 }
@@ -56,6 +61,7 @@ pub(super) struct VmSettings {
 }
 
 impl Settings {
+    /// Reads the table. Each call of `describe` documents the key that is read next.
     pub(super) fn read(section: &mut Section<'_>) -> Option<Settings> {
         section.describe("EC2 API of the region");
         let endpoint = section.required("endpoint", "\"https://ec2.REGION.amazonaws.com\"");
@@ -94,10 +100,15 @@ impl VmSettings {
     fn override_from(&mut self, section: &mut Section<'_>) {
         self.common.override_from(section);
         section.describe("Subnets of the VMs, one per zone; pools without --zone use the first");
-        self.subnets = section.list_or("subnets", self.subnets.clone(), 16, "\"subnet-...\"");
+        self.subnets =
+            section.list_or("subnets", self.subnets.clone(), SUBNETS_MAX, "\"subnet-...\"");
         section.describe("Security groups of the VMs; default: that of the VPC");
-        self.security_groups =
-            section.list_or("security_groups", self.security_groups.clone(), 16, "\"sg-...\"");
+        self.security_groups = section.list_or(
+            "security_groups",
+            self.security_groups.clone(),
+            SECURITY_GROUPS_MAX,
+            "\"sg-...\"",
+        );
         for group in self.security_groups.extract_if(.., |group| !group.starts_with("sg-")) {
             section.report_invalid("security_groups", &group, "this is not an ID", "write sg-...");
         }
@@ -120,7 +131,9 @@ impl VmSettings {
             "an ID or a name, with an optional :VERSION",
         );
         section.describe("Further parameters of RunInstances");
-        for parameter in section.list::<KeyValue>("parameters", 256, "\"KeyName=mine\"") {
+        for parameter in
+            section.list::<KeyValue>("parameters", EXTRA_PARAMETERS_MAX, "\"KeyName=mine\"")
+        {
             let KeyValue(key, _) = &parameter;
             if PROTECTED_PARAMETERS.iter().any(|prefix| key.starts_with(prefix)) {
                 section.report_invalid(

@@ -123,7 +123,8 @@ impl Driver for QemuDriver {
             ))
         })?;
         let vm = self.vms.lock(&new_vm.key).await?;
-        if !vm.begin_create().await? {
+        let needs_creation = vm.begin_create().await?;
+        if !needs_creation {
             return Ok(());
         }
         vm.record_capacity_type(new_vm.capacity)?;
@@ -162,7 +163,8 @@ impl Driver for QemuDriver {
 
     async fn delete(&self, key: &VmKey) -> Result<(), ProviderError> {
         let vm = self.vms.lock(key).await?;
-        if vm.begin_delete().await? { vm.remove().await } else { Ok(()) }
+        let vm_exists = vm.begin_delete().await?;
+        if vm_exists { vm.remove().await } else { Ok(()) }
     }
 
     async fn reboot(&self, key: &VmKey) -> Result<(), ProviderError> {
@@ -205,6 +207,8 @@ impl QemuDriver {
         let _lock = self.vms.lock(&lock_key).await?;
         let mut taken_addresses = BTreeSet::new();
         for other_vm in self.vms.list(*cluster)?.iter().filter(|other_vm| other_vm.name != *name) {
+            // The directories of the other VMs are next to that of this one. An address file is so
+            // short that its tail is all of it.
             let address_text = vm.read_tail(&format!("../{}/{ADDRESS_FILE}", other_vm.name))?;
             taken_addresses.extend(address_text.parse::<Ipv4Addr>());
         }
@@ -212,8 +216,9 @@ impl QemuDriver {
         let address =
             address.ok_or_else(|| no_capacity_error("the VMs' network has no free address"))?;
         vm.write_file(ADDRESS_FILE, address.to_string().as_bytes())?;
-        let group = network::multicast_group(&format!("{}/{cluster}", self.vms.account()));
-        Ok(Network::Private { group, address })
+        let multicast_group =
+            network::multicast_group(&format!("{}/{cluster}", self.vms.account()));
+        Ok(Network::Private { group: multicast_group, address })
     }
 }
 
@@ -270,6 +275,7 @@ fn qemu_command_line(name: &str, shape: Shape, uses_kvm: bool, network: &Network
 
 /// Starts QEMU with the recorded command.
 async fn start_qemu(vm: &LockedVm) -> Result<(), ProviderError> {
+    // The file is so short that its tail is all of it.
     let command: Vec<OsString> = vm.read_tail(COMMAND_FILE)?.lines().map(OsString::from).collect();
     let process = vm.start(&command).await?;
     tokio::time::sleep(STARTUP_WAIT).await;

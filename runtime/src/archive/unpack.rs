@@ -32,7 +32,8 @@ pub fn unpack(
         move |error| ArchiveError::File(path, error)
     };
     DirBuilder::new().recursive(true).create(directory).map_err(file_error_at(directory))?;
-    // For each content: the path of every file that has it, and whether that file is executable.
+    // Identical files share one content in the archive. For each content id, this map has the path
+    // of every such file, and whether that file is executable.
     let mut files_by_content: HashMap<ContentId, Vec<(PathBuf, bool)>> = HashMap::new();
     for entry in manifest.entries() {
         match entry.kind {
@@ -40,15 +41,15 @@ pub fn unpack(
                 let path = path_of(entry);
                 std::fs::create_dir(&path).map_err(file_error_at(&path))?;
             }
-            EntryKind::File { content, executable } => {
-                files_by_content.entry(content).or_default().push((path_of(entry), executable));
+            EntryKind::File { content: content_id, executable } => {
+                files_by_content.entry(content_id).or_default().push((path_of(entry), executable));
             }
             EntryKind::Link(_) => {}
         }
     }
-    for content in manifest.contents() {
+    for content_id in manifest.contents() {
         let Some([(first_path, is_executable), duplicates @ ..]) =
-            files_by_content.get(&content).map(Vec::as_slice)
+            files_by_content.get(&content_id).map(Vec::as_slice)
         else {
             continue;
         };

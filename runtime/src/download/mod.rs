@@ -97,7 +97,7 @@ pub enum RemoteEntryKind {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct DownloadOptions {
     /// Whether the files are a job's input. They are then world-readable regardless of the umask,
-    /// and are not flushed.
+    /// and are not synced to disk.
     pub is_job_input: bool,
     /// The free disk space in bytes, or `None` to skip the check. A larger download is refused
     /// before it starts.

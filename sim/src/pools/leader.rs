@@ -159,19 +159,20 @@ impl World {
         let OrderRequest { pool, offering, count, gang_job, workspace } = request;
         let new_machine = |_| {
             let name = generate_machine_name(&self.state.pools[pool].name, self.rng.next_u64());
-            let (token, secret_sha256) = join_token_of(&name);
-            NewMachine { name, token_id: token, secret_sha256 }
+            let (token_id, secret_sha256) = join_token_of(&name);
+            NewMachine { name, token_id, secret_sha256 }
         };
         let machines = (0..count).map(new_machine).collect();
         // The address differs for each leader, to check that a repeated create call still has the
         // same arguments.
         let coordinator_addresses = vec![format!("leader{}:7100", self.leader.term).into()];
-        let bootstrap = FirstBootInputs { coordinator_addresses, ..FirstBootInputs::default() };
+        let first_boot_inputs =
+            FirstBootInputs { coordinator_addresses, ..FirstBootInputs::default() };
         let order = Order {
             pool,
             offering,
             gang_job,
-            bootstrap,
+            bootstrap: first_boot_inputs,
             machines,
             last_machine_id: MachineId(*last_machine_id),
             workspace,

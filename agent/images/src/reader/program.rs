@@ -1,4 +1,5 @@
-//! The reader process, `yard image-reader CGROUP`. Its standard input is a socket to the agent.
+//! The reader process, `yard image-reader CGROUP...`. It accesses registries and image files for
+//! the agent, and its standard input is a socket to the agent.
 
 use super::registry::Registry;
 use super::{MESSAGE_BYTES_MAX, PIECE_BYTES, ReaderRequest, ReaderSetup, Reply, files};
@@ -38,7 +39,7 @@ impl ReplyWriter {
         self.send(&Reply::Size(total_bytes))
     }
 
-    /// Sends the next bytes.
+    /// Sends the next bytes of the response.
     pub(super) fn send_data(&mut self, bytes: &[u8]) -> Result<(), ImageFailure> {
         bytes
             .chunks(PIECE_BYTES)
@@ -65,23 +66,24 @@ pub fn main(cgroup_paths: impl Iterator<Item = String>) -> ExitCode {
 
 fn serve(mut cgroup_paths: impl Iterator<Item = String>) -> io::Result<()> {
     let mut replies = ReplyWriter { socket: sys::take_stdin()?.into() };
-    let ReaderSetup { identity, registry, volume } =
+    let ReaderSetup { identity, registry: registry_access, volume } =
         wire::read_message(&mut replies.socket, MESSAGE_BYTES_MAX)?;
     cgroup_paths
         .try_for_each(|cgroup_path| cgroup::enter(Path::new(&cgroup_path)))
         .map_err(io::Error::other)?;
     // Do not inherit the agent's protection from the OOM killer.
     let _ = std::fs::write("/proc/self/oom_score_adj", "0");
-    if registry.is_some() {
+    if registry_access.is_some() {
         setrlimit(Resource::RLIMIT_DATA, MEMORY_BYTES_MAX, MEMORY_BYTES_MAX)?;
     }
     let volume = volume.map(files::OpenVolume::open).transpose()?;
     if let Some((uid, gid, groups)) = identity {
         sys::become_user(&Identity { uid, gid, groups })?;
     }
-    // Prevent other processes of this account from reading the credentials.
+    // Prevent other processes of the same Unix user from reading the registry credentials in this
+    // process's memory.
     nix::sys::prctl::set_dumpable(false)?;
-    let mut registry = registry.map(Registry::new);
+    let mut registry = registry_access.map(Registry::new);
     loop {
         let request: ReaderRequest = wire::read_message(&mut replies.socket, MESSAGE_BYTES_MAX)?;
         let result = match &mut registry {

@@ -19,8 +19,8 @@ pub(super) struct WriteOrderRecorder {
     current_turn: Option<WriteTurn>,
     /// The timestamp of the last finished turn.
     last_turn_wall_ms: u64,
-    /// The millisecond of the boot clock that was assigned to the last finished turn. Each turn is
-    /// assigned a later one than the turn before, which serves only to limit the rate of turns.
+    /// Limits the rate of turns to one per millisecond: each finished turn takes a one-millisecond
+    /// slot of the boot clock. This is the last slot that was taken.
     last_assigned_at_ms: u64,
 }
 
@@ -39,21 +39,21 @@ impl WriteOrderRecorder {
         }
     }
 
-    /// Records a write after which the stream is `stream_len` bytes long. `wall_ms` and `now_ms`
+    /// Records a write after which the stream is `stream_len` bytes long. `wall_ms` and `boot_ms`
     /// are the time of the write by the wall clock and by the boot clock.
     pub(super) fn record_write(
         &mut self,
         stream: (WriterId, StreamKind),
         stream_len: u64,
-        (wall_ms, now_ms): (u64, u64),
+        (wall_ms, boot_ms): (u64, u64),
     ) {
         if let Some(finished_turn) = self.current_turn.take_if(|turn| turn.stream != stream) {
-            // Each turn gets its own millisecond. If streams alternate faster than that, the
-            // timestamps would run too far ahead of the clock, so some turns are merged into later
-            // ones.
-            let assigned_at_ms = self.last_assigned_at_ms.max(now_ms) + 1;
-            if assigned_at_ms <= now_ms + CLOCK_LEAD_MS_MAX {
-                self.last_assigned_at_ms = assigned_at_ms;
+            // Each turn takes its own millisecond. If streams alternate faster than that, the
+            // timestamps would run too far ahead of the clock. A turn whose slot would be too far
+            // ahead is therefore merged into a later turn.
+            let slot_boot_ms = self.last_assigned_at_ms.max(boot_ms) + 1;
+            if slot_boot_ms <= boot_ms + CLOCK_LEAD_MS_MAX {
+                self.last_assigned_at_ms = slot_boot_ms;
                 self.last_turn_wall_ms = finished_turn.end_wall_ms;
                 self.finished_turns.push(finished_turn);
             }

@@ -1,4 +1,5 @@
-//! Limits on a node's open data requests, in total and per user.
+//! Limits on a node's open data requests, in total and per user. A data request, or *data call*,
+//! reads logs or files, or opens an interactive session.
 //!
 //! **Invariant:** no user or small group of users can lock out the others. Each user has a limit,
 //! and some permits are reserved for **light users**, who have few open requests.
@@ -37,7 +38,7 @@ impl Quota {
         reserved_permit_count: DATA_CALLS_RESERVED / 2,
         light_user_threshold: DATA_CALLS_LIGHT_USER_THRESHOLD / 2,
     };
-    /// For sending the rejections of requests that exceed `REQUESTS`. Beyond this quota, requests
+    /// For sending the refusals of requests that exceed `REQUESTS`. Beyond these limits, requests
     /// are dropped without a reply.
     pub(super) const REJECTIONS: Quota = Quota {
         total_max: DATA_REFUSALS_MAX,
@@ -47,14 +48,15 @@ impl Quota {
     };
 }
 
-/// Which limit was reached.
+/// Which limit was reached. The message is the end of a sentence about the requests that are open
+/// on a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum LimitReached {
     /// The per-user limit, with its value.
     #[error("you have {0} open there, which is the per-user limit; close one first")]
     User(usize),
     /// The total limit, or the part of it that is not reserved. Holds the number of open requests,
-    /// and the quota's `light_user_threshold`.
+    /// and the `light_user_threshold`.
     #[error(
         "users have {0} open there; the remaining slots are reserved for users with fewer \
          than {1}"
@@ -66,7 +68,7 @@ pub(super) enum LimitReached {
 /// on its own behalf.
 pub(super) type Requester = Option<u32>;
 
-/// Enforces a quota by counting the open requests of each user.
+/// Enforces limits by counting the open requests of each user.
 #[derive(Clone, Debug)]
 pub(super) struct RequestLimiter {
     quota: Quota,
@@ -82,8 +84,8 @@ pub(super) struct RequestPermit {
 }
 
 impl RequestLimiter {
-    pub(super) fn new(quota: Quota) -> RequestLimiter {
-        RequestLimiter { quota, open_counts: Arc::default() }
+    pub(super) fn new(limits: Quota) -> RequestLimiter {
+        RequestLimiter { quota: limits, open_counts: Arc::default() }
     }
 
     /// Acquires a permit, unless a limit is reached.
@@ -182,9 +184,9 @@ mod tests {
     #[test]
     fn anonymous_requests_have_no_user_limit_but_leave_the_reserve() {
         let limiter = RequestLimiter::new(SMALL_QUOTA);
-        let (anonymous_permits, limit) = acquire_until_limit(&limiter, None);
-        assert_eq!((anonymous_permits.len(), limit), (6, LimitReached::Total(6, 2)));
-        drop((limiter.try_acquire(Some(1)).unwrap(), anonymous_permits));
+        let (userless_permits, limit) = acquire_until_limit(&limiter, None);
+        assert_eq!((userless_permits.len(), limit), (6, LimitReached::Total(6, 2)));
+        drop((limiter.try_acquire(Some(1)).unwrap(), userless_permits));
         assert!(limiter.lock_counts().is_empty());
     }
 }

@@ -62,11 +62,11 @@ pub(crate) fn set_up_job_metrics(paths: &Paths, agent_executable: &Path) -> io::
 
 /// Uploads metrics until `stop` is cancelled.
 pub(crate) async fn run(
-    shared: Arc<SessionState>,
+    session: Arc<SessionState>,
     mut samples: mpsc::Receiver<SampleRound>,
     stop: CancellationToken,
 ) {
-    let spool_watch = watch_spool(&shared.paths.metric_spool()).ok();
+    let spool_watch = watch_spool(&session.paths.metric_spool()).ok();
     let mut uploader = Uploader::default();
     let mut system_series = SystemSeries::default();
     let mut next_upload_at = Instant::now();
@@ -77,11 +77,11 @@ pub(crate) async fn run(
                 Some(round) = samples.recv() => {
                     system_series.add_samples(&round.reports, round.sampled_wall_ms);
                     let is_idle = round.reports.is_empty();
-                    if is_idle { IDLE_POLL_INTERVAL } else { sample_upload_delay(&shared.cluster) }
+                    if is_idle { IDLE_POLL_INTERVAL } else { sample_upload_delay(&session.cluster) }
                 }
                 delay = wait_for_spool_file(spool_watch.as_ref()), if last_error.is_none() => delay,
                 () = sleep_until(next_upload_at) => {
-                    let outcome = upload_once(&shared, &mut uploader, &mut system_series).await;
+                    let outcome = upload_once(&session, &mut uploader, &mut system_series).await;
                     if let Some(error) = outcome.as_ref().err().filter(|_| last_error.is_none()) {
                         tracing::warn!(error, "cannot upload metrics; retrying");
                     }
@@ -96,8 +96,8 @@ pub(crate) async fn run(
     stop.run_until_cancelled(upload_loop).await;
 }
 
-/// How long resource samples wait for their upload. A large fleet waits longer, and so sends
-/// several rounds in one request.
+/// How long resource samples wait for their upload. The random stagger delay is zero in a small
+/// fleet. A large fleet waits a multiple of it, and so sends several rounds in one request.
 pub(crate) fn sample_upload_delay(cluster: &Cluster) -> Duration {
     BATCH_DELAY + 16 * cluster.connections.random_stagger_delay()
 }
@@ -129,11 +129,11 @@ async fn wait_for_spool_file(spool_watch: Option<&AsyncFd<fs::File>>) -> Duratio
 
 /// Sends one upload request. Returns the time until the next upload is due.
 async fn upload_once(
-    shared: &SessionState,
+    session: &SessionState,
     uploader: &mut Uploader,
     system_series: &mut SystemSeries,
 ) -> Result<Duration, String> {
-    let spool = shared.paths.metric_spool();
+    let spool = session.paths.metric_spool();
     let read_result =
         spawn_blocking(move || read_spool(&spool)).await.map_err(|error| error.to_string())?;
     let Upload { mut request, files, has_more } =
@@ -142,9 +142,9 @@ async fn upload_once(
     if request.batches.is_empty() {
         return Ok(IDLE_POLL_INTERVAL);
     }
-    let refused_positions = uploader.send(&shared.cluster, &request).await?;
+    let refused_batch_indexes = uploader.send(&session.cluster, &request).await?;
     system_series.mark_sent();
-    let delay = if !refused_positions.is_empty() {
+    let delay = if !refused_batch_indexes.is_empty() {
         RETRY_DELAY
     } else if has_more {
         Duration::ZERO
@@ -152,8 +152,8 @@ async fn upload_once(
         IDLE_POLL_INTERVAL
     };
     let delete_files = move || {
-        for (position, path) in (0..).zip(files) {
-            if refused_positions.contains(&position) {
+        for (batch_index, path) in (0..).zip(files) {
+            if refused_batch_indexes.contains(&batch_index) {
                 let age = fs::metadata(&path)
                     .and_then(|metadata| metadata.modified())
                     .ok()

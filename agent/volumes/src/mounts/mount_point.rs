@@ -24,43 +24,43 @@ pub(super) struct MountPoint {
 }
 
 impl MountPoint {
-    /// Finds or creates `target` for the job's user, whose uid and gid are `owner`. A relative path
-    /// starts at `scratch_dir`. `is_nested` means that the path is inside another volume of the
-    /// job, where root creates nothing.
+    /// Finds or creates `target` for the job's user, whose uid and gid are `job_user`. A relative
+    /// path starts at `scratch_dir`. `is_inside_volume` means that the path is inside another
+    /// volume of the job, where root creates nothing.
     pub(super) fn find_or_create(
         target: &str,
         scratch_dir: &OwnedFd,
-        owner: (u32, u32),
-        is_nested: bool,
+        job_user: (u32, u32),
+        is_inside_volume: bool,
     ) -> Result<MountPoint, MountFailure> {
         let is_relative = !target.starts_with('/');
         let may_create =
             is_relative || AUTO_CREATE_ROOTS.iter().any(|root| Path::new(target).starts_with(root));
-        let mut parent_names = split_path(target)?;
+        let mut components = split_path(target)?;
         let name =
-            parent_names.pop().ok_or_else(|| job_fault("the mount path must name a directory"))?;
+            components.pop().ok_or_else(|| job_fault("the mount path must name a directory"))?;
         let open_or_create = |parent: &OwnedFd, component: &str, depth: usize| {
-            let open_as_owner = || {
-                let _identity_guard = FsIdentityGuard::switch_to(owner);
+            let open_as_job_user = || {
+                let _identity_guard = FsIdentityGuard::switch_to(job_user);
                 openat(parent, component, DIRECTORY_OPEN_FLAGS, Mode::empty())
             };
-            if may_create && matches!(open_as_owner(), Err(Errno::ENOENT)) {
+            if may_create && matches!(open_as_job_user(), Err(Errno::ENOENT)) {
                 // At depth 0 the parent is `/`, and at depth 1 it is one of `AUTO_CREATE_ROOTS`.
-                let should_create_as_root =
-                    !is_nested && (is_relative || depth <= 1 || is_writable_only_by_root(parent));
-                create_directory(parent, component, (!should_create_as_root).then_some(owner))?;
+                let should_create_as_root = !is_inside_volume
+                    && (is_relative || depth <= 1 || is_writable_only_by_root(parent));
+                create_directory(parent, component, (!should_create_as_root).then_some(job_user))?;
             }
-            open_as_owner().map_err(|errno| explain_open_error(component, errno))
+            open_as_job_user().map_err(|errno| explain_open_error(component, errno))
         };
         let mut parent = if is_relative {
             scratch_dir.try_clone().map_err(|error| error.to_string())?
         } else {
             open_trusted_dir("/")?
         };
-        for (depth, component) in parent_names.iter().enumerate() {
+        for (depth, component) in components.iter().enumerate() {
             parent = open_or_create(&parent, component, depth)?;
         }
-        open_or_create(&parent, &name, parent_names.len())?;
+        open_or_create(&parent, &name, components.len())?;
         Ok(MountPoint { parent, name })
     }
 

@@ -227,9 +227,9 @@ pub(crate) async fn set(session: &Session, args: &SetArgs) -> Result<u8, Failure
     let job_id = selected.whole("set")?;
     let time_limit_ms = match &args.time_limit {
         None => None,
-        Some(text) => {
+        Some(argument) => {
             let response = session.client.job(v1::GetJobRequest { job_id }).await?;
-            Some(resolve_time_limit_ms(text, response.job.unwrap_or_default().time_limit_ms)?)
+            Some(resolve_time_limit_ms(argument, response.job.unwrap_or_default().time_limit_ms)?)
         }
     };
     let request = v1::AdjustRequest {
@@ -259,17 +259,18 @@ pub(crate) async fn set(session: &Session, args: &SetArgs) -> Result<u8, Failure
 
 /// Parses `--time-limit`, which is absolute (`2d`) or relative to `current_limit_ms` (`+12h`,
 /// `-1h`). Returns the new limit in milliseconds; 0 means no limit.
-fn resolve_time_limit_ms(text: &str, current_limit_ms: Option<u64>) -> Result<u64, Failure> {
-    if text == "none" {
+fn resolve_time_limit_ms(argument: &str, current_limit_ms: Option<u64>) -> Result<u64, Failure> {
+    if argument == "none" {
         return Ok(0);
     }
-    let sign = text.chars().next().filter(|sign| matches!(sign, '+' | '-'));
-    let parse_duration = |text: &str| {
-        text.parse::<DurationMs>()
-            .map_err(|error| Failure::usage(format!("--time-limit {text:?}: {error}"), ""))
+    let sign = argument.chars().next().filter(|sign| matches!(sign, '+' | '-'));
+    let parse_duration = |argument: &str| {
+        argument
+            .parse::<DurationMs>()
+            .map_err(|error| Failure::usage(format!("--time-limit {argument:?}: {error}"), ""))
     };
-    let Some(sign) = sign else { return Ok(parse_duration(text)?.ms()) };
-    let change_ms = parse_duration(&text[1..])?.ms();
+    let Some(sign) = sign else { return Ok(parse_duration(argument)?.ms()) };
+    let change_ms = parse_duration(&argument[1..])?.ms();
     let hint = "give an absolute limit, such as 2d";
     let current_limit_ms = current_limit_ms
         .ok_or_else(|| Failure::usage("the job has no time limit to change", hint))?;
@@ -279,7 +280,8 @@ fn resolve_time_limit_ms(text: &str, current_limit_ms: Option<u64>) -> Result<u6
         current_limit_ms.checked_sub(change_ms)
     };
     let limit_ms = limit_ms.filter(|ms| *ms > 0 && DurationMs::new(*ms).is_some());
-    let message = format!("{} {text} is not a valid time limit", text::duration(current_limit_ms));
+    let message =
+        format!("{} {argument} is not a valid time limit", text::duration(current_limit_ms));
     limit_ms.ok_or_else(|| Failure::usage(message, hint))
 }
 
@@ -322,7 +324,7 @@ mod tests {
         assert_eq!(resolve_time_limit_ms("+12h", Some(hour_ms)), Ok(13 * hour_ms));
         assert_eq!(resolve_time_limit_ms("-30m", Some(hour_ms)), Ok(hour_ms / 2));
         assert_eq!(resolve_time_limit_ms("none", Some(hour_ms)), Ok(0));
-        for (text, current_limit_ms) in [
+        for (argument, current_limit_ms) in [
             ("+1h", None),
             ("-1h", Some(hour_ms)),
             ("-2h", Some(hour_ms)),
@@ -330,9 +332,9 @@ mod tests {
             ("+", None),
         ] {
             assert_eq!(
-                resolve_time_limit_ms(text, current_limit_ms).unwrap_err().exit_code,
+                resolve_time_limit_ms(argument, current_limit_ms).unwrap_err().exit_code,
                 exit::USAGE,
-                "{text}"
+                "{argument}"
             );
         }
         assert!(

@@ -17,11 +17,10 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Result<u8, Fai
         trials: args.trials,
     };
     let mut print_result = Ok(());
-    let on_submitted = |submitted_retry: SubmittedRetry| {
-        print_message(&submitted_retry.summary);
-        let original_job_id = submitted_retry.of;
-        print_result = session
-            .print_item(&submission::resubmitted_item(&submitted_retry.response, original_job_id));
+    let on_submitted = |SubmittedRetry { response, of: original_job_id, summary }| {
+        print_message(&summary);
+        print_result =
+            session.print_item(&submission::resubmitted_item(&response, original_job_id));
     };
     retry::retry(session, &options, on_submitted).await?;
     print_result.map(|()| 0)

@@ -41,7 +41,8 @@ pub use volume::*;
 use serde::Serialize;
 use serde_json::Value;
 
-/// Serializes an object. Its keys are in alphabetical order, which all output formats keep.
+/// Serializes an object. Its keys are sorted alphabetically, and all output formats print them in
+/// that order.
 ///
 /// # Panics
 /// If the object has a map whose keys are not strings. No type of this module has one.

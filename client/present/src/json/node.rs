@@ -1,9 +1,17 @@
 //! Nodes with their GPUs, health conditions and cached images.
 //!
-//! The released keys use `facts` for the inventory, `told` for reported, `member` for a
-//! coordinator, `held_back` for out of service, `kept` for cached, and `bars` for the scope that a
-//! health condition excludes from scheduling. `silent_ms` is the age of the last heartbeat, and
-//! `check_asked` and `check_done` are sequence numbers.
+//! The keys are released, and some use older terms:
+//!
+//! - `facts`: the inventory
+//! - `told`: reported
+//! - `member`: a coordinator
+//! - `held_back`: out of service
+//! - `kept`: cached
+//! - `conditions`: the reasons why a node accepts no jobs; its health conditions are in `health`
+//! - `bars`: the scope that a health condition excludes from scheduling
+//! - `silent_ms`: the age of the last heartbeat
+//! - `check_asked`, `check_done`: sequence numbers of health checks
+//! - `found`, `lacks`: what provides a capability, and why it is unavailable
 
 use super::{Amounts, Machine, NodeFacts, convert_all};
 use crate::text;

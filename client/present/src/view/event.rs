@@ -131,13 +131,13 @@ mod tests {
             Some(ExitCause { kind: v1::ExitKind::OutOfMemory.into(), ..Default::default() });
         let attempt_ended =
             v1::AttemptEnded { job_id: 8, tasks, attempt: 2, cause, allocation_id: 1 };
-        let Item { row, text: line, .. } = to_item(&event(What::AttemptEnded(attempt_ended)));
+        let item = to_item(&event(What::AttemptEnded(attempt_ended)));
         assert_eq!(
-            line,
+            item.text,
             "2027-01-15T08:00:00Z        41  ended      8[3-4] attempt 2: OutOfMemory\n"
         );
-        assert_eq!(row.value["text"], "8[3-4] attempt 2: OutOfMemory");
-        assert_eq!(row.name, "41.2");
+        assert_eq!(item.row.value["text"], "8[3-4] attempt 2: OutOfMemory");
+        assert_eq!(item.row.name, "41.2");
         let stall_line = |since_cluster_ms| {
             let stall_change =
                 v1::SilenceChanged { job_id: 8, tasks, attempt: 2, since_cluster_ms };

@@ -1,7 +1,8 @@
 //! The listings and descriptions of jobs, tasks and attempts.
 //!
 //! The API uses `silent` for stalled, `granted` for scheduled, `shares` for assignments, and the
-//! suffix `_held` for allocated. A `TaskRun` is a range of consecutive tasks in the same state.
+//! suffix `_held` for allocated. `Job.held` alone is the reason of a `yard hold`. A `TaskRun` is a
+//! range of consecutive tasks in the same state.
 
 use super::format_fields;
 use crate::json::{self, to_value};
@@ -242,6 +243,7 @@ pub fn describe(
         .checkpoint
         .as_ref()
         .map(|checkpoint| super::checkpoint::describe(checkpoint, job.is_array, now));
+    let partitioned_runtime_ms_max = job.cut_off_ms;
     let metrics_line =
         metrics.map(|metrics| super::metrics::summarize_values(metrics, METRICS_SHOWN_MAX));
     let mut out = format_fields(&[
@@ -260,7 +262,8 @@ pub fn describe(
         ("spares", describe_spares(job)),
         (
             "isolation",
-            super::isolation::describe_class(job.isolation, job.cut_off_ms).unwrap_or_default(),
+            super::isolation::describe_class(job.isolation, partitioned_runtime_ms_max)
+                .unwrap_or_default(),
         ),
         ("progress", metrics.map(super::metrics::describe_step_progress).unwrap_or_default()),
         ("metrics", metrics_line.unwrap_or_default()),
@@ -312,6 +315,7 @@ pub fn code_value(code: Option<&v1::CodeRef>) -> Value {
     to_value(code.map(json::Code::from))
 }
 
+/// The hash of the code's manifest, which the API calls `tree`, in hexadecimal.
 pub(crate) fn code_hash_hex(code: &v1::CodeRef) -> String {
     code.tree.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -2,7 +2,8 @@
 //! which the job wrote to its working directory outside of any output.
 //!
 //! A row (`JobOutput`) describes one output on one node. A row without a name stands for a node
-//! whose outputs are unknown.
+//! whose outputs are unknown, and its `problem` says why. A row's `note` is a problem that occurred
+//! when the node collected the output.
 
 use super::outputs::{location_line, no_copy_reason, until_date_suffix};
 use crate::json::{self, to_value};
@@ -19,8 +20,8 @@ use yard_proto::v1;
 
 /// The maximum number of attempts, tasks or nodes that a warning lists; the rest are only counted.
 pub(super) const LISTED_MAX: usize = 3;
-/// The value to pass as `response_row_count` to [`abbreviated_list`] if the list is known to be
-/// complete.
+/// A `response_row_count` that is below the row limit. Pass it to [`abbreviated_list`] for a list
+/// that is known to be complete.
 const COMPLETE_LIST: usize = 0;
 
 /// All warnings, for the end of `yard run`; empty if there are none.
@@ -141,8 +142,9 @@ pub(super) fn undeclared_paragraphs(
             "{omitted_count} more attempts left such files: yard show {job_id} -o json"
         ));
     }
-    if has_ended(job) && !response.busy_nodes.is_empty() {
-        let nodes = abbreviated_list(response.busy_nodes.clone(), COMPLETE_LIST);
+    let collecting_nodes = &response.busy_nodes;
+    if has_ended(job) && !collecting_nodes.is_empty() {
+        let nodes = abbreviated_list(collecting_nodes.clone(), COMPLETE_LIST);
         paragraphs.push(format!("files are still being collected on {nodes}: yard show {job_id}"));
     }
     paragraphs
@@ -201,7 +203,8 @@ fn misplaced_checkpoints_fix(spec: &JobSpec, rows: &[&v1::JobOutput]) -> Option<
     let relative_dir =
         spec.workdir.as_ref().and_then(|workdir| dir.strip_prefix(workdir.as_str()).ok());
     let name = relative_dir.and_then(|path| path.iter().next()).or(dir.file_name())?.to_str()?;
-    rows.iter().flat_map(|row| &row.largest).any(|entry| entry.name == name).then(|| {
+    let mut largest_entries = rows.iter().flat_map(|row| &row.largest);
+    largest_entries.any(|entry| entry.name == name).then(|| {
         format!(
             "{name}/ is not checkpoint.dir ({}), so no attempt resumes from it: save to \
              $YARD_CHECKPOINT_DIR or to that absolute path",

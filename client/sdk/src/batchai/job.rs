@@ -16,7 +16,8 @@ use yard_present::text::shell_quote;
 /// an absolute path.
 const OUTPUT_ROOT: &str = "/mnt/outputs";
 
-/// Adds the job's fields to `import`, with the commands and notes that they need.
+/// Translates `job`, the job's object in the Batch AI file. Adds the resulting fields to `import`,
+/// with the commands and notes that they need.
 pub(super) fn translate(
     job: &Field<'_>,
     pool: Option<&str>,
@@ -29,9 +30,9 @@ pub(super) fn translate(
         job.get("experimentName").read_text().map(|text| to_valid_name(&text)),
     );
     import.set_field("pool", pool);
-    let priority = job
-        .get("schedulingPriority")
-        .read_choice(&["low", "normal", "high"].map(|level| (level, level)))?;
+    // Each priority level translates to the same word.
+    let priority_translations = ["low", "normal", "high"].map(|level| (level, level));
+    let priority = job.get("schedulingPriority").read_choice(&priority_translations)?;
     import.set_field(
         "priority",
         priority.map(String::from).or_else(|| job.get("priority").read_text()),
@@ -134,7 +135,7 @@ fn translate_directories(
     let mut prelude = String::new();
     let mut volumes_by_path: BTreeMap<_, _> =
         mounts.iter().map(|mount| (mount.path.clone(), &mount.volume)).collect();
-    for (list_key, path_key, job_field, kind) in [
+    for (list_key, path_key, target_field, direction) in [
         ("inputDirectories", "path", "inputs", "INPUT"),
         ("outputDirectories", "pathPrefix", "outputs", "OUTPUT"),
     ] {
@@ -142,8 +143,8 @@ fn translate_directories(
         for entry in job.get(list_key).items() {
             let id = entry.get("id").read_required()?;
             let path_text = entry.get(path_key).read_required()?;
-            let variable = format!("AZ_BATCHAI_{kind}_{id}");
-            let value = match (resolve_path(&path_text, cluster, mounts), kind) {
+            let variable = format!("AZ_BATCHAI_{direction}_{id}");
+            let value = match (resolve_path(&path_text, cluster, mounts), direction) {
                 (Some(path), "INPUT") => json!({"path": path}),
                 (Some(path), _) => {
                     for mount in
@@ -163,6 +164,7 @@ fn translate_directories(
                     continue;
                 }
                 (None, _) => {
+                    // Mark the suffix as read, so that it is not reported as an unknown setting.
                     entry.get("pathSuffix").mark_read_and_check_exists();
                     import.add_note(
                         &entry,
@@ -185,7 +187,7 @@ fn translate_directories(
                     .invalid_value_message("an id that no other directory has"));
             }
         }
-        import.set_field(job_field, entries);
+        import.set_field(target_field, entries);
     }
     import.set_field(
         "mounts",
@@ -294,6 +296,7 @@ fn translate_docker_size(text: &str) -> Option<String> {
 pub(super) fn parse_duration_s(text: &str) -> Option<u64> {
     // The job file's parser rejects a `.` after the days, and limits each field of `HH:MM:SS`. Its
     // ISO 8601 syntax has neither restriction, so the .NET and CLI formats are converted to that.
+    // A `.` after the first `:` starts a fraction of a second. `None` is less than any position.
     let has_whole_seconds = text.rfind('.') < text.find(':');
     let fields: Vec<&str> =
         text.split([':', '.', ' ']).filter(|field| !field.starts_with("day")).collect();

@@ -1,3 +1,5 @@
+//! Selects the files of a job's code directory that are uploaded.
+//!
 //! These rules apply, in order of decreasing precedence:
 //!
 //! 1. `.git` is never uploaded, and `__pycache__` only if git tracks its files.
@@ -99,33 +101,33 @@ pub(super) fn select(root: &Path) -> Result<Selection, Error> {
         handled_includes: BTreeSet::new(),
         directories_to_examine: VecDeque::new(),
     };
-    let mut scope = DirectoryRules::default();
+    let mut rules = DirectoryRules::default();
     match work_tree {
         Some(work_tree) => {
-            walk.enter_repository(work_tree, root, &mut scope)?;
+            walk.enter_repository(work_tree, root, &mut rules)?;
             let ancestors: Vec<&Path> = root.ancestors().skip(1).collect();
             for directory in ancestors.into_iter().rev() {
                 walk.load_ignore_file(
                     &directory.join(YARDIGNORE),
                     directory,
-                    &mut scope.yardignore_files,
+                    &mut rules.yardignore_files,
                 )?;
                 if directory.starts_with(work_tree) {
                     walk.load_ignore_file(
                         &directory.join(".gitignore"),
                         directory,
-                        &mut scope.gitignore_files,
+                        &mut rules.gitignore_files,
                     )?;
                 }
             }
         }
         None => {
             if let Some(global_excludes) = ignore::gitignore::gitconfig_excludes_path() {
-                walk.load_ignore_file(&global_excludes, root, &mut scope.gitignore_files)?;
+                walk.load_ignore_file(&global_excludes, root, &mut rules.gitignore_files)?;
             }
         }
     }
-    walk.visit_directory(root, scope)?;
+    walk.visit_directory(root, rules)?;
     walk.warn_of_unlisted_repositories();
     walk.warn_of_ineffective_includes();
     Ok(walk.selection)
@@ -138,11 +140,11 @@ pub(super) fn unreadable_error(path: &Path, error: &dyn std::error::Error) -> Er
 
 impl DirectoryRules {
     fn yardignore_rule(&self, path: &Path, is_dir: bool) -> Option<Rule> {
-        let is_inside_excluded = self.inherited_exclusion.is_some();
+        let has_excluded_ancestor = self.inherited_exclusion.is_some();
         self.yardignore_files
             .iter()
             .rev()
-            .find_map(|file| file.matching_rule(path, is_dir, is_inside_excluded))
+            .find_map(|file| file.matching_rule(path, is_dir, has_excluded_ancestor))
     }
 
     /// Why a path is excluded, given the `.yardignore` rule that matches it; `None` if it is
@@ -162,12 +164,12 @@ impl DirectoryRules {
             Some(Rule { is_include: true, .. }) => None,
             Some(rule) => Some(Exclusion { reason: rule.source.clone(), overrides_git: true }),
             None => inherited.cloned().or_else(|| {
-                let is_inside_excluded = false;
+                let has_excluded_ancestor = false;
                 let gitignore_rule = self
                     .gitignore_files
                     .iter()
                     .rev()
-                    .find_map(|file| file.matching_rule(path, is_dir, is_inside_excluded))?;
+                    .find_map(|file| file.matching_rule(path, is_dir, has_excluded_ancestor))?;
                 (!gitignore_rule.is_include).then(|| exclude_unless_tracked(gitignore_rule.source))
             }),
         };
@@ -190,7 +192,8 @@ impl Walk<'_> {
         relative.unwrap_or_else(|| path.display().to_string())
     }
 
-    /// Reads the ignore file at `path`, if it exists, and appends it to `files`.
+    /// Reads the ignore file at `path`, if it exists, and appends it to `files`. Its patterns are
+    /// relative to `base`.
     fn load_ignore_file(
         &mut self,
         path: &Path,
@@ -207,31 +210,31 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// Switches `scope` to the tracked files and exclude files of the repository at `work_tree`.
+    /// Switches `rules` to the tracked files and exclude files of the repository at `work_tree`.
     fn enter_repository(
         &mut self,
         work_tree: &Path,
         directory: &Path,
-        scope: &mut DirectoryRules,
+        rules: &mut DirectoryRules,
     ) -> Result<(), Error> {
         let Repository { tracked, exclude_files } = Repository::read(work_tree, directory);
         if tracked.is_none() {
             self.unlisted_repositories.push(work_tree.to_path_buf());
         }
-        scope.tracked = Rc::new(tracked.unwrap_or_default());
+        rules.tracked = Rc::new(tracked.unwrap_or_default());
         // The ignore rules of a repository do not apply inside its submodules.
         if self.is_in_repository {
-            scope.gitignore_files.clear();
+            rules.gitignore_files.clear();
         }
         exclude_files
             .iter()
-            .try_for_each(|path| self.load_ignore_file(path, work_tree, &mut scope.gitignore_files))
+            .try_for_each(|path| self.load_ignore_file(path, work_tree, &mut rules.gitignore_files))
     }
 
     fn visit_directory(
         &mut self,
         directory: &Path,
-        mut scope: DirectoryRules,
+        mut rules: DirectoryRules,
     ) -> Result<(), Error> {
         let entries = std::fs::read_dir(directory).and_then(Iterator::collect);
         let mut entries: Vec<DirEntry> =
@@ -240,42 +243,42 @@ impl Walk<'_> {
         let names = [".git", ".gitignore", YARDIGNORE];
         let [has_git, has_gitignore, has_yardignore] =
             names.map(|name| entries.iter().any(|entry| entry.file_name() == name));
-        if has_git && directory != self.root && scope.inherited_exclusion.is_none() {
-            self.enter_repository(directory, directory, &mut scope)?;
+        if has_git && directory != self.root && rules.inherited_exclusion.is_none() {
+            self.enter_repository(directory, directory, &mut rules)?;
         }
-        if has_gitignore && scope.inherited_exclusion.is_none() {
+        if has_gitignore && rules.inherited_exclusion.is_none() {
             self.load_ignore_file(
                 &directory.join(".gitignore"),
                 directory,
-                &mut scope.gitignore_files,
+                &mut rules.gitignore_files,
             )?;
         }
         if has_yardignore {
             self.load_ignore_file(
                 &directory.join(YARDIGNORE),
                 directory,
-                &mut scope.yardignore_files,
+                &mut rules.yardignore_files,
             )?;
         }
-        entries.iter().try_for_each(|entry| self.visit_entry(entry, &scope))
+        entries.iter().try_for_each(|entry| self.visit_entry(entry, &rules))
     }
 
-    fn visit_entry(&mut self, entry: &DirEntry, scope: &DirectoryRules) -> Result<(), Error> {
+    fn visit_entry(&mut self, entry: &DirEntry, rules: &DirectoryRules) -> Result<(), Error> {
         let path = entry.path();
-        let kind = entry.file_type().map_err(|error| unreadable_error(&path, &error))?;
-        let is_dir = kind.is_dir();
-        let rule = scope.yardignore_rule(&path, is_dir);
-        let exclusion = scope.exclusion(&path, is_dir, rule.as_ref());
-        let is_special = !is_dir && !kind.is_file() && !kind.is_symlink();
+        let file_type = entry.file_type().map_err(|error| unreadable_error(&path, &error))?;
+        let is_dir = file_type.is_dir();
+        let rule = rules.yardignore_rule(&path, is_dir);
+        let exclusion = rules.exclusion(&path, is_dir, rule.as_ref());
+        let is_special = !is_dir && !file_type.is_file() && !file_type.is_symlink();
         if entry.file_name() == ".git" || is_special && exclusion.is_none() {
             let reason = if is_special { "not a regular file" } else { ALWAYS_EXCLUDED };
             let path = self.display_path_with_slash(&path, is_dir);
             let excluded = Excluded { path, reason: reason.into(), ..Excluded::default() };
-            self.selection.excluded.extend(scope.inherited_exclusion.is_none().then_some(excluded));
+            self.selection.excluded.extend(rules.inherited_exclusion.is_none().then_some(excluded));
             return Ok(());
         }
         if let Some(exclusion) = exclusion {
-            return self.visit_excluded_entry(entry, is_dir, exclusion, scope);
+            return self.visit_excluded_entry(entry, is_dir, exclusion, rules);
         }
         let is_explicitly_included = rule.as_ref().is_some_and(|rule| rule.is_literal);
         self.select_entry(entry, is_explicitly_included)?;
@@ -283,7 +286,7 @@ impl Walk<'_> {
         if is_dir {
             self.visit_directory(
                 &path,
-                DirectoryRules { inherited_exclusion: None, ..scope.clone() },
+                DirectoryRules { inherited_exclusion: None, ..rules.clone() },
             )
         } else {
             Ok(())
@@ -297,11 +300,11 @@ impl Walk<'_> {
         entry: &DirEntry,
         is_dir: bool,
         exclusion: Exclusion,
-        scope: &DirectoryRules,
+        rules: &DirectoryRules,
     ) -> Result<(), Error> {
         let path = entry.path();
         let has_tracked_files =
-            scope.tracked.contains(&path) || is_dir && scope.tracked.has_any_below(&path);
+            rules.tracked.contains(&path) || is_dir && rules.tracked.has_any_below(&path);
         let selected_start = self.selection.selected.len();
         let excluded_start = self.selection.excluded.len();
         let is_always_excluded = exclusion.reason == ALWAYS_EXCLUDED;
@@ -309,11 +312,11 @@ impl Walk<'_> {
             |file: &Rc<IgnoreFile>| !is_always_excluded && file.may_include_below(&path);
         if is_dir
             && (has_tracked_files && !exclusion.overrides_git
-                || scope.yardignore_files.iter().any(may_include))
+                || rules.yardignore_files.iter().any(may_include))
         {
             self.visit_directory(
                 &path,
-                DirectoryRules { inherited_exclusion: Some(exclusion.clone()), ..scope.clone() },
+                DirectoryRules { inherited_exclusion: Some(exclusion.clone()), ..rules.clone() },
             )?;
         }
         let is_partial = self.selection.selected.len() > selected_start;
@@ -326,14 +329,14 @@ impl Walk<'_> {
         // entry whose exclusion overrides git while the ancestor's does not.
         let covers_entry =
             |ancestor_exclusion: &Exclusion| ancestor_exclusion.overrides_git || !overrides_tracked;
-        if scope.inherited_exclusion.as_ref().is_some_and(covers_entry) {
+        if rules.inherited_exclusion.as_ref().is_some_and(covers_entry) {
             return Ok(());
         }
         if is_dir
             && !is_always_excluded
-            && scope.yardignore_files.iter().any(|file| file.has_slashless_includes())
+            && rules.yardignore_files.iter().any(|file| file.has_slashless_includes())
         {
-            self.directories_to_examine.push_back((path.clone(), scope.yardignore_files.clone()));
+            self.directories_to_examine.push_back((path.clone(), rules.yardignore_files.clone()));
         }
         if !is_partial || !self.are_all_entries_recorded(selected_start, excluded_start) {
             let path = self.display_path_with_slash(&path, is_dir);
@@ -407,13 +410,13 @@ impl Walk<'_> {
             for entry in entries.take(remaining_count) {
                 remaining_count -= 1;
                 let path = entry.path();
-                let is_dir = entry.file_type().is_ok_and(|kind| kind.is_dir());
+                let is_dir = entry.file_type().is_ok_and(|file_type| file_type.is_dir());
                 // Find the rule that would apply if the directory were not excluded.
-                let is_inside_excluded = false;
+                let has_excluded_ancestor = false;
                 let rule = yardignore_files
                     .iter()
                     .rev()
-                    .find_map(|file| file.matching_rule(&path, is_dir, is_inside_excluded));
+                    .find_map(|file| file.matching_rule(&path, is_dir, has_excluded_ancestor));
                 match rule.filter(|rule| rule.is_include) {
                     Some(Rule { source, .. }) if !self.handled_includes.contains(&source) => {
                         let name = self.display_path(&path);

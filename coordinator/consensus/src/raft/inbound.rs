@@ -77,7 +77,8 @@ fn decode_request<'b, T: Decode<'b, ()>>(body: &'b [u8]) -> Result<T, InboundRpc
     minicbor::decode(body).map_err(unknown_format_error)
 }
 
-/// Rejects positions with index 0: our entries are numbered from 1, so openraft has no equivalent.
+/// Rejects positions with index 0: log entries are numbered from 1, so such a position cannot be
+/// converted to an openraft log id.
 fn check_positions<'p>(
     positions: impl IntoIterator<Item = &'p Position>,
 ) -> Result<(), InboundRpcError> {
@@ -212,13 +213,13 @@ impl SnapshotReceiver {
         let vote = rpc.vote;
         let is_last_chunk = rpc.is_last_chunk;
         let snapshots = self.snapshots.clone();
-        let mut partial_slot = self.partial_snapshot.lock().await;
-        let is_continued_by_chunk = |partial: &PartialSnapshot| {
+        let mut partial_guard = self.partial_snapshot.lock().await;
+        let expects_this_chunk = |partial: &PartialSnapshot| {
             partial.vote == vote
                 && partial.meta == rpc.meta
                 && partial.next_chunk_index == rpc.chunk_index
         };
-        let partial = partial_slot.take().filter(is_continued_by_chunk);
+        let partial = partial_guard.take().filter(expects_this_chunk);
         if partial.is_none() && rpc.chunk_index != 0 {
             return Ok(encode_message(&SnapshotReply::Restart));
         }
@@ -242,14 +243,14 @@ impl SnapshotReceiver {
         let partial =
             run_blocking(&**self.snapshots.env(), write_chunk).await.map_err(unavailable_error)?;
         if !is_last_chunk {
-            *partial_slot = Some(partial);
+            *partial_guard = Some(partial);
             return Ok(encode_message(&SnapshotReply::SendNext));
         }
         let finish_writing = move || partial.writer.finish();
         let snapshot = run_blocking(&**self.snapshots.env(), finish_writing)
             .await
             .map_err(unavailable_error)?;
-        drop(partial_slot);
+        drop(partial_guard);
         let snapshot = state_machine::snapshot_to_raft(snapshot);
         let install_result = raft.install_full_snapshot(vote_to_raft(vote), snapshot).await;
         let own_vote = vote_to_ours(&install_result.map_err(unavailable_error)?.vote);

@@ -5,6 +5,8 @@ use crate::eviction::EvictionCounts;
 use crate::jobs::AbsenceReason;
 
 const NOW_MS: u64 = 1_000;
+/// The cursor with which a read of metrics starts at the beginning.
+const NO_CURSOR: &str = "";
 
 /// A job of 50 kB. Odd and even ids have different owners.
 fn large_job(id: u64) -> HistoryRecord {
@@ -15,8 +17,8 @@ fn large_job(id: u64) -> HistoryRecord {
     record
 }
 
-/// Metric batches of one job, recorded at `cluster_ms`, with the owner that `job_record` gives that
-/// job.
+/// Metric batches of one job, recorded at `cluster_ms`. Their owner is the one that `job_record`
+/// gives that job: the user `u'0` or `u'1`.
 fn owned_metric_batches(job: u64, batch_count: u64, cluster_ms: u64) -> Vec<HistoryRecord> {
     let mut records = metric_batches(job, 0, batch_count);
     for record in &mut records {
@@ -42,19 +44,22 @@ fn evict_two_jobs(database: &Database) {
 fn oldest_jobs_of_the_user_with_the_most_data_are_evicted_first() {
     let jobs = [2, 3, 5, 7, 9].map(large_job);
     let metrics = [1, 2, 3, 7].map(|job| owned_metric_batches(job, 1, 1)).concat();
-    let full_db = database_with(1, &[&jobs[..], &metrics].concat());
-    evict_two_jobs(&full_db);
-    assert_eq!(stored_job_ids(&full_db), [2, 7, 9]);
-    assert_eq!([1, 2, 3, 7].map(|job| read_metrics(&full_db, job, "").series.len()), [1, 1, 0, 1]);
-    assert!(read_metrics(&full_db, 3, "").warnings[0].contains("evicted"));
-    let totals = full_db.read(|db| db.eviction_totals()).unwrap();
+    let database = database_with(1, &[&jobs[..], &metrics].concat());
+    evict_two_jobs(&database);
+    assert_eq!(stored_job_ids(&database), [2, 7, 9]);
+    assert_eq!(
+        [1, 2, 3, 7].map(|job| read_metrics(&database, job, NO_CURSOR).series.len()),
+        [1, 1, 0, 1]
+    );
+    assert!(read_metrics(&database, 3, NO_CURSOR).warnings[0].contains("evicted"));
+    let totals = database.read(|db| db.eviction_totals()).unwrap();
     assert_eq!(totals.counts, EvictionCounts { job_record_count: 2, job_metrics_count: 1 });
 
-    let absence_reason = |scopes| full_db.read(|db| db.absence_reason(JobId(3), &scopes)).unwrap();
+    let absence_reason = |scopes| database.read(|db| db.absence_reason(JobId(3), &scopes)).unwrap();
     assert_eq!(absence_reason(ALL_SCOPES), Some(AbsenceReason::Evicted));
     assert_eq!(absence_reason(WorkspaceScopes(Some(["other".into()].into()))), None);
     let has_evicted_jobs = |owner| {
-        full_db
+        database
             .read(|db| db.last_evicted_job_end_wall_ms(&ALL_SCOPES, owner, 0..u64::MAX))
             .unwrap()
             .is_some()
@@ -66,14 +71,14 @@ fn oldest_jobs_of_the_user_with_the_most_data_are_evicted_first() {
 fn audit_and_usage_are_never_evicted_and_jobs_keep_a_minimum_of_space() {
     let mut records: Vec<HistoryRecord> = (0..5_000).map(audit_record).collect();
     records.extend([usage_record("u", 0, 1.0), large_job(1), large_job(3), large_job(5)]);
-    let full_db = database_with(1, &records);
-    full_db.write(|db| db.evict(300_000, NOW_MS)).unwrap();
+    let database = database_with(1, &records);
+    database.write(|db| db.evict(300_000, NOW_MS)).unwrap();
     assert!(
-        full_db.read(|db| Ok(db.used_bytes()? > 300_000 && !db.needs_eviction(300_000)?)).unwrap()
+        database.read(|db| Ok(db.used_bytes()? > 300_000 && !db.needs_eviction(300_000)?)).unwrap()
     );
-    assert_eq!(stored_job_ids(&full_db), [5]);
-    assert_eq!(audit_numbers(&full_db, usize::MAX).len(), 5_000);
-    assert_eq!(gpu_hours(&full_db, &[]), [1.0]);
+    assert_eq!(stored_job_ids(&database), [5]);
+    assert_eq!(audit_numbers(&database, usize::MAX).len(), 5_000);
+    assert_eq!(gpu_hours(&database, &[]), [1.0]);
 }
 
 #[test]
@@ -89,8 +94,8 @@ fn evicted_records_do_not_return_from_a_peer_that_keeps_them() {
         (stored_job_ids(&evicting_db), stored_job_ids(&peer_db)),
         (vec![5, 7], vec![1, 3, 5, 7])
     );
-    assert!(read_metrics(&evicting_db, 1, "").series.is_empty());
-    assert_eq!(read_metrics(&peer_db, 1, "").warnings, [""; 0]);
+    assert!(read_metrics(&evicting_db, 1, NO_CURSOR).series.is_empty());
+    assert_eq!(read_metrics(&peer_db, 1, NO_CURSOR).warnings, [""; 0]);
 
     let new_peer = database_with(3, &[]);
     copy_changes(&evicting_db, &new_peer);
@@ -100,10 +105,10 @@ fn evicted_records_do_not_return_from_a_peer_that_keeps_them() {
 
 #[test]
 fn a_running_job_can_store_new_metrics_after_an_eviction() {
-    let full_db = database_with(1, &owned_metric_batches(1, 2, 1));
-    full_db.write(|db| db.evict(1, NOW_MS)).unwrap();
-    full_db.write(|db| db.put(&owned_metric_batches(1, 3, NOW_MS + 1)[2..])).unwrap();
-    let response = read_metrics(&full_db, 1, "");
+    let database = database_with(1, &owned_metric_batches(1, 2, 1));
+    database.write(|db| db.evict(1, NOW_MS)).unwrap();
+    database.write(|db| db.put(&owned_metric_batches(1, 3, NOW_MS + 1)[2..])).unwrap();
+    let response = read_metrics(&database, 1, NO_CURSOR);
     assert_eq!(response.series[0].points.len(), 10);
     assert!(response.warnings[0].contains("evicted"));
 }
@@ -114,6 +119,7 @@ fn a_database_of_an_earlier_version_is_extended_and_keeps_its_schema_number() {
     let legacy_connection =
         rusqlite::Connection::open(directory.path().join("history.db")).unwrap();
     legacy_connection.execute_batch(include_str!("../schema.sql")).unwrap();
+    // Give the database the id 7.
     legacy_connection.execute_batch("INSERT INTO cursors VALUES (0, 7, 0)").unwrap();
     // Inserts a job with the SQL statements of earlier versions. After a downgrade, these
     // statements also run on the extended schema.

@@ -46,15 +46,18 @@ struct FirstReleaseInventory {
 
 /// Submits a job that needs the `launch` capability, which agents of 0.1.0 lack. Returns its id.
 async fn submit_job_needing_launch_capability(cluster: &TestCluster) -> u64 {
-    let draft = Draft::read(b"name: later\ncommand: a\nworkdir: /srv\n", None);
+    let draft = Draft::read(b"name: needs-launch\ncommand: a\nworkdir: /srv\n", None);
     let spec = draft.validate(&supported_features()).unwrap();
     let context = CompileContext::EMPTY;
     let mut compiled = compile(&spec, &context);
     compiled.shape.selector.required_capabilities = Some(vec![LAUNCH.into()]);
-    let workspace = WorkspaceId(0);
-    let queue = QueueId(0);
-    let submission =
-        JobSubmission { workspace, queue, experiment: None, compiled, spec: spec.to_json().into() };
+    let submission = JobSubmission {
+        workspace: WorkspaceId(0),
+        queue: QueueId(0),
+        experiment: None,
+        compiled,
+        spec: spec.to_json().into(),
+    };
     let command = Command::Job(JobCommand::Submit(Box::new(submission)));
     let admin_actor = Actor::User(PrincipalId(0));
     let submit_request_id = RequestId::from_u128(7);
@@ -80,12 +83,12 @@ async fn first_release_agent_receives_only_jobs_that_it_can_run() {
     };
     let inventory_payload: Bytes = minicbor::to_vec(&inventory).unwrap().into();
     let token = admin.create_join_token().await;
-    let key = KeyRequest::new().unwrap();
+    let key_request = KeyRequest::new().unwrap();
     let join_call = join_with_inventory(
         &cluster,
         &token,
         "old",
-        (key, request_id()),
+        (key_request, request_id()),
         inventory_payload.clone(),
     );
     let mut agent = join_call.await.unwrap();
@@ -101,11 +104,17 @@ async fn first_release_agent_receives_only_jobs_that_it_can_run() {
     // coordinator must remove both from the job file that it sends to this agent.
     let spec = "name: train_v2\nretry: {healthy: 5m}\ncommand: echo hi\n";
     let supported_job = admin.submit(spec).await.unwrap();
-    let (desired, details) = stream.wait_for_assignments().await;
-    let [assignment] = &desired.assignments[..] else { panic!("{desired:?}") };
+    let (desired_set, assignment_details) = stream.wait_for_assignments().await;
+    let [assignment] = &desired_set.assignments[..] else { panic!("{desired_set:?}") };
     assert_eq!(assignment.job.0, supported_job.job_id);
-    assert!(details[0].spec.contains("echo hi"), "the agent needs the job file: {details:?}");
-    assert!(!details[0].spec.contains("train_v2") && !details[0].spec.contains("healthy"));
+    assert!(
+        assignment_details[0].spec.contains("echo hi"),
+        "the agent needs the job file: {assignment_details:?}"
+    );
+    assert!(
+        !assignment_details[0].spec.contains("train_v2")
+            && !assignment_details[0].spec.contains("healthy")
+    );
     let reports = agent.next_run_reports(assignment, ExitCause::Exited(0));
     stream.send_reports(&reports).await;
     stream.wait_for_ack(agent.last_report_sequence).await;

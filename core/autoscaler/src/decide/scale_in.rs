@@ -21,44 +21,50 @@ impl PoolRound<'_> {
     /// is handled by `repair_broken_machines` instead.
     pub(super) fn finish_drains(&mut self) {
         let settings = &self.pool.settings;
-        for entry in self.undecided_machines(|entry| entry.machine.phase == MachinePhase::Draining)
+        for pool_machine in self
+            .undecided_machines(|pool_machine| pool_machine.machine.phase == MachinePhase::Draining)
         {
-            let Some(node) = entry.node else { continue };
-            let reason = entry.machine.reason.clone().unwrap_or(PhaseReason::Operator);
-            let has_unsaved_results =
-                current_evacuation(entry).is_some_and(|report| report.unsaved_data.is_some());
-            let has_saved_results =
-                node.is_idle() && current_evacuation(entry).is_some() && !has_unsaved_results;
-            if entry.is_unreachable() {
+            let Some(node) = pool_machine.node else { continue };
+            let reason = pool_machine.machine.reason.clone().unwrap_or(PhaseReason::Operator);
+            let has_unsaved_results = current_evacuation(pool_machine)
+                .is_some_and(|report| report.unsaved_data.is_some());
+            let has_saved_results = node.is_idle()
+                && current_evacuation(pool_machine).is_some()
+                && !has_unsaved_results;
+            if pool_machine.is_unreachable() {
                 let is_expendable = has_saved_results
-                    || entry.has_never_run_jobs()
+                    || pool_machine.has_never_run_jobs()
                     || node
                         .reclaim_at_ms()
                         .is_some_and(|reclaim_at_ms| self.is_due_else_wake(reclaim_at_ms))
                     || mutant!("drained_not_rebooted");
-                if is_expendable && self.state.may_delete(entry.machine) {
-                    self.propose_deletion(entry, reason, /* force */ false);
+                if is_expendable && self.state.may_delete(pool_machine.machine) {
+                    self.propose_deletion(pool_machine, reason, /* force */ false);
                 }
-            } else if self.should_cancel_drain(entry, &reason) {
-                self.cancel_drain(entry);
-            } else if self.state.may_delete(entry.machine) {
-                self.propose_deletion(entry, reason, /* force */ false);
+            } else if self.should_cancel_drain(pool_machine, &reason) {
+                self.cancel_drain(pool_machine);
+            } else if self.state.may_delete(pool_machine.machine) {
+                self.propose_deletion(pool_machine, reason, /* force */ false);
             } else if has_unsaved_results && mutant!("unsaved_deleted") {
-                self.propose_deletion(entry, reason, /* force */ true);
+                self.propose_deletion(pool_machine, reason, /* force */ true);
             } else if has_unsaved_results
                 && node.is_idle()
-                && self.has_unsaved_data_timed_out(entry)
+                && self.has_unsaved_data_timed_out(pool_machine)
             {
-                self.propose_deletion(entry, PhaseReason::KeptTooLong, /* force */ true);
+                self.propose_deletion(
+                    pool_machine,
+                    PhaseReason::KeptTooLong,
+                    /* force */ true,
+                );
             } else if has_unsaved_results && node.reclaim_at_ms().is_none() {
-                self.cancel_drain(entry);
+                self.cancel_drain(pool_machine);
             } else if reason == PhaseReason::Resized
                 && settings.drain_policy != RunningJobs::Wait
-                && entry.machine.last_drain_policy == Some(RunningJobs::Wait)
+                && pool_machine.machine.last_drain_policy == Some(RunningJobs::Wait)
             {
                 // The operator has changed the pool's policy: drain again, without waiting for the
                 // jobs.
-                self.drain_or_delete(entry, reason, settings.drain_policy);
+                self.drain_or_delete(pool_machine, reason, settings.drain_policy);
             }
         }
     }
@@ -67,17 +73,19 @@ impl PoolRound<'_> {
     /// before the notice would drain them, so that they are replaced and save their results in
     /// time. Their jobs are stopped by the cloud's notice, not by this drain.
     pub(super) fn drain_before_reclaim(&mut self) {
-        for entry in self.undecided_machines(|entry| entry.machine.phase == MachinePhase::Joined) {
-            let Some(notice_drain_at_ms) = entry.node.and_then(reclaim_drain_at_ms) else {
+        for pool_machine in self
+            .undecided_machines(|pool_machine| pool_machine.machine.phase == MachinePhase::Joined)
+        {
+            let Some(notice_drain_at_ms) = pool_machine.node.and_then(reclaim_drain_at_ms) else {
                 continue;
             };
-            if !self.is_file_server(entry)
+            if !self.is_file_server(pool_machine)
                 && self.is_due_else_wake(
                     notice_drain_at_ms.saturating_sub(self.pool.settings.boot_timeout_ms),
                 )
-                && !self.awaits_evacuation_retry(entry)
+                && !self.awaits_evacuation_retry(pool_machine)
             {
-                self.drain_or_delete(entry, PhaseReason::Reclaimed, RunningJobs::Wait);
+                self.drain_or_delete(pool_machine, PhaseReason::Reclaimed, RunningJobs::Wait);
             }
         }
     }
@@ -91,36 +99,41 @@ impl PoolRound<'_> {
         }
         let starting_gang_orders = self.starting_gang_orders();
         // The surviving nodes of a gang that lost nodes are reserved for its next attempt. Only the
-        // node ids are used below, so the group index does not matter.
-        let placeholder_group_index = 0;
+        // node ids are used below, so it does not matter to which group the gang's spares are
+        // assigned.
+        let spare_group_index = 0;
         let surviving_nodes = self
             .state
             .repairs
             .iter()
-            .flat_map(|(_, repair)| repair.surviving_nodes(placeholder_group_index));
+            .flat_map(|(_, repair)| repair.surviving_nodes(spare_group_index));
         let reserved_nodes: BTreeSet<_> = surviving_nodes.map(|(node, _)| node).collect();
-        let mut idle_machines = self.undecided_machines(|entry| {
-            let machine = entry.machine;
+        let mut idle_machines = self.undecided_machines(|pool_machine| {
+            let machine = pool_machine.machine;
             // An operator who drained a node or put it into maintenance is working on it.
             let is_in_service =
                 |node: &Node| node.drain.is_none() && !node.is_in_maintenance(self.now_ms);
             machine.phase == MachinePhase::Joined
                 && machine.idle_since_ms.is_some()
-                && !entry.is_unreachable()
-                && entry.node.is_some_and(is_in_service)
+                && !pool_machine.is_unreachable()
+                && pool_machine.node.is_some_and(is_in_service)
                 && machine.node.is_none_or(|node| !reserved_nodes.contains(&node))
-                && !self.demand.needed_machines.contains(&entry.id)
+                && !self.demand.needed_machines.contains(&pool_machine.id)
                 && !starting_gang_orders.contains(&machine.order)
                 && machine.gang_job.is_none_or(|job| !self.incomplete_gangs.contains(&job))
-                && !self.is_file_server(entry)
+                && !self.is_file_server(pool_machine)
         });
         // Drain unhealthy machines first, then those at risk of a reclaim, then the longest idle.
-        idle_machines.sort_by_key(|entry| {
-            let is_healthy = entry.machine.unhealthy_since_ms.is_none();
-            (is_healthy, !entry.node.is_some_and(Node::is_at_risk), entry.machine.idle_since_ms)
+        idle_machines.sort_by_key(|pool_machine| {
+            let is_healthy = pool_machine.machine.unhealthy_since_ms.is_none();
+            (
+                is_healthy,
+                !pool_machine.node.is_some_and(Node::is_at_risk),
+                pool_machine.machine.idle_since_ms,
+            )
         });
-        for entry in idle_machines {
-            let machine = entry.machine;
+        for pool_machine in idle_machines {
+            let machine = pool_machine.machine;
             let idle_timeout_ms =
                 if self.is_out_of_budget(machine) { 0 } else { self.pool.settings.idle_timeout_ms };
             let idle_since_ms = machine.idle_since_ms.unwrap_or(0);
@@ -135,9 +148,9 @@ impl PoolRound<'_> {
             };
             if self.active_machine_count > self.min_machines
                 && self.is_due_else_wake(drain_at_ms)
-                && !self.awaits_evacuation_retry(entry)
+                && !self.awaits_evacuation_retry(pool_machine)
             {
-                self.drain_or_delete(entry, PhaseReason::Idle, RunningJobs::Wait);
+                self.drain_or_delete(pool_machine, PhaseReason::Idle, RunningJobs::Wait);
             }
         }
     }
@@ -153,18 +166,19 @@ impl PoolRound<'_> {
 
     /// Whether a machine could not save its results, and it is too early to try again. If so,
     /// another round is scheduled for the retry.
-    pub(super) fn awaits_evacuation_retry(&mut self, entry: PoolMachine<'_>) -> bool {
-        entry.machine.unsaved_data.is_some()
-            && current_evacuation(entry).is_none_or(|report| report.unsaved_data.is_some())
-            && !self.is_due_else_wake(entry.machine.phase_since_ms + EVACUATION_RETRY_DELAY_MS)
-            && !self.has_unsaved_data_timed_out(entry)
+    pub(super) fn awaits_evacuation_retry(&mut self, pool_machine: PoolMachine<'_>) -> bool {
+        pool_machine.machine.unsaved_data.is_some()
+            && current_evacuation(pool_machine).is_none_or(|report| report.unsaved_data.is_some())
+            && !self
+                .is_due_else_wake(pool_machine.machine.phase_since_ms + EVACUATION_RETRY_DELAY_MS)
+            && !self.has_unsaved_data_timed_out(pool_machine)
     }
 
     /// Whether a machine's deletion has been postponed for as long as the pool allows for unsaved
     /// results. The machine then gets one last evacuation before it is deleted. If the timeout is
     /// still running, another round is scheduled for its end.
-    fn has_unsaved_data_timed_out(&mut self, entry: PoolMachine<'_>) -> bool {
-        let Some(postponed_since_ms) = entry.machine.deletion_postponed_since_ms else {
+    fn has_unsaved_data_timed_out(&mut self, pool_machine: PoolMachine<'_>) -> bool {
+        let Some(postponed_since_ms) = pool_machine.machine.deletion_postponed_since_ms else {
             return false;
         };
         let Some(timeout_ms) = self.pool.settings.unsaved_data_timeout_ms else { return false };
@@ -172,16 +186,16 @@ impl PoolRound<'_> {
     }
 
     /// Whether the reason for a drain no longer applies.
-    fn should_cancel_drain(&self, entry: PoolMachine<'_>, reason: &PhaseReason) -> bool {
+    fn should_cancel_drain(&self, pool_machine: PoolMachine<'_>, reason: &PhaseReason) -> bool {
         let settings = &self.pool.settings;
         let is_needed = self.active_machine_count < self.min_machines
-            || self.demand.drains_to_cancel.contains(&entry.id);
-        let has_reclaim_notice = entry.node.and_then(reclaim_drain_at_ms).is_some();
+            || self.demand.drains_to_cancel.contains(&pool_machine.id);
+        let has_reclaim_notice = pool_machine.node.and_then(reclaim_drain_at_ms).is_some();
         let may_stay = self.active_machine_count < settings.machines_max && !has_reclaim_notice;
         match reason {
-            PhaseReason::Idle => is_needed && may_stay || self.is_file_server(entry),
+            PhaseReason::Idle => is_needed && may_stay || self.is_file_server(pool_machine),
             PhaseReason::Resized => {
-                may_stay && (is_needed || entry.node.is_some_and(|node| !node.is_idle()))
+                may_stay && (is_needed || pool_machine.node.is_some_and(|node| !node.is_idle()))
             }
             // The cloud has withdrawn its notice.
             PhaseReason::Reclaimed => may_stay,
@@ -199,9 +213,9 @@ impl PoolRound<'_> {
 }
 
 /// The agent's evacuation report for the current drain.
-fn current_evacuation(entry: PoolMachine<'_>) -> Option<&Evacuation> {
-    let report = entry.node?.inventory.evacuation.as_ref()?;
-    (report.number == entry.machine.evacuation_number).then_some(report)
+fn current_evacuation(pool_machine: PoolMachine<'_>) -> Option<&Evacuation> {
+    let report = pool_machine.node?.inventory.evacuation.as_ref()?;
+    (report.number == pool_machine.machine.evacuation_number).then_some(report)
 }
 
 /// When a node stops accepting jobs because the cloud will or may reclaim it. `None` without such a
@@ -209,6 +223,8 @@ fn current_evacuation(entry: PoolMachine<'_>) -> Option<&Evacuation> {
 fn reclaim_drain_at_ms(node: &Node) -> Option<u64> {
     let notice = node.notice.as_ref()?;
     match notice.kind {
+        // `Gone` announces a power-off or deletion. `Down` and `Freeze` announce only a restart or
+        // a pause.
         NoticeKind::Gone | NoticeKind::AtRisk => notice.drain_at_ms,
         NoticeKind::Down | NoticeKind::Freeze => None,
     }

@@ -1,5 +1,9 @@
-//! Checks name indexes, the job and object counts of workspaces, queues and experiments, users'
-//! roles, coordinator ids, and references between objects.
+//! Checks these parts of the state:
+//!
+//! - the name indexes
+//! - the counts of jobs and other objects in workspaces, queues and experiments
+//! - the roles of users, and the ids of coordinators
+//! - the references between objects
 
 use super::{Checker, Rule};
 use crate::command::{QuotaScope, Role, TokenScope};
@@ -15,21 +19,22 @@ pub(super) fn check(state: &State, checker: &mut Checker) {
     check_name_index("pool", &state.pools, |pool| &pool.name, checker);
     check_name_index("queue", &state.queues, |queue| &queue.name, checker);
     check_name_index("node", &state.nodes, |node| &node.name, checker);
-    let stored: BTreeMap<_, _> =
+    let stored_index: BTreeMap<_, _> =
         state.experiment_names.iter().map(|(key, id)| (key, *id)).collect();
     let experiments: Vec<_> = state.experiments.iter().collect();
-    let experiment_names = experiments
+    let experiment_entries = experiments
         .iter()
         .map(|(id, experiment)| ((experiment.workspace, experiment.name.clone()), *id));
-    let experiment_names: Vec<_> = experiment_names.collect();
-    let recomputed = experiment_names.iter().map(|(key, id)| (key, *id)).collect();
-    checker.require_eq(Rule::Names, || "experiments".into(), &stored, &recomputed);
-    let stored: BTreeMap<_, _> = state.volume_names.iter().map(|(key, id)| (key, *id)).collect();
-    let volume_names =
+    let experiment_entries: Vec<_> = experiment_entries.collect();
+    let recomputed_index = experiment_entries.iter().map(|(key, id)| (key, *id)).collect();
+    checker.require_eq(Rule::Names, || "experiments".into(), &stored_index, &recomputed_index);
+    let stored_index: BTreeMap<_, _> =
+        state.volume_names.iter().map(|(key, id)| (key, *id)).collect();
+    let volume_entries =
         state.volumes.iter().map(|(id, volume)| ((volume.workspace, volume.name.clone()), id));
-    let volume_names: Vec<_> = volume_names.collect();
-    let recomputed = volume_names.iter().map(|(key, id)| (key, *id)).collect();
-    checker.require_eq(Rule::Names, || "volumes".into(), &stored, &recomputed);
+    let volume_entries: Vec<_> = volume_entries.collect();
+    let recomputed_index = volume_entries.iter().map(|(key, id)| (key, *id)).collect();
+    checker.require_eq(Rule::Names, || "volumes".into(), &stored_index, &recomputed_index);
     check_content_counts(state, checker);
     check_users(state, checker);
     check_references(state, checker);
@@ -53,11 +58,11 @@ fn check_name_index<K: DenseId + Debug, T: Clone>(
     let recomputed: BTreeMap<&str, K> =
         table.iter().map(|(id, record)| (name_of(record), id)).collect();
     checker.require_eq(Rule::Names, || format!("{kind}s by name"), &stored, &recomputed);
-    let describe = || format!("names of {kind}s");
-    checker.require_eq(Rule::Names, describe, &recomputed.len(), &table.len());
+    let describe_subject = || format!("names of {kind}s");
+    checker.require_eq(Rule::Names, describe_subject, &recomputed.len(), &table.len());
 }
 
-/// The numbers of jobs and other objects that workspaces, queues and experiments store are correct.
+/// Each workspace, queue and experiment stores the correct number of its jobs and other objects.
 fn check_content_counts(state: &State, checker: &mut Checker) {
     let rule = Rule::ContentCounts;
     for (id, workspace) in state.workspaces.iter() {
@@ -119,12 +124,13 @@ fn check_users(state: &State, checker: &mut Checker) {
 fn require_workspace(
     state: &State,
     id: WorkspaceId,
-    describe: impl FnOnce() -> String,
+    describe_referrer: impl FnOnce() -> String,
     checker: &mut Checker,
 ) {
     let exists = state.workspaces.get(id).is_some();
-    checker
-        .require(Rule::References, exists, || format!("{}: workspace {id} is missing", describe()));
+    checker.require(Rule::References, exists, || {
+        format!("{}: workspace {id} is missing", describe_referrer())
+    });
 }
 
 /// Every object that a job, queue, quota, token, secret or volume refers to exists.
@@ -145,9 +151,10 @@ fn check_references(state: &State, checker: &mut Checker) {
         let mut task_shapes =
             std::iter::once(&job.compiled.shape).chain(&job.compiled.other_shapes);
         let is_missing = |pool| state.pools.get(pool).is_none();
-        let is_dangling = task_shapes.any(|task_shape| task_shape.pool.is_some_and(is_missing))
+        let needs_missing_pool = task_shapes
+            .any(|task_shape| task_shape.pool.is_some_and(is_missing))
             && !job.state.is_terminal();
-        checker.require(rule, !is_dangling, || format!("job {id} names a missing pool"));
+        checker.require(rule, !needs_missing_pool, || format!("job {id} names a missing pool"));
     }
     for (id, queue) in state.queues.iter() {
         let missing_pool =
@@ -176,7 +183,8 @@ fn check_references(state: &State, checker: &mut Checker) {
         checker.require(rule, exists, || format!("token {id} names the missing {:?}", token.scope));
     }
     // Registry credentials belong to no workspace, and sort after all other secrets.
-    for (key, _) in state.secrets.range(..SecretName::of_registry("")) {
+    let first_registry_secret = SecretName::of_registry("");
+    for (key, _) in state.secrets.range(..first_registry_secret) {
         require_workspace(state, key.workspace, || format!("secret {}", key.name), checker);
     }
     for (id, volume) in state.volumes.iter() {

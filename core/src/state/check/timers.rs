@@ -70,8 +70,8 @@ fn check_stall(state: &State, id: AllocationId, allocation: &Allocation, checker
     });
 }
 
-/// A stop that waits for a checkpoint has a timer. The wait expires no later than its latest
-/// expiry, and that is no later than the kill.
+/// A stop that waits for a checkpoint has a timer. Its deadlines are in this order: the current
+/// expiry of the wait, the limit up to which the wait can be extended, and the kill.
 fn check_stop(state: &State, id: AllocationId, allocation: &Allocation, checker: &mut Checker) {
     let Some(stop_times) = allocation.stop_times() else { return };
     let are_deadlines_ascending = stop_times.checkpoint_wait.is_none_or(|wait| {
@@ -149,8 +149,8 @@ fn has_backoff_timer(
     })
 }
 
-/// A node's maintenance window, drain, notice and cordon have their timers. If the node is lost, so
-/// does the deadline until which `tolerant` jobs wait for it.
+/// A node's maintenance window, drain, notice and cordon have their timers. A lost node with
+/// unfinished assignments also has the timer at which `tolerant` jobs stop waiting for it.
 fn check_node(state: &State, id: NodeId, checker: &mut Checker) {
     let node = &state.nodes[id];
     if node.maintenance_until_ms > 0 {

@@ -9,6 +9,9 @@ use yard_core::agent::{DesiredPhase, ReportKind};
 use yard_core::command::*;
 use yard_core::job::IsolationClass;
 
+/// The number of tasks that a start report covers.
+const ONE_TASK: u32 = 1;
+
 #[test]
 fn a_lost_node_keeps_its_resources_reserved_and_its_task_moves() {
     let mut cluster = TestCluster::new();
@@ -19,14 +22,16 @@ fn a_lost_node_keeps_its_resources_reserved_and_its_task_moves() {
     let placement =
         |node| Placement { job, tasks: vec![FIRST_TASK], assignments: vec![assignment(node)] };
     let first_allocation = cluster.try_place(placement(node_a)).unwrap();
-    cluster.report_started(node_a, first_allocation, 1);
+    cluster.report_started(node_a, first_allocation, ONE_TASK);
     cluster.mark_lost(node_a);
     assert_eq!(cluster.state.jobs[job].tasks.get(0).unwrap().cause, Some(ExitCause::NodeLost));
+    // A leftover is an assignment of an ended attempt that keeps its resources until it is reaped.
     assert!(
         cluster.state.nodes[node_a].leftovers.iter().all(|(_, leftover)| leftover.may_still_run)
     );
     cluster.advance_time(60_000);
     let second_allocation = cluster.try_place(placement(node_b)).unwrap();
+    // The notation means task 0, attempt 2.
     assert_eq!(cluster.state.allocations[second_allocation].chain.to_string(), "0#2");
     let reaped_report = cluster.report_command(node_a, first_allocation, ReportKind::Reaped);
     let rejection = cluster.apply_refused(Actor::Node(node_a), reaped_report.clone());
@@ -58,9 +63,9 @@ fn a_reboot_frees_the_node_and_requeues_its_tasks() {
     let node = cluster.join_node("a", 4, &[]);
     let job = cluster.submit(single_task_job());
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
-    cluster.report_started(node, allocation, 1);
-    // The node reports a new boot id.
-    let inventory = node_inventory("a", 4, &[], 2);
+    cluster.report_started(node, allocation, ONE_TASK);
+    let new_boot_id = 2;
+    let inventory = node_inventory("a", 4, &[], new_boot_id);
     cluster.apply_ok(
         Actor::Node(node),
         Command::Node(NodeCommand::UpdateInventory { node, inventory }),
@@ -86,7 +91,7 @@ fn reboots_until_failure(run_ms: u64, reset_runtime_ms: Option<u64>) -> usize {
             return reboot_count;
         }
         let allocation = cluster.place(job, FIRST_TASK, &[node]);
-        cluster.report_started(node, allocation, 1);
+        cluster.report_started(node, allocation, ONE_TASK);
         cluster.advance_time(run_ms);
         let new_boot_id = reboot_count as u128 + 2;
         let inventory = node_inventory("a", 4, &[], new_boot_id);
@@ -95,6 +100,7 @@ fn reboots_until_failure(run_ms: u64, reset_runtime_ms: Option<u64>) -> usize {
             Command::Node(NodeCommand::UpdateInventory { node, inventory }),
         );
         if cluster.state.nodes[node].is_cordoned {
+            // `Undrain` also lifts a cordon.
             cluster.apply_ok(cluster.admin_actor(), Command::Node(NodeCommand::Undrain(node)));
         }
     }
@@ -117,7 +123,7 @@ fn a_tolerant_job_stays_on_a_lost_node_for_hours() {
     compiled.isolation.class = IsolationClass::Tolerant;
     let job = cluster.submit(compiled);
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
-    cluster.report_started(node, allocation, 1);
+    cluster.report_started(node, allocation, ONE_TASK);
     cluster.mark_lost(node);
     assert_eq!(cluster.state.jobs[job].state, JobState::Running);
     cluster.advance_time(3_600_000);
@@ -143,6 +149,7 @@ fn a_node_that_fails_several_jobs_in_a_row_is_cordoned() {
         cluster.report_reaped(node, allocation);
     }
     assert!(cluster.state.nodes[node].is_cordoned);
+    // `Undrain` also lifts a cordon.
     cluster.apply_ok(cluster.admin_actor(), Command::Node(NodeCommand::Undrain(node)));
     assert!(!cluster.state.nodes[node].is_cordoned);
 }
@@ -153,7 +160,7 @@ fn a_drain_stops_running_attempts_at_its_deadline() {
     let node = cluster.join_node("a", 4, &[]);
     let job = cluster.submit(single_task_job());
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
-    cluster.report_started(node, allocation, 1);
+    cluster.report_started(node, allocation, ONE_TASK);
     let schedule = DrainSchedule { delay_ms: 1_000, grace_ms: Some(9_000), reason: "disk".into() };
     cluster.apply_ok(cluster.admin_actor(), Command::Node(NodeCommand::Drain { node, schedule }));
     cluster.advance_time(5_000);
@@ -222,14 +229,15 @@ fn a_node_shutdown_requeues_its_jobs_without_using_a_retry() {
     let mut cluster = TestCluster::new();
     let [node_a, node_b, node_c] = ["a", "b", "c"].map(|name| cluster.join_node(name, 4, &[]));
     let mut compiled = gang_of(2, 2);
+    // Allow no retries, for either the user's or the infrastructure's failures.
     compiled.retry.user = 0;
     compiled.retry.infra = 0;
     let job = cluster.submit(compiled);
     let allocation = cluster.place(job, FIRST_TASK, &[node_a, node_b]);
     cluster.report(node_a, allocation, ReportKind::Ready);
     cluster.report(node_b, allocation, ReportKind::Ready);
-    cluster.report_started(node_a, allocation, 1);
-    cluster.report_started(node_b, allocation, 1);
+    cluster.report_started(node_a, allocation, ONE_TASK);
+    cluster.report_started(node_b, allocation, ONE_TASK);
     let shutdown = NodeCommand::ShuttingDown { node: node_a, duration_ms: 60_000 };
     cluster.apply_ok(Actor::Node(node_a), Command::Node(shutdown));
     assert!(!cluster.state.nodes[node_a].accepts_work(cluster.state.now_ms()));

@@ -1,4 +1,7 @@
-//! A state of the model, and its transitions. Ages are in steps of time, as `world.rs` explains.
+//! A state of the lease model, and its transitions.
+//!
+//! An *age* is the number of time steps since an event. The leader *lifts* the members' promises by
+//! giving a live node its next lease, which those promises do not cover.
 
 use super::decision_cache::{DecisionCache, PromiseReply};
 use super::world::{
@@ -113,12 +116,14 @@ impl ModelState {
                 }
             }
         }
-        // The model has only one loss, so promises no longer matter once it is proposed.
+        // The model marks the node `Lost` at most once, so promises no longer matter once that is
+        // proposed.
         if self.log.iter().any(|entry| matches!(entry, Entry::MarkLost(_))) {
             self.members
                 .iter_mut()
                 .for_each(|member_state| member_state.delivered_promise_bits = 0);
         }
+        // These members are interchangeable, so their order does not matter.
         self.members[..world.symmetric_member_count].sort_unstable();
     }
 

@@ -5,6 +5,9 @@
 //! rarely cause a violation. Unlike `lease_model`, which rebuilds the automata at each step, a run
 //! keeps each automaton for the lifetime of its process. The log and the leader are abstract: there
 //! is one log, which each member follows at its own pace.
+//!
+//! The leader *lifts* the members' promises by giving a live node its next lease, which those
+//! promises do not cover.
 
 use super::random::{CLOCK_OFFSET_MS_MIN, Clock, MACHINE_COUNT, NetworkPhase, Random};
 use super::received_acks::ReceivedAcks;

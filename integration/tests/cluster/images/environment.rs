@@ -96,6 +96,7 @@ fn volumes_are_mounted_at_the_requested_paths_in_an_image() {
         .into_iter()
         .for_each(|directory| create_private_dir(directory));
     let source = volume_source.display().to_string();
+    // `yard mount create` defines a volume.
     cluster.yard(&["mount", "create", "runs", "local", &source]).run_ok();
     cluster.yard(&["mount", "create", "sets", "local", &source, "--read-only"]).run_ok();
     let fields = format!(

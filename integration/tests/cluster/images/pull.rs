@@ -130,18 +130,19 @@ fn plain_http_registry_is_used_only_on_loopback_or_if_allowed() {
     );
     allowed_registry.start();
     forbidden_registry.start();
+    // Start this registry in the node's network namespace, where its address is on loopback.
     hosts.network.enter(hosts.host_machine(1));
     loopback_registry.start();
     hosts.network.enter(hosts::USER_MACHINE);
     let jobs = JobRunner(&hosts.home);
     let image = Image::busybox_with_name("open");
-    let push_and_get_field =
+    let image_field_after_push =
         |registry: &Registry| format!("image: {}", registry.put_image("app:1", &image));
     for registry in [&allowed_registry, &loopback_registry] {
-        assert_eq!(jobs.run(&push_and_get_field(registry), "cat /name"), "open\n");
+        assert_eq!(jobs.run(&image_field_after_push(registry), "cat /name"), "open\n");
     }
     jobs.assert_fails(
-        &jobs.submit(&push_and_get_field(&forbidden_registry), "true"),
+        &jobs.submit(&image_field_after_push(&forbidden_registry), "true"),
         IMAGE_CLUSTER_FAULT,
         "images.plain_http",
     );

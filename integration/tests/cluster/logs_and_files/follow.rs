@@ -1,4 +1,5 @@
-//! `yard logs`: following logs across killed agents, killed leaders and attempts, and timestamps.
+//! Tests of `yard logs`: its timestamps, and following logs while agents and leaders are killed and
+//! while new attempts start.
 
 use super::{assert_counting_log_is_complete, counting_script};
 use crate::exit_code;
@@ -48,7 +49,8 @@ fn the_next_attempt_is_announced_and_followed() {
     let retry_field = "retry={user: 1, backoff: 1s}";
     let job = cluster.submit(&["--set", retry_field, "--", "bash", "-c", &script]).to_string();
     let log_follower = cluster.yard(&["logs", &job, "-f"]).spawn();
-    gate.await_starts(0, 1);
+    let (rank, start_count) = (0, 1);
+    gate.await_starts(rank, start_count);
     gate.open(0);
     let result = log_follower.wait();
     assert_eq!((result.exit_code, result.stdout.as_str()), (0, "out 1\nout 2\n"), "{result}");
@@ -67,6 +69,7 @@ fn the_next_attempt_is_announced_and_followed() {
 fn logs_support_timestamps_since_and_raw() {
     let cluster = Cluster::start(1);
     let gate = Gate::new(&cluster, "later");
+    // Make the gate's script print a second line between its wait and its exit.
     let wait_then_print = gate.script().replace("exit $(cat", "echo new; exit $(cat");
     let script = format!(r"printf '\033]0;old\007\n'; {wait_then_print}");
     let job = cluster.submit(&["--", "bash", "-c", &script]).to_string();
@@ -91,7 +94,8 @@ fn logs_support_timestamps_since_and_raw() {
     let future_logs = cluster.yard(&["logs", &job, "--since", "2999-01-01T00:00:00Z"]).run_ok();
     assert_eq!(future_logs.stdout, "");
     future_logs.assert_stderr_has(&["is in the future", "UTC"]);
-    // On a terminal, the escape sequence that renames the window is removed, except with `--raw`.
+    // On a terminal, which the program `script` provides, the escape sequence that renames the
+    // window is removed, except with `--raw`.
     for (flag, expected) in [("", "\r\nnew\r\n"), ("--raw", "\x1b]0;old\x07\r\nnew\r\n")] {
         let command_line = format!("{} logs {job} {flag}", crate::world::yard::program().display());
         let args = ["script", "-qec", &command_line, "/dev/null"];

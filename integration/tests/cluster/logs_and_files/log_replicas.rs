@@ -1,4 +1,6 @@
 //! Log replicas: the coordinators serve the head and tail of a rank's log after its node is lost.
+//!
+//! A coordinator stores a replica of stdout as `copies/JOB.TASK.ATTEMPT.RANK.out`.
 
 use super::await_log_file;
 use crate::exit_code;
@@ -53,8 +55,10 @@ fn head_and_tail_of_a_log_survive_the_loss_of_its_node() {
     // The 900,000 lines take 6.2 MB, which is more than the replicated head and tail together.
     let script = format!("[ $YARD_ATTEMPT = 1 ] && seq 900000; echo ready; {}", gate.script());
     let job = cluster.submit(&["--", "bash", "-c", &script]);
-    gate.await_starts(0, 1);
-    let node = cluster.job(job)["nodes_held"][0].as_str().expect("a node").to_string();
+    let rank = 0;
+    gate.await_starts(rank, 1);
+    let allocated_nodes = &cluster.job(job)["nodes_held"];
+    let node = allocated_nodes[0].as_str().expect("a node").to_string();
     await_log_file(&cluster, &node, job, "0.out");
     await_replica_containing(&cluster.dev_path(crate::world::COORDINATOR), job, b"900000\nready\n");
     let node_selector = format!("place.only_nodes={node}");
@@ -73,7 +77,7 @@ fn head_and_tail_of_a_log_survive_the_loss_of_its_node() {
     }
     std::fs::rename(node_directory.join("logs"), cluster.home.path("gone"))
         .expect("the directory can be renamed");
-    gate.await_starts(0, 2);
+    gate.await_starts(rank, 2);
     let logs = cluster.yard(&["logs", &job.to_string(), "--attempt", "1"]).run_ok();
     logs.assert_stderr_has(&["the node is unreachable", "bytes of rank 0 is missing"]);
     assert_eq!(logs.stderr.matches("may be incomplete").count(), 1, "{}", logs.stderr);
@@ -99,53 +103,55 @@ fn head_and_tail_of_a_log_survive_the_loss_of_its_node() {
 
 #[test]
 fn every_coordinator_serves_the_replicas_of_a_partitioned_node_as_root() {
-    let mut trio = Trio::start(TrioOptions { has_node: true, ..TrioOptions::default() });
-    let gate = Gate::in_home(&trio.home, "cut");
+    let mut cluster = Trio::start(TrioOptions { has_node: true, ..TrioOptions::default() });
+    let gate = Gate::in_home(&cluster.home, "cut");
     let script = format!("echo first; echo last; {}", gate.script());
     let args = [&["submit"][..], &SMALL_JOB, &["--", "bash", "-c", &script]].concat();
-    let job = trio.yard(&args).run_ok().stdout.trim().to_string();
+    let job = cluster.yard(&args).run_ok().stdout.trim().to_string();
     gate.await_starts(0, 1);
-    let has_replica = |member: &u8| {
-        let replica = trio.data_dir(*member).join(format!("copies/{job}.0.1.0.out"));
+    let has_replica = |coordinator_id: &u8| {
+        let replica = cluster.data_dir(*coordinator_id).join(format!("copies/{job}.0.1.0.out"));
         std::fs::read(replica).unwrap_or_default().windows(5).any(|window| window == b"last\n")
     };
     await_true("two coordinators have a replica", || {
-        MEMBERS.iter().filter(|member| has_replica(member)).count() == 2
+        MEMBERS.iter().filter(|coordinator_id| has_replica(coordinator_id)).count() == 2
     });
     // The partition looks like a power failure: the node does not answer, and closes no connection.
-    for member in MEMBERS {
-        trio.network.block_one_way(NODE_MACHINE, member);
-        trio.network.block_one_way(member, NODE_MACHINE);
+    for coordinator_id in MEMBERS {
+        cluster.network.block_one_way(NODE_MACHINE, coordinator_id);
+        cluster.network.block_one_way(coordinator_id, NODE_MACHINE);
     }
-    let log_follower = trio.yard(&["logs", &job, "--attempt", "1", "-f"]).spawn();
+    let log_follower = cluster.yard(&["logs", &job, "--attempt", "1", "-f"]).spawn();
     await_true("the node is Lost", || {
-        let node_result = trio.yard(&["node", "show", "n1", "-o", "json"]).run();
+        let node_result = cluster.yard(&["node", "show", "n1", "-o", "json"]).run();
         node_result.exit_code == 0 && node_result.json()["state"] == "Lost"
     });
-    for member in MEMBERS {
-        let address = format!("{}:{COORDINATOR_PORT}", Network::address(member));
-        let result = trio.yard(&["logs", &job, "--attempt", "1", "--address", &address]).run_ok();
-        assert_eq!(result.stdout, "first\nlast\n", "coordinator {member}: {result}");
+    for coordinator_id in MEMBERS {
+        let address = format!("{}:{COORDINATOR_PORT}", Network::address(coordinator_id));
+        let result =
+            cluster.yard(&["logs", &job, "--attempt", "1", "--address", &address]).run_ok();
+        assert_eq!(result.stdout, "first\nlast\n", "coordinator {coordinator_id}: {result}");
         result.assert_stderr_has(&["the node is unreachable"]);
     }
     let result = log_follower.wait();
     assert_eq!((result.exit_code, result.stdout.as_str()), (0, "first\nlast\n"), "{result}");
     // A restarted coordinator can still find the replicas of the first attempt.
-    trio.kill(1);
-    trio.restart(1);
-    trio.await_caught_up();
-    let address = format!("{}:{COORDINATOR_PORT}", Network::address(1));
-    let result = trio.yard(&["logs", &job, "--attempt", "1", "--address", &address]).run_ok();
+    let restarted_id = 1;
+    cluster.kill(restarted_id);
+    cluster.restart(restarted_id);
+    cluster.await_caught_up();
+    let address = format!("{}:{COORDINATOR_PORT}", Network::address(restarted_id));
+    let result = cluster.yard(&["logs", &job, "--attempt", "1", "--address", &address]).run_ok();
     assert_eq!(result.stdout, "first\nlast\n", "{result}");
     // After the partition heals, the node kills the first attempt, and runs the next.
-    for member in MEMBERS {
-        trio.network.unblock_one_way(NODE_MACHINE, member);
-        trio.network.unblock_one_way(member, NODE_MACHINE);
+    for coordinator_id in MEMBERS {
+        cluster.network.unblock_one_way(NODE_MACHINE, coordinator_id);
+        cluster.network.unblock_one_way(coordinator_id, NODE_MACHINE);
     }
     gate.open(0);
-    trio.yard(&["wait", &job, "--timeout", "1m"]).run_ok();
+    cluster.yard(&["wait", &job, "--timeout", "1m"]).run_ok();
     await_true("no shim is left", || {
-        std::fs::read_dir(trio.home.path("agent/shims"))
+        std::fs::read_dir(cluster.home.path("agent/shims"))
             .is_ok_and(|mut entries| entries.next().is_none())
     });
 }

@@ -1,4 +1,7 @@
 //! Requirements behave as they do in pip and uv: local projects, indexes, extras and builds.
+//!
+//! `base`, `more`, `lint` and `other` are the names of test packages, and `mylib` is the job's own
+//! project.
 
 use super::uv_path;
 use crate::multi_host::hosts::{Hosts, USER_MACHINE};
@@ -180,16 +183,17 @@ fn locked_project_is_editable_with_extras_and_groups_even_under_uv_run_as_root()
 #[test]
 fn submit_warns_if_no_node_has_the_needed_installer_as_root() {
     let hosts = Hosts::start_with_settings(1, "job_path = \"/usr/bin:/bin\"\n");
-    for (file, cause) in [("uv.lock", "uv not found"), ("environment.yml", "no micromamba")] {
+    for (file, expected_warning) in
+        [("uv.lock", "uv not found"), ("environment.yml", "no micromamba")]
+    {
         write_work_file(&hosts.home, file, "");
         let python_setting = format!("python={file}");
         let args =
             ["submit", "--cpus", "0.1", "--code", ".", "--set", &python_setting, "--", "true"];
         let result = hosts.yard(&args).run_ok();
-        assert!(
-            result.assert_stderr_has(&[cause]).stderr.find("request fewer").is_none(),
-            "{result}"
-        );
+        result.assert_stderr_has(&[expected_warning]);
+        let misleading_resource_fix = "request fewer";
+        assert!(!result.stderr.contains(misleading_resource_fix), "{result}");
     }
 }
 

@@ -6,14 +6,14 @@ use crate::exit_code;
 use crate::world::await_true;
 use crate::world::yard::{YardCommand, program};
 
-/// The script of a two-task array. Task 1 fails after it has written an output that is too large to
-/// be copied.
+/// The script of a two-task array. Task 1 writes a file to the output `m` that is too large to be
+/// copied, and then fails.
 const LARGE_OUTPUT_SCRIPT: &str =
     "[ $YARD_TASK_INDEX = 0 ] || { truncate -s 300M $YARD_OUTPUT_M/w; exit 1; }";
 
 /// The exit code of `yard cluster snapshot show` for a backup that lacks data.
 const INCOMPLETE_BACKUP_EXIT_CODE: i32 = 74;
-/// The size of the file that the code of all jobs shares. It does not matter for this test.
+/// The size of a filler file in the job's code. It does not matter for this test.
 const SHARED_FILE_BYTES: usize = 1;
 
 /// Builds `yard cluster snapshot SUBCOMMAND` for a backup file in the test's home.
@@ -29,9 +29,10 @@ fn snapshot_command(
 
 /// Corrupts the copy of the first job's output on the only coordinator.
 fn damage_output_copy(fixture: &Fixture) {
+    let text_in_first_output = "CODE-OF-1";
     corrupt_text(
         &fixture.coordinators[&fixture.coordinator_ids()[0]].bundle_files("outputs"),
-        "CODE-OF-1",
+        text_in_first_output,
     );
 }
 
@@ -54,16 +55,17 @@ fn nodes_resend_lost_copies_and_commands_warn_about_last_copies() {
     // The node replaces a damaged copy.
     damage_output_copy(&fixture);
     let damage_message = format!("output copies of job {small_job}: damaged");
-    snapshot_command(&fixture, "save", "failed", &[])
+    snapshot_command(&fixture, "save", "failed.backup", &[])
         .exits(exit_code::REJECTED)
         .assert_stderr_has(&[&damage_message]);
     fixture.await_replicated();
 
     // The node also replaces the outputs and logs that a restore has lost.
-    let save_result = snapshot_command(&fixture, "save", "small", &["--no-copies"]).run_ok();
+    let save_result =
+        snapshot_command(&fixture, "save", "no-copies.backup", &["--no-copies"]).run_ok();
     save_result
         .assert_stderr_has(&[&format!("output copies of job {large_job}: no coordinator has one")]);
-    let backup = fixture.cluster.home.path("small").display().to_string();
+    let backup = fixture.cluster.home.path("no-copies.backup").display().to_string();
     let coordinator_id = 1;
     fixture.restore(coordinator_id, &[&backup]);
     await_true("the node has sent its output and log again", || {
@@ -71,8 +73,8 @@ fn nodes_resend_lost_copies_and_commands_warn_about_last_copies() {
         ["outputs", "logs"].iter().all(|kind| status["replication"]["kinds"][kind]["items"] == 1)
     });
 
-    // The operator is warned before the last copy is lost. `node rm` asks for confirmation on a
-    // terminal, but not in a script.
+    // The operator is warned before the last copy is lost. `node rm` asks for confirmation only on
+    // a terminal, which the program `script` provides.
     let warning = format!("n1 has the only copy of outputs of job {large_job}.");
     await_true("the drain names the large output", || {
         fixture.yard(&["node", "drain", "n1", "--wait"]).run_ok().stderr.contains(&warning)
@@ -93,18 +95,18 @@ fn nodes_resend_lost_copies_and_commands_warn_about_last_copies() {
     // Without the node, damage stays reported until the job is removed.
     damage_output_copy(&fixture);
     for _ in 0..2 {
-        snapshot_command(&fixture, "save", "failed", &[])
+        snapshot_command(&fixture, "save", "failed.backup", &[])
             .exits(exit_code::REJECTED)
             .assert_stderr_has(&[&damage_message]);
     }
-    snapshot_command(&fixture, "save", "rest", &["--allow-incomplete"])
+    snapshot_command(&fixture, "save", "incomplete.backup", &["--allow-incomplete"])
         .run_ok()
         .assert_stderr_has(&[&damage_message]);
-    snapshot_command(&fixture, "show", "rest", &[])
+    snapshot_command(&fixture, "show", "incomplete.backup", &[])
         .exits(INCOMPLETE_BACKUP_EXIT_CODE)
         .assert_stderr_has(&[&damage_message]);
     let status = fixture.yard(&["cluster", "status"]).run_ok();
     assert!(status.stdout.contains(&format!("lost: 1 output (job {small_job})")), "{status}");
     fixture.yard(&["rm", &small_job.to_string(), "--yes"]).run();
-    snapshot_command(&fixture, "save", "whole", &[]).run_ok();
+    snapshot_command(&fixture, "save", "complete.backup", &[]).run_ok();
 }

@@ -8,7 +8,7 @@ use yard_common::{Amounts, PendingReason};
 use yard_core::job::TaskShape;
 use yard_core::state::{Job, QuotaKey, QuotaUsage, State};
 
-/// Whether usage includes the placements of the plan.
+/// Whether usage is measured before or after the placements of the plan.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum UsageTime {
     BeforePlan,
@@ -45,7 +45,7 @@ impl Oracle<'_> {
     }
 
     /// The resources that count against a quota key.
-    fn usage_of(&self, key: QuotaKey, time: UsageTime) -> QuotaUsage {
+    fn usage_of(&self, key: QuotaKey, measured_at: UsageTime) -> QuotaUsage {
         let mut usage = QuotaUsage::default();
         for (_, allocation) in self
             .state
@@ -61,7 +61,7 @@ impl Oracle<'_> {
                 add_usage(&mut usage, &spare.amounts, spare.gpus.total_parts());
             }
         }
-        if time == UsageTime::BeforePlan {
+        if measured_at == UsageTime::BeforePlan {
             return usage;
         }
         let placements = self.plan.placements.iter();
@@ -93,22 +93,27 @@ impl Oracle<'_> {
     }
 
     /// The pending reason for each limit that one more task of a job would exceed in a pool.
-    fn exceeded_limits(&self, job: &Job, pool: PoolId, time: UsageTime) -> BTreeSet<PendingReason> {
+    fn exceeded_limits(
+        &self,
+        job: &Job,
+        pool: PoolId,
+        measured_at: UsageTime,
+    ) -> BTreeSet<PendingReason> {
         let task_usage = self.minimum_task_usage(pool);
         let mut exceeded_reasons = BTreeSet::new();
         for (key, scope, reason) in State::quota_subjects(job).keys_with_scopes() {
-            let Some(limit) = self.state.quota_table.quota(scope) else { continue };
-            let usage = self.usage_of(key, time);
+            let Some(quota) = self.state.quota_table.quota(scope) else { continue };
+            let usage = self.usage_of(key, measured_at);
             let nonzero_limit = |amount: u64| (amount > 0).then_some(amount);
             let used = &usage.amounts;
             let needed = &task_usage.amounts;
-            let max = &limit.amounts;
+            let max = &quota.amounts;
             let resources = [
                 (nonzero_limit(max.cpu_milli), used.cpu_milli, needed.cpu_milli),
                 (nonzero_limit(max.memory_bytes), used.memory_bytes, needed.memory_bytes),
                 (nonzero_limit(max.disk_bytes), used.disk_bytes, needed.disk_bytes),
-                (limit.gpu_parts, usage.gpu_parts, task_usage.gpu_parts),
-                (limit.tasks, usage.task_count, task_usage.task_count),
+                (quota.gpu_parts, usage.gpu_parts, task_usage.gpu_parts),
+                (quota.tasks, usage.task_count, task_usage.task_count),
             ];
             let is_exceeded = |(max, used, needed): &(Option<u64>, u64, u64)| {
                 max.is_some_and(|max| *needed > 0 && used + needed > max)

@@ -1,4 +1,5 @@
-//! The tree over which the nodes of a gang run all-gather rounds and route requests.
+//! The tree over which the nodes of a gang run all-gather rounds and route requests. A node is
+//! identified by its *node rank*, its position in the gang. Node rank 0 is the root.
 //!
 //! With [`FAN_OUT`] children per node, a gang of 1,000 nodes has 999 connections and is two hops
 //! deep. In each round, every node contributes a part. A node sends its subtree's parts up once it
@@ -241,13 +242,15 @@ impl Tree {
 
     /// The next neighbour on the path to another node; `None` if there is no such node.
     fn next_hop(&self, recipient_node_rank: u32) -> Option<u32> {
-        let mut path_node_rank = Some(recipient_node_rank)
+        // Walk up from the recipient. If the path passes through this node, the next hop is the
+        // child on that path; otherwise it is the parent.
+        let mut descendant = Some(recipient_node_rank)
             .filter(|recipient_node_rank| *recipient_node_rank < self.node_count)?;
-        while let Some(ancestor) = parent_node_rank(path_node_rank) {
+        while let Some(ancestor) = parent_node_rank(descendant) {
             if ancestor == self.own_node_rank {
-                return Some(path_node_rank);
+                return Some(descendant);
             }
-            path_node_rank = ancestor;
+            descendant = ancestor;
         }
         parent_node_rank(self.own_node_rank)
     }

@@ -22,17 +22,19 @@ use yard_proto::internal::Evacuate;
 use yard_runtime::digest::Hash;
 
 /// Describes data that exists only on this node, if there is any.
-pub(crate) async fn describe_uncopied_data(shared: &SessionState) -> Option<String> {
-    if shared.file_server.may_store_volume_data(&shared.paths) {
+pub(crate) async fn describe_uncopied_data(session: &SessionState) -> Option<String> {
+    if session.file_server.may_store_volume_data(&session.paths) {
         return Some("the volumes that it serves".into());
     }
-    let paths = shared.paths.clone();
+    let paths = session.paths.clone();
     let description = run_blocking(move || find_uncopied(&paths)).await;
     description.unwrap_or_else(|error| Some(format!("files that cannot be listed: {error}")))
 }
 
 fn find_uncopied(paths: &Paths) -> io::Result<Option<String>> {
-    if has_assignments(paths)? || !attempt::list_names(&paths.volume_caches())?.is_empty() {
+    let has_pending_volume_uploads =
+        || attempt::list_names(&paths.volume_caches()).map(|names| !names.is_empty());
+    if has_assignments(paths)? || has_pending_volume_uploads()? {
         return Ok(Some("files that a job is still saving".into()));
     }
     for attempt_id in attempt::list_attempts(paths)? {
@@ -53,46 +55,47 @@ fn find_uncopied(paths: &Paths) -> io::Result<Option<String>> {
 /// the time of the next try for each attempt that was already checked; `None` means that no retry
 /// is needed.
 pub(super) async fn copy_while_idle(
-    shared: &SessionState,
+    session: &SessionState,
     retry_times: &mut BTreeMap<Attempt, Option<Instant>>,
-    requests: &watch::Receiver<Evacuate>,
+    evacuation_requests: &watch::Receiver<Evacuate>,
 ) {
     let may_copy = || {
-        lease_id_if_unexpired(&shared.lease.borrow()).is_some()
-            && requests.has_changed().is_ok_and(|has_changed| !has_changed)
-            && has_assignments(&shared.paths).is_ok_and(|is_busy| !is_busy)
+        lease_id_if_unexpired(&session.lease.borrow()).is_some()
+            && evacuation_requests.has_changed().is_ok_and(|has_changed| !has_changed)
+            && has_assignments(&session.paths).is_ok_and(|is_busy| !is_busy)
     };
     if !may_copy() {
         return;
     }
-    let Ok(attempts) = list_attempts(&shared.paths).await else { return };
+    let Ok(attempts) = list_attempts(&session.paths).await else { return };
     let previous_count = retry_times.len();
     retry_times.retain(|attempt_id, _| attempts.binary_search(attempt_id).is_ok());
     if retry_times.len() < previous_count {
-        let paths = shared.paths.clone();
+        let paths = session.paths.clone();
         let attempts = attempts.clone();
         let _ = run_blocking(move || remove_receipts_except(&paths, &attempts)).await;
     }
-    let uploader = Uploader::new(shared);
+    let uploader = Uploader::new(session);
     for attempt_id in attempts {
         let is_due =
             |retry_at: &Option<Instant>| retry_at.is_some_and(|due_at| due_at <= Instant::now());
         // The logs can change until they are exported.
         if !retry_times.get(&attempt_id).is_none_or(is_due)
-            || attempt_id.pending_export(&shared.paths).is_some()
+            || attempt_id.pending_export(&session.paths).is_some()
         {
             continue;
         }
         if !may_copy() {
             return;
         }
-        let paths = shared.paths.clone();
+        let paths = session.paths.clone();
         let uncopied_size = run_blocking(move || uncopied_bytes(&paths, attempt_id)).await;
         let mut retry_at = None;
+        // A copy is stored as a bundle, so the size limit of code bundles applies.
         let is_small = |bytes: u64| bytes <= CODE_BYTES_MAX;
         if uncopied_size.is_ok_and(|bytes| bytes.is_some_and(is_small))
             && let Some(problem) =
-                attempt::copy_attempt(shared, &uploader, attempt_id).await.first()
+                attempt::copy_attempt(session, &uploader, attempt_id).await.first()
         {
             tracing::warn!(
                 job = %attempt_id.job,

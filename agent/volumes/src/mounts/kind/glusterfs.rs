@@ -26,10 +26,10 @@ pub(super) static KIND: VolumeKind = VolumeKind {
 
 fn glusterfs_invocation(
     request: &MountRequest,
-    volume: VolumeDirectory<'_>,
+    volume_dir: VolumeDirectory<'_>,
 ) -> Result<Invocation, MountFailure> {
     let mut options = vec!["log-level=WARNING".into(), "log-file=/dev/stderr".into()];
     let backup_server = volume_option(request, "backup");
     options.extend(backup_server.map(|server| format!("backup-volfile-servers={server}")));
-    Ok(mount_args(request, volume, options).into())
+    Ok(mount_args(request, volume_dir, options).into())
 }
