@@ -1,5 +1,6 @@
-//! Splits a history by job and by GPU, and checks each part for linearizability against the
-//! sequential specification of that object. Also checks that each request takes effect once.
+//! Checks a history of client calls for linearizability. Each job and each GPU is a separate
+//! *object*, whose calls must match its sequential specification. Also checks that each request
+//! takes effect once.
 //!
 //! A job also changes without any call, when it starts or finishes. So its state here is the set of
 //! all statuses that it could have, and each answer narrows that set.
@@ -18,9 +19,9 @@ pub struct GpuObservation {
     pub gpu: Gpu,
     /// The event.
     pub step: GpuStep,
-    /// The sequence number of the interval's start.
+    /// The interval's start, as a position in the total order of the history.
     pub start_sequence: u64,
-    /// The sequence number of the interval's end. With `None`, the event may never have happened.
+    /// The interval's end, in the same order. With `None`, the event may never have happened.
     pub end_sequence: Option<u64>,
 }
 
@@ -83,8 +84,8 @@ pub fn check(
             Call::Submit(job_file_number) => Some(job_file_number),
             _ => None,
         });
-        let job = JobObject { is_schedulable: job_file_number.is_none_or(&is_schedulable) };
-        linearizability::check(&job, &calls, limits).map_err(|error| {
+        let job_model = JobObject { is_schedulable: job_file_number.is_none_or(&is_schedulable) };
+        linearizability::check(&job_model, &calls, limits).map_err(|error| {
             let descriptions = calls.iter().map(|call| format!("{call:?}")).collect();
             ObjectFailure { object_name: format!("job {job_number}"), error, calls: descriptions }
         })?;
@@ -130,7 +131,8 @@ fn merge_retries(history: &History) -> Result<Vec<CallInterval<JobStep>>, Object
         let Operation { request_id: request, call, started_at, ended_at, outcome: _, client: _ } =
             *operation;
         let answer = operation.answer_and_index().map(|(answer, _)| answer);
-        let has_failed = ended_at.is_some() && answer.is_none();
+        // A call that has ended without an answer certainly had no effect, and is left out.
+        let had_no_effect = ended_at.is_some() && answer.is_none();
         let interval = CallInterval {
             step: JobStep { request, call, answer },
             start_sequence: started_at.sequence,
@@ -142,7 +144,7 @@ fn merge_retries(history: &History) -> Result<Vec<CallInterval<JobStep>>, Object
         };
         match answer {
             Some(Answer::Refused(_)) => intervals.push(interval),
-            _ if has_failed => (),
+            _ if had_no_effect => (),
             Some(_) | None => {
                 if let Some(Answer::Job(job)) = answer
                     && *request_by_job.entry(job).or_insert(request) != request

@@ -22,8 +22,8 @@ const BANNED_WORDS: [(&[&str], &str); 15] = [
     (&["told"], "reported or sent"),
     (&["verb", "verbs"], "command"),
 ];
-/// Paths whose wording must not change: the table of terms itself, the ADRs, and the texts of
-/// rejections that coordinators hash for the consistency check.
+/// Path prefixes whose wording must not change: the table of terms itself, the numbered ADRs, and
+/// the texts of rejections that coordinators hash for the consistency check.
 const EXEMPT_PATHS: [&str; 4] =
     ["STYLE.md", "docs/adr/0", "core/src/detail/", "common/src/image/defect.rs"];
 /// Crates that no user runs.
@@ -33,6 +33,7 @@ const TEST_CRATES: [&str; 3] = ["sim/", "integration/", "fake-nvml/"];
 /// braces.
 fn banned_words(path: &str, line_number: usize, text: &str) -> Vec<Finding> {
     let prose: Vec<&str> = text.split(['`', '{', '}']).step_by(2).collect();
+    // The separator keeps the words around a skipped part from forming a phrase.
     let prose = prose.join(" # ").to_lowercase();
     // A text without a space is a key or a file name. Programs depend on those, so skip it.
     if !prose.trim().contains(' ') {
@@ -67,7 +68,8 @@ fn banned_words_in_file(file: &File) -> Vec<Finding> {
         let source = split_source(without_tests(file));
         texts.extend(source.strings);
         if file.path.contains("/args/") {
-            texts.extend((1..).zip(source.comments).filter(|(_, text)| text.starts_with("///")));
+            let comments_by_line = (1..).zip(source.comments);
+            texts.extend(comments_by_line.filter(|(_, text)| text.starts_with("///")));
         }
     }
     texts

@@ -16,7 +16,7 @@ use yard_runtime::files;
 /// The default data directory.
 pub const DEFAULT_DIRECTORY: &str = "/var/lib/yard/portal";
 const DEFAULT_PORT: u16 = 8443;
-/// The most entries of a list in the file.
+/// The maximum length of a list in the configuration file.
 const LIST_LEN_MAX: usize = 256;
 const SECRET_BYTES_MAX: usize = 4_096;
 
@@ -154,7 +154,7 @@ impl Config {
             LIST_LEN_MAX,
             "names",
         );
-        let limits = parse_connection_limits(root, serves_tls);
+        let connection_limits = parse_connection_limits(root, serves_tls);
         let session_lifetime_ms = parse_lifetime_ms(
             root.describe("How long a browser stays signed in"),
             "session_life",
@@ -174,7 +174,7 @@ impl Config {
             token_file,
             listen_address,
             extra_hosts,
-            connection_limits: limits,
+            connection_limits,
             serves_tls,
             certificate_paths,
             session_lifetime_ms,
@@ -212,6 +212,7 @@ fn parse_certificate_paths(root: &mut Section<'_>) -> Option<[PathBuf; 2]> {
 
 fn parse_connection_limits(root: &mut Section<'_>, serves_tls: bool) -> ConnectionLimits {
     root.describe("Most connections from one IPv4 address or IPv6 /64");
+    // No address may get a higher limit than a reverse proxy has.
     let valid_range = 1..=CONNECTIONS_PER_PROXY_MAX as u64;
     let per_address =
         root.number("connections_per_address", CONNECTIONS_PER_ADDRESS_MAX as u64, valid_range);

@@ -81,14 +81,14 @@ pub struct Options {
     /// The name of the agent's cgroup; the string `none` disables cgroups. The default is
     /// `yard-NODE`, followed by a hash of `data_dir` if that is not the default one.
     pub cgroup_name_override: Option<String>,
-    /// Whether jobs whose owner has no login run under the agent's own account, even if that is
-    /// root. For machines that belong to one person, as with `yard dev`.
+    /// Whether jobs whose owner has no Unix account run under the agent's own account, even if that
+    /// is root. For machines that belong to one person, as with `yard dev`.
     pub runs_jobs_as_agent: bool,
     /// The setting `cpus_bound`: whether a CPU request is a limit. Whole CPUs are then exclusive to
     /// the job, and a fractional request becomes a CPU quota. Otherwise a CPU request is only a
     /// weight.
     pub has_cpu_quota: bool,
-    /// Accounts with root privileges that jobs may run as.
+    /// The names of the Unix accounts with root privileges that jobs may run as.
     pub root_logins: Vec<String>,
     /// Unix groups that are removed from the processes of jobs. `None` means, in a managed pool,
     /// the groups that are equivalent to root, and elsewhere no groups.
@@ -97,7 +97,7 @@ pub struct Options {
     pub power_off: power_off::Options,
     /// Whether, and with which uids, the accounts of jobs are created.
     pub accounts: accounts::AccountOptions,
-    /// Addresses that jobs may not reach, except for DNS queries.
+    /// The setting `refused_addresses`: addresses that jobs may not reach, except for DNS queries.
     pub refused_addresses: Vec<IpAddr>,
     /// The length of the maintenance window (in which the node is not marked `Lost`) to request at
     /// a planned stop, in milliseconds.
@@ -276,7 +276,7 @@ impl Options {
 
     pub(super) fn inventory_options(
         &self,
-        node_file: &NodeIdentityFile,
+        node_identity: &NodeIdentityFile,
         boot_id_override: Option<BootId>,
         peer_port: Result<u16, String>,
     ) -> inventory::Options {
@@ -287,7 +287,7 @@ impl Options {
             yard_executable: Some(self.yard_executable.clone()),
             labels: self.labels.clone(),
             fake_gpu_count: self.fake_gpu_count,
-            node_name: node_file.name.clone(),
+            node_name: node_identity.name.clone(),
             version: self.version.clone(),
             memory_reserve: self.memory_reserve,
             resource_overrides: self.resource_overrides,
@@ -300,18 +300,18 @@ impl Options {
 
     pub(super) fn driver_options(
         &self,
-        node_file: &NodeIdentityFile,
+        node_identity: &NodeIdentityFile,
         cgroups: &CgroupSupport,
         health_checks: Option<driver::HealthCheckOptions>,
         stage_queue: mpsc::Sender<driver::StageRequest>,
     ) -> driver::DriverOptions {
         // The job's account is created by a stage. So if this node creates accounts, every
         // assignment has stages.
-        let needs_staging: fn(&Assignment) -> bool =
+        let has_stages: fn(&Assignment) -> bool =
             if self.accounts.should_create_accounts { |_| true } else { staging::needs_staging };
         driver::DriverOptions {
             data_directory: self.data_dir.clone(),
-            node_name: node_file.name.clone(),
+            node_name: node_identity.name.clone(),
             yard_executable: self.yard_executable.clone(),
             job_search_path: self.job_search_path.clone(),
             volume_programs: self.volume_programs.clone(),
@@ -320,12 +320,12 @@ impl Options {
             runs_jobs_as_agent: self.runs_jobs_as_agent,
             has_cpu_quota: self.has_cpu_quota,
             root_logins: self.root_logins.clone(),
-            dropped_groups: self.effective_dropped_groups(node_file),
-            is_managed: node_file.is_managed,
+            dropped_groups: self.effective_dropped_groups(node_identity),
+            is_managed: node_identity.is_managed,
             gpu_device_files: GpuDeviceFiles::default(),
-            initial_fence_and_sequence: (node_file.initial_fence(), Sequence(0)),
+            initial_fence_and_sequence: (node_identity.initial_fence(), Sequence(0)),
             health_checks,
-            staging: Some(driver::StagingOptions { has_stages: needs_staging, queue: stage_queue }),
+            staging: Some(driver::StagingOptions { has_stages, queue: stage_queue }),
             packages: self.packages.clone(),
             cache_bytes: self.cache_size.map(|Bytes(bytes)| bytes),
         }
@@ -345,10 +345,10 @@ impl Options {
     }
 
     /// The groups that are removed from the processes of jobs on this node.
-    fn effective_dropped_groups(&self, node_file: &NodeIdentityFile) -> Vec<String> {
+    fn effective_dropped_groups(&self, node_identity: &NodeIdentityFile) -> Vec<String> {
         match &self.dropped_groups {
             Some(groups) => groups.clone(),
-            None if node_file.is_managed => ROOT_EQUIVALENT_GROUPS.map(String::from).into(),
+            None if node_identity.is_managed => ROOT_EQUIVALENT_GROUPS.map(String::from).into(),
             None => Vec::new(),
         }
     }
@@ -357,22 +357,22 @@ impl Options {
     /// use the same accounts as the users' jobs.
     pub(super) fn create_temporary_mounts(
         &self,
-        node_file: &NodeIdentityFile,
+        node_identity: &NodeIdentityFile,
         cgroups: &CgroupSupport,
     ) -> TemporaryMounts {
         let policy = AccountPolicy {
-            node: node_file.name.clone(),
+            node: node_identity.name.clone(),
             allows_agent_account: self.runs_jobs_as_agent,
             root_logins: self.root_logins.clone(),
-            dropped_groups: self.effective_dropped_groups(node_file),
+            dropped_groups: self.effective_dropped_groups(node_identity),
         };
         TemporaryMounts::new(policy, cgroups.clone(), self.volume_programs.clone())
     }
 
-    /// Detects the cgroup hierarchies, and applies the settings for CPU binding and refused
+    /// Detects the cgroup hierarchies, and applies the settings for CPU limits and blocked
     /// addresses.
-    pub(super) fn configure_cgroups(&self, node_file: &NodeIdentityFile) -> CgroupSupport {
-        let mut cgroups = self.detect_all_cgroups(Some(&node_file.name));
+    pub(super) fn configure_cgroups(&self, node_identity: &NodeIdentityFile) -> CgroupSupport {
+        let mut cgroups = self.detect_all_cgroups(Some(&node_identity.name));
         if !self.has_cpu_quota {
             cgroups.disable_cpusets();
         }
@@ -407,9 +407,12 @@ impl Options {
     }
 
     /// Creates the matcher that recognizes the processes of this agent's jobs.
-    pub(super) fn job_process_matcher(&self, node_file: &NodeIdentityFile) -> JobProcessMatcher {
+    pub(super) fn job_process_matcher(
+        &self,
+        node_identity: &NodeIdentityFile,
+    ) -> JobProcessMatcher {
         JobProcessMatcher::new(
-            self.cgroup_name(Some(&node_file.name)),
+            self.cgroup_name(Some(&node_identity.name)),
             self.yard_executable.clone(),
         )
     }
@@ -450,11 +453,11 @@ fn read_fake_gpu_count(root: &mut Section<'_>) -> Option<u16> {
 /// Reads `offered_cpus` and `offered_memory`, the settings of a node that shares its machine.
 fn read_resource_overrides(
     root: &mut Section<'_>,
-    has_cpu_quota: bool,
+    enforces_cpu_limits: bool,
 ) -> inventory::ResourceOverrides {
     root.describe("CPUs to offer instead of the detected ones; requires cpus_bound = false");
     let cpus = root.optional::<yard_common::Cpus>("offered_cpus", "a number such as \"4\"");
-    if let Some(cpus) = cpus.filter(|_| has_cpu_quota) {
+    if let Some(cpus) = cpus.filter(|_| enforces_cpu_limits) {
         let message = "jobs cannot be pinned to CPUs that may not exist";
         root.report_invalid("offered_cpus", &cpus.to_string(), message, "add cpus_bound = false");
     }

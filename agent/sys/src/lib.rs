@@ -44,7 +44,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use std::{io, ptr};
 use tokio::io::unix::AsyncFd;
 
-/// Milliseconds of the boot clock, which also runs while the machine is suspended.
+/// The time since the machine booted, in milliseconds, including any time that it was suspended.
 #[must_use]
 pub fn boot_ms() -> u64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
@@ -119,7 +119,7 @@ pub fn become_user(identity: &Identity) -> io::Result<()> {
     let Identity { uid, gid, groups } = identity;
     let is_privileged = false;
     let credentials = Some((*uid, *gid, &groups[..]));
-    // SAFETY: the process has one thread, and the list outlives the call.
+    // SAFETY: the process has one thread, and `groups` outlives the call.
     let has_switched = unsafe { start::child::become_user(credentials, is_privileged) };
     if has_switched { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
@@ -185,14 +185,14 @@ pub fn receive_files(
             recv_result => break recv_result?,
         }
     };
-    let mut files = Vec::new();
+    let mut received_fds = Vec::new();
     for control_message in message.cmsgs()? {
         if let ControlMessageOwned::ScmRights(fds) = control_message {
             // SAFETY: the descriptors are new in this process, and have no other owner.
-            files.extend(fds.into_iter().map(|fd| unsafe { OwnedFd::from_raw_fd(fd) }));
+            received_fds.extend(fds.into_iter().map(|fd| unsafe { OwnedFd::from_raw_fd(fd) }));
         }
     }
-    Ok((message.bytes, files))
+    Ok((message.bytes, received_fds))
 }
 
 /// Gives this process and its future children a new, empty session keyring, since the agent's

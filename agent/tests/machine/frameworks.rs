@@ -1,5 +1,8 @@
-//! How training frameworks are started on the second node of a gang. The tests replace their
-//! programs with fakes that print their arguments.
+//! How training frameworks are started on the second node of a gang, and the temporary directory
+//! that a gang's nodes share. The tests replace the frameworks' programs with fakes that print
+//! their arguments.
+//!
+//! The rendezvous port is always 20001: a base of 20000 plus the allocation's id.
 
 use crate::machine::harness::{
     DataDirectory, FIRST_TASK, TestNode, assignment_from_yaml, assignment_id, desired_entry,
@@ -119,7 +122,6 @@ async fn the_shared_directory_is_removed_with_the_job() {
     node.send_desired_set_verbatim(entries, vec![(assignment_id(1), job_assignment)]).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     assert_eq!(node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout), "a\n");
-    eventually("the job's shared directory is removed", || {
-        !shared_dir.path().join("yard-0").exists()
-    });
+    let job_shared_dir = shared_dir.path().join("yard-0");
+    eventually("the job's shared directory is removed", || !job_shared_dir.exists());
 }

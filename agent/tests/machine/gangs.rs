@@ -167,6 +167,7 @@ async fn a_port_in_use_is_not_blamed_on_the_job() {
         .send_desired_set(vec![entry], vec![(assignment_id(PORT_TEST_ALLOCATION), job_assignment)])
         .await;
     nodes[0].wait_until(|reports| reports.is_reaped(assignment_id(PORT_TEST_ALLOCATION))).await;
+    // `Barrier` is the prepare step in which the nodes of a gang meet.
     let cause = ExitCause::PrepareFailed(PrepareStep::Barrier);
     assert_eq!(nodes[0].report_log.exit_causes(assignment_id(PORT_TEST_ALLOCATION)), [cause]);
     assert_eq!(cause.fault(), Fault::Infra);
@@ -180,14 +181,14 @@ async fn a_port_that_is_taken_after_the_start_is_not_blamed_on_the_job() {
     let mut node = TestNode::start().await;
     let directory = tempfile::tempdir().unwrap();
     // When its port is in use, a Python program fails with an exit code, and a C++ program aborts.
-    for (case_number, exit_command) in [(1, "exit 1"), (2, "kill -ABRT $$")] {
+    for (allocation_offset, exit_command) in [(1, "exit 1"), (2, "kill -ABRT $$")] {
         // The job waits until this file exists.
-        let gate_file = directory.path().join(case_number.to_string());
+        let gate_file = directory.path().join(allocation_offset.to_string());
         let yaml = format!(
             "launch: torch\ncommand: 'while [ ! -e {} ]; do sleep 0.1; done; {exit_command}'",
             gate_file.display()
         );
-        let allocation = PORT_TEST_ALLOCATION + case_number;
+        let allocation = PORT_TEST_ALLOCATION + allocation_offset;
         node.start_job(allocation, &yaml).await;
         node.wait_until(|reports| reports.started_count(assignment_id(allocation)) == 1).await;
         let port = RENDEZVOUS_PORT_BASE + u16::try_from(allocation).unwrap();
@@ -285,8 +286,8 @@ async fn mpi_reaches_the_other_nodes_through_their_shims() {
     }
 }
 
-/// Mimics an old MPICH, in which one rank enters the final barrier while the other ranks wait for
-/// it.
+/// Mimics an old MPICH, in which one rank enters the final PMI barrier alone, while the others wait
+/// for that rank. The shim must answer it, although no other event wakes the shim.
 #[tokio::test]
 async fn a_rank_is_released_from_a_barrier_even_if_its_shim_is_idle() {
     let (shared_dir, mut nodes) = start_nodes(2).await;
@@ -321,6 +322,7 @@ async fn mpi_fails_as_a_user_fault_if_shims_cannot_reach_each_other() {
     )
     .await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+    // `Setup` stands for any prepare step that fails through the job's fault.
     let cause = ExitCause::PrepareFailed(PrepareStep::Setup);
     assert_eq!(node.report_log.exit_causes(assignment_id(1)), [cause]);
     // A retry would fail again, so this must not count as a node fault, which is retried many

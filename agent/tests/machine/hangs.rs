@@ -1,5 +1,5 @@
 //! Unkillable processes, which wait in the kernel for an unresponsive file system, and shims that
-//! are hung or stopped.
+//! are hung or stopped. Tests whose names end in `_as_root` must be run as root.
 
 use crate::machine::adoption::find_shim_pid;
 use crate::machine::harness::{
@@ -56,7 +56,7 @@ impl HungFileSystem {
             format!("fd={},rootmode=40000,user_id=0,group_id=0", device.as_raw_fd());
         let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
         mount(
-            Some("silence"),
+            Some("hung-fs"),
             mount_point.path(),
             Some("fuse"),
             flags,
@@ -116,8 +116,8 @@ fn serve_fuse_requests(
             has_unanswered_request.store(true, Ordering::Relaxed);
             continue;
         }
-        // The reply's header: length, no error, request id. Then protocol version 7.31, no optional
-        // features, and small buffer sizes.
+        // The reply's header has the length, the error (none) and the request id. The body is a
+        // `fuse_init_out`: protocol version 7.31, no optional features, and small buffer sizes.
         let mut reply = Vec::new();
         reply.extend(80u32.to_ne_bytes());
         reply.extend(0u32.to_ne_bytes());
@@ -193,14 +193,17 @@ async fn ranks_of_a_frozen_shim_are_still_killed() {
             .map(|(allocation, phase)| desired_entry(allocation, single_task_chain(), phase))
             .collect()
     };
-    let details_of = |allocation| {
+    let assignment_for = |allocation| {
         let mut job_assignment = assignment_from_yaml("command: exec sleep 1000");
         job_assignment.job = JobId(allocation);
         (assignment_id(allocation), job_assignment)
     };
     let run_phase = DesiredPhase::Run;
-    node.send_desired_set(entries_with_phases([run_phase; 3]), ALLOCATIONS.map(details_of).into())
-        .await;
+    node.send_desired_set(
+        entries_with_phases([run_phase; 3]),
+        ALLOCATIONS.map(assignment_for).into(),
+    )
+    .await;
     node.wait_until(|reports| {
         ALLOCATIONS.iter().all(|allocation| reports.started_count(assignment_id(*allocation)) == 1)
     })
@@ -222,9 +225,10 @@ async fn ranks_of_a_frozen_shim_are_still_killed() {
     let stop = |cause| DesiredPhase::Stop { cause, grace_ms: 0 };
     let phases = [stop(ExitCause::Cancelled), stop(ExitCause::TimedOut), run_phase];
     node.send_desired_set(entries_with_phases(phases), Vec::new()).await;
-    let mut expired_lease = lease_valid_for(2 * ONE_HOUR_MS);
-    expired_lease.fenced_until_ms = yard_agent_sys::boot_ms();
-    node.driver.apply_lease(expired_lease).await.unwrap();
+    // Only the deadline for `fenced` ranks has passed, which kills the rank of the third job.
+    let mut lease_past_fence_time = lease_valid_for(2 * ONE_HOUR_MS);
+    lease_past_fence_time.fenced_until_ms = yard_agent_sys::boot_ms();
+    node.driver.apply_lease(lease_past_fence_time).await.unwrap();
     node.wait_until(|reports| {
         ALLOCATIONS.iter().all(|allocation| reports.is_reaped(assignment_id(*allocation)))
     })

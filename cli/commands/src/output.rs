@@ -5,7 +5,7 @@ use crate::message_file;
 use std::io::{self, Write};
 use yard_present::text::sanitize;
 
-/// Writes a command's result to standard output. Strips colors unless that is a terminal.
+/// Writes a command's result to standard output. Colors are kept only on a terminal.
 ///
 /// # Errors
 /// If the write fails. A closed pipe, as with `| head`, is not an error.

@@ -43,8 +43,8 @@ pub(crate) async fn login(args: &CoordinatorLoginArgs) -> Result<u8, Failure> {
                 (issue_identity(&options.data_dir, PrincipalId(0), VALID_FROM_NOW_WALL_MS)?, None)
             }
         };
-    let identity_path = contexts.add(&config_dir, &args.name, vec![address.clone()]);
-    identity.save(&identity_path).map_err(|error| Failure::local(&error, ""))?;
+    let context_directory = contexts.add(&config_dir, &args.name, vec![address.clone()]);
+    identity.save(&context_directory).map_err(|error| Failure::local(&error, ""))?;
     contexts.save(&config_dir)?;
     match user {
         Some(user) => print_message(&format!(
@@ -127,7 +127,8 @@ async fn call_who_am_i(
 /// `None` unless the cluster rejects `identity` for being older than that.
 async fn fetch_valid_from_wall_ms(address: &str, identity: &Identity) -> Option<u64> {
     let tls = ClientTls::new(identity).ok()?;
-    let channel = channel(address, &tls, ExpectedServer::Any(PrincipalKind::Member)).ok()?;
+    let any_coordinator = ExpectedServer::Any(PrincipalKind::Member);
+    let channel = channel(address, &tls, any_coordinator).ok()?;
     let status = UserServiceClient::new(channel).who_am_i(v1::WhoAmIRequest {}).await.err()?;
     // The error's metadata has that time under the key `VALID_FROM`.
     Refused::read(&status).metadata.get(VALID_FROM)?.parse().ok()

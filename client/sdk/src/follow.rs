@@ -7,7 +7,7 @@ use tokio::time::timeout;
 use yard_client::{LogItem, Logs, Watch, WatchItem};
 use yard_proto::v1;
 
-/// How long to wait for a job before a note tells the user why nothing happens.
+/// How long a wait for a job lasts before the user gets a note that explains it.
 pub const WAIT_NOTE_DELAY: Duration = Duration::from_secs(1);
 
 /// The note for a job whose ranks have exited, but which has not finished yet.
@@ -26,14 +26,15 @@ pub async fn next_attempt(
 ) -> Result<Option<u32>, Error> {
     let mut last_note = String::new();
     loop {
-        let TaskStatus { run, applied_index } = read_task_status(cluster, job_id, task).await?;
-        let has_new_attempt = run.attempt > after_attempt;
+        let TaskStatus { run: task_info, applied_index } =
+            read_task_status(cluster, job_id, task).await?;
+        let has_new_attempt = task_info.attempt > after_attempt;
         let mut is_saving_outputs = false;
-        match run.state() {
+        match task_info.state() {
             // Keep waiting: the attempt's node may not have received its assignment, and so has no
             // logs yet.
             v1::TaskState::Preparing => {}
-            _ if has_new_attempt => return Ok(Some(run.attempt)),
+            _ if has_new_attempt => return Ok(Some(task_info.attempt)),
             v1::TaskState::Succeeded | v1::TaskState::Failed | v1::TaskState::Cancelled => {
                 return Ok(None);
             }
@@ -74,8 +75,8 @@ pub async fn next_attempt(
 /// The state of a task as of one Raft log index.
 #[derive(Clone, Debug)]
 pub struct TaskStatus {
-    /// The task's state and its last attempt. A "run" is a range of consecutive tasks that have
-    /// these in common; here it has one task.
+    /// The task's state and its last attempt. In the API, a `TaskRun` is a range of consecutive
+    /// tasks that have these in common, and not an execution. This one has a single task.
     pub run: v1::TaskRun,
     /// The Raft log index at which the state was read.
     pub applied_index: u64,
@@ -140,6 +141,7 @@ impl LogFollower {
                 self.attempt = attempt;
                 self.stream = Some(self.cluster.client.logs(v1::LogsRequest {
                     job_id: self.job_id,
+                    // `task_index` is the older form of `task`, for older coordinators.
                     task_index: self.task.unwrap_or(0),
                     task: self.task,
                     attempt,
@@ -158,6 +160,7 @@ impl LogFollower {
                         gap.rank, gap.reason
                     ));
                 }
+                // These only identify the attempt, and mark the end of a rank's stream.
                 Some(LogItem::Head(_) | LogItem::End(_)) => {}
                 None => self.stream = None,
             }

@@ -9,7 +9,7 @@ use crate::report::Report;
 use prost::Message;
 use std::collections::BTreeSet;
 
-/// A record's 8-byte length and the checksum of that length.
+/// The size of a record's header: an 8-byte length, and the checksum of that length.
 const HEADER_BYTES: usize = 12;
 const CHECKSUM_BYTES: usize = 4;
 // Values of TensorFlow's `DataType` enum.
@@ -107,8 +107,7 @@ impl EventReader {
             rest = &rest[skipped_bytes as usize..];
             self.bytes_to_skip -= skipped_bytes;
             let Some((header, body)) = rest.split_at_checked(HEADER_BYTES) else { break };
-            let Some(len_field) =
-                verify_checksum(header).and_then(|len_field| len_field.try_into().ok())
+            let Some(len_field) = verify_checksum(header).and_then(|bytes| bytes.try_into().ok())
             else {
                 self.is_damaged = true;
                 reports
@@ -163,8 +162,8 @@ impl EventReader {
 #[must_use]
 pub fn name_prefix(directory: &str) -> String {
     let is_generated = |name: &str| name.starts_with("version_") || has_timestamp(name);
-    let names = directory.split('/').filter(|name| !name.is_empty() && !is_generated(name));
-    names.map(|name| format!("{name}/")).collect()
+    let components = directory.split('/').filter(|name| !name.is_empty() && !is_generated(name));
+    components.map(|name| format!("{name}/")).collect()
 }
 
 /// Whether a name has a date or a time, such as `Dec27_11-34-41_host` or `20261227-113441`.

@@ -43,6 +43,7 @@ impl Producer {
             |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
         let parse_number = |text: &str| text.parse::<u32>().ok().filter(|_| is_number(text));
         let (text, is_best) = strip_best(text);
+        // A reference to the best trial cannot also have a task index.
         let (job, task) = match text.split_once('[').filter(|_| !is_best) {
             Some((job, rest)) => (job, Some(parse_number(rest.strip_suffix(']')?)?)),
             None => (text, None),
@@ -111,12 +112,13 @@ impl Input {
                 .and_then(|(job, path)| Some((Producer::parse_reference(job)?, path)))?,
         };
         let (output_name, _) = split_output_and_path(path);
-        Ident::parse(output_name).is_ok().then_some((producer, path))
+        let is_valid_output_name = Ident::parse(output_name).is_ok();
+        is_valid_output_name.then_some((producer, path))
     }
 }
 
-/// Removes the suffix from `tune:best` or `tune[best]`. Returns the job, and whether there was such
-/// a suffix.
+/// Removes the suffix `:best` or `[best]` from a reference such as `tune:best`. Returns the rest,
+/// and whether there was such a suffix.
 #[must_use]
 pub fn strip_best(text: &str) -> (&str, bool) {
     match text.strip_suffix(BEST_SUFFIX).or(text.strip_suffix("[best]")) {
@@ -141,12 +143,13 @@ pub fn split_output_and_path(path: &str) -> (&str, &str) {
     path.split_once('/').unwrap_or((path, ""))
 }
 
-/// Checks that the `path` of an input with a `job` starts with an output name.
-pub(super) fn check_input(input: &Input, map: &MapView<'_>, walk: &mut Walk<'_>) {
+/// Checks that the `path` of an input with a `job` starts with an output name. If not, adds a
+/// problem at the position of `input_node` to those that `walk` collects.
+pub(super) fn check_input(input: &Input, input_node: &MapView<'_>, walk: &mut Walk<'_>) {
     if input.job.is_some() && input.producer().is_none() {
         let message = "with job, the path starts with the name of an output of that job";
         let issue = Issue::new(ErrorCode::BadPath, message, "write path: model, or model/best.pt");
-        walk.report(map.at, input.path.to_string(), issue);
+        walk.report(input_node.at, input.path.to_string(), issue);
     }
 }
 

@@ -15,4 +15,5 @@ pub mod bundles;
 pub mod limits;
 pub mod log_replicas;
 
+// The modules access clocks and files through this seam, as `crate::env`.
 use yard_coordinator_storage::env;

@@ -20,7 +20,7 @@ use yard_core::state::State;
 
 /// The normal time between two sweeps.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
-/// The base pause between two sweeps while a node is about to be marked `Lost`.
+/// The base pause between two sweeps while a node with jobs is about to be marked `Lost`.
 const FAST_SWEEP_PAUSE: Duration = Duration::from_millis(30);
 /// Added to `FAST_SWEEP_PAUSE` for each node of the cluster, since a sweep covers all nodes.
 const FAST_SWEEP_PAUSE_PER_NODE: Duration = Duration::from_micros(25);
@@ -38,11 +38,16 @@ struct Sweeper {
 }
 
 /// Runs until `stop` is cancelled.
-pub(super) async fn run(member: Arc<Member>, leader: LeaderId, stop: CancellationToken) {
+pub(super) async fn run(coordinator: Arc<Member>, leader: LeaderId, stop: CancellationToken) {
     let mut ticker = Ticker::every(SWEEP_INTERVAL, stop);
     let detector = FailureDetector::default();
-    let mut sweeper =
-        Sweeper { member, leader, detector, is_loss_imminent: false, awaiting_arbiters_count: 0 };
+    let mut sweeper = Sweeper {
+        member: coordinator,
+        leader,
+        detector,
+        is_loss_imminent: false,
+        awaiting_arbiters_count: 0,
+    };
     while ticker.tick().await && ticker.run_unless_stopped(sweeper.sweep()).await {
         if sweeper.is_loss_imminent {
             let (_, state) = sweeper.member.raft.state();
@@ -68,54 +73,56 @@ impl Sweeper {
                 now_ms,
             );
         }
-        let member = &self.member;
+        let coordinator = &self.member;
         let sessions = &self.member.sessions;
         // Arbiters acknowledge the "terms" that the leader has sent them: the arbiter set, and the
         // requested promises.
         for (arbiter_id, ack) in sessions.arbiters.take_acks() {
             self.detector.on_terms_ack(arbiter_id, ack);
         }
-        let (_, state) = member.raft.state();
+        let (_, state) = coordinator.raft.state();
         let verdict = self.detector.evaluate(
             &state,
             |node| sessions.held_lease(node),
-            member.env.monotonic_ms(),
+            coordinator.env.monotonic_ms(),
         );
         let DetectorVerdict {
             commands,
-            nodes_deferred_by_eviction_limit: deferred_by_eviction_limit,
-            nodes_awaiting_arbiters: awaiting_arbiters,
+            nodes_deferred_by_eviction_limit,
+            nodes_awaiting_arbiters,
             arbiter_requests,
-            next_arbiter_set_command: next_arbiter_set,
+            next_arbiter_set_command,
             is_loss_imminent,
         } = verdict;
         for arbiter in sessions.arbiters.set_requested_promises(arbiter_requests) {
             sessions.wake(arbiter);
         }
         self.is_loss_imminent = is_loss_imminent;
-        if !deferred_by_eviction_limit.is_empty() {
+        if !nodes_deferred_by_eviction_limit.is_empty() {
             tracing::debug!(
-                nodes = ?deferred_by_eviction_limit,
+                nodes = ?nodes_deferred_by_eviction_limit,
                 "the eviction limit delays marking nodes Lost"
             );
         }
         // Warn if the count has grown, but not while a loss is imminent, since arbiters may still
         // be answering.
-        let current_count = awaiting_arbiters.len();
+        let current_count = nodes_awaiting_arbiters.len();
         if !is_loss_imminent
             && std::mem::replace(&mut self.awaiting_arbiters_count, current_count) < current_count
         {
             let advice = "their jobs are not rescheduled until they reconnect or you run \
                           `yard node confirm-dead` for those that are powered off";
             let names: Vec<String> =
-                awaiting_arbiters.iter().map(|id| node_name(&state, *id)).collect();
+                nodes_awaiting_arbiters.iter().map(|id| node_name(&state, *id)).collect();
             tracing::warn!(nodes = names.join(","), "most nodes are unreachable; {advice}");
         }
-        let commands =
-            commands.into_iter().map(Command::Node).chain(next_arbiter_set.map(Command::Cluster));
+        let commands = commands
+            .into_iter()
+            .map(Command::Node)
+            .chain(next_arbiter_set_command.map(Command::Cluster));
         let state = &state;
         let proposals = commands.map(|command| async move {
-            match member.raft.propose(Actor::Leader, None, &command).await {
+            match coordinator.raft.propose(Actor::Leader, None, &command).await {
                 Ok(Ok(_)) => log_committed(state, &command),
                 Ok(Err(rejection)) => {
                     tracing::debug!(%rejection, ?command, "node liveness change is outdated")
@@ -132,26 +139,27 @@ impl Sweeper {
     /// sweep. While a loss is imminent, a majority is enough, since a coordinator may have failed
     /// together with the node.
     async fn collect_responses(&self, state: &State) -> Vec<LeaseSweepReply> {
-        let member = &self.member;
+        let coordinator = &self.member;
         let peers = self.member.raft.peers();
         let request_for = |id| LeaseSweep {
             leader: self.leader,
             promise_requests: self.detector.promise_requests(id),
         };
-        let remote_calls = peers.iter().filter(|(id, _)| **id != member.id).map(|(id, peer)| {
+        let remote_calls = peers.iter().filter(|(id, _)| **id != coordinator.id).map(|(id, peer)| {
             let request = request_for(*id);
             Either::Left(async move {
-                let response = member.peers.send_lease_sweep(*id, &peer.address, &request).await;
+                let response =
+                    coordinator.peers.send_lease_sweep(*id, &peer.address, &request).await;
                 let log_failure =
                     |error| tracing::debug!(member = %id, %error, "no response to a lease sweep");
                 response.map_err(log_failure).ok()
             })
         });
         // A slow local disk must not delay the responses of the other coordinators.
-        let local_request = request_for(member.id);
+        let local_request = request_for(coordinator.id);
         let local_sweep = timeout(
-            member.timeouts.quick_request(),
-            member.leases.answer_sweep(state, &local_request),
+            coordinator.timeouts.quick_request(),
+            coordinator.leases.answer_sweep(state, &local_request),
         );
         let local_call = Either::Right(async { local_sweep.await.ok() });
         let mut calls: FuturesUnordered<_> = remote_calls.chain([local_call]).collect();

@@ -1,8 +1,8 @@
 //! Deletes the output copies and log replicas of jobs that were removed.
 //!
-//! **Invariant.** A job that a restore has lost is absent from the state too, but does not count as
-//! removed. The coordinators may have the only copies of its outputs and logs, so those stay until
-//! they expire.
+//! **Invariant.** Jobs that were submitted after a backup are *lost* when it is restored. Like
+//! removed jobs they are absent from the state, but they do not count as removed. The coordinators
+//! may have the only copies of their outputs and logs, so those stay until they expire.
 
 use super::Member;
 use std::collections::BTreeSet;
@@ -72,16 +72,16 @@ impl LostJobs {
 }
 
 /// Deletes the copies of removed jobs until `stop` is cancelled.
-pub(crate) async fn run(member: Arc<Member>, data_dir: PathBuf, stop: CancellationToken) {
+pub(crate) async fn run(coordinator: Arc<Member>, data_dir: PathBuf, stop: CancellationToken) {
     let lost_jobs = Arc::new(LostJobs::read(&data_dir));
     let scan_loop = async {
         // Before it has caught up, this coordinator does not know which jobs exist.
-        if member.catch_up.subscribe().wait_for(|is_caught_up| *is_caught_up).await.is_err() {
+        if coordinator.catch_up.subscribe().wait_for(|is_caught_up| *is_caught_up).await.is_err() {
             return;
         }
         let mut already_logged_jobs = BTreeSet::new();
         loop {
-            let retained_jobs = delete_copies_of_removed_jobs(&member, &lost_jobs).await;
+            let retained_jobs = delete_copies_of_removed_jobs(&coordinator, &lost_jobs).await;
             if !retained_jobs.is_subset(&already_logged_jobs) {
                 tracing::warn!(
                     "keeping the copies of {} until they expire: the jobs are newer than the \
@@ -94,7 +94,7 @@ pub(crate) async fn run(member: Arc<Member>, data_dir: PathBuf, stop: Cancellati
             sleep(SCAN_INTERVAL_MIN).await;
             // If a job was removed during the scan, `Notify` has stored the notification, and this
             // wait ends immediately.
-            let _ = timeout(SCAN_INTERVAL_MAX, member.job_removed.notified()).await;
+            let _ = timeout(SCAN_INTERVAL_MAX, coordinator.job_removed.notified()).await;
         }
     };
     tokio::select! {
@@ -105,15 +105,14 @@ pub(crate) async fn run(member: Arc<Member>, data_dir: PathBuf, stop: Cancellati
 
 /// Deletes the copies of removed jobs. Returns the lost jobs whose copies were retained.
 async fn delete_copies_of_removed_jobs(
-    member: &Member,
+    coordinator: &Member,
     lost_jobs: &Arc<LostJobs>,
 ) -> BTreeSet<JobId> {
-    let (_, state) = member.raft.state();
+    let (_, state) = coordinator.raft.state();
     let retained_jobs = Arc::new(Mutex::new(BTreeSet::new()));
     let lost_jobs = Arc::clone(lost_jobs);
     let shared_retained_jobs = Arc::clone(&retained_jobs);
-    // Besides deciding, this closure records each lost job in `retained_jobs`.
-    let should_delete = move |job: JobId| {
+    let should_delete_or_record_as_retained = move |job: JobId| {
         let is_absent = job < state.jobs.next_id() && !state.jobs.contains(job);
         if is_absent && lost_jobs.contains(job) {
             shared_retained_jobs.lock().unwrap_or_else(PoisonError::into_inner).insert(job);
@@ -121,9 +120,14 @@ async fn delete_copies_of_removed_jobs(
         }
         is_absent
     };
-    member.log_replicas.remove_replicas_of_jobs(should_delete.clone()).await;
-    if let Err(error) = member.output_copies.remove_copies_of_jobs(should_delete).await {
-        tracing::debug!(%error, "cannot scan output replicas");
+    coordinator
+        .log_replicas
+        .remove_replicas_of_jobs(should_delete_or_record_as_retained.clone())
+        .await;
+    if let Err(error) =
+        coordinator.output_copies.remove_copies_of_jobs(should_delete_or_record_as_retained).await
+    {
+        tracing::debug!(%error, "cannot scan output copies");
     }
     std::mem::take(&mut *retained_jobs.lock().unwrap_or_else(PoisonError::into_inner))
 }

@@ -10,9 +10,9 @@ use yard_present::view::doctor::Finding;
 use yard_present::view::{budget, pool_waste};
 use yard_proto::v1;
 
-/// The alarms at `now`. Those about workspace budgets are included only if `user` may see the
+/// The alarms at `now`. Those about workspace budgets are included only if the user may see the
 /// workspace.
-pub(crate) fn alarms(state: &State, now: Stamp, user: Option<PrincipalId>) -> Vec<v1::Alarm> {
+pub(crate) fn alarms(state: &State, now: Stamp, user_id: Option<PrincipalId>) -> Vec<v1::Alarm> {
     let mut alarms = Vec::new();
     let no_coordinator = 0;
     // A `Finding` is a problem and its fix, as `yard doctor` shows them.
@@ -24,19 +24,24 @@ pub(crate) fn alarms(state: &State, now: Stamp, user: Option<PrincipalId>) -> Ve
         }));
     };
     for (id, _) in state.managed_pools.iter() {
-        let Some(pool) = yard_convert::managed_pool_to_proto(state, *id, now.cluster_ms) else {
+        let Some(pool_proto) = yard_convert::managed_pool_to_proto(state, *id, now.cluster_ms)
+        else {
             continue;
         };
         let name = &state.pools[*id].name;
         let message_prefix = format!("pool {name}: ");
-        add_alarms(ErrorCode::PoolFailing, &message_prefix, pool_waste::findings(name, &pool));
+        add_alarms(
+            ErrorCode::PoolFailing,
+            &message_prefix,
+            pool_waste::findings(name, &pool_proto),
+        );
         add_alarms(
             ErrorCode::MissingGpus,
             &message_prefix,
-            pool_waste::faulty_image_findings(name, &pool),
+            pool_waste::faulty_image_findings(name, &pool_proto),
         );
     }
-    let user = user.and_then(|id| state.principals.get(id));
+    let user = user_id.and_then(|id| state.principals.get(id));
     let is_visible = |scope| match scope {
         BudgetScope::Pool(_) => true,
         BudgetScope::Workspace(id) => {

@@ -40,7 +40,8 @@ struct PendingRequest {
     user: Option<PrincipalId>,
     expires_at_ms: u64,
     request: member_data::What,
-    /// The messages that follow the request. The end of this stream cancels the request.
+    /// The messages to the agent that follow the request: the rest of the response stream of the
+    /// agent's RPC. The end of this stream cancels the request.
     follow_up: ResponseStream<MemberData>,
     response_tx: oneshot::Sender<AgentResponse>,
 }
@@ -73,19 +74,19 @@ pub(crate) enum AgentRequestError {
 
 impl AgentRequestError {
     /// The error for a node whose agent is not connected.
-    pub(crate) fn not_connected(member: &Member, node: NodeId) -> AgentRequestError {
-        let (name, state) = name_and_state(member, node);
-        let condition = match state {
+    pub(crate) fn not_connected(coordinator: &Member, node: NodeId) -> AgentRequestError {
+        let (name, state) = name_and_state(coordinator, node);
+        let state_description = match state {
             NodeState::Up | NodeState::Suspect => "is unreachable",
             NodeState::Lost => "is lost",
             NodeState::Removed => "was removed",
         };
-        AgentRequestError::NotConnected { name, state_description: condition }
+        AgentRequestError::NotConnected { name, state_description }
     }
 }
 
-fn name_and_state(member: &Member, id: NodeId) -> (String, NodeState) {
-    let (_, state) = member.raft.state();
+fn name_and_state(coordinator: &Member, id: NodeId) -> (String, NodeState) {
+    let (_, state) = coordinator.raft.state();
     let entry = state.nodes.get(id).map(|node| (node.name.to_string(), node.state));
     entry.unwrap_or_else(|| (format!("number {id}"), NodeState::Removed))
 }
@@ -94,14 +95,14 @@ impl Tickets {
     /// Issues a ticket, after dropping the expired and the cancelled ones.
     fn issue(
         &self,
-        member: &Member,
+        coordinator: &Member,
         node: NodeId,
         user: Option<PrincipalId>,
         request: member_data::What,
         follow_up: ResponseStream<MemberData>,
     ) -> Result<(Ticket, oneshot::Receiver<AgentResponse>), AgentRequestError> {
         let mut pending_requests = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let now_ms = member.env.monotonic_ms();
+        let now_ms = coordinator.env.monotonic_ms();
         pending_requests.retain(|_, pending| {
             pending.expires_at_ms > now_ms && !pending.response_tx.is_closed()
         });
@@ -117,8 +118,8 @@ impl Tickets {
         if user_request_count >= TICKETS_USER_MAX {
             return Err(AgentRequestError::TooManyForUser(user_request_count));
         }
-        let high_bits = member.env.random();
-        let low_bits = member.env.random();
+        let high_bits = coordinator.env.random();
+        let low_bits = coordinator.env.random();
         let ticket = (u128::from(high_bits) << 64 | u128::from(low_bits)).to_be_bytes();
         let (response_tx, response_rx) = oneshot::channel();
         let expires_at_ms = now_ms + TICKET_LIFETIME_MS;
@@ -141,64 +142,72 @@ impl Tickets {
 /// Sends a request to a node's agent, and waits until it opens the data stream. `user` is `None`
 /// for the cluster's own requests.
 pub(crate) async fn call_agent(
-    member: &Member,
+    coordinator: &Member,
     node: NodeId,
     user: Option<PrincipalId>,
-    body: member_data::What,
+    request: member_data::What,
 ) -> Result<AgentResponse, AgentRequestError> {
-    call_agent_streaming(member, node, user, body, Box::pin(stream::pending())).await
+    call_agent_streaming(coordinator, node, user, request, Box::pin(stream::pending())).await
 }
 
 /// Like [`call_agent`], with further messages after the request. The end of `follow_up` cancels the
 /// request.
 pub(crate) async fn call_agent_streaming(
-    member: &Member,
+    coordinator: &Member,
     node: NodeId,
     user: Option<PrincipalId>,
-    body: member_data::What,
+    request: member_data::What,
     follow_up: ResponseStream<MemberData>,
 ) -> Result<AgentResponse, AgentRequestError> {
     let is_response_small = false;
-    request_data_stream(member, node, user, body, follow_up, is_response_small).await
+    request_data_stream(coordinator, node, user, request, follow_up, is_response_small).await
 }
 
 /// Like [`call_agent`], for a short response that the caller reads immediately. The agent may then
 /// reuse a connection, which saves a TLS handshake.
 pub(crate) async fn call_agent_for_small_response(
-    member: &Member,
+    coordinator: &Member,
     node: NodeId,
     user: Option<PrincipalId>,
-    body: member_data::What,
+    request: member_data::What,
 ) -> Result<AgentResponse, AgentRequestError> {
     let is_response_small = true;
-    request_data_stream(member, node, user, body, Box::pin(stream::pending()), is_response_small)
-        .await
+    request_data_stream(
+        coordinator,
+        node,
+        user,
+        request,
+        Box::pin(stream::pending()),
+        is_response_small,
+    )
+    .await
 }
 
 async fn request_data_stream(
-    member: &Member,
+    coordinator: &Member,
     node: NodeId,
     user: Option<PrincipalId>,
-    body: member_data::What,
+    request: member_data::What,
     follow_up: ResponseStream<MemberData>,
     is_response_small: bool,
 ) -> Result<AgentResponse, AgentRequestError> {
-    let (ticket, mut response_rx) = member.tickets.issue(member, node, user, body, follow_up)?;
+    let (ticket, mut response_rx) =
+        coordinator.tickets.issue(coordinator, node, user, request, follow_up)?;
     let call = DataCall {
         ticket: Bytes::copy_from_slice(&ticket),
-        address: member.own_address(),
-        member_id: member.id.0,
+        address: coordinator.own_address(),
+        member_id: coordinator.id.0,
         user_id: user.map(|user| user.0),
         is_small: is_response_small,
     };
     let no_data_stream_error = || {
-        let (name, _) = name_and_state(member, node);
+        let (name, _) = name_and_state(coordinator, node);
         AgentRequestError::NoDataStream(name)
     };
     let deadline = Instant::now() + Duration::from_millis(TICKET_LIFETIME_MS);
     while Instant::now() < deadline {
-        if !send_data_call(member, node, call.clone()).await? {
-            return Err(AgentRequestError::not_connected(member, node));
+        if !send_data_call(coordinator, node, call.clone()).await? {
+            return Err(AgentRequestError::not_connected(coordinator, node));
         }
         // A slow agent may open two streams, which is harmless: the ticket is valid only once.
         if let Ok(response) = timeout(RESEND_INTERVAL, &mut response_rx).await {
@@ -206,9 +215,9 @@ async fn request_data_stream(
         }
         // The control stream of a node that has lost power seems to be open for a long time, so
         // check the node's state too.
-        let (_, node_state) = name_and_state(member, node);
+        let (_, node_state) = name_and_state(coordinator, node);
         if node_state != NodeState::Up {
-            return Err(AgentRequestError::not_connected(member, node));
+            return Err(AgentRequestError::not_connected(coordinator, node));
         }
     }
     Err(no_data_stream_error())
@@ -217,17 +226,17 @@ async fn request_data_stream(
 /// Passes the data call to the agent's control stream, which is on the leader. Returns whether the
 /// stream accepted it.
 async fn send_data_call(
-    member: &Member,
+    coordinator: &Member,
     node: NodeId,
     call: DataCall,
 ) -> Result<bool, AgentRequestError> {
-    if member.is_leader() {
-        return Ok(member.sessions.try_send_data_call(node, call));
+    if coordinator.is_leader() {
+        return Ok(coordinator.sessions.try_send_data_call(node, call));
     }
-    let leader = member.leader().and_then(|leader| member.address_of(leader));
+    let leader = coordinator.leader().and_then(|leader| coordinator.address_of(leader));
     let leader = leader.ok_or(AgentRequestError::NoLeader)?;
     let leader_id = yard_common::id::MemberId(leader.member_id);
-    match member.peers.call_agent(leader_id, &leader.address, node, call).await {
+    match coordinator.peers.call_agent(leader_id, &leader.address, node, call).await {
         Ok(LeaderReply::Answer(is_accepted)) => Ok(is_accepted),
         Ok(LeaderReply::NotLeader) => Err(AgentRequestError::NoLeader),
         Err(error) => {
@@ -242,7 +251,7 @@ async fn send_data_call(
 /// # Errors
 /// If the agent does not present a valid ticket in time, or the request was cancelled.
 pub(crate) async fn serve_data_stream(
-    member: &Member,
+    coordinator: &Member,
     node: NodeId,
     mut inbound: Streaming<AgentData>,
 ) -> Result<ResponseStream<MemberData>, Status> {
@@ -254,9 +263,11 @@ pub(crate) async fn serve_data_stream(
     let Some(What::Ticket(presented_ticket)) = first_message.and_then(|data| data.what) else {
         return Err(Status::invalid_argument("the ticket must be the first message"));
     };
-    let now_ms = member.env.monotonic_ms();
-    let pending_request =
-        member.tickets.redeem(&presented_ticket, node, now_ms).ok_or_else(invalid_ticket_error)?;
+    let now_ms = coordinator.env.monotonic_ms();
+    let pending_request = coordinator
+        .tickets
+        .redeem(&presented_ticket, node, now_ms)
+        .ok_or_else(invalid_ticket_error)?;
     let cancelled = CancellationToken::new();
     let response = AgentResponse { inbound, _cancel_on_drop: cancelled.clone().drop_guard() };
     // This fails if the requester has stopped waiting.
@@ -265,7 +276,7 @@ pub(crate) async fn serve_data_stream(
         .send(response)
         .map_err(|_| Status::cancelled("the request was cancelled"))?;
     let request_message = MemberData { what: Some(pending_request.request) };
-    let stop = member.stop.clone();
+    let stop = coordinator.stop.clone();
     let cancelled_or_stopped = async move {
         tokio::select! {
             () = cancelled.cancelled() => (),
@@ -292,7 +303,7 @@ impl AgentResponse {
                         "the agent closed the stream before the response was complete",
                     ));
                 }
-                Some(AgentData { what: Some(body) }) => return Ok(Some(body)),
+                Some(AgentData { what: Some(payload) }) => return Ok(Some(payload)),
                 // Ignore a message kind of a newer version.
                 Some(AgentData { what: None }) => {}
             }

@@ -9,7 +9,8 @@ pub const LOG_PREALLOCATION_STEP_BYTES: u64 = 1 << 20;
 /// The size limit of a batch of log writes that share one flush. Further writes wait for the next
 /// flush.
 pub const LOG_FLUSH_BYTES_MAX: usize = 8 << 20;
-/// The most log writes that may be queued for the disk. When the queue is full, callers wait.
+/// The maximum number of log writes that are queued for the disk. When the queue is full, callers
+/// wait.
 pub const LOG_QUEUED_WRITES_MAX: usize = 1_024;
 /// Bytes of the latest entries kept in memory; older ones are read from the disk.
 pub const LOG_CACHE_BYTES_MAX: usize = 32 << 20;

@@ -46,8 +46,10 @@ impl Round<'_> {
         let job = &self.view.jobs[job_id];
         let request = PlacementRequest::for_shape(view, job, shape, self.now_ms)
             .with_required_paths(view, job);
+        // Each option is a pool, zone and GPU model in which the task might run.
         let mut pool_options = self.pool_options(&request);
-        if self.choose_gang(&request, &mut pool_options).is_some() {
+        let fits_now = self.choose_gang(&request, &mut pool_options).is_some();
+        if fits_now {
             return StartProspect::Now;
         }
         let allowed_options = pool_options.allowed;

@@ -68,9 +68,10 @@ impl State {
         }
     }
 
-    /// Replaces the current arbiter set, which becomes the previous one. `persisted_set_number`
-    /// must be the current set's sequence number, so that a proposal cannot apply twice. After two
-    /// rotations, nodes that missed the first would rely on a set that the cluster has forgotten.
+    /// Replaces the current arbiter set, which becomes the previous one. `persisted_set_number` is
+    /// the sequence number of the set that all nodes have persisted, and must be that of the
+    /// current set. This keeps a proposal from applying twice: after two rotations, nodes that
+    /// missed the first would rely on a set that the cluster has forgotten.
     fn rotate_arbiters(
         &mut self,
         context: &mut Context,
@@ -171,8 +172,8 @@ impl State {
             .saturating_add(backup_age_s.saturating_mul(RESTORE_SKIPPED_JOBS_PER_S));
         let next_job_id =
             self.jobs.next_id().0.saturating_add(skipped_job_count).min(JOB_ID_SKIP_MAX);
-        // Round up to a multiple of the per-second rate: a round number marks the first job id of a
-        // new incarnation, and no two incarnations share one.
+        // Round up, so that the first job id of a new incarnation is a round number, and no two
+        // incarnations share one. `RESTORE_SKIPPED_JOBS_PER_S` also serves as the rounding unit.
         self.jobs.skip_to(JobId(next_job_id.next_multiple_of(RESTORE_SKIPPED_JOBS_PER_S)));
         let skipped_id_count = RESTORE_SKIPPED_IDS_MIN
             .saturating_add(backup_age_s.saturating_mul(RESTORE_SKIPPED_IDS_PER_S));
@@ -252,6 +253,7 @@ impl State {
         next_voters: Option<&BTreeSet<MemberId>>,
     ) -> Result<Reply, Rejection> {
         check_range("voters", voters.len(), 1, VOTERS_MAX)?;
+        // Rejections call `next_voters` "joint".
         check_range("joint", next_voters.map_or(1, BTreeSet::len), 1, VOTERS_MAX)?;
         let id = MembershipId(context.log_index);
         self.membership =

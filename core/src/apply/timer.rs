@@ -125,9 +125,8 @@ impl State {
         }
         allocation.deadline_at_ms = None;
         let allocation = &self.allocations[id];
-        if allocation.assignments.iter().all(Assignment::is_over)
-            && self.saves_results_before_end(allocation)
-        {
+        let have_all_ranks_exited = allocation.assignments.iter().all(Assignment::is_over);
+        if have_all_ranks_exited && self.saves_results_before_end(allocation) {
             // The ranks exited in time, and their results are being saved.
             return;
         }
@@ -202,7 +201,7 @@ impl State {
     fn on_tolerance_timer(&mut self, context: &mut Context, id: NodeId) {
         let is_lost = self.nodes.get(id).is_some_and(|node| node.state == NodeState::Lost);
         if is_lost {
-            // The filter selects all allocations: only those of `tolerant` jobs remain on the node.
+            // Abandon all assignments, since only those of `tolerant` jobs remain on a lost node.
             self.abandon_assignments(context, id, |_state, _allocation| true);
         }
     }

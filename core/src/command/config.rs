@@ -103,7 +103,7 @@ pub struct PoolConfig {
     pub networks: Option<Box<yard_common::egress::Policy>>,
 }
 
-/// A volume for all jobs of a pool.
+/// The mount of a volume in every job of a pool.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct PoolMount {
     /// The workspace of the volume and its credentials.
@@ -146,8 +146,8 @@ pub struct QueueConfig {
     /// Whether jobs are preemptible by default.
     #[n(7)]
     pub preemptible: bool,
-    /// The order in which the queue's pools are tried; `None` for the default. In a command, `None`
-    /// keeps the stored value.
+    /// Whether spot or dedicated capacity is tried first among the queue's pools; `None` for the
+    /// default. In a command, `None` keeps the stored value.
     #[n(8)]
     pub capacity_order: Option<CapacityOrder>,
     /// The scheduling settings; `None` for the defaults. In a command, `None` keeps the stored

@@ -9,8 +9,8 @@ use yard_common::spec::JobSpec;
 use yard_common::spec::run::SecretAs;
 use yard_common::spec::storage::{Mount, Output};
 
-/// One volume of a job, and how it is mounted. Kind and options are strings, so a new kind changes
-/// no type here.
+/// One volume of a job, and how it is mounted. The kind and the options are strings, so that a new
+/// kind of volume needs no change to this type.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct MountSpec {
     /// The kind of volume, such as `nfs`.
@@ -137,7 +137,7 @@ impl DataSources<'_> {
 
 impl fmt::Debug for DataSources<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Sources").field("code", &self.code).finish_non_exhaustive()
+        f.debug_struct("DataSources").field("code", &self.code).finish_non_exhaustive()
     }
 }
 
@@ -183,9 +183,9 @@ fn inline_volume(mount: &Mount) -> Option<MountSpec> {
         reachability_capability: None,
         is_public: false,
     };
-    // The workspace only identifies a volume's secret. An inline volume has no secret, so it passes
-    // `None`.
-    Some(volume.with_reachability_capability(None))
+    // A workspace is needed only to identify a volume's secret, and an inline volume has none.
+    let no_workspace = None;
+    Some(volume.with_reachability_capability(no_workspace))
 }
 
 pub(super) fn compile_inputs(spec: &JobSpec) -> Vec<InputSpec> {

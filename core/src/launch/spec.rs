@@ -32,9 +32,9 @@ pub struct LaunchSpec {
     /// The job's own environment variables, which are not expanded.
     #[n(4)]
     pub env: Vec<Variable>,
-    /// The ranks' working directory. `None` means the base directory, which a relative path also
-    /// starts from: the directory of the job's code, or else the one from which the job was
-    /// submitted.
+    /// The ranks' working directory. The default is the directory of the job's code, or for a job
+    /// without code, the directory from which it was submitted. A relative path is resolved against
+    /// that default.
     #[n(5)]
     pub workdir: Option<Box<str>>,
     /// The permission bits that are cleared on new files.
@@ -58,7 +58,7 @@ pub struct LaunchSpec {
     /// Present if the first rank listens on a rendezvous port, `YARD_MASTER_PORT`.
     #[n(12)]
     pub rendezvous_port: Option<RendezvousPort>,
-    /// The process exits for which the job has a retry rule, and which it therefore expects.
+    /// The process exits that count as expected, because the job has a retry rule for them.
     #[n(13)]
     pub expected_exits: Vec<CausePattern>,
     /// How long the ranks may be inactive before a stall is reported; `None` if stalls are not
@@ -113,8 +113,8 @@ pub struct LaunchSpec {
     /// The network interface that the job file names. The node checks that it is usable.
     #[n(30)]
     pub interface: Option<Box<str>>,
-    /// The network devices of the whole gang, as UCX names them. Present only if the job's own
-    /// command starts the ranks.
+    /// The network devices of the whole gang, named as in UCX, the communication library that MPI
+    /// uses. Present only if the job's own command starts the ranks.
     #[n(31)]
     pub gang_devices: Option<Vec<Box<str>>>,
     /// The logs and files from which the job's metrics are read.
@@ -336,7 +336,8 @@ pub struct PrepareCommand {
     pub timeout_ms: u64,
 }
 
-/// Resource limits, per process except for `pids`. `None` keeps the node's limit.
+/// Resource limits. They apply per process, except for `pids`. An optional limit that is `None`
+/// stays at the node's value.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ResourceLimits {
     /// The number of open files (`RLIMIT_NOFILE`).

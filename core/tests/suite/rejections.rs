@@ -13,7 +13,8 @@ use yard_core::limits;
 fn rejection_cases() -> Vec<(Rejection, &'static str)> {
     let mut cluster = TestCluster::new();
     let admin = cluster.admin_actor();
-    let node = cluster.join_node("a", 1, &[]);
+    let node_cpu_count = 1;
+    let node = cluster.join_node("a", node_cpu_count, &[]);
     let job = cluster.submit(single_task_job());
     let queue = cluster.queue;
     let reject_config =
@@ -58,7 +59,7 @@ fn rejection_cases() -> Vec<(Rejection, &'static str)> {
         "the request is based on an outdated state of node 0; retry with the current state",
     ));
     let assignment = AssignmentChoice { node, group_index: 0, gpus: GpuGrant::NONE };
-    let two_cpu_job = cluster.submit(gang_of(1, 2));
+    let two_cpu_job = cluster.submit(gang_of(1, node_cpu_count + 1));
     let placement = Placement {
         job: two_cpu_job,
         tasks: vec![TaskRange::one(0)],
@@ -72,11 +73,12 @@ fn rejection_cases() -> Vec<(Rejection, &'static str)> {
     let message = "the token is not valid: it is unknown, expired, already used, or for another \
                 purpose; ask for a new one";
     cases.push((bad_token_rejection, message));
+    // The cluster is at level 18, and a raise to level 20 would skip level 19.
     let raise = Command::Cluster(ClusterCommand::RaiseFeatureLevel(feature_level_raise(20)));
-    let level_too_low = cluster.apply_refused(Actor::Leader, raise);
+    let skipped_level_rejection = cluster.apply_refused(Actor::Leader, raise);
     let message = "this operation needs feature level 19, but the cluster is at level 18; upgrade \
                 all coordinators, then run `yard cluster raise-level`";
-    cases.push((level_too_low, message));
+    cases.push((skipped_level_rejection, message));
 
     let one_job_quota = QuotaLimits { jobs: Some(1), ..QuotaLimits::default() };
     let set_quota = ConfigCommand::SetQuota(QuotaScope::Queue(queue), Some(one_job_quota));
@@ -97,6 +99,7 @@ fn rejection_cases() -> Vec<(Rejection, &'static str)> {
     cluster.apply_ok(admin, Command::Access(disable));
     let revoked_rejection = cluster.apply_refused(bob_actor, Command::Plan(Plan::default()));
     cases.push((revoked_rejection, "user 1 is disabled or revoked; contact an admin"));
+    // Send the next command as a leader other than the one that the state knows.
     cluster.leader = LeaderId { term: 0, member: MemberId(9) };
     let stale_leader = cluster.apply_refused(Actor::Leader, Command::Cluster(ClusterCommand::Tick));
     cases.push((stale_leader, "the leading coordinator changed; retry the request"));
@@ -193,6 +196,7 @@ fn a_request_id_is_deduplicated_and_bound_to_one_command() {
         "a retry gets the same reply"
     );
     let other_command_reply = cluster.apply(admin, request_id, add_workspace("speech")).reply;
+    // A request id that is reused for another command is rejected with a generic object.
     assert_eq!(other_command_reply, Err(Rejection::AlreadyExists(Object::ConfigEntry)));
     let bob = cluster.add_user("bob", vec![RoleGrant { workspace: None, role: Role::Admin }]);
     assert!(
@@ -220,6 +224,7 @@ fn replies_stored_for_deduplication_are_removed_with_their_job() {
     assert_eq!(cluster.apply(cluster.admin_actor(), Some(request_id), replace).reply, first_reply);
     cluster.cancel(job, None);
     cluster.advance_time(limits::FINISHED_JOB_RETENTION_MS + 1);
+    // Each command removes only a few records, so apply one more tick.
     cluster.advance_time(1);
     assert!(cluster.state.jobs.is_empty());
     assert!(cluster.state.dedup.is_empty(), "no reply refers to a removed job");
@@ -237,8 +242,8 @@ fn an_arrays_indices_cannot_change_while_another_array_depends_on_them() {
         let command = Command::Job(JobCommand::Replace { job: dependency, revision, replacement });
         cluster.apply(cluster.admin_actor(), None, command).reply
     };
-    let detail_key = format!("job {dependent} waits for it index by index; keep its indices");
-    let reason = Detail::from_key(&detail_key);
+    let expected_text = format!("job {dependent} waits for it index by index; keep its indices");
+    let reason = Detail::from_key(&expected_text);
     assert_eq!(
         replace_dependency(0, single_task_job()),
         Err(Rejection::InUse(Object::Job(dependency), reason))

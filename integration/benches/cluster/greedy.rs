@@ -66,7 +66,9 @@ pub(crate) fn run() {
 }
 
 async fn measure(greedy_runtime: &Handle) {
-    let cluster = BenchCluster::start_with_coordinators(2, 3);
+    let node_count = 2;
+    let coordinator_count = 3;
+    let cluster = BenchCluster::start_with_coordinators(node_count, coordinator_count);
     let client = cluster.client();
     let scratch_dir = cluster.scratch_dir();
     let latencies_alone = time_jobs(&client, &scratch_dir).await;
@@ -76,11 +78,11 @@ async fn measure(greedy_runtime: &Handle) {
     greedy_user.start_load(greedy_runtime);
     sleep(RAMP_UP_TIME).await;
     let latencies_under_load = time_jobs(&client, &scratch_dir).await;
-    print_percentiles("beside_submit_to_end", &latencies_under_load);
+    print_percentiles("loaded_submit_to_end", &latencies_under_load);
     let (_, p99_under_load) = p50_and_p99_ms(&latencies_under_load);
     let (_, p99_alone) = p50_and_p99_ms(&latencies_alone);
-    println!("beside_to_alone_p99 {:.2} ratio", p99_under_load / p99_alone);
-    print_memory(&cluster, "beside");
+    println!("loaded_to_alone_p99 {:.2} ratio", p99_under_load / p99_alone);
+    print_memory(&cluster, "loaded");
     greedy_user.stop_and_report().await;
     let nodes = client
         .nodes(v1::ListNodesRequest::default())
@@ -240,11 +242,11 @@ impl GreedyUser {
         let print_count = |name: &str, count: &AtomicUsize, unit: &str| {
             println!("greedy_{name} {} {unit}", count.load(Ordering::Relaxed));
         };
-        print_count("submits_taken", submits_accepted, "count");
+        print_count("submits_accepted", submits_accepted, "count");
         print_count("submits_refused", submits_refused, "count");
         print_count("watches", watches_opened, "count");
         print_count("followed", followed_bytes, "bytes");
-        print_count("bad_files", bad_files_sent, "count");
+        print_count("invalid_jobs", bad_files_sent, "count");
         let cancel = v1::CancelRequest { job_id: self.logging_job_id, ..Default::default() };
         self.admin_client.cancel(cancel).await.expect("the job is running");
         while !is_finished(job_state(&self.admin_client, self.logging_job_id).await) {
@@ -260,11 +262,11 @@ async fn job_state(client: &Client, job_id: u64) -> i32 {
 
 async fn submit_repeatedly(
     client: Client,
-    large_request: v1::SubmitRequest,
+    large_job_request: v1::SubmitRequest,
     state: Arc<LoadState>,
 ) {
     while state.submits_started.fetch_add(1, Ordering::Relaxed) < SUBMITS_MAX {
-        match client.submit(large_request.clone()).await {
+        match client.submit(large_job_request.clone()).await {
             Ok(_) => state.submits_accepted.fetch_add(1, Ordering::Relaxed),
             Err(_) => state.submits_refused.fetch_add(1, Ordering::Relaxed),
         };

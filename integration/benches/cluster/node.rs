@@ -44,8 +44,8 @@ pub(crate) fn run() {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.expect("a runtime can be created");
     measure_shim_start();
-    for (name, should_replace_binary) in [("agent_kills", false), ("agent_replaced", true)] {
-        runtime.block_on(measure_agent_kills(name, should_replace_binary));
+    for (prefix, should_replace_binary) in [("agent_kills", false), ("agent_replaced", true)] {
+        runtime.block_on(measure_agent_kills(prefix, should_replace_binary));
     }
     runtime.block_on(measure_many_ranks(500));
     runtime.block_on(measure_many_ranks(1_000));
@@ -56,7 +56,7 @@ pub(crate) fn run() {
         runtime.block_on(measure_array(&cluster, ARRAY_TASK_COUNT));
     println!("array_tasks {tasks_per_second:.0} per_second");
     println!(
-        "array_share {:.1} percent_of_machine_processes",
+        "array_relative_rate {:.1} percent_of_machine_processes",
         100.0 * tasks_per_second / best_process_rate
     );
 }
@@ -131,8 +131,9 @@ struct TrackedJob {
     expected_exit: (v1::ExitKind, i64),
 }
 
-/// Repeatedly kills and restarts the agent, and submits a job after each restart.
-async fn measure_agent_kills(name: &str, should_replace_binary: bool) {
+/// Repeatedly kills and restarts the agent, and submits a job after each restart. The names of the
+/// printed results start with `prefix`.
+async fn measure_agent_kills(prefix: &str, should_replace_binary: bool) {
     let cluster = BenchCluster::start(1);
     let client = cluster.client();
     let directory = cluster.scratch_dir();
@@ -155,7 +156,7 @@ async fn measure_agent_kills(name: &str, should_replace_binary: bool) {
             cluster.start_stopped_daemons();
         }
         let (exit_command, kind, code) = EXIT_CASES[job_index as usize % EXIT_CASES.len()];
-        let pid_file = directory.join(format!("starts.{job_index}"));
+        let pid_file = directory.join(format!("pids.{job_index}"));
         // The long-running ranks print a counter until the gate file exists. The others exit
         // immediately.
         let wait_loop = format!(
@@ -189,19 +190,20 @@ async fn measure_agent_kills(name: &str, should_replace_binary: bool) {
         tracked_jobs.len() - tracked_jobs.iter().filter(has_expected_exit).count();
     let jobs_with_log_gaps =
         tracked_jobs.iter().take(LONG_RUNNING_RANK_COUNT as usize).filter(|tracked| {
+            // This is the stdout of task 0, attempt 1, rank 0.
             let log_file = cluster.dev_dir().join(format!("n1/logs/{}/0.1/0.out", tracked.job_id));
             let log_lines = read_lines(&log_file);
             log_lines.is_empty()
                 || log_lines.iter().enumerate().any(|(index, line)| *line != index.to_string())
         });
-    println!("{name} {KILL_COUNT} times");
+    println!("{prefix} {KILL_COUNT} times");
     println!(
-        "{name}_ranks_that_ended {} of_{LONG_RUNNING_RANK_COUNT}",
+        "{prefix}_dead_ranks {} of_{LONG_RUNNING_RANK_COUNT}",
         LONG_RUNNING_RANK_COUNT as usize - survivor_count
     );
-    println!("{name}_not_started_once {not_started_once_count} of_{}", tracked_jobs.len());
-    println!("{name}_exits_not_exact {wrong_exit_count} of_{}", tracked_jobs.len());
-    println!("{name}_output_not_exact {} of_{LONG_RUNNING_RANK_COUNT}", jobs_with_log_gaps.count());
+    println!("{prefix}_not_started_once {not_started_once_count} of_{}", tracked_jobs.len());
+    println!("{prefix}_wrong_exits {wrong_exit_count} of_{}", tracked_jobs.len());
+    println!("{prefix}_logs_with_gaps {} of_{LONG_RUNNING_RANK_COUNT}", jobs_with_log_gaps.count());
 }
 
 /// Runs one job with `rank_count` ranks. Prints the time until all run, and the memory use at that
@@ -226,12 +228,14 @@ async fn measure_many_ranks(rank_count: usize) {
 }
 
 /// Prints the agent's resident memory, and the mean private memory of its shims.
-fn print_memory(cluster: &BenchCluster, name: &str) {
+fn print_memory(cluster: &BenchCluster, prefix: &str) {
     let agent_pid = cluster.pid("n1");
-    println!("{name}_memory_agent {:.1} MiB", resident_kib(agent_pid) as f64 / 1024.0);
-    let shim_kib: Vec<u64> = shim_pids(agent_pid).into_iter().filter_map(private_kib).collect();
-    let mean_kib = shim_kib.iter().sum::<u64>() as f64 / shim_kib.len().max(1) as f64;
-    println!("{name}_memory_of_a_shim {:.2} MiB", mean_kib / 1024.0);
+    println!("{prefix}_memory_agent {:.1} MiB", resident_kib(agent_pid) as f64 / 1024.0);
+    let private_kib_per_shim: Vec<u64> =
+        shim_pids(agent_pid).into_iter().filter_map(private_kib).collect();
+    let mean_kib =
+        private_kib_per_shim.iter().sum::<u64>() as f64 / private_kib_per_shim.len().max(1) as f64;
+    println!("{prefix}_memory_of_a_shim {:.2} MiB", mean_kib / 1024.0);
 }
 
 fn shim_pids(agent_pid: u32) -> Vec<u32> {

@@ -1,5 +1,5 @@
 //! A node whose disk runs out of bytes or inodes. Its running jobs finish normally, and new jobs
-//! run on another node.
+//! run on another node. The jobs keep running until the test opens their [`Gate`].
 
 use crate::world::gate::Gate;
 use crate::world::guard::CleanupGuard;
@@ -14,6 +14,8 @@ use std::process::Command;
 const SMALL_NODE: &str = "small";
 /// The number of jobs that run on the small node throughout the test.
 const LONG_JOB_COUNT: usize = 10;
+/// The only rank of each job.
+const ONLY_RANK: u32 = 0;
 
 /// The resource that the disk runs out of.
 #[derive(Clone, Copy, Debug)]
@@ -212,11 +214,11 @@ impl SmallDiskCluster {
     /// Runs one scenario, and asserts that all jobs end as they would with free disk space.
     fn run_scenario(&mut self, case_index: usize, scenario: Scenario, shortage: Shortage) {
         let case = format!("{case_index}: {scenario:?}, no {shortage:?}");
-        let gate = Gate::new(&self.cluster, &format!("moment-{case_index}"));
+        let gate = Gate::new(&self.cluster, &format!("case-{case_index}"));
         let flags: &[&str] =
             if let Scenario::JobTimesOut = scenario { &["--time-limit", "4s"] } else { &[] };
         let running_job = self.submit_to_small_node(flags, &gate);
-        gate.await_starts(0, 1);
+        gate.await_starts(ONLY_RANK, 1);
         let mut new_jobs = Vec::new();
         match scenario {
             Scenario::AgentDown => self.kill_agent(),
@@ -256,7 +258,8 @@ impl SmallDiskCluster {
             }
             Scenario::JobTimesOut => "TimedOut",
             _ => {
-                gate.open(0);
+                let exit_code = 0;
+                gate.open(exit_code);
                 "Exited"
             }
         };
@@ -280,7 +283,8 @@ impl SmallDiskCluster {
     }
 }
 
-/// Runs every seventh combination of scenario and shortage, or all with `YARD_ALL_MOMENTS=1`.
+/// Must be run as root. Runs every seventh combination of scenario and shortage, or all of them in
+/// the slow test tier, which sets `YARD_ALL_MOMENTS`.
 #[test]
 fn full_node_disk_loses_no_job_as_root() {
     require_root();
@@ -289,7 +293,7 @@ fn full_node_disk_loses_no_job_as_root() {
     let long_gate = Gate::new(&fixture.cluster, "long");
     let long_jobs: Vec<u64> =
         (0..LONG_JOB_COUNT).map(|_| fixture.submit_to_small_node(&[], &long_gate)).collect();
-    let pids = long_gate.await_starts(0, LONG_JOB_COUNT);
+    let pids = long_gate.await_starts(ONLY_RANK, LONG_JOB_COUNT);
     let shortages = [Shortage::Bytes, Shortage::Inodes];
     let cases =
         SCENARIOS.iter().flat_map(|scenario| shortages.map(|shortage| (*scenario, shortage)));
@@ -304,7 +308,7 @@ fn full_node_disk_loses_no_job_as_root() {
             );
         }
     }
-    assert_eq!(long_gate.await_starts(0, LONG_JOB_COUNT), pids, "no job was restarted");
+    assert_eq!(long_gate.await_starts(ONLY_RANK, LONG_JOB_COUNT), pids, "no job was restarted");
     let long_job_exit_code = 7;
     long_gate.open(long_job_exit_code);
     for job in long_jobs {

@@ -1,4 +1,5 @@
-//! A node that reaches only some coordinators, which relay its traffic to the others.
+//! A node that reaches only some coordinators, which relay its traffic to the others. Each test
+//! uses a [`Trio`], a cluster of three coordinators, and must be run as root.
 
 use crate::world::SMALL_JOB;
 use crate::world::gate::Gate;
@@ -10,39 +11,42 @@ use std::time::{Duration, Instant};
 /// heartbeat from it.
 const LOSS_DETECTION_TIME: Duration = Duration::from_secs(8);
 
-/// Runs a job to completion, and reads its logs through the coordinator `member`.
-fn run_job_and_read_logs(trio: &Trio, member: u8) {
+/// Runs a job to completion, and reads its logs through the given coordinator.
+fn run_job_and_read_logs(trio: &Trio, coordinator: u8) {
     let started_at = Instant::now();
-    let args = [&["submit"][..], &SMALL_JOB, &["--", "echo", "there"]].concat();
+    let args = [&["submit"][..], &SMALL_JOB, &["--", "echo", "hello"]].concat();
     let job = trio.yard(&args).run_ok().stdout.trim().to_string();
     trio.yard(&["wait", &job, "--timeout", "1m"]).run_ok();
-    let address = format!("{}:{COORDINATOR_PORT}", Network::address(member));
+    let address = format!("{}:{COORDINATOR_PORT}", Network::address(coordinator));
     let result = trio.yard(&["logs", &job, "--address", &address]).run_ok();
-    assert_eq!(result.stdout, "there\n", "{result}");
+    assert_eq!(result.stdout, "hello\n", "{result}");
     println!("a job and its output took {:?}", started_at.elapsed());
 }
 
 /// Starts a job that runs until its gate opens. Returns its id and the gate.
 fn start_gated_job(trio: &Trio) -> (String, Gate) {
-    let gate = Gate::in_home(&trio.home, "cut");
+    let gate = Gate::in_home(&trio.home, "partition");
     let script = gate.script();
     let args = [&["submit"][..], &SMALL_JOB, &["--", "bash", "-c", &script]].concat();
     let job = trio.yard(&args).run_ok().stdout.trim().to_string();
-    gate.await_starts(0, 1);
+    let rank = 0;
+    let start_count = 1;
+    gate.await_starts(rank, start_count);
     (job, gate)
 }
 
 fn finish_and_assert_one_attempt(trio: &Trio, (job, gate): &(String, Gate)) {
-    gate.open(0);
+    let exit_code = 0;
+    gate.open(exit_code);
     trio.yard(&["wait", job, "--timeout", "1m"]).run_ok();
     let job_details = trio.yard(&["show", job, "-o", "json"]).run_ok().json();
     assert_eq!(job_details["attempts"].as_array().map(Vec::len), Some(1), "{job_details}");
 }
 
 /// Partitions the node from one coordinator, in both directions.
-fn partition_node_from(trio: &Trio, member: u8) {
-    trio.network.block_one_way(NODE_MACHINE, member);
-    trio.network.block_one_way(member, NODE_MACHINE);
+fn partition_node_from(trio: &Trio, coordinator: u8) {
+    trio.network.block_one_way(NODE_MACHINE, coordinator);
+    trio.network.block_one_way(coordinator, NODE_MACHINE);
 }
 
 #[test]
@@ -50,8 +54,9 @@ fn node_that_reaches_only_the_leader_keeps_its_lease_as_root() {
     let trio = Trio::start(TrioOptions { has_node: true, ..TrioOptions::default() });
     let gated_job = start_gated_job(&trio);
     let leader = trio.await_leader();
-    let followers: Vec<u8> = MEMBERS.into_iter().filter(|member| *member != leader).collect();
-    followers.iter().for_each(|member| partition_node_from(&trio, *member));
+    let followers: Vec<u8> =
+        MEMBERS.into_iter().filter(|coordinator| *coordinator != leader).collect();
+    followers.iter().for_each(|coordinator| partition_node_from(&trio, *coordinator));
     let partitioned_at = Instant::now();
     while partitioned_at.elapsed() < LOSS_DETECTION_TIME {
         run_job_and_read_logs(&trio, leader);
@@ -68,7 +73,8 @@ fn node_that_reaches_any_coordinator_keeps_its_lease_and_gets_jobs_as_root() {
     let trio = Trio::start(TrioOptions { has_node: true, ..TrioOptions::default() });
     let gated_job = start_gated_job(&trio);
     let leader = trio.await_leader();
-    let followers: Vec<u8> = MEMBERS.into_iter().filter(|member| *member != leader).collect();
+    let followers: Vec<u8> =
+        MEMBERS.into_iter().filter(|coordinator| *coordinator != leader).collect();
     partition_node_from(&trio, leader);
     run_job_and_read_logs(&trio, leader);
     finish_and_assert_one_attempt(&trio, &gated_job);
@@ -76,11 +82,11 @@ fn node_that_reaches_any_coordinator_keeps_its_lease_and_gets_jobs_as_root() {
     // these two are a majority.
     partition_node_from(&trio, followers[0]);
     run_job_and_read_logs(&trio, leader);
-    assert_eq!(trio.await_leader(), leader, "the node's partitions caused an election");
+    assert_eq!(trio.await_leader(), leader, "partitioning the node must cause no election");
     // Heal the other two links, and partition the node from the follower that was relaying.
-    for member in [leader, followers[0]] {
-        trio.network.unblock_one_way(NODE_MACHINE, member);
-        trio.network.unblock_one_way(member, NODE_MACHINE);
+    for coordinator in [leader, followers[0]] {
+        trio.network.unblock_one_way(NODE_MACHINE, coordinator);
+        trio.network.unblock_one_way(coordinator, NODE_MACHINE);
     }
     partition_node_from(&trio, followers[1]);
     run_job_and_read_logs(&trio, leader);

@@ -1,8 +1,8 @@
 //! The read-only operations of the REST API. Each returns the JSON that the matching CLI command
 //! prints with `-o json`.
 //!
-//! Each handler takes the authenticated user (`Viewer`), the path parameter or `()` if there is
-//! none, and the query.
+//! Each handler takes the authenticated user, the path parameter or `()` if there is none, and the
+//! query.
 
 use super::ApiBuilder;
 use crate::actions::NoParameters;
@@ -55,8 +55,8 @@ struct Page<T> {
 impl<T> Page<T> {
     /// Creates a last page, whose `next` is empty. `kind` names the type of the items, such as
     /// `Job`.
-    fn new(viewer: &Viewer, kind: &str, items: Vec<T>) -> Self {
-        Page { list: List::new(kind, items), next: String::new(), warnings: viewer.warnings() }
+    fn new(caller: &Viewer, kind: &str, items: Vec<T>) -> Self {
+        Page { list: List::new(kind, items), next: String::new(), warnings: caller.warnings() }
     }
 
     fn with_next_key(self, page_info: Option<v1::PageInfo>) -> Self {
@@ -64,18 +64,18 @@ impl<T> Page<T> {
     }
 }
 
-async fn user(viewer: Viewer, (): (), _: NoParameters) -> Result<Object<json::User>> {
-    Ok(Object::new("User", (&viewer.user).into()))
+async fn user(caller: Viewer, (): (), _: NoParameters) -> Result<Object<json::User>> {
+    Ok(Object::new("User", (&caller.user).into()))
 }
 
-async fn jobs(viewer: Viewer, (): (), filter: JobFilter) -> Result<Page<json::Job>> {
-    let job_page = queries::first_nonempty_job_page(&viewer, filter.into_request()?).await?;
-    Ok(Page { next: job_page.next_key, ..Page::new(&viewer, "Job", convert_all(&job_page.jobs)) })
+async fn jobs(caller: Viewer, (): (), filter: JobFilter) -> Result<Page<json::Job>> {
+    let job_page = queries::first_nonempty_job_page(&caller, filter.into_request()?).await?;
+    Ok(Page { next: job_page.next_key, ..Page::new(&caller, "Job", convert_all(&job_page.jobs)) })
 }
 
-async fn job(viewer: Viewer, job_id: u64, _: NoParameters) -> Result<Object<json::JobDetails>> {
-    let mut details = inspect::typed_details(&viewer, job_id).await?;
-    details.warnings.extend(viewer.warnings());
+async fn job(caller: Viewer, job_id: u64, _: NoParameters) -> Result<Object<json::JobDetails>> {
+    let mut details = inspect::typed_details(&caller, job_id).await?;
+    details.warnings.extend(caller.warnings());
     Ok(Object::new("Job", details))
 }
 
@@ -87,11 +87,11 @@ struct TaskQuery {
 }
 
 async fn explain_job(
-    viewer: Viewer,
+    caller: Viewer,
     job_id: u64,
     TaskQuery { task }: TaskQuery,
 ) -> Result<Object<json::Explanation>> {
-    let response = queries::explain(&viewer, job_id, task).await?;
+    let response = queries::explain(&caller, job_id, task).await?;
     Ok(Object::new("Explanation", (&response).into()))
 }
 
@@ -99,38 +99,39 @@ fn page_request(paging: Paging) -> Option<v1::Page> {
     Some(v1::Page { after_key: paging.after, ..Default::default() })
 }
 
-async fn tasks(viewer: Viewer, job_id: u64, paging: Paging) -> Result<Page<json::TaskRun>> {
-    let response = viewer
+/// Lists a job's tasks. Each `TaskRun` is a range of consecutive tasks with the same state.
+async fn tasks(caller: Viewer, job_id: u64, paging: Paging) -> Result<Page<json::TaskRun>> {
+    let response = caller
         .client
         .tasks(v1::ListTasksRequest { job_id, page: page_request(paging), ..Default::default() })
         .await?;
-    Ok(Page::new(&viewer, "TaskRun", convert_all(&response.runs)).with_next_key(response.page))
+    Ok(Page::new(&caller, "TaskRun", convert_all(&response.runs)).with_next_key(response.page))
 }
 
-async fn attempts(viewer: Viewer, job_id: u64, paging: Paging) -> Result<Page<json::Attempt>> {
-    let response = viewer
+async fn attempts(caller: Viewer, job_id: u64, paging: Paging) -> Result<Page<json::Attempt>> {
+    let response = caller
         .client
         .attempts(v1::AttemptsRequest { job_id, page: page_request(paging), tasks: None })
         .await?;
-    Ok(Page::new(&viewer, "Attempt", convert_all(&response.attempts)).with_next_key(response.page))
+    Ok(Page::new(&caller, "Attempt", convert_all(&response.attempts)).with_next_key(response.page))
 }
 
 async fn trials(
-    viewer: Viewer,
+    caller: Viewer,
     job_id: u64,
     _: NoParameters,
 ) -> Result<Page<json::TrialWithMetrics>> {
-    let search = viewer.client.job(v1::GetJobRequest { job_id }).await?.search;
+    let search = caller.client.job(v1::GetJobRequest { job_id }).await?.search;
     let message = format!("job {job_id} is not a hyperparameter search");
     let mut search = search
         .ok_or_else(|| crate::error::WebError::invalid(message, "list its tasks and metrics"))?;
-    let latest_metrics = yard_sdk::metrics::latest_or_warn(&viewer, &[job_id]).await;
+    let latest_metrics = yard_sdk::metrics::latest_or_warn(&caller, &[job_id]).await;
     view::search::update_running_trials(&mut search, &latest_metrics);
     let with_metrics = |trial: &v1::Trial| json::TrialWithMetrics {
         trial: json::Trial::new(&search, trial),
         latest: latest_metrics.iter().find(|metrics| metrics.task == trial.task).into(),
     };
-    Ok(Page::new(&viewer, "Trial", search.trials.iter().map(with_metrics).collect()))
+    Ok(Page::new(&caller, "Trial", search.trials.iter().map(with_metrics).collect()))
 }
 
 #[derive(Default, Deserialize, JsonSchema)]
@@ -147,7 +148,7 @@ struct MetricFilter {
 }
 
 async fn metrics(
-    viewer: Viewer,
+    caller: Viewer,
     job_id: u64,
     filter: MetricFilter,
 ) -> Result<Page<json::MetricPoint>> {
@@ -159,68 +160,69 @@ async fn metrics(
         page: Some(v1::Page { size: 1, after_key: filter.after, applied_index: 0 }),
         ..Default::default()
     };
-    let response = viewer.client.metrics(request).await?;
+    let response = caller.client.metrics(request).await?;
     if response.series.is_empty() && filter.task.is_some() {
         // The result is unused: the call turns an unknown task into an error instead of an empty
         // list.
-        queries::explain(&viewer, job_id, filter.task).await?;
+        queries::explain(&caller, job_id, filter.task).await?;
     }
     let downsampling_warnings = response
         .series
         .iter()
         .filter(|series| series.downsampled)
         .map(|series| format!("{} is downsampled", series.name));
-    viewer.add_warnings(downsampling_warnings.chain(response.warnings));
+    caller.add_warnings(downsampling_warnings.chain(response.warnings));
     let points = response.series.iter().flat_map(|series| {
         series.points.iter().map(move |point| json::MetricPoint::new(series, point))
     });
-    Ok(Page::new(&viewer, "MetricPoint", points.collect()).with_next_key(response.page))
+    Ok(Page::new(&caller, "MetricPoint", points.collect()).with_next_key(response.page))
 }
 
-async fn output_files(viewer: Viewer, job_id: u64, query: FileQuery) -> Result<Page<json::File>> {
-    let response = files::list(&viewer, job_id, &query).await?;
-    Ok(Page::new(&viewer, "File", convert_all(&response.entries)).with_next_key(response.page))
+async fn output_files(caller: Viewer, job_id: u64, query: FileQuery) -> Result<Page<json::File>> {
+    let response = files::list(&caller, job_id, &query).await?;
+    Ok(Page::new(&caller, "File", convert_all(&response.entries)).with_next_key(response.page))
 }
 
-async fn experiments(viewer: Viewer, (): (), paging: Paging) -> Result<Page<json::Experiment>> {
-    let response = queries::experiments(&viewer, paging).await?;
-    Ok(Page::new(&viewer, "Experiment", convert_all(&response.experiments))
+async fn experiments(caller: Viewer, (): (), paging: Paging) -> Result<Page<json::Experiment>> {
+    let response = queries::experiments(&caller, paging).await?;
+    Ok(Page::new(&caller, "Experiment", convert_all(&response.experiments))
         .with_next_key(response.page))
 }
 
-async fn nodes(viewer: Viewer, (): (), _: NoParameters) -> Result<Page<json::Node>> {
-    let nodes = queries::nodes(&viewer).await?;
-    Ok(Page::new(&viewer, "Node", convert_all(&nodes)))
+async fn nodes(caller: Viewer, (): (), _: NoParameters) -> Result<Page<json::Node>> {
+    let nodes = queries::nodes(&caller).await?;
+    Ok(Page::new(&caller, "Node", convert_all(&nodes)))
 }
 
-async fn node(viewer: Viewer, node: String, _: NoParameters) -> Result<Object<json::NodeDetails>> {
-    viewer.client.prefer_leader().await?;
-    let response = viewer.client.node(v1::GetNodeRequest { node }).await?;
+async fn node(caller: Viewer, node: String, _: NoParameters) -> Result<Object<json::NodeDetails>> {
+    // Only the leader has the node's live GPU readings.
+    caller.client.prefer_leader().await?;
+    let response = caller.client.node(v1::GetNodeRequest { node }).await?;
     Ok(Object::new("Node", (&response).into()))
 }
 
-async fn pools(viewer: Viewer, (): (), _: NoParameters) -> Result<Page<json::Pool>> {
-    let pools = queries::pools(&viewer).await?;
-    Ok(Page::new(&viewer, "Pool", convert_all(&pools)))
+async fn pools(caller: Viewer, (): (), _: NoParameters) -> Result<Page<json::Pool>> {
+    let pools = queries::pools(&caller).await?;
+    Ok(Page::new(&caller, "Pool", convert_all(&pools)))
 }
 
-async fn machines(viewer: Viewer, (): (), _: NoParameters) -> Result<Page<json::Machine>> {
+async fn machines(caller: Viewer, (): (), _: NoParameters) -> Result<Page<json::Machine>> {
     let include_deleted = false;
-    let machines = queries::machines(&viewer, include_deleted).await?;
-    Ok(Page::new(&viewer, "Machine", convert_all(&machines.rows)))
+    let machines = queries::machines(&caller, include_deleted).await?;
+    Ok(Page::new(&caller, "Machine", convert_all(&machines.rows)))
 }
 
-async fn queues(viewer: Viewer, (): (), _: NoParameters) -> Result<Page<json::Queue>> {
-    let queues = queries::queues(&viewer).await?;
-    Ok(Page::new(&viewer, "Queue", convert_all(&queues)))
+async fn queues(caller: Viewer, (): (), _: NoParameters) -> Result<Page<json::Queue>> {
+    let queues = queries::queues(&caller).await?;
+    Ok(Page::new(&caller, "Queue", convert_all(&queues)))
 }
 
-async fn workspaces(viewer: Viewer, (): (), _: NoParameters) -> Result<Page<json::Workspace>> {
-    let workspaces = queries::workspaces(&viewer).await?;
-    Ok(Page::new(&viewer, "Workspace", convert_all(&workspaces)))
+async fn workspaces(caller: Viewer, (): (), _: NoParameters) -> Result<Page<json::Workspace>> {
+    let workspaces = queries::workspaces(&caller).await?;
+    Ok(Page::new(&caller, "Workspace", convert_all(&workspaces)))
 }
 
-async fn usage(viewer: Viewer, (): (), filter: UsageFilter) -> Result<Page<json::Usage>> {
-    let report = queries::usage(&viewer, &filter).await?;
-    Ok(Page::new(&viewer, "Usage", convert_all(view::history::sort_largest_first(&report.rows))))
+async fn usage(caller: Viewer, (): (), filter: UsageFilter) -> Result<Page<json::Usage>> {
+    let report = queries::usage(&caller, &filter).await?;
+    Ok(Page::new(&caller, "Usage", convert_all(view::history::sort_largest_first(&report.rows))))
 }

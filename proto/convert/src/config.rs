@@ -3,7 +3,7 @@
 use crate::names::{pool_id, queue_id, user_id, workspace_id};
 use crate::{FromProto, FromProtoEnum, ToProto};
 use yard_common::Amounts;
-use yard_common::egress::Policy;
+use yard_common::egress::Policy as EgressPolicy;
 use yard_common::id::{ExperimentId, PoolId, PrincipalId, QueueId, WorkspaceId};
 use yard_core::command::{PoolConfig, PoolMount, QueueConfig, QuotaLimits, QuotaScope};
 use yard_core::job::IsolationClass;
@@ -13,7 +13,7 @@ use yard_core::state::{
     pending_jobs_of,
 };
 use yard_proto::convert::ConvertError;
-use yard_proto::v1::{self, limit_scope::What as ScopeKind};
+use yard_proto::v1::{self, limit_scope::What as NamedScope};
 
 const BYTES_PER_MIB: u128 = 1 << 20;
 
@@ -219,10 +219,9 @@ impl FromProto<&v1::PoolSettings> for PoolConfig {
             isolation,
             image,
             preload_images,
-            networks: settings
-                .networks
-                .clone()
-                .map(|networks| Box::new(Policy { allow: networks.allow, deny: networks.deny })),
+            networks: settings.networks.clone().map(|networks| {
+                Box::new(EgressPolicy { allow: networks.allow, deny: networks.deny })
+            }),
         }
     }
 }
@@ -272,13 +271,13 @@ impl FromProto<&v1::HolderLimit> for QuotaLimits {
 /// Converts a quota scope, and replaces its id with a name.
 #[must_use]
 pub fn quota_scope_to_proto(state: &State, scope: QuotaScope) -> v1::LimitScope {
-    let scope_kind = match scope {
-        QuotaScope::Queue(id) => ScopeKind::Queue(queue_name(state, id)),
-        QuotaScope::Workspace(id) => ScopeKind::Workspace(workspace_name(state, id)),
-        QuotaScope::Owner(id) => ScopeKind::Owner(user_name(state, id)),
-        QuotaScope::EachOwner(id) => ScopeKind::EachOwnerInQueue(queue_name(state, id)),
+    let named_scope = match scope {
+        QuotaScope::Queue(id) => NamedScope::Queue(queue_name(state, id)),
+        QuotaScope::Workspace(id) => NamedScope::Workspace(workspace_name(state, id)),
+        QuotaScope::Owner(id) => NamedScope::Owner(user_name(state, id)),
+        QuotaScope::EachOwner(id) => NamedScope::EachOwnerInQueue(queue_name(state, id)),
     };
-    v1::LimitScope { what: Some(scope_kind) }
+    v1::LimitScope { what: Some(named_scope) }
 }
 
 /// Converts the quota scope of a request, and resolves its name.
@@ -289,12 +288,12 @@ pub fn quota_scope_from_proto(
     state: &State,
     scope: Option<&v1::LimitScope>,
 ) -> Result<QuotaScope, ConvertError> {
-    let kind = scope.and_then(|scope| scope.what.as_ref());
-    Ok(match kind.ok_or(ConvertError::Missing { field: "scope" })? {
-        ScopeKind::Queue(name) => QuotaScope::Queue(queue_id(state, name)?),
-        ScopeKind::Workspace(name) => QuotaScope::Workspace(workspace_id(state, name)?),
-        ScopeKind::Owner(name) => QuotaScope::Owner(user_id(state, name)?),
-        ScopeKind::EachOwnerInQueue(name) => QuotaScope::EachOwner(queue_id(state, name)?),
+    let named_scope = scope.and_then(|scope| scope.what.as_ref());
+    Ok(match named_scope.ok_or(ConvertError::Missing { field: "scope" })? {
+        NamedScope::Queue(name) => QuotaScope::Queue(queue_id(state, name)?),
+        NamedScope::Workspace(name) => QuotaScope::Workspace(workspace_id(state, name)?),
+        NamedScope::Owner(name) => QuotaScope::Owner(user_id(state, name)?),
+        NamedScope::EachOwnerInQueue(name) => QuotaScope::EachOwner(queue_id(state, name)?),
     })
 }
 

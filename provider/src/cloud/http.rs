@@ -76,7 +76,7 @@ impl HttpClient {
         operation: &'static str,
         request: RequestBuilder,
     ) -> Result<Response, ProviderError> {
-        // Extending the pause by zero changes nothing, and returns its remaining time.
+        // An extension by zero only reads the remaining time.
         while let Some(remaining_time) = self.extend_pause(operation, Duration::ZERO) {
             if remaining_time > PAUSE_WAIT_MAX {
                 let remaining_time = format_duration(remaining_time.as_secs() * 1_000);
@@ -137,6 +137,7 @@ impl Response {
     /// The error kind that the HTTP status implies, for errors without a more specific code. A
     /// success status is an error only if the body is unexpected, and then counts as transient.
     pub(crate) fn error_kind(&self) -> ProviderFailureKind {
+        // 408 is Request Timeout, 410 is Gone, and 429 is Too Many Requests.
         match self.status.as_u16() {
             429 => ProviderFailureKind::Throttled,
             200..300 | 408 | 410 | 500.. => ProviderFailureKind::Transient,

@@ -1,4 +1,4 @@
-//! Tests of the machine directories, their locks and their processes.
+//! Tests of [`VmStore`], which keeps a directory, a lock and a process for each VM on this host.
 
 use super::*;
 
@@ -32,6 +32,7 @@ async fn calls_can_be_repeated_by_another_provider_instance() {
     let first_store = VmStore::open(directory.path()).unwrap();
     let second_store = VmStore::open(directory.path()).unwrap();
     let machine_key = vm_key(1, "a");
+    // Equal account names mean that the two instances see the same VMs.
     assert_eq!(first_store.account(), second_store.account());
     let (first_process, second_process) =
         tokio::join!(create_vm(&first_store, &machine_key), create_vm(&second_store, &machine_key));
@@ -88,9 +89,11 @@ async fn a_reused_process_id_is_not_killed() {
     let machine_key = vm_key(1, "a");
     let other_key = vm_key(1, "b");
     let other_process = create_vm(&vms, &other_key).await.unwrap();
-    let record = vms.lock(&other_key).await.unwrap().read_tail(PROCESS_FILE).unwrap();
-    let [pid, start_ticks, boot_id] = record.split_whitespace().collect::<Vec<_>>()[..] else {
-        panic!("{record}")
+    // The process file is short, so its tail is all of it.
+    let process_record = vms.lock(&other_key).await.unwrap().read_tail(PROCESS_FILE).unwrap();
+    let [pid, start_ticks, boot_id] = process_record.split_whitespace().collect::<Vec<_>>()[..]
+    else {
+        panic!("{process_record}")
     };
     // Both records have the other machine's pid, but a wrong start time or a wrong boot id.
     for stale_record in [format!("{pid} 1 {boot_id}"), format!("{pid} {start_ticks} earlier-boot")]

@@ -1,6 +1,6 @@
 //! An ended attempt's resources are not granted again until its node has reaped its processes: when
-//! GPUs are granted, no process of another attempt still holds them. Part of guarantee P2 (see the
-//! parent module).
+//! GPUs are granted, no process of another attempt still holds them. This is part of the guarantee
+//! that only one attempt of a task has any effect (P2 in the parent module).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
@@ -21,11 +21,14 @@ impl Invariant for ReapedBeforeGranted {
         observation: &Observation<'_>,
         truth: &GroundTruth,
     ) -> Result<(), String> {
-        let Observation::CommandApplied(step) = observation else { return Ok(()) };
-        for event in &step.applied.events {
+        let Observation::CommandApplied(applied_command) = observation else { return Ok(()) };
+        for event in &applied_command.applied.events {
             let Event::Granted { allocation, .. } = event else { continue };
-            let Some(new_allocation) = step.state.allocations.get(*allocation) else { continue };
+            let Some(new_allocation) = applied_command.state.allocations.get(*allocation) else {
+                continue;
+            };
             for assignment in &new_allocation.assignments {
+                // In the simulator, a node's id is also the index of its machine.
                 let machine_index = assignment.node.0 as usize;
                 for other_assignment in truth
                     .processes_on(machine_index)
@@ -38,6 +41,8 @@ impl Invariant for ReapedBeforeGranted {
                     ));
                     let Some(grant) = grant else { continue };
                     let shares_a_gpu = grant.devices.intersects(assignment.gpus.devices);
+                    // Attempts may share a GPU if their fractions fit into a whole one, which is
+                    // `GPU_PARTS`.
                     let combined_parts = u32::from(grant.parts) + u32::from(assignment.gpus.parts);
                     if shares_a_gpu && combined_parts > u32::from(GPU_PARTS) {
                         return Err(format!(

@@ -10,17 +10,17 @@ use std::path::{Path, PathBuf};
 use yard_common::limits::LOG_EXPORT_RECORD_BYTES_MAX;
 use yard_runtime::files;
 
-/// The start of the stream's last range without gaps, as an offset in both the stream and the
-/// exported file.
+/// The position from which the export is contiguous: the end of the stream's last gap, or the
+/// stream's start if it has none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ExportOffset {
-    /// The offset of the range in the stream.
+    /// The position as an offset in the stream.
     #[n(0)]
     pub stream_offset: u64,
-    /// The offset of the range in the exported file.
+    /// The position as an offset in the exported file.
     #[n(1)]
     pub exported_file_offset: u64,
-    /// The marker line that precedes the range in the exported file.
+    /// The marker line that precedes the position in the exported file.
     #[n(2)]
     pub gap_marker: String,
 }

@@ -9,7 +9,7 @@ use crate::limits::CHECKPOINT_NOTES_MAX;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
-use yard_agent_volumes::mounts::MountFailure;
+use yard_agent_volumes::mounts::MountFailure as ResumeFailure;
 use yard_common::spec::policy::CheckpointFormat;
 
 /// The subdirectory for checkpoints that must not be loaded. No framework searches it.
@@ -22,7 +22,7 @@ const CLEANUP_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Chooses the checkpoint to resume from, and prepares the checkpoint directory.
 pub(super) fn choose_and_prepare(
     input: &CheckpointFilesInput,
-) -> Result<ResumeChoice, MountFailure> {
+) -> Result<ResumeChoice, ResumeFailure> {
     let mut notes = Vec::new();
     if input.directory != input.root_directory && !input.is_published_mode {
         // Ignore errors: in `simple` mode, the job's own program reports a directory that cannot be
@@ -36,6 +36,7 @@ pub(super) fn choose_and_prepare(
     };
     choice.notes.splice(0..0, notes);
     choice.notes.truncate(CHECKPOINT_NOTES_MAX);
+    // The first node later looks for every node's marker, to check that all share the directory.
     sharing::write_marker(input, &choice.resume_from);
     Ok(choice)
 }
@@ -55,7 +56,7 @@ fn shared_files_note(input: &CheckpointFilesInput) -> Option<String> {
 }
 
 /// Chooses the checkpoint for a job that reports its checkpoints itself.
-fn choose_from_reports(input: &CheckpointFilesInput) -> Result<ResumeChoice, MountFailure> {
+fn choose_from_reports(input: &CheckpointFilesInput) -> Result<ResumeChoice, ResumeFailure> {
     if input.is_cluster_restored
         && let Some(choice) = restore::choose_after_restore(input)
     {
@@ -88,17 +89,18 @@ fn describe_last_checkpoint(
     format!("the last checkpoint, {path} (step {step}{}),", node_text.unwrap_or_default())
 }
 
-fn cannot_resume_failure(input: &CheckpointFilesInput, problem: &str) -> MountFailure {
+fn cannot_resume_failure(input: &CheckpointFilesInput, problem: &str) -> ResumeFailure {
     let fix = if input.reporting_node.as_deref() == Some(input.node_name()) {
         "Restore it from a backup, or submit the job again to start from the beginning"
     } else {
         "Put checkpoint.dir on storage that all nodes share, and submit the job again"
     };
-    MountFailure { reason: format!("cannot resume: {problem}. {fix}"), is_job_fault: true }
+    ResumeFailure { reason: format!("cannot resume: {problem}. {fix}"), is_job_fault: true }
 }
 
-/// A warning for a retry that has no reported checkpoint, if earlier attempts seem to have saved
-/// checkpoints without reporting them.
+/// A warning for a retry that has no reported checkpoint. In `simple` mode, it warns of an
+/// incomplete checkpoint that the program may try to load. In `published` mode, it warns if earlier
+/// attempts seem to have saved checkpoints without reporting them.
 fn unreported_checkpoints_note(input: &CheckpointFilesInput) -> Option<String> {
     if input.last_checkpoint.is_some() || input.attempt < 2 || input.node_rank > 0 {
         return None;
@@ -143,7 +145,7 @@ fn unreported_checkpoints_note(input: &CheckpointFilesInput) -> Option<String> {
 fn choose_from_directory(
     input: &CheckpointFilesInput,
     format: &CheckpointFormat,
-) -> Result<ResumeChoice, MountFailure> {
+) -> Result<ResumeChoice, ResumeFailure> {
     let scan = layout::scan(format, input.directory());
     let scan = scan.map_err(|error| format!("cannot list {}: {error}", input.directory))?;
     if let Some(last_checkpoint) =
@@ -152,11 +154,12 @@ fn choose_from_directory(
         let (last_path, _) = last_checkpoint;
         let incomplete_last =
             scan.incomplete_checkpoints.iter().find(|(path, _)| path == Path::new(&**last_path));
-        let state = incomplete_last
+        let defect_text = incomplete_last
             .map_or("does not exist".into(), |(_, defect)| format!("is corrupt ({defect})"));
         let description = describe_last_checkpoint(input, last_checkpoint);
         let node = input.node_name();
-        let problem = format!("{description} {state} on node {node}, and no other one is complete");
+        let problem =
+            format!("{description} {defect_text} on node {node}, and no other one is complete");
         return Err(cannot_resume_failure(input, &problem));
     }
     let stale_last_ckpt_path = stale_last_ckpt(format, &scan);

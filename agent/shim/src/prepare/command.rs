@@ -6,6 +6,7 @@ use yard_agent_base::prepare_error::PrepareError;
 use yard_common::cause::PrepareStep;
 use yard_common::format_duration;
 
+/// The prepare step that runs the command.
 pub(super) struct RunPrepareCommand;
 
 impl Step for RunPrepareCommand {
@@ -24,6 +25,7 @@ impl Step for RunPrepareCommand {
             timeout_message: format!(
                 "the prepare command took longer than its prepare_timeout of {timeout_text}"
             ),
+            // `Setup` is the failure kind of a job's own preparation, not of a pool's setup script.
             failure_kind: PrepareStep::Setup,
             prints_own_error: false,
         }))

@@ -2,8 +2,8 @@
 //! system. Two more copy them to the node's caches, if the job requests that. Each helper responds
 //! with one line per input, which the next step reads.
 //!
-//! The *shared cache* holds inputs from public volumes, which every user may read. Each account
-//! also has a private cache.
+//! The *shared cache* (`CacheKind::PublicInputs`) holds inputs from public volumes, which every
+//! user may read. Each account also has a private cache (`CacheKind::Inputs`).
 
 use super::namespaces::SHARED_MEMORY_DIRECTORY;
 use super::{Step, StepProgram, code};
@@ -29,6 +29,8 @@ use yard_core::locality::LocalityKey;
 
 /// The timeout of the input check, since an input may be on an unresponsive network file system.
 const CHECK_TIMEOUT_MS: u64 = 60_000;
+/// The failure kind of the input helpers. Inputs have none of their own, and count as mounts.
+const FAILURE_KIND: PrepareStep = PrepareStep::Mount;
 
 /// Checks that the inputs exist.
 pub(super) struct CheckInputs;
@@ -53,6 +55,8 @@ impl Step for CheckInputs {
         if sandbox.launch.inputs.is_empty() {
             return Ok(None);
         }
+        // The check copies nothing. It only shares its request file with the copy to the private
+        // cache.
         let request_file = write_request_file(sandbox, CacheKind::Inputs, resolve_inputs(sandbox))?;
         Ok(Some(StepProgram {
             process: user_helper_process(sandbox, "find-inputs", request_file)?,
@@ -62,14 +66,14 @@ impl Step for CheckInputs {
                 "inputs: checking the paths timed out after {}",
                 format_duration(CHECK_TIMEOUT_MS)
             ),
-            failure_kind: PrepareStep::Mount,
+            failure_kind: FAILURE_KIND,
             prints_own_error: true,
         }))
     }
 }
 
-/// Sets the input variables, and copies inputs on public volumes to the cache that all accounts
-/// share.
+/// Applies the results of `CheckInputs`, and then copies inputs on public volumes to the cache that
+/// all accounts share.
 pub(super) struct CopyToSharedCache;
 
 impl Step for CopyToSharedCache {
@@ -187,6 +191,7 @@ fn locality_key(sandbox: &Sandbox, input_id: &str) -> Option<LocalityKey> {
 fn set_input_variables(sandbox: &mut Sandbox, input: &Input, path: &str) {
     let name = input.spec.id.to_ascii_uppercase();
     sandbox.set_variable(&format!("YARD_INPUT_{name}"), path);
+    // The same variable under its name in Azure Batch AI, for imported jobs.
     sandbox.set_variable(&format!("AZ_BATCHAI_INPUT_{name}"), path);
 }
 
@@ -229,7 +234,7 @@ fn copy_program(process: Process, name: &'static str) -> StepProgram {
         name,
         timeout_ms: u64::MAX,
         timeout_message: String::new(),
-        failure_kind: PrepareStep::Mount,
+        failure_kind: FAILURE_KIND,
         prints_own_error: true,
     }
 }

@@ -26,8 +26,8 @@ use yard_agent_sys::{Identity, become_user};
 use yard_common::limits::{INTERNAL_FRAME_BYTES_MAX, LOG_READ_BYTES_MAX};
 use yard_proto::internal::agent_data::What as Reply;
 use yard_proto::internal::{AgentData, FileData};
-use yard_proto::v1::write_files_request::What as Input;
-use yard_proto::v1::write_files_response::What as WriteReply;
+use yard_proto::v1::write_files_request::What as UploadMessage;
+use yard_proto::v1::write_files_response::What as UploadReply;
 use yard_proto::v1::{FileBegin, FileStored, WriteFilesRequest, WriteFilesResponse};
 use yard_runtime::digest::{Hash, Sha256, hex};
 
@@ -38,6 +38,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// New files and directories are writable only by their owner.
 const UMASK: u32 = 0o022;
+/// Files are read in chunks of the same size as logs.
+const CHUNK_BYTES: usize = LOG_READ_BYTES_MAX;
 const UPLOAD_ID_BYTES: usize = 16;
 
 /// The request that the helper process executes.
@@ -177,20 +179,26 @@ fn send_reply(output: &mut dyn Write, reply: Reply) -> io::Result<()> {
 impl FileRequest {
     fn execute(self, input: &mut dyn Read, output: &mut dyn Write) -> Result<(), AccessError> {
         let is_volume = !matches!(self.base, BaseDir::Attempt(_));
-        let root = open_base_and_switch_user(self.base, self.identity)?;
+        let base_dir = open_base_and_switch_user(self.base, self.identity)?;
         match self.operation {
             Operation::List { path, after_name, count_max } => {
-                let list =
-                    list_entries(&root.open_directory(&path)?, &after_name, count_max as usize)?;
+                let list = list_entries(
+                    &base_dir.open_directory(&path)?,
+                    &after_name,
+                    count_max as usize,
+                )?;
                 Ok(send_reply(output, Reply::Files(list))?)
             }
             Operation::Read { path, offset, len, should_follow } => {
-                send_file(FileReader::open(root, path, offset)?, len, should_follow, output)
+                send_file(FileReader::open(base_dir, path, offset)?, len, should_follow, output)
             }
-            Operation::Write(path) => {
-                UploadWriter { root, destination_dir: path, is_volume, current_upload: None }
-                    .run(input, output)
+            Operation::Write(path) => UploadWriter {
+                root: base_dir,
+                destination_dir: path,
+                is_volume,
+                current_upload: None,
             }
+            .run(input, output),
         }
     }
 }
@@ -212,8 +220,8 @@ fn open_base_and_switch_user(
     };
     match base {
         BaseDir::Attempt(base_path) => {
-            let root = SafeRoot::open(base_path.as_ref(), Creator::Agent)?;
-            let metadata = root.open_directory("")?.metadata();
+            let base_dir = SafeRoot::open(base_path.as_ref(), Creator::Agent)?;
+            let metadata = base_dir.open_directory("")?.metadata();
             let metadata = metadata.map_err(|error| DataError::io(error.to_string()))?;
             let uid = metadata.uid();
             let gid = metadata.gid();
@@ -226,12 +234,12 @@ fn open_base_and_switch_user(
             }
             let owner_identity = (uid != 0).then(|| (uid, gid, vec![gid]));
             switch_user(identity.or(owner_identity))?;
-            Ok(root)
+            Ok(base_dir)
         }
         BaseDir::Volume(base_path) => {
-            let root = SafeRoot::open_volume(base_path.as_ref())?;
+            let base_dir = SafeRoot::open_volume(base_path.as_ref())?;
             switch_user(identity)?;
-            Ok(root)
+            Ok(base_dir)
         }
         BaseDir::Local(base_path) => {
             switch_user(identity)?;
@@ -255,7 +263,7 @@ fn send_file(
         let remaining_bytes =
             usize::try_from(end_offset.saturating_sub(reader.offset)).unwrap_or(usize::MAX);
         let offset = reader.offset;
-        let (data, size_bytes) = reader.read_chunk(remaining_bytes.min(LOG_READ_BYTES_MAX))?;
+        let (data, size_bytes) = reader.read_chunk(remaining_bytes.min(CHUNK_BYTES))?;
         let is_empty = data.is_empty();
         if !is_empty || is_first_reply {
             send_reply(output, Reply::File(FileData { offset, data: data.into(), size_bytes }))?;
@@ -281,7 +289,7 @@ fn send_file(
 /// Writes uploaded files below a directory.
 struct UploadWriter {
     root: SafeRoot,
-    /// The destination directory, relative to the root.
+    /// The destination directory, relative to `base_dir`.
     destination_dir: String,
     /// Whether the destination is a volume, which may be on a file server.
     is_volume: bool,
@@ -309,27 +317,28 @@ impl UploadWriter {
         while let Some(bytes) = read_frame(input)? {
             let message = WriteFilesRequest::decode(&*bytes).map_err(io::Error::other)?;
             match message.what {
-                Some(Input::Begin(begin)) if begin.is_directory => {
+                Some(UploadMessage::Begin(begin)) if begin.is_directory => {
                     self.make_directory(&begin)?;
-                    respond(WriteReply::Stored(FileStored {}))?;
+                    respond(UploadReply::Stored(FileStored {}))?;
                 }
-                Some(Input::Begin(begin)) => {
-                    respond(WriteReply::Offset(self.begin_upload(&begin)?))?
+                Some(UploadMessage::Begin(begin)) => {
+                    respond(UploadReply::Offset(self.begin_upload(&begin)?))?
                 }
-                Some(Input::Data(data)) => self.append_to_upload(&data)?,
-                Some(Input::End(end)) => {
+                Some(UploadMessage::Data(data)) => self.append_to_upload(&data)?,
+                Some(UploadMessage::End(end)) => {
                     self.finish_upload(&end.sha256)?;
-                    respond(WriteReply::Stored(FileStored {}))?;
+                    respond(UploadReply::Stored(FileStored {}))?;
                 }
-                // A message from a newer version, or the header that the agent has already handled.
-                Some(Input::Directory(_)) | None => {}
+                // Ignore a message from a newer version, and the first message, which names the
+                // destination directory and which the agent has already handled.
+                Some(UploadMessage::Directory(_)) | None => {}
             }
         }
         Ok(())
     }
 
     /// Opens the parent of `path`, which is relative to the destination directory. Returns the
-    /// parent, the file name, and the file's path relative to the root.
+    /// parent, the file name, and the file's path relative to `base_dir`.
     fn open_parent(&self, path: &str) -> Result<(File, String, String), DataError> {
         let parts = [self.destination_dir.trim_matches('/'), path.trim_matches('/')];
         let parts: Vec<&str> = parts.into_iter().filter(|part| !part.is_empty()).collect();
@@ -374,14 +383,14 @@ impl UploadWriter {
         if let Err(std::fs::TryLockError::WouldBlock) = file.try_lock() {
             return Err(DataError::busy(format!("{display_path} is already being written")));
         }
-        let mut hash = Sha256::default();
+        let mut hasher = Sha256::default();
         let mut stored_bytes = 0;
-        let mut buffer = vec![0; LOG_READ_BYTES_MAX];
+        let mut buffer = vec![0; CHUNK_BYTES];
         loop {
             match file.read(&mut buffer).map_err(|error| io_write_error(&display_path, &error))? {
                 0 => break,
                 read_bytes => {
-                    hash.update(&buffer[..read_bytes]);
+                    hasher.update(&buffer[..read_bytes]);
                     stored_bytes += read_bytes as u64;
                 }
             }
@@ -394,7 +403,7 @@ impl UploadWriter {
             final_name,
             display_path,
             file,
-            hash,
+            hash: hasher,
             mode,
         });
         Ok(stored_bytes)
@@ -485,9 +494,9 @@ mod tests {
     /// Runs a write request with these messages in a directory, and returns the replies.
     fn run_upload(
         base_path: &std::path::Path,
-        messages: &[Input],
-    ) -> Result<Vec<WriteReply>, DataErrorKind> {
-        let encode_message = |message: &Input| {
+        messages: &[UploadMessage],
+    ) -> Result<Vec<UploadReply>, DataErrorKind> {
+        let encode_message = |message: &UploadMessage| {
             encode_frame(&WriteFilesRequest { what: Some(message.clone()) }.encode_to_vec())
         };
         let input: Vec<u8> = messages.iter().flat_map(encode_message).collect();
@@ -515,22 +524,22 @@ mod tests {
         Ok(replies)
     }
 
-    fn begin_message(path: &str) -> Input {
-        Input::Begin(FileBegin {
+    fn begin_message(path: &str) -> UploadMessage {
+        UploadMessage::Begin(FileBegin {
             path: path.into(),
             id: vec![7; UPLOAD_ID_BYTES].into(),
             ..Default::default()
         })
     }
 
-    fn data_message(text: &'static str) -> Input {
-        Input::Data(Bytes::from_static(text.as_bytes()))
+    fn data_message(text: &'static str) -> UploadMessage {
+        UploadMessage::Data(Bytes::from_static(text.as_bytes()))
     }
 
-    fn end_message(text: &str) -> Input {
-        let mut hash = Sha256::default();
-        hash.update(text.as_bytes());
-        Input::End(yard_proto::v1::FileEnd { sha256: hash.finish().to_vec().into() })
+    fn end_message(text: &str) -> UploadMessage {
+        let mut hasher = Sha256::default();
+        hasher.update(text.as_bytes());
+        UploadMessage::End(yard_proto::v1::FileEnd { sha256: hasher.finish().to_vec().into() })
     }
 
     #[test]
@@ -540,21 +549,21 @@ mod tests {
         std::fs::create_dir(&base_path).unwrap();
         assert_eq!(
             run_upload(&base_path, &[begin_message("a"), data_message("abc")]),
-            Ok(vec![WriteReply::Offset(0)])
+            Ok(vec![UploadReply::Offset(0)])
         );
         assert!(!base_path.join("a").exists());
-        let stored_reply = WriteReply::Stored(FileStored {});
+        let stored_reply = UploadReply::Stored(FileStored {});
         let resumed_upload = [begin_message("a"), data_message("de"), end_message("abcde")];
         assert_eq!(
             run_upload(&base_path, &resumed_upload),
-            Ok(vec![WriteReply::Offset(3), stored_reply])
+            Ok(vec![UploadReply::Offset(3), stored_reply])
         );
         assert_eq!(std::fs::read_to_string(base_path.join("a")).unwrap(), "abcde");
         assert_eq!(base_path.join("a").metadata().unwrap().permissions().mode() & 0o777, 0o644);
         let path = "b".into();
         let id = vec![8; UPLOAD_ID_BYTES].into();
         let private_file = FileBegin { path, id, is_private: true, ..FileBegin::default() };
-        run_upload(&base_path, &[Input::Begin(private_file), end_message("")]).unwrap();
+        run_upload(&base_path, &[UploadMessage::Begin(private_file), end_message("")]).unwrap();
         assert_eq!(base_path.join("b").metadata().unwrap().permissions().mode() & 0o777, 0o600);
         std::fs::remove_file(base_path.join("b")).unwrap();
         // A damaged upload does not replace the existing file.

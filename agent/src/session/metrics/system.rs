@@ -23,7 +23,8 @@ struct RecordingKey {
     first_rank: u32,
 }
 
-/// The samples that no coordinator has stored yet.
+/// The `system/` series and idle GPU times of this node that no coordinator has stored yet, and the
+/// last sample of each running attempt.
 #[derive(Debug, Default)]
 pub(crate) struct SystemSeries {
     last_samples: BTreeMap<RecordingKey, LastSample>,
@@ -51,10 +52,12 @@ impl SystemSeries {
                 attempt: sample.attempt.0,
                 first_rank: sample.first_rank,
             };
-            let has_capacity = self.unsent_recordings.len() < USAGE_RECORDINGS_UNSENT_MAX
+            let is_within_recording_limit = self.unsent_recordings.len()
+                < USAGE_RECORDINGS_UNSENT_MAX
                 || self.unsent_recordings.contains_key(&key);
+            // A sample is not recorded beyond the limit, or if the wall clock has not advanced.
             let previous_sample = previous_round.remove(&key).filter(|last_sample| {
-                has_capacity && last_sample.sampled_wall_ms < sampled_wall_ms
+                is_within_recording_limit && last_sample.sampled_wall_ms < sampled_wall_ms
             });
             let idle_time_today = previous_sample.and_then(|previous_sample| {
                 self.record_sample(key, sample, previous_sample, sampled_wall_ms)
@@ -73,8 +76,8 @@ impl SystemSeries {
     ) -> Option<GpuIdleTime> {
         let RecordingKey { job_id, task, attempt, first_rank: rank } = key;
         let recording = self.unsent_recordings.entry(key).or_default();
-        // A batch of the recording is identified by its time range, since sequence numbers would
-        // restart with the agent.
+        // Use the milliseconds that this sample covers as its batch numbers. A counter would not be
+        // unique, since it would restart with the agent.
         recording.add_batch_numbers(Some(previous_sample.sampled_wall_ms..wall_ms));
         for (name, value) in [
             ("cpus", sample.rates.map(|rates| rates.cpu_milli as f64 / 1e3)),
@@ -97,6 +100,7 @@ impl SystemSeries {
         let idle_time_today = previous_sample
             .idle_time_today
             .filter(|idle_time| idle_time.since_wall_ms / DAY_MS == wall_ms / DAY_MS);
+        // Any one GPU will do: coordinators use its UUID only to find the GPU model.
         let Some(gpu_uuid) = sample.idle_gpus.first().cloned() else { return idle_time_today };
         let mut idle_time = idle_time_today.unwrap_or(GpuIdleTime {
             job_id,

@@ -11,7 +11,7 @@ use yard_common::spec::time::DurationMs;
 
 /// The source of a job, and the flags that override its fields.
 #[derive(Clone, Debug, Default, Args)]
-#[command(group = ArgGroup::new("what").args(["file", "words"]).required(true).multiple(true))]
+#[command(group = ArgGroup::new("job_input").args(["file", "words"]).required(true).multiple(true))]
 pub struct JobSourceArgs {
     /// Job file (YAML or JSON), script with optional `#YARD key=value` lines, or `-` for stdin
     pub file: Option<PathBuf>,
@@ -426,7 +426,7 @@ pub struct JobSelectionArgs {
 }
 
 #[derive(Debug, Args)]
-#[command(group = clap::ArgGroup::new("news").required(true).multiple(true)
+#[command(group = clap::ArgGroup::new("report_content").required(true).multiple(true)
     .args(["values", "total_steps", "checkpoint", "progress"]))]
 pub struct ReportArgs {
     /// Metrics to record, e.g. loss=0.31

@@ -1,4 +1,5 @@
-//! The commands that run without a `Session`: `login`, `doctor`, and those that need no cluster.
+//! The commands that start without a connection to a cluster: `login` and `doctor`, which open
+//! their own, and those that need none.
 
 use crate::args::{self, GlobalArgs, LoginArgs};
 use crate::error_pages;
@@ -171,9 +172,10 @@ pub(super) fn client_options(
     {
         return Ok(("credential".into(), options));
     }
-    let SelectedContext { name, context, addresses_only } =
+    let SelectedContext { name, context, addresses_only: has_explicit_addresses } =
         Contexts::load(&environment.folder()?)?.choose(context_flag, address_flag, environment)?;
-    let options = context.options(context.load_identity()?, addresses_only, note_coordinator_wait);
+    let options =
+        context.options(context.load_identity()?, has_explicit_addresses, note_coordinator_wait);
     Ok((format!("context {name}"), options))
 }
 
@@ -215,8 +217,8 @@ async fn run_doctor_checks(
     let leader_address = status.members.iter().find(is_leader).map(|leader| leader.address.clone());
     let addresses = leader_address.into_iter().chain(options.addresses.clone()).collect();
     let leader_client = Client::connect(&Options { addresses, ..options })?;
-    let all_pools = "";
-    let nodes = super::nodes::list_nodes(&leader_client, all_pools).await?;
+    let no_pool_filter = "";
+    let nodes = super::nodes::list_nodes(&leader_client, no_pool_filter).await?;
     findings.extend(cordon_findings(&nodes));
     findings.extend(shortage_findings(&nodes));
     findings.extend(health_findings(&nodes));
@@ -237,10 +239,11 @@ async fn run_doctor_checks(
         view::doctor::lease_notes(&pools).iter().for_each(|note| print_message(note));
     }
     let include_deleted = false;
-    let machines = super::scale::list_machines(&leader_client, all_pools, include_deleted).await;
+    let machines =
+        super::scale::list_machines(&leader_client, no_pool_filter, include_deleted).await;
     if let Some(machines) = unwrap_or_add_finding("machines", machines, findings) {
-        let retention_problems = machines.rows.iter().filter_map(view::vm::kept_machine_problem);
-        findings.extend(retention_problems.map(|(problem, fix)| finding(problem, fix)));
+        let unsaved_data_problems = machines.rows.iter().filter_map(view::vm::kept_machine_problem);
+        findings.extend(unsaved_data_problems.map(|(problem, fix)| finding(problem, fix)));
     }
     if let Some(users) =
         unwrap_or_add_finding("administrators", super::users::list_users(&client).await, findings)

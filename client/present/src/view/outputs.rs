@@ -65,11 +65,11 @@ fn stored_output_lines(
     let has_ended = has_ended(job);
     if job.is_array {
         let command = format!("of all tasks: yard files get {job_id}:{name}");
-        let mut unknown_nodes = job_rows.iter().filter(|row| row.name.is_empty());
+        let mut unknown_status_rows = job_rows.iter().filter(|row| row.name.is_empty());
         let mut lines =
             [vec![command], output_problems(job, (name, output), &rows, job_rows)].concat();
-        lines.extend(unknown_nodes.by_ref().take(LISTED_MAX).map(unknown_status_line));
-        let omitted_count = unknown_nodes.count() as u64;
+        lines.extend(unknown_status_rows.by_ref().take(LISTED_MAX).map(unknown_status_line));
+        let omitted_count = unknown_status_rows.count() as u64;
         if omitted_count > 0 {
             lines.push(format!("status unknown on {}", text::count(omitted_count, "more node")));
         }
@@ -92,15 +92,16 @@ fn stored_output_lines(
             lines.clear();
         }
         let is_listed = |node: &str| rows.iter().any(|row| row.node == node);
-        let unknown_nodes =
+        let unknown_status_rows =
             job_rows.iter().filter(|row| row.name.is_empty() && !is_listed(&row.node));
-        lines.extend(problems.into_iter().chain(unknown_nodes.map(unknown_status_line)));
+        lines.extend(problems.into_iter().chain(unknown_status_rows.map(unknown_status_line)));
     }
     lines
 }
 
 /// Explains why no node has an output of a job that has ended.
 fn missing_output_reason(job: &v1::Job, spec: &JobSpec, now_wall_ms: u64) -> String {
+    // Outputs have the same retention period as logs.
     let retention = spec.logs.keep;
     match job.ended.map(|ended| ended.wall_ms.saturating_add(retention.ms())) {
         Some(expires_wall_ms) if job.attempt > 0 && expires_wall_ms <= now_wall_ms => {
@@ -113,12 +114,13 @@ fn missing_output_reason(job: &v1::Job, spec: &JobSpec, now_wall_ms: u64) -> Str
     }
 }
 
-/// The job's directory below the output's `under` path, with the layout that its nodes use.
-fn job_directory(job: &v1::Job, under: &str) -> String {
+/// The job's directory below `prefix`, the output's `under` setting, with the layout that its nodes
+/// use.
+fn job_directory(job: &v1::Job, prefix: &str) -> String {
     let experiment = if job.experiment.is_empty() { "_" } else { &job.experiment };
     let task = if job.is_array && job.task_count > 1 { "/TASK" } else { "" };
-    let under = under.trim_end_matches('/');
-    format!("{under}/{}/{experiment}/{}-{}{task}", job.workspace, job.name, job.id)
+    let prefix = prefix.trim_end_matches('/');
+    format!("{prefix}/{}/{experiment}/{}-{}{task}", job.workspace, job.name, job.id)
 }
 
 /// The line for a node whose outputs are unknown. If the row names no node, the problem applies to
@@ -176,8 +178,8 @@ pub(super) fn until_date_suffix(wall_ms: Option<u64>) -> String {
 pub(super) fn no_copy_reason(row: &v1::JobOutput) -> String {
     if row.evacuation_pending {
         "it is copied to the coordinators before its pool removes the node".into()
-    // Output copies are stored as bundles, and have the same size limits as job code.
     } else if row.size_bytes > CODE_BYTES_MAX {
+        // Output copies are stored as bundles, and have the same size limits as job code.
         format!("outputs over {} are not copied to coordinators", text::bytes(CODE_BYTES_MAX))
     } else if row.files as usize > CODE_FILES_MAX {
         format!("outputs with over {CODE_FILES_MAX} files are not copied to coordinators")

@@ -13,7 +13,8 @@ use yard_common::id::MemberId;
 /// A follower's acknowledgement that its log is durable up to an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, minicbor::Encode, minicbor::Decode)]
 pub(crate) struct Ack {
-    /// The vote of the leader that received the acknowledgement.
+    /// The Raft vote of the leader that received the acknowledgement. It identifies that leader and
+    /// its term.
     #[n(0)]
     pub(crate) vote: Vote,
     /// The last acknowledged entry.
@@ -50,7 +51,8 @@ impl Acks {
 
 impl Ack {
     /// Whether this acknowledgement was given under `vote`, and includes `missing_entry`, an entry
-    /// that the follower now lacks. If so, the follower has lost that entry.
+    /// that the follower now lacks. If so, the follower has lost that entry. False if no entry is
+    /// missing.
     pub(super) fn covers(&self, vote: Vote, missing_entry: Option<Position>) -> bool {
         self.vote == vote
             && missing_entry.is_some_and(|position| position.index <= self.last_position.index)

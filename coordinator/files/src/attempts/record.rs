@@ -1,4 +1,4 @@
-//! The attempt history's record of one allocation.
+//! The record of one allocation: where its attempts ran, and how they finished.
 
 use minicbor::{Decode, Encode};
 use std::collections::BTreeMap;
@@ -148,9 +148,9 @@ impl AssignmentFailure {
 impl AllocationRecord {
     /// The global rank that caused a failure. `None` if the node reported no rank, or one that its
     /// assignment does not have.
-    // The job's `shape` describes its groups of nodes; it is not a machine type.
     pub fn global_rank_of(&self, state: &State, failure: &AssignmentFailure) -> Option<u32> {
-        let groups = &state.jobs.get(self.job)?.compiled.shape.groups;
+        let task_shape = &state.jobs.get(self.job)?.compiled.shape;
+        let groups = &task_shape.groups;
         let ranks_per_node = groups.get(usize::from(failure.group_index))?.ranks_per_node;
         let local_rank = failure.local_rank.filter(|local_rank| *local_rank < ranks_per_node)?;
         self.first_global_rank(state, failure.node, failure.group_index)?.checked_add(local_rank)
@@ -158,14 +158,14 @@ impl AllocationRecord {
 
     /// The global rank of an assignment's first rank. `None` if the job has left the state.
     pub fn first_global_rank(&self, state: &State, node: NodeId, group_index: u8) -> Option<u32> {
-        let shape = &state.jobs.get(self.job)?.compiled.shape;
+        let task_shape = &state.jobs.get(self.job)?.compiled.shape;
         let mut first_global_rank = 0u32;
         for &(assignment_node, assignment_group_index) in &self.assignments {
             if (assignment_node, assignment_group_index) == (node, group_index) {
                 return Some(first_global_rank);
             }
             let ranks_per_node =
-                shape.groups.get(usize::from(assignment_group_index))?.ranks_per_node;
+                task_shape.groups.get(usize::from(assignment_group_index))?.ranks_per_node;
             first_global_rank = first_global_rank.saturating_add(ranks_per_node);
         }
         None
@@ -263,7 +263,8 @@ impl AllocationRecord {
                     local_rank: None,
                     cause: ExitCause::NodeLost,
                 };
-                // The list stays short: a gang has one link, and a chain has one assignment.
+                // A linear search is enough, since the list stays short: a gang has one link, and a
+                // chain has one assignment.
                 if !self.failures.contains(&failure) {
                     self.failures.push(failure);
                 }
@@ -280,9 +281,9 @@ impl AllocationRecord {
     /// describes. `None` if the attempt failed and the node reported no exit of its own.
     pub fn exit_cause_of(&self, assignment: (NodeId, u8), end: &AttemptEnd) -> Option<ExitCause> {
         let is_reported_exit = |failure: &&AssignmentFailure| {
-            let is_same_attempt = failure.link.tasks.contains(end.tasks.first);
+            let is_same_task = failure.link.tasks.contains(end.tasks.first);
             // The loss of a node does not show how its ranks exited.
-            is_same_attempt
+            is_same_task
                 && (failure.node, failure.group_index) == assignment
                 && failure.cause != ExitCause::NodeLost
         };

@@ -71,7 +71,7 @@ pub(super) struct Writer {
     pub(super) write_error: Option<StorageError>,
 }
 
-/// An encoded entry's ids, and its byte range relative to the start of its frame.
+/// An entry's log index and append id, and its byte range relative to the start of its frame.
 struct EncodedEntry {
     index: LogIndex,
     append_id: u64,
@@ -173,6 +173,7 @@ impl Writer {
     /// Rolls over to a new segment. If `reserve_bytes` is set, the segment is made from the reserve
     /// file, which has that size.
     fn roll_over(&mut self, reserve_bytes: Option<u64>) -> Result<(), StorageError> {
+        // `length_bytes` is the initial size of the segment's file.
         let build_header = |length_bytes| SegmentHeader {
             format_version: FORMAT_VERSION,
             identity: self.identity,
@@ -182,21 +183,22 @@ impl Writer {
             last_index: self.durable_state.last_index,
             length_bytes,
         };
+        // CRCs are chained across segments: the new one continues from the old one's end frame.
         let previous_crc = end_frame_crc(self.current_segment.last_crc);
-        let grow_bytes = self.sizes.growth_step_bytes;
+        let growth_step_bytes = self.sizes.growth_step_bytes;
         let next_segment = match reserve_bytes {
             None => Segment::create(
                 &*self.directory,
-                build_header(grow_bytes),
+                build_header(growth_step_bytes),
                 previous_crc,
-                grow_bytes,
+                growth_step_bytes,
             )?,
             Some(length_bytes) => Segment::create_from_reserve(
                 &*self.directory,
                 reserved_space::RESERVE_FILE,
                 build_header(length_bytes),
                 previous_crc,
-                grow_bytes,
+                growth_step_bytes,
             )?,
         };
         let old_segment = std::mem::replace(&mut self.current_segment, next_segment);

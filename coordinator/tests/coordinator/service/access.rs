@@ -17,11 +17,14 @@ use yard_proto::v1;
 use yard_proto::v1::job_service_client::JobServiceClient;
 use yard_runtime::identity::KeyRequest;
 
-// Error codes, each with a page in docs/errors.
+// Error codes, as they appear in `Refused::reason`. Each has a page in docs/errors.
 const PERMISSION_DENIED: &str = "Y2003";
 const WRONG_STATE: &str = "Y2004";
 const INVALID_TOKEN: &str = "Y2012";
 const IDENTITY_REVOKED: &str = "Y2015";
+
+/// The user who administers the test cluster.
+const ADMIN_NAME: &str = "ada";
 
 /// A grant of a role in a workspace, or in all workspaces if the name is empty.
 fn grant(workspace: &str, role: v1::Role) -> v1::Grant {
@@ -51,6 +54,7 @@ async fn each_kind_of_caller_is_limited_to_its_own_services() {
 async fn workspace_without_a_grant_appears_not_to_exist() {
     let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
+    // `HolderService` is the API for workspaces, pools and queues.
     let mut config_client =
         v1::holder_service_client::HolderServiceClient::new(admin.channel.clone());
     let create_request =
@@ -113,8 +117,7 @@ async fn token_is_single_use_and_survives_an_invalid_request() {
     let expiry_error = agent::join(&cluster, &short_lived_token, "n4").await.err().unwrap();
     assert_eq!(Refused::read(&expiry_error).reason, INVALID_TOKEN, "{expiry_error}");
     // A login token does not let a node join.
-    // `ada` is the administrator.
-    let login_token = admin.create_login_token("ada").await;
+    let login_token = admin.create_login_token(ADMIN_NAME).await;
     let wrong_kind_error = agent::join(&cluster, &login_token, "n3").await.err().unwrap();
     assert_eq!(wrong_kind_error.code(), Code::Unauthenticated, "{wrong_kind_error}");
     cluster.log_in(&login_token).await.unwrap();
@@ -167,8 +170,8 @@ async fn revoking_a_user_invalidates_all_earlier_certificates() {
     // The revocation applies to the open connection, which cannot renew the certificate either.
     let error = bob.users.who_am_i(v1::WhoAmIRequest {}).await.unwrap_err();
     assert_eq!(Refused::read(&error).reason, IDENTITY_REVOKED, "{error}");
-    let key = KeyRequest::new().unwrap();
-    let renew_request = v1::RenewCertificateRequest { csr_der: key.der().to_vec().into() };
+    let key_request = KeyRequest::new().unwrap();
+    let renew_request = v1::RenewCertificateRequest { csr_der: key_request.der().to_vec().into() };
     assert_eq!(bob.users.renew_certificate(renew_request).await.unwrap_err().code(), error.code());
     assert!(cluster.log_in(&unused_token).await.is_err(), "unused tokens are revoked too");
     // A new certificate works immediately, even within the same second, until the next revocation.
@@ -195,7 +198,7 @@ async fn revoking_a_user_invalidates_all_earlier_certificates() {
             "disabled: {is_disabled}, {error}"
         );
     }
-    let error = admin.users.revoke(revoke_request("ada")).await.unwrap_err();
+    let error = admin.users.revoke(revoke_request(ADMIN_NAME)).await.unwrap_err();
     assert_eq!(
         Refused::read(&error).reason,
         WRONG_STATE,
@@ -221,7 +224,12 @@ async fn ca_keys_can_issue_a_valid_certificate_despite_a_future_revocation_cutof
     let bob_with_new_certificate = |valid_from_wall_ms| {
         cluster.clients_for(&cluster.issue_certificate(bob_id, valid_from_wall_ms))
     };
-    let error = bob_with_new_certificate(0).users.who_am_i(v1::WhoAmIRequest {}).await.unwrap_err();
+    let valid_from_now = 0;
+    let error = bob_with_new_certificate(valid_from_now)
+        .users
+        .who_am_i(v1::WhoAmIRequest {})
+        .await
+        .unwrap_err();
     // The error reports the earliest start of validity that the cluster accepts.
     let valid_from_wall_ms = Refused::read(&error).metadata[VALID_FROM].parse().unwrap();
     bob_with_new_certificate(valid_from_wall_ms)
@@ -404,7 +412,7 @@ async fn owner_filter_does_not_reveal_which_users_exist() {
     let cluster = TestCluster::start().await;
     let (mut bob, _) = cluster.add_user("bob", vec![grant("", v1::Role::User)]).await;
     bob.submit("name: a\nhold: true\ncommand: 'true'\n").await.unwrap();
-    for (owner, job_count) in [("bob", 1), ("ada", 0), ("nobody", 0)] {
+    for (owner, job_count) in [("bob", 1), (ADMIN_NAME, 0), ("nobody", 0)] {
         let list_request = v1::ListJobsRequest { owner: owner.into(), ..Default::default() };
         let response = bob.jobs.list(list_request).await.unwrap().into_inner();
         assert_eq!(response.jobs.len(), job_count, "{owner}");

@@ -54,8 +54,8 @@ pub(crate) struct SuitableShape<'a> {
     /// Whether the shape's resources are only estimated and the job barely fits them, so that one
     /// machine must be measured first.
     pub(crate) needs_measurement: bool,
-    /// `Some` if this entry stands for machines of the pool's fallback capacity type, which is the
-    /// value; `None` for the primary capacity type.
+    /// The capacity type of this entry's machines, if it is the pool's fallback; `None` if it is
+    /// the primary one.
     pub(crate) fallback_capacity_type: Option<Capacity>,
 }
 
@@ -76,16 +76,16 @@ impl SuitableShape<'_> {
 /// Why the machine shapes do not suit the job, for each managed pool that the job may use; empty if
 /// there is no such pool.
 pub fn check_pools_can_provide(
-    view: &State,
+    state: &State,
     task_shape: &TaskShape,
     queue_pools: &[PoolId],
 ) -> Result<(), Vec<PoolWait>> {
     let mut waits = Vec::new();
-    for (pool, managed) in view.managed_pools.iter() {
+    for (pool, managed_pool) in state.managed_pools.iter() {
         if !fit::may_use_pool(task_shape, queue_pools, *pool) {
             continue;
         }
-        for assessment in assess_shapes(view, *pool, managed, task_shape) {
+        for assessment in assess_shapes(state, *pool, managed_pool, task_shape) {
             match assessment {
                 Err(cause) if cause.is_permanent() => waits.push(PoolWait { pool: *pool, cause }),
                 Ok(_) | Err(_) => return Ok(()),
@@ -98,24 +98,24 @@ pub fn check_pools_can_provide(
 /// Checks each machine shape of a pool against a task shape, in order of preference. A cause that
 /// rules out the whole pool is the only entry.
 pub(crate) fn assess_shapes<'a>(
-    view: &State,
+    state: &State,
     pool: PoolId,
-    managed: &'a ManagedPool,
+    managed_pool: &'a ManagedPool,
     task_shape: &TaskShape,
 ) -> Vec<Result<SuitableShape<'a>, WaitCause>> {
-    if fit::check_spot(task_shape, managed.settings.capacity_type).is_err() {
+    if fit::check_spot(task_shape, managed_pool.settings.capacity_type).is_err() {
         return vec![Err(WaitCause::CapacityTypeMismatch)];
     }
     // Groups may share nodes, so the gang needs at least as many as its largest group.
     let largest_group_size =
         task_shape.groups.iter().map(|group| group.nodes_min).max().unwrap_or(0);
-    if largest_group_size > managed.settings.machines_max.min(ORDER_MACHINES_MAX as u32) {
+    if largest_group_size > managed_pool.settings.machines_max.min(ORDER_MACHINES_MAX as u32) {
         return vec![Err(WaitCause::GangTooLarge(largest_group_size))];
     }
-    let machine_shapes = managed.settings.shapes.iter().zip(&managed.shape_infos);
+    let machine_shapes = managed_pool.settings.shapes.iter().zip(&managed_pool.shape_infos);
     let primary_assessments = machine_shapes.map(|(choice, shape_info)| {
         let name = &*choice.name;
-        let Some(resources) = managed.resources(name) else {
+        let Some(resources) = managed_pool.resources(name) else {
             let error = shape_info.described_resources.clone().and_then(Result::err);
             return Err(WaitCause::UnknownResources(name.into(), error));
         };
@@ -126,13 +126,13 @@ pub(crate) fn assess_shapes<'a>(
             is_measured,
             &Requirements::from_task_shapes([task_shape]),
         );
-        let mismatch = find_mismatch(view, name, task_shape, &node, is_measured);
+        let mismatch = find_mismatch(state, name, task_shape, &node, is_measured);
         // Also check the newest real machine, which may have been ordered for this job and then
         // turned out to be unsuitable.
-        let newest_real_node = newest_node(view, pool, managed, name);
+        let newest_real_node = newest_node(state, pool, managed_pool, name);
         let newest_mismatch = || {
             let is_measured = true;
-            let mismatch = find_mismatch(view, name, task_shape, newest_real_node?, is_measured);
+            let mismatch = find_mismatch(state, name, task_shape, newest_real_node?, is_measured);
             mismatch.filter(|mismatch| affects_new_machines(mismatch.failed_check))
         };
         match mismatch.or_else(newest_mismatch) {
@@ -150,7 +150,7 @@ pub(crate) fn assess_shapes<'a>(
         }
     });
     let mut assessments: Vec<_> = primary_assessments.collect();
-    let fallback_capacity_type = managed
+    let fallback_capacity_type = managed_pool
         .settings
         .fallback_capacity_type
         .filter(|capacity| fit::check_spot(task_shape, *capacity).is_ok());
@@ -167,82 +167,86 @@ pub(crate) fn assess_shapes<'a>(
 
 /// Why a pool orders nothing for a job at present, whatever the machine shape.
 pub(crate) fn find_order_blocker(
-    view: &State,
+    state: &State,
     now_ms: u64,
     request: &PlacementRequest<'_>,
     pool: PoolId,
 ) -> Option<WaitCause> {
-    let managed = view.managed_pools.get(&pool)?;
+    let managed_pool = state.managed_pools.get(&pool)?;
     let is_in_pool =
-        |name: &&str| view.machine_named(name).is_some_and(|(_, machine)| machine.pool == pool);
+        |name: &&str| state.machine_named(name).is_some_and(|(_, machine)| machine.pool == pool);
     if request.has_missed_path || request.nodes_lacking_paths.iter().any(is_in_pool) {
         Some(WaitCause::MissingPath)
-    } else if managed.is_paused(now_ms) {
+    } else if managed_pool.is_paused(now_ms) {
         Some(WaitCause::BreakerOpen)
-    } else if let Some(failures) = paused_gang_failures(view, now_ms, managed, request.full_shape) {
+    } else if let Some(failures) =
+        paused_gang_failures(state, now_ms, managed_pool, request.full_shape)
+    {
         Some(WaitCause::FailedOrders(failures.clone()))
     } else {
-        no_provider_cause(view, managed)
+        no_provider_cause(state, managed_pool)
     }
 }
 
 /// The failure record of an unfinished gang with this task shape, if the pool has paused its orders
 /// for that gang. Orders for another gang with the same task shape would fail in the same way.
 fn paused_gang_failures<'a>(
-    view: &State,
+    state: &State,
     now_ms: u64,
-    managed: &'a ManagedPool,
+    managed_pool: &'a ManagedPool,
     task_shape: &TaskShape,
 ) -> Option<&'a GangFailures> {
     let has_same_shape = |job: &Job| {
         !job.state.is_terminal() && job.compiled.alternatives().any(|other| other == task_shape)
     };
-    let mut paused = managed.failed_gangs().iter().filter(|failures| failures.is_paused(now_ms));
-    paused.find(|failures| view.jobs.get(failures.job).is_some_and(has_same_shape))
+    let mut paused =
+        managed_pool.failed_gangs().iter().filter(|failures| failures.is_paused(now_ms));
+    paused.find(|failures| state.jobs.get(failures.job).is_some_and(has_same_shape))
 }
 
 /// One wait for each pool that could run a task if a spending budget were not exhausted.
-pub(crate) fn budget_waits(view: &State, request: &PlacementRequest<'_>) -> Vec<PoolWait> {
-    if view.spending.budgets.is_empty() {
+pub(crate) fn budget_waits(state: &State, request: &PlacementRequest<'_>) -> Vec<PoolWait> {
+    if state.spending.budgets.is_empty() {
         return Vec::new();
     }
     let budget_wait_in = |pool: PoolId| {
-        let budget = view.exhausted_budget(pool, Some(request.quota_subjects.workspace))?;
-        let assessments = assess_shapes(view, pool, view.managed_pools.get(&pool)?, request.shape);
+        let budget = state.exhausted_budget(pool, Some(request.quota_subjects.workspace))?;
+        let assessments =
+            assess_shapes(state, pool, state.managed_pools.get(&pool)?, request.shape);
         let is_suitable = assessments
             .iter()
             .any(|assessment| !assessment.as_ref().is_err_and(WaitCause::is_permanent));
         is_suitable.then_some(PoolWait { pool, cause: WaitCause::OverBudget(budget) })
     };
-    request.allowed_pools(view).into_iter().filter_map(budget_wait_in).collect()
+    request.allowed_pools(state).into_iter().filter_map(budget_wait_in).collect()
 }
 
 /// Returns [`WaitCause::NoProvider`] if the pool's provider service has no active instance.
-pub(crate) fn no_provider_cause(view: &State, managed: &ManagedPool) -> Option<WaitCause> {
-    let provider = managed.settings.provider;
+pub(crate) fn no_provider_cause(state: &State, managed_pool: &ManagedPool) -> Option<WaitCause> {
+    let provider = managed_pool.settings.provider;
     let is_active =
-        view.services.get(&provider).is_some_and(|service| service.active_instance.is_some());
+        state.services.get(&provider).is_some_and(|service| service.active_instance.is_some());
     (!is_active).then_some(WaitCause::NoProvider)
 }
 
 /// Whether the pool of `option` can order suitable machines for a task now, regardless of its
 /// maximum number of machines.
 pub(crate) fn can_order_for(
-    view: &State,
+    state: &State,
     now_ms: u64,
     request: &PlacementRequest<'_>,
     option: &PoolOption<'_>,
 ) -> bool {
-    let Some(managed) = view.managed_pools.get(&option.pool) else { return false };
+    let Some(managed_pool) = state.managed_pools.get(&option.pool) else { return false };
     let is_available = |shape: SuitableShape<'_>| {
-        let mut offerings = managed.settings.offerings();
+        let mut offerings = managed_pool.settings.offerings();
         offerings.any(|offering| {
             shape.matches_offering(&offering, option)
-                && managed.active_backoff(&offering, now_ms).is_none()
+                && managed_pool.active_backoff(&offering, now_ms).is_none()
         })
     };
-    find_order_blocker(view, now_ms, request, option.pool).is_none()
-        && assess_shapes(view, option.pool, managed, request.shape)
+    find_order_blocker(state, now_ms, request, option.pool).is_none()
+        && assess_shapes(state, option.pool, managed_pool, request.shape)
             .into_iter()
             .flatten()
             .any(is_available)
@@ -357,37 +361,41 @@ fn expected_inventory(
 /// The node of the newest machine that has this shape and the pool's current VM image, has become
 /// ready, and is not being removed.
 fn newest_node<'a>(
-    view: &'a State,
+    state: &'a State,
     pool: PoolId,
-    managed: &ManagedPool,
+    managed_pool: &ManagedPool,
     shape_name: &str,
 ) -> Option<&'a Node> {
-    let machines_of_shape = view.machines_of(pool).filter(|(id, machine)| {
-        *machine.offering.shape == *shape_name && managed.is_representative(*id, machine)
+    let machines_of_shape = state.machines_of(pool).filter(|(id, machine)| {
+        *machine.offering.shape == *shape_name && managed_pool.is_representative(*id, machine)
     });
-    let ready_machines = machines_of_shape
-        .filter(|(_, machine)| machine.ready_at_ms.is_some() && machine.counts_toward_min());
-    view.nodes.get(ready_machines.filter_map(|(_, machine)| machine.node).last()?)
+    let ready_machines = machines_of_shape.filter(|(_, machine)| {
+        let is_being_removed = !machine.counts_toward_min();
+        machine.ready_at_ms.is_some() && !is_being_removed
+    });
+    state.nodes.get(ready_machines.filter_map(|(_, machine)| machine.node).last()?)
 }
 
 /// Whether the next machine of the same shape and image would fail this check too: the node lacks a
 /// label, a capability or a path, or has too few CPUs, or too little memory or disk, even when
 /// empty. A node that is excluded by name, or has lost a GPU, is no evidence about others.
 fn affects_new_machines(failed_check: Unfit) -> bool {
-    matches!(failed_check, Unfit::Label | Unfit::Incapable | Unfit::Lacks)
-        || (Unfit::CpusEver..=Unfit::DiskEver).contains(&failed_check)
+    let lacks_label_capability_or_path =
+        matches!(failed_check, Unfit::Label | Unfit::Incapable | Unfit::Lacks);
+    let is_too_small_when_empty = (Unfit::CpusEver..=Unfit::DiskEver).contains(&failed_check);
+    lacks_label_capability_or_path || is_too_small_when_empty
 }
 
 /// Why a task shape does not fit `node`, which stands for the machine shape `shape_name`.
 fn find_mismatch(
-    view: &State,
+    state: &State,
     shape_name: &str,
     task_shape: &TaskShape,
     node: &Node,
     is_measured: bool,
 ) -> Option<ShapeMismatch> {
     let (failed_check, demand) = task_shape.groups.iter().find_map(|group| {
-        let demand = Demand::for_group(task_shape, group, &view.pools[node.pool]);
+        let demand = Demand::for_group(task_shape, group, &state.pools[node.pool]);
         let fit_result = fit::check_selector(task_shape, &[], node)
             .and_then(|()| fit::check_fits_when_empty(&demand, None, node));
         Some((fit_result.err()?, demand))

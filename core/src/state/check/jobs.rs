@@ -56,13 +56,13 @@ fn check_task_counts(id: JobId, job: &Job, checker: &mut Checker) {
             &recomputed,
         );
     }
-    let listed_count: u32 = job.tasks.queued().map(|(task_range, _)| task_range.len).sum();
-    let queued_count = recomputed.get(&TaskState::Queued).copied().unwrap_or(0);
+    let stored_queued_count: u32 = job.tasks.queued().map(|(task_range, _)| task_range.len).sum();
+    let recomputed_queued_count = recomputed.get(&TaskState::Queued).copied().unwrap_or(0);
     checker.require_eq(
         Rule::TaskCounts,
         || format!("job {id}, queued tasks"),
-        &listed_count,
-        &queued_count,
+        &stored_queued_count,
+        &recomputed_queued_count,
     );
     checker.require_eq(
         Rule::TaskCounts,
@@ -140,10 +140,11 @@ fn check_blocked(state: &State, id: JobId, job: &Job, checker: &mut Checker) {
     let is_job_blocked = job.blockers.is_blocking();
     for (task_range, status) in job.tasks.iter() {
         if is_job_blocked {
-            let is_runnable = matches!(status.phase, TaskPhase::Queued | TaskPhase::Backoff(_));
+            let is_queued_or_in_backoff =
+                matches!(status.phase, TaskPhase::Queued | TaskPhase::Backoff(_));
             let describe =
                 || format!("tasks {task_range} of job {id} are queued despite {:?}", job.blockers);
-            checker.require(Rule::Blocked, !is_runnable, describe);
+            checker.require(Rule::Blocked, !is_queued_or_in_backoff, describe);
         } else if status.phase == TaskPhase::Blocked {
             let blocked_without_reason = task_range.indices().find(|index| {
                 !job.is_blocked_by_search(*index) && !awaits_task_of_same_index(state, job, *index)
@@ -163,18 +164,19 @@ fn check_trials_and_batches(id: JobId, job: &Job, checker: &mut Checker) {
         format!("job {id} lost or repeated a batch")
     });
     for (task_range, status) in job.tasks.iter().take_while(|_| job.compiled.reports_progress()) {
-        let state = status.phase.state();
-        let may_await_search =
-            state.is_terminal() || matches!(state, TaskState::Blocked | TaskState::Stopping);
+        let task_state = status.phase.state();
+        let may_await_search = task_state.is_terminal()
+            || matches!(task_state, TaskState::Blocked | TaskState::Stopping);
         for task in task_range.indices() {
             let has_batch = job
                 .work_queue
                 .as_ref()
                 .is_some_and(|work_queue| work_queue.grant_for(task).is_some());
             let is_consistent = (may_await_search || !job.is_blocked_by_search(task))
-                && (state.is_active() || !has_batch);
-            checker
-                .require(Rule::Blocked, is_consistent, || format!("task {id}[{task}] is {state}"));
+                && (task_state.is_active() || !has_batch);
+            checker.require(Rule::Blocked, is_consistent, || {
+                format!("task {id}[{task}] is {task_state}")
+            });
         }
     }
 }
@@ -226,12 +228,13 @@ fn check_finished_jobs(state: &State, checker: &mut Checker) {
     check_evictable_jobs(state, checker);
 }
 
-/// `State::evictable_jobs` holds exactly the finished jobs that no job depends on.
+/// `State::evictable_jobs` holds exactly the finished jobs that no job depends on. Below the
+/// feature level `USER_QUOTAS`, it is empty.
 fn check_evictable_jobs(state: &State, checker: &mut Checker) {
-    let is_indexed = state.feature_level >= feature::USER_QUOTAS;
+    let is_index_enabled = state.feature_level >= feature::USER_QUOTAS;
     let dependencies: BTreeSet<JobId> = state.dependents.iter().map(|((id, _), ())| *id).collect();
     let evictable_jobs =
-        state.jobs.iter().filter(|(id, _)| is_indexed && !dependencies.contains(id));
+        state.jobs.iter().filter(|(id, _)| is_index_enabled && !dependencies.contains(id));
     let index_entry = |(id, job): (JobId, &Job)| {
         Some(((job.owner, job.finished_at?.cluster_ms, id), job.retention_weight()))
     };
@@ -285,17 +288,16 @@ fn check_dedup(state: &State, checker: &mut Checker) {
     }
 }
 
-/// The scheduler's holds (`ResourcePromise`) belong only to pending tasks, and name only nodes that
-/// exist.
+/// The scheduler's holds belong only to pending tasks, and name only nodes that exist.
 fn check_holds(state: &State, checker: &mut Checker) {
     let rule = Rule::SchedulingRecords;
-    for (key, promise) in state.resource_promises.iter() {
+    for (key, hold) in state.resource_promises.iter() {
         let (job_id, task) = *key;
-        checker.require_eq(rule, || "key of a hold".into(), key, &(promise.job, promise.task));
+        checker.require_eq(rule, || "key of a hold".into(), key, &(hold.job, hold.task));
         let status = state.jobs.get(job_id).and_then(|job| job.tasks.get(task));
         let is_pending = status.is_some_and(|status| status.phase.state().is_pending());
         checker.require(rule, is_pending, || format!("task {job_id}[{task}] is not pending"));
-        let removed_node = promise.nodes.iter().find(|node| state.nodes.get(**node).is_none());
+        let removed_node = hold.nodes.iter().find(|node| state.nodes.get(**node).is_none());
         checker.require(rule, removed_node.is_none(), || {
             format!("task {job_id}[{task}] has a hold on the missing node {removed_node:?}")
         });

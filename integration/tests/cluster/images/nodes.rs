@@ -19,7 +19,7 @@ const ONE_GPU_FIELD: &str = "resources: {gpus: 1}";
 const NOBODY_ID: u32 = 65_534;
 
 /// Starts a second node, named `other`, with its files in `directory`. The agent runs under the
-/// command `wrapper`, and `gpu_settings` is appended to its settings.
+/// command `wrapper`. `gpu_settings` is appended to the agent's configuration file.
 fn join_other_node(
     cluster: &Cluster,
     directory: &Path,
@@ -71,8 +71,10 @@ fn an_agent_that_is_not_root_runs_images_and_their_cdi_hooks() {
     );
     jobs.set_unix_account("nobody");
     let lower_layer = Layer::new().text_file("a/gone", "").text_file("a/emptied/old", "");
-    // Even its owner cannot write to such a directory.
-    let lower_layer = lower_layer.directory("a/sealed", 0o555).text_file("a/sealed/kept", "");
+    // Even the owner cannot write to a directory with this mode.
+    let lower_layer = lower_layer.directory("a/readonly", 0o555).text_file("a/readonly/kept", "");
+    // In a layer, the *whiteout* `.wh.NAME` deletes a file of the lower layers, and `.wh..wh..opq`
+    // empties a directory.
     let upper_layer =
         Layer::new().text_file("a/.wh.gone", "").text_file("a/emptied/.wh..wh..opq", "");
     let image = Image::busybox().with_layer(lower_layer).with_layer(upper_layer);
@@ -80,12 +82,16 @@ fn an_agent_that_is_not_root_runs_images_and_their_cdi_hooks() {
     let script = format!(
         "id -u; {PRINT_PRIVILEGES_SCRIPT}; touch /a/new; find /a -type f | sort; cat /hooked"
     );
-    for (is_root, uid) in [(false, NOBODY_ID), (true, 0)] {
+    for (runs_as_image_root, uid) in [(false, NOBODY_ID), (true, 0)] {
         let fields = format!(
-            "image: {{ref: '{reference}', root: {is_root}}}\n{OTHER_NODE_SELECTOR}\n{ONE_GPU_FIELD}"
+            "image: {{ref: '{reference}', root: {runs_as_image_root}}}\n\
+             {OTHER_NODE_SELECTOR}\n{ONE_GPU_FIELD}"
         );
         let stdout = jobs.run(&fields, &script);
-        assert_eq!(stdout, format!("{uid}\n{NO_PRIVILEGES_OUTPUT}\n/a/new\n/a/sealed/kept\nran\n"));
+        assert_eq!(
+            stdout,
+            format!("{uid}\n{NO_PRIVILEGES_OUTPUT}\n/a/new\n/a/readonly/kept\nran\n")
+        );
     }
     // A shim keeps the writable layer in its directory `top`.
     await_true("the writable layers are removed", || {
@@ -121,7 +127,8 @@ fn image_larger_than_the_disk_fails_only_its_own_job() {
     let _tmpfs = TmpfsMount(mount_point.clone());
     fs::create_dir_all(&mount_point).expect("a directory can be created");
     run_tool("mount", &["-t", "tmpfs", "-o", "size=48m,mode=755", "tmpfs", &mount_point]);
-    let _agent = join_other_node(&cluster, mount_point.as_ref(), &["env"], "gpus = false");
+    let no_op_wrapper = ["env"];
+    let _agent = join_other_node(&cluster, mount_point.as_ref(), &no_op_wrapper, "gpus = false");
     let image_field = |name: &str, image: Image| {
         format!("image: '{}'\n{OTHER_NODE_SELECTOR}", image.write_layout(&cluster.home.path(name)))
     };
@@ -168,7 +175,7 @@ fn write_cdi_files(directory: &Path, node_name: &str) {
         "kind": "nvidia.com/gpu",
         "devices": [gpu(0), gpu(1), gpu(2)],
         "containerEdits": {
-            "env": ["OF_CDI=yes"],
+            "env": ["FROM_CDI=yes"],
             "deviceNodes": [device_node("nvidiactl")],
             "mounts": [
                 {"hostPath": driver, "containerPath": library, "options": ["ro", "bind"]},
@@ -180,7 +187,8 @@ fn write_cdi_files(directory: &Path, node_name: &str) {
     fs::write(directory.join("nvidia.json"), spec.to_string()).expect("a file can be written");
 }
 
-/// The FUSE device substitutes for the devices of IMEX, GDRCopy and GPUDirect Storage.
+/// The setting for additional devices to show in images. `/dev/fuse` stands for real ones, such
+/// as that of GPUDirect Storage.
 const EXTRA_DEVICES_SETTING: &str = "devices = ['/dev/fus*', '/dev/absent']\n";
 
 /// A cluster whose node has three fake GPUs and a CDI file, and the `image` field for its jobs.
@@ -196,7 +204,7 @@ fn start_with_gpus() -> (Cluster, String) {
             other_lines.join("\n")
         )
     });
-    let image = Image::busybox().with_config(json!({"Env": ["OF_IMAGE=yes"]}));
+    let image = Image::busybox().with_config(json!({"Env": ["FROM_IMAGE=yes"]}));
     let image_field = format!("image: '{}'", image.write_layout(&cluster.home.path("layout")));
     (cluster, image_field)
 }
@@ -206,7 +214,7 @@ fn job_in_an_image_gets_the_driver_and_only_its_own_gpu_devices() {
     let (cluster, image_field) = start_with_gpus();
     let jobs = JobRunner(&cluster.home);
     let cdi_dir = cluster.home.path("cdi");
-    let script = "echo $CUDA_VISIBLE_DEVICES; ls /dev | grep nvidia | xargs; echo $OF_CDI; \
+    let script = "echo $CUDA_VISIBLE_DEVICES; ls /dev | grep nvidia | xargs; echo $FROM_CDI; \
                   cat /usr/lib/libcuda.so.1 /hooked; head -c 3 /dev/nvidiactl | wc -c; \
                   test -w /usr/lib/libcuda.so.1 && echo >>/usr/lib/libcuda.so.1; true";
     for gpu_count in [1, 2] {
@@ -217,15 +225,15 @@ fn job_in_an_image_gets_the_driver_and_only_its_own_gpu_devices() {
             visible_gpus.split(',').map(|uuid| uuid.replace("GPU-fake-n1-", "")).collect();
         gpu_numbers.sort();
         assert_eq!(gpu_numbers.len(), gpu_count, "{stdout}");
-        let devices = gpu_numbers.join(" nvidia");
+        let gpu_devices = format!("nvidia{}", gpu_numbers.join(" nvidia"));
         assert_eq!(
             remaining_lines,
-            format!("nvidia{devices} nvidiactl\nyes\ndriver\nran\n3\n"),
+            format!("{gpu_devices} nvidiactl\nyes\ndriver\nran\n3\n"),
             "{stdout}"
         );
     }
     assert_eq!(fs::read_to_string(cdi_dir.join("driver")).expect("the driver exists"), "driver\n");
-    let script = "ls /dev /usr/lib / | grep -E 'nvidia|cuda|hooked'; echo \"[$OF_CDI]\"; \
+    let script = "ls /dev /usr/lib / | grep -E 'nvidia|cuda|hooked'; echo \"[$FROM_CDI]\"; \
                   test -c /dev/fuse";
     assert_eq!(jobs.run(&image_field, script), "[]\n", "a job without GPUs must see no driver");
 }

@@ -1,4 +1,7 @@
 //! Runs the examples of the guide to teams, and then checks the isolation of its two workspaces.
+//!
+//! In the guide, `ann` administers the workspace `vision`, `ben` administers `speech`, and `ci` is
+//! a service account. The isolation check adds `guest`, an admin of `vision` who can view `speech`.
 
 mod boundary;
 mod raw_client;
@@ -14,7 +17,7 @@ use std::path::Path;
 /// The script of a job that writes an output, and keeps running.
 const WRITE_OUTPUT_AND_SLEEP: &str = "echo weights > $YARD_OUTPUT_MODEL/file; sleep 3600";
 
-/// Builds a `yard` command that uses the credential which the guide created for `user`.
+/// Builds a `yard` command that uses the file `{user}.credential`, which an earlier step created.
 fn yard_as_user(cluster: &Cluster, user: &str, arguments: &[&str]) -> YardCommand {
     cluster.yard(arguments).env("YARD_CREDENTIAL_FILE", Path::new(&format!("{user}.credential")))
 }
@@ -27,9 +30,9 @@ fn submit_as(cluster: &Cluster, user: &str, arguments: &[&str]) -> u64 {
 
 #[test]
 fn two_teams_are_isolated_and_can_be_administered() {
-    let manual_user = ManualUser::new(Cluster::start(1));
-    manual_user.follow_page("docs/operating/teams.md");
-    let cluster = &manual_user.cluster;
+    let manual_reader = ManualUser::new(Cluster::start(1));
+    manual_reader.follow_page("docs/operating/teams.md");
+    let cluster = &manual_reader.cluster;
 
     fs::create_dir(cluster.home.work_dir().join("code")).expect("a directory can be created");
     fs::write(cluster.home.work_dir().join("code/speech.py"), "").expect("a file can be written");
@@ -66,6 +69,8 @@ fn check_stream_ends_when_role_is_revoked(cluster: &Cluster, job: u64) {
     assert_eq!(follow_process.wait().exit_code, exit_code::DENIED);
 }
 
+/// The guide created `ci-new.credential` for the user `ci`, and then revoked it by a rotation that
+/// wrote a newer `ci.credential`.
 fn check_only_newest_credential_is_valid(cluster: &Cluster) {
     yard_as_user(cluster, "ci-new", &["ls"])
         .exits(exit_code::DENIED)

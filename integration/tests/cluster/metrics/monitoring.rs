@@ -24,9 +24,9 @@ fn prometheus_evaluates_every_rule_and_panel() {
         .yard(&["pool", "create", "vms", "--provider=local", "--shape=1cpu-512mb", "--max=1"])
         .run_ok();
     let examples_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/monitoring");
-    let context_directory = cluster.home.path("config/yard/contexts/dev");
-    let ca_file = context_directory.join("ca.pem");
-    let pem_file = context_directory.join("identity.pem");
+    let login_directory = cluster.home.path("config/yard/contexts/dev");
+    let ca_file = login_directory.join("ca.pem");
+    let identity_file = login_directory.join("identity.pem");
     let config = json!({
         "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
         "rule_files": [examples_dir.join("alerts.yaml")],
@@ -34,7 +34,11 @@ fn prometheus_evaluates_every_rule_and_panel() {
             "job_name": "yard",
             "scheme": "https",
             "params": {"deprecated": ["false"]},
-            "tls_config": {"ca_file": ca_file, "cert_file": pem_file, "key_file": pem_file},
+            "tls_config": {
+                "ca_file": ca_file,
+                "cert_file": identity_file,
+                "key_file": identity_file,
+            },
             "static_configs": [{"targets": [cluster.port.address()]}],
         }],
     });
@@ -43,6 +47,7 @@ fn prometheus_evaluates_every_rule_and_panel() {
     let listen_flag = format!("--web.listen-address={}", port.address());
     let server_command =
         ["prometheus", "--config.file=prometheus.yml", "--storage.tsdb.path=data", &listen_flag];
+    // Run Prometheus in the environment and working directory of a `yard` command.
     let _server = cluster.yard::<&str>(&[]).with_argv(&server_command).spawn();
     let await_query_result = |query: &str| {
         await_true(query, || !prometheus_api(&port, "query", query)["result"][0].is_null())

@@ -4,10 +4,11 @@
 //! - `attempt`: finds the attempts on this node, and the copies that each of them needs
 //! - `log_archive`: the logs of an attempt as an archive
 //! - `upload`: stores one archive on two coordinators
-//! - `unsaved`: summarizes the data that could not be copied, for the leader
-//! - `local_data`: data that cannot be copied at all
-//! - `metrics`: metrics that no coordinator has stored
-//! - `uncopied_data`: data that a node without coordinators would lose if it powered off
+//! - `unsaved`: summarizes for the leader all data that the evacuation has not saved
+//! - `local_data`: finds data on the node's own disks that evacuation cannot copy at all
+//! - `metrics`: finds metrics that no coordinator has stored
+//! - `uncopied_data`: outside of an evacuation, the data that a node would lose if it powered
+//!   itself off
 //!
 //! **Invariants.** An answer to the leader belongs to one request, and is dropped when the request
 //! changes. Data that cannot be listed, read or stored counts as unsaved. An answer does not rely
@@ -83,8 +84,8 @@ impl EvacuationState {
 }
 
 /// Serves evacuation requests until the future is dropped.
-pub(super) async fn run(shared: &SessionState) -> Infallible {
-    let mut requests = shared.evacuation.request.subscribe();
+pub(super) async fn run(session: &SessionState) -> Infallible {
+    let mut requests = session.evacuation.request.subscribe();
     // When to retry the early copy of each attempt that was checked for large outputs; `None` means
     // that no retry is needed.
     let mut large_output_retry_times: BTreeMap<Attempt, Option<Instant>> = BTreeMap::new();
@@ -93,21 +94,22 @@ pub(super) async fn run(shared: &SessionState) -> Infallible {
     let mut attempts_with_lost_metrics = BTreeSet::new();
     loop {
         let request = requests.borrow_and_update().clone();
-        replace_if_changed(&shared.evacuation.answer, None);
-        if let Some(drain_number) = request.drain {
+        replace_if_changed(&session.evacuation.answer, None);
+        if let Some(evacuation_number) = request.drain {
             let checkpoints = &request.checkpoints;
             let evacuation =
-                evacuate(shared, drain_number, checkpoints, &mut attempts_with_lost_metrics);
+                evacuate(session, evacuation_number, checkpoints, &mut attempts_with_lost_metrics);
             tokio::select! {
                 _ = requests.changed() => {}
                 never = evacuation => match never {},
             }
-        } else if request.after_each_attempt || shared.evacuation.may_power_off {
+        } else if request.after_each_attempt || session.evacuation.may_power_off {
             if request.after_each_attempt {
-                copy_large_outputs_early(shared, &mut large_output_retry_times, &requests).await;
+                copy_large_outputs_early(session, &mut large_output_retry_times, &requests).await;
             }
-            if shared.evacuation.may_power_off {
-                uncopied_data::copy_while_idle(shared, &mut idle_copy_retry_times, &requests).await;
+            if session.evacuation.may_power_off {
+                uncopied_data::copy_while_idle(session, &mut idle_copy_retry_times, &requests)
+                    .await;
             }
             let _ = timeout(SCAN_INTERVAL, requests.changed()).await;
         } else {
@@ -117,10 +119,10 @@ pub(super) async fn run(shared: &SessionState) -> Infallible {
 }
 
 /// Copies all data and answers the request. While any data is unsaved, retries the copies and
-/// updates the answer. `drain_number` identifies the drain that the answer belongs to.
+/// updates the answer. `evacuation_number` identifies the request that the answer belongs to.
 async fn evacuate(
-    shared: &SessionState,
-    drain_number: u32,
+    session: &SessionState,
+    evacuation_number: u32,
     checkpoints: &[NeededCheckpoint],
     attempts_with_lost_metrics: &mut BTreeSet<Attempt>,
 ) -> Infallible {
@@ -130,12 +132,12 @@ async fn evacuate(
     let mut round_count = 0u32;
     loop {
         round_count = round_count.saturating_add(1);
-        let round_result = copy_remaining(shared, &mut remaining_attempts).await;
+        let round_result = copy_remaining(session, &mut remaining_attempts).await;
         let mut problems = round_result.unwrap_or_else(|reason| {
             vec![EvacuationProblem::temporary(None, UNKNOWN_SIZE, reason)]
         });
-        problems.extend(local_data::find_problems(shared, checkpoints).await);
-        let paths = shared.paths.clone();
+        problems.extend(local_data::find_problems(session, checkpoints).await);
+        let paths = session.paths.clone();
         let unsent_metrics =
             run_blocking(move || metrics::find_unsent(&paths)).await.unwrap_or_default();
         // Even overdue metrics count as lost only after a few rounds: the coordinators may have
@@ -145,13 +147,14 @@ async fn evacuate(
                 && metrics::are_overdue(*written_at, SystemTime::now())
         };
         if problems.is_empty() && unsent_metrics.values().all(is_lost) {
-            let mut attempts_with_new_logs: Vec<Attempt> = unsent_metrics.into_keys().collect();
-            attempts_with_new_logs.retain(|attempt| {
-                metrics::report_loss_once(&shared.paths, *attempt, attempts_with_lost_metrics)
+            let mut newly_reported_attempts: Vec<Attempt> = unsent_metrics.into_keys().collect();
+            // Keep the attempts whose loss of metrics had not been reported before.
+            newly_reported_attempts.retain(|attempt| {
+                metrics::report_loss_once(&session.paths, *attempt, attempts_with_lost_metrics)
             });
             // The message about the loss was appended to the logs, so copy them again.
-            if !attempts_with_new_logs.is_empty() {
-                remaining_attempts = Some(attempts_with_new_logs);
+            if !newly_reported_attempts.is_empty() {
+                remaining_attempts = Some(newly_reported_attempts);
                 continue;
             }
         } else {
@@ -159,19 +162,20 @@ async fn evacuate(
         }
         let is_temporary = |problem: &EvacuationProblem| problem.is_temporary;
         if round_count >= FAILED_ROUNDS_BEFORE_ANSWER || !problems.iter().any(is_temporary) {
-            let answer = Evacuation { number: drain_number, unsaved_data: summarize(&problems) };
-            if replace_if_changed(&shared.evacuation.answer, Some(answer.clone())) {
+            let answer =
+                Evacuation { number: evacuation_number, unsaved_data: summarize(&problems) };
+            if replace_if_changed(&session.evacuation.answer, Some(answer.clone())) {
                 let elapsed_ms = started_at.elapsed().as_millis();
                 match answer.unsaved_data {
                     Some(unsaved_data) => {
                         tracing::warn!(
-                            drain = drain_number,
+                            drain = evacuation_number,
                             why = &*unsaved_data.reason,
                             "cannot evacuate the node"
                         );
                     }
                     None => tracing::info!(
-                        drain = drain_number,
+                        drain = evacuation_number,
                         elapsed_ms,
                         "evacuated all outputs and logs"
                     ),
@@ -189,23 +193,23 @@ async fn evacuate(
 /// `remaining_attempts`. If `remaining_attempts` is `None`, the round covers all attempts on the
 /// node.
 async fn copy_remaining(
-    shared: &SessionState,
+    session: &SessionState,
     remaining_attempts: &mut Option<Vec<Attempt>>,
 ) -> Result<Vec<EvacuationProblem>, String> {
     let attempts = match remaining_attempts.clone() {
         Some(attempts) => attempts,
         None => {
-            wait_for_release(&shared.paths).await?;
-            list_attempts(&shared.paths).await?
+            wait_for_release(&session.paths).await?;
+            list_attempts(&session.paths).await?
         }
     };
-    let uploader = &Uploader::new(shared);
+    let uploader = &Uploader::new(session);
     let deadline = Instant::now() + EXPORT_TIMEOUT;
     let copies =
         stream::iter(attempts).map(|attempt| async move {
             // Wait for the export first: the logs can change until it finishes.
-            let export_result = wait_for_export(shared, attempt, deadline).await;
-            let mut problems = attempt::copy_attempt(shared, uploader, attempt).await;
+            let export_result = wait_for_export(session, attempt, deadline).await;
+            let mut problems = attempt::copy_attempt(session, uploader, attempt).await;
             problems.extend(export_result.err().map(|reason| {
                 EvacuationProblem::temporary(Some(attempt.job), UNKNOWN_SIZE, reason)
             }));
@@ -221,29 +225,29 @@ async fn copy_remaining(
 /// Copies the finished attempts that have large outputs. A new request takes effect after the
 /// current attempt, so that a drain does not restart a long upload.
 async fn copy_large_outputs_early(
-    shared: &SessionState,
+    session: &SessionState,
     retry_times: &mut BTreeMap<Attempt, Option<Instant>>,
     requests: &watch::Receiver<Evacuate>,
 ) {
-    let Ok(mut attempts) = list_attempts(&shared.paths).await else { return };
+    let Ok(mut attempts) = list_attempts(&session.paths).await else { return };
     retry_times.retain(|attempt, _| attempts.binary_search(attempt).is_ok());
     let is_due =
         |retry_at: &Option<Instant>| retry_at.is_some_and(|due_at| due_at <= Instant::now());
     attempts.retain(|attempt| retry_times.get(attempt).is_none_or(is_due));
-    let paths = shared.paths.clone();
+    let paths = session.paths.clone();
     let classify_attempts = move || {
         let classify_attempt =
             |candidate| Some((candidate, attempt::has_large_output(&paths, candidate)?));
         attempts.into_iter().filter_map(classify_attempt).collect::<Vec<_>>()
     };
-    let uploader = Uploader::new(shared);
+    let uploader = Uploader::new(session);
     for (attempt, is_large) in spawn_blocking(classify_attempts).await.unwrap_or_default() {
         if requests.has_changed().unwrap_or(true) {
             return;
         }
         let mut retry_at = None;
         if is_large
-            && let Some(problem) = attempt::copy_attempt(shared, &uploader, attempt).await.first()
+            && let Some(problem) = attempt::copy_attempt(session, &uploader, attempt).await.first()
         {
             tracing::warn!(job = %attempt.job, why = problem.reason, "cannot copy a large output");
             retry_at = Some(Instant::now() + EARLY_COPY_RETRY_DELAY);
@@ -279,13 +283,14 @@ async fn wait_for_release(paths: &Paths) -> Result<(), String> {
 /// Waits until an attempt's logs are in its `logs.dir`. Fails if the export reports a problem, or
 /// at the deadline.
 async fn wait_for_export(
-    shared: &SessionState,
+    session: &SessionState,
     attempt: Attempt,
     deadline: Instant,
 ) -> Result<(), String> {
-    while attempt.pending_export(&shared.paths).is_some() {
+    while attempt.pending_export(&session.paths).is_some() {
+        // A `LateOutput` describes a log export that cannot be written at present.
         let is_for_job = |problem: &&v1::LateOutput| problem.job_id == attempt.job.0;
-        let export_problem = shared.export_problems.borrow().iter().find(is_for_job).cloned();
+        let export_problem = session.export_problems.borrow().iter().find(is_for_job).cloned();
         if let Some(problem) = export_problem {
             return Err(format!("cannot write job {}'s logs.dir: {}", attempt.job, problem.text));
         }

@@ -42,7 +42,7 @@ fn sshfs_invocation(
     let host_key = volume_option(request, "host_key")
         .ok_or_else(|| config_error("the volume has no host_key; get it with ssh-keyscan"))?;
     let known_hosts_path = volume.write_file("known_hosts", &format!("* {host_key}\n"))?;
-    let identity_path = write_private_key(request, volume)?;
+    let private_key_path = write_private_key(request, volume)?;
     let mut options = owner_options(request);
     let fixed_options = [
         "allow_other",
@@ -63,7 +63,7 @@ fn sshfs_invocation(
     options.extend(fixed_options.map(String::from));
     options.extend([
         format!("UserKnownHostsFile={known_hosts_path}"),
-        format!("IdentityFile={identity_path}"),
+        format!("IdentityFile={private_key_path}"),
     ]);
     options.extend(volume_option(request, "port").map(|port| format!("port={port}")));
     let mut args = mount_args(request, volume, options);
@@ -72,7 +72,8 @@ fn sshfs_invocation(
     Ok(args.into())
 }
 
-/// Writes the private key, which `ssh` reads for each connection, and returns its path.
+/// Writes the private key, and returns its path. The file is replaced atomically, since `ssh` reads
+/// it for each connection.
 pub(super) fn write_private_key(
     request: &MountRequest,
     volume: VolumeDirectory<'_>,

@@ -1,7 +1,18 @@
 //! Tests that damaged bundles are detected, and that their intact files stay readable.
+//!
+//! A bundle holds either a *tree*, which is a job's uploaded code, or a *copy* of a job's output.
 
 use super::*;
 use crate::bundles::format::{self, DATA_OFFSET};
+
+/// The id of the job whose output is copied.
+const JOB: u64 = 1;
+// An output store's limit on the size of evacuated copies.
+const NO_EVACUATION_SPACE: u64 = 0;
+const EVACUATION_SPACE_BYTES: u64 = 1 << 20;
+// The last argument of `store_copy`: an evacuated copy has an expiry time.
+const ORDINARY_COPY: Option<u64> = None;
+const EVACUATED_COPY: Option<u64> = Some(u64::MAX);
 
 /// Flips one bit in the only bundle on the disk, at the first occurrence of `text`.
 fn corrupt(disk: &MemoryDisk, text: &str) {
@@ -97,15 +108,17 @@ async fn scrub_detects_a_damaged_copy() {
     // is the output's name in the table of contents.
     for (text, has_checksums) in [("weights", true), ("weights", false), ("model", true)] {
         let disk = MemoryDisk::default();
-        store_copy(&open_output_store(&disk, 0), 1, "weights", None).await.unwrap();
+        store_copy(&open_output_store(&disk, NO_EVACUATION_SPACE), JOB, "weights", ORDINARY_COPY)
+            .await
+            .unwrap();
         if !has_checksums {
             strip_checksums(&disk);
         }
-        let store = open_output_store(&disk, 0);
+        let store = open_output_store(&disk, NO_EVACUATION_SPACE);
         // The scrub never returns, so run it until a timeout.
         let scrub = || tokio::time::timeout(Duration::from_secs(120), store.scrub());
         scrub().await.unwrap_err();
-        assert!(store.verify_copy(copy_label(1)).await.unwrap());
+        assert!(store.verify_copy(copy_label(JOB)).await.unwrap());
         corrupt(&disk, text);
         scrub().await.unwrap_err();
         assert!(jobs_with_copies(&store).await.is_empty(), "{text}");
@@ -124,25 +137,33 @@ async fn damaged_copy_stays_listed_across_restarts_until_replaced_or_removed() {
     for (case_index, apply_damage) in damage_kinds.into_iter().enumerate() {
         for should_replace in [true, false] {
             let disk = MemoryDisk::default();
-            let store = open_output_store(&disk, 0);
-            store_copy(&store, 1, "weights", None).await.unwrap();
+            let store = open_output_store(&disk, NO_EVACUATION_SPACE);
+            store_copy(&store, JOB, "weights", ORDINARY_COPY).await.unwrap();
             apply_damage(&disk);
             let files_before_verification = disk.file_names();
-            assert!(!store.verify_copy(copy_label(1)).await.unwrap(), "case {case_index}");
-            let store = open_output_store(&disk, 0);
-            assert_eq!(store.damaged_copies().await.unwrap(), [copy_label(1)], "case {case_index}");
+            assert!(!store.verify_copy(copy_label(JOB)).await.unwrap(), "case {case_index}");
+            let store = open_output_store(&disk, NO_EVACUATION_SPACE);
+            assert_eq!(
+                store.damaged_copies().await.unwrap(),
+                [copy_label(JOB)],
+                "case {case_index}"
+            );
             assert!(jobs_with_copies(&store).await.is_empty(), "case {case_index}");
             assert!(
                 files_before_verification.iter().all(|name| disk.file_names().contains(name)),
                 "case {case_index}"
             );
             if should_replace {
-                store_copy(&store, 1, "weights", None).await.unwrap()
+                store_copy(&store, JOB, "weights", ORDINARY_COPY).await.unwrap()
             } else {
                 store.remove_copies_of_jobs(|_| true).await.unwrap()
             }
             assert!(
-                open_output_store(&disk, 0).damaged_copies().await.unwrap().is_empty(),
+                open_output_store(&disk, NO_EVACUATION_SPACE)
+                    .damaged_copies()
+                    .await
+                    .unwrap()
+                    .is_empty(),
                 "case {case_index}"
             );
             assert_eq!(disk.file_names().len(), usize::from(should_replace), "case {case_index}");
@@ -153,9 +174,11 @@ async fn damaged_copy_stays_listed_across_restarts_until_replaced_or_removed() {
 #[tokio::test]
 async fn unidentifiable_copy_stays_on_the_disk_until_it_expires() {
     let disk = MemoryDisk::default();
-    store_copy(&open_output_store(&disk, 0), 1, "weights", None).await.unwrap();
+    store_copy(&open_output_store(&disk, NO_EVACUATION_SPACE), JOB, "weights", ORDINARY_COPY)
+        .await
+        .unwrap();
     corrupt(&disk, "model");
-    let store = open_output_store(&disk, 0);
+    let store = open_output_store(&disk, NO_EVACUATION_SPACE);
     store.collect_garbage(Default::default()).await.unwrap();
     assert_eq!((jobs_with_copies(&store).await, disk.file_names().len()), (vec![], 1));
     store.with_index(|index, _| index.remove_expired(u64::MAX)).unwrap();
@@ -166,53 +189,59 @@ async fn unidentifiable_copy_stays_on_the_disk_until_it_expires() {
 async fn damaged_evacuated_copy_counts_as_missing_but_its_intact_files_are_readable() {
     let disk = MemoryDisk::default();
     let large_file_text = large_text();
-    let store = open_output_store(&disk, 1 << 20);
+    let store = open_output_store(&disk, EVACUATION_SPACE_BYTES);
     // The first file is so long that a read at its start does not reach the damage.
     let first_text = "y".repeat(300_000);
     let manifest = manifest_of_texts(&[&first_text, &large_file_text]);
-    let pin =
+    let retention =
         EvacuationPin { expires_wall_ms: u64::MAX, version: [7; 32], output_listing: Vec::new() };
-    let list_bytes = manifest.to_bytes().into();
+    let manifest_bytes = manifest.to_bytes().into();
     let contents = manifest.contents();
     let mut upload = store
-        .begin_evacuated(ANN, list_bytes, contents, (copy_label(1), pin), EvacuationQuota::All)
+        .begin_evacuated(
+            ANN,
+            manifest_bytes,
+            contents,
+            (copy_label(JOB), retention),
+            EvacuationQuota::All,
+        )
         .await
         .unwrap();
     upload.write(format!("{first_text}{large_file_text}").into()).await.unwrap();
     upload.finish().await.unwrap();
     corrupt(&disk, "marker");
-    assert!(!store.verify_copy(copy_label(1)).await.unwrap());
-    for store in [&store, &open_output_store(&disk, 1 << 20)] {
+    assert!(!store.verify_copy(copy_label(JOB)).await.unwrap());
+    for store in [&store, &open_output_store(&disk, EVACUATION_SPACE_BYTES)] {
         assert!(
             jobs_with_copies(store).await.is_empty()
                 && store.list_evacuated(None).await.unwrap().is_empty()
         );
         assert!(
             !store
-                .probe_evacuated(ANN, (copy_label(1), [7; 32]), 1, EvacuationQuota::All)
+                .probe_evacuated(ANN, (copy_label(JOB), [7; 32]), 1, EvacuationQuota::All)
                 .await
                 .unwrap()
         );
-        assert_eq!(store.output_names(copy_label(1)).await.unwrap(), ["model"]);
-        let (_, reader) = store.open_copy(copy_label(1)).await.unwrap().unwrap();
+        assert_eq!(store.output_names(copy_label(JOB)).await.unwrap(), ["model"]);
+        let (_, reader) = store.open_copy(copy_label(JOB)).await.unwrap().unwrap();
         let first_file_offset = reader.len() - (first_text.len() + large_file_text.len()) as u64;
         assert!(reader.read_piece_blocking(first_file_offset).unwrap().starts_with(b"yyy"));
         reader.read_piece_blocking(reader.len() - 1).unwrap_err();
     }
-    store_copy(&store, 1, "repaired", Some(u64::MAX)).await.unwrap();
-    assert_eq!((jobs_with_copies(&store).await, disk.file_names().len()), (vec![1], 1));
+    store_copy(&store, JOB, "repaired", EVACUATED_COPY).await.unwrap();
+    assert_eq!((jobs_with_copies(&store).await, disk.file_names().len()), (vec![JOB], 1));
 }
 
 #[tokio::test]
 async fn intact_ordinary_copy_replaces_a_damaged_evacuated_one() {
     let disk = MemoryDisk::default();
-    let store = open_output_store(&disk, 1 << 20);
-    store_copy(&store, 1, "weights", Some(u64::MAX)).await.unwrap();
+    let store = open_output_store(&disk, EVACUATION_SPACE_BYTES);
+    store_copy(&store, JOB, "weights", EVACUATED_COPY).await.unwrap();
     corrupt(&disk, "weights");
-    assert!(!store.verify_copy(copy_label(1)).await.unwrap());
-    assert_eq!(store.damaged_copies().await.unwrap(), [copy_label(1)]);
-    store_copy(&store, 1, "weights", None).await.unwrap();
-    assert!(store.verify_copy(copy_label(1)).await.unwrap());
+    assert!(!store.verify_copy(copy_label(JOB)).await.unwrap());
+    assert_eq!(store.damaged_copies().await.unwrap(), [copy_label(JOB)]);
+    store_copy(&store, JOB, "weights", ORDINARY_COPY).await.unwrap();
+    assert!(store.verify_copy(copy_label(JOB)).await.unwrap());
 }
 
 #[tokio::test]

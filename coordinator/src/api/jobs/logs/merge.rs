@@ -21,7 +21,7 @@ const FOLLOW_MERGE_TIMEOUT: Duration = Duration::from_millis(100);
 /// The log stream of one node.
 struct NodeStream {
     responses: ResponseStream<LogsResponse>,
-    /// The next message, which has been received but not emitted yet.
+    /// The message that has been received but not emitted yet.
     head: Option<Result<LogsResponse, Status>>,
     /// When the latest received chunk was written. The merge sorts by this time.
     written_wall_ms: u64,
@@ -30,7 +30,7 @@ struct NodeStream {
     is_finished: bool,
 }
 
-/// Which streams [`fill_heads`] waits for.
+/// Which streams [`receive_next_messages`] waits for.
 #[derive(Clone, Copy, PartialEq)]
 enum WaitFor {
     /// All streams that are not idle. If all are idle, any one.
@@ -52,38 +52,39 @@ pub(crate) fn merge_by_time(
         is_idle: false,
         is_finished: false,
     };
-    let nodes: Vec<NodeStream> = streams.into_iter().map(new_stream).collect();
-    Box::pin(stream::unfold(nodes, move |mut nodes| async move {
-        if timeout(merge_timeout, fill_heads(&mut nodes, WaitFor::AllActive)).await.is_err() {
-            let timed_out_nodes = nodes.iter_mut().filter(|node| node.head.is_none());
-            timed_out_nodes.for_each(|node| node.is_idle = true);
-            fill_heads(&mut nodes, WaitFor::Any).await;
+    let node_streams: Vec<NodeStream> = streams.into_iter().map(new_stream).collect();
+    Box::pin(stream::unfold(node_streams, move |mut node_streams| async move {
+        if timeout(merge_timeout, fill_heads(&mut node_streams, WaitFor::AllActive)).await.is_err()
+        {
+            let timed_out_streams = node_streams.iter_mut().filter(|stream| stream.head.is_none());
+            timed_out_streams.for_each(|stream| stream.is_idle = true);
+            fill_heads(&mut node_streams, WaitFor::Any).await;
         }
-        let ready_nodes = nodes.iter_mut().filter(|node| node.head.is_some());
-        let oldest_node = ready_nodes.min_by_key(|node| node.written_wall_ms)?;
-        Some((oldest_node.head.take()?, nodes))
+        let ready_streams = node_streams.iter_mut().filter(|stream| stream.head.is_some());
+        let oldest_stream = ready_streams.min_by_key(|stream| stream.written_wall_ms)?;
+        Some((oldest_stream.head.take()?, node_streams))
     }))
 }
 
-/// Polls the streams until those that `wait_for` selects have their next message in `head`, or
-/// until all have finished.
-async fn fill_heads(nodes: &mut [NodeStream], wait_for: WaitFor) {
+/// Polls the streams until those that `wait_for` selects have a `next_message`, or until all have
+/// finished.
+async fn fill_heads(node_streams: &mut [NodeStream], wait_for: WaitFor) {
     poll_fn(|cx| {
-        let mut has_any_head = false;
+        let mut has_any_message = false;
         let mut is_active_stream_pending = false;
-        for node in nodes.iter_mut() {
-            if node.head.is_none() && !node.is_finished {
-                match node.responses.poll_next_unpin(cx) {
-                    Poll::Ready(Some(head)) => node.set_head(head),
-                    Poll::Ready(None) => node.is_finished = true,
-                    Poll::Pending => is_active_stream_pending |= !node.is_idle,
+        for stream in node_streams.iter_mut() {
+            if stream.head.is_none() && !stream.is_finished {
+                match stream.responses.poll_next_unpin(cx) {
+                    Poll::Ready(Some(message)) => stream.set_head(message),
+                    Poll::Ready(None) => stream.is_finished = true,
+                    Poll::Pending => is_active_stream_pending |= !stream.is_idle,
                 }
             }
-            has_any_head |= node.head.is_some();
+            has_any_message |= stream.head.is_some();
         }
-        let are_all_finished = nodes.iter().all(|node| node.is_finished);
+        let are_all_finished = node_streams.iter().all(|stream| stream.is_finished);
         let must_wait = wait_for == WaitFor::AllActive && is_active_stream_pending;
-        if are_all_finished || (has_any_head && !must_wait) {
+        if are_all_finished || (has_any_message && !must_wait) {
             Poll::Ready(())
         } else {
             Poll::Pending
@@ -93,12 +94,12 @@ async fn fill_heads(nodes: &mut [NodeStream], wait_for: WaitFor) {
 }
 
 impl NodeStream {
-    fn set_head(&mut self, head: Result<LogsResponse, Status>) {
-        if let Ok(LogsResponse { what: Some(logs_response::What::Chunk(chunk)) }) = &head {
+    fn set_head(&mut self, message: Result<LogsResponse, Status>) {
+        if let Ok(LogsResponse { what: Some(logs_response::What::Chunk(chunk)) }) = &message {
             // A chunk without a time keeps the time of the previous one.
             self.written_wall_ms = self.written_wall_ms.max(chunk.written_wall_ms);
         }
-        self.head = Some(head);
+        self.head = Some(message);
         self.is_idle = false;
     }
 }

@@ -1,5 +1,5 @@
-//! Fault trials: experiments that inject faults under running jobs, in a cluster with three
-//! coordinators. They are unrelated to the trials of a search.
+//! Repeatable experiments (*fault trials*) that inject faults under running jobs, in a cluster with
+//! three coordinators.
 //!
 //! The jobs run `yard-witness`, which records when each rank ran. Tests assert the order and the
 //! outcome; `scripts/bench resume` repeats the trials and times them.
@@ -16,8 +16,8 @@ use witness::{RankRecord, Witness};
 
 /// The fence time of [`Fleet::start_with_short_fence`], in seconds.
 pub(crate) const SHORT_FENCE_S: u32 = 10;
-/// How long before its time limit a job gets a checkpoint request, and how long a planned stop
-/// waits for the checkpoint, in seconds.
+/// The jobs' `checkpoint.notice`, in seconds: the time that a job gets to save a checkpoint before
+/// its time limit or a planned stop.
 const CHECKPOINT_NOTICE_S: u32 = 3;
 
 /// A cluster for fault trials. Its hosts have one GPU each, so that no two jobs share a host.
@@ -29,7 +29,9 @@ pub(crate) struct Fleet {
 impl Fleet {
     /// Starts the hosts and three coordinators, with default settings.
     pub(crate) fn start(host_count: u8) -> Fleet {
-        let hosts = Hosts::start_with_coordinators(3, host_count, "gpus_fake = 1\n");
+        let coordinator_count = 3;
+        let hosts =
+            Hosts::start_with_coordinators(coordinator_count, host_count, "gpus_fake = 1\n");
         Fleet { witness: Witness::new(hosts.home.path("witness")), hosts }
     }
 
@@ -49,8 +51,9 @@ impl Fleet {
         extra_fields: &str,
         should_ignore_sigterm: bool,
     ) -> u64 {
-        let trap_sigterm = ["sh", "-c", "trap '' TERM; exec \"$0\" \"$1\""].map(String::from);
-        let wrapper = if should_ignore_sigterm { &trap_sigterm[..] } else { &[] };
+        let ignore_sigterm_wrapper =
+            ["sh", "-c", "trap '' TERM; exec \"$0\" \"$1\""].map(String::from);
+        let wrapper = if should_ignore_sigterm { &ignore_sigterm_wrapper[..] } else { &[] };
         let command = [wrapper, &self.witness.command_line()].concat();
         let job_yaml = format!(
             "resources: {{gpus: 1, cpus: 0.1, memory: 64MiB}}\ncommand: {command:?}\n{extra_fields}\
@@ -71,7 +74,8 @@ impl Fleet {
     /// Waits until `rank_count` ranks of a new job have started and the job is `Running`. Returns
     /// the ranks.
     pub(crate) fn await_running(&self, job: u64, rank_count: usize) -> Vec<RankRecord> {
-        let ranks = self.witness.await_later_attempt(job, 0, rank_count);
+        let no_attempt_yet = 0;
+        let ranks = self.witness.await_later_attempt(job, no_attempt_yet, rank_count);
         await_true("the job is Running", || self.job_details(job)["state"] == "Running");
         ranks
     }
@@ -94,7 +98,8 @@ impl Fleet {
         self.hosts.yard(&["wait", &job.to_string()]).run().exit_code
     }
 
-    /// Waits until all hosts are free and all coordinators are up to date. Returns the leader's id.
+    /// Undrains all hosts, and waits until they are free and all coordinators are up to date.
+    /// Returns the leader's id.
     pub(crate) fn await_idle_and_healthy(&self) -> u8 {
         self.undrain_and_await_free(&self.hosts.host_numbers().collect::<Vec<u8>>());
         self.hosts.await_coordinators()
