@@ -215,6 +215,8 @@ fn has_spares_or_is_elastic(spec: &JobSpec) -> bool {
 }
 
 /// Adds the spares to the node count of the largest group, which is the likeliest to lose a node.
+/// Returns the gang's [`Sizing`]: its spares, and when it may grow. `None` if the gang has no
+/// spares and is not elastic.
 fn add_spares(spec: &JobSpec, groups: &mut [Group]) -> Option<Sizing> {
     let largest_group = (0u8..).zip(groups).max_by_key(|(_, group)| group.nodes_max);
     let (group_index, group) = largest_group.filter(|_| has_spares_or_is_elastic(spec))?;
@@ -284,11 +286,12 @@ fn required_capabilities(spec: &JobSpec, context: &CompileContext<'_>) -> Option
     let sources = &context.sources;
     // The oldest agents parse the job's text instead of a launch spec. They do not know the fields
     // below, so a job that uses any of them needs an agent that accepts launch specs.
-    let has_only_old_fields = spec.roles.is_empty()
+    let is_parsable_by_oldest_agents = spec.roles.is_empty()
         && !has_spares_or_is_elastic(spec)
         && spec.spot.is_none()
         && spec.any_of.is_empty();
-    let for_launch_spec: &[&str] = if has_only_old_fields { &[] } else { &[capability::LAUNCH] };
+    let for_launch_spec: &[&str] =
+        if is_parsable_by_oldest_agents { &[] } else { &[capability::LAUNCH] };
     // Every capability that a launcher requires implies support for launch specs, so
     // `for_launch_spec` is needed only if the launcher requires none.
     let for_launcher = find_launcher(spec.launch)
@@ -301,8 +304,9 @@ fn required_capabilities(spec: &JobSpec, context: &CompileContext<'_>) -> Option
         Some(MpiKind::Openmpi) | None => None,
     };
     let for_shared_directory = needs_shared_directory(spec).then_some(capability::SHARED);
+    // Only agents that support fencing honor a job's own lease duration.
     let for_lease = spec.isolation.lease.map(|_| capability::FENCING);
-    let static_capabilities = for_launcher
+    let for_other_fields = for_launcher
         .iter()
         .copied()
         .chain(for_preflight)
@@ -314,7 +318,7 @@ fn required_capabilities(spec: &JobSpec, context: &CompileContext<'_>) -> Option
         .into_iter()
         .chain(launch::reachability_capabilities(spec, sources));
     let mut capabilities: Vec<Box<str>> =
-        static_capabilities.map(Into::into).chain(for_data_fields).collect();
+        for_other_fields.map(Into::into).chain(for_data_fields).collect();
     capabilities.sort_unstable();
     capabilities.dedup();
     (!capabilities.is_empty()).then_some(capabilities)
@@ -456,6 +460,8 @@ mod tests {
         assert_eq!(paths_of(""), "/share/a /x");
         assert_eq!(paths_of(r#","use_workdir":true"#), "/x");
         assert_eq!(paths_of(r#","use_workdir":true,"home":true"#), "/share/a /x");
+        // Jobs in images have required paths only from the feature level `OPERATIONS` on. `RESULTS`
+        // is a lower level.
         assert!(
             job_with_image("")
                 .restricted_to_level(crate::feature::OPERATIONS)

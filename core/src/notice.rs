@@ -14,8 +14,8 @@ use minicbor::{Decode, Encode};
 #[cfg(test)]
 mod tests;
 
-/// The longest *freeze*, a pause of the VM by its cloud, through which ranks keep running. During a
-/// longer one, their peers would time out.
+/// A *freeze* is a pause of the VM by its cloud. Ranks keep running through a freeze of up to this
+/// duration. During a longer one, their peers would time out.
 pub const FREEZE_MS_MAX: u64 = 60_000;
 /// The assumed duration of a freeze if the cloud gives none.
 const FREEZE_DEFAULT_DURATION_MS: u64 = 30_000;
@@ -69,7 +69,8 @@ pub struct PlannedEvent {
     pub starts_at_ms: u64,
     /// The duration of a freeze; `None` if the cloud gives none.
     pub duration_ms: Option<u64>,
-    /// The id with which the event can be approved to start early; `None` if it cannot be.
+    /// The id with which the agent can approve the event, so that the cloud starts it early; `None`
+    /// if the event cannot be approved.
     pub approval_id: Option<String>,
     /// Whether the event also covers other machines, to which an approval would apply too.
     pub affects_other_machines: bool,
@@ -190,10 +191,13 @@ pub fn needs_report(
     let is_other_event =
         (last_report.kind, &last_report.name) != (current_notice.kind, &current_notice.name);
     let expected_starts_in_ms = last_report.starts_in_ms.saturating_sub(report_age_ms);
-    let has_moved =
+    let has_start_shifted =
         expected_starts_in_ms.abs_diff(current_notice.starts_in_ms) > JITTER_TOLERANCE_MS;
     // The cluster may fail to detect this change itself: cluster time stops while there is no
     // leader, but the cloud's time does not.
     let has_urgency_changed = last_report.stops_jobs_now() != current_notice.stops_jobs_now();
-    is_other_event || has_moved || has_urgency_changed || report_age_ms >= REPORT_INTERVAL_MS
+    is_other_event
+        || has_start_shifted
+        || has_urgency_changed
+        || report_age_ms >= REPORT_INTERVAL_MS
 }

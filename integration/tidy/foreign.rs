@@ -24,7 +24,7 @@ fn uses_outside_directory(file: &File) -> Vec<Finding> {
 
 #[test]
 fn confined_packages_are_used_only_in_their_directory() {
-    let remedy = "Use what the module at the edge offers (ARCHITECTURE.md, rule 6):";
+    let remedy = "Use the module that wraps the package (ARCHITECTURE.md, invariant 6):";
     let findings: Vec<Finding> = repo::rust_files().flat_map(uses_outside_directory).collect();
     repo::assert_no_findings(remedy, &findings);
 }

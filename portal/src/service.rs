@@ -27,7 +27,7 @@ pub async fn run(config: Config, version: &str) -> Result<(), ServiceError> {
         url,
         listen_address,
         extra_hosts,
-        connection_limits: limits,
+        connection_limits,
         directory,
         coordinators,
         token_file,
@@ -43,14 +43,17 @@ pub async fn run(config: Config, version: &str) -> Result<(), ServiceError> {
             url.0.host_str().unwrap_or_default(),
         ),
     });
+    // `Refused` is for errors that an operator must fix, and `Failed` for those that a restart may
+    // fix.
     let tls = tls.transpose().map_err(Refused)?;
-    let http = outbound::new_client().map_err(Refused)?;
+    let http_client = outbound::new_client().map_err(Refused)?;
     let oidc = config
         .oidc
-        .map(|oidc_config| OidcClient::new(oidc_config, &url, http.clone()))
+        .map(|oidc_config| OidcClient::new(oidc_config, &url, http_client.clone()))
         .transpose()
         .map_err(Refused)?;
-    let notifier = notify::Notifier::new(config.webhooks, url.clone(), http).map_err(Refused)?;
+    let notifier =
+        notify::Notifier::new(config.webhooks, url.clone(), http_client).map_err(Refused)?;
     let listener = TcpListener::bind(listen_address)
         .await
         .map_err(|error| Failed(format!("cannot listen on {listen_address}: {error}")))?;
@@ -59,19 +62,21 @@ pub async fn run(config: Config, version: &str) -> Result<(), ServiceError> {
     let host = rustix::system::uname().nodename().to_string_lossy().into();
     let hello =
         PortalHello { host, version: version.into(), url: url.to_string(), issuer, workspaces };
-    let message = "the portal has not joined its cluster yet";
+    let not_joined_message = "the portal has not joined its cluster yet";
     let not_joined_error =
-        move |_| WebError::new(StatusCode::SERVICE_UNAVAILABLE, message, "see its log");
-    let shared = SharedPortal {
+        move |_| WebError::new(StatusCode::SERVICE_UNAVAILABLE, not_joined_message, "see its log");
+    let multi_user_portal = SharedPortal {
         service_options: Box::new(move || options.client_options().map_err(not_joined_error)),
         oidc,
         session_lifetime_ms,
     };
-    let app = App::new(Site { url, extra_hosts }, Mode::Shared(Box::new(shared)));
-    let (active_tx, active_rx) = watch::channel(None);
+    let app = App::new(Site { url, extra_hosts }, Mode::Shared(Box::new(multi_user_portal)));
+    let (active_work_tx, active_work_rx) = watch::channel(None);
     tokio::select! {
-        result = service.run(hello.encode_to_vec().into(), &active_tx) => result,
-        never = server::serve(listener, tls, limits, routes::router(app)) => match never {},
-        never = notifier.run(active_rx) => match never {},
+        result = service.run(hello.encode_to_vec().into(), &active_work_tx) => result,
+        never = server::serve(listener, tls, connection_limits, routes::router(app)) => {
+            match never {}
+        }
+        never = notifier.run(active_work_rx) => match never {},
     }
 }

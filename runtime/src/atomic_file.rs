@@ -72,7 +72,8 @@ impl AtomicFile {
     /// created in. Never replaces an existing file.
     ///
     /// # Errors
-    /// If flushing or linking fails, or `path` exists.
+    /// If flushing or linking fails, or `path` exists. A failure to link is a
+    /// [`FileError::Rename`], like any failure to give a file its final name.
     pub fn commit(self, path: &Path) -> Result<(), FileError> {
         let AtomicFile { file, directory, temporary_path } = self;
         file.sync_all().map_err(|error| FileError::Flush(path.to_path_buf(), error))?;

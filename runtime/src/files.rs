@@ -274,14 +274,14 @@ mod tests {
     #[test]
     fn a_failed_write_leaves_no_temporary_file() {
         let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join("taken");
+        let path = directory.path().join("existing-directory");
         std::fs::create_dir(&path).unwrap();
         let error = write_durably(&path, b"x", PUBLIC_MODE).unwrap_err();
         assert!(matches!(error, FileError::Rename(..)), "{error}");
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1);
-        let path_without_parent = directory.path().join("no/such/folder");
+        let path_in_missing_directory = directory.path().join("no/such/file");
         assert!(matches!(
-            write_durably(&path_without_parent, b"x", PUBLIC_MODE),
+            write_durably(&path_in_missing_directory, b"x", PUBLIC_MODE),
             Err(FileError::Open(..))
         ));
     }

@@ -156,8 +156,9 @@ impl Descriptor {
         Ok(Blob { digest, size: Some(self.size), archive_member: None })
     }
 
-    /// The blob of a layer. Rejects foreign layers: a registry does not verify their digests, so
-    /// one could name a private layer that the node has cached.
+    /// The blob of a layer. Rejects *foreign* layers, which are stored outside the registry. The
+    /// registry does not verify their digests, so an image could use one to name a private layer in
+    /// the node's cache.
     fn to_layer_blob(&self) -> Result<Blob, ImageFailure> {
         let media_type = self.media_type.as_deref().unwrap_or("tar");
         let is_foreign = media_type.contains("foreign") || media_type.contains("nondistributable");
@@ -422,6 +423,7 @@ mod tests {
         let layer_hex = test_digest(2).hex();
         let config = json_bytes(&json!({"rootfs": {"diff_ids": [test_digest(9).to_string()]}}));
         for (config_name, layer, digest_byte) in [
+            // In old archives, a layer's directory is not its digest, so `diff_ids` supplies that.
             (format!("{config_hex}.json"), format!("{layer_hex}/layer.tar"), 9),
             (format!("blobs/sha256/{config_hex}"), format!("blobs/sha256/{layer_hex}"), 2),
             (format!("sha256:{config_hex}"), format!("{layer_hex}.tar.gz"), 2),

@@ -85,6 +85,7 @@ fn parse_assignment(after_prefix: &str) -> Result<(String, Cow<'_, str>), Issue>
         Some("set") => return parse_name_and_value("", value).ok_or_else(invalid_directive),
         Some(flag) => {
             let field = flag.replace('-', "_");
+            // A flag may be short for a nested field: `--gpus` sets `resources.gpus`.
             let nested_field = MISPLACED_FIELDS.iter().find(|(name, _)| *name == field);
             nested_field.map_or(field, |(_, path)| (*path).to_string())
         }

@@ -124,9 +124,10 @@ fn parse(text: &str, is_lenient: bool, problems: &mut Problems) -> Option<Node> 
     match result {
         Ok(node) => Some(node),
         Err(ParseError { code, message }) => {
-            let at = parser.location();
+            let location = parser.location();
             let issue = Issue::new(code, message, "correct the JSON at this position");
-            parser.problems.push(issue_to_problem(issue, at, String::new(), String::new()));
+            let (no_field, no_value) = (String::new(), String::new());
+            parser.problems.push(issue_to_problem(issue, location, no_field, no_value));
             None
         }
     }
@@ -213,7 +214,7 @@ impl Parser<'_> {
     /// Parses a value recursively, at most [`JOB_FILE_DEPTH_MAX`] levels deep.
     fn parse_value(&mut self, depth: usize) -> Result<Node, ParseError> {
         self.skip_space_and_comments();
-        let at = self.location();
+        let location = self.location();
         self.node_count += 1;
         if self.node_count > JOB_FILE_NODES_MAX || depth > JOB_FILE_DEPTH_MAX {
             let message =
@@ -229,7 +230,7 @@ impl Parser<'_> {
             }
             _ => return Err("a value is expected here".into()),
         };
-        Ok(Node { value, at })
+        Ok(Node { value, at: location })
     }
 
     fn parse_list(&mut self, depth: usize) -> Result<Value, ParseError> {
@@ -266,11 +267,11 @@ impl Parser<'_> {
                 return Ok(Value::Map(entries));
             }
             self.skip_space_and_comments();
-            let at = self.location();
+            let location = self.location();
             if self.peek() != Some(b'"') {
                 return Err("a key in double quotes is expected here".into());
             }
-            let key = Key { text: self.parse_string()?, at };
+            let key = Key { text: self.parse_string()?, at: location };
             if !self.consume(b':') {
                 return Err("a colon is expected here".into());
             }
@@ -423,7 +424,8 @@ mod tests {
         ] {
             assert!(parse_strict(text).is_err(), "{text}");
         }
-        assert!(parse_strict(&"[".repeat(100_000)).unwrap_err().contains("Y1013"));
+        let too_deep_error = parse_strict(&"[".repeat(100_000)).unwrap_err();
+        assert!(too_deep_error.contains(&ErrorCode::FileTooLarge.to_string()));
     }
 
     proptest! {

@@ -6,13 +6,13 @@ pub const QUEUED_PROPOSALS_MAX: usize = 4_096;
 pub const QUEUED_PROPOSALS_KIB_MAX: u32 = 64 * 1024;
 /// Size of one command in the log. A larger command is refused.
 pub const COMMAND_BYTES_MAX: usize = 4 << 20;
-/// Commands per log entry. Further commands go into the next entry.
+/// Commands per batch, that is, per log entry. Further commands go into the next batch.
 pub const BATCH_COMMANDS_MAX: usize = 512;
-/// Total size of the commands in one entry, unless a single command is larger. Further commands go
-/// into the next entry.
+/// Total size of the commands in one batch, unless a single command is larger. Further commands go
+/// into the next batch.
 pub const BATCH_BYTES_MAX: usize = 1 << 20;
-/// Entries that a leader has proposed and not yet applied. At this limit, new commands stay queued
-/// for a later entry.
+/// Batches that a leader has proposed and not yet applied. At this limit, new commands stay queued
+/// for a later batch.
 pub const BATCHES_IN_FLIGHT_MAX: usize = 2;
 /// Reads waiting for a confirmation of leadership. Further callers get an `Overloaded` error.
 pub const READS_WAITING_MAX: usize = 65_536;
@@ -28,7 +28,8 @@ pub const COMPACTION_DELAY_LOG_BYTES_MAX: u64 = 256 << 20;
 /// Entries that stay in the log although a snapshot covers them, so that a slightly lagging member
 /// can catch up without the snapshot.
 pub const LOG_RETAINED_ENTRIES: u64 = 1_000;
-/// Total size of the entries in one read or one message, unless a single entry is larger.
+/// Total size of the entries in one read of the log, unless a single entry is larger. A message to
+/// another member carries the entries of one read.
 pub const ENTRIES_READ_BYTES_MAX: usize = 1 << 20;
 /// Size of one message between members.
 pub const MEMBER_MESSAGE_BYTES_MAX: usize = 16 << 20;

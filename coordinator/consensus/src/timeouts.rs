@@ -8,7 +8,7 @@ use std::time::Duration;
 /// The heartbeat interval on a fast network.
 const HEARTBEAT_INTERVAL_MS_MIN: u64 = 50;
 
-/// The timeouts for one round-trip time.
+/// The timeouts between members, derived from their round-trip time.
 #[derive(Clone, Copy, Debug)]
 pub struct Timeouts {
     round_trip_ms: u64,

@@ -14,7 +14,6 @@ use yard_proto::internal::history_record::What as RecordPayload;
 use yard_proto::internal::{HistoryRecord, JobRecord, MetricBatch, UsageLine, UsageRecord};
 use yard_proto::v1::{self, JobState};
 
-/// Covers every workspace.
 const ALL_SCOPES: WorkspaceScopes = WorkspaceScopes(None);
 
 fn database_with(database_id: u64, records: &[HistoryRecord]) -> Database {
@@ -28,6 +27,7 @@ fn database_with(database_id: u64, records: &[HistoryRecord]) -> Database {
 fn job_record(id: u64) -> HistoryRecord {
     let job = v1::Job {
         id,
+        // The quote checks that queries handle SQL's special characters.
         owner: format!("u'{}", id % 2),
         experiment: format!("e{}", id % 3),
         state: if id.is_multiple_of(5) { JobState::Failed } else { JobState::Succeeded }.into(),
@@ -86,13 +86,15 @@ fn execute_sql(database: &Database, sql: &str) {
 
 fn read_metrics(database: &Database, job_id: u64, cursor: &str) -> v1::ReadMetricsResponse {
     let request = v1::ReadMetricsRequest { job_id, cursor: cursor.into(), ..Default::default() };
-    let (response, _) = database.read(|db| db.read_series(&request, 0, 1_000)).unwrap();
+    let (first_task, tasks_max) = (0, 1_000);
+    let (response, _) =
+        database.read(|db| db.read_series(&request, first_task, tasks_max)).unwrap();
     response
 }
 
-fn gpu_hours(database: &Database, running_records: &[HistoryRecord]) -> Vec<f64> {
+fn gpu_hours(database: &Database, running_job_usage: &[HistoryRecord]) -> Vec<f64> {
     let rows = database
-        .read(|db| db.usage_report(v1::UsageGroup::Pool, 3..4, &ALL_SCOPES, running_records));
+        .read(|db| db.usage_report(v1::UsageGroup::Pool, 3..4, &ALL_SCOPES, running_job_usage));
     rows.unwrap().iter().map(|row| row.amounts.unwrap().gpu_hours).collect()
 }
 
@@ -229,8 +231,8 @@ fn metrics_expire_with_their_job() {
         &[&metrics[..], &[job_record(4), job_record(5), usage_record("u", 0, 1.0)]].concat(),
     );
     let cutoff_at_ms = 5;
-    let is_in_state = |job| job == JobId(6);
-    while database.write(|db| db.delete_expired(cutoff_at_ms, is_in_state)).unwrap() {}
+    let is_in_cluster_state = |job| job == JobId(6);
+    while database.write(|db| db.delete_expired(cutoff_at_ms, is_in_cluster_state)).unwrap() {}
     assert_eq!([4, 5, 6].map(|job| read_metrics(&database, job, "").series.len()), [0, 1, 1]);
     assert!(gpu_hours(&database, &[]).is_empty());
 }
@@ -241,8 +243,8 @@ fn jobs_in_the_state_do_not_delay_the_expiry_of_other_metrics() {
     let metrics: Vec<_> = (1..=expired_job).flat_map(|job| metric_batches(job, 0, 1)).collect();
     let database = database_with(1, &metrics);
     let cutoff_at_ms = 5;
-    let is_in_state = |job| job != JobId(expired_job);
-    while database.write(|db| db.delete_expired(cutoff_at_ms, is_in_state)).unwrap() {}
+    let is_in_cluster_state = |job| job != JobId(expired_job);
+    while database.write(|db| db.delete_expired(cutoff_at_ms, is_in_cluster_state)).unwrap() {}
     assert_eq!([1, expired_job].map(|job| read_metrics(&database, job, "").series.len()), [1, 0]);
 }
 

@@ -28,7 +28,7 @@ pub(crate) struct Chunk {
     pub(crate) offset: u64,
     /// Empty if the item ends at this offset, or if the coordinator has no intact copy.
     pub(crate) data: Bytes,
-    /// For code and outputs: the hash of the file list.
+    /// For code and outputs: the hash of the manifest, which is the file list.
     pub(crate) tree_hash: Bytes,
     /// For a log, once all its bytes have been read: the stream's final size, if it is known.
     pub(crate) end: Option<StreamEnd>,
@@ -93,6 +93,7 @@ pub(crate) async fn read_chunk(
             return Ok(Chunk { is_found, offset, data, tree_hash: Bytes::new(), end });
         }
     }
+    // This call reads code as well as outputs.
     let response = member.peers.pull_output(from, &address, request).await.map_err(peer_error)?;
     let is_found = !response.data.is_empty() || !response.tree.is_empty();
     Ok(Chunk { is_found, offset, data: response.data, tree_hash: response.tree, end: None })
@@ -125,7 +126,7 @@ async fn read_local_chunk(
     Ok(Chunk { is_found: true, offset, data, tree_hash: manifest_hash.to_vec().into(), end: None })
 }
 
-/// Reads the *archive stream* of code or an output from a coordinator: the file list, followed by
+/// Reads the *archive stream* of code or an output from a coordinator: the manifest, followed by
 /// the contents of the files.
 pub(super) struct ArchiveReader<'a> {
     member: &'a Member,
@@ -137,7 +138,7 @@ pub(super) struct ArchiveReader<'a> {
 
 /// The parsed header of an archive stream.
 pub(super) struct ArchiveHeader {
-    /// The encoded file list.
+    /// The encoded manifest.
     pub(super) file_list: Bytes,
     /// The hash and length of each distinct file content.
     pub(super) contents: Vec<ContentId>,
@@ -150,11 +151,13 @@ impl<'a> ArchiveReader<'a> {
         ArchiveReader { member, from, item, buffered_chunk: Chunk::default() }
     }
 
-    /// Reads the file list, and checks its hash.
+    /// Reads the manifest, and checks its hash.
     pub(super) async fn read_header(&mut self) -> Result<ArchiveHeader, ReplicationError> {
         let from = self.from;
         let mut bytes = BytesMut::new();
         let range = loop {
+            // Evacuated copies have the largest manifests, so their limit covers every kind of
+            // item.
             let range = manifest_byte_range(&bytes, EVACUATED_LIST_BYTES_MAX);
             match range.map_err(|_| ReplicationError::NoCopy(from))? {
                 Some(range) if range.end <= bytes.len() => break range,
@@ -164,12 +167,12 @@ impl<'a> ArchiveReader<'a> {
             bytes.extend_from_slice(&data);
         };
         let mut offset = range.end as u64;
-        let file_list = bytes.freeze().slice(range);
-        let list_to_parse = file_list.clone();
+        let manifest_bytes = bytes.freeze().slice(range);
+        let bytes_to_parse = manifest_bytes.clone();
         let expected_hash = self.buffered_chunk.tree_hash.clone();
         let parse = move || {
-            let is_intact = Manifest::hash_of(&list_to_parse)[..] == expected_hash[..];
-            let manifest = Manifest::from_bytes(&list_to_parse).ok().filter(|_| is_intact);
+            let is_intact = Manifest::hash_of(&bytes_to_parse)[..] == expected_hash[..];
+            let manifest = Manifest::from_bytes(&bytes_to_parse).ok().filter(|_| is_intact);
             Ok::<_, io::Error>(manifest.map(|manifest| manifest.contents()))
         };
         let contents = run_blocking(&*self.member.env, parse).await?;
@@ -179,7 +182,7 @@ impl<'a> ArchiveReader<'a> {
             ranges.push(offset..offset.saturating_add(content.len));
             offset = offset.saturating_add(content.len);
         }
-        Ok(ArchiveHeader { file_list, contents, ranges })
+        Ok(ArchiveHeader { file_list: manifest_bytes, contents, ranges })
     }
 
     /// Writes these ranges of the stream to an upload, which checks their hashes.
@@ -226,9 +229,9 @@ fn join_adjacent(ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
     joined
 }
 
-/// Fetches and caches the *pins* of evacuated copies: the records that protect those copies from
-/// eviction. Inventories omit pins, because a pin can be large. If lookups are made in ascending
-/// order of labels, each page is fetched only once.
+/// Fetches and caches the retention records of evacuated copies, which protect those copies from
+/// eviction. Inventories omit these records, because one can be large. If lookups are made in
+/// ascending order of labels, each page is fetched only once.
 #[derive(Default)]
 pub(crate) struct PinCache {
     /// The last page that was fetched from each coordinator.
@@ -236,7 +239,8 @@ pub(crate) struct PinCache {
 }
 
 impl PinCache {
-    /// The pin of a coordinator's copy; `None` if it has no evacuated copy with this label.
+    /// The retention record of a coordinator's copy; `None` if it has no evacuated copy with this
+    /// label.
     pub(crate) async fn get_or_fetch(
         &mut self,
         member: &Member,

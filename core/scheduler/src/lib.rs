@@ -19,10 +19,10 @@
 //!   chosen last (`task_selection`).
 //! - **Locality.** A node that has cached a job's data is preferred to one that fits better, unless
 //!   that would occupy an idle node (`locality`).
-//! - **Cost.** Pending jobs that are alike form one class (`job_classes`), and nodes of one kind
-//!   are sorted by free resources (`node_index`), so that a round's cost grows with its placements,
-//!   not with the backlog. Both indexes are in the [`Cache`], which is derived from the view alone:
-//!   a plan with the cache equals a plan without it.
+//! - **Performance.** Pending jobs that are alike form one class (`job_classes`), and nodes of one
+//!   kind are sorted by free resources (`node_index`), so that a round's work grows with its
+//!   placements, not with the backlog. Both indexes are in the [`Cache`], which is derived from the
+//!   view alone: a plan with the cache equals a plan without it.
 //! - **Managed pools.** The queue sets whether spot or dedicated pools are tried first. A gang
 //!   stays in one zone (`zones`), and holds a pool's nodes while it waits for the pool to grow.
 //!   [`forecast()`] computes which machines the waiting jobs need (`growth`).
@@ -175,9 +175,11 @@ pub fn plan(
     budget: WorkBudget,
 ) -> RoundResult {
     cache.refresh(view, now_ms);
-    let mut round = Round::new(cache, view, now_ms, inputs, budget, None);
+    let explained_job = None;
+    let mut round = Round::new(cache, view, now_ms, inputs, budget, explained_job);
     round.resume_preemptions();
     round.run_repairs();
+    // Here, `Done` means that every pending job has had its turn.
     let is_complete = round.run_queues() == turn::TurnEnd::Done;
     if is_complete {
         round.add_nodes_to_running_attempts();

@@ -1,6 +1,7 @@
 //! Selects the queued tasks that each placed gang runs: a single task, or a chain.
 //!
-//! An *option* is a pool, zone and GPU model that a gang could use.
+//! An *option* is a pool, zone and GPU model that a gang could use. A *slot* is the capacity to
+//! run one of a job's tasks.
 
 use crate::chains;
 use crate::gpus::count_assignments_fitting_in;
@@ -56,23 +57,23 @@ impl Round<'_> {
         chains::build_chains(job, chain_lens)
     }
 
-    /// Whether a job may run a chain on a node. A chain runs longer than one task's time limit, so
-    /// the node must have no hold, no planned drain and no reservation of another workspace. A
-    /// chain would also only delay its tasks on a node where the job has just failed, and in a pool
-    /// with writable volumes, where each task must save its outputs.
+    /// Whether a job may run a chain on a node. The node must have no hold, no planned drain and no
+    /// reservation of another workspace, since a chain runs longer than one task's time limit.
+    /// Chains are also avoided where they would only delay their tasks: on a node where the job has
+    /// just failed, and in a pool with writable volumes, where each task must save its outputs.
     pub(crate) fn may_chain_on(&self, job: &Job, node_id: NodeId) -> bool {
         let Some((kind_index, _)) = self.ledger.kind_and_free_key(node_id) else { return false };
-        let kind = &self.ledger.kinds[kind_index];
+        let node_kind = &self.ledger.kinds[kind_index];
         let mut failures = job.failures.iter().flat_map(FailuresByNode::records);
-        kind.drain_at_ms.is_none()
-            && kind.reservation_windows.iter().all(|window| window.workspace == job.workspace)
+        node_kind.drain_at_ms.is_none()
+            && node_kind.reservation_windows.iter().all(|window| window.workspace == job.workspace)
             && !self.ledger.is_held(node_id)
             && !failures
                 .any(|failure| failure.consecutive_failure_count > 0 && failure.node == node_id)
-            && !self.view.pools[kind.pool].has_writable_volumes()
+            && !self.view.pools[node_kind.pool].has_writable_volumes()
     }
 
-    /// The number of free **slots**, up to `slots_max`: how many more tasks would fit if the round
+    /// The number of free slots, up to `slots_max`: how many more tasks would fit if the round
     /// continued.
     pub(crate) fn count_free_slots(
         &self,
@@ -101,20 +102,23 @@ impl Round<'_> {
         option: &PoolOption<'_>,
     ) -> u32 {
         let demand = &option.demands[FIRST_GROUP];
-        let needs_only_amounts = !request.has_node_selector
+        let needs_only_cpu_memory_and_disk = !request.has_node_selector
             && request.nodes_lacking_paths.is_empty()
             && !demand.is_exclusive
             && demand.gpus.count == GpuCount::None;
-        if needs_only_amounts
+        // Fast path: if the ledger has no entry for the node, this round has not changed it, so its
+        // cached free amounts are current.
+        if needs_only_cpu_memory_and_disk
             && self.ledger.get(node_id).is_none()
-            && let Some(indexed) = self.cache.node_index.get(node_id)
+            && let Some(indexed_node) = self.cache.node_index.get(node_id)
         {
             let gpu_parts = 0;
-            return count_assignments_fitting_in(&indexed.free_amounts, gpu_parts, demand);
+            return count_assignments_fitting_in(&indexed_node.free_amounts, gpu_parts, demand);
         }
         let node = &self.view.nodes[node_id];
         if request.allows_node(node) {
-            self.availability(request, node_id, node, None)
+            let remaining_after_gang = None;
+            self.availability(request, node_id, node, remaining_after_gang)
                 .count_fitting_assignments(option, FIRST_GROUP)
         } else {
             0

@@ -58,14 +58,15 @@ impl State {
     ) {
         let task = link.tasks.first;
         let attempt = link.attempt;
-        let consecutive_failures = link.tasks.len;
+        // The tasks of a link ran one after another on this node, and all of them failed.
+        let consecutive_failure_count = link.tasks.len;
         let failure = FailureOnNode {
             node,
             task,
             attempt,
             cause,
             failed_at_ms,
-            consecutive_failure_count: consecutive_failures,
+            consecutive_failure_count,
             has_succeeded_elsewhere: false,
             is_blamed_on_node: false,
         };
@@ -91,10 +92,10 @@ impl State {
             failures.record_success(context.now_ms, node, link.tasks, is_unfinished);
         self.jobs[job_id].failures =
             Some(failures).filter(|failures| !failures.records().is_empty());
-        let level = self.feature_level;
+        let feature_level = self.feature_level;
         for failure in node_specific_failures
             .iter()
-            .filter(|failure| !is_reported_by_node(level, failure.cause))
+            .filter(|failure| !is_reported_by_node(feature_level, failure.cause))
         {
             self.count_against_node(context, job_id, failure);
         }
@@ -125,12 +126,12 @@ impl State {
         // not be able to take nodes from the others, by mistake or on purpose.
         let owner_of = |id: JobId| self.jobs.get(id).map(|job| job.owner);
         let has_other_users = self.principals.len() - self.services.len() > 1;
-        let is_same_source = |other_job: JobId| {
+        let is_same_job_or_owner = |other_job: JobId| {
             other_job == job || has_other_users && owner_of(other_job) == owner_of(job)
         };
         let mut recent_faults = node.recent_faults.clone();
         recent_faults.retain(|(other_job, at_ms)| {
-            !is_same_source(*other_job) && is_recent(*at_ms, context.now_ms)
+            !is_same_job_or_owner(*other_job) && is_recent(*at_ms, context.now_ms)
         });
         recent_faults.push((job, context.now_ms));
         let has_enough_failures = recent_faults.len() >= NODE_FAILURES_MAX;
@@ -233,7 +234,8 @@ impl State {
             self.nodes.iter().filter(|(other_id, node)| *other_id != id && is_affected(node));
         let affected_other_count = affected_others.count();
         let node_count = self.nodes.len();
-        // In a single-node cluster, any problem is widespread.
+        // If no other node is affected, the problem is specific to this one. The exception is a
+        // single-node cluster, where any problem counts as widespread.
         let is_only_affected_node = affected_other_count == 0 && node_count > 1;
         !is_only_affected_node
             && (affected_other_count + 1) * WIDESPREAD_PROBLEM_ONE_IN > node_count
@@ -343,8 +345,8 @@ fn is_local_failure(cause: ExitCause) -> bool {
 /// Whether the node handles this cause of failure itself: it reports a health condition, refuses
 /// new work, and reports its recovery. Attempts that failed just before that report are no reason
 /// to cordon it.
-fn is_reported_by_node(level: FeatureLevel, cause: ExitCause) -> bool {
-    level >= feature::REQUIRED_PATHS && cause == ExitCause::PrepareFailed(PrepareStep::Disk)
+fn is_reported_by_node(feature_level: FeatureLevel, cause: ExitCause) -> bool {
+    feature_level >= feature::REQUIRED_PATHS && cause == ExitCause::PrepareFailed(PrepareStep::Disk)
 }
 
 /// Whether the cause could be the fault of either the node or the job, so that only a success

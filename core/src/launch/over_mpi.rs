@@ -13,8 +13,8 @@ pub(super) const CAFFE: Launcher = mpi_alias(Launch::Caffe);
 
 /// The `mpi` launcher under another name.
 const fn mpi_alias(launch: Launch) -> Launcher {
-    // Unlike `mpi`, these launchers need an agent that understands launch specs. If `mpi` requires
-    // capabilities, those imply that support; otherwise `LAUNCH` is required explicitly.
+    // These launchers need an agent that understands launch specs. Any capability that `mpi`
+    // requires implies that. If `mpi` requires none, require `LAUNCH` explicitly.
     let required_capabilities: &[&str] = if MPI.required_capabilities.is_empty() {
         &[capability::LAUNCH]
     } else {

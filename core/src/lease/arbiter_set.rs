@@ -112,7 +112,7 @@ pub fn wins_poll(vouch_count: usize, arbiter_count: usize) -> bool {
 }
 
 impl Node {
-    /// Whether the node's agent supports the arbiter protocol.
+    /// Whether the node's agent supports the arbiter protocol, which is part of fencing.
     #[must_use]
     pub fn supports_arbiters(&self) -> bool {
         self.inventory.has_capability(capability::FENCING)

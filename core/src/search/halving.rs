@@ -105,16 +105,17 @@ impl Search {
         halving: Halving,
         rung: usize,
     ) -> Vec<TaskIndex> {
-        let loss_at_rung = |trial: &Trial| {
+        // A better trial has a lower key.
+        let sort_key_at_rung = |trial: &Trial| {
             let score = *trial.rung_scores.get(rung)?;
             Some(if trial.is_disqualified() { u64::MAX } else { objective.loss(score) })
         };
         let mut ranked_trials: Vec<_> = self
             .trials
             .iter()
-            .filter_map(|(task, trial)| Some((loss_at_rung(trial)?, *task, trial)))
+            .filter_map(|(task, trial)| Some((sort_key_at_rung(trial)?, *task, trial)))
             .collect();
-        ranked_trials.sort_by_key(|(loss, ..)| *loss);
+        ranked_trials.sort_by_key(|(sort_key, ..)| *sort_key);
         let slot_count = (ranked_trials.len() / halving.factor.max(2) as usize).max(1);
         let used_slot_count = ranked_trials
             .iter()
@@ -122,17 +123,18 @@ impl Search {
                 usize::from(trial.rungs_passed) > rung && !trial.is_disqualified()
             })
             .count();
-        let (cutoff_loss, ..) = ranked_trials[slot_count - 1];
+        let (cutoff_key, ..) = ranked_trials[slot_count - 1];
         let mut promoted_trials = Vec::new();
-        for (loss, task, trial) in
-            ranked_trials.iter().take_while(|(loss, ..)| *loss <= cutoff_loss)
+        for (sort_key, task, trial) in
+            ranked_trials.iter().take_while(|(sort_key, ..)| *sort_key <= cutoff_key)
         {
             let awaits_promotion =
                 trial.status == TrialStatus::Paused && usize::from(trial.rungs_passed) == rung;
-            // Whether the best trial without a slot has the same loss as this trial.
-            let is_tied =
-                ranked_trials.get(slot_count).is_some_and(|(next_loss, ..)| next_loss == loss);
-            let has_slot = !is_tied || used_slot_count + promoted_trials.len() < slot_count;
+            // Whether this trial ties with the best trial beyond the last slot.
+            let is_tied_at_cutoff =
+                ranked_trials.get(slot_count).is_some_and(|(next_key, ..)| next_key == sort_key);
+            let has_slot =
+                !is_tied_at_cutoff || used_slot_count + promoted_trials.len() < slot_count;
             if awaits_promotion && has_slot && trial.rung_scores[rung].is_finite() {
                 promoted_trials.push(*task);
             }

@@ -20,11 +20,11 @@ pub struct Checkpoint {
     /// When the report was committed.
     #[n(3)]
     pub committed_at: Stamp,
-    /// The node that reported the checkpoint; `None` below `feature::RESULTS`.
+    /// The node that reported the checkpoint; `None` below the feature level `RESULTS`.
     #[n(4)]
     pub node: Option<NodeId>,
-    /// The location and step of the checkpoint to fall back to. Always `None` below
-    /// `feature::RESULTS`.
+    /// The location and step of the checkpoint to fall back to. Always `None` below the feature
+    /// level `RESULTS`.
     #[n(5)]
     pub fallback: Option<(Box<str>, u64)>,
 }
@@ -58,8 +58,8 @@ pub struct CheckpointWait {
 }
 
 impl Checkpoint {
-    /// The location and step of the checkpoint to fall back to after a new one, at `uri` and
-    /// `step`, replaces this one. The fallback must have an earlier step than the new checkpoint: a
+    /// Chooses the fallback for a new checkpoint at `uri` and `step`: this checkpoint, or else this
+    /// checkpoint's own fallback. The fallback must have an earlier step than the new checkpoint: a
     /// job that went back to an earlier step was unable to use the later checkpoints.
     #[must_use]
     pub fn fallback_for(&self, uri: &str, step: u64) -> Option<(Box<str>, u64)> {

@@ -8,7 +8,7 @@ use yard_common::id::{JobId, TaskRange};
 use yard_core::table::{OrderedMap, RunLengthMap, Table};
 
 /// An operation on a container. The `u16` is a key, and the `u8` a value. `Table` assigns its own
-/// ids, so its test uses the key as a random seed.
+/// ids, so its test uses the `u16` only as a source of random choices.
 #[derive(Clone, Debug)]
 enum Operation {
     Put(u16, u8),
@@ -65,22 +65,22 @@ proptest! {
     }
 
     #[test]
-    fn a_table_behaves_like_a_btreemap(operations in any_operations(), start_seed in 0..600u64) {
+    fn a_table_behaves_like_a_btreemap(operations in any_operations(), start_choice in 0..600u64) {
         let mut table: Table<JobId, u8> = Table::default();
         let mut reference = BTreeMap::new();
         let mut clones = Vec::new();
         for operation in operations {
             match operation {
-                Operation::Put(seed, value) => {
+                Operation::Put(choice, value) => {
                     // Occasionally skip ids. The gaps range from none to far larger than the table.
-                    if seed % 50 == 0 {
-                        table.skip_to(JobId(table.next_id().0 + u64::from(seed) * 5_000));
+                    if choice % 50 == 0 {
+                        table.skip_to(JobId(table.next_id().0 + u64::from(choice) * 5_000));
                     }
                     reference.insert(table.push(value), value);
                 }
-                Operation::Remove(seed) => {
-                    let existing_id = reference.keys().nth(usize::from(seed) % 60).copied();
-                    let id = existing_id.unwrap_or(JobId(u64::from(seed)));
+                Operation::Remove(choice) => {
+                    let existing_id = reference.keys().nth(usize::from(choice) % 60).copied();
+                    let id = existing_id.unwrap_or(JobId(u64::from(choice)));
                     prop_assert_eq!(table.get(id), reference.get(&id));
                     prop_assert_eq!(table.remove(id), reference.remove(&id));
                 }
@@ -98,8 +98,11 @@ proptest! {
             }
         }
         // Iterate from an existing id, or from one in a gap.
-        let base_id = reference.keys().nth(start_seed as usize % 60).map_or(start_seed, |id| id.0);
-        let start = JobId((base_id + start_seed % 3 * 1_000).saturating_sub(start_seed % 7));
+        let existing_id = reference.keys().nth(start_choice as usize % 60);
+        let base_id = existing_id.map_or(start_choice, |id| id.0);
+        let forward_offset = start_choice % 3 * 1_000;
+        let backward_offset = start_choice % 7;
+        let start = JobId((base_id + forward_offset).saturating_sub(backward_offset));
         let entries_before_start = table.iter_before(start).map(|(id, value)| (id, *value));
         let expected_before_start = reference.range(..start).rev().map(|(id, value)| (*id, *value));
         prop_assert!(entries_before_start.eq(expected_before_start));
@@ -124,8 +127,8 @@ proptest! {
         let range = TaskRange { first, len };
         let mut run_map = RunLengthMap::new(range, 0u8);
         let mut reference = vec![0u8; len as usize];
-        for (start_seed, count, value) in updates {
-            let start = first + start_seed % len;
+        for (start_choice, count, value) in updates {
+            let start = first + start_choice % len;
             let end = (start + count).min(range.end());
             run_map.set(TaskRange::between(start, end), value);
             reference[(start - first) as usize..(end - first) as usize].fill(value);

@@ -18,12 +18,13 @@ const MEASUREMENTS: [(&str, &str); 4] = [
 
 /// Runs the benchmark. `programs` holds the old binary, and then the new one.
 pub(crate) fn run(programs: [&Path; 2]) {
+    // This prints the machine's own rate of process starts, as a baseline.
     throughput::measure_best_process_rate();
     let results_by_round = [(); ROUNDS].map(|()| programs.map(measure));
     for (index, (name, unit)) in MEASUREMENTS.into_iter().enumerate() {
-        let median_over_rounds = |select_value: fn(f64, f64) -> f64| {
+        let median_over_rounds = |value_of_round: fn(f64, f64) -> f64| {
             let mut values =
-                results_by_round.map(|[old, new]| select_value(old[index], new[index]));
+                results_by_round.map(|[old, new]| value_of_round(old[index], new[index]));
             values.sort_by(f64::total_cmp);
             values[ROUNDS / 2]
         };
@@ -34,7 +35,8 @@ pub(crate) fn run(programs: [&Path; 2]) {
 }
 
 fn measure(program: &Path) -> [f64; MEASUREMENTS.len()] {
-    let cluster = BenchCluster::start_with_program(program.into(), 1, 1);
+    let (node_count, coordinator_count) = (1, 1);
+    let cluster = BenchCluster::start_with_program(program.into(), node_count, coordinator_count);
     let runtime = new_runtime();
     let (submit_wait_ms, _p99_ms) =
         p50_and_p99_ms(&latency::time_cli_runs(&cluster, &["submit", "--wait", "--", "true"]));

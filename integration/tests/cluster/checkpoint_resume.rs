@@ -6,7 +6,7 @@ use crate::world::{Cluster, await_true};
 use std::fs;
 use std::path::Path;
 
-/// The file of a job that is retried once after it fails.
+/// The YAML of a job with checkpoints, which is retried once if it fails.
 fn job_file(
     checkpoint_dir: &Path,
     checkpoint_fields: &str,
@@ -46,7 +46,10 @@ fn a_program_that_reports_nothing_resumes_from_its_last_complete_checkpoint() {
     let checkpoint_fields = "format: s-*/done.json, resume_flag: --from";
     let job = submit(&cluster, &job_file(&dir, checkpoint_fields, "nodes: 2", script));
     await_true("the node reports the checkpoint", || cluster.job(job)["checkpoint"]["step"] == 2);
-    assert!(yard_stdout(&cluster, "logs", job).contains("0  previous=0"), "no flag without a path");
+    assert!(
+        yard_stdout(&cluster, "logs", job).contains("0  previous=0"),
+        "the first attempt gets no resume flag"
+    );
     // A suspend must not wait for the default `checkpoint.notice`, which exceeds the test's
     // timeout.
     cluster.yard(&["suspend", &job.to_string()]).run_ok();

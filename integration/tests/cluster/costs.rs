@@ -34,6 +34,7 @@ impl Trace {
             .args(pid_flags)
             .spawn();
         let trace = Trace { strace: strace.expect("strace is installed"), file };
+        // The agent sends its heartbeats with `writev`, so that call appears even on an idle node.
         await_true("strace is attached", || trace.text().contains("writev("));
         trace
     }
@@ -126,6 +127,7 @@ fn submit_with_wait_makes_the_node_open_no_connection() {
 #[test]
 fn an_idle_node_sends_small_heartbeats_and_flushes_nothing() {
     let cluster = Cluster::start(1);
+    // `-yy` shows the protocol of each socket, and `-z` omits failed calls.
     let trace = Trace::start(&cluster, &["-yy", "-z", "-e", "trace=writev,fsync,fdatasync"]);
     await_some("eight cheap heartbeats in a row", || {
         let text = trace.text();
@@ -150,6 +152,7 @@ fn simulated_agents_run_a_large_gang_and_an_array() {
         runtime.spawn(agent.unwrap().run());
     }
     for size_flag in ["--nodes=32", "--array=1-100"] {
+        // Simulated agents take the duration of a task, in milliseconds, from the name's suffix.
         let job = cluster.submit(&[size_flag, "--name", "short-1", "--gpus", "8", "--", "true"]);
         assert_eq!(cluster.wait(job), 0, "{size_flag}");
     }

@@ -29,6 +29,7 @@ fn job_isolation_defaults_to_that_of_its_pool() {
     );
     assert_eq!(submit_and_get_isolation(&[]), json!(["Tolerant", 6 * 3_600_000]));
     assert_eq!(submit_and_get_isolation(&["--set", "isolation=fenced"]), json!(["Fenced", 20_000]));
+    // A lease of 13 s exceeds the default of 3 s by 10 s, which the ranks get in addition.
     assert_eq!(
         submit_and_get_isolation(&["--set", "isolation.lease=13s"]),
         json!(["Tolerant", 6 * 3_600_000 + 10_000])

@@ -58,7 +58,8 @@ async fn read_series(viewer: &Viewer, side: &ComparisonSide) -> Result<Vec<v1::M
     let Some(job) = side.details.job.as_ref().filter(|_| !side.values.is_empty()) else {
         return Ok(Vec::new());
     };
-    queries::metric_series(viewer, job.id, task, &[], POINTS_MAX).await
+    let no_name_filter = &[];
+    queries::metric_series(viewer, job.id, task, no_name_filter, POINTS_MAX).await
 }
 
 async fn render_comparison(
@@ -82,8 +83,8 @@ async fn render_comparison(
     }
     let chart_for = |metric: &String| {
         let series = sides.iter().zip(&series_by_side).map(|(side, side_series)| {
-            let attempts = side_series.iter().filter(|series| series.name == *metric);
-            Series::from_attempts(side.label.clone(), attempts)
+            let attempt_series = side_series.iter().filter(|series| series.name == *metric);
+            Series::from_attempts(side.label.clone(), attempt_series)
         });
         Chart { title: metric.clone(), series: series.collect(), ..Default::default() }
     };

@@ -9,11 +9,13 @@ use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use yard_runtime::digest::{Hash, Sha256};
 
-/// The addresses on QEMU's NAT network: of this host, its resolver and the guest, and the guest's
-/// MAC address.
+/// This host's address on QEMU's NAT network.
 const NAT_HOST: &str = "10.0.2.2";
+/// The DNS resolver's address on that network.
 const NAT_DNS: &str = "10.0.2.3";
+/// The guest's address on that network.
 const NAT_GUEST: &str = "10.0.2.15/24";
+/// The guest's MAC address on that network.
 const NAT_MAC: &str = "52:54:00:12:34:56";
 /// The first two octets of the VMs' private network: a /16 from a range that the internet does not
 /// route (RFC 2544).
@@ -62,9 +64,13 @@ impl Network {
     /// The file `network-config` of the NoCloud seed, in version 1, which all of cloud-init's
     /// renderers support.
     pub(super) fn network_config(&self, name: &str) -> Value {
-        let interface = |name: &str, mac: &str, subnet: Value| {
-            let subnets = [subnet];
-            json!({"type": "physical", "name": name, "mac_address": mac, "subnets": subnets})
+        let interface = |interface_name: &str, mac: &str, subnet: Value| {
+            json!({
+                "type": "physical",
+                "name": interface_name,
+                "mac_address": mac,
+                "subnets": [subnet],
+            })
         };
         let interfaces = match self {
             Network::Private { address, .. } => {

@@ -63,7 +63,7 @@ pub(super) struct Vm {
     is_deleting: bool,
     /// From this time on, every API call sees the VM.
     visible_at_ms: u64,
-    /// When `state` last changed. Meaningful only once the VM is terminated.
+    /// When `state` last changed. It is read only once the VM is terminated.
     terminated_at_ms: u64,
 }
 
@@ -77,10 +77,10 @@ impl Vm {
         self.state == VmState::Running
     }
 
-    fn new(cluster: ClusterId, key: VmRef, guest: Guest) -> Vm {
+    fn new(cluster: ClusterId, vm_ref: VmRef, guest: Guest) -> Vm {
         Vm {
             cluster,
-            key,
+            key: vm_ref,
             is_spot: false,
             state: VmState::Running,
             guest,
@@ -111,10 +111,10 @@ impl Cloud {
     pub(super) fn with_other_cluster() -> Cloud {
         let foreign_vm = |zone: Option<&str>| {
             let name = format!("pool0-other{}", zone.unwrap_or("")).into();
-            let key = VmRef { name, zone: zone.map(Box::from) };
+            let vm_ref = VmRef { name, zone: zone.map(Box::from) };
             let other_cluster = ClusterId::from_u128(2);
             let agent_starts_at_ms = u64::MAX;
-            Vm::new(other_cluster, key, Guest::booting(agent_starts_at_ms))
+            Vm::new(other_cluster, vm_ref, Guest::booting(agent_starts_at_ms))
         };
         Cloud { vms: vec![foreign_vm(None), foreign_vm(Some("a"))], ..Cloud::default() }
     }
@@ -127,15 +127,19 @@ pub(super) fn simulated_error(kind: ProviderFailureKind) -> ProviderError {
 impl World {
     /// Executes a provider's API call.
     pub(super) fn call_cloud(&mut self, call: &Call) -> Result<Reply, ProviderError> {
-        if self.now_ms < self.cloud.throttling_ends_at_ms && self.draw_fault("throttled", 800) {
+        let throttled_permille = 800;
+        if self.now_ms < self.cloud.throttling_ends_at_ms
+            && self.draw_fault("throttled", throttled_permille)
+        {
             return Err(simulated_error(ProviderFailureKind::Throttled));
         }
-        let mut vm_index = call.action.vm().and_then(|key| self.find_vm(call.cluster, key));
+        let mut vm_index = call.action.vm().and_then(|vm_ref| self.find_vm(call.cluster, vm_ref));
         if !matches!(call.action, Action::Create(_)) {
             vm_index = vm_index.filter(|index| self.draw_is_visible(*index));
         }
         match (&call.action, vm_index) {
             (Action::Describe(_), _) => {
+                // Shapes have a GPU only in the scenario that tests a missing GPU driver.
                 let gpu_count = u16::from(
                     self.scenario.persistent_fault == Some(PersistentFault::MissingGpuDriver),
                 );
@@ -181,14 +185,16 @@ impl World {
     pub(super) fn start_deletion(&mut self, vm_index: usize) {
         let was_deleting = std::mem::replace(&mut self.cloud.vms[vm_index].is_deleting, true);
         if !was_deleting {
-            let is_slow = self.draw_fault("slow_delete", 200);
+            let slow_permille = 200;
+            let is_slow = self.draw_fault("slow_delete", slow_permille);
             let delay_ms = if is_slow { self.rng.between(1, 8) * MINUTE_MS } else { 3 * SECOND_MS };
             self.schedule_after(delay_ms, Event::VmDeleted(vm_index));
         }
     }
 
     pub(super) fn finish_deletion(&mut self, vm_index: usize) {
-        // A restore may have undone the committed deletion, so the VM may run jobs again.
+        // A restore from a backup may have undone the decision to delete this VM. The VM may then
+        // run jobs again, and for those jobs its deletion is a fault.
         let machine = self.state.machine_named(&self.cloud.vms[vm_index].key.name);
         if machine.is_some_and(|(_, machine)| machine.phase < MachinePhase::Draining) {
             self.record_vm_fault(vm_index);
@@ -233,11 +239,11 @@ impl World {
         vm.exists() || is_ec2 && self.now_ms < vm.terminated_at_ms + TERMINATED_RETENTION_MS
     }
 
-    fn find_vm(&self, cluster_id: ClusterId, key: &VmRef) -> Option<usize> {
+    fn find_vm(&self, cluster_id: ClusterId, vm_ref: &VmRef) -> Option<usize> {
         let cloud_kind = self.scenario.cloud_kind;
         self.cloud.vms.iter().position(|vm| {
-            (vm.cluster, &vm.key.name) == (cluster_id, &key.name)
-                && (cloud_kind == CloudKind::Azure || vm.key.zone == key.zone)
+            (vm.cluster, &vm.key.name) == (cluster_id, &vm_ref.name)
+                && (cloud_kind == CloudKind::Azure || vm.key.zone == vm_ref.zone)
                 && (cloud_kind == CloudKind::Ec2 || vm.exists())
         })
     }

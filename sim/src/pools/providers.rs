@@ -1,5 +1,5 @@
 //! Two instances of the provider service, and their unreliable connections to the leader and to the
-//! cloud. The leader sends an instance its *work*, the desired state of all machines, and the
+//! cloud. The leader sends an instance its *intents*, the desired state of all machines, and the
 //! instance returns *observations* of their VMs.
 
 use super::cloud::{CloudKind, simulated_error};
@@ -22,12 +22,13 @@ pub(super) struct ProviderInstance {
     connection_number: u32,
     /// Whether the instance considers itself connected.
     is_connected: bool,
-    /// Whether the leader considers the instance connected, and so sends work to it.
+    /// Whether the leader considers the instance connected, and so sends intents to it.
     is_active: bool,
     last_sent_work: Option<ProviderWork>,
-    /// When the last message in each direction arrives. Later messages do not overtake it, since a
+    /// When the last message to the instance arrives. Later messages do not overtake it, since a
     /// stream preserves order.
     work_arrives_at_ms: u64,
+    /// Likewise for the last message to the leader.
     observations_arrive_at_ms: u64,
     wake_at_ms: Option<u64>,
 }
@@ -38,9 +39,10 @@ pub(super) enum ProviderEvent {
     WakeUp,
     /// The instance detects that the connection with this number is broken.
     DisconnectDetected(u32),
-    /// Work arrives on the connection with this number.
+    /// Intents arrive on the connection with this number.
     WorkArrived(u32, ProviderWork),
-    /// The instance's observations arrive at the leader of this term.
+    /// The instance's observations arrive at the leader. The number is the leader's term when they
+    /// were sent.
     ObservationsArrived(u64, Vec<Observation>),
     /// A call arrives at the cloud. The number is that of the process that gets the reply, or
     /// `None` if the reply is lost or comes after the caller's timeout.
@@ -100,10 +102,10 @@ impl World {
             ProviderEvent::WakeUp if provider.wake_at_ms == Some(now_ms) => {
                 provider.wake_at_ms = None
             }
-            ProviderEvent::WorkArrived(connection_number, work)
+            ProviderEvent::WorkArrived(connection_number, intents)
                 if connection_number == provider.connection_number && provider.is_connected =>
             {
-                provider.reconciler.set_intents(work, now_ms);
+                provider.reconciler.set_intents(intents, now_ms);
             }
             ProviderEvent::ReplyArrived(process_number, call_id, result)
                 if process_number == provider.process_number =>
@@ -154,7 +156,7 @@ impl World {
     }
 
     /// Breaks an instance's connection to the leader. Until the instance detects that, it continues
-    /// with its old work.
+    /// with its old intents.
     pub(super) fn disconnect_provider(&mut self, instance_index: usize, detection_delay_ms: u64) {
         let provider = &mut self.providers[instance_index];
         let was_active = std::mem::take(&mut provider.is_active);
@@ -185,20 +187,20 @@ impl World {
         }
     }
 
-    /// Sends the work to the active instances if it has changed.
+    /// Sends the intents to the active instances if they have changed.
     pub(super) fn send_work(&mut self) {
         for instance_index in 0..self.providers.len() {
             if !self.providers[instance_index].is_active {
                 continue;
             }
-            let work =
+            let intents =
                 provider_work(&self.state, self.provider_service, |machine| machine.name.clone());
-            if self.providers[instance_index].last_sent_work.as_ref() != Some(&work) {
+            if self.providers[instance_index].last_sent_work.as_ref() != Some(&intents) {
                 let arrives_at_ms = self.now_ms + self.draw_stream_delay_ms();
                 let provider = &mut self.providers[instance_index];
-                provider.last_sent_work = Some(work.clone());
+                provider.last_sent_work = Some(intents.clone());
                 provider.work_arrives_at_ms = provider.work_arrives_at_ms.max(arrives_at_ms);
-                let event = ProviderEvent::WorkArrived(provider.connection_number, work);
+                let event = ProviderEvent::WorkArrived(provider.connection_number, intents);
                 let delay_ms = provider.work_arrives_at_ms - self.now_ms;
                 self.schedule_after(delay_ms, Event::Provider(instance_index, event));
             }
@@ -257,18 +259,18 @@ impl World {
         let fault_permille = self.scenario.call_fault_permille;
         let call_id = call.id;
         let delay_ms = self.rng.log_uniform(10, 2 * SECOND_MS);
-        let request_event = |process_number, call| {
+        let arrival_event = |process_number, call| {
             Event::Provider(instance_index, ProviderEvent::CallArrived(process_number, call))
         };
         if matches!(call.action, Action::Create(_))
             && self.draw_fault("delayed_create", fault_permille)
         {
             let delay_ms = self.rng.between(10 * SECOND_MS, 10 * MINUTE_MS);
-            self.schedule_after(delay_ms, request_event(None, call));
+            self.schedule_after(delay_ms, arrival_event(None, call));
         } else if self.draw_fault("lost_reply", fault_permille) {
-            self.schedule_after(delay_ms, request_event(None, call));
+            self.schedule_after(delay_ms, arrival_event(None, call));
         } else if !self.draw_fault("lost_request", fault_permille) {
-            return self.schedule_after(delay_ms, request_event(Some(process_number), call));
+            return self.schedule_after(delay_ms, arrival_event(Some(process_number), call));
         }
         let timeout = ProviderEvent::ReplyArrived(
             process_number,

@@ -53,10 +53,10 @@ static PROBE_RESULTS: Mutex<BTreeMap<PathBuf, ProbeResult>> = Mutex::new(BTreeMa
 
 /// The image capabilities of the node whose agent has this data directory and executable. Probes
 /// the node, unless a fresh result is cached.
-pub fn probe_image_capabilities(data_directory: &Path, program: &Path) -> [Capability; 3] {
+pub fn probe_image_capabilities(data_directory: &Path, agent_executable: &Path) -> [Capability; 3] {
     let cached_result = lock(&PROBE_RESULTS).get(data_directory).cloned();
     let result = cached_result.filter(ProbeResult::is_fresh).unwrap_or_else(|| {
-        let result = probe_node(data_directory, program);
+        let result = probe_node(data_directory, agent_executable);
         lock(&PROBE_RESULTS).insert(data_directory.into(), result.clone());
         result
     });
@@ -76,7 +76,7 @@ pub fn probe_image_capabilities(data_directory: &Path, program: &Path) -> [Capab
     ]
 }
 
-fn probe_node(data_directory: &Path, program: &Path) -> ProbeResult {
+fn probe_node(data_directory: &Path, agent_executable: &Path) -> ProbeResult {
     if EXECUTABLE.is_empty() {
         let error = Some(NO_HELPER_REASON.to_string());
         return ProbeResult {
@@ -86,7 +86,8 @@ fn probe_node(data_directory: &Path, program: &Path) -> ProbeResult {
         };
     }
     let run_and_get_error = |as_root: bool| {
-        run_probe(data_directory, program, as_root).unwrap_or_else(|error| Some(error.to_string()))
+        run_probe(data_directory, agent_executable, as_root)
+            .unwrap_or_else(|error| Some(error.to_string()))
     };
     // Running ranks as root requires everything that running them as the user does. So if the probe
     // as root succeeds, the other probe is unnecessary.
@@ -99,9 +100,14 @@ fn probe_node(data_directory: &Path, program: &Path) -> ProbeResult {
 
 /// Builds the root file system of an empty image. Returns `Ok(None)` on success, and
 /// `Ok(Some(reason))` if `yard image-root` fails.
-fn run_probe(data_directory: &Path, program: &Path, as_root: bool) -> io::Result<Option<String>> {
+fn run_probe(
+    data_directory: &Path,
+    agent_executable: &Path,
+    as_root: bool,
+) -> io::Result<Option<String>> {
     let directory = Paths::new(data_directory).images().join("probe");
-    let _ = remove(&directory, &mut || true);
+    let mut should_continue = || true;
+    let _ = remove(&directory, &mut should_continue);
     DirBuilder::new().recursive(true).mode(0o700).create(directory.join("store/layer"))?;
     let path_of = |name: &str| directory.join(name).to_string_lossy().into_owned();
     fs::create_dir(path_of("tmp"))?;
@@ -122,17 +128,16 @@ fn run_probe(data_directory: &Path, program: &Path, as_root: bool) -> io::Result
         runs_as_root: as_root,
         ..RootRequest::default()
     };
-    fs::write(path_of("order"), minicbor::to_vec(request).map_err(io::Error::other)?)?;
+    let request_path = path_of("order");
+    fs::write(&request_path, minicbor::to_vec(request).map_err(io::Error::other)?)?;
     let (receiving_socket, child_socket) = UnixDatagram::pair()?;
-    let mut command = Command::new(program);
-    let output = command
-        .args(["image-root", &path_of("order")])
-        .stdin(OwnedFd::from(child_socket))
-        .output()?;
+    let mut command = Command::new(agent_executable);
+    let output =
+        command.args(["image-root", &request_path]).stdin(OwnedFd::from(child_socket)).output()?;
     // The child has sent the namespace's descriptor over the socket, so closing the sockets
     // destroys the namespace.
     drop((receiving_socket, command));
-    let _ = remove(&directory, &mut || true);
+    let _ = remove(&directory, &mut should_continue);
     let stderr = String::from_utf8_lossy(&output.stderr);
     let reason = stderr.trim().trim_start_matches("image: ");
     Ok((!output.status.success()).then(|| match reason {

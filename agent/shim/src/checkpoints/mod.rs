@@ -1,9 +1,14 @@
 //! The program `yard checkpoint-files`, which manages the checkpoint directory of a task
 //! (docs/adr/0054).
 //!
+//! It has two subcommands, each in the module of the same name:
+//!
 //! - `resume` runs on each node before the ranks start, and chooses the checkpoint to resume from.
-//! - `restore` finds the checkpoints that a restored cluster has no record of.
 //! - `watch` runs next to the ranks of the first node, and reports new checkpoints.
+//!
+//! They use these modules:
+//!
+//! - `restore` finds the checkpoints that a restored cluster has no record of.
 //! - `sharing` checks that all nodes see the same directory.
 //! - `layout` checks the files that make up a checkpoint, and `integrity` checks each file.
 //!
@@ -56,7 +61,7 @@ pub(crate) struct CheckpointFilesInput {
     /// The names of the attempt's nodes.
     #[n(6)]
     pub(crate) node_names: Vec<String>,
-    /// The position of this node among them.
+    /// The index of this node in `node_names`.
     #[n(7)]
     pub(crate) node_rank: usize,
     /// Whether all nodes write a marker file, to check that they share the directory.
@@ -126,11 +131,11 @@ fn may_exist((uri, _): &CheckpointLocation) -> bool {
 pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let failure = match (arguments.next().as_deref(), read_request::<CheckpointFilesInput>()) {
         (Some("watch"), Ok((input, _))) => return watch::run(&input),
-        (Some("resume"), Ok((input, mut result_file))) => {
+        (Some("resume"), Ok((input, mut response_writer))) => {
             let result = resume::choose_and_prepare(&input).and_then(|choice| {
                 let line =
                     serde_json::to_string(&choice).expect("strings and numbers serialize to JSON");
-                result_file
+                response_writer
                     .write_line(&line)
                     .map_err(|error| format!("cannot store the result: {error}").into())
             });

@@ -38,6 +38,7 @@ impl Sandbox {
     /// Checks `launch_options.interface` against the interfaces of this node.
     pub(crate) fn check_interface(&mut self) -> Result<(), PrepareError> {
         let Some(name) = self.launch.interface.as_deref() else { return Ok(()) };
+        // In the other modes, one process starts the ranks of all nodes, as `mpirun` does.
         let may_use_mpi = self.launch.start_mode != StartMode::Ranks;
         // UCX, a transport of MPI, also accepts the name of an RDMA port.
         if may_use_mpi

@@ -35,8 +35,9 @@ pub(crate) fn kind_mismatch_error(
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DetectedMpi {
     pub(crate) kind: MpiKind,
-    /// Whether `kind` is certain, because the program is linked against this MPI or has only one
-    /// rank. Otherwise the program may load a different MPI.
+    /// Whether `kind` is certain; otherwise the program may load a different MPI. [`detect`] sets
+    /// this if the program is linked against this MPI. Its caller also sets it for a job with only
+    /// one rank.
     pub(crate) is_certain: bool,
     /// For Open MPI, the libraries with which the shim can start the ranks without `mpirun`.
     pub(crate) servable_open_mpi: Option<ServableOpenMpi>,
@@ -198,10 +199,9 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let train = directory.path().join("train");
         fs::write(&train, "").unwrap();
-        // In `line`, `/` separates the arguments, and `%` stands for a slash within an argument.
+        // In `line`, commas separate the arguments.
         let finds_train = |line: &str| {
-            let arguments: Vec<String> =
-                line.split('/').map(|argument| argument.replace('%', "/")).collect();
+            let arguments: Vec<String> = line.split(',').map(String::from).collect();
             let search_path = directory.path().display().to_string();
             let to_shim_path = &|path: &Path| Some(path.to_path_buf());
             let context = PathLookupContext {
@@ -212,11 +212,11 @@ mod tests {
             };
             files_named_in_command(&arguments, context).collect::<Vec<_>>() == [train.clone()]
         };
-        for line in ["train/-x", ".%train", "bash/-c/cd x && train --rank 1 > out", "env/A=1/train"]
+        for line in ["train,-x", "./train", "bash,-c,cd x && train --rank 1 > out", "env,A=1,train"]
         {
             assert!(finds_train(line), "{line}");
         }
-        for line in ["bash/-c/$HOME%train", "python3/-m/trainer", ""] {
+        for line in ["bash,-c,$HOME/train", "python3,-m,trainer", ""] {
             assert!(!finds_train(line), "{line}");
         }
     }

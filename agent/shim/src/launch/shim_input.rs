@@ -52,7 +52,7 @@ pub struct NodeSettings {
     /// The path of the `yard` executable.
     #[n(4)]
     pub yard_executable: String,
-    /// The directory through which a gang's shims communicate if all nodes run on one host.
+    /// If all nodes run on one host, the directory through which a gang's shims communicate.
     #[n(5)]
     pub gang_dir: Option<String>,
     /// The parent directory of the jobs' v2 cgroups.
@@ -76,7 +76,7 @@ pub struct NodeSettings {
     #[n(11)]
     #[cbor(default)]
     pub has_cpu_quota: bool,
-    /// Root-equivalent accounts that jobs may run as.
+    /// The login names of the root-equivalent accounts that jobs may run as.
     #[n(12)]
     #[cbor(default)]
     pub root_logins: Vec<String>,

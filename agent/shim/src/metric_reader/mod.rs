@@ -109,10 +109,11 @@ fn follow_sources(config: &MetricReaderConfig) -> io::Result<()> {
         config.task,
         config.attempt,
     );
+    // `None` if the job has no metrics in its logs.
     let mut log_follower = LogFollower::new(attempt_logs, &config.sources);
     let mut file_follower = MetricFileFollower::new(config);
     let mut problems = config.problems.clone();
-    let mut is_last_read = false;
+    let mut is_final_scan = false;
     while getppid() == shim_pid {
         let scan_started_at = Instant::now();
         let rank = Some(config.sources.rank);
@@ -120,10 +121,10 @@ fn follow_sources(config: &MetricReaderConfig) -> io::Result<()> {
         problems.drain(..).try_for_each(|problem| send(Report::from_problem(problem)))?;
         log_follower
             .iter_mut()
-            .try_for_each(|log_follower| log_follower.read_to_end(is_last_read, &mut send))?;
-        file_follower.read_to_end(is_last_read, &mut send)?;
+            .try_for_each(|log_follower| log_follower.read_to_end(is_final_scan, &mut send))?;
+        file_follower.read_to_end(is_final_scan, &mut send)?;
         socket.flush()?;
-        if is_last_read {
+        if is_final_scan {
             break;
         }
         let pause =
@@ -131,7 +132,7 @@ fn follow_sources(config: &MetricReaderConfig) -> io::Result<()> {
         let timeout = PollTimeout::try_from(pause).unwrap_or(PollTimeout::MAX);
         let ready_count =
             poll(&mut [PollFd::new(finish_signal.as_fd(), PollFlags::POLLIN)], timeout);
-        is_last_read = ready_count == Ok(1);
+        is_final_scan = ready_count == Ok(1);
     }
     Ok(())
 }

@@ -130,7 +130,8 @@ pub(crate) struct StepProgram {
     pub(crate) timeout_ms: u64,
     /// The error message for a timeout.
     pub(crate) timeout_message: String,
-    /// The kind of failure that the attempt's exit cause reports if the program fails.
+    /// The category of preparation failure that the attempt's exit cause reports if the program
+    /// fails. Several steps may share one category.
     pub(crate) failure_kind: PrepareStep,
     /// Whether the program prints its own error message.
     pub(crate) prints_own_error: bool,

@@ -294,18 +294,18 @@ impl LogPipes {
     fn read_pipes(&mut self) {
         let mut read_buffer = [MaybeUninit::uninit(); READ_CHUNK_BYTES];
         let mut total_buffered_len = 0;
-        let mut read_pipe_count = 0;
+        let mut read_and_retained_count = 0;
         self.pipes.retain_mut(|pipe| {
             if total_buffered_len >= BUFFERED_BYTES_MAX {
                 return true;
             }
             let is_open = pipe.read_into_buffer(&mut read_buffer);
             total_buffered_len += pipe.buffered_bytes.len();
-            read_pipe_count += usize::from(is_open);
+            read_and_retained_count += usize::from(is_open);
             is_open
         });
         // Pipes that were skipped go first next time.
-        self.pipes.rotate_left(read_pipe_count);
+        self.pipes.rotate_left(read_and_retained_count);
     }
 
     /// Appends the watch descriptors of the pipes that were written to, in order.
@@ -366,6 +366,7 @@ impl Pipe {
         }
         self.buffered_bytes.drain(..len);
         if self.buffered_bytes.is_empty() {
+            // Free the buffer's memory.
             self.buffered_bytes = Vec::new();
         }
         if let (Some(order_recorder), Some(stream_id)) = (order_recorder, self.stream_id) {

@@ -110,15 +110,15 @@ impl Drop for MountGuard {
             mount.request_count -= 1;
             mount.last_used_at = Instant::now();
         }
-        let shared = Arc::clone(&self.shared);
+        let session = Arc::clone(&self.shared);
         let directory = std::mem::take(&mut self.directory);
         // If the agent is exiting, it releases the mount at its next start.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         runtime.spawn(async move {
             sleep(IDLE_UNMOUNT_DELAY).await;
-            if let Some(consumer_name) = shared.temporary_mounts.remove_if_expired(&directory) {
-                let is_unresponsive = shared.volumes.is_unresponsive(&directory);
-                release(&shared.agent_executable, &directory, &consumer_name, is_unresponsive)
+            if let Some(consumer_name) = session.temporary_mounts.remove_if_expired(&directory) {
+                let is_unresponsive = session.volumes.is_unresponsive(&directory);
+                release(&session.agent_executable, &directory, &consumer_name, is_unresponsive)
                     .await;
             }
         });
@@ -128,7 +128,7 @@ impl Drop for MountGuard {
 /// Mounts a volume for a user, and runs a file operation on it. `volume` has the mount spec, the
 /// user's login and the credentials.
 pub(super) async fn run_on_volume(
-    shared: &Arc<SessionState>,
+    session: &Arc<SessionState>,
     volume: VolumeVisit,
     operation: Operation,
     replies: &ReplySender,
@@ -140,9 +140,9 @@ pub(super) async fn run_on_volume(
     if spec.read_only && matches!(operation, Operation::Write(_)) {
         return Err(DataError::not_allowed("the volume is read-only").into());
     }
-    let policy = shared.temporary_mounts.account_policy.clone();
+    let policy = session.temporary_mounts.account_policy.clone();
     let login = Some(volume.unix_login).filter(|login| !login.is_empty());
-    if let (Some(accounts), Some(login)) = (&shared.accounts, &login) {
+    if let (Some(accounts), Some(login)) = (&session.accounts, &login) {
         accounts.ensure_account(login).await.map_err(DataError::not_allowed)?;
     }
     // The user lookup (NSS) may block.
@@ -156,20 +156,22 @@ pub(super) async fn run_on_volume(
     let credentials = credentials
         .map_err(|_| DataError::not_allowed("the volume's secret is not valid UTF-8"))?;
     let owner = (account.uid, account.gid);
-    let TemporaryMounts { cgroups, mount_programs, .. } = &shared.temporary_mounts;
-    let source = resolve_volume(&shared.paths, cgroups, mount_programs, &spec, owner, credentials);
+    let TemporaryMounts { cgroups, mount_programs, .. } = &session.temporary_mounts;
+    let source = resolve_volume(&session.paths, cgroups, mount_programs, &spec, owner, credentials);
     let is_write_back = find_kind(&spec.kind).is_ok_and(|kind| kind.is_write_back(&spec));
     let (base, guard) = match source.map_err(DataError::not_allowed)? {
         VolumeSource::Local(path) => {
-            let check_result = shared.file_server.check_directory(&path, shared.paths.root()).await;
+            let check_result =
+                session.file_server.check_directory(&path, session.paths.root()).await;
             check_result.map_err(DataError::io)?;
             (BaseDir::Local(path), None)
         }
         VolumeSource::NeedsMount(mut mount_request) => {
             let directory = mount_request.directory.clone();
-            mount_request.consumer = shared.temporary_mounts.register_request(&directory);
-            let guard = MountGuard { shared: Arc::clone(shared), directory };
-            let mount_result = shared.volumes.mount(&shared.agent_executable, &mount_request).await;
+            mount_request.consumer = session.temporary_mounts.register_request(&directory);
+            let guard = MountGuard { shared: Arc::clone(session), directory };
+            let mount_result =
+                session.volumes.mount(&session.agent_executable, &mount_request).await;
             mount_result.map_err(|failure| {
                 if failure.is_job_fault {
                     DataError::not_allowed(failure.reason)
@@ -186,7 +188,7 @@ pub(super) async fn run_on_volume(
     let identity = account.identity.map(|identity| (identity.uid, identity.gid, identity.groups));
     let flush_dir = guard.as_ref().filter(|_| is_write_back).map(|guard| &*guard.directory);
     run_helper(
-        &shared.agent_executable,
+        &session.agent_executable,
         &FileRequest { base, identity, operation },
         flush_dir,
         replies,
@@ -259,10 +261,10 @@ pub(super) async fn run_helper(
     stdin.write_all(&encode_frame(&bytes)).await.map_err(start_error)?;
     let timer = HelperTimer(Mutex::new(Some((Instant::now(), RESPONSE_TIMEOUT))));
     let flush_target = flush_dir.map(|directory| (agent_executable, directory));
-    let forwarding = forward_replies(stdout, replies, &timer, flush_target);
-    let Some(inputs) = inputs else { return forwarding.await };
+    let reply_forwarding = forward_replies(stdout, replies, &timer, flush_target);
+    let Some(inputs) = inputs else { return reply_forwarding.await };
     tokio::select! {
-        result = forwarding => result,
+        result = reply_forwarding => result,
         error = forward_input(stdin, inputs, &timer) => Err(error.into()),
     }
 }
@@ -295,10 +297,10 @@ async fn forward_replies(
         };
         let Some(bytes) = bytes else { return Ok(()) };
         if let Some((_, time_limit)) = timer.get() {
-            // In a download or listing, each reply restarts the timeout. In an upload, a reply
-            // stops it, since the process then waits for input.
-            let is_reading = time_limit == RESPONSE_TIMEOUT;
-            timer.set(is_reading.then(|| (Instant::now(), RESPONSE_TIMEOUT)));
+            // In a download or listing, each reply restarts the timer. In an upload, a reply stops
+            // the timer, since the process then waits for input. Only uploads use `STORE_TIMEOUT`.
+            let is_download_or_listing = time_limit == RESPONSE_TIMEOUT;
+            timer.set(is_download_or_listing.then(|| (Instant::now(), RESPONSE_TIMEOUT)));
         }
         if bytes.is_empty() {
             // An empty frame is a heartbeat.

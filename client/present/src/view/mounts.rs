@@ -9,10 +9,11 @@ use yard_proto::v1;
 pub(super) fn volume_lines(mounts: &[v1::MountFacts], now_wall_ms: u64) -> String {
     let mut out = String::new();
     for mount in mounts {
+        let size_bytes = mount.bytes;
         let status_suffix = match mount.problem.as_str() {
-            "" if mount.bytes == 0 => String::new(),
+            "" if size_bytes == 0 => String::new(),
             "" => {
-                format!(", {} of {} free", text::bytes(mount.free_bytes), text::bytes(mount.bytes))
+                format!(", {} of {} free", text::bytes(mount.free_bytes), text::bytes(size_bytes))
             }
             problem => format!(" {problem}, for {}", problem_duration(mount, now_wall_ms)),
         };
@@ -30,8 +31,8 @@ pub(super) fn volume_lines(mounts: &[v1::MountFacts], now_wall_ms: u64) -> Strin
     out
 }
 
-/// A line for each unavailable volume that a job waits for, with its mount points, its problem and
-/// the duration of that problem.
+/// A one-line report block for each unavailable volume that a job waits for, with its mount points,
+/// its problem and the duration of that problem.
 pub(super) fn unavailable_volume_blocks(mounts: &[v1::MountFacts], now_wall_ms: u64) -> Vec<Block> {
     let mut blocks = Vec::new();
     for mount in mounts {

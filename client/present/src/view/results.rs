@@ -42,8 +42,9 @@ pub fn listing(
     // All tasks of a job have the same parameter names, so the columns are taken from the first
     // task.
     let first_parameters = tasks().next().map(|(task, _)| parameters_of(task)).unwrap_or_default();
+    let parameter_names: Vec<&str> = first_parameters.iter().map(|(name, _)| *name).collect();
     let mut columns = vec![column("TASK").right()];
-    columns.extend(first_parameters.iter().map(|(name, _)| column((*name).to_string())));
+    columns.extend(parameter_names.iter().map(|name| column((*name).to_string())));
     columns.extend([
         column("STATE"),
         column("EXIT").cause(),
@@ -53,14 +54,7 @@ pub fn listing(
     ]);
     let rows = tasks().map(|(task, task_run)| {
         let duration = duration_by_attempt.get(&(task, task_run.attempt)).copied();
-        row(
-            &task_reference(task),
-            task,
-            task_run,
-            &parameters_of(task),
-            duration,
-            &first_parameters,
-        )
+        row(&task_reference(task), task, task_run, &parameters_of(task), duration, &parameter_names)
     });
     let rows = rows.collect();
     Listing { kind: "Result", columns, rows }
@@ -98,15 +92,14 @@ fn durations_by_task_and_attempt(
     durations
 }
 
-/// The row of one task. Only the names in `parameter_columns` are used: they select and sort the
-/// parameter cells.
+/// The row of one task. It has a cell for each of `parameter_names`, in that order.
 fn row(
     task_reference: &str,
     task: u32,
     task_run: &v1::TaskRun,
     parameters: &[(&str, String)],
     duration: Option<AttemptDuration>,
-    parameter_columns: &[(&str, String)],
+    parameter_names: &[&str],
 ) -> Row {
     let value_of = |name: &str| {
         let parameter = parameters.iter().find(|(parameter_name, _)| *parameter_name == name);
@@ -123,7 +116,7 @@ fn row(
         _ => format!("yard logs {task_reference}"),
     };
     let mut cells = vec![task.to_string()];
-    cells.extend(parameter_columns.iter().map(|(name, _)| value_of(name)));
+    cells.extend(parameter_names.iter().copied().map(value_of));
     cells.extend([
         state.clone(),
         task_run.cause.as_ref().map_or(NONE.into(), text::cause_code),
@@ -172,11 +165,11 @@ mod tests {
 
     #[test]
     fn each_task_has_a_row_with_parameters_and_duration() {
-        let runs =
+        let task_runs =
             [task_run(0, 3, v1::TaskState::Succeeded), task_run(3, 1, v1::TaskState::Failed)];
         let attempts = [attempt(0, 2, 1, 40), attempt(2, 1, 2, 70_000), attempt(3, 1, 1, 70_000)];
         let spec = JobSpec::from_yaml("command: x\nsweep: { lr: [1, 2], Seed: 0..1 }\n").unwrap();
-        let text = listing(7, &runs, &attempts, Some(&spec), Format::Csv).render(Format::Csv);
+        let text = listing(7, &task_runs, &attempts, Some(&spec), Format::Csv).render(Format::Csv);
         let expected = "\
 task,lr,seed,state,exit,try,duration,output
 0,1,0,Succeeded,-,1,<0.04s,yard logs 7[0]
@@ -185,7 +178,8 @@ task,lr,seed,state,exit,try,duration,output
 3,2,1,Failed,-,1,1m10s,yard logs 7[3]
 ";
         assert_eq!(text, expected);
-        let table = listing(7, &runs, &attempts, Some(&spec), Format::Table).render(Format::Table);
+        let table =
+            listing(7, &task_runs, &attempts, Some(&spec), Format::Table).render(Format::Table);
         assert!(table.contains("  yard logs '7[0]'\n"), "{table}");
     }
 

@@ -1,5 +1,5 @@
-//! The locations of remote files, such as `812:model/a` and `mount:sets/imagenet`. Here and in the
-//! API, a *place* is such a location, and has nothing to do with placement.
+//! The locations of remote files, such as `812:model/a` and `mount:sets/imagenet`. The API's form
+//! of a location is [`v1::FilePlace`].
 //!
 //! The text before the colon is a job selector, or `mount` for a volume. So in the form with a
 //! colon, a job that is named `mount` must be selected by its id.
@@ -21,7 +21,7 @@ const VOLUME_PREFIX: &str = "mount";
 /// name.
 pub const CODE_DIRECTORY_NAME: &str = "code";
 
-/// Narrows the location of a file ([`Place`]) to an attempt, a node or a workspace.
+/// Narrows a [`FileLocation`] to an attempt, a node or a workspace.
 #[derive(Clone, Debug, Default)]
 pub struct FileScope {
     /// The attempt; by default the last.
@@ -78,7 +78,7 @@ impl Place {
         }
     }
 
-    /// Like [`Place::read`], but no argument may remain.
+    /// Like [`FileLocation::parse_prefix`], but no argument may remain.
     ///
     /// # Errors
     /// If the location is invalid, or more arguments follow.
@@ -169,7 +169,8 @@ impl Place {
         let root = root.into();
         let path = path.into();
         let location = v1::FilePlace { job_id, node, root, path, ..v1::FilePlace::default() };
-        // Only a path below the output root can be undeclared; logs and scratch files never are.
+        // Files are *undeclared* if the job wrote them outside its declared outputs. That applies
+        // only below the output root, never to logs and scratch files.
         let mut is_declared = true;
         if location.root() == v1::FileRoot::Output {
             let (name, relative_path) =
@@ -197,8 +198,8 @@ impl Place {
     }
 }
 
-/// Keeps the tasks that have undeclared files: files that a job wrote outside its declared outputs.
-/// If no task has any, keeps the first task, so that reading its files reports the error.
+/// Keeps the tasks that have written undeclared files. If no task has, keeps the first task, so
+/// that reading its files reports the error.
 async fn keep_tasks_with_undeclared_files(tasks: Vec<TaskFiles<'_>>) -> Vec<TaskFiles<'_>> {
     let mut tasks_with_files = Vec::new();
     let mut first_task_without_files = None;
@@ -331,19 +332,20 @@ mod tests {
 
     #[test]
     fn job_and_volume_paths_are_parsed() {
-        let job_place = |job: &str, path: &str| Place::Job { job: job.into(), path: path.into() };
+        let job_location =
+            |job: &str, path: &str| Place::Job { job: job.into(), path: path.into() };
         for (line, expected, remaining_count) in [
-            ("812:model/a home", job_place("812", "model/a"), 1),
-            ("812 model/a home", job_place("812", "model/a"), 1),
-            ("last", job_place("last", ""), 0),
-            ("8[3]:scratch/a:b", job_place("8[3]", "scratch/a:b"), 0),
-            ("mount model", job_place("mount", "model"), 0),
+            ("812:model/a home", job_location("812", "model/a"), 1),
+            ("812 model/a home", job_location("812", "model/a"), 1),
+            ("last", job_location("last", ""), 0),
+            ("8[3]:scratch/a:b", job_location("8[3]", "scratch/a:b"), 0),
+            ("mount model", job_location("mount", "model"), 0),
             ("mount:sets/a/b", Place::Volume { name: "sets".into(), path: "a/b".into() }, 0),
             ("mount:sets", Place::Volume { name: "sets".into(), path: String::new() }, 0),
         ] {
             let arguments: Vec<String> = line.split(' ').map(String::from).collect();
-            let (place, remaining) = Place::read(&arguments).unwrap();
-            assert_eq!((place, remaining.len()), (expected, remaining_count), "{line}");
+            let (location, remaining) = Place::read(&arguments).unwrap();
+            assert_eq!((location, remaining.len()), (expected, remaining_count), "{line}");
         }
         for invalid_path in ["mount:", "mount:/etc", "mount:../a"] {
             assert_eq!(
@@ -361,8 +363,8 @@ mod tests {
     #[test]
     fn local_copy_is_named_after_the_last_path_component() {
         let local_name = |argument: &str| {
-            let (place, _) = Place::read(&[argument.into()]).unwrap();
-            place.name().to_string()
+            let (location, _) = Place::read(&[argument.into()]).unwrap();
+            location.name().to_string()
         };
         assert_eq!(local_name("812:model/a/"), "a");
         assert_eq!(local_name("mount:sets/"), "sets");

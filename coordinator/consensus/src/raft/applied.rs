@@ -59,7 +59,7 @@ pub(super) struct LockedState {
     pub(super) state: State,
     pub(super) last_applied: Option<Position>,
     pub(super) members: MembershipConfig,
-    /// The entry that defined `members`.
+    /// The entry that defined `membership`.
     pub(super) members_position: Option<Position>,
     /// The state hashes after each of the latest entries, oldest first.
     recent_hashes: VecDeque<StateHashes>,
@@ -80,15 +80,11 @@ pub(super) struct LockedState {
 impl LockedState {
     /// Replaces the state with that of a snapshot.
     fn replace(&mut self, state: State, meta: SnapshotMeta) {
-        let SnapshotMeta {
-            last_included,
-            membership: members,
-            membership_position: members_position,
-        } = meta;
+        let SnapshotMeta { last_included, membership, membership_position } = meta;
         self.state = state;
         self.last_applied = Some(last_included);
-        self.members = members;
-        self.members_position = members_position;
+        self.members = membership;
+        self.members_position = membership_position;
         self.recent_hashes.clear();
         self.rollback.reset_to(&self.state);
         self.record_for_consistency_check();
@@ -130,6 +126,7 @@ pub(crate) struct SharedState {
     update_tx: broadcast::Sender<Update>,
     applied_index_tx: watch::Sender<LogIndex>,
     scan_ready: Arc<Notify>,
+    /// Delays log compaction until the history recorder has processed the entries.
     pub(crate) compaction_hold: CompactionHold,
 }
 
@@ -267,7 +264,7 @@ impl SharedState {
         self.publish(&locked, |_| Some(Update::SnapshotInstalled(index)));
     }
 
-    /// Sets the entry up to which later updates are published in batches, without their
+    /// From now on, publishes the entries up to and including `index` in batches, without their
     /// [`StateTransition`].
     pub(crate) fn batch_updates_through(&self, index: LogIndex) {
         self.lock().batched_through = index;

@@ -49,23 +49,24 @@ impl Consensus {
         let is_caught_up = |id: &&u64| {
             match_index_of(id).saturating_add(MEMBER_LAG_ENTRIES_MAX) >= last_raft_index
         };
-        let caught_up = member_ids.iter().filter(is_caught_up).copied().map(MemberId).collect();
-        let members = members_to_ours(metrics.membership_config.membership());
-        let is_changing = members.new_voters.is_some()
+        let caught_up_members =
+            member_ids.iter().filter(is_caught_up).copied().map(MemberId).collect();
+        let config = members_to_ours(metrics.membership_config.membership());
+        let is_changing_voters = config.new_voters.is_some()
             || metrics.membership_config != metrics.committed_membership_config;
         // During a membership change, the old voters still vote, even those that the change
         // removes.
-        let old_voters = members.voters.clone();
-        let voters = members.new_voters.unwrap_or(members.voters);
+        let old_voters = config.voters.clone();
+        let voters = config.new_voters.unwrap_or(config.voters);
         let is_learner = |id: &MemberId| !voters.contains(id) && !old_voters.contains(id);
-        let learners = members.peers.into_keys().filter(is_learner).collect();
+        let learners = config.peers.into_keys().filter(is_learner).collect();
         let membership = MembershipView {
             leader: self.own_id,
             voters,
-            is_changing_voters: is_changing,
+            is_changing_voters,
             learners,
             responsive_members: self.responsive_members(&metrics),
-            caught_up_members: caught_up,
+            caught_up_members,
         };
         Some(LeaderView {
             term: metrics.current_term,

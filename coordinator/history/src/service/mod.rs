@@ -67,7 +67,7 @@ pub struct History {
     store: Arc<Store>,
     /// Writers queue on this asynchronous lock, so that they occupy no threads while they wait.
     write_lock: tokio::sync::Mutex<()>,
-    /// How far the recorder has stored the log's records, and how often it has failed.
+    /// The recorder's progress through the Raft log, and how often it has failed.
     recorder_status: watch::Sender<RecorderStatus>,
     /// Notified when a reader waits for the recorder.
     flush_requested: Notify,
@@ -244,9 +244,9 @@ impl Store {
         Ok(value)
     }
 
-    /// Recomputes and returns the size above which the database evicts records. While the disk is
-    /// nearly full, the limit is at most the larger of `HISTORY_GUARANTEED_BYTES` and the size that
-    /// the database file had when the disk became nearly full.
+    /// Recomputes and returns the size above which the database evicts records. When the disk
+    /// becomes nearly full, the limit is capped at the file's size at that time, until the disk has
+    /// free space again. That cap is at least `HISTORY_GUARANTEED_BYTES`.
     fn update_size_limit(&self, db: &Reader<'_>) -> Result<u64, HistoryError> {
         let is_disk_low = self.free_bytes()? < HISTORY_EVICT_BELOW_FREE_BYTES;
         let new_low_disk_limit = db.file_bytes()?.max(HISTORY_GUARANTEED_BYTES);

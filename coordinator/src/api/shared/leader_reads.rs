@@ -77,7 +77,8 @@ impl Api {
         request: ForwardReadRequest,
     ) -> Result<ForwardReadResponse, Refusal> {
         let read = request.read.ok_or_else(|| Refusal::unsupported("this forwarded read"))?;
-        let state = self.fresh_state(LogIndex(0)).await?;
+        let min_index = LogIndex(0);
+        let state = self.fresh_state(min_index).await?;
         if !self.is_leader() {
             return Err(self.not_leader_error());
         }

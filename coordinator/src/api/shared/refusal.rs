@@ -18,7 +18,7 @@ use yard_runtime::identity::IdentityError;
 /// The default retry delay that is suggested to clients.
 const RETRY_AFTER_MS: u64 = 100;
 
-/// The error of an API call. It boxes a [`Refused`], the decoded form of a gRPC error status, to
+/// The error of an API call. It boxes an [`ErrorStatus`], the decoded form of a gRPC status, to
 /// keep the size of each `Result` small. A [`Rejection`], in contrast, is the state machine's error
 /// for a command.
 pub(crate) struct Refusal(Box<Refused>);
@@ -74,8 +74,8 @@ impl Refusal {
     /// A field of the request is invalid.
     pub(crate) fn invalid(field: &str, problem: &str) -> Refusal {
         let message = format!("{field}: {problem}");
-        let refused = Refused::new(Code::InvalidArgument, ErrorCode::InvalidArgument, message);
-        refused.with("field", field).into()
+        let status = Refused::new(Code::InvalidArgument, ErrorCode::InvalidArgument, message);
+        status.with("field", field).into()
     }
 
     /// This version does not support the requested feature.
@@ -86,8 +86,8 @@ impl Refusal {
 }
 
 impl From<Refused> for Refusal {
-    fn from(refused: Refused) -> Refusal {
-        Refusal(Box::new(refused))
+    fn from(status: Refused) -> Refusal {
+        Refusal(Box::new(status))
     }
 }
 
@@ -145,8 +145,8 @@ impl From<ReadIndexError> for Refusal {
 
 impl From<TooManyDryRuns> for Refusal {
     fn from(error: TooManyDryRuns) -> Refusal {
-        let refused = Refused::plain(Code::ResourceExhausted, error.to_string());
-        refused.retry_after(RETRY_AFTER_MS).into()
+        let status = Refused::plain(Code::ResourceExhausted, error.to_string());
+        status.retry_after(RETRY_AFTER_MS).into()
     }
 }
 

@@ -62,7 +62,10 @@ fn entry(term: u64, index: u64) -> Entry {
             new_voters: None,
             peers: BTreeMap::from([(MemberId(1), Peer { address: "a:1".into() })]),
         }),
-        _ => Payload::Commands(Bytes::from(vec![index as u8 | 1; 100 + index as usize])),
+        _ => {
+            let nonzero_byte = index as u8 | 1;
+            Payload::Commands(Bytes::from(vec![nonzero_byte; 100 + index as usize]))
+        }
     };
     Entry { position: position(term, index), payload }
 }
@@ -179,7 +182,8 @@ async fn log_matches_the_model_after_every_operation_and_reopening() {
     }
     let segment_names: Vec<_> =
         disk.file_names().into_iter().filter(|name| name.starts_with("log-")).collect();
-    assert!(!segment_names[0].ends_with("01"), "purged segments are removed: {segment_names:?}");
+    let has_first_segment = segment_names[0].ends_with("01");
+    assert!(!has_first_segment, "purged segments are removed: {segment_names:?}");
 }
 
 #[tokio::test]

@@ -30,16 +30,22 @@ async fn submitted_job_reaches_the_agent_and_succeeds() {
 
     let submit_response = admin.submit(HELLO_JOB).await.unwrap();
     assert!(submit_response.warnings.is_empty(), "{:?}", submit_response.warnings);
-    let (desired, details) = stream.wait_for_assignments().await;
-    let [assignment] = &desired.assignments[..] else { panic!("{desired:?}") };
+    let (desired_set, assignment_details) = stream.wait_for_assignments().await;
+    let [assignment] = &desired_set.assignments[..] else { panic!("{desired_set:?}") };
     assert_eq!(assignment.job.0, submit_response.job_id);
-    let [detail] = &details[..] else { panic!("{details:?}") };
-    assert_eq!(detail.allocation_id, assignment.id.allocation.0);
-    assert_eq!((detail.job_name.as_str(), detail.owner.as_str()), ("hello", "ada"));
-    assert_eq!((detail.workspace.as_str(), detail.gang.len()), ("default", 1));
-    let launch = LaunchSpec::from_payload(&detail.launch).unwrap();
+    let [assignment_detail] = &assignment_details[..] else { panic!("{assignment_details:?}") };
+    assert_eq!(assignment_detail.allocation_id, assignment.id.allocation.0);
+    assert_eq!(
+        (assignment_detail.job_name.as_str(), assignment_detail.owner.as_str()),
+        ("hello", "ada")
+    );
+    assert_eq!(
+        (assignment_detail.workspace.as_str(), assignment_detail.gang.len()),
+        ("default", 1)
+    );
+    let launch = LaunchSpec::from_payload(&assignment_detail.launch).unwrap();
     assert_eq!((launch.workdir.as_deref(), &*launch.env[0].value), (Some("/srv"), "0.1"));
-    assert!(detail.spec.contains("\"workdir\":\"/srv\""), "{}", detail.spec);
+    assert!(assignment_detail.spec.contains("\"workdir\":\"/srv\""), "{}", assignment_detail.spec);
 
     let reports = agent.next_run_reports(assignment, ExitCause::Exited(0));
     stream.send_reports(&reports).await;
@@ -57,8 +63,8 @@ async fn jobs_survive_a_restart_and_the_agent_reconnects() {
     let mut agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
     let running_job = cluster.admin().submit(HELLO_JOB).await.unwrap();
-    let (desired, _) = stream.wait_for_assignments().await;
-    agent.fence = desired.fence;
+    let (desired_set, _) = stream.wait_for_assignments().await;
+    agent.fence = desired_set.fence;
     let held_job =
         cluster.admin().submit("name: later\nhold: true\ncommand: 'true'\n").await.unwrap();
 
@@ -71,7 +77,7 @@ async fn jobs_survive_a_restart_and_the_agent_reconnects() {
     // The agent reports the run after it reconnects. Repeating the reports has no further effect.
     let mut stream = agent.connect(&cluster).await;
     stream.expect_welcome().await;
-    let reports = agent.next_run_reports(&desired.assignments[0], ExitCause::Exited(0));
+    let reports = agent.next_run_reports(&desired_set.assignments[0], ExitCause::Exited(0));
     stream.send_reports(&reports).await;
     stream.wait_for_ack(agent.last_report_sequence).await;
     stream.send_reports(&reports).await;
@@ -87,8 +93,8 @@ async fn a_failure_is_explained_and_its_attempts_are_listed() {
     let mut agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
     let job = admin.submit("name: bad\ncommand: 'false'\n").await.unwrap();
-    let (desired, _) = stream.wait_for_assignments().await;
-    let reports = agent.next_run_reports(&desired.assignments[0], ExitCause::Exited(3));
+    let (desired_set, _) = stream.wait_for_assignments().await;
+    let reports = agent.next_run_reports(&desired_set.assignments[0], ExitCause::Exited(3));
     stream.send_reports(&reports).await;
     admin.wait_for_job_state(&job, JobState::Failed).await;
     let request = v1::ExplainRequest { job_id: job.job_id, task_index: None };
@@ -165,8 +171,8 @@ async fn array_parameters_reach_the_agent_and_fields_that_clients_expand_are_rej
     let agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
     let job = admin.submit("command: a\narray: { each: [{lr: 1}, {lr: 2}] }\n").await.unwrap();
-    let (_, details) = stream.wait_for_assignments().await;
-    let tasks = details.iter().flat_map(|detail| &detail.tasks);
+    let (_, assignment_details) = stream.wait_for_assignments().await;
+    let tasks = assignment_details.iter().flat_map(|detail| &detail.tasks);
     let parameter_values: Vec<&str> = tasks.map(|task| task.parameters[0].value.as_str()).collect();
     assert_eq!(parameter_values[0], "1", "{parameter_values:?}");
     assert_eq!(admin.get_job(job.job_id).await.unwrap().task_count, 2);
@@ -411,8 +417,8 @@ async fn job_watch_reports_when_the_allocation_is_freed() {
     let mut agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
     let job = admin.submit(HELLO_JOB).await.unwrap();
-    let (desired, _) = stream.wait_for_assignments().await;
-    let reports = agent.next_run_reports(&desired.assignments[0], ExitCause::Exited(0));
+    let (desired_set, _) = stream.wait_for_assignments().await;
+    let reports = agent.next_run_reports(&desired_set.assignments[0], ExitCause::Exited(0));
     stream.send_reports(&reports).await;
     let request = v1::WatchJobsRequest {
         from_index: job.applied_index,
@@ -420,7 +426,7 @@ async fn job_watch_reports_when_the_allocation_is_freed() {
         ..Default::default()
     };
     let mut watch = admin.jobs.watch(request).await.unwrap().into_inner();
-    let allocation_id = desired.assignments[0].id.allocation.0;
+    let allocation_id = desired_set.assignments[0].id.allocation.0;
     let wait_for_freed_allocation = async {
         loop {
             let response = watch.message().await.unwrap().unwrap();
@@ -479,8 +485,8 @@ async fn out_of_range_rank_from_an_agent_is_omitted_from_the_failure_report() {
     let mut agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
     let job = admin.submit(HELLO_JOB).await.unwrap();
-    let (desired, _) = stream.wait_for_assignments().await;
-    let mut reports = agent.next_run_reports(&desired.assignments[0], ExitCause::Exited(3));
+    let (desired_set, _) = stream.wait_for_assignments().await;
+    let mut reports = agent.next_run_reports(&desired_set.assignments[0], ExitCause::Exited(3));
     for report in &mut reports {
         if let ReportKind::Exited(exits) = &mut report.kind {
             exits[0].rank = Some(u32::MAX);

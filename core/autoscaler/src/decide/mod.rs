@@ -66,7 +66,7 @@ pub fn decide(state: &State, now_ms: u64) -> Decisions {
             }),
             active_machine_count: machines
                 .iter()
-                .filter(|entry| entry.machine.counts_toward_min())
+                .filter(|pool_machine| pool_machine.machine.counts_toward_min())
                 .count() as u32,
             has_removed_failed_machine: false,
             decided_machines: BTreeSet::new(),
@@ -181,48 +181,61 @@ impl<'a> PoolRound<'a> {
         &self,
         predicate: impl Fn(PoolMachine<'a>) -> bool,
     ) -> Vec<PoolMachine<'a>> {
-        let entries = self.machines.iter().copied();
-        entries
-            .filter(|entry| !self.decided_machines.contains(&entry.id) && predicate(*entry))
+        let machines = self.machines.iter().copied();
+        machines
+            .filter(|pool_machine| {
+                !self.decided_machines.contains(&pool_machine.id) && predicate(*pool_machine)
+            })
             .collect()
     }
 
     /// Whether a machine serves a directory, which would be lost with it.
-    fn is_file_server(&self, entry: PoolMachine<'_>) -> bool {
-        entry.machine.node.is_some_and(|node| self.file_servers.contains(&node))
+    fn is_file_server(&self, pool_machine: PoolMachine<'_>) -> bool {
+        pool_machine.machine.node.is_some_and(|node| self.file_servers.contains(&node))
     }
 
-    fn propose(&mut self, entry: PoolMachine<'_>, command: ProvisionCommand) {
-        self.decided_machines.insert(entry.id);
+    fn propose(&mut self, pool_machine: PoolMachine<'_>, command: ProvisionCommand) {
+        self.decided_machines.insert(pool_machine.id);
         self.decisions.commands.push(command);
     }
 
-    fn cancel_drain(&mut self, entry: PoolMachine<'_>) {
+    fn cancel_drain(&mut self, pool_machine: PoolMachine<'_>) {
         self.active_machine_count += 1;
-        self.propose(entry, ProvisionCommand::CancelDrain(entry.id));
+        self.propose(pool_machine, ProvisionCommand::CancelDrain(pool_machine.id));
     }
 
     /// Proposes to delete a machine without draining it. With `force`, `State::apply` accepts the
     /// command even if the node may still run jobs or store outputs and logs.
-    fn propose_deletion(&mut self, entry: PoolMachine<'_>, reason: PhaseReason, force: bool) {
+    fn propose_deletion(
+        &mut self,
+        pool_machine: PoolMachine<'_>,
+        reason: PhaseReason,
+        force: bool,
+    ) {
         self.has_removed_failed_machine |= reason.is_involuntary();
-        self.active_machine_count -= u32::from(entry.machine.counts_toward_min());
-        self.propose(entry, ProvisionCommand::Delete { machine: entry.id, reason, force });
+        self.active_machine_count -= u32::from(pool_machine.machine.counts_toward_min());
+        self.propose(
+            pool_machine,
+            ProvisionCommand::Delete { machine: pool_machine.id, reason, force },
+        );
     }
 
     /// Proposes to delete a machine if it has not joined, and to drain it otherwise.
     fn drain_or_delete(
         &mut self,
-        entry: PoolMachine<'_>,
+        pool_machine: PoolMachine<'_>,
         reason: PhaseReason,
         drain_policy: RunningJobs,
     ) {
-        if entry.node.is_none() {
+        if pool_machine.node.is_none() {
             let force = false;
-            return self.propose_deletion(entry, reason, force);
+            return self.propose_deletion(pool_machine, reason, force);
         }
         self.has_removed_failed_machine |= reason.is_involuntary();
-        self.active_machine_count -= u32::from(entry.machine.counts_toward_min());
-        self.propose(entry, ProvisionCommand::Drain { machine: entry.id, reason, drain_policy });
+        self.active_machine_count -= u32::from(pool_machine.machine.counts_toward_min());
+        self.propose(
+            pool_machine,
+            ProvisionCommand::Drain { machine: pool_machine.id, reason, drain_policy },
+        );
     }
 }

@@ -41,9 +41,11 @@ impl PoolRound<'_> {
             });
         }
         if pool.has_breaker_alarm() {
-            // The circuit breaker is half-open: only one machine, or one gang, is ordered as a
-            // probe, and only while no other machine is starting.
-            let mut may_probe = !self.machines.iter().any(|entry| entry.is_starting());
+            // The circuit breaker has tripped and its open period has passed, so it is half-open:
+            // only one machine, or one gang, is ordered as a probe, and only while no other machine
+            // is starting.
+            let mut may_probe =
+                !self.machines.iter().any(|pool_machine| pool_machine.is_starting());
             requests.retain_mut(|request| {
                 if request.pool != pool_id {
                     return true;
@@ -68,10 +70,9 @@ impl PoolRound<'_> {
         for offering in offerings {
             if pool.resources(&offering.shape).is_none() {
                 let shape_info = pool.shape_infos.get(pool.shape_index(&offering.shape)?)?;
-                // The shape's resources are unknown. If the provider has not answered yet, `?`
-                // returns `None` to wait for the answer. Otherwise the provider has rejected the
-                // shape.
+                // Wait until the provider has answered the request to describe the shape.
                 shape_info.described_resources.as_ref()?;
+                // It has answered, but without resources: it has rejected the shape.
                 continue;
             }
             let backoff = pool.backoffs.iter().find(|backoff| backoff.offering == offering);

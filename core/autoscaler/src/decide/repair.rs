@@ -16,13 +16,12 @@ use yard_core::mutant;
 use yard_core::provision::{MachinePhase, PhaseReason, ProvisionCommand, RunningJobs};
 use yard_core::state::Node;
 
-// The next three timeouts are capped at the pool's boot timeout where they are used.
-/// How long after its join a node may retry a failed setup.
+/// How long after its join a node may retry a failed setup. Capped at the pool's boot timeout.
 const SETUP_RETRY_TIMEOUT_MS: u64 = 2 * 60_000;
-/// How long a node may be unreachable before it is repaired.
+/// How long a node may be unreachable before it is repaired. Capped at the pool's boot timeout.
 const UNREACHABLE_TIMEOUT_MS: u64 = 5 * 60_000;
 /// How long a node may be unhealthy or cordoned before it is repaired. A node that passes its
-/// health check in this time is uncordoned instead.
+/// health check in this time is uncordoned instead. Capped at the pool's boot timeout.
 const UNHEALTHY_TIMEOUT_MS: u64 = 15 * 60_000;
 /// How long each step of a repair waits while many nodes are unreachable.
 const PARTITION_TIMEOUT_MS: u64 = 3_600_000;
@@ -44,26 +43,29 @@ impl PoolRound<'_> {
     /// Reboots or replaces the broken machines whose timeout has expired.
     pub(super) fn repair_broken_machines(&mut self) {
         // A machine that is still starting is a candidate too, since its boot may time out.
-        let mut repair_candidates = self.undecided_machines(|entry| match entry.machine.phase {
-            MachinePhase::Requested | MachinePhase::Booting => true,
-            MachinePhase::Joined => {
-                // A node that an operator drained is not broken.
-                (entry.is_starting() || entry.machine.unhealthy_since_ms.is_some())
-                    && entry.node.is_some_and(|node| node.drain.is_none())
-            }
-            MachinePhase::Draining => entry.is_unreachable(),
-            MachinePhase::Deleting | MachinePhase::Deleted => false,
-        });
-        repair_candidates.sort_by_key(|entry| entry.machine.unhealthy_since_ms);
-        let is_partition_likely = repair_candidates.iter().any(|entry| entry.is_unreachable())
-            && self.is_partition_likely();
+        let mut repair_candidates =
+            self.undecided_machines(|pool_machine| match pool_machine.machine.phase {
+                MachinePhase::Requested | MachinePhase::Booting => true,
+                MachinePhase::Joined => {
+                    // A node that an operator drained is not broken.
+                    (pool_machine.is_starting()
+                        || pool_machine.machine.unhealthy_since_ms.is_some())
+                        && pool_machine.node.is_some_and(|node| node.drain.is_none())
+                }
+                MachinePhase::Draining => pool_machine.is_unreachable(),
+                MachinePhase::Deleting | MachinePhase::Deleted => false,
+            });
+        repair_candidates.sort_by_key(|pool_machine| pool_machine.machine.unhealthy_since_ms);
+        let is_partition_likely =
+            repair_candidates.iter().any(|pool_machine| pool_machine.is_unreachable())
+                && self.is_partition_likely();
         let mut allowance = self.repair_allowance();
-        for entry in repair_candidates {
+        for pool_machine in repair_candidates {
             // Defer the repair during maintenance. Also defer it while jobs run on a node that
             // accepts no new ones, even if the node is unreachable. Do not defer it for a busy node
             // that still accepts jobs, such as one with a bad GPU: that node would never become
             // empty without a drain.
-            let should_defer_repair = entry.node.is_some_and(|node| {
+            let should_defer_repair = pool_machine.node.is_some_and(|node| {
                 let is_finishing_jobs =
                     !node.allocations.is_empty() && !node.accepts_work(self.now_ms);
                 is_finishing_jobs
@@ -73,20 +75,22 @@ impl PoolRound<'_> {
             if should_defer_repair {
                 continue;
             }
-            match entry.machine.ready_at_ms {
-                None => self.repair_never_ready_machine(entry),
-                Some(_) => {
-                    self.repair_previously_ready_machine(entry, is_partition_likely, &mut allowance)
-                }
+            match pool_machine.machine.ready_at_ms {
+                None => self.repair_never_ready_machine(pool_machine),
+                Some(_) => self.repair_previously_ready_machine(
+                    pool_machine,
+                    is_partition_likely,
+                    &mut allowance,
+                ),
             }
         }
     }
 
     /// Repairs a machine that has never been ready.
-    fn repair_never_ready_machine(&mut self, entry: PoolMachine<'_>) {
-        let machine = entry.machine;
+    fn repair_never_ready_machine(&mut self, pool_machine: PoolMachine<'_>) {
+        let machine = pool_machine.machine;
         let boot_timeout_ms = self.pool.settings.boot_timeout_ms;
-        let reason = repair_reason(entry);
+        let reason = repair_reason(pool_machine);
         // A reboot does not restart the timeout of a waiting gang's machine, since the gang's other
         // machines cost money while they wait.
         let is_gang_waiting = self.state.waiting_gang(machine).is_some();
@@ -100,34 +104,34 @@ impl PoolRound<'_> {
         if has_boot_timed_out && (is_gang_waiting || !may_reboot) {
             // Without `force`, `State::apply` would refuse to delete a node that is still marked as
             // reachable.
-            let force = entry.node.is_some() && entry.has_never_run_jobs();
-            return self.propose_deletion(entry, reason, force);
+            let force = pool_machine.node.is_some() && pool_machine.has_never_run_jobs();
+            return self.propose_deletion(pool_machine, reason, force);
         }
-        let has_setup_timed_out = entry.node.is_some_and(has_failed_setup)
+        let has_setup_timed_out = pool_machine.node.is_some_and(has_failed_setup)
             && self.has_timed_out_else_wake(
                 machine.phase_since_ms,
                 SETUP_RETRY_TIMEOUT_MS.min(boot_timeout_ms),
             );
         if may_reboot && (has_boot_timed_out || has_setup_timed_out) {
-            self.propose(entry, ProvisionCommand::Reboot(entry.id, reason));
+            self.propose(pool_machine, ProvisionCommand::Reboot(pool_machine.id, reason));
         }
     }
 
     /// Repairs a machine that has been ready, and may store results.
     fn repair_previously_ready_machine(
         &mut self,
-        entry: PoolMachine<'_>,
+        pool_machine: PoolMachine<'_>,
         is_partition_likely: bool,
         allowance: &mut RepairAllowance,
     ) {
-        let machine = entry.machine;
+        let machine = pool_machine.machine;
         let boot_timeout_ms = self.pool.settings.boot_timeout_ms;
         let Some(unhealthy_since_ms) = machine.unhealthy_since_ms else { return };
-        let reason = repair_reason(entry);
-        let is_unreachable = entry.is_unreachable();
+        let reason = repair_reason(pool_machine);
+        let is_unreachable = pool_machine.is_unreachable();
         let (fault_timeout_ms, reboot_timeout_ms) = if is_unreachable && is_partition_likely {
             (PARTITION_TIMEOUT_MS, PARTITION_TIMEOUT_MS.max(boot_timeout_ms))
-        } else if entry.node.is_some_and(|node| node.is_setup_incomplete) {
+        } else if pool_machine.node.is_some_and(|node| node.is_setup_incomplete) {
             // The pool's setup runs again, and may reboot the node.
             (boot_timeout_ms, boot_timeout_ms)
         } else if is_unreachable {
@@ -152,22 +156,23 @@ impl PoolRound<'_> {
         if allowance.remaining_repairs == 0 {
             return self.schedule_wakeup(allowance.refill_at_ms);
         }
-        let has_no_allocations = entry.node.is_none_or(|node| node.allocations.is_empty());
+        let has_no_allocations = pool_machine.node.is_none_or(|node| node.allocations.is_empty());
         if has_no_allocations
             && recent_reboot_at_ms.is_none()
             && machine.reboots_requested == machine.reboots_done
         {
-            self.propose(entry, ProvisionCommand::Reboot(entry.id, reason));
-        } else if allowance.remaining_replacements == 0 || self.is_file_server(entry) {
+            self.propose(pool_machine, ProvisionCommand::Reboot(pool_machine.id, reason));
+        } else if allowance.remaining_replacements == 0 || self.is_file_server(pool_machine) {
             return;
         } else if is_unreachable {
             // A node stays `Suspect` if too few of its arbiters remain for it to be marked `Lost`.
             // Only a forced deletion can remove it then.
             let force = !self.state.may_delete(machine);
-            self.propose_deletion(entry, reason, force);
+            self.propose_deletion(pool_machine, reason, force);
             allowance.remaining_replacements -= 1;
-        } else if !self.awaits_evacuation_retry(entry) {
-            self.drain_or_delete(entry, reason, RunningJobs::Wait);
+        } else if !self.awaits_evacuation_retry(pool_machine) {
+            let drain_policy = RunningJobs::Wait;
+            self.drain_or_delete(pool_machine, reason, drain_policy);
             allowance.remaining_replacements -= 1;
         } else {
             return;
@@ -199,7 +204,7 @@ impl PoolRound<'_> {
         let is_not_being_deleted = |node: &&Node| {
             self.state.machine_of(node).is_none_or(|machine| machine.phase < MachinePhase::Deleting)
         };
-        let pool_nodes = self.machines.iter().filter_map(|entry| entry.node);
+        let pool_nodes = self.machines.iter().filter_map(|pool_machine| pool_machine.node);
         let cluster_nodes = self.state.nodes.iter().map(|(_, node)| node);
         !mutant!("partition_ignored")
             && (are_many_unreachable(pool_nodes.filter(is_not_being_deleted))
@@ -219,10 +224,10 @@ fn are_many_unreachable<'a>(nodes: impl Iterator<Item = &'a Node>) -> bool {
 }
 
 /// Why a broken machine needs repair.
-fn repair_reason(entry: PoolMachine<'_>) -> PhaseReason {
-    match entry.node.filter(|node| node.has_connected()) {
+fn repair_reason(pool_machine: PoolMachine<'_>) -> PhaseReason {
+    match pool_machine.node.filter(|node| node.has_connected()) {
         None => PhaseReason::NotJoined,
-        Some(_) if entry.is_unreachable() => PhaseReason::Unreachable,
+        Some(_) if pool_machine.is_unreachable() => PhaseReason::Unreachable,
         Some(node) if node.is_setup_incomplete => PhaseReason::SetupFailed,
         Some(_) => PhaseReason::Unhealthy,
     }

@@ -55,6 +55,7 @@ impl ForecastWorld {
         // Expandable allocations are those that have spares or can grow.
         let expandable_jobs =
             view.expandable_allocations.iter().map(|(id, ())| view.allocations[*id].job);
+        // The first job of each class, its head, represents all jobs of that class.
         let jobs = classes.heads().chain(expandable_jobs);
         let mut world = ForecastWorld {
             state: view.clone(),
@@ -76,14 +77,14 @@ impl ForecastWorld {
                 assume_recovered(&mut world.state.nodes[id]);
             }
         }
-        for (pool, managed) in view.managed_pools.iter() {
-            let offerings: Vec<Offering> = managed.settings.offerings().collect();
+        for (pool, managed_pool) in view.managed_pools.iter() {
+            let offerings: Vec<Offering> = managed_pool.settings.offerings().collect();
             let mut latent_nodes = Vec::new();
             for (id, machine) in view.machines_of(*pool) {
                 let offering_index =
                     || offerings.iter().position(|offering| *offering == machine.offering);
                 let latent_node =
-                    world.add_latent_node_for_machine(view, now_ms, managed, id, machine);
+                    world.add_latent_node_for_machine(view, now_ms, managed_pool, id, machine);
                 latent_nodes.extend(latent_node.map(|latent_node| (offering_index(), latent_node)));
             }
             latent_nodes.sort_by_key(|(offering_index, _)| *offering_index);
@@ -97,21 +98,22 @@ impl ForecastWorld {
 
     /// Adds latent nodes to the stock of an offering.
     pub(super) fn add_stock(&mut self, exhausted: &StockExhausted) {
-        let StockExhausted { pool, offering, needed_node_count: nodes_needed } = exhausted;
-        let managed = self.state.managed_pools.get(pool).expect("only managed pools have a stock");
-        let node = self.expected_node_of_shape(*pool, managed, &offering.shape);
+        let StockExhausted { pool, offering, needed_node_count } = exhausted;
+        let managed_pool =
+            self.state.managed_pools.get(pool).expect("only managed pools have a stock");
+        let node = self.expected_node_of_shape(*pool, managed_pool, &offering.shape);
         let node = node.expect("a shape with a stock has known resources");
         // All these nodes share one machine record, which gives them their zone and capacity type.
         // The record is in none of the state's indexes.
         let machine_id = MachineId(self.state.last_machine_id + 1);
-        let record = placeholder_machine(*pool, managed, offering, machine_id);
+        let record = placeholder_machine(*pool, managed_pool, offering, machine_id);
         self.state.last_machine_id = machine_id.0;
         self.state.machines.insert(machine_id, record);
         let key = (*pool, offering.clone());
         let mut stock = self.stock.remove(&key).unwrap_or_default();
         let target_len = (stock.len().max(1) * STOCK_GROWTH)
             .min(self.orderable_counts[pool] as usize)
-            .max(*nodes_needed);
+            .max(*needed_node_count);
         while stock.len() < target_len {
             stock.push(self.add_latent_node(Node { machine: Some(machine_id), ..node.clone() }));
         }
@@ -124,7 +126,7 @@ impl ForecastWorld {
         &mut self,
         view: &State,
         now_ms: u64,
-        managed: &ManagedPool,
+        managed_pool: &ManagedPool,
         machine_id: MachineId,
         machine: &Machine,
     ) -> Option<LatentNode> {
@@ -136,7 +138,7 @@ impl ForecastWorld {
         };
         let Some((node_id, node)) = machine.node.map(|node| (node, &view.nodes[node])) else {
             let expected_node =
-                self.expected_node_of_shape(machine.pool, managed, &machine.offering.shape);
+                self.expected_node_of_shape(machine.pool, managed_pool, &machine.offering.shape);
             let expected_node = expected_node.filter(|_| machine.counts_toward_min())?;
             let node_id = self.add_latent_node(Node { machine: Some(machine_id), ..expected_node });
             return Some(starting_latent_node(node_id));
@@ -145,6 +147,8 @@ impl ForecastWorld {
             let can_undrain = machine.phase == MachinePhase::Draining
                 && machine.reason == Some(PhaseReason::Idle)
                 && node.state == NodeState::Up;
+            // Cancel the drain in the copy. If the real drain cannot be cancelled, cordon the node
+            // instead, so that the forecast does not use it.
             let node = &mut self.state.nodes[node_id];
             node.drain = None;
             node.is_cordoned |= !can_undrain;
@@ -152,13 +156,13 @@ impl ForecastWorld {
                 .accepts_work(now_ms)
                 .then(|| LatentNode { is_draining: true, ..starting_latent_node(node_id) });
         }
-        if !is_starting(managed, machine, node, now_ms) {
+        if !is_starting(managed_pool, machine, node, now_ms) {
             return None;
         }
         // The machine's GPUs and capabilities may appear only after its setup, so assume the
         // expected ones.
         let expected_node =
-            self.expected_node_of_shape(machine.pool, managed, &machine.offering.shape)?;
+            self.expected_node_of_shape(machine.pool, managed_pool, &machine.offering.shape)?;
         let forecast_node = &mut self.state.nodes[node_id];
         if node.allocations.is_empty() && node.spare_of.is_none() {
             let name = node.name.clone();
@@ -183,12 +187,15 @@ impl ForecastWorld {
     fn expected_node_of_shape(
         &self,
         pool: PoolId,
-        managed: &ManagedPool,
+        managed_pool: &ManagedPool,
         shape: &str,
     ) -> Option<Node> {
-        let is_measured =
-            managed.shape_infos.get(managed.shape_index(shape)?)?.measured_resources.is_some();
-        Some(expected_node(pool, managed.resources(shape)?, is_measured, &self.requirements))
+        let is_measured = managed_pool
+            .shape_infos
+            .get(managed_pool.shape_index(shape)?)?
+            .measured_resources
+            .is_some();
+        Some(expected_node(pool, managed_pool.resources(shape)?, is_measured, &self.requirements))
     }
 
     fn add_latent_node(&mut self, node: Node) -> NodeId {
@@ -217,9 +224,9 @@ fn assume_recovered(node: &mut Node) {
 }
 
 /// Whether a machine that has joined is still starting, rebooting or running its pool's setup.
-fn is_starting(managed: &ManagedPool, machine: &Machine, node: &Node, now_ms: u64) -> bool {
+fn is_starting(managed_pool: &ManagedPool, machine: &Machine, node: &Node, now_ms: u64) -> bool {
     let boot_deadline_at_ms =
-        |rebooted_at_ms: u64| rebooted_at_ms.saturating_add(managed.settings.boot_timeout_ms);
+        |rebooted_at_ms: u64| rebooted_at_ms.saturating_add(managed_pool.settings.boot_timeout_ms);
     let is_rebooting = machine
         .reboot_requested_at_ms
         .is_some_and(|rebooted_at_ms| now_ms < boot_deadline_at_ms(rebooted_at_ms));
@@ -231,18 +238,18 @@ fn is_starting(managed: &ManagedPool, machine: &Machine, node: &Node, now_ms: u6
 /// The machine record that stands for all of an offering's machines that are not ordered yet.
 fn placeholder_machine(
     pool: PoolId,
-    managed: &ManagedPool,
+    managed_pool: &ManagedPool,
     offering: &Offering,
     id: MachineId,
 ) -> Machine {
     Machine {
         name: "".into(),
         pool,
-        provider: managed.settings.provider,
+        provider: managed_pool.settings.provider,
         order: OrderId(id),
         gang_job: None,
         offering: offering.clone(),
-        capacity_type: managed.settings.capacity_type_of(offering),
+        capacity_type: managed_pool.settings.capacity_type_of(offering),
         hourly_price_micros: None,
         bootstrap: FirstBootInputs::default(),
         token_id: TokenId::from_u128(0),

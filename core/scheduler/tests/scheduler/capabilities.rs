@@ -11,6 +11,8 @@ use yard_scheduler::{
     Cache, Constraint, IncapableNodes, SchedulerInputs, WorkBudget, explain, lint, plan,
 };
 
+const FIRST_TASK_INDEX: TaskIndex = 0;
+
 /// A job that requires the `LAUNCH` capability.
 fn job_needing_launch() -> CompiledJob {
     let mut compiled = single_task_job();
@@ -44,7 +46,8 @@ fn incapable_nodes(
     job: JobId,
 ) -> Vec<(MissingCapabilityReason, Vec<NodeId>, bool)> {
     let explanation =
-        explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), job, 0).unwrap();
+        explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), job, FIRST_TASK_INDEX)
+            .unwrap();
     let entry_lists =
         explanation.constraints.into_iter().filter_map(|constraint| match constraint {
             Constraint::MissingCapabilities(entries) => Some(entries),
@@ -73,31 +76,32 @@ fn schedule(cluster: &mut TestCluster) -> Vec<(JobId, NodeId)> {
 #[test]
 fn job_runs_on_a_capable_node_and_incapable_nodes_are_explained() {
     let mut cluster = TestCluster::new();
-    let [old_agent_node, node_without_kernel, upgraded_node] =
+    let [old_agent_node, node_without_prerequisite, node_to_upgrade] =
         ["old", "bare", "new"].map(|name| cluster.join_node(name, 1, &[]));
-    report_launch_capability(&mut cluster, node_without_kernel, Some("install a kernel"));
+    report_launch_capability(&mut cluster, node_without_prerequisite, Some("install a driver"));
     let job = cluster.submit(job_needing_launch());
     assert_eq!(schedule(&mut cluster), []);
     let explanation =
-        explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), job, 0).unwrap();
+        explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), job, FIRST_TASK_INDEX)
+            .unwrap();
     assert_eq!(explanation.reason(), Some(PendingReason::Unsatisfiable));
     let unknown_to_agent = (
         MissingCapabilityReason::UnknownToAgent("0.1.0".into()),
-        vec![old_agent_node, upgraded_node],
+        vec![old_agent_node, node_to_upgrade],
         false,
     );
     let missing_prerequisite = (
-        MissingCapabilityReason::MissingPrerequisite("install a kernel".into()),
-        vec![node_without_kernel],
+        MissingCapabilityReason::MissingPrerequisite("install a driver".into()),
+        vec![node_without_prerequisite],
         false,
     );
     assert_eq!(incapable_nodes(&cluster, job), [unknown_to_agent, missing_prerequisite]);
 
-    report_launch_capability(&mut cluster, upgraded_node, None);
+    report_launch_capability(&mut cluster, node_to_upgrade, None);
     let plain_jobs = [cluster.submit(single_task_job()), cluster.submit(single_task_job())];
     let mut started_jobs = schedule(&mut cluster);
     started_jobs.sort_unstable();
-    assert_eq!(started_jobs[0], (job, upgraded_node));
+    assert_eq!(started_jobs[0], (job, node_to_upgrade));
     assert_eq!(started_jobs[1..].iter().map(|(job, _)| *job).collect::<Vec<_>>(), plain_jobs);
 
     // Apply rejects a placement on an incapable node, even if a leader proposes it.
@@ -140,6 +144,8 @@ fn a_job_runs_where_its_volumes_are_reachable() {
     let volume_capability = capability::for_volume_reachability(7);
     let mut compiled = single_task_job();
     compiled.shape.selector.required_capabilities = Some(vec![volume_capability.clone()]);
+    // Volume capabilities exist from the feature level `POOL_VOLUMES` on. The level before it,
+    // `JOB_DATA`, drops them from jobs and inventories.
     assert_eq!(
         compiled
             .clone()
@@ -184,8 +190,14 @@ fn a_job_runs_where_its_volumes_are_reachable() {
     }
     let jobs = [(); 2].map(|()| cluster.submit(compiled.clone()));
     assert_eq!(schedule(&mut cluster), []);
-    let explanation =
-        explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), jobs[0], 0).unwrap();
+    let explanation = explain(
+        &cluster.state,
+        cluster.now_ms,
+        &SchedulerInputs::default(),
+        jobs[0],
+        FIRST_TASK_INDEX,
+    )
+    .unwrap();
     // The condition is temporary, so the job is not unsatisfiable.
     assert_eq!(explanation.reason(), Some(PendingReason::Resources));
     report_volume(&mut cluster, node_b, None);

@@ -16,7 +16,7 @@ use yard_client::{Client, Options};
 use yard_proto::v1;
 use yard_runtime::identity::Identity;
 
-/// The ids of the coordinators, which are also the numbers of their machines.
+/// The member ids of the coordinators, which are also the numbers of their machines.
 pub(crate) const MEMBERS: [u8; 3] = [1, 2, 3];
 /// The machine of the user, on which the test itself runs. It is never partitioned.
 pub(crate) const USER_MACHINE: u8 = 4;
@@ -195,8 +195,8 @@ impl Trio {
 
 /// The address at which all peers and clients reach a coordinator.
 fn advertised_address(is_proxied: bool, member: u8) -> String {
-    let machine = if is_proxied { PROXY_OCTETS[usize::from(member) - 1] } else { member };
-    format!("{}:{COORDINATOR_PORT}", Network::address(machine))
+    let last_octet = if is_proxied { PROXY_OCTETS[usize::from(member) - 1] } else { member };
+    format!("{}:{COORDINATOR_PORT}", Network::address(last_octet))
 }
 
 fn connect(addresses: Vec<String>, context_dir: &Path) -> Client {
@@ -222,7 +222,7 @@ impl TrioBuilder {
 
     /// Initializes the cluster on coordinator 1, and joins the other two. Returns the directory of
     /// the administrator's context.
-    fn form_cluster(&mut self, extra_settings: &str) -> PathBuf {
+    fn form_cluster(&mut self, extra_config: &str) -> PathBuf {
         for member in MEMBERS {
             let disk_dir = self.home.path(&format!("disk{member}"));
             if !self.disks.contains_key(&member) {
@@ -230,7 +230,7 @@ impl TrioBuilder {
             }
             let listen = format!("{}:{COORDINATOR_PORT}", Network::address(member));
             let mut config = format!("folder = {:?}\n", disk_dir.join("coordinator"));
-            writeln!(config, "listen = {listen:?}\n{extra_settings}")
+            writeln!(config, "listen = {listen:?}\n{extra_config}")
                 .expect("writing to memory works");
             fs::write(config_path(&self.home, member), config).expect("a file can be written");
         }
@@ -341,7 +341,7 @@ struct SmallDisk {
 impl SmallDisk {
     fn mount(mount_point: PathBuf, size_mib: u32) -> SmallDisk {
         create_private_dir(&mount_point);
-        let script = "mount -t tmpfs -o size=\"$0\",mode=0700 tmpfs \"$1\" && touch \"$1/there\" \
+        let script = "mount -t tmpfs -o size=\"$0\",mode=0700 tmpfs \"$1\" && touch \"$1/mounted\" \
                       && exec cat";
         let args = ["--mount", "--propagation", "private", "sh", "-c", script];
         let namespace_process = Command::new("unshare")
@@ -352,7 +352,7 @@ impl SmallDisk {
             .spawn()
             .expect("unshare is installed");
         let disk = SmallDisk { mount_point, namespace_process };
-        await_true("the small disk is mounted", || disk.outside_path().join("there").exists());
+        await_true("the small disk is mounted", || disk.outside_path().join("mounted").exists());
         disk
     }
 

@@ -45,15 +45,16 @@ fn smb_invocation(
     options.extend(owner_options(request));
     options.extend(volume_option(request, "version").map(|version| format!("vers={version}")));
     options.extend(volume_option(request, "port").map(|port| format!("port={port}")));
+    // The option `seal` turns on SMB encryption.
     if volume_option(request, "seal") == Some("true") {
         options.push("seal".into());
     }
     Ok(mount_args(request, volume, options).into())
 }
 
-/// Writes the credentials file for `login` (user and password), and returns the options of every
-/// SMB mount. With these, the job's user owns all files, can execute them and can create symlinks.
-/// With `hard`, I/O waits for an unreachable server.
+/// Writes the credentials file for `login` (user and password), and returns the mount options that
+/// all SMB mounts have in common. With these, the job's user owns all files, can execute them and
+/// can create symlinks. With `hard`, I/O waits for an unreachable server.
 pub(super) fn write_credentials_and_build_options(
     volume: VolumeDirectory<'_>,
     login: Option<(&str, &str)>,
