@@ -121,7 +121,7 @@ impl fmt::Display for BadReference {
     }
 }
 
-/// An `Err` with the key of `defect`.
+/// Returns the error for an invalid reference, with the key of `defect`.
 fn invalid_reference<T>(
     defect: Defect<'_>,
     message: &'static str,
@@ -290,8 +290,8 @@ fn parse_registry_image(text: &str) -> Result<RegistryImage, BadReference> {
     let (host, path) = host_and_path.unwrap_or((DOCKER_HUB, name));
     let host = registry_host(host)?;
     let (path, tag) = path.split_once(':').unwrap_or((path, "latest"));
-    let is_tag_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
-    if tag.is_empty() || tag.len() > TAG_BYTES_MAX || !tag.bytes().all(is_tag_byte) {
+    let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
+    if tag.is_empty() || tag.len() > TAG_BYTES_MAX || !tag.bytes().all(is_name_byte) {
         return invalid_reference(
             Defect::InvalidTag,
             "this is not a valid tag",
@@ -300,7 +300,7 @@ fn parse_registry_image(text: &str) -> Result<RegistryImage, BadReference> {
     }
     let is_valid_component = |component: &str| {
         component.starts_with(|c: char| c.is_ascii_alphanumeric())
-            && component.bytes().all(is_tag_byte)
+            && component.bytes().all(is_name_byte)
     };
     if !path.split('/').all(is_valid_component) {
         return invalid_reference(

@@ -52,16 +52,16 @@ pub struct Options {
 /// the defaults.
 ///
 /// # Errors
-/// If the driver has no table for the pool; the message names the fix.
+/// If the configuration has no TOML table for the pool; the message names the fix.
 pub fn validate_pool_name(config: &Config, pool: &str) -> Result<(), String> {
-    let Some(tables) = config.driver_settings.configured_pool_names() else { return Ok(()) };
-    if pool == DEFAULT_POOL || tables.contains(&pool) {
+    let Some(pool_names) = config.driver_settings.configured_pool_names() else { return Ok(()) };
+    if pool == DEFAULT_POOL || pool_names.contains(&pool) {
         return Ok(());
     }
-    let alternatives = match nearest(pool, tables.iter().copied()) {
-        Some(nearest_table) => format!("write --pool {nearest_table}, or "),
-        None if tables.is_empty() => String::new(),
-        None => format!("name one of {}, or ", tables.join(", ")),
+    let alternatives = match nearest(pool, pool_names.iter().copied()) {
+        Some(similar_name) => format!("write --pool {similar_name}, or "),
+        None if pool_names.is_empty() => String::new(),
+        None => format!("name one of {}, or ", pool_names.join(", ")),
     };
     Err(format!(
         "--pool {pool} has no effect: the configuration has no table [{}.pools.{pool}]; \
@@ -118,6 +118,7 @@ impl ConformanceTest {
                 vm_image: options.image.map(Into::into),
                 ..FirstBootInputs::default()
             },
+            // A dummy that has the format of a join token.
             token: Zeroizing::new(format!("yard-join-{0:032}.{0:064}.{0:064}", 1)),
             // Drivers return only the end of the console output, so `final_message` prints the
             // marker again at the end of the boot.
@@ -163,8 +164,8 @@ impl ConformanceTest {
         self.run_step("an unknown shape is invalid", async || {
             match driver.describe("no-such-shape").await {
                 Err(error) if error.kind == ProviderFailureKind::Invalid => Ok(()),
-                // The call must not succeed. Other errors are passed on.
-                other => require(false, &other?),
+                Err(other_error) => Err(other_error),
+                Ok(unexpected_description) => require(false, &unexpected_description),
             }
         })
         .await?;

@@ -187,7 +187,7 @@ pub fn identity_of(
     dropped_groups: &[String],
 ) -> Result<Option<Identity>, PrepareError> {
     let policy = AccountPolicyRef {
-        // The node's name appears only in error messages.
+        // The node's name appears only in error messages, and the caller does not know it.
         node: "this",
         allows_agent_account: true,
         root_logins: &[login.to_string()],
@@ -295,6 +295,7 @@ mod tests {
         }
     }
 
+    /// The suffix `_as_root` marks a test that must be run as root.
     #[test]
     fn an_account_argument_carries_the_dropped_groups_as_root() {
         assert!(geteuid().is_root(), "this test needs root: run it with sudo");

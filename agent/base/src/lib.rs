@@ -6,8 +6,10 @@
 //!   deadlines that all shims read), `secret_files` (in memory only).
 //! - Encodings: `frames` for records in files, `wire` for messages over sockets.
 //! - Processes: `cgroup` (docs/adr/0016), `process` and `listening_ports` (from `/proc`),
-//!   `account`, `dropped_groups`, `search_path`, `elf`.
-//! - Results of jobs: `logs` (docs/adr/0018), `output_record`, `output_size`, `result_paths`.
+//!   `account`, `dropped_groups` (Unix groups that jobs do not get), `search_path` (`PATH` lookup),
+//!   `elf` (the libraries that a program needs).
+//! - Results of jobs: `logs` (docs/adr/0018), `output_record` (which files the node keeps),
+//!   `output_size`, `result_paths` (results that the cluster does not store).
 //! - Disk use: `tree` walks and removes directories that users control (docs/adr/0033), `disk`
 //!   measures them, `cache` keeps data for later jobs, and `download` shares a file that is still
 //!   being downloaded.

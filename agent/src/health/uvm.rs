@@ -37,11 +37,12 @@ impl UvmDevice {
         // Open the device rather than test for its existence: an unloaded module may have left a
         // device file behind.
         let device = options.dev_dir.join("nvidia-uvm");
-        let open_error = || File::options().read(true).write(true).open(&device).err();
-        // Each `?` returns `None` if the device can be opened.
-        open_error()?;
+        let try_open = || File::options().read(true).write(true).open(&device);
+        if try_open().is_ok() {
+            return None;
+        }
         let spawn_result = self.run_modprobe(options);
-        let error = open_error()?;
+        let Err(error) = try_open() else { return None };
         let program = options.nvidia_modprobe.display();
         let fix = match spawn_result {
             Ok(()) => format!("run `{program} -u -c 0` as root, and check `dmesg`"),

@@ -36,8 +36,9 @@ static HUNG_SEARCHES: Mutex<BTreeMap<String, Receiver<ProgramPaths>>> = Mutex::n
 /// Whether jobs can get their own mount namespace. This does not change while the agent runs.
 static CAN_MOUNT: LazyLock<bool> = LazyLock::new(namespaces_are_possible);
 
-/// Detects the built-in capabilities and those that depend on programs in `job_search_path`, the
-/// `PATH` of jobs. Returns them together with `extra_capabilities`, sorted by name.
+/// Detects the built-in capabilities, the one for secrets, and those that depend on programs in
+/// `job_search_path`, the `PATH` of jobs. Returns them together with `extra_capabilities`, sorted
+/// by name.
 pub(super) fn detect(
     job_search_path: &str,
     extra_capabilities: Vec<Capability>,

@@ -32,7 +32,7 @@ pub(super) struct FailoverClient<'a> {
 /// The output of one task of the producing job.
 pub(super) struct TaskOutput<'a> {
     pub(super) client: &'a FailoverClient<'a>,
-    /// Identifies the input and the task in requests. The protocol calls this location a "place".
+    /// Identifies the input and the task in requests.
     pub(super) location: InputPlace,
     /// The names of the nodes that ran the task.
     pub(super) nodes: Vec<String>,
@@ -123,12 +123,12 @@ fn is_permanent(code: Code) -> bool {
 }
 
 impl TaskOutput<'_> {
-    fn location_of(&self, node_index: usize, path: &str) -> Option<InputPlace> {
-        Some(InputPlace {
+    fn location_of(&self, node_index: usize, path: &str) -> InputPlace {
+        InputPlace {
             node: self.nodes[node_index].clone(),
             path: path.into(),
             ..self.location.clone()
-        })
+        }
     }
 
     /// Reads the next piece of a file. A broken stream is reopened at the same offset.
@@ -175,7 +175,7 @@ impl RemoteDirectory for TaskOutput<'_> {
         after_name: &str,
         entries_max: u32,
     ) -> Result<ListingPage, CallError> {
-        let location = self.location_of(node_index, path);
+        let location = Some(self.location_of(node_index, path));
         let request =
             ListInputRequest { place: location, after_name: after_name.into(), entries_max };
         let list_page = async |mut client: link::Client| client.list_input(request.clone()).await;
@@ -194,7 +194,7 @@ impl RemoteDirectory for TaskOutput<'_> {
         path: &str,
         offset: u64,
     ) -> LocalBoxStream<'_, Result<Bytes, CallError>> {
-        let request = ReadInputRequest { place: self.location_of(node_index, path), offset };
+        let request = ReadInputRequest { place: Some(self.location_of(node_index, path)), offset };
         let read_piece = move |mut file: FileStream| async move {
             Ok::<_, CallError>(self.next_piece(&mut file).await?.map(|data| (data, file)))
         };

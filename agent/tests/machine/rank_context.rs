@@ -35,6 +35,7 @@ async fn a_rank_has_the_job_variables_but_not_the_agent_environment() {
     assert_eq!(node.report_log.exit_causes(assignment_id(1)), [ExitCause::Exited(0)]);
     let env = parse_variables(&node.read_log(FIRST_TASK, WriterId::Rank(1), StreamKind::Stdout));
     for (name, value) in [
+        // The job's id and owner, and the node's name, are those that the harness uses.
         ("YARD_JOB_ID", "812"),
         ("YARD_JOB_NAME", "digits"),
         ("YARD_OWNER", "ann"),
@@ -116,8 +117,8 @@ async fn a_task_of_an_array_with_gaps_receives_its_user_visible_index() {
     .await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     for (position, expected) in [(0, "5 5\n"), (1, "10 10\n")] {
-        // Logs are named by a task's position in the array (0 and 1), not by its user-visible
-        // index. So are tasks in all messages between coordinator and agent.
+        // Logs, like all messages between coordinator and agent, identify a task by its position in
+        // the array (0 and 1), not by its user-visible index.
         assert_eq!(node.read_log(position, WriterId::Rank(0), StreamKind::Stdout), expected);
     }
 }
@@ -201,7 +202,7 @@ async fn an_uncompiled_job_file_from_an_older_coordinator_runs() {
     assert_eq!(node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout), "0\n");
     // A job file with an unknown field, as from a newer version, fails without blaming the job.
     job_assignment.job_file_json =
-        job_assignment.job_file_json.replacen('{', "{\"of_later\": 1,", 1);
+        job_assignment.job_file_json.replacen('{', "{\"future_field\": 1,", 1);
     node.send_desired_set_verbatim(entries_for(2), vec![(assignment_id(2), job_assignment)]).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(2))).await;
     let cause = ExitCause::PrepareFailed(PrepareStep::Code);

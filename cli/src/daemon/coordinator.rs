@@ -36,7 +36,8 @@ pub(super) fn load_options(args: &CoordinatorPathArgs) -> Result<Options, Failur
             .map_err(|error| Failure::new(exit::USAGE, format_error_chain(&error), ""))?,
         None => Options::new(PathBuf::from(Options::DEFAULT_DATA_DIR), Options::DEFAULT_LISTEN),
     };
-    match &args.folder {
+    let data_dir_override = &args.folder;
+    match data_dir_override {
         Some(data_dir) => Ok(options.with_data_dir(absolute_path(data_dir)?)),
         None => Ok(options),
     }
@@ -73,11 +74,12 @@ pub(crate) async fn init(args: &CoordinatorInitArgs) -> Result<u8, Failure> {
         return Err(Failure::new(exit::REFUSED, message, hint));
     }
     let owner = owner_for_new_files(&options)?;
+    let unix_login = &args.unix;
     create_cluster(
         &options.data_dir,
         &args.address,
         &args.admin,
-        args.unix.clone(),
+        unix_login.clone(),
         &mut |cluster| save_admin_context(&mut contexts, &config_dir, &args.name, cluster),
     )
     .await?;
@@ -87,7 +89,7 @@ pub(crate) async fn init(args: &CoordinatorInitArgs) -> Result<u8, Failure> {
         "you are its administrator {}; the context is {}",
         args.admin, args.name
     ));
-    if args.unix.is_none() {
+    if unix_login.is_none() {
         let user = &args.admin;
         print_message(&format!(
             "note: {user} has no Unix account; set one with `yard user set {user} --unix \

@@ -67,7 +67,8 @@ pub(super) fn activate(args: &InstallArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Whether the installation changes this machine: it is neither a dry run nor for an image.
+/// Whether the installation changes this machine: it is not a dry run, and does not go into another
+/// root directory, such as that of a VM image.
 fn changes_this_machine(args: &InstallArgs) -> bool {
     args.root == Path::new("/") && !args.dry_run
 }

@@ -96,11 +96,12 @@ fn timestamps_are_parsed_exactly_or_rejected() {
 
 #[test]
 fn ambiguous_times_are_read_as_past_or_future_as_requested() {
-    let noon = Time::OfDay { day: Day::Next, clock_ms: 12 * HOUR_MS };
+    let next_noon = Time::OfDay { day: Day::Next, clock_ms: 12 * HOUR_MS };
     for (text, expected_for_past, expected_for_future) in [
         ("2h", Time::Ago(2 * HOUR_MS), Time::After(DurationMs(2 * HOUR_MS))),
-        ("12:00:00", Time::Ago(12 * HOUR_MS), noon),
+        ("12:00:00", Time::Ago(12 * HOUR_MS), next_noon),
         ("now", Time::After(DurationMs(0)), Time::After(DurationMs(0))),
+        // A `Civil` time has no time zone.
         ("1970-01-02", Time::Civil(DAY_MS), Time::Civil(DAY_MS)),
         ("1970-01-02 01:00+01:00", Time::At(DAY_MS), Time::At(DAY_MS)),
     ] {

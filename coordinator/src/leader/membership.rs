@@ -24,14 +24,18 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
     let mut ticker = Ticker::every(RECONCILE_INTERVAL, stop);
     let mut promotion_checks = PromotionChecks::default();
-    while ticker.tick().await
-        && ticker.run_unless_stopped(execute_next_step(&member, &mut promotion_checks)).await
-    {}
+    while ticker.tick().await {
+        let step = execute_next_step(&member, &mut promotion_checks);
+        let is_completed = ticker.run_unless_stopped(step).await;
+        if !is_completed {
+            break;
+        }
+    }
 }
 
 /// Deletes the record of a coordinator that has left the Raft membership.
-async fn commit_member_left(member: &Member, id: MemberId) -> Result<(), MembershipError> {
-    let command = Command::Cluster(ClusterCommand::CoordinatorLeft(id));
+async fn commit_member_left(member: &Member, departed_id: MemberId) -> Result<(), MembershipError> {
+    let command = Command::Cluster(ClusterCommand::CoordinatorLeft(departed_id));
     match member.raft.propose(Actor::Leader, None, &command).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(rejection)) => Err(MembershipError::Refused(rejection.to_string())),

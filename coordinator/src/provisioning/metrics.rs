@@ -41,7 +41,8 @@ pub(crate) fn register_gauges(state: &State, registry: &mut Registry) {
         }
         let labels = vec![pool_label];
         failure_gauges.get_or_create(&labels).set(pool.consecutive_failures.into());
-        breaker_open_gauges.get_or_create(&labels).set(pool.is_paused(state.now_ms()).into());
+        let is_breaker_open = pool.is_paused(state.now_ms());
+        breaker_open_gauges.get_or_create(&labels).set(is_breaker_open.into());
     }
     register_budgets(state, registry);
     for (id, service) in state.services.iter() {

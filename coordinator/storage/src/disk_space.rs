@@ -23,17 +23,24 @@ struct Inner {
 }
 
 impl DiskSpace {
-    /// Space counts as low when less than `floor_bytes` plus the size of a snapshot is free.
-    /// `reserve_bytes` is the intended size of the reserve file.
+    /// Space counts as low when less than `free_bytes_min` plus the size of a snapshot is free.
+    /// `reserve_file_bytes` is the intended size of the reserve file.
     pub fn new(
         log: LogView,
-        reserve: ReserveFile,
-        floor_bytes: u64,
-        reserve_bytes: u64,
+        reserve_file: ReserveFile,
+        free_bytes_min: u64,
+        reserve_file_bytes: u64,
     ) -> DiskSpace {
         let free_bytes = AtomicU64::new(u64::MAX);
         let is_low = AtomicBool::new(false);
-        DiskSpace(Arc::new(Inner { log, reserve, floor_bytes, reserve_bytes, free_bytes, is_low }))
+        DiskSpace(Arc::new(Inner {
+            log,
+            reserve: reserve_file,
+            floor_bytes: free_bytes_min,
+            reserve_bytes: reserve_file_bytes,
+            free_bytes,
+            is_low,
+        }))
     }
 
     /// Whether the disk has too little free space to accept new work.
@@ -46,8 +53,9 @@ impl DiskSpace {
         self.0.free_bytes.load(Ordering::Acquire)
     }
 
-    /// Whether the Raft log can take `bytes` more, and still record votes afterwards. While space
-    /// is low, only its preallocated space or the reserve file counts.
+    /// Whether the Raft log can take `bytes` more, and still record votes afterwards. Always true
+    /// while space is not low. When it is low, the bytes must fit in the log's preallocated space,
+    /// or in the space that the reserve file holds.
     pub fn log_has_space_for(&self, bytes: u64) -> bool {
         let Inner { log, reserve, .. } = &*self.0;
         let needed_bytes =

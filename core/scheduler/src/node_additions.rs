@@ -31,9 +31,10 @@ impl Round<'_> {
         }
     }
 
-    /// Whether a pool option has the pool, zone and GPUs of a running attempt. Only such nodes are
-    /// added, since the next attempt must start on old and new nodes together, and would otherwise
-    /// restart repeatedly. For example, an exclusive gang cannot mix nodes with and without GPUs.
+    /// Whether `option`, a candidate pool, zone and GPU model, matches the nodes of a running
+    /// attempt. Only matching nodes are added, because the next attempt must be able to start on
+    /// the old and new nodes together. If it could not, the task would restart repeatedly. For
+    /// example, an exclusive gang cannot mix nodes with and without GPUs.
     pub(crate) fn option_matches_attempt(
         &self,
         allocation: &Allocation,
@@ -53,10 +54,11 @@ impl Round<'_> {
             .filter(|assignment| assignment.group_index == group_index);
         group_assignments
             .find_map(|assignment| self.cache.node_index.get(assignment.node))
-            .is_some_and(|indexed| {
-                let kind = &self.ledger.kinds[indexed.kind_index];
+            .is_some_and(|indexed_node| {
+                let node_kind = &self.ledger.kinds[indexed_node.kind_index];
                 let demand = &option.demands[usize::from(group_index)];
-                option.includes(kind) && kind.has_gpus(demand, option.gpu_model.as_deref())
+                option.includes(node_kind)
+                    && node_kind.has_gpus(demand, option.gpu_model.as_deref())
             })
     }
 
@@ -87,11 +89,11 @@ impl Round<'_> {
         let excluded_nodes = current_nodes
             .chain(allocation.spares().iter().map(|spare| (spare.node, group_index)))
             .collect();
-        let group_order = vec![group_index.into()];
+        let groups_hardest_first = vec![group_index.into()];
         let request = PlacementRequest {
             shape: &additional_shape,
             excluded_nodes,
-            groups_hardest_first: group_order,
+            groups_hardest_first,
             quota_task_count: 0,
             ..base_request
         };

@@ -24,7 +24,7 @@ use yard_common::spec::volume::{Volume, VolumeKind};
 pub(crate) enum RequiredActor {
     /// The leader itself.
     Leader,
-    /// A caller that presents a token, which the command itself verifies.
+    /// A caller that presents a token. The token is verified when the command is applied.
     Bearer,
     /// The agent of this node.
     Agent(NodeId),
@@ -229,7 +229,8 @@ fn access_preconditions(command: &AccessCommand) -> Preconditions {
         AccessCommand::DropToken(token) => {
             Preconditions::issued_by(RequiredActor::TokenCreator(*token))
         }
-        // Not new work: freeing disk space may first require a login or a join.
+        // Not new work: to free disk space, a user may first have to log in, or a coordinator to
+        // join.
         AccessCommand::RedeemLogin { .. } | AccessCommand::JoinMember { .. } => BY_TOKEN_BEARER,
         AccessCommand::PutSecret { workspace, .. } => {
             Preconditions::issued_by(RequiredActor::WorkspaceRole(Role::Admin, *workspace))
@@ -308,7 +309,6 @@ fn required_level_of_volume(definition: &str) -> FeatureLevel {
     match Volume::read(definition) {
         Ok(volume) if volume.has_tuning_options() => feature::OPERATIONS,
         Ok(volume) if volume.public || volume.kind == VolumeKind::Node => feature::FILE_SERVERS,
-        // `is_old` means that versions before this level can parse and mount the volume.
         Ok(volume) if !volume.is_old() => feature::POOL_VOLUMES,
         Ok(_) | Err(_) => feature::INITIAL,
     }
@@ -494,11 +494,11 @@ impl CompiledJob {
         {
             paths.inputs = None;
         }
-        let is_supported = |name: &str| {
-            (level >= feature::POOL_VOLUMES || !capability::is_volume_reachability(name))
-                && name != capability::CHECKPOINT_TASKS
-        };
         if level < feature::RESULTS {
+            let is_supported = |name: &str| {
+                (level >= feature::POOL_VOLUMES || !capability::is_volume_reachability(name))
+                    && name != capability::CHECKPOINT_TASKS
+            };
             for shape in std::iter::once(&mut self.shape).chain(&mut self.other_shapes) {
                 let capabilities = shape.selector.required_capabilities.take();
                 let supported_capabilities =

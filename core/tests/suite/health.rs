@@ -70,7 +70,8 @@ fn a_drained_gpu_is_not_granted_but_the_other_gpu_is() {
     assert_eq!(cluster.state.nodes[node].free_devices().len(), 1);
     place_gpu_job(&mut cluster, node, 1).unwrap();
     // After a reboot, the GPUs may be listed in a different order.
-    let new_boot_id = node_inventory("b", 8, &["H100"], 9).boot_id;
+    let boot_number = 9;
+    let new_boot_id = node_inventory("b", 8, &["H100"], boot_number).boot_id;
     update_inventory(&mut cluster, node, |inventory| {
         inventory.boot_id = new_boot_id;
         inventory.devices.reverse();
@@ -179,12 +180,14 @@ fn invalid_conditions_are_rejected() {
         assert!(result.is_err());
     };
     let slow_gpu = || condition(ConditionKind::GpuSlow, Some(0));
-    // The invalid lists have, in turn: a duplicate, a GPU that does not exist, the wrong order, and
-    // a reason that is too long.
-    assert_rejected(vec![slow_gpu(), slow_gpu()]);
-    assert_rejected(vec![condition(ConditionKind::GpuSlow, Some(1))]);
-    assert_rejected(vec![condition(ConditionKind::ClockOff, None), slow_gpu()]);
-    assert_rejected(vec![Condition { reason: "x".repeat(CONDITION_BYTES_MAX + 1), ..slow_gpu() }]);
+    let duplicates = vec![slow_gpu(), slow_gpu()];
+    assert_rejected(duplicates);
+    let on_missing_gpu = condition(ConditionKind::GpuSlow, Some(1));
+    assert_rejected(vec![on_missing_gpu]);
+    let unsorted = vec![condition(ConditionKind::ClockOff, None), slow_gpu()];
+    assert_rejected(unsorted);
+    let too_long_reason = "x".repeat(CONDITION_BYTES_MAX + 1);
+    assert_rejected(vec![Condition { reason: too_long_reason, ..slow_gpu() }]);
     assert!(cluster.state.nodes[node].inventory.conditions.is_empty());
 }
 
@@ -207,6 +210,7 @@ fn a_passed_health_check_ends_a_cordon_and_each_cordon_lasts_longer() {
     let mut cluster = TestCluster::new();
     let node = cluster.join_node("a", 4, &[]);
     let job_ids = cordon_by_failures(&mut cluster, node).join(", ");
+    // The key is a sentence whose wording is frozen, so that all versions store the same text.
     let reason_key =
         cluster.state.nodes[node].cordon_details.as_ref().unwrap().reason_key.to_string();
     assert_eq!(

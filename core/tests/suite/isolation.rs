@@ -113,14 +113,10 @@ impl Fleet {
     fn run_for(&mut self, duration_ms: u64) {
         for _ in 0..duration_ms / 500 {
             self.cluster.advance_time(500);
-            let DetectorVerdict {
-                commands,
-                arbiter_requests,
-                next_arbiter_set_command: next_arbiter_set,
-                ..
-            } = self.run_failure_detector();
+            let DetectorVerdict { commands, arbiter_requests, next_arbiter_set_command, .. } =
+                self.run_failure_detector();
             let commands = commands.into_iter().map(Command::Node);
-            for command in commands.chain(next_arbiter_set.map(Command::Cluster)) {
+            for command in commands.chain(next_arbiter_set_command.map(Command::Cluster)) {
                 self.cluster.apply_ok(Actor::Leader, command);
             }
             let state = &self.cluster.state;
@@ -218,6 +214,7 @@ fn most_of_a_fleet_is_marked_lost_at_the_announced_reclaim_time() {
     let mut fleet = Fleet::with_nodes(5);
     fleet.partition_with_jobs(&[0, 1, 2, 3], FENCED);
     for node in [0, 1, 2].map(NodeId) {
+        // The cloud announces that it will reclaim the machine.
         let kind = NoticeKind::Gone;
         let name = "Preempt".into();
         let notice = Some(NoticeReport { kind, name, starts_in_ms: 30_000, drain_lead_ms: 60_000 });
@@ -278,7 +275,11 @@ fn a_longer_job_lease_is_sent_to_the_node_and_delays_its_loss() {
     let mut fleet = Fleet::with_nodes(3);
     fleet.partition_with_jobs(&[0], IsolationPolicy { lease_ms: Some(30_000), ..STRICT });
     let desired_set = fleet.cluster.state.desired_set(NodeId(0)).unwrap();
-    assert_eq!(desired_set.assignments[0].lease_extra_ms, Some(27_000));
+    assert_eq!(
+        desired_set.assignments[0].lease_extra_ms,
+        Some(27_000),
+        "the job's lease of 30 s minus the node's lease of 3 s"
+    );
     fleet.run_for(29_000);
     assert_eq!(
         (fleet.lost_nodes(), fleet.loss_wait(0)),
@@ -341,7 +342,7 @@ fn a_pool_sets_the_fence_time_and_the_default_isolation() {
     assert_eq!(
         partition_survival_ms(&fleet, FENCED),
         90_000,
-        "the fence time must exceed the lease"
+        "the fence time is at least three leases"
     );
 
     let mut cluster = fleet.cluster;
@@ -404,6 +405,7 @@ fn a_node_that_is_undrained_is_an_arbiter_again() {
         .cluster
         .apply_ok(fleet.cluster.admin_actor(), Command::Node(NodeCommand::Undrain(NodeId(0))));
     fleet.run_for(2_000);
+    // The node has been in the current set for a full rotation, so the previous set has it too.
     assert_eq!(*fleet.cluster.state.arbiter_sets.previous, [0, 1, 2].map(NodeId));
 }
 

@@ -22,6 +22,8 @@ use tokio::time::{sleep, sleep_until};
 use yard_client::Client;
 use yard_proto::v1;
 
+const NODE_COUNT: u16 = 1;
+const COORDINATOR_COUNT: u16 = 3;
 /// The numbers of requests in flight that are measured.
 const CONCURRENCY_LEVELS: [usize; 4] = [1, 16, 64, 256];
 /// How many measurement periods (turns) Trainyard and etcd each get. They alternate, because the
@@ -66,9 +68,9 @@ fn held_job_request(cluster: &BenchCluster, name: &str) -> v1::SubmitRequest {
 }
 
 async fn measure_writes() {
-    let cluster = BenchCluster::start_with_coordinators(1, 3);
+    let cluster = BenchCluster::start_with_coordinators(NODE_COUNT, COORDINATOR_COUNT);
     cluster.raise_job_quota().await;
-    let request = held_job_request(&cluster, "depth");
+    let request = held_job_request(&cluster, "write");
     // The client adds a request id of 16 bytes.
     let request_bytes = request.encoded_len() + 16;
     println!("request_size {request_bytes} bytes");
@@ -206,7 +208,7 @@ async fn run_failovers(
     should_include_handovers: bool,
     results: &mut FailoverResults,
 ) {
-    let cluster = Arc::new(BenchCluster::start_with_coordinators(1, 3));
+    let cluster = Arc::new(BenchCluster::start_with_coordinators(NODE_COUNT, COORDINATOR_COUNT));
     let client = cluster.client();
     // The load exceeds a user's default quota after 200 seconds.
     cluster.raise_job_quota().await;
@@ -256,7 +258,7 @@ async fn start_long_running_rank(cluster: &BenchCluster, client: &Client) -> u32
     let pid_file = cluster.scratch_dir().join("pid");
     let script =
         format!("echo $$ > {0}.new; mv {0}.new {0}; exec sleep 100000", pid_file.display());
-    let spec = serde_json::json!({"name": "runs", "command": script}).to_string();
+    let spec = serde_json::json!({"name": "long-running", "command": script}).to_string();
     client.submit(submit_request(spec, &cluster.scratch_dir())).await.expect("the job is accepted");
     loop {
         let text = std::fs::read_to_string(&pid_file).unwrap_or_default();
@@ -291,6 +293,7 @@ async fn generate_load(
                 )
                 .await;
                 if should_stop.load(Ordering::Relaxed) {
+                    // This number is not used, so it must not count as a sent submit.
                     next_sequence_number.fetch_sub(1, Ordering::Relaxed);
                     return acked;
                 }
@@ -375,8 +378,8 @@ fn print_outages(name: &str, outages: &mut [Duration]) {
     println!("{name}_outage_max {longest_ms:.0} ms");
 }
 
-/// The outage that a fault caused: the longest gap between two consecutive acknowledgements. Only
-/// gaps that end after `fault_at` and begin before the coordinator's restart count.
+/// The outage that a fault caused: the longest gap between two consecutive acknowledgements. A gap
+/// is considered only if it overlaps the `DOWNTIME` that follows `fault_at`.
 fn outage_after(ack_times: &[Instant], fault_at: Instant) -> Duration {
     let last_before_fault =
         ack_times.partition_point(|acked_at| *acked_at < fault_at).saturating_sub(1);

@@ -111,7 +111,7 @@ fn recipe_hash() -> u64 {
 fn build_image(image_dir: &Path) {
     let parent = image_dir.parent().expect("the directory has a parent");
     let work_dir = tempfile::tempdir_in(parent).expect("a directory can be created");
-    let rootfs = work_dir.path().join("tree");
+    let rootfs = work_dir.path().join("rootfs");
     println!("making the image of the machine, once: {}", image_dir.display());
     run_program(
         Command::new("mmdebstrap")
@@ -123,7 +123,7 @@ fn build_image(image_dir: &Path) {
             .arg(DEBIAN_SUITE)
             .arg(&rootfs),
     );
-    let staging_dir = work_dir.path().join("made");
+    let staging_dir = work_dir.path().join("staging");
     let version = kernel_version(&rootfs);
     fs::create_dir(&staging_dir).expect("the work directory is writable");
     let kernel = rootfs.join(format!("boot/vmlinuz-{version}"));

@@ -57,6 +57,7 @@ impl Page {
                 (self.body)
             }
         };
+        // Only a poll has a page version: the hash of the content that the page shows.
         if let Some(shown_version) = &viewer.page_version {
             let content = content.into_string();
             let version = yard_runtime::digest::hex(&sha256(&content));

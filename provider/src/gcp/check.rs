@@ -28,17 +28,19 @@ const REQUIRED_PERMISSIONS: &[&str] = &[
 type ResourceCache = BTreeMap<String, Result<Value, ProviderError>>;
 
 impl GcpDriver {
+    /// Reports what would prevent the creation of the pool's VMs. `sample_vms` describes one VM for
+    /// each of the pool's offerings, and is never empty.
     pub(super) async fn check_pool(
         &self,
-        pool: &PoolCheck,
-        vms: &[NewVm],
+        pool_check: &PoolCheck,
+        sample_vms: &[NewVm],
         report: &mut CheckReport,
     ) {
         let settings = &self.settings;
         let cache = &mut ResourceCache::new();
-        let common = &settings.vm_settings.for_pool(&pool.name).common;
-        settings.vm_settings.check_pool_names(&pool.provider_pools, report);
-        common.check_reservation(&vms[0], report);
+        let common_vm_settings = &settings.vm_settings.for_pool(&pool_check.name).common;
+        settings.vm_settings.check_pool_names(&pool_check.provider_pools, report);
+        common_vm_settings.check_reservation(&sample_vms[0], report);
         let project_path = format!("projects/{}", settings.project);
         match &settings.resource_manager_endpoint {
             Some(endpoint) => {
@@ -50,7 +52,7 @@ impl GcpDriver {
                 "not checked on the project: set gcp.resource_manager_endpoint",
             ),
         }
-        for vm in vms {
+        for vm in sample_vms {
             let Some(machine_type) =
                 report.value_or_add_failure("shape", self.fetch_machine_type(vm).await)
             else {
@@ -62,7 +64,7 @@ impl GcpDriver {
             ) {
                 self.check_references(vm, &body, cache, report).await;
             }
-            if let Some(reservation) = common.reservation(vm) {
+            if let Some(reservation) = common_vm_settings.reservation(vm) {
                 // A shared reservation is written as `projects/OWNER/reservations/NAME`.
                 let owner_project = reservation.split('/').nth(1).unwrap_or(&settings.project);
                 let zone_path = settings.zone_path(&vm.key);
@@ -82,7 +84,7 @@ impl GcpDriver {
                     .unwrap_or_default();
                 quotas.extend(resource["quotas"].array_items().cloned());
             }
-            check_quotas(pool, vm, &machine_type, &quotas, report);
+            check_quotas(pool_check, vm, &machine_type, &quotas, report);
         }
     }
 
@@ -169,7 +171,7 @@ impl GcpDriver {
 }
 
 fn check_quotas(
-    pool: &PoolCheck,
+    pool_check: &PoolCheck,
     vm: &NewVm,
     machine_type: &Value,
     quotas: &[Value],
@@ -214,7 +216,7 @@ fn check_quotas(
         let name = quota["metric"].str_or_empty();
         let limit = quota["limit"].number_or_zero();
         report.check_quota(
-            pool,
+            pool_check,
             vm,
             Quota {
                 name,

@@ -39,9 +39,9 @@ struct LimiterState {
 pub(super) struct ConnectionPermit {
     limiter: ConnectionLimiter,
     peer_key: PeerKey,
-    /// The permits of the limits that the peer shares with others. The first is for the limit on
-    /// all users, and is `None` for other peers. The second is for the limit on all authenticated,
-    /// or all unauthenticated, connections.
+    /// The permits of the limits that the peer shares with others:
+    /// - `[0]`: the limit on all users; `None` if the peer is not a user.
+    /// - `[1]`: the limit on all authenticated connections, or on all unauthenticated ones.
     shared_permits: [Option<OwnedSemaphorePermit>; 2],
 }
 

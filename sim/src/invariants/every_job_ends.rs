@@ -1,8 +1,9 @@
-//! After the last fault, the cluster settles within a time limit. Part of guarantee P1 (see the
-//! parent module).
+//! After the last fault, the cluster settles within a time limit. This is part of the guarantee
+//! that an acknowledged job is never lost and ends in exactly one terminal state (P1 in the parent
+//! module).
 //!
-//! 1. Every job that was submitted before then finishes, even though lower-priority jobs keep
-//!    arriving: no job starves.
+//! 1. Every job that was submitted before the last fault finishes, even though lower-priority jobs
+//!    keep arriving: no job starves.
 //! 2. Then, without an operator's help, all jobs reach a terminal state, no allocation or process
 //!    remains, every node is up and uncordoned, all coordinators have applied the same entries, and
 //!    every client has its response.

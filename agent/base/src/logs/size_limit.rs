@@ -1,5 +1,7 @@
 //! Limits the size of log files: the head and the tail are kept, and a hole is punched in the
 //! middle. Offsets do not change, and the writer is unaffected.
+//!
+//! Bytes are *exported* once they have been copied to the user's `logs.dir`.
 
 use super::stream_layout::StreamLayout;
 use super::{AttemptLogs, StreamInfo, open_regular_file};
@@ -76,9 +78,9 @@ fn punch_hole_if_over_limit(
     Ok(true)
 }
 
-/// The size limit of `streams[index]`. A rank's two streams, which are adjacent in the sorted list,
-/// together have the per-rank limit `bytes_max`. Each may use all bytes that the other leaves
-/// unused, and always at least half of the limit.
+/// The size limit of `streams[index]`. `streams` must be sorted by writer, so that a rank's two
+/// streams are adjacent. Together they have the per-rank limit `bytes_max`. Each may use all bytes
+/// that the other leaves unused, and always at least half of the limit.
 pub fn stream_size_limit(streams: &[StreamInfo], index: usize, bytes_max: u64) -> u64 {
     let neighbor_indexes = [index.checked_sub(1), index.checked_add(1)];
     let neighbors = neighbor_indexes.iter().flatten().filter_map(|index| streams.get(*index));
@@ -115,9 +117,9 @@ fn layout_with_larger_hole(
     }
     let align_down = |offset: u64| offset / BLOCK_BYTES * BLOCK_BYTES;
     let hole_start = if hole_bytes > 0 { layout.hole_start } else { align_down(bytes_max / 4) };
-    let hole_end = file_bytes
-        .saturating_sub(bytes_max / 2)
-        .min(exported_offset.saturating_sub(layout.base_offset));
+    // The file starts at `base_offset` in the stream, which is 0 unless the job has truncated it.
+    let exported_file_offset = exported_offset.saturating_sub(layout.base_offset);
+    let hole_end = file_bytes.saturating_sub(bytes_max / 2).min(exported_file_offset);
     let hole_end = align_down(hole_end);
     (hole_end > layout.hole_end.max(hole_start)).then_some(StreamLayout {
         base_offset: layout.base_offset,

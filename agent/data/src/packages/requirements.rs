@@ -25,7 +25,7 @@ pub(super) struct Requirements {
     /// Inputs of the cache key: each line without its comment, and the hashes of the job's files
     /// that are installed.
     pub(super) cache_key_parts: Vec<String>,
-    /// The version pins: the requirements that can serve as constraints.
+    /// The requirements that restrict a version, in the form of pip constraints.
     pub(super) pins: Vec<String>,
     /// The directories of the job's code that are installed.
     pub(super) projects: Vec<LocalProject>,
@@ -101,12 +101,10 @@ impl RequirementsReader<'_> {
     ) -> Result<Requirements, PackageFailure> {
         let mut requirements = Requirements::default();
         let mut sources = vec![root];
-        let mut source_number = 0;
+        let mut source_index = 0;
         let mut root_text = Some(text);
-        while let Some(source) = sources.get(source_number).cloned() {
-            // After the increment, `source_number` is the 1-based number of `source`, and also the
-            // index of the next source.
-            source_number += 1;
+        while let Some(source) = sources.get(source_index).cloned() {
+            let source_number = source_index + 1;
             let text = root_text.take().map_or_else(|| self.load_and_rewrite(&source.name), Ok)?;
             for (line_number, line) in logical_lines(&text) {
                 let included_source =
@@ -124,6 +122,7 @@ impl RequirementsReader<'_> {
                     format!("{} includes more than {PACKAGE_FILES_MAX} files", source.name);
                 return Err(PackageFailure::job_error(reason));
             }
+            source_index += 1;
         }
         Ok(requirements)
     }

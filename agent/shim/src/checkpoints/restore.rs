@@ -57,10 +57,10 @@ pub(super) fn attempt_directories(task_directory: &Path) -> Vec<(u64, PathBuf)> 
 /// The newest recorded checkpoints that still exist, from the last attempt that has any.
 fn newest_recorded_checkpoints(
     input: &CheckpointFilesInput,
-    directory: &Path,
+    records_directory: &Path,
 ) -> Option<CheckpointRecord> {
     let records =
-        numbered_entries(directory, &record::file_name_prefix(&input.display_task_id), "");
+        numbered_entries(records_directory, &record::file_name_prefix(&input.display_task_id), "");
     records.iter().rev().find_map(|(_, path)| {
         let CheckpointRecord { last, previous } = CheckpointRecord::read(path)?;
         let mut existing_checkpoints = std::iter::once(last).chain(previous).filter(may_exist);
@@ -77,13 +77,18 @@ fn newest_recorded_checkpoints(
 /// later ones have the same name with a higher step. The highest is skipped because it may be
 /// incomplete, unless it is the only one: a job deletes a checkpoint only after it has completed
 /// the next.
-fn infer_successors(input: &CheckpointFilesInput, directory: &Path) -> Option<CheckpointRecord> {
+fn infer_successors(
+    input: &CheckpointFilesInput,
+    records_directory: &Path,
+) -> Option<CheckpointRecord> {
     let (uri, step) = input.last_checkpoint.as_ref()?;
     let path = Path::new(&**uri);
     let (prefix, suffix) = path.file_name()?.to_str()?.rsplit_once(&step.to_string())?;
+    // Remove the step's zero padding from the prefix: `step-0` becomes `step-`.
     let prefix = prefix.trim_end_matches('0');
     let directories = if input.is_published_mode {
-        attempt_directories(directory).into_iter().map(|(_, path)| path).collect()
+        // In this mode, the records directory is also the parent of the attempt directories.
+        attempt_directories(records_directory).into_iter().map(|(_, path)| path).collect()
     } else {
         vec![path.parent()?.to_path_buf()]
     };
@@ -100,18 +105,19 @@ fn infer_successors(input: &CheckpointFilesInput, directory: &Path) -> Option<Ch
     Some(CheckpointRecord { last: newest_first.next()?, previous: newest_first.next() })
 }
 
-/// Returns the choice of the first node of the gang to write its choice to a file. Ranks from
-/// before the restore may still be reporting, so each node could find a different checkpoint.
+/// Makes all nodes of a gang resume from the same checkpoint: each tries to write its choice to a
+/// shared file, and all use the choice that was written first. Ranks from before the restore may
+/// still be reporting, so each node could find a different checkpoint.
 fn agree_with_gang(
     input: &CheckpointFilesInput,
-    directory: &Path,
+    records_directory: &Path,
     local_choice: CheckpointRecord,
 ) -> CheckpointRecord {
     if input.node_names.len() < 2 {
         return local_choice;
     }
-    let path =
-        directory.join(format!(".yard-resume-{}-{}", input.display_task_id, input.allocation_id));
+    let path = records_directory
+        .join(format!(".yard-resume-{}-{}", input.display_task_id, input.allocation_id));
     let writer_id = format!("{}-{}", input.allocation_id, input.node_rank);
     // Linking fails if the file exists, so the first writer wins. Buckets have no hard links, so on
     // a bucket each node keeps its own choice.
@@ -187,9 +193,9 @@ mod tests {
 
         /// The steps of the checkpoint to resume from, and of the one before it.
         fn chosen_steps(&self) -> [Option<u64>; 2] {
-            let ResumeChoice { resume_from, previous_checkpoint: previous, .. } =
+            let ResumeChoice { resume_from, previous_checkpoint, .. } =
                 choose_and_prepare(&self.input).unwrap();
-            [resume_from, previous].map(|location| location.map(|(_, step)| step))
+            [resume_from, previous_checkpoint].map(|location| location.map(|(_, step)| step))
         }
 
         fn resume_step(&self) -> Option<u64> {

@@ -206,18 +206,18 @@ impl Sandbox {
         let mut processes = Vec::new();
         let mut log_pipes = Vec::new();
         let mut exit_pipes = Vec::new();
-        if let (StartMode::Program(starter), Some(variables)) =
+        if let (StartMode::Program(launcher_program), Some(variables)) =
             (&self.launch.start_mode, &mut launcher_variables)
         {
-            environment::add_expanded_variables(&starter.variables, variables);
-            if starter.mpi.is_some() {
+            environment::add_expanded_variables(&launcher_program.variables, variables);
+            if launcher_program.mpi.is_some() {
                 mpi::skip_fabric_probing(variables);
             }
             self.avoid_bridges(variables);
             log_pipes = self.prepare_log_pipes(&context.log_files)?;
             exit_pipes = self.exit_pipes();
             if role == NodeRole::StartsLauncher {
-                let mut argv = expand_arguments(&starter.arguments, "", variables);
+                let mut argv = expand_arguments(&launcher_program.arguments, "", variables);
                 argv.extend(self.rank_command_line(variables));
                 processes.push(new_process(
                     None,
@@ -229,10 +229,10 @@ impl Sandbox {
         }
         for local_rank in self.local_ranks().filter(|_| role == NodeRole::StartsRanks) {
             let mut variables = self.environment(&context, Some(local_rank));
-            if let (Some(protocol), StartMode::Program(starter)) =
+            if let (Some(protocol), StartMode::Program(launcher_program)) =
                 (protocol, &self.launch.start_mode)
             {
-                environment::add_expanded_variables(&starter.variables, &mut variables);
+                environment::add_expanded_variables(&launcher_program.variables, &mut variables);
                 mpi::skip_fabric_probing(&mut variables);
                 self.set_protocol_variables(protocol, local_rank, &mut variables);
             }
@@ -467,7 +467,7 @@ impl Sandbox {
         })
     }
 
-    /// Like `tool_process`, but runs the `yard` executable.
+    /// Like `node_program_process`, but runs the `yard` executable.
     pub(crate) fn yard_tool_process(&self, argv: &[&str]) -> Result<Process, PrepareError> {
         Ok(Process { executable_paths: vec![c"/proc/self/exe".into()], ..self.tool_process(argv)? })
     }

@@ -126,6 +126,7 @@ fn create_shim(startup: Startup) -> Result<Shim, ShimError> {
     });
     let agent_wire = FramedConnection::new(standby.agent_stream)
         .map_err(io_error("set up the agent connection"))?;
+    // The journal owns the record and the connection to the agent from here on.
     let journal = Journal::new(record, recorded_state, agent_wire);
     let mut shim = Shim::new(lock, signal_fd, agent_listener, journal, lease_file);
     shim.entered_cgroups = standby.cgroups;
@@ -150,6 +151,7 @@ pub(super) struct AssignmentResources {
 fn read_input(directory: &Path) -> Result<ShimInput, PrepareError> {
     let bytes = std::fs::read(directory.join(SHIM_INPUT_FILE))
         .map_err(|error| PrepareError::UnreadableShimInput(error.to_string()))?;
+    // The file holds more than the assignment's description, so its limit is higher.
     if bytes.len() > 2 * ASSIGNMENT_DETAIL_BYTES_MAX {
         return Err(PrepareError::UnreadableShimInput(format!("{} bytes", bytes.len())));
     }
@@ -244,8 +246,8 @@ fn listen(directory_fd: &File, directory: &Path, name: &str) -> io::Result<UnixL
 }
 
 /// Ignores the signals that stop services, and returns a descriptor for SIGCHLD. The descriptor
-/// also receives SIGTERM, for `node_shutdown`, because Linux queues a blocked signal even if it is
-/// ignored.
+/// also receives SIGTERM, because Linux queues a blocked signal even if it is ignored. The shim
+/// uses SIGTERM to detect that the node is shutting down.
 fn set_up_signals() -> nix::Result<SignalFd> {
     for signal in [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGQUIT] {
         sys::ignore_signal(signal)?;

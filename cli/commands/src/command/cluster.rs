@@ -28,8 +28,8 @@ pub(crate) async fn cluster(session: &Session, command: &ClusterCommand) -> Resu
         ClusterCommand::Remove { member: coordinator_id, force, yes } => {
             remove_coordinator(session, *coordinator_id, *force, *yes).await?
         }
-        // The package `yard` implements the snapshot subcommands, because they need the
-        // coordinator's backup format.
+        // Never reached: the package `yard` handles the snapshot subcommands first, because they
+        // need the coordinator's backup format.
         ClusterCommand::Snapshot(_) => {}
         ClusterCommand::TransferLeader { member: coordinator_id } => {
             // Id 0 selects the most up-to-date coordinator.

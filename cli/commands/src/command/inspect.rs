@@ -65,6 +65,7 @@ async fn list_matching_jobs(session: &Session, args: &LsArgs) -> Result<Rows<v1:
     history::warn_if_in_future(since_wall_ms);
     let includes_history = args.all || args.since.is_some() || args.until.is_some();
     // Send a relative `--since` as a duration, so that the cluster counts back from its own clock.
+    // An `ended_since_wall_ms` of 0 sets no bound.
     let (ended_within_ms, ended_since_wall_ms) = match args.since {
         Some(PastTime::Ago(age_ms)) => (Some(age_ms), 0),
         Some(PastTime::At(_)) | None => {
@@ -145,12 +146,13 @@ pub(super) async fn print_results(
         return print_trials(session, search, sort).await;
     }
     let any_state = &[];
-    let runs = task_runs(session, job_id, any_state).await?;
+    let task_ranges = task_runs(session, job_id, any_state).await?;
     let attempts = attempts(session, job_id).await?.rows;
     // The coordinator's canonical spec should always parse. If it does not, print the results
     // without their parameters.
     let spec = JobSpec::from_json(&response.spec).ok();
-    let listing = view::results::listing(job_id, &runs, &attempts, spec.as_ref(), session.format);
+    let listing =
+        view::results::listing(job_id, &task_ranges, &attempts, spec.as_ref(), session.format);
     let latest_metrics = yard_sdk::metrics::latest_or_warn(session, &[job_id]).await;
     let metrics_by_task: BTreeMap<_, _> = latest_metrics
         .iter()
@@ -161,7 +163,15 @@ pub(super) async fn print_results(
     // Insert the metrics before the last column, but append them in CSV, so that the other columns
     // keep their positions for scripts.
     let insert_index = listing.columns.len() - usize::from(session.format != Format::Csv);
-    metrics::print_with_metric_columns(session, listing, insert_index, &row_metrics, sort, None)?;
+    let already_shown_metric = None;
+    metrics::print_with_metric_columns(
+        session,
+        listing,
+        insert_index,
+        &row_metrics,
+        sort,
+        already_shown_metric,
+    )?;
     let omitted_count =
         response.job.map_or(0, |job| (job.task_count as usize).saturating_sub(row_metrics.len()));
     if omitted_count > 0 {

@@ -56,9 +56,9 @@ pub(super) async fn notebook(
         None => submit_notebook_job(session, global, args).await?.to_string(),
     };
     let first_rank = 0;
-    let target = resolve_rank(session, &job, first_rank, /* attempt */ None).await?;
+    let jupyter_rank = resolve_rank(session, &job, first_rank, /* attempt */ None).await?;
     let mut interrupts = run::listen_for_interrupts()?;
-    let job_id = target.job_id;
+    let job_id = jupyter_rank.job_id;
     let request = v1::GetJobRequest { job_id };
     let spec: Value = session.client.job(request).await?.spec.parse().unwrap_or_default();
     if spec["labels"][NOTEBOOK_LABEL].is_null() {
@@ -67,7 +67,7 @@ pub(super) async fn notebook(
     }
     let job_handle = session.job(&job_id.to_string()).await?;
     let serve = async {
-        let outcome = forward_to_jupyter(session, target, listener, !args.no_browser).await;
+        let outcome = forward_to_jupyter(session, jupyter_rank, listener, !args.no_browser).await;
         // A failed connection usually means that the job is finishing. Wait, so that the `select!`
         // below reports the end of the job instead, which is more informative.
         tokio::time::sleep(JOB_END_GRACE).await;
@@ -101,6 +101,7 @@ async fn submit_notebook_job(
 ) -> Result<u64, Failure> {
     let mut fields = args.fields.clone();
     fields.name.get_or_insert_with(|| "notebook".into());
+    // The `custom` launcher runs the command only once, on the first node.
     fields.launch.get_or_insert_with(|| "custom".into());
     let field_overrides =
         [&args.set[..], &[format!("labels.{NOTEBOOK_LABEL}=jupyterlab")]].concat();
@@ -143,21 +144,22 @@ async fn possible_pools(session: &Session, args: &NotebookArgs) -> Result<Vec<v1
 /// Waits for JupyterLab, prints its local URL, and forwards connections until forwarding fails.
 async fn forward_to_jupyter(
     session: &Session,
-    target: v1::RankPlace,
+    jupyter_rank: v1::RankPlace,
     listener: TcpListener,
     should_open_browser: bool,
 ) -> Result<u8, Failure> {
-    wait_until_running_or_finished(session, target.job_id).await?;
-    let server_info = read_server_info(session, target).await?;
+    wait_until_running_or_finished(session, jupyter_rank.job_id).await?;
+    let server_info = read_server_info(session, jupyter_rank).await?;
     let token = server_info["token"]
         .as_str()
         .filter(|token| token.bytes().all(|byte| byte.is_ascii_alphanumeric()));
     let port = server_info["port"].as_u64().and_then(|port| u32::try_from(port).ok());
     let Some((port, token)) = port.zip(token) else {
-        let hint = format!("yard logs {}", target.job_id);
+        let hint = format!("yard logs {}", jupyter_rank.job_id);
         return Err(Failure::new(exit::REFUSED, "cannot read Jupyter's port and token", hint));
     };
-    let forward_request = v1::ForwardStart { place: Some(target), port, ..Default::default() };
+    let forward_request =
+        v1::ForwardStart { place: Some(jupyter_rank), port, ..Default::default() };
     let node = wait_for_port(&session.client, forward_request, PORT_TIMEOUT).await?;
     let address = listener.local_addr().map_err(|error| Failure::local(&error, ""))?;
     let url = format!("http://{address}/lab?token={token}");
@@ -169,11 +171,14 @@ async fn forward_to_jupyter(
 }
 
 /// Reads Jupyter's server info file through an exec session. Returns JSON `null` if it is invalid.
-async fn read_server_info(session: &Session, target: v1::RankPlace) -> Result<Value, Failure> {
+async fn read_server_info(
+    session: &Session,
+    jupyter_rank: v1::RankPlace,
+) -> Result<Value, Failure> {
     let command = ["/bin/sh", "-c", READ_SERVER_INFO_SCRIPT].map(String::from).into();
     let mut exec = session
         .client
-        .exec(v1::ExecStart { place: Some(target), words: command, ..Default::default() })
+        .exec(v1::ExecStart { place: Some(jupyter_rank), words: command, ..Default::default() })
         .await?;
     let mut stdout = Vec::new();
     while let Some(output) = exec.next().await?.filter(|_| stdout.len() < SERVER_INFO_BYTES_MAX) {

@@ -62,6 +62,7 @@ pub(super) async fn report_restrictions(session: &Session, args: &PoolArgs) -> R
     if policy.is_empty() && requested != v1::PoolNetworks::default() {
         return Err(super::pools::ignored_setting_error("the network restrictions"));
     }
+    // A policy is displayed as a phrase that continues this sentence.
     print_message(&format!(
         "new jobs {policy}\nnote: jobs that are already on a node keep their previous rules"
     ));

@@ -91,14 +91,14 @@ impl LogPrinter {
         let writer = OutputWriter::open()?;
         let cursor = CursorState::default();
         let progress_text = String::new();
-        let printed_keys = BTreeSet::new();
+        let printed_messages_and_phases = BTreeSet::new();
         Ok(LogPrinter {
             options,
             writer,
             formats,
             cursor,
             progress_text,
-            printed_messages_and_phases: printed_keys,
+            printed_messages_and_phases,
             has_stdout_gap: false,
             has_noted_long_line: false,
             reported_interruptions: BTreeSet::new(),
@@ -108,10 +108,11 @@ impl LogPrinter {
     /// Queues a log item for printing. It may not have been written when this returns.
     pub(crate) fn print(&mut self, item: &LogItem) {
         match item {
-            LogItem::Head(head) => {
+            LogItem::Head(attempt_header) => {
                 self.has_stdout_gap = false;
                 self.reported_interruptions.clear();
-                self.formats = BOTH_STREAMS.map(|stream| self.choose_format(stream, head.ranks));
+                let rank_count = attempt_header.ranks;
+                self.formats = BOTH_STREAMS.map(|stream| self.choose_format(stream, rank_count));
             }
             LogItem::Chunk(chunk) => self.print_chunk(chunk),
             LogItem::Gap(gap) => self.report_gap(gap),
@@ -145,8 +146,9 @@ impl LogPrinter {
             }
         } else {
             let columns = if is_on_terminal { terminal::size().columns as usize } else { 0 };
+            let shows_rank_prefixes = !is_rank_implied;
             StreamFormat::Lines(LineMerger::new(LineStyle {
-                tags: !is_rank_implied,
+                tags: shows_rank_prefixes,
                 times: shows_timestamps,
                 columns,
             }))

@@ -23,17 +23,18 @@ pub(crate) async fn top(session: &Session, args: &TopArgs) -> Result<u8, Failure
     let job_ids: Result<Vec<u64>, _> =
         selected_jobs.iter().map(|selected| selected.whole("top")).collect();
     let request = v1::LatestSamplesRequest { job_ids: job_ids?, all_users: args.all_users };
+    let is_per_node = args.nodes;
     let is_table = matches!(session.format, Format::Table | Format::Wide);
     if args.once || !is_table || !terminal::is_interactive() {
         let response = session.client.samples(request).await?;
-        session.print_list(&view::top::listing(&response.samples, args.nodes))?;
+        session.print_list(&view::top::listing(&response.samples, is_per_node))?;
         missing_row_notes(&response).iter().for_each(|note| print_message(note));
         return Ok(0);
     }
     let mut interrupts = super::run::listen_for_interrupts()?;
     loop {
         let response = session.client.samples(request.clone()).await?;
-        let table = view::top::listing(&response.samples, args.nodes).render(session.format);
+        let table = view::top::listing(&response.samples, is_per_node).render(session.format);
         let footer: String =
             missing_row_notes(&response).into_iter().map(|note| format!("{note}\n")).collect();
         print_to_stdout(&format!("{CLEAR_SCREEN}{table}{footer}"))?;

@@ -19,6 +19,8 @@ use yard_sdk::files::{Place, is_directory};
 
 /// The error code for an upload to a job that is not running.
 const WRONG_STATE_CODE: &str = "Y2004";
+/// The most bytes that are read from a file and sent at once. The limit is the same as for logs.
+const CHUNK_BYTES_MAX: usize = LOG_READ_BYTES_MAX;
 
 /// Runs `yard files put`. A file is uploaded into the destination if that is an existing directory,
 /// and otherwise under the destination's name. The contents of a directory are uploaded to the
@@ -142,7 +144,7 @@ impl Uploader {
         let mode = metadata.permissions().mode();
         let mut bytes_read = 0;
         let mut read_chunk = |offset: u64| {
-            let mut chunk = vec![0; LOG_READ_BYTES_MAX];
+            let mut chunk = vec![0; CHUNK_BYTES_MAX];
             let read_len = file.read_at(&mut chunk, offset)?;
             chunk.truncate(read_len);
             bytes_read = offset + read_len as u64;

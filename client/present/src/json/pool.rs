@@ -1,7 +1,8 @@
 //! Pools, with their images and setup scripts.
 //!
 //! The released keys use `needs` for required paths, `floor` for the per-node minimum, and `due`
-//! for pending. A finding here is a problem or a check result that a `yard pool` command reports.
+//! for pending. A [`Finding`] is a problem with its fix; a [`PoolFinding`] is the result of a
+//! check, which may have passed.
 
 use super::{Amounts, Finding, ManagedPool, convert_all};
 use crate::text;

@@ -1,5 +1,8 @@
 //! The listings of queues, workspaces, pools, volumes, secrets, users, settings and contexts, and
-//! the output of an invitation token.
+//! the output of a new token.
+//!
+//! In the API's types, `held` is the usage that counts toward a quota, and a pool's `floor` is the
+//! minimum over its nodes.
 
 use super::{managed_pool, quota};
 use crate::json::{self, to_value};
@@ -34,7 +37,6 @@ pub fn queue_listing(queues: &[v1::Queue]) -> Listing {
     ];
     let to_row = |queue: &v1::Queue| {
         let settings = queue.settings.clone().unwrap_or_default();
-        // `held` is the usage that counts toward the quota.
         let usage = queue.held.unwrap_or_default();
         let pools = settings.pools.join(",");
         Row {
@@ -109,7 +111,6 @@ pub fn pool_listing(pools: &[v1::Pool]) -> Listing {
     ];
     let to_row = |pool: &v1::Pool| {
         let settings = pool.settings.clone().unwrap_or_default();
-        // The resources that every node of the pool has at least.
         let node_minimum = pool.floor.as_ref();
         Row {
             cells: vec![

@@ -55,11 +55,11 @@ pub fn import(job: Value, cluster: Option<Value>, provider: &str) -> Result<Impo
     if !cluster.iter().chain([&job]).all(Value::is_object) {
         return Err("each file must be one JSON object; for a list, use `jq '.[0]'`".into());
     }
-    let job = Source::new(job);
-    let cluster = cluster.map(Source::new);
+    let job_source = Source::new(job);
+    let cluster_source = cluster.map(Source::new);
     let mut imported = Import::default();
-    let job = job.root();
-    let cluster = cluster.as_ref().map(Source::root);
+    let job = job_source.root();
+    let cluster = cluster_source.as_ref().map(Source::root);
     if job.get("vmSize").exists() {
         return Err("the first file describes a cluster; name the job file first".into());
     }

@@ -1,4 +1,7 @@
 //! The search space of a hyperparameter search: its parameters and their distributions.
+//!
+//! They are read from the job file's syntax tree: a `Node` is a node of that tree, and a `Walk`
+//! tracks the position in it and collects the problems.
 
 use crate::ErrorCode;
 use crate::limits::SEARCH_PARAMS_MAX;
@@ -81,8 +84,8 @@ impl Scalar for Real {
 }
 
 impl Distribution {
-    /// The number of values, or `None` for a real or logarithmic range, which a grid search cannot
-    /// enumerate.
+    /// The number of values, or `None` for a floating-point or logarithmic range, which a grid
+    /// search cannot enumerate.
     #[must_use]
     pub fn grid_size(&self) -> Option<u32> {
         match self {

@@ -45,7 +45,9 @@ pub struct SourceReadResult {
     pub(super) is_truncated: bool,
     /// The source's attempt history.
     pub attempt_history: AttemptHistory,
+    /// How many pages of the attempt history were read.
     pub(super) attempt_page_count: u32,
+    /// How many pages of the history database were read.
     pub(super) database_page_count: u32,
 }
 
@@ -58,8 +60,8 @@ pub struct JobsUsingCode {
     pub finished: Vec<JobId>,
 }
 
-/// The code bundles of all jobs, each with the jobs that use it. Bundles of unfinished jobs come
-/// first, and then those of the most recent finished jobs.
+/// The ids of all jobs' code bundles, each with the jobs that use it. Bundles of unfinished jobs
+/// come first, and then those of the most recent finished jobs.
 pub fn code_bundles_by_priority(state: &State) -> Vec<(TreeId, JobsUsingCode)> {
     let mut jobs_by_bundle: BTreeMap<TreeId, JobsUsingCode> = BTreeMap::new();
     for (id, job) in state.jobs.iter() {
@@ -189,12 +191,13 @@ impl Report {
             None => "not in the data directory",
         };
         let mut jobs_with_code = BTreeSet::new();
-        for ((owner, list_hash), JobsUsingCode { unfinished, finished }) in
+        for ((owner, manifest_sha256), JobsUsingCode { unfinished, finished }) in
             code_bundles_by_priority(state)
         {
-            let key = ItemKey::Code(owner, list_hash);
+            let key = ItemKey::Code(owner, manifest_sha256);
             let failure_cause = outcomes.failed_items.get(&key).map(String::as_str);
-            let is_unreported = |job: &JobId| !summary.missing.contains(DataKind::Code, *job);
+            let is_not_listed_as_missing =
+                |job: &JobId| !summary.missing.contains(DataKind::Code, *job);
             if outcomes.intact_items.contains(&key) {
                 jobs_with_code.extend(unfinished.into_iter().chain(finished));
             } else if failure_cause.is_some() || summary.items.contains(&key) {
@@ -209,7 +212,7 @@ impl Report {
             } else if summary.omits_code {
                 let cause = "--no-code leaves it out, so `yard retry` fails for jobs that had any";
                 self.omitted.add(DataKind::Code, cause, []);
-            } else if unfinished.iter().any(is_unreported) {
+            } else if unfinished.iter().any(is_not_listed_as_missing) {
                 self.missing.add(DataKind::Code, absence_cause, unfinished);
             }
         }

@@ -29,37 +29,43 @@ struct VerifiedBlocks {
     checksums_offset: u64,
 }
 
-/// Reads a range of the file. Fails with `InvalidData` if one of its blocks is damaged.
-pub(super) fn read(file: &dyn File, offset: u64, len: usize) -> io::Result<Vec<u8>> {
+/// Reads a range of the text. `file_offset` must be at least [`TEXT_OFFSET`]. Fails with
+/// `InvalidData` if one of the range's blocks is damaged.
+pub(super) fn read(file: &dyn File, file_offset: u64, len: usize) -> io::Result<Vec<u8>> {
     if len == 0 {
         return Ok(Vec::new());
     }
-    let VerifiedBlocks { bytes, range_start, .. } = read_verified_blocks(file, offset, len)?;
+    let VerifiedBlocks { bytes, range_start, .. } = read_verified_blocks(file, file_offset, len)?;
     Ok(bytes[range_start..range_start + len].to_vec())
 }
 
-/// Writes a range of the file. Fails with `InvalidData` if an affected block is already damaged,
-/// because a new checksum would hide the damage.
-pub(super) fn write(file: &dyn File, offset: u64, data: &[u8]) -> io::Result<()> {
+/// Writes a range of the text. `file_offset` must be at least [`TEXT_OFFSET`]. Fails with
+/// `InvalidData` if an affected block is already damaged, because a new checksum would hide the
+/// damage.
+pub(super) fn write(file: &dyn File, file_offset: u64, data: &[u8]) -> io::Result<()> {
     if data.is_empty() {
         return Ok(());
     }
     let VerifiedBlocks { mut bytes, range_start, checksums_offset } =
-        read_verified_blocks(file, offset, data.len())?;
+        read_verified_blocks(file, file_offset, data.len())?;
     bytes[range_start..range_start + data.len()].copy_from_slice(data);
     let checksums = block_checksums(&bytes);
-    file.write_at(offset, data)?;
+    file.write_at(file_offset, data)?;
     file.write_at(checksums_offset, &checksums)
 }
 
-fn read_verified_blocks(file: &dyn File, offset: u64, len: usize) -> io::Result<VerifiedBlocks> {
-    let first_block = (offset - TEXT_OFFSET) / BLOCK_BYTES as u64;
-    let range_start = ((offset - TEXT_OFFSET) % BLOCK_BYTES as u64) as usize;
+fn read_verified_blocks(
+    file: &dyn File,
+    file_offset: u64,
+    len: usize,
+) -> io::Result<VerifiedBlocks> {
+    let first_block = (file_offset - TEXT_OFFSET) / BLOCK_BYTES as u64;
+    let range_start = ((file_offset - TEXT_OFFSET) % BLOCK_BYTES as u64) as usize;
     let block_count = (range_start + len).div_ceil(BLOCK_BYTES);
     let mut bytes = vec![0; block_count * BLOCK_BYTES];
     let mut checksums = vec![0; block_count * CHECKSUM_BYTES];
     let checksums_offset = CHECKSUMS_OFFSET + first_block * CHECKSUM_BYTES as u64;
-    file.read_at(offset - range_start as u64, &mut bytes)?;
+    file.read_at(file_offset - range_start as u64, &mut bytes)?;
     file.read_at(checksums_offset, &mut checksums)?;
     if block_checksums(&bytes) != checksums {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "damaged: a checksum is wrong"));

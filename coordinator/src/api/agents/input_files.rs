@@ -1,5 +1,5 @@
-//! Serves job inputs to agents, where the input is another job's output. In the protocol's types, a
-//! *place* is the location of a file.
+//! Serves job inputs to agents, where the input is another job's output. In the public API's types,
+//! a *place* is the location of a file.
 //!
 //! **Invariant.** An agent names only a job that is assigned to its node (the consumer) and one of
 //! that job's inputs, never the job that wrote the output (the producer). The agent reads with the
@@ -36,14 +36,14 @@ impl Api {
             return Ok(InputSources { tasks, nodes: Vec::new() });
         }
         let default_task_index = 0;
-        let task = task_position(job, file_location.task, default_task_index)?;
+        let position = task_position(job, file_location.task, default_task_index)?;
         // In a task's status, attempt 0 means that no attempt has started.
-        if job.tasks.get(task).is_none_or(|status| status.attempt.0 == 0) {
+        if job.tasks.get(position).is_none_or(|status| status.attempt.0 == 0) {
             return Err(Refusal::without_error_code(Code::NotFound, "the task has never run"));
         }
         // As an argument of `locate_attempt`, attempt 0 selects the latest attempt.
         let latest_attempt = AttemptNumber(0);
-        let attempt_location = self.locate_attempt(&view, id, job, task, latest_attempt);
+        let attempt_location = self.locate_attempt(&view, id, job, position, latest_attempt);
         // Each coordinator has its own attempt journal, so the agent should retry with another one.
         let attempt_location =
             attempt_location.map_err(|refusal| Refusal::unavailable(refusal.message()))?;

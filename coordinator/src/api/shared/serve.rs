@@ -15,7 +15,7 @@ pub(crate) type Reply<'a, T> = BoxFuture<'a, Result<tonic::Response<T>, tonic::S
 /// coordinator's whole state is `Send`.
 macro_rules! serve {
     ($service:ident [$($stream:ident = $item:ty),*] {
-        $($name:ident: $request:ty => $response:ty = $function:ident;)+
+        $($rpc:ident: $request:ty => $response:ty = $handler:ident;)+
     }) => {
         $(type $stream = $crate::sessions::ResponseStream<$item>;)*
 
@@ -23,7 +23,7 @@ macro_rules! serve {
             $(type $stream = $stream;)*
 
             $(
-                fn $name<'api, 'call>(
+                fn $rpc<'api, 'call>(
                     &'api self,
                     request: tonic::Request<$request>,
                 ) -> $crate::api::shared::serve::Reply<'call, $response>
@@ -37,7 +37,7 @@ macro_rules! serve {
                     ) -> $crate::api::shared::serve::Reply<'_, $response> {
                         Box::pin(async move {
                             let caller = $crate::api::auth::ApiCaller::from_request(&request);
-                            let response = api.$function(&caller, request.into_inner()).await?;
+                            let response = api.$handler(&caller, request.into_inner()).await?;
                             Ok(tonic::Response::new(response))
                         })
                     }

@@ -2,6 +2,8 @@
 //!
 //! The directory is opened only once. So even if it is renamed or mounted over while the process
 //! runs, all its files stay in one location.
+//!
+//! In this module, `fs` is `rustix::fs`, and `File` is the storage layer's trait.
 
 use super::{DirectoryHandle, File, FileLockGuard};
 use rustix::fs::{self, AtFlags, FlockOperation, Mode, OFlags};

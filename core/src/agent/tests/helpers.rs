@@ -66,8 +66,9 @@ pub(super) fn take_reports(world: &mut World) -> Vec<String> {
         let id = report.assignment;
         match &report.kind {
             ReportKind::Ready => lines.push(format!("{id}: ready")),
-            ReportKind::Started(chain) => lines.push(format!("{id}: started {chain}")),
+            ReportKind::Started(tasks) => lines.push(format!("{id}: started {tasks}")),
             ReportKind::Exited(exits) => lines.extend(exits.iter().map(|exit| {
+                // Wrap the exit's tasks in a chain, so that they are formatted as in other reports.
                 let tasks = Chain(vec![exit.link]);
                 let status_suffix = exit
                     .overridden_status
@@ -75,7 +76,7 @@ pub(super) fn take_reports(world: &mut World) -> Vec<String> {
                     .unwrap_or_default();
                 format!("{id}: exited {tasks} {}{status_suffix}", exit.cause)
             })),
-            ReportKind::Recalled(chain) => lines.push(format!("{id}: recalled {chain}")),
+            ReportKind::Recalled(tasks) => lines.push(format!("{id}: recalled {tasks}")),
             ReportKind::Reaped => lines.push(format!("{id}: reaped")),
             ReportKind::Stalled { inactive_for_ms } => {
                 lines.push(format!("{id}: stalled for {inactive_for_ms} ms"))

@@ -94,8 +94,13 @@ fn check_used_resources(state: &State, id: NodeId, node: &Node, checker: &mut Ch
         &recomputed_used,
     );
     let device_count = node.inventory.devices.len();
-    let describe = || format!("node {id}, devices");
-    checker.require_eq(Rule::Devices, describe, &node.used_device_parts.len(), &device_count);
+    let describe_subject = || format!("node {id}, devices");
+    checker.require_eq(
+        Rule::Devices,
+        describe_subject,
+        &node.used_device_parts.len(),
+        &device_count,
+    );
     let mut parts_by_device = vec![0u32; device_count];
     for (_, gpus) in &held_resources {
         for position in gpus.devices.positions() {
@@ -125,16 +130,21 @@ fn check_used_resources(state: &State, id: NodeId, node: &Node, checker: &mut Ch
 fn check_pools(state: &State, checker: &mut Checker) {
     for (id, pool) in state.pools.iter() {
         let nodes: Vec<_> = state.nodes.iter().filter(|(_, node)| node.pool == id).collect();
-        let describe = || format!("pool {id}, nodes");
-        checker.require_eq(Rule::Pools, describe, &(pool.node_count as usize), &nodes.len());
-        let shapes = state
+        let describe_subject = || format!("pool {id}, nodes");
+        checker.require_eq(
+            Rule::Pools,
+            describe_subject,
+            &(pool.node_count as usize),
+            &nodes.len(),
+        );
+        let known_shapes = state
             .managed_pools
             .get(&id)
             .into_iter()
             .flat_map(|managed_pool| managed_pool.known_resources());
         let node_resources =
             nodes.iter().map(|(_, node)| (node.inventory.amounts, node.inventory.devices.clone()));
-        let shape_resources = shapes.map(|shape| (shape.amounts, shape.devices()));
+        let shape_resources = known_shapes.map(|shape| (shape.amounts, shape.devices()));
         let resources: Vec<_> = node_resources.chain(shape_resources).collect();
         let smallest_node = resources.iter().fold(None, |smallest_node, (amounts, devices)| {
             Some(SmallestNode::including_node(smallest_node, amounts, devices.len() as u32))

@@ -53,26 +53,31 @@ fn file_server_serves_only_the_nodes_of_the_cluster() {
         "only nodes may read"
     );
 
-    // A job on the file server's own node uses the directory directly, without NFS.
+    // A job on the file server's own node uses the directory directly, without NFS. It writes the
+    // file `out`, and then blocks until the test writes to the FIFO `exit_fifo`.
     let job_yaml = "resources: {cpus: 0.1, memory: 64MiB}\nplace: {exclude_nodes: [n2]}\n\
                     mounts: [{name: data, path: /mnt/data}]\n\
-                    workdir: /mnt/data\ncommand: cat words; echo left > out; read x < end\n";
+                    workdir: /mnt/data\n\
+                    command: cat words; echo result > out; read x < exit_fifo\n";
     fs::write(hosts.home.work_dir().join("job.yaml"), job_yaml).expect("a file can be written");
-    let mkfifo_status =
-        Command::new("mkfifo").arg(directory.join("end")).status().expect("mkfifo is installed");
+    let mkfifo_status = Command::new("mkfifo")
+        .arg(directory.join("exit_fifo"))
+        .status()
+        .expect("mkfifo is installed");
     assert!(mkfifo_status.success());
     let job = hosts.yard(&["submit", "job.yaml"]).run_ok().stdout.trim().to_string();
     await_true("the job has written", || directory.join("out").exists());
+    // The file server must keep serving when its agent is killed. The host restarts the agent.
     hosts.agent(1).kill();
     assert_eq!(
         run_nfs_tool(&hosts, n2_machine, &["nfs-cat", "nfs:out"]).as_deref(),
-        Some("left\n")
+        Some("result\n")
     );
     let rejection = hosts.yard(&["fileserver", "rm", "data"]).exits(1);
     rejection.assert_stderr_has(&[&format!("still in use by job {job}")]);
     let server_list = hosts.yard(&["fileserver", "ls"]).run_ok().stdout;
     assert!(server_list.contains(&job), "{server_list}");
-    fs::write(directory.join("end"), "now\n").expect("the job reads the FIFO");
+    fs::write(directory.join("exit_fifo"), "now\n").expect("the job reads the FIFO");
     hosts.yard(&["wait", &job]).run_ok();
 
     await_true("the agent is back", || hosts.is_up(1));
@@ -85,5 +90,5 @@ fn file_server_serves_only_the_nodes_of_the_cluster() {
     await_true("the server has stopped", || {
         run_nfs_tool(&hosts, n2_machine, &["nfs-ls", "nfs:"]).is_none()
     });
-    assert_eq!(fs::read_to_string(directory.join("out")).expect("files stay"), "left\n");
+    assert_eq!(fs::read_to_string(directory.join("out")).expect("files stay"), "result\n");
 }

@@ -126,8 +126,8 @@ impl Process {
     /// Like [`Process::shim`], but returns `None` if there is no shim, for example because the rank
     /// has exited.
     pub(crate) fn find_shim(self) -> Option<Process> {
-        let mut ancestors = std::iter::successors(Some(self), |process| process.parent());
-        ancestors.find(|process| process.command_line().contains(" shim "))
+        let mut self_and_ancestors = std::iter::successors(Some(self), |process| process.parent());
+        self_and_ancestors.find(|process| process.command_line().contains(" shim "))
     }
 }
 

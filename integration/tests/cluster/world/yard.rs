@@ -37,7 +37,8 @@ fn link_as_yard() -> PathBuf {
         let _ = fs::remove_file(&temp_link);
         fs::hard_link(BUILT_PROGRAM, &temp_link).expect("the target directory supports hard links");
         fs::rename(&temp_link, &link).expect("a file can be renamed");
-        // If a parallel test has already created the link, the rename did nothing.
+        // If a parallel test has already created the link, `temp_link` still exists: `rename` does
+        // nothing when both paths are links to the same file.
         let _ = fs::remove_file(temp_link);
     }
     link

@@ -20,14 +20,14 @@ use yard_sim::workload::Workload;
 /// Takes pairs of an invariant and a function that plants a violation of it. Generates a test for
 /// each pair, which asserts that the function's violation is detected.
 macro_rules! planted {
-    ($($rule:literal: $plant:ident),* $(,)?) => {
-        /// The invariants for which this file plants a violation.
-        pub(super) const RULES: &[&str] = &[$($rule),*];
+    ($($invariant:literal: $plant:ident),* $(,)?) => {
+        /// The names of the invariants for which the calling module plants a violation.
+        pub(super) const RULES: &[&str] = &[$($invariant),*];
 
         mod planted {
             $(#[test]
             fn $plant() {
-                assert_eq!(super::$plant(), Some($rule));
+                assert_eq!(super::$plant(), Some($invariant));
             })*
         }
     };
@@ -45,6 +45,7 @@ const LEADER: LeaderId = LeaderId { term: 1, member: MemberId(1) };
 /// A time on the simulator's own clock that is later than any cluster time in these tests.
 const FAR_FUTURE_AT_US: u64 = 1 << 40;
 const ADMIN: Actor = Actor::User(PrincipalId(0));
+const SEED: u64 = 1;
 
 #[test]
 fn every_invariant_has_a_planted_violation() {
@@ -53,21 +54,22 @@ fn every_invariant_has_a_planted_violation() {
     let planted_invariants: BTreeSet<&str> = planted_invariants.into_iter().collect();
     let invariants = all_invariants();
     // `every_job_ends` has no checker: the world checks it directly.
-    let all_invariants: BTreeSet<&str> = invariants.names().chain(["every_job_ends"]).collect();
+    let invariant_names: BTreeSet<&str> = invariants.names().chain(["every_job_ends"]).collect();
     assert_eq!(
-        all_invariants, planted_invariants,
+        invariant_names, planted_invariants,
         "left: all invariants; right: those with a planted violation"
     );
 }
 
 /// A ground truth that knows one job, job 1, with this isolation class.
 fn ground_truth_with_job(class: IsolationClass) -> GroundTruth {
-    let mut truth = GroundTruth::new(1);
+    let mut truth = GroundTruth::new(SEED);
     let mut compiled = sample_submission().compiled;
     compiled.isolation.class = class;
+    let no_failures = (0, 0, 0);
     let behavior = JobBehavior {
         run_time_range_ms: (1, 1),
-        failure_permille: (0, 0, 0),
+        failure_permille: no_failures,
         is_program_missing: false,
     };
     truth.jobs.insert(JobId(1), JobTruth { compiled, behavior });
@@ -78,7 +80,7 @@ fn ground_truth_with_job(class: IsolationClass) -> GroundTruth {
 fn sample_submission() -> JobSubmission {
     let request_number = 1;
     let now_wall_ms = 0;
-    let (submission, _) = Workload::new(1).draw_submission(request_number, now_wall_ms, &[]);
+    let (submission, _) = Workload::new(SEED).draw_submission(request_number, now_wall_ms, &[]);
     submission
 }
 
@@ -108,7 +110,7 @@ impl Checkers {
     }
 
     fn observe(&mut self, observation: &Observation<'_>) -> DetectedViolation {
-        self.invariants.observe(observation, &self.truth).map(|(rule, _)| rule)
+        self.invariants.observe(observation, &self.truth).map(|(invariant_name, _)| invariant_name)
     }
 
     /// Observes one applied command, with a new request id.

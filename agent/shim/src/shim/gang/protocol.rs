@@ -1,5 +1,9 @@
-//! The gang protocol of one node: its state in the tree, and a channel to each neighbour (its
-//! parent and its children). This module does no I/O.
+//! The gang protocol of one node. The nodes of a gang form a tree, over which they route requests
+//! and run all-gather rounds. In a round, each node contributes some data, its *part*, and receives
+//! all parts.
+//!
+//! A node has its state in the tree, and a channel to each neighbour (its parent and its children).
+//! This module does no I/O.
 
 use super::GangEvent;
 use super::channel::{Channel, ChannelError, ChannelMessage, encode_frame};

@@ -1,4 +1,5 @@
-//! The arguments of a script line: positional ones and `key=value` pairs.
+//! The arguments on one line of a scheduler scenario's script: positional ones and `key=value`
+//! pairs.
 
 use std::collections::BTreeMap;
 use yard_common::Bytes;
