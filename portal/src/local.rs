@@ -1,8 +1,8 @@
 //! `yard ui`: the portal on loopback, with one user's own certificate.
 //!
-//! Browsers send a cookie to every port of its host, and a job may serve one of those ports through
-//! `yard forward`. So the pages for signed-in users, the *signed-in site*, are below a secret
-//! random path, and the cookie is limited to that path.
+//! A browser sends a host's cookies to every port of that host, and a job may serve one of those
+//! ports through `yard forward`. So the pages for signed-in users, the *signed-in site*, are below
+//! a secret random path, and the cookie is limited to that path.
 //!
 //! **Invariant.** The secret path is revealed only to a request that has the token or already uses
 //! the path. All other requests go to the *public site*, which accepts no cookie.
@@ -89,14 +89,14 @@ fn router(public_site: Site, token: &str, session: &Arc<Session>) -> Router {
     };
     let sites = Router::new()
         .nest_service("/public", routes::router(public_app))
-        .nest_service("/home", routes::router(signed_in_app));
+        .nest_service("/signed-in", routes::router(signed_in_app));
     // The outer router makes `rewrite_uri` run before the request is routed to a site.
     Router::new().fallback_service(sites).layer(map_request(rewrite_uri))
 }
 
-/// Maps a request's relative URL to an internal one: below `/home`, the signed-in site, if it
-/// begins with the secret segment, and otherwise below `/public`. The secret segment of an earlier
-/// `yard ui` process is removed, so that an old browser tab shows the sign-in page.
+/// Maps a request's relative URL to an internal one: below `/signed-in` if it begins with the
+/// secret segment, and otherwise below `/public`. The secret segment of an earlier `yard ui`
+/// process is removed, so that an old browser tab shows the sign-in page.
 fn internal_url(relative_url: &str, secret_segment: &str) -> String {
     let (first_segment, rest) =
         relative_url.split_at(relative_url.find(['/', '?']).unwrap_or(relative_url.len()));
@@ -104,6 +104,6 @@ fn internal_url(relative_url: &str, secret_segment: &str) -> String {
         return format!("/public/{relative_url}");
     }
     // Compare hashes, so that the comparison's timing does not reveal the secret.
-    let site = if sha256(first_segment) == sha256(secret_segment) { "home" } else { "public" };
+    let site = if sha256(first_segment) == sha256(secret_segment) { "signed-in" } else { "public" };
     format!("/{site}/{}", rest.trim_start_matches('/'))
 }

@@ -69,10 +69,10 @@ impl World {
     pub fn change_inventory_randomly(&mut self, machine_index: usize) {
         let rng = &mut self.fault_rng;
         // Usually only one resource changes, so that new jobs that need only the others still fit.
-        let unchanged_permille = rng.pick(&[700, 700, 0]);
+        let no_change_chance_permille = rng.pick(&[700, 700, 0]);
         let factors_permille = [1_000, 600, 300, 50, 0, 2_000];
         let amounts_permille = [(); 3].map(|()| {
-            if rng.chance_permille(unchanged_permille) {
+            if rng.chance_permille(no_change_chance_permille) {
                 1_000
             } else {
                 rng.pick(&factors_permille)

@@ -1,4 +1,5 @@
-//! Runs the main simulation for one seed or for many in parallel, and sums up the results.
+//! Runs the simulation of a whole cluster, [`World`], for one seed or for many in parallel, and
+//! sums up the results.
 
 use crate::coverage::Coverage;
 use crate::invariants::Violation;
@@ -79,8 +80,8 @@ pub struct Totals {
     pub stats: Stats,
     /// The total simulated time.
     pub virtual_duration_us: u64,
-    /// Three minimums over the runs without a violation: of applied commands, finished tasks and
-    /// faults.
+    /// The lowest numbers of applied commands, of finished tasks and of injected faults, among the
+    /// runs without a violation.
     pub run_minimums: Option<(u64, u64, u64)>,
     /// How many runs reached each coverage point.
     pub coverage: Coverage,

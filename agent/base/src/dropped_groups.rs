@@ -37,7 +37,8 @@ const NOGROUP_GID: u32 = 65_534;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct GroupMembership {
     pub(crate) primary_gid: u32,
-    /// The supplementary GIDs. The name service includes the primary one.
+    /// The supplementary GIDs, as the system's group database lists them: including the primary
+    /// GID.
     pub(crate) supplementary_gids: Vec<u32>,
 }
 

@@ -1,4 +1,7 @@
-//! The files in the directory of a shim, through which the agent and the shim exchange data.
+//! The files in the directory of a shim, through which the agent and the shim exchange data, and
+//! the function that writes the shim's log.
+//!
+//! The file names cannot change, since an upgraded agent adopts the shims of the previous version.
 
 use std::io::Write;
 

@@ -25,7 +25,8 @@ pub(super) struct Refusal {
 
 impl From<io::Error> for Refusal {
     fn from(error: io::Error) -> Refusal {
-        // `Limits` stands for any other failure of the node to set up the assignment.
+        // Except for a full disk, an I/O error is reported as a failure of the `Limits` step,
+        // whatever its source.
         let step = if is_disk_full(&error) { PrepareStep::Disk } else { PrepareStep::Limits };
         Refusal { step, reason: error.to_string() }
     }
@@ -81,8 +82,9 @@ impl EventLoop {
         Err(Refusal { step: PrepareStep::Disk, reason })
     }
 
-    /// Restores the CPU allocations, disk quotas and stage tracking of the assignments that were
-    /// adopted from the previous agent. Also removes stale scratch directories.
+    /// For the assignments that were adopted from the previous agent, restores the CPU allocations
+    /// and disk quotas, and resumes tracking their stages (data transfers). Also removes stale
+    /// scratch directories.
     pub(super) fn restore_adopted_assignments(&mut self) {
         let adopted_shims: Vec<_> =
             self.shims.iter().map(|(id, shim)| (*id, shim.directory().to_path_buf())).collect();

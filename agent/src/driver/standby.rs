@@ -23,7 +23,8 @@ use yard_core::agent::AssignmentId;
 const START_DELAY_MS: u64 = 5;
 /// The delay after a failed start.
 const RETRY_DELAY_MS: u64 = 1_000;
-/// The prefix of the standby shims' cgroup names. No assignment's cgroup name starts with it.
+/// The prefix of the cgroup names of all standby shims, ready or not. No assignment's cgroup name
+/// starts with it.
 const CGROUP_PREFIX: &str = "ready-";
 
 /// A shim process, which may still be starting.
@@ -31,7 +32,6 @@ const CGROUP_PREFIX: &str = "ready-";
 pub(super) struct ShimProcess {
     pub(super) connection: FramedConnection,
     pub(super) child: Child,
-    /// Whether it was started as a standby shim.
     pub(super) was_standby: bool,
 }
 
@@ -131,11 +131,11 @@ impl StandbyShims {
     fn start_standby(&self, cgroup_name: &str) -> io::Result<StandbyShim> {
         let cgroup = self.cgroups.create_v1_cgroup(cgroup_name).map_err(io::Error::other)?;
         let shims_cgroup = self.cgroups.cgroup_named(SHIMS_CGROUP);
-        let was_standby = true;
+        let is_started_as_standby = true;
         let process = spawn_shim(
             &self.program,
             cgroup.v1_directories().chain(shims_cgroup.v2_directory()),
-            was_standby,
+            is_started_as_standby,
         )?;
         Ok(StandbyShim { process, cgroup, is_ready: false })
     }
@@ -154,8 +154,8 @@ impl StandbyShims {
         }
         let assignment_cgroup =
             self.cgroups.create_v1_cgroup(&assignment_tag(id)).map_err(io::Error::other)?;
-        let was_standby = false;
-        spawn_shim(&self.program, assignment_cgroup.v1_directories(), was_standby)
+        let is_started_as_standby = false;
+        spawn_shim(&self.program, assignment_cgroup.v1_directories(), is_started_as_standby)
     }
 
     /// The index of the first ready shim. Discards the shims that have exited.
@@ -214,7 +214,7 @@ impl Drop for StandbyShims {
 fn spawn_shim<'a>(
     program: &Path,
     cgroup_directories: impl Iterator<Item = &'a PathBuf>,
-    was_standby: bool,
+    is_started_as_standby: bool,
 ) -> io::Result<ShimProcess> {
     let (agent_socket, shim_socket) = UnixStream::pair()?;
     let child = Command::new(program)
@@ -225,5 +225,9 @@ fn spawn_shim<'a>(
         .stdin(Stdio::from(OwnedFd::from(shim_socket)))
         .stdout(Stdio::null())
         .spawn()?;
-    Ok(ShimProcess { connection: FramedConnection::new(agent_socket)?, child, was_standby })
+    Ok(ShimProcess {
+        connection: FramedConnection::new(agent_socket)?,
+        child,
+        was_standby: is_started_as_standby,
+    })
 }

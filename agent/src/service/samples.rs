@@ -22,19 +22,19 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Samples all running assignments repeatedly until `stop` is cancelled, and sends each round of
 /// samples to `samples_tx` for upload.
 pub(super) async fn run(
-    shared: Arc<SessionState>,
+    session: Arc<SessionState>,
     samples_tx: mpsc::Sender<SampleRound>,
     stop: CancellationToken,
 ) {
-    let mut delay = RETRY_DELAY;
+    let mut next_sample_delay = RETRY_DELAY;
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
-            () = sleep(delay) => {}
+            () = sleep(next_sample_delay) => {}
         }
         // If the driver has stopped, another Tokio task reports that.
-        let Ok((_, statuses)) = shared.driver.statuses().await else { return };
-        publish_assignment_delays(&shared, &statuses);
+        let Ok((_, statuses)) = session.driver.statuses().await else { return };
+        publish_assignment_delays(&session, &statuses);
         let to_running_assignment = |status: &AssignmentStatus| {
             let is_running = status.state == AssignmentState::Running;
             is_running.then_some(RunningAssignment {
@@ -46,20 +46,20 @@ pub(super) async fn run(
         };
         let running_assignments: Vec<RunningAssignment> =
             statuses.iter().filter_map(to_running_assignment).collect();
-        let gpu_usage = gpu_usage_by_uuid(&shared.node_details.borrow());
-        let paths = shared.paths.clone();
-        let sampler = shared.usage_sampler.clone();
+        let gpu_usage = gpu_usage_by_uuid(&session.node_details.borrow());
+        let paths = session.paths.clone();
+        let sampler = session.usage_sampler.clone();
         let sampling_task = tokio::task::spawn_blocking(move || {
             (
                 sampler.sample_all(&paths, &running_assignments, &gpu_usage),
                 sampler.latest_reports(&gpu_usage),
             )
         });
-        let (round, usage_reports) = match sampling_task.await {
+        let (outcome, usage_reports) = match sampling_task.await {
             Ok(results) => results,
             Err(error) => {
                 tracing::error!(%error, "cannot sample resource usage");
-                delay = RETRY_DELAY;
+                next_sample_delay = RETRY_DELAY;
                 continue;
             }
         };
@@ -68,7 +68,7 @@ pub(super) async fn run(
             reports: usage_reports,
             sampled_wall_ms: yard_agent_sys::wall_ms(),
         });
-        for (id, chain_position, report) in round.stall_reports {
+        for (id, chain_position, report) in outcome.stall_reports {
             match report {
                 StallReport::Stalled(inactive_ms) => {
                     tracing::info!(
@@ -84,22 +84,22 @@ pub(super) async fn run(
                     );
                 }
             }
-            if shared.driver.report_stall(id, chain_position, report).await.is_err() {
+            if session.driver.report_stall(id, chain_position, report).await.is_err() {
                 return;
             }
         }
-        delay = round.next_delay;
+        next_sample_delay = outcome.next_delay;
     }
 }
 
 /// Publishes the stuck processes and slow prepare steps of assignments, if they have changed.
-fn publish_assignment_delays(shared: &SessionState, statuses: &[AssignmentStatus]) {
-    let job_allocation_group_and_node = |status: &AssignmentStatus| {
+fn publish_assignment_delays(session: &SessionState, statuses: &[AssignmentStatus]) {
+    let identifying_fields = |status: &AssignmentStatus| {
         let AssignmentId { allocation, group_index: group } = status.id;
-        (status.job.0, allocation.0, group.into(), shared.node_name.clone())
+        (status.job.0, allocation.0, group.into(), session.node_name.clone())
     };
     let stuck_processes_of = |status: &AssignmentStatus| {
-        let (job_id, allocation_id, group, node_name) = job_allocation_group_and_node(status);
+        let (job_id, allocation_id, group, node_name) = identifying_fields(status);
         let description = status.stuck_processes.clone()?;
         Some(v1::StuckProcesses {
             job_id,
@@ -110,9 +110,9 @@ fn publish_assignment_delays(shared: &SessionState, statuses: &[AssignmentStatus
         })
     };
     let slow_step_of = |status: &AssignmentStatus| {
-        let (job_id, allocation_id, group, node_name) = job_allocation_group_and_node(status);
+        let (job_id, allocation_id, group, node_name) = identifying_fields(status);
         let (step, since_wall_ms) = status.preparing_step.clone()?;
-        let (done_bytes, total_bytes) = shared.images.pull_progress(status.id).unwrap_or_default();
+        let (done_bytes, total_bytes) = session.images.pull_progress(status.id).unwrap_or_default();
         Some(v1::PreparingStep {
             job_id,
             allocation_id,
@@ -136,7 +136,7 @@ fn publish_assignment_delays(shared: &SessionState, statuses: &[AssignmentStatus
             .take(REPORTED_STUCK_ASSIGNMENTS_MAX)
             .collect(),
     };
-    shared.delays.send_if_modified(|published_delays| {
+    session.delays.send_if_modified(|published_delays| {
         let has_changed = *published_delays != delays;
         *published_delays = delays;
         has_changed

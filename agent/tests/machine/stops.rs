@@ -1,4 +1,6 @@
 //! How ranks are stopped: the stop signal, the grace period, the kill and the lease deadline.
+//!
+//! The harness identifies an assignment by the number of its allocation, here 1 or 2.
 
 use crate::machine::harness::{
     AgentProcess, DataDirectory, FIRST_TASK, ONE_HOUR_MS, ReportLog, TestNode,
@@ -100,8 +102,9 @@ fn the_shim_kills_its_ranks_at_the_lease_deadline() {
     );
     let mut reports = ReportLog::default();
     agent.wait_until(&mut reports, |reports| reports.started_count(assignment_id(1)) == 1);
-    let kill_delay_ms = 3_000;
-    agent.grant_lease(kill_delay_ms);
+    let short_fence_ms = 3_000;
+    // This lease's duration is also its fence time.
+    agent.grant_lease(short_fence_ms);
     // Once a second job has started, the agent has processed that lease.
     let entries = vec![
         desired_entry(1, single_task_chain(), DesiredPhase::Run),
@@ -127,7 +130,7 @@ fn the_shim_kills_its_ranks_at_the_lease_deadline() {
     eventually("the rank is dead", || !is_alive(pid));
     let elapsed_ms = yard_agent_sys::boot_ms() - agent_killed_at_ms;
     let tolerance_ms = 1_000;
-    assert!(elapsed_ms <= kill_delay_ms + tolerance_ms, "the kill came too late");
+    assert!(elapsed_ms <= short_fence_ms + tolerance_ms, "the kill came too late");
     let mut agent = AgentProcess::start(data_dir.path());
     agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(1)));
     assert_eq!(reports.exit_causes(assignment_id(1)), [ExitCause::Lost(LostReason::LeaseExpired)]);
@@ -204,7 +207,8 @@ async fn no_rank_starts_without_a_lease() {
     assert_eq!(reports.exit_causes(assignment_id(1)), [ExitCause::Exited(0)]);
 }
 
-/// Runs a job with a time limit of 1 ms, which no coordinator enforces. Returns its exit cause.
+/// Runs a job with a time limit of 1 ms, and returns its exit cause. The test has no coordinator,
+/// so the node must enforce the limit.
 async fn run_past_time_limit(yaml: &str) -> ExitCause {
     let mut node = TestNode::start().await;
     let entry = DesiredAssignment {

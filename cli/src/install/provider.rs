@@ -13,12 +13,11 @@ use yard_runtime::config::template;
 /// Installs a provider service.
 pub(crate) fn install_provider(args: &ProviderInstallArgs) -> Result<u8, Failure> {
     let install_args = &args.service.install;
-    // With `--root`, the install goes into an image: `target` is the path as the installed machine
-    // will see it, and `local` is the same path below `--root`.
-    let InstallPaths { target: config_path, local: local_config_path } =
+    // With `--root`, the provider is installed into a machine image that is mounted there.
+    let InstallPaths { target: config_path, local: config_path_below_root } =
         install_paths(&install_args.root, install_args.config.as_ref(), DEFAULT_CONFIG_PATH);
-    let (new_config_text, config) = if local_config_path.exists() {
-        let config = read_config(&local_config_path)?;
+    let (new_config_text, config) = if config_path_below_root.exists() {
+        let config = read_config(&config_path_below_root)?;
         if args.driver.as_ref().is_some_and(|driver| driver != config.driver_name) {
             let message = format!("--driver conflicts with {}", config_path.display());
             return Err(Failure::usage(message, "omit --driver, or change that file"));
@@ -123,7 +122,8 @@ mod tests {
     use std::fs;
     use yard_cli::args::{InstallArgs, ServiceInstallArgs};
 
-    /// Installs a provider into an image at `root`, and returns the text of its unit.
+    /// Installs a provider into a machine image at `root`, and returns the text of its systemd
+    /// unit.
     fn install_into_image(root: &Path, driver: Option<&str>) -> Result<String, Failure> {
         fs::create_dir_all(root.join("etc")).unwrap();
         fs::write(root.join("etc/passwd"), "yard-provider:x:998:997::/:/\n").unwrap();

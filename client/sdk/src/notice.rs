@@ -67,15 +67,15 @@ impl fmt::Display for Notice {
             Notice::DirectoryDownloaded { path, report } => {
                 f.write_str(&report_lines(path, report).join("\n"))
             }
-            Notice::Missing(text) => write!(f, "missing: {text}"),
-            Notice::TasksIncomplete { path, incomplete, tasks: task_count } => {
+            Notice::Missing(destination_and_cause) => write!(f, "missing: {destination_and_cause}"),
+            Notice::TasksIncomplete { path, incomplete: incomplete_indices, tasks: task_count } => {
                 let listed_indices: Vec<_> =
-                    incomplete.iter().take(LISTED_ITEMS_MAX).map(u32::to_string).collect();
+                    incomplete_indices.iter().take(LISTED_ITEMS_MAX).map(u32::to_string).collect();
                 write!(
                     f,
                     "error: {} is incomplete for {} of {task_count} tasks: {}",
                     path.display(),
-                    incomplete.len(),
+                    incomplete_indices.len(),
                     listed_indices.join(", ")
                 )
             }

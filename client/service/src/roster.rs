@@ -37,8 +37,8 @@ struct RosterState {
 }
 
 impl Roster {
-    /// Reads the roster file from the identity directory. Unless `configured_addresses` is empty,
-    /// it replaces the addresses that were configured earlier.
+    /// Reads the coordinator list from the identity directory. Unless `configured_addresses` is
+    /// empty, it replaces the addresses that were configured earlier.
     pub(super) fn load(
         directory: &Path,
         configured_addresses: &[String],
@@ -75,6 +75,7 @@ impl Roster {
         // to call. With the maximum index, no list ever appears newer, so the client never tries.
         Options {
             members_index: u64::MAX,
+            // The client's public API calls the incarnation `life`.
             life: self.incarnation(),
             ..Options::new(self.addresses(), identity)
         }
@@ -88,7 +89,7 @@ impl Roster {
     pub(super) fn update(
         &mut self,
         incarnation: u32,
-        coordinator_list: Option<Members>,
+        reported_list: Option<Members>,
     ) -> Result<(), ServiceError> {
         let state = &mut self.current;
         if incarnation > state.incarnation {
@@ -96,14 +97,14 @@ impl Roster {
             state.incarnation = incarnation;
             state.list_log_index = 0;
         }
-        let is_up_to_date = |coordinator_list: &Members| {
+        let is_up_to_date = |reported_list: &Members| {
             incarnation == state.incarnation
-                && coordinator_list.index >= state.list_log_index
-                && !coordinator_list.members.is_empty()
+                && reported_list.index >= state.list_log_index
+                && !reported_list.members.is_empty()
         };
-        if let Some(coordinator_list) = coordinator_list.filter(is_up_to_date) {
-            let addresses = coordinator_list.members.into_iter().map(|member| member.address);
-            state.list_log_index = coordinator_list.index;
+        if let Some(reported_list) = reported_list.filter(is_up_to_date) {
+            let addresses = reported_list.members.into_iter().map(|member| member.address);
+            state.list_log_index = reported_list.index;
             state.reported_addresses = addresses.take(MEMBERS_MAX).collect();
         }
         self.save()
@@ -134,14 +135,14 @@ mod tests {
     fn only_later_lists_replace_the_known_one() {
         let directory = tempfile::tempdir().unwrap();
         assert!(Roster::load(directory.path(), &[]).is_err());
-        let mut roster = Roster::load(directory.path(), &["given:1".into()]).unwrap();
+        let mut list = Roster::load(directory.path(), &["given:1".into()]).unwrap();
         for (incarnation, index, address, expected) in [
             (1, 50, "a:1", "a:1"),
             (1, 40, "older:1", "a:1"),
             (2, 3, "restored:1", "restored:1"),
             (1, 90, "before-the-restore:1", "restored:1"),
         ] {
-            roster.update(incarnation, single_coordinator_list(index, address)).unwrap();
+            list.update(incarnation, single_coordinator_list(index, address)).unwrap();
             let restarted = Roster::load(directory.path(), &[]).unwrap();
             assert_eq!(restarted.addresses(), [expected, "given:1"]);
         }

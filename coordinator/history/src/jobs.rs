@@ -106,7 +106,9 @@ pub fn summary(record: &JobRecord) -> Option<&v1::Job> {
 }
 
 impl Writer<'_> {
-    pub(crate) fn index_job(&self, seq: i64, record: &JobRecord) -> Result<()> {
+    /// Adds a job to the tables that queries search. `record_seq` is the sequence number of its row
+    /// in `records`.
+    pub(crate) fn index_job(&self, record_seq: i64, record: &JobRecord) -> Result<()> {
         let Some(job) = summary(record) else { return Ok(()) };
         let id = job.id;
         let ended_wall_ms = job.ended.unwrap_or_default().wall_ms;
@@ -114,7 +116,7 @@ impl Writer<'_> {
             "INSERT INTO jobs VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
             params![
                 id,
-                seq,
+                record_seq,
                 record.scope,
                 job.owner,
                 job.queue,
@@ -127,6 +129,7 @@ impl Writer<'_> {
         for label in &record.labels {
             self.execute("INSERT OR IGNORE INTO labels VALUES (?, ?)", params![label, id])?;
         }
+        // `job_days` has the lowest and the highest id of the jobs that finished on each day.
         let sql = "INSERT INTO job_days VALUES (?1, ?2, ?2) ON CONFLICT
                    DO UPDATE SET first_job = min(first_job, ?2), last_job = max(last_job, ?2)";
         self.execute(sql, [ended_wall_ms / DAY_MS, id])
@@ -224,9 +227,9 @@ impl Reader<'_> {
 
 /// Builds the SQL of a query from constant fragments, and appends the filters' values to `values`.
 ///
-/// The query uses the database index of the first filter that has a single value. So `filters`
-/// lists the filters that are usually most selective first. Each index is ordered by job id within
-/// a value, so a page needs no sorting.
+/// The query uses the database index of the first filter that has a single value, so the filters
+/// that are usually most selective come first. Each index is ordered by job id within a value, so a
+/// page needs no sorting.
 fn build_query_sql(JobQuery { request, scopes, .. }: &JobQuery, values: &mut Vec<Value>) -> String {
     let text_filter = |text: &String| (!text.is_empty()).then(|| vec![Value::from(text.clone())]);
     let states: BTreeSet<i32> = request.states.iter().copied().collect();
@@ -237,7 +240,7 @@ fn build_query_sql(JobQuery { request, scopes, .. }: &JobQuery, values: &mut Vec
         ("owner", text_filter(&request.owner)),
         ("state", (!states.is_empty()).then(|| states.into_iter().map(Value::from).collect())),
         ("queue", text_filter(&request.queue)),
-        ("scope", scopes.0.clone().map(|names| names.into_iter().map(Value::from).collect())),
+        ("scope", scopes.0.clone().map(|scopes| scopes.into_iter().map(Value::from).collect())),
     ];
     let mut conditions = String::new();
     let mut index_column = None;

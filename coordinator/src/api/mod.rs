@@ -1,5 +1,7 @@
-//! The gRPC services of a coordinator, one directory each. `agents` and `members` are the internal
-//! services; the others are the public API.
+//! The gRPC services of a coordinator, grouped in directories by subject. `AgentService`,
+//! `MemberService` and `InstanceService` are internal; the others are the public API.
+//! `HolderService` manages queues, pools and workspaces, and `ServiceService` manages the providers
+//! and the portal.
 //!
 //! `auth` authenticates and authorizes every call before it reaches its service. `shared` has the
 //! code that several services use. A read on any coordinator reflects every write that was

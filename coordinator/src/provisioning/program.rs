@@ -90,8 +90,8 @@ async fn admit_download(
         return Err(unavailable("too many downloads are in progress"));
     }
     member.counters.provisioning.downloads.inc();
-    let deadline = Instant::now() + Duration::from_millis(PROGRAM_DOWNLOAD_TIMEOUT_MS);
-    Ok(Download { member, machine, caller, executable, offset: 0, deadline })
+    let download_deadline = Instant::now() + Duration::from_millis(PROGRAM_DOWNLOAD_TIMEOUT_MS);
+    Ok(Download { member, machine, caller, executable, offset: 0, deadline: download_deadline })
 }
 
 /// The machine that a URL path identifies, and the SHA-256 digest that the machine expects the

@@ -65,12 +65,14 @@ pub enum ViolationKind {
     SpansDomains,
     /// A node cannot take its assignment.
     Unfit(NodeId, Unfit),
-    /// On the given node, the job takes resources that the given earlier job holds.
+    /// On the given node, the job takes resources that are held for the given job, which has a
+    /// higher precedence.
     OvertakesHold(NodeId, JobId),
     /// The job's hold has this many assignments, which is wrong: none although the job should get a
     /// hold, or more than the job needs.
     WrongHoldSize(usize),
-    /// The job uses the given quota, for which the given earlier job is waiting.
+    /// The job uses the given quota, although the given job, which has a higher precedence, is
+    /// waiting for it.
     TakesClaimedQuota(QuotaKey, JobId),
     /// The job holds nodes, but later jobs use the quota that it needs to start there.
     LosesQuota(QuotaExcess),
@@ -88,7 +90,8 @@ pub enum ViolationKind {
     UsesReservedNode(NodeId),
 }
 
-/// Returns all violations of a plan; empty for a valid plan.
+/// Returns all violations of a plan; empty for a valid plan. `view` is the state from which the
+/// scheduler made the plan.
 #[must_use]
 pub fn lint(
     view: &State,
@@ -187,7 +190,7 @@ struct Linter<'a> {
     quotas: QuotaTable,
     jobs_with_holds: Vec<JobWithHold>,
     violations: Vec<Violation>,
-    /// The holds that precede the next placement.
+    /// The holds that the next placement must respect, since they have a higher precedence.
     active_holds: Vec<&'a Hold>,
 }
 
@@ -195,7 +198,9 @@ struct Linter<'a> {
 #[derive(Clone)]
 struct NodeUsage {
     free: FreeResources,
+    /// The number of allocations that the checked placements add.
     new_allocation_count: usize,
+    /// When those allocations are expected to free their resources.
     placement_releases: Vec<Release>,
 }
 
@@ -363,10 +368,11 @@ impl<'a> Linter<'a> {
             .nodes_lacking_paths(job)
             .iter()
             .any(|(node_id, _)| *node_id == assignment.node);
+        let path_result = if lacks_path { Err(Unfit::Lacks) } else { Ok(()) };
         let fit_result = self
             .view
             .check_node_allowed(shape, pools, node)
-            .and(if lacks_path { Err(Unfit::Lacks) } else { Ok(()) })
+            .and(path_result)
             .and(admission_result)
             .and_then(|()| node_usage.free.try_subtract(&demand, node, &assignment.gpus));
         if let Err(unfit) = fit_result {

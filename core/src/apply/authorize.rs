@@ -17,6 +17,7 @@ impl State {
         actor: Actor,
         required_actor: RequiredActor,
     ) -> Result<(), Rejection> {
+        // `TokenCreator` is the requirement for revoking a token. It depends on the token's scope.
         let required_actor = if let RequiredActor::TokenCreator(token) = required_actor {
             self.required_actor_for_revocation(token)
         } else {

@@ -1,4 +1,7 @@
 //! The lifecycle of nodes: joining, loss and return, maintenance, drains, and removal.
+//!
+//! The field names in rejections, such as `for_ms` and `at`, are hashed, so they keep their
+//! original spelling.
 
 use super::Context;
 use super::health::check_conditions;
@@ -134,7 +137,8 @@ impl State {
         let generation = Generation(1);
         let used_device_parts = Shared::from(vec![0; inventory.devices.len()]);
         let is_unhealthy = self.pools[pool].is_unhealthy(inventory);
-        let is_setup_due = self.pools[pool].is_setup_incomplete(inventory, machine.is_some());
+        let is_setup_incomplete =
+            self.pools[pool].is_setup_incomplete(inventory, machine.is_some());
         let node = Node {
             name: name.into(),
             pool,
@@ -158,7 +162,7 @@ impl State {
             cordon_count: 0,
             requested_health_check_number: 0,
             is_unhealthy,
-            is_setup_incomplete: is_setup_due,
+            is_setup_incomplete,
             failure_streak_times_ms: None,
             loss_times_ms: None,
             previous_boot: None,
@@ -201,7 +205,8 @@ impl State {
             return Err(Rejection::invalid("devices", problem));
         }
         if has_rebooted {
-            self.record_node_loss(context, id, |_, _| true);
+            let is_affected = |_: &State, _: &Allocation| true;
+            self.record_node_loss(context, id, is_affected);
             self.record_boot(context, id, inventory);
             self.end_work_of_dead_node(context, id);
         }
@@ -584,7 +589,6 @@ impl State {
         self.pools[pool].node_count -= 1;
         self.recompute_pool_sizes(pool);
         self.drop_tokens(context, |token| token.scope == TokenScope::RenewNodeCertificate(id));
-        // These promises are the scheduler's holds, not the promises about leases.
         self.drop_promises_of_node(id);
         self.forget_path_results(context, id);
         context.events.push(Event::Node { node: id, state: NodeState::Removed });
@@ -623,7 +627,7 @@ fn check_inventory(inventory: &Inventory) -> Result<(), Rejection> {
     if amounts.memory_bytes.max(amounts.disk_bytes) > limits::NODE_CAPACITY_BYTES_MAX {
         return Err(Rejection::invalid("memory", detail::invalid_capacity()));
     }
-    // `looked` is the former name of this field. Rejections are hashed, so it must stay.
+    // `looked` is the frozen name of `path_results`.
     if let Some(Err(problem)) = inventory.path_results.as_deref().map(check_path_results) {
         return Err(Rejection::invalid("looked", problem));
     }

@@ -43,8 +43,8 @@ impl State {
         }
         let explains_stop = self.may_be_caused_by_node(allocation, node);
         let ends_attempt = was_running || explains_stop;
-        // Otherwise the node is not recorded as lost: it was instructed to stop, and may merely be
-        // reporting the cause of that stop.
+        // A node is recorded as lost only in these two cases. In any other, it was instructed to
+        // stop, and may merely be reporting the cause of that stop.
         if ends_attempt || cause == ExitCause::NodeLost {
             let lost_nodes = self.allocations[id].lost_nodes.get_or_insert_default();
             if !lost_nodes.contains(&node) {
@@ -71,6 +71,8 @@ impl State {
         job.failures = Some(failures).filter(|failures| !failures.records().is_empty());
         for failure in cleared_failures {
             if let Some(node) = self.nodes.get_mut(failure.node) {
+                // If the node's failure streak began with this failure or later, the streak is
+                // discarded too.
                 node.failure_streak_times_ms = node
                     .failure_streak_times_ms
                     .filter(|(first_failure_at_ms, _)| *first_failure_at_ms < failure.failed_at_ms);
@@ -143,6 +145,7 @@ impl State {
             let surviving_node = Some(assignment.node).filter(has_survived).filter(was_prepared);
             (assignment.group_index, surviving_node)
         };
+        // `regrow_after_ms` is also how long a gang waits for replacements before it shrinks.
         let shrink_delay_ms = if waits_for_full_size { sizing.regrow_after_ms } else { 0 };
         let repair = Repair {
             allocation: id,
@@ -208,15 +211,15 @@ impl State {
 }
 
 impl Repair {
-    /// The record of this repair that the new attempt keeps: which nodes of its `assignments` a
-    /// resize has added.
-    pub(super) fn outcome_for_attempt(&self, assignments: &[Assignment]) -> RepairOutcome {
+    /// What the new attempt keeps of this repair: the nodes that a resize has added.
+    /// `new_assignments` are those of the new attempt.
+    pub(super) fn outcome_for_attempt(&self, new_assignments: &[Assignment]) -> RepairOutcome {
         let is_added = |assignment: &&Assignment| {
             self.cause == ExitCause::Resized
                 && !self.assignments.contains(&(assignment.group_index, Some(assignment.node)))
         };
         RepairOutcome {
-            added_nodes: assignments
+            added_nodes: new_assignments
                 .iter()
                 .filter(is_added)
                 .map(|assignment| assignment.node)

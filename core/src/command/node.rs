@@ -78,8 +78,9 @@ pub enum NodeCommand {
         /// The node. The actor is its agent or an operator.
         #[n(0)]
         node: NodeId,
-        /// The duration in milliseconds, at most `MAINTENANCE_MS_MAX`. 0 ends the maintenance if
-        /// the actor is the agent, and acts as `AgentReconnected` otherwise.
+        /// The duration in milliseconds, at most `MAINTENANCE_MS_MAX`. A duration of 0 from the
+        /// agent ends the window. From an operator, it has the effect of
+        /// [`NodeCommand::AgentReconnected`].
         #[n(1)]
         duration_ms: u64,
     },
@@ -110,7 +111,7 @@ pub enum NodeCommand {
         #[n(1)]
         schedule: DrainSchedule,
     },
-    /// Ends a drain or a cordon.
+    /// Ends a drain or a cordon (an automatic stop of placements on a node with repeated faults).
     #[n(7)]
     Undrain(#[n(0)] NodeId),
     /// An operator confirms that the node is powered off, so none of its processes is still
@@ -246,7 +247,8 @@ impl Inventory {
         self.conditions.iter().any(|condition| blocks_node(condition.kind))
     }
 
-    /// Whether the node has the named capability.
+    /// Whether the node has the named capability. A volume counts as reachable unless the agent
+    /// reports otherwise.
     #[must_use]
     pub fn has_capability(&self, name: &str) -> bool {
         let report = self.capability(name);
@@ -270,6 +272,7 @@ impl Inventory {
     /// The port on which the agent listens for other agents; `None` if it does not listen.
     #[must_use]
     pub fn peer_port(&self) -> Option<u16> {
+        // The details of the `GANG` capability are the port number.
         self.capability(capability::GANG)?.details.parse().ok()
     }
 

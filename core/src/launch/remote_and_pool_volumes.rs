@@ -28,11 +28,12 @@ impl MountSpec {
     }
 
     /// Sets the reachability capability. It is the same for all mounts with the same kind, source,
-    /// options and credentials. `workspace` is the owner of the secret.
+    /// options and credentials. `workspace` owns the secret that holds those credentials.
     pub(super) fn with_reachability_capability(self, workspace: Option<WorkspaceId>) -> MountSpec {
         let MountSpec { kind, source, options, secret, .. } = &self;
         let secret = secret.as_ref().map(|name| (workspace, name));
-        let hash = chained_hash(0, &(kind, source, options, secret));
+        let seed = 0;
+        let hash = chained_hash(seed, &(kind, source, options, secret));
         MountSpec {
             reachability_capability: self
                 .has_server()

@@ -1,5 +1,9 @@
 //! The leader's failure detector: collects the coordinators' votes on unreachable nodes, and
 //! derives commands from them. [`crate::lease`] describes the protocol, and defines a *promise*.
+//!
+//! A node without a lease *polls* its arbiters, and wins the poll if most of them vouch for it. Its
+//! arbiters are chosen from an *arbiter set*, which the leader replaces as the fleet changes. A job
+//! may have a *job lease* of its own, which is longer than its node's lease.
 
 use crate::command::{ClusterCommand, NodeCommand};
 use crate::lease::arbiter_tracker::ArbiterTracker;
@@ -163,7 +167,7 @@ impl FailureDetector {
         }
     }
 
-    /// Records that an arbiter has persisted its terms.
+    /// Records that an arbiter has persisted the settings and promises that the leader sent it.
     pub fn on_terms_ack(&mut self, arbiter: NodeId, ack: TermsAck) {
         self.arbiter_tracker.on_terms_ack(arbiter, ack);
     }
@@ -282,8 +286,8 @@ impl FailureDetector {
         let is_reachable = |arbiter| {
             state.nodes.get(arbiter).is_some() && !self.unreachable_since_ms.contains_key(&arbiter)
         };
-        // Only reachable arbiters can promise. If they are too few to outvote the node, the
-        // unreachable ones may keep its ranks running, so the leader must wait.
+        // Only reachable arbiters can promise. If the node could win its poll even with all of them
+        // against it, the unreachable ones may keep its ranks running, so the leader must wait.
         if needs_arbiters && !state.arbiter_sets.is_outvoted(id, is_reachable) {
             expired_lease.arbiters_unreachable_at_ms = Some(now_ms);
             verdict.nodes_awaiting_arbiters.push(id);

@@ -1,4 +1,5 @@
-//! Records indexed by dense id, in reference-counted pages.
+//! Records indexed by dense id (a small integer that is assigned in ascending order), in
+//! reference-counted pages.
 //!
 //! There are three levels: a root of branches, branches of leaves, and leaves of records. A *page*
 //! is a branch or a leaf. A change copies at most one leaf, one branch and the root's list of
@@ -46,8 +47,8 @@ pub struct Table<K, T> {
     key_type: PhantomData<K>,
 }
 
-/// The position of a record: its branch number, the index of its leaf in that branch, and the index
-/// of its slot in that leaf.
+/// Splits a record's index into its branch number, the index of its leaf in that branch, and the
+/// index of its slot in that leaf.
 fn locate(index: usize) -> (usize, usize, usize) {
     (index / (LEAF_LEN * BRANCH_LEN), index / LEAF_LEN % BRANCH_LEN, index % LEAF_LEN)
 }
@@ -347,17 +348,19 @@ impl<C, K: DenseId, T: Clone + Encode<C>> Encode<C> for Table<K, T> {
 
 impl<'b, C, K: DenseId, T: Clone + Decode<'b, C>> Decode<'b, C> for Table<K, T> {
     fn decode(decoder: &mut Decoder<'b>, ctx: &mut C) -> Result<Self, DecodeError> {
-        let new_error = DecodeError::message;
+        let decode_error = DecodeError::message;
         let mut table = Table::default();
         if decoder.array()? != Some(2) {
-            return Err(new_error("a table is an array of two"));
+            return Err(decode_error("a table is an array of two"));
         }
         let next_index = decoder.u64()? as usize;
-        let item_count = decoder.array()?.ok_or_else(|| new_error("a table has a length"))?;
+        let item_count = decoder.array()?.ok_or_else(|| decode_error("a table has a length"))?;
         for _ in 0..item_count / 2 {
             let index = decoder.u64()? as usize;
             if index < table.next_index || index >= next_index {
-                return Err(new_error("record ids of a table must rise and stay below the next"));
+                return Err(decode_error(
+                    "record ids of a table must rise and stay below the next",
+                ));
             }
             table.append_at(index, T::decode(decoder, ctx)?);
         }

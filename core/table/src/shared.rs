@@ -6,8 +6,8 @@ use minicbor::{Decode, Encode};
 use std::ops::Deref;
 use std::sync::Arc;
 
-/// A copy-on-write value. A record shares the value with its clones, and may share it with other
-/// records.
+/// A copy-on-write value, for a field of a table's record. Clones share the value until one of them
+/// changes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Shared<T>(Arc<T>);
 

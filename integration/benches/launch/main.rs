@@ -44,7 +44,8 @@ const KILL_RUN_COUNT: usize = 20;
 const HOST_COUNT: u8 = 4;
 
 fn main() {
-    // A plain `cargo bench` on the workspace must not start hosts.
+    // A plain `cargo bench` on the workspace must not start hosts. It only prints the argument that
+    // runs this benchmark.
     if !std::env::args().any(|arg| arg == "launch") {
         println!("# give: launch");
         return;
@@ -62,7 +63,8 @@ fn main() {
     for run_index in 0..WARM_UP_COUNT + RUN_COUNT {
         for ((name, library, launch_command), times) in launchers.iter().zip(&mut times_by_launcher)
         {
-            let launch_time = bench.time_launch(name, &bench.path(library), *launch_command);
+            let program = bench.program_built_with(library);
+            let launch_time = bench.time_launch(name, &program, *launch_command);
             if run_index >= WARM_UP_COUNT {
                 times.push(launch_time);
             }
@@ -100,16 +102,24 @@ impl Bench {
         let source_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("benches/launch");
         for library in ["mpich", "openmpi"] {
             let mut compiler = Command::new(format!("mpicc.{library}"));
-            compiler.args(["-O2", "-o"]).arg(bench.path(library)).arg(source_dir.join("init.c"));
+            compiler
+                .args(["-O2", "-o"])
+                .arg(bench.program_built_with(library))
+                .arg(source_dir.join("init.c"));
             run_successfully(&mut compiler);
         }
-        // `peers.sh` sets up ssh and Slurm on the hosts.
+        // `peers.sh` sets up the baseline launchers, ssh and Slurm, on the hosts. It writes their
+        // files to the directory `peers`.
         let mut baseline_setup = Command::new("bash");
         baseline_setup.arg(source_dir.join("peers.sh")).arg(bench.path("peers"));
         baseline_setup.arg(Network::address(bench.hosts.host_machine(1)));
         run_successfully(baseline_setup.args(agent_pids.iter().map(i32::to_string)));
         fs::create_dir(bench.path("ready")).expect("the disk has free space");
         bench
+    }
+
+    fn program_built_with(&self, mpi_library: &str) -> PathBuf {
+        self.path(mpi_library)
     }
 
     fn path(&self, relative_path: &str) -> PathBuf {
@@ -135,7 +145,7 @@ impl Bench {
 
     /// Runs a program in which one rank is killed, and returns how long the other ranks outlive it.
     fn time_exit_after_kill(&self, library: &str) -> Duration {
-        let program = self.path(library);
+        let program = self.program_built_with(library);
         let mut command = self.submit_command(&program, &["dies"]);
         command.stdout(Stdio::null()).stderr(Stdio::null());
         let mut submit_process = command.spawn().expect("the process starts");

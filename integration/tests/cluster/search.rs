@@ -28,6 +28,8 @@ fn read_work_file(cluster: &Cluster, name: &str) -> String {
 #[test]
 fn worse_trials_stop_at_their_rung_and_a_dependent_job_gets_the_best_output() {
     let cluster = Cluster::start(2);
+    // Only rank 0's reports count. The trial with `x` = 0 fails, the one with 1 reports nothing,
+    // and the others report `x` as their loss.
     let script = "[ $YARD_RANK = 0 ] || exec yard report loss=-$X --step 4
                   [ $X != 0 ] || exit 3
                   [ $X != 1 ] || exit 0
@@ -142,7 +144,7 @@ fn searches_do_not_share_checkpoints() {
         let script = "mkdir $YARD_CHECKPOINT_DIR/model && yard report loss=$X";
         let job = submit_search(&cluster, values, "checkpoint: {dir: saved}", script);
         cluster.yard(&["wait", &job]).run_ok();
-        // `yard show` prints U+FFFD in place of a control character, and no value may contain one.
+        // `yard show` must not print U+FFFD, which is its replacement for a control character.
         assert!(!cluster.yard(&["show", &job]).run_ok().stdout.contains('\u{fffd}'));
     }
 }
@@ -174,7 +176,7 @@ fn csv_columns_have_distinct_names() {
 #[test]
 fn added_trials_continue_the_sample_sequence_and_are_ranked_with_earlier_trials() {
     let cluster = Cluster::start(1);
-    let [five_trial_search, extended_search] = [5, 3].map(|samples| {
+    let [five_trial_search, three_trial_search] = [5, 3].map(|samples| {
         let job = submit_search(
             &cluster,
             &format!("x: 0.0..1, seed: 7, samples: {samples}"),
@@ -184,22 +186,23 @@ fn added_trials_continue_the_sample_sequence_and_are_ranked_with_earlier_trials(
         cluster.yard(&["wait", &job]).run_ok();
         job
     });
+    // Three trials and 1,998 more exceed the limit of 2,000.
     cluster
-        .yard(&["retry", &extended_search, "--trials", "1998"])
+        .yard(&["retry", &three_trial_search, "--trials", "1998"])
         .run()
         .assert_stderr_has(&["search.samples", "2000"]);
-    cluster.yard(&["retry", &extended_search, "--trials", "2"]).run_ok();
+    cluster.yard(&["retry", &three_trial_search, "--trials", "2"]).run_ok();
     cluster.yard(&["wait", "last"]).run_ok();
     assert_eq!(ranking(&cluster, "last"), ranking(&cluster, &five_trial_search));
     assert_eq!(
         cluster.yard(&["logs", "last:best"]).run_ok().stdout.trim(),
-        format!("job {extended_search}")
+        format!("job {three_trial_search}")
     );
     let submit_with_other_goal = [
         "submit",
         "job.yaml",
         "--set=search.goal=max",
-        &format!("--set=search.extends={extended_search}"),
+        &format!("--set=search.extends={three_trial_search}"),
     ];
     cluster
         .yard(&submit_with_other_goal)
@@ -279,8 +282,8 @@ fn run_search_with_kills(cluster: &Cluster, seed: usize) {
 #[test]
 fn search_neither_loses_nor_repeats_trials_when_daemons_are_killed() {
     let cluster = Cluster::start_with_flags(2, &["--coordinators=3"]);
-    // Added coordinators must inherit `longest_lease_ms`. With a lower limit, they would refuse to
-    // renew the nodes' leases.
+    // A precondition: the added coordinators have inherited `longest_lease_ms`. With a lower limit,
+    // they would refuse to renew the nodes' leases.
     assert!(
         fs::read_to_string(cluster.dev_path("coordinator-3.toml"))
             .unwrap()

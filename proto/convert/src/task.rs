@@ -66,8 +66,9 @@ impl TaskIndices {
         self.to_user_ranges(TaskRange::one(position)).first().map_or(position, |range| range.first)
     }
 
-    /// Converts a range of user indices to positions. Returns `None` if the job's indices have
-    /// gaps, and none of them is in the range.
+    /// Converts a range of user indices to positions. Returns `None` if none of the job's user
+    /// indices is in the range. If they equal the positions, returns the range unchanged and
+    /// unchecked.
     #[must_use]
     pub fn to_positions(&self, user_range: TaskRange) -> Option<TaskRange> {
         if self.user_ranges.is_empty() {
@@ -145,6 +146,7 @@ fn task_run_to_proto(state: &State, user_range: TaskRange, status: &TaskStatus) 
         attempt: status.attempt.0,
         cause: status.cause.map(Into::into),
         tries: Some(status.retry_counts.to_proto()),
+        // The end of the back-off.
         until_cluster_ms: match status.phase {
             TaskPhase::Backoff(until_ms) => Some(until_ms),
             TaskPhase::Blocked
@@ -179,7 +181,7 @@ fn task_run_to_proto(state: &State, user_range: TaskRange, status: &TaskStatus) 
     row
 }
 
-/// The API calls the retry counts `Tries`.
+/// The API calls the retry counts `Tries`, and the count of preemptions `reclaimed`.
 impl ToProto for RetryCounts {
     type Proto = v1::Tries;
 
@@ -273,9 +275,9 @@ pub(super) fn rank_ranges<'a>(
     let next_range = |assignment: &'a Assignment| {
         let group = task_shape
             .and_then(|task_shape| task_shape.groups.get(usize::from(assignment.group_index)));
-        let count = group.map_or(0, |group| group.ranks_per_node);
-        let rank_range = RankRange { assignment, first_rank: next_rank, rank_count: count };
-        next_rank = next_rank.saturating_add(count);
+        let rank_count = group.map_or(0, |group| group.ranks_per_node);
+        let rank_range = RankRange { assignment, first_rank: next_rank, rank_count };
+        next_rank = next_rank.saturating_add(rank_count);
         rank_range
     };
     assignments.iter().map(next_range).collect()

@@ -1,5 +1,7 @@
 //! Invariants of the order in which jobs start: the job that the documented rules put first starts
 //! as soon as it fits, and no other job delays it.
+//!
+//! Usage is measured in *GPU parts*, the fixed fractions into which a GPU is divided.
 
 use super::oracle::{Round, task_gpu_parts};
 use super::require;
@@ -24,8 +26,8 @@ pub(super) struct OrderChecker {
     /// For each user's account, when one of its jobs was last promoted: moved ahead because of its
     /// age.
     last_promoted_at_ms: BTreeMap<AccountKey, u64>,
-    /// The first job of the last round, and the time by which it must start, given the time limits
-    /// of the running jobs.
+    /// The job that was first in the order in the last round, and the time by which it must start,
+    /// given the time limits of the running jobs.
     start_deadline: Option<(JobId, u64)>,
 }
 
@@ -68,13 +70,14 @@ impl OrderChecker {
 
     pub(super) fn check(&mut self, round: &Round<'_>) -> Result<(), Violation> {
         let previous_deadline = self.start_deadline.take();
-        if let Some((id, rule)) =
+        if let Some((id, invariant_name)) =
             self.expected_first_job(round).filter(|(id, _)| !round.is_placed(*id))
         {
             let same_job_deadline = previous_deadline.filter(|(job_id, _)| *job_id == id);
             let deadline_at_ms = same_job_deadline.map(|(_, at_ms)| at_ms);
             self.start_deadline =
-                check_first_job_waiting(round, id, rule, deadline_at_ms)?.map(|at_ms| (id, at_ms));
+                check_first_job_waiting(round, id, invariant_name, deadline_at_ms)?
+                    .map(|at_ms| (id, at_ms));
         }
         for id in
             round.result.plan.policy_decisions.iter().flat_map(|decisions| &decisions.promoted_jobs)
@@ -104,13 +107,13 @@ impl OrderChecker {
     /// order.
     fn expected_first_job(&self, round: &Round<'_>) -> Option<(JobId, &'static str)> {
         let state = round.is_unconstrained().then_some(round.state)?;
-        let top_queue = round
+        let top_queue_settings = round
             .pending_jobs()
             .map(|(_, job)| &state.queues[job.queue].settings)
-            .max_by_key(|queue_config| queue_config.priority)?;
+            .max_by_key(|settings| settings.priority)?;
         let mut jobs: Vec<_> = round
             .pending_jobs()
-            .filter(|(_, job)| state.queues[job.queue].settings == *top_queue)
+            .filter(|(_, job)| state.queues[job.queue].settings == *top_queue_settings)
             .collect();
         jobs.sort_by_key(|(id, _)| *id);
         if let Some((id, _)) = jobs.iter().find(|(_, job)| self.is_promotion_due(round, job)) {
@@ -123,7 +126,7 @@ impl OrderChecker {
         };
         let best_key = jobs.iter().map(|(_, job)| sort_key(job)).min()?;
         jobs.retain(|(_, job)| sort_key(job) == best_key);
-        if !top_queue.policy().uses_fair_share {
+        if !top_queue_settings.policy().uses_fair_share {
             let (oldest_id, _) = jobs[0];
             return Some((oldest_id, "priority_respected"));
         }
@@ -157,13 +160,13 @@ impl OrderChecker {
 fn check_first_job_waiting(
     round: &Round<'_>,
     id: JobId,
-    rule: &'static str,
+    invariant_name: &'static str,
     deadline_at_ms: Option<u64>,
 ) -> Result<Option<u64>, Violation> {
     let state = round.state;
     let job = &round.state.jobs[id];
-    let releases_none = |_: AllocationId, _: &Allocation| false;
-    require(!round.fits(job, releases_none), rule, || {
+    let is_never_released = |_: AllocationId, _: &Allocation| false;
+    require(!round.fits(job, is_never_released), invariant_name, || {
         format!("job {id} is first and fits, but waits")
     })?;
     let is_any_attempt_stopping =
@@ -197,8 +200,8 @@ fn check_first_job_waiting(
     {
         let mut assignments =
             round.result.plan.placements.iter().flat_map(|placement| &placement.assignments);
-        let placed_on_needed_node =
-            assignments.find(|assignment| !round.fits_on_node(job, assignment.node, releases_none));
+        let placed_on_needed_node = assignments
+            .find(|assignment| !round.fits_on_node(job, assignment.node, is_never_released));
         require(placed_on_needed_node.is_none(), "no_starvation", || {
             format!("job {id} waits for {placed_on_needed_node:?}")
         })?;

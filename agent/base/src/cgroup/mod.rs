@@ -202,7 +202,8 @@ impl CgroupSupport {
         }
     }
 
-    /// Removes this agent's empty cgroups and their parents, when the node leaves its cluster.
+    /// Removes this agent's empty cgroups, and its parent cgroup in each hierarchy. Called when the
+    /// node leaves its cluster.
     pub fn remove_roots(&self) {
         let any_name = |_: &str| true;
         self.remove_empty_cgroups(any_name);
@@ -246,7 +247,7 @@ impl CgroupSupport {
         Ok(cgroup)
     }
 
-    /// Creates only the v1 cgroups, without limits.
+    /// Creates the cgroup with this name in the v1 hierarchies only, without limits.
     ///
     /// # Errors
     /// If a directory cannot be created.
@@ -267,8 +268,8 @@ impl CgroupSupport {
         }
     }
 
-    /// The cgroup with this name, whether or not it exists. An assignment's cgroup is named like
-    /// its directories, such as `57-0`.
+    /// The cgroup with this name, whether or not it exists. An assignment's cgroup is named
+    /// `ALLOCATION-GROUP`, such as `57-0`.
     #[must_use]
     pub fn cgroup_named(&self, cgroup_name: &str) -> Cgroup {
         Cgroup {

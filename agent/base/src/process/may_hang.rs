@@ -12,11 +12,12 @@ use std::sync::{Mutex, PoisonError};
 use std::thread::Builder;
 use std::time::Duration;
 
-/// How long a read may take. Reading a process that is in `exec` takes at most `EXEC_TIMEOUT`, one
-/// second.
+/// How long a read may take. This exceeds `super::EXEC_TIMEOUT`, the time for which a read may wait
+/// for a process to finish an `exec`.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most threads that may hang. At this limit, no more reads are started.
 const HANGING_THREADS_MAX: usize = 64;
+const READER_THREAD_NAME: &str = "yard-ask";
 
 /// The PIDs on which an abandoned thread is still blocked. The set is global, since such a process
 /// would block any caller.
@@ -38,7 +39,7 @@ pub(super) fn read_each_with_timeout<T: Send + 'static>(
     pids: &[i32],
     read: impl Fn(i32) -> T + Clone + Send + 'static,
 ) -> Vec<(i32, T)> {
-    // In reverse order, so that the last PID is the next to be read.
+    // A stack: the PID on top is read next.
     let mut pending_pids = pids.to_vec();
     pending_pids.reverse();
     let mut results = Vec::new();
@@ -63,7 +64,7 @@ pub(super) fn read_each_with_timeout<T: Send + 'static>(
                 }
             }
         };
-        if Builder::new().name("yard-ask".into()).spawn(read_pending).is_err() {
+        if Builder::new().name(READER_THREAD_NAME.into()).spawn(read_pending).is_err() {
             return results;
         }
         loop {

@@ -1,8 +1,9 @@
-//! The process that checks one path: `yard look LOGIN MOUNTED DIRECTORIES PATH`.
+//! The process that checks one path. It is the internal subcommand `yard look LOGIN MOUNTED
+//! DIRECTORIES PATH`.
 //!
-//! `LOGIN` names the requesting user. `MOUNTED` is a flag: if it is not empty, `PATH` must be a
-//! mount point. Without the flag, a relative `PATH` is a program name, which is looked up in the
-//! search path `DIRECTORIES`.
+//! `LOGIN` encodes the requesting user's account, and the groups to drop. `MOUNTED` is a flag: if
+//! it is not empty, `PATH` must be a mount point. Without the flag, a relative `PATH` is a program
+//! name, which is looked up in the search path `DIRECTORIES`.
 //!
 //! The process first switches to the requesting user, since root may be unable to read a home
 //! directory on a network share. If the file system hangs, only this process blocks. It prints the
@@ -87,8 +88,9 @@ fn check_path(path: &Path) -> Option<AbsentPath> {
             Err(error)
                 if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) =>
             {
-                let is_empty_mount_point = parent.parent().is_some() && is_empty_directory(parent);
-                return Some(if is_empty_mount_point {
+                let may_be_unmounted_share =
+                    parent.parent().is_some() && is_empty_directory(parent);
+                return Some(if may_be_unmounted_share {
                     absent_at(&format!("{}/", parent.display()), "is empty")
                 } else {
                     absent_at(&ancestor.to_string_lossy(), "is not there")
@@ -108,7 +110,7 @@ fn is_empty_directory(directory: &Path) -> bool {
     fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_none())
 }
 
-/// Checks that a file system is mounted at `path` and responds. `mountinfo` is the text of
+/// Returns `None` if a file system is mounted at `path` and responds. `mountinfo` is the text of
 /// `/proc/self/mountinfo`.
 fn check_mount(mountinfo: &str, path: &str) -> Option<AbsentPath> {
     if !mountinfo
@@ -137,7 +139,7 @@ fn unescape(text: &str) -> String {
     decoded
 }
 
-/// Checks that a directory of `search_path` contains the program `name`.
+/// Returns `None` if a directory of `search_path` contains the program `name`.
 fn check_program(search_path: &str, name: &str) -> Option<AbsentPath> {
     let mut candidates =
         search_path.split(':').map(|directory| PathBuf::from(directory).join(name));

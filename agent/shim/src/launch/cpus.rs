@@ -15,9 +15,7 @@ pub(super) fn rank_cpu_binding(
     local_rank: u32,
     rank_count: u32,
 ) -> Option<CpuShare> {
-    let binding_level = mpi.binding_level;
-    let is_binding_requested = mpi.binds_to_cores;
-    let groups = match (binding_level, is_binding_requested) {
+    let groups = match (mpi.binding_level, mpi.binds_to_cores) {
         (Some(level), _) => {
             let detected_groups = read_cpu_groups(level, Path::new(SYSFS_TOPOLOGY_DIRECTORY));
             // If the kernel reports no topology, the rank is not bound.
@@ -44,12 +42,12 @@ fn read_cpu_groups(level: CpuTopologyLevel, sysfs_directory: &Path) -> Vec<CpuLi
         CpuTopologyLevel::Socket => "cpu/online",
     };
     let mut groups: Vec<CpuList> = Vec::new();
-    for node_or_cpu_number in read_list(online_file).unwrap_or_default().numbers() {
+    for numa_node_or_cpu in read_list(online_file).unwrap_or_default().numbers() {
         let group = match level {
-            CpuTopologyLevel::Numa => read_list(&format!("node/node{node_or_cpu_number}/cpulist")),
+            CpuTopologyLevel::Numa => read_list(&format!("node/node{numa_node_or_cpu}/cpulist")),
             // Each CPU lists all CPUs of its socket.
             CpuTopologyLevel::Socket => {
-                read_list(&format!("cpu/cpu{node_or_cpu_number}/topology/core_siblings_list"))
+                read_list(&format!("cpu/cpu{numa_node_or_cpu}/topology/core_siblings_list"))
             }
         };
         groups.extend(group.filter(|group| !groups.contains(group)));

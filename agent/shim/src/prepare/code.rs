@@ -1,5 +1,5 @@
 //! Unpacks the job's code into its scratch directory. A program that runs as the job's user reads
-//! the code bundle that staging has downloaded.
+//! the code bundle, which the agent has downloaded before the shim's start.
 
 use super::{Step, StepProgram};
 use crate::launch::Sandbox;

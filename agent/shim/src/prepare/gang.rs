@@ -25,6 +25,7 @@ impl Step for SetUpGangFiles {
         let variables = ["YARD_HOSTFILE", "AZ_BATCHAI_MPI_HOST_FILE"];
         write_hostfile(sandbox, "hostfile", variables, open_mpi_line)?;
         let is_single_node = sandbox.input.assignment.nodes.len() == 1;
+        // In this mode the first rank starts all other processes, as `mpirun` does.
         if sandbox.launch.start_mode == StartMode::FirstRank && !is_single_node {
             let mpich_line = |node: &GangNode| format!("{}:{}\n", node.address, node.rank_count);
             let variables = ["HYDRA_HOST_FILE", "I_MPI_HYDRA_HOST_FILE"];
@@ -58,7 +59,8 @@ fn write_hostfile(
     Ok(())
 }
 
-/// The text of the script that replaces `ssh`. `program` is the path of `yard`.
+/// The text of the script that replaces `ssh`. `program` is the path of `yard`, whose internal
+/// subcommand `shim-dial` passes the command to this node's shim.
 fn remote_shell_script(program: &str) -> String {
     let quoted_program = program.replace('\'', "'\\''");
     format!("#!/bin/sh\nexec '{quoted_program}' shim-dial \"$@\"\n")

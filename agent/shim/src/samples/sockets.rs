@@ -175,6 +175,7 @@ impl TrafficCounter {
         let mut connections = BTreeMap::new();
         let mut remaining_socket_count = STALL_SOCKETS_MAX;
         for (pid, rank) in pids_with_ranks {
+            // A process's scan is limited to as many open files as there may still be sockets.
             let inodes = socket_inodes(*pid, remaining_socket_count);
             remaining_socket_count = remaining_socket_count.saturating_sub(inodes.len());
             // A connection that several processes share counts once, for the first of them.

@@ -4,6 +4,8 @@
 //! its request. The shim starts the program like a rank: as the job's user, in the assignment's
 //! cgroups and directory. So the program is killed with the assignment, and counts towards the
 //! ranks' usage and limits. When the connection closes, the program gets SIGHUP.
+//!
+//! The same socket serves requests to list the assignment's processes, and to save a checkpoint.
 
 use super::message::{ExecProgram, ExecReply, ExecRequest};
 use super::run::Shim;
@@ -65,13 +67,13 @@ impl ExecSessions {
                 ExecSession::AwaitingFileDescriptors(stream) => {
                     add_fd(stream.as_fd(), PollFlags::POLLIN)
                 }
-                ExecSession::AwaitingRequest(wire, _)
-                | ExecSession::Running(wire, _)
-                | ExecSession::Done(wire) => {
-                    let has_pending_output = wire.has_unsent_bytes();
+                ExecSession::AwaitingRequest(connection, _)
+                | ExecSession::Running(connection, _)
+                | ExecSession::Done(connection) => {
+                    let has_pending_output = connection.has_unsent_bytes();
                     let write_flags =
                         if has_pending_output { PollFlags::POLLOUT } else { PollFlags::empty() };
-                    add_fd(wire.fd(), PollFlags::POLLIN | write_flags);
+                    add_fd(connection.fd(), PollFlags::POLLIN | write_flags);
                 }
                 ExecSession::HungUp(..) => {}
             }
@@ -107,10 +109,10 @@ impl ExecSessions {
             WaitStatus::Exited(exit_code) => exit_code,
             WaitStatus::Signaled(signal) => 128 + signal,
         };
-        if let ExecSession::Running(mut wire, _) = self.sessions.swap_remove(index) {
+        if let ExecSession::Running(mut connection, _) = self.sessions.swap_remove(index) {
             // The client may have disconnected.
-            let _ = wire.send(&ExecReply::Exited(exit_code));
-            self.sessions.push(ExecSession::Done(wire));
+            let _ = connection.send(&ExecReply::Exited(exit_code));
+            self.sessions.push(ExecSession::Done(connection));
         }
     }
 
@@ -154,16 +156,17 @@ impl Shim {
                     Ok(_) | Err(_) => None,
                 }
             }
-            ExecSession::AwaitingRequest(mut wire, stdio_fds) => {
-                match wire.receive::<ExecRequest>().ok()?.into_iter().next() {
-                    Some(request) => Some(self.handle_request(wire, stdio_fds, &request)),
-                    None => Some(ExecSession::AwaitingRequest(wire, stdio_fds)),
+            ExecSession::AwaitingRequest(mut connection, stdio_fds) => {
+                match connection.receive::<ExecRequest>().ok()?.into_iter().next() {
+                    Some(request) => Some(self.handle_request(connection, stdio_fds, &request)),
+                    None => Some(ExecSession::AwaitingRequest(connection, stdio_fds)),
                 }
             }
-            ExecSession::Running(mut wire, pid) => {
-                let receive_result = wire.flush().and_then(|()| wire.receive::<ExecRequest>());
+            ExecSession::Running(mut connection, pid) => {
+                let receive_result =
+                    connection.flush().and_then(|()| connection.receive::<ExecRequest>());
                 if receive_result.is_ok() {
-                    return Some(ExecSession::Running(wire, pid));
+                    return Some(ExecSession::Running(connection, pid));
                 }
                 // The program leads a Unix session and thus a process group, so its children get
                 // the signal too.
@@ -174,9 +177,10 @@ impl Shim {
                 process::send_signal(-pid, libc::SIGKILL);
                 Some(ExecSession::HungUp(pid, None))
             }
-            ExecSession::Done(mut wire) => {
-                let receive_result = wire.flush().and_then(|()| wire.receive::<ExecRequest>());
-                receive_result.is_ok().then_some(ExecSession::Done(wire))
+            ExecSession::Done(mut connection) => {
+                let receive_result =
+                    connection.flush().and_then(|()| connection.receive::<ExecRequest>());
+                receive_result.is_ok().then_some(ExecSession::Done(connection))
             }
             hung_up @ ExecSession::HungUp(..) => Some(hung_up),
         }
@@ -184,7 +188,7 @@ impl Shim {
 
     fn handle_request(
         &mut self,
-        mut wire: FramedConnection,
+        mut connection: FramedConnection,
         stdio_fds: Vec<OwnedFd>,
         request: &ExecRequest,
     ) -> ExecSession {
@@ -200,10 +204,10 @@ impl Shim {
             },
         };
         // The next poll detects a disconnected client.
-        let _ = wire.send(&reply);
+        let _ = connection.send(&reply);
         match pid {
-            Some(pid) => ExecSession::Running(wire, pid),
-            None => ExecSession::Done(wire),
+            Some(pid) => ExecSession::Running(connection, pid),
+            None => ExecSession::Done(connection),
         }
     }
 
@@ -244,17 +248,23 @@ impl Shim {
         let process =
             running_task.plan.exec_process(sandbox, program.local_rank, &program.arguments, term);
         let process = process.map_err(|error| error.to_string())?;
+        // `strict_until_ms` is the expiry of the lease itself, whatever the job's isolation.
         let lease_expires_at_ms = self
             .lease_file
             .as_ref()
             .and_then(LeaseFile::read)
             .map_or(0, |lease| lease.strict_until_ms);
-        let session_kind =
+        let unix_session_kind =
             if program.is_on_terminal { SessionKind::Terminal } else { SessionKind::Session };
         let [stdin, stdout, stderr] = &stdio_fds;
         let stdio = [stdin.as_fd(), stdout.as_fd(), stderr.as_fd()];
-        let start_result =
-            start_with_stdio(sandbox, &process, (stdio, None), session_kind, lease_expires_at_ms);
+        let start_result = start_with_stdio(
+            sandbox,
+            &process,
+            (stdio, None),
+            unix_session_kind,
+            lease_expires_at_ms,
+        );
         let program_name =
             process.argv.first().map(|argument| argument.to_string_lossy().into_owned());
         let pid = start_result.map_err(|error| {

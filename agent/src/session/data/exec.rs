@@ -53,12 +53,12 @@ struct StdioFds {
 
 /// Runs a program until it exits or the client disconnects.
 pub(super) async fn handle_request(
-    shared: &Arc<SessionState>,
+    session: &Arc<SessionState>,
     request: ExecWant,
     replies: &ReplySender,
     inputs: &mut Streaming<MemberData>,
 ) -> Result<(), ServeError> {
-    let attempt_ref = AttemptRef::new(shared, request.assignment)?;
+    let attempt_ref = AttemptRef::new(session, request.assignment)?;
     let start_request = request.start.unwrap_or_default();
     let program = ExecProgram {
         task: attempt_ref.task,
@@ -68,7 +68,7 @@ pub(super) async fn handle_request(
         is_on_terminal: start_request.terminal.is_some(),
         term: Some(start_request.term).filter(|term| !term.is_empty()),
     };
-    let shim_dir = shared.paths.shim_dir(attempt_ref.assignment_id);
+    let shim_dir = session.paths.shim_dir(attempt_ref.assignment_id);
     let owner_uid = attempt_ref.owner_uid();
     let send_to_shim = run_blocking(move || {
         let (agent_fds, child_fds) = match start_request.terminal {
@@ -92,6 +92,7 @@ pub(super) async fn handle_request(
         }
     }
     let stdio = AsyncStdio::new(agent_fds).map_err(|error| DataError::io(error.to_string()))?;
+    // The coordinator fills in the node's name.
     let started_reply = ExecStarted { attempt: attempt_ref.attempt.0, node: String::new() };
     send_reply(replies, Output::Started(started_reply)).await?;
     let exit_code = relay_stdio(stdio, &mut shim, replies, inputs).await?;
@@ -213,7 +214,8 @@ fn classify_input_or_resize(message: MemberData, terminal: Option<&File>) -> Cli
     }
 }
 
-/// The reply that allows the client to send this many more bytes.
+/// The flow-control reply that allows the client to send this many more bytes. The public API calls
+/// an exec stream a *visit*.
 fn grant_reply(granted_bytes: u64) -> Reply {
     Reply::Exec(ExecOutput { what: Some(Output::Grant(VisitGrant { bytes: granted_bytes })) })
 }

@@ -11,15 +11,15 @@ use yard_proto::internal::{ServeWant, ServedList};
 /// Reports the status of the exports. If the request names a directory, first prepares that
 /// directory for export.
 pub(super) async fn handle_request(
-    shared: &Arc<SessionState>,
+    session: &Arc<SessionState>,
     request: ServeWant,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
     if !request.directory.is_empty() {
-        let agent_dir = shared.paths.root().to_path_buf();
+        let agent_dir = session.paths.root().to_path_buf();
         // A directory that is already exported is only checked. Its disk may be unmounted, and
         // preparing it again would create an empty directory instead.
-        let is_exported = shared.file_server.serves(&request.directory);
+        let is_exported = session.file_server.serves(&request.directory);
         let check_or_prepare_directory = move || {
             let check_or_prepare = if is_exported { check_prepared } else { prepare_for_export };
             check_or_prepare(Path::new(&request.directory), &agent_dir)
@@ -27,6 +27,6 @@ pub(super) async fn handle_request(
         };
         run_blocking(check_or_prepare_directory).await?;
     }
-    let export_statuses = shared.file_server.status_rx.borrow().clone();
+    let export_statuses = session.file_server.status_rx.borrow().clone();
     Ok(replies.send(Reply::Served(ServedList { served: export_statuses })).await?)
 }

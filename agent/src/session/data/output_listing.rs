@@ -27,7 +27,6 @@ pub(crate) fn list_for_attempt(
     let has_assignment = retention.has_assignment(job);
     let record = OutputRecord::read(&paths.attempt_logs(job, task, attempt));
     let mut listing = build_rows(paths, job, (task, attempt), record.as_ref(), RowFilter::All);
-    // The protocol's `is_held` means that the job still has an assignment on this node.
     listing.is_held = has_assignment;
     listing.until_wall_ms = retention.guaranteed_until_wall_ms(job, task, attempt);
     listing
@@ -98,15 +97,15 @@ fn build_rows(
         });
     }
     for name in names {
-        let output_record =
+        let declared_output =
             record.and_then(|record| record.find_output(&name)).cloned().unwrap_or_default();
         if filter == RowFilter::All
-            || !output_record.collection_error.is_empty()
+            || !declared_output.collection_error.is_empty()
             || has_no_files(&outputs_dir.join(&name))
         {
             listing.outputs.push(OutputSize {
-                copy_problem: output_record.copy_error,
-                ..build_row(&name, &output_record.collection_error)
+                copy_problem: declared_output.copy_error,
+                ..build_row(&name, &declared_output.collection_error)
             });
         }
     }

@@ -97,8 +97,9 @@ async fn select_nodes(
     session: &Session,
     selection: &ImageNodeSelection,
 ) -> Result<Vec<String>, Failure> {
-    if !selection.node.is_empty() {
-        return Ok(selection.node.clone());
+    let named_nodes = &selection.node;
+    if !named_nodes.is_empty() {
+        return Ok(named_nodes.clone());
     }
     let pool = selection.pool.as_deref().unwrap_or_default();
     let pool_nodes = super::nodes::list_nodes(&session.client, pool).await?;

@@ -9,8 +9,7 @@
 use tokio::sync::watch;
 use yard_common::id::LogIndex;
 
-/// The history recorder's lock against log compaction; unrelated to a scheduler's hold. Clones
-/// share one lock.
+/// Lets the history recorder delay log compaction. Clones share their state.
 #[derive(Clone)]
 pub struct CompactionHold(watch::Sender<HoldState>);
 
@@ -29,31 +28,31 @@ impl HoldState {
 }
 
 impl CompactionHold {
-    /// Creates a hold that blocks nothing until `block_all_entries` is called.
+    /// Creates a delay that blocks nothing until `block_all_entries` is called.
     pub(super) fn new() -> CompactionHold {
-        let hold =
+        let state =
             HoldState { released_through: LogIndex(u64::MAX), newest_snapshot_index: LogIndex(0) };
-        CompactionHold(watch::Sender::new(hold))
+        CompactionHold(watch::Sender::new(state))
     }
 
     /// Blocks the compaction of all entries, until they are released.
     pub(crate) fn block_all_entries(&self) {
-        self.0.send_modify(|hold| hold.released_through = LogIndex(0));
+        self.0.send_modify(|state| state.released_through = LogIndex(0));
     }
 
     /// Allows the compaction of the entries up to `index`.
     pub fn release_through(&self, index: LogIndex) {
-        self.0.send_modify(|hold| hold.released_through = hold.released_through.max(index));
+        self.0.send_modify(|state| state.released_through = state.released_through.max(index));
     }
 
     /// The index of the last entry of the snapshot that is blocked, if there is one.
     #[must_use]
     pub fn blocked_snapshot_index(&self) -> Option<LogIndex> {
-        let hold = *self.0.borrow();
-        hold.is_blocking().then_some(hold.newest_snapshot_index)
+        let state = *self.0.borrow();
+        state.is_blocking().then_some(state.newest_snapshot_index)
     }
 
-    /// Waits until the hold is blocking a snapshot.
+    /// Waits until a snapshot is blocked.
     pub async fn wait_for_blocked_snapshot(&self) {
         // The sender is `self`, so the channel stays open.
         let _ = self.0.subscribe().wait_for(HoldState::is_blocking).await;
@@ -62,21 +61,21 @@ impl CompactionHold {
     /// Registers a snapshot whose last entry is `index`, and requests permission to compact the log
     /// up to that entry.
     pub(super) fn request_permit(&self, index: LogIndex) -> PendingCompactionPermit {
-        self.0.send_modify(|hold| hold.newest_snapshot_index = index);
+        self.0.send_modify(|state| state.newest_snapshot_index = index);
         PendingCompactionPermit { hold_rx: self.0.subscribe(), snapshot_index: index }
     }
 }
 
-/// The pending permission for one snapshot to replace the previous one.
+/// A snapshot's request to replace the previous one, and so to compact the log.
 pub(super) struct PendingCompactionPermit {
     hold_rx: watch::Receiver<HoldState>,
     snapshot_index: LogIndex,
 }
 
 impl PendingCompactionPermit {
-    /// Waits for the permission. Returns false if the member stops first.
+    /// Waits until the compaction is allowed. Returns false if this Raft member stops first.
     pub(super) async fn wait_until_granted(&mut self) -> bool {
         let snapshot_index = self.snapshot_index;
-        self.hold_rx.wait_for(|hold| hold.released_through >= snapshot_index).await.is_ok()
+        self.hold_rx.wait_for(|state| state.released_through >= snapshot_index).await.is_ok()
     }
 }

@@ -1,7 +1,7 @@
 //! `JobService`. This file reads, lists and changes jobs; the submodules serve the other calls.
 //!
-//! A task has two numbers: its *user index*, the array index that users see, and its *position* in
-//! the state.
+//! A task has two numbers: its *user index*, the array index that users see, and its *position*
+//! among the job's tasks, counted without gaps, which the state uses.
 
 mod checkpoint_notes;
 mod explain;
@@ -155,7 +155,8 @@ impl Api {
         let (_, job) = view.job(request.job_id)?;
         let all_tasks = job.tasks.range();
         let selected_tasks = task_positions(job, request.tasks.as_ref())?.unwrap_or(all_tasks);
-        // The page key is the position of the page's first task.
+        // Despite the name `after_number`, this page key is inclusive: it is the position of the
+        // page's first task.
         let page_start = page::after_number::<u32>(request.page.as_ref())?.unwrap_or(0);
         let first = selected_tasks.first.max(page_start).max(all_tasks.first);
         let end = selected_tasks.end().min(all_tasks.end());
@@ -395,20 +396,19 @@ pub(crate) fn task_positions(
 }
 
 /// The position of the task that a request refers to. A request can give the user index in two
-/// fields: the optional `explicit_index`, which takes precedence, and `default_index`, which is 0
-/// if unset. Since an unset `default_index` cannot be distinguished from 0, that value selects the
-/// first task if the array has no index 0.
+/// fields: `optional_index`, which takes precedence, and `index_or_zero`, which is 0 if unset.
+/// Since 0 may thus mean "unset", it selects the first task if the array has no index 0.
 pub(crate) fn task_position(
     job: &Job,
-    explicit_index: Option<u32>,
-    default_index: u32,
+    optional_index: Option<u32>,
+    index_or_zero: u32,
 ) -> Result<TaskIndex, Refusal> {
-    let user_index = explicit_index.unwrap_or(default_index);
+    let user_index = optional_index.unwrap_or(index_or_zero);
     let tasks = job.tasks.range();
     let range = TaskIndices::for_job(&job.compiled).to_positions(TaskRange::one(user_index));
     match range.filter(|range| tasks.contains(range.first)) {
         Some(range) => Ok(range.first),
-        None if explicit_index.is_none() && user_index == 0 => Ok(tasks.first),
+        None if optional_index.is_none() && user_index == 0 => Ok(tasks.first),
         None => Err(Refusal::not_found("task", user_index)),
     }
 }

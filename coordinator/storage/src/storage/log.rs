@@ -22,8 +22,7 @@ pub struct Log {
     pub(super) env: Arc<dyn Env>,
     pub(super) index: Arc<Mutex<Index>>,
     pub(super) write_tx: mpsc::Sender<WriteRequest>,
-    /// When the current flush started, in milliseconds since the host booted. 0 if no flush is
-    /// running.
+    /// When the current flush started, by [`Env::monotonic_ms`]. 0 if no flush is running.
     pub(super) flush_started_at_ms: Arc<AtomicU64>,
     /// See [`LogView::preallocated_bytes`].
     pub(super) preallocated_bytes: Arc<AtomicU64>,
@@ -136,7 +135,9 @@ impl Log {
         {
             let mut index = self.lock_index();
             for entry in entries {
-                let append_id = index.push(entry.clone(), None)?;
+                // The writer later uses the append id to record the entry's location in the index.
+                let disk_location = None;
+                let append_id = index.push(entry.clone(), disk_location)?;
                 entries_with_ids.push((append_id, entry));
             }
         }
@@ -190,7 +191,8 @@ impl Log {
         (index.last_purged(), index.last_position())
     }
 
-    /// The estimated total size of the entries replayed at opening and of those appended since.
+    /// The estimated total size of the entries that were read from the disk when the log was
+    /// opened, and of those appended since.
     #[must_use]
     pub fn appended_bytes(&self) -> u64 {
         self.lock_index().appended_bytes()

@@ -334,7 +334,9 @@ async fn late_joiner_receives_a_snapshot_and_the_attempt_journal() {
     let (_, joiner_state) = joiner_raft.state();
     assert_eq!(joiner_state.principals.len(), leader_state.principals.len());
     assert!(joiner_raft.latest_snapshot().is_some(), "the leader has purged the earliest entries");
-    add_users(&cluster.handle, 99_999..=99_999).await;
+    // The joiner also applies an entry that follows the snapshot.
+    let unused_number = 99_999;
+    add_users(&cluster.handle, unused_number..=unused_number).await;
     let (index, leader_state) = raft.state();
     joiner_raft
         .watch_applied_index()
@@ -447,7 +449,7 @@ async fn removal_is_rejected_if_it_would_lose_the_quorum() {
 pub(crate) async fn send_join_request(
     cluster: &TestCluster,
     token: &Token,
-    key: &KeyRequest,
+    key_and_csr: &KeyRequest,
     address: &str,
     feature_level_max: u32,
 ) -> Result<JoinMemberResponse, tonic::Status> {
@@ -456,7 +458,7 @@ pub(crate) async fn send_join_request(
         request_id: request_id(),
         token_id: token.id.to_u128().to_be_bytes().to_vec().into(),
         token_secret: Some(token.secret.reveal().to_string().into()),
-        csr_der: key.der().to_vec().into(),
+        csr_der: key_and_csr.der().to_vec().into(),
         address: address.into(),
         version: "test".into(),
         feature_level_max,
@@ -468,36 +470,47 @@ pub(crate) async fn send_join_request(
 async fn join_can_be_retried_only_with_the_same_key() {
     let cluster = TestCluster::start().await;
     let token = create_coordinator_token(&mut cluster.admin()).await;
-    let key = KeyRequest::new().unwrap();
-    let other_key = KeyRequest::new().unwrap();
+    let key_and_csr = KeyRequest::new().unwrap();
+    let other_key_and_csr = KeyRequest::new().unwrap();
     for invalid_address in ["", "no port", "http://a:1/x"] {
-        let error = send_join_request(&cluster, &token, &key, invalid_address, FEATURE_LEVEL_MAX)
-            .await
-            .unwrap_err();
+        let error =
+            send_join_request(&cluster, &token, &key_and_csr, invalid_address, FEATURE_LEVEL_MAX)
+                .await
+                .unwrap_err();
         assert_eq!(error.code(), Code::InvalidArgument, "{invalid_address}");
     }
     let first_response =
-        send_join_request(&cluster, &token, &key, "127.0.0.1:1", FEATURE_LEVEL_MAX).await.unwrap();
+        send_join_request(&cluster, &token, &key_and_csr, "127.0.0.1:1", FEATURE_LEVEL_MAX)
+            .await
+            .unwrap();
     let retry_response =
-        send_join_request(&cluster, &token, &key, "127.0.0.1:1", FEATURE_LEVEL_MAX).await.unwrap();
+        send_join_request(&cluster, &token, &key_and_csr, "127.0.0.1:1", FEATURE_LEVEL_MAX)
+            .await
+            .unwrap();
     assert_eq!((first_response.member_id, retry_response.member_id), (2, 2));
     assert_eq!(retry_response.authority_key_pem.len(), 3);
     assert!(!format!("{retry_response:?}").contains("PRIVATE KEY"), "keys are redacted");
-    let error = send_join_request(&cluster, &token, &other_key, "127.0.0.1:2", FEATURE_LEVEL_MAX)
-        .await
-        .unwrap_err();
+    let error =
+        send_join_request(&cluster, &token, &other_key_and_csr, "127.0.0.1:2", FEATURE_LEVEL_MAX)
+            .await
+            .unwrap_err();
     assert_eq!(error.code(), Code::Unauthenticated);
     // A node's join token does not admit a coordinator.
     let node_token = cluster.admin().create_join_token().await;
-    let error =
-        send_join_request(&cluster, &node_token, &other_key, "127.0.0.1:2", FEATURE_LEVEL_MAX)
-            .await
-            .unwrap_err();
+    let error = send_join_request(
+        &cluster,
+        &node_token,
+        &other_key_and_csr,
+        "127.0.0.1:2",
+        FEATURE_LEVEL_MAX,
+    )
+    .await
+    .unwrap_err();
     assert_eq!(error.code(), Code::Unauthenticated);
     // Once the coordinator is removed, its token is no longer valid.
     let remove_request = v1::RemoveMemberRequest { member_id: 2 };
     cluster.admin().cluster.remove_member(remove_request).await.unwrap();
-    let error = send_join_request(&cluster, &token, &key, "127.0.0.1:1", FEATURE_LEVEL_MAX)
+    let error = send_join_request(&cluster, &token, &key_and_csr, "127.0.0.1:1", FEATURE_LEVEL_MAX)
         .await
         .unwrap_err();
     assert_eq!(error.code(), Code::Unauthenticated);
@@ -507,8 +520,9 @@ async fn join_can_be_retried_only_with_the_same_key() {
 async fn joiner_keeps_its_private_key_when_an_outdated_coordinator_rejects_the_join() {
     let cluster = TestCluster::start().await;
     let temp_dir = tempfile::tempdir().unwrap();
-    // An outdated copy has the same CAs, but does not know the token that is created next.
-    let outdated_copy = cluster.start_copy().await;
+    // A copy of the coordinator's data directory acts as an outdated coordinator. It has the same
+    // CAs, but does not know the token that is created next.
+    let outdated_coordinator = cluster.start_copy().await;
     let token = create_coordinator_token(&mut cluster.admin()).await;
     let data_dir = temp_dir.path().join("member");
     let own_address = reserve_address().to_string();
@@ -521,14 +535,16 @@ async fn joiner_keeps_its_private_key_when_an_outdated_coordinator_rejects_the_j
     assert!(matches!(join(options_for(&[&unused_address])).await, Err(JoinError::TimedOut { .. })));
     // The cluster accepts the join, but the response is lost.
     let key_file = temp_dir.path().join(".member.join/request.key");
-    let key = KeyRequest::load(&key_file).unwrap();
+    let key_and_csr = KeyRequest::load(&key_file).unwrap();
     let lost_response =
-        send_join_request(&cluster, &token, &key, &own_address, FEATURE_LEVEL_MAX).await.unwrap();
-    let result = join(options_for(&[&outdated_copy.address()])).await;
+        send_join_request(&cluster, &token, &key_and_csr, &own_address, FEATURE_LEVEL_MAX)
+            .await
+            .unwrap();
+    let result = join(options_for(&[&outdated_coordinator.address()])).await;
     assert!(matches!(result, Err(JoinError::Refused(_))), "{result:?}");
     assert!(key_file.exists(), "an earlier try may have been accepted");
     let join_result =
-        join(options_for(&[&outdated_copy.address(), &cluster.address()])).await.unwrap();
+        join(options_for(&[&outdated_coordinator.address(), &cluster.address()])).await.unwrap();
     assert_eq!(join_result.member, MemberId(lost_response.member_id));
 
     // After a rejection, the key is deleted only if no coordinator can have accepted it. So it is
@@ -540,10 +556,10 @@ async fn joiner_keeps_its_private_key_when_an_outdated_coordinator_rejects_the_j
         coordinator_addresses: addresses.iter().map(ToString::to_string).collect(),
         ..join_options(data_dir.clone(), &token, String::new(), reserve_address().to_string())
     };
-    let result = join(options_for(&[&unused_address, &outdated_copy.address()])).await;
+    let result = join(options_for(&[&unused_address, &outdated_coordinator.address()])).await;
     assert!(matches!(result, Err(JoinError::Refused(_))) && key_file.exists());
     std::fs::remove_dir_all(temp_dir.path().join(".other.join")).unwrap();
-    let result = join(options_for(&[&outdated_copy.address()])).await;
+    let result = join(options_for(&[&outdated_coordinator.address()])).await;
     assert!(matches!(result, Err(JoinError::Refused(_))) && !key_file.exists());
 }
 

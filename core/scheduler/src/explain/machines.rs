@@ -8,7 +8,8 @@ use yard_core::state::State;
 
 /// If a job waits for nodes, adds a constraint that lists the machines that it waits for, or the
 /// reasons why none are ordered. If machines are starting or a budget is exhausted, also sets the
-/// pending reason in `outlook` to `Resources`. Removes node counts that would mislead.
+/// pending reason in `outlook` to `Resources`. Removes the `TooFewNodes` constraints that describe
+/// nodes which do not exist yet.
 pub(super) fn add_pool_waits(
     view: &State,
     now_ms: u64,
@@ -22,11 +23,11 @@ pub(super) fn add_pool_waits(
         return;
     }
     let job = &view.jobs[job_id];
-    let supply_check =
+    let can_provide_result =
         check_pools_can_provide(view, &job.compiled.shape, &view.queues[job.queue].settings.pools);
     let mut pool_waits = forecast(view, now_ms).waits(view, job_id);
     if pool_waits.is_empty() && *outlook == Outlook::Waits(PendingReason::Unsatisfiable) {
-        pool_waits = supply_check.clone().err().unwrap_or_default();
+        pool_waits = can_provide_result.clone().err().unwrap_or_default();
     }
     if pool_waits.iter().any(|wait| !wait.cause.is_permanent()) {
         pool_waits.retain(|wait| !wait.cause.is_permanent());
@@ -46,12 +47,12 @@ pub(super) fn add_pool_waits(
         let Constraint::TooFewNodes(groups) = constraint else { return false };
         groups.iter().any(|group| {
             group.total_node_count == 0
-                || supply_check.is_ok() && group.capable_node_count < group.needed_node_count
+                || can_provide_result.is_ok() && group.capable_node_count < group.needed_node_count
         })
     };
     constraints.retain(|constraint| !is_misleading(constraint));
-    // Pools that can never run the job are listed last, unless the job's pending reason is
-    // `Unsatisfiable`.
+    // The pools' constraint comes first if it explains the pending reason: the job is
+    // unsatisfiable, or waits for resources that a pool may still provide. Otherwise it comes last.
     let should_come_first = match outlook {
         Outlook::Waits(PendingReason::Resources) => !pool_waits[0].cause.is_permanent(),
         other_outlook => *other_outlook == Outlook::Waits(PendingReason::Unsatisfiable),

@@ -48,8 +48,8 @@ impl DryRun<'_> {
             .find(|placement| placement.tasks.iter().any(|range| range.contains(self.task.index)))
     }
 
-    /// Estimates the task's start from a round that has reached its turn. May remove the job's
-    /// holds from the ledger.
+    /// Estimates the task's start from a round that has handled all jobs up to the task's own. May
+    /// remove the job's holds from the ledger.
     pub(super) fn estimate_start(
         &self,
         round: &mut Round<'_>,
@@ -60,7 +60,7 @@ impl DryRun<'_> {
         let job_id = self.task.job;
         let victims = self.victims_of_job(round);
         let new_shape_index =
-            round.job_decisions.get(&job_id).and_then(|progress| progress.new_shape_index);
+            round.job_decisions.get(&job_id).and_then(|decisions| decisions.new_shape_index);
         let shape_index = new_shape_index.or(self.job().compiled.shape_index).unwrap_or(0);
         let build_estimate = |at_ms, basis, nodes| {
             Some(StartEstimate { at_ms, basis, nodes, shape_index, victims: victims.clone() })
@@ -70,15 +70,17 @@ impl DryRun<'_> {
             return build_estimate(Some(self.now_ms), EstimateBasis::Free, nodes);
         }
         let options = round.pool_options(request).allowed;
-        let waits_for_nodes = matches!(
+        let waits_for_resources = matches!(
             wait_reason,
             None | Some(
                 WaitReason::NoFreeResources | WaitReason::NoFurtherHolds | WaitReason::NeverFits
             )
         );
-        if !waits_for_nodes || view.repairs.contains(&self.task) {
+        if !waits_for_resources || view.repairs.contains(&self.task) {
             return None;
         }
+        // Even an idle cluster would not do, so only the end of a reservation can let the task
+        // start.
         if !options.iter().any(|option| round.could_start_when_empty(request, option)) {
             let earliest_at_ms =
                 self.estimate_start_after_reservations(round, request, &options)?;

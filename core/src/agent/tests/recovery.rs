@@ -1,4 +1,7 @@
 //! Tests of stale desired sets, dead agents, dead shims, reboots and lost messages.
+//!
+//! A report such as `0: exited 2-3#1` reads: on assignment 0, tasks 2 to 3 exited in attempt 1. A
+//! *recalled* task was taken back from its chain before it started.
 
 use super::fake_node::{FakeShim, ShimStep};
 use super::helpers::*;
@@ -7,6 +10,9 @@ use crate::agent::*;
 use crate::limits::{AGENT_REPORT_BACKLOG_MAX, UNACKNOWLEDGED_REPORTS_MAX};
 use yard_common::ExitCause;
 use yard_common::id::{AttemptNumber, Incarnation, Sequence};
+
+/// The time of the shim steps that happen while the agent is down.
+const STEP_TIME_MS: u64 = 0;
 
 #[test]
 fn a_desired_set_that_is_not_newer_is_ignored() {
@@ -37,7 +43,7 @@ fn an_unknown_assignment_in_the_start_phase_is_reported_lost() {
 fn a_restarted_agent_reports_the_exact_status_of_an_exit_that_it_missed() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
     world.crash_agent();
-    world.node.step_shim(FIRST_ID, ShimStep::ExitTask(ExitCause::OutOfMemory), 0);
+    world.node.step_shim(FIRST_ID, ShimStep::ExitTask(ExitCause::OutOfMemory), STEP_TIME_MS);
     crash_and_reconnect(&mut world);
     assert_eq!(take_reports(&mut world), ["0: exited 0#1 OutOfMemory"]);
 }
@@ -97,8 +103,8 @@ fn an_agent_with_a_stale_disk_resets_and_reruns_no_task() {
 fn a_started_chain_without_shim_records_is_lost() {
     let mut world = world_with_running_task(Isolation::Fenced, 2);
     world.crash_agent();
-    world.node.step_shim(FIRST_ID, EXIT_SUCCESSFULLY, 0);
-    world.node.step_shim(FIRST_ID, ShimStep::StartNextTask, 0);
+    world.node.step_shim(FIRST_ID, EXIT_SUCCESSFULLY, STEP_TIME_MS);
+    world.node.step_shim(FIRST_ID, ShimStep::StartNextTask, STEP_TIME_MS);
     world.node.destroy_shim(FIRST_ID);
     crash_and_reconnect(&mut world);
     step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::FinishKill);
@@ -139,11 +145,11 @@ fn the_ranks_of_a_dead_shim_are_reported_lost_only_once_killed() {
 
 #[test]
 fn after_a_reboot_recorded_exits_are_reported_and_the_running_task_is_lost() {
+    // The fixture extends a chain of more than two tasks by task 9, in attempt 2.
     let mut world = world_with_running_task(Isolation::Fenced, 3);
-    // With more than two tasks, `add_assignment` has appended task 9 in attempt 2.
     world.crash_agent();
-    world.node.step_shim(FIRST_ID, EXIT_SUCCESSFULLY, 0);
-    world.node.step_shim(FIRST_ID, ShimStep::StartNextTask, 0);
+    world.node.step_shim(FIRST_ID, EXIT_SUCCESSFULLY, STEP_TIME_MS);
+    world.node.step_shim(FIRST_ID, ShimStep::StartNextTask, STEP_TIME_MS);
     world.reboot();
     crash_and_reconnect(&mut world);
     assert_eq!(

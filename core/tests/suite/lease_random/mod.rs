@@ -1,8 +1,8 @@
 //! Checks the lease rules under random schedules, with clock drift of up to 0.1 %, network
 //! partitions, delays of up to 2.5 s, up to five restarts, lifted promises, and up to two
-//! membership changes. The safety property is that of `lease_model`: a node's ranks are dead by the
-//! time it is marked `Lost`. The same schedules must find a violation for each deliberately
-//! weakened rule.
+//! membership changes. As in the sibling test module `lease_model`, the safety property is that a
+//! node's ranks are dead by the time it is marked `Lost`. The same schedules must find a violation
+//! for each deliberately weakened rule.
 //!
 //! A *member* is a coordinator. It *promises* not to renew a lease, and a new lease *lifts* that
 //! promise.

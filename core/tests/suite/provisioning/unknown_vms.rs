@@ -6,8 +6,8 @@ use yard_core::feature;
 /// Reports, as the provider, all VMs that the cluster has no record of.
 fn report_unknown_vms(cloud: &mut CloudFixture, names: &[&str]) {
     let names = names.iter().map(|name| (*name).into()).collect();
-    let observe = ProvisionCommand::RecordObservations(vec![Observation::UnknownVms(names)]);
-    cloud.cluster.apply_ok(Actor::User(cloud.provider), Command::Provision(observe));
+    let command = ProvisionCommand::RecordObservations(vec![Observation::UnknownVms(names)]);
+    cloud.cluster.apply_ok(Actor::User(cloud.provider), Command::Provision(command));
 }
 
 #[test]
@@ -17,6 +17,7 @@ fn an_unknown_vm_is_deleted_only_if_it_was_reported_and_has_a_generated_name() {
     let delete_command =
         |name: &str| Command::Provision(ProvisionCommand::DeleteUnknownVm(provider, name.into()));
     let name = generate_machine_name("gpu", 7);
+    // This command was introduced at the same feature level as budgets.
     assert_eq!(required_level(&delete_command(&name)), feature::BUDGETS);
     assert!(
         cloud

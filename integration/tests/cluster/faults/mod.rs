@@ -15,8 +15,8 @@ use yard_integration::replay::HistoryRequirements;
 
 /// The seed of the tests that have a fixed fault schedule.
 const SEED: u64 = 1;
-/// The evidence that each history must contain. Unknown outcomes come from client timeouts, which
-/// are rare but affect all clients at the same time.
+/// The limits within which a history is meaningful. A call's outcome is unknown if the client timed
+/// out, which is rare but affects all clients at the same time.
 const HISTORY_REQUIREMENTS: HistoryRequirements =
     HistoryRequirements { answered_calls_min: 200, unknown_calls_max: 40 };
 /// The time within which the cluster must recover after a fault.

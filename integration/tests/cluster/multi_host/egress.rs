@@ -1,4 +1,5 @@
-//! A pool's network restrictions. All servers are on the user's machine, in the test's own network.
+//! A pool's network restrictions. All servers run on `USER_MACHINE`, the host of the test's own
+//! network from which `yard` commands are sent.
 
 use super::frameworks::train_digits_on;
 use super::hosts::{Hosts, USER_MACHINE};
@@ -47,6 +48,7 @@ fn a_gang_trains_while_it_cannot_reach_a_denied_subnet() {
     let cgroup_cleanup =
         CgroupCleanup { name_prefix: format!("yard-egress-{}", std::process::id()) };
     let mut registry = Registry::new(&Network::address(USER_MACHINE));
+    // `Hosts` replaces `NODE` by each node's name.
     let hosts = Hosts::start_with_settings(
         2,
         &format!("cgroup = \"{}-NODE\"\n{}", cgroup_cleanup.name_prefix, registry.trust_settings()),

@@ -12,29 +12,30 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
 /// Runs as PID 1 of the server's namespaces, with Gluster's state on tmpfs. It creates a volume of
-/// one brick, fills it through a mount, and then creates the file `BRICK.serves`.
+/// one brick (a storage directory), and fills it through a mount. It then creates the file
+/// `$brick.ready`.
 const SERVER_SCRIPT: &str = r#"
 brick="$1" address="$2"
 set -e
-for at in /var/lib/glusterd /var/log/glusterfs /run; do
-  mkdir -p "$at"
-  mount -t tmpfs tmpfs "$at"
+for dir in /var/lib/glusterd /var/log/glusterfs /run; do
+  mkdir -p "$dir"
+  mount -t tmpfs tmpfs "$dir"
 done
-mkdir -p /run/gluster /run/at
+mkdir -p /run/gluster /run/mnt
 glusterd --no-daemon --log-file=/dev/null &
 until gluster --mode=script volume list; do sleep 0.1; done
 gluster --mode=script volume create sets "$address:$brick" force
 gluster --mode=script volume start sets
-mount -t glusterfs "$address:/sets" /run/at
-chmod 1777 /run/at
-mkdir /run/at/in
-printf 'to be read' >/run/at/in/words
-umount /run/at
-touch "$brick.serves"
+mount -t glusterfs "$address:/sets" /run/mnt
+chmod 1777 /run/mnt
+mkdir /run/mnt/in
+printf 'to be read' >/run/mnt/in/words
+umount /run/mnt
+touch "$brick.ready"
 wait
 "#;
 
-/// A Gluster server on the user's machine, with the volume `sets`.
+/// A Gluster server on the user's machine, with one volume named `sets`.
 struct GlusterServer {
     process: Child,
     brick: PathBuf,
@@ -52,7 +53,7 @@ impl GlusterServer {
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let process = command.spawn().expect("unshare is installed");
         let server = GlusterServer { process, brick };
-        let ready_file = server.brick.with_extension("serves");
+        let ready_file = server.brick.with_extension("ready");
         await_true("the Gluster server has its volume", || ready_file.exists());
         server
     }
@@ -81,6 +82,8 @@ fn two_nodes_read_and_write_a_gluster_volume() {
         let actual = fs::read_to_string(server.brick.join(&name)).expect("the rank wrote the file");
         assert!(actual == expected, "{name} has {} bytes", actual.len());
     }
+    // A volume or directory that does not exist is a configuration error, which fails the prepare
+    // step `Setup`.
     create_volume("gone", "none");
     assert!(
         run_job_with_failing_mount(&hosts, "gone", "Setup")
@@ -91,6 +94,7 @@ fn two_nodes_read_and_write_a_gluster_volume() {
         run_job_with_failing_mount(&hosts, "below", "Setup")
             .contains("the volume has no such directory")
     );
+    // An unreachable server fails the step `Mount`.
     drop(server);
     assert!(
         run_job_with_failing_mount(&hosts, "data", "Mount").contains("no Gluster server responds")

@@ -14,7 +14,6 @@ pub(crate) const REGISTRY_USER: &str = "team";
 
 /// A `docker-registry` server, which is killed when this is dropped.
 pub(crate) struct Registry {
-    /// The address, as `IP:PORT`.
     pub(crate) host: String,
     /// The password of [`REGISTRY_USER`]. It differs in every run, so that a scan for leaks finds
     /// no password from an earlier run.
@@ -22,6 +21,7 @@ pub(crate) struct Registry {
     process: Option<Child>,
     /// The number of log lines that [`Registry::take_requests`] has consumed.
     log_lines_read: usize,
+    /// Keeps the port reserved.
     _port: Port,
     home: Home,
 }
@@ -41,10 +41,10 @@ pub(crate) struct Request {
 impl Registry {
     /// Configures a registry for an IP address, without starting it. [`Registry::start`] starts it
     /// in the network namespace that the test is in by then.
-    pub(crate) fn new(address: &str) -> Registry {
-        let home = Home::new();
+    pub(crate) fn new(ip_address: &str) -> Registry {
+        let temp_dir = Home::new();
         let port = Port::reserve();
-        let path_of = |name: &str| home.path(name).display().to_string();
+        let path_of = |name: &str| temp_dir.path(name).display().to_string();
         let password = format!("password-of{}", path_of("").replace('/', "_"));
         run_tool("htpasswd", &["-cbB", "-C", "4", &path_of("users"), REGISTRY_USER, &password]);
         let issue_certificate = |name: &str, extra_args: &[&str]| {
@@ -62,7 +62,7 @@ impl Registry {
         issue_certificate("ca", &[]);
         let ca_certificate = path_of("ca.pem");
         let ca_key = path_of("ca.key");
-        let alt_name = format!("subjectAltName=IP:{address}");
+        let alt_name = format!("subjectAltName=IP:{ip_address}");
         let not_ca_extension = "basicConstraints=CA:FALSE";
         issue_certificate(
             "server",
@@ -77,22 +77,29 @@ impl Registry {
                 not_ca_extension,
             ],
         );
-        let host = format!("{address}:{}", port.number);
+        let host_and_port = format!("{ip_address}:{}", port.number);
         let tls = json!({"certificate": path_of("server.pem"), "key": path_of("server.key")});
         let settings = json!({
             "version": "0.1",
             "log": {"level": "error"},
             "storage": {"filesystem": {"rootdirectory": path_of("data")}},
-            "http": {"addr": host, "secret": "none", "tls": tls},
+            "http": {"addr": host_and_port, "secret": "none", "tls": tls},
             "auth": {"htpasswd": {"realm": "tests", "path": path_of("users")}},
         });
         fs::write(path_of("settings.yaml"), settings.to_string()).expect("a file can be written");
-        Registry { host, password, process: None, log_lines_read: 0, _port: port, home }
+        Registry {
+            host: host_and_port,
+            password,
+            process: None,
+            log_lines_read: 0,
+            _port: port,
+            home: temp_dir,
+        }
     }
 
     /// Configures a registry without TLS or authentication, as users run one for experiments.
-    pub(crate) fn new_insecure(address: &str) -> Registry {
-        let registry = Registry::new(address);
+    pub(crate) fn new_insecure(ip_address: &str) -> Registry {
+        let registry = Registry::new(ip_address);
         let settings_file = registry.home.path("settings.yaml");
         let text = fs::read_to_string(&settings_file).expect("the file exists");
         let mut settings: Value = serde_json::from_str(&text).expect("the settings are JSON");

@@ -86,9 +86,9 @@ pub(super) fn list_names(directory: &Path) -> io::Result<Vec<String>> {
     entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
 }
 
-/// Whether an attempt has an output that exceeds the size or file limit of a code bundle.
-/// `crate::staging` does not copy such an output when the attempt finishes. Returns `None` if the
-/// attempt may still be running.
+/// Whether an attempt has an output that is too large for `crate::staging` to copy when the attempt
+/// finishes. Such a copy is a bundle, and has the same limits as a job's code. Returns `None` if
+/// the attempt may still be running.
 pub(super) fn has_large_output(paths: &Paths, attempt: Attempt) -> Option<bool> {
     let Some(record) = OutputRecord::read(&attempt.directory(paths)) else {
         let has_assignment =
@@ -98,26 +98,27 @@ pub(super) fn has_large_output(paths: &Paths, attempt: Attempt) -> Option<bool> 
     let outputs_dir = paths.outputs(attempt.job, attempt.task, attempt.attempt);
     let mut sizes =
         record.outputs.iter().map(|output| directory_size(&outputs_dir.join(&output.name)));
-    let is_released = !paths.shim_dir(record.assignment).exists();
-    is_released.then(|| {
+    let is_shim_gone = !paths.shim_dir(record.assignment).exists();
+    is_shim_gone.then(|| {
         sizes.any(|size| size.bytes > CODE_BYTES_MAX || size.file_count as usize > CODE_FILES_MAX)
     })
 }
 
 /// Copies the files of an attempt, and returns the problems that left data unsaved.
 pub(super) async fn copy_attempt(
-    shared: &SessionState,
+    session: &SessionState,
     uploader: &Uploader<'_>,
     attempt: Attempt,
 ) -> Vec<EvacuationProblem> {
-    let paths = shared.paths.clone();
+    let paths = session.paths.clone();
     let job = attempt.job;
     let copies = match run_blocking(move || required_copies(&paths, attempt, wall_ms())).await {
         Ok(Some(copies)) => copies,
         Ok(None) => return Vec::new(),
         Err(error) => {
             let reason = format!("cannot read the files of job {job}: {error}");
-            return vec![EvacuationProblem::temporary(Some(job), 0, reason)];
+            let unknown_size_bytes = 0;
+            return vec![EvacuationProblem::temporary(Some(job), unknown_size_bytes, reason)];
         }
     };
     let content_summary = copies.summarize();
@@ -148,9 +149,9 @@ pub(super) async fn copy_attempt(
     let store_result = uploader.store(attempt, &logs, Some(listing)).await;
     problems.extend(store_result.err().map(|cause| describe_failure("the logs", &logs, cause)));
     if let Some(content_summary) =
-        content_summary.filter(|_| problems.is_empty() && shared.evacuation.may_power_off)
+        content_summary.filter(|_| problems.is_empty() && session.evacuation.may_power_off)
     {
-        let paths = shared.paths.clone();
+        let paths = session.paths.clone();
         let save_receipt = run_blocking(move || {
             uncopied_data::save_receipt(&paths, attempt, &content_summary.version)
         });
@@ -173,8 +174,8 @@ fn required_copies(
     if !fs::exists(&directory)? || expires_at_wall_ms < now_wall_ms {
         return Ok(None);
     }
-    // The stored listing must not depend on the node's current state. So clear `is_held` (the job
-    // still has an assignment here) and the earlier copy errors.
+    // The stored listing must not depend on the node's current state. So clear the assignment flag
+    // and the earlier copy errors.
     listing.is_held = false;
     listing.outputs.iter_mut().for_each(|row| row.copy_problem.clear());
     let record = OutputRecord::read(&directory);
@@ -212,7 +213,8 @@ fn required_copies(
     let streams = logs.streams().map_err(io::Error::other)?;
     let stream_sizes: Vec<u8> =
         streams.iter().flat_map(|stream| stream.size.to_le_bytes()).collect();
-    // A stream's size includes its gaps, which take no space.
+    // A stream's size includes the ranges that were dropped at its size limit, which take no disk
+    // space.
     let log_paths = streams.iter().map(|stream| logs.path(stream.writer, stream.kind));
     let bytes_on_disk =
         |metadata: fs::Metadata| metadata.len().min(metadata.blocks().saturating_mul(512));
@@ -282,6 +284,7 @@ mod tests {
             fs::write(output.join("w"), name).unwrap();
         }
         fs::write(ATTEMPT.directory(&paths).join("0.out"), "epoch 1\n").unwrap();
+        // A metadata file in the job's directory, which must not be listed as an attempt.
         fs::write(paths.logs_root().join("8/57-0.first"), "0").unwrap();
         let name = "workdir".into();
         let record = OutputRecord {

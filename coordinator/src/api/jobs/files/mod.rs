@@ -1,6 +1,5 @@
 //! Lists and reads the files of attempts and volumes: from a node's agent, or else from the
-//! coordinators' copies. A *place* here is no node selector, but a path in an attempt or on a
-//! volume ([`v1::FilePlace`]).
+//! coordinators' copies. A *location* ([`v1::FilePlace`]) is a path in an attempt or on a volume.
 
 mod output_list;
 mod targets;
@@ -57,36 +56,38 @@ impl Api {
         request: v1::ReadFileRequest,
     ) -> Result<ResponseStream<v1::ReadFileResponse>, Refusal> {
         let view = self.view(caller, None).await?;
-        let place = request.place.clone().unwrap_or_default();
-        let job = place.volume.is_empty().then_some(JobId(place.job_id));
-        let pieces = self.read_file_at(&view, request).await?;
-        Ok(self.while_role_held(caller, job, view.role_for_files(&place)?, pieces))
+        let location = request.place.clone().unwrap_or_default();
+        let job = location.volume.is_empty().then_some(JobId(location.job_id));
+        let chunks = self.read_file_at(&view, request).await?;
+        Ok(self.while_role_held(caller, job, view.role_for_files(&location)?, chunks))
     }
 
     /// Lists a directory on behalf of the view's user.
     pub(crate) async fn list_directory_at(
         &self,
         view: &View,
-        place: v1::FilePlace,
+        location: v1::FilePlace,
         page: Option<v1::Page>,
     ) -> Result<v1::ListFilesResponse, Refusal> {
         let after_name = page::after_name(page.as_ref());
         let rows_max = page::rows_max(page.as_ref());
         let to_page = |entries| page_of(entries, after_name, rows_max);
-        let file_list = if is_job_code(&place) {
-            to_page(self.list_stored_directory(&StoredPath::in_code_bundle(view, &place)?).await?)
+        let file_list = if is_job_code(&location) {
+            to_page(
+                self.list_stored_directory(&StoredPath::in_code_bundle(view, &location)?).await?,
+            )
         } else {
-            let target = self.resolve_file_target(view, &place).await?;
+            let target = self.resolve_file_target(view, &location).await?;
             let (assignment, volume) = target.request_fields();
             let request = FileListWant {
                 assignment,
                 volume,
-                root: place.root,
-                path: place.path.clone(),
+                root: location.root,
+                path: location.path.clone(),
                 after_name: after_name.to_string(),
                 entries_max: u32::try_from(rows_max).unwrap_or(u32::MAX),
             };
-            match self.stored_copy_location(view, &target, &place) {
+            match self.stored_copy_location(view, &target, &location) {
                 Some(StoredCopy { path, is_node_gone: true }) => {
                     to_page(self.list_stored_directory(&path).await?)
                 }
@@ -127,14 +128,14 @@ impl Api {
         request: v1::ReadFileRequest,
     ) -> Result<ResponseStream<v1::ReadFileResponse>, Refusal> {
         let v1::ReadFileRequest { offset, len, follow, .. } = request;
-        let place = request.place.unwrap_or_default();
-        if is_job_code(&place) {
+        let location = request.place.unwrap_or_default();
+        if is_job_code(&location) {
             return self
-                .read_stored_file(&StoredPath::in_code_bundle(view, &place)?, offset, len)
+                .read_stored_file(&StoredPath::in_code_bundle(view, &location)?, offset, len)
                 .await;
         }
-        let target = self.resolve_file_target(view, &place).await?;
-        let copy = match self.stored_copy_location(view, &target, &place) {
+        let target = self.resolve_file_target(view, &location).await?;
+        let copy = match self.stored_copy_location(view, &target, &location) {
             Some(StoredCopy { path, is_node_gone: true }) => {
                 return self.read_stored_file(&path, offset, len).await;
             }
@@ -144,12 +145,12 @@ impl Api {
             target.check_agent_supports_files(&view.state)?;
         }
         let (assignment, volume) = target.request_fields();
-        let root = place.root;
-        let path = place.path;
+        let root = location.root;
+        let path = location.path;
         let file_request = FileWant { assignment, volume, follow, root, path, offset, len };
         let agent_stream_result =
             self.send_file_request(view, &target, member_data::What::File(file_request)).await;
-        let extract_piece = |message| match message {
+        let extract_chunk = |message| match message {
             AgentPayload::File(file) => Some(v1::ReadFileResponse {
                 offset: file.offset,
                 data: file.data,
@@ -158,42 +159,42 @@ impl Api {
             _ => None,
         };
         // A followed file may not grow for days, so following has no timeout.
-        let pieces = agent_stream_result.map(|agent_stream| {
-            response_stream(agent_stream, (!follow).then_some(FILE_MESSAGE_TIMEOUT), extract_piece)
+        let chunks = agent_stream_result.map(|agent_stream| {
+            response_stream(agent_stream, (!follow).then_some(FILE_MESSAGE_TIMEOUT), extract_chunk)
         });
-        let Some(StoredCopy { path: copy_path, .. }) = copy else { return pieces };
+        let Some(StoredCopy { path: copy_path, .. }) = copy else { return chunks };
         // Fall back to the copy if the node is unreachable, or no longer has the file.
-        let mut pieces = match pieces {
-            Ok(pieces) => pieces,
+        let mut chunks = match chunks {
+            Ok(chunks) => chunks,
             Err(refusal) => {
                 return self.read_stored_file(&copy_path, offset, len).await.map_err(|_| refusal);
             }
         };
-        let first_piece = pieces.next().await;
-        if matches!(&first_piece, Some(Err(status)) if status.code() == Code::NotFound)
-            && let Ok(copy_pieces) = self.read_stored_file(&copy_path, offset, len).await
+        let first_chunk = chunks.next().await;
+        if matches!(&first_chunk, Some(Err(status)) if status.code() == Code::NotFound)
+            && let Ok(copy_chunks) = self.read_stored_file(&copy_path, offset, len).await
         {
-            return Ok(copy_pieces);
+            return Ok(copy_chunks);
         }
-        Ok(Box::pin(stream::iter(first_piece).chain(pieces)))
+        Ok(Box::pin(stream::iter(first_chunk).chain(chunks)))
     }
 
-    /// Where the coordinators would store their copy of the files at `place`. `None` if such files
-    /// are never copied.
+    /// Where the coordinators would store their copy of the files at `location`. `None` if such
+    /// files are never copied.
     fn stored_copy_location(
         &self,
         view: &View,
         target: &FileTarget,
-        place: &v1::FilePlace,
+        location: &v1::FilePlace,
     ) -> Option<StoredCopy> {
         let (node, assignment) = target.node_and_assignment()?;
-        let path = StoredPath::of_attempt(view, (node, &target.node_name), assignment, place)?;
+        let path = StoredPath::of_attempt(view, (node, &target.node_name), assignment, location)?;
         Some(StoredCopy { path, is_node_gone: is_lost_or_removed(self, node) })
     }
 }
 
-fn is_job_code(place: &v1::FilePlace) -> bool {
-    place.volume.is_empty() && place.root() == v1::FileRoot::Code
+fn is_job_code(location: &v1::FilePlace) -> bool {
+    location.volume.is_empty() && location.root() == v1::FileRoot::Code
 }
 
 /// Whether to try the coordinators' copy after this error from a node: the node may be restarting,
