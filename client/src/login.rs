@@ -54,10 +54,10 @@ pub async fn login(address: &str, token: &str) -> Result<LoggedIn, ClientError> 
         None => status.into(),
     };
     let response = client.login(request).await.map_err(to_client_error)?.into_inner();
-    let certificate_der =
-        response.chain_der.first().ok_or(ClientError::Incomplete("certificate"))?;
+    let missing_part_error = ClientError::Incomplete;
+    let certificate_der = response.chain_der.first().ok_or(missing_part_error("certificate"))?;
     // Trust the CAs from the handshake, whose fingerprint was checked, not those in the response.
-    let trust = tls.pinned_trust().ok_or(ClientError::Incomplete("CAs"))?;
+    let trust = tls.pinned_trust().ok_or(missing_part_error("CAs"))?;
     Ok(LoggedIn { identity: key.complete(certificate_der, trust)?, name: response.name })
 }
 

@@ -57,7 +57,7 @@ pub const JOB_RECORD_BYTES: u64 = 1_024;
 
 // --- Cluster ---------------------------------------------------------------------------------
 
-/// The number of pools, of queues and of workspaces, counted separately.
+/// Pools, queues and workspaces of the cluster, counted separately.
 pub const QUOTA_SCOPES_MAX: usize = 10_000;
 /// Nodes that one job avoids because its attempts failed there.
 pub const FAILED_NODES_MAX: usize = 8;
@@ -130,7 +130,8 @@ pub const MISSING_PATHS_MAX: usize = 128;
 /// How long a missing path stays on record if no node was found to have it: 10 minutes.
 pub const MISSING_PATH_RETENTION_MS: u64 = 10 * 60 * 1_000;
 /// How long the state remembers that a path exists on only some nodes: a day after the last job
-/// that did not find it. Afterwards, one attempt fails before the path is on record again.
+/// that did not find it. Once the path is forgotten, it takes another failed attempt to record it
+/// again.
 pub const PARTLY_MISSING_PATH_RETENTION_MS: u64 = 24 * 60 * 60 * 1_000;
 /// Nodes that are asked to check a path that another node lacks.
 pub const MISSING_PATH_CHECK_NODES: usize = 2;
@@ -191,8 +192,8 @@ pub const CANCEL_RECORDS_MAX: usize = 8;
 
 // --- Checkpoints -----------------------------------------------------------------------------
 
-/// While a job has more checkpoint records than this, a task's record is removed when the task
-/// finishes.
+/// Checkpoint records that a job keeps even for finished tasks. While the job has more records in
+/// total, a task's record is removed when the task finishes.
 pub const FINISHED_TASK_CHECKPOINTS_MAX: usize = 16;
 
 // --- Fencing ---------------------------------------------------------------------------------

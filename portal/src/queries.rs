@@ -185,10 +185,10 @@ pub(crate) struct Paging {
 
 pub(crate) async fn experiments(
     viewer: &Viewer,
-    paging: Paging,
+    page_query: Paging,
 ) -> Result<v1::ExperimentsResponse> {
     let page =
-        Some(v1::Page { size: DEFAULT_PAGE_SIZE, after_key: paging.after, applied_index: 0 });
+        Some(v1::Page { size: DEFAULT_PAGE_SIZE, after_key: page_query.after, applied_index: 0 });
     let response = viewer
         .client
         .experiment_summaries(v1::ExperimentsRequest { page, workspace: String::new() })

@@ -5,7 +5,8 @@
 //! - [`internal`] is the protocol among agents, coordinators and services.
 //! - [`convert`] converts between messages and the types of `yard-common`, and encodes errors.
 //! - [`rpcs`] lists every RPC, so that tests can check that the table of permissions is complete.
-//! - `unary` is the shared implementation of all unary calls.
+//! - [`instance`] has the timeouts and limits of the stream between the leader and a service.
+//! - [`unary`] is the shared implementation of all unary calls.
 //! - `limits` has the limits that this crate enforces.
 //!
 //! **Invariants:** no input causes a panic; a published field or call never changes
@@ -59,8 +60,8 @@ pub const MEMBERS_INDEX: &str = "yard-members-index";
 /// The name of a header in every response, including errors. Its value is the incarnation of the
 /// responding coordinator's cluster. A caller that has seen a later incarnation ignores responses
 /// of earlier ones, because a backup was restored since. Coordinators also send the header in their
-/// requests to each other, and serve only coordinators of their own incarnation. The header's name
-/// has "life", the former term for an incarnation.
+/// requests to each other, and serve only coordinators of their own incarnation. On the wire, it
+/// keeps the former term for an incarnation, "life".
 pub const INCARNATION: &str = "yard-life";
 
 /// The name of a header in a `Relay` request. Its value is the id of the target coordinator.

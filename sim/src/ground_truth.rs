@@ -143,7 +143,7 @@ impl GroundTruth {
         &self,
         machine_index: usize,
         job_id: JobId,
-        group: u8,
+        group_index: u8,
         (task, attempt): (TaskIndex, AttemptNumber),
     ) -> (Micros, ExitCause) {
         let Some(job) = self.jobs.get(&job_id) else { return (MS, ExitCause::Exited(0)) };
@@ -151,7 +151,7 @@ impl GroundTruth {
             return (MS, ExitCause::StartFailed(ENOENT));
         }
         let hash_input =
-            [self.seed, job_id.0, u64::from(task), u64::from(attempt.0), u64::from(group)];
+            [self.seed, job_id.0, u64::from(task), u64::from(attempt.0), u64::from(group_index)];
         let group_hash = hash_words(&hash_input);
         let (min_ms, max_ms) = job.behavior.run_time_range_ms;
         // The run time depends mainly on a hash without the group, so that all ranks of a gang
@@ -182,7 +182,7 @@ impl GroundTruth {
         if self.broken_machines.contains(&machine_index) {
             return Some(PrepareStep::Limits);
         }
-        let (_, _, failure_permille) =
+        let (_, _, prepare_permille) =
             self.jobs.get(&job_id).map_or((0, 0, 0), |job| job.behavior.failure_permille);
         let draw = hash_words(&[
             self.seed,
@@ -191,7 +191,7 @@ impl GroundTruth {
             id.allocation.0,
             u64::from(id.group_index),
         ]);
-        (draw % 1_000 < failure_permille).then_some(PrepareStep::Mount)
+        (draw % 1_000 < prepare_permille).then_some(PrepareStep::Mount)
     }
 
     /// The machine index of each assignment that an allocation has or had.

@@ -123,8 +123,8 @@ impl Workload {
         let failure_permille =
             (error_exit_permille, out_of_memory_permille, prepare_failure_permille);
         let is_program_missing = self.rng.chance_permille(50);
-        let (run_min_ms, workload_max_ms) = self.run_time_range_ms;
-        let run_max_ms = self.rng.log_uniform(200, workload_max_ms).max(run_min_ms);
+        let (run_min_ms, longest_run_ms) = self.run_time_range_ms;
+        let run_max_ms = self.rng.log_uniform(200, longest_run_ms).max(run_min_ms);
         let behavior = JobBehavior {
             run_time_range_ms: (run_min_ms, run_max_ms),
             failure_permille,
@@ -133,6 +133,7 @@ impl Workload {
         let queue = QueueId(self.rng.pick(&[0, 0, 0, 1, 2]));
         let experiment =
             self.rng.chance_permille(200).then(|| format!("exp-{}", self.rng.below(4)));
+        // A placeholder for the job file, which differs for each request.
         let spec = format!("{{\"nth\": {request_number}}}").into();
         (JobSubmission { workspace: WorkspaceId(0), queue, experiment, compiled, spec }, behavior)
     }
@@ -145,9 +146,10 @@ impl Workload {
         let mut compiled = self.draw_single_task_job();
         self.add_gpu_request(&mut compiled);
         compiled.priority = LOWEST_PRIORITY;
+        let never_fails = (0, 0, 0);
         let behavior = JobBehavior {
             run_time_range_ms: (1_000, 8_000),
-            failure_permille: (0, 0, 0),
+            failure_permille: never_fails,
             is_program_missing: false,
         };
         let spec = format!("{{\"nth\": {request_number}}}").into();
@@ -273,7 +275,8 @@ impl Workload {
         }
     }
 
-    /// A random command for an existing job. `replacement` is used if the command replaces the job.
+    /// A random command for an existing job. `replacement` is used if the command replaces the job;
+    /// the behavior that was drawn with it is ignored.
     pub fn draw_job_change(
         &mut self,
         job: JobId,
@@ -308,7 +311,7 @@ impl Workload {
         }
     }
 
-    /// A random command for a node: a drain, a notice, maintenance or a health check.
+    /// A random command for a node, such as a drain, a notice, maintenance or a health check.
     pub fn draw_node_command(
         &mut self,
         node: yard_common::id::NodeId,
@@ -320,7 +323,8 @@ impl Workload {
         // Only the first of a node's four GPUs is drained, so that jobs that need three still fit.
         let gpu_uuid = format!("GPU-n{node}-0");
         Command::Node(match self.rng.below(20) {
-            // Never `NoticeKind::Gone`: these machines keep running, so that notice would be false.
+            // Never `NoticeKind::Gone`: the node's machine keeps running, so that notice would be
+            // false.
             15 | 16 => {
                 let kinds = [NoticeKind::Down, NoticeKind::Down, NoticeKind::AtRisk];
                 let kind = self.rng.pick(&kinds);

@@ -33,7 +33,7 @@ const LOG_TARGET: &str = "yard_agent::secret_files";
 const MOUNT_POINTS: [&str; 2] = ["/run", "/dev/shm"];
 /// `TMPFS_MAGIC` and `RAMFS_MAGIC` of Linux.
 const IN_MEMORY_MAGICS: [u64; 2] = [0x0102_1994, 0x8584_58f6];
-/// How many times creating a directory is tried while its parent keeps being removed.
+/// The most tries to create a directory whose parent keeps being removed.
 const CREATE_TRIES_MAX: u32 = 100;
 /// The file in which the agent stores all values.
 const VALUES_FILE: &str = "values";
@@ -130,9 +130,7 @@ impl SecretDirectory {
         let bytes = minicbor::to_vec(values).map_err(io::Error::other)?;
         OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?.write_all(&bytes)
     }
-}
 
-impl SecretDirectory {
     /// Creates the directory. Retries, because the cleanup of another assignment may concurrently
     /// remove the empty parent.
     fn create_directory(&self) -> io::Result<()> {
@@ -174,7 +172,8 @@ fn is_protected_directory(path: &Path) -> io::Result<bool> {
 
 /// Removes the secrets of an assignment.
 pub fn remove(data_dir: &Path, id: AssignmentId) {
-    remove_all_except(data_dir, |stored_id| stored_id != id);
+    let is_other_assignment = |stored_id: AssignmentId| stored_id != id;
+    remove_all_except(data_dir, is_other_assignment);
 }
 
 /// Removes the secrets of all assignments except those for which `should_keep` is true. This is

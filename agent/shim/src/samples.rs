@@ -311,19 +311,20 @@ impl SampleHistory {
     fn take_sample(
         paths: &Paths,
         info: Arc<AssignmentInfo>,
-        position: u32,
+        chain_position: u32,
         mut old_history: Option<SampleHistory>,
         node_sample: &mut NodeSample<'_>,
         was_queried_recently: bool,
     ) -> SampleHistory {
         // A new task of the chain does not inherit the idle time of the previous one.
-        let same_task_history =
-            old_history.as_ref().filter(|history| history.latest_sample.chain_position == position);
+        let same_task_history = old_history
+            .as_ref()
+            .filter(|history| history.latest_sample.chain_position == chain_position);
         let idle_ms = same_task_history.map_or(0, |history| history.idle_timer.idle_ms());
         let take_trackers = |history: &mut SampleHistory| {
             (take(&mut history.process_ranks), take(&mut history.traffic))
         };
-        let (mut process_ranks, mut traffic) =
+        let (mut process_ranks, mut traffic_counter) =
             old_history.as_mut().map(take_trackers).unwrap_or_default();
         let pids = if info.cgroup.is_available() {
             info.cgroup.pids()
@@ -339,12 +340,12 @@ impl SampleHistory {
         if was_queried_recently
             || idle_ms >= half_threshold_ms.min(TRAFFIC_SAMPLING_IDLE_THRESHOLD_MS)
         {
-            traffic.sample(&process_sample.pids_with_ranks, node_sample.bytes_by_socket_inode());
+            traffic_counter
+                .sample(&process_sample.pids_with_ranks, node_sample.bytes_by_socket_inode());
         } else {
-            traffic.pause();
+            traffic_counter.pause();
         }
-        let mut sample =
-            Sample { taken_at_ms: boot_ms(), chain_position: position, ..Sample::default() };
+        let mut sample = Sample { taken_at_ms: boot_ms(), chain_position, ..Sample::default() };
         sample.usage = info.cgroup.usage(&pids);
         sample.usage.process_count = u32::try_from(pids.len()).unwrap_or(u32::MAX);
         // If the cgroup has no disk counters, use the sums over the processes.
@@ -352,23 +353,23 @@ impl SampleHistory {
         sample.usage.written_bytes =
             sample.usage.written_bytes.or(Some(process_sample.written_bytes));
         (sample.gpu_usage, sample.activity.is_gpu_busy) = summarize_gpus(&info, node_sample.gpus);
-        sample.is_traffic_sampled = traffic.is_sampling();
+        sample.is_traffic_sampled = traffic_counter.is_sampling();
         sample.activity.cpu_us = sample.usage.cpu_us;
         sample.activity.io_bytes = process_sample.total_activity.io_bytes;
-        sample.activity.net_bytes = traffic.total_bytes();
+        sample.activity.net_bytes = traffic_counter.total_bytes();
         sample.activity_by_rank = process_sample.activity_by_rank;
         for (rank, activity) in &mut sample.activity_by_rank {
-            activity.net_bytes = traffic.rank_bytes(*rank);
+            activity.net_bytes = traffic_counter.rank_bytes(*rank);
         }
         add_log_bytes(paths, &info, &mut sample);
-        SampleHistory::append_sample(info, (process_ranks, traffic), sample, old_history)
+        SampleHistory::append_sample(info, (process_ranks, traffic_counter), sample, old_history)
     }
 
     /// Appends a sample to `old_history`, if there is one, and updates the idle timers. A new task
     /// of the chain starts with new timers.
     fn append_sample(
         info: Arc<AssignmentInfo>,
-        (process_ranks, traffic): (ProcessRanks, TrafficCounter),
+        (process_ranks, traffic_counter): (ProcessRanks, TrafficCounter),
         sample: Sample,
         old_history: Option<SampleHistory>,
     ) -> SampleHistory {
@@ -406,7 +407,7 @@ impl SampleHistory {
         SampleHistory {
             info,
             process_ranks,
-            traffic,
+            traffic: traffic_counter,
             latest_sample: sample,
             previous_sample,
             idle_timer,
@@ -463,9 +464,9 @@ fn rates_between(earlier: &Sample, later: &Sample) -> Option<UsageRates> {
 }
 
 fn read_assignment_info(paths: &Paths, id: AssignmentId) -> Option<AssignmentInfo> {
+    let shim_input_bytes_max = 2 * ASSIGNMENT_DETAIL_BYTES_MAX;
     let bytes =
-        files::read(&paths.shim_dir(id).join(SHIM_INPUT_FILE), 2 * ASSIGNMENT_DETAIL_BYTES_MAX)
-            .ok()?;
+        files::read(&paths.shim_dir(id).join(SHIM_INPUT_FILE), shim_input_bytes_max).ok()?;
     let shim_input = ShimInput::from_bytes(&bytes).ok()?;
     let assignment = &shim_input.assignment;
     Some(AssignmentInfo {

@@ -36,6 +36,7 @@ impl Stage for CollectStage {
     fn save<'a>(&'a self, staged: &'a StagedAssignment) -> StageFuture<'a, Vec<String>> {
         Box::pin(async move {
             collect_outputs(staged).await;
+            // No messages about lost data: collection errors go into the output record instead.
             Vec::new()
         })
     }
@@ -130,7 +131,7 @@ pub(super) fn new_record(staged: &StagedAssignment) -> OutputRecord {
 
 /// Adds the collection errors and undeclared files of the stored record to `record`. An earlier
 /// agent process, or another assignment of the gang, wrote the stored record. Its list of copies is
-/// dropped, since files may have been added after they were made.
+/// dropped, since those copies may lack files that were added later.
 fn merge_with_stored(mut record: OutputRecord, stored: Option<OutputRecord>) -> OutputRecord {
     let Some(stored) = stored else { return record };
     for output in record.outputs.iter_mut().filter(|output| output.collection_error.is_empty()) {

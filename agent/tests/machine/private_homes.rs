@@ -13,7 +13,8 @@ use yard_common::id::AttemptNumber;
 use yard_core::agent::{Chain, DesiredPhase};
 
 /// With `root_squash`, root cannot access a private home directory on an NFS export. The test
-/// simulates that by dropping the Linux capabilities that bypass file permissions.
+/// simulates that by dropping the Linux capabilities that bypass file permissions. The suffix
+/// `_as_root` marks a test that must run as root.
 #[tokio::test]
 async fn a_job_runs_in_a_home_that_root_cannot_access_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");

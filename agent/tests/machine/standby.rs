@@ -1,5 +1,7 @@
 //! Standby shims: later jobs use them, and unused ones never outlive their agent. This file also
 //! tests that the cgroups of jobs are removed.
+//!
+//! The suffix `_as_root` marks a test that must run as root.
 
 use crate::machine::harness::{
     AgentProcess, DataDirectory, ONE_HOUR_MS, ReportLog, assignment_from_yaml, assignment_id,

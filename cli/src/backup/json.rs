@@ -70,20 +70,20 @@ struct AbsentData {
 }
 
 impl Backup {
-    pub(super) fn new(head: &BackupHead, report: &Report) -> Backup {
-        let coordinators = head.coordinators.iter().cloned();
+    pub(super) fn new(header: &BackupHead, report: &Report) -> Backup {
+        let coordinators = header.coordinators.iter().cloned();
         Backup {
-            cluster_id: head.cluster.to_string(),
-            incarnation: head.incarnation.0,
-            made: text::timestamp(head.created_wall_ms),
-            index: head.last_applied.index.0,
-            jobs: head.job_count,
-            jobs_live: head.unfinished_job_count,
-            nodes: head.node_count,
-            has_secret_keys: head.has_sealing_keys,
+            cluster_id: header.cluster.to_string(),
+            incarnation: header.incarnation.0,
+            made: text::timestamp(header.created_wall_ms),
+            index: header.last_applied.index.0,
+            jobs: header.job_count,
+            jobs_live: header.unfinished_job_count,
+            nodes: header.node_count,
+            has_secret_keys: header.has_sealing_keys,
             members: coordinators.map(|(id, address)| Coordinator { id: id.0, address }).collect(),
-            version: head.version.clone(),
-            feature_level: head.feature_level.0,
+            version: header.version.clone(),
+            feature_level: header.feature_level.0,
             format: report.format,
             complete: report.is_complete(),
             secrets: report.secret_count,
@@ -96,6 +96,7 @@ impl Backup {
     }
 }
 
+/// Converts a report's list of missing data, or of omitted data; both have the type `Losses`.
 fn absent_data_list(losses: &Losses) -> Vec<AbsentData> {
     let to_absent_data = |Loss { kind, cause, jobs }: Loss<'_>| AbsentData {
         data: kind.json_name(),

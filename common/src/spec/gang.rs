@@ -1,5 +1,8 @@
 //! The fields that describe a job's gang: nodes, ranks, per-node resources, the node selector, and
 //! roles. A *group* is the set of nodes of one role, or all nodes of a job without roles.
+//!
+//! The type `Node` is a node of the job file's syntax tree, not of the cluster. The `record!` macro
+//! documents its options, such as `check` and `manual`.
 
 use super::declare::record;
 use super::feature::Feature;
@@ -137,7 +140,7 @@ impl Resources {
 }
 
 fn check_resources(resources: &Resources, map: &MapView<'_>, walk: &mut Walk<'_>) {
-    let gpus_location = map.get("gpus").map_or(map.at, |node| &node.at);
+    let gpus_location = map.get("gpus").map_or(map.at, |tree_node| &tree_node.at);
     if resources.mig.is_some() && resources.gpus.count != GpuCount::None {
         let issue = Issue::new(
             ErrorCode::Conflict,
@@ -226,14 +229,16 @@ impl NodeSelector {
 }
 
 fn check_node_selector(selector: &NodeSelector, map: &MapView<'_>, walk: &mut Walk<'_>) {
-    let at = map.get("exclude_nodes").map_or(map.at, |node| &node.at);
+    let exclude_nodes_location = map.get("exclude_nodes").map_or(map.at, |tree_node| &tree_node.at);
     let only_nodes: std::collections::BTreeSet<_> = selector.only_nodes.iter().collect();
     if let Some(conflicting_node) =
         selector.exclude_nodes.iter().find(|node_name| only_nodes.contains(node_name))
     {
         let message = "this node is also in place.only_nodes";
         let issue = Issue::new(ErrorCode::Conflict, message, "remove it from one of the two lists");
-        walk.within("exclude_nodes", |walk| walk.report(at, conflicting_node.to_string(), issue));
+        walk.within("exclude_nodes", |walk| {
+            walk.report(exclude_nodes_location, conflicting_node.to_string(), issue)
+        });
     }
 }
 

@@ -78,8 +78,8 @@ pub enum Piece<'a> {
 }
 
 /// Splits an argument into its pieces. A `${` without a `}` is literal text.
-pub fn pieces(word: &str) -> impl Iterator<Item = Piece<'_>> {
-    let mut rest = word;
+pub fn pieces(argument: &str) -> impl Iterator<Item = Piece<'_>> {
+    let mut rest = argument;
     std::iter::from_fn(move || {
         if rest.is_empty() {
             return None;
@@ -101,9 +101,9 @@ pub fn pieces(word: &str) -> impl Iterator<Item = Piece<'_>> {
 
 /// Replaces each placeholder with the result of `lookup`, or with an empty string if that is
 /// `None`.
-pub fn expand<'v>(word: &str, lookup: impl Fn(&str) -> Option<&'v str>) -> String {
+pub fn expand<'v>(argument: &str, lookup: impl Fn(&str) -> Option<&'v str>) -> String {
     let mut expanded = String::new();
-    for piece in pieces(word) {
+    for piece in pieces(argument) {
         match piece {
             Piece::Text(text) => expanded.push_str(text),
             Piece::Placeholder(name) => expanded.push_str(lookup(name).unwrap_or_default()),
@@ -114,10 +114,10 @@ pub fn expand<'v>(word: &str, lookup: impl Fn(&str) -> Option<&'v str>) -> Strin
 
 /// Checks that each placeholder in an argument is closed, and is built in or declared by the job.
 pub(crate) fn check_placeholders(
-    word: &str,
+    argument: &str,
     is_declared: &dyn Fn(&str) -> bool,
 ) -> Result<(), Issue> {
-    for piece in pieces(word) {
+    for piece in pieces(argument) {
         match piece {
             Piece::Text(text) if text.contains("${") => {
                 let fix = "close it with }, or use the string form of command for a shell";
@@ -194,15 +194,15 @@ mod tests {
 
     proptest! {
         #[test]
-        fn joined_pieces_equal_the_word(word in "[${}ab]{0,20}") {
+        fn joined_pieces_equal_the_word(argument in "[${}ab]{0,20}") {
             let mut joined = String::new();
-            for piece in pieces(&word) {
+            for piece in pieces(&argument) {
                 match piece {
                     Piece::Text(text) => joined.push_str(text),
                     Piece::Placeholder(name) => joined.push_str(&format!("${{{name}}}")),
                 }
             }
-            prop_assert_eq!(joined, word);
+            prop_assert_eq!(joined, argument);
         }
     }
 }

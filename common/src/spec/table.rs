@@ -167,9 +167,9 @@ fn validate_columns(
         let Field { text, column, .. } = &header[*index];
         let has_same_name =
             |earlier_index: &&usize| header[**earlier_index].text.eq_ignore_ascii_case(text);
-        // If the first row has a file name such as `b.png`, then `a.jpg` in the header is probably
-        // the first of a list of files, and not a column name. To reject it, parse the name as an
-        // `Ident`, which allows no dots, instead of a `ParamName`, which does.
+        // A plain list of files has no header, so its first line, such as `a.jpg`, would pass as a
+        // `ParamName`, which allows dots. So if the value below looks like a file name, require an
+        // `Ident`, which allows none.
         let stem_and_extension =
             data_records.first().and_then(|(_, fields)| fields[*index].text.rsplit_once('.'));
         let looks_like_file_name = stem_and_extension
@@ -247,7 +247,7 @@ fn header_like_row_note(
     column_indexes: &[usize],
     data_records: &[Record],
 ) -> Option<String> {
-    /// Keywords that are valid values in a numeric column.
+    /// Words that are valid values in a numeric column.
     const NUMERIC_KEYWORDS: [&str; 7] = ["", "none", "null", "auto", "default", "true", "false"];
     let repeats_header = |(_, fields): &&Record| {
         column_indexes.iter().all(|index| fields[*index].text == header[*index].text)

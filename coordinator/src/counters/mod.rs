@@ -29,8 +29,8 @@ pub(crate) struct Counters {
 
 impl Counters {
     /// Counts a call.
-    pub(crate) fn count_call(&self, code: tonic::Code) {
-        self.calls.get_or_create(&[("code", status_label(code))]).inc();
+    pub(crate) fn count_call(&self, status_code: tonic::Code) {
+        self.calls.get_or_create(&[("code", status_label(status_code))]).inc();
     }
 
     /// Counts a node's request for job code. `source` is `coordinator` or `node`.
@@ -63,6 +63,7 @@ fn status_label(code: tonic::Code) -> &'static str {
     }
 }
 
+/// Registers the counters. Their exported names are released, so some differ from the field names.
 pub(crate) fn register_counters(counters: &Counters, registry: &mut Registry) {
     registry.register("calls", "RPC calls by status code", counters.calls.clone());
     registry.register("plans", "Scheduler rounds", counters.scheduler_rounds.clone());

@@ -1,6 +1,4 @@
 //! Recovery when an agent starts: reconciles its persistent state with the shims on the node.
-//!
-//! A task of a chain is *recalled* if it returns to the queue without starting.
 
 use super::automaton::{Agent, Effects};
 use super::desired::AssignmentId;
@@ -15,9 +13,9 @@ use yard_common::id::BootId;
 use yard_common::state::AssignmentState;
 
 impl Agent {
-    /// Creates an agent from its persistent state when the agent process starts; no backup is
-    /// involved. `boot` is the current boot, and `shims` lists all shims on the node. Adopts the
-    /// shims that have a record, and kills the others.
+    /// Creates an agent from its persistent state when the agent process starts. `boot` is the
+    /// current boot, and `shims` lists all shims on the node. Adopts the shims that have a record,
+    /// and kills the others.
     ///
     /// `lease` is the lease that the shims hold in shared memory; `None` after a reboot.
     pub fn restore(
@@ -122,6 +120,7 @@ fn update_record_from_shim(
     }
     if shim.has_received_start {
         record.instruction = ShimInstruction::Start;
+        // The tasks that the shim will not start are recalled: they return to the queue.
         reports.extend(record.recall_from(shim.effective_len));
         if is_shim_alive {
             reports.extend(record.on_started(shim.started_count));
@@ -167,9 +166,9 @@ fn repeat_instructions(
             }
         }
         (ShimInstruction::Start, None) => {
-            let startable_tasks = record.assignment.startable_task_count;
-            if startable_tasks < record.effective_len {
-                effects.actions.push(Action::Truncate { id, len: startable_tasks });
+            let startable_count = record.assignment.startable_task_count;
+            if startable_count < record.effective_len {
+                effects.actions.push(Action::Truncate { id, len: startable_count });
             }
         }
     }

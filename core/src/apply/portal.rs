@@ -48,6 +48,7 @@ impl State {
         check_range("webhooks", webhooks.len(), 0, WEBHOOKS_MAX)?;
         let mut webhooks_by_name = OrderedMap::default();
         for webhook in webhooks {
+            // A webhook may name as many workspaces as a user may have roles in.
             check_range("workspaces", webhook.workspaces.len(), 0, ROLE_GRANTS_MAX)?;
             for name in webhook.workspaces.iter().chain([&webhook.name]) {
                 check_name(self.feature_level, "webhooks", name)?;

@@ -132,12 +132,12 @@ fn rank_program(spec: &JobSpec, command: &run::Command) -> Program {
         spec.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.resume_flag.is_some());
     let needs_more_arguments = has_resume_flag || !parameters.is_empty();
     // A shell line forwards arguments only if it is compiled with at least one. So compile it with
-    // a placeholder, and then remove the placeholder.
-    let Some(placeholder) = "--".parse::<Text>().ok().filter(|_| needs_more_arguments) else {
+    // a dummy argument, and then remove that argument.
+    let Some(dummy_argument) = "--".parse::<Text>().ok().filter(|_| needs_more_arguments) else {
         return compile_command(spec, command, &spec.args);
     };
     let mut extended_program =
-        compile_command(spec, command, &[&spec.args[..], &[placeholder]].concat());
+        compile_command(spec, command, &[&spec.args[..], &[dummy_argument]].concat());
     extended_program.arguments.pop();
     extended_program.arguments.extend(parameters);
     extended_program

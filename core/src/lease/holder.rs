@@ -30,15 +30,14 @@ pub enum LeaseState {
 /// while the machine is suspended.
 ///
 /// Invariants: the expiry of the lease never moves back. Deadlines count from when a renewal was
-/// *sent*: a coordinator is known to have acknowledged it after that time, but not how long before
-/// the acknowledgment arrived. An acknowledgment counts only for a renewal that was really sent,
-/// within the last lease duration.
+/// *sent*, not from when its acknowledgment arrived: the node knows that the coordinator
+/// acknowledged it after the send time, but not how long the reply took. An acknowledgment counts
+/// only for a renewal that was really sent, within the last lease duration.
 #[derive(Clone, Debug)]
 pub struct LeaseHolder {
     node: NodeId,
     lease: LeaseId,
-    /// The lease times, with default fence times. Read them through `times()`, which substitutes
-    /// `fence_times_ms`.
+    /// The lease times without the pool's fence times, which `times()` adds.
     times: LeaseTimes,
     /// When the renewals of this lease were sent, within the last lease duration.
     send_times_ms: VecDeque<u64>,
@@ -47,7 +46,7 @@ pub struct LeaseHolder {
     /// The deadlines from acknowledgments that are no longer tallied, such as those of earlier
     /// leases. Indexed by [`DeadlineKind`].
     inherited_deadlines_ms: [Option<u64>; 3],
-    /// When the last won arbiter poll was sent.
+    /// The send time of the latest arbiter poll that the node won; see [`Self::on_poll_won`].
     won_poll_sent_at_ms: Option<u64>,
     /// The fence times from the leader: with several coordinators, and with a single one.
     fence_times_ms: Option<(u64, u64)>,
@@ -188,8 +187,8 @@ impl LeaseHolder {
         self.fence_times_ms = Some((terms.fence_ms, terms.single_voter_fence_ms));
     }
 
-    /// Records a won arbiter poll: the cluster has no leader, so `fenced` and `tolerant` ranks keep
-    /// running.
+    /// Records that the node has won an arbiter poll: the cluster has no leader, so `fenced` and
+    /// `tolerant` ranks keep running.
     pub fn on_poll_won(&mut self, poll: &ArbiterPoll) {
         if !mutant!("outage_ends_jobs") {
             self.won_poll_sent_at_ms = self.won_poll_sent_at_ms.max(Some(poll.sent_at_ms));

@@ -36,10 +36,10 @@ fn setup_report(id: SetupId, stage: SetupStage) -> Option<SetupReport> {
 /// accepted the job. Asserts that `check_accepts_work`, `Node::accepts_work` and the placement's
 /// result agree.
 fn try_running_job(cluster: &mut TestCluster, node: NodeId) -> bool {
-    let record = &cluster.state.nodes[node];
+    let node_state = &cluster.state.nodes[node];
     let now_ms = cluster.state.now_ms();
-    let fit_result = check_accepts_work(record, now_ms, None);
-    assert_eq!(fit_result.is_ok(), record.accepts_work(now_ms));
+    let fit_result = check_accepts_work(node_state, now_ms, None);
+    assert_eq!(fit_result.is_ok(), node_state.accepts_work(now_ms));
     assert!(fit_result.is_ok() || fit_result == Err(Unfit::Setup), "{fit_result:?}");
     let job = cluster.submit(single_task_job());
     let assignment = AssignmentChoice { node, group_index: 0, gpus: whole_gpus([]) };

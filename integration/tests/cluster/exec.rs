@@ -392,9 +392,9 @@ fn a_script_runs_on_a_terminal_with_or_without_uploaded_code() {
         let program = crate::world::yard::program();
         let command_line =
             format!("{} run --pty {flags} {code_flag} dbg.py -- a", program.display());
-        let result =
+        let command =
             cluster.yard::<&str>(&[]).with_argv(&["script", "-qec", &command_line, "/dev/null"]);
-        let result = result.exits(5);
+        let result = command.exits(5);
         assert!(
             result.stdout.contains("True ['a']") && !result.stdout.contains("warning"),
             "{result}"

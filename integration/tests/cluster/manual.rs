@@ -102,7 +102,8 @@ impl ManualUser {
         ManualUser { cluster, python_environment: None }
     }
 
-    /// Starts two nodes with a long lease, so that a busy machine does not cause a second attempt.
+    /// Starts two nodes. They have the tests' usual long lease, so that a busy test host does not
+    /// cause a second attempt.
     fn with_two_nodes() -> ManualUser {
         ManualUser::new(Cluster::start(2))
     }
@@ -213,8 +214,9 @@ fn huggingface_and_lightning() {
 #[test]
 #[ignore = "slow: needs JAX"]
 fn jax() {
+    let jax_environment = installed_path("frameworks/today");
     ManualUser::with_two_nodes()
-        .with_python_environment(&installed_path("frameworks/today"))
+        .with_python_environment(&jax_environment)
         .follow_page("docs/jax.md");
 }
 

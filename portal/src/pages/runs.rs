@@ -146,8 +146,8 @@ async fn load_latest_metrics(viewer: &Viewer, runs: &mut [Run]) -> Result<()> {
     Ok(())
 }
 
-/// The metric to rank by: the user's choice, or else the search's metric, or else a metric with
-/// `loss` in its name, or else the first metric.
+/// The metric to rank by: the user's choice, or else the search's metric, or else the last metric
+/// with `loss` in its name, or else the first metric.
 fn ranking_metric<'a>(
     query: &'a RunQuery,
     search: Option<&'a v1::SearchStatus>,
@@ -259,11 +259,11 @@ async fn best_runs_chart(viewer: &Viewer, scored_runs: &[&Run], metric: &str) ->
             POINTS_MAX,
         ));
     }
-    let attempts_by_run = try_join_all(series_requests).await?;
+    let attempt_series_by_run = try_join_all(series_requests).await?;
     let series = best_runs
         .iter()
-        .zip(&attempts_by_run)
-        .map(|(run, attempts)| Series::from_attempts(run.label.clone(), attempts))
+        .zip(&attempt_series_by_run)
+        .map(|(run, attempt_series)| Series::from_attempts(run.label.clone(), attempt_series))
         .collect();
     Ok(Chart {
         title: format!("{metric} of the best {}", text::count(best_runs.len() as u64, "run")),
@@ -304,6 +304,7 @@ fn leaderboard(runs: &[Run], offset: usize, metrics: &[&str]) -> Markup {
     let metric_titles = metrics.iter().copied().chain((!metrics.is_empty()).then_some("Step"));
     let parameter_titles = parameters.iter().map(|name| name.as_str());
     let mut titles = Vec::from(["#", "Run", "State"].map(String::from));
+    // The prefix `>` right-aligns a column.
     titles.extend(metric_titles.chain(parameter_titles).map(|name| format!(">{name}")));
     titles.push(">Compare".into());
     let compare_with_best_url = |run: &Run| {

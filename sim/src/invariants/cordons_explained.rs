@@ -1,9 +1,9 @@
 //! The cluster cordons a node only for a fault that is specific to that machine. An outage of the
 //! coordinators, a partition of many nodes, or an error in a user's job does not justify a cordon.
+//! This is part of guarantee P9 (see the parent module).
 //!
 //! There is one exception. A job that fails on one machine by chance, and succeeds on another,
-//! makes the first machine appear broken. [`NODE_FAILURES_MAX`] such jobs justify a cordon. Part of
-//! guarantee P9 (see the parent module).
+//! makes the first machine appear broken. [`NODE_FAILURES_MAX`] such jobs justify a cordon.
 
 use super::{Invariant, Observation};
 use crate::clock::{MS, Micros};

@@ -166,19 +166,19 @@ fn check_survivors_are_reserved(
     let shape = &job.compiled.shape;
     let queue = &state.queues[job.queue].settings;
     let quota_keys = State::quota_subjects(job).keys_with_scopes();
-    let is_blocked = !queue.starts_tasks
+    let may_be_blocked = !queue.starts_tasks
         || job.tasks.get(task.index).is_none_or(|status| status.phase != TaskPhase::Queued)
         || job.compiled.array.as_ref().is_some_and(|array| array.running_max.is_some())
         || quota_keys.iter().any(|(_, scope, _)| state.quota_table.quota(*scope).is_some());
     let is_own_placement = |placement: &Placement| {
         placement.job == task.job && placement.tasks == [TaskRange::one(task.index)]
     };
-    if is_blocked || plan.placements.iter().any(is_own_placement) {
+    if may_be_blocked || plan.placements.iter().any(is_own_placement) {
         return Ok(());
     }
-    let is_usable = |(id, group): &&(NodeId, u8)| {
+    let is_usable = |(id, group_index): &&(NodeId, u8)| {
         state.nodes.get(*id).is_some_and(|node| {
-            let group = &shape.groups[usize::from(*group)];
+            let group = &shape.groups[usize::from(*group_index)];
             let demand = Demand::for_group(shape, group, &state.pools[node.pool]);
             let fit_result = fit::check_selector(shape, &queue.pools, node)
                 .and(fit::check_fits_when_empty(&demand, None, node));
@@ -188,13 +188,17 @@ fn check_survivors_are_reserved(
     let is_repair = |placement: &Placement| {
         state.repairs.contains(&TaskId { job: placement.job, index: placement.tasks[0].first })
     };
-    for (id, group) in surviving_assignments.iter().filter(is_usable) {
+    for (id, group_index) in surviving_assignments.iter().filter(is_usable) {
         let node = &state.nodes[*id];
-        let demand_of = |job: JobId, group: u8| {
+        let demand_of = |job: JobId, group_index: u8| {
             let shape = &state.jobs[job].compiled.shape;
-            Demand::for_group(shape, &shape.groups[usize::from(group)], &state.pools[node.pool])
+            Demand::for_group(
+                shape,
+                &shape.groups[usize::from(group_index)],
+                &state.pools[node.pool],
+            )
         };
-        let own_demand = demand_of(task.job, *group);
+        let own_demand = demand_of(task.job, *group_index);
         let mut free = FreeResources::current(node);
         let parts_per_gpu = own_demand.gpus.parts().clamp(1, GPU_PARTS.into());
         let has_capacity = |free: &FreeResources| {

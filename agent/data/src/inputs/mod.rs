@@ -36,7 +36,8 @@ pub struct Input {
     /// input is rejected as ambiguous.
     #[n(3)]
     pub alternative_path: Option<String>,
-    /// Identifies the source in the cache key, since different sources may appear at the same path.
+    /// Identifies the input's source in the cache key, since different sources may appear at the
+    /// same path.
     #[n(4)]
     pub origin: String,
     /// The input's location on a public volume: one whose copies all accounts may share. If `None`,
@@ -48,8 +49,7 @@ pub struct Input {
 /// A path on a public volume.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct PublicVolumePath {
-    /// The agent's directory for the volume on this node. The volume is mounted at its subdirectory
-    /// `at`.
+    /// The agent's directory for the volume on this node. The mount point is a subdirectory of it.
     #[n(0)]
     pub volume_directory: String,
     /// The path within the volume, with a leading slash.
@@ -100,6 +100,8 @@ pub struct InputsRequest {
     #[n(4)]
     pub copy_timeout_ms: Option<u64>,
 }
+
+// A helper program answers an `InputsRequest` with one response line for each input.
 
 /// The response line for an input that exists, and that the job reads at its source.
 pub(crate) const RESPONSE_PRESENT: &str = "-";

@@ -69,8 +69,8 @@ impl Shim {
                 self.permit = Some(permit.clone());
                 Ok(())
             }
-            // The main loop then reads the lease again.
             ToShim::LeaseChanged => {
+                // This flag makes the main loop read the lease again.
                 self.fencing_deadlines.has_lease_changed = true;
                 Ok(())
             }

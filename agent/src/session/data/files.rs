@@ -202,9 +202,9 @@ impl FileReader {
             |error: std::io::Error| DataError::io(format!("cannot read the file: {error}"));
         let size = self.file.metadata().map_err(read_error)?.len();
         let mut bytes = vec![0; len];
-        let read_bytes = self.file.read_at(&mut bytes, self.offset).map_err(read_error)?;
-        bytes.truncate(read_bytes);
-        self.offset += read_bytes as u64;
+        let read_len = self.file.read_at(&mut bytes, self.offset).map_err(read_error)?;
+        bytes.truncate(read_len);
+        self.offset += read_len as u64;
         Ok((bytes, size))
     }
 
@@ -283,7 +283,7 @@ pub(super) async fn handle_write(
     shared: &Arc<SessionState>,
     request: FileWriteWant,
     replies: &ReplySender,
-    inputs: &mut Streaming<MemberData>,
+    upload_stream: &mut Streaming<MemberData>,
 ) -> Result<(), ServeError> {
     if let Some(volume) = request.volume {
         return run_on_volume(
@@ -291,7 +291,7 @@ pub(super) async fn handle_write(
             volume,
             Operation::Write(request.path),
             replies,
-            Some(inputs),
+            Some(upload_stream),
         )
         .await;
     }
@@ -327,7 +327,7 @@ pub(super) async fn handle_write(
         .map(|identity| (identity.uid, identity.gid, identity.groups));
     let base = BaseDir::Attempt(base_path.to_string_lossy().into_owned());
     let file_request = FileRequest { base, identity, operation: Operation::Write(path) };
-    run_helper(&shared.agent_executable, &file_request, None, replies, Some(inputs)).await
+    run_helper(&shared.agent_executable, &file_request, None, replies, Some(upload_stream)).await
 }
 
 #[cfg(test)]
@@ -379,11 +379,10 @@ mod tests {
         let subdirectory = ("c".to_string(), FileKind::Directory);
         let link = ("e".to_string(), FileKind::Link);
         let has_more = true;
-        let has_no_more = false;
         assert_eq!(page_after(""), (vec![file("a"), file("b")], has_more));
         assert_eq!(page_after("b"), (vec![subdirectory, file("d")], has_more));
-        assert_eq!(page_after("d"), (vec![link], has_no_more));
-        assert_eq!(page_after("e"), (vec![], has_no_more));
+        assert_eq!(page_after("d"), (vec![link], !has_more));
+        assert_eq!(page_after("e"), (vec![], !has_more));
         assert_eq!(list_entries(&directory_file, "", 9).unwrap().entries[0].size_bytes, 2);
     }
 }

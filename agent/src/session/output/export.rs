@@ -96,7 +96,8 @@ impl LogExporter {
         should_rescan
     }
 
-    /// Starts a round of each idle worker that has work. Returns the new problems to warn about.
+    /// Starts a round of each idle worker that has work. `scanned_items` are the pending exports
+    /// that the periodic scan of the logs has found. Returns the new problems to warn about.
     pub(super) fn start_rounds(
         &mut self,
         scanned_items: Vec<ExportItem>,
@@ -189,7 +190,7 @@ impl LogExporter {
     }
 
     /// Forgets all workers that are running a round. Call this after a Tokio task was interrupted,
-    /// since it may have owned any of them. The next scan re-creates them.
+    /// since it may have owned any of them. The next call of `start_rounds` re-creates them.
     pub(super) fn forget_busy_workers(&mut self) {
         self.workers.retain(|_, slot| slot.worker.is_some());
     }

@@ -290,8 +290,8 @@ fn suggest_set_flag(flag: &str) -> Option<Failure> {
     let field = flag.strip_prefix("--")?.replace('-', "_");
     // Validation reports whether the field exists; the value does not matter.
     let mut draft = Draft::empty();
-    // The last argument names the origin of the value in error messages.
-    draft.set(&field, "x", flag);
+    let origin_for_errors = flag;
+    draft.set(&field, "x", origin_for_errors);
     let problems = draft.validate(&Features::all()).err().unwrap_or_default();
     let is_field = problems.list().iter().all(|problem| problem.code != ErrorCode::UnknownField);
     let message = format!("there is no flag {flag}, but the job file has the field {field}");
@@ -371,7 +371,8 @@ pub(crate) fn missing_job_file_hint(args: &JobSourceArgs, failure: &Failure) -> 
     if file.is_empty() || !failure.message.contains(&file) {
         return failure.hint.clone();
     }
-    let has_command = !args.words.is_empty();
+    let arguments_after_separator = &args.words;
+    let has_command = !arguments_after_separator.is_empty();
     if has_command && file.contains('=') {
         format!("a variable needs its own flag: --env {file}")
     } else if has_command {
@@ -399,7 +400,8 @@ mod tests {
         if let Err(failure) = check_dashes(&arguments) {
             return failure.hint;
         }
-        match Cli::parse_arguments("1", "1", arguments.iter().map(OsString::from)) {
+        let version = "1";
+        match Cli::parse_arguments(version, version, arguments.iter().map(OsString::from)) {
             Ok(_) => "valid".into(),
             Err(error) => {
                 let is_file = |file: &str| matches!(file, "job.yaml" | "train.py");

@@ -36,12 +36,12 @@ pub(super) async fn update_setup(session: &Session, args: &PoolArgs) -> Result<(
 }
 
 /// Whether any setup flag is given.
-pub(super) fn has_setup_flags(args: &SetupArgs) -> bool {
-    args.no_setup
-        || args.setup.is_some()
-        || args.setup_command.is_some()
-        || args.setup_timeout.is_some()
-        || !args.setup_env.is_empty()
+pub(super) fn has_setup_flags(flags: &SetupArgs) -> bool {
+    flags.no_setup
+        || flags.setup.is_some()
+        || flags.setup_command.is_some()
+        || flags.setup_timeout.is_some()
+        || !flags.setup_env.is_empty()
 }
 
 /// A pool's setup after the flags are applied; `None` means no setup. `current` is also `None` if
@@ -49,12 +49,12 @@ pub(super) fn has_setup_flags(args: &SetupArgs) -> bool {
 fn apply_flags(
     current: Option<v1::Setup>,
     had_setup: bool,
-    args: &SetupArgs,
+    flags: &SetupArgs,
 ) -> Result<Option<v1::Setup>, Failure> {
-    if args.no_setup {
+    if flags.no_setup {
         return Ok(None);
     }
-    let new_script = match (&args.setup, &args.setup_command) {
+    let new_script = match (&flags.setup, &flags.setup_command) {
         (Some(file), _) => Some(read_script(file)?),
         (None, command) => command.clone(),
     };
@@ -76,9 +76,9 @@ fn apply_flags(
         }
     };
     setup.command = new_script.unwrap_or(setup.command);
-    setup.timeout_ms = args.setup_timeout.map_or(setup.timeout_ms, |timeout| timeout.ms());
-    if !args.setup_env.is_empty() {
-        let variables = args.setup_env.iter().map(|text| parse_variable(text));
+    setup.timeout_ms = flags.setup_timeout.map_or(setup.timeout_ms, |timeout| timeout.ms());
+    if !flags.setup_env.is_empty() {
+        let variables = flags.setup_env.iter().map(|text| parse_variable(text));
         setup.variables = variables.collect::<Result<_, _>>()?;
     }
     Ok(Some(setup))

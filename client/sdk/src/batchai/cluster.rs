@@ -150,11 +150,14 @@ fn setup_flag(setup_task: &Field<'_>, import: &mut Import) -> Result<Option<Stri
 /// have another ratio, and are treated as unknown.
 fn gpus_of_vm_size(size: &str) -> Option<u32> {
     let size = size.to_lowercase();
-    let Some(series) = size.strip_prefix("standard_")?.strip_prefix('n') else { return Some(0) };
-    let model = series.trim_end_matches("_promo").trim_end_matches("_v2").trim_end_matches("_v3");
+    let Some(suffixed_model) = size.strip_prefix("standard_")?.strip_prefix('n') else {
+        return Some(0);
+    };
+    let model =
+        suffixed_model.trim_end_matches("_promo").trim_end_matches("_v2").trim_end_matches("_v3");
     let cpu_count = model.trim_matches(['c', 'd', 'v', 'r', 's']).parse().ok()?;
     match cpu_count {
-        _ if series.starts_with('v') && series.ends_with("_v3") => None,
+        _ if suffixed_model.starts_with('v') && suffixed_model.ends_with("_v3") => None,
         cpus @ (6 | 12 | 24) => Some(cpus / 6),
         40 => Some(8),
         _ => None,

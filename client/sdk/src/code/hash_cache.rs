@@ -71,8 +71,8 @@ impl HashCache {
         HashCache { cache_path, loaded_entries, new_entries: Vec::new(), cutoff_wall_s }
     }
 
-    /// The hash and length of a file: from the cache if its fingerprint is unchanged, and otherwise
-    /// from `hash_file`. Also records the result for the next scan.
+    /// The content id (hash and length) of a file: from the cache if its fingerprint is unchanged,
+    /// and otherwise from `hash_file`. Also records the result for the next scan.
     pub(super) fn get_or_hash(
         &mut self,
         path: &[u8],
@@ -81,18 +81,14 @@ impl HashCache {
     ) -> std::io::Result<ContentId> {
         let fingerprint = fingerprint(metadata);
         let cached = self.loaded_entries.get(path).filter(|entry| entry.fingerprint == fingerprint);
-        let content = match cached {
+        let content_id = match cached {
             Some(entry) => entry.content_id,
             None => hash_file()?,
         };
         if metadata.ctime().max(metadata.mtime()) < self.cutoff_wall_s {
-            self.new_entries.push(CacheEntry {
-                path: path.to_vec(),
-                fingerprint,
-                content_id: content,
-            });
+            self.new_entries.push(CacheEntry { path: path.to_vec(), fingerprint, content_id });
         }
-        Ok(content)
+        Ok(content_id)
     }
 
     /// Writes the cache file. Errors are ignored, since the cache only saves time.

@@ -233,6 +233,7 @@ impl LogReplicas {
                 index.write_piece(&**directory, piece, written_wall_ms).is_ok()
             };
             let is_piece_stored: Vec<bool> = pieces.iter().map(store_piece).collect();
+            // Streams that were just created have no owner yet.
             assign_owners(index);
             index.enforce_limits(&**directory, now_wall_ms);
             Ok(is_piece_stored)

@@ -16,11 +16,13 @@ fn piece(job: u64, offset: u64, text: &str) -> ReplicaPiece {
 }
 
 fn test_env(disk: &MemoryDisk) -> Arc<dyn Env> {
-    Arc::new(TestEnv::new(disk.clone(), 1, 1_000_000))
+    let seed = 1;
+    let start_wall_ms = 1_000_000;
+    Arc::new(TestEnv::new(disk.clone(), seed, start_wall_ms))
 }
 
 fn open_replicas(env: &Arc<dyn Env>) -> LogReplicas {
-    LogReplicas::new(PathBuf::from("/copies"), Arc::clone(env))
+    LogReplicas::new(PathBuf::from("/replicas"), Arc::clone(env))
 }
 
 async fn advance_clock(duration_ms: u64) {
@@ -52,12 +54,8 @@ async fn stored_pieces_are_readable_after_a_restart() {
     let env = test_env(&MemoryDisk::default());
     let replicas_before_restart = open_replicas(&env);
     assert_eq!(read_text(&replicas_before_restart, 8, 0).await, None);
-    let pending_results = replicas_before_restart.store_without_owners(vec![
-        piece(8, 0, "abc"),
-        piece(9, 0, "x"),
-        piece(8, 3, "de"),
-    ]);
-    assert_eq!(pending_results.await, [true, true, true]);
+    let pieces = vec![piece(8, 0, "abc"), piece(9, 0, "x"), piece(8, 3, "de")];
+    assert_eq!(replicas_before_restart.store_without_owners(pieces).await, [true, true, true]);
     for replicas in [replicas_before_restart, open_replicas(&env)] {
         assert_eq!(read_text(&replicas, 8, 1).await, Some((1, "bcde".into())));
         assert_eq!(read_text(&replicas, 8, 5).await, Some((5, String::new())));

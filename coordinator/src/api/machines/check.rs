@@ -44,7 +44,7 @@ impl Api {
                 "provider {provider_name} is not connected; see `yard service ls`"
             ))
         };
-        // Queries go to the instance that has been connected longest.
+        // Queries go to the active instance, which is the one that has been connected longest.
         let version =
             self.instances.oldest(provider_id).ok_or_else(not_connected_error)?.instance.version;
         if parse_version(&version) < Some(PROVIDER_VERSION_MIN) {

@@ -42,8 +42,8 @@ async fn named_volume_is_resolved_into_the_launch_spec() {
     let mut stream = agent.connect(&cluster).await;
     stream.expect_welcome().await;
     admin.submit(spec).await.unwrap();
-    let (_, details) = stream.wait_for_assignments().await;
-    let launch = LaunchSpec::from_payload(&details[0].launch).unwrap();
+    let (_, assignment_details) = stream.wait_for_assignments().await;
+    let launch = LaunchSpec::from_payload(&assignment_details[0].launch).unwrap();
     let mount = &launch.mounts[0];
     assert_eq!((&*mount.kind, &*mount.source, &*mount.target), ("nfs", "nas:/sets", "/data"));
     assert!(mount.read_only);

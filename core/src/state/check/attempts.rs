@@ -1,5 +1,5 @@
 //! Checks the invariants of attempts: the agreement of tasks and allocations, the size of gangs,
-//! quota usage, and the reference counts of interned resource requests (`TaskShapeTable`).
+//! quota usage, and the reference counts of interned task shapes.
 
 use super::{Checker, Rule};
 use crate::state::{Allocation, QuotaKey, QuotaUsage, State, TaskPhase};
@@ -103,13 +103,14 @@ fn check_task_phase(
     });
 }
 
-/// An allocation's task counts satisfy `ended <= started <= chain length`, and no task occurs twice
-/// in its chain. Only a single-node allocation has several tasks. An allocation has a stop cause
-/// exactly if it is stopping.
+/// An allocation's task counts satisfy `ended <= started <= effective length` (the chain's length
+/// without its recalled tasks), and at least one task has not ended. No task occurs twice in the
+/// chain. Only a single-node allocation has several tasks. An allocation has a stop cause exactly
+/// if it is stopping.
 fn check_chain(id: AllocationId, allocation: &Allocation, checker: &mut Checker) {
     let Allocation {
         chain,
-        chain_len,
+        chain_len: effective_len,
         started_task_count: started_count,
         ended_task_count: ended_count,
         startable_task_count: startable_count,
@@ -117,14 +118,14 @@ fn check_chain(id: AllocationId, allocation: &Allocation, checker: &mut Checker)
         stop_cause,
         ..
     } = allocation;
-    let are_counts_ascending = ended_count < chain_len
+    let are_counts_ascending = ended_count < effective_len
         && ended_count <= started_count
-        && started_count <= chain_len
-        && *chain_len <= chain.len();
-    checker.require(Rule::Chain, are_counts_ascending && startable_count <= chain_len, || {
+        && started_count <= effective_len
+        && *effective_len <= chain.len();
+    checker.require(Rule::Chain, are_counts_ascending && startable_count <= effective_len, || {
         format!(
             "allocation {id}: ended {ended_count}, started {started_count}, \
-             startable {startable_count}, length {chain_len}"
+             startable {startable_count}, length {effective_len}"
         )
     });
     let distinct_tasks: BTreeSet<_> = chain.tasks().map(|(index, _)| index).collect();
@@ -144,8 +145,8 @@ fn check_chain(id: AllocationId, allocation: &Allocation, checker: &mut Checker)
     });
 }
 
-/// An allocation has its job's resource request, and each group (role) runs on a valid number of
-/// distinct nodes.
+/// An allocation has its job's task shape, and each group (role) runs on a valid number of distinct
+/// nodes.
 fn check_gang(state: &State, id: AllocationId, allocation: &Allocation, checker: &mut Checker) {
     let rule = Rule::Gang;
     let Some(job) = state.jobs.get(allocation.job) else {
@@ -218,8 +219,8 @@ fn check_quota_usage(state: &State, checker: &mut Checker) {
     checker.require_eq(Rule::QuotaUsage, || "totals".into(), &stored, &recomputed);
 }
 
-/// Each job's resource request is interned with the right reference count, and both indexes of the
-/// interned requests agree.
+/// Each job's task shape is interned with the right reference count, and the table's two indexes,
+/// by id and by content, agree.
 fn check_task_shapes(state: &State, checker: &mut Checker) {
     let rule = Rule::TaskShapes;
     let mut recomputed: BTreeMap<ShapeId, u64> = BTreeMap::new();

@@ -1,4 +1,4 @@
-//! Failing machines: order back-offs, the circuit breaker that pauses a pool's orders, reboots, and
+//! Failing machines: order backoffs, the circuit breaker that pauses a pool's orders, reboots, and
 //! a pool's list of errors.
 
 use super::*;
@@ -12,7 +12,7 @@ fn fail_creation(cloud: &mut CloudFixture, id: MachineId, kind: ProviderFailureK
     cloud.cluster.report_observation(id, Observation::Deleted);
 }
 
-/// The remaining back-off of each offering, in seconds.
+/// The remaining backoff of each offering, in seconds.
 fn remaining_backoffs_s(cloud: &CloudFixture) -> Vec<u64> {
     let pool = cloud.managed_pool();
     let now_ms = cloud.cluster.now_ms;
@@ -68,12 +68,13 @@ fn a_quota_error_backs_off_all_zones_of_a_shape_and_initial_machines_are_ordered
     assert_eq!(cloud.managed_pool().initial_machines_remaining, 0);
     fail_creation(&mut cloud, ids[1], ProviderFailureKind::Quota);
     fail_creation(&mut cloud, ids[2], ProviderFailureKind::Quota);
-    cloud.cluster.boot_machine(ids[0], 2);
+    let gpu_count = 2;
+    cloud.cluster.boot_machine(ids[0], gpu_count);
     assert_eq!(
         (remaining_backoffs_s(&cloud), cloud.managed_pool().initial_machines_remaining),
         (vec![30, 30, 0, 0], 1)
     );
-    // Configuring the pool again clears its back-offs, even without a change.
+    // Configuring the pool again clears its backoffs, even without a change.
     cloud.cluster.apply_ok(cloud.cluster.admin_actor(), cloud.change_settings_command(|_| ()));
     assert_eq!(remaining_backoffs_s(&cloud), [0; 4]);
 }
@@ -97,7 +98,8 @@ fn the_breaker_opens_half_opens_and_closes() {
     cloud.cluster.advance_time(BREAKER_PAUSE_MS);
     // A machine whose agent never starts does not close the breaker.
     let probe_machine = cloud.order_machine();
-    cloud.cluster.apply_ok(Actor::Bearer, cloud.cluster.join_command(probe_machine));
+    let token_bearer = Actor::Bearer;
+    cloud.cluster.apply_ok(token_bearer, cloud.cluster.join_command(probe_machine));
     cloud.force_delete(probe_machine, PhaseReason::Unreachable);
     assert_eq!(remaining_pause_ms(&cloud), 2 * BREAKER_PAUSE_MS);
     cloud.cluster.advance_time(2 * BREAKER_PAUSE_MS);

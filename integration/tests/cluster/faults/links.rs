@@ -29,10 +29,10 @@ fn slow_links_keep_their_leader() {
     cluster.proxy().set_link_state(&links_between(&MEMBERS), LinkState::slow(delay_ms, jitter_ms));
     await_recovery(&load);
     let initial_term = current_term(&cluster);
-    let steady_start_at_ms = load.now_ms();
+    let healthy_start_at_ms = load.now_ms();
     let_load_run_for(Duration::from_secs(3));
     assert_eq!(current_term(&cluster), initial_term, "slow links must not cause an election");
-    let steady_duration_ms = load.now_ms() - steady_start_at_ms;
+    let healthy_duration_ms = load.now_ms() - healthy_start_at_ms;
     let leader = cluster.await_leader();
     let killed_at_ms = load.now_ms();
     cluster.kill(leader);
@@ -45,16 +45,19 @@ fn slow_links_keep_their_leader() {
         &cluster,
         HistoryRequirements { answered_calls_min: 60, ..HISTORY_REQUIREMENTS },
     );
-    let steady_gap_ms =
-        longest_write_gap_ms(&history, steady_start_at_ms, steady_start_at_ms + steady_duration_ms);
+    let healthy_gap_ms = longest_write_gap_ms(
+        &history,
+        healthy_start_at_ms,
+        healthy_start_at_ms + healthy_duration_ms,
+    );
     let failover_gap_ms = longest_write_gap_ms(&history, killed_at_ms, killed_at_ms + recovery_ms);
     println!(
-        "no write was answered for {steady_gap_ms} ms while nothing failed, \
+        "no write was answered for {healthy_gap_ms} ms while nothing failed, \
          {failover_gap_ms} ms after the leader was killed"
     );
     assert!(
-        steady_gap_ms < 8_000 && failover_gap_ms < 15_000,
-        "{steady_gap_ms} ms, {failover_gap_ms} ms"
+        healthy_gap_ms < 8_000 && failover_gap_ms < 15_000,
+        "{healthy_gap_ms} ms, {failover_gap_ms} ms"
     );
 }
 
@@ -68,7 +71,8 @@ fn cluster_recovers_from_stalled_lossy_and_reset_links() {
         // The fault affects the leader's links first, and then a follower's.
         for should_fail_leader in [true, false] {
             let leader = cluster.await_leader();
-            let member = if should_fail_leader { leader } else { leader % 3 + 1 };
+            let follower = leader % 3 + 1;
+            let member = if should_fail_leader { leader } else { follower };
             cluster.proxy().set_link_state(&links_of(member), LinkState::with_mode(link_fault));
             let failover_time = await_recovery(&load);
             let_load_run_for(FAULT_DURATION);

@@ -54,17 +54,17 @@ fn reader_over_the_per_node_limit_reports_the_limit_and_waits() {
     let gate = Gate::new(&cluster, "talk");
     let job = cluster.submit(&["--", "bash", "-c", &format!("echo hello; {}", gate.script())]);
     gate.await_starts(0, 1);
-    let notes_file = cluster.home.path("notes");
-    let redirect_wrapper = ["sh", "-c", "exec \"$@\" 2>>\"$NOTES\"", "sh"];
+    let stderr_file = cluster.home.path("stderr");
+    let redirect_wrapper = ["sh", "-c", "exec \"$@\" 2>>\"$STDERR_FILE\"", "sh"];
     let spawn_reader = |_| {
         let logs = cluster.yard(&["logs", "-f", &job.to_string()]);
-        logs.wrapped_in(&redirect_wrapper).env("NOTES", &notes_file).spawn()
+        logs.wrapped_in(&redirect_wrapper).env("STDERR_FILE", &stderr_file).spawn()
     };
     // One reader more than the 64 that a user may have on a node.
     let readers: Vec<_> = (0..65).map(spawn_reader).collect();
     await_true("a reader names the limit", || {
-        let notes = std::fs::read_to_string(&notes_file).unwrap_or_default();
-        notes.contains("note: waiting: node n1") && notes.contains("you have 64 open there")
+        let stderr = std::fs::read_to_string(&stderr_file).unwrap_or_default();
+        stderr.contains("note: waiting: node n1") && stderr.contains("you have 64 open there")
     });
     gate.open(0);
     for reader in readers {

@@ -26,8 +26,9 @@ fn submit_why_and_ls_explain_pending_jobs_in_a_managed_pool() {
     let cluster = Cluster::start(1);
     // The setup script keeps the machine from accepting jobs until the file `ready` exists.
     let gate = Gate::new(&cluster, "setup");
-    let setup_file = gate.directory().join("setup.sh");
-    let ready_file = gate.directory().join("ready");
+    let script_dir = gate.directory();
+    let setup_file = script_dir.join("setup.sh");
+    let ready_file = script_dir.join("ready");
     let script = format!("#!/bin/sh\nuntil [ -e {} ]; do sleep 0.1; done\n", ready_file.display());
     std::fs::write(&setup_file, script).unwrap();
     let flags = ["--spot", "--max", "1", "--setup", setup_file.to_str().unwrap()];

@@ -70,7 +70,7 @@ pub(crate) struct ClientLoad {
 impl ClientLoad {
     /// Starts clients that run until [`ClientLoad::stop_and_check`].
     pub(crate) fn start(trio: &Trio, seed: u64) -> ClientLoad {
-        let gpu_lock_dir = trio.home.path("witness");
+        let gpu_lock_dir = trio.home.path("gpu-locks");
         std::fs::create_dir(&gpu_lock_dir).expect("a directory can be created");
         let shared = Arc::new(SharedState {
             recorder: Recorder::default(),
@@ -143,7 +143,8 @@ impl ClientLoad {
     }
 
     /// Stops the clients, waits until all coordinators have caught up, and checks the history
-    /// twice: by replaying the Raft log in the model, and for linearizability without the log.
+    /// twice: by replaying the Raft log on a reference model of the cluster, and for
+    /// linearizability without the log.
     ///
     /// # Panics
     /// If the history is inconsistent, or has too few answers or too many unknown outcomes.
@@ -160,10 +161,10 @@ impl ClientLoad {
         let history = self.shared.recorder.history();
         // Refusals carry no log index, so make one more read. Its index is at least as high as that
         // of any refusal.
-        let final_read = trio
-            .runtime()
-            .block_on(async { trio.client_preferring(0).job(v1::GetJobRequest::default()).await });
-        let last_index = final_read.expect("there is a first job").applied_index;
+        let request = v1::GetJobRequest { job_id: 0 };
+        let final_read =
+            trio.runtime().block_on(async { trio.client_preferring(0).job(request).await });
+        let last_index = final_read.expect("job 0, the first job, exists").applied_index;
         let read_log = |member: u8| {
             let copy_dir = trio.home.path(&format!("log{member}-{}", history.operations.len()));
             trio.runtime().block_on(raft_log::read(&trio.data_dir(member), &copy_dir))
@@ -180,8 +181,10 @@ impl ClientLoad {
         };
         replay::check(&history, &records, requirements)
             .unwrap_or_else(|violation| panic!("{violation}\nthe history:{}", format_history()));
-        let summary = objects::check(&history, &[], can_start, SearchLimits::default())
-            .unwrap_or_else(|error| panic!("{error}\nthe history:{}", format_history()));
+        let no_gpu_observations = &[];
+        let summary =
+            objects::check(&history, no_gpu_observations, can_start, SearchLimits::default())
+                .unwrap_or_else(|error| panic!("{error}\nthe history:{}", format_history()));
         let conflicting_jobs =
             std::fs::read_to_string(self.shared.gpu_lock_dir.join("twice")).unwrap_or_default();
         assert_eq!(conflicting_jobs, "", "jobs that found their GPU in use");

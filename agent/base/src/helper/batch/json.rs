@@ -24,8 +24,8 @@ pub(super) fn has_non_finite(text: &str) -> bool {
     if !text.contains("NaN") && !text.contains("Infinity") {
         return false;
     }
-    // The word may be inside a string, so check each value. Given one of the two words, a value
-    // that starts with `N`, `I` or `-` can only be `NaN`, `Infinity` or `-Infinity`.
+    // The word may be inside a string, so check each value separately. A text that contains the
+    // word and starts with `N`, `I` or `-` is a scalar: `NaN`, `Infinity` or `-Infinity`.
     let is_non_finite_scalar = text.starts_with(['N', 'I', '-']);
     is_non_finite_scalar
         || parse_top_level_parts(text).into_iter().flatten().any(|part| has_non_finite(part.value))

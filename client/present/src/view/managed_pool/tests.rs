@@ -1,4 +1,4 @@
-//! Tests of the text of managed pools.
+//! Tests of how managed pools are shown: as text, as JSON and in listings.
 
 use super::*;
 use crate::output::Format;
@@ -7,7 +7,7 @@ use serde_json::json;
 
 fn healthy_pool() -> v1::ManagedPool {
     let amounts = v1::ResourceAmounts { cpu_milli: 96_000, memory_bytes: 1 << 40, disk_bytes: 0 };
-    let described = v1::ShapeResources {
+    let resources = v1::ShapeResources {
         amounts: Some(amounts),
         gpus: 8,
         gpu_model: "h100".into(),
@@ -46,7 +46,7 @@ fn healthy_pool() -> v1::ManagedPool {
             machine_count(v1::MachineState::Busy, 2),
         ],
         target: Some(3),
-        shapes: vec![v1::ShapeStatus { described: Some(described), ..Default::default() }],
+        shapes: vec![v1::ShapeStatus { described: Some(resources), ..Default::default() }],
         instance: Some(instance),
         time: Some(time),
         hourly_micros: 9_180_000,
@@ -120,13 +120,14 @@ fn every_problem_is_shown_with_its_fix() {
 
 #[test]
 fn cost_reports_the_time_that_had_no_price() {
+    let hourly_micros = 0;
     let unpriced =
         v1::MachineTime { total_ms: HOUR_MS, unpriced_ms: HOUR_MS, ..Default::default() };
-    assert_eq!(describe_cost(&unpriced, 0), "");
+    assert_eq!(describe_cost(&unpriced, hourly_micros), "");
     let partly_priced =
         v1::MachineTime { unpriced_ms: HOUR_MS / 2, cost_micros: 1_005_000, ..unpriced };
     assert_eq!(
-        describe_cost(&partly_priced, 0),
+        describe_cost(&partly_priced, hourly_micros),
         "1.01 so far, now 0.00/h; 0.50 machine-hours had no price"
     );
 }
@@ -134,11 +135,11 @@ fn cost_reports_the_time_that_had_no_price() {
 #[test]
 fn pool_listing_gains_columns_only_if_a_pool_is_managed() {
     let unmanaged_pool = v1::Pool { name: "default".into(), ..v1::Pool::default() };
-    let released_header = "name,nodes,cpus,mem,gpus,lease,setup,image,description";
+    let base_header = "name,nodes,cpus,mem,gpus,lease,setup,image,description";
     let csv = pool_listing(std::slice::from_ref(&unmanaged_pool)).render(Format::Csv);
-    assert_eq!(csv.lines().next(), Some(released_header));
+    assert_eq!(csv.lines().next(), Some(base_header));
     let managed_pool = v1::Pool { managed: Some(healthy_pool()), ..Default::default() };
     let csv = pool_listing(&[unmanaged_pool, managed_pool]).render(Format::Csv);
-    assert!(csv.starts_with(&format!("{released_header},provider,min,max,machines\n")), "{csv}");
+    assert!(csv.starts_with(&format!("{base_header},provider,min,max,machines\n")), "{csv}");
     assert!(csv.ends_with(",cloud,0,32,\"1 booting, 2 busy\"\n"), "{csv}");
 }
