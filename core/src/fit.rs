@@ -1,6 +1,7 @@
 //! Whether a node can take an assignment. The scheduler places gangs by these checks, apply repeats
 //! them, and the scheduler's explanations count their failures. A `shape` here is a [`TaskShape`],
-//! the resources that one task needs, and not a machine type.
+//! the resources that one task needs, and not a machine type. A [`Group`] is those nodes of a gang
+//! that run the same command with the same resources.
 //!
 //! - [`State::check_node_allowed`]: may the job use the node at all?
 //! - [`check_fits_when_empty`]: could the node run the assignment if it were empty?
@@ -157,7 +158,7 @@ pub fn check_spot(shape: &TaskShape, purchase_option: Capacity) -> Result<(), Un
 }
 
 /// Checks that the node's pool, name, labels and capabilities suit the job, and that the node can
-/// reach the job's volumes. Only the reachability of volumes can change at any moment.
+/// reach the job's volumes. An unreachable volume is a temporary failure; all others are permanent.
 ///
 /// # Errors
 /// The reason why the job may not use the node.

@@ -57,8 +57,8 @@ const PURE_CRATE_PACKAGES: [(&str, &[&str]); 5] = [
 ];
 /// The crate that selects the features of all third-party packages.
 const FEATURE_SELECTOR_CRATE: &str = "integration/dependencies";
-/// Packages that a crate needs although its own sources do not name them. Only generated code names
-/// them, or the SDK example that `integration` builds.
+/// Packages that a crate needs although its own sources do not name them. They are used only by
+/// generated code, or by the SDK example that `integration` builds.
 const INDIRECTLY_USED_PACKAGES: [&str; 3] = ["tonic-prost", "prost-types", "yard-sdk"];
 
 /// Every dependency of a manifest, of any kind, with its settings.
@@ -145,7 +145,9 @@ fn feature_drift(selector: &File, crate_manifests: &[&File]) -> Vec<Finding> {
         }
     }
     let unused = selector_dependencies.iter().filter(|(name, _)| !used_names.contains(name));
-    findings.extend(unused.map(|(name, _)| Finding::new(&selector.path, 1, format!("{name}?"))));
+    findings.extend(
+        unused.map(|(name, _)| Finding::new(&selector.path, 1, format!("no crate uses {name}"))),
+    );
     findings
 }
 

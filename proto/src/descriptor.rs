@@ -18,9 +18,9 @@ pub struct Rpc {
     pub request: String,
     /// The full name of the response message.
     pub response: String,
-    /// Whether the client sends a stream.
+    /// Whether the client sends a stream of requests, instead of one.
     pub client_streams: bool,
-    /// Whether the server sends a stream.
+    /// Whether the server sends a stream of responses, instead of one.
     pub server_streams: bool,
 }
 

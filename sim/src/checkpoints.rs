@@ -7,17 +7,18 @@ use yard_common::state::AssignmentState;
 use yard_core::agent::{CheckpointReport, Input};
 
 impl World {
-    /// For each running assignment of a machine whose job has a checkpoint policy, randomly reports
-    /// a checkpoint, or that one is still being written.
+    /// Makes the running assignments of a machine randomly report a checkpoint, or that one is
+    /// still being written. Only jobs with a checkpoint policy report.
     pub(crate) fn report_checkpoints(&mut self, machine_index: usize) {
-        let Some(host) = &self.machines[machine_index].agent else { return };
+        let Some(agent) = &self.machines[machine_index].agent else { return };
         let has_checkpoint_policy = |job_id| {
             self.truth.jobs.get(&job_id).is_some_and(|job| job.compiled.checkpoint.is_some())
         };
-        let records = host.automaton.persistent_state().records.values();
+        let records = agent.automaton.persistent_state().records.values();
         let running_assignments: Vec<_> = records
             .filter(|record| record.state == AssignmentState::Running)
             .filter(|record| has_checkpoint_policy(record.assignment.job))
+            // The stop signal is delayed only while a checkpoint is requested.
             .map(|record| (record.id(), record.last_checkpoint, record.signal_at_ms.is_some()))
             .collect();
         for (id, last_checkpoint, is_checkpoint_requested) in running_assignments {

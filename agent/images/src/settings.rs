@@ -20,7 +20,7 @@ const DEFAULT_CDI_DIRECTORIES: [&str; 2] = ["/etc/cdi", "/run/cdi"];
 pub struct ImageSettings {
     /// A file with CA certificates for registries, in addition to the system's.
     pub ca_file: Option<PathBuf>,
-    /// The proxy for registries. If `None`, the agent's environment applies.
+    /// The proxy for registries. If `None`, the agent's `HTTPS_PROXY` variable applies.
     pub proxy: Option<String>,
     /// The hosts that bypass the proxy, as in `NO_PROXY`.
     pub no_proxy: Option<String>,
@@ -52,7 +52,8 @@ impl Default for ImageSettings {
 }
 
 impl ImageSettings {
-    /// Reads the `[images]` section.
+    /// Reads the `[images]` section. The last argument of each getter describes a valid value, for
+    /// templates and error messages.
     pub fn read(section: &mut Section<'_>) -> ImageSettings {
         section.describe("CA certificates for registries, in addition to the system's");
         let ca_file = section.optional::<AbsPath>("ca", "an absolute path");

@@ -69,8 +69,8 @@ impl<'a> MetadataRequest<'a> {
 #[derive(Debug)]
 pub(super) struct MetadataResponse {
     pub(super) text: String,
-    /// When the response arrived, on the wall clock; on the service's clock if the local one is
-    /// skewed.
+    /// When the response arrived, as a wall-clock time. If the local clock is skewed, this is the
+    /// service's time instead.
     received_wall_ms: u64,
     /// When the response arrived, on the boot clock.
     received_at_ms: u64,
@@ -84,14 +84,14 @@ impl MetadataResponse {
 
     /// Converts a wall-clock time to the boot clock. A past or missing time becomes the arrival
     /// time of the response: acting too early is safer than acting too late.
-    pub(super) fn to_boot_ms(&self, wall_ms: Option<u64>) -> u64 {
+    pub(super) fn to_boot_ms(&self, event_wall_ms: Option<u64>) -> u64 {
         self.received_at_ms
-            .saturating_add(wall_ms.unwrap_or(0).saturating_sub(self.received_wall_ms))
+            .saturating_add(event_wall_ms.unwrap_or(0).saturating_sub(self.received_wall_ms))
     }
 
-    /// The time from `wall_ms` until the response arrived; 0 if `wall_ms` is later.
-    pub(super) fn age_ms(&self, wall_ms: u64) -> u64 {
-        self.received_wall_ms.saturating_sub(wall_ms)
+    /// The time from `event_wall_ms` until the response arrived; 0 if the event is later.
+    pub(super) fn age_ms(&self, event_wall_ms: u64) -> u64 {
+        self.received_wall_ms.saturating_sub(event_wall_ms)
     }
 }
 

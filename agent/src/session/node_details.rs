@@ -49,17 +49,20 @@ pub(crate) fn build_node_details(host: &HostInfo, probe_result: &ProbeResult) ->
         numa_cpus: hardware.numa_cpu_lists.clone(),
         networks: networks.collect(),
         disks: disks.collect(),
+        // How the GPUs were detected.
         gpu_source: probe_result.detection.to_string(),
         driver_version: versions.driver.clone(),
         nvml_version: versions.nvml.clone(),
         cuda_version: versions.cuda.clone(),
-        // `stuck` is for stuck processes, `late` for delayed log exports, `preparing` for slow
-        // prepare steps, and `served` for the directories of the file server.
+        // Stuck processes.
         stuck: Vec::new(),
+        // Delayed log exports.
         late: Vec::new(),
         conditions: Vec::new(),
+        // Slow prepare steps.
         preparing: Vec::new(),
         mounts: Vec::new(),
+        // The directories that the node's file server serves.
         served: Vec::new(),
         pool_images: Vec::new(),
         memory_reserved_bytes: host.memory_reserved_bytes,
@@ -67,7 +70,7 @@ pub(crate) fn build_node_details(host: &HostInfo, probe_result: &ProbeResult) ->
             .scan
             .details
             .iter()
-            .map(|detail| build_gpu_details(detail, probe_result))
+            .map(|probed_gpu| build_gpu_details(probed_gpu, probe_result))
             .collect(),
     }
 }
@@ -110,6 +113,7 @@ fn build_gpu_details(probed_gpu: &GpuDetail, probe_result: &ProbeResult) -> v1::
             .iter()
             .map(|peer| v1::GpuPeer {
                 uuid: peer.peer_uuid.clone(),
+                // The PCI path to the peer, given as the closest common ancestor of the two GPUs.
                 path: peer.pci_ancestor.to_string(),
                 links: peer.nvlink_count,
             })

@@ -85,7 +85,7 @@ async fn download_inputs(
             InputPlace { job_id: job.0, input: input.id.to_string(), ..Default::default() };
         let destination = job_input_path(shim_dir, input);
         destination.parent().map_or(Ok(()), create_readable_directory).map_err(storage_error)?;
-        let (_, path_in_output) = split_output_and_path(&input.path);
+        let (_output_name, path_in_output) = split_output_and_path(&input.path);
         let source = OutputPath { client: &client, path: path_in_output };
         match source.download_all_tasks(location, &destination).await {
             Ok(report) => {
@@ -172,7 +172,11 @@ impl OutputPath<'_> {
     ) -> Result<DownloadReport, InputProblem> {
         let sources = self.client.describe_input(&location).await?;
         let mut total_report = DownloadReport::default();
-        if sources.tasks.is_empty() {
+        let is_array = !sources.tasks.is_empty();
+        if is_array {
+            create_readable_directory(destination)
+                .map_err(|error| InputProblem::Transient(error.to_string()))?;
+        } else {
             let puts_single_file_in_directory = false;
             total_report = self
                 .download_task(
@@ -182,9 +186,6 @@ impl OutputPath<'_> {
                     puts_single_file_in_directory,
                 )
                 .await?;
-        } else {
-            create_readable_directory(destination)
-                .map_err(|error| InputProblem::Transient(error.to_string()))?;
         }
         for task in sources.tasks {
             let location = InputPlace { task: Some(task), ..location.clone() };
@@ -232,8 +233,9 @@ impl OutputPath<'_> {
         // Every node creates the output's root directory, so a missing root means that the output
         // is lost.
         let root = locate(&output, "").await?;
+        let are_all_nodes_readable = root.missing.is_empty();
         let entry = match locate(&output, self.path).await {
-            Err(DownloadError::NotFound(reason)) if root.missing.is_empty() => {
+            Err(DownloadError::NotFound(reason)) if are_all_nodes_readable => {
                 return Err(InputProblem::Absent(reason));
             }
             entry => entry?,

@@ -20,18 +20,20 @@ async fn each_task_of_a_chain_gets_a_checkpoint_request_before_its_time_limit() 
     let mut node = TestNode::start().await;
     let yaml = format!("command: {WAIT_FOR_REQUEST_SCRIPT}\ncheckpoint: {{ dir: /c, notice: 1m }}");
     let mut job_assignment = assignment_from_yaml(&yaml);
-    // The job file's `checkpoint.notice` makes the request due one minute before the time limit,
-    // which is 50 ms after the start.
+    // With `checkpoint.notice`, the request is due one minute before the time limit. So with this
+    // limit, it is due 50 ms after the start.
     job_assignment.time_limit_ms = Some(60_050);
     let chain =
         Chain(vec![ChainLink { tasks: TaskRange::between(0, 2), attempt: AttemptNumber(1) }]);
+    let allocation = 1;
+    let id = assignment_id(allocation);
     node.send_desired_set(
-        vec![desired_entry(1, chain, DesiredPhase::Run)],
-        vec![(assignment_id(1), job_assignment)],
+        vec![desired_entry(allocation, chain, DesiredPhase::Run)],
+        vec![(id, job_assignment)],
     )
     .await;
-    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
-    assert_eq!(node.report_log.exit_causes(assignment_id(1)), [ExitCause::Exited(0); 2]);
+    node.wait_until(|reports| reports.is_reaped(id)).await;
+    assert_eq!(node.report_log.exit_causes(id), [ExitCause::Exited(0); 2]);
     for task in 0..2 {
         // Task 1 must get its own request: the file that task 0 left does not count.
         let stdout = read_log(node.data_dir.path(), task, WriterId::Rank(0), StreamKind::Stdout);

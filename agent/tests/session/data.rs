@@ -1,5 +1,8 @@
 //! Data calls, with which a coordinator reads logs and files from an agent, or starts an exec
 //! session.
+//!
+//! In paths, 812 is [`JOB_ID`], `57-0` is [`ALLOCATION`] with group 0, and `57.1` is task 57 with
+//! attempt 1.
 
 use crate::session::cluster::FakeCluster;
 use crate::session::fake_coordinator::Event;
@@ -184,7 +187,7 @@ async fn logs_of_a_short_job_are_replicated_to_two_coordinators() {
     cluster.acknowledge_reports_until(|report| report.kind == ReportKind::Reaped).await;
     // Remove the assignment from the desired set before the agent has replicated its logs.
     remove_job(&cluster, leader_id).await;
-    // Expect stdout and stderr on each of two coordinators.
+    // Expect stdout and stderr on each of two coordinators. End-of-stream markers are skipped.
     let mut replicas = Vec::new();
     while replicas.len() < 4 {
         let received_replicas = cluster.wait_for_event(|event| match event {

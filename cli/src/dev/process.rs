@@ -22,6 +22,8 @@ const PID_FILE_BYTES_MAX: usize = 256;
 const LOG_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// The time between two checks of whether a process has exited.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// The suggested fix of a failure that has none.
+const NO_FIX: &str = "";
 
 /// The identity of a daemon's process. The process may have exited since it was started or found.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,7 +40,7 @@ pub(super) fn start(
     component: &str,
     arguments: &[&str],
 ) -> Result<DaemonProcess, Failure> {
-    let to_failure = |error: io::Error| Failure::local(&error, "");
+    let to_failure = |error: io::Error| Failure::local(&error, NO_FIX);
     let log_path = layout.log_file(component);
     let is_log_too_large =
         std::fs::metadata(&log_path).is_ok_and(|metadata| metadata.len() > LOG_BYTES_MAX);
@@ -58,13 +60,13 @@ pub(super) fn start(
     let child = command.spawn().map_err(to_failure)?;
     let pid = child.id().and_then(|pid| i32::try_from(pid).ok());
     let exited_failure =
-        || Failure::local(&io::Error::other(format!("{component} exited immediately")), "");
+        || Failure::local(&io::Error::other(format!("{component} exited immediately")), NO_FIX);
     let pid = pid.ok_or_else(exited_failure)?;
     let start_ticks = stat(pid).ok_or_else(exited_failure)?.start_ticks;
     let current_boot_id = boot_id().map_err(to_failure)?;
     let text = format!("{pid} {start_ticks} {current_boot_id}\n");
     files::write_durably(&layout.pid_file(component), text.as_bytes(), files::PRIVATE_MODE)
-        .map_err(|error| Failure::local(&error, ""))?;
+        .map_err(|error| Failure::local(&error, NO_FIX))?;
     Ok(DaemonProcess { pid, start_ticks })
 }
 

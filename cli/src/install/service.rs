@@ -30,15 +30,18 @@ pub(super) struct ServiceDescription {
     pub(super) is_config_complete: bool,
     /// The service's data directory.
     pub(super) directory: PathBuf,
-    /// Whether the service runs machines as child processes, which must outlive it.
+    /// Whether the service is a provider whose machines are its own child processes. They must
+    /// outlive the service.
     pub(super) runs_machines: bool,
 }
 
 /// The Unix account of a service: `--user`, or else the account in its installed unit, or else the
 /// unit's name.
 pub(super) fn account_name(args: &ServiceInstallArgs, daemon: Daemon) -> Result<String, Failure> {
+    let explicit_path = None;
+    // `local` is the path below `--root`.
     let installed_unit_path =
-        super::install_paths(&args.install.root, None, &unit_path_string(daemon)).local;
+        super::install_paths(&args.install.root, explicit_path, &unit_path_string(daemon)).local;
     let installed_unit = std::fs::read_to_string(installed_unit_path).unwrap_or_default();
     let installed_user = installed_unit.lines().find_map(|line| line.strip_prefix("User="));
     let user = args.user.as_deref().or(installed_user).unwrap_or(daemon.unit_name()).to_string();
@@ -56,7 +59,7 @@ pub(super) fn install(
     let ServiceDescription {
         daemon,
         config_path,
-        is_config_complete: is_configured,
+        is_config_complete,
         directory,
         runs_machines,
         ..
@@ -98,7 +101,7 @@ pub(super) fn install(
         enable_step(daemon),
     ]);
     steps.extend(extra_steps);
-    if is_configured {
+    if is_config_complete {
         return super::install(&args.install, daemon, paths, steps, can_log_in);
     }
     super::apply_or_print_steps(&args.install, paths, steps)?;
@@ -124,7 +127,9 @@ fn configuration_step(
             keep_existing: true,
         });
     }
-    let local_path = super::install_paths(&args.install.root, Some(&path), "").local;
+    let unused_default_path = "";
+    let local_path =
+        super::install_paths(&args.install.root, Some(&path), unused_default_path).local;
     let bytes = std::fs::read(local_path).map_err(|error| Failure::local(&error, ""))?;
     let text = yard_common::decode::to_text(&bytes)
         .map_err(|error| Failure::usage(format!("{}: {}", path.display(), error.message), ""))?;
@@ -178,6 +183,7 @@ fn unit_path_string(daemon: Daemon) -> String {
 
 /// Reads a service token from a private file, and validates it.
 fn read_token(args: &InstallArgs, file: &Path) -> Result<Zeroizing<String>, Failure> {
+    // With another `--root`, the installation goes into a machine image.
     if args.root != Path::new("/") {
         let message = "cannot put a token into an image: a token works for only one instance";
         return Err(Failure::usage(

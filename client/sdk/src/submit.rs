@@ -1,4 +1,4 @@
-//! Checks a job, uploads its code, and submits it.
+//! Checks a job, uploads its code, and submits it. A [`Notice`] here is a message for the user.
 
 use crate::cluster::Cluster;
 use crate::code::{self, CodeBundle};
@@ -23,9 +23,9 @@ use yard_runtime::archive::{Entry, EntryKind};
 /// the job's problems are reported without checking for unsupported features.
 const FEATURES_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Resolves the dependencies of a job, and validates the job. `connect` is called only if a
-/// dependency is not an id, or if the job is invalid: the error then also lists the features that
-/// the job needs and the cluster lacks.
+/// Resolves a job's dependencies (the jobs that it waits for) to job ids, and validates the job.
+/// `connect` is called only if a dependency is not an id, or if the job is invalid: the error then
+/// also lists the features that the job needs and the cluster lacks.
 ///
 /// # Errors
 /// If a dependency is not found, or the job is invalid.
@@ -123,10 +123,11 @@ pub fn report_prices(notify: impl Fn(Notice), response: &v1::SubmitResponse) {
 /// # Errors
 /// If the code cannot be scanned, or lacks the package list of the job.
 pub fn scan(prepared: &PreparedJob) -> Result<Option<Arc<CodeBundle>>, Error> {
+    let generated_files = &prepared.generated;
     let mut bundle = match &prepared.code {
-        Some(root) => code::scan(root, &prepared.generated)?,
-        None if prepared.generated.is_empty() => return Ok(None),
-        None => code::build_bundle(PathBuf::new(), Vec::new(), &prepared.generated)?,
+        Some(root) => code::scan(root, generated_files)?,
+        None if generated_files.is_empty() => return Ok(None),
+        None => code::build_bundle(PathBuf::new(), Vec::new(), generated_files)?,
     };
     check_python_package_list(&prepared.spec, &bundle)?;
     bundle.warnings.extend(stale_output_warnings(&prepared.spec, &bundle));
@@ -198,7 +199,8 @@ pub fn check_python_package_list(spec: &JobSpec, bundle: &CodeBundle) -> Result<
     if uploaded_paths.contains(&file) {
         return Ok(());
     }
-    let fix = match nearest(file, uploaded_paths.into_iter()) {
+    let most_similar_path = nearest(file, uploaded_paths.into_iter());
+    let fix = match most_similar_path {
         _ if bundle.root.join(file).exists() => {
             format!("an ignore file excludes it: add the line !/{file} to .yardignore")
         }
@@ -225,6 +227,7 @@ fn build_request(prepared: &PreparedJob, dry_run: bool) -> v1::SubmitRequest {
         submit_dir: prepared.submit_dir.clone(),
         dry_run,
         file_name: prepared.file_name.clone(),
+        // The names of the variables whose values are paths on the submitter's machine.
         env_of_machine: prepared.env_of_machine.clone(),
         ..v1::SubmitRequest::default()
     }
@@ -260,6 +263,6 @@ pub fn report_warnings(
     Ok(())
 }
 
-// Former names, which released programs use.
+// A former name, kept as an alias because it is part of a released API.
 #[doc(hidden)]
 pub use self::check_python_package_list as check_python;

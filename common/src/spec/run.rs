@@ -1,5 +1,10 @@
 //! The fields that control how ranks are started: launcher, command, environment, image and process
 //! limits.
+//!
+//! A `record!` declares a mapping of the job file. After its name, `short "x"` lets a plain scalar
+//! stand for the field `x`, and `check f` validates the mapping with `f`. A [`Word`] is any
+//! non-blank text, a `Node` is a node of the parsed YAML tree, and a `Walk` collects the problems
+//! while that tree is read.
 
 use super::declare::{record, words};
 use super::job::JobFields;

@@ -80,8 +80,8 @@ pub(super) fn diagnose(text: &str, error_line: usize, error_column: usize) -> Di
     diagnosis(error_line, error_column, "this cannot be read as YAML", fix)
 }
 
-/// Explains why a file that parses as one unquoted scalar, and not as a mapping, is not a job.
-/// Returns `None` if `root` is null or is not an unquoted scalar.
+/// Explains why a file is not a job if its YAML tree, `root`, is one unquoted scalar instead of a
+/// mapping. Returns `None` if `root` is null or is not an unquoted scalar.
 pub(super) fn scalar_root_problem(root: &Node, text: &str) -> Option<Problem> {
     let Value::Scalar(root_text, Style::Plain) = &root.value else { return None };
     if root.is_null() {
@@ -102,12 +102,14 @@ pub(super) fn scalar_root_problem(root: &Node, text: &str) -> Option<Problem> {
             let (key, value) =
                 key_and_value.filter(|(key, _)| is_key(key)).unwrap_or(("command", first_line));
             let fix = format!("write {key}: {}", truncate_for_fix(value));
-            (root.at.line as usize, "a field is a key, a colon, a space and a value".into(), fix)
+            let root_line = root.at.line as usize;
+            (root_line, "a field is a key, a colon, a space and a value".into(), fix)
         }
     };
     let location = Location { line: line_number as u32, column: 1, origin: Origin::File };
     let issue = Issue::new(ErrorCode::WrongType, message, fix);
-    Some(issue_to_problem(issue, location, String::new(), String::new()))
+    let (no_field, no_value) = (String::new(), String::new());
+    Some(issue_to_problem(issue, location, no_field, no_value))
 }
 
 fn is_key_char(c: char) -> bool {

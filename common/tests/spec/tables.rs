@@ -9,6 +9,7 @@ fn read_parameter_file(
 ) -> Result<(JobSpec, Vec<String>), Vec<Problem>> {
     let mut draft = Draft::empty();
     draft.set("command", "a", "--command");
+    // Each row of the file becomes one task.
     draft.set_rows(bytes, file_name);
     let spec = draft.validate(&Features::all()).map_err(|problems| problems.list().to_vec())?;
     Ok((spec, draft.notes().to_vec()))
@@ -31,8 +32,9 @@ fn expect_one_problem(text: &str) -> (String, String) {
     let problems =
         read_parameter_file("p.csv", text.as_bytes()).map(|(spec, _)| spec.to_json()).unwrap_err();
     assert_eq!(problems.len(), 1, "{text:?}: {problems:?}");
-    let Problem { at, message, nearest, fix, .. } = &problems[0];
-    (at.to_string(), format!("{message} / {} / {fix}", nearest.as_deref().unwrap_or_default()))
+    let Problem { at: location, message, nearest: suggestion, fix, .. } = &problems[0];
+    let suggestion = suggestion.as_deref().unwrap_or_default();
+    (location.to_string(), format!("{message} / {suggestion} / {fix}"))
 }
 
 #[test]

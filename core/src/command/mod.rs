@@ -122,7 +122,7 @@ pub enum Command {
     #[n(8)]
     Portal(#[n(0)] PortalCommand),
     /// How the cluster is divided among workspaces: scheduler settings, guaranteed quotas,
-    /// reservations and idle GPUs.
+    /// reservations, and the tracking of attempts that leave their GPUs idle.
     #[n(9)]
     Sharing(#[n(0)] SharingCommand),
 }

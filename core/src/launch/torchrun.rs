@@ -13,6 +13,7 @@ pub(super) const TORCHRUN: Launcher = Launcher {
     launch: Launch::Torchrun,
     success_rule: SuccessRule::EveryRank,
     required_capabilities: &[capability::LAUNCH],
+    // Each node runs the job's command directly.
     starter_program: None,
     build_wiring,
 };
@@ -23,6 +24,7 @@ fn build_wiring(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
         GpuCount::Whole(_) | GpuCount::Mig(..) => "${YARD_NUM_GPUS}",
         GpuCount::None | GpuCount::Part(_) => "1",
     };
+    // Each node starts its own rank, which is the `torchrun` process.
     Wiring::new(StartMode::Ranks)
         .with_rendezvous_port()
         .with_variable("PET_NNODES", "${YARD_WORLD_SIZE}")

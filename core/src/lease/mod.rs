@@ -6,7 +6,9 @@
 //!
 //! Below, L is the lease duration, K the time to kill a node's ranks, and e the clock drift. The
 //! *holder* is the node's side of the protocol. A *promise* is a coordinator's durable commitment
-//! never to acknowledge a lease again.
+//! never again to acknowledge a renewal of one particular lease. `strict` and `fenced` are
+//! isolation classes of jobs. The *terms* of arbiters are their settings, and are unrelated to
+//! Raft's terms.
 //!
 //! ```text
 //!   node: LeaseHolder         each coordinator: LeaseGrantor       leader: FailureDetector
@@ -14,11 +16,11 @@
 //!        |--- Renewal(lease, sent) --------->|  records until when the       |
 //!        |<-- RenewalAck(sent, membership) --|  holder relies on the ack     |
 //!        |                                   |                               |
-//!   holds until L after the latest           |<--- request for a promise ----|  suspect after 1 s
-//!   `sent` that a majority acked             |  once its last ack, its start |
-//!   within one membership                    |  and its membership are all   |
-//!        |                                   |  L(1+3e)+K old: writes the    |
-//!        |                                   |  promise, and syncs it        |
+//!   the lease is valid until L after         |<--- request for a promise ----|  suspect after 1 s
+//!   the latest `sent` that a majority        |  waits L(1+3e)+K from the     |
+//!   acked within one membership              |  latest of: its last ack, its |
+//!        |                                   |  start, a membership change;  |
+//!        |                                   |  writes and syncs the promise |
 //!        |--- Renewal ---------------------->|---- Promise(membership) ----->|  majority promised:
 //!        |<-- RenewalRefusal::Promised ------|                               |  commits MarkLost
 //!        |                                   |<--- either command applied ---|  node seen again:
@@ -43,10 +45,12 @@
 //! start, for the longest lease of any node. It must not lose a promise: the promise is synced
 //! before it is sent, and m starts to refuse the affected renewals before it writes the promise.
 //!
-//! *A membership change* breaks the overlap, since the majority that acknowledged and the one that
-//! promises may belong to different sets of voters. Three rules restore it:
+//! *A membership change* means that the two majorities need not overlap, since the one that
+//! acknowledged and the one that promises may belong to different sets of voters. Three rules keep
+//! the protocol safe:
 //!
-//! 1. An acknowledgment counts within one membership only; in a joint one, in both halves.
+//! 1. An acknowledgment counts within one membership only. A joint membership needs a majority of
+//!    both its old and its new voters.
 //! 2. A coordinator acknowledges only while the latest membership in its log is applied. Once a
 //!    membership is committed, a majority of the previous membership has it in their logs. So the
 //!    previous membership cannot gather a majority of new acknowledgments: every renewal that

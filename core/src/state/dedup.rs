@@ -14,6 +14,8 @@ use yard_common::id::{JobId, RequestId};
 
 /// Limits the work that eviction adds to one command.
 const EVICTIONS_PER_CALL_MAX: usize = 8;
+/// All requests count equally toward an actor's total in the [`OwnerIndex`].
+const REQUEST_WEIGHT: u64 = 1;
 
 /// The deduplication table: the outcomes of earlier requests.
 #[derive(Clone, Debug, Default, Encode, Decode)]
@@ -24,7 +26,8 @@ pub struct DedupTable {
     /// The requests that created no job, by age.
     #[n(1)]
     by_age: OrderedMap<(u64, Actor, RequestId), ()>,
-    /// The same requests by actor, each with a weight of 1; `None` below `feature::USER_QUOTAS`.
+    /// The same requests, by actor. `None` until the cluster reaches the feature level
+    /// `USER_QUOTAS`.
     #[n(2)]
     by_actor: Option<OwnerIndex<Actor, RequestId>>,
 }
@@ -90,7 +93,7 @@ impl DedupTable {
     pub(crate) fn enable_actor_index(&mut self) {
         let mut by_actor = OwnerIndex::default();
         for (at_ms, actor, request) in self.by_age() {
-            by_actor.insert(*actor, *at_ms, *request, 1);
+            by_actor.insert(*actor, *at_ms, *request, REQUEST_WEIGHT);
         }
         self.by_actor = Some(by_actor);
     }
@@ -100,7 +103,7 @@ impl DedupTable {
         if let RequestOutcome::NoJob(at_ms, _) = record.outcome {
             self.by_age.insert((at_ms, actor, request), ());
             if let Some(by_actor) = &mut self.by_actor {
-                by_actor.insert(actor, at_ms, request, 1);
+                by_actor.insert(actor, at_ms, request, REQUEST_WEIGHT);
             }
         }
         self.records.insert((actor, request), record);

@@ -61,13 +61,15 @@ impl State {
         pools.filter(move |(_, pool)| pool.settings.provider == service).map(|(id, _)| *id)
     }
 
-    /// How the new machines of a pool are bought, for example as spot machines.
+    /// How the new machines of a pool are bought, for example as spot machines. A pool that is not
+    /// managed counts as `Reserved`: its nodes are already paid for.
     #[must_use]
     pub fn capacity_type_of_pool(&self, pool: PoolId) -> Capacity {
         self.managed_pools.get(&pool).map_or(Capacity::Reserved, |pool| pool.settings.capacity_type)
     }
 
-    /// How the machine of a node was bought. The pool's setting may have changed since.
+    /// How the machine of a node was bought. The pool's setting may have changed since. A node that
+    /// was installed by hand counts as `Reserved`.
     #[must_use]
     pub fn capacity_type_of_node(&self, node: &Node) -> Capacity {
         self.machine_of(node).map_or(Capacity::Reserved, |machine| machine.capacity_type)
@@ -115,8 +117,7 @@ impl State {
         machine.gang_job.filter(|job| self.has_queued_tasks(*job))
     }
 
-    /// The failure records of the gangs whose machine orders in a pool have failed, and that are
-    /// still queued.
+    /// The failure records of the queued gangs for which a pool has failed to provide machines.
     pub fn waiting_failed_gangs(&self, pool: PoolId) -> impl Iterator<Item = &GangFailures> {
         let gangs = self.managed_pools.get(&pool).into_iter().flat_map(ManagedPool::failed_gangs);
         gangs.filter(|gang| {
@@ -135,15 +136,13 @@ impl State {
         let managed_pool = self.managed_pools.get(&pool)?;
         let expected_gpu_count = managed_pool.estimated_resources(shape)?.gpu_count;
         let shape_info = &managed_pool.shape_infos[managed_pool.shape_index(shape)?];
-        let measurement_source = shape_info.measurement_source.as_ref();
-        let measured_gpu_count = measurement_source
-            .map_or(shape_info.measured_resources.as_ref()?.gpu_count, |measurement_source| {
-                measurement_source.device_count
+        let measured_machine = shape_info.measurement_source.as_ref();
+        let measured_gpu_count = measured_machine
+            .map_or(shape_info.measured_resources.as_ref()?.gpu_count, |machine| {
+                machine.device_count
             });
         if measured_gpu_count < expected_gpu_count {
-            let machine = measurement_source
-                .map(|measurement_source| measurement_source.name.clone())
-                .unwrap_or_default();
+            let machine = measured_machine.map(|machine| machine.name.clone()).unwrap_or_default();
             return Some(MissingGpus {
                 machine,
                 expected_count: expected_gpu_count,
@@ -166,7 +165,7 @@ impl State {
         })
     }
 
-    /// Whether `ProvisionCommand::Delete` is accepted without `force`. It is in three cases:
+    /// Whether `ProvisionCommand::Delete` is accepted without `force`. One of these must be true:
     ///
     /// - the machine never joined;
     /// - its node is lost;

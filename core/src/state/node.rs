@@ -71,8 +71,8 @@ pub struct Node {
     /// because the node has already discarded reports that the restored state lacks.
     #[n(15)]
     pub may_skip_reports: bool,
-    /// The failures since the last success that were the node's fault, each as its job and its
-    /// cluster time. Only recent ones are kept.
+    /// The job and the cluster time of each recent failure that was the node's fault. A success
+    /// clears the list.
     #[n(14)]
     pub recent_faults: Vec<(JobId, u64)>,
     /// The GPUs that operators have drained. They are identified by UUID, because positions can
@@ -240,8 +240,8 @@ impl Node {
         reclaim_notice.map(|notice| notice.starts_at_ms)
     }
 
-    /// Whether the time at which the cloud announced to take the machine away has passed. Missed
-    /// heartbeats then mean that the machine is powered off.
+    /// Whether [`Node::reclaim_at_ms`] has passed. Missed heartbeats then mean that the machine is
+    /// powered off.
     #[must_use]
     pub fn is_reclaimed(&self, now_ms: u64) -> bool {
         self.reclaim_at_ms().is_some_and(|at_ms| at_ms <= now_ms)

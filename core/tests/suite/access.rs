@@ -12,6 +12,8 @@ use yard_core::limits;
 use yard_core::state::{SecretName, State};
 
 const SECRET_SHA256: [u8; 32] = [3; 32];
+const ONE_CPU: u64 = 1;
+const FIRST_BOOT: u128 = 1;
 
 /// The grants of a user who has `role` in the whole cluster.
 fn cluster_wide_grants(role: Role) -> Vec<RoleGrant> {
@@ -156,20 +158,23 @@ fn feature_levels_rise_one_by_one() {
 #[test]
 fn a_restore_invalidates_allocations_leases_and_tokens() {
     let mut cluster = TestCluster::new();
-    let node_a = cluster.join_node("a", 4, &[]);
-    let node_b = cluster.join_node("b", 4, &[]);
-    let job = cluster.submit(gang_of(2, 2));
+    let node_a = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
+    let node_b = cluster.join_node("b", NODE_CPU_COUNT, NO_GPUS);
+    let (node_count, cpus_per_node) = (2, 2);
+    let job = cluster.submit(gang_of(node_count, cpus_per_node));
     let allocation = cluster.place(job, TaskRange::one(0), &[node_a, node_b]);
     apply_as_admin(&mut cluster, add_token_command(9, TokenScope::JoinAsCoordinator));
     let old_fence = cluster.state.desired_set(node_a).unwrap().fence;
     let old_lease = cluster.state.nodes[node_a].lease;
-    let reply = cluster.apply_ok(Actor::Leader, restore_command(9, 0));
-    assert_eq!(reply, Reply::NewIncarnation(Incarnation(9)));
+    let (incarnation, backup_age_ms) = (9, 0);
+    let reply = cluster.apply_ok(Actor::Leader, restore_command(incarnation, backup_age_ms));
+    assert_eq!(reply, Reply::NewIncarnation(Incarnation(incarnation)));
     assert!(!cluster.state.allocations.contains(allocation));
     assert_eq!(cluster.state.jobs[job].state, JobState::Queued);
     assert!(cluster.state.tokens.is_empty(), "tokens may have been used after the backup");
     let node = &cluster.state.nodes[node_a];
-    assert!(node.lease > old_lease && node.lease.0 == Incarnation(9).first_number());
+    let first_lease_number = Incarnation(incarnation).first_number();
+    assert!(node.lease > old_lease && node.lease.0 == first_lease_number);
     assert!(node.leftovers.iter().all(|(_, leftover)| leftover.may_still_run) && !node.is_idle());
     assert!(cluster.state.desired_set(node_a).unwrap().fence > old_fence);
     assert_eq!(node.state, NodeState::Up);
@@ -198,16 +203,16 @@ struct FirstIds {
 #[test]
 fn a_restored_cluster_reuses_no_id_of_an_earlier_incarnation() {
     let mut cluster = TestCluster::new();
-    let old_node = cluster.join_node("a", 4, &[]);
-    let old_job = cluster.submit(gang_of(1, 1));
+    let old_node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
+    let old_job = cluster.submit(single_task_job());
     let backup = cluster.state.clone();
     let ids_after_restore = |cluster: &mut TestCluster, incarnation: u32, backup_age_ms: u64| {
         cluster.state = backup.clone();
         cluster.apply_ok(Actor::Leader, restore_command(incarnation, backup_age_ms));
         assert_eq!(cluster.state.nodes.find("a"), Some(old_node));
-        let job = cluster.submit(gang_of(1, 1));
+        let job = cluster.submit(single_task_job());
         let allocation = cluster.place(job, TaskRange::one(0), &[old_node]);
-        let node = cluster.join_node("b", 4, &[]);
+        let node = cluster.join_node("b", NODE_CPU_COUNT, NO_GPUS);
         let add_user =
             AccessCommand::AddUser { name: "eve".into(), unix_login: None, grants: Vec::new() };
         apply_as_admin(cluster, add_user);
@@ -321,7 +326,8 @@ fn job_names_may_contain_underscores_from_feature_level_1() {
         let request = cluster.next_request_id();
         let command = submit_named(cluster, "train_v2");
         let reply = cluster.apply(cluster.admin_actor(), Some(request), command).reply;
-        assert_eq!(reply.is_ok(), cluster.state.feature_level >= feature::NODE_FAULTS, "{reply:?}");
+        let level_1 = feature::NODE_FAULTS;
+        assert_eq!(reply.is_ok(), cluster.state.feature_level >= level_1, "{reply:?}");
     }
 }
 
@@ -369,6 +375,7 @@ fn the_last_admin_cannot_be_demoted_or_disabled() {
         ErrorCode::WrongState,
         "the second admin is disabled"
     );
+    // Enable the second admin again.
     apply_as_admin(
         &mut cluster,
         AccessCommand::DisableUser { user: second_admin, is_disabled: false },
@@ -402,7 +409,7 @@ fn a_token_works_once() {
 fn all_invalid_tokens_get_the_same_rejection() {
     let mut cluster = TestCluster::new();
     let bob = principal_id(cluster.add_user("bob", Vec::new()));
-    let node = cluster.join_node("a", 1, &[]);
+    let node = cluster.join_node("a", ONE_CPU, NO_GPUS);
     apply_as_admin(&mut cluster, add_token_command(1, TokenScope::Login(bob)));
     let pool = cluster.pool;
     apply_as_admin(&mut cluster, add_token_command(2, TokenScope::JoinPool(pool)));
@@ -420,7 +427,7 @@ fn all_invalid_tokens_get_the_same_rejection() {
         assert_eq!(rejection, Rejection::BadToken, "token {token_id}");
     }
     let join = |token_id| {
-        let inventory = node_inventory("b", 1, &[], 1);
+        let inventory = node_inventory("b", ONE_CPU, NO_GPUS, FIRST_BOOT);
         let token = TokenId::from_u128(token_id);
         let name = "b".to_string();
         Command::Node(NodeCommand::Join { token, secret_sha256: SECRET_SHA256, name, inventory })
@@ -439,10 +446,10 @@ fn all_invalid_tokens_get_the_same_rejection() {
 #[test]
 fn a_join_with_an_unknown_token_reveals_no_node_names() {
     let mut cluster = TestCluster::new();
-    cluster.join_node("a", 1, &[]);
+    cluster.join_node("a", ONE_CPU, NO_GPUS);
     for name in ["a", "b", "not a name"] {
         let token = TokenId::from_u128(404);
-        let inventory = node_inventory("a", 1, &[], 1);
+        let inventory = node_inventory("a", ONE_CPU, NO_GPUS, FIRST_BOOT);
         let name = name.to_string();
         let join = NodeCommand::Join { token, secret_sha256: SECRET_SHA256, name, inventory };
         assert_eq!(cluster.apply_refused(Actor::Bearer, Command::Node(join)), Rejection::BadToken);
@@ -519,14 +526,14 @@ fn submit_array_as(cluster: &mut TestCluster, user: Actor, task_count: u32) -> J
 #[test]
 fn no_attempt_of_a_disabled_user_starts() {
     let mut cluster = TestCluster::new();
-    let node = cluster.join_node("a", 4, &[]);
+    let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
     let ben = cluster.add_user("ben", cluster_wide_grants(Role::User));
     let [queued_job, running_array, held_job] =
         [1, 4, 1].map(|task_count| submit_array_as(&mut cluster, ben, task_count));
     let admin_job = cluster.submit(array_of(1));
     cluster.apply_job_command(JobCommand::Hold { job: held_job, reason: "no data yet".into() });
     let allocation = cluster.place(running_array, TaskRange::one(0), &[node]);
-    cluster.report_started(node, allocation, 1);
+    cluster.report_started(node, allocation, ONE_TASK);
 
     apply_as_admin(
         &mut cluster,
@@ -550,6 +557,7 @@ fn no_attempt_of_a_disabled_user_starts() {
         "an operator's edit does not release the job"
     );
 
+    // Enable the user again.
     apply_as_admin(
         &mut cluster,
         AccessCommand::DisableUser { user: principal_id(ben), is_disabled: false },
@@ -565,6 +573,7 @@ fn no_attempt_of_a_disabled_user_starts() {
 
 #[test]
 fn jobs_are_held_when_their_owner_can_no_longer_submit_them() {
+    // The level `OPERATIONS` added this rule, and `PROVISIONING` is the level before it.
     for (level, states_after_demotion) in
         [(feature::OPERATIONS, "0:Blocked"), (feature::PROVISIONING, "0:Queued")]
     {
@@ -630,7 +639,8 @@ fn certificates_issued_before_a_revocation_are_invalid() {
 
 #[test]
 fn certificates_stay_valid_below_the_feature_level_that_added_user_revocation() {
-    let mut cluster = TestCluster::at_level(feature::REQUIRED_PATHS);
+    let level_before_revocation = feature::REQUIRED_PATHS;
+    let mut cluster = TestCluster::at_level(level_before_revocation);
     let user = principal_id(cluster.add_user("bob", vec![]));
     for is_disabled in [true, false] {
         apply_as_admin(&mut cluster, AccessCommand::DisableUser { user, is_disabled });
@@ -650,13 +660,14 @@ fn revocations_are_dropped_after_their_certificates_expire() {
         reason: "laptop lost".into(),
         expires_wall_ms,
     };
-    let now_wall_ms = 1_800_000_000_000;
-    apply_as_admin(&mut cluster, revoke(&[1], now_wall_ms + 5_000));
-    apply_as_admin(&mut cluster, revoke(&[2], now_wall_ms + 50_000));
+    // One second before the cluster's start.
+    let base_wall_ms = 1_800_000_000_000;
+    apply_as_admin(&mut cluster, revoke(&[1], base_wall_ms + 5_000));
+    apply_as_admin(&mut cluster, revoke(&[2], base_wall_ms + 50_000));
     assert_eq!(rejection_code(&mut cluster, revoke(&[2], u64::MAX)), ErrorCode::AlreadyExists);
     cluster.advance_time(10_000);
     assert_eq!(cluster.state.revocations.len(), 2);
-    apply_as_admin(&mut cluster, revoke(&[3], now_wall_ms + 50_000));
+    apply_as_admin(&mut cluster, revoke(&[3], base_wall_ms + 50_000));
     let remaining_serials: Vec<_> =
         cluster.state.revocations.iter().map(|(serial, _)| serial[0]).collect();
     assert_eq!(remaining_serials, [2, 3]);
@@ -691,6 +702,7 @@ fn a_secret_is_stored_only_with_the_next_version() {
     let key = SecretName { workspace, name: "wandb".into() };
     let secret = &cluster.state.secrets.get(&key).unwrap();
     assert_eq!((secret.version, secret.ciphertext[0]), (2, 2));
+    // The secret is the workspace's only object.
     assert_eq!(cluster.state.workspaces[workspace].object_count, 1);
     let drop_secret = |name: &str| AccessCommand::DropSecret { workspace, name: name.into() };
     assert_eq!(rejection_code(&mut cluster, drop_secret("other")), ErrorCode::NotFound);

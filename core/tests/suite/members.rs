@@ -223,6 +223,7 @@ fn members_are_promoted_and_removed_on_request_but_the_last_voter_stays() {
         cluster_command(ClusterCommand::PromoteToVoter(second_member)),
     );
     assert!(cluster.state.members.get(&second_member).unwrap().is_promotion_requested);
+    // Promoting a member that is already a voter is accepted.
     cluster.apply_ok(
         cluster.admin_actor(),
         cluster_command(ClusterCommand::PromoteToVoter(MemberId(1))),

@@ -248,7 +248,7 @@ impl TestCluster {
         }
     }
 
-    /// Adds a user with these roles.
+    /// Adds a user with these roles, and returns the actor for the user's commands.
     #[track_caller]
     pub fn add_user(&mut self, name: &str, grants: Vec<RoleGrant>) -> Actor {
         let add_user = AccessCommand::AddUser { name: name.into(), unix_login: None, grants };
@@ -277,8 +277,8 @@ impl TestCluster {
         self.apply_job_command(JobCommand::Cancel { job, tasks, reason: String::new() });
     }
 
-    /// Places tasks of a job, with one assignment of group 0 on each node and no GPUs. The
-    /// placement must be accepted.
+    /// Places tasks of a job, with one assignment on each node and no GPUs. All assignments are in
+    /// group 0, the only node group of a job without roles. The placement must be accepted.
     #[track_caller]
     pub fn place(&mut self, job: JobId, tasks: TaskRange, nodes: &[NodeId]) -> AllocationId {
         let assignment_on =
@@ -423,11 +423,16 @@ pub fn node_inventory(
     }
 }
 
-/// A job's report of a checkpoint at `step`. `answers_stop` is true if the job saved the checkpoint
-/// in response to a planned stop.
-pub fn checkpoint_report(step: u64, answers_stop: bool) -> ReportKind {
+/// A job's report of a checkpoint at `step`. `is_for_planned_stop` is true if the job saved the
+/// checkpoint in response to a planned stop.
+pub fn checkpoint_report(step: u64, is_for_planned_stop: bool) -> ReportKind {
     let uri = format!("/c/{step}").into();
-    ReportKind::Checkpoint(CheckpointReport { number: step, uri, step, answers_stop })
+    ReportKind::Checkpoint(CheckpointReport {
+        number: step,
+        uri,
+        step,
+        answers_stop: is_for_planned_stop,
+    })
 }
 
 /// A job of one task on one node with one CPU.

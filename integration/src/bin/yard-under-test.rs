@@ -1,7 +1,7 @@
 //! `yard` for end-to-end tests. Cargo rebuilds a package's own binaries before its tests, so these
 //! tests cannot run a stale program.
 //!
-//! A copy of this file with [`NEXT_VERSION_MARK`] appended acts as a later version, for upgrade
+//! A copy of this binary with [`NEXT_VERSION_MARK`] appended acts as a later version, for upgrade
 //! tests: it supports one more feature level and one more command. One binary serves as both
 //! versions because linking the program is slow.
 //!
@@ -21,7 +21,7 @@ use yard_integration::NEXT_VERSION_MARK;
 
 /// The new command's tag in the encoded `Command` enum. No real variant uses this number.
 const NEW_COMMAND_TAG: u32 = 1_000;
-/// The setting that earlier versions cannot set.
+/// The setting that only the later version can set.
 const NEW_SETTING: &str = "next";
 /// The feature level that the new command requires.
 const NEXT_FEATURE_LEVEL: FeatureLevel = FeatureLevel(Build::CURRENT.feature_level_max.0 + 1);

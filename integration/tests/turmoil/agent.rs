@@ -300,6 +300,7 @@ impl FakeAgent {
                 self.assignments.insert(id, AssignmentState::Running { chain, gpus, exit_at });
             }
             (None, DesiredPhase::Stop { .. }) => {
+                // `Recalled` reports that the tasks were withdrawn before they started.
                 self.queue_report(id, ReportKind::Recalled(chain));
                 self.queue_report(id, ReportKind::Reaped);
                 self.assignments.insert(id, AssignmentState::Finished);
@@ -321,8 +322,8 @@ impl FakeAgent {
         uuids.expect("details come with the desired set").iter().map(to_gpu).collect()
     }
 
-    fn record_gpu_events(&self, gpus: &[Gpu], step: GpuStep) {
-        gpus.iter().for_each(|gpu| self.shared.record_gpu_event(*gpu, step, now_ms()));
+    fn record_gpu_events(&self, gpus: &[Gpu], event: GpuStep) {
+        gpus.iter().for_each(|gpu| self.shared.record_gpu_event(*gpu, event, now_ms()));
     }
 
     fn next_exit_at(&self) -> Option<Instant> {

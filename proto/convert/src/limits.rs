@@ -4,11 +4,11 @@ pub(crate) use yard_common::limits::*;
 
 // --- Assignments -----------------------------------------------------------------------------
 
-/// The maximum size of a launch spec, which holds the job's commands and variables, and those that
-/// its launcher adds. The launch spec is part of an assignment's `Detail` message.
+/// The maximum size of a launch spec, which holds the commands and variables of both the job and
+/// its launcher. The launch spec is part of an `AssignmentDetail` message.
 pub(crate) const LAUNCH_BYTES_MAX: usize = 1024 * 1024;
 
-// --- Wire ------------------------------------------------------------------------------------
+// --- API messages ----------------------------------------------------------------------------
 
 /// The maximum number of nodes that a job's summary lists by name; further ones are only counted.
 pub(crate) const SUMMARY_NODES_MAX: usize = 8;

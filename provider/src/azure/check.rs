@@ -1,4 +1,4 @@
-//! `yard pool check` on Azure. It makes only read calls.
+//! `yard pool check` on Azure. It makes only read calls. A *size* is Azure's word for a shape.
 
 use super::response::size_capability;
 use super::settings::VmSettings;
@@ -34,18 +34,20 @@ const PUBLIC_ADDRESS_ACTIONS: &[&str] = &[
 ];
 
 impl AzureDriver {
+    /// Checks a pool. `sample_vms` has one VM for each offering, and is not empty. None of them is
+    /// created.
     pub(super) async fn check_pool(
         &self,
         pool: &PoolCheck,
-        vms: &[NewVm],
+        sample_vms: &[NewVm],
         report: &mut CheckReport,
     ) {
         let settings = self.settings.vm_settings.for_pool(&pool.name);
         let location = &self.settings.location;
         self.settings.vm_settings.check_pool_names(&pool.provider_pools, report);
-        settings.common.check_reservation(&vms[0], report);
-        self.check_permissions(settings, &vms[0], report).await;
-        let image_result = self.check_image(settings, &vms[0], report).await;
+        settings.common.check_reservation(&sample_vms[0], report);
+        self.check_permissions(settings, &sample_vms[0], report).await;
+        let image_result = self.check_image(settings, &sample_vms[0], report).await;
         report.value_or_add_failure("image", image_result);
         if let Some(subnet) = &settings.subnet {
             report.add_result("subnet", self.check_subnet(&subnet.id).await);
@@ -53,7 +55,7 @@ impl AzureDriver {
         let placement_groups =
             [&settings.availability_set, &settings.scale_set, &settings.proximity_placement_group];
         let placement_groups = placement_groups.into_iter().flatten().map(|group| &*group.id);
-        for id in placement_groups.chain(settings.common.reservation(&vms[0])) {
+        for id in placement_groups.chain(settings.common.reservation(&sample_vms[0])) {
             let result = self.get_in_region(id, COMPUTE_API_VERSION).await;
             report.add_result("placement", result.map(|_| base_name(id).into()));
         }
@@ -65,7 +67,7 @@ impl AzureDriver {
         let usages = report
             .value_or_add_failure("quota", self.list_all_pages("listing quotas", url).await)
             .unwrap_or_default();
-        for vm in vms {
+        for vm in sample_vms {
             let Some(size) =
                 report.value_or_add_failure("shape", self.fetch_vm_size(&vm.offering.shape).await)
             else {
@@ -212,8 +214,8 @@ impl AzureDriver {
     }
 }
 
-/// Checks that a VM size (Azure's word for a shape) is available in the VM's zone and with its
-/// capacity type, and that its InfiniBand is usable.
+/// Checks that a VM size is available in the VM's zone and with its capacity type, and that its
+/// InfiniBand is usable.
 fn check_size(vm: &NewVm, size: &Value, settings: &VmSettings, report: &mut CheckReport) {
     let shape = &vm.offering.shape;
     let zone = vm.key.zone.as_deref();

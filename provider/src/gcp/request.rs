@@ -29,15 +29,16 @@ pub(super) fn create_vm_body(
     let vm_settings = settings.vm_settings.for_pool(&vm.pool);
     let zone_path = settings.zone_path(&vm.key);
     let region_path = settings.region_path(&vm.key);
-    let common = &vm_settings.common;
+    let common_settings = &vm_settings.common;
     let is_spot = vm.capacity == Capacity::Spot;
     let subnet = vm_settings.subnet.as_ref().ok_or_else(|| missing_setting("subnet", &vm.pool))?;
     let images_path = format!("projects/{}/global/images", settings.project);
     let disk = json!({
-        "sourceImage": settings.resource_path(&images_path, common.image(vm)?),
-        "diskSizeGb": common.disk_gib().to_string(),
-        "diskType": common.disk_type.as_ref().map(|name| format!("{zone_path}/diskTypes/{name}")),
-        "labels": common.all_tags(vm),
+        "sourceImage": settings.resource_path(&images_path, common_settings.image(vm)?),
+        "diskSizeGb": common_settings.disk_gib().to_string(),
+        "diskType": common_settings.disk_type.as_ref()
+            .map(|name| format!("{zone_path}/diskTypes/{name}")),
+        "labels": common_settings.all_tags(vm),
     });
     let reservation_json = |name| {
         json!({
@@ -48,26 +49,27 @@ pub(super) fn create_vm_body(
     };
     let policies_json =
         |name| [settings.resource_path(&format!("{region_path}/resourcePolicies"), name)];
-    let accounts_json = |email| json!([{"email": email, "scopes": [OAUTH_SCOPE]}]);
+    let service_accounts_json = |email| json!([{"email": email, "scopes": [OAUTH_SCOPE]}]);
     let mut body = json!({
         "name": vm.key.name,
         "machineType": format!("{zone_path}/machineTypes/{}", vm.offering.shape),
-        "labels": common.all_tags(vm),
+        "labels": common_settings.all_tags(vm),
         "metadata": {"items": [{"key": "user-data", "value": *vm.user_data}]},
         "disks": [{"boot": true, "autoDelete": true, "initializeParams": disk}],
         "networkInterfaces": [{
             "subnetwork": settings.resource_path(&format!("{region_path}/subnetworks"), subnet),
             "nicType": vm_settings.uses_gvnic.then_some("GVNIC"),
-            "accessConfigs": common.has_public_address.then(|| json!([{"type": "ONE_TO_ONE_NAT"}])),
+            "accessConfigs": common_settings.has_public_address
+                .then(|| json!([{"type": "ONE_TO_ONE_NAT"}])),
         }],
-        "serviceAccounts": common.identity.as_ref().map(accounts_json),
+        "serviceAccounts": common_settings.identity.as_ref().map(service_accounts_json),
         "scheduling": {
             // The cluster treats a stopped VM as dead, so the VM must stay stopped.
             "automaticRestart": false,
             "provisioningModel": if is_spot { "SPOT" } else { "STANDARD" },
             "instanceTerminationAction": is_spot.then_some("DELETE"),
         },
-        "reservationAffinity": common.reservation(vm).map(reservation_json),
+        "reservationAffinity": common_settings.reservation(vm).map(reservation_json),
         "resourcePolicies": vm_settings.placement_policy.as_deref().map(policies_json),
     });
     remove_nulls(&mut body);
@@ -80,7 +82,8 @@ pub(super) fn create_vm_body(
     set_default_metadata(&mut body, "enable-oslogin", vm_settings.uses_os_login);
     // New disks, including those that a patch adds, are deleted with the VM.
     for disk in objects_at(&mut body, "/disks").filter(|disk| disk["source"].is_null()) {
-        set_default(disk, "", "autoDelete", true);
+        let pointer_to_disk_itself = "";
+        set_default(disk, pointer_to_disk_itself, "autoDelete", true);
     }
     // Spot VMs, and VMs with accelerators or a placement policy, cannot be live-migrated, so they
     // must terminate for host maintenance. Other VMs keep Google's default, since some machine

@@ -73,7 +73,7 @@ mod tests {
     use crate::config::{Section, parse, settings};
     use std::path::{Path, PathBuf};
 
-    /// The values of the settings `name`, `path`, `number`, `flag`, `none` (which has no default)
+    /// The values of the settings `name`, `path`, `number`, `flag`, `owner` (which has no default)
     /// and `part.size`.
     type SettingValues = (String, PathBuf, u64, bool, Option<String>, u64);
 
@@ -82,7 +82,7 @@ mod tests {
         let path = root.describe("The location").path("path", Path::new("/var/x"));
         let number = root.describe("How many").number("number", 7, 1..=9);
         let flag = root.describe("Whether it is enabled").flag("flag", true);
-        let optional_name = root.describe("The owner; none by default").optional("none", "a name");
+        let optional_name = root.describe("The owner; none by default").optional("owner", "a name");
         let nested_size = root
             .section("part", |part| part.describe("The size of a part").number("size", 3, 0..=5));
         Some((name, path, number, flag, optional_name, nested_size))
@@ -108,7 +108,7 @@ mod tests {
 #flag = true
 
 # The owner; none by default: a name.
-#none =
+#owner =
 
 # The size of a part: a whole number from 0 to 5.
 #part.size = 3
@@ -128,8 +128,8 @@ mod tests {
 
     #[test]
     fn an_override_is_written_uncommented() {
-        let text = template("x", &settings(read_values), &[("none", "ann")]);
-        assert!(text.contains("\nnone = \"ann\"\n"), "{text}");
+        let text = template("x", &settings(read_values), &[("owner", "ann")]);
+        assert!(text.contains("\nowner = \"ann\"\n"), "{text}");
         let (_, _, _, _, optional_name, _) = parse(&text, "x", read_values).unwrap();
         assert_eq!(optional_name.as_deref(), Some("ann"));
     }

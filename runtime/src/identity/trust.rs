@@ -157,10 +157,10 @@ impl Trust {
     ) -> Result<Peer, PeerError> {
         let peer = self.parse_and_check_cluster(leaf)?;
         let verifier = &self.client_verifiers[peer.principal.kind() as usize];
-        let verification_at = verification_time(&peer, now);
+        let effective_now = verification_time(&peer, now);
         // There are no intermediate certificates: the CAs issue directly.
         verifier
-            .verify_client_cert(leaf, &[], verification_at)
+            .verify_client_cert(leaf, &[], effective_now)
             .map_err(|_| PeerError::VerificationFailed)?;
         Ok(peer)
     }
@@ -180,12 +180,12 @@ impl Trust {
         let parsed_leaf = ParsedCertificate::try_from(leaf).map_err(|_| PeerError::Unreadable)?;
         let roots = &self.root_stores[peer.principal.kind() as usize];
         let algorithms = tls::crypto_provider().signature_verification_algorithms.all;
-        let verification_at = verification_time(&peer, now);
+        let effective_now = verification_time(&peer, now);
         verify_server_cert_signed_by_trust_anchor(
             &parsed_leaf,
             roots,
             &[],
-            verification_at,
+            effective_now,
             algorithms,
         )
         .map_err(|_| PeerError::VerificationFailed)?;

@@ -22,7 +22,8 @@ use yard_core::provision::{ProvisionCommand, ServiceKind};
 use yard_core::state::State;
 
 pub(super) const ADMIN: Actor = Actor::User(PrincipalId(0));
-/// How long the cluster may take to settle. It allows for several hour-long back-offs.
+/// How long the cluster may take to *settle* after the last fault: to finish all jobs, and bring
+/// its pools to their expected state. It allows for several hour-long back-offs.
 const SETTLE_TIMEOUT_MS: u64 = 8 * 60 * MINUTE_MS;
 /// A run with more events than this is in a livelock.
 const EVENTS_MAX: u64 = 500_000;
@@ -77,6 +78,7 @@ pub(super) struct World {
     pub(super) history: RunHistory,
     /// The scenario's persistent fault, until the operator fixes it.
     pub(super) persistent_fault: Option<PersistentFault>,
+    /// The machine time that each pool has spent since it last finished a task.
     pub(super) waste: WasteTracker,
     /// How often each coverage point was reached, and a few totals such as `commands`.
     pub(super) counts: BTreeMap<&'static str, u64>,
@@ -234,8 +236,8 @@ impl World {
             self.record_and_check_command(&previous_state, command);
         }
         if matches!(command, Command::Plan(_)) {
-            // Record the new attempts now: a node's reboot may end one before the leader's next
-            // step.
+            // Check the plan's new attempts now: a node's reboot may end one before the leader's
+            // next step.
             self.record_faulted_jobs();
         }
         let leader_delay_ms = 5;

@@ -49,7 +49,7 @@ pub(super) enum AttemptPhase {
 
 impl AttemptRef {
     pub(super) fn new(
-        shared: &Arc<SessionState>,
+        session: &Arc<SessionState>,
         reference: Option<AssignmentRef>,
     ) -> Result<AttemptRef, DataError> {
         let reference = reference
@@ -59,7 +59,7 @@ impl AttemptRef {
         })?;
         let allocation = AllocationId(reference.allocation_id);
         Ok(AttemptRef {
-            shared: shared.clone(),
+            shared: session.clone(),
             assignment_id: AssignmentId { allocation, group_index: group },
             job: JobId(reference.job_id),
             task: reference.task_index,
@@ -90,8 +90,9 @@ impl AttemptRef {
         ShimInput::from_bytes(&bytes).ok()
     }
 
-    /// The uid of the job's user, who owns the scratch directory; `None` if it is unknown. If the
-    /// ranks have mounted a file system over that directory, it is not accessed, since it may hang.
+    /// The uid of the job's user, who owns the scratch directory; `None` if it is unknown. A file
+    /// system that the ranks have mounted over that directory is never accessed, because the access
+    /// could hang.
     pub(super) fn owner_uid(&self) -> Option<u32> {
         let scratch_fd = WalkRoot::open(&self.scratch_dir())
             .and_then(|root| root.entry().open_directory())
@@ -148,8 +149,9 @@ impl AttemptRef {
             self.chain_position =
                 super::run_blocking(move || Ok(attempt_ref.find_chain_position())).await?;
         }
+        let exited_task_count = status.exited_count;
         let has_task_exited =
-            self.chain_position.is_some_and(|position| status.exited_count > position);
+            self.chain_position.is_some_and(|position| exited_task_count > position);
         Ok(if has_task_exited { AttemptPhase::Finished } else { AttemptPhase::Active })
     }
 

@@ -37,6 +37,7 @@ pub(crate) async fn logs(session: &Session, args: &LogsArgs) -> Result<u8, Failu
     let since_wall_ms = args.since.map_or(0, PastTime::wall_ms);
     super::history::warn_if_in_future(since_wall_ms);
     let selected_job = resolve_one(session, &args.job).await?;
+    // `only_task` fails if several tasks are selected, and returns `None` for the whole job.
     let Ok(task) = selected_job.only_task() else {
         return print_logs_of_tasks(session, args, &selected_job, since_wall_ms).await;
     };
@@ -138,6 +139,7 @@ async fn print_logs_of_task(
         };
         let request = v1::LogsRequest {
             job_id,
+            // `task_index` is the older form of `task`.
             task_index: task.unwrap_or(0),
             task,
             attempt,
@@ -230,6 +232,7 @@ async fn print_attempt(
         logs = logs.without_retries();
     }
     while let Some(item) = logs.next().await? {
+        // The stream's header names the attempt, which the request may have left open.
         if let LogItem::Head(head) = &item {
             attempt = head.attempt;
         }
@@ -248,7 +251,8 @@ async fn previous_attempt(
     job_id: u64,
     task: Option<u32>,
 ) -> Result<u32, Failure> {
-    let latest_attempt = read_task_status(session, job_id, task).await?.run.attempt;
+    let task_status = read_task_status(session, job_id, task).await?;
+    let latest_attempt = task_status.run.attempt;
     let hint = "list the attempts: yard show JOB --attempts";
     let no_such_attempt =
         || Failure::usage(format!("there is no attempt before attempt {latest_attempt}"), hint);
@@ -274,6 +278,7 @@ pub(super) async fn choose_default_ranks(
     let page = Some(v1::Page { size: 1, ..v1::Page::default() });
     let request = v1::AttemptsRequest { job_id, tasks, page };
     let attempts = session.client.attempts(request).await?.attempts;
+    // In the API, `shares` are the attempt's assignments, and `ranks` is the rank count of each.
     let rank_count = attempts
         .first()
         .map_or(0, |attempt| attempt.shares.iter().map(|assignment| assignment.ranks).sum::<u32>());

@@ -102,14 +102,15 @@ pub(crate) async fn dry_run(global: &GlobalArgs, args: &JobSourceArgs) -> Result
     };
     let bundle = bundle_result.ok().flatten();
     report_warnings(print_sdk_message, &prepared, bundle.as_deref(), &warnings, args.strict)?;
-    // The text form is already YAML, with comments on the origin of each value. The generic YAML
-    // renderer would lose those comments.
+    // `Format::Table` prints the item's text. That text is already YAML, with comments on the
+    // origin of each value, which the generic YAML renderer would lose.
     let format = match global.output.unwrap_or_default() {
         Format::Yaml => Format::Table,
         other_format => other_format,
     };
     let listing = bundle.as_deref().map(CodeBundle::listing).unwrap_or_default();
-    let text = format!("{}{listing}", prepared.resolved);
+    let annotated_spec = &prepared.resolved;
+    let text = format!("{annotated_spec}{listing}");
     let item = view::submission::dry_run_item(
         &prepared.spec,
         bundle.as_deref().map(CodeBundle::value),
@@ -162,15 +163,18 @@ pub(crate) async fn submit(
     session.print_item(&view::submission::submitted_item(&response))?;
     if args.wait {
         let wait_for_any = false;
-        return super::wait::wait_and_warn(session, &[response.job_id], wait_for_any, None).await;
+        let timeout = None;
+        return super::wait::wait_and_warn(session, &[response.job_id], wait_for_any, timeout)
+            .await;
     }
     Ok(0)
 }
 
 /// On a terminal, prints what happens to the job's ranks on a partitioned node.
 fn print_isolation(response: &v1::SubmitResponse) {
-    // `cut_off_ms` is the longest time that ranks keep running on such a node.
-    let description = view::isolation::describe_class(response.isolation, response.cut_off_ms);
+    let isolation_class = response.isolation;
+    let partition_time_limit_ms = response.cut_off_ms;
+    let description = view::isolation::describe_class(isolation_class, partition_time_limit_ms);
     if let Some(description) = description.filter(|_| std::io::stderr().is_terminal()) {
         print_message(&format!("isolation: {description}"));
     }

@@ -31,8 +31,10 @@ pub fn status_item(status: &v1::StatusResponse) -> Item {
         ("log", format!("{} applied, {} committed", status.applied_index, status.committed_index)),
         ("nodes", format!("{} up of {}{stale_suffix}", counts.nodes_up, counts.nodes)),
         ("gpus", format!("{} free of {}{stale_suffix}", counts.gpus_free, counts.gpus)),
+        // A live job is one that has not finished.
         ("jobs", format!("{} live of {} known{stale_suffix}", counts.jobs_live, counts.jobs)),
         ("version", format!("{}, feature level {}", status.version, status.feature_level)),
+        // `life` is the released label of the incarnation.
         ("life", describe_incarnation(status.incarnation)),
     ]);
     out.push('\n');
@@ -227,7 +229,7 @@ pub(crate) fn cluster_id_hex(status: &v1::StatusResponse) -> String {
     status.cluster_id.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-// Former names, which released programs use.
+// Former names, kept as aliases because they are part of a released API.
 #[doc(hidden)]
 pub use self::{
     coordinator_listing as members, highest_common_level as highest_level, status_item as cluster,

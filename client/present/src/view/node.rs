@@ -4,6 +4,7 @@
 //! for the scope that a health condition excludes from scheduling.
 
 use super::format_fields;
+use super::machine::describe as describe_inventory;
 use crate::json::{self, to_value};
 use crate::output::{Item, Listing, Row, Tone, column};
 use crate::text::{self, NONE};
@@ -67,6 +68,7 @@ fn row(node: &v1::Node) -> Row {
     ];
     let tone = match v1::NodeState::try_from(node.state) {
         Ok(v1::NodeState::Up) if node.conditions.is_empty() => Tone::Good,
+        // `Busy` also serves as the warning color.
         Ok(v1::NodeState::Up | v1::NodeState::Suspect) => Tone::Busy,
         Ok(v1::NodeState::Lost) => Tone::Bad,
         Ok(v1::NodeState::Removed | v1::NodeState::Unspecified) | Err(_) => Tone::Dim,
@@ -212,9 +214,9 @@ pub fn describe(node: &v1::Node) -> String {
     }
     for job_id in &node.reserved_for_job_ids {
         out.push_str(&format!("reserved for job {job_id}, which lost nodes: yard why {job_id}\n"));
-        // A leftover is an assignment of a finished attempt whose processes are not known to have
-        // exited.
     }
+    // A leftover is an assignment of a finished attempt whose processes are not known to have
+    // exited.
     for leftover in &node.leftovers {
         let status = if leftover.in_doubt {
             "in doubt: its processes may still be running"
@@ -320,14 +322,14 @@ fn health_lines(node: &v1::Node) -> String {
         };
         out.push_str(&format!("{kind}{since}: {reason}{effect}{until_reboot}{gpu_suffix}\n"));
     }
-    for withheld_gpu in &node.held_back {
-        let reason = text::sanitize(if withheld_gpu.reason.is_empty() {
+    for out_of_service_gpu in &node.held_back {
+        let reason = text::sanitize(if out_of_service_gpu.reason.is_empty() {
             "no reason given"
         } else {
-            &withheld_gpu.reason
+            &out_of_service_gpu.reason
         });
-        let since = text::timestamp(withheld_gpu.since_wall_ms);
-        out.push_str(&format!("held back since {since}: {reason}  {}\n", withheld_gpu.gpu));
+        let since = text::timestamp(out_of_service_gpu.since_wall_ms);
+        out.push_str(&format!("held back since {since}: {reason}  {}\n", out_of_service_gpu.gpu));
     }
     out
 }
@@ -338,18 +340,19 @@ pub fn details(response: v1::GetNodeResponse) -> Item {
     let node = response.node.unwrap_or_default();
     let inventory = response.facts.as_ref();
     let vm_lines = response.machine.as_ref().map(super::vm::node_vm_lines).unwrap_or_default();
-    let cache_line = match response.kept_bytes {
+    let cache_bytes = response.kept_bytes;
+    let cache_line = match cache_bytes {
         0 => String::new(),
         bytes => format!("has  {} of cached inputs, packages and job code\n", text::bytes(bytes)),
     };
-    let inventory_lines = inventory.map(super::machine::describe).unwrap_or_default();
+    let inventory_lines = inventory.map(describe_inventory).unwrap_or_default();
     let drain_and_notice_lines = super::sanitized_lines(&response.leaving);
     let text =
         describe(&node) + &vm_lines + &drain_and_notice_lines + &inventory_lines + &cache_line;
     Item::new("Node", node.name, value, text)
 }
 
-// Former names, which released programs use.
+// Former names, kept as aliases because they are part of a released API.
 #[doc(hidden)]
 pub use self::{describe_shortage as shortage, json_value as value};
 

@@ -21,6 +21,7 @@ pub fn listing(findings: &[PoolFinding]) -> Listing {
 fn row(finding: &PoolFinding) -> Row {
     let (outcome, tone) = match finding.outcome() {
         FindingOutcome::Ok => ("Ok", Tone::Good),
+        // `Busy` also serves as the warning color.
         FindingOutcome::Warning | FindingOutcome::Unspecified => ("Warning", Tone::Busy),
         FindingOutcome::Failed => ("Failed", Tone::Bad),
     };

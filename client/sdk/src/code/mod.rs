@@ -1,4 +1,4 @@
-//! Uploads the code of a job.
+//! Uploads the code of a job. A [`Notice`] here is a message for the user.
 //!
 //! - `select` chooses the files, using `ignore_file` and `git`.
 //! - `scan` builds their manifest, with hashes from `hash_cache`; `credentials` finds secrets.
@@ -36,6 +36,8 @@ const UPLOAD_TRIES_MAX: u32 = 3;
 const CHUNK_BYTES_MAX: usize = 1 << 20;
 /// The pause before a failed upload is retried.
 const UPLOAD_RETRY_DELAY: Duration = Duration::from_millis(500);
+/// The error code for "job code not uploaded or expired".
+const BUNDLE_MISSING_ERROR: &str = "Y2016";
 
 /// Submits a job. If the cluster lacks the job's code bundle, uploads the missing files and submits
 /// the job again.
@@ -48,7 +50,8 @@ pub async fn submit(
     bundle: Option<&Arc<CodeBundle>>,
 ) -> Result<v1::SubmitResponse, Error> {
     if let Some(bundle) = bundle {
-        request.code = Some(bundle.code.clone());
+        let bundle_reference = bundle.code.clone();
+        request.code = Some(bundle_reference);
         if !request.dry_run {
             UploadRecord::save(bundle);
         }
@@ -89,11 +92,11 @@ async fn try_upload(cluster: &Cluster, bundle: &Arc<CodeBundle>) -> Result<(), E
     let bundle = Arc::clone(bundle);
     let write_archive = move || {
         let should_send = |content: &archive::ContentId| missing_hashes.contains(&content.sha256);
-        let CodeBundle { root, manifest, generated, .. } = &*bundle;
+        let CodeBundle { root, manifest, generated: generated_files, .. } = &*bundle;
         archive::write_contents_with_overrides(
             root,
             manifest,
-            generated,
+            generated_files,
             should_send,
             &mut ChunkWriter(sender),
         )
@@ -135,5 +138,6 @@ impl Write for ChunkWriter {
 
 /// Whether a submission was refused because the cluster lacks its code bundle.
 fn is_bundle_missing(error: &ClientError) -> bool {
-    matches!(error, ClientError::Refused(refusal) if refusal.code.as_deref() == Some("Y2016"))
+    let ClientError::Refused(refusal) = error else { return false };
+    refusal.code.as_deref() == Some(BUNDLE_MISSING_ERROR)
 }

@@ -8,8 +8,8 @@ const SESSION_VARIABLES: [&str; 14] = [
     "PATH", "HOME", "USER", "LOGNAME", "SHELL", "PWD", "OLDPWD", "SHLVL", "_", "TERM", "TMPDIR",
     "HOSTNAME", "DISPLAY", "MAIL",
 ];
-/// Variables that a launcher or scheduler sets for each rank. If one job submits another, the new
-/// job must get its own values.
+/// Variables that a launcher or scheduler sets for each rank, including its temporary directory. If
+/// one job submits another, the new job must get its own values.
 const RANK_VARIABLES: [&str; 11] = [
     "RANK",
     "LOCAL_RANK",

@@ -203,7 +203,8 @@ impl ProposerLoop {
     /// whose commands are in flight are failed only after `FAILED_QUORUM_CHECKS_MAX` failed checks,
     /// and those commands may still take effect.
     fn fail_callers_if_quorum_lost(&mut self, can_dequeue: bool) {
-        if self.proposer.consensus.holds_leader_lease() {
+        let has_recent_quorum = self.proposer.consensus.holds_leader_lease();
+        if has_recent_quorum {
             self.failed_quorum_check_count = 0;
             return;
         }

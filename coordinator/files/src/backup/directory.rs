@@ -1,4 +1,5 @@
-//! Reads the code, output copies and log replicas in another coordinator's data directory.
+//! Reads the code, output copies and log replicas in another coordinator's data directory. Each of
+//! these is an *item* of a backup, which an [`ItemReceiver`] verifies and stores.
 //!
 //! **Invariant.** The directory is only read, so it may be on a read-only disk or in use.
 
@@ -33,7 +34,7 @@ pub struct ScannedDirectory {
 
 impl ScannedDirectory {
     /// Scans the subdirectories for code, outputs and logs. A subdirectory that does not exist
-    /// counts as empty. Blocks.
+    /// counts as empty. Does blocking I/O.
     #[must_use]
     pub fn scan(code_dir: &Path, outputs_dir: &Path, logs_dir: &Path) -> ScannedDirectory {
         let mut scanned = ScannedDirectory::default();
@@ -51,7 +52,7 @@ impl ScannedDirectory {
         }
         // A restore may run out of space, so the most important copies come first: evacuated ones,
         // whose nodes are gone, and then those of the latest jobs. Only evacuated copies have a
-        // `pin`.
+        // `retention`.
         scanned
             .copies
             .sort_by_key(|(label, _, table)| (table.pin.is_none(), std::cmp::Reverse(label.job.0)));
@@ -168,7 +169,7 @@ impl ScannedDirectory {
     }
 
     /// Lists the regular files of a directory, without symlinks. If the directory is unreadable,
-    /// adds it to `unreadable_descriptions`.
+    /// records the error in `read_errors`.
     fn scan_files(&mut self, directory: &Path) -> Vec<PathBuf> {
         let list_files = || -> io::Result<Vec<PathBuf>> {
             let mut paths = Vec::new();

@@ -77,8 +77,8 @@ impl Losses {
         self.0.entry((kind, cause.into())).or_default().extend(jobs);
     }
 
-    /// Removes from the losses of this kind the jobs that `is_recovered` selects. A group that
-    /// thereby loses its last job is removed too.
+    /// Removes the jobs that `is_recovered` selects from the groups of this kind. A group is
+    /// dropped when its last job is removed.
     pub fn remove_recovered(&mut self, kind: DataKind, is_recovered: impl Fn(JobId) -> bool) {
         self.0.retain(|(group_kind, _), jobs| {
             let had_jobs = !jobs.is_empty();

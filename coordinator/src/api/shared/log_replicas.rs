@@ -48,7 +48,7 @@ impl Api {
         }
         let mut ranks_by_attempt = BTreeMap::new();
         let mut pieces = Vec::new();
-        let mut request_indexes = Vec::new();
+        let mut piece_indexes = Vec::new();
         let mut refused_indexes = Vec::new();
         let mut ends = Vec::new();
         let mut end_indexes = Vec::new();
@@ -72,13 +72,15 @@ impl Api {
                     StreamEnd { size: offset, is_other_stream_empty: other_is_empty },
                 ));
             } else {
-                request_indexes.push(index);
+                piece_indexes.push(index);
                 pieces.push(ReplicaPiece { stream, offset, data });
             }
         }
         let (_, state) = self.raft.state();
         let owner_of = move |job: JobId| state.jobs.get(job).map(|job| job.owner);
         let mut store_results = self.log_replicas.store_with_owners(pieces, owner_of).await;
+        // The position in the request of each entry of `store_results`.
+        let mut request_indexes = piece_indexes;
         if !ends.is_empty() {
             store_results.extend(self.log_replicas.record_ends(ends).await);
             request_indexes.extend(end_indexes);
@@ -98,13 +100,17 @@ impl Api {
     }
 }
 
-async fn read_local_replica(member: &Member, request: &ReadLogCopyRequest) -> ReadLogCopyResponse {
+async fn read_local_replica(
+    coordinator: &Member,
+    request: &ReadLogCopyRequest,
+) -> ReadLogCopyResponse {
     let attempt_key = (JobId(request.job_id), request.task_index, AttemptNumber(request.attempt));
     let stream = stream_id(attempt_key, request.rank, request.stream());
-    let Some((offset, data)) = member.log_replicas.read(stream, request.offset).await else {
+    let Some((offset, data)) = coordinator.log_replicas.read(stream, request.offset).await else {
         return ReadLogCopyResponse::default();
     };
-    let end = if data.is_empty() { member.log_replicas.stream_end(stream).await } else { None };
+    let end =
+        if data.is_empty() { coordinator.log_replicas.stream_end(stream).await } else { None };
     let (final_size, other_is_empty) =
         end.map_or((0, false), |end| (end.size, end.is_other_stream_empty));
     ReadLogCopyResponse { found: true, offset, data, final_size, other_is_empty }
@@ -121,18 +127,19 @@ fn stream_id(
 /// The ranks of an attempt that run or ran on a node. Empty if this coordinator has no record of
 /// the attempt.
 pub(crate) fn ranks_on_node(
-    member: &Member,
+    coordinator: &Member,
     node: NodeId,
-    (id, task, attempt): (JobId, TaskIndex, AttemptNumber),
+    (job_id, task, attempt): (JobId, TaskIndex, AttemptNumber),
 ) -> BTreeSet<u32> {
-    let (_, state) = member.raft.state();
-    let Some(job) = state.jobs.get(id) else { return BTreeSet::new() };
+    let (_, state) = coordinator.raft.state();
+    let Some(job) = state.jobs.get(job_id) else { return BTreeSet::new() };
     let status = job.tasks.get(task);
-    let live_id = status
+    let live_allocation_id = status
         .filter(|status| status.attempt == attempt)
         .and_then(|status| status.phase.allocation());
-    let live_allocation =
-        live_id.and_then(|live_id| Some((live_id, state.allocations.get(live_id)?)));
+    let live_allocation = live_allocation_id.and_then(|live_allocation_id| {
+        Some((live_allocation_id, state.allocations.get(live_allocation_id)?))
+    });
     let (allocation_id, assignments) = match live_allocation {
         Some((allocation_id, allocation)) => {
             let assignments = allocation
@@ -141,12 +148,13 @@ pub(crate) fn ranks_on_node(
                 .map(|assignment| (assignment.node, assignment.group_index));
             (allocation_id, assignments.collect())
         }
-        None => match member.attempts.find_attempt(id, task, attempt) {
+        None => match coordinator.attempts.find_attempt(job_id, task, attempt) {
+            // Attempt 0 does not exist, but `find_attempt` treats it as a wildcard.
             Some((allocation_id, record)) if attempt.0 > 0 => (allocation_id, record.assignments),
             Some(_) | None => return BTreeSet::new(),
         },
     };
-    let locations = assignment_locations(job, allocation_id, &assignments, (id, task, attempt));
+    let locations = assignment_locations(job, allocation_id, &assignments, (job_id, task, attempt));
     locations
         .iter()
         .filter(|location| location.node == node)
@@ -157,8 +165,8 @@ pub(crate) fn ranks_on_node(
 }
 
 /// Whether a node is lost or removed, so that its files can only be read from copies.
-pub(crate) fn is_lost_or_removed(member: &Member, node: NodeId) -> bool {
-    let (_, state) = member.raft.state();
+pub(crate) fn is_lost_or_removed(coordinator: &Member, node: NodeId) -> bool {
+    let (_, state) = coordinator.raft.state();
     let node_state = state.nodes.get(node).map(|node| node.state);
     match node_state {
         Some(NodeState::Up | NodeState::Suspect) => is_removed(&state, node),
@@ -210,16 +218,18 @@ impl ReplicaReader {
     /// if no coordinator has more. Returns `None` if no coordinator has a replica of the stream.
     pub(crate) async fn read(
         &mut self,
-        member: &Member,
+        coordinator: &Member,
         rank: u32,
         stream: LogStream,
         offset: u64,
     ) -> Option<(u64, Bytes)> {
         let mut earliest_chunk: Option<(u64, Bytes)> = None;
         let (job, ..) = self.attempt_key;
-        for id in coordinators_by_log_replica_preference(job, member.raft.peers().into_keys()) {
-            let response =
-                self.query_coordinator(member, id, self.build_request(rank, stream, offset)).await;
+        for id in coordinators_by_log_replica_preference(job, coordinator.raft.peers().into_keys())
+        {
+            let response = self
+                .query_coordinator(coordinator, id, self.build_request(rank, stream, offset))
+                .await;
             let ReadLogCopyResponse { found: true, offset: chunk_offset, data, .. } = response
             else {
                 continue;
@@ -241,7 +251,7 @@ impl ReplicaReader {
     /// Whether a stream is known to have ended at or before `offset`.
     pub(crate) async fn is_complete(
         &mut self,
-        member: &Member,
+        coordinator: &Member,
         rank: u32,
         stream: LogStream,
         offset: u64,
@@ -249,9 +259,11 @@ impl ReplicaReader {
         let other_stream =
             if stream == LogStream::Stderr { LogStream::Stdout } else { LogStream::Stderr };
         let (job, ..) = self.attempt_key;
-        for id in coordinators_by_log_replica_preference(job, member.raft.peers().into_keys()) {
-            let response =
-                self.query_coordinator(member, id, self.build_request(rank, stream, offset)).await;
+        for id in coordinators_by_log_replica_preference(job, coordinator.raft.peers().into_keys())
+        {
+            let response = self
+                .query_coordinator(coordinator, id, self.build_request(rank, stream, offset))
+                .await;
             // An empty stream has no replica. Instead, the replica of the rank's other stream
             // records that this stream is empty.
             let other_stream_request = self.build_request(rank, other_stream, OFFSET_MAX);
@@ -259,7 +271,7 @@ impl ReplicaReader {
             if (1..=offset).contains(&response.final_size)
                 || (!response.found
                     && self
-                        .query_coordinator(member, id, other_stream_request)
+                        .query_coordinator(coordinator, id, other_stream_request)
                         .await
                         .other_is_empty)
             {
@@ -272,31 +284,33 @@ impl ReplicaReader {
     /// Queries one coordinator. An unreachable one is treated as having no replica.
     async fn query_coordinator(
         &mut self,
-        member: &Member,
+        coordinator: &Member,
         id: MemberId,
         request: ReadLogCopyRequest,
     ) -> ReadLogCopyResponse {
-        if id == member.id {
-            return read_local_replica(member, &request).await;
+        if id == coordinator.id {
+            return read_local_replica(coordinator, &request).await;
         }
-        let peer = member
+        let peer = coordinator
             .raft
             .peers()
             .remove(&id)
             .filter(|_| !self.unreachable_coordinators.contains(&id));
         let Some(peer) = peer else { return ReadLogCopyResponse::default() };
-        member.peers.read_log_replica(id, &peer.address, request).await.unwrap_or_else(|error| {
-            tracing::debug!(%id, %error, "cannot read log replicas from a coordinator");
-            self.unreachable_coordinators.insert(id);
-            ReadLogCopyResponse::default()
-        })
+        coordinator.peers.read_log_replica(id, &peer.address, request).await.unwrap_or_else(
+            |error| {
+                tracing::debug!(%id, %error, "cannot read log replicas from a coordinator");
+                self.unreachable_coordinators.insert(id);
+                ReadLogCopyResponse::default()
+            },
+        )
     }
 
     /// Returns the offset and the data of the last contiguous range of a stream, at or after
     /// `from_offset`. Returns `None` if no coordinator has a replica.
     pub(crate) async fn read_tail(
         &mut self,
-        member: &Member,
+        coordinator: &Member,
         rank: u32,
         stream: LogStream,
         from_offset: u64,
@@ -305,7 +319,7 @@ impl ReplicaReader {
         let mut bytes = Vec::new();
         let mut next_offset = from_offset;
         loop {
-            let (offset, data) = self.read(member, rank, stream, next_offset).await?;
+            let (offset, data) = self.read(coordinator, rank, stream, next_offset).await?;
             if data.is_empty() {
                 return Some((tail_start, bytes));
             }

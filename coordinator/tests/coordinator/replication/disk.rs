@@ -13,8 +13,8 @@ use yard_core::command::{Command, JobCommand};
 /// More than the cluster needs to react to a disk that has filled up or has been freed.
 const REACTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A large command that holds an existing job. It adds no new work, so a leader with a full disk
-/// still accepts it.
+/// A large `Hold` command. It adds no new work, so a leader with a full disk still appends it to
+/// the log. It does not matter that the job does not exist.
 fn large_hold_command() -> Command {
     Command::Job(JobCommand::Hold { job: JobId(9), reason: "x".repeat(8 << 10) })
 }
@@ -194,8 +194,8 @@ async fn leader_with_a_full_disk_transfers_leadership_to_a_member_with_space() {
     new_leader.handle.propose(ADMIN, None, &add_user_command("last")).await.unwrap().unwrap();
     assert!(members.iter().all(|member| member.handle.fatal_error().is_none()));
     old_leader.disk.set_capacity(None);
-    let index = new_leader.handle.read_barrier().await.unwrap();
-    let state = timeout(REACTION_TIMEOUT, old_leader.wait_for_applied(index)).await.unwrap();
+    let read_index = new_leader.handle.read_barrier().await.unwrap();
+    let state = timeout(REACTION_TIMEOUT, old_leader.wait_for_applied(read_index)).await.unwrap();
     assert!(has_user(&state, "last"), "the old leader has caught up");
 }
 

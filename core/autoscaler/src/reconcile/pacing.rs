@@ -1,4 +1,5 @@
-//! Back-off, rate limits and concurrency limits.
+//! Back-off, rate limits and concurrency limits for a provider: for its calls to the cloud, and for
+//! its *observations*, the reports about VMs that it sends to the coordinators.
 
 use crate::limits::{
     CALL_RETRY_DELAY_MS_MAX, CONCURRENT_CALLS_MAX, OBSERVATION_RESEND_DELAY_MS_MAX, POLL_BURST_MAX,

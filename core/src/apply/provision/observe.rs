@@ -16,15 +16,20 @@ use crate::provision::{
 use crate::state::State;
 use yard_common::id::{MachineId, PrincipalId};
 
+/// The name of an unknown VM is truncated to this size.
+const UNKNOWN_VM_NAME_BYTES_MAX: usize = OFFERING_NAME_BYTES_MAX;
+
 impl State {
     pub(super) fn apply_observations(
         &mut self,
         context: &mut Context,
         observations: &[Observation],
     ) -> Result<Reply, Rejection> {
+        // A service authenticates as a principal, like a user.
         let service = context.require_user()?;
         check_range("observations", observations.len(), 0, OBSERVATIONS_MAX)?;
-        // Unknown names and deleted machines are ignored.
+        // Observations about unknown machines, or about those whose deletion is confirmed, are
+        // ignored.
         let machine_id_of = |state: &State, observation: &Observation| {
             let named_machine = state.machine_named(observation.machine_name()?);
             named_machine.filter(|(_, machine)| machine.may_exist()).map(|(id, _)| id)
@@ -57,8 +62,8 @@ impl State {
         let phase = machine.phase;
         match observation {
             Observation::Created(_) if phase == MachinePhase::Requested => {
-                self.enter_phase(context, id, MachinePhase::Booting).created_at_ms =
-                    Some(context.now_ms);
+                let machine = self.enter_phase(context, id, MachinePhase::Booting);
+                machine.created_at_ms = Some(context.now_ms);
                 self.update_meter(context, id);
             }
             Observation::CreateFailed(_, error) if phase <= MachinePhase::Booting => {
@@ -157,7 +162,7 @@ impl State {
         // record.
         let names = names.iter().filter(|name| self.machine_named(name).is_none());
         let mut names: Vec<Box<str>> =
-            names.map(|name| truncate_to_head(name, OFFERING_NAME_BYTES_MAX).into()).collect();
+            names.map(|name| truncate_to_head(name, UNKNOWN_VM_NAME_BYTES_MAX).into()).collect();
         names.sort_unstable();
         names.dedup();
         names.truncate(SERVICE_UNKNOWN_VMS_MAX);

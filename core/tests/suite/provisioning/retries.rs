@@ -48,19 +48,19 @@ fn assert_requeued_without_using_a_retry(cloud: &CloudFixture, job: JobId) {
 
 #[test]
 fn a_drain_requests_a_checkpoint_and_then_requeues_or_cancels() {
-    for drain_policy in [RunningJobs::Requeue, RunningJobs::Terminate] {
+    for running_jobs_policy in [RunningJobs::Requeue, RunningJobs::Terminate] {
         let mut cloud = CloudFixture::new();
         let job = submit_job_without_retries(&mut cloud, 1);
         let (id, node, allocation) = start_on_new_machine(&mut cloud, job);
         cloud.drain(id, RunningJobs::Wait);
         cloud.cluster.advance_time(3_600_000);
         assert_eq!(cloud.cluster.task_states(job), "0:Running");
-        cloud.drain(id, drain_policy);
+        cloud.drain(id, running_jobs_policy);
         assert!(cloud.cluster.state.allocations[allocation].checkpoint_wait().is_some());
-        let answers_stop = true;
-        cloud.cluster.report(node, allocation, checkpoint_report(7, answers_stop));
+        let (step, is_for_planned_stop) = (7, true);
+        cloud.cluster.report(node, allocation, checkpoint_report(step, is_for_planned_stop));
         cloud.cluster.report_exited(node, allocation, ExitCause::Drained);
-        if drain_policy == RunningJobs::Requeue {
+        if running_jobs_policy == RunningJobs::Requeue {
             assert_requeued_without_using_a_retry(&cloud, job);
         } else {
             assert_eq!(cloud.cluster.task_states(job), "0:Cancelled");
@@ -140,8 +140,9 @@ fn a_job_that_crashes_spot_machines_runs_out_of_retries() {
         let mut cloud = cloud_with_spot_pool();
         let retry = RetryPolicy { infra: 1, ..RetryPolicy::default() };
         let job = cloud.cluster.submit(CompiledJob { retry, ..single_task_job() });
-        // The loss of a spot machine is charged as a retry only after the task is queued again, so
-        // one retry allows three attempts.
+        // A lost spot machine may have been reclaimed, so the task is queued again first, and is
+        // charged a retry later. The second loss exceeds the limit only once the task is already
+        // queued, so the task fails at the third.
         for expected_states in ["0:Queued", "0:Queued", "0:Failed"] {
             let (id, node, _) = start_on_new_machine(&mut cloud, job);
             cloud.cluster.mark_lost(node);

@@ -1,4 +1,5 @@
-//! The layers and the configuration of images, and the supported image file formats.
+//! The layers and the configuration of images, and the supported image file formats. A private
+//! image is one that needs the test registry's credentials.
 
 use super::{
     IMAGE_USER_FAULT, JobRunner, private_image_field, private_image_field_with, start_with_registry,
@@ -114,15 +115,18 @@ fn image_files_written_by_other_tools_are_supported() {
     let jobs = JobRunner(&cluster.home);
     let work_path = |name: &str| cluster.home.work_dir().join(name).display().to_string();
     let image = Image::busybox_with_name("first").with_config(json!({"Env": ["FROM=image"]}));
-    let layout = image.write_layout(work_path("layout").as_ref());
+    let layout_reference = image.write_layout(work_path("layout").as_ref());
     let [docker_archive, oci_archive] = [("docker", "saved.tar"), ("oci", "packed.tar")]
         .map(|(kind, name)| format!("{kind}-archive:{}", work_path(name)));
     let copy_layout_to = |destination: &str| {
-        run_tool("skopeo", &["--insecure-policy", "copy", "--quiet", &layout, destination])
+        run_tool(
+            "skopeo",
+            &["--insecure-policy", "copy", "--quiet", &layout_reference, destination],
+        )
     };
     copy_layout_to(&format!("{docker_archive}:app:1"));
     copy_layout_to(&oci_archive);
-    let zstd_layout = format!("oci:{}", work_path("zstd"));
+    let zstd_layout_reference = format!("oci:{}", work_path("zstd"));
     run_tool(
         "skopeo",
         &[
@@ -130,7 +134,7 @@ fn image_files_written_by_other_tools_are_supported() {
             "copy",
             "--dest-compress-format=zstd",
             &docker_archive,
-            &zstd_layout,
+            &zstd_layout_reference,
         ],
     );
     // A SquashFS file with the layout that enroot writes.
@@ -146,11 +150,11 @@ fn image_files_written_by_other_tools_are_supported() {
     let script = "cat /name; echo $FROM";
     let tagged_archive = format!("{docker_archive}:app:1");
     for reference in [
-        &layout,
+        &layout_reference,
         &docker_archive,
         &tagged_archive,
         &oci_archive,
-        &zstd_layout,
+        &zstd_layout_reference,
         &work_path("app.sqsh"),
     ] {
         let stdout = jobs.run(&format!("image: '{reference}'"), script);
@@ -163,7 +167,7 @@ fn image_files_written_by_other_tools_are_supported() {
     Image::busybox_with_name("second").write_layout(work_path("layout").as_ref());
     fs::remove_file(work_path("saved.tar")).expect("the file can be removed");
     copy_layout_to(&docker_archive);
-    for reference in [&layout, &docker_archive] {
+    for reference in [&layout_reference, &docker_archive] {
         assert_eq!(jobs.run(&format!("image: '{reference}'"), "cat /name"), "second\n");
     }
     for (name, expected_error) in

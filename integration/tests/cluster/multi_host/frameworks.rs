@@ -32,7 +32,8 @@ else:
     own_address, peers = (leader, []) if is_first else (None, [leader])
 
 server = socket.create_server(split_address(own_address)) if own_address else None
-# Now and then, Linux keeps no TIME_WAIT entry for a connection that is closed immediately.
+# The shim detects closed connections by their TIME_WAIT entries. Linux occasionally keeps none for
+# a connection that is closed immediately, so connect several times.
 CONNECTIONS = 8
 for peer in peers * CONNECTIONS:
     for _ in range(300):
@@ -48,7 +49,8 @@ for _ in range((int(os.environ["YARD_WORLD_SIZE"]) - 1) * CONNECTIONS if server 
 print("met on", split_address(own_address or leader)[0].rsplit(".", 1)[0])
 "#;
 
-/// Runs a job on two hosts, and returns the lines of its stdout, sorted.
+/// Runs a job on two hosts, and returns the lines of its stdout, sorted. Further job fields may
+/// follow the name in `launcher`, on lines of their own.
 fn run_on_two_hosts(hosts: &Hosts, launcher: &str, command: &str) -> Vec<String> {
     let job_yaml = format!(
         "nodes: 2\nresources: {{cpus: 0.2, memory: 1GiB}}\nretry: none\nlaunch: {launcher}\n\
@@ -80,7 +82,7 @@ fn ranks_rendezvous_through_the_variables_of_each_launcher() {
 /// Uses a fake program that makes the MPI calls which Horovod, ChainerMN, CNTK and Caffe need.
 #[test]
 fn mpi_frameworks_get_their_arguments_ranks_and_host_file() {
-    let hosts = Hosts::start_with_settings(2, "");
+    let hosts = Hosts::start(2);
     let program = hosts.home.path("framework");
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../agent/tests/support/framework.c");
     let mut compiler = Command::new("mpicc.openmpi");
@@ -137,13 +139,14 @@ fn all_reduce_example_runs_with_each_framework() {
     require_python_modules(&["torch", "mpi4py"]);
     let python_of =
         |name| installed_path(&format!("frameworks/{name}/bin/python")).display().to_string();
-    let current_python = python_of("today");
+    // The virtual environment `today` has current releases of JAX and TensorFlow.
+    let jax_and_tf_python = python_of("today");
     let chainer_python = python_of("chainer");
     let hosts = Hosts::start(2);
     for (launcher, python, script) in [
         ("torch", "/usr/bin/python3", "with_torch"),
-        ("jax", &current_python, "with_jax"),
-        ("tensorflow", &current_python, "with_tensorflow"),
+        ("jax", &jax_and_tf_python, "with_jax"),
+        ("tensorflow", &jax_and_tf_python, "with_tensorflow"),
         ("mpi", "/usr/bin/python3", "with_mpi"),
         ("chainer", &chainer_python, "with_chainermn"),
     ] {

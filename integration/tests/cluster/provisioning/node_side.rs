@@ -16,8 +16,9 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 use tempfile::TempDir;
 
-/// The example provider, with its VMs in `HERE/vms`. `HERE` stands for the cloud's directory. The
-/// VMs' agents get the additional settings in `HERE/extra`, and start through `HERE/run`.
+/// Runs the example provider. In the scripts, `EXAMPLE` stands for that provider's directory, and
+/// `HERE` for the fake cloud's directory. The VMs are in `HERE/vms`. Their agents get the
+/// additional settings in `HERE/extra`, and start through `HERE/run`.
 const PROVIDER_SCRIPT: &str = r#"import sys
 sys.path.insert(0, "EXAMPLE")
 import provider
@@ -168,8 +169,8 @@ fn idle_vm_without_coordinators_powers_off_unless_it_has_the_only_copy_of_data()
 fn a_suspended_job_with_a_local_checkpoint_explains_why_its_vm_is_kept() {
     let cloud = FakeCloud::start(&[], &["--idle", "1s", "--lease", "1m"]);
     let cluster = &cloud.cluster;
+    // The job field `notice` is the time that a job gets to save a checkpoint.
     let checkpoint_field =
-        // The job field `notice` is the time that a job gets to save a checkpoint.
         format!("checkpoint={{dir: {}, notice: 0s}}", cloud.path("ckpt").display());
     let script = "mkdir -p $YARD_CHECKPOINT_DIR; touch $YARD_CHECKPOINT_DIR/w
         yard report --checkpoint w --step 1; exec sleep 600";
@@ -200,7 +201,7 @@ fn one_user_may_fill_the_evacuation_space_and_machine_ls_names_the_jobs_that_do_
         .expect("the test owns the path");
     cluster.kill(COORDINATOR);
     cluster.restart_stopped();
-    // A second user exists, but must not reduce the first one's part of the space.
+    // A second user exists, but that must not reduce the evacuation space that the first may use.
     cluster.yard(&["user", "add", "auditor", "--role", "viewer"]).run_ok();
     create_local_pool(&cluster, "p", &["--min", "1", "--max", "1"]);
     // The first log has 1.3 MB, which is more than half of the evacuation space. The other two, of
@@ -260,6 +261,7 @@ fn ranks_terminated_by_a_shutdown_count_as_lost_whatever_their_exit_code() {
         rank.shim().tree().into_iter().for_each(process::Process::terminate);
         assert_ne!(cluster.wait(job), 0);
         let why = cluster.yard(&["why", &job.to_string()]).run_ok().stdout;
+        // `yard why` prints "yours" if a failure is the user's fault.
         assert!(why.contains("Lost(Reboot)") && !why.contains("yours"), "{why}");
     }
 }

@@ -14,8 +14,8 @@ use yard_client::{Client, Options};
 use yard_proto::v1;
 use yard_runtime::identity::Identity;
 
-/// The most VMs that a pool may order, under any failure, before it runs the job or raises an
-/// alarm.
+/// The most VMs that a pool may order, under any failure, before it runs the test's job or raises
+/// an alarm.
 const VMS_MAX: usize = 10;
 
 /// A cluster with one pool, whose name selects the failure that `troubled_cloud.py` simulates.
@@ -100,6 +100,7 @@ fn a_gang_with_one_bad_vm_runs_on_its_healthy_vms_and_one_replacement() {
 fn pool_tries_other_offerings_and_then_on_demand_after_early_spot_reclaims() {
     let fixture =
         TestCluster::start("reclaims", "--spot --shape A,B --zone a,b --on-demand-fallback");
+    // The job keeps running, because it waits at a gate that is never opened.
     Gate::new(&fixture.cluster, "job").submit(&fixture.cluster, &["--pool", "reclaims"]);
     let has_fallback = || fixture.created_vms().last().is_some_and(|vm| vm.ends_with("dedicated"));
     fixture.await_within_vm_limit("an on-demand VM is ordered", has_fallback);

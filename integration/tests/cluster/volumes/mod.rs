@@ -26,6 +26,7 @@ const WORKLOAD_SCRIPT: &str = include_str!("../../shared/volume_work.sh");
 /// The files that a rank of [`WORKLOAD_SCRIPT`] writes, as pairs of path and content.
 fn files_written_by_rank(rank: u8) -> [(String, String); 2] {
     let rank_path = |suffix: &str| format!("r{rank}.{suffix}");
+    // The script writes `one`, appends `two`, and overwrites the second byte with `X`.
     [(rank_path("out"), "oXetwo".into()), (rank_path("d/deep/large"), "x".repeat(3_000_000))]
 }
 
@@ -55,6 +56,7 @@ fn run_workload(hosts: &Hosts) {
         script.display()
     );
     let result = hosts.yard_run_command(&job_yaml).run_ok();
+    // The JSON key `can` holds the volume's guarantees.
     let guarantees =
         hosts.yard(&["mount", "show", "data", "-o", "json"]).run_ok().json()["can"].clone();
     let delay_s = result.stdout.lines().find_map(|line| {

@@ -1,5 +1,6 @@
-//! The write-back caches of mount clients. Each volume has a cache directory on the agent's disk,
-//! and a symlink to it in the volume's own directory.
+//! The write-back caches of mount clients, the programs such as rclone that mount a volume. Each
+//! volume has a cache directory on the agent's disk, and a symlink to it in the volume's own
+//! directory.
 //!
 //! **Invariant:** a cache contains nothing from an earlier mount. Otherwise a client would upload
 //! files left over from a crash, and overwrite newer data.

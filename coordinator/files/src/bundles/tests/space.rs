@@ -4,7 +4,8 @@ use super::*;
 
 const CAROL: PrincipalId = PrincipalId(3);
 
-/// Opens an output store in which node 2 still serves its outputs, so its copies are evictable.
+/// Opens an output store in which copies with a [`copy_label`] are evictable, because their node
+/// (node 2) still serves the originals.
 async fn open_evictable_store(disk: &MemoryDisk) -> BundleStore {
     let store = open_output_store(disk, 1 << 20);
     store.set_serving_nodes([NodeId(2)].into()).await.unwrap();
@@ -17,9 +18,9 @@ async fn store_small_copy(
     owner: PrincipalId,
     label: CopyLabel,
 ) -> Result<(), BundleError> {
-    let list = manifest_of(&["a"]).to_bytes().into();
+    let file_list = manifest_of(&["a"]).to_bytes().into();
     let contents = vec![content_of("a")];
-    let mut upload = store.begin_upload(owner, list, contents, Some(label)).await?;
+    let mut upload = store.begin_upload(owner, file_list, contents, Some(label)).await?;
     upload.write("a".into()).await?;
     upload.finish().await?;
     advance_clock(10).await;
@@ -43,7 +44,7 @@ async fn oldest_copies_of_the_user_who_stores_the_most_are_evicted() {
     assert_eq!(
         jobs_with_copies(&store).await,
         [1, 2, 18, 19],
-        "the user who stores the most is evicted for others"
+        "the user who stores the most loses a copy to make space for others"
     );
 }
 
@@ -64,10 +65,10 @@ async fn upload_evicts_neither_copies_from_a_lost_node_nor_copies_of_a_user_who_
 async fn running_upload_is_not_evicted() {
     let store = open_evictable_store(&MemoryDisk::default()).await;
     change_limits(&store, |limits| limits.total_max.bundle_count = 1);
-    let list = manifest_of(&["a"]).to_bytes().into();
+    let file_list = manifest_of(&["a"]).to_bytes().into();
     let contents = vec![content_of("a")];
     let mut running_upload =
-        store.begin_upload(ANN, list, contents, Some(copy_label(1))).await.unwrap();
+        store.begin_upload(ANN, file_list, contents, Some(copy_label(1))).await.unwrap();
     advance_clock(10).await;
     store_small_copy(&store, ANN, copy_label(2)).await.unwrap_err();
     running_upload.write("a".into()).await.unwrap();
@@ -83,6 +84,8 @@ async fn full_disk_causes_eviction_only_if_that_frees_enough_space() {
         store_small_copy(&store, ANN, copy_label(job)).await.unwrap();
     }
     let set_free_bytes = |bytes: u64| disk.set_capacity(Some(disk.used_bytes() + bytes));
+    // Eviction aims to leave `BUNDLES_FREE_BYTES_MIN` free, or else the lower fallback target. Far
+    // below a target, evicting the small copies would not reach it, so they stay.
     for free_bytes in [BUNDLES_FREE_BYTES_MIN / 2, FALLBACK_FREE_BYTES_MIN / 2] {
         set_free_bytes(free_bytes);
         store.collect_garbage(BTreeSet::new()).await.unwrap();
@@ -90,6 +93,7 @@ async fn full_disk_causes_eviction_only_if_that_frees_enough_space() {
         assert!(matches!(error, BundleError::Full(Shortage::Disk(_))), "{error}");
         assert_eq!(jobs_with_copies(&store).await, [1, 2, 3]);
     }
+    // One byte below a target, evicting the oldest copy reaches it.
     for (free_bytes, expected_jobs) in
         [(BUNDLES_FREE_BYTES_MIN, &[2, 3][..]), (FALLBACK_FREE_BYTES_MIN, &[3])]
     {
@@ -177,9 +181,17 @@ async fn replica_keeps_its_age_and_evicts_nothing() {
     change_limits(&store, |limits| limits.total_max.bundle_count = 1);
     let inherited_used_at_ms = 5;
     let begin_replica = |job| {
-        let list = manifest_of(&["empty"]).to_bytes().into();
+        let no_retention = None;
+        let file_list = manifest_of(&["empty"]).to_bytes().into();
         let contents = vec![content_of("empty")];
-        store.begin_replica(ANN, list, contents, Some(copy_label(job)), None, inherited_used_at_ms)
+        store.begin_replica(
+            ANN,
+            file_list,
+            contents,
+            Some(copy_label(job)),
+            no_retention,
+            inherited_used_at_ms,
+        )
     };
     begin_replica(1).await.unwrap().finish().await.unwrap();
     assert!(matches!(begin_replica(2).await, Err(BundleError::Full(_))));
@@ -192,16 +204,14 @@ async fn replica_keeps_its_age_and_evicts_nothing() {
 #[tokio::test]
 async fn one_user_takes_at_most_half_of_the_space_for_evacuated_copies() {
     let store = open_output_store(&MemoryDisk::default(), 1_200);
+    let version = [0; 32];
     let evacuate = async |owner: PrincipalId, job: u64, quota: EvacuationQuota| {
-        let list = manifest_of(&["empty"]).to_bytes().into();
+        let file_list = manifest_of(&["empty"]).to_bytes().into();
         let contents = vec![content_of("empty")];
-        let pin = EvacuationPin {
-            expires_wall_ms: u64::MAX,
-            version: [0; 32],
-            output_listing: Vec::new(),
-        };
+        let retention =
+            EvacuationPin { expires_wall_ms: u64::MAX, version, output_listing: Vec::new() };
         store
-            .begin_evacuated(owner, list, contents, (copy_label(job), pin), quota)
+            .begin_evacuated(owner, file_list, contents, (copy_label(job), retention), quota)
             .await?
             .finish()
             .await
@@ -209,8 +219,9 @@ async fn one_user_takes_at_most_half_of_the_space_for_evacuated_copies() {
     evacuate(ANN, 1, EvacuationQuota::Half).await.unwrap();
     let error = evacuate(ANN, 2, EvacuationQuota::Half).await.unwrap_err();
     assert!(error.to_string().contains("half of evacuated_mib"), "{error}");
+    let copy_bytes = 400;
     store
-        .probe_evacuated(ANN, (copy_label(2), [0; 32]), 400, EvacuationQuota::Half)
+        .probe_evacuated(ANN, (copy_label(2), version), copy_bytes, EvacuationQuota::Half)
         .await
         .unwrap_err();
     evacuate(BEN, 3, EvacuationQuota::Half).await.unwrap();

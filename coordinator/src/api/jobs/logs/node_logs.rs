@@ -257,7 +257,7 @@ impl NodeLogs {
         let stream = source.stream;
         let offset = source.offset;
         let rank = self.first_rank.saturating_add(source.local_rank);
-        let chunk_read = match self.request.tail_lines {
+        let next_chunk = match self.request.tail_lines {
             0 => reader.read(&self.api, rank, source.stream(), offset).await,
             line_count => {
                 let tail = reader.read_tail(&self.api, rank, source.stream(), offset).await;
@@ -272,7 +272,7 @@ impl NodeLogs {
             let reason = reason.to_string();
             logs_response::What::Gap(v1::LogGap { rank, stream, offset, len, reason })
         };
-        match chunk_read {
+        match next_chunk {
             Some((chunk_offset, data)) if !data.is_empty() => {
                 if chunk_offset > offset && !is_tail {
                     self.outgoing_messages.push_back(gap_message(

@@ -27,13 +27,15 @@ pub(super) fn exceeded_quota_warning(
     if submission.compiled.other_shapes.iter().any(|shape| excess_of(shape).is_none()) {
         return None;
     }
-    let (message, fix) = constraint::request_exceeds_quota_warning(&v1::LimitPassed {
+    let exceeded_limit = v1::LimitPassed {
         scope: Some(yard_convert::quota_scope_to_proto(state, excess_of_first_choice.scope)),
         what: excess_of_first_choice.resource.into(),
         limit: excess_of_first_choice.limit,
+        // The amount that other jobs use.
         held: 0,
         asked: excess_of_first_choice.requested,
-    });
+    };
+    let (message, fix) = constraint::request_exceeds_quota_warning(&exceeded_limit);
     Some(v1::Warning { field: QUOTA_FIELD.into(), message, fix })
 }
 

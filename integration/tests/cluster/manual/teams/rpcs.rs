@@ -1,4 +1,5 @@
 //! The expected outcome of every public RPC when an admin of one workspace targets another.
+//! `HolderService` is the API for queues, pools and workspaces.
 
 use bytes::Bytes;
 use prost::Message;
@@ -6,8 +7,13 @@ use std::collections::BTreeSet;
 use yard_proto::convert::request_id_bytes;
 use yard_proto::v1::{self, get_references_request};
 
-/// The objects that a request names, and for which the caller has no role: either the other team's,
-/// or nonexistent ones.
+/// A volume of the other team's workspace, `speech`.
+const FOREIGN_VOLUME: &str = "speech-sets";
+/// A secret of that workspace.
+const FOREIGN_SECRET: &str = "speech-hub";
+const GROUP_BY_OWNER: i32 = v1::UsageGroup::Owner as i32;
+
+/// The objects that a request names. They belong to the other team, or do not exist.
 #[derive(Clone)]
 pub(super) struct Target {
     pub(super) workspace: String,
@@ -29,8 +35,8 @@ pub(super) enum ExpectedOutcome {
     HiddenWithoutViewerCheck,
     /// The call succeeds, and the response names nothing of the other team.
     Filtered,
-    /// The call concerns no workspace, or a managed pool, of which this cluster has none. Any
-    /// outcome is accepted that names nothing of the other team.
+    /// The call does not concern any workspace, or it needs a managed pool, which this cluster
+    /// lacks. Any outcome is accepted, as long as it names nothing of the other team.
     Unrelated,
 }
 
@@ -110,8 +116,8 @@ pub(super) fn cases(target: &Target) -> Vec<Case> {
 /// Cases that name the target job.
 fn job_cases(&Target { job, .. }: &Target) -> Vec<Case> {
     let rank_location = Some(v1::RankPlace { job_id: job, ..Default::default() });
-    let exec_start =
-        v1::ExecStart { place: rank_location, words: vec!["true".into()], ..Default::default() };
+    let command = vec!["true".into()];
+    let exec_start = v1::ExecStart { place: rank_location, words: command, ..Default::default() };
     let exec_start = Some(v1::exec_input::What::Start(exec_start));
     let forward_start = v1::ForwardStart { place: rank_location, port: 8888, ..Default::default() };
     let forward_start = Some(v1::forward_input::What::Start(forward_start));
@@ -159,7 +165,7 @@ fn file_cases(target: &Target) -> Vec<Case> {
     let job_location =
         |root: v1::FileRoot| v1::FilePlace { job_id: job, root: root.into(), ..Default::default() };
     let volume_location =
-        v1::FilePlace { volume: "speech-sets".into(), workspace, ..Default::default() };
+        v1::FilePlace { volume: FOREIGN_VOLUME.into(), workspace, ..Default::default() };
     let cases_for_location = |place: v1::FilePlace| {
         let directory = Some(v1::write_files_request::What::Directory(place.clone()));
         [
@@ -176,7 +182,7 @@ fn file_cases(target: &Target) -> Vec<Case> {
 fn submission_cases(target: &Target) -> Vec<Case> {
     let Target { workspace, job, code, .. } = target.clone();
     let spec = |fields: &str| format!("{{command: x, hold: true, {fields}}}");
-    let unusable_submission = |fields: &str| {
+    let foreign_reference_case = |fields: &str| {
         let spec_text = spec(fields);
         case!(HiddenWithoutViewerCheck "JobService/Submit" SubmitRequest {
             request_id: fresh_request_id(), spec: spec_text
@@ -195,17 +201,17 @@ fn submission_cases(target: &Target) -> Vec<Case> {
         case!(HiddenWithoutViewerCheck "JobService/Submit" SubmitRequest {
             request_id: fresh_request_id(), spec: spec("code: ."), code: Some(code)
         }),
-        unusable_submission(&format!("after: {{ok: [{job}]}}")),
-        unusable_submission(&format!("inputs: {{m: '{job}:model'}}")),
-        unusable_submission(&format!("inputs: {{m: '{workspace}-train:model'}}")),
-        unusable_submission(&format!("secrets: {{T: {workspace}-hub}}")),
-        unusable_submission(&format!("mounts: [{{name: {workspace}-sets, path: /data}}]")),
+        foreign_reference_case(&format!("after: {{ok: [{job}]}}")),
+        foreign_reference_case(&format!("inputs: {{m: '{job}:model'}}")),
+        foreign_reference_case(&format!("inputs: {{m: '{workspace}-train:model'}}")),
+        foreign_reference_case(&format!("secrets: {{T: {workspace}-hub}}")),
+        foreign_reference_case(&format!("mounts: [{{name: {workspace}-sets, path: /data}}]")),
     ]
 }
 
 fn workspace_cases(target: &Target) -> Vec<Case> {
     let workspace_name = || target.workspace.clone();
-    let secret_name = || "speech-hub".to_string();
+    let secret_name = || FOREIGN_SECRET.to_string();
     let secret_value = Some(v1::SecretValue { data: Bytes::from_static(b"value") });
     let reference_target = Some(get_references_request::Target::Secret(secret_name()));
     vec![
@@ -223,7 +229,7 @@ fn workspace_cases(target: &Target) -> Vec<Case> {
             workspace: workspace_name()
         }),
         case!(Hidden "HistoryService/Usage" UsageReportRequest {
-            workspace: workspace_name(), group: 1
+            workspace: workspace_name(), group: GROUP_BY_OWNER
         }),
         case!(Hidden "JobService/List" ListJobsRequest { workspace: workspace_name() }),
         case!(Hidden "JobService/Watch" WatchJobsRequest { workspace: workspace_name() }),
@@ -255,7 +261,7 @@ fn untargeted_cases() -> Vec<Case> {
         case!(Filtered "ClusterService/Usage" UsageRequest {}),
         case!(Filtered "HistoryService/ListAudit" AuditRequest {}),
         case!(Filtered "HistoryService/ListExperiments" ExperimentsRequest {}),
-        case!(Filtered "HistoryService/Usage" UsageReportRequest { group: 1 }),
+        case!(Filtered "HistoryService/Usage" UsageReportRequest { group: GROUP_BY_OWNER }),
         case!(Filtered "SpendingService/ListBudgets" ListBudgetsRequest {}),
         case!(Filtered "HolderService/GetPool" GetPoolRequest { pool: "shared".into() }),
         case!(Filtered "HolderService/GetQueue" GetQueueRequest { queue: "default".into() }),
