@@ -18,7 +18,8 @@ const SEND_QUEUE_LEN_MAX: usize = 8;
 /// contents it lacks.
 #[derive(Debug)]
 pub struct Upload {
-    /// The contents that must be sent, in order, as indices into the manifest's distinct contents.
+    /// The contents that must be sent, in order, as indices into the distinct contents of the file
+    /// list.
     pub missing: Vec<u32>,
     sender: UploadInputs,
     responses: Streaming<UploadResponse>,
@@ -70,7 +71,8 @@ impl Upload {
         mut responses: Streaming<UploadResponse>,
         file_list: Bytes,
     ) -> Result<Upload, Status> {
-        // A message has at most as many bytes as a chunk of a log.
+        // Split the list into messages. The size limit for log reads also applies to upload
+        // messages.
         let list_chunks = (0..file_list.len()).step_by(LOG_READ_BYTES_MAX).map(|start| {
             let end = file_list.len().min(start + LOG_READ_BYTES_MAX);
             upload_request::What::List(file_list.slice(start..end))
@@ -104,8 +106,8 @@ impl Upload {
     /// # Errors
     /// If the coordinator rejects the upload, or the connection breaks.
     pub async fn finish(self) -> Result<CodeRef, ClientError> {
-        let Upload { sender: inputs, mut responses, .. } = self;
-        drop(inputs);
+        let Upload { sender, mut responses, .. } = self;
+        drop(sender);
         match responses.message().await?.and_then(|response| response.what) {
             Some(upload_response::What::Stored(code)) => Ok(code),
             Some(upload_response::What::Missing(_)) | None => Err(ClientError::Incomplete("code")),

@@ -1,8 +1,9 @@
 //! The limits that several crates share. A limit that only one crate uses is in that crate's
 //! `limits.rs`.
 //!
-//! Units come last in a name. The compiler checks the relations between limits. Input that exceeds
-//! a limit is rejected, unless the limit's comment says otherwise.
+//! A name has its unit at the end, before `MAX`, `MIN` or `DEFAULT`. The compiler checks the
+//! relations between limits. Input that exceeds a limit is rejected, unless the limit's comment
+//! says otherwise.
 
 // --- Names and text -------------------------------------------------------------------------
 
@@ -65,7 +66,7 @@ pub const NODES_MAX: usize = 20_000;
 pub const NODE_ASSIGNMENTS_MAX: usize = 1_024;
 /// A node is cordoned once it is blamed for consecutive failures of this many different jobs.
 pub const NODE_FAILURES_MAX: usize = 2;
-/// How long a failure counts toward [`NODE_FAILURES_MAX`]: 10 minutes.
+/// How long a failure counts toward [`NODE_FAILED_JOBS_MAX`]: 10 minutes.
 pub const NODE_FAILURE_WINDOW_MS: u64 = 10 * 60 * 1_000;
 /// Voting coordinators.
 pub const VOTERS_MAX: usize = 9;
@@ -90,14 +91,14 @@ pub const VOLUME_TEXT_BYTES_MAX: usize = 1_024;
 /// Size of the ciphertext of one secret.
 pub const SECRET_BYTES_MAX: usize = 64 * 1024;
 
-// --- One replicated command------------------------------------------------------------------
+// --- One replicated command -----------------------------------------------------------------
 
 /// Placements of one plan; the next scheduling round places the rest.
 pub const PLAN_PLACEMENTS_MAX: usize = 4_096;
 /// Task ranges in one command that commits an agent's reports.
 pub const REPORT_RANGES_MAX: usize = 1_024;
 
-// --- Retention and maintenance--------------------------------------------------------------
+// --- Retention and maintenance -------------------------------------------------------------
 
 /// How long a finished job stays in the state: 30 days.
 pub const FINISHED_JOB_RETENTION_MS: u64 = 30 * 24 * 3_600 * 1_000;
@@ -199,15 +200,15 @@ pub const FILE_ENTRIES_SCAN_MAX: usize = 1_000_000;
 pub const FILE_PATH_BYTES_MAX: usize = 4_096;
 /// Files and directories of one upload or download; a larger directory must be copied in parts.
 pub const FILES_COPIED_MAX: usize = 100_000;
-/// Nesting depth of a copied directory.
+/// Nesting depth of an uploaded or downloaded directory.
 pub const FILES_DEPTH_MAX: usize = 128;
 
 // --- Connections and files ------------------------------------------------------------------
 
 /// Authenticated connections of one listener; further connections are closed.
 pub const CONNECTIONS_MAX: usize = 40_000;
-/// Connections of one authenticated peer to one listener; further connections wait for
-/// `HANDSHAKE_TIMEOUT_MS`, and are then closed.
+/// Connections of one authenticated peer to one listener. A further connection waits for a free
+/// slot, at most as long as a TLS handshake may take, and is then closed.
 pub const CONNECTIONS_PER_PEER_MAX: usize = 1_000;
 /// The per-peer connection limit is at least this high if the peer is an agent or a coordinator,
 /// even if the listening process has a low limit on open files.
@@ -385,7 +386,10 @@ const _: () = assert!(
 const _: () = assert!(2 * MOUNT_USES_BYTES_MAX < NODE_DETAILS_BYTES_MAX);
 const _: () = assert!(3 * PATH_CHECKS_MAX * PATH_CHECK_PATH_BYTES_MAX < SMALL_PAYLOAD_BYTES_MAX);
 // The exec window is replenished a quarter at a time, so a chunk must fit into a quarter.
-const _: () = assert!(4 * EXEC_CHUNK_BYTES_MAX <= EXEC_WINDOW_BYTES, "a chunk must fit a quarter");
+const _: () = assert!(
+    4 * EXEC_CHUNK_BYTES_MAX <= EXEC_WINDOW_BYTES,
+    "a chunk must fit a quarter of the exec window"
+);
 const _: () = assert!(NODE_GPU_PARTS_FIT_U32, "the GPU parts of a node must fit 32 bits");
 const NODE_GPU_PARTS_FIT_U32: bool =
     NODE_DEVICES_MAX * (crate::gpu::GPU_PARTS as usize) < u32::MAX as usize;

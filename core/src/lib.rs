@@ -10,7 +10,7 @@
 //! - `feature`: the table of feature levels
 //! - `state`: the replicated state, one file per table; `state::check` audits all of it
 //! - `apply`: `State::apply`, the only way to change the state, one file per family of commands
-//! - `detail`: text that apply produces, as stable keys and rewordable messages (docs/adr/0058)
+//! - `detail`: apply's messages, each with a stable key and changeable wording (docs/adr/0058)
 //! - `event`: facts that apply produces, and audit records
 //! - `table`: the copy-on-write containers of the state, cloned in constant time (docs/adr/0003)
 //! - `clock`: cluster time, which each coordinator advances between log entries (docs/adr/0006)

@@ -36,9 +36,8 @@ pub struct Scenario {
     pub snapshot_interval_entries: u64,
     /// The most tasks in one chain.
     pub chain_len_max: u32,
-    /// The number of commands that the run should apply. Clients send new requests until the
-    /// earlier requests are likely to produce that many commands. Faults continue until the
-    /// commands are applied.
+    /// The number of commands that the run should apply. Clients submit jobs until those jobs are
+    /// likely to produce this many commands. Faults continue until this many have been applied.
     pub commands_target: u64,
 }
 
@@ -81,8 +80,8 @@ impl Scenario {
         let voter_count = rng.pick(&[3, 3, 3, 5]);
         let grow_at_ms = rng.between(5_000, 30_000);
         let mut outage_max_ms = rng.pick(&[2_000, 12_000, 95_000]);
-        // A growing cluster gets long partitions. They test the fence time that nodes received
-        // while there was only one coordinator.
+        // A growing cluster gets long partitions, to test nodes that still use a fence time from
+        // when the cluster had only one coordinator.
         let should_grow = !stresses_leases && rng.chance_permille(80);
         if should_grow {
             outage_max_ms = 95_000;

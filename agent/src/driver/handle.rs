@@ -33,8 +33,8 @@ pub struct DriverOptions {
     pub data_directory: PathBuf,
     /// The node's name.
     pub node_name: String,
-    /// The `yard` executable, which is run with the internal subcommands `shim`, `shim-dial` and
-    /// `sweep`.
+    /// The `yard` executable, which is run with the internal subcommands `shim`, `shim-dial` (which
+    /// replaces `ssh` within a gang) and `sweep` (which deletes directory trees).
     pub yard_executable: PathBuf,
     /// `PATH` of jobs.
     pub job_search_path: String,
@@ -44,12 +44,13 @@ pub struct DriverOptions {
     pub gang_dir: Option<PathBuf>,
     /// The cgroup hierarchies to use.
     pub cgroups: CgroupSupport,
-    /// Whether jobs whose owner has no login run as the agent's own account, even if that is root.
+    /// Whether the jobs of users without a Unix account run as the agent's own account, even if
+    /// that is root.
     pub runs_jobs_as_agent: bool,
     /// Whether a CPU request is a limit: whole CPUs are then exclusive to the job, and a fractional
     /// request becomes a CPU quota. Otherwise a CPU request is only a weight.
     pub has_cpu_quota: bool,
-    /// Accounts with root privileges that jobs may run as.
+    /// The Unix accounts with root privileges that jobs may run as.
     pub root_logins: Vec<String>,
     /// Names or GIDs of the Unix groups that are removed from the processes of jobs.
     pub dropped_groups: Vec<String>,
@@ -218,8 +219,8 @@ impl Driver {
         let (wake_tx, wake_rx) = wake_socket_pair()?;
         let (ready_tx, ready_rx) = oneshot::channel();
         let (result_tx, result_rx) = oneshot::channel();
-        let (cleanup_status_tx, cleanup_failure_rx) = watch::channel(None);
-        let run = move || match EventLoop::start(options, request_rx, wake_rx, cleanup_status_tx) {
+        let (cleanup_failure_tx, cleanup_failure_rx) = watch::channel(None);
+        let run = move || match EventLoop::start(options, request_rx, wake_rx, cleanup_failure_tx) {
             Err(error) => drop(ready_tx.send(Err(error))),
             Ok(event_loop) => {
                 let recovered_state = event_loop.recovered_state();

@@ -30,7 +30,8 @@ pub(crate) struct Orphans {
     /// When the next scan is due, by the boot clock.
     next_scan_at_ms: u64,
     scan_interval_ms: u64,
-    /// The processes that were killed, or are only waited for, as of the last scan that found any.
+    /// The processes found by the last scan that found any: those that it killed, and the possible
+    /// orphans, which are waited for but not killed.
     remaining_pids: Vec<i32>,
 }
 
@@ -114,7 +115,7 @@ impl Orphans {
 
     /// Kills the remaining processes, if a scan is due. Returns true once none remains.
     ///
-    /// Without a cgroup, a process that left its session and cleared its environment is not found.
+    /// Without a cgroup, a process that called `setsid` and cleared its environment is not found.
     /// The node's inventory reports the lack of cgroups.
     pub(crate) fn kill_remaining(&mut self) -> bool {
         let now_ms = sys::boot_ms();

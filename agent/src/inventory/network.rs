@@ -106,8 +106,6 @@ fn reachable_address(
         IpAddr::V4(ip) => ip.is_link_local(),
         IpAddr::V6(ip) => ip.is_unicast_link_local(),
     };
-    // `is_local_interface` recognizes, by name, interfaces that exist only inside a host, such as
-    // container bridges.
     let is_host_internal = is_local_interface(&entry.interface_name) && Some(ip) != agent_address;
     let is_reachable = is_up && !ip.is_loopback() && !is_link_local && !is_host_internal;
     is_reachable.then(|| LocalAddress {
@@ -153,9 +151,9 @@ fn subnet_capabilities(
 /// Megabits per second; 0 if unknown. Virtual interfaces report arbitrary speeds, so only those
 /// with a device, or stacked on others like a bond, are trusted.
 fn read_speed_mbit(interface_dir: &Path) -> u32 {
-    let is_physical = interface_dir.join("device").exists()
+    let is_speed_reliable = interface_dir.join("device").exists()
         || sorted_file_names(interface_dir).iter().any(|name| name.starts_with("lower_"));
-    let speed = read_attribute(&interface_dir.join("speed")).filter(|_| is_physical);
+    let speed = read_attribute(&interface_dir.join("speed")).filter(|_| is_speed_reliable);
     speed.and_then(|speed| speed.parse().ok()).unwrap_or(0)
 }
 

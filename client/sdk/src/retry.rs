@@ -40,7 +40,7 @@ pub struct RetryOptions {
 pub struct SubmittedRetry {
     /// The coordinator's response.
     pub response: v1::SubmitResponse,
-    /// The id of the old job.
+    /// The id of the job that this is a retry of.
     pub of: u64,
     /// A human-readable summary in one line.
     pub summary: String,
@@ -157,7 +157,8 @@ async fn resolve_dependencies(
     let job_id = job.id;
     let mut dependency_ids = Vec::new();
     for selected_job in resolve(cluster, &options.after).await? {
-        dependency_ids.push(selected_job.whole("retry --after")?);
+        let command_name = "retry --after";
+        dependency_ids.push(selected_job.whole(command_name)?);
     }
     let cause = job.cause.as_ref().and_then(|cause| v1::ExitKind::try_from(cause.kind).ok());
     if cause == Some(v1::ExitKind::DependencyFailed) && dependency_ids.is_empty() {
@@ -253,13 +254,13 @@ async fn failed_tasks(
     job_id: u64,
     selected_tasks: &[TaskRange],
 ) -> Result<Vec<TaskRange>, Error> {
-    let task_groups =
+    let failed_ranges =
         crate::inspect::task_runs(cluster, job_id, &[v1::TaskState::Failed.into()]).await?;
     let is_selected = |task: &u32| {
         selected_tasks.is_empty() || selected_tasks.iter().any(|range| range.contains(*task))
     };
-    let tasks = task_groups.iter().flat_map(|task_group| {
-        let range = task_group.tasks.unwrap_or_default();
+    let tasks = failed_ranges.iter().flat_map(|failed_range| {
+        let range = failed_range.tasks.unwrap_or_default();
         range.first..range.first.saturating_add(range.len)
     });
     let mut tasks: Vec<u32> = tasks.filter(is_selected).collect();
@@ -291,12 +292,12 @@ fn retry_spec(spec: &str, tasks: &[TaskRange], dependency_ids: &[u64]) -> Result
     if !dependency_ids.is_empty() {
         fields.insert("after".into(), json!({ "ok": dependency_ids }));
     }
-    let fixes_by_job_kind = [
+    let fix_by_job_kind = [
         ("search", "add new trials with --trials N"),
         ("batch", "submit a job with failed.jsonl as batch.items"),
     ];
     if let Some((field, fix)) =
-        fixes_by_job_kind.iter().find(|(field, _)| !tasks.is_empty() && fields.contains_key(*field))
+        fix_by_job_kind.iter().find(|(field, _)| !tasks.is_empty() && fields.contains_key(*field))
     {
         return Err(Error::invalid(format!("cannot retry single tasks of a {field} job"), *fix));
     }

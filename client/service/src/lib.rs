@@ -41,7 +41,7 @@ pub const EXIT_REFUSED: u8 = 78;
 pub const TOKEN_FILE: &str = "token";
 /// The subdirectory of the data directory that holds the certificate and the known coordinators.
 const IDENTITY_DIRECTORY: &str = "identity";
-/// The delay after every coordinator has been tried once.
+/// The delay between two rounds of connection attempts. A round tries every coordinator once.
 const RECONNECT_BACKOFF: Backoff = Backoff::new(50, 2_000);
 /// How long coordinators must keep rejecting the certificate before the service exits. A single
 /// rejection may come from a coordinator that lags behind, or that is left over from before a

@@ -1,5 +1,8 @@
 //! Decides which stored items go into a backup, and reads them from any coordinator. "Plan" here
 //! means that list of items, not the scheduler's plan.
+//!
+//! The backup's summary distinguishes *missing* data, which should be in the backup but cannot be
+//! read, from *omitted* data, which is left out on request or need not be kept.
 
 use super::{BackupPlan, code_bundles_by_priority, undecryptable_secrets};
 use crate::member::Member;
@@ -170,7 +173,7 @@ fn sources_of(row: &Row, own_id: MemberId) -> Vec<MemberId> {
     sources
 }
 
-/// The pages of the attempt journal, without the records that are newer than `state` or whose job
+/// The pages of the attempt history, without the records that are newer than `state` or whose job
 /// is not in `state`.
 fn attempt_pages(member: &Member, state: &State) -> Vec<AttemptPage> {
     let mut pages = Vec::new();
@@ -303,7 +306,7 @@ pub(crate) async fn fetch_chunk(
     unreachable: &mut BTreeSet<MemberId>,
 ) -> Result<FetchedChunk, FetchError> {
     let item = match key {
-        ItemKey::Code(owner, tree) => Item::Code(*owner, *tree),
+        ItemKey::Code(owner, manifest_hash) => Item::Code(*owner, *manifest_hash),
         ItemKey::Copy(label) => Item::Output(label.clone()),
         ItemKey::Log(_, stream) => Item::Log(stream.parse().map_err(|_| FetchError::Absent)?),
     };

@@ -106,8 +106,9 @@ fn dispatch_entry(member: &Member, entry: &AppliedEntry) {
             .nodes_with_changed_lease
             .iter()
             .filter(|node| state.nodes.get(**node).is_none());
-        let unused_now_ms = 0;
-        removed_nodes.for_each(|node| member.sessions.set_held_lease(*node, None, unused_now_ms));
+        // `None` deletes the record, so its time is irrelevant.
+        let reported_at_ms = 0;
+        removed_nodes.for_each(|node| member.sessions.set_held_lease(*node, None, reported_at_ms));
     }
     member.recent_events.push(entry_events);
     if effects.removes_jobs {

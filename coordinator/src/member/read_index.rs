@@ -128,8 +128,8 @@ impl ReadIndexFetcher {
     }
 
     async fn request_from_leader(&self, leader: MemberId) -> Option<LogIndex> {
-        let peers = self.raft.peers();
-        let address = &peers.get(&leader)?.address;
+        let raft_members = self.raft.peers();
+        let address = &raft_members.get(&leader)?.address;
         match self.peers.fetch_read_index(leader, address).await {
             Ok(LeaderReply::Answer(index)) => Some(index),
             Ok(LeaderReply::NotLeader) => None,

@@ -9,7 +9,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | `item` | the kinds of items, and how many copies each needs |
-//! | `inventory`, `legacy` | listing the items of one coordinator; of one that runs 0.4.0 |
+//! | `inventory`, `legacy` | listing a coordinator's items (`legacy`: if it runs version 0.4.0) |
 //! | `survey`, `plan` | combining all inventories in one table; choosing the copies to add |
 //! | `pull`, `source` | copying one item from another coordinator |
 //! | `repair` | executing the plan: after a start, a change or damage, and periodically |
@@ -105,6 +105,7 @@ pub(crate) struct Replication {
     /// For each item kind whose last repair failed on this coordinator, the error message.
     repair_errors: Mutex<BTreeMap<ItemKind, String>>,
     survey_cache: Mutex<survey::SurveyCache>,
+    /// Serializes the pushes of one user's code bundles to one coordinator.
     push_locks: quorum::PushLocks,
     status_cache: report::StatusCache,
     /// The removal of a coordinator that this leader is preparing, if any.

@@ -51,8 +51,8 @@ pub(crate) async fn uncopied_outputs(
     for (node, mut items) in find_candidates(member, survey, UncopiedScope::default()).await? {
         items.retain(|item| !item.is_damaged);
         // If the node does not respond, guess. A node that still exists may hold its own part of an
-        // output, such as a shard, so include every possible candidate. For a removed node, include
-        // only the likely ones.
+        // output, such as a shard, so include every output for which it may have files. For a
+        // removed node, include only those for which it probably had files.
         let node_exists =
             survey.state.nodes.get(node).is_some_and(|record| record.state != NodeState::Removed);
         let fallback_filter =

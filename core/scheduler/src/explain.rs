@@ -99,7 +99,7 @@ pub enum Constraint {
     /// Too few nodes are free. Contains the node counts of each group of the gang.
     TooFewNodes(Vec<GroupNodeCounts>),
     /// The jobs ahead of the task that have holds on eligible nodes, each with the number of those
-    /// nodes. The number is 0 for a job that has instead claimed quota that the task needs.
+    /// nodes. A job that only claims quota that the task needs is listed with 0 nodes.
     JobsAhead(Vec<(JobId, u32)>),
     /// The jobs that use resources of eligible nodes, or get them in the next round, largest first.
     OccupyingJobs(Vec<OccupyingJob>),
@@ -247,6 +247,8 @@ pub fn explain(
             .start_estimate
             .clone()
             .map(|estimate| dry_run.estimate_later_preemption(&estimate).unwrap_or(estimate));
+        // If the estimate is for another of the job's alternative task shapes (`any_of`), explain
+        // the wait for that task shape.
         let view_with_chosen_shape = result
             .start_estimate
             .as_ref()

@@ -73,9 +73,9 @@ impl State {
         self.applied_index = index;
         let mut context = Context::new(index, envelope);
         let reply = self.admit_command(&mut context, command).and_then(|()| {
-            let previous_stamp = self.clock;
+            let previous_clock = self.clock;
             context.now_ms = self.advance_clock(envelope);
-            self.realign_wall_clock_timers(&context, previous_stamp);
+            self.realign_wall_clock_timers(&context, previous_clock);
             let reply = self.run_deduplicated(&mut context, envelope, command);
             self.process_consequences(&mut context);
             reply
@@ -156,7 +156,8 @@ impl State {
         if let Some(request_record) = self.dedup.get(context.actor, request_id) {
             let (first_reply, object) = match &request_record.outcome {
                 RequestOutcome::Job(job) => (Reply::Job(*job), Object::Job(*job)),
-                // No object stands for a request, so a rejection names the generic `ConfigEntry`.
+                // `AlreadyExists` needs an `Object`, and requests have no variant of their own.
+                // `ConfigEntry` serves as a placeholder.
                 RequestOutcome::NoJob(_, reply) => (reply.clone(), Object::ConfigEntry),
             };
             return if request_record.command_hash == command_hash {
@@ -168,7 +169,7 @@ impl State {
         let reply = self.run_command(context, command)?;
         let outcome = match &reply {
             // Only the request that created a job is recorded as `Job`. Requests that change a job
-            // get the same reply, but are recorded as `Other`.
+            // get the same reply, but are recorded as `NoJob`.
             Reply::Job(job) if self.jobs[*job].request_id == request_id => {
                 RequestOutcome::Job(*job)
             }

@@ -89,8 +89,7 @@ pub struct Machine {
     /// machine and each restore of the cluster.
     #[n(24)]
     pub evacuation_number: u32,
-    /// The data of which it holds the only copy, if its last drain was cancelled because of that
-    /// data.
+    /// The data that its last drain could not evacuate, if that drain was cancelled as a result.
     #[n(25)]
     pub unsaved_data: Option<UnsavedData>,
     /// The last error of a provider call that is still being retried.
@@ -236,8 +235,7 @@ pub struct FirstBootInputs {
     pub should_create_accounts: bool,
 }
 
-/// The drain policy: what happens to the jobs that run on a machine when it is drained for removal.
-/// The name is that of the enum in the gRPC API.
+/// What happens to the jobs that run on a machine when it is drained for removal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum RunningJobs {

@@ -52,7 +52,7 @@ fn measure_report_cost() {
         REPORT_COST_SCRIPT,
         &agent_pid,
     ]);
-    // Restarts the agent once the script has killed it and finished.
+    // Wait until the script has killed the agent and finished, and then restart the agent.
     sleep(Duration::from_secs(10));
     cluster.start_stopped_daemons();
     cluster.yard(&["wait", job_id.trim()]);

@@ -86,7 +86,7 @@ async fn measure_cold_start(coordinator_count: u16) {
         started_at.elapsed().as_secs_f64()
     );
     restart.await.expect("the coordinators restart");
-    println!("cold_start_jobs_there {} count", list_jobs(&client).await.len());
+    println!("cold_start_jobs_recovered {} count", list_jobs(&client).await.len());
 }
 
 /// Submits enough jobs to trigger snapshots, and prints the stalls that they cause.

@@ -50,7 +50,7 @@ enum ClientState {
 }
 
 struct ReferenceCluster {
-    /// Each job's status, and the index of its latest attempt.
+    /// Each job's status, and the key of its latest attempt: an index into `gpu_by_attempt`.
     jobs: Vec<(JobStatus, Option<usize>)>,
     /// The GPU of each attempt, or `None` once the attempt has released it.
     gpu_by_attempt: Vec<Option<u32>>,
@@ -220,7 +220,8 @@ pub(crate) fn generate_trace(seed: u64, step_count: u64, are_jobs_schedulable: b
                     let answer = cluster.handle_call(&mut rng, request, call);
                     cluster.revealed_index = cluster.last_index;
                     if rng.one_in(40) {
-                        // The answer is lost, so the client continues under a new number.
+                        // The answer is lost, so the call stays pending forever. The client
+                        // continues under a new number, so that no client has two pending calls.
                         client_numbers[client_index] = client_numbers.iter().max().unwrap() + 1;
                         ClientState::Idle
                     } else {

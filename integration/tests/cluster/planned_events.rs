@@ -22,7 +22,7 @@ fn restart_agent_with_metadata(cluster: &Cluster, server: &MetadataServer, setti
     let config = format!("cloud_endpoint = \"{}\"\n{settings}\n{other_settings}", server.address);
     fs::write(config_file, config).expect("a file can be written");
     cluster.restart_stopped();
-    await_true("the agent is back", || conditions_of_n1(cluster).is_empty());
+    await_true("n1 is healthy again", || conditions_of_n1(cluster).is_empty());
 }
 
 /// Starts a fake Azure metadata service for a VM named `vm`, without scheduled events.
@@ -76,7 +76,9 @@ fn jobs_are_suspended_requeued_and_moved_off_a_node() {
         .exits(exit_code::USAGE)
         .assert_stderr_has(&["such as 2027-01-31T08:00Z"]);
     let now_s = std::time::UNIX_EPOCH.elapsed().expect("the clock is after the epoch").as_secs();
-    let in_two_hours = yard_common::spec::time::format_rfc3339((now_s + 7_199) * 1_000);
+    let almost_two_hours_s = 2 * 3_600 - 1;
+    let in_two_hours =
+        yard_common::spec::time::format_rfc3339((now_s + almost_two_hours_s) * 1_000);
     drain(&["--at", &in_two_hours, "--evict", "--reason", "disk"])
         .run_ok()
         .assert_stderr_has(&[&format!("job {job_id}: will be stopped")]);

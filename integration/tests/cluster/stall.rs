@@ -25,7 +25,7 @@ struct StallControl {
 
 impl StallControl {
     fn new(cluster: &Cluster) -> StallControl {
-        let directory = cluster.home.path("hush");
+        let directory = cluster.home.path("stall-control");
         fs::create_dir(&directory).expect("a directory can be created");
         StallControl { directory }
     }
@@ -69,8 +69,8 @@ fn stall_transitions(cluster: &Cluster, job: u64) -> Vec<bool> {
 fn stalled_gang_is_flagged_and_its_outlier_rank_is_named() {
     let cluster = Cluster::start(2);
     let control = StallControl::new(&cluster);
-    let stall_trigger = control.file("quiet");
-    let exit_trigger = control.file("again");
+    let stall_trigger = control.file("stall");
+    let exit_trigger = control.file("exit");
     let directory = control.directory.display();
     // Rank 1 stalls immediately. Rank 0 prints lines until the stall trigger exists, then blocks
     // until it is woken, and then prints until the exit trigger exists.
@@ -140,6 +140,7 @@ fn stall_kill_stops_a_stalled_job_and_stall_warnings_can_be_disabled() {
     );
     let job = submit(&cluster, &job_yaml);
     await_true("`yard why` shows when the job will be killed", || {
+        // `stall_cluster_ms` is the time of the kill.
         job_activity(&cluster, job)["stall_cluster_ms"].is_number()
     });
     assert_eq!(cluster.wait(job), 0);

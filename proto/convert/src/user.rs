@@ -24,8 +24,8 @@ pub fn user_to_proto(state: &State, id: PrincipalId, user: &Principal) -> v1::Us
         }
         .into(),
         sso_subject: user.sso_subject().unwrap_or_default().into(),
-        // An administrator must link the user to a single sign-on account: they have none yet, or
-        // it is of another issuer.
+        // Whether an administrator must link the user to a single sign-on account, because the user
+        // has no account yet, or has one from another issuer.
         sso_needs_link: (user.sso.is_some() && user.sso_subject().is_none())
             || state.has_other_issuer(user),
         held: Some(state.quota_table.get(QuotaKey::Owner(id)).to_proto()),

@@ -1,5 +1,6 @@
 //! An acknowledged submission is never lost, creates one job, and reaches a terminal state. No job
-//! exists without a request. Part of guarantee P1 (see the parent module).
+//! exists without a request. The parent module lists this under its guarantee P1: an acknowledged
+//! job is never lost.
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;

@@ -62,8 +62,8 @@ struct BuildState<'a> {
 }
 
 impl EnvironmentBuilder<'_> {
-    /// Finds or creates the environment. Adds the key of each environment that it tries to
-    /// `response`; the job uses the last one.
+    /// Finds or creates the environment. Reports the key of each environment that it tries to the
+    /// shim, through `response`; the job uses the last one.
     pub(super) fn prepare(
         &self,
         response: &mut ResponseWriter,
@@ -83,8 +83,8 @@ impl EnvironmentBuilder<'_> {
             let entry_path = entry.path().to_path_buf();
             let (record, job_requirements) = if entry.is_complete() {
                 entry.touch().map_err(PackageFailure::write_error_at(&entry_path))?;
-                // The response now protects the entry from eviction. Unlock it, so that other jobs
-                // need not wait for this job's build.
+                // A key that was reported to the shim protects its entry from eviction. So unlock
+                // the entry, and other jobs need not wait for this job's build.
                 drop(entry);
                 let record = EnvironmentRecord::read(&entry_path)?;
                 let job_requirements =

@@ -1,9 +1,7 @@
 //! Arguments of the commands for coordinators, agents, the provider and the development cluster.
 //!
 //! Clap derives the flags from the field names, so these keep their released spelling: `folder` is
-//! a data directory, `patience` a retry timeout, and `members` a list of coordinator addresses. The
-//! fields `settings` hold the paths of a coordinator's configuration and data. The fields `place`
-//! also hold the address that a new coordinator advertises.
+//! a data directory, `patience` a retry timeout, and `members` a list of coordinator addresses.
 
 use clap::{Args, Subcommand};
 use std::net::SocketAddr;

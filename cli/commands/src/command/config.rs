@@ -1,5 +1,5 @@
 //! `yard config ls`, `set` and `unset`: the deprecated cluster settings. No setting has an effect
-//! in this version, so `set` is given an empty list of valid names, and rejects every name. Values
+//! in this version, so `set` rejects every name: its caller passes an empty `valid_names`. Values
 //! that earlier versions stored can still be listed and removed.
 
 use crate::args::ConfigCommand;

@@ -1,8 +1,8 @@
 //! The cluster, its coordinators, its services and its settings.
 //!
 //! The released keys use `member` for a coordinator, `live` for unfinished, and `leaves` for being
-//! removed. `lacks_required` is the data without which jobs cannot start. Plurals such as `nodes`
-//! are counts if their type is a number.
+//! removed. `lacks_required` is the data that a coordinator has yet to fetch, and that jobs need in
+//! order to start. Plurals such as `nodes` are counts if their type is a number.
 
 use super::convert_all;
 use crate::text;

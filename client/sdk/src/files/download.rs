@@ -115,8 +115,8 @@ fn destination(requested_path: Option<&Path>, name: &str, is_directory: bool) ->
     }
 }
 
-/// Whether `path` names the directory to download into, as `copies/`, `.` and `..` do, instead of
-/// the name of the copy.
+/// Whether `path` is a directory to download into, such as `copies/`, `.` or `..`, rather than the
+/// name that the download should get.
 fn names_containing_directory(path: &Path) -> bool {
     let last_component = path.components().next_back();
     path.to_string_lossy().ends_with('/')
@@ -134,8 +134,8 @@ async fn download_tasks(
 ) -> Result<Summary, Error> {
     let mut total = Summary::default();
     let mut incomplete_tasks = Vec::new();
-    for TaskFiles { index, is_alone, files } in tasks {
-        let target = if *is_alone { target.into() } else { target.join(index.to_string()) };
+    for TaskFiles { index, is_alone: is_only_task, files } in tasks {
+        let target = if *is_only_task { target.into() } else { target.join(index.to_string()) };
         let task_download = async {
             let files = files.as_ref().map_err(Clone::clone)?;
             let located = files.locate().await?;

@@ -107,9 +107,9 @@ pub const CODE_STORE_SETTINGS: StoreSettings = StoreSettings {
     free_bytes_min: BUNDLES_FREE_BYTES_MIN,
     evacuated_bytes_max: 0,
 };
-/// The settings of the store for output copies. Copies have no contents in common, so the oldest
-/// copy can be evicted to make space for a new one. A copy whose node no longer serves the output
-/// is not evicted.
+/// The settings of the store for output copies. Copies share no contents, so evicting one affects
+/// no other. The oldest copy is evicted to make space for a new one, unless its node no longer
+/// serves the output.
 pub const OUTPUT_STORE_SETTINGS: StoreSettings = StoreSettings {
     file_prefix: "output",
     is_code: false,
@@ -202,9 +202,9 @@ impl BundleStore {
         let mut index = lock(&self.index);
         let directory = index.open(&*self.env)?;
         let result = work(&mut index, &directory);
-        let trash = std::mem::take(&mut index.files_to_delete);
+        let files_to_delete = std::mem::take(&mut index.files_to_delete);
         drop(index);
-        index::delete_files(&*directory, trash);
+        index::delete_files(&*directory, files_to_delete);
         Ok(result)
     }
 }

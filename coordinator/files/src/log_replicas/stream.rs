@@ -1,7 +1,8 @@
-//! The file format of one log replica: the head of the stream, and a ring buffer with its tail.
+//! The file format of one log replica: the head of the stream, and a ring buffer with its tail. The
+//! stored bytes of the stream are called its *text*.
 //!
 //! ```text
-//!   0      the extent record: which ranges of the stream are stored, with a checksum
+//!   0      the range record: which ranges of the stream are stored, with a checksum
 //!   44     the bitwise inverse of that checksum, if the text has checksums
 //!   64     the final size of the stream, once the replica has reached it, with a checksum
 //!   1024   the checksums of the text
@@ -13,8 +14,8 @@
 //! another one.
 //!
 //! Files from before data format 13 have no checksums of their text. If an older version of the
-//! program writes to a newer file, it updates the extent's checksum but not the inverse. The file
-//! is then treated as having no text checksums.
+//! program writes to a newer file, it updates the range record's checksum but not the inverse. The
+//! file is then treated as having no text checksums.
 
 use super::blocks;
 use crate::env::File;
@@ -26,7 +27,7 @@ use yard_common::limits::{LOG_REPLICA_HEAD_BYTES, LOG_REPLICA_TAIL_BYTES};
 const HEAD_OFFSET: u64 = blocks::TEXT_OFFSET;
 /// The file offset of the ring buffer.
 const RING_OFFSET: u64 = HEAD_OFFSET + LOG_REPLICA_HEAD_BYTES;
-/// The size of the extent record: the magic number, four `u64` fields and a CRC-32.
+/// The size of the range record: the magic number, four `u64` fields and a CRC-32.
 const EXTENT_RECORD_BYTES: usize = 44;
 /// The first bytes of every replica file. The last digit is the format version.
 const MAGIC: u64 = u64::from_le_bytes(*b"ydcopy01");
@@ -86,7 +87,7 @@ pub(super) struct Extent {
 }
 
 impl Extent {
-    /// Reads the extent record. Returns `None` if the file is truncated, damaged or not a replica.
+    /// Reads the range record. Returns `None` if the file is truncated, damaged or not a replica.
     pub(super) fn read(file: &dyn File) -> io::Result<Option<Extent>> {
         let mut bytes = [0; EXTENT_RECORD_BYTES + 4];
         if file.read_at(0, &mut bytes)? < EXTENT_RECORD_BYTES {
@@ -147,7 +148,7 @@ impl Extent {
             + (self.tail_end_offset - self.tail_start_offset).min(LOG_REPLICA_TAIL_BYTES)
     }
 
-    /// Writes a piece of the stream, and returns the new extent. A piece that arrives late or twice
+    /// Writes a piece of the stream, and returns the new ranges. A piece that arrives late or twice
     /// does not change the stored tail. A piece after a gap starts a new tail.
     pub(super) fn write_piece(
         mut self,
@@ -256,11 +257,11 @@ mod tests {
     }
 
     /// Reads and checks all stored bytes, and returns their contiguous (start, end) ranges.
-    fn stored_ranges(extent: Extent, file: &dyn File) -> Vec<(u64, u64)> {
+    fn stored_ranges(stored: Extent, file: &dyn File) -> Vec<(u64, u64)> {
         let mut next_offset = 0;
         let mut ranges = Vec::<(u64, u64)>::new();
         loop {
-            let (offset, bytes) = extent.read_piece(file, next_offset, 100_000).unwrap();
+            let (offset, bytes) = stored.read_piece(file, next_offset, 100_000).unwrap();
             if bytes.is_empty() {
                 return ranges;
             }
@@ -274,40 +275,40 @@ mod tests {
         }
     }
 
-    fn write_range(extent: Extent, file: &dyn File, start: u64, end: u64) -> Extent {
-        extent.write_piece(file, start, &stream_bytes(start, end), 1).unwrap()
+    fn write_range(stored: Extent, file: &dyn File, start: u64, end: u64) -> Extent {
+        stored.write_piece(file, start, &stream_bytes(start, end), 1).unwrap()
     }
 
     #[test]
     fn short_stream_is_stored_completely() {
         let file = empty_file();
-        let mut extent = Extent::default();
-        assert_eq!(stored_ranges(extent, &*file), []);
+        let mut stored = Extent::default();
+        assert_eq!(stored_ranges(stored, &*file), []);
         for (start, end) in
             [(0, 10), (10, HEAD_BYTES + 7), (HEAD_BYTES + 7, HEAD_BYTES + TAIL_BYTES - 1)]
         {
-            extent = write_range(extent, &*file, start, end);
-            assert_eq!(stored_ranges(extent, &*file), [(0, end)]);
+            stored = write_range(stored, &*file, start, end);
+            assert_eq!(stored_ranges(stored, &*file), [(0, end)]);
         }
-        assert_eq!(Extent::read(&*file).unwrap(), Some(extent));
+        assert_eq!(Extent::read(&*file).unwrap(), Some(stored));
     }
 
     #[test]
     fn long_stream_keeps_its_head_and_tail() {
         let file = empty_file();
-        let mut extent = Extent::default();
+        let mut stored = Extent::default();
         let piece_len = 777_777;
         for piece_index in 0..40 {
-            extent =
-                write_range(extent, &*file, piece_index * piece_len, (piece_index + 1) * piece_len);
-            assert!(extent.disk_bytes() <= HEAD_OFFSET + HEAD_BYTES + TAIL_BYTES);
+            stored =
+                write_range(stored, &*file, piece_index * piece_len, (piece_index + 1) * piece_len);
+            assert!(stored.disk_bytes() <= HEAD_OFFSET + HEAD_BYTES + TAIL_BYTES);
         }
         let end = 40 * piece_len;
-        assert_eq!(stored_ranges(extent, &*file), [(0, HEAD_BYTES), (end - TAIL_BYTES, end)]);
+        assert_eq!(stored_ranges(stored, &*file), [(0, HEAD_BYTES), (end - TAIL_BYTES, end)]);
         // A single piece that is longer than the ring.
-        extent = write_range(extent, &*file, end, end + 3 * TAIL_BYTES);
+        stored = write_range(stored, &*file, end, end + 3 * TAIL_BYTES);
         assert_eq!(
-            stored_ranges(extent, &*file),
+            stored_ranges(stored, &*file),
             [(0, HEAD_BYTES), (end + 2 * TAIL_BYTES, end + 3 * TAIL_BYTES)]
         );
     }
@@ -315,23 +316,23 @@ mod tests {
     #[test]
     fn gaps_stay_missing_and_duplicate_pieces_change_nothing() {
         let file = empty_file();
-        let extent = write_range(Extent::default(), &*file, 0, 100);
-        let extent = write_range(extent, &*file, 10 * TAIL_BYTES + 3, 10 * TAIL_BYTES + 9);
+        let stored = write_range(Extent::default(), &*file, 0, 100);
+        let stored = write_range(stored, &*file, 10 * TAIL_BYTES + 3, 10 * TAIL_BYTES + 9);
         assert_eq!(
-            stored_ranges(extent, &*file),
+            stored_ranges(stored, &*file),
             [(0, 100), (10 * TAIL_BYTES + 3, 10 * TAIL_BYTES + 9)]
         );
         // A restarted agent sends earlier pieces again.
         for (start, end) in [(0, 100), (50, 60), (10 * TAIL_BYTES + 3, 10 * TAIL_BYTES + 9), (5, 7)]
         {
             assert_eq!(
-                stored_ranges(write_range(extent, &*file, start, end), &*file),
-                stored_ranges(extent, &*file)
+                stored_ranges(write_range(stored, &*file, start, end), &*file),
+                stored_ranges(stored, &*file)
             );
         }
-        let extent = write_range(extent, &*file, 10 * TAIL_BYTES + 5, 10 * TAIL_BYTES + 20);
+        let stored = write_range(stored, &*file, 10 * TAIL_BYTES + 5, 10 * TAIL_BYTES + 20);
         assert_eq!(
-            stored_ranges(extent, &*file),
+            stored_ranges(stored, &*file),
             [(0, 100), (10 * TAIL_BYTES + 3, 10 * TAIL_BYTES + 20)]
         );
     }
@@ -341,7 +342,7 @@ mod tests {
         let file = empty_file();
         assert_eq!(Extent::read(&*file).unwrap(), None);
         write_range(Extent::default(), &*file, 0, 10);
-        // Overwrite a byte of the extent record's `head_len`.
+        // Overwrite a byte of the range record's `head_len`.
         file.write_at(9, &[0xff]).unwrap();
         assert_eq!(Extent::read(&*file).unwrap(), None);
     }
@@ -350,11 +351,11 @@ mod tests {
     fn damaged_text_is_neither_read_nor_hidden_by_the_next_piece() {
         for end in [100, HEAD_BYTES + 100] {
             let file = empty_file();
-            let extent = write_range(Extent::default(), &*file, 0, end);
+            let stored = write_range(Extent::default(), &*file, 0, end);
             let file_end = if end < HEAD_BYTES { HEAD_OFFSET + end } else { RING_OFFSET + end };
             file.write_at(file_end - 1, &[0xff]).unwrap();
-            let read_error = extent.read_piece(&*file, end - 1, 1).unwrap_err();
-            let write_error = extent.write_piece(&*file, end, b"more", 1).unwrap_err();
+            let read_error = stored.read_piece(&*file, end - 1, 1).unwrap_err();
+            let write_error = stored.write_piece(&*file, end, b"more", 1).unwrap_err();
             assert_eq!([read_error.kind(), write_error.kind()], [io::ErrorKind::InvalidData; 2]);
         }
     }

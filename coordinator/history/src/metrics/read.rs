@@ -130,6 +130,7 @@ impl Reader<'_> {
     /// Warnings about metrics of a job that were dropped because of a quota, or evicted.
     fn loss_warnings(&self, job: u64) -> Result<Vec<String>> {
         let mut warnings = Vec::new();
+        // The column `holder` identifies what a quota applies to: here, the job.
         let sql = "SELECT has_dropped FROM quotas WHERE holder = ?";
         if self.query_value(sql, [saturating_i64(job)])? == Some(true) {
             warnings.push(format!(
@@ -198,12 +199,12 @@ impl Reader<'_> {
     }
 
     /// Reads the series that `overview` lists, and adds any warnings to it. Only the points stored
-    /// after the sequence number `after_seq` are read.
+    /// after the sequence number `after_sequence` are read.
     fn read_task_series(
         &self,
         overview: &mut TaskOverview,
         request: &v1::ReadMetricsRequest,
-        after_seq: i64,
+        after_sequence: i64,
     ) -> Result<Vec<v1::MetricSeries>> {
         let mut sources: Vec<_> = overview.sources.iter().collect();
         sources.sort_by_key(|(_, source)| source.recording_id);
@@ -214,7 +215,7 @@ impl Reader<'_> {
         let mut series_by_name: BTreeMap<&str, BTreeMap<(u32, u32), Series>> = BTreeMap::new();
         for sources in sources_by_recording() {
             let (_, first_source) = sources[0];
-            let merged_batches = self.merge_batches(first_source.recording_id, after_seq)?;
+            let merged_batches = self.merge_batches(first_source.recording_id, after_sequence)?;
             if !merged_batches.damaged_seqs.is_empty() {
                 let warning = "some values are missing, because their records are damaged";
                 overview.warnings.insert(warning.into());

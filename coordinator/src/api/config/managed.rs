@@ -34,29 +34,30 @@ impl Api {
                 Rejection::FeatureLevelTooLow { required: PROVISIONING, current: level }.into()
             );
         }
-        let settings = request.provisioning.as_ref().ok_or_else(|| {
+        let requested_settings = request.provisioning.as_ref().ok_or_else(|| {
             Refusal::invalid("provisioning", "required; send the complete settings")
         })?;
-        let provider = provider_named(&view.state, &settings.provider)?;
-        let new_pool_config = request
+        let provider = provider_named(&view.state, &requested_settings.provider)?;
+        let config_to_create = request
             .create
             .as_ref()
             .map(|pool_settings| self.validated_pool_config(&view, Some(pool_settings)));
-        let mut new_settings = yard_convert::provisioning_from_proto(provider, settings)?;
+        let mut provisioning_settings =
+            yard_convert::provisioning_from_proto(provider, requested_settings)?;
         // An older client does not send `keep_limit` (the timeout for unsaved data), so keep the
         // current value.
-        if settings.keep_limit.is_none() {
+        if requested_settings.keep_limit.is_none() {
             let current_pool = view
                 .state
                 .pools
                 .find(&request.pool)
                 .and_then(|id| view.state.managed_pools.get(&id));
-            new_settings.unsaved_data_timeout_ms =
+            provisioning_settings.unsaved_data_timeout_ms =
                 current_pool.and_then(|current_pool| current_pool.settings.unsaved_data_timeout_ms);
         }
         let command = ProvisionCommand::ConfigurePool {
-            new_pool_settings: new_pool_config.transpose()?.map(Box::new),
-            settings: Box::new(new_settings),
+            new_pool_settings: config_to_create.transpose()?.map(Box::new),
+            settings: Box::new(provisioning_settings),
             pool: request.pool,
             initial_count: request.initial,
             should_remeasure: (request.remeasure && level >= BUDGETS).then_some(true),
@@ -81,8 +82,8 @@ impl Api {
             .take(STUCK_MACHINES_MAX)
             .map(|machine| view.machine_message(machine))
             .collect();
-        let provider = state.services.get(&pool.settings.provider).into_iter();
-        let unknown_vms = provider.flat_map(|service| &service.unknown_vms);
+        let provider_service = state.services.get(&pool.settings.provider).into_iter();
+        let unknown_vms = provider_service.flat_map(|service| &service.unknown_vms);
         let to_failed_orders = |gang_failures: &GangFailures| v1::FailedOrders {
             job_id: view.can_see_job(gang_failures.job).then_some(gang_failures.job.0),
             ..yard_convert::failed_orders_to_proto(gang_failures, view.now_ms())

@@ -104,8 +104,9 @@ impl Api {
 }
 
 impl View {
-    /// Whether `journal_entries` cover all attempts of a job. False if the job is no longer in the
-    /// state, as when a removal is retried.
+    /// Whether `journal_entries` cover all attempts of a job, judging by its first
+    /// `SUMMARY_TASK_RUNS_MAX` task ranges. False if the job is no longer in the state, as when a
+    /// removal is retried.
     fn is_journal_complete(&self, id: JobId, journal_entries: &[AllocationEntry]) -> bool {
         let Some(job) = self.state.jobs.get(id) else { return false };
         let is_recorded = |task, attempt| {

@@ -79,12 +79,12 @@ impl View {
 
     /// The NFS export names of the file servers in the user's workspaces.
     fn visible_export_names(&self) -> BTreeSet<Box<str>> {
-        let mounts = self.state.volumes.iter().map(|(_, mount)| mount);
-        mounts
-            .filter(|mount| {
-                self.can_see_workspace(mount.workspace) && is_served_by_node(&mount.definition)
+        let records = self.state.volumes.iter().map(|(_, record)| record);
+        records
+            .filter(|record| {
+                self.can_see_workspace(record.workspace) && is_served_by_node(&record.definition)
             })
-            .filter_map(|mount| workspace_volume(&self.state, mount.workspace, &mount.name))
+            .filter_map(|record| workspace_volume(&self.state, record.workspace, &record.name))
             .filter_map(|volume| {
                 // The first option of a served volume is its export name.
                 let (_, export_name) = volume.options.into_iter().next()?;

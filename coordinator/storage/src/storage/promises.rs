@@ -72,7 +72,8 @@ impl PromisesFile {
             _ => StorageError::io("open", PROMISES_FILE)(error),
         })?;
         let bytes = file.read_all().map_err(StorageError::io("read", PROMISES_FILE))?;
-        let scan = frame::scan(PROMISES_FILE, &bytes, Some(0))?;
+        let initial_crc = Some(0);
+        let scan = frame::scan(PROMISES_FILE, &bytes, initial_crc)?;
         let damage_error =
             |problem| StorageError::Damaged { file: PROMISES_FILE.into(), offset: 0, problem };
         let format_error = |_| damage_error("the file has an unknown format");

@@ -30,13 +30,13 @@ pub(crate) fn member_ids(ids: &[u64]) -> BTreeSet<MemberId> {
     ids.iter().copied().map(MemberId).collect()
 }
 
-/// Waits until one of these members is the leader, and returns its offset in the slice.
+/// Waits until one of these members is the leader, and returns its position in the slice.
 pub(crate) async fn wait_for_leader_offset(members: &[&Member]) -> usize {
     loop {
-        for (offset, member) in members.iter().enumerate() {
+        for (position, member) in members.iter().enumerate() {
             let role = *member.handle.watch_leadership().borrow();
             if matches!(role, Leadership::Leader { .. }) {
-                return offset;
+                return position;
             }
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -49,8 +49,8 @@ async fn members_agree_across_leader_changes() {
     let members = start_three_members(&net).await;
     let mut proposal_count = 0;
     for round in 0..6 {
-        let leader_offset = wait_for_leader_offset(&members.iter().collect::<Vec<_>>()).await;
-        let leader = &members[leader_offset];
+        let leader_position = wait_for_leader_offset(&members.iter().collect::<Vec<_>>()).await;
+        let leader = &members[leader_position];
         for _ in 0..10 {
             let name = format!("user-{proposal_count}");
             match leader
@@ -63,7 +63,7 @@ async fn members_agree_across_leader_changes() {
             }
             proposal_count += 1;
         }
-        let successor = &members[(leader_offset + 1) % 3];
+        let successor = &members[(leader_position + 1) % 3];
         if round % 2 == 0 {
             leader.handle.transfer_leadership(successor.id).await.unwrap();
             successor.wait_until_leader().await;
@@ -75,6 +75,7 @@ async fn members_agree_across_leader_changes() {
             let new_leader_id = other_members[wait_for_leader_offset(&other_members).await]
                 .wait_until_leader()
                 .await;
+            // A leader id starts with the Raft term, so a later leader has a higher one.
             assert!(new_leader_id > old_leader_id, "{new_leader_id} {old_leader_id}");
             net.heal_partition(leader.id);
             // Wait until the old leader follows the new one.
@@ -84,8 +85,8 @@ async fn members_agree_across_leader_changes() {
             leadership.wait_for(is_following).await.unwrap();
         }
     }
-    let leader_offset = wait_for_leader_offset(&members.iter().collect::<Vec<_>>()).await;
-    let index = members[leader_offset].handle.read_barrier().await.unwrap();
+    let leader_position = wait_for_leader_offset(&members.iter().collect::<Vec<_>>()).await;
+    let index = members[leader_position].handle.read_barrier().await.unwrap();
     let first_state = members[0].wait_for_applied(index).await;
     for member in &members {
         let state = member.wait_for_applied(index).await;
@@ -245,6 +246,7 @@ async fn leadership_is_not_transferred_to_a_lagging_member() {
     }
     assert_eq!(leader.handle.successor_candidates(), [members[2].id]);
     let transfer_result = leader.handle.transfer_leadership(lagging_member.id).await;
+    // The refusal advises to retry once the member is "0 behind".
     let is_refused_for_lag = matches!(
         &transfer_result,
         Err(MembershipError::Refused(reason)) if reason.contains("0 behind")

@@ -194,7 +194,11 @@ fn polls_start_quickly_and_stay_within_azures_limit_even_if_the_node_flaps() {
         intent_list_for_vm_a(DesiredAction::Watch { is_reachable: true }),
     );
     harness.run_until(100_000, fake_cloud(VmState::Running, &[]));
-    assert_eq!(harness.call_times_ms("get a"), [], "an empty list triggers no poll");
+    assert_eq!(
+        harness.call_times_ms("get a"),
+        [],
+        "a VM that is missing from the cloud's VM list is not polled"
+    );
     for second in 101..=700 {
         harness.set_intents(intent_list_for_vm_a(DesiredAction::Watch {
             is_reachable: second % 2 == 0,

@@ -32,7 +32,8 @@ pub(super) struct PlacementDomain<'a> {
 }
 
 impl<'a> Linter<'a> {
-    /// Checks that a job does not fit the remaining resources, and holds the nodes that it needs.
+    /// Checks that a waiting job does not fit the remaining resources, and that it has a hold on
+    /// the nodes that it needs.
     pub(super) fn check_waiting(&mut self, job_id: JobId, job: &Job) {
         let shape = self.task_shape(job);
         let needed_node_count: usize =
@@ -53,7 +54,7 @@ impl<'a> Linter<'a> {
         let job_holds = holds.filter(|hold| hold.job == job_id && hold.kind == HoldKind::Waiting);
         let held_assignment_count: usize = job_holds.map(|hold| hold.assignments.len()).sum();
         let backfill_depth = self.view.queues[job.queue].settings.policy().backfill_depth as usize;
-        let mut quota_needed = Vec::new();
+        let mut min_usage_by_domain = Vec::new();
         for domain in self.placement_domains(shape) {
             let demand_of = |group_index| self.demand(shape, group_index, domain.pool);
             let demands: Vec<_> = (0..shape.groups.len()).map(demand_of).collect();
@@ -64,7 +65,7 @@ impl<'a> Linter<'a> {
             if exceeds_quota(&min_usage) {
                 continue;
             }
-            quota_needed.push(min_usage);
+            min_usage_by_domain.push(min_usage);
             let usable_nodes = self.usable_nodes(job, &demands, &domain);
             // With exclusive nodes, the choice of nodes decides whether a quota is exceeded.
             if usable_nodes.len() < needed_node_count
@@ -97,8 +98,7 @@ impl<'a> Linter<'a> {
             }
         }
         if held_assignment_count > 0 {
-            self.jobs_with_holds
-                .push(JobWithHold { job: job_id, min_usage_by_domain: quota_needed });
+            self.jobs_with_holds.push(JobWithHold { job: job_id, min_usage_by_domain });
         }
         let task_count =
             job.tasks.counts().in_state(TaskState::Queued) + super::gang_tasks_in_backoff(job);
@@ -127,13 +127,13 @@ impl<'a> Linter<'a> {
 
     /// Checks, after all placements, that each job which holds nodes still has the quota to start.
     pub(super) fn check_jobs_with_holds(&mut self) {
-        for JobWithHold { job: job_id, min_usage_by_domain: quota_needed } in
+        for JobWithHold { job: job_id, min_usage_by_domain } in
             std::mem::take(&mut self.jobs_with_holds)
         {
             let subjects = State::quota_subjects(&self.view.jobs[job_id]);
             let excess_of = |min_usage| self.quotas.first_excess(&subjects, min_usage);
             // `None` if the quota still suffices in some domain.
-            let excesses: Option<Vec<_>> = quota_needed.iter().map(excess_of).collect();
+            let excesses: Option<Vec<_>> = min_usage_by_domain.iter().map(excess_of).collect();
             if let Some(excess) = excesses.and_then(|excesses| excesses.first().copied()) {
                 self.report(job_id, ViolationKind::LosesQuota(excess));
             }
@@ -146,8 +146,8 @@ impl<'a> Linter<'a> {
         let shape = self.task_shape(job);
         let subjects = State::quota_subjects(job);
         let [group] = &shape.groups[..] else { return };
-        // For each usable domain: the quota that blocks the job there, as its key and by how much
-        // it is exceeded; `None` if no quota does.
+        // For each usable domain, the key and the excess of the quota that blocks the job there;
+        // `None` if no quota does.
         let mut blocking_quotas = Vec::new();
         for domain in self.placement_domains(shape) {
             let demands = [self.demand(shape, FIRST_GROUP, domain.pool)];
@@ -165,14 +165,14 @@ impl<'a> Linter<'a> {
             }
         }
         let Some(Some((key, excess))) = blocking_quotas.first().copied() else { return };
-        let is_key_exceeded = subjects
+        let is_key_of_exceeded_quota = subjects
             .keys_with_scopes()
             .iter()
             .any(|(other_key, scope, _)| (*other_key, *scope) == (key, excess.scope));
         let is_only_obstacle = blocking_quotas.iter().all(|blocking_quota| {
             blocking_quota.is_some_and(|(_, other_excess)| other_excess == excess)
         });
-        if shape.is_exclusive || !is_only_obstacle || !is_key_exceeded {
+        if shape.is_exclusive || !is_only_obstacle || !is_key_of_exceeded_quota {
             return;
         }
         let takes_quota = |placement: &&Placement| {

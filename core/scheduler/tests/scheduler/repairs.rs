@@ -14,8 +14,11 @@ use yard_core::state::{QuotaKey, TaskPhase};
 use yard_scheduler::{Cache, RoundResult, SchedulerInputs, ViolationKind, WorkBudget, lint, plan};
 
 const FIRST_TASK: TaskRange = TaskRange { first: 0, len: 1 };
+/// The stop grace period of the test jobs.
+const NORMAL_GRACE_MS: u64 = 30_000;
 
-/// Adds five nodes, and starts a job on the first three, which run its ranks or are its spares.
+/// Adds five nodes with four CPUs each, and starts a job on the first three. If the job requests a
+/// spare, the third node is that spare.
 fn start_on_three_nodes(
     mut cluster: TestCluster,
     compiled: CompiledJob,
@@ -66,7 +69,7 @@ fn ranks_that_fail_because_a_peer_was_lost_cost_no_user_retry_or_backoff() {
     let (mut cluster, [a, b, c, ..], job, allocation_id) =
         start_on_three_nodes(TestCluster::new(), gang_of(3, 4));
     cluster.report_exited(a, allocation_id, ExitCause::Exited(1));
-    assert_eq!(stop_grace_ms(&cluster, b), 30_000, "no loss is known yet");
+    assert_eq!(stop_grace_ms(&cluster, b), NORMAL_GRACE_MS, "no loss is known yet");
     let generation_before = cluster.state.nodes[b].generation;
     cluster.mark_lost(c);
     assert!(cluster.state.nodes[b].generation > generation_before);
@@ -100,11 +103,12 @@ fn repair_keeps_surviving_nodes_that_report_node_lost() {
 
 #[test]
 fn gangs_are_not_repaired_below_the_feature_level() {
+    // `FILE_SERVERS` is a feature level below `RECOVERY`, which introduced repairs.
     let (mut cluster, [a, b, c, ..], job, allocation_id) =
         start_on_three_nodes(TestCluster::at_level(feature::FILE_SERVERS), gang_of(3, 4));
     cluster.report_exited(a, allocation_id, ExitCause::Exited(1));
     cluster.mark_lost(c);
-    assert_eq!(stop_grace_ms(&cluster, b), 30_000);
+    assert_eq!(stop_grace_ms(&cluster, b), NORMAL_GRACE_MS);
     cluster.report_exited(b, allocation_id, ExitCause::Signaled(9));
     assert_eq!(cluster.task_states(job), "0:Failed");
     assert_eq!(

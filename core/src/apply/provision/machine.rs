@@ -11,8 +11,7 @@ use crate::state::{State, Timer};
 use yard_common::id::{MachineId, NodeId};
 use yard_common::state::NodeState;
 
-/// The minimum by which a restore advances a machine's evacuation number, the sequence number of
-/// its requests to evacuate.
+/// A restore advances each machine's evacuation number by at least this much.
 const RESTORE_SKIPPED_EVACUATIONS_MIN: u32 = 1 << 16;
 
 impl State {
@@ -42,6 +41,7 @@ impl State {
             self.record_machine_departure(context, id, &reason);
             let machine = self.enter_phase(context, id, MachinePhase::Draining);
             machine.evacuation_number = machine.evacuation_number.saturating_add(1);
+            // The machine is deleted only after it has left the arbiter set, or after this timeout.
             self.timers.set(context.now_plus_ms(ARBITER_EXIT_TIMEOUT_MS), Timer::ArbiterExit(id));
         }
         self.record_pool_error(context, id, &reason);
@@ -179,6 +179,8 @@ impl State {
         self.managed_pools[pool].deleted_machines_time =
             self.managed_pools[pool].deleted_machines_time.plus(machine_time);
         self.machine_index.not_deleted.remove(&(pool, id));
+        // A machine that still has a node enters the `deleted` index later, when that node is
+        // removed.
         match node {
             Some(node) => self.arbiter_sets.record_deletion(node),
             None => _ = self.machine_index.deleted.insert((context.now_ms, id), ()),
@@ -260,6 +262,8 @@ impl State {
             self.machine_index.not_deleted.iter().map(|((_, id), ())| *id).collect();
         for id in live_machines {
             let evacuation_number = &mut self.machines[id].evacuation_number;
+            // An incarnation derives from the wall time of its restore, so a later restore of the
+            // same backup gets still higher numbers.
             *evacuation_number = evacuation_number
                 .saturating_add(RESTORE_SKIPPED_EVACUATIONS_MIN)
                 .max(self.incarnation.0);

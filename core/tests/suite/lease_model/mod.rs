@@ -2,7 +2,8 @@
 //! made by the real automata. `yard_core::lease` explains the protocol and its terms.
 //!
 //! The safety property: when the loss of a node is committed, every process that ran under its
-//! lease is dead in real time, and that lease is never held again.
+//! lease is dead in real time, and that lease is never held again. The node is also called the
+//! lease's *holder*.
 //!
 //! Each test explores a few *worlds*: sets of parameters that allow different events. In all of
 //! them, members (coordinators) acknowledge, refuse and promise at any time, and renewals are lost,
@@ -32,7 +33,7 @@ const DRIFT_PER_STEP_MS: i64 = (STEP_MS * DRIFT_PPM / 1_000_000) as i64;
 /// slow, and the members' clocks are fast.
 fn fixed_membership_world() -> World {
     World {
-        name: "steady",
+        name: "fixed membership",
         lease_steps: 1,
         memberships: vec![membership(0, &[1, 2, 3], None)],
         holder_drift_ms: -DRIFT_PER_STEP_MS,
@@ -64,7 +65,8 @@ fn membership_change_world(name: &'static str, old_voters: &[u64], new_voters: &
 }
 
 /// Asserts that the safety property holds in `world`, and that the exploration reaches all of
-/// `expected_coverage`, which names noteworthy situations.
+/// `expected_coverage`, which names noteworthy situations, such as a renewal under the old, the
+/// joint or the new membership.
 fn assert_safe(world: &World, expected_coverage: &[&str]) {
     let exploration = explore(world);
     println!(
@@ -99,7 +101,7 @@ fn leases_are_safe_with_three_crashing_members() {
     ];
     assert_safe(&fixed_membership_world(), &expected_coverage);
     let fast_node_clock = World {
-        name: "steady, fast node",
+        name: "fixed membership, fast node clock",
         holder_drift_ms: DRIFT_PER_STEP_MS,
         member_drift_ms: -DRIFT_PER_STEP_MS,
         ..fixed_membership_world()
@@ -108,7 +110,7 @@ fn leases_are_safe_with_three_crashing_members() {
     // A lease of two steps allows more distinct ages, so the acks within a majority can differ in
     // age.
     let two_step_lease = World {
-        name: "steady, fine",
+        name: "fixed membership, two-step lease",
         lease_steps: 2,
         ack_delivery: AckDelivery::Immediate,
         ..fixed_membership_world()

@@ -60,10 +60,11 @@ fn event_files_of_other_writers_are_ignored_with_a_warning() {
     fs::write(workdir.join("data"), [file_header(), scalar_record("a", 3, 0, 1.0)].concat())
         .unwrap();
     fs::write(workdir.join("events.out.tfevents.1.old"), "").unwrap();
-    // An event file's name ends in its writer's host and process id. The script writes five files,
-    // and only the names of the last two match this job's host and process.
-    let script = "h=$(uname -n); for end in old far.1.0 $h.$(cat pid).0 $h.$$.0 $h.$$.1; do
-                    cat data >> events.out.tfevents.1.$end
+    // An event file's name ends in its writer's host and process id. The script appends to five
+    // files: one that existed before the job, one named after another host, one named after the
+    // other job's process, and two that match this job's host and process.
+    let script = "h=$(uname -n); for suffix in old far.1.0 $h.$(cat pid).0 $h.$$.0 $h.$$.1; do
+                    cat data >> events.out.tfevents.1.$suffix
                   done";
     let job = run_script_job(&cluster, "metrics: {tensorboard: .}", script);
     assert_eq!(metric_points(&cluster, &[&job]), "a@3=1.0 a@3=1.0");

@@ -15,8 +15,7 @@ use yard_proto::convert::{self, ConvertError, known, known_all};
 use yard_proto::v1;
 
 /// Asserts that each enum has `$count` variants, each of which keeps its protobuf number, and that
-/// zero and unknown numbers are rejected. `known` converts a protobuf number to the `$domain` enum,
-/// or fails.
+/// zero and unknown numbers are rejected.
 macro_rules! assert_enums_round_trip {
     ($(($domain:ty, $proto:ty, $count:literal)),+ $(,)?) => {$(
         let mut variant_count = 0;
@@ -48,6 +47,7 @@ fn enums_have_the_same_values_on_both_sides() {
         (LostReason, v1::LostReason, 5),
         (Fault, v1::Fault, 5),
         (ConditionKind, v1::ConditionKind, 17),
+        // `Bars` is the API's name for the scope that a health condition blocks.
         (BlockScope, v1::Bars, 3),
     );
     let states = known_all::<v1::JobState, JobState>("states", &[1, 6]).unwrap();

@@ -47,18 +47,14 @@ impl Api {
             ..Default::default()
         });
         let members: Vec<_> = members.collect();
-        let lease_problems = pools.into_iter().filter_map(|id| {
+        let warnings = pools.into_iter().filter_map(|id| {
             lease::excessive_lease_finding(
                 &state.pools[id].name,
                 state.pools[id].settings.lease_ms,
                 &members,
             )
         });
-        lease_problems
-            .map(|lease_problem| {
-                format!("warning: {}; {}", lease_problem.problem, lease_problem.fix)
-            })
-            .collect()
+        warnings.map(|warning| format!("warning: {}; {}", warning.problem, warning.fix)).collect()
     }
 }
 

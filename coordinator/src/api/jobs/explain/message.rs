@@ -197,7 +197,7 @@ pub(crate) fn missing_capability<'a>(
     }
 }
 
-/// Converts the jobs ahead of the task, each with the number of nodes that it waits for.
+/// Converts the jobs ahead of the task, each with the number of nodes on which it has a hold.
 fn jobs_ahead_constraint(
     jobs: &[(JobId, u32)],
     is_visible: &dyn Fn(JobId) -> bool,
@@ -299,7 +299,7 @@ pub(crate) fn group_node_counts_to_proto(group: &GroupNodeCounts) -> v1::GroupNu
         most_free: group.max_free_amounts.as_ref().map(Into::into),
         most_free_gpus: group.max_free_gpu_count,
         together: group.free_node_count_in_one_domain,
-        // The leader fills this in later, from the nodes' reports.
+        // The caller fills this in from the nodes' reports, which only the leader has.
         memory_reserved_bytes: 0,
         lacks_gpus: group.lacks_gpus(),
     }
