@@ -1,7 +1,7 @@
 //! `yard report`: sends metrics, progress and checkpoints from inside a job. It uses the sockets of
 //! the job's own attempt, so it needs no credentials.
 
-use yard_agent_base::helper::call::{self, Report, ReportError};
+use yard_agent_base::helper::call::{self as shim_client, Report, ReportError};
 use yard_agent_base::helper::metrics;
 use yard_cli::args::ReportArgs;
 use yard_cli::failure::Failure;
@@ -15,7 +15,7 @@ pub(crate) fn report(args: &ReportArgs) -> Result<u8, Failure> {
     // Report the checkpoint even if a metric value was rejected.
     if args.checkpoint.is_some() || args.progress {
         let checkpoint_and_step = args.checkpoint.as_deref().zip(args.step);
-        result = call::report(Report {
+        result = shim_client::report(Report {
             checkpoint: checkpoint_and_step,
             is_making_progress: args.progress,
             wait_for_publish: args.wait,

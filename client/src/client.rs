@@ -1,4 +1,6 @@
 //! The client: one gRPC channel per coordinator, and the retry loop that every call goes through.
+//!
+//! The *roster* is the list of the cluster's coordinators, which the API calls its members.
 
 use crate::error::{ClientError, RetryDecision, decide_retry, describe_status};
 use crate::failover::{AddressRotation, NextTry, RetryState};
@@ -44,9 +46,10 @@ pub struct Options {
     /// Called with the last error, at most once per call, when a call has been retried for a
     /// second.
     pub on_wait: fn(&str),
-    /// The Raft log index of the coordinator list that `addresses` came from, or 0 if unknown.
+    /// The Raft log index of the roster that `addresses` came from, or 0 if unknown.
     pub members_index: u64,
-    /// The latest known incarnation of the cluster, or 0 if unknown.
+    /// The latest known incarnation of the cluster, or 0 if unknown. "Life" is the former term for
+    /// an incarnation.
     pub life: u32,
 }
 
@@ -95,9 +98,9 @@ struct SharedState {
 struct KnownCoordinators {
     rotation: AddressRotation,
     channels: BTreeMap<String, Channel>,
-    /// The Raft log index of the newest known coordinator list.
+    /// The Raft log index of the newest known roster.
     roster_index: u64,
-    /// The newest coordinator list, if this client has fetched one.
+    /// The newest roster, if this client has fetched one.
     fetched_roster: Option<Roster>,
     /// The latest known incarnation of the cluster.
     incarnation: u32,
@@ -261,9 +264,9 @@ impl Client {
         }
     }
 
-    /// Checks the incarnation in a response. If it is the latest known one or later, records it and
-    /// returns `None`. If it is earlier, returns it: the coordinator is left over from before a
-    /// restore, and its response must be ignored.
+    /// Returns the incarnation of a response if it is earlier than the latest known one: the
+    /// coordinator is left over from before a restore, and its response must be ignored. Otherwise
+    /// records it as the latest, and returns `None`.
     fn record_incarnation_or_return_stale(&self, metadata: &MetadataMap) -> Option<u32> {
         // The header is absent if no coordinator responded.
         let incarnation = metadata.get(INCARNATION)?.to_str().ok()?.parse::<u32>().ok()?;
@@ -275,7 +278,7 @@ impl Client {
         Some(incarnation)
     }
 
-    /// Whether the responding coordinator has a newer coordinator list than this client.
+    /// Whether the responding coordinator has a newer roster than this client.
     fn has_newer_roster<T>(&self, response: &Response<T>) -> bool {
         let header = response.metadata().get(MEMBERS_INDEX);
         let index = header.and_then(|header| header.to_str().ok()?.parse::<u64>().ok());

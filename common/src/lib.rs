@@ -1,4 +1,5 @@
-//! The types that all parts of Trainyard share. This crate does no I/O and reads no clock.
+//! The types that all parts of Trainyard (the `yard` program) share. This crate does no I/O and
+//! reads no clock.
 //!
 //! The glossary is in `ARCHITECTURE.md`. Read `state` and `limits` first.
 //!
@@ -17,7 +18,7 @@
 //! - `environment`: the table of environment variables, and the reference page generated from it
 //! - `heartbeat`: the heartbeat interval and the lease that suit the size of a cluster
 //! - `limits`: the limits that several crates share, with compile-time checks of their relations
-//! - `code`: error codes; each has a page in `docs/errors`
+//! - `code`: error codes, not a job's code; each has a page in `docs/errors`
 //!
 //! Types that are stored (in the log, in snapshots, by an agent) have numbered fields (`#[n(..)]`).
 //! A number is never reused for another field.

@@ -1,4 +1,5 @@
-//! The NVML functions that the agent calls through `nvml-wrapper`.
+//! The NVML functions that the agent calls through `nvml-wrapper`. They read the fake GPUs from the
+//! *script*, a text file that tests write.
 //!
 //! A device handle is the position of a UUID in an append-only list, counted from 1. So a GPU that
 //! disappears and reappears keeps its handle.
@@ -46,7 +47,7 @@ const TOPOLOGY_MULTIPLE_SWITCHES: c_uint = 20;
 /// Values of `Gpu::row_remap_state`.
 const ROW_REMAP_PENDING: u32 = 1;
 const ROW_REMAP_FAILED: u32 = 2;
-/// How often a blocked call rereads the script, the file that describes the fake GPUs.
+/// How often a blocked call rereads the script.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 // Values that are the same for all fake GPUs.

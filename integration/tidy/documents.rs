@@ -188,7 +188,7 @@ fn paths_in_prose_exist() {
     let findings: Vec<Finding> =
         current_pages.flat_map(|page| dead_paths(page, &top_level_dirs, exists)).collect();
     repo::assert_no_findings(
-        "Fix these paths, or say in plain words what is still to come:",
+        "Fix these paths, or describe a planned file without quoting its path:",
         &findings,
     );
 }
@@ -210,6 +210,7 @@ fn every_invariant_names_its_check() {
     );
 }
 
+/// Tests that each rule reports bad input.
 #[cfg(test)]
 mod the_rules_can_fail {
     use super::*;

@@ -7,7 +7,8 @@
 //! - `server`, `tls`: incoming connections; `outbound`: outgoing HTTP requests
 //! - `routes`: the router, and the checks of every request; `site`: hosts, origins and cookies
 //! - `input`, `error`: request parameters, and errors with their HTTP status
-//! - `app`, `sessions`: the user of a request; `sign_in`, `oidc`, `device`: signing in
+//! - `app`, `sessions`: the user of a request; `sign_in`, `oidc`: signing in with a browser;
+//!   `device`: the OAuth device flow of `yard login`
 //! - `pages`, `html`, `assets`: the web pages; `api`: the REST API and its OpenAPI document
 //! - `queries`, `actions`, `submit`, `logs`, `files`: the operations that pages and the API share
 //! - `wait_reasons`: cached explanations of queued jobs

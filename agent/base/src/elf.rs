@@ -212,7 +212,7 @@ mod tests {
         let libraries = needed_libraries(Path::new("/proc/self/exe"));
         assert!(libraries.iter().any(|name| name.starts_with("libc.so")), "{libraries:?}");
         let program = Path::new("/proc/self/exe");
-        assert_eq!(run_path_directories(program, program), [""; 0].map(PathBuf::from));
+        assert_eq!(run_path_directories(program, program), Vec::<PathBuf>::new());
     }
 
     #[test]
@@ -231,12 +231,12 @@ mod tests {
         for len in [0, 3, 6, 40, 64, 100, 700] {
             let path = directory.path().join(len.to_string());
             std::fs::write(&path, &executable[..len]).unwrap();
-            assert_eq!(needed_libraries(&path), [""; 0], "{len} bytes");
+            assert_eq!(needed_libraries(&path), Vec::<String>::new(), "{len} bytes");
         }
         let pipe = directory.path().join("pipe");
         nix::unistd::mkfifo(&pipe, nix::sys::stat::Mode::S_IRWXU).unwrap();
         for path in [pipe.as_path(), directory.path(), Path::new("/nowhere")] {
-            assert_eq!(needed_libraries(path), [""; 0]);
+            assert_eq!(needed_libraries(path), Vec::<String>::new());
         }
     }
 }

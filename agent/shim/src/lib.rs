@@ -7,7 +7,7 @@
 //! - `gang_tree` defines the tree in which the shims of a gang are connected, and `local_gang`
 //!   connects them if all run on one host; `network_check` tests whether their nodes reach each
 //!   other.
-//! - `pmi` serves ranks of MPICH and Intel MPI, and `pmix` those of Open MPI.
+//! - `pmi` lets the ranks of MPICH and Intel MPI find each other, and `pmix` those of Open MPI.
 //! - `checkpoints` selects the checkpoint to resume from, and reports new ones (docs/adr/0054).
 //! - `metric_reader` finds training metrics in a job's logs and files (docs/adr/0072).
 //! - `log_export` writes logs to a directory of the user, as that user (docs/adr/0022).

@@ -62,8 +62,8 @@ pub(super) fn read_attribute(path: &Path) -> Option<String> {
     fs::read_to_string(path).ok().map(|text| truncate_label(text.trim()))
 }
 
-/// Truncates text to `LABEL_BYTES_MAX`, the size limit of a short string in the inventory, assuming
-/// four bytes per character.
+/// Truncates text to the size limit of a short string in the inventory, which is that of a node
+/// label. Assumes four bytes per character.
 fn truncate_label(text: &str) -> String {
     text.chars().take(LABEL_BYTES_MAX / 4).collect()
 }

@@ -1,4 +1,5 @@
-//! Runs real scripts without cgroups, so leftover processes are found by their marker variable.
+//! Tests of the setup runner, with real scripts. They run without cgroups, so the runner finds
+//! leftover processes by the environment variable `YARD_SETUP_RUN`.
 
 use super::*;
 use std::fs;
@@ -125,7 +126,8 @@ impl TestNode {
     }
 
     fn last_run_log(&self) -> String {
-        String::from_utf8(output::read(&Paths::new(self.path("agent")), 0).unwrap()).unwrap()
+        let runs_ago = 0;
+        String::from_utf8(output::read(&Paths::new(self.path("agent")), runs_ago).unwrap()).unwrap()
     }
 }
 
@@ -149,11 +151,11 @@ fn is_alive(pid: &str) -> bool {
 #[tokio::test]
 async fn a_setup_runs_once_per_boot_and_revision() {
     let mut node = TestNode::new();
-    let log_run = format!("echo x >> {}", node.path("count").display());
+    let count_run = format!("echo x >> {}", node.path("count").display());
     node.start_agent();
     node.set_setup(
         1,
-        &format!("{log_run}; echo $CUSTOM $YARD_NODE_NAME $YARD_POOL ${{CARGO_PKG_NAME-}}; cat"),
+        &format!("{count_run}; echo $CUSTOM $YARD_NODE_NAME $YARD_POOL ${{CARGO_PKG_NAME-}}; cat"),
     );
     assert_eq!(node.wait_for_stage(1, SetupStage::Done).await, "");
     assert_eq!((node.last_run_log().as_str(), node.line_count("count")), ("value n1 gpu\n", 1));
@@ -164,7 +166,7 @@ async fn a_setup_runs_once_per_boot_and_revision() {
     let stored_setup = SetupFile::load(&node.node_files()).unwrap().desired;
     node.request_tx
         .send_replace(SetupRequest { desired: stored_setup.clone(), is_confirmed: true });
-    node.set_setup(2, &format!("{log_run}; echo two"));
+    node.set_setup(2, &format!("{count_run}; echo two"));
     node.wait_for_stage(2, SetupStage::Done).await;
     assert_eq!((node.last_run_log().as_str(), node.line_count("count")), ("two\n", 2));
     node.stop_agent().await;
@@ -172,7 +174,7 @@ async fn a_setup_runs_once_per_boot_and_revision() {
     node.boot_number = 2;
     node.start_agent();
     assert_eq!(*node.agent.as_ref().unwrap().status_rx.borrow(), SetupStatus::default());
-    node.set_setup(2, &format!("{log_run}; echo two"));
+    node.set_setup(2, &format!("{count_run}; echo two"));
     node.wait_for_stage(2, SetupStage::Done).await;
     assert_eq!(node.line_count("count"), 3);
     node.set_setup(3, "");
@@ -300,7 +302,8 @@ async fn a_script_may_request_a_limited_number_of_reboots() {
     let mut node = TestNode::new();
     let success_file = node.path("succeed");
     let reboots_file = node.path("reboots");
-    let script = format!("[ -e {} ] || exit 194", success_file.display());
+    let reboot_exit_code = reboot::REQUEST_EXIT_CODE;
+    let script = format!("[ -e {} ] || exit {reboot_exit_code}", success_file.display());
     node.start_agent();
     node.set_setup(1, &script);
     let reason = node.wait_for_stage(1, SetupStage::Failed).await;
@@ -377,6 +380,7 @@ fn stale_updates_are_ignored_and_a_new_incarnation_resets_revisions() {
     assert!(update(2, id(6), None).is_err(), "the script is missing");
     let after_restore = update(3, id(4), Some(setup())).unwrap().unwrap();
     assert_eq!((after_restore.incarnation, after_restore.id), (3, id(4)));
+    // A hash of 0 means that the pool has no setup.
     let after_removal = update(2, SetupId { revision: 6, hash: 0 }, None).unwrap().unwrap();
     assert_eq!(after_removal.setup, None);
 }

@@ -2,7 +2,7 @@
 
 use super::{absolute_path, agent, find_config_file, init_logging};
 use std::path::{Path, PathBuf};
-use yard_agent::service::Options;
+use yard_agent::service::Options as AgentOptions;
 use yard_cli::args::{ProviderArgs, ProviderTestArgs};
 use yard_cli::failure::{Failure, exit};
 use yard_cli::output::print_message;
@@ -16,6 +16,8 @@ use yard_sdk::error::format_error_chain;
 
 /// The default path of the configuration file.
 pub(crate) const DEFAULT_CONFIG_PATH: &str = "/etc/yard/provider.toml";
+/// The node name to pass when an agent's cgroups are looked up from its configuration alone.
+const UNKNOWN_NODE_NAME: Option<&str> = None;
 
 /// Runs the provider until it is stopped, or the cluster rejects its identity.
 pub(crate) async fn run(args: &ProviderArgs, build: Build) -> Result<u8, Failure> {
@@ -96,7 +98,7 @@ pub(crate) fn read_config(file: &Path) -> Result<Config, Failure> {
         .map_err(|error| Failure::new(exit::USAGE, format_error_chain(&error), ""))?;
     // The provider crate does not depend on the agent, so the agent configuration for new VMs
     // (`agent_toml`) can be validated only here.
-    if let Err(error) = Options::parse(&config.first_boot.agent_toml, "agent_toml") {
+    if let Err(error) = AgentOptions::parse(&config.first_boot.agent_toml, "agent_toml") {
         let message = format!(
             "{}: no VM could join, because its agent would refuse first_boot.agent_toml\n{}",
             file.display(),
@@ -107,7 +109,8 @@ pub(crate) fn read_config(file: &Path) -> Result<Config, Failure> {
     Ok(config)
 }
 
-/// The paths and callbacks that drivers need, for a provider with this data directory.
+/// The paths and callbacks that drivers need, for a provider with this data directory. The `local`
+/// driver runs agents on this host, and uses the callbacks to clean up after them.
 pub(crate) fn driver_context(directory: &Path) -> Result<DriverContext, Failure> {
     Ok(DriverContext {
         directory: directory.into(),
@@ -123,7 +126,8 @@ pub(crate) fn kill_jobs(config_path: &Path) -> Result<(), String> {
     if !options.data_dir.exists() {
         return Ok(());
     }
-    let result = yard_agent::kill_all(&options.data_dir, &options.detect_all_cgroups(None));
+    let cgroups = options.detect_all_cgroups(UNKNOWN_NODE_NAME);
+    let result = yard_agent::kill_all(&options.data_dir, &cgroups);
     result.map(drop).map_err(|error| format_error_chain(&error))
 }
 
@@ -131,11 +135,13 @@ pub(crate) fn kill_jobs(config_path: &Path) -> Result<(), String> {
 /// `config_path`.
 pub(crate) fn remove_agent(config_path: &Path) -> Result<(), String> {
     let options = agent_options(config_path)?;
-    options.detect_all_cgroups(None).remove_roots();
+    options.detect_all_cgroups(UNKNOWN_NODE_NAME).remove_roots();
     yard_agent_base::tree::remove_data_directory(&options.data_dir)
         .map_err(|error| format_error_chain(&error))
 }
 
-fn agent_options(config_path: &Path) -> Result<Options, String> {
-    Options::read(config_path, PathBuf::new()).map_err(|error| format_error_chain(&error))
+fn agent_options(config_path: &Path) -> Result<AgentOptions, String> {
+    let unused_yard_executable = PathBuf::new();
+    AgentOptions::read(config_path, unused_yard_executable)
+        .map_err(|error| format_error_chain(&error))
 }

@@ -47,7 +47,8 @@ impl MetricReader {
         let tasks = first_task_index
             .zip(end_task_index)
             .map(|(first, end)| v1::TaskRange { first, len: end - first });
-        let request = v1::ReadMetricsRequest { job_id: job.job, tasks, page: None, ..filter };
+        let job_id = job.job;
+        let request = v1::ReadMetricsRequest { job_id, tasks, page: None, ..filter };
         MetricReader {
             cluster: cluster.clone(),
             job,
@@ -128,8 +129,8 @@ pub async fn latest(
     Ok(combined)
 }
 
-/// Like [`latest`], for callers that can do without metrics: an error is reported as a warning, and
-/// the result is then empty.
+/// Like [`latest_values`], for callers that can do without metrics: an error is reported as a
+/// warning, and the result is then empty.
 pub async fn latest_or_warn(cluster: &Cluster, job_ids: &[u64]) -> Vec<v1::TaskMetrics> {
     let warn = |error: &Error| cluster.warn(format!("cannot show metrics: {}", error.message));
     let response = latest(cluster, job_ids).await.inspect_err(warn).unwrap_or_default();

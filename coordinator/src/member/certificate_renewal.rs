@@ -61,10 +61,16 @@ pub(crate) fn renew(member: &Member) -> Result<RenewalOutcome, ReplaceError> {
     if state.has_left(member.id) {
         return Ok(RenewalOutcome::CoordinatorRemoved);
     }
-    let Some(authority) = &member.authority else { return Ok(RenewalOutcome::NoCaKeys) };
+    let Some(certificate_authority) = &member.authority else {
+        return Ok(RenewalOutcome::NoCaKeys);
+    };
     let principal = yard_runtime::identity::Principal::Member(member.id);
-    let identity =
-        issue_identity(authority, principal, &member.own_address(), member.env.wall_ms())?;
+    let identity = issue_identity(
+        certificate_authority,
+        principal,
+        &member.own_address(),
+        member.env.wall_ms(),
+    )?;
     member.certificate.save_and_replace(identity)?;
     Ok(RenewalOutcome::Renewed)
 }

@@ -43,10 +43,11 @@ pub(crate) enum Tier {
 }
 
 impl Precedence {
-    /// The precedence by priorities and submission order alone, which repairs and spares follow.
-    pub(crate) fn without_policies(view: &State, job_id: JobId) -> Precedence {
-        let job = &view.jobs[job_id];
-        let queue_priority = Reverse(view.queues[job.queue].settings.priority);
+    /// The precedence by priorities and submission order alone. Gang repairs and spare nodes are
+    /// scheduled in this order.
+    pub(crate) fn without_policies(state: &State, job_id: JobId) -> Precedence {
+        let job = &state.jobs[job_id];
+        let queue_priority = Reverse(state.queues[job.queue].settings.priority);
         let job_priority = Reverse(job.compiled.priority);
         Precedence {
             queue_priority,
@@ -73,7 +74,8 @@ pub(crate) struct Turn {
 struct Lane<'a> {
     key: LaneKey,
     uses_fair_share: bool,
-    /// The first family that has had no turn, by the position and the class of its first job.
+    /// The first family that has had no turn yet: the position of its first job, and that job's
+    /// class.
     next_family: Option<(&'a LanePosition, &'a FamilyHead)>,
     /// The families after `next_family`.
     later_families: btree_map::Iter<'a, LanePosition, FamilyHead>,
@@ -124,8 +126,8 @@ pub(crate) struct TurnOrder<'a> {
     view: &'a State,
     classes: &'a JobClasses,
     lanes: Vec<Lane<'a>>,
-    /// Lane indexes by precedence. An entry may be outdated, but only too favorable, since
-    /// placements can only lower a lane's precedence. So an entry is checked again when it reaches
+    /// Lane indexes by precedence. Placements can only lower a lane's precedence, so an outdated
+    /// entry ranks too high, never too low. Each entry is therefore checked again when it reaches
     /// the top.
     ranking: BinaryHeap<Reverse<(Precedence, usize)>>,
     /// The index of the last turn's lane, which is not in the ranking; `None` after a promoted or
@@ -151,18 +153,18 @@ impl<'a> TurnOrder<'a> {
     /// of its class is skipped.
     pub(crate) fn new(
         classes: &'a JobClasses,
-        view: &'a State,
+        state: &'a State,
         now_ms: u64,
         explained_job: Option<JobId>,
     ) -> TurnOrder<'a> {
         let fair_share_queues =
-            view.queues.iter().filter(|(_, queue)| queue.settings.policy().uses_fair_share);
+            state.queues.iter().filter(|(_, queue)| queue.settings.policy().uses_fair_share);
         let fair_share_priorities: BTreeSet<i32> =
             fair_share_queues.map(|(_, queue)| queue.settings.priority).collect();
         let guaranteed_keys =
-            view.sharing.entitlements.iter().map(|(id, _)| QuotaKey::Workspace(*id));
+            state.sharing.entitlements.iter().map(|(id, _)| QuotaKey::Workspace(*id));
         let mut turn_order = TurnOrder {
-            view,
+            view: state,
             classes,
             lanes: Vec::new(),
             ranking: BinaryHeap::new(),
@@ -171,12 +173,12 @@ impl<'a> TurnOrder<'a> {
             family_remainder: None,
             promoted_users: BTreeSet::new(),
             fair_share_usage: BTreeMap::new(),
-            guarantee_usage: guaranteed_keys.map(|key| (key, view.quota_table.get(key))).collect(),
+            guarantee_usage: guaranteed_keys.map(|key| (key, state.quota_table.get(key))).collect(),
             next_promotion_at_ms: None,
         };
-        let explained_job = explained_job.map(|id| (id, ClassKey::for_job(id, &view.jobs[id])));
+        let explained_job = explained_job.map(|id| (id, ClassKey::for_job(id, &state.jobs[id])));
         for (key, heads) in &classes.family_heads_by_lane {
-            let queue = &view.queues[key.queue].settings;
+            let queue = &state.queues[key.queue].settings;
             if !queue.starts_tasks {
                 continue;
             }
@@ -186,7 +188,7 @@ impl<'a> TurnOrder<'a> {
                 turn_order
                     .fair_share_usage
                     .entry(account)
-                    .or_insert_with(|| view.sharing.usage(account, now_ms));
+                    .or_insert_with(|| state.sharing.usage(account, now_ms));
             }
             let explained_in_lane = explained_job.iter().filter(|(_, class)| class.lane == *key);
             let added_turns = explained_in_lane.map(|&(id, class)| {
@@ -220,10 +222,10 @@ impl<'a> TurnOrder<'a> {
         let period_ms = self.view.queues[lane.queue].settings.policy().effective_aging_ms();
         let Some(period_ms) = period_ms.filter(|_| !mutant!("never_promoted")) else { return };
         let last_promoted_at_ms = self.view.sharing.account(user_account(lane)).promoted_at_ms;
-        let view = self.view;
+        let state = self.view;
         let classes = self.classes;
         let due_at_ms = |job_id: JobId| {
-            view.jobs[job_id].submitted_at.cluster_ms.max(last_promoted_at_ms) + period_ms
+            state.jobs[job_id].submitted_at.cluster_ms.max(last_promoted_at_ms) + period_ms
         };
         // Job ids rise with the time of submission, so the lowest id is due first.
         let Some(first_due_at_ms) = heads.keys().map(|(_, job_id)| *job_id).min().map(due_at_ms)
@@ -231,7 +233,8 @@ impl<'a> TurnOrder<'a> {
             return;
         };
         if first_due_at_ms > now_ms {
-            return self.record_next_promotion(first_due_at_ms);
+            self.record_next_promotion(first_due_at_ms);
+            return;
         }
         for FamilyHead { class, .. } in heads.values() {
             for (&job_id, &duration) in

@@ -2,8 +2,7 @@
 //! all.
 //!
 //! In this file, a **shape** is a task's resource request (`TaskShape`), not a machine type. It
-//! consists of **groups** of nodes, one per role of the job. A **promise** is a hold of the
-//! scheduler: nodes that it keeps for a waiting task.
+//! consists of **groups** of nodes, one per role of the job.
 
 use super::Context;
 use super::spares::split_off_spares;
@@ -92,20 +91,20 @@ impl State {
             let _ = self.add_spare_nodes(context, addition);
         }
         self.resource_promises = Default::default();
-        for promise in &plan.promises {
-            self.record_promise(promise);
+        for hold in &plan.promises {
+            self.record_promise(hold);
         }
         Ok(Reply::PlanApplied { placements: placement_results })
     }
 
-    /// Records the nodes that the scheduler has promised to a waiting task, if the task is still
-    /// queued and the nodes still exist.
-    fn record_promise(&mut self, promise: &ResourcePromise) {
-        let job = self.jobs.get(promise.job);
-        let status = job.and_then(|job| job.tasks.get(promise.task));
+    /// Records the scheduler's hold on nodes for a waiting task, if the task is still queued and
+    /// the nodes still exist.
+    fn record_promise(&mut self, hold: &ResourcePromise) {
+        let job = self.jobs.get(hold.job);
+        let status = job.and_then(|job| job.tasks.get(hold.task));
         let is_queued = status.is_some_and(|status| status.phase == TaskPhase::Queued);
-        if is_queued && promise.nodes.iter().all(|node| self.nodes.get(*node).is_some()) {
-            self.resource_promises.insert((promise.job, promise.task), promise.clone());
+        if is_queued && hold.nodes.iter().all(|node| self.nodes.get(*node).is_some()) {
+            self.resource_promises.insert((hold.job, hold.task), hold.clone());
         }
     }
 
@@ -119,14 +118,15 @@ impl State {
         let id = self.allocations.next_id();
         let job = &self.jobs[placement.job];
         let quota_subjects = State::quota_subjects(job);
-        let request_shape = job.task_shape_id;
+        let task_shape_id = job.task_shape_id;
         let prepare_timeout_ms =
             job.compiled.prepare_timeout_ms.saturating_add(READY_TIMEOUT_SLACK_MS);
+        let pool = self.nodes[validated_placement.assignments[0].node].pool;
+        // A job may write to its pool's volumes without requesting them. For other pools, `None`
+        // leaves it to the job's spec whether results are saved.
+        let saves_results_override = self.pools[pool].has_writable_volumes().then_some(true);
         // An attempt that saves results must not end before they are saved, which the node confirms
         // by reporting the assignment as reaped.
-        let pool = self.nodes[validated_placement.assignments[0].node].pool;
-        // `None` means that the job's own spec decides.
-        let saves_results_override = self.pools[pool].has_writable_volumes().then_some(true);
         let ends_when_reaped = job.compiled.isolation.class == IsolationClass::Strict
             || saves_results_override.unwrap_or_else(|| job.compiled.saves_results());
         let first_rank_decides = job.compiled.success_rule == SuccessRule::FirstRank;
@@ -137,7 +137,7 @@ impl State {
         }
         self.charge_resources(&quota_subjects, &validated_placement.quota_usage);
         self.consume_preemption_hold(placement);
-        self.task_shapes.add_reference(request_shape);
+        self.task_shapes.add_reference(task_shape_id);
         self.jobs[placement.job].allocation_count += 1;
         self.grant_allocation(context, id, placement.job, &validated_placement.chain);
         // A single-node attempt has no peers to wait for: it starts as soon as it is prepared.
@@ -147,7 +147,7 @@ impl State {
         self.timers.set(deadline_at_ms, Timer::Deadline(id));
         self.allocations.push(Allocation {
             job: placement.job,
-            task_shape_id: request_shape,
+            task_shape_id,
             chain_len: validated_placement.chain.len(),
             startable_task_count: validated_placement.chain.len(),
             chain: validated_placement.chain,
@@ -226,8 +226,10 @@ impl State {
         }
         let task = TaskId { job: placement.job, index: chain.0[0].tasks.first };
         let repair = self.repairs.get(&task);
-        let has_sharing_level = self.feature_level >= feature::SHARING;
-        let has_run = has_sharing_level
+        // From this feature level on, any retry may start without its spares, and an attempt
+        // records the outcome of the repair that preceded it.
+        let tracks_earlier_attempts = self.feature_level >= feature::SHARING;
+        let has_run = tracks_earlier_attempts
             && job.tasks.get(task.index).is_some_and(|status| status.attempt.0 > 0);
         let is_later_attempt = repair.is_some() || has_run;
         check_groups(&job.compiled, is_later_attempt, &placement.assignments)?;
@@ -248,7 +250,7 @@ impl State {
             quota_usage = self.validated_quota_usage(job, &assignments, task_count)?;
         }
         let repair_outcome = repair
-            .filter(|_| has_sharing_level)
+            .filter(|_| tracks_earlier_attempts)
             .map(|repair| repair.outcome_for_attempt(&assignments).into());
         Ok(ValidatedPlacement { chain, assignments, spares, quota_usage, repair_outcome })
     }
@@ -264,7 +266,8 @@ impl State {
         let mut amounts = yard_common::Amounts::ZERO;
         for assignment in assignments {
             let sum = amounts.checked_add(&assignment.amounts);
-            // A sum that overflows is rejected as a request that no node could ever satisfy.
+            // A sum that overflows is rejected as if a node had too few CPUs even when empty
+            // (`CpusEver`). The word "amounts" takes the place of that node's name.
             amounts = sum.ok_or_else(|| unfit_rejection("amounts", Unfit::CpusEver))?;
         }
         let quota_usage = QuotaUsage {

@@ -1,4 +1,7 @@
 //! Tests of a node's response to the planned events that its cloud announces.
+//!
+//! The kinds of events are a deletion or power-off (`Gone`), a restart (`Down`), a possible reclaim
+//! (`AtRisk`), and a brief pause (`Freeze`).
 
 use super::NoticeKind::{AtRisk, Down, Freeze, Gone};
 use super::*;
@@ -63,6 +66,7 @@ fn a_short_freeze_is_tolerated_and_a_long_one_drains_the_node() {
         current_response(&[freeze(FREEZE_LEAD_MS, Some(9_000))]).freeze_duration_ms,
         Some(9_000)
     );
+    // The longest freeze counts, and one of unknown duration is assumed to last the default.
     assert_eq!(
         current_response(&[freeze(0, Some(9)), freeze(0, None)]).freeze_duration_ms,
         Some(FREEZE_DEFAULT_DURATION_MS)
@@ -100,15 +104,14 @@ fn only_due_events_that_affect_no_other_machine_are_approved() {
 #[test]
 fn an_overdue_event_expires_if_the_cloud_cannot_be_polled() {
     let events = [event(Down, "soon", 0), event(Down, "far", DAY_MS)];
-    let reported_name_after = |polled_at_ms, elapsed_ms| {
-        derive_response(&events, polled_at_ms, DRAIN_LEAD_MS, NOW_MS + elapsed_ms)
-            .notice
-            .unwrap()
-            .name
+    let reported_name_at = |polled_at_ms, now_ms| {
+        derive_response(&events, polled_at_ms, DRAIN_LEAD_MS, now_ms).notice.unwrap().name
     };
-    assert_eq!(reported_name_after(NOW_MS, UNCONFIRMED_TIMEOUT_MS), "soon");
-    assert_eq!(reported_name_after(NOW_MS, UNCONFIRMED_TIMEOUT_MS + 1), "far");
-    assert_eq!(reported_name_after(NOW_MS + 1, UNCONFIRMED_TIMEOUT_MS + 1), "soon");
+    let expires_at_ms = NOW_MS + UNCONFIRMED_TIMEOUT_MS;
+    let polled_at_ms = NOW_MS;
+    assert_eq!(reported_name_at(polled_at_ms, expires_at_ms), "soon");
+    assert_eq!(reported_name_at(polled_at_ms, expires_at_ms + 1), "far");
+    assert_eq!(reported_name_at(polled_at_ms + 1, expires_at_ms + 1), "soon");
 }
 
 #[test]
@@ -124,11 +127,12 @@ fn input_from_the_cloud_is_sanitized_and_limited() {
 
 #[test]
 fn changes_are_reported_and_an_unchanged_notice_is_repeated_periodically() {
+    let drain_lead_ms = 50;
     let notice = |name: &str, starts_in_ms| NoticeReport {
         kind: Down,
         name: name.into(),
         starts_in_ms,
-        drain_lead_ms: 50,
+        drain_lead_ms,
     };
     let last_report = notice("a", DAY_MS);
     let is_report_due = |report_age_ms, current_notice: NoticeReport| {
@@ -141,7 +145,7 @@ fn changes_are_reported_and_an_unchanged_notice_is_repeated_periodically() {
     assert!(is_report_due(0, notice("b", DAY_MS)));
     assert!(is_report_due(REPORT_INTERVAL_MS, notice("a", DAY_MS - REPORT_INTERVAL_MS)));
     assert!(
-        needs_report(Some(&notice("a", 51)), 1, Some(&notice("a", 50))),
+        needs_report(Some(&notice("a", drain_lead_ms + 1)), 1, Some(&notice("a", drain_lead_ms))),
         "the jobs must stop now"
     );
     assert!(!needs_report(Some(&notice("a", 0)), 60_000, Some(&notice("a", 0))));

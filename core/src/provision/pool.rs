@@ -42,8 +42,8 @@ pub struct ManagedPool {
     /// The pool's spending that produced no work; `None` below the feature level `BUDGETS`.
     #[n(9)]
     pub waste: Option<Waste>,
-    /// The last machine that was ordered before an operator discarded the shapes' measurements.
-    /// Only later machines are measured.
+    /// Set when an operator discards the shapes' measurements: the last machine that was ordered
+    /// until then. Only later machines are measured.
     #[n(10)]
     pub measure_after_machine: Option<MachineId>,
 }
@@ -305,15 +305,14 @@ impl MachineResources {
     }
 }
 
-/// The capacity type, or purchase option: how machines are bought. The name is that of the enum in
-/// the gRPC API.
+/// The purchase option: how machines are bought.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Capacity {
     /// Already paid for. Nodes that were installed by hand count as reserved.
     #[n(0)]
     Reserved,
-    /// On demand.
+    /// On demand: billed by use, and not reclaimed by the cloud.
     #[default]
     #[n(1)]
     Dedicated,
@@ -322,8 +321,7 @@ pub enum Capacity {
     Spot,
 }
 
-/// A queue's preference among pools of different capacity types; unrelated to an order for
-/// machines.
+/// The sequence in which a queue tries pools of different capacity types.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum CapacityOrder {

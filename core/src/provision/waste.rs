@@ -2,9 +2,9 @@
 //!
 //! **Invariant:** whatever the cloud does, the machine time that a pool spends without running a
 //! job is limited. Failed boots, early losses and time without a job each open the pool's circuit
-//! breaker, which pauses orders and raises an alarm. Only a machine that does work closes the
-//! breaker fully. After [`BREAKER_PAUSES_MAX`] pauses, the pool orders nothing until an operator
-//! resets it.
+//! breaker, which pauses orders and raises an alarm. After the pause, the breaker is *half-open*:
+//! the pool orders again, but the alarm stays. Only a machine that does work closes the breaker
+//! fully. After [`BREAKER_PAUSES_MAX`] pauses, the pool orders nothing until an operator resets it.
 
 use super::{ManagedPool, Offering, OrderId, PhaseReason, ProvisioningSettings};
 use crate::limits::{
@@ -84,7 +84,8 @@ pub struct GangFailures {
     /// The number of its VMs that were created, but failed before the gang started.
     #[n(2)]
     pub failed_machines: u32,
-    /// How many times its healthy machines were released because the others did not become ready.
+    /// How many times its healthy machines were released, that is, no longer kept for it, because
+    /// the others did not become ready.
     #[n(3)]
     pub release_count: u32,
     /// The newest order at the time of the last release. Releases of machines of this order or an

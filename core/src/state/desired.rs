@@ -67,6 +67,8 @@ impl State {
         let grace_ms = allocation.grace_ms(compiled.grace_ms);
         let phase = match allocation.state {
             AttemptState::Preparing => DesiredPhase::Prepare,
+            // A single node has no gang to wait for: `Run` means prepare and start. `Start`
+            // releases a gang whose nodes are all ready.
             AttemptState::Running if allocation.assignments.len() == 1 => DesiredPhase::Run,
             AttemptState::Running => DesiredPhase::Start,
             AttemptState::Stopping | AttemptState::Ended => DesiredPhase::Stop {
@@ -88,6 +90,7 @@ impl State {
             }),
             lease_extra_ms: Some(compiled.isolation.lease_excess_ms(lease_ms))
                 .filter(|extra_ms| *extra_ms > 0),
+            // While the stop signal is delayed, the ranks have time to save a checkpoint.
             checkpoint_timeout_ms: stop_times
                 .and_then(|stop_times| stop_times.signal_delay_ms_max()),
             permit: self.permit(allocation).map(Box::new),

@@ -136,6 +136,7 @@ fn add_managed_pools(cluster: &mut TestCluster) {
     let holds = current_holds(cluster);
     let job = cluster.submit(single_task_job());
     cluster.place(job, TaskRange::one(0), &[nodes[1]]);
+    // The placement's plan has replaced the holds, so restore them.
     cluster.apply_ok(Actor::Leader, Command::Plan(Plan { promises: holds, ..Plan::default() }));
     cluster.mark_lost(nodes[1]);
     cluster.report_observation(machine_ids[2], |machine| Observation::Stopped {
@@ -158,8 +159,8 @@ fn add_managed_pools(cluster: &mut TestCluster) {
     }
 }
 
-/// The scheduler's holds for pending tasks. Each plan replaces them, so a caller commits them again
-/// after a placement.
+/// The scheduler's holds for pending tasks. Each plan replaces all holds, so a test that places a
+/// job reads them first, and restores them with another plan afterwards.
 fn current_holds(cluster: &TestCluster) -> Vec<ResourcePromise> {
     cluster.state.resource_promises.iter().map(|(_, promise)| promise.clone()).collect()
 }
@@ -175,6 +176,7 @@ fn add_repairs(cluster: &mut TestCluster) {
         let job = cluster.submit(CompiledJob { sizing, ..gang_of(3, 1) });
         cluster.place(job, TaskRange::one(0), &nodes)
     });
+    // The placements' plans have replaced the holds, so restore them.
     cluster.apply_ok(Actor::Leader, Command::Plan(Plan { promises: holds, ..Plan::default() }));
     cluster.mark_lost(nodes[0]);
     cluster.report_reaped(nodes[1], first_allocation);
@@ -220,9 +222,10 @@ fn add_pool_volumes(cluster: &mut TestCluster) {
     else {
         panic!("no pool")
     };
+    // The pool's volumes, with their options, require 8 capabilities of its nodes.
     assert_eq!(cluster.state.pools[pool].required_capabilities.as_ref().map(Vec::len), Some(8));
     // Start an attempt in the pool. It must flush its writes to the volumes before it finishes
-    // (`saves_results`).
+    // (`saves_results`). `join_node` adds its node to `cluster.pool`, so swap that temporarily.
     let default_pool = std::mem::replace(&mut cluster.pool, pool);
     let node = cluster.join_node("d", NODE_CPU_COUNT, NO_GPUS);
     cluster.pool = default_pool;
@@ -394,6 +397,7 @@ fn add_checkpoints(cluster: &mut TestCluster) {
     let job = cluster.submit(CompiledJob { checkpoint: Some(policy), ..single_task_job() });
     let holds = current_holds(cluster);
     let allocation = cluster.place(job, TaskRange::one(0), &[node]);
+    // The placement's plan has replaced the holds, so restore them.
     cluster.apply_ok(Actor::Leader, Command::Plan(Plan { promises: holds, ..Plan::default() }));
     cluster.report_started(node, allocation, ONE_TASK);
     let answers_stop = false;
@@ -414,6 +418,7 @@ fn add_images(cluster: &mut TestCluster) {
     let job = cluster.submit(compiled);
     let holds = current_holds(cluster);
     let allocation = cluster.place(job, TaskRange::one(0), &[node]);
+    // The placement's plan has replaced the holds, so restore them.
     cluster.apply_ok(Actor::Leader, Command::Plan(Plan { promises: holds, ..Plan::default() }));
     let pin = NodeCommand::PinImage { node, allocation, digest: Digest([7; 32]) };
     cluster.apply_ok(Actor::Node(node), Command::Node(pin));

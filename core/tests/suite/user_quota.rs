@@ -79,6 +79,7 @@ fn job_specs_count_toward_the_quota_until_the_jobs_finish() {
     try_submit(&mut cluster, ann, single_task_job(), 500).unwrap();
     let rejection = try_submit(&mut cluster, ann, single_task_job(), 25).unwrap_err();
     assert_eq!(rejection.code(), ErrorCode::LimitReached);
+    // The key is the frozen form of the rejection, which coordinators hash. Users see its message.
     let detail_key = "bytes of jobs of user ann that have not ended, and of those that they wait \
                       for (3KiB; an operator can raise it: yard user set ann --job-bytes-max)";
     assert_eq!(
@@ -268,6 +269,7 @@ fn jobs_accepted_before_quotas_existed_stay_even_if_they_exceed_a_quota() {
     );
     let owner_usage =
         |cluster: &TestCluster| cluster.state.quota_table.get(QuotaKey::Owner(cluster.admin));
+    // Jobs from before that level count toward the number of jobs, but not toward the bytes.
     assert_eq!((owner_usage(&cluster).job_count, owner_usage(&cluster).job_bytes), (3, 0));
     let tight_quota =
         QuotaLimits { jobs: Some(1), job_bytes: Some(2_000), ..QuotaLimits::default() };
@@ -304,10 +306,10 @@ fn a_job_can_be_removed_only_after_it_has_finished() {
     compiled.dependencies.on_any_outcome = vec![job];
     let dependent = cluster.submit(compiled);
     let remove = Command::Job(JobCommand::Remove(job));
-    let try_removal_for_error_code = |cluster: &mut TestCluster| {
+    let removal_error_code = |cluster: &mut TestCluster| {
         cluster.apply_refused(cluster.admin_actor(), remove.clone()).code()
     };
-    assert_eq!(try_removal_for_error_code(&mut cluster), ErrorCode::WrongState);
+    assert_eq!(removal_error_code(&mut cluster), ErrorCode::WrongState);
     cluster.state.jobs.get(job).expect("the job still exists");
     cluster.apply_job_command(JobCommand::Hold { job: dependent, reason: String::new() });
     let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
@@ -315,5 +317,5 @@ fn a_job_can_be_removed_only_after_it_has_finished() {
     cluster.run_to_end(node, allocation, ExitCause::Exited(0));
     cluster.cancel(dependent, None);
     cluster.apply_job_command(JobCommand::Remove(job));
-    assert_eq!(try_removal_for_error_code(&mut cluster), ErrorCode::NotFound);
+    assert_eq!(removal_error_code(&mut cluster), ErrorCode::NotFound);
 }

@@ -20,7 +20,9 @@ const ROUNDS: usize = 5;
 
 /// Runs the benchmark and prints its results.
 pub(crate) fn run() {
-    let cluster = BenchCluster::start_with_coordinators(1, 3);
+    let node_count = 1;
+    let coordinator_count = 3;
+    let cluster = BenchCluster::start_with_coordinators(node_count, coordinator_count);
     let code_dir = cluster.scratch_dir().join("code");
     write_random_files(&code_dir);
     let code_arg = code_dir.display().to_string();

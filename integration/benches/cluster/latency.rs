@@ -2,9 +2,9 @@
 //! acknowledged, until its first instruction runs, and until the client knows of its exit. The
 //! baselines are the machine's times for a flush, a process start and a loopback call.
 //!
-//! In the first run, each job is submitted as soon as the previous one's exit is known, so it
-//! overlaps that job's cleanup. The second run pauses between jobs, which lets the CPUs enter sleep
-//! states. A third run counts flushes.
+//! In the first series, each job is submitted as soon as the previous one's exit is known, so it
+//! overlaps that job's cleanup. The second series pauses between jobs, which lets the CPUs enter
+//! sleep states. A third series counts flushes.
 
 use crate::flushes::FlushTracer;
 use crate::harness::{BenchCluster, is_finished, print_percentiles, submit_request};
@@ -22,6 +22,8 @@ const SAMPLE_COUNT: usize = 200;
 const PAUSE_BETWEEN_JOBS: Duration = Duration::from_millis(50);
 /// The number of jobs whose flushes are counted.
 const TRACED_JOB_COUNT: usize = 50;
+/// The subcommand of this benchmark program that runs [`write_start_time`].
+const WRITE_START_TIME_COMMAND: &str = "stamp";
 
 /// The program of each job: writes the time at which its `main` started to a file in `directory`.
 pub(crate) fn write_start_time(start_time: Duration, directory: &Path) {
@@ -110,7 +112,10 @@ async fn measure(cluster: &BenchCluster) {
 async fn run_job(client: &Client, event_watch: &mut Watch, scratch_dir: &Path) -> JobTimeline {
     let this_program = std::env::current_exe().expect("this program has a path");
     let directory = scratch_dir.display();
-    let spec = format!(r#"{{"command":["{}","stamp","{directory}"]}}"#, this_program.display());
+    let spec = format!(
+        r#"{{"command":["{}","{WRITE_START_TIME_COMMAND}","{directory}"]}}"#,
+        this_program.display()
+    );
     let submitted_at = wall_time();
     let response =
         client.submit(submit_request(spec, scratch_dir)).await.expect("the job is accepted");
@@ -155,7 +160,8 @@ fn time_process_runs(scratch_dir: &Path) -> Vec<Duration> {
     let this_program = std::env::current_exe().expect("this program has a path");
     let time_run = |_| {
         let started_at = Instant::now();
-        let status = Command::new(&this_program).arg("stamp").arg(scratch_dir).status();
+        let status =
+            Command::new(&this_program).arg(WRITE_START_TIME_COMMAND).arg(scratch_dir).status();
         assert!(status.expect("the process starts").success());
         started_at.elapsed()
     };

@@ -90,17 +90,17 @@ fn outputs_can_be_downloaded_even_without_their_node() {
     let job_file = "outputs: [model]\nresources: {cpus: 0.1, memory: 32MiB}\n\
                command: cd $YARD_OUTPUT_MODEL && mkdir a && echo weights > a/w && echo $PWD\n";
     write_files(&cluster, &[("job.yaml", job_file)]);
-    cluster.yard(&["run", "job.yaml", "--fetch=home"]).run_ok();
+    cluster.yard(&["run", "job.yaml", "--fetch=fetched"]).run_ok();
     let read_file =
         |path: &str| fs::read_to_string(cluster.home.work_dir().join(path)).unwrap_or_default();
-    assert_eq!(read_file("home/model/a/w"), "weights\n");
+    assert_eq!(read_file("fetched/model/a/w"), "weights\n");
     // Until the node is marked `Lost`, downloads still try to reach it, and fail.
     cluster.kill("n1");
-    let download_args = ["files", "get", "last", "model", "again"];
+    let download_args = ["files", "get", "last", "model", "downloaded"];
     await_true("the coordinator's copy is downloaded", || {
         cluster.yard(&download_args).run().exit_code == 0
     });
-    assert_eq!(read_file("again/a/w"), "weights\n");
+    assert_eq!(read_file("downloaded/a/w"), "weights\n");
 }
 
 #[test]
@@ -174,11 +174,11 @@ fn damaged_code_is_repaired_by_an_upload_or_fails_its_job_immediately() {
         cluster.wait(job)
     };
     write_files(&cluster, &[("a", "first version")]);
-    let reuploaded_job = submit_held();
+    let job_with_repaired_code = submit_held();
     damage_stored_text("first version");
     // Submitting the same files again replaces the damaged copy.
     submit_held();
-    assert_eq!(release_and_wait(reuploaded_job), 0);
+    assert_eq!(release_and_wait(job_with_repaired_code), 0);
 
     write_files(&cluster, &[("a", "second version")]);
     let failing_job = submit_held();

@@ -57,13 +57,13 @@ impl TestCluster {
 fn node_accepts_jobs_only_after_the_setup_of_its_pool_succeeds() {
     let fixture = TestCluster::new();
     let cluster = &fixture.cluster;
-    let release_file = fixture.path("gate");
+    let setup_release_file = fixture.path("release-setup");
     let job_gate = Gate::new(cluster, "before");
     let running_job = job_gate.submit(cluster, &[]);
-    let rank = job_gate.await_sole_process(0);
+    let rank_process = job_gate.await_sole_process(0);
     let waiting_script = format!(
         "echo waits for $WHAT\nuntil [ -e {} ]; do sleep 0.1; done",
-        release_file.display()
+        setup_release_file.display()
     );
     fixture.set_setup_script(
         &waiting_script,
@@ -78,8 +78,8 @@ fn node_accepts_jobs_only_after_the_setup_of_its_pool_succeeds() {
         assert!(node_details.stdout.contains(part), "{part:?} is not in {node_details}");
     }
     await_true("the setup's log is shown", || fixture.setup_log(&[]) == "waits for a gate\n");
-    assert!(rank.is_alive(), "running jobs are unaffected");
-    fs::write(&release_file, "").expect("a file can be written");
+    assert!(rank_process.is_alive(), "running jobs are unaffected");
+    fs::write(&setup_release_file, "").expect("a file can be written");
     assert_eq!(cluster.wait(waiting_job), 0);
     job_gate.open(0);
     assert_eq!(cluster.wait(running_job), 0);

@@ -77,6 +77,7 @@ fn job_uses_the_active_virtual_environment() {
     let args = [&["run"][..], &SMALL_JOB, &["--", "python3", "-c", "import nothing"]].concat();
     let result = cluster.yard(&args).env("VIRTUAL_ENV", &venv.join("other")).exits(1);
     result.assert_stderr_has(&["is not on node n1: the node's own programs run instead"]);
-    let why = cluster.yard(&["why", "1"]).run_ok();
+    let second_job_id = "1";
+    let why = cluster.yard(&["why", second_job_id]).run_ok();
     assert!(why.stdout.contains("is not on node n1"), "{why}");
 }

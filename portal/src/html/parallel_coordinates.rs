@@ -15,8 +15,7 @@ const VIEW_BOX_HEIGHT: f64 = 300.0;
 const GRAY_ELEMENTS_MAX: usize = 50;
 /// A plot with more runs than this gets the CSS class `dense`.
 const SPARSE_RUNS_MAX: usize = 200;
-/// An axis of positive numbers is logarithmic if its maximum is at least this many times its
-/// minimum, and at least two fifths of the numbers are below a fifth of the maximum.
+/// The smallest ratio of an axis's maximum to its minimum for which the axis may be logarithmic.
 const LOG_SCALE_RATIO_MIN: f64 = 50.0;
 
 /// One vertical axis. Positions on it range from 0 at the bottom to 1 at the top.
@@ -55,6 +54,8 @@ impl Axis {
         };
         let min = numbers.iter().copied().fold(f64::MAX, |min, number| number.min(min));
         let max = numbers.iter().copied().fold(f64::MIN, |max, number| number.max(max));
+        // A logarithmic scale needs positive numbers with a wide range, of which at least two
+        // fifths are below a fifth of the maximum.
         let small_count = numbers.iter().filter(|number| **number < max / 5.0).count();
         let has_many_small_numbers = 5 * small_count >= 2 * numbers.len();
         let is_logarithmic =

@@ -31,7 +31,8 @@ pub(super) async fn page(viewer: Viewer, Query(filter): Query<JobFilter>) -> Res
         queries::queues(&viewer)
     )?;
     // If the search text is a job id, put that job at the top of the first page.
-    if filter.after.is_empty()
+    let is_first_page = filter.after.is_empty();
+    if is_first_page
         && let Ok(job_id) = filter.search_text.trim().trim_start_matches('#').parse()
         && let Ok(response) = viewer.client.job(v1::GetJobRequest { job_id }).await
     {
@@ -108,6 +109,7 @@ pub(super) async fn job_table(viewer: &Viewer, jobs: &[v1::Job], now: &v1::Stamp
             }
         }
     };
+    // A leading `>` right-aligns a column.
     html! {
         div.jobs {
             (html::table("Jobs", &["Job", "State", "Status", "Owner", "Size", ">Age"], rows))

@@ -16,18 +16,19 @@ impl From<&Problems> for v1::ProblemList {
 
 impl From<&Problem> for v1::Problem {
     fn from(problem: &Problem) -> Self {
-        let (origin, flag) = match &problem.at.origin {
+        let location = &problem.at;
+        let (origin, flag) = match &location.origin {
             Origin::File => (ProblemOrigin::File, String::new()),
             Origin::Directive => (ProblemOrigin::Directive, String::new()),
             Origin::Flag(flag) => (ProblemOrigin::Flag, flag.to_string()),
             // The protocol has no origin for a file that supplies the rows of an array job. So such
             // a file is reported as a flag whose text is `FILE:LINE`.
-            Origin::Rows(file) => (ProblemOrigin::Flag, format!("{file}:{}", problem.at.line)),
+            Origin::Rows(file) => (ProblemOrigin::Flag, format!("{file}:{}", location.line)),
         };
         v1::Problem {
             code: problem.code.to_string(),
-            line: problem.at.line,
-            column: problem.at.column,
+            line: location.line,
+            column: location.column,
             origin: origin.into(),
             flag,
             field: problem.field.clone(),

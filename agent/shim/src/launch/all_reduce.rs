@@ -19,7 +19,8 @@ impl Sandbox {
         self.launch.has_preflight_check && self.input.assignment.nodes.len() > 1
     }
 
-    /// The process that checks whether `python3` has PyTorch; `None` without a preflight.
+    /// The process that checks whether `python3` has PyTorch; `None` unless the job has a preflight
+    /// check and several nodes.
     pub(crate) fn torch_probe_process(&self) -> Result<Option<Process>, PrepareError> {
         self.has_multi_node_preflight()
             .then(|| self.python_process(&["-c", TORCH_PROBE_SCRIPT]))
@@ -27,7 +28,7 @@ impl Sandbox {
     }
 
     /// A note for the first node's log that names the nodes without PyTorch. Returns `None` on
-    /// other nodes, without a preflight, or if all nodes have PyTorch.
+    /// other nodes, without a multi-node preflight check, or if all nodes have PyTorch.
     pub(crate) fn all_reduce_skipped_note(&self) -> Option<String> {
         let assignment = &self.input.assignment;
         let nodes_without_torch = assignment

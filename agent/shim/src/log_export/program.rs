@@ -1,4 +1,5 @@
-//! `yard deliver`: the process that writes exported logs, and the one that creates their directory.
+//! `yard deliver`, the internal subprogram of the log export. Without arguments, it writes exported
+//! logs for the agent. With arguments, it only creates an attempt's subdirectory.
 //!
 //! **Invariant:** acknowledged bytes are on the network file system, not only in this node's page
 //! cache. Such a file system may accept writes and fail them later, and may lose one write but
@@ -30,7 +31,7 @@ pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
     let arguments: Vec<String> = arguments.collect();
     match arguments.as_slice() {
         [] => run_writer(),
-        [dir, subdirectory, node] => create_subdirectory(dir, subdirectory, node),
+        [directory, subdirectory, node] => create_subdirectory(directory, subdirectory, node),
         _ => {
             eprintln!("usage: deliver [DIR SUBDIR NODE]");
             ExitCode::from(EXIT_USAGE)
@@ -40,19 +41,24 @@ pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
 
 /// Creates the attempt's subdirectory, and prints any error. A transient error does not fail the
 /// attempt: the logs stay on the node in the meantime.
-fn create_subdirectory(dir: &str, subdirectory: &str, node: &str) -> ExitCode {
-    let result = ExportDirectory::open(Path::new(dir))
+fn create_subdirectory(directory_path: &str, subdirectory: &str, node: &str) -> ExitCode {
+    let result = ExportDirectory::open(Path::new(directory_path))
         .and_then(|directory| directory.open_subdirectory(subdirectory).map(drop));
     let Err(error) = result else { return ExitCode::SUCCESS };
     let errno = Errno::from_raw(error.raw_os_error().unwrap_or(0));
     let is_transient = matches!(errno, Errno::ENOSPC | Errno::EDQUOT | Errno::EROFS);
-    eprintln!("logs.dir: cannot create {dir}/{subdirectory} on node {node}: {}", errno.desc());
+    eprintln!(
+        "logs.dir: cannot create {directory_path}/{subdirectory} on node {node}: {}",
+        errno.desc()
+    );
     if is_transient {
         eprintln!("the logs stay on the node, and are exported once the directory is writable");
         return ExitCode::SUCCESS;
     }
     let uid = nix::unistd::geteuid();
-    eprintln!("create {dir} on every node, writable by user {uid}, or choose another directory");
+    eprintln!(
+        "create {directory_path} on every node, writable by user {uid}, or choose another directory"
+    );
     ExitCode::FAILURE
 }
 
@@ -131,16 +137,16 @@ struct ExportFiles {
 impl ExportFiles {
     fn handle_request(&mut self, request: &WriterRequest) -> io::Result<WriterReply> {
         match request {
-            WriterRequest::Open { path, acknowledged_len: len_max } => {
+            WriterRequest::Open { path, acknowledged_len } => {
                 self.open_files.remove(path);
                 let agent_pid = self.agent_pid;
                 let file = self.ensure_file_open(path)?;
                 let len = file.metadata()?.len();
-                let len_max = len_max.unwrap_or(len);
-                if len > len_max {
-                    truncate_file(file, len_max, agent_pid)?;
+                let acknowledged_len = acknowledged_len.unwrap_or(len);
+                if len > acknowledged_len {
+                    truncate_file(file, acknowledged_len, agent_pid)?;
                 }
-                Ok(WriterReply::Size(len.min(len_max)))
+                Ok(WriterReply::Size(len.min(acknowledged_len)))
             }
             WriterRequest::Write { path, offset, data } => {
                 let agent_pid = self.agent_pid;
@@ -212,8 +218,8 @@ mod tests {
         WriterRequest::Write { path: "8/0.out".into(), offset, data: data.into() }
     }
 
-    fn open_request(len_max: Option<u64>) -> WriterRequest {
-        WriterRequest::Open { path: "8/0.out".into(), acknowledged_len: len_max }
+    fn open_request(acknowledged_len: Option<u64>) -> WriterRequest {
+        WriterRequest::Open { path: "8/0.out".into(), acknowledged_len }
     }
 
     #[test]
@@ -227,7 +233,7 @@ mod tests {
         std::fs::write(&path, b"abc\0\0\0gh").unwrap();
         assert_eq!(files.handle_request(&open_request(Some(3))).unwrap(), WriterReply::Size(3));
         assert_eq!(std::fs::read(&path).unwrap(), b"abc");
-        // A file that is shorter than the limit is not extended.
+        // A file that is shorter than the acknowledged length is not extended.
         assert_eq!(files.handle_request(&open_request(Some(9))).unwrap(), WriterReply::Size(3));
         assert_eq!(files.handle_request(&open_request(None)).unwrap(), WriterReply::Size(3));
     }

@@ -22,6 +22,7 @@ impl Step for RecordMetricBaseline {
             name: "the scan of the metric files",
             timeout_ms: sandbox.launch.prepare_timeout_ms.unwrap_or(u64::MAX),
             timeout_message: "metrics: scanning the files took longer than prepare_timeout".into(),
+            // The scan has no failure category of its own, and is reported like a failed mount.
             failure_kind: PrepareStep::Mount,
             prints_own_error: true,
         }))

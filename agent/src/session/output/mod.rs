@@ -49,7 +49,7 @@ const RETENTION_INTERVAL: Duration = Duration::from_secs(600);
 /// # Errors
 /// If the driver has exited.
 pub(crate) async fn run(
-    shared: Arc<SessionState>,
+    session: Arc<SessionState>,
     stop: CancellationToken,
 ) -> Result<(), FatalError> {
     let mut tokio_tasks = JoinSet::new();
@@ -59,8 +59,8 @@ pub(crate) async fn run(
     };
     let result = tokio::select! {
         () = stop_deadline => Ok(()),
-        result = maintain_logs(&shared, &mut tokio_tasks, &stop) => result,
-        never = evacuate::run(&shared) => match never {},
+        result = maintain_logs(&session, &mut tokio_tasks, &stop) => result,
+        never = evacuate::run(&session) => match never {},
     };
     tokio_tasks.abort_all();
     while tokio_tasks.join_next().await.is_some() {}
@@ -77,15 +77,15 @@ enum MaintenanceResult {
 }
 
 async fn maintain_logs(
-    shared: &Arc<SessionState>,
+    session: &Arc<SessionState>,
     tokio_tasks: &mut JoinSet<MaintenanceResult>,
     stop: &CancellationToken,
 ) -> Result<(), FatalError> {
     let exported_offsets = ExportedOffsets::default();
-    let mut monitor = LogMonitor::new(&shared.paths, exported_offsets.clone());
+    let mut monitor = LogMonitor::new(&session.paths, exported_offsets.clone());
     let mut exporter =
-        LogExporter::new(&shared.paths, shared.agent_executable.clone(), exported_offsets);
-    let mut replicator = Some(LogReplicator::new(shared));
+        LogExporter::new(&session.paths, session.agent_executable.clone(), exported_offsets);
+    let mut replicator = Some(LogReplicator::new(session));
     // Attempts that finished since the last round of replication.
     let mut finished_attempts: BTreeSet<Attempt> = BTreeSet::new();
     let mut running_attempts: Vec<Attempt> = Vec::new();
@@ -98,13 +98,13 @@ async fn maintain_logs(
             () = stop.cancelled() => break,
             _ = scan_ticks.tick() => {
                 let log_scan;
-                (monitor, log_scan) = scan_logs(shared, monitor).await?;
+                (monitor, log_scan) = scan_logs(session, monitor).await?;
                 running_attempts = log_scan.running_attempts;
                 let capacity = LOG_REPLICA_FINISHED_MAX.saturating_sub(finished_attempts.len());
                 finished_attempts.extend(log_scan.finished_attempts.into_iter().take(capacity));
                 let problems = exporter.start_rounds(log_scan.pending_exports, tokio_tasks);
-                warn_users(shared, problems, tokio_tasks);
-                publish_export_problems(shared, &exporter);
+                warn_users(session, problems, tokio_tasks);
+                publish_export_problems(session, &exporter);
                 if !is_removal_running && exporter.take_rescan_request() {
                     // The removal also finds the pending exports on disk.
                     removal_ticks.reset_immediately();
@@ -113,7 +113,8 @@ async fn maintain_logs(
             _ = replication_ticks.tick(), if replicator.is_some() => {
                 if let Some(replicator) = replicator.take() {
                     let backlog_len = replicator.backlog_len() + finished_attempts.len();
-                    finished_attempts.extend(shared.lost_logs.take_for_round(backlog_len));
+                    // Also send the logs whose replicas the coordinators have lost.
+                    finished_attempts.extend(session.lost_logs.take_for_round(backlog_len));
                     let running_attempts = running_attempts.clone();
                     let finished_attempts = std::mem::take(&mut finished_attempts);
                     let round = replicator.run_round(running_attempts, finished_attempts);
@@ -122,14 +123,14 @@ async fn maintain_logs(
             }
             _ = removal_ticks.tick(), if !is_removal_running => {
                 is_removal_running = true;
-                spawn_old_log_removal(shared, tokio_tasks);
+                spawn_old_log_removal(session, tokio_tasks);
             }
             Some(result) = tokio_tasks.join_next(), if !tokio_tasks.is_empty() => match result {
                 Ok(MaintenanceResult::Replicated(returned)) => replicator = Some(returned),
                 Ok(MaintenanceResult::Exported(round)) => {
                     let problems = exporter.on_round_finished(*round);
-                    warn_users(shared, problems, tokio_tasks);
-                    publish_export_problems(shared, &exporter);
+                    warn_users(session, problems, tokio_tasks);
+                    publish_export_problems(session, &exporter);
                 }
                 Ok(MaintenanceResult::OldLogsRemoved(pending_exports)) => {
                     is_removal_running = false;
@@ -138,7 +139,7 @@ async fn maintain_logs(
                 Ok(MaintenanceResult::WarningsWritten) => {}
                 Err(error) => {
                     tracing::error!(%error, "a log maintenance task was interrupted");
-                    replicator.get_or_insert_with(|| LogReplicator::new(shared));
+                    replicator.get_or_insert_with(|| LogReplicator::new(session));
                     exporter.forget_busy_workers();
                     is_removal_running = false;
                 }
@@ -146,34 +147,34 @@ async fn maintain_logs(
         }
     }
     // Replicate one last time: a drained node may be removed before its agent starts again.
-    let (_monitor, last_scan) = scan_logs(shared, monitor).await?;
+    let (_monitor, last_scan) = scan_logs(session, monitor).await?;
     finished_attempts.extend(last_scan.finished_attempts);
-    let replicator = idle_replicator(shared, tokio_tasks, replicator).await;
+    let replicator = idle_replicator(session, tokio_tasks, replicator).await;
     replicator.run_round(Vec::new(), finished_attempts).await;
     Ok(())
 }
 
 /// Returns the replicator once it is idle. `replicator` is `None` while it runs a round.
 async fn idle_replicator(
-    shared: &Arc<SessionState>,
+    session: &Arc<SessionState>,
     tokio_tasks: &mut JoinSet<MaintenanceResult>,
     mut replicator: Option<LogReplicator>,
 ) -> LogReplicator {
     if replicator.is_none() {
         replicator = wait_for_replication_round(tokio_tasks).await;
     }
-    replicator.unwrap_or_else(|| LogReplicator::new(shared))
+    replicator.unwrap_or_else(|| LogReplicator::new(session))
 }
 
 /// Checks the logs of the current assignments, and of those released since the last scan.
 async fn scan_logs(
-    shared: &SessionState,
+    session: &SessionState,
     mut monitor: LogMonitor,
 ) -> Result<(LogMonitor, LogScan), FatalError> {
     let (_fence, statuses) =
-        shared.driver.statuses().await.map_err(|_| FatalError::DriverStopped)?;
+        session.driver.statuses().await.map_err(|_| FatalError::DriverStopped)?;
     let released_assignments =
-        shared.driver.take_released().await.map_err(|_| FatalError::DriverStopped)?;
+        session.driver.take_released().await.map_err(|_| FatalError::DriverStopped)?;
     let run_scan = move || {
         let log_scan = monitor.scan(&statuses, released_assignments, wall_ms());
         (monitor, log_scan)
@@ -194,8 +195,11 @@ async fn wait_for_replication_round(
 
 /// Spawns a Tokio task that removes old logs, and finds the pending exports of the logs that
 /// remain.
-fn spawn_old_log_removal(shared: &Arc<SessionState>, tokio_tasks: &mut JoinSet<MaintenanceResult>) {
-    let paths = shared.paths.clone();
+fn spawn_old_log_removal(
+    session: &Arc<SessionState>,
+    tokio_tasks: &mut JoinSet<MaintenanceResult>,
+) {
+    let paths = session.paths.clone();
     tokio_tasks.spawn(async move {
         // A failed removal is retried at the next interval.
         let pending_exports = spawn_blocking(move || {
@@ -208,12 +212,12 @@ fn spawn_old_log_removal(shared: &Arc<SessionState>, tokio_tasks: &mut JoinSet<M
 
 /// Writes warnings about failing exports into the logs of their attempts.
 fn warn_users(
-    shared: &Arc<SessionState>,
+    session: &Arc<SessionState>,
     problems: Vec<(Attempt, String)>,
     tokio_tasks: &mut JoinSet<MaintenanceResult>,
 ) {
     if !problems.is_empty() {
-        let paths = shared.paths.clone();
+        let paths = session.paths.clone();
         tokio_tasks.spawn(async move {
             // Ignore a failure: the warning is only informational.
             let _ = spawn_blocking(move || export::write_warnings(&paths, problems)).await;
@@ -223,17 +227,18 @@ fn warn_users(
 }
 
 /// Publishes the stalled and failing exports, which are shown with the node and with the job.
-fn publish_export_problems(shared: &SessionState, exporter: &LogExporter) {
+fn publish_export_problems(session: &SessionState, exporter: &LogExporter) {
+    // In the API, `LateOutput` is a delayed log export.
     let to_proto = |(attempt, reason): (&Attempt, &String)| v1::LateOutput {
         job_id: attempt.job.0,
         task_index: attempt.task,
         attempt: attempt.attempt.0,
         text: reason.clone(),
-        node: shared.node_name.clone(),
+        node: session.node_name.clone(),
     };
     let problems: Vec<_> =
         exporter.problems().iter().map(to_proto).take(REPORTED_DELAYED_EXPORTS_MAX).collect();
-    shared.export_problems.send_if_modified(|published| {
+    session.export_problems.send_if_modified(|published| {
         let has_changed = *published != problems;
         *published = problems;
         has_changed

@@ -30,6 +30,7 @@ const FUSE_CONNECTIONS_DIR: &str = "/sys/fs/fuse/connections";
 /// on unwritten data. `is_used` is whether running jobs still use the mount.
 pub(super) fn detach(mount_point: &Path, entry: &MountEntry, is_used: bool) -> Result<(), String> {
     if entry.fs_type.starts_with("fuse") {
+        // The id of a FUSE connection is the minor device number of its mount.
         abort_fuse_connection(entry.device_minor);
     }
     let mut command = Command::new("umount");

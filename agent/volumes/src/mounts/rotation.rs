@@ -1,4 +1,5 @@
-//! Passes the current value of a volume's secret to its running client.
+//! Passes the current value of a volume's secret to its running client: the program that mounts the
+//! volume, such as `rclone`.
 
 use super::client_record::ClientRecord;
 use super::kind::find_reload_method;
@@ -46,6 +47,7 @@ pub async fn rotate_secret(
         return RotationOutcome::NotApplied(format!("{} cannot reload it", record.program));
     };
     let operation = VolumeOperation::ReloadSecret(secret.into());
+    // Only mounts and releases name a consumer.
     let request = HelperRequest { directory: directory.into(), consumer: String::new(), operation };
     match run_helper(yard_executable, &request, RELOAD_TIMEOUT).await {
         Some(Ok(_)) => RotationOutcome::Applied(reload_method.effect_message),

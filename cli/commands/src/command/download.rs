@@ -9,7 +9,7 @@ use yard_sdk::draft::PreparedJob;
 use yard_sdk::files::download::{self, Summary};
 use yard_sdk::files::{FileScope, Place};
 
-/// Runs `yard files get`. The arguments in `words` are the remote path and an optional destination.
+/// Runs `yard files get`. Its positional arguments are the remote path and an optional destination.
 pub(super) async fn get(session: &Session, args: &FilesGetArgs) -> Result<u8, Failure> {
     let (remote_path, remaining_args) = Place::read(&args.words)?;
     let destination = match remaining_args {

@@ -32,6 +32,7 @@ pub(super) async fn drain(session: &Session, args: &DrainArgs) -> Result<(), Fai
             args.deadline.map(|deadline| deadline.ms()).or(args.evict.then_some(0));
         let request = v1::DrainRequest {
             node: node.clone(),
+            // The drain starts in `in_ms`, and evicts the remaining jobs `deadline_ms` later.
             in_ms: delay_ms,
             deadline_ms: evict_after_ms,
             reason: args.reason.clone(),
@@ -73,10 +74,10 @@ pub(super) async fn drain(session: &Session, args: &DrainArgs) -> Result<(), Fai
     }
     // Check last, so that the warning includes the files of the jobs that `--wait` waited for.
     for node in args.nodes.iter().filter(|_| args.gpu.is_none()) {
-        if let Some(summary) = describe_unreplicated_files(session, node).await {
+        if let Some(unreplicated_files) = describe_unreplicated_files(session, node).await {
             print_message(&format!(
-                "warning: {summary}. Before you remove the node, download them with `yard files \
-                 get` or `yard logs`"
+                "warning: {unreplicated_files}. Before you remove the node, download them with \
+                 `yard files get` or `yard logs`"
             ));
         }
     }
@@ -98,8 +99,8 @@ pub(super) async fn undrain(
         let conditions = response.node.unwrap_or_default().conditions;
         let has_cloud_notice = conditions.contains(&v1::NodeCondition::Notice.into());
         if has_cloud_notice {
-            // `leaving` has the lines that describe the node's drain and the cloud's notice.
-            let notice_text = view::sanitized_lines(&response.leaving);
+            let drain_and_notice_lines = &response.leaving;
+            let notice_text = view::sanitized_lines(drain_and_notice_lines);
             print_message(&format!("{node}: undrained, but {}", notice_text.trim()))
         } else {
             print_message(&format!("{node}: accepts jobs again{gpu_suffix}"))

@@ -33,8 +33,8 @@ const JOB_END_TIMEOUT: Duration = Duration::from_secs(30);
 /// The command of a `run --pty` job: a placeholder that keeps the allocation while the user's
 /// program runs in an exec session. The script reads the program's exit code from a FIFO, and exits
 /// with that code. If the session is killed, the FIFO closes, and the script exits with 129
-/// (SIGHUP). The script also exits if no session attaches within 5 minutes, for example because the
-/// terminal was closed.
+/// (SIGHUP). A session that attaches creates the marker file `$f.on`. The script also exits if none
+/// does so within 5 minutes, for example because the terminal was closed.
 const PLACEHOLDER_SCRIPT: &str = "f=\"$YARD_JOB_TEMP/.terminal-$YARD_ATTEMPT\"; \
     mkfifo -m 600 \"$f\" || exit 1; \
     (sleep 300; [ -e \"$f.on\" ] || : > \"$f\") & \
@@ -48,11 +48,14 @@ const ATTACH_SCRIPT: &str = "f=\"$YARD_JOB_TEMP/.terminal-$YARD_ATTEMPT\"; \
 
 /// Runs `yard exec`: a program in the environment of a running rank.
 pub(crate) async fn exec(session: &Session, args: &ExecArgs) -> Result<u8, Failure> {
+    // The hidden flag `--behind` names the parent process, whose standard streams and signals this
+    // one uses.
     if let Some(parent_pid) = args.behind {
         exec_pipes::exit_with_parent(parent_pid);
     }
     let target = resolve_rank(session, &args.job, args.rank, args.attempt).await?;
-    run_exec_session(&session.client, target, wrap_shell_line(&args.words), args.uses_pty()).await
+    let command = wrap_shell_line(&args.words);
+    run_exec_session(&session.client, target, command, args.uses_pty()).await
 }
 
 /// Returns the command to execute. As in `yard run`, a single argument that contains whitespace is
@@ -77,6 +80,7 @@ pub(super) async fn resolve_rank(
     let selected = resolve_one(session, job).await?;
     let task = selected.only_task()?;
     let task_index = task.unwrap_or(0);
+    // In the API, attempt 0 stands for the running attempt.
     let attempt = attempt.unwrap_or(0);
     // `task` is `None` if the selector names no task, which `task_index` cannot express.
     Ok(v1::RankPlace { job_id: selected.job, task_index, attempt, rank, task })
@@ -285,17 +289,19 @@ async fn prepare_placeholder_job(
 ) -> Result<(PreparedJob, Vec<String>), Failure> {
     let placeholder_command = ["/bin/sh", "-c", PLACEHOLDER_SCRIPT];
     let mut placeholder_args = args.clone();
+    let field_overrides = &args.set;
+    let command = &args.words[..];
     let sets_launcher = |field_override: &String| field_override.starts_with("launch=");
-    if placeholder_args.fields.launch.is_some() || placeholder_args.set.iter().any(sets_launcher) {
+    if args.fields.launch.is_some() || field_overrides.iter().any(sets_launcher) {
         let hint = "omit --launch, and start the other ranks from the terminal, using YARD_HOSTS";
         return Err(Failure::usage(
             "cannot use a launcher with --pty, which runs one process on the first node",
             hint,
         ));
     }
-    let (None, [program, ..]) = (&args.file, &args.words[..]) else {
-        // The command comes from a job file. `hold_terminal` replaces that command by the
-        // placeholder, and keeps the original in `on_terminal`.
+    let (None, [program, ..]) = (&args.file, command) else {
+        // The command comes from a job file. The job runs the placeholder instead, and the file's
+        // command runs on the terminal.
         let mut unchecked_job = super::submit::read_job(args)?;
         unchecked_job.hold_terminal(&placeholder_command);
         let prepared = super::submit::validate_job(global, unchecked_job).await?;
@@ -307,11 +313,11 @@ async fn prepare_placeholder_job(
     placeholder_args.fields.launch = Some("custom".into());
     placeholder_args.words = placeholder_command.map(String::from).into();
     if placeholder_args.fields.name.is_none()
-        && !placeholder_args.set.iter().any(|field_override| field_override.starts_with("name="))
+        && !field_overrides.iter().any(|field_override| field_override.starts_with("name="))
     {
         placeholder_args.fields.name = job_name_from_program(program);
     }
-    Ok((super::submit::prepare(global, &placeholder_args).await?, wrap_shell_line(&args.words)))
+    Ok((super::submit::prepare(global, &placeholder_args).await?, wrap_shell_line(command)))
 }
 
 /// Derives a job name from a program's path, or returns `None` if the result is not a valid name.
@@ -482,8 +488,9 @@ pub(super) async fn serve_connections(
     }
 }
 
-/// Returns whether a later connection may succeed after a failure with this exit code: the job's
-/// server may restart, and the coordinators may elect a new leader.
+/// Returns whether a later connection may succeed after a failure with this exit code. The job's
+/// server may be restarting (`REFUSED`, `NOT_FOUND`), or the coordinators may be electing a new
+/// leader (`UNREACHABLE`).
 fn is_transient(exit_code: u8) -> bool {
     matches!(exit_code, exit::REFUSED | exit::NOT_FOUND | exit::UNREACHABLE)
 }

@@ -28,8 +28,7 @@ use yard_proto::v1;
 use yard_proto::v1::event::What as EventKind;
 use yard_sdk::draft::PreparedJob;
 use yard_sdk::follow::{SAVING_OUTPUTS_NOTE, WAIT_NOTE_DELAY, watch_job};
-use yard_sdk::inspect::warnings;
-use yard_sdk::submit::send;
+use yard_sdk::{inspect, submit};
 
 /// How long to wait for the remaining logs of a finished attempt before its end is reported. Its
 /// node may be unreachable.
@@ -59,7 +58,7 @@ pub(crate) async fn run(
     if let Some(fetch_directory) = &args.fetch {
         download::check_fetch_flag(prepared, fetch_directory)?;
     }
-    let response = send(session, prepared, args.submit.strict).await?;
+    let response = submit::send(session, prepared, args.submit.strict).await?;
     let mut follower = JobFollower::new(session, response.job_id, response.applied_index)?;
     // Uploaded code is a snapshot. A job without it runs the live files of its directory.
     if prepared.code.is_none() {
@@ -75,7 +74,7 @@ pub(crate) async fn run(
         Ok(job_exit_code) => {
             // For a failed job, the explanation has already included the warnings.
             if job_exit_code == 0 {
-                for warning in warnings(session, response.job_id, &prepared.spec).await {
+                for warning in inspect::warnings(session, response.job_id, &prepared.spec).await {
                     follower.printer.print_message_once(&format!("warning: {warning}"));
                 }
             }
@@ -133,8 +132,8 @@ struct JobFollower<'a> {
     /// When to fetch the reason for the job's wait in a managed pool again; `None` if it is not
     /// waiting in one.
     pool_wait_refresh_at: Option<Instant>,
-    /// When to note that outputs are being saved. Set when the logs end, and cleared when the
-    /// attempt ends.
+    /// When to print the note that outputs are being saved. Set when the logs end, and cleared when
+    /// the attempt ends.
     saving_note_at: Option<Instant>,
     progress: LiveProgress,
     printer: LogPrinter,
@@ -422,7 +421,8 @@ impl<'a> JobFollower<'a> {
         }
     }
 
-    /// Notes, once per outage, that no coordinator is reachable, and pauses before the next retry.
+    /// Reports, once per outage, that no coordinator is reachable, and pauses before the next
+    /// retry.
     async fn pause_before_reconnect(
         &mut self,
         reason: &dyn std::fmt::Display,
@@ -440,7 +440,8 @@ impl<'a> JobFollower<'a> {
         }
     }
 
-    /// Records that a coordinator has answered, notes the end of an outage, and returns `value`.
+    /// Records that a coordinator has answered, and reports the end of an outage. Returns `value`
+    /// unchanged.
     fn note_connected<T>(&mut self, value: T) -> T {
         if std::mem::take(&mut self.is_disconnected) {
             self.printer.print_message("note: reconnected to a coordinator");
@@ -462,7 +463,9 @@ impl<'a> JobFollower<'a> {
         if phase != self.last_phase && !has_ended(&job) && self.progress.summary.is_none() {
             let text = format!("job {job_id} is {phase}");
             if self.is_array {
-                self.printer.show_progress(&text, &text::job_state(job.state))
+                let progress_key = text::job_state(job.state);
+                // Without a terminal, a progress text is printed only once per key.
+                self.printer.show_progress(&text, &progress_key)
             } else {
                 self.printer.print_message(&text)
             }
@@ -476,10 +479,8 @@ impl<'a> JobFollower<'a> {
                 pool_wait,
                 response.now.unwrap_or_default().cluster_ms,
             );
-            self.printer.show_progress(
-                &text,
-                &format!("{} {} {}", pool_wait.pool, pool_wait.kind, pool_wait.error),
-            );
+            let progress_key = format!("{} {} {}", pool_wait.pool, pool_wait.kind, pool_wait.error);
+            self.printer.show_progress(&text, &progress_key);
         }
         let is_preparing = v1::JobState::try_from(job.state) == Ok(v1::JobState::Preparing);
         let first_display_at = || Instant::now() + PREPARE_STEP_DISPLAY_DELAY;
@@ -504,8 +505,9 @@ impl<'a> JobFollower<'a> {
         if attempt > self.last_placed_attempt
             && let Some(last_attempt) = self.fetch_last_attempt(attempt).await?
         {
+            let assignments = &last_attempt.shares;
             let nodes: Vec<String> =
-                last_attempt.shares.iter().map(|assignment| assignment.node.clone()).collect();
+                assignments.iter().map(|assignment| assignment.node.clone()).collect();
             self.print_placement(attempt, &nodes);
         }
         let selection = self

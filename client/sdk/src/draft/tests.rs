@@ -12,7 +12,8 @@ fn job_source(file: Option<&str>, words: &[&str]) -> JobSource {
     }
 }
 
-/// The loader of the parameter file, for jobs that must not have one.
+/// The loader of the parameter file, for jobs that must not have one. That file (`--each`) has one
+/// row of parameters per task.
 fn panic_on_parameter_file(path: &Path) -> Result<Vec<u8>, Error> {
     panic!("unexpected read of {}", path.display())
 }
@@ -56,7 +57,8 @@ fn command_and_flags_define_a_job() {
     ] {
         assert!(text.contains(part), "{part} is not in {text}");
     }
-    assert!(prepared.resolved.contains("nodes: 2") && prepared.resolved.contains("# --nodes"));
+    let annotated_spec = &prepared.resolved;
+    assert!(annotated_spec.contains("nodes: 2") && annotated_spec.contains("# --nodes"));
 }
 
 #[test]
@@ -271,8 +273,9 @@ fn relative_workdir_is_made_absolute_and_windows_paths_are_refused() {
 
 #[test]
 fn inherited_variables_are_sent_as_ordinary_env_entries() {
-    let shell = [("LANG", "C"), ("LR", "1"), ("PATH", "/own"), ("PYTHONPATH", "/lib")];
-    let variables = shell.map(|(name, value)| (name.to_string(), value.to_string())).to_vec();
+    let shell_variables = [("LANG", "C"), ("LR", "1"), ("PATH", "/own"), ("PYTHONPATH", "/lib")];
+    let variables =
+        shell_variables.map(|(name, value)| (name.to_string(), value.to_string())).to_vec();
     let mut context = SubmitContext::in_directory("/nowhere/ann");
     context.variables = variables;
     context.virtual_envs = vec![("VIRTUAL_ENV", "/v".to_string())];
@@ -369,7 +372,7 @@ fn flags_add_outputs_packages_and_secrets_to_the_file() {
                 spec_json(&prepared)
             );
         }
-        assert_eq!(prepared.warnings, [""; 0]);
+        assert_eq!(prepared.warnings, Vec::<String>::new());
     }
     let script = "#YARD --secret A=hub\n#YARD --outputs a\n#YARD --outputs b=/b\nx";
     let text = spec_json(&prepare_job(&job_source(Some("a.sh"), &[]), script));
@@ -422,8 +425,9 @@ fn grouped_rows_become_one_file_for_each_task() {
             .check(&Features::all())
     };
     let prepared = prepare_grouped(&source).unwrap();
-    assert_eq!((prepared.spec.task_count(), prepared.generated.len()), (Some(2), 2));
-    assert_eq!(prepared.generated[Path::new(".yard-rows/1.jsonl")], b"{\"a\":\"3\",\"b\":\"z\"}\n");
+    let generated_files = &prepared.generated;
+    assert_eq!((prepared.spec.task_count(), generated_files.len()), (Some(2), 2));
+    assert_eq!(generated_files[Path::new(".yard-rows/1.jsonl")], b"{\"a\":\"3\",\"b\":\"z\"}\n");
     assert!(
         prepared.code.is_none() && spec_json(&prepared).contains(r#""workdir":"/nowhere/ann""#)
     );

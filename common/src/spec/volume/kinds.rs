@@ -34,7 +34,8 @@ pub(super) enum SecretRequirement {
     Required(&'static str),
 }
 
-/// The file operations that a volume kind supports, whichever client program mounts it.
+/// The file operations that a volume kind supports, whichever client program mounts it. A flag is
+/// true if the operation has full POSIX semantics across nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Abilities {
     /// Whether a rename is atomic. If not, it is implemented as a copy, file by file for a
@@ -61,6 +62,7 @@ const SHARED_FILE_SYSTEM_ABILITIES: Abilities = Abilities {
 };
 /// The abilities of an object store.
 const OBJECT_STORE_ABILITIES: Abilities = Abilities {
+    // A rename works, but is not atomic.
     renames: false,
     locks: false,
     seen_after_s: Some(10),
@@ -90,7 +92,8 @@ impl VolumeKind {
         }
     }
 
-    /// Whether this kind was already supported before feature level 6, which added the other kinds.
+    /// Whether this is one of the first kinds, which every feature level supports. Feature level 6
+    /// added the others.
     pub(super) const fn predates_level_6(self) -> bool {
         use VolumeKind::{Local, Nfs, S3, Smb, Ssh, Tmpfs};
         matches!(self, Local | Nfs | S3 | Smb | Ssh | Tmpfs)

@@ -7,9 +7,8 @@
 //!
 //! The same messages also carry:
 //!
-//! - The sender's record of the recipient's durable vote and log entries. If the recipient no
-//!   longer
-//!   has them, it was restarted from an older copy of its data directory, and it stops.
+//! - The sender's record of the recipient's durable vote and log entries. If the recipient has lost
+//!   any of them, it was restarted from an older copy of its data directory, and it stops.
 //! - The sender's free disk space (docs/adr/0012).
 //! - The sender's cluster time. A member that has just started cannot derive the current time from
 //!   the log alone (docs/adr/0006).
@@ -77,7 +76,7 @@ struct Inner {
     /// The number of comparisons that found a difference, in the state hashes or in a scan.
     difference_count: AtomicU64,
     /// A description of the latest difference, and the time at which it was found, in milliseconds
-    /// of the boot clock.
+    /// of the monotonic clock.
     last_difference_with_time: Mutex<Option<(String, u64)>>,
     /// Whether the warning about a member with another hash schema has been logged.
     has_warned_of_schema: AtomicBool,
@@ -89,7 +88,7 @@ struct ReceivedStatus {
     status: MemberStatus,
     /// The highest vote that the member has ever reported.
     highest_vote: Option<Vote>,
-    /// When the status arrived, by this member's boot clock.
+    /// When the status arrived, by this member's monotonic clock.
     received_at_ms: u64,
 }
 
@@ -234,10 +233,10 @@ impl ConsistencyChecker {
         &self,
         recipient: MemberId,
         peer: Peer,
-        rpc: CompareRequest,
+        request: CompareRequest,
     ) -> Option<(MemberId, CompareReply)> {
-        let body = minicbor::to_vec(&rpc).expect("writing to memory does not fail").into();
-        let request = OutboundRpc {
+        let body = minicbor::to_vec(&request).expect("writing to memory does not fail").into();
+        let rpc = OutboundRpc {
             recipient,
             peer,
             lane: Lane::Control,
@@ -246,7 +245,7 @@ impl ConsistencyChecker {
             timeout: REPLY_TIMEOUT,
         };
         let send_result =
-            timeout(REPLY_TIMEOUT, self.0.dependencies.transport.send_rpc(request)).await.ok()?;
+            timeout(REPLY_TIMEOUT, self.0.dependencies.transport.send_rpc(rpc)).await.ok()?;
         let reply_bytes = send_result
             .map_err(|error| tracing::debug!(%error, "consistency check request failed"))
             .ok()?;
@@ -424,8 +423,8 @@ impl ConsistencyChecker {
             Some(difference);
         tracing::error!(
             %index,
-            what = description,
-            held = ?comparisons,
+            difference = description,
+            ?comparisons,
             ?verdict,
             "the states of coordinators differ"
         );
@@ -443,8 +442,9 @@ fn elected_leader(votes: impl Iterator<Item = Vote>) -> Option<MemberId> {
     elected_leaders.max().map(|leader| leader.member)
 }
 
-/// Returns the group of a value that differs from this member's. The group number is the value's
-/// index in `distinct_values`, to which a new value is appended.
+/// Returns the comparison for a member whose value differs from this member's. Members with the
+/// same value form a group, whose number is that value's index in `distinct_values`. A new value is
+/// appended.
 fn assign_group<T: PartialEq>(distinct_values: &mut Vec<T>, value: T) -> Comparison {
     let existing_group = distinct_values.iter().position(|other| *other == value);
     let group = existing_group.unwrap_or_else(|| {

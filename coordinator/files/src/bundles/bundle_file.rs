@@ -1,5 +1,8 @@
-//! Verified reads from one bundle file. A *content* is the data of one file in the bundle. All file
-//! access is blocking.
+//! Verified reads from one bundle file. All file access is blocking.
+//!
+//! A bundle stores the files of one upload. A *content* is the data of one of them. The *file list*
+//! names the uploaded files, and the *table of contents* has the hash and the length of each
+//! content.
 
 use super::format::{self, BLOCK_BYTES, ByteRange, CHECKSUM_BYTES, DATA_OFFSET, Verifier};
 use super::{BundleError, lock};
@@ -38,7 +41,7 @@ impl From<io::Error> for ReadFault {
 
 /// The file of a completely written bundle.
 pub(super) struct BundleFile {
-    /// The bundle's id within its store.
+    /// The bundle's number, which is unique within its store.
     pub(super) number: u64,
     pub(super) name: String,
     directory: Arc<dyn DirectoryHandle>,
@@ -46,7 +49,7 @@ pub(super) struct BundleFile {
     pub(super) data_end_offset: u64,
     pub(super) has_block_checksums: bool,
     /// For a bundle without block checksums: the contents that have not been hashed yet, by their
-    /// end offset. `None` until the table is read.
+    /// end offset. `None` until the table of contents is read.
     unhashed_contents: Mutex<Option<BTreeMap<u64, (Hash, ByteRange)>>>,
     verification_cache: Mutex<VerificationCache>,
 }
@@ -66,15 +69,15 @@ impl BundleFile {
         directory: Arc<dyn DirectoryHandle>,
         (number, name): (u64, String),
         data_bytes: u64,
-        has_checksums: bool,
+        has_block_checksums: bool,
     ) -> BundleFile {
-        let data_end = DATA_OFFSET.saturating_add(data_bytes);
+        let data_end_offset = DATA_OFFSET.saturating_add(data_bytes);
         BundleFile {
             number,
             name,
             directory,
-            data_end_offset: data_end,
-            has_block_checksums: has_checksums,
+            data_end_offset,
+            has_block_checksums,
             unhashed_contents: Mutex::new(None),
             verification_cache: Mutex::default(),
         }

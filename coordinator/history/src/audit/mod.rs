@@ -39,13 +39,16 @@ impl Reader<'_> {
         request: &v1::AuditRequest,
         rows_max: usize,
     ) -> Result<Vec<(String, v1::AuditRecord)>> {
-        let (index_column, condition) = match (request.object.is_empty(), request.user.is_empty()) {
+        // Choose the SQL index and the filter. `?1` is the requested object and `?2` the user; an
+        // empty one matches every record.
+        let (indexed_column, condition) = match (request.object.is_empty(), request.user.is_empty())
+        {
             (false, _) => ("object", "object = ?1 AND ?2 IN ('', user)"),
             (true, false) => ("user", "user = ?2"),
             (true, true) => ("position", "true"),
         };
         let sql = format!(
-            "SELECT body, seq, key FROM audit INDEXED BY audit_{index_column}
+            "SELECT body, seq, key FROM audit INDEXED BY audit_{indexed_column}
              CROSS JOIN records USING (seq)
              WHERE {condition} AND position >= ?3 AND position < ?4 ORDER BY position DESC"
         );

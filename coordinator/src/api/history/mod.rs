@@ -1,6 +1,6 @@
-//! Calls that are served from the history database. This file has `HistoryService` (audit, usage
-//! and experiments). The submodules serve metrics and archived jobs, and connect the history
-//! service to this coordinator.
+//! Calls that are served from the history database. This file implements the gRPC service
+//! `HistoryService` (audit, usage and experiments). The submodules serve metrics and archived jobs,
+//! and give the history crate access to this coordinator.
 
 mod host;
 mod jobs;
@@ -22,6 +22,7 @@ use yard_proto::convert::page;
 use yard_proto::v1;
 use yard_proto::v1::history_service_server::HistoryService;
 
+// The brackets list the service's stream types: it has none.
 serve!(HistoryService [] {
     list_audit: v1::AuditRequest => v1::AuditResponse = list_audit_records;
     usage: v1::UsageReportRequest => v1::UsageReportResponse = report_usage;
@@ -49,7 +50,7 @@ fn eviction_warning(last_ended_wall_ms: u64) -> String {
 
 impl View {
     /// The workspaces that a history query covers: the one named `workspace`, or all that the
-    /// caller can see if the name is empty. `Scopes(None)` is unrestricted.
+    /// caller can see if the name is empty. `WorkspaceScopes(None)` is unrestricted.
     fn history_scopes(&self, workspace: &str) -> Result<WorkspaceScopes, Refusal> {
         let ids = match workspace {
             ALL_WORKSPACES if self.has_cluster_role(Role::Viewer) => {
@@ -85,7 +86,8 @@ impl Api {
     }
 
     /// Like [`Api::history_warnings`], for audit or usage records since `since_wall_ms`: also warns
-    /// about gaps and expired records. `backlog_warning` is the result of `History::flush`.
+    /// about gaps and expired records. `backlog_warning` is set if the database has not recorded
+    /// the latest log entries yet.
     fn period_warnings(&self, since_wall_ms: u64, backlog_warning: Option<String>) -> Vec<String> {
         let retention_days = self.history.retention_days();
         let retained_since_wall_ms = self.env.wall_ms().saturating_sub(retention_days * DAY_MS);

@@ -1,4 +1,5 @@
-//! Rebuilds the log's index at startup, by replaying the records of all segments in order.
+//! Rebuilds the in-memory index of the log (`Index`) at startup, by replaying the records of all
+//! segments in order.
 
 use super::StorageError;
 use super::index::{EntryLocation, Index};
@@ -14,7 +15,7 @@ pub(super) struct ReplayedLog {
     pub(super) index: Index,
     pub(super) closed_segments: VecDeque<ClosedSegment>,
     pub(super) current_segment: Segment,
-    /// The highest entry index in the current segment.
+    /// The highest Raft log index in the current segment.
     pub(super) highest_entry_index: u64,
     pub(super) durable_state: DurableState,
 }
@@ -25,7 +26,7 @@ struct ReplayState {
     index: Index,
     /// Whether the header of the oldest segment has been applied.
     has_seen_header: bool,
-    /// The highest entry index in the current segment.
+    /// The highest Raft log index in the current segment.
     highest_entry_index: u64,
     /// Whether the current segment ended with `Record::EndOfSegment`, so that another must follow.
     is_segment_closed: bool,
@@ -36,13 +37,13 @@ pub(super) fn replay(
     directory: &dyn DirectoryHandle,
     identity: &Identity,
     segment_numbers: &[u64],
-    grow_bytes: u64,
+    growth_step_bytes: u64,
 ) -> Result<ReplayedLog, StorageError> {
     let mut state = ReplayState::default();
     let mut closed_segments = VecDeque::new();
     let mut current_segment: Option<Segment> = None;
-    for (segment_index, segment_number) in segment_numbers.iter().enumerate() {
-        let is_last_segment = segment_index + 1 == segment_numbers.len();
+    for (segment_position, segment_number) in segment_numbers.iter().enumerate() {
+        let is_last_segment = segment_position + 1 == segment_numbers.len();
         if let Some(previous_segment) = &current_segment
             && previous_segment.number + 1 != *segment_number
         {
@@ -56,7 +57,7 @@ pub(super) fn replay(
             if state.is_segment_closed { segment.last_crc } else { end_frame_crc(segment.last_crc) }
         });
         let (mut segment, bytes, scan) =
-            Segment::open(directory, *segment_number, previous_crc, grow_bytes)?;
+            Segment::open(directory, *segment_number, previous_crc, growth_step_bytes)?;
         if let Some(previous_segment) = current_segment.take() {
             closed_segments.push_back(ClosedSegment {
                 name: previous_segment.name,
@@ -80,6 +81,7 @@ pub(super) fn replay(
             return Err(StorageError::Damaged { file, offset: 0, problem });
         }
         if is_last_segment {
+            // Write the segment again, so that all of it is durable before the log appends to it.
             segment.rewrite(bytes, &scan)?;
         }
         current_segment = Some(segment);

@@ -46,7 +46,7 @@ impl ReserveFile {
         self.size_bytes.load(Ordering::Acquire)
     }
 
-    /// The free bytes on the disk, not counting the reserve. Blocks.
+    /// The free bytes on the disk, not counting the reserve. This call is blocking.
     ///
     /// # Errors
     /// File system errors.
@@ -56,7 +56,7 @@ impl ReserveFile {
             .map_err(StorageError::io("check the free space of", "the data directory"))
     }
 
-    /// Creates the reserve file with this size, unless it exists. Blocks.
+    /// Creates the reserve file with this size, unless it exists. This call is blocking.
     ///
     /// # Errors
     /// File system errors. If the disk is full, nothing has changed.

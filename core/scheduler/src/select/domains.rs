@@ -50,13 +50,15 @@ impl<'a> Round<'a> {
     pub(super) fn sort_domains(
         &self,
         request: &PlacementRequest<'_>,
-        option: &PoolOption<'_>,
+        pool_option: &PoolOption<'_>,
         node_count: usize,
     ) -> DomainQueue<'a> {
         let hardest_group = request.hardest_group_index();
-        let minimum_free = MinimumFree::for_demand(&option.demands[hardest_group]);
-        let kind_mask = self
-            .suitable_kinds(request, option, hardest_group)
+        let minimum_free = MinimumFree::for_demand(&pool_option.demands[hardest_group]);
+        // Nodes of one kind have the same pool, zone and GPUs, among other properties: see
+        // `node_index`.
+        let node_kind_mask = self
+            .suitable_kinds(request, pool_option, hardest_group)
             .fold(0, |mask, kind_index| mask | kind_bit(kind_index));
         let candidates =
             self.cache.topology.domains.iter().enumerate().filter_map(|(domain_index, domain)| {
@@ -64,7 +66,7 @@ impl<'a> Round<'a> {
                     self.ledger.placed_by_domain[domain_index];
                 let free_gpu_parts = domain.free_gpu_parts - placed_gpu_parts;
                 let free_cpu_milli = domain.free_cpu_milli.wrapping_sub(placed_cpu_milli);
-                let may_fit = domain.kind_mask & kind_mask != 0
+                let may_fit = domain.kind_mask & node_kind_mask != 0
                     && domain.nodes.len() >= node_count
                     && free_gpu_parts >= minimum_free.gpu_parts * node_count as u64
                     && free_cpu_milli >= minimum_free.cpu_milli.saturating_mul(node_count as u64);
@@ -82,7 +84,7 @@ impl<'a> Round<'a> {
             candidates: candidates.collect(),
             minimum_free,
             node_count,
-            has_several_groups: option.demands.len() > 1,
+            has_several_groups: pool_option.demands.len() > 1,
         }
     }
 }
@@ -122,12 +124,13 @@ impl<'a> DomainQueue<'a> {
             };
             let nodes: Vec<_> =
                 free_keys.map(|free_key| (subdomain_of(free_key.node), free_key)).collect();
-            // Adjacent nodes are mostly in one subdomain, so chunks save map lookups.
-            let chunks = || nodes.chunk_by(|(first, _), (second, _)| first == second);
+            // Adjacent nodes are mostly in one subdomain, so handling each such run as a whole
+            // saves map lookups.
+            let subdomain_runs = || nodes.chunk_by(|(first, _), (second, _)| first == second);
             let mut fitting_counts: BTreeMap<Option<usize>, usize> = BTreeMap::new();
-            for chunk in chunks() {
-                let (subdomain, _) = chunk[0];
-                *fitting_counts.entry(subdomain).or_default() += chunk
+            for run in subdomain_runs() {
+                let (subdomain, _) = run[0];
+                *fitting_counts.entry(subdomain).or_default() += run
                     .iter()
                     .filter(|(_, free_key)| self.minimum_free.is_met_by(free_key))
                     .count();
@@ -143,11 +146,10 @@ impl<'a> DomainQueue<'a> {
             let subdomain_positions: BTreeMap<_, usize> =
                 subdomains.iter().map(|(subdomain, _)| *subdomain).zip(0..).collect();
             let mut keyed_nodes = Vec::with_capacity(nodes.len());
-            for chunk in chunks() {
-                let (subdomain, _) = chunk[0];
+            for run in subdomain_runs() {
+                let (subdomain, _) = run[0];
                 let position = subdomain_positions[&subdomain];
-                keyed_nodes
-                    .extend(chunk.iter().map(|(_, free_key)| Reverse((position, *free_key))));
+                keyed_nodes.extend(run.iter().map(|(_, free_key)| Reverse((position, *free_key))));
             }
             return Some((domain, DomainNodes(keyed_nodes.into())));
         }

@@ -16,7 +16,8 @@ use crate::provision::{
 use crate::state::State;
 use yard_common::id::MachineId;
 
-/// The number of machines whose boot logs are kept per offering and kind of error.
+/// The most entries that a pool keeps for similar faults of machines, each with its own boot log.
+/// Errors are similar if they have the same offering and kind.
 const BOOT_LOGS_PER_ERROR: usize = 3;
 /// Extra doublings of a primary offering's back-off, if the pool has a fallback capacity type. The
 /// fallback is used only while all primary offerings are in back-off together, and a cloud may take
@@ -79,6 +80,8 @@ impl State {
         let offering = machine.offering.clone();
         let order = machine.order;
         let is_initial = machine.is_initial;
+        // An order's id is that of its first machine, so no existing order has a higher id than
+        // this.
         let newest_order = OrderId(MachineId(self.last_machine_id));
         let pool = self.machine_pool_mut(id);
         // A machine of the pool's initial size (`--initial`) that could not be created must be
@@ -109,8 +112,8 @@ impl State {
         }
     }
 
-    /// Ends the back-off of a joined machine's offering, if the machine was ordered after the
-    /// back-off began.
+    /// Ends the back-off of a machine's offering when the machine has joined, if it was ordered
+    /// after the back-off began.
     pub(super) fn end_offering_backoff(&mut self, id: MachineId) {
         let machine = &self.machines[id];
         let is_outdated = |backoff: &OfferingBackoff| {
@@ -125,9 +128,12 @@ impl State {
 }
 
 impl ManagedPool {
-    /// Appends an error, and removes an older one so that repeats do not displace other errors.
-    /// That is a similar error of the same machine; else the oldest similar error, if their limit
-    /// is reached; else the oldest error, if the list is full.
+    /// Appends an error. So that repeats do not displace other errors, this removes the first of
+    /// the following that applies:
+    ///
+    /// 1. A similar error of the same machine.
+    /// 2. The oldest similar error, if the limit of similar errors is reached.
+    /// 3. The oldest error, if the list is full.
     fn add_error(&mut self, mut new_error: PoolError) {
         let is_similar = |old_error: &PoolError| {
             old_error.offering == new_error.offering
@@ -181,6 +187,8 @@ impl ManagedPool {
             .filter(|old_backoff| now_ms < old_backoff.until_ms + OFFERING_BACKOFF_MS_MAX);
         let previous_failures =
             recent_backoff.map_or(0, |old_backoff| old_backoff.consecutive_failures);
+        // A primary offering has no `fallback_capacity_type`, so it differs from the pool's setting
+        // exactly if the pool has a fallback.
         let is_primary_with_fallback =
             self.settings.fallback_capacity_type != offering.fallback_capacity_type;
         let extra_doublings = if is_primary_with_fallback { PRIMARY_EXTRA_DOUBLINGS } else { 0 };

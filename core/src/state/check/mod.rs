@@ -1,5 +1,5 @@
-//! The check of the whole state's invariants: slow, obvious, and independent of the bookkeeping in
-//! `State::apply`.
+//! Checks all invariants of the state. The check is deliberately simple rather than fast, and
+//! independent of the bookkeeping in `State::apply`.
 //!
 //! Every count, index and total is recomputed from the records and compared with the stored value.
 //! Tests and the simulator run the check after each command. Each file has one group of rules.
@@ -63,7 +63,8 @@ pub enum Rule {
     /// The reference count of each interned resource request (`TaskShape`) matches the jobs and
     /// allocations that use it.
     TaskShapes,
-    /// Each job's request id maps to that job, and no stored reply refers to a missing job.
+    /// Request deduplication: each job's request id maps to that job, and no stored reply refers to
+    /// a missing job.
     Dedup,
     /// Every deadline has its timer.
     Timers,
@@ -73,8 +74,7 @@ pub enum Rule {
     FinishedJobs,
     /// Each name maps to the one record that has it.
     Names,
-    /// The numbers of jobs and other objects that workspaces, queues and experiments store are
-    /// correct.
+    /// Each workspace, queue and experiment stores the correct count of its jobs and other objects.
     ContentCounts,
     /// Every referenced object exists.
     References,

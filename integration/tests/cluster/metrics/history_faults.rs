@@ -1,4 +1,6 @@
 //! Tests of real coordinators whose history database stalls, is damaged or is lost.
+//!
+//! A test whose name ends in `_as_root` needs root privileges.
 
 use super::{json_items, run_script_job};
 use crate::world::trio::{MEMBERS, Trio, TrioOptions};
@@ -10,6 +12,10 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use yard_proto::v1::SubmitRequest;
+
+/// This many jobs, each with this much padding, make the log large enough for a snapshot.
+const LARGE_JOB_COUNT: usize = 350;
+const LARGE_JOB_PADDING_BYTES: usize = 220_000;
 
 fn open_database(data_directory: &Path) -> Connection {
     Connection::open(data_directory.join("history/history.db")).unwrap()
@@ -82,6 +88,7 @@ fn start_with_small_history() -> Trio {
 /// Stalls the history recorders of all coordinators until the connections are dropped.
 fn lock_all_databases(trio: &Trio) -> [Connection; 3] {
     MEMBERS.map(|member| {
+        // Reading the audit log waits until the recorder has caught up, so it is idle afterwards.
         trio.yard_at(member, "audit").run_ok();
         lock_database(&trio.data_dir(member))
     })
@@ -107,7 +114,7 @@ fn ten_thousand_submissions_survive_a_stall_crashes_and_compaction_as_root() {
     // The third coordinator will need the leader's snapshot.
     trio.kill(3);
     let mut submitted_jobs = submit_held_jobs(&trio, 9_600, 0);
-    submitted_jobs.extend(submit_held_jobs(&trio, 350, 220_000));
+    submitted_jobs.extend(submit_held_jobs(&trio, LARGE_JOB_COUNT, LARGE_JOB_PADDING_BYTES));
     trio.kill(2);
     trio.restart(2);
     submitted_jobs.extend(submit_held_jobs(&trio, 50, 0));
@@ -136,7 +143,7 @@ fn ten_thousand_submissions_survive_a_stall_crashes_and_compaction_as_root() {
 #[ignore = "slow: submits enough bytes for a snapshot"]
 fn a_gap_stays_until_a_coordinator_with_its_records_returns_as_root() {
     let mut trio = Trio::start(TrioOptions::default());
-    let submitted_jobs = submit_held_jobs(&trio, 350, 220_000);
+    let submitted_jobs = submit_held_jobs(&trio, LARGE_JOB_COUNT, LARGE_JOB_PADDING_BYTES);
     await_true("the logs are compacted", || MEMBERS.iter().all(|id| has_snapshot(&trio, *id)));
     MEMBERS.into_iter().for_each(|member| trio.kill(member));
     for member in [1, 2] {
@@ -211,7 +218,8 @@ fn damaged_records_are_fetched_from_another_coordinator_as_root() {
     });
     let intact_stdouts = run_history_queries(&trio).map(|result| result.stdout);
     trio.kill(follower);
-    assert!(corrupt_records(&trio.data_dir(follower), "true") >= 4);
+    let all_records_condition = "true";
+    assert!(corrupt_records(&trio.data_dir(follower), all_records_condition) >= 4);
     trio.restart(follower);
     await_true("the records are repaired", || {
         let results = run_history_queries(&trio);

@@ -226,8 +226,8 @@ pub(super) fn reload_rclone(
     else {
         return Ok(());
     };
-    // Check the new key first: this later value of the variable points the script to a separate
-    // file.
+    // Check the new key first, from a separate file. The appended `KEY_FILE_VARIABLE` overrides the
+    // recorded one, so that the credential script reads that file.
     let mut variables = record.variables.clone();
     variables.push((
         KEY_FILE_VARIABLE.into(),

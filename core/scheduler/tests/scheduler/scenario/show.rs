@@ -1,4 +1,4 @@
-//! The output of script commands.
+//! Formats plans, jobs, nodes and events as the commands of a scheduler scenario print them.
 
 use yard_common::gpu::{GPU_PARTS, GpuGrant};
 use yard_common::id::{AllocationId, NodeId};

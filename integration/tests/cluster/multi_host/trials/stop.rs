@@ -1,5 +1,5 @@
-//! A fault trial with a planned stop: the cluster stops a healthy job, which then resumes from its
-//! checkpoint.
+//! An experiment with a planned stop: the cluster stops a healthy job, which then resumes from its
+//! checkpoint. The job runs `yard-witness`, which records when its ranks ran.
 
 use super::{CHECKPOINT_NOTICE_S, Fleet};
 use std::time::Duration;
@@ -26,18 +26,21 @@ pub(crate) fn measure_lost_steps(fleet: &Fleet, reason: StopReason, run_time: Du
     };
     let should_ignore_sigterm = false;
     let job = fleet.submit_witness_job(&job_fields, should_ignore_sigterm);
-    let node = format!("n{}", fleet.await_running(job, 1)[0].host);
+    let rank_count = 1;
+    let first_attempt = 1;
+    let node = format!("n{}", fleet.await_running(job, rank_count)[0].host);
     if let StopReason::Drain = reason {
         std::thread::sleep(run_time);
         fleet.hosts.yard(&["node", "drain", &node, "--evict"]).run_ok();
     }
-    let new_rank = fleet.witness.await_later_attempt(job, 1, 1).remove(0);
-    let old_rank = fleet.witness.await_end(job, 1).remove(0);
+    let new_rank = fleet.witness.await_later_attempt(job, first_attempt, rank_count).remove(0);
+    let old_rank = fleet.witness.await_end(job, first_attempt).remove(0);
     assert!(
         old_rank.last_seen_at_ms < new_rank.started_at_ms && new_rank.resumed_step > 0,
         "{reason:?}: {old_rank:?} {new_rank:?}"
     );
-    fleet.finish_job(job, new_rank.attempt, 0);
+    let exit_code = 0;
+    fleet.finish_job(job, new_rank.attempt, exit_code);
     fleet.hosts.yard(&["node", "undrain", &node]).run();
     old_rank.last_step - new_rank.resumed_step
 }
