@@ -101,7 +101,7 @@ fn one_based(index: usize) -> u32 {
 
 /// Formats a word with its invalid bytes escaped, as in `\xf6`.
 fn escape_invalid_bytes(word: &[u8]) -> String {
-    /// Truncates the word, which can be a whole long line if the line has no delimiters.
+    /// The longest word that is quoted. A word can be a whole line if the line has no delimiters.
     const WORD_BYTES_MAX: usize = 60;
     let mut escaped_word = String::new();
     for chunk in word[..word.len().min(WORD_BYTES_MAX)].utf8_chunks() {

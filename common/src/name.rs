@@ -43,7 +43,8 @@ mod tests {
             assert!(is_name(valid) && is_user_name(valid), "{valid}");
             assert_eq!(is_name_without_underscore(valid), !valid.contains('_'), "{valid}");
         }
-        for invalid in ["", "-a", "_a", "A", "a__b", "a b", "а", "a\n", &"x".repeat(64)] {
+        let cyrillic_a = "\u{430}";
+        for invalid in ["", "-a", "_a", "A", "a__b", "a b", cyrillic_a, "a\n", &"x".repeat(64)] {
             assert!(
                 !is_name(invalid) && !is_user_name(invalid) && !is_name_without_underscore(invalid),
                 "{invalid}"

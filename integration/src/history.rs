@@ -153,7 +153,7 @@ impl Operation {
     #[must_use]
     pub fn answer_and_index(&self) -> Option<(Answer, Option<u64>)> {
         match self.outcome {
-            Outcome::Answered { answer, log_index: index } => Some((answer, index)),
+            Outcome::Answered { answer, log_index } => Some((answer, log_index)),
             Outcome::Unknown | Outcome::Failed => None,
         }
     }
@@ -161,14 +161,14 @@ impl Operation {
 
 impl fmt::Display for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Operation { client, request_id: request, call, started_at, ended_at, outcome } = self;
+        let Operation { client, request_id, call, started_at, ended_at, outcome } = self;
         write!(
             f,
             "[{:>4} {:>6} ms] client {client}: {call:?}",
             started_at.sequence, started_at.at_ms
         )?;
-        if let Some(request) = request {
-            write!(f, " as {request:x}")?;
+        if let Some(request_id) = request_id {
+            write!(f, " as {request_id:x}")?;
         }
         match ended_at {
             Some(ended_at) => {
@@ -219,8 +219,7 @@ impl History {
         let mut last_end_by_client: BTreeMap<ClientNumber, Option<u64>> = BTreeMap::new();
         let mut previous_start = None;
         for operation in &self.operations {
-            let Operation { client, request_id: request, call, started_at, ended_at, outcome } =
-                operation;
+            let Operation { client, request_id, call, started_at, ended_at, outcome } = operation;
             for moment in std::iter::once(started_at).chain(ended_at) {
                 if !used_sequences.insert(moment.sequence) {
                     return Err(format!("two moments have the same sequence number: {operation}"));
@@ -238,8 +237,10 @@ impl History {
                     "a call must have both an end and an outcome, or neither: {operation}"
                 ));
             }
-            if request.is_none() != call.is_read() {
-                return Err(format!("only writes must have a request id: {operation}"));
+            if request_id.is_none() != call.is_read() {
+                return Err(format!(
+                    "a write needs a request id, and a read has none: {operation}"
+                ));
             }
             let previous_end =
                 last_end_by_client.insert(*client, ended_at.map(|moment| moment.sequence));
@@ -277,23 +278,23 @@ impl Recorder {
     pub fn begin(
         &self,
         client: ClientNumber,
-        request: Option<RequestNumber>,
+        request_id: Option<RequestNumber>,
         call: Call,
         at_ms: u64,
     ) -> PendingCall {
-        self.with_state(|recording| {
-            let started_at = recording.allocate_moment(at_ms);
+        self.with_state(|state| {
+            let started_at = state.allocate_moment(at_ms);
             let ended_at = None;
             let outcome = Outcome::Unknown;
-            recording.operations.push(Operation {
+            state.operations.push(Operation {
                 client,
-                request_id: request,
+                request_id,
                 call,
                 started_at,
                 ended_at,
                 outcome,
             });
-            PendingCall(recording.operations.len() - 1)
+            PendingCall(state.operations.len() - 1)
         })
     }
 
@@ -303,10 +304,10 @@ impl Recorder {
     /// If `outcome` is [`Outcome::Unknown`].
     pub fn end(&self, pending: PendingCall, outcome: Outcome, at_ms: u64) {
         assert_ne!(outcome, Outcome::Unknown, "a call with an unknown outcome cannot end");
-        self.with_state(|recording| {
-            let ended_at = recording.allocate_moment(at_ms);
+        self.with_state(|state| {
+            let ended_at = state.allocate_moment(at_ms);
             let PendingCall(operation_index) = pending;
-            let operation = &mut recording.operations[operation_index];
+            let operation = &mut state.operations[operation_index];
             operation.ended_at = Some(ended_at);
             operation.outcome = outcome;
         });
@@ -315,13 +316,13 @@ impl Recorder {
     /// Allocates a moment for an event that is not a call.
     #[must_use]
     pub fn allocate_moment(&self, at_ms: u64) -> Moment {
-        self.with_state(|recording| recording.allocate_moment(at_ms))
+        self.with_state(|state| state.allocate_moment(at_ms))
     }
 
     /// A copy of the history recorded so far.
     #[must_use]
     pub fn history(&self) -> History {
-        self.with_state(|recording| History { operations: recording.operations.clone() })
+        self.with_state(|state| History { operations: state.operations.clone() })
     }
 }
 

@@ -12,6 +12,7 @@ use yard_client::Client;
 use yard_present::{text, view};
 use yard_proto::v1;
 
+/// How many lines of a constraint a reason's `detail` includes.
 const DETAIL_LINES_MAX: usize = 2;
 /// A cached reason that is older than this is fetched again, but is still shown in the meantime.
 const REFRESH_AGE: Duration = Duration::from_secs(3);
@@ -27,6 +28,7 @@ const PAUSE_FACTOR: u32 = 3;
 pub(crate) struct WaitReason {
     /// The short name of the reason, such as `Resources`.
     pub(crate) name: String,
+    /// The first constraint that blocks the job, on one line; empty if there is none.
     pub(crate) detail: String,
     /// The job's `reason` code in the job listing that led to this fetch. If a later listing has
     /// another code, this cached reason is outdated.
@@ -45,7 +47,7 @@ pub(crate) struct ReasonCache {
 impl ReasonCache {
     /// Returns the cached reasons of the queued `jobs`, by job id. Starts a background refresh of
     /// those that are missing or stale, and waits briefly for it. All sessions share
-    /// `explain_lock`.
+    /// `explain_lock`, so that the portal fetches one explanation at a time.
     pub(crate) async fn get_and_refresh(
         self: &Arc<Self>,
         client: &Client,
@@ -110,6 +112,7 @@ async fn fetch_reason(client: &Client, job: &v1::Job) -> Option<WaitReason> {
     let detail = detail.map(|text| text.lines().take(lines_max).collect::<Vec<_>>().join("; "));
     let name = match explanation.outlook() {
         v1::Outlook::Waits => text::reason(explanation.reason),
+        // The job is about to start or has started, so show the reason from the list of jobs.
         _ => view::job::reason_cell(job, None),
     };
     Some(WaitReason {

@@ -196,10 +196,14 @@ impl AttemptLogs {
         self.directory.join(stream_file_name(writer, kind))
     }
 
-    /// Records that the job truncated a stream which had reached `known_size` bytes. The file's
-    /// first byte then has the stream offset `known_size`.
-    pub fn record_truncation(&self, stream: StreamInfo, known_size: u64) -> io::Result<()> {
-        record_truncation(&self.path(stream.writer, stream.kind), known_size)
+    /// Records that the job truncated a stream. The file's first byte then has the stream offset
+    /// `size_before_truncation`.
+    pub fn record_truncation(
+        &self,
+        stream: StreamInfo,
+        size_before_truncation: u64,
+    ) -> io::Result<()> {
+        record_truncation(&self.path(stream.writer, stream.kind), size_before_truncation)
     }
 }
 
@@ -293,7 +297,8 @@ impl LogStreamReader {
         {
             return Ok(piece);
         }
-        // The file is shorter than an offset that was valid earlier, so the job has truncated it.
+        // The file is shorter than an offset that was valid earlier, so the job, which owns its log
+        // files, has truncated it.
         if bytes.is_empty() && self.file.metadata()?.len() < file_offset {
             record_truncation(&self.path, offset)?;
             return Ok(LogPiece::Gap { resume_offset: offset, reason: TRUNCATED_REASON });
@@ -328,13 +333,17 @@ fn open_regular_file(path: &Path, options: &mut OpenOptions) -> io::Result<File>
     if file.metadata()?.is_file() { Ok(file) } else { Err(io::Error::other("not a regular file")) }
 }
 
-/// Maps the file's first byte to stream offset `known_size`. Does nothing if the truncation is
-/// already recorded.
-fn record_truncation(path: &Path, known_size: u64) -> io::Result<()> {
+/// Maps the file's first byte to the stream offset `size_before_truncation`. Does nothing if the
+/// truncation is already recorded.
+fn record_truncation(path: &Path, size_before_truncation: u64) -> io::Result<()> {
     let file_len = std::fs::symlink_metadata(path)?.len();
     StreamLayout::update(path, |layout| {
-        let is_truncated = layout.base_offset.saturating_add(file_len) < known_size;
-        is_truncated.then_some(StreamLayout { base_offset: known_size, hole_start: 0, hole_end: 0 })
+        let is_truncated = layout.base_offset.saturating_add(file_len) < size_before_truncation;
+        is_truncated.then_some(StreamLayout {
+            base_offset: size_before_truncation,
+            hole_start: 0,
+            hole_end: 0,
+        })
     })?;
     Ok(())
 }
@@ -425,7 +434,8 @@ mod tests {
     fn dropped_bytes_are_a_gap_and_offsets_stay_valid() {
         let (_directory, logs) = empty_attempt_logs();
         let path = logs.path(WriterId::Rank(0), StreamKind::Stdout);
-        let content: Vec<u8> = (0..1_000_000u32).flat_map(|offset| offset.to_le_bytes()).collect();
+        let content: Vec<u8> =
+            (0..1_000_000u32).flat_map(|counter| counter.to_le_bytes()).collect();
         std::fs::write(&path, &content).unwrap();
         let reader = logs.open(WriterId::Rank(0), StreamKind::Stdout).unwrap();
         assert!(enforce_size_limit(&path, 1 << 20).unwrap());

@@ -31,6 +31,9 @@ const SHARING_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// firewall between nodes, every job would otherwise wait for the connection timeout.
 const PEER_AVOIDANCE_PERIOD: Duration = Duration::from_secs(600);
 
+/// A bundle's secret name. It is random, and only has the size of a hash.
+type SecretName = Hash;
+
 /// The cache of code bundles.
 #[derive(Debug)]
 pub(crate) struct CodeCache {
@@ -41,7 +44,7 @@ pub(crate) struct CodeCache {
     /// processes.
     partial_extension: String,
     /// The bundles that other nodes may read, by their secret names.
-    shared_bundles: std::sync::Mutex<BTreeMap<Hash, SharedBundle>>,
+    shared_bundles: std::sync::Mutex<BTreeMap<SecretName, SharedBundle>>,
     /// The time until which other nodes are not used as sources.
     avoid_peers_until: std::sync::Mutex<Option<Instant>>,
 }
@@ -115,7 +118,7 @@ impl CodeCache {
     }
 
     /// Shares a download in progress with the nodes that know its secret name.
-    pub(crate) fn share_partial(&self, secret_name: Hash, partial: SharedDownload) {
+    pub(crate) fn share_partial(&self, secret_name: SecretName, partial: SharedDownload) {
         let mut shared_bundles = lock(&self.shared_bundles);
         shared_bundles.retain(|_, entry| match entry {
             SharedBundle::Partial(_) => true,
@@ -127,20 +130,20 @@ impl CodeCache {
     }
 
     /// Keeps sharing a completed download for `SHARING_GRACE_PERIOD`.
-    pub(crate) fn share_complete(&self, secret_name: Hash, bundle_hash: Hash) {
+    pub(crate) fn share_complete(&self, secret_name: SecretName, bundle_hash: Hash) {
         lock(&self.shared_bundles)
             .insert(secret_name, SharedBundle::Complete(bundle_hash, Instant::now()));
     }
 
     /// Stops sharing a download, unless it has completed.
-    pub(crate) fn unshare_partial(&self, secret_name: Hash) {
+    pub(crate) fn unshare_partial(&self, secret_name: SecretName) {
         lock(&self.shared_bundles).retain(|key, entry| {
             *key != secret_name || matches!(entry, SharedBundle::Complete(..))
         });
     }
 
     /// Opens a bundle for another node; `None` if nothing is shared under this name.
-    pub(crate) fn open_shared(&self, secret_name: Hash) -> Option<SharedDownload> {
+    pub(crate) fn open_shared(&self, secret_name: SecretName) -> Option<SharedDownload> {
         let bundle_hash = match lock(&self.shared_bundles).get(&secret_name)? {
             SharedBundle::Partial(partial) => return Some(partial.clone()),
             SharedBundle::Complete(_, completed_at)
@@ -225,7 +228,7 @@ mod tests {
     fn eviction_removes_the_least_recently_used_bundles_and_keeps_hard_links() {
         let temp_dir = tempfile::tempdir().unwrap();
         let code_cache = CodeCache::new(&Paths::new(temp_dir.path()));
-        let earlier_boot = temp_dir.path().join("trees/0123");
+        let earlier_boot = Paths::new(temp_dir.path()).code_bundles().join("0123");
         std::fs::create_dir_all(&earlier_boot).unwrap();
         code_cache.create_directory().unwrap();
         code_cache.remove_caches_of_earlier_boots();

@@ -35,7 +35,8 @@ use yard_agent_images::Images;
 use yard_agent_shim::launch::{Assignment, ShimInput};
 use yard_core::launch::LaunchSpec;
 
-/// The stages in the sequence in which they fetch; they save and release in reverse.
+/// All stages. They fetch in this sequence, and save and release in reverse. The first and the last
+/// are here for their place in saving.
 ///
 /// Secrets are fetched before volumes, which need them. Volumes come before the image, code and
 /// inputs, which may be read from them. Of those three, the image is first, since other nodes wait

@@ -12,9 +12,11 @@ use std::os::fd::BorrowedFd;
 /// DNS is always allowed, because some clouds serve it from the address of their metadata service.
 const DNS_PORT: u16 = 53;
 
-/// The byte offsets of the destination's fields in `struct bpf_sock_addr`.
+/// The byte offset of the destination's IPv4 address in `struct bpf_sock_addr`.
 pub(crate) const V4_ADDRESS_OFFSET: i16 = 4;
+/// The byte offset of its IPv6 address.
 pub(crate) const V6_ADDRESS_OFFSET: i16 = 8;
+/// The byte offset of its port.
 const PORT_OFFSET: i16 = 24;
 
 /// Splits an address into 32-bit words, keeping the network byte order.
@@ -30,6 +32,7 @@ fn blocklist_program(address_offset: i16, addresses: &[Vec<u32>]) -> Vec<Instruc
     /// The number of instructions that compare one word: a load and a conditional skip.
     const COMPARISON_LEN: i16 = 2;
     let dns_port = u32::from(DNS_PORT.to_be());
+    // The BPF register `R2` holds the word that is being compared.
     let mut code =
         vec![load_word(R2, PORT_OFFSET), skip_unless_equal(R2, dns_port, EXIT_SEQUENCE_LEN)];
     code.extend(exit_with(Verdict::Allow));

@@ -31,7 +31,8 @@ async fn next_check_request(check_rx: &mut Receiver<HealthCheckRequest>) -> Heal
         .unwrap()
 }
 
-/// Waits for the request to check the node before an assignment starts. Returns that assignment.
+/// Waits for the request for a preflight check: a health check of the node before an assignment is
+/// prepared. Returns that assignment.
 async fn next_preflight_check(check_rx: &mut Receiver<HealthCheckRequest>) -> AssignmentId {
     match next_check_request(check_rx).await {
         HealthCheckRequest::Preflight(request) => request.id,
@@ -58,10 +59,8 @@ async fn a_check_that_an_agent_restart_interrupts_is_repeated() {
         statuses.iter().all(|status| !status.is_shim_connected && status.started_count == 0),
         "{statuses:?}"
     );
-    assert!(
-        !shim_directory(new_node.data_dir.path(), 1).join("record").exists(),
-        "the assignment has no shim yet"
-    );
+    let shim_journal = shim_directory(new_node.data_dir.path(), 1).join("record");
+    assert!(!shim_journal.exists(), "the assignment has no shim yet");
     new_node.driver.report_preflight_result(assignment_id(1), Ok(())).await.unwrap();
     new_node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     assert_eq!(new_node.report_log.exit_causes(assignment_id(1)), [ExitCause::Exited(0)]);

@@ -6,7 +6,7 @@ use std::path::Path;
 use yard_common::decode::{self, TextDecodeError};
 use yard_runtime::files::{self, FileError};
 
-/// The fix for an input that exceeds its limit.
+/// The fix that an error message suggests for a file that exceeds its size limit.
 pub const TOO_LARGE_FIX: &str = "put data in separate files, and refer to them in the job";
 
 /// Reads the content of a file.

@@ -1,6 +1,6 @@
-//! The environment from which a job is submitted: the current directory, the active Python virtual
-//! environments, and the shell's variables. By default, the job's ranks start in that directory,
-//! and its relative paths are resolved against it.
+//! The context in which a job is submitted: the current directory, the active Python environments,
+//! and the shell's variables. By default, the job's ranks start in that directory, and its relative
+//! paths are resolved against it.
 
 use crate::error::Error;
 use std::ffi::OsString;
@@ -10,7 +10,7 @@ use std::path::{Component, Path, PathBuf};
 /// The variables that name an active Python environment, in order of precedence.
 pub(crate) const VIRTUAL_ENV_VARIABLES: [&str; 2] = ["VIRTUAL_ENV", "CONDA_PREFIX"];
 
-/// The directory and the environment of the submitting process.
+/// The directory, Python environments and variables of the submitting process.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SubmitContext {
     directory: PathBuf,
@@ -34,7 +34,7 @@ impl SubmitContext {
         };
         let path_variable = std::env::var("PATH").unwrap_or_default();
         let active_envs = VIRTUAL_ENV_VARIABLES.map(|name| Some((name, std::env::var(name).ok()?)));
-        let virtual_envs = active_envs.into_iter().flatten().collect();
+        let python_envs = active_envs.into_iter().flatten().collect();
         let directory = current_dir.unwrap_or_default();
         let to_utf8 = |(name, value): (OsString, OsString)| {
             Some((name.into_string().ok()?, value.into_string().ok()?))
@@ -44,7 +44,7 @@ impl SubmitContext {
         SubmitContext {
             directory,
             directory_problem,
-            virtual_envs: effective_environments(virtual_envs, &path_variable),
+            virtual_envs: effective_environments(python_envs, &path_variable),
             variables,
         }
     }

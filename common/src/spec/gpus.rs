@@ -17,6 +17,7 @@ use crate::limits::{GPU_MODELS_MAX, NODE_DEVICES_MAX};
 use crate::name::is_name;
 use crate::{Bytes, ErrorCode};
 
+// `words!` declares an enum of keywords. The string in parentheses describes it in error messages.
 words! {
     /// Which GPUs a rank sees.
     pub enum Visible("node or rank") {
@@ -103,6 +104,7 @@ impl Scalar for Model {
     }
 }
 
+// `manual` means that `SpecValue` is implemented by hand, below.
 record! {
     /// GPUs of one node. Short forms: `8`, `h100:8`, `[h100:8, h200:8]`, `0.5`.
     pub struct Gpus manual {
@@ -316,7 +318,8 @@ fn parse_short_form_item(text: &str) -> Result<(Option<Model>, Option<GpuCount>)
 /// Whether a word without a count is certainly a GPU model, or a generic word such as `gpu`. Any
 /// other word is rejected, so that a typo does not request a GPU.
 fn is_gpu_word(model: &Model) -> bool {
-    normalize_model(model.clone()).is_none_or(|(Model(name), _memory)| {
+    let is_generic_word = true;
+    normalize_model(model.clone()).map_or(is_generic_word, |(Model(name), _memory)| {
         !name.contains('-') && name.bytes().any(|byte| byte.is_ascii_digit())
     })
 }

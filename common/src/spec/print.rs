@@ -93,7 +93,9 @@ impl SchemaWriter<'_> {
             format!("{parent_path}.{}", field.key)
         };
         let mut description = field.description.clone();
-        if self.features.missing_for_field(&path, &|| Json::Text(String::new())).is_some() {
+        let placeholder_value = || Json::Text(String::new());
+        let missing_feature = self.features.missing_for_field(&path, &placeholder_value);
+        if missing_feature.is_some() {
             description.insert_str(0, "Not in this version. ");
             let value = value.map_or(String::new(), |value| format!(" {}", to_flow_style(value)));
             return self.write_wrapped_line(
@@ -161,11 +163,12 @@ fn write_commented_line(out: &mut String, text: &str, comment: &str) {
 /// Describes where a value came from. A value without a source node is a default.
 fn origin_comment(source_node: Option<&Node>) -> String {
     let Some(node) = source_node else { return "default".into() };
-    match &node.at.origin {
-        Origin::File => format!("line {}", node.at.line),
-        Origin::Directive => format!("#YARD, line {}", node.at.line),
+    let location = &node.at;
+    match &location.origin {
+        Origin::File => format!("line {}", location.line),
+        Origin::Directive => format!("#YARD, line {}", location.line),
         Origin::Flag(flag) => super::problem::escaped_excerpt(flag),
-        Origin::Rows(file) => file.to_string(),
+        Origin::Rows(parameter_file) => parameter_file.to_string(),
     }
 }
 

@@ -8,7 +8,8 @@ use yard_common::{environment, spec};
 const PRODUCT_DIRECTORIES: [&str; 8] =
     ["agent", "cli", "client", "common", "coordinator", "core", "proto", "runtime"];
 
-/// Variables that job files may mention, but that no code sets or reads.
+/// Variables that the code names, for example to reject them in a job file, but never sets or
+/// reads.
 const UNUSED_VARIABLES: [&str; 2] = ["YARD_MOUNT_ROOT", "YARD_SERVER"];
 
 fn repository_root() -> PathBuf {
@@ -82,8 +83,8 @@ fn every_variable_in_the_code_is_documented() {
     for directory in PRODUCT_DIRECTORIES {
         collect_product_sources(&repository_root().join(directory), &mut paths);
     }
-    // Skip the table of variables, which would match itself. Also skip the launcher lint: it scans
-    // scripts for partial variable names, which are not documented.
+    // Skip the table of variables, which would match itself. Also skip `lints/launchers.rs`: it
+    // searches users' scripts for prefixes of variable names, which are not documented.
     paths.retain(|path| {
         !path.ends_with("common/src/environment.rs") && !path.ends_with("lints/launchers.rs")
     });

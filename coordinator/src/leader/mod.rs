@@ -51,6 +51,7 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
 /// Runs the leader's Tokio tasks for as long as this coordinator leads under `leader_id`.
 async fn lead(member: &Arc<Member>, leader_id: LeaderId, stop: &CancellationToken) {
     let mut leadership_rx = member.raft.watch_leadership();
+    // Accept the control streams of agents, and the streams of services.
     member.sessions.start_accepting(leader_id);
     member.instances.set_accepting(true);
     loop {
@@ -60,7 +61,7 @@ async fn lead(member: &Arc<Member>, leader_id: LeaderId, stop: &CancellationToke
         tasks.spawn("clock", clock::run(Arc::clone(member), stop_token.clone()));
         tasks.spawn("members", membership::run(Arc::clone(member), stop_token.clone()));
         tasks.spawn(
-            "silence",
+            "failure detector",
             failure_detection::run(Arc::clone(member), leader_id, stop_token.clone()),
         );
         tasks.spawn("services", services::run(Arc::clone(member), stop_token.clone()));

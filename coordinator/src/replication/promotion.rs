@@ -43,22 +43,30 @@ enum Check {
 }
 
 impl PromotionChecks {
-    /// Returns whether a learner may vote now. If the learner has no unexpired check result, starts
-    /// a check, in which the learner pulls the items that it lacks, and returns false. Call this
-    /// again for the result.
-    pub(crate) fn poll_may_vote(&mut self, member: &Arc<Member>, id: MemberId) -> bool {
-        if let Some(Check::Running { result_rx, .. }) = self.checks.get_mut(&id) {
+    /// Returns whether a learner may vote now. `member` is this coordinator, the leader. If the
+    /// learner has no unexpired check result, starts a check, in which the learner pulls the items
+    /// that it lacks, and returns false. Call this again for the result.
+    pub(crate) fn poll_may_vote(&mut self, member: &Arc<Member>, learner_id: MemberId) -> bool {
+        if let Some(Check::Running { result_rx, .. }) = self.checks.get_mut(&learner_id) {
             let Ok((result, finished_at)) = result_rx.try_recv() else { return false };
             let has_passed = result.is_ok();
             let lifetime = if has_passed { PASSED_CHECK_LIFETIME } else { RETRY_DELAY };
-            self.checks.insert(id, Check::Done { has_passed, valid_until: finished_at + lifetime });
+            self.checks.insert(
+                learner_id,
+                Check::Done { has_passed, valid_until: finished_at + lifetime },
+            );
             if let Err(problem) = result
-                && self.logged_problems.insert(id, problem.clone()).as_ref() != Some(&problem)
+                && self.logged_problems.insert(learner_id, problem.clone()).as_ref()
+                    != Some(&problem)
             {
-                tracing::warn!(%id, problem, "a learner cannot vote: it lacks keys or code");
+                tracing::warn!(
+                    id = %learner_id,
+                    problem,
+                    "a learner cannot vote: it lacks keys or code"
+                );
             }
         }
-        if let Some(Check::Done { has_passed, valid_until }) = self.checks.get(&id)
+        if let Some(Check::Done { has_passed, valid_until }) = self.checks.get(&learner_id)
             && Instant::now() < *valid_until
         {
             return *has_passed;
@@ -73,21 +81,21 @@ impl PromotionChecks {
         let cancel = CancellationToken::new();
         let (result_tx, result_rx) = oneshot::channel();
         tokio::spawn(cancel.clone().run_until_cancelled_owned(async move {
-            let result = make_learner_pull_required_items(&member, id)
+            let result = make_learner_pull_required_items(&member, learner_id)
                 .await
                 .map_err(|error| error.to_string());
             let _ = result_tx.send((result, Instant::now()));
         }));
-        self.checks.insert(id, Check::Running { result_rx, _cancel: cancel.drop_guard() });
+        self.checks.insert(learner_id, Check::Running { result_rx, _cancel: cancel.drop_guard() });
         false
     }
 }
 
 async fn make_learner_pull_required_items(
     member: &Arc<Member>,
-    id: MemberId,
+    learner_id: MemberId,
 ) -> Result<(), ReplicationError> {
     let request = RepairRequest { required_only: true, ..RepairRequest::default() };
-    let problem = request_repair(member, id, request).await?.problem;
+    let problem = request_repair(member, learner_id, request).await?.problem;
     if problem.is_empty() { Ok(()) } else { Err(ReplicationError::Message(problem)) }
 }

@@ -13,8 +13,8 @@ impl Rejection {
 
     fn message(&self, name_of: impl Fn(Object) -> String) -> String {
         let display_name = |object: &Object| match object {
-            // `ConfigEntry` stands for any object without an id. The match below words the cases in
-            // which it is not a secret.
+            // `ConfigEntry` stands for any object without an id. Where it may be something other
+            // than a secret, the match below has a separate message for it.
             Object::ConfigEntry => "the secret".into(),
             Object::Member(id) => format!("coordinator {id}"),
             other_object => name_of(*other_object),
@@ -39,8 +39,8 @@ impl Rejection {
             Rejection::WrongState(object, problem) => {
                 format!("{} is {problem}", display_name(object))
             }
-            Rejection::LimitReached { detail: problem, limit } => {
-                format!("limit of {limit} reached: {problem}")
+            Rejection::LimitReached { detail, limit } => {
+                format!("limit of {limit} reached: {detail}")
             }
             Rejection::InvalidArgument { field, problem } => format!("{field}: {problem}"),
             Rejection::Changed(object) => {

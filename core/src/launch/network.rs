@@ -23,8 +23,8 @@ pub const BRIDGE_PREFIXES: [&str; 6] = ["docker", "virbr", "cni", "podman", "lxc
 /// interfaces have the same addresses on all nodes.
 #[must_use]
 pub fn is_local_interface(name: &str) -> bool {
-    // These prefixes are not in `BRIDGE_PREFIXES`, because interfaces to real networks sometimes
-    // have them too.
+    // These prefixes only suggest a local interface: interfaces to real networks sometimes have
+    // them too. That is why they are not in `BRIDGE_PREFIXES`.
     let ambiguous_prefixes = ["br-", "veth", "vnet"];
     BRIDGE_PREFIXES.iter().chain(&ambiguous_prefixes).any(|prefix| name.starts_with(prefix))
 }
@@ -87,7 +87,7 @@ impl Interface {
     }
 }
 
-/// A node of a gang, as its agent reported it.
+/// The address and interfaces of a gang's node, as its agent reported them.
 #[derive(Clone, Copy, Debug)]
 pub struct Endpoint<'a> {
     /// The address at which other nodes reach its agent.
@@ -114,6 +114,7 @@ impl Endpoint<'_> {
         if *preferred.name == *name {
             return Some(preferred);
         }
+        // This capability lists the other interfaces, as in `eth1=10.0.0.7 eth2=10.0.0.8`.
         let extra_interfaces =
             self.capabilities.iter().find(|capability| *capability.name == *EXTRA_INTERFACES)?;
         let addresses = extra_interfaces.details.split(' ').filter_map(|entry| {
@@ -193,7 +194,8 @@ impl Network {
         best_subnet.map_or_else(agent_network, SharedSubnet::into_network)
     }
 
-    /// The interfaces and RDMA ports of all routes, as UCX names them.
+    /// The interfaces of all routes and the first port of their RDMA devices, as the communication
+    /// library UCX names them: `eth0`, `mlx5_0:1`.
     pub(super) fn devices(&self) -> Vec<Box<str>> {
         let interfaces = self.routes.iter().filter_map(|route| route.interface.clone());
         let rdma_devices = self.routes.iter().filter_map(|route| route.rdma_device.as_deref());

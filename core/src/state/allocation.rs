@@ -1,7 +1,8 @@
 //! Allocations: the resources that attempts hold, and the state of those attempts.
 //!
 //! Every allocation has a chain, which usually consists of a single task. A task is *recalled* if
-//! its node returns it without having started it.
+//! its node returns it without having started it. A *group* is a set of a gang's nodes with the
+//! same command and resources: one of a job file's `roles`, or else the whole gang.
 
 use super::checkpoint::{CheckpointWait, StopTimes};
 use super::{QuotaUsage, RepairOutcome, Spare};
@@ -38,7 +39,7 @@ pub struct Allocation {
     /// rest are being recalled.
     #[n(5)]
     pub startable_task_count: u32,
-    /// One assignment per node and group, in gang order. A *group* is a role of the job.
+    /// One assignment per node and group, in gang order.
     #[n(6)]
     #[cbor(decode_with = "crate::encoding::decode_list_with_exact_capacity")]
     pub assignments: Vec<Assignment>,
@@ -63,8 +64,8 @@ pub struct Allocation {
     /// When the resources were granted, in cluster time.
     #[n(9)]
     pub granted_at_ms: u64,
-    /// When the attempt times out, in cluster time: first the deadline for becoming ready, and
-    /// after the start the end of its time limit.
+    /// When the attempt times out, in cluster time. Before the start, this is the deadline for
+    /// becoming ready. After it, this is the end of the time limit.
     #[n(10)]
     pub deadline_at_ms: Option<u64>,
     /// When the attempt will be stopped for being stalled, in cluster time.
@@ -85,8 +86,8 @@ pub struct Allocation {
     /// The timing of the stop, if it waits for a checkpoint or has a deadline.
     #[n(20)]
     pub stop_times: Option<Box<StopTimes>>,
-    /// `Some(true)` once the attempt has reported a checkpoint, or that it is still writing one;
-    /// otherwise `None`.
+    /// `Some(true)` once the attempt has reported a checkpoint, whether complete or still being
+    /// written. Never `Some(false)`.
     #[n(21)]
     pub has_checkpoint_reports: Option<bool>,
     /// The resources held on spare nodes; `None` if there are no spares.
@@ -113,7 +114,7 @@ pub struct Allocation {
     pub repair_outcome: Option<Box<RepairOutcome>>,
 }
 
-/// The part of an allocation for one group (role) of the job on one node.
+/// The part of an allocation for one group on one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Assignment {
     /// The node.
@@ -221,10 +222,10 @@ impl Allocation {
             .position(|assignment| assignment.node == node && assignment.group_index == group_index)
     }
 
-    /// The id by which the node's agent identifies `assignment`. `id` is that of its allocation.
+    /// The id by which the node's agent identifies `assignment`.
     #[must_use]
-    pub fn assignment_id(id: AllocationId, assignment: &Assignment) -> AssignmentId {
-        AssignmentId { allocation: id, group_index: assignment.group_index }
+    pub fn assignment_id(allocation_id: AllocationId, assignment: &Assignment) -> AssignmentId {
+        AssignmentId { allocation: allocation_id, group_index: assignment.group_index }
     }
 
     /// Whether further tasks wait behind the current one, and may still start.

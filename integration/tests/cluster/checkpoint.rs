@@ -4,10 +4,10 @@ use crate::world::process::await_pids;
 use crate::world::{Cluster, await_true};
 use std::fs;
 
-/// A two-line shell script. Its first command handles the signal and exits; the outer shell must
-/// survive to run the second.
+/// A shell script with two commands. The first is an inner shell that handles the signal and exits.
+/// The outer shell must survive to run the second.
 const NESTED_SHELL_SCRIPT: &str = "sh -c 'trap \"echo worker; exit\" USR1; \
-    echo $$ > $SHARED_DIR/bash; while :; do sleep 0.05; done'\n\
+    echo $$ > $SHARED_DIR/shell.pid; while :; do sleep 0.05; done'\n\
                      echo after";
 
 /// A program that forks two child processes, which the signal would kill. On each of two requests,
@@ -24,7 +24,7 @@ for _ in range(2):
         signal.pause()
         os._exit(9)
     pids.append(pid)
-open(shared_dir + "/python", "w").write(str(os.getpid()) + "\n")
+open(shared_dir + "/python.pid", "w").write(str(os.getpid()) + "\n")
 for step in range(2):
     signal.sigwait([signal.SIGUSR1])
     text = open(request).read()
@@ -47,11 +47,12 @@ fn checkpoint_request_writes_the_file_and_signals_only_processes_that_handle_it(
     };
     let shell_job = submit(&["bash", "-c", NESTED_SHELL_SCRIPT]);
     let python_job = submit(&["python3", "-c", PYTHON_SCRIPT_WITH_CHILDREN]);
-    await_pids(&shared_dir.join("bash"), 1);
-    await_pids(&shared_dir.join("python"), 1);
+    await_pids(&shared_dir.join("shell.pid"), 1);
+    await_pids(&shared_dir.join("python.pid"), 1);
     for saved_file in ["saved0", "saved1"] {
         let result = cluster.yard(&["checkpoint", &python_job.to_string()]).run_ok();
         assert!(result.stderr.contains("requested a checkpoint from 1 rank on 1 node"), "{result}");
+        // The request file contains the reason for the request: `user`.
         await_true("the request is saved", || {
             fs::read_to_string(shared_dir.join(saved_file)).is_ok_and(|text| text == "user\n")
         });
@@ -68,9 +69,9 @@ fn checkpoint_request_writes_the_file_and_signals_only_processes_that_handle_it(
         "--",
         "sh",
         "-c",
-        "echo $$ > $SHARED_DIR/n; sleep 1000",
+        "echo $$ > $SHARED_DIR/sleeper.pid; sleep 1000",
     ]);
-    await_pids(&shared_dir.join("n"), 1);
+    await_pids(&shared_dir.join("sleeper.pid"), 1);
     let result = cluster.yard(&["checkpoint", &job_without_checkpoints.to_string()]).exits(1);
     assert!(
         result

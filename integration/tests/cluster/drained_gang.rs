@@ -1,7 +1,6 @@
 //! When one of a gang's nodes is drained, its ranks may save their state and exit with 0. The job
 //! must then run again, and not be reported as `Succeeded`. This holds even if the `chief` role,
-//! whose exit code decides the result, is on another node. `YARD_ALL_MOMENTS=1` drains the gang 200
-//! times.
+//! whose exit code decides the result, is on another node.
 
 use crate::world::{Cluster, await_some, await_true};
 use std::fs;
@@ -19,7 +18,8 @@ touch $SHARED_DIR/exited.$YARD_ROLE.$YARD_ATTEMPT
 
 #[test]
 fn a_gang_that_saves_and_exits_because_a_worker_was_drained_runs_again() {
-    let drain_count = if std::env::var_os("YARD_ALL_MOMENTS").is_some() { 200 } else { 4 };
+    let is_slow_test_tier = std::env::var_os("YARD_ALL_MOMENTS").is_some();
+    let drain_count = if is_slow_test_tier { 200 } else { 4 };
     let cluster = Cluster::start(2);
     let shared_dir = cluster.home.work_dir();
     fs::write(shared_dir.join("rank.sh"), RANK_SCRIPT).expect("a file can be written");
@@ -48,8 +48,9 @@ fn a_gang_that_saves_and_exits_because_a_worker_was_drained_runs_again() {
     };
     for attempt in 1..=drain_count {
         let (chief_node, other_node) = await_attempt(attempt);
-        // For odd attempts, the chief's agent is frozen, so that the stop reaches the worker first.
-        // For even attempts, the stop may reach either node first.
+        // For odd attempts, the chief's agent is frozen, so that the stop reaches the worker first,
+        // and the chief exits on the worker's stop file. For even attempts, the stop may reach
+        // either node first.
         let frozen_agent = (attempt % 2 == 1).then(|| cluster.daemon(chief_node));
         frozen_agent.iter().for_each(|agent| agent.freeze());
         cluster.yard(&["node", "drain", other_node, "--evict"]).run_ok();

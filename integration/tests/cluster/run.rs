@@ -110,21 +110,24 @@ fn signals_timeouts_and_cancellation_have_their_own_exit_codes() {
     assert_eq!(result.exit_code, exit_code::TIMED_OUT, "{result}");
     result.assert_stderr_has(&["is Failed (TimedOut)", "try: raise time_limit"]);
 
+    // The ranks of a gate's job wait until the test opens the gate, with an exit code for them.
     let gate = Gate::new(&cluster, "cancelled");
     let job = gate.submit(&cluster, &[]);
-    let rank = gate.await_sole_process(0);
+    let rank = 0;
+    let rank_process = gate.await_sole_process(rank);
     let job_id = job.to_string();
     let wait_command = cluster.yard(&["wait", &job_id]).spawn();
     cluster.yard(&["cancel", &job_id, "--reason", "wrong data"]).run_ok();
     assert_eq!(wait_command.wait().exit_code, exit_code::NO_STATUS);
-    assert!(!rank.is_alive(), "a cancelled rank is still running");
+    assert!(!rank_process.is_alive(), "a cancelled rank is still running");
     assert_eq!(cluster.job(job)["state"], "Cancelled");
 
     // The timeout of `yard wait` does not affect the job.
     let gate = Gate::new(&cluster, "waited");
     let job_id = gate.submit(&cluster, &[]).to_string();
     cluster.yard(&["wait", &job_id, "--timeout", "100ms"]).exits(exit_code::TIMED_OUT);
-    gate.open(0);
+    let job_exit_code = 0;
+    gate.open(job_exit_code);
     cluster.yard(&["wait", &job_id]).run_ok();
 }
 
@@ -149,16 +152,18 @@ fn job_and_yard_run_survive_a_coordinator_restart() {
     let script =
         format!("echo before; {}", gate.script().replace("exit $(cat", "echo after; exit $(cat"));
     let args = [&["run"][..], &SMALL_JOB, &["--", "bash", "-c", &script]].concat();
-    let stderr_file = cluster.home.path("told");
+    let stderr_file = cluster.home.path("stderr");
     let redirect_script = format!("exec \"$@\" 2> {}", stderr_file.display());
     let run_command = cluster.yard(&args).wrapped_in(&["sh", "-c", &redirect_script, "sh"]).spawn();
-    gate.await_starts(0, 1);
+    let (rank, start_count) = (0, 1);
+    gate.await_starts(rank, start_count);
     cluster.kill("coordinator");
     let read_stderr = || std::fs::read_to_string(&stderr_file).unwrap_or_default();
     crate::world::await_true("`yard run` reports that the job keeps running", || {
         read_stderr().contains("job 0 is not affected")
     });
-    gate.open(5);
+    let job_exit_code = 5;
+    gate.open(job_exit_code);
     cluster.restart_stopped();
     let result = run_command.wait();
     assert_eq!(
@@ -183,6 +188,7 @@ fn trailing_arguments_are_passed_to_the_job_and_not_executed() {
         ("a.yaml", job_yaml, "touch+b c+"),
     ] {
         std::fs::write(cluster.home.work_dir().join(file), text).expect("a file can be written");
+        // `touch` is a valid command, but must reach the job as a mere argument.
         let result = cluster.yard(&["run", file, "--", "touch", "b c"]).run_ok();
         assert_eq!(result.stdout, expected_stdout, "{file}: {result}");
     }

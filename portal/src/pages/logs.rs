@@ -67,18 +67,18 @@ fn render_window(viewer: &Viewer, job_id: u64, query: &LogQuery, window: &Window
             &[("rank", &line.source.rank.to_string()), ("stream", stream), (key, &value)],
         )
     };
-    // The first line of a stream in this window, if the stream has earlier lines to link to.
-    let first_line_after_earlier_lines = |log_stream| {
+    // The first line of a stream in this window, if it needs a link to the stream's earlier lines.
+    let line_needing_earlier_link = |log_stream| {
         let first_line = window.lines.iter().find(|line| line.source.stream == log_stream);
         first_line.filter(|line| line.offset > 0 && !is_search && !shows_several_ranks)
     };
-    let lines_needing_earlier_link = [LogStream::Stdout, LogStream::Stderr]
-        .into_iter()
-        .filter_map(first_line_after_earlier_lines);
+    let lines_needing_earlier_link =
+        [LogStream::Stdout, LogStream::Stderr].into_iter().filter_map(line_needing_earlier_link);
     let download_url = with_query(
         &job_url(job_id, "/logs", query.task),
         &[
             ("attempt", &attempt),
+            // A download covers one rank, so `all` is dropped, which selects the default.
             ("rank", query.rank.trim().trim_start_matches("all")),
             ("stream", &query.stream),
         ],
@@ -109,6 +109,7 @@ fn render_window(viewer: &Viewer, job_id: u64, query: &LogQuery, window: &Window
             @if !query.is_tail() { a.button href=(tail_url) { "Follow" } }
             @if !shows_several_ranks { a.button href={ "api/v1/" (download_url) } { "Download" } }
         }
+        // The CSS class `end` makes `portal.js` scroll to the last line.
         div #log .log.end[query.start_positions.is_none() && !is_search]
             tabindex="0" role="group" aria-label="Log" {
             @for line in &window.lines {

@@ -30,6 +30,7 @@ pub(super) async fn page(viewer: Viewer) -> Result<Response> {
         ..queries::jobs_in_states_request("queued", JOBS_COUNTED_MAX)?
     };
     let failed_request = v1::ListJobsRequest {
+        // Leave out archived jobs.
         history: false,
         ended_within_ms: Some(DAY_MS),
         ..queries::jobs_in_states_request("failed", FAILURES_SHOWN_MAX)?
@@ -86,7 +87,7 @@ fn render_stats(nodes: &[v1::Node], running_jobs: &JobPage, queued_jobs: &JobPag
         up_nodes().filter_map(amounts_of).map(|amounts| amounts.cpu_milli).sum::<u64>() as f64 / 1e3
     };
     let gpu_count = gpus().count();
-    let (label, used, total) = if gpu_count == 0 {
+    let (usage_label, used_count, total_count) = if gpu_count == 0 {
         ("CPUs in use", total_cpus(|node| node.used), total_cpus(|node| node.amounts))
     } else {
         let used_gpu_count = gpus().filter(|gpu| gpu.parts_used > 0).count();
@@ -107,9 +108,10 @@ fn render_stats(nodes: &[v1::Node], running_jobs: &JobPage, queued_jobs: &JobPag
     let busy_nodes = text::count(busy_count, "busy node");
     let longest_wait = longest_wait.unwrap_or("no waiting".into());
     let schedulable_ratio = render_ratio(schedulable_count as f64, nodes.len() as f64);
+    let usage_meter = html::meter(used_count / total_count);
     html! {
         div.stats {
-            (stat_card(label, render_ratio(used, total), html::meter(used / total)))
+            (stat_card(usage_label, render_ratio(used_count, total_count), usage_meter))
             (stat_card("Running jobs", format_job_count(running_jobs), busy_nodes))
             (stat_card("Queued jobs", format_job_count(queued_jobs), longest_wait))
             (stat_card("Nodes", schedulable_ratio, "accept new jobs"))
@@ -117,18 +119,26 @@ fn render_stats(nodes: &[v1::Node], running_jobs: &JobPage, queued_jobs: &JobPag
     }
 }
 
-/// A tile for each of `nodes`, and a legend of job colors. `node_count` includes the nodes that are
-/// not shown.
-fn render_node_tiles(nodes: &[v1::Node], node_count: usize, running_jobs: &[v1::Job]) -> Markup {
+/// A tile for each of `shown_nodes`, and a legend of job colors. `node_count` includes the nodes
+/// that are not shown.
+fn render_node_tiles(
+    shown_nodes: &[v1::Node],
+    node_count: usize,
+    running_jobs: &[v1::Job],
+) -> Markup {
     let gpu_jobs = running_jobs.iter().filter(|job| job.gpu_parts > 0);
     html! {
-        @if nodes.is_empty() { (empty_state("No nodes yet. Add one with `yard node invite`.")) }
-        div.map { @for node in nodes { (nodes::overview_tile(node, running_jobs)) } }
+        @if shown_nodes.is_empty() {
+            (empty_state("No nodes yet. Add one with `yard node invite`."))
+        }
+        div.map { @for node in shown_nodes { (nodes::overview_tile(node, running_jobs)) } }
         div.legend {
             @for job in gpu_jobs.take(html::COLOR_COUNT) {
                 span.(html::color_class(job.id as usize)) { (job.name) }
             }
-            @if node_count > nodes.len() { (link("nodes", format!("All {node_count} nodes"))) }
+            @if node_count > shown_nodes.len() {
+                (link("nodes", format!("All {node_count} nodes")))
+            }
         }
     }
 }

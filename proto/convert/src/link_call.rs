@@ -22,9 +22,13 @@ pub struct GangLinkEnds {
 impl GangLinkEnds {
     /// Writes the fields to the metadata of a call.
     pub fn write_metadata(&self, metadata: &mut MetadataMap) {
-        let AssignmentId { allocation, group_index: group } = self.target_assignment;
-        let values =
-            [allocation.0, group.into(), self.target_node.0.into(), self.caller_node_rank.into()];
+        let AssignmentId { allocation, group_index } = self.target_assignment;
+        let values = [
+            allocation.0,
+            group_index.into(),
+            self.target_node.0.into(),
+            self.caller_node_rank.into(),
+        ];
         for (key, value) in METADATA_KEYS.into_iter().zip(values) {
             metadata.insert(key, value.into());
         }
@@ -35,11 +39,11 @@ impl GangLinkEnds {
     pub fn from_metadata(metadata: &MetadataMap) -> Option<GangLinkEnds> {
         let parse_number =
             |key: &'static str| metadata.get(key)?.to_str().ok()?.parse::<u64>().ok();
-        let [allocation, group, node, node_rank] = METADATA_KEYS.map(parse_number);
+        let [allocation, group_index, node, node_rank] = METADATA_KEYS.map(parse_number);
         let allocation = AllocationId(allocation?);
-        let group = u8::try_from(group?).ok()?;
+        let group_index = u8::try_from(group_index?).ok()?;
         Some(GangLinkEnds {
-            target_assignment: AssignmentId { allocation, group_index: group },
+            target_assignment: AssignmentId { allocation, group_index },
             target_node: NodeId(u32::try_from(node?).ok()?),
             caller_node_rank: u32::try_from(node_rank?).ok()?,
         })

@@ -40,7 +40,8 @@ const FRAMING_BYTES: usize = 16;
 pub struct Refused {
     /// The gRPC status code.
     pub code: Code,
-    /// The stable error code, such as `Y2001`; empty if there is none.
+    /// The stable error code, such as `Y2001`, which gRPC's `ErrorInfo` calls the reason; empty if
+    /// there is none.
     pub reason: String,
     /// A human-readable description.
     pub message: String,

@@ -7,7 +7,8 @@ use serde::Deserialize;
 use yard_common::Bytes;
 use yard_core::provision::{MachineResources, ProviderError, ProviderFailureKind};
 
-/// Declares a struct for each XML element that the driver reads. All fields are optional.
+/// Declares a struct for each XML element that the driver reads. All fields are optional. Their
+/// names are EC2's in snake case, so `sizeInMiB` becomes `size_in_mi_b`.
 macro_rules! elements {
     ($($name:ident { $($field:ident: $type:ty,)* })*) => {$(
         #[derive(Debug, Default, Deserialize)]
@@ -33,6 +34,7 @@ elements! {
         subnet_set: List<Subnet>,
         security_group_info: List<SecurityGroup>,
         next_token: String,
+        // The console output of an instance.
         output: String,
     }
     Reservation { instances_set: List<Instance>, }

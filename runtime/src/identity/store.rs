@@ -40,7 +40,8 @@ impl KeyRequest {
         KeyRequest::from_key(generate_key()?)
     }
 
-    /// Loads a key that [`KeyRequest::save`] has written, and creates a new CSR for it.
+    /// Loads a key that [`Self::save`] has written, and creates a new CSR for it.
+    ///
     /// # Errors
     /// If the file cannot be read, or others may read it.
     pub fn load(path: &Path) -> Result<KeyRequest, IdentityError> {

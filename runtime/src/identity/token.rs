@@ -121,21 +121,21 @@ impl Token {
         token
     }
 
-    /// Derives a token from the secret `token_key` and from `request_key`, a byte string that
-    /// identifies a request. Without `token_key`, the result is indistinguishable from a random
-    /// token. A retried request gets the same token, although the cluster stores no secret.
+    /// Derives a token from the secret `token_key` and from `request_bytes`, which identify a
+    /// request. Without `token_key`, the result is indistinguishable from a random token. A retried
+    /// request gets the same token, although the cluster stores no secret.
     #[must_use]
     pub(super) fn derive(
         kind: TokenKind,
         fingerprint: Fingerprint,
         token_key: &hmac::Key,
-        request_key: &[u8],
+        request_bytes: &[u8],
     ) -> Token {
         let derive_mac = |label: &[u8]| {
             let mut context = hmac::Context::with_key(token_key);
-            // The concatenation is unambiguous, because only `request_key`, which comes last, can
+            // The concatenation is unambiguous, because only `request_bytes`, which comes last, can
             // contain a dot.
-            for part in [label, b".", kind.name().as_bytes(), b".", request_key] {
+            for part in [label, b".", kind.name().as_bytes(), b".", request_bytes] {
                 context.update(part);
             }
             context.sign()

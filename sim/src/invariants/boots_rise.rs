@@ -1,6 +1,6 @@
 //! A node's inventory never returns to an earlier boot, since that would end the attempts of its
-//! current boot. Simulated machines number their boots in ascending order. Part of guarantee P9
-//! (see the parent module).
+//! current boot. Simulated machines number their boots in ascending order. Part of the guarantee
+//! that a machine's fault is never charged to a job (P9 in the parent module).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
@@ -25,7 +25,8 @@ impl Invariant for BootsRise {
         let Command::Node(NodeCommand::UpdateInventory { node, inventory }) = step.command else {
             return Ok(());
         };
-        if step.applied.reply.is_err() {
+        let was_rejected = step.applied.reply.is_err();
+        if was_rejected {
             return Ok(());
         }
         let boot_id = inventory.boot_id;

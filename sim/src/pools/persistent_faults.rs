@@ -117,16 +117,16 @@ impl World {
 
     /// Submits a job that the persistent fault affects. Called after the last temporary fault.
     pub(super) fn submit_affected_job(&mut self) {
-        let mut compiled = scenario::random_job(&mut self.rng, self.pool_ids[0]);
-        compiled.array = None;
-        let group = &mut compiled.shape.groups[0];
+        let mut job = scenario::random_job(&mut self.rng, self.pool_ids[0]);
+        job.array = None;
+        let group = &mut job.shape.groups[0];
         let needs_gpus = self.has_persistent_fault(PersistentFault::MissingGpuDriver);
         group.nodes_min = if needs_gpus { 1 } else { self.rng.pick(&[1, 4, 4]) };
         group.nodes_max = group.nodes_min;
         if needs_gpus {
             group.gpus.count = GpuCount::Whole(1);
         }
-        self.submit_job(compiled);
+        self.submit_job(job);
     }
 
     /// Fixes the persistent fault and resets the pools, as an operator would. While VMs are still
@@ -145,6 +145,7 @@ impl World {
             self.count_coverage("gang_stopped");
         }
         self.persistent_fault = None;
+        // Setting a pool's configuration again resets its backoffs and its circuit breaker.
         for pool_index in 0..self.pool_ids.len() {
             let should_remeasure = Some(true);
             self.configure_pool(

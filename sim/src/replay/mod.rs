@@ -77,6 +77,7 @@ pub fn replay(jobs: &[TraceJob], settings: Settings) -> Outcome {
         machines_min,
         machines_max,
     );
+    // Let the machines of a fixed pool boot.
     cluster.run_until(u64::MAX);
     let trace_starts_at_ms = cluster.instant_cluster.now_ms;
     let initial_machine_time_ms = cluster.machine_time_ms();
@@ -84,9 +85,11 @@ pub fn replay(jobs: &[TraceJob], settings: Settings) -> Outcome {
         cluster.run_until(trace_starts_at_ms + job.submit_at_ms);
         cluster.instant_cluster.now_ms = trace_starts_at_ms + job.submit_at_ms;
         let task_count = 1;
-        cluster.submit(job, task_count, None);
+        let time_limit_ms = None;
+        cluster.submit(job, task_count, time_limit_ms);
     }
     let machine_time_until_last_submission_ms = cluster.machine_time_ms() - initial_machine_time_ms;
+    // Let all jobs finish, and the pool shrink.
     cluster.run_until(u64::MAX);
     assert_eq!(cluster.waits_ms.len(), jobs.len(), "every job of a trace starts");
     cluster.waits_ms.sort_unstable();
@@ -94,6 +97,7 @@ pub fn replay(jobs: &[TraceJob], settings: Settings) -> Outcome {
         machine_time_ms: cluster.machine_time_ms() - initial_machine_time_ms,
         machine_time_until_last_submission_ms,
         machines_peak: cluster.machines_peak,
+        // Machine ids are consecutive, starting at 1.
         ordered_machine_count: cluster.instant_cluster.state.last_machine_id,
         unused_machine_count: cluster.unused_machine_count,
         waits_ms: cluster.waits_ms,

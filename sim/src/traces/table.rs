@@ -5,7 +5,7 @@ use std::path::Path;
 
 /// The size limit of a file, after decompression.
 const FILE_BYTES_MAX: u64 = 1 << 30;
-/// The largest value of a cell. In seconds, that is 31 years.
+/// The largest number that a cell may contain. As a time in seconds, that is 31 years.
 const NUMBER_MAX: f64 = 1e9;
 
 /// One line of a table.
@@ -43,10 +43,10 @@ impl Row<'_> {
 /// Reads a file row by row. An error names the file and the line.
 pub(super) fn read<T>(
     path: &Path,
-    convert: impl FnMut(&Row<'_>) -> Result<T, String>,
+    parse_row: impl FnMut(&Row<'_>) -> Result<T, String>,
 ) -> Result<Vec<T>, String> {
     let rows =
-        read_text(path).map_err(|error| error.to_string()).and_then(|text| parse(&text, convert));
+        read_text(path).map_err(|error| error.to_string()).and_then(|text| parse(&text, parse_row));
     rows.map_err(|error| format!("cannot read {}: {error}", path.display()))
 }
 
@@ -64,16 +64,18 @@ fn read_text(path: &Path) -> std::io::Result<String> {
     }
 }
 
+/// Calls `parse_row` for each line after the header, skipping blank lines. Fails if there are no
+/// rows.
 pub(super) fn parse<T>(
     text: &str,
-    mut convert: impl FnMut(&Row<'_>) -> Result<T, String>,
+    mut parse_row: impl FnMut(&Row<'_>) -> Result<T, String>,
 ) -> Result<Vec<T>, String> {
     let mut lines = text.trim_start_matches('\u{feff}').lines();
     let header = split_cells(lines.next().unwrap_or_default());
     // The header is line 1.
     let numbered_lines = (2..).zip(lines).filter(|(_, line)| !line.trim().is_empty());
     let results = numbered_lines.map(|(line_number, line)| {
-        convert(&Row { header: &header, cells: split_cells(line) })
+        parse_row(&Row { header: &header, cells: split_cells(line) })
             .map_err(|error| format!("line {line_number}: {error}"))
     });
     let rows = results.collect::<Result<Vec<T>, _>>()?;

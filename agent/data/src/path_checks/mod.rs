@@ -46,9 +46,8 @@ pub struct PathChecker {
 /// The state of one path check.
 #[derive(Debug)]
 struct CheckState {
-    /// The latest result: `None` until there is one, `Some(None)` if the path exists, and otherwise
-    /// the missing path.
-    result: Option<Option<AbsentPath>>,
+    /// The latest result: `None` until there is one, and then as in [`PathPresence`].
+    result: Option<PathPresence>,
     /// When the result last changed.
     changed_wall_ms: u64,
     /// When the next check starts or, while one is running, when it times out.
@@ -56,9 +55,11 @@ struct CheckState {
     is_running: bool,
 }
 
-/// A check and its result. The result is `None` if the check process failed, `Some(None)` if the
-/// path exists, and otherwise the missing path.
-type CheckOutcome = (PathCheck, Option<Option<AbsentPath>>);
+/// `None` if the checked path exists. Otherwise, the path that is absent, and why.
+type PathPresence = Option<AbsentPath>;
+
+/// A check and its result, which is `None` if the check process failed.
+type CheckOutcome = (PathCheck, Option<PathPresence>);
 
 impl PathChecker {
     /// Runs the requested checks until `stop` is cancelled.
@@ -166,12 +167,13 @@ impl CheckState {
 
     /// Records the result of a check process that has exited (see [`CheckOutcome`]), and schedules
     /// the next check.
-    fn record_process_exit(&mut self, result: Option<Option<AbsentPath>>) {
+    fn record_process_exit(&mut self, result: Option<PathPresence>) {
         self.is_running = false;
         if let Some(result) = result {
             self.set_result(result);
         }
-        let interval_ms = if self.result == Some(None) {
+        let is_path_present = self.result == Some(None);
+        let interval_ms = if is_path_present {
             PRESENT_PATH_CHECK_INTERVAL_MS
         } else {
             MISSING_PATH_CHECK_INTERVAL_MS
@@ -192,6 +194,7 @@ async fn run_check(mut command: Command, check: PathCheck) -> CheckOutcome {
 /// Parses the output of a check process. Returns `None` if the path exists.
 fn parse_output(text: &str) -> Option<AbsentPath> {
     let (path, reason) = text.split_once('\0')?;
+    // The size limit for paths also applies to the reason.
     let truncate = |text: &str| text[..text.floor_char_boundary(PATH_CHECK_PATH_BYTES_MAX)].into();
     Some(AbsentPath { path: truncate(path), reason: truncate(reason) })
 }

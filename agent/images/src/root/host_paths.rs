@@ -109,6 +109,7 @@ impl WorkdirMount {
         let workdir = &request.workdir;
         let is_in_workdir = |bind: &Bind| bind.target.starts_with(workdir);
         match (&request.image_workdir_if_default, self) {
+            // The job sets no working directory, and the image has a `WORKDIR`.
             (Some(ImageWorkdir(Some(image_workdir))), _) => {
                 tree.make_directory(Path::new(image_workdir))?;
                 match self {
@@ -140,6 +141,7 @@ impl WorkdirMount {
                 Err(ImageFailure::node_error(cannot_mount_message(Path::new(workdir), error))
                     .into())
             }
+            // Neither the job nor the image sets a working directory.
             (Some(ImageWorkdir(None)), _) => {
                 if workdir != "/" {
                     notes.push(format!(
@@ -149,12 +151,14 @@ impl WorkdirMount {
                 }
                 Ok("/".into())
             }
+            // In the remaining cases, the job sets its working directory explicitly.
             (None, _) if tree.exists(workdir) || binds.iter().any(is_in_workdir) => {
                 Ok(workdir.clone())
             }
             (None, _) if request.runs_as_root && workdir == accounts::home_directory(request) => {
                 Ok(workdir.clone())
             }
+            // The node has the path in a private directory of another account.
             (None, WorkdirMount::Absent(error)) if !is_missing(error) => Err(SetupError::Workdir(
                 format!("cannot enter the working directory {workdir}: {error}"),
             )),

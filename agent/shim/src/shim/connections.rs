@@ -60,9 +60,9 @@ struct Connection {
 
 impl ConnectionWatch {
     /// Creates the watch for a task that is about to start; `None` if this node does not watch it.
-    pub(super) fn new(plan: &TaskLaunch, sandbox: &Sandbox) -> Option<ConnectionWatch> {
+    pub(super) fn new(task_launch: &TaskLaunch, sandbox: &Sandbox) -> Option<ConnectionWatch> {
         let assignment = &sandbox.input.assignment;
-        let rendezvous_port = sandbox.launch.rendezvous_port.map(|_| plan.rendezvous_port());
+        let rendezvous_port = sandbox.launch.rendezvous_port.map(|_| task_launch.rendezvous_port());
         let should_watch = match sandbox.launch.start_mode {
             StartMode::Ranks => rendezvous_port.is_some() && assignment.node_rank < 2,
             StartMode::FirstRank => assignment.node_rank == 0,
@@ -141,6 +141,7 @@ impl Shim {
         // Back off as the task gets older.
         watch.next_sample_at_ms =
             now_ms + (age_ms / 8).clamp(SAMPLE_INTERVAL_MS_MIN, SAMPLE_INTERVAL_MS_MAX);
+        // The line that raises or clears the finding is just its prefix, since it has no details.
         let finding_line = if self.remote_exec.has_used_other_nodes || watch.has_connected() {
             let was_finding_raised = watch.is_finding_raised;
             running_task.connection_watch = None;

@@ -49,7 +49,7 @@ const STDERR: usize = 1;
 pub(super) struct RunningTask {
     /// The task's position in the chain.
     pub(super) position: u32,
-    /// The task's processes on this node, and how to start them. Unrelated to the scheduler's plan.
+    /// The task's processes on this node, and how to start them.
     pub(super) plan: TaskLaunch,
     pub(super) main_processes: Vec<TaskProcess>,
     /// When the task started, by the boot clock.
@@ -101,7 +101,7 @@ impl RunningTask {
     /// `oom_counters` are the cgroup's current counters.
     fn new(
         position: u32,
-        plan: TaskLaunch,
+        task_launch: TaskLaunch,
         sandbox: &Sandbox,
         oom_counters: OomCounters,
     ) -> RunningTask {
@@ -111,7 +111,7 @@ impl RunningTask {
             started_at_ms: sys::boot_ms(),
             timed_requests: TimedRequests::default(),
             checkpoint_signal: CheckpointSignal::default(),
-            connection_watch: ConnectionWatch::new(&plan, sandbox),
+            connection_watch: ConnectionWatch::new(&task_launch, sandbox),
             graceful_stop: GracefulStop::default(),
             oom_counters_at_start: oom_counters,
             main_processes: Vec::new(),
@@ -123,9 +123,9 @@ impl RunningTask {
             background_processes: None,
             daemon_pids: BTreeSet::new(),
             unfinalized_rank: None,
-            rank_exit_pipes: RankExitPipes::new(&plan, sandbox),
-            mpi_watch: MpiWatch::new(&plan),
-            plan,
+            rank_exit_pipes: RankExitPipes::new(&task_launch, sandbox),
+            mpi_watch: MpiWatch::new(&task_launch),
+            plan: task_launch,
         }
     }
 
@@ -170,7 +170,8 @@ impl Shim {
         let kill_at_ms =
             self.running_task.as_ref().and_then(|running_task| running_task.kill_at_ms);
         if kill_at_ms.is_some_and(|at_ms| sys::boot_ms() >= at_ms) {
-            self.is_killing |= self.handle_kill_deadline();
+            let should_kill = self.handle_kill_deadline();
+            self.is_killing |= should_kill;
         }
         if let (Some(running_task), Some(sandbox)) = (&mut self.running_task, &self.sandbox) {
             running_task.graceful_stop.poll(sandbox.launch.stop.signal);
@@ -182,7 +183,12 @@ impl Shim {
         // The kill may just have removed the leftover processes of a step's program.
         self.advance_preparation()?;
         // If a task fails to start, try the next one.
-        while self.may_start_task() && !self.try_start_next_task()? {}
+        while self.may_start_task() {
+            let is_running_or_waiting = self.try_start_next_task()?;
+            if is_running_or_waiting {
+                break;
+            }
+        }
         Ok(())
     }
 
@@ -204,14 +210,15 @@ impl Shim {
     /// has to wait.
     fn try_start_next_task(&mut self) -> Result<bool, ShimError> {
         let lease = self.lease_file.as_ref().and_then(LeaseFile::read);
+        // `strict_until_ms` is the expiry of the lease itself, whatever the job's isolation.
         let lease_expires_at_ms = lease.map_or(0, |lease| lease.strict_until_ms);
         if sys::boot_ms() >= lease_expires_at_ms {
             self.is_waiting_for_lease = true;
             return Ok(true);
         }
         let position = self.journal.exit_count();
-        let server_readiness = self.ensure_pmix_server(position, lease_expires_at_ms);
-        if matches!(server_readiness, Ok(false)) {
+        let is_pmix_server_ready = self.ensure_pmix_server(position, lease_expires_at_ms);
+        if matches!(is_pmix_server_ready, Ok(false)) {
             return Ok(true);
         }
         if self.journal.recorded_state.started_or_starting_count <= position {
@@ -221,12 +228,14 @@ impl Shim {
         let Some((task, attempt)) = sandbox.input.chain.tasks().nth(position as usize) else {
             return Ok(true);
         };
-        let plan_result = server_readiness
+        let launch_result = is_pmix_server_ready
             .and_then(|_| self.check_record_is_written())
             .and_then(|()| sandbox.prepare_task_launch(task, attempt))
-            .and_then(|plan| RankServer::install(plan, &mut self.rank_server, sandbox));
-        let plan = match plan_result {
-            Ok(plan) => plan,
+            .and_then(|task_launch| {
+                RankServer::install(task_launch, &mut self.rank_server, sandbox)
+            });
+        let task_launch = match launch_result {
+            Ok(task_launch) => task_launch,
             Err(error) => {
                 explain_prepare_error(sandbox, task, attempt, &error);
                 self.is_waiting_for_lease = false;
@@ -238,9 +247,9 @@ impl Shim {
         // end are still current.
         let oom_counters =
             self.oom_counters_after_last_task.unwrap_or_else(|| sandbox.cgroup.oom_counters());
-        let mut running_task = RunningTask::new(position, plan, sandbox, oom_counters);
+        let mut running_task = RunningTask::new(position, task_launch, sandbox, oom_counters);
         let pmi = self.rank_server.as_mut().and_then(RankServer::as_pmi_mut);
-        let (first_error, failed_rank) = start_all_processes(
+        let (start_error, failed_rank) = start_all_processes(
             sandbox,
             &mut running_task,
             lease_expires_at_ms,
@@ -249,7 +258,7 @@ impl Shim {
         .unzip();
         let failed_rank = failed_rank.flatten();
         if running_task.main_processes.is_empty()
-            && first_error.is_some_and(|error| error.step == StartStep::Deadline)
+            && start_error.is_some_and(|error| error.step == StartStep::Deadline)
         {
             self.journal.write(&Entry::StartCancelled(position))?;
             self.is_waiting_for_lease = true;
@@ -257,12 +266,12 @@ impl Shim {
         }
         self.is_waiting_for_lease = false;
         if running_task.main_processes.is_empty()
-            && let Some(error) = first_error
+            && let Some(error) = start_error
         {
             self.record_start_failure(position, exit_cause_of_start_error(error), failed_rank)?;
             return Ok(false);
         }
-        if let Some(error) = first_error {
+        if let Some(error) = start_error {
             // Only some processes started: the task has failed, and they are killed.
             running_task.failure = Some((exit_cause_of_start_error(error), failed_rank));
             self.is_killing = true;
@@ -409,26 +418,26 @@ impl Shim {
         &mut self,
         position: u32,
         cause: ExitCause,
-        rank: Option<u32>,
+        failed_rank: Option<u32>,
     ) -> Result<(), ShimError> {
         let was_stopped = false;
-        self.record_exit(position, cause, rank, was_stopped)
+        self.record_exit(position, cause, failed_rank, was_stopped)
     }
 
     fn record_exit(
         &mut self,
         position: u32,
-        status: ExitCause,
-        rank: Option<u32>,
+        cause: ExitCause,
+        failed_rank: Option<u32>,
         was_stopped: bool,
     ) -> Result<(), ShimError> {
         self.journal.write(&Entry::TaskExited {
             position,
-            status,
+            status: cause,
             was_stopped,
-            failed_rank: rank,
+            failed_rank,
         })?;
-        let exit = super::message::TaskExit { status, was_stopped, rank };
+        let exit = super::message::TaskExit { status: cause, was_stopped, rank: failed_rank };
         self.journal.unsent_events.record_exit(position, exit);
         Ok(())
     }
@@ -608,7 +617,8 @@ pub(super) fn start_with_stdio(
         .as_ref()
         .filter(|_| !process.runs_outside_image)
         .map(|container| &container.root);
-    let is_privileged = image_root.is_none() && (process.is_privileged || sandbox.account.uid == 0);
+    let keeps_root_capabilities =
+        image_root.is_none() && (process.is_privileged || sandbox.account.uid == 0);
     // The ranks' working directory may exist only in their image.
     let is_outside_image = sandbox.launch.image.is_some() && image_root.is_none();
     let directory = if is_outside_image { c"/" } else { &sandbox.workdir };
@@ -617,8 +627,12 @@ pub(super) fn start_with_stdio(
         .map(|image_root| &image_root.mount_namespace)
         .or(sandbox.mount_namespace.as_ref())
         .map(AsFd::as_fd);
-    let container_to_pass = sandbox.container.as_ref().filter(|_| process.gets_image_root);
-    let extra_fd = container_to_pass.map(|container| container.root.directory.as_fd()).or(extra_fd);
+    let image_root_fd = sandbox
+        .container
+        .as_ref()
+        .filter(|_| process.gets_image_root)
+        .map(|container| container.root.directory.as_fd());
+    let extra_fd = image_root_fd.or(extra_fd);
     // Privileged processes start outside of the job's mounts, and get the namespace as a descriptor
     // instead: see `sys::JobMountNamespace`.
     let (mount_namespace, extra_fd) =
@@ -640,7 +654,7 @@ pub(super) fn start_with_stdio(
         limits: &sandbox.process_limits,
         umask: sandbox.umask(),
         identity,
-        is_privileged,
+        is_privileged: keeps_root_capabilities,
         deadline_at_ms: lease_expires_at_ms,
     })
 }

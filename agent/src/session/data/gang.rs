@@ -18,17 +18,17 @@ use yard_proto::internal::{GangWant, MemberData};
 /// Relays data between an assignment's shim and that of another node, until either disconnects. The
 /// coordinator has authenticated the other node.
 pub(super) async fn handle_request(
-    shared: &Arc<SessionState>,
+    session: &Arc<SessionState>,
     request: GangWant,
     replies: &ReplySender,
-    inputs: &mut Streaming<MemberData>,
+    coordinator_messages: &mut Streaming<MemberData>,
 ) -> Result<(), ServeError> {
     let not_running_error = || DataError::not_found("the gang is not running on this node");
-    let group = u8::try_from(request.group).map_err(|_| not_running_error())?;
+    let group_index = u8::try_from(request.group).map_err(|_| not_running_error())?;
     let assignment_id =
-        AssignmentId { allocation: AllocationId(request.allocation_id), group_index: group };
+        AssignmentId { allocation: AllocationId(request.allocation_id), group_index };
     let shim_connection =
-        peers::connect_relayed_link(&shared.paths, assignment_id, request.node_rank)
+        peers::connect_relayed_link(&session.paths, assignment_id, request.node_rank)
             .await
             .ok_or_else(not_running_error)?;
     let (mut shim_reader, mut shim_writer) = shim_connection.into_split();
@@ -37,14 +37,14 @@ pub(super) async fn handle_request(
     send_reply(Bytes::new()).await?;
     let relay_from_shim = async {
         let mut buffer = vec![0; EXEC_CHUNK_BYTES_MAX];
-        while let Ok(read_bytes @ 1..) = shim_reader.read(&mut buffer).await {
-            send_reply(Bytes::copy_from_slice(&buffer[..read_bytes])).await?;
+        while let Ok(read_len @ 1..) = shim_reader.read(&mut buffer).await {
+            send_reply(Bytes::copy_from_slice(&buffer[..read_len])).await?;
         }
         Ok::<(), Disconnected>(())
     };
     let relay_to_shim = async {
         while let Ok(Some(MemberData { what: Some(Request::GangPiece(data)) })) =
-            inputs.message().await
+            coordinator_messages.message().await
         {
             if shim_writer.write_all(&data).await.is_err() {
                 break;

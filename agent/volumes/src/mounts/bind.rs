@@ -324,15 +324,11 @@ mod tests {
             is_read_only: false,
             is_required,
         };
-        let binds = mounts.iter().map(to_bind).collect();
+        let bind_mounts = mounts.iter().map(to_bind).collect();
         let scratch_dir = "/mnt".into();
-        let result = BindList {
-            owner: (JOB_UID, JOB_UID),
-            groups: Vec::new(),
-            scratch_dir,
-            bind_mounts: binds,
-        }
-        .mount_all();
+        let result =
+            BindList { owner: (JOB_UID, JOB_UID), groups: Vec::new(), scratch_dir, bind_mounts }
+                .mount_all();
         result.map_err(|failure| {
             assert!(failure.is_job_fault, "{}", failure.reason);
             failure.reason
@@ -365,6 +361,8 @@ mod tests {
             for parent in ["private", "open", "source"] {
                 assert!(!Path::new("/mnt").join(parent).join("new").exists(), "{parent}");
             }
+            // A missing parent is created as the job's user where that user may write, and as root
+            // directly in `/mnt`.
             for (parent, owner) in [("/mnt/shared/new", JOB_UID), ("/mnt/sets/new", ROOT_UID)] {
                 mount_at(&format!("{parent}/deep")).unwrap();
                 assert_eq!(fs::metadata(parent).unwrap().uid(), owner, "{parent}");

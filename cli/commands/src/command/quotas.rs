@@ -1,4 +1,5 @@
-//! Quotas: the limits on all jobs of a quota scope (a queue, a workspace or a user) together.
+//! Quotas: the limits on all jobs of a quota scope (a queue, a workspace or a user) together. The
+//! public API calls a whole quota a `limit`.
 
 use crate::args::QuotaArgs;
 use crate::failure::Failure;

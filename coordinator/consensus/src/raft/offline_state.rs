@@ -24,6 +24,7 @@ pub struct OfflineState {
 
 /// Loads the last snapshot, and applies all later log entries to it. The files do not record which
 /// of the last entries were committed, so all are applied: that way, no acknowledged write is lost.
+/// `build` describes this program's version.
 ///
 /// # Errors
 /// If the snapshot or an entry cannot be read or applied.
@@ -40,6 +41,7 @@ pub async fn load_offline_state(
             run_blocking(&**snapshots.env(), move || load_snapshot(&snapshot, &build)).await?;
         shared_state.install_snapshot(state, meta);
     }
+    // Applying entries does not use the state machine's current snapshot, so it stays `None`.
     let current_snapshot = Arc::default();
     let fatal_error = FatalErrorSlot::new();
     let state_machine = StateMachine {

@@ -52,6 +52,7 @@ fn paginate(
 pub fn sink(directory: PathBuf, env: &dyn Env) -> DatabaseSink {
     // No quota during the restore: the coordinator applies its configured quota later.
     let quotas = Quotas { user_bytes: u64::MAX, ..Quotas::default() };
+    // On a simulated file system, the database is kept in memory.
     let open_database =
         |_| Database::open(env.has_real_files().then_some(&directory), env.random(), quotas);
     let database =

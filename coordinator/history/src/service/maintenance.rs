@@ -23,7 +23,8 @@ pub(super) async fn run(history: &History) {
     tokio::join!(expire_records(history), enforce_size_limit(history), scrub(history));
 }
 
-/// Updates `Health` from the database. Returns whether the database needs to evict records.
+/// Updates the history's health report from the database. Returns whether the database needs to
+/// evict records.
 pub(super) async fn refresh_health(history: &History) -> bool {
     let store = Arc::clone(&history.store);
     let incarnation = history.incarnation;
@@ -34,6 +35,7 @@ pub(super) async fn refresh_health(history: &History) -> bool {
         let evictions = db.eviction_totals()?;
         let gaps = db.gaps(incarnation)?;
         let mut health = lock(&store.health);
+        // A database that is over its limit and cannot evict anything more is *oversized*.
         health.is_oversized = used_bytes > bytes_max && !needs_eviction;
         health.used_bytes = used_bytes;
         health.evictions = evictions;
@@ -75,13 +77,13 @@ async fn enforce_size_limit(history: &History) {
         if Instant::now() >= next_log_at {
             let unlogged_evictions =
                 std::mem::take(&mut lock(&history.store.health).unlogged_evictions);
-            for (owner, EvictionCounts { job_record_count: jobs, job_metrics_count: metrics }) in
+            for (owner, EvictionCounts { job_record_count, job_metrics_count }) in
                 unlogged_evictions
             {
                 tracing::warn!(
                     owner,
-                    jobs,
-                    metrics,
+                    jobs = job_record_count,
+                    metrics = job_metrics_count,
                     "the job history is full: evicted old records"
                 );
                 next_log_at = Instant::now() + EVICTION_LOG_PERIOD;

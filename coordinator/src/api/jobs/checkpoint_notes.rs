@@ -17,7 +17,8 @@ use yard_core::job::{CompiledJob, IsolationClass};
 use yard_core::state::{Job, State, TaskPhase, TaskStatus};
 use yard_proto::v1::{Explanation, Warning};
 
-/// Options of the Hugging Face Trainer and of Lightning that treat an empty value as a path.
+/// Options of the Hugging Face Trainer and of Lightning that name the checkpoint to resume from. An
+/// empty value does not disable them: the program tries to load it as a path.
 const RESUME_OPTIONS: [&str; 3] =
     ["--resume_from_checkpoint", "--resume-from-checkpoint", "--ckpt"];
 /// Shell commands that only prepare the environment, and are never the training program.
@@ -91,12 +92,13 @@ fn no_checkpoint_note(
 ) -> Option<String> {
     let spec = JobSpec::from_json(&job.spec).ok()?;
     let checkpoint = spec.checkpoint.as_ref().filter(|checkpoint| checkpoint.format.is_none())?;
-    let attempt_status = explanation.progress.as_ref();
+    let is_stop_awaiting_checkpoint = explanation
+        .progress
+        .as_ref()
+        .is_some_and(|progress| progress.checkpoint_until_cluster_ms.is_some());
     let is_pending =
         matches!(status.phase, TaskPhase::Blocked | TaskPhase::Queued | TaskPhase::Backoff(_));
-    let text = if attempt_status
-        .is_some_and(|attempt_status| attempt_status.checkpoint_until_cluster_ms.is_some())
-    {
+    let text = if is_stop_awaiting_checkpoint {
         "the job has not reported a checkpoint yet. If it never calls `yard report`, this \
          wait is useless: set checkpoint.format, or checkpoint.notice: 0s"
     } else if is_pending && checkpoint.mode == CheckpointMode::Published {
@@ -212,6 +214,7 @@ fn shared_directory_warning(
         return None;
     }
     let mut required_capabilities = compiled.shape.selector.required_capabilities.iter().flatten();
+    // A job requires the capability `CHECKPOINT_TASKS` if each task gets its own directory.
     let has_directory_per_task = checkpoint.mode == CheckpointMode::Published
         || required_capabilities.any(|name| **name == *capability::CHECKPOINT_TASKS);
     let mut words = command.split(|c: char| c.is_whitespace() || "=\"'".contains(c));
@@ -395,6 +398,7 @@ mod tests {
                 "{case_yaml}: {actual_fixes}"
             );
         }
+        // Below the feature level `RESULTS`, tasks do not get their own checkpoint directories.
         let fixes_at_older_level =
             suggested_fixes(&format!("{sweep_yaml}checkpoint: /c\ncommand: t"), feature::IMAGES);
         assert!(fixes_at_older_level.contains("$YARD_TASK_INDEX"), "{fixes_at_older_level}");

@@ -76,9 +76,9 @@ pub enum StorageError {
 impl StorageError {
     /// Whether the operation failed cleanly because the disk is full, so that no data was lost.
     ///
-    /// This holds only for creating or extending a file. If any other operation runs out of space,
-    /// such as an overwrite of existing bytes, the file's state is unknown, and this returns
-    /// `false`.
+    /// This holds only for the operations `create` and `write`, which create or extend a file. If
+    /// any other operation runs out of space, such as an overwrite of existing bytes, the file's
+    /// state is unknown, and this returns `false`.
     #[must_use]
     pub fn is_disk_full(&self) -> bool {
         let is_out_of_space = |source: &io::Error| {
@@ -93,6 +93,7 @@ impl StorageError {
     /// The error code, which names a page in `docs/errors`.
     #[must_use]
     pub fn code(&self) -> Option<ErrorCode> {
+        // In the released names of error codes, `Folder` means the data directory.
         match self {
             StorageError::Damaged { .. } | StorageError::Missing { .. } => {
                 Some(ErrorCode::FolderDamaged)

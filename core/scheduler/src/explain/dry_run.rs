@@ -25,6 +25,7 @@ impl DryRun<'_> {
             Round::new(&cache, view, now_ms, inputs, WorkBudget::UNLIMITED, Some(task.job));
         round.resume_preemptions();
         round.run_repairs();
+        // A task in repair has already had its turn, in `run_repairs`.
         let turn_end =
             if view.repairs.contains(&task) { TurnEnd::Done } else { round.run_queues() };
         round.select_tasks();
@@ -51,7 +52,8 @@ impl DryRun<'_> {
         });
         let holds_ahead = round.ledger.holds.iter().filter(|hold| !hold.assignments.is_empty());
         DryRunResult {
-            // A turn yields when the plan is full. The next round then continues with the task.
+            // `Yielded` means that the plan was full. The task is then not blocked, only left to
+            // the next round, so it counts as starting.
             would_start: turn_end == TurnEnd::Yielded || self.find_placement(&round).is_some(),
             wait_reason,
             placement_count: (round.placements.len() - other_placements.count()) as u32,
@@ -95,21 +97,22 @@ impl DryRun<'_> {
             }
         }
         let mut blocked_nodes = BTreeSet::new();
-        for option in
+        for pool_option in
             &request.pool_options(self.view, &round.ledger.kinds, &round.quota_used).allowed
         {
-            let domains: BTreeSet<_> = round.capable_domains(request, option).collect();
-            let has_several_groups = option.demands.len() > 1;
-            for group_index in 0..option.demands.len() {
+            let domains: BTreeSet<_> = round.capable_domains(request, pool_option).collect();
+            let has_several_groups = pool_option.demands.len() > 1;
+            for group_index in 0..pool_option.demands.len() {
                 let is_blocked = |(node_id, node): &(NodeId, &Node)| {
                     let free_resources =
                         round.ledger.get(*node_id).map(|entry| &entry.free_resources);
                     let fits_without_holds = || {
                         NodeAvailability { node, available: free_resources }
-                            .choose_gpus_for_group(option, group_index)
+                            .choose_gpus_for_group(pool_option, group_index)
                             .is_some()
                     };
-                    let fits_with_holds = || round.fits_now(request, option, group_index, *node_id);
+                    let fits_with_holds =
+                        || round.fits_now(request, pool_option, group_index, *node_id);
                     // With several groups, the node counts as blocked even if this group still
                     // fits: the hold may leave too little for the other groups that also need the
                     // node.
@@ -119,7 +122,7 @@ impl DryRun<'_> {
                         && fits_without_holds()
                         && (has_several_groups || !fits_with_holds())
                 };
-                let capable_nodes = round.capable_nodes(request, option, group_index);
+                let capable_nodes = round.capable_nodes(request, pool_option, group_index);
                 blocked_nodes.extend(capable_nodes.filter(is_blocked).map(|(node_id, _)| node_id));
             }
         }

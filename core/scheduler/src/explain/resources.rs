@@ -54,24 +54,27 @@ impl DryRun<'_> {
     ) -> Result<(), Unfit> {
         self.check_fits_when_empty(group, node)?;
         let nodes_lacking_paths = self.view.nodes_lacking_paths(self.job());
-        if nodes_lacking_paths.iter().any(|(id, _)| self.view.nodes[*id].name == node.name) {
+        let lacks_required_path =
+            nodes_lacking_paths.iter().any(|(id, _)| self.view.nodes[*id].name == node.name);
+        if lacks_required_path {
             return Err(Unfit::Lacks);
         }
         fit::check_accepts_work(node, self.now_ms, self.job().compiled.time_limit_ms)?;
         let demand = self.demand(group, node.pool);
         // A node without free GPUs often has no CPUs or memory for `auto` amounts either. Check the
         // GPUs first, since those are what the user requested.
-        let gpu_parts: u64 = free.gpu_parts.iter().copied().map(u64::from).sum();
-        if !demand.is_exclusive && gpu_parts < demand.gpus.parts() {
+        let free_gpu_parts: u64 = free.gpu_parts.iter().copied().map(u64::from).sum();
+        if !demand.is_exclusive && free_gpu_parts < demand.gpus.parts() {
             return Err(Unfit::Gpus);
         }
         free.remaining_after(&demand.amounts_on(node), demand.is_exclusive)?;
         let availability = NodeAvailability { node, available: Some(free) };
         let models = node.grantable_devices().map(|(_, device)| device.model.as_str());
         let models: BTreeSet<&str> = models.collect();
-        let fits = availability
+        let fits_without_gpus = availability
             .choose_gpus(&demand, None)
-            .is_some_and(|_| group.gpus.count == GpuCount::None)
+            .is_some_and(|_| group.gpus.count == GpuCount::None);
+        let fits = fits_without_gpus
             || models.iter().any(|model| availability.choose_gpus(&demand, Some(model)).is_some());
         if fits { Ok(()) } else { Err(Unfit::Gpus) }
     }
@@ -157,8 +160,8 @@ impl DryRun<'_> {
             Err(unfit) => *counts.unfit_counts.entry(unfit).or_default() += 1,
         }
         let could_ever_fit = !fit_result.is_err_and(Unfit::is_permanent);
-        // For `max_free_amounts`, nodes that are too small count only until a capable node is
-        // found.
+        // `max_free_amounts` describes the nodes that could ever run the group. While none has been
+        // found, it describes the nodes that are too small instead.
         if !could_ever_fit
             && (counts.capable_node_count > 0 || !fit_result.is_err_and(Unfit::is_too_small))
         {
@@ -233,7 +236,8 @@ impl DryRun<'_> {
         for (_, node) in self.eligible_nodes() {
             unreachable_count +=
                 u32::from(matches!(node.state, NodeState::Suspect | NodeState::Lost));
-            unreaped_count += u32::from(!node.leftovers.is_empty());
+            let has_unreaped_processes = !node.leftovers.is_empty();
+            unreaped_count += u32::from(has_unreaped_processes);
         }
         (unreachable_count + unreaped_count > 0)
             .then_some(Constraint::NodesInDoubt { unreachable_count, unreaped_count })

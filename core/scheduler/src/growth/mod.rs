@@ -60,7 +60,7 @@ pub struct NewMachines {
     pub count: u32,
     /// The job whose gang needs all of these machines. `None` if each machine is useful alone.
     pub gang_job: Option<JobId>,
-    /// The workspace of the jobs that need the machines. `None` below feature level 18.
+    /// The workspace of the jobs that need the machines. `None` below `feature::BUDGETS`.
     pub workspace: Option<WorkspaceId>,
 }
 
@@ -89,7 +89,7 @@ pub enum WaitCause {
     /// The job might not fit this machine shape, so the pool first starts one machine to measure
     /// the shape's real resources.
     MeasuringShape(Box<str>),
-    /// The pool's maximum is below the number of machines that this job and those ahead of it need.
+    /// The pool would exceed its maximum size with the machines for this job and those ahead of it.
     PoolAtMax,
     /// The gang needs this many nodes, which is more than the pool may ever have.
     GangTooLarge(u32),
@@ -156,6 +156,7 @@ impl Forecast {
             .and_then(|blocked_job_id| self.waits.get(blocked_job_id))
             .into_iter()
             .flatten();
+        // The machines that the job ahead awaits are for that job alone.
         waits
             .filter(|wait| !matches!(wait.cause, WaitCause::AwaitingMachines { .. }))
             .cloned()

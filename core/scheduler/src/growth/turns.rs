@@ -2,7 +2,8 @@
 //! **turn**, a job gets nodes or holds for its waiting tasks.
 //!
 //! A *shape* here is a task shape: the groups of a gang, with their node counts and per-node
-//! resources. An *option* is a pool, zone and GPU model that a gang could use.
+//! resources. An *option* is a pool, zone and GPU model that a gang could use. The *stock* of an
+//! offering is its latent nodes for machines that could still be ordered.
 
 use super::world::{ForecastWorld, LatentNode, StockExhausted};
 use super::{Forecast, PoolWait, WaitCause, supply};
@@ -30,12 +31,12 @@ pub(super) struct Forecaster<'a> {
     /// The latent nodes of existing machines that are not in use yet.
     pub(super) unused_latent_nodes: BTreeMap<PoolId, Vec<LatentNode>>,
     /// For each offering, how many machines the forecast has ordered: that many latent nodes of its
-    /// stock (see `world`) are in use.
+    /// stock are in use.
     pub(super) ordered_counts: BTreeMap<(PoolId, Offering), usize>,
     /// How many more machines each pool may order.
     pub(super) orderable_counts: BTreeMap<PoolId, u32>,
-    /// The latent nodes in use whose machines are starting, each with its machine; `None`: the
-    /// machine is not ordered yet.
+    /// The latent nodes in use whose machines are starting. The value is the machine's id, or
+    /// `None` if the machine has yet to be ordered.
     pub(super) starting_nodes: BTreeMap<NodeId, Option<MachineId>>,
     /// The starting nodes that the current job waits for.
     pub(super) awaited_nodes: BTreeSet<NodeId>,
@@ -104,8 +105,9 @@ impl<'a> Forecaster<'a> {
             .copied();
         let used_nodes =
             self.round.ledger.nodes().map(|(node_id, _)| node_id).chain(reserved_nodes);
-        let is_unordered = |node_id: &NodeId| self.starting_nodes.get(node_id) == Some(&None);
-        let existing_nodes = used_nodes.filter(|node_id| !is_unordered(node_id));
+        let is_yet_to_be_ordered =
+            |node_id: &NodeId| self.starting_nodes.get(node_id) == Some(&None);
+        let existing_nodes = used_nodes.filter(|node_id| !is_yet_to_be_ordered(node_id));
         self.forecast
             .needed_machines
             .extend(existing_nodes.filter_map(|node_id| view.nodes[node_id].machine));
@@ -133,6 +135,7 @@ impl<'a> Forecaster<'a> {
             unplaced_count -=
                 self.fill_node(&request, &options.allowed[gang.option_index], gang, unplaced_count);
         }
+        // A forecast starts nothing, so the tasks that it has placed count as having a hold.
         self.round.job_decisions.entry(job_id).or_default().held_task_count +=
             waiting_count - unplaced_count;
         if unplaced_count == 0 {
@@ -218,9 +221,9 @@ impl<'a> Forecaster<'a> {
             };
             QuotaUsage { amounts, task_count, ..QuotaUsage::default() }
         };
-        let gpu_parts = 0;
+        let free_gpu_parts = 0;
         let mut task_count =
-            count_assignments_fitting_in(&entry.free_resources.amounts, gpu_parts, demand)
+            count_assignments_fitting_in(&entry.free_resources.amounts, free_gpu_parts, demand)
                 .min(tasks_max);
         task_count = task_count.min(entry.remaining_allocation_count as u32);
         let quota = &self.round.quota_used_or_claimed;
@@ -274,7 +277,8 @@ impl<'a> Forecaster<'a> {
         let whole_shape =
             with_node_counts(&job.compiled.shape, shortage.needed_counts.iter().copied());
         // The repair's turn has already checked and claimed its quota, so ignore quotas here.
-        let saved_quotas = self.swap_quotas(Default::default());
+        let empty_quota_tables = Default::default();
+        let saved_quotas = self.swap_quotas(empty_quota_tables);
         let request_for = |shape| {
             let base_request = PlacementRequest::new(view, job, now_ms);
             PlacementRequest {

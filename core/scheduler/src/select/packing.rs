@@ -41,7 +41,7 @@ impl Round<'_> {
         mut node_fits: impl Iterator<Item = NodeFit>,
     ) -> Option<NodeFit> {
         let has_reserved_nodes =
-            || self.ledger.kinds.iter().any(|kind| request.is_reserved_for_job(kind));
+            || self.ledger.kinds.iter().any(|node_kind| request.is_reserved_for_job(node_kind));
         if !request.full_shape.is_single_node()
             || demand.is_exclusive
             || !request.preferred_nodes.is_empty()
@@ -69,33 +69,34 @@ impl Round<'_> {
     /// How many more GPU parts would be stranded on a node after placing `demand` there; `None` if
     /// it has no free GPUs, or if fewer would be stranded.
     fn newly_stranded_parts(&self, node_id: NodeId, demand: &Demand<'_>) -> Option<u64> {
-        let (kind_index, free_key) = self
+        let (node_kind_index, free_summary) = self
             .ledger
             .kind_and_free_key(node_id)
-            .filter(|(_, free_key)| free_key.gpu_parts > 0)?;
+            .filter(|(_, free_summary)| free_summary.gpu_parts > 0)?;
         let node = &self.view.nodes[node_id];
         let total_gpu_parts =
-            self.ledger.kinds[kind_index].gpus.len() as u64 * u64::from(GPU_PARTS);
+            self.ledger.kinds[node_kind_index].gpus.len() as u64 * u64::from(GPU_PARTS);
+        // The same fraction of the node's GPU parts as is free of another resource.
         let proportional_gpu_parts = |free_amount: u64, total_amount: u64| {
             free_amount.saturating_mul(total_gpu_parts) / total_amount.max(1)
         };
         let stranded_parts = |gpu_parts: u64, free_amounts: Amounts| {
-            let usable_by_cpus =
+            let parts_with_enough_cpus =
                 proportional_gpu_parts(free_amounts.cpu_milli, node.inventory.amounts.cpu_milli);
-            let usable_by_memory = proportional_gpu_parts(
+            let parts_with_enough_memory = proportional_gpu_parts(
                 free_amounts.memory_bytes,
                 node.inventory.amounts.memory_bytes,
             );
-            gpu_parts.saturating_sub(usable_by_cpus.min(usable_by_memory))
+            gpu_parts.saturating_sub(parts_with_enough_cpus.min(parts_with_enough_memory))
         };
         let free_amounts = self
             .ledger
             .get(node_id)
             .map_or_else(|| node.free_amounts(), |entry| entry.free_resources.amounts);
         let stranded_after = stranded_parts(
-            free_key.gpu_parts - demand.gpus.parts(),
+            free_summary.gpu_parts - demand.gpus.parts(),
             free_amounts.checked_sub(&demand.amounts)?,
         );
-        stranded_after.checked_sub(stranded_parts(free_key.gpu_parts, free_amounts))
+        stranded_after.checked_sub(stranded_parts(free_summary.gpu_parts, free_amounts))
     }
 }

@@ -17,7 +17,7 @@ pub(crate) struct Exploration {
     pub(crate) coverage_points: BTreeSet<&'static str>,
 }
 
-/// Explores all states. Stops at the first violation.
+/// Explores all states of the model whose parameters are in `world`. Stops at the first violation.
 pub(crate) fn explore(world: &World) -> Exploration {
     let mut decision_cache = DecisionCache::default();
     let initial_state = ModelState::initial(world);
@@ -49,6 +49,7 @@ pub(crate) fn explore(world: &World) -> Exploration {
             state.add_successors(world, &mut decision_cache, &mut successors);
             exploration.transition_count += successors.len();
             for (transition, mut successor) in successors.drain(..) {
+                // With instant disks, writes complete within the transition that starts them.
                 if world.has_instant_disks {
                     successor.complete_disk_steps(world);
                 }

@@ -24,9 +24,9 @@ fn jobs_survive_password_expiry_and_helpers_are_limited_to_their_workspaces() {
     check_restart_with_expired_password(&cluster, &mut registry);
 
     let jobs = JobRunner(&cluster.home);
-    let image = Image::busybox_with_name("helped");
+    let image = Image::busybox_with_name("via-helper");
     let push_and_get_field = |name: &str| format!("image: {}", registry.put_image(name, &image));
-    assert_eq!(jobs.run(&push_and_get_field("ours/app:1"), "cat /name"), "helped\n");
+    assert_eq!(jobs.run(&push_and_get_field("ours/app:1"), "cat /name"), "via-helper\n");
     cluster.yard(&["workspace", "create", "other"]).run_ok();
     let cached_image_field = format!("image: {{ref: '{}/ours/app:1', pull: never}}", registry.host);
     let other_workspace_job =
@@ -75,16 +75,18 @@ fn check_restart_with_expired_password(cluster: &Cluster, registry: &mut Registr
     let work_dir = cluster.home.work_dir();
     jobs.store_credentials(registry);
     let reference = registry.put_image("app:1", &Image::busybox_with_name("first"));
+    // Each attempt appends the name of its image, from the image's file `/name`, to a file.
     let job_yaml = format!(
         "{}\nworkdir: {work_dir:?}\nshell: [/bin/sh, -c]\nretry: {{infra: 0, backoff: 1s}}\n\
-         command: cat /name >>ran; [ $YARD_ATTEMPT -gt 2 ] || exec sleep 600\n",
+         command: cat /name >>names; [ $YARD_ATTEMPT -gt 2 ] || exec sleep 600\n",
         private_image_field(&reference)
     );
     fs::write(work_dir.join("long.yaml"), job_yaml).expect("a file can be written");
     let job = cluster.yard(&[&["submit", "long.yaml"][..], &SMALL_JOB].concat()).run_ok().stdout;
     let job = job.trim();
-    let executed_image_names = || fs::read_to_string(work_dir.join("ran")).unwrap_or_default();
-    await_true("the job runs", || executed_image_names() == "first\n");
+    let image_name_of_each_attempt =
+        || fs::read_to_string(work_dir.join("names")).unwrap_or_default();
+    await_true("the job runs", || image_name_of_each_attempt() == "first\n");
 
     // The password expires, and the tag moves. The node still has the pinned image, so it needs
     // neither the password nor the tag.
@@ -94,7 +96,7 @@ fn check_restart_with_expired_password(cluster: &Cluster, registry: &mut Registr
         .run_ok();
     registry.put_image("app:1", &Image::busybox_with_name("second"));
     cluster.yard(&["requeue", job]).run_ok();
-    await_true("the job runs again", || executed_image_names() == "first\nfirst\n");
+    await_true("the job runs again", || image_name_of_each_attempt() == "first\nfirst\n");
 
     // Without the cached image, the node must pull it again, as a new node would.
     cluster.yard(&["suspend", job]).run_ok();
@@ -112,5 +114,5 @@ fn check_restart_with_expired_password(cluster: &Cluster, registry: &mut Registr
     );
     jobs.store_credentials(registry);
     jobs.await_success(job);
-    assert_eq!(executed_image_names(), "first\n".repeat(3));
+    assert_eq!(image_name_of_each_attempt(), "first\n".repeat(3));
 }

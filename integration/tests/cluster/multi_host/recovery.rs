@@ -1,6 +1,6 @@
-//! Recovery of running jobs when hosts die, reboot, freeze or are partitioned. Each test runs fault
-//! trials; see [`super::trials`]. The ranks run `yard-witness`, which records when each of them
-//! ran.
+//! Recovery of running jobs when hosts die, reboot, freeze or are partitioned. Each test runs
+//! *fault trials*: experiments that inject a fault under running jobs; see [`super::trials`]. The
+//! ranks run `yard-witness`, which records when each of them ran.
 //!
 //! These tests assert order and outcome; `scripts/bench resume` measures durations. The ignored
 //! tests combine each host fault with each simultaneous failure, for `strict` and `fenced` jobs.
@@ -28,13 +28,17 @@ fn run_and_check(fleet: &mut Fleet, trial: FaultTrial) -> Vec<TrialOutcome> {
         eprintln!("    runs again after {:.0} ms", outcome.resume_delay_ms);
         assert!(outcome.violations.is_empty(), "{trial:?}: {outcome:#?}");
         let rank_counts = [&outcome.old_ranks, &outcome.new_ranks].map(Vec::len);
-        let (node_count, _) = trial.total_and_failed_nodes;
-        assert_eq!(rank_counts, [node_count; 2], "no rank may restart: {trial:?}: {outcome:#?}");
+        let (node_count, failed_node_count) = trial.total_and_failed_nodes;
+        assert_eq!(
+            rank_counts, [node_count; 2],
+            "each attempt starts each rank once: {trial:?}: {outcome:#?}"
+        );
         // After a freeze, a host's ranks run briefly before it can kill them, even if they are
         // strict.
         let is_strictly_isolated = trial.isolation == "strict" && trial.fault != Fault::Freeze;
         let have_all_ranks_died = matches!(trial.fault, Fault::PowerOff | Fault::Reboot)
-            && trial.total_and_failed_nodes == (1, 1);
+            && node_count == 1
+            && failed_node_count == 1;
         if is_strictly_isolated || have_all_ranks_died {
             assert_eq!(outcome.overlap_ms, 0.0, "{trial:?}: {outcome:#?}");
         }

@@ -2,6 +2,8 @@
 
 use crate::world::Cluster;
 
+const NO_NOTES: [&str; 0] = [];
+
 #[test]
 fn a_submission_prints_the_prices_of_the_shapes_that_fit() {
     let cluster = Cluster::start(1);
@@ -13,7 +15,7 @@ fn a_submission_prints_the_prices_of_the_shapes_that_fit() {
             result.stderr.lines().filter_map(|line| line.strip_prefix("note: the job may start "));
         notes.map(String::from).collect()
     };
-    assert_eq!(price_notes("submit"), [""; 0]);
+    assert_eq!(price_notes("submit"), NO_NOTES);
     yard(
         "pool create big --provider local --shape 1cpu-512mb,8cpu-8gb --max 6 --spot --price \
          8cpu-8gb=55 --on-demand-fallback --fallback-price 8cpu-8gb=98",
@@ -36,9 +38,10 @@ fn a_submission_prints_the_prices_of_the_shapes_that_fit() {
         [small_shape_note, large_shape_note]
     );
     assert!(price_notes("submit --cpus 4 --array 0-99%3")[0].starts_with("up to 3 VMs"));
+    // A price note is not a warning, so `--strict` does not turn it into an error.
     assert!(price_notes("submit --strict --cpus 4")[0].starts_with("1 VM"));
-    yard("queue create free --pools default");
-    for flags in ["--pool default", "--queue free", "--no-spot", "--gpus 1", "--nodes 7"] {
-        assert_eq!(price_notes(&format!("submit {flags}")), [""; 0], "{flags}");
+    yard("queue create unmanaged --pools default");
+    for flags in ["--pool default", "--queue unmanaged", "--no-spot", "--gpus 1", "--nodes 7"] {
+        assert_eq!(price_notes(&format!("submit {flags}")), NO_NOTES, "{flags}");
     }
 }

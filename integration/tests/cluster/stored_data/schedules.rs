@@ -16,24 +16,24 @@ const DISRUPTIONS_PER_SCHEDULE: usize = 4;
 /// The size of a file that is identical in the code of all jobs.
 const SHARED_FILE_BYTES: usize = 3_000;
 
-/// The trainer: a job that saves a checkpoint whenever the test changes the file `step` in the
-/// control directory `$AT`, and keeps only the newest one. Each attempt writes its number and the
-/// step from which it resumed to `$AT/began`.
+/// The trainer: a job that saves a checkpoint whenever the test changes the file `step` in
+/// `$CONTROL_DIR`, and keeps only the newest one. Each attempt writes its number and the step from
+/// which it resumed to `$CONTROL_DIR/started`.
 const TRAINER_JOB_FILE: &str = r#"
 stop: { grace: 0s }
 command: |
   set -eu
-  older=$YARD_RESUME_FROM saved=$YARD_RESUME_STEP
-  [ -z "$older" ] || [ "$(cat "$older")" = "$saved" ]
-  echo "$YARD_ATTEMPT $saved" > "$AT/began"
+  previous=$YARD_RESUME_FROM saved=$YARD_RESUME_STEP
+  [ -z "$previous" ] || [ "$(cat "$previous")" = "$saved" ]
+  echo "$YARD_ATTEMPT $saved" > "$CONTROL_DIR/started"
   while sleep 0.1; do
-    read -r step < "$AT/step" && [ "$step" != "$saved" ] || continue
+    read -r step < "$CONTROL_DIR/step" && [ "$step" != "$saved" ] || continue
     new=$(mktemp -p "$YARD_CHECKPOINT_DIR")
     echo "$step" > "$new"
     yard report --checkpoint "$new" --step "$step" --wait
-    rm -f "$older"
-    older=$new saved=$step
-    touch "$AT/saved-$step"
+    rm -f "$previous"
+    previous=$new saved=$step
+    touch "$CONTROL_DIR/saved-$step"
   done
 "#;
 
@@ -69,7 +69,7 @@ struct Schedule {
     rng: SeededRng,
     /// The coordinator that may have undetected damage.
     damaged_coordinator: Option<u64>,
-    /// The directory through which the test controls the trainer: its `$AT`.
+    /// The directory through which the test controls the trainer.
     control_dir: PathBuf,
     trainer_job: u64,
     /// The training step of the trainer's last acknowledged checkpoint.
@@ -100,13 +100,13 @@ fn acknowledged_data_survives_random_schedules() {
 impl Schedule {
     fn start(seed: u64) -> Schedule {
         let fixture = Fixture::start();
-        let control_dir = fixture.cluster.home.path("at");
+        let control_dir = fixture.cluster.home.path("control");
         fs::create_dir(&control_dir).unwrap();
         fs::write(control_dir.join("step"), "0\n").unwrap();
         fs::write(fixture.cluster.home.work_dir().join("trainer.yaml"), TRAINER_JOB_FILE).unwrap();
         let checkpoint_setting =
             format!("checkpoint={{dir: {}, mode: published, notice: 0s}}", control_dir.display());
-        let control_variable = format!("AT={}", control_dir.display());
+        let control_variable = format!("CONTROL_DIR={}", control_dir.display());
         let trainer_job = fixture.cluster.submit(&[
             "trainer.yaml",
             "--set",
@@ -187,7 +187,7 @@ impl Schedule {
     /// Waits until the trainer has started an attempt with a number above `after_attempt`.
     fn await_trainer_start(&self, after_attempt: u32) -> TrainerStart {
         await_some("a later attempt of the trainer", || {
-            let text = fs::read_to_string(self.control_dir.join("began")).ok()?;
+            let text = fs::read_to_string(self.control_dir.join("started")).ok()?;
             let (attempt, step) = text.strip_suffix('\n')?.split_once(' ')?;
             let attempt = attempt.parse().ok()?;
             let resume_step = step.parse().ok()?;
@@ -267,6 +267,7 @@ impl Schedule {
     /// backup and the cluster status must report it.
     fn lose_the_only_copy(&mut self) {
         let job_id = self.fixture.submit_held_job(SHARED_FILE_BYTES);
+        // Remove the job from the fixture's list, so that later checks do not expect its code.
         let job = self.fixture.jobs.pop().unwrap();
         let coordinator_id = self.random_coordinator();
         corrupt_text(

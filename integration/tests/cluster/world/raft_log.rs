@@ -43,10 +43,16 @@ pub(crate) async fn read(data_dir: &Path, copy_dir: &Path) -> RaftLog {
     };
     let env: Arc<dyn Env> = Arc::new(SystemEnv);
     let store = Store::open(&env, &store_dir, identity).await;
-    let Store { log, snapshots, promises, reserve, writer_exit, lock_guard } =
-        store.unwrap_or_else(|error| panic!("{}: {error:?}", data_dir.display()));
+    let Store {
+        log,
+        snapshots,
+        promises: lease_promises,
+        reserve: reserve_file,
+        writer_exit,
+        lock_guard,
+    } = store.unwrap_or_else(|error| panic!("{}: {error:?}", data_dir.display()));
     let (purged_position, last_position) = log.purged_and_last_positions();
-    assert_eq!(purged_position, None, "the beginning of the log is in a snapshot");
+    assert_eq!(purged_position, None, "the log must not have been compacted");
     let end_index = LogIndex(last_position.map_or(0, |position| position.index.0) + 1);
     let mut entries_by_index = RaftLog::new();
     let mut next_index = LogIndex(1);
@@ -59,7 +65,8 @@ pub(crate) async fn read(data_dir: &Path, copy_dir: &Path) -> RaftLog {
             entries_by_index.insert(entry.position.index.0, entry);
         }
     }
-    drop((log, snapshots, promises, reserve));
+    // Close the store: its writer exits once the log is dropped, and the lock is released last.
+    drop((log, snapshots, lease_promises, reserve_file));
     writer_exit.await;
     drop(lock_guard);
     entries_by_index

@@ -13,7 +13,8 @@ use yard_agent_sys as sys;
 /// How often the signalled processes are polled, in milliseconds. Most are not children of the
 /// shim, so their exits raise no SIGCHLD.
 const POLL_INTERVAL_MS: u64 = 50;
-/// How long a launcher, or a `tee`, has to write its last output after the workers have exited.
+/// How long a launcher, or a log filter such as `tee`, has to write its last output after the
+/// workers have exited.
 const LOG_FLUSH_GRACE_MS: u64 = 1_000;
 /// How long after a worker's exit its launcher is paused with SIGSTOP. `torchrun` and DeepSpeed
 /// kill all workers 30 s after one of them has failed, and a worker that exits on the signal counts
@@ -43,7 +44,8 @@ struct SupervisedLauncher {
 /// Decides when a launcher is paused, resumed and signalled.
 #[derive(Debug, Default)]
 struct LauncherTimer {
-    /// When the launcher may have begun its countdown to kill its workers.
+    /// The earliest time at which the launcher may have begun its 30-second countdown to kill its
+    /// workers; see [`LAUNCHER_PAUSE_DELAY_MS`].
     countdown_started_at_ms: Option<u64>,
     /// When all its workers were first found to have exited.
     workers_exited_at_ms: Option<u64>,
@@ -123,10 +125,12 @@ impl GracefulStop {
                 (stop_targets, pids_to_signal)
             }
             NodeRole::StartsRanks => {
-                let trees = read_trees(main_pids);
-                let stop_targets = targets::select_for_stop(&trees);
-                let main_pids_without_tree =
-                    main_pids.iter().filter(|pid| trees.iter().all(|tree| tree.pid != **pid));
+                let process_trees = read_trees(main_pids);
+                let stop_targets = targets::select_for_stop(&process_trees);
+                // A main process for which no process tree was found is signalled directly.
+                let main_pids_without_tree = main_pids
+                    .iter()
+                    .filter(|pid| process_trees.iter().all(|tree| tree.pid != **pid));
                 let pids_to_signal = main_pids_without_tree
                     .chain(stop_targets.immediate_targets.iter().map(|target| &target.pid))
                     .copied()

@@ -1,5 +1,10 @@
-//! Tests of the wording of constraints. In `GroupNumbers`, `wanted` is the number of requested
-//! nodes, and `ever` the number that could run the group if they were empty.
+//! Tests of the wording of constraints. The released protobuf names mean:
+//!
+//! - `GroupNumbers`: `wanted` is the number of requested nodes, and `ever` the number that could
+//!   run the group if they were empty.
+//! - `Unfit::CpusEver`: the node has too few CPUs even if it is empty.
+//! - `LimitPassed`: an exceeded quota, with the amounts in use (`held`) and requested (`asked`).
+//! - `Holders`: the jobs that occupy the nodes.
 
 use super::*;
 
@@ -40,11 +45,12 @@ fn group_description_has_request_node_counts_and_free_resources() {
 fn request_above_the_whole_quota_shows_the_command_to_raise_it() {
     let workspace = Some(v1::limit_scope::What::Workspace("vision".into()));
     let scope = Some(v1::LimitScope { what: workspace });
-    let mut limit = v1::LimitPassed { scope, what: "tasks".into(), limit: 2, held: 2, asked: 2 };
+    let mut exceeded_quota =
+        v1::LimitPassed { scope, what: "tasks".into(), limit: 2, held: 2, asked: 2 };
     let expected = "limit on tasks of workspace vision: 2 in use, 2 requested, 2 allowed";
-    assert_eq!(describe_exceeded_limit(&limit), expected);
-    limit.asked = 4;
-    let description = describe_exceeded_limit(&limit);
+    assert_eq!(describe_exceeded_limit(&exceeded_quota), expected);
+    exceeded_quota.asked = 4;
+    let description = describe_exceeded_limit(&exceeded_quota);
     assert!(description.contains("it can never start"), "{description}");
     assert!(description.ends_with(": yard workspace set vision --tasks-max N"), "{description}");
 }

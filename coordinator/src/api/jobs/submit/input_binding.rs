@@ -48,10 +48,10 @@ impl Api {
             return Ok(None);
         }
         // Use a fresh view: in a stale one, a name could resolve to an older job.
-        let (view, submitted_id) =
+        let (view, submitted_job_id) =
             self.owner_view_and_job_id(self.view(caller, None).await?, submission)?;
         let workspace = view.workspace(spec.workspace.as_str())?;
-        let encoded_manifest = match code {
+        let encoded_file_list = match code {
             Some(code) => {
                 self.code_bundles
                     .touch_and_read_file_list((view.user, code.manifest_sha256))
@@ -59,7 +59,7 @@ impl Api {
             }
             None => None,
         };
-        let uploaded_manifest = match encoded_manifest {
+        let uploaded_file_list = match encoded_file_list {
             Some(encoded) => self.parse_manifest(encoded).await?,
             None => Default::default(),
         };
@@ -69,7 +69,7 @@ impl Api {
         {
             let (first_component, _) = split_output_and_path(input.path.as_str());
             // An uploaded file with a colon in its name is not a reference to a job.
-            let is_uploaded = uploaded_manifest
+            let is_uploaded = uploaded_file_list
                 .entries()
                 .iter()
                 .any(|entry| entry.path == first_component.as_bytes());
@@ -77,7 +77,7 @@ impl Api {
                 let binder = InputBinder {
                     view: &view,
                     workspace,
-                    submitted_id,
+                    submitted_id: submitted_job_id,
                     field: format!("inputs.{input_name}"),
                 };
                 binder.bind(input, &mut fields.after)?;
@@ -95,8 +95,8 @@ impl Api {
         submission: SubmissionKind<'_>,
     ) -> Result<(View, Option<JobId>), Refusal> {
         match submission {
-            SubmissionKind::Replace(job) => {
-                let (id, owner) = view.job(job).map(|(id, job)| (id, job.owner))?;
+            SubmissionKind::Replace(replaced_id) => {
+                let (id, owner) = view.job(replaced_id).map(|(id, job)| (id, job.owner))?;
                 Ok((self.view_of(view.state, owner), Some(id)))
             }
             SubmissionKind::New(request_id) => {
@@ -180,7 +180,8 @@ impl InputBinder<'_> {
     /// newest of any user.
     fn find_producer(&self, producer: &Producer) -> Result<(JobId, &Job), Refusal> {
         let View { state, user, .. } = self.view;
-        let is_older = |id: JobId| self.submitted_id.is_none_or(|submitted_id| id < submitted_id);
+        let is_older =
+            |id: JobId| self.submitted_id.is_none_or(|submitted_job_id| id < submitted_job_id);
         let older_jobs = || state.jobs.iter().filter(|(id, _)| is_older(*id));
         let resolved_job = match &producer.job {
             ProducerJob::Id(id) => {
@@ -248,8 +249,9 @@ impl InputBinder<'_> {
             );
             return Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message));
         }
-        let default_index = 0;
-        if let Some(task) = task.filter(|_| task_position(job, task, default_index).is_err()) {
+        let unused_default_index = 0;
+        if let Some(task) = task.filter(|_| task_position(job, task, unused_default_index).is_err())
+        {
             return Err(self.invalid_input_error(&format!("job {id} has no task {task}")));
         }
         if task.is_none() && job.tasks.range().len > INPUT_TASKS_MAX {

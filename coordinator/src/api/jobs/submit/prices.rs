@@ -8,9 +8,11 @@ use yard_core::state::State;
 use yard_proto::v1;
 use yard_scheduler::{CandidateShape, candidate_shapes};
 
-/// An entry for each shape that a managed pool may order for the job.
-pub(super) fn vm_prices(state: &State, compiled: &CompiledJob, queue: QueueId) -> Vec<v1::VmPrice> {
-    let Some(queue) = state.queues.get(queue) else { return Vec::new() };
+/// An entry for each shape that a managed pool may order for the job. Prices are per hour, in
+/// millionths of the currency unit. The *fallback* is a pool's second capacity type, such as
+/// on-demand for a spot pool.
+pub(super) fn vm_prices(state: &State, job: &CompiledJob, queue_id: QueueId) -> Vec<v1::VmPrice> {
+    let Some(queue) = state.queues.get(queue_id) else { return Vec::new() };
     let to_price =
         |CandidateShape { pool, choice: shape_choice, has_fallback, machines_max }| v1::VmPrice {
             pool: state.pools[pool].name.to_string(),
@@ -21,5 +23,5 @@ pub(super) fn vm_prices(state: &State, compiled: &CompiledJob, queue: QueueId) -
             fallback_price_micros: shape_choice.fallback_price_micros.filter(|_| has_fallback),
             vms_max: machines_max,
         };
-    candidate_shapes(state, compiled, &queue.settings.pools).into_iter().map(to_price).collect()
+    candidate_shapes(state, job, &queue.settings.pools).into_iter().map(to_price).collect()
 }
