@@ -4,7 +4,7 @@
 use crate::HistoryOptions;
 use crate::limits::EVACUATED_BYTES_DEFAULT;
 use crate::proposer::{DEFAULT_ROUND_TRIP_MS, DiskOptions};
-use crate::secrets::default_keys_dir;
+use crate::sealing_keys::default_keys_dir;
 use crate::service::Options;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

@@ -24,7 +24,7 @@
 //! | [`backup`], `restore` | saving a cluster to one file, and restoring it |
 //! | `address_changes` | changes of coordinators' addresses |
 //! | `offline` | operations on the data directory of a stopped coordinator |
-//! | `secrets` | the sealing keys, which encrypt secrets |
+//! | `sealing_keys`, `secrets` | the key files; encrypting and decrypting secrets with them |
 //! | `peers` | connections to the other coordinators |
 //! | `join`, `reset` | joining a cluster (docs/adr/0011); deleting a coordinator's data |
 //! | `config`, `certificate`, `executable` | settings; the coordinator's certificate and binary |
@@ -56,13 +56,14 @@ mod provisioning;
 mod replication;
 mod reset;
 mod restore;
+mod sealing_keys;
 mod secrets;
 mod service;
 mod sessions;
 mod volumes;
 
 use yard_coordinator_consensus::{timeouts, version};
-use yard_coordinator_files::{bundles, log_replicas};
+use yard_coordinator_files::{attempts, bundles, log_replicas};
 use yard_coordinator_history::service as history;
 use yard_coordinator_storage::atomic_dir;
 
@@ -80,7 +81,7 @@ pub use reset::{DataDirSummary, ResetError, inspect_data_dir, reset};
 pub use restore::{
     RestoreError, RestoreOptions, RestoreOutcome, is_data_directory, restore, scan_stored_files,
 };
-pub use secrets::write_keys;
+pub use sealing_keys::write_keys;
 pub use service::{
     EXIT_BAD_DATA_DIR, EXIT_FATAL, EXIT_VERSION_TOO_OLD, Handle, Options, ServeError, Service,
     supported_features,

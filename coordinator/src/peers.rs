@@ -9,9 +9,9 @@ mod stream_pool;
 
 use self::connections::{Connections, Purpose, Streams};
 use crate::address_changes::AddressChanges;
+use crate::attempts::AttemptPage;
 use crate::env::Env;
 use crate::limits::MEMBER_FRAME_BYTES_MAX;
-use crate::member::attempts::AttemptPage;
 use crate::raft::{Lane, OutboundRpc, RpcKind, Transport, TransportError};
 use crate::timeouts::Timeouts;
 use bytes::Bytes;

@@ -12,7 +12,7 @@
 
 use crate::atomic_dir::without_trailing_slash;
 use crate::data_dir::DataDir;
-use crate::secrets::remove_keys;
+use crate::sealing_keys::remove_keys;
 use std::io;
 use std::path::{Path, PathBuf};
 use thiserror::Error;

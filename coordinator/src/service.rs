@@ -1,6 +1,8 @@
 //! Starts, runs and stops a coordinator. [`Options`] configure it, and a [`Handle`] controls it.
 
 use crate::api::{self, AuthLayer};
+use crate::attempts::AttemptHistory;
+use crate::attempts::journal::AttemptJournal;
 use crate::bundles::{self, BundleStore};
 use crate::certificate::{CertificateManager, ReplaceError};
 use crate::data_dir::{
@@ -12,8 +14,6 @@ use crate::leader;
 use crate::limits::{BACKUPS_MAX, HEADER_BYTES_MAX, STREAMS_PER_CONNECTION_MAX};
 use crate::log_replicas::LogReplicas;
 use crate::member::attempt_journal;
-use crate::member::attempts::AttemptHistory;
-use crate::member::attempts::journal::AttemptJournal;
 use crate::member::leases::{self, Leases};
 use crate::member::read_index::ReadIndexHandle;
 use crate::member::recent_events::RecentEvents;
@@ -22,7 +22,7 @@ use crate::member::{address_propagation, certificate_renewal};
 use crate::peers::Peers;
 use crate::proposer::{self, DiskOptions, Leadership, StartError};
 use crate::raft::FatalError;
-use crate::secrets::{self, SealingKeys};
+use crate::sealing_keys::{self, SealingKeys};
 use crate::timeouts::Timeouts;
 use crate::version::Build;
 use crate::volumes::AllowedServers;
@@ -97,7 +97,7 @@ impl Options {
     /// The default settings of this version.
     #[must_use]
     pub fn new(data_dir: PathBuf, listen: SocketAddr) -> Options {
-        let keys_dir = secrets::default_keys_dir(&data_dir);
+        let keys_dir = sealing_keys::default_keys_dir(&data_dir);
         Options {
             data_dir,
             keys_dir,
@@ -119,8 +119,8 @@ impl Options {
     /// keys there.
     #[must_use]
     pub fn with_data_dir(self, data_dir: PathBuf) -> Options {
-        let is_default = self.keys_dir == secrets::default_keys_dir(&self.data_dir);
-        let new_default = secrets::default_keys_dir(&data_dir);
+        let is_default = self.keys_dir == sealing_keys::default_keys_dir(&self.data_dir);
+        let new_default = sealing_keys::default_keys_dir(&data_dir);
         let has_legacy_keys = data_dir.exists() && !new_default.exists() && self.keys_dir.exists();
         let keys_dir = if is_default && !has_legacy_keys { new_default } else { self.keys_dir };
         Options { data_dir, keys_dir, ..self }

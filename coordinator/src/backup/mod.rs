@@ -5,7 +5,7 @@ mod plan;
 #[cfg(test)]
 mod tests;
 
-use crate::secrets::SealingKeys;
+use crate::sealing_keys::SealingKeys;
 pub(crate) use plan::{BackupScope, fetch_chunk, plan_backup};
 use std::path::Path;
 pub use yard_coordinator_files::backup::*;

@@ -2,8 +2,8 @@
 //! means that list of items, not the scheduler's plan.
 
 use super::{BackupPlan, code_bundles_by_priority, undecryptable_secrets};
+use crate::attempts::AttemptPage;
 use crate::member::Member;
-use crate::member::attempts::AttemptPage;
 use crate::replication::{
     self, Chunk, EVACUATED_VERSION, Item, PinCache, ReplicationError, Row, Survey,
 };

@@ -1,7 +1,7 @@
 //! The Tokio task that writes changed attempt records to the attempt journal.
 
 use super::Member;
-use super::attempts::journal::AttemptJournal;
+use crate::attempts::journal::AttemptJournal;
 use crate::env::run_blocking;
 use std::io;
 use std::sync::Arc;

@@ -14,15 +14,13 @@ pub(crate) mod recent_events;
 pub(crate) mod removed_jobs;
 pub(crate) mod user_limits;
 
-pub(crate) use yard_coordinator_files::attempts;
-
-use self::attempts::AttemptHistory;
 use self::catch_up::CatchUp;
 use self::dry_runs::DryRunLimiter;
 use self::leases::Leases;
 use self::read_index::ReadIndexHandle;
 use self::recent_events::RecentEvents;
 use self::user_limits::UserLimits;
+use crate::attempts::AttemptHistory;
 use crate::bundles::BundleStore;
 use crate::certificate::CertificateManager;
 use crate::counters::Counters;
@@ -34,7 +32,7 @@ use crate::log_replicas::LogReplicas;
 use crate::peers::Peers;
 use crate::proposer::{Handle, Leadership};
 use crate::replication::Replication;
-use crate::secrets::SealingKeys;
+use crate::sealing_keys::SealingKeys;
 use crate::sessions::{RelayLimiter, Sessions, Tickets};
 use crate::timeouts::Timeouts;
 use crate::version::Build;

@@ -2,18 +2,18 @@
 //! coordinators.
 
 use super::item::{self, EVACUATED_VERSION, Item, ItemUsage};
+use super::keys;
 use super::source::coordinator_address;
 use super::survey::Scope;
 use super::{ReplicationError, legacy, lock};
+use crate::attempts::AllocationRecord;
 use crate::env::run_blocking;
 use crate::limits::{
     BUNDLE_RETENTION_MS, INVENTORY_ITEMS_MAX, INVENTORY_PAGE_ITEMS, LOG_REPLICA_HEAD_BYTES,
     LOG_REPLICAS_RETENTION_MS,
 };
 use crate::member::Member;
-use crate::member::attempts::AllocationRecord;
 use crate::peers::PeerError;
-use crate::secrets;
 use crate::sessions::ResponseStream;
 use futures_util::{StreamExt, stream};
 use minicbor::bytes::ByteVec;
@@ -241,7 +241,7 @@ async fn list_local(
     for item in referenced_items {
         match item {
             Item::Key(id) => {
-                let is_stored = secrets::ensure_stored(member, id).await;
+                let is_stored = keys::ensure_stored(member, id).await;
                 entries.extend(is_stored.then(|| InventoryEntry::new(Item::Key(id))));
             }
             Item::Code(owner, manifest_hash) => drop(code_trees.insert((owner, manifest_hash))),

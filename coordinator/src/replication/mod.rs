@@ -12,6 +12,7 @@
 //! | `inventory`, `legacy` | listing the items of one coordinator; of one that runs 0.4.0 |
 //! | `survey`, `plan` | combining all inventories in one table; choosing the copies to add |
 //! | `pull`, `source` | copying one item from another coordinator |
+//! | `keys` | storing a sealing key, and fetching it from another coordinator |
 //! | `repair` | executing the plan: after a start, a change or damage, and periodically |
 //! | `uncopied`, `recopy` | finding data that only nodes have; requesting lost copies from nodes |
 //! | `quorum` | storing a new item on a majority before it is acknowledged |
@@ -26,6 +27,7 @@
 
 mod inventory;
 mod item;
+mod keys;
 mod legacy;
 mod plan;
 mod promotion;
@@ -41,6 +43,7 @@ mod uncopied;
 
 pub(crate) use inventory::serve_inventory;
 pub(crate) use item::{EVACUATED_VERSION, Item, ItemKind, code_of_unfinished_jobs, serving_nodes};
+pub(crate) use keys::{fetch_and_store_key, request_key_from_peers, store_key};
 pub(crate) use promotion::PromotionChecks;
 pub(crate) use pull::merge_attempts;
 pub(crate) use quorum::{QuorumOutcome, replicate_code, replicate_key};
@@ -53,7 +56,7 @@ pub(crate) use uncopied::{uncopied_on_node, uncopied_outputs};
 
 use crate::bundles::BundleError;
 use crate::peers::PeerError;
-use crate::secrets::SecretError;
+use crate::sealing_keys::SecretError;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -7,15 +7,15 @@
 use super::ReplicationError;
 use super::inventory::{InventoryEntry, LogExtent};
 use super::item::{EVACUATED_VERSION, Item, ItemKind};
+use super::keys;
 use super::source::{self, ArchiveHeader, ArchiveReader, PinCache, coordinator_address};
 use super::survey::{InventoryStatus, Row, Survey};
+use crate::attempts::AllocationEntry;
 use crate::bundles::{CopyLabel, TreeId};
 use crate::limits::REPLICATION_CALL_FAILURES_MAX;
 use crate::log_replicas::{ReplicaPiece, StreamId};
 use crate::member::Member;
-use crate::member::attempts::AllocationEntry;
 use crate::peers::PeerError;
-use crate::secrets;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use yard_common::id::{AllocationId, MemberId};
@@ -61,7 +61,7 @@ pub(super) async fn pull_item(
         }
         outcome = match &row.item {
             Item::Key(id) => {
-                secrets::fetch_and_store_key(member, *id).await.map(drop).map_err(Into::into)
+                keys::fetch_and_store_key(member, *id).await.map(drop).map_err(Into::into)
             }
             Item::Attempt(_, id) => pull_attempt(member, holder, (*id, row.version), sources).await,
             Item::Code(owner, manifest_hash) => {

@@ -3,11 +3,11 @@
 //! it. Instead, the coordinator that has the item pushes it.
 
 use super::source::coordinator_address;
-use super::{Item, ReplicationError, lock, pull};
+use super::{Item, ReplicationError, keys, lock, pull};
 use crate::bundles::{BundleError, ContentReader, TreeId};
 use crate::env::Env;
 use crate::member::Member;
-use crate::secrets::{self, SecretError};
+use crate::sealing_keys::SecretError;
 use bytes::Bytes;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{Stream, StreamExt, stream};
@@ -87,7 +87,7 @@ pub(crate) async fn replicate_code(
 
 /// Sends a key to all coordinators, and waits for a majority of the current voters.
 pub(crate) async fn replicate_key(member: &Arc<Member>, id: u64) -> Result<(), SecretError> {
-    let is_stored_locally = secrets::ensure_stored(member, id).await;
+    let is_stored_locally = keys::ensure_stored(member, id).await;
     let push_result = push_to_all(member, &Item::Key(id), is_stored_locally).await;
     push_result.map_err(|failure| SecretError::NoQuorum(failure.last_error))
 }

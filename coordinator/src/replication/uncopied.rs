@@ -4,10 +4,10 @@
 use super::ReplicationError;
 use super::item::Item;
 use super::survey::{Survey, survey};
+use crate::attempts::{CopyInventory, UncopiedData, UncopiedScope};
 use crate::env::run_blocking;
 use crate::limits::{SAMPLE_NODES_MAX, UNCOPIED_REQUEST_ITEMS_MAX};
 use crate::member::Member;
-use crate::member::attempts::{CopyInventory, UncopiedData, UncopiedScope};
 use crate::sessions::call_agent;
 use futures_util::{StreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};

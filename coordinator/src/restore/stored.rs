@@ -3,6 +3,7 @@
 //! **Invariant.** An item that cannot be restored never fails the restore. The report lists it.
 
 use super::RestoreOptions;
+use crate::attempts::journal::{self, AttemptJournal};
 use crate::backup::{
     BackupError, DataKind, Report, RestoreSource, ScannedDirectory, SourceReadResult,
     code_bundles_by_priority,
@@ -12,7 +13,6 @@ use crate::data_dir::DataDir;
 use crate::env::Env;
 use crate::history::backup::{offline_pages, sink};
 use crate::log_replicas::LogReplicas;
-use crate::member::attempts::journal::{self, AttemptJournal};
 use crate::member::removed_jobs::LostJobs;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

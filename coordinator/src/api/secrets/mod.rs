@@ -7,7 +7,9 @@ use crate::api::shared::read::{View, collect_page};
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::serve;
 use crate::env::run_blocking;
-use crate::secrets::{self, SecretError};
+use crate::replication::store_key;
+use crate::sealing_keys::SecretError;
+use crate::secrets;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use tonic::Code;
@@ -228,10 +230,10 @@ impl Api {
         request: internal::SealingKeyRequest,
     ) -> Result<internal::SealingKeyResponse, Refusal> {
         if let Some(key) = request.key {
-            secrets::store_key(self, &Zeroizing::new(key.text)).await?;
+            store_key(self, &Zeroizing::new(key.text)).await?;
             return Ok(internal::SealingKeyResponse { key: None });
         }
-        let key = secrets::find_local_key(self, request.id).await;
+        let key = self.sealing_keys.find(&*self.env, request.id).await;
         let key = key.map(|key| v1::Secret::from(key.to_text().to_string()));
         Ok(internal::SealingKeyResponse { key })
     }

@@ -3,7 +3,7 @@
 use super::read::View;
 use super::refusal::Refusal;
 use crate::api::Api;
-use crate::member::attempts::NodeNames;
+use crate::attempts::NodeNames;
 use crate::sessions::call_agent;
 use std::time::Duration;
 use tokio::time::timeout;

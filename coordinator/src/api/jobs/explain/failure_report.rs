@@ -1,7 +1,7 @@
 //! Collects the circumstances of a failure. [`yard_present::view::failure`] turns them into text.
 
 use crate::api::shared::read::View;
-use crate::member::attempts::AssignmentFailure;
+use crate::attempts::AssignmentFailure;
 use yard_common::cause::PrepareStep;
 use yard_common::id::{JobId, TaskIndex};
 use yard_common::spec::JobSpec;
