@@ -42,35 +42,6 @@ pub(super) struct Case {
     pub(super) request: Vec<u8>,
 }
 
-/// The methods of each service that need a cluster-wide role.
-const CLUSTER_WIDE_METHODS: &[(&str, &str)] = &[
-    (
-        "ClusterService",
-        "AddMember CreateMemberToken DecommissionMember Events RaiseFeatureLevel RemoveMember \
-         ReplicationStatus SaveBackup SaveSnapshot TransferLeader",
-    ),
-    (
-        "HolderService",
-        "ConfigurePool CreatePool CreateQueue CreateWorkspace ListLimits ListSettings RemovePool \
-         RemoveQueue RemoveWorkspace SetLimit SetPool SetPoolSetup SetQueue SetQueueCapacityOrder \
-         SetSetting SetQueuePolicy SetScheduler SetShare CreateReservation RemoveReservation",
-    ),
-    ("ImageService", "List ListLogins Pull Remove SetLogin"),
-    ("MachineService", "CheckPool ListVms Remove"),
-    (
-        "NodeService",
-        "Check ConfirmDead CreateJoinToken Drain Maintenance Remove SetNotice SetupLog Undrain",
-    ),
-    ("ServiceService", "Add CreateToken List Remove"),
-    ("SpendingService", "SetBudget"),
-    (
-        "UserService",
-        "Add CreateCredential CreateLoginToken Disable DropToken LinkSso List Revoke Set SetSso \
-         SignIn",
-    ),
-    ("VolumeService", "Create Remove Set"),
-];
-
 /// Builds a [`Case`] whose request has the given fields, and defaults for the others.
 macro_rules! case {
     ($expected:ident $method:literal $request:ident { $($field:ident: $value:expr),* $(,)? }) => {{
@@ -88,23 +59,29 @@ fn fresh_request_id() -> Bytes {
     request_id_bytes(yard_client::new_request_id())
 }
 
-/// All cases, in the same order for every target.
+/// All cases, in the same order for every target. An RPC that has no case in this file must be
+/// denied, so a new RPC needs one only if a workspace role permits it.
 pub(super) fn cases(target: &Target) -> Vec<Case> {
-    let denied_cases = CLUSTER_WIDE_METHODS.iter().flat_map(|(service, methods)| {
-        methods.split(' ').map(move |method| Case {
-            method: format!("{service}/{method}"),
-            expected: ExpectedOutcome::Denied,
-            request: Vec::new(),
-        })
-    });
-    let other_cases = [
+    let case_groups = [
         job_cases(target),
         file_cases(target),
         submission_cases(target),
         workspace_cases(target),
         untargeted_cases(),
     ];
-    denied_cases.chain(other_cases.into_iter().flatten()).collect()
+    let listed_cases: Vec<Case> = case_groups.into_iter().flatten().collect();
+    let mut cases: Vec<Case> = public_methods()
+        .filter(|method| listed_cases.iter().all(|case| case.method != *method))
+        .map(|method| Case { method, expected: ExpectedOutcome::Denied, request: Vec::new() })
+        .collect();
+    cases.extend(listed_cases);
+    cases
+}
+
+/// The names of all public RPCs, such as `JobService/Get`.
+fn public_methods() -> impl Iterator<Item = String> {
+    let public_rpcs = yard_proto::rpcs().into_iter().filter(yard_proto::Rpc::is_public);
+    public_rpcs.map(|rpc| rpc.path.trim_start_matches("/yard.v1.").to_string())
 }
 
 /// Cases that name the target job.
@@ -281,18 +258,11 @@ fn untargeted_cases() -> Vec<Case> {
 }
 
 #[test]
-fn every_public_rpc_has_a_case() {
+fn every_case_names_a_public_rpc() {
     let target =
         Target { workspace: "w".into(), owner: "o".into(), job: 0, code: v1::CodeRef::default() };
-    let paths = cases(&target).into_iter().map(|case| format!("/yard.v1.{}", case.method));
-    let covered_paths: BTreeSet<String> = paths.collect();
-    let public_rpcs = yard_proto::rpcs().into_iter().filter(yard_proto::Rpc::is_public);
-    let public_paths: BTreeSet<String> = public_rpcs.map(|rpc| rpc.path).collect();
-    let mismatched_paths: Vec<&String> =
-        covered_paths.symmetric_difference(&public_paths).collect();
-    assert!(
-        mismatched_paths.is_empty(),
-        "add or remove the cases for {mismatched_paths:?} in {}",
-        file!()
-    );
+    let methods: BTreeSet<String> = public_methods().collect();
+    for case in cases(&target) {
+        assert!(methods.contains(&case.method), "no such RPC: {}", case.method);
+    }
 }
