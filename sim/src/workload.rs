@@ -13,8 +13,8 @@ use yard_core::command::{
     NodeCommand, TokenScope,
 };
 use yard_core::job::{
-    Array, CheckpointPolicy, CompiledJob, Dependencies, Group, IsolationClass, IsolationPolicy,
-    NodeSelector, RequestedAmount, Sizing, SuccessRule, TaskShape,
+    Array, CheckpointPolicy, CompiledJob, Group, IsolationClass, IsolationPolicy, RequestedAmount,
+    Sizing, SuccessRule, TaskShape,
 };
 use yard_core::notice::{NoticeKind, NoticeReport};
 use yard_core::retry::RetryPolicy;
@@ -182,18 +182,7 @@ impl Workload {
         let cpus = self.rng.between(1, 3);
         CompiledJob {
             name: "job".into(),
-            shape: TaskShape {
-                pool: None,
-                is_exclusive: false,
-                groups: vec![node_group("main", 1, cpus)],
-                selector: NodeSelector::default(),
-            },
-            priority: 0,
-            time_limit_ms: None,
-            not_before_wall_ms: None,
-            dependencies: Dependencies::default(),
-            starts_held: false,
-            preemptible: None,
+            shape: TaskShape { groups: vec![node_group("main", 1, cpus)], ..TaskShape::default() },
             retry,
             grace_ms: self.rng.pick(&[0, 1_000, 3_000]),
             prepare_timeout_ms: 30_000,
@@ -201,19 +190,7 @@ impl Workload {
                 class: isolation_class,
                 lease_ms: isolation_draw.is_multiple_of(12).then_some(6_000),
             },
-            success_rule: SuccessRule::EveryRank,
-            array: None,
-            other_shapes: Vec::new(),
-            shape_index: None,
-            stall_timeout_ms: None,
-            required_paths: None,
-            code: None,
-            locality: None,
-            checkpoint: None,
-            search: None,
-            batch_size: None,
-            subscriptions: None,
-            sizing: None,
+            ..CompiledJob::default()
         }
     }
 

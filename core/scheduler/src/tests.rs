@@ -13,11 +13,8 @@ use yard_common::{Amounts, Bytes};
 use yard_core::command::Inventory;
 use yard_core::command::Stamp;
 use yard_core::fit::Demand;
-use yard_core::job::{
-    CompiledJob, Dependencies, IsolationClass, IsolationPolicy, NodeSelector, SuccessRule,
-    TaskShape,
-};
-use yard_core::retry::{RetryCounts, RetryPolicy};
+use yard_core::job::CompiledJob;
+use yard_core::retry::RetryCounts;
 use yard_core::state::{Job, JobBlockers, Node, State, TaskPhase, TaskStatus, Tasks};
 use yard_core::table::{OrderedMap, Shared};
 
@@ -136,38 +133,7 @@ fn chain_length_is_half_the_queued_tasks_per_concurrent_gang() {
 }
 
 fn job_with_tasks(tasks: Tasks) -> Job {
-    let compiled = CompiledJob {
-        name: "job".into(),
-        shape: TaskShape {
-            pool: None,
-            is_exclusive: false,
-            groups: Vec::new(),
-            selector: NodeSelector::default(),
-        },
-        priority: 0,
-        time_limit_ms: None,
-        not_before_wall_ms: None,
-        dependencies: Dependencies::default(),
-        starts_held: false,
-        preemptible: None,
-        retry: RetryPolicy::default(),
-        grace_ms: 0,
-        prepare_timeout_ms: 0,
-        isolation: IsolationPolicy { class: IsolationClass::Fenced, lease_ms: None },
-        success_rule: SuccessRule::EveryRank,
-        array: None,
-        other_shapes: Vec::new(),
-        shape_index: None,
-        stall_timeout_ms: None,
-        required_paths: None,
-        code: None,
-        locality: None,
-        checkpoint: None,
-        search: None,
-        batch_size: None,
-        subscriptions: None,
-        sizing: None,
-    };
+    let compiled = CompiledJob { name: "job".into(), ..CompiledJob::default() };
     Job {
         owner: PrincipalId(0),
         workspace: WorkspaceId(0),

@@ -24,8 +24,9 @@ use yard_common::gpu::GpuRequest;
 use yard_common::id::{JobId, PoolId, TaskRange};
 use yard_common::{Bytes, ExitCause};
 
-/// A compiled job.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+/// A compiled job. The default is a base for tests and simulations: it uses no optional feature,
+/// and needs a name and a shape to be valid.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct CompiledJob {
     /// The job's name, which need not be unique.
     #[n(0)]
@@ -160,10 +161,11 @@ impl RequiredPaths {
 }
 
 /// Which exits decide the outcome of an attempt.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum SuccessRule {
     /// The attempt succeeds when every rank exits with 0. Any other exit stops the gang.
+    #[default]
     #[n(0)]
     EveryRank,
     /// Only the exit of rank 0 counts, as with the launchers `custom` and `mpi`. That rank runs on
@@ -343,7 +345,7 @@ pub enum RequiredOutcome {
 
 /// The resources that one task needs; unrelated to a provider's machine shape. The state stores
 /// equal shapes only once, so that the scheduler checks the fit once for all their tasks.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct TaskShape {
     /// The required pool; `None` for any pool that the queue allows.
     #[n(0)]
@@ -454,4 +456,10 @@ pub struct IsolationPolicy {
     /// The lease duration in milliseconds; `None` for the pool's.
     #[n(1)]
     pub lease_ms: Option<u64>,
+}
+
+impl Default for IsolationPolicy {
+    fn default() -> IsolationPolicy {
+        IsolationPolicy { class: IsolationClass::Fenced, lease_ms: None }
+    }
 }

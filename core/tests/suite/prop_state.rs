@@ -73,9 +73,8 @@ fn compiled_job_from(seed: u8) -> CompiledJob {
     };
     if seed % 6 == 4 && seed > 100 {
         compiled.sizing = Some(yard_core::job::Sizing {
-            group_index: 0,
             spare_count: u32::from(seed / 6 % 3),
-            regrow_after_ms: 0,
+            ..Default::default()
         });
     }
     compiled.retry.user = u16::from(seed % 3);

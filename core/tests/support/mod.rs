@@ -6,16 +6,15 @@
 pub mod machines;
 
 use std::collections::BTreeMap;
+use yard_common::Bytes;
 use yard_common::ExitCause;
 use yard_common::amount::Amounts;
 use yard_common::gpu::{DeviceSet, GpuCount, GpuDevice, GpuGrant, GpuRequest};
 use yard_common::id::*;
-use yard_common::{Bytes, gpu::GPU_PARTS};
 use yard_core::agent::{AssignmentId, ChainLink, CheckpointReport, Exit, Report, ReportKind};
 use yard_core::command::*;
 use yard_core::event::{ApplyResult, Event};
 use yard_core::job::*;
-use yard_core::retry::RetryPolicy;
 use yard_core::state::State;
 
 pub const GIB: u64 = 1 << 30;
@@ -434,35 +433,10 @@ pub fn checkpoint_report(step: u64, answers_stop: bool) -> ReportKind {
 pub fn single_task_job() -> CompiledJob {
     CompiledJob {
         name: "job".into(),
-        shape: TaskShape {
-            pool: None,
-            is_exclusive: false,
-            groups: vec![group_of_nodes(1, 1)],
-            selector: NodeSelector::default(),
-        },
-        priority: 0,
-        time_limit_ms: None,
-        not_before_wall_ms: None,
-        dependencies: Dependencies::default(),
-        starts_held: false,
-        preemptible: None,
-        retry: RetryPolicy::default(),
+        shape: TaskShape { groups: vec![group_of_nodes(1, 1)], ..TaskShape::default() },
         grace_ms: 30_000,
         prepare_timeout_ms: 900_000,
-        isolation: IsolationPolicy { class: IsolationClass::Fenced, lease_ms: None },
-        success_rule: SuccessRule::EveryRank,
-        array: None,
-        other_shapes: Vec::new(),
-        shape_index: None,
-        stall_timeout_ms: None,
-        required_paths: None,
-        code: None,
-        locality: None,
-        checkpoint: None,
-        search: None,
-        batch_size: None,
-        subscriptions: None,
-        sizing: None,
+        ..CompiledJob::default()
     }
 }
 
@@ -506,9 +480,4 @@ pub fn group_of_nodes(node_count: u32, cpu_count: u64) -> Group {
 /// A grant of the whole GPUs at these positions in a node's inventory.
 pub fn whole_gpus(positions: impl IntoIterator<Item = usize>) -> GpuGrant {
     GpuGrant::whole(positions.into_iter().collect::<DeviceSet>())
-}
-
-/// A grant of half of the GPU at this position in a node's inventory.
-pub fn half_gpu(position: usize) -> GpuGrant {
-    GpuGrant::part(position, GPU_PARTS / 2)
 }

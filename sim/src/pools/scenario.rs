@@ -6,10 +6,7 @@ use crate::rng::Rng;
 use crate::workload::node_group;
 use yard_common::Amounts;
 use yard_common::id::{PoolId, PrincipalId, TaskRange};
-use yard_core::job::{
-    Array, CompiledJob, Dependencies, IsolationClass, IsolationPolicy, NodeSelector, SuccessRule,
-    TaskShape,
-};
+use yard_core::job::{Array, CompiledJob, IsolationClass, IsolationPolicy, TaskShape};
 use yard_core::provision::{Capacity, ProvisioningSettings, RunningJobs, ShapeChoice};
 use yard_core::retry::RetryPolicy;
 
@@ -100,34 +97,12 @@ pub(super) fn random_job(rng: &mut Rng, pool: PoolId) -> CompiledJob {
     let isolation_class = rng.pick(&[IsolationClass::Fenced, IsolationClass::Strict]);
     CompiledJob {
         name: "job".into(),
-        shape: TaskShape {
-            pool: Some(pool),
-            is_exclusive: false,
-            groups,
-            selector: NodeSelector::default(),
-        },
-        priority: 0,
-        time_limit_ms: None,
-        not_before_wall_ms: None,
-        dependencies: Dependencies::default(),
-        starts_held: false,
-        preemptible: None,
+        shape: TaskShape { pool: Some(pool), groups, ..TaskShape::default() },
         retry: RetryPolicy { infra: 1_000, ..RetryPolicy::default() },
         grace_ms: 5 * SECOND_MS,
         prepare_timeout_ms: 60 * MINUTE_MS,
         isolation: IsolationPolicy { class: isolation_class, lease_ms: None },
-        success_rule: SuccessRule::EveryRank,
         array: (node_count == 1 && rng.chance_permille(400)).then_some(array),
-        other_shapes: Vec::new(),
-        shape_index: None,
-        stall_timeout_ms: None,
-        required_paths: None,
-        code: None,
-        locality: None,
-        checkpoint: None,
-        search: None,
-        batch_size: None,
-        subscriptions: None,
-        sizing: None,
+        ..CompiledJob::default()
     }
 }

@@ -512,7 +512,7 @@ fn a_gang_repair_orders_one_replacement_in_the_zone_of_the_lost_node() {
 #[test]
 fn an_elastic_gang_gets_its_minimum_and_its_spares() {
     let mut fixture = Fixture::with_max_machines(8);
-    let sizing = Some(Sizing { group_index: 0, spare_count: 1, regrow_after_ms: 0 });
+    let sizing = Some(Sizing { spare_count: 1, ..Sizing::default() });
     let mut job = CompiledJob { sizing, ..gang_of(3, 4) };
     job.shape.groups[0].nodes_max = 6;
     fixture.cluster.submit(job);

@@ -37,10 +37,7 @@ fn start_on_three_nodes(
 
 /// A job with two nodes for ranks, and one spare.
 fn job_with_spare() -> CompiledJob {
-    CompiledJob {
-        sizing: Some(Sizing { group_index: 0, spare_count: 1, regrow_after_ms: 0 }),
-        ..gang_of(3, 4)
-    }
+    CompiledJob { sizing: Some(Sizing { spare_count: 1, ..Sizing::default() }), ..gang_of(3, 4) }
 }
 
 /// The grace period in the stop of a node's first desired assignment.

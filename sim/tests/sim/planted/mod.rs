@@ -252,9 +252,7 @@ impl TestCluster {
         group.nodes_max = node_count;
         group.cpus = RequestedAmount::Exactly(1_000);
         group.gpus = GpuRequest { count: GpuCount::Whole(1), ..GpuRequest::NONE };
-        let selector = Default::default();
-        compiled.shape =
-            TaskShape { pool: None, is_exclusive: false, groups: vec![group], selector };
+        compiled.shape = TaskShape { groups: vec![group], ..TaskShape::default() };
         compiled.array = None;
         compiled.starts_held = false;
         compiled.dependencies = Default::default();
