@@ -185,12 +185,6 @@ impl DeviceSet {
         DeviceSet(self.0 | other.0, self.1 | other.1)
     }
 
-    /// Devices in this set and not in the other.
-    #[must_use]
-    pub fn minus(self, other: DeviceSet) -> DeviceSet {
-        DeviceSet(self.0 & !other.0, self.1 & !other.1)
-    }
-
     /// Whether the sets share a device.
     #[must_use]
     pub fn intersects(self, other: DeviceSet) -> bool {
@@ -310,6 +304,6 @@ mod tests {
         let set: DeviceSet = [0, 63, 64, 127].into_iter().collect();
         assert_eq!(set.len(), 4);
         assert_eq!(set.positions().collect::<Vec<_>>(), [0, 63, 64, 127]);
-        assert!(!set.minus(DeviceSet::one(64)).contains(64));
+        assert!(set.contains(64) && !set.contains(65));
     }
 }

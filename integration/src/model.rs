@@ -131,12 +131,6 @@ impl Model {
         }
     }
 
-    /// Whether a request has taken effect.
-    #[must_use]
-    pub fn has_applied(&self, request: RequestNumber) -> bool {
-        self.applied_requests.contains_key(&request)
-    }
-
     /// Applies a request. A retry of a request that took effect gets the original answer.
     fn apply_request(&mut self, request: RequestNumber, call: Call) -> Answer {
         if let Some((original_call, answer)) = self.applied_requests.get(&request) {
