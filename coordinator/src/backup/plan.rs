@@ -5,8 +5,8 @@
 //! read, from *omitted* data, which is left out on request or need not be kept.
 
 use super::{BackupPlan, code_bundles_by_priority, undecryptable_secrets};
+use crate::attempts::AttemptPage;
 use crate::member::Member;
-use crate::member::attempts::AttemptPage;
 use crate::replication::{
     self, Chunk, EVACUATED_VERSION, Item, PinCache, ReplicationError, Row, Survey,
 };

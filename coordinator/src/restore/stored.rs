@@ -4,6 +4,7 @@
 //! item.
 
 use super::RestoreOptions;
+use crate::attempts::journal::{self, AttemptJournal};
 use crate::backup::{
     BackupError, DataKind, Report, RestoreSource, ScannedDirectory, SourceReadResult,
     code_bundles_by_priority,
@@ -13,7 +14,6 @@ use crate::data_dir::DataDir;
 use crate::env::Env;
 use crate::history::backup::{offline_pages, sink};
 use crate::log_replicas::LogReplicas;
-use crate::member::attempts::journal::{self, AttemptJournal};
 use crate::member::removed_jobs::LostJobs;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
