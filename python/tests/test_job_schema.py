@@ -58,6 +58,11 @@ def test_the_examples_and_the_manual_are_valid(validator: Draft7Validator) -> No
         "resources: {gpus: [h100:8, a100:8]}",
         "time_limit: none\ntracker: none\nretry: none\nimage:",
         "after: [7, 8]\narray: [1, 3]\noutputs: model",
+        "time_limit: 1 day, 2 hours and 3 Minutes\nstall: {warn: Never, kill: 1-12:00:00}",
+        "retry: {backoff: 10s .. PT5M}\nstop: {grace: 0}\nlogs: {keep: 12:00:00}",
+        "resources: {memory: Auto, disk: 1.5 tb, gpus: {memory: 80G}}",
+        "limits: {core: 0, stack: unlimited, memlock: max}",
+        "resources: {memory: 64\u00a0GiB}",
         "outputs: {model: , logs: /data, best: {path: out}}",
     ],
 )
@@ -80,7 +85,30 @@ def test_short_forms_are_valid(validator: Draft7Validator, text: str) -> None:
         "inputs: {data: {pth: /data}}",
         "env: [A=1]",
         "nodes: {min: 2}",
+        "x-shared: 1\ncomand: hostname",
+        "time_limit: 90",
+        "time_limit: 2h30",
+        "time_limit: 1M",
+        "time_limit: 1:30",
+        "time_limit: true",
+        "retry: {backoff: 10..5m}",
+        "resources: {memory: 64}",
+        "resources: {memory: 64Go}",
+        "resources: {gpus: {memory: lots}}",
+        "limits: {stack: auto}",
+        "batch: lots",
     ],
 )
 def test_mistakes_are_reported(validator: Draft7Validator, text: str) -> None:
     assert errors(validator, text)
+
+
+@pytest.mark.parametrize(
+    ("text", "path", "field"),
+    [("comand: hostname", "$", "comand"), ("image: {ref: a, pul: never}", "$.image", "pul")],
+)
+def test_an_unknown_field_is_named(
+    validator: Draft7Validator, text: str, path: str, field: str
+) -> None:
+    message = f"Additional properties are not allowed ('{field}' was unexpected)"
+    assert errors(validator, text) == [f"{path}: {message}"]

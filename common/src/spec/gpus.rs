@@ -56,6 +56,10 @@ impl Scalar for GpuMemory {
         Scalar::parse(with_decimal_unit.as_deref().unwrap_or(text)).map(GpuMemory)
     }
 
+    fn scalar_schema() -> Schema {
+        Bytes::scalar_schema()
+    }
+
     fn to_json(&self) -> Json {
         const GB: u64 = 1_000_000_000;
         let GpuMemory(Bytes(bytes)) = *self;

@@ -1,7 +1,8 @@
 //! The JSON Schema of the job file, for editors. It is derived from the `record!` declarations.
 //!
-//! The schema accepts every valid job file, and rejects unknown fields, unknown enum values, and
-//! misplaced lists and mappings. Formats, ranges and rules between fields are left to validation.
+//! The schema accepts every valid job file, and rejects unknown fields, unknown enum values,
+//! malformed sizes and durations, and misplaced lists and mappings. Other formats, ranges and rules
+//! between fields are left to validation.
 
 use super::job::JobFields;
 use super::json::Json;
@@ -14,14 +15,37 @@ const SCHEMA_DIALECT: &str = "http://json-schema.org/draft-07/schema#";
 /// job file parser reads only a scalar's text.
 const SCALAR_TYPES: [&str; 3] = ["string", "number", "boolean"];
 
+/// Matches the top-level keys that the parser ignores.
+const EXTENSION_KEY_PATTERN: &str = r"^(x-|\$schema$)";
+
+/// Matches text with any character outside ASCII. The parser first converts typographic characters,
+/// which a pattern cannot do, so such text is left to validation.
+const NON_ASCII_PATTERN: &str = r"[^\x00-\x7f]";
+
+/// Matches a decimal number without a sign: `2`, `1.5` or `.5`.
+pub(crate) const DECIMAL_PATTERN: &str = r"[0-9]*\.?[0-9]+";
+
 /// The JSON Schema of the job file, as compact JSON.
 #[must_use]
 pub fn json_schema() -> String {
-    let extension_keys = vec![(r"^(x-|\$schema$)".into(), Json::Bool(true))];
-    Schema::record(JobFields::fields())
+    let fields = JobFields::fields();
+    let known_keys = fields.iter().map(|field| (field.key.into(), Json::Bool(true))).collect();
+    let only_known_keys = Schema::default()
+        .with_keyword("properties", Json::Map(known_keys))
+        .with_keyword("additionalProperties", Json::Bool(false));
+    // With `patternProperties`, validators report that a mistyped field does not match a regular
+    // expression. So it applies only to the few files that have an extension key.
+    let extension_keys = Json::Map(vec![(EXTENSION_KEY_PATTERN.into(), Json::Bool(true))]);
+    let known_or_extension_keys =
+        only_known_keys.clone().with_keyword("patternProperties", extension_keys);
+    let forbidden_keys = Json::Map(vec![(EXTENSION_KEY_PATTERN.into(), Json::Bool(false))]);
+    let has_no_extension_key = Schema::default().with_keyword("patternProperties", forbidden_keys);
+    Schema::open_record(fields)
         .with_keyword("$schema", json_string(SCHEMA_DIALECT))
         .with_keyword("title", json_string("Trainyard job file"))
-        .with_keyword("patternProperties", Json::Map(extension_keys))
+        .with_keyword("if", has_no_extension_key.into_json())
+        .with_keyword("then", only_known_keys.into_json())
+        .with_keyword("else", known_or_extension_keys.into_json())
         .into_json()
         .to_string()
 }
@@ -31,6 +55,8 @@ pub fn json_schema() -> String {
 pub(crate) struct Schema {
     /// The accepted JSON types; empty if the type is not restricted.
     types: Vec<&'static str>,
+    /// A string must match one of these patterns as a whole; empty if any string is accepted.
+    text_patterns: Vec<String>,
     /// The JSON Schema keywords other than `type`, each with its value.
     keywords: Vec<(String, Json)>,
 }
@@ -38,6 +64,16 @@ pub(crate) struct Schema {
 impl Schema {
     pub(crate) fn scalar() -> Schema {
         Schema::default().or_scalar()
+    }
+
+    /// A size or a duration: a string that matches `pattern`, or the number 0, which needs no unit.
+    pub(crate) fn quantity(pattern: String) -> Schema {
+        let zero = Schema::default().with_keyword("const", Json::Int(0));
+        // With a condition rather than `anyOf`, validators report that `90` is not a string.
+        let other_values = Schema::from_types(&["string", "null"]);
+        Schema { text_patterns: vec![pattern], ..Schema::from_types(&["string", "number"]) }
+            .with_keyword("if", zero.into_json())
+            .with_keyword("else", other_values.into_json())
     }
 
     /// One of `words`, in any case. Editors suggest the lowercase spelling.
@@ -65,12 +101,15 @@ impl Schema {
 
     /// A mapping that has only these fields.
     pub(crate) fn record(fields: Vec<FieldOutline>) -> Schema {
+        Schema::open_record(fields).with_keyword("additionalProperties", Json::Bool(false))
+    }
+
+    /// A mapping that has these fields, and may have other keys.
+    fn open_record(fields: Vec<FieldOutline>) -> Schema {
         let required_fields = fields.iter().filter(|field| field.default.is_none());
         let required_keys: Vec<Json> =
             required_fields.map(|field| json_string(field.key)).collect();
-        let schema = Schema::from_types(&["object", "null"])
-            .with_fields(fields)
-            .with_keyword("additionalProperties", Json::Bool(false));
+        let schema = Schema::from_types(&["object", "null"]).with_fields(fields);
         if required_keys.is_empty() {
             schema
         } else {
@@ -97,14 +136,36 @@ impl Schema {
         self.with_keyword("items", Schema::scalar().into_json())
     }
 
+    /// Also accepts these words, in any case. Changes nothing if any string is accepted already.
+    pub(crate) fn or_words<'a>(mut self, words: impl IntoIterator<Item = &'a str>) -> Schema {
+        if !self.text_patterns.is_empty() {
+            self.text_patterns.extend(words.into_iter().map(case_insensitive_pattern));
+        }
+        self
+    }
+
     /// Also accepts the values that leave an optional field unset.
-    pub(crate) fn or_none(self) -> Schema {
-        let unset_values = Json::List(vec![Json::Null, json_string("none")]);
-        Schema::any_of([self, Schema::default().with_keyword("enum", unset_values)])
+    pub(crate) fn or_none(mut self) -> Schema {
+        if self.types.is_empty() {
+            let unset_values = Json::List(vec![Json::Null, json_string("none")]);
+            return Schema::any_of([self, Schema::default().with_keyword("enum", unset_values)]);
+        }
+        // Avoid `anyOf`: validators would report only that no choice fits, and not which field of a
+        // mapping is wrong.
+        if !self.types.contains(&"string") {
+            self.types.push("string");
+            self.text_patterns.push("none".into());
+        } else if !self.text_patterns.is_empty() {
+            self.text_patterns.push("none".into());
+        }
+        if !self.types.contains(&"null") {
+            self.types.push("null");
+        }
+        self
     }
 
     fn from_types(types: &[&'static str]) -> Schema {
-        Schema { types: types.to_vec(), keywords: Vec::new() }
+        Schema { types: types.to_vec(), ..Schema::default() }
     }
 
     fn any_of(choices: [Schema; 2]) -> Schema {
@@ -117,6 +178,11 @@ impl Schema {
     }
 
     fn into_json(mut self) -> Json {
+        if !self.text_patterns.is_empty() {
+            let pattern =
+                format!(r"^\s*({})\s*$|{NON_ASCII_PATTERN}", self.text_patterns.join("|"));
+            self.keywords.push(("pattern".into(), Json::Text(pattern)));
+        }
         if !self.types.is_empty() {
             let types = Json::List(self.types.into_iter().map(json_string).collect());
             self.keywords.push(("type".into(), types));
@@ -138,7 +204,7 @@ fn field_to_property(field: FieldOutline) -> (String, Json) {
 }
 
 /// A pattern that matches `word` in any case; the patterns of JSON Schema have no flags.
-fn case_insensitive_pattern(word: &str) -> String {
+pub(crate) fn case_insensitive_pattern(word: &str) -> String {
     let to_character_class = |character: char| {
         if character.is_ascii_alphabetic() {
             format!("[{}{}]", character.to_ascii_lowercase(), character.to_ascii_uppercase())
@@ -151,4 +217,44 @@ fn case_insensitive_pattern(word: &str) -> String {
 
 fn json_string(text: &str) -> Json {
     Json::Text(text.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::Bytes;
+    use crate::spec::gpus::GpuMemory;
+    use crate::spec::retry::Backoff;
+    use crate::spec::time::DurationMs;
+    use crate::spec::walk::Scalar;
+    use regex_lite::Regex;
+
+    /// Joins up to four of the `|`-separated `pieces` in every order, and checks that the pattern
+    /// of `T` matches each text that `T` can parse.
+    fn assert_pattern_covers_parser<T: Scalar>(pieces: &str) {
+        let pattern = format!("^({})$", T::scalar_schema().text_patterns.join("|"));
+        let pattern = Regex::new(&pattern).unwrap();
+        let mut texts = vec![String::new()];
+        for _ in 0..4 {
+            let extend = |text: String| pieces.split('|').map(move |piece| text.clone() + piece);
+            texts = texts.into_iter().flat_map(extend).collect();
+        }
+        texts.retain(|text| text.trim() == text && T::parse(text).is_ok());
+        assert!(texts.len() > 50, "only {} texts are valid", texts.len());
+        texts.retain(|text| !pattern.is_match(text));
+        assert_eq!(texts, [""; 0]);
+    }
+
+    #[test]
+    fn duration_patterns_match_all_valid_durations() {
+        let pieces = "|0|2|.5| |,|and |H|1m|Secs|MS|1w| days, |-|:30|P|t|1D|..";
+        assert_pattern_covers_parser::<DurationMs>(pieces);
+        assert_pattern_covers_parser::<Backoff>("|0|1s|2 min| |,|..|P1D|1-2");
+    }
+
+    #[test]
+    fn size_patterns_match_all_valid_sizes() {
+        let pieces = "|0|2|.5|.0| |\t|e1|E-2|e+0|k|G|P|i|I|b|B";
+        assert_pattern_covers_parser::<Bytes>(pieces);
+        assert_pattern_covers_parser::<GpuMemory>(pieces);
+    }
 }

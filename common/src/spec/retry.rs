@@ -6,7 +6,7 @@ use super::json::Json;
 use super::json_schema::Schema;
 use super::problem::Issue;
 use super::scalar::{Count, is_unlimited_keyword, parse_integer};
-use super::time::DurationMs;
+use super::time::{DurationMs, duration_pattern};
 use super::tree::{Node, Value};
 use super::walk::{Detail, FieldOutline, Scalar, SpecValue, Walk, expand_short_form};
 use crate::ErrorCode;
@@ -63,6 +63,11 @@ impl Scalar for Backoff {
             return Err(issue.with_nearest(Some(swapped)));
         }
         Ok(Backoff { min, max })
+    }
+
+    fn scalar_schema() -> Schema {
+        let duration = duration_pattern();
+        Schema::quantity(format!(r"({duration})(\s*\.\.\s*({duration}))?"))
     }
 
     fn to_json(&self) -> Json {

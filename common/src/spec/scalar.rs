@@ -2,6 +2,7 @@
 //! parsers disagree. Times are in `time.rs`, and names and paths in `text.rs`.
 
 use super::json::Json;
+use super::json_schema::{DECIMAL_PATTERN, Schema};
 use super::nearest::nearest;
 use super::problem::Issue;
 use super::tree::{Node, Value};
@@ -198,9 +199,13 @@ impl<const MIN: u32, const MAX: u32> Scalar for Count<MIN, MAX> {
     }
 }
 
+/// The keywords for "no limit".
+pub(crate) const UNLIMITED_KEYWORDS: [&str; 5] =
+    ["unlimited", "infinite", "infinity", "inf", "never"];
+
 /// Whether the lower-case `text` is a keyword for "no limit".
 pub(crate) fn is_unlimited_keyword(text: &str) -> bool {
-    matches!(text, "unlimited" | "infinite" | "infinity" | "inf" | "never")
+    UNLIMITED_KEYWORDS.contains(&text)
 }
 
 /// Replaces a decimal comma by a point, for a suggested fix: `1,5TB` becomes `1.5TB`. Returns
@@ -316,6 +321,12 @@ impl Scalar for Bytes {
         }
     }
 
+    fn scalar_schema() -> Schema {
+        let unit = "[kmgtpKMGTP][iI]?[bB]?|[bB]";
+        let zero = "[0.]+([eE][-+]?[0-9]+)?";
+        Schema::quantity(format!(r"{DECIMAL_PATTERN}\s*({unit})|{zero}"))
+    }
+
     fn to_json(&self) -> Json {
         Json::Text(self.to_string())
     }
@@ -397,10 +408,10 @@ pub enum Limit<T> {
 }
 
 /// Implements [`SpecValue`] for an enum with two variants: a keyword, and a value of type `T`.
-/// `$is_synonym` recognizes other spellings of the keyword.
+/// `$synonyms` are the other spellings of the keyword.
 macro_rules! keyword_or_value {
     (
-        $name:ident, $keyword:literal, $is_synonym:path,
+        $name:ident, $keyword:literal, $synonyms:expr,
         $keyword_variant:ident, $value_variant:ident
     ) => {
         impl<T: SpecValue> SpecValue for $name<T> {
@@ -409,7 +420,7 @@ macro_rules! keyword_or_value {
                     Value::Scalar(text, _) => normalize_typography(text).to_ascii_lowercase(),
                     Value::List(_) | Value::Map(_) => String::new(),
                 };
-                if lowercase_text == $keyword || $is_synonym(&lowercase_text) {
+                if lowercase_text == $keyword || $synonyms.contains(&lowercase_text.as_str()) {
                     Some($name::$keyword_variant)
                 } else {
                     T::read(node, walk).map($name::$value_variant)
@@ -426,16 +437,16 @@ macro_rules! keyword_or_value {
             fn type_name() -> String {
                 format!("{}, or `{}`", T::type_name(), $keyword)
             }
+
+            fn schema() -> Schema {
+                T::schema().or_words([$keyword]).or_words($synonyms)
+            }
         }
     };
 }
 
-fn is_default_keyword(keyword: &str) -> bool {
-    keyword == "default"
-}
-
-keyword_or_value!(Auto, "auto", is_default_keyword, Auto, Fixed);
-keyword_or_value!(Limit, "max", is_unlimited_keyword, Max, At);
+keyword_or_value!(Auto, "auto", ["default"], Auto, Fixed);
+keyword_or_value!(Limit, "max", UNLIMITED_KEYWORDS, Max, At);
 
 #[cfg(test)]
 mod tests {

@@ -8,6 +8,7 @@ mod point;
 pub use point::{Day, Direction, Time};
 
 use super::json::Json;
+use super::json_schema::{DECIMAL_PATTERN, Schema, case_insensitive_pattern};
 use super::problem::Issue;
 use super::scalar::{is_unlimited_keyword, with_decimal_point};
 use super::typography::normalize_typography;
@@ -171,9 +172,24 @@ impl Scalar for DurationMs {
         Json::Text(self.to_string())
     }
 
+    fn scalar_schema() -> Schema {
+        Schema::quantity(duration_pattern())
+    }
+
     fn is_unlimited(text: &str) -> bool {
         is_unlimited_keyword(text)
     }
+}
+
+/// A regular expression that matches every valid duration. It does not check the range, or the
+/// order of the units.
+pub(super) fn duration_pattern() -> String {
+    let aliases = UNIT_ALIASES.map(|(name, _)| case_insensitive_pattern(name)).join("|");
+    let unit = format!("[dDhHmsS]|[mM][sS]|({aliases})[sS]?");
+    let with_units = format!("({DECIMAL_PATTERN} *({unit})[ ,]*(and +)?)+");
+    let clock = "[0-9]+(-| days?, )[0-9]+(:[0-9]+){0,2}|[0-9]+:[0-9]+:[0-9]+";
+    let iso_8601 = "[pP]([0-9.]+[wWdD])*([tT]([0-9.]+[hHmMsS])+)?";
+    format!("0|{with_units}|{clock}|{iso_8601}")
 }
 
 fn not_a_duration_issue() -> Issue {

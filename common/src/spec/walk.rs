@@ -14,7 +14,7 @@ use super::json::Json;
 use super::json_schema::Schema;
 use super::nearest::nearest;
 use super::problem::{Issue, Problems, Warning, escaped_excerpt};
-use super::scalar::{check_decimal, check_unambiguous};
+use super::scalar::{UNLIMITED_KEYWORDS, check_decimal, check_unambiguous};
 use super::tree::{Key, Location, Node, Style, Value, issue_to_problem};
 use super::typography::normalize_typography;
 use crate::ErrorCode;
@@ -550,7 +550,9 @@ impl<T: SpecValue> SpecValue for Option<T> {
     }
 
     fn schema() -> Schema {
-        T::schema().or_none()
+        let no_limit_keywords =
+            UNLIMITED_KEYWORDS.into_iter().filter(|keyword| T::is_unlimited(keyword));
+        T::schema().or_words(no_limit_keywords).or_none()
     }
 }
 
