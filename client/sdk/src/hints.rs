@@ -39,8 +39,10 @@ struct FailedJob<'a> {
     spec: &'a JobSpec,
     /// The local record of the job's code upload, if it was made from this machine.
     upload: Option<&'a UploadRecord>,
-    /// The last lines of the failure report's findings and of standard error, in reverse order.
+    /// The last lines of standard error, in reverse order.
     error_lines: Vec<&'a str>,
+    /// The program that the node could not find when it started the job.
+    missing_program: Option<&'a str>,
 }
 
 /// Adds a hint to the response's failure report, if one applies.
@@ -61,16 +63,31 @@ pub async fn add_failure_hint(
     };
     if let Some(failure) = explanation.failure.as_mut().filter(is_program_failure) {
         let upload = job.code.as_ref().and_then(UploadRecord::load);
-        let error_text =
-            failure.facts.join("\n") + "\n" + &String::from_utf8_lossy(&failure.stderr_tail);
-        if let Some(Hint { cause, fix }) =
-            FailedJob::new(&spec, upload.as_ref(), &error_text).find_hint()
-        {
+        let error_text = String::from_utf8_lossy(&failure.stderr_tail);
+        let failed_job = FailedJob {
+            missing_program: missing_program(failure),
+            ..FailedJob::new(&spec, upload.as_ref(), &error_text)
+        };
+        if let Some(Hint { cause, fix }) = failed_job.find_hint() {
             failure.facts.push(cause);
             failure.hint = fix;
         }
     }
     file_version_note(&spec, explanation, response.job.as_ref()?)
+}
+
+/// The program that the node could not find when it started the job.
+fn missing_program(failure: &v1::FailureReport) -> Option<&str> {
+    if failure.missing_program.is_empty() {
+        parse_missing_program_of_older_coordinator(&failure.facts)
+    } else {
+        Some(&failure.missing_program)
+    }
+}
+
+/// Coordinators before 0.12.1 name a missing program only in a sentence.
+fn parse_missing_program_of_older_coordinator(facts: &[String]) -> Option<&str> {
+    facts.iter().find_map(|fact| fact.strip_prefix("the program ")?.strip_suffix(": not found"))
 }
 
 /// Whether the job has uploaded a local directory, and not only generated files.
@@ -117,16 +134,28 @@ impl<'a> FailedJob<'a> {
             spec,
             upload,
             error_lines: error_text.lines().rev().take(ERROR_LINES_MAX).collect(),
+            missing_program: None,
         }
     }
 
     fn find_hint(&self) -> Option<Hint> {
-        self.error_lines.iter().find_map(|line| {
+        let stderr_hint = self.error_lines.iter().find_map(|line| {
             interactive_input_hint(line)
                 .or_else(|| self.missing_module_hint(line))
                 .or_else(|| missing_program_hint(line))
                 .or_else(|| self.missing_file_hint(line))
-        })
+        });
+        stderr_hint.or_else(|| self.start_failure_hint(self.missing_program?))
+    }
+
+    /// The hint for a program that the node could not find when it started the job.
+    fn start_failure_hint(&self, program: &str) -> Option<Hint> {
+        let name = last_word(program);
+        if name.contains('=') {
+            let fix = format!("set the variable with --env {}", shell_quote(name));
+            return new_hint("an argument list cannot begin with a variable assignment", fix);
+        }
+        python_program_hint(name).or_else(|| self.missing_path_hint(program))
     }
 
     fn missing_module_hint(&self, line: &str) -> Option<Hint> {
@@ -173,9 +202,15 @@ impl<'a> FailedJob<'a> {
 
     fn missing_file_hint(&self, line: &str) -> Option<Hint> {
         let lowercase_line = line.to_lowercase();
-        if !has_uploaded_code(self.spec)
-            || !MISSING_FILE_PHRASES.iter().any(|phrase| lowercase_line.contains(phrase))
-        {
+        if !MISSING_FILE_PHRASES.iter().any(|phrase| lowercase_line.contains(phrase)) {
+            return None;
+        }
+        self.missing_path_hint(line)
+    }
+
+    /// The hint for a line that names a missing path among its words.
+    fn missing_path_hint(&self, line: &str) -> Option<Hint> {
+        if !has_uploaded_code(self.spec) {
             return None;
         }
         // Quoted paths may contain spaces.
@@ -237,19 +272,24 @@ fn interactive_input_hint(line: &str) -> Option<Hint> {
     new_hint(cause, "run it on your terminal: yard run --pty SCRIPT").filter(|_| waited_for_input)
 }
 
-/// The hint for a program that was not found, as the coordinator, a shell or `env` reports it.
+/// The hint for a program that was not found, as a shell or `env` reports it.
 fn missing_program_hint(line: &str) -> Option<Hint> {
     let endings = [": command not found", ": not found", ": No such file or directory"];
     let line_start = endings.iter().find_map(|ending| line.strip_suffix(ending))?;
-    let name = line_start.rsplit(' ').next()?.trim_matches(['\'', '‘', '’']);
+    python_program_hint(last_word(line_start))
+}
+
+/// The last word of `text`, without its quotes.
+fn last_word(text: &str) -> &str {
+    text.rsplit(' ').next().unwrap_or(text).trim_matches(['\'', '‘', '’'])
+}
+
+/// The hint for a missing program named `python` or `pip`.
+fn python_program_hint(name: &str) -> Option<Hint> {
     match name {
         "python" => new_hint("the node has no program named python", "write python3 instead"),
         "pip" => {
             new_hint("the node has no program named pip", "write python3 -m pip, or use --python")
-        }
-        _ if name.contains('=') && line.starts_with("the program ") => {
-            let fix = format!("set the variable with --env {}", shell_quote(name));
-            new_hint("an argument list cannot begin with a variable assignment", fix)
         }
         _ => None,
     }
@@ -277,10 +317,8 @@ mod tests {
             ("code: .\npython: r.txt", missing_module_error, "add its package"),
             ("", "ModuleNotFoundError: No module named 'yardwork'", "0.7.0"),
             ("image: debian", missing_module_error, "use an image"),
-            ("", "the program python: not found", "python3"),
             ("", "/bin/bash: line 1: python: command not found", "python3"),
             ("", "/usr/bin/env: ‘python’: No such file or directory", "python3"),
-            ("", "the program LR=3: not found", "--env LR=3"),
             ("", "    if self.quitting: raise BdbQuit\n  ^^^\nbdb.BdbQuit\n", "--pty"),
             ("code: .", "cat: data/a.csv: No such file or directory", "--dry-run"),
         ] {
@@ -288,6 +326,22 @@ mod tests {
         }
         for stderr in ["ValueError: bad", "cat: /data/a.csv: No such file or directory"] {
             assert_eq!(suggested_fix("code: .", None, stderr), "", "{stderr}");
+        }
+    }
+
+    #[test]
+    fn a_missing_program_gets_the_same_fix_with_older_and_newer_coordinators() {
+        let spec = JobSpec::from_yaml("command: a\ncode: .").unwrap();
+        for (program, part) in [("python", "python3"), ("LR=3", "--env LR=3"), ("./a.sh", "--dry")]
+        {
+            let newer = v1::FailureReport { missing_program: program.into(), ..Default::default() };
+            let facts = vec![format!("the program {program}: not found")];
+            let older = v1::FailureReport { facts, ..Default::default() };
+            for report in [newer, older] {
+                let missing_program = missing_program(&report);
+                let job = FailedJob { missing_program, ..FailedJob::new(&spec, None, "") };
+                assert!(job.find_hint().unwrap().fix.contains(part), "{report:?}");
+            }
         }
     }
 

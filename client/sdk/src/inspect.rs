@@ -165,12 +165,13 @@ pub async fn warnings(cluster: &Cluster, job_id: u64, spec: &JobSpec) -> Vec<Str
     // Ignore a failure: the other details are useful without the warnings.
     let response = cluster.client.explain(v1::ExplainRequest { job_id, task_index: None }).await;
     let explanation = response.ok().and_then(|response| response.explanation).unwrap_or_default();
-    let warnings = view::remark::warnings(&explanation);
+    let remarks = view::remark::classified(&explanation).task;
+    let warnings = remarks.iter().filter(|remark| remark.kind() == v1::RemarkKind::Warning);
     // The workers of a batch scoring job report skipped files together with their metrics.
     let worker_metrics =
         metrics::latest_or_warn(cluster, spec.batch.as_ref().map(|_| job_id).as_slice()).await;
     warnings
-        .map(yard_present::text::sanitize)
+        .map(|warning| yard_present::text::sanitize(&warning.text))
         .chain(view::metrics::warnings(&worker_metrics))
         .collect()
 }

@@ -8,15 +8,13 @@ use futures_util::{StreamExt, stream};
 use std::pin::pin;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
-use yard_present::view::remark::Remark;
+use yard_present::view::remark;
 use yard_proto::v1;
 
 /// How long the checks of all jobs may take together.
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(20);
 /// The most jobs that are checked concurrently.
 const CONCURRENT_JOBS_MAX: usize = 4;
-/// The prefix of a note about a volume.
-const VOLUME_NOTE_PREFIX: &str = "mounts: ";
 
 /// Prints the warnings of finished jobs on stderr. With `shows_job_ids`, a line with the job's id
 /// precedes each job's warnings.
@@ -66,17 +64,12 @@ async fn fetch_warnings(session: &Session, job_id: u64) -> Vec<String> {
 /// They come from the explanation's remarks, and from the lines that `yard` itself wrote to the
 /// failed rank's stderr.
 fn extract_warnings(explanation: &v1::Explanation) -> Vec<String> {
-    let stderr_tail = explanation.failure.as_ref().map(|failure| &*failure.stderr_tail);
-    let stderr_tail = String::from_utf8_lossy(stderr_tail.unwrap_or_default());
-    let yard_lines = stderr_tail.lines().filter_map(|line| line.strip_prefix("yard: "));
-    let remarks = explanation.remarks.iter().map(String::as_str);
-    let to_warning = |line: &str| match Remark::decode(line) {
-        Remark::Warning(text) => Some(format!("warning: {text}")),
-        Remark::Note(text) => {
-            text.starts_with(VOLUME_NOTE_PREFIX).then(|| format!("warning: {text}"))
-        }
+    let v1::ClassifiedRemarks { task, failure } = remark::classified(explanation);
+    let is_warning = |remark: &&v1::Remark| {
+        matches!(remark.kind(), v1::RemarkKind::Warning | v1::RemarkKind::VolumeNote)
     };
-    remarks.chain(yard_lines).filter_map(to_warning).collect()
+    let warnings = task.iter().chain(&failure).filter(is_warning);
+    warnings.map(|warning| format!("warning: {}", warning.text)).collect()
 }
 
 #[cfg(test)]

@@ -5,7 +5,6 @@
 //! assignments.
 
 use super::constraint;
-use super::remark::Remark;
 use super::report::{self, Block};
 use crate::json::{self, to_value};
 use crate::text;
@@ -89,10 +88,11 @@ fn build_blocks(response: &v1::ExplainResponse) -> Vec<Block> {
         Ok(v1::Outlook::Waits) => push_pending_reason(&mut blocks, &job, &explanation, now),
         Ok(v1::Outlook::NotPending | v1::Outlook::Unspecified) | Err(_) => {}
     }
-    for remark in &explanation.remarks {
-        blocks.push(match Remark::decode(remark) {
-            Remark::Note(note) => sanitized_item(note),
-            Remark::Warning(warning) => Block::Warning(text::sanitize(warning)),
+    for remark in super::remark::classified(&explanation).task {
+        blocks.push(if remark.kind() == v1::RemarkKind::Warning {
+            Block::Warning(text::sanitize(&remark.text))
+        } else {
+            sanitized_item(&remark.text)
         });
     }
     blocks.extend(explanation.start.iter().flat_map(super::start::estimate_blocks));

@@ -169,15 +169,25 @@ impl Failure {
                 format!("the job's files and logs exceeded its per-node disk limit: {limit}")
             }
             ExitCause::StartFailed(errno) => {
-                let program = match self.program.as_ref()? {
-                    Program::Launcher(name) => *name,
-                    Program::Command(name) => name.as_str(),
-                };
+                let program = self.program_name()?;
                 let reason =
                     start_error_text(errno).map_or(format!("errno {errno}"), str::to_string);
                 format!("the program {program}: {reason}")
             }
             _ => return None,
+        })
+    }
+
+    /// The program, if the attempt failed because it was not found.
+    pub fn missing_program(&self) -> Option<&str> {
+        let is_missing = matches!(self.cause, ExitCause::StartFailed(ENOENT | ENOTDIR));
+        self.program_name().filter(|_| is_missing)
+    }
+
+    fn program_name(&self) -> Option<&str> {
+        Some(match self.program.as_ref()? {
+            Program::Launcher(name) => name,
+            Program::Command(name) => name.as_str(),
         })
     }
 
@@ -401,6 +411,8 @@ mod tests {
         assert_eq!(hint, "read the end of stderr: yard logs '8[6]' --stderr --attempt 1");
         let not_found = failure(ExitCause::StartFailed(ENOENT));
         assert_eq!(not_found.fact().unwrap(), "the program mpirun: not found");
+        assert_eq!(not_found.missing_program(), Some("mpirun"));
+        assert_eq!(failure(ExitCause::StartFailed(EACCES)).missing_program(), None);
         assert!(not_found.hint().starts_with("install Open MPI"));
         assert_eq!(failure(ExitCause::DependencyFailed).hint(), "", "the job is hidden");
     }

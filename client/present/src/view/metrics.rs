@@ -6,7 +6,7 @@ use crate::text::NONE;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
-use yard_proto::v1::{MetricPoint, MetricSeries, MetricValue, TaskMetrics};
+use yard_proto::v1::{MetricPoint, MetricSeries, MetricValue, MetricsWarning, TaskMetrics};
 
 /// The number of metric columns that a table shows without `-o wide`.
 pub const COLUMNS_SHOWN: usize = 6;
@@ -186,27 +186,42 @@ pub fn sort_by_metric(
 /// The first few distinct warnings of the tasks. If only some tasks have a warning, its line names
 /// the first such task.
 pub fn warnings<'a>(tasks: impl IntoIterator<Item = &'a TaskMetrics>) -> Vec<String> {
-    let mut tasks_by_warning = BTreeMap::<&String, Vec<_>>::new();
+    let mut tasks_by_warning = BTreeMap::<(String, bool), Vec<_>>::new();
     let mut task_count = 0;
     for task in tasks {
-        for warning in &task.warnings {
-            tasks_by_warning.entry(warning).or_default().push(task);
+        for MetricsWarning { text, is_about_batch } in classified_warnings(task) {
+            tasks_by_warning.entry((text, is_about_batch)).or_default().push(task);
         }
         task_count += 1;
     }
-    let warning_line = |(warning, affected_tasks): (&String, Vec<&TaskMetrics>)| {
-        // The prefix names the job-file field that the warning is about. A warning about batch
-        // scoring already begins with its field, `batch`.
-        let field_prefix = if warning.starts_with("batch") { "" } else { "metrics: " };
-        let TaskMetrics { job_id, task, .. } = affected_tasks[0];
-        let scope = match affected_tasks.len() {
-            count if count == task_count => String::new(),
-            1 => format!(" (in {job_id}[{task}])"),
-            count => format!(" (in {job_id}[{task}] and {} more)", count - 1),
+    let warning_line =
+        |((warning, is_about_batch), affected_tasks): ((String, bool), Vec<&TaskMetrics>)| {
+            // The prefix names the job-file field that the warning is about. A warning about batch
+            // scoring already begins with its field, `batch`.
+            let field_prefix = if is_about_batch { "" } else { "metrics: " };
+            let TaskMetrics { job_id, task, .. } = affected_tasks[0];
+            let scope = match affected_tasks.len() {
+                count if count == task_count => String::new(),
+                1 => format!(" (in {job_id}[{task}])"),
+                count => format!(" (in {job_id}[{task}] and {} more)", count - 1),
+            };
+            format!("{field_prefix}{}{scope}", crate::text::sanitize(&warning))
         };
-        format!("{field_prefix}{}{scope}", crate::text::sanitize(warning))
-    };
     tasks_by_warning.into_iter().take(WARNINGS_SHOWN_MAX).map(warning_line).collect()
+}
+
+/// The warnings of a task from a coordinator of any version.
+fn classified_warnings(task: &TaskMetrics) -> Vec<MetricsWarning> {
+    if task.classified_warnings.is_empty() {
+        task.warnings.iter().map(|text| parse_warning_of_older_coordinator(text)).collect()
+    } else {
+        task.classified_warnings.clone()
+    }
+}
+
+/// Coordinators before 0.12.1 send only a warning's text.
+fn parse_warning_of_older_coordinator(text: &str) -> MetricsWarning {
+    MetricsWarning { text: text.into(), is_about_batch: text.starts_with("batch") }
 }
 
 // Former names, which released programs use.
@@ -220,6 +235,16 @@ pub use self::{
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_warnings_about_metrics_get_that_field_as_a_prefix() {
+        let texts = vec!["batch: slow".into(), "no step".into()];
+        let mut task = TaskMetrics { warnings: texts, ..Default::default() };
+        assert_eq!(warnings([&task]), ["batch: slow", "metrics: no step"]);
+        task.classified_warnings =
+            vec![MetricsWarning { text: "slow".into(), is_about_batch: true }];
+        assert_eq!(warnings([&task]), ["slow"]);
+    }
 
     #[test]
     fn numbers_have_about_four_significant_digits() {

@@ -1,11 +1,69 @@
-//! Separates the remarks in a job's explanation (`yard why`) into notes and warnings.
+//! The remarks in a job's explanation (`yard why`): notes and warnings, each with its kind.
 
-use yard_proto::v1;
+use yard_proto::v1::{self, RemarkKind};
 
-/// The prefix that marks a remark as a warning; see `Explanation.remarks` in the API.
+/// Begins the lines that a node writes to the stderr of a rank.
+const NODE_LINE_PREFIX: &str = "yard: ";
+/// Marks a warning in a node's line, and in `Explanation.remarks`.
 const WARNING_PREFIX: &str = "warning: ";
+/// Marks a note about a volume, in the same places.
+const VOLUME_NOTE_PREFIX: &str = "mounts: ";
 
-/// A remark of a coordinator about a task.
+/// Creates a note.
+pub fn note(text: impl Into<String>) -> v1::Remark {
+    v1::Remark { kind: RemarkKind::Note.into(), text: text.into() }
+}
+
+/// Creates a warning.
+pub fn warning(text: impl Into<String>) -> v1::Remark {
+    v1::Remark { kind: RemarkKind::Warning.into(), text: text.into() }
+}
+
+/// Creates a note about a volume.
+pub fn volume_note(text: &str) -> v1::Remark {
+    v1::Remark { kind: RemarkKind::VolumeNote.into(), text: format!("{VOLUME_NOTE_PREFIX}{text}") }
+}
+
+/// Converts a message from a node's log to a remark. A log has only text, so the message's label
+/// gives the kind.
+pub fn from_labeled_text(text: &str) -> v1::Remark {
+    match Remark::decode(text) {
+        Remark::Warning(text) => warning(text),
+        Remark::Note(text) => {
+            text.strip_prefix(VOLUME_NOTE_PREFIX).map_or_else(|| note(text), volume_note)
+        }
+    }
+}
+
+/// The messages that the node has written to the stderr that a failure report quotes.
+pub fn from_failure_report(failure: &v1::FailureReport) -> Vec<v1::Remark> {
+    let stderr_tail = String::from_utf8_lossy(&failure.stderr_tail);
+    let messages = stderr_tail.lines().filter_map(|line| line.strip_prefix(NODE_LINE_PREFIX));
+    messages.map(from_labeled_text).collect()
+}
+
+/// Appends a remark to an explanation, both with its kind and as text for older clients.
+pub fn append(explanation: &mut v1::Explanation, remark: v1::Remark) {
+    let label = if remark.kind() == RemarkKind::Warning { WARNING_PREFIX } else { "" };
+    explanation.remarks.push(format!("{label}{}", remark.text));
+    explanation.classified_remarks.get_or_insert_default().task.push(remark);
+}
+
+/// The remarks of an explanation from a coordinator of any version.
+pub fn classified(explanation: &v1::Explanation) -> v1::ClassifiedRemarks {
+    let remarks = explanation.classified_remarks.clone();
+    remarks.unwrap_or_else(|| parse_remarks_of_older_coordinator(explanation))
+}
+
+/// Coordinators before 0.12.1 send remarks only as labeled text.
+fn parse_remarks_of_older_coordinator(explanation: &v1::Explanation) -> v1::ClassifiedRemarks {
+    v1::ClassifiedRemarks {
+        task: explanation.remarks.iter().map(|text| from_labeled_text(text)).collect(),
+        failure: explanation.failure.iter().flat_map(from_failure_report).collect(),
+    }
+}
+
+/// An entry of `Explanation.remarks`. New code should use [`classified`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Remark<'a> {
     /// Information that needs no action.
@@ -15,16 +73,43 @@ pub enum Remark<'a> {
 }
 
 impl<'a> Remark<'a> {
-    /// Classifies a remark from the API by its prefix, and removes that prefix.
+    /// Classifies a remark by its prefix, and removes that prefix.
     pub fn decode(remark: &'a str) -> Self {
         remark.strip_prefix(WARNING_PREFIX).map_or(Remark::Note(remark), Remark::Warning)
     }
 }
 
-/// The texts of an explanation's warnings.
+/// The texts of an explanation's warnings, for released programs. New code should use
+/// [`classified`].
 pub fn warnings(explanation: &v1::Explanation) -> impl Iterator<Item = &str> {
     explanation.remarks.iter().filter_map(|remark| match Remark::decode(remark) {
         Remark::Warning(text) => Some(text),
         Remark::Note(_) => None,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn older_and_newer_coordinators_yield_the_same_remarks() {
+        let remarks = [note("n1 is drained"), warning("idle"), volume_note("/a: may be lost")];
+        let mut explanation = v1::Explanation::default();
+        for remark in remarks.clone() {
+            append(&mut explanation, remark);
+        }
+        let texts = ["n1 is drained", "warning: idle", "mounts: /a: may be lost"];
+        assert_eq!(explanation.remarks, texts);
+        assert_eq!(classified(&explanation).task, remarks);
+        explanation.classified_remarks = None;
+        assert_eq!(classified(&explanation).task, remarks);
+    }
+
+    #[test]
+    fn the_kind_of_a_classified_remark_does_not_depend_on_its_text() {
+        let mut explanation = v1::Explanation::default();
+        append(&mut explanation, note("warning: is part of this note"));
+        assert_eq!(classified(&explanation).task[0].kind(), RemarkKind::Note);
+    }
 }

@@ -294,7 +294,13 @@ impl TaskOverview {
                  {newest_attempt} has not reached"
             ));
         }
-        let warnings = self.warnings.into_iter().collect();
+        let warnings: Vec<String> = self.warnings.into_iter().collect();
+        // Recordings store only a warning's text, in which the batch worker names its field first.
+        let classify = |text: &String| v1::MetricsWarning {
+            text: text.clone(),
+            is_about_batch: text.starts_with("batch"),
+        };
+        let classified_warnings = warnings.iter().map(classify).collect();
         let packages = self.packages;
         v1::TaskMetrics {
             job_id: job,
@@ -304,6 +310,7 @@ impl TaskOverview {
             total_steps: self.total_steps,
             warnings,
             packages,
+            classified_warnings,
         }
     }
 }

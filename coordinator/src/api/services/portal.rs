@@ -194,11 +194,7 @@ pub(crate) fn notification_warnings(state: &State, job: JobId, now_wall_ms: u64)
         format!("webhook {} has not been notified yet: {cause}", notification.subscription.webhook)
     });
     let failure = state.outbox.delivery_failures.get(&job).map(ToString::to_string);
-    failure
-        .into_iter()
-        .chain(overdue_warning)
-        .map(|text| format!("warning: notify: {text}"))
-        .collect()
+    failure.into_iter().chain(overdue_warning).map(|text| format!("notify: {text}")).collect()
 }
 
 fn undecodable_message_refusal(error: prost::DecodeError) -> CloseReason {

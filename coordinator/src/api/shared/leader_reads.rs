@@ -9,6 +9,7 @@ use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use yard_common::id::{LogIndex, PrincipalId};
 use yard_core::state::Pool;
+use yard_present::view::remark;
 use yard_proto::internal::forward_read_request::Read;
 use yard_proto::internal::{ForwardReadRequest, ForwardReadResponse};
 use yard_proto::v1;
@@ -122,7 +123,7 @@ impl Api {
         } else if let Some(v1::ExplainResponse { explanation: Some(explanation), .. }) =
             &mut response.explain
         {
-            explanation.remarks.push(format!("warning: {warning}"));
+            remark::append(explanation, remark::warning(warning));
         }
         Ok(response)
     }

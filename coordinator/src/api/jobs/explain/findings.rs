@@ -9,6 +9,8 @@ use yard_common::spec::JobSpec;
 use yard_common::spec::run::Launch;
 use yard_core::launch::Finding;
 use yard_core::state::{Job, TaskPhase, TaskStatus};
+use yard_present::view::remark;
+use yard_proto::v1;
 
 impl Api {
     /// The warnings about a task's last attempt, each prefixed with `warning: `. The nodes are
@@ -19,7 +21,7 @@ impl Api {
         (id, job): (JobId, &Job),
         task: TaskIndex,
         status: &TaskStatus,
-    ) -> Vec<String> {
+    ) -> Vec<v1::Remark> {
         let journal_entry = self.attempts.find_attempt(id, task, status.attempt);
         let Some((allocation, assignments)) =
             journal_entry.map(|(allocation, record)| (allocation, record.assignments.clone()))
@@ -69,7 +71,7 @@ impl Api {
             warnings.push(unconnected_nodes_warning(spec.launch, assignments.len(), is_running));
         }
         warnings.extend(Finding::UNHANDLED_SIGNAL.active_line_in(&first_log).map(String::from));
-        warnings.iter().map(|warning| format!("warning: {warning}")).collect()
+        warnings.into_iter().map(remark::warning).collect()
     }
 }
 

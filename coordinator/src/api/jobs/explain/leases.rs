@@ -7,7 +7,7 @@ use tokio::time::timeout;
 use yard_common::id::PoolId;
 use yard_core::fit::may_use_pool;
 use yard_core::state::{Job, State, TaskPhase, TaskStatus};
-use yard_present::view::lease;
+use yard_present::view::{lease, remark};
 use yard_proto::v1;
 
 /// How long an explanation waits for the other coordinators' settings.
@@ -21,7 +21,7 @@ impl Api {
         state: &State,
         job: &Job,
         status: &TaskStatus,
-    ) -> Vec<String> {
+    ) -> Vec<v1::Remark> {
         if matches!(status.phase, TaskPhase::Succeeded | TaskPhase::Cancelled) {
             return Vec::new();
         }
@@ -56,7 +56,7 @@ impl Api {
         });
         lease_problems
             .map(|lease_problem| {
-                format!("warning: {}; {}", lease_problem.problem, lease_problem.fix)
+                remark::warning(format!("{}; {}", lease_problem.problem, lease_problem.fix))
             })
             .collect()
     }

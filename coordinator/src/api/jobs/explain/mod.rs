@@ -33,7 +33,7 @@ use yard_convert::{TaskIndices, ToProto};
 use yard_core::fit::Demand;
 use yard_core::stall::{Outliers, find_outliers};
 use yard_core::state::{Allocation, Job, State, TaskPhase, TaskStatus};
-use yard_present::view::{progress, search};
+use yard_present::view::{progress, remark, search};
 use yard_proto::v1;
 use yard_proto::v1::constraint::What as ConstraintKind;
 use yard_scheduler::{Explanation, SchedulerInputs, explain};
@@ -98,8 +98,15 @@ impl Api {
         if let Some(attempt_status) = &mut explanation.progress {
             self.add_node_reports(attempt_status, &view.state, (id, task), &status, now_ms);
         }
-        explanation.remarks =
+        explanation.classified_remarks = Some(v1::ClassifiedRemarks {
+            task: Vec::new(),
+            failure: explanation.failure.iter().flat_map(remark::from_failure_report).collect(),
+        });
+        let remarks =
             self.notes_and_warnings(&view, (id, job), (task, &status), &explanation).await;
+        for task_remark in remarks {
+            remark::append(&mut explanation, task_remark);
+        }
         Ok(v1::ExplainResponse {
             explanation: Some(explanation),
             job: job_message,
@@ -140,39 +147,36 @@ impl Api {
         (id, job): (JobId, &Job),
         (task, status): (TaskIndex, &TaskStatus),
         explanation: &v1::Explanation,
-    ) -> Vec<String> {
-        let mut remarks: Vec<String> = if status.phase == TaskPhase::Succeeded {
+    ) -> Vec<v1::Remark> {
+        let mut remarks: Vec<v1::Remark> = if status.phase == TaskPhase::Succeeded {
             let lines = self.final_stderr_messages(id, task, status.attempt).await.join("\n");
             let lines = self.mask_secrets(&view.state, job, lines.as_bytes()).await;
-            String::from_utf8_lossy(&lines).lines().map(Into::into).collect()
+            String::from_utf8_lossy(&lines).lines().map(remark::from_labeled_text).collect()
         } else {
-            self.describe_task_drains(view, (id, job), (task, status), explanation)
+            let drains = self.describe_task_drains(view, (id, job), (task, status), explanation);
+            drains.into_iter().map(remark::note).collect()
         };
         remarks.extend(self.saving_remarks(&view.state, (id, job), (task, status)).await);
         let mut notes = self.finding_warnings((id, job), task, status).await;
-        notes.extend(
-            self.checkpoint_notes(&view.state, (id, job), (task, status), explanation).await,
-        );
-        remarks.retain(|remark| {
-            !notes
-                .iter()
-                .any(|note| note == remark || note.strip_prefix("warning: ") == Some(remark))
-        });
+        let checkpoint_notes =
+            self.checkpoint_notes(&view.state, (id, job), (task, status), explanation).await;
+        notes.extend(checkpoint_notes.into_iter().map(remark::note));
+        remarks.retain(|remark| notes.iter().all(|note| note.text != remark.text));
         remarks.extend(notes);
         remarks.extend(self.lease_warnings(&view.state, job, status).await);
         remarks.extend(policies::policy_remarks(view, job, task, status));
-        remarks.extend(crate::api::services::portal::notification_warnings(
+        let notification_warnings = crate::api::services::portal::notification_warnings(
             &view.state,
             id,
             self.env.wall_ms(),
-        ));
+        );
+        remarks.extend(notification_warnings.into_iter().map(remark::warning));
         if job.compiled.reports_progress() {
             let details = super::job_details(&view.state, id, job);
             let search_status = details.search.as_ref();
-            remarks.extend(search_status.and_then(|status| search::explain_decision(status, task)));
-            remarks.extend(
-                progress::warnings(&details).iter().map(|warning| format!("warning: {warning}")),
-            );
+            let decision = search_status.and_then(|status| search::explain_decision(status, task));
+            remarks.extend(decision.map(remark::note));
+            remarks.extend(progress::warnings(&details).into_iter().map(remark::warning));
         }
         remarks
     }
@@ -306,6 +310,7 @@ impl Api {
         let failure = failed_attempt.collect_details();
         report.facts = failure.fact().into_iter().chain(failure.old_agent_note()).collect();
         report.hint = failure.hint();
+        report.missing_program = failure.missing_program().unwrap_or_default().into();
         let is_infrastructure_fault =
             failed_attempt.is_moved_for_missing_path() || failure.pool_image.is_some();
         if let Some(cause) = report.cause.as_mut().filter(|_| is_infrastructure_fault) {

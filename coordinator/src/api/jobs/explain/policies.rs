@@ -9,6 +9,7 @@ use yard_core::job::TaskShape;
 use yard_core::sharing::{PreemptionProfile, Preemptor};
 use yard_core::state::{Allocation, Job, QuotaKey, QuotaUsage, State, TaskStatus};
 use yard_present::text;
+use yard_present::view::remark;
 use yard_proto::v1;
 use yard_scheduler::{EstimateBasis, StartEstimate};
 
@@ -76,7 +77,7 @@ pub(super) fn policy_remarks(
     job: &Job,
     task: TaskIndex,
     status: &TaskStatus,
-) -> Vec<String> {
+) -> Vec<v1::Remark> {
     let state = &view.state;
     let mut remarks = Vec::new();
     if let Some(preemption) = &job.last_preemption {
@@ -86,13 +87,13 @@ pub(super) fn policy_remarks(
             Preemptor::Job(_) => "a job of another workspace".into(),
             Preemptor::Reservation(_) => "another workspace's reservation".into(),
         };
-        remarks.push(format!("{subject}last preempted for {cause}"));
+        remarks.push(remark::note(format!("{subject}last preempted for {cause}")));
     }
     let current_allocation = status.phase.allocation().and_then(|id| state.allocations.get(id));
     if let Some(shape_index) =
         current_allocation.and(job.compiled.shape_index).filter(|shape_index| *shape_index > 0)
     {
-        remarks.push(format!("the job uses entry {shape_index} of any_of"));
+        remarks.push(remark::note(format!("the job uses entry {shape_index} of any_of")));
     }
     // In an array, report the idle GPUs of any task, not only those of the explained task.
     let allocations = job
@@ -112,9 +113,9 @@ pub(super) fn policy_remarks(
         });
         let percent = idle_policy.threshold_percent;
         let stop_warning = stop_warning.unwrap_or_default();
-        remarks.push(format!(
-            "warning: GPU utilization has been below {percent}% for {idle_duration}{stop_warning}"
-        ));
+        remarks.push(remark::warning(format!(
+            "GPU utilization has been below {percent}% for {idle_duration}{stop_warning}"
+        )));
     }
     let compiled = &job.compiled;
     let deadline_at_ms = current_allocation.map(|allocation| {
@@ -134,16 +135,18 @@ pub(super) fn policy_remarks(
         .min()
         .map(text::timestamp)
     {
-        remarks.push(format!(
-            "warning: the attempt will be preempted at {start_text} for a reservation"
-        ));
+        remarks.push(remark::warning(format!(
+            "the attempt will be preempted at {start_text} for a reservation"
+        )));
     }
     let policy = state.queues[job.queue].settings.policy();
     let is_queued = status.phase == yard_core::state::TaskPhase::Queued;
     if is_queued && policy.uses_fair_share {
-        remarks.push("the queue is ordered by fair share; see yard share ls".into());
+        remarks.push(remark::note("the queue is ordered by fair share; see yard share ls"));
     }
-    remarks.extend(is_queued.then(|| preemption_obstacles(state, job, view.now_ms())).flatten());
+    if is_queued {
+        remarks.extend(preemption_obstacles(state, job, view.now_ms()).map(remark::note));
+    }
     remarks
 }
 

@@ -7,6 +7,8 @@ use yard_common::id::{AllocationId, JobId, NodeId, TaskIndex};
 use yard_common::state::AssignmentState;
 use yard_convert::node_name;
 use yard_core::state::{Assignment, Job, State, TaskPhase, TaskStatus};
+use yard_present::view::remark;
+use yard_proto::v1;
 
 /// The maximum number of nodes whose logs one explanation reads, and that one remark names.
 const NODES_MAX: usize = 8;
@@ -22,7 +24,7 @@ impl Api {
         state: &State,
         (id, job): (JobId, &Job),
         (task, status): (TaskIndex, &TaskStatus),
-    ) -> Vec<String> {
+    ) -> Vec<v1::Remark> {
         let mut remarks = Vec::new();
         // `assignments` has the node and group of each assignment whose log is scanned for lost
         // writes.
@@ -40,7 +42,7 @@ impl Api {
                 .iter()
                 .map(|assignment| node_name(state, assignment.node))
                 .collect();
-            remarks.extend(still_saving_remark(&saving_node_names));
+            remarks.extend(still_saving_remark(&saving_node_names).map(remark::note));
             let writing_assignments = other_assignments
                 .into_iter()
                 .filter(|assignment| self.has_volume_mounted_for(assignment.node, current_id));
@@ -105,14 +107,14 @@ fn still_saving_remark(nodes: &[String]) -> Option<String> {
 }
 
 /// The messages about failing or lost writes in the tail of a node's log.
-fn write_loss_remarks(log: &str, node: &str) -> Vec<String> {
+fn write_loss_remarks(log: &str, node: &str) -> Vec<v1::Remark> {
     let messages = log
         .lines()
         .filter_map(|line| line.split_once(VOLUME_MESSAGE_PREFIX))
         .map(|(_, message)| message);
     let loss_messages = messages
         .filter(|message| WRITE_LOSS_PATTERNS.iter().any(|pattern| message.contains(pattern)));
-    loss_messages.map(|message| format!("mounts: {message} (on {node})")).collect()
+    loss_messages.map(|message| remark::volume_note(&format!("{message} (on {node})"))).collect()
 }
 
 #[cfg(test)]
@@ -126,7 +128,7 @@ mod tests {
                    50%yard: mounts: /data: writes may be lost: an upload keeps failing\n\
                    step 8\n";
         let expected = "mounts: /data: writes may be lost: an upload keeps failing (on n2)";
-        assert_eq!(write_loss_remarks(log, "n2"), [expected]);
+        assert_eq!(write_loss_remarks(log, "n2"), [remark::from_labeled_text(expected)]);
     }
 
     #[test]
