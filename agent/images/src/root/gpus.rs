@@ -10,6 +10,7 @@ use std::env::consts::ARCH;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use yard_agent_base::cgroup::GpuDeviceFiles;
+use yard_common::limits::IMAGE_NOTE_PREFIX;
 
 /// The name prefixes of the driver's compute, video and management libraries, as in NVIDIA's
 /// container toolkit.
@@ -89,8 +90,8 @@ impl ContainerGpus {
             LibcudaChoice::Node => {}
             LibcudaChoice::Image(directory) => info.library_directory = Some(directory.into()),
             LibcudaChoice::ImageUnsupported(reason) => info.notes.push(format!(
-                "image: the image's CUDA is newer than the node's driver, and {reason}; ranks use \
-                 the node's libcuda, so if CUDA fails, use an older image"
+                "{IMAGE_NOTE_PREFIX}the image's CUDA is newer than the node's driver, and \
+                 {reason}; ranks use the node's libcuda, so if CUDA fails, use an older image"
             )),
         }
     }
@@ -117,8 +118,8 @@ impl ContainerGpus {
         }
         if node_gpus.is_empty() {
             info.notes.push(format!(
-                "image: {no_spec_reason}, and no GPU driver was found, so the container has no GPU \
-                 devices"
+                "{IMAGE_NOTE_PREFIX}{no_spec_reason}, and no GPU driver was found, so the \
+                 container has no GPU devices"
             ));
             return Ok(MergedEdits::default());
         }
@@ -131,8 +132,9 @@ impl ContainerGpus {
             ))
         };
         let edits = edits_without_cdi(&minors.ok_or_else(mig_failure)?, tree);
-        info.notes
-            .push(format!("image: {no_spec_reason}, so the driver libraries were located by name"));
+        info.notes.push(format!(
+            "{IMAGE_NOTE_PREFIX}{no_spec_reason}, so the driver libraries were located by name"
+        ));
         Ok(edits)
     }
 }
@@ -181,7 +183,9 @@ fn adapt_to_existing_devices(
                  MIG change run `{CDI_GENERATE_COMMAND}`"
             )));
         }
-        notes.push(format!("image: the node lacks the graphics device {name} of its CDI spec"));
+        notes.push(format!(
+            "{IMAGE_NOTE_PREFIX}the node lacks the graphics device {name} of its CDI spec"
+        ));
     }
     edits.files.retain(|file| !missing_devices.contains(&file.source));
     Ok(())

@@ -11,6 +11,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use yard_agent_sys::FsIdentityGuard;
+use yard_common::limits::IMAGE_NOTE_PREFIX;
 
 /// Directories that belong to the image, including everything below them, although the node has
 /// them too.
@@ -114,12 +115,13 @@ impl WorkdirMount {
                 match self {
                     WorkdirMount::Mounted if !request.host_paths.contains(workdir) => {
                         notes.push(format!(
-                            "image: ranks start in {image_workdir}, the image's WORKDIR; to start \
-                             in {workdir}, pass `--workdir .`"
+                            "{IMAGE_NOTE_PREFIX}ranks start in {image_workdir}, the image's \
+                             WORKDIR; to start in {workdir}, pass `--workdir .`"
                         ));
                     }
                     WorkdirMount::Broken(error) => notes.push(format!(
-                        "image: the host path {workdir} is not mounted in the container: {error}"
+                        "{IMAGE_NOTE_PREFIX}the host path {workdir} is not mounted in the \
+                         container: {error}"
                     )),
                     WorkdirMount::Mounted | WorkdirMount::Skipped | WorkdirMount::Absent(_) => {}
                 }
@@ -130,9 +132,10 @@ impl WorkdirMount {
                 if Path::new(home).starts_with(workdir)
                     && request.host_paths.iter().all(|host_path| host_path != home)
                 {
-                    let note = "image: ranks start in your home directory, so it is mounted: \
-                                packages in ~/.local override those in the image";
-                    notes.push(note.into());
+                    notes.push(format!(
+                        "{IMAGE_NOTE_PREFIX}ranks start in your home directory, so it is mounted: \
+                         packages in ~/.local override those in the image"
+                    ));
                 }
                 Ok(workdir.clone())
             }
@@ -143,8 +146,9 @@ impl WorkdirMount {
             (Some(ImageWorkdir(None)), _) => {
                 if workdir != "/" {
                     notes.push(format!(
-                        "image: ranks start in /, because the host path {workdir} is not mounted \
-                         in the container; to require that directory, pass `--workdir .`"
+                        "{IMAGE_NOTE_PREFIX}ranks start in /, because the host path {workdir} is \
+                         not mounted in the container; to require that directory, pass \
+                         `--workdir .`"
                     ));
                 }
                 Ok("/".into())

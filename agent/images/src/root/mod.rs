@@ -43,6 +43,7 @@ use yard_agent_base::paths::Paths;
 use yard_agent_base::prepare_error::EXIT_JOB_ERROR;
 use yard_agent_sys as sys;
 use yard_agent_sys::JobMountNamespace;
+use yard_common::limits::IMAGE_NOTE_PREFIX;
 
 /// The size limit of the [`RootInfo`] message to the shim.
 const ROOT_INFO_BYTES_MAX: usize = 128 * 1024;
@@ -262,7 +263,7 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
         }
         Err(SetupError::Other(ImageFailure { message, .. })) => (EXIT_NODE_FAILURE, message),
     };
-    eprintln!("image: {message}");
+    eprintln!("{IMAGE_NOTE_PREFIX}{message}");
     ExitCode::from(exit_code)
 }
 
@@ -280,9 +281,9 @@ fn hidden_files_note(directory: &str, mut names: Vec<String>) -> Option<String> 
     let listed_names = listed_names.reduce(|list, name| format!("{list}, {name}"))?;
     let ellipsis = if names.len() > HIDDEN_NAMES_MAX { ", ..." } else { "" };
     Some(format!(
-        "image: the job has its own empty {directory}, which hides the image's files there \
-         ({listed_names}{ellipsis}); if the job needs them, move them to another directory of \
-         the image"
+        "{IMAGE_NOTE_PREFIX}the job has its own empty {directory}, which hides the image's files \
+         there ({listed_names}{ellipsis}); if the job needs them, move them to another directory \
+         of the image"
     ))
 }
 

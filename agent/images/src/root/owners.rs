@@ -9,6 +9,7 @@ use super::tree::{ImageTree, TEXT_BYTES_MAX};
 use super::{ImageFailure, ImageWorkdir, RootRequest, namespaces, node_failure};
 use crate::unpack::LayerStack;
 use std::path::{Path, PathBuf};
+use yard_common::limits::IMAGE_NOTE_PREFIX;
 
 /// The column of the primary gid in a `passwd` file.
 const PRIMARY_GID_COLUMN: usize = 3;
@@ -73,7 +74,9 @@ pub(super) fn mount_image(
     let mut add_note = |suffix: &str| {
         let user = non_root_user_name(request).unwrap_or_default();
         let name = &request.user.name;
-        notes.push(format!("image: USER {user} is ignored; ranks run as {name}{suffix}"));
+        notes.push(format!(
+            "{IMAGE_NOTE_PREFIX}USER {user} is ignored; ranks run as {name}{suffix}"
+        ));
     };
     let image_names_other_user =
         non_root_user_name(request).is_some_and(|name| name != request.user.name);

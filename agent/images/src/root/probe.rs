@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use yard_agent_base::helper::EXECUTABLE;
 use yard_agent_base::paths::Paths;
 use yard_agent_base::tree::remove;
-use yard_common::limits::LABEL_BYTES_MAX;
+use yard_common::limits::{IMAGE_NOTE_PREFIX, LABEL_BYTES_MAX};
 use yard_core::command::{Capability, capability};
 
 /// How long a failed probe is cached. Its cause, such as a full disk, may be temporary.
@@ -134,7 +134,7 @@ fn run_probe(data_directory: &Path, program: &Path, as_root: bool) -> io::Result
     drop((receiving_socket, command));
     let _ = remove(&directory, &mut || true);
     let stderr = String::from_utf8_lossy(&output.stderr);
-    let reason = stderr.trim().trim_start_matches("image: ");
+    let reason = stderr.trim().trim_start_matches(IMAGE_NOTE_PREFIX);
     Ok((!output.status.success()).then(|| match reason {
         // Error 38 is `ENOSYS`: the kernel lacks one of the mount system calls.
         _ if reason.contains("os error 38") => "images need Linux 5.12 or later".into(),

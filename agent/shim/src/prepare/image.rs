@@ -20,6 +20,7 @@ use yard_agent_images::root::{
 };
 use yard_common::cause::PrepareStep;
 use yard_common::format_duration;
+use yard_common::limits::IMAGE_NOTE_PREFIX;
 use yard_core::launch::{ImageSpec, SHARED_TEMP_VARIABLE};
 
 /// The timeout of the mount helper. It is long, since a bind-mounted path may be on a slow network
@@ -71,7 +72,7 @@ impl Step for MountImage {
             name: "container setup",
             timeout_ms: MOUNT_TIMEOUT_MS,
             timeout_message: format!(
-                "image: mounting the image timed out after {}",
+                "{IMAGE_NOTE_PREFIX}mounting the image timed out after {}",
                 format_duration(MOUNT_TIMEOUT_MS)
             ),
             failure_kind: PrepareStep::Image,
@@ -96,7 +97,7 @@ impl Step for ReceiveImageNamespace {
         sandbox.workdir = c_string(&root.info.start_directory)?;
         sandbox.set_variable("TMPDIR", "/tmp");
         sandbox.set_variable("YARD_IMAGE_DIGEST", image.digest);
-        sandbox.notes.extend(note.map(|note| format!("image: {note}")));
+        sandbox.notes.extend(note.map(|note| format!("{IMAGE_NOTE_PREFIX}{note}")));
         sandbox.notes.extend(root.info.notes.clone());
         let locality_key = sandbox.launch.locality.as_ref().and_then(|keys| keys.image);
         let store_directory =

@@ -22,6 +22,7 @@ use std::time::Duration;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use yard_client::{ClientError, LogItem, Logs, Watch, WatchItem};
+use yard_common::limits::IMAGE_NOTE_PREFIX;
 use yard_present::view::state::has_ended;
 use yard_present::{text, view};
 use yard_proto::v1;
@@ -146,7 +147,10 @@ fn image_notes(chunk: &v1::LogChunk) -> Vec<String> {
     if chunk.stream() != v1::LogStream::Stderr {
         return Vec::new();
     }
-    let lines = chunk.data.split(|byte| *byte == b'\n').filter(|line| line.starts_with(b"image: "));
+    let lines = chunk
+        .data
+        .split(|byte| *byte == b'\n')
+        .filter(|line| line.starts_with(IMAGE_NOTE_PREFIX.as_bytes()));
     lines.map(|line| text::sanitize(&String::from_utf8_lossy(line))).collect()
 }
 
