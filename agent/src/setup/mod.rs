@@ -147,6 +147,8 @@ pub(crate) struct SetupStatus {
     pub(crate) report: Option<SetupReport>,
     /// Why the node accepts no jobs, if the setup is the cause.
     pub(crate) unavailable_reason: Option<String>,
+    /// The cause of the reported failure, if the setup has failed.
+    failure_cause: Option<String>,
 }
 
 impl SetupFile {
@@ -167,7 +169,7 @@ impl SetupFile {
             stage: SetupStage::Done,
             since_wall_ms: success.finished_wall_ms,
         });
-        SetupStatus { report, unavailable_reason: None }
+        SetupStatus { report, ..SetupStatus::default() }
     }
 }
 
@@ -432,24 +434,28 @@ impl SetupRunner {
     /// not compared: it may contain a timestamp, and thousands of nodes would then report every
     /// retry.
     fn report_failure(&self, id: SetupId, failure: &RunFailure) {
-        let prefix = format!("{id} failed with {}", failure.cause);
-        let has_same_cause = self
-            .status_tx
-            .borrow()
-            .unavailable_reason
-            .as_ref()
-            .is_some_and(|reason| reason.starts_with(&prefix));
+        let has_same_cause = self.status_tx.borrow().failure_cause.as_ref() == Some(&failure.cause);
         if self.is_reported_as_failed(id) && has_same_cause {
             return;
         }
+        let prefix = format!("{id} failed with {}", failure.cause);
         let reason = match failure.last_line.as_str() {
             "" => prefix,
             line => format!("{prefix}: {line}"),
         };
-        self.publish_status(SetupStage::Failed, Some(reason));
+        self.publish_status_and_cause(SetupStage::Failed, Some(reason), Some(&failure.cause));
     }
 
     fn publish_status(&self, stage: SetupStage, reason: Option<String>) {
+        self.publish_status_and_cause(stage, reason, None);
+    }
+
+    fn publish_status_and_cause(
+        &self,
+        stage: SetupStage,
+        reason: Option<String>,
+        failure_cause: Option<&str>,
+    ) {
         let id = self.state.desired.id;
         self.status_tx.send_if_modified(|status| {
             let is_same_stage =
@@ -460,6 +466,7 @@ impl SetupRunner {
             *status = SetupStatus {
                 report: Some(SetupReport { id, stage, since_wall_ms: wall_ms() }),
                 unavailable_reason: reason,
+                failure_cause: failure_cause.map(String::from),
             };
             true
         });

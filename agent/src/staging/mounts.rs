@@ -140,7 +140,7 @@ impl Stage for MountsStage {
 async fn flush_volume(staged: &StagedAssignment, directory: &str) -> Vec<String> {
     let flush_result = flush(&staged.context.agent_executable, directory).await;
     let mut errors = client_errors(directory, &assignment_tag(staged.shim_input.id));
-    errors.retain(|error| !error.is_retried() || flush_result.is_err());
+    errors.retain(|error| !error.is_retried || flush_result.is_err());
     let mut losses: Vec<String> = errors.iter().map(describe_error).collect();
     let Err(reason) = flush_result else { return losses };
     losses.push(format!("{reason}; the most recent writes may be lost"));

@@ -197,7 +197,7 @@ mod tests {
             RotationOutcome::NotApplied("another reason".into()),
             vec![EXISTING_ASSIGNMENT]
         ));
-        let errors = [ClientError { cause: "denied", quote: "403".into() }];
+        let errors = [ClientError { cause: "denied", quote: "403".into(), is_retried: false }];
         assert_eq!(
             tracker.take_new_messages(EXISTING_ASSIGNMENT, None, &errors),
             ["writes may be lost: denied (403)"]

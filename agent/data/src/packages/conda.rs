@@ -190,7 +190,7 @@ mod tests {
             let needs_pip = false;
             let failure = CondaFile::parse("e.yml", text, needs_pip).unwrap_err();
             assert!(
-                failure.is_job_error && failure.message.starts_with(expected_prefix),
+                failure.is_job_error() && failure.message.starts_with(expected_prefix),
                 "{failure:?}"
             );
         }

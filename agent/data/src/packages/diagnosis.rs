@@ -1,9 +1,9 @@
 //! Diagnoses an installer's failure from its output: finds a one-line cause, and decides whether
 //! the job or the node is at fault.
 
-use super::PackageFailure;
 use super::pyproject::normalize_name;
 use super::request::RequestedPackages;
+use super::{FailureCause, PackageFailure};
 
 /// The length limit of a message that quotes an installer, in characters.
 const MESSAGE_CHARS_MAX: usize = 400;
@@ -35,9 +35,6 @@ const NETWORK_ERROR_PHRASES: [&str; 19] = [
 
 /// Phrases that indicate a full disk or an exceeded quota.
 const DISK_FULL_PHRASES: [&str; 2] = ["no space left on device", "disk quota exceeded"];
-
-/// The phrase in a failure's message that marks an unreachable index.
-const INDEX_UNAVAILABLE_PHRASE: &str = "is unavailable";
 
 /// Known invalid requirements, and the fix for each.
 const REQUIREMENT_FIXES: [(&str, &str); 2] = [
@@ -81,20 +78,15 @@ pub(super) fn diagnose(packages: &RequestedPackages, output: &str) -> PackageFai
             Some(url.trim())
         });
         let location = index_url.map_or(String::new(), |url| format!(" at {url}"));
-        let message = format!(
-            "the package index{location} {INDEX_UNAVAILABLE_PHRASE}: {}",
-            error_detail(line)
-        );
-        return PackageFailure::node_error(sanitize_for_display(&message));
+        let message = format!("the package index{location} is unavailable: {}", error_detail(line));
+        return PackageFailure {
+            message: sanitize_for_display(&message),
+            cause: FailureCause::IndexUnreachable,
+        };
     }
     let cause = sanitize_for_display(&extract_cause(&lines));
     let fix = suggest_fix(packages, &cause, &lines).map_or(String::new(), |fix| format!("; {fix}"));
     PackageFailure::job_error(format!("{}: {cause}{fix}", packages.package_file))
-}
-
-/// Whether [`diagnose`] attributed a failure to an unreachable package index.
-pub(super) fn is_index_unreachable(failure: &PackageFailure) -> bool {
-    !failure.is_job_error && failure.message.contains(INDEX_UNAVAILABLE_PHRASE)
 }
 
 /// Whether an environment variable supplies the version that a project would otherwise take from
@@ -392,7 +384,7 @@ mod tests {
             ("", "r.txt: the installer failed without any output"),
         ] {
             let failure = diagnose_file("r.txt", output);
-            assert!(failure.is_job_error && failure.message.starts_with(expected), "{failure:?}");
+            assert!(failure.is_job_error() && failure.message.starts_with(expected), "{failure:?}");
         }
     }
 
@@ -439,7 +431,7 @@ mod tests {
             ("Using Python 3.11.2\n", "the installer failed, and its last line was: Using Python"),
         ] {
             let failure = diagnose_file("r.txt", output);
-            assert!(failure.is_job_error && failure.message.contains(expected), "{failure:?}");
+            assert!(failure.is_job_error() && failure.message.contains(expected), "{failure:?}");
         }
     }
 
@@ -468,7 +460,7 @@ mod tests {
             let failure = diagnose_file("r.txt", output);
             let expected_prefix = format!("the package index {expected}");
             assert!(
-                !failure.is_job_error && failure.message.starts_with(&expected_prefix),
+                !failure.is_job_error() && failure.message.starts_with(&expected_prefix),
                 "{failure:?}"
             );
         }
@@ -510,7 +502,7 @@ mod tests {
             ),
         ] {
             let failure = diagnose_file("r.txt", output);
-            assert!(!failure.is_job_error && failure.message.contains(expected), "{failure:?}");
+            assert!(!failure.is_job_error() && failure.message.contains(expected), "{failure:?}");
         }
     }
 

@@ -6,7 +6,7 @@ use super::overlay::{self, LocalProject};
 use super::process::{self, ProcessOutput};
 use super::python::Python;
 use super::request::{DependencyFormat, RequestedPackages, project_requirement};
-use super::{ENVIRONMENT_DIRECTORY, EnvironmentRequest, PackageFailure, diagnosis};
+use super::{ENVIRONMENT_DIRECTORY, EnvironmentRequest, FailureCause, PackageFailure, diagnosis};
 use std::fs;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
@@ -413,7 +413,7 @@ impl<'a> Installer<'a> {
             Err(failure)
                 if self.has_wheel_fallback
                     && self.is_uv()
-                    && diagnosis::is_index_unreachable(&failure) =>
+                    && failure.cause == FailureCause::IndexUnreachable =>
             {
                 let warning =
                     format!("{}; the node's packages.index was used instead", failure.message);
@@ -438,22 +438,26 @@ impl<'a> Installer<'a> {
         if let Some(signal) = status.signal() {
             let name = yard_common::cause::signal_name(signal)
                 .map_or_else(|| format!("signal {signal}"), str::to_string);
-            let failure = PackageFailure::node_error(format!("the installer was killed by {name}"));
-            return Err(PackageFailure { was_killed: signal == nix::libc::SIGKILL, ..failure });
+            let was_killed = signal == nix::libc::SIGKILL;
+            let cause = if was_killed { FailureCause::Killed } else { FailureCause::Node };
+            return Err(PackageFailure {
+                message: format!("the installer was killed by {name}"),
+                cause,
+            });
         }
         let diagnose = |output: &str| diagnosis::diagnose(self.packages, output);
         let mut failure = diagnose(&output);
         if let Some(requirement) =
-            diagnosis::package_without_versions(&output).filter(|_| failure.is_job_error)
+            diagnosis::package_without_versions(&output).filter(|_| failure.is_job_error())
         {
             let verbose_failure =
                 self.query_index_verbosely(requirement, dirs).map(|output| diagnose(&output));
-            failure = verbose_failure.filter(|failure| !failure.is_job_error).unwrap_or(failure);
+            failure = verbose_failure.filter(|failure| !failure.is_job_error()).unwrap_or(failure);
         }
         let has_node_index = self.request.settings.index.is_some();
         if self.packages.format == DependencyFormat::UvLock
             && has_node_index
-            && diagnosis::is_index_unreachable(&failure)
+            && failure.cause == FailureCause::IndexUnreachable
         {
             failure.message += "; the package URLs in uv.lock override the node's packages.index: \
                  regenerate uv.lock with that index";

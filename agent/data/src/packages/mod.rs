@@ -99,10 +99,20 @@ pub struct EnvironmentRequest {
 #[derive(Debug, PartialEq, Eq)]
 struct PackageFailure {
     message: String,
-    /// Whether the job is to blame, and not the node or the index.
-    is_job_error: bool,
-    /// Whether the installer was killed by SIGKILL.
-    was_killed: bool,
+    cause: FailureCause,
+}
+
+/// The kind of a [`PackageFailure`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum FailureCause {
+    /// The job is to blame.
+    Job,
+    /// The package index did not respond.
+    IndexUnreachable,
+    /// The installer was killed by SIGKILL.
+    Killed,
+    /// Any other problem of the node.
+    Node,
 }
 
 impl PackageFailure {
@@ -112,11 +122,15 @@ impl PackageFailure {
     }
 
     fn job_error(message: impl Into<String>) -> PackageFailure {
-        PackageFailure { message: message.into(), is_job_error: true, was_killed: false }
+        PackageFailure { message: message.into(), cause: FailureCause::Job }
     }
 
     fn node_error(message: impl Into<String>) -> PackageFailure {
-        PackageFailure { message: message.into(), is_job_error: false, was_killed: false }
+        PackageFailure { message: message.into(), cause: FailureCause::Node }
+    }
+
+    fn is_job_error(&self) -> bool {
+        self.cause == FailureCause::Job
     }
 }
 
@@ -130,14 +144,12 @@ pub fn python_packages_main() -> ExitCode {
         });
     match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(PackageFailure { message, is_job_error, was_killed }) => {
+        Err(PackageFailure { message, cause }) => {
             eprintln!("python: {message}");
-            if is_job_error {
-                ExitCode::from(EXIT_JOB_ERROR)
-            } else if was_killed {
-                ExitCode::from(EXIT_KILLED)
-            } else {
-                ExitCode::FAILURE
+            match cause {
+                FailureCause::Job => ExitCode::from(EXIT_JOB_ERROR),
+                FailureCause::Killed => ExitCode::from(EXIT_KILLED),
+                FailureCause::IndexUnreachable | FailureCause::Node => ExitCode::FAILURE,
             }
         }
     }

@@ -487,7 +487,7 @@ mod tests {
             let code = code_with_files(&[("r.txt", format!("six\n{line}\n").as_bytes())]);
             let failure = read_requirements(&code, "r.txt").unwrap_err();
             let prefix = format!("r.txt line 2: {expected_message}");
-            assert!(failure.is_job_error && failure.message.starts_with(&prefix), "{failure:?}");
+            assert!(failure.is_job_error() && failure.message.starts_with(&prefix), "{failure:?}");
         }
     }
 

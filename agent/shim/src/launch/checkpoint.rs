@@ -81,7 +81,8 @@ impl Sandbox {
         checkpoint.last_checkpoint = choice.resume_from;
         checkpoint.previous_checkpoint = choice.previous_checkpoint;
         let notes = choice.notes.iter().map(|note| format!("{CHECKPOINT_NOTE_PREFIX}{note}"));
-        self.notes.extend(notes);
+        self.notes.extend(notes.clone());
+        self.checkpoint_notes.extend(notes);
         Ok(())
     }
 
@@ -161,7 +162,7 @@ impl Sandbox {
 
     /// Appends the notes about checkpoints to the text that starts a rank's standard error.
     pub(super) fn add_checkpoint_notes(&self, stderr_preamble: &mut Option<String>) {
-        for note in self.notes.iter().filter(|note| note.starts_with(CHECKPOINT_NOTE_PREFIX)) {
+        for note in &self.checkpoint_notes {
             stderr_preamble.get_or_insert_default().push_str(&format!("yard: {note}\n"));
         }
     }

@@ -61,6 +61,8 @@ pub(crate) struct Sandbox {
     pub(crate) process_limits: Vec<ProcessLimit>,
     /// Notes for the user, such as requests that this node could not satisfy.
     pub(crate) notes: Vec<String>,
+    /// The notes about checkpoints. They are also in `notes`.
+    pub(crate) checkpoint_notes: Vec<String>,
     /// The cgroup of the job's processes.
     pub(crate) cgroup: Cgroup,
     /// The descriptors with which a process enters that cgroup.
@@ -133,6 +135,7 @@ impl Sandbox {
             variables: Variables::new(),
             process_limits: Vec::new(),
             notes,
+            checkpoint_notes: Vec::new(),
             cgroup: settings.cgroups().cgroup_named(&assignment_tag(*id)),
             cgroup_handle: None,
             mount_namespace: None,

@@ -46,14 +46,8 @@ pub struct ClientError {
     pub cause: &'static str,
     /// The client's first log line about the error, without credentials.
     pub quote: String,
-}
-
-impl ClientError {
     /// Whether the client retries the write, so that nothing is lost if a later flush succeeds.
-    #[must_use]
-    pub fn is_retried(&self) -> bool {
-        self.cause == CAUSE_UPLOAD_RETRYING
-    }
+    pub is_retried: bool,
 }
 
 /// The errors, one per cause, that the client of the volume in `directory` has logged since
@@ -125,6 +119,7 @@ fn find_errors(client: &str, log: &str) -> Vec<ClientError> {
             errors.push(ClientError {
                 cause,
                 quote: format!("{client}: {}", quote_last_lines(line)),
+                is_retried: pattern == RCLONE_UPLOAD_FAILED_PATTERN,
             });
         }
     }

@@ -166,5 +166,5 @@ fn a_killed_installer_is_reported_as_killed_and_not_as_a_job_error() {
     shell.args(["-c", "kill -9 $$"]);
     let fixture = InstallerFixture::new(pip(), DependencyFormat::Requirements);
     let failure = fixture.installer(&[]).run(shell, install_dirs(entry.path())).unwrap_err();
-    assert!(failure.was_killed && !failure.is_job_error, "{failure:?}");
+    assert_eq!(failure.cause, FailureCause::Killed, "{failure:?}");
 }

@@ -207,7 +207,7 @@ fn a_project_that_cannot_be_installed_is_refused_with_the_cause() {
     ] {
         let failure = read_packages(&[(file, text)]).unwrap_err();
         assert!(
-            failure.is_job_error && failure.message.starts_with(expected_prefix),
+            failure.is_job_error() && failure.message.starts_with(expected_prefix),
             "{failure:?}"
         );
     }
