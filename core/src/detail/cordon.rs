@@ -20,14 +20,24 @@ const CLONED_IDENTITY_FORMAT: KeyFormat =
 
 /// The message for a stored key. A key of an unknown format is shown unchanged.
 pub(crate) fn message(key: &str) -> String {
-    if let Some((jobs, cause)) = decode(JOBS_FAILED_FORMAT, key) {
+    build_message(key, |job_ids| format!("jobs {job_ids}"))
+}
+
+/// Like [`message`], but names no job.
+pub(crate) fn message_without_job_ids(key: &str) -> String {
+    build_message(key, |_| "several jobs".into())
+}
+
+fn build_message(key: &str, describe_jobs: fn(&str) -> String) -> String {
+    if let Some((job_ids, cause)) = decode(JOBS_FAILED_FORMAT, key) {
+        let jobs = describe_jobs(job_ids);
         let cause = with_signal_name(cause);
-        format!("attempts of jobs {jobs} failed on this node; last cause: {cause}")
-    } else if let Some((jobs, cause)) = decode(JOBS_FAILED_ONLY_HERE_FORMAT, key) {
+        format!("attempts of {jobs} failed on this node; last cause: {cause}")
+    } else if let Some((job_ids, cause)) = decode(JOBS_FAILED_ONLY_HERE_FORMAT, key) {
+        let jobs = describe_jobs(job_ids);
         let cause = with_signal_name(cause);
         format!(
-            "attempts of jobs {jobs} failed on this node and succeeded elsewhere; last cause: \
-             {cause}"
+            "attempts of {jobs} failed on this node and succeeded elsewhere; last cause: {cause}"
         )
     } else if let Some((count, minutes)) = decode(LOST_REPEATEDLY_FORMAT, key) {
         format!("lost {count} times within {minutes} minutes while running jobs")
@@ -95,5 +105,30 @@ fn cause_key(cause: ExitCause) -> String {
         ExitCause::StartFailed(errno) => format!("StartFailed(errno {errno})"),
         ExitCause::InputMissing(_) => "InputMissing".into(),
         other => format!("{other:?}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cordon_message_can_omit_the_job_ids() {
+        let jobs = [JobId(7), JobId(12)];
+        let cause = ExitCause::Exited(1);
+        for (key, expected) in [
+            (
+                jobs_failed_key(&jobs, cause),
+                "attempts of several jobs failed on this node; last cause: Exited(1)",
+            ),
+            (
+                jobs_failed_only_here_key(&jobs, cause),
+                "attempts of several jobs failed on this node and succeeded elsewhere; last cause: \
+                 Exited(1)",
+            ),
+            (lost_repeatedly_key(3, 10), "lost 3 times within 10 minutes while running jobs"),
+        ] {
+            assert_eq!(message_without_job_ids(&key), expected);
+        }
     }
 }

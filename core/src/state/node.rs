@@ -159,6 +159,12 @@ impl Cordon {
     pub fn message(&self) -> String {
         crate::detail::cordon::message(&self.reason_key)
     }
+
+    /// The human-readable reason, for users who may not see the jobs of other workspaces.
+    #[must_use]
+    pub fn message_without_job_ids(&self) -> String {
+        crate::detail::cordon::message_without_job_ids(&self.reason_key)
+    }
 }
 
 /// An assignment of an ended attempt whose processes are not yet known to be reaped. Its resources

@@ -6,10 +6,10 @@
 
 use super::read::View;
 use std::collections::BTreeSet;
-use yard_common::id::{JobId, PoolId};
+use yard_common::id::{JobId, NodeId, PoolId};
 use yard_core::command::Role;
 use yard_core::launch::{is_served_by_node, workspace_volume};
-use yard_core::state::Pool;
+use yard_core::state::{Cordon, Pool};
 use yard_proto::v1;
 
 /// Appended to a message whose details were removed.
@@ -28,7 +28,13 @@ impl View {
         node.leftovers.retain(|leftover| is_visible(&leftover.job_id));
         if !self.has_cluster_role(Role::Viewer) {
             node.health.iter_mut().for_each(redact_condition);
-            node.cordon.iter_mut().for_each(redact_cordon);
+            if let Some(cordon) = &mut node.cordon {
+                let stored_node = self.state.nodes.get(NodeId(node.id));
+                let stored_cordon =
+                    stored_node.and_then(|stored_node| stored_node.cordon_details.as_ref());
+                cordon.reason =
+                    stored_cordon.map(Cordon::message_without_job_ids).unwrap_or_default();
+            }
         }
         node
     }
@@ -106,15 +112,6 @@ fn redact_condition(condition: &mut v1::HealthCondition) {
     condition.why = format!("{summary}; {DETAILS_HINT}");
 }
 
-/// Removes the list of job ids from a reason such as `attempts of jobs 1, 2 failed on this node`.
-fn redact_cordon(cordon: &mut v1::Cordon) {
-    if let Some(after_prefix) = cordon.reason.strip_prefix("attempts of jobs ") {
-        let after_prefix =
-            after_prefix.trim_start_matches(|c: char| c.is_ascii_digit() || c == ',' || c == ' ');
-        cordon.reason = format!("attempts of several jobs {after_prefix}");
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -131,20 +128,5 @@ mod tests {
         };
         assert!([Kind::Missing, Kind::Litter, Kind::Volume].into_iter().all(is_redacted));
         assert!(!is_redacted(Kind::NotMounted), "the pool's paths are public");
-    }
-
-    #[test]
-    fn job_ids_are_redacted_from_cordon_reasons() {
-        for (reason, expected) in [
-            (
-                "attempts of jobs 7, 12 failed on this node; last cause: Exited(1)",
-                "attempts of several jobs failed on this node; last cause: Exited(1)",
-            ),
-            ("lost 3 times within 10 minutes", "lost 3 times within 10 minutes"),
-        ] {
-            let mut cordon = v1::Cordon { reason: reason.into(), ..Default::default() };
-            redact_cordon(&mut cordon);
-            assert_eq!(cordon.reason, expected);
-        }
     }
 }
