@@ -17,9 +17,9 @@ use yard_common::decode;
 use yard_common::image::{FileImage, Reference};
 use yard_common::limits::JOB_FILE_BYTES_MAX;
 use yard_common::spec::gang::Nodes;
-use yard_common::spec::placeholder::PARAM_PREFIX;
 use yard_common::spec::run::InheritEnv;
-use yard_common::spec::{Draft, Feature, Features, JobSpec, Problems};
+use yard_common::spec::tree::{Location, Origin};
+use yard_common::spec::{Draft, Feature, Features, JobSpec, Problems, Warning};
 use yard_present::problems;
 
 mod advice;
@@ -144,6 +144,17 @@ pub fn read_with(
     build_unchecked_job(source, content.as_deref(), load)?
         .attach(&source.attach)?
         .apply_submit_context(SubmitContext::of_process())
+}
+
+/// Formats a warning, which begins with the flag that set the value. For a command from the command
+/// line, that "flag" is `--`, which would confuse the user, so it is omitted.
+fn format_warning(warning: &Warning) -> String {
+    if matches!(&warning.at.origin, Origin::Flag(flag) if &**flag == "--") {
+        let no_location = Location { line: 0, column: 0, origin: Origin::File };
+        Warning { at: no_location, ..warning.clone() }.to_string()
+    } else {
+        warning.to_string()
+    }
 }
 
 /// Builds the job without direct file access. `content` is the content of the job file, and
@@ -448,10 +459,7 @@ impl UncheckedJob {
         if !original_command.is_empty() {
             spec = self.validate_draft(&draft, features)?;
         }
-        let warnings = draft_warnings.iter().map(ToString::to_string);
-        // A warning begins with the flag that set the value. For a command from the command line,
-        // that "flag" is `--`, which would confuse the user, so remove it.
-        let warnings = warnings.map(|text| text.trim_start_matches("--: ").to_string());
+        let warnings = draft_warnings.iter().map(format_warning);
         Ok(PreparedJob {
             resolved: draft.print_resolved(&spec),
             spec,
@@ -476,9 +484,12 @@ impl UncheckedJob {
     /// Notes on how the files were interpreted.
     pub fn notes(&self) -> impl Iterator<Item = &String> {
         // With `--rows-per-task`, no task has a parameter, so notes about parameters do not apply.
-        let applies =
-            |note: &&String| self.extra_files.row_file_count == 0 || !note.contains(PARAM_PREFIX);
-        self.draft.notes().iter().filter(applies).chain(&self.extra_files.note)
+        let notes = if self.extra_files.row_file_count == 0 {
+            self.draft.notes()
+        } else {
+            self.draft.notes_without_parameters()
+        };
+        notes.iter().chain(&self.extra_files.note)
     }
 
     fn validate_draft(&self, draft: &Draft, features: &Features) -> Result<JobSpec, Error> {

@@ -30,6 +30,8 @@ pub struct Draft {
     directive_warnings: Vec<Warning>,
     /// Notes on how ambiguous content of the parameter file (`array.each`) was interpreted.
     notes: Vec<String>,
+    /// Whether the last of `notes` names the parameter that each task gets.
+    has_parameter_note: bool,
     /// The name of the job file or script, if there is one.
     file: Option<String>,
     /// Whether the file could be parsed. If not, validation reports only the problems found so far.
@@ -52,6 +54,7 @@ impl Draft {
             problems: Problems::default(),
             directive_warnings: Vec::new(),
             notes: Vec::new(),
+            has_parameter_note: false,
             file: None,
             is_parsed: true,
             is_stored: false,
@@ -71,6 +74,7 @@ impl Draft {
             problems,
             directive_warnings: Vec::new(),
             notes: Vec::new(),
+            has_parameter_note: false,
             file: file.map(str::to_string),
             is_stored: false,
         }
@@ -87,6 +91,7 @@ impl Draft {
             problems,
             directive_warnings: Vec::new(),
             notes: Vec::new(),
+            has_parameter_note: false,
             file: None,
             is_stored: true,
         }
@@ -276,13 +281,21 @@ impl Draft {
         // no indices select rows.
         let has_indices =
             self.root.get("array").is_some_and(|array| array.get("indices").is_some());
-        self.notes.extend(single_column_note.filter(|_| !has_indices));
+        let parameter_note = single_column_note.filter(|_| !has_indices);
+        self.has_parameter_note = parameter_note.is_some();
+        self.notes.extend(parameter_note);
     }
 
     /// Notes for the user on how ambiguous input was interpreted.
     #[must_use]
     pub fn notes(&self) -> &[String] {
         &self.notes
+    }
+
+    /// Like [`Draft::notes`], but without the note that names the parameter of each task.
+    #[must_use]
+    pub fn notes_without_parameters(&self) -> &[String] {
+        &self.notes[..self.notes.len() - usize::from(self.has_parameter_note)]
     }
 
     /// Sets the array's indices and concurrency limit from the short form, such as `0-99%16`. The

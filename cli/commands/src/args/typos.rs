@@ -365,12 +365,8 @@ fn looks_like_program(argument: &str) -> bool {
 
 /// Returns the hint for a job file that does not exist. The user may have meant the argument as a
 /// command, or as the value of a flag.
-pub(crate) fn missing_job_file_hint(args: &JobSourceArgs, failure: &Failure) -> String {
+pub(crate) fn missing_job_file_hint(args: &JobSourceArgs) -> String {
     let file = args.file.as_ref().map(|path| path.display().to_string()).unwrap_or_default();
-    // The failure concerns another file, such as the parameter file of `--each`.
-    if file.is_empty() || !failure.message.contains(&file) {
-        return failure.hint.clone();
-    }
     let has_command = !args.words.is_empty();
     if has_command && file.contains('=') {
         format!("a variable needs its own flag: --env {file}")
@@ -464,7 +460,7 @@ mod tests {
                 words: command,
                 ..JobSourceArgs::default()
             };
-            missing_job_file_hint(&args, &Failure::usage(format!("cannot open {file}"), ""))
+            missing_job_file_hint(&args)
         };
         assert!(hint("hostname", &[]).contains("yard run -- hostname;"));
         assert!(hint("python3 a.py", &[]).contains("yard run -- 'python3 a.py';"));

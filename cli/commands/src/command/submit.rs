@@ -1,11 +1,12 @@
 //! `yard submit`, and the steps that `yard run` shares with it.
 
 use crate::args::{GlobalArgs, JobSourceArgs, SubmitArgs, typos};
-use crate::failure::{Failure, exit};
+use crate::failure::Failure;
 use crate::input;
 use crate::output::{print_message, print_to_stdout};
 use crate::session::{Session, connect, print_sdk_message};
 use std::io::IsTerminal;
+use std::path::Path;
 use yard_common::limits::JOB_FILE_BYTES_MAX;
 use yard_common::spec::JobSpec;
 use yard_present::output::Format;
@@ -34,15 +35,16 @@ pub(crate) async fn prepare(
 
 /// Builds a job from its file and flags, without validating it.
 pub(super) fn read_job(args: &JobSourceArgs) -> Result<UncheckedJob, Failure> {
-    let job = draft::read_with(&args.to_job_source(), |path| {
-        input::read_file_or_stdin(path, JOB_FILE_BYTES_MAX)
-    });
-    job.map_err(Failure::from).map_err(|failure| match failure.exit_code {
-        exit::NOT_FOUND => {
-            Failure { hint: typos::missing_job_file_hint(args, &failure), ..failure }
-        }
-        _ => failure,
-    })
+    let read_file = |path: &Path| {
+        input::read_file_or_stdin(path, JOB_FILE_BYTES_MAX).map_err(|mut error| {
+            // This closure also reads the parameter file of `--each`.
+            if error.kind == ErrorKind::NotFound && args.file.as_deref() == Some(path) {
+                error.fix = typos::missing_job_file_hint(args);
+            }
+            error
+        })
+    };
+    Ok(draft::read_with(&args.to_job_source(), read_file)?)
 }
 
 /// Validates a job, and prints its notes. Connects to the cluster only if validation needs it.

@@ -28,7 +28,7 @@ impl UploadRecord {
     /// Saves the record of an upload. Errors are ignored, since a missing record only means that a
     /// hint is missing later.
     pub(crate) fn save(bundle: &CodeBundle) {
-        let notable_exclusions = bundle.excluded.iter().filter(|exclusion| exclusion.is_notable());
+        let notable_exclusions = bundle.notable_exclusions.iter();
         let excluded = notable_exclusions.take(EXCLUSIONS_PER_RECORD_MAX).cloned().collect();
         let record = UploadRecord { root: bundle.root.clone(), excluded };
         if let (Some(path), Ok(bytes)) = (record_path(&bundle.code), serde_json::to_vec(&record)) {

@@ -1,7 +1,7 @@
 //! Reports which files are uploaded and which are left out.
 
 use super::CodeBundle;
-use super::select::{ALWAYS_EXCLUDED, Excluded};
+use super::select::Excluded;
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
@@ -26,12 +26,6 @@ struct CodeListing {
 }
 
 impl Excluded {
-    /// Whether the exclusion is worth reporting. Those of `.git` and `__pycache__` are not; those
-    /// that result from an ignore rule or from a file's type are.
-    pub(super) fn is_notable(&self) -> bool {
-        self.reason != ALWAYS_EXCLUDED
-    }
-
     fn describe(&self) -> String {
         let partial_prefix = if self.partial { "part of " } else { "" };
         let tracked_suffix = if self.tracked { ", tracked by git" } else { "" };
@@ -42,8 +36,7 @@ impl Excluded {
 impl CodeBundle {
     /// One line about the exclusions, if there are any.
     pub fn summary(&self) -> Option<String> {
-        let mut exclusions: Vec<&Excluded> =
-            self.excluded.iter().filter(|exclusion| exclusion.is_notable()).collect();
+        let mut exclusions: Vec<&Excluded> = self.notable_exclusions.iter().collect();
         // The excluded files that a job is most likely to need come first.
         exclusions.sort_by_key(|exclusion| {
             let is_hidden = exclusion.path.starts_with('.');

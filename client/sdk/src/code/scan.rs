@@ -40,6 +40,8 @@ pub struct CodeBundle {
     pub(crate) generated: GeneratedFiles,
     /// The files that are left out.
     pub excluded: Vec<Excluded>,
+    /// The entries of `excluded` that are worth reporting: all but `.git` and `__pycache__`.
+    pub(super) notable_exclusions: Vec<Excluded>,
     /// Likely mistakes, such as files that look like credentials.
     pub warnings: Vec<String>,
 }
@@ -65,9 +67,14 @@ pub fn scan(root: &Path, generated: &GeneratedFiles) -> Result<CodeBundle, Error
     check_limits(&root, &selection.selected)?;
     let entries = build_entries(&root, &selection.selected)?;
     let link_target_warnings = symlink_warnings(&entries, &selection);
-    let Selection { selected, excluded, mut warnings } = selection;
+    let Selection { selected, excluded, notable_exclusions, mut warnings } = selection;
     warnings.extend(link_target_warnings.into_iter().chain(credentials::warning(&root, &selected)));
-    let mut bundle = CodeBundle { excluded, warnings, ..build_bundle(root, entries, generated)? };
+    let mut bundle = CodeBundle {
+        excluded,
+        notable_exclusions,
+        warnings,
+        ..build_bundle(root, entries, generated)?
+    };
     let omits_tracked_file = bundle.excluded.iter().any(|exclusion| exclusion.tracked);
     let finish_query =
         |query: RevisionQuery| query.finish(&bundle.manifest, omits_tracked_file, REVISION_TIMEOUT);
@@ -114,6 +121,7 @@ pub(crate) fn build_bundle(
         code,
         generated,
         excluded,
+        notable_exclusions: Vec::new(),
         warnings,
     })
 }

@@ -15,8 +15,6 @@ use std::fs::{DirEntry, Metadata};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-/// The exclusion reason for `.git` and `__pycache__`.
-pub(super) const ALWAYS_EXCLUDED: &str = "always excluded";
 /// The most entries of excluded directories that are examined to find `!` lines that have no
 /// effect. See `Walk::warn_of_ineffective_includes`.
 const EXCLUDED_ENTRIES_EXAMINED_MAX: usize = 2_000;
@@ -49,6 +47,8 @@ pub struct Excluded {
 pub(super) struct Selection {
     pub(super) selected: Vec<SelectedEntry>,
     pub(super) excluded: Vec<Excluded>,
+    /// The entries of `excluded` that are worth reporting: all but `.git` and `__pycache__`.
+    pub(super) notable_exclusions: Vec<Excluded>,
     pub(super) warnings: Vec<String>,
 }
 
@@ -65,11 +65,31 @@ struct DirectoryRules {
 
 /// Why a path is excluded.
 #[derive(Clone)]
-struct Exclusion {
-    reason: String,
-    /// Whether the exclusion comes from `.yardignore`, and so also applies to files that git
-    /// tracks.
-    overrides_git: bool,
+enum Exclusion {
+    /// The path is `.git` or `__pycache__`.
+    Always,
+    /// The path is a socket, a named pipe or a device.
+    SpecialFile,
+    /// A rule of `.yardignore`, given as `FILE:LINE`.
+    Yardignore(String),
+    /// A rule of git's ignore files, given as `FILE:LINE`.
+    Gitignore(String),
+}
+
+impl Exclusion {
+    /// Whether the exclusion also applies to files that git tracks.
+    fn overrides_git(&self) -> bool {
+        matches!(self, Exclusion::Yardignore(_))
+    }
+
+    /// The text for [`Excluded::reason`].
+    fn reason(&self) -> &str {
+        match self {
+            Exclusion::Always => "always excluded",
+            Exclusion::SpecialFile => "not a regular file",
+            Exclusion::Yardignore(source) | Exclusion::Gitignore(source) => source,
+        }
+    }
 }
 
 /// The state of a walk over the directory tree.
@@ -80,6 +100,8 @@ struct Walk<'a> {
     selection: Selection,
     /// The work trees of repositories whose tracked files git could not list.
     unlisted_repositories: Vec<PathBuf>,
+    /// Whether git's ignore files have excluded an entry.
+    has_gitignore_exclusions: bool,
     /// The sources (`FILE:LINE`) of the `!` lines that need no further warning: each has either
     /// included an entry, or been warned about already.
     handled_includes: BTreeSet<String>,
@@ -96,6 +118,7 @@ pub(super) fn select(root: &Path) -> Result<Selection, Error> {
         is_in_repository: work_tree.is_some(),
         selection: Selection::default(),
         unlisted_repositories: Vec::new(),
+        has_gitignore_exclusions: false,
         handled_includes: BTreeSet::new(),
         directories_to_examine: VecDeque::new(),
     };
@@ -153,14 +176,11 @@ impl DirectoryRules {
         is_dir: bool,
         yardignore_rule: Option<&Rule>,
     ) -> Option<Exclusion> {
-        let exclude_unless_tracked = |reason: String| Exclusion { reason, overrides_git: false };
         let inherited = self.inherited_exclusion.as_ref();
         let exclusion = match yardignore_rule {
-            _ if path.ends_with("__pycache__") => {
-                inherited.cloned().or(Some(exclude_unless_tracked(ALWAYS_EXCLUDED.into())))
-            }
+            _ if path.ends_with("__pycache__") => inherited.cloned().or(Some(Exclusion::Always)),
             Some(Rule { is_include: true, .. }) => None,
-            Some(rule) => Some(Exclusion { reason: rule.source.clone(), overrides_git: true }),
+            Some(rule) => Some(Exclusion::Yardignore(rule.source.clone())),
             None => inherited.cloned().or_else(|| {
                 let is_inside_excluded = false;
                 let gitignore_rule = self
@@ -168,10 +188,10 @@ impl DirectoryRules {
                     .iter()
                     .rev()
                     .find_map(|file| file.matching_rule(path, is_dir, is_inside_excluded))?;
-                (!gitignore_rule.is_include).then(|| exclude_unless_tracked(gitignore_rule.source))
+                (!gitignore_rule.is_include).then_some(Exclusion::Gitignore(gitignore_rule.source))
             }),
         };
-        exclusion.filter(|exclusion| exclusion.overrides_git || !self.tracked.contains(path))
+        exclusion.filter(|exclusion| exclusion.overrides_git() || !self.tracked.contains(path))
     }
 }
 
@@ -268,10 +288,13 @@ impl Walk<'_> {
         let exclusion = scope.exclusion(&path, is_dir, rule.as_ref());
         let is_special = !is_dir && !kind.is_file() && !kind.is_symlink();
         if entry.file_name() == ".git" || is_special && exclusion.is_none() {
-            let reason = if is_special { "not a regular file" } else { ALWAYS_EXCLUDED };
+            let exclusion = if is_special { Exclusion::SpecialFile } else { Exclusion::Always };
             let path = self.display_path_with_slash(&path, is_dir);
-            let excluded = Excluded { path, reason: reason.into(), ..Excluded::default() };
-            self.selection.excluded.extend(scope.inherited_exclusion.is_none().then_some(excluded));
+            let excluded =
+                Excluded { path, reason: exclusion.reason().into(), ..Excluded::default() };
+            if scope.inherited_exclusion.is_none() {
+                self.record_exclusion(excluded, &exclusion);
+            }
             return Ok(());
         }
         if let Some(exclusion) = exclusion {
@@ -304,11 +327,11 @@ impl Walk<'_> {
             scope.tracked.contains(&path) || is_dir && scope.tracked.has_any_below(&path);
         let selected_start = self.selection.selected.len();
         let excluded_start = self.selection.excluded.len();
-        let is_always_excluded = exclusion.reason == ALWAYS_EXCLUDED;
+        let is_always_excluded = matches!(exclusion, Exclusion::Always);
         let may_include =
             |file: &Rc<IgnoreFile>| !is_always_excluded && file.may_include_below(&path);
         if is_dir
-            && (has_tracked_files && !exclusion.overrides_git
+            && (has_tracked_files && !exclusion.overrides_git()
                 || scope.yardignore_files.iter().any(may_include))
         {
             self.visit_directory(
@@ -321,11 +344,12 @@ impl Walk<'_> {
             let is_explicitly_included = false;
             self.select_entry(entry, is_explicitly_included)?;
         }
-        let overrides_tracked = has_tracked_files && exclusion.overrides_git;
+        let overrides_tracked = has_tracked_files && exclusion.overrides_git();
         // An excluded ancestor is already reported, and that covers this entry. The exception is an
         // entry whose exclusion overrides git while the ancestor's does not.
-        let covers_entry =
-            |ancestor_exclusion: &Exclusion| ancestor_exclusion.overrides_git || !overrides_tracked;
+        let covers_entry = |ancestor_exclusion: &Exclusion| {
+            ancestor_exclusion.overrides_git() || !overrides_tracked
+        };
         if scope.inherited_exclusion.as_ref().is_some_and(covers_entry) {
             return Ok(());
         }
@@ -339,13 +363,21 @@ impl Walk<'_> {
             let path = self.display_path_with_slash(&path, is_dir);
             let excluded = Excluded {
                 path,
-                reason: exclusion.reason,
+                reason: exclusion.reason().into(),
                 tracked: overrides_tracked,
                 partial: is_partial,
             };
-            self.selection.excluded.push(excluded);
+            self.record_exclusion(excluded, &exclusion);
         }
         Ok(())
+    }
+
+    fn record_exclusion(&mut self, excluded: Excluded, exclusion: &Exclusion) {
+        self.has_gitignore_exclusions |= matches!(exclusion, Exclusion::Gitignore(_));
+        if !matches!(exclusion, Exclusion::Always) {
+            self.selection.notable_exclusions.push(excluded.clone());
+        }
+        self.selection.excluded.push(excluded);
     }
 
     /// Whether every entry below a partly uploaded directory is either selected or recorded as
@@ -386,11 +418,8 @@ impl Walk<'_> {
     /// Warns if git could not list a repository's tracked files, and git's rules have excluded
     /// files that might be tracked.
     fn warn_of_unlisted_repositories(&mut self) {
-        let is_excluded_by_git = |excluded: &Excluded| {
-            excluded.reason != ALWAYS_EXCLUDED && !excluded.reason.contains(YARDIGNORE)
-        };
         let Some(work_tree) = self.unlisted_repositories.first() else { return };
-        if self.selection.excluded.iter().any(is_excluded_by_git) {
+        if self.has_gitignore_exclusions {
             self.selection.warnings.push(format!(
                 "code: cannot list the files that git tracks in {}, so tracked files that match \
                  .gitignore are not uploaded\n  fix: make `git ls-files` work there",
