@@ -29,7 +29,7 @@ impl UploadRecord {
     /// hint is missing later.
     pub(crate) fn save(bundle: &CodeBundle) {
         // Omit the paths that are always excluded, such as `.git`.
-        let notable_exclusions = bundle.excluded.iter().filter(|exclusion| exclusion.is_notable());
+        let notable_exclusions = bundle.notable_exclusions.iter();
         let excluded = notable_exclusions.take(EXCLUSIONS_PER_RECORD_MAX).cloned().collect();
         let record = UploadRecord { root: bundle.root.clone(), excluded };
         if let (Some(path), Ok(bytes)) = (record_path(&bundle.code), serde_json::to_vec(&record)) {
