@@ -275,6 +275,10 @@ impl fmt::Display for LeaderId {
     }
 }
 
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::DenseId as Dense;
+
 #[cfg(test)]
 mod tests {
     use super::*;

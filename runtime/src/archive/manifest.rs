@@ -193,3 +193,12 @@ impl Manifest {
         Ok(())
     }
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+impl Manifest {
+    #[must_use]
+    pub fn head_of(manifest_bytes: &[u8]) -> Vec<u8> {
+        Manifest::stream_prefix(manifest_bytes)
+    }
+}

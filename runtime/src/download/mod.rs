@@ -159,7 +159,10 @@ fn split_parent(path: &str) -> (&str, &str) {
 
 // Former names, kept as aliases because they are part of a released API.
 #[doc(hidden)]
-pub use self::{DownloadReport as Report, RemoteEntryKind as Kind};
+pub use self::{
+    DownloadReport as Report, ListingPage as Page, RemoteDirectory as Remote,
+    RemoteEntryKind as Kind,
+};
 
 #[cfg(test)]
 mod tests;

@@ -18,6 +18,10 @@ mod config;
 mod connect;
 mod connection_limits;
 mod stream;
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::ExpectedServer as Expect;
+
 #[cfg(test)]
 mod tests;
 mod tunnel;

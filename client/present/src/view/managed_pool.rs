@@ -325,5 +325,13 @@ pub use self::{
     problems_with_fixes as obstacles, shape_lines as shapes,
 };
 
+// Released programs use this function. Unlike `pause_problem`, it ignores the budget.
+#[doc(hidden)]
+pub fn circuit_breaker(pool_name: &str, pool: &v1::ManagedPool) -> Option<(String, String)> {
+    pool.paused_for_ms?;
+    let Finding { problem, fix } = pool_waste::circuit_breaker_finding(pool_name, pool)?;
+    Some((problem, fix))
+}
+
 #[cfg(test)]
 mod tests;
