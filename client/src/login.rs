@@ -85,9 +85,6 @@ fn is_untrusted_server(status: &Status) -> bool {
     let mut causes = std::iter::successors(first_cause, |error| error.source());
     causes.any(|error| {
         let error = error.downcast_ref::<ConnectError>();
-        matches!(
-            error,
-            Some(ConnectError::UntrustedServer(..) | ConnectError::UnexpectedServer { .. })
-        )
+        matches!(error, Some(ConnectError::Distrusted(..) | ConnectError::OtherPeer { .. }))
     })
 }

@@ -15,7 +15,7 @@ pub struct Cidr {
     /// The network's first address.
     pub address: Ipv6Addr,
     /// The prefix length, out of 128 bits.
-    pub prefix_len: u8,
+    pub prefix: u8,
 }
 
 impl Cidr {
@@ -27,7 +27,7 @@ impl Cidr {
             IpAddr::V6(address) => address,
         };
         let mask = u128::MAX.checked_shl(host_bits.into()).unwrap_or(0);
-        Cidr { address: (address.to_bits() & mask).into(), prefix_len: 128 - host_bits }
+        Cidr { address: (address.to_bits() & mask).into(), prefix: 128 - host_bits }
     }
 }
 
@@ -57,8 +57,8 @@ impl fmt::Display for Cidr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.address.to_ipv4_mapped() {
             // The first 96 bits of a mapped address are the fixed prefix `::ffff:0:0`.
-            Some(address) => write!(f, "{address}/{}", self.prefix_len - 96),
-            None => write!(f, "{}/{}", self.address, self.prefix_len),
+            Some(address) => write!(f, "{address}/{}", self.prefix - 96),
+            None => write!(f, "{}/{}", self.address, self.prefix),
         }
     }
 }

@@ -169,7 +169,7 @@ fn validate_options(options: &JoinOptions) -> Result<(), JoinError> {
     tls::endpoint(&options.address).map_err(JoinError::Address)?;
     if options.address.len() > LABEL_BYTES_MAX {
         let address = options.address.clone();
-        return Err(JoinError::Address(ConnectError::InvalidAddress(address)));
+        return Err(JoinError::Address(ConnectError::Address(address)));
     }
     Ok(())
 }

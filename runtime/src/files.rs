@@ -22,6 +22,7 @@ pub const PUBLIC_MODE: u32 = 0o644;
 const PID_TEXT_BYTES_MAX: usize = 32;
 
 /// A failed file operation, by the step that failed.
+// The variant names are part of the released SDK, and a variant cannot have an alias.
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
     /// The file could not be opened.
@@ -35,17 +36,17 @@ pub enum FileError {
     TooLarge(PathBuf, usize),
     /// The file is not UTF-8.
     #[error("{} is not UTF-8", .0.display())]
-    NotUtf8(PathBuf),
+    NotText(PathBuf),
     /// The group or other users have access to the file or directory. The number is its mode.
     #[error("{} has mode {:03o}: others can access it; run chmod go= on it", .0.display(), .1)]
     NotPrivate(PathBuf, u32),
     /// The directory belongs to another user. The numbers are the owner's uid and the uid of this
     /// process.
     #[error("{} belongs to uid {}, but this process runs as uid {}", .0.display(), .1, .2)]
-    WrongOwner(PathBuf, u32, u32),
+    NotOurs(PathBuf, u32, u32),
     /// The path has no file name.
     #[error("{} is not a file path", .0.display())]
-    NoFileName(PathBuf),
+    NoFolder(PathBuf),
     /// The new content could not be written.
     #[error("cannot write {}", .0.display())]
     Write(PathBuf, #[source] io::Error),
@@ -57,7 +58,7 @@ pub enum FileError {
     Rename(PathBuf, #[source] io::Error),
     /// The directory could not be created.
     #[error("cannot create the directory {}", .0.display())]
-    CreateDirectory(PathBuf, #[source] io::Error),
+    MakeFolder(PathBuf, #[source] io::Error),
     /// Another process holds the lock on the directory. The string is that process's pid, or empty
     /// if the pid is unknown.
     #[error("{} is in use by another process{}", .0.display(), pid_suffix(.1))]
@@ -74,12 +75,12 @@ impl FileError {
             | FileError::Write(_, error)
             | FileError::Flush(_, error)
             | FileError::Rename(_, error)
-            | FileError::CreateDirectory(_, error) => reserved_space::is_disk_full(error),
+            | FileError::MakeFolder(_, error) => reserved_space::is_disk_full(error),
             FileError::TooLarge(..)
-            | FileError::NotUtf8(_)
+            | FileError::NotText(_)
             | FileError::NotPrivate(..)
-            | FileError::WrongOwner(..)
-            | FileError::NoFileName(_)
+            | FileError::NotOurs(..)
+            | FileError::NoFolder(_)
             | FileError::Locked(..) => false,
         }
     }
@@ -97,7 +98,7 @@ fn pid_suffix(pid: &str) -> String {
 pub fn write_durably(path: &Path, content: &[u8], mode: u32) -> Result<(), FileError> {
     let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty());
     let directory = directory.unwrap_or(Path::new("."));
-    let name = path.file_name().ok_or_else(|| FileError::NoFileName(path.to_path_buf()))?;
+    let name = path.file_name().ok_or_else(|| FileError::NoFolder(path.to_path_buf()))?;
     let mut temporary_name = std::ffi::OsString::from(".");
     temporary_name.push(name);
     temporary_name.push(format!(".{:016x}", rand::random::<u64>()));
@@ -158,7 +159,7 @@ pub fn read(path: &Path, bytes_max: usize) -> Result<Vec<u8>, FileError> {
 /// If the file cannot be read, is too large, or is not UTF-8.
 pub fn read_text(path: &Path, bytes_max: usize) -> Result<String, FileError> {
     let bytes = read(path, bytes_max)?;
-    String::from_utf8(bytes).map_err(|_| FileError::NotUtf8(path.to_path_buf()))
+    String::from_utf8(bytes).map_err(|_| FileError::NotText(path.to_path_buf()))
 }
 
 /// Reads a text file that only its owner may access, such as a key.
@@ -174,7 +175,7 @@ pub fn read_private(path: &Path, bytes_max: usize) -> Result<String, FileError> 
         return Err(FileError::NotPrivate(path.to_path_buf(), mode));
     }
     let bytes = read_from_file(path, &file, bytes_max)?;
-    String::from_utf8(bytes).map_err(|_| FileError::NotUtf8(path.to_path_buf()))
+    String::from_utf8(bytes).map_err(|_| FileError::NotText(path.to_path_buf()))
 }
 
 fn read_from_file(path: &Path, file: &File, bytes_max: usize) -> Result<Vec<u8>, FileError> {
@@ -195,12 +196,12 @@ fn read_from_file(path: &Path, file: &File, bytes_max: usize) -> Result<Vec<u8>,
 /// # Errors
 /// If the directory cannot be created, belongs to another user, or is accessible to others.
 pub fn ensure_private_directory(path: &Path) -> Result<(), FileError> {
-    let create_error = |error| FileError::CreateDirectory(path.to_path_buf(), error);
+    let create_error = |error| FileError::MakeFolder(path.to_path_buf(), error);
     DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(create_error)?;
     let metadata = std::fs::metadata(path).map_err(create_error)?;
     let process_uid = rustix::process::geteuid().as_raw();
     if metadata.uid() != process_uid {
-        return Err(FileError::WrongOwner(path.to_path_buf(), metadata.uid(), process_uid));
+        return Err(FileError::NotOurs(path.to_path_buf(), metadata.uid(), process_uid));
     }
     let mode = metadata.mode() & 0o777;
     if mode & 0o077 != 0 {
@@ -303,7 +304,7 @@ mod tests {
         assert_eq!(read(&path, 10).unwrap().len(), 10);
         assert!(matches!(read(&path, 9), Err(FileError::TooLarge(_, 9))));
         write_durably(&path, b"\xff", PUBLIC_MODE).unwrap();
-        assert!(matches!(read_text(&path, 9), Err(FileError::NotUtf8(_))));
+        assert!(matches!(read_text(&path, 9), Err(FileError::NotText(_))));
     }
 
     #[test]

@@ -164,7 +164,7 @@ struct FileStream {
 impl RemoteDirectory for TaskOutput<'_> {
     type Error = CallError;
 
-    fn node_names(&self) -> &[String] {
+    fn nodes(&self) -> &[String] {
         &self.nodes
     }
 
@@ -184,7 +184,7 @@ impl RemoteDirectory for TaskOutput<'_> {
         let has_more = response.page.is_some_and(|page| !page.next_key.is_empty());
         Ok(ListingPage {
             entries: response.entries.into_iter().map(name_and_kind).collect(),
-            has_more,
+            more: has_more,
         })
     }
 

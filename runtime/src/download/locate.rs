@@ -21,7 +21,7 @@ pub struct Located {
     pub path: String,
     /// The type of the entry on the first node that has it: a file or a directory.
     pub kind: RemoteEntryKind,
-    /// The indexes in [`RemoteDirectory::node_names`] of the nodes on which the path has that type,
+    /// The indexes in [`RemoteDirectory::nodes`] of the nodes on which the path has that type,
     /// in rank order. There is at least one.
     pub nodes: Vec<usize>,
     /// One message for each node whose files cannot be downloaded, with the cause.
@@ -93,7 +93,7 @@ pub async fn locate<R: RemoteDirectory>(
         if std::mem::discriminant(&node_kind) == std::mem::discriminant(&kind) {
             nodes.push(node);
         } else {
-            let node_name = &remote.node_names()[node];
+            let node_name = &remote.nodes()[node];
             missing_messages.push(format!(
                 "{resolved_path} of node {node_name}: it has a different file type on that node"
             ));
@@ -120,9 +120,8 @@ impl<R: RemoteDirectory> PathLookup<'_, R> {
     async fn probe_nodes(&mut self) -> Result<(), DownloadError<R::Error>> {
         let remote = self.remote;
         let list_root = |node| async move { (node, remote.list(node, "", "", 1).await) };
-        let results = stream::iter(0..remote.node_names().len())
-            .map(list_root)
-            .buffered(CONCURRENT_NODES_MAX);
+        let results =
+            stream::iter(0..remote.nodes().len()).map(list_root).buffered(CONCURRENT_NODES_MAX);
         let answers = self.record_failures_and_keep_answers(results.collect().await)?;
         self.responsive_nodes = answers.into_iter().map(|(node, _)| node).collect();
         Ok(())
@@ -163,7 +162,7 @@ impl<R: RemoteDirectory> PathLookup<'_, R> {
             match result {
                 Ok(answer) => answers.push((node, answer)),
                 Err(error) => {
-                    let node_name = &self.remote.node_names()[node];
+                    let node_name = &self.remote.nodes()[node];
                     self.failure_messages
                         .push(format!("the files of node {node_name}: {}", error.cause()));
                     first_error.get_or_insert(error);
@@ -200,7 +199,7 @@ pub(super) async fn query_entry_kind<R: RemoteDirectory>(
         match page.entries.into_iter().next_back() {
             // Continue if the listing has advanced, and has not passed the name yet.
             Some((last_name, _))
-                if page.has_more && start_after < last_name && last_name.as_str() < name =>
+                if page.more && start_after < last_name && last_name.as_str() < name =>
             {
                 start_after = last_name;
             }

@@ -196,7 +196,7 @@ impl<R: RemoteDirectory> TreeWriter<'_, R> {
     ) -> Result<(), DownloadError<R::Error>> {
         let remote = self.remote;
         let path_in_node_directory = |node: usize, path: &str| {
-            join_relative(&node_directory_name(&remote.node_names()[node], versions), path)
+            join_relative(&node_directory_name(&remote.nodes()[node], versions), path)
         };
         let colliding_versions = colliding_paths.iter().flat_map(|path| {
             versions[*path].iter().map(move |(node, item)| ((*node, path.as_str()), item))
@@ -245,7 +245,7 @@ impl<R: RemoteDirectory> TreeWriter<'_, R> {
             self.report.notes.push(format!(
                 "{path} differs between nodes: {path} is the version of {}, and each node's \
                  version is in its own directory, such as {}",
-                remote.node_names()[first_node],
+                remote.nodes()[first_node],
                 path_in_node_directory(last_node, path)
             ));
         }

@@ -26,13 +26,13 @@ use std::io;
 use std::path::PathBuf;
 
 /// A root directory, such as an output, that exists on one or more nodes. Paths are relative to the
-/// root, and a `node` is an index into [`RemoteDirectory::node_names`].
+/// root, and a `node` is an index into [`RemoteDirectory::nodes`].
 pub trait RemoteDirectory {
     /// Why a call failed.
     type Error: RemoteError;
 
     /// The names of the nodes, in rank order. There is at least one.
-    fn node_names(&self) -> &[String];
+    fn nodes(&self) -> &[String];
 
     /// Lists at most `count_max` entries of the directory `path`, beginning with the first name
     /// that sorts after `start_after`.
@@ -69,7 +69,7 @@ pub struct ListingPage {
     /// The name and type of each entry.
     pub entries: Vec<(String, RemoteEntryKind)>,
     /// Whether more entries follow.
-    pub has_more: bool,
+    pub more: bool,
 }
 
 /// The type of a directory entry.

@@ -41,7 +41,7 @@ pub(super) async fn scan<R: RemoteDirectory>(
     report: &mut DownloadReport,
 ) -> Result<BTreeMap<String, DownloadItem>, DownloadError<R::Error>> {
     let entries = list_recursively(remote, node, base_directory, report).await?;
-    let node_name = &remote.node_names()[node];
+    let node_name = &remote.nodes()[node];
     let file_count = entries.values().filter(|kind| **kind != RemoteEntryKind::Directory).count();
     report.by_node.push((node_name.clone(), file_count as u64));
     if entries.values().any(|kind| matches!(kind, RemoteEntryKind::File { executable: None, .. })) {
@@ -96,7 +96,7 @@ pub(super) async fn scan<R: RemoteDirectory>(
 
 /// Returns a suffix that names the node in a message, or nothing if there is only one node.
 pub(super) fn node_suffix<R: RemoteDirectory>(remote: &R, node: usize) -> String {
-    match remote.node_names() {
+    match remote.nodes() {
         [_] => String::new(),
         nodes => format!(" of node {}", nodes[node]),
     }
@@ -174,7 +174,7 @@ async fn list_recursively<R: RemoteDirectory>(
             }
         };
         if let Some((last_name, _)) = page.entries.last()
-            && page.has_more
+            && page.more
             && *last_name > start_after
         {
             pending_pages.push((directory.clone(), last_name.clone(), depth));

@@ -58,7 +58,7 @@ fn parse_entry(entry_text: &str) -> (&str, RemoteEntryKind, &str) {
 impl RemoteDirectory for FakeNodes {
     type Error = FakeError;
 
-    fn node_names(&self) -> &[String] {
+    fn nodes(&self) -> &[String] {
         &self.names
     }
 
@@ -85,7 +85,7 @@ impl RemoteDirectory for FakeNodes {
         let page_entries_max = 2;
         let has_more = entries.len() > page_entries_max;
         entries.truncate(page_entries_max);
-        Ok(ListingPage { entries, has_more })
+        Ok(ListingPage { entries, more: has_more })
     }
 
     fn read(

@@ -130,6 +130,7 @@ pub struct Peer {
 }
 
 /// Why a certificate is rejected.
+// The variant names are part of the released SDK, and a variant cannot have an alias.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PeerError {
     /// The data is not an X.509 certificate.
@@ -140,7 +141,7 @@ pub enum PeerError {
     NoPrincipal,
     /// The serial number is too long.
     #[error("the certificate's serial number is too long")]
-    SerialTooLong,
+    LongSerial,
     /// The certificate belongs to another cluster.
     #[error("the certificate belongs to another cluster")]
     OtherCluster,
@@ -150,7 +151,7 @@ pub enum PeerError {
         "the certificate has expired, is not valid yet, or was not issued for this use by \
          the cluster's CA"
     )]
-    VerificationFailed,
+    NotIssued,
 }
 
 impl Peer {
@@ -168,7 +169,7 @@ impl Peer {
         let (cluster, principal) = Principal::from_uri(uri).ok_or(PeerError::NoPrincipal)?;
         let serial = certificate.tbs_certificate.serial.to_bytes_be();
         if serial.len() > CERTIFICATE_SERIAL_BYTES_MAX {
-            return Err(PeerError::SerialTooLong);
+            return Err(PeerError::LongSerial);
         }
         let validity = certificate.validity();
         let to_wall_ms = |seconds: i64| u64::try_from(seconds).unwrap_or(0).saturating_mul(1_000);

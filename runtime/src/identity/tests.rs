@@ -66,7 +66,7 @@ fn a_csr_cannot_choose_its_names() {
     // A user certificate is not valid for a server.
     assert_eq!(
         authority.trust().verify_server(&leaf, unix_time(NOW_WALL_MS)),
-        Err(PeerError::VerificationFailed)
+        Err(PeerError::NotIssued)
     );
 }
 
@@ -110,8 +110,8 @@ fn a_certificate_is_trusted_only_from_its_ca_and_until_it_expires() {
             principal
         );
         let after_expiry = unix_time(NOW_WALL_MS + CERTIFICATE_LIFETIME_MS + 1_000);
-        assert_eq!(trust.verify_client(&leaf, after_expiry), Err(PeerError::VerificationFailed));
-        assert_eq!(trust.verify_server(&leaf, after_expiry), Err(PeerError::VerificationFailed));
+        assert_eq!(trust.verify_client(&leaf, after_expiry), Err(PeerError::NotIssued));
+        assert_eq!(trust.verify_server(&leaf, after_expiry), Err(PeerError::NotIssued));
     }
     let other_cluster_ca = Authority::create(cluster_id(2), NOW_WALL_MS).unwrap();
     let foreign_leaf = issue_certificate(&other_cluster_ca, COORDINATOR);
@@ -124,11 +124,11 @@ fn a_certificate_is_trusted_only_from_its_ca_and_until_it_expires() {
     let forged_leaf = issue_certificate(&forged_ca, COORDINATOR);
     assert_eq!(
         trust.verify_client(&forged_leaf, unix_time(NOW_WALL_MS)),
-        Err(PeerError::VerificationFailed)
+        Err(PeerError::NotIssued)
     );
     assert_eq!(
         trust.verify_server(&forged_leaf, unix_time(NOW_WALL_MS)),
-        Err(PeerError::VerificationFailed)
+        Err(PeerError::NotIssued)
     );
 }
 
@@ -150,7 +150,7 @@ fn a_ca_cannot_issue_for_another_principal_kind() {
     let thief_key = rcgen::KeyPair::generate().unwrap();
     let leaf = params.signed_by(&thief_key, &issuer).unwrap();
     let result = authority.trust().verify_client(leaf.der(), unix_time(NOW_WALL_MS));
-    assert_eq!(result, Err(PeerError::VerificationFailed));
+    assert_eq!(result, Err(PeerError::NotIssued));
 }
 
 #[test]
@@ -223,7 +223,7 @@ fn an_identity_round_trips_and_rejects_mismatched_parts() {
     let (key_request, issued) = issue_for_new_key();
     let forged_ca = Authority::create(cluster_id(1), NOW_WALL_MS).unwrap();
     let untrusted_result = key_request.complete(&issued.certificate, forged_ca.trust().clone());
-    assert!(matches!(untrusted_result, Err(IdentityError::Peer(PeerError::VerificationFailed))));
+    assert!(matches!(untrusted_result, Err(IdentityError::Peer(PeerError::NotIssued))));
 }
 
 #[test]

@@ -161,7 +161,7 @@ impl Trust {
         // There are no intermediate certificates: the CAs issue directly.
         verifier
             .verify_client_cert(leaf, &[], verification_at)
-            .map_err(|_| PeerError::VerificationFailed)?;
+            .map_err(|_| PeerError::NotIssued)?;
         Ok(peer)
     }
 
@@ -188,7 +188,7 @@ impl Trust {
             verification_at,
             algorithms,
         )
-        .map_err(|_| PeerError::VerificationFailed)?;
+        .map_err(|_| PeerError::NotIssued)?;
         Ok(peer)
     }
 

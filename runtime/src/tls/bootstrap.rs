@@ -63,7 +63,7 @@ fn classify_error(address: &str, error: &tonic::transport::Error) -> BootstrapEr
             // Distinguish an untrusted server from one that disconnected.
             let is_untrusted = match connect_error {
                 ConnectError::Handshake(_, error) => error.kind() == io::ErrorKind::InvalidData,
-                ConnectError::UntrustedServer(..) | ConnectError::UnexpectedServer { .. } => true,
+                ConnectError::Distrusted(..) | ConnectError::OtherPeer { .. } => true,
                 _ => false,
             };
             if is_untrusted {
@@ -81,24 +81,20 @@ fn classify_error(address: &str, error: &tonic::transport::Error) -> BootstrapEr
 
 /// Copies an error, since tonic exposes its cause only by reference and `ConnectError` is not
 /// `Clone`. Only the variants for an untrusted server are copied faithfully; any other becomes an
-/// `InvalidAddress` with the original message.
+/// `Address` with the original message.
 fn clone_untrusted_server_error(error: &ConnectError) -> ConnectError {
     match error {
-        ConnectError::UnexpectedServer { address, found, expected } => {
-            ConnectError::UnexpectedServer {
-                address: address.clone(),
-                found: *found,
-                expected: *expected,
-            }
+        ConnectError::OtherPeer { address, found, expected } => {
+            ConnectError::OtherPeer { address: address.clone(), found: *found, expected: *expected }
         }
-        ConnectError::UntrustedServer(address, reason) => {
-            ConnectError::UntrustedServer(address.clone(), reason.clone())
+        ConnectError::Distrusted(address, reason) => {
+            ConnectError::Distrusted(address.clone(), reason.clone())
         }
         ConnectError::Handshake(address, io_error) => {
             let message =
                 io_error.get_ref().map_or_else(|| io_error.to_string(), ToString::to_string);
             ConnectError::Handshake(address.clone(), io::Error::new(io_error.kind(), message))
         }
-        other_error => ConnectError::InvalidAddress(other_error.to_string()),
+        other_error => ConnectError::Address(other_error.to_string()),
     }
 }

@@ -61,11 +61,12 @@ impl fmt::Display for ExpectedServer {
 }
 
 /// Why a connection could not be established.
+// The variant names are part of the released SDK, and a variant cannot have an alias.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
     /// The address has no host or port.
     #[error("{0} is not a valid address; write host:port")]
-    InvalidAddress(String),
+    Address(String),
     /// The TCP connection failed.
     #[error("cannot connect to {0}")]
     Dial(String, #[source] io::Error),
@@ -77,13 +78,13 @@ pub enum ConnectError {
     Handshake(String, #[source] io::Error),
     /// The server's certificate is not trusted.
     #[error("cannot verify the identity of {0}")]
-    UntrustedServer(String, #[source] Arc<dyn Error + Send + Sync>),
+    Distrusted(String, #[source] Arc<dyn Error + Send + Sync>),
     /// The server does not support HTTP/2.
     #[error("{0} does not support HTTP/2")]
-    Http2Unsupported(String),
+    Protocol(String),
     /// The server is not the expected principal.
     #[error("{address} is {found}, not {expected}")]
-    UnexpectedServer {
+    OtherPeer {
         /// The address that was dialed.
         address: String,
         /// The server's principal.
@@ -144,7 +145,7 @@ where
         let dial_future = (self.dial)(host, port);
         async move {
             let Ok(server_name) = server_name else {
-                return Err(ConnectError::InvalidAddress(address));
+                return Err(ConnectError::Address(address));
             };
             let socket = match dial_future.await {
                 Ok(socket) => socket,
@@ -169,7 +170,7 @@ fn handshake_error(address: String, error: io::Error) -> ConnectError {
     let cause = error.get_ref().and_then(|inner| inner.downcast_ref());
     match cause {
         Some(rustls::Error::InvalidCertificate(CertificateError::Other(OtherError(reason)))) => {
-            ConnectError::UntrustedServer(address, reason.clone())
+            ConnectError::Distrusted(address, reason.clone())
         }
         _ => ConnectError::Handshake(address, error),
     }
@@ -183,14 +184,14 @@ fn check_server<IO>(
 ) -> Result<(), ConnectError> {
     let (_, connection) = stream.get_ref();
     if connection.alpn_protocol() != Some(ALPN_HTTP2) {
-        return Err(ConnectError::Http2Unsupported(address));
+        return Err(ConnectError::Protocol(address));
     }
     // The handshake has verified the certificate, so it only needs parsing.
     let leaf = connection.peer_certificates().and_then(<[_]>::first);
     let server = leaf.and_then(|leaf| Peer::from_der(leaf).ok()).map(|peer| peer.principal);
     match server {
         Some(server) if expected.accepts(server) => Ok(()),
-        Some(server) => Err(ConnectError::UnexpectedServer { address, found: server, expected }),
+        Some(server) => Err(ConnectError::OtherPeer { address, found: server, expected }),
         None => Err(ConnectError::Handshake(address, io::ErrorKind::InvalidData.into())),
     }
 }
@@ -211,9 +212,7 @@ where
 
     fn call(&mut self, uri: Uri) -> Self::Future {
         let (Some(host), Some(port)) = (uri.host(), uri.port_u16()) else {
-            return Box::pin(std::future::ready(Err(ConnectError::InvalidAddress(
-                uri.to_string(),
-            ))));
+            return Box::pin(std::future::ready(Err(ConnectError::Address(uri.to_string()))));
         };
         let connect_future = self.connect(host, port);
         Box::pin(async move { connect_future.await.map(TokioIo::new) })
@@ -226,7 +225,7 @@ where
 /// # Errors
 /// If the address is not `host:port`.
 pub fn endpoint(address: &str) -> Result<Endpoint, ConnectError> {
-    let invalid_address = || ConnectError::InvalidAddress(address.to_string());
+    let invalid_address = || ConnectError::Address(address.to_string());
     // The scheme is a placeholder: the connector always uses TLS.
     let uri: Uri = format!("http://{address}").parse().map_err(|_| invalid_address())?;
     if uri.port_u16().is_none() || uri.host().is_none_or(str::is_empty) || uri.path() != "/" {

@@ -127,7 +127,7 @@ async fn an_unexpected_server_is_rejected_before_data_is_sent() {
         ExpectedServer::Only(Principal::Node(NodeId(8))),
     ] {
         let error = connect(address, &client_tls, expected_server).await.unwrap_err();
-        assert!(matches!(error, ConnectError::UnexpectedServer { found: NODE, .. }), "{error}");
+        assert!(matches!(error, ConnectError::OtherPeer { found: NODE, .. }), "{error}");
     }
     assert!(connect(address, &client_tls, ExpectedServer::Any(PrincipalKind::Node)).await.is_ok());
 }
@@ -150,7 +150,7 @@ async fn a_server_without_the_right_certificate_is_refused() {
         let error = connect(address, &client_tls, ExpectedServer::Any(PrincipalKind::Member))
             .await
             .unwrap_err();
-        assert!(matches!(error, ConnectError::UntrustedServer(..)), "{impostor:?}: {error}");
+        assert!(matches!(error, ConnectError::Distrusted(..)), "{impostor:?}: {error}");
     }
 }
 
@@ -456,7 +456,7 @@ fn an_address_has_host_and_port() {
         ["", "head", ":7100", "head:port", "http://head:1", "head:1/path", "a b:1"]
     {
         assert!(
-            matches!(endpoint(invalid_address), Err(ConnectError::InvalidAddress(_))),
+            matches!(endpoint(invalid_address), Err(ConnectError::Address(_))),
             "{invalid_address}"
         );
     }

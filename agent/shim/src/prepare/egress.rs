@@ -21,7 +21,7 @@ pub(super) fn restrict_egress(sandbox: &mut Sandbox) -> io::Result<()> {
         network_rules.map_err(|entry| io::Error::other(format!("{entry:?} is not a network")))?;
     let filter_rules: Vec<_> = network_rules
         .iter()
-        .map(|(network, is_allowed)| (network.address, network.prefix_len, *is_allowed))
+        .map(|(network, is_allowed)| (network.address, network.prefix, *is_allowed))
         .collect();
     let cgroup_path = sandbox
         .cgroup

@@ -67,7 +67,7 @@ async fn ls_top_level(session: &Session, job: &str, args: &FilesLsArgs) -> Resul
     let mut directories = BTreeMap::new();
     // A task that has not run has no outputs.
     if let Some(TaskFiles { files: Ok(files), .. }) = tasks.first() {
-        for node_index in 0..files.node_names().len() {
+        for node_index in 0..files.nodes().len() {
             let outputs_directory =
                 v1::FilePlace { root: v1::FileRoot::Output.into(), ..files.place(node_index, "") };
             for entry in list_on_node(session, &outputs_directory).await.unwrap_or_default() {

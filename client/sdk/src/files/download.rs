@@ -200,7 +200,7 @@ async fn download_path(
         for node in &located.nodes {
             let count_max = 1;
             let first_page = files.list(*node, &located.path, "", count_max).await?;
-            if first_page.has_more || !first_page.entries.is_empty() {
+            if first_page.more || !first_page.entries.is_empty() {
                 nodes_with_files.push(*node);
             }
         }
@@ -225,7 +225,7 @@ async fn download_path(
     for node in nodes_with_files {
         let missing = std::mem::take(&mut missing);
         let on_single_node = Located { nodes: vec![node], missing, ..located.clone() };
-        let target = target.join(&files.node_names()[node]);
+        let target = target.join(&files.nodes()[node]);
         total.add(notify_and_summarize(
             cluster,
             &target,

@@ -125,7 +125,7 @@ impl<'a> RemoteFiles<'a> {
 impl RemoteDirectory for RemoteFiles<'_> {
     type Error = Error;
 
-    fn node_names(&self) -> &[String] {
+    fn nodes(&self) -> &[String] {
         &self.nodes
     }
 
@@ -152,7 +152,7 @@ impl RemoteDirectory for RemoteFiles<'_> {
         let has_more = response.page.is_some_and(|page| !page.next_key.is_empty());
         Ok(ListingPage {
             entries: response.entries.into_iter().map(name_and_kind).collect(),
-            has_more,
+            more: has_more,
         })
     }
 
