@@ -130,6 +130,7 @@ pub struct Peer {
 }
 
 /// Why a certificate is rejected.
+// The variant names are part of the released SDK, and a variant cannot have an alias.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PeerError {
     /// The data is not an X.509 certificate.
@@ -140,7 +141,7 @@ pub enum PeerError {
     NoPrincipal,
     /// The serial number is too long.
     #[error("the certificate's serial number is too long")]
-    SerialTooLong,
+    LongSerial,
     /// The certificate belongs to another cluster.
     #[error("the certificate belongs to another cluster")]
     OtherCluster,
@@ -150,7 +151,7 @@ pub enum PeerError {
         "the certificate has expired, is not valid yet, or was not issued for this use by \
          the cluster's CA"
     )]
-    VerificationFailed,
+    NotIssued,
 }
 
 impl Peer {
@@ -168,7 +169,7 @@ impl Peer {
         let (cluster, principal) = Principal::from_uri(uri).ok_or(PeerError::NoPrincipal)?;
         let serial = certificate.tbs_certificate.serial.to_bytes_be();
         if serial.len() > CERTIFICATE_SERIAL_BYTES_MAX {
-            return Err(PeerError::SerialTooLong);
+            return Err(PeerError::LongSerial);
         }
         let validity = certificate.validity();
         let to_wall_ms = |seconds: i64| u64::try_from(seconds).unwrap_or(0).saturating_mul(1_000);
@@ -256,6 +257,55 @@ pub(super) fn only_uri<'a>(certificate: &'a X509Certificate<'_>) -> Option<&'a s
     });
     let uri = uris.next()?;
     uris.next().is_none().then_some(uri)
+}
+
+// Former names, which released programs use.
+#[doc(hidden)]
+impl PrincipalKind {
+    #[must_use]
+    pub fn word(self) -> &'static str {
+        self.name()
+    }
+
+    #[must_use]
+    pub fn from_word(name: &str) -> Option<PrincipalKind> {
+        PrincipalKind::from_name(name)
+    }
+}
+
+#[doc(hidden)]
+impl Principal {
+    #[must_use]
+    pub fn number(self) -> u64 {
+        self.numeric_id()
+    }
+}
+
+#[doc(hidden)]
+impl Peer {
+    pub fn read(der: &[u8]) -> Result<Peer, PeerError> {
+        Peer::from_der(der)
+    }
+
+    #[must_use]
+    pub fn is_current(&self, now_wall_ms: u64) -> bool {
+        self.is_unexpired(now_wall_ms)
+    }
+
+    #[must_use]
+    pub fn may_follow(&self, old: &Peer, now_wall_ms: u64) -> bool {
+        self.may_replace(old, now_wall_ms)
+    }
+
+    #[must_use]
+    pub fn asks(&self, now_wall_ms: u64, random: u64) -> bool {
+        self.should_request_renewal(now_wall_ms, random)
+    }
+
+    #[must_use]
+    pub fn is_due(&self, now_wall_ms: u64, random: u64) -> bool {
+        self.should_reissue(now_wall_ms, random)
+    }
 }
 
 #[cfg(test)]

@@ -161,7 +161,7 @@ impl Trust {
         // There are no intermediate certificates: the CAs issue directly.
         verifier
             .verify_client_cert(leaf, &[], effective_now)
-            .map_err(|_| PeerError::VerificationFailed)?;
+            .map_err(|_| PeerError::NotIssued)?;
         Ok(peer)
     }
 
@@ -188,7 +188,7 @@ impl Trust {
             effective_now,
             algorithms,
         )
-        .map_err(|_| PeerError::VerificationFailed)?;
+        .map_err(|_| PeerError::NotIssued)?;
         Ok(peer)
     }
 
