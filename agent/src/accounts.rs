@@ -16,7 +16,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::str::FromStr;
 use std::sync::{Arc, Mutex, PoisonError};
-use yard_agent_base::account::PUBLIC_CACHE_ID;
+use yard_agent_base::account::PUBLIC_CACHE_OWNER_ID;
 use yard_runtime::config::Section;
 use yard_runtime::digest::{Hash, Sha256, hex};
 
@@ -44,9 +44,9 @@ pub struct AccountOptions {
 
 impl AccountOptions {
     pub(crate) fn read(config: &mut Section<'_>) -> AccountOptions {
-        config.describe("Whether to create the Unix accounts that jobs need");
+        config.describe_next_key("Whether to create the Unix accounts that jobs need");
         let should_create_accounts = config.flag("create_accounts", false);
-        config.describe("UIDs of created accounts; default: derived from the login");
+        config.describe_next_key("UIDs of created accounts; default: derived from the login");
         let mut pinned_uids = BTreeMap::new();
         for PinnedUid(login, uid) in config.list("account_ids", ACCOUNT_IDS_MAX, "\"login=1001\"") {
             if pinned_uids.contains_key(&login)
@@ -156,7 +156,7 @@ impl FromStr for PinnedUid {
 /// Whether the uid is reserved for the system, for the owner of the node's public cache or for
 /// `nobody`, or does not fit an `i32`.
 fn is_reserved_uid(uid: u32) -> bool {
-    uid < UID_MIN || (PUBLIC_CACHE_ID..=65_535).contains(&uid) || i32::try_from(uid).is_err()
+    uid < UID_MIN || (PUBLIC_CACHE_OWNER_ID..=65_535).contains(&uid) || i32::try_from(uid).is_err()
 }
 
 fn is_valid_login(login: &str) -> bool {

@@ -22,13 +22,13 @@ use yard_agent_base::node_files::{JoinRequestFile, NodeFiles, NodeFilesError, No
 use yard_common::id::{ClusterId, Generation, Incarnation, LeaseId, NodeId, RequestId};
 use yard_common::limits::{LABEL_BYTES_MAX, MEMBERS_MAX};
 use yard_convert::wire::{Payload, PayloadError};
-use yard_proto::convert::error::Refused;
+use yard_proto::convert::error::ErrorStatus;
 use yard_proto::convert::{self, ConvertError};
 use yard_proto::internal::{JoinRequest, JoinResponse};
 use yard_proto::v1;
 use yard_runtime::backoff::Backoff;
 use yard_runtime::files::{DirectoryLock, FileError};
-use yard_runtime::identity::{IdentityError, KeyRequest, Principal, Token, TokenKind};
+use yard_runtime::identity::{IdentityError, KeyWithCsr, Principal, Token, TokenKind};
 use yard_runtime::tls::{BootstrapError, ClientTls, connect_pinned};
 
 /// How long a coordinator may take to answer a join request.
@@ -145,7 +145,7 @@ pub enum JoinError {
     },
     /// The cluster refused the request. The refusal's `reason` is its error code.
     #[error("the cluster refused the join request: {}{}", .0.message, code_suffix(&.0.reason))]
-    Refused(Box<Refused>),
+    Refused(Box<ErrorStatus>),
     /// The certificate in the response is unusable.
     #[error("cannot use the certificate from the coordinator")]
     Certificate(#[source] Box<dyn Error + Send + Sync>),
@@ -214,7 +214,7 @@ pub async fn join(options: Options) -> Result<JoinedNode, JoinError> {
 struct PendingRequest {
     file: JoinRequestFile,
     /// The private key, with its certificate signing request.
-    key: KeyRequest,
+    key: KeyWithCsr,
 }
 
 /// Loads the pending request for this token, or creates and stores a new one.
@@ -227,7 +227,7 @@ async fn load_or_create_request(
     if let Some(file) = node_files.read_join_request()?.filter(|pending| pending.token == token_id)
     {
         // Earlier versions did not store the key.
-        let key = KeyRequest::load(&key_path).or_else(|_| generate_and_save_key(&key_path))?;
+        let key = KeyWithCsr::load(&key_path).or_else(|_| generate_and_save_key(&key_path))?;
         return Ok(PendingRequest { file, key });
     }
     let scan_options = inventory::Options {
@@ -273,8 +273,8 @@ async fn load_or_create_request(
     Ok(PendingRequest { file, key })
 }
 
-fn generate_and_save_key(key_path: &Path) -> Result<KeyRequest, JoinError> {
-    let key = KeyRequest::new().map_err(JoinError::Key)?;
+fn generate_and_save_key(key_path: &Path) -> Result<KeyWithCsr, JoinError> {
+    let key = KeyWithCsr::new().map_err(JoinError::Key)?;
     key.save(key_path).map_err(JoinError::Key)?;
     Ok(key)
 }
@@ -344,9 +344,9 @@ async fn send_request(
                 "{address}: {}",
                 link::describe_status(&status)
             ))),
-            _ => {
-                Err(RequestFailure::Permanent(JoinError::Refused(Box::new(Refused::read(&status)))))
-            }
+            _ => Err(RequestFailure::Permanent(JoinError::Refused(Box::new(
+                ErrorStatus::from_status(&status),
+            )))),
         },
     }
 }
@@ -357,8 +357,8 @@ fn join_message(
 ) -> Result<JoinRequest, JoinError> {
     let secret = options.token.secret.reveal();
     Ok(JoinRequest {
-        request_id: convert::request_id_bytes(join_file.request),
-        token_id: convert::token_id_bytes(join_file.token),
+        request_id: convert::request_id_to_bytes(join_file.request),
+        token_id: convert::token_id_to_bytes(join_file.token),
         token_secret: Some(v1::Secret::from(secret.to_string())),
         csr_der: key.der().to_vec().into(),
         name: join_file.name.clone(),
@@ -379,11 +379,11 @@ fn store_identity(
     let identity = certificate::build_identity(key, certificate, &trust)?;
     let node = NodeId(response.node_id);
     let in_response = Principal::Node(node);
-    let in_certificate = identity.peer().principal;
+    let in_certificate = identity.certificate_info().principal;
     if in_response != in_certificate {
         return Err(JoinError::PrincipalMismatch { in_response, in_certificate });
     }
-    let cluster = convert::cluster_id(&response.cluster_id)?;
+    let cluster = convert::cluster_id_from_bytes(&response.cluster_id)?;
     if cluster != trust.cluster() {
         return Err(CertificateError::from(IdentityError::BadBundle(
             "it belongs to another cluster",

@@ -181,7 +181,7 @@ fn kill_and_remove_finished(remaining_assignments: &mut Vec<RemainingAssignment>
             || assignment.orphans.as_ref().is_some_and(Orphans::has_found_processes)
     };
     remaining_assignments
-        .extract_if(.., RemainingAssignment::kill_processes)
+        .extract_if(.., RemainingAssignment::kill_and_check_finished)
         .filter(had_processes)
         .count()
 }
@@ -192,7 +192,7 @@ impl RemainingAssignment {
     }
 
     /// Kills the shim or, once the shim is dead, its orphans. Returns true if no process remains.
-    fn kill_processes(&mut self) -> bool {
+    fn kill_and_check_finished(&mut self) -> bool {
         if is_shim_alive(&self.shim_dir) {
             self.had_live_shim = true;
             if let Some(pid) = shim_pid(&self.shim_dir) {

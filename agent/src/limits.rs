@@ -42,18 +42,18 @@ pub const REPLICA_COUNT: usize = 2;
 /// apart, and the next one sends the rest.
 pub const LOG_REPLICA_ROUND_BYTES_MAX: u64 = 8 * 1024 * 1024;
 /// Finished attempts whose logs still await replication; further ones are not replicated.
-pub const LOG_REPLICA_FINISHED_MAX: usize = 1_024;
+pub const UNREPLICATED_ATTEMPTS_MAX: usize = 1_024;
 /// Attempts whose logs are queued to be replicated again, because the coordinators have lost their
 /// replicas; further attempts are not queued.
 pub const LOST_LOGS_MAX: usize = 50_000;
 /// A replication round takes attempts from that queue (see [`LOST_LOGS_MAX`]) until the round has
 /// this many finished attempts to replicate.
-pub const LOST_LOGS_ROUND_MAX: usize = 32;
+pub const LOST_LOGS_PER_ROUND_MAX: usize = 32;
 
 // --- Log export ------------------------------------------------------------------------------
 
 /// Finished attempts whose logs are exported concurrently; the others wait.
-pub const LOG_EXPORT_FINISHED_MAX: usize = 16_384;
+pub const FINISHED_ATTEMPT_EXPORTS_MAX: usize = 16_384;
 /// How long a log export may stall before it is reported, in milliseconds.
 pub const LOG_EXPORT_STALL_TIMEOUT_MS: u64 = 30 * 1_000;
 
@@ -89,10 +89,10 @@ pub const ACCOUNT_IDS_MAX: usize = 4_096;
 pub const REPORTS_PER_BATCH_MAX: usize = 64;
 /// Bytes of launch specs and other assignment details that may arrive before their desired set; a
 /// control stream that sends more is closed.
-pub const EARLY_DETAILS_BYTES_MAX: usize = 128 * 1024 * 1024;
+pub const BUFFERED_ASSIGNMENT_DETAILS_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// Concurrent data calls of one user, out of [`DATA_CALLS_MAX`]. A data call is a request for logs,
 /// files or an exec session.
-pub const DATA_CALLS_USER_MAX: usize = 64;
+pub const DATA_CALLS_PER_USER_MAX: usize = 64;
 /// Data calls, out of [`DATA_CALLS_MAX`], that are reserved for *light users*: those with fewer
 /// than [`DATA_CALLS_LIGHT_USER_THRESHOLD`] open data calls.
 pub const DATA_CALLS_RESERVED: usize = 32;
@@ -101,14 +101,14 @@ pub const DATA_CALLS_LIGHT_USER_THRESHOLD: usize = 4;
 /// Directory entries in one response; clients request further pages.
 pub const FILE_ENTRIES_MAX: usize = 1_000;
 /// How many bytes from the end of a log are searched for its last lines.
-pub const TAIL_BYTES_MAX: u64 = 16 * 1024 * 1024;
+pub const LOG_TAIL_SCAN_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 // --- Code ------------------------------------------------------------------------------------
 
 /// Bytes of code that a node caches for later jobs; the least recently used is evicted first.
 pub const CODE_CACHE_BYTES_MAX: u64 = 10 << 30;
 /// Concurrent downloads that an agent serves to other nodes; further nodes use a coordinator.
-pub const PEER_READERS_MAX: usize = 8;
+pub const PEER_DOWNLOADS_MAX: usize = 8;
 
 // --- Health ----------------------------------------------------------------------------------
 
@@ -159,7 +159,7 @@ pub const VOLUMES_UNREACHABLE_MAX: usize = 16;
 /// Mounted volumes that a node reports.
 pub const MOUNTS_REPORTED_MAX: usize = 64;
 
-const _: () = assert!(DATA_CALLS_USER_MAX + DATA_CALLS_RESERVED < DATA_CALLS_MAX);
+const _: () = assert!(DATA_CALLS_PER_USER_MAX + DATA_CALLS_RESERVED < DATA_CALLS_MAX);
 const _: () = assert!(
     DATA_CALLS_LIGHT_USER_THRESHOLD >= 2 && DATA_CALLS_LIGHT_USER_THRESHOLD < DATA_CALLS_RESERVED
 );

@@ -5,17 +5,17 @@ use crate::peers;
 use futures_util::StreamExt;
 use std::sync::Arc;
 use yard_agent_images::{
-    BlobPiece, BlobStream, ImageFailure, Images, PeerSource, RegistryCredentials,
+    BlobPiece, BlobStream, ImageFailure, ImageManager, PeerSource, RegistryCredentials,
 };
 use yard_common::image::{Digest, Reference, RegistryImage};
 use yard_core::agent::AssignmentId;
-use yard_proto::internal::{FetchBlobRequest, RegistryLoginRequest, TreeSource};
+use yard_proto::internal::{ContentSource, FetchBlobRequest, RegistryLoginRequest};
 use yard_runtime::tls::ClientTls;
 
 /// Pulls an image that all workspaces may use. `report_progress` receives the number of bytes
 /// pulled so far, and the total.
 pub(crate) async fn pull_shared_image(
-    image_store: &Arc<Images>,
+    image_store: &Arc<ImageManager>,
     cluster: &Cluster,
     reference: &str,
     report_progress: impl Fn(u64, u64),
@@ -31,7 +31,7 @@ pub(crate) async fn pull_shared_image(
 /// The registry credentials for an image that all workspaces may use: those of the node's
 /// credential helper, or else the cluster's. `None` if there are none.
 pub(crate) async fn shared_credentials(
-    image_store: &Images,
+    image_store: &ImageManager,
     cluster: &Cluster,
     image: &RegistryImage,
 ) -> Result<Option<RegistryCredentials>, ImageFailure> {
@@ -67,20 +67,20 @@ pub(crate) async fn fetch_cluster_credentials(
 /// `assignment`. `source` is that node's address; despite its type's name, it serves blobs too.
 pub(crate) fn peer_blob_source(
     tls: Arc<ClientTls>,
-    source: TreeSource,
+    source: ContentSource,
     assignment: AssignmentId,
 ) -> PeerSource {
     let allocation_id = assignment.allocation.0;
     let group = u32::from(assignment.group_index);
     Box::new(move |blob_key, offset| {
-        let request = FetchBlobRequest { allocation_id, group, key: blob_key, offset };
+        let request = FetchBlobRequest { allocation_id, group_index: group, key: blob_key, offset };
         Box::pin(open_blob_stream(tls.clone(), source.clone(), request))
     })
 }
 
 async fn open_blob_stream(
     tls: Arc<ClientTls>,
-    source: TreeSource,
+    source: ContentSource,
     request: FetchBlobRequest,
 ) -> Result<BlobStream, String> {
     let stream =

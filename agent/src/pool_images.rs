@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::sleep;
-use yard_agent_images::{self as images, Blame, ImageFailure, Images};
+use yard_agent_images::{self as images, Blame, ImageFailure, ImageManager};
 use yard_agent_sys::wall_ms;
 use yard_common::condition::ConditionKind;
 use yard_common::image::Reference;
@@ -28,7 +28,7 @@ const FILE_CHECK_INTERVAL_MS: u64 = 30_000;
 
 /// Preloads and checks the images of the pool.
 pub(crate) struct PoolImagePreloader {
-    pub(crate) images: Arc<Images>,
+    pub(crate) images: Arc<ImageManager>,
     pub(crate) cluster: Arc<Cluster>,
     /// The last result for each image.
     pub(crate) results_tx: watch::Sender<Vec<v1::PoolImageCheck>>,

@@ -93,7 +93,7 @@ pub enum ServiceError {
     Signals(#[source] io::Error),
     /// A Tokio task exited unexpectedly.
     #[error("the background task {name:?} {}", describe_outcome(.outcome))]
-    TaskExited {
+    TokioTaskExited {
         /// The Tokio task's name.
         name: &'static str,
         /// How it exited.
@@ -128,13 +128,13 @@ impl ServiceError {
 
 /// The agent daemon. This type has no data: [`AgentDaemon::start`] returns a [`RunningAgent`].
 #[derive(Debug)]
-pub struct Service;
+pub struct AgentDaemon;
 
 /// A running agent. Dropping it stops it without notifying the coordinator.
 #[derive(Debug)]
 pub struct RunningAgent {
-    node_file: NodeIdentityFile,
-    shared: Arc<SessionState>,
+    identity_file: NodeIdentityFile,
+    session: Arc<SessionState>,
     driver: Arc<driver::DriverHandle>,
     /// All Tokio tasks except `maintenance_task`.
     tasks: TokioTasks,
@@ -154,7 +154,7 @@ fn load_identity(
     identity_file: &NodeIdentityFile,
 ) -> Result<Identity, ServiceError> {
     let identity = Identity::load(node_files.directory()).map_err(NodeFilesError::from)?;
-    let in_certificate = identity.peer().principal;
+    let in_certificate = identity.certificate_info().principal;
     let in_identity_file = Principal::Node(identity_file.node);
     if in_certificate != in_identity_file {
         return Err(ServiceError::PrincipalMismatch {
@@ -169,19 +169,19 @@ impl RunningAgent {
     /// The node's id.
     #[must_use]
     pub fn node_id(&self) -> NodeId {
-        self.node_file.node
+        self.identity_file.node
     }
 
     /// The node's name.
     #[must_use]
     pub fn node_name(&self) -> &str {
-        &self.node_file.name
+        &self.identity_file.name
     }
 
     /// Whether the node currently holds a lease from a majority of the coordinators.
     #[must_use]
     pub fn holds_lease(&self) -> bool {
-        lease_id_if_unexpired(&self.shared.lease.borrow()).is_some()
+        lease_id_if_unexpired(&self.session.lease.borrow()).is_some()
     }
 
     /// Whether the driver responds. All Tokio tasks depend on it.
@@ -211,7 +211,7 @@ impl RunningAgent {
             if let Ok(error) = self.fatal_rx.try_recv() {
                 return AgentFailure(FailureCause::Fatal(error));
             }
-            return AgentFailure(FailureCause::TaskExited {
+            return AgentFailure(FailureCause::TokioTaskExited {
                 name: exited_task.name,
                 outcome: exited_task.outcome,
             });
@@ -223,9 +223,9 @@ impl RunningAgent {
     /// # Errors
     /// If the certificate is unusable; the old one then stays in use.
     pub fn reload_certificate(&self) -> Result<(), ServiceError> {
-        let identity = load_identity(&self.shared.node_files, &self.node_file)?;
+        let identity = load_identity(&self.session.node_files, &self.identity_file)?;
         match certificate::activate_identity(
-            &self.shared.cluster.tls,
+            &self.session.cluster.tls,
             &self.certificate_generation,
             &identity,
         ) {
@@ -250,8 +250,8 @@ impl RunningAgent {
             (FailureCause::Fatal(FatalError::NodeFiles(error)), _) => error.into(),
             (FailureCause::Fatal(FatalError::DriverStopped), Err(error)) => error,
             (FailureCause::Fatal(FatalError::DriverStopped), Ok(())) => DriverError::Stopped.into(),
-            (FailureCause::TaskExited { name, outcome }, _) => {
-                ServiceError::TaskExited { name, outcome }
+            (FailureCause::TokioTaskExited { name, outcome }, _) => {
+                ServiceError::TokioTaskExited { name, outcome }
             }
         }
     }
@@ -276,7 +276,7 @@ impl RunningAgent {
                 "a background task did not stop in time"
             );
         }
-        drop(self.shared);
+        drop(self.session);
         let driver = Arc::into_inner(self.driver).ok_or(DriverError::Stopped)?;
         Ok(driver.shutdown().await?)
     }
@@ -289,7 +289,7 @@ pub struct AgentFailure(FailureCause);
 #[derive(Debug)]
 enum FailureCause {
     Fatal(FatalError),
-    TaskExited { name: &'static str, outcome: TokioTaskOutcome },
+    TokioTaskExited { name: &'static str, outcome: TokioTaskOutcome },
 }
 
 /// Runs an agent until a signal stops it or it fails.
@@ -304,7 +304,7 @@ pub async fn run(options: Options) -> Result<(), ServiceError> {
     fd_limit::raise_soft_limit();
     let systemd = ServiceManager::from_environment();
     loop {
-        let agent = Service::start(options.clone()).await?;
+        let agent = AgentDaemon::start(options.clone()).await?;
         tracing::info!(node = agent.node_name(), "agent started");
         systemd.notify_ready();
         match supervise(agent, &mut signals, &systemd).await {

@@ -8,22 +8,22 @@ use yard_cli::args::{
 };
 use yard_cli::failure::Failure;
 use yard_cli::output::print_to_stdout;
-use yard_coordinator::Build;
+use yard_coordinator::BuildInfo;
 
 /// Runs a command, and returns its exit code. `setting_names` are the cluster settings that `yard
 /// config set` accepts.
 pub(crate) async fn run(
     cli: Cli,
-    build: Build,
+    build: BuildInfo,
     setting_names: &'static [&'static str],
 ) -> Result<u8, Failure> {
     if let Command::Pool(PoolCommand::Create(args) | PoolCommand::Set(args)) = &cli.command
         && let Some(provider) = &args.provisioning.provider
     {
-        dev::start_for_pool(&cli.global, provider).await?;
+        dev::start_provider_for_pool(&cli.global, provider).await?;
     }
     match &cli.command {
-        Command::Dev(args) => dev::dev(args, &cli.global, build).await,
+        Command::Dev(args) => dev::run_command(args, &cli.global, build).await,
         Command::Coordinator(command) => run_coordinator_command(command, build).await,
         Command::Agent(command) => run_agent_command(command, build).await,
         Command::Provider(args) => match &args.command {
@@ -65,7 +65,7 @@ pub(crate) async fn run(
 /// Runs a subcommand of `yard coordinator`.
 async fn run_coordinator_command(
     command: &CoordinatorCommand,
-    build: Build,
+    build: BuildInfo,
 ) -> Result<u8, Failure> {
     match command {
         CoordinatorCommand::Init(args) => daemon::coordinator::init(args).await,
@@ -86,7 +86,7 @@ async fn run_coordinator_command(
 }
 
 /// Runs a subcommand of `yard agent`.
-async fn run_agent_command(command: &AgentCommand, build: Build) -> Result<u8, Failure> {
+async fn run_agent_command(command: &AgentCommand, build: BuildInfo) -> Result<u8, Failure> {
     match command {
         AgentCommand::Join(args) => daemon::agent::join(args).await,
         AgentCommand::Run(args) => daemon::agent::run(args, build).await,

@@ -17,17 +17,17 @@ mod install;
 mod report;
 
 use std::process::ExitCode;
-use yard_coordinator::Build;
+use yard_coordinator::BuildInfo;
 
 /// Runs the command that the process's arguments name, and returns its exit code.
 #[must_use]
-pub fn main(build: Build) -> ExitCode {
+pub fn main(build: BuildInfo) -> ExitCode {
     main_with_settings(build, &[])
 }
 
 /// Like [`main`], for a version of the program whose `yard config set` accepts `setting_names`.
 #[must_use]
-pub fn main_with_settings(build: Build, setting_names: &'static [&'static str]) -> ExitCode {
+pub fn main_with_settings(build: BuildInfo, setting_names: &'static [&'static str]) -> ExitCode {
     if let Some(exit_code) = run_internal_subprogram() {
         return exit_code;
     }

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 #[cfg(target_os = "linux")]
 fn main() -> ExitCode {
     // `yard_program` is the library of this package (`lib.rs`).
-    yard_program::main(yard_coordinator::Build::CURRENT)
+    yard_program::main(yard_coordinator::BuildInfo::CURRENT)
 }
 
 #[cfg(not(target_os = "linux"))]

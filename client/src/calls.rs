@@ -1,6 +1,6 @@
 //! The RPCs of the public API: unary calls, and the opening of streams.
 
-use crate::{Client, ClientError, FileBytes, Logs, Watch, new_request_id};
+use crate::{Client, ClientError, FileStream, Logs, Watch, new_request_id};
 use bytes::Bytes;
 use std::pin::Pin;
 use tonic::client::Grpc;
@@ -21,7 +21,7 @@ impl Client {
     /// See [`ClientError`].
     pub async fn call<R: UnaryRequest>(&self, mut request: R) -> Result<R::Response, ClientError> {
         if let Some(request_id) = request.request_id_mut().filter(|id| id.is_empty()) {
-            *request_id = convert::request_id_bytes(new_request_id());
+            *request_id = convert::request_id_to_bytes(new_request_id());
         }
         let response = self.call_encoded(R::PATH, request.encode_to_vec().into()).await?;
         Ok(unary::decode(response)?)
@@ -38,7 +38,7 @@ impl Client {
             let mut request = Request::new(message.clone());
             // With this deadline, the server can stop working on a request that the client has
             // abandoned.
-            request.set_timeout(self.try_timeout());
+            request.set_timeout(self.timeout_per_try());
             async move {
                 let mut grpc = Grpc::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
                 let not_ready = |error| Status::unknown(format!("Service was not ready: {error}"));
@@ -394,8 +394,8 @@ impl Client {
 
     /// Streams a file of a job or a volume.
     #[must_use]
-    pub fn read_file(&self, request: v1::ReadFileRequest) -> FileBytes {
-        FileBytes::new(self.clone(), request)
+    pub fn read_file(&self, request: v1::ReadFileRequest) -> FileStream {
+        FileStream::new(self.clone(), request)
     }
 
     /// Streams the logs of an attempt's ranks.

@@ -14,10 +14,10 @@ use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 use yard_common::limits::MEMBERS_MAX;
-use yard_proto::convert::error::Refused;
+use yard_proto::convert::error::ErrorStatus;
 use yard_proto::v1::StatusRequest;
 use yard_proto::v1::cluster_service_client::ClusterServiceClient;
-use yard_proto::{INCARNATION, MEMBERS_INDEX};
+use yard_proto::{INCARNATION_HEADER, MEMBERSHIP_INDEX_HEADER};
 use yard_runtime::backoff::Backoff;
 use yard_runtime::identity::{Identity, PrincipalKind};
 use yard_runtime::tls::{self, ClientTls, ExpectedServer};
@@ -157,7 +157,7 @@ impl Client {
     /// The list of coordinators that this client has fetched, if it is newer than the list in its
     /// [`Options`].
     #[must_use]
-    pub fn learnt(&self) -> Option<Roster> {
+    pub fn discovered_coordinators(&self) -> Option<Roster> {
         self.lock_coordinators().fetched_roster.clone()
     }
 
@@ -181,7 +181,7 @@ impl Client {
     }
 
     /// How long one coordinator may take to respond.
-    pub(crate) fn try_timeout(&self) -> Duration {
+    pub(crate) fn timeout_per_try(&self) -> Duration {
         self.shared.try_timeout
     }
 
@@ -202,19 +202,16 @@ impl Client {
         loop {
             let (address, channel, coordinator_count) = self.current_coordinator()?;
             let status = match timeout(self.shared.try_timeout, call(channel.clone())).await {
-                Ok(Ok(response)) => {
-                    match self.record_incarnation_or_return_stale(response.metadata()) {
-                        Some(stale_incarnation) => stale_incarnation_status(stale_incarnation),
-                        None => {
-                            if self.has_newer_roster(&response) {
-                                self.refresh_roster(channel).await;
-                            }
-                            return Ok(response.into_inner());
+                Ok(Ok(response)) => match self.detect_stale_incarnation(response.metadata()) {
+                    Some(stale_incarnation) => stale_incarnation_status(stale_incarnation),
+                    None => {
+                        if self.has_newer_roster(&response) {
+                            self.refresh_roster(channel).await;
                         }
+                        return Ok(response.into_inner());
                     }
-                }
-                Ok(Err(status)) => match self.record_incarnation_or_return_stale(status.metadata())
-                {
+                },
+                Ok(Err(status)) => match self.detect_stale_incarnation(status.metadata()) {
                     Some(stale_incarnation) => stale_incarnation_status(stale_incarnation),
                     None => status,
                 },
@@ -267,9 +264,9 @@ impl Client {
     /// Returns the incarnation of a response if it is earlier than the latest known one: the
     /// coordinator is left over from before a restore, and its response must be ignored. Otherwise
     /// records it as the latest, and returns `None`.
-    fn record_incarnation_or_return_stale(&self, metadata: &MetadataMap) -> Option<u32> {
+    fn detect_stale_incarnation(&self, metadata: &MetadataMap) -> Option<u32> {
         // The header is absent if no coordinator responded.
-        let incarnation = metadata.get(INCARNATION)?.to_str().ok()?.parse::<u32>().ok()?;
+        let incarnation = metadata.get(INCARNATION_HEADER)?.to_str().ok()?.parse::<u32>().ok()?;
         let mut coordinators = self.lock_coordinators();
         if incarnation >= coordinators.incarnation {
             coordinators.incarnation = incarnation;
@@ -280,7 +277,7 @@ impl Client {
 
     /// Whether the responding coordinator has a newer roster than this client.
     fn has_newer_roster<T>(&self, response: &Response<T>) -> bool {
-        let header = response.metadata().get(MEMBERS_INDEX);
+        let header = response.metadata().get(MEMBERSHIP_INDEX_HEADER);
         let index = header.and_then(|header| header.to_str().ok()?.parse::<u64>().ok());
         index.is_some_and(|index| index > self.lock_coordinators().roster_index)
     }
@@ -338,7 +335,7 @@ impl Client {
 
 /// The minimum delay before a retry that the server requests, or zero.
 fn requested_retry_delay(status: &Status) -> Duration {
-    let retry_after_ms = Refused::read(status).retry_after_ms;
+    let retry_after_ms = ErrorStatus::from_status(status).retry_after_ms;
     Duration::from_millis(retry_after_ms.unwrap_or(0))
 }
 
@@ -356,5 +353,14 @@ fn retries_exhausted_error(retry_state: RetryState) -> ClientError {
             ClientError::TimedOut(format!("{address}: {reason}"))
         }
         Some(_) | None => ClientError::Unreachable(last_errors),
+    }
+}
+
+// Former names, which released programs use.
+#[doc(hidden)]
+impl Client {
+    #[must_use]
+    pub fn learnt(&self) -> Option<Roster> {
+        self.discovered_coordinators()
     }
 }

@@ -21,16 +21,16 @@ pub struct Upload {
     /// The contents that must be sent, in order, as indices into the distinct contents of the file
     /// list.
     pub missing: Vec<u32>,
-    sender: UploadInputs,
+    sender: UploadSender,
     responses: Streaming<UploadResponse>,
 }
 
 /// The sending side of an upload. The missing file contents are sent through it, one after the
 /// other.
 #[derive(Clone, Debug)]
-pub struct UploadInputs(mpsc::Sender<UploadRequest>);
+pub struct UploadSender(mpsc::Sender<UploadRequest>);
 
-impl UploadInputs {
+impl UploadSender {
     /// Sends the next bytes, and blocks the thread while the queue is full. Returns false if the
     /// stream has closed; [`Upload::finish`] then returns the reason.
     #[must_use]
@@ -86,7 +86,7 @@ impl Upload {
         match responses.message().await?.and_then(|response| response.what) {
             Some(upload_response::What::Missing(missing)) => {
                 let missing = missing.positions;
-                Ok(Upload { missing, sender: UploadInputs(sender), responses })
+                Ok(Upload { missing, sender: UploadSender(sender), responses })
             }
             Some(upload_response::What::Stored(_)) | None => {
                 Err(Status::internal("the coordinator did not report which files to upload"))
@@ -96,7 +96,7 @@ impl Upload {
 
     /// A handle for sending the missing file contents.
     #[must_use]
-    pub fn inputs(&self) -> UploadInputs {
+    pub fn sender(&self) -> UploadSender {
         self.sender.clone()
     }
 
@@ -112,5 +112,18 @@ impl Upload {
             Some(upload_response::What::Stored(code)) => Ok(code),
             Some(upload_response::What::Missing(_)) | None => Err(ClientError::Incomplete("code")),
         }
+    }
+}
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::UploadSender as UploadInputs;
+
+// Former names, which released programs use.
+#[doc(hidden)]
+impl Upload {
+    #[must_use]
+    pub fn inputs(&self) -> UploadInputs {
+        self.sender()
     }
 }

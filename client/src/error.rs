@@ -1,7 +1,7 @@
 //! The errors of calls, and the decision whether to retry a call.
 
 use tonic::{Code, Status};
-use yard_proto::convert::error::Refused;
+use yard_proto::convert::error::ErrorStatus;
 use yard_proto::v1::ProblemList;
 use yard_runtime::identity::{IdentityError, TokenError};
 use yard_runtime::tls::{ConnectError, TlsError};
@@ -96,7 +96,7 @@ pub(crate) enum RetryDecision {
 /// Decides whether to retry after `status`. Every call is safe to repeat, because mutating calls
 /// carry a request id.
 pub(crate) fn decide_retry(status: &Status) -> RetryDecision {
-    let decoded_status = Refused::read(status);
+    let decoded_status = ErrorStatus::from_status(status);
     if let Some(leader) = decoded_status.metadata.get(LEADER_METADATA_KEY) {
         return RetryDecision::Redirect(leader.clone());
     }
@@ -121,8 +121,8 @@ pub(crate) fn decide_retry(status: &Status) -> RetryDecision {
 
 impl From<Status> for ClientError {
     fn from(status: Status) -> ClientError {
-        let Refused { code: grpc_code, reason: error_code, message, problems, .. } =
-            Refused::read(&status);
+        let ErrorStatus { code: grpc_code, reason: error_code, message, problems, .. } =
+            ErrorStatus::from_status(&status);
         if let Some(problems) = problems {
             return ClientError::Problems { message, problems };
         }
@@ -159,9 +159,9 @@ mod tests {
 
     #[test]
     fn only_transient_errors_are_retried() {
-        let refused = |code, error| Status::from(Refused::new(code, error, "no"));
-        let hint = Refused::new(Code::Unavailable, ErrorCode::StaleLeader, "not the leader");
-        let hint = Status::from(hint.with(LEADER_METADATA_KEY, "10.0.0.2:7100"));
+        let refused = |code, error| Status::from(ErrorStatus::new(code, error, "no"));
+        let hint = ErrorStatus::new(Code::Unavailable, ErrorCode::StaleLeader, "not the leader");
+        let hint = Status::from(hint.with_metadata(LEADER_METADATA_KEY, "10.0.0.2:7100"));
         assert_eq!(decide_retry(&hint), RetryDecision::Redirect("10.0.0.2:7100".into()));
         assert_eq!(decide_retry(&Status::unavailable("no leader")), RetryDecision::Retry);
         let stale = refused(Code::Unavailable, ErrorCode::StaleLeader);
@@ -185,7 +185,7 @@ mod tests {
 
     #[test]
     fn statuses_convert_to_the_matching_error_variants() {
-        let denied = Refused::new(Code::PermissionDenied, ErrorCode::NotAllowed, "not yours");
+        let denied = ErrorStatus::new(Code::PermissionDenied, ErrorCode::NotAllowed, "not yours");
         match ClientError::from(Status::from(denied)) {
             ClientError::Denied(refusal) => {
                 assert_eq!(refusal.code.as_deref(), Some("Y2003"));
@@ -195,8 +195,9 @@ mod tests {
         }
         let problem = Problem { code: "Y1002".into(), ..Problem::default() };
         let list = ProblemList { problems: vec![problem], left_out: 0 };
-        let invalid_job = Refused::new(Code::InvalidArgument, ErrorCode::UnknownField, "1 problem");
-        let invalid_job = Status::from(Refused { problems: Some(list), ..invalid_job });
+        let invalid_job =
+            ErrorStatus::new(Code::InvalidArgument, ErrorCode::UnknownField, "1 problem");
+        let invalid_job = Status::from(ErrorStatus { problems: Some(list), ..invalid_job });
         assert!(matches!(ClientError::from(invalid_job), ClientError::Problems { .. }));
         let without_code = Status::invalid_argument("no");
         match ClientError::from(without_code) {

@@ -22,7 +22,7 @@ const SEND_QUEUE_LEN_MAX: usize = 8;
 /// because a retry would start another process or connection.
 #[derive(Debug)]
 pub struct InteractiveStream<In, Out> {
-    inputs: Inputs<In>,
+    inputs: InputSender<In>,
     outputs: Streaming<Out>,
 }
 
@@ -33,7 +33,7 @@ pub struct InteractiveStream<In, Out> {
 /// the receiving side, so the caller must keep calling [`Exec::next`] or [`Forward::next`] while it
 /// writes.
 #[derive(Debug)]
-pub struct Inputs<In> {
+pub struct InputSender<In> {
     queue: mpsc::Sender<In>,
     /// One permit for each byte that may be sent. It is closed when the stream is dropped.
     send_credit: Arc<Semaphore>,
@@ -96,12 +96,12 @@ fn queue_starting_with<T>(first_message: T) -> (mpsc::Sender<T>, mpsc::Receiver<
 impl<In, Out> InteractiveStream<In, Out> {
     fn new(queue: mpsc::Sender<In>, outputs: Streaming<Out>) -> InteractiveStream<In, Out> {
         let send_credit = Arc::new(Semaphore::new(0));
-        InteractiveStream { inputs: Inputs { queue, send_credit }, outputs }
+        InteractiveStream { inputs: InputSender { queue, send_credit }, outputs }
     }
 
     /// A handle for sending on this stream.
     #[must_use]
-    pub fn inputs(&self) -> Inputs<In> {
+    pub fn inputs(&self) -> InputSender<In> {
         self.inputs.clone()
     }
 }
@@ -112,13 +112,13 @@ impl<In, Out> Drop for InteractiveStream<In, Out> {
     }
 }
 
-impl<In> Clone for Inputs<In> {
-    fn clone(&self) -> Inputs<In> {
-        Inputs { queue: self.queue.clone(), send_credit: Arc::clone(&self.send_credit) }
+impl<In> Clone for InputSender<In> {
+    fn clone(&self) -> InputSender<In> {
+        InputSender { queue: self.queue.clone(), send_credit: Arc::clone(&self.send_credit) }
     }
 }
 
-impl<In> Inputs<In> {
+impl<In> InputSender<In> {
     /// Adds the bytes that the node has granted to the send credit. The credit never exceeds
     /// `EXEC_WINDOW_BYTES`, however much the node grants.
     fn add_credit(&self, grant: CreditGrant) {
@@ -152,7 +152,7 @@ impl<In> Inputs<In> {
     }
 }
 
-impl Inputs<ExecInput> {
+impl InputSender<ExecInput> {
     /// Writes to the program's standard input. Waits for send credit.
     ///
     /// # Errors
@@ -179,7 +179,7 @@ impl Inputs<ExecInput> {
     }
 }
 
-impl Inputs<ForwardInput> {
+impl InputSender<ForwardInput> {
     /// Writes to the connection. Waits for send credit.
     ///
     /// # Errors
@@ -238,3 +238,7 @@ impl Forward {
         }
     }
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::InputSender as Inputs;

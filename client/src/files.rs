@@ -9,7 +9,7 @@ use yard_proto::v1::{ReadFileRequest, ReadFileResponse};
 
 /// A stream of a file's bytes, in order.
 #[derive(Debug)]
-pub struct FileBytes {
+pub struct FileStream {
     client: Client,
     /// The request for the remaining bytes. Its `offset` and `len` advance with each chunk.
     request: ReadFileRequest,
@@ -22,10 +22,10 @@ pub struct FileBytes {
     reopen_pacer: ReopenPacer,
 }
 
-impl FileBytes {
-    pub(crate) fn new(client: Client, request: ReadFileRequest) -> FileBytes {
+impl FileStream {
+    pub(crate) fn new(client: Client, request: ReadFileRequest) -> FileStream {
         let reopen_pacer = ReopenPacer::new(client.on_wait());
-        FileBytes {
+        FileStream {
             client,
             request,
             reopen_pacer,
@@ -39,8 +39,8 @@ impl FileBytes {
     /// data, for example because the user has too many requests open on the node. The default is
     /// the callback in the client's `Options::on_wait`.
     #[must_use]
-    pub fn on_wait(mut self, callback: fn(&str)) -> FileBytes {
-        self.reopen_pacer.on_wait = callback;
+    pub fn on_wait(mut self, callback: fn(&str)) -> FileStream {
+        self.reopen_pacer.on_repeated_failure = callback;
         self
     }
 
@@ -104,3 +104,7 @@ impl FileBytes {
         self.client.call_with_retries(open_stream).await
     }
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::FileStream as FileBytes;

@@ -35,10 +35,10 @@ pub const UNAUTHENTICATED: tonic::Code = tonic::Code::Unauthenticated;
 pub const INVALID_ARGUMENT: tonic::Code = tonic::Code::InvalidArgument;
 /// The gRPC code for a call that the coordinator's version does not have.
 pub const UNIMPLEMENTED: tonic::Code = tonic::Code::Unimplemented;
-pub use code::{Upload, UploadInputs};
+pub use code::{Upload, UploadSender};
 pub use error::{ClientError, Refusal};
-pub use exec::{Exec, Forward, Inputs, InteractiveStream, StreamClosed};
-pub use files::FileBytes;
+pub use exec::{Exec, Forward, InputSender, InteractiveStream, StreamClosed};
+pub use files::FileStream;
 pub use login::{LoggedIn, login, login_at_any};
 pub use logs::{LogItem, Logs};
 pub use watch::{Watch, WatchItem};
@@ -58,4 +58,7 @@ pub fn new_request_id() -> RequestId {
 
 // Former names, which released programs use.
 #[doc(hidden)]
-pub use self::{InteractiveStream as Visit, StreamClosed as VisitOver};
+pub use self::{
+    FileStream as FileBytes, InputSender as Inputs, InteractiveStream as Visit,
+    StreamClosed as VisitOver, UploadSender as UploadInputs,
+};

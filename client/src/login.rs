@@ -6,7 +6,7 @@ use tonic::{Request, Status};
 use yard_proto::convert;
 use yard_proto::v1::user_service_client::UserServiceClient;
 use yard_proto::v1::{LoginRequest, Secret};
-use yard_runtime::identity::{Identity, KeyRequest, PrincipalKind, Token, TokenKind};
+use yard_runtime::identity::{Identity, KeyWithCsr, PrincipalKind, Token, TokenKind};
 use yard_runtime::tls::{self, ClientTls, ConnectError, ExpectedServer};
 
 /// How long the server may take to respond.
@@ -33,10 +33,10 @@ pub async fn login(address: &str, token: &str) -> Result<LoggedIn, ClientError> 
     let tls = ClientTls::pinned(token.fingerprint);
     let channel = tls::channel(address, &tls, ExpectedServer::Any(PrincipalKind::Member));
     let mut client = UserServiceClient::new(channel.map_err(ClientError::Address)?);
-    let key = KeyRequest::new()?;
+    let key = KeyWithCsr::new()?;
     let mut request = Request::new(LoginRequest {
-        request_id: convert::request_id_bytes(new_request_id()),
-        token_id: convert::token_id_bytes(token.id),
+        request_id: convert::request_id_to_bytes(new_request_id()),
+        token_id: convert::token_id_to_bytes(token.id),
         token_secret: Some(Secret { text: token.secret.reveal().to_string() }),
         csr_der: key.der().to_vec().into(),
     });
@@ -58,7 +58,7 @@ pub async fn login(address: &str, token: &str) -> Result<LoggedIn, ClientError> 
     let certificate_der = response.chain_der.first().ok_or(missing_part_error("certificate"))?;
     // Trust the CAs from the handshake, whose fingerprint was checked, not those in the response.
     let trust = tls.pinned_trust().ok_or(missing_part_error("CAs"))?;
-    Ok(LoggedIn { identity: key.complete(certificate_der, trust)?, name: response.name })
+    Ok(LoggedIn { identity: key.into_identity(certificate_der, trust)?, name: response.name })
 }
 
 /// Logs in at the first of these coordinators that is available.

@@ -52,7 +52,7 @@ impl Logs {
     /// client's `on_wait`.
     #[must_use]
     pub fn on_wait(mut self, callback: fn(&str)) -> Logs {
-        self.reopen_pacer.on_wait = callback;
+        self.reopen_pacer.on_repeated_failure = callback;
         self
     }
 
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_bytes_and_heads_are_dropped() {
+    fn repeated_bytes_and_headers_are_dropped() {
         let mut resume_point = ResumePoint::default();
         assert_eq!(
             offset_and_text(resume_point.advance(chunk(0, 5, "abc"))),

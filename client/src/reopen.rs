@@ -16,7 +16,7 @@ const FAILURES_BEFORE_NOTIFYING: u32 = 3;
 pub(crate) struct ReopenPacer {
     /// Notifies the caller that the stream is delayed. Called with the reason when the consecutive
     /// failures reach [`FAILURES_BEFORE_NOTIFYING`].
-    pub(crate) on_wait: fn(&str),
+    pub(crate) on_repeated_failure: fn(&str),
     consecutive_failures: u32,
     /// The earliest time at which the stream may be reopened, if there is a delay.
     reopen_at: Option<Instant>,
@@ -24,7 +24,7 @@ pub(crate) struct ReopenPacer {
 
 impl ReopenPacer {
     pub(crate) fn new(on_wait: fn(&str)) -> ReopenPacer {
-        ReopenPacer { on_wait, consecutive_failures: 0, reopen_at: None }
+        ReopenPacer { on_repeated_failure: on_wait, consecutive_failures: 0, reopen_at: None }
     }
 
     /// Records that the stream has delivered data.
@@ -38,7 +38,7 @@ impl ReopenPacer {
         self.consecutive_failures = self.consecutive_failures.saturating_add(1);
         self.reopen_at = (self.consecutive_failures > 1).then(|| Instant::now() + REOPEN_DELAY);
         if self.consecutive_failures == FAILURES_BEFORE_NOTIFYING {
-            (self.on_wait)(&describe_status(status));
+            (self.on_repeated_failure)(&describe_status(status));
         }
     }
 

@@ -51,17 +51,17 @@ struct WriteStream {
 }
 
 /// Why one try to write a file failed.
-enum SendTryError {
+enum SendError {
     /// A retry may succeed.
     Transient(Status),
     Permanent(WriteError),
 }
 
-impl From<Status> for SendTryError {
-    fn from(status: Status) -> SendTryError {
+impl From<Status> for SendError {
+    fn from(status: Status) -> SendError {
         match decide_retry(&status) {
-            RetryDecision::Fail => SendTryError::Permanent(WriteError::Client(status.into())),
-            RetryDecision::Retry | RetryDecision::Redirect(_) => SendTryError::Transient(status),
+            RetryDecision::Fail => SendError::Permanent(WriteError::Client(status.into())),
+            RetryDecision::Retry | RetryDecision::Redirect(_) => SendError::Transient(status),
         }
     }
 }
@@ -126,11 +126,11 @@ impl FileWriter {
             let mut resume_offset = 0;
             let status = match self.try_send(header, read_at, &mut resume_offset).await {
                 Ok(()) => return Ok(()),
-                Err(SendTryError::Permanent(error)) => {
+                Err(SendError::Permanent(error)) => {
                     self.stream = None;
                     return Err(error);
                 }
-                Err(SendTryError::Transient(status)) => status,
+                Err(SendError::Transient(status)) => status,
             };
             self.stream = None;
             if resume_offset > highest_offset {
@@ -151,10 +151,10 @@ impl FileWriter {
         header: &FileBegin,
         read_at: &mut dyn FnMut(u64) -> io::Result<Bytes>,
         resume_offset: &mut u64,
-    ) -> Result<(), SendTryError> {
+    ) -> Result<(), SendError> {
         if self.stream.is_none() {
             let new_stream = open_stream(&self.client, &self.directory).await;
-            self.stream = Some(new_stream.map_err(|error| SendTryError::Permanent(error.into()))?);
+            self.stream = Some(new_stream.map_err(|error| SendError::Permanent(error.into()))?);
         }
         // The stream was opened above, so it always exists here.
         let Some(stream) = &mut self.stream else { return Ok(()) };
@@ -168,7 +168,7 @@ impl FileWriter {
             let mut read_offset = 0;
             loop {
                 let chunk = read_at(read_offset)
-                    .map_err(|error| SendTryError::Permanent(WriteError::Source(error)))?;
+                    .map_err(|error| SendError::Permanent(WriteError::Source(error)))?;
                 if chunk.is_empty() {
                     break;
                 }
@@ -195,8 +195,8 @@ fn is_private(mode: u32) -> bool {
     mode & 0o077 == 0
 }
 
-fn unexpected_reply_error() -> SendTryError {
-    SendTryError::Permanent(WriteError::Client(ClientError::Incomplete("file status")))
+fn unexpected_reply_error() -> SendError {
+    SendError::Permanent(WriteError::Client(ClientError::Incomplete("file status")))
 }
 
 async fn open_stream(client: &Client, directory: &FilePlace) -> Result<WriteStream, ClientError> {
@@ -220,14 +220,14 @@ impl WriteStream {
         self.requests.send(to_request(payload)).await.is_ok()
     }
 
-    async fn next_reply(&mut self) -> Result<Reply, SendTryError> {
+    async fn next_reply(&mut self) -> Result<Reply, SendError> {
         loop {
             match self.responses.message().await? {
                 Some(WriteFilesResponse { what: Some(payload) }) => return Ok(payload),
                 // A message type that this version does not know.
                 Some(WriteFilesResponse { what: None }) => {}
                 None => {
-                    return Err(SendTryError::Transient(Status::unavailable(
+                    return Err(SendError::Transient(Status::unavailable(
                         "the response stream closed early",
                     )));
                 }

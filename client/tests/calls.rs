@@ -11,15 +11,15 @@ use tonic::{Code, Request, Response, Status, async_trait};
 use yard_client::{Client, ClientError, Options, login};
 use yard_common::ErrorCode;
 use yard_common::id::{ClusterId, MemberId, PrincipalId};
-use yard_proto::convert::error::Refused;
+use yard_proto::convert::error::ErrorStatus;
 use yard_proto::v1::user_service_server::{UserService, UserServiceServer};
 use yard_proto::v1::*;
 use yard_runtime::identity::{
-    Authority, CERTIFICATE_LIFETIME_MS, Identity, KeyRequest, Principal, Token, TokenKind,
+    Authority, CERTIFICATE_LIFETIME_MS, Identity, KeyWithCsr, Principal, Token, TokenKind,
     TokenSecret,
 };
 use yard_runtime::shutdown::{CancellationToken, TokioTasks};
-use yard_runtime::tls::{Caller, ClientPolicy, Incoming, ServerTls};
+use yard_runtime::tls::{ClientPolicy, ConnectionInfo, Incoming, ServerTls};
 
 const COORDINATOR: Principal = Principal::Member(MemberId(1));
 const USER: Principal = Principal::User(PrincipalId(3));
@@ -34,10 +34,10 @@ fn new_authority() -> Arc<Authority> {
 }
 
 fn issue_identity(authority: &Authority, principal: Principal) -> Identity {
-    let key = KeyRequest::new().unwrap();
+    let key = KeyWithCsr::new().unwrap();
     let lifetime_ms = CERTIFICATE_LIFETIME_MS;
     let issued = authority.issue(key.der(), principal, &[], now_wall_ms(), lifetime_ms).unwrap();
-    key.complete(&issued.certificate, authority.trust().clone()).unwrap()
+    key.into_identity(&issued.certificate, authority.trust().clone()).unwrap()
 }
 
 /// The scripted behavior of a fake coordinator, and the requests that it has received.
@@ -84,11 +84,11 @@ impl UserService for FakeCoordinator {
         script.who_am_i_call_count += 1;
         if let Some(leader) = &script.leader_hint {
             let code = ErrorCode::StaleLeader;
-            let refused = Refused::new(Code::Unavailable, code, "not the leader");
-            return Err(refused.with("leader", leader).into());
+            let refused = ErrorStatus::new(Code::Unavailable, code, "not the leader");
+            return Err(refused.with_metadata("leader", leader).into());
         }
-        let caller: &Caller = request.extensions().get().unwrap();
-        let name = caller.peer.as_ref().unwrap().principal.to_string();
+        let caller: &ConnectionInfo = request.extensions().get().unwrap();
+        let name = caller.authenticated_peer.as_ref().unwrap().principal.to_string();
         let user = User { name, ..User::default() };
         Ok(Response::new(WhoAmIResponse { user: Some(user), ..WhoAmIResponse::default() }))
     }
@@ -106,8 +106,8 @@ impl UserService for FakeCoordinator {
         &self,
         request: Request<LoginRequest>,
     ) -> Result<Response<CertificateResponse>, Status> {
-        let caller: Caller = request.extensions().get::<Caller>().unwrap().clone();
-        assert!(caller.peer.is_none(), "a user who logs in has no certificate yet");
+        let caller: ConnectionInfo = request.extensions().get::<ConnectionInfo>().unwrap().clone();
+        assert!(caller.authenticated_peer.is_none(), "a user who logs in has no certificate yet");
         let request = request.into_inner();
         let secret = TokenSecret::from_text(&request.token_secret.unwrap().text);
         self.script.lock().unwrap().login_secrets.push(secret);
@@ -191,7 +191,7 @@ async fn hints_lead_to_the_leader_and_are_remembered() {
 async fn mutating_call_is_retried_with_the_same_request_id() {
     let authority = new_authority();
     let mut tasks = new_tokio_tasks();
-    let stale_leader = Refused::new(Code::Unavailable, ErrorCode::StaleLeader, "replaced");
+    let stale_leader = ErrorStatus::new(Code::Unavailable, ErrorCode::StaleLeader, "replaced");
     let add_errors = vec![Status::unavailable("no leader"), stale_leader.into()];
     let (address, script) =
         start_coordinator(&mut tasks, &authority, Script { add_errors, ..Script::default() }).await;
@@ -214,7 +214,7 @@ async fn mutating_call_is_retried_with_the_same_request_id() {
 async fn permission_denial_is_not_retried() {
     let authority = new_authority();
     let mut tasks = new_tokio_tasks();
-    let denial = Refused::new(Code::PermissionDenied, ErrorCode::NotAllowed, "not yours");
+    let denial = ErrorStatus::new(Code::PermissionDenied, ErrorCode::NotAllowed, "not yours");
     let script = Script { add_errors: vec![denial.into()], ..Script::default() };
     let (address, script) = start_coordinator(&mut tasks, &authority, script).await;
     let client = new_client(&authority, &[address], LONG_RETRY_TIMEOUT);
@@ -231,9 +231,10 @@ async fn refusal_from_an_earlier_incarnation_is_ignored() {
     let mut tasks = new_tokio_tasks();
     let known_incarnation = 7;
     let revoked_user_script = |incarnation: u32| {
-        let refusal = Refused::new(Code::Unauthenticated, ErrorCode::Revoked, "you are revoked");
+        let refusal =
+            ErrorStatus::new(Code::Unauthenticated, ErrorCode::Revoked, "you are revoked");
         let mut status = Status::from(refusal);
-        status.metadata_mut().insert(yard_proto::INCARNATION, incarnation.into());
+        status.metadata_mut().insert(yard_proto::INCARNATION_HEADER, incarnation.into());
         Script { add_errors: vec![status], ..Script::default() }
     };
     let stale_incarnation = 1;
@@ -321,7 +322,7 @@ async fn login_exchanges_a_token_for_a_working_identity() {
     let token = Token::mint(TokenKind::Login, authority.trust().fingerprint());
     let logged_in = login(&address.to_string(), &token.reveal()).await.unwrap();
     assert_eq!(logged_in.name, "ann");
-    assert_eq!(logged_in.identity.peer().principal, USER);
+    assert_eq!(logged_in.identity.certificate_info().principal, USER);
     assert_eq!(script.lock().unwrap().login_secrets, [Some(token.secret)]);
     let options = Options::new(vec![address.to_string()], logged_in.identity);
     let client = Client::connect(&options).unwrap();

@@ -43,7 +43,7 @@ impl Cpus {
     ///
     /// # Errors
     /// [`AmountError::TooLarge`] above 4,294,967 cores.
-    pub fn cores(count: u32) -> Result<Cpus, AmountError> {
+    pub fn from_cores(count: u32) -> Result<Cpus, AmountError> {
         count.checked_mul(1000).map(Cpus).ok_or(AmountError::TooLarge)
     }
 }
@@ -191,7 +191,7 @@ impl Amounts {
 
     /// Whether CPU, memory and disk each fit into `available`.
     #[must_use]
-    pub fn fits(&self, available: &Amounts) -> bool {
+    pub fn fits_in(&self, available: &Amounts) -> bool {
         self.cpu_milli <= available.cpu_milli
             && self.memory_bytes <= available.memory_bytes
             && self.disk_bytes <= available.disk_bytes
@@ -245,6 +245,23 @@ impl Amounts {
             memory_bytes: self.memory_bytes.min(other.memory_bytes),
             disk_bytes: self.disk_bytes.min(other.disk_bytes),
         }
+    }
+}
+
+// Former names, which released programs use.
+#[doc(hidden)]
+impl Cpus {
+    pub fn cores(count: u32) -> Result<Cpus, AmountError> {
+        Self::from_cores(count)
+    }
+}
+
+// Former names, which released programs use.
+#[doc(hidden)]
+impl Amounts {
+    #[must_use]
+    pub fn fits(&self, available: &Amounts) -> bool {
+        self.fits_in(available)
     }
 }
 
@@ -333,7 +350,7 @@ mod tests {
             let a = to_amounts(a);
             let b = to_amounts(b);
             let sum = a.checked_add(&b).unwrap();
-            prop_assert!(a.fits(&sum) && b.fits(&sum));
+            prop_assert!(a.fits_in(&sum) && b.fits_in(&sum));
             prop_assert_eq!(sum.checked_sub(&b), Some(a));
         }
     }

@@ -11,11 +11,11 @@ pub struct CapabilityInfo {
     pub name: &'static str,
     /// The version that introduced the capability. For capabilities from 0.3.0 on, a job can use
     /// the capability only once the cluster has reached that version's feature level.
-    pub since: &'static str,
+    pub since_version: &'static str,
     /// Whether the capability is always available, or depends on the node.
     pub support: Support,
     /// What the capability allows, worded to complete "this agent does not support ...".
-    pub allows: &'static str,
+    pub description: &'static str,
 }
 
 /// How an agent decides whether to report a capability.
@@ -30,17 +30,17 @@ pub enum Support {
 /// Defines a constant per capability, and the table of all of them.
 macro_rules! capabilities {
     ($($(#[$doc:meta])* $constant:ident $name:literal $since:literal $support:ident
-        $allows:literal,)*) => {
-        $(#[doc = concat!("The capability for ", $allows, ".")]
+        $description:literal,)*) => {
+        $(#[doc = concat!("The capability for ", $description, ".")]
         $(#[$doc])*
         pub const $constant: &str = $name;)*
 
         /// All capabilities with a fixed name, oldest first.
         pub const KNOWN_CAPABILITIES: &[CapabilityInfo] = &[$(CapabilityInfo {
             name: $constant,
-            since: $since,
+            since_version: $since,
             support: Support::$support,
-            allows: $allows,
+            description: $description,
         }),*];
     };
 }
@@ -56,9 +56,9 @@ capabilities! {
     PMI "launch.pmi" "0.2.0" Always "multi-node MPI and MPICH",
     /// The agent connects to the other agents of a gang, as preflight checks require. The reported
     /// value is the port on which it listens for them, if it listens.
-    GANG "gang" "0.2.0" Probed "preflight checks",
+    GANG_CONNECTIONS "gang" "0.2.0" Probed "preflight checks",
     /// The reported value is the directory's path.
-    SHARED "shared" "0.2.0" Probed "a shared directory",
+    SHARED_DIRECTORY "shared" "0.2.0" Probed "a shared directory",
     CODE "code" "0.2.0" Always "uploaded code",
     PACKAGES "packages" "0.2.0" Probed "Python packages",
     PACKAGES_LOCKED "packages.locked" "0.2.0" Probed "uv.lock",
@@ -125,7 +125,7 @@ mod tests {
         assert_eq!(names.len(), KNOWN_CAPABILITIES.len());
         assert!(
             KNOWN_CAPABILITIES
-                .is_sorted_by_key(|capability| parse_version(capability.since).unwrap())
+                .is_sorted_by_key(|capability| parse_version(capability.since_version).unwrap())
         );
     }
 

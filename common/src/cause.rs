@@ -218,7 +218,7 @@ impl ExitCause {
     /// with the job's own requests. Nor is it blamed for events that may be intentional, such as
     /// stopping the agent, the node or the coordinators.
     #[must_use]
-    pub fn blames_machine(self) -> bool {
+    pub fn blames_node(self) -> bool {
         match self {
             ExitCause::GpuFault(_)
             | ExitCause::NodeOutOfMemory
@@ -355,6 +355,15 @@ impl fmt::Display for ExitCause {
     }
 }
 
+// Former names, which released programs use.
+#[doc(hidden)]
+impl ExitCause {
+    #[must_use]
+    pub fn blames_machine(self) -> bool {
+        self.blames_node()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -381,7 +390,7 @@ mod tests {
     fn nodes_are_blamed_only_for_their_own_faults() {
         let lost = ExitCause::Lost;
         for cause in [ExitCause::GpuFault(79), lost(LostReason::Record)] {
-            assert!(cause.blames_machine() && cause.fault() == Fault::Infra, "{cause}");
+            assert!(cause.blames_node() && cause.fault() == Fault::Infra, "{cause}");
         }
         let prepare_failed = ExitCause::PrepareFailed;
         for cause in [
@@ -394,7 +403,7 @@ mod tests {
             prepare_failed(PrepareStep::Account),
             prepare_failed(PrepareStep::Barrier),
         ] {
-            assert!(!cause.blames_machine(), "{cause}");
+            assert!(!cause.blames_node(), "{cause}");
         }
     }
 

@@ -3,7 +3,7 @@
 //! These tables generate `docs/reference/environment.md`. A test fails if the source code uses a
 //! `YARD_` variable that the tables lack.
 
-use crate::spec::placeholder::ENVIRONMENT_ONLY;
+use crate::spec::placeholder::NON_PLACEHOLDER_VARIABLES;
 
 /// Related variables: one section of the reference.
 #[derive(Clone, Copy, Debug)]
@@ -39,7 +39,7 @@ pub fn reference_page() -> String {
         .chain(CLI_AND_OPERATOR_VARIABLES)
         .map(VariableGroup::render_markdown)
         .collect();
-    let names_unusable_as_placeholders = code_list(ENVIRONMENT_ONLY.iter().copied());
+    let names_unusable_as_placeholders = code_list(NON_PLACEHOLDER_VARIABLES.iter().copied());
     format!(
         "# Environment variables\n\n\
          <!-- Generated from common/src/environment.rs. To update: \

@@ -97,7 +97,7 @@ impl fmt::Display for MigProfile {
 
 /// The quantity of GPUs that one node of a gang needs: whole devices, a fraction, or MIG instances.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
-pub enum GpuCount {
+pub enum GpuQuantity {
     /// No GPUs.
     #[default]
     #[n(0)]
@@ -118,7 +118,7 @@ pub enum GpuCount {
 pub struct GpuRequest {
     /// The number of devices, or the fraction of one.
     #[n(0)]
-    pub count: GpuCount,
+    pub count: GpuQuantity,
     /// The acceptable models, in order of preference; empty means any. All devices of a gang have
     /// the same model.
     #[n(1)]
@@ -131,15 +131,15 @@ pub struct GpuRequest {
 impl GpuRequest {
     /// No GPUs.
     pub const NONE: GpuRequest =
-        GpuRequest { count: GpuCount::None, models: Vec::new(), memory_min: Bytes(0) };
+        GpuRequest { count: GpuQuantity::None, models: Vec::new(), memory_min: Bytes(0) };
 
     /// Whether a device, healthy or not, is of a kind that the request accepts.
     #[must_use]
     pub fn accepts(&self, device: &GpuDevice) -> bool {
         let profile = match self.count {
-            GpuCount::None => return false,
-            GpuCount::Whole(_) | GpuCount::Part(_) => None,
-            GpuCount::Mig(profile, _) => Some(profile),
+            GpuQuantity::None => return false,
+            GpuQuantity::Whole(_) | GpuQuantity::Part(_) => None,
+            GpuQuantity::Mig(profile, _) => Some(profile),
         };
         device.mig == profile
             && device.memory >= self.memory_min
@@ -150,11 +150,11 @@ impl GpuRequest {
     #[must_use]
     pub fn parts(&self) -> u64 {
         match self.count {
-            GpuCount::None => 0,
-            GpuCount::Whole(count) | GpuCount::Mig(_, count) => {
+            GpuQuantity::None => 0,
+            GpuQuantity::Whole(count) | GpuQuantity::Mig(_, count) => {
                 u64::from(count) * u64::from(GPU_PARTS)
             }
-            GpuCount::Part(parts) => parts.into(),
+            GpuQuantity::Part(parts) => parts.into(),
         }
     }
 }
@@ -174,7 +174,7 @@ impl DeviceSet {
     /// If `position` is 128 or more. Inventories are checked against this limit when they are
     /// received.
     #[must_use]
-    pub fn one(position: usize) -> DeviceSet {
+    pub fn single(position: usize) -> DeviceSet {
         assert!(position < 128, "device position {position} out of range");
         if position < 64 { DeviceSet(1 << position, 0) } else { DeviceSet(0, 1 << (position - 64)) }
     }
@@ -194,7 +194,7 @@ impl DeviceSet {
     /// Whether the device is in the set.
     #[must_use]
     pub fn contains(self, position: usize) -> bool {
-        position < 128 && self.intersects(DeviceSet::one(position))
+        position < 128 && self.intersects(DeviceSet::single(position))
     }
 
     /// Number of devices.
@@ -225,7 +225,7 @@ impl FromIterator<usize> for DeviceSet {
     fn from_iter<I: IntoIterator<Item = usize>>(positions: I) -> DeviceSet {
         positions
             .into_iter()
-            .fold(DeviceSet::EMPTY, |set, position| set.union(DeviceSet::one(position)))
+            .fold(DeviceSet::EMPTY, |set, position| set.union(DeviceSet::single(position)))
     }
 }
 
@@ -259,14 +259,36 @@ impl GpuGrant {
 
     /// A fraction of the device at `position`.
     #[must_use]
-    pub fn part(position: usize, parts: u16) -> GpuGrant {
-        GpuGrant { devices: DeviceSet::one(position), parts }
+    pub fn fraction(position: usize, parts: u16) -> GpuGrant {
+        GpuGrant { devices: DeviceSet::single(position), parts }
     }
 
     /// The number of granted parts, summed over all devices.
     #[must_use]
     pub fn total_parts(&self) -> u64 {
         u64::from(self.devices.len()) * u64::from(self.parts)
+    }
+}
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::GpuQuantity as GpuCount;
+
+// Former names, which released programs use.
+#[doc(hidden)]
+impl GpuGrant {
+    #[must_use]
+    pub fn part(position: usize, parts: u16) -> GpuGrant {
+        Self::fraction(position, parts)
+    }
+}
+
+// Former names, which released programs use.
+#[doc(hidden)]
+impl DeviceSet {
+    #[must_use]
+    pub fn one(position: usize) -> DeviceSet {
+        Self::single(position)
     }
 }
 

@@ -44,7 +44,7 @@ pub fn clamp_interval_ms(interval_ms: u64, lease_ms: u64) -> u64 {
 /// shortest interval. With this addition, it suspects any node of having failed after two of that
 /// node's intervals without a heartbeat.
 #[must_use]
-pub fn extra_grace_ms(interval_ms: u64, lease_ms: u64) -> u64 {
+pub fn extra_detection_delay_ms(interval_ms: u64, lease_ms: u64) -> u64 {
     2 * (clamp_interval_ms(interval_ms, lease_ms) - INTERVAL_MS_MIN)
 }
 

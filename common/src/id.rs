@@ -120,11 +120,10 @@ dense_id!(/// Resources held by one attempt, or by the attempts of one chain in 
     AllocationId(u64));
 dense_id!(/// A coordinator. The id is never reused after its removal.
     MemberId(u64));
-dense_id!(/// The interned resource request of a task. It is unrelated to a provider's machine
-    /// type, which the glossary calls a shape.
-    ShapeId(u32));
-dense_id!(/// A volume of a workspace. The name comes from `yard mount`, which manages volumes.
-    MountId(u32));
+dense_id!(/// The interned resource request of a task.
+    TaskShapeId(u32));
+dense_id!(/// A volume of a workspace.
+    VolumeId(u32));
 dense_id!(/// A cluster's incarnation. Each restore from a backup starts a higher one.
     Incarnation(u32));
 dense_id!(/// The version of a node's desired set. `State::apply` assigns increasing values.
@@ -278,7 +277,7 @@ impl fmt::Display for LeaderId {
 
 // Former names, which released programs use.
 #[doc(hidden)]
-pub use self::DenseId as Dense;
+pub use self::{DenseId as Dense, TaskShapeId as ShapeId, VolumeId as MountId};
 
 #[cfg(test)]
 mod tests {

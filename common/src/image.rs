@@ -24,7 +24,7 @@ pub struct Digest(#[cbor(n(0), with = "minicbor::bytes")] pub [u8; 32]);
 impl Digest {
     /// Parses 64 lowercase hexadecimal digits.
     #[must_use]
-    pub fn of_hex(digits: &str) -> Option<Digest> {
+    pub fn from_hex(digits: &str) -> Option<Digest> {
         let is_hex_digit = |byte: u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
         if digits.len() != 64 || !digits.bytes().all(is_hex_digit) {
             return None;
@@ -37,7 +37,7 @@ impl Digest {
     /// Parses `sha256:` followed by 64 lowercase hexadecimal digits.
     #[must_use]
     pub fn parse(text: &str) -> Option<Digest> {
-        Digest::of_hex(text.strip_prefix("sha256:")?)
+        Digest::from_hex(text.strip_prefix("sha256:")?)
     }
 
     /// The hexadecimal digits, without the `sha256:` prefix.
@@ -182,7 +182,7 @@ fn parse_file_image(text: &str) -> Result<Option<FileImage>, BadReference> {
         };
         if path.is_empty() {
             return invalid_reference(
-                Defect::NoPath(transport),
+                Defect::MissingPath(transport),
                 "the reference has no path",
                 format!("write {transport}/path"),
             );
@@ -196,7 +196,11 @@ fn parse_file_image(text: &str) -> Result<Option<FileImage>, BadReference> {
         Format::DockerArchive
     } else if has_suffix(&[".sif"]) {
         let fix = "extract its file system: apptainer sif dump 4 FILE >image.sqsh";
-        return invalid_reference(Defect::Apptainer, "Apptainer images are not supported", fix);
+        return invalid_reference(
+            Defect::ApptainerImage,
+            "Apptainer images are not supported",
+            fix,
+        );
     } else if text.starts_with(['/', '.', '~']) {
         let fix = "write docker-archive:FILE or oci:DIR, or name a file that ends in .sqsh";
         return invalid_reference(
@@ -221,21 +225,21 @@ fn is_domain(word: &str) -> bool {
 fn reject_pasted_non_reference(text: &str) -> Result<(), BadReference> {
     if let Some((_, rest)) = text.split_once("://") {
         return invalid_reference(
-            Defect::Scheme(rest),
+            Defect::UrlScheme(rest),
             "an image reference has no URL scheme",
             format!("write {rest}"),
         );
     }
     if let Some(rest) = text.strip_prefix("docker pull ") {
         return invalid_reference(
-            Defect::Command(rest.trim()),
+            Defect::DockerPullCommand(rest.trim()),
             "this is a command, not an image reference",
             format!("write {}", rest.trim()),
         );
     }
     if text == "none" {
         return invalid_reference(
-            Defect::LiteralNone,
+            Defect::NamedNone,
             "this would refer to a Docker Hub image",
             format!("for no image, write {NO_IMAGE}"),
         );
@@ -244,7 +248,7 @@ fn reject_pasted_non_reference(text: &str) -> Result<(), BadReference> {
         let fix = "push the image to a registry, or use the file from: docker save IMAGE -o \
              FILE.tar";
         return invalid_reference(
-            Defect::DockerDaemon,
+            Defect::DockerDaemonTransport,
             "nodes cannot read images from your local Docker daemon",
             fix,
         );
@@ -261,7 +265,7 @@ fn parse_registry_image(text: &str) -> Result<RegistryImage, BadReference> {
             Some(digest) => (name, Some(digest)),
             None if digest.contains(['#', '/']) => {
                 return invalid_reference(
-                    Defect::Credentials,
+                    Defect::EmbeddedCredentials,
                     "an image reference cannot contain credentials",
                     "name a secret in image.login",
                 );
@@ -313,7 +317,7 @@ fn parse_registry_image(text: &str) -> Result<RegistryImage, BadReference> {
         let lowercase = text.replacen(path, &path.to_ascii_lowercase(), 1);
         let fix = format!("write {lowercase}");
         return invalid_reference(
-            Defect::Uppercase(&lowercase),
+            Defect::UppercaseName(&lowercase),
             "image names must be lowercase",
             fix,
         );
@@ -377,6 +381,15 @@ impl fmt::Display for Reference {
 // Former names, kept as aliases for code that was written against earlier releases.
 #[doc(hidden)]
 pub use self::{FileImage as Local, NO_IMAGE as HOST, RegistryImage as Remote};
+
+// Former names, which released programs use.
+#[doc(hidden)]
+impl Digest {
+    #[must_use]
+    pub fn of_hex(digits: &str) -> Option<Digest> {
+        Self::from_hex(digits)
+    }
+}
 
 #[cfg(test)]
 mod tests {

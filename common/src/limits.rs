@@ -16,7 +16,7 @@ pub const JOB_FILE_BYTES_MAX: usize = 1024 * 1024;
 /// Nesting depth of mappings and lists in a job file.
 pub const JOB_FILE_DEPTH_MAX: usize = 16;
 /// Syntax tree nodes (scalars, lists and mappings) of a job file.
-pub const JOB_FILE_NODES_MAX: usize = 50_000;
+pub const JOB_FILE_SYNTAX_NODES_MAX: usize = 50_000;
 /// Problems that are reported for one job file; further problems are only counted.
 pub const JOB_FILE_PROBLEMS_MAX: usize = 100;
 
@@ -46,7 +46,7 @@ pub const LABELS_MAX: usize = 64;
 /// Nodes that `exclude_nodes` or `only_nodes` may name.
 pub const NODE_LIST_MAX: usize = 1_024;
 /// Rows of `array.each`. More rows would not fit into a spec, even if they were very short.
-pub const EACH_ROWS_MAX: usize = 20_000;
+pub const ARRAY_EACH_ROWS_MAX: usize = 20_000;
 /// Entries in each of `env`, `secrets`, `inputs`, `outputs` and `mounts`.
 pub const SPEC_ENTRIES_MAX: usize = 512;
 /// Absolute value of a job's priority.
@@ -65,7 +65,7 @@ pub const NODES_MAX: usize = 20_000;
 /// Assignments on one node at a time, including those that are stopping.
 pub const NODE_ASSIGNMENTS_MAX: usize = 1_024;
 /// A node is cordoned once it is blamed for consecutive failures of this many different jobs.
-pub const NODE_FAILURES_MAX: usize = 2;
+pub const NODE_FAILED_JOBS_MAX: usize = 2;
 /// How long a failure counts toward [`NODE_FAILED_JOBS_MAX`]: 10 minutes.
 pub const NODE_FAILURE_WINDOW_MS: u64 = 10 * 60 * 1_000;
 /// Voting coordinators.
@@ -148,7 +148,7 @@ pub const LOG_EXPORT_CHUNK_BYTES_MAX: usize = 4 * LOG_READ_BYTES_MAX;
 pub const LOG_EXPORT_MESSAGE_BYTES_MAX: usize = LOG_EXPORT_CHUNK_BYTES_MAX + 16 * 1024;
 /// Size of a file on the node that records the destination of a log export, or how much has been
 /// exported.
-pub const LOG_EXPORT_RECORD_BYTES_MAX: usize = 64 * 1024;
+pub const LOG_EXPORT_SIDECAR_BYTES_MAX: usize = 64 * 1024;
 
 // --- Capabilities and path checks -----------------------------------------------------------
 
@@ -199,9 +199,9 @@ pub const FILE_ENTRIES_SCAN_MAX: usize = 1_000_000;
 /// Length of a path below an attempt's directory.
 pub const FILE_PATH_BYTES_MAX: usize = 4_096;
 /// Files and directories of one upload or download; a larger directory must be copied in parts.
-pub const FILES_COPIED_MAX: usize = 100_000;
+pub const TRANSFER_FILES_MAX: usize = 100_000;
 /// Nesting depth of an uploaded or downloaded directory.
-pub const FILES_DEPTH_MAX: usize = 128;
+pub const TRANSFER_DEPTH_MAX: usize = 128;
 
 // --- Connections and files ------------------------------------------------------------------
 
@@ -344,7 +344,7 @@ pub const REGROW_AFTER_MS_MAX: u64 = 3_600_000;
 
 /// Size of a node's report of the assignments that use its volumes. It is usually enough to list
 /// all of them.
-pub const MOUNT_USES_BYTES_MAX: usize = 64 * 1024;
+pub const VOLUME_USE_REPORT_BYTES_MAX: usize = 64 * 1024;
 
 // --- Portal ---------------------------------------------------------------------------------
 
@@ -358,8 +358,9 @@ pub const SESSION_LIFETIME_RANGE_MS: std::ops::RangeInclusive<u64> = 60_000..=30
 const _: () = assert!(SPEC_BYTES_MAX <= JOB_FILE_BYTES_MAX);
 // The canonical text of a spec with the most rows must parse again. A row has at least two syntax
 // nodes: a mapping and a value.
-const _: () = assert!(2 * EACH_ROWS_MAX < JOB_FILE_NODES_MAX, "the most rows must be parsable");
-const _: () = assert!(EACH_ROWS_MAX < ARRAY_TASKS_MAX as usize);
+const _: () =
+    assert!(2 * ARRAY_EACH_ROWS_MAX < JOB_FILE_SYNTAX_NODES_MAX, "the most rows must be parsable");
+const _: () = assert!(ARRAY_EACH_ROWS_MAX < ARRAY_TASKS_MAX as usize);
 const _: () = assert!(NODE_DEVICES_MAX <= 128, "DeviceSet holds 128 devices");
 const _: () = assert!(GANG_NODES_MAX as usize <= NODES_MAX);
 const _: () = assert!(CHAIN_TASKS_MAX <= ARRAY_TASKS_MAX);
@@ -385,7 +386,7 @@ const _: () = assert!(
     SETUP_SCRIPT_BYTES_MAX + SETUP_VARIABLES_MAX * SETUP_VARIABLE_BYTES_MAX
         < SMALL_PAYLOAD_BYTES_MAX / 2
 );
-const _: () = assert!(2 * MOUNT_USES_BYTES_MAX < NODE_DETAILS_BYTES_MAX);
+const _: () = assert!(2 * VOLUME_USE_REPORT_BYTES_MAX < NODE_DETAILS_BYTES_MAX);
 const _: () = assert!(3 * PATH_CHECKS_MAX * PATH_CHECK_PATH_BYTES_MAX < SMALL_PAYLOAD_BYTES_MAX);
 // The exec window is replenished a quarter at a time, so a chunk must fit into a quarter.
 const _: () = assert!(

@@ -13,11 +13,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use yard_common::id::{ClusterId, Incarnation, MemberId, PrincipalId};
-use yard_coordinator::Build;
+use yard_coordinator::BuildInfo;
 use yard_coordinator::env::SystemEnv;
-use yard_coordinator::proposer::{DEFAULT_ROUND_TRIP_MS, DiskOptions, Handle, Options, Service};
+use yard_coordinator::proposer::{
+    DEFAULT_ROUND_TRIP_MS, DiskOptions, Options, RaftHandle, Service,
+};
 use yard_coordinator::raft::{OutboundRpc, Transport, TransportError};
-use yard_coordinator::storage::{Identity, Peer};
+use yard_coordinator::storage::{Peer, StorageIdentity};
 use yard_core::command::{Actor, ClusterCommand, Command, ConfigCommand};
 
 /// How long each measurement runs.
@@ -59,7 +61,7 @@ fn measure_flush_rate(directory: &Path, record_bytes: usize, should_preallocate:
 }
 
 /// Measures proposals per second, and their median and 99th percentile latency in milliseconds.
-async fn measure_proposals(handle: &Handle, client_count: usize) -> (f64, f64, f64) {
+async fn measure_proposals(handle: &RaftHandle, client_count: usize) -> (f64, f64, f64) {
     let started_at = Instant::now();
     let mut client_tasks = tokio::task::JoinSet::new();
     for client_index in 0..client_count {
@@ -106,13 +108,13 @@ async fn run_benchmarks(directory: &Path) {
     }
     let cluster = ClusterId::from_u128(1);
     let incarnation = Incarnation(1);
-    let identity = Identity { cluster, incarnation, member: MemberId(1) };
+    let identity = StorageIdentity { cluster, incarnation, member: MemberId(1) };
     let options = Options {
         identity,
         directory: directory.join("data"),
         disk: DiskOptions::DEFAULT,
         round_trip_ms: DEFAULT_ROUND_TRIP_MS,
-        build: Build::CURRENT,
+        build: BuildInfo::CURRENT,
     };
     let service = Service::start(options, Arc::new(SystemEnv), Arc::new(NoPeersTransport)).await;
     let service = service.expect("the data directory is new");

@@ -18,7 +18,7 @@ use std::sync::{Mutex, PoisonError};
 use tokio::sync::watch;
 use yard_common::id::MemberId;
 use yard_common::limits::{CONFIG_FILE_BYTES_MAX, MEMBERS_MAX};
-use yard_proto::internal::MemberMove;
+use yard_proto::internal::MemberAddressChange;
 use yard_runtime::files::{self, FileError};
 use yard_runtime::tls::endpoint;
 
@@ -172,8 +172,13 @@ impl AddressChanges {
     }
 
     /// Merges the address changes that another coordinator has reported.
-    pub(crate) fn merge_reports(&self, own_id: MemberId, reports: &[MemberMove], peers: &Peers) {
-        let is_valid = |report: &&MemberMove| endpoint(&report.to).is_ok();
+    pub(crate) fn merge_reports(
+        &self,
+        own_id: MemberId,
+        reports: &[MemberAddressChange],
+        peers: &Peers,
+    ) {
+        let is_valid = |report: &&MemberAddressChange| endpoint(&report.to).is_ok();
         for report in reports.iter().take(MEMBERS_MAX).filter(is_valid) {
             let change = AddressChange { from: report.from.clone(), to: report.to.clone() };
             self.changes.send_if_modified(|changes| {
@@ -214,7 +219,7 @@ impl AddressChanges {
     }
 
     /// Deletes the file of locally set changes. Called once all changes are committed.
-    pub(crate) fn remove_file(&self) {
+    pub(crate) fn remove_local_changes_file(&self) {
         let file = self.file.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(file) = file
             && let Err(error) = std::fs::remove_file(&file)
@@ -302,8 +307,11 @@ mod tests {
             "a:1",
             "the new address may be a typo"
         );
-        let report =
-            |to: &str| MemberMove { member_id: OWN_ID.0, from: "a:1".into(), to: to.into() };
+        let report = |to: &str| MemberAddressChange {
+            member_id: OWN_ID.0,
+            from: "a:1".into(),
+            to: to.into(),
+        };
         changes.merge_reports(OWN_ID, &[report("d:1")], &initial_peers);
         assert_eq!(
             changes.effective_address(OWN_ID, "a:1"),
@@ -340,7 +348,8 @@ mod tests {
     fn coordinator_is_called_at_its_verified_new_address() {
         let changes = AddressChanges::empty();
         let initial_peers = peers("a:1", "b:1");
-        let report = MemberMove { member_id: OTHER_ID.0, from: "b:1".into(), to: "c:1".into() };
+        let report =
+            MemberAddressChange { member_id: OTHER_ID.0, from: "b:1".into(), to: "c:1".into() };
         changes.merge_reports(OWN_ID, &[report], &initial_peers);
         assert_eq!(changes.effective_address(OTHER_ID, "b:1"), "b:1");
         changes.mark_verified(OTHER_ID, "c:1");

@@ -54,22 +54,24 @@ impl CertificateManager {
     /// renewals.
     pub(crate) fn is_renewal_due(&self, now_wall_ms: u64, jitter: u64) -> bool {
         let identity = self.identity.lock().unwrap_or_else(PoisonError::into_inner);
-        identity.peer().should_reissue(now_wall_ms, jitter)
+        identity.certificate_info().should_reissue(now_wall_ms, jitter)
     }
 
     /// When the certificate expires.
     pub(crate) fn expires_wall_ms(&self) -> u64 {
         let identity = self.identity.lock().unwrap_or_else(PoisonError::into_inner);
-        identity.peer().not_after_wall_ms
+        identity.certificate_info().not_after_wall_ms
     }
 
     /// Loads the identity from the data directory, and uses it for new connections. Fails if that
     /// would replace a certificate that is valid now with one that is expired or not yet valid.
     pub(crate) fn reload(&self, now_wall_ms: u64) -> Result<(), ReplaceError> {
-        let new_identity = Identity::load(&self.data_dir.identity)?;
+        let new_identity = Identity::load(&self.data_dir.identity_dir)?;
         let current_certificate =
-            self.identity.lock().unwrap_or_else(PoisonError::into_inner).peer().clone();
-        if new_identity.peer().is_valid(now_wall_ms) || !current_certificate.is_valid(now_wall_ms) {
+            self.identity.lock().unwrap_or_else(PoisonError::into_inner).certificate_info().clone();
+        if new_identity.certificate_info().is_valid(now_wall_ms)
+            || !current_certificate.is_valid(now_wall_ms)
+        {
             self.replace(new_identity)
         } else {
             Err(ReplaceError::NotValidNow)
@@ -78,7 +80,7 @@ impl CertificateManager {
 
     /// Saves a new identity in the data directory, and uses it for new connections.
     pub(crate) fn save_and_replace(&self, identity: Identity) -> Result<(), ReplaceError> {
-        identity.save(&self.data_dir.identity)?;
+        identity.save(&self.data_dir.identity_dir)?;
         self.replace(identity)
     }
 

@@ -40,36 +40,42 @@ impl Options {
     /// Describes every setting that the file can contain.
     #[must_use]
     pub fn describe_settings() -> Vec<Setting> {
-        config::settings(Options::from_section)
+        config::list_settings(Options::from_section)
     }
 
     fn from_section(root: &mut Section<'_>) -> Option<Options> {
-        root.describe("Data directory for the coordinator's keys, certificate and Raft log");
+        root.describe_next_key(
+            "Data directory for the coordinator's keys, certificate and Raft log",
+        );
         let data_dir: PathBuf = root.path("folder", Path::new(Options::DEFAULT_DATA_DIR));
-        root.describe(
+        root.describe_next_key(
             "Directory for the keys that encrypt secrets; must be outside the data directory",
         );
         let keys_dir: PathBuf = root.path("keys", &default_keys_dir(&data_dir));
-        root.describe(
+        root.describe_next_key(
             "Account that the coordinator runs as, and that owns the files which root \
              creates for it",
         );
         let user = root.optional("user", "the name of an account");
-        root.describe("Address that users, agents and the other coordinators connect to");
+        root.describe_next_key("Address that users, agents and the other coordinators connect to");
         let listen =
             root.value_or("listen", Options::DEFAULT_LISTEN, "an address such as \"0.0.0.0:7100\"");
         let default_lease_ms = LeaseTimes::DEFAULT.lease_ms();
-        root.describe("The longest lease that a pool may have; the same on all coordinators");
+        root.describe_next_key(
+            "The longest lease that a pool may have; the same on all coordinators",
+        );
         let longest_lease_ms =
             root.duration_ms("longest_lease_ms", default_lease_ms, LEASE_MS_MIN..=LEASE_MS_MAX);
-        root.describe("Servers from which jobs may mount what they describe themselves");
+        root.describe_next_key("Servers from which jobs may mount what they describe themselves");
         let inline_mounts =
             root.list("inline_mounts", INLINE_MOUNTS_MAX, "\"nfs:10.0.0.0/8\" or the like");
         let disk = disk_options(root);
-        root.describe("Disk space, in MiB, for the outputs and logs of machines that pools delete");
+        root.describe_next_key(
+            "Disk space, in MiB, for the outputs and logs of machines that pools delete",
+        );
         let evacuated_mib =
             root.number("evacuated_mib", EVACUATED_BYTES_DEFAULT >> 20, 0..=EVACUATED_MIB_MAX);
-        root.describe(
+        root.describe_next_key(
             "One and a half times the longest usual round trip to another coordinator; the same \
              on all coordinators",
         );
@@ -80,7 +86,7 @@ impl Options {
         );
         let longest_lease = lease_times(longest_lease_ms);
         let base_options =
-            Options { evacuated_bytes: evacuated_mib << 20, ..Options::new(data_dir, listen) };
+            Options { evacuated_bytes_max: evacuated_mib << 20, ..Options::new(data_dir, listen) };
         Some(Options {
             history: history_options(root),
             keys_dir,
@@ -96,13 +102,15 @@ impl Options {
 
 fn disk_options(root: &mut Section<'_>) -> DiskOptions {
     let DiskOptions { flush_timeout_ms, free_bytes_min, reserve_bytes } = DiskOptions::DEFAULT;
-    root.describe("Free disk space, in MiB, below which the coordinator rejects new work");
+    root.describe_next_key("Free disk space, in MiB, below which the coordinator rejects new work");
     let free_mib_min = root.number("disk_floor_mib", free_bytes_min >> 20, 0..=DISK_MIB_MAX);
     // The reserve must hold at least one frame (a batch of entries) of the Raft log, hence the
     // minimum of 1 MiB.
-    root.describe("Disk space, in MiB, reserved for essential writes when the disk is full");
+    root.describe_next_key(
+        "Disk space, in MiB, reserved for essential writes when the disk is full",
+    );
     let reserve_mib = root.number("disk_reserve_mib", reserve_bytes >> 20, 1..=DISK_MIB_MAX);
-    root.describe("Flush time above which a leader transfers leadership");
+    root.describe_next_key("Flush time above which a leader transfers leadership");
     let flush_timeout_ms = root.duration_ms("disk_stuck_ms", flush_timeout_ms, 100..=60_000);
     DiskOptions {
         flush_timeout_ms,
@@ -123,11 +131,15 @@ fn lease_times(lease_ms: u64) -> LeaseTimes {
 
 fn history_options(root: &mut Section<'_>) -> HistoryOptions {
     let defaults = HistoryOptions::default();
-    root.describe("Days for which finished jobs, metrics, usage and audit records are kept");
+    root.describe_next_key(
+        "Days for which finished jobs, metrics, usage and audit records are kept",
+    );
     let days = root.number("history_days", defaults.retention_days, 30..=36_600);
-    root.describe("Size, in MiB, at which the history database evicts old metrics and jobs");
+    root.describe_next_key(
+        "Size, in MiB, at which the history database evicts old metrics and jobs",
+    );
     let size_max_mib = root.number("history_mib", defaults.bytes_max >> 20, 1..=DISK_MIB_MAX);
-    root.describe(
+    root.describe_next_key(
         "Disk space, in MiB, for each user's metrics; above it, old series are downsampled",
     );
     let user_metrics_mib =

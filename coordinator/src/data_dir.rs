@@ -24,7 +24,7 @@ use crate::proposer::{self, DiskOptions, StartError};
 use crate::raft::{FatalError, MembershipError};
 use crate::storage::{self, Peer};
 use crate::timeouts::Timeouts;
-use crate::version::Build;
+use crate::version::BuildInfo;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -34,7 +34,7 @@ use yard_common::limits::CONFIG_FILE_BYTES_MAX;
 use yard_core::command::{ClusterCommand, Command, Rejection};
 use yard_runtime::files::{self, FileError};
 use yard_runtime::identity::{
-    Authority, CERTIFICATE_LIFETIME_MS, Identity, IdentityError, KeyRequest, Principal, Trust,
+    Authority, CERTIFICATE_LIFETIME_MS, Identity, IdentityError, KeyWithCsr, Principal, Trust,
 };
 use yard_runtime::tls::{self, ClientTls, ConnectError, TlsError};
 
@@ -49,7 +49,7 @@ const FIRST_ADMIN_ID: PrincipalId = PrincipalId(0);
 #[derive(Clone, Debug)]
 pub(crate) struct DataDir {
     pub(crate) authority: PathBuf,
-    pub(crate) identity: PathBuf,
+    pub(crate) identity_dir: PathBuf,
     /// The Raft log, snapshots, and promises not to renew leases.
     pub(crate) raft_storage: PathBuf,
     /// The directory `copies/`.
@@ -69,7 +69,7 @@ impl DataDir {
     pub(crate) fn new(directory: &Path) -> DataDir {
         DataDir {
             authority: directory.join("authority"),
-            identity: directory.join("identity"),
+            identity_dir: directory.join("identity"),
             raft_storage: directory.join("data"),
             log_replicas: directory.join("copies"),
             bundles: directory.join("packs"),
@@ -95,7 +95,7 @@ pub struct InitOptions {
     pub admin_unix_login: Option<String>,
     /// The version of this program. The cluster starts at the highest feature level that it
     /// supports.
-    pub build: Build,
+    pub build: BuildInfo,
 }
 
 /// A newly created cluster.
@@ -116,7 +116,7 @@ pub struct NewCluster {
 pub enum InitError {
     /// The data directory or its staging directory cannot be used.
     #[error(transparent)]
-    AtomicDir(#[from] AtomicDirError),
+    UnusableDataDir(#[from] AtomicDirError),
     /// The address is not `host:port`.
     #[error("the address of the coordinator is invalid")]
     Address(#[source] ConnectError),
@@ -178,7 +178,7 @@ async fn bootstrap_cluster(
     address: &str,
     admin_name: &str,
     admin_unix_login: Option<String>,
-    build: Build,
+    build: BuildInfo,
     env: &Arc<dyn Env>,
 ) -> Result<(ClusterId, Identity), InitError> {
     let dir = DataDir::new(directory);
@@ -192,9 +192,12 @@ async fn bootstrap_cluster(
         address,
         env.wall_ms(),
     )?;
-    identity.save(&dir.identity)?;
-    let storage_identity =
-        storage::Identity { cluster, incarnation: FIRST_INCARNATION, member: FIRST_COORDINATOR_ID };
+    identity.save(&dir.identity_dir)?;
+    let storage_identity = storage::StorageIdentity {
+        cluster,
+        incarnation: FIRST_INCARNATION,
+        member: FIRST_COORDINATOR_ID,
+    };
     let tls = ClientTls::new(&identity)?;
     let timeouts = Timeouts::new(proposer::DEFAULT_ROUND_TRIP_MS);
     let peers = Arc::new(Peers::new(tls, Arc::clone(env), storage_identity.incarnation, timeouts));
@@ -238,7 +241,7 @@ pub(crate) fn issue_identity(
     address: &str,
     issued_wall_ms: u64,
 ) -> Result<Identity, IdentityError> {
-    let key_and_csr = KeyRequest::new()?;
+    let key_and_csr = KeyWithCsr::new()?;
     let server_names: Vec<String> = host_of(address).into_iter().collect();
     let lifetime_ms = CERTIFICATE_LIFETIME_MS;
     let issued_certificate = authority.issue(
@@ -249,7 +252,7 @@ pub(crate) fn issue_identity(
         lifetime_ms,
     )?;
     let trust: Trust = authority.trust().clone();
-    key_and_csr.complete(&issued_certificate.certificate, trust)
+    key_and_csr.into_identity(&issued_certificate.certificate, trust)
 }
 
 /// Issues a user's key and certificate offline, with the CA keys in a data directory. This needs
@@ -284,11 +287,11 @@ pub(crate) fn host_of(address: &str) -> Option<String> {
 pub(crate) fn storage_identity_of(
     identity: &Identity,
     incarnation: Incarnation,
-) -> Option<storage::Identity> {
-    let subject = identity.peer();
+) -> Option<storage::StorageIdentity> {
+    let subject = identity.certificate_info();
     match subject.principal {
         Principal::Member(member) => {
-            Some(storage::Identity { cluster: subject.cluster, incarnation, member })
+            Some(storage::StorageIdentity { cluster: subject.cluster, incarnation, member })
         }
         Principal::Node(_) | Principal::User(_) => None,
     }

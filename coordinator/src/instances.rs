@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use yard_common::format_duration;
 use yard_common::id::PrincipalId;
 use yard_core::provision::ServiceInstance;
-use yard_proto::instance::{QUERIES_MAX, TIMEOUT as HEARTBEAT_TIMEOUT};
+use yard_proto::instance::{IDLE_TIMEOUT as HEARTBEAT_TIMEOUT, QUERIES_MAX};
 
 /// The connected instances of all services.
 #[derive(Default)]
@@ -42,7 +42,7 @@ pub(crate) struct Attachment {
     pub(crate) serial: u64,
     /// Fires when the instance becomes active. The token serves as a one-time event: to cancel it
     /// is to fire it.
-    pub(crate) activated: CancellationToken,
+    pub(crate) activation_signal: CancellationToken,
     /// Resolves when the instance is removed from the registry.
     pub(crate) closed: oneshot::Receiver<CloseReason>,
     /// Queries to forward to the instance.
@@ -54,7 +54,7 @@ pub(crate) struct OldestInstance {
     pub(crate) serial: u64,
     pub(crate) instance: ServiceInstance,
     /// The leader fires this, by cancelling the token, once the instance is active.
-    pub(crate) activated: CancellationToken,
+    pub(crate) activation_signal: CancellationToken,
 }
 
 #[derive(Default)]
@@ -70,7 +70,7 @@ struct Entry {
     serial: u64,
     instance: ServiceInstance,
     heartbeat_deadline: Instant,
-    activated: CancellationToken,
+    activation_signal: CancellationToken,
     close_tx: oneshot::Sender<CloseReason>,
     query_tx: mpsc::Sender<Query>,
 }
@@ -122,12 +122,12 @@ impl Instances {
             serial,
             instance,
             heartbeat_deadline,
-            activated: activation_signal.clone(),
+            activation_signal: activation_signal.clone(),
             close_tx,
             query_tx,
         });
         self.changed.notify_one();
-        Ok(Attachment { serial, activated: activation_signal, closed, queries })
+        Ok(Attachment { serial, activation_signal, closed, queries })
     }
 
     /// Removes an instance, and closes its stream.
@@ -171,12 +171,12 @@ impl Instances {
     /// The instance of a service that has been connected longest.
     pub(crate) fn oldest(&self, service: PrincipalId) -> Option<OldestInstance> {
         let registry = self.lock();
-        let Entry { serial, instance, activated: activation_signal, .. } =
+        let Entry { serial, instance, activation_signal, .. } =
             registry.services.get(&service)?.first()?;
         Some(OldestInstance {
             serial: *serial,
             instance: instance.clone(),
-            activated: activation_signal.clone(),
+            activation_signal: activation_signal.clone(),
         })
     }
 
@@ -212,7 +212,15 @@ mod tests {
         let version = "1".into();
         let driver = "d".into();
         let account = "a".into();
-        instances.attach(SERVICE, ServiceInstance { host: host.into(), version, driver, account })
+        instances.attach(
+            SERVICE,
+            ServiceInstance {
+                host: host.into(),
+                version,
+                driver_or_issuer: driver,
+                account_or_url: account,
+            },
+        )
     }
 
     #[tokio::test(start_paused = true)]

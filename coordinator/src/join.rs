@@ -7,7 +7,7 @@
 
 use crate::atomic_dir::{AtomicDir, AtomicDirError};
 use crate::data_dir::{DataDir, write_incarnation};
-use crate::version::Build;
+use crate::version::BuildInfo;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,8 +17,8 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 use yard_common::id::{ClusterId, Incarnation, MemberId, RequestId, TokenId};
 use yard_common::limits::{CONFIG_FILE_BYTES_MAX, LABEL_BYTES_MAX, MEMBERS_MAX};
-use yard_proto::INCARNATION;
-use yard_proto::convert::error::Refused;
+use yard_proto::INCARNATION_HEADER;
+use yard_proto::convert::error::ErrorStatus;
 use yard_proto::convert::{self, ConvertError};
 use yard_proto::internal::member_service_client::MemberServiceClient;
 use yard_proto::internal::{JoinMemberRequest, JoinMemberResponse};
@@ -26,7 +26,7 @@ use yard_proto::v1;
 use yard_runtime::backoff::Backoff;
 use yard_runtime::files::{self, FileError};
 use yard_runtime::identity::{
-    Authority, Identity, IdentityError, KeyRequest, Principal, Token, TokenKind,
+    Authority, Identity, IdentityError, KeyWithCsr, Principal, Token, TokenKind,
 };
 use yard_runtime::tls::{self, BootstrapError, ClientTls, ConnectError, connect_pinned};
 
@@ -55,7 +55,7 @@ pub struct JoinOptions {
     /// How long to retry while no coordinator answers.
     pub timeout: Duration,
     /// The version of this program, and the feature levels that it supports.
-    pub build: Build,
+    pub build: BuildInfo,
 }
 
 /// The ids of a coordinator that has joined.
@@ -81,7 +81,7 @@ pub enum JoinError {
     Address(#[source] ConnectError),
     /// The data directory or its staging directory cannot be used.
     #[error(transparent)]
-    AtomicDir(#[from] AtomicDirError),
+    UnusableDataDir(#[from] AtomicDirError),
     /// A file cannot be read or written.
     #[error("cannot access a file in the data directory")]
     File(#[from] FileError),
@@ -100,7 +100,7 @@ pub enum JoinError {
     },
     /// The cluster refused the request.
     #[error("the cluster refuses: {}{}", .0.message, error_code_suffix(&.0.reason))]
-    Refused(Box<Refused>),
+    Refused(Box<ErrorStatus>),
     /// The response lacks a required field.
     #[error("the join response has no {0}")]
     MissingField(&'static str),
@@ -139,7 +139,7 @@ pub async fn join(options: JoinOptions) -> Result<JoinOutcome, JoinError> {
     let pending_join = load_or_create_request(atomic_dir.staging_dir(), options.token.id)?;
     let verified_response = match try_all_coordinators(&options, &pending_join).await {
         Ok(verified_response) => verified_response,
-        Err(JoinFailure { error, is_refused_by_all }) => {
+        Err(AllCoordinatorsFailed { error, is_refused_by_all }) => {
             // Delete the key only if it is certain that no coordinator has accepted it. An earlier
             // run, or a try without a response, may have succeeded.
             if is_refused_by_all && pending_join.is_new {
@@ -148,13 +148,14 @@ pub async fn join(options: JoinOptions) -> Result<JoinOutcome, JoinError> {
             return Err(error);
         }
     };
-    let outcome = save_credentials(atomic_dir.staging_dir(), pending_join.key, verified_response)?;
+    let outcome =
+        save_credentials(atomic_dir.staging_dir(), pending_join.key_request, verified_response)?;
     atomic_dir.commit()?;
     // Remove the key file only now, since a retry after an earlier crash needs it. The saved
     // identity contains the key.
     let key_file = options.data_dir.join(KEY_FILE);
     let remove_error =
-        |source| AtomicDirError::Io { path: key_file.clone(), step: "remove", source };
+        |source| AtomicDirError::Io { path: key_file.clone(), operation: "remove", source };
     std::fs::remove_file(&key_file).map_err(remove_error)?;
     Ok(outcome)
 }
@@ -179,8 +180,8 @@ fn validate_options(options: &JoinOptions) -> Result<(), JoinError> {
 /// token.
 fn previous_join(options: &JoinOptions) -> Option<JoinOutcome> {
     let (token_id, _) = read_join_ids(&options.data_dir)?;
-    let identity = Identity::load(&DataDir::new(&options.data_dir).identity).ok()?;
-    let peer = identity.peer();
+    let identity = Identity::load(&DataDir::new(&options.data_dir).identity_dir).ok()?;
+    let peer = identity.certificate_info();
     match peer.principal {
         Principal::Member(member) if token_id == options.token.id => {
             Some(JoinOutcome { cluster: peer.cluster, member })
@@ -198,7 +199,7 @@ fn read_join_ids(directory: &Path) -> Option<(TokenId, RequestId)> {
 /// The id and the private key of a join request, which stay the same across retries.
 struct PendingJoin {
     id: RequestId,
-    key: KeyRequest,
+    key_request: KeyWithCsr,
     /// Whether the key was just created, so that no coordinator has seen it before this run.
     is_new: bool,
 }
@@ -208,17 +209,17 @@ fn load_or_create_request(directory: &Path, token: TokenId) -> Result<PendingJoi
     let key_file = directory.join(KEY_FILE);
     let saved_ids = read_join_ids(directory).filter(|(saved_token, _)| *saved_token == token);
     if let Some((_, id)) = saved_ids
-        && let Ok(key) = KeyRequest::load(&key_file)
+        && let Ok(key) = KeyWithCsr::load(&key_file)
     {
-        return Ok(PendingJoin { id, key, is_new: false });
+        return Ok(PendingJoin { id, key_request: key, is_new: false });
     }
     let id = RequestId::from_u128(rand::random());
-    let key = KeyRequest::new()?;
+    let key = KeyWithCsr::new()?;
     key.save(&key_file)?;
     let text = format!("{token} {id}\n");
     // Written last, since this file marks the request as complete.
     files::write_durably(&directory.join(JOIN_IDS_FILE), text.as_bytes(), files::PRIVATE_MODE)?;
-    Ok(PendingJoin { id, key, is_new: true })
+    Ok(PendingJoin { id, key_request: key, is_new: true })
 }
 
 /// A coordinator's response, and the TLS configuration that verified its connection.
@@ -232,21 +233,21 @@ enum ContactError {
     /// No retry can succeed.
     Permanent(JoinError),
     /// The coordinator refused the request, and reported this incarnation of the cluster.
-    Refused(Incarnation, Box<Refused>),
+    Refused(Incarnation, Box<ErrorStatus>),
     /// Another coordinator, or a later try, may succeed.
     Transient(String),
 }
 
 /// Why the request failed on all coordinators that were tried.
-struct JoinFailure {
+struct AllCoordinatorsFailed {
     error: JoinError,
     /// Whether every listed coordinator refused the request.
     is_refused_by_all: bool,
 }
 
-impl From<JoinError> for JoinFailure {
-    fn from(error: JoinError) -> JoinFailure {
-        JoinFailure { error, is_refused_by_all: false }
+impl From<JoinError> for AllCoordinatorsFailed {
+    fn from(error: JoinError) -> AllCoordinatorsFailed {
+        AllCoordinatorsFailed { error, is_refused_by_all: false }
     }
 }
 
@@ -255,7 +256,7 @@ impl From<JoinError> for JoinFailure {
 async fn try_all_coordinators(
     options: &JoinOptions,
     pending_join: &PendingJoin,
-) -> Result<VerifiedResponse, JoinFailure> {
+) -> Result<VerifiedResponse, AllCoordinatorsFailed> {
     let mut backoff = Backoff::new(RETRY_DELAY_MS_MIN, RETRY_DELAY_MS_MAX);
     let started_at = Instant::now();
     loop {
@@ -276,7 +277,10 @@ async fn try_all_coordinators(
         // does not know the tokens that were created since.
         if let Some((_, refusal)) = refusals.into_iter().max_by_key(|(incarnation, _)| *incarnation)
         {
-            return Err(JoinFailure { error: JoinError::Refused(refusal), is_refused_by_all });
+            return Err(AllCoordinatorsFailed {
+                error: JoinError::Refused(refusal),
+                is_refused_by_all,
+            });
         }
         let delay = backoff.next_delay(rand::random());
         if started_at.elapsed() + delay > options.timeout {
@@ -299,10 +303,10 @@ async fn try_coordinator(
         BootstrapError::Unreachable { .. } => ContactError::Transient(error.to_string()),
     })?;
     let message = JoinMemberRequest {
-        request_id: convert::request_id_bytes(pending_join.id),
-        token_id: convert::token_id_bytes(options.token.id),
+        request_id: convert::request_id_to_bytes(pending_join.id),
+        token_id: convert::token_id_to_bytes(options.token.id),
         token_secret: Some(v1::Secret::from(options.token.secret.reveal().to_string())),
-        csr_der: pending_join.key.der().to_vec().into(),
+        csr_der: pending_join.key_request.der().to_vec().into(),
         address: options.address.clone(),
         version: options.build.version.into(),
         feature_level_max: options.build.feature_level_max.0,
@@ -328,12 +332,12 @@ fn classify_status(address: &str, status: &Status) -> ContactError {
             ContactError::Transient(format!("{address}: {}: {}", status.code(), status.message()))
         }
         _ => {
-            let header = status.metadata().get(INCARNATION);
+            let header = status.metadata().get(INCARNATION_HEADER);
             let incarnation = header.and_then(|header| header.to_str().ok()?.parse().ok());
             let unknown_incarnation = 0;
             ContactError::Refused(
                 Incarnation(incarnation.unwrap_or(unknown_incarnation)),
-                Box::new(Refused::read(status)),
+                Box::new(ErrorStatus::from_status(status)),
             )
         }
     }
@@ -342,7 +346,7 @@ fn classify_status(address: &str, status: &Status) -> ContactError {
 /// Validates the response, and saves the coordinator's identity, the CA keys and the incarnation.
 fn save_credentials(
     directory: &Path,
-    key_request: KeyRequest,
+    key_request: KeyWithCsr,
     verified_response: VerifiedResponse,
 ) -> Result<JoinOutcome, JoinError> {
     let VerifiedResponse { response, tls } = verified_response;
@@ -350,14 +354,14 @@ fn save_credentials(
     let certificate =
         response.certificate.as_ref().ok_or(JoinError::MissingField("certificate"))?;
     let leaf = certificate.chain_der.first().ok_or(JoinError::MissingField("certificate"))?;
-    let identity = key_request.complete(leaf, trust.clone())?;
+    let identity = key_request.into_identity(leaf, trust.clone())?;
     let member = MemberId(response.member_id);
     let in_response = Principal::Member(member);
-    let in_certificate = identity.peer().principal;
+    let in_certificate = identity.certificate_info().principal;
     if in_response != in_certificate {
         return Err(JoinError::PrincipalMismatch { in_response, in_certificate });
     }
-    let cluster = convert::cluster_id(&response.cluster_id)?;
+    let cluster = convert::cluster_id_from_bytes(&response.cluster_id)?;
     if cluster != trust.cluster() {
         return Err(IdentityError::BadBundle("it belongs to another cluster").into());
     }
@@ -368,15 +372,15 @@ fn save_credentials(
     let authority = Authority::from_keys(&trust, &keys)?;
     let dir = DataDir::new(directory);
     // Remove the leftovers of an earlier run that was interrupted here.
-    for leftover in [&dir.authority, &dir.identity] {
+    for leftover in [&dir.authority, &dir.identity_dir] {
         if leftover.exists() {
             let remove_error =
-                |source| AtomicDirError::Io { path: leftover.clone(), step: "remove", source };
+                |source| AtomicDirError::Io { path: leftover.clone(), operation: "remove", source };
             std::fs::remove_dir_all(leftover).map_err(remove_error)?;
         }
     }
     authority.save(&dir.authority)?;
-    identity.save(&dir.identity)?;
+    identity.save(&dir.identity_dir)?;
     write_incarnation(&dir, incarnation)?;
     Ok(JoinOutcome { cluster, member })
 }

@@ -87,7 +87,7 @@ pub use service::{
     EXIT_BAD_DATA_DIR, EXIT_FATAL, EXIT_VERSION_TOO_OLD, Handle, Options, ServeError, Service,
     supported_features,
 };
-pub use version::{Build, CommandCodec, Commands};
-pub use volumes::AllowedServers;
+pub use version::{BuildInfo, CommandCodec, Commands};
+pub use volumes::InlineMountRule;
 pub use yard_coordinator_consensus::{proposer, raft};
 pub use yard_coordinator_storage::{env, storage};

@@ -14,12 +14,12 @@ pub const UNREACHABLE_NODES_LISTED_MAX: usize = 100;
 
 /// Nodes that are queried concurrently: for resource usage samples, or for outputs that have no
 /// copy. A request for samples covers no further nodes.
-pub const SAMPLE_NODES_MAX: usize = 256;
+pub const QUERIED_NODES_MAX: usize = 256;
 /// Jobs that one request for resource usage samples may name.
 pub const SAMPLE_JOBS_MAX: usize = 1_000;
 /// Total bytes of the arguments of a `yard exec` command. [`EXEC_ARGUMENTS_MAX`] limits their
 /// number.
-pub const EXEC_ARGS_BYTES_MAX: usize = 128 * 1024;
+pub const EXEC_COMMAND_BYTES_MAX: usize = 128 * 1024;
 /// Bytes of a terminal type, the value of `TERM`.
 pub const TERMINAL_NAME_BYTES_MAX: usize = 64;
 /// Tasks of an array whose outputs another job uses as one input; a larger array is refused.
@@ -28,7 +28,8 @@ pub const INPUT_TASKS_MAX: u32 = 10_000;
 // --- Connections and files -------------------------------------------------------------------
 
 /// Bytes of a request from a caller that has only a token, and no certificate.
-pub const UNAUTHENTICATED_BYTES_MAX: usize = SMALL_PAYLOAD_BYTES_MAX + CSR_BYTES_MAX + 8 * 1024;
+pub const UNAUTHENTICATED_REQUEST_BYTES_MAX: usize =
+    SMALL_PAYLOAD_BYTES_MAX + CSR_BYTES_MAX + 8 * 1024;
 /// Concurrent calls on a connection without a client certificate; further ones are refused.
 pub const UNAUTHENTICATED_CALLS_MAX: usize = 2;
 
@@ -66,7 +67,7 @@ pub const REPORT_BATCHES_MAX: usize = 4;
 /// agent open the connection for its answer to one request.
 pub const TICKETS_MAX: usize = 16_384;
 /// Unredeemed tickets of one user. Reading a job's logs takes one ticket for each node of the job.
-pub const TICKETS_USER_MAX: usize = 4_096;
+pub const TICKETS_PER_USER_MAX: usize = 4_096;
 /// How long a ticket is valid, in milliseconds.
 pub const TICKET_LIFETIME_MS: u64 = 30 * 1_000;
 /// Control streams that a follower relays between agents and the leader; further ones are refused.
@@ -77,8 +78,8 @@ pub const CONTROL_STREAM_IDLE_TIMEOUT_MS: u64 = 15 * 1_000;
 /// Calls of one user that a coordinator handles concurrently; further ones wait.
 pub const USER_CALLS_MAX: usize = 64;
 /// Total bytes of one user's waiting calls; further calls are refused, and may be retried.
-pub const USER_WAITING_BYTES_MAX: usize = 64 << 20;
-/// Bytes that each waiting call counts toward [`USER_WAITING_BYTES_MAX`], in addition to its
+pub const USER_BUFFERED_BYTES_MAX: usize = 64 << 20;
+/// Bytes that each waiting call counts toward [`USER_BUFFERED_BYTES_MAX`], in addition to its
 /// request.
 pub const WAITING_CALL_OVERHEAD_BYTES: usize = 4 * 1024;
 /// Watches of one user on one coordinator; further ones are refused.
@@ -87,12 +88,12 @@ pub const USER_WATCHES_MAX: usize = 512;
 pub const JOB_FILE_PARSES_MAX: usize = 2;
 /// The sustained rate at which a coordinator accepts large job files from one user, in bytes per
 /// second. Each file costs CPU time, and its replication delays all later commands.
-pub const LARGE_FILE_BYTES_PER_SECOND: u32 = 512 * 1024;
-/// The burst allowance of [`LARGE_FILE_BYTES_PER_SECOND`], in bytes.
-pub const LARGE_FILE_BURST_BYTES: usize = 16 << 20;
+pub const LARGE_JOB_FILE_BYTES_PER_SECOND: u32 = 512 * 1024;
+/// The burst allowance of [`LARGE_JOB_FILE_BYTES_PER_SECOND`], in bytes.
+pub const LARGE_JOB_FILE_BURST_BYTES: usize = 16 << 20;
 /// The largest job file, in bytes, that is parsed on the calling thread, since a handoff to another
 /// thread would take longer. Larger ones count as large job files.
-pub const JOB_FILE_SMALL_BYTES: usize = 8 * 1024;
+pub const SMALL_JOB_FILE_BYTES_MAX: usize = 8 * 1024;
 /// Recent events that a coordinator keeps for watches; older ones can no longer be watched.
 pub const RECENT_EVENTS_MAX: usize = 65_536;
 /// Events that a watch reads in one batch, unless a single log entry has more.
@@ -121,9 +122,9 @@ pub const FAIR_SHARE_USERS_MAX: usize = 10_000;
 // --- Backups and restores --------------------------------------------------------------------
 
 /// Backups that a coordinator writes concurrently; further ones are refused.
-pub const BACKUPS_MAX: usize = 1;
+pub const CONCURRENT_BACKUPS_MAX: usize = 1;
 /// Chunks of a backup that are buffered for the client.
-pub const BACKUP_CHUNKS_MAX: usize = 2;
+pub const BACKUP_BUFFERED_CHUNKS_MAX: usize = 2;
 /// Bytes of the list of missing data in the error of a backup; the rest is left out.
 pub const BACKUP_ERROR_BYTES_MAX: usize = 2_000;
 
@@ -200,10 +201,10 @@ const _: () = assert!(
     LOG_VOTE_HEADROOM_BYTES < LOG_PREALLOCATION_STEP_BYTES
         && LOG_VOTE_HEADROOM_BYTES < LOG_RESERVE_BYTES
 );
-const _: () = assert!(LOG_RANKS_MAX <= TICKETS_USER_MAX && TICKETS_USER_MAX < TICKETS_MAX);
+const _: () = assert!(LOG_RANKS_MAX <= TICKETS_PER_USER_MAX && TICKETS_PER_USER_MAX < TICKETS_MAX);
 const _: () = assert!(MEMBER_MESSAGE_BYTES_MAX >= INTERNAL_MESSAGE_BYTES_MAX);
 const _: () = assert!(USER_CALLS_MAX * PUBLIC_REQUEST_BYTES_MAX < 100 << 20);
 const _: () =
-    assert!(2 * PUBLIC_REQUEST_BYTES_MAX + WAITING_CALL_OVERHEAD_BYTES < USER_WAITING_BYTES_MAX);
+    assert!(2 * PUBLIC_REQUEST_BYTES_MAX + WAITING_CALL_OVERHEAD_BYTES < USER_BUFFERED_BYTES_MAX);
 const _: () = assert!(USER_CALLS_MAX < QUEUED_PROPOSALS_MAX / 8, "a user leaves room for others");
-const _: () = assert!(UNAUTHENTICATED_BYTES_MAX < PUBLIC_REQUEST_BYTES_MAX);
+const _: () = assert!(UNAUTHENTICATED_REQUEST_BYTES_MAX < PUBLIC_REQUEST_BYTES_MAX);

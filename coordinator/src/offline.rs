@@ -5,12 +5,12 @@
 //! them fails if the coordinator is running, or if its files are damaged.
 
 use crate::address_changes::{self, AddressChange};
-use crate::backup::{BackupHead, RestoreContents, RestoreSource};
+use crate::backup::{BackupHeader, RestoreContents, RestoreSource};
 use crate::data_dir::{DataDir, IncarnationError, read_incarnation, storage_identity_of};
 use crate::env::Env;
 use crate::raft::{self, FatalError, OfflineState};
 use crate::storage::{self, Position, StorageError, Store};
-use crate::version::Build;
+use crate::version::BuildInfo;
 use std::collections::BTreeMap;
 use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
@@ -63,7 +63,7 @@ pub enum OfflineError {
 
 /// The stored data of a stopped coordinator.
 struct OfflineCoordinator {
-    identity: storage::Identity,
+    storage_identity: storage::StorageIdentity,
     /// The state and the membership, rebuilt from the snapshot and the log.
     offline_state: OfflineState,
     /// The position of the last log entry.
@@ -73,12 +73,12 @@ struct OfflineCoordinator {
 async fn load_offline_coordinator(
     data_dir: &Path,
     env: &Arc<dyn Env>,
-    build: Build,
+    build: BuildInfo,
 ) -> Result<OfflineCoordinator, OfflineError> {
     let identity_error = |error| OfflineError::Identity(data_dir.to_path_buf(), error);
     let dir = DataDir::new(data_dir);
     let tls_identity =
-        yard_runtime::identity::Identity::load(&dir.identity).map_err(identity_error)?;
+        yard_runtime::identity::Identity::load(&dir.identity_dir).map_err(identity_error)?;
     let empty_error = || OfflineError::Empty(data_dir.to_path_buf());
     let storage_identity = storage_identity_of(&tls_identity, read_incarnation(&dir)?)
         .filter(|_| Store::is_initialized(&dir.raft_storage));
@@ -98,7 +98,7 @@ async fn load_offline_coordinator(
     let offline_state = offline_state.map_err(OfflineError::State)?;
     match offline_state.last_applied {
         Some(last_position) if offline_state.state.cluster.is_some() => {
-            Ok(OfflineCoordinator { identity: storage_identity, offline_state, last_position })
+            Ok(OfflineCoordinator { storage_identity, offline_state, last_position })
         }
         Some(_) | None => Err(empty_error()),
     }
@@ -112,17 +112,17 @@ async fn load_offline_coordinator(
 pub async fn read_offline_contents(
     data_dir: &Path,
     env: Arc<dyn Env>,
-    build: Build,
+    build: BuildInfo,
 ) -> Result<RestoreContents, OfflineError> {
-    let OfflineCoordinator { identity: storage_identity, offline_state, last_position } =
+    let OfflineCoordinator { storage_identity, offline_state, last_position } =
         load_offline_coordinator(data_dir, &env, build).await?;
     let authority = Authority::load(&DataDir::new(data_dir).authority);
     let authority =
         authority.map_err(|error| OfflineError::Identity(data_dir.to_path_buf(), error))?;
-    let OfflineState { state, members, .. } = offline_state;
+    let OfflineState { state, membership: members, .. } = offline_state;
     let member_addresses = members.peers.into_iter().map(|(id, peer)| (id, peer.address)).collect();
     let wall_ms = state.clock.wall_ms;
-    let head = BackupHead::from_state(
+    let head = BackupHeader::from_state(
         storage_identity.cluster,
         &state,
         last_position,
@@ -163,12 +163,12 @@ pub async fn set_coordinator_addresses(
     data_dir: &Path,
     new_addresses: &BTreeMap<Option<MemberId>, String>,
     env: Arc<dyn Env>,
-    build: Build,
+    build: BuildInfo,
 ) -> Result<CoordinatorAddresses, OfflineError> {
-    let OfflineCoordinator { identity: storage_identity, offline_state, .. } =
+    let OfflineCoordinator { storage_identity, offline_state, .. } =
         load_offline_coordinator(data_dir, &env, build).await?;
     let raft_log_addresses =
-        offline_state.members.peers.into_iter().map(|(id, peer)| (id, peer.address));
+        offline_state.membership.peers.into_iter().map(|(id, peer)| (id, peer.address));
     let raft_log_addresses: BTreeMap<MemberId, String> = raft_log_addresses.collect();
     let overrides_file = DataDir::new(data_dir).address_changes;
     // Overrides are stored as address changes. One is obsolete once the Raft log no longer has the

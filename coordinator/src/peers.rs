@@ -34,15 +34,16 @@ use yard_common::id::{AllocationId, Incarnation, LogIndex, MemberId, NodeId};
 use yard_convert::wire::{
     ForwardedCommand, ForwardedCommandReply, LeaseSweep, LeaseSweepReply, Payload, PayloadError,
 };
-use yard_proto::INCARNATION;
-use yard_proto::convert::error::Refused;
+use yard_proto::INCARNATION_HEADER;
+use yard_proto::convert::error::ErrorStatus;
 use yard_proto::internal::member_service_client::MemberServiceClient;
 use yard_proto::internal::{
-    AboutRequest, AboutResponse, CallAgentRequest, DataCall, ForwardRequest, HoldTreeRequest,
-    HoldTreeResponse, InventoryPage, InventoryRequest, MemberMove, PutPackRequest, RaftMessage,
-    ReadIndexRequest, ReadLogCopyRequest, ReadLogCopyResponse, ReadOutputRequest,
-    ReadOutputResponse, RecallRequest, RepairRequest, RepairResponse, SealingKeyRequest,
-    SealingKeyResponse, SweepRequest, forward_response, read_index_response,
+    AttemptJournalRequest, CallAgentRequest, DataCall, ForwardRequest, InventoryPage,
+    InventoryRequest, LeaseSweepRequest, MemberAddressChange, MemberStatusRequest,
+    MemberStatusResponse, MissingCodeRequest, MissingCodeResponse, PutBundleRequest, RaftMessage,
+    ReadIndexRequest, ReadLogReplicaRequest, ReadLogReplicaResponse, ReadOutputRequest,
+    ReadOutputResponse, RepairRequest, RepairResponse, SealingKeyRequest, SealingKeyResponse,
+    forward_response, read_index_response,
 };
 use yard_proto::internal::{
     FetchHistoryRequest, FetchHistoryResponse, ForwardReadRequest, ForwardReadResponse,
@@ -219,7 +220,7 @@ impl Peers {
         match &result {
             // A call that is never marked as answered counts as timed out.
             Err(PeerError::Timeout) => drop(pending_call),
-            Ok(_) | Err(_) => pending_call.mark_answered(),
+            Ok(_) | Err(_) => pending_call.finish_in_time(),
         }
         result
     }
@@ -300,7 +301,8 @@ impl Peers {
         sweep: &LeaseSweep,
     ) -> Result<LeaseSweepReply, PeerError> {
         let mut client = self.client(to, address, Purpose::ShortCalls)?;
-        let request = self.request_with_incarnation(SweepRequest { payload: sweep.to_payload()? });
+        let request =
+            self.request_with_incarnation(LeaseSweepRequest { payload: sweep.to_payload()? });
         let response = self
             .await_tracked_call(to, self.timeouts.quick_request(), client.sweep(request))
             .await?;
@@ -312,9 +314,9 @@ impl Peers {
         &self,
         to: MemberId,
         address: &str,
-    ) -> Result<AboutResponse, PeerError> {
+    ) -> Result<MemberStatusResponse, PeerError> {
         let mut client = self.client(to, address, Purpose::ShortCalls)?;
-        let call = client.about(self.request_with_incarnation(AboutRequest::default()));
+        let call = client.about(self.request_with_incarnation(MemberStatusRequest::default()));
         self.await_call(to, self.timeouts.quick_request(), call).await
     }
 
@@ -324,10 +326,11 @@ impl Peers {
         &self,
         to: MemberId,
         address: &str,
-        moves: Vec<MemberMove>,
+        moves: Vec<MemberAddressChange>,
     ) -> Result<(), PeerError> {
         let mut client = self.client(to, address, Purpose::AddressProbes)?;
-        let call = client.about(self.request_with_incarnation(AboutRequest { moves }));
+        let call = client
+            .about(self.request_with_incarnation(MemberStatusRequest { address_changes: moves }));
         self.await_call(to, self.timeouts.leader_request(), call).await.map(drop)
     }
 
@@ -336,8 +339,8 @@ impl Peers {
         &self,
         to: MemberId,
         address: &str,
-        request: ReadLogCopyRequest,
-    ) -> Result<ReadLogCopyResponse, PeerError> {
+        request: ReadLogReplicaRequest,
+    ) -> Result<ReadLogReplicaResponse, PeerError> {
         let mut client = self.client(to, address, Purpose::ShortCalls)?;
         let call = client.read_log_copy(self.request_with_incarnation(request));
         self.await_call(to, self.timeouts.leader_request(), call).await
@@ -349,11 +352,11 @@ impl Peers {
         &self,
         to: MemberId,
         address: &str,
-        request: HoldTreeRequest,
-    ) -> Result<HoldTreeResponse, PeerError> {
+        request: MissingCodeRequest,
+    ) -> Result<MissingCodeResponse, PeerError> {
         let mut client = self.client(to, address, Purpose::BulkTransfers)?;
         // With a file list, the coordinator reads the files that it has, to verify them.
-        let call_timeout = if request.list.is_empty() {
+        let call_timeout = if request.manifest.is_empty() {
             self.timeouts.leader_request()
         } else {
             BACKGROUND_TRANSFER_TIMEOUT
@@ -367,7 +370,7 @@ impl Peers {
         &self,
         to: MemberId,
         address: &str,
-        chunks: impl Stream<Item = PutPackRequest> + Send + 'static,
+        chunks: impl Stream<Item = PutBundleRequest> + Send + 'static,
     ) -> Result<(), PeerError> {
         let mut client = self.client(to, address, Purpose::BulkTransfers)?;
         let call = client.put_pack(self.request_with_incarnation(chunks));
@@ -474,15 +477,16 @@ impl Peers {
     }
 
     /// Reads one page of a coordinator's attempt journal, starting at the allocation `from`.
-    pub(crate) async fn read_attempt_records(
+    pub(crate) async fn read_attempt_journal(
         &self,
         to: MemberId,
         address: &str,
         from: AllocationId,
     ) -> Result<AttemptPage, PeerError> {
         let mut client = self.client(to, address, Purpose::ShortCalls)?;
-        let call = client
-            .recall(self.request_with_incarnation(RecallRequest { from_allocation_id: from.0 }));
+        let call = client.recall(
+            self.request_with_incarnation(AttemptJournalRequest { from_allocation_id: from.0 }),
+        );
         let response = self.await_call(to, self.timeouts.leader_request(), call).await?;
         Ok(AttemptPage::from_payload(&response.payload)?)
     }
@@ -501,7 +505,7 @@ impl Peers {
 
     /// Asks the leader to relay `call`, which makes the node's agent open a data stream to this
     /// coordinator. The reply says whether the leader has sent it on the node's control stream.
-    pub(crate) async fn call_agent(
+    pub(crate) async fn relay_data_call(
         &self,
         to: MemberId,
         address: &str,
@@ -516,7 +520,7 @@ impl Peers {
             .await?;
         Ok(match response.not_leader {
             Some(_) => LeaderReply::NotLeader,
-            None => LeaderReply::Answer(response.told),
+            None => LeaderReply::Answer(response.delivered),
         })
     }
 }
@@ -530,7 +534,7 @@ impl RemovalSignal {
     /// coordinator was removed.
     fn raise_if_removed(&self, reporter: MemberId, status: &Status) {
         let is_removed = status.code() == Code::Unauthenticated
-            && Refused::read(status).reason == ErrorCode::NotAMember.to_string();
+            && ErrorStatus::from_status(status).reason == ErrorCode::NotAMember.to_string();
         if is_removed {
             self.0.send_replace(Some(reporter));
         }
@@ -550,14 +554,14 @@ impl RemovalSignal {
 
 fn with_incarnation<T>(incarnation: Incarnation, message: T) -> Request<T> {
     let mut request = Request::new(message);
-    request.metadata_mut().insert(INCARNATION, incarnation.0.into());
+    request.metadata_mut().insert(INCARNATION_HEADER, incarnation.0.into());
     request
 }
 
 /// The incarnation in a response's metadata, if it differs from `own_incarnation`.
 fn other_incarnation(own_incarnation: Incarnation, metadata: &MetadataMap) -> Option<Incarnation> {
     let peer_incarnation =
-        metadata.get(INCARNATION)?.to_str().ok()?.parse().ok().map(Incarnation)?;
+        metadata.get(INCARNATION_HEADER)?.to_str().ok()?.parse().ok().map(Incarnation)?;
     (peer_incarnation != own_incarnation).then_some(peer_incarnation)
 }
 
@@ -575,7 +579,14 @@ impl Transport for Peers {
     }
 
     fn send_rpc(&self, rpc: OutboundRpc) -> BoxFuture<'static, Result<Bytes, TransportError>> {
-        let OutboundRpc { recipient: to, peer, lane, kind, body, timeout: call_timeout } = rpc;
+        let OutboundRpc {
+            recipient: to,
+            recipient_address: peer,
+            lane,
+            kind,
+            body,
+            timeout: call_timeout,
+        } = rpc;
         let purpose = match lane {
             Lane::Control => Purpose::RaftControl,
             Lane::Log => Purpose::RaftLog,
@@ -615,7 +626,7 @@ impl Transport for Peers {
             let result = timeout(call_timeout, call).await;
             let has_timed_out = result.is_err();
             if !has_timed_out {
-                pending_call.mark_answered();
+                pending_call.finish_in_time();
             }
             let result = result.map_err(|_| TransportError::Timeout(to))?;
             let metadata = match &result {

@@ -64,16 +64,16 @@ pub fn inspect_data_dir(data_dir: &Path) -> Result<DataDirSummary, ResetError> {
         return Err(ResetError::NotFound(data_dir.to_path_buf()));
     }
     let dir = DataDir::new(data_dir);
-    for subdirectory in [&dir.authority, &dir.identity, &dir.raft_storage] {
+    for subdirectory in [&dir.authority, &dir.identity_dir, &dir.raft_storage] {
         refuse_symlink(subdirectory)?;
     }
     // A crash during an earlier reset may have left only the incarnation file.
-    if !dir.identity.is_dir() && !dir.raft_storage.is_dir() && !dir.incarnation.exists() {
+    if !dir.identity_dir.is_dir() && !dir.raft_storage.is_dir() && !dir.incarnation.exists() {
         return Err(ResetError::NotADataDir(data_dir.to_path_buf()));
     }
     // An unreadable certificate is a reason to reset, so it is not an error.
-    let identity = Identity::load(&dir.identity).ok();
-    let certificate_info = identity.as_ref().map(Identity::peer);
+    let identity = Identity::load(&dir.identity_dir).ok();
+    let certificate_info = identity.as_ref().map(Identity::certificate_info);
     let member = certificate_info.and_then(|certificate_info| match certificate_info.principal {
         Principal::Member(member) => Some(member),
         Principal::Node(_) | Principal::User(_) => None,
@@ -106,7 +106,7 @@ pub fn reset(data_dir: &Path, keys_dir: &Path) -> Result<DataDirSummary, ResetEr
     let keys_dir = &without_trailing_slash(keys_dir);
     let summary = inspect_data_dir(data_dir)?;
     refuse_symlink(keys_dir)?;
-    let DataDir { authority, identity, raft_storage, .. } = DataDir::new(data_dir);
+    let DataDir { authority, identity_dir: identity, raft_storage, .. } = DataDir::new(data_dir);
     let _lock = if raft_storage.is_dir() {
         Some(DirectoryLock::try_acquire(&raft_storage).map_err(ResetError::Running)?)
     } else {

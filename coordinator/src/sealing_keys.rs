@@ -90,7 +90,7 @@ pub(crate) struct SealingKeys {
 
 impl SealingKeys {
     /// Loads the keys from `directory`.
-    pub(crate) fn new(directory: PathBuf) -> SealingKeys {
+    pub(crate) fn load(directory: PathBuf) -> SealingKeys {
         let loaded_keys = Mutex::new(read_all_keys(&directory));
         SealingKeys { directory, loaded_keys }
     }

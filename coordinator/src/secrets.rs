@@ -3,7 +3,7 @@
 //! **Invariant.** A secret is committed only once a majority of the voters has its key on disk.
 //! `replication` copies the key to all other coordinators.
 
-use crate::member::Member;
+use crate::member::LocalCoordinator;
 use crate::replication::{fetch_and_store_key, replicate_key, request_key_from_peers, store_key};
 use crate::sealing_keys::{ANY_KEY_ID, SecretError};
 use std::collections::BTreeSet;
@@ -15,7 +15,7 @@ use zeroize::Zeroizing;
 
 /// Encrypts a secret's value, after ensuring that a majority of the voters has the key.
 pub(crate) async fn seal(
-    member: &Arc<Member>,
+    member: &Arc<LocalCoordinator>,
     secret_name: &SecretName,
     version: u32,
     value: &[u8],
@@ -38,7 +38,7 @@ pub(crate) async fn seal(
 
 /// Decrypts a secret's value. Fetches the key from another coordinator if necessary.
 pub(crate) async fn unseal(
-    member: &Member,
+    member: &LocalCoordinator,
     secret_name: &SecretName,
     secret: &Secret,
 ) -> Result<Zeroizing<Vec<u8>>, SecretError> {
@@ -64,7 +64,7 @@ pub(crate) async fn unseal(
 /// Exports the keys for a backup, one per line: all that the state's secrets need, and any others
 /// that this coordinator has. Keys that no coordinator has are omitted.
 pub(crate) async fn export_keys(
-    member: &Member,
+    member: &LocalCoordinator,
     state: &State,
 ) -> Result<Zeroizing<String>, SecretError> {
     let needed_ids =

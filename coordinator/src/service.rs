@@ -11,21 +11,21 @@ use crate::data_dir::{
 use crate::env::{Env, Listener, Socket};
 use crate::history::{self, History, HistoryOptions};
 use crate::leader;
-use crate::limits::{BACKUPS_MAX, HEADER_BYTES_MAX, STREAMS_PER_CONNECTION_MAX};
+use crate::limits::{CONCURRENT_BACKUPS_MAX, HEADER_BYTES_MAX, STREAMS_PER_CONNECTION_MAX};
 use crate::log_replicas::LogReplicas;
 use crate::member::attempt_journal;
-use crate::member::leases::{self, Leases};
+use crate::member::leases::{self, LeaseService};
 use crate::member::read_index::ReadIndexHandle;
 use crate::member::recent_events::RecentEvents;
-use crate::member::{Member, catch_up, dispatch, removed_jobs};
+use crate::member::{LocalCoordinator, catch_up, dispatch, removed_jobs};
 use crate::member::{address_propagation, certificate_renewal};
 use crate::peers::Peers;
 use crate::proposer::{self, DiskOptions, Leadership, StartError};
 use crate::raft::FatalError;
 use crate::sealing_keys::{self, SealingKeys};
 use crate::timeouts::Timeouts;
-use crate::version::Build;
-use crate::volumes::AllowedServers;
+use crate::version::BuildInfo;
+use crate::volumes::InlineMountRule;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -78,11 +78,11 @@ pub struct Options {
     /// The job-file features that this coordinator accepts.
     pub features: Features,
     /// Servers from which jobs may mount volumes that are defined inline in the job file.
-    pub inline_mounts: Vec<AllowedServers>,
+    pub inline_mounts: Vec<InlineMountRule>,
     /// The limits on free disk space.
     pub disk: DiskOptions,
     /// The limit on the space for the outputs and logs of deleted machines, in bytes.
-    pub evacuated_bytes: u64,
+    pub evacuated_bytes_max: u64,
     /// The settings of the history database.
     pub history: HistoryOptions,
     /// The longest lease that a pool may give its nodes; the same on all coordinators.
@@ -90,7 +90,7 @@ pub struct Options {
     /// The round-trip time between coordinators that timeouts assume; the same on all of them.
     pub round_trip_ms: u64,
     /// The version and feature level of this program.
-    pub build: Build,
+    pub build: BuildInfo,
 }
 
 impl Options {
@@ -106,11 +106,11 @@ impl Options {
             features: supported_features(),
             inline_mounts: Vec::new(),
             disk: DiskOptions::DEFAULT,
-            evacuated_bytes: crate::limits::EVACUATED_BYTES_DEFAULT,
+            evacuated_bytes_max: crate::limits::EVACUATED_BYTES_DEFAULT,
             history: HistoryOptions::default(),
             longest_lease: LeaseTimes::DEFAULT,
             round_trip_ms: proposer::DEFAULT_ROUND_TRIP_MS,
-            build: Build::CURRENT,
+            build: BuildInfo::CURRENT,
         }
     }
 
@@ -234,7 +234,7 @@ impl ServeError {
 /// A running coordinator.
 pub struct Service {
     handle: Handle,
-    member: Arc<Member>,
+    member: Arc<LocalCoordinator>,
     raft: proposer::Service,
     tasks: TokioTasks,
 }
@@ -242,7 +242,7 @@ pub struct Service {
 /// Controls a running coordinator. Clones control the same one.
 #[derive(Clone)]
 pub struct Handle {
-    member: Arc<Member>,
+    member: Arc<LocalCoordinator>,
     local_addr: SocketAddr,
     shutdown_requested: CancellationToken,
 }
@@ -285,7 +285,7 @@ impl Handle {
 
     /// The handle to Raft and the replicated state, for tools and tests.
     #[must_use]
-    pub fn raft(&self) -> proposer::Handle {
+    pub fn raft(&self) -> proposer::RaftHandle {
         self.member.raft.clone()
     }
 }
@@ -297,16 +297,22 @@ struct Credentials {
 }
 
 fn load_credentials(dir: &DataDir, env: &dyn Env) -> Result<Credentials, ServeError> {
-    let mut identity = Identity::load(&dir.identity)?;
+    let mut identity = Identity::load(&dir.identity_dir)?;
     let authority =
         if dir.authority.exists() { Some(Authority::load(&dir.authority)?) } else { None };
     // Reissue a certificate that is not valid now: it expired during a long downtime, or was issued
     // while the clock was ahead.
-    if let Some(authority) = authority.as_ref().filter(|_| !identity.peer().is_valid(env.wall_ms()))
+    if let Some(authority) =
+        authority.as_ref().filter(|_| !identity.certificate_info().is_valid(env.wall_ms()))
     {
         let no_address = "";
-        identity = issue_identity(authority, identity.peer().principal, no_address, env.wall_ms())?;
-        identity.save(&dir.identity)?;
+        identity = issue_identity(
+            authority,
+            identity.certificate_info().principal,
+            no_address,
+            env.wall_ms(),
+        )?;
+        identity.save(&dir.identity_dir)?;
     }
     Ok(Credentials { identity, authority })
 }
@@ -326,7 +332,7 @@ fn load_attempts_and_addresses(
 
 /// Spawns the coordinator's background Tokio tasks. The strings only label them in logs and errors.
 fn spawn_background_tasks(
-    member: &Arc<Member>,
+    member: &Arc<LocalCoordinator>,
     data_dir: PathBuf,
     journal: AttemptJournal,
     tasks: &mut TokioTasks,
@@ -345,7 +351,7 @@ fn spawn_background_tasks(
 }
 
 /// Verifies the stored code, outputs and logs in the background, until `stop` is cancelled.
-async fn scrub_stored_files(member: Arc<Member>, stop: CancellationToken) {
+async fn scrub_stored_files(member: Arc<LocalCoordinator>, stop: CancellationToken) {
     tokio::select! {
         () = stop.cancelled() => {}
         () = member.code_bundles.scrub() => {}
@@ -392,8 +398,8 @@ impl Service {
         let dir = DataDir::new(&options.data_dir);
         let Credentials { identity, authority } = load_credentials(&dir, &*env)?;
         let storage_identity = storage_identity_of(&identity, read_incarnation(&dir)?);
-        let storage_identity =
-            storage_identity.ok_or(ServeError::NotACoordinator(identity.peer().principal))?;
+        let storage_identity = storage_identity
+            .ok_or(ServeError::NotACoordinator(identity.certificate_info().principal))?;
         let server_tls = ServerTls::new(&identity, ClientPolicy::AllowUnauthenticated)?;
         let client_tls = ClientTls::new(&identity)?;
         let (local_addr, incoming) = bind_listener(options.listen, &*env, &server_tls).await?;
@@ -402,7 +408,7 @@ impl Service {
         let peers =
             Arc::new(Peers::new(Arc::clone(&client_tls), Arc::clone(&env), incarnation, timeouts));
         let (log_replicas, code_bundles, output_copies) =
-            open_stores(&dir, &env, options.evacuated_bytes);
+            open_stores(&dir, &env, options.evacuated_bytes_max);
         let (journal, attempts) = load_attempts_and_addresses(&dir, &env, &peers);
         let build = options.build;
         let raft_options = proposer::Options {
@@ -424,7 +430,7 @@ impl Service {
             storage_identity.incarnation,
         );
         let (applied_index, state, updates) = raft_handle.subscribe();
-        let (leases, promise_writer) = Leases::new(
+        let (leases, promise_writer) = LeaseService::new(
             storage_identity.member,
             options.longest_lease,
             Arc::clone(&env),
@@ -442,7 +448,7 @@ impl Service {
         let shutdown_requested = CancellationToken::new();
         let certificate =
             CertificateManager::new(dir, identity, server_tls, client_tls, peers.clone());
-        let member = Arc::new(Member {
+        let member = Arc::new(LocalCoordinator {
             id: storage_identity.member,
             cluster: storage_identity.cluster,
             incarnation,
@@ -458,18 +464,18 @@ impl Service {
             history,
             dry_runs: Default::default(),
             user_limits: Default::default(),
-            backup_permits: Arc::new(Semaphore::new(BACKUPS_MAX)),
+            backup_permits: Arc::new(Semaphore::new(CONCURRENT_BACKUPS_MAX)),
             read_index,
             catch_up: Default::default(),
             sessions: Default::default(),
-            instances: Default::default(),
+            service_instances: Default::default(),
             autoscaler_wakeup: Default::default(),
             sampler_wakeup: Default::default(),
             executable: Default::default(),
             tickets: Default::default(),
             relays: Default::default(),
             log_replicas,
-            sealing_keys: SealingKeys::new(options.keys_dir),
+            sealing_keys: SealingKeys::load(options.keys_dir),
             code_bundles,
             output_copies,
             replication: Default::default(),
@@ -580,7 +586,7 @@ where
 
 /// Transfers leadership before a leader stops. If there is no successor, commits a tick instead, so
 /// that the log records the current cluster time for the next start.
-async fn transfer_leadership_before_stop(member: &Member) {
+async fn transfer_leadership_before_stop(member: &LocalCoordinator) {
     let Some(successor) = member.choose_successor().await.filter(|_| member.is_leader()) else {
         if member.is_leader() {
             let tick = Command::Cluster(ClusterCommand::Tick);
@@ -617,7 +623,7 @@ type Router = tonic::transport::server::Router<
 >;
 
 /// Builds the gRPC services of a coordinator, behind authentication.
-fn build_router(member: &Arc<Member>) -> Result<(HealthReporter, Router), ServeError> {
+fn build_router(member: &Arc<LocalCoordinator>) -> Result<(HealthReporter, Router), ServeError> {
     let (reporter, health) = tonic_health::server::health_reporter();
     let reflection = tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(PUBLIC_DESCRIPTORS)
@@ -651,7 +657,7 @@ async fn serve(
 
 /// Stops this coordinator when another one reports that this one was removed from the cluster. This
 /// one's state does not show the removal, so it would otherwise start elections forever.
-async fn stop_when_removed(member: Arc<Member>, stop: CancellationToken) {
+async fn stop_when_removed(member: Arc<LocalCoordinator>, stop: CancellationToken) {
     tokio::select! {
         () = stop.cancelled() => return,
         reporter = member.peers.wait_for_removal() => {
@@ -662,7 +668,11 @@ async fn stop_when_removed(member: Arc<Member>, stop: CancellationToken) {
 }
 
 /// Keeps the gRPC health status in sync with the coordinator's readiness.
-async fn report_health(member: Arc<Member>, reporter: HealthReporter, stop: CancellationToken) {
+async fn report_health(
+    member: Arc<LocalCoordinator>,
+    reporter: HealthReporter,
+    stop: CancellationToken,
+) {
     let mut leadership = member.raft.watch_leadership();
     let mut caught_up_rx = member.catch_up.subscribe();
     loop {

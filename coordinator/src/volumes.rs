@@ -12,7 +12,7 @@ use yard_common::spec::JobSpec;
 /// One entry of the setting `inline_mounts`: a pattern for servers from which any job may mount,
 /// such as `nfs:10.0.0.0/8` or `nfs:*.corp.example`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AllowedServers(ServerPattern);
+pub struct InlineMountRule(ServerPattern);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum ServerPattern {
@@ -24,16 +24,16 @@ enum ServerPattern {
     Domain(String),
 }
 
-impl FromStr for AllowedServers {
+impl FromStr for InlineMountRule {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<AllowedServers, String> {
+    fn from_str(text: &str) -> Result<InlineMountRule, String> {
         let servers = text.strip_prefix("nfs:").filter(|servers| !servers.is_empty());
         let servers =
             servers.ok_or("expected nfs: followed by a network, an address or a host name")?;
         if let Some(domain) = servers.strip_prefix('*') {
             return if domain.len() > 1 && domain.starts_with('.') && !domain.contains('*') {
-                Ok(AllowedServers(ServerPattern::Domain(domain.to_ascii_lowercase())))
+                Ok(InlineMountRule(ServerPattern::Domain(domain.to_ascii_lowercase())))
             } else {
                 Err(format!("{servers:?} is not a domain pattern such as *.corp.example"))
             };
@@ -44,7 +44,7 @@ impl FromStr for AllowedServers {
         };
         let Ok(address) = address.parse::<IpAddr>() else {
             return match prefix_text {
-                None => Ok(AllowedServers(ServerPattern::Host(servers.to_ascii_lowercase()))),
+                None => Ok(InlineMountRule(ServerPattern::Host(servers.to_ascii_lowercase()))),
                 Some(_) => Err(format!("{address:?} is not an IP address")),
             };
         };
@@ -54,11 +54,11 @@ impl FromStr for AllowedServers {
             .ok()
             .filter(|prefix_len| *prefix_len <= prefix_len_max)
             .ok_or_else(|| format!("the prefix length must be from 0 to {prefix_len_max}"))?;
-        Ok(AllowedServers(ServerPattern::Network(address, prefix_len)))
+        Ok(InlineMountRule(ServerPattern::Network(address, prefix_len)))
     }
 }
 
-impl fmt::Display for AllowedServers {
+impl fmt::Display for InlineMountRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
             ServerPattern::Network(address, prefix_len) => write!(f, "nfs:{address}/{prefix_len}"),
@@ -68,10 +68,10 @@ impl fmt::Display for AllowedServers {
     }
 }
 
-impl AllowedServers {
+impl InlineMountRule {
     /// Whether `server` matches. Host names are not resolved, because a name's address can change
     /// after the check.
-    fn contains(&self, server: &str) -> bool {
+    fn allows(&self, server: &str) -> bool {
         let unbracketed = server.trim_start_matches('[').trim_end_matches(']');
         let name = unbracketed.to_ascii_lowercase();
         match (&self.0, unbracketed.parse::<IpAddr>()) {
@@ -105,7 +105,7 @@ type FieldProblem = (String, String);
 
 /// Checks that every inline NFS mount of a job uses an allowed server, and that `logs.dir` is not
 /// inside any of the job's mounts.
-pub(crate) fn check_mounts(spec: &JobSpec, rules: &[AllowedServers]) -> Result<(), FieldProblem> {
+pub(crate) fn check_mounts(spec: &JobSpec, rules: &[InlineMountRule]) -> Result<(), FieldProblem> {
     let logs_dir = spec.logs.dir.as_ref().map(|dir| dir.as_str());
     for (mount_index, mount) in spec.mounts.iter().enumerate() {
         if logs_dir.is_some_and(|dir| mount.covers(dir)) {
@@ -119,7 +119,7 @@ pub(crate) fn check_mounts(spec: &JobSpec, rules: &[AllowedServers]) -> Result<(
         // A mount without `nfs` refers by name to a volume that an operator has defined.
         let Some(export) = &mount.nfs else { continue };
         let server = &export.server;
-        if !rules.iter().any(|rule| rule.contains(server)) {
+        if !rules.iter().any(|rule| rule.allows(server)) {
             let problem = format!(
                 "jobs may not mount from {server}; an operator allows it with inline_mounts = \
                  [\"nfs:{server}\"] in coordinator.toml, on all coordinators"
@@ -134,7 +134,7 @@ pub(crate) fn check_mounts(spec: &JobSpec, rules: &[AllowedServers]) -> Result<(
 mod tests {
     use super::*;
 
-    fn parse_servers(text: &str) -> AllowedServers {
+    fn parse_rule(text: &str) -> InlineMountRule {
         text.parse().unwrap_or_else(|error| panic!("{text}: {error}"))
     }
 
@@ -155,28 +155,28 @@ mod tests {
             ("nfs:*.corp.example", "corp.example", false),
             ("nfs:*.corp.example", "nascorp.example", false),
         ] {
-            assert_eq!(parse_servers(pattern).contains(server), is_allowed, "{pattern} {server}");
-            assert_eq!(parse_servers(&parse_servers(pattern).to_string()), parse_servers(pattern));
+            assert_eq!(parse_rule(pattern).allows(server), is_allowed, "{pattern} {server}");
+            assert_eq!(parse_rule(&parse_rule(pattern).to_string()), parse_rule(pattern));
         }
         for invalid_text in
             ["10.0.0.0/8", "nfs:", "nfs:10.0.0.0/33", "nfs:nas/8", "nfs:*", "nfs:*.*.x"]
         {
-            assert!(invalid_text.parse::<AllowedServers>().is_err(), "{invalid_text}");
+            assert!(invalid_text.parse::<InlineMountRule>().is_err(), "{invalid_text}");
         }
     }
 
     #[test]
     fn refusal_names_the_field_and_the_setting() {
-        let check_mount = |mount: &str, rules: &[AllowedServers]| {
+        let check_mount = |mount: &str, rules: &[InlineMountRule]| {
             let spec = JobSpec::from_yaml(&format!("command: a\nmounts: [{mount}]")).unwrap();
             check_mounts(&spec, rules).map_err(|(field, problem)| format!("{field}: {problem}"))
         };
         let nfs_mount = "{nfs: '10.0.0.4:/data', path: /data}";
-        assert!(check_mount(nfs_mount, &[parse_servers("nfs:10.0.0.0/8")]).is_ok());
+        assert!(check_mount(nfs_mount, &[parse_rule("nfs:10.0.0.0/8")]).is_ok());
         let yaml = format!("command: a\nmounts: [{nfs_mount}]\nlogs: {{dir: /data/logs}}");
         let spec_with_logs_in_mount = JobSpec::from_yaml(&yaml).unwrap();
         let (field, _) =
-            check_mounts(&spec_with_logs_in_mount, &[parse_servers("nfs:10.0.0.4")]).unwrap_err();
+            check_mounts(&spec_with_logs_in_mount, &[parse_rule("nfs:10.0.0.4")]).unwrap_err();
         assert_eq!(field, "logs.dir");
         let error = check_mount(nfs_mount, &[]).unwrap_err();
         assert!(error.starts_with("mounts[0].nfs: jobs may not mount from 10.0.0.4"), "{error}");

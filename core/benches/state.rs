@@ -65,7 +65,7 @@ fn resident_bytes() -> f64 {
 
 fn cluster_with_nodes(node_count: u32) -> (TestCluster, Vec<NodeId>) {
     let mut cluster = TestCluster::new();
-    cluster.should_audit = false;
+    cluster.should_check_invariants = false;
     let cpu_count = 64;
     let nodes = (0..node_count)
         .map(|index| cluster.join_node(&format!("n{index}"), cpu_count, &[]))

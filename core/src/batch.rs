@@ -122,7 +122,7 @@ impl WorkQueue {
 
     /// The recent rate: a number of items, and the milliseconds that they took.
     #[must_use]
-    pub fn recent_rate(&self, now_ms: u64) -> (u32, u64) {
+    pub fn recent_count_and_duration_ms(&self, now_ms: u64) -> (u32, u64) {
         let [(sampled_at_ms, count_at_sample), _] = self.rate_samples;
         (self.finished_item_count - count_at_sample, now_ms.saturating_sub(sampled_at_ms))
     }

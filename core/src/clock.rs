@@ -27,7 +27,8 @@ impl ClusterClock {
         let Some((anchor_cluster_ms, anchor_local_ms)) = self.anchor else { return 0 };
         let elapsed_ms = local_ms.saturating_sub(anchor_local_ms);
         // With this mutant, cluster time stops half a second after it was last adopted.
-        let elapsed_ms = if mutant!("quiet_time_lost") { elapsed_ms.min(500) } else { elapsed_ms };
+        let elapsed_ms =
+            if mutant!("idle_time_not_counted") { elapsed_ms.min(500) } else { elapsed_ms };
         anchor_cluster_ms.saturating_add(elapsed_ms)
     }
 

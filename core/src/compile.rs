@@ -5,8 +5,9 @@
 use crate::command::capability;
 use crate::feature::FEATURE_LEVEL_MAX;
 use crate::job::{
-    Array, CheckpointPolicy, CompiledJob, Dependencies, Group, IsolationClass, IsolationPolicy,
-    NodeSelector, RequestedAmount, RequiredPaths, Sizing, SuccessRule, TaskShape,
+    CheckpointPolicy, CompiledJob, Dependencies, GangSizing, Group, IsolationClass,
+    IsolationPolicy, NodeSelector, RequestedAmount, RequiredPaths, SuccessRule, TaskArray,
+    TaskShape,
 };
 use crate::launch::{self, DataSources, find_launcher, needs_shared_directory};
 use crate::limits::{PATH_CHECK_PATH_BYTES_MAX, RETRY_RESET_RUNTIME_MS};
@@ -104,7 +105,7 @@ pub fn compile(spec: &JobSpec, context: &CompileContext<'_>) -> CompiledJob {
             context.packages_sha256.as_ref(),
         ),
         checkpoint: spec.checkpoint.as_ref().map(|checkpoint| CheckpointPolicy {
-            wait_ms: checkpoint.notice_ms(),
+            wait_ms: checkpoint.wait_ms(),
             total_wait_ms_max: checkpoint.max_grace.ms(),
         }),
         sizing,
@@ -179,7 +180,7 @@ fn required_paths(spec: &JobSpec) -> Option<RequiredPaths> {
     // working directory is not required either if the ranks start in the image's `WORKDIR`
     // (`use_workdir`). The exception is a job that mounts the user's home directory, which may
     // contain the working directory.
-    let image = spec.container();
+    let image = spec.container_image();
     let needs_workdir = image.is_none_or(|image| image.use_workdir != Some(true) || image.home);
     let required_paths = RequiredPaths {
         workdir: workdir.filter(|_| needs_workdir).map(Into::into),
@@ -215,15 +216,15 @@ fn has_spares_or_is_elastic(spec: &JobSpec) -> bool {
 }
 
 /// Adds the spares to the node count of the largest group, which is the likeliest to lose a node.
-/// Returns the gang's [`Sizing`]: its spares, and when it may grow. `None` if the gang has no
+/// Returns the gang's [`GangSizing`]: its spares, and when it may grow. `None` if the gang has no
 /// spares and is not elastic.
-fn add_spares(spec: &JobSpec, groups: &mut [Group]) -> Option<Sizing> {
+fn add_spares(spec: &JobSpec, groups: &mut [Group]) -> Option<GangSizing> {
     let largest_group = (0u8..).zip(groups).max_by_key(|(_, group)| group.nodes_max);
     let (group_index, group) = largest_group.filter(|_| has_spares_or_is_elastic(spec))?;
     let spares = spec.spares.get();
     group.nodes_min += spares;
     group.nodes_max += spares;
-    Some(Sizing { group_index, spare_count: spares, regrow_after_ms: spec.regrow_after.ms() })
+    Some(GangSizing { group_index, spare_count: spares, regrow_after_ms: spec.regrow_after.ms() })
 }
 
 fn compile_group(
@@ -298,12 +299,12 @@ fn required_capabilities(spec: &JobSpec, context: &CompileContext<'_>) -> Option
         .map(|launcher| launcher.required_capabilities)
         .filter(|names| !names.is_empty())
         .unwrap_or(for_launch_spec);
-    let for_preflight = spec.preflight.then_some(capability::GANG);
+    let for_preflight = spec.preflight.then_some(capability::GANG_CONNECTIONS);
     let for_mpi = match spec.launch_options.mpi {
         Some(MpiKind::Mpich | MpiKind::Intel) => Some(capability::PMI),
         Some(MpiKind::Openmpi) | None => None,
     };
-    let for_shared_directory = needs_shared_directory(spec).then_some(capability::SHARED);
+    let for_shared_directory = needs_shared_directory(spec).then_some(capability::SHARED_DIRECTORY);
     // Only agents that support fencing honor a job's own lease duration.
     let for_lease = spec.isolation.lease.map(|_| capability::FENCING);
     let for_other_fields = for_launcher
@@ -348,13 +349,13 @@ fn compile_retry_policy(retry: &spec_retry::Retry) -> RetryPolicy {
 }
 
 /// The tasks of an array, a search or a batch scoring job; `None` for a job with a single task.
-fn compile_array(spec: &JobSpec, array_rows: u32) -> Option<Array> {
+fn compile_array(spec: &JobSpec, array_rows: u32) -> Option<TaskArray> {
     if let Some(array) = &spec.array {
         let user_indices = match array.indices.as_ref().map_or(&[][..], Indices::ranges) {
             [_range_without_gaps] => Vec::new(),
             ranges => ranges.to_vec(),
         };
-        return Some(Array {
+        return Some(TaskArray {
             tasks: array
                 .indices
                 .as_ref()
@@ -365,7 +366,7 @@ fn compile_array(spec: &JobSpec, array_rows: u32) -> Option<Array> {
         });
     }
     let search = spec.search.as_ref();
-    Some(Array {
+    Some(TaskArray {
         tasks: TaskRange { first: 0, len: spec.task_count().filter(|_| spec.is_array())? },
         running_max: search.and_then(|search| search.running_max()),
         failures_max: search.and_then(|search| search.max_failures).map(|count| count.get()),

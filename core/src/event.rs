@@ -170,7 +170,7 @@ pub enum Event {
 
 /// The audit record of a command: who issued it, when, and with which outcome.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Audit {
+pub struct AuditRecord {
     /// Position in the log.
     #[n(0)]
     pub index: LogIndex,
@@ -201,5 +201,5 @@ pub struct ApplyResult {
     /// The events that the command produced, in order.
     pub events: Vec<Event>,
     /// The audit record.
-    pub audit: Audit,
+    pub audit: AuditRecord,
 }

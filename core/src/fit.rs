@@ -11,10 +11,10 @@
 use crate::command::capability;
 use crate::job::{Group, TaskShape};
 use crate::mutant;
-use crate::provision::Capacity;
+use crate::provision::CapacityType;
 use crate::state::{Node, Pool, State};
 use yard_common::Amounts;
-use yard_common::gpu::{GPU_PARTS, GpuCount, GpuGrant, GpuRequest};
+use yard_common::gpu::{GPU_PARTS, GpuGrant, GpuQuantity, GpuRequest};
 use yard_common::id::PoolId;
 use yard_common::limits::NODE_ASSIGNMENTS_MAX;
 use yard_common::state::NodeState;
@@ -148,8 +148,8 @@ pub fn may_use_pool(shape: &TaskShape, queue_pools: &[PoolId], pool: PoolId) -> 
 ///
 /// # Errors
 /// [`Unfit::Spot`].
-pub fn check_spot(shape: &TaskShape, purchase_option: Capacity) -> Result<(), Unfit> {
-    let is_spot = purchase_option == Capacity::Spot;
+pub fn check_spot(shape: &TaskShape, purchase_option: CapacityType) -> Result<(), Unfit> {
+    let is_spot = purchase_option == CapacityType::Spot;
     if shape.selector.spot.is_none_or(|wants_spot| wants_spot == is_spot) {
         Ok(())
     } else {
@@ -228,9 +228,9 @@ pub fn check_fits_when_empty(
         return Err(Unfit::DiskEver);
     }
     let requested_gpu_count = match demand.gpus.count {
-        GpuCount::None => return Ok(()),
-        GpuCount::Whole(count) | GpuCount::Mig(_, count) => usize::from(count),
-        GpuCount::Part(_) => 1,
+        GpuQuantity::None => return Ok(()),
+        GpuQuantity::Whole(count) | GpuQuantity::Mig(_, count) => usize::from(count),
+        GpuQuantity::Part(_) => 1,
     };
     let matching_gpus = node.grantable_devices().filter(|(_, device)| {
         demand.gpus.accepts(device) && model.is_none_or(|model| model == device.model)
@@ -389,9 +389,9 @@ fn check_grant(demand: &Demand<'_>, node: &Node, grant: &GpuGrant) -> Result<(),
         return if *grant == GpuGrant::whole(healthy_gpus) { fit_result } else { Err(Unfit::Gpus) };
     }
     let (count, parts) = match demand.gpus.count {
-        GpuCount::None => (0, 0),
-        GpuCount::Whole(count) | GpuCount::Mig(_, count) => (u32::from(count), GPU_PARTS),
-        GpuCount::Part(parts) => (1, parts),
+        GpuQuantity::None => (0, 0),
+        GpuQuantity::Whole(count) | GpuQuantity::Mig(_, count) => (u32::from(count), GPU_PARTS),
+        GpuQuantity::Part(parts) => (1, parts),
     };
     if grant.devices.len() != count || grant.parts != parts {
         return Err(Unfit::Gpus);

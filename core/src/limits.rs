@@ -31,7 +31,7 @@ pub const ASSUMED_JOB_DURATION_MS: u64 = 24 * 3_600_000;
 pub const TRANSFER_ALLOWANCE_MS: u64 = 60_000;
 /// For this long after an elastic gang has grown, a failure on one of its new nodes does not count
 /// against the job's retries.
-pub const GROWTH_FREE_RETRY_WINDOW_MS: u64 = 300_000;
+pub const FREE_RETRY_AFTER_GROWTH_MS: u64 = 300_000;
 
 // --- Names and text --------------------------------------------------------------------------
 
@@ -58,9 +58,9 @@ pub const JOB_RECORD_BYTES: u64 = 1_024;
 // --- Cluster ---------------------------------------------------------------------------------
 
 /// Pools, queues and workspaces of the cluster, counted separately.
-pub const QUOTA_SCOPES_MAX: usize = 10_000;
+pub const POOLS_QUEUES_WORKSPACES_MAX: usize = 10_000;
 /// Nodes that one job avoids because its attempts failed there.
-pub const FAILED_NODES_MAX: usize = 8;
+pub const AVOIDED_NODES_MAX: usize = 8;
 /// A job avoids a node after this many of its tasks fail there in a row, while others succeed
 /// elsewhere.
 pub const CONSECUTIVE_FAILURES_TO_AVOID_NODE: u32 = 3;
@@ -86,7 +86,7 @@ pub const REVOCATIONS_MAX: usize = 100_000;
 /// The number of cluster settings, of secrets and of volumes, counted separately.
 pub const CONFIG_ENTRIES_MAX: usize = 100_000;
 /// Bytes of a setting's value, or of a volume definition.
-pub const DEFINITION_BYTES_MAX: usize = 64 * 1024;
+pub const CONFIG_ENTRY_BYTES_MAX: usize = 64 * 1024;
 /// Experiments of the cluster.
 pub const EXPERIMENTS_MAX: usize = 1_000_000;
 
@@ -134,7 +134,7 @@ pub const MISSING_PATH_RETENTION_MS: u64 = 10 * 60 * 1_000;
 /// again.
 pub const PARTLY_MISSING_PATH_RETENTION_MS: u64 = 24 * 60 * 60 * 1_000;
 /// Nodes that are asked to check a path that another node lacks.
-pub const MISSING_PATH_CHECK_NODES: usize = 2;
+pub const MISSING_PATH_CHECK_NODE_COUNT: usize = 2;
 /// The timeout for the answers of those nodes. The path then counts as missing everywhere.
 pub const MISSING_PATH_CHECK_TIMEOUT_MS: u64 = 1_500;
 /// Tasks that wait for one path check, and are retried or failed as soon as it is answered. Further
@@ -179,7 +179,7 @@ pub const STALL_SAMPLE_GAP_MS_MAX: u64 = 10_000;
 /// The minimum interval between two stall reports of one assignment, since each is a log entry.
 pub const STALL_REPORT_INTERVAL_MS: u64 = 60_000;
 /// How long the stop of a stalled attempt is deferred if one of its nodes is unreachable.
-pub const STALL_DEFER_MS: u64 = 10_000;
+pub const STALL_STOP_DEFERRAL_MS: u64 = 10_000;
 /// CPU usage up to which a rank counts as inactive, in thousandths of a CPU.
 pub const STALL_NOISE_CPU_MILLI: u64 = 10;
 /// Bytes per second of I/O, or of network traffic, up to which a rank counts as inactive.
@@ -264,7 +264,7 @@ pub const DELETED_MACHINES_MAX: usize = 20_000;
 /// How long the record of a deleted machine is kept: 24 hours.
 pub const DELETED_MACHINE_RETENTION_MS: u64 = 24 * 3_600_000;
 /// The number of shapes and of zones in one pool, counted separately.
-pub const POOL_CHOICES_MAX: usize = 16;
+pub const POOL_SHAPES_OR_ZONES_MAX: usize = 16;
 /// Bytes of the name of a shape or zone.
 pub const OFFERING_NAME_BYTES_MAX: usize = 128;
 /// Bytes of the name of a VM image.
@@ -313,7 +313,7 @@ pub const EARLY_LOSSES_MAX: u32 = 8;
 pub const OFFERING_AVOIDANCE_MS: u64 = 15 * 60_000;
 /// How long the healthy machines of a gang wait for replacements before they are released, as a
 /// multiple of the boot timeout.
-pub const GANG_BOOT_TIMEOUTS_MAX: u64 = 4;
+pub const GANG_WAIT_IN_BOOT_TIMEOUTS: u64 = 4;
 /// Gangs with failed orders on record for one pool; the oldest is dropped first.
 pub const FAILED_GANGS_MAX: usize = 64;
 /// How long a pool that orders nothing keeps its record of failures and wasted spending: an hour.
@@ -339,7 +339,7 @@ pub const BUDGET_ALERTS_MAX: usize = 256;
 pub const UNCONFIRMED_SHAPE_RETENTION_MS: u64 = 24 * 3_600_000;
 /// How long a drained machine waits to leave the arbiter set before it is deleted anyway: 3
 /// minutes.
-pub const ARBITER_EXIT_TIMEOUT_MS: u64 = 3 * 60_000;
+pub const ARBITER_SET_EXIT_TIMEOUT_MS: u64 = 3 * 60_000;
 
 // --- Searches --------------------------------------------------------------------------------
 

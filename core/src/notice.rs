@@ -1,7 +1,7 @@
 //! Cloud notices: what a node does when its cloud announces that the machine will be paused,
 //! restarted or reclaimed (docs/adr/0049).
 //!
-//! An agent converts the cloud's announcements into [`PlannedEvent`]s, and [`derive_response`]
+//! An agent converts the cloud's announcements into [`PlannedEvent`]s, and [`decide_reaction`]
 //! derives one response from all of them. The most urgent event is reported to the cluster as a
 //! [`NoticeReport`].
 //!
@@ -22,7 +22,7 @@ const FREEZE_DEFAULT_DURATION_MS: u64 = 30_000;
 /// How long before a freeze the lease is extended.
 const FREEZE_LEAD_MS: u64 = 30_000;
 /// How long an event stays in effect after its start time, if the cloud cannot be polled.
-const UNCONFIRMED_TIMEOUT_MS: u64 = 10 * 60_000;
+const STALE_EVENT_TIMEOUT_MS: u64 = 10 * 60_000;
 /// The interval at which an unchanged notice is reported again.
 const REPORT_INTERVAL_MS: u64 = 10 * 60_000;
 /// How long the cluster keeps a notice whose start time has passed, if the agent does not repeat
@@ -123,12 +123,12 @@ pub struct NoticeResponse {
     /// The duration of a freeze that may start at any moment. The node's lease must outlast it.
     pub freeze_duration_ms: Option<u64>,
     /// The ids of the events to approve once the cluster has the notice and the node is empty.
-    pub approval_ids: Vec<String>,
+    pub ids_to_approve: Vec<String>,
 }
 
 /// The response to the events that the cloud listed at `polled_at_ms`. `drain_lead_ms` is how long
 /// before an event the node is drained. Times are on the boot clock.
-pub fn derive_response(
+pub fn decide_reaction(
     events: &[PlannedEvent],
     polled_at_ms: u64,
     drain_lead_ms: u64,
@@ -136,7 +136,7 @@ pub fn derive_response(
 ) -> NoticeResponse {
     // A dead metadata service must not keep a node out of service forever.
     let is_current = |event: &&PlannedEvent| {
-        now_ms <= event.starts_at_ms.max(polled_at_ms).saturating_add(UNCONFIRMED_TIMEOUT_MS)
+        now_ms <= event.starts_at_ms.max(polled_at_ms).saturating_add(STALE_EVENT_TIMEOUT_MS)
     };
     let current_events = events.iter().filter(is_current);
     let reports: Vec<(&PlannedEvent, NoticeReport)> =
@@ -152,7 +152,7 @@ pub fn derive_response(
         let approval_ids =
             approvable_events.filter_map(|(event, _)| event.approval_id.clone()).collect();
         // Do not extend the lease for ranks that are stopping: it would only delay loss detection.
-        return NoticeResponse { notice, freeze_duration_ms: None, approval_ids };
+        return NoticeResponse { notice, freeze_duration_ms: None, ids_to_approve: approval_ids };
     }
     let is_imminent_freeze = |report: &NoticeReport| {
         report.kind == NoticeKind::Freeze && report.starts_in_ms <= FREEZE_LEAD_MS
@@ -161,7 +161,7 @@ pub fn derive_response(
     let freeze_duration_ms = imminent_freezes
         .map(|(event, _)| event.duration_ms.unwrap_or(FREEZE_DEFAULT_DURATION_MS))
         .max();
-    NoticeResponse { notice, freeze_duration_ms, approval_ids: Vec::new() }
+    NoticeResponse { notice, freeze_duration_ms, ids_to_approve: Vec::new() }
 }
 
 fn report_for(event: &PlannedEvent, drain_lead_ms: u64, now_ms: u64) -> NoticeReport {

@@ -5,7 +5,7 @@ use crate::table::OrderedMap;
 use minicbor::{Decode, Encode};
 use std::ops::RangeInclusive;
 use yard_common::id::{JobId, LogIndex, PrincipalId, TokenId};
-use yard_common::spec::policy::{Notify, NotifyOn};
+use yard_common::spec::policy::{Notify, NotifyEvent};
 
 /// A command about single sign-on or notifications, from the portal service or an admin.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -138,14 +138,14 @@ pub enum NotificationTrigger {
 impl NotificationTrigger {
     /// The corresponding value of `notify.on` in a job file.
     #[must_use]
-    pub fn to_notify_on(self) -> NotifyOn {
+    pub fn to_notify_on(self) -> NotifyEvent {
         match self {
-            NotificationTrigger::Started => NotifyOn::Started,
-            NotificationTrigger::Retried => NotifyOn::Retried,
-            NotificationTrigger::Stalled => NotifyOn::Stalled,
-            NotificationTrigger::Succeeded => NotifyOn::Succeeded,
-            NotificationTrigger::Failed => NotifyOn::Failed,
-            NotificationTrigger::Cancelled => NotifyOn::Cancelled,
+            NotificationTrigger::Started => NotifyEvent::Started,
+            NotificationTrigger::Retried => NotifyEvent::Retried,
+            NotificationTrigger::Stalled => NotifyEvent::Stalled,
+            NotificationTrigger::Succeeded => NotifyEvent::Succeeded,
+            NotificationTrigger::Failed => NotifyEvent::Failed,
+            NotificationTrigger::Cancelled => NotifyEvent::Cancelled,
         }
     }
 }
@@ -169,8 +169,8 @@ pub fn subscriptions(notify: &[Notify]) -> Option<Vec<Subscription>> {
     for entry in notify {
         for trigger in [Started, Retried, Stalled, Succeeded, Failed, Cancelled] {
             let is_final = [Succeeded, Failed, Cancelled].contains(&trigger);
-            let selects_trigger = |notify_on: &NotifyOn| {
-                *notify_on == trigger.to_notify_on() || is_final && *notify_on == NotifyOn::Ended
+            let selects_trigger = |notify_on: &NotifyEvent| {
+                *notify_on == trigger.to_notify_on() || is_final && *notify_on == NotifyEvent::Ended
             };
             let subscription = Subscription { webhook: entry.webhook.as_str().into(), trigger };
             if entry.on.iter().any(selects_trigger)

@@ -25,7 +25,7 @@ use yard_common::state::TaskState;
 mod tests;
 
 /// The exit cause of an attempt that needs renewed registry credentials.
-pub(crate) const CREDENTIALS_EXPIRED: ExitCause =
+pub(crate) const IMAGE_CREDENTIALS_EXPIRED: ExitCause =
     ExitCause::PrepareFailed(PrepareStep::ImageCredentials);
 /// The exit cause of an attempt that needs a secret whose sealing key is lost.
 pub(crate) const SECRET_KEY_LOST: ExitCause = ExitCause::PrepareFailed(PrepareStep::SecretKey);
@@ -245,10 +245,10 @@ pub fn decide(
         (None, Fault::Reclaim) => (&mut new_counts.preempted, policy.preempted),
         // The task waits for a person to act, which may take longer than the `infra` budget lasts.
         // So it spends the `preempted` budget, which is unlimited by default (docs/adr/0071).
-        (None, Fault::Infra) if cause == CREDENTIALS_EXPIRED || cause == SECRET_KEY_LOST => {
+        (None, Fault::Infra) if cause == IMAGE_CREDENTIALS_EXPIRED || cause == SECRET_KEY_LOST => {
             (&mut new_counts.preempted, policy.preempted)
         }
-        (None, Fault::Infra) if mutant!("infra_pays_user") => {
+        (None, Fault::Infra) if mutant!("node_fault_uses_user_retry") => {
             (&mut new_counts.user, Some(policy.user))
         }
         (None, Fault::Infra | Fault::None | Fault::Request) => {
@@ -296,7 +296,7 @@ pub(crate) fn relocation_verdict(
 /// enough: an hour by default. Losing a node every few weeks must not fail a training run of
 /// months. The other budgets are not reset: a program that fails every two hours is broken.
 #[must_use]
-pub fn reset_after_long_run(
+pub fn reset_infra_after_long_run(
     level: FeatureLevel,
     policy: &RetryPolicy,
     counts: RetryCounts,

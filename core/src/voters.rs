@@ -60,7 +60,7 @@ impl MembershipView {
 
     /// The voters that would remain without `id` and without those that are already leaving.
     #[must_use]
-    pub fn voters_without(
+    pub fn staying_voters_except(
         &self,
         id: MemberId,
         members: &OrderedMap<MemberId, Member>,
@@ -257,11 +257,11 @@ mod tests {
         // The leaving voter is removed even if it is dead.
         view.responsive_members.remove(&MemberId(3));
         assert_eq!(view.next_step(&records), MembershipStep::ChangeVoters(ids(&[1, 2])));
-        assert!(view.has_quorum(&view.voters_without(MemberId(3), &records)));
+        assert!(view.has_quorum(&view.staying_voters_except(MemberId(3), &records)));
         // Another voter is dead: the two remaining voters would have no quorum.
         view.responsive_members = ids(&[1, 3]);
         assert_eq!(view.next_step(&records), MembershipStep::NoChange);
-        assert!(!view.has_quorum(&view.voters_without(MemberId(3), &records)));
+        assert!(!view.has_quorum(&view.staying_voters_except(MemberId(3), &records)));
     }
 
     #[test]

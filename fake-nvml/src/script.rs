@@ -186,7 +186,7 @@ pub fn copy_library_without_functions(
 
 /// A test's handle to a script: the description of the GPUs, and the file that stores it.
 #[derive(Clone, Debug)]
-pub struct Script {
+pub struct FakeGpuScript {
     path: PathBuf,
     /// The GPUs.
     pub gpus: Vec<Gpu>,
@@ -194,14 +194,14 @@ pub struct Script {
     pub has_driver: bool,
 }
 
-impl Script {
+impl FakeGpuScript {
     /// Writes a new script with `gpu_count` healthy GPUs.
     ///
     /// # Errors
     /// If the file cannot be written.
-    pub fn new(path: &Path, gpu_count: u32) -> io::Result<Script> {
+    pub fn new(path: &Path, gpu_count: u32) -> io::Result<FakeGpuScript> {
         let gpus = (0..gpu_count).map(Gpu::new).collect();
-        let script = Script { path: path.into(), gpus, has_driver: true };
+        let script = FakeGpuScript { path: path.into(), gpus, has_driver: true };
         script.write()?;
         Ok(script)
     }

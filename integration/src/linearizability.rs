@@ -77,7 +77,7 @@ type Configuration<Spec> = (<Spec as SequentialSpec>::State, u64);
 
 /// A search in progress: the open calls, and the configurations that are still possible.
 struct Search<'a, Spec: SequentialSpec> {
-    object: &'a Spec,
+    spec: &'a Spec,
     calls: &'a [CallInterval<Spec::Step>],
     limits: SearchLimits,
     /// The index of the open call in each slot.
@@ -112,7 +112,7 @@ pub fn check<Spec: SequentialSpec>(
     assert!(is_strictly_ordered, "sequence numbers must be distinct");
     let configurations = BTreeSet::from([(spec.initial_state(), 0)]);
     let slots = [None; OPEN_CALLS_MAX];
-    let mut search = Search { object: spec, calls, limits, slots, configurations, step_count: 0 };
+    let mut search = Search { spec, calls, limits, slots, configurations, step_count: 0 };
     for CallEvent { call_index, is_end, .. } in events {
         if is_end { search.close_call(call_index)? } else { search.open_call(call_index)? }
     }
@@ -159,7 +159,7 @@ impl<Spec: SequentialSpec> Search<'_, Spec> {
                 if self.step_count > self.limits.steps_max {
                     return Err(CheckError::LimitExceeded("too many steps"));
                 }
-                let Some(next_state) = self.object.apply(&state, &self.calls[*other_call].step)
+                let Some(next_state) = self.spec.apply(&state, &self.calls[*other_call].step)
                 else {
                     continue;
                 };

@@ -18,7 +18,7 @@ pub struct GpuObservation {
     /// The GPU.
     pub gpu: Gpu,
     /// The event.
-    pub step: GpuStep,
+    pub event: GpuEvent,
     /// The interval's start, as a position in the total order of the history.
     pub start_sequence: u64,
     /// The interval's end, in the same order. With `None`, the event may never have happened.
@@ -27,7 +27,7 @@ pub struct GpuObservation {
 
 /// An event of one GPU.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum GpuStep {
+pub enum GpuEvent {
     /// The GPU was allocated to this attempt.
     Allocated(AttemptKey),
     /// This attempt released the GPU.
@@ -69,7 +69,7 @@ impl fmt::Display for ObjectFailure {
 ///
 /// # Errors
 /// The first object that fails the check.
-pub fn check(
+pub fn check_linearizability(
     history: &History,
     observations: &[GpuObservation],
     is_schedulable: impl Fn(u64) -> bool,
@@ -84,21 +84,23 @@ pub fn check(
             Call::Submit(job_file_number) => Some(job_file_number),
             _ => None,
         });
-        let job_model = JobObject { is_schedulable: job_file_number.is_none_or(&is_schedulable) };
+        let job_model = JobModel { is_schedulable: job_file_number.is_none_or(&is_schedulable) };
         linearizability::check(&job_model, &calls, limits).map_err(|error| {
             let descriptions = calls.iter().map(|call| format!("{call:?}")).collect();
             ObjectFailure { object_name: format!("job {job_number}"), error, calls: descriptions }
         })?;
     }
-    let mut steps_by_gpu: BTreeMap<Gpu, Vec<CallInterval<GpuStep>>> = BTreeMap::new();
-    for GpuObservation { gpu, step, start_sequence: start, end_sequence: end } in observations {
+    let mut steps_by_gpu: BTreeMap<Gpu, Vec<CallInterval<GpuEvent>>> = BTreeMap::new();
+    for GpuObservation { gpu, event: step, start_sequence: start, end_sequence: end } in
+        observations
+    {
         let interval = CallInterval { step: *step, start_sequence: *start, end_sequence: *end };
         steps_by_gpu.entry(*gpu).or_default().push(interval);
     }
     for (gpu, steps) in steps_by_gpu {
         counts.gpu_count += 1;
         counts.step_count += steps.len();
-        linearizability::check(&GpuObject, &steps, limits).map_err(|error| {
+        linearizability::check(&GpuModel, &steps, limits).map_err(|error| {
             let descriptions = steps.iter().map(|step| format!("{step:?}")).collect();
             ObjectFailure { object_name: format!("{gpu:?}"), error, calls: descriptions }
         })?;
@@ -234,7 +236,7 @@ fn group_by_job(
 
 /// The sequential specification of a job.
 #[derive(Clone, Copy, Debug)]
-pub struct JobObject {
+pub struct JobModel {
     /// Whether the scheduler can run the job, whose status then also changes between calls.
     pub is_schedulable: bool,
 }
@@ -242,14 +244,14 @@ pub struct JobObject {
 /// The statuses that a job could have now. `None` means that the job does not exist.
 type PossibleStatuses = BTreeSet<Option<JobStatus>>;
 
-impl JobObject {
+impl JobModel {
     /// All statuses that the job can reach from `statuses` without any call.
     fn reachable_statuses(self, statuses: &PossibleStatuses) -> PossibleStatuses {
         let mut reachable = statuses.clone();
         let mut worklist: Vec<Option<JobStatus>> = reachable.iter().copied().collect();
         while let Some(status) = worklist.pop() {
             let Some(status) = status.filter(|_| self.is_schedulable) else { continue };
-            for phase in JobObject::next_phases(status).iter().copied() {
+            for phase in JobModel::next_phases(status).iter().copied() {
                 let successor =
                     Some(JobStatus { phase, is_held: status.is_held && !phase.is_terminal() });
                 if reachable.insert(successor) {
@@ -309,7 +311,7 @@ impl JobObject {
     }
 }
 
-impl SequentialSpec for JobObject {
+impl SequentialSpec for JobModel {
     type State = PossibleStatuses;
     type Step = JobStep;
 
@@ -320,28 +322,28 @@ impl SequentialSpec for JobObject {
     fn apply(&self, state: &PossibleStatuses, step: &JobStep) -> Option<PossibleStatuses> {
         let reachable = self.reachable_statuses(state);
         let remaining: PossibleStatuses =
-            reachable.iter().filter_map(|status| JobObject::status_after(*status, step)).collect();
+            reachable.iter().filter_map(|status| JobModel::status_after(*status, step)).collect();
         (!remaining.is_empty()).then_some(remaining)
     }
 }
 
 /// The sequential specification of a GPU: it is allocated to at most one attempt at a time.
 #[derive(Clone, Copy, Debug)]
-pub struct GpuObject;
+pub struct GpuModel;
 
-impl SequentialSpec for GpuObject {
+impl SequentialSpec for GpuModel {
     type State = Option<AttemptKey>;
-    type Step = GpuStep;
+    type Step = GpuEvent;
 
     fn initial_state(&self) -> Option<AttemptKey> {
         None
     }
 
-    fn apply(&self, state: &Option<AttemptKey>, step: &GpuStep) -> Option<Option<AttemptKey>> {
+    fn apply(&self, state: &Option<AttemptKey>, step: &GpuEvent) -> Option<Option<AttemptKey>> {
         match (state, step) {
-            (None, GpuStep::Allocated(attempt_key)) => Some(Some(*attempt_key)),
-            (Some(owner), GpuStep::Freed(attempt_key)) if owner == attempt_key => Some(None),
-            (_, GpuStep::Allocated(_) | GpuStep::Freed(_)) => None,
+            (None, GpuEvent::Allocated(attempt_key)) => Some(Some(*attempt_key)),
+            (Some(owner), GpuEvent::Freed(attempt_key)) if owner == attempt_key => Some(None),
+            (_, GpuEvent::Allocated(_) | GpuEvent::Freed(_)) => None,
         }
     }
 }

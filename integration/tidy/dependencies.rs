@@ -89,7 +89,7 @@ fn forbidden_dependencies(directory: &str, manifest: &File) -> Vec<Finding> {
     let Some((own_layer, allowed_layers)) = layer_of(directory) else {
         return vec![to_finding(format!("{directory} is not in the table LAYERS"))];
     };
-    let workspace_dependencies = dependencies(repo::get("Cargo.toml"));
+    let workspace_dependencies = dependencies(repo::required_file("Cargo.toml"));
     let pure_crate = PURE_CRATE_PACKAGES.iter().find(|(crate_dir, _)| *crate_dir == directory);
     let problem_with = |(name, _): (String, _)| {
         let entry = workspace_dependencies.iter().find(|(key, _)| *key == name);
@@ -122,7 +122,7 @@ fn unused_dependencies(manifest: &File, sources: &[&File]) -> Vec<Finding> {
 
 /// Finds third-party packages whose features in a crate differ from those in the `selector`
 /// manifest ([`FEATURE_SELECTOR_CRATE`]), and packages that only `selector` lists.
-fn feature_drift(selector: &File, crate_manifests: &[&File]) -> Vec<Finding> {
+fn feature_mismatches(selector: &File, crate_manifests: &[&File]) -> Vec<Finding> {
     let third_party_dependencies =
         |manifest| dependencies(manifest).into_iter().filter(|(name, _)| !name.starts_with("yard"));
     let selector_dependencies: Vec<_> = third_party_dependencies(selector).collect();
@@ -174,7 +174,7 @@ fn every_dependency_is_used() {
     }
     let crate_dependencies: Vec<_> =
         manifests().flat_map(|(_, manifest)| dependencies(manifest)).collect();
-    let workspace_dependencies = dependencies(repo::get("Cargo.toml")).into_iter();
+    let workspace_dependencies = dependencies(repo::required_file("Cargo.toml")).into_iter();
     let unused = workspace_dependencies
         .filter(|(name, _)| !crate_dependencies.iter().any(|(key, _)| key == name));
     findings.extend(unused.map(|(name, _)| Finding::new("Cargo.toml", 1, name)));
@@ -187,8 +187,10 @@ fn one_crate_selects_all_third_party_features() {
         .filter(|(directory, _)| *directory != FEATURE_SELECTOR_CRATE)
         .map(|(_, manifest)| manifest)
         .collect();
-    let findings =
-        feature_drift(repo::get(&format!("{FEATURE_SELECTOR_CRATE}/Cargo.toml")), &crate_manifests);
+    let findings = feature_mismatches(
+        repo::required_file(&format!("{FEATURE_SELECTOR_CRATE}/Cargo.toml")),
+        &crate_manifests,
+    );
     repo::assert_no_findings(
         "List exactly the packages in use, or `cargo -p` rebuilds them:",
         &findings,
@@ -232,12 +234,12 @@ mod the_rules_can_fail {
     }
 
     #[test]
-    fn feature_drift_is_reported() {
+    fn feature_mismatches_are_reported() {
         let selector = manifest("[dependencies]\na.workspace = true\n");
-        assert!(feature_drift(&selector, &[&selector]).is_empty());
-        assert_eq!(feature_drift(&selector, &[]).len(), 1, "only the selector lists it");
+        assert!(feature_mismatches(&selector, &[&selector]).is_empty());
+        assert_eq!(feature_mismatches(&selector, &[]).len(), 1, "only the selector lists it");
         let with_extra_feature =
             manifest("[dependencies]\na = { workspace = true, features = [\"b\"] }\n");
-        assert_eq!(feature_drift(&selector, &[&with_extra_feature]).len(), 1);
+        assert_eq!(feature_mismatches(&selector, &[&with_extra_feature]).len(), 1);
     }
 }

@@ -174,7 +174,7 @@ fn exists(path: &str) -> bool {
 #[test]
 fn all_links_resolve() {
     let mut findings: Vec<Finding> = pages().flat_map(|page| dead_links(page, exists)).collect();
-    findings.extend(pages().flat_map(|page| dead_anchors(page, repo::find)));
+    findings.extend(pages().flat_map(|page| dead_anchors(page, repo::find_file)));
     repo::assert_no_findings("Fix these links:", &findings);
 }
 
@@ -202,7 +202,7 @@ fn adrs_are_numbered_and_complete() {
 
 #[test]
 fn every_invariant_names_its_check() {
-    let page = repo::get("ARCHITECTURE.md");
+    let page = repo::required_file("ARCHITECTURE.md");
     assert!(page.text.matches("**Invariant").count() >= 11, "ARCHITECTURE.md has lost its rules");
     repo::assert_no_findings(
         "Name the test or lint that keeps the rule:",

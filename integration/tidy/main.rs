@@ -8,11 +8,10 @@
 //! Rules that the compiler or clippy can check are not repeated here: see `Cargo.toml`,
 //! `clippy.toml` and `core/clippy.toml`.
 
-mod catalogue;
+mod complete_lists;
 mod crates;
 mod dependencies;
 mod documents;
-mod foreign;
 mod lexer;
 mod limits;
 mod mutants;
@@ -20,6 +19,7 @@ mod repo;
 mod rust;
 mod shell;
 mod state_changes;
-mod text;
+mod text_files;
+mod third_party_types;
 mod wording;
 mod workspace;

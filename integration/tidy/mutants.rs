@@ -64,7 +64,7 @@ fn unmatched_mutants(list: &File, sources: &[File]) -> Vec<Finding> {
 #[test]
 fn the_list_of_mutants_is_complete() {
     let sources: Vec<File> = repo::rust_files().cloned().collect();
-    let list = repo::find(MUTANT_LIST_FILE).expect("the simulator has a list of mutants");
+    let list = repo::find_file(MUTANT_LIST_FILE).expect("the simulator has a list of mutants");
     let remedy = "Add the mutant to the list, or delete the stale one:";
     repo::assert_no_findings(remedy, &unmatched_mutants(list, &sources));
 }

@@ -95,14 +95,14 @@ pub(crate) fn rust_files() -> impl Iterator<Item = &'static File> {
 }
 
 /// The file at a path, if the repository has it.
-pub(crate) fn find(path: &str) -> Option<&'static File> {
+pub(crate) fn find_file(path: &str) -> Option<&'static File> {
     files().iter().find(|file| file.path == path)
 }
 
 /// The file at a path. Panics if the repository lacks it.
 #[track_caller]
-pub(crate) fn get(path: &str) -> &'static File {
-    find(path).unwrap_or_else(|| panic!("{path} is missing"))
+pub(crate) fn required_file(path: &str) -> &'static File {
+    find_file(path).unwrap_or_else(|| panic!("{path} is missing"))
 }
 
 /// The tracked files, and the untracked ones that git does not ignore. `None` outside a git
@@ -143,7 +143,7 @@ fn paths_from_directory_walk() -> Vec<String> {
 fn directory_walk_finds_the_files_that_rules_need() {
     let walked_paths = paths_from_directory_walk();
     for path in ["Cargo.toml", "common/src/limits.rs", ".cargo/config.toml"] {
-        assert!(find(path).is_some(), "the rules do not read {path}");
+        assert!(find_file(path).is_some(), "the rules do not read {path}");
         assert!(
             walked_paths.iter().any(|walked_path| walked_path == path),
             "the walk misses {path}"

@@ -19,7 +19,7 @@ const WORK_MARKERS: [&str; 3] = ["TODO", "FIXME", "XXX"];
 const UNSAFE_CRATES: [&str; 3] = ["agent/sys/", "runtime/allocator/", "fake-nvml/"];
 
 /// Finds banned code. Strings and comments may mention it.
-fn banned_code(file: &File) -> Vec<Finding> {
+fn find_banned_code(file: &File) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (line_index, line) in split_source(&file.text).code.iter().enumerate() {
         for (banned, advice) in BANNED_CODE {
@@ -36,7 +36,7 @@ fn banned_code(file: &File) -> Vec<Finding> {
 }
 
 /// Finds `should_panic` tests without an expected message, which would pass on any panic.
-fn panics_without_message(file: &File) -> Vec<Finding> {
+fn find_should_panic_without_message(file: &File) -> Vec<Finding> {
     let code = split_source(&file.text).code;
     let mut findings = Vec::new();
     for (line_index, line) in code.iter().enumerate() {
@@ -53,7 +53,7 @@ fn panics_without_message(file: &File) -> Vec<Finding> {
 }
 
 /// Finds tests that return early: they would count as passed without having run.
-fn early_returns(file: &File) -> Vec<Finding> {
+fn find_early_returns(file: &File) -> Vec<Finding> {
     let mut findings = Vec::new();
     // Inside a test, the text of the line that closes it: a brace with the test's indentation.
     let mut closing_line: Option<String> = None;
@@ -72,7 +72,7 @@ fn early_returns(file: &File) -> Vec<Finding> {
 }
 
 /// Finds markers of unfinished work that name no owner.
-fn markers_without_owner(file: &File) -> Vec<Finding> {
+fn find_markers_without_owner(file: &File) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (line_index, line) in split_source(&file.text).comments.iter().enumerate() {
         for marker in WORK_MARKERS {
@@ -98,7 +98,7 @@ fn may_use_unsafe(file: &File) -> bool {
 }
 
 /// Finds `unsafe` outside of [`UNSAFE_CRATES`], and `unsafe` inside them without a safety comment.
-fn unjustified_unsafe(file: &File) -> Vec<Finding> {
+fn find_unjustified_unsafe(file: &File) -> Vec<Finding> {
     let SplitSource { code, comments, .. } = split_source(&file.text);
     let mut findings = Vec::new();
     for (line_index, line) in code.iter().enumerate() {
@@ -128,7 +128,7 @@ fn unjustified_unsafe(file: &File) -> Vec<Finding> {
 
 /// Finds a crate root without an `unsafe_code` lint attribute. It must be `forbid`, except in
 /// [`UNSAFE_CRATES`].
-fn missing_unsafe_lint(file: &File) -> Vec<Finding> {
+fn find_missing_unsafe_lint(file: &File) -> Vec<Finding> {
     let is_root = file.path.ends_with("src/lib.rs") || file.path.ends_with("src/main.rs");
     let attribute = if may_use_unsafe(file) { "(unsafe_code)]" } else { "#![forbid(unsafe_code)]" };
     let has_attribute =
@@ -141,7 +141,7 @@ fn missing_unsafe_lint(file: &File) -> Vec<Finding> {
 
 /// Finds a source file that does not begin with a module doc. A `tests.rs` is exempt, because its
 /// parent's doc covers it.
-fn missing_module_doc(file: &File) -> Vec<Finding> {
+fn find_missing_module_doc(file: &File) -> Vec<Finding> {
     if file.text.starts_with("//! ") || file.name().ends_with("tests.rs") {
         return Vec::new();
     }
@@ -155,20 +155,20 @@ fn check_all_sources(check: impl Fn(&File) -> Vec<Finding>) -> Vec<Finding> {
 
 #[test]
 fn no_source_contains_banned_code() {
-    repo::assert_no_findings("Remove these:", &check_all_sources(banned_code));
+    repo::assert_no_findings("Remove these:", &check_all_sources(find_banned_code));
 }
 
 #[test]
 fn no_test_returns_early() {
     let remedy = "Assert the prerequisite, or mark the test #[ignore = \"needs ...\"]:";
-    repo::assert_no_findings(remedy, &check_all_sources(early_returns));
+    repo::assert_no_findings(remedy, &check_all_sources(find_early_returns));
 }
 
 #[test]
 fn should_panic_tests_name_their_message() {
     repo::assert_no_findings(
         "Say which panic is expected:",
-        &check_all_sources(panics_without_message),
+        &check_all_sources(find_should_panic_without_message),
     );
 }
 
@@ -176,26 +176,26 @@ fn should_panic_tests_name_their_message() {
 fn todo_comments_have_an_owner() {
     repo::assert_no_findings(
         "Finish these, or name who will:",
-        &check_all_sources(markers_without_owner),
+        &check_all_sources(find_markers_without_owner),
     );
 }
 
 #[test]
 fn every_source_has_a_module_doc() {
     let remedy = "Begin with purpose and invariants of the module, as `//!` lines:";
-    repo::assert_no_findings(remedy, &check_all_sources(missing_module_doc));
+    repo::assert_no_findings(remedy, &check_all_sources(find_missing_module_doc));
 }
 
 #[test]
 fn unsafe_is_confined_and_has_safety_comments() {
     let remedy = "Do without unsafe, or move it to agent/sys:";
-    repo::assert_no_findings(remedy, &check_all_sources(unjustified_unsafe));
+    repo::assert_no_findings(remedy, &check_all_sources(find_unjustified_unsafe));
 }
 
 #[test]
 fn every_crate_root_sets_the_unsafe_code_lint() {
     let remedy = "Add this line below the module doc of the crate's root:";
-    repo::assert_no_findings(remedy, &check_all_sources(missing_unsafe_lint));
+    repo::assert_no_findings(remedy, &check_all_sources(find_missing_unsafe_lint));
 }
 
 /// Runs each rule on bad input, to prove that it reports a finding.
@@ -212,66 +212,71 @@ mod the_rules_can_fail {
     fn banned_code_is_reported() {
         for (banned, _) in BANNED_CODE {
             let findings =
-                run_check(banned_code, "a.rs", &format!("fn a() {{\n    {banned}\n}}\n"));
+                run_check(find_banned_code, "a.rs", &format!("fn a() {{\n    {banned}\n}}\n"));
             assert_eq!(findings.len(), 1, "{banned}");
             assert!(findings[0].starts_with("a.rs:2: "), "{findings:?}");
             let only_mentioned = format!("// no {banned} here\nlet a = \"{banned}\";\n");
-            assert!(run_check(banned_code, "a.rs", &only_mentioned).is_empty(), "{banned}");
+            assert!(run_check(find_banned_code, "a.rs", &only_mentioned).is_empty(), "{banned}");
         }
     }
 
     #[test]
     fn early_returns_are_reported() {
         let body = "fn a() {\n    let Some(b) = c() else { return };\n}\n";
-        assert_eq!(run_check(early_returns, "a.rs", &format!("#[test]\n{body}{body}")).len(), 1);
+        assert_eq!(
+            run_check(find_early_returns, "a.rs", &format!("#[test]\n{body}{body}")).len(),
+            1
+        );
     }
 
     #[test]
     fn should_panic_without_a_message_is_reported() {
         assert_eq!(
-            run_check(panics_without_message, "a.rs", "#[should_panic]\nfn a() {}\n").len(),
+            run_check(find_should_panic_without_message, "a.rs", "#[should_panic]\nfn a() {}\n")
+                .len(),
             1
         );
         let multi_line = "#[should_panic(\n    expected = \"Gang\"\n)]\nfn a() {}\n";
-        assert!(run_check(panics_without_message, "a.rs", multi_line).is_empty());
+        assert!(run_check(find_should_panic_without_message, "a.rs", multi_line).is_empty());
     }
 
     #[test]
     fn markers_without_an_owner_are_reported() {
         let source = "// TODO: later\n// TODO(ann): soon\nlet a = \"TODO\"; // mktemp XXXXXX\n";
-        assert_eq!(run_check(markers_without_owner, "a.rs", source).len(), 1);
+        assert_eq!(run_check(find_markers_without_owner, "a.rs", source).len(), 1);
     }
 
     #[test]
     fn missing_module_docs_are_reported() {
-        assert_eq!(run_check(missing_module_doc, "a.rs", "use b;\n//! Late.\n").len(), 1);
-        assert!(run_check(missing_module_doc, "a.rs", "//! Does a.\n").is_empty());
-        assert!(run_check(missing_module_doc, "a/tests.rs", "use super::*;\n").is_empty());
+        assert_eq!(run_check(find_missing_module_doc, "a.rs", "use b;\n//! Late.\n").len(), 1);
+        assert!(run_check(find_missing_module_doc, "a.rs", "//! Does a.\n").is_empty());
+        assert!(run_check(find_missing_module_doc, "a/tests.rs", "use super::*;\n").is_empty());
     }
 
     #[test]
     fn unjustified_unsafe_is_reported() {
         let uncommented = "fn a() {\n    unsafe { b() }\n}\n";
-        assert_eq!(run_check(unjustified_unsafe, "core/src/a.rs", uncommented).len(), 1);
-        assert_eq!(run_check(unjustified_unsafe, "agent/sys/src/a.rs", uncommented).len(), 1);
+        assert_eq!(run_check(find_unjustified_unsafe, "core/src/a.rs", uncommented).len(), 1);
+        assert_eq!(run_check(find_unjustified_unsafe, "agent/sys/src/a.rs", uncommented).len(), 1);
         let commented = "// SAFETY: b has no preconditions.\n// Really.\nunsafe { b() }\n";
-        assert!(run_check(unjustified_unsafe, "agent/sys/src/a.rs", commented).is_empty());
-        assert_eq!(run_check(unjustified_unsafe, "core/src/a.rs", commented).len(), 1);
+        assert!(run_check(find_unjustified_unsafe, "agent/sys/src/a.rs", commented).is_empty());
+        assert_eq!(run_check(find_unjustified_unsafe, "core/src/a.rs", commented).len(), 1);
         assert_eq!(
-            run_check(unjustified_unsafe, "core/src/a.rs", "#![allow(unsafe_code)]\n").len(),
+            run_check(find_unjustified_unsafe, "core/src/a.rs", "#![allow(unsafe_code)]\n").len(),
             1
         );
         assert!(
-            run_check(unjustified_unsafe, "core/src/a.rs", "#![forbid(unsafe_code)]\n").is_empty()
+            run_check(find_unjustified_unsafe, "core/src/a.rs", "#![forbid(unsafe_code)]\n")
+                .is_empty()
         );
     }
 
     #[test]
     fn crate_root_without_the_unsafe_lint_is_reported() {
-        assert_eq!(run_check(missing_unsafe_lint, "x/src/lib.rs", "pub mod a;\n").len(), 1);
+        assert_eq!(run_check(find_missing_unsafe_lint, "x/src/lib.rs", "pub mod a;\n").len(), 1);
         let deny_only = "#![deny(unsafe_code)]\n";
-        assert_eq!(run_check(missing_unsafe_lint, "x/src/lib.rs", deny_only).len(), 1);
-        assert!(run_check(missing_unsafe_lint, "agent/sys/src/lib.rs", deny_only).is_empty());
-        assert!(run_check(missing_unsafe_lint, "x/src/other.rs", "").is_empty());
+        assert_eq!(run_check(find_missing_unsafe_lint, "x/src/lib.rs", deny_only).len(), 1);
+        assert!(run_check(find_missing_unsafe_lint, "agent/sys/src/lib.rs", deny_only).is_empty());
+        assert!(run_check(find_missing_unsafe_lint, "x/src/other.rs", "").is_empty());
     }
 }

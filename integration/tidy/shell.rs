@@ -21,7 +21,7 @@ fn is_sourced(file: &File) -> bool {
 }
 
 /// Finds scripts that lack the shebang, strict mode, or a comment that states their purpose.
-fn script_header_problems(file: &File) -> Vec<Finding> {
+fn check_script_header(file: &File) -> Vec<Finding> {
     if !is_script(file) {
         return Vec::new();
     }
@@ -45,7 +45,7 @@ fn script_header_problems(file: &File) -> Vec<Finding> {
 
 #[test]
 fn scripts_have_a_shebang_strict_mode_and_a_purpose() {
-    let findings: Vec<Finding> = repo::files().iter().flat_map(script_header_problems).collect();
+    let findings: Vec<Finding> = repo::files().iter().flat_map(check_script_header).collect();
     assert!(repo::files().iter().any(is_script), "no script was found");
     repo::assert_no_findings("Fix these scripts:", &findings);
 }
@@ -72,8 +72,7 @@ mod the_rules_can_fail {
 
     #[test]
     fn bad_script_headers_are_reported() {
-        let finding_count =
-            |text: &str| script_header_problems(&File::new("scripts/x", text)).len();
+        let finding_count = |text: &str| check_script_header(&File::new("scripts/x", text)).len();
         assert_eq!(finding_count("#!/usr/bin/env bash\n# Does x.\n\nset -euo pipefail\nx\n"), 0);
         assert_eq!(finding_count("#!/usr/bin/env bash\n# Does x.\n\nx\nset -euo pipefail\n"), 1);
         assert_eq!(finding_count("#!/bin/sh\nset -eu\n"), 3, "first line, strictness, purpose");

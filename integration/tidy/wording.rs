@@ -24,14 +24,14 @@ const BANNED_WORDS: [(&[&str], &str); 15] = [
 ];
 /// Path prefixes whose wording must not change: the table of terms itself, the numbered ADRs, and
 /// the texts of rejections that coordinators hash for the consistency check.
-const EXEMPT_PATHS: [&str; 4] =
+const EXEMPT_PATH_PREFIXES: [&str; 4] =
     ["STYLE.md", "docs/adr/0", "core/src/detail/", "common/src/image/defect.rs"];
 /// Crates that no user runs.
 const TEST_CRATES: [&str; 3] = ["sim/", "integration/", "fake-nvml/"];
 
 /// Finds banned words in one line of text. It skips names in backticks and format arguments in
 /// braces.
-fn banned_words(path: &str, line_number: usize, text: &str) -> Vec<Finding> {
+fn find_banned_words(path: &str, line_number: usize, text: &str) -> Vec<Finding> {
     let prose: Vec<&str> = text.split(['`', '{', '}']).step_by(2).collect();
     // The separator keeps the words around a skipped part from forming a phrase.
     let prose = prose.join(" # ").to_lowercase();
@@ -56,7 +56,7 @@ fn banned_words(path: &str, line_number: usize, text: &str) -> Vec<Finding> {
 
 /// Finds banned words in the text that users read: pages, string literals, and the doc comments
 /// that become help.
-fn banned_words_in_file(file: &File) -> Vec<Finding> {
+fn find_banned_words_in_file(file: &File) -> Vec<Finding> {
     let mut texts: Vec<(usize, String)> = Vec::new();
     if file.has_extension("md") {
         texts.extend(
@@ -74,21 +74,23 @@ fn banned_words_in_file(file: &File) -> Vec<Finding> {
     }
     texts
         .iter()
-        .flat_map(|(line_number, text)| banned_words(&file.path, *line_number, text))
+        .flat_map(|(line_number, text)| find_banned_words(&file.path, *line_number, text))
         .collect()
 }
 
 #[test]
 fn the_manual_help_and_messages_use_standard_terms() {
-    let is_checked = |file: &&File| !EXEMPT_PATHS.iter().any(|path| file.path.starts_with(path));
+    let is_checked =
+        |file: &&File| !EXEMPT_PATH_PREFIXES.iter().any(|path| file.path.starts_with(path));
     let findings: Vec<Finding> =
-        repo::files().iter().filter(is_checked).flat_map(banned_words_in_file).collect();
+        repo::files().iter().filter(is_checked).flat_map(find_banned_words_in_file).collect();
     repo::assert_no_findings("Use the standard term (STYLE.md):", &findings);
 }
 
 #[test]
 fn banned_words_are_reported_only_in_text_for_users() {
-    let finding_count = |path: &str, text: &str| banned_words_in_file(&File::new(path, text)).len();
+    let finding_count =
+        |path: &str, text: &str| find_banned_words_in_file(&File::new(path, text)).len();
     assert_eq!(finding_count("docs/a.md", "Mend the folder.\nWe recommend the `folder` key.\n"), 2);
     let source = "// a folder\nlet folder = f(\"folder\", \"in {folder} only\", \"a folder\");\n";
     assert_eq!(finding_count("cli/src/a.rs", source), 1);

@@ -9,7 +9,7 @@ const PUBLIC_REGISTRY: &str = "registry+https://github.com/rust-lang/crates.io-i
 
 /// Finds the settings that a crate does not inherit from the workspace: lints, edition, Rust
 /// version and license.
-fn missing_inherited_settings(manifest: &File) -> Vec<Finding> {
+fn find_missing_inherited_settings(manifest: &File) -> Vec<Finding> {
     let required_settings = [
         "[lints]\nworkspace = true\n",
         "edition.workspace = true\n",
@@ -23,7 +23,7 @@ fn missing_inherited_settings(manifest: &File) -> Vec<Finding> {
 }
 
 /// Finds packages in `Cargo.lock` that do not come from crates.io.
-fn non_public_sources(lock_file: &File) -> Vec<Finding> {
+fn find_non_public_sources(lock_file: &File) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (line_index, line) in lock_file.text.lines().enumerate() {
         let Some(source) = line.strip_prefix("source = ") else { continue };
@@ -39,7 +39,7 @@ fn non_public_sources(lock_file: &File) -> Vec<Finding> {
 }
 
 /// Finds Cargo settings that point to a private registry.
-fn private_registries(file: &File) -> Vec<Finding> {
+fn find_private_registries(file: &File) -> Vec<Finding> {
     let indexed_lines = file.text.lines().enumerate();
     let mentions_registry = |line: &str| {
         ["[source", "[registr", "registry =", "registry=", "replace-with", "index ="]
@@ -56,9 +56,9 @@ fn private_registries(file: &File) -> Vec<Finding> {
 fn every_crate_inherits_the_shared_settings() {
     let remedy = "Inherit these from the workspace:";
     let findings: Vec<Finding> =
-        manifests().flat_map(|(_, file)| missing_inherited_settings(file)).collect();
+        manifests().flat_map(|(_, file)| find_missing_inherited_settings(file)).collect();
     repo::assert_no_findings(remedy, &findings);
-    let workspace_manifest = &repo::get("Cargo.toml").text;
+    let workspace_manifest = &repo::required_file("Cargo.toml").text;
     for lint in ["unsafe_code = \"deny\"", "unwrap_used = \"deny\"", "missing_docs = \"warn\""] {
         assert!(workspace_manifest.contains(lint), "Cargo.toml has lost the lint {lint}");
     }
@@ -67,8 +67,8 @@ fn every_crate_inherits_the_shared_settings() {
 #[test]
 fn packages_come_from_the_public_registry() {
     let toml_files = repo::files().iter().filter(|file| file.has_extension("toml"));
-    let mut findings: Vec<Finding> = toml_files.flat_map(private_registries).collect();
-    findings.extend(non_public_sources(repo::get("Cargo.lock")));
+    let mut findings: Vec<Finding> = toml_files.flat_map(find_private_registries).collect();
+    findings.extend(find_non_public_sources(repo::required_file("Cargo.lock")));
     repo::assert_no_findings("Anyone must be able to build this from crates.io:", &findings);
 }
 
@@ -85,15 +85,15 @@ mod the_rules_can_fail {
     #[test]
     fn settings_that_are_not_inherited_are_reported() {
         let manifest = "edition = \"2021\"\nrust-version.workspace = true\n";
-        assert_eq!(finding_count(missing_inherited_settings, "x/Cargo.toml", manifest), 3);
+        assert_eq!(finding_count(find_missing_inherited_settings, "x/Cargo.toml", manifest), 3);
     }
 
     #[test]
     fn private_registries_are_reported() {
         let lock_file = format!("source = \"{PUBLIC_REGISTRY}\"\nsource = \"git+https://x\"\n");
-        assert_eq!(finding_count(non_public_sources, "Cargo.lock", &lock_file), 1);
+        assert_eq!(finding_count(find_non_public_sources, "Cargo.lock", &lock_file), 1);
         let config = "[source.crates-io]\nreplace-with = \"mine\"\n[registries.mine]\n";
-        assert_eq!(finding_count(private_registries, ".cargo/config.toml", config), 3);
-        assert_eq!(finding_count(private_registries, "Cargo.toml", "clap = \"4\"\n"), 0);
+        assert_eq!(finding_count(find_private_registries, ".cargo/config.toml", config), 3);
+        assert_eq!(finding_count(find_private_registries, "Cargo.toml", "clap = \"4\"\n"), 0);
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! The `schemars(rename)` attributes fix the schema names in the published OpenAPI document.
 
-use crate::app::Viewer;
+use crate::app::AuthenticatedUser;
 use crate::error::{Result, WebError};
 use crate::sessions::{Session, lock};
 use axum::http::StatusCode;
@@ -27,7 +27,7 @@ pub(crate) struct Outcome {
 
 /// An outcome with this message, the warnings that the request has collected, and no submitted
 /// jobs.
-pub(crate) fn success_outcome(viewer: &Viewer, message: String) -> Outcome {
+pub(crate) fn success_outcome(viewer: &AuthenticatedUser, message: String) -> Outcome {
     Outcome { message, job_ids: Vec::new(), warnings: viewer.warnings() }
 }
 
@@ -46,7 +46,7 @@ pub(crate) struct ReasonBody {
 }
 
 pub(crate) async fn cancel_job(
-    viewer: Viewer,
+    viewer: AuthenticatedUser,
     job_id: u64,
     ReasonBody { reason }: ReasonBody,
 ) -> Result<Outcome> {
@@ -59,7 +59,7 @@ pub(crate) async fn cancel_job(
 }
 
 pub(crate) async fn hold_job(
-    viewer: Viewer,
+    viewer: AuthenticatedUser,
     job_id: u64,
     ReasonBody { reason }: ReasonBody,
 ) -> Result<Outcome> {
@@ -67,13 +67,17 @@ pub(crate) async fn hold_job(
     Ok(success_outcome(&viewer, format!("job {job_id} held")))
 }
 
-pub(crate) async fn release_job(viewer: Viewer, job_id: u64, _: NoParameters) -> Result<Outcome> {
+pub(crate) async fn release_job(
+    viewer: AuthenticatedUser,
+    job_id: u64,
+    _: NoParameters,
+) -> Result<Outcome> {
     viewer.client.release(v1::ReleaseRequest { job_id, ..Default::default() }).await?;
     Ok(success_outcome(&viewer, format!("job {job_id} released")))
 }
 
 pub(crate) async fn suspend_job(
-    viewer: Viewer,
+    viewer: AuthenticatedUser,
     job_id: u64,
     ReasonBody { reason }: ReasonBody,
 ) -> Result<Outcome> {
@@ -81,7 +85,11 @@ pub(crate) async fn suspend_job(
     Ok(success_outcome(&viewer, format!("job {job_id} suspended")))
 }
 
-pub(crate) async fn resume_job(viewer: Viewer, job_id: u64, _: NoParameters) -> Result<Outcome> {
+pub(crate) async fn resume_job(
+    viewer: AuthenticatedUser,
+    job_id: u64,
+    _: NoParameters,
+) -> Result<Outcome> {
     viewer.client.resume(v1::ResumeRequest { job_id, ..Default::default() }).await?;
     Ok(success_outcome(&viewer, format!("job {job_id} resumed")))
 }
@@ -95,7 +103,11 @@ pub(crate) struct RerunBody {
     only_failed: bool,
 }
 
-pub(crate) async fn rerun_job(viewer: Viewer, job_id: u64, body: RerunBody) -> Result<Outcome> {
+pub(crate) async fn rerun_job(
+    viewer: AuthenticatedUser,
+    job_id: u64,
+    body: RerunBody,
+) -> Result<Outcome> {
     let mut new_jobs = Vec::new();
     let result = retry::retry(
         &viewer,
@@ -123,7 +135,7 @@ pub(crate) struct DrainBody {
 }
 
 pub(crate) async fn drain_node(
-    viewer: Viewer,
+    viewer: AuthenticatedUser,
     node: String,
     DrainBody { reason, deadline }: DrainBody,
 ) -> Result<Outcome> {
@@ -146,7 +158,11 @@ pub(crate) async fn drain_node(
     Ok(success_outcome(&viewer, format!("node {node} accepts no new jobs")))
 }
 
-pub(crate) async fn undrain_node(viewer: Viewer, node: String, _: NoParameters) -> Result<Outcome> {
+pub(crate) async fn undrain_node(
+    viewer: AuthenticatedUser,
+    node: String,
+    _: NoParameters,
+) -> Result<Outcome> {
     viewer.client.undrain(v1::UndrainRequest { node: node.clone(), ..Default::default() }).await?;
     let node_details = viewer.client.node(v1::GetNodeRequest { node: node.clone() }).await?;
     // The node may still be about to leave service, for example because of a cloud's notice.
@@ -177,7 +193,7 @@ enum RunningJobsPolicy {
 }
 
 pub(crate) async fn resize_pool(
-    viewer: Viewer,
+    viewer: AuthenticatedUser,
     pool: String,
     ResizeBody { min, max, running_jobs_policy: requested_policy }: ResizeBody,
 ) -> Result<Outcome> {
@@ -218,7 +234,7 @@ pub(crate) async fn resize_pool(
 impl Outcome {
     /// Stores the message and the warnings as the session's flash messages, which its next page
     /// shows. Returns the relative URL of the first submitted job, if there is one.
-    pub(crate) fn store_as_flash(self, session: &Session) -> Option<String> {
+    pub(crate) fn flash_and_get_job_url(self, session: &Session) -> Option<String> {
         let warnings = self.warnings.into_iter().map(|text| (Tone::Plain, text));
         *lock(&session.flash_messages) =
             [(Tone::Good, self.message)].into_iter().chain(warnings).collect();

@@ -37,11 +37,11 @@ pub(crate) enum Mode {
     /// `signed_in_site` has a secret path; the session cookie is sent and accepted only below it.
     Local { token: String, session: Arc<Session>, signed_in_site: Site },
     /// `yard portal`: a service for many users, each with their own certificate.
-    Shared(Box<SharedPortal>),
+    MultiUser(Box<MultiUserPortal>),
 }
 
 /// The state that only `yard portal` has.
-pub(crate) struct SharedPortal {
+pub(crate) struct MultiUserPortal {
     /// Returns the options with which the portal service itself connects: its current certificate
     /// and the coordinators' addresses.
     pub(crate) service_options: Box<dyn Fn() -> Result<Options> + Send + Sync>,
@@ -58,7 +58,7 @@ impl App {
     pub(crate) fn signed_in_site(&self) -> &Site {
         match &self.mode {
             Mode::Local { signed_in_site, .. } => signed_in_site,
-            Mode::Shared(_) => &self.site,
+            Mode::MultiUser(_) => &self.site,
         }
     }
 
@@ -66,7 +66,7 @@ impl App {
     pub(crate) fn session_cookie<'a>(&self, headers: &'a HeaderMap) -> Option<SessionSecret<'a>> {
         let is_signed_in_site = self.site.base_path() == self.signed_in_site().base_path();
         self.site
-            .cookie(headers, SESSION_COOKIE)
+            .cookie_value(headers, SESSION_COOKIE)
             .filter(|_| is_signed_in_site)
             .map(SessionSecret::Cookie)
     }
@@ -79,7 +79,7 @@ impl App {
                 Ok(Arc::clone(session))
             }
             Mode::Local { .. } => Err(invalid_token_error("use the one that `yard ui` printed")),
-            Mode::Shared(shared) => {
+            Mode::MultiUser(shared) => {
                 // The addresses in a credential are ignored: they could name any host.
                 let credential = Credential::parse(secret)
                     .map_err(|_| invalid_token_error("create one with `yard portal token`"))?;
@@ -89,11 +89,11 @@ impl App {
     }
 }
 
-impl SharedPortal {
+impl MultiUserPortal {
     /// Creates a session that calls the coordinators with a user's certificate.
     pub(crate) fn new_session(&self, identity: Identity) -> Result<Arc<Session>> {
         let service_options = (self.service_options)()?;
-        let peer = identity.peer().clone();
+        let peer = identity.certificate_info().clone();
         let is_same_cluster =
             identity.trust().fingerprint() == service_options.identity.trust().fingerprint();
         // The service sets `members_index` to the maximum, so that its client never fetches the
@@ -110,7 +110,7 @@ impl SharedPortal {
 
 /// The authenticated user who views a page or calls the REST API, whatever their role, with a
 /// connection that uses their certificate.
-pub(crate) struct Viewer {
+pub(crate) struct AuthenticatedUser {
     cluster: Cluster,
     pub(crate) app: Arc<App>,
     pub(crate) session: Arc<Session>,
@@ -123,7 +123,7 @@ pub(crate) struct Viewer {
     warnings: Arc<Mutex<BTreeSet<String>>>,
 }
 
-impl Deref for Viewer {
+impl Deref for AuthenticatedUser {
     type Target = Cluster;
 
     fn deref(&self) -> &Cluster {
@@ -131,7 +131,7 @@ impl Deref for Viewer {
     }
 }
 
-impl Viewer {
+impl AuthenticatedUser {
     /// Adds to the warnings that the response shows.
     pub(crate) fn add_warnings(&self, texts: impl IntoIterator<Item = String>) {
         lock(&self.warnings).extend(texts);
@@ -158,10 +158,10 @@ impl Viewer {
     }
 }
 
-impl FromRequestParts<Arc<App>> for Viewer {
+impl FromRequestParts<Arc<App>> for AuthenticatedUser {
     type Rejection = WebError;
 
-    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Viewer> {
+    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<AuthenticatedUser> {
         let not_signed_in_error = || WebError::unauthenticated("you are not signed in", "");
         let bearer = site::bearer_token(&parts.headers).map(SessionSecret::Bearer);
         let secret =
@@ -186,7 +186,7 @@ impl FromRequestParts<Arc<App>> for Viewer {
                 lock(&shared_warnings).insert(text);
             }
         });
-        Ok(Viewer {
+        Ok(AuthenticatedUser {
             cluster: Cluster::with_client(
                 session.client.clone(),
                 ConnectOptions { on_notice, ..Default::default() },

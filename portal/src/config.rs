@@ -1,6 +1,6 @@
 //! The configuration file of `yard portal`.
 
-use crate::server::{CONNECTIONS_PER_ADDRESS_MAX, CONNECTIONS_PER_PROXY_MAX, ConnectionLimits};
+use crate::server::{CONNECTIONS_PER_PROXY_MAX, ConnectionLimits, DEFAULT_CONNECTIONS_PER_ADDRESS};
 use crate::site::{PublicUrl, parse_secure_url};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -53,7 +53,7 @@ pub(crate) struct OidcConfig {
     pub(crate) scopes: Vec<String>,
     pub(crate) name_claim: String,
     pub(crate) groups_claim: String,
-    pub(crate) unix_claim: Option<String>,
+    pub(crate) unix_account_claim: Option<String>,
     pub(crate) require_verified_email: bool,
     /// The lifetime of a certificate from `yard login`.
     pub(crate) login_lifetime_ms: u64,
@@ -92,7 +92,7 @@ impl Config {
     /// The descriptions of all settings, except those of OIDC groups and webhooks.
     #[must_use]
     pub fn settings() -> Vec<Setting> {
-        config::settings(Config::parse)
+        config::list_settings(Config::parse)
     }
 
     /// The workspaces that OIDC groups and webhooks refer to. Each comes with the key of one
@@ -119,13 +119,14 @@ impl Config {
 
     pub(crate) fn parse(root: &mut Section<'_>) -> Option<Config> {
         let url: Option<PublicUrl> =
-            root.describe("The address that users open").required("url", "a URL");
-        root.describe(
+            root.describe_next_key("The address that users open").required("url", "a URL");
+        root.describe_next_key(
             "Where to listen; by default on all addresses, at the port of url or else 8443",
         );
         let listen_address: Option<SocketAddr> = root.optional("listen", "\"address:port\"");
-        let serves_tls =
-            root.describe("false: plain HTTP, for a reverse proxy on this host").flag("tls", true);
+        let serves_tls = root
+            .describe_next_key("false: plain HTTP, for a reverse proxy on this host")
+            .flag("tls", true);
         let default_ip = if serves_tls { Ipv4Addr::UNSPECIFIED } else { Ipv4Addr::LOCALHOST };
         let default_port =
             url.as_ref().and_then(|PublicUrl(url)| url.port()).unwrap_or(DEFAULT_PORT);
@@ -149,21 +150,21 @@ impl Config {
             );
         }
         let certificate_paths = parse_certificate_paths(root);
-        let extra_hosts = root.describe("Host names to accept in addition to that of url").list(
-            "hosts",
-            LIST_LEN_MAX,
-            "names",
-        );
+        let extra_hosts = root
+            .describe_next_key("Host names to accept in addition to that of url")
+            .list("hosts", LIST_LEN_MAX, "names");
         let connection_limits = parse_connection_limits(root, serves_tls);
         let session_lifetime_ms = parse_lifetime_ms(
-            root.describe("How long a browser stays signed in"),
+            root.describe_next_key("How long a browser stays signed in"),
             "session_life",
             "12h",
         );
         let directory = parse_directory(root);
-        root.describe("Coordinators to try; those learned from the cluster are remembered");
+        root.describe_next_key(
+            "Coordinators to try; those learned from the cluster are remembered",
+        );
         let coordinators = root.list("coordinators", MEMBERS_MAX, "\"host:port\"");
-        root.describe("File with a token from `yard service add`, for the first start");
+        root.describe_next_key("File with a token from `yard service add`, for the first start");
         let token_file = root.optional("token_file", "a path");
         let oidc = root.section("oidc", parse_oidc);
         let webhooks = root.named_sections("webhooks", WEBHOOKS_MAX, parse_webhook);
@@ -186,7 +187,7 @@ impl Config {
 
 fn parse_directory(root: &mut Section<'_>) -> PathBuf {
     let directory = root
-        .describe("Data directory, for the service's identity")
+        .describe_next_key("Data directory, for the service's identity")
         .path("directory", Path::new(DEFAULT_DIRECTORY));
     if !directory.is_absolute() {
         root.report_invalid(
@@ -200,10 +201,10 @@ fn parse_directory(root: &mut Section<'_>) -> PathBuf {
 }
 
 fn parse_certificate_paths(root: &mut Section<'_>) -> Option<[PathBuf; 2]> {
-    root.describe("Certificate chain in PEM format; by default a self-signed certificate");
+    root.describe_next_key("Certificate chain in PEM format; by default a self-signed certificate");
     let chain: Option<PathBuf> = root.optional("cert_file", "a path");
     let key: Option<PathBuf> =
-        root.describe("Private key of cert_file").optional("key_file", "a path");
+        root.describe_next_key("Private key of cert_file").optional("key_file", "a path");
     if chain.is_some() != key.is_some() {
         root.report_invalid("key_file", "", "cert_file and key_file belong together", "set both");
     }
@@ -211,12 +212,12 @@ fn parse_certificate_paths(root: &mut Section<'_>) -> Option<[PathBuf; 2]> {
 }
 
 fn parse_connection_limits(root: &mut Section<'_>, serves_tls: bool) -> ConnectionLimits {
-    root.describe("Most connections from one IPv4 address or IPv6 /64");
+    root.describe_next_key("Most connections from one IPv4 address or IPv6 /64");
     // No address may get a higher limit than a reverse proxy has.
     let valid_range = 1..=CONNECTIONS_PER_PROXY_MAX as u64;
     let per_address =
-        root.number("connections_per_address", CONNECTIONS_PER_ADDRESS_MAX as u64, valid_range);
-    root.describe(
+        root.number("connections_per_address", DEFAULT_CONNECTIONS_PER_ADDRESS as u64, valid_range);
+    root.describe_next_key(
         "Reverse proxies, which get a higher limit; with tls = false, by default this host",
     );
     let default_proxies =
@@ -228,36 +229,43 @@ fn parse_connection_limits(root: &mut Section<'_>, serves_tls: bool) -> Connecti
 }
 
 fn parse_oidc(section: &mut Section<'_>) -> Option<OidcConfig> {
-    section
-        .describe("Issuer URL of the OpenID Connect provider; without it, users sign in by link");
+    section.describe_next_key(
+        "Issuer URL of the OpenID Connect provider; without it, users sign in by link",
+    );
     let issuer: Option<String> = section.optional("issuer", "a URL");
-    let client_id = section.describe("The portal's client ID").optional("client_id", "text");
+    let client_id =
+        section.describe_next_key("The portal's client ID").optional("client_id", "text");
     let client_secret_file = section
-        .describe("File with the client secret, if there is one")
+        .describe_next_key("File with the client secret, if there is one")
         .optional("client_secret_file", "a path");
     let default_scopes = ["openid", "profile", "email"].map(String::from).into();
-    let scopes = section.describe("Scopes to request").list_or(
+    let scopes = section.describe_next_key("Scopes to request").list_or(
         "scopes",
         default_scopes,
         LIST_LEN_MAX,
         "scopes",
     );
-    let name_claim = section.describe("Claim with the user name").value_or(
+    let name_claim = section.describe_next_key("Claim with the user name").value_or(
         "name_claim",
         "preferred_username".into(),
         "a claim",
     );
-    let groups_claim = section.describe("Claim with the user's groups").value_or(
+    let groups_claim = section.describe_next_key("Claim with the user's groups").value_or(
         "groups_claim",
         "groups".into(),
         "a claim",
     );
-    section.describe("Claim with the Unix account; users must not be able to edit it");
+    section.describe_next_key("Claim with the Unix account; users must not be able to edit it");
     let unix_claim = section.optional("unix_claim", "a claim");
-    section.describe("false: accept the claim email from a provider that sends no email_verified");
+    section.describe_next_key(
+        "false: accept the claim email from a provider that sends no email_verified",
+    );
     let require_verified_email = section.flag("require_verified_email", true);
-    let login_lifetime_ms =
-        parse_lifetime_ms(section.describe("How long `yard login` lasts"), "login_life", "7d");
+    let login_lifetime_ms = parse_lifetime_ms(
+        section.describe_next_key("How long `yard login` lasts"),
+        "login_life",
+        "7d",
+    );
     let groups = section.named_sections("groups", LIST_LEN_MAX, |name, group| {
         let roles = group.list::<GroupRole>("roles", LIST_LEN_MAX, "\"WORKSPACE:ROLE\"");
         OidcGroup {
@@ -284,7 +292,7 @@ fn parse_oidc(section: &mut Section<'_>) -> Option<OidcConfig> {
         scopes,
         name_claim,
         groups_claim,
-        unix_claim,
+        unix_account_claim: unix_claim,
         require_verified_email,
         login_lifetime_ms,
         groups,

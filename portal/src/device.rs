@@ -15,7 +15,7 @@ const POLL_INTERVAL_S: u64 = 5;
 
 /// The device authorization response: the code and the page with which the user confirms a login.
 #[derive(Serialize, Deserialize)]
-pub struct Prompt {
+pub struct DeviceAuthorization {
     device_code: String,
     /// The code that the user enters in the browser, or compares with the one that the page shows.
     pub user_code: String,
@@ -58,10 +58,11 @@ pub(crate) enum PollResponse {
 /// If the portal has no single sign-on, or the login is denied or expires.
 pub async fn authorize(
     portal: &PublicUrl,
-    show_prompt: impl FnOnce(&Prompt),
+    show_prompt: impl FnOnce(&DeviceAuthorization),
 ) -> Result<Approval, Error> {
     let http = outbound::new_client().map_err(|reason| Error::new(ErrorKind::Local, reason, ""))?;
-    let prompt: Prompt = call_portal(portal, http.post(format!("{portal}auth/device"))).await?;
+    let prompt: DeviceAuthorization =
+        call_portal(portal, http.post(format!("{portal}auth/device"))).await?;
     show_prompt(&prompt);
     let started_at = Instant::now();
     let mut interval_s = prompt.interval.unwrap_or(POLL_INTERVAL_S).clamp(1, 60);

@@ -1,6 +1,6 @@
 //! Lists and downloads outputs. A download is streamed, and is never displayed by the browser.
 
-use crate::app::Viewer;
+use crate::app::AuthenticatedUser;
 use crate::error::{Result, WebError};
 use crate::input::encode_segment;
 use axum::body::Body;
@@ -16,7 +16,7 @@ use serde::Deserialize;
 use std::collections::BTreeSet;
 use std::io;
 use tokio::sync::mpsc;
-use yard_client::{Client, FileBytes};
+use yard_client::{Client, FileStream};
 use yard_proto::v1;
 use yard_runtime::download::join_relative;
 
@@ -47,10 +47,10 @@ pub(crate) struct FileQuery {
 
 impl FileQuery {
     /// The location of the requested path. If the query names no node, finds the node that has it.
-    async fn locate(&self, viewer: &Viewer, job_id: u64) -> Result<v1::FilePlace> {
+    async fn locate(&self, viewer: &AuthenticatedUser, job_id: u64) -> Result<v1::FilePlace> {
         let FileQuery { path, mut node, task, attempt, .. } = self.clone();
         let path = path.trim_matches('/').to_string();
-        crate::queries::require_task_of_array(viewer, job_id, task).await?;
+        crate::queries::require_task_if_array(viewer, job_id, task).await?;
         if node.is_empty() || path.is_empty() {
             let request = v1::ListOutputsRequest { job_id, task, attempt, warnings_only: false };
             let output_name = path.split('/').next().unwrap_or_default();
@@ -116,7 +116,7 @@ fn single_node_with_files(
 }
 
 pub(crate) async fn list(
-    viewer: &Viewer,
+    viewer: &AuthenticatedUser,
     job_id: u64,
     query: &FileQuery,
 ) -> Result<v1::ListFilesResponse> {
@@ -132,7 +132,11 @@ fn list_request(location: v1::FilePlace, after_key: String) -> v1::ListFilesRequ
 }
 
 /// Downloads a file, or a directory as a tar archive.
-pub(crate) async fn download(viewer: Viewer, job_id: u64, query: FileQuery) -> Result<Response> {
+pub(crate) async fn download(
+    viewer: AuthenticatedUser,
+    job_id: u64,
+    query: FileQuery,
+) -> Result<Response> {
     let location = query.locate(&viewer, job_id).await?;
     let client = viewer.client.clone();
     let name = location
@@ -235,7 +239,7 @@ pub(crate) async fn send_bytes(sender: &BodySender, bytes: impl Into<Bytes>) -> 
 
 /// Sends a file from `offset` up to `size_bytes`, even if the file has grown beyond that size.
 async fn send_file(
-    mut file: FileBytes,
+    mut file: FileStream,
     mut offset: u64,
     size_bytes: u64,
     sender: &BodySender,
@@ -337,7 +341,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lost_node_serves_a_copied_output_but_not_a_download_of_all_outputs() {
+    fn a_lost_node_allows_downloading_a_copied_output_but_not_all_outputs() {
         let copied_output =
             v1::JobOutput { name: "m".into(), node: "n".into(), files: 1, ..Default::default() };
         let unknown_outputs =

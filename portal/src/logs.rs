@@ -2,7 +2,7 @@
 //! tail, the lines before or after a position, or the lines that contain a search text. Also
 //! downloads logs.
 
-use crate::app::Viewer;
+use crate::app::AuthenticatedUser;
 use crate::error::{Result, WebError};
 use crate::files::{attachment_response, send_bytes};
 use aho_corasick::AhoCorasick;
@@ -140,7 +140,7 @@ struct StreamBuffer {
 #[derive(Default)]
 pub(crate) struct Window {
     /// The attempt's number and its count of ranks.
-    pub(crate) head: v1::LogHead,
+    pub(crate) metadata: v1::LogHead,
     pub(crate) lines: VecDeque<Line>,
     /// Finds the search text, if the query has one.
     pub(crate) matcher: Option<AhoCorasick>,
@@ -279,7 +279,11 @@ fn is_line_break(byte: &u8) -> bool {
 }
 
 /// Reads the window that `query` selects, with the permissions of `viewer`, the signed-in user.
-pub(crate) async fn read_window(viewer: &Viewer, job_id: u64, query: &LogQuery) -> Result<Window> {
+pub(crate) async fn read_window(
+    viewer: &AuthenticatedUser,
+    job_id: u64,
+    query: &LogQuery,
+) -> Result<Window> {
     let request = query.to_request(job_id)?;
     let mut window = Window::new(query)?;
     // Record the start positions, so that a stream without new bytes keeps its position.
@@ -300,7 +304,7 @@ pub(crate) async fn read_window(viewer: &Viewer, job_id: u64, query: &LogQuery) 
             break;
         };
         match item? {
-            Some(LogItem::Head(head)) => window.head = head,
+            Some(LogItem::Head(head)) => window.metadata = head,
             Some(LogItem::Chunk(chunk)) => {
                 let source = RankStream { rank: chunk.rank, stream: chunk.stream() };
                 let flush_partial_line = false;
@@ -349,12 +353,12 @@ pub(crate) struct LogDownloadQuery {
 
 /// Downloads the log of one rank as it was written, with a message in place of any missing bytes.
 pub(crate) async fn download(
-    viewer: Viewer,
+    viewer: AuthenticatedUser,
     job_id: u64,
     query: LogDownloadQuery,
 ) -> Result<Response> {
     let LogDownloadQuery { task, attempt, rank, stream, tail, follow } = query;
-    crate::queries::require_task_of_array(&viewer, job_id, task).await?;
+    crate::queries::require_task_if_array(&viewer, job_id, task).await?;
     let request = LogQuery { task, attempt, rank: rank.to_string(), stream, ..Default::default() }
         .to_request(job_id)?;
     let mut logs = viewer.client.logs(v1::LogsRequest { tail_lines: tail, follow, ..request });

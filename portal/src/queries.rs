@@ -1,6 +1,6 @@
 //! The read-only calls that pages and the REST API share.
 
-use crate::app::Viewer;
+use crate::app::AuthenticatedUser;
 use crate::error::{Result, WebError};
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -81,7 +81,7 @@ pub(crate) struct JobPage {
 /// Reads pages until one has matching jobs. Returns an empty page at the end of the list, or after
 /// [`LIST_CALLS_MAX`] calls.
 pub(crate) async fn first_nonempty_job_page(
-    viewer: &Viewer,
+    viewer: &AuthenticatedUser,
     mut request: v1::ListJobsRequest,
 ) -> Result<JobPage> {
     let mut job_page = JobPage::default();
@@ -116,7 +116,7 @@ pub(crate) fn jobs_in_states_request(states: &str, limit: u32) -> Result<v1::Lis
 
 /// Explains the state of a job or a task. For a failure, adds the SDK's hints.
 pub(crate) async fn explain(
-    viewer: &Viewer,
+    viewer: &AuthenticatedUser,
     job_id: u64,
     task_index: Option<u32>,
 ) -> Result<v1::ExplainResponse> {
@@ -128,43 +128,46 @@ pub(crate) async fn explain(
 }
 
 /// A callback that adds a message of the SDK (a `Notice`) to the response's warnings.
-fn notice_to_warning(viewer: &Viewer) -> impl FnOnce(Notice) {
+fn warning_callback(viewer: &AuthenticatedUser) -> impl FnOnce(Notice) {
     |notice| viewer.add_warnings([notice.to_string()])
 }
 
-pub(crate) async fn nodes(viewer: &Viewer) -> Result<Vec<v1::Node>> {
+pub(crate) async fn nodes(viewer: &AuthenticatedUser) -> Result<Vec<v1::Node>> {
     let fetch_page = |page| async move {
         let request = v1::ListNodesRequest { page: Some(page), ..Default::default() };
         viewer.client.nodes(request).await.map(|response| (response.nodes, response.page))
     };
-    Ok(all_pages(notice_to_warning(viewer), fetch_page).await?.rows)
+    Ok(all_pages(warning_callback(viewer), fetch_page).await?.rows)
 }
 
-pub(crate) async fn pools(viewer: &Viewer) -> Result<Vec<v1::Pool>> {
+pub(crate) async fn pools(viewer: &AuthenticatedUser) -> Result<Vec<v1::Pool>> {
     let fetch_page = |page| async move {
         let request = v1::ListPoolsRequest { page: Some(page) };
         viewer.client.pools(request).await.map(|response| (response.pools, response.page))
     };
-    Ok(all_pages(notice_to_warning(viewer), fetch_page).await?.rows)
+    Ok(all_pages(warning_callback(viewer), fetch_page).await?.rows)
 }
 
-pub(crate) async fn queues(viewer: &Viewer) -> Result<Vec<v1::Queue>> {
+pub(crate) async fn queues(viewer: &AuthenticatedUser) -> Result<Vec<v1::Queue>> {
     let fetch_page = |page| async move {
         let request = v1::ListQueuesRequest { page: Some(page) };
         viewer.client.queues(request).await.map(|response| (response.queues, response.page))
     };
-    Ok(all_pages(notice_to_warning(viewer), fetch_page).await?.rows)
+    Ok(all_pages(warning_callback(viewer), fetch_page).await?.rows)
 }
 
-pub(crate) async fn workspaces(viewer: &Viewer) -> Result<Vec<v1::Workspace>> {
+pub(crate) async fn workspaces(viewer: &AuthenticatedUser) -> Result<Vec<v1::Workspace>> {
     let fetch_page = |page| async move {
         let request = v1::ListWorkspacesRequest { page: Some(page) };
         viewer.client.workspaces(request).await.map(|response| (response.workspaces, response.page))
     };
-    Ok(all_pages(notice_to_warning(viewer), fetch_page).await?.rows)
+    Ok(all_pages(warning_callback(viewer), fetch_page).await?.rows)
 }
 
-pub(crate) async fn machines(viewer: &Viewer, include_deleted: bool) -> Result<Rows<v1::Machine>> {
+pub(crate) async fn machines(
+    viewer: &AuthenticatedUser,
+    include_deleted: bool,
+) -> Result<Rows<v1::Machine>> {
     let fetch_page = |page| async move {
         let request = v1::ListMachinesRequest {
             page: Some(page),
@@ -173,19 +176,19 @@ pub(crate) async fn machines(viewer: &Viewer, include_deleted: bool) -> Result<R
         };
         viewer.client.machines(request).await.map(|response| (response.machines, response.page))
     };
-    Ok(all_pages(notice_to_warning(viewer), fetch_page).await?)
+    Ok(all_pages(warning_callback(viewer), fetch_page).await?)
 }
 
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
-pub(crate) struct Paging {
+pub(crate) struct PageQuery {
     /// The `next` value of the previous page.
     pub(crate) after: String,
 }
 
 pub(crate) async fn experiments(
-    viewer: &Viewer,
-    page_query: Paging,
+    viewer: &AuthenticatedUser,
+    page_query: PageQuery,
 ) -> Result<v1::ExperimentsResponse> {
     let page =
         Some(v1::Page { size: DEFAULT_PAGE_SIZE, after_key: page_query.after, applied_index: 0 });
@@ -217,7 +220,7 @@ impl Default for UsageFilter {
 }
 
 pub(crate) async fn usage(
-    viewer: &Viewer,
+    viewer: &AuthenticatedUser,
     UsageFilter { group_by, days }: &UsageFilter,
 ) -> Result<v1::UsageReportResponse> {
     let group = v1::UsageGroup::from_str_name(&format!("USAGE_GROUP_{}", group_by.to_uppercase()));
@@ -241,7 +244,7 @@ pub(crate) async fn usage(
 
 /// The metric series of one task. Each of `names` is a metric name, or a prefix followed by `*`.
 pub(crate) async fn metric_series(
-    viewer: &Viewer,
+    viewer: &AuthenticatedUser,
     job_id: u64,
     task: u32,
     names: &[&str],
@@ -258,8 +261,8 @@ pub(crate) async fn metric_series(
 }
 
 /// Fails if the job is an array and no task is given, instead of choosing a task silently.
-pub(crate) async fn require_task_of_array(
-    viewer: &Viewer,
+pub(crate) async fn require_task_if_array(
+    viewer: &AuthenticatedUser,
     job_id: u64,
     task: Option<u32>,
 ) -> Result<()> {

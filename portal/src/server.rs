@@ -23,7 +23,7 @@ use tokio::time::{sleep, timeout};
 
 const CONNECTIONS_MAX: usize = 4_096;
 /// The default limit on connections from one address. Further ones are closed.
-pub(crate) const CONNECTIONS_PER_ADDRESS_MAX: usize = 256;
+pub(crate) const DEFAULT_CONNECTIONS_PER_ADDRESS: usize = 256;
 /// The limit on connections from a reverse proxy, which carries the requests of many clients.
 pub(crate) const CONNECTIONS_PER_PROXY_MAX: usize = 3_072;
 const _: () = assert!(CONNECTIONS_PER_PROXY_MAX < CONNECTIONS_MAX);
@@ -47,12 +47,12 @@ impl ConnectionLimits {
     /// For a listener on loopback, where all clients have the address of a tunnel or a proxy.
     pub(crate) fn behind_local_proxy() -> ConnectionLimits {
         let proxies = vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
-        ConnectionLimits { per_address: CONNECTIONS_PER_ADDRESS_MAX, proxies }
+        ConnectionLimits { per_address: DEFAULT_CONNECTIONS_PER_ADDRESS, proxies }
     }
 
     /// The address under which a peer's connections are counted, and their limit. An IPv6 /64
     /// counts as one client, because one host can use all of its addresses.
-    fn client_and_limit(&self, address: IpAddr) -> (IpAddr, usize) {
+    fn client_address_and_limit(&self, address: IpAddr) -> (IpAddr, usize) {
         match address.to_canonical() {
             proxy if self.proxies.contains(&proxy) => (proxy, CONNECTIONS_PER_PROXY_MAX),
             IpAddr::V6(address) => {
@@ -83,7 +83,7 @@ pub(crate) async fn serve(
                 continue;
             }
         };
-        let (client_address, limit) = limits.client_and_limit(peer.ip());
+        let (client_address, limit) = limits.client_address_and_limit(peer.ip());
         let Some(slot) = ConnectionSlot::try_acquire(&counts, client_address, limit) else {
             if last_warning_at.is_none_or(|warned_at| warned_at.elapsed() >= WARNING_INTERVAL) {
                 last_warning_at = Some(Instant::now());
@@ -114,7 +114,7 @@ type ConnectionCounts = Arc<Mutex<HashMap<IpAddr, usize>>>;
 /// Counts as one of a client's connections until it is dropped.
 struct ConnectionSlot {
     counts: ConnectionCounts,
-    client: IpAddr,
+    client_address: IpAddr,
 }
 
 impl ConnectionSlot {
@@ -127,7 +127,7 @@ impl ConnectionSlot {
         let count = count_by_client.entry(client_address).or_default();
         (*count < limit).then(|| {
             *count += 1;
-            ConnectionSlot { counts: Arc::clone(counts), client: client_address }
+            ConnectionSlot { counts: Arc::clone(counts), client_address }
         })
     }
 }
@@ -135,10 +135,12 @@ impl ConnectionSlot {
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         let mut count_by_client = lock(&self.counts);
-        if let Some(remaining_count) =
-            count_by_client.remove(&self.client).map(|count| count - 1).filter(|count| *count > 0)
+        if let Some(remaining_count) = count_by_client
+            .remove(&self.client_address)
+            .map(|count| count - 1)
+            .filter(|count| *count > 0)
         {
-            count_by_client.insert(self.client, remaining_count);
+            count_by_client.insert(self.client_address, remaining_count);
         }
     }
 }
@@ -263,7 +265,7 @@ mod tests {
         let limits = ConnectionLimits { per_address: 2, proxies: vec![[192, 0, 2, 9].into()] };
         let counts = ConnectionCounts::default();
         let try_connect = |address: &str| {
-            let (client_address, limit) = limits.client_and_limit(address.parse().unwrap());
+            let (client_address, limit) = limits.client_address_and_limit(address.parse().unwrap());
             ConnectionSlot::try_acquire(&counts, client_address, limit)
         };
         for [first, second, third] in [

@@ -1,7 +1,7 @@
 //! `yard portal`. Every instance serves pages. The leader makes one instance active, and that one
 //! also sends notifications.
 
-use crate::app::{App, Mode, SharedPortal};
+use crate::app::{App, Mode, MultiUserPortal};
 use crate::config::Config;
 use crate::error::WebError;
 use crate::oidc::OidcClient;
@@ -65,12 +65,12 @@ pub async fn run(config: Config, version: &str) -> Result<(), ServiceError> {
     let not_joined_message = "the portal has not joined its cluster yet";
     let not_joined_error =
         move |_| WebError::new(StatusCode::SERVICE_UNAVAILABLE, not_joined_message, "see its log");
-    let multi_user_portal = SharedPortal {
+    let multi_user_portal = MultiUserPortal {
         service_options: Box::new(move || options.client_options().map_err(not_joined_error)),
         oidc,
         session_lifetime_ms,
     };
-    let app = App::new(Site { url, extra_hosts }, Mode::Shared(Box::new(multi_user_portal)));
+    let app = App::new(Site { url, extra_hosts }, Mode::MultiUser(Box::new(multi_user_portal)));
     let (active_work_tx, active_work_rx) = watch::channel(None);
     tokio::select! {
         result = service.run(hello.encode_to_vec().into(), &active_work_tx) => result,

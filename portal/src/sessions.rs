@@ -1,7 +1,7 @@
 //! The sessions of signed-in browsers and API clients. Each session has a certificate and a private
 //! key for its user; the key exists only in memory.
 
-use crate::wait_reasons::ReasonCache;
+use crate::wait_reasons::WaitReasonCache;
 use data_encoding::BASE64URL_NOPAD;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -21,7 +21,7 @@ pub(crate) struct Session {
     pub(crate) user_id: u64,
     pub(crate) expires_wall_ms: u64,
     /// Why the queued jobs on this user's pages are waiting.
-    pub(crate) reason_cache: Arc<ReasonCache>,
+    pub(crate) reason_cache: Arc<WaitReasonCache>,
     /// Messages about the last action, each with its display style. The next page shows them once.
     pub(crate) flash_messages: Mutex<Vec<(Tone, String)>>,
 }

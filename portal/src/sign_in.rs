@@ -2,7 +2,7 @@
 //! session and the CLI for a certificate.
 
 use crate::api;
-use crate::app::{App, Mode, SESSION_COOKIE, SharedPortal};
+use crate::app::{App, Mode, MultiUserPortal, SESSION_COOKIE};
 use crate::device::{Approval, PollResponse};
 use crate::error::{Result, WebError};
 use crate::html::{self, layout};
@@ -127,7 +127,7 @@ pub(crate) async fn sign_in_with_token(
 ) -> Result<Response> {
     let (session, lifetime_ms) = match &app.mode {
         Mode::Local { .. } => (app.session_for_token(token)?, *SESSION_LIFETIME_RANGE_MS.end()),
-        Mode::Shared(shared) => {
+        Mode::MultiUser(shared) => {
             let login =
                 yard_client::login_at_any(&(shared.service_options)()?.addresses, token).await;
             let message = "this link is incomplete, has expired or was already used";
@@ -187,7 +187,7 @@ async fn finish_sso(
     let (shared, oidc) = require_sso(&app)?;
     let seed = app
         .site
-        .cookie(&headers, FLOW_COOKIE)
+        .cookie_value(&headers, FLOW_COOKIE)
         .filter(|seed| sha256(FlowSecrets::new(seed).state) == sha256(&parameters.state));
     let seed = seed.ok_or_else(|| {
         sign_in_refused("the sign-in took too long, or began elsewhere; try again".into())
@@ -241,7 +241,7 @@ async fn poll_device_flow(State(app): State<Arc<App>>, device_code: String) -> R
 
 /// Asks the cluster to find or create the user, and to issue a token for their certificate.
 async fn issue_token(
-    shared: &SharedPortal,
+    shared: &MultiUserPortal,
     request: v1::SignInRequest,
     lifetime_ms: u64,
 ) -> Result<Approval> {
@@ -274,8 +274,8 @@ fn explain_refusal(request: &v1::SignInRequest, error: &ClientError) -> String {
 
 /// The state of the multi-user portal (`yard portal`), and its OIDC client. Fails if this portal
 /// has no single sign-on.
-fn require_sso(app: &App) -> Result<(&SharedPortal, &OidcClient)> {
-    if let Mode::Shared(shared) = &app.mode
+fn require_sso(app: &App) -> Result<(&MultiUserPortal, &OidcClient)> {
+    if let Mode::MultiUser(shared) = &app.mode
         && let Some(oidc) = &shared.oidc
     {
         return Ok((shared, oidc));

@@ -158,7 +158,7 @@ impl Site {
         (StatusCode::SEE_OTHER, [(LOCATION, location)]).into_response()
     }
 
-    pub(crate) fn cookie<'a>(&self, headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+    pub(crate) fn cookie_value<'a>(&self, headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
         let name_prefix = format!("{}=", self.cookie_name(name));
         let header_values = headers
             .get_all(COOKIE)

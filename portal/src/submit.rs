@@ -2,7 +2,7 @@
 //! or an environment variable for a job.
 
 use crate::actions::{Outcome, success_outcome};
-use crate::app::Viewer;
+use crate::app::AuthenticatedUser;
 use crate::error::{Problem, Result, WebError};
 use crate::sessions::sha256;
 use schemars::JsonSchema;
@@ -38,7 +38,7 @@ pub(crate) enum Spec {
 }
 
 /// Validates and submits a job as `viewer`: the signed-in user, who may have any role.
-pub(crate) async fn submit(viewer: &Viewer, submission: Submission) -> Result<Outcome> {
+pub(crate) async fn submit(viewer: &AuthenticatedUser, submission: Submission) -> Result<Outcome> {
     let Submission { spec, workspace, dry_run, request_id } = submission;
     let spec = match spec {
         Spec::Text(text) => text,

@@ -38,13 +38,13 @@ pub(crate) struct WaitReason {
 
 /// The cached reasons of one session.
 #[derive(Default)]
-pub(crate) struct ReasonCache {
+pub(crate) struct WaitReasonCache {
     reason_by_job: Mutex<HashMap<u64, WaitReason>>,
     /// Locked by the Tokio task that refreshes this cache, so that only one such task runs.
     refresh_lock: Arc<Mutex<()>>,
 }
 
-impl ReasonCache {
+impl WaitReasonCache {
     /// Returns the cached reasons of the queued `jobs`, by job id. Starts a background refresh of
     /// those that are missing or stale, and waits briefly for it. All sessions share
     /// `explain_lock`, so that the portal fetches one explanation at a time.

@@ -5,12 +5,16 @@
 use std::time::Duration;
 
 /// The interval between an instance's heartbeats.
-pub const HEARTBEAT: Duration = Duration::from_secs(1);
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Either side closes the stream after this long without a message.
-pub const TIMEOUT: Duration = Duration::from_secs(5);
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long an instance may work on a query. This is shorter than the timeout of the API call that
 /// caused the query.
 pub const QUERY_TIMEOUT: Duration = Duration::from_secs(25);
 /// The maximum number of unanswered queries per instance; further ones fail.
 pub const QUERIES_MAX: usize = 16;
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{HEARTBEAT_INTERVAL as HEARTBEAT, IDLE_TIMEOUT as TIMEOUT};

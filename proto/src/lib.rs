@@ -55,24 +55,32 @@ pub mod internal {
 
 /// The name of a header in every response. Its value is the log index of the latest membership
 /// change that the responding coordinator knows of.
-pub const MEMBERS_INDEX: &str = "yard-members-index";
+pub const MEMBERSHIP_INDEX_HEADER: &str = "yard-members-index";
 
 /// The name of a header in every response, including errors. Its value is the incarnation of the
 /// responding coordinator's cluster. A caller that has seen a later incarnation ignores responses
 /// of earlier ones, because a backup was restored since. Coordinators also send the header in their
 /// requests to each other, and serve only coordinators of their own incarnation. On the wire, it
 /// keeps the former term for an incarnation, "life".
-pub const INCARNATION: &str = "yard-life";
+pub const INCARNATION_HEADER: &str = "yard-life";
 
 /// The name of a header in a `Relay` request. Its value is the id of the target coordinator.
 /// Without the header, the target is the leader.
-pub const RELAY_TO: &str = "yard-relay-to";
+pub const RELAY_TO_HEADER: &str = "yard-relay-to";
 
 /// The output name under which an agent evacuates the logs of an attempt. No real output can have
 /// this name.
-pub const EVACUATED_LOGS: &str = ".logs";
+pub const EVACUATED_LOGS_OUTPUT_NAME: &str = ".logs";
 
 /// The name of the file, among the evacuated logs, that holds the [`internal::LogIndex`].
-pub const EVACUATED_LOG_INDEX: &str = "index";
+pub const EVACUATED_LOG_INDEX_FILE: &str = "index";
 
 pub use descriptor::{PUBLIC_DESCRIPTORS, Rpc, rpcs};
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{
+    EVACUATED_LOG_INDEX_FILE as EVACUATED_LOG_INDEX, EVACUATED_LOGS_OUTPUT_NAME as EVACUATED_LOGS,
+    INCARNATION_HEADER as INCARNATION, MEMBERSHIP_INDEX_HEADER as MEMBERS_INDEX,
+    RELAY_TO_HEADER as RELAY_TO,
+};

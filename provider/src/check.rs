@@ -122,11 +122,11 @@ pub(crate) async fn run(driver: &dyn Driver, pool_check: &PoolCheck, report: &mu
     if report.value_or_add_failure("credentials", driver.list(pool_check.cluster).await).is_none() {
         return;
     }
-    report.add_pass("credentials", format!("can list the VMs of {}", driver.account()));
+    report.add_pass("credentials", format!("can list the VMs of {}", driver.account_name()));
     let mut vms = sample_vms(pool_check);
     for shape_choice in &pool_check.settings.shapes {
         let shape = &shape_choice.name;
-        match driver.describe(shape).await {
+        match driver.describe_shape(shape).await {
             Ok(resources) => {
                 let cpu_count = resources.amounts.cpu_milli / 1_000;
                 let memory_gib = resources.amounts.memory_bytes >> 30;
@@ -163,9 +163,9 @@ fn sample_vms(pool_check: &PoolCheck) -> Vec<NewVm> {
     let vms = settings.offerings().map(|offering| NewVm {
         key: VmKey { cluster: pool_check.cluster, name: name.clone(), zone: offering.zone.clone() },
         pool: pool_check.name.clone(),
-        capacity: settings.capacity_type_of(&offering),
+        capacity_type: settings.capacity_type_of(&offering),
         offering,
-        bootstrap: FirstBootInputs {
+        first_boot_inputs: FirstBootInputs {
             vm_image: settings.vm_image.clone(),
             ..FirstBootInputs::default()
         },

@@ -12,7 +12,7 @@ use crate::driver::DriverSettings;
 use crate::first_boot;
 use std::path::{Path, PathBuf};
 use yard_common::limits::MEMBERS_MAX;
-use yard_common::spec::nearest;
+use yard_common::spec::closest_match;
 use yard_runtime::config::{self, ConfigError, Section, Setting};
 
 /// Reads a driver's table. Returns `None` only if a required key is missing.
@@ -73,7 +73,7 @@ impl Config {
     /// Describes every setting of a configuration with this driver, for generating a template.
     #[must_use]
     pub fn describe_settings(driver: &str) -> Vec<Setting> {
-        config::settings(|root| Config::build(root, Some(driver)))
+        config::list_settings(|root| Config::build(root, Some(driver)))
     }
 
     /// Builds the configuration from the file's root table. `default_driver` is used if the file
@@ -82,11 +82,11 @@ impl Config {
     fn build(root: &mut Section<'_>, default_driver: Option<&str>) -> Option<Config> {
         let expected_drivers = format!("one of {}", driver_names().collect::<Vec<_>>().join(", "));
         // Each `describe` call documents the key that is read next.
-        root.describe("How machines are created");
+        root.describe_next_key("How machines are created");
         let requested_driver = root
             .required::<String>("driver", &expected_drivers)
             .or(default_driver.map(String::from));
-        root.describe("Data directory, for the service's identity and for local machines");
+        root.describe_next_key("Data directory, for the service's identity and for local machines");
         let directory = root.path("directory", Path::new(DEFAULT_DIRECTORY));
         if !directory.is_absolute() {
             let directory_text = directory.display().to_string();
@@ -97,11 +97,13 @@ impl Config {
                 "write an absolute path",
             );
         }
-        root.describe("Coordinators to try; those learned from the cluster are remembered");
+        root.describe_next_key(
+            "Coordinators to try; those learned from the cluster are remembered",
+        );
         let coordinators = root.list("coordinators", MEMBERS_MAX, "\"host:port\"");
-        root.describe("File with a token from `yard service add`, for the first start");
+        root.describe_next_key("File with a token from `yard service add`, for the first start");
         let token_file = root.optional("token_file", "a path");
-        root.describe("Time limit of each driver call");
+        root.describe_next_key("Time limit of each driver call");
         let call_timeout_ms =
             root.duration_ms("call_timeout_ms", DEFAULT_CALL_TIMEOUT_MS, 100..=600_000);
         let registered_driver = DRIVERS
@@ -112,7 +114,7 @@ impl Config {
             // keys: one of them probably belongs to the driver that the operator meant.
             driver_names().chain(["first_boot"]).for_each(|table| root.ignore_key(table));
             let requested_driver = requested_driver?;
-            let most_similar_driver = nearest(&requested_driver, driver_names());
+            let most_similar_driver = closest_match(&requested_driver, driver_names());
             let fix = format!("write {}", most_similar_driver.unwrap_or(&expected_drivers));
             root.report_invalid("driver", &requested_driver, "there is no such driver", &fix);
             return None;

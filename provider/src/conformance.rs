@@ -5,16 +5,17 @@
 
 use crate::config::Config;
 use crate::driver::{Driver, DriverContext, NewVm, VmKey, VmState};
-use crate::error::{invalid_error, transient_error};
+use crate::error::{invalid_request_error, transient_error};
 use crate::text;
 use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use yard_common::id::ClusterId;
-use yard_common::spec::nearest;
+use yard_common::spec::closest_match;
 use yard_core::provision::{
-    Capacity, FirstBootInputs, Offering, ProviderError, ProviderFailureKind, generate_machine_name,
+    CapacityType, FirstBootInputs, Offering, ProviderError, ProviderFailureKind,
+    generate_machine_name,
 };
 use zeroize::Zeroizing;
 
@@ -58,7 +59,7 @@ pub fn validate_pool_name(config: &Config, pool: &str) -> Result<(), String> {
     if pool == DEFAULT_POOL || pool_names.contains(&pool) {
         return Ok(());
     }
-    let alternatives = match nearest(pool, pool_names.iter().copied()) {
+    let alternatives = match closest_match(pool, pool_names.iter().copied()) {
         Some(similar_name) => format!("write --pool {similar_name}, or "),
         None if pool_names.is_empty() => String::new(),
         None => format!("name one of {}, or ", pool_names.join(", ")),
@@ -101,7 +102,8 @@ impl ConformanceTest {
         options: Options,
         print_progress: fn(&str),
     ) -> Result<ConformanceTest, ProviderError> {
-        let listen_error = |error| invalid_error(format!("cannot listen on loopback: {error}"));
+        let listen_error =
+            |error| invalid_request_error(format!("cannot listen on loopback: {error}"));
         let listener = TcpListener::bind("127.0.0.1:0").map_err(listen_error)?;
         listener.set_nonblocking(true).map_err(listen_error)?;
         let coordinator_addresses =
@@ -112,8 +114,12 @@ impl ConformanceTest {
             key: VmKey { cluster: ClusterId::from_u128(rand::random()), name, zone: zone.clone() },
             pool: options.pool.as_deref().unwrap_or(DEFAULT_POOL).into(),
             offering: Offering { shape: options.shape.into(), zone, fallback_capacity_type: None },
-            capacity: if options.is_spot { Capacity::Spot } else { Capacity::Dedicated },
-            bootstrap: FirstBootInputs {
+            capacity_type: if options.is_spot {
+                CapacityType::Spot
+            } else {
+                CapacityType::Dedicated
+            },
+            first_boot_inputs: FirstBootInputs {
                 coordinator_addresses,
                 vm_image: options.image.map(Into::into),
                 ..FirstBootInputs::default()
@@ -127,8 +133,8 @@ impl ConformanceTest {
             )),
         };
         Ok(ConformanceTest {
-            driver: config.driver_settings.open(context)?,
-            restarted_driver: config.driver_settings.open(context)?,
+            driver: config.driver_settings.create_driver(context)?,
+            restarted_driver: config.driver_settings.create_driver(context)?,
             vm,
             step_timeout: options.step_timeout,
             visibility_delay: Duration::from_millis(
@@ -157,12 +163,12 @@ impl ConformanceTest {
         self.run_step("the credentials can list VMs", async || self.expect_listed(&[]).await)
             .await?;
         self.run_step("the shape has CPUs and memory", async || {
-            let amounts = driver.describe(&self.vm.offering.shape).await?.amounts;
+            let amounts = driver.describe_shape(&self.vm.offering.shape).await?.amounts;
             require(amounts.cpu_milli > 0 && amounts.memory_bytes > 0, &amounts)
         })
         .await?;
         self.run_step("an unknown shape is invalid", async || {
-            match driver.describe("no-such-shape").await {
+            match driver.describe_shape("no-such-shape").await {
                 Err(error) if error.kind == ProviderFailureKind::Invalid => Ok(()),
                 Err(other_error) => Err(other_error),
                 Ok(unexpected_description) => require(false, &unexpected_description),
@@ -235,7 +241,7 @@ impl ConformanceTest {
             Instant::now() + self.visibility_delay * u32::from(may_be_invisible);
         self.run_step("delete it", async || driver.delete(key).await).await?;
         self.run_step("it is gone", async || {
-            let state = driver.get(key).await?;
+            let state = driver.get_state(key).await?;
             if exists(&state) && state != VmState::Deleting {
                 driver.delete(key).await?;
             }
@@ -249,15 +255,15 @@ impl ConformanceTest {
     /// Checks that the VM is neither found nor listed, and that deleting it succeeds.
     async fn expect_absent_and_deletable(&self, key: &VmKey) -> Result<(), ProviderError> {
         let state_and_listed_vms =
-            (self.driver.get(key).await?, self.driver.list(key.cluster).await?);
+            (self.driver.get_state(key).await?, self.driver.list(key.cluster).await?);
         require(state_and_listed_vms == (VmState::NotFound, Vec::new()), &state_and_listed_vms)?;
         self.driver.delete(key).await
     }
 
     async fn expect_running(&self) -> Result<(), ProviderError> {
-        match self.driver.get(&self.vm.key).await? {
+        match self.driver.get_state(&self.vm.key).await? {
             VmState::Failed(error) | VmState::Terminated { error: Some(error), .. } => {
-                Err(invalid_error(error.message))
+                Err(invalid_request_error(error.message))
             }
             state @ VmState::NotFound => require_eventually(false, &state),
             state => require(state == VmState::Running, &state),
@@ -324,8 +330,8 @@ impl ConformanceTest {
             }
         };
         let result = timeout(self.step_timeout, retry_loop).await;
-        let result =
-            result.unwrap_or_else(|_| Err(invalid_error(format!("timed out: {last_error}"))));
+        let result = result
+            .unwrap_or_else(|_| Err(invalid_request_error(format!("timed out: {last_error}"))));
         (self.print_progress)(&format!(
             "{:8} {name}",
             if result.is_ok() { "ok" } else { "FAILED" }
@@ -343,7 +349,7 @@ fn require(is_satisfied: bool, response: &dyn std::fmt::Debug) -> Result<(), Pro
     if is_satisfied {
         Ok(())
     } else {
-        Err(invalid_error(format!("the driver answered {response:?}")))
+        Err(invalid_request_error(format!("the driver answered {response:?}")))
     }
 }
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use yard_autoscaler::reconcile;
 use yard_common::id::ClusterId;
 use yard_core::provision::{
-    Capacity, FirstBootInputs, MachineResources, Offering, PoolCheck, ProviderError,
+    CapacityType, FirstBootInputs, MachineResources, Offering, PoolCheck, ProviderError,
 };
 pub use yard_core::provision::{ListedVm, VmState};
 use zeroize::Zeroizing;
@@ -36,9 +36,9 @@ pub struct NewVm {
     /// The VM's shape and zone.
     pub offering: Offering,
     /// The capacity type: reserved, dedicated (on demand) or spot.
-    pub capacity: Capacity,
+    pub capacity_type: CapacityType,
     /// The VM's image, and the information that it needs to join the cluster.
-    pub bootstrap: FirstBootInputs,
+    pub first_boot_inputs: FirstBootInputs,
     /// The VM's join token.
     pub token: Zeroizing<String>,
     /// The first-boot data in cloud-init's format, which contains the token.
@@ -50,16 +50,16 @@ pub struct NewVm {
 pub trait Driver: Send + Sync {
     /// A name for the set of VMs that this driver can see, such as a cloud account and region.
     /// Instances of the provider service that return the same name can replace each other.
-    fn account(&self) -> String;
+    fn account_name(&self) -> String;
 
     /// The resources of a shape.
-    async fn describe(&self, shape: &str) -> Result<MachineResources, ProviderError>;
+    async fn describe_shape(&self, shape: &str) -> Result<MachineResources, ProviderError>;
 
     /// Starts to create a VM. If a VM with this key exists, succeeds without creating another.
     async fn create(&self, vm: &NewVm) -> Result<(), ProviderError>;
 
     /// The state of a VM.
-    async fn get(&self, key: &VmKey) -> Result<VmState, ProviderError>;
+    async fn get_state(&self, key: &VmKey) -> Result<VmState, ProviderError>;
 
     /// The VMs with the cluster's tag. The list may be stale or incomplete.
     async fn list(&self, cluster: ClusterId) -> Result<Vec<ListedVm>, ProviderError>;
@@ -89,7 +89,7 @@ pub trait DriverSettings: Debug + Send + Sync {
     ///
     /// # Errors
     /// If a program or a file is missing; the message names the fix.
-    fn open(&self, context: &DriverContext) -> Result<Arc<dyn Driver>, ProviderError>;
+    fn create_driver(&self, context: &DriverContext) -> Result<Arc<dyn Driver>, ProviderError>;
 
     /// Whether the driver's machines are processes of this host. Such processes must outlive the
     /// provider service.
@@ -132,7 +132,7 @@ pub trait DriverSettings: Debug + Send + Sync {
 #[derive(Clone, Debug)]
 pub struct DriverContext {
     /// The absolute path of the service's data directory.
-    pub directory: PathBuf,
+    pub data_dir: PathBuf,
     /// The path of the `yard` program.
     pub program: PathBuf,
     /// Kills the shims and ranks of a stopped agent, given its configuration file. Blocks.

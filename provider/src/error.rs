@@ -7,7 +7,7 @@ use yard_core::provision::ProviderFailureKind;
 pub use yard_service::format_error_chain;
 
 /// An error that a retry cannot fix: an operator must correct the settings or the request.
-pub fn invalid_error(message: impl Into<Box<str>>) -> ProviderError {
+pub fn invalid_request_error(message: impl Into<Box<str>>) -> ProviderError {
     ProviderError { kind: ProviderFailureKind::Invalid, message: message.into() }
 }
 
@@ -27,7 +27,7 @@ pub fn file_error(action: &str, path: &Path, error: &io::Error) -> ProviderError
     let message = format!("cannot {action} {}: {error}", path.display());
     match error.kind() {
         io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem => {
-            invalid_error(message)
+            invalid_request_error(message)
         }
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => no_capacity_error(message),
         _ => transient_error(message),

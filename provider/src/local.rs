@@ -10,7 +10,7 @@
 //! ```
 
 use crate::driver::{Driver, DriverContext, DriverSettings, ListedVm, NewVm, VmKey, VmState};
-use crate::error::{invalid_error, no_capacity_error, transient_error};
+use crate::error::{invalid_request_error, no_capacity_error, transient_error};
 use crate::host::{LockedVm, VmStore};
 use crate::shape::Shape;
 use serde::Serialize;
@@ -45,16 +45,16 @@ struct Settings {
 
 /// Reads the table `[local]`.
 pub fn read_settings(section: &mut Section<'_>) -> Option<Box<dyn DriverSettings>> {
-    section.describe("Most machines on this host; further ones fail for lack of capacity");
+    section.describe_next_key("Most machines on this host; further ones fail for lack of capacity");
     let machines_max = section.number("machines_max", 64, 0..=4_096);
-    section.describe("The gang_dir of the agents; default: `gang` in the data directory");
+    section.describe_next_key("The gang_dir of the agents; default: `gang` in the data directory");
     Some(Box::new(Settings { machines_max, gang_dir: section.optional("gang_dir", "a path") }))
 }
 
 impl DriverSettings for Settings {
-    fn open(&self, context: &DriverContext) -> Result<Arc<dyn Driver>, ProviderError> {
+    fn create_driver(&self, context: &DriverContext) -> Result<Arc<dyn Driver>, ProviderError> {
         Ok(Arc::new(LocalDriver {
-            vms: VmStore::open(&context.directory)?,
+            vms: VmStore::open(&context.data_dir)?,
             context: context.clone(),
             settings: self.clone(),
             machine_count_lock: tokio::sync::Mutex::new(()),
@@ -91,31 +91,31 @@ struct AgentConfig {
     offered_memory: String,
     /// Whether the agent discovers GPUs.
     #[serde(rename = "gpus")]
-    gpus: bool,
+    discovers_gpus: bool,
     #[serde(rename = "gpus_fake")]
-    gpus_fake: u16,
+    fake_gpu_count: u16,
     /// Whether jobs whose owner has no login run under the agent's Unix account.
     #[serde(rename = "jobs_as_agent")]
-    jobs_as_agent: bool,
+    runs_jobs_as_agent: bool,
     /// Whether jobs get exclusive use of whole CPUs.
     #[serde(rename = "cpus_bound")]
-    cpus_bound: bool,
+    binds_cpus: bool,
 }
 
 #[tonic::async_trait]
 impl Driver for LocalDriver {
-    fn account(&self) -> String {
+    fn account_name(&self) -> String {
         self.vms.account()
     }
 
-    async fn describe(&self, shape: &str) -> Result<MachineResources, ProviderError> {
+    async fn describe_shape(&self, shape: &str) -> Result<MachineResources, ProviderError> {
         Shape::parse(shape).map(Shape::resources)
     }
 
     async fn create(&self, new_vm: &NewVm) -> Result<(), ProviderError> {
         let shape = Shape::parse(&new_vm.offering.shape)?;
-        if let Some(image) = &new_vm.bootstrap.vm_image {
-            return Err(invalid_error(format!(
+        if let Some(image) = &new_vm.first_boot_inputs.vm_image {
+            return Err(invalid_request_error(format!(
                 "the local provider cannot boot the image {image}; run: yard pool set {} \
                  --vm-image ''",
                 new_vm.pool
@@ -126,24 +126,24 @@ impl Driver for LocalDriver {
         if !is_new {
             return Ok(());
         }
-        if new_vm.bootstrap.should_create_accounts {
+        if new_vm.first_boot_inputs.should_create_accounts {
             let pool = &*new_vm.pool;
             tracing::warn!(pool, "--create-accounts is ignored: jobs run as the service's account");
         }
-        vm.record_capacity_type(new_vm.capacity)?;
+        vm.record_capacity_type(new_vm.capacity_type)?;
         vm.write_file(
             AGENT_CONFIG_FILE,
             self.agent_config_toml(&vm, &new_vm.key.name, shape)?.as_bytes(),
         )?;
         vm.write_file(
             "servers",
-            format!("{}\n", new_vm.bootstrap.coordinator_addresses.join(",")).as_bytes(),
+            format!("{}\n", new_vm.first_boot_inputs.coordinator_addresses.join(",")).as_bytes(),
         )?;
         vm.write_file("token", new_vm.token.as_bytes())?;
         self.start(&vm, &new_vm.key).await
     }
 
-    async fn get(&self, key: &VmKey) -> Result<VmState, ProviderError> {
+    async fn get_state(&self, key: &VmKey) -> Result<VmState, ProviderError> {
         let vm = self.vms.lock(key).await?;
         let state = vm.state()?;
         if matches!(state, VmState::Stopped { .. }) {
@@ -159,7 +159,7 @@ impl Driver for LocalDriver {
         // Call `get` for its side effect: it kills the jobs of a stopped machine. This also covers
         // machines that the cluster does not know, and whose agent an operator has killed.
         for vm in listed_vms.iter().filter(|vm| matches!(vm.state, VmState::Stopped { .. })) {
-            self.get(&VmKey { cluster, name: vm.name.clone(), zone: None }).await?;
+            self.get_state(&VmKey { cluster, name: vm.name.clone(), zone: None }).await?;
         }
         Ok(listed_vms)
     }
@@ -210,19 +210,19 @@ impl LocalDriver {
         let config = AgentConfig {
             directory: vm.directory().join("agent"),
             address: "127.0.0.1",
-            gang_dir: gang_dir.unwrap_or_else(|| self.context.directory.join("gang")),
+            gang_dir: gang_dir.unwrap_or_else(|| self.context.data_dir.join("gang")),
             cgroup: format!("yard-local-{name}"),
             offered_cpus: shape.cpu_count.to_string(),
             offered_memory: Bytes(shape.memory_bytes).to_string(),
             // Without fake GPUs, turn GPU discovery off. Otherwise every machine would offer the
             // host's real GPUs.
-            gpus: shape.gpu_count > 0,
-            gpus_fake: shape.gpu_count,
-            jobs_as_agent: true,
-            cpus_bound: false,
+            discovers_gpus: shape.gpu_count > 0,
+            fake_gpu_count: shape.gpu_count,
+            runs_jobs_as_agent: true,
+            binds_cpus: false,
         };
         let serialize_error =
-            |error| invalid_error(format!("cannot write {AGENT_CONFIG_FILE}: {error}"));
+            |error| invalid_request_error(format!("cannot write {AGENT_CONFIG_FILE}: {error}"));
         toml::to_string(&config).map_err(serialize_error)
     }
 

@@ -1,6 +1,6 @@
 //! The shapes of the drivers `local` and `qemu`. A shape's name gives its size, as in `2cpu-4gb`.
 
-use crate::error::invalid_error;
+use crate::error::invalid_request_error;
 use yard_common::Amounts;
 use yard_common::limits::{NODE_CAPACITY_BYTES_MAX, NODE_CPU_MILLI_MAX, NODE_DEVICES_MAX};
 use yard_core::provision::{MachineResources, ProviderError};
@@ -28,7 +28,7 @@ impl Shape {
     /// An error of the kind `Invalid`, which shows the expected form.
     pub fn parse(name: &str) -> Result<Shape, ProviderError> {
         let invalid_shape =
-            |reason: String| invalid_error(format!("invalid shape {name:?}: {reason}"));
+            |reason: String| invalid_request_error(format!("invalid shape {name:?}: {reason}"));
         let syntax_error =
             || invalid_shape("write CPUs and memory, such as 2cpu-4gb or 1cpu-512mb".into());
         let parts: Vec<&str> = name.split('-').collect();

@@ -6,7 +6,7 @@
 const TOKEN_PREFIXES: [&str; 4] = ["yard-join-", "yard-login-", "yard-member-", "yard-renew-"];
 /// The fewest hexadecimal digits and dots after a prefix that count as a token. A shorter run is
 /// part of an ordinary name.
-const TOKEN_DIGITS_MIN: usize = 16;
+const TOKEN_BODY_LEN_MIN: usize = 16;
 
 /// Replaces the part of each token after its prefix with `***`. Tokens are recognized by their
 /// format, since a restarted service does not know the token of a machine that was created earlier.
@@ -17,7 +17,7 @@ pub(crate) fn redact_tokens(text: &str) -> String {
         for part in parts {
             let after_body = part.trim_start_matches(|c: char| c.is_ascii_hexdigit() || c == '.');
             redacted.push_str(prefix);
-            if part.len() - after_body.len() >= TOKEN_DIGITS_MIN {
+            if part.len() - after_body.len() >= TOKEN_BODY_LEN_MIN {
                 redacted.extend(["***", after_body])
             } else {
                 redacted.push_str(part)

@@ -20,7 +20,7 @@
 
 mod template;
 
-pub use template::{Setting, template};
+pub use template::{Setting, render_template};
 
 use crate::files::{self, FileError};
 use crate::limits::{CONFIG_FILE_BYTES_MAX, CONFIG_PROBLEMS_MAX};
@@ -151,7 +151,7 @@ pub fn parse<T>(
 
 /// Lists every setting that `build` requests, in order, with its default. The settings of
 /// [`Section::named_sections`] are omitted.
-pub fn settings<T>(build: impl FnOnce(&mut Section<'_>) -> T) -> Vec<Setting> {
+pub fn list_settings<T>(build: impl FnOnce(&mut Section<'_>) -> T) -> Vec<Setting> {
     let mut problems = Vec::new();
     let mut settings = Vec::new();
     let mut root = Section {
@@ -246,7 +246,7 @@ impl<'a> Section<'a> {
 
     /// Sets the description that the template shows for the next requested key. Returns `self`, so
     /// that the request can be chained.
-    pub fn describe(&mut self, description: &'static str) -> &mut Section<'a> {
+    pub fn describe_next_key(&mut self, description: &'static str) -> &mut Section<'a> {
         self.next_description = description;
         self
     }
@@ -604,7 +604,7 @@ impl<'a> Section<'a> {
             if requested_keys.contains(&name) || self.problems.len() >= CONFIG_PROBLEMS_MAX {
                 continue;
             }
-            let nearest = yard_common::spec::nearest(name, requested_keys.iter().copied());
+            let nearest = yard_common::spec::closest_match(name, requested_keys.iter().copied());
             let valid_keys = requested_keys.join(", ");
             let fix = match nearest {
                 Some(nearest) => format!("write {nearest}"),

@@ -14,7 +14,7 @@
 //! | [`digest`] | incremental SHA-256 |
 //! | [`config`] | configuration files, with all problems reported together |
 //! | [`fd_limit`] | the limit on open file descriptors |
-//! | [`telemetry`] | logging |
+//! | [`logging`] | logging |
 //! | [`backoff`] | delays between retries |
 //! | [`sd_notify`] | notifications to systemd |
 //! | [`passphrase`] | key derivation from a passphrase |
@@ -35,6 +35,7 @@ pub mod fd_limit;
 pub mod files;
 pub mod identity;
 mod limits;
+pub mod logging;
 pub mod mask;
 pub mod passphrase;
 pub mod reserved_space;
@@ -42,5 +43,4 @@ pub mod reserved_space;
 pub mod sd_notify;
 pub mod seal;
 pub mod shutdown;
-pub mod telemetry;
 pub mod tls;

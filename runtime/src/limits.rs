@@ -12,11 +12,12 @@ pub(crate) const HANDSHAKE_TIMEOUT_MS: u64 = 5_000;
 /// The most connections without a client certificate at one listener; further ones are closed.
 pub(crate) const UNAUTHENTICATED_CONNECTIONS_MAX: usize = 256;
 /// The most connections without a client certificate from one IP address.
-pub(crate) const UNAUTHENTICATED_PER_ADDRESS_MAX: usize = 64;
+pub(crate) const UNAUTHENTICATED_CONNECTIONS_PER_ADDRESS_MAX: usize = 64;
 /// The maximum size of a file with certificates and keys.
 pub(crate) const PEM_FILE_BYTES_MAX: usize = 64 * 1024;
 /// The most problems that are reported for one configuration file.
 pub(crate) const CONFIG_PROBLEMS_MAX: usize = 100;
 
 const _: () = assert!(HANDSHAKE_TIMEOUT_MS < UNAUTHENTICATED_CONNECTION_TIMEOUT_MS);
-const _: () = assert!(UNAUTHENTICATED_PER_ADDRESS_MAX < UNAUTHENTICATED_CONNECTIONS_MAX);
+const _: () =
+    assert!(UNAUTHENTICATED_CONNECTIONS_PER_ADDRESS_MAX < UNAUTHENTICATED_CONNECTIONS_MAX);

@@ -27,7 +27,7 @@ pub struct MaskedStream {
     masker: Arc<Masker>,
     /// The received bytes that have not been returned yet. Between calls, these are the bytes that
     /// could begin a secret value.
-    held_back_bytes: Vec<u8>,
+    pending_bytes: Vec<u8>,
 }
 
 impl Masker {
@@ -53,14 +53,14 @@ impl Masker {
         };
         let partial_secret_len = self.patterns.iter().filter_map(overlap_len).max().unwrap_or(0);
         let mut masked = if partial_secret_len > 0 { MASK.to_vec() } else { Vec::new() };
-        self.mask_before(&text[partial_secret_len..], text.len() - partial_secret_len, &mut masked);
+        self.mask_up_to(&text[partial_secret_len..], text.len() - partial_secret_len, &mut masked);
         masked
     }
 
     /// Masks the text before the offset `end`, including a value that starts before `end` and
     /// reaches beyond it, and appends the result to `masked`. Returns how many bytes of `text` were
     /// consumed.
-    fn mask_before(&self, text: &[u8], end: usize, masked: &mut Vec<u8>) -> usize {
+    fn mask_up_to(&self, text: &[u8], end: usize, masked: &mut Vec<u8>) -> usize {
         let mut consumed_len = 0;
         for secret_match in
             self.searcher.find_iter(text).take_while(|secret_match| secret_match.start() < end)
@@ -88,28 +88,28 @@ impl MaskedStream {
     /// Starts masking a new stream.
     #[must_use]
     pub fn new(masker: Arc<Masker>) -> MaskedStream {
-        MaskedStream { masker, held_back_bytes: Vec::new() }
+        MaskedStream { masker, pending_bytes: Vec::new() }
     }
 
     /// Takes the next chunk, and returns the masked bytes that are safe to write.
     #[must_use]
     pub fn push(&mut self, chunk: &[u8]) -> Vec<u8> {
-        self.held_back_bytes.extend_from_slice(chunk);
-        let held_back_len = self.masker.incomplete_suffix_len(&self.held_back_bytes);
-        self.drain_masked(self.held_back_bytes.len() - held_back_len)
+        self.pending_bytes.extend_from_slice(chunk);
+        let held_back_len = self.masker.incomplete_suffix_len(&self.pending_bytes);
+        self.drain_masked(self.pending_bytes.len() - held_back_len)
     }
 
     /// Masks and returns the bytes that were held back. Call this at the end of the stream.
     #[must_use]
     pub fn finish(&mut self) -> Vec<u8> {
-        self.drain_masked(self.held_back_bytes.len())
+        self.drain_masked(self.pending_bytes.len())
     }
 
     /// Removes the pending bytes before the offset `end`, and returns them masked.
     fn drain_masked(&mut self, end: usize) -> Vec<u8> {
         let mut masked = Vec::with_capacity(end);
-        let consumed_len = self.masker.mask_before(&self.held_back_bytes, end, &mut masked);
-        self.held_back_bytes.drain(..consumed_len);
+        let consumed_len = self.masker.mask_up_to(&self.pending_bytes, end, &mut masked);
+        self.pending_bytes.drain(..consumed_len);
         masked
     }
 }
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn an_excerpt_that_begins_within_a_value_shows_no_part_of_it() {
+    fn the_end_of_a_value_is_masked_at_the_start_of_an_excerpt() {
         assert_eq!(test_masker().mask_excerpt(b"token_longer and hf_token"), b"*** and ***");
         assert_eq!(test_masker().mask_excerpt(b"no secret"), b"no secret");
     }

@@ -78,7 +78,7 @@ pub fn is_disk_full(error: &io::Error) -> bool {
 ///
 /// # Errors
 /// If a file operation fails. The spares that were already created remain.
-pub fn refill_spares(directory: &Path) -> io::Result<()> {
+pub fn refill_spare_files(directory: &Path) -> io::Result<()> {
     let _guard = SPARES_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
     for (spare_path, len) in spare_paths_and_lens(directory) {
         if fs::metadata(&spare_path).is_ok_and(|metadata| metadata.len() >= len as u64) {
@@ -165,7 +165,7 @@ mod tests {
             is_disk_full(&replace_using_spare(&path("a"), b"x", PRIVATE_MODE).unwrap_err()),
             "there are no spares yet"
         );
-        refill_spares(directory.path()).unwrap();
+        refill_spare_files(directory.path()).unwrap();
         let file_count = || fs::read_dir(directory.path()).unwrap().count();
         assert_eq!(file_count(), SPARE_COUNT);
         let content = vec![b'x'; 3_000];
@@ -177,7 +177,7 @@ mod tests {
             assert_eq!(file_count(), SPARE_COUNT, "the old file becomes a spare");
         }
         // Refilling the spares erases the replaced content.
-        refill_spares(directory.path()).unwrap();
+        refill_spare_files(directory.path()).unwrap();
         for (spare_path, len) in spare_paths_and_lens(directory.path()) {
             assert_eq!(fs::read(&spare_path).unwrap(), vec![0; len], "{spare_path:?}");
         }

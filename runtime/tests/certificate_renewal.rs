@@ -13,7 +13,7 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use std::time::Duration;
 use yard_common::id::{ClusterId, MemberId, NodeId, PrincipalId};
 use yard_runtime::identity::{
-    Authority, CERTIFICATE_LIFETIME_MS, IssuedCertificate, KeyRequest, Principal, Trust,
+    Authority, CERTIFICATE_LIFETIME_MS, IssuedCertificate, KeyWithCsr, Principal, Trust,
 };
 
 const HOUR_MS: u64 = 3_600 * 1_000;
@@ -116,7 +116,7 @@ struct Participant {
     /// The current certificate.
     certificate: IssuedCertificate,
     /// The random value from which the jitter of the renewal time is computed.
-    renewal_random: u64,
+    renewal_jitter_seed: u64,
     /// The number of steps between two of the participant's actions.
     steps_between_actions: u64,
     /// When the participant last had an opportunity to renew its certificate.
@@ -127,7 +127,7 @@ struct Simulation {
     rng: Rng,
     authority: Authority,
     /// One key for all certificates, since the key does not affect renewal.
-    key_request: KeyRequest,
+    key_request: KeyWithCsr,
     coordinators: Vec<Participant>,
     /// The agents and the users.
     clients: Vec<Participant>,
@@ -137,7 +137,7 @@ struct Simulation {
 
 fn issue_certificate(
     authority: &Authority,
-    key_request: &KeyRequest,
+    key_request: &KeyWithCsr,
     principal: Principal,
     clock_ms: u64,
 ) -> IssuedCertificate {
@@ -165,12 +165,12 @@ impl Simulation {
         let mut rng = Rng(seed);
         let authority =
             Authority::create(ClusterId::from_u128(7), START_WALL_MS).expect("the CAs are created");
-        let key_request = KeyRequest::new().expect("a key is generated");
+        let key_request = KeyWithCsr::new().expect("a key is generated");
         let mut new_participant = |principal, steps_between_actions| Participant {
             principal,
             machine: Machine::default(),
             certificate: issue_certificate(&authority, &key_request, principal, START_WALL_MS),
-            renewal_random: rng.next_u64(),
+            renewal_jitter_seed: rng.next_u64(),
             steps_between_actions,
             last_contact_at_ms: START_WALL_MS,
         };
@@ -236,7 +236,7 @@ impl Simulation {
             return;
         }
         let clock_ms = coordinator.machine.clock_ms(now_ms);
-        if coordinator.certificate.peer.should_reissue(clock_ms, coordinator.renewal_random) {
+        if coordinator.certificate.peer.should_reissue(clock_ms, coordinator.renewal_jitter_seed) {
             coordinator.certificate =
                 issue_certificate(authority, key_request, coordinator.principal, clock_ms);
         } else if coordinator.machine.has_correct_clock(now_ms) && !rng.one_in(10) {
@@ -270,8 +270,10 @@ impl Simulation {
                 && coordinator.machine.has_correct_clock(now_ms);
             let client_side = (&client.certificate, clock_ms);
             let server_side = (&coordinator.certificate, server_clock_ms);
-            let should_renew =
-                client.certificate.peer.should_request_renewal(clock_ms, client.renewal_random);
+            let should_renew = client
+                .certificate
+                .peer
+                .should_request_renewal(clock_ms, client.renewal_jitter_seed);
             let needs_connection = !has_connected || should_renew;
             if !needs_connection || !can_connect(authority.trust(), client_side, server_side) {
                 continue;

@@ -1,7 +1,7 @@
 //! The simulated agent daemon around the real automaton: its lease, its control stream to the
 //! leader, its disk, and its calls to shims.
 
-use crate::clock::{MS, Micros};
+use crate::clock::{Micros, US_PER_MS};
 use crate::machine::PowerState;
 use crate::message::{AgentWork, Event, Hello, Message, Party};
 use crate::relay::Route;
@@ -10,25 +10,26 @@ use std::rc::Rc;
 use yard_common::id::{BootId, LeaseId, NodeId, Sequence};
 use yard_common::state::AssignmentState;
 use yard_core::agent::{
-    Action, Agent, AssignmentId, DesiredSet, Input, ObservedShim, ShimInstruction, StateChange,
+    Action, AgentAutomaton, AssignmentId, DesiredSet, Input, ObservedShim, ShimInstruction,
+    StateChange,
 };
 use yard_core::command::Inventory;
-use yard_core::lease::{ArbiterPoll, LeaseTimes, RenewalAck, TermsAck};
+use yard_core::lease::{ArbiterPoll, ArbiterTermsAck, LeaseTimes, RenewalAck};
 use yard_core::lease::{LeaseHolder, LeaseState};
 use yard_core::stall::StallReport;
 
 /// The interval between lease renewals.
-const RENEWAL_INTERVAL_US: Micros = 750 * MS;
+const RENEWAL_INTERVAL_US: Micros = 750 * US_PER_MS;
 /// The interval between hellos, which are the heartbeats of the control stream.
-const HELLO_INTERVAL_US: Micros = 800 * MS;
+const HELLO_INTERVAL_US: Micros = 800 * US_PER_MS;
 /// How long an agent waits for a message from the leader before it tries the next coordinator.
-const STREAM_TIMEOUT_US: Micros = 2_500 * MS;
+const STREAM_TIMEOUT_US: Micros = 2_500 * US_PER_MS;
 
 /// A running agent daemon. A crash discards all of this state.
 #[derive(Debug)]
 pub struct AgentHost {
     /// The real decision logic from `yard-core`.
-    pub automaton: Agent,
+    pub automaton: AgentAutomaton,
     /// The inventory that the agent reports to the leader.
     pub inventory: Rc<Inventory>,
     /// The agent's side of the lease.
@@ -37,7 +38,7 @@ pub struct AgentHost {
     pub arbiter_poll: Option<ArbiterPoll>,
     /// The acknowledgment of the latest arbiter terms (see [`crate::arbiters`]), which each hello
     /// carries to the leader.
-    pub terms_ack: Option<TermsAck>,
+    pub arbiter_terms_ack: Option<ArbiterTermsAck>,
     /// The index of the coordinator at the other end of the control stream.
     target_member_index: usize,
     /// Identifies the current control stream. Unique within a run.
@@ -45,7 +46,7 @@ pub struct AgentHost {
     /// Whether the leader has accepted the current stream.
     is_connected: bool,
     /// The start of the stream's timeout: normally, when the leader's last message arrived.
-    last_contact_at_us: Micros,
+    timeout_started_at_us: Micros,
     /// The route to each coordinator, by its index.
     pub routes: Vec<Route>,
     /// The number of the next batch of reports on the current stream.
@@ -101,10 +102,10 @@ impl World {
         machine.maintenance_ends_at_us = 0;
         // Unflushed writes survive an agent crash, so the new agent finds them on its disk.
         for change in std::mem::take(&mut machine.unflushed_changes) {
-            machine.disk.apply(change);
+            machine.flushed_state.apply(change);
         }
-        machine.disk.mark_unconfirmed();
-        let persistent_state = machine.disk.clone();
+        machine.flushed_state.mark_unconfirmed();
+        let persistent_state = machine.flushed_state.clone();
         let boot_id = BootId::from_u128(u128::from(machine.boot_count));
         let mut observed_shims: Vec<_> =
             machine.shims.iter().map(|(id, shim)| shim.to_observed(*id)).collect();
@@ -115,11 +116,11 @@ impl World {
                 && record.is_unfinished()
                 && record.stop.is_none()
                 && !machine.shims.contains_key(&record.id());
-            should_have_shim.then(|| uncreated_shim(record.id()))
+            should_have_shim.then(|| placeholder_shim(record.id()))
         }));
-        let now_ms = machine.clock.now_ms(now_us);
+        let now_ms = machine.clock.boot_ms(now_us);
         let lease_id = persistent_state.lease.max(LeaseId(1));
-        let (automaton, actions) = Agent::restore(
+        let (automaton, actions) = AgentAutomaton::recover(
             persistent_state,
             boot_id,
             observed_shims,
@@ -138,11 +139,11 @@ impl World {
                 LeaseTimes::DEFAULT,
             ),
             arbiter_poll: None,
-            terms_ack: None,
+            arbiter_terms_ack: None,
             target_member_index,
             stream_id: self.opened_stream_count,
             is_connected: false,
-            last_contact_at_us: now_us,
+            timeout_started_at_us: now_us,
             routes: vec![Route::new(now_us); self.members.len()],
             next_batch_number: 0,
             actions_until_crash: None,
@@ -159,9 +160,9 @@ impl World {
     pub fn crash_agent(&mut self, machine_index: usize) {
         if self.machines[machine_index].agent.take().is_some() {
             self.write_trace(|_| format!("agent {machine_index} dies"));
-            self.truth.record_fault(machine_index, self.now_us);
+            self.ground_truth.record_fault(machine_index, self.now_us);
             self.update_machine_faults();
-            let restart_delay_us = self.rng.log_uniform(50, 20_000) * MS;
+            let restart_delay_us = self.rng.log_uniform(50, 20_000) * US_PER_MS;
             self.schedule_after(
                 restart_delay_us,
                 Event::Fault(crate::message::FaultEvent::StartAgent(machine_index)),
@@ -190,11 +191,11 @@ impl World {
     /// Sends a lease renewal to every coordinator.
     fn renew_lease(&mut self, machine_index: usize) {
         self.update_routes(machine_index);
-        let now_ms = self.machines[machine_index].clock.now_ms(self.now_us);
+        let now_ms = self.machines[machine_index].clock.boot_ms(self.now_us);
         let Some(host) = &mut self.machines[machine_index].agent else { return };
         let renewal = host.lease_holder.create_renewal(now_ms);
         for member_index in 0..self.members.len() {
-            if self.members[member_index].is_enrolled {
+            if self.members[member_index].is_in_cluster {
                 self.send(
                     Party::Machine(machine_index),
                     Party::Member(member_index),
@@ -206,11 +207,11 @@ impl World {
 
     /// Handles a coordinator's acknowledgment of a lease renewal.
     pub fn on_lease_ack(&mut self, machine_index: usize, ack: &RenewalAck) {
-        let now_ms = self.machines[machine_index].clock.now_ms(self.now_us);
+        let now_ms = self.machines[machine_index].clock.boot_ms(self.now_us);
         let Some(host) = &mut self.machines[machine_index].agent else { return };
         if host.lease_holder.on_ack(ack, now_ms) {
             let deadlines = host.lease_holder.deadlines();
-            self.truth.record_lease_ack(machine_index, ack);
+            self.ground_truth.record_lease_ack(machine_index, ack);
             self.publish_lease_deadlines(machine_index, deadlines);
         }
     }
@@ -221,13 +222,13 @@ impl World {
         let now_us = self.now_us;
         let member_count = self.members.len();
         let Some(host) = &mut self.machines[machine_index].agent else { return };
-        if now_us > host.last_contact_at_us + STREAM_TIMEOUT_US {
+        if now_us > host.timeout_started_at_us + STREAM_TIMEOUT_US {
             self.opened_stream_count += 1;
             host.reset_stream(self.opened_stream_count);
             host.target_member_index = (host.target_member_index + 1) % member_count;
             // The new stream times out after only one hello interval, so that the agent finds the
             // leader quickly.
-            host.last_contact_at_us = now_us - STREAM_TIMEOUT_US + HELLO_INTERVAL_US;
+            host.timeout_started_at_us = now_us - STREAM_TIMEOUT_US + HELLO_INTERVAL_US;
         }
         self.send_hello(machine_index, None);
         self.report_return_from_maintenance(machine_index);
@@ -241,7 +242,7 @@ impl World {
     pub(crate) fn build_hello(&self, machine_index: usize) -> Option<(Party, Hello)> {
         let machine = &self.machines[machine_index];
         let host = machine.agent.as_ref()?;
-        let held_lease = match host.lease_holder.state(machine.clock.now_ms(self.now_us)) {
+        let held_lease = match host.lease_holder.state(machine.clock.boot_ms(self.now_us)) {
             LeaseState::Held { .. } => Some(host.lease_holder.lease()),
             LeaseState::Expired => None,
         };
@@ -253,7 +254,7 @@ impl World {
             fence: host.automaton.persistent_state().fence,
             held_lease,
             cached_inputs: machine.cached_inputs.clone(),
-            terms_ack: host.terms_ack.clone(),
+            arbiter_terms_ack: host.arbiter_terms_ack.clone(),
         };
         Some((Party::Member(host.target_member_index), hello))
     }
@@ -276,7 +277,7 @@ impl World {
         else {
             return;
         };
-        host.last_contact_at_us = self.now_us;
+        host.timeout_started_at_us = self.now_us;
         self.send_hello(machine_index, Some(session_id));
     }
 
@@ -317,7 +318,7 @@ impl World {
         else {
             return;
         };
-        host.last_contact_at_us = now_us;
+        host.timeout_started_at_us = now_us;
         let is_first_welcome = !host.is_connected;
         host.is_connected = true;
         if is_first_welcome {
@@ -346,7 +347,7 @@ impl World {
             let deadlines = host.lease_holder.deadlines();
             self.publish_lease_deadlines(machine_index, deadlines);
             self.renew_lease(machine_index);
-            self.record_coverage("node went over to a new lease");
+            self.record_coverage("node switched to new lease terms");
         }
     }
 
@@ -369,7 +370,7 @@ impl World {
         host.reset_stream(self.opened_stream_count);
         host.target_member_index =
             leader_hint.unwrap_or((host.target_member_index + 1) % member_count);
-        host.last_contact_at_us = now_us;
+        host.timeout_started_at_us = now_us;
     }
 
     /// Handles the leader's confirmation that the reports up to `last_sequence` are committed.
@@ -388,7 +389,7 @@ impl World {
     /// Passes an input to an agent's automaton, and performs the resulting actions.
     pub fn step_agent(&mut self, machine_index: usize, input: Input) {
         let machine = &mut self.machines[machine_index];
-        let now_ms = machine.clock.now_ms(self.now_us);
+        let now_ms = machine.clock.boot_ms(self.now_us);
         if machine.power != PowerState::On {
             return;
         }
@@ -421,7 +422,7 @@ impl World {
                         self.prepare_shim(machine_index, &assignment);
                     }
                 }
-                Action::Start { id, len } => self.start_shim(machine_index, id, len),
+                Action::Start { id, len } => self.request_task_start(machine_index, id, len),
                 Action::Truncate { id, len } => self.truncate_chain(machine_index, id, len),
                 Action::SignalStop(id) => self.send_stop_signal(machine_index, id),
                 Action::Kill(id) => self.kill_assignment(machine_index, id),
@@ -481,7 +482,7 @@ impl World {
         }
         let unflushed_changes = std::mem::take(&mut self.machines[machine_index].unflushed_changes);
         for change in unflushed_changes.into_iter().chain(changes) {
-            if let StateChange::SetAccepted { fence, .. } = &change {
+            if let StateChange::DesiredSetAccepted { fence, .. } = &change {
                 self.observe_obeyed_fence(machine_index, *fence);
                 // With this mutant, the agent obeys the desired set, but loses its fence at a
                 // restart.
@@ -489,7 +490,7 @@ impl World {
                     continue;
                 }
             }
-            self.machines[machine_index].disk.apply(change);
+            self.machines[machine_index].flushed_state.apply(change);
         }
         self.maybe_copy_disk(machine_index);
         if should_fail_flush {
@@ -500,21 +501,21 @@ impl World {
 
     /// Stops an agent whose flush has failed, before it acts on the changes.
     fn crash_after_failed_flush(&mut self, machine_index: usize) {
-        self.record_coverage("flush of an agent failed");
+        self.record_coverage("agent flush failed");
         self.crash_agent(machine_index);
     }
 }
 
 /// The placeholder that a new agent uses for an assignment whose shim was never created: a live
 /// shim that has done nothing yet. It makes the automaton prepare the assignment again.
-fn uncreated_shim(id: AssignmentId) -> ObservedShim {
+fn placeholder_shim(id: AssignmentId) -> ObservedShim {
     ObservedShim {
         id,
         is_alive: true,
         is_prepared: false,
         has_received_start: false,
         started_count: 0,
-        effective_len: 0,
+        startable_count: 0,
         exits: Vec::new(),
         failure: None,
         checkpoint: None,

@@ -22,7 +22,7 @@ impl World {
         let arbiter_set_id = self.members[member_index].state.arbiter_set_id();
         let leadership = self.members[member_index].leadership_mut()?;
         let promises = leadership.requested_promises.get(&node_id).cloned().unwrap_or_default();
-        let terms_ack = leadership.sessions.get(&machine_index)?.terms_ack.as_ref();
+        let terms_ack = leadership.sessions.get(&machine_index)?.arbiter_terms_ack.as_ref();
         if terms_ack.is_some_and(|terms_ack| {
             terms_ack.arbiter_set == arbiter_set_id && terms_ack.promises == promises
         }) {
@@ -34,18 +34,18 @@ impl World {
     }
 
     /// Stores the terms that an agent has received. The agent acknowledges them in its next hello.
-    pub fn on_terms(&mut self, machine_index: usize, received_terms: &ArbiterTerms) {
+    pub fn on_arbiter_terms(&mut self, machine_index: usize, received_terms: &ArbiterTerms) {
         let machine = &mut self.machines[machine_index];
         let Some(agent) = &mut machine.agent else { return };
         let merged_terms = received_terms.merged_with(machine.arbiter_terms.as_ref());
-        agent.terms_ack = Some(received_terms.acknowledgment(&merged_terms));
+        agent.arbiter_terms_ack = Some(received_terms.acknowledgment(&merged_terms));
         machine.arbiter_terms = Some(merged_terms);
     }
 
     /// Polls a node's arbiters, if the node has no valid lease and a poll is due.
     pub fn poll_arbiters(&mut self, machine_index: usize) {
         let machine = &mut self.machines[machine_index];
-        let now_ms = machine.clock.now_ms(self.now_us);
+        let now_ms = machine.clock.boot_ms(self.now_us);
         let (Some(agent), Some(terms)) = (&mut machine.agent, &machine.arbiter_terms) else {
             return;
         };
@@ -79,7 +79,7 @@ impl World {
     ) {
         let machine = &self.machines[arbiter_index];
         let (Some(agent), Some(terms)) = (&machine.agent, &machine.arbiter_terms) else { return };
-        let holds_lease = agent.lease_holder.may_start(machine.clock.now_ms(self.now_us));
+        let holds_lease = agent.lease_holder.may_start(machine.clock.boot_ms(self.now_us));
         if terms.vouches_for(NodeId(asker_index as u32), query, holds_lease) {
             self.send(
                 Party::Machine(arbiter_index),

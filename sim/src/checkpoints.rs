@@ -12,14 +12,14 @@ impl World {
     pub(crate) fn report_checkpoints(&mut self, machine_index: usize) {
         let Some(agent) = &self.machines[machine_index].agent else { return };
         let has_checkpoint_policy = |job_id| {
-            self.truth.jobs.get(&job_id).is_some_and(|job| job.compiled.checkpoint.is_some())
+            self.ground_truth.jobs.get(&job_id).is_some_and(|job| job.compiled.checkpoint.is_some())
         };
         let records = agent.automaton.persistent_state().records.values();
         let running_assignments: Vec<_> = records
             .filter(|record| record.state == AssignmentState::Running)
             .filter(|record| has_checkpoint_policy(record.assignment.job))
             // The stop signal is delayed only while a checkpoint is requested.
-            .map(|record| (record.id(), record.last_checkpoint, record.signal_at_ms.is_some()))
+            .map(|record| (record.id(), record.last_checkpoint, record.stop_signal_at_ms.is_some()))
             .collect();
         for (id, last_checkpoint, is_checkpoint_requested) in running_assignments {
             if is_checkpoint_requested {
@@ -29,8 +29,12 @@ impl World {
                 let number = last_checkpoint.map_or(0, |(number, _)| number) + 1;
                 let uri = format!("/c/{id}/{number}").into();
                 let step = self.now_us / 1_000;
-                let report =
-                    CheckpointReport { number, uri, step, answers_stop: is_checkpoint_requested };
+                let report = CheckpointReport {
+                    number,
+                    uri,
+                    step,
+                    is_for_planned_stop: is_checkpoint_requested,
+                };
                 self.step_agent(machine_index, Input::Checkpoint(id, report));
             } else if is_checkpoint_requested && self.rng.chance_permille(500) {
                 self.step_agent(machine_index, Input::CheckpointProgress(id));

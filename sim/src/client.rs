@@ -150,15 +150,15 @@ impl World {
             (&result, &*pending.command)
         {
             let array_len = submission.compiled.array.as_ref().map(|array| array.tasks.len);
-            if !self.known_jobs.iter().any(|(known_job, _)| known_job == job) {
-                self.known_jobs.push((*job, array_len));
+            if !self.acknowledged_jobs.iter().any(|(known_job, _)| known_job == job) {
+                self.acknowledged_jobs.push((*job, array_len));
             }
         }
         let should_repeat =
             pending.first_result.is_none() && result.is_ok() && self.workload.draw_below(20) == 0;
         self.clients[client_index].pending_request = None;
         if should_repeat {
-            self.record_coverage("answered request asked again");
+            self.record_coverage("answered request retried");
             self.clients[client_index].pending_request =
                 Some(PendingRequest { first_result: Some(result), ..pending });
         }
@@ -172,7 +172,9 @@ impl World {
     ) -> Option<(Command, Option<JobBehavior>)> {
         let is_operator = client_index == 0;
         match self.phase {
-            Phase::Faulting if is_operator => return Some((self.choose_operator_command(), None)),
+            Phase::InjectingFaults if is_operator => {
+                return Some((self.choose_operator_command(), None));
+            }
             Phase::Recovering | Phase::Settling | Phase::Finished if is_operator => {
                 return self.next_undo_command().map(|command| (command, None));
             }
@@ -182,7 +184,7 @@ impl World {
         }
         let request_number = self.requests.len() as u64;
         let wall_ms = RUN_START_WALL_MS + self.now_us / 1_000;
-        let known_jobs = std::mem::take(&mut self.known_jobs);
+        let known_jobs = std::mem::take(&mut self.acknowledged_jobs);
         let (mut submission, mut behavior) =
             self.workload.draw_submission(request_number, wall_ms, &known_jobs);
         self.maybe_make_search_or_batch_job(&mut submission.compiled, &mut behavior);
@@ -196,7 +198,7 @@ impl World {
                 None,
             )
         };
-        self.known_jobs = known_jobs;
+        self.acknowledged_jobs = known_jobs;
         Some(choice)
     }
 
@@ -248,7 +250,7 @@ impl World {
     /// Chooses a random operator command. The operator never lifts a cordon, because the cluster
     /// must lift its own cordons automatically.
     fn choose_operator_command(&mut self) -> Command {
-        if let Some(command) = self.next_command_to_release_disabled_users_jobs() {
+        if let Some(command) = self.next_job_release_command() {
             return command;
         }
         match self.workload.draw_below(11) {
@@ -275,7 +277,7 @@ impl World {
                 let scope = match self.workload.draw_below(3) {
                     0 => QuotaScope::Owner(PrincipalId(1)),
                     1 => QuotaScope::Queue(QueueId(1)),
-                    _ => QuotaScope::EachOwner(QueueId(0)),
+                    _ => QuotaScope::EachOwnerInQueue(QueueId(0)),
                 };
                 let tasks = Some(1 + self.workload.draw_below(8));
                 let gpu_parts = Some(10_000 * (3 + self.workload.draw_below(8)));
@@ -290,7 +292,7 @@ impl World {
     /// first enables the user, and then releases each job. Held jobs count as unfinished work, so
     /// without this the clients would stop submitting, and the cluster would be idle during the
     /// faults.
-    fn next_command_to_release_disabled_users_jobs(&self) -> Option<Command> {
+    fn next_job_release_command(&self) -> Option<Command> {
         let state = &self.members[self.most_advanced_member_index()?].state;
         let (id, job) = state.jobs.iter().find(|(_, job)| {
             let reason = job.blockers.hold_reason.as_deref();
@@ -359,9 +361,12 @@ impl World {
         let behavior = behavior.unwrap_or(JobBehavior {
             run_time_range_ms: (20, 200),
             // No task of this job fails.
-            failure_permille: (0, 0, 0),
+            error_oom_prepare_permille: (0, 0, 0),
             is_program_missing: false,
         });
-        self.truth.jobs.entry(job).or_insert(JobTruth { compiled: compiled.clone(), behavior });
+        self.ground_truth
+            .jobs
+            .entry(job)
+            .or_insert(JobTruth { compiled: compiled.clone(), behavior });
     }
 }

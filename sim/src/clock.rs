@@ -8,7 +8,7 @@
 pub type Micros = u64;
 
 /// One millisecond of true time.
-pub const MS: Micros = 1_000;
+pub const US_PER_MS: Micros = 1_000;
 /// One second of true time.
 pub const SECOND: Micros = 1_000_000;
 
@@ -51,7 +51,7 @@ impl Clock {
 
     /// The boot clock in milliseconds. It starts at 1,000, so that 0 is always in the past.
     #[must_use]
-    pub fn now_ms(&self, now_us: Micros) -> u64 {
+    pub fn boot_ms(&self, now_us: Micros) -> u64 {
         let uptime_us = u128::from(now_us.saturating_sub(self.booted_at_us));
         1_000 + (uptime_us * self.rate_us_per_second() / 1_000_000_000) as u64
     }
@@ -67,7 +67,7 @@ impl Clock {
     /// The wall clock in milliseconds since 1970.
     #[must_use]
     pub fn wall_ms(&self, now_us: Micros) -> u64 {
-        (RUN_START_WALL_MS + now_us / MS).saturating_add_signed(self.wall_offset_ms)
+        (RUN_START_WALL_MS + now_us / US_PER_MS).saturating_add_signed(self.wall_offset_ms)
     }
 }
 
@@ -81,8 +81,8 @@ mod tests {
             let clock = Clock::new(5_000_000, drift_ppm);
             for reading_ms in [1_001, 1_777, 50_000, 3_600_000] {
                 let true_time_us = clock.true_time_us(reading_ms);
-                assert!(clock.now_ms(true_time_us) >= reading_ms, "{drift_ppm} {reading_ms}");
-                assert!(clock.now_ms(true_time_us - 1) < reading_ms, "{drift_ppm} {reading_ms}");
+                assert!(clock.boot_ms(true_time_us) >= reading_ms, "{drift_ppm} {reading_ms}");
+                assert!(clock.boot_ms(true_time_us - 1) < reading_ms, "{drift_ppm} {reading_ms}");
             }
         }
     }

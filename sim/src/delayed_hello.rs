@@ -1,7 +1,7 @@
 //! A fault: an agent's hello, the first message of a control stream, stays in the network while its
 //! machine reboots, and arrives after the next agent has started.
 
-use crate::clock::MS;
+use crate::clock::US_PER_MS;
 use crate::message::{Event, Hello, Message, Party};
 use crate::world::World;
 
@@ -22,7 +22,7 @@ impl World {
             let hello = Hello {
                 stream_id: self.opened_stream_count,
                 sent_batch_count: 0,
-                terms_ack: None,
+                arbiter_terms_ack: None,
                 ..hello
             };
             self.machines[machine_index].delayed_hello = Some((recipient, hello));
@@ -36,7 +36,7 @@ impl World {
         };
         self.record_coverage("hello of an earlier boot delayed");
         let message = Box::new(Message::Hello(Box::new(hello)));
-        let delay_us = self.fault_rng.between(DELAY_MIN_MS, DELAY_MAX_MS) * MS;
+        let delay_us = self.fault_rng.between(DELAY_MIN_MS, DELAY_MAX_MS) * US_PER_MS;
         self.schedule_after(
             delay_us,
             Event::MessageArrived { from: Party::Machine(machine_index), to: recipient, message },

@@ -17,7 +17,7 @@ impl World {
     pub fn maybe_copy_disk(&mut self, machine_index: usize) {
         if self.fault_rng.below(WRITES_PER_COPY) == 0 {
             let machine = &mut self.machines[machine_index];
-            machine.disk_copy = Some(machine.disk.clone());
+            machine.earlier_flushed_state = Some(machine.flushed_state.clone());
         }
     }
 
@@ -29,29 +29,28 @@ impl World {
     ///   obey the same desired sets again.
     pub fn roll_back_disk(&mut self, machine_index: usize) {
         let machine = &self.machines[machine_index];
-        let unacknowledged_reports = &machine.disk.outbox;
+        let unacknowledged_reports = &machine.flushed_state.outbox;
         let has_reported_everything = unacknowledged_reports.is_empty()
             && machine.shims.iter().all(|(id, shim)| {
-                let record = machine.disk.records.get(id);
+                let record = machine.flushed_state.records.get(id);
                 record.is_some_and(|record| record.started_count == shim.started_count)
             });
         let may_roll_back = has_reported_everything && machine.power == PowerState::On;
-        let copy = machine
-            .disk_copy
-            .clone()
-            .filter(|copy| may_roll_back && copy.last_sequence < machine.disk.last_sequence);
+        let copy = machine.earlier_flushed_state.clone().filter(|copy| {
+            may_roll_back && copy.last_sequence < machine.flushed_state.last_sequence
+        });
         let Some(copy) = copy else { return };
         self.write_trace(|_| format!("the disk of machine {machine_index} is rolled back"));
         self.crash_agent(machine_index);
         self.destroy_all_shims(machine_index);
         let machine = &mut self.machines[machine_index];
         machine.unflushed_changes.clear();
-        machine.disk = copy;
+        machine.flushed_state = copy;
     }
 
     /// Restarts an agent with an empty state, after it has detected that its disk was rolled back.
     pub fn reset_agent_state(&mut self, machine_index: usize, last_committed_report: Sequence) {
-        self.record_coverage("agent found its disk older than the truth");
+        self.record_coverage("agent detected a rolled-back disk");
         // The replaced agent's hello may still be in the network, and arrive late.
         self.maybe_delay_hello(machine_index);
         self.machines[machine_index].agent = None;
@@ -60,14 +59,15 @@ impl World {
         machine.state_reset_count += 1;
         machine.unflushed_changes.clear();
         let boot_id = BootId::from_u128(u128::from(machine.boot_count));
-        machine.disk = PersistentState::new(boot_id, machine.disk.fence, last_committed_report);
+        machine.flushed_state =
+            PersistentState::new(boot_id, machine.flushed_state.fence, last_committed_report);
         self.start_agent(machine_index);
     }
 
     /// Kills the processes of all assignments on a machine, and removes all shim records.
     fn destroy_all_shims(&mut self, machine_index: usize) {
         // The invariants must expect the loss of all processes, as in a reboot.
-        self.truth.record_momentary_fault(machine_index, MachineFaultKind::Reboot);
+        self.ground_truth.record_momentary_fault(machine_index, MachineFaultKind::Reboot);
         let assignment_ids: Vec<_> = self.machines[machine_index].shims.keys().copied().collect();
         for id in assignment_ids {
             let observed_exit = None;

@@ -19,7 +19,7 @@ impl World {
         self.propose_detector_commands(member_index);
         for peer_index in 0..self.members.len() {
             let peer_id = self.members[peer_index].id;
-            let is_enrolled = self.members[peer_index].is_enrolled;
+            let is_enrolled = self.members[peer_index].is_in_cluster;
             let Some(leadership) = self.members[member_index].leadership_mut() else { return };
             if is_enrolled || peer_index == member_index {
                 let query = Message::LivenessQuery {
@@ -115,10 +115,10 @@ impl World {
         } = leadership.detector.evaluate(&member.state, held_lease, local_now_ms);
         leadership.requested_promises = promises_requested_of_arbiters;
         if !nodes_awaiting_arbiters.is_empty() {
-            self.record_coverage("loss waited for arbiters");
+            self.record_coverage("node loss waited for arbiters");
         }
         if !nodes_deferred_by_eviction_limit.is_empty() {
-            self.record_coverage("eviction limit held a node back");
+            self.record_coverage("eviction limit delayed a node loss");
         }
         for command in
             commands.into_iter().map(Command::Node).chain(arbiter_set_command.map(Command::Cluster))

@@ -5,7 +5,7 @@
 //! invariants to check against. This file also grows the cluster, and delivers messages to the
 //! parties that are up.
 
-use crate::clock::{MS, Micros};
+use crate::clock::{Micros, US_PER_MS};
 use crate::inventory_changes::InventoryChange;
 use crate::machine::PowerState;
 use crate::member::{Member, Role, StopCause};
@@ -113,13 +113,14 @@ impl World {
     pub fn on_fault_event(&mut self, fault: FaultEvent) {
         match fault {
             FaultEvent::InjectNext => {
-                if self.phase == Phase::Faulting {
+                if self.phase == Phase::InjectingFaults {
                     let kind = self.fault_rng.pick(&self.scenario.fault_kinds);
                     self.stats.faults_injected += 1;
                     self.write_trace(|_| format!("fault: {kind:?}"));
                     self.inject_fault(kind);
                     let wait_us =
-                        self.fault_rng.log_uniform(300, self.scenario.fault_interval_max_ms) * MS;
+                        self.fault_rng.log_uniform(300, self.scenario.fault_interval_max_ms)
+                            * US_PER_MS;
                     self.schedule_after(wait_us, Event::Fault(FaultEvent::InjectNext));
                 }
             }
@@ -147,7 +148,7 @@ impl World {
     }
 
     fn draw_duration_us(&mut self, min_ms: u64, max_ms: u64) -> Micros {
-        self.fault_rng.log_uniform(min_ms, max_ms) * MS
+        self.fault_rng.log_uniform(min_ms, max_ms) * US_PER_MS
     }
 
     /// Continues a `RivalCampaigns` fault once its first candidate, `winner_index`, has won:
@@ -156,13 +157,13 @@ impl World {
     ///
     /// Leaders are ordered by (term, coordinator id), so the second candidate can then win the same
     /// term. Random timing alone rarely produces that.
-    pub fn start_rival_election(&mut self, winner_index: usize) {
+    pub fn maybe_start_rival_election(&mut self, winner_index: usize) {
         let Some((_, rival_index)) =
             self.rival_candidates.take_if(|(candidate_index, _)| *candidate_index == winner_index)
         else {
             return;
         };
-        if self.phase == Phase::Faulting {
+        if self.phase == Phase::InjectingFaults {
             let other_members =
                 (0..self.members.len()).filter(|index| *index != winner_index).map(Party::Member);
             self.partition_temporarily(
@@ -179,7 +180,7 @@ impl World {
         for (from, to) in &links {
             for party in [from, to] {
                 if let Party::Machine(machine_index) = party {
-                    self.truth.record_fault(*machine_index, self.now_us);
+                    self.ground_truth.record_fault(*machine_index, self.now_us);
                 }
             }
         }
@@ -201,8 +202,11 @@ impl World {
 
     /// Picks a machine, preferring those on which ranks are running.
     fn pick_machine_index(&mut self) -> usize {
-        let busy_machines: Vec<usize> =
-            self.truth.running_executions().map(|execution| execution.machine_index).collect();
+        let busy_machines: Vec<usize> = self
+            .ground_truth
+            .running_executions()
+            .map(|execution| execution.machine_index)
+            .collect();
         if !busy_machines.is_empty() && self.fault_rng.chance_permille(600) {
             return self.fault_rng.pick(&busy_machines);
         }
@@ -263,7 +267,7 @@ impl World {
                 let choices: [&[_]; 3] = [&[from_leader], &[to_leader], &[from_leader, to_leader]];
                 let links = self.fault_rng.pick(&choices).to_vec();
                 let partition_id = self.net.add_partition(links);
-                let wait_us = self.fault_rng.between(outage_max_ms / 2, outage_max_ms) * MS;
+                let wait_us = self.fault_rng.between(outage_max_ms / 2, outage_max_ms) * US_PER_MS;
                 self.schedule_after(wait_us, Event::Fault(FaultEvent::HealPartition(partition_id)));
             }
             FaultKind::SingleMemberReachable => {
@@ -276,7 +280,7 @@ impl World {
                     unreachable_members.map(Party::Member),
                 );
                 let partition_id = self.net.add_partition(links);
-                let wait_us = self.fault_rng.between(outage_max_ms / 2, outage_max_ms) * MS;
+                let wait_us = self.fault_rng.between(outage_max_ms / 2, outage_max_ms) * US_PER_MS;
                 self.schedule_after(wait_us, Event::Fault(FaultEvent::HealPartition(partition_id)));
             }
             FaultKind::NetworkSplit => {
@@ -305,12 +309,13 @@ impl World {
                     .filter(|_| !is_partial || self.fault_rng.chance_permille(600))
                     .collect();
                 let links = bidirectional_links(Party::Machine(machine_index), members.into_iter());
-                self.truth.record_local_fault(machine_index, self.now_us);
+                self.ground_truth.record_local_fault(machine_index, self.now_us);
                 if self.scenario.should_grow {
                     // In a cluster that grows from one coordinator, make the partition long: it
                     // must outlast the fence time that applies once there are several.
                     let partition_id = self.net.add_partition(links);
-                    let wait_us = self.fault_rng.between(outage_max_ms / 2, outage_max_ms) * MS;
+                    let wait_us =
+                        self.fault_rng.between(outage_max_ms / 2, outage_max_ms) * US_PER_MS;
                     return self.schedule_after(
                         wait_us,
                         Event::Fault(FaultEvent::HealPartition(partition_id)),
@@ -336,11 +341,11 @@ impl World {
             FaultKind::LossyNetwork => {
                 self.net.loss_permille = self.fault_rng.pick(&[0, 20, 150]);
                 self.net.duplication_permille = self.fault_rng.pick(&[0, 50, 200]);
-                self.net.delay_range_us = (200, self.fault_rng.pick(&[20, 300, 2_500]) * MS);
+                self.net.delay_range_us = (200, self.fault_rng.pick(&[20, 300, 2_500]) * US_PER_MS);
                 let wait_us = self.draw_duration_us(500, 12_000);
                 self.schedule_after(wait_us, Event::Fault(FaultEvent::EndLossyNetwork));
                 for machine_index in 0..self.machines.len() {
-                    self.truth.record_fault(machine_index, self.now_us);
+                    self.ground_truth.record_fault(machine_index, self.now_us);
                 }
             }
             FaultKind::SlowDisk => {
@@ -380,32 +385,32 @@ impl World {
             }
             FaultKind::AgentCrash => {
                 let machine_index = self.pick_machine_index();
-                self.truth.record_local_fault(machine_index, self.now_us);
+                self.ground_truth.record_local_fault(machine_index, self.now_us);
                 self.crash_agent(machine_index);
             }
             FaultKind::AgentCrashBetweenActions => {
                 let machine_index = self.pick_machine_index();
                 let action_count = self.fault_rng.below(6);
-                self.truth.record_local_fault(machine_index, self.now_us);
+                self.ground_truth.record_local_fault(machine_index, self.now_us);
                 if let Some(agent) = &mut self.machines[machine_index].agent {
                     agent.actions_until_crash = Some(action_count);
                 }
             }
             FaultKind::AgentFlushFailure => {
                 let machine_index = self.pick_machine_index();
-                self.truth.record_local_fault(machine_index, self.now_us);
+                self.ground_truth.record_local_fault(machine_index, self.now_us);
                 if let Some(agent) = &mut self.machines[machine_index].agent {
                     agent.should_fail_flush = true;
                 }
             }
             FaultKind::AgentMaintenance => {
                 let machine_index = self.pick_machine_index();
-                self.truth.record_local_fault(machine_index, self.now_us);
+                self.ground_truth.record_local_fault(machine_index, self.now_us);
                 self.request_maintenance(machine_index);
             }
             FaultKind::MachinePowerLoss => {
                 let machine_index = self.pick_machine_index();
-                self.truth.record_local_fault(machine_index, self.now_us);
+                self.ground_truth.record_local_fault(machine_index, self.now_us);
                 if self.machines[machine_index].power == PowerState::On {
                     self.cut_power(machine_index);
                     let wait_us = self.draw_duration_us(1_500, outage_max_ms);
@@ -417,13 +422,13 @@ impl World {
             }
             FaultKind::DiskRollback => {
                 let machine_index = self.pick_machine_index();
-                self.truth.record_local_fault(machine_index, self.now_us);
+                self.ground_truth.record_local_fault(machine_index, self.now_us);
                 self.roll_back_disk(machine_index);
             }
             FaultKind::Freeze => {
                 let machine_index = self.pick_machine_index();
                 if self.machines[machine_index].power == PowerState::On {
-                    self.truth.record_local_fault(machine_index, self.now_us);
+                    self.ground_truth.record_local_fault(machine_index, self.now_us);
                     self.freeze_machine(machine_index);
                     let wait_us = self.draw_duration_us(300, outage_max_ms);
                     self.schedule_after(
@@ -434,7 +439,7 @@ impl World {
             }
             FaultKind::ShimCrash => {
                 let machine_index = self.pick_machine_index();
-                self.truth.record_local_fault(machine_index, self.now_us);
+                self.ground_truth.record_local_fault(machine_index, self.now_us);
                 let assignment_ids: Vec<_> =
                     self.machines[machine_index].shims.keys().copied().collect();
                 if !assignment_ids.is_empty()
@@ -464,10 +469,10 @@ impl World {
             }
             FaultKind::BrokenMachine => {
                 let machine_index = self.pick_machine_index();
-                self.truth.record_local_fault(machine_index, self.now_us);
+                self.ground_truth.record_local_fault(machine_index, self.now_us);
                 // Toggles the machine between broken and healthy.
-                if !self.truth.broken_machines.remove(&machine_index) {
-                    self.truth.broken_machines.insert(machine_index);
+                if !self.ground_truth.broken_machines.remove(&machine_index) {
+                    self.ground_truth.broken_machines.insert(machine_index);
                 }
             }
         }
@@ -495,11 +500,11 @@ impl World {
     /// progress.
     fn replace_member(&mut self) {
         let unused_index =
-            self.members.iter().position(|member| !member.is_enrolled && member.start_count == 0);
-        let (Some(new_index), None) = (unused_index, self.pending_replacement) else { return };
+            self.members.iter().position(|member| !member.is_in_cluster && member.start_count == 0);
+        let (Some(new_index), None) = (unused_index, self.pending_member_change) else { return };
         let old_index = self.fault_rng.below(self.members.len() as u64) as usize;
         // A cluster that is still growing needs all of its unused coordinators.
-        if !self.members[old_index].is_enrolled || self.enrolled_count() < GROWN_VOTER_COUNT {
+        if !self.members[old_index].is_in_cluster || self.enrolled_count() < GROWN_VOTER_COUNT {
             return;
         }
         self.enroll_member(new_index, Some(old_index));
@@ -508,10 +513,10 @@ impl World {
     /// Adds a coordinator to a cluster that is still below its target size, if growth is due and no
     /// membership change is in progress.
     pub fn grow_cluster_if_due(&mut self) {
-        let is_due = self.now_us > self.scenario.grow_at_ms * MS;
+        let is_due = self.now_us > self.scenario.grow_at_ms * US_PER_MS;
         let unused_index =
-            self.members.iter().position(|member| !member.is_enrolled && member.start_count == 0);
-        if let (Some(new_index), None) = (unused_index, self.pending_replacement)
+            self.members.iter().position(|member| !member.is_in_cluster && member.start_count == 0);
+        if let (Some(new_index), None) = (unused_index, self.pending_member_change)
             && is_due
             && self.enrolled_count() < GROWN_VOTER_COUNT
         {
@@ -521,25 +526,25 @@ impl World {
 
     /// The number of coordinators that are currently part of the cluster.
     fn enrolled_count(&self) -> usize {
-        self.members.iter().filter(|member| member.is_enrolled).count()
+        self.members.iter().filter(|member| member.is_in_cluster).count()
     }
 
     /// Starts an unused coordinator. The leader makes it a voter once it has caught up.
     fn enroll_member(&mut self, new_index: usize, replaced_index: Option<usize>) {
-        self.members[new_index].is_enrolled = true;
+        self.members[new_index].is_in_cluster = true;
         self.start_member(new_index);
-        self.pending_replacement = Some((new_index, replaced_index));
+        self.pending_member_change = Some((new_index, replaced_index));
     }
 
     /// Ends all faults, and restarts every stopped coordinator, machine and agent.
     pub fn heal_all_faults(&mut self) {
         self.net.heal_all();
-        self.truth.broken_machines.clear();
+        self.ground_truth.broken_machines.clear();
         for member_index in 0..self.members.len() {
             self.members[member_index].disk_slowdown_factor = 1;
             self.members[member_index].should_fail_flush = false;
             self.members[member_index].clock.set_wall_offset(0);
-            if self.members[member_index].is_enrolled {
+            if self.members[member_index].is_in_cluster {
                 self.start_member(member_index);
             }
         }

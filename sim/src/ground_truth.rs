@@ -1,7 +1,7 @@
 //! The ground truth: a record of the actual events on the machines, independent of any report. All
 //! times are "true time": the simulator's own clock, which does not drift.
 
-use crate::clock::{MS, Micros};
+use crate::clock::{Micros, US_PER_MS};
 use crate::machine_faults::MachineFault;
 use crate::rng::hash_words;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +25,7 @@ pub struct JobBehavior {
     pub run_time_range_ms: (u64, u64),
     /// Three probabilities, in thousandths: that a task exits with an error, that it runs out of
     /// memory, and that its preparation fails.
-    pub failure_permille: (u64, u64, u64),
+    pub error_oom_prepare_permille: (u64, u64, u64),
     /// Whether the job's program does not exist, so that every task fails immediately on every
     /// machine.
     pub is_program_missing: bool,
@@ -101,7 +101,7 @@ pub struct GroundTruth {
     renewal_acks: BTreeMap<usize, (u64, BTreeSet<MemberId>)>,
     /// When each machine's lease was first renewed by a majority of a cluster that had more than
     /// one voter.
-    pub first_replicated_renewal_at_us: BTreeMap<usize, Micros>,
+    pub first_multi_voter_renewal_at_us: BTreeMap<usize, Micros>,
     /// The periods of the faults that may cost a task its attempt, by machine index.
     pub machine_faults: BTreeMap<usize, Vec<MachineFault>>,
     /// The times of all faults that affected a machine, by its index, including faults of the
@@ -130,7 +130,7 @@ impl GroundTruth {
             last_unreachable_at_us: BTreeMap::new(),
             route_failed_at_us: BTreeMap::new(),
             renewal_acks: BTreeMap::new(),
-            first_replicated_renewal_at_us: BTreeMap::new(),
+            first_multi_voter_renewal_at_us: BTreeMap::new(),
             machine_faults: BTreeMap::new(),
             faults_at_us: BTreeMap::new(),
         }
@@ -146,9 +146,9 @@ impl GroundTruth {
         group_index: u8,
         (task, attempt): (TaskIndex, AttemptNumber),
     ) -> (Micros, ExitCause) {
-        let Some(job) = self.jobs.get(&job_id) else { return (MS, ExitCause::Exited(0)) };
+        let Some(job) = self.jobs.get(&job_id) else { return (US_PER_MS, ExitCause::Exited(0)) };
         if job.behavior.is_program_missing {
-            return (MS, ExitCause::StartFailed(ENOENT));
+            return (US_PER_MS, ExitCause::StartFailed(ENOENT));
         }
         let hash_input =
             [self.seed, job_id.0, u64::from(task), u64::from(attempt.0), u64::from(group_index)];
@@ -158,7 +158,7 @@ impl GroundTruth {
         // exit at about the same time.
         let attempt_hash = hash_words(&hash_input[..hash_input.len() - 1]);
         let run_ms = min_ms + attempt_hash % (max_ms - min_ms + 1) + group_hash % 40;
-        let (error_permille, oom_permille, _) = job.behavior.failure_permille;
+        let (error_permille, oom_permille, _) = job.behavior.error_oom_prepare_permille;
         let draw = hash_words(&[group_hash, machine_index as u64]) % 1_000;
         let cause = if draw < error_permille {
             ExitCause::Exited(1 + (group_hash % 3) as i32)
@@ -167,7 +167,7 @@ impl GroundTruth {
         } else {
             ExitCause::Exited(0)
         };
-        (run_ms * MS, cause)
+        (run_ms * US_PER_MS, cause)
     }
 
     /// The prepare step at which an assignment fails, if any: always `Limits` on a broken machine,
@@ -183,7 +183,7 @@ impl GroundTruth {
             return Some(PrepareStep::Limits);
         }
         let (_, _, prepare_permille) =
-            self.jobs.get(&job_id).map_or((0, 0, 0), |job| job.behavior.failure_permille);
+            self.jobs.get(&job_id).map_or((0, 0, 0), |job| job.behavior.error_oom_prepare_permille);
         let draw = hash_words(&[
             self.seed,
             PREPARE_DRAW_SALT,
@@ -251,7 +251,10 @@ impl GroundTruth {
     }
 
     /// The assignments whose processes exist on a machine.
-    pub fn processes_on(&self, machine_index: usize) -> impl Iterator<Item = AssignmentId> {
+    pub fn assignments_with_processes_on(
+        &self,
+        machine_index: usize,
+    ) -> impl Iterator<Item = AssignmentId> {
         let lowest_id = AssignmentId { allocation: AllocationId(0), group_index: 0 };
         self.processes
             .range((machine_index, lowest_id)..(machine_index + 1, lowest_id))
@@ -282,7 +285,7 @@ impl GroundTruth {
         if !ack.membership.has_single_voter()
             && ack.membership.is_majority(|id| acked_by.contains(&id))
         {
-            self.first_replicated_renewal_at_us.entry(machine_index).or_insert(self.now_us);
+            self.first_multi_voter_renewal_at_us.entry(machine_index).or_insert(self.now_us);
         }
     }
 

@@ -37,7 +37,7 @@ impl Machine {
 impl World {
     /// Runs an agent's health check, if a new one is requested or the last one failed.
     pub fn run_health_check(&mut self, machine_index: usize) {
-        let is_broken = self.truth.broken_machines.contains(&machine_index);
+        let is_broken = self.ground_truth.broken_machines.contains(&machine_index);
         let machine = &mut self.machines[machine_index];
         let health_checks = &mut machine.health_checks;
         let is_requested = health_checks.requested_number > health_checks.completed_number;

@@ -20,7 +20,7 @@ pub(crate) const ADMIN: Actor = Actor::User(PrincipalId(0));
 /// The hash of every join token's secret.
 pub(crate) const SECRET_SHA256: [u8; 32] = [1; 32];
 /// The wall clock when the cluster's time is zero.
-pub(crate) const EPOCH_WALL_MS: u64 = 1_800_000_000_000;
+pub(crate) const CLUSTER_START_WALL_MS: u64 = 1_800_000_000_000;
 const LEADER: LeaderId = LeaderId { term: 1, member: MemberId(1) };
 
 /// A user and the workspace that they submit to.
@@ -69,7 +69,7 @@ impl InstantCluster {
         command: &Command,
     ) -> Result<Reply, Rejection> {
         let index = LogIndex(self.state.applied_index.0 + 1);
-        let stamp = Stamp { cluster_ms: self.now_ms, wall_ms: EPOCH_WALL_MS + self.now_ms };
+        let stamp = Stamp { cluster_ms: self.now_ms, wall_ms: CLUSTER_START_WALL_MS + self.now_ms };
         let is_submission = matches!(command, Command::Job(JobCommand::Submit(_)));
         let request_id = is_submission.then(|| RequestId::from_u128(index.0.into()));
         self.state
@@ -97,7 +97,7 @@ impl InstantCluster {
         self.apply(ADMIN, &Command::Access(add_token));
         let inventory = build_inventory(resources, &name, node_number.into());
         let join = NodeCommand::Join { token, secret_sha256: SECRET_SHA256, name, inventory };
-        let token_bearer = Actor::Bearer;
+        let token_bearer = Actor::TokenBearer;
         self.apply(token_bearer, &Command::Node(join));
     }
 
@@ -160,7 +160,7 @@ impl InstantCluster {
             number: 1,
             uri: "saved".into(),
             step: self.now_ms,
-            answers_stop: false,
+            is_for_planned_stop: false,
         };
         self.report_from_nodes(id, &self.nodes_of(id)[..1], &ReportKind::Checkpoint(report));
     }

@@ -1,7 +1,7 @@
 //! The leader's work other than Raft: it batches requests and reports into log entries, runs the
 //! scheduler, fires the state's timers, and pushes desired sets to agents.
 
-use crate::clock::{MS, Micros, SECOND};
+use crate::clock::{Micros, SECOND, US_PER_MS};
 use crate::message::{Event, Hello, LeaderWork, Message, Party};
 use crate::world::World;
 use std::collections::{BTreeMap, VecDeque};
@@ -13,7 +13,7 @@ use yard_core::command::{
 };
 use yard_core::event::{ApplyResult, Event as StateEvent};
 use yard_core::lease::FailureDetector;
-use yard_core::lease::{NodeLease, TermsAck};
+use yard_core::lease::{ArbiterTermsAck, NodeLease};
 use yard_core::locality::LocalityIndex;
 use yard_core::mutant;
 use yard_scheduler::{SchedulerInputs, WorkBudget, plan};
@@ -23,9 +23,9 @@ const BATCH_COMMANDS_MAX: usize = 64;
 /// The maximum number of proposed batches that are not applied yet.
 const BATCHES_IN_FLIGHT_MAX: usize = 4;
 /// The delay before a round of the scheduler, and so the minimum time between two rounds.
-const PLAN_DELAY_US: Micros = 100 * MS;
+const PLAN_DELAY_US: Micros = 100 * US_PER_MS;
 /// The interval between rounds of failure detection.
-const LIVENESS_QUERY_INTERVAL_US: Micros = 500 * MS;
+const FAILURE_DETECTION_INTERVAL_US: Micros = 500 * US_PER_MS;
 /// Desired sets are not pushed to a session whose last hello is at least this old. In the
 /// simulator, the hello that opens an agent's control stream is repeated as its heartbeat.
 const PUSH_HELLO_AGE_US_MAX: Micros = 3 * SECOND;
@@ -87,7 +87,7 @@ pub struct Proposal {
     /// The sender of the command.
     pub actor: Actor,
     /// The request id, if the command comes from a client.
-    pub request: Option<RequestId>,
+    pub request_id: Option<RequestId>,
     pub command: Command,
     /// The recipient of the command's result.
     pub waiter: Waiter,
@@ -125,7 +125,7 @@ pub struct Session {
     pub last_hello_at_us: Micros,
     /// The agent's latest acknowledgment of its arbiter and fencing settings. These are called its
     /// "terms", as in a contract; they are unrelated to Raft's terms.
-    pub terms_ack: Option<TermsAck>,
+    pub arbiter_terms_ack: Option<ArbiterTermsAck>,
     /// The boot in which the agent runs. Until the state has recorded this boot, its desired set
     /// still lists attempts that ended with the reboot, and must not be sent to this agent.
     boot_id: BootId,
@@ -139,7 +139,7 @@ impl Session {
             stream_id: hello.stream_id,
             next_batch_number: 0,
             last_hello_at_us: now_us,
-            terms_ack: None,
+            arbiter_terms_ack: None,
             boot_id: hello.inventory.boot_id,
         }
     }
@@ -205,7 +205,8 @@ impl World {
             LeaderWork::Heartbeat => {
                 let is_heartbeat = true;
                 for follower_index in 0..self.members.len() {
-                    if follower_index != member_index && self.members[follower_index].is_enrolled {
+                    if follower_index != member_index && self.members[follower_index].is_in_cluster
+                    {
                         self.replicate_to(member_index, follower_index, is_heartbeat);
                     }
                 }
@@ -222,7 +223,7 @@ impl World {
             LeaderWork::DetectFailures => {
                 self.run_failure_detection(member_index);
                 self.advance_searches(member_index);
-                self.schedule_after(LIVENESS_QUERY_INTERVAL_US, next_timer);
+                self.schedule_after(FAILURE_DETECTION_INTERVAL_US, next_timer);
             }
             LeaderWork::Tick => {
                 leadership.next_tick_at_us = Micros::MAX;
@@ -247,7 +248,7 @@ impl World {
         leadership.queued_proposals.push_back(proposal);
         if !leadership.is_batch_scheduled {
             leadership.is_batch_scheduled = true;
-            self.schedule_leader_work(member_index, MS, LeaderWork::ProposeBatch);
+            self.schedule_leader_work(member_index, US_PER_MS, LeaderWork::ProposeBatch);
         }
     }
 
@@ -256,7 +257,7 @@ impl World {
         let waiter = Waiter::Discard;
         self.enqueue_proposal(
             member_index,
-            Proposal { actor: Actor::Leader, request: None, command, waiter },
+            Proposal { actor: Actor::Leader, request_id: None, command, waiter },
         );
     }
 
@@ -277,7 +278,7 @@ impl World {
         for proposal in proposals {
             waiters.push(proposal.waiter);
             let envelope =
-                self.build_envelope(member_index, leader, proposal.actor, proposal.request);
+                self.build_envelope(member_index, leader, proposal.actor, proposal.request_id);
             commands.push((envelope, proposal.command));
         }
         // Register the waiters first: a sole coordinator may apply the entry before it returns from
@@ -297,7 +298,7 @@ impl World {
             && leadership.batches_in_flight.len() < BATCHES_IN_FLIGHT_MAX
         {
             leadership.is_batch_scheduled = true;
-            self.schedule_leader_work(member_index, MS, LeaderWork::ProposeBatch);
+            self.schedule_leader_work(member_index, US_PER_MS, LeaderWork::ProposeBatch);
         }
     }
 
@@ -315,7 +316,7 @@ impl World {
         }
         self.schedule_leader_work(
             member_index,
-            LIVENESS_QUERY_INTERVAL_US,
+            FAILURE_DETECTION_INTERVAL_US,
             LeaderWork::DetectFailures,
         );
         self.tick_if_due(member_index);
@@ -516,7 +517,7 @@ impl World {
         let actor = Actor::Leader;
         let waiter = Waiter::Scheduler;
         let command = Command::Plan(round_result.plan);
-        self.enqueue_proposal(member_index, Proposal { actor, request: None, command, waiter });
+        self.enqueue_proposal(member_index, Proposal { actor, request_id: None, command, waiter });
     }
 
     /// Proposes a client's command, or redirects the client if this coordinator is not the leader.
@@ -538,7 +539,7 @@ impl World {
         let command = command.clone();
         self.enqueue_proposal(
             member_index,
-            Proposal { actor, request: Some(request), command, waiter },
+            Proposal { actor, request_id: Some(request), command, waiter },
         );
     }
 
@@ -584,9 +585,9 @@ impl World {
         });
         session.is_confirmed |= hello.confirmed_session_id == Some(session.id);
         session.last_hello_at_us = now_us;
-        session.terms_ack = hello.terms_ack.clone();
-        if let Some(terms_ack) = &hello.terms_ack {
-            leadership.detector.on_terms_ack(node, terms_ack.clone());
+        session.arbiter_terms_ack = hello.arbiter_terms_ack.clone();
+        if let Some(terms_ack) = &hello.arbiter_terms_ack {
+            leadership.detector.on_arbiter_terms_ack(node, terms_ack.clone());
         }
         if hello.sent_batch_count > session.next_batch_number {
             // A real stream loses no messages, so a missing batch means that the stream has broken.
@@ -608,13 +609,16 @@ impl World {
             let command = Command::Node(NodeCommand::UpdateInventory { node, inventory });
             let actor = Actor::Node(node);
             let waiter = Waiter::Discard;
-            self.enqueue_proposal(member_index, Proposal { actor, request: None, command, waiter });
+            self.enqueue_proposal(
+                member_index,
+                Proposal { actor, request_id: None, command, waiter },
+            );
         }
         let terms = self.terms_to_send(member_index, machine_index);
         let welcome = Message::Welcome {
             stream_id,
             last_committed_report,
-            terms,
+            arbiter_terms: terms,
             desired_set: desired_set.map(Rc::new),
         };
         self.send(Party::Member(member_index), Party::Machine(machine_index), welcome);
@@ -644,7 +648,12 @@ impl World {
             let terms = self.terms_to_send(member_index, machine_index);
             let desired_set = Some(Rc::new(desired_set));
             // A push uses the same message as the answer to a hello.
-            let welcome = Message::Welcome { stream_id, last_committed_report, terms, desired_set };
+            let welcome = Message::Welcome {
+                stream_id,
+                last_committed_report,
+                arbiter_terms: terms,
+                desired_set,
+            };
             self.send(Party::Member(member_index), Party::Machine(machine_index), welcome);
         }
     }
@@ -684,7 +693,7 @@ impl World {
         let command = Command::Report(NodeReportBatch { node, reports });
         let actor = Actor::Node(node);
         let waiter = Waiter::AgentReports { machine_index, stream_id };
-        self.enqueue_proposal(member_index, Proposal { actor, request: None, command, waiter });
+        self.enqueue_proposal(member_index, Proposal { actor, request_id: None, command, waiter });
     }
 
     /// Appends the commands that a deposed leader has forwarded, with their original envelopes.

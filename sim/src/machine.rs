@@ -1,7 +1,7 @@
 //! The simulated host of a node: its power state, its disk, its shims, and its agent.
 
 use crate::agent_host::AgentHost;
-use crate::clock::{Clock, MS, Micros};
+use crate::clock::{Clock, Micros, US_PER_MS};
 use crate::health::HealthChecks;
 use crate::inventory_changes::InventoryChange;
 use crate::machine_faults::MachineFaultKind;
@@ -57,11 +57,11 @@ pub struct Machine {
     /// The status of the agent's health checks.
     pub health_checks: HealthChecks,
     /// The agent's flushed state.
-    pub disk: PersistentState,
+    pub flushed_state: PersistentState,
     /// The node's arbiter set, and its own promises as an arbiter. They survive a power loss.
     pub arbiter_terms: Option<ArbiterTerms>,
     /// An earlier copy of `flushed_state`, which a disk rollback restores.
-    pub disk_copy: Option<PersistentState>,
+    pub earlier_flushed_state: Option<PersistentState>,
     /// Changes to the agent's state that are written but not flushed. They survive an agent crash,
     /// but not a power loss.
     pub unflushed_changes: Vec<StateChange>,
@@ -110,9 +110,9 @@ impl Machine {
             has_old_agent: false,
             inventory_change: InventoryChange::NONE,
             health_checks: HealthChecks::default(),
-            disk: PersistentState::new(BootId::from_u128(1), Fence::NONE, Sequence(0)),
+            flushed_state: PersistentState::new(BootId::from_u128(1), Fence::NONE, Sequence(0)),
             arbiter_terms: None,
-            disk_copy: None,
+            earlier_flushed_state: None,
             unflushed_changes: Vec::new(),
             shims: BTreeMap::new(),
             lease_deadlines: None,
@@ -197,7 +197,7 @@ impl World {
         self.write_trace(|_| format!("machine {machine_index} loses its power"));
         self.maybe_delay_hello(machine_index);
         self.machines[machine_index].power = PowerState::Off;
-        self.truth.record_momentary_fault(machine_index, MachineFaultKind::Reboot);
+        self.ground_truth.record_momentary_fault(machine_index, MachineFaultKind::Reboot);
         self.machines[machine_index].agent = None;
         self.machines[machine_index].unflushed_changes.clear();
         let assignment_ids: Vec<_> = self.machines[machine_index].shims.keys().copied().collect();
@@ -215,7 +215,7 @@ impl World {
     pub fn freeze_machine(&mut self, machine_index: usize) {
         if self.machines[machine_index].power == PowerState::On {
             self.machines[machine_index].power = PowerState::Frozen;
-            self.truth.record_freeze(machine_index, self.now_us);
+            self.ground_truth.record_freeze(machine_index, self.now_us);
             self.write_trace(|_| format!("machine {machine_index} freezes"));
         }
     }
@@ -230,7 +230,7 @@ impl World {
         self.enforce_kill_deadlines(machine_index);
         self.step_agent(machine_index, Input::Tick);
         for event in std::mem::take(&mut self.machines[machine_index].deferred_events) {
-            self.schedule_after(MS, event);
+            self.schedule_after(US_PER_MS, event);
         }
     }
 
@@ -262,14 +262,14 @@ impl World {
         else {
             return;
         };
-        let now_ms = machine.clock.now_ms(now_us);
+        let now_ms = machine.clock.boot_ms(now_us);
         let mut expired_ids = Vec::new();
         for (id, shim) in &machine.shims {
             let kill_at_ms = shim.kill_deadline_ms(&lease_deadlines);
-            if shim.enforces_deadline() && now_ms >= kill_at_ms {
+            if shim.is_active() && now_ms >= kill_at_ms {
                 expired_ids.push(*id);
                 if shim.created_at_ms >= kill_at_ms {
-                    self.truth.created_after_kill_deadline.insert(id.allocation);
+                    self.ground_truth.created_after_kill_deadline.insert(id.allocation);
                 }
             }
         }
@@ -293,7 +293,7 @@ impl World {
         else {
             return;
         };
-        let enforcing_shims = machine.shims.values().filter(|shim| shim.enforces_deadline());
+        let enforcing_shims = machine.shims.values().filter(|shim| shim.is_active());
         let Some(next_kill_at_ms) =
             enforcing_shims.map(|shim| shim.kill_deadline_ms(&lease_deadlines)).min()
         else {
@@ -355,7 +355,7 @@ impl World {
     /// Starts the periodic timers of a new agent.
     pub fn start_agent_timers(&mut self, machine_index: usize) {
         let start_count = self.machines[machine_index].agent_start_count;
-        let stagger_us = self.rng.below(200 * MS);
+        let stagger_us = self.rng.below(200 * US_PER_MS);
         self.schedule_after(
             stagger_us,
             Event::AgentTimer { machine_index, start_count, work: AgentWork::RenewLease },

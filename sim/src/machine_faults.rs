@@ -83,7 +83,7 @@ impl GroundTruth {
 
     /// Sets the start of a machine's latest series of `Unreachable` faults to an earlier time, so
     /// that the series includes a maintenance window.
-    fn backdate_unreachability(&mut self, machine_index: usize, series_started_at_us: Micros) {
+    fn backdate_unreachable_series(&mut self, machine_index: usize, series_started_at_us: Micros) {
         let faults = self.machine_faults.entry(machine_index).or_default();
         if let Some(last_fault) =
             faults.iter_mut().rev().find(|fault| fault.kind == MachineFaultKind::Unreachable)
@@ -107,7 +107,7 @@ impl World {
         let Some(most_up_to_date_member) = self.most_advanced_member_index() else {
             for machine_index in 0..self.machines.len() {
                 let is_unreachable = true;
-                self.truth.set_fault_active(
+                self.ground_truth.set_fault_active(
                     machine_index,
                     MachineFaultKind::Unreachable,
                     is_unreachable,
@@ -122,7 +122,7 @@ impl World {
         for machine_index in 0..self.machines.len() {
             for member_index in 0..self.members.len() {
                 if !self.probe_reachability(machine_index, member_index) {
-                    self.truth
+                    self.ground_truth
                         .last_unreachable_at_us
                         .insert((machine_index, member_index), self.now_us);
                 }
@@ -133,11 +133,11 @@ impl World {
                     return false;
                 };
                 let unreachable_at_us =
-                    self.truth.last_unreachable_at_us.get(&(machine_index, member_index));
+                    self.ground_truth.last_unreachable_at_us.get(&(machine_index, member_index));
                 unreachable_at_us.is_none_or(|at_us| at_us + RENEWAL_REFUSAL_US_MAX <= self.now_us)
             };
             let is_reachable = has_leader && membership.is_majority(accepts_renewals);
-            self.truth.set_fault_active(
+            self.ground_truth.set_fault_active(
                 machine_index,
                 MachineFaultKind::Unreachable,
                 !is_reachable,
@@ -145,26 +145,26 @@ impl World {
             // An agent that does not return in time is marked `Lost` as soon as its maintenance
             // window ends, so the window counts toward the fault.
             if !is_reachable && self.machines[machine_index].is_in_maintenance {
-                self.truth.backdate_unreachability(
+                self.ground_truth.backdate_unreachable_series(
                     machine_index,
                     self.machines[machine_index].maintenance_started_at_us,
                 );
             }
             let is_in_maintenance = self.machines[machine_index].is_in_maintenance
                 && self.machines[machine_index].agent.is_none();
-            self.truth.set_fault_active(
+            self.ground_truth.set_fault_active(
                 machine_index,
                 MachineFaultKind::Maintenance,
                 is_in_maintenance,
             );
-            let does_prepare_fail = self.truth.broken_machines.contains(&machine_index);
-            self.truth.set_fault_active(
+            let does_prepare_fail = self.ground_truth.broken_machines.contains(&machine_index);
+            self.ground_truth.set_fault_active(
                 machine_index,
                 MachineFaultKind::PrepareFailure,
                 does_prepare_fail,
             );
             let has_invalid_inventory = self.machines[machine_index].inventory_change.has_defect();
-            self.truth.set_fault_active(
+            self.ground_truth.set_fault_active(
                 machine_index,
                 MachineFaultKind::InvalidInventory,
                 has_invalid_inventory,
@@ -198,7 +198,7 @@ impl World {
             || self.net.endangers_leases()
             || !self.member_knows_node(machine_index, member_index)
         {
-            self.truth.route_failed_at_us.remove(&(machine_index, member_index));
+            self.ground_truth.route_failed_at_us.remove(&(machine_index, member_index));
             return false;
         }
         let from = Party::Machine(machine_index);
@@ -208,12 +208,15 @@ impl World {
             None => self.are_linked(from, to),
         };
         if route_works || !self.has_route(machine_index, member_index) {
-            self.truth.route_failed_at_us.remove(&(machine_index, member_index));
+            self.ground_truth.route_failed_at_us.remove(&(machine_index, member_index));
             return route_works;
         }
         let now_us = self.now_us;
-        let route_failed_at_us =
-            *self.truth.route_failed_at_us.entry((machine_index, member_index)).or_insert(now_us);
+        let route_failed_at_us = *self
+            .ground_truth
+            .route_failed_at_us
+            .entry((machine_index, member_index))
+            .or_insert(now_us);
         route_failed_at_us + REROUTE_TIMEOUT_US < now_us
     }
 }

@@ -39,9 +39,9 @@ enum SimCommand {
         mutant: Option<String>,
     },
     /// Runs managed pools against a fake cloud.
-    Pools(ScheduleArgs),
+    Pools(SeedRunArgs),
     /// Runs a shared cluster under random scheduling policies.
-    Shared(ScheduleArgs),
+    Shared(SeedRunArgs),
     /// Replays a job trace through the scheduler, and prints metrics as `name value unit`.
     ///
     /// Without --trace, it compares an autoscaling pool with a fixed pool of its peak size, for CSV
@@ -51,11 +51,11 @@ enum SimCommand {
         options: traces::Options,
         /// The time from the order of a machine until it accepts jobs: seconds, or such as 3m.
         #[arg(long = "boot-s", default_value = "3m", conflicts_with = "trace")]
-        #[arg(value_parser = |text: &str| duration_up_to(text, 3_600_000))]
+        #[arg(value_parser = |text: &str| parse_duration_up_to(text, 3_600_000))]
         boot: DurationMs,
         /// The idle time after which a machine is removed: seconds, or such as 10m.
         #[arg(long = "idle-s", default_value = "10m", conflicts_with = "trace")]
-        #[arg(value_parser = |text: &str| duration_up_to(text, 86_400_000))]
+        #[arg(value_parser = |text: &str| parse_duration_up_to(text, 86_400_000))]
         idle: DurationMs,
     },
     /// Times one decision of the autoscaler on large states.
@@ -83,7 +83,7 @@ enum SimCommand {
 }
 
 /// Parses a duration of at most `max_ms`. A bare number is in seconds.
-fn duration_up_to(text: &str, max_ms: u64) -> Result<DurationMs, String> {
+fn parse_duration_up_to(text: &str, max_ms: u64) -> Result<DurationMs, String> {
     let duration = DurationMs::parse_with_default_unit(text, "s")?;
     if duration.ms() > max_ms {
         return Err(format!("the maximum is {}", format_duration(max_ms)));
@@ -117,7 +117,7 @@ struct RunArgs {
 }
 
 #[derive(Debug, Args)]
-struct ScheduleArgs {
+struct SeedRunArgs {
     /// Number of schedules.
     #[arg(long, default_value_t = 1_000, conflicts_with = "seed")]
     seeds: u64,
@@ -152,9 +152,9 @@ fn main() -> ExitCode {
             activate_requested_mutant(mutant.as_deref()) && run_partition_simulation(count)
         }
         SimCommand::Pools(args) => {
-            run_schedules("pools", pools::run_seed, pools::COVERAGE_POINTS, &args)
+            run_seeded_simulation("pools", pools::run_seed, pools::COVERAGE_POINTS, &args)
         }
-        SimCommand::Shared(args) => run_schedules(
+        SimCommand::Shared(args) => run_seeded_simulation(
             "shared",
             shared_cluster::run_seed,
             shared_cluster::COVERAGE_POINTS,
@@ -177,7 +177,7 @@ fn main() -> ExitCode {
         }
         SimCommand::Meta { seeds } => check_determinism(seeds),
         SimCommand::Mutants { only, threads, record } => {
-            try_mutants(only.as_deref(), threads, record)
+            check_mutants_are_caught(only.as_deref(), threads, record)
         }
     };
     if is_success { ExitCode::SUCCESS } else { ExitCode::FAILURE }
@@ -225,11 +225,11 @@ fn replay_job_trace(options: &traces::Options) -> bool {
 
 /// Runs `yard-sim pools` or `yard-sim shared`. In their help and output, a *schedule* is the random
 /// sequence of commands and faults of one seed; it is unrelated to the scheduler.
-fn run_schedules(
+fn run_seeded_simulation(
     subcommand: &str,
     run_seed: fn(u64, bool) -> pools::Outcome,
     required_points: &[&'static str],
-    args: &ScheduleArgs,
+    args: &SeedRunArgs,
 ) -> bool {
     if !activate_requested_mutant(args.mutant.as_deref()) {
         return false;
@@ -368,7 +368,7 @@ fn print_totals(totals: &Totals, elapsed_ms: u128) {
     println!("snapshots {} snapshots", stats.snapshots_taken);
     println!("events {} events", stats.events_handled);
     println!("inputs_copied {} GiB", stats.inputs_copied_gib);
-    println!("inputs_found {} GiB", stats.inputs_cached_gib);
+    println!("inputs_found {} GiB", stats.input_cache_hits_gib);
     println!("virtual_time {} hours", totals.virtual_duration_us / 3_600_000_000);
     if let Some((commands_min, tasks_min, faults_min)) = totals.run_minimums {
         println!("applied_commands_least {commands_min} commands");
@@ -420,7 +420,7 @@ fn check_determinism(seed_count: u64) -> bool {
 }
 
 /// Runs the simulator with each mutant, or with `only_name`, and returns whether all were caught.
-fn try_mutants(only_name: Option<&str>, threads: usize, should_record: bool) -> bool {
+fn check_mutants_are_caught(only_name: Option<&str>, threads: usize, should_record: bool) -> bool {
     let root = std::env::current_dir().expect("there is a current directory");
     let program = match mutants::find_or_build_simulator(&root) {
         Ok(program) => program,

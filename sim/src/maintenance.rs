@@ -1,7 +1,7 @@
 //! Agent maintenance: an agent requests a maintenance window, stops, and later reports its return.
 
 use crate::agent_host::{AgentHost, PendingMaintenance};
-use crate::clock::MS;
+use crate::clock::US_PER_MS;
 use crate::leader::{Proposal, Waiter};
 use crate::message::{Event, FaultEvent, Message, Party};
 use crate::world::World;
@@ -16,7 +16,7 @@ impl World {
     pub fn request_maintenance(&mut self, machine_index: usize) {
         let duration_ms = self.fault_rng.pick(&[3_000, 20_000, 60_000]);
         let machine = &mut self.machines[machine_index];
-        let requested_at_ms = machine.clock.now_ms(self.now_us);
+        let requested_at_ms = machine.clock.boot_ms(self.now_us);
         let Some(agent) = machine.agent.as_mut().filter(|agent| agent.is_connected()) else {
             return;
         };
@@ -36,7 +36,7 @@ impl World {
     /// do not. Every second machine imitates the previous version here.
     pub fn report_return_from_maintenance(&mut self, machine_index: usize) {
         let machine = &self.machines[machine_index];
-        let now_ms = machine.clock.now_ms(self.now_us);
+        let now_ms = machine.clock.boot_ms(self.now_us);
         let acts_like_old_agent = machine_index.is_multiple_of(2);
         let should_report = |agent: &&AgentHost| {
             machine.is_in_maintenance
@@ -83,7 +83,7 @@ impl World {
         let waiter = Waiter::AgentMaintenance { machine_index, stream_id, duration_ms };
         self.enqueue_proposal(
             member_index,
-            Proposal { actor: Actor::Node(node), request: None, command, waiter },
+            Proposal { actor: Actor::Node(node), request_id: None, command, waiter },
         );
     }
 
@@ -103,7 +103,7 @@ impl World {
         let Some(agent) = machine.agent.as_mut().filter(is_same_stream) else { return };
         if duration_ms == 0 {
             machine.is_in_maintenance = false;
-            return self.record_coverage("agent came back from maintenance");
+            return self.record_coverage("agent returned from maintenance");
         }
         let Some(request) =
             agent.pending_maintenance.filter(|request| request.duration_ms == duration_ms)
@@ -112,7 +112,7 @@ impl World {
         };
         let window_ends_at_ms = maintenance_until_ms(request.requested_at_ms, duration_ms);
         let lease_deadlines = agent.lease_holder.deadlines();
-        if machine.shims.values().any(|shim| shim.enforces_deadline()) {
+        if machine.shims.values().any(|shim| shim.is_active()) {
             self.publish_lease_deadlines(
                 machine_index,
                 LeaseDeadlines { maintenance_until_ms: window_ends_at_ms, ..lease_deadlines },
@@ -122,12 +122,12 @@ impl World {
             format!("agent {machine_index} stops for a window of {duration_ms} ms")
         });
         self.machines[machine_index].agent = None;
-        self.machines[machine_index].maintenance_ends_at_us = self.now_us + duration_ms * MS;
+        self.machines[machine_index].maintenance_ends_at_us = self.now_us + duration_ms * US_PER_MS;
         self.machines[machine_index].maintenance_started_at_us = self.now_us;
         // The node may be marked `Lost` as soon as the window ends. This event makes the simulator
         // update its record of the machine's faults at that moment.
-        self.schedule_after(duration_ms * MS, Event::Fault(FaultEvent::MaintenanceExpired));
-        let downtime_us = self.rng.log_uniform(50, 40_000) * MS;
+        self.schedule_after(duration_ms * US_PER_MS, Event::Fault(FaultEvent::MaintenanceExpired));
+        let downtime_us = self.rng.log_uniform(50, 40_000) * US_PER_MS;
         self.schedule_after(downtime_us, Event::Fault(FaultEvent::StartAgent(machine_index)));
     }
 }

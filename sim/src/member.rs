@@ -23,7 +23,7 @@ pub struct Member {
     pub is_up: bool,
     /// Whether the coordinator is part of the cluster. False before it is added, and after it is
     /// replaced.
-    pub is_enrolled: bool,
+    pub is_in_cluster: bool,
     /// The boot clock and the wall clock.
     pub clock: Clock,
     /// The coordinator's estimate of the cluster time.
@@ -47,7 +47,7 @@ pub struct Member {
     pub highest_seen_term: u64,
     /// The index up to which the log is known to match that of the current leader. Entries beyond
     /// it may come from an earlier leader, and must not be acknowledged to this one.
-    pub matched_index: u64,
+    pub leader_match_index: u64,
     /// The index of the last entry that is known to be committed.
     pub commit_index: u64,
     /// The last applied entry.
@@ -92,7 +92,7 @@ impl Member {
             id,
             start_count: 0,
             is_up: false,
-            is_enrolled: false,
+            is_in_cluster: false,
             clock,
             cluster_clock: ClusterClock::default(),
             disk: Disk::new(voters),
@@ -103,7 +103,7 @@ impl Member {
             leader_hint: None,
             last_leader_contact_at_us: 0,
             highest_seen_term: 0,
-            matched_index: 0,
+            leader_match_index: 0,
             commit_index: 0,
             last_applied: LogPosition { leader: NO_LEADER, index: 0 },
             state,
@@ -134,12 +134,12 @@ impl Member {
 
     /// Advances the estimate of the cluster time to at least `cluster_ms`.
     pub fn advance_cluster_clock(&mut self, cluster_ms: u64, now_us: Micros) {
-        self.cluster_clock.observe_entry(cluster_ms, self.clock.now_ms(now_us));
+        self.cluster_clock.observe_entry(cluster_ms, self.clock.boot_ms(now_us));
     }
 
     /// The current reading of the boot clock.
     #[must_use]
     pub fn local_now_ms(&self, now_us: Micros) -> u64 {
-        self.clock.now_ms(now_us)
+        self.clock.boot_ms(now_us)
     }
 }

@@ -7,7 +7,7 @@ use yard_core::agent::{AssignmentId, DesiredSet, Report, ShimEvent};
 use yard_core::command::{Actor, Command, Inventory, Rejection, Reply};
 use yard_core::lease::PendingPromise;
 use yard_core::lease::{
-    ArbiterTerms, LeaseVote, Renewal, RenewalAck, RenewalRefusal, TermsAck, VouchQuery,
+    ArbiterTerms, ArbiterTermsAck, LeaseVote, Renewal, RenewalAck, RenewalRefusal, VouchQuery,
 };
 use yard_core::locality::CacheEntry;
 
@@ -198,7 +198,7 @@ pub enum Message {
         last_committed_report: Sequence,
         /// The node's arbiter and fencing settings, unless the agent already has them. The agent
         /// stores them before it obeys the desired set.
-        terms: Option<Rc<ArbiterTerms>>,
+        arbiter_terms: Option<Rc<ArbiterTerms>>,
         /// The desired set, if it is newer than the agent's.
         desired_set: Option<Rc<DesiredSet>>,
     },
@@ -241,5 +241,5 @@ pub struct Hello {
     /// The job inputs in the machine's cache.
     pub cached_inputs: Vec<CacheEntry>,
     /// The acknowledgment of the latest arbiter and fencing settings.
-    pub terms_ack: Option<TermsAck>,
+    pub arbiter_terms_ack: Option<ArbiterTermsAck>,
 }

@@ -1,12 +1,12 @@
 //! The network between all *parties*: coordinators, machines and clients. It delays, drops and
 //! duplicates messages, and partitions block directed links.
 
-use crate::clock::{MS, Micros};
+use crate::clock::{Micros, US_PER_MS};
 use crate::message::{Event, Message, Party};
 use crate::world::World;
 
 /// The shortest and the longest delay of a message in a healthy network.
-pub const NORMAL_DELAY_RANGE_US: (Micros, Micros) = (200, 2 * MS);
+pub const NORMAL_DELAY_RANGE_US: (Micros, Micros) = (200, 2 * US_PER_MS);
 
 /// The state of the network.
 #[derive(Debug)]
@@ -92,7 +92,7 @@ impl Network {
     #[must_use]
     pub fn endangers_leases(&self) -> bool {
         let (_, delay_us_max) = self.delay_range_us;
-        self.loss_permille > 20 || delay_us_max > 300 * MS
+        self.loss_permille > 20 || delay_us_max > 300 * US_PER_MS
     }
 }
 

@@ -2,7 +2,7 @@
 //! records coverage points, and builds the commands that initialize the cluster.
 
 use crate::ground_truth::Execution;
-use crate::invariants::{ApplyStep, InvariantSet, NameAndDescription, Observation};
+use crate::invariants::{ApplyStep, InvariantSet, InvariantViolation, Observation};
 use crate::log::Entry;
 use crate::member::Member;
 use crate::world::World;
@@ -30,7 +30,7 @@ impl World {
     /// Calls `observe` with the invariants, and records the violation that it returns, if any.
     fn check_invariants(
         &mut self,
-        observe: impl FnOnce(&World, &mut InvariantSet) -> Option<NameAndDescription>,
+        observe: impl FnOnce(&World, &mut InvariantSet) -> Option<InvariantViolation>,
     ) {
         let mut invariants = std::mem::take(&mut self.invariants);
         let violation = observe(self, &mut invariants);
@@ -78,7 +78,7 @@ impl World {
     /// Notifies the invariants that a leader has given a log entry the timestamp `cluster_ms`.
     pub fn observe_stamp(&mut self, cluster_ms: u64) {
         let now_us = self.now_us;
-        let enrolled_count = self.members.iter().filter(|member| member.is_enrolled).count();
+        let enrolled_count = self.members.iter().filter(|member| member.is_in_cluster).count();
         // A coordinator that restarted after the others does not count until it has received the
         // cluster time, since it could not pass that time on to a new leader.
         let knows_time = |member: &Member| {
@@ -95,7 +95,7 @@ impl World {
             start_counts.iter().zip(&self.start_counts_at_last_stamp).zip(&self.members);
         let uninterrupted_count = start_count_pairs
             .filter(|((current_count, previous_count), member)| {
-                member.is_enrolled && **current_count > 0 && current_count == previous_count
+                member.is_in_cluster && **current_count > 0 && current_count == previous_count
             })
             .count();
         let majority_stayed_up = uninterrupted_count > enrolled_count / 2;
@@ -103,7 +103,7 @@ impl World {
         self.check_invariants(|world, invariants| {
             invariants.observe(
                 &Observation::EntryStamped { cluster_ms, majority_stayed_up },
-                &world.truth,
+                &world.ground_truth,
             )
         });
     }
@@ -143,7 +143,7 @@ impl World {
             let state = &member.state;
             invariants.observe(
                 &Observation::ReplicaAdvanced { member_index, log_index, state },
-                &world.truth,
+                &world.ground_truth,
             )
         });
     }
@@ -172,14 +172,14 @@ impl World {
             Some(request_id),
         ) = (&applied.reply, command, envelope.request_id)
         {
-            if self.truth.jobs.contains_key(job) {
+            if self.ground_truth.jobs.contains_key(job) {
                 self.record_coverage("duplicate submit answered");
             }
             self.record_submitted_job(envelope.actor, request_id, *job, &submission.compiled);
         }
         if let (Ok(_), Command::Job(JobCommand::Replace { job, replacement, .. })) =
             (&applied.reply, command)
-            && let Some(job_truth) = self.truth.jobs.get_mut(job)
+            && let Some(job_truth) = self.ground_truth.jobs.get_mut(job)
         {
             job_truth.compiled = replacement.compiled.clone();
         }
@@ -207,10 +207,10 @@ impl World {
                     command_index,
                     envelope,
                     command,
-                    applied,
+                    result: applied,
                     state,
                 }),
-                &world.truth,
+                &world.ground_truth,
             )
         });
     }
@@ -225,7 +225,7 @@ impl World {
                 {
                     for assignment in &new_allocation.assignments {
                         let key = (*allocation, assignment.group_index, assignment.node.0 as usize);
-                        self.truth.gpu_grants.insert(key, assignment.gpus);
+                        self.ground_truth.gpu_grants.insert(key, assignment.gpus);
                     }
                 }
             }
@@ -234,7 +234,7 @@ impl World {
                 if *cause == Some(ExitCause::DependencyFailed) {
                     self.record_coverage("dependency failed");
                 } else if *task_state == TaskState::Failed {
-                    self.record_coverage("retry budget spent");
+                    self.record_coverage("retry budget exhausted");
                 }
             }
             Event::AttemptEnded { cause: ExitCause::Resized, .. } => {
@@ -262,7 +262,7 @@ impl World {
                 self.record_coverage("spare replaced")
             }
             Command::Node(NodeCommand::LiftLeasePromises(_)) if applied.reply.is_ok() => {
-                self.record_coverage("promise lifted");
+                self.record_coverage("promise released");
             }
             Command::Node(NodeCommand::MarkReachable { .. }) if applied.reply.is_ok() => {
                 self.record_coverage("node returned");
@@ -272,8 +272,8 @@ impl World {
             {
                 let used =
                     self.members[member_index].state.nodes.get(*node).map(|node| node.used_amounts);
-                if used.is_some_and(|used| !used.fits(&inventory.amounts)) {
-                    self.record_coverage("machine had less than its jobs held");
+                if used.is_some_and(|used| !used.fits_in(&inventory.amounts)) {
+                    self.record_coverage("node shrank below its allocations");
                 }
             }
             Command::Report(batch) if applied.reply.is_ok() => {
@@ -298,7 +298,7 @@ impl World {
             let state = &world.members[member_index].state;
             invariants.observe(
                 &Observation::Planned { state, round_result, now_ms, scheduler_inputs },
-                &world.truth,
+                &world.ground_truth,
             )
         });
     }
@@ -306,8 +306,10 @@ impl World {
     /// Notifies the invariants that an agent obeys the desired set with this fence.
     pub fn observe_obeyed_fence(&mut self, machine_index: usize, fence: Fence) {
         self.check_invariants(|world, invariants| {
-            invariants
-                .observe(&Observation::DesiredSetObeyed { machine_index, fence }, &world.truth)
+            invariants.observe(
+                &Observation::DesiredSetObeyed { machine_index, fence },
+                &world.ground_truth,
+            )
         });
     }
 
@@ -330,7 +332,7 @@ impl World {
                     result,
                     first_result,
                 },
-                &world.truth,
+                &world.ground_truth,
             )
         });
     }
@@ -359,15 +361,15 @@ impl World {
         });
         let is_running_older_attempt =
             |other: &Execution| other.attempt < attempt && other.ended_at_us.is_none();
-        let overlaps = self.truth.executions_of(job, task).any(is_running_older_attempt);
+        let overlaps = self.ground_truth.executions_of(job, task).any(is_running_older_attempt);
         if overlaps {
             self.record_coverage("overlap of a fenced attempt");
         }
-        let execution_index = self.truth.record_start(execution);
+        let execution_index = self.ground_truth.record_start(execution);
         self.check_invariants(|world, invariants| {
             invariants.observe(
-                &Observation::RanksStarted(&world.truth.executions[execution_index]),
-                &world.truth,
+                &Observation::RanksStarted(&world.ground_truth.executions[execution_index]),
+                &world.ground_truth,
             )
         });
     }
@@ -386,11 +388,11 @@ impl World {
                 "machine {machine_index} ends {job}[{task}]#{attempt} as {assignment}: {exit:?}"
             )
         });
-        let execution_index = self.truth.record_end(machine_index, assignment, exit);
+        let execution_index = self.ground_truth.record_end(machine_index, assignment, exit);
         self.check_invariants(|world, invariants| {
             invariants.observe(
-                &Observation::RanksEnded(&world.truth.executions[execution_index]),
-                &world.truth,
+                &Observation::RanksEnded(&world.ground_truth.executions[execution_index]),
+                &world.ground_truth,
             )
         });
     }
@@ -399,8 +401,10 @@ impl World {
     pub fn audit_latest_state(&mut self) {
         self.check_invariants(|world, invariants| {
             let state = &world.members[world.most_advanced_member_index()?].state;
-            invariants
-                .observe(&Observation::Audit { state, machines: &world.machines }, &world.truth)
+            invariants.observe(
+                &Observation::PeriodicCheck { state, machines: &world.machines },
+                &world.ground_truth,
+            )
         });
     }
 
@@ -411,7 +415,7 @@ impl World {
             let requests = &world.requests;
             invariants.observe(
                 &Observation::RunFinished { state, requests, members: &world.members },
-                &world.truth,
+                &world.ground_truth,
             )
         });
     }
@@ -433,7 +437,7 @@ impl World {
             unix_login: None,
         };
         commands.push((Actor::Leader, Command::Cluster(initialize)));
-        let set_voters = ClusterCommand::SetVoters { voters: voters.clone(), next_voters: None };
+        let set_voters = ClusterCommand::SetVoters { voters: voters.clone(), new_voters: None };
         commands.push((Actor::Leader, Command::Cluster(set_voters)));
         // Odd seeds stay one level behind, like a cluster between an upgrade and `raise-level`.
         let is_one_level_behind = self.scenario.seed % 2 == 1;
@@ -466,7 +470,7 @@ impl World {
             let name = machine.name.clone();
             let inventory = machine.inventory();
             let join = NodeCommand::Join { token, secret_sha256, name, inventory };
-            let token_bearer = Actor::Bearer;
+            let token_bearer = Actor::TokenBearer;
             commands.push((token_bearer, Command::Node(join)));
         }
         let add_envelope =
@@ -490,7 +494,7 @@ fn report_coverage_points(
     let mut points = Vec::new();
     if has_attempt_ended_as(ExitCause::Stalled) {
         // A stall: the attempt's ranks showed no activity for too long.
-        points.push("attempt ended for its silence");
+        points.push("stalled attempt stopped");
     }
     for report in &batch.reports {
         let allocation_exists = state.allocations.contains(report.assignment.allocation);
@@ -517,7 +521,7 @@ fn report_coverage_points(
             }
             ReportKind::Reaped if !allocation_exists && !applied.events.is_empty() => {
                 // "Share" is the API's word for an assignment.
-                points.push("in-doubt share reaped");
+                points.push("in-doubt assignment reaped");
             }
             _ => {}
         }

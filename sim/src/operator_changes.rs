@@ -24,10 +24,12 @@ pub fn may_have_started(allocation: &Allocation) -> bool {
 
 /// The keys of the current usage totals to which a limit on this quota scope applies.
 pub fn usage_keys_in_scope(state: &State, scope: QuotaScope) -> impl Iterator<Item = QuotaKey> {
-    let keys = state.quota_table.iter().map(|(key, _)| *key);
+    let keys = state.quota_table.totals().map(|(key, _)| *key);
     keys.filter(move |key| match (*key, scope) {
         (QuotaKey::Queue(queue), QuotaScope::Queue(scope_id)) => queue == scope_id,
-        (QuotaKey::OwnerInQueue(queue, _), QuotaScope::EachOwner(scope_id)) => queue == scope_id,
+        (QuotaKey::OwnerInQueue(queue, _), QuotaScope::EachOwnerInQueue(scope_id)) => {
+            queue == scope_id
+        }
         (QuotaKey::Owner(owner), QuotaScope::Owner(scope_id)) => owner == scope_id,
         (QuotaKey::Workspace(workspace), QuotaScope::Workspace(scope_id)) => workspace == scope_id,
         _ => false,
@@ -36,7 +38,7 @@ pub fn usage_keys_in_scope(state: &State, scope: QuotaScope) -> impl Iterator<It
 
 fn is_usage_above_limit(state: &State, scope: QuotaScope, limit: &QuotaLimits) -> bool {
     usage_keys_in_scope(state, scope).any(|key| {
-        let usage = state.quota_table.get(key);
+        let usage = state.quota_table.usage(key);
         limit.tasks.is_some_and(|max| usage.task_count > max)
             || limit.gpu_parts.is_some_and(|max| usage.gpu_parts > max)
     })
@@ -53,25 +55,25 @@ pub fn reached_coverage_point(state: &State, command: &Command) -> Option<&'stat
     let (is_reached, point) = match command {
         Command::Job(JobCommand::Hold { job, .. }) => (
             has_unstarted_allocation(&|allocation| allocation.job == *job),
-            "hold met what had not started",
+            "job held with placed, unstarted tasks",
         ),
         Command::Job(JobCommand::Adjust { job, adjustment }) => {
             let running_max = adjustment.running_max?;
             let allocation_count = allocations.filter(|allocation| allocation.job == *job).count();
-            (allocation_count > running_max as usize, "fewer tasks at a time than ran")
+            (allocation_count > running_max as usize, "throttle set below the running task count")
         }
         Command::Node(NodeCommand::Drain { node, schedule }) if schedule.delay_ms == 0 => {
             let is_on_node = |allocation: &Allocation| {
                 allocation.assignments.iter().any(|assignment| assignment.node == *node)
             };
-            (has_unstarted_allocation(&is_on_node), "drain met what had not started")
+            (has_unstarted_allocation(&is_on_node), "node drained with placed, unstarted tasks")
         }
         Command::Config(ConfigCommand::SetQueue(queue, config)) if !config.starts_tasks => {
             let is_in_queue = |allocation: &Allocation| state.jobs[allocation.job].queue == *queue;
-            (has_unstarted_allocation(&is_in_queue), "closed queue met what had not started")
+            (has_unstarted_allocation(&is_in_queue), "queue closed with placed, unstarted tasks")
         }
         Command::Config(ConfigCommand::SetQuota(scope, Some(limit))) => {
-            (is_usage_above_limit(state, *scope, limit), "limit set below what was held")
+            (is_usage_above_limit(state, *scope, limit), "quota set below current usage")
         }
         _ => return None,
     };

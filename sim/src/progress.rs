@@ -47,7 +47,7 @@ impl World {
                 parameter_names,
                 objective,
                 gpu_time_max,
-                extended_search: None,
+                base_search: None,
                 memory_bytes: 0,
             }));
             let group = &mut compiled.shape.groups[0];
@@ -89,7 +89,7 @@ impl World {
     pub(crate) fn report_progress(&mut self, machine_index: usize) {
         let Some(agent) = &self.machines[machine_index].agent else { return };
         let reports_progress = |job_id| {
-            self.truth.jobs.get(&job_id).is_some_and(|job| job.compiled.reports_progress())
+            self.ground_truth.jobs.get(&job_id).is_some_and(|job| job.compiled.reports_progress())
         };
         let records = agent.automaton.persistent_state().records.values();
         let running_assignments: Vec<_> = records

@@ -8,7 +8,7 @@
 //!
 //! `member_index`, `follower_index` and the like are indexes into [`World::members`].
 
-use crate::clock::MS;
+use crate::clock::US_PER_MS;
 use crate::leader::Leadership;
 use crate::log::{Disk, Entry, LogPosition, Snapshot};
 use crate::member::{Role, StopCause};
@@ -23,9 +23,9 @@ use yard_core::lease::{LeaseTimes, Membership, MembershipId};
 use yard_core::state::State;
 
 /// The interval between a leader's heartbeats. It is longer than in production, to save events.
-pub const HEARTBEAT_INTERVAL_US: u64 = 250 * MS;
+pub const HEARTBEAT_INTERVAL_US: u64 = 250 * US_PER_MS;
 /// How long a follower must have received nothing from a leader before it may campaign.
-const ELECTION_TIMEOUT_US: u64 = 700 * MS;
+const ELECTION_TIMEOUT_US: u64 = 700 * US_PER_MS;
 /// The most entries in one message.
 const APPEND_ENTRIES_MAX: u64 = 64;
 /// A new member counts as caught up once it lags the commit index by fewer entries than this.
@@ -47,7 +47,7 @@ impl World {
         member.role = Role::Follower;
         member.leader_hint = None;
         member.last_leader_contact_at_us = now_us;
-        member.matched_index = 0;
+        member.leader_match_index = 0;
         member.latest_flush_span_us = (now_us, now_us);
         member.scheduler_cache = Default::default();
         let snapshot = member.disk.snapshot.clone();
@@ -78,7 +78,7 @@ impl World {
             member.grantor.on_lease_applied(node, lease);
         }
         if snapshot.is_some() {
-            self.record_coverage("member restarted from a snapshot");
+            self.record_coverage("coordinator restarted from a snapshot");
         }
         let applied_index = self.members[member_index].commit_index;
         self.write_trace(|_| format!("member {member_index} starts, {applied_index} applied"));
@@ -179,7 +179,7 @@ impl World {
     /// Continues the work that waited for a flush, or stops the member if the flush failed.
     pub fn on_disk_flushed(&mut self, member_index: usize, write: PendingWrite) {
         if self.members[member_index].should_fail_flush {
-            self.record_coverage("flush of a member failed");
+            self.record_coverage("coordinator flush failed");
             return self.take_member_down(member_index, StopCause::FlushFailure);
         }
         let member = &mut self.members[member_index];
@@ -226,7 +226,7 @@ impl World {
         let member = &self.members[member_index];
         // A follower can apply committed entries before its own disk has them, so `index` may be
         // ahead of the durable log.
-        let index = index.min(member.matched_index).min(member.disk.durable.last_index);
+        let index = index.min(member.leader_match_index).min(member.disk.durable.last_index);
         let vote = member.disk.vote;
         let known_leader = member.leader_hint;
         if let Some(leader_index) =
@@ -240,7 +240,7 @@ impl World {
     /// Sends a message to all other members that currently belong to the cluster.
     pub fn broadcast_to_members(&mut self, member_index: usize, message: &Message) {
         for peer_index in 0..self.members.len() {
-            if peer_index != member_index && self.members[peer_index].is_enrolled {
+            if peer_index != member_index && self.members[peer_index].is_in_cluster {
                 self.send(Party::Member(member_index), Party::Member(peer_index), message.clone());
             }
         }
@@ -279,7 +279,7 @@ impl World {
             return self.send(Party::Member(member_index), from, response);
         }
         member.disk.vote = candidate;
-        member.matched_index = 0;
+        member.leader_match_index = 0;
         if candidate.term == current_vote.term {
             self.record_coverage("vote moved within a term");
         }
@@ -327,7 +327,7 @@ impl World {
             self.record_coverage("two leaders in one term");
         }
         self.stats.elections_won += 1;
-        self.start_rival_election(member_index);
+        self.maybe_start_rival_election(member_index);
         self.write_trace(|_| format!("member {member_index} leads as {leader_id}"));
         let member_count = self.members.len();
         let member = &mut self.members[member_index];
@@ -359,7 +359,7 @@ impl World {
                     member_index,
                     leadership.id,
                     proposal.actor,
-                    proposal.request,
+                    proposal.request_id,
                 );
                 (envelope, proposal.command)
             });
@@ -418,7 +418,7 @@ impl World {
     pub fn replicate_to_all(&mut self, member_index: usize) {
         let is_heartbeat = false;
         for follower_index in 0..self.members.len() {
-            if follower_index != member_index && self.members[follower_index].is_enrolled {
+            if follower_index != member_index && self.members[follower_index].is_in_cluster {
                 self.replicate_to(member_index, follower_index, is_heartbeat);
             }
         }
@@ -445,7 +445,7 @@ impl World {
             let snapshot = member.disk.snapshot.clone().expect("a compacted log has a snapshot");
             progress.next_index = snapshot.last_position.index + 1;
             let install = Message::InstallSnapshot { leader, snapshot, commit_index };
-            self.record_coverage("snapshot sent to a member that was far behind");
+            self.record_coverage("snapshot sent to a lagging coordinator");
             return self.send(Party::Member(member_index), Party::Member(follower_index), install);
         }
         if progress.next_index > last_index && !is_heartbeat {
@@ -476,7 +476,7 @@ impl World {
             self.members[member_index].disk.vote = leader;
             self.step_down(member_index);
             self.members[member_index].role = Role::Follower;
-            self.members[member_index].matched_index = 0;
+            self.members[member_index].leader_match_index = 0;
             self.start_flush(member_index, PendingWrite::Vote { vote: leader, reply: None });
         }
         let member = &mut self.members[member_index];
@@ -534,10 +534,10 @@ impl World {
             member.grantor.on_membership_appended(membership_id);
         }
         let is_durable = member.disk.durable.last_index >= matched_index;
-        member.matched_index = member.matched_index.max(matched_index);
+        member.leader_match_index = member.leader_match_index.max(matched_index);
         member.commit_index = member.commit_index.max(leader_commit_index.min(matched_index));
         if has_truncated {
-            self.record_coverage("uncommitted entries of a lost leader cut");
+            self.record_coverage("uncommitted entries of a lost leader truncated");
         }
         if is_durable {
             self.acknowledge_entries(member_index, matched_index);
@@ -567,7 +567,7 @@ impl World {
             member.state = state;
             member.last_applied = snapshot.last_position;
             member.advance_cluster_clock(member.state.now_ms(), now_us);
-            member.matched_index = member.matched_index.max(snapshot.last_position.index);
+            member.leader_match_index = member.leader_match_index.max(snapshot.last_position.index);
             member.commit_index = member.commit_index.max(snapshot.last_position.index);
             member.scheduler_cache = Default::default();
             member.grantor.on_membership_appended(member.disk.membership().id);
@@ -626,7 +626,7 @@ impl World {
             }
         };
         let Some(majority_index) =
-            member.disk.membership().majority_reached_at_ms(durable_index_of)
+            member.disk.membership().value_reached_by_majority(durable_index_of)
         else {
             return;
         };
@@ -661,7 +661,7 @@ impl World {
         if let Some((voters, next_voters)) = voter_sets {
             let set_voters = ClusterCommand::SetVoters {
                 voters: voters.clone(),
-                next_voters: next_voters.clone(),
+                new_voters: next_voters.clone(),
             };
             let envelope = self.build_envelope(member_index, leader_id, Actor::Leader, None);
             let command = Command::Cluster(set_voters);
@@ -676,18 +676,18 @@ impl World {
         member_index: usize,
         membership: &Membership,
     ) -> Option<VoterSets> {
-        let (new_member, old_member) = self.pending_replacement?;
+        let (new_member, old_member) = self.pending_member_change?;
         let new_id = self.members[new_member].id;
         let old_id = old_member.map(|old_member| self.members[old_member].id);
         if membership.is_voter(new_id) && old_id.is_none_or(|old_id| !membership.is_voter(old_id)) {
-            self.pending_replacement = None;
+            self.pending_member_change = None;
             let Some(old_member) = old_member else {
                 self.record_coverage("cluster grew");
                 return None;
             };
             self.stop_member(old_member, StopCause::Crash);
-            self.members[old_member].is_enrolled = false;
-            self.record_coverage("member replaced");
+            self.members[old_member].is_in_cluster = false;
+            self.record_coverage("coordinator replaced");
             return None;
         }
         let member = &self.members[member_index];

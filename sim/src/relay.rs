@@ -1,12 +1,12 @@
 //! The routes from agents to coordinators: direct, or relayed by another coordinator while the
 //! direct link is partitioned. The simulator calls a coordinator a *member*, as Raft does.
 
-use crate::clock::{MS, Micros, SECOND};
+use crate::clock::{Micros, SECOND, US_PER_MS};
 use crate::message::Party;
 use crate::world::World;
 
 /// How long an agent waits for a coordinator's response before it tries another route.
-const RESPONSE_TIMEOUT_US: Micros = 1_000 * MS;
+const RESPONSE_TIMEOUT_US: Micros = 1_000 * US_PER_MS;
 /// How long an agent uses a relay before it checks whether the direct route works again.
 const DIRECT_RETRY_DELAY_US: Micros = 10 * SECOND;
 
@@ -58,7 +58,7 @@ impl World {
     }
 
     /// Records that a machine's agent has received a response from a coordinator.
-    pub fn record_response(&mut self, machine_index: usize, member_index: usize) {
+    pub fn record_coordinator_response(&mut self, machine_index: usize, member_index: usize) {
         let now_us = self.now_us;
         if let Some(agent) = &mut self.machines[machine_index].agent {
             agent.routes[member_index].last_response_at_us = now_us;
@@ -95,7 +95,7 @@ impl World {
                 Some(self.rng.pick(&relay_indexes))
             };
             if chosen_relay.is_some() && self.members[member_index].is_active_leader() {
-                self.record_coverage("leader reached through another member");
+                self.record_coverage("leader reached through a relay");
             }
             if let Some(agent) = &mut self.machines[machine_index].agent {
                 agent.routes[member_index] =

@@ -101,7 +101,7 @@ impl Totals {
         self.stats.snapshots_taken += stats.snapshots_taken;
         self.stats.events_handled += stats.events_handled;
         self.stats.inputs_copied_gib += stats.inputs_copied_gib;
-        self.stats.inputs_cached_gib += stats.inputs_cached_gib;
+        self.stats.input_cache_hits_gib += stats.input_cache_hits_gib;
         self.virtual_duration_us += outcome.virtual_duration_us;
         if outcome.violation.is_none() {
             let (commands_min, tasks_min, faults_min) =

@@ -1,7 +1,7 @@
 //! A model of the shims. A shim outlives its agent, runs the tasks of a chain in turn, records each
 //! step on disk before taking it, and kills its ranks at the lease deadline.
 
-use crate::clock::{MS, Micros};
+use crate::clock::{Micros, US_PER_MS};
 use crate::ground_truth::Execution;
 use crate::machine_faults::MachineFaultKind;
 use crate::message::{Event, ShimWork};
@@ -76,7 +76,7 @@ impl Shim {
             created_at_ms,
             chain: assignment.chain.clone(),
             isolation: assignment.isolation,
-            lease_extra_ms: assignment.lease_extra_ms.unwrap_or(0),
+            lease_extra_ms: assignment.lease_excess_ms.unwrap_or(0),
             is_dead: false,
             is_prepared: false,
             prepare_failure: None,
@@ -105,14 +105,14 @@ impl Shim {
     /// Whether the shim is alive, and its assignment has been neither killed nor reaped. Only then
     /// would it still kill its ranks at the lease deadline.
     #[must_use]
-    pub fn enforces_deadline(&self) -> bool {
+    pub fn is_active(&self) -> bool {
         !self.is_dead && !self.is_kill_requested && !self.is_reaped
     }
 
     /// Whether the next task could start now, given a valid lease.
     #[must_use]
     pub fn is_ready_for_next_task(&self) -> bool {
-        self.enforces_deadline()
+        self.is_active()
             && self.is_prepared
             && self.is_start_requested
             && !self.is_stop_requested
@@ -129,7 +129,7 @@ impl Shim {
             is_prepared: self.is_prepared,
             has_received_start: self.is_start_requested,
             started_count: self.started_count,
-            effective_len: self.startable_count,
+            startable_count: self.startable_count,
             exits: self.exits.clone(),
             failure: self.prepare_failure,
             checkpoint: None,
@@ -152,11 +152,11 @@ impl World {
             return;
         }
         let machine = &mut self.machines[machine_index];
-        let created_at_ms = machine.clock.now_ms(self.now_us);
+        let created_at_ms = machine.clock.boot_ms(self.now_us);
         machine.shims.insert(id, Shim::new(assignment, created_at_ms));
-        self.truth.processes.insert((machine_index, id));
+        self.ground_truth.processes.insert((machine_index, id));
         self.copy_inputs(machine_index, assignment.job);
-        let prepare_duration_us = self.rng.log_uniform(20, 1_500) * MS;
+        let prepare_duration_us = self.rng.log_uniform(20, 1_500) * US_PER_MS;
         self.schedule_shim_work(
             machine_index,
             id,
@@ -168,7 +168,12 @@ impl World {
 
     /// Instructs a shim to start the first `startable_count` tasks of its chain. Repeated calls
     /// have no effect.
-    pub fn start_shim(&mut self, machine_index: usize, id: AssignmentId, startable_count: u32) {
+    pub fn request_task_start(
+        &mut self,
+        machine_index: usize,
+        id: AssignmentId,
+        startable_count: u32,
+    ) {
         let Some(shim) = self.machines[machine_index].shims.get_mut(&id) else { return };
         if !shim.is_start_requested && !shim.is_dead {
             shim.is_start_requested = true;
@@ -181,7 +186,7 @@ impl World {
     pub fn start_next_task(&mut self, machine_index: usize, id: AssignmentId) {
         let now_us = self.now_us;
         let machine = &mut self.machines[machine_index];
-        let now_ms = machine.clock.now_ms(now_us);
+        let now_ms = machine.clock.boot_ms(now_us);
         // The deadline of `strict` isolation is the expiry of the lease itself.
         let has_valid_lease = machine
             .lease_deadlines
@@ -203,7 +208,7 @@ impl World {
         let boot_count = machine.boot_count;
         let task = shim.last_started_task();
         let (run_duration_us, _) =
-            self.truth.natural_outcome(machine_index, job, id.group_index, task);
+            self.ground_truth.natural_outcome(machine_index, job, id.group_index, task);
         self.observe_ranks_started(machine_index, id, job, task);
         self.schedule_shim_work(machine_index, id, run_duration_us, ShimWork::RanksFinished);
         self.schedule_time_limit_check(machine_index, id);
@@ -243,24 +248,24 @@ impl World {
     /// Stops the running task if it has exceeded its time limit, by the machine's own clock.
     fn enforce_time_limit(&mut self, machine_index: usize, id: AssignmentId) {
         let machine = &self.machines[machine_index];
-        let now_ms = machine.clock.now_ms(self.now_us);
+        let now_ms = machine.clock.boot_ms(self.now_us);
         let Some(shim) = machine.shims.get(&id).filter(|shim| !shim.is_timed_out) else { return };
         let Some(limit_ms) = shim.time_limit_ms else { return };
         if now_ms < shim.task_started_at_ms + limit_ms + TIME_LIMIT_SLACK_MS {
             // The limit was extended, and that change scheduled another check.
             return;
         }
-        let grace_ms = self.truth.jobs.get(&shim.job).map_or(0, |job| job.compiled.grace_ms);
-        let exit_delay_us = self.rng.log_uniform(5, 6_000) * MS;
+        let grace_ms = self.ground_truth.jobs.get(&shim.job).map_or(0, |job| job.compiled.grace_ms);
+        let exit_delay_us = self.rng.log_uniform(5, 6_000) * US_PER_MS;
         if let Some(shim) = self.machines[machine_index].shims.get_mut(&id) {
             shim.is_timed_out = true;
         }
-        self.record_coverage("task ended at its limit by its node");
+        self.record_coverage("node killed a task at its time limit");
         // Ranks that ignore the stop signal are killed at the end of the grace period.
         self.schedule_shim_work(
             machine_index,
             id,
-            exit_delay_us.min(grace_ms * MS),
+            exit_delay_us.min(grace_ms * US_PER_MS),
             ShimWork::RanksStopped,
         );
     }
@@ -283,7 +288,7 @@ impl World {
         let is_running = shim.is_running && !shim.is_dead;
         self.truncate_chain(machine_index, id, 0);
         if is_first_signal && is_running {
-            let exit_delay_us = self.rng.log_uniform(5, 6_000) * MS;
+            let exit_delay_us = self.rng.log_uniform(5, 6_000) * US_PER_MS;
             self.schedule_shim_work(machine_index, id, exit_delay_us, ShimWork::RanksStopped);
             self.ask_peers_to_exit(machine_index, id);
         }
@@ -308,7 +313,7 @@ impl World {
                 && execution.machine_index != machine_index
         };
         let peers = self
-            .truth
+            .ground_truth
             .running_executions()
             .filter(is_peer)
             .map(|execution| (execution.machine_index, execution.assignment));
@@ -334,7 +339,7 @@ impl World {
         }
         if !shim.is_kill_requested {
             shim.is_kill_requested = true;
-            let kill_delay_us = self.rng.below(190 * MS);
+            let kill_delay_us = self.rng.below(190 * US_PER_MS);
             self.schedule_shim_work(machine_index, id, kill_delay_us, ShimWork::Killed);
         }
     }
@@ -355,10 +360,10 @@ impl World {
         let boot_count = machine.boot_count;
         let Some(shim) = machine.shims.get_mut(&id).filter(|shim| !shim.is_dead) else { return };
         shim.is_dead = true;
-        self.truth.record_momentary_fault(machine_index, MachineFaultKind::ShimCrash);
+        self.ground_truth.record_momentary_fault(machine_index, MachineFaultKind::ShimCrash);
         let started_count = shim.started_count;
         if shim.is_running {
-            self.record_coverage("shim died under its ranks");
+            self.record_coverage("shim died while its ranks ran");
         }
         self.end_ranks(machine_index, id, None);
         self.send_shim_event(machine_index, boot_count, id, ShimEvent::Died { started_count });
@@ -377,11 +382,11 @@ impl World {
         let Some(shim) = machine.shims.get_mut(&id) else { return };
         match work {
             ShimWork::PreparationFinished
-                if shim.enforces_deadline()
-                    && !shim.is_prepared
-                    && shim.prepare_failure.is_none() =>
+                if shim.is_active() && !shim.is_prepared && shim.prepare_failure.is_none() =>
             {
-                if let Some(step) = self.truth.failing_prepare_step(machine_index, shim.job, id) {
+                if let Some(step) =
+                    self.ground_truth.failing_prepare_step(machine_index, shim.job, id)
+                {
                     let cause = ExitCause::PrepareFailed(step);
                     shim.prepare_failure = Some(cause);
                     self.send_shim_event(machine_index, boot_count, id, ShimEvent::Failed(cause));
@@ -411,14 +416,14 @@ impl World {
                     );
                 }
                 self.end_ranks(machine_index, id, None);
-                let reap_delay_us: Micros = self.rng.log_uniform(2, 3_000) * MS;
+                let reap_delay_us: Micros = self.rng.log_uniform(2, 3_000) * US_PER_MS;
                 self.schedule_shim_work(machine_index, id, reap_delay_us, ShimWork::Reaped);
             }
             ShimWork::Reaped if !shim.is_reaped => {
                 shim.is_reaped = true;
                 shim.is_dead = true;
                 shim.has_processes = false;
-                self.truth.processes.remove(&(machine_index, id));
+                self.ground_truth.processes.remove(&(machine_index, id));
                 self.send_shim_event(machine_index, boot_count, id, ShimEvent::Reaped);
             }
             ShimWork::PreparationFinished
@@ -441,13 +446,13 @@ impl World {
             ShimWork::RanksStopped if shim.is_timed_out => ExitCause::TimedOut,
             ShimWork::RanksStopped => ExitCause::Signaled(SIGTERM),
             ShimWork::RanksExitedAfterPeer => {
-                self.truth.exited_after_peer_stopped.insert(id.allocation);
-                self.record_coverage("gang followed a stopped peer");
+                self.ground_truth.exited_after_peer_stopped.insert(id.allocation);
+                self.record_coverage("ranks exited after a peer was stopped");
                 ExitCause::Exited(0)
             }
             _ => {
                 let (_, natural_cause) =
-                    self.truth.natural_outcome(machine_index, job, id.group_index, task);
+                    self.ground_truth.natural_outcome(machine_index, job, id.group_index, task);
                 natural_cause
             }
         };
@@ -494,7 +499,7 @@ impl World {
         self.end_ranks(machine_index, id, exit);
         if let Some(shim) = self.machines[machine_index].shims.get_mut(&id) {
             shim.has_processes = false;
-            self.truth.processes.remove(&(machine_index, id));
+            self.ground_truth.processes.remove(&(machine_index, id));
         }
     }
 
@@ -512,6 +517,9 @@ impl World {
             return;
         }
         let start_count = machine.agent_start_count;
-        self.schedule_after(MS, Event::ShimEventArrived { machine_index, start_count, id, event });
+        self.schedule_after(
+            US_PER_MS,
+            Event::ShimEventArrived { machine_index, start_count, id, event },
+        );
     }
 }

@@ -1,11 +1,11 @@
 //! The workload: the random jobs, job changes and operator commands that clients send.
 
-use crate::clock::{MS, SECOND};
+use crate::clock::{SECOND, US_PER_MS};
 use crate::ground_truth::JobBehavior;
-use crate::input_cache::inputs_of;
+use crate::input_cache::input_locality_keys;
 use crate::rng::Rng;
 use yard_common::Bytes;
-use yard_common::gpu::{GpuCount, GpuRequest};
+use yard_common::gpu::{GpuQuantity, GpuRequest};
 use yard_common::id::{JobId, PrincipalId, QueueId, TaskRange, TokenId, WorkspaceId};
 use yard_core::command::capability::{LAUNCH, SAVE};
 use yard_core::command::{
@@ -13,8 +13,8 @@ use yard_core::command::{
     NodeCommand, TokenScope,
 };
 use yard_core::job::{
-    Array, CheckpointPolicy, CompiledJob, Group, IsolationClass, IsolationPolicy, RequestedAmount,
-    Sizing, SuccessRule, TaskShape,
+    CheckpointPolicy, CompiledJob, GangSizing, Group, IsolationClass, IsolationPolicy,
+    RequestedAmount, SuccessRule, TaskArray, TaskShape,
 };
 use yard_core::notice::{NoticeKind, NoticeReport};
 use yard_core::retry::RetryPolicy;
@@ -88,7 +88,7 @@ impl Workload {
             let running_max = self.rng.chance_permille(300).then(|| self.rng.between(1, 4) as u32);
             let tasks = TaskRange { first: self.rng.below(3) as u32, len };
             compiled.array =
-                Some(Array { tasks, running_max, failures_max, user_indices: Vec::new() });
+                Some(TaskArray { tasks, running_max, failures_max, user_indices: Vec::new() });
         } else if job_kind_draw < 60 {
             self.make_gang(&mut compiled);
             add_spares_or_elasticity(&mut compiled, request_number);
@@ -113,7 +113,7 @@ impl Workload {
         if self.rng.chance_permille(200) {
             compiled.stall_timeout_ms = Some(self.rng.log_uniform(200, 5_000));
         }
-        compiled.locality = inputs_of(request_number);
+        compiled.locality = input_locality_keys(request_number);
         let checkpoint_policy = CheckpointPolicy { wait_ms: 1_500, total_wait_ms_max: 4_000 };
         compiled.checkpoint = (request_number % 4 == 3).then_some(checkpoint_policy);
         compiled.priority = self.rng.between(0, 6) as i32 - 3;
@@ -127,7 +127,7 @@ impl Workload {
         let run_max_ms = self.rng.log_uniform(200, longest_run_ms).max(run_min_ms);
         let behavior = JobBehavior {
             run_time_range_ms: (run_min_ms, run_max_ms),
-            failure_permille,
+            error_oom_prepare_permille: failure_permille,
             is_program_missing,
         };
         let queue = QueueId(self.rng.pick(&[0, 0, 0, 1, 2]));
@@ -149,7 +149,7 @@ impl Workload {
         let never_fails = (0, 0, 0);
         let behavior = JobBehavior {
             run_time_range_ms: (1_000, 8_000),
-            failure_permille: never_fails,
+            error_oom_prepare_permille: never_fails,
             is_program_missing: false,
         };
         let spec = format!("{{\"nth\": {request_number}}}").into();
@@ -211,13 +211,13 @@ impl Workload {
 
     fn add_gpu_request(&mut self, compiled: &mut CompiledJob) {
         let count = match self.rng.below(100) {
-            0..35 => GpuCount::None,
-            35..75 => GpuCount::Whole(self.rng.between(1, 3) as u16),
-            _ => GpuCount::Part(self.rng.pick(&[2_500, 5_000, 7_000])),
+            0..35 => GpuQuantity::None,
+            35..75 => GpuQuantity::Whole(self.rng.between(1, 3) as u16),
+            _ => GpuQuantity::Part(self.rng.pick(&[2_500, 5_000, 7_000])),
         };
         let models =
             if self.rng.chance_permille(200) { vec!["h100".to_string()] } else { Vec::new() };
-        if count != GpuCount::None {
+        if count != GpuQuantity::None {
             let group_count = compiled.shape.groups.len() as u64;
             let group_index = self.rng.below(group_count) as usize;
             compiled.shape.groups[group_index].gpus =
@@ -343,7 +343,7 @@ impl Workload {
 
     /// The pause between two requests of a client.
     pub fn draw_pause_us(&mut self) -> u64 {
-        self.rng.log_uniform(20, 600) * MS
+        self.rng.log_uniform(20, 600) * US_PER_MS
     }
 
     /// How long a client waits for a reply.
@@ -368,7 +368,7 @@ fn add_spares_or_elasticity(compiled: &mut CompiledJob, request_number: u64) {
     };
     compiled.shape.groups[0].nodes_max += extra_nodes;
     let regrow_after_ms = [0, 1_000, 4_000][(request_number / 6 % 3) as usize];
-    compiled.sizing = Some(Sizing { group_index: 0, spare_count: spares, regrow_after_ms });
+    compiled.sizing = Some(GangSizing { group_index: 0, spare_count: spares, regrow_after_ms });
 }
 
 /// A group of `node_count` nodes, each with one rank and `cpus_per_node` CPUs.

@@ -4,7 +4,7 @@
 //! "True time" is the simulator's own clock. Simulated components see only their drifting clocks.
 
 use crate::client::Client;
-use crate::clock::{Clock, MS, Micros, SECOND};
+use crate::clock::{Clock, Micros, SECOND, US_PER_MS};
 use crate::coverage::Coverage;
 use crate::event_queue::EventQueue;
 use crate::ground_truth::GroundTruth;
@@ -34,7 +34,7 @@ const FAULTING_PHASE_MAX_US: Micros = 150 * SECOND;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
     /// Clients send requests, and faults are injected.
-    Faulting,
+    InjectingFaults,
     /// Faults have stopped. Clients keep submitting, and the earlier jobs must finish nevertheless.
     Recovering,
     /// Clients have stopped too, and all jobs must finish.
@@ -61,7 +61,7 @@ pub struct Stats {
     /// The GiB of job inputs that machines had to copy.
     pub inputs_copied_gib: u64,
     /// The GiB of job inputs that machines already had in their caches.
-    pub inputs_cached_gib: u64,
+    pub input_cache_hits_gib: u64,
 }
 
 /// The whole state of a run.
@@ -85,7 +85,7 @@ pub struct World {
     /// All coordinators, including those that are not added yet or were removed.
     pub members: Vec<Member>,
     /// The index of a coordinator that is being added, and of the one that it replaces, if any.
-    pub pending_replacement: Option<(usize, Option<usize>)>,
+    pub pending_member_change: Option<(usize, Option<usize>)>,
     /// The machines. A machine's index is also its node id.
     pub machines: Vec<Machine>,
     /// The users and the operator.
@@ -93,13 +93,13 @@ pub struct World {
     /// Generates the clients' commands.
     pub workload: Workload,
     /// The jobs whose ids clients have received, with the lengths of their arrays.
-    pub known_jobs: Vec<(JobId, Option<u32>)>,
+    pub acknowledged_jobs: Vec<(JobId, Option<u32>)>,
     /// Every request that clients have made.
     pub requests: BTreeMap<(Actor, RequestId), Command>,
     /// The network between all parties.
     pub net: Network,
     /// The facts about the machines, independent of any reports.
-    pub truth: GroundTruth,
+    pub ground_truth: GroundTruth,
     /// The invariant checkers.
     pub invariants: InvariantSet,
     /// The first invariant that was violated.
@@ -154,16 +154,16 @@ impl World {
             event_queue: EventQueue::default(),
             fault_rng: Rng::new(seed, fault_rng_stream),
             rival_candidates: None,
-            phase: Phase::Faulting,
-            pending_replacement: None,
+            phase: Phase::InjectingFaults,
+            pending_member_change: None,
             net: Network::new(members.len(), machines.len(), clients.len()),
             members,
             machines,
             clients,
             workload: create_workload(&scenario),
-            known_jobs: Vec::new(),
+            acknowledged_jobs: Vec::new(),
             requests: BTreeMap::new(),
-            truth,
+            ground_truth: truth,
             invariants: invariants::all_invariants(),
             violation: None,
             highest_applied_index: 0,
@@ -187,7 +187,7 @@ impl World {
     /// Runs the simulation to its end, or to the first violated invariant.
     pub fn run(&mut self) {
         for member_index in 0..self.members.len() {
-            if self.members[member_index].is_enrolled {
+            if self.members[member_index].is_in_cluster {
                 self.start_member(member_index);
             }
         }
@@ -205,7 +205,7 @@ impl World {
         while self.phase != Phase::Finished && self.violation.is_none() {
             let Some((at_us, event)) = self.event_queue.pop() else { break };
             self.now_us = at_us;
-            self.truth.now_us = at_us;
+            self.ground_truth.now_us = at_us;
             self.stats.events_handled += 1;
             self.handle_event(event);
         }
@@ -420,7 +420,7 @@ impl World {
         if let (Message::LeaseAck(_) | Message::LeaseRefusal(_), Party::Member(sender_index)) =
             (&message, from)
         {
-            self.record_response(machine_index, sender_index);
+            self.record_coordinator_response(machine_index, sender_index);
         }
         let sender_index = index_of(from);
         match message {
@@ -432,15 +432,10 @@ impl World {
             Message::SessionOpened { stream_id, session_id } => {
                 self.on_session_opened(machine_index, stream_id, session_id)
             }
-            Message::Welcome {
-                stream_id,
-                last_committed_report,
-                terms: arbiter_terms,
-                desired_set,
-            } => {
+            Message::Welcome { stream_id, last_committed_report, arbiter_terms, desired_set } => {
                 arbiter_terms
                     .iter()
-                    .for_each(|arbiter_terms| self.on_terms(machine_index, arbiter_terms));
+                    .for_each(|arbiter_terms| self.on_arbiter_terms(machine_index, arbiter_terms));
                 self.on_welcome(
                     machine_index,
                     stream_id,
@@ -481,13 +476,13 @@ impl World {
             self.audit_latest_state();
         }
         match self.phase {
-            Phase::Faulting => {
+            Phase::InjectingFaults => {
                 self.grow_cluster_if_due();
                 let has_enough_commands =
                     self.stats.commands_applied >= self.scenario.commands_target;
                 let is_overdue = self.now_us > FAULTING_PHASE_MAX_US;
                 if (has_enough_commands || is_overdue) && self.stats.faults_injected >= FAULTS_MIN {
-                    let last_job = self.truth.jobs.last_key_value();
+                    let last_job = self.ground_truth.jobs.last_key_value();
                     self.first_job_after_faults =
                         last_job.map_or(JobId(0), |(id, _)| JobId(id.0 + 1));
                     self.enter_phase(Phase::Recovering);
@@ -495,9 +490,9 @@ impl World {
                 }
             }
             Phase::Recovering => {
-                // Faults that were scheduled during the `Faulting` phase may have occurred since.
+                // Faults that were scheduled during the `InjectingFaults` phase may have occurred since.
                 self.heal_all_faults();
-                match self.describe_unfinished_early_job() {
+                match self.describe_unfinished_job_from_fault_phase() {
                     Some(unfinished_work) => self.check_finish_timeout(unfinished_work),
                     None => self.enter_phase(Phase::Settling),
                 }
@@ -515,7 +510,7 @@ impl World {
             }
             Phase::Finished => {}
         }
-        let wait_us = if self.phase == Phase::Faulting { SECOND } else { 500 * MS };
+        let wait_us = if self.phase == Phase::InjectingFaults { SECOND } else { 500 * US_PER_MS };
         self.schedule_after(wait_us, Event::SuperviseRun);
     }
 
@@ -537,10 +532,13 @@ impl World {
         let work_per_job_us = self.members[member_index].state.jobs.iter().map(|(id, job)| {
             let unfinished_tasks = job.tasks.range().len - job.tasks.counts().finished_count();
             let attempts_max = 1 + u64::from(job.compiled.retry.user);
-            let run_time_range_ms =
-                self.truth.jobs.get(&id).map(|job_truth| job_truth.behavior.run_time_range_ms);
+            let run_time_range_ms = self
+                .ground_truth
+                .jobs
+                .get(&id)
+                .map(|job_truth| job_truth.behavior.run_time_range_ms);
             let (_, run_max_ms) = run_time_range_ms.unwrap_or_default();
-            u64::from(unfinished_tasks) * attempts_max * run_max_ms * MS
+            u64::from(unfinished_tasks) * attempts_max * run_max_ms * US_PER_MS
         });
         Some(work_per_job_us.sum())
     }
@@ -552,7 +550,7 @@ impl World {
         if self.now_us
             > self.phase_started_at_us + FINISH_TIMEOUT_US + self.remaining_work_us.unwrap_or(0)
         {
-            self.record_violation("every_job_ends", unfinished_work);
+            self.record_violation("all_jobs_finish", unfinished_work);
         }
     }
 
@@ -585,7 +583,7 @@ fn create_members(scenario: &Scenario, rng: &mut Rng) -> Vec<Member> {
         (1..=(scenario.initial_voter_count + scenario.extra_member_count) as u64).map(|id| {
             let has_max_drift = id.is_multiple_of(2);
             let mut member = Member::new(MemberId(id), &voters, draw_clock(rng, has_max_drift));
-            member.is_enrolled = id <= scenario.initial_voter_count as u64;
+            member.is_in_cluster = id <= scenario.initial_voter_count as u64;
             member
         });
     members.collect()

@@ -5,12 +5,12 @@ use crate::prepare_error::PrepareError;
 use nix::unistd::{Uid, User, geteuid, getgrouplist};
 use std::ffi::CString;
 use std::path::Path;
-use yard_agent_sys::Identity;
+use yard_agent_sys::UnixIdentity;
 
 /// The UID and GID that own the public input copies: cached inputs that all accounts may read. No
 /// account has this id, so a process with it can access only files that are open to all users.
 /// systemd and distributions leave it unassigned.
-pub const PUBLIC_CACHE_ID: u32 = 65_533;
+pub const PUBLIC_CACHE_OWNER_ID: u32 = 65_533;
 
 /// A Unix account, resolved through the node's name service.
 #[derive(Clone, Debug)]
@@ -27,7 +27,7 @@ pub struct Account {
     pub gid: u32,
     /// The ids that a process must switch to in order to run as this account; `None` if no switch
     /// is needed.
-    pub identity: Option<Identity>,
+    pub identity: Option<UnixIdentity>,
     /// The groups that the account is a member of, but that are withheld from its job processes.
     pub dropped_groups: Vec<String>,
 }
@@ -39,8 +39,8 @@ impl Account {
             name: String::new(),
             home: "/".into(),
             shell: "/bin/false".into(),
-            uid: PUBLIC_CACHE_ID,
-            gid: PUBLIC_CACHE_ID,
+            uid: PUBLIC_CACHE_OWNER_ID,
+            gid: PUBLIC_CACHE_OWNER_ID,
             identity: None,
             dropped_groups: Vec::new(),
         }
@@ -146,8 +146,10 @@ pub fn resolve(
         return Err(PrepareError::RootAccount { login: user.name, node: node.to_string() });
     }
     // Refuse reserved ids. System calls interpret `u32::MAX` as "no change", and a job that ran as
-    // `PUBLIC_CACHE_ID` could modify the public input copies that other users' jobs read.
-    if [u32::MAX, PUBLIC_CACHE_ID].contains(&user.uid.as_raw()) || user.gid.as_raw() == u32::MAX {
+    // `PUBLIC_CACHE_OWNER_ID` could modify the public input copies that other users' jobs read.
+    if [u32::MAX, PUBLIC_CACHE_OWNER_ID].contains(&user.uid.as_raw())
+        || user.gid.as_raw() == u32::MAX
+    {
         return Err(PrepareError::NoAccount { login: user.name, node: node.to_string() });
     }
     let (identity, removed_groups) = if agent_uid.is_root() && !user.uid.is_root() {
@@ -157,7 +159,7 @@ pub fn resolve(
         };
         let lookup_error = |errno| PrepareError::AccountLookup { login: user.name.clone(), errno };
         let removed_groups = membership.remove(dropped_groups).map_err(lookup_error)?;
-        let identity = Identity {
+        let identity = UnixIdentity {
             uid: user.uid.as_raw(),
             gid: membership.primary_gid,
             groups: membership.supplementary_gids,
@@ -185,7 +187,7 @@ pub fn resolve(
 pub fn identity_of(
     login: &str,
     dropped_groups: &[String],
-) -> Result<Option<Identity>, PrepareError> {
+) -> Result<Option<UnixIdentity>, PrepareError> {
     let policy = AccountPolicyRef {
         // The node's name appears only in error messages, and the caller does not know it.
         node: "this",
@@ -208,7 +210,7 @@ pub fn encode_account_argument(login: &str, dropped_groups: &[String]) -> String
 ///
 /// # Errors
 /// As for [`identity_of`].
-pub fn resolve_account_argument(argument: &str) -> Result<Option<Identity>, PrepareError> {
+pub fn resolve_account_argument(argument: &str) -> Result<Option<UnixIdentity>, PrepareError> {
     let mut parts = argument.split(':');
     match parts.next() {
         None | Some("") => Ok(None),

@@ -2,7 +2,7 @@
 //!
 //! The measured directories belong to jobs, so they are traversed safely with `crate::tree`.
 
-use crate::limits::{DISK_DEPTH_MAX, DISK_ENTRY_BYTES_MIN, DISK_RESERVE_PERCENT};
+use crate::limits::{DIRECTORY_DEPTH_MAX, DISK_ENTRY_BYTES_MIN, DISK_RESERVE_PERCENT};
 use crate::tree::{TreeEntry, WalkEvent, WalkRoot, stat_at, walk};
 use rustix::fs::{Statx, StatxFlags, statvfs};
 use std::ops::ControlFlow;
@@ -32,13 +32,13 @@ impl std::fmt::Display for Shortage {
 /// Checks whether less than `DISK_RESERVE_PERCENT` of a disk's space or inodes is free, and returns
 /// the resource that is low. A disk with such a shortage must accept no new data. `None` if there
 /// is no shortage, or if the disk cannot be queried.
-pub fn shortage(path: &Path) -> Option<Shortage> {
-    shortage_below(path, DISK_RESERVE_PERCENT)
+pub fn detect_shortage(path: &Path) -> Option<Shortage> {
+    shortage_at_threshold(path, DISK_RESERVE_PERCENT)
 }
 
 /// Whether less than `percent` of a disk's space or inodes is free.
 pub(crate) fn has_less_free_than(path: &Path, percent: u32) -> bool {
-    shortage_below(path, percent).is_some()
+    shortage_at_threshold(path, percent).is_some()
 }
 
 /// The number of bytes in `percent` of a disk's capacity.
@@ -54,7 +54,7 @@ pub fn free_bytes_above_reserve(path: &Path, percent: u32) -> u64 {
 }
 
 /// The resource of a disk of which less than `percent` is free, if any.
-fn shortage_below(path: &Path, percent: u32) -> Option<Shortage> {
+fn shortage_at_threshold(path: &Path, percent: u32) -> Option<Shortage> {
     let stat = statvfs(path).ok()?;
     // Blocks reserved for root are not available to jobs.
     let root_reserved_blocks = stat.f_bfree - stat.f_bavail.min(stat.f_bfree);
@@ -72,7 +72,7 @@ fn shortage_below(path: &Path, percent: u32) -> Option<Shortage> {
 
 /// The disk usage of a directory's contents, in bytes. Counting stops once the total exceeds
 /// `bytes_max`. Unreadable entries and deleted files, even open ones, are not counted. A file with
-/// two hard links counts twice. A tree deeper than `DISK_DEPTH_MAX` yields `u64::MAX`.
+/// two hard links counts twice. A tree deeper than `DIRECTORY_DEPTH_MAX` yields `u64::MAX`.
 pub fn usage_bytes(path: &Path, bytes_max: u64) -> u64 {
     let Ok(directory) = WalkRoot::open(path).and_then(|root| root.entry().open_directory()) else {
         return 0;
@@ -94,7 +94,7 @@ pub fn usage_bytes(path: &Path, bytes_max: u64) -> u64 {
         ControlFlow::Continue(())
     };
     // The total is the result even if the walk stops early.
-    let _ = walk(directory, DISK_DEPTH_MAX, &mut count_entry);
+    let _ = walk(directory, DIRECTORY_DEPTH_MAX, &mut count_entry);
     total_bytes
 }
 
@@ -148,14 +148,14 @@ mod tests {
     fn a_tree_that_is_too_deep_exceeds_any_limit() {
         let directory = tempfile::tempdir().unwrap();
         let mut path = directory.path().to_path_buf();
-        (0..DISK_DEPTH_MAX + 1).for_each(|_| path.push("d"));
+        (0..DIRECTORY_DEPTH_MAX + 1).for_each(|_| path.push("d"));
         fs::create_dir_all(&path).unwrap();
         assert_eq!(usage_bytes(directory.path(), u64::MAX), u64::MAX);
     }
 
     #[test]
     fn a_virtual_or_missing_file_system_has_no_shortage() {
-        assert_eq!(shortage(Path::new("/proc")), None, "a file system without blocks");
-        assert_eq!(shortage(Path::new("/no/such/disk")), None);
+        assert_eq!(detect_shortage(Path::new("/proc")), None, "a file system without blocks");
+        assert_eq!(detect_shortage(Path::new("/no/such/disk")), None);
     }
 }

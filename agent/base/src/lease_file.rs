@@ -9,7 +9,7 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
-use yard_agent_sys::boot_ms;
+use yard_agent_sys::boot_clock_ms;
 use yard_common::id::{BootId, LeaseId};
 use yard_core::agent::LeaseDeadlines;
 
@@ -120,7 +120,7 @@ fn has_valid_checksum(bytes: &[u8; FILE_BYTES]) -> bool {
 
 /// The lease's id, if its deadline for `strict` isolation has not passed.
 pub fn lease_id_if_unexpired(lease: &LeaseDeadlines) -> Option<LeaseId> {
-    (boot_ms() < lease.strict_until_ms).then_some(lease.id)
+    (boot_clock_ms() < lease.strict_until_ms).then_some(lease.id)
 }
 
 /// The deadlines of a lease that no majority has granted yet.

@@ -6,7 +6,7 @@ pub(crate) use yard_common::limits::*;
 
 /// The most bytes that may be queued for sending on one connection of a shim. Beyond that, the peer
 /// is disconnected, and receives the current state when it reconnects.
-pub(crate) const SHIM_BACKLOG_BYTES_MAX: usize = 4 * 1024 * 1024;
+pub(crate) const SHIM_SEND_QUEUE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The size limit of one record in a file of the agent or a shim. A longer record counts as damage.
 pub(crate) const RECORD_BYTES_MAX: usize = 1024 * 1024;
 /// How much the agent's state log may grow before it is compacted.
@@ -18,7 +18,7 @@ pub(crate) const STATE_LOG_RESERVE_BYTES: u64 = 256 * 1024;
 /// The minimum size that a directory entry counts as, since even an empty file uses disk space.
 pub(crate) const DISK_ENTRY_BYTES_MIN: u64 = 512;
 /// The directory depth up to which disk usage is measured. A deeper tree exceeds any quota.
-pub(crate) const DISK_DEPTH_MAX: usize = 256;
+pub(crate) const DIRECTORY_DEPTH_MAX: usize = 256;
 /// How long the trash sweeper (see `tree::sweep`) works on one tree before it moves to the next, in
 /// milliseconds.
 pub(crate) const SWEEP_TIME_SLICE_MS: u64 = 60_000;
@@ -54,4 +54,4 @@ pub(crate) const RESULT_PATHS_MAX: usize = 256;
 /// second or two at most, so its location does not matter for scheduling.
 pub(crate) const LOCALITY_BYTES_MIN: u64 = 64 << 20;
 
-const _: () = assert!(SHIM_MESSAGE_BYTES_MAX < SHIM_BACKLOG_BYTES_MAX);
+const _: () = assert!(SHIM_MESSAGE_BYTES_MAX < SHIM_SEND_QUEUE_BYTES_MAX);

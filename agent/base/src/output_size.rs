@@ -5,7 +5,7 @@ use rustix::fs::{FileType, StatxFlags};
 use rustix::io::Errno;
 use std::ops::ControlFlow;
 use std::path::Path;
-use yard_common::limits::{FILE_ENTRIES_SCAN_MAX, FILES_DEPTH_MAX};
+use yard_common::limits::{FILE_ENTRIES_SCAN_MAX, TRANSFER_DEPTH_MAX};
 
 /// The type of a directory entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub fn has_no_files(path: &Path) -> bool {
         Ok(directory) => directory,
         Err(errno) => return errno == Errno::NOENT,
     };
-    let outcome = walk(directory, FILES_DEPTH_MAX, &mut |_, event| match event {
+    let outcome = walk(directory, TRANSFER_DEPTH_MAX, &mut |_, event| match event {
         WalkEvent::Directory | WalkEvent::DirectoryEnd => ControlFlow::Continue(()),
         WalkEvent::NonDirectory | WalkEvent::TooDeep | WalkEvent::Unreadable(_) => {
             ControlFlow::Break(())
@@ -60,7 +60,7 @@ pub fn visit_entry_sizes(path: &Path, visit: &mut dyn FnMut(Option<String>, Entr
     };
     let mut depth = 0usize;
     let mut entry_count = 0;
-    let _ = walk(directory, FILES_DEPTH_MAX, &mut |TreeEntry { parent, name }, event| {
+    let _ = walk(directory, TRANSFER_DEPTH_MAX, &mut |TreeEntry { parent, name }, event| {
         let top_level_name = (depth == 0).then(|| name.to_string_lossy().into_owned());
         match event {
             WalkEvent::Directory => {

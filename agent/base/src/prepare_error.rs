@@ -117,7 +117,7 @@ pub enum PrepareError {
     MissingCode(std::io::Error),
     /// The job's downloaded or unpacked image is missing.
     #[error("the job's image is not ready on the node: {0}")]
-    MissingImage(std::io::Error),
+    ImageNotReady(std::io::Error),
     /// An input is missing on this node; other nodes may have it.
     #[error("{message}")]
     MissingInput {
@@ -199,7 +199,7 @@ impl PrepareError {
             PrepareError::MissingWorkdir { .. } => PrepareStep::Workdir,
             PrepareError::NoMountNamespace { .. } => PrepareStep::Mount,
             PrepareError::PassSecrets(_) => PrepareStep::Secret,
-            PrepareError::MissingImage(_) => PrepareStep::Image,
+            PrepareError::ImageNotReady(_) => PrepareStep::Image,
             PrepareError::CreatePath { source, .. } if is_disk_full(source) => PrepareStep::Disk,
             PrepareError::Cgroup(_)
             | PrepareError::NetworkRestrictions(_)

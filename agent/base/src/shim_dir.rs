@@ -36,13 +36,13 @@ pub const LOG_FILE: &str = "shim.log";
 pub const CPUS_FILE: &str = "cpus";
 
 /// The job's code bundle.
-pub const CODE_BUNDLE: &str = "code";
+pub const CODE_BUNDLE_FILE: &str = "code";
 
 /// The description of the image that was staged for the job.
-pub const STAGED_IMAGE: &str = "image";
+pub const STAGED_IMAGE_FILE: &str = "image";
 
 /// The writable layer of the job's image.
-pub const WRITABLE_LAYER: &str = "top";
+pub const WRITABLE_LAYER_DIR: &str = "top";
 
 /// The directory with one subdirectory per input that comes from another job's output.
 pub const JOB_INPUTS_DIR: &str = "job-inputs";

@@ -391,7 +391,7 @@ mod tests {
 
     fn fence_change(generation: u64) -> StateChange {
         let fence = Fence { incarnation: Incarnation(1), generation: Generation(generation) };
-        StateChange::SetAccepted { fence, lease: LeaseId(1) }
+        StateChange::DesiredSetAccepted { fence, lease: LeaseId(1) }
     }
 
     fn report_change(sequence: u64) -> StateChange {

@@ -1,7 +1,7 @@
 //! Length-prefixed CBOR messages over Unix sockets. A [`FramedConnection`] never blocks, since both
 //! peers run event loops.
 
-use crate::limits::{SHIM_BACKLOG_BYTES_MAX, SHIM_MESSAGE_BYTES_MAX};
+use crate::limits::{SHIM_MESSAGE_BYTES_MAX, SHIM_SEND_QUEUE_BYTES_MAX};
 use minicbor::{Decode, Encode};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::io::{self, Read, Write};
@@ -85,7 +85,7 @@ impl FramedConnection {
             stream,
             receive_bytes_max: bytes_max,
             send_bytes_max: SHIM_MESSAGE_BYTES_MAX,
-            send_queue_bytes_max: SHIM_BACKLOG_BYTES_MAX,
+            send_queue_bytes_max: SHIM_SEND_QUEUE_BYTES_MAX,
             receive_buffer: Vec::new(),
             send_queue: Vec::new(),
         })

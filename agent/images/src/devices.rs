@@ -10,7 +10,7 @@ use std::str::FromStr;
 pub(crate) const DEFAULT_GPU_DEVICE_PATTERNS: [&str; 3] =
     ["/dev/nvidia-caps-imex-channels", "/dev/gdrdrv", "/dev/nvidia-fs*"];
 /// The entries that every container already has in `/dev`.
-const STANDARD_DEVICES: [&str; 13] = [
+const STANDARD_DEV_ENTRIES: [&str; 13] = [
     "fd", "full", "null", "ptmx", "pts", "random", "shm", "stderr", "stdin", "stdout", "tty",
     "urandom", "zero",
 ];
@@ -52,7 +52,7 @@ fn is_standard_or_gpu_device(path: &str) -> bool {
     let is_gpu = first_component
         .strip_prefix("nvidia")
         .is_some_and(|gpu_number| gpu_number.parse::<u32>().is_ok());
-    is_gpu || STANDARD_DEVICES.contains(&first_component)
+    is_gpu || STANDARD_DEV_ENTRIES.contains(&first_component)
 }
 
 impl DevicePattern {

@@ -13,7 +13,7 @@ use crate::manifest::Blob;
 use crate::source::{BlobRole, RetryBudget, Source};
 use crate::store::LockedEntry;
 use crate::unpack::unpack;
-use crate::{Blame, ImageFailure, Images, lock, run_blocking};
+use crate::{Blame, ImageFailure, ImageManager, lock, run_blocking};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufReader, Read};
@@ -51,7 +51,7 @@ pub(crate) struct FetchState {
     /// For a squashfs image file: its digest, once a pull has hashed the file.
     pub(crate) digest: tokio::sync::OnceCell<Digest>,
     /// How many bytes of the blob the unpacker has read.
-    unpacked_bytes: AtomicU64,
+    consumed_bytes: AtomicU64,
     /// The blob while it is being downloaded.
     download: Mutex<Option<SharedDownload>>,
 }
@@ -109,13 +109,13 @@ impl PullProgress {
     pub(crate) fn completed_and_total_bytes(&self) -> (u64, u64) {
         let TrackedLayers { total_bytes, cached_bytes, missing_layers } = &*lock(&self.layers);
         let consumed_bytes =
-            missing_layers.iter().map(|layer| layer.unpacked_bytes.load(Ordering::Relaxed));
+            missing_layers.iter().map(|layer| layer.consumed_bytes.load(Ordering::Relaxed));
         let completed_bytes = consumed_bytes.fold(*cached_bytes, u64::saturating_add);
         (completed_bytes.min(*total_bytes), *total_bytes)
     }
 }
 
-impl Images {
+impl ImageManager {
     /// Opens the blob with this cache key, to serve it to another node. Returns `None` if its
     /// download has not started.
     pub fn open_blob(&self, key: &str) -> Option<SharedDownload> {
@@ -165,7 +165,7 @@ pub(crate) async fn fetch_layer(
     let mut outcome = download_and_unpack(source, blob, fetch_state, &entry, should_resume).await;
     if source.is_registry() && matches!(outcome, Ok(LayerOutcome::DigestMismatch)) {
         // The partial blob on disk, or the data from a peer, may have been corrupt.
-        source.disable_peers("a layer does not match its digest");
+        source.disable_peer("a layer does not match its digest");
         let should_resume = false;
         outcome = download_and_unpack(source, blob, fetch_state, &entry, should_resume).await;
     }
@@ -299,7 +299,7 @@ async fn download_once(
                 blob.digest
             )));
         }
-        let write = move || match disk::shortage(&directory) {
+        let write = move || match disk::detect_shortage(&directory) {
             Some(_) => Err(io::Error::from_raw_os_error(nix::libc::ENOSPC).into()),
             None => Ok(file.write_all_at(&data, offset)?),
         };
@@ -346,7 +346,7 @@ impl GrowingBlobReader {
         self.download.file.read_exact_at(&mut buffer[..len], offset)?;
         self.hash.update(&buffer[..len]);
         self.offset += len as u64;
-        self.fetch_state.unpacked_bytes.store(self.offset, Ordering::Relaxed);
+        self.fetch_state.consumed_bytes.store(self.offset, Ordering::Relaxed);
         Ok(len)
     }
 }

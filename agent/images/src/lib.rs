@@ -75,7 +75,7 @@ use yard_runtime::reserved_space::is_disk_full;
 
 /// The images of a node.
 #[derive(Debug)]
-pub struct Images {
+pub struct ImageManager {
     /// The `[images]` section of the configuration.
     pub settings: ImageSettings,
     paths: Paths,
@@ -86,24 +86,24 @@ pub struct Images {
     /// The byte counts of each assignment's running pull.
     progress_by_assignment: Mutex<BTreeMap<AssignmentId, Weak<PullProgress>>>,
     /// For each running pull without an assignment, the keys of the cache entries that it uses.
-    claimed_keys_by_pull: Mutex<Vec<Weak<Mutex<Vec<String>>>>>,
+    unassigned_pull_keys: Mutex<Vec<Weak<Mutex<Vec<String>>>>>,
     preload_list: PreloadList,
     /// The default image of the pool, or empty if it has none.
     default_image: watch::Sender<String>,
 }
 
-impl Images {
+impl ImageManager {
     /// Opens the node's image cache. `program` is the path of the `yard` executable.
     pub fn new(
         paths: &Paths,
         program: PathBuf,
         settings: ImageSettings,
         cgroups: CgroupSupport,
-    ) -> Arc<Images> {
+    ) -> Arc<ImageManager> {
         let store = Store::new(paths);
         // The previous agent may have exited before it flushed its cache entries to disk.
         store.flush_in_background(store.list_keys());
-        Arc::new(Images {
+        Arc::new(ImageManager {
             settings,
             paths: paths.clone(),
             store,
@@ -111,7 +111,7 @@ impl Images {
             readers: ReaderPool::new(program, cgroups),
             fetch_states: FetchStates::default(),
             progress_by_assignment: Mutex::default(),
-            claimed_keys_by_pull: Mutex::default(),
+            unassigned_pull_keys: Mutex::default(),
             preload_list: PreloadList::new(paths),
             default_image: watch::Sender::default(),
         })

@@ -328,7 +328,7 @@ pub(crate) fn select_in_archive(
 /// The digest in the name of an archive member, if the name has one.
 fn digest_in_name(member: &str) -> Option<Digest> {
     let name = member.rsplit(['/', ':']).next()?;
-    Digest::of_hex(name.split('.').next()?)
+    Digest::from_hex(name.split('.').next()?)
 }
 
 impl ArchiveImage {

@@ -4,7 +4,9 @@ use crate::limits::IMAGE_DOCUMENT_BYTES_MAX;
 use crate::reader::ReaderRequest;
 use crate::records::ImageRecord;
 use crate::source::{Source, file_reader_setup};
-use crate::{ImageFailure, ImagePull, Images, RegistryCredentials, Requester, lock, run_blocking};
+use crate::{
+    ImageFailure, ImageManager, ImagePull, RegistryCredentials, Requester, lock, run_blocking,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
@@ -42,7 +44,7 @@ pub struct ImageInfo {
 /// Pulls an image for all jobs, with the cluster's credentials for its registry. `report_progress`
 /// receives the completed and the total bytes.
 pub async fn pull_for_all_jobs(
-    images: &Arc<Images>,
+    images: &Arc<ImageManager>,
     registry_image: RegistryImage,
     credentials: Option<RegistryCredentials>,
     report_progress: impl Fn(u64, u64),
@@ -78,7 +80,7 @@ pub async fn pull_for_all_jobs(
 /// # Errors
 /// If the registry lacks the image, rejects the credentials or does not respond.
 pub async fn check_registry_has_image(
-    images: &Arc<Images>,
+    images: &Arc<ImageManager>,
     registry_image: &RegistryImage,
     credentials: Option<RegistryCredentials>,
 ) -> Result<(), ImageFailure> {
@@ -101,7 +103,7 @@ pub async fn check_registry_has_image(
 /// # Errors
 /// If the file is missing, or its storage fails.
 pub async fn check_image_file_exists(
-    images: &Images,
+    images: &ImageManager,
     file: &FileImage,
 ) -> Result<(), ImageFailure> {
     let replies = images
@@ -111,7 +113,7 @@ pub async fn check_image_file_exists(
     replies.read_to_end(IMAGE_DOCUMENT_BYTES_MAX).await.map(drop)
 }
 
-impl Images {
+impl ImageManager {
     /// The records of the images that are completely cached.
     fn complete_records(&self) -> Vec<ImageRecord> {
         let mut records = self.records.read_all();
@@ -127,7 +129,7 @@ impl Images {
         // Read the pulls' keys before the records: a pull that finishes in between has written its
         // record.
         let keys_by_pull: Vec<_> =
-            lock(&self.claimed_keys_by_pull).iter().filter_map(Weak::upgrade).collect();
+            lock(&self.unassigned_pull_keys).iter().filter_map(Weak::upgrade).collect();
         let mut keys: Vec<String> =
             keys_by_pull.iter().flat_map(|keys| lock(keys).clone()).collect();
         let preloaded_references = self.preload_list.qualified_references();
@@ -146,7 +148,7 @@ impl Images {
 
 /// The images that the node has.
 pub async fn list_images(
-    images: Arc<Images>,
+    images: Arc<ImageManager>,
     cache: Arc<cache::CacheManager>,
 ) -> Result<Vec<ImageInfo>, ImageFailure> {
     run_blocking(move || {
@@ -182,7 +184,7 @@ pub async fn list_images(
 /// Removes an image from the node. `name` is a reference or a digest prefix, and `node_name` is for
 /// error messages. Returns the number of bytes freed.
 pub async fn remove_image(
-    images: Arc<Images>,
+    images: Arc<ImageManager>,
     cache: Arc<cache::CacheManager>,
     node_name: String,
     name: String,

@@ -9,7 +9,7 @@ use crate::reader::ReaderRequest;
 use crate::records::ImageRecord;
 use crate::source::{BlobRole, Requester, RetryBudget, Source, file_reader_setup};
 use crate::unpack::{create_patches, patch_keys};
-use crate::{Blame, ImageFailure, Images, lock, run_blocking};
+use crate::{Blame, ImageFailure, ImageManager, lock, run_blocking};
 use futures_util::future::try_join_all;
 use std::collections::BTreeSet;
 use std::fs::OpenOptions;
@@ -18,7 +18,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use yard_agent_base::disk;
-use yard_agent_sys::Identity;
+use yard_agent_sys::UnixIdentity;
 use yard_common::image::{Digest, FileImage, Format, Reference, RegistryImage};
 use yard_core::agent::AssignmentId;
 use yard_core::launch::PullPolicy;
@@ -38,7 +38,7 @@ pub struct ImagePull<'a> {
     claimed_keys: Arc<Mutex<Vec<String>>>,
     pub(crate) progress: Arc<PullProgress>,
     /// For an image file: its size, inode and timestamps, by which changes are detected.
-    file_stamp: String,
+    file_fingerprint: String,
     /// For a squashfs file: keeps the shared state with the file's digest alive, so that concurrent
     /// pulls need not hash the file again before the digest is recorded.
     file_hash_state: Option<Arc<FetchState>>,
@@ -65,11 +65,11 @@ struct PlatformManifest {
     layers: Vec<Blob>,
 }
 
-impl Images {
+impl ImageManager {
     /// Reads a small file with the permissions of a user.
     pub async fn read_file_as(
         &self,
-        identity: Option<&Identity>,
+        identity: Option<&UnixIdentity>,
         path: String,
     ) -> Result<Vec<u8>, ImageFailure> {
         let archive_member = None;
@@ -87,7 +87,7 @@ impl<'a> ImagePull<'a> {
 
     /// Prepares a pull; nothing is fetched yet.
     pub fn new(
-        images: &'a Arc<Images>,
+        images: &'a Arc<ImageManager>,
         reference: Reference,
         requester: Requester<'a>,
     ) -> ImagePull<'a> {
@@ -98,7 +98,7 @@ impl<'a> ImagePull<'a> {
             claims_file: None,
             claimed_keys: Arc::default(),
             progress,
-            file_stamp: String::new(),
+            file_fingerprint: String::new(),
             file_hash_state: None,
             should_bypass_peers: false,
             document_keys: Vec::new(),
@@ -121,7 +121,7 @@ impl<'a> ImagePull<'a> {
     /// Makes this a pull for an operator or for the pool's preload list. Its finished layers are
     /// protected from eviction while the others download.
     pub(crate) fn without_assignment(self) -> ImagePull<'a> {
-        let mut keys_by_pull = lock(&self.source.images().claimed_keys_by_pull);
+        let mut keys_by_pull = lock(&self.source.images().unassigned_pull_keys);
         keys_by_pull.retain(|keys| keys.strong_count() > 0);
         keys_by_pull.push(Arc::downgrade(&self.claimed_keys));
         drop(keys_by_pull);
@@ -380,18 +380,22 @@ impl<'a> ImagePull<'a> {
     }
 
     async fn resolve_file(&mut self, file: &FileImage) -> Result<Digest, ImageFailure> {
-        self.file_stamp =
+        self.file_fingerprint =
             self.request_text(&ReaderRequest::ReadFileStamp(file.path.clone())).await?;
         if let Some(record) =
-            self.read_record().filter(|record| record.file_stamp == self.file_stamp)
+            self.read_record().filter(|record| record.file_fingerprint == self.file_fingerprint)
         {
             return Ok(record.image.digest);
         }
         match file.format {
             Format::Squashfs => {
                 // The tasks of an array start concurrently, and the file is hashed only once.
-                let hash_key =
-                    format!("{} {} {}", self.source.cache_scope(), self.file_stamp, file.path);
+                let hash_key = format!(
+                    "{} {} {}",
+                    self.source.cache_scope(),
+                    self.file_fingerprint,
+                    file.path
+                );
                 let fetch_state = self.source.images().fetch_states.get_or_create(&hash_key);
                 self.file_hash_state = Some(Arc::clone(&fetch_state));
                 let request = ReaderRequest::HashFile(file.path.clone());
@@ -438,7 +442,7 @@ impl<'a> ImagePull<'a> {
         let record = ImageRecord {
             reference,
             grantee,
-            file_stamp: self.file_stamp.clone(),
+            file_fingerprint: self.file_fingerprint.clone(),
             image: image.clone(),
         };
         // If the registry was not contacted, there is no new grant to record.
@@ -574,7 +578,7 @@ impl<'a> ImagePull<'a> {
             return Ok(bytes);
         }
         let message = format!("the content of {} does not match its digest", blob.digest);
-        self.source.disable_peers(&message);
+        self.source.disable_peer(&message);
         Err(ImageFailure {
             blame: if self.source.is_registry() { Blame::Source } else { Blame::Job },
             message,
@@ -612,7 +616,7 @@ impl<'a> ImagePull<'a> {
         let fetch_states: Vec<_> = blobs.iter().map(fetch_state_of).collect();
         // An archive does not list the sizes of its layers. The archive's own size, the first field
         // of `file_fingerprint`, is a close estimate of their sum.
-        let file_size = self.file_stamp.split(' ').next().and_then(|size| size.parse().ok());
+        let file_size = self.file_fingerprint.split(' ').next().and_then(|size| size.parse().ok());
         let cached_bytes = total_bytes.saturating_sub(sum_sizes(&blobs));
         self.progress.start_tracking(
             file_size.filter(|_| total_bytes == 0).unwrap_or(total_bytes),
@@ -710,13 +714,13 @@ impl<'a> ImagePull<'a> {
             )
             .await?;
         while replies.next_bytes().await?.is_some() {
-            if disk::shortage(unpack_directory).is_some() {
+            if disk::detect_shortage(unpack_directory).is_some() {
                 return Err(io::Error::from_raw_os_error(nix::libc::ENOSPC).into());
             }
         }
         // Check that the file is unchanged, or its contents would be cached under the wrong digest.
         if self.request_text(&ReaderRequest::ReadFileStamp(file.path.clone())).await?
-            == self.file_stamp
+            == self.file_fingerprint
         {
             Ok(())
         } else {
@@ -737,7 +741,7 @@ mod tests {
 
     /// A pull for a job without credentials.
     fn anonymous_pull<'a>(
-        images: &'a Arc<Images>,
+        images: &'a Arc<ImageManager>,
         workspace: &str,
         policy: PullPolicy,
     ) -> ImagePull<'a> {
@@ -776,7 +780,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let paths = Paths::new(directory.path());
         let program = directory.path().join("absent");
-        let images = Images::new(&paths, program, ImageSettings::default(), CgroupSupport::none());
+        let images =
+            ImageManager::new(&paths, program, ImageSettings::default(), CgroupSupport::none());
         let mut gang_pull = anonymous_pull(&images, "vision", PullPolicy::Missing);
         store_image_from_peer(&gang_pull.source);
         gang_pull.fetch(MANIFEST_DIGEST).await.unwrap();

@@ -32,7 +32,7 @@ pub(crate) struct ImageRecord {
     pub(crate) grantee: String,
     /// For an image file: its size, inode and timestamps. Empty for an image from a registry.
     #[n(2)]
-    pub(crate) file_stamp: String,
+    pub(crate) file_fingerprint: String,
     #[n(3)]
     pub(crate) image: PulledImage,
 }

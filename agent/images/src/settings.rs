@@ -55,23 +55,23 @@ impl ImageSettings {
     /// Reads the `[images]` section. The last argument of each getter describes a valid value, for
     /// templates and error messages.
     pub fn read(section: &mut Section<'_>) -> ImageSettings {
-        section.describe("CA certificates for registries, in addition to the system's");
+        section.describe_next_key("CA certificates for registries, in addition to the system's");
         let ca_file = section.optional::<AbsPath>("ca", "an absolute path");
-        section.describe("Proxy for registries; defaults to the agent's HTTPS_PROXY");
+        section.describe_next_key("Proxy for registries; defaults to the agent's HTTPS_PROXY");
         let proxy: Option<String> =
             section.optional("proxy", "a URL such as \"http://proxy.example:3128\"");
-        section.describe("Hosts that bypass the proxy");
+        section.describe_next_key("Hosts that bypass the proxy");
         let no_proxy: Option<String> =
             section.optional("no_proxy", "hosts such as \".example.org,10.0.0.0/8\"");
-        section.describe("Registries to access over plain HTTP, without TLS");
+        section.describe_next_key("Registries to access over plain HTTP, without TLS");
         let plain_http_hosts =
             section.list::<Host>("plain_http", LIST_LEN_MAX, "\"registry.example:5000\"");
-        section.describe("Directories with Container Device Interface (CDI) specs");
+        section.describe_next_key("Directories with Container Device Interface (CDI) specs");
         let default_cdi_dirs =
             DEFAULT_CDI_DIRECTORIES.iter().filter_map(|directory| directory.parse().ok()).collect();
         let cdi_dirs =
             section.list_or::<AbsPath>("cdi_dirs", default_cdi_dirs, LIST_LEN_MAX, "\"/etc/cdi\"");
-        section.describe("Additional devices that containers get if the node has them");
+        section.describe_next_key("Additional devices that containers get if the node has them");
         let default_devices = ImageSettings::default().device_patterns;
         let device_patterns =
             section.list_or("devices", default_devices, LIST_LEN_MAX, "\"/dev/nvidia-fs*\"");

@@ -1,8 +1,8 @@
 //! The sources of an image's bytes: a peer (another node of the gang), a registry, or a file.
 
 use crate::manifest::Blob;
-use crate::reader::{ImageVolume, ReaderRequest, ReaderSetup, RegistryAccess, ReplyStream};
-use crate::{Blame, ImageFailure, Images, RegistryCredentials, run_blocking, store};
+use crate::reader::{ImageVolume, ReaderRequest, ReaderSetup, RegistryAccess, ResponseStream};
+use crate::{Blame, ImageFailure, ImageManager, RegistryCredentials, run_blocking, store};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::OnceCell;
 use tokio::time::{sleep, timeout};
-use yard_agent_sys::Identity;
+use yard_agent_sys::UnixIdentity;
 use yard_common::image::{Digest, Reference};
 use yard_core::launch::PullPolicy;
 use yard_runtime::backoff::Backoff;
@@ -50,7 +50,7 @@ pub struct Requester<'a> {
             + 'a,
     >,
     /// The user who reads image files. If `None`, the agent's user.
-    pub identity: Option<Identity>,
+    pub identity: Option<UnixIdentity>,
     /// The volume that holds the image file, if the file is on one.
     pub volume: Option<ImageVolume>,
     /// When the registry is contacted.
@@ -105,13 +105,13 @@ pub struct BlobPiece {
 
 /// The source of one image, for one requester.
 pub(crate) struct Source<'a> {
-    images: &'a Arc<Images>,
+    images: &'a Arc<ImageManager>,
     pub(crate) reference: Reference,
     pub(crate) requester: Requester<'a>,
     reader_setup: OnceCell<ReaderSetup>,
     /// Whether peer downloads are off, because there is no peer, the peer has failed, or the image
     /// is a file.
-    are_peers_disabled: AtomicBool,
+    is_peer_disabled: AtomicBool,
 }
 
 /// The role of a blob in an image.
@@ -128,7 +128,7 @@ pub(crate) enum OpenBlob {
     /// From a peer, with the blob's total size once that is known.
     Peer(BlobStream, Option<u64>),
     /// From a reader process.
-    Reader(Box<ReplyStream>),
+    Reader(Box<ResponseStream>),
 }
 
 /// A limited number of retries, with backoff.
@@ -152,29 +152,23 @@ impl RetryBudget {
 }
 
 /// The setup of a reader process that reads files as this user.
-pub(crate) fn file_reader_setup(identity: Option<&Identity>) -> ReaderSetup {
+pub(crate) fn file_reader_setup(identity: Option<&UnixIdentity>) -> ReaderSetup {
     let identity = identity.map(|user| (user.uid, user.gid, user.groups.clone()));
-    ReaderSetup { identity, registry: None, volume: None }
+    ReaderSetup { run_as: identity, registry: None, volume: None }
 }
 
 impl<'a> Source<'a> {
     pub(crate) fn new(
-        images: &'a Arc<Images>,
+        images: &'a Arc<ImageManager>,
         reference: Reference,
         requester: Requester<'a>,
     ) -> Self {
         let is_peer_disabled =
             AtomicBool::new(requester.peer.is_none() || !is_registry_reference(&reference));
-        Source {
-            images,
-            reference,
-            requester,
-            reader_setup: OnceCell::new(),
-            are_peers_disabled: is_peer_disabled,
-        }
+        Source { images, reference, requester, reader_setup: OnceCell::new(), is_peer_disabled }
     }
 
-    pub(crate) fn images(&self) -> &'a Arc<Images> {
+    pub(crate) fn images(&self) -> &'a Arc<ImageManager> {
         self.images
     }
 
@@ -239,7 +233,7 @@ impl<'a> Source<'a> {
                 .is_root()
                 .then(|| (NOBODY_UID_AND_GID, NOBODY_UID_AND_GID, Vec::new()));
             Ok(ReaderSetup {
-                identity,
+                run_as: identity,
                 registry: Some(run_blocking(load_registry_access).await?),
                 volume: None,
             })
@@ -251,7 +245,7 @@ impl<'a> Source<'a> {
     pub(crate) async fn request_from_reader(
         &self,
         request: &ReaderRequest,
-    ) -> Result<ReplyStream, ImageFailure> {
+    ) -> Result<ResponseStream, ImageFailure> {
         self.images().readers.send_request(self.reader_setup().await?, request).await
     }
 
@@ -266,7 +260,7 @@ impl<'a> Source<'a> {
         if let Some(open_on_peer) = self.usable_peer() {
             match open_on_peer(self.cache_key(role, blob.digest), offset).await {
                 Ok(pieces) => return Ok(OpenBlob::Peer(pieces, None)),
-                Err(error) => self.disable_peers(&error),
+                Err(error) => self.disable_peer(&error),
             }
         }
         self.open_without_peer(blob, role, offset).await
@@ -298,12 +292,12 @@ impl<'a> Source<'a> {
 
     /// The peer to download from, unless peer downloads are off.
     pub(crate) fn usable_peer(&self) -> Option<&PeerSource> {
-        self.requester.peer.as_ref().filter(|_| !self.are_peers_disabled.load(Ordering::Relaxed))
+        self.requester.peer.as_ref().filter(|_| !self.is_peer_disabled.load(Ordering::Relaxed))
     }
 
     /// Disables peer downloads, so that all remaining blobs come from the registry.
-    pub(crate) fn disable_peers(&self, reason: &str) {
-        if !self.are_peers_disabled.swap(true, Ordering::Relaxed) {
+    pub(crate) fn disable_peer(&self, reason: &str) {
+        if !self.is_peer_disabled.swap(true, Ordering::Relaxed) {
             tracing::info!(
                 target: LOG_TARGET,
                 image = %self.reference,
@@ -325,7 +319,7 @@ impl<'a> Source<'a> {
                     Ok(message) => message.transpose(),
                     Err(_) => Err("timed out waiting for data from the peer node".to_string()),
                 };
-                let received = received.inspect_err(|error| self.disable_peers(error));
+                let received = received.inspect_err(|error| self.disable_peer(error));
                 let Some(piece) = received.map_err(ImageFailure::source_error)? else {
                     return Ok(None);
                 };

@@ -60,7 +60,7 @@ pub(crate) const EXEC_SESSIONS_MAX: usize = 16;
 
 /// How many TCP connections of a node, and how many open files of an assignment, are scanned for
 /// traffic.
-pub(crate) const STALL_SOCKETS_MAX: usize = 262_144;
+pub(crate) const SAMPLED_SOCKETS_MAX: usize = 262_144;
 
 // --- Checkpoints -----------------------------------------------------------------------------
 
@@ -72,7 +72,7 @@ pub(crate) const CHECKPOINT_INTERVAL_MS_MIN: u64 = 1_000;
 /// ones are rejected.
 pub(crate) const CHECKPOINT_WAITERS_MAX: usize = 256;
 /// How long creating the directory of an attempt's checkpoints may take, in milliseconds.
-pub(crate) const CHECKPOINT_DIR_TIMEOUT_MS: u64 = 60_000;
+pub(crate) const JOB_DIRECTORY_TIMEOUT_MS: u64 = 60_000;
 /// How many levels of subdirectories are searched for checkpoints, or for the files of one
 /// checkpoint.
 pub(crate) const CHECKPOINT_DEPTH_MAX: usize = 4;

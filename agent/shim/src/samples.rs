@@ -22,7 +22,7 @@ use yard_agent_base::logs::{AttemptLogs, WriterId};
 use yard_agent_base::paths::{Paths, assignment_tag};
 use yard_agent_base::process;
 use yard_agent_base::shim_dir::SHIM_INPUT_FILE;
-use yard_agent_sys::boot_ms;
+use yard_agent_sys::boot_clock_ms;
 use yard_common::gpu::GPU_PARTS;
 use yard_common::id::{AttemptNumber, JobId, TaskIndex};
 use yard_core::agent::AssignmentId;
@@ -85,7 +85,7 @@ pub struct GpuSample {
 
 /// The result of sampling all assignments once.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SampleRound {
+pub struct SamplingOutcome {
     /// Stall reports for the coordinator, each with its assignment and chain position.
     pub stall_reports: Vec<(AssignmentId, u32, StallReport)>,
     /// The delay until the next round.
@@ -97,7 +97,7 @@ pub struct SampleRound {
 struct SampleHistory {
     info: Arc<AssignmentInfo>,
     process_ranks: ProcessRanks,
-    traffic: TrafficCounter,
+    traffic_counter: TrafficCounter,
     latest_sample: Sample,
     previous_sample: Option<Sample>,
     /// The idle time of the whole assignment.
@@ -201,12 +201,12 @@ impl UsageSampler {
         paths: &Paths,
         running_assignments: &[RunningAssignment],
         gpus: &GpuSamples,
-    ) -> SampleRound {
+    ) -> SamplingOutcome {
         let mut old_histories = take(&mut *self.lock_histories());
         let mut new_histories = BTreeMap::new();
-        let was_queried_recently = self.was_queried_recently(boot_ms());
+        let was_queried_recently = self.was_queried_recently(boot_clock_ms());
         let mut node_sample = NodeSample { gpus, bytes_by_socket_inode: None };
-        let mut round = SampleRound {
+        let mut round = SamplingOutcome {
             stall_reports: Vec::new(),
             next_delay: Duration::from_millis(SAMPLE_INTERVAL_MS),
         };
@@ -252,7 +252,7 @@ impl UsageSampler {
     /// Returns the latest usage of an assignment. The query also enables the sampling of TCP
     /// traffic for a short time.
     pub fn query_usage(&self, id: AssignmentId) -> Option<UsageReport> {
-        let now_ms = boot_ms();
+        let now_ms = boot_clock_ms();
         self.state.last_query_at_ms.store(now_ms, Ordering::Relaxed);
         self.lock_histories().get(&id)?.usage_report(now_ms)
     }
@@ -260,7 +260,7 @@ impl UsageSampler {
     /// The latest usage of all assignments. Unlike a query, this does not enable the sampling of
     /// TCP traffic.
     pub fn latest_reports(&self, gpus: &GpuSamples) -> Vec<UsageReport> {
-        let now_ms = boot_ms();
+        let now_ms = boot_clock_ms();
         let is_idle = |uuid: &&String| {
             gpus.get(*uuid).is_some_and(|gpu| !gpu.is_partition && gpu.busy_percent == 0)
         };
@@ -322,11 +322,11 @@ impl SampleHistory {
             .filter(|history| history.latest_sample.chain_position == chain_position);
         let idle_ms = same_task_history.map_or(0, |history| history.idle_timer.idle_ms());
         let take_trackers = |history: &mut SampleHistory| {
-            (take(&mut history.process_ranks), take(&mut history.traffic))
+            (take(&mut history.process_ranks), take(&mut history.traffic_counter))
         };
         let (mut process_ranks, mut traffic_counter) =
             old_history.as_mut().map(take_trackers).unwrap_or_default();
-        let pids = if info.cgroup.is_available() {
+        let pids = if info.cgroup.has_any_hierarchy() {
             info.cgroup.pids()
         } else {
             process::find_marked_processes(&info.environment_marker)
@@ -345,7 +345,8 @@ impl SampleHistory {
         } else {
             traffic_counter.pause();
         }
-        let mut sample = Sample { taken_at_ms: boot_ms(), chain_position, ..Sample::default() };
+        let mut sample =
+            Sample { taken_at_ms: boot_clock_ms(), chain_position, ..Sample::default() };
         sample.usage = info.cgroup.usage(&pids);
         sample.usage.process_count = u32::try_from(pids.len()).unwrap_or(u32::MAX);
         // If the cgroup has no disk counters, use the sums over the processes.
@@ -407,7 +408,7 @@ impl SampleHistory {
         SampleHistory {
             info,
             process_ranks,
-            traffic: traffic_counter,
+            traffic_counter,
             latest_sample: sample,
             previous_sample,
             idle_timer,

@@ -2,7 +2,7 @@
 //! These notices carry no timestamps.
 
 use super::metadata::{MetadataError, MetadataRequest, MetadataService};
-use yard_agent_sys::boot_ms;
+use yard_agent_sys::boot_clock_ms;
 use yard_core::notice::{NoticeKind, PlannedEvent};
 
 const PREEMPTED_PATH: &str = "/computeMetadata/v1/instance/preempted";
@@ -26,7 +26,7 @@ impl Gcp {
     ) -> Result<Vec<PlannedEvent>, MetadataError> {
         match &*service.send(MetadataRequest::get(PREEMPTED_PATH, METADATA_HEADER)).await?.text {
             "TRUE" => {
-                let starts_at_ms = *self.preemption_seen_at_ms.get_or_insert_with(boot_ms)
+                let starts_at_ms = *self.preemption_seen_at_ms.get_or_insert_with(boot_clock_ms)
                     + PREEMPTION_NOTICE_PERIOD_MS;
                 return Ok(vec![planned_event(NoticeKind::Gone, "preemption", starts_at_ms)]);
             }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use thiserror::Error;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-use yard_agent_sys::{boot_ms, wall_ms};
+use yard_agent_sys::{boot_clock_ms, wall_ms};
 use yard_common::spec::time::rfc3339_to_wall_ms;
 
 /// The default timeout of a request.
@@ -73,7 +73,7 @@ pub(super) struct MetadataResponse {
     /// service's time instead.
     received_wall_ms: u64,
     /// When the response arrived, on the boot clock.
-    received_at_ms: u64,
+    received_boot_ms: u64,
 }
 
 impl MetadataResponse {
@@ -85,7 +85,7 @@ impl MetadataResponse {
     /// Converts a wall-clock time to the boot clock. A past or missing time becomes the arrival
     /// time of the response: acting too early is safer than acting too late.
     pub(super) fn to_boot_ms(&self, event_wall_ms: Option<u64>) -> u64 {
-        self.received_at_ms
+        self.received_boot_ms
             .saturating_add(event_wall_ms.unwrap_or(0).saturating_sub(self.received_wall_ms))
     }
 
@@ -112,7 +112,7 @@ impl MetadataService {
         };
         let received_wall_ms = server_wall_ms.filter(is_skewed).unwrap_or(local_wall_ms);
         let text = String::from_utf8_lossy(&body).trim().to_string();
-        Ok(MetadataResponse { text, received_wall_ms, received_at_ms: boot_ms() })
+        Ok(MetadataResponse { text, received_wall_ms, received_boot_ms: boot_clock_ms() })
     }
 
     /// Sends the request on a new connection. Returns the status, the time in the `Date` header and

@@ -31,9 +31,9 @@ use relay::NoticeRelay;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
-use yard_agent_sys::boot_ms;
+use yard_agent_sys::boot_clock_ms;
 use yard_core::agent::LeaseDeadlines;
-use yard_core::notice::{NoticeReport, PlannedEvent, derive_response};
+use yard_core::notice::{NoticeReport, PlannedEvent, decide_reaction};
 use yard_runtime::shutdown::CancellationToken;
 
 /// The polling interval. The shortest notice period is 30 seconds.
@@ -120,7 +120,8 @@ async fn poll_events(settings: &CloudSettings, snapshot_tx: watch::Sender<Option
                 if has_status_changed {
                     tracing::info!(%cloud, %endpoint, "watching for cloud maintenance notices");
                 }
-                snapshot_tx.send_replace(Some(EventSnapshot { events, polled_at_ms: boot_ms() }));
+                snapshot_tx
+                    .send_replace(Some(EventSnapshot { events, polled_at_ms: boot_clock_ms() }));
             }
             Err(error) if has_status_changed => {
                 tracing::warn!(%cloud, %endpoint, %error, "cannot fetch cloud maintenance notices");
@@ -142,9 +143,9 @@ pub(crate) async fn report_shutdown_notice(cluster: &Cluster, settings: &CloudSe
     else {
         return;
     };
-    let now_ms = boot_ms();
+    let now_ms = boot_clock_ms();
     let polled_at_ms = now_ms;
-    let notice = derive_response(&events, polled_at_ms, settings.drain_lead_ms, now_ms).notice;
+    let notice = decide_reaction(&events, polled_at_ms, settings.drain_lead_ms, now_ms).notice;
     if let Some(notice) = notice.filter(NoticeReport::stops_jobs_now)
         && let Err(error) = maintenance::request_maintenance(
             cluster,

@@ -7,10 +7,10 @@ use crate::cluster::maintenance::{self, MaintenanceAction};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
-use yard_agent_sys::boot_ms;
+use yard_agent_sys::boot_clock_ms;
 use yard_core::agent::LeaseDeadlines;
 use yard_core::lease::times::maintenance_until_ms;
-use yard_core::notice::{NoticeReport, NoticeResponse, derive_response, needs_report};
+use yard_core::notice::{NoticeReport, NoticeResponse, decide_reaction, needs_report};
 
 /// How often events are re-evaluated even without a new poll result, because the required action
 /// depends on the time until they start.
@@ -70,9 +70,9 @@ impl<'a> NoticeRelay<'a> {
             else {
                 continue;
             };
-            let now_ms = boot_ms();
-            let NoticeResponse { notice, freeze_duration_ms, approval_ids: ids_to_approve } =
-                derive_response(&events, polled_at_ms, self.settings.drain_lead_ms, now_ms);
+            let now_ms = boot_clock_ms();
+            let NoticeResponse { notice, freeze_duration_ms, ids_to_approve } =
+                decide_reaction(&events, polled_at_ms, self.settings.drain_lead_ms, now_ms);
             if let Some(freeze_duration_ms) = freeze_duration_ms {
                 self.extend_lease_if_due(freeze_duration_ms).await;
             }
@@ -127,7 +127,7 @@ impl<'a> NoticeRelay<'a> {
     /// Extends the lease so that the ranks and the cluster tolerate a freeze of
     /// `freeze_duration_ms`, whenever it starts. Does nothing while the last extension suffices.
     async fn extend_lease_if_due(&mut self, freeze_duration_ms: u64) {
-        let requested_at_ms = boot_ms();
+        let requested_at_ms = boot_clock_ms();
         let window_ms = freeze_duration_ms + MAINTENANCE_MARGIN_MS;
         if requested_at_ms + freeze_duration_ms + MAINTENANCE_MARGIN_MS / 2
             < self.lease_extended_until_ms
@@ -159,7 +159,7 @@ impl<'a> NoticeRelay<'a> {
         // call is lost, the node gets no jobs until the window expires.
         let _ = maintenance::request_maintenance(
             self.context.cluster,
-            MaintenanceAction::ResumeWork,
+            MaintenanceAction::ResumeAndKeepWindow,
             CLUSTER_TIMEOUT,
         )
         .await;
@@ -168,7 +168,7 @@ impl<'a> NoticeRelay<'a> {
     /// Announces a shutdown as a maintenance window, for a cluster that does not support notices.
     /// The announcement expires automatically, so it is repeated when half of its time has passed.
     async fn announce_shutdown_if_due(&mut self) {
-        let requested_at_ms = boot_ms();
+        let requested_at_ms = boot_clock_ms();
         if requested_at_ms + MAINTENANCE_MARGIN_MS / 2 < self.shutdown_expires_at_ms {
             return;
         }

@@ -41,19 +41,19 @@ pub struct CloudSettings {
 impl CloudSettings {
     /// Reads the settings. Returns `None` if `cloud` is not set.
     pub(crate) fn read(section: &mut Section<'_>) -> Option<CloudSettings> {
-        section.describe(
+        section.describe_next_key(
             "Cloud provider to watch for maintenance notices: azure, ec2 or gcp; default: \
              none",
         );
         let provider = section.optional("cloud", "\"azure\", \"ec2\" or \"gcp\"");
-        section.describe("Address of the cloud's metadata service");
+        section.describe_next_key("Address of the cloud's metadata service");
         let expected = "an address and port such as \"[fd00:ec2::254]:80\"";
         let endpoint =
             section.value_or("cloud_endpoint", SocketAddr::from(DEFAULT_ENDPOINT), expected);
-        section.describe("How long before an announced event jobs are stopped");
+        section.describe_next_key("How long before an announced event jobs are stopped");
         let drain_lead_ms =
             section.duration_ms("cloud_lead_ms", DEFAULT_DRAIN_LEAD_MS, DRAIN_LEAD_MS_RANGE);
-        section.describe("Whether Azure may begin an event early once the node is empty");
+        section.describe_next_key("Whether Azure may begin an event early once the node is empty");
         let approves_early_start = section.flag("cloud_approve", true);
         provider.map(|provider| CloudSettings {
             provider,

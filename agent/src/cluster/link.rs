@@ -15,8 +15,8 @@ use tonic::Code;
 use tonic::transport::Channel;
 use yard_common::id::MemberId;
 use yard_common::limits::{INTERNAL_MESSAGE_BYTES_MAX, MEMBERS_MAX, STREAM_QUEUE_LEN_MAX};
-use yard_proto::RELAY_TO;
-use yard_proto::internal::RelayPiece;
+use yard_proto::RELAY_TO_HEADER;
+use yard_proto::internal::TunnelChunk;
 use yard_proto::internal::agent_service_client::AgentServiceClient;
 use yard_runtime::backoff::Backoff;
 use yard_runtime::identity::{Principal, PrincipalKind};
@@ -100,10 +100,10 @@ pub(crate) fn relayed_client(
         let mut relay_client = relay_client.clone();
         async move {
             let (outbound_tx, outbound_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
-            let pieces = ReceiverStream::new(outbound_rx).map(|data| RelayPiece { data });
+            let pieces = ReceiverStream::new(outbound_rx).map(|data| TunnelChunk { data });
             let mut request = tonic::Request::new(pieces);
             if let Some(MemberId(destination)) = destination {
-                request.metadata_mut().insert(RELAY_TO, destination.into());
+                request.metadata_mut().insert(RELAY_TO_HEADER, destination.into());
             }
             let response = relay_client.relay(request).await;
             let inbound =

@@ -4,7 +4,7 @@
 //! The restarted agent ends the maintenance in one of two ways. If no rank was running at the stop,
 //! it requests `CancelWindow`. If ranks were running, their shims have received the granted window
 //! and rely on its deadline, so the window must stay in effect. The agent then requests
-//! `ResumeWork`, which only lets the node get new jobs again.
+//! `ResumeAndKeepWindow`, which only lets the node get new jobs again.
 
 use crate::cluster::Cluster;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use yard_common::id::RequestId;
 use yard_common::limits::MEMBERS_MAX;
 use yard_convert::ToProto;
 use yard_core::notice::NoticeReport;
-use yard_proto::convert::request_id_bytes;
+use yard_proto::convert::request_id_to_bytes;
 use yard_proto::v1::node_service_client::NodeServiceClient;
 use yard_proto::v1::{MaintenanceRequest, SetNoticeRequest};
 use yard_runtime::identity::PrincipalKind;
@@ -70,7 +70,7 @@ pub(crate) enum MaintenanceAction<'a> {
         window_ms: u64,
     },
     /// Lets the node get new jobs again, and keeps the granted window.
-    ResumeWork,
+    ResumeAndKeepWindow,
     /// Cancels the window.
     CancelWindow,
     /// Reports a notice of the cloud provider; `None` clears it.
@@ -112,7 +112,7 @@ async fn send_to_coordinator(
 ) -> Result<(), MaintenanceError> {
     let channel = channel(address, &cluster.tls, ExpectedServer::Any(PrincipalKind::Member))?;
     let mut client = NodeServiceClient::new(channel);
-    let request_id = request_id_bytes(request_id);
+    let request_id = request_id_to_bytes(request_id);
     let node = cluster.node_name.clone();
     let call = async {
         let defaults = MaintenanceRequest::default();
@@ -124,7 +124,7 @@ async fn send_to_coordinator(
                 MaintenanceRequest { for_ms: window_ms, goes_down: true, ..defaults }
             }
             // `back` means that the agent has restarted, and the node accepts jobs again.
-            MaintenanceAction::ResumeWork => MaintenanceRequest { back: true, ..defaults },
+            MaintenanceAction::ResumeAndKeepWindow => MaintenanceRequest { back: true, ..defaults },
             // A window of length 0 cancels the current one.
             MaintenanceAction::CancelWindow => MaintenanceRequest { for_ms: 0, ..defaults },
             MaintenanceAction::SetNotice(notice) => {

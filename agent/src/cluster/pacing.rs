@@ -39,7 +39,7 @@ impl ReconnectPacing {
 
     /// Ends a pause, and waits up to `wait_timeout` for the outcome of the connection attempt that
     /// follows: the coordinator becomes reachable, or is paused again.
-    pub(crate) async fn resume_and_wait(&self, address: &str, wait_timeout: Duration) {
+    pub(crate) async fn end_pause_and_wait(&self, address: &str, wait_timeout: Duration) {
         let mut unreachable_rx = self.unreachable_addresses.subscribe();
         let mut paused_rx = self.paused_addresses.subscribe();
         if self.end_pause(address) {
@@ -56,7 +56,7 @@ impl ReconnectPacing {
         self.paused_addresses.send_if_modified(|addresses| addresses.remove(address))
     }
 
-    pub(crate) fn is_paused(&self, address: &str) -> bool {
+    pub(crate) fn is_reconnect_paused(&self, address: &str) -> bool {
         self.paused_addresses.borrow().contains(address)
     }
 }
@@ -73,12 +73,12 @@ mod tests {
         pacing.unreachable_addresses.send_replace(["a".into()].into());
         let pause = async {
             pacing.pause("a", &["a", "b", "c"].map(String::from), Duration::from_secs(20)).await;
-            assert!(!pacing.is_paused("a"));
+            assert!(!pacing.is_reconnect_paused("a"));
             pacing.unreachable_addresses.send_replace(BTreeSet::new());
         };
         tokio::join!(pause, async {
             sleep(Duration::from_secs(3)).await;
-            assert!(pacing.is_paused("a"));
+            assert!(pacing.is_reconnect_paused("a"));
             event(&pacing).await;
         });
         started_at.elapsed().as_secs()
@@ -100,7 +100,7 @@ mod tests {
                 "{address}"
             );
             let resume = async |pacing: &ReconnectPacing| {
-                pacing.resume_and_wait(address, Duration::from_secs(60)).await
+                pacing.end_pause_and_wait(address, Duration::from_secs(60)).await
             };
             assert_eq!(measure_pause_seconds(resume).await, seconds_when_resumed, "{address}");
         }

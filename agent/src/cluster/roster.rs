@@ -41,7 +41,7 @@ impl Roster {
             .collect();
         members.sort();
         members.dedup_by_key(|(id, _)| *id);
-        Some(Roster { log_index: message.index, members })
+        Some(Roster { log_index: message.log_index, members })
     }
 
     pub(crate) fn to_file(&self) -> CoordinatorsFile {
@@ -89,7 +89,7 @@ pub(crate) struct RosterStore {
     node_files: NodeFiles,
     /// The coordinator addresses in the agent's configuration. They are tried when no coordinator
     /// of the roster responds.
-    seeds: Vec<String>,
+    configured_addresses: Vec<String>,
 }
 
 impl RosterStore {
@@ -105,7 +105,7 @@ impl RosterStore {
                 stored_roster.with_effective_addresses(&configured_addresses),
             ),
             node_files,
-            seeds: configured_addresses,
+            configured_addresses,
         })
     }
 
@@ -115,13 +115,13 @@ impl RosterStore {
     }
 
     /// The configured coordinator addresses, which the roster may not contain.
-    pub(crate) fn seeds(&self) -> &[String] {
-        &self.seeds
+    pub(crate) fn configured_addresses(&self) -> &[String] {
+        &self.configured_addresses
     }
 
     /// The address at which this node reaches a coordinator that advertises `advertised`.
     pub(crate) fn effective_address(&self, advertised: &str) -> String {
-        effective_address(advertised, &self.seeds)
+        effective_address(advertised, &self.configured_addresses)
     }
 
     /// Adopts and saves a roster from a coordinator, if it is valid and newer than the current one.
@@ -148,7 +148,8 @@ impl RosterStore {
         );
         let node_files = self.node_files.clone();
         let file = received_roster.to_file();
-        self.newest.send_replace(received_roster.with_effective_addresses(&self.seeds));
+        self.newest
+            .send_replace(received_roster.with_effective_addresses(&self.configured_addresses));
         let save_task = tokio::task::spawn_blocking(move || node_files.save_coordinators(&file));
         save_task.await.expect("writing a file does not panic")
     }
@@ -157,7 +158,7 @@ impl RosterStore {
     pub(crate) fn addresses(&self) -> Vec<String> {
         let mut addresses: Vec<String> =
             self.newest.borrow().members.iter().map(|(_, address)| address.clone()).collect();
-        for configured_address in &self.seeds {
+        for configured_address in &self.configured_addresses {
             if !addresses.contains(configured_address) {
                 addresses.push(configured_address.clone());
             }
@@ -176,7 +177,7 @@ mod tests {
             member_id: *member_id,
             address: (*address).to_string(),
         };
-        Members { index, members: members.iter().map(entry).collect() }
+        Members { log_index: index, members: members.iter().map(entry).collect() }
     }
 
     #[tokio::test]

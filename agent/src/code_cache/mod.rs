@@ -143,7 +143,7 @@ impl CodeCache {
     }
 
     /// Opens a bundle for another node; `None` if nothing is shared under this name.
-    pub(crate) fn open_shared(&self, secret_name: SecretName) -> Option<SharedDownload> {
+    pub(crate) fn open_for_peer(&self, secret_name: SecretName) -> Option<SharedDownload> {
         let bundle_hash = match lock(&self.shared_bundles).get(&secret_name)? {
             SharedBundle::Partial(partial) => return Some(partial.clone()),
             SharedBundle::Complete(_, completed_at)
@@ -188,7 +188,8 @@ impl CodeCache {
     /// Evicts the least recently used bundles until the rest fit into `bytes_max`, or all but the
     /// newest if the disk is short of space. Also removes stale partial downloads.
     fn evict(&self, bytes_max: u64) {
-        let bytes_max = if disk::shortage(&self.directory).is_some() { 0 } else { bytes_max };
+        let bytes_max =
+            if disk::detect_shortage(&self.directory).is_some() { 0 } else { bytes_max };
         let entries = std::fs::read_dir(&self.directory).into_iter().flatten().flatten();
         let (complete_paths, partial_paths): (Vec<_>, Vec<_>) =
             entries.map(|entry| entry.path()).partition(|path| path.extension().is_none());

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use yard_agent_base::download::{DownloadProgress, SharedDownload};
 use yard_common::limits::CODE_LIST_BYTES_MAX;
-use yard_proto::internal::TreePiece;
+use yard_proto::internal::ContentPiece;
 use yard_runtime::archive::StreamChecker;
 use yard_runtime::digest::Hash;
 use yard_runtime::files::PRIVATE_MODE;
@@ -88,7 +88,7 @@ impl<'a> PartialBundle<'a> {
 
     /// Appends the next chunk of the bundle. If verification fails, all data is discarded and the
     /// download restarts from the beginning.
-    pub(crate) async fn append(&mut self, piece: TreePiece) -> Result<(), String> {
+    pub(crate) async fn append(&mut self, piece: ContentPiece) -> Result<(), String> {
         let file = Arc::clone(&self.file);
         let offset = self.received_bytes();
         let progress = DownloadProgress {
@@ -147,8 +147,8 @@ mod tests {
     use yard_agent_base::paths::Paths;
     use yard_runtime::archive::{ContentId, Entry, EntryKind, Manifest};
 
-    fn piece(data: &[u8]) -> TreePiece {
-        TreePiece { data: data.to_vec().into(), ..TreePiece::default() }
+    fn piece(data: &[u8]) -> ContentPiece {
+        ContentPiece { data: data.to_vec().into(), ..ContentPiece::default() }
     }
 
     #[tokio::test]
@@ -166,7 +166,7 @@ mod tests {
         let mut partial = PartialBundle::begin(&code_cache, bundle_hash).unwrap();
         let secret_name = partial.secret_name();
         partial.append(piece(&bundle_header)).await.unwrap();
-        let mut reader = code_cache.open_shared(secret_name).unwrap();
+        let mut reader = code_cache.open_for_peer(secret_name).unwrap();
         assert_eq!(
             reader.progress.borrow_and_update().downloaded_bytes,
             bundle_header.len() as u64
@@ -178,20 +178,20 @@ mod tests {
 
         let bundle_bytes = [&bundle_header[..], b"data"].concat();
         partial.append(piece(&bundle_bytes)).await.unwrap();
-        assert!(partial.is_complete() && code_cache.open_shared(secret_name).is_some());
+        assert!(partial.is_complete() && code_cache.open_for_peer(secret_name).is_some());
         partial.finish().unwrap();
         assert_eq!(std::fs::read(code_cache.bundle_path(bundle_hash)).unwrap(), bundle_bytes);
         assert_eq!(
-            code_cache.open_shared(secret_name).unwrap().progress.borrow().downloaded_bytes,
+            code_cache.open_for_peer(secret_name).unwrap().progress.borrow().downloaded_bytes,
             bundle_bytes.len() as u64
         );
-        assert!(code_cache.open_shared(bundle_hash).is_none(), "the hash is not secret");
+        assert!(code_cache.open_for_peer(bundle_hash).is_none(), "the hash is not secret");
 
         let abandoned = PartialBundle::begin(&code_cache, bundle_hash).unwrap();
         let secret_name = abandoned.secret_name();
         drop(abandoned);
         assert!(
-            code_cache.open_shared(secret_name).is_none()
+            code_cache.open_for_peer(secret_name).is_none()
                 && !code_cache.partial_path(bundle_hash).exists()
         );
     }

@@ -16,7 +16,7 @@ use std::process::Child;
 use yard_agent_base::cgroup::Cgroup;
 use yard_agent_base::paths::assignment_tag;
 use yard_agent_base::shim_dir::{RECORD_FILE, SHIM_INPUT_FILE};
-use yard_agent_shim::launch::{Assignment, ShimInput};
+use yard_agent_shim::launch::{AssignmentDetails, ShimInput};
 use yard_agent_shim::prepare::{FinishedAssignment, undo_all_steps};
 use yard_agent_shim::shim::message::{FromShim, ShimState};
 use yard_agent_shim::shim::record::RecordedState;
@@ -158,8 +158,8 @@ impl EventLoop {
         let main_processes = if is_same_boot { recorded_state.main_processes } else { Vec::new() };
         let mut orphans = Orphans::new(cgroup, marker_variable, main_processes);
         if let Some(shim_input) = shim_input {
-            orphans =
-                orphans.with_uid_from_scratch(&self.paths.scratch(shim_input.assignment.job, id));
+            orphans = orphans
+                .with_uid_of_scratch_owner(&self.paths.scratch(shim_input.assignment.job, id));
         }
         let have_all_exited = orphans.kill_remaining();
         if have_all_exited {
@@ -172,7 +172,7 @@ impl EventLoop {
     /// Removes an assignment's files and cgroup from the node, except its logs and outputs.
     pub(super) fn release_assignment(&mut self, id: AssignmentId) {
         self.cancel_wait_for_shim(id);
-        self.pending_refusals.remove(&id);
+        self.input_write_failures.remove(&id);
         let child = self.shims.remove(&id).and_then(ShimHandle::request_exit);
         self.cpu_allocator.free(id);
         self.staging.forget(id);
@@ -294,7 +294,7 @@ impl EventLoop {
         }
         if state.has_received_start {
             // Report how many tasks may start, in case the shim has truncated the chain.
-            self.on_shim_event(id, ShimEvent::Truncated(state.effective_len));
+            self.on_shim_event(id, ShimEvent::Truncated(state.startable_count));
         }
         if state.is_reaped {
             self.on_shim_event(id, ShimEvent::Reaped);
@@ -304,7 +304,7 @@ impl EventLoop {
     /// Handles timers, and polls the things that have no file descriptor to wait on: standby shims,
     /// exiting shims, orphans and disconnected shims.
     pub(super) fn poll_background_work(&mut self) -> Result<(), DriverError> {
-        let now_ms = sys::boot_ms();
+        let now_ms = sys::boot_clock_ms();
         if self.timers_due_at_ms.first().is_some_and(|at_ms| *at_ms <= now_ms) {
             self.timers_due_at_ms.retain(|at_ms| *at_ms > now_ms);
             self.inputs.push_back(Input::Tick);
@@ -359,7 +359,7 @@ impl EventLoop {
             prepare_failure: recorded_state.prepare_failure,
             has_received_start: recorded_state.has_received_start,
             started_count: recorded_state.started_count,
-            effective_len: recorded_state.effective_len,
+            startable_count: recorded_state.startable_count,
             exits: recorded_state.exits.iter().map(|exit| (*exit).into()).collect(),
             is_reaped: recorded_state.is_reaped,
             checkpoint: read_checkpoint(&directory),
@@ -397,10 +397,10 @@ impl EventLoop {
     pub(super) fn write_shim_inputs(
         &mut self,
         desired: &DesiredSet,
-        details: Vec<(AssignmentId, Assignment)>,
+        details: Vec<(AssignmentId, AssignmentDetails)>,
     ) -> Vec<AssignmentId> {
         let mut new_ids = Vec::new();
-        let mut details: BTreeMap<AssignmentId, Assignment> = details.into_iter().collect();
+        let mut details: BTreeMap<AssignmentId, AssignmentDetails> = details.into_iter().collect();
         let known_records = &self.persistent_state().records;
         let is_new = |desired_assignment: &&DesiredAssignment| {
             !known_records.contains_key(&desired_assignment.id)
@@ -414,7 +414,7 @@ impl EventLoop {
                 id: desired_assignment.id,
                 chain: desired_assignment.chain.clone(),
                 isolation: desired_assignment.isolation,
-                lease_extra_ms: desired_assignment.lease_extra_ms.unwrap_or(0),
+                lease_extra_ms: desired_assignment.lease_excess_ms.unwrap_or(0),
                 assignment: details_of_assignment,
                 settings: self.settings.clone(),
             };
@@ -426,7 +426,7 @@ impl EventLoop {
             }
             new_ids.push(desired_assignment.id);
         }
-        self.pending_refusals.extend(refusals);
+        self.input_write_failures.extend(refusals);
         new_ids
     }
 
@@ -435,7 +435,7 @@ impl EventLoop {
         for id in new_ids {
             if !self.persistent_state().records.contains_key(id) && !self.shims.contains_key(id) {
                 let _ = std::fs::remove_dir_all(self.paths.shim_dir(*id));
-                self.pending_refusals.remove(id);
+                self.input_write_failures.remove(id);
             }
         }
     }

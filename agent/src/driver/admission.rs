@@ -7,7 +7,7 @@ use super::shims::ShimHandle;
 use std::io;
 use std::path::Path;
 use yard_agent_base::disk;
-use yard_agent_base::shim_dir::{SHIM_INPUT_FILE, WRITABLE_LAYER};
+use yard_agent_base::shim_dir::{SHIM_INPUT_FILE, WRITABLE_LAYER_DIR};
 use yard_agent_base::task_files::write_prepare_error;
 use yard_agent_shim::launch::ShimInput;
 use yard_common::cause::PrepareStep;
@@ -39,7 +39,7 @@ impl EventLoop {
         id: AssignmentId,
         directory: &Path,
     ) -> Result<ShimHandle, Refusal> {
-        if let Some(refusal) = self.pending_refusals.remove(&id) {
+        if let Some(refusal) = self.input_write_failures.remove(&id) {
             return Err(refusal);
         }
         let shim_input = match read_shim_input(directory) {
@@ -57,7 +57,10 @@ impl EventLoop {
         if let Some(shim_input) = &shim_input {
             self.check_free_space(shim_input)?;
             let cpu_milli = shim_input.assignment.amounts.cpu_milli;
-            if self.settings.has_cpu_quota && cpu_milli > 0 && self.options.cgroups.has_cpusets() {
+            if self.settings.enforces_cpu_limits
+                && cpu_milli > 0
+                && self.options.cgroups.has_cpusets()
+            {
                 self.cpu_allocator.allocate(id, cpu_milli, directory)?;
             }
         }
@@ -71,7 +74,7 @@ impl EventLoop {
     /// Refuses the assignment if the disk is low on free space.
     fn check_free_space(&self, shim_input: &ShimInput) -> Result<(), Refusal> {
         let data_directory = self.paths.root();
-        let Some(shortage) = disk::shortage(data_directory) else { return Ok(()) };
+        let Some(shortage) = disk::detect_shortage(data_directory) else { return Ok(()) };
         let reason = format!(
             "less than {DISK_RESERVE_PERCENT} % of the {shortage} of the disk of node {} are free; \
              no new jobs start there until you free space in {}",
@@ -110,7 +113,7 @@ impl EventLoop {
             .tasks()
             .map(|(task, attempt)| self.paths.attempt_logs(assignment.job, task, attempt));
         let scratch = self.paths.scratch(assignment.job, id);
-        let directories = [scratch, self.paths.shim_dir(id).join(WRITABLE_LAYER)]
+        let directories = [scratch, self.paths.shim_dir(id).join(WRITABLE_LAYER_DIR)]
             .into_iter()
             .chain(log_directories)
             .collect();

@@ -70,7 +70,7 @@ pub(super) fn scan_shim_directories(
         let chain_len = agent_record.map_or(0, |record| record.assignment.chain.len());
         let requested_start_count = agent_record
             .filter(|record| record.instruction == ShimInstruction::Start)
-            .map(|record| record.effective_len);
+            .map(|record| record.unrecalled_task_count);
         let durable_exit_count = agent_record.map_or(0, |record| record.exited_count);
         // Treat an unreadable shim record as damaged. If the shim is dead, that means that every
         // task may have started.

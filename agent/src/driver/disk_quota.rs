@@ -46,12 +46,12 @@ struct MonitorState {
 }
 
 #[derive(Debug, Default)]
-struct SharedState {
+struct SharedMonitorState {
     state: Mutex<MonitorState>,
     state_changed: Condvar,
 }
 
-impl SharedState {
+impl SharedMonitorState {
     fn lock_state(&self) -> MutexGuard<'_, MonitorState> {
         // No code panics under this lock, and the state would remain valid if it did.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
@@ -61,7 +61,7 @@ impl SharedState {
 /// The handle of the measuring thread.
 #[derive(Debug)]
 pub(super) struct QuotaMonitor {
-    shared: Arc<SharedState>,
+    shared: Arc<SharedMonitorState>,
     wake_rx: UnixStream,
     thread: Option<JoinHandle<()>>,
 }
@@ -71,7 +71,7 @@ impl QuotaMonitor {
         let (wake_rx, wake_tx) = UnixStream::pair()?;
         wake_rx.set_nonblocking(true)?;
         wake_tx.set_nonblocking(true)?;
-        let shared = Arc::new(SharedState::default());
+        let shared = Arc::new(SharedMonitorState::default());
         let run = {
             let shared = shared.clone();
             move || run_measurements(&shared, &wake_tx)
@@ -126,7 +126,7 @@ impl Drop for QuotaMonitor {
     }
 }
 
-fn run_measurements(shared: &SharedState, wake_tx: &UnixStream) {
+fn run_measurements(shared: &SharedMonitorState, wake_tx: &UnixStream) {
     while let Some((id, quota)) = wait_until_due(shared) {
         let started_at = Instant::now();
         let should_continue = check_quota_unless_stopping(shared, id, &quota, wake_tx);
@@ -151,7 +151,7 @@ fn measurement_interval(duration: Duration, watched_count: usize) -> Duration {
 }
 
 /// Waits for the next measurement that is due. Returns `None` at shutdown.
-fn wait_until_due(shared: &SharedState) -> Option<(AssignmentId, DiskQuota)> {
+fn wait_until_due(shared: &SharedMonitorState) -> Option<(AssignmentId, DiskQuota)> {
     let mut monitor = shared.lock_state();
     loop {
         if monitor.is_stopping {
@@ -172,7 +172,7 @@ fn wait_until_due(shared: &SharedState) -> Option<(AssignmentId, DiskQuota)> {
 /// Measures one assignment, and wakes the driver if it exceeds its quota. Returns false at
 /// shutdown.
 fn check_quota_unless_stopping(
-    shared: &SharedState,
+    shared: &SharedMonitorState,
     id: AssignmentId,
     quota: &DiskQuota,
     mut wake_tx: &UnixStream,

@@ -3,7 +3,7 @@
 
 use super::admission::Refusal;
 use super::adopt;
-use super::clean::Cleaner;
+use super::cleaner::Cleaner;
 use super::cpus::CpuAllocator;
 use super::disk_quota::QuotaMonitor;
 use super::handle::{
@@ -32,7 +32,7 @@ use yard_agent_shim::launch::NodeSettings;
 use yard_agent_sys as sys;
 use yard_common::id::Sequence;
 use yard_core::agent::{
-    Action, Agent, AssignmentId, Fence, Input, LeaseDeadlines, PersistentState, Report,
+    Action, AgentAutomaton, AssignmentId, Fence, Input, LeaseDeadlines, PersistentState, Report,
 };
 use yard_runtime::reserved_space::is_disk_full;
 
@@ -51,13 +51,13 @@ pub(super) struct EventLoop {
     pub(super) paths: Paths,
     /// The lock on the agent's data directory, which is held until the driver stops.
     _lock: File,
-    automaton: Agent,
+    automaton: AgentAutomaton,
     store: Store,
     pub(super) lease_file: LeaseFile,
     pub(super) shims: BTreeMap<AssignmentId, ShimHandle>,
     /// Assignments whose shim input could not be written. They fail when the automaton asks to
     /// prepare them.
-    pub(super) pending_refusals: BTreeMap<AssignmentId, Refusal>,
+    pub(super) input_write_failures: BTreeMap<AssignmentId, Refusal>,
     /// Which assignments are fetching their data, or still have to save it.
     pub(super) staging: StagingState,
     /// Assignments that are waiting for their preflight check.
@@ -94,11 +94,11 @@ pub(super) struct EventLoop {
 fn lock_data_directory(paths: &Paths) -> Result<File, DriverError> {
     let io_error = |source| DriverError::Io { step: "lock the agent's directory", source };
     let lock = File::create(paths.root().join("lock")).map_err(io_error)?;
-    let timeout_at_ms = sys::boot_ms() + LOCK_TIMEOUT_MS;
+    let timeout_at_ms = sys::boot_clock_ms() + LOCK_TIMEOUT_MS;
     loop {
         match lock.try_lock() {
             Ok(()) => return Ok(lock),
-            Err(TryLockError::WouldBlock) if sys::boot_ms() < timeout_at_ms => {
+            Err(TryLockError::WouldBlock) if sys::boot_clock_ms() < timeout_at_ms => {
                 std::thread::sleep(Duration::from_millis(POLL_INTERVAL_MS));
             }
             Err(TryLockError::WouldBlock) => {
@@ -151,8 +151,13 @@ impl EventLoop {
         let quota_monitor =
             QuotaMonitor::start().map_err(io_error("start the disk quota monitor"))?;
         let lease = lease_file.read();
-        let (automaton, actions) =
-            Agent::restore(persistent_state, boot_id, adopted.shim_states, lease, sys::boot_ms());
+        let (automaton, actions) = AgentAutomaton::recover(
+            persistent_state,
+            boot_id,
+            adopted.shim_states,
+            lease,
+            sys::boot_clock_ms(),
+        );
         let mut event_loop = EventLoop {
             options,
             settings,
@@ -162,7 +167,7 @@ impl EventLoop {
             store,
             lease_file,
             shims: adopted.shims,
-            pending_refusals: BTreeMap::new(),
+            input_write_failures: BTreeMap::new(),
             staging: StagingState::default(),
             awaiting_preflight: BTreeSet::new(),
             last_failure_check_at_ms: None,
@@ -230,7 +235,7 @@ impl EventLoop {
     /// Steps the automaton until no input is pending.
     fn process_inputs(&mut self) -> Result<(), DriverError> {
         while !self.inputs.is_empty() {
-            let now_ms = sys::boot_ms();
+            let now_ms = sys::boot_clock_ms();
             let inputs = std::mem::take(&mut self.inputs);
             let action_lists =
                 inputs.into_iter().map(|input| self.automaton.step(input, now_ms)).collect();
@@ -291,7 +296,7 @@ impl EventLoop {
         let persistent_state = self.automaton.persistent_state();
         for (id, record) in &persistent_state.records {
             let Some(shim) = self.shims.get_mut(id) else { continue };
-            if let Some((stop, signal_at_ms)) = record.stop.zip(record.signal_at_ms) {
+            if let Some((stop, signal_at_ms)) = record.stop.zip(record.stop_signal_at_ms) {
                 shim.send_checkpoint_before_stop(stop.cause, signal_at_ms);
             }
             if let Some(number) = persistent_state.published_checkpoint(record) {
@@ -311,7 +316,7 @@ impl EventLoop {
 
     /// Blocks until a file descriptor is ready or a timer is due.
     fn wait_for_event(&self) -> Result<(), DriverError> {
-        let now_ms = sys::boot_ms();
+        let now_ms = sys::boot_clock_ms();
         let needs_polling = !self.orphans.is_empty()
             || !self.exiting_shims.is_empty()
             || self.standby_shims.has_unreaped_shims()
@@ -443,7 +448,7 @@ impl EventLoop {
         // a deadline moved earlier, or if the old lease had already expired, which it does at
         // `strict_until_ms`.
         let must_notify = old_lease.is_none_or(|old_lease| {
-            shortens_deadline(lease, old_lease) || old_lease.strict_until_ms <= sys::boot_ms()
+            shortens_deadline(lease, old_lease) || old_lease.strict_until_ms <= sys::boot_clock_ms()
         });
         if must_notify {
             self.shims.values_mut().for_each(ShimHandle::send_lease_changed);

@@ -18,7 +18,7 @@ use yard_agent_base::paths::Paths;
 use yard_agent_base::process;
 use yard_agent_base::store::StoreError;
 use yard_agent_data::packages;
-use yard_agent_shim::launch::{Assignment, NodeSettings};
+use yard_agent_shim::launch::{AssignmentDetails, NodeSettings};
 use yard_common::id::{JobId, Sequence};
 use yard_common::state::AssignmentState;
 use yard_core::agent::{
@@ -49,7 +49,7 @@ pub struct DriverOptions {
     pub runs_jobs_as_agent: bool,
     /// Whether a CPU request is a limit: whole CPUs are then exclusive to the job, and a fractional
     /// request becomes a CPU quota. Otherwise a CPU request is only a weight.
-    pub has_cpu_quota: bool,
+    pub enforces_cpu_limits: bool,
     /// The Unix accounts with root privileges that jobs may run as.
     pub root_logins: Vec<String>,
     /// Names or GIDs of the Unix groups that are removed from the processes of jobs.
@@ -154,7 +154,7 @@ pub struct ReleasedAssignment {
 /// A request to the driver's thread. Each is described at the method of [`DriverHandle`] that sends
 /// it.
 pub(super) enum Request {
-    ApplyDesiredSet(DesiredSet, Vec<(AssignmentId, Assignment)>, oneshot::Sender<()>),
+    ApplyDesiredSet(DesiredSet, Vec<(AssignmentId, AssignmentDetails)>, oneshot::Sender<()>),
     ApplyLease(LeaseDeadlines),
     Connected(Sequence, mpsc::Sender<Report>),
     Disconnected,
@@ -281,7 +281,7 @@ impl DriverHandle {
     pub async fn apply_desired_set(
         &self,
         desired: DesiredSet,
-        details: Vec<(AssignmentId, Assignment)>,
+        details: Vec<(AssignmentId, AssignmentDetails)>,
     ) -> Result<(), DriverError> {
         desired.validate()?;
         let (reply_tx, reply_rx) = oneshot::channel();
@@ -303,7 +303,7 @@ impl DriverHandle {
     ///
     /// # Errors
     /// If the driver has stopped.
-    pub async fn report_connected(
+    pub async fn notify_connected(
         &self,
         last_received: Sequence,
     ) -> Result<mpsc::Receiver<Report>, DriverError> {
@@ -317,7 +317,7 @@ impl DriverHandle {
     ///
     /// # Errors
     /// If the driver has stopped.
-    pub async fn report_disconnected(&self) -> Result<(), DriverError> {
+    pub async fn notify_disconnected(&self) -> Result<(), DriverError> {
         self.send(Request::Disconnected).await
     }
 
@@ -325,7 +325,7 @@ impl DriverHandle {
     ///
     /// # Errors
     /// If the driver has stopped.
-    pub async fn report_acknowledged(
+    pub async fn acknowledge_reports(
         &self,
         last_acknowledged: Sequence,
     ) -> Result<(), DriverError> {
@@ -396,7 +396,7 @@ impl DriverHandle {
     ///
     /// # Errors
     /// If the driver has stopped.
-    pub async fn report_stages_released(&self, id: AssignmentId) -> Result<(), DriverError> {
+    pub async fn report_data_released(&self, id: AssignmentId) -> Result<(), DriverError> {
         self.send(Request::StagesReleased(id)).await
     }
 
@@ -507,7 +507,7 @@ impl DriverOptions {
             cgroup_v1_roots: Vec::new(),
             runs_jobs_as_agent: self.runs_jobs_as_agent,
             has_device_bpf: false,
-            has_cpu_quota: self.has_cpu_quota,
+            enforces_cpu_limits: self.enforces_cpu_limits,
             root_logins: self.root_logins.clone(),
             dropped_groups: self.dropped_groups.clone(),
             is_managed: self.is_managed,

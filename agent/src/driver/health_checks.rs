@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 use yard_agent_base::shim_dir::SHIM_INPUT_FILE;
 use yard_agent_base::task_files::{open_for_appending, write_prepare_error};
 use yard_agent_shim::launch::ShimInput;
-use yard_agent_sys::{boot_ms, wall_ms};
+use yard_agent_sys::{boot_clock_ms, wall_ms};
 use yard_common::ExitCause;
 use yard_common::cause::{Fault, PrepareStep};
 use yard_common::format_rounded_duration;
@@ -108,7 +108,7 @@ impl EventLoop {
         if !exits.iter().any(|exit| is_failure(*exit, stop)) {
             return;
         }
-        let now_ms = boot_ms();
+        let now_ms = boot_clock_ms();
         let check_interval_ms_min = HEALTH_CHECK_TTL_MS;
         if self.last_failure_check_at_ms.is_some_and(|checked_at_ms| {
             now_ms < checked_at_ms.saturating_add(check_interval_ms_min)
@@ -262,7 +262,7 @@ mod tests {
         let unrequested_exit = |status| ObservedExit { status, was_stopped: false, rank: None };
         let stopped_exit =
             ObservedExit { status: ExitCause::Signaled(15), was_stopped: true, rank: None };
-        let stop = |cause| Some(ScheduledStop { cause, kill_at_ms: 0, is_requested: true });
+        let stop = |cause| Some(ScheduledStop { cause, kill_at_ms: 0, is_from_desired_set: true });
         let failed_exit = unrequested_exit(ExitCause::Exited(1));
         assert!(is_failure(failed_exit, None));
         assert!(is_failure(failed_exit, stop(ExitCause::Cancelled)), "it failed before the stop");

@@ -16,7 +16,7 @@
 mod actions;
 mod admission;
 mod adopt;
-mod clean;
+mod cleaner;
 mod cpus;
 mod disk_quota;
 mod event_loop;
@@ -27,7 +27,7 @@ mod shims;
 mod stages;
 mod standby;
 mod trash;
-mod unresponsive;
+mod unresponsive_shims;
 
 pub use handle::{
     AssignmentStatus, Driver, DriverError, DriverHandle, DriverOptions, ReleasedAssignment,

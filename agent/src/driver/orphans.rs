@@ -70,9 +70,9 @@ impl MarkerSearch {
 
 impl Orphans {
     pub(crate) fn new(cgroup: Cgroup, marker: String, main_processes: Vec<MainProcess>) -> Orphans {
-        let first_kill_at_ms = sys::boot_ms();
+        let first_kill_at_ms = sys::boot_clock_ms();
         let marker_search =
-            (!cgroup.is_available()).then_some(MarkerSearch { marker, result_rx: None });
+            (!cgroup.has_any_hierarchy()).then_some(MarkerSearch { marker, result_rx: None });
         Orphans {
             cgroup,
             marker_search,
@@ -86,7 +86,7 @@ impl Orphans {
     }
 
     /// Takes the job's uid from the owner of its scratch directory.
-    pub(crate) fn with_uid_from_scratch(self, scratch: &Path) -> Orphans {
+    pub(crate) fn with_uid_of_scratch_owner(self, scratch: &Path) -> Orphans {
         let owner = std::fs::metadata(scratch).ok().map(|metadata| metadata.uid());
         // Ignore root: most of its processes belong to no job.
         Orphans { job_uid: owner.filter(|uid| *uid != 0), ..self }
@@ -118,7 +118,7 @@ impl Orphans {
     /// Without a cgroup, a process that called `setsid` and cleared its environment is not found.
     /// The node's inventory reports the lack of cgroups.
     pub(crate) fn kill_remaining(&mut self) -> bool {
-        let now_ms = sys::boot_ms();
+        let now_ms = sys::boot_clock_ms();
         if now_ms < self.next_scan_at_ms {
             return false;
         }
@@ -165,7 +165,7 @@ impl Orphans {
 
     /// Describes the processes that still exist `STUCK_AFTER_KILL_MS` after the first kill.
     pub(crate) fn describe_stuck(&self) -> Option<String> {
-        let is_stuck = sys::boot_ms() >= self.first_kill_at_ms + STUCK_AFTER_KILL_MS;
+        let is_stuck = sys::boot_clock_ms() >= self.first_kill_at_ms + STUCK_AFTER_KILL_MS;
         is_stuck.then(|| process::describe(&self.remaining_pids))
     }
 }

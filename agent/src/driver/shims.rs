@@ -1,7 +1,7 @@
 //! The driver's view of one shim: its process, its connection, and the commands sent to it.
 
 use super::standby::{ShimProcess, StandbyShims};
-use super::unresponsive::{KillTarget, PendingKill};
+use super::unresponsive_shims::{KillTarget, PendingKill};
 use nix::sys::socket::getsockopt;
 use nix::sys::socket::sockopt::PeerCredentials;
 use std::fs::{File, OpenOptions, TryLockError};
@@ -14,7 +14,7 @@ use yard_agent_base::shim_dir::{AGENT_SOCKET, LOCK_FILE, LOG_FILE};
 use yard_agent_base::wire::{FramedConnection, WireError, short_socket_path};
 use yard_agent_shim::shim::assign_standby;
 use yard_agent_shim::shim::message::{FromShim, ToShim};
-use yard_agent_sys::boot_ms;
+use yard_agent_sys::boot_clock_ms;
 use yard_common::ExitCause;
 use yard_core::agent::{AssignmentId, Permit};
 
@@ -105,7 +105,7 @@ impl ShimHandle {
             match assign_standby(process.connection.fd(), &directory, &lock, &log) {
                 Ok(()) => break process,
                 // The standby shim has just exited; take another.
-                Err(error) if process.was_standby => {
+                Err(error) if process.is_started_as_standby => {
                     standby_shims.discard_taken(process, id, &error);
                 }
                 Err(error) => return Err(error),
@@ -220,7 +220,7 @@ impl ShimHandle {
         }
         if let Some(pending_kill) = self.pending_kill.as_mut().filter(|_| !messages.is_empty()) {
             let reports_stuck = |message: &FromShim| matches!(message, FromShim::Stuck(_));
-            pending_kill.on_message(messages.iter().any(reports_stuck), boot_ms());
+            pending_kill.on_message(messages.iter().any(reports_stuck), boot_clock_ms());
         }
         messages
     }
@@ -273,7 +273,7 @@ impl ShimHandle {
     /// it.
     fn track_kill(&mut self) {
         if !self.is_reaped {
-            self.pending_kill.get_or_insert_with(|| PendingKill::new(boot_ms()));
+            self.pending_kill.get_or_insert_with(|| PendingKill::new(boot_clock_ms()));
         }
     }
 

@@ -15,7 +15,7 @@ use std::io::Write;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
 use yard_agent_base::task_files::open_for_appending;
-use yard_agent_shim::launch::{Assignment, ShimInput};
+use yard_agent_shim::launch::{AssignmentDetails, ShimInput};
 use yard_common::cause::{Fault, PrepareStep};
 use yard_core::agent::{AssignmentId, DesiredPhase, Input, ShimEvent};
 
@@ -28,7 +28,7 @@ const SAVE_TIMEOUT_AFTER_STOP_MS: u64 = 120_000;
 #[derive(Clone, Debug)]
 pub struct StagingOptions {
     /// Whether an assignment has any stage.
-    pub has_stages: fn(&Assignment) -> bool,
+    pub has_stages: fn(&AssignmentDetails) -> bool,
     /// The queue of the staging task.
     pub queue: mpsc::Sender<StageRequest>,
 }
@@ -47,7 +47,7 @@ pub enum StageRequest {
         timeout_ms: u64,
     },
     /// Release the fetched data, even if it is incomplete. The reply is
-    /// `DriverHandle::report_stages_released`.
+    /// `DriverHandle::report_data_released`.
     Release(AssignmentId),
 }
 

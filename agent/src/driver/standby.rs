@@ -32,7 +32,7 @@ const CGROUP_PREFIX: &str = "ready-";
 pub(super) struct ShimProcess {
     pub(super) connection: FramedConnection,
     pub(super) child: Child,
-    pub(super) was_standby: bool,
+    pub(super) is_started_as_standby: bool,
 }
 
 /// A standby shim.
@@ -108,7 +108,7 @@ impl StandbyShims {
         for (_, cgroup) in exited_shims {
             cgroup.remove();
         }
-        let now_ms = sys::boot_ms();
+        let now_ms = sys::boot_clock_ms();
         if self.start_due_at_ms().is_none_or(|at_ms| at_ms > now_ms) {
             return;
         }
@@ -129,7 +129,8 @@ impl StandbyShims {
     }
 
     fn start_standby(&self, cgroup_name: &str) -> io::Result<StandbyShim> {
-        let cgroup = self.cgroups.create_v1_cgroup(cgroup_name).map_err(io::Error::other)?;
+        let cgroup =
+            self.cgroups.create_in_v1_hierarchies(cgroup_name).map_err(io::Error::other)?;
         let shims_cgroup = self.cgroups.cgroup_named(SHIMS_CGROUP);
         let is_started_as_standby = true;
         let process = spawn_shim(
@@ -143,7 +144,7 @@ impl StandbyShims {
     /// Returns a shim process for an assignment: a ready standby shim, whose cgroups are renamed
     /// for the assignment, or else a new process.
     pub(super) fn take_or_spawn(&mut self, id: AssignmentId) -> io::Result<ShimProcess> {
-        self.next_start_at_ms = self.next_start_at_ms.max(sys::boot_ms() + START_DELAY_MS);
+        self.next_start_at_ms = self.next_start_at_ms.max(sys::boot_clock_ms() + START_DELAY_MS);
         let assignment_cgroup = self.cgroups.cgroup_named(&assignment_tag(id));
         while let Some(index) = self.poll_for_ready_shim() {
             let StandbyShim { process, cgroup, .. } = self.idle_shims.remove(index);
@@ -153,7 +154,7 @@ impl StandbyShims {
             }
         }
         let assignment_cgroup =
-            self.cgroups.create_v1_cgroup(&assignment_tag(id)).map_err(io::Error::other)?;
+            self.cgroups.create_in_v1_hierarchies(&assignment_tag(id)).map_err(io::Error::other)?;
         let is_started_as_standby = false;
         spawn_shim(&self.program, assignment_cgroup.v1_directories(), is_started_as_standby)
     }
@@ -228,6 +229,6 @@ fn spawn_shim<'a>(
     Ok(ShimProcess {
         connection: FramedConnection::new(agent_socket)?,
         child,
-        was_standby: is_started_as_standby,
+        is_started_as_standby,
     })
 }

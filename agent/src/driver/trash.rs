@@ -49,7 +49,7 @@ pub struct CleanupFailure {
 /// The handle of the thread that supervises the sweep process. Dropping it stops both.
 #[derive(Debug)]
 pub(super) struct Sweeper {
-    wake_tx: Option<UnixStream>,
+    command_tx: Option<UnixStream>,
     thread: Option<JoinHandle<()>>,
     external_failures: ExternalFailures,
 }
@@ -74,7 +74,7 @@ impl Sweeper {
             program,
             trash_directory,
             status_tx,
-            wake_rx: command_rx,
+            command_rx,
             quarantined_entries: BTreeMap::new(),
             failed_entries: BTreeMap::new(),
             is_sweep_pending: true,
@@ -83,7 +83,7 @@ impl Sweeper {
         };
         let builder = std::thread::Builder::new().name("yard-sweep".into());
         let thread = builder.spawn(move || supervisor.run())?;
-        Ok(Sweeper { wake_tx: Some(command_tx), thread: Some(thread), external_failures })
+        Ok(Sweeper { command_tx: Some(command_tx), thread: Some(thread), external_failures })
     }
 
     pub(super) fn notify_new_entry(&self) {
@@ -96,7 +96,7 @@ impl Sweeper {
     }
 
     /// Replaces the list of failed removals outside the trash, which are reported with the others.
-    pub(super) fn set_external_failures(&self, failures: &BTreeMap<PathBuf, String>) {
+    pub(super) fn set_failures_outside_trash(&self, failures: &BTreeMap<PathBuf, String>) {
         let with_text_path =
             |(path, reason): (&PathBuf, &String)| (path.display().to_string(), reason.clone());
         let failures: BTreeMap<String, String> = failures.iter().map(with_text_path).collect();
@@ -111,13 +111,13 @@ impl Sweeper {
 
     fn send_command(&self, command: u8) {
         // A full socket buffer means that a wakeup is already pending.
-        let _ = self.wake_tx.as_ref().map(|mut command_tx| command_tx.write(&[command]));
+        let _ = self.command_tx.as_ref().map(|mut command_tx| command_tx.write(&[command]));
     }
 }
 
 impl Drop for Sweeper {
     fn drop(&mut self) {
-        drop(self.wake_tx.take());
+        drop(self.command_tx.take());
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
@@ -143,7 +143,7 @@ struct Supervisor {
     program: PathBuf,
     trash_directory: PathBuf,
     status_tx: watch::Sender<Option<CleanupFailure>>,
-    wake_rx: UnixStream,
+    command_rx: UnixStream,
     /// The quarantined entries, with the reasons.
     quarantined_entries: BTreeMap<String, String>,
     /// The entries that the last sweep could not remove, with the reasons.
@@ -160,7 +160,7 @@ impl Supervisor {
         for name in self.names_with_suffix(QUARANTINE_SUFFIX) {
             self.quarantined_entries.insert(name, INTERRUPTED_REASON.into());
         }
-        self.retry_first_interruptions();
+        self.mark_first_interruptions_for_retry();
         self.quarantine_in_progress(INTERRUPTED_REASON);
         loop {
             if self.sweep_process.is_none()
@@ -232,7 +232,7 @@ impl Supervisor {
             let wait_ms = wake_at.saturating_duration_since(Instant::now()).as_millis() + 1;
             PollTimeout::try_from(wait_ms).unwrap_or(PollTimeout::MAX)
         });
-        let mut fds = vec![PollFd::new(self.wake_rx.as_fd(), PollFlags::POLLIN)];
+        let mut fds = vec![PollFd::new(self.command_rx.as_fd(), PollFlags::POLLIN)];
         fds.extend(
             self.sweep_process
                 .iter()
@@ -259,7 +259,7 @@ impl Supervisor {
     /// Reads commands from the command socket. Returns false at shutdown.
     fn read_commands(&mut self) -> bool {
         let mut commands = [0; 64];
-        match self.wake_rx.read(&mut commands) {
+        match self.command_rx.read(&mut commands) {
             Ok(0) => return false,
             Ok(count) => {
                 self.is_sweep_pending = true;
@@ -327,7 +327,7 @@ impl Supervisor {
 
     /// Replaces the in-progress mark with the retry mark on entries whose removal was interrupted
     /// for the first time, so that they get one more try.
-    fn retry_first_interruptions(&self) {
+    fn mark_first_interruptions_for_retry(&self) {
         for name in self.names_with_suffix(IN_PROGRESS_SUFFIX) {
             let unmarked_name = name.strip_suffix(IN_PROGRESS_SUFFIX).unwrap_or(&name);
             if !unmarked_name.ends_with(RETRY_SUFFIX) {

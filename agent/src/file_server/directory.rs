@@ -52,11 +52,11 @@ const FORBIDDEN_EXACT_DIRS: [&str; 7] =
 ///
 /// # Errors
 /// A message that explains why the directory cannot be served.
-pub(crate) fn prepare_for_export(directory: &Path, data_dir: &Path) -> Result<(), String> {
+pub(crate) fn prepare_for_serving(directory: &Path, data_dir: &Path) -> Result<(), String> {
     if !geteuid().is_root() {
         return Err("the agent must run as root to serve files".into());
     }
-    check_not_system_directory(directory, data_dir)?;
+    check_not_system_or_data_directory(directory, data_dir)?;
     check_only_root_can_replace(directory)?;
     create_if_missing(directory).map_err(io_error_formatter("make", directory))?;
     let marker_path = directory.join(MARKER_FILE);
@@ -71,7 +71,7 @@ pub(crate) fn prepare_for_export(directory: &Path, data_dir: &Path) -> Result<()
 
 /// Checks that a directory is still the one that [`prepare_for_serving`] prepared.
 pub(crate) fn check_prepared(directory: &Path, data_dir: &Path) -> Result<(), String> {
-    check_not_system_directory(directory, data_dir)?;
+    check_not_system_or_data_directory(directory, data_dir)?;
     check_only_root_can_replace(directory)?;
     let display_path = directory.display();
     match fs::symlink_metadata(directory.join(MARKER_FILE)) {
@@ -136,7 +136,7 @@ fn read_disk_space(directory: &Path) -> Result<DiskSpace, String> {
     })
 }
 
-fn check_not_system_directory(directory: &Path, data_dir: &Path) -> Result<(), String> {
+fn check_not_system_or_data_directory(directory: &Path, data_dir: &Path) -> Result<(), String> {
     let overlaps = |path: &Path| path.starts_with(directory) || directory.starts_with(path);
     let is_system = directory.parent().is_none()
         || FORBIDDEN_EXACT_DIRS.iter().any(|path| directory == Path::new(path))
@@ -213,7 +213,7 @@ mod tests {
         let temp_dir = tempfile::tempdir().unwrap();
         let served_dir = temp_dir.path().join("srv/data");
         let data_dir = Path::new(DATA_DIR);
-        prepare_for_export(&served_dir, data_dir).unwrap();
+        prepare_for_serving(&served_dir, data_dir).unwrap();
         assert_eq!(fs::metadata(&served_dir).unwrap().mode() & 0o7777, 0o1777);
         assert_eq!(fs::metadata(served_dir.parent().unwrap()).unwrap().mode() & 0o7777, 0o755);
         assert_eq!(check_prepared(&served_dir, data_dir), Ok(()));
@@ -224,9 +224,9 @@ mod tests {
         assert!(!served_dir.exists());
         // An existing directory keeps its mode.
         DirBuilder::new().mode(0o750).create(&served_dir).unwrap();
-        prepare_for_export(&served_dir, data_dir).unwrap();
+        prepare_for_serving(&served_dir, data_dir).unwrap();
         assert_eq!(fs::metadata(&served_dir).unwrap().mode() & 0o7777, 0o750);
-        prepare_for_export(&served_dir, data_dir).unwrap();
+        prepare_for_serving(&served_dir, data_dir).unwrap();
     }
 
     /// Like all tests whose names end in `_as_root`, this one must be run by root.
@@ -237,37 +237,39 @@ mod tests {
         for system_dir in
             ["/", "/etc", "/etc/x", "/var/lib", "/tmp", "/var/lib/yard/x", "/usr/local/a"]
         {
-            let error = prepare_for_export(Path::new(system_dir), data_dir).unwrap_err();
+            let error = prepare_for_serving(Path::new(system_dir), data_dir).unwrap_err();
             assert!(error.contains("belongs to the system"), "{error}");
         }
         let temp_dir = tempfile::tempdir().unwrap();
         let path_of = |name: &str| temp_dir.path().join(name);
-        let error = prepare_for_export(&path_of("agent/x"), &path_of("agent")).unwrap_err();
+        let error = prepare_for_serving(&path_of("agent/x"), &path_of("agent")).unwrap_err();
         assert!(error.contains("belongs to the system"), "{error}");
-        assert!(prepare_for_export(temp_dir.path(), &path_of("agent")).is_err());
+        assert!(prepare_for_serving(temp_dir.path(), &path_of("agent")).is_err());
         symlink("/etc", path_of("link")).unwrap();
-        let error = prepare_for_export(&path_of("link/x"), data_dir).unwrap_err();
+        let error = prepare_for_serving(&path_of("link/x"), data_dir).unwrap_err();
         assert!(error.contains("link is a symlink"), "{error}");
         fs::write(path_of("file"), "").unwrap();
         assert!(
-            prepare_for_export(&path_of("file"), data_dir).unwrap_err().contains("not a directory")
+            prepare_for_serving(&path_of("file"), data_dir)
+                .unwrap_err()
+                .contains("not a directory")
         );
         fs::create_dir_all(path_of("ann/data")).unwrap();
         let nobody_uid = 65_534;
         chown(path_of("ann"), Some(nobody_uid), None).unwrap();
-        let error = prepare_for_export(&path_of("ann/data"), data_dir).unwrap_err();
+        let error = prepare_for_serving(&path_of("ann/data"), data_dir).unwrap_err();
         assert!(error.contains("ann is not controlled by root alone"), "{error}");
         // A user may own the directory itself, provided that only root can write to its parents.
-        assert_eq!(prepare_for_export(&path_of("ann"), data_dir), Ok(()));
+        assert_eq!(prepare_for_serving(&path_of("ann"), data_dir), Ok(()));
         fs::set_permissions(temp_dir.path(), Permissions::from_mode(0o1777)).unwrap();
         assert!(
-            prepare_for_export(&path_of("ann"), data_dir)
+            prepare_for_serving(&path_of("ann"), data_dir)
                 .unwrap_err()
                 .contains("not controlled by root alone")
         );
         fs::set_permissions(temp_dir.path(), Permissions::from_mode(0o777)).unwrap();
         assert!(
-            prepare_for_export(&path_of("new"), data_dir)
+            prepare_for_serving(&path_of("new"), data_dir)
                 .unwrap_err()
                 .contains("not controlled by root alone")
         );

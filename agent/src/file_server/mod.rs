@@ -20,7 +20,7 @@ mod server;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use directory::{check_prepared, prepare_for_export};
+pub(crate) use directory::{check_prepared, prepare_for_serving};
 pub(crate) use server::kill_server;
 
 use client::{NfsClient, ProbeError};
@@ -53,7 +53,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(3_600);
 /// How long the server may take to start before a problem is reported.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 /// The first backoff step before an exited server is restarted. Jitter may halve the delay.
-const SERVER_RESTART_DELAY_MS_MIN: u64 = 500;
+const SERVER_RESTART_FIRST_STEP_MS: u64 = 500;
 /// The longest delay before an exited server is restarted.
 const SERVER_RESTART_DELAY_MS_MAX: u64 = 60_000;
 /// How often to retry an export that the server rejected: its disk may have been mounted since.
@@ -260,7 +260,10 @@ impl Supervisor {
             changed_or_started_at: now,
             server_process: ServerProcess::Stopped,
             last_failure: None,
-            restart_backoff: Backoff::new(SERVER_RESTART_DELAY_MS_MIN, SERVER_RESTART_DELAY_MS_MAX),
+            restart_backoff: Backoff::new(
+                SERVER_RESTART_FIRST_STEP_MS,
+                SERVER_RESTART_DELAY_MS_MAX,
+            ),
             restart_at: now,
             reloaded_at: now,
             is_restart_pending: false,

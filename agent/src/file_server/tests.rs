@@ -121,7 +121,7 @@ async fn exports_survive_agent_restarts_and_server_crashes_as_root() {
     let mut node = TestNode::new();
     let data_export = node.export(7, "data");
     let extra_export = node.export(8, "more");
-    prepare_for_export(Path::new(&*data_export.directory), node.paths().root()).unwrap();
+    prepare_for_serving(Path::new(&*data_export.directory), node.paths().root()).unwrap();
     node.start_agent();
     node.set_exports(vec![data_export.clone()], &["10.0.0.0/24"]);
     node.wait_for_export_statuses(&[SERVED]).await;
@@ -129,7 +129,7 @@ async fn exports_survive_agent_restarts_and_server_crashes_as_root() {
     // The second directory is missing, as on a replaced node. The agent must not create it.
     node.set_exports(vec![data_export.clone(), extra_export.clone()], &["10.0.0.0/24"]);
     node.wait_for_export_statuses(&[SERVED, "is its disk mounted"]).await;
-    prepare_for_export(Path::new(&*extra_export.directory), node.paths().root()).unwrap();
+    prepare_for_serving(Path::new(&*extra_export.directory), node.paths().root()).unwrap();
     node.set_exports(vec![data_export.clone(), extra_export.clone()], &["10.0.0.0/24", "10.0.1.7"]);
     node.wait_for_export_statuses(&[SERVED, SERVED]).await;
     assert_eq!(node.server_pid(), Some(first_pid), "the server keeps running");
@@ -161,7 +161,7 @@ async fn exports_survive_agent_restarts_and_server_crashes_as_root() {
 async fn a_port_conflict_is_reported_as_root() {
     let mut node = TestNode::new();
     let data_export = node.export(7, "data");
-    prepare_for_export(Path::new(&*data_export.directory), node.paths().root()).unwrap();
+    prepare_for_serving(Path::new(&*data_export.directory), node.paths().root()).unwrap();
     let conflicting_listener = TcpListener::bind(("0.0.0.0", node.port)).unwrap();
     node.start_agent();
     node.set_exports(vec![data_export], &[]);

@@ -35,7 +35,7 @@ pub(crate) struct GpuScan {
     /// The GPUs, in NVML's order. A GPU in MIG mode is replaced by its instances.
     pub(crate) devices: Vec<GpuDevice>,
     /// Information that is only displayed; one entry per device, in the same order.
-    pub(crate) details: Vec<GpuDetail>,
+    pub(crate) details: Vec<GpuDisplayInfo>,
     /// The measurements from which health conditions are derived. May include GPUs that are no
     /// longer in `devices`.
     pub(crate) readings: Vec<GpuReading>,
@@ -70,7 +70,7 @@ pub(crate) struct DriverVersions {
 /// Information about a device that is only displayed. Values that NVML does not report are 0 or
 /// empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct GpuDetail {
+pub(crate) struct GpuDisplayInfo {
     pub(crate) uuid: String,
     /// For a MIG instance, the UUID of its GPU; otherwise empty.
     pub(crate) parent_uuid: String,
@@ -246,7 +246,7 @@ fn scan_gpu(
         instance_reading.throttle_reason = gpu_reading.throttle_reason;
         instance_reading.uses_system_memory |= gpu_reading.uses_system_memory;
         scan.readings.push(instance_reading);
-        scan.details.push(GpuDetail {
+        scan.details.push(GpuDisplayInfo {
             uuid: instance_uuid.clone(),
             parent_uuid: uuid.clone(),
             numa_node: instance.numa_node_id().ok().or(detail.numa_node),
@@ -309,7 +309,7 @@ fn take_reading(
 ) -> Result<GpuReading, NvmlError> {
     let (total_bytes, used_bytes) = read_memory_bytes(device)?;
     let mut reading = GpuReading::healthy(uuid, total_bytes);
-    reading.used_bytes = used_bytes;
+    reading.used_memory_bytes = used_bytes;
     // This query succeeds only where GPU memory is a NUMA node.
     reading.uses_system_memory = device.numa_node_id().is_ok();
     let uncorrected_count_result =
@@ -398,10 +398,10 @@ fn format_throttle_reasons(reasons: ThrottleReasons) -> String {
     names.collect::<Vec<_>>().join(" ")
 }
 
-fn read_detail(device: &Device<'_>, uuid: String, name: &str) -> GpuDetail {
+fn read_detail(device: &Device<'_>, uuid: String, name: &str) -> GpuDisplayInfo {
     let corrected_count_result =
         device.total_ecc_errors(MemoryError::Corrected, EccCounter::Volatile);
-    GpuDetail {
+    GpuDisplayInfo {
         uuid,
         parent_uuid: String::new(),
         name: name.to_string(),

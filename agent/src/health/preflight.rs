@@ -97,7 +97,10 @@ fn first_problem(readings: &[GpuReading], request: &PreflightRequest) -> Option<
                         (format!("in use by process {} of another job", reading.processes[0]), true)
                     }
                     (None, None) if request.is_exclusive && reading.is_dirty() => (
-                        format!("{} MiB are in use, but by no process", reading.used_bytes >> 20),
+                        format!(
+                            "{} MiB are in use, but by no process",
+                            reading.used_memory_bytes >> 20
+                        ),
                         true,
                     ),
                     (None, None) => return None,
@@ -154,7 +157,7 @@ mod tests {
     #[test]
     fn leftover_memory_and_processes_are_transient_problems() {
         let mut reading = GpuReading::healthy("a", 80 << 30);
-        reading.used_bytes = 40 << 30;
+        reading.used_memory_bytes = 40 << 30;
         assert!(
             first_problem(&[reading.clone()], &exclusive_request(&["a"])).unwrap().is_transient
         );
@@ -163,7 +166,7 @@ mod tests {
             None,
             "a shared GPU may have memory in use"
         );
-        reading.used_bytes = 1 << 30;
+        reading.used_memory_bytes = 1 << 30;
         reading.processes = vec![7];
         assert!(
             first_problem(&[reading.clone()], &exclusive_request(&["a"])).unwrap().is_transient

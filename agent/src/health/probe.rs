@@ -19,7 +19,7 @@ use yard_health::{DriverResponse, GpuReading};
 const ROUNDS_PER_LIBRARY_LOAD: u32 = 30;
 /// The factor by which the probe interval grows while a GPU awaits a reset and all GPUs are idle,
 /// so that the reset is unlikely to collide with a round.
-const RESET_INTERVAL_FACTOR: u32 = 6;
+const PROBE_SLOWDOWN_FOR_GPU_RESET: u32 = 6;
 /// How often a Tokio task that waits for a round checks whether the round hangs.
 const HANG_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -288,7 +288,7 @@ fn run_probe_loop(
             run_round(options, job_processes, &mut library, &mut scan_cache, step_tracker);
         if !scan.devices.is_empty() {
             step_tracker.begin_step(None);
-            scan.unusable_reason = unified_memory_device.ensure_present(options);
+            scan.unusable_reason = unified_memory_device.create_or_describe_problem(options);
         }
         if scan.unusable_reason.is_some() {
             scan.devices.iter_mut().for_each(|device| device.healthy = false);
@@ -297,7 +297,7 @@ fn run_probe_loop(
         let interval = if nvml_unload_flag.is_set() {
             library = None;
             if are_gpus_idle {
-                options.probe_interval * RESET_INTERVAL_FACTOR
+                options.probe_interval * PROBE_SLOWDOWN_FOR_GPU_RESET
             } else {
                 options.probe_interval
             }
@@ -350,7 +350,7 @@ fn run_round(
 mod tests {
     use super::*;
 
-    fn round_with_healthy_gpus(uuids: &[&str]) -> ProbeResult {
+    fn result_with_healthy_gpus(uuids: &[&str]) -> ProbeResult {
         let readings = uuids.iter().map(|uuid| GpuReading::healthy(uuid, 1)).collect();
         let scan = GpuScan { readings, ..GpuScan::default() };
         ProbeResult { round_number: 3, detection: GpuDetection::Nvml, scan }
@@ -363,7 +363,7 @@ mod tests {
         step_tracker.begin_step(Some(&"b".to_string()));
         assert_eq!(step_tracker.hung_step(Duration::ZERO), Some(Some("b".into())));
         assert_eq!(step_tracker.hung_step(Duration::from_secs(3_600)), None);
-        let result = with_hang_marked(&round_with_healthy_gpus(&["a", "b"]), Some("b"));
+        let result = with_hang_marked(&result_with_healthy_gpus(&["a", "b"]), Some("b"));
         let responses: Vec<_> = result
             .scan
             .readings
@@ -376,7 +376,7 @@ mod tests {
 
     #[test]
     fn a_hang_outside_a_gpu_query_clears_all_readings() {
-        let result = with_hang_marked(&round_with_healthy_gpus(&["a", "b"]), None);
+        let result = with_hang_marked(&result_with_healthy_gpus(&["a", "b"]), None);
         assert_eq!((result.detection, result.scan.readings.len()), (GpuDetection::TimedOut, 0));
     }
 }

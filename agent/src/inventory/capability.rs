@@ -15,7 +15,7 @@ use yard_agent_base::search_path::candidate_paths;
 use yard_agent_base::secret_files;
 use yard_agent_data::packages;
 use yard_agent_shim::prepare::namespaces_are_possible;
-use yard_agent_volumes::mounts::KINDS;
+use yard_agent_volumes::mounts::VOLUME_KINDS;
 use yard_common::capability::{KNOWN_CAPABILITIES, Support};
 use yard_common::limits::LABEL_BYTES_MAX;
 use yard_common::spec::run::Launch;
@@ -83,7 +83,7 @@ pub(super) fn gang_capability(port: &Result<u16, String>) -> Capability {
     let explain =
         |reason: &String| format!("the agent does not listen for other nodes: {reason}").into();
     Capability {
-        name: capability::GANG.into(),
+        name: capability::GANG_CONNECTIONS.into(),
         details: port_text.unwrap_or_default().into(),
         unavailable_reason: port.as_ref().err().map(explain),
     }
@@ -103,7 +103,7 @@ pub(super) fn egress_capability(has_cgroup_bpf: bool) -> Capability {
 /// job needs it.
 pub(super) fn shared_dir_capability(directory: &Path) -> Capability {
     let path_text = directory.to_string_lossy();
-    let name = capability::SHARED.into();
+    let name = capability::SHARED_DIRECTORY.into();
     if path_text.len() <= LABEL_BYTES_MAX {
         Capability { name, details: path_text.into(), unavailable_reason: None }
     } else {
@@ -133,9 +133,10 @@ pub(super) fn mount_capabilities(
             details: program_result.unwrap_or_default().into(),
         }
     };
-    let built_in_kinds = KINDS.iter().filter(|kind| kind.name != capability::CUSTOM_VOLUME_KIND);
     let built_in_kinds =
-        built_in_kinds.map(move |kind| detect_kind(kind.name, &|| kind.find_client_path()));
+        VOLUME_KINDS.iter().filter(|kind| kind.name != capability::CUSTOM_VOLUME_KIND);
+    let built_in_kinds =
+        built_in_kinds.map(move |kind| detect_kind(kind.name, &|| kind.find_writing_client_path()));
     let custom_kinds = custom_programs.iter().map(move |(name, path)| {
         let find_program = || {
             if Path::new(path).is_file() {

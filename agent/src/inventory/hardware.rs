@@ -52,19 +52,19 @@ fn parse_cpu_model(cpuinfo: &str) -> String {
     let parse_model = |line: &str| {
         let (key, value) = line.split_once(':')?;
         let key = key.trim();
-        (key == "model name" || key == "Processor").then(|| truncate_label(value.trim()))
+        (key == "model name" || key == "Processor").then(|| truncate_text(value.trim()))
     };
     cpuinfo.lines().find_map(parse_model).unwrap_or_default()
 }
 
 /// Reads a small sysfs file, trimmed and truncated.
 pub(super) fn read_attribute(path: &Path) -> Option<String> {
-    fs::read_to_string(path).ok().map(|text| truncate_label(text.trim()))
+    fs::read_to_string(path).ok().map(|text| truncate_text(text.trim()))
 }
 
 /// Truncates text to the size limit of a short string in the inventory, which is that of a node
 /// label. Assumes four bytes per character.
-fn truncate_label(text: &str) -> String {
+fn truncate_text(text: &str) -> String {
     text.chars().take(LABEL_BYTES_MAX / 4).collect()
 }
 
@@ -110,7 +110,7 @@ fn read_interfaces(sysfs_root: &Path) -> Vec<NetworkInterface> {
             .map(|device| describe_rdma_device(sysfs_root, device))
             .unwrap_or_default();
         Some(NetworkInterface {
-            name: truncate_label(name),
+            name: truncate_text(name),
             speed_mbit: speed_mbit.unwrap_or(0),
             is_up,
             rdma_description,
@@ -123,7 +123,7 @@ fn read_interfaces(sysfs_root: &Path) -> Vec<NetworkInterface> {
         let rdma_description = describe_rdma_device(sysfs_root, &device);
         if !interfaces.iter().any(|interface| interface.rdma_description == rdma_description) {
             interfaces.push(NetworkInterface {
-                name: truncate_label(&device),
+                name: truncate_text(&device),
                 rdma_description,
                 ..NetworkInterface::default()
             });
@@ -142,9 +142,9 @@ fn describe_rdma_device(sysfs_root: &Path, device: &str) -> String {
         first_port.as_ref().and_then(|port| read_attribute(&ports_dir.join(port).join(file)))
     };
     match (read_port_attribute("state"), read_port_attribute("rate")) {
-        (Some(state), Some(rate)) => truncate_label(&format!("{device} ({state}, {rate})")),
-        (Some(state), None) => truncate_label(&format!("{device} ({state})")),
-        (None, _) => truncate_label(device),
+        (Some(state), Some(rate)) => truncate_text(&format!("{device} ({state}, {rate})")),
+        (Some(state), None) => truncate_text(&format!("{device} ({state})")),
+        (None, _) => truncate_text(device),
     }
 }
 
@@ -162,8 +162,8 @@ fn read_disk((mount_point, file_system_type): (String, String)) -> Option<Disk> 
     let stats = nix::sys::statvfs::statvfs(mount_point.as_str()).ok()?;
     let to_bytes = |blocks: u64| blocks.saturating_mul(stats.fragment_size());
     Some(Disk {
-        mount_point: truncate_label(&mount_point),
-        file_system_type: truncate_label(&file_system_type),
+        mount_point: truncate_text(&mount_point),
+        file_system_type: truncate_text(&file_system_type),
         total_bytes: to_bytes(stats.blocks()),
         free_bytes: to_bytes(stats.blocks_available()),
     })

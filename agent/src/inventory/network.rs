@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use yard_common::limits::{CAPABILITIES_MAX, LABEL_BYTES_MAX};
 use yard_core::command::{Capability, capability};
-use yard_core::launch::{Interface, is_local_interface};
+use yard_core::launch::{Interface, is_container_or_vm_interface};
 
 /// An IP address of one of this node's interfaces.
 #[derive(Clone)]
@@ -106,7 +106,8 @@ fn reachable_address(
         IpAddr::V4(ip) => ip.is_link_local(),
         IpAddr::V6(ip) => ip.is_unicast_link_local(),
     };
-    let is_host_internal = is_local_interface(&entry.interface_name) && Some(ip) != agent_address;
+    let is_host_internal =
+        is_container_or_vm_interface(&entry.interface_name) && Some(ip) != agent_address;
     let is_reachable = is_up && !ip.is_loopback() && !is_link_local && !is_host_internal;
     is_reachable.then(|| LocalAddress {
         interface_name: entry.interface_name.clone(),

@@ -7,13 +7,13 @@
 
 use thiserror::Error;
 use yard_agent_shim::gang_tree::parent_node_rank;
-use yard_agent_shim::launch::Assignment;
+use yard_agent_shim::launch::AssignmentDetails;
 use yard_common::id::NodeId;
 use yard_runtime::identity::{Peer, Principal};
 
 /// Why a caller is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub(super) enum AdmissionError {
+pub(super) enum PeerAuthError {
     /// The certificate has expired since the connection was opened.
     #[error("the certificate has expired")]
     Expired,
@@ -31,11 +31,11 @@ pub(super) enum AdmissionError {
 /// Returns the id of the calling node. No further authorization is needed to read a code bundle
 /// whose random name the caller knows: coordinators reveal that name only to the nodes that they
 /// direct to the bundle.
-pub(super) fn authenticate_node(caller: &Peer, now_wall_ms: u64) -> Result<NodeId, AdmissionError> {
+pub(super) fn authenticate_node(caller: &Peer, now_wall_ms: u64) -> Result<NodeId, PeerAuthError> {
     match caller.principal {
-        _ if !caller.is_unexpired(now_wall_ms) => Err(AdmissionError::Expired),
+        _ if !caller.is_unexpired(now_wall_ms) => Err(PeerAuthError::Expired),
         Principal::Node(node) => Ok(node),
-        principal => Err(AdmissionError::NotANode(principal)),
+        principal => Err(PeerAuthError::NotANode(principal)),
     }
 }
 
@@ -45,17 +45,17 @@ pub(super) fn authorize_link(
     caller: &Peer,
     now_wall_ms: u64,
     node_rank: u32,
-    assignment: &Assignment,
-) -> Result<(), AdmissionError> {
+    assignment: &AssignmentDetails,
+) -> Result<(), PeerAuthError> {
     let caller_id = authenticate_node(caller, now_wall_ms)?;
     let claimed_node = assignment.nodes.get(node_rank as usize);
     if claimed_node.is_none_or(|claimed_node| claimed_node.node_id != Some(caller_id)) {
-        return Err(AdmissionError::WrongNode { caller: caller.principal, node_rank });
+        return Err(PeerAuthError::WrongNode { caller: caller.principal, node_rank });
     }
     let own_node_rank = assignment.node_rank;
     if parent_node_rank(node_rank) == Some(own_node_rank) {
         Ok(())
     } else {
-        Err(AdmissionError::NotAChild { node_rank, own_node_rank })
+        Err(PeerAuthError::NotAChild { node_rank, own_node_rank })
     }
 }

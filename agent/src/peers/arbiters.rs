@@ -16,11 +16,11 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use yard_agent_base::lease_file::lease_id_if_unexpired;
 use yard_agent_base::node_files::{NodeFiles, NodeFilesError};
-use yard_agent_sys::boot_ms;
+use yard_agent_sys::boot_clock_ms;
 use yard_common::id::{LeaseId, NodeId};
 use yard_convert::wire::Payload;
 use yard_core::agent::LeaseDeadlines;
-use yard_core::lease::{ArbiterAddress, ArbiterPoll, ArbiterTerms, TermsAck, VouchQuery};
+use yard_core::lease::{ArbiterAddress, ArbiterPoll, ArbiterTerms, ArbiterTermsAck, VouchQuery};
 use yard_proto::internal::VouchRequest;
 use yard_proto::internal::peer_service_client::PeerServiceClient;
 use yard_runtime::identity::Principal;
@@ -63,7 +63,7 @@ impl Arbiter {
     pub(crate) async fn accept_terms(
         &self,
         received_terms: &ArbiterTerms,
-    ) -> Result<TermsAck, NodeFilesError> {
+    ) -> Result<ArbiterTermsAck, NodeFilesError> {
         let merged_terms = received_terms.merged_with(self.terms_tx.borrow().as_ref());
         let ack = received_terms.acknowledgment(&merged_terms);
         if self.terms_tx.borrow().as_ref() != Some(&merged_terms) {
@@ -93,7 +93,7 @@ pub(crate) fn poll_arbiters(
 ) -> impl Future<Output = Option<ArbiterPoll>> + use<> {
     // Take the poll's start time now, while `terms` are still in effect. By the time the returned
     // future runs, newer terms may have replaced them.
-    let mut poll = ArbiterPoll::new(terms, lease_id, boot_ms());
+    let mut poll = ArbiterPoll::new(terms, lease_id, boot_clock_ms());
     let mut vouch_requests = JoinSet::new();
     for arbiter_address in &terms.arbiters {
         vouch_requests.spawn(timeout(
@@ -123,7 +123,7 @@ async fn request_vouch(
     let channel =
         channel(&host_and_port(&host, port)?, &tls, ExpectedServer::Only(Principal::Node(node)))
             .ok()?;
-    let request = VouchRequest { question: query.to_payload().ok()? };
+    let request = VouchRequest { query: query.to_payload().ok()? };
     let response = PeerServiceClient::new(channel).vouch(request).await;
     let log_failure = |status| tracing::debug!(%node, %status, "request to an arbiter failed");
     response.map_err(log_failure).ok()?.into_inner().vouches.then_some(node)

@@ -12,9 +12,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use yard_agent_base::cache::{self, CacheKind};
 use yard_agent_base::download::SharedDownload;
-use yard_agent_images::Images;
+use yard_agent_images::ImageManager;
 use yard_common::id::NodeId;
-use yard_proto::internal::TreePiece;
+use yard_proto::internal::ContentPiece;
 use yard_runtime::shutdown::CancellationToken;
 
 /// How long a request waits for this node to start the download. The download may never start: with
@@ -24,11 +24,11 @@ const DOWNLOAD_START_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The queue of a response stream, which carries a blob in pieces.
-type PieceSender = mpsc::Sender<Result<TreePiece, Status>>;
+type PieceSender = mpsc::Sender<Result<ContentPiece, Status>>;
 
 /// Another node's request for a blob.
 pub(super) struct BlobRequest {
-    pub(super) images: Arc<Images>,
+    pub(super) images: Arc<ImageManager>,
     pub(super) caller: NodeId,
     /// The shim directory of this node's assignment in the gang.
     pub(super) shim_dir: PathBuf,
@@ -44,7 +44,7 @@ impl BlobRequest {
         self,
         permit: OwnedSemaphorePermit,
         stop: CancellationToken,
-    ) -> ReceiverStream<Result<TreePiece, Status>> {
+    ) -> ReceiverStream<Result<ContentPiece, Status>> {
         let (piece_tx, piece_rx) = mpsc::channel(READ_AHEAD_PIECES);
         let send_pieces = async move {
             let content = match self.wait_for_download(&piece_tx).await {
@@ -94,7 +94,10 @@ impl BlobRequest {
             sleep(POLL_INTERVAL).await;
             if last_keepalive_at.elapsed() >= KEEPALIVE_INTERVAL {
                 last_keepalive_at = Instant::now();
-                piece_tx.send(Ok(TreePiece::default())).await.map_err(|_| Status::cancelled(""))?;
+                piece_tx
+                    .send(Ok(ContentPiece::default()))
+                    .await
+                    .map_err(|_| Status::cancelled(""))?;
             }
         }
     }

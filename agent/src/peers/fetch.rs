@@ -20,7 +20,7 @@ use yard_agent_base::download::{DownloadProgress, SharedDownload};
 use yard_common::id::NodeId;
 use yard_common::limits::LOG_READ_BYTES_MAX;
 use yard_proto::internal::peer_service_client::PeerServiceClient;
-use yard_proto::internal::{FetchBlobRequest, FetchRequest, TreePiece, TreeSource};
+use yard_proto::internal::{ContentPiece, ContentSource, FetchBlobRequest, FetchRequest};
 use yard_runtime::identity::Principal;
 use yard_runtime::shutdown::CancellationToken;
 use yard_runtime::tls::{ClientTls, ExpectedServer, channel_over, dial};
@@ -53,29 +53,29 @@ pub(crate) enum FetchError {
 /// source.
 pub(crate) async fn fetch_code(
     tls: &Arc<ClientTls>,
-    source: &TreeSource,
+    source: &ContentSource,
     offset: u64,
-) -> Result<Streaming<TreePiece>, FetchError> {
+) -> Result<Streaming<ContentPiece>, FetchError> {
     // The source serves the bundle under a random name, and knowing that name authorizes the
     // download.
-    let request = FetchRequest { content: source.name.clone(), offset };
+    let request = FetchRequest { serving_name: source.serving_name.clone(), offset };
     open_stream(tls, source, |mut client| async move { client.fetch(request).await }).await
 }
 
 /// Fetches an image blob from another node of the gang.
 pub(crate) async fn fetch_blob(
     tls: &Arc<ClientTls>,
-    source: &TreeSource,
+    source: &ContentSource,
     request: FetchBlobRequest,
-) -> Result<Streaming<TreePiece>, FetchError> {
+) -> Result<Streaming<ContentPiece>, FetchError> {
     open_stream(tls, source, |mut client| async move { client.fetch_blob(request).await }).await
 }
 
-async fn open_stream<F: Future<Output = Result<Response<Streaming<TreePiece>>, Status>>>(
+async fn open_stream<F: Future<Output = Result<Response<Streaming<ContentPiece>>, Status>>>(
     tls: &Arc<ClientTls>,
-    source: &TreeSource,
+    source: &ContentSource,
     call: impl FnOnce(PeerServiceClient<Channel>) -> F,
-) -> Result<Streaming<TreePiece>, FetchError> {
+) -> Result<Streaming<ContentPiece>, FetchError> {
     let port = u16::try_from(source.port).unwrap_or(0);
     let address = host_and_port(&source.address, port).ok_or(FetchError::Unreachable)?;
     let expected_server = ExpectedServer::Only(Principal::Node(NodeId(source.node_id)));
@@ -115,7 +115,7 @@ impl ContentSender {
     pub(super) fn into_stream(
         mut self,
         stop: CancellationToken,
-    ) -> ReceiverStream<Result<TreePiece, Status>> {
+    ) -> ReceiverStream<Result<ContentPiece, Status>> {
         let (piece_tx, piece_rx) = mpsc::channel(READ_AHEAD_PIECES);
         let send_pieces = async move {
             while let Some(piece) = self.next_piece().await {
@@ -136,7 +136,7 @@ impl ContentSender {
     }
 
     /// Returns the next piece, an empty one as a keepalive, or `None` at the end.
-    pub(super) async fn next_piece(&mut self) -> Option<Result<TreePiece, Status>> {
+    pub(super) async fn next_piece(&mut self) -> Option<Result<ContentPiece, Status>> {
         loop {
             let DownloadProgress { downloaded_bytes, total_bytes } =
                 *self.content.progress.borrow_and_update();
@@ -146,7 +146,7 @@ impl ContentSender {
                     Err(error) => return Some(Err(Status::unavailable(error.to_string()))),
                 };
                 self.offset += data.len() as u64;
-                return Some(Ok(TreePiece { data, size_bytes: total_bytes, source: None }));
+                return Some(Ok(ContentPiece { data, size_bytes: total_bytes, source: None }));
             }
             // The size is 0 until it is known.
             if total_bytes > 0 && self.offset >= total_bytes {
@@ -157,7 +157,7 @@ impl ContentSender {
                 Ok(Err(_)) => {
                     return Some(Err(Status::aborted("this node aborted its own download")));
                 }
-                Err(_) => return Some(Ok(TreePiece::default())),
+                Err(_) => return Some(Ok(ContentPiece::default())),
             }
         }
     }

@@ -1,7 +1,7 @@
 //! The gang link of one assignment, which carries messages between two shims. The nodes of a gang
 //! form a tree, and each node's agent opens this link to the agent of its parent node.
 
-use super::{GangLinks, connect_when_ready, read_shim_input, send_to_shim};
+use super::{GangLinks, connect_to_starting_shim, read_shim_input, send_to_shim};
 use crate::cluster::link::{describe_status, direct_client};
 use bytes::Bytes;
 use std::time::Duration;
@@ -13,13 +13,13 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Code, Request, Response, Status, Streaming};
 use yard_agent_shim::gang_tree::parent_node_rank;
-use yard_agent_shim::launch::Assignment;
+use yard_agent_shim::launch::AssignmentDetails;
 use yard_agent_shim::shim::gang::ChannelMessage;
 use yard_common::id::AllocationId;
 use yard_common::limits::STREAM_QUEUE_LEN_MAX;
 use yard_convert::GangLinkEnds;
 use yard_core::agent::AssignmentId;
-use yard_proto::internal::RelayPiece;
+use yard_proto::internal::TunnelChunk;
 use yard_proto::internal::peer_service_client::PeerServiceClient;
 use yard_runtime::backoff::Backoff;
 use yard_runtime::identity::{Principal, PrincipalKind};
@@ -36,7 +36,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ParentNode {
     /// The two ends of the link, which the request that opens it must name.
-    pub(super) link_call: GangLinkEnds,
+    pub(super) link_ends: GangLinkEnds,
     /// The parent's index among the gang's nodes.
     pub(super) node_rank: u32,
     name: String,
@@ -48,7 +48,7 @@ impl ParentNode {
     /// Returns an assignment's parent, or `None` if no link is needed or the parent has no address.
     pub(super) fn for_assignment(
         allocation: AllocationId,
-        assignment: &Assignment,
+        assignment: &AssignmentDetails,
     ) -> Option<ParentNode> {
         // Decide as for a gang that spans several hosts, the case for which links between agents
         // exist.
@@ -61,7 +61,7 @@ impl ParentNode {
         // Older coordinators send no agent address.
         let agent_address = Some(&parent_node.agent_address).filter(|address| !address.is_empty());
         Some(ParentNode {
-            link_call: GangLinkEnds {
+            link_ends: GangLinkEnds {
                 target_assignment: parent_assignment_id,
                 target_node: parent_node.node_id?,
                 caller_node_rank: assignment.node_rank,
@@ -92,7 +92,7 @@ pub(super) async fn maintain_link(links: &GangLinks, id: AssignmentId) {
         let Some(parent) = ParentNode::for_assignment(id.allocation, &shim_input.assignment) else {
             return;
         };
-        if let Ok(mut shim_socket) = connect_when_ready(&shim_dir).await {
+        if let Ok(mut shim_socket) = connect_to_starting_shim(&shim_dir).await {
             match open_link(links, &parent).await {
                 Ok(mut tunnel) => {
                     backoff.reset();
@@ -132,7 +132,7 @@ pub(super) async fn maintain_link(links: &GangLinks, id: AssignmentId) {
 }
 
 /// The two directions of a link: the inbound stream and the outbound queue.
-type LinkStreams = (Streaming<RelayPiece>, mpsc::Sender<Bytes>);
+type LinkStreams = (Streaming<TunnelChunk>, mpsc::Sender<Bytes>);
 
 /// Why a link could not be opened.
 enum LinkError {
@@ -166,17 +166,17 @@ async fn open_link(
 /// Builds a link request, and the queue that feeds its stream.
 fn link_request(
     parent: &ParentNode,
-) -> (Request<impl Stream<Item = RelayPiece> + Send + use<>>, mpsc::Sender<Bytes>) {
+) -> (Request<impl Stream<Item = TunnelChunk> + Send + use<>>, mpsc::Sender<Bytes>) {
     let (outbound_tx, outbound_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
     let mut request =
-        Request::new(ReceiverStream::new(outbound_rx).map(|data| RelayPiece { data }));
-    parent.link_call.write_metadata(request.metadata_mut());
+        Request::new(ReceiverStream::new(outbound_rx).map(|data| TunnelChunk { data }));
+    parent.link_ends.write_metadata(request.metadata_mut());
     (request, outbound_tx)
 }
 
 /// Converts the result of a link request.
 fn link_streams_from_response(
-    result: Result<Result<Response<Streaming<RelayPiece>>, Status>, Elapsed>,
+    result: Result<Result<Response<Streaming<TunnelChunk>>, Status>, Elapsed>,
     outbound_tx: mpsc::Sender<Bytes>,
 ) -> Result<LinkStreams, LinkError> {
     match result {
@@ -215,7 +215,7 @@ async fn call_through_coordinator(
 }
 
 async fn call_directly(links: &GangLinks, parent: &ParentNode) -> Result<LinkStreams, LinkError> {
-    let expected_server = ExpectedServer::Only(Principal::Node(parent.link_call.target_node));
+    let expected_server = ExpectedServer::Only(Principal::Node(parent.link_ends.target_node));
     let channel = channel(&parent.address, &links.tls, expected_server);
     let channel = channel.map_err(|error| LinkError::Unreachable(error.to_string()))?;
     let (request, outbound_tx) = link_request(parent);

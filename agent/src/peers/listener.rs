@@ -4,12 +4,13 @@ use super::admission::{authenticate_node, authorize_link};
 use super::blobs::BlobRequest;
 use super::fetch::ContentSender;
 use super::{
-    Arbiter, SHIM_POLL_INTERVAL, SHIM_START_TIMEOUT, connect_when_ready, read_shim_input,
+    Arbiter, SHIM_POLL_INTERVAL, SHIM_START_TIMEOUT, connect_to_starting_shim, read_shim_input,
     send_to_shim,
 };
 use crate::code_cache::CodeCache;
 use crate::limits::{
-    CONCURRENT_IMAGE_LAYERS_MAX, PEER_READERS_MAX, STREAM_QUEUE_LEN_MAX, STREAMS_PER_CONNECTION_MAX,
+    CONCURRENT_IMAGE_LAYERS_MAX, PEER_DOWNLOADS_MAX, STREAM_QUEUE_LEN_MAX,
+    STREAMS_PER_CONNECTION_MAX,
 };
 use std::io;
 use std::net::SocketAddr;
@@ -26,7 +27,7 @@ use tokio_stream::{Stream, StreamExt};
 use tonic::transport::Server;
 use tonic::{Request, Response, Status, Streaming};
 use yard_agent_base::paths::Paths;
-use yard_agent_images::Images;
+use yard_agent_images::ImageManager;
 use yard_agent_shim::shim::gang::ChannelMessage;
 use yard_agent_sys::wall_ms;
 use yard_common::id::{AllocationId, NodeId};
@@ -36,13 +37,13 @@ use yard_core::agent::AssignmentId;
 use yard_core::lease::VouchQuery;
 use yard_proto::internal::peer_service_server::{PeerService, PeerServiceServer};
 use yard_proto::internal::{
-    FetchBlobRequest, FetchRequest, RelayPiece, TreePiece, VouchRequest, VouchResponse,
+    ContentPiece, FetchBlobRequest, FetchRequest, TunnelChunk, VouchRequest, VouchResponse,
 };
 use yard_runtime::digest::Hash;
 use yard_runtime::identity::{Identity, Peer, Principal};
 use yard_runtime::shutdown::CancellationToken;
 use yard_runtime::tls::{
-    Caller, ClientPolicy, Incoming, ServerTls, TcpConnections, TlsError, Tunnel,
+    ClientPolicy, ConnectionInfo, Incoming, ServerTls, TcpConnections, TlsError, Tunnel,
 };
 
 /// The interval and the timeout of HTTP/2 keepalive pings.
@@ -88,15 +89,15 @@ impl PeerListener {
         self,
         paths: Paths,
         code_cache: Arc<CodeCache>,
-        images: Arc<Images>,
+        images: Arc<ImageManager>,
         arbiter: Arbiter,
         (identity_dir, certificate_generation): (PathBuf, watch::Receiver<u64>),
         stop: CancellationToken,
     ) {
         let PeerListener { incoming, tls } = self;
-        let code_reader_permits = Arc::new(Semaphore::new(PEER_READERS_MAX));
+        let code_reader_permits = Arc::new(Semaphore::new(PEER_DOWNLOADS_MAX));
         let blob_reader_permits =
-            Arc::new(Semaphore::new(PEER_READERS_MAX * CONCURRENT_IMAGE_LAYERS_MAX));
+            Arc::new(Semaphore::new(PEER_DOWNLOADS_MAX * CONCURRENT_IMAGE_LAYERS_MAX));
         let service = PeerServer {
             paths,
             code_cache,
@@ -146,7 +147,7 @@ async fn reload_certificates(
 struct PeerServer {
     paths: Paths,
     code_cache: Arc<CodeCache>,
-    images: Arc<Images>,
+    images: Arc<ImageManager>,
     arbiter: Arbiter,
     /// Limits the concurrent readers of code bundles.
     code_reader_permits: Arc<Semaphore>,
@@ -181,7 +182,7 @@ impl PeerServer {
         let authorization =
             authorize_link(caller, wall_ms(), link_ends.caller_node_rank, &shim_input.assignment);
         authorization.map_err(|error| Status::permission_denied(error.to_string()))?;
-        connect_when_ready(&shim_dir).await.map_err(|_| not_running_error())
+        connect_to_starting_shim(&shim_dir).await.map_err(|_| not_running_error())
     }
 }
 
@@ -194,7 +195,10 @@ fn acquire_permit(permits: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Stat
 
 /// The peer that sent a request, if it is a node.
 fn calling_node<T>(request: &Request<T>) -> Result<Arc<Peer>, Status> {
-    let caller = request.extensions().get::<Caller>().and_then(|caller| caller.peer.clone());
+    let caller = request
+        .extensions()
+        .get::<ConnectionInfo>()
+        .and_then(|caller| caller.authenticated_peer.clone());
     // Users and coordinators also have valid certificates, so refuse them before anything else.
     let caller = caller.filter(|caller| matches!(caller.principal, Principal::Node(_)));
     caller.ok_or_else(|| Status::unauthenticated("a node certificate is required"))
@@ -208,8 +212,8 @@ fn authenticate_request<T>(request: &Request<T>) -> Result<NodeId, Status> {
 
 #[tonic::async_trait]
 impl PeerService for PeerServer {
-    type LinkStream = Pin<Box<dyn Stream<Item = Result<RelayPiece, Status>> + Send>>;
-    type FetchStream = ReceiverStream<Result<TreePiece, Status>>;
+    type LinkStream = Pin<Box<dyn Stream<Item = Result<TunnelChunk, Status>> + Send>>;
+    type FetchStream = ReceiverStream<Result<ContentPiece, Status>>;
     type FetchBlobStream = Self::FetchStream;
 
     async fn fetch(
@@ -218,12 +222,12 @@ impl PeerService for PeerServer {
     ) -> Result<Response<Self::FetchStream>, Status> {
         let caller_id = authenticate_request(&request)?;
         // The caller names the bundle by a random secret that has the size of a hash.
-        let FetchRequest { content: secret_name_bytes, offset } = request.into_inner();
+        let FetchRequest { serving_name: secret_name_bytes, offset } = request.into_inner();
         let secret_name = Hash::try_from(secret_name_bytes.as_ref())
             .map_err(|_| Status::invalid_argument("a content hash must be 32 bytes long"))?;
         let content = self
             .code_cache
-            .open_shared(secret_name)
+            .open_for_peer(secret_name)
             .ok_or_else(|| Status::not_found("the content is not on this node"))?;
         let sender =
             ContentSender { content, offset, _permit: acquire_permit(&self.code_reader_permits)? };
@@ -237,7 +241,8 @@ impl PeerService for PeerServer {
         request: Request<FetchBlobRequest>,
     ) -> Result<Response<Self::FetchBlobStream>, Status> {
         let caller = authenticate_request(&request)?;
-        let FetchBlobRequest { allocation_id, group, key, offset } = request.into_inner();
+        let FetchBlobRequest { allocation_id, group_index: group, key, offset } =
+            request.into_inner();
         let group = u8::try_from(group).map_err(|_| Status::invalid_argument("no such group"))?;
         let shim_dir = self
             .paths
@@ -259,14 +264,14 @@ impl PeerService for PeerServer {
         request: Request<VouchRequest>,
     ) -> Result<Response<VouchResponse>, Status> {
         let asking_node = authenticate_request(&request)?;
-        let query = VouchQuery::from_payload(&request.get_ref().question);
+        let query = VouchQuery::from_payload(&request.get_ref().query);
         let query = query.map_err(|error| Status::invalid_argument(error.to_string()))?;
         Ok(Response::new(VouchResponse { vouches: self.arbiter.vouches_for(asking_node, query) }))
     }
 
     async fn link(
         &self,
-        request: Request<Streaming<RelayPiece>>,
+        request: Request<Streaming<TunnelChunk>>,
     ) -> Result<Response<Self::LinkStream>, Status> {
         let caller = calling_node(&request)?;
         let link_ends = GangLinkEnds::from_metadata(request.metadata());
@@ -290,7 +295,7 @@ impl PeerService for PeerServer {
                 _ = copy_bidirectional(&mut shim_socket, &mut tunnel) => {}
             }
         });
-        let pieces = ReceiverStream::new(outbound_rx).map(|data| Ok(RelayPiece { data }));
+        let pieces = ReceiverStream::new(outbound_rx).map(|data| Ok(TunnelChunk { data }));
         let pieces: Self::LinkStream = Box::pin(pieces);
         Ok(Response::new(pieces))
     }

@@ -132,7 +132,7 @@ async fn connect_to_gang_socket(shim_dir: &Path) -> io::Result<UnixStream> {
 }
 
 /// Like [`connect_to_gang_socket`], but waits for a shim that is about to start.
-async fn connect_when_ready(shim_dir: &Path) -> io::Result<UnixStream> {
+async fn connect_to_starting_shim(shim_dir: &Path) -> io::Result<UnixStream> {
     let deadline = Instant::now() + SHIM_START_TIMEOUT;
     loop {
         match connect_to_gang_socket(shim_dir).await {

@@ -1,11 +1,11 @@
 //! Tests several agents on loopback, with certificates of one cluster.
 
-use super::admission::{AdmissionError, authorize_link};
+use super::admission::{PeerAuthError, authorize_link};
 use super::link::ParentNode;
 use super::{Arbiter, GangLinks, PeerListener, fetch_code};
 use crate::cluster::roster::Roster;
 use crate::code_cache::CodeCache;
-use crate::limits::PEER_READERS_MAX;
+use crate::limits::PEER_DOWNLOADS_MAX;
 use std::net::Ipv4Addr;
 use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixListener;
@@ -20,8 +20,8 @@ use yard_agent_base::node_files::NodeFiles;
 use yard_agent_base::paths::Paths;
 use yard_agent_base::shim_dir::{GANG_SOCKET, SHIM_INPUT_FILE};
 use yard_agent_images as images;
-use yard_agent_images::Images;
-use yard_agent_shim::launch::{Assignment, GangNode, NodeSettings, ShimInput};
+use yard_agent_images::ImageManager;
+use yard_agent_shim::launch::{AssignmentDetails, GangNode, NodeSettings, ShimInput};
 use yard_agent_shim::shim::gang::{GangEvent, GangNetwork};
 use yard_agent_sys::wall_ms;
 use yard_common::Amounts;
@@ -32,25 +32,25 @@ use yard_common::id::{
 use yard_common::spec::JobSpec;
 use yard_convert::GangLinkEnds;
 use yard_core::agent::{AssignmentId, Chain, Isolation};
-use yard_proto::internal::TreeSource;
-use yard_runtime::identity::{Authority, Identity, KeyRequest, Peer, Principal};
+use yard_proto::internal::ContentSource;
+use yard_runtime::identity::{Authority, Identity, KeyWithCsr, Peer, Principal};
 use yard_runtime::shutdown::CancellationToken;
 use yard_runtime::tls::ClientTls;
 
 const CERTIFICATE_LIFETIME_MS: u64 = 3_600_000;
 /// The name under which `start_content_server` serves its code bundle. Knowing the name authorizes
 /// the download.
-const SECRET_NAME: [u8; 32] = [7; 32];
+const BUNDLE_NAME: [u8; 32] = [7; 32];
 const ASSIGNMENT_ID: AssignmentId = AssignmentId { allocation: AllocationId(7), group_index: 0 };
 
 fn issue_identity(authority: &Authority, principal: Principal) -> Identity {
-    let key = KeyRequest::new().unwrap();
+    let key = KeyWithCsr::new().unwrap();
     let issued_certificate =
         authority.issue(key.der(), principal, &[], wall_ms(), CERTIFICATE_LIFETIME_MS).unwrap();
-    key.complete(&issued_certificate.certificate, authority.trust().clone()).unwrap()
+    key.into_identity(&issued_certificate.certificate, authority.trust().clone()).unwrap()
 }
 
-fn arbiter_without_terms(paths: &Paths) -> Arbiter {
+fn unconfigured_arbiter(paths: &Paths) -> Arbiter {
     let lease = watch::Sender::new(ungranted_lease(LeaseId(1))).subscribe();
     Arbiter::load(NodeFiles::new(&paths.shim_dirs_root()), lease).unwrap()
 }
@@ -61,7 +61,7 @@ fn create_authority() -> Authority {
 
 /// The assignment at `node_rank` in a gang with one node for each of the agents' `ports`. The nodes
 /// have the ids 10, 11 and so on.
-fn gang_assignment(node_rank: u32, ports: &[u16]) -> Assignment {
+fn gang_assignment(node_rank: u32, ports: &[u16]) -> AssignmentDetails {
     let gang_node = |(node_index, port): (u32, &u16)| GangNode {
         group_index: 0,
         name: format!("n{node_index}"),
@@ -71,7 +71,7 @@ fn gang_assignment(node_rank: u32, ports: &[u16]) -> Assignment {
         agent_port: *port,
         agent_address: String::new(),
     };
-    Assignment {
+    AssignmentDetails {
         job: JobId(8),
         job_name: "j".into(),
         workspace: "default".into(),
@@ -100,7 +100,7 @@ fn gang_assignment(node_rank: u32, ports: &[u16]) -> Assignment {
     }
 }
 
-fn shim_input(assignment: Assignment, paths: &Paths) -> ShimInput {
+fn shim_input(assignment: AssignmentDetails, paths: &Paths) -> ShimInput {
     let settings = NodeSettings {
         node_name: "n".into(),
         data_directory: paths.root().display().to_string(),
@@ -113,7 +113,7 @@ fn shim_input(assignment: Assignment, paths: &Paths) -> ShimInput {
         cgroup_v1_roots: Vec::new(),
         runs_jobs_as_agent: false,
         has_device_bpf: false,
-        has_cpu_quota: false,
+        enforces_cpu_limits: false,
         root_logins: Vec::new(),
         dropped_groups: Vec::new(),
         is_managed: false,
@@ -139,7 +139,7 @@ fn shim_input(assignment: Assignment, paths: &Paths) -> ShimInput {
 #[test]
 fn only_children_in_the_same_gang_are_admitted() {
     let authority = create_authority();
-    let peer = |principal| issue_identity(&authority, principal).peer().clone();
+    let peer = |principal| issue_identity(&authority, principal).certificate_info().clone();
     let node = |node_id| peer(Principal::Node(NodeId(node_id)));
     let now_wall_ms = wall_ms();
     let ports = [7101; 40];
@@ -147,7 +147,7 @@ fn only_children_in_the_same_gang_are_admitted() {
     let assignment = gang_assignment(0, &ports);
     assert_eq!(authorize_link(&node(11), now_wall_ms, 1, &assignment), Ok(()));
     let wrong_node = |caller: &Peer, node_rank| {
-        Err(AdmissionError::WrongNode { caller: caller.principal, node_rank })
+        Err(PeerAuthError::WrongNode { caller: caller.principal, node_rank })
     };
     // A node outside the gang, two nodes that claim another's node rank, and a node rank out of
     // range.
@@ -160,17 +160,17 @@ fn only_children_in_the_same_gang_are_admitted() {
     // Node rank 33 is a child of node rank 1.
     assert_eq!(
         authorize_link(&node(43), now_wall_ms, 33, &assignment),
-        Err(AdmissionError::NotAChild { node_rank: 33, own_node_rank: 0 })
+        Err(PeerAuthError::NotAChild { node_rank: 33, own_node_rank: 0 })
     );
     for non_node in [Principal::User(PrincipalId(11)), Principal::Member(MemberId(11))] {
         assert_eq!(
             authorize_link(&peer(non_node), now_wall_ms, 1, &assignment),
-            Err(AdmissionError::NotANode(non_node))
+            Err(PeerAuthError::NotANode(non_node))
         );
     }
     assert_eq!(
         authorize_link(&node(11), wall_ms() + CERTIFICATE_LIFETIME_MS, 1, &assignment),
-        Err(AdmissionError::Expired)
+        Err(PeerAuthError::Expired)
     );
 }
 
@@ -179,7 +179,7 @@ fn a_node_is_linked_to_its_parent_if_the_gang_needs_it() {
     let assignment = gang_assignment(1, &[7101, 7102]);
     let parent = ParentNode::for_assignment(ASSIGNMENT_ID.allocation, &assignment).unwrap();
     assert_eq!(
-        parent.link_call,
+        parent.link_ends,
         GangLinkEnds {
             target_assignment: ASSIGNMENT_ID,
             target_node: NodeId(10),
@@ -240,7 +240,7 @@ async fn start_nodes(
             paths.clone(),
             code_cache,
             image_store(&paths),
-            arbiter_without_terms(&paths),
+            unconfigured_arbiter(&paths),
             certificate_source,
             stop.clone(),
         ));
@@ -297,7 +297,7 @@ async fn shims_exchange_bytes_through_their_agents() {
 async fn start_content_server(
     authority: &Authority,
     stop: &CancellationToken,
-) -> (TreeSource, std::fs::File, watch::Sender<DownloadProgress>) {
+) -> (ContentSource, std::fs::File, watch::Sender<DownloadProgress>) {
     let node_identity = issue_identity(authority, Principal::Node(NodeId(10)));
     let listener =
         PeerListener::bind((Ipv4Addr::LOCALHOST, 0).into(), &node_identity).await.unwrap();
@@ -311,18 +311,18 @@ async fn start_content_server(
         file: Arc::new(file.try_clone().unwrap()),
         progress: progress_tx.subscribe(),
     };
-    code_cache.share_partial(SECRET_NAME, download);
+    code_cache.share_partial(BUNDLE_NAME, download);
     let certificate_source = ("/nowhere".into(), watch::Sender::new(0).subscribe());
     tokio::spawn(listener.run(
         paths.clone(),
         code_cache,
         image_store(&paths),
-        arbiter_without_terms(&paths),
+        unconfigured_arbiter(&paths),
         certificate_source,
         stop.clone(),
     ));
-    let name = SECRET_NAME.to_vec().into();
-    (TreeSource { node_id: 10, address, port, name }, file, progress_tx)
+    let name = BUNDLE_NAME.to_vec().into();
+    (ContentSource { node_id: 10, address, port, serving_name: name }, file, progress_tx)
 }
 
 #[tokio::test]
@@ -366,7 +366,7 @@ async fn content_is_served_while_it_is_still_downloading() {
 }
 
 #[tokio::test]
-async fn serving_content_requires_a_node_certificate_the_secret_name_and_a_reader_permit() {
+async fn serving_content_requires_a_node_certificate_the_bundle_name_and_a_free_reader_slot() {
     let authority = create_authority();
     let stop = CancellationToken::new();
     let (source, _file, _progress_tx) = start_content_server(&authority, &stop).await;
@@ -376,11 +376,11 @@ async fn serving_content_requires_a_node_certificate_the_secret_name_and_a_reade
         assert!(error.contains("a node certificate is required"), "{error}");
     }
     let node_tls = tls_as(Principal::Node(NodeId(11)));
-    let unknown_content = TreeSource { name: vec![8; 32].into(), ..source.clone() };
+    let unknown_content = ContentSource { serving_name: vec![8; 32].into(), ..source.clone() };
     let error = fetch_code(&node_tls, &unknown_content, 0).await.unwrap_err().to_string();
     assert!(error.contains("the content is not on this node"), "{error}");
     let mut readers = Vec::new();
-    for _ in 0..PEER_READERS_MAX {
+    for _ in 0..PEER_DOWNLOADS_MAX {
         readers.push(fetch_code(&node_tls, &source, 0).await.unwrap());
     }
     let error = fetch_code(&node_tls, &source, 0).await.unwrap_err().to_string();
@@ -388,6 +388,6 @@ async fn serving_content_requires_a_node_certificate_the_secret_name_and_a_reade
     stop.cancel();
 }
 
-fn image_store(paths: &Paths) -> Arc<Images> {
-    Images::new(paths, "yard".into(), images::ImageSettings::default(), CgroupSupport::none())
+fn image_store(paths: &Paths) -> Arc<ImageManager> {
+    ImageManager::new(paths, "yard".into(), images::ImageSettings::default(), CgroupSupport::none())
 }

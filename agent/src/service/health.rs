@@ -36,31 +36,34 @@ impl std::str::FromStr for XidRule {
 pub(super) fn read(section: &mut Section<'_>) -> health::Options {
     let mut options = health::Options::default();
     let expected_nvml_value = "the path of libnvidia-ml.so.1";
-    section.describe("Path of the NVML library; default: the system's library search path");
+    section
+        .describe_next_key("Path of the NVML library; default: the system's library search path");
     options.nvml_path = section.optional::<PathBuf>("nvml", expected_nvml_value);
-    section.describe("Interval between GPU health checks");
+    section.describe_next_key("Interval between GPU health checks");
     let default_interval_ms = u64::try_from(options.probe_interval.as_millis()).unwrap_or(u64::MAX);
     options.probe_interval = Duration::from_millis(section.duration_ms(
         "every_ms",
         default_interval_ms,
         PROBE_INTERVAL_RANGE_MS,
     ));
-    section.describe("Timeout for NVML calls");
+    section.describe_next_key("Timeout for NVML calls");
     let timeout_ms =
         section.duration_ms("timeout_ms", GPU_PROBE_TIMEOUT_MS, PROBE_TIMEOUT_RANGE_MS);
     options.hang_timeout = Duration::from_millis(timeout_ms);
-    section.describe("Whether GPUs are checked before each job that uses them");
+    section.describe_next_key("Whether GPUs are checked before each job that uses them");
     options.checks_gpus_before_jobs = section.flag("before_jobs", options.checks_gpus_before_jobs);
-    section.describe("Custom health check to run before each job: a program and its arguments");
+    section.describe_next_key(
+        "Custom health check to run before each job: a program and its arguments",
+    );
     options.custom_check_argv =
         section.list("command", HEALTH_CHECK_ARGUMENTS_MAX, "a program and its arguments");
-    section.describe("Overrides of the default action for each XID error");
+    section.describe_next_key("Overrides of the default action for each XID error");
     let rules = section.list::<XidRule>("xids", XID_RULES_MAX, "\"13=restart\"");
-    section.describe("Path from which kernel messages are read");
+    section.describe_next_key("Path from which kernel messages are read");
     options.kmsg_path = section.path("kmsg", &options.kmsg_path);
-    section.describe("Directory with the GPU driver's device files");
+    section.describe_next_key("Directory with the GPU driver's device files");
     options.dev_dir = section.path("dev_dir", &options.dev_dir);
-    section.describe("Program that creates /dev/nvidia-uvm if it is missing");
+    section.describe_next_key("Program that creates /dev/nvidia-uvm if it is missing");
     options.nvidia_modprobe = section.path("nvidia_modprobe", &options.nvidia_modprobe);
     let mut actions_by_xid = std::collections::BTreeMap::new();
     // If two rules name the same XID, the last one wins.

@@ -22,8 +22,8 @@ use yard_agent_base::node_files::NodeIdentityFile;
 use yard_agent_base::paths::Paths;
 use yard_agent_data::packages;
 use yard_agent_images as images;
-use yard_agent_images::Images;
-use yard_agent_shim::launch::Assignment;
+use yard_agent_images::ImageManager;
+use yard_agent_shim::launch::AssignmentDetails;
 use yard_agent_volumes::proxy::Proxy;
 use yard_common::Bytes;
 use yard_common::id::{BootId, Sequence};
@@ -87,7 +87,7 @@ pub struct Options {
     /// The setting `cpus_bound`: whether a CPU request is a limit. Whole CPUs are then exclusive to
     /// the job, and a fractional request becomes a CPU quota. Otherwise a CPU request is only a
     /// weight.
-    pub has_cpu_quota: bool,
+    pub enforces_cpu_limits: bool,
     /// The names of the Unix accounts with root privileges that jobs may run as.
     pub root_logins: Vec<String>,
     /// Unix groups that are removed from the processes of jobs. `None` means, in a managed pool,
@@ -98,7 +98,7 @@ pub struct Options {
     /// Whether, and with which uids, the accounts of jobs are created.
     pub accounts: accounts::AccountOptions,
     /// The setting `refused_addresses`: addresses that jobs may not reach, except for DNS queries.
-    pub refused_addresses: Vec<IpAddr>,
+    pub blocked_addresses: Vec<IpAddr>,
     /// The length of the maintenance window (in which the node is not marked `Lost`) to request at
     /// a planned stop, in milliseconds.
     pub maintenance_window_ms: u64,
@@ -143,12 +143,12 @@ impl Options {
             volume_proxy: Proxy::default(),
             cgroup_name_override: None,
             runs_jobs_as_agent: false,
-            has_cpu_quota: true,
+            enforces_cpu_limits: true,
             root_logins: Vec::new(),
             dropped_groups: None,
             power_off: power_off::Options::default(),
             accounts: accounts::AccountOptions::default(),
-            refused_addresses: METADATA_ADDRESSES
+            blocked_addresses: METADATA_ADDRESSES
                 .iter()
                 .filter_map(|text| text.parse().ok())
                 .collect(),
@@ -183,67 +183,81 @@ impl Options {
     /// Describes every setting that a configuration file can have.
     #[must_use]
     pub fn describe_settings() -> Vec<Setting> {
-        config::settings(|root| Options::from_root_section(root, PathBuf::new()))
+        config::list_settings(|root| Options::from_root_section(root, PathBuf::new()))
     }
 
     fn from_root_section(root: &mut Section<'_>, yard_executable: PathBuf) -> Options {
-        root.describe("Directory for the node's identity, and for job scratch space and logs");
+        root.describe_next_key(
+            "Directory for the node's identity, and for job scratch space and logs",
+        );
         let data_dir = root.path("directory", Path::new(Options::DEFAULT_DATA_DIR));
         let mut options = Options::new(data_dir, yard_executable);
-        root.describe(
+        root.describe_next_key(
             "Additional coordinators to try; those learned from the cluster are remembered",
         );
         let coordinators = root.list::<HostPort>("coordinators", MEMBERS_MAX, "\"host:port\"");
         options.coordinators = coordinators.into_iter().map(|HostPort(address)| address).collect();
-        root.describe(
+        root.describe_next_key(
             "Address at which other nodes of a gang reach this one; default: the host name",
         );
         let address = root.optional::<Host>("address", "a host name or address, without port");
         options.address = address.map(|Host(host)| host);
-        root.describe("Address to listen on for the agents of other nodes");
+        root.describe_next_key("Address to listen on for the agents of other nodes");
         let default_listen = ListenAddress(options.listen_address);
         let ListenAddress(listen_address) =
             root.value_or("listen", default_listen, "an address such as \"0.0.0.0:7101\"");
         options.listen_address = listen_address;
-        root.describe("Labels of the node, for place.labels of jobs");
+        root.describe_next_key("Labels of the node, for place.labels of jobs");
         let labels = root.list::<Label>("labels", LABELS_MAX, "\"key=value\"");
         options.labels = labels.into_iter().map(|label| (label.key, label.value)).collect();
         options.labels.sort();
-        root.describe("Memory withheld from jobs; default: a sixteenth, from 256 MiB to 8 GiB");
+        root.describe_next_key(
+            "Memory withheld from jobs; default: a sixteenth, from 256 MiB to 8 GiB",
+        );
         options.memory_reserve = root.optional("memory_reserve", "an amount such as \"8GiB\"");
         options.fake_gpu_count = read_fake_gpu_count(root);
-        root.describe("PATH of jobs");
+        root.describe_next_key("PATH of jobs");
         options.job_search_path =
             root.value_or("job_path", options.job_search_path, "\"/usr/bin:/bin\"");
-        root.describe("Rendezvous directory for gangs whose nodes share this machine, for testing");
+        root.describe_next_key(
+            "Rendezvous directory for gangs whose nodes share this machine, for testing",
+        );
         options.gang_dir = root.optional("gang_dir", "a path");
-        root.describe(
+        root.describe_next_key(
             "A directory shared by all nodes, in which every user can create directories",
         );
         options.shared_dir = root.optional("shared_dir", "a path");
         options.volume_programs = read_volume_programs(root);
-        root.describe("The cgroup that the agent creates; default: named after the node");
+        root.describe_next_key("The cgroup that the agent creates; default: named after the node");
         options.cgroup_name_override = root.optional("cgroup", "a cgroup name, or \"none\"");
-        root.describe("Whether jobs whose owner has no login run under the agent's account");
+        root.describe_next_key(
+            "Whether jobs whose owner has no login run under the agent's account",
+        );
         options.runs_jobs_as_agent = root.flag("jobs_as_agent", false);
-        root.describe("Whether jobs get exclusive use of the whole CPUs that they request");
-        options.has_cpu_quota = root.flag("cpus_bound", true);
-        root.describe("Accounts with root privileges that may run jobs on this node");
+        root.describe_next_key(
+            "Whether jobs get exclusive use of the whole CPUs that they request",
+        );
+        options.enforces_cpu_limits = root.flag("cpus_bound", true);
+        root.describe_next_key("Accounts with root privileges that may run jobs on this node");
         options.root_logins = root.list("root_logins", ROOT_LOGINS_MAX, "\"root\"");
-        root.describe("Addresses that jobs may not reach, such as cloud metadata services");
-        options.refused_addresses = root.list_or(
+        root.describe_next_key(
+            "Addresses that jobs may not reach, such as cloud metadata services",
+        );
+        options.blocked_addresses = root.list_or(
             "refused_addresses",
-            options.refused_addresses,
+            options.blocked_addresses,
             REFUSED_ADDRESSES_MAX,
             "\"169.254.169.254\"",
         );
-        root.describe("How long the agent may be down after a planned stop");
+        root.describe_next_key("How long the agent may be down after a planned stop");
         let window_range_ms = 1_000..=MAINTENANCE_MS_MAX;
         options.maintenance_window_ms =
             root.duration_ms("maintenance_ms", DEFAULT_MAINTENANCE_WINDOW_MS, window_range_ms);
-        root.describe("Disk space for cached images, packages and inputs; default: a quarter");
+        root.describe_next_key(
+            "Disk space for cached images, packages and inputs; default: a quarter",
+        );
         options.cache_size = root.optional("cache_size", "an amount such as \"200GiB\"");
-        options.resource_overrides = read_resource_overrides(root, options.has_cpu_quota);
+        options.resource_overrides = read_resource_overrides(root, options.enforces_cpu_limits);
         options.dropped_groups = read_dropped_groups(root);
         options.accounts = accounts::AccountOptions::read(root);
         options.power_off = power_off::Options::read(root);
@@ -307,7 +321,7 @@ impl Options {
     ) -> driver::DriverOptions {
         // The job's account is created by a stage. So if this node creates accounts, every
         // assignment has stages.
-        let has_stages: fn(&Assignment) -> bool =
+        let has_stages: fn(&AssignmentDetails) -> bool =
             if self.accounts.should_create_accounts { |_| true } else { staging::needs_staging };
         driver::DriverOptions {
             data_directory: self.data_dir.clone(),
@@ -318,7 +332,7 @@ impl Options {
             gang_dir: self.gang_dir.clone(),
             cgroups: cgroups.clone(),
             runs_jobs_as_agent: self.runs_jobs_as_agent,
-            has_cpu_quota: self.has_cpu_quota,
+            enforces_cpu_limits: self.enforces_cpu_limits,
             root_logins: self.root_logins.clone(),
             dropped_groups: self.effective_dropped_groups(node_identity),
             is_managed: node_identity.is_managed,
@@ -339,9 +353,14 @@ impl Options {
         )
     }
 
-    pub(super) fn create_image_store(&self, cgroups: &CgroupSupport) -> Arc<Images> {
+    pub(super) fn create_image_manager(&self, cgroups: &CgroupSupport) -> Arc<ImageManager> {
         let paths = Paths::new(&self.data_dir);
-        Images::new(&paths, self.yard_executable.clone(), self.images.clone(), cgroups.clone())
+        ImageManager::new(
+            &paths,
+            self.yard_executable.clone(),
+            self.images.clone(),
+            cgroups.clone(),
+        )
     }
 
     /// The groups that are removed from the processes of jobs on this node.
@@ -373,10 +392,10 @@ impl Options {
     /// addresses.
     pub(super) fn configure_cgroups(&self, node_identity: &NodeIdentityFile) -> CgroupSupport {
         let mut cgroups = self.detect_all_cgroups(Some(&node_identity.name));
-        if !self.has_cpu_quota {
+        if !self.enforces_cpu_limits {
             cgroups.disable_cpusets();
         }
-        cgroups.block_addresses(&self.refused_addresses);
+        cgroups.block_addresses(&self.blocked_addresses);
         cgroups
     }
 
@@ -420,7 +439,7 @@ impl Options {
 
 /// Reads `volume_programs`. Returns the name and path of each, sorted by name.
 fn read_volume_programs(root: &mut Section<'_>) -> Vec<(String, String)> {
-    root.describe("Programs that mount volumes of the kind custom, as root");
+    root.describe_next_key("Programs that mount volumes of the kind custom, as root");
     let expected_form = "\"name=/path/of/program\"";
     let entries = root.list::<VolumeProgram>("volume_programs", VOLUME_PROGRAMS_MAX, expected_form);
     let mut programs: Vec<(String, String)> =
@@ -441,9 +460,9 @@ fn read_volume_programs(root: &mut Section<'_>) -> Vec<(String, String)> {
 /// Reads `gpus_fake` and `gpus`, and returns the number of fake GPUs. Returns `None` if the node
 /// should detect its GPUs, and `Some(0)` if it should report none.
 fn read_fake_gpu_count(root: &mut Section<'_>) -> Option<u16> {
-    root.describe("Number of fake GPUs, for testing");
+    root.describe_next_key("Number of fake GPUs, for testing");
     let fake_count = root.number("gpus_fake", 0, 0..=NODE_DEVICES_MAX as u64);
-    root.describe("Whether to detect GPUs");
+    root.describe_next_key("Whether to detect GPUs");
     if !root.flag("gpus", true) {
         return Some(0);
     }
@@ -455,20 +474,22 @@ fn read_resource_overrides(
     root: &mut Section<'_>,
     enforces_cpu_limits: bool,
 ) -> inventory::ResourceOverrides {
-    root.describe("CPUs to offer instead of the detected ones; requires cpus_bound = false");
+    root.describe_next_key(
+        "CPUs to offer instead of the detected ones; requires cpus_bound = false",
+    );
     let cpus = root.optional::<yard_common::Cpus>("offered_cpus", "a number such as \"4\"");
     if let Some(cpus) = cpus.filter(|_| enforces_cpu_limits) {
         let message = "jobs cannot be pinned to CPUs that may not exist";
         root.report_invalid("offered_cpus", &cpus.to_string(), message, "add cpus_bound = false");
     }
-    root.describe("Memory to offer to jobs instead of the detected amount");
+    root.describe_next_key("Memory to offer to jobs instead of the detected amount");
     let memory = root.optional("offered_memory", "an amount such as \"8GiB\"");
     inventory::ResourceOverrides { cpus, memory }
 }
 
 /// Reads `dropped_groups`. Returns `None` if the file does not have the setting.
 fn read_dropped_groups(root: &mut Section<'_>) -> Option<Vec<String>> {
-    root.describe(
+    root.describe_next_key(
         "Groups that jobs do not get; default: those equivalent to root, in managed pools",
     );
     let groups =
@@ -479,13 +500,16 @@ fn read_dropped_groups(root: &mut Section<'_>) -> Option<Vec<String>> {
 /// Reads `reboot_command` and the section `[setup]`.
 fn read_setup(root: &mut Section<'_>) -> setup::SetupOptions {
     let defaults = setup::SetupOptions::default();
-    root.describe("Command that reboots the node when the pool's setup requests it; default: none");
+    root.describe_next_key(
+        "Command that reboots the node when the pool's setup requests it; default: none",
+    );
     let reboot_command = root.list("reboot_command", POWER_COMMAND_ARGUMENTS_MAX, "\"argument\"");
     root.section("setup", |section| {
-        section
-            .describe("Whether the pool's setup may run on this node, under the agent's account");
+        section.describe_next_key(
+            "Whether the pool's setup may run on this node, under the agent's account",
+        );
         let is_allowed = section.flag("allowed", defaults.is_allowed);
-        section.describe("PATH of the pool's setup");
+        section.describe_next_key("PATH of the pool's setup");
         let search_path =
             section.value_or("path", defaults.search_path, "\"/usr/sbin:/usr/bin:/sbin:/bin\"");
         setup::SetupOptions { is_allowed, search_path, reboot_command }
@@ -494,13 +518,14 @@ fn read_setup(root: &mut Section<'_>) -> setup::SetupOptions {
 
 /// Reads the section `[packages]`.
 fn read_packages(section: &mut Section<'_>) -> packages::PackageSettings {
-    section
-        .describe("Python package index, or a directory of wheels; default: pip's configuration");
+    section.describe_next_key(
+        "Python package index, or a directory of wheels; default: pip's configuration",
+    );
     let expected_form = "a URL such as \"https://pypi.example.org/simple\", or an absolute path";
     let index = section
         .optional::<PackageIndex>("index", expected_form)
         .map(|PackageIndex(location)| location);
-    section.describe("CA certificates for the index; default: the system's");
+    section.describe_next_key("CA certificates for the index; default: the system's");
     let ca_file = section.optional::<AbsPath>("ca", "an absolute path");
     packages::PackageSettings { index, ca_file: ca_file.map(|path| path.to_string()) }
 }

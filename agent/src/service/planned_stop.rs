@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use yard_agent_base::lease_file::lease_id_if_unexpired;
-use yard_agent_sys::boot_ms;
+use yard_agent_sys::boot_clock_ms;
 use yard_common::state::AssignmentState;
 use yard_core::agent::LeaseDeadlines;
 use yard_core::lease::times::maintenance_until_ms;
@@ -57,23 +57,28 @@ impl RunningAgent {
     /// If storage fails.
     pub async fn stop_for_shutdown(mut self, systemd: &ServiceManager) -> Result<(), ServiceError> {
         self.stop_maintenance_task().await;
-        self.shared.node_files.save_pending_maintenance_return()?;
-        if let Some(cloud_settings) = &self.shared.cloud {
-            cloud::report_shutdown_notice(&self.shared.cluster, cloud_settings).await;
+        self.session.node_files.save_pending_maintenance_return()?;
+        if let Some(cloud_settings) = &self.session.cloud {
+            cloud::report_shutdown_notice(&self.session.cluster, cloud_settings).await;
         }
         let action = MaintenanceAction::AnnounceShutdown { window_ms: self.maintenance_window_ms };
-        let drain_result =
-            match request_maintenance(&self.shared.cluster, action, WINDOW_REQUEST_TIMEOUT).await {
-                Ok(()) => self.wait_until_idle(systemd).await,
-                Err(error) => {
-                    tracing::warn!(
-                        target: LOG_TARGET,
-                        %error,
-                        "cannot notify the coordinator that the node is shutting down"
-                    );
-                    Ok(())
-                }
-            };
+        let drain_result = match request_maintenance(
+            &self.session.cluster,
+            action,
+            WINDOW_REQUEST_TIMEOUT,
+        )
+        .await
+        {
+            Ok(()) => self.wait_until_idle(systemd).await,
+            Err(error) => {
+                tracing::warn!(
+                    target: LOG_TARGET,
+                    %error,
+                    "cannot notify the coordinator that the node is shutting down"
+                );
+                Ok(())
+            }
+        };
         let stop_result = self.stop_tasks_and_driver().await;
         drain_result.and(stop_result)
     }
@@ -111,13 +116,13 @@ impl RunningAgent {
             AssignmentState::Exited | AssignmentState::Gone | AssignmentState::Reaped => false,
         };
         let has_ranks = statuses.iter().any(|status| is_active(status.state));
-        let requested_at_ms = boot_ms();
+        let requested_at_ms = boot_clock_ms();
         // First record that the next agent must end the window, because the window may be granted
         // even if the response is lost.
-        self.shared.node_files.save_pending_maintenance_return()?;
+        self.session.node_files.save_pending_maintenance_return()?;
         let action = MaintenanceAction::OpenWindow { window_ms: self.maintenance_window_ms };
         if let Err(error) =
-            request_maintenance(&self.shared.cluster, action, WINDOW_REQUEST_TIMEOUT).await
+            request_maintenance(&self.session.cluster, action, WINDOW_REQUEST_TIMEOUT).await
         {
             tracing::warn!(
                 target: LOG_TARGET,
@@ -129,7 +134,7 @@ impl RunningAgent {
         if has_ranks {
             let window_ends_at_ms =
                 maintenance_until_ms(requested_at_ms, self.maintenance_window_ms);
-            let lease = *self.shared.lease.borrow();
+            let lease = *self.session.lease.borrow();
             self.driver
                 .apply_lease(LeaseDeadlines { maintenance_until_ms: window_ends_at_ms, ..lease })
                 .await?;
@@ -178,9 +183,9 @@ async fn announce_return(
             }
         }
     }
-    let do_ranks_need_window = shared.driver.recovered_maintenance_until_ms() > boot_ms();
+    let do_ranks_need_window = shared.driver.recovered_maintenance_until_ms() > boot_clock_ms();
     let action = if do_ranks_need_window {
-        MaintenanceAction::ResumeWork
+        MaintenanceAction::ResumeAndKeepWindow
     } else {
         MaintenanceAction::CancelWindow
     };

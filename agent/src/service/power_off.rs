@@ -13,7 +13,7 @@ use tokio::process::Command;
 use tokio::time::{Instant, sleep};
 use yard_agent_base::lease_file::{LeaseFile, lease_id_if_unexpired};
 use yard_agent_base::process;
-use yard_agent_sys::boot_ms;
+use yard_agent_sys::boot_clock_ms;
 use yard_runtime::config::Section;
 use yard_runtime::shutdown::CancellationToken;
 
@@ -44,10 +44,13 @@ impl Default for Options {
 
 impl Options {
     pub(super) fn read(config: &mut Section<'_>) -> Options {
-        config.describe("Command that powers off an idle node without coordinators; default: none");
+        config.describe_next_key(
+            "Command that powers off an idle node without coordinators; default: none",
+        );
         let command = config.list("power_off_command", POWER_COMMAND_ARGUMENTS_MAX, "\"argument\"");
-        config
-            .describe("How long the coordinators must be unreachable before that, in milliseconds");
+        config.describe_next_key(
+            "How long the coordinators must be unreachable before that, in milliseconds",
+        );
         // A plain number, not a duration with a unit: the first-boot script of a VM reads this
         // setting too, in Python.
         let outage_timeout_ms = config.number(
@@ -78,7 +81,7 @@ struct UnsavedWork {
     /// Assignments that run, or whose results the cluster has not acknowledged.
     assignment_count: usize,
     /// A description of data that exists only on this node, if there is any.
-    unreplicated_data: Option<String>,
+    uncopied_data: Option<String>,
 }
 
 /// Whether to power off.
@@ -103,7 +106,7 @@ fn decide(outage_timeout_ms: u64, outage: Outage, unsaved_work: UnsavedWork) -> 
         Decision::Wait
     } else if unsaved_work.assignment_count > 0 {
         Decision::StayOn("a job is running, or its exit has not been reported".into())
-    } else if let Some(data) = unsaved_work.unreplicated_data {
+    } else if let Some(data) = unsaved_work.uncopied_data {
         Decision::StayOn(format!("it has the only copy of {data}"))
     } else {
         Decision::PowerOff
@@ -130,7 +133,7 @@ async fn monitor(session: &SessionState, options: &Options) {
         }
         latest_expiry_at_ms = latest_expiry_at_ms.max(expiry_at_ms);
         Outage {
-            total_ms: boot_ms().saturating_sub(latest_expiry_at_ms.max(stored_expiry_at_ms)),
+            total_ms: boot_clock_ms().saturating_sub(latest_expiry_at_ms.max(stored_expiry_at_ms)),
             observed_ms: u64::try_from(observed_since.elapsed().as_millis()).unwrap_or(u64::MAX),
         }
     };
@@ -182,13 +185,11 @@ async fn find_unsaved_work(session: &SessionState) -> UnsavedWork {
     match session.driver.statuses().await {
         Ok((_, statuses)) if statuses.is_empty() => UnsavedWork {
             assignment_count: 0,
-            unreplicated_data: output::describe_uncopied_data(session).await,
+            uncopied_data: output::describe_uncopied_data(session).await,
         },
-        Ok((_, statuses)) => {
-            UnsavedWork { assignment_count: statuses.len(), unreplicated_data: None }
-        }
+        Ok((_, statuses)) => UnsavedWork { assignment_count: statuses.len(), uncopied_data: None },
         // The agent is exiting. Jobs may still be running, so assume that one is.
-        Err(_) => UnsavedWork { assignment_count: 1, unreplicated_data: None },
+        Err(_) => UnsavedWork { assignment_count: 1, uncopied_data: None },
     }
 }
 
@@ -236,14 +237,14 @@ mod tests {
     }
 
     #[test]
-    fn a_job_or_unreplicated_data_keeps_the_node_on() {
-        let with_assignment = UnsavedWork { assignment_count: 1, unreplicated_data: None };
+    fn a_job_or_uncopied_data_keeps_the_node_on() {
+        let with_assignment = UnsavedWork { assignment_count: 1, uncopied_data: None };
         assert!(matches!(
             decide_for_outage(u64::MAX, u64::MAX, with_assignment),
             Decision::StayOn(_)
         ));
         let with_uncopied_data =
-            UnsavedWork { assignment_count: 0, unreplicated_data: Some("logs".into()) };
+            UnsavedWork { assignment_count: 0, uncopied_data: Some("logs".into()) };
         let expected = Decision::StayOn("it has the only copy of logs".into());
         assert_eq!(decide_for_outage(u64::MAX, u64::MAX, with_uncopied_data), expected);
     }

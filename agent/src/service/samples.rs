@@ -136,7 +136,7 @@ fn publish_assignment_delays(session: &SessionState, statuses: &[AssignmentStatu
             .take(REPORTED_STUCK_ASSIGNMENTS_MAX)
             .collect(),
     };
-    session.delays.send_if_modified(|published_delays| {
+    session.assignment_delays.send_if_modified(|published_delays| {
         let has_changed = *published_delays != delays;
         *published_delays = delays;
         has_changed

@@ -1,8 +1,8 @@
 //! Starts the parts of an agent and connects them.
 
 use super::{
-    Options, RunningAgent, Service, ServiceError, health, load_identity, planned_stop, power_off,
-    samples,
+    AgentDaemon, Options, RunningAgent, ServiceError, health, load_identity, planned_stop,
+    power_off, samples,
 };
 use crate::accounts::AccountCreator;
 use crate::cluster::Cluster;
@@ -19,7 +19,7 @@ use crate::peers::{Arbiter, GangLinks, PeerListener};
 use crate::pool_images::PoolImagePreloader;
 use crate::session::certificate::CertificateRenewer;
 use crate::session::health::{
-    HealthMonitor, HealthProblems, add_setup_status, conditions_from_boot, evaluate_health,
+    HealthMonitor, HealthProblems, add_setup_status, conditions_if_same_boot, evaluate_health,
 };
 use crate::session::lease::{LeaseRenewer, lease_times};
 use crate::session::metrics;
@@ -27,7 +27,7 @@ use crate::session::node_details::{self, HostInfo};
 use crate::session::{
     AssignmentDelays, SessionState, control, disk_space, inventory_report, output,
 };
-use crate::setup::{self, SetupFile, SetupRequest, SetupStatus};
+use crate::setup::{self, SetupState, SetupStatus, SetupTarget};
 use crate::staging;
 use crate::volume_health::{self, VolumeMounter, VolumeStatus, Watcher};
 use std::sync::Arc;
@@ -61,9 +61,9 @@ const FATAL_QUEUE_LEN_MAX: usize = 8;
 const STAGE_QUEUE_LEN_MAX: usize = 2 * NODE_ASSIGNMENTS_MAX;
 /// The capacity of the queue of new assignments that wait for their gang link, the connection
 /// between the shims of a gang.
-const LINK_QUEUE_LEN_MAX: usize = 64;
+const GANG_QUEUE_LEN_MAX: usize = 64;
 
-impl Service {
+impl AgentDaemon {
     /// Starts the agent.
     ///
     /// # Errors
@@ -92,7 +92,7 @@ impl Service {
             tasks: TokioTasks::new(CancellationToken::new()),
             certificate_generation: watch::Sender::new(0),
             fatal_tx,
-            node_file,
+            identity_file: node_file,
             node_files,
             cgroups,
             driver: Arc::new(driver),
@@ -103,7 +103,7 @@ impl Service {
         // Renew the lease before anything else: running ranks may have only seconds of it left.
         let leader_relay = watch::Sender::new(None);
         let cluster = Cluster::new(
-            startup.node_file.name.clone(),
+            startup.identity_file.name.clone(),
             startup.tls.clone(),
             roster_store,
             startup.certificate_generation.subscribe(),
@@ -113,7 +113,7 @@ impl Service {
         // An operator can request a health check; the requests are numbered.
         let requested_check_number_tx =
             watch::Sender::new(startup.node_files.read_requested_check_number()?);
-        let setup_file = SetupFile::load(&startup.node_files)?;
+        let setup_file = SetupState::load(&startup.node_files)?;
         let status_channels = StatusChannels::default();
         let HealthMonitorParts { monitor, setup_status_tx } = startup
             .create_health_monitor(
@@ -125,24 +125,25 @@ impl Service {
             )
             .await?;
         let paths = Paths::new(&options.data_dir);
-        if let Err(error) = metrics::set_up_job_metrics(&paths, &options.yard_executable) {
+        if let Err(error) = metrics::install_metric_reporting(&paths, &options.yard_executable) {
             tracing::warn!(target: LOG_TARGET, %error, "cannot prepare the node for metrics");
         }
         let code_cache = Arc::new(CodeCache::new(&paths));
-        let (link_tx, link_rx) = mpsc::channel(LINK_QUEUE_LEN_MAX);
+        let (link_tx, link_rx) = mpsc::channel(GANG_QUEUE_LEN_MAX);
         let shared = Arc::new(SessionState {
-            node_name: startup.node_file.name.clone(),
+            node_name: startup.identity_file.name.clone(),
             cluster,
             driver: startup.driver.clone(),
             paths,
             agent_executable: options.yard_executable.clone(),
             usage_sampler: UsageSampler::default(),
             cache: Arc::new(options.create_cache_manager()),
-            images: options.create_image_store(&startup.cgroups),
+            images: options.create_image_manager(&startup.cgroups),
             accounts: AccountCreator::new(&options.accounts),
-            temporary_mounts: options.create_temporary_mounts(&startup.node_file, &startup.cgroups),
+            temporary_mounts: options
+                .create_temporary_mounts(&startup.identity_file, &startup.cgroups),
             node_files: startup.node_files.clone(),
-            inventory: monitor.inventory.subscribe(),
+            inventory: monitor.published_inventory.subscribe(),
             node_details: monitor.node_details.subscribe(),
             health_problems: monitor.health_problems.clone(),
             lease: lease_handles.lease_rx,
@@ -151,17 +152,17 @@ impl Service {
             certificate_generation: startup.certificate_generation.subscribe(),
             leader_relay,
             fence: watch::Sender::new(startup.driver.recovered_fence()),
-            setup_request: watch::Sender::new(SetupRequest {
+            setup_request: watch::Sender::new(SetupTarget {
                 desired: setup_file.desired.clone(),
                 is_confirmed: false,
             }),
-            delays: status_channels.assignment_delays,
+            assignment_delays: status_channels.assignment_delays,
             export_problems: status_channels.export_problems,
             evacuation: output::EvacuationState::new(options.power_off.is_enabled()),
             lost_logs: output::LostLogs::default(),
             requested_check_number: requested_check_number_tx,
             path_checks: watch::Sender::new(None),
-            volumes: Arc::new(VolumeMounter::new(
+            volume_mounter: Arc::new(VolumeMounter::new(
                 status_channels.volumes,
                 options.volume_proxy.clone(),
             )),
@@ -195,7 +196,7 @@ impl Service {
         }
         let certificate_generation = startup.certificate_generation.clone();
         let certificate_renewer =
-            CertificateRenewer { shared: shared.clone(), identity, certificate_generation };
+            CertificateRenewer { session: shared.clone(), identity, certificate_generation };
         startup.spawn_fallible("certificate", certificate_renewer.run(stop));
 
         let mut maintenance_task = TokioTasks::default();
@@ -207,8 +208,8 @@ impl Service {
         );
 
         Ok(RunningAgent {
-            node_file: startup.node_file,
-            shared,
+            identity_file: startup.identity_file,
+            session: shared,
             driver: startup.driver,
             tasks: startup.tasks,
             maintenance_task,
@@ -248,7 +249,7 @@ struct LeaseHandles {
 
 /// The parts of the agent that exist while it starts.
 struct Startup {
-    node_file: NodeIdentityFile,
+    identity_file: NodeIdentityFile,
     node_files: NodeFiles,
     cgroups: CgroupSupport,
     tls: Arc<ClientTls>,
@@ -280,21 +281,21 @@ impl Startup {
     ) -> Result<LeaseHandles, ServiceError> {
         let fence = self.driver.recovered_fence();
         let stored_lease_id = self.node_files.read_lease()?.map(|file| file.lease_at(fence));
-        let lease_id = stored_lease_id.unwrap_or(self.node_file.lease);
+        let lease_id = stored_lease_id.unwrap_or(self.identity_file.lease);
         let (lease_tx, lease_rx) = watch::channel(ungranted_lease(lease_id));
         let arbiter = Arbiter::load(self.node_files.clone(), lease_rx.clone())?;
         let (new_lease_tx, new_lease_rx) = mpsc::channel(1);
         let renewer = LeaseRenewer {
             holder: LeaseHolder::new(
-                self.node_file.node,
+                self.identity_file.node,
                 lease_id,
-                lease_times(self.node_file.lease_ms),
+                lease_times(self.identity_file.lease_ms),
             ),
             cluster: cluster.clone(),
             arbiter_terms: arbiter.subscribe_to_terms(),
             leader_relay,
-            new_leases: new_lease_rx,
-            current_lease: lease_tx,
+            new_lease_ids: new_lease_rx,
+            deadlines_tx: lease_tx,
         };
         let stop = self.tasks.stop_token();
         self.tasks.spawn("renewals", renewer.run(stop.clone()));
@@ -318,7 +319,7 @@ impl Startup {
     async fn create_health_monitor(
         &self,
         options: &Options,
-        setup_file: &SetupFile,
+        setup_file: &SetupState,
         status_channels: &StatusChannels,
         check_requests: mpsc::Receiver<HealthCheckRequest>,
         requested_check_number_rx: watch::Receiver<u32>,
@@ -327,11 +328,11 @@ impl Startup {
             .node_files
             .read_replacement_boot(process::boot_id().map_err(ServiceError::BootId)?)?;
         let inventory_options =
-            options.inventory_options(&self.node_file, boot_id_override, self.peer_port());
+            options.inventory_options(&self.identity_file, boot_id_override, self.peer_port());
         let probe = inventory_report::start_gpu_probe(
             &inventory_options,
             &options.health,
-            options.job_process_matcher(&self.node_file),
+            options.job_process_matcher(&self.identity_file),
         );
         let probe = probe.map_err(ServiceError::SpawnThread)?;
         let round = probe.client().run_fresh_round().await;
@@ -343,7 +344,7 @@ impl Startup {
             gpu_numa_nodes,
         )
         .await?;
-        let node = &self.node_file.name;
+        let node = &self.identity_file.name;
         let gpu_detection = round.detection.to_string();
         tracing::info!(
             target: LOG_TARGET,
@@ -375,7 +376,7 @@ impl Startup {
             .path_results
             .send_replace(base_inventory.path_results.clone().unwrap_or_default());
         let previous_inventory = previous_inventory.unwrap_or_else(|| base_inventory.clone());
-        let conditions = conditions_from_boot(&previous_inventory, base_inventory.boot_id);
+        let conditions = conditions_if_same_boot(&previous_inventory, base_inventory.boot_id);
         let mut condition_tracker =
             ConditionTracker::new(options.health.xid_overrides.clone(), conditions);
         let health_problems = HealthProblems::new();
@@ -412,16 +413,16 @@ impl Startup {
             inventory_options,
             cgroups: self.cgroups.clone(),
             node_files: self.node_files.clone(),
-            driver: self.driver.clone(),
+            agent_driver: self.driver.clone(),
             probe,
             xid_events: xid_stream,
             condition_tracker,
             check_requests,
-            should_probe_before_jobs: options.health.checks_gpus_before_jobs,
+            should_probe_around_jobs: options.health.checks_gpus_before_jobs,
             custom_check: Arc::new(CustomCheck::new(options.health.custom_check_argv.clone())),
             health_problems: watch::Sender::new(health_problems),
-            delays: status_channels.assignment_delays.subscribe(),
-            export_problems: status_channels.export_problems.subscribe(),
+            assignment_delays: status_channels.assignment_delays.subscribe(),
+            log_export_problems: status_channels.export_problems.subscribe(),
             setup_status: setup_status_tx.subscribe(),
             published_setup_status,
             path_results: status_channels.path_results.subscribe(),
@@ -430,7 +431,7 @@ impl Startup {
             pool_images: status_channels.pool_images.subscribe(),
             requested_check_number: requested_check_number_rx,
             base_inventory,
-            inventory: watch::Sender::new(inventory),
+            published_inventory: watch::Sender::new(inventory),
             node_details: watch::Sender::new(node_details::build_node_details(&host_info, &round)),
             host_info,
             running_checks: JoinSet::new(),
@@ -460,7 +461,7 @@ impl Startup {
         results_tx: watch::Sender<Vec<PathResult>>,
     ) {
         let checker = PathChecker {
-            program: options.yard_executable.clone(),
+            yard_executable: options.yard_executable.clone(),
             search_path: options.job_search_path.clone(),
             dropped_groups: shared.temporary_mounts.account_policy.dropped_groups.clone(),
             requested_checks: shared.path_checks.subscribe(),
@@ -475,12 +476,12 @@ impl Startup {
         &mut self,
         shared: &SessionState,
         options: &Options,
-        setup_file: SetupFile,
+        setup_file: SetupState,
         status_tx: watch::Sender<SetupStatus>,
     ) {
         let context = setup::SetupContext {
             options: options.setup.clone(),
-            node_name: self.node_file.name.clone(),
+            node_name: self.identity_file.name.clone(),
             paths: shared.paths.clone(),
             cgroups: self.cgroups.clone(),
             boot: shared.inventory.borrow().boot_id,
@@ -489,7 +490,7 @@ impl Startup {
             context,
             node_files: self.node_files.clone(),
             state: setup_file,
-            request_rx: shared.setup_request.subscribe(),
+            target_rx: shared.setup_request.subscribe(),
             health_check_rx: shared.requested_check_number.subscribe(),
             status_tx,
         };
@@ -544,7 +545,7 @@ impl Startup {
             accounts: shared.accounts.clone(),
             dropped_groups: shared.temporary_mounts.account_policy.dropped_groups.clone(),
             images: shared.images.clone(),
-            volumes: shared.volumes.clone(),
+            volumes: shared.volume_mounter.clone(),
             file_server: shared.file_server.clone(),
         });
         self.tasks.spawn("stages", staging::run(context, stage_rx, self.tasks.stop_token()));
@@ -556,7 +557,7 @@ impl Startup {
             paths: shared.paths.clone(),
             yard_executable: shared.agent_executable.clone(),
             driver: shared.driver.clone(),
-            mounter: shared.volumes.clone(),
+            mounter: shared.volume_mounter.clone(),
             cluster: shared.cluster.clone(),
         });
         self.tasks.spawn("volumes", watcher.run(self.tasks.stop_token()));

@@ -14,7 +14,7 @@ use yard_common::limits::MEMBERS_MAX;
 use yard_proto::internal::{AgentCertificate, RenewAgentCertificateRequest};
 use yard_runtime::backoff::Backoff;
 use yard_runtime::identity::{
-    Identity, IdentityError, KeyRequest, Principal, PrincipalKind, Trust,
+    Identity, IdentityError, KeyWithCsr, Principal, PrincipalKind, Trust,
 };
 use yard_runtime::shutdown::CancellationToken;
 use yard_runtime::tls::{ClientTls, ConnectError, ExpectedServer, TlsError};
@@ -70,7 +70,7 @@ pub(crate) enum CertificateError {
 /// Combines a private key and the certificate that was issued for it into an identity. Any CA
 /// certificates in the message must belong to the same cluster as the current ones, `trust`.
 pub(crate) fn build_identity(
-    key_and_csr: KeyRequest,
+    key_and_csr: KeyWithCsr,
     message: &AgentCertificate,
     trust: &Trust,
 ) -> Result<Identity, CertificateError> {
@@ -86,13 +86,13 @@ pub(crate) fn build_identity(
     if new_trust.cluster() != trust.cluster() {
         return Err(IdentityError::BadBundle("it belongs to another cluster").into());
     }
-    Ok(key_and_csr.complete(leaf_der, new_trust)?)
+    Ok(key_and_csr.into_identity(leaf_der, new_trust)?)
 }
 
 /// The Tokio task that renews the node's certificate.
 #[derive(Debug)]
 pub(crate) struct CertificateRenewer {
-    pub(crate) shared: Arc<SessionState>,
+    pub(crate) session: Arc<SessionState>,
     pub(crate) identity: Identity,
     /// Incremented with each new certificate, so that open connections are re-established with it.
     pub(crate) certificate_generation: watch::Sender<u64>,
@@ -115,8 +115,10 @@ impl CertificateRenewer {
         let mut renewal_jitter = rand::random();
         loop {
             let now_wall_ms = wall_ms();
-            if !self.identity.peer().should_request_renewal(now_wall_ms, renewal_jitter) {
-                let renew_at_wall_ms = self.identity.peer().renew_at_wall_ms(renewal_jitter);
+            if !self.identity.certificate_info().should_request_renewal(now_wall_ms, renewal_jitter)
+            {
+                let renew_at_wall_ms =
+                    self.identity.certificate_info().renew_at_wall_ms(renewal_jitter);
                 let due_in_ms = renew_at_wall_ms.saturating_sub(now_wall_ms);
                 sleep(Duration::from_millis(due_in_ms.min(CLOCK_CHECK_INTERVAL_MS))).await;
                 continue;
@@ -127,7 +129,11 @@ impl CertificateRenewer {
                         return fatal;
                     }
                     renewal_jitter = rand::random();
-                    if !self.identity.peer().should_request_renewal(wall_ms(), renewal_jitter) {
+                    if !self
+                        .identity
+                        .certificate_info()
+                        .should_request_renewal(wall_ms(), renewal_jitter)
+                    {
                         backoff.reset();
                     } else {
                         // The new certificate is already due for renewal, so a clock is wrong. Back
@@ -136,8 +142,11 @@ impl CertificateRenewer {
                     }
                 }
                 Err(error) => {
-                    let expires_in_ms =
-                        self.identity.peer().not_after_wall_ms.saturating_sub(now_wall_ms);
+                    let expires_in_ms = self
+                        .identity
+                        .certificate_info()
+                        .not_after_wall_ms
+                        .saturating_sub(now_wall_ms);
                     tracing::warn!(%error, left_ms = expires_in_ms, "cannot renew the certificate");
                     sleep(backoff.next_delay(rand::random())).await;
                 }
@@ -148,7 +157,7 @@ impl CertificateRenewer {
     /// Requests a certificate from each coordinator in turn, until one issues it.
     async fn request_from_any_coordinator(&self) -> Result<Identity, CertificateError> {
         let mut last_error = CertificateError::NoCoordinator;
-        for address in self.shared.cluster.roster_store.addresses().iter().take(MEMBERS_MAX) {
+        for address in self.session.cluster.roster_store.addresses().iter().take(MEMBERS_MAX) {
             match self.request_certificate(address).await {
                 Ok(identity) => return Ok(identity),
                 Err(error) => last_error = error,
@@ -158,10 +167,10 @@ impl CertificateRenewer {
     }
 
     async fn request_certificate(&self, address: &str) -> Result<Identity, CertificateError> {
-        let key_and_csr = KeyRequest::new()?;
+        let key_and_csr = KeyWithCsr::new()?;
         let mut client = link::direct_client(
             address,
-            &self.shared.cluster.tls,
+            &self.session.cluster.tls,
             ExpectedServer::Any(PrincipalKind::Member),
         )?;
         let request = RenewAgentCertificateRequest { csr_der: key_and_csr.der().to_vec().into() };
@@ -171,12 +180,12 @@ impl CertificateRenewer {
             response.map_err(|status| CertificateError::Status(Box::new(status)))?;
         let identity =
             build_identity(key_and_csr, certificate_response.get_ref(), self.identity.trust())?;
-        let actual = identity.peer().principal;
-        let expected = self.identity.peer().principal;
+        let actual = identity.certificate_info().principal;
+        let expected = self.identity.certificate_info().principal;
         if actual != expected {
             return Err(CertificateError::WrongPrincipal { actual, expected });
         }
-        if !identity.peer().may_replace(self.identity.peer(), wall_ms()) {
+        if !identity.certificate_info().may_replace(self.identity.certificate_info(), wall_ms()) {
             return Err(CertificateError::ClockMismatch);
         }
         Ok(identity)
@@ -185,9 +194,9 @@ impl CertificateRenewer {
     /// Saves the identity before using it, so that a crash cannot leave an older certificate on
     /// disk than the coordinators have seen.
     async fn install_identity(&mut self, identity: Identity) -> Result<(), FatalError> {
-        save_identity(&self.shared.node_files, &identity).await?;
+        save_identity(&self.session.node_files, &identity).await?;
         if let Err(error) =
-            activate_identity(&self.shared.cluster.tls, &self.certificate_generation, &identity)
+            activate_identity(&self.session.cluster.tls, &self.certificate_generation, &identity)
         {
             tracing::warn!(%error, "cannot use the new certificate yet");
         }
@@ -204,7 +213,7 @@ pub(crate) fn activate_identity(
 ) -> Result<(), CertificateError> {
     tls.replace(identity)?;
     certificate_generation.send_modify(|generation| *generation += 1);
-    let expires_at_wall_ms = identity.peer().not_after_wall_ms;
+    let expires_at_wall_ms = identity.certificate_info().not_after_wall_ms;
     tracing::info!(until_wall_ms = expires_at_wall_ms, "certificate replaced");
     Ok(())
 }

@@ -158,7 +158,7 @@ pub(crate) async fn run(
     };
     handler.data_requests.stop().await;
     // The driver may already have exited.
-    let _ = shared.driver.report_disconnected().await;
+    let _ = shared.driver.notify_disconnected().await;
     result
 }
 
@@ -180,7 +180,7 @@ impl StreamHandler for AgentStreamHandler<'_> {
         let error = stream::serve(self.shared, &mut self.data_requests, route, welcomed_at).await;
         self.shared
             .driver
-            .report_disconnected()
+            .notify_disconnected()
             .await
             .map_or(FatalError::DriverStopped.into(), |()| error)
     }
@@ -228,7 +228,7 @@ pub(crate) async fn maintain_stream(
                     let wait_timeout = 2 * cluster.connections.heartbeat_interval();
                     // If reconnecting to the leader was postponed, reconnect now, to learn whether
                     // it is reachable.
-                    reconnect_pacing.resume_and_wait(&leader_address, wait_timeout).await;
+                    reconnect_pacing.end_pause_and_wait(&leader_address, wait_timeout).await;
                     let unreachable = reconnect_pacing.unreachable_addresses.borrow().clone();
                     if candidates.follow_hint(leader_address, route, &unreachable) {
                         if welcomed_at.is_some() {

@@ -1,10 +1,10 @@
-//! Converts assignment details into an [`Assignment`] for the shim. The details (`Detail`) are the
+//! Converts assignment details into an [`AssignmentDetails`] for the shim. The details (`Detail`) are the
 //! message in which a coordinator sends an assignment's launch spec, gang and tasks. Only this
 //! module validates them: any input yields an assignment or an error, never a panic.
 
 use thiserror::Error;
 use yard_agent_base::cgroup::GrantedGpu;
-use yard_agent_shim::launch::{Assignment, DisplayIndexRange, GangNode, TaskParams};
+use yard_agent_shim::launch::{AssignmentDetails, DisplayIndexRange, GangNode, TaskParams};
 use yard_common::ExitCause;
 use yard_common::egress::Policy as EgressPolicy;
 use yard_common::gpu::GPU_PARTS;
@@ -19,7 +19,7 @@ use yard_core::command::Inventory;
 use yard_core::launch::LaunchSpec;
 use yard_proto::convert::ConvertError;
 use yard_proto::internal as wire;
-use yard_proto::internal::{Detail, DetailTask};
+use yard_proto::internal::{AssignmentDetail, ChainTaskRange};
 
 /// Why assignment details are rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -54,16 +54,19 @@ pub(crate) enum DetailError {
 type Result<T> = std::result::Result<T, DetailError>;
 
 /// The id of the assignment that the details describe.
-pub(crate) fn assignment_id(detail: &Detail) -> Result<AssignmentId> {
+pub(crate) fn assignment_id(detail: &AssignmentDetail) -> Result<AssignmentId> {
     Ok(AssignmentId {
         allocation: AllocationId(detail.allocation_id),
-        group_index: parse_group(detail.group)?,
+        group_index: parse_group(detail.group_index)?,
     })
 }
 
 /// Validates and converts the details. GPUs get their index from the node's inventory.
-pub(crate) fn to_assignment(detail: Detail, inventory: &Inventory) -> Result<Assignment> {
-    let group = parse_group(detail.group)?;
+pub(crate) fn to_assignment(
+    detail: AssignmentDetail,
+    inventory: &Inventory,
+) -> Result<AssignmentDetails> {
+    let group = parse_group(detail.group_index)?;
     check_limit("spec", detail.spec.len(), SPEC_BYTES_MAX)?;
     check_limit("task_count", detail.task_count as usize, ARRAY_TASKS_MAX as usize)?;
     check_limit("tasks", detail.tasks.len(), CHAIN_TASKS_MAX as usize)?;
@@ -73,14 +76,14 @@ pub(crate) fn to_assignment(detail: Detail, inventory: &Inventory) -> Result<Ass
         let node_rank = detail.node_rank;
         return Err(DetailError::InvalidNodeRank { node_rank, node_count: nodes.len(), group });
     }
-    let payload = Some(&detail.launch).filter(|payload| !payload.is_empty());
+    let payload = Some(&detail.launch_spec).filter(|payload| !payload.is_empty());
     let launch = payload.map(|payload| LaunchSpec::from_payload(payload)).transpose()?;
     let amounts = detail.amounts.as_ref().ok_or(DetailError::Missing("amounts"))?;
-    Ok(Assignment {
+    Ok(AssignmentDetails {
         job: JobId(detail.job_id),
         amounts: amounts.into(),
         last_exit_cause: common_last_exit_cause(&detail.tasks)?,
-        display_indexes: display_index_runs(&detail.tasks)?,
+        display_indexes: display_index_ranges(&detail.tasks)?,
         params: parse_task_params(detail.tasks)?,
         gpus: resolve_gpus(detail.gpu_uuids, inventory)?,
         group_index: group,
@@ -88,18 +91,18 @@ pub(crate) fn to_assignment(detail: Detail, inventory: &Inventory) -> Result<Ass
         nodes,
         task_count: detail.task_count,
         time_limit_ms: detail.time_limit_ms,
-        egress_policy_and_gang_addresses: detail
-            .egress
-            .map(|egress| (EgressPolicy { allow: egress.allow, deny: egress.deny }, egress.gang)),
+        egress_policy_and_gang_addresses: detail.egress.map(|egress| {
+            (EgressPolicy { allow: egress.allow, deny: egress.deny }, egress.gang_addresses)
+        }),
         gpu_parts: u16::try_from(detail.gpu_parts_each).unwrap_or(GPU_PARTS).min(GPU_PARTS),
-        job_name: validate_name("job_name", detail.job_name)?,
-        workspace: validate_name("workspace", detail.workspace)?,
-        experiment: Some(validate_name("experiment", detail.experiment)?)
+        job_name: check_name_length("job_name", detail.job_name)?,
+        workspace: check_name_length("workspace", detail.workspace)?,
+        experiment: Some(check_name_length("experiment", detail.experiment)?)
             .filter(|name| !name.is_empty()),
-        owner: validate_label("owner", detail.owner)?,
-        login: Some(validate_label("unix_login", detail.unix_login)?)
+        owner: check_text_length("owner", detail.owner)?,
+        login: Some(check_text_length("unix_login", detail.unix_login)?)
             .filter(|login| !login.is_empty()),
-        group_name: validate_name("group_name", detail.group_name)?,
+        group_name: check_name_length("group_name", detail.group_name)?,
         job_file_json: detail.spec,
         launch,
         legacy_inherited_variables: Vec::new(),
@@ -122,12 +125,12 @@ fn check_limit(field: &'static str, actual: usize, limit: usize) -> Result<()> {
     Ok(())
 }
 
-fn validate_name(field: &'static str, text: String) -> Result<String> {
+fn check_name_length(field: &'static str, text: String) -> Result<String> {
     check_limit(field, text.len(), NAME_BYTES_MAX)?;
     Ok(text)
 }
 
-fn validate_label(field: &'static str, text: String) -> Result<String> {
+fn check_text_length(field: &'static str, text: String) -> Result<String> {
     check_limit(field, text.len(), LABEL_BYTES_MAX)?;
     Ok(text)
 }
@@ -141,7 +144,7 @@ fn parse_group(group: u32) -> Result<u8> {
     })
 }
 
-fn parse_gang_nodes(detail: &Detail) -> Result<Vec<GangNode>> {
+fn parse_gang_nodes(detail: &AssignmentDetail) -> Result<Vec<GangNode>> {
     // The nodes arrive either as a separately encoded message, or as a plain list.
     let packed: wire::PackedGang = prost::Message::decode(&*detail.packed_gang)?;
     let wire_nodes = if packed.nodes.is_empty() { &detail.gang } else { &packed.nodes };
@@ -149,7 +152,7 @@ fn parse_gang_nodes(detail: &Detail) -> Result<Vec<GangNode>> {
     let mut nodes = Vec::with_capacity(wire_nodes.len());
     let mut next_rank = 0u32;
     for (node_index, node) in wire_nodes.iter().enumerate() {
-        let wire::GangNode { ranks: rank_count, first_rank, .. } = *node;
+        let wire::GangNode { rank_count, first_rank, .. } = *node;
         check_limit("gang.ranks", rank_count as usize, RANKS_PER_NODE_MAX as usize)?;
         if first_rank != next_rank {
             return Err(DetailError::InvalidFirstRank {
@@ -161,13 +164,13 @@ fn parse_gang_nodes(detail: &Detail) -> Result<Vec<GangNode>> {
         // Cannot overflow: at most 10,000 nodes of 1,024 ranks.
         next_rank += rank_count;
         nodes.push(GangNode {
-            group_index: parse_group(node.group)?,
-            name: validate_label("gang.name", node.name.clone())?,
-            address: validate_label("gang.address", node.address.clone())?,
+            group_index: parse_group(node.group_index)?,
+            name: check_text_length("gang.name", node.node_name.clone())?,
+            address: check_text_length("gang.address", node.address.clone())?,
             rank_count,
             node_id: Some(NodeId(node.node_id)),
             agent_port: u16::try_from(node.peer_port).unwrap_or(0),
-            agent_address: validate_label("gang.agent_address", node.agent_address.clone())?,
+            agent_address: check_text_length("gang.agent_address", node.agent_address.clone())?,
         });
     }
     Ok(nodes)
@@ -189,9 +192,9 @@ fn resolve_gpus(uuids: Vec<String>, inventory: &Inventory) -> Result<Vec<Granted
 
 /// The exit cause of the tasks' previous attempts, if it is the same for all tasks. An assignment
 /// can pass only one cause to its ranks.
-fn common_last_exit_cause(tasks: &[DetailTask]) -> Result<Option<ExitCause>> {
+fn common_last_exit_cause(tasks: &[ChainTaskRange]) -> Result<Option<ExitCause>> {
     let parse_cause =
-        |task: &DetailTask| task.last_cause.as_ref().map(ExitCause::try_from).transpose();
+        |task: &ChainTaskRange| task.last_cause.as_ref().map(ExitCause::try_from).transpose();
     let mut causes = Vec::new();
     for task in tasks {
         causes.push(parse_cause(task)?);
@@ -202,27 +205,27 @@ fn common_last_exit_cause(tasks: &[DetailTask]) -> Result<Option<ExitCause>> {
 
 /// The ranges of tasks whose user-visible index differs from their position in the array. The
 /// difference is constant within a range.
-fn display_index_runs(tasks: &[DetailTask]) -> Result<Vec<DisplayIndexRange>> {
+fn display_index_ranges(tasks: &[ChainTaskRange]) -> Result<Vec<DisplayIndexRange>> {
     let mut display_ranges = Vec::new();
     for task in tasks {
         let range = parse_task_range(task)?;
-        // `shown_first` is the user-visible index of the range's first task.
-        if task.shown_first != range.first {
+        // `first_user_index` is the user-visible index of the range's first task.
+        if task.first_user_index != range.first {
             display_ranges.push(DisplayIndexRange {
                 positions: range,
-                first_display_index: task.shown_first,
+                first_display_index: task.first_user_index,
             });
         }
     }
     Ok(display_ranges)
 }
 
-fn parse_task_range(task: &DetailTask) -> Result<TaskRange> {
-    let range = yard_proto::convert::range(task.tasks.as_ref())?;
+fn parse_task_range(task: &ChainTaskRange) -> Result<TaskRange> {
+    let range = yard_proto::convert::task_range_from_proto(task.tasks.as_ref())?;
     range.ok_or(DetailError::Missing("tasks.tasks"))
 }
 
-fn parse_task_params(tasks: Vec<DetailTask>) -> Result<Vec<TaskParams>> {
+fn parse_task_params(tasks: Vec<ChainTaskRange>) -> Result<Vec<TaskParams>> {
     let mut task_params = Vec::new();
     for task in tasks {
         if task.parameters.is_empty() {
@@ -271,24 +274,24 @@ mod tests {
 
     fn gang_node(group: u32, rank_count: u32, first_rank: u32) -> wire::GangNode {
         wire::GangNode {
-            group,
-            ranks: rank_count,
+            group_index: group,
+            rank_count,
             first_rank,
-            name: "n".into(),
+            node_name: "n".into(),
             ..Default::default()
         }
     }
 
-    fn sample_detail() -> Detail {
-        let task = |first, kind: v1::ExitKind| DetailTask {
+    fn sample_detail() -> AssignmentDetail {
+        let task = |first, kind: v1::ExitKind| ChainTaskRange {
             tasks: Some(v1::TaskRange { first, len: 1 }),
             last_cause: Some(v1::ExitCause { kind: kind.into(), ..Default::default() }),
             parameters: vec![wire::TaskParameter { key: "lr".into(), value: "1".into() }],
-            shown_first: first,
+            first_user_index: first,
         };
-        Detail {
+        AssignmentDetail {
             allocation_id: 57,
-            group: 1,
+            group_index: 1,
             job_id: 8,
             job_name: "j".into(),
             spec: "{}".into(),
@@ -323,7 +326,8 @@ mod tests {
     fn a_separately_encoded_node_list_equals_a_plain_one() {
         let bytes =
             prost::Message::encode_to_vec(&wire::PackedGang { nodes: sample_detail().gang });
-        let mut packed = Detail { gang: Vec::new(), packed_gang: bytes.into(), ..sample_detail() };
+        let mut packed =
+            AssignmentDetail { gang: Vec::new(), packed_gang: bytes.into(), ..sample_detail() };
         assert_eq!(parse_gang_nodes(&packed).unwrap(), parse_gang_nodes(&sample_detail()).unwrap());
         packed.packed_gang.truncate(3);
         assert!(matches!(parse_gang_nodes(&packed), Err(DetailError::InvalidGang(_))));
@@ -333,9 +337,9 @@ mod tests {
     fn tasks_of_an_array_with_gaps_keep_their_index() {
         // The tasks of `array: 0-3,8-9,12`, starting at position 3.
         let mut detail = sample_detail();
-        let task = |first, len, first_display_index| DetailTask {
+        let task = |first, len, first_display_index| ChainTaskRange {
             tasks: Some(v1::TaskRange { first, len }),
-            shown_first: first_display_index,
+            first_user_index: first_display_index,
             ..Default::default()
         };
         detail.tasks = vec![task(3, 1, 3), task(4, 2, 8), task(6, 1, 12)];
@@ -358,15 +362,15 @@ mod tests {
 
     #[test]
     fn invalid_details_are_rejected_with_the_field_name() {
-        type Corrupt = fn(&mut Detail);
+        type Corrupt = fn(&mut AssignmentDetail);
         let cases: [(Corrupt, &str); 12] = [
-            (|detail| detail.group = 256, "group: 256 exceeds the limit of 255"),
+            (|detail| detail.group_index = 256, "group: 256 exceeds the limit of 255"),
             (|detail| detail.spec = "x".repeat(SPEC_BYTES_MAX + 1), "spec: "),
             (|detail| detail.node_rank = 2, "node_rank: 2 of 2 nodes is not a position in group 1"),
             (|detail| detail.node_rank = 0, "node_rank: 0 of 2 nodes is not a position in group 1"),
             (|detail| detail.node_rank = u32::MAX, "node_rank: "),
             (|detail| detail.gang[1].first_rank = 1, "gang[1].first_rank: expected 2, found 1"),
-            (|detail| detail.gang[0].ranks = u32::MAX, "gang.ranks: "),
+            (|detail| detail.gang[0].rank_count = u32::MAX, "gang.ranks: "),
             (|detail| detail.gpu_uuids[0] = "g9".into(), "gpu_uuids: this node has no GPU \"g9\""),
             (|detail| detail.amounts = None, "amounts is missing"),
             (|detail| detail.tasks[0].tasks = None, "tasks.tasks is missing"),

@@ -6,7 +6,7 @@ use super::{SessionState, health};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior, interval};
-use yard_agent_base::disk::shortage;
+use yard_agent_base::disk::detect_shortage;
 use yard_agent_base::logs::Retention;
 use yard_agent_base::paths::Paths;
 use yard_common::condition::ConditionKind;
@@ -38,7 +38,7 @@ pub(crate) async fn run(session: Arc<SessionState>, stop: CancellationToken) {
             let shortage_message = reclaim_space(&paths, &mut cleanup);
             // Refill the files that reserve space for the agent, even on a nearly full disk, where
             // they are needed most. A failure is retried at the next check.
-            let _ = reserved_space::refill_spares(&agent_dir);
+            let _ = reserved_space::refill_spare_files(&agent_dir);
             (shortage_message, cleanup)
         };
         match tokio::task::spawn_blocking(check_disk).await {
@@ -66,7 +66,7 @@ struct Cleanup {
 /// enough space.
 fn reclaim_space(paths: &Paths, last_cleanup: &mut Option<Cleanup>) -> Option<String> {
     let root = paths.root();
-    shortage(root)?;
+    detect_shortage(root)?;
     if last_cleanup.as_ref().is_none_or(|cleanup| cleanup.finished_at.elapsed() >= CLEANUP_INTERVAL)
     {
         let retention = Retention::new(paths);
@@ -88,7 +88,7 @@ fn reclaim_space(paths: &Paths, last_cleanup: &mut Option<Cleanup>) -> Option<St
             advice: cleanup_advice(&retention.output_bytes_by_job()),
         });
     }
-    let shortage = shortage(root)?;
+    let shortage = detect_shortage(root)?;
     let directory = root.display();
     let advice = last_cleanup.as_ref().map_or("", |cleanup| &cleanup.advice);
     Some(format!(
@@ -117,7 +117,7 @@ fn cleanup_advice(output_bytes_by_job: &[(JobId, u64)]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::setup::SetupFile;
+    use crate::setup::SetupState;
     use nix::mount::{MntFlags, MsFlags, mount, umount2};
     use std::fs::File;
     use std::io::Write;
@@ -128,7 +128,7 @@ mod tests {
     use yard_common::limits::{
         SETUP_SCRIPT_BYTES_MAX, SETUP_VARIABLE_BYTES_MAX, SETUP_VARIABLES_MAX,
     };
-    use yard_core::command::Setup;
+    use yard_core::command::PoolSetupScript;
 
     /// A tmpfs with 32 MiB and 1,000 inodes, which is unmounted on drop.
     struct SmallDisk<'a>(&'a Path);
@@ -161,7 +161,7 @@ mod tests {
         std::fs::create_dir_all(&log_dir).unwrap();
         std::fs::write(log_dir.join("0.out"), vec![b'x'; 8 << 20]).unwrap();
         write_mib("other-data", 23);
-        assert_eq!(shortage(temp.path()), Some(Shortage::Bytes));
+        assert_eq!(detect_shortage(temp.path()), Some(Shortage::Bytes));
         assert_eq!(reclaim_space(&paths, &mut None), None, "the cleanup frees enough space");
         assert!(!log_dir.exists());
         write_mib("more-data", 8);
@@ -200,7 +200,7 @@ mod tests {
                 break;
             }
         }
-        assert_eq!(shortage(temp.path()), Some(Shortage::Inodes));
+        assert_eq!(detect_shortage(temp.path()), Some(Shortage::Inodes));
         assert_eq!(reclaim_space(&paths, &mut None), None, "the cleanup frees enough inodes");
         let oldest_log_dir = oldest_log_dir.unwrap();
         assert!(!oldest_log_dir.parent().unwrap().exists(), "an empty job directory is removed");
@@ -220,8 +220,8 @@ mod tests {
         // The number of the last requested health check is another small file that must stay
         // writable.
         node_files.save_requested_check_number(0).unwrap();
-        SetupFile::default().save(&node_files).unwrap();
-        reserved_space::refill_spares(node_files.directory()).unwrap();
+        SetupState::default().save(&node_files).unwrap();
+        reserved_space::refill_spare_files(node_files.directory()).unwrap();
         let mut filler = File::create(temp.path().join("filler")).unwrap();
         while filler.write_all(&[0; 4_096]).is_ok() {}
         for check_number in 1..20 {
@@ -233,12 +233,12 @@ mod tests {
         let variables =
             (0..SETUP_VARIABLES_MAX).map(|index| (variable_name(index), value.clone())).collect();
         let script = "x".repeat(SETUP_SCRIPT_BYTES_MAX);
-        let mut setup_file = SetupFile::default();
-        setup_file.desired.setup = Some(Setup { script, variables, timeout_ms: 1 });
+        let mut setup_file = SetupState::default();
+        setup_file.desired.setup = Some(PoolSetupScript { script, variables, timeout_ms: 1 });
         for run_number in 1..20 {
             setup_file.last_run_number = run_number;
             setup_file.save(&node_files).unwrap();
-            assert_eq!(SetupFile::load(&node_files).unwrap(), setup_file);
+            assert_eq!(SetupState::load(&node_files).unwrap(), setup_file);
             node_files.save_requested_check_number(run_number).unwrap();
         }
     }

@@ -27,7 +27,7 @@ use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
 use yard_agent_base::cgroup::CgroupSupport;
 use yard_agent_base::node_files::NodeFiles;
-use yard_agent_sys::{boot_ms, wall_ms};
+use yard_agent_sys::{boot_clock_ms, wall_ms};
 use yard_common::cause::PrepareStep;
 use yard_common::condition::ConditionKind;
 use yard_common::gpu::GpuDevice;
@@ -54,7 +54,7 @@ pub(crate) struct HealthMonitor {
     pub(crate) inventory_options: inventory::Options,
     pub(crate) cgroups: CgroupSupport,
     pub(crate) node_files: NodeFiles,
-    pub(crate) driver: Arc<driver::DriverHandle>,
+    pub(crate) agent_driver: Arc<driver::DriverHandle>,
     /// Polls the GPUs in the background. Each poll of all GPUs is a *round*.
     pub(crate) probe: GpuProbe,
     pub(crate) xid_events: XidStream,
@@ -63,15 +63,15 @@ pub(crate) struct HealthMonitor {
     /// failure.
     pub(crate) check_requests: mpsc::Receiver<HealthCheckRequest>,
     /// Whether GPUs are probed before each job, and after a task has failed.
-    pub(crate) should_probe_before_jobs: bool,
+    pub(crate) should_probe_around_jobs: bool,
     /// The custom health check that the operator has configured.
     pub(crate) custom_check: Arc<CustomCheck>,
     /// The problems found by the custom health check and by other parts of the agent.
     pub(crate) health_problems: watch::Sender<HealthProblems>,
     /// The stuck processes and slow prepare steps of assignments.
-    pub(crate) delays: watch::Receiver<AssignmentDelays>,
+    pub(crate) assignment_delays: watch::Receiver<AssignmentDelays>,
     /// Log exports that are stalled or failing.
-    pub(crate) export_problems: watch::Receiver<Vec<v1::LateOutput>>,
+    pub(crate) log_export_problems: watch::Receiver<Vec<v1::LateOutput>>,
     /// The current status of the pool's setup.
     pub(crate) setup_status: watch::Receiver<SetupStatus>,
     /// The published status of the setup. A success is published only after a new scan of the node:
@@ -91,7 +91,7 @@ pub(crate) struct HealthMonitor {
     pub(crate) requested_check_number: watch::Receiver<u32>,
     /// The inventory without GPUs, as of the last scan.
     pub(crate) base_inventory: Inventory,
-    pub(crate) inventory: watch::Sender<Inventory>,
+    pub(crate) published_inventory: watch::Sender<Inventory>,
     /// Information about the node that is shown to users, and affects no decision.
     pub(crate) host_info: HostInfo,
     /// Publishes the details of the node that are shown to users.
@@ -125,7 +125,7 @@ impl HealthMonitor {
         rescans.set_missed_tick_behavior(MissedTickBehavior::Delay);
         rescans.tick().await;
         let mut health_problems = self.health_problems.subscribe();
-        let mut cleanup_failure = self.driver.watch_cleanup_failure();
+        let mut cleanup_failure = self.agent_driver.watch_cleanup_failure();
         self.start_requested_check();
         loop {
             // Every branch that does not continue or return leads to a new publication. `changed()`
@@ -157,11 +157,11 @@ impl HealthMonitor {
                 }
                 _ = health_problems.changed() => Ok(()),
                 Ok(()) = cleanup_failure.changed() => Ok(()),
-                changed = self.delays.changed() => match changed {
+                changed = self.assignment_delays.changed() => match changed {
                     Ok(()) => Ok(()),
                     Err(_) => return Ok(()),
                 },
-                changed = self.export_problems.changed() => match changed {
+                changed = self.log_export_problems.changed() => match changed {
                     Ok(()) => Ok(()),
                     Err(_) => return Ok(()),
                 },
@@ -244,7 +244,7 @@ impl HealthMonitor {
     /// Starts the last self-check that the leader requested, unless it has completed.
     fn start_requested_check(&mut self) {
         let check_number = *self.requested_check_number.borrow_and_update();
-        if check_number <= self.inventory.borrow().completed_health_check_number {
+        if check_number <= self.published_inventory.borrow().completed_health_check_number {
             return;
         }
         let mut probe_client = self.probe.client();
@@ -265,7 +265,7 @@ impl HealthMonitor {
     }
 
     fn start_preflight_check(&mut self, request: PreflightRequest) {
-        let should_probe_gpus = self.should_probe_before_jobs;
+        let should_probe_gpus = self.should_probe_around_jobs;
         let mut probe_client = self.probe.client();
         let custom_check = self.custom_check.clone();
         let fault = self.known_gpu_fault(&request);
@@ -289,7 +289,7 @@ impl HealthMonitor {
     /// Starts a check of the node after a job's task has failed. The GPU probe's result is
     /// published like that of any other probe.
     fn start_check_after_failure(&mut self, id: AssignmentId) {
-        let should_probe_gpus = self.should_probe_before_jobs;
+        let should_probe_gpus = self.should_probe_around_jobs;
         let mut probe_client = self.probe.client();
         let custom_check = self.custom_check.clone();
         self.running_checks.spawn(async move {
@@ -303,7 +303,7 @@ impl HealthMonitor {
     /// Describes the known fault of a GPU in the request, if there is one. The leader may have
     /// granted the GPU before it learned of the fault.
     fn known_gpu_fault(&self, request: &PreflightRequest) -> Option<String> {
-        let inventory = self.inventory.borrow();
+        let inventory = self.published_inventory.borrow();
         let faults = inventory
             .conditions
             .iter()
@@ -335,7 +335,7 @@ impl HealthMonitor {
                     Ok(()) => self.record_custom_check(Ok(&())),
                     Err(_) => {}
                 }
-                self.driver.report_preflight_result(id, outcome).await?;
+                self.agent_driver.report_preflight_result(id, outcome).await?;
             }
             CheckResult::AfterFailure(id, outcome) => {
                 if let Err(reason) = &outcome {
@@ -356,7 +356,7 @@ impl HealthMonitor {
             CheckResult::Retry(outcome) => self.record_custom_check(outcome.as_ref()),
             CheckResult::Requested(check_number, probe_result, outcome) => {
                 self.record_custom_check(outcome.as_ref());
-                let devices = self.inventory.borrow().devices.clone();
+                let devices = self.published_inventory.borrow().devices.clone();
                 if self
                     .condition_tracker
                     .clear_recovered_faults(&devices, &probe_result.scan.readings)
@@ -368,7 +368,7 @@ impl HealthMonitor {
                 // Publish the check first: retrying the deletion of quarantined job files may raise
                 // a condition that blocks the node again.
                 self.publish();
-                self.driver.retry_cleanup().await?;
+                self.agent_driver.retry_cleanup().await?;
             }
         }
         Ok(())
@@ -395,7 +395,7 @@ impl HealthMonitor {
             .iter()
             .filter(|gpu_detail| gpu_detail.parent_uuid == xid.gpu_uuid);
         let mig_uuids: Vec<&str> = mig_uuids.map(|detail| detail.uuid.as_str()).collect();
-        let devices = self.inventory.borrow().devices.clone();
+        let devices = self.published_inventory.borrow().devices.clone();
         let is_affected = |device: &GpuDevice| {
             device.uuid == xid.gpu_uuid || mig_uuids.contains(&device.uuid.as_str())
         };
@@ -404,7 +404,7 @@ impl HealthMonitor {
         let mut should_stop_jobs = false;
         let mut blamed_uuids = Vec::new();
         for (position, device) in affected_devices {
-            let verdict = self.condition_tracker.record_xid(position, xid.number, boot_ms());
+            let verdict = self.condition_tracker.record_xid(position, xid.number, boot_clock_ms());
             should_stop_jobs |= verdict.is_fatal;
             if verdict.blames_gpu {
                 blamed_uuids.push(device.uuid.clone());
@@ -417,7 +417,7 @@ impl HealthMonitor {
         if blamed_uuids.is_empty() {
             return Ok(());
         }
-        self.driver.report_gpu_fault(blamed_uuids, xid.number, should_stop_jobs).await
+        self.agent_driver.report_gpu_fault(blamed_uuids, xid.number, should_stop_jobs).await
     }
 
     /// Publishes the node's details and inventory, if they have changed.
@@ -429,10 +429,11 @@ impl HealthMonitor {
     }
 
     fn publish_node_details(&self, probe_result: &ProbeResult, volumes: &[VolumeStatus]) {
-        let AssignmentDelays { stuck_processes, slow_prepare_steps } = self.delays.borrow().clone();
-        let log_export_problems = self.export_problems.borrow().clone();
+        let AssignmentDelays { stuck_processes, slow_prepare_steps } =
+            self.assignment_delays.borrow().clone();
+        let log_export_problems = self.log_export_problems.borrow().clone();
         let cleanup_condition = self
-            .driver
+            .agent_driver
             .watch_cleanup_failure()
             .borrow()
             .as_ref()
@@ -465,7 +466,7 @@ impl HealthMonitor {
     }
 
     fn publish_inventory(&mut self, probe_result: &ProbeResult, volumes: &[VolumeStatus]) {
-        let previous_inventory = self.inventory.borrow().clone();
+        let previous_inventory = self.published_inventory.borrow().clone();
         let mut health_problems = self.health_problems.borrow().clone();
         add_setup_status(
             &mut self.base_inventory,
@@ -521,7 +522,7 @@ impl HealthMonitor {
         if let Err(error) = self.node_files.save_inventory(&new_inventory) {
             tracing::warn!(%error, "cannot save the inventory");
         }
-        self.inventory.send_replace(new_inventory);
+        self.published_inventory.send_replace(new_inventory);
     }
 }
 
@@ -608,9 +609,9 @@ pub(crate) fn evaluate_health(
         readings: if driver_error.is_some() { &[] } else { probe_result.scan.readings.as_slice() },
         driver_error: driver_error.as_deref(),
         node_problems: &node_problems,
-        previous_conditions: conditions_from_boot(previous_inventory, inventory.boot_id),
+        previous_conditions: conditions_if_same_boot(previous_inventory, inventory.boot_id),
         wall_ms: wall_ms(),
-        now_ms: boot_ms(),
+        now_ms: boot_clock_ms(),
     };
     let assessment = tracker.record_poll(&observation);
     for (position, device) in (0..).zip(&mut inventory.devices) {
@@ -626,6 +627,9 @@ pub(crate) fn evaluate_health(
 }
 
 /// The conditions of an earlier inventory, if it is from the same boot.
-pub(crate) fn conditions_from_boot(previous_inventory: &Inventory, boot: BootId) -> &[Condition] {
+pub(crate) fn conditions_if_same_boot(
+    previous_inventory: &Inventory,
+    boot: BootId,
+) -> &[Condition] {
     if previous_inventory.boot_id == boot { &previous_inventory.conditions } else { &[] }
 }

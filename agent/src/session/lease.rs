@@ -19,7 +19,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
-use yard_agent_sys::boot_ms;
+use yard_agent_sys::boot_clock_ms;
 use yard_common::heartbeat::{self, INTERVAL_MS_MIN};
 use yard_common::id::{LeaseId, MemberId};
 use yard_common::limits::STREAM_QUEUE_LEN_MAX;
@@ -67,9 +67,9 @@ pub(crate) struct LeaseRenewer {
     /// The relay to the leader, while the leader is not directly reachable.
     pub(crate) leader_relay: watch::Receiver<Option<link::LeaderRelay>>,
     /// The lease ids that the leader assigns to this node.
-    pub(crate) new_leases: mpsc::Receiver<LeaseId>,
+    pub(crate) new_lease_ids: mpsc::Receiver<LeaseId>,
     /// Publishes the current lease and its deadlines.
-    pub(crate) current_lease: watch::Sender<LeaseDeadlines>,
+    pub(crate) deadlines_tx: watch::Sender<LeaseDeadlines>,
 }
 
 /// The state of the Tokio task that renews the lease with one coordinator.
@@ -115,7 +115,7 @@ struct ArbiterPolls {
 impl LeaseRenewer {
     /// Renews the lease until `stop` is cancelled.
     pub(crate) async fn run(mut self, stop: CancellationToken) {
-        let renewal_tx = watch::Sender::new(self.holder.create_renewal(boot_ms()));
+        let renewal_tx = watch::Sender::new(self.holder.create_renewal(boot_clock_ms()));
         let (response_tx, mut response_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
         let mut tokio_tasks = TokioTasks::new(stop.child_token());
         let mut renewal_tasks: BTreeMap<MemberId, RenewalTask> = BTreeMap::new();
@@ -123,7 +123,7 @@ impl LeaseRenewer {
         let mut roster = self.cluster.roster_store.subscribe();
         // Delay the first poll: the coordinators usually answer the first renewal.
         let mut polls = ArbiterPolls {
-            next_poll_at_ms: boot_ms() + INTERVAL_MS_MIN,
+            next_poll_at_ms: boot_clock_ms() + INTERVAL_MS_MIN,
             ..ArbiterPolls::default()
         };
         self.arbiter_terms.mark_changed();
@@ -133,13 +133,13 @@ impl LeaseRenewer {
                 biased;
                 () = stop.cancelled() => break,
                 () = sleep_until(next_renewal_at) => {
-                    self.holder.set_times(self.effective_lease_times(&renewal_tasks), boot_ms());
+                    self.holder.set_times(self.effective_lease_times(&renewal_tasks), boot_clock_ms());
                     next_renewal_at =
                         Instant::now() + self.publish_heartbeat_interval(&renewal_tasks);
-                    renewal_tx.send_replace(self.holder.create_renewal(boot_ms()));
+                    renewal_tx.send_replace(self.holder.create_renewal(boot_clock_ms()));
                     self.poll_arbiters_if_due(&mut polls);
                 }
-                Some(new_lease) = self.new_leases.recv() => {
+                Some(new_lease) = self.new_lease_ids.recv() => {
                     self.holder.switch_lease(new_lease, self.effective_lease_times(&renewal_tasks));
                     self.publish_deadlines();
                     if self.holder.lease() == new_lease {
@@ -243,8 +243,14 @@ impl LeaseRenewer {
         let is_unlisted = |seed: &&String| {
             !roster.members.iter().any(|(_, listed_address)| listed_address == *seed)
         };
-        let seeds: Vec<String> =
-            self.cluster.roster_store.seeds().iter().filter(is_unlisted).cloned().collect();
+        let seeds: Vec<String> = self
+            .cluster
+            .roster_store
+            .configured_addresses()
+            .iter()
+            .filter(is_unlisted)
+            .cloned()
+            .collect();
         for (member, address) in roster.members {
             if renewal_tasks.contains_key(&member) {
                 continue;
@@ -280,7 +286,7 @@ impl LeaseRenewer {
                 );
             }
             Ok(ack) => {
-                if self.holder.on_ack(&ack, boot_ms()) {
+                if self.holder.on_ack(&ack, boot_clock_ms()) {
                     self.publish_deadlines();
                 }
             }
@@ -294,7 +300,7 @@ impl LeaseRenewer {
 
     /// Begins a poll of the arbiters, if the node has no valid lease and a poll is due.
     fn poll_arbiters_if_due(&self, polls: &mut ArbiterPolls) {
-        let now_ms = boot_ms();
+        let now_ms = boot_clock_ms();
         // Ranks may start exactly while the lease is valid.
         let has_valid_lease = self.holder.may_start(now_ms);
         if has_valid_lease {
@@ -338,7 +344,7 @@ impl LeaseRenewer {
 
     fn publish_deadlines(&self) {
         let deadlines = self.holder.deadlines();
-        self.current_lease.send_if_modified(|published| {
+        self.deadlines_tx.send_if_modified(|published| {
             let has_changed = *published != deadlines;
             *published = deadlines;
             has_changed

@@ -30,7 +30,7 @@ const RECONNECT_SPREAD_HEARTBEATS: u32 = 8;
 const MEMBERSHIP_CHANGE_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// How long to wait after a failed renewal before choosing a relay. If the failure affects several
 /// coordinators, all of their connections detect it within this time.
-const FAILURE_DETECTION_DELAY: Duration = Duration::from_millis(50);
+const RELAY_CHOICE_DELAY: Duration = Duration::from_millis(50);
 /// The initial delay before a failed relay is retried. The delay grows, since the coordinator may
 /// be dead, and all nodes would then load the other coordinators with relay requests.
 const RELAY_RETRY_DELAY_MS_MIN: u64 = 1_000;
@@ -82,7 +82,7 @@ pub(super) struct LeaseConnection {
     response_tx: mpsc::Sender<RenewalResponse>,
     fallback: RelayFallback,
     /// The coordinator that relays the connection of `renewal_client`; `None` if it is direct.
-    relay_address: Option<String>,
+    current_relay_address: Option<String>,
     renewal_client: Option<RenewalClient>,
     /// Whether the last renewal was answered; `None` before the first.
     is_responding: Option<bool>,
@@ -172,7 +172,7 @@ impl LeaseConnection {
             leader_relay: renewer.leader_relay.clone(),
             response_tx,
             fallback: RelayFallback::new(),
-            relay_address: None,
+            current_relay_address: None,
             renewal_client: None,
             is_responding: None,
         }
@@ -209,7 +209,7 @@ impl LeaseConnection {
                 self.addresses.failure_count = self.addresses.failure_count.wrapping_add(1);
                 // Wait until any other coordinators behind the same network partition are marked as
                 // unreachable, so that none of them is chosen as the relay.
-                sleep(FAILURE_DETECTION_DELAY).await;
+                sleep(RELAY_CHOICE_DELAY).await;
                 direct_route_restored = self.choose_route();
                 if self.connections.is_large_fleet() {
                     self.delay_reconnect(&stop).await;
@@ -261,10 +261,10 @@ impl LeaseConnection {
             .map(|relay| relay.relay_address)
             .or_else(|| self.fallback.relay_address.clone());
         if self.certificate_generation.has_changed().unwrap_or(false)
-            || relay_address != self.relay_address
+            || relay_address != self.current_relay_address
         {
             self.certificate_generation.mark_unchanged();
-            self.relay_address = relay_address;
+            self.current_relay_address = relay_address;
             self.renewal_client = None;
         }
         let renewal_client = match self.renewal_client.take() {
@@ -303,7 +303,7 @@ impl LeaseConnection {
         let connections = &self.connections;
         let member = self.member;
         let address = self.addresses.address_to_try();
-        let Some(relay_address) = &self.relay_address else {
+        let Some(relay_address) = &self.current_relay_address else {
             return Ok(connections.persistent_client(member, address)?);
         };
         connections.discard_client(member);
@@ -342,7 +342,7 @@ impl LeaseConnection {
     /// Updates the coordinator's reachability, and logs when it starts or stops responding.
     fn record_outcome(&mut self, error: Option<&RenewError>) {
         let has_answered = error.is_none();
-        if self.relay_address.is_none() {
+        if self.current_relay_address.is_none() {
             let is_reachable =
                 has_answered && *self.addresses.address_to_try() == self.addresses.roster_address;
             self.connections.pacing.unreachable_addresses.send_if_modified(|unreachable| {
@@ -353,7 +353,7 @@ impl LeaseConnection {
                 }
             });
         }
-        if has_answered && self.relay_address.is_none() {
+        if has_answered && self.current_relay_address.is_none() {
             self.fallback.reset();
         }
         if self.is_responding.replace(has_answered) == Some(has_answered) {
@@ -366,7 +366,7 @@ impl LeaseConnection {
                 tracing::info!(
                     %member,
                     address,
-                    through = self.relay_address,
+                    through = self.current_relay_address,
                     "the coordinator responds to lease renewals"
                 )
             }

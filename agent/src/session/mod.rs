@@ -43,7 +43,7 @@ use crate::accounts::AccountCreator;
 use crate::cluster::{Cluster, link};
 use crate::file_server::FileServer;
 use crate::peers::Arbiter;
-use crate::setup::SetupRequest;
+use crate::setup::SetupTarget;
 use crate::volume_health::VolumeMounter;
 use crate::{cloud, driver};
 use std::path::PathBuf;
@@ -52,7 +52,7 @@ use tokio::sync::{mpsc, watch};
 use yard_agent_base::cache;
 use yard_agent_base::node_files::NodeFiles;
 use yard_agent_base::paths::Paths;
-use yard_agent_images::Images;
+use yard_agent_images::ImageManager;
 use yard_agent_shim::samples::UsageSampler;
 use yard_common::id::LeaseId;
 use yard_core::agent::{AssignmentId, Fence, LeaseDeadlines};
@@ -80,7 +80,7 @@ pub(crate) struct SessionState {
     /// Samples the resource usage of assignments.
     pub(crate) usage_sampler: UsageSampler,
     /// The node's store of container images.
-    pub(crate) images: Arc<Images>,
+    pub(crate) images: Arc<ImageManager>,
     /// The node's cache, which keeps an account's packages and inputs for its later jobs.
     pub(crate) cache: Arc<cache::CacheManager>,
     /// Temporary volume mounts for users' file requests.
@@ -108,7 +108,7 @@ pub(crate) struct SessionState {
     /// The health problems that parts of the agent have found.
     pub(crate) health_problems: watch::Sender<health::HealthProblems>,
     /// Why assignments are slow to start or to finish.
-    pub(crate) delays: watch::Sender<AssignmentDelays>,
+    pub(crate) assignment_delays: watch::Sender<AssignmentDelays>,
     /// The logs that cannot be written to their jobs' `logs.dir` now (`LateOutput` in the API).
     pub(crate) export_problems: watch::Sender<Vec<v1::LateOutput>>,
     /// The leader's request to copy outputs and logs to the coordinators, and the node's answer.
@@ -117,13 +117,13 @@ pub(crate) struct SessionState {
     /// lost their replicas.
     pub(crate) lost_logs: output::LostLogs,
     /// The setup that the pool requires before the node takes work.
-    pub(crate) setup_request: watch::Sender<SetupRequest>,
+    pub(crate) setup_request: watch::Sender<SetupTarget>,
     /// The sequence number of the last health check that the leader requested.
     pub(crate) requested_check_number: watch::Sender<u32>,
     /// The paths to check; `None` until the leader has sent the list.
     pub(crate) path_checks: watch::Sender<Option<Vec<PathCheck>>>,
     /// Mounts volumes for jobs, and has their health statuses.
-    pub(crate) volumes: Arc<VolumeMounter>,
+    pub(crate) volume_mounter: Arc<VolumeMounter>,
     /// Exports this node's directories to other nodes.
     pub(crate) file_server: Arc<FileServer>,
     /// The cloud whose notices the agent polls, if any.

@@ -15,10 +15,10 @@ use crate::driver::DriverError;
 use crate::fatal::FatalError;
 use crate::file_server::DesiredExports;
 use crate::limits::{
-    CLOCK_SKEW_MS_MAX, EARLY_DETAILS_BYTES_MAX, IMAGES_PRELOADED_MAX, NODE_ASSIGNMENTS_MAX,
-    STREAM_QUEUE_LEN_MAX,
+    BUFFERED_ASSIGNMENT_DETAILS_BYTES_MAX, CLOCK_SKEW_MS_MAX, IMAGES_PRELOADED_MAX,
+    NODE_ASSIGNMENTS_MAX, STREAM_QUEUE_LEN_MAX,
 };
-use crate::setup::SetupRequest;
+use crate::setup::SetupTarget;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::{Pin, pin};
@@ -31,7 +31,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use yard_agent_base::lease_file::lease_id_if_unexpired;
 use yard_agent_base::node_files::LeaseIdFile;
-use yard_agent_shim::launch::Assignment;
+use yard_agent_shim::launch::AssignmentDetails;
 use yard_agent_sys::wall_ms;
 use yard_common::ErrorCode;
 use yard_common::condition::ConditionKind;
@@ -44,11 +44,11 @@ use yard_core::command::{Inventory, PathCheck};
 use yard_core::lease::ArbiterTerms;
 use yard_core::locality::CacheEntry;
 use yard_core::provision::Evacuation;
-use yard_proto::convert::error::Refused;
-use yard_proto::internal::agent_message::What as Outbound;
-use yard_proto::internal::coordinator_message::What as Inbound;
+use yard_proto::convert::error::ErrorStatus;
+use yard_proto::internal::agent_message::Payload as Outbound;
+use yard_proto::internal::coordinator_message::Payload as Inbound;
 use yard_proto::internal::{
-    self, AgentMessage, CoordinatorMessage, Goodbye, Hello, Ping, Reports, Welcome,
+    self, AgentMessage, CoordinatorMessage, Goodbye, Hello, Ping, ReportBatch, Welcome,
 };
 use yard_proto::v1;
 use yard_runtime::identity::PrincipalKind;
@@ -104,9 +104,9 @@ pub(crate) enum StreamError {
     /// Too many assignment details arrived ahead of their desired set.
     #[error(
         "the pending assignment details take {0} bytes; the limit is \
-         {EARLY_DETAILS_BYTES_MAX}"
+         {BUFFERED_ASSIGNMENT_DETAILS_BYTES_MAX}"
     )]
-    TooManyPendingDetails(usize),
+    TooManyBufferedDetails(usize),
     /// The driver rejected a desired set.
     #[error("cannot apply the assignments: {0}")]
     DesiredSetRejected(DriverError),
@@ -162,9 +162,9 @@ struct ControlStream<'a> {
     /// When the node details were last sent.
     node_details_sent_at: Option<Instant>,
     /// The assignments whose details, such as the launch spec, arrived ahead of their desired set.
-    pending_assignments: BTreeMap<AssignmentId, Assignment>,
+    buffered_assignments: BTreeMap<AssignmentId, AssignmentDetails>,
     /// The encoded size of the details in `buffered_assignments`.
-    pending_details_bytes: usize,
+    buffered_details_bytes: usize,
 }
 
 /// Opens a stream to a coordinator and serves it until it closes. Sets `welcomed_at` to the time at
@@ -187,8 +187,8 @@ pub(super) async fn serve(
         incarnation: Incarnation(0),
         feature_level: FeatureLevel(0),
         node_details_sent_at: None,
-        pending_assignments: BTreeMap::new(),
-        pending_details_bytes: 0,
+        buffered_assignments: BTreeMap::new(),
+        buffered_details_bytes: 0,
     };
     // Subscribe before sending the `Hello`, so that no later change is missed. Each change is
     // either reported or closes the stream.
@@ -225,7 +225,7 @@ impl Subscriptions {
         node_details.mark_changed();
         let mut cache_contents = shared.cache.subscribe_contents();
         cache_contents.mark_changed();
-        let evacuation = shared.evacuation.answer.subscribe();
+        let evacuation = shared.evacuation.answer_to_leader.subscribe();
         Subscriptions {
             inventory,
             certificate_generation,
@@ -246,7 +246,7 @@ impl ControlStream<'_> {
         let hello = self.hello_message()?;
         self.outbound_tx.try_send(hello).map_err(|_| StreamError::Closed)?;
         open(&self.shared.cluster, self.route, outbound_rx).await?.map_err(|status| {
-            if Refused::read(&status).reason == ErrorCode::Revoked.to_string() {
+            if ErrorStatus::from_status(&status).reason == ErrorCode::Revoked.to_string() {
                 self.stop_file_server();
             }
             StreamError::Status(Box::new(status))
@@ -288,7 +288,7 @@ impl ControlStream<'_> {
                 }
                 message = inbound.message(), if pending_apply.is_none() => {
                     let message = message.map_err(Box::new).map_err(StreamError::Status)?;
-                    let content = message.ok_or(StreamError::Closed)?.what;
+                    let content = message.ok_or(StreamError::Closed)?.payload;
                     let content = content.ok_or(StreamError::Protocol("empty message"))?;
                     pending_apply = self.on_message(content, welcomed_at).await?;
                     // Take the time after the message is handled, so that a slow local disk is not
@@ -320,14 +320,14 @@ impl ControlStream<'_> {
                     self.node_details_sent_at = Some(Instant::now());
                     changed.map_err(|_| StreamError::Closed)?;
                     let node_details = Some(subscriptions.node_details.borrow_and_update().clone());
-                    let content = Outbound::Facts(internal::Facts { facts: node_details });
+                    let content = Outbound::NodeDetails(internal::NodeDetailsReport { details: node_details });
                     // If the queue is full, drop these details: later ones supersede them.
                     let _ = outbound_tx.try_send(agent_message(content));
                 }
                 changed = subscriptions.cache_contents.changed(), if welcomed_at.is_some() => {
                     changed.map_err(|_| StreamError::Closed)?;
                     let payload = subscriptions.cache_contents.borrow_and_update().to_payload()?;
-                    let message = agent_message(Outbound::Kept(internal::KeptThings { payload }));
+                    let message = agent_message(Outbound::CacheContents(internal::CacheContents { payload }));
                     outbound_tx.send(message).await.map_err(|_| StreamError::Closed)?;
                 }
                 changed = subscriptions.certificate_generation.changed() => {
@@ -347,7 +347,8 @@ impl ControlStream<'_> {
         self.sent_batch_count += 1;
         let reports: Vec<Report> =
             batch.into_iter().map(|report| report.downgraded_to(self.feature_level)).collect();
-        let message = Reports { nth: self.sent_batch_count, payload: reports.to_payload()? };
+        let message =
+            ReportBatch { batch_number: self.sent_batch_count, payload: reports.to_payload()? };
         permit.send(agent_message(Outbound::Reports(message)));
         Ok(())
     }
@@ -364,7 +365,7 @@ impl ControlStream<'_> {
                 welcomed_at.get_or_insert_with(Instant::now);
             }
             Inbound::Goodbye(goodbye) => {
-                if goodbye.removed {
+                if goodbye.is_node_removed {
                     self.stop_file_server();
                 }
                 return Err(StreamError::Goodbye(goodbye));
@@ -372,20 +373,20 @@ impl ControlStream<'_> {
             Inbound::Members(members) => self.store_coordinators(&members).await?,
             Inbound::Pong(pong) => self.shared.cluster.record_lease_duration(pong.lease_ms),
             Inbound::Desired(_)
-            | Inbound::Reported(_)
+            | Inbound::ReportAck(_)
             | Inbound::DataCall(_)
             | Inbound::Setup(_)
-            | Inbound::Preload(_)
+            | Inbound::PreloadImages(_)
             | Inbound::Evacuate(_)
             | Inbound::FileServer(_)
-            | Inbound::Terms(_)
+            | Inbound::ArbiterTerms(_)
                 if welcomed_at.is_none() =>
             {
                 return Err(StreamError::Protocol("message received before the welcome"));
             }
             Inbound::Desired(desired) => return self.on_desired_set(desired),
-            Inbound::Reported(acknowledgment) => {
-                self.shared.driver.report_acknowledged(Sequence(acknowledgment.sequence)).await?;
+            Inbound::ReportAck(acknowledgment) => {
+                self.shared.driver.acknowledge_reports(Sequence(acknowledgment.sequence)).await?;
             }
             Inbound::DataCall(call) => self.data_requests.spawn_handler(call),
             Inbound::Evacuate(request) => self.shared.evacuation.set_request(request),
@@ -393,17 +394,17 @@ impl ControlStream<'_> {
                 self.feature_level = self.feature_level.max(FeatureLevel(setup.feature_level));
                 self.on_setup(setup)?;
             }
-            Inbound::Preload(mut images) => {
+            Inbound::PreloadImages(mut images) => {
                 images.references.truncate(IMAGES_PRELOADED_MAX);
                 self.shared.images.set_preload_list(images.references);
             }
-            Inbound::Terms(terms) => {
+            Inbound::ArbiterTerms(terms) => {
                 let terms = ArbiterTerms::from_payload(&terms.payload)?;
                 let receipt =
                     self.shared.arbiter.accept_terms(&terms).await.map_err(FatalError::from)?;
-                let receipt = internal::ArbiterReceipt { payload: receipt.to_payload()? };
+                let receipt = internal::ArbiterTermsAck { payload: receipt.to_payload()? };
                 self.outbound_tx
-                    .send(agent_message(Outbound::Receipt(receipt)))
+                    .send(agent_message(Outbound::ArbiterTermsAck(receipt)))
                     .await
                     .map_err(|_| StreamError::Closed)?;
             }
@@ -456,9 +457,9 @@ impl ControlStream<'_> {
         // Report the connection to the driver only once per stream: the driver then resends all
         // unacknowledged reports.
         if self.report_queue.is_none() {
-            let acknowledged_sequence = Sequence(welcome.reported_sequence);
+            let acknowledged_sequence = Sequence(welcome.last_report_sequence);
             self.report_queue = Some(ReportQueue::new(
-                self.shared.driver.report_connected(acknowledged_sequence).await?,
+                self.shared.driver.notify_connected(acknowledged_sequence).await?,
             ));
         }
         Ok(())
@@ -482,10 +483,10 @@ impl ControlStream<'_> {
     /// script only if the agent does not have it.
     fn on_setup(&self, message: internal::PoolSetup) -> Result<(), StreamError> {
         // A coordinator of an earlier version sends no path checks.
-        let path_checks = if message.looks.is_empty() {
+        let path_checks = if message.path_checks.is_empty() {
             Vec::new()
         } else {
-            Vec::<PathCheck>::from_payload(&message.looks)?
+            Vec::<PathCheck>::from_payload(&message.path_checks)?
         };
         self.shared.path_checks.send_if_modified(|current| {
             let has_changed = current.as_ref() != Some(&path_checks);
@@ -499,9 +500,7 @@ impl ControlStream<'_> {
         let updated_setup = current_setup.with_update(self.incarnation, id, setup, pool);
         match updated_setup.map_err(StreamError::Protocol)? {
             Some(desired) => {
-                self.shared
-                    .setup_request
-                    .send_replace(SetupRequest { desired, is_confirmed: true });
+                self.shared.setup_request.send_replace(SetupTarget { desired, is_confirmed: true });
             }
             None => tracing::debug!(%id, "ignoring an outdated setup"),
         }
@@ -529,7 +528,7 @@ impl ControlStream<'_> {
     /// arrived, returns the future that applies it with all its details.
     fn on_desired_set(
         &mut self,
-        message: internal::Desired,
+        message: internal::DesiredSetUpdate,
     ) -> Result<Option<PendingApply>, StreamError> {
         let desired_set = if message.payload.is_empty() {
             None
@@ -540,19 +539,19 @@ impl ControlStream<'_> {
             self.buffer_detail(detail_message)?;
         }
         let Some(desired_set) = desired_set else { return Ok(None) };
-        self.pending_details_bytes = 0;
-        let details = std::mem::take(&mut self.pending_assignments).into_iter().collect();
+        self.buffered_details_bytes = 0;
+        let details = std::mem::take(&mut self.buffered_assignments).into_iter().collect();
         Ok(Some(Box::pin(apply_desired_set(self.shared.clone(), desired_set, details))))
     }
 
     /// Buffers the details of one assignment until its set arrives. Invalid details are dropped,
     /// which fails only that assignment.
-    fn buffer_detail(&mut self, message: internal::Detail) -> Result<(), StreamError> {
-        self.pending_details_bytes += prost::Message::encoded_len(&message);
-        if self.pending_details_bytes > EARLY_DETAILS_BYTES_MAX
-            || self.pending_assignments.len() >= NODE_ASSIGNMENTS_MAX
+    fn buffer_detail(&mut self, message: internal::AssignmentDetail) -> Result<(), StreamError> {
+        self.buffered_details_bytes += prost::Message::encoded_len(&message);
+        if self.buffered_details_bytes > BUFFERED_ASSIGNMENT_DETAILS_BYTES_MAX
+            || self.buffered_assignments.len() >= NODE_ASSIGNMENTS_MAX
         {
-            return Err(StreamError::TooManyPendingDetails(self.pending_details_bytes));
+            return Err(StreamError::TooManyBufferedDetails(self.buffered_details_bytes));
         }
         let inventory = self.shared.inventory.borrow();
         let allocation = message.allocation_id;
@@ -564,8 +563,10 @@ impl ControlStream<'_> {
                 if self.shared.accounts.is_some() && assignment.login.is_none() {
                     assignment.login = Some(default_login(&assignment.owner));
                 }
-                self.pending_assignments
-                    .insert(id, Assignment { feature_level: self.feature_level, ..assignment });
+                self.buffered_assignments.insert(
+                    id,
+                    AssignmentDetails { feature_level: self.feature_level, ..assignment },
+                );
             }
             Err(error) => {
                 tracing::error!(allocation, %error, "rejected invalid assignment details")
@@ -580,17 +581,17 @@ impl ControlStream<'_> {
     }
 
     fn hello_message(&self) -> Result<AgentMessage, StreamError> {
-        let evacuation = self.shared.evacuation.answer.borrow().clone();
+        let evacuation = self.shared.evacuation.answer_to_leader.borrow().clone();
         let inventory = Inventory { evacuation, ..self.shared.inventory.borrow().clone() };
         Ok(agent_message(Outbound::Hello(Hello {
             reads_packed_gang: true,
             inventory: inventory.to_payload()?,
             fence: self.shared.fence.borrow().to_payload()?,
             held_lease_id: lease_id_if_unexpired(&self.shared.lease.borrow()).map(|lease| lease.0),
-            sent: self.sent_batch_count,
+            sent_batch_count: self.sent_batch_count,
             agent_version: inventory.version,
             setup: Some(self.shared.setup_request.borrow().desired.id.to_proto()),
-            through_member_id: self
+            relay_member_id: self
                 .route
                 .relay_address
                 .as_deref()
@@ -602,7 +603,7 @@ impl ControlStream<'_> {
     fn send_ping(&self) -> Result<(), StreamError> {
         let ping = Ping {
             held_lease_id: lease_id_if_unexpired(&self.shared.lease.borrow()).map(|lease| lease.0),
-            sent: self.sent_batch_count,
+            sent_batch_count: self.sent_batch_count,
             fence: self.shared.fence.borrow().to_payload()?,
         };
         match self.outbound_tx.try_send(agent_message(Outbound::Ping(ping))) {
@@ -645,7 +646,7 @@ pub(crate) async fn open(
 }
 
 fn agent_message(content: Outbound) -> AgentMessage {
-    AgentMessage { what: Some(content) }
+    AgentMessage { payload: Some(content) }
 }
 
 /// Waits until one of two values changes.
@@ -671,7 +672,7 @@ async fn next_report_batch(
 async fn apply_desired_set(
     shared: Arc<SessionState>,
     desired_set: DesiredSet,
-    details: Vec<(AssignmentId, Assignment)>,
+    details: Vec<(AssignmentId, AssignmentDetails)>,
 ) -> Result<(), StreamError> {
     let fence = desired_set.fence;
     let lease = desired_set.lease;

@@ -33,7 +33,7 @@ use yard_agent_base::node_files::{NodeFiles, NodeFilesError};
 use yard_agent_base::paths::Paths;
 use yard_agent_sys::wall_ms;
 use yard_common::id::{BootId, Incarnation};
-use yard_core::command::{Setup, SetupId, SetupReport, SetupStage};
+use yard_core::command::{PoolSetupScript, SetupId, SetupReport, SetupStage};
 use yard_runtime::shutdown::CancellationToken;
 
 /// The node's own settings for pool setups.
@@ -67,7 +67,7 @@ pub(crate) struct DesiredSetup {
     pub(crate) id: SetupId,
     /// The script; `None` if the pool has no setup.
     #[n(2)]
-    pub(crate) setup: Option<Setup>,
+    pub(crate) setup: Option<PoolSetupScript>,
     /// Name of the pool.
     #[n(3)]
     pub(crate) pool: String,
@@ -83,7 +83,7 @@ impl DesiredSetup {
         &self,
         incarnation: Incarnation,
         id: SetupId,
-        setup: Option<Setup>,
+        setup: Option<PoolSetupScript>,
         pool: String,
     ) -> Result<Option<DesiredSetup>, &'static str> {
         let incarnation = incarnation.0;
@@ -102,7 +102,7 @@ impl DesiredSetup {
 
 /// The desired setup, and whether a coordinator has confirmed it since the agent started.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct SetupRequest {
+pub(crate) struct SetupTarget {
     pub(crate) desired: DesiredSetup,
     pub(crate) is_confirmed: bool,
 }
@@ -120,7 +120,7 @@ pub(crate) struct SetupSuccess {
 
 /// The setup state that survives agent restarts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct SetupFile {
+pub(crate) struct SetupState {
     /// The last desired setup that was received.
     #[n(0)]
     pub(crate) desired: DesiredSetup,
@@ -151,9 +151,9 @@ pub(crate) struct SetupStatus {
     failure_cause: Option<String>,
 }
 
-impl SetupFile {
+impl SetupState {
     /// Loads the state that the previous agent saved.
-    pub(crate) fn load(node_files: &NodeFiles) -> Result<SetupFile, NodeFilesError> {
+    pub(crate) fn load(node_files: &NodeFiles) -> Result<SetupState, NodeFilesError> {
         Ok(node_files.read("setup")?.unwrap_or_default())
     }
 
@@ -188,9 +188,9 @@ pub(crate) struct SetupContext {
 pub(crate) struct SetupRunner {
     pub(crate) context: SetupContext,
     pub(crate) node_files: NodeFiles,
-    pub(crate) state: SetupFile,
+    pub(crate) state: SetupState,
     /// Receives the desired setup.
-    pub(crate) request_rx: watch::Receiver<SetupRequest>,
+    pub(crate) target_rx: watch::Receiver<SetupTarget>,
     /// The sequence number of the last requested health check. Each new check retries a failed
     /// setup.
     pub(crate) health_check_rx: watch::Receiver<u32>,
@@ -235,7 +235,7 @@ impl SetupRunner {
         }
         let mut retry_schedule = RetrySchedule::default();
         loop {
-            let has_setup_changed = self.apply_request().await?;
+            let has_setup_changed = self.apply_target().await?;
             if has_setup_changed {
                 retry_schedule = RetrySchedule::default();
             }
@@ -261,7 +261,7 @@ impl SetupRunner {
             }
             tokio::select! {
                 () = stop.cancelled() => return Ok(()),
-                changed = self.request_rx.changed() => {
+                changed = self.target_rx.changed() => {
                     if changed.is_err() {
                         return Ok(());
                     }
@@ -298,8 +298,8 @@ impl SetupRunner {
 
     /// Stores the latest target. If the target needs no run, or setups are not allowed, also
     /// publishes the status. Returns whether the desired setup has changed.
-    async fn apply_request(&mut self) -> Result<bool, FatalError> {
-        let target = self.request_rx.borrow_and_update().clone();
+    async fn apply_target(&mut self) -> Result<bool, FatalError> {
+        let target = self.target_rx.borrow_and_update().clone();
         let has_setup_changed = target.desired.id != self.state.desired.id;
         if has_setup_changed {
             self.state.unfinished_run_boot = None;
@@ -329,7 +329,7 @@ impl SetupRunner {
     }
 
     fn needs_run(&self) -> bool {
-        let is_desired = self.state.desired.id.has_setup() && self.request_rx.borrow().is_confirmed;
+        let is_desired = self.state.desired.id.has_setup() && self.target_rx.borrow().is_confirmed;
         is_desired && !self.has_succeeded_in_this_boot()
     }
 
@@ -351,7 +351,7 @@ impl SetupRunner {
         let run =
             SetupRun { context: &self.context, number: run_number, setup: &setup, pool: &pool };
         let started_at = SystemTime::now();
-        let outcome = run.execute(wait_for_interruption(self.request_rx.clone(), id, stop)).await;
+        let outcome = run.execute(wait_for_interruption(self.target_rx.clone(), id, stop)).await;
         let outcome = self.handle_reboot(outcome, started_at, stop).await;
         self.state.is_running = false;
         if outcome != RunOutcome::Interrupted {
@@ -418,8 +418,7 @@ impl SetupRunner {
         tracing::info!(%id, "pool setup is rebooting the node");
         self.publish_status(SetupStage::Running, Some(format!("{id} is rebooting the node")));
         let reboot_timeout = Duration::from_millis(SETUP_REBOOT_TIMEOUT_MS);
-        match timeout(reboot_timeout, wait_for_interruption(self.request_rx.clone(), id, stop))
-            .await
+        match timeout(reboot_timeout, wait_for_interruption(self.target_rx.clone(), id, stop)).await
         {
             Ok(()) => RunOutcome::Interrupted,
             Err(_) => RunOutcome::Failed(RunFailure::from_cause("a reboot that did not happen")),
@@ -483,7 +482,7 @@ impl SetupRunner {
 
 /// Waits until the agent stops, or the desired revision is no longer `id`.
 async fn wait_for_interruption(
-    mut target_rx: watch::Receiver<SetupRequest>,
+    mut target_rx: watch::Receiver<SetupTarget>,
     id: SetupId,
     stop: &CancellationToken,
 ) {

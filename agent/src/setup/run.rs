@@ -22,7 +22,7 @@ use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep, timeout};
 use yard_common::format_duration;
 use yard_common::spec::interpreter::normalize_script;
-use yard_core::command::Setup;
+use yard_core::command::PoolSetupScript;
 
 /// How long the pipe is still read after the script exits. A daemon may hold it open forever.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -38,7 +38,7 @@ const GATE_SCRIPT: &str = "read -r _ && exec /bin/bash -c \"$1\" setup </dev/nul
 pub(super) struct SetupRun<'a> {
     pub(super) context: &'a SetupContext,
     pub(super) number: u32,
-    pub(super) setup: &'a Setup,
+    pub(super) setup: &'a PoolSetupScript,
     pub(super) pool: &'a str,
 }
 

@@ -15,7 +15,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// A node whose agent can be stopped and restarted.
 struct TestNode {
     directory: TempDir,
-    request_tx: watch::Sender<SetupRequest>,
+    request_tx: watch::Sender<SetupTarget>,
     health_check_tx: watch::Sender<u32>,
     options: SetupOptions,
     boot_number: u128,
@@ -33,7 +33,7 @@ impl TestNode {
     fn new() -> TestNode {
         TestNode {
             directory: tempfile::tempdir().unwrap(),
-            request_tx: watch::Sender::new(SetupRequest::default()),
+            request_tx: watch::Sender::new(SetupTarget::default()),
             health_check_tx: watch::Sender::new(0),
             options: SetupOptions::default(),
             boot_number: 1,
@@ -63,8 +63,8 @@ impl TestNode {
     fn start_agent(&mut self) {
         let node_files = self.node_files();
         let context = self.context();
-        let setup_file = SetupFile::load(&node_files).unwrap();
-        let request = SetupRequest { desired: setup_file.desired.clone(), is_confirmed: false };
+        let setup_file = SetupState::load(&node_files).unwrap();
+        let request = SetupTarget { desired: setup_file.desired.clone(), is_confirmed: false };
         self.request_tx.send_replace(request);
         let status_tx = watch::Sender::new(setup_file.stored_status(context.boot));
         let status_rx = status_tx.subscribe();
@@ -72,7 +72,7 @@ impl TestNode {
             context,
             node_files,
             state: setup_file,
-            request_rx: self.request_tx.subscribe(),
+            target_rx: self.request_tx.subscribe(),
             health_check_rx: self.health_check_tx.subscribe(),
             status_tx,
         };
@@ -89,7 +89,7 @@ impl TestNode {
 
     /// Sends the desired setup, as the coordinator would. An empty script removes the setup.
     fn set_setup(&self, revision: u32, script: &str) {
-        let setup = Setup {
+        let setup = PoolSetupScript {
             script: script.to_string(),
             variables: vec![("CUSTOM".into(), "value".into())],
             timeout_ms: SETUP_TIMEOUT_MS_DEFAULT,
@@ -98,7 +98,7 @@ impl TestNode {
         let previous_id = SetupId { revision: revision - 1, hash: 1 };
         let id = previous_id.next(setup.as_ref());
         let desired = DesiredSetup { incarnation: 1, id, setup, pool: "gpu".into() };
-        self.request_tx.send_replace(SetupRequest { desired, is_confirmed: true });
+        self.request_tx.send_replace(SetupTarget { desired, is_confirmed: true });
     }
 
     /// Waits until the reported status matches.
@@ -163,9 +163,8 @@ async fn a_setup_runs_once_per_boot_and_revision() {
     // A restarted agent reports the success, and does not run the script again.
     node.start_agent();
     node.wait_for_stage(1, SetupStage::Done).await;
-    let stored_setup = SetupFile::load(&node.node_files()).unwrap().desired;
-    node.request_tx
-        .send_replace(SetupRequest { desired: stored_setup.clone(), is_confirmed: true });
+    let stored_setup = SetupState::load(&node.node_files()).unwrap().desired;
+    node.request_tx.send_replace(SetupTarget { desired: stored_setup.clone(), is_confirmed: true });
     node.set_setup(2, &format!("{count_run}; echo two"));
     node.wait_for_stage(2, SetupStage::Done).await;
     assert_eq!((node.last_run_log().as_str(), node.line_count("count")), ("two\n", 2));
@@ -229,7 +228,7 @@ async fn a_replaced_or_timed_out_run_is_killed_with_its_children() {
     assert!(!is_alive(&daemon_pid), "the old run is killed before the new one starts");
     node.stop_agent().await;
 
-    let setup = Setup { script, variables: Vec::new(), timeout_ms: 300 };
+    let setup = PoolSetupScript { script, variables: Vec::new(), timeout_ms: 300 };
     let context = node.context();
     let run = SetupRun { context: &context, number: 9, setup: &setup, pool: "gpu" };
     let outcome = run.execute(std::future::pending()).await;
@@ -250,7 +249,8 @@ async fn a_success_kills_the_process_group_but_not_a_daemon() {
         child_pid_file.display(),
         daemon = daemon_pid_file.display(),
     );
-    let setup = Setup { script, variables: Vec::new(), timeout_ms: SETUP_TIMEOUT_MS_DEFAULT };
+    let setup =
+        PoolSetupScript { script, variables: Vec::new(), timeout_ms: SETUP_TIMEOUT_MS_DEFAULT };
     let context = node.context();
     let run = SetupRun { context: &context, number: 1, setup: &setup, pool: "gpu" };
     assert_eq!(run.execute(std::future::pending()).await, RunOutcome::Succeeded);
@@ -274,7 +274,7 @@ async fn a_run_of_a_crashed_agent_is_killed_and_repeated() {
     node.set_setup(1, &script);
     wait_until("the script runs", || has_complete_line(&pid_file)).await;
     // Simulate an agent crash: the file records an active run, and one of its processes survives.
-    let setup_file = SetupFile::load(&node.node_files()).unwrap();
+    let setup_file = SetupState::load(&node.node_files()).unwrap();
     assert!(setup_file.is_running && setup_file.last_success.is_none());
     let agent = node.agent.take().unwrap();
     let orphan = std::process::Command::new("sleep")
@@ -358,12 +358,12 @@ async fn a_node_may_refuse_setups() {
     let reason = node.wait_for_stage(1, SetupStage::Refused).await;
     assert!(reason.contains("does not allow setups"), "{reason}");
     node.stop_agent().await;
-    assert_eq!(SetupFile::load(&node.node_files()).unwrap().last_run_number, 0);
+    assert_eq!(SetupState::load(&node.node_files()).unwrap().last_run_number, 0);
 }
 
 #[test]
 fn stale_updates_are_ignored_and_a_new_incarnation_resets_revisions() {
-    let setup = || Setup {
+    let setup = || PoolSetupScript {
         script: "true".into(),
         variables: Vec::new(),
         timeout_ms: SETUP_TIMEOUT_MS_DEFAULT,

@@ -4,13 +4,13 @@
 use std::collections::{BTreeMap, VecDeque};
 use tokio::sync::watch;
 use yard_agent_shim::samples::{GpuUsage, UsageRates, UsageReport};
-use yard_agent_sys::{boot_ms, wall_ms};
+use yard_agent_sys::{boot_clock_ms, wall_ms};
 use yard_common::gpu::GpuDevice;
 use yard_common::id::{BootId, Sequence};
 use yard_common::{Amounts, Bytes, ExitCause};
 use yard_core::agent::{
-    Action, Agent, AssignmentId, DesiredAssignment, Fence, Input, ObservedExit, PersistentState,
-    Report, ShimEvent,
+    Action, AgentAutomaton, AssignmentId, DesiredAssignment, Fence, Input, ObservedExit,
+    PersistentState, Report, ShimEvent,
 };
 use yard_core::command::{Capability, Inventory, capability};
 use yard_proto::{internal, v1};
@@ -27,8 +27,11 @@ pub(super) fn fake_inventory(name: &str) -> Inventory {
         mig: None,
         healthy: true,
     };
-    let mut capabilities =
-        [(capability::FENCING, ""), (capability::GANG, GANG_PORT), (capability::LAUNCH, "")];
+    let mut capabilities = [
+        (capability::FENCING, ""),
+        (capability::GANG_CONNECTIONS, GANG_PORT),
+        (capability::LAUNCH, ""),
+    ];
     capabilities.sort_unstable();
     let capabilities = capabilities.map(|(name, detail)| Capability {
         name: name.into(),
@@ -80,7 +83,7 @@ impl SimulatedShim {
             events.extend([ShimEvent::Truncated(self.started_count), ShimEvent::Reaped]);
         } else {
             self.started_count += 1;
-            self.exit_at_ms = Some(boot_ms().saturating_add(self.task_duration_ms));
+            self.exit_at_ms = Some(boot_clock_ms().saturating_add(self.task_duration_ms));
             events.push(ShimEvent::Started(self.started_count));
         }
         events
@@ -90,7 +93,7 @@ impl SimulatedShim {
 /// The automaton and the simulated shims of one node.
 pub(super) struct SimulatedMachine {
     pub(super) inventory: Inventory,
-    pub(super) automaton: Agent,
+    pub(super) automaton: AgentAutomaton,
     pub(super) unsent_reports: Vec<Report>,
     /// Publishes the resource usage samples of the running tasks.
     pub(super) usage_tx: watch::Sender<Vec<UsageReport>>,
@@ -102,8 +105,13 @@ pub(super) struct SimulatedMachine {
 impl SimulatedMachine {
     pub(super) fn new(inventory: Inventory) -> SimulatedMachine {
         let persistent_state = PersistentState::new(inventory.boot_id, Fence::NONE, Sequence(0));
-        let (agent, _) =
-            Agent::restore(persistent_state, inventory.boot_id, Vec::new(), None, boot_ms());
+        let (agent, _) = AgentAutomaton::recover(
+            persistent_state,
+            inventory.boot_id,
+            Vec::new(),
+            None,
+            boot_clock_ms(),
+        );
         SimulatedMachine {
             inventory,
             automaton: agent,
@@ -131,7 +139,11 @@ impl SimulatedMachine {
     }
 
     /// Creates the shim of an assignment, unless it exists.
-    pub(super) fn add_shim(&mut self, assignment: &DesiredAssignment, detail: &internal::Detail) {
+    pub(super) fn add_shim(
+        &mut self,
+        assignment: &DesiredAssignment,
+        detail: &internal::AssignmentDetail,
+    ) {
         let Some(first_chain_link) = assignment.chain.0.first() else { return };
         // A numeric suffix of the job's name is the duration of its tasks.
         let task_duration_ms = detail
@@ -168,7 +180,7 @@ impl SimulatedMachine {
     }
 
     pub(super) fn on_timer(&mut self) {
-        let now_ms = boot_ms();
+        let now_ms = boot_clock_ms();
         let due_tick = self.tick_at_ms.take_if(|tick_at_ms| *tick_at_ms <= now_ms);
         let mut inputs = Vec::from_iter(due_tick.map(|_| Input::Tick));
         let should_stop = false;
@@ -186,7 +198,7 @@ impl SimulatedMachine {
     pub(super) fn step(&mut self, input: Input) {
         let mut inputs = VecDeque::from([input]);
         while let Some(input) = inputs.pop_front() {
-            for action in self.automaton.step(input, boot_ms()) {
+            for action in self.automaton.step(input, boot_clock_ms()) {
                 let Some((id, events)) = self.perform(action) else { continue };
                 inputs.extend(events.into_iter().map(|event| Input::Shim(id, event)));
             }

@@ -28,7 +28,7 @@ use yard_core::command::Inventory;
 use yard_core::lease::LeaseHolder;
 use yard_proto::convert;
 use yard_proto::internal::{JoinRequest, PutMetricsRequest};
-use yard_runtime::identity::{KeyRequest, Token};
+use yard_runtime::identity::{KeyWithCsr, Token};
 use yard_runtime::shutdown::CancellationToken;
 use yard_runtime::tls::{ClientTls, connect_pinned};
 
@@ -63,11 +63,11 @@ impl SimulatedAgent {
         name: &str,
         directory: &Path,
     ) -> Result<SimulatedAgent, Error> {
-        let key = KeyRequest::new()?;
+        let key = KeyWithCsr::new()?;
         let inventory = machine::fake_inventory(name);
         let request = JoinRequest {
-            request_id: convert::request_id_bytes(RequestId::from_u128(rand::random())),
-            token_id: convert::token_id_bytes(token.id),
+            request_id: convert::request_id_to_bytes(RequestId::from_u128(rand::random())),
+            token_id: convert::token_id_to_bytes(token.id),
             token_secret: Some(token.secret.reveal().to_string().into()),
             csr_der: key.der().to_vec().into(),
             name: name.into(),
@@ -131,8 +131,8 @@ impl SimulatedAgent {
             cluster: cluster.clone(),
             arbiter_terms,
             leader_relay,
-            new_leases: new_lease_rx,
-            current_lease: lease_tx,
+            new_lease_ids: new_lease_rx,
+            deadlines_tx: lease_tx,
         };
         let mut tokio_tasks = tokio::task::JoinSet::new();
         tokio_tasks.spawn(renewer.run(CancellationToken::new()));

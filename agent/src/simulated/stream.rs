@@ -10,14 +10,14 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 use yard_agent_base::lease_file::lease_id_if_unexpired;
-use yard_agent_sys::boot_ms;
+use yard_agent_sys::boot_clock_ms;
 use yard_common::id::{LeaseId, Sequence};
 use yard_convert::wire::Payload;
 use yard_core::agent::{DesiredSet, Input, LeaseDeadlines};
 use yard_core::lease::ArbiterTerms;
-use yard_proto::internal::agent_message::What as Outbound;
-use yard_proto::internal::coordinator_message::What as Inbound;
-use yard_proto::internal::{self, AgentMessage, Hello, Ping, Reports};
+use yard_proto::internal::agent_message::Payload as Outbound;
+use yard_proto::internal::coordinator_message::Payload as Inbound;
+use yard_proto::internal::{self, AgentMessage, Hello, Ping, ReportBatch};
 
 /// Serves the control streams of one simulated node.
 pub(super) struct SimulatedStreamHandler<'a> {
@@ -37,7 +37,7 @@ struct OutboundStream {
 impl OutboundStream {
     async fn send(&self, content: Outbound) -> Result<(), StreamError> {
         self.outbound_tx
-            .send(AgentMessage { what: Some(content) })
+            .send(AgentMessage { payload: Some(content) })
             .await
             .map_err(|_| StreamError::Closed)
     }
@@ -76,7 +76,7 @@ impl SimulatedStreamHandler<'_> {
             let timer_delay_ms = self
                 .machine
                 .next_timer_at_ms()
-                .map(|timer_at_ms| timer_at_ms.saturating_sub(boot_ms()));
+                .map(|timer_at_ms| timer_at_ms.saturating_sub(boot_clock_ms()));
             tokio::select! {
                 biased;
                 Ok(()) = self.lease_rx.changed() => {
@@ -84,7 +84,7 @@ impl SimulatedStreamHandler<'_> {
                 }
                 message = inbound.message() => {
                     let message = message.map_err(to_stream_error)?;
-                    let content = message.and_then(|message| message.what);
+                    let content = message.and_then(|message| message.payload);
                     self.on_message(content.ok_or(StreamError::Closed)?, &outbound).await?;
                     last_received_at = Instant::now();
                     welcomed_at.get_or_insert(last_received_at);
@@ -99,8 +99,8 @@ impl SimulatedStreamHandler<'_> {
                     if now >= details_due_at {
                         details_due_at = now + NODE_DETAILS_INTERVAL;
                         let node_details = Some(self.machine.node_details());
-                        let message = internal::Facts { facts: node_details };
-                        outbound.send(Outbound::Facts(message)).await?;
+                        let message = internal::NodeDetailsReport { details: node_details };
+                        outbound.send(Outbound::NodeDetails(message)).await?;
                     }
                 }
                 () = sleep(Duration::from_millis(timer_delay_ms.unwrap_or(0))),
@@ -115,8 +115,8 @@ impl SimulatedStreamHandler<'_> {
                 unsent_reports.chunks(REPORTS_PER_BATCH_MAX).filter(|_| welcomed_at.is_some())
             {
                 outbound.sent_batch_count += 1;
-                let reports = Reports {
-                    nth: outbound.sent_batch_count,
+                let reports = ReportBatch {
+                    batch_number: outbound.sent_batch_count,
                     payload: batch.to_vec().to_payload()?,
                 };
                 outbound.send(Outbound::Reports(reports)).await?;
@@ -128,7 +128,7 @@ impl SimulatedStreamHandler<'_> {
         let held_lease_id = lease_id_if_unexpired(&self.lease_rx.borrow()).map(|lease| lease.0);
         Ok(Ping {
             held_lease_id,
-            sent: sent_batch_count,
+            sent_batch_count,
             fence: self.machine.automaton.persistent_state().fence.to_payload()?,
         })
     }
@@ -142,10 +142,10 @@ impl SimulatedStreamHandler<'_> {
             Inbound::Welcome(welcome) => {
                 self.cluster.record_lease_duration(welcome.lease_ms);
                 self.machine.unsent_reports.clear();
-                self.machine.step(Input::Connected(Sequence(welcome.reported_sequence)));
+                self.machine.step(Input::Connected(Sequence(welcome.last_report_sequence)));
             }
             Inbound::Goodbye(goodbye) => return Err(StreamError::Goodbye(goodbye)),
-            Inbound::Reported(ack) => {
+            Inbound::ReportAck(ack) => {
                 self.machine.step(Input::Acknowledged(Sequence(ack.sequence)))
             }
             Inbound::Desired(message) => {
@@ -167,18 +167,20 @@ impl SimulatedStreamHandler<'_> {
                 }
                 self.machine.step(Input::Desired(desired_set));
             }
-            Inbound::Terms(message) => {
+            Inbound::ArbiterTerms(message) => {
                 let terms = ArbiterTerms::from_payload(&message.payload)?;
                 let merged_terms = terms.merged_with(self.arbiter_terms.as_ref());
                 let payload =
                     terms.acknowledgment(self.arbiter_terms.insert(merged_terms)).to_payload()?;
-                outbound.send(Outbound::Receipt(internal::ArbiterReceipt { payload })).await?;
+                outbound
+                    .send(Outbound::ArbiterTermsAck(internal::ArbiterTermsAck { payload }))
+                    .await?;
             }
             Inbound::Pong(pong) => self.cluster.record_lease_duration(pong.lease_ms),
             Inbound::Members(_)
             | Inbound::DataCall(_)
             | Inbound::Setup(_)
-            | Inbound::Preload(_)
+            | Inbound::PreloadImages(_)
             | Inbound::Evacuate(_)
             | Inbound::FileServer(_) => {}
         }

@@ -15,11 +15,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Status, Streaming};
-use yard_agent_base::shim_dir::CODE_BUNDLE;
+use yard_agent_base::shim_dir::CODE_BUNDLE_FILE;
 use yard_common::cause::PrepareStep;
 use yard_common::id::{JobId, MemberId};
 use yard_core::launch::LaunchSpec;
-use yard_proto::internal::{FetchTreeRequest, TreePiece, TreeSource};
+use yard_proto::internal::{ContentPiece, ContentSource, FetchTreeRequest};
 use yard_runtime::digest::Hash;
 
 /// How long a download may receive no new data, from any source.
@@ -62,7 +62,7 @@ impl Stage for CodeStage {
         Box::pin(async move {
             let Some(code) = &staged.launch.code else { return Ok(()) };
             let job = staged.shim_input.assignment.job;
-            let destination = staged.shim_dir.join(CODE_BUNDLE);
+            let destination = staged.shim_dir.join(CODE_BUNDLE_FILE);
             download_and_link(&staged.context, job, code.manifest_sha256, &destination)
                 .await
                 .map_err(|failure| {
@@ -204,7 +204,7 @@ impl Download<'_> {
         &mut self,
         coordinator: MemberId,
         address: &str,
-    ) -> Result<(TreePiece, Streaming<TreePiece>), DownloadFailure> {
+    ) -> Result<(ContentPiece, Streaming<ContentPiece>), DownloadFailure> {
         let relay = self.context.cluster.relay_address_for(address);
         let client = link::client_for_member(
             relay.as_deref(),
@@ -217,8 +217,8 @@ impl Download<'_> {
         let request = FetchTreeRequest {
             job_id: self.job.0,
             offset: self.partial_bundle.received_bytes(),
-            from_nodes: self.may_use_peers,
-            name: self.secret_name.clone(),
+            accepts_redirect: self.may_use_peers,
+            serving_name: self.secret_name.clone(),
         };
         let response = timeout(COORDINATOR_PIECE_TIMEOUT, client.fetch_tree(request)).await;
         let response = response.map_err(|_| format!("coordinator {address} does not respond"))?;
@@ -237,8 +237,8 @@ impl Download<'_> {
     /// coordinator has a free download slot.
     async fn download_from_node(
         &mut self,
-        source: &TreeSource,
-        coordinator_stream: &mut Streaming<TreePiece>,
+        source: &ContentSource,
+        coordinator_stream: &mut Streaming<ContentPiece>,
     ) -> Result<(), String> {
         let response = peers::fetch_code(
             &self.context.cluster.tls,
@@ -271,7 +271,7 @@ impl Download<'_> {
 }
 
 /// Unwraps the next piece; the end of the stream is an error.
-fn require_piece(piece: Result<Option<TreePiece>, Status>) -> Result<TreePiece, String> {
+fn require_piece(piece: Result<Option<ContentPiece>, Status>) -> Result<ContentPiece, String> {
     piece
         .map_err(|status| link::describe_status(&status))?
         .ok_or_else(|| "the stream closed early".into())
@@ -279,7 +279,7 @@ fn require_piece(piece: Result<Option<TreePiece>, Status>) -> Result<TreePiece, 
 
 /// Waits until the coordinator that redirected this node has a free slot. Never returns if its
 /// stream fails.
-async fn wait_for_download_slot(coordinator_stream: &mut Streaming<TreePiece>) {
+async fn wait_for_download_slot(coordinator_stream: &mut Streaming<ContentPiece>) {
     if !matches!(coordinator_stream.message().await, Ok(Some(_))) {
         std::future::pending().await
     }

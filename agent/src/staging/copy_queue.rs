@@ -3,7 +3,7 @@
 //! The queue is a directory with one empty file per attempt, so it survives restarts. An attempt
 //! leaves it when all copies exist, or when the node no longer has its outputs.
 
-use super::outputs::{CopyOutcome, copy_missing};
+use super::outputs::{CopyOutcome, make_missing_copies};
 use super::{StageContext, StagedAssignment};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -99,7 +99,7 @@ pub(super) async fn run(context: Arc<StageContext>) {
             let initial_schedule =
                 || (Instant::now(), Backoff::new(FIRST_RETRY_DELAY_MS, RETRY_DELAY_MS_MAX));
             let (retry_at, backoff) = retry_schedules.entry(key).or_insert_with(initial_schedule);
-            if *retry_at <= Instant::now() && retry_unless_active(&context, key).await {
+            if *retry_at <= Instant::now() && retry_if_assignment_is_gone(&context, key).await {
                 *retry_at = Instant::now() + backoff.next_delay(rand::random());
             }
         }
@@ -109,7 +109,7 @@ pub(super) async fn run(context: Arc<StageContext>) {
 /// Retries the missing copies of an attempt, or dequeues the attempt if its output record is gone.
 /// Returns whether it did either. It does neither while the attempt's assignment still exists,
 /// since the assignment's `OutputCopyStage` then makes the copies.
-async fn retry_unless_active(context: &StageContext, key: AttemptKey) -> bool {
+async fn retry_if_assignment_is_gone(context: &StageContext, key: AttemptKey) -> bool {
     let Some(mut record) = OutputRecord::read(&key.directory(&context.paths)) else {
         key.dequeue(&context.paths);
         return true;
@@ -117,7 +117,7 @@ async fn retry_unless_active(context: &StageContext, key: AttemptKey) -> bool {
     if context.paths.shim_dir(record.assignment).exists() {
         return false;
     }
-    if copy_missing(context, key, &mut record).await == CopyOutcome::Done {
+    if make_missing_copies(context, key, &mut record).await == CopyOutcome::Done {
         tracing::info!(job = %key.job, task = key.task, "copied a job's outputs");
     }
     true

@@ -7,19 +7,19 @@ use crate::node_images;
 use yard_agent_base::account::{Account, AccountPolicy, resolve_account};
 use yard_agent_base::cache::CacheKind;
 use yard_agent_base::secret_files::Secrets;
-use yard_agent_base::shim_dir::STAGED_IMAGE;
+use yard_agent_base::shim_dir::STAGED_IMAGE_FILE;
 use yard_agent_images::root::StagedImage;
 use yard_agent_images::{
     Blame, CredentialHelper, ImageFailure, ImagePull, PeerSource, RegistryCredentials, Requester,
 };
-use yard_agent_shim::launch::Assignment;
+use yard_agent_shim::launch::AssignmentDetails;
 use yard_common::cause::PrepareStep;
 use yard_common::id::FeatureLevel;
 use yard_common::image::{Digest, Reference};
 use yard_core::agent::AssignmentId;
 use yard_core::feature;
 use yard_core::launch::{ImageSpec, LaunchSpec, PullPolicy, RegistryCredentialSource};
-use yard_proto::internal::{PinImageRequest, TreeSource};
+use yard_proto::internal::{ContentSource, PinImageRequest};
 
 /// While another node resolves the tag, this node asks a coordinator for the digest up to this many
 /// times. After that, it queries the registry itself.
@@ -182,7 +182,7 @@ async fn pull_image(
     let staged_image =
         StagedImage { image: pulled_image, note: pull.note.take(), cdi_dirs, devices };
     let bytes = minicbor::to_vec(staged_image).expect("writing to memory does not fail");
-    Ok(std::fs::write(staged.shim_dir.join(STAGED_IMAGE), bytes)?)
+    Ok(std::fs::write(staged.shim_dir.join(STAGED_IMAGE_FILE), bytes)?)
 }
 
 /// The digest of the previous attempt, unless the job's pull policy resolves the tag for each
@@ -250,8 +250,8 @@ async fn pin_at_coordinator(
         let response = link::call_on_control_connection(&staged.context.cluster, &call)
             .await
             .map_err(ImageFailure::node_error)?;
-        // `is_awaited` means that another node is still resolving the tag.
-        if !response.is_awaited {
+        // `is_resolver_pending` means that another node is still resolving the tag.
+        if !response.is_resolver_pending {
             return Ok(<[u8; 32]>::try_from(&*response.digest).ok().map(Digest));
         }
     }
@@ -262,7 +262,7 @@ async fn pin_at_coordinator(
 /// cached image. It is stable across password changes.
 fn grantee_name_of(
     credential_source: Option<&RegistryCredentialSource>,
-    assignment: &Assignment,
+    assignment: &AssignmentDetails,
     account: &Account,
 ) -> String {
     let [anonymous_name, cluster_name] = ImagePull::SHARED_GRANTEE_NAMES;
@@ -332,8 +332,12 @@ fn layer_source_peer(staged: &StagedAssignment) -> Option<PeerSource> {
     let parent = nodes.get(own_index.checked_sub(1)? / 2)?;
     let node_id = parent.node_id?.0;
     let address = parent.agent_address.clone();
-    let source =
-        TreeSource { node_id, address, port: parent.agent_port.into(), ..TreeSource::default() };
+    let source = ContentSource {
+        node_id,
+        address,
+        port: parent.agent_port.into(),
+        ..ContentSource::default()
+    };
     let id = AssignmentId {
         allocation: staged.shim_input.id.allocation,
         group_index: parent.group_index,

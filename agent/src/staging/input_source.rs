@@ -11,7 +11,7 @@ use std::cell::{Cell, RefCell};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Response, Status, Streaming};
-use yard_proto::internal::{InputPlace, InputSources, ListInputRequest, ReadInputRequest};
+use yard_proto::internal::{InputLocation, InputSources, ListInputRequest, ReadInputRequest};
 use yard_proto::v1;
 use yard_runtime::download::{ListingPage, RemoteDirectory, RemoteEntryKind, RemoteError};
 
@@ -33,7 +33,7 @@ pub(super) struct FailoverClient<'a> {
 pub(super) struct TaskOutput<'a> {
     pub(super) client: &'a FailoverClient<'a>,
     /// Identifies the input and the task in requests.
-    pub(super) location: InputPlace,
+    pub(super) location: InputLocation,
     /// The names of the nodes that ran the task.
     pub(super) nodes: Vec<String>,
 }
@@ -56,7 +56,7 @@ impl<'a> FailoverClient<'a> {
     /// `location` names a task, or the job is not an array, it lists the nodes.
     pub(super) async fn describe_input(
         &self,
-        location: &InputPlace,
+        location: &InputLocation,
     ) -> Result<InputSources, CallError> {
         let deadline = Instant::now() + RETRY_TIMEOUT;
         self.call_with_retries(deadline, async |mut client| {
@@ -123,8 +123,8 @@ fn is_permanent(code: Code) -> bool {
 }
 
 impl TaskOutput<'_> {
-    fn location_of(&self, node_index: usize, path: &str) -> InputPlace {
-        InputPlace {
+    fn location_of(&self, node_index: usize, path: &str) -> InputLocation {
+        InputLocation {
             node: self.nodes[node_index].clone(),
             path: path.into(),
             ..self.location.clone()
@@ -176,8 +176,7 @@ impl RemoteDirectory for TaskOutput<'_> {
         entries_max: u32,
     ) -> Result<ListingPage, CallError> {
         let location = Some(self.location_of(node_index, path));
-        let request =
-            ListInputRequest { place: location, after_name: after_name.into(), entries_max };
+        let request = ListInputRequest { location, after_name: after_name.into(), entries_max };
         let list_page = async |mut client: link::Client| client.list_input(request.clone()).await;
         let response =
             self.client.call_with_retries(Instant::now() + RETRY_TIMEOUT, list_page).await?;
@@ -194,7 +193,8 @@ impl RemoteDirectory for TaskOutput<'_> {
         path: &str,
         offset: u64,
     ) -> LocalBoxStream<'_, Result<Bytes, CallError>> {
-        let request = ReadInputRequest { place: Some(self.location_of(node_index, path)), offset };
+        let request =
+            ReadInputRequest { location: Some(self.location_of(node_index, path)), offset };
         let read_piece = move |mut file: FileStream| async move {
             Ok::<_, CallError>(self.next_piece(&mut file).await?.map(|data| (data, file)))
         };

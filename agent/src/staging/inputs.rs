@@ -21,7 +21,7 @@ use yard_common::id::JobId;
 use yard_common::limits::DISK_RESERVE_PERCENT;
 use yard_common::spec::producer::split_output_and_path;
 use yard_core::launch::{InputSpec, LaunchSpec};
-use yard_proto::internal::InputPlace;
+use yard_proto::internal::InputLocation;
 use yard_runtime::download::{
     DownloadError, DownloadOptions, DownloadReport, RemoteEntryKind, RemoteError, download,
     download_file, locate,
@@ -82,7 +82,7 @@ async fn download_inputs(
         let Some(producer) = input.producer_job else { continue };
         let label = format!("inputs.{}: {} of job {producer}", input.id, input.path);
         let location =
-            InputPlace { job_id: job.0, input: input.id.to_string(), ..Default::default() };
+            InputLocation { job_id: job.0, input: input.id.to_string(), ..Default::default() };
         let destination = job_input_path(shim_dir, input);
         destination.parent().map_or(Ok(()), create_readable_directory).map_err(storage_error)?;
         let (_output_name, path_in_output) = split_output_and_path(&input.path);
@@ -167,7 +167,7 @@ impl OutputPath<'_> {
     /// `destination/INDEX`.
     async fn download_all_tasks(
         &self,
-        location: InputPlace,
+        location: InputLocation,
         destination: &Path,
     ) -> Result<DownloadReport, InputProblem> {
         let sources = self.client.describe_input(&location).await?;
@@ -188,7 +188,7 @@ impl OutputPath<'_> {
                 .await?;
         }
         for task in sources.tasks {
-            let location = InputPlace { task: Some(task), ..location.clone() };
+            let location = InputLocation { task: Some(task), ..location.clone() };
             let task_download = async {
                 let nodes = self.client.describe_input(&location).await?.nodes;
                 let task_dir = destination.join(task.to_string());
@@ -221,7 +221,7 @@ impl OutputPath<'_> {
     /// inside it if `puts_single_file_in_directory` is set.
     async fn download_task(
         &self,
-        location: InputPlace,
+        location: InputLocation,
         nodes: Vec<String>,
         destination: &Path,
         puts_single_file_in_directory: bool,

@@ -31,8 +31,8 @@ use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
 use yard_agent_base::paths::Paths;
-use yard_agent_images::Images;
-use yard_agent_shim::launch::{Assignment, ShimInput};
+use yard_agent_images::ImageManager;
+use yard_agent_shim::launch::{AssignmentDetails, ShimInput};
 use yard_core::launch::LaunchSpec;
 
 /// All stages. They fetch in this sequence, and save and release in reverse. The first and the last
@@ -59,7 +59,7 @@ fn stages_of(launch: &LaunchSpec) -> impl DoubleEndedIterator<Item = &'static dy
 
 /// Whether any stage applies to an assignment. Older coordinators send no launch spec.
 #[must_use]
-pub fn needs_staging(assignment: &Assignment) -> bool {
+pub fn needs_staging(assignment: &AssignmentDetails) -> bool {
     let launch = assignment.launch.as_ref();
     launch.is_some_and(|launch| stages_of(launch).next().is_some())
 }
@@ -80,7 +80,7 @@ pub(crate) struct StageContext {
     pub(crate) accounts: Option<Arc<AccountCreator>>,
     /// The supplementary groups that are removed from the processes of jobs.
     pub(crate) dropped_groups: Vec<String>,
-    pub(crate) images: Arc<Images>,
+    pub(crate) images: Arc<ImageManager>,
     pub(crate) volumes: Arc<VolumeMounter>,
     pub(crate) file_server: Arc<FileServer>,
 }

@@ -5,7 +5,7 @@
 
 use super::{Stage, StageFuture, StagedAssignment, secrets};
 use crate::driver::StartFailure;
-use crate::volume_health::{JobLog, describe_error};
+use crate::volume_health::{JobLog, describe_write_error};
 use std::path::Path;
 use yard_agent_base::account::identity_of;
 use yard_agent_base::cgroup::CgroupLimits;
@@ -13,9 +13,9 @@ use yard_agent_base::paths::assignment_tag;
 use yard_agent_base::secret_files::Secrets;
 use yard_agent_images::ImageVolume;
 use yard_agent_volumes::mounts::{
-    BIND_LIST_FILE, BindList, BindMount, BindSource, CLIENT_CGROUP, HelperRequest,
-    JOB_MOUNT_ROOT_DIR, MountFailure, MountRequest, VolumeOperation, client_errors,
-    client_known_defect, files_pending_upload, find_kind, flush, mount_key, release,
+    BIND_LIST_FILE, BindList, BindMount, BindSource, HelperRequest, JOB_MOUNT_ROOT_DIR,
+    MOUNT_CLIENT_CGROUP, MountFailure, MountRequest, VolumeOperation, client_errors,
+    files_pending_upload, find_kind, flush_volume, known_client_defect, mount_key, release_volume,
 };
 use yard_common::cause::PrepareStep;
 use yard_common::spec::JobSpec;
@@ -85,13 +85,13 @@ impl Stage for MountsStage {
                 let losses = if bind.is_read_only {
                     Vec::new()
                 } else {
-                    flush_volume(staged, &directory).await
+                    flush_and_describe_losses(staged, &directory).await
                 };
                 let target_path = display_path(&bind);
                 let losses: Vec<_> =
                     losses.iter().map(|loss| format!("mounts: {target_path}: {loss}")).collect();
                 if let Some(job_log) = &job_log {
-                    if let Some(note) = client_known_defect(&directory)
+                    if let Some(note) = known_client_defect(&directory)
                         && job_log.tail_contains("Input/output error")
                     {
                         job_log.append(&format!("mounts: {target_path}: note: {note}"));
@@ -126,7 +126,7 @@ impl Stage for MountsStage {
             for bind in binds.bind_mounts.iter().rev() {
                 if let BindSource::Volume(directory) = &bind.source {
                     let is_unresponsive = staged.context.volumes.is_unresponsive(directory);
-                    release(
+                    release_volume(
                         &staged.context.agent_executable,
                         directory,
                         &consumer,
@@ -141,11 +141,11 @@ impl Stage for MountsStage {
 
 /// Flushes a volume. Returns the reasons why some of the job's writes may not have reached the
 /// server.
-async fn flush_volume(staged: &StagedAssignment, directory: &str) -> Vec<String> {
-    let flush_result = flush(&staged.context.agent_executable, directory).await;
+async fn flush_and_describe_losses(staged: &StagedAssignment, directory: &str) -> Vec<String> {
+    let flush_result = flush_volume(&staged.context.agent_executable, directory).await;
     let mut errors = client_errors(directory, &assignment_tag(staged.shim_input.id));
     errors.retain(|error| !error.is_retried || flush_result.is_err());
-    let mut losses: Vec<String> = errors.iter().map(describe_error).collect();
+    let mut losses: Vec<String> = errors.iter().map(describe_write_error).collect();
     let Err(reason) = flush_result else { return losses };
     losses.push(format!("{reason}; the most recent writes may be lost"));
     losses.extend(describe_lost_files(directory));
@@ -254,7 +254,7 @@ fn source_and_request(
     secrets: &Secrets,
 ) -> Result<(BindSource, Option<HelperRequest>), String> {
     let kind = find_kind(&spec.kind)?;
-    if !kind.is_node_wide() {
+    if !kind.is_mounted_once_per_node() {
         let size_option = spec.options.iter().find(|(name, _)| **name == *"size");
         let source = match kind.name {
             "tmpfs" => BindSource::Tmpfs(size_option.map(|(_, value)| value.to_string())),
@@ -263,7 +263,7 @@ fn source_and_request(
         return Ok((source, None));
     }
     let credentials = volume_credentials(spec, secrets)?;
-    let exclusive_owner = kind.is_per_user.then_some(owner);
+    let exclusive_owner = kind.needs_mount_per_user.then_some(owner);
     let exclusive_assignment =
         kind.is_write_back(spec).then(|| assignment_tag(staged.shim_input.id));
     let key = mount_key(spec, credentials.as_deref(), (exclusive_owner, exclusive_assignment));
@@ -273,8 +273,11 @@ fn source_and_request(
     let mut programs = staged.shim_input.settings.volume_programs.iter();
     let custom_program = programs.find(|(name, _)| spec.kind.strip_prefix("custom.") == Some(name));
     let custom_program = custom_program.map(|(_, path)| path.clone());
-    let client_cgroups =
-        staged.shim_input.settings.cgroups().create_cgroup(CLIENT_CGROUP, &CgroupLimits::default());
+    let client_cgroups = staged
+        .shim_input
+        .settings
+        .cgroups()
+        .create_cgroup(MOUNT_CLIENT_CGROUP, &CgroupLimits::default());
     let client_cgroups = client_cgroups.map_err(|error| error.to_string())?;
     let client_cgroups =
         client_cgroups.v2_directory().into_iter().chain(client_cgroups.v1_directories());

@@ -32,7 +32,7 @@ use yard_agent_data::outputs::cluster_stored_outputs;
 use yard_common::id::MemberId;
 use yard_core::agent::coordinators_by_log_replica_preference;
 use yard_core::launch::LaunchSpec;
-use yard_proto::internal::put_output_request::What as Part;
+use yard_proto::internal::put_output_request::Payload as Part;
 use yard_proto::internal::{AssignmentRef, OutputHead, PutOutputRequest};
 use yard_runtime::backoff::Backoff;
 
@@ -80,7 +80,7 @@ impl Stage for OutputCopyStage {
             let mut backoff = Backoff::new(FIRST_RETRY_DELAY_MS, RETRY_DELAY_MS_MAX);
             let mut catch_up_started_at = Instant::now();
             loop {
-                match copy_missing(&staged.context, key, &mut record).await {
+                match make_missing_copies(&staged.context, key, &mut record).await {
                     // A coordinator can begin to catch up only once it is reachable again.
                     CopyOutcome::Unreachable => catch_up_started_at = Instant::now(),
                     // The coordinator may not have applied the attempt yet, so retry.
@@ -97,7 +97,7 @@ impl Stage for OutputCopyStage {
 }
 
 /// Tries once to make each copy that an attempt lacks, and records the results.
-pub(super) async fn copy_missing(
+pub(super) async fn make_missing_copies(
     context: &StageContext,
     key: AttemptKey,
     record: &mut OutputRecord,
@@ -165,7 +165,7 @@ async fn copy_output(
     let header = OutputHead {
         assignment: Some(AssignmentRef {
             allocation_id: record.assignment.allocation.0,
-            group: u32::from(record.assignment.group_index),
+            group_index: u32::from(record.assignment.group_index),
             job_id: key.job.0,
             task_index: key.task,
             attempt: key.attempt.0,
@@ -286,7 +286,7 @@ async fn upload_archive(
         let mut offset = 0;
         while let Some(message) = next_message {
             // If the coordinator stops reading, its response gives the reason.
-            if request_tx.blocking_send(PutOutputRequest { what: Some(message) }).is_err() {
+            if request_tx.blocking_send(PutOutputRequest { payload: Some(message) }).is_err() {
                 return;
             }
             let chunk_bytes = LOG_READ_BYTES_MAX;

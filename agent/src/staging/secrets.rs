@@ -29,7 +29,7 @@ impl Stage for SecretsStage {
         &'a self,
         staged: &'a StagedAssignment,
     ) -> StageFuture<'a, Result<(), StartFailure>> {
-        Box::pin(store_secrets(staged))
+        Box::pin(fetch_and_store(staged))
     }
 
     fn release<'a>(&'a self, staged: &'a StagedAssignment) -> StageFuture<'a, ()> {
@@ -46,7 +46,7 @@ impl Stage for SecretsStage {
     }
 }
 
-async fn store_secrets(staged: &StagedAssignment) -> Result<(), StartFailure> {
+async fn fetch_and_store(staged: &StagedAssignment) -> Result<(), StartFailure> {
     let secret_failure = |reason: String| StartFailure { step: PrepareStep::Secret, reason };
     let directory =
         SecretDirectory::for_assignment(staged.context.paths.root(), staged.shim_input.id);
@@ -70,7 +70,7 @@ pub(super) async fn fetch_all(
     let id = staged.shim_input.id;
     let allocation_id = id.allocation.0;
     let group = id.group_index.into();
-    let request = SecretsRequest { allocation_id, group, volumes_only: false };
+    let request = SecretsRequest { allocation_id, group_index: group, volumes_only: false };
     let call = |mut client: link::Client| async move { client.secrets(request).await };
     let response = link::call_any_coordinator_with_status(&staged.context.cluster, call)
         .await

@@ -73,7 +73,7 @@ impl JobMessageTracker {
         errors: &[ClientError],
     ) -> Vec<String> {
         let mut current_messages: MessagesByTopic =
-            errors.iter().map(|error| (error.cause, describe_error(error))).collect();
+            errors.iter().map(|error| (error.cause, describe_write_error(error))).collect();
         if let Some(fault) = fault {
             current_messages
                 .insert("fault", format!("the volume {fault}; reads and writes may fail"));
@@ -107,8 +107,8 @@ impl JobMessageTracker {
 }
 
 /// Describes a mount client's error for the job's owner.
-pub(crate) fn describe_error(error: &ClientError) -> String {
-    format!("writes may be lost: {} ({})", error.cause, error.quote)
+pub(crate) fn describe_write_error(error: &ClientError) -> String {
+    format!("writes may be lost: {} ({})", error.cause, error.log_line)
 }
 
 /// Appends a message about the volume that is mounted at `mount_path` to the stderr of the task
@@ -198,7 +198,7 @@ mod tests {
             RotationOutcome::NotApplied("another reason".into()),
             vec![EXISTING_ASSIGNMENT]
         ));
-        let errors = [ClientError { cause: "denied", quote: "403".into(), is_retried: false }];
+        let errors = [ClientError { cause: "denied", log_line: "403".into(), is_retried: false }];
         assert_eq!(
             tracker.take_new_messages(EXISTING_ASSIGNMENT, None, &errors),
             ["writes may be lost: denied (403)"]

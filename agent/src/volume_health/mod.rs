@@ -13,6 +13,6 @@ mod secret_refresh;
 mod server;
 mod watcher;
 
-pub(crate) use job_messages::{JobLog, describe_error};
+pub(crate) use job_messages::{JobLog, describe_write_error};
 pub(crate) use report::{VolumeStatus, health_conditions, with_unavailable_volumes};
 pub(crate) use watcher::{VolumeMounter, Watcher, WatcherContext};

@@ -3,7 +3,7 @@
 
 use super::server::VolumeServer;
 use crate::limits::{
-    CAPABILITIES_MAX, LABEL_BYTES_MAX, MOUNT_USES_BYTES_MAX, MOUNTS_REPORTED_MAX,
+    CAPABILITIES_MAX, LABEL_BYTES_MAX, MOUNTS_REPORTED_MAX, VOLUME_USE_REPORT_BYTES_MAX,
     VOLUMES_UNREACHABLE_MAX,
 };
 use yard_common::condition::ConditionKind;
@@ -67,7 +67,7 @@ pub(super) fn build_mount_details(
 pub(super) fn truncate_report(volumes: &mut Vec<VolumeStatus>) {
     volumes.sort_by_key(|volume| volume.details.problem.is_empty());
     volumes.truncate(MOUNTS_REPORTED_MAX);
-    let mut remaining_bytes = MOUNT_USES_BYTES_MAX;
+    let mut remaining_bytes = VOLUME_USE_REPORT_BYTES_MAX;
     for volume in volumes {
         volume.details.uses.retain(|mount_use| {
             let remaining_after_use =
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn many_hung_volumes_do_not_exceed_the_capability_limit() {
+    fn many_unresponsive_volumes_do_not_exceed_the_capability_limit() {
         let unresponsive: Vec<_> =
             (0..20).map(|index| unresponsive_volume(&format!("nas:/{index:02}"), 1)).collect();
         let capabilities = with_unavailable_volumes(agent_capabilities(60), &unresponsive).unwrap();
@@ -236,7 +236,7 @@ mod tests {
         let mut volumes = vec![healthy_volume("nas:/a", 5_000), unresponsive_volume("nas:/b", 200)];
         truncate_report(&mut volumes);
         assert_eq!(volumes[0].details.uses.len(), 200);
-        let remaining_uses = MOUNT_USES_BYTES_MAX / (MOUNT_USE_BYTES + "/data".len()) - 200;
+        let remaining_uses = VOLUME_USE_REPORT_BYTES_MAX / (MOUNT_USE_BYTES + "/data".len()) - 200;
         assert_eq!(volumes[1].details.uses.len(), remaining_uses);
     }
 }

@@ -57,7 +57,7 @@ pub(super) async fn refresh_secrets(
 async fn fetch_secrets(cluster: &Cluster, id: AssignmentId) -> Option<Vec<NamedSecret>> {
     let allocation_id = id.allocation.0;
     let group = id.group_index.into();
-    let request = SecretsRequest { allocation_id, group, volumes_only: true };
+    let request = SecretsRequest { allocation_id, group_index: group, volumes_only: true };
     let call = |mut client: link::Client| async move { client.secrets(request).await };
     link::call_on_control_connection(cluster, call).await.ok().map(|response| response.secrets)
 }

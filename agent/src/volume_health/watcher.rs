@@ -25,9 +25,9 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use yard_agent_base::paths::{Paths, assignment_tag, parse_assignment_tag};
 use yard_agent_sys::wall_ms;
 use yard_agent_volumes::mounts::{
-    Capacity, HelperRequest, MOUNT_POINT_DIR, MOUNT_TIMEOUT, MountFailure, PROBE_TIMEOUT,
-    PROBLEM_UNRESPONSIVE, RotationOutcome, SPEC_FILE, USES_DIR, VolumeOperation, client_errors,
-    mount, mount_table, release, run_helper_process,
+    CONSUMERS_DIR, Capacity, HelperRequest, MOUNT_POINT_DIR, MOUNT_TIMEOUT, MountFailure,
+    PROBE_TIMEOUT, PROBLEM_UNRESPONSIVE, RotationOutcome, SPEC_FILE, VolumeOperation,
+    client_errors, mount, mount_table, release_volume, run_helper_with_options,
 };
 use yard_agent_volumes::proxy::Proxy;
 use yard_common::format_duration;
@@ -63,7 +63,7 @@ const WATCHER_CONSUMER: &str = "watcher";
 
 /// The last mount request for a volume. It contains the volume's secret, so the agent keeps it only
 /// in memory.
-struct LastMount {
+struct LastMountRequest {
     request: HelperRequest,
     requested_at: Instant,
     /// Whether any mount of this volume has succeeded or timed out. Until then, the volume's first
@@ -77,7 +77,7 @@ struct LastMount {
 /// holds the statuses that the watcher publishes.
 pub(crate) struct VolumeMounter {
     /// Keyed by the volume's directory.
-    last_mounts: Mutex<BTreeMap<String, LastMount>>,
+    last_mounts: Mutex<BTreeMap<String, LastMountRequest>>,
     /// The published status of each volume.
     status_tx: watch::Sender<Vec<VolumeStatus>>,
     proxy: Proxy,
@@ -95,7 +95,7 @@ impl VolumeMounter {
         VolumeMounter { last_mounts: Mutex::default(), status_tx, proxy }
     }
 
-    fn lock_last_mounts(&self) -> MutexGuard<'_, BTreeMap<String, LastMount>> {
+    fn lock_last_mounts(&self) -> MutexGuard<'_, BTreeMap<String, LastMountRequest>> {
         // No code panics while it holds the lock.
         self.last_mounts.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -117,7 +117,7 @@ impl VolumeMounter {
         {
             let mut last_mounts = self.lock_last_mounts();
             let previous = last_mounts.get(&request.directory);
-            let last_mount = LastMount {
+            let last_mount = LastMountRequest {
                 request: request.clone(),
                 requested_at,
                 has_first_mount_finished: previous
@@ -293,7 +293,7 @@ impl Watcher {
         let volumes = &self.volumes;
         // Keep recent requests, whose volumes may not have been scanned yet, and drop the others.
         let is_recent =
-            |last_mount: &LastMount| last_mount.requested_at.elapsed() < 2 * MOUNT_TIMEOUT;
+            |last_mount: &LastMountRequest| last_mount.requested_at.elapsed() < 2 * MOUNT_TIMEOUT;
         last_mounts.retain(|directory, last_mount| {
             volumes.contains_key(directory) || is_recent(last_mount)
         });
@@ -451,8 +451,13 @@ impl Watcher {
                 let assignment_tag = assignment_tag(*id);
                 let should_force_unmount = true;
                 self.abort_tasks.spawn(async move {
-                    release(&yard_executable, &directory, &assignment_tag, should_force_unmount)
-                        .await
+                    release_volume(
+                        &yard_executable,
+                        &directory,
+                        &assignment_tag,
+                        should_force_unmount,
+                    )
+                    .await
                 });
             }
         }
@@ -600,10 +605,10 @@ fn read_volumes(volumes_dir: &Path) -> BTreeMap<String, (MountSpec, VolumeUses)>
     volumes.collect()
 }
 
-/// Reads which assignments use a volume. Each has a file in `USES_DIR`, which is removed before the
+/// Reads which assignments use a volume. Each has a file in `CONSUMERS_DIR`, which is removed before the
 /// volume is unmounted.
 fn read_uses(directory: &Path) -> VolumeUses {
-    let entries = fs::read_dir(directory.join(USES_DIR)).into_iter().flatten().flatten();
+    let entries = fs::read_dir(directory.join(CONSUMERS_DIR)).into_iter().flatten().flatten();
     let uses = entries.filter_map(|entry| {
         let id = parse_assignment_tag(entry.file_name().to_str()?)?;
         Some((id, fs::read_to_string(entry.path()).unwrap_or_default()))
@@ -619,7 +624,8 @@ async fn probe(yard_executable: &Path, directory: &str) -> ProbeOutcome {
         operation: VolumeOperation::Probe,
     };
     let should_await_exit = true;
-    match run_helper_process(yard_executable, &request, PROBE_KILL_TIMEOUT, should_await_exit).await
+    match run_helper_with_options(yard_executable, &request, PROBE_KILL_TIMEOUT, should_await_exit)
+        .await
     {
         Some(Ok(Some(capacity))) => ProbeOutcome::Responsive(capacity),
         Some(Ok(None)) => ProbeOutcome::NotMounted,
@@ -645,7 +651,7 @@ async fn probe_by_mounting(yard_executable: &Path, request: HelperRequest) -> Pr
         Some(Err(_)) | None => ProbeOutcome::NoResponse,
     };
     let is_unresponsive = outcome == ProbeOutcome::NoResponse;
-    release(yard_executable, &request.directory, WATCHER_CONSUMER, is_unresponsive).await;
+    release_volume(yard_executable, &request.directory, WATCHER_CONSUMER, is_unresponsive).await;
     outcome
 }
 

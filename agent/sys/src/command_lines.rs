@@ -4,7 +4,7 @@
 //! that process holds its memory lock, for example on an unresponsive NFS server. A shim has one
 //! thread and must keep its deadlines, so a forked child reads, and is killed if it takes too long.
 
-use crate::boot_ms;
+use crate::boot_clock_ms;
 use nix::fcntl::OFlag;
 use nix::libc;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -36,9 +36,9 @@ pub fn command_lines(pids: &[i32]) -> Vec<Vec<String>> {
     let mut pipe = File::from(read_end);
     let mut argument_lists = Vec::new();
     let mut record = [0; RECORD_BYTES];
-    let deadline_at_ms = boot_ms() + TIMEOUT_MS;
+    let deadline_at_ms = boot_clock_ms() + TIMEOUT_MS;
     while argument_lists.len() < pids.len() {
-        let poll_timeout = PollTimeout::try_from(deadline_at_ms.saturating_sub(boot_ms()));
+        let poll_timeout = PollTimeout::try_from(deadline_at_ms.saturating_sub(boot_clock_ms()));
         let mut fds = [PollFd::new(pipe.as_fd(), PollFlags::POLLIN)];
         let is_ready = poll(&mut fds, poll_timeout.unwrap_or(PollTimeout::ZERO)) == Ok(1);
         if !is_ready || pipe.read_exact(&mut record).is_err() {

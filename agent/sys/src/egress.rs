@@ -19,7 +19,7 @@ const STORE_IMMEDIATE: u8 = 0x62;
 const STORE_REGISTER: u8 = 0x63;
 const MOVE_IMMEDIATE: u8 = 0xb7;
 const MOVE_REGISTER: u8 = 0xbf;
-const ADD: u8 = 0x07;
+const ADD_IMMEDIATE: u8 = 0x07;
 const LOAD_WIDE: u8 = 0x18;
 const SKIP_IF_EQUAL: u8 = 0x15;
 const CALL: u8 = 0x85;
@@ -47,7 +47,7 @@ fn init_key() -> Vec<Instruction> {
 fn point_to_stack(register: u8, offset: i16) -> [Instruction; 2] {
     [
         instruction(MOVE_REGISTER, register | FRAME_POINTER << 4, 0, 0),
-        instruction(ADD, register, 0, i32::from(offset) as u32),
+        instruction(ADD_IMMEDIATE, register, 0, i32::from(offset) as u32),
     ]
 }
 

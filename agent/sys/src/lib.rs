@@ -33,8 +33,8 @@ pub use pmix::{
     PmixError, PmixEvent, PmixLibraryServer, PmixNamespace, PmixReply, is_supported_pmix,
 };
 pub use start::{
-    CgroupHandle, EXTRA_FD, Identity, ProcessLimit, Program, SessionKind, StartError, StartStep,
-    start,
+    CgroupHandle, EXTRA_FD, ProcessLimit, Program, SessionKind, StartError, StartStep,
+    UnixIdentity, start,
 };
 
 use nix::libc;
@@ -46,7 +46,7 @@ use tokio::io::unix::AsyncFd;
 
 /// The time since the machine booted, in milliseconds, including any time that it was suspended.
 #[must_use]
-pub fn boot_ms() -> u64 {
+pub fn boot_clock_ms() -> u64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: the pointer is to a local `timespec`. The clock exists on every Linux.
     unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &mut time) };
@@ -115,8 +115,8 @@ pub fn poll_child(pid: Option<i32>, should_reap: bool) -> io::Result<WaitResult>
 ///
 /// # Errors
 /// If a system call fails. The process's identity is then unknown, and it must exit.
-pub fn become_user(identity: &Identity) -> io::Result<()> {
-    let Identity { uid, gid, groups } = identity;
+pub fn become_user(identity: &UnixIdentity) -> io::Result<()> {
+    let UnixIdentity { uid, gid, groups } = identity;
     let is_privileged = false;
     let credentials = Some((*uid, *gid, &groups[..]));
     // SAFETY: the process has one thread, and `groups` outlives the call.
@@ -169,7 +169,7 @@ pub fn take_stdin() -> io::Result<OwnedFd> {
 
 /// Reads from a Unix socket into `buffer`. Returns the number of bytes, and the descriptors that
 /// were sent with them. Blocks.
-pub fn receive_files(
+pub fn receive_with_fds(
     stream: BorrowedFd<'_>,
     buffer: &mut [u8],
 ) -> io::Result<(usize, Vec<OwnedFd>)> {

@@ -7,7 +7,7 @@ use std::os::fd::RawFd;
 
 /// The number of 16-byte elements of the child's stack: 64 KiB, far more than it needs before
 /// `exec`.
-const STACK_LEN: usize = 64 * 1024 / 16;
+const STACK_ELEMENT_COUNT: usize = 64 * 1024 / 16;
 
 /// See clone(2). The constant in the `libc` crate has a type that is too narrow for this value.
 const CLONE_INTO_CGROUP: u64 = 1 << 33;
@@ -17,7 +17,7 @@ pub(crate) struct Stack(Vec<u128>);
 
 impl Stack {
     pub(crate) fn new() -> Stack {
-        Stack(Vec::with_capacity(STACK_LEN))
+        Stack(Vec::with_capacity(STACK_ELEMENT_COUNT))
     }
 
     fn lowest_address(&mut self) -> *mut libc::c_void {
@@ -26,7 +26,7 @@ impl Stack {
 
     fn end_address(&mut self) -> *mut libc::c_void {
         // SAFETY: the offset is the end of the allocation.
-        unsafe { self.0.as_mut_ptr().add(STACK_LEN).cast() }
+        unsafe { self.0.as_mut_ptr().add(STACK_ELEMENT_COUNT).cast() }
     }
 }
 
@@ -96,7 +96,7 @@ unsafe fn spawn_in_cgroup<T>(
     args.flags = CLONE_INTO_CGROUP | (libc::CLONE_VM | libc::CLONE_VFORK) as u64;
     args.exit_signal = libc::SIGCHLD as u64;
     args.stack = stack.lowest_address() as u64;
-    args.stack_size = (STACK_LEN * 16) as u64;
+    args.stack_size = (STACK_ELEMENT_COUNT * 16) as u64;
     args.cgroup = cgroup as u64;
     let result: isize;
     #[cfg(target_arch = "x86_64")]

@@ -353,7 +353,7 @@ async fn an_unrecorded_running_job_marks_the_data_directory_as_stale_as_root() {
     let start_and_stop_driver = async || {
         let driver =
             Driver::start(driver_options(data_dir.path(), "n1", cgroups.clone())).await.unwrap();
-        let _report_rx = driver.report_connected(Sequence(0)).await.unwrap();
+        let _report_rx = driver.notify_connected(Sequence(0)).await.unwrap();
         driver.shutdown().await
     };
     let result = start_and_stop_driver().await;
@@ -385,7 +385,7 @@ fn the_shim_record_lists_the_started_processes() {
         (
             shim_record.started_or_starting_count,
             shim_record.started_count,
-            shim_record.effective_len
+            shim_record.startable_count
         ),
         (1, 1, 1)
     );

@@ -85,7 +85,7 @@ async fn other_jobs_run_while_many_files_are_removed() {
 /// The agent does not remove a mount that a job left behind; only an operator may. If the mount
 /// covers the scratch directory itself, that directory cannot even be moved to the trash.
 #[tokio::test]
-async fn a_leftover_mount_is_reported_and_its_contents_are_kept_as_root() {
+async fn a_leftover_mount_is_reported_and_not_emptied_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     // `jobs/812/1-0` is the scratch directory of the harness's job 812, for allocation 1.
     for relative_path in ["jobs/812/1-0/m", "jobs/812/1-0"] {

@@ -143,7 +143,7 @@ fn kill_points(syscall_counts: &[(&'static str, u32)]) -> Vec<(&'static str, u32
 }
 
 #[test]
-fn a_job_runs_exactly_once_wherever_its_agent_is_killed_as_root() {
+fn a_job_runs_exactly_once_despite_any_agent_crash_as_root() {
     let syscall_counts =
         [("fdatasync", 3), ("mkdir", 1), ("rename", 2), ("sendmsg", 1), ("write", 6)];
     for ((syscall, nth), (command, expected_cause)) in
@@ -156,7 +156,7 @@ fn a_job_runs_exactly_once_wherever_its_agent_is_killed_as_root() {
 }
 
 #[test]
-fn a_job_runs_at_most_once_wherever_its_shim_is_killed_as_root() {
+fn a_job_runs_at_most_once_despite_any_shim_crash_as_root() {
     let syscall_counts = [
         ("read", 2),
         ("socket", 1),

@@ -51,41 +51,41 @@ async fn logs_count_towards_the_disk_quota() {
 }
 
 /// An in-memory file system for a test, which is unmounted on drop.
-pub(crate) struct SmallDisk<'a> {
+pub(crate) struct TestFileSystem<'a> {
     mount_point: &'a Path,
 }
 
-impl<'a> SmallDisk<'a> {
+impl<'a> TestFileSystem<'a> {
     pub(crate) fn mount_with_options(
         path: &'a Path,
         fs_type: &str,
         options: &str,
-    ) -> SmallDisk<'a> {
+    ) -> TestFileSystem<'a> {
         mount(Some(fs_type), path, Some(fs_type), MsFlags::empty(), Some(options)).unwrap();
-        SmallDisk { mount_point: path }
+        TestFileSystem { mount_point: path }
     }
 
     /// Mounts a file system that cannot punch holes in files.
-    fn mount_without_hole_punching(path: &'a Path) -> SmallDisk<'a> {
-        SmallDisk::mount_with_options(path, "ramfs", "mode=755")
+    fn mount_without_hole_punching(path: &'a Path) -> TestFileSystem<'a> {
+        TestFileSystem::mount_with_options(path, "ramfs", "mode=755")
     }
 
-    fn mount_32_mib(path: &'a Path) -> SmallDisk<'a> {
-        SmallDisk::mount_with_options(path, "tmpfs", "size=32m,mode=755")
+    fn mount_32_mib(path: &'a Path) -> TestFileSystem<'a> {
+        TestFileSystem::mount_with_options(path, "tmpfs", "size=32m,mode=755")
     }
 }
 
-impl Drop for SmallDisk<'_> {
+impl Drop for TestFileSystem<'_> {
     fn drop(&mut self) {
         let _ = umount2(self.mount_point, MntFlags::MNT_DETACH);
     }
 }
 
 #[tokio::test]
-async fn no_job_starts_on_a_nearly_full_disk_as_root() {
+async fn a_nearly_full_disk_prevents_job_starts_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let mount_point = tempfile::tempdir().unwrap();
-    let _disk = SmallDisk::mount_32_mib(mount_point.path());
+    let _disk = TestFileSystem::mount_32_mib(mount_point.path());
     let data_dir = DataDirectory::new_in(mount_point.path());
     let filler = mount_point.path().join("filler");
     std::fs::write(&filler, vec![1; 31 << 20]).unwrap();
@@ -120,7 +120,7 @@ async fn orphaned_scratch_directories_are_removed() {
 async fn logs_are_limited_on_a_file_system_that_cannot_punch_holes_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let mount_point = tempfile::tempdir().unwrap();
-    let _disk = SmallDisk::mount_without_hole_punching(mount_point.path());
+    let _disk = TestFileSystem::mount_without_hole_punching(mount_point.path());
     let mut node =
         TestNode::start_with(DataDirectory::new_in(mount_point.path()), "n1", |_| {}).await;
     // The 500,000 lines take 3.4 MB, which exceeds the limit.

@@ -1,7 +1,7 @@
 //! A disk that is out of bytes or inodes: running jobs finish even if the agent restarts, and new
 //! jobs fail with the disk as their cause.
 
-use crate::machine::disk::SmallDisk;
+use crate::machine::disk::TestFileSystem;
 use crate::machine::harness::{
     AgentProcess, DataDirectory, ONE_HOUR_MS, ReportLog, TestNode, assignment_from_yaml,
     assignment_id, desired_entry, desired_set, single_task_chain,
@@ -40,7 +40,7 @@ fn exhaust(directory: &Path, resource: DiskResource) {
 fn gated_assignment(
     allocation: u64,
     gate_dir: &Path,
-) -> (AssignmentId, yard_agent_shim::launch::Assignment) {
+) -> (AssignmentId, yard_agent_shim::launch::AssignmentDetails) {
     let gate_file = gate_dir.join(allocation.to_string());
     let gate_file = gate_file.display();
     let yaml = format!(
@@ -69,7 +69,7 @@ fn assert_running_jobs_survive_full_disk(resource: DiskResource) {
     let mount_point = tempfile::tempdir().unwrap();
     let gate_dir = tempfile::tempdir().unwrap();
     let gate_dir = gate_dir.path();
-    let _disk = SmallDisk::mount_with_options(
+    let _disk = TestFileSystem::mount_with_options(
         mount_point.path(),
         "tmpfs",
         "size=32m,nr_inodes=1000,mode=755",

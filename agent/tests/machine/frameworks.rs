@@ -12,7 +12,7 @@ use std::os::unix::fs::PermissionsExt;
 use yard_agent::driver::DriverOptions;
 use yard_agent_base::cgroup::GrantedGpu;
 use yard_agent_base::logs::{StreamKind, WriterId};
-use yard_agent_shim::launch::{Assignment, GangNode};
+use yard_agent_shim::launch::{AssignmentDetails, GangNode};
 use yard_common::spec::JobSpec;
 use yard_core::agent::DesiredPhase;
 use yard_core::launch;
@@ -93,7 +93,7 @@ async fn a_missing_framework_program_is_named() {
 }
 
 #[tokio::test]
-async fn jax_gets_its_coordinator_variables() {
+async fn jax_gets_its_rendezvous_variables() {
     let logs = run_and_read_logs("launch: jax\ncommand: env | grep ^JAX_ | sort").await;
     assert_eq!(
         logs,
@@ -116,7 +116,7 @@ async fn the_shared_directory_is_removed_with_the_job() {
     let spec = JobSpec::from_yaml(yaml).unwrap();
     let launch = launch::compile(&spec, &gang, &launch::DataSources::NONE).unwrap();
     let job_assignment =
-        Assignment { launch: Some(launch), job_file_json: String::new(), ..job_assignment };
+        AssignmentDetails { launch: Some(launch), job_file_json: String::new(), ..job_assignment };
     let mut node = TestNode::start_with(DataDirectory::new(), "n1", |_| ()).await;
     let entries = vec![desired_entry(1, single_task_chain(), DesiredPhase::Run)];
     node.send_desired_set_verbatim(entries, vec![(assignment_id(1), job_assignment)]).await;

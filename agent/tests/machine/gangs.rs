@@ -8,7 +8,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use yard_agent::driver::DriverOptions;
 use yard_agent_base::logs::{StreamKind, WriterId};
-use yard_agent_shim::launch::{Assignment, GangNode};
+use yard_agent_shim::launch::{AssignmentDetails, GangNode};
 use yard_common::ExitCause;
 use yard_common::cause::{Fault, PrepareStep};
 use yard_core::agent::DesiredPhase;
@@ -58,7 +58,12 @@ async fn start_nodes_with(
 }
 
 /// The assignment of one node of a gang.
-fn gang_assignment(yaml: &str, node_rank: u32, node_count: u32, ranks_per_node: u32) -> Assignment {
+fn gang_assignment(
+    yaml: &str,
+    node_rank: u32,
+    node_count: u32,
+    ranks_per_node: u32,
+) -> AssignmentDetails {
     let gang_node = |index: u32| GangNode {
         group_index: 0,
         name: format!("yard-node-{index}"),
@@ -68,7 +73,7 @@ fn gang_assignment(yaml: &str, node_rank: u32, node_count: u32, ranks_per_node: 
         agent_port: 0,
         agent_address: String::new(),
     };
-    Assignment {
+    AssignmentDetails {
         node_rank,
         nodes: (0..node_count).map(gang_node).collect(),
         ..assignment_from_yaml(yaml)
@@ -76,7 +81,7 @@ fn gang_assignment(yaml: &str, node_rank: u32, node_count: u32, ranks_per_node: 
 }
 
 /// The assignment of the first node in a gang of two, with one rank on each.
-fn first_node_assignment(yaml: &str) -> Assignment {
+fn first_node_assignment(yaml: &str) -> AssignmentDetails {
     let node_rank = 0;
     let node_count = 2;
     let ranks_per_node = 1;

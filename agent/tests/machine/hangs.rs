@@ -227,7 +227,7 @@ async fn ranks_of_a_frozen_shim_are_still_killed() {
     node.send_desired_set(entries_with_phases(phases), Vec::new()).await;
     // Only the deadline for `fenced` ranks has passed, which kills the rank of the third job.
     let mut lease_past_fence_time = lease_valid_for(2 * ONE_HOUR_MS);
-    lease_past_fence_time.fenced_until_ms = yard_agent_sys::boot_ms();
+    lease_past_fence_time.fenced_until_ms = yard_agent_sys::boot_clock_ms();
     node.driver.apply_lease(lease_past_fence_time).await.unwrap();
     node.wait_until(|reports| {
         ALLOCATIONS.iter().all(|allocation| reports.is_reaped(assignment_id(*allocation)))
@@ -314,7 +314,7 @@ fn jobs_outside_the_current_cgroups_are_cleaned_up_as_root() {
     assert_cleanup_after_cgroup_change(&data_dir, &old_cgroup);
     eventually("the old cgroups are removed", || {
         let cgroups = CgroupSupport::detect(&old_cgroup);
-        cgroups.remove_roots();
+        cgroups.remove_agent_cgroups();
         cgroups
             .v2_root
             .iter()

@@ -1,7 +1,7 @@
 //! The test harness: a node that runs only the agent's driver (the part that starts and supervises
 //! shims), and the messages that a coordinator would send it.
 //!
-//! The *details* of an assignment are its full description, an [`Assignment`], which is sent along
+//! The *details* of an assignment are its full description, an [`AssignmentDetails`], which is sent along
 //! with the desired set.
 
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ use yard_agent::driver::{Driver, DriverHandle, DriverOptions};
 use yard_agent_base::cgroup::{CgroupSupport, GpuDeviceFiles, GrantedGpu};
 use yard_agent_base::logs::{AttemptLogs, LogError, LogPiece, StreamKind, WriterId};
 use yard_agent_base::paths::Paths;
-use yard_agent_shim::launch::{Assignment, GangNode, TaskParams};
+use yard_agent_shim::launch::{AssignmentDetails, GangNode, TaskParams};
 use yard_common::id::{
     AllocationId, AttemptNumber, Generation, Incarnation, JobId, LeaseId, Sequence,
 };
@@ -44,12 +44,12 @@ pub(crate) fn assignment_id(allocation: u64) -> AssignmentId {
 }
 
 /// The assignment of a single-node job with this job file.
-pub(crate) fn assignment_from_yaml(yaml: &str) -> Assignment {
+pub(crate) fn assignment_from_yaml(yaml: &str) -> AssignmentDetails {
     let spec = JobSpec::from_yaml(yaml).unwrap_or_else(|problems| panic!("{problems}"));
     let rank_count = spec.ranks_per_node.fixed().map_or(1, |rank_count| rank_count.get());
     let user = nix::unistd::User::from_uid(nix::unistd::geteuid()).unwrap().unwrap();
     let params_by_task = spec.sweep.iter().flat_map(|sweep| {
-        (0..spec.task_count().unwrap_or(1)).map(move |task| (task, sweep.task(task)))
+        (0..spec.task_count().unwrap_or(1)).map(move |task| (task, sweep.task_params(task)))
     });
     let params = params_by_task
         .map(|(task, params)| TaskParams {
@@ -57,7 +57,7 @@ pub(crate) fn assignment_from_yaml(yaml: &str) -> Assignment {
             params: params.into_iter().map(|(name, value)| (name.to_string(), value)).collect(),
         })
         .collect();
-    Assignment {
+    AssignmentDetails {
         job: JOB_ID,
         job_name: spec.name().into(),
         workspace: "default".into(),
@@ -95,7 +95,7 @@ pub(crate) fn assignment_from_yaml(yaml: &str) -> Assignment {
 }
 
 /// Replaces the job file with a launch spec, as a current coordinator does.
-fn with_launch_spec(assignment: Assignment) -> Assignment {
+fn with_launch_spec(assignment: AssignmentDetails) -> AssignmentDetails {
     let nodes = assignment.nodes.iter();
     let nodes: Vec<_> = nodes
         .map(|node| launch::GangNode {
@@ -109,7 +109,7 @@ fn with_launch_spec(assignment: Assignment) -> Assignment {
     let spec = JobSpec::from_json(&assignment.job_file_json)
         .unwrap_or_else(|problems| panic!("{problems}"));
     let launch = Some(launch::compile(&spec, &gang, &launch::DataSources::NONE).unwrap());
-    Assignment { launch, job_file_json: String::new(), ..assignment }
+    AssignmentDetails { launch, job_file_json: String::new(), ..assignment }
 }
 
 /// The desired set's entry for one assignment.
@@ -126,7 +126,7 @@ pub(crate) fn desired_entry(
         phase,
         isolation: Isolation::Fenced,
         time_limit_ms: None,
-        lease_extra_ms: None,
+        lease_excess_ms: None,
         checkpoint_timeout_ms: None,
         permit: None,
     }
@@ -148,7 +148,7 @@ pub(crate) fn desired_set(
 
 /// A lease whose deadlines are all `duration_ms` from now.
 pub(crate) fn lease_valid_for(duration_ms: u64) -> LeaseDeadlines {
-    let expires_at_ms = yard_agent_sys::boot_ms() + duration_ms;
+    let expires_at_ms = yard_agent_sys::boot_clock_ms() + duration_ms;
     LeaseDeadlines {
         id: LeaseId(1),
         strict_until_ms: expires_at_ms,
@@ -174,7 +174,7 @@ pub(crate) fn driver_options(
         gang_dir: None,
         cgroups,
         runs_jobs_as_agent: false,
-        has_cpu_quota: true,
+        enforces_cpu_limits: true,
         // Jobs run as the user who runs the tests.
         root_logins: vec!["root".into()],
         dropped_groups: Vec::new(),
@@ -376,7 +376,7 @@ impl TestNode {
         let mut options = driver_options(data_dir.path(), name, detect_cgroups(data_dir.path()));
         configure(&mut options);
         let driver = Driver::start(options).await.unwrap();
-        let report_rx = driver.report_connected(Sequence(0)).await.unwrap();
+        let report_rx = driver.notify_connected(Sequence(0)).await.unwrap();
         driver.apply_lease(lease_valid_for(ONE_HOUR_MS)).await.unwrap();
         TestNode { data_dir, driver, report_rx, report_log: ReportLog::default(), generation: 0 }
     }
@@ -385,7 +385,7 @@ impl TestNode {
     pub(crate) async fn send_desired_set(
         &mut self,
         assignments: Vec<DesiredAssignment>,
-        details: Vec<(AssignmentId, Assignment)>,
+        details: Vec<(AssignmentId, AssignmentDetails)>,
     ) {
         let details = details
             .into_iter()
@@ -399,7 +399,7 @@ impl TestNode {
     pub(crate) async fn send_desired_set_verbatim(
         &mut self,
         assignments: Vec<DesiredAssignment>,
-        details: Vec<(AssignmentId, Assignment)>,
+        details: Vec<(AssignmentId, AssignmentDetails)>,
     ) {
         self.generation += 1;
         self.driver
@@ -414,7 +414,11 @@ impl TestNode {
     }
 
     /// Starts one task of an assignment, as the only assignment of the desired set.
-    pub(crate) async fn start_assignment(&mut self, allocation: u64, assignment: Assignment) {
+    pub(crate) async fn start_assignment(
+        &mut self,
+        allocation: u64,
+        assignment: AssignmentDetails,
+    ) {
         let entry = desired_entry(allocation, single_task_chain(), DesiredPhase::Run);
         self.send_desired_set(vec![entry], vec![(assignment_id(allocation), assignment)]).await;
     }
@@ -426,7 +430,7 @@ impl TestNode {
             let report =
                 next_report.unwrap_or_else(|_| panic!("received only {:#?}", self.report_log));
             let report = report.expect("the driver is running");
-            self.driver.report_acknowledged(report.sequence).await.unwrap();
+            self.driver.acknowledge_reports(report.sequence).await.unwrap();
             self.report_log.record(report);
         }
     }
@@ -540,7 +544,7 @@ impl AgentProcess {
     pub(crate) fn send_desired_set(
         &mut self,
         desired: &DesiredSet,
-        details: &[(AssignmentId, Assignment)],
+        details: &[(AssignmentId, AssignmentDetails)],
     ) {
         let to_hex =
             |bytes: Vec<u8>| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();

@@ -89,7 +89,7 @@ async fn a_job_that_fails_its_check_after_a_restart_never_starts() {
 }
 
 #[tokio::test]
-async fn consecutive_failures_request_one_health_check_and_a_cancellation_none() {
+async fn consecutive_failures_share_one_health_check_and_a_cancellation_triggers_none() {
     let (mut node, mut check_rx) = start_node_with_health_checks(DataDirectory::new()).await;
     node.start_job(1, "command: 'exec sleep 1000'").await;
     assert_eq!(next_preflight_check(&mut check_rx).await, assignment_id(1));

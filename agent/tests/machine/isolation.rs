@@ -27,7 +27,7 @@ const PRINT_INHERITED_STATE_SCRIPT: &str = "\
     echo sched $(cut -d' ' -f41 /proc/self/stat)";
 
 #[test]
-fn a_rank_inherits_no_process_state_from_the_agent_as_root() {
+fn a_rank_inherits_no_process_state_when_the_agent_runs_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let data_dir = DataDirectory::new_traversable();
     let cgroup_name = test_cgroup_name(data_dir.path());
@@ -121,7 +121,7 @@ async fn a_rank_has_its_own_session_keyring() {
 
 /// An attempt's temporary files are deleted with it, and invisible to other attempts.
 #[tokio::test]
-async fn temporary_files_are_private_to_each_attempt_as_root() {
+async fn temporary_files_are_private_to_each_attempt_when_the_agent_runs_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     // Copy the executable out of the checkout: if it were below /tmp, the job would use the node's
     // /tmp instead of a private one.
@@ -155,7 +155,7 @@ async fn temporary_files_are_private_to_each_attempt_as_root() {
 /// The shim runs as root and stays outside the job's mount namespace, so the job cannot change
 /// where the shim's paths lead.
 #[tokio::test]
-async fn only_the_job_enters_its_mount_namespace_as_root() {
+async fn only_the_job_enters_its_mount_namespace_when_the_agent_runs_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let data_dir = DataDirectory::new_traversable();
     let program = data_dir.path().join("program");
@@ -201,7 +201,7 @@ while get(KEY, 0, 0) < 0:
 
 /// The ranks of an attempt share an IPC namespace, which is destroyed with the attempt.
 #[tokio::test]
-async fn shared_memory_is_private_to_each_attempt_as_root() {
+async fn shared_memory_is_private_to_each_attempt_when_the_agent_runs_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let mut node = TestNode::start().await;
     // Let other users traverse the directory.
@@ -230,7 +230,7 @@ async fn shared_memory_is_private_to_each_attempt_as_root() {
 }
 
 #[tokio::test]
-async fn running_a_job_under_uid_0_fails_unless_the_node_allows_it_as_root() {
+async fn a_job_needs_permission_for_uid_0_when_the_agent_runs_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let mut node =
         TestNode::start_with(DataDirectory::new(), "n1", |options| options.root_logins.clear())

@@ -7,7 +7,7 @@ use crate::machine::harness::{
 use std::net::{TcpListener, TcpStream, UdpSocket};
 use yard_agent_base::cgroup::{CgroupSupport, GpuDeviceFiles, GrantedGpu};
 use yard_agent_base::logs::{StreamKind, WriterId};
-use yard_agent_shim::launch::Assignment;
+use yard_agent_shim::launch::AssignmentDetails;
 use yard_common::ExitCause;
 use yard_common::id::JobId;
 use yard_core::agent::{DesiredAssignment, DesiredPhase};
@@ -33,7 +33,7 @@ fn run_entry(allocation: u64) -> DesiredAssignment {
     desired_entry(allocation, single_task_chain(), DesiredPhase::Run)
 }
 
-fn assignment_with_cpus(yaml: &str, job_id: u64, cpu_milli: u64) -> Assignment {
+fn assignment_with_cpus(yaml: &str, job_id: u64, cpu_milli: u64) -> AssignmentDetails {
     let mut job_assignment = assignment_from_yaml(yaml);
     job_assignment.job = JobId(job_id);
     job_assignment.amounts.cpu_milli = cpu_milli;

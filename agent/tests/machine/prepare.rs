@@ -195,7 +195,7 @@ async fn a_failure_to_create_the_log_export_directory_logs_the_path_and_node() {
 }
 
 #[tokio::test]
-async fn the_job_user_creates_the_log_export_directory_as_root() {
+async fn the_job_user_creates_the_log_export_directory_when_the_agent_runs_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let nobody = nix::unistd::User::from_name("nobody").unwrap().unwrap();
     let mut node = TestNode::start_with(DataDirectory::new_traversable(), "n1", |_| {}).await;

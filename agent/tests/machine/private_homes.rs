@@ -16,7 +16,7 @@ use yard_core::agent::{Chain, DesiredPhase};
 /// simulates that by dropping the Linux capabilities that bypass file permissions. The suffix
 /// `_as_root` marks a test that must run as root.
 #[tokio::test]
-async fn a_job_runs_in_a_home_that_root_cannot_access_as_root() {
+async fn a_job_runs_in_a_private_home_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let temp_dir = tempfile::tempdir().unwrap();
     fs::set_permissions(temp_dir.path(), Permissions::from_mode(0o755)).unwrap();

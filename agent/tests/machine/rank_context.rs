@@ -188,7 +188,7 @@ async fn assert_job_of_another_user_fails() {
 }
 
 #[tokio::test]
-async fn an_uncompiled_job_file_from_an_older_coordinator_runs() {
+async fn a_job_file_that_an_older_coordinator_sends_without_a_launch_spec_runs() {
     let mut node = TestNode::start().await;
     let mut job_assignment = assignment_from_yaml("command: [echo, '${YARD_RANK}']");
     let entries_for =

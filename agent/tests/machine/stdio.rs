@@ -15,7 +15,7 @@ const REOPEN_STREAMS_SCRIPT: &str = "echo a; echo b > /dev/stdout; echo c | tee 
 
 /// Covers a job of root and one of an unprivileged user.
 #[tokio::test]
-async fn reopening_stdout_or_stderr_appends_to_the_log_for_any_user_as_root() {
+async fn reopening_stdout_or_stderr_appends_to_the_log_as_root() {
     let mut node = TestNode::start().await;
     // Let other users traverse the directory.
     let mode = std::os::unix::fs::PermissionsExt::from_mode(0o711);

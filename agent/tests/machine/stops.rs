@@ -126,9 +126,9 @@ fn the_shim_kills_its_ranks_at_the_lease_deadline() {
     eventually("the rank runs", || read_stdout().ends_with('\n'));
     let pid = read_stdout().trim().parse().unwrap();
     agent.kill();
-    let agent_killed_at_ms = yard_agent_sys::boot_ms();
+    let agent_killed_at_ms = yard_agent_sys::boot_clock_ms();
     eventually("the rank is dead", || !is_alive(pid));
-    let elapsed_ms = yard_agent_sys::boot_ms() - agent_killed_at_ms;
+    let elapsed_ms = yard_agent_sys::boot_clock_ms() - agent_killed_at_ms;
     let tolerance_ms = 1_000;
     assert!(elapsed_ms <= short_fence_ms + tolerance_ms, "the kill came too late");
     let mut agent = AgentProcess::start(data_dir.path());
@@ -153,7 +153,7 @@ async fn partitioned_ranks_get_the_stop_signal_before_they_are_killed() {
     });
     // The lease expires now, and its kill deadline is within the job's grace period, so the stop
     // signal is due immediately.
-    let now_ms = yard_agent_sys::boot_ms();
+    let now_ms = yard_agent_sys::boot_clock_ms();
     let expiring_lease = LeaseDeadlines {
         strict_until_ms: now_ms,
         fenced_until_ms: now_ms + 25_000,
@@ -178,7 +178,7 @@ async fn no_rank_starts_without_a_lease() {
     let cgroups = crate::machine::harness::detect_cgroups(data_dir.path());
     let options = crate::machine::harness::driver_options(data_dir.path(), "n1", cgroups);
     let driver = yard_agent::driver::Driver::start(options).await.unwrap();
-    let mut report_rx = driver.report_connected(Sequence(0)).await.unwrap();
+    let mut report_rx = driver.notify_connected(Sequence(0)).await.unwrap();
     let desired =
         desired_set(Generation(1), vec![desired_entry(1, single_task_chain(), DesiredPhase::Run)]);
     driver

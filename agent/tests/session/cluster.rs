@@ -14,11 +14,11 @@ use tonic::transport::Server;
 use yard_common::id::{ClusterId, MemberId, Sequence};
 use yard_core::agent::Report;
 use yard_proto::internal::agent_service_server::AgentServiceServer;
-use yard_proto::internal::coordinator_message::What as ToAgent;
-use yard_proto::internal::member_data::What as DataRequest;
-use yard_proto::internal::{AgentData, DataCall, Hello, Reported};
+use yard_proto::internal::coordinator_data_message::Payload as DataRequest;
+use yard_proto::internal::coordinator_message::Payload as ToAgent;
+use yard_proto::internal::{AgentDataMessage, DataCall, Hello, ReportAck};
 use yard_proto::v1::node_service_server::NodeServiceServer;
-use yard_runtime::identity::{Authority, KeyRequest, Principal, Token, TokenKind};
+use yard_runtime::identity::{Authority, KeyWithCsr, Principal, Token, TokenKind};
 use yard_runtime::tls::{ClientPolicy, Incoming, ServerTls};
 
 /// The timeout of every wait. It only detects hangs.
@@ -54,14 +54,14 @@ impl FakeCluster {
             join_replies_to_drop: 0,
             certificate_lifetime_ms: LONG_CERTIFICATE_LIFETIME_MS,
             clock_ahead_ms: 0,
-            coordinator_count_in_join_reply: usize::MAX,
+            join_reply_coordinators_max: usize::MAX,
         };
         let shared_state = Arc::new(Mutex::new(shared_state));
         let (events_tx, event_rx) = mpsc::unbounded_channel();
         let mut behaviors = BTreeMap::new();
         let mut servers = JoinSet::new();
         for id in 1..=coordinator_count {
-            let key_request = KeyRequest::new().unwrap();
+            let key_request = KeyWithCsr::new().unwrap();
             let principal = Principal::Member(MemberId(id));
             let dns_names = ["localhost".to_string()];
             let issue_result = shared_state.lock().unwrap().authority.issue(
@@ -71,8 +71,9 @@ impl FakeCluster {
                 now_wall_ms(),
                 LONG_CERTIFICATE_LIFETIME_MS,
             );
-            let identity =
-                key_request.complete(&issue_result.unwrap().certificate, trust.clone()).unwrap();
+            let identity = key_request
+                .into_identity(&issue_result.unwrap().certificate, trust.clone())
+                .unwrap();
             let tls = ServerTls::new(&identity, ClientPolicy::AllowUnauthenticated).unwrap();
             let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
             let incoming = Incoming::bind(any_port, tls).await.unwrap();
@@ -185,7 +186,8 @@ impl FakeCluster {
             let Sequence(sequence) = batch.last().unwrap().sequence;
             numbered_reports.extend(batch.into_iter().map(|report| (batch_number, report)));
             if should_acknowledge {
-                self.send_to_agent(coordinator_id, ToAgent::Reported(Reported { sequence })).await;
+                self.send_to_agent(coordinator_id, ToAgent::ReportAck(ReportAck { sequence }))
+                    .await;
             }
             if is_last_batch {
                 return numbered_reports;
@@ -200,7 +202,7 @@ impl FakeCluster {
         &mut self,
         coordinator_id: u64,
         request: DataRequest,
-    ) -> Vec<AgentData> {
+    ) -> Vec<AgentDataMessage> {
         self.start_data_call(coordinator_id, request).await;
         self.collect_data_responses().await
     }
@@ -227,16 +229,16 @@ impl FakeCluster {
             address,
             member_id: coordinator_id,
             user_id: Some(user_id),
-            is_small: false,
+            has_small_response: false,
         };
         self.send_to_agent(coordinator_id, ToAgent::DataCall(call)).await;
     }
 
     /// Collects the agent's next data messages, up to the end of the call.
-    pub(crate) async fn collect_data_responses(&mut self) -> Vec<AgentData> {
+    pub(crate) async fn collect_data_responses(&mut self) -> Vec<AgentDataMessage> {
         let mut responses = Vec::new();
         loop {
-            use yard_proto::internal::agent_data::What as DataResponse;
+            use yard_proto::internal::agent_data_message::Payload as DataResponse;
             let response = self
                 .wait_for_event(|event| match event {
                     Event::DataResponse(response) => Some(*response),
@@ -244,7 +246,7 @@ impl FakeCluster {
                 })
                 .await;
             let is_last =
-                matches!(response.what, Some(DataResponse::End(_) | DataResponse::Error(_)));
+                matches!(response.payload, Some(DataResponse::End(_) | DataResponse::Error(_)));
             responses.push(response);
             if is_last {
                 return responses;

@@ -11,7 +11,7 @@ use yard_common::id::{Generation, Incarnation, LeaseId, Sequence};
 use yard_convert::wire::Payload;
 use yard_core::agent::{Fence, Report, ReportKind};
 use yard_core::command::Inventory;
-use yard_proto::internal::coordinator_message::What as ToAgent;
+use yard_proto::internal::coordinator_message::Payload as ToAgent;
 use yard_proto::internal::{self, Goodbye};
 
 const OTHER_ALLOCATION: u64 = ALLOCATION + 1;
@@ -51,7 +51,7 @@ async fn a_desired_set_starts_a_process_and_its_exit_is_reported() {
     // second assignment is invalid: it names a GPU that the node does not have.
     let mut invalid_detail = assignment_detail(OTHER_ALLOCATION, "exit 0");
     invalid_detail.gpu_uuids = vec!["none of ours".into()];
-    let details_only = internal::Desired {
+    let details_only = internal::DesiredSetUpdate {
         payload: Default::default(),
         details: vec![assignment_detail(ALLOCATION, "exit 3"), invalid_detail],
     };
@@ -102,7 +102,7 @@ async fn unacknowledged_reports_are_resent_in_order() {
     let unacknowledged_reports = cluster.receive_reports_until(should_acknowledge, is_reaped).await;
     cluster.break_control_stream(leader_id).await;
     let (_, hello) = cluster.wait_for_hello().await;
-    let sent_batch_count = hello.sent;
+    let sent_batch_count = hello.sent_batch_count;
     assert_eq!(sent_batch_count, 0, "the new stream has had no batch yet");
     assert_eq!(Fence::from_payload(&hello.fence).unwrap(), fence_of_generation(2));
     let should_acknowledge = true;
@@ -163,7 +163,7 @@ async fn an_invalid_message_closes_the_stream_and_the_job_keeps_running() {
         cluster
             .send_to_agent(
                 leader_id,
-                ToAgent::Desired(internal::Desired { payload, details: vec![] }),
+                ToAgent::Desired(internal::DesiredSetUpdate { payload, details: vec![] }),
             )
             .await;
         cluster.wait_for_event(match_stream_closed).await;
@@ -172,7 +172,7 @@ async fn an_invalid_message_closes_the_stream_and_the_job_keeps_running() {
     }
     // An empty message is also invalid.
     let control_tx = cluster.behaviors[&leader_id].lock().unwrap().control_tx.clone().unwrap();
-    control_tx.send(Ok(internal::CoordinatorMessage { what: None })).await.unwrap();
+    control_tx.send(Ok(internal::CoordinatorMessage { payload: None })).await.unwrap();
     cluster.wait_for_event(match_stream_closed).await;
     cluster.wait_for_hello().await;
     std::fs::write(&gate_file, "").unwrap();
@@ -199,8 +199,11 @@ async fn the_agent_follows_redirects_to_the_leader() {
     // Coordinator 3 steps down, and coordinator 2 takes over.
     cluster.behaviors[&2].lock().unwrap().leader_id = None;
     let new_leader = internal::MemberAddress { member_id: 2, address: cluster.address(2) };
-    let goodbye =
-        Goodbye { leader: Some(new_leader), reason: "stepping down".into(), removed: false };
+    let goodbye = Goodbye {
+        leader: Some(new_leader),
+        reason: "stepping down".into(),
+        is_node_removed: false,
+    };
     cluster.send_to_agent(3, ToAgent::Goodbye(goodbye)).await;
     assert_eq!(cluster.wait_for_connection().await, 2);
     // The agent disconnects from an unresponsive leader, and tries the next coordinator.

@@ -10,36 +10,40 @@ use crate::session::node::{
     ALLOCATION, DataDirectory, JOB_ID, assignment_detail, assignment_ref, desired_message,
     desired_set, join_cluster, remove_job, start_agent, start_job,
 };
-use yard_agent::limits::{DATA_CALLS_USER_MAX, EXEC_CHUNK_BYTES_MAX, EXEC_WINDOW_BYTES};
+use yard_agent::limits::{DATA_CALLS_PER_USER_MAX, EXEC_CHUNK_BYTES_MAX, EXEC_WINDOW_BYTES};
 use yard_common::id::Generation;
 use yard_core::agent::ReportKind;
-use yard_proto::internal::agent_data::What as DataResponse;
-use yard_proto::internal::member_data::What as DataRequest;
+use yard_proto::internal::agent_data_message::Payload as DataResponse;
+use yard_proto::internal::coordinator_data_message::Payload as DataRequest;
 use yard_proto::internal::{
-    AgentData, DataErrorKind, ExecWant, FileListWant, FileWant, GangNode, LogEnd, LogSource,
-    LogWant,
+    AgentDataMessage, DataErrorKind, FileContentsRequest, GangNode, ListDirectoryRequest, LogEnd,
+    LogSource, ReadLogsRequest, StartExecRequest,
 };
 use yard_proto::v1::{ExecInput, ExecStart, FileRoot, LogStream, exec_input};
 
 /// A request for the stdout of the job's first rank, from `offset`.
-fn stdout_request(offset: u64) -> LogWant {
+fn stdout_request(offset: u64) -> ReadLogsRequest {
     let stream = LogStream::Stdout.into();
     let sources = vec![LogSource { local_rank: 0, stream, offset }];
-    LogWant { assignment: assignment_ref(ALLOCATION), sources, ..LogWant::default() }
+    ReadLogsRequest {
+        assignment: assignment_ref(ALLOCATION),
+        sources,
+        ..ReadLogsRequest::default()
+    }
 }
 
 fn follow_stdout_request() -> DataRequest {
-    DataRequest::Log(LogWant { follow: true, ..stdout_request(0) })
+    DataRequest::Log(ReadLogsRequest { follow: true, ..stdout_request(0) })
 }
 
 /// Returns the text and the end marker of a log stream. The first response must be the ticket that
 /// identifies the call, and the chunks must be contiguous from `start_offset`.
-fn assemble_log(responses: &[AgentData], start_offset: u64) -> (String, LogEnd) {
-    assert_eq!(responses[0].what, Some(DataResponse::Ticket(b"ticket".as_slice().into())));
+fn assemble_log(responses: &[AgentDataMessage], start_offset: u64) -> (String, LogEnd) {
+    assert_eq!(responses[0].payload, Some(DataResponse::Ticket(b"ticket".as_slice().into())));
     let mut bytes = Vec::new();
     let mut end = None;
     for response in &responses[1..] {
-        match response.what.clone().unwrap() {
+        match response.payload.clone().unwrap() {
             DataResponse::Log(chunk) => {
                 assert_eq!(chunk.offset, start_offset + bytes.len() as u64);
                 bytes.extend_from_slice(&chunk.data);
@@ -52,8 +56,8 @@ fn assemble_log(responses: &[AgentData], start_offset: u64) -> (String, LogEnd) 
     (String::from_utf8(bytes).unwrap(), end.unwrap())
 }
 
-fn final_error_kind(responses: &[AgentData]) -> DataErrorKind {
-    match responses.last().unwrap().what.clone().unwrap() {
+fn final_error_kind(responses: &[AgentDataMessage]) -> DataErrorKind {
+    match responses.last().unwrap().payload.clone().unwrap() {
         DataResponse::Error(error) => error.kind(),
         other => panic!("{other:?}"),
     }
@@ -84,12 +88,13 @@ async fn logs_are_followed_to_the_end_and_read_again_later() {
     let (log, log_end) = assemble_log(&responses, line_len);
     assert_eq!(log, "line 2\nline 3\n");
     assert!(log_end.complete, "{log_end:?}");
-    let last_line_request = LogWant { tail_lines: 1, ..stdout_request(0) };
+    let last_line_request = ReadLogsRequest { tail_lines: 1, ..stdout_request(0) };
     let responses = cluster.request_data(leader_id, DataRequest::Log(last_line_request)).await;
     let (log, _) = assemble_log(&responses, 2 * line_len);
     assert_eq!(log, "line 3\n");
     let unknown_allocation = 99;
-    let request = LogWant { assignment: assignment_ref(unknown_allocation), ..stdout_request(0) };
+    let request =
+        ReadLogsRequest { assignment: assignment_ref(unknown_allocation), ..stdout_request(0) };
     let responses = cluster.request_data(leader_id, DataRequest::Log(request)).await;
     assert_eq!(final_error_kind(&responses), DataErrorKind::NotFound);
     agent.stop().await.unwrap();
@@ -112,19 +117,21 @@ async fn following_the_tail_includes_a_stderr_file_that_appears_later() {
         gate_file.display()
     );
     start_job(&cluster, leader_id, &command).await;
-    let mut request = LogWant { follow: true, tail_lines: 1, ..stdout_request(0) };
+    let mut request = ReadLogsRequest { follow: true, tail_lines: 1, ..stdout_request(0) };
     // `Unspecified` selects both stdout and stderr.
     request.sources[0].stream = LogStream::Unspecified.into();
     cluster.start_data_call(leader_id, DataRequest::Log(request)).await;
     let match_log_chunk = |event| match event {
-        Event::DataResponse(data) => matches!(data.what, Some(DataResponse::Log(_))).then_some(()),
+        Event::DataResponse(data) => {
+            matches!(data.payload, Some(DataResponse::Log(_))).then_some(())
+        }
         _ => None,
     };
     cluster.wait_for_event(match_log_chunk).await;
     std::fs::write(gate_file, "").unwrap();
     let mut stderr = Vec::new();
     for data in cluster.collect_data_responses().await {
-        if let Some(DataResponse::Log(log)) = data.what
+        if let Some(DataResponse::Log(log)) = data.payload
             && log.stream() == LogStream::Stderr
         {
             stderr.extend_from_slice(&log.data);
@@ -146,8 +153,8 @@ async fn two_assignments_of_a_gang_on_one_node_keep_their_ranks() {
     let detail_for = |group: u32| {
         let mut group_detail = assignment_detail(ALLOCATION, "echo group $YARD_RANK");
         let node = group_detail.gang[0].clone();
-        group_detail.gang.push(GangNode { group: 1, first_rank: 1, ..node });
-        group_detail.group = group;
+        group_detail.gang.push(GangNode { group_index: 1, first_rank: 1, ..node });
+        group_detail.group_index = group;
         group_detail.node_rank = group;
         group_detail
     };
@@ -168,7 +175,7 @@ async fn two_assignments_of_a_gang_on_one_node_keep_their_ranks() {
     }
     for (group, expected) in [(0, "group 0\n"), (1, "group 1\n")] {
         let mut request = stdout_request(0);
-        request.assignment.as_mut().unwrap().group = group;
+        request.assignment.as_mut().unwrap().group_index = group;
         let responses = cluster.request_data(leader_id, DataRequest::Log(request)).await;
         let (log, _) = assemble_log(&responses, 0);
         assert_eq!(log, expected);
@@ -223,18 +230,18 @@ async fn logs_of_a_short_job_are_replicated_to_two_coordinators() {
 
 /// A request for `len` bytes of a file of the job, from `offset`. A `len` of 0 reads to the end.
 fn read_request(path: &str, file_root: i32, offset: u64, len: u64) -> DataRequest {
-    DataRequest::File(FileWant {
+    DataRequest::File(FileContentsRequest {
         assignment: assignment_ref(ALLOCATION),
         root: file_root,
         path: path.into(),
         offset,
         len,
-        ..FileWant::default()
+        ..FileContentsRequest::default()
     })
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn job_files_are_readable_and_paths_cannot_escape_the_job_directory_as_root() {
+async fn job_files_are_readable_and_escaping_paths_are_refused_as_root() {
     let data_dir = DataDirectory::new();
     let mut cluster = FakeCluster::start(1).await;
     join_cluster(&data_dir, &cluster).await;
@@ -256,16 +263,16 @@ async fn job_files_are_readable_and_paths_cannot_escape_the_job_directory_as_roo
     let temp_root: i32 = FileRoot::Temp.into();
     let list_request = |path: &str| {
         let path = path.into();
-        DataRequest::Files(FileListWant {
+        DataRequest::Files(ListDirectoryRequest {
             assignment: assignment_ref(ALLOCATION),
             root: temp_root,
             path,
-            ..FileListWant::default()
+            ..ListDirectoryRequest::default()
         })
     };
     let responses = cluster.request_data(leader_id, list_request("")).await;
     // The first response is the ticket.
-    let Some(DataResponse::Files(listing)) = responses[1].what.clone() else {
+    let Some(DataResponse::Files(listing)) = responses[1].payload.clone() else {
         panic!("{responses:?}")
     };
     let names: Vec<&str> = listing.entries.iter().map(|entry| &*entry.name).collect();
@@ -274,7 +281,9 @@ async fn job_files_are_readable_and_paths_cannot_escape_the_job_directory_as_roo
     let len = 3;
     let responses =
         cluster.request_data(leader_id, read_request("f", temp_root, offset, len)).await;
-    let Some(DataResponse::File(file)) = responses[1].what.clone() else { panic!("{responses:?}") };
+    let Some(DataResponse::File(file)) = responses[1].payload.clone() else {
+        panic!("{responses:?}")
+    };
     assert_eq!((file.offset, &file.data[..], file.size_bytes), (2, &b"cde"[..], 6));
     let read_whole_file = |path: &str, file_root: i32| read_request(path, file_root, 0, 0);
     for (path, file_root, expected_kind) in [
@@ -298,7 +307,9 @@ async fn job_files_are_readable_and_paths_cannot_escape_the_job_directory_as_roo
     std::os::unix::fs::chown(&stdout_path, Some(nobody_uid), None).unwrap();
     let responses =
         cluster.request_data(leader_id, read_whole_file("0.out", FileRoot::Logs.into())).await;
-    let Some(DataResponse::File(file)) = responses[1].what.clone() else { panic!("{responses:?}") };
+    let Some(DataResponse::File(file)) = responses[1].payload.clone() else {
+        panic!("{responses:?}")
+    };
     assert_eq!(file.data, "said\n");
     agent.stop().await.unwrap();
 }
@@ -318,8 +329,11 @@ async fn an_exec_client_that_exceeds_its_flow_control_window_is_disconnected() {
     let input = DataRequest::ExecInput(ExecInput { what: Some(exec_input::What::Stdin(bytes)) });
     let chunk_count = 4 * EXEC_WINDOW_BYTES / EXEC_CHUNK_BYTES_MAX;
     cluster.behaviors[&leader_id].lock().unwrap().follow_up_requests = vec![input; chunk_count];
-    let request =
-        ExecWant { assignment: assignment_ref(ALLOCATION), local_rank: 0, start: exec_start };
+    let request = StartExecRequest {
+        assignment: assignment_ref(ALLOCATION),
+        local_rank: 0,
+        start: exec_start,
+    };
     let responses = cluster.request_data(leader_id, DataRequest::Exec(request)).await;
     assert_eq!(final_error_kind(&responses), DataErrorKind::Limit, "{:?}", responses.last());
     agent.stop().await.unwrap();
@@ -334,30 +348,31 @@ async fn the_data_call_limit_applies_per_user() {
     let agent = start_agent(&data_dir).await;
     let leader_id = cluster.wait_for_connection().await;
     start_job(&cluster, leader_id, "sleep 1000").await;
-    for _ in 0..DATA_CALLS_USER_MAX {
+    for _ in 0..DATA_CALLS_PER_USER_MAX {
         cluster.start_data_call(leader_id, follow_stdout_request()).await;
         // Wait for this call to connect, or it would receive the next call's request.
-        let is_ticket = |data: &AgentData| matches!(data.what, Some(DataResponse::Ticket(_)));
+        let is_ticket =
+            |data: &AgentDataMessage| matches!(data.payload, Some(DataResponse::Ticket(_)));
         let match_ticket =
             |event| matches!(event, Event::DataResponse(data) if is_ticket(&data)).then_some(());
         cluster.wait_for_event(match_ticket).await;
     }
     let responses = cluster.request_data(leader_id, follow_stdout_request()).await;
-    let Some(DataResponse::Error(error)) = &responses.last().unwrap().what else {
+    let Some(DataResponse::Error(error)) = &responses.last().unwrap().payload else {
         panic!("{responses:?}")
     };
     assert_eq!(error.kind(), DataErrorKind::Busy, "the error is retryable");
-    assert!(error.message.contains(&DATA_CALLS_USER_MAX.to_string()), "{}", error.message);
-    let list_request = FileListWant {
+    assert!(error.message.contains(&DATA_CALLS_PER_USER_MAX.to_string()), "{}", error.message);
+    let list_request = ListDirectoryRequest {
         assignment: assignment_ref(ALLOCATION),
         root: FileRoot::Temp.into(),
-        ..FileListWant::default()
+        ..ListDirectoryRequest::default()
     };
     let other_user_id = 2;
     cluster.start_data_call_as(other_user_id, leader_id, DataRequest::Files(list_request)).await;
     let responses = cluster.collect_data_responses().await;
     // Other errors are acceptable, since the job's directory may not exist yet.
-    let is_busy_error = |response: &AgentData| match &response.what {
+    let is_busy_error = |response: &AgentDataMessage| match &response.payload {
         Some(DataResponse::Error(error)) => error.kind() == DataErrorKind::Busy,
         _ => false,
     };

@@ -14,24 +14,24 @@ use yard_convert::wire::Payload;
 use yard_core::agent::Report;
 use yard_core::lease::{Membership, MembershipId, Renewal, RenewalAck};
 use yard_proto::convert;
-use yard_proto::convert::error::Refused;
-use yard_proto::internal::agent_message::What as FromAgent;
+use yard_proto::convert::error::ErrorStatus;
+use yard_proto::internal::agent_message::Payload as FromAgent;
 use yard_proto::internal::agent_service_server::AgentService;
-use yard_proto::internal::coordinator_message::What as ToAgent;
-use yard_proto::internal::member_data::What as DataRequest;
+use yard_proto::internal::coordinator_data_message::Payload as DataRequest;
+use yard_proto::internal::coordinator_message::Payload as ToAgent;
 use yard_proto::internal::{
-    AgentCertificate, AgentData, AgentMessage, CoordinatorMessage, CopyLogsRequest,
-    CopyLogsResponse, FetchTreeRequest, Goodbye, Hello, JoinRequest, JoinResponse, LogCopy,
-    MemberAddress, MemberData, Members, PinImageRequest, PinImageResponse, Pong, PutOutputRequest,
-    PutOutputResponse, RegistryLoginRequest, RegistryLoginResponse, RelayPiece,
-    RenewAgentCertificateRequest, RenewRequest, RenewResponse, SecretsRequest, SecretsResponse,
-    TreePiece, Welcome, renew_response,
+    AgentCertificate, AgentDataMessage, AgentMessage, ContentPiece, CoordinatorDataMessage,
+    CoordinatorMessage, CopyLogsRequest, CopyLogsResponse, FetchTreeRequest, Goodbye, Hello,
+    JoinRequest, JoinResponse, LogReplicaChunk, MemberAddress, Members, PinImageRequest,
+    PinImageResponse, Pong, PutOutputRequest, PutOutputResponse, RegistryLoginRequest,
+    RegistryLoginResponse, RenewAgentCertificateRequest, RenewRequest, RenewResponse,
+    SecretsRequest, SecretsResponse, TunnelChunk, Welcome, renew_response,
 };
 use yard_proto::internal::{PutMetricsRequest, PutMetricsResponse};
 use yard_proto::v1;
 use yard_proto::v1::node_service_server::NodeService;
 use yard_runtime::identity::{Authority, Principal, TokenSecret, csr_key_sha256};
-use yard_runtime::tls::Caller;
+use yard_runtime::tls::ConnectionInfo;
 
 /// The id of the first node that joins.
 pub(crate) const FIRST_NODE_ID: u32 = 7;
@@ -61,9 +61,9 @@ pub(crate) enum Event {
         batch: Vec<Report>,
     },
     ControlStreamClosed,
-    DataResponse(Box<AgentData>),
+    DataResponse(Box<AgentDataMessage>),
     CertificateRenewed,
-    LogReplicas(Vec<LogCopy>),
+    LogReplicas(Vec<LogReplicaChunk>),
 }
 
 /// An agent's request that opens or ends a maintenance window, during which its ranks keep running
@@ -95,7 +95,7 @@ pub(crate) struct SharedState {
     /// How far the clock that signs certificates is ahead of the real time.
     pub(crate) clock_ahead_ms: u64,
     /// How many coordinators a join reply lists. The leader announces the others.
-    pub(crate) coordinator_count_in_join_reply: usize,
+    pub(crate) join_reply_coordinators_max: usize,
 }
 
 /// The behavior of one coordinator, which the test sets, and the coordinator's control stream.
@@ -131,7 +131,7 @@ pub(crate) struct FakeCoordinator {
 }
 
 pub(crate) fn coordinator_message(message: ToAgent) -> CoordinatorMessage {
-    CoordinatorMessage { what: Some(message) }
+    CoordinatorMessage { payload: Some(message) }
 }
 
 impl FakeCoordinator {
@@ -149,7 +149,7 @@ impl FakeCoordinator {
         };
         Members {
             members: shared.coordinators.iter().take(count).map(to_address).collect(),
-            index: log_index,
+            log_index,
         }
     }
 
@@ -193,15 +193,16 @@ impl FakeCoordinator {
     fn redeem_join_token(&self, request: &JoinRequest) -> Result<u32, Status> {
         let invalid_token_error = || {
             let code = ErrorCode::BadToken;
-            Status::from(Refused::new(
+            Status::from(ErrorStatus::new(
                 tonic::Code::PermissionDenied,
                 code,
                 "the token is not valid",
             ))
         };
-        let request_id =
-            convert::request_id(&request.request_id).map_err(|_| invalid_token_error())?;
-        let token_id = convert::token_id(&request.token_id).map_err(|_| invalid_token_error())?;
+        let request_id = convert::request_id_from_bytes(&request.request_id)
+            .map_err(|_| invalid_token_error())?;
+        let token_id =
+            convert::token_id_from_bytes(&request.token_id).map_err(|_| invalid_token_error())?;
         let secret =
             request.token_secret.as_ref().and_then(|secret| TokenSecret::from_text(&secret.text));
         let secret = secret.ok_or_else(invalid_token_error)?;
@@ -221,8 +222,8 @@ impl FakeCoordinator {
 
 /// The id of the calling node, and the serial number of its certificate.
 fn authenticate_node<T>(request: &Request<T>) -> Result<(u32, Vec<u8>), Status> {
-    let caller = request.extensions().get::<Caller>().cloned();
-    let peer = caller.and_then(|caller| caller.peer);
+    let caller = request.extensions().get::<ConnectionInfo>().cloned();
+    let peer = caller.and_then(|caller| caller.authenticated_peer);
     match peer.as_ref().map(|peer| peer.principal) {
         Some(Principal::Node(NodeId(node_id))) => Ok((node_id, peer.unwrap().serial.clone())),
         _ => Err(Status::unauthenticated("no node")),
@@ -233,20 +234,20 @@ type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
 impl AgentService for FakeCoordinator {
-    type RelayStream = ResponseStream<RelayPiece>;
+    type RelayStream = ResponseStream<TunnelChunk>;
 
     async fn relay(
         &self,
-        _: Request<Streaming<RelayPiece>>,
+        _: Request<Streaming<TunnelChunk>>,
     ) -> Result<Response<Self::RelayStream>, Status> {
         Err(Status::unimplemented("an older coordinator"))
     }
 
-    type ReachStream = ResponseStream<RelayPiece>;
+    type ReachStream = ResponseStream<TunnelChunk>;
 
     async fn reach(
         &self,
-        _: Request<Streaming<RelayPiece>>,
+        _: Request<Streaming<TunnelChunk>>,
     ) -> Result<Response<Self::ReachStream>, Status> {
         Err(Status::unimplemented("an older coordinator"))
     }
@@ -255,7 +256,7 @@ impl AgentService for FakeCoordinator {
 
     async fn describe_input(
         &self,
-        _: Request<yard_proto::internal::InputPlace>,
+        _: Request<yard_proto::internal::InputLocation>,
     ) -> Result<Response<yard_proto::internal::InputSources>, Status> {
         Err(Status::unimplemented("an older coordinator"))
     }
@@ -274,7 +275,7 @@ impl AgentService for FakeCoordinator {
         Err(Status::unimplemented("an older coordinator"))
     }
 
-    type FetchTreeStream = ResponseStream<TreePiece>;
+    type FetchTreeStream = ResponseStream<ContentPiece>;
 
     async fn fetch_tree(
         &self,
@@ -292,7 +293,7 @@ impl AgentService for FakeCoordinator {
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
         let request = request.into_inner();
-        let request_id = convert::request_id(&request.request_id).unwrap();
+        let request_id = convert::request_id_from_bytes(&request.request_id).unwrap();
         self.emit(Event::Join {
             request_id,
             key_sha256: csr_key_sha256(&request.csr_der).unwrap(),
@@ -305,7 +306,7 @@ impl AgentService for FakeCoordinator {
                 return Err(Status::unavailable("the answer got lost"));
             }
         }
-        let coordinator_count = self.shared.lock().unwrap().coordinator_count_in_join_reply;
+        let coordinator_count = self.shared.lock().unwrap().join_reply_coordinators_max;
         let cluster_id = self.shared.lock().unwrap().authority.trust().cluster();
         let membership_log_index = 1;
         Ok(Response::new(JoinResponse {
@@ -313,7 +314,7 @@ impl AgentService for FakeCoordinator {
             node_id,
             lease_id: 1,
             generation: 1,
-            cluster_id: convert::cluster_id_bytes(cluster_id),
+            cluster_id: convert::cluster_id_to_bytes(cluster_id),
             incarnation: 1,
             members: Some(self.members(coordinator_count, membership_log_index)),
             lease_ms: LEASE_MS,
@@ -371,7 +372,8 @@ impl AgentService for FakeCoordinator {
             let (member_id, address) =
                 coordinators.into_iter().find(|(id, _)| *id == leader_id).unwrap();
             let leader = Some(MemberAddress { member_id, address });
-            let goodbye = Goodbye { leader, reason: "another one leads".into(), removed: false };
+            let goodbye =
+                Goodbye { leader, reason: "another one leads".into(), is_node_removed: false };
             control_tx.send(Ok(coordinator_message(ToAgent::Goodbye(goodbye)))).await.unwrap();
             return Ok(Response::new(Box::pin(ReceiverStream::new(control_rx))));
         }
@@ -386,7 +388,7 @@ impl AgentService for FakeCoordinator {
             member_id: self.id,
             members: Some(self.members(usize::MAX, membership_log_index)),
             lease_ms: LEASE_MS,
-            reported_sequence,
+            last_report_sequence: reported_sequence,
             incarnation,
             wall_ms: 0,
         };
@@ -395,7 +397,7 @@ impl AgentService for FakeCoordinator {
         tokio::spawn(async move {
             let mut welcome = Some(welcome);
             while let Some(Ok(message)) = inbound.next().await {
-                match message.what.unwrap() {
+                match message.payload.unwrap() {
                     FromAgent::Hello(hello) => {
                         // Send the welcome first: the test may send messages as soon as it sees the
                         // event.
@@ -413,13 +415,15 @@ impl AgentService for FakeCoordinator {
                         let batch = Vec::<Report>::from_payload(&reports.payload).unwrap();
                         coordinator.emit(Event::Reports {
                             coordinator_id: coordinator.id,
-                            batch_number: reports.nth,
+                            batch_number: reports.batch_number,
                             batch,
                         });
                     }
                     // The tests ignore the node's details, its cache contents and its
                     // acknowledgments of arbiter settings.
-                    FromAgent::Facts(_) | FromAgent::Kept(_) | FromAgent::Receipt(_) => {}
+                    FromAgent::NodeDetails(_)
+                    | FromAgent::CacheContents(_)
+                    | FromAgent::ArbiterTermsAck(_) => {}
                     FromAgent::Ping(_) if coordinator.behavior.lock().unwrap().ignores_pings => {}
                     FromAgent::Ping(_) => {
                         let message = coordinator_message(ToAgent::Pong(Pong::default()));
@@ -432,11 +436,11 @@ impl AgentService for FakeCoordinator {
         Ok(Response::new(Box::pin(ReceiverStream::new(control_rx))))
     }
 
-    type DataStream = ResponseStream<MemberData>;
+    type DataStream = ResponseStream<CoordinatorDataMessage>;
 
     async fn data(
         &self,
-        request: Request<Streaming<AgentData>>,
+        request: Request<Streaming<AgentDataMessage>>,
     ) -> Result<Response<Self::DataStream>, Status> {
         authenticate_node(&request)?;
         let mut inbound = request.into_inner();
@@ -451,7 +455,8 @@ impl AgentService for FakeCoordinator {
                 for data_request in
                     [first_request].into_iter().chain(follow_up_requests.into_iter().map(Some))
                 {
-                    let _ = request_tx.send(Ok(MemberData { what: data_request })).await;
+                    let _ =
+                        request_tx.send(Ok(CoordinatorDataMessage { payload: data_request })).await;
                 }
             };
             let forward_responses = async {

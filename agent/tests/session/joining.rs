@@ -6,7 +6,7 @@ use crate::session::node::{DataDirectory, agent_options, join_cluster, join_opti
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 use yard_agent::join::{JoinError, join};
-use yard_agent::service::{Service, ServiceError};
+use yard_agent::service::{AgentDaemon, ServiceError};
 use yard_common::id::{NodeId, Sequence};
 use yard_convert::wire::Payload;
 use yard_core::agent::ReportKind;
@@ -33,7 +33,7 @@ async fn a_valid_token_creates_a_node() {
     assert_eq!((joined_node.node, &*joined_node.name), (NodeId(FIRST_NODE_ID), "n1"));
     let identity_dir = data_dir.path().join("identity");
     let identity = Identity::load(&identity_dir).unwrap();
-    assert_eq!(identity.peer().principal, Principal::Node(NodeId(FIRST_NODE_ID)));
+    assert_eq!(identity.certificate_info().principal, Principal::Node(NodeId(FIRST_NODE_ID)));
     assert_eq!(identity.trust().fingerprint(), token.fingerprint);
     let file_mode = |name: &str| std::fs::metadata(identity_dir.join(name)).unwrap().mode() & 0o777;
     assert_eq!((file_mode("identity.pem"), file_mode("node")), (0o600, 0o600));
@@ -95,7 +95,7 @@ async fn a_used_token_is_refused_and_leaves_no_node() {
         .await
         .unwrap_err();
     assert!(matches!(error, JoinError::AlreadyJoined { .. }), "{error}");
-    let error = Service::start(agent_options(&second_data_dir)).await.unwrap_err();
+    let error = AgentDaemon::start(agent_options(&second_data_dir)).await.unwrap_err();
     assert!(matches!(error, ServiceError::NotJoined(_)), "{error}");
     let error_text = format!("{error:?}{error}");
     assert!(!error_text.contains(&token.secret.reveal()[..8]));
@@ -145,8 +145,8 @@ async fn a_second_agent_on_the_same_data_directory_is_refused() {
     let data_dir = DataDirectory::new();
     let cluster = FakeCluster::start(1).await;
     join_cluster(&data_dir, &cluster).await;
-    let agent = Service::start(agent_options(&data_dir)).await.unwrap();
-    let error = Service::start(agent_options(&data_dir)).await.unwrap_err();
+    let agent = AgentDaemon::start(agent_options(&data_dir)).await.unwrap();
+    let error = AgentDaemon::start(agent_options(&data_dir)).await.unwrap_err();
     assert!(matches!(error, ServiceError::DirectoryInUse(_)), "{error}");
     agent.stop().await.unwrap();
 }

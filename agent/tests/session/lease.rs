@@ -9,13 +9,13 @@ use crate::session::node::{
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
-use yard_agent::service::Service;
+use yard_agent::service::AgentDaemon;
 use yard_agent_base::lease_file::LeaseFile;
 use yard_common::id::{BootId, LeaseId, NodeId};
 use yard_core::agent::{LeaseDeadlines, ReportKind};
 use yard_core::lease::Renewal;
 use yard_proto::internal::Pong;
-use yard_proto::internal::coordinator_message::What as ToAgent;
+use yard_proto::internal::coordinator_message::Payload as ToAgent;
 use yard_runtime::identity::Identity;
 
 /// The request of an agent that stops for a planned restart. It opens a *maintenance window*,
@@ -49,7 +49,7 @@ async fn renewals_reach_every_coordinator_and_a_stuck_one_delays_no_other() {
     let data_dir = DataDirectory::new();
     let mut cluster = FakeCluster::start(3).await;
     // The join reply names one coordinator, and the leader announces the others.
-    cluster.shared_state.lock().unwrap().coordinator_count_in_join_reply = 1;
+    cluster.shared_state.lock().unwrap().join_reply_coordinators_max = 1;
     cluster.behaviors[&2].lock().unwrap().ignores_renewals = true;
     join_cluster(&data_dir, &cluster).await;
     let agent = start_agent(&data_dir).await;
@@ -120,7 +120,7 @@ async fn a_running_agent_renews_its_certificate_and_reconnects_with_it() {
     cluster.shared_state.lock().unwrap().certificate_lifetime_ms = 10 * 60_000;
     join_cluster(&data_dir, &cluster).await;
     let identity_dir = data_dir.path().join("identity");
-    let old_serial = Identity::load(&identity_dir).unwrap().peer().serial.clone();
+    let old_serial = Identity::load(&identity_dir).unwrap().certificate_info().serial.clone();
     let agent = start_agent(&data_dir).await;
     cluster.wait_for_event(|event| matches!(event, Event::CertificateRenewed).then_some(())).await;
     // The agent reconnects with the new certificate.
@@ -132,7 +132,7 @@ async fn a_running_agent_renews_its_certificate_and_reconnects_with_it() {
             _ => None,
         })
         .await;
-    let new_certificate = Identity::load(&identity_dir).unwrap().peer().clone();
+    let new_certificate = Identity::load(&identity_dir).unwrap().certificate_info().clone();
     assert_eq!(new_certificate.serial, new_serial);
     assert_eq!(new_certificate.principal.numeric_id(), u64::from(FIRST_NODE_ID));
     agent.reload_certificate().unwrap();
@@ -145,8 +145,9 @@ async fn a_certificate_that_is_not_yet_valid_is_discarded() {
     let mut cluster = FakeCluster::start(1).await;
     cluster.shared_state.lock().unwrap().certificate_lifetime_ms = 10 * 60_000;
     join_cluster(&data_dir, &cluster).await;
-    let stored_serial =
-        || Identity::load(&data_dir.path().join("identity")).unwrap().peer().serial.clone();
+    let stored_serial = || {
+        Identity::load(&data_dir.path().join("identity")).unwrap().certificate_info().serial.clone()
+    };
     let old_serial = stored_serial();
     cluster.shared_state.lock().unwrap().clock_ahead_ms = 10 * 24 * 3_600_000;
     let agent = start_agent(&data_dir).await;
@@ -198,13 +199,13 @@ async fn jobs_keep_running_during_a_planned_agent_restart() {
     agent.stop_for_maintenance().await.unwrap();
     assert_eq!(wait_for_maintenance_call(&cluster, 0).await, OPEN_WINDOW);
     let lease = read_lease_file(&data_dir);
-    let remaining_ms = lease.maintenance_until_ms - yard_agent_sys::boot_ms();
+    let remaining_ms = lease.maintenance_until_ms - yard_agent_sys::boot_clock_ms();
     assert!((60_000..120_000).contains(&remaining_ms), "{lease:?}");
     // The job exits meanwhile, and the next agent reports its status.
     std::fs::write(&gate_file, "").unwrap();
-    let agent = Service::start(agent_options(&data_dir)).await.unwrap();
+    let agent = AgentDaemon::start(agent_options(&data_dir)).await.unwrap();
     let (_, hello) = cluster.wait_for_hello().await;
-    assert_eq!(hello.sent, 0, "no batch of reports was sent on the new stream yet");
+    assert_eq!(hello.sent_batch_count, 0, "no batch of reports was sent on the new stream yet");
     let exit_reports =
         cluster.acknowledge_reports_until(|report| matches!(report.kind, ReportKind::Reaped)).await;
     let exits = exit_reports.iter().find_map(|report| match &report.kind {

@@ -38,7 +38,7 @@ fn exporter_status() -> Option<BTreeMap<String, String>> {
 
 /// The test and its agent run as root, but the exporter must not.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_exporter_runs_as_the_user_without_privileges_as_root() {
+async fn the_exporter_drops_privileges_when_the_agent_runs_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let nobody = nix::unistd::User::from_name("nobody").unwrap().unwrap();
     let uid = nobody.uid.as_raw();

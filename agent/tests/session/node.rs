@@ -7,15 +7,15 @@ use std::path::Path;
 use std::time::Duration;
 use tempfile::TempDir;
 use yard_agent::join::{self, JoinedNode};
-use yard_agent::service::{Options, RunningAgent, Service};
+use yard_agent::service::{AgentDaemon, Options, RunningAgent};
 use yard_common::id::{AllocationId, AttemptNumber, Generation, Incarnation, JobId, LeaseId};
 use yard_common::spec::JobSpec;
 use yard_convert::wire::Payload;
 use yard_core::agent::{
     AssignmentId, Chain, DesiredAssignment, DesiredPhase, DesiredSet, Fence, Isolation,
 };
-use yard_proto::internal::coordinator_message::What as ToAgent;
-use yard_proto::internal::{self, AssignmentRef, Detail, DetailTask, GangNode};
+use yard_proto::internal::coordinator_message::Payload as ToAgent;
+use yard_proto::internal::{self, AssignmentDetail, AssignmentRef, ChainTaskRange, GangNode};
 use yard_proto::v1;
 use yard_runtime::identity::Token;
 
@@ -94,7 +94,7 @@ pub(crate) fn agent_options(data_dir: &DataDirectory) -> Options {
 }
 
 pub(crate) async fn start_agent(data_dir: &DataDirectory) -> RunningAgent {
-    Service::start(agent_options(data_dir)).await.unwrap()
+    AgentDaemon::start(agent_options(data_dir)).await.unwrap()
 }
 
 pub(crate) fn assignment_id(allocation: u64) -> AssignmentId {
@@ -113,7 +113,7 @@ pub(crate) fn desired_set(generation: Generation, allocations: &[u64]) -> Desire
         phase: DesiredPhase::Run,
         isolation: Isolation::Fenced,
         time_limit_ms: None,
-        lease_extra_ms: None,
+        lease_excess_ms: None,
         checkpoint_timeout_ms: None,
         permit: None,
     };
@@ -123,23 +123,23 @@ pub(crate) fn desired_set(generation: Generation, allocations: &[u64]) -> Desire
 
 /// The full description that the leader sends for the assignment of a single-node job with this
 /// command.
-pub(crate) fn assignment_detail(allocation: u64, command: &str) -> Detail {
+pub(crate) fn assignment_detail(allocation: u64, command: &str) -> AssignmentDetail {
     let yaml = format!("name: j\ncommand: {command:?}\n");
     let spec = JobSpec::from_yaml(&yaml).unwrap_or_else(|problems| panic!("{problems}"));
     let user = nix::unistd::User::from_uid(nix::unistd::geteuid()).unwrap().unwrap();
     let node = GangNode {
-        group: 0,
+        group_index: 0,
         group_name: "main".into(),
         node_id: FIRST_NODE_ID,
-        name: NODE_NAME.into(),
+        node_name: NODE_NAME.into(),
         address: "127.0.0.1".into(),
-        ranks: 1,
+        rank_count: 1,
         first_rank: 0,
-        gpus: 0,
+        gpu_count: 0,
         peer_port: 0,
         agent_address: String::new(),
     };
-    Detail {
+    AssignmentDetail {
         allocation_id: allocation,
         job_id: JOB_ID,
         job_name: "j".into(),
@@ -151,7 +151,7 @@ pub(crate) fn assignment_detail(allocation: u64, command: &str) -> Detail {
         gang: vec![node],
         amounts: Some(v1::ResourceAmounts { cpu_milli: 1_000, ..Default::default() }),
         task_count: 1_000,
-        tasks: vec![DetailTask {
+        tasks: vec![ChainTaskRange {
             tasks: Some(v1::TaskRange { first: allocation as u32, len: 1 }),
             ..Default::default()
         }],
@@ -160,8 +160,8 @@ pub(crate) fn assignment_detail(allocation: u64, command: &str) -> Detail {
 }
 
 /// The message in which the leader sends a desired set.
-pub(crate) fn desired_message(desired: &DesiredSet, details: Vec<Detail>) -> ToAgent {
-    ToAgent::Desired(internal::Desired { payload: desired.to_payload().unwrap(), details })
+pub(crate) fn desired_message(desired: &DesiredSet, details: Vec<AssignmentDetail>) -> ToAgent {
+    ToAgent::Desired(internal::DesiredSetUpdate { payload: desired.to_payload().unwrap(), details })
 }
 
 /// Sends the first desired set after the join, which runs `command` as [`ALLOCATION`].
@@ -186,7 +186,7 @@ pub(crate) async fn remove_job(cluster: &FakeCluster, leader_id: u64) {
 pub(crate) fn assignment_ref(allocation: u64) -> Option<AssignmentRef> {
     Some(AssignmentRef {
         allocation_id: allocation,
-        group: 0,
+        group_index: 0,
         job_id: JOB_ID,
         task_index: allocation as u32,
         attempt: 1,

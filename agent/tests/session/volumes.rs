@@ -16,7 +16,7 @@ use yard_common::{Amounts, ExitCause};
 use yard_convert::wire::Payload;
 use yard_core::agent::{Report, ReportKind};
 use yard_core::launch::{self, DataSources, MountSpec};
-use yard_proto::internal::Detail;
+use yard_proto::internal::AssignmentDetail;
 
 /// Creates a directory that other users can traverse.
 fn create_traversable_directory() -> tempfile::TempDir {
@@ -45,7 +45,7 @@ fn job_detail(
     allocation: u64,
     yaml: &str,
     find_volume: &dyn Fn(&str) -> Option<MountSpec>,
-) -> Detail {
+) -> AssignmentDetail {
     let spec = JobSpec::from_yaml(yaml).unwrap_or_else(|problems| panic!("{problems}"));
     let nodes = [launch::GangNode { group_index: 0, address: "127.0.0.1", rank_count: 1 }];
     let amounts = Amounts { cpu_milli: 1_000, memory_bytes: 0, disk_bytes: 0 };
@@ -53,7 +53,11 @@ fn job_detail(
     let gang = launch::Gang::new(&nodes, node_rank, amounts);
     let sources = DataSources { find_volume, ..DataSources::NONE };
     let launch = launch::compile(&spec, &gang, &sources).unwrap().to_payload().unwrap();
-    Detail { launch, unix_login: "nobody".into(), ..assignment_detail(allocation, "true") }
+    AssignmentDetail {
+        launch_spec: launch,
+        unix_login: "nobody".into(),
+        ..assignment_detail(allocation, "true")
+    }
 }
 
 /// Runs a job until its shim's directory is removed. Returns its exit cause, its stdout and its
@@ -63,7 +67,7 @@ async fn run_job(
     cluster: &mut FakeCluster,
     leader_id: u64,
     generation: Generation,
-    detail: Detail,
+    detail: AssignmentDetail,
 ) -> (ExitCause, String, String) {
     let allocation = detail.allocation_id;
     let desired = desired_set(generation, &[allocation]);

@@ -10,7 +10,7 @@ use std::io::{BufRead, Write};
 use std::process::ExitCode;
 use yard_agent::driver::{Driver, DriverOptions};
 use yard_agent_base::cgroup::{CgroupSupport, GpuDeviceFiles};
-use yard_agent_shim::launch::Assignment;
+use yard_agent_shim::launch::AssignmentDetails;
 use yard_common::id::{LeaseId, Sequence};
 use yard_core::agent::{AssignmentId, DesiredSet, Fence, LeaseDeadlines};
 
@@ -38,7 +38,7 @@ fn run_agent(arguments: Vec<String>) -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    let Ok(mut report_rx) = runtime.block_on(driver.report_connected(Sequence(0))) else {
+    let Ok(mut report_rx) = runtime.block_on(driver.notify_connected(Sequence(0))) else {
         return ExitCode::FAILURE;
     };
     let report_printer = runtime.spawn(async move {
@@ -54,7 +54,7 @@ fn run_agent(arguments: Vec<String>) -> ExitCode {
         let has_succeeded = match words.as_slice() {
             ["desired", desired_hex, assignments_hex] => {
                 let desired: Option<DesiredSet> = minicbor::decode(&decode_hex(desired_hex)).ok();
-                let assignments: Option<Vec<(AssignmentId, Assignment)>> =
+                let assignments: Option<Vec<(AssignmentId, AssignmentDetails)>> =
                     minicbor::decode(&decode_hex(assignments_hex)).ok();
                 let (Some(desired), Some(assignments)) = (desired, assignments) else {
                     return ExitCode::FAILURE;
@@ -62,8 +62,9 @@ fn run_agent(arguments: Vec<String>) -> ExitCode {
                 runtime.block_on(driver.apply_desired_set(desired, assignments)).is_ok()
             }
             ["lease", expires_in_ms, fenced_for_ms] => {
-                let to_deadline =
-                    |delay_ms: &str| yard_agent_sys::boot_ms() + delay_ms.parse().unwrap_or(0);
+                let to_deadline = |delay_ms: &str| {
+                    yard_agent_sys::boot_clock_ms() + delay_ms.parse().unwrap_or(0)
+                };
                 let expires_at_ms = to_deadline(expires_in_ms);
                 let fenced_until_ms = to_deadline(fenced_for_ms);
                 let lease = LeaseDeadlines {
@@ -78,7 +79,7 @@ fn run_agent(arguments: Vec<String>) -> ExitCode {
             }
             ["acknowledged", last_sequence] => {
                 let last_sequence = Sequence(last_sequence.parse().unwrap_or(0));
-                runtime.block_on(driver.report_acknowledged(last_sequence)).is_ok()
+                runtime.block_on(driver.acknowledge_reports(last_sequence)).is_ok()
             }
             _ => false,
         };
@@ -105,7 +106,7 @@ fn driver_options(data_dir: &str, cgroup_name: &str) -> DriverOptions {
             CgroupSupport::detect(cgroup_name)
         },
         runs_jobs_as_agent: false,
-        has_cpu_quota: true,
+        enforces_cpu_limits: true,
         root_logins: vec!["root".into()],
         dropped_groups: Vec::new(),
         is_managed: false,

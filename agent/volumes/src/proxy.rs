@@ -31,8 +31,9 @@ impl Proxy {
     /// Reads the settings from the section `[volumes]`.
     pub fn read(section: &mut Section<'_>) -> Proxy {
         // Each call of `describe` documents the key that is read next.
-        section
-            .describe("Proxy for buckets; defaults to the agent's HTTPS_PROXY, and \"\" uses none");
+        section.describe_next_key(
+            "Proxy for buckets; defaults to the agent's HTTPS_PROXY, and \"\" uses none",
+        );
         let url: Option<String> =
             section.optional("proxy", "a URL such as \"http://proxy.example:3128\"");
         if url.as_deref().is_some_and(|url| !url.is_empty() && !is_http_url(url)) {
@@ -40,7 +41,7 @@ impl Proxy {
             // Mask the value in the error, since it may contain a password.
             section.report_invalid("proxy", "***", "this is not an HTTP or HTTPS URL", fix);
         }
-        section.describe("Hosts that bypass the proxy; defaults to the agent's NO_PROXY");
+        section.describe_next_key("Hosts that bypass the proxy; defaults to the agent's NO_PROXY");
         let bypass_hosts = section.optional("no_proxy", "hosts such as \"minio,.example.org\"");
         Proxy { https_url: url.clone(), http_url: url, bypass_hosts }
     }

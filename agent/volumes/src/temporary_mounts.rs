@@ -2,7 +2,7 @@
 //! temporary mount reuses a job's mount if the settings allow that.
 
 use crate::mounts::{
-    CLIENT_CGROUP, HelperRequest, MountRequest, VolumeOperation, find_kind, mount_key,
+    HelperRequest, MOUNT_CLIENT_CGROUP, MountRequest, VolumeOperation, find_kind, mount_key,
 };
 use yard_agent_base::cgroup::{CgroupLimits, CgroupSupport};
 use yard_agent_base::paths::Paths;
@@ -10,7 +10,7 @@ use yard_core::launch::MountSpec;
 
 /// The consumer name that stands for all temporary mounts in the key of a write-back volume's
 /// mount. The value, an earlier term for them, is hashed into directory names.
-const SHARED_CONSUMER_NAME: &str = "visits";
+const TEMPORARY_MOUNTS_CONSUMER: &str = "visits";
 
 /// Where the files of a volume are on this node.
 pub enum VolumeSource {
@@ -36,7 +36,7 @@ pub fn resolve_volume(
     credentials: Option<String>,
 ) -> Result<VolumeSource, String> {
     let kind = find_kind(&spec.kind)?;
-    if !kind.is_node_wide() {
+    if !kind.is_mounted_once_per_node() {
         if kind.name == "local" {
             return Ok(VolumeSource::Local(spec.source.to_string()));
         }
@@ -44,11 +44,11 @@ pub fn resolve_volume(
             "an in-memory volume is private to each job, and cannot be accessed outside it".into(),
         );
     }
-    let exclusive_owner = kind.is_per_user.then_some(owner);
+    let exclusive_owner = kind.needs_mount_per_user.then_some(owner);
     // A write-back volume uploads files some time after they are closed, so each consumer gets its
     // own mount. All temporary mounts count as one consumer: they share a mount among themselves,
     // but never with a job.
-    let exclusive_consumer = kind.is_write_back(spec).then(|| SHARED_CONSUMER_NAME.into());
+    let exclusive_consumer = kind.is_write_back(spec).then(|| TEMPORARY_MOUNTS_CONSUMER.into());
     let key = mount_key(spec, credentials.as_deref(), (exclusive_owner, exclusive_consumer));
     let directory = paths.volume_mounts().join(&key).to_string_lossy().into_owned();
     let cache_prefix = paths.volume_caches().join(&key).to_string_lossy().into_owned();
@@ -57,7 +57,7 @@ pub fn resolve_volume(
         .find(|(name, _)| spec.kind.strip_prefix("custom.") == Some(name))
         .map(|(_, path)| path.clone());
     let client_cgroup = cgroups
-        .create_cgroup(CLIENT_CGROUP, &CgroupLimits::default())
+        .create_cgroup(MOUNT_CLIENT_CGROUP, &CgroupLimits::default())
         .map_err(|error| error.to_string())?;
     let cgroup_dirs =
         client_cgroup.v2_directory().into_iter().chain(client_cgroup.v1_directories());

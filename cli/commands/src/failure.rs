@@ -13,7 +13,7 @@ use yard_sdk::{Error, ErrorKind};
 /// Exit codes of commands. `yard run` and `yard wait` may also exit with the job's exit code.
 pub mod exit {
     /// A general failure: the cluster refused the request, or a local operation failed.
-    pub const REFUSED: u8 = 1;
+    pub const FAILED: u8 = 1;
     /// The command line or the job file is invalid.
     pub const USAGE: u8 = 64;
     /// The named object does not exist.
@@ -39,7 +39,7 @@ pub struct Failure {
     /// The description of the problem; may have several lines.
     pub message: String,
     /// The suggested fix; empty if there is none.
-    pub hint: String,
+    pub fix: String,
     /// The stable error code, such as `Y2003`.
     pub error_code: Option<String>,
     /// For an invalid job, each problem with its field.
@@ -52,7 +52,7 @@ impl Failure {
         Failure {
             exit_code,
             message: message.into(),
-            hint: fix.into(),
+            fix: fix.into(),
             error_code: None,
             problems: Vec::new(),
         }
@@ -65,7 +65,7 @@ impl Failure {
 
     /// A failure of an operation on this machine. The message includes the error's chain of causes.
     pub fn local(error: &dyn std::error::Error, fix: impl Into<String>) -> Failure {
-        Failure::new(exit::REFUSED, format_error_chain(error), fix)
+        Failure::new(exit::FAILED, format_error_chain(error), fix)
     }
 
     /// One line of JSON, for `YARD_ERROR_FORMAT=json`.
@@ -79,7 +79,7 @@ impl Failure {
         };
         let Failure { error_code: code, message, problems, .. } = self.clone();
         let problems = problems.into_iter().map(to_json_problem).collect();
-        let yard_error = JsonError { code, message, fix: self.hint.clone(), problems };
+        let yard_error = JsonError { code, message, fix: self.fix.clone(), problems };
         format!("{}\n", to_value(ErrorLine { yard_error }))
     }
 
@@ -90,8 +90,8 @@ impl Failure {
             let _ = write!(text, "[{code}]");
         }
         let _ = write!(text, ": {}", sanitize(self.message.trim_end()));
-        if !self.hint.is_empty() {
-            let _ = write!(text, "\n  fix: {}", sanitize(&self.hint));
+        if !self.fix.is_empty() {
+            let _ = write!(text, "\n  fix: {}", sanitize(&self.fix));
         }
         if let Some(code) = &self.error_code {
             let _ = write!(text, "\n  more: yard explain {code}");
@@ -111,12 +111,12 @@ impl From<Error> for Failure {
             ErrorKind::Refused
             | ErrorKind::Local
             | ErrorKind::Incomplete
-            | ErrorKind::JobFailed => exit::REFUSED,
+            | ErrorKind::JobFailed => exit::FAILED,
         };
         Failure {
             exit_code,
             message: error.message,
-            hint: error.fix,
+            fix: error.fix,
             error_code: error.code,
             problems: error.problems,
         }
@@ -195,12 +195,12 @@ mod tests {
     }
 
     #[test]
-    fn disabled_user_and_inviting_admin_get_different_hints() {
+    fn fix_for_a_disabled_user_depends_on_who_calls() {
         let fix_for = |status| {
             let code = Some("Y2015".into());
             let message = "user ann is disabled".into();
             let refusal = Refusal { status, code, message };
-            Failure::from(ClientError::Denied(refusal)).hint
+            Failure::from(ClientError::Denied(refusal)).fix
         };
         // The disabled user calls.
         assert!(fix_for(yard_client::UNAUTHENTICATED).starts_with("log in again"));

@@ -134,7 +134,7 @@ pub fn confirm_by_typing(
     if result.is_ok() && answer.trim() == word {
         Ok(())
     } else {
-        Err(Failure::new(exit::REFUSED, "nothing was changed", ""))
+        Err(Failure::new(exit::FAILED, "nothing was changed", ""))
     }
 }
 
@@ -158,6 +158,6 @@ pub fn confirm(question: &str, skip_confirmation: bool) -> Result<(), Failure> {
     if result.is_ok() && matches!(answer.trim(), "y" | "Y" | "yes") {
         Ok(())
     } else {
-        Err(Failure::new(exit::REFUSED, "nothing was changed", ""))
+        Err(Failure::new(exit::FAILED, "nothing was changed", ""))
     }
 }

@@ -83,7 +83,7 @@ impl OutputWriter {
     }
 
     /// Waits until the queue has space for more bytes. Cancel-safe.
-    pub(crate) async fn ready(&mut self) {
+    pub(crate) async fn wait_for_space(&mut self) {
         let queued_bytes_total = self.queued_bytes_total;
         let has_space = |progress: &WriteProgress| {
             queued_bytes_total - progress.processed_bytes < QUEUE_BYTES_MAX
@@ -177,13 +177,13 @@ mod tests {
         writer.push(StdStream::Err, "first");
         writer.push(StdStream::Out, large_payload.clone());
         // The pipe is not read yet, so `wait_for_space` stays pending without blocking the runtime.
-        let wait_result = timeout(Duration::from_millis(50), writer.ready()).await;
+        let wait_result = timeout(Duration::from_millis(50), writer.wait_for_space()).await;
         assert!(wait_result.is_err(), "the queue must be full");
         let reader_thread = std::thread::spawn(move || {
             let mut received = Vec::new();
             stdout_reader.read_to_end(&mut received).map(|_| received)
         });
-        writer.ready().await;
+        writer.wait_for_space().await;
         writer.flush().await.unwrap();
         drop(writer);
         assert!(reader_thread.join().unwrap().unwrap() == large_payload);

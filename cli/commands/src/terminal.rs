@@ -17,7 +17,7 @@ use yard_proto::v1::TerminalSize;
 /// The most bytes that are read from standard input at a time.
 const CHUNK_BYTES: usize = 32 * 1024;
 /// How often to check whether the terminal may be read again, while another process is using it.
-const INPUT_OWNER_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const BUSY_TERMINAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The most chunks that may be read but not yet sent. Reading pauses while the queue is full.
 const QUEUE_LEN_MAX: usize = 8;
 
@@ -187,8 +187,8 @@ pub(crate) fn read_stdin_chunks(is_raw_mode: bool, mut on_chunk: impl FnMut(Vec<
     let is_shared_terminal = io::stdin().is_terminal() && !is_raw_mode;
     let mut buffer = [0; CHUNK_BYTES];
     loop {
-        if is_shared_terminal && !wait_for_input_and_check_owner() {
-            std::thread::sleep(INPUT_OWNER_POLL_INTERVAL);
+        if is_shared_terminal && !wait_for_input_and_check_may_read() {
+            std::thread::sleep(BUSY_TERMINAL_POLL_INTERVAL);
             continue;
         }
         match io::stdin().lock().read(&mut buffer) {
@@ -206,7 +206,7 @@ pub(crate) fn read_stdin_chunks(is_raw_mode: bool, mut on_chunk: impl FnMut(Vec<
 /// Waits for terminal input, and returns whether this process may read it. Returns false while this
 /// process is in the background, or while a pager such as `less` has turned off line mode to read
 /// single keys.
-fn wait_for_input_and_check_owner() -> bool {
+fn wait_for_input_and_check_may_read() -> bool {
     let stdin = io::stdin();
     let mut fds = [PollFd::new(&stdin, PollFlags::IN)];
     let _ = poll(&mut fds, None);

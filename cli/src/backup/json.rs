@@ -3,7 +3,7 @@
 
 use schemars::JsonSchema;
 use serde::Serialize;
-use yard_coordinator::backup::{BackupHead, Loss, Losses, Report};
+use yard_coordinator::backup::{BackupHeader, Loss, Losses, Report};
 use yard_present::text;
 
 /// A backup that was read completely.
@@ -70,7 +70,7 @@ struct AbsentData {
 }
 
 impl Backup {
-    pub(super) fn new(header: &BackupHead, report: &Report) -> Backup {
+    pub(super) fn new(header: &BackupHeader, report: &Report) -> Backup {
         let coordinators = header.coordinators.iter().cloned();
         Backup {
             cluster_id: header.cluster.to_string(),
@@ -82,7 +82,7 @@ impl Backup {
             nodes: header.node_count,
             has_secret_keys: header.has_sealing_keys,
             members: coordinators.map(|(id, address)| Coordinator { id: id.0, address }).collect(),
-            version: header.version.clone(),
+            version: header.program_version.clone(),
             feature_level: header.feature_level.0,
             format: report.format,
             complete: report.is_complete(),

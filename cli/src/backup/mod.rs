@@ -13,7 +13,7 @@ use yard_cli::failure::{Failure, exit};
 use yard_cli::input::read_new_passphrase;
 use yard_cli::output::{print_message, print_to_stdout};
 use yard_cli::session::Session;
-use yard_coordinator::Build;
+use yard_coordinator::BuildInfo;
 use yard_coordinator::backup::{self, BackupError};
 use yard_sdk::error::format_error_chain;
 
@@ -27,7 +27,7 @@ pub(crate) async fn run(global: &GlobalArgs, command: &SnapshotCommand) -> Resul
                 args.keys.then(|| read_new_passphrase(args.passphrase_file.as_deref()));
             let passphrase = passphrase.transpose()?;
             let result = save::save(&session, args, passphrase.as_deref().map(Vec::as_slice)).await;
-            session.remember_members();
+            session.cache_coordinators();
             result
         }
     }
@@ -42,7 +42,8 @@ async fn show(global: &GlobalArgs, path: &Path) -> Result<u8, Failure> {
     let size_bytes = file.metadata().map_or(0, |metadata| metadata.len());
     let mut progress = ProgressLine::start();
     let mut on_read = |read_bytes| progress.show_bytes_read("verifying", read_bytes, size_bytes);
-    let result = backup::verify((file, path), Build::CURRENT.feature_level_max, &mut on_read).await;
+    let result =
+        backup::verify((file, path), BuildInfo::CURRENT.feature_level_max, &mut on_read).await;
     drop(progress);
     let (description, report) = result.map_err(|error| unusable_backup_failure(&error))?;
     print_to_stdout(
@@ -53,8 +54,8 @@ async fn show(global: &GlobalArgs, path: &Path) -> Result<u8, Failure> {
     let hint = "save another backup; `yard coordinator restore` can restore the rest of this one";
     if let Some(offset) = report.first_damage_offset {
         let error = BackupError::Damaged { part: format!("the stored files, at byte {offset}") };
-        let message = view::with_missing_data(&error.to_string(), &report);
-        return Err(Failure { message, hint: hint.into(), ..unusable_backup_failure(&error) });
+        let message = view::append_missing_data_list(&error.to_string(), &report);
+        return Err(Failure { message, fix: hint.into(), ..unusable_backup_failure(&error) });
     }
     if !report.is_intact() {
         let failure = view::incomplete_failure("the backup is incomplete", &report, hint);
@@ -71,6 +72,6 @@ pub(crate) fn unusable_backup_failure(error: &BackupError) -> Failure {
     } else {
         "use another backup; nothing was changed"
     };
-    let failure = Failure::new(exit::REFUSED, format_error_chain(error), hint);
+    let failure = Failure::new(exit::FAILED, format_error_chain(error), hint);
     Failure { error_code: error.code().map(|code| code.to_string()), ..failure }
 }

@@ -16,8 +16,8 @@ use yard_cli::output::print_message;
 use yard_cli::session::Session;
 use yard_client::ClientError;
 use yard_common::ErrorCode;
-use yard_coordinator::Build;
-use yard_coordinator::backup::{self, BackupHead, FORMAT_CURRENT, Report};
+use yard_coordinator::BuildInfo;
+use yard_coordinator::backup::{self, BackupHeader, FORMAT_CURRENT, Report};
 use yard_present::text;
 use yard_proto::v1;
 use yard_runtime::atomic_file::AtomicFile;
@@ -43,7 +43,7 @@ pub(super) async fn save(
     }
     if path.symlink_metadata().is_ok() {
         let message = format!("{} already exists", path.display());
-        return Err(Failure::new(exit::REFUSED, message, hint));
+        return Err(Failure::new(exit::FAILED, message, hint));
     }
     let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty());
     let request = build_request(args, passphrase)?;
@@ -82,7 +82,7 @@ pub(super) async fn save(
     if !report.missing.is_empty() {
         print_message(&format!(
             "warning: {}",
-            view::with_missing_data("the backup is incomplete", &report)
+            view::append_missing_data_list("the backup is incomplete", &report)
         ));
     }
     if passphrase.is_some() && !header.has_sealing_keys {
@@ -90,7 +90,7 @@ pub(super) async fn save(
             "upgrade the coordinators; until then, copy their keys manually: docs/secrets.md";
         let message = "the backup was saved without the secret encryption keys: this cluster \
                        cannot export them";
-        return Err(Failure::new(exit::REFUSED, message, hint));
+        return Err(Failure::new(exit::FAILED, message, hint));
     }
     Ok(0)
 }
@@ -126,7 +126,7 @@ async fn wait_for_stop_signal() -> Failure {
         Err(error) => return Failure::local(&error, RETRY_HINT),
     };
     while signals.next().await != Signal::Stop {}
-    Failure::new(exit::REFUSED, "the backup was interrupted by a signal", RETRY_HINT)
+    Failure::new(exit::FAILED, "the backup was interrupted by a signal", RETRY_HINT)
 }
 
 /// Writes the backup to `file`, and verifies the bytes that reached the disk. Returns the backup's
@@ -135,11 +135,11 @@ async fn download_and_verify(
     session: &Session,
     (file, path): (&mut File, &Path),
     request: v1::SaveBackupRequest,
-) -> Result<(BackupHead, Report, u64), Failure> {
+) -> Result<(BackupHeader, Report, u64), Failure> {
     let write_failure = |error: std::io::Error| {
         let message = format!("cannot write {}: {error}", path.display());
         let hint = "no backup was saved; if the disk is full, free space or pass --no-copies";
-        Failure::new(exit::REFUSED, message, hint)
+        Failure::new(exit::FAILED, message, hint)
     };
     let mut chunks = open_backup_stream(session, request).await?;
     let mut progress = ProgressLine::start();
@@ -160,11 +160,11 @@ async fn download_and_verify(
     let _ = fadvise(&*file, 0, None, Advice::DontNeed);
     let mut on_read = |read_bytes| progress.show_bytes_read("verifying", read_bytes, size_bytes);
     let result =
-        backup::verify((&*file, path), Build::CURRENT.feature_level_max, &mut on_read).await;
+        backup::verify((&*file, path), BuildInfo::CURRENT.feature_level_max, &mut on_read).await;
     let (header, report) = result.map_err(|error| Failure::local(&error, RETRY_HINT))?;
     if let Some(offset) = report.first_damage_offset {
         let message = format!("{} is damaged at byte {offset} after writing it", path.display());
-        return Err(Failure::new(exit::REFUSED, message, "no backup was saved; check the disk"));
+        return Err(Failure::new(exit::FAILED, message, "no backup was saved; check the disk"));
     }
     Ok((header, report, size_bytes))
 }
@@ -189,5 +189,5 @@ async fn open_backup_stream(
 fn stream_failure(error: ClientError) -> Failure {
     let failure = Failure::from(error);
     let is_incomplete = failure.error_code == Some(ErrorCode::IncompleteBackup.to_string());
-    Failure { hint: if is_incomplete { INCOMPLETE_HINT } else { RETRY_HINT }.into(), ..failure }
+    Failure { fix: if is_incomplete { INCOMPLETE_HINT } else { RETRY_HINT }.into(), ..failure }
 }

@@ -4,14 +4,14 @@ use super::json::Backup;
 use std::path::Path;
 use yard_cli::failure::{Failure, exit};
 use yard_common::ErrorCode;
-use yard_coordinator::backup::{BackupHead, Report};
+use yard_coordinator::backup::{BackupHeader, Report};
 use yard_present::json::to_value;
 use yard_present::output::Item;
 use yard_present::text;
 use yard_present::view::format_fields;
 
 /// Summarizes a saved backup in one line.
-pub(crate) fn summary_line(header: &BackupHead, file: &Path) -> String {
+pub(crate) fn summary_line(header: &BackupHeader, file: &Path) -> String {
     let job_count = header.job_count;
     let unfinished_count = header.unfinished_job_count;
     let noun = if job_count == 1 { "job" } else { "jobs" };
@@ -21,11 +21,11 @@ pub(crate) fn summary_line(header: &BackupHead, file: &Path) -> String {
 }
 
 /// Formats a backup's header, which a restore shows before it reads the stored files.
-pub(crate) fn format_header(header: &BackupHead, secret_count: u64) -> String {
+pub(crate) fn format_header(header: &BackupHeader, secret_count: u64) -> String {
     format_fields(&header_rows(header, secret_count))
 }
 
-fn header_rows(header: &BackupHead, secret_count: u64) -> Vec<(&'static str, String)> {
+fn header_rows(header: &BackupHeader, secret_count: u64) -> Vec<(&'static str, String)> {
     let coordinators: Vec<String> =
         header.coordinators.iter().map(|(id, address)| format!("{id} at {address}")).collect();
     let secrets = match (header.has_sealing_keys, secret_count) {
@@ -43,12 +43,12 @@ fn header_rows(header: &BackupHead, secret_count: u64) -> Vec<(&'static str, Str
         ("nodes", header.node_count.to_string()),
         ("members", coordinators.join(", ")),
         ("secrets", secrets),
-        ("version", format!("{}, feature level {}", header.version, header.feature_level)),
+        ("version", format!("{}, feature level {}", header.program_version, header.feature_level)),
     ]
 }
 
 /// Describes a backup that was read completely, as text and as JSON.
-pub(crate) fn verified_backup_item(header: &BackupHead, report: &Report) -> Item {
+pub(crate) fn verified_backup_item(header: &BackupHeader, report: &Report) -> Item {
     let id = header.cluster.to_string();
     let mut rows = header_rows(header, report.secret_count);
     rows.push(("stored", stored_item_counts(report)));
@@ -84,7 +84,7 @@ pub(crate) fn omission_warnings(report: &Report) -> Vec<String> {
 }
 
 /// The [`omission_warnings`], and a warning if the backup has secrets without their keys.
-pub(crate) fn all_warnings(header: &BackupHead, report: &Report) -> Vec<String> {
+pub(crate) fn all_warnings(header: &BackupHeader, report: &Report) -> Vec<String> {
     let mut lines = omission_warnings(report);
     if report.secret_count > 0 && !header.has_sealing_keys {
         lines.push(format!(
@@ -97,7 +97,7 @@ pub(crate) fn all_warnings(header: &BackupHead, report: &Report) -> Vec<String> 
 }
 
 /// Appends the list of missing data, if any, to `sentence`.
-pub(crate) fn with_missing_data(sentence: &str, report: &Report) -> String {
+pub(crate) fn append_missing_data_list(sentence: &str, report: &Report) -> String {
     let list: String =
         report.missing.iter().map(|description| format!("\n  {description}")).collect();
     if list.is_empty() { sentence.into() } else { format!("{sentence}. These are missing:{list}") }
@@ -105,6 +105,6 @@ pub(crate) fn with_missing_data(sentence: &str, report: &Report) -> String {
 
 /// The failure for an incomplete backup: `sentence`, followed by the list of missing data.
 pub(crate) fn incomplete_failure(sentence: &str, report: &Report, hint: &str) -> Failure {
-    let failure = Failure::new(exit::REFUSED, with_missing_data(sentence, report), hint);
+    let failure = Failure::new(exit::FAILED, append_missing_data_list(sentence, report), hint);
     Failure { error_code: Some(ErrorCode::IncompleteBackup.to_string()), ..failure }
 }

@@ -10,15 +10,15 @@ use yard_cli::failure::{Failure, exit};
 use yard_cli::output::print_message;
 use yard_common::id::MemberId;
 use yard_coordinator::env::SystemEnv;
-use yard_coordinator::{Build, OfflineError};
+use yard_coordinator::{BuildInfo, OfflineError};
 use yard_sdk::error::format_error_chain;
 
 /// Records the new addresses in `args`, if any, and prints the addresses of all coordinators.
 pub(crate) async fn show_or_set_addresses(
     args: &CoordinatorAddressArgs,
-    build: Build,
+    build: BuildInfo,
 ) -> Result<u8, Failure> {
-    let options = load_options(&args.settings)?;
+    let options = load_options(&args.paths)?;
     // The key `None` stands for this coordinator.
     let new_addresses =
         args.addresses.iter().map(|(id, address)| (id.map(MemberId), address.clone()));
@@ -42,7 +42,7 @@ pub(crate) async fn show_or_set_addresses(
             OfflineError::Address(..) => "write HOST:PORT",
             _ => "",
         };
-        Failure::new(exit::REFUSED, format_error_chain(&error), hint)
+        Failure::new(exit::FAILED, format_error_chain(&error), hint)
     })?;
     // The Raft log has each coordinator's old address. An override is a new address that an
     // operator has set.

@@ -10,7 +10,7 @@ use yard_cli::args::{AgentJoinArgs, AgentRunArgs};
 use yard_cli::failure::{Failure, exit};
 use yard_cli::input::read_stdin_text;
 use yard_cli::output::print_message;
-use yard_coordinator::Build;
+use yard_coordinator::BuildInfo;
 use yard_runtime::identity::{Token, TokenKind};
 use yard_sdk::error::format_error_chain;
 
@@ -105,7 +105,7 @@ pub(crate) fn host_name() -> Result<String, Failure> {
 
 /// Runs the agent until a stop signal or a fatal error. The node's jobs keep running afterwards.
 /// `build` describes this version of the program.
-pub(crate) async fn run(args: &AgentRunArgs, build: Build) -> Result<u8, Failure> {
+pub(crate) async fn run(args: &AgentRunArgs, build: BuildInfo) -> Result<u8, Failure> {
     init_logging(args.log_json)?;
     let mut options = load_options(args.config.as_deref(), args.directory.as_deref())?;
     options.version = build.version.into();

@@ -15,7 +15,7 @@ use yard_cli::output::print_message;
 use yard_common::ErrorCode;
 use yard_coordinator::env::SystemEnv;
 use yard_coordinator::{
-    Build, EXIT_BAD_DATA_DIR, EXIT_FATAL, EXIT_VERSION_TOO_OLD, InitOptions, JoinError,
+    BuildInfo, EXIT_BAD_DATA_DIR, EXIT_FATAL, EXIT_VERSION_TOO_OLD, InitOptions, JoinError,
     JoinOptions, JoinOutcome, Options, ServeError, Service,
 };
 use yard_runtime::identity::{Token, TokenKind};
@@ -45,7 +45,7 @@ pub(super) fn load_options(args: &CoordinatorPathArgs) -> Result<Options, Failur
 
 /// The configuration of a new coordinator, and the address that it advertises.
 pub(super) fn options_and_address(args: &NewCoordinatorArgs) -> Result<(Options, String), Failure> {
-    let options = load_options(&args.settings)?;
+    let options = load_options(&args.paths)?;
     let address = match &args.address {
         Some(address) => address.clone(),
         None => format!("{}:{}", super::agent::host_name()?, options.listen.port()),
@@ -65,13 +65,13 @@ pub(crate) fn load_options_or_defaults(config_path: &Path) -> Result<Options, Fa
 /// Creates a cluster, and a context for its first administrator.
 pub(crate) async fn init(args: &CoordinatorInitArgs) -> Result<u8, Failure> {
     check_name(&args.name)?;
-    let options = load_options(&args.settings)?;
-    let config_dir = Environment::of_process().folder()?;
+    let options = load_options(&args.paths)?;
+    let config_dir = Environment::from_process().config_directory()?;
     let mut contexts = Contexts::load(&config_dir)?;
     if contexts.contexts.contains_key(&args.name) {
         let message = format!("context {:?} already exists", args.name);
         let hint = "give the cluster another name: --name NAME";
-        return Err(Failure::new(exit::REFUSED, message, hint));
+        return Err(Failure::new(exit::FAILED, message, hint));
     }
     let owner = owner_for_new_files(&options)?;
     let unix_login = &args.unix;
@@ -114,7 +114,7 @@ pub(crate) async fn create_cluster(
         address: address.to_string(),
         admin_name: admin.to_string(),
         admin_unix_login: unix_login,
-        build: Build::CURRENT,
+        build: BuildInfo::CURRENT,
     };
     create_parent_directory(data_dir)?;
     let result = yard_coordinator::init(options, Arc::new(SystemEnv)).await;
@@ -122,8 +122,8 @@ pub(crate) async fn create_cluster(
 }
 
 /// Runs `yard coordinator join`, which adds this machine to a cluster as a coordinator.
-pub(crate) async fn join(args: &CoordinatorJoinArgs, build: Build) -> Result<u8, Failure> {
-    let (options, address) = options_and_address(&args.place)?;
+pub(crate) async fn join(args: &CoordinatorJoinArgs, build: BuildInfo) -> Result<u8, Failure> {
+    let (options, address) = options_and_address(&args.new_coordinator)?;
     let token = match args.token.as_str() {
         "-" => read_stdin_text()?.trim().to_string(),
         token => token.to_string(),
@@ -161,7 +161,7 @@ pub(crate) async fn join_cluster(
     coordinator_addresses: Vec<String>,
     address: &str,
     retry_timeout: Duration,
-    build: Build,
+    build: BuildInfo,
 ) -> Result<JoinOutcome, Failure> {
     let new_token_hint = "ask an administrator for a new token: yard cluster token";
     let token = Token::parse_for(TokenKind::Member, token);
@@ -184,7 +184,7 @@ pub(crate) async fn join_cluster(
             JoinError::Refused(refusal)
                 if refusal.reason == ErrorCode::VersionTooOld.to_string() =>
             {
-                (exit::REFUSED, "the token is still valid")
+                (exit::FAILED, "the token is still valid")
             }
             JoinError::Refused(refusal)
                 if refusal.metadata.get("field").is_some_and(|field| field == "address") =>
@@ -201,7 +201,7 @@ pub(crate) async fn join_cluster(
                 "give the addresses of running coordinators, or wait longer with \
                      `--patience`",
             ),
-            _ => (exit::REFUSED, ""),
+            _ => (exit::FAILED, ""),
         };
         Failure::new(exit_code, format_error_chain(&error), hint)
     })
@@ -209,7 +209,7 @@ pub(crate) async fn join_cluster(
 
 /// Deletes the coordinator's data directory and sealing keys, after confirmation.
 pub(crate) fn reset(args: &CoordinatorResetArgs) -> Result<u8, Failure> {
-    let options = load_options(&args.settings)?;
+    let options = load_options(&args.paths)?;
     let data_dir = &options.data_dir;
     let to_failure = |error: yard_coordinator::ResetError| Failure::local(&error, "");
     let summary = yard_coordinator::inspect_data_dir(data_dir).map_err(to_failure)?;
@@ -263,7 +263,7 @@ pub(super) fn owner_for_new_files(options: &Options) -> Result<Option<Account>, 
     let owner = account::find(name)?;
     let missing_account_failure = || {
         let message = format!("there is no account {name} on this machine");
-        Failure::new(exit::REFUSED, message, "create it with `yard coordinator install`")
+        Failure::new(exit::FAILED, message, "create it with `yard coordinator install`")
     };
     owner.ok_or_else(missing_account_failure).map(Some)
 }
@@ -296,7 +296,7 @@ fn check_running_account(user: Option<&str>) -> Result<(), Failure> {
             let message = format!("the coordinator is configured to run as {name}");
             let hint =
                 format!("systemctl start {UNIT_NAME}; or sudo -u {name} yard coordinator run");
-            Err(Failure::new(exit::REFUSED, message, hint))
+            Err(Failure::new(exit::FAILED, message, hint))
         }
         // A failed account lookup must not keep the coordinator from starting.
         Ok(_) | Err(_) => Ok(()),
@@ -327,10 +327,10 @@ pub(crate) fn save_admin_context(
 }
 
 /// Runs the coordinator until a stop signal or a fatal error.
-pub(crate) async fn run(args: &CoordinatorRunArgs, build: Build) -> Result<u8, Failure> {
+pub(crate) async fn run(args: &CoordinatorRunArgs, build: BuildInfo) -> Result<u8, Failure> {
     yard_allocator::use_mimalloc();
     init_logging(args.log_json)?;
-    let mut options = load_options(&args.settings)?;
+    let mut options = load_options(&args.paths)?;
     if let Some(listen) = args.listen {
         options.listen = listen;
     }
@@ -376,7 +376,7 @@ fn fatal_error_to_failure(error: &ServeError) -> Failure {
         _ if error.is_bad_data_dir() => EXIT_BAD_DATA_DIR,
         _ if error.is_version_too_old() => EXIT_VERSION_TOO_OLD,
         ServeError::Fatal(_) | ServeError::TaskExited(_) => EXIT_FATAL,
-        _ => exit::REFUSED,
+        _ => exit::FAILED,
     };
     let hint = match error {
         ServeError::Identity(_) => {

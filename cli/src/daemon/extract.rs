@@ -15,17 +15,15 @@ pub(crate) fn extract(args: &CoordinatorExtractArgs) -> Result<u8, Failure> {
         let message =
             format!("{source} is not a coordinator's data directory, or you cannot read it");
         let hint = "give a directory such as /var/lib/yard/coordinator, and run as its owner";
-        return Err(Failure::new(exit::REFUSED, message, hint));
+        return Err(Failure::new(exit::FAILED, message, hint));
     }
     let stored_files = yard_coordinator::scan_stored_files(&args.directory);
     let stored_jobs = stored_files.jobs();
     let missing_jobs = args.job.iter().copied().map(JobId).filter(|job| !stored_jobs.contains(job));
     let missing_jobs: std::collections::BTreeSet<JobId> = missing_jobs.collect();
-    if !missing_jobs.is_empty()
-        || (stored_jobs.is_empty() && stored_files.unreadable_descriptions.is_empty())
-    {
+    if !missing_jobs.is_empty() || (stored_jobs.is_empty() && stored_files.read_errors.is_empty()) {
         stored_files
-            .unreadable_descriptions
+            .read_errors
             .iter()
             .for_each(|reason| print_message(&format!("warning: {reason}")));
         let jobs_text =
@@ -37,15 +35,12 @@ pub(crate) fn extract(args: &CoordinatorExtractArgs) -> Result<u8, Failure> {
     // Make the directory private, because the files belong to many users.
     std::fs::DirBuilder::new().mode(0o700).create(&args.to).map_err(|error| {
         let hint = "give --to the path of a new directory in an existing one";
-        Failure::new(exit::REFUSED, format!("cannot create {destination}: {error}"), hint)
+        Failure::new(exit::FAILED, format!("cannot create {destination}: {error}"), hint)
     })?;
     let is_selected = |job: JobId| args.job.is_empty() || args.job.contains(&job.0);
-    let ExtractionReport { jobs: extracted_jobs, missing: mut losses } =
+    let ExtractionReport { jobs: extracted_jobs, mut losses } =
         stored_files.extract(&args.to, is_selected);
-    stored_files
-        .unreadable_descriptions
-        .iter()
-        .for_each(|reason| losses.add(DataKind::Other, reason, []));
+    stored_files.read_errors.iter().for_each(|reason| losses.add(DataKind::Other, reason, []));
     if !extracted_jobs.is_empty() {
         print_message(&format!(
             "extracted the files of {} to {destination}",

@@ -10,7 +10,7 @@ use yard_cli::output::print_message;
 use yard_client::{Client, ClientError};
 use yard_common::id::PrincipalId;
 use yard_coordinator::env::SystemEnv;
-use yard_proto::convert::error::{Refused, VALID_FROM};
+use yard_proto::convert::error::{ErrorStatus, VALID_FROM_KEY};
 use yard_proto::v1;
 use yard_proto::v1::user_service_client::UserServiceClient;
 use yard_runtime::identity::{Identity, PrincipalKind};
@@ -21,14 +21,14 @@ use yard_sdk::error::format_error_chain;
 /// How many user ids are tried. Administrators are usually among the first users.
 const USER_IDS_TRIED_MAX: u32 = 256;
 /// The `valid_from_wall_ms` for a certificate that is valid from the current time.
-const VALID_FROM_NOW_WALL_MS: u64 = 0;
+const VALID_IMMEDIATELY: u64 = 0;
 
 /// Logs in as an administrator, with a certificate signed by the CA key of the local coordinator.
 pub(crate) async fn login(args: &CoordinatorLoginArgs) -> Result<u8, Failure> {
     check_name(&args.name)?;
-    let options = load_options(&args.settings)?;
+    let options = load_options(&args.paths)?;
     let address = args.address.clone().unwrap_or_else(|| local_address(options.listen).to_string());
-    let config_dir = Environment::of_process().folder()?;
+    let config_dir = Environment::from_process().config_directory()?;
     let mut contexts = Contexts::load(&config_dir)?;
     let (identity, user) =
         match find_administrator(&options.data_dir, &address, args.user.as_deref()).await? {
@@ -39,9 +39,7 @@ pub(crate) async fn login(args: &CoordinatorLoginArgs) -> Result<u8, Failure> {
                 return Err(Failure::new(exit::UNREACHABLE, message, hint));
             }
             // Without a leader, roles cannot be looked up. Use user 0, who created the cluster.
-            None => {
-                (issue_identity(&options.data_dir, PrincipalId(0), VALID_FROM_NOW_WALL_MS)?, None)
-            }
+            None => (issue_identity(&options.data_dir, PrincipalId(0), VALID_IMMEDIATELY)?, None),
         };
     let context_directory = contexts.add(&config_dir, &args.name, vec![address.clone()]);
     identity.save(&context_directory).map_err(|error| Failure::local(&error, ""))?;
@@ -82,7 +80,7 @@ async fn find_administrator(
     name: Option<&str>,
 ) -> Result<Option<(Identity, String)>, Failure> {
     for user_id in (0..USER_IDS_TRIED_MAX).map(PrincipalId) {
-        let mut identity = issue_identity(data_dir, user_id, VALID_FROM_NOW_WALL_MS)?;
+        let mut identity = issue_identity(data_dir, user_id, VALID_IMMEDIATELY)?;
         let mut result = call_who_am_i(address, &identity).await;
         // If the user's certificates were revoked while a clock was ahead, the revocation is dated
         // in the future, and so also covers new certificates. Issue one that is dated after the
@@ -112,7 +110,7 @@ async fn find_administrator(
         format!("no enabled administrator {name}")
     });
     let message = format!("there is {description} among the first {USER_IDS_TRIED_MAX} users");
-    Err(Failure::new(exit::REFUSED, message, "omit --user"))
+    Err(Failure::new(exit::FAILED, message, "omit --user"))
 }
 
 async fn call_who_am_i(
@@ -131,7 +129,7 @@ async fn fetch_valid_from_wall_ms(address: &str, identity: &Identity) -> Option<
     let channel = channel(address, &tls, any_coordinator).ok()?;
     let status = UserServiceClient::new(channel).who_am_i(v1::WhoAmIRequest {}).await.err()?;
     // The error's metadata has that time under the key `VALID_FROM`.
-    Refused::read(&status).metadata.get(VALID_FROM)?.parse().ok()
+    ErrorStatus::from_status(&status).metadata.get(VALID_FROM_KEY)?.parse().ok()
 }
 
 /// The address at which a server that listens on `listen` is reached from the same machine.

@@ -11,14 +11,14 @@ pub(crate) mod restore;
 
 use std::path::{Path, PathBuf};
 use yard_cli::failure::Failure;
-use yard_runtime::telemetry::{self, LogFormat};
+use yard_runtime::logging::{self, LogFormat};
 
 /// Starts logging for this process, as JSON or as text.
 fn init_logging(use_json: bool) -> Result<(), Failure> {
     let format = if use_json { LogFormat::Json } else { LogFormat::Text };
-    let options = telemetry::TelemetryOptions { format, filter: None };
-    let hint = format!("set {} to a filter such as info", telemetry::FILTER_VARIABLE);
-    telemetry::start(&options).map_err(|error| Failure::local(&error, hint))
+    let options = logging::LoggingOptions { format, filter: None };
+    let hint = format!("set {} to a filter such as info", logging::FILTER_VARIABLE);
+    logging::init(&options).map_err(|error| Failure::local(&error, hint))
 }
 
 /// The configuration file to read: `explicit_path`, or else `default_path` if that file exists.

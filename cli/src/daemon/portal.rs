@@ -4,7 +4,7 @@ use super::{absolute_path, find_config_file, init_logging};
 use std::path::Path;
 use yard_cli::args::PortalArgs;
 use yard_cli::failure::Failure;
-use yard_coordinator::Build;
+use yard_coordinator::BuildInfo;
 use yard_portal::config::Config;
 use yard_sdk::error::format_error_chain;
 
@@ -12,7 +12,7 @@ use yard_sdk::error::format_error_chain;
 pub(crate) const DEFAULT_CONFIG_PATH: &str = "/etc/yard/portal.toml";
 
 /// Runs the portal until it is stopped, or the cluster rejects its identity. Returns the exit code.
-pub(crate) async fn run(args: &PortalArgs, build: Build) -> Result<u8, Failure> {
+pub(crate) async fn run(args: &PortalArgs, build: BuildInfo) -> Result<u8, Failure> {
     init_logging(args.log_json)?;
     let file = find_config_file(args.config.as_deref(), DEFAULT_CONFIG_PATH).ok_or_else(|| {
         let hint = "pass --config FILE, or run `yard portal install`; `yard ui` needs no setup";

@@ -6,7 +6,7 @@ use yard_agent::service::Options as AgentOptions;
 use yard_cli::args::{ProviderArgs, ProviderTestArgs};
 use yard_cli::failure::{Failure, exit};
 use yard_cli::output::print_message;
-use yard_coordinator::Build;
+use yard_coordinator::BuildInfo;
 use yard_provider::config::Config;
 use yard_provider::conformance;
 use yard_provider::driver::DriverContext;
@@ -20,7 +20,7 @@ pub(crate) const DEFAULT_CONFIG_PATH: &str = "/etc/yard/provider.toml";
 const UNKNOWN_NODE_NAME: Option<&str> = None;
 
 /// Runs the provider until it is stopped, or the cluster rejects its identity.
-pub(crate) async fn run(args: &ProviderArgs, build: Build) -> Result<u8, Failure> {
+pub(crate) async fn run(args: &ProviderArgs, build: BuildInfo) -> Result<u8, Failure> {
     init_logging(args.log_json)?;
     let file = find_config_file(args.config.as_deref(), DEFAULT_CONFIG_PATH).ok_or_else(|| {
         let hint = "pass --config FILE, or create it: yard provider install --driver NAME";
@@ -56,7 +56,7 @@ pub(crate) async fn run_conformance_test(args: &ProviderTestArgs) -> Result<u8, 
         should_check_boot: !args.no_boot_check,
         step_timeout: std::time::Duration::from_millis(args.timeout.ms()),
     };
-    let refused_failure = |message: &str| Failure::new(exit::REFUSED, message, "");
+    let refused_failure = |message: &str| Failure::new(exit::FAILED, message, "");
     yard_runtime::files::ensure_private_directory(&config.directory)
         .map_err(|error| refused_failure(&format_error_chain(&error)))?;
     let test = conformance::ConformanceTest::new(
@@ -76,7 +76,7 @@ pub(crate) async fn run_conformance_test(args: &ProviderTestArgs) -> Result<u8, 
     let has_test_failed = result.is_err();
     if let Err(error) = run_until_signal(&mut signals, test.delete_vm(has_test_failed)).await {
         let fix = format!("the VM {} may still exist; delete it by hand", test.vm_name());
-        return Err(Failure::new(exit::REFUSED, &*error.message, fix));
+        return Err(Failure::new(exit::FAILED, &*error.message, fix));
     }
     result.map(|()| 0).map_err(|_| refused_failure("the test failed; no VM is left"))
 }
@@ -88,7 +88,7 @@ async fn run_until_signal(
 ) -> Result<(), ProviderError> {
     tokio::select! {
         result = steps => result,
-        _ = signals.next() => Err(yard_provider::error::invalid_error("interrupted")),
+        _ = signals.next() => Err(yard_provider::error::invalid_request_error("interrupted")),
     }
 }
 
@@ -113,7 +113,7 @@ pub(crate) fn read_config(file: &Path) -> Result<Config, Failure> {
 /// driver runs agents on this host, and uses the callbacks to clean up after them.
 pub(crate) fn driver_context(directory: &Path) -> Result<DriverContext, Failure> {
     Ok(DriverContext {
-        directory: directory.into(),
+        data_dir: directory.into(),
         program: agent::current_executable()?,
         kill_jobs,
         remove_agent,
@@ -135,7 +135,7 @@ pub(crate) fn kill_jobs(config_path: &Path) -> Result<(), String> {
 /// `config_path`.
 pub(crate) fn remove_agent(config_path: &Path) -> Result<(), String> {
     let options = agent_options(config_path)?;
-    options.detect_all_cgroups(UNKNOWN_NODE_NAME).remove_roots();
+    options.detect_all_cgroups(UNKNOWN_NODE_NAME).remove_agent_cgroups();
     yard_agent_base::tree::remove_data_directory(&options.data_dir)
         .map_err(|error| format_error_chain(&error))
 }

@@ -11,9 +11,9 @@ use yard_cli::args::CoordinatorRestoreArgs;
 use yard_cli::failure::{Failure, exit};
 use yard_cli::input::{confirm_by_typing, read_passphrase};
 use yard_cli::output::print_message;
-use yard_coordinator::backup::{self, RestoreContents, format_job_list, unreadable_secrets};
+use yard_coordinator::backup::{self, RestoreContents, format_job_list, secrets_without_key};
 use yard_coordinator::env::SystemEnv;
-use yard_coordinator::{Build, RestoreError, RestoreOptions, RestoreOutcome};
+use yard_coordinator::{BuildInfo, RestoreError, RestoreOptions, RestoreOutcome};
 use yard_present::text;
 use yard_runtime::seal::SealingKey;
 use yard_sdk::error::format_error_chain;
@@ -23,8 +23,11 @@ use yard_sdk::now_wall_ms;
 const LISTED_JOBS_MAX: usize = 10;
 
 /// Creates the data directory of a coordinator from a backup.
-pub(crate) async fn restore(args: &CoordinatorRestoreArgs, build: Build) -> Result<u8, Failure> {
-    let (options, address) = options_and_address(&args.place)?;
+pub(crate) async fn restore(
+    args: &CoordinatorRestoreArgs,
+    build: BuildInfo,
+) -> Result<u8, Failure> {
+    let (options, address) = options_and_address(&args.new_coordinator)?;
     // `file` is a backup file, or the data directory of a stopped coordinator.
     let backup = if args.file.is_dir() {
         read_data_directory(&args.file, build).await?
@@ -42,13 +45,13 @@ pub(crate) async fn restore(args: &CoordinatorRestoreArgs, build: Build) -> Resu
     let cluster = backup.head.cluster.to_string();
     confirm_by_typing("Restore this cluster from the backup?", &cluster, args.yes)?;
     let sealing_keys = decrypt_sealing_keys(&backup, args)?;
-    let unreadable_secret_names = unreadable_secrets(&backup, &sealing_keys, &keys_dir);
+    let unreadable_secret_names = secrets_without_key(&backup, &sealing_keys, &keys_dir);
     create_parent_directory(&data_dir)?;
     let options = RestoreOptions {
         data_dir: data_dir.clone(),
         address: address.clone(),
         build,
-        copy_source_dirs: args.copies_from.clone(),
+        previous_data_dirs: args.copies_from.clone(),
         allows_truncated: args.allow_truncated,
     };
     let size_bytes = args.file.metadata().map_or(0, |metadata| metadata.len());
@@ -125,7 +128,7 @@ fn report_missing_keys(backup: &RestoreContents, keys_dir: &Path) {
     let secrets = text::count(backup.secret_count(), "secret");
     let directory = keys_dir.display();
     let situation = format!("restoring {secrets} without the encryption keys");
-    print_message(&match unreadable_secrets(backup, &[], keys_dir).len() {
+    print_message(&match secrets_without_key(backup, &[], keys_dir).len() {
         0 => format!(
             "note: {situation}; {directory} has them. To include them in a backup, save it \
              with --keys"
@@ -149,18 +152,21 @@ fn decrypt_sealing_keys(
     let hint = "--no-keys restores everything except the secret encryption keys";
     let description = "the passphrase of the backup";
     let passphrase = read_passphrase(args.passphrase_file.as_deref(), description)
-        .map_err(|failure| Failure { hint: format!("{}; {hint}", failure.hint), ..failure })?;
+        .map_err(|failure| Failure { fix: format!("{}; {hint}", failure.fix), ..failure })?;
     let keys = backup.decrypt_sealing_keys(&passphrase);
-    keys.map_err(|error| Failure::new(exit::REFUSED, format_error_chain(&error), hint))
+    keys.map_err(|error| Failure::new(exit::FAILED, format_error_chain(&error), hint))
 }
 
 /// Reads the data directory of a stopped coordinator as a backup, without changing it.
-async fn read_data_directory(data_dir: &Path, build: Build) -> Result<RestoreContents, Failure> {
+async fn read_data_directory(
+    data_dir: &Path,
+    build: BuildInfo,
+) -> Result<RestoreContents, Failure> {
     let result =
         yard_coordinator::read_offline_contents(data_dir, Arc::new(SystemEnv), build).await;
     result.map_err(|error| {
         let hint = "give a backup file, or the data directory of a stopped coordinator";
-        Failure::new(exit::REFUSED, format_error_chain(&error), hint)
+        Failure::new(exit::FAILED, format_error_chain(&error), hint)
     })
 }
 
@@ -212,8 +218,8 @@ fn restore_failure(error: &RestoreError) -> Failure {
         RestoreError::Backup(error) => return unusable_backup_failure(error),
         RestoreError::OtherCluster(..) => "give --copies-from a previous data directory",
         RestoreError::Address(_) => "write --address HOST:PORT",
-        RestoreError::AtomicDir(_) => "give an empty or new directory with `--folder`",
+        RestoreError::UnusableDataDir(_) => "give an empty or new directory with `--folder`",
         _ => "",
     };
-    Failure::new(exit::REFUSED, format_error_chain(error), hint)
+    Failure::new(exit::FAILED, format_error_chain(error), hint)
 }

@@ -63,12 +63,12 @@ fn cgroups_of_node(layout: &Layout, node: &str) -> CgroupSupport {
 pub(super) fn remove(layout: &Layout, lock: DirectoryLock) -> Result<(), Failure> {
     let fix = "remove the directory as the user who owns it";
     for node in layout.nodes() {
-        cgroups_of_node(layout, &node).remove_roots();
+        cgroups_of_node(layout, &node).remove_agent_cgroups();
     }
     drop(lock);
     let result = yard_agent_base::tree::remove_data_directory(layout.root());
     result.map_err(|error| Failure::local(&error, fix))?;
-    let config_dir = Environment::of_process().folder()?;
+    let config_dir = Environment::from_process().config_directory()?;
     let mut contexts = Contexts::load(&config_dir)?;
     if let Some(context) = contexts.remove(CONTEXT_NAME) {
         contexts.save(&config_dir)?;

@@ -7,7 +7,7 @@ mod process;
 mod providers;
 mod up;
 
-pub(crate) use providers::start_for_pool;
+pub(crate) use providers::start_provider_for_pool;
 
 use layout::{FIRST_COORDINATOR, Layout};
 use schemars::JsonSchema;
@@ -18,7 +18,7 @@ use yard_cli::args::{DevArgs, DevCommand, GlobalArgs};
 use yard_cli::failure::{Failure, exit};
 use yard_cli::input::confirm;
 use yard_cli::output::{print_message, print_to_stdout};
-use yard_coordinator::Build;
+use yard_coordinator::BuildInfo;
 use yard_present::json::to_value;
 use yard_present::output::{Listing, Row, column};
 use yard_runtime::files::{self, DirectoryLock};
@@ -31,8 +31,12 @@ const CONTEXT_NAME: &str = "dev";
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs `yard dev`, or one of its subcommands.
-pub(crate) async fn dev(args: &DevArgs, global: &GlobalArgs, build: Build) -> Result<u8, Failure> {
-    let layout = Layout::for_current_user(&Environment::of_process())?;
+pub(crate) async fn run_command(
+    args: &DevArgs,
+    global: &GlobalArgs,
+    build: BuildInfo,
+) -> Result<u8, Failure> {
+    let layout = Layout::for_current_user(&Environment::from_process())?;
     match &args.command {
         None => run(&layout, args, build).await,
         Some(DevCommand::Status) => status(&layout, global),
@@ -49,7 +53,7 @@ pub(crate) async fn dev(args: &DevArgs, global: &GlobalArgs, build: Build) -> Re
             confirm("Stop the development cluster, and remove it with all of its jobs?", *yes)?;
             let lock = lock_cluster(&layout)?;
             down::stop(&layout).await?;
-            providers::remove_machine_cgroups(&layout).await?;
+            providers::remove_machine_agents(&layout).await?;
             down::remove(&layout, lock)?;
             Ok(0)
         }
@@ -64,7 +68,7 @@ fn lock_cluster(layout: &Layout) -> Result<DirectoryLock, Failure> {
 }
 
 /// Starts the cluster. Without `--detach`, then monitors it until Ctrl-C, and stops it.
-async fn run(layout: &Layout, args: &DevArgs, build: Build) -> Result<u8, Failure> {
+async fn run(layout: &Layout, args: &DevArgs, build: BuildInfo) -> Result<u8, Failure> {
     let startup_lock = lock_cluster(layout)?;
     let start_result = up::start(layout, args, build).await;
     drop(startup_lock);
@@ -86,7 +90,7 @@ async fn run(layout: &Layout, args: &DevArgs, build: Build) -> Result<u8, Failur
             () = sleep(POLL_INTERVAL) => report_exited_daemons(layout, &mut exited_daemons),
         }
         if !layout.exists()
-            || list_components(layout).iter().all(|(_, running_process)| running_process.is_none())
+            || list_daemons(layout).iter().all(|(_, running_process)| running_process.is_none())
         {
             print_message("the cluster was stopped");
             return Ok(0);
@@ -99,7 +103,7 @@ async fn run(layout: &Layout, args: &DevArgs, build: Build) -> Result<u8, Failur
 
 /// Reports each daemon that has exited. `exited_daemons` lists those already reported.
 fn report_exited_daemons(layout: &Layout, exited_daemons: &mut Vec<String>) {
-    for (name, running_process) in list_components(layout) {
+    for (name, running_process) in list_daemons(layout) {
         match running_process {
             Some(_) => exited_daemons.retain(|reported_name| *reported_name != name),
             None if exited_daemons.contains(&name) => {}
@@ -115,7 +119,7 @@ fn report_exited_daemons(layout: &Layout, exited_daemons: &mut Vec<String>) {
 
 /// The name of every daemon (a coordinator, a node's agent or a provider), with its process if it
 /// is running.
-fn list_components(layout: &Layout) -> Vec<(String, Option<process::DaemonProcess>)> {
+fn list_daemons(layout: &Layout) -> Vec<(String, Option<process::DaemonProcess>)> {
     let names = layout.coordinators().into_iter().chain(layout.nodes()).chain(layout.providers());
     let daemons = names.map(|name| {
         let running_process = process::find_running(&layout.pid_file(&name));
@@ -145,7 +149,7 @@ fn status(layout: &Layout, global: &GlobalArgs) -> Result<u8, Failure> {
         let hint = "start one: yard dev";
         return Err(Failure::new(exit::NOT_FOUND, "there is no development cluster", hint));
     }
-    let daemons = list_components(layout);
+    let daemons = list_daemons(layout);
     let rows = daemons.iter().map(|(name, running_process)| {
         let state = if running_process.is_some() { "running" } else { "stopped" };
         let pid = running_process.as_ref().map(|running_process| running_process.pid);

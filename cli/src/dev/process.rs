@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn process_counts_as_killed_from_sigkill_until_it_is_reaped() {
+    async fn sigkill_stays_pending_until_the_process_is_reaped() {
         let child = Command::new("sleep").arg("60").kill_on_drop(true).spawn().unwrap();
         let pid = child.id().unwrap() as i32;
         let daemon = DaemonProcess { pid, start_ticks: stat(pid).unwrap().start_ticks };

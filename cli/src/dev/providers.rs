@@ -49,16 +49,19 @@ pub(super) fn component_name(name: &str) -> String {
 
 /// Starts the provider `name` for a new or changed pool. Does nothing unless the command targets
 /// the development cluster, and `name` is one of [`PROVIDER_NAMES`].
-pub(crate) async fn start_for_pool(global: &GlobalArgs, name: &str) -> Result<(), Failure> {
+pub(crate) async fn start_provider_for_pool(
+    global: &GlobalArgs,
+    name: &str,
+) -> Result<(), Failure> {
     let Some(name) = PROVIDER_NAMES.into_iter().find(|known_name| *known_name == name) else {
         return Ok(());
     };
-    let environment = Environment::of_process();
+    let environment = Environment::from_process();
     let Ok(layout) = Layout::for_current_user(&environment) else { return Ok(()) };
-    let contexts = Contexts::load(&environment.folder()?)?;
+    let contexts = Contexts::load(&environment.config_directory()?)?;
     let context = global.context.as_deref();
     let address = global.address.as_deref();
-    let selected = contexts.choose(context, address, &environment)?;
+    let selected = contexts.select(context, address, &environment)?;
     let is_dev_cluster_selected = |dev_addresses: Vec<String>| {
         selected.context.addresses.iter().any(|address| dev_addresses.contains(address))
     };
@@ -120,7 +123,7 @@ pub(super) async fn stop(layout: &Layout, timeout: Duration) -> Result<usize, Fa
 
 /// Removes the cgroups and data directories of the agents on stopped `local` machines. The cgroups
 /// are outside the cluster's directory, so deleting that directory would leave them behind.
-pub(super) async fn remove_machine_cgroups(layout: &Layout) -> Result<(), Failure> {
+pub(super) async fn remove_machine_agents(layout: &Layout) -> Result<(), Failure> {
     let Some((vm_store, keys)) = open_vm_store(layout, "local")? else { return Ok(()) };
     for key in keys {
         let vm = vm_store.lock(&key).await.map_err(|error| provider_failure(&error.message))?;
@@ -158,7 +161,7 @@ async fn start(
     }
     files::ensure_private_directory(&directory).map_err(|error| Failure::local(&error, ""))?;
     // Open the driver first, so that a missing prerequisite is reported before registration.
-    let driver = config.driver_settings.open(&provider::driver_context(&directory)?);
+    let driver = config.driver_settings.create_driver(&provider::driver_context(&directory)?);
     let driver = driver.map_err(|error| provider_failure(&error.message))?;
     if should_register {
         if let Some(stale_daemon) = process::find_running(&layout.pid_file(&component)) {
@@ -175,7 +178,7 @@ async fn start(
         // Reboot stopped machines before the provider starts. Otherwise it would report them as
         // stopped, and the cluster would delete them with their outputs.
         for key in open_vm_store(layout, name)?.into_iter().flat_map(|(_, keys)| keys) {
-            if matches!(driver.get(&key).await, Ok(VmState::Stopped { .. }))
+            if matches!(driver.get_state(&key).await, Ok(VmState::Stopped { .. }))
                 && let Err(error) = driver.reboot(&key).await
             {
                 print_message(&format!(
@@ -211,7 +214,7 @@ async fn write_token(client: &Client, name: &str, directory: &Path) -> Result<()
         life_ms: up::TOKEN_LIFETIME_MS,
         ..Default::default()
     };
-    let token = client.service_token(request).await?.token.unwrap_or_default().text;
+    let token = client.call(request).await?.token.unwrap_or_default().text;
     files::write_durably(&directory.join(TOKEN_FILE), token.as_bytes(), files::PRIVATE_MODE)
         .map_err(|error| Failure::local(&error, ""))
 }
@@ -253,5 +256,5 @@ async fn wait_for_lock(layout: &Layout) -> Result<DirectoryLock, Failure> {
 }
 
 fn provider_failure(message: &str) -> Failure {
-    Failure::new(exit::REFUSED, message, "")
+    Failure::new(exit::FAILED, message, "")
 }

@@ -16,7 +16,7 @@ use yard_client::Client;
 use yard_common::format_duration;
 use yard_common::limits::LEASE_MS_DEFAULT;
 use yard_common::name::is_user_name;
-use yard_coordinator::Build;
+use yard_coordinator::BuildInfo;
 use yard_present::text;
 use yard_proto::v1;
 use yard_sdk::context::{Contexts, Environment};
@@ -67,14 +67,18 @@ struct AgentConfig {
 }
 
 /// Starts the cluster, and waits until its nodes are up.
-pub(super) async fn start(layout: &Layout, args: &DevArgs, build: Build) -> Result<(), Failure> {
-    let environment = Environment::of_process();
-    let config_dir = environment.folder()?;
+pub(super) async fn start(
+    layout: &Layout,
+    args: &DevArgs,
+    build: BuildInfo,
+) -> Result<(), Failure> {
+    let environment = Environment::from_process();
+    let config_dir = environment.config_directory()?;
     if !layout.exists() {
         create_cluster(layout, &config_dir).await?;
     }
     // A process can take a while to exit after `kill -9`, and must not be mistaken for running.
-    let daemons = super::list_components(layout).into_iter().filter_map(|(_, daemon)| daemon);
+    let daemons = super::list_daemons(layout).into_iter().filter_map(|(_, daemon)| daemon);
     for killed_daemon in daemons.filter(process::DaemonProcess::has_pending_sigkill) {
         killed_daemon.stop(START_TIMEOUT).await?;
     }
@@ -88,8 +92,11 @@ pub(super) async fn start(layout: &Layout, args: &DevArgs, build: Build) -> Resu
     }
     let context = contexts.contexts[CONTEXT_NAME].clone();
     let skips_cached_addresses = false;
-    let client_options =
-        context.options(context.load_identity()?, skips_cached_addresses, note_coordinator_wait);
+    let client_options = context.client_options(
+        context.load_identity()?,
+        skips_cached_addresses,
+        note_coordinator_wait,
+    );
     let client = Client::connect(&client_options)?;
     wait_for_leader(layout, &client).await?;
     add_coordinators(layout, args.coordinators.unwrap_or(1), &client, build).await?;
@@ -149,7 +156,7 @@ async fn add_coordinators(
     layout: &Layout,
     count: u16,
     client: &Client,
-    build: Build,
+    build: BuildInfo,
 ) -> Result<(), Failure> {
     let existing_coordinators = layout.coordinators();
     for component in (1..=count)
@@ -165,7 +172,7 @@ async fn add_coordinators(
         remove_incomplete_joins(client, &listen_address).await?;
         let request =
             v1::CreateMemberTokenRequest { life_ms: TOKEN_LIFETIME_MS, ..Default::default() };
-        let token = client.member_token(request).await?.token.unwrap_or_default().text;
+        let token = client.call(request).await?.token.unwrap_or_default().text;
         let data_dir = layout.data_dir(&component);
         let lease_ms = layout.coordinator_options(FIRST_COORDINATOR)?.longest_lease.lease_ms();
         let longest_lease_ms = (lease_ms != LEASE_MS_DEFAULT).then_some(lease_ms);
@@ -300,7 +307,7 @@ async fn ensure_joined(layout: &Layout, node: &str, client: &Client) -> Result<(
         life_ms: TOKEN_LIFETIME_MS,
         ..Default::default()
     };
-    let token = client.join_token(request).await?.token.unwrap_or_default().text;
+    let token = client.call(request).await?.token.unwrap_or_default().text;
     let addresses = options.coordinators.clone();
     agent::join_cluster(&options, &token, addresses, node.to_string(), START_TIMEOUT).await?;
     Ok(())
@@ -371,7 +378,7 @@ pub(super) fn fail_if_exited_or_timed_out(
     let message =
         format!("{problem}; its log ends with\n{}", layout.log_tail(component, line_count));
     Err(Failure::new(
-        exit::REFUSED,
+        exit::FAILED,
         message,
         format!("see {}", layout.log_file(component).display()),
     ))
@@ -395,7 +402,7 @@ fn reserve_free_port(seed: u64, reserved_addresses: &[String]) -> Result<SocketA
         // exits.
         .find(|address| UdpSocket::bind(address).map(std::mem::forget).is_ok());
     free_address
-        .ok_or_else(|| Failure::new(exit::REFUSED, "cannot find a free port on 127.0.0.1", ""))
+        .ok_or_else(|| Failure::new(exit::FAILED, "cannot find a free port on 127.0.0.1", ""))
 }
 
 #[cfg(test)]

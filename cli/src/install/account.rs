@@ -75,12 +75,12 @@ pub(super) fn create(root: &Path, name: &str, home: &Path) -> Result<StepOutcome
     }
     let stderr = String::from_utf8_lossy(&output.stderr).trim().to_string();
     let hint = "create the account manually, and pass it with --user NAME";
-    Err(Failure::new(exit::REFUSED, format!("cannot create the account {name}: {stderr}"), hint))
+    Err(Failure::new(exit::FAILED, format!("cannot create the account {name}: {stderr}"), hint))
 }
 
 fn spawn_failure(program: &str, error: &io::Error) -> Failure {
     let hint = "install the program, or add its directory to PATH";
-    Failure::new(exit::REFUSED, format!("cannot run {program}: {error}"), hint)
+    Failure::new(exit::FAILED, format!("cannot run {program}: {error}"), hint)
 }
 
 /// Makes `owner` the owner of a private directory that this process created, and of its contents.

@@ -28,7 +28,7 @@ const NFT_PATH: &str = "/usr/sbin/nft";
 const METADATA_ADDRESSES: [&str; 3] = ["169.254.169.254", "fd00:ec2::254", "fd20:ce::254"];
 
 /// Whether an earlier installation has added the rule.
-pub(super) fn is_installed(root: &Path) -> bool {
+pub(super) fn is_rule_installed(root: &Path) -> bool {
     root.join(UNITS_DIR.trim_start_matches('/')).join(UNIT_NAME).exists()
 }
 
@@ -41,7 +41,7 @@ pub(super) fn rule_install_steps(
 ) -> Result<Vec<Step>, Failure> {
     if changes_this_machine(args) && !Path::new(NFT_PATH).exists() {
         let message = format!("cannot restrict the metadata service: {NFT_PATH} does not exist");
-        return Err(Failure::new(exit::REFUSED, message, "install the package nftables"));
+        return Err(Failure::new(exit::FAILED, message, "install the package nftables"));
     }
     let unit_path = Path::new(UNITS_DIR).join(UNIT_NAME);
     Ok(vec![

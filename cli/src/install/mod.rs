@@ -33,7 +33,7 @@ use unit::UnitPaths;
 use yard_cli::args::InstallArgs;
 use yard_cli::failure::{Failure, exit};
 use yard_cli::output::{print_message, print_to_stdout};
-use yard_runtime::config::template;
+use yard_runtime::config::render_template;
 
 /// The path at which the executable is installed.
 const PROGRAM_PATH: &str = "/usr/local/bin/yard";
@@ -89,16 +89,16 @@ impl Daemon {
 /// that of a machine image.
 struct InstallPaths {
     /// The path on the machine that will run the daemon.
-    target: PathBuf,
+    on_installed_machine: PathBuf,
     /// The path at which this process accesses the file.
-    local: PathBuf,
+    below_root: PathBuf,
 }
 
 /// The paths of `explicit_path`, or else of `default_path`, in an installation below `root`.
 fn install_paths(root: &Path, explicit_path: Option<&PathBuf>, default_path: &str) -> InstallPaths {
     let target = explicit_path.map_or(Path::new(default_path), PathBuf::as_path).to_path_buf();
     let local = root.join(target.strip_prefix("/").unwrap_or(&target));
-    InstallPaths { target, local }
+    InstallPaths { on_installed_machine: target, below_root: local }
 }
 
 /// Requires root privileges to change this machine. Any user may install into an image.
@@ -116,19 +116,20 @@ fn check_privileges(root: &Path) -> Result<(), Failure> {
 
 /// Installs an agent.
 pub(crate) fn install_agent(args: &InstallArgs) -> Result<u8, Failure> {
-    let InstallPaths { target: config_path, local: local_config_path } =
+    let InstallPaths { on_installed_machine: config_path, below_root: local_config_path } =
         install_paths(&args.root, args.config.as_ref(), agent::DEFAULT_CONFIG_PATH);
     let options = agent::load_options_or_defaults(&local_config_path)?;
     let program = Path::new(PROGRAM_PATH);
     let paths = UnitPaths {
         program,
         config_path: &config_path,
-        directory: &options.data_dir,
+        data_dir: &options.data_dir,
         keys_dir: None,
     };
     let header = "Agent configuration. Each setting is shown with its default. To change one, \
          uncomment it and run: systemctl restart yard-agent";
-    let config_text = template(header, &yard_agent::service::Options::describe_settings(), &[]);
+    let config_text =
+        render_template(header, &yard_agent::service::Options::describe_settings(), &[]);
     let steps = vec![
         Step::CopyExecutable(program.into()),
         Step::WriteFile { path: config_path.clone(), text: config_text, keep_existing: true },
@@ -152,7 +153,7 @@ pub(crate) fn install_agent(args: &InstallArgs) -> Result<u8, Failure> {
 
 /// Installs a coordinator.
 pub(crate) fn install_coordinator(args: &InstallArgs, user: Option<&str>) -> Result<u8, Failure> {
-    let InstallPaths { target: config_path, local: local_config_path } =
+    let InstallPaths { on_installed_machine: config_path, below_root: local_config_path } =
         install_paths(&args.root, args.config.as_ref(), coordinator::DEFAULT_CONFIG_PATH);
     let is_new_config = !local_config_path.exists();
     let options = coordinator::load_options_or_defaults(&local_config_path)?;
@@ -172,11 +173,12 @@ pub(crate) fn install_coordinator(args: &InstallArgs, user: Option<&str>) -> Res
     let program = Path::new(PROGRAM_PATH);
     let directory = &options.data_dir;
     let keys_dir = Some(options.keys_dir.as_path());
-    let paths = UnitPaths { program, config_path: &config_path, directory, keys_dir };
+    let paths = UnitPaths { program, config_path: &config_path, data_dir: directory, keys_dir };
     let header = "Coordinator configuration. Each setting is shown with its default. To change \
                   one, uncomment it and run: systemctl restart yard-coordinator";
     let overrides = [("user", user.as_str())];
-    let config_text = template(header, &yard_coordinator::Options::describe_settings(), &overrides);
+    let config_text =
+        render_template(header, &yard_coordinator::Options::describe_settings(), &overrides);
     let parent_dir = options.data_dir.parent().unwrap_or(Path::new("/")).to_path_buf();
     let unit_text = unit::coordinator_unit(paths, &user, options.listen.port());
     let steps = vec![
@@ -220,7 +222,7 @@ fn apply_or_print_steps(
     steps: Vec<Step>,
 ) -> Result<Option<bool>, Failure> {
     unit::check_path(paths.config_path)?;
-    unit::check_path(paths.directory)?;
+    unit::check_path(paths.data_dir)?;
     paths.keys_dir.map_or(Ok(()), unit::check_path)?;
     let plan = InstallPlan { root: args.root.clone(), steps };
     if args.dry_run {
@@ -377,14 +379,14 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let path = root.path().join("x.toml");
         let settings = yard_agent::service::Options::describe_settings();
-        fs::write(&path, template("x", &settings, &[])).unwrap();
+        fs::write(&path, render_template("x", &settings, &[])).unwrap();
         let program = "p";
         let agent_options = yard_agent::service::Options::read(&path, program.into()).unwrap();
         let defaults =
             yard_agent::service::Options::new("/var/lib/yard/agent".into(), program.into());
         assert_eq!(agent_options, defaults);
         let settings = yard_coordinator::Options::describe_settings();
-        fs::write(&path, template("x", &settings, &[("user", "yard")])).unwrap();
+        fs::write(&path, render_template("x", &settings, &[("user", "yard")])).unwrap();
         let coordinator_options = yard_coordinator::Options::read(&path).unwrap();
         assert_eq!(coordinator_options.user.as_deref(), Some("yard"));
     }

@@ -7,7 +7,7 @@ use std::path::Path;
 use yard_cli::args::{PortalInstallArgs, UninstallArgs};
 use yard_cli::failure::Failure;
 use yard_portal::config::{Config, DEFAULT_DIRECTORY};
-use yard_runtime::config::template;
+use yard_runtime::config::render_template;
 
 /// Installs the portal as a service.
 pub(crate) fn install_portal(args: &PortalInstallArgs) -> Result<u8, Failure> {
@@ -15,7 +15,7 @@ pub(crate) fn install_portal(args: &PortalInstallArgs) -> Result<u8, Failure> {
     // With `--root`, the files are installed below another root directory, such as a mounted disk
     // image: `target` is the path as the installed machine will see it, and `local` is the same
     // path below `--root`.
-    let InstallPaths { target: config_path, local: local_config_path } =
+    let InstallPaths { on_installed_machine: config_path, below_root: local_config_path } =
         install_paths(&install_args.root, install_args.config.as_ref(), DEFAULT_CONFIG_PATH);
     let url = args.url.as_ref().map(ToString::to_string);
     let (new_config_text, coordinators, directory) = if local_config_path.exists() {
@@ -32,7 +32,7 @@ pub(crate) fn install_portal(args: &PortalInstallArgs) -> Result<u8, Failure> {
         })?;
         let header = "Portal configuration. Each setting is shown with its default. To change one, \
                     uncomment it and run: systemctl restart yard-portal";
-        let text = template(header, &Config::settings(), &[("url", &url)]);
+        let text = render_template(header, &Config::settings(), &[("url", &url)]);
         (Some(text), Vec::new(), DEFAULT_DIRECTORY.into())
     };
     let service = ServiceDescription {
@@ -41,7 +41,7 @@ pub(crate) fn install_portal(args: &PortalInstallArgs) -> Result<u8, Failure> {
         new_config_text,
         coordinators,
         is_config_complete: true,
-        runs_machines: false,
+        runs_machines_on_this_host: false,
         directory,
     };
     let extra_steps = Vec::new();
@@ -51,8 +51,8 @@ pub(crate) fn install_portal(args: &PortalInstallArgs) -> Result<u8, Failure> {
 /// Removes the portal service from this machine.
 pub(crate) fn uninstall_portal(args: &UninstallArgs) -> Result<u8, Failure> {
     check_privileges(Path::new("/"))?;
-    let config_path =
-        install_paths(Path::new("/"), args.config.as_ref(), DEFAULT_CONFIG_PATH).target;
+    let config_path = install_paths(Path::new("/"), args.config.as_ref(), DEFAULT_CONFIG_PATH)
+        .on_installed_machine;
     let directory = if config_path.exists() {
         read_config(&config_path)?.directory
     } else {

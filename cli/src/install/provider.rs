@@ -8,13 +8,13 @@ use yard_cli::args::{ProviderInstallArgs, UninstallArgs};
 use yard_cli::failure::{Failure, exit};
 use yard_cli::output::print_message;
 use yard_provider::config::{Config, DEFAULT_DIRECTORY, driver_names};
-use yard_runtime::config::template;
+use yard_runtime::config::render_template;
 
 /// Installs a provider service.
 pub(crate) fn install_provider(args: &ProviderInstallArgs) -> Result<u8, Failure> {
     let install_args = &args.service.install;
     // With `--root`, the provider is installed into a machine image that is mounted there.
-    let InstallPaths { target: config_path, local: config_path_below_root } =
+    let InstallPaths { on_installed_machine: config_path, below_root: config_path_below_root } =
         install_paths(&install_args.root, install_args.config.as_ref(), DEFAULT_CONFIG_PATH);
     let (new_config_text, config) = if config_path_below_root.exists() {
         let config = read_config(&config_path_below_root)?;
@@ -33,7 +33,7 @@ pub(crate) fn install_provider(args: &ProviderInstallArgs) -> Result<u8, Failure
     // other accounts on this host from reaching it.
     let metadata_host = config.as_ref().and_then(|config| config.driver_settings.metadata_host());
     let should_restrict_metadata =
-        args.restrict_metadata || metadata::is_installed(&install_args.root);
+        args.restrict_metadata || metadata::is_rule_installed(&install_args.root);
     let mut firewall_steps = Vec::new();
     if should_restrict_metadata {
         let user = service::account_name(&args.service, Daemon::Provider)?;
@@ -47,7 +47,7 @@ pub(crate) fn install_provider(args: &ProviderInstallArgs) -> Result<u8, Failure
         new_config_text,
         coordinators: config.as_ref().map_or(Vec::new(), |config| config.coordinators.clone()),
         is_config_complete: config.is_some(),
-        runs_machines: config
+        runs_machines_on_this_host: config
             .as_ref()
             .is_some_and(|config| config.driver_settings.runs_machines_on_this_host()),
         directory: config.map_or(DEFAULT_DIRECTORY.into(), |config| config.directory),
@@ -71,17 +71,17 @@ fn render_new_config(args: &ProviderInstallArgs) -> Result<String, Failure> {
     };
     let header = "Provider configuration. Each setting is shown with its default. To change one, \
          uncomment it and run: systemctl restart yard-provider";
-    Ok(template(header, &Config::describe_settings(driver), &[("driver", driver)]))
+    Ok(render_template(header, &Config::describe_settings(driver), &[("driver", driver)]))
 }
 
 /// Removes the provider service from this machine.
 pub(crate) fn uninstall_provider(args: &UninstallArgs) -> Result<u8, Failure> {
     check_privileges(Path::new("/"))?;
-    let config_path =
-        install_paths(Path::new("/"), args.config.as_ref(), DEFAULT_CONFIG_PATH).target;
+    let config_path = install_paths(Path::new("/"), args.config.as_ref(), DEFAULT_CONFIG_PATH)
+        .on_installed_machine;
     let data_dir = configured_data_dir(&config_path)?;
     let machine_count = yard_provider::host::count_machines(&data_dir)
-        .map_err(|error| Failure::new(exit::REFUSED, error.message, ""))?;
+        .map_err(|error| Failure::new(exit::FAILED, error.message, ""))?;
     if machine_count > 0 {
         let message =
             format!("cannot uninstall the provider: this host has {machine_count} machines");
@@ -90,9 +90,9 @@ pub(crate) fn uninstall_provider(args: &UninstallArgs) -> Result<u8, Failure> {
              kill their processes and remove {}",
             data_dir.join("vms").display()
         );
-        return Err(Failure::new(exit::REFUSED, message, hint));
+        return Err(Failure::new(exit::FAILED, message, hint));
     }
-    if metadata::is_installed(Path::new("/")) {
+    if metadata::is_rule_installed(Path::new("/")) {
         print_message(metadata::RULE_KEPT_NOTE);
     }
     let consequence = "unless another instance runs, its pools can no longer create or delete VMs";
@@ -143,7 +143,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let root = root.path();
         let config_path = root.join("etc/yard/provider.toml");
-        assert!(install_into_image(root, None).unwrap_err().hint.contains("local|command|qemu"));
+        assert!(install_into_image(root, None).unwrap_err().fix.contains("local|command|qemu"));
         let unit = install_into_image(root, Some("qemu")).unwrap();
         assert!(unit.contains("\nKillMode=process\n") && unit.contains("\nUser=yard-provider\n"));
         assert_eq!(read_config(&config_path).unwrap().coordinators, ["head:7100"]);

@@ -16,15 +16,15 @@ use yard_cli::output::print_message;
 pub(crate) fn uninstall_agent(args: &UninstallArgs, force: bool) -> Result<u8, Failure> {
     let system_root = Path::new("/");
     check_privileges(system_root)?;
-    let config_path =
-        install_paths(system_root, args.config.as_ref(), agent::DEFAULT_CONFIG_PATH).target;
+    let config_path = install_paths(system_root, args.config.as_ref(), agent::DEFAULT_CONFIG_PATH)
+        .on_installed_machine;
     let options = agent::load_options_or_defaults(&config_path)?;
     let data_dir = &options.data_dir;
     let node_busy_failure = |count: usize| {
         let message =
             format!("cannot uninstall the agent: {count} assignments are running on this node");
         let hint = "run yard node drain NAME --wait first, or kill them with --force";
-        Failure::new(exit::REFUSED, message, hint)
+        Failure::new(exit::FAILED, message, hint)
     };
     let running_count = count_running_assignments(data_dir)?;
     if running_count > 0 && !force {
@@ -71,7 +71,7 @@ pub(crate) fn uninstall_agent(args: &UninstallArgs, force: bool) -> Result<u8, F
     }
     yard_agent::kill_file_server(data_dir);
     // No assignment is running now, so the cgroups are empty.
-    cgroups.remove_roots();
+    cgroups.remove_agent_cgroups();
     remove_unit(Daemon::Agent)?;
     remove_file_if_exists(Path::new(super::LOGIND_CONFIG_PATH))?;
     purge_if_requested_and_report(args, &config_path, data_dir)
@@ -82,7 +82,8 @@ pub(crate) fn uninstall_coordinator(args: &UninstallArgs) -> Result<u8, Failure>
     let system_root = Path::new("/");
     check_privileges(system_root)?;
     let config_path =
-        install_paths(system_root, args.config.as_ref(), coordinator::DEFAULT_CONFIG_PATH).target;
+        install_paths(system_root, args.config.as_ref(), coordinator::DEFAULT_CONFIG_PATH)
+            .on_installed_machine;
     let options = coordinator::load_options_or_defaults(&config_path)?;
     let data_dir = &options.data_dir;
     let unit_path = Daemon::Coordinator.unit_file();

@@ -32,7 +32,7 @@ pub(super) struct ServiceDescription {
     pub(super) directory: PathBuf,
     /// Whether the service is a provider whose machines are its own child processes. They must
     /// outlive the service.
-    pub(super) runs_machines: bool,
+    pub(super) runs_machines_on_this_host: bool,
 }
 
 /// The Unix account of a service: `--user`, or else the account in its installed unit, or else the
@@ -41,7 +41,8 @@ pub(super) fn account_name(args: &ServiceInstallArgs, daemon: Daemon) -> Result<
     let explicit_path = None;
     // `local` is the path below `--root`.
     let installed_unit_path =
-        super::install_paths(&args.install.root, explicit_path, &unit_path_string(daemon)).local;
+        super::install_paths(&args.install.root, explicit_path, &unit_path_string(daemon))
+            .below_root;
     let installed_unit = std::fs::read_to_string(installed_unit_path).unwrap_or_default();
     let installed_user = installed_unit.lines().find_map(|line| line.strip_prefix("User="));
     let user = args.user.as_deref().or(installed_user).unwrap_or(daemon.unit_name()).to_string();
@@ -61,7 +62,7 @@ pub(super) fn install(
         config_path,
         is_config_complete,
         directory,
-        runs_machines,
+        runs_machines_on_this_host: runs_machines,
         ..
     } = service;
     let user = account_name(args, daemon)?;
@@ -77,7 +78,7 @@ pub(super) fn install(
     }
     let program = Path::new(PROGRAM_PATH);
     let paths =
-        UnitPaths { program, config_path: &config_path, directory: &directory, keys_dir: None };
+        UnitPaths { program, config_path: &config_path, data_dir: &directory, keys_dir: None };
     let unit = unit::service_unit(paths, daemon.unit_name(), &user, runs_machines);
     let mut steps = vec![
         Step::CreateAccount { name: user.clone(), home: directory.clone() },
@@ -129,7 +130,7 @@ fn configuration_step(
     }
     let unused_default_path = "";
     let local_path =
-        super::install_paths(&args.install.root, Some(&path), unused_default_path).local;
+        super::install_paths(&args.install.root, Some(&path), unused_default_path).below_root;
     let bytes = std::fs::read(local_path).map_err(|error| Failure::local(&error, ""))?;
     let text = yard_common::decode::to_text(&bytes)
         .map_err(|error| Failure::usage(format!("{}: {}", path.display(), error.message), ""))?;

@@ -14,7 +14,7 @@ pub(super) fn check_running() -> Result<(), Failure> {
     } else {
         let hint = "start `yard coordinator run` or `yard agent run` with this machine's \
                  service manager; --root DIR installs into an image";
-        Err(Failure::new(exit::REFUSED, "systemd is not running on this machine", hint))
+        Err(Failure::new(exit::FAILED, "systemd is not running on this machine", hint))
     }
 }
 
@@ -33,7 +33,7 @@ pub(super) fn systemctl(arguments: &[&str]) -> Result<(), Failure> {
     let command_line = format!("systemctl {}", arguments.join(" "));
     let result = Command::new("systemctl").args(arguments).stdin(Stdio::null()).output();
     let output = result.map_err(|error| {
-        Failure::new(exit::REFUSED, format!("cannot run systemctl: {error}"), "")
+        Failure::new(exit::FAILED, format!("cannot run systemctl: {error}"), "")
     })?;
     if output.status.success() {
         return Ok(());
@@ -45,5 +45,5 @@ pub(super) fn systemctl(arguments: &[&str]) -> Result<(), Failure> {
         }
         _ => String::new(),
     };
-    Err(Failure::new(exit::REFUSED, format!("{command_line}: {stderr}"), hint))
+    Err(Failure::new(exit::FAILED, format!("{command_line}: {stderr}"), hint))
 }

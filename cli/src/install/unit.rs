@@ -14,7 +14,7 @@ pub(super) struct UnitPaths<'a> {
     /// The daemon's configuration file.
     pub(super) config_path: &'a Path,
     /// The daemon's data directory.
-    pub(super) directory: &'a Path,
+    pub(super) data_dir: &'a Path,
     /// The directory of a coordinator's sealing keys; `None` for other daemons.
     pub(super) keys_dir: Option<&'a Path>,
 }
@@ -42,7 +42,7 @@ pub(super) fn check_path(path: &Path) -> Result<(), Failure> {
 /// The unit of an agent. The agent runs as root, because it starts processes for all users. The
 /// unit has no sandbox options, because jobs would inherit them.
 pub(super) fn agent_unit(paths: UnitPaths<'_>) -> String {
-    let UnitPaths { program, config_path, directory, .. } = paths;
+    let UnitPaths { program, config_path, data_dir: directory, .. } = paths;
     let program = program.display();
     let config_path = config_path.display();
     let node_file = directory.join("identity/node");
@@ -93,7 +93,7 @@ WantedBy=multi-user.target
 
 /// The unit of a coordinator, which is sandboxed to its directories and the network.
 pub(super) fn coordinator_unit(paths: UnitPaths<'_>, user: &str, port: u16) -> String {
-    let UnitPaths { program, config_path, directory, keys_dir } = paths;
+    let UnitPaths { program, config_path, data_dir: directory, keys_dir } = paths;
     let program = program.display();
     let config_path = config_path.display();
     let data_dir = directory.display();
@@ -175,7 +175,7 @@ pub(super) fn service_unit(
     user: &str,
     runs_machines: bool,
 ) -> String {
-    let UnitPaths { program, config_path, directory, .. } = paths;
+    let UnitPaths { program, config_path, data_dir: directory, .. } = paths;
     let command = unit_name.trim_start_matches("yard-");
     // `StateDirectory=` makes systemd set the directory's owner when the service starts. An install
     // into an image cannot set the owner itself.
@@ -272,7 +272,7 @@ mod tests {
         UnitPaths {
             program: Path::new("/usr/local/bin/yard"),
             config_path: Path::new("/etc/yard/x.toml"),
-            directory: Path::new("/var/lib/yard/x"),
+            data_dir: Path::new("/var/lib/yard/x"),
             keys_dir: None,
         }
     }
@@ -313,7 +313,7 @@ mod tests {
         assert_eq!(setting_values(&unit, "ProtectHome"), ["yes"]);
         let low_port_unit = coordinator_unit(example_paths(), "yard", 443);
         assert_eq!(setting_values(&low_port_unit, "AmbientCapabilities"), ["CAP_NET_BIND_SERVICE"]);
-        let paths_in_home = UnitPaths { directory: Path::new("/home/ann/c"), ..example_paths() };
+        let paths_in_home = UnitPaths { data_dir: Path::new("/home/ann/c"), ..example_paths() };
         assert_eq!(
             setting_values(&coordinator_unit(paths_in_home, "yard", 7100), "ProtectHome"),
             ["read-only"]

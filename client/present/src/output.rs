@@ -91,7 +91,7 @@ impl Column {
     }
 
     /// Marks the cells as exit causes: tables show signals by name, while CSV keeps their numbers.
-    pub fn cause(self) -> Column {
+    pub fn with_exit_causes(self) -> Column {
         Column { has_exit_causes: true, ..self }
     }
 
@@ -101,12 +101,12 @@ impl Column {
     }
 
     /// Whether the column is hidden in tables, except with `-o wide`.
-    pub fn is_wide(&self) -> bool {
+    pub fn is_wide_only(&self) -> bool {
         self.is_wide_only
     }
 
     /// Whether the column is aligned to the right.
-    pub fn is_right(&self) -> bool {
+    pub fn is_right_aligned(&self) -> bool {
         self.is_right_aligned
     }
 
@@ -383,6 +383,22 @@ pub(crate) fn strip_colors(text: &str) -> String {
 #[doc(hidden)]
 pub use self::{render_object as render_one, render_yaml as yaml};
 
+// Former names, which released programs use.
+#[doc(hidden)]
+impl Column {
+    pub fn cause(self) -> Column {
+        self.with_exit_causes()
+    }
+
+    pub fn is_wide(&self) -> bool {
+        self.is_wide_only()
+    }
+
+    pub fn is_right(&self) -> bool {
+        self.is_right_aligned()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -391,7 +407,7 @@ mod tests {
     #[test]
     fn tables_name_signals_and_csv_keeps_their_numbers() {
         let row = Row { cells: vec!["Signaled(9)".into(); 2], ..Row::default() };
-        let columns = vec![column("CAUSE").cause(), column("NOTE")];
+        let columns = vec![column("CAUSE").with_exit_causes(), column("NOTE")];
         let listing = Listing { kind: "Task", columns, rows: vec![row] };
         assert!(listing.render(Format::Table).ends_with("\nSignaled(SIGKILL)  Signaled(9)\n"));
         assert_eq!(listing.render(Format::Csv).lines().nth(1), Some("Signaled(9),Signaled(9)"));

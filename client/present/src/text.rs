@@ -270,7 +270,7 @@ pub fn describe_responsible_party(cause: &v1::ExitCause) -> &'static str {
             Ok(ExitCause::PrepareFailed(PrepareStep::SecretKey)) => {
                 "the cluster's: no coordinator has the encryption key of one of the job's secrets"
             }
-            Ok(cause) if cause.blames_machine() => "the node's",
+            Ok(cause) if cause.blames_node() => "the node's",
             Ok(_) | Err(_) => "the cluster's: an infrastructure failure, not your code",
         },
         Ok(v1::Fault::Reclaim) => "none: the cluster reclaimed the resources",

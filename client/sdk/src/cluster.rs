@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use yard_client::{Client, ClientError};
 use yard_present::view::access;
 use yard_proto::v1;
-use yard_runtime::identity::{Identity, KeyRequest};
+use yard_runtime::identity::{Identity, KeyWithCsr};
 
 /// How often a connection checks whether its certificate needs renewal.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(600);
@@ -87,29 +87,29 @@ impl Cluster {
     /// # Errors
     /// If no context is configured, or its certificate cannot be read.
     pub async fn connect_with(options: ConnectOptions) -> Result<Cluster, Error> {
-        let environment = Environment::of_process();
+        let environment = Environment::from_process();
         let address = options.address.as_deref().or(environment.address.as_deref());
         if options.context.is_none()
             && let Some(client_options) = credential::options(address, options.on_wait)?
         {
             if let Some(note) =
-                credential::expiry_note(client_options.identity.peer(), now_wall_ms())
+                credential::expiry_note(client_options.identity.certificate_info(), now_wall_ms())
             {
                 (options.on_notice)(Notice::Note(note));
             }
             let client = Client::connect(&client_options)?;
             return Ok(Cluster::with_client(client, options));
         }
-        let config_dir = environment.folder()?;
+        let config_dir = environment.config_directory()?;
         let contexts = Contexts::load(&config_dir)?;
         let SelectedContext { context, addresses_only: should_skip_cached_addresses, .. } =
-            contexts.choose(
+            contexts.select(
                 options.context.as_deref(),
                 options.address.as_deref(),
                 &environment,
             )?;
         let identity = context.load_identity()?;
-        let client = Client::connect(&context.options(
+        let client = Client::connect(&context.client_options(
             identity.clone(),
             should_skip_cached_addresses,
             options.on_wait,
@@ -169,15 +169,15 @@ impl Cluster {
     }
 
     /// Caches the coordinators that the client has discovered, for the next connection.
-    pub fn remember_members(&self) {
-        let discovered_coordinators = self.client.learnt();
+    pub fn cache_coordinators(&self) {
+        let discovered_coordinators = self.client.discovered_coordinators();
         let (Some(directory), Some(coordinators)) =
             (&self.coordinator_cache_dir, discovered_coordinators)
         else {
             return;
         };
         if let Err(error) = coordinator_cache::save(directory, &coordinators) {
-            self.note(format!("cannot cache the coordinator addresses: {}", error.message));
+            self.emit_note(format!("cannot cache the coordinator addresses: {}", error.message));
         }
     }
 
@@ -189,7 +189,7 @@ impl Cluster {
         self.notify(Notice::Warning(text));
     }
 
-    pub(crate) fn note(&self, text: String) {
+    pub(crate) fn emit_note(&self, text: String) {
         self.notify(Notice::Note(text));
     }
 }
@@ -207,8 +207,10 @@ impl CertificateRenewer {
     async fn renew_if_due(&mut self) -> Result<(), Error> {
         let now_ms = now_wall_ms();
         let jitter = 0;
-        let is_due = |identity: &Identity| identity.peer().should_request_renewal(now_ms, jitter);
-        if !is_due(&self.identity) || !self.identity.peer().is_renewable() {
+        let is_due = |identity: &Identity| {
+            identity.certificate_info().should_request_renewal(now_ms, jitter)
+        };
+        if !is_due(&self.identity) || !self.identity.certificate_info().is_renewable() {
             return Ok(());
         }
         let saved_identity =
@@ -228,14 +230,17 @@ impl CertificateRenewer {
     /// ones.
     async fn request_and_save_certificate(&self, directory: &Path) -> Result<Identity, Error> {
         let local_error = |error: &dyn std::error::Error| Error::local(error, "");
-        let key_request = KeyRequest::new().map_err(|error| local_error(&error))?;
+        let key_request = KeyWithCsr::new().map_err(|error| local_error(&error))?;
         let request = v1::RenewCertificateRequest { csr_der: key_request.der().to_vec().into() };
         let response = self.client.renew_certificate(request).await?;
         let leaf = response.chain_der.first().ok_or(ClientError::Incomplete("certificate"))?;
         let trust = self.identity.trust().clone();
         let renewed_identity =
-            key_request.complete(leaf, trust).map_err(|error| local_error(&error))?;
-        if !renewed_identity.peer().may_replace(self.identity.peer(), now_wall_ms()) {
+            key_request.into_identity(leaf, trust).map_err(|error| local_error(&error))?;
+        if !renewed_identity
+            .certificate_info()
+            .may_replace(self.identity.certificate_info(), now_wall_ms())
+        {
             let message = "the new certificate is not valid now: the clock is wrong here \
                            or on the coordinator";
             return Err(Error::invalid(message, "compare `date` here and on the coordinators"));
@@ -249,4 +254,12 @@ impl CertificateRenewer {
 pub fn now_wall_ms() -> u64 {
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
+}
+
+// Former names, which released programs use.
+#[doc(hidden)]
+impl Cluster {
+    pub fn remember_members(&self) {
+        self.cache_coordinators()
+    }
 }

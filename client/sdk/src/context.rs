@@ -34,7 +34,7 @@ pub struct Environment {
 
 impl Environment {
     /// Reads the variables of this process. An empty variable counts as unset.
-    pub fn of_process() -> Environment {
+    pub fn from_process() -> Environment {
         let non_empty_var = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
         Environment {
             home: non_empty_var("HOME").map(PathBuf::from),
@@ -49,7 +49,7 @@ impl Environment {
     ///
     /// # Errors
     /// If neither `HOME` nor `XDG_CONFIG_HOME` is set.
-    pub fn folder(&self) -> Result<PathBuf, Error> {
+    pub fn config_directory(&self) -> Result<PathBuf, Error> {
         let config_home = self.config_home.clone();
         let config_home =
             config_home.or_else(|| self.home.as_ref().map(|home| home.join(".config")));
@@ -84,7 +84,12 @@ impl Context {
     /// The options for a client of this cluster. Cached coordinator addresses are tried before the
     /// context's addresses. If `addresses_only` is set, the cached ones are not tried. For
     /// `on_wait`, see [`Options::on_wait`].
-    pub fn options(&self, identity: Identity, addresses_only: bool, on_wait: fn(&str)) -> Options {
+    pub fn client_options(
+        &self,
+        identity: Identity,
+        addresses_only: bool,
+        on_wait: fn(&str),
+    ) -> Options {
         let cached_coordinators = self.identity.parent().and_then(crate::coordinator_cache::load);
         // The cached incarnation applies even with `addresses_only`, because an address that the
         // user gave may belong to a coordinator that is left over from before a restore.
@@ -101,7 +106,7 @@ impl Context {
 }
 
 /// The context that a flag, the environment or the configuration file selects; see
-/// [`Contexts::choose`].
+/// [`Contexts::select`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SelectedContext {
     /// The name of the context.
@@ -174,7 +179,7 @@ impl Contexts {
     ///
     /// # Errors
     /// If no context is selected, or the selected one does not exist.
-    pub fn choose(
+    pub fn select(
         &self,
         context_flag: Option<&str>,
         address_flag: Option<&str>,
@@ -233,7 +238,7 @@ impl Contexts {
 
     fn unknown_context_error(&self, name: &str) -> Error {
         let known_names: Vec<&str> = self.contexts.keys().map(String::as_str).collect();
-        let nearest = yard_common::spec::nearest(name, known_names.iter().copied());
+        let nearest = yard_common::spec::closest_match(name, known_names.iter().copied());
         let fix = match (nearest, known_names.is_empty()) {
             (Some(nearest), _) => format!("did you mean {nearest}?"),
             (None, false) => format!("available contexts: {}", known_names.join(", ")),
@@ -260,6 +265,39 @@ pub fn check_name(name: &str) -> Result<(), Error> {
     Err(Error::invalid(format!("invalid context name {name:?}"), fix))
 }
 
+// Former names, which released programs use.
+#[doc(hidden)]
+impl Contexts {
+    pub fn choose(
+        &self,
+        context_flag: Option<&str>,
+        address_flag: Option<&str>,
+        environment: &Environment,
+    ) -> Result<SelectedContext, Error> {
+        self.select(context_flag, address_flag, environment)
+    }
+}
+
+// Former names, which released programs use.
+#[doc(hidden)]
+impl Environment {
+    pub fn of_process() -> Environment {
+        Self::from_process()
+    }
+
+    pub fn folder(&self) -> Result<PathBuf, Error> {
+        self.config_directory()
+    }
+}
+
+// Former names, which released programs use.
+#[doc(hidden)]
+impl Context {
+    pub fn options(&self, identity: Identity, addresses_only: bool, on_wait: fn(&str)) -> Options {
+        self.client_options(identity, addresses_only, on_wait)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -278,7 +316,7 @@ mod tests {
     #[test]
     fn contexts_round_trip_through_a_private_file() {
         let home = tempfile::tempdir().unwrap();
-        let directory = environment_with_home(home.path()).folder().unwrap();
+        let directory = environment_with_home(home.path()).config_directory().unwrap();
         assert_eq!(Contexts::load(&directory).unwrap(), Contexts::default());
         let saved_contexts = prod_and_dev_contexts(&directory);
         saved_contexts.save(&directory).unwrap();
@@ -294,27 +332,27 @@ mod tests {
         let contexts = prod_and_dev_contexts(directory);
         let mut environment = Environment::default();
         let selected_name = |flag, environment: &Environment| {
-            contexts.choose(flag, None, environment).unwrap().name
+            contexts.select(flag, None, environment).unwrap().name
         };
         assert_eq!(selected_name(None, &environment), "dev");
         environment.context = Some("prod".into());
         assert_eq!(selected_name(None, &environment), "prod");
         assert_eq!(selected_name(Some("dev"), &environment), "dev");
         environment.address = Some("a:1, b:2,".into());
-        let context = contexts.choose(None, None, &environment).unwrap().context;
+        let context = contexts.select(None, None, &environment).unwrap().context;
         assert_eq!(context.addresses, ["a:1", "b:2"]);
         assert_eq!(context.ca, directory.join("contexts/prod/ca.pem"));
-        let context = contexts.choose(None, Some("c:3"), &environment).unwrap().context;
+        let context = contexts.select(None, Some("c:3"), &environment).unwrap().context;
         assert_eq!(context.addresses, ["c:3"]);
     }
 
     #[test]
     fn errors_about_missing_contexts_suggest_a_fix() {
         let contexts = prod_and_dev_contexts(Path::new("/x"));
-        let error = contexts.choose(Some("prd"), None, &Environment::default()).unwrap_err();
+        let error = contexts.select(Some("prd"), None, &Environment::default()).unwrap_err();
         assert_eq!((error.kind, error.fix.as_str()), (ErrorKind::NotFound, "did you mean prod?"));
         let not_configured_error =
-            Contexts::default().choose(None, None, &Environment::default()).unwrap_err();
+            Contexts::default().select(None, None, &Environment::default()).unwrap_err();
         assert_eq!(not_configured_error.kind, ErrorKind::Unreachable);
         assert!(not_configured_error.fix.contains("yard login"), "{not_configured_error:?}");
         assert!(check_name("../x").is_err() && check_name("prod").is_ok());

@@ -35,7 +35,7 @@ pub fn options(address: Option<&str>, on_wait: fn(&str)) -> Result<Option<Option
     else {
         return Ok(None);
     };
-    let peer = credential.identity.peer();
+    let peer = credential.identity.certificate_info();
     if !peer.is_unexpired(now_wall_ms()) {
         let message =
             format!("the credential expired at {}", text::timestamp(peer.not_after_wall_ms));

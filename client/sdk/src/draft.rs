@@ -100,9 +100,9 @@ pub struct PreparedJob {
 
 impl PreparedJob {
     /// The canonical JSON that is sent to the coordinator.
-    pub fn text(&self) -> String {
+    pub fn canonical_json(&self) -> String {
         if self.has_explicit_isolation {
-            self.spec.to_json_with_class()
+            self.spec.to_json_with_isolation()
         } else {
             self.spec.to_json()
         }
@@ -249,7 +249,7 @@ fn parameter_file_path(source: &JobSource, draft: &Draft) -> Result<Option<PathB
     let path_in_job_file = || {
         let job_file_directory =
             source.file.as_deref().and_then(Path::parent).unwrap_or(Path::new(""));
-        draft.each_file().map(|path| job_file_directory.join(path))
+        draft.parameter_file().map(|path| job_file_directory.join(path))
     };
     Ok(source.each.clone().or_else(path_in_job_file))
 }
@@ -364,7 +364,7 @@ impl UncheckedJob {
                 is_explicit_list || !HOST_PATH_VARIABLES.contains(&name.as_str())
             });
         } else if !is_set_by_job("PATH") && inherited_value("PATH").is_none() {
-            let environments = self.context.virtual_envs.iter();
+            let environments = self.context.python_envs.iter();
             variables.extend(environments.map(|(name, path)| ((*name).to_string(), path.clone())));
         }
         let script_directory = Path::new(&self.file_name).parent().and_then(Path::to_str);
@@ -437,7 +437,7 @@ impl UncheckedJob {
         // get with an image.
         let assume_image = true;
         let variables_with_image = extra_variables(assume_image);
-        let variables = extra_variables(spec.container().is_some());
+        let variables = extra_variables(spec.container_image().is_some());
         let host_only_variable_names = variables
             .iter()
             .map(|(name, _)| name.clone())
@@ -463,7 +463,7 @@ impl UncheckedJob {
         }
         let warnings = draft_warnings.iter().map(format_warning);
         Ok(PreparedJob {
-            resolved: draft.print_resolved(&spec),
+            resolved: draft.resolved_yaml(&spec),
             spec,
             file_name: self.file_name.clone(),
             submit_dir: self.submit_dir.clone(),
@@ -473,13 +473,13 @@ impl UncheckedJob {
             env_of_machine: host_only_variable_names,
             warnings: warnings.chain(inherited.warning).chain(command_warnings).collect(),
             unchecked: self.clone(),
-            has_explicit_isolation: draft.names_isolation(),
+            has_explicit_isolation: draft.has_explicit_isolation(),
         })
     }
 
     /// The selectors of the jobs that this job depends on, for the caller to resolve in place.
     pub(crate) fn dependency_selectors_mut(&mut self) -> Vec<&mut String> {
-        self.draft.jobs_before()
+        self.draft.dependency_selectors_mut()
     }
 
     /// Notes on how the files were interpreted.
@@ -516,7 +516,7 @@ fn display_file_name(file: &str) -> Option<&str> {
 
 /// The error that lists all problems of a job, with their source lines.
 fn invalid_job_error(parser_problems: &Problems, file: Option<&str>, text: Option<&str>) -> Error {
-    let omitted_count = parser_problems.left_out();
+    let omitted_count = parser_problems.omitted_count();
     let count = parser_problems.list().len() + omitted_count;
     let noun = if count == 1 { "problem" } else { "problems" };
     let problems = problems::from_parser(parser_problems);
@@ -530,6 +530,14 @@ fn invalid_job_error(parser_problems: &Problems, file: Option<&str>, text: Optio
     Error {
         problems,
         ..Error::invalid(format!("{count} {noun} in the job\n\n{list}{omitted_note}"), fix)
+    }
+}
+
+// Former names, which released programs use.
+#[doc(hidden)]
+impl PreparedJob {
+    pub fn text(&self) -> String {
+        self.canonical_json()
     }
 }
 

@@ -65,7 +65,7 @@ pub async fn next_attempt(
                 result?;
                 continue;
             }
-            cluster.note(note.clone());
+            cluster.emit_note(note.clone());
             last_note = note;
         }
         next_event.await?;
@@ -155,7 +155,7 @@ impl LogFollower {
                 Some(LogItem::Gap(gap)) => {
                     let gap_description =
                         if gap.len == 0 { "may be incomplete" } else { "are missing" };
-                    self.cluster.note(format!(
+                    self.cluster.emit_note(format!(
                         "logs of rank {} {gap_description}: {}",
                         gap.rank, gap.reason
                     ));

@@ -120,7 +120,7 @@ pub fn edit_command(job_id: u64) -> String {
     format!("yard files put FILE {job_id}:scratch/code/")
 }
 
-fn new_hint(cause: impl Into<String>, fix: impl Into<String>) -> Option<Hint> {
+fn some_hint(cause: impl Into<String>, fix: impl Into<String>) -> Option<Hint> {
     Some(Hint { cause: cause.into(), fix: fix.into() })
 }
 
@@ -153,7 +153,7 @@ impl<'a> FailedJob<'a> {
         let name = last_word(program);
         if name.contains('=') {
             let fix = format!("set the variable with --env {}", shell_quote(name));
-            return new_hint("an argument list cannot begin with a variable assignment", fix);
+            return some_hint("an argument list cannot begin with a variable assignment", fix);
         }
         python_program_hint(name).or_else(|| self.missing_path_hint(program))
     }
@@ -172,16 +172,16 @@ impl<'a> FailedJob<'a> {
         }
         let cause = format!("the Python module {module} is not installed for the job");
         if module == "yardwork" {
-            return new_hint(
+            return some_hint(
                 cause,
                 "agents provide it from 0.7.0 on, unless the command replaces $PYTHONPATH",
             );
         }
         if self.spec.python.is_some() {
-            return new_hint(cause, "add its package to the file that --python or `python` names");
+            return some_hint(cause, "add its package to the file that --python or `python` names");
         }
-        if self.spec.container().is_some() {
-            return new_hint(
+        if self.spec.container_image().is_some() {
+            return some_hint(
                 cause,
                 "use an image that has it, or add prepare: pip install --user NAME",
             );
@@ -192,7 +192,7 @@ impl<'a> FailedJob<'a> {
         let package_list =
             PACKAGE_LISTS.into_iter().find(exists_locally).unwrap_or(PACKAGE_LISTS[0]);
         let code_flag = if has_uploaded_code(self.spec) { "" } else { "--code . " };
-        new_hint(
+        some_hint(
             cause,
             format!(
                 "add {code_flag}--python {package_list}, or python: {package_list} in the job file"
@@ -222,7 +222,7 @@ impl<'a> FailedJob<'a> {
             Some(_) => paths.find_map(|path| self.excluded_path_hint(&path)),
             None => paths.find(|path| path.extension().is_some()).and_then(|path| {
                 let cause = format!("an ignore file may have excluded {}", path.display());
-                new_hint(
+                some_hint(
                     cause,
                     "submit with --dry-run, which lists the uploaded and excluded files",
                 )
@@ -241,7 +241,7 @@ impl<'a> FailedJob<'a> {
             let path = path.display();
             let reason = &exclusion.reason;
             let cause = format!("{path} was not uploaded: {reason} excludes {}", exclusion.path);
-            new_hint(cause, format!("add the line !/{path} to .yardignore, and submit again"))
+            some_hint(cause, format!("add the line !/{path} to .yardignore, and submit again"))
         })
     }
 }
@@ -269,7 +269,7 @@ fn interactive_input_hint(line: &str) -> Option<Hint> {
     let waited_for_input =
         line.ends_with("BdbQuit") || line.starts_with("EOFError: EOF when reading a line");
     let cause = "the program waited for input at a breakpoint or prompt, and it has no terminal";
-    new_hint(cause, "run it on your terminal: yard run --pty SCRIPT").filter(|_| waited_for_input)
+    some_hint(cause, "run it on your terminal: yard run --pty SCRIPT").filter(|_| waited_for_input)
 }
 
 /// The hint for a program that was not found, as a shell or `env` reports it.
@@ -287,9 +287,9 @@ fn last_word(text: &str) -> &str {
 /// The hint for a missing program named `python` or `pip`.
 fn python_program_hint(name: &str) -> Option<Hint> {
     match name {
-        "python" => new_hint("the node has no program named python", "write python3 instead"),
+        "python" => some_hint("the node has no program named python", "write python3 instead"),
         "pip" => {
-            new_hint("the node has no program named pip", "write python3 -m pip, or use --python")
+            some_hint("the node has no program named pip", "write python3 -m pip, or use --python")
         }
         _ => None,
     }

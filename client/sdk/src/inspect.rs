@@ -23,14 +23,8 @@ const COLLECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// # Errors
 /// If the job is unknown, or no coordinator answers.
 pub async fn details(cluster: &Cluster, job_id: u64) -> Result<Item, Error> {
-    let JobData {
-        job_response,
-        latest_attempts,
-        outputs,
-        task_metrics,
-        warnings,
-        resource_series: resource_usage,
-    } = read_job(cluster, job_id).await?;
+    let JobData { job_response, latest_attempts, outputs, task_metrics, warnings, resource_usage } =
+        read_job(cluster, job_id).await?;
     let mut item = view::job_details::details_item(
         job_response,
         &latest_attempts,
@@ -48,15 +42,9 @@ pub async fn details(cluster: &Cluster, job_id: u64) -> Result<Item, Error> {
 ///
 /// # Errors
 /// If the job is unknown, or no coordinator answers.
-pub async fn typed_details(cluster: &Cluster, job_id: u64) -> Result<JobDetails, Error> {
-    let JobData {
-        job_response,
-        latest_attempts,
-        outputs,
-        task_metrics,
-        warnings,
-        resource_series: resource_usage,
-    } = read_job(cluster, job_id).await?;
+pub async fn job_details(cluster: &Cluster, job_id: u64) -> Result<JobDetails, Error> {
+    let JobData { job_response, latest_attempts, outputs, task_metrics, warnings, resource_usage } =
+        read_job(cluster, job_id).await?;
     let measure_utilization =
         |attempt| view::utilization::compare_with_request(attempt, &resource_usage);
     Ok(JobDetails {
@@ -79,7 +67,7 @@ struct JobData {
     task_metrics: Option<v1::TaskMetrics>,
     warnings: Vec<String>,
     /// The resource metrics of the last attempt, such as its CPU and memory use.
-    resource_series: Vec<v1::MetricSeries>,
+    resource_usage: Vec<v1::MetricSeries>,
 }
 
 fn last_attempt(latest_attempts: &v1::AttemptsResponse) -> Option<&v1::Attempt> {
@@ -97,7 +85,7 @@ async fn read_job(cluster: &Cluster, job_id: u64) -> Result<JobData, Error> {
     if let Some(search) = &mut job_response.search {
         view::search::update_running_trials(
             search,
-            &metrics::latest_or_warn(cluster, &[job_id]).await,
+            &metrics::latest_values_or_warn(cluster, &[job_id]).await,
         );
     }
     let job = job_response.job.clone().unwrap_or_default();
@@ -113,7 +101,9 @@ async fn read_job(cluster: &Cluster, job_id: u64) -> Result<JobData, Error> {
     // The metrics of an array are omitted here: `yard results` shows them.
     let has_metrics = !job.is_array && job.attempt > 0;
     let task_metrics =
-        metrics::latest_or_warn(cluster, has_metrics.then_some(job_id).as_slice()).await.pop();
+        metrics::latest_values_or_warn(cluster, has_metrics.then_some(job_id).as_slice())
+            .await
+            .pop();
     warnings.extend(view::metrics::warnings(&task_metrics));
     let mut resource_usage = Vec::new();
     if let Some(attempt) = last_attempt(&latest_attempts) {
@@ -128,14 +118,7 @@ async fn read_job(cluster: &Cluster, job_id: u64) -> Result<JobData, Error> {
         // Coordinators before 0.6.0 record no metrics.
         resource_usage = cluster.client.metrics(request).await.unwrap_or_default().series;
     }
-    Ok(JobData {
-        job_response,
-        latest_attempts,
-        outputs,
-        task_metrics,
-        warnings,
-        resource_series: resource_usage,
-    })
+    Ok(JobData { job_response, latest_attempts, outputs, task_metrics, warnings, resource_usage })
 }
 
 /// Parses the name of a job state, ignoring case. Returns its `v1::JobState` number.
@@ -171,7 +154,8 @@ pub async fn warnings(cluster: &Cluster, job_id: u64, spec: &JobSpec) -> Vec<Str
     let warnings = remarks.iter().filter(|remark| remark.kind() == v1::RemarkKind::Warning);
     // The workers of a batch scoring job report skipped files together with their metrics.
     let worker_metrics =
-        metrics::latest_or_warn(cluster, spec.batch.as_ref().map(|_| job_id).as_slice()).await;
+        metrics::latest_values_or_warn(cluster, spec.batch.as_ref().map(|_| job_id).as_slice())
+            .await;
     warnings
         .map(|warning| yard_present::text::sanitize(&warning.text))
         .chain(view::metrics::warnings(&worker_metrics))
@@ -182,7 +166,7 @@ pub async fn warnings(cluster: &Cluster, job_id: u64, spec: &JobSpec) -> Vec<Str
 ///
 /// # Errors
 /// If the job is unknown, or no coordinator answers.
-pub async fn attempts(cluster: &Cluster, job_id: u64) -> Result<Rows<v1::Attempt>, Error> {
+pub async fn list_attempts(cluster: &Cluster, job_id: u64) -> Result<Rows<v1::Attempt>, Error> {
     all_pages(
         |notice| cluster.notify(notice),
         |page| async move {
@@ -200,7 +184,7 @@ pub async fn attempts(cluster: &Cluster, job_id: u64) -> Result<Rows<v1::Attempt
 ///
 /// # Errors
 /// If the job is unknown, or no coordinator answers.
-pub async fn task_runs(
+pub async fn list_task_ranges(
     cluster: &Cluster,
     job_id: u64,
     states: &[i32],
@@ -224,7 +208,10 @@ pub async fn task_runs(
 ///
 /// # Errors
 /// If the job is unknown, or no coordinator answers.
-pub async fn read_diff_side(cluster: &Cluster, selector: &str) -> Result<ComparisonSide, Error> {
+pub async fn read_comparison_side(
+    cluster: &Cluster,
+    selector: &str,
+) -> Result<ComparisonSide, Error> {
     let selected_job = resolve_one(cluster, selector).await?;
     let job_id = selected_job.job;
     let task_index = selected_job.only_task()?;
@@ -243,9 +230,10 @@ pub async fn read_diff_side(cluster: &Cluster, selector: &str) -> Result<Compari
     }
     let is_array = side.details.job.as_ref().is_some_and(|job| job.is_array);
     if is_array && task_index.is_none() {
-        cluster.note(format!("to compare the metrics of an array, select a task: '{job_id}[N]'"));
+        cluster
+            .emit_note(format!("to compare the metrics of an array, select a task: '{job_id}[N]'"));
     }
-    for task_metrics in metrics::latest_or_warn(cluster, &[job_id]).await {
+    for task_metrics in metrics::latest_values_or_warn(cluster, &[job_id]).await {
         side.packages.extend(task_metrics.packages);
         if !is_array || task_index == Some(task_metrics.task) {
             side.values = task_metrics.values;
@@ -271,9 +259,12 @@ pub async fn runs_with_parameters<'a>(
     let spec = JobSpec::from_json(&details.spec).ok();
     let mut runs = Vec::new();
     if spec.is_none() {
-        cluster.note(format!("cannot read the parameters of job {}; upgrade this client", job.id));
+        cluster.emit_note(format!(
+            "cannot read the parameters of job {}; upgrade this client",
+            job.id
+        ));
     }
-    for same_state_tasks in task_runs(cluster, job.id, &[]).await? {
+    for same_state_tasks in list_task_ranges(cluster, job.id, &[]).await? {
         let range = same_state_tasks.tasks.unwrap_or_default();
         for task_index in
             (range.first..range.first.saturating_add(range.len)).take(count_max - runs.len())
@@ -284,7 +275,7 @@ pub async fn runs_with_parameters<'a>(
     }
     let omitted_count = (job.task_count as usize).saturating_sub(runs.len());
     if omitted_count > 0 {
-        cluster.note(format!("{omitted_count} further tasks of job {} are not shown", job.id));
+        cluster.emit_note(format!("{omitted_count} further tasks of job {} are not shown", job.id));
     }
     Ok(runs)
 }
@@ -325,7 +316,7 @@ async fn list_outputs(
     spec: &JobSpec,
 ) -> Result<v1::ListOutputsResponse, Error> {
     let has_outputs = spec.outputs.0.values().any(Output::is_stored);
-    let has_temporary_workdir = spec.code.is_some() || spec.container().is_some();
+    let has_temporary_workdir = spec.code.is_some() || spec.container_image().is_some();
     // `full_request` lists the last attempt's outputs, and `warnings_request` the problems of all
     // attempts.
     let full_request = v1::ListOutputsRequest { job_id: job.id, ..Default::default() };
@@ -349,7 +340,11 @@ async fn list_outputs(
 
 // Former names, which released programs use.
 #[doc(hidden)]
-pub use self::{parse_job_state as state, read_diff_side as side, runs_with_parameters as runs_of};
+pub use self::{
+    job_details as typed_details, list_attempts as attempts, list_task_ranges as task_runs,
+    parse_job_state as state, read_comparison_side as side, read_comparison_side as read_diff_side,
+    runs_with_parameters as runs_of,
+};
 
 #[cfg(test)]
 mod tests {

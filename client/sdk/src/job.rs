@@ -4,7 +4,7 @@ use crate::cluster::Cluster;
 use crate::draft::{self, JobSource};
 use crate::error::{Error, ErrorKind};
 use crate::files::download::{self, Summary};
-use crate::files::{FileScope, Place};
+use crate::files::{FileLocation, FileScope};
 use crate::follow::LogFollower;
 use crate::select::resolve_one;
 use crate::{hints, submit, wait};
@@ -31,9 +31,9 @@ impl Cluster {
         let prepared = submit::prepare(draft::read(source)?, connect).await?;
         // `unchecked` is the job as it was read, before validation. Its notes say how the job files
         // were interpreted.
-        prepared.unchecked.notes().for_each(|note| self.note(note.clone()));
+        prepared.unchecked.notes().for_each(|note| self.emit_note(note.clone()));
         let response = submit::send(self, &prepared, source.strict).await?;
-        self.remember_members();
+        self.cache_coordinators();
         Ok(Job { cluster: self.clone(), id: response.job_id })
     }
 
@@ -125,7 +125,7 @@ impl Job {
     /// # Errors
     /// [`ErrorKind::Incomplete`] if some files are missing, or the error of a call.
     pub async fn download(&self, path: &str, to: impl AsRef<Path>) -> Result<Summary, Error> {
-        let location = Place::Job { job: self.id.to_string(), path: path.into() };
+        let location = FileLocation::Job { job: self.id.to_string(), path: path.into() };
         let to = to.as_ref();
         let per_node = false;
         let summary =

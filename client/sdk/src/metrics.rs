@@ -92,7 +92,7 @@ impl MetricReader {
 
     /// Whether the job had finished before the last complete pass began.
     #[must_use]
-    pub fn is_finished(&self) -> bool {
+    pub fn is_job_finished(&self) -> bool {
         self.has_job_finished
     }
 }
@@ -101,7 +101,7 @@ impl MetricReader {
 ///
 /// # Errors
 /// If no coordinator answers.
-pub async fn latest(
+pub async fn latest_values(
     cluster: &Cluster,
     job_ids: &[u64],
 ) -> Result<v1::LatestMetricsResponse, Error> {
@@ -131,9 +131,9 @@ pub async fn latest(
 
 /// Like [`latest_values`], for callers that can do without metrics: an error is reported as a
 /// warning, and the result is then empty.
-pub async fn latest_or_warn(cluster: &Cluster, job_ids: &[u64]) -> Vec<v1::TaskMetrics> {
+pub async fn latest_values_or_warn(cluster: &Cluster, job_ids: &[u64]) -> Vec<v1::TaskMetrics> {
     let warn = |error: &Error| cluster.warn(format!("cannot show metrics: {}", error.message));
-    let response = latest(cluster, job_ids).await.inspect_err(warn).unwrap_or_default();
+    let response = latest_values(cluster, job_ids).await.inspect_err(warn).unwrap_or_default();
     response.warnings.into_iter().for_each(|text| cluster.warn(text));
     response.tasks
 }
@@ -145,4 +145,17 @@ fn next_page_request(page_info: Option<v1::PageInfo>) -> Option<v1::Page> {
         applied_index: page_info.applied_index,
         size: 0,
     })
+}
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{latest_values as latest, latest_values_or_warn as latest_or_warn};
+
+// Former names, which released programs use.
+#[doc(hidden)]
+impl MetricReader {
+    #[must_use]
+    pub fn is_finished(&self) -> bool {
+        self.is_job_finished()
+    }
 }

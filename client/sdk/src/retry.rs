@@ -17,7 +17,7 @@ use yard_common::spec::JobSpec;
 use yard_common::spec::confidential::HIDDEN;
 use yard_present::view::state::has_ended;
 use yard_present::{text, view};
-use yard_proto::convert::request_id_bytes;
+use yard_proto::convert::request_id_to_bytes;
 use yard_proto::v1;
 
 /// The arguments of [`retry`].
@@ -100,13 +100,14 @@ pub async fn retry(
         .map(|root| scan_replacement_code(cluster, &spec, root, &tasks))
         .transpose()?;
     if new_bundle.is_none() && response.code.is_some() {
-        cluster
-            .note(format!("this runs the code of job {job_id}; --code DIR uploads current files"));
+        cluster.emit_note(format!(
+            "this runs the code of job {job_id}; --code DIR uploads current files"
+        ));
     }
     if !tasks.is_empty()
         && JobSpec::from_json(&spec).is_ok_and(|parsed_spec| !parsed_spec.outputs.0.is_empty())
     {
-        cluster.note(format!(
+        cluster.emit_note(format!(
             "the name {} will refer to the new job, which has only the repeated tasks; the \
              outputs of the others stay in job {job_id}: yard files get {job_id}",
             job.name
@@ -142,7 +143,7 @@ fn check_has_finished(job: &v1::Job, job_id: u64, options: &RetryOptions) -> Res
 fn with_explicit_isolation(spec: &str, job: &v1::Job) -> String {
     let is_fenced = job.isolation() == v1::IsolationClass::Fenced;
     match JobSpec::from_json(spec) {
-        Ok(parsed_spec) if is_fenced => parsed_spec.to_json_with_class(),
+        Ok(parsed_spec) if is_fenced => parsed_spec.to_json_with_isolation(),
         _ => spec.to_string(),
     }
 }
@@ -158,7 +159,7 @@ async fn resolve_dependencies(
     let mut dependency_ids = Vec::new();
     for selected_job in resolve(cluster, &options.after).await? {
         let command_name = "retry --after";
-        dependency_ids.push(selected_job.whole(command_name)?);
+        dependency_ids.push(selected_job.whole_job_id(command_name)?);
     }
     let cause = job.cause.as_ref().and_then(|cause| v1::ExitKind::try_from(cause.kind).ok());
     if cause == Some(v1::ExitKind::DependencyFailed) && dependency_ids.is_empty() {
@@ -195,7 +196,7 @@ fn scan_replacement_code(
     }
     let bundle = code::scan(root, &GeneratedFiles::new())?;
     check_python_package_list(&spec, &bundle)?;
-    bundle.summary().iter().for_each(|line| cluster.note(line.clone()));
+    bundle.summary().iter().for_each(|line| cluster.emit_note(line.clone()));
     bundle.warnings.iter().for_each(|line| cluster.warn(line.clone()));
     Ok(Arc::new(bundle))
 }
@@ -207,7 +208,7 @@ fn check_no_hidden_values(spec: &str, job: &v1::Job) -> Result<(), Error> {
     let is_hidden = |name: &&str| {
         spec.env.iter().any(|(key, value)| key.as_str() == *name && value.as_str() == HIDDEN)
     };
-    let hidden_names: Vec<&str> = spec.confidential().filter(is_hidden).collect();
+    let hidden_names: Vec<&str> = spec.confidential_env_names().filter(is_hidden).collect();
     if hidden_names.is_empty() {
         return Ok(());
     }
@@ -227,7 +228,7 @@ async fn submit_retry(
     tasks: &[TaskRange],
 ) -> Result<SubmittedRetry, Error> {
     let format = v1::SpecFormat::Json.into();
-    let request_id = request_id_bytes(new_request_id());
+    let request_id = request_id_to_bytes(new_request_id());
     let workspace = original_job.workspace.clone();
     let request =
         v1::SubmitRequest { request_id, workspace, spec, format, code, ..Default::default() };
@@ -255,7 +256,7 @@ async fn failed_tasks(
     selected_tasks: &[TaskRange],
 ) -> Result<Vec<TaskRange>, Error> {
     let failed_ranges =
-        crate::inspect::task_runs(cluster, job_id, &[v1::TaskState::Failed.into()]).await?;
+        crate::inspect::list_task_ranges(cluster, job_id, &[v1::TaskState::Failed.into()]).await?;
     let is_selected = |task: &u32| {
         selected_tasks.is_empty() || selected_tasks.iter().any(|range| range.contains(*task))
     };

@@ -62,7 +62,7 @@ impl SelectedJob {
     ///
     /// # Errors
     /// If tasks are selected.
-    pub fn whole(&self, command: &str) -> Result<u64, Error> {
+    pub fn whole_job_id(&self, command: &str) -> Result<u64, Error> {
         if self.tasks.is_empty() {
             Ok(self.job)
         } else {
@@ -232,12 +232,16 @@ async fn best_trial(cluster: &Cluster, job_id: u64) -> Result<SelectedJob, Error
         Error::new(ErrorKind::NotFound, message, format!("list the trials: yard results {job_id}"))
     })?;
     if details.job.is_some_and(|job| job.ended.is_none()) {
-        cluster
-            .note(format!("job {job_id} has not finished; trial {} is the best so far", best.task));
+        cluster.emit_note(format!(
+            "job {job_id} has not finished; trial {} is the best so far",
+            best.task
+        ));
     }
     if best.job_id != job_id {
-        cluster
-            .note(format!("the best trial ran in job {}, which job {job_id} extends", best.job_id));
+        cluster.emit_note(format!(
+            "the best trial ran in job {}, which job {job_id} extends",
+            best.job_id
+        ));
     }
     Ok(SelectedJob { job: best.job_id, tasks: vec![TaskRange::one(best.task)] })
 }
@@ -280,6 +284,14 @@ async fn newest_job_id_by_name(cluster: &Cluster, name: &str) -> Result<u64, Err
     }
     warnings.insert(0, format!("there is no job with the name {name}"));
     Err(Error::new(ErrorKind::NotFound, warnings.join("; "), "list the jobs: yard ls --all"))
+}
+
+// Former names, which released programs use.
+#[doc(hidden)]
+impl SelectedJob {
+    pub fn whole(&self, command: &str) -> Result<u64, Error> {
+        self.whole_job_id(command)
+    }
 }
 
 #[cfg(test)]

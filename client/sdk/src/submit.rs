@@ -13,9 +13,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use yard_client::new_request_id;
 use yard_common::spec::storage::Output;
-use yard_common::spec::{Feature, Features, JobSpec, nearest};
+use yard_common::spec::{Feature, Features, JobSpec, closest_match};
 use yard_present::view;
-use yard_proto::convert::request_id_bytes;
+use yard_proto::convert::request_id_to_bytes;
 use yard_proto::v1;
 use yard_runtime::archive::{Entry, EntryKind};
 
@@ -104,7 +104,7 @@ pub async fn send(
     }
     let dry_run = false;
     let response = send_request(cluster, prepared, bundle.as_ref(), dry_run).await?;
-    bundle.iter().filter_map(|bundle| bundle.summary()).for_each(|line| cluster.note(line));
+    bundle.iter().filter_map(|bundle| bundle.summary()).for_each(|line| cluster.emit_note(line));
     report_prices(notify, &response);
     // The job has been submitted, so warnings can no longer be errors.
     let warnings_are_errors = false;
@@ -199,7 +199,7 @@ pub fn check_python_package_list(spec: &JobSpec, bundle: &CodeBundle) -> Result<
     if uploaded_paths.contains(&file) {
         return Ok(());
     }
-    let most_similar_path = nearest(file, uploaded_paths.into_iter());
+    let most_similar_path = closest_match(file, uploaded_paths.into_iter());
     let fix = match most_similar_path {
         _ if bundle.root.join(file).exists() => {
             format!("an ignore file excludes it: add the line !/{file} to .yardignore")
@@ -218,11 +218,11 @@ pub fn check_python_package_list(spec: &JobSpec, bundle: &CodeBundle) -> Result<
 fn build_request(prepared: &PreparedJob, dry_run: bool) -> v1::SubmitRequest {
     v1::SubmitRequest {
         // `code::submit` reuses this id when it repeats the request after an upload.
-        request_id: request_id_bytes(new_request_id()),
+        request_id: request_id_to_bytes(new_request_id()),
         // The canonical spec omits `workspace: default`. Name it here, or the coordinator would
         // substitute the user's default workspace.
         workspace: prepared.named_workspace().unwrap_or_default().into(),
-        spec: prepared.text(),
+        spec: prepared.canonical_json(),
         format: v1::SpecFormat::Json.into(),
         submit_dir: prepared.submit_dir.clone(),
         dry_run,

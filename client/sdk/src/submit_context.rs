@@ -8,7 +8,7 @@ use std::io;
 use std::path::{Component, Path, PathBuf};
 
 /// The variables that name an active Python environment, in order of precedence.
-pub(crate) const VIRTUAL_ENV_VARIABLES: [&str; 2] = ["VIRTUAL_ENV", "CONDA_PREFIX"];
+pub(crate) const PYTHON_ENV_VARIABLES: [&str; 2] = ["VIRTUAL_ENV", "CONDA_PREFIX"];
 
 /// The directory, Python environments and variables of the submitting process.
 #[derive(Clone, Debug, Default)]
@@ -17,7 +17,7 @@ pub(crate) struct SubmitContext {
     /// Why the directory is unusable, as a phrase such as "was removed".
     directory_problem: Option<&'static str>,
     /// The active Python environments, each as the name of its variable and its path.
-    pub(crate) virtual_envs: Vec<(&'static str, String)>,
+    pub(crate) python_envs: Vec<(&'static str, String)>,
     /// All environment variables that are valid UTF-8, sorted by name.
     pub(crate) variables: Vec<(String, String)>,
 }
@@ -33,7 +33,7 @@ impl SubmitContext {
             Err(_) => Some("cannot be read"),
         };
         let path_variable = std::env::var("PATH").unwrap_or_default();
-        let active_envs = VIRTUAL_ENV_VARIABLES.map(|name| Some((name, std::env::var(name).ok()?)));
+        let active_envs = PYTHON_ENV_VARIABLES.map(|name| Some((name, std::env::var(name).ok()?)));
         let python_envs = active_envs.into_iter().flatten().collect();
         let directory = current_dir.unwrap_or_default();
         let to_utf8 = |(name, value): (OsString, OsString)| {
@@ -44,7 +44,7 @@ impl SubmitContext {
         SubmitContext {
             directory,
             directory_problem,
-            virtual_envs: effective_environments(python_envs, &path_variable),
+            python_envs: effective_python_envs(python_envs, &path_variable),
             variables,
         }
     }
@@ -97,7 +97,7 @@ fn normalize_lexically(path: &Path) -> PathBuf {
 /// The Python environments that are in effect. `VIRTUAL_ENV` normally takes precedence over
 /// Conda's. It is dropped if the Conda environment precedes it in `path_variable`, the value of
 /// `PATH`, which means that Conda was activated later.
-fn effective_environments(
+fn effective_python_envs(
     mut environments: Vec<(&'static str, String)>,
     path_variable: &str,
 ) -> Vec<(&'static str, String)> {
@@ -139,11 +139,11 @@ mod tests {
         let both_environments =
             || vec![("VIRTUAL_ENV", "/v".to_string()), ("CONDA_PREFIX", "/c".to_string())];
         assert_eq!(
-            effective_environments(both_environments(), "/v/bin:/c/bin:/bin"),
+            effective_python_envs(both_environments(), "/v/bin:/c/bin:/bin"),
             both_environments()
         );
-        assert_eq!(effective_environments(both_environments(), "/bin"), both_environments());
+        assert_eq!(effective_python_envs(both_environments(), "/bin"), both_environments());
         let only_conda = [("CONDA_PREFIX", "/c".to_string())];
-        assert_eq!(effective_environments(both_environments(), "/c/bin:/v/bin:/bin"), only_conda);
+        assert_eq!(effective_python_envs(both_environments(), "/c/bin:/v/bin:/bin"), only_conda);
     }
 }

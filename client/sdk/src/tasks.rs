@@ -70,7 +70,7 @@ pub async fn selected_tasks(
     // If the list was truncated, the index may exist, and `all_pages` has sent a note already.
     if let Some(index) = missing_index.filter(|_| task_ranges.len() < ROWS_MAX) {
         let count = tasks.len();
-        cluster.note(format!(
+        cluster.emit_note(format!(
             "{selected_job} includes indices that the job does not have, such as {index}; it \
              selects {count} of its tasks"
         ));

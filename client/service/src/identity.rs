@@ -1,6 +1,6 @@
 //! Obtains the certificate of a service in exchange for a token, and renews it before it expires.
 
-use super::roster::Roster;
+use super::coordinator_list::CoordinatorList;
 use super::{Options, ServiceError, TOKEN_FILE, has_identity};
 use crate::format_error_chain;
 use std::cell::RefCell;
@@ -11,7 +11,7 @@ use yard_client::{Client, ClientError};
 use yard_proto::v1;
 use yard_runtime::backoff::Backoff;
 use yard_runtime::files;
-use yard_runtime::identity::{Identity, KeyRequest, Token, TokenKind};
+use yard_runtime::identity::{Identity, KeyWithCsr, Token, TokenKind};
 use zeroize::Zeroizing;
 
 /// The fix for a missing, expired or revoked certificate.
@@ -31,7 +31,7 @@ const CLOCK_CHECK_INTERVAL_MS: u64 = 600_000;
 pub(super) async fn load_or_redeem(
     options: &Options,
     identity_directory: &Path,
-    roster: &RefCell<Roster>,
+    roster: &RefCell<CoordinatorList>,
 ) -> Result<Identity, ServiceError> {
     let to_refusal = ServiceError::Refused;
     let stored_identity =
@@ -80,22 +80,22 @@ pub(super) async fn load_or_redeem(
                 stored_identity
             }
             (Err(reason), None) => {
-                remove_used_token(&default_token_file);
+                remove_token_file(&default_token_file);
                 return Err(unusable_token_error(format!("{reason}; {NEW_TOKEN_FIX}")));
             }
         },
     };
-    remove_used_token(&default_token_file);
+    remove_token_file(&default_token_file);
     Ok(identity)
 }
 
-fn remove_used_token(token_file: &Path) {
+fn remove_token_file(token_file: &Path) {
     // Ignore errors: the file may not exist, and a redeemed or rejected token grants no access.
     let _ = std::fs::remove_file(token_file);
 }
 
 /// Redeems a token, retrying until a coordinator accepts or rejects it.
-async fn log_in(token: &str, roster: &RefCell<Roster>) -> Result<Identity, String> {
+async fn log_in(token: &str, roster: &RefCell<CoordinatorList>) -> Result<Identity, String> {
     let addresses = roster.borrow().addresses();
     let mut backoff = Backoff::new(100, 10_000);
     loop {
@@ -130,9 +130,9 @@ fn is_temporary(error: &ClientError) -> bool {
 pub(super) async fn renew_when_due(
     identity: &Identity,
     directory: &Path,
-    roster: &RefCell<Roster>,
+    roster: &RefCell<CoordinatorList>,
 ) -> Result<Identity, ServiceError> {
-    let renew_at_wall_ms = identity.peer().renew_at_wall_ms(rand::random());
+    let renew_at_wall_ms = identity.certificate_info().renew_at_wall_ms(rand::random());
     while current_wall_ms() < renew_at_wall_ms {
         let remaining_ms = renew_at_wall_ms.saturating_sub(current_wall_ms());
         sleep(Duration::from_millis(remaining_ms.min(CLOCK_CHECK_INTERVAL_MS))).await;
@@ -143,14 +143,14 @@ pub(super) async fn renew_when_due(
         let reason = match renew(&options).await {
             Ok(renewed) if is_valid_successor(&renewed, identity) => {
                 save_identity(&renewed, directory)?;
-                let expires_wall_ms = renewed.peer().not_after_wall_ms;
+                let expires_wall_ms = renewed.certificate_info().not_after_wall_ms;
                 tracing::info!(until_wall_ms = expires_wall_ms, "certificate renewed");
                 return Ok(renewed);
             }
             Ok(_) => "the clock of this host or of the coordinator is wrong".into(),
             Err(error) => format_error_chain(&error),
         };
-        if !identity.peer().is_unexpired(current_wall_ms()) {
+        if !identity.certificate_info().is_unexpired(current_wall_ms()) {
             let message = format!("the certificate has expired: {reason}; {NEW_TOKEN_FIX}");
             return Err(ServiceError::Refused(message));
         }
@@ -160,11 +160,11 @@ pub(super) async fn renew_when_due(
 }
 
 async fn renew(options: &yard_client::Options) -> Result<Identity, ClientError> {
-    let key = KeyRequest::new()?;
+    let key = KeyWithCsr::new()?;
     let request = v1::RenewCertificateRequest { csr_der: key.der().to_vec().into() };
     let response = Client::connect(options)?.renew_certificate(request).await?;
     let leaf = response.chain_der.first().ok_or(ClientError::Incomplete("certificate"))?;
-    Ok(key.complete(leaf, options.identity.trust().clone())?)
+    Ok(key.into_identity(leaf, options.identity.trust().clone())?)
 }
 
 /// Whether `renewed` may replace `current`. A certificate that is already due for renewal may not,
@@ -173,8 +173,8 @@ fn is_valid_successor(renewed: &Identity, current: &Identity) -> bool {
     let now_wall_ms = current_wall_ms();
     // Without jitter, the renewal time is the earliest possible one.
     let no_jitter = 0;
-    renewed.peer().may_replace(current.peer(), now_wall_ms)
-        && !renewed.peer().should_request_renewal(now_wall_ms, no_jitter)
+    renewed.certificate_info().may_replace(current.certificate_info(), now_wall_ms)
+        && !renewed.certificate_info().should_request_renewal(now_wall_ms, no_jitter)
 }
 
 fn save_identity(identity: &Identity, directory: &Path) -> Result<(), ServiceError> {

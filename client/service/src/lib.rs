@@ -13,12 +13,12 @@
 #![forbid(unsafe_code)]
 #![cfg(target_os = "linux")]
 
+mod coordinator_list;
 mod identity;
-mod roster;
 mod session;
 
 use bytes::Bytes;
-use roster::Roster;
+use coordinator_list::CoordinatorList;
 use session::{CloseReason, SessionContext};
 use std::cell::RefCell;
 use std::path::PathBuf;
@@ -27,7 +27,7 @@ use std::time::Duration;
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio::time::{Instant, sleep};
 use yard_proto::instance::QUERIES_MAX;
-use yard_proto::internal::{InstanceMessage, InstanceQuery, instance_message};
+use yard_proto::internal::{InstanceMessage, InstanceQueryOrAnswer, instance_message};
 use yard_runtime::backoff::Backoff;
 use yard_runtime::files::{self, DirectoryLock, FileError};
 use yard_runtime::identity::{IDENTITY_FILE, Identity};
@@ -70,7 +70,7 @@ impl Options {
         let directory = self.directory.join(IDENTITY_DIRECTORY);
         let identity = Identity::load(&directory)
             .map_err(|error| ServiceError::Failed(format_error_chain(&error)))?;
-        Ok(Roster::load(&directory, &self.coordinators)?.client_options(identity))
+        Ok(CoordinatorList::load(&directory, &self.coordinators)?.client_options(identity))
     }
 }
 
@@ -106,7 +106,7 @@ impl From<FileError> for ServiceError {
 #[derive(Clone, Debug)]
 pub struct ActiveWork {
     /// The latest message from the leader, in a format that the service defines.
-    pub work: Bytes,
+    pub payload: Bytes,
     sender: mpsc::Sender<InstanceMessage>,
 }
 
@@ -120,7 +120,7 @@ impl ActiveWork {
 
     /// Sends a report to the leader. Reports arrive in order, but may be lost.
     pub fn report(&self, report: Bytes) {
-        let message = InstanceMessage { what: Some(instance_message::What::Report(report)) };
+        let message = InstanceMessage { payload: Some(instance_message::Payload::Report(report)) };
         if let Err(mpsc::error::TrySendError::Full(_)) = self.sender.try_send(message) {
             tracing::warn!("report dropped: the leader does not keep up");
         }
@@ -141,7 +141,7 @@ impl Query {
     pub fn answer(&self, payload: Bytes) {
         session::send_or_drop(
             &self.sender,
-            instance_message::What::Answer(InstanceQuery { id: self.id, payload }),
+            instance_message::Payload::Answer(InstanceQueryOrAnswer { id: self.id, payload }),
         );
     }
 }
@@ -213,7 +213,7 @@ impl Service {
         systemd: &ServiceManager,
     ) -> Result<(), ServiceError> {
         let directory = self.options.directory.join(IDENTITY_DIRECTORY);
-        let roster = RefCell::new(Roster::load(&directory, &self.options.coordinators)?);
+        let roster = RefCell::new(CoordinatorList::load(&directory, &self.options.coordinators)?);
         let mut identity = identity::load_or_redeem(&self.options, &directory, &roster).await?;
         systemd.notify_ready();
         loop {
@@ -227,7 +227,7 @@ impl Service {
             let session = SessionContext {
                 tls,
                 hello: hello.clone(),
-                roster: &roster,
+                coordinators: &roster,
                 active_work_tx,
                 query_tx: &self.query_tx,
             };
@@ -258,7 +258,7 @@ async fn stay_connected_to_leader(session: &SessionContext<'_>) -> ServiceError 
     let mut last_warned_at: Option<Instant> = None;
     let mut next_address_index = 0;
     loop {
-        let addresses = session.roster.borrow().addresses();
+        let addresses = session.coordinators.borrow().addresses();
         let address = leader_hint.take().unwrap_or_else(|| {
             let address = addresses[next_address_index % addresses.len()].clone();
             next_address_index += 1;
@@ -273,7 +273,7 @@ async fn stay_connected_to_leader(session: &SessionContext<'_>) -> ServiceError 
             last_warned_at = None;
             // Reset the backoff only after a lasting connection, so that a leader that closes each
             // stream immediately is not retried in a tight loop.
-            if try_started_at.elapsed() > yard_proto::instance::HEARTBEAT {
+            if try_started_at.elapsed() > yard_proto::instance::HEARTBEAT_INTERVAL {
                 backoff = RECONNECT_BACKOFF;
                 tries_in_round = 0;
             }

@@ -1,6 +1,6 @@
 //! One stream between an instance of a service and a coordinator.
 
-use super::roster::Roster;
+use super::coordinator_list::CoordinatorList;
 use super::{ActiveWork, Query, ServiceError};
 use crate::format_error_chain;
 use bytes::Bytes;
@@ -13,10 +13,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 use yard_common::format_duration;
 use yard_common::limits::INTERNAL_FRAME_BYTES_MAX;
-use yard_proto::instance::{HEARTBEAT, TIMEOUT};
+use yard_proto::instance::{HEARTBEAT_INTERVAL, IDLE_TIMEOUT};
 use yard_proto::internal::instance_service_client::InstanceServiceClient;
 use yard_proto::internal::{
-    Heartbeat, InstanceHello, InstanceMessage, InstanceReply, instance_message, instance_reply,
+    Heartbeat, InstanceHello, InstanceMessage, MessageToInstance, instance_message,
+    message_to_instance,
 };
 use yard_runtime::identity::PrincipalKind;
 use yard_runtime::tls::{self, ClientTls, ExpectedServer};
@@ -42,7 +43,7 @@ pub(super) struct SessionContext<'a> {
     pub(super) tls: Arc<ClientTls>,
     /// The service's payload for the first message of each stream.
     pub(super) hello: Bytes,
-    pub(super) roster: &'a RefCell<Roster>,
+    pub(super) coordinators: &'a RefCell<CoordinatorList>,
     pub(super) active_work_tx: &'a watch::Sender<Option<ActiveWork>>,
     pub(super) query_tx: &'a broadcast::Sender<Query>,
 }
@@ -58,14 +59,15 @@ impl SessionContext<'_> {
         let mut client =
             InstanceServiceClient::new(channel).max_decoding_message_size(INTERNAL_FRAME_BYTES_MAX);
         let (sender, receiver) = mpsc::channel(SEND_QUEUE_LEN_MAX);
-        let incarnation = self.roster.borrow().incarnation();
+        let incarnation = self.coordinators.borrow().incarnation();
         let hello = InstanceHello { payload: self.hello.clone(), incarnation };
-        send_or_drop(&sender, instance_message::What::Hello(hello));
-        let replies = match timeout(TIMEOUT, client.attach(ReceiverStream::new(receiver))).await {
-            Ok(Ok(response)) => response.into_inner(),
-            Ok(Err(status)) => return close_reason_for(&status),
-            Err(_) => return timeout_close_reason(),
-        };
+        send_or_drop(&sender, instance_message::Payload::Hello(hello));
+        let replies =
+            match timeout(IDLE_TIMEOUT, client.attach(ReceiverStream::new(receiver))).await {
+                Ok(Ok(response)) => response.into_inner(),
+                Ok(Err(status)) => return close_reason_for(&status),
+                Err(_) => return timeout_close_reason(),
+            };
         tokio::select! {
             Err(reason) = self.receive(address, replies, &sender, was_accepted) => reason,
             never = send_heartbeats(&sender) => match never {},
@@ -75,29 +77,30 @@ impl SessionContext<'_> {
     async fn receive(
         &self,
         address: &str,
-        mut replies: Streaming<InstanceReply>,
+        mut replies: Streaming<MessageToInstance>,
         sender: &mpsc::Sender<InstanceMessage>,
         was_accepted: &mut bool,
     ) -> Result<Infallible, CloseReason> {
-        use instance_reply::What;
+        use message_to_instance::Payload;
         loop {
-            let reply =
-                timeout(TIMEOUT, replies.message()).await.map_err(|_| timeout_close_reason())?;
+            let reply = timeout(IDLE_TIMEOUT, replies.message())
+                .await
+                .map_err(|_| timeout_close_reason())?;
             let reply = reply.map_err(|status| close_reason_for(&status))?;
             let reply = reply.ok_or_else(|| {
                 CloseReason::ConnectionLost("the coordinator closed the stream".into())
             })?;
-            let known_incarnation = self.roster.borrow().incarnation();
-            match reply.what {
-                Some(What::Welcome(welcome)) if welcome.incarnation < known_incarnation => {
+            let known_incarnation = self.coordinators.borrow().incarnation();
+            match reply.payload {
+                Some(Payload::Welcome(welcome)) if welcome.incarnation < known_incarnation => {
                     return Err(CloseReason::ConnectionLost(format!(
                         "the coordinator belongs to incarnation {} of the cluster, which has since \
                          been restored",
                         welcome.incarnation
                     )));
                 }
-                Some(What::Welcome(welcome)) => {
-                    self.roster
+                Some(Payload::Welcome(welcome)) => {
+                    self.coordinators
                         .borrow_mut()
                         .update(welcome.incarnation, welcome.members)
                         .map_err(CloseReason::Fatal)?;
@@ -107,19 +110,19 @@ impl SessionContext<'_> {
                         tracing::warn!(problem, "a setting has no effect");
                     }
                 }
-                Some(What::Members(members)) if *was_accepted => {
-                    self.roster
+                Some(Payload::Members(members)) if *was_accepted => {
+                    self.coordinators
                         .borrow_mut()
                         .update(known_incarnation, Some(members))
                         .map_err(CloseReason::Fatal)?;
                 }
-                Some(What::Work(work)) if *was_accepted => {
-                    let active_work = ActiveWork { work, sender: sender.clone() };
+                Some(Payload::Work(work)) if *was_accepted => {
+                    let active_work = ActiveWork { payload: work, sender: sender.clone() };
                     if self.active_work_tx.send_replace(Some(active_work)).is_none() {
                         tracing::info!("this instance is active");
                     }
                 }
-                Some(What::Query(query)) => {
+                Some(Payload::Query(query)) => {
                     // Sending fails without a subscriber, which is fine: not every service answers
                     // queries.
                     let _ = self.query_tx.send(Query {
@@ -128,44 +131,47 @@ impl SessionContext<'_> {
                         sender: sender.clone(),
                     });
                 }
-                Some(What::Standby(standby)) => {
+                Some(Payload::Standby(standby)) => {
                     tracing::info!(active = standby.active_host, "this instance is on standby");
                 }
-                Some(What::Redirect(redirect)) => {
+                Some(Payload::Redirect(redirect)) => {
                     let leader = redirect.leader.map(|leader| leader.address);
                     return Err(CloseReason::Redirected(leader, redirect.reason));
                 }
-                Some(What::Refusal(refusal)) => {
+                Some(Payload::Refusal(refusal)) => {
                     let message = format!("the cluster refuses this instance: {}", refusal.reason);
                     return Err(CloseReason::Fatal(ServiceError::Refused(message)));
                 }
                 // `None` is a message type that this version does not know.
-                Some(What::Heartbeat(_) | What::Members(_) | What::Work(_)) | None => {}
+                Some(Payload::Heartbeat(_) | Payload::Members(_) | Payload::Work(_)) | None => {}
             }
         }
     }
 }
 
 async fn send_heartbeats(sender: &mpsc::Sender<InstanceMessage>) -> Infallible {
-    let mut ticks = interval(HEARTBEAT);
+    let mut ticks = interval(HEARTBEAT_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        send_or_drop(sender, instance_message::What::Heartbeat(Heartbeat {}));
+        send_or_drop(sender, instance_message::Payload::Heartbeat(Heartbeat {}));
     }
 }
 
 pub(super) fn send_or_drop(
     sender: &mpsc::Sender<InstanceMessage>,
-    payload: instance_message::What,
+    payload: instance_message::Payload,
 ) {
     // Ignore errors: if the queue is closed or stays full, the coordinator receives no heartbeats
     // and closes the stream.
-    let _ = sender.try_send(InstanceMessage { what: Some(payload) });
+    let _ = sender.try_send(InstanceMessage { payload: Some(payload) });
 }
 
 fn timeout_close_reason() -> CloseReason {
-    CloseReason::ConnectionLost(format!("no message for {}", format_duration(TIMEOUT.as_millis())))
+    CloseReason::ConnectionLost(format!(
+        "no message for {}",
+        format_duration(IDLE_TIMEOUT.as_millis())
+    ))
 }
 
 fn close_reason_for(status: &Status) -> CloseReason {

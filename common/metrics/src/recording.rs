@@ -31,7 +31,7 @@ pub struct SeriesKey {
 pub struct Recording {
     /// The numbers of the included batches, as sorted ranges that neither touch nor overlap.
     #[n(0)]
-    pub batches: Vec<Range<u64>>,
+    pub batch_numbers: Vec<Range<u64>>,
     /// The points of each metric and rank.
     #[n(1)]
     pub series: BTreeMap<SeriesKey, Series>,
@@ -65,24 +65,25 @@ impl Recording {
     #[must_use]
     pub fn covers(&self, other: &Recording) -> bool {
         let is_included = |other_range: &Range<u64>| {
-            self.batches
+            self.batch_numbers
                 .iter()
                 .any(|range| range.start <= other_range.start && other_range.end <= range.end)
         };
-        other.batches.iter().all(is_included)
+        other.batch_numbers.iter().all(is_included)
     }
 
     /// Merges the batches of `other` into this recording. Series, warnings and packages beyond the
     /// limits are dropped.
     pub fn merge(&mut self, other: Recording) {
-        let batches_end = |recording: &Recording| recording.batches.last().map(|range| range.end);
+        let batches_end =
+            |recording: &Recording| recording.batch_numbers.last().map(|range| range.end);
         // The recording with the later batch has the newer `total_steps`.
         self.total_steps = if batches_end(&other) >= batches_end(self) {
             other.total_steps.or(self.total_steps)
         } else {
             self.total_steps.or(other.total_steps)
         };
-        self.add_batch_numbers(other.batches);
+        self.add_batch_numbers(other.batch_numbers);
         for (key, series) in other.series {
             let is_within_series_limit =
                 self.series.len() < SERIES_MAX || self.series.contains_key(&key);
@@ -100,10 +101,10 @@ impl Recording {
     /// Marks these batch numbers as included. Beyond `BATCH_RANGES_MAX` ranges, the oldest ranges
     /// are joined.
     pub fn add_batch_numbers(&mut self, ranges: impl IntoIterator<Item = Range<u64>>) {
-        self.batches.extend(ranges);
-        self.batches.sort_by_key(|range| range.start);
-        let mut excess_range_count = self.batches.len().saturating_sub(BATCH_RANGES_MAX);
-        self.batches.dedup_by(|range, previous| {
+        self.batch_numbers.extend(ranges);
+        self.batch_numbers.sort_by_key(|range| range.start);
+        let mut excess_range_count = self.batch_numbers.len().saturating_sub(BATCH_RANGES_MAX);
+        self.batch_numbers.dedup_by(|range, previous| {
             let should_join = range.start <= previous.end || excess_range_count > 0;
             if should_join {
                 previous.end = previous.end.max(range.end);
@@ -226,7 +227,7 @@ impl Recorder {
         let mut batch = std::mem::take(&mut self.batch);
         self.batch.warnings.clone_from(&batch.warnings);
         batch.downsample(SERIES_POINTS_MAX);
-        batch.batches.push(self.batch_number..self.batch_number + 1);
+        batch.batch_numbers.push(self.batch_number..self.batch_number + 1);
         self.batch_number += 1;
         self.batch_point_count = 0;
         self.has_changes = false;
@@ -284,7 +285,7 @@ mod tests {
         let points = merged.series.values().flat_map(|series| &series.points);
         let steps: Vec<u64> = points.map(|point| point.step).collect();
         assert_eq!(steps, [50, 70, 71]);
-        assert_eq!(merged.batches.len(), 1, "the batch numbers form one range");
+        assert_eq!(merged.batch_numbers.len(), 1, "the batch numbers form one range");
     }
 
     #[test]

@@ -108,11 +108,11 @@ mod tests {
             part_order in Just((0..10).chain(0..10).collect::<Vec<usize>>()).prop_shuffle(),
             points_max in 5..40usize,
         ) {
-            const PART_LEN: usize = 30;
+            const POINTS_PER_PART: usize = 30;
             let mut merged = Series::default();
             for part_index in part_order {
-                let part_values = values.chunks(PART_LEN).nth(part_index).unwrap_or(&[]);
-                let mut part = series((PART_LEN * part_index) as u64, part_values);
+                let part_values = values.chunks(POINTS_PER_PART).nth(part_index).unwrap_or(&[]);
+                let mut part = series((POINTS_PER_PART * part_index) as u64, part_values);
                 part.downsample(points_max);
                 merged.merge(part);
                 merged.downsample(points_max);

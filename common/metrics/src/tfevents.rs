@@ -107,7 +107,8 @@ impl EventReader {
             rest = &rest[skipped_bytes as usize..];
             self.bytes_to_skip -= skipped_bytes;
             let Some((header, body)) = rest.split_at_checked(HEADER_BYTES) else { break };
-            let Some(len_field) = verify_checksum(header).and_then(|bytes| bytes.try_into().ok())
+            let Some(len_field) =
+                verify_and_strip_checksum(header).and_then(|bytes| bytes.try_into().ok())
             else {
                 self.is_damaged = true;
                 reports
@@ -117,8 +118,8 @@ impl EventReader {
             let body_len = u64::from_le_bytes(len_field).saturating_add(CHECKSUM_BYTES as u64);
             if body_len <= TENSORBOARD_EVENT_BYTES_MAX {
                 let Some(event_with_checksum) = body.get(..body_len as usize) else { break };
-                let event =
-                    verify_checksum(event_with_checksum).and_then(|data| Event::decode(data).ok());
+                let event = verify_and_strip_checksum(event_with_checksum)
+                    .and_then(|data| Event::decode(data).ok());
                 reports.push(event.map_or_else(
                     || Report::from_problem("skipped a damaged event"),
                     |event| self.event_to_report(event),
@@ -160,7 +161,7 @@ impl EventReader {
 /// directory: `validation` gives `validation/`. Directory names that differ in every run are
 /// omitted, so that all attempts continue one series.
 #[must_use]
-pub fn name_prefix(directory: &str) -> String {
+pub fn metric_name_prefix(directory: &str) -> String {
     let is_generated = |name: &str| name.starts_with("version_") || has_timestamp(name);
     let components = directory.split('/').filter(|name| !name.is_empty() && !is_generated(name));
     components.map(|name| format!("{name}/")).collect()
@@ -205,7 +206,7 @@ fn checksum(data: &[u8]) -> [u8; CHECKSUM_BYTES] {
 }
 
 /// Returns `bytes` without their trailing checksum; `None` if the checksum does not match.
-fn verify_checksum(bytes: &[u8]) -> Option<&[u8]> {
+fn verify_and_strip_checksum(bytes: &[u8]) -> Option<&[u8]> {
     let (data, stored_checksum) = bytes.split_last_chunk()?;
     (checksum(data) == *stored_checksum).then_some(data)
 }
@@ -256,6 +257,6 @@ mod tests {
     #[test]
     fn generated_directories_are_not_part_of_names() {
         let directories = ["", "Dec27_11-34-41_n1", "version_3", "20261227-113441/train", "fold1"];
-        assert_eq!(directories.map(name_prefix), ["", "", "", "train/", "fold1/"]);
+        assert_eq!(directories.map(metric_name_prefix), ["", "", "", "train/", "fold1/"]);
     }
 }

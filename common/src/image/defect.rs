@@ -8,18 +8,18 @@ pub(super) enum Defect<'a> {
     Malformed,
     ControlCharacter,
     OciUrl(&'a str),
-    NoPath(&'a str),
-    Apptainer,
+    MissingPath(&'a str),
+    ApptainerImage,
     UnknownFormat,
-    Scheme(&'a str),
-    Command(&'a str),
-    LiteralNone,
-    DockerDaemon,
-    Credentials,
+    UrlScheme(&'a str),
+    DockerPullCommand(&'a str),
+    NamedNone,
+    DockerDaemonTransport,
+    EmbeddedCredentials,
     InvalidDigest,
     RegistryOnly(&'a str),
     InvalidTag,
-    Uppercase(&'a str),
+    UppercaseName(&'a str),
     InvalidHost,
 }
 
@@ -35,22 +35,24 @@ impl Defect<'_> {
                 write for instance nvcr.io/nvidia/pytorch:25.01-py3"
                 .into(),
             Defect::OciUrl(url) => ["oci: names a directory; for a registry, write ", url].concat(),
-            Defect::NoPath(transport) => ["it names no file; write ", transport, "/path"].concat(),
-            Defect::Apptainer => "images of Apptainer are not read; \
+            Defect::MissingPath(transport) => {
+                ["it names no file; write ", transport, "/path"].concat()
+            }
+            Defect::ApptainerImage => "images of Apptainer are not read; \
                 take its file system out: apptainer sif dump 4 FILE >image.sqsh"
                 .into(),
             Defect::UnknownFormat => "this path does not say what kind of image it is; \
                 write docker-archive:FILE or oci:DIR, or name a file that ends in .sqsh"
                 .into(),
-            Defect::Scheme(rest) => ["a scheme stands in front of it; write ", rest].concat(),
-            Defect::Command(rest) => ["this is a command; write ", rest].concat(),
-            Defect::LiteralNone => {
+            Defect::UrlScheme(rest) => ["a scheme stands in front of it; write ", rest].concat(),
+            Defect::DockerPullCommand(rest) => ["this is a command; write ", rest].concat(),
+            Defect::NamedNone => {
                 "this would be an image of Docker Hub; for no image, write host".into()
             }
-            Defect::DockerDaemon => "nodes cannot ask the Docker of this machine; \
+            Defect::DockerDaemonTransport => "nodes cannot ask the Docker of this machine; \
                 push it, or name the file of: docker save IMAGE -o FILE.tar"
                 .into(),
-            Defect::Credentials => {
+            Defect::EmbeddedCredentials => {
                 "a user stands in front of it; name a secret in image.login".into()
             }
             Defect::InvalidDigest => "this is no digest; write @sha256: and all 64 digits".into(),
@@ -60,7 +62,7 @@ impl Defect<'_> {
             Defect::InvalidTag => {
                 "this is no tag; write letters, digits, _, . and - behind one colon".into()
             }
-            Defect::Uppercase(lowercase) => {
+            Defect::UppercaseName(lowercase) => {
                 ["names of images are in lower case; write ", lowercase].concat()
             }
             Defect::InvalidHost => {

@@ -10,7 +10,7 @@ use super::scalar::{Count, parse_integer};
 use super::text::{Ident, Text};
 use super::tree::{Node, Style, Value};
 use super::walk::{
-    Detail, FieldOutline, MapView, ReadMode, Scalar, SpecValue, UserKey, Walk, wrong_type_issue,
+    FieldOutline, JsonDetail, MapView, ReadMode, Scalar, SpecValue, UserKey, Walk, wrong_type_issue,
 };
 use crate::ErrorCode;
 use crate::id::{TaskIndex, TaskRange};
@@ -90,7 +90,7 @@ fn parse_index_part(part: &str, ranges: &mut Vec<TaskRange>) -> Result<(), Issue
         let suggestion = format!("{}-{}", first.min(step_size), first.max(step_size));
         let message = "a step is only allowed after a range";
         let issue = Issue::new(ErrorCode::OutOfRange, message, format!("write {suggestion}"));
-        return Err(issue.with_nearest(Some(suggestion)));
+        return Err(issue.with_suggestion(Some(suggestion)));
     }
     let (first, last) = match bounds {
         Some((first, last)) => (parse_index(first)?, parse_index(last)?),
@@ -100,7 +100,7 @@ fn parse_index_part(part: &str, ranges: &mut Vec<TaskRange>) -> Result<(), Issue
         let swapped = format!("{last}-{first}");
         let fix = format!("write {swapped}");
         let issue = Issue::new(ErrorCode::OutOfRange, "the range ends before it starts", fix);
-        return Err(issue.with_nearest(Some(swapped)));
+        return Err(issue.with_suggestion(Some(swapped)));
     }
     if step_size == 1 {
         ranges.push(TaskRange::between(first, last + 1));
@@ -138,11 +138,11 @@ fn check_array(array: &Array, map: &MapView<'_>, walk: &mut Walk<'_>) {
     if array.indices.is_none() && array.each.is_none() && !map.has("indices") && !map.has("each") {
         let fix = "add indices: 0-199, or each: params.jsonl";
         let issue = Issue::new(ErrorCode::FieldMissing, "the array has no tasks", fix);
-        walk.report(map.at, String::new(), issue);
+        walk.report(map.location, String::new(), issue);
     }
     let last_range = array.indices.as_ref().and_then(|indices| indices.ranges().last());
     if let (Some(row_count), Some(range), Some(node)) =
-        (array.rows(), last_range, map.get("indices"))
+        (array.row_count(), last_range, map.get("indices"))
         && range.end() > row_count
     {
         let message = format!("each has {row_count} rows, which are 0 to {}", row_count - 1);
@@ -154,8 +154,8 @@ fn check_array(array: &Array, map: &MapView<'_>, walk: &mut Walk<'_>) {
 impl Array {
     /// The number of rows in `each`; `None` if there is no `each`, or if it still names a file.
     #[must_use]
-    pub fn rows(&self) -> Option<u32> {
-        self.each.as_ref().and_then(Each::count)
+    pub fn row_count(&self) -> Option<u32> {
+        self.each.as_ref().and_then(Each::row_count)
     }
 }
 
@@ -163,7 +163,7 @@ impl SpecValue for Array {
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Array> {
         let text = match &node.value {
             Value::Map(_) => return Array::read_record(node, walk),
-            Value::List(_) => node.joined().unwrap_or_default().into(),
+            Value::List(_) => node.comma_separated_items().unwrap_or_default().into(),
             Value::Scalar(..) => {
                 walk.read_text(node, "an array such as 0-199%16", ReadMode::Structured)?
             }
@@ -178,11 +178,11 @@ impl SpecValue for Array {
         Some(Array { indices: Some(indices), max_running, max_failures: None, each: None })
     }
 
-    fn write(&self, detail: Detail) -> Json {
+    fn write(&self, detail: JsonDetail) -> Json {
         self.write_record(detail)
     }
 
-    fn outline() -> Vec<FieldOutline> {
+    fn field_outlines() -> Vec<FieldOutline> {
         Array::fields()
     }
 
@@ -307,13 +307,13 @@ impl SpecValue for ParamValues {
             let swapped = format!("{last}..{first}");
             let fix = format!("write {swapped}");
             let issue = Issue::new(ErrorCode::OutOfRange, "the range ends before it starts", fix);
-            walk.reject(node, issue.with_nearest(Some(swapped)));
+            walk.reject(node, issue.with_suggestion(Some(swapped)));
             return None;
         }
         Some(ParamValues::Range(first, last))
     }
 
-    fn write(&self, detail: Detail) -> Json {
+    fn write(&self, detail: JsonDetail) -> Json {
         match self {
             ParamValues::List(values) => values.write(detail),
             ParamValues::Range(first, last) => Json::Text(format!("{first}..{last}")),
@@ -343,7 +343,7 @@ impl Sweep {
     /// The name and value of each parameter of the task `index`, which must be less than
     /// [`Sweep::count`].
     #[must_use]
-    pub fn task(&self, index: TaskIndex) -> Vec<(&Ident, String)> {
+    pub fn task_params(&self, index: TaskIndex) -> Vec<(&Ident, String)> {
         let mut remaining_index = u64::from(index);
         let mut params: Vec<(&Ident, String)> = Vec::with_capacity(self.0.len());
         for (name, values) in self.0.iter().rev() {
@@ -373,7 +373,7 @@ impl SpecValue for Sweep {
         Some(Sweep(params))
     }
 
-    fn write(&self, detail: Detail) -> Json {
+    fn write(&self, detail: JsonDetail) -> Json {
         let to_entry = |(name, values): &(Ident, ParamValues)| {
             (UserKey::as_str(name).to_string(), values.write(detail))
         };
@@ -382,6 +382,24 @@ impl SpecValue for Sweep {
 
     fn schema() -> Schema {
         Schema::map(Schema::scalar().or_list())
+    }
+}
+
+// Former names, which released programs use.
+#[doc(hidden)]
+impl Array {
+    #[must_use]
+    pub fn rows(&self) -> Option<u32> {
+        self.row_count()
+    }
+}
+
+// Former names, which released programs use.
+#[doc(hidden)]
+impl Sweep {
+    #[must_use]
+    pub fn task(&self, index: TaskIndex) -> Vec<(&Ident, String)> {
+        self.task_params(index)
     }
 }
 

@@ -7,7 +7,7 @@ use super::scalar::Count;
 use super::text::{AbsPath, Word};
 use super::time::DurationMs;
 use super::tree::Node;
-use super::walk::{Detail, MapView, SpecValue, Walk};
+use super::walk::{JsonDetail, MapView, SpecValue, Walk};
 use crate::limits::{BATCH_SIZE_MAX, BATCH_WORKERS_MAX};
 
 // In `record!`, `check check_batch` names the function that validates the parsed struct.
@@ -21,7 +21,7 @@ record! {
         /// relative path starts at the submission directory.
         output: AbsPath,
         /// Number of workers. Each is a task with the job's `resources`.
-        workers: Count<1, BATCH_WORKERS_MAX> = Count::LEAST,
+        workers: Count<1, BATCH_WORKERS_MAX> = Count::SMALLEST,
         /// Items per batch.
         size: Count<1, BATCH_SIZE_MAX> = Count::constant(100),
         /// How often an item that fails on its own is retried before it is listed as failed.

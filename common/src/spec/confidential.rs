@@ -28,7 +28,7 @@ pub fn is_confidential(name: &str) -> bool {
 
 impl JobSpec {
     /// The names of the non-empty `env` variables that look like secrets.
-    pub fn confidential(&self) -> impl Iterator<Item = &str> {
+    pub fn confidential_env_names(&self) -> impl Iterator<Item = &str> {
         let variables = self.env.iter().filter(|(_, value)| !value.as_str().is_empty());
         variables.map(|(name, _)| name.as_str()).filter(|name| is_confidential(name))
     }
@@ -40,6 +40,14 @@ impl JobSpec {
         for (_, value) in variables.filter(|(name, _)| is_confidential(name.as_str())) {
             *value = hidden.clone();
         }
+    }
+}
+
+// Former names, which released programs use.
+#[doc(hidden)]
+impl JobSpec {
+    pub fn confidential(&self) -> impl Iterator<Item = &str> {
+        self.confidential_env_names()
     }
 }
 
@@ -65,7 +73,7 @@ mod tests {
     fn a_job_with_hidden_values_is_still_valid() {
         let yaml = "command: x\nenv: {HF_TOKEN: hf_1, LR: '3', EMPTY_KEY: ''}";
         let mut spec = JobSpec::from_yaml(yaml).unwrap();
-        assert_eq!(spec.confidential().collect::<Vec<_>>(), ["HF_TOKEN"]);
+        assert_eq!(spec.confidential_env_names().collect::<Vec<_>>(), ["HF_TOKEN"]);
         spec.hide_confidential();
         let text = spec.to_json();
         assert!(text.contains(r#""HF_TOKEN":"***""#) && text.contains(r#""LR":"3""#), "{text}");

@@ -33,7 +33,7 @@ macro_rules! record {
                 }
             }
 
-            fn write(&self, detail: Detail) -> Json {
+            fn write(&self, detail: JsonDetail) -> Json {
                 match self.write_record(detail) {
                     Json::Map(mut fields) if matches!(&fields[..], [(key, _)] if key == $short) => {
                         let (_key, value) = fields.remove(0);
@@ -51,7 +51,7 @@ macro_rules! record {
                 $crate::spec::json_schema::Schema::record($name::fields()).or_scalar()
             }
 
-            fn outline() -> Vec<$crate::spec::walk::FieldOutline> {
+            fn field_outlines() -> Vec<$crate::spec::walk::FieldOutline> {
                 $name::fields()
             }
         }
@@ -68,7 +68,7 @@ macro_rules! record {
                 }
             }
 
-            fn write(&self, detail: Detail) -> Json {
+            fn write(&self, detail: JsonDetail) -> Json {
                 self.write_record(detail)
             }
 
@@ -80,7 +80,7 @@ macro_rules! record {
                 $crate::spec::json_schema::Schema::record($name::fields()).or_scalar()
             }
 
-            fn outline() -> Vec<$crate::spec::walk::FieldOutline> {
+            fn field_outlines() -> Vec<$crate::spec::walk::FieldOutline> {
                 $name::fields()
             }
         }
@@ -115,7 +115,7 @@ macro_rules! record {
                 Some(value)
             }
 
-            pub(crate) fn write_record(&self, detail: Detail) -> Json {
+            pub(crate) fn write_record(&self, detail: JsonDetail) -> Json {
                 let fields: [Option<(String, Json)>; _] =
                     [$(record!(@write self detail [$field $($key)?] $type $(, $default)?)),*];
                 Json::Map(fields.into_iter().flatten().collect())
@@ -127,7 +127,7 @@ macro_rules! record {
                     type_name: <$type as SpecValue>::type_name(),
                     default: record!(@default $type $(, $default)?),
                     description: concat!($($description),*).trim().to_string(),
-                    subfields: <$type as SpecValue>::outline(),
+                    subfields: <$type as SpecValue>::field_outlines(),
                     schema: <$type as SpecValue>::schema,
                 }),*]
             }
@@ -136,7 +136,7 @@ macro_rules! record {
     (@default $type:ty) => { None };
     (@default $type:ty, $default:expr) => {{
         let default: $type = $default;
-        Some(default.write(Detail::AllFields))
+        Some(default.write(JsonDetail::AllFields))
     }};
     (@read $map:ident $walk:ident $key:tt) => {
         $map.read_required($walk, record!(@key $key))
@@ -151,7 +151,7 @@ macro_rules! record {
         @write $self:ident $detail:ident [$field:ident $($key:literal)?] $type:ty, $default:expr
     ) => {{
         let default: $type = $default;
-        ($detail == Detail::AllFields || $self.$field != default)
+        ($detail == JsonDetail::AllFields || $self.$field != default)
             .then(|| (record!(@key [$field $($key)?]).into(), $self.$field.write($detail)))
     }};
     (@key [$field:ident $key:literal]) => { $key };
@@ -164,11 +164,11 @@ macro_rules! record {
                 $name::read_record(node, walk)
             }
 
-            fn write(&self, detail: Detail) -> Json {
+            fn write(&self, detail: JsonDetail) -> Json {
                 self.write_record(detail)
             }
 
-            fn outline() -> Vec<$crate::spec::walk::FieldOutline> {
+            fn field_outlines() -> Vec<$crate::spec::walk::FieldOutline> {
                 $name::fields()
             }
         }
@@ -177,7 +177,7 @@ macro_rules! record {
 
 /// Declares an enum whose variants are keywords in a job file. The text in parentheses describes
 /// the type in error messages.
-macro_rules! words {
+macro_rules! keyword_enum {
     (
         $(#[$doc:meta])*
         pub enum $name:ident ($description:literal) {
@@ -211,7 +211,7 @@ macro_rules! words {
             const EXPECTED: &'static str = $description;
 
             fn parse(text: &str) -> Result<$name, $crate::spec::problem::Issue> {
-                $crate::spec::scalar::parse_word(text, $name::ALL, |word| word.as_str())
+                $crate::spec::scalar::parse_keyword(text, $name::ALL, |word| word.as_str())
             }
 
             fn to_json(&self) -> $crate::spec::json::Json {
@@ -223,10 +223,10 @@ macro_rules! words {
             }
 
             fn scalar_schema() -> $crate::spec::json_schema::Schema {
-                $crate::spec::json_schema::Schema::words(&[$($word),*])
+                $crate::spec::json_schema::Schema::enumeration(&[$($word),*])
             }
         }
     };
 }
 
-pub(crate) use {record, words};
+pub(crate) use {keyword_enum, record};

@@ -2,7 +2,7 @@
 
 use super::problem::{Issue, escaped_excerpt};
 use super::typography::normalize_typography;
-use super::walk::MISPLACED_FIELDS;
+use super::walk::NESTED_FIELD_PATHS;
 use crate::ErrorCode;
 use std::borrow::Cow;
 
@@ -86,7 +86,7 @@ fn parse_assignment(after_prefix: &str) -> Result<(String, Cow<'_, str>), Issue>
         Some(flag) => {
             let field = flag.replace('-', "_");
             // A flag may be short for a nested field: `--gpus` sets `resources.gpus`.
-            let nested_field = MISPLACED_FIELDS.iter().find(|(name, _)| *name == field);
+            let nested_field = NESTED_FIELD_PATHS.iter().find(|(name, _)| *name == field);
             nested_field.map_or(field, |(_, path)| (*path).to_string())
         }
         None => key.to_string(),

@@ -16,7 +16,7 @@ use super::text::Name;
 use super::tree::{
     Key, Location, Node, Origin, Style, Value, decode_text, issue_to_problem, parse_yaml,
 };
-use super::walk::{Detail, SpecValue, Walk, expand_short_form};
+use super::walk::{JsonDetail, SpecValue, Walk, expand_short_form};
 use super::{Features, JobSpec, lints, print, syntax};
 use crate::ErrorCode;
 use crate::limits::{JOB_FILE_DEPTH_MAX, SPEC_BYTES_MAX};
@@ -210,7 +210,7 @@ impl Draft {
     /// The job references in `after`, which name the jobs that must finish first. A valid spec
     /// needs job ids, so the submitting client overwrites other references, such as names, with
     /// ids.
-    pub fn jobs_before(&mut self) -> Vec<&mut String> {
+    pub fn dependency_selectors_mut(&mut self) -> Vec<&mut String> {
         self.expand_short_form("after", "ok");
         let Value::Map(fields) = &mut self.root.value else { return Vec::new() };
         let after = fields.iter_mut().find(|(key, _)| key.text == "after");
@@ -236,7 +236,7 @@ impl Draft {
 
     /// The path of the parameter file that `array.each` names.
     #[must_use]
-    pub fn each_file(&self) -> Option<&str> {
+    pub fn parameter_file(&self) -> Option<&str> {
         self.text("array.each")
     }
 
@@ -256,7 +256,7 @@ impl Draft {
     /// Whether the draft sets an isolation class explicitly, even the default class. Otherwise the
     /// pool's class applies.
     #[must_use]
-    pub fn names_isolation(&self) -> bool {
+    pub fn has_explicit_isolation(&self) -> bool {
         self.text("isolation").or(self.text("isolation.class")).is_some()
     }
 
@@ -395,7 +395,7 @@ impl Draft {
             self.expand_short_form("image", "ref");
         }
         let at = node.at.clone();
-        let shown_value = node.shown();
+        let shown_value = node.short_description();
         if let Err(issue) = insert_at_path(&mut self.root, &path_segments(path), node) {
             self.problems.push(issue_to_problem(issue, at, escaped_excerpt(path), shown_value));
         }
@@ -427,7 +427,7 @@ impl Draft {
     /// The job as YAML with all its fields, each with a comment that names the value's source. The
     /// text is a valid job file for the same job.
     #[must_use]
-    pub fn print_resolved(&self, spec: &JobSpec) -> String {
+    pub fn resolved_yaml(&self, spec: &JobSpec) -> String {
         print::resolved_yaml(spec, &self.root)
     }
 
@@ -467,7 +467,7 @@ fn too_large_problem(spec: &JobSpec, size_bytes: usize) -> Problem {
     let mut message =
         format!("the job takes {size_bytes} bytes, and the limit is {SPEC_BYTES_MAX}");
     let rows_bytes = spec.array.as_ref().and_then(|array| array.each.as_ref()).map(|each| {
-        let bytes = each.write(Detail::NonDefaultFields).to_string().len();
+        let bytes = each.write(JsonDetail::NonDefaultFields).to_string().len();
         message.push_str(&format!("; {bytes} of them are the rows of each"));
         bytes
     });
@@ -572,4 +572,27 @@ fn insert_at_path(root: &mut Node, segments: &[String], node: Node) -> Result<()
     }
     *current_node = node;
     Ok(())
+}
+
+// Former names, which released programs use.
+#[doc(hidden)]
+impl Draft {
+    pub fn jobs_before(&mut self) -> Vec<&mut String> {
+        self.dependency_selectors_mut()
+    }
+
+    #[must_use]
+    pub fn each_file(&self) -> Option<&str> {
+        self.parameter_file()
+    }
+
+    #[must_use]
+    pub fn names_isolation(&self) -> bool {
+        self.has_explicit_isolation()
+    }
+
+    #[must_use]
+    pub fn print_resolved(&self, spec: &JobSpec) -> String {
+        self.resolved_yaml(spec)
+    }
 }

@@ -4,10 +4,10 @@ use super::json::Json;
 use super::problem::Issue;
 use super::text::{Ident, LocalPath, Text};
 use super::tree::{Node, Value};
-use super::walk::{Detail, ReadMode, Scalar, SpecValue, UserKey, Walk, read_user_entries};
+use super::walk::{JsonDetail, ReadMode, Scalar, SpecValue, UserKey, Walk, read_user_entries};
 use crate::ErrorCode;
 use crate::id::TaskIndex;
-use crate::limits::EACH_ROWS_MAX;
+use crate::limits::ARRAY_EACH_ROWS_MAX;
 use std::collections::BTreeSet;
 
 /// The source of the tasks' parameters.
@@ -60,7 +60,7 @@ pub(super) fn read_params<V: SpecValue>(
 impl Each {
     /// The number of rows; `None` if they are still in a file.
     #[must_use]
-    pub fn count(&self) -> Option<u32> {
+    pub fn row_count(&self) -> Option<u32> {
         match self {
             Each::File(_) => None,
             Each::Rows(rows) => u32::try_from(rows.len()).ok(),
@@ -103,7 +103,7 @@ impl Row {
 }
 
 impl SpecValue for Row {
-    const LIST_MAX: usize = EACH_ROWS_MAX;
+    const LIST_MAX: usize = ARRAY_EACH_ROWS_MAX;
 
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Row> {
         // All rows must have the same parameters, so null cannot be used to omit one.
@@ -121,7 +121,7 @@ impl SpecValue for Row {
         are_all_params_valid.then_some(Row(params))
     }
 
-    fn write(&self, _: Detail) -> Json {
+    fn write(&self, _: JsonDetail) -> Json {
         let to_entry = |(name, value): &(Ident, Text)| {
             (UserKey::as_str(name).to_string(), Json::Text(value.as_str().to_string()))
         };
@@ -170,7 +170,7 @@ impl SpecValue for Each {
             if matches!(node.value, Value::Map(_)) {
                 // The result is unused: the call only reports a problem that explains how to write
                 // a list.
-                walk.read_items(node, EACH_ROWS_MAX);
+                walk.read_items(node, ARRAY_EACH_ROWS_MAX);
                 return None;
             }
             return LocalPath::read(node, walk).map(Each::File);
@@ -180,8 +180,9 @@ impl SpecValue for Each {
             walk.reject(node, Issue::new(ErrorCode::OutOfRange, "the list has no rows", fix));
             return None;
         }
-        if items.len() > EACH_ROWS_MAX {
-            let message = format!("{} rows, at most {EACH_ROWS_MAX} are allowed", items.len());
+        if items.len() > ARRAY_EACH_ROWS_MAX {
+            let message =
+                format!("{} rows, at most {ARRAY_EACH_ROWS_MAX} are allowed", items.len());
             walk.reject(node, Issue::new(ErrorCode::OutOfRange, message, ROWS_TOO_LARGE_FIX));
             return None;
         }
@@ -213,7 +214,7 @@ impl SpecValue for Each {
         are_all_rows_valid.then_some(Each::Rows(rows))
     }
 
-    fn write(&self, detail: Detail) -> Json {
+    fn write(&self, detail: JsonDetail) -> Json {
         match self {
             Each::File(path) => path.write(detail),
             Each::Rows(rows) => rows.write(detail),
@@ -229,3 +230,12 @@ impl SpecValue for Each {
 pub(crate) const ROWS_TOO_LARGE_FIX: &str = "up to 20,000 rows can be uploaded as files with \
     --rows-per-task N; for more, put them into a file that every node can read, use array: 0-N, \
     and let each task pick its lines by YARD_TASK_INDEX";
+
+// Former names, which released programs use.
+#[doc(hidden)]
+impl Each {
+    #[must_use]
+    pub fn count(&self) -> Option<u32> {
+        self.row_count()
+    }
+}

@@ -12,8 +12,8 @@ use super::run::{Command, Launch};
 use super::scalar::{Auto, Count, parse_integer};
 use super::text::{LabelKey, LabelValue, Name, NodeName};
 use super::tree::Node;
-use super::walk::{Detail, FieldOutline, MapView, Scalar, SpecValue, Walk};
-use crate::gpu::{GpuCount, GpuRequest, MigProfile};
+use super::walk::{FieldOutline, JsonDetail, MapView, Scalar, SpecValue, Walk};
+use crate::gpu::{GpuQuantity, GpuRequest, MigProfile};
 use crate::limits::{GANG_NODES_MAX, NODE_DEVICES_MAX, NODE_GROUPS_MAX, RANKS_PER_NODE_MAX};
 use crate::{Bytes, Cpus, ErrorCode};
 use std::collections::BTreeMap;
@@ -70,7 +70,7 @@ impl Scalar for Nodes {
         if min > max {
             let fix = format!("write {max}..{min}");
             let issue = Issue::new(ErrorCode::OutOfRange, "the range ends before it starts", fix);
-            return Err(issue.with_nearest(Some(format!("{max}..{min}"))));
+            return Err(issue.with_suggestion(Some(format!("{max}..{min}"))));
         }
         Ok(Nodes { min: min as u32, max: max as u32 })
     }
@@ -96,8 +96,12 @@ pub type RanksPerNode = Auto<Count<1, RANKS_PER_NODE_MAX>>;
 #[must_use]
 pub fn ranks_per_node(requested: RanksPerNode, resources: &Resources, launch: Launch) -> u32 {
     let default_rank_count = match resources.gpu_request().count {
-        GpuCount::Whole(count) | GpuCount::Mig(_, count) if launch.is_per_gpu() => count.into(),
-        GpuCount::None | GpuCount::Whole(_) | GpuCount::Part(_) | GpuCount::Mig(..) => 1,
+        GpuQuantity::Whole(count) | GpuQuantity::Mig(_, count) if launch.starts_rank_per_gpu() => {
+            count.into()
+        }
+        GpuQuantity::None | GpuQuantity::Whole(_) | GpuQuantity::Part(_) | GpuQuantity::Mig(..) => {
+            1
+        }
     };
     requested.fixed().map_or(default_rank_count, |rank_count| rank_count.get())
 }
@@ -132,7 +136,7 @@ impl Resources {
     pub fn gpu_request(&self) -> GpuRequest {
         let GpuMemory(memory_min) = self.gpus.memory;
         GpuRequest {
-            count: self.mig.map_or(self.gpus.count, |mig| GpuCount::Mig(mig.profile, mig.count)),
+            count: self.mig.map_or(self.gpus.count, |mig| GpuQuantity::Mig(mig.profile, mig.count)),
             models: self.gpus.model.iter().map(|model| model.as_str().to_string()).collect(),
             memory_min,
         }
@@ -140,8 +144,8 @@ impl Resources {
 }
 
 fn check_resources(resources: &Resources, map: &MapView<'_>, walk: &mut Walk<'_>) {
-    let gpus_location = map.get("gpus").map_or(map.at, |tree_node| &tree_node.at);
-    if resources.mig.is_some() && resources.gpus.count != GpuCount::None {
+    let gpus_location = map.get("gpus").map_or(map.location, |tree_node| &tree_node.at);
+    if resources.mig.is_some() && resources.gpus.count != GpuQuantity::None {
         let issue = Issue::new(
             ErrorCode::Conflict,
             "a job cannot request both GPUs and MIG instances on a node",
@@ -151,7 +155,7 @@ fn check_resources(resources: &Resources, map: &MapView<'_>, walk: &mut Walk<'_>
     }
     let has_gpu_constraints =
         !resources.gpus.model.is_empty() || resources.gpus.memory != GpuMemory::ANY;
-    if has_gpu_constraints && resources.mig.is_none() && resources.gpus.count == GpuCount::None {
+    if has_gpu_constraints && resources.mig.is_none() && resources.gpus.count == GpuQuantity::None {
         let issue = Issue::new(
             ErrorCode::FieldMissing,
             "the GPU request has a model or a memory size, but no count",
@@ -165,7 +169,7 @@ fn check_resources(resources: &Resources, map: &MapView<'_>, walk: &mut Walk<'_>
             "a rank needs memory",
             "write an amount above zero, or auto",
         );
-        walk.within("memory", |walk| walk.report(map.at, "0".into(), issue));
+        walk.within("memory", |walk| walk.report(map.location, "0".into(), issue));
     }
 }
 
@@ -229,7 +233,8 @@ impl NodeSelector {
 }
 
 fn check_node_selector(selector: &NodeSelector, map: &MapView<'_>, walk: &mut Walk<'_>) {
-    let exclude_nodes_location = map.get("exclude_nodes").map_or(map.at, |tree_node| &tree_node.at);
+    let exclude_nodes_location =
+        map.get("exclude_nodes").map_or(map.location, |tree_node| &tree_node.at);
     let only_nodes: std::collections::BTreeSet<_> = selector.only_nodes.iter().collect();
     if let Some(conflicting_node) =
         selector.exclude_nodes.iter().find(|node_name| only_nodes.contains(node_name))
@@ -259,11 +264,11 @@ impl SpecValue for Alternative {
         Alternative::read_record(node, walk)
     }
 
-    fn write(&self, detail: Detail) -> Json {
+    fn write(&self, detail: JsonDetail) -> Json {
         self.write_record(detail)
     }
 
-    fn outline() -> Vec<FieldOutline> {
+    fn field_outlines() -> Vec<FieldOutline> {
         Alternative::fields()
     }
 }
@@ -294,11 +299,11 @@ impl SpecValue for Role {
         Role::read_record(node, walk)
     }
 
-    fn write(&self, detail: Detail) -> Json {
+    fn write(&self, detail: JsonDetail) -> Json {
         self.write_record(detail)
     }
 
-    fn outline() -> Vec<FieldOutline> {
+    fn field_outlines() -> Vec<FieldOutline> {
         Role::fields()
     }
 }

@@ -4,21 +4,21 @@
 //! Model names are normalized to those that agents report (`crate::gpu::model_name`), because a
 //! request for any other name would wait forever.
 
-use super::declare::{record, words};
+use super::declare::{keyword_enum, record};
 use super::feature::Feature;
 use super::json::Json;
 use super::json_schema::Schema;
 use super::problem::Issue;
 use super::scalar::{is_whole_node_keyword, parse_integer, without_exponent};
 use super::tree::{Key, Node, Value};
-use super::walk::{Detail, FieldOutline, ReadMode, Scalar, SpecValue, Walk};
-use crate::gpu::{GPU_PARTS, GpuCount, MigProfile, model_name, model_words};
+use super::walk::{FieldOutline, JsonDetail, ReadMode, Scalar, SpecValue, Walk};
+use crate::gpu::{GPU_PARTS, GpuQuantity, MigProfile, model_name, model_words};
 use crate::limits::{GPU_MODELS_MAX, NODE_DEVICES_MAX};
 use crate::name::is_name;
 use crate::{Bytes, ErrorCode};
 
-// `words!` declares an enum of keywords. The string in parentheses describes it in error messages.
-words! {
+// `keyword_enum!` declares an enum of keywords. The string in parentheses describes it in error messages.
+keyword_enum! {
     /// Which GPUs a rank sees.
     pub enum Visible("node or rank") {
         /// All of the attempt's GPUs on the node, in the same order for every rank, so that the
@@ -29,7 +29,7 @@ words! {
     }
 }
 
-words! {
+keyword_enum! {
     /// How a rank's GPUs are identified in `CUDA_VISIBLE_DEVICES`.
     pub enum GpuIds("uuid or index") {
         /// By UUID.
@@ -113,7 +113,7 @@ record! {
     /// GPUs of one node. Short forms: `8`, `h100:8`, `[h100:8, h200:8]`, `0.5`.
     pub struct Gpus manual {
         /// Number of GPUs, or a fraction of one GPU. A fraction is accounted for, but not enforced.
-        count: GpuCount = GpuCount::None,
+        count: GpuQuantity = GpuQuantity::None,
         /// Acceptable GPU models, in order of preference. An empty list allows any model.
         model: Vec<Model> = Vec::new(),
         /// Minimum memory per GPU. An 80 GB H100 has less than `80GiB`.
@@ -129,7 +129,7 @@ record! {
 impl Gpus {
     /// No GPUs.
     pub const NONE: Gpus = Gpus {
-        count: GpuCount::None,
+        count: GpuQuantity::None,
         model: Vec::new(),
         memory: GpuMemory::ANY,
         visible: Visible::Node,
@@ -146,7 +146,7 @@ impl Gpus {
             models.extend(model);
             counts.push(count);
         }
-        let first_count: Option<GpuCount> = counts.iter().flatten().next().copied();
+        let first_count: Option<GpuQuantity> = counts.iter().flatten().next().copied();
         let mismatch_index = counts.iter().position(|item_count| *item_count != first_count);
         if let (Some(count), Some(mismatch_index)) = (first_count, mismatch_index) {
             let corrected_items: Vec<String> = models
@@ -165,7 +165,8 @@ impl Gpus {
             );
         }
         // A model without a count means one GPU, as in Slurm's GRES.
-        let default_count = if items.is_empty() { GpuCount::None } else { GpuCount::Whole(1) };
+        let default_count =
+            if items.is_empty() { GpuQuantity::None } else { GpuQuantity::Whole(1) };
         Some(Gpus { count: first_count.unwrap_or(default_count), model: models, ..Gpus::NONE })
     }
 
@@ -187,7 +188,7 @@ impl Gpus {
 }
 
 /// Formats a count as it is written in a short form.
-fn format_count(count: GpuCount) -> String {
+fn format_count(count: GpuQuantity) -> String {
     match count.to_json() {
         Json::Text(text) => text,
         other => other.to_string(),
@@ -205,7 +206,8 @@ fn short_form_items(node: &Node) -> Option<Vec<(String, &Node)>> {
         Value::List(_) => None,
         Value::Map(entries) => {
             // Do not mistake a misspelled field for a model.
-            let is_model = |key: &str| Model::parse(key).is_ok_and(|model| is_gpu_word(&model));
+            let is_model =
+                |key: &str| Model::parse(key).is_ok_and(|model| is_model_or_generic_word(&model));
             let to_item = |(key, count): &(Key, Node)| match &count.value {
                 Value::Scalar(count, _) if is_model(&key.text) => {
                     Some((format!("{}:{count}", key.text), node))
@@ -247,18 +249,18 @@ impl SpecValue for Gpus {
             (_, None) => Gpus::read_record(node, walk),
         }?;
         gpus.normalize_models();
-        if matches!(gpus.count, GpuCount::Part(_)) && !matches!(node.value, Value::Map(_)) {
+        if matches!(gpus.count, GpuQuantity::Part(_)) && !matches!(node.value, Value::Map(_)) {
             walk.require_feature(Feature::GpuShares, &node.at);
         }
         Some(gpus)
     }
 
-    fn write(&self, detail: Detail) -> Json {
+    fn write(&self, detail: JsonDetail) -> Json {
         let has_only_count = *self == Gpus { count: self.count, ..Gpus::NONE };
         if has_only_count { self.count.to_json() } else { self.write_record(detail) }
     }
 
-    fn outline() -> Vec<FieldOutline> {
+    fn field_outlines() -> Vec<FieldOutline> {
         Gpus::fields()
     }
 
@@ -272,10 +274,10 @@ impl SpecValue for Gpus {
 }
 
 /// Parses a model, a count, or both, in either order and with any common separator.
-fn parse_short_form_item(text: &str) -> Result<(Option<Model>, Option<GpuCount>), Issue> {
+fn parse_short_form_item(text: &str) -> Result<(Option<Model>, Option<GpuQuantity>), Issue> {
     let lowercase = text.to_ascii_lowercase();
     if lowercase == "none" {
-        return Ok((None, Some(GpuCount::None)));
+        return Ok((None, Some(GpuQuantity::None)));
     }
     let last_part = lowercase.rsplit(':').next().unwrap_or_default();
     if is_whole_node_keyword(last_part) || last_part == "auto" {
@@ -308,10 +310,10 @@ fn parse_short_form_item(text: &str) -> Result<(Option<Model>, Option<GpuCount>)
             let nearest = format!("{}:1", model_name_from_number(number));
             let fix = format!("write {nearest}");
             let issue = Issue::new(ErrorCode::OutOfRange, "no node has that many GPUs", fix);
-            Err(issue.with_nearest(Some(nearest)))
+            Err(issue.with_suggestion(Some(nearest)))
         }
-        (_, Some(count)) => Ok((model, Some(GpuCount::parse(count)?))),
-        (Some(name), None) if !is_gpu_word(name) => {
+        (_, Some(count)) => Ok((model, Some(GpuQuantity::parse(count)?))),
+        (Some(name), None) if !is_model_or_generic_word(name) => {
             let fix = "write for example 8 or h100:8";
             Err(Issue::new(ErrorCode::WrongType, "this is not a number of GPUs", fix))
         }
@@ -321,7 +323,7 @@ fn parse_short_form_item(text: &str) -> Result<(Option<Model>, Option<GpuCount>)
 
 /// Whether a word without a count is certainly a GPU model, or a generic word such as `gpu`. Any
 /// other word is rejected, so that a typo does not request a GPU.
-fn is_gpu_word(model: &Model) -> bool {
+fn is_model_or_generic_word(model: &Model) -> bool {
     let is_generic_word = true;
     normalize_model(model.clone()).map_or(is_generic_word, |(Model(name), _memory)| {
         !name.contains('-') && name.bytes().any(|byte| byte.is_ascii_digit())
@@ -419,11 +421,11 @@ fn normalize_model(model: Model) -> Option<(Model, Option<Bytes>)> {
     Some((Model(name), memory))
 }
 
-impl Scalar for GpuCount {
+impl Scalar for GpuQuantity {
     const EXPECTED: &'static str = "a number of GPUs such as 8 or 0.5";
 
     /// Parses a number of whole devices, or a fraction below 1.
-    fn parse(text: &str) -> Result<GpuCount, Issue> {
+    fn parse(text: &str) -> Result<GpuQuantity, Issue> {
         let text = &*without_exponent(text);
         // Generated job files may write 2 as `2.0`.
         let text = text.strip_suffix(".0").filter(|whole_part| *whole_part != "0").unwrap_or(text);
@@ -434,14 +436,14 @@ impl Scalar for GpuCount {
                 return Err(Issue::new(ErrorCode::OutOfRange, message, fix));
             }
             let count = parse_integer(text, 0, NODE_DEVICES_MAX as i64)? as u16;
-            return Ok(if count == 0 { GpuCount::None } else { GpuCount::Whole(count) });
+            return Ok(if count == 0 { GpuQuantity::None } else { GpuQuantity::Whole(count) });
         };
         let digits = fraction.trim_end_matches('0');
         let is_valid =
             (1..=4).contains(&digits.len()) && digits.bytes().all(|byte| byte.is_ascii_digit());
         let parts = format!("{digits:0<4}").parse::<u16>().ok();
         match parts.filter(|parts| is_valid && (1..GPU_PARTS).contains(parts)) {
-            Some(parts) => Ok(GpuCount::Part(parts)),
+            Some(parts) => Ok(GpuQuantity::Part(parts)),
             None => {
                 let message = "a fractional GPU must be from 0.0001 to 0.9999";
                 Err(Issue::new(ErrorCode::OutOfRange, message, "write for example 0.5"))
@@ -451,18 +453,18 @@ impl Scalar for GpuCount {
 
     fn to_json(&self) -> Json {
         match self {
-            GpuCount::None => Json::Int(0),
-            GpuCount::Whole(count) => Json::Int((*count).into()),
-            GpuCount::Part(parts) => {
+            GpuQuantity::None => Json::Int(0),
+            GpuQuantity::Whole(count) => Json::Int((*count).into()),
+            GpuQuantity::Part(parts) => {
                 let digits = format!("{parts:04}");
                 Json::Text(format!("0.{}", digits.trim_end_matches('0')))
             }
-            GpuCount::Mig(profile, count) => Json::Text(format!("{profile}:{count}")),
+            GpuQuantity::Mig(profile, count) => Json::Text(format!("{profile}:{count}")),
         }
     }
 
     fn required_feature(&self) -> Option<Feature> {
-        matches!(self, GpuCount::Part(_)).then_some(Feature::GpuShares)
+        matches!(self, GpuQuantity::Part(_)).then_some(Feature::GpuShares)
     }
 }
 
@@ -475,7 +477,7 @@ mod tests {
     fn stored_gpus(yaml: &str) -> Result<String, String> {
         let job = JobSpec::from_yaml(&format!("command: a\nresources: {{ gpus: {yaml} }}"));
         let job = job.map_err(|problems| problems.list()[0].fix.clone())?;
-        Ok(job.resources.gpus.write(Detail::NonDefaultFields).to_string().replace('"', ""))
+        Ok(job.resources.gpus.write(JsonDetail::NonDefaultFields).to_string().replace('"', ""))
     }
 
     #[test]

@@ -182,7 +182,7 @@ impl Interpreter {
     /// Whether the inline code inherits the process's environment. Code that runs on a remote host
     /// does not.
     #[must_use]
-    pub fn has_environment(&self) -> bool {
+    pub fn inherits_environment(&self) -> bool {
         self.code_position != AfterRemoteHost
     }
 
@@ -370,6 +370,15 @@ pub use self::{
     InlineCode as Code, find_inline_code as code, normalize_script as plain_text,
     script_file_command as with_file,
 };
+
+// Former names, which released programs use.
+#[doc(hidden)]
+impl Interpreter {
+    #[must_use]
+    pub fn has_environment(&self) -> bool {
+        self.inherits_environment()
+    }
+}
 
 #[cfg(test)]
 mod tests {

@@ -21,7 +21,7 @@ use super::text::Word;
 use super::text::{AnyPath, EnvName, Ident, LabelKey, LabelValue, LocalPath, Name, Text, Umask};
 use super::time::{DurationMs, NotBefore};
 use super::tree::Node;
-use super::walk::{Detail, SpecValue, Walk};
+use super::walk::{JsonDetail, SpecValue, Walk};
 use crate::limits::GANG_NODES_MAX;
 use std::collections::BTreeMap;
 
@@ -35,7 +35,7 @@ record! {
     /// The fields of a job. Plain data: only a [`super::JobSpec`] is known to be valid.
     pub struct JobFields manual check check_job {
         /// Version of the job file format.
-        version: Count<1, 1> = Count::LEAST,
+        version: Count<1, 1> = Count::SMALLEST,
         /// Job name, which need not be unique. Defaults to the name of the job file, or else of the
         /// program.
         name: Option<Name> = None,
@@ -81,7 +81,7 @@ record! {
         place: NodeSelector = NodeSelector::anywhere(),
         /// Number of spare nodes that are reserved to replace lost ones. Nodes and spares together
         /// are at most 10,000.
-        spares: Count<0, GANG_NODES_MAX> = Count::LEAST,
+        spares: Count<0, GANG_NODES_MAX> = Count::SMALLEST,
         /// How long an elastic job waits for a replacement node before it shrinks, and how long an
         /// attempt runs before it may restart to grow. At most `1h`.
         regrow_after: DurationMs = REGROW_AFTER_DEFAULT,

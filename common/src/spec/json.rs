@@ -9,7 +9,7 @@ use super::tree::{
     Key, Location, Node, Origin, Style, Value, duplicate_key_problem, issue_to_problem,
 };
 use crate::ErrorCode;
-use crate::limits::{JOB_FILE_DEPTH_MAX, JOB_FILE_NODES_MAX};
+use crate::limits::{JOB_FILE_DEPTH_MAX, JOB_FILE_SYNTAX_NODES_MAX};
 use std::collections::BTreeSet;
 use std::fmt;
 
@@ -216,9 +216,10 @@ impl Parser<'_> {
         self.skip_space_and_comments();
         let location = self.location();
         self.node_count += 1;
-        if self.node_count > JOB_FILE_NODES_MAX || depth > JOB_FILE_DEPTH_MAX {
-            let message =
-                format!("more than {JOB_FILE_NODES_MAX} values or {JOB_FILE_DEPTH_MAX} levels");
+        if self.node_count > JOB_FILE_SYNTAX_NODES_MAX || depth > JOB_FILE_DEPTH_MAX {
+            let message = format!(
+                "more than {JOB_FILE_SYNTAX_NODES_MAX} values or {JOB_FILE_DEPTH_MAX} levels"
+            );
             return Err(ParseError { code: ErrorCode::FileTooLarge, message });
         }
         let value = match self.peek() {

@@ -78,7 +78,7 @@ impl Schema {
     }
 
     /// One of `words`, in any case. Editors suggest the lowercase spelling.
-    pub(crate) fn words(words: &[&str]) -> Schema {
+    pub(crate) fn enumeration(words: &[&str]) -> Schema {
         let patterns: Vec<String> =
             words.iter().map(|word| case_insensitive_pattern(word)).collect();
         let enum_values = Json::List(words.iter().map(|word| json_string(word)).collect());

@@ -91,7 +91,7 @@ fn needs_shell_expansion(value: &str) -> bool {
 
 /// The message and the fix for the first unquoted character in a shell line that resembles an ASCII
 /// space, quote or dash, but is a different Unicode character.
-fn look_alike_warning(line: &str) -> Option<(&'static str, &'static str)> {
+fn unicode_lookalike_warning(line: &str) -> Option<(&'static str, &'static str)> {
     let mut previous_char = ' ';
     let mut open_quote = None;
     let mut chars = line.chars().peekable();
@@ -130,7 +130,7 @@ fn look_alike_warning(line: &str) -> Option<(&'static str, &'static str)> {
 }
 
 fn lint_shell_command(node: &Node, text: &str, walk: &mut Walk<'_>) {
-    if let Some((message, fix)) = text.lines().find_map(look_alike_warning) {
+    if let Some((message, fix)) = text.lines().find_map(unicode_lookalike_warning) {
         walk.warn(&node.at, message, fix);
     }
     // When YAML folds lines into one, their continuation backslashes remain.
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn harmless_special_characters_get_no_warning() {
+    fn special_characters_get_a_warning_only_where_they_may_do_harm() {
         for yaml in [
             "command: python3 train.py --name \"it’s – mine\"",
             "command: |\n  set -e\n  make \\\n    all\n  echo “done”x # –x",

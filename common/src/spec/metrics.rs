@@ -1,16 +1,16 @@
 //! The `metrics` and `tracker` fields: the sources and the destination of a job's training metrics.
 //!
-//! The types are declared with `record!` and `words!` from `declare.rs`. `reads "format"` makes
+//! The types are declared with `record!` and `keyword_enum!` from `declare.rs`. `reads "format"` makes
 //! `metrics: X` short for `metrics: {format: X}`. A `Word` is any text that is not blank, and
-//! `Count::LEAST` is the lower limit of its `Count`.
+//! `Count::SMALLEST` is the lower limit of its `Count`.
 
-use super::declare::{record, words};
+use super::declare::{keyword_enum, record};
 use super::json::Json;
 use super::problem::Issue;
 use super::scalar::Count;
 use super::text::Word;
 use super::tree::{Node, Value};
-use super::walk::{Detail, Scalar, SpecValue, Walk, expand_short_form};
+use super::walk::{JsonDetail, Scalar, SpecValue, Walk, expand_short_form};
 use crate::ErrorCode;
 use regex_lite::RegexBuilder;
 
@@ -32,11 +32,11 @@ record! {
         /// Directory of TensorBoard event files. The path is written like that of `file`.
         tensorboard: Option<Word> = None,
         /// Rank whose logs are read, and on whose node the files are.
-        rank: Count<0, { u32::MAX }> = Count::LEAST,
+        rank: Count<0, { u32::MAX }> = Count::SMALLEST,
     }
 }
 
-words! {
+keyword_enum! {
     /// A log format that needs no pattern.
     pub enum LogFormat ("a log format") {
         /// The Hugging Face Trainer.
@@ -44,7 +44,7 @@ words! {
     }
 }
 
-words! {
+keyword_enum! {
     /// An external experiment tracker.
     pub enum Tracker ("an experiment tracker") {
         /// Weights & Biases.

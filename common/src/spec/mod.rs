@@ -71,7 +71,7 @@ pub use draft::Draft;
 pub use feature::{Feature, Features};
 pub use job::JobFields;
 pub use json_schema::json_schema;
-pub use nearest::nearest;
+pub use nearest::closest_match;
 pub use print::schema;
 pub use problem::{Problem, Problems, Warning};
 pub use reference::reference_page;
@@ -80,7 +80,7 @@ use crate::id::TaskIndex;
 use array::Array;
 use each::Each;
 use json::Json;
-use walk::Detail;
+use walk::JsonDetail;
 
 /// A valid job. Only validation creates one; its fields are read through `Deref`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -118,24 +118,24 @@ impl JobSpec {
     /// # Errors
     /// All problems. Their locations refer to the generated JSON, not to a job file.
     pub fn from_fields(fields: &JobFields) -> Result<JobSpec, Problems> {
-        JobSpec::from_json(&fields.write_record(Detail::NonDefaultFields).to_string())
+        JobSpec::from_json(&fields.write_record(JsonDetail::NonDefaultFields).to_string())
     }
 
     /// The canonical form: compact JSON of the fields that differ from their defaults, in the
     /// order of their declaration. At most [`crate::limits::SPEC_BYTES_MAX`] bytes.
     #[must_use]
     pub fn to_json(&self) -> String {
-        self.fields.write_record(Detail::NonDefaultFields).to_string()
+        self.fields.write_record(JsonDetail::NonDefaultFields).to_string()
     }
 
     /// Like [`JobSpec::to_json`], but includes `isolation` even if it has its default value, so
     /// that the pool's isolation class does not replace it.
     #[must_use]
-    pub fn to_json_with_class(&self) -> String {
-        let mut json = self.fields.write_record(Detail::NonDefaultFields);
+    pub fn to_json_with_isolation(&self) -> String {
+        let mut json = self.fields.write_record(JsonDetail::NonDefaultFields);
         if let Json::Map(fields) = &mut json {
             fields.retain(|(key, _)| key != "isolation");
-            fields.push(("isolation".into(), self.isolation.write_record(Detail::AllFields)));
+            fields.push(("isolation".into(), self.isolation.write_record(JsonDetail::AllFields)));
         }
         json.to_string()
     }
@@ -153,13 +153,13 @@ impl JobSpec {
         match (&self.array, &self.sweep) {
             (Some(array), _) => match &array.indices {
                 Some(indices) => Some(indices.count()),
-                None => array.rows(),
+                None => array.row_count(),
             },
             (None, Some(sweep)) => Some(sweep.count()),
             (None, None) => {
                 let count_without_search =
                     self.batch.as_ref().map_or(1, |batch| batch.workers.get());
-                Some(self.search.as_ref().map_or(count_without_search, search::Search::count))
+                Some(self.search.as_ref().map_or(count_without_search, search::Search::trial_count))
             }
         }
     }
@@ -169,7 +169,7 @@ impl JobSpec {
     #[must_use]
     pub fn parameters(&self, index: TaskIndex) -> Vec<(&str, String)> {
         if let Some(sweep) = self.sweep.as_ref().filter(|sweep| index < sweep.count()) {
-            let params = sweep.task(index).into_iter();
+            let params = sweep.task_params(index).into_iter();
             return params.map(|(name, value)| (name.as_str(), value)).collect();
         }
         let each = self.array.as_ref().and_then(|array| array.each.as_ref());
@@ -199,7 +199,7 @@ impl JobSpec {
         if let Some(Array { each: Some(each), .. }) = &mut fields.array {
             *each = Each::placeholder();
         }
-        let mut json = fields.write_record(Detail::NonDefaultFields);
+        let mut json = fields.write_record(JsonDetail::NonDefaultFields);
         if let Json::Map(fields) = &mut json {
             fields.retain_mut(|(key, value)| match (key.as_str(), value) {
                 ("retry", Json::Map(retry)) => {
@@ -230,5 +230,18 @@ impl JobSpec {
     pub fn has_parameters(&self) -> bool {
         let each = self.array.as_ref().and_then(|array| array.each.as_ref());
         self.sweep.is_some() || self.search.is_some() || each.is_some()
+    }
+}
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::closest_match as nearest;
+
+// Former names, which released programs use.
+#[doc(hidden)]
+impl JobSpec {
+    #[must_use]
+    pub fn to_json_with_class(&self) -> String {
+        self.to_json_with_isolation()
     }
 }

@@ -5,7 +5,7 @@ const WORD_BYTES_MAX: usize = 64;
 
 /// Terms of other systems, each with the Trainyard term to suggest for it. A term may occur twice,
 /// for different sets of candidates.
-const ALIASES: [(&str, &str); 38] = [
+const SYNONYMS: [(&str, &str); 38] = [
     ("oom", "out_of_memory"),
     ("timeout", "timed_out"),
     ("signal", "signaled"),
@@ -48,13 +48,13 @@ const ALIASES: [(&str, &str); 38] = [
 
 /// The candidate that is nearest to `word`, if one is near enough to be a likely match.
 #[must_use]
-pub fn nearest<'a>(word: &str, candidates: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+pub fn closest_match<'a>(word: &str, candidates: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     if word.is_empty() || word.len() > WORD_BYTES_MAX {
         return None;
     }
     let word = normalize(word);
     let is_synonym = |candidate: &str| {
-        ALIASES.iter().any(|(synonym, term)| *term == candidate && normalize(synonym) == word)
+        SYNONYMS.iter().any(|(synonym, term)| *term == candidate && normalize(synonym) == word)
     };
     let distance_max = (word.len() / 3).clamp(1, 3);
     let mut best_match: Option<(usize, &str)> = None;
@@ -100,6 +100,10 @@ fn edit_distance(a: &str, b: &str) -> usize {
     previous_row[b.len()]
 }
 
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::closest_match as nearest;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -108,7 +112,7 @@ mod tests {
     const KNOWN_WORDS: [&str; 6] = ["time_limit", "nodes", "memory", "gpus", "command", "env"];
 
     #[test]
-    fn typos_and_aliases_get_a_suggestion() {
+    fn typos_and_synonyms_get_a_suggestion() {
         for (word, expected) in [
             ("ndoes", Some("nodes")),
             ("node", Some("nodes")),
@@ -121,14 +125,14 @@ mod tests {
             ("xyz", None),
             ("", None),
         ] {
-            assert_eq!(nearest(word, KNOWN_WORDS.into_iter()), expected, "{word}");
+            assert_eq!(closest_match(word, KNOWN_WORDS.into_iter()), expected, "{word}");
         }
     }
 
     proptest! {
         #[test]
         fn only_known_words_are_suggested(word in "\\PC{0,80}") {
-            if let Some(suggestion) = nearest(&word, KNOWN_WORDS.into_iter()) {
+            if let Some(suggestion) = closest_match(&word, KNOWN_WORDS.into_iter()) {
                 prop_assert!(KNOWN_WORDS.contains(&suggestion));
             }
         }

@@ -192,7 +192,7 @@ impl LauncherProgram {
                 format!("write launch: {program_launch}, which starts it once on each node")
             }
             None if self.stays_in_command => "write ranks_per_node: 1".into(),
-            Some(program_launch) if !job_launch.is_over_mpi() => {
+            Some(program_launch) if !job_launch.uses_mpi() => {
                 format!("write launch: {program_launch}, and the command without {name}")
             }
             Some(_) | None if job_launch == Launch::Plain => {

@@ -3,7 +3,7 @@
 //! The agent replaces them in a single pass, and only names from a fixed list are allowed. A
 //! substituted value is never expanded again, and no shell parses it.
 
-use super::nearest::nearest;
+use super::nearest::closest_match;
 use super::problem::Issue;
 use crate::ErrorCode;
 
@@ -50,7 +50,7 @@ pub const PLACEHOLDERS: &[&str] = &[
 ];
 
 /// Variables that a rank has in its environment, but that cannot be used as placeholders.
-pub const ENVIRONMENT_ONLY: &[&str] = &[
+pub const NON_PLACEHOLDER_VARIABLES: &[&str] = &[
     "YARD_ASSIGNMENT",
     "YARD_IMAGE_DIGEST",
     "YARD_MANAGED_NODE",
@@ -142,7 +142,8 @@ fn unknown_placeholder_issue(name: &str) -> Issue {
     } else {
         format!("{shown_name} is not in the list of placeholders")
     };
-    let suggestion = if is_declarable { None } else { nearest(name, PLACEHOLDERS.iter().copied()) };
+    let suggestion =
+        if is_declarable { None } else { closest_match(name, PLACEHOLDERS.iter().copied()) };
     let fix = match suggestion {
         Some(suggestion) => format!("write ${{{suggestion}}}"),
         // Hydra's `${now:%H}` and `${model.name}` are meant for the program, so the fix explains
@@ -154,8 +155,12 @@ fn unknown_placeholder_issue(name: &str) -> Issue {
         None => "use the string form of command, where a shell replaces variables".into(),
     };
     let issue = Issue::new(ErrorCode::BadPlaceholder, message, fix);
-    issue.with_nearest(suggestion.map(|name| format!("${{{name}}}")))
+    issue.with_suggestion(suggestion.map(|name| format!("${{{name}}}")))
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::NON_PLACEHOLDER_VARIABLES as ENVIRONMENT_ONLY;
 
 #[cfg(test)]
 mod tests {
@@ -194,7 +199,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn joined_pieces_equal_the_word(argument in "[${}ab]{0,20}") {
+        fn joined_pieces_equal_the_argument(argument in "[${}ab]{0,20}") {
             let mut joined = String::new();
             for piece in pieces(&argument) {
                 match piece {

@@ -1,7 +1,7 @@
 //! The fields that control a job's lifecycle: priority, dependencies, checkpoints, isolation,
 //! stopping, stall detection and notifications.
 //!
-//! `words!` declares an enum of keywords, and `record!` a mapping of the job file. In `record!`,
+//! `keyword_enum!` declares an enum of keywords, and `record!` a mapping of the job file. In `record!`,
 //! `short "x"` and `reads "x"` accept a scalar as the field `x`, `manual` omits the `SpecValue`
 //! implementation, and `check f` validates with the function `f`. A `Node` is a YAML node, and a
 //! `Walk` is a traversal of those nodes that collects problems.
@@ -10,7 +10,7 @@ mod checkpoint_format;
 
 pub use checkpoint_format::{CheckpointFormat, StepPattern};
 
-use super::declare::{record, words};
+use super::declare::{keyword_enum, record};
 use super::json::Json;
 use super::json_schema::Schema;
 use super::problem::Issue;
@@ -18,7 +18,7 @@ use super::scalar::parse_integer;
 use super::text::{AbsPath, Name, Word};
 use super::time::DurationMs;
 use super::tree::{Location, Node, Value};
-use super::walk::{Detail, FieldOutline, MapView, Scalar, SpecValue, Walk, expand_short_form};
+use super::walk::{FieldOutline, JsonDetail, MapView, Scalar, SpecValue, Walk, expand_short_form};
 use crate::ErrorCode;
 use crate::id::JobId;
 use crate::limits::{DEPENDENCIES_MAX, PRIORITY_ABS_MAX};
@@ -56,7 +56,7 @@ impl Scalar for Priority {
             return parse_integer(text, -max, max).map(|value| Priority(value as i16));
         }
         let named_priorities = [("low", -500), ("normal", 0), ("high", 500)];
-        super::scalar::parse_word(text, &named_priorities, |(word, _)| word)
+        super::scalar::parse_keyword(text, &named_priorities, |(word, _)| word)
             .map(|(_, value)| Priority(value))
     }
 
@@ -136,11 +136,11 @@ impl SpecValue for After {
         }
     }
 
-    fn write(&self, detail: Detail) -> Json {
+    fn write(&self, detail: JsonDetail) -> Json {
         self.write_record(detail)
     }
 
-    fn outline() -> Vec<FieldOutline> {
+    fn field_outlines() -> Vec<FieldOutline> {
         After::fields()
     }
 
@@ -158,17 +158,17 @@ fn check_after(after: &After, map: &MapView<'_>, walk: &mut Walk<'_>) {
     if jobs.len() > DEPENDENCIES_MAX {
         let message = format!("{} jobs, at most {DEPENDENCIES_MAX} are allowed", jobs.len());
         let issue = Issue::new(ErrorCode::OutOfRange, message, "wait for fewer jobs");
-        walk.report(map.at, String::new(), issue);
+        walk.report(map.location, String::new(), issue);
     }
     jobs.sort_unstable();
     if let Some(pair) = jobs.windows(2).find(|pair| pair[0] == pair[1]) {
         let issue =
             Issue::new(ErrorCode::Conflict, "this job is listed twice", "list it only once");
-        walk.report(map.at, pair[0].to_string(), issue);
+        walk.report(map.location, pair[0].to_string(), issue);
     }
 }
 
-words! {
+keyword_enum! {
     /// The name of a signal that a job may request, without the prefix `SIG`.
     pub enum SignalName("a signal name") {
         /// Hang up.
@@ -203,7 +203,7 @@ impl Scalar for Signal {
     }
 }
 
-words! {
+keyword_enum! {
     /// How a job's attempts share the checkpoint directory.
     pub enum CheckpointMode("simple or published") {
         /// All attempts write to one directory, in any layout.
@@ -251,7 +251,7 @@ impl Checkpoint {
     /// (It is unrelated to a cloud's notice.) An unmodified program with a `format` saves on its
     /// own schedule, so by default a stop does not wait for it.
     #[must_use]
-    pub fn notice_ms(&self) -> u64 {
+    pub fn wait_ms(&self) -> u64 {
         let ignores_requests =
             self.format.is_some() && self.signal.is_none() && self.every.is_none();
         if ignores_requests && self.notice == Checkpoint::NOTICE_DEFAULT {
@@ -301,14 +301,14 @@ pub(crate) fn check_not_zero(
     walk: &mut Walk<'_>,
 ) {
     if duration.is_some_and(|duration| duration.ms() == 0) {
-        let at = map.get(key).map_or(map.at, |node| &node.at);
+        let at = map.get(key).map_or(map.location, |node| &node.at);
         let fix = "write a longer time, or leave the field out";
         let issue = Issue::new(ErrorCode::OutOfRange, "this duration cannot be zero", fix);
         walk.within(key, |walk| walk.report(at, "0s".into(), issue));
     }
 }
 
-words! {
+keyword_enum! {
     /// What happens to ranks whose node is unreachable.
     pub enum IsolationClass("fenced, strict or tolerant") {
         /// The task restarts elsewhere once the lease expires; the old ranks are killed later,
@@ -342,9 +342,9 @@ fn check_isolation(isolation: &Isolation, map: &MapView<'_>, walk: &mut Walk<'_>
     check_not_zero("lease", isolation.lease, map, walk);
 }
 
-words! {
+keyword_enum! {
     /// The processes that receive the stop signal.
-    pub enum StopTo("main or all") {
+    pub enum StopTarget("main or all") {
         /// Each rank's main process.
         Main = "main",
         /// Every process of the attempt.
@@ -360,14 +360,17 @@ record! {
         /// Time between the stop signal and killing all processes.
         grace: DurationMs = DurationMs::seconds(30),
         /// Whether the stop signal goes to each rank's program or to every process.
-        to: StopTo = StopTo::Main,
+        to: StopTarget = StopTarget::Main,
     }
 }
 
 impl Stop {
     /// `TERM` to the main processes, with a grace period of 30 seconds.
-    pub const DEFAULT: Stop =
-        Stop { signal: Signal(SignalName::Term), grace: DurationMs::seconds(30), to: StopTo::Main };
+    pub const DEFAULT: Stop = Stop {
+        signal: Signal(SignalName::Term),
+        grace: DurationMs::seconds(30),
+        to: StopTarget::Main,
+    };
 }
 
 record! {
@@ -393,7 +396,7 @@ fn check_stall(stall: &Stall, map: &MapView<'_>, walk: &mut Walk<'_>) {
     if let (Some(warn), Some(kill)) = (stall.warn, stall.kill)
         && kill < warn
     {
-        let at: &Location = map.get("kill").map_or(map.at, |node| &node.at);
+        let at: &Location = map.get("kill").map_or(map.location, |node| &node.at);
         let message = format!("the attempt would be killed before the warning at {warn}");
         let issue = Issue::new(
             ErrorCode::Conflict,
@@ -404,9 +407,9 @@ fn check_stall(stall: &Stall, map: &MapView<'_>, walk: &mut Walk<'_>) {
     }
 }
 
-words! {
+keyword_enum! {
     /// An event that is sent to a webhook.
-    pub enum NotifyOn("a job event") {
+    pub enum NotifyEvent("a job event") {
         /// An attempt started.
         Started = "started",
         /// An attempt failed, and the task is retried.
@@ -428,8 +431,21 @@ record! {
     /// A webhook of the portal, and the events that it receives.
     pub struct Notify {
         /// Events that are sent to the webhook.
-        on: Vec<NotifyOn>,
+        on: Vec<NotifyEvent>,
         /// Name of the webhook.
         webhook: Name,
+    }
+}
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{NotifyEvent as NotifyOn, StopTarget as StopTo};
+
+// Former names, which released programs use.
+#[doc(hidden)]
+impl Checkpoint {
+    #[must_use]
+    pub fn notice_ms(&self) -> u64 {
+        self.wait_ms()
     }
 }

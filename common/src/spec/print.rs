@@ -7,7 +7,7 @@ use super::job::JobFields;
 use super::json::Json;
 use super::scalar::check_unambiguous;
 use super::tree::{Node, Origin, Value};
-use super::walk::{Detail, FieldOutline};
+use super::walk::{FieldOutline, JsonDetail};
 use std::fmt::Write;
 
 /// The width to which a line is padded before its comment.
@@ -21,7 +21,7 @@ const ONE_LINE_LIST_CHARS_MAX: usize = 70;
 /// is the tree from which `spec` was read.
 pub(crate) fn resolved_yaml(spec: &JobSpec, source: &Node) -> String {
     let mut out = String::new();
-    if let Json::Map(fields) = spec.fields.write_record(Detail::AllFields) {
+    if let Json::Map(fields) = spec.fields.write_record(JsonDetail::AllFields) {
         print_fields(&fields, Some(source), 0, &mut out);
     }
     out
@@ -62,7 +62,7 @@ fn print_fields(fields: &[(String, Json)], source: Option<&Node>, indent: usize,
 pub fn schema(features: &Features) -> String {
     let mut out = String::new();
     let Ok(example) = JobSpec::from_yaml("command: python3 train.py") else { return out };
-    let Json::Map(values) = example.fields.write_record(Detail::AllFields) else { return out };
+    let Json::Map(values) = example.fields.write_record(JsonDetail::AllFields) else { return out };
     let mut writer = SchemaWriter { features, out: &mut out };
     for (field, (_, value)) in JobFields::fields().iter().zip(&values) {
         writer.write_field(field, Some(value), "", String::new());

@@ -79,7 +79,7 @@ impl Issue {
         Issue { code, message: message.into(), nearest: None, fix: fix.into() }
     }
 
-    pub(crate) fn with_nearest(mut self, nearest: Option<String>) -> Issue {
+    pub(crate) fn with_suggestion(mut self, nearest: Option<String>) -> Issue {
         self.nearest = nearest;
         self
     }
@@ -104,7 +104,7 @@ impl Problems {
 
     /// The number of further problems, which were only counted.
     #[must_use]
-    pub fn left_out(&self) -> usize {
+    pub fn omitted_count(&self) -> usize {
         self.omitted_count
     }
 
@@ -218,6 +218,15 @@ pub fn escaped_excerpt(text: &str) -> String {
 #[doc(hidden)]
 pub use self::escaped_excerpt as shown;
 
+// Former names, which released programs use.
+#[doc(hidden)]
+impl Problems {
+    #[must_use]
+    pub fn left_out(&self) -> usize {
+        self.omitted_count()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -256,7 +265,7 @@ mod tests {
         for line in 0..JOB_FILE_PROBLEMS_MAX as u32 + 5 {
             problems.push(unknown_field_problem(line + 1, "a"));
         }
-        assert_eq!((problems.list().len(), problems.left_out()), (JOB_FILE_PROBLEMS_MAX, 5));
+        assert_eq!((problems.list().len(), problems.omitted_count()), (JOB_FILE_PROBLEMS_MAX, 5));
         assert!(problems.into_sorted(None).to_string().ends_with("and 5 more, not shown\n"));
     }
 

@@ -149,7 +149,7 @@ pub(super) fn check_input(input: &Input, input_node: &MapView<'_>, walk: &mut Wa
     if input.job.is_some() && input.producer().is_none() {
         let message = "with job, the path starts with the name of an output of that job";
         let issue = Issue::new(ErrorCode::BadPath, message, "write path: model, or model/best.pt");
-        walk.report(input_node.at, input.path.to_string(), issue);
+        walk.report(input_node.location, input.path.to_string(), issue);
     }
 }
 

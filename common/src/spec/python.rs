@@ -7,7 +7,7 @@ use super::problem::{Issue, Problems};
 use super::text::RelPath;
 use super::tree::{Key, Node, Origin, Style, Value, parse_yaml};
 use super::walk::{
-    Detail, FieldOutline, MapView, ReadMode, Scalar, SpecValue, Walk, expand_short_form,
+    FieldOutline, JsonDetail, MapView, ReadMode, Scalar, SpecValue, Walk, expand_short_form,
 };
 use crate::ErrorCode;
 use crate::limits::NAME_BYTES_MAX;
@@ -22,9 +22,9 @@ record! {
         /// or a conda `environment.yml`.
         file: RelPath,
         /// Optional dependencies of the project to install.
-        extras: Vec<ExtraName> = Vec::new(),
+        extras: Vec<ExtraOrGroupName> = Vec::new(),
         /// Dependency groups of the project to install.
-        groups: Vec<ExtraName> = Vec::new(),
+        groups: Vec<ExtraOrGroupName> = Vec::new(),
         /// Requirements to install first, because other packages import them while they build.
         preinstall: Vec<Requirement> = Vec::new(),
         /// Whether packages are built in a temporary environment. Defaults to true unless
@@ -52,7 +52,7 @@ pub struct PythonOptions {
 
 /// The format of a file that lists packages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PackageFile {
+pub enum PackageFileFormat {
     /// A requirements file, as for `pip install -r`.
     Requirements,
     /// `pyproject.toml`.
@@ -65,35 +65,35 @@ pub enum PackageFile {
 
 /// The name of an extra or a dependency group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ExtraName(String);
+pub struct ExtraOrGroupName(String);
 
 /// One line of a requirements file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Requirement(String);
 
-impl PackageFile {
+impl PackageFileFormat {
     /// Infers the format from the file name in `path`.
     #[must_use]
-    pub fn of(path: &str) -> PackageFile {
+    pub fn of(path: &str) -> PackageFileFormat {
         match path.rsplit('/').next().unwrap_or(path) {
-            "pyproject.toml" => PackageFile::Project,
-            "uv.lock" => PackageFile::Lock,
-            name if name.ends_with(".yml") || name.ends_with(".yaml") => PackageFile::Conda,
-            _ => PackageFile::Requirements,
+            "pyproject.toml" => PackageFileFormat::Project,
+            "uv.lock" => PackageFileFormat::Lock,
+            name if name.ends_with(".yml") || name.ends_with(".yaml") => PackageFileFormat::Conda,
+            _ => PackageFileFormat::Requirements,
         }
     }
 
     /// Whether the file describes a Python project, and so can have extras and dependency groups.
     fn is_project(self) -> bool {
-        matches!(self, PackageFile::Project | PackageFile::Lock)
+        matches!(self, PackageFileFormat::Project | PackageFileFormat::Lock)
     }
 }
 
 impl Python {
     /// The format of `file`.
     #[must_use]
-    pub fn format(&self) -> PackageFile {
-        PackageFile::of(self.file.as_str())
+    pub fn format(&self) -> PackageFileFormat {
+        PackageFileFormat::of(self.file.as_str())
     }
 
     /// The install options, or `None` if only `file` is set.
@@ -101,8 +101,8 @@ impl Python {
     pub fn options(&self) -> Option<PythonOptions> {
         let is_isolated = self.build_isolation.unwrap_or(self.preinstall.is_empty());
         let options = PythonOptions {
-            extras: self.extras.iter().map(|ExtraName(name)| name.clone()).collect(),
-            groups: self.groups.iter().map(|ExtraName(name)| name.clone()).collect(),
+            extras: self.extras.iter().map(|ExtraOrGroupName(name)| name.clone()).collect(),
+            groups: self.groups.iter().map(|ExtraOrGroupName(name)| name.clone()).collect(),
             preinstall: self.preinstall.iter().map(|Requirement(line)| line.clone()).collect(),
             no_build_isolation: !is_isolated,
         };
@@ -137,11 +137,11 @@ impl SpecValue for Python {
 
     /// If no options are set, writes only the file name, because earlier versions cannot read the
     /// mapping form.
-    fn write(&self, detail: Detail) -> Json {
+    fn write(&self, detail: JsonDetail) -> Json {
         if self.options().is_some() { self.write_record(detail) } else { self.file.write(detail) }
     }
 
-    fn outline() -> Vec<FieldOutline> {
+    fn field_outlines() -> Vec<FieldOutline> {
         Python::fields()
     }
 
@@ -173,36 +173,37 @@ fn move_extras_to_own_field(mapping: &mut Node) {
 /// Splits `pyproject.toml[a,b]` into the file and `a,b`. Only project files can have extras.
 fn split_file_and_extras(text: &str) -> Option<(&str, &str)> {
     let (file, extras) = text.strip_suffix(']')?.rsplit_once('[')?;
-    PackageFile::of(file).is_project().then_some((file, extras))
+    PackageFileFormat::of(file).is_project().then_some((file, extras))
 }
 
 fn check_python(python: &Python, map: &MapView<'_>, walk: &mut Walk<'_>) {
     if split_file_and_extras(python.file.as_str()).is_some() {
         let issue =
             Issue::new(ErrorCode::Conflict, "extras is set too", "list all of them in extras");
-        walk.within("file", |walk| walk.report(map.at, python.file.to_string(), issue));
+        walk.within("file", |walk| walk.report(map.location, python.file.to_string(), issue));
     }
     for (key, names) in [("extras", &python.extras), ("groups", &python.groups)] {
-        if let Some(ExtraName(first_name)) = names.first().filter(|_| !python.format().is_project())
+        if let Some(ExtraOrGroupName(first_name)) =
+            names.first().filter(|_| !python.format().is_project())
         {
             let message = format!("{} has no {key}: they belong to a project", python.file);
             let fix = "set file to pyproject.toml or uv.lock, or write -e .[EXTRA] in the file";
             let issue = Issue::new(ErrorCode::Conflict, message, fix);
-            walk.within(key, |walk| walk.report(map.at, first_name.clone(), issue));
+            walk.within(key, |walk| walk.report(map.location, first_name.clone(), issue));
         }
     }
 }
 
-impl Scalar for ExtraName {
+impl Scalar for ExtraOrGroupName {
     const EXPECTED: &'static str = "the name of an extra or a dependency group";
     const READ_MODE: ReadMode = ReadMode::Name;
 
-    fn parse(text: &str) -> Result<ExtraName, Issue> {
+    fn parse(text: &str) -> Result<ExtraOrGroupName, Issue> {
         let is_alphanumeric = |c: char| c.is_ascii_alphanumeric();
         let has_valid_chars =
             text.chars().all(|c| is_alphanumeric(c) || matches!(c, '-' | '_' | '.'));
         if has_valid_chars && text.starts_with(is_alphanumeric) && text.len() <= NAME_BYTES_MAX {
-            return Ok(ExtraName(text.into()));
+            return Ok(ExtraOrGroupName(text.into()));
         }
         let message = "a name has 1 to 63 letters, digits, -, _ and ., and starts with a letter or \
              digit";
@@ -249,6 +250,10 @@ impl Scalar for Requirement {
         Ok(items)
     }
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{ExtraOrGroupName as ExtraName, PackageFileFormat as PackageFile};
 
 #[cfg(test)]
 mod tests {

@@ -8,7 +8,7 @@ use super::problem::Issue;
 use super::scalar::{Count, is_unlimited_keyword, parse_integer};
 use super::time::{DurationMs, duration_pattern};
 use super::tree::{Node, Value};
-use super::walk::{Detail, FieldOutline, Scalar, SpecValue, Walk, expand_short_form};
+use super::walk::{FieldOutline, JsonDetail, Scalar, SpecValue, Walk, expand_short_form};
 use crate::ErrorCode;
 use crate::cause::ExitCause;
 use crate::limits::{RETRIES_MAX, RETRY_RULES_MAX};
@@ -60,7 +60,7 @@ impl Scalar for Backoff {
             let swapped = format!("{max}..{min}");
             let fix = format!("write {swapped}");
             let issue = Issue::new(ErrorCode::OutOfRange, "the range ends before it starts", fix);
-            return Err(issue.with_nearest(Some(swapped)));
+            return Err(issue.with_suggestion(Some(swapped)));
         }
         Ok(Backoff { min, max })
     }
@@ -240,7 +240,7 @@ impl SpecValue for RetryRules {
                     .map(|(index, (name, _, _))| (*name, index))
                     .collect();
                 let parse_result =
-                    super::scalar::parse_word(&key.text, &indexed_names, |(name, _)| name);
+                    super::scalar::parse_keyword(&key.text, &indexed_names, |(name, _)| name);
                 let (_, index) = match parse_result {
                     Ok(indexed_name) => indexed_name,
                     Err(issue) => return walk.report(&key.at, key.text.clone(), issue),
@@ -267,7 +267,7 @@ impl SpecValue for RetryRules {
         Some(rules)
     }
 
-    fn write(&self, _: Detail) -> Json {
+    fn write(&self, _: JsonDetail) -> Json {
         let mut fields: Vec<(String, Json)> = Vec::new();
         for rule in &self.0 {
             let name = rule.cause.name();
@@ -346,11 +346,11 @@ impl SpecValue for Retry {
         }
     }
 
-    fn write(&self, detail: Detail) -> Json {
+    fn write(&self, detail: JsonDetail) -> Json {
         self.write_record(detail)
     }
 
-    fn outline() -> Vec<FieldOutline> {
+    fn field_outlines() -> Vec<FieldOutline> {
         Retry::fields()
     }
 

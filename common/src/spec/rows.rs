@@ -7,7 +7,7 @@ use super::syntax::strip_code_fence;
 use super::table;
 use super::tree::{Key, Location, Node, Origin, Value, decode_text, issue_to_problem};
 use crate::ErrorCode;
-use crate::limits::EACH_ROWS_MAX;
+use crate::limits::ARRAY_EACH_ROWS_MAX;
 use std::sync::Arc;
 
 /// Reads as many rows as possible from the parameter file named `file`. Adds each error to
@@ -36,7 +36,7 @@ pub(crate) fn read_rows(bytes: &[u8], file: &str, problems: &mut Problems) -> Ro
         let Location { line, column, .. } = file_problem.at;
         problems.push(Problem { at: rows.location(line, column), ..file_problem.clone() });
     }
-    let omitted_count = file_problems.left_out();
+    let omitted_count = file_problems.omitted_count();
     (0..omitted_count).for_each(|_| problems.increment_omitted_count());
     rows
 }
@@ -78,7 +78,7 @@ impl Rows {
     /// limit is kept, so that validation later rejects the file as too long.
     pub(super) fn push_row(&mut self, row: Node) -> bool {
         self.list.push(row);
-        self.list.len() <= EACH_ROWS_MAX
+        self.list.len() <= ARRAY_EACH_ROWS_MAX
     }
 
     /// Reads JSON Lines with one mapping per line, or a single JSON value that is a mapping or a

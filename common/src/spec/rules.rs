@@ -23,7 +23,7 @@ use super::text::{Ident, Text};
 use super::tree::{Location, Node, Value};
 use super::walk::{MapView, Walk};
 use crate::ErrorCode;
-use crate::gpu::GpuCount;
+use crate::gpu::GpuQuantity;
 use crate::limits::GANG_NODES_MAX;
 
 /// Package files of tools other than pip and uv, each with the fix to suggest.
@@ -66,7 +66,7 @@ pub(crate) fn check_job(job: &JobFields, map: &MapView<'_>, walk: &mut Walk<'_>)
 impl<'tree> RuleChecker<'_, '_, 'tree> {
     /// The location of a top-level field, or of the whole job if the field is absent.
     fn field_location(&self, key: &str) -> &'tree Location {
-        self.map.get(key).map_or(self.map.at, |node| &node.at)
+        self.map.get(key).map_or(self.map.location, |node| &node.at)
     }
 
     /// Reports a conflict at a top-level field.
@@ -78,13 +78,13 @@ impl<'tree> RuleChecker<'_, '_, 'tree> {
     /// location.
     fn report(&mut self, key: &str, issue: Issue) {
         let location = self.field_location(key);
-        let value = self.map.get(key).map_or(String::new(), Node::shown);
+        let value = self.map.get(key).map_or(String::new(), Node::short_description);
         self.walk.within(key, |walk| walk.report(location, value, issue));
     }
 
     /// Whether no problem was reported for this top-level field or its subfields. An invalid field
     /// is replaced by its default, so rules must not draw conclusions from its value.
-    fn has_no_problems(&self, key: &str) -> bool {
+    fn is_field_valid(&self, key: &str) -> bool {
         self.walk.problems.list().iter().all(|problem| {
             let suffix = problem.field.strip_prefix(key);
             !suffix.is_some_and(|suffix| suffix.is_empty() || suffix.starts_with(['.', '[']))
@@ -100,8 +100,8 @@ impl<'tree> RuleChecker<'_, '_, 'tree> {
         });
         if has_no_command
             && !is_command_misnamed
-            && self.has_no_problems("command")
-            && self.has_no_problems("roles")
+            && self.is_field_valid("command")
+            && self.is_field_valid("roles")
         {
             let fix = "add command: python3 train.py";
             let issue = Issue::new(ErrorCode::FieldMissing, "the job has nothing to run", fix);
@@ -130,7 +130,7 @@ impl<'tree> RuleChecker<'_, '_, 'tree> {
         }
         // The first choice is the top-level `nodes` and `resources`. Without them, it would be the
         // defaults: one node and no GPU.
-        let is_set_or_invalid = |key: &str, is_set: bool| is_set || !self.has_no_problems(key);
+        let is_set_or_invalid = |key: &str, is_set: bool| is_set || !self.is_field_valid(key);
         let has_first_choice =
             is_set_or_invalid("nodes", has_nodes) || is_set_or_invalid("resources", has_resources);
         if !job.any_of.is_empty() && job.roles.is_empty() && !has_first_choice {
@@ -205,7 +205,7 @@ impl<'tree> RuleChecker<'_, '_, 'tree> {
     fn check_fractional_gpus(&mut self) {
         let job = self.job;
         let is_fractional =
-            |resources: &Resources| matches!(resources.gpus.count, GpuCount::Part(_));
+            |resources: &Resources| matches!(resources.gpus.count, GpuQuantity::Part(_));
         let is_fractional_on_several_nodes =
             |nodes: Nodes, resources: &Resources| is_fractional(resources) && nodes.max() > 1;
         let message = "a fractional GPU requires a single-node job";
@@ -236,7 +236,7 @@ impl<'tree> RuleChecker<'_, '_, 'tree> {
                 [] => "leave launch_options out, or choose another launcher".to_string(),
                 _ => format!("use one of its options: {}", supported_options.join(", ")),
             };
-            if self.has_no_problems("launch") {
+            if self.is_field_valid("launch") {
                 self.report_conflict("launch_options", message, fix);
             }
         }
@@ -307,8 +307,8 @@ impl<'tree> RuleChecker<'_, '_, 'tree> {
                 }
             };
             let item = args_node.and_then(|args_node| args_node.item(index)).or(args_node);
-            let location = item.map_or(self.map.at, |node| &node.at);
-            let value = item.map_or(String::new(), Node::shown);
+            let location = item.map_or(self.map.location, |node| &node.at);
+            let value = item.map_or(String::new(), Node::short_description);
             let field = match role_index {
                 None => format!("{key}[{index}]"),
                 Some(role_index) => format!("roles[{role_index}].command[{index}]"),
@@ -364,11 +364,11 @@ impl<'tree> RuleChecker<'_, '_, 'tree> {
             "YARD_RANK" | "YARD_LOCAL_RANK" if key == "prepare" => {
                 unset_issue("prepare runs once per node, not per rank", "use ${YARD_NODE_RANK}")
             }
-            "YARD_RANK" | "YARD_LOCAL_RANK" if job.launch.is_over_mpi() => unset_issue(
+            "YARD_RANK" | "YARD_LOCAL_RANK" if job.launch.uses_mpi() => unset_issue(
                 &format!("launch {} has one command for all ranks", job.launch),
                 "write the command as a line, where the shell of each rank replaces it",
             ),
-            "YARD_CODE_DIR" if job.code.is_none() && self.has_no_problems("code") => {
+            "YARD_CODE_DIR" if job.code.is_none() && self.is_field_valid("code") => {
                 unset_issue("the job uploads no code", "add code: .")
             }
             "YARD_CHECKPOINT_DIR"
@@ -377,7 +377,7 @@ impl<'tree> RuleChecker<'_, '_, 'tree> {
             | "YARD_RESUME_PREVIOUS"
             | "YARD_RESUME_PREVIOUS_STEP"
             | "YARD_CHECKPOINT_REQUEST"
-                if job.checkpoint.is_none() && self.has_no_problems("checkpoint") =>
+                if job.checkpoint.is_none() && self.is_field_valid("checkpoint") =>
             {
                 unset_issue("the job has no checkpoints", "add checkpoint: { dir: /path }")
             }
@@ -421,7 +421,7 @@ impl<'tree> RuleChecker<'_, '_, 'tree> {
             is_in_rows
                 || field_has_id("sweep", param)
                 || search_params.any(|search_param| search_param.variable.upper() == param)
-                || !self.has_no_problems("search")
+                || !self.is_field_valid("search")
         } else if let Some(input) = name.strip_prefix(INPUT_PREFIX) {
             field_has_id("inputs", input)
         } else {
@@ -437,7 +437,7 @@ impl<'tree> RuleChecker<'_, '_, 'tree> {
             self.report_conflict("sweep", "array and sweep cannot be combined", fix);
         }
         let has_no_array_or_sweep = job.array.is_none() && job.sweep.is_none();
-        let are_fields_valid = self.has_no_problems("array") && self.has_no_problems("sweep");
+        let are_fields_valid = self.is_field_valid("array") && self.is_field_valid("sweep");
         if !job.after.each.is_empty() && has_no_array_or_sweep && are_fields_valid {
             let message = "after.each waits index by index, and this job has no array";
             self.report_conflict("after", message, "use after.ok, or add an array");
@@ -456,15 +456,15 @@ impl<'tree> RuleChecker<'_, '_, 'tree> {
             );
         }
         let pauses_trials = search.early_stop.as_ref().is_some_and(|early_stop| early_stop.pause);
-        if pauses_trials && job.checkpoint.is_none() && self.has_no_problems("checkpoint") {
+        if pauses_trials && job.checkpoint.is_none() && self.is_field_valid("checkpoint") {
             let fix = "add checkpoint: {dir: /shared/path, mode: published}, or remove pause";
             self.report_conflict("search", "a paused trial needs a checkpoint to resume from", fix);
         }
         let mut all_resources =
             job.roles.iter().map(|role| &role.resources).chain([&job.resources]);
         let has_gpus =
-            all_resources.any(|resources| resources.gpu_request().count != GpuCount::None);
-        if search.max_gpu_hours.is_some() && !has_gpus && self.has_no_problems("resources") {
+            all_resources.any(|resources| resources.gpu_request().count != GpuQuantity::None);
+        if search.max_gpu_hours.is_some() && !has_gpus && self.is_field_valid("resources") {
             let fix = "add resources.gpus, or limit the trials by samples and time_limit";
             self.report_conflict(
                 "search",
@@ -520,13 +520,13 @@ impl<'tree> RuleChecker<'_, '_, 'tree> {
     /// Checks `python` and `workdir`, whose relative paths refer to the job's code.
     fn check_code_paths(&mut self) {
         // An invalid `code` field counts as present, so that it causes no second problem here.
-        let has_code = self.job.code.is_some() || !self.has_no_problems("code");
+        let has_code = self.job.code.is_some() || !self.is_field_valid("code");
         if self.job.python.is_some() && !has_code {
             let message = "this file must be in the job's code, but the job uploads no code";
             let issue = Issue::new(ErrorCode::FieldMissing, message, "add code: .");
             self.report("python", issue);
         }
-        if self.job.python.is_some() && self.job.container().is_some() {
+        if self.job.python.is_some() && self.job.container_image().is_some() {
             let message = "packages are installed for the node's Python, but ranks run in an image";
             let fix = "write prepare: pip install --user -r FILE; or image: host";
             self.report("python", Issue::new(ErrorCode::Conflict, message, fix));
@@ -562,8 +562,9 @@ impl<'tree> RuleChecker<'_, '_, 'tree> {
             let (path, index) = &pair[1];
             if is_at_or_below(path, previous_path) {
                 let mount = self.map.get("mounts").and_then(|list| list.item(*index));
-                let location =
-                    mount.and_then(|mount| mount.get("path")).map_or(self.map.at, |node| &node.at);
+                let location = mount
+                    .and_then(|mount| mount.get("path"))
+                    .map_or(self.map.location, |node| &node.at);
                 let message = format!("the job already has a mount at {previous_path}");
                 let fix = "choose a path outside that mount";
                 let issue = Issue::new(ErrorCode::Conflict, message, fix);
@@ -575,9 +576,7 @@ impl<'tree> RuleChecker<'_, '_, 'tree> {
 
     /// A relative input path must be on a mount, in the job's code, or in another job's output.
     fn check_relative_inputs(&mut self) {
-        if self.job.code.is_some()
-            || !self.has_no_problems("code")
-            || !self.has_no_problems("mounts")
+        if self.job.code.is_some() || !self.is_field_valid("code") || !self.is_field_valid("mounts")
         {
             return;
         }
@@ -592,7 +591,7 @@ impl<'tree> RuleChecker<'_, '_, 'tree> {
                 continue;
             }
             let input_node = self.map.get("inputs").and_then(|inputs| inputs.get(id.as_str()));
-            let location = input_node.map_or(self.map.at, |node| &node.at);
+            let location = input_node.map_or(self.map.location, |node| &node.at);
             let message = "the path must be absolute: it is not on a mount of the job, and the job \
                  uploads no code";
             let issue = Issue::new(ErrorCode::BadPath, message, "start it with /");
@@ -606,7 +605,7 @@ impl<'tree> RuleChecker<'_, '_, 'tree> {
         check_not_zero("time_limit", job.time_limit, self.map, self.walk);
         check_not_zero("prepare_timeout", Some(job.prepare_timeout), self.map, self.walk);
         let checkpoint_with_notice =
-            job.checkpoint.as_ref().filter(|checkpoint| checkpoint.notice_ms() > 0);
+            job.checkpoint.as_ref().filter(|checkpoint| checkpoint.wait_ms() > 0);
         let notice = checkpoint_with_notice.map(|checkpoint| checkpoint.notice);
         if let (Some(notice), Some(limit)) = (notice, job.time_limit)
             && notice >= limit

@@ -6,7 +6,7 @@
 //! non-blank text, a `Node` is a node of the parsed YAML tree, and a `Walk` collects the problems
 //! while that tree is read.
 
-use super::declare::{record, words};
+use super::declare::{keyword_enum, record};
 use super::job::JobFields;
 use super::json::Json;
 use super::json_schema::Schema;
@@ -14,11 +14,11 @@ use super::problem::Issue;
 use super::scalar::{Count, Limit};
 use super::text::{EnvPattern, ImageRef, Interface, Name, Text, Word};
 use super::tree::{Node, Value};
-use super::walk::{Detail, MapView, SpecValue, Walk, expand_short_form};
+use super::walk::{JsonDetail, MapView, SpecValue, Walk, expand_short_form};
 use crate::image::NO_IMAGE;
 use crate::{Bytes, ErrorCode};
 
-words! {
+keyword_enum! {
     /// The launcher: how ranks are started and find each other.
     pub enum Launch("a launcher name") {
         /// No launcher: ranks find each other through environment variables only.
@@ -55,7 +55,7 @@ words! {
     }
 }
 
-words! {
+keyword_enum! {
     /// An MPI implementation.
     pub enum MpiKind("an MPI implementation") {
         /// Open MPI.
@@ -67,7 +67,7 @@ words! {
     }
 }
 
-words! {
+keyword_enum! {
     /// The CPU binding of a rank.
     pub enum Bind("a CPU binding") {
         /// No binding.
@@ -81,7 +81,7 @@ words! {
     }
 }
 
-words! {
+keyword_enum! {
     /// The library or protocol through which ranks communicate.
     pub enum Backend("a communication backend") {
         /// NCCL.
@@ -154,7 +154,7 @@ impl Launch {
 
     /// Whether the launcher starts one rank per GPU by default.
     #[must_use]
-    pub fn is_per_gpu(self) -> bool {
+    pub fn starts_rank_per_gpu(self) -> bool {
         match self {
             Launch::Torch | Launch::Horovod | Launch::Chainer | Launch::Mpi | Launch::Cntk => true,
             Launch::Plain
@@ -172,7 +172,7 @@ impl Launch {
 
     /// Whether the launcher uses MPI, where a single program starts all ranks.
     #[must_use]
-    pub fn is_over_mpi(self) -> bool {
+    pub fn uses_mpi(self) -> bool {
         match self {
             Launch::Mpi | Launch::Horovod | Launch::Chainer | Launch::Cntk | Launch::Caffe => true,
             Launch::Plain
@@ -218,7 +218,7 @@ impl SpecValue for Command {
         }
     }
 
-    fn write(&self, detail: Detail) -> Json {
+    fn write(&self, detail: JsonDetail) -> Json {
         match self {
             Command::Shell(line) => line.write(detail),
             Command::Exec(args) => args.write(detail),
@@ -267,7 +267,7 @@ impl SpecValue for InheritEnv {
         Vec::read(node, walk).map(InheritEnv::Names)
     }
 
-    fn write(&self, detail: Detail) -> Json {
+    fn write(&self, detail: JsonDetail) -> Json {
         match self {
             InheritEnv::Names(names) => names.write(detail),
             InheritEnv::All => Json::List(vec![Json::Text("all".into())]),
@@ -279,7 +279,7 @@ impl SpecValue for InheritEnv {
     }
 }
 
-words! {
+keyword_enum! {
     /// How a secret reaches the ranks.
     pub enum SecretAs("env or file") {
         /// As the variable's value.
@@ -330,7 +330,7 @@ impl Limits {
     };
 }
 
-words! {
+keyword_enum! {
     /// The pull policy of an image.
     pub enum Pull("missing, always or never") {
         /// Pulls the layers that the node lacks. Uses the node's cached image if the registry is
@@ -389,7 +389,7 @@ impl Image {
 impl JobFields {
     /// The image in which the job's ranks run, or `None` if they run directly on the node.
     #[must_use]
-    pub fn container(&self) -> Option<&Image> {
+    pub fn container_image(&self) -> Option<&Image> {
         self.image.as_ref().filter(|image| image.reference.as_str() != NO_IMAGE)
     }
 }
@@ -401,10 +401,33 @@ fn check_image(image: &Image, map: &MapView<'_>, walk: &mut Walk<'_>) {
             "the shared memory size cannot be zero",
             "write a size such as 1GiB",
         );
-        walk.within("shm_size", |walk| walk.report(map.at, "0".into(), issue));
+        walk.within("shm_size", |walk| walk.report(map.location, "0".into(), issue));
     }
     if image.login.is_some() && image.docker_config {
         let issue = Issue::new(ErrorCode::Conflict, "login is set too", "keep one of the two");
-        walk.within("docker_config", |walk| walk.report(map.at, "true".into(), issue));
+        walk.within("docker_config", |walk| walk.report(map.location, "true".into(), issue));
+    }
+}
+
+// Former names, which released programs use.
+#[doc(hidden)]
+impl JobFields {
+    #[must_use]
+    pub fn container(&self) -> Option<&Image> {
+        self.container_image()
+    }
+}
+
+// Former names, which released programs use.
+#[doc(hidden)]
+impl Launch {
+    #[must_use]
+    pub fn is_per_gpu(self) -> bool {
+        self.starts_rank_per_gpu()
+    }
+
+    #[must_use]
+    pub fn is_over_mpi(self) -> bool {
+        self.uses_mpi()
     }
 }

@@ -3,11 +3,11 @@
 
 use super::json::Json;
 use super::json_schema::{DECIMAL_PATTERN, Schema};
-use super::nearest::nearest;
+use super::nearest::closest_match;
 use super::problem::Issue;
 use super::tree::{Node, Value};
 use super::typography::normalize_typography;
-use super::walk::{Detail, Scalar, SpecValue, Walk};
+use super::walk::{JsonDetail, Scalar, SpecValue, Walk};
 use crate::amount::AmountError;
 use crate::{Bytes, Cpus, ErrorCode};
 use std::borrow::Cow;
@@ -107,7 +107,7 @@ fn is_special_float(text: &str) -> bool {
 }
 
 /// Parses one of the keywords in `choices`, ignoring case.
-pub(crate) fn parse_word<T: Copy>(
+pub(crate) fn parse_keyword<T: Copy>(
     text: &str,
     choices: &[T],
     as_str: impl Fn(T) -> &'static str,
@@ -116,14 +116,14 @@ pub(crate) fn parse_word<T: Copy>(
         return Ok(*choice);
     }
     let words: Vec<&str> = choices.iter().map(|word| as_str(*word)).collect();
-    let suggestion = nearest(text, words.iter().copied());
+    let suggestion = closest_match(text, words.iter().copied());
     let message = format!("valid values are {}", words.join(", "));
     let fix = match suggestion {
         Some(word) => format!("write {word}"),
         None => "write one of the valid values".into(),
     };
     Err(Issue::new(ErrorCode::UnknownValue, message, fix)
-        .with_nearest(suggestion.map(str::to_string)))
+        .with_suggestion(suggestion.map(str::to_string)))
 }
 
 impl Scalar for bool {
@@ -134,10 +134,10 @@ impl Scalar for bool {
             "true" | "yes" | "on" | "y" => Ok(true),
             "false" | "no" | "off" | "n" => Ok(false),
             _ => {
-                let suggestion = nearest(text, ["true", "false"].into_iter());
+                let suggestion = closest_match(text, ["true", "false"].into_iter());
                 let fix = format!("write {}", suggestion.unwrap_or("true or false"));
                 let issue = Issue::new(ErrorCode::WrongType, "this is not true or false", fix);
-                Err(issue.with_nearest(suggestion.map(str::to_string)))
+                Err(issue.with_suggestion(suggestion.map(str::to_string)))
             }
         }
     }
@@ -159,7 +159,7 @@ impl<const MIN: u32, const MAX: u32> Count<MIN, MAX> {
     }
 
     /// The smallest valid count, `MIN`.
-    pub const LEAST: Self = Count(MIN);
+    pub const SMALLEST: Self = Count(MIN);
 
     /// The number.
     #[must_use]
@@ -266,7 +266,7 @@ pub(crate) fn parse_integer(text: &str, min: i64, max: i64) -> Result<i64, Issue
     let nearest_bound = value.clamp(min, max);
     let message = format!("from {min} to {max} is allowed");
     let issue = Issue::new(ErrorCode::OutOfRange, message, "write a number in this range");
-    Err(issue.with_nearest(Some(nearest_bound.to_string())))
+    Err(issue.with_suggestion(Some(nearest_bound.to_string())))
 }
 
 fn parse_amount<T: FromStr<Err = AmountError>>(text: &str, example: &str) -> Result<T, Issue> {
@@ -295,7 +295,7 @@ fn parse_amount<T: FromStr<Err = AmountError>>(text: &str, example: &str) -> Res
             (None, AmountError::TooLarge) => "write a smaller amount".into(),
             (None, _) => format!("write for example {example}"),
         };
-        Issue::new(code, error.to_string(), fix).with_nearest(suggestion)
+        Issue::new(code, error.to_string(), fix).with_suggestion(suggestion)
     })
 }
 
@@ -427,7 +427,7 @@ macro_rules! keyword_or_value {
                 }
             }
 
-            fn write(&self, detail: Detail) -> Json {
+            fn write(&self, detail: JsonDetail) -> Json {
                 match self {
                     $name::$keyword_variant => Json::Text($keyword.into()),
                     $name::$value_variant(value) => value.write(detail),
@@ -447,6 +447,12 @@ macro_rules! keyword_or_value {
 
 keyword_or_value!(Auto, "auto", ["default"], Auto, Fixed);
 keyword_or_value!(Limit, "max", UNLIMITED_KEYWORDS, Max, At);
+
+// Former names, which released programs use.
+#[doc(hidden)]
+impl<const MIN: u32, const MAX: u32> Count<MIN, MAX> {
+    pub const LEAST: Self = Self::SMALLEST;
+}
 
 #[cfg(test)]
 mod tests {

@@ -5,7 +5,7 @@
 //! mapping, as the value of its field `x`. `reads "x"` does too, but never writes that form. A
 //! `Node` here is a node of the parsed file, and `at` is its location.
 
-use super::declare::{record, words};
+use super::declare::{keyword_enum, record};
 use super::json::Json;
 use super::json_schema::Schema;
 use super::problem::Issue;
@@ -14,7 +14,7 @@ use super::scalar::Count;
 use super::text::{AbsPath, AnyPath, Ident, Name, RelPath};
 use super::time::DurationMs;
 use super::tree::{Node, Value};
-use super::walk::{Detail, FieldOutline, MapView, Scalar, SpecValue, Walk, expand_short_form};
+use super::walk::{FieldOutline, JsonDetail, MapView, Scalar, SpecValue, Walk, expand_short_form};
 use crate::{Bytes, ErrorCode};
 use std::collections::BTreeMap;
 
@@ -52,7 +52,7 @@ const SYSTEM_DIRECTORIES: [&str; 14] = [
 ];
 
 fn check_mount(mount: &Mount, map: &MapView<'_>, walk: &mut Walk<'_>) {
-    let path_location = map.get("path").map_or(map.at, |node| &node.at);
+    let path_location = map.get("path").map_or(map.location, |node| &node.at);
     let issue = match (&mount.name, &mount.nfs) {
         (Some(_), Some(_)) => {
             let fix = "keep name or nfs";
@@ -69,7 +69,7 @@ fn check_mount(mount: &Mount, map: &MapView<'_>, walk: &mut Walk<'_>) {
         _ => None,
     };
     if let Some(issue) = issue {
-        walk.report(map.at, String::new(), issue);
+        walk.report(map.location, String::new(), issue);
     }
     let path = normalize_path(mount.path.as_str());
     let hides_system_directory = path == "/"
@@ -142,7 +142,7 @@ impl Scalar for NfsExport {
     }
 }
 
-words! {
+keyword_enum! {
     /// A version of NFS.
     pub enum NfsVersion("an NFS version") {
         /// Version 3.
@@ -254,13 +254,14 @@ impl SpecValue for Output {
         None
     }
 
-    fn write(&self, detail: Detail) -> Json {
-        let to_json_mapping =
-            |under: Option<&AnyPath>, suffix: &Option<RelPath>, path: Option<&AnyPath>| {
-                let under = under.cloned();
-                let path = path.cloned();
-                OutputForm { under, suffix: suffix.clone(), path }.write(Detail::NonDefaultFields)
-            };
+    fn write(&self, detail: JsonDetail) -> Json {
+        let to_json_mapping = |under: Option<&AnyPath>,
+                               suffix: &Option<RelPath>,
+                               path: Option<&AnyPath>| {
+            let under = under.cloned();
+            let path = path.cloned();
+            OutputForm { under, suffix: suffix.clone(), path }.write(JsonDetail::NonDefaultFields)
+        };
         match self {
             Output::Default => to_json_mapping(None, &None, None),
             Output::Under { under, suffix: None } => under.write(detail),
@@ -284,12 +285,12 @@ impl SpecValue for Outputs {
         Some(Outputs(ids.into_iter().map(|id| (id, Output::Default)).collect()))
     }
 
-    fn write(&self, detail: Detail) -> Json {
+    fn write(&self, detail: JsonDetail) -> Json {
         self.0.write(detail)
     }
 
-    fn outline() -> Vec<FieldOutline> {
-        BTreeMap::<Ident, OutputForm>::outline()
+    fn field_outlines() -> Vec<FieldOutline> {
+        BTreeMap::<Ident, OutputForm>::field_outlines()
     }
 
     fn type_name() -> String {

@@ -12,7 +12,7 @@ use super::rows::{Rows, syntax_problem};
 use super::text::Ident;
 use super::tree::{Key, Node, Style, Value};
 use super::walk::Scalar;
-use crate::limits::EACH_ROWS_MAX;
+use crate::limits::ARRAY_EACH_ROWS_MAX;
 
 /// The separators that are detected in a file without a `sep=` line.
 const SEPARATORS: [char; 3] = [',', ';', '\t'];
@@ -34,12 +34,12 @@ fn fatal_problem(line: u32, column: u32, message: &str, fix: &str) -> FatalProbl
 }
 
 fn try_read(text: &str, rows: &mut Rows, problems: &mut Problems) -> Result<(), FatalProblem> {
-    let mut records = records_from_header(text)?;
+    let mut records = records_starting_at_header(text)?;
     let separator = records.separator;
     let mut all_records: Vec<Record> = Vec::new();
     // Read the header, the allowed rows and one more row, so that validation later rejects a table
     // that is too long.
-    for record in records.by_ref().take(EACH_ROWS_MAX + 2) {
+    for record in records.by_ref().take(ARRAY_EACH_ROWS_MAX + 2) {
         all_records.push(record.map_err(|(line, message)| {
             let fix = "put a value with a separator, quote or line break in double quotes, and \
                  double any quote inside it";
@@ -85,7 +85,7 @@ fn try_read(text: &str, rows: &mut Rows, problems: &mut Problems) -> Result<(), 
 }
 
 /// Skips to the header, and detects the separator.
-fn records_from_header(text: &str) -> Result<Records<'_>, FatalProblem> {
+fn records_starting_at_header(text: &str) -> Result<Records<'_>, FatalProblem> {
     let mut records = Records { remaining: text, line: 1, separator: ',' };
     // Skip comments above the header. No column name starts with `#`.
     let is_comment_or_blank = |line: &str| line.starts_with('#') || line.trim().is_empty();
@@ -248,7 +248,8 @@ fn header_like_row_note(
     data_records: &[Record],
 ) -> Option<String> {
     /// Words that are valid values in a numeric column.
-    const NUMERIC_KEYWORDS: [&str; 7] = ["", "none", "null", "auto", "default", "true", "false"];
+    const KEYWORDS_AMONG_NUMBERS: [&str; 7] =
+        ["", "none", "null", "auto", "default", "true", "false"];
     let repeats_header = |(_, fields): &&Record| {
         column_indexes.iter().all(|index| fields[*index].text == header[*index].text)
     };
@@ -260,7 +261,7 @@ fn header_like_row_note(
     let ((line_number, first_row), other_rows) = data_records.split_first()?;
     let is_number = |field: &Field| field.text.parse::<f64>().is_ok();
     let is_keyword =
-        |field: &Field| NUMERIC_KEYWORDS.contains(&field.text.to_ascii_lowercase().as_str());
+        |field: &Field| KEYWORDS_AMONG_NUMBERS.contains(&field.text.to_ascii_lowercase().as_str());
     let numeric_columns = column_indexes.iter().copied().filter(|index| {
         let other_values = || other_rows.iter().map(|(_, fields)| &fields[*index]);
         other_values().any(is_number)

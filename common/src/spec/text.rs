@@ -203,7 +203,7 @@ fn check_name(text: &str) -> Result<(), Issue> {
         Some(name) => format!("write {name}"),
         None => "write a name of lower-case letters and digits".into(),
     };
-    Err(bad_name_issue(message, fix).with_nearest(suggestion))
+    Err(bad_name_issue(message, fix).with_suggestion(suggestion))
 }
 
 fn check_text(text: &str) -> Result<(), Issue> {
@@ -255,7 +255,7 @@ fn check_ident(text: &str) -> Result<(), Issue> {
     let suggestion = text.replace(['-', '.', ' '], "_");
     let suggestion =
         (is_identifier(&suggestion) && suggestion.len() <= NAME_BYTES_MAX).then_some(suggestion);
-    Err(bad_name_issue(message, "rename it").with_nearest(suggestion))
+    Err(bad_name_issue(message, "rename it").with_suggestion(suggestion))
 }
 
 fn check_label_key(text: &str) -> Result<(), Issue> {
@@ -293,7 +293,7 @@ fn check_node_name(text: &str) -> Result<(), Issue> {
     let suggestion =
         (lowercase != text && check_node_name(&lowercase).is_ok()).then_some(lowercase);
     let message = "a node name has only a-z, 0-9, - and .";
-    Err(bad_name_issue(message, "write it as `yard node ls` shows it").with_nearest(suggestion))
+    Err(bad_name_issue(message, "write it as `yard node ls` shows it").with_suggestion(suggestion))
 }
 
 /// Splits a line into arguments, as in `args: --epochs 10`. On failure, returns a suggested fix.
@@ -389,7 +389,7 @@ fn check_absolute_path(text: &str) -> Result<(), Issue> {
     }
     let suggestion = format!("/{}", text.trim_start_matches("./"));
     Err(bad_path_issue("the path must be absolute", "start it with /")
-        .with_nearest(Some(suggestion)))
+        .with_suggestion(Some(suggestion)))
 }
 
 fn check_relative_path(text: &str) -> Result<(), Issue> {
@@ -400,7 +400,7 @@ fn check_relative_path(text: &str) -> Result<(), Issue> {
     }
     let suggestion = (!relative.is_empty()).then(|| relative.to_string());
     Err(bad_path_issue("the path must be relative", "remove the / at its start")
-        .with_nearest(suggestion))
+        .with_suggestion(suggestion))
 }
 
 fn check_image(text: &str) -> Result<(), Issue> {

@@ -199,12 +199,12 @@ fn not_a_duration_issue() -> Issue {
 
 fn too_long_issue() -> Issue {
     Issue::new(ErrorCode::OutOfRange, "longer than 400 days", "write 400d")
-        .with_nearest(Some("400d".into()))
+        .with_suggestion(Some("400d".into()))
 }
 
 /// Multiplies `number`, which may have up to nine decimal places, by `unit_ms`. Fails unless the
 /// product is a whole number of milliseconds.
-fn count_to_ms(number: &str, unit_ms: u64) -> Result<u64, Issue> {
+fn number_to_ms(number: &str, unit_ms: u64) -> Result<u64, Issue> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     let is_digits = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
     if number.is_empty() || !is_digits(whole) || !is_digits(fraction) || number.ends_with('.') {
@@ -295,7 +295,7 @@ fn parse_duration_with_units(text: &str) -> Result<u64, Issue> {
         }
         previous_unit_ms = unit_ms;
         total_ms =
-            total_ms.checked_add(count_to_ms(number, unit_ms)?).ok_or_else(too_long_issue)?;
+            total_ms.checked_add(number_to_ms(number, unit_ms)?).ok_or_else(too_long_issue)?;
         // Skip the separators in `1 day, 2 hours and 3 minutes`.
         rest = tail.trim_start_matches([' ', ',']);
         rest = rest.strip_prefix("and ").unwrap_or(rest).trim_start_matches(' ');
@@ -377,7 +377,7 @@ fn parse_iso_duration(text: &str) -> Result<u64, Issue> {
                 _ => SECOND_MS,
             };
             total_ms = total_ms
-                .checked_add(count_to_ms(&rest[..number_end], unit_ms)?)
+                .checked_add(number_to_ms(&rest[..number_end], unit_ms)?)
                 .ok_or_else(too_long_issue)?;
             allowed_units = &allowed_units[unit_index + 1..];
             rest = &rest[number_end + 1..];
@@ -447,7 +447,7 @@ fn civil_from_days(days: i64) -> (i64, i64, i64) {
 
 /// The range of days of the calendar month that contains `day`. Days are counted from 1970-01-01.
 #[must_use]
-pub fn month_of_day(day: u32) -> std::ops::Range<u32> {
+pub fn days_of_month_containing(day: u32) -> std::ops::Range<u32> {
     let (year, month, _) = civil_from_days(day.into());
     let month_start = days_from_civil(year, month, 1);
     let next_month_start = days_from_civil(year + month / 12, month % 12 + 1, 1);
@@ -581,6 +581,10 @@ pub fn format_rfc3339(wall_ms: u64) -> String {
 // A former name, kept for compatibility with programs that use it.
 #[doc(hidden)]
 pub use self::rfc3339_to_wall_ms as read_rfc3339;
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::days_of_month_containing as month_of_day;
 
 #[cfg(test)]
 #[path = "time_tests.rs"]

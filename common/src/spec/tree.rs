@@ -9,7 +9,7 @@ use super::problem::{Issue, Problem, Problems, escaped_excerpt};
 use super::syntax;
 use crate::ErrorCode;
 use crate::decode::TextDecodeError;
-use crate::limits::{JOB_FILE_BYTES_MAX, JOB_FILE_DEPTH_MAX, JOB_FILE_NODES_MAX};
+use crate::limits::{JOB_FILE_BYTES_MAX, JOB_FILE_DEPTH_MAX, JOB_FILE_SYNTAX_NODES_MAX};
 use saphyr_parser::{Event, Parser, ScalarStyle, Span};
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -135,7 +135,7 @@ impl Node {
     /// A short description of the value for error messages: an escaped excerpt of a scalar, or the
     /// size of a list or mapping.
     #[must_use]
-    pub fn shown(&self) -> String {
+    pub fn short_description(&self) -> String {
         match &self.value {
             Value::Scalar(text, Style::Quoted) => format!("\"{}\"", escaped_excerpt(text)),
             Value::Scalar(text, Style::Plain | Style::Bare) => escaped_excerpt(text),
@@ -146,7 +146,7 @@ impl Node {
 
     /// Joins the items of a list with commas. Returns `None` unless this is a list of scalars.
     #[must_use]
-    pub fn joined(&self) -> Option<String> {
+    pub fn comma_separated_items(&self) -> Option<String> {
         let Value::List(items) = &self.value else { return None };
         let scalar_text = |item: &Node| match &item.value {
             Value::Scalar(text, _) => Some(text.clone()),
@@ -423,8 +423,8 @@ impl TreeBuilder<'_> {
     /// Adds a complete node to the tree: as a key, a mapping's value, a list item or the root.
     fn add_node(&mut self, node: Node) -> ParseFlow {
         self.node_count += 1;
-        if self.node_count > JOB_FILE_NODES_MAX {
-            let message = format!("more than {JOB_FILE_NODES_MAX} values");
+        if self.node_count > JOB_FILE_SYNTAX_NODES_MAX {
+            let message = format!("more than {JOB_FILE_SYNTAX_NODES_MAX} values");
             let fix = "move the data into separate files, for example with array.each";
             self.report(ErrorCode::FileTooLarge, node.at, &message, fix);
             return ParseFlow::Abort;
@@ -476,12 +476,26 @@ pub(crate) fn duplicate_key_problem(
     second_value: &Node,
 ) -> Problem {
     let issue = Issue::new(ErrorCode::DuplicateKey, "duplicate key", "keep one of the two");
-    issue_to_problem(issue, location, field, second_value.shown())
+    issue_to_problem(issue, location, field, second_value.short_description())
 }
 
 // A former name, kept for compatibility with programs that use it.
 #[doc(hidden)]
 pub use self::Location as At;
+
+// Former names, which released programs use.
+#[doc(hidden)]
+impl Node {
+    #[must_use]
+    pub fn shown(&self) -> String {
+        self.short_description()
+    }
+
+    #[must_use]
+    pub fn joined(&self) -> Option<String> {
+        self.comma_separated_items()
+    }
+}
 
 #[cfg(test)]
 mod tests {
@@ -530,7 +544,7 @@ mod tests {
             "[".repeat(100),
             "- ".repeat(10_000),
             "{a: ".repeat(50),
-            format!("[{}]", "1,".repeat(JOB_FILE_NODES_MAX + 1)),
+            format!("[{}]", "1,".repeat(JOB_FILE_SYNTAX_NODES_MAX + 1)),
         ] {
             let (node, problems) = parse(&text);
             assert!(node.is_none());

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 
 /// Maps a typographic space, dash or quote, or a fullwidth character, to ASCII. Other characters
 /// are returned unchanged, except that invisible ones yield `None`.
-fn to_ascii_equivalent(c: char) -> Option<char> {
+fn normalize_char(c: char) -> Option<char> {
     Some(match c {
         '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}' => return None,
         c if c.is_whitespace() => ' ',
@@ -27,7 +27,7 @@ pub(crate) fn normalize_typography(text: &str) -> Cow<'_, str> {
     if text.is_ascii() {
         return text.into();
     }
-    let text: String = text.chars().filter_map(to_ascii_equivalent).collect();
+    let text: String = text.chars().filter_map(normalize_char).collect();
     let text = text.trim();
     let unquoted =
         ['"', '\''].iter().find_map(|quote| text.strip_prefix(*quote)?.strip_suffix(*quote));

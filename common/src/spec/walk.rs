@@ -13,7 +13,7 @@
 use super::feature::{Feature, Features};
 use super::json::Json;
 use super::json_schema::Schema;
-use super::nearest::nearest;
+use super::nearest::closest_match;
 use super::problem::{Issue, Problems, Warning, escaped_excerpt};
 use super::scalar::{UNLIMITED_KEYWORDS, check_decimal, check_unambiguous};
 use super::tree::{Key, Location, Node, Style, Value, issue_to_problem};
@@ -32,7 +32,7 @@ pub(crate) trait SpecValue: Sized + Clone + PartialEq {
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Self>;
 
     /// Converts the value to JSON, from which `read` returns the same value.
-    fn write(&self, detail: Detail) -> Json;
+    fn write(&self, detail: JsonDetail) -> Json;
 
     /// Splits a scalar into items, where a list of this type is expected. On failure, returns a
     /// suggested fix.
@@ -52,14 +52,14 @@ pub(crate) trait SpecValue: Sized + Clone + PartialEq {
     }
 
     /// The fields of a mapping, for the schema and the reference.
-    fn outline() -> Vec<FieldOutline> {
+    fn field_outlines() -> Vec<FieldOutline> {
         Vec::new()
     }
 
     /// The values that `read` accepts, for the JSON Schema. The default is a mapping with the
     /// fields of `field_outlines`, or any value if there are none.
     fn schema() -> Schema {
-        let fields = Self::outline();
+        let fields = Self::field_outlines();
         if fields.is_empty() { Schema::default() } else { Schema::record(fields) }
     }
 }
@@ -144,7 +144,7 @@ impl<T: Scalar> SpecValue for T {
     const LIST_MAX: usize = <T as Scalar>::LIST_MAX;
 
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<T> {
-        let comma_joined_items = if T::ACCEPTS_LIST { node.joined() } else { None };
+        let comma_joined_items = if T::ACCEPTS_LIST { node.comma_separated_items() } else { None };
         let text = match comma_joined_items {
             Some(text) => text.into(),
             None => walk.read_text(node, T::EXPECTED, T::READ_MODE)?,
@@ -156,7 +156,7 @@ impl<T: Scalar> SpecValue for T {
         Some(value)
     }
 
-    fn write(&self, _: Detail) -> Json {
+    fn write(&self, _: JsonDetail) -> Json {
         self.to_json()
     }
 
@@ -179,7 +179,7 @@ impl<T: Scalar> SpecValue for T {
 
 /// The level of detail of the JSON output: which fields of a mapping are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Detail {
+pub(crate) enum JsonDetail {
     /// Only the fields that differ from their defaults.
     NonDefaultFields,
     AllFields,
@@ -276,7 +276,7 @@ impl Walk<'_> {
 
     /// Reports `node` as the invalid value of the current field.
     pub(crate) fn reject(&mut self, node: &Node, issue: Issue) {
-        self.report(&node.at, node.shown(), issue);
+        self.report(&node.at, node.short_description(), issue);
     }
 
     /// Returns the parsed value, or reports the issue at `node` and returns `None`.
@@ -380,7 +380,7 @@ impl Walk<'_> {
 
     pub(crate) fn read_mapping<'n>(&mut self, node: &'n Node) -> Option<MapView<'n>> {
         let entries = self.read_entries(node)?;
-        Some(MapView { at: &node.at, entries, known_keys: Vec::new() })
+        Some(MapView { location: &node.at, entries, known_keys: Vec::new() })
     }
 }
 
@@ -391,7 +391,7 @@ pub(crate) fn wrong_type_issue(node: &Node, expected: &str, fix: &str) -> Issue 
 /// A mapping that is read field by field. It records the keys that were looked up as fields, so
 /// that the remaining keys can be reported as unknown.
 pub(crate) struct MapView<'n> {
-    pub(crate) at: &'n Location,
+    pub(crate) location: &'n Location,
     entries: &'n [(Key, Node)],
     known_keys: Vec<&'static str>,
 }
@@ -424,7 +424,7 @@ impl<'n> MapView<'n> {
                 // An invalid value still counts as a use of the field, so it needs the field's
                 // feature.
                 let value_as_json = || match &value {
-                    Some(value) => value.write(Detail::NonDefaultFields),
+                    Some(value) => value.write(JsonDetail::NonDefaultFields),
                     None => Json::Text(String::new()),
                 };
                 if let Some(missing_feature) =
@@ -452,7 +452,7 @@ impl<'n> MapView<'n> {
             None => {
                 let issue =
                     Issue::new(ErrorCode::FieldMissing, "this field is required", "add the field");
-                walk.report(self.at, String::new(), issue);
+                walk.report(self.location, String::new(), issue);
                 None
             }
         })
@@ -476,7 +476,7 @@ impl<'n> MapView<'n> {
                 continue;
             }
             let issue = self.unknown_key_issue(key_text, node, is_top_level);
-            walk.within(key_text, |walk| walk.report(&key.at, node.shown(), issue));
+            walk.within(key_text, |walk| walk.report(&key.at, node.short_description(), issue));
         }
     }
 
@@ -485,9 +485,10 @@ impl<'n> MapView<'n> {
         const LISTED_KEYS_MAX: usize = 12;
 
         let misplaced_field =
-            MISPLACED_FIELDS.iter().find(|(name, _)| is_top_level && *name == key);
+            NESTED_FIELD_PATHS.iter().find(|(name, _)| is_top_level && *name == key);
         let nested_path = misplaced_field.map(|(_, path)| *path);
-        let suggestion = nested_path.or_else(|| nearest(key, self.known_keys.iter().copied()));
+        let suggestion =
+            nested_path.or_else(|| closest_match(key, self.known_keys.iter().copied()));
         let has_space =
             |item: &Node| matches!(&item.value, Value::Scalar(text, _) if text.contains(' '));
         let fix = match (suggestion, &node.value) {
@@ -503,12 +504,12 @@ impl<'n> MapView<'n> {
             (None, _) => "remove it; `yard schema` lists all fields".into(),
         };
         Issue::new(ErrorCode::UnknownField, "there is no such field", fix)
-            .with_nearest(suggestion.map(str::to_string))
+            .with_suggestion(suggestion.map(str::to_string))
     }
 }
 
 /// Keys that users mistakenly write at the top level, each with the path of the nested field.
-pub(crate) const MISPLACED_FIELDS: [(&str, &str); 12] = [
+pub(crate) const NESTED_FIELD_PATHS: [(&str, &str); 12] = [
     ("gpus", "resources.gpus"),
     ("gpu", "resources.gpus"),
     ("cpus", "resources.cpus"),
@@ -538,12 +539,12 @@ impl<T: SpecValue> SpecValue for Option<T> {
         if node.is_null() || is_none_keyword { Some(None) } else { T::read(node, walk).map(Some) }
     }
 
-    fn write(&self, detail: Detail) -> Json {
+    fn write(&self, detail: JsonDetail) -> Json {
         self.as_ref().map_or(Json::Null, |value| value.write(detail))
     }
 
-    fn outline() -> Vec<FieldOutline> {
-        T::outline()
+    fn field_outlines() -> Vec<FieldOutline> {
+        T::field_outlines()
     }
 
     fn type_name() -> String {
@@ -589,12 +590,12 @@ impl<T: SpecValue> SpecValue for Vec<T> {
         (list.len() == items.len()).then_some(list)
     }
 
-    fn write(&self, detail: Detail) -> Json {
+    fn write(&self, detail: JsonDetail) -> Json {
         Json::List(self.iter().map(|item| item.write(detail)).collect())
     }
 
-    fn outline() -> Vec<FieldOutline> {
-        T::outline()
+    fn field_outlines() -> Vec<FieldOutline> {
+        T::field_outlines()
     }
 
     fn type_name() -> String {
@@ -645,18 +646,18 @@ impl<K: UserKey, V: SpecValue> SpecValue for BTreeMap<K, V> {
         read_user_entries(node, walk).map(|entries| entries.into_iter().collect())
     }
 
-    fn write(&self, detail: Detail) -> Json {
+    fn write(&self, detail: JsonDetail) -> Json {
         let write_entry = |(key, value): (&K, &V)| (key.as_str().to_string(), value.write(detail));
         Json::Map(self.iter().map(write_entry).collect())
     }
 
-    fn outline() -> Vec<FieldOutline> {
+    fn field_outlines() -> Vec<FieldOutline> {
         let entry = FieldOutline {
             key: "NAME",
             type_name: V::type_name(),
             default: None,
             description: "One entry per name.".to_string(),
-            subfields: V::outline(),
+            subfields: V::field_outlines(),
             schema: V::schema,
         };
         if entry.subfields.is_empty() { Vec::new() } else { vec![entry] }

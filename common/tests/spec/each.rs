@@ -1,7 +1,7 @@
 //! Tests how parameter files become the rows of `array.each`, and how their errors are reported.
 
 use yard_common::ErrorCode;
-use yard_common::limits::{EACH_ROWS_MAX, SPEC_BYTES_MAX};
+use yard_common::limits::{ARRAY_EACH_ROWS_MAX, SPEC_BYTES_MAX};
 use yard_common::spec::{Draft, Features, JobSpec, Problem};
 
 fn draft_with_rows(array_flag: Option<&str>, file_name: &str, bytes: &[u8]) -> Draft {
@@ -114,14 +114,14 @@ fn array_flag_selects_rows_and_keeps_its_concurrency_limit() {
 #[test]
 fn rows_beyond_the_spec_limits_are_rejected_with_a_fix() {
     let csv_above_row_limit: String = std::iter::once("a\n".to_string())
-        .chain((0..=EACH_ROWS_MAX).map(|row| format!("{row}\n")))
+        .chain((0..=ARRAY_EACH_ROWS_MAX).map(|row| format!("{row}\n")))
         .collect();
     // This file is just below the size limit, but the spec that contains it exceeds the limit.
     let csv_with_huge_row = format!("a\n{}\n", "x".repeat(SPEC_BYTES_MAX - 40));
     // The header and the maximum number of rows: within the row limit, but above the size limit.
     let csv_above_size_limit: String = csv_above_row_limit
         .lines()
-        .take(EACH_ROWS_MAX + 1)
+        .take(ARRAY_EACH_ROWS_MAX + 1)
         .map(|line| format!("{line}\n"))
         .collect();
     for text in [csv_above_row_limit, csv_with_huge_row, csv_above_size_limit] {
@@ -135,7 +135,7 @@ fn rows_beyond_the_spec_limits_are_rejected_with_a_fix() {
         );
     }
     // With the shortest possible rows, a file at the row limit fits into a spec and round-trips.
-    let csv_of_empty_values = format!("a{}", "\n\"\"".repeat(EACH_ROWS_MAX));
+    let csv_of_empty_values = format!("a{}", "\n\"\"".repeat(ARRAY_EACH_ROWS_MAX));
     let spec = spec_with_rows("p.csv", &csv_of_empty_values);
     assert_eq!(JobSpec::from_json(&spec.to_json()).unwrap().task_count(), Some(20_000));
 }

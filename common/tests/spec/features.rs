@@ -87,7 +87,7 @@ fn field_is_rejected_if_its_feature_is_missing() {
 }
 
 #[test]
-fn invalid_field_reports_only_the_missing_feature() {
+fn missing_feature_hides_other_problems_of_its_field() {
     for (text, field) in [
         ("code: ~/src", "code"),
         ("code: ~/src\nworkdir: src", "code"),

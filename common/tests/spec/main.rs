@@ -17,7 +17,7 @@ mod tables; // The formats of parameter files.
 
 use std::path::{Path, PathBuf};
 use yard_common::ErrorCode;
-use yard_common::gpu::GpuCount;
+use yard_common::gpu::GpuQuantity;
 use yard_common::limits::SPEC_BYTES_MAX;
 use yard_common::spec::{Draft, Feature, Features, JobFields, JobSpec, Problem, schema};
 
@@ -75,7 +75,7 @@ fn recipes_match_their_stored_form_and_round_trip() {
         let spec = draft.validate(&Features::all()).unwrap_or_else(|problems| panic!("{problems}"));
         assert_golden(&format!("recipes/{name}.json"), &format!("{}\n", spec.to_json()));
         assert_eq!(JobSpec::from_json(&spec.to_json()).unwrap(), spec, "{name}");
-        assert_eq!(parse_valid(&draft.print_resolved(&spec)), spec, "{name}");
+        assert_eq!(parse_valid(&draft.resolved_yaml(&spec)), spec, "{name}");
     }
 }
 
@@ -92,7 +92,7 @@ fn spelling_out_every_default_gives_the_minimal_job() {
         top_level_lines.map(|line| line.split(':').next().unwrap().to_string()).collect()
     };
     let draft = Draft::read(b"command: python3 train.py", None);
-    assert_eq!(top_level_keys(&text), top_level_keys(&draft.print_resolved(&minimal_spec)));
+    assert_eq!(top_level_keys(&text), top_level_keys(&draft.resolved_yaml(&minimal_spec)));
 }
 
 /// `schema` returns the output of `yard schema`: a commented job file that lists every field.
@@ -148,7 +148,7 @@ fn resolved_job_shows_the_origin_of_each_value() {
     draft.set("env.LR", "1e-3", "--set env.LR");
     draft.set_words("args", &["--note", "yes"], "--");
     let spec = draft.validate(&Features::all()).unwrap();
-    let resolved_text = draft.print_resolved(&spec);
+    let resolved_text = draft.resolved_yaml(&spec);
     assert_golden("resolved.txt", &resolved_text);
     assert_eq!(parse_valid(&resolved_text), spec);
 }
@@ -161,19 +161,19 @@ fn recipes_parse_to_the_expected_values() {
     };
     let torch_spec = recipe("torch");
     assert_eq!((torch_spec.name(), torch_spec.nodes.max()), ("llama-ft", 4));
-    assert_eq!(torch_spec.resources.gpu_request().count, GpuCount::Whole(8));
+    assert_eq!(torch_spec.resources.gpu_request().count, GpuQuantity::Whole(8));
     let two_days_ms = 172_800_000;
     assert_eq!(torch_spec.time_limit.unwrap().ms(), two_days_ms);
     let sweep_spec = recipe("sweep");
     assert_eq!(sweep_spec.task_count(), Some(30));
     let task_index = 13;
-    let task_parameters = sweep_spec.sweep.as_ref().unwrap().task(task_index);
+    let task_parameters = sweep_spec.sweep.as_ref().unwrap().task_params(task_index);
     let task_parameters: Vec<String> =
         task_parameters.iter().map(|(name, value)| format!("{name}={value}")).collect();
     assert_eq!(task_parameters, ["lr=3e-4", "seed=3"]);
     let array_spec = recipe("array");
     // A whole GPU has 10,000 parts.
-    let quarter_gpu = GpuCount::Part(2_500);
+    let quarter_gpu = GpuQuantity::Part(2_500);
     assert_eq!(array_spec.resources.gpu_request().count, quarter_gpu);
     assert_eq!(array_spec.task_count(), Some(200));
     assert_eq!(array_spec.array.as_ref().unwrap().max_running.unwrap().get(), 16);

@@ -118,7 +118,7 @@ fn each_valid_value_is_accepted_and_round_trips() {
                 spec,
                 "{path}: {value}"
             );
-            assert_eq!(parse_valid(&draft.print_resolved(&spec)), spec, "{path}: {value}");
+            assert_eq!(parse_valid(&draft.resolved_yaml(&spec)), spec, "{path}: {value}");
         }
     }
 }
@@ -133,7 +133,7 @@ proptest! {
             let reparsed = JobSpec::from_json(&json).unwrap();
             prop_assert_eq!(reparsed.to_json(), json);
             prop_assert_eq!(&reparsed, &spec);
-            prop_assert_eq!(&parse_valid(&draft.print_resolved(&spec)), &spec);
+            prop_assert_eq!(&parse_valid(&draft.resolved_yaml(&spec)), &spec);
             prop_assert_eq!(&JobSpec::from_fields(&spec).unwrap(), &spec);
         }
     }

@@ -1,4 +1,4 @@
-//! The program's version, and the commands that it supports. `main` passes them down as a [`Build`]
+//! The program's version, and the commands that it supports. `main` passes them down as a [`BuildInfo`]
 //! value, so that one test can run an older and a newer version together.
 
 use minicbor::decode::Error as DecodeError;
@@ -8,7 +8,7 @@ use yard_core::feature::{FEATURE_LEVEL_MAX, data_format};
 
 /// Describes one version of the program.
 #[derive(Clone, Copy, Debug)]
-pub struct Build {
+pub struct BuildInfo {
     /// The version number, as shown to users.
     pub version: &'static str,
     /// The highest feature level that this version supports. It supports all lower levels too.
@@ -31,9 +31,9 @@ pub struct CommandCodec {
 /// The commands of an entry, in order, each with its envelope.
 pub type Commands = Vec<(Envelope, Command)>;
 
-impl Build {
+impl BuildInfo {
     /// This version.
-    pub const CURRENT: Build = Build {
+    pub const CURRENT: BuildInfo = BuildInfo {
         version: env!("CARGO_PKG_VERSION"),
         feature_level_max: FEATURE_LEVEL_MAX,
         codec: CommandCodec {

@@ -5,7 +5,7 @@
 //! an intact copy replaces it, because its key identifies the record to fetch from another
 //! coordinator.
 
-use crate::database::{Reader, Result, Writer, lock, saturating_i64};
+use crate::database::{ReadTransaction, Result, WriteTransaction, lock, saturating_i64};
 use crate::limits::{CHANGE_PAGE_BYTES_MAX, DAMAGED_RECORDS_MAX, SCRUB_STEP_BYTES_MAX};
 use crate::records::decode_record;
 use crate::{audit, jobs, usage};
@@ -13,7 +13,7 @@ use prost::Message;
 use rusqlite::{Params, Row, params};
 use std::collections::BTreeSet;
 use std::sync::Mutex;
-use yard_proto::internal::history_record::What;
+use yard_proto::internal::history_record::Payload;
 use yard_proto::internal::{FetchHistoryRequest, HistoryRecord};
 
 /// The sequence numbers of damaged records. They are kept only in memory: after a restart, the
@@ -42,7 +42,7 @@ impl DamagedRows {
     }
 }
 
-impl Reader<'_> {
+impl ReadTransaction<'_> {
     /// Verifies one batch of the records after `after_seq`. Returns the sequence number after which
     /// to continue, or `None` at the end.
     pub fn scrub_batch(&self, after_seq: i64) -> Result<Option<i64>> {
@@ -131,9 +131,9 @@ impl Reader<'_> {
         let Some(record) = self.decode_or_mark_damaged(row)? else { return Ok(false) };
         let seq: i64 = row.get(1)?;
         // `record.what` is the record's payload.
-        let is_indexed = match &record.what {
-            Some(What::Metrics(_)) => return Ok(true),
-            Some(What::Audit(audit_record)) => self.exists(
+        let is_indexed = match &record.payload {
+            Some(Payload::Metrics(_)) => return Ok(true),
+            Some(Payload::Audit(audit_record)) => self.exists(
                 "SELECT 1 FROM audit WHERE (seq, position, user, object) = (?, ?, ?, ?)",
                 params![
                     seq,
@@ -142,8 +142,8 @@ impl Reader<'_> {
                     audit_record.object
                 ],
             )?,
-            Some(What::Job(job_record)) => {
-                let Some(job) = jobs::summary(job_record) else { return Ok(true) };
+            Some(Payload::Job(job_record)) => {
+                let Some(job) = jobs::job_summary(job_record) else { return Ok(true) };
                 self.exists(
                     "SELECT 1 FROM jobs
                      WHERE (id, seq, scope, owner, queue, experiment, name, state)
@@ -172,17 +172,17 @@ impl Reader<'_> {
     }
 }
 
-impl Writer<'_> {
+impl WriteTransaction<'_> {
     /// Replaces damaged records with the copies from another coordinator's
-    /// [`Reader::read_requested_records`].
+    /// [`ReadTransaction::read_requested_records`].
     pub fn replace_damaged(&self, copies: &[HistoryRecord]) -> Result<()> {
-        copies.iter().try_for_each(|record| match &record.what {
-            Some(What::Metrics(batch)) => self.replace_damaged_batches(record, batch),
+        copies.iter().try_for_each(|record| match &record.payload {
+            Some(Payload::Metrics(batch)) => self.replace_damaged_batches(record, batch),
             _ => self.put_one(record),
         })
     }
 
-    /// Stores the [`Reader::misindexed_records`] again, which rebuilds their columns and index
+    /// Stores the [`ReadTransaction::misindexed_records`] again, which rebuilds their columns and index
     /// entries.
     pub fn reindex(&self) -> Result<()> {
         self.misindexed_records()?.iter().try_for_each(|(seq, record)| {
@@ -200,12 +200,12 @@ impl Writer<'_> {
         copy: &HistoryRecord,
     ) -> Result<()> {
         self.execute("DELETE FROM records WHERE seq = ?", [seq])?;
-        match &copy.what {
+        match &copy.payload {
             // The daily sums still include the damaged record, so subtract it: -1 is the sign.
-            Some(What::Usage(record)) if damaged_version == copy.version => {
+            Some(Payload::Usage(record)) if damaged_version == copy.version => {
                 self.update_usage_sums(record, -1)
             }
-            Some(What::Usage(record)) => {
+            Some(Payload::Usage(record)) => {
                 self.update_usage_sums(&usage::record_at_version(record, damaged_version), -1)
             }
             _ => Ok(()),

@@ -2,7 +2,7 @@
 //! concurrently.
 
 use crate::damage::DamagedRows;
-use crate::limits::{IDLE_READERS_MAX, JOB_METRIC_BYTES_MAX, USER_METRIC_BYTES_MAX};
+use crate::limits::{DEFAULT_USER_METRIC_BYTES_MAX, IDLE_READERS_MAX, JOB_METRIC_BYTES_MAX};
 use rusqlite::types::FromSql;
 use rusqlite::{Connection, OpenFlags, OptionalExtension, Params, Row, TransactionBehavior};
 use std::fs::File;
@@ -52,7 +52,7 @@ pub struct Quotas {
 
 impl Default for Quotas {
     fn default() -> Quotas {
-        Quotas { job_bytes: JOB_METRIC_BYTES_MAX, user_bytes: USER_METRIC_BYTES_MAX }
+        Quotas { job_bytes: JOB_METRIC_BYTES_MAX, user_bytes: DEFAULT_USER_METRIC_BYTES_MAX }
     }
 }
 
@@ -69,22 +69,22 @@ pub struct Database {
 }
 
 /// A read transaction, which sees a consistent snapshot of the database.
-pub struct Reader<'a> {
+pub struct ReadTransaction<'a> {
     pub(crate) connection: &'a Connection,
     pub(crate) damaged_rows: &'a DamagedRows,
 }
 
 /// A transaction that can also write.
-pub struct Writer<'a> {
-    reader: Reader<'a>,
+pub struct WriteTransaction<'a> {
+    read_transaction: ReadTransaction<'a>,
     pub(crate) quotas: Quotas,
 }
 
-impl<'a> Deref for Writer<'a> {
-    type Target = Reader<'a>;
+impl<'a> Deref for WriteTransaction<'a> {
+    type Target = ReadTransaction<'a>;
 
-    fn deref(&self) -> &Reader<'a> {
-        &self.reader
+    fn deref(&self) -> &ReadTransaction<'a> {
+        &self.read_transaction
     }
 }
 
@@ -108,14 +108,14 @@ impl Database {
         )?;
         let database = Database::new(path, writer_connection, quotas);
         // Write only if needed, so that a database locked by another process can still be opened.
-        if !database.reader(&lock(&database.writer_connection)).is_schema_current()? {
+        if !database.read_transaction(&lock(&database.writer_connection)).is_schema_current()? {
             database.write(|transaction| transaction.migrate(database_id))?;
         }
         Ok(database)
     }
 
     /// Opens the database of a stopped coordinator read-only. Returns `None` if there is none.
-    pub fn open_existing(directory: &Path) -> Result<Option<Database>> {
+    pub fn open_read_only(directory: &Path) -> Result<Option<Database>> {
         let path = directory.join(FILE_NAME);
         if !path.try_exists()? {
             return Ok(None);
@@ -133,23 +133,26 @@ impl Database {
 
     /// Runs `work` in a write transaction, which is durable when this returns. Rolls it back if
     /// `work` fails.
-    pub fn write<T>(&self, work: impl FnOnce(&Writer<'_>) -> Result<T>) -> Result<T> {
+    pub fn write<T>(&self, work: impl FnOnce(&WriteTransaction<'_>) -> Result<T>) -> Result<T> {
         let mut connection = lock(&self.writer_connection);
         let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
-        let value = work(&Writer { reader: self.reader(&transaction), quotas: self.quotas })?;
+        let value = work(&WriteTransaction {
+            read_transaction: self.read_transaction(&transaction),
+            quotas: self.quotas,
+        })?;
         transaction.commit()?;
         Ok(value)
     }
 
     /// Runs `work` in a read transaction.
-    pub fn read<T>(&self, work: impl FnOnce(&Reader<'_>) -> Result<T>) -> Result<T> {
+    pub fn read<T>(&self, work: impl FnOnce(&ReadTransaction<'_>) -> Result<T>) -> Result<T> {
         let Some(path) = &self.path else {
-            return work(&self.reader(&lock(&self.writer_connection)));
+            return work(&self.read_transaction(&lock(&self.writer_connection)));
         };
         let idle_connection = lock(&self.idle_read_connections).pop();
         let mut connection =
             idle_connection.map_or_else(|| connect(path, OpenFlags::default()), Ok)?;
-        let value = work(&self.reader(&*connection.transaction()?))?;
+        let value = work(&self.read_transaction(&*connection.transaction()?))?;
         let mut idle_readers = lock(&self.idle_read_connections);
         if idle_readers.len() < IDLE_READERS_MAX {
             idle_readers.push(connection);
@@ -168,12 +171,12 @@ impl Database {
         }
     }
 
-    fn reader<'a>(&'a self, connection: &'a Connection) -> Reader<'a> {
-        Reader { connection, damaged_rows: &self.damaged_rows }
+    fn read_transaction<'a>(&'a self, connection: &'a Connection) -> ReadTransaction<'a> {
+        ReadTransaction { connection, damaged_rows: &self.damaged_rows }
     }
 }
 
-impl Reader<'_> {
+impl ReadTransaction<'_> {
     /// The size of the data. The file does not shrink, but reuses the space of deleted records.
     pub fn used_bytes(&self) -> Result<u64> {
         let read_pragma = |sql| self.query_value::<u64>(sql, []).map(Option::unwrap_or_default);
@@ -226,7 +229,7 @@ impl Reader<'_> {
     }
 }
 
-impl Writer<'_> {
+impl WriteTransaction<'_> {
     fn migrate(&self, database_id: u64) -> Result<()> {
         if self.schema_version()? == 0 {
             self.connection.execute_batch(include_str!("schema.sql"))?;

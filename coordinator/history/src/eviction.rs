@@ -6,14 +6,14 @@
 //! again. Tombstones are replicated like other records, but delete nothing. So a coordinator whose
 //! size limit is too low does not destroy the other coordinators' copies.
 
-use crate::database::{Reader, Result, Writer, saturating_i64};
+use crate::database::{ReadTransaction, Result, WriteTransaction, saturating_i64};
 use crate::jobs::{self, WorkspaceScopes};
-use crate::limits::EVICTIONS_MAX;
+use crate::limits::EVICTIONS_PER_TRANSACTION_MAX;
 use rusqlite::{Row, params};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use yard_common::id::JobId;
-use yard_proto::internal::history_record::What;
+use yard_proto::internal::history_record::Payload;
 use yard_proto::internal::{EvictedJob, HistoryRecord};
 
 /// Job records and metrics are not evicted while they use at most the size limit divided by this
@@ -55,12 +55,12 @@ fn metrics_tombstone_key(job: JobId) -> String {
     format!("evicted/metrics/{job}")
 }
 
-fn tombstone(key: String, payload: What, cluster_ms: u64) -> HistoryRecord {
-    HistoryRecord { key, version: saturating_i64(cluster_ms), cluster_ms, what: Some(payload) }
+fn tombstone(key: String, payload: Payload, cluster_ms: u64) -> HistoryRecord {
+    HistoryRecord { key, version: saturating_i64(cluster_ms), cluster_ms, payload: Some(payload) }
 }
 
-impl Reader<'_> {
-    /// Whether [`Writer::evict`] has work to do.
+impl ReadTransaction<'_> {
+    /// Whether [`WriteTransaction::evict`] has work to do.
     pub fn needs_eviction(&self, bytes_max: u64) -> Result<bool> {
         if self.used_bytes()? <= bytes_max {
             return Ok(false);
@@ -103,16 +103,16 @@ impl Reader<'_> {
 
     /// The tombstone of a job's record, if the record was evicted.
     pub(crate) fn job_tombstone(&self, job: JobId) -> Result<Option<EvictedJob>> {
-        match self.record(&job_tombstone_key(job))?.and_then(|record| record.what) {
-            Some(What::EvictedJob(job)) => Ok(Some(job)),
+        match self.record(&job_tombstone_key(job))?.and_then(|record| record.payload) {
+            Some(Payload::EvictedJob(job)) => Ok(Some(job)),
             _ => Ok(None),
         }
     }
 
     /// Whether `record` is the record of a job that was evicted at or after the record's time.
     pub(crate) fn is_evicted_job_record(&self, record: &HistoryRecord) -> Result<bool> {
-        let Some(What::Job(job)) = &record.what else { return Ok(false) };
-        let Some(job) = jobs::summary(job) else { return Ok(false) };
+        let Some(Payload::Job(job)) = &record.payload else { return Ok(false) };
+        let Some(job) = jobs::job_summary(job) else { return Ok(false) };
         Ok(self.record_version(&job_tombstone_key(JobId(job.id)))?
             >= Some(saturating_i64(record.cluster_ms)))
     }
@@ -125,7 +125,7 @@ impl Reader<'_> {
 
     /// Whether a job's metrics were evicted on any coordinator, and this database has none from
     /// before the eviction.
-    pub(crate) fn lacks_evicted_metrics(&self, job: JobId) -> Result<bool> {
+    pub(crate) fn has_lost_metrics_to_eviction(&self, job: JobId) -> Result<bool> {
         let Some(evicted_at_ms) = self.record_version(&metrics_tombstone_key(job))? else {
             return Ok(false);
         };
@@ -135,14 +135,14 @@ impl Reader<'_> {
     }
 }
 
-impl Writer<'_> {
-    /// Evicts job records and metrics until the database fits in `bytes_max`, or [`EVICTIONS_MAX`]
+impl WriteTransaction<'_> {
+    /// Evicts job records and metrics until the database fits in `bytes_max`, or [`EVICTIONS_PER_TRANSACTION_MAX`]
     /// evictions are done. Returns the eviction counts by owner.
     pub fn evict(&self, bytes_max: u64, now_ms: u64) -> Result<BTreeMap<String, EvictionCounts>> {
         let largest_owner_sql =
             format!("SELECT owner FROM {EVICTABLE_BYTES_SQL} GROUP BY 1 ORDER BY sum(bytes) DESC");
         let mut counts_by_owner: BTreeMap<String, EvictionCounts> = BTreeMap::new();
-        for _ in 0..EVICTIONS_MAX {
+        for _ in 0..EVICTIONS_PER_TRANSACTION_MAX {
             if !self.needs_eviction(bytes_max)? {
                 break;
             }
@@ -188,7 +188,7 @@ impl Writer<'_> {
         let sql = "SELECT max(+cluster_ms) FROM recordings WHERE job = ?";
         if let Some(recorded_at_ms) = self.query_value::<u64>(sql, [job.0])? {
             self.delete_metrics(job)?;
-            let payload = What::EvictedMetricsJobId(job.0);
+            let payload = Payload::EvictedMetricsJobId(job.0);
             self.put_one(&tombstone(
                 metrics_tombstone_key(job),
                 payload,
@@ -206,10 +206,10 @@ impl Writer<'_> {
         let evicted_job = EvictedJob { job_id: job.0, scope, owner: owner.into(), ended_wall_ms };
         // Extend the period explicitly: `put_one` would skip that if another coordinator's
         // tombstone is already stored.
-        self.index_evicted_job(&evicted_job, now_ms)?;
+        self.extend_evicted_period(&evicted_job, now_ms)?;
         self.put_one(&tombstone(
             job_tombstone_key(job),
-            What::EvictedJob(evicted_job),
+            Payload::EvictedJob(evicted_job),
             now_ms.max(ended_cluster_ms),
         ))?;
         Ok(Some(EvictionCounts { job_record_count: 1, job_metrics_count: 0 }))
@@ -217,7 +217,7 @@ impl Writer<'_> {
 
     /// Extends the owner's *evicted period*, the range of finish times of their evicted jobs, to
     /// include this job. Does nothing if this database still has the job's record.
-    pub(crate) fn index_evicted_job(&self, job: &EvictedJob, cluster_ms: u64) -> Result<()> {
+    pub(crate) fn extend_evicted_period(&self, job: &EvictedJob, cluster_ms: u64) -> Result<()> {
         if self.record_version(&jobs::record_key(JobId(job.job_id)))?.is_some() {
             return Ok(());
         }

@@ -2,14 +2,14 @@
 //! groups jobs).
 
 use crate::DAY_MS;
-use crate::database::{Reader, Result, Writer, saturating_i64};
+use crate::database::{ReadTransaction, Result, WriteTransaction, saturating_i64};
 use rusqlite::types::Value;
 use rusqlite::{params, params_from_iter};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use yard_common::id::{JobId, WorkspaceId};
 use yard_core::state::State;
-use yard_proto::internal::history_record::What;
+use yard_proto::internal::history_record::Payload;
 use yard_proto::internal::{HistoryRecord, JobRecord};
 use yard_proto::v1;
 
@@ -78,13 +78,14 @@ pub fn record_key(job: JobId) -> String {
 /// makes the job run again, the later record replaces the earlier one.
 #[must_use]
 pub fn finished_job_record(job_record: JobRecord) -> HistoryRecord {
-    let (id, ended_at) =
-        summary(&job_record).map(|job| (job.id, job.ended.unwrap_or_default())).unwrap_or_default();
+    let (id, ended_at) = job_summary(&job_record)
+        .map(|job| (job.id, job.ended.unwrap_or_default()))
+        .unwrap_or_default();
     HistoryRecord {
         key: record_key(JobId(id)),
         version: saturating_i64(ended_at.wall_ms),
         cluster_ms: ended_at.cluster_ms,
-        what: Some(What::Job(job_record)),
+        payload: Some(Payload::Job(job_record)),
     }
 }
 
@@ -95,21 +96,21 @@ pub fn removal_record(job: JobId, cluster_ms: u64) -> HistoryRecord {
         key: record_key(job),
         version: REMOVAL_VERSION,
         cluster_ms,
-        what: Some(What::RemovedJobId(job.0)),
+        payload: Some(Payload::RemovedJobId(job.0)),
     }
 }
 
 /// The summary of the job in a record.
 #[must_use]
-pub fn summary(record: &JobRecord) -> Option<&v1::Job> {
+pub fn job_summary(record: &JobRecord) -> Option<&v1::Job> {
     record.details.as_ref()?.job.as_ref()
 }
 
-impl Writer<'_> {
+impl WriteTransaction<'_> {
     /// Adds a job to the tables that queries search. `record_seq` is the sequence number of its row
     /// in `records`.
     pub(crate) fn index_job(&self, record_seq: i64, record: &JobRecord) -> Result<()> {
-        let Some(job) = summary(record) else { return Ok(()) };
+        let Some(job) = job_summary(record) else { return Ok(()) };
         let id = job.id;
         let ended_wall_ms = job.ended.unwrap_or_default().wall_ms;
         self.execute(
@@ -136,14 +137,14 @@ impl Writer<'_> {
     }
 }
 
-impl Reader<'_> {
+impl ReadTransaction<'_> {
     /// The record of a job, if it is in one of these workspaces.
     pub fn job(&self, id: JobId, scopes: &WorkspaceScopes) -> Result<Option<JobRecord>> {
         let job_record = self.record(&record_key(id))?.and_then(into_job_record);
         Ok(job_record.filter(|job_record| scopes.contains(&job_record.scope)))
     }
 
-    /// Why [`Reader::job`] found no record. Returns `None` if the job is unknown, was removed, or
+    /// Why [`ReadTransaction::job`] found no record. Returns `None` if the job is unknown, was removed, or
     /// is in another workspace.
     pub fn absence_reason(
         &self,
@@ -272,8 +273,8 @@ fn build_query_sql(JobQuery { request, scopes, .. }: &JobQuery, values: &mut Vec
 }
 
 fn into_job_record(record: HistoryRecord) -> Option<JobRecord> {
-    match record.what {
-        Some(What::Job(job_record)) => Some(job_record),
+    match record.payload {
+        Some(Payload::Job(job_record)) => Some(job_record),
         _ => None,
     }
 }

@@ -33,7 +33,7 @@ pub mod service;
 mod tests;
 pub mod usage;
 
-pub use database::{Database, HistoryError, Quotas, Reader, Writer};
+pub use database::{Database, HistoryError, Quotas, ReadTransaction, WriteTransaction};
 
 /// The length of a day in milliseconds.
 pub const DAY_MS: u64 = 86_400_000;

@@ -1,9 +1,9 @@
 //! The limits of the history database.
 
 /// The default retention period of the history, in days.
-pub const HISTORY_RETENTION_DAYS: u64 = 366;
+pub const DEFAULT_HISTORY_RETENTION_DAYS: u64 = 366;
 /// The default size at which the history database evicts metrics and job records.
-pub const HISTORY_BYTES_MAX: u64 = 64 << 30;
+pub const DEFAULT_HISTORY_BYTES_MAX: u64 = 64 << 30;
 /// Free disk space below which the history database evicts instead of growing.
 pub const HISTORY_EVICT_BELOW_FREE_BYTES: u64 = 256 << 20;
 /// The size to which the history database may grow even when free disk space is below
@@ -24,7 +24,7 @@ pub const HISTORY_TASK_RANGES_MAX: usize = 100_000;
 /// Bytes of one job's metrics. Above this, the job's oldest series are downsampled further.
 pub const JOB_METRIC_BYTES_MAX: u64 = 256 << 20;
 /// The default quota for the metrics of all jobs of one user, in bytes.
-pub const USER_METRIC_BYTES_MAX: u64 = 4 << 30;
+pub const DEFAULT_USER_METRIC_BYTES_MAX: u64 = 4 << 30;
 /// Bytes of records in one page of changes that is sent to another coordinator or a backup. The
 /// last record may exceed this.
 pub const CHANGE_PAGE_BYTES_MAX: usize = 512 << 10;
@@ -42,7 +42,7 @@ pub const AUDIT_TEXT_BYTES_MAX: usize = 512;
 pub const IDLE_READERS_MAX: usize = 4;
 /// Evictions in one transaction; each evicts one job's record or metrics. Later transactions evict
 /// the rest.
-pub const EVICTIONS_MAX: usize = 500;
+pub const EVICTIONS_PER_TRANSACTION_MAX: usize = 500;
 /// Damaged records that are remembered for replacement. A later scrub (background verification)
 /// finds further ones again.
 pub const DAMAGED_RECORDS_MAX: usize = 10_000;

@@ -4,7 +4,7 @@
 //! **Invariant:** each entry up to the checkpoint is recorded, or is in a gap. A gap shrinks only
 //! by entries whose records were copied from another coordinator.
 
-use crate::database::{Reader, Result, Writer, saturating_i64};
+use crate::database::{ReadTransaction, Result, WriteTransaction, saturating_i64};
 use rusqlite::{Row, params};
 use yard_common::id::{Incarnation, LogIndex};
 use yard_core::command::Stamp;
@@ -18,15 +18,15 @@ const LEGACY_CHECKPOINT_LAG: u64 = 256;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Gap {
     /// The range of entries.
-    pub entries: LogRange,
+    pub log_range: LogRange,
     /// The time of the last entry.
     pub last_entry_at: Stamp,
 }
 
-impl Reader<'_> {
+impl ReadTransaction<'_> {
     /// The last log entry that the recorder has processed. Each incarnation has its own log, so the
     /// checkpoint is 0 after a restore.
-    pub fn checkpoint(&self, incarnation: Incarnation) -> Result<LogIndex> {
+    pub fn last_processed_index(&self, incarnation: Incarnation) -> Result<LogIndex> {
         // The `cursors` table normally has a row per coordinator. The reserved `member` id -1 marks
         // the checkpoint's row, whose `database_id` column holds the incarnation.
         let sql = "SELECT seq FROM cursors WHERE member = -1 AND database_id = ?";
@@ -39,7 +39,7 @@ impl Reader<'_> {
             "SELECT after, through, cluster_ms, wall_ms FROM gaps WHERE incarnation = ? ORDER BY 1";
         let parse_row = |row: &Row<'_>| {
             Ok(Gap {
-                entries: LogRange { after: row.get(0)?, through: row.get(1)? },
+                log_range: LogRange { after: row.get(0)?, through: row.get(1)? },
                 last_entry_at: Stamp { cluster_ms: row.get(2)?, wall_ms: row.get(3)? },
             })
         };
@@ -55,15 +55,19 @@ impl Reader<'_> {
         if damaged_keys.iter().any(is_from_log) {
             return Ok(Vec::new());
         }
-        let processed = LogRange { after: 0, through: self.checkpoint(incarnation)?.0 };
-        let gaps: Vec<LogRange> = self.gaps(incarnation)?.iter().map(|gap| gap.entries).collect();
+        let processed = LogRange { after: 0, through: self.last_processed_index(incarnation)?.0 };
+        let gaps: Vec<LogRange> = self.gaps(incarnation)?.iter().map(|gap| gap.log_range).collect();
         Ok(subtract_ranges(processed, &gaps))
     }
 }
 
-impl Writer<'_> {
-    /// Sets [`Reader::checkpoint`].
-    pub fn set_checkpoint(&self, incarnation: Incarnation, index: LogIndex) -> Result<()> {
+impl WriteTransaction<'_> {
+    /// Sets [`ReadTransaction::last_processed_index`].
+    pub fn set_last_processed_index(
+        &self,
+        incarnation: Incarnation,
+        index: LogIndex,
+    ) -> Result<()> {
         // A row with the reserved `member` id -2 means that an earlier version wrote the
         // checkpoint. That checkpoint is now replaced, so the row is deleted.
         self.execute("DELETE FROM cursors WHERE member = -2", [])?;
@@ -73,7 +77,7 @@ impl Writer<'_> {
     /// Stores a gap, unless it only results from an upgrade. Call this before the checkpoint passes
     /// the gap.
     pub fn add_gap(&self, incarnation: Incarnation, gap: Gap) -> Result<()> {
-        let LogRange { after, through } = gap.entries;
+        let LogRange { after, through } = gap.log_range;
         // Earlier versions had no checkpoint, or stored records without advancing it, so recorded
         // entries can look like a gap after an upgrade. While the checkpoint is that of an earlier
         // version (`member` id -2), ignore a gap that starts at 0 or spans at most
@@ -91,8 +95,8 @@ impl Writer<'_> {
         let gaps = self.gaps(incarnation)?;
         self.execute("DELETE FROM gaps WHERE incarnation = ?", [incarnation.0])?;
         for gap in gaps {
-            for entries in subtract_ranges(gap.entries, recorded) {
-                self.insert_gap(incarnation, Gap { entries, ..gap })?;
+            for entries in subtract_ranges(gap.log_range, recorded) {
+                self.insert_gap(incarnation, Gap { log_range: entries, ..gap })?;
             }
         }
         Ok(())
@@ -101,7 +105,7 @@ impl Writer<'_> {
     fn insert_gap(
         &self,
         incarnation: Incarnation,
-        Gap { entries, last_entry_at }: Gap,
+        Gap { log_range: entries, last_entry_at }: Gap,
     ) -> Result<()> {
         let values = [
             incarnation.0.into(),

@@ -3,12 +3,12 @@
 //! **Invariant:** a record that is not newer than the stored one gets no new sequence number, so
 //! coordinators that copy each other's changes converge and stop sending.
 
-use crate::database::{Reader, Result, Writer, saturating_i64};
+use crate::database::{ReadTransaction, Result, WriteTransaction, saturating_i64};
 use crate::limits::{CHANGE_PAGE_BYTES_MAX, EXPIRED_RECORDS_PER_TRANSACTION_MAX};
 use prost::Message;
 use rusqlite::{Params, Row, params};
 use yard_common::id::{JobId, MemberId};
-use yard_proto::internal::history_record::What as RecordPayload;
+use yard_proto::internal::history_record::Payload as RecordPayload;
 use yard_proto::internal::{HistoryCursor, HistoryPage, HistoryRecord};
 
 /// The signs with which a usage record enters the daily sums, or leaves them.
@@ -32,7 +32,7 @@ pub(crate) fn decode_record(row: &Row<'_>) -> Option<HistoryRecord> {
     HistoryRecord::decode(verified_blob(row)?).ok()
 }
 
-impl Reader<'_> {
+impl ReadTransaction<'_> {
     /// Decodes the record in a row that starts with `body, seq, key`. If the record is damaged,
     /// registers the row for repair and returns `None`.
     pub(crate) fn decode_or_mark_damaged(&self, row: &Row<'_>) -> Result<Option<HistoryRecord>> {
@@ -107,7 +107,7 @@ impl Reader<'_> {
         {
             match self.decode_or_mark_damaged(row)? {
                 Some(record) => page.records.push(record),
-                None => page.damaged += 1,
+                None => page.damaged_count += 1,
             }
             next_cursor.sequence = row.get(1)?;
             let body_bytes: usize = row.get(3)?;
@@ -123,7 +123,7 @@ impl Reader<'_> {
     }
 }
 
-impl Writer<'_> {
+impl WriteTransaction<'_> {
     /// Stores the records that are new, or newer than the stored version.
     pub fn put(&self, records: &[HistoryRecord]) -> Result<()> {
         records.iter().try_for_each(|record| self.put_one(record))
@@ -132,7 +132,7 @@ impl Writer<'_> {
     pub(crate) fn put_one(&self, record: &HistoryRecord) -> Result<()> {
         // Skip a record whose kind only a later version knows. Coordinators of that version store
         // it.
-        let HistoryRecord { key, version, cluster_ms, what: Some(payload) } = record else {
+        let HistoryRecord { key, version, cluster_ms, payload: Some(payload) } = record else {
             return Ok(());
         };
         if let RecordPayload::Metrics(batch) = payload {
@@ -170,7 +170,7 @@ impl Writer<'_> {
             RecordPayload::RemovedJobId(job_id) => self.delete_metrics(JobId(*job_id)),
             RecordPayload::Audit(audit) => self.index_audit_record(seq, key, audit),
             RecordPayload::Usage(usage) => self.update_usage_sums(usage, ADD),
-            RecordPayload::EvictedJob(job) => self.index_evicted_job(job, *cluster_ms),
+            RecordPayload::EvictedJob(job) => self.extend_evicted_period(job, *cluster_ms),
             RecordPayload::Metrics(_) | RecordPayload::EvictedMetricsJobId(_) => Ok(()),
         }
     }
@@ -217,7 +217,7 @@ impl Writer<'_> {
 
     fn delete_record(&self, key: &str) -> Result<()> {
         let sql = "DELETE FROM records WHERE key = ? RETURNING body";
-        let parse_payload = |row: &Row<'_>| Ok(decode_record(row).unwrap_or_default().what);
+        let parse_payload = |row: &Row<'_>| Ok(decode_record(row).unwrap_or_default().payload);
         let deleted_payload = self.query_rows(sql, [key], parse_payload)?.pop().flatten();
         match deleted_payload {
             Some(RecordPayload::Usage(usage)) => self.update_usage_sums(&usage, SUBTRACT),

@@ -10,11 +10,11 @@ use crate::{DAY_MS, Database, HistoryError, Quotas};
 use yard_common::id::{JobId, MemberId};
 use yard_metrics::recording::Recorder;
 use yard_metrics::report::Report;
-use yard_proto::internal::history_record::What as RecordPayload;
+use yard_proto::internal::history_record::Payload as RecordPayload;
 use yard_proto::internal::{HistoryRecord, JobRecord, MetricBatch, UsageLine, UsageRecord};
 use yard_proto::v1::{self, JobState};
 
-const ALL_SCOPES: WorkspaceScopes = WorkspaceScopes(None);
+const ALL_WORKSPACES: WorkspaceScopes = WorkspaceScopes(None);
 
 fn database_with(database_id: u64, records: &[HistoryRecord]) -> Database {
     let database = Database::open(None, database_id, Quotas::default()).unwrap();
@@ -55,7 +55,7 @@ fn metric_batches(job_id: u64, task: u32, batch_count: u64) -> Vec<HistoryRecord
         let owner = "1".into();
         let batch =
             MetricBatch { job_id, task, attempt: 1, recording, owner, ..Default::default() };
-        HistoryRecord { what: Some(RecordPayload::Metrics(batch)), ..HistoryRecord::default() }
+        HistoryRecord { payload: Some(RecordPayload::Metrics(batch)), ..HistoryRecord::default() }
     };
     (0..batch_count).map(make_record).collect()
 }
@@ -64,13 +64,18 @@ fn usage_record(key: &str, version: i64, gpu_hours: f64) -> HistoryRecord {
     let amounts = Some(v1::UsageAmounts { gpu_hours, ..Default::default() });
     let lines = vec![UsageLine { day: 3, amounts, ..UsageLine::default() }];
     let payload = RecordPayload::Usage(UsageRecord { lines, ..UsageRecord::default() });
-    HistoryRecord { key: key.into(), version, cluster_ms: 1, what: Some(payload) }
+    HistoryRecord { key: key.into(), version, cluster_ms: 1, payload: Some(payload) }
 }
 
 fn audit_record(number: u64) -> HistoryRecord {
     let record = v1::AuditRecord { wall_ms: number, user: "ann".into(), ..Default::default() };
     let key = format!("audit/{number}");
-    HistoryRecord { key, version: 0, cluster_ms: number, what: Some(RecordPayload::Audit(record)) }
+    HistoryRecord {
+        key,
+        version: 0,
+        cluster_ms: number,
+        payload: Some(RecordPayload::Audit(record)),
+    }
 }
 
 /// The numbers of the newest audit records, newest first.
@@ -94,7 +99,7 @@ fn read_metrics(database: &Database, job_id: u64, cursor: &str) -> v1::ReadMetri
 
 fn gpu_hours(database: &Database, running_job_usage: &[HistoryRecord]) -> Vec<f64> {
     let rows = database
-        .read(|db| db.usage_report(v1::UsageGroup::Pool, 3..4, &ALL_SCOPES, running_job_usage));
+        .read(|db| db.usage_report(v1::UsageGroup::Pool, 3..4, &ALL_WORKSPACES, running_job_usage));
     rows.unwrap().iter().map(|row| row.amounts.unwrap().gpu_hours).collect()
 }
 
@@ -179,7 +184,7 @@ fn databases_with_different_records_converge_and_stop_sending() {
                 .eq(0..2_000)
         );
         assert!(read_metrics(&replica, 2, "").series.is_empty());
-        assert_eq!(replica.read(|db| db.job(JobId(2), &ALL_SCOPES)).unwrap(), None);
+        assert_eq!(replica.read(|db| db.job(JobId(2), &ALL_WORKSPACES)).unwrap(), None);
         assert_eq!(
             gpu_hours(&replica, &[usage_record("u", 0, 50.0), usage_record("running", 0, 0.5)]),
             [3.5]
@@ -238,7 +243,7 @@ fn metrics_expire_with_their_job() {
 }
 
 #[test]
-fn jobs_in_the_state_do_not_delay_the_expiry_of_other_metrics() {
+fn jobs_still_in_the_cluster_state_do_not_delay_the_expiry_of_other_metrics() {
     let expired_job = EXPIRED_RECORDS_PER_TRANSACTION_MAX as u64 + 1;
     let metrics: Vec<_> = (1..=expired_job).flat_map(|job| metric_batches(job, 0, 1)).collect();
     let database = database_with(1, &metrics);

@@ -30,7 +30,7 @@ mod volumes;
 pub(crate) use auth::AuthLayer;
 
 use crate::limits::{INTERNAL_FRAME_BYTES_MAX, MEMBER_FRAME_BYTES_MAX, PUBLIC_REQUEST_BYTES_MAX};
-use crate::member::Member;
+use crate::member::LocalCoordinator;
 use std::ops::Deref;
 use std::sync::Arc;
 use tonic::service::Routes;
@@ -56,18 +56,18 @@ use yard_proto::v1::volume_service_server::VolumeServiceServer;
 
 /// Implements all gRPC services of one coordinator.
 #[derive(Clone)]
-pub(crate) struct Api(Arc<Member>);
+pub(crate) struct Api(Arc<LocalCoordinator>);
 
 impl Deref for Api {
-    type Target = Arc<Member>;
+    type Target = Arc<LocalCoordinator>;
 
-    fn deref(&self) -> &Arc<Member> {
+    fn deref(&self) -> &Arc<LocalCoordinator> {
         &self.0
     }
 }
 
 /// The routes of all gRPC services of a coordinator.
-pub(crate) fn routes(member: &Arc<Member>) -> Routes {
+pub(crate) fn routes(member: &Arc<LocalCoordinator>) -> Routes {
     let api = Api(Arc::clone(member));
     // The largest public request is a job file with its envelope. Responses are paginated, so they
     // need no limit here.

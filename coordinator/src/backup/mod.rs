@@ -13,12 +13,12 @@ use yard_runtime::seal::SealingKey;
 
 /// The names of the backup's secrets whose sealing key is neither in `keys` nor in `key_directory`.
 #[must_use]
-pub fn unreadable_secrets(
+pub fn secrets_without_key(
     backup: &RestoreContents,
     keys: &[SealingKey],
     key_directory: &Path,
 ) -> Vec<String> {
-    let stored_keys = SealingKeys::new(key_directory.to_path_buf());
+    let stored_keys = SealingKeys::load(key_directory.to_path_buf());
     // A restore may run as root. `SealingKeys` then skips the key files, since they belong to the
     // coordinator's account. So also check for a file that is named after the key's id.
     let has_key = |id: u64| {

@@ -6,17 +6,18 @@
 
 use super::{BackupPlan, code_bundles_by_priority, undecryptable_secrets};
 use crate::attempts::AttemptPage;
-use crate::member::Member;
+use crate::member::LocalCoordinator;
 use crate::replication::{
-    self, Chunk, EVACUATED_VERSION, Item, PinCache, ReplicationError, Row, Survey,
+    self, Chunk, EVACUATED_COPY_VERSION, Item, ReplicationError, RetentionCache, Survey,
+    SurveyedItem,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use yard_common::id::{AllocationId, MemberId};
 use yard_coordinator_files::backup::{
-    DataKind, FORMAT_CURRENT, FORMAT_PLAIN, FORMAT_WITH_CODE, FORMAT_WITH_KEYS, FetchError,
-    FetchedChunk, ItemKey, PlannedItem, Summary,
+    BackupSummary, DataKind, FORMAT_CURRENT, FORMAT_WITH_CODE, FORMAT_WITH_KEYS,
+    FORMAT_WITHOUT_CODE, FetchError, FetchedChunk, ItemKey, PlannedItem,
 };
 use yard_core::state::State;
 
@@ -43,7 +44,7 @@ pub(crate) struct BackupScope {
 /// Plans a backup of `state`: finds the coordinators that store each item, and brings the local
 /// history up to date.
 pub(crate) async fn plan_backup(
-    member: &Arc<Member>,
+    member: &Arc<LocalCoordinator>,
     state: &State,
     scope: &BackupScope,
 ) -> Result<BackupPlan, ReplicationError> {
@@ -65,7 +66,7 @@ pub(crate) async fn plan_backup(
     } else if scope.key_ids.is_some() {
         FORMAT_WITH_KEYS
     } else if plan.code.is_empty() {
-        FORMAT_PLAIN
+        FORMAT_WITHOUT_CODE
     } else {
         FORMAT_WITH_CODE
     };
@@ -77,7 +78,7 @@ pub(crate) async fn plan_backup(
         let secret_names = undecryptable_secrets(state, |id| key_ids.contains(&id));
         if !secret_names.is_empty() {
             let reason = format!("no coordinator has the key of {}", secret_names.join(", "));
-            plan.summary.missing.add(DataKind::SealingKeys, &reason, []);
+            plan.summary.unreadable.add(DataKind::SealingKeys, &reason, []);
         }
     }
     for id in coordinators
@@ -88,7 +89,7 @@ pub(crate) async fn plan_backup(
     }
     plan.attempt_pages = attempt_pages(member, state);
     let backlog_warning = member.history.flush().await;
-    plan.history_database_pages = Some(crate::history::backup::pages(&member.history));
+    plan.history_database_pages = Some(crate::history::backup::database_pages(&member.history));
     let health = member.history.health();
     // Report the history's gaps from all time.
     let since_wall_ms = 0;
@@ -120,7 +121,7 @@ pub(crate) async fn plan_backup(
 }
 
 /// Copies the attempt history and the job history of another coordinator to this one.
-async fn fetch_histories(member: &Arc<Member>, id: MemberId) {
+async fn fetch_histories(member: &Arc<LocalCoordinator>, id: MemberId) {
     // A failure is harmless: this coordinator normally has the whole history already, and lacks
     // parts only just after its start.
     if let Err(error) = replication::merge_attempts(member, id).await {
@@ -134,11 +135,11 @@ async fn fetch_histories(member: &Arc<Member>, id: MemberId) {
 /// The code bundles to back up. `coordinators` lists every coordinator, this one first.
 fn code_items(
     state: &State,
-    rows: &[Row],
+    rows: &[SurveyedItem],
     coordinators: &[MemberId],
     is_legacy: bool,
 ) -> Vec<PlannedItem> {
-    let rows: BTreeMap<&Item, &Row> = rows.iter().map(|row| (&row.item, row)).collect();
+    let rows: BTreeMap<&Item, &SurveyedItem> = rows.iter().map(|row| (&row.item, row)).collect();
     let own_id = coordinators.first().copied().unwrap_or(MemberId(0));
     let mut items = Vec::new();
     for ((owner, manifest_hash), jobs_using_code) in code_bundles_by_priority(state) {
@@ -166,7 +167,7 @@ fn code_items(
 
 /// The coordinators to read an item from, `own_id` first. Unreachable ones are listed only if no
 /// reachable one has the item.
-fn sources_of(row: &Row, own_id: MemberId) -> Vec<MemberId> {
+fn sources_of(row: &SurveyedItem, own_id: MemberId) -> Vec<MemberId> {
     let mut sources =
         if row.holders.is_empty() { &row.unreachable_holders } else { &row.holders }.clone();
     sources.sort_by_key(|id| *id != own_id);
@@ -175,7 +176,7 @@ fn sources_of(row: &Row, own_id: MemberId) -> Vec<MemberId> {
 
 /// The pages of the attempt history, without the records that are newer than `state` or whose job
 /// is not in `state`.
-fn attempt_pages(member: &Member, state: &State) -> Vec<AttemptPage> {
+fn attempt_pages(member: &LocalCoordinator, state: &State) -> Vec<AttemptPage> {
     let mut pages = Vec::new();
     let mut next_id = AllocationId(0);
     loop {
@@ -185,7 +186,7 @@ fn attempt_pages(member: &Member, state: &State) -> Vec<AttemptPage> {
             *id < state.allocations.next_id() && state.jobs.contains(record.job)
         });
         for (_, record) in &mut records {
-            record.ends.retain(|end| end.ended_at.cluster_ms <= state.clock.cluster_ms);
+            record.attempt_ends.retain(|end| end.ended_at.cluster_ms <= state.clock.cluster_ms);
         }
         if !records.is_empty() {
             pages.push(AttemptPage { entries: records, has_more });
@@ -205,23 +206,23 @@ fn backup_key(item: &Item) -> Option<ItemKey> {
 
 /// Whether the row is an output that its node can no longer serve: it was evacuated, or the node is
 /// not up.
-fn is_only_on_coordinators(row: &Row, state: &State) -> bool {
+fn is_only_on_coordinators(row: &SurveyedItem, state: &State) -> bool {
     let Item::Output(label) = &row.item else { return false };
     let node = state.nodes.get(label.node);
-    row.version == EVACUATED_VERSION
+    row.version == EVACUATED_COPY_VERSION
         || node.is_none_or(|node| node.state != yard_common::state::NodeState::Up)
 }
 
 /// Adds the copies of outputs and logs to the plan, and records in its summary which are missing.
 async fn add_copies(
     plan: &mut BackupPlan,
-    member: &Member,
+    member: &LocalCoordinator,
     state: &State,
     survey: &Survey,
 ) -> Result<(), ReplicationError> {
     // A pin is the record that protects an evacuated copy from eviction; it is unrelated to an
     // image's pin.
-    let mut pins = PinCache::default();
+    let mut pins = RetentionCache::default();
     for row in &survey.rows {
         let Some(key) = backup_key(&row.item) else { continue };
         let Some((id, job)) = key.job().and_then(|id| Some((id, state.jobs.get(id)?))) else {
@@ -230,16 +231,16 @@ async fn add_copies(
         let sources = sources_of(row, member.id);
         let mut pin = None;
         if let Some(damaged_on) = row.damaged_holders.first().filter(|_| sources.is_empty()) {
-            plan.summary.missing.add(
+            plan.summary.unreadable.add(
                 key.data_kind(),
                 &format!("damaged on coordinator {damaged_on}"),
                 [id],
             );
-            plan.summary.missing_items.insert(key);
+            plan.summary.unreadable_items.insert(key);
             continue;
         }
         if let ItemKey::Copy(label) = &key
-            && row.version == EVACUATED_VERSION
+            && row.version == EVACUATED_COPY_VERSION
         {
             for source in sources.iter().filter(|id| row.holders.contains(id)) {
                 if pin.is_none() {
@@ -249,7 +250,14 @@ async fn add_copies(
         }
         let owner = job.owner;
         let is_required = is_only_on_coordinators(row, state);
-        plan.copies.push(PlannedItem { key, owner, pin, jobs: vec![id], sources, is_required });
+        plan.outputs_and_logs.push(PlannedItem {
+            key,
+            owner,
+            pin,
+            jobs: vec![id],
+            sources,
+            is_required,
+        });
     }
     for row in &survey.excess_logs {
         let reason = "the oldest ones exceed the limits of one coordinator";
@@ -257,7 +265,8 @@ async fn add_copies(
     }
     // Put the items that have no other copy first, and then those of the latest jobs, in case a
     // restore runs out of space.
-    plan.copies.sort_by_key(|item| (!item.is_required, std::cmp::Reverse(item.key.job())));
+    plan.outputs_and_logs
+        .sort_by_key(|item| (!item.is_required, std::cmp::Reverse(item.key.job())));
     let unreachable_ids: Vec<String> =
         plan.unreachable_coordinators.iter().map(MemberId::to_string).collect();
     match &unreachable_ids[..] {
@@ -273,7 +282,7 @@ async fn add_copies(
                 survey.unreachable_coordinators().map(|(id, reason)| format!("{id} ({reason})"));
             let causes = causes.collect::<Vec<String>>().join(", ");
             let reason = format!("those of the coordinators that cannot list them: {causes}");
-            plan.summary.missing.add(DataKind::Other, &reason, []);
+            plan.summary.unreadable.add(DataKind::Other, &reason, []);
         }
     }
     for id in survey.legacy_coordinators() {
@@ -285,7 +294,7 @@ async fn add_copies(
 }
 
 /// Records in the summary which data `--no-copies` omits.
-fn record_omitted_copies(summary: &mut Summary, state: &State, rows: &[Row]) {
+fn record_omitted_copies(summary: &mut BackupSummary, state: &State, rows: &[SurveyedItem]) {
     let reason =
         "--no-copies leaves out outputs and logs. After a restore, only the nodes have them";
     summary.omitted.add(DataKind::Other, reason, []);
@@ -299,7 +308,7 @@ fn record_omitted_copies(summary: &mut Summary, state: &State, rows: &[Row]) {
 /// Reads a chunk of an item from one coordinator. A coordinator that fails repeatedly is added to
 /// `unreachable`, and is not tried again.
 pub(crate) async fn fetch_chunk(
-    member: &Member,
+    member: &LocalCoordinator,
     key: &ItemKey,
     source: MemberId,
     offset: u64,

@@ -1,9 +1,11 @@
-use super::{Backup, BackupError, BackupHead, BackupPlan, EncryptedSealingKeys, open, verify};
+use super::{Backup, BackupError, BackupHeader, BackupPlan, EncryptedSealingKeys, open, verify};
 use crate::storage::Position;
 use futures_util::FutureExt;
 use std::path::{Path, PathBuf};
 use yard_common::id::{ClusterId, FeatureLevel, Incarnation, LeaderId, LogIndex, MemberId};
-use yard_coordinator_files::backup::{FORMAT_CURRENT, FORMAT_PLAIN, FORMAT_WITH_KEYS, MAGIC};
+use yard_coordinator_files::backup::{
+    FORMAT_CURRENT, FORMAT_WITH_KEYS, FORMAT_WITHOUT_CODE, MAGIC,
+};
 use yard_core::state::State;
 use yard_runtime::identity::Authority;
 use yard_runtime::passphrase::KdfParams;
@@ -13,14 +15,14 @@ fn cluster_id() -> ClusterId {
     ClusterId::from_u128(11)
 }
 
-fn sample_head() -> BackupHead {
+fn sample_header() -> BackupHeader {
     let leader = LeaderId { term: 3, member: MemberId(1) };
-    BackupHead {
+    BackupHeader {
         cluster: cluster_id(),
         incarnation: Incarnation(1),
         last_applied: Position { leader, index: LogIndex(77) },
         created_wall_ms: 1_795_000_000_000,
-        version: "0.1.0".into(),
+        program_version: "0.1.0".into(),
         feature_level: FeatureLevel(1),
         coordinators: vec![(MemberId(1), "a:7100".into())],
         job_count: 0,
@@ -33,20 +35,20 @@ fn sample_head() -> BackupHead {
 /// A state with the given number of cluster settings, each of 1,000 bytes.
 fn state_with_settings(setting_count: usize) -> State {
     let mut state = State { cluster: Some(cluster_id()), ..State::default() };
-    state.feature_level = sample_head().feature_level;
+    state.feature_level = sample_header().feature_level;
     for index in 0..setting_count {
         state.settings.insert(format!("key-{index:06}").into(), "x".repeat(1_000).into());
     }
     state
 }
 
-fn encode_backup(head: &BackupHead, state: &State) -> Vec<u8> {
+fn encode_backup(head: &BackupHeader, state: &State) -> Vec<u8> {
     encode_backup_in_format(FORMAT_CURRENT, head, state, None)
 }
 
 fn encode_backup_in_format(
     format: u8,
-    head: &BackupHead,
+    head: &BackupHeader,
     state: &State,
     encrypted_keys: Option<&EncryptedSealingKeys>,
 ) -> Vec<u8> {
@@ -76,7 +78,7 @@ fn encode_backup_in_format(
 }
 
 /// Verifies only the checksums, like a version that is too old to decode the state.
-fn verify_checksums(bytes: &[u8]) -> Result<BackupHead, BackupError> {
+fn verify_checksums(bytes: &[u8]) -> Result<BackupHeader, BackupError> {
     let mut on_progress = |_| {};
     let feature_level_max = FeatureLevel(0);
     let mut verification =
@@ -95,15 +97,15 @@ fn open_from_file(bytes: &[u8]) -> Result<super::RestoreContents, BackupError> {
     let directory = tempfile::tempdir().unwrap();
     let path: PathBuf = directory.path().join("backup");
     std::fs::write(&path, bytes).unwrap();
-    open(&path, crate::Build::CURRENT.feature_level_max)
+    open(&path, crate::BuildInfo::CURRENT.feature_level_max)
 }
 
 #[test]
-fn state_of_several_parts_round_trips() {
+fn a_state_that_spans_several_file_parts_round_trips() {
     let state = state_with_settings(2_500);
-    let bytes = encode_backup(&sample_head(), &state);
+    let bytes = encode_backup(&sample_header(), &state);
     assert!(bytes.len() > 2 << 20, "the state has several parts of 1 MiB");
-    assert_eq!(verify_checksums(&bytes).unwrap(), sample_head());
+    assert_eq!(verify_checksums(&bytes).unwrap(), sample_header());
     let contents = open_from_file(&bytes).unwrap();
     assert_eq!(contents.state.to_bytes(), state.to_bytes());
     assert_eq!(contents.state_bytes, state.to_bytes());
@@ -128,7 +130,7 @@ fn sealing_keys_are_readable_only_with_the_passphrase() {
         EncryptedSealingKeys::encrypt(&passphrase_key, &kdf_params, cluster_id(), &keys_text);
     let bytes = encode_backup_in_format(
         FORMAT_WITH_KEYS,
-        &sample_head(),
+        &sample_header(),
         &state_with_settings(1),
         Some(&encrypted_keys),
     );
@@ -141,13 +143,13 @@ fn sealing_keys_are_readable_only_with_the_passphrase() {
     let wrong_passphrase_result = contents.decrypt_sealing_keys(b"correct house");
     assert!(matches!(wrong_passphrase_result, Err(BackupError::WrongPassphrase)));
     let backup_without_keys =
-        open_from_file(&encode_backup(&sample_head(), &state_with_settings(1))).unwrap();
+        open_from_file(&encode_backup(&sample_header(), &state_with_settings(1))).unwrap();
     assert!(backup_without_keys.decrypt_sealing_keys(b"any").unwrap().is_empty());
 }
 
 #[test]
 fn truncation_at_any_offset_is_detected() {
-    let bytes = encode_backup(&sample_head(), &state_with_settings(3));
+    let bytes = encode_backup(&sample_header(), &state_with_settings(3));
     for len in 0..bytes.len() {
         match verify_checksums(&bytes[..len]) {
             Err(BackupError::Truncated { .. }) => {}
@@ -161,9 +163,10 @@ fn truncation_at_any_offset_is_detected() {
 #[test]
 fn corruption_of_any_byte_is_detected() {
     let mut damaged_parts = std::collections::BTreeSet::new();
-    // `FORMAT_PLAIN` is the oldest format, without code or sealing keys.
-    for format in [FORMAT_PLAIN, FORMAT_CURRENT] {
-        let bytes = encode_backup_in_format(format, &sample_head(), &state_with_settings(0), None);
+    // `FORMAT_WITHOUT_CODE` is the oldest format, without code or sealing keys.
+    for format in [FORMAT_WITHOUT_CODE, FORMAT_CURRENT] {
+        let bytes =
+            encode_backup_in_format(format, &sample_header(), &state_with_settings(0), None);
         for (offset, bit_mask) in (0..bytes.len()).flat_map(|offset| [(offset, 1), (offset, 0x80)])
         {
             let mut damaged = bytes.clone();
@@ -186,8 +189,8 @@ fn corruption_of_any_byte_is_detected() {
 
 #[test]
 fn spliced_backups_and_trailing_data_are_detected() {
-    let first = encode_backup(&sample_head(), &state_with_settings(3));
-    let second = encode_backup(&sample_head(), &state_with_settings(4));
+    let first = encode_backup(&sample_header(), &state_with_settings(3));
+    let second = encode_backup(&sample_header(), &state_with_settings(4));
     for offset in (0..first.len().min(second.len())).step_by(7) {
         let spliced = [&first[..offset], &second[offset..]].concat();
         assert!(
@@ -204,7 +207,7 @@ fn spliced_backups_and_trailing_data_are_detected() {
 fn foreign_newer_and_inconsistent_backups_are_refused() {
     assert!(matches!(open_from_file(b"#!/bin/sh\n"), Err(BackupError::NotABackup)));
     assert!(matches!(open_from_file(b""), Err(BackupError::Truncated { .. })));
-    let mut newer_format = encode_backup(&sample_head(), &state_with_settings(0));
+    let mut newer_format = encode_backup(&sample_header(), &state_with_settings(0));
     newer_format[MAGIC.len()] = FORMAT_CURRENT + 1;
     // `FORMAT_CURRENT` is 4.
     assert!(matches!(
@@ -213,7 +216,8 @@ fn foreign_newer_and_inconsistent_backups_are_refused() {
     ));
     let level = FeatureLevel(1_000);
     let newer_state = State { feature_level: level, ..state_with_settings(0) };
-    let bytes = encode_backup(&BackupHead { feature_level: level, ..sample_head() }, &newer_state);
+    let bytes =
+        encode_backup(&BackupHeader { feature_level: level, ..sample_header() }, &newer_state);
     let result = open_from_file(&bytes);
     assert!(matches!(
         result,
@@ -221,6 +225,6 @@ fn foreign_newer_and_inconsistent_backups_are_refused() {
     ));
     let other_cluster_state =
         State { cluster: Some(ClusterId::from_u128(12)), ..state_with_settings(0) };
-    let result = open_from_file(&encode_backup(&sample_head(), &other_cluster_state));
+    let result = open_from_file(&encode_backup(&sample_header(), &other_cluster_state));
     assert!(matches!(result, Err(BackupError::ClusterMismatch)));
 }

@@ -22,7 +22,7 @@ pub(crate) struct Counters {
     pub(crate) scheduler_time_us: Counter,
     /// Requests from nodes for job code, by the kind of source to which the node was directed: a
     /// coordinator or another node.
-    code_requests: Family<SingleLabel, Counter>,
+    job_code_requests: Family<SingleLabel, Counter>,
     /// The counters of managed pools.
     pub(crate) provisioning: provisioning::ProvisioningCounters,
 }
@@ -34,8 +34,8 @@ impl Counters {
     }
 
     /// Counts a node's request for job code. `source` is `coordinator` or `node`.
-    pub(crate) fn count_code_request(&self, source: &'static str) {
-        self.code_requests.get_or_create(&[("from", source)]).inc();
+    pub(crate) fn count_job_code_request(&self, source: &'static str) {
+        self.job_code_requests.get_or_create(&[("from", source)]).inc();
     }
 }
 
@@ -73,8 +73,8 @@ pub(crate) fn register_counters(counters: &Counters, registry: &mut Registry) {
     registry.register("plan_microseconds", "Time spent in the scheduler", scheduler_time_us);
     // Create the series, so that they are exported as 0 before the first request.
     for source in ["coordinator", "node"] {
-        counters.code_requests.get_or_create(&[("from", source)]).inc_by(0);
+        counters.job_code_requests.get_or_create(&[("from", source)]).inc_by(0);
     }
     let help = "Requests of nodes for job code, by the source they were directed to";
-    registry.register("code_reads", help, counters.code_requests.clone());
+    registry.register("code_reads", help, counters.job_code_requests.clone());
 }

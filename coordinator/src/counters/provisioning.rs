@@ -19,7 +19,7 @@ pub(crate) struct ProvisioningCounters {
     machines_ordered: Counter,
     provider_errors: Family<[(&'static str, &'static str); 1], Counter>,
     /// Started downloads of the `yard` executable by new machines.
-    pub(crate) downloads: Counter,
+    pub(crate) program_downloads: Counter,
 }
 
 impl ProvisioningCounters {
@@ -63,7 +63,11 @@ impl ProvisioningCounters {
             ("autoscaler_rejections", "Decisions that were not accepted", &self.rejections),
             ("machine_orders", "Orders of machines", &self.orders),
             ("machines_ordered", "Machines of those orders", &self.machines_ordered),
-            ("program_downloads", "Downloads of the program by new machines", &self.downloads),
+            (
+                "program_downloads",
+                "Downloads of the program by new machines",
+                &self.program_downloads,
+            ),
         ] {
             registry.register(name, help, counter.clone());
         }

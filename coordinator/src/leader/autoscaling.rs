@@ -6,7 +6,7 @@
 
 use crate::env::run_blocking;
 use crate::limits::BATCH_COMMANDS_MAX;
-use crate::member::Member;
+use crate::member::LocalCoordinator;
 use crate::provisioning::order::build_order;
 use futures_util::future::join_all;
 use std::io;
@@ -53,11 +53,11 @@ struct Delay {
 }
 
 /// Runs until `stop` is cancelled.
-pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
+pub(super) async fn run(member: Arc<LocalCoordinator>, stop: CancellationToken) {
     stop.run_until_cancelled(autoscale(&member)).await;
 }
 
-async fn autoscale(member: &Member) {
+async fn autoscale(member: &LocalCoordinator) {
     let mut applied_index_rx = member.raft.watch_applied_index();
     let mut delays = Delays::default();
     let mut panic_backoff = PANIC_BACKOFF;
@@ -97,7 +97,7 @@ async fn autoscale(member: &Member) {
         let autoscaler_wake_at = decisions
             .wake_at_ms
             .and_then(|wake_at_ms| started_at.checked_add(time_until(wake_at_ms)));
-        propose_ready_decisions(member, &state, decisions, &mut delays).await;
+        propose_due_decisions(member, &state, decisions, &mut delays).await;
         let wake_at = autoscaler_wake_at.into_iter().chain(delays.earliest_expiry()).min();
         sleep_until(started_at + run_time + PAUSE_MIN.max(run_time * PAUSE_FACTOR)).await;
         tokio::select! {
@@ -110,8 +110,8 @@ async fn autoscale(member: &Member) {
 }
 
 /// Proposes the decisions that `delays` does not postpone, and updates `delays`.
-async fn propose_ready_decisions(
-    member: &Member,
+async fn propose_due_decisions(
+    member: &LocalCoordinator,
     state: &State,
     decisions: Decisions,
     delays: &mut Delays,
@@ -124,7 +124,7 @@ async fn propose_ready_decisions(
     // Decisions beyond `BATCH_COMMANDS_MAX` are dropped; the autoscaler makes them again in the
     // next round.
     for decision in delays
-        .prune_and_select_ready(all_decisions, Instant::now())
+        .prune_and_select_due(all_decisions, Instant::now())
         .into_iter()
         .take(BATCH_COMMANDS_MAX)
     {
@@ -164,7 +164,7 @@ async fn propose_ready_decisions(
 }
 
 /// Proposes a command, and returns whether it was accepted.
-async fn propose(member: &Member, command: ProvisionCommand) -> bool {
+async fn propose(member: &LocalCoordinator, command: ProvisionCommand) -> bool {
     match member.raft.propose(Actor::Leader, None, &Command::Provision(command)).await {
         Ok(Ok(_)) => return true,
         // Usually the state has changed since the decision.
@@ -182,7 +182,7 @@ async fn propose(member: &Member, command: ProvisionCommand) -> bool {
 impl Delays {
     /// Returns the decisions that may be proposed now. Drops the delays of decisions that the
     /// autoscaler no longer makes.
-    fn prune_and_select_ready(
+    fn prune_and_select_due(
         &mut self,
         mut decisions: Vec<Decision>,
         now: Instant,
@@ -220,20 +220,17 @@ mod tests {
         let mut now = Instant::now();
         let longest_jitter = u64::MAX;
         for delay_ms in [200, 400, 800] {
-            assert_eq!(
-                delays.prune_and_select_ready(vec![cancel_drain(1)], now),
-                [cancel_drain(1)]
-            );
+            assert_eq!(delays.prune_and_select_due(vec![cancel_drain(1)], now), [cancel_drain(1)]);
             delays.postpone(cancel_drain(1), now, longest_jitter);
             assert_eq!(
-                delays.prune_and_select_ready(vec![cancel_drain(1), cancel_drain(2)], now),
+                delays.prune_and_select_due(vec![cancel_drain(1), cancel_drain(2)], now),
                 [cancel_drain(2)]
             );
             now += Duration::from_millis(delay_ms);
             assert_eq!(delays.earliest_expiry(), Some(now));
         }
         assert!(
-            delays.prune_and_select_ready(Vec::new(), now).is_empty()
+            delays.prune_and_select_due(Vec::new(), now).is_empty()
                 && delays.earliest_expiry().is_none()
         );
     }

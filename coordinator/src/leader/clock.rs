@@ -2,7 +2,7 @@
 //! periodically while nothing else is written. The periodic ticks matter if all coordinators
 //! restart: the log is then the only record of the cluster time.
 
-use crate::member::Member;
+use crate::member::LocalCoordinator;
 use crate::proposer::ProposeError;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ const IDLE_TICK_INTERVAL_MS: u64 = 10_000;
 const SLEEP_MAX: Duration = Duration::from_secs(1);
 
 /// Runs until `stop` is cancelled.
-pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
+pub(super) async fn run(member: Arc<LocalCoordinator>, stop: CancellationToken) {
     let tick = Command::Cluster(ClusterCommand::Tick);
     let mut applied_index_rx = member.raft.watch_applied_index();
     loop {

@@ -3,7 +3,7 @@
 //! changes.
 
 use super::Ticker;
-use crate::member::Member;
+use crate::member::LocalCoordinator;
 use futures_util::StreamExt;
 use futures_util::future::Either;
 use futures_util::stream::FuturesUnordered;
@@ -27,7 +27,7 @@ const FAST_SWEEP_PAUSE_PER_NODE: Duration = Duration::from_micros(25);
 
 /// The state of failure detection during one leader's term.
 struct Sweeper {
-    member: Arc<Member>,
+    coordinator: Arc<LocalCoordinator>,
     leader: LeaderId,
     detector: FailureDetector,
     /// Whether a node with jobs is about to be marked `Lost`.
@@ -38,11 +38,15 @@ struct Sweeper {
 }
 
 /// Runs until `stop` is cancelled.
-pub(super) async fn run(coordinator: Arc<Member>, leader: LeaderId, stop: CancellationToken) {
+pub(super) async fn run(
+    coordinator: Arc<LocalCoordinator>,
+    leader: LeaderId,
+    stop: CancellationToken,
+) {
     let mut ticker = Ticker::every(SWEEP_INTERVAL, stop);
     let detector = FailureDetector::default();
     let mut sweeper = Sweeper {
-        member: coordinator,
+        coordinator,
         leader,
         detector,
         is_loss_imminent: false,
@@ -50,7 +54,7 @@ pub(super) async fn run(coordinator: Arc<Member>, leader: LeaderId, stop: Cancel
     };
     while ticker.tick().await && ticker.run_unless_stopped(sweeper.sweep()).await {
         if sweeper.is_loss_imminent {
-            let (_, state) = sweeper.member.raft.state();
+            let (_, state) = sweeper.coordinator.raft.state();
             let node_count = u32::try_from(state.nodes.len()).unwrap_or(u32::MAX);
             ticker.reset_after(
                 SWEEP_INTERVAL.min(FAST_SWEEP_PAUSE + FAST_SWEEP_PAUSE_PER_NODE * node_count),
@@ -62,23 +66,23 @@ pub(super) async fn run(coordinator: Arc<Member>, leader: LeaderId, stop: Cancel
 impl Sweeper {
     /// Queries the coordinators once, and proposes the detector's verdict.
     async fn sweep(&mut self) {
-        let (_, state) = self.member.raft.state();
+        let (_, state) = self.coordinator.raft.state();
         self.detector.sync_with_state(&state);
         for response in self.collect_responses(&state).await {
-            let now_ms = self.member.env.monotonic_ms();
+            let now_ms = self.coordinator.env.monotonic_ms();
             self.detector.record_reply(
                 response.member,
                 &response.heartbeat_ages_ms,
-                &response.votes,
+                &response.lease_votes,
                 now_ms,
             );
         }
-        let coordinator = &self.member;
-        let sessions = &self.member.sessions;
+        let coordinator = &self.coordinator;
+        let sessions = &self.coordinator.sessions;
         // Arbiters acknowledge the "terms" that the leader has sent them: the arbiter set, and the
         // requested promises.
         for (arbiter_id, ack) in sessions.arbiters.take_acks() {
-            self.detector.on_terms_ack(arbiter_id, ack);
+            self.detector.on_arbiter_terms_ack(arbiter_id, ack);
         }
         let (_, state) = coordinator.raft.state();
         let verdict = self.detector.evaluate(
@@ -139,8 +143,8 @@ impl Sweeper {
     /// sweep. While a loss is imminent, a majority is enough, since a coordinator may have failed
     /// together with the node.
     async fn collect_responses(&self, state: &State) -> Vec<LeaseSweepReply> {
-        let coordinator = &self.member;
-        let peers = self.member.raft.peers();
+        let coordinator = &self.coordinator;
+        let peers = self.coordinator.raft.peers();
         let request_for = |id| LeaseSweep {
             leader: self.leader,
             promise_requests: self.detector.promise_requests(id),
@@ -190,7 +194,9 @@ fn log_committed(state: &State, command: &Command) {
         Command::Node(NodeCommand::MarkReachable { node, .. }) => {
             (*node, "node is reachable again")
         }
-        Command::Node(NodeCommand::Lost(lost)) => (lost.node, "node is unreachable; marked Lost"),
+        Command::Node(NodeCommand::MarkLost(lost)) => {
+            (lost.node, "node is unreachable; marked Lost")
+        }
         _ => return tracing::debug!(?command, "lease change committed"),
     };
     tracing::info!(node = node_name(state, id), "{event}");

@@ -3,7 +3,7 @@
 
 use super::Ticker;
 use crate::api::samples::fetch_gpu_utilization;
-use crate::member::Member;
+use crate::member::LocalCoordinator;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,13 +14,13 @@ use yard_core::sharing::{IdleGpuPolicy, SharingCommand};
 use yard_core::state::{Allocation, State};
 
 /// The poll interval is a tenth of the shortest warning timeout of any queue, but at least this.
-const PAUSE_MS_MIN: u64 = 1_000;
+const POLL_INTERVAL_MS_MIN: u64 = 1_000;
 /// The longest poll interval.
-const PAUSE_MS_MAX: u64 = 30_000;
+const POLL_INTERVAL_MS_MAX: u64 = 30_000;
 
 /// Runs until `stop` is cancelled.
-pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
-    let mut ticker = Ticker::every(Duration::from_millis(PAUSE_MS_MIN), stop);
+pub(super) async fn run(member: Arc<LocalCoordinator>, stop: CancellationToken) {
+    let mut ticker = Ticker::every(Duration::from_millis(POLL_INTERVAL_MS_MIN), stop);
     let mut idle_since_by_attempt = BTreeMap::new();
     let mut polled_at_ms = 0;
     while ticker.tick().await {
@@ -31,15 +31,14 @@ pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
             policy
                 .idle_gpus
                 .effective_warn_timeout_ms()
-                .map_or(PAUSE_MS_MAX, |warn_timeout_ms| warn_timeout_ms / 10)
+                .map_or(POLL_INTERVAL_MS_MAX, |warn_timeout_ms| warn_timeout_ms / 10)
         });
-        if intervals_ms
-            .min()
-            .is_some_and(|interval_ms| polled_at_ms + interval_ms.min(PAUSE_MS_MAX) <= now_ms)
-        {
+        if intervals_ms.min().is_some_and(|interval_ms| {
+            polled_at_ms + interval_ms.min(POLL_INTERVAL_MS_MAX) <= now_ms
+        }) {
             polled_at_ms = now_ms;
             ticker
-                .run_unless_stopped(poll_utilization(
+                .run_unless_stopped(enforce_idle_policies(
                     &member,
                     &state,
                     now_ms,
@@ -53,8 +52,8 @@ pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
 /// Fetches the GPU utilization of the running attempts, and commits the warnings and stops that are
 /// due. Also updates `idle_since_by_attempt`: the cluster time at which each attempt became idle,
 /// by the id of its allocation.
-async fn poll_utilization(
-    member: &Arc<Member>,
+async fn enforce_idle_policies(
+    member: &Arc<LocalCoordinator>,
     state: &State,
     now_ms: u64,
     idle_since_by_attempt: &mut BTreeMap<AllocationId, u64>,

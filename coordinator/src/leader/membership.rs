@@ -3,7 +3,7 @@
 //! leaving. It takes one step at a time, so the next leader can continue after any step.
 
 use super::Ticker;
-use crate::member::Member;
+use crate::member::LocalCoordinator;
 use crate::raft::MembershipError;
 use crate::replication::PromotionChecks;
 use crate::storage::Peer;
@@ -21,7 +21,7 @@ const RECONCILE_INTERVAL: Duration = Duration::from_millis(100);
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs until `stop` is cancelled.
-pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
+pub(super) async fn run(member: Arc<LocalCoordinator>, stop: CancellationToken) {
     let mut ticker = Ticker::every(RECONCILE_INTERVAL, stop);
     let mut promotion_checks = PromotionChecks::default();
     while ticker.tick().await {
@@ -34,7 +34,10 @@ pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
 }
 
 /// Deletes the record of a coordinator that has left the Raft membership.
-async fn commit_member_left(member: &Member, departed_id: MemberId) -> Result<(), MembershipError> {
+async fn commit_coordinator_left(
+    member: &LocalCoordinator,
+    departed_id: MemberId,
+) -> Result<(), MembershipError> {
     let command = Command::Cluster(ClusterCommand::CoordinatorLeft(departed_id));
     match member.raft.propose(Actor::Leader, None, &command).await {
         Ok(Ok(_)) => Ok(()),
@@ -44,7 +47,7 @@ async fn commit_member_left(member: &Member, departed_id: MemberId) -> Result<()
 }
 
 /// Executes the next step, if there is one.
-async fn execute_next_step(member: &Arc<Member>, promotion_checks: &mut PromotionChecks) {
+async fn execute_next_step(member: &Arc<LocalCoordinator>, promotion_checks: &mut PromotionChecks) {
     let (_, state) = member.raft.state();
     let Some(leader_view) = member.raft.leader_view() else { return };
     let mut membership = leader_view.membership;
@@ -79,7 +82,7 @@ async fn execute_next_step(member: &Arc<Member>, promotion_checks: &mut Promotio
             MembershipStep::TransferLeadership(successor) => {
                 member.raft.transfer_leadership(*successor).await
             }
-            MembershipStep::DeleteRecord(id) => commit_member_left(member, *id).await,
+            MembershipStep::DeleteRecord(id) => commit_coordinator_left(member, *id).await,
         }
     };
     match timeout(STEP_TIMEOUT, execute_step).await {

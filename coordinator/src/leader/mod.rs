@@ -14,7 +14,7 @@ mod planner;
 mod search;
 mod services;
 
-use crate::member::Member;
+use crate::member::LocalCoordinator;
 use crate::proposer::Leadership;
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +30,7 @@ const STOP_GRACE: Duration = Duration::from_secs(5);
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// Performs the leader's duties whenever this coordinator leads, until `stop` is cancelled.
-pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
+pub(crate) async fn run(member: Arc<LocalCoordinator>, stop: CancellationToken) {
     let mut leadership_rx = member.raft.watch_leadership();
     loop {
         let current_leadership = *leadership_rx.borrow_and_update();
@@ -49,11 +49,11 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
 }
 
 /// Runs the leader's Tokio tasks for as long as this coordinator leads under `leader_id`.
-async fn lead(member: &Arc<Member>, leader_id: LeaderId, stop: &CancellationToken) {
+async fn lead(member: &Arc<LocalCoordinator>, leader_id: LeaderId, stop: &CancellationToken) {
     let mut leadership_rx = member.raft.watch_leadership();
     // Accept the control streams of agents, and the streams of services.
     member.sessions.start_accepting(leader_id);
-    member.instances.set_accepting(true);
+    member.service_instances.set_accepting(true);
     loop {
         let stop_token = stop.child_token();
         let mut tasks = TokioTasks::new(stop_token.clone());
@@ -97,7 +97,7 @@ async fn lead(member: &Arc<Member>, leader_id: LeaderId, stop: &CancellationToke
         // Close the streams first, so that agents find the new leader immediately, however long the
         // Tokio tasks take to stop.
         member.sessions.close_all();
-        member.instances.set_accepting(false);
+        member.service_instances.set_accepting(false);
         return stop_tasks.await;
     }
 }

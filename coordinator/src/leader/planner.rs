@@ -6,7 +6,7 @@
 
 use crate::env::run_blocking;
 use crate::limits::PLAN_WORK_MAX;
-use crate::member::Member;
+use crate::member::LocalCoordinator;
 use crate::proposer::ProposeError;
 use std::io;
 use std::sync::Arc;
@@ -46,7 +46,7 @@ enum RoundOutcome {
 }
 
 /// Runs until `stop` is cancelled.
-pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
+pub(super) async fn run(member: Arc<LocalCoordinator>, stop: CancellationToken) {
     let mut cache = Cache::default();
     let mut cursor = Cursor::default();
     let mut applied_index_rx = member.raft.watch_applied_index();
@@ -97,7 +97,11 @@ pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
     }
 }
 
-async fn run_round(member: &Member, cache: &mut Cache, cursor: &mut Cursor) -> RoundOutcome {
+async fn run_round(
+    member: &LocalCoordinator,
+    cache: &mut Cache,
+    cursor: &mut Cursor,
+) -> RoundOutcome {
     let (_, state) = member.raft.state();
     if !state.has_scheduling_work(state.now_ms()) {
         return RoundOutcome::Idle(None);
@@ -169,7 +173,7 @@ async fn run_round(member: &Member, cache: &mut Cache, cursor: &mut Cursor) -> R
 
 /// Runs the scheduler on a blocking thread. Returns `None` if it panicked.
 async fn run_scheduler(
-    member: &Member,
+    member: &LocalCoordinator,
     cache: &mut Cache,
     cursor: Cursor,
     state: Arc<State>,

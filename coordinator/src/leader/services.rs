@@ -5,7 +5,7 @@
 //! reconnect is no longer active.
 
 use crate::instances::{CloseReason, OldestInstance};
-use crate::member::Member;
+use crate::member::LocalCoordinator;
 use crate::proposer::ProposeError;
 use crate::provisioning::provider::check_cloud_account;
 use std::sync::Arc;
@@ -22,13 +22,13 @@ use yard_core::state::State;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Runs until `stop` is cancelled.
-pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
+pub(super) async fn run(member: Arc<LocalCoordinator>, stop: CancellationToken) {
     stop.run_until_cancelled(supervise(&member)).await;
 }
 
-async fn supervise(member: &Member) {
+async fn supervise(member: &LocalCoordinator) {
     loop {
-        let next_timeout_at = member.instances.remove_timed_out();
+        let next_timeout_at = member.service_instances.remove_timed_out();
         let mut wake_at = next_timeout_at;
         let (_, state) = member.raft.state();
         for (id, service) in state.services.iter() {
@@ -38,7 +38,7 @@ async fn supervise(member: &Member) {
             }
         }
         tokio::select! {
-            () = member.instances.changed.notified() => {}
+            () = member.service_instances.changed.notified() => {}
             () = sleep_until(wake_at.unwrap_or_else(Instant::now)), if wake_at.is_some() => {}
         }
     }
@@ -47,14 +47,14 @@ async fn supervise(member: &Member) {
 /// Commits the oldest connected instance of a service as the active one, and then activates it. If
 /// no instance is connected, clears the active instance in the state.
 async fn reconcile_active_instance(
-    member: &Member,
+    member: &LocalCoordinator,
     state: &State,
     id: PrincipalId,
     service: &Service,
 ) -> Result<(), ProposeError> {
     let name = &*state.principals[id].name;
-    let Some(OldestInstance { serial: instance_serial, instance, activated: activation_signal }) =
-        member.instances.oldest(id)
+    let Some(OldestInstance { serial: instance_serial, instance, activation_signal }) =
+        member.service_instances.oldest(id)
     else {
         // `is_ok` is false for a rejection, which occurs only if the service was removed meanwhile.
         if service.active_instance.is_some()
@@ -83,13 +83,13 @@ async fn reconcile_active_instance(
             // Send the signal.
             activation_signal.cancel();
         }
-        Err(reason) => member.instances.detach(id, instance_serial, reason),
+        Err(reason) => member.service_instances.detach(id, instance_serial, reason),
     }
     Ok(())
 }
 
 async fn commit_active_instance(
-    member: &Member,
+    member: &LocalCoordinator,
     service: PrincipalId,
     instance: Option<ServiceInstance>,
 ) -> Result<Result<(), Rejection>, ProposeError> {

@@ -3,14 +3,14 @@
 
 use super::certificate_renewal;
 use crate::address_changes::{Peers, TrackedChange};
-use crate::member::Member;
+use crate::member::LocalCoordinator;
 use crate::storage::Peer;
 use futures_util::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use yard_proto::internal::MemberMove;
+use yard_proto::internal::MemberAddressChange;
 
 /// The interval between probes of the coordinators that have moved.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -20,7 +20,7 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Until `stop` is cancelled: probes the coordinators that have moved, reports the changes to all
 /// others, and commits them when this coordinator is the leader.
-pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
+pub(crate) async fn run(member: Arc<LocalCoordinator>, stop: CancellationToken) {
     let mut changes_rx = member.peers.address_changes().subscribe();
     let mut previous_address = member.own_address();
     let probe_loop = async {
@@ -50,16 +50,16 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
 
 /// Runs one round: probes the coordinators, and commits the verified changes if this coordinator is
 /// the leader.
-async fn probe_and_commit(member: &Member) {
+async fn probe_and_commit(member: &LocalCoordinator) {
     let changes = member.peers.address_changes();
     let peers = member.raft.peers();
     let pending_changes = changes.prune_and_list_pending(&peers);
     if pending_changes.is_empty() {
-        return changes.remove_file();
+        return changes.remove_local_changes_file();
     }
-    let moves: Vec<MemberMove> = pending_changes
+    let moves: Vec<MemberAddressChange> = pending_changes
         .iter()
-        .map(|(id, TrackedChange { change, .. })| MemberMove {
+        .map(|(id, TrackedChange { change, .. })| MemberAddressChange {
             member_id: id.0,
             from: change.from.clone(),
             to: change.to.clone(),

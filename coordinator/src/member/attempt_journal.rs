@@ -1,6 +1,6 @@
 //! The Tokio task that writes changed attempt records to the attempt journal.
 
-use super::Member;
+use super::LocalCoordinator;
 use crate::attempts::journal::AttemptJournal;
 use crate::env::run_blocking;
 use std::io;
@@ -14,7 +14,11 @@ use tokio_util::sync::CancellationToken;
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Writes changed records until `stop` is cancelled, and then one last time.
-pub(crate) async fn run(member: Arc<Member>, mut journal: AttemptJournal, stop: CancellationToken) {
+pub(crate) async fn run(
+    member: Arc<LocalCoordinator>,
+    mut journal: AttemptJournal,
+    stop: CancellationToken,
+) {
     loop {
         let is_stopping = tokio::select! {
             () = stop.cancelled() => true,

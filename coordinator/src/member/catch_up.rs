@@ -6,7 +6,7 @@
 //! lack that caller's record. Once it has caught up, it counts as caught up forever: even if it
 //! lags later, its state keeps the records of all callers that existed at its start.
 
-use super::Member;
+use super::LocalCoordinator;
 use std::sync::Arc;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -37,7 +37,7 @@ impl CatchUp {
 
 /// Waits until the coordinator has caught up, records that, and then idles until `stop` is
 /// cancelled.
-pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
+pub(crate) async fn run(member: Arc<LocalCoordinator>, stop: CancellationToken) {
     let catch_up = async {
         let delay_ms_min = 10;
         let delay_ms_max = 500;
@@ -47,7 +47,7 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
                 Ok(index) => {
                     // Wait until the index is not only applied, but also dispatched to the
                     // consumers of the state, such as the lease grantor.
-                    let mut dispatched_index_rx = member.recent_events.subscribe();
+                    let mut dispatched_index_rx = member.recent_events.subscribe_to_last_index();
                     let result =
                         dispatched_index_rx.wait_for(|dispatched| *dispatched >= index).await;
                     return result.is_ok();

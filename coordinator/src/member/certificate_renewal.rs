@@ -2,7 +2,7 @@
 
 use crate::certificate::ReplaceError;
 use crate::data_dir::issue_identity;
-use crate::member::Member;
+use crate::member::LocalCoordinator;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -23,7 +23,7 @@ pub(crate) enum RenewalOutcome {
 }
 
 /// Renews the certificate whenever that is due, until `stop` is cancelled.
-pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
+pub(crate) async fn run(member: Arc<LocalCoordinator>, stop: CancellationToken) {
     let certificate = &member.certificate;
     // Draw the jitter only once. With a new value for each check, the renewal would occur at the
     // earliest of many random times, and renewals would not be spread out.
@@ -56,7 +56,7 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
 
 /// Issues a new certificate with this coordinator's copy of the CA keys, saves it, and starts
 /// using it.
-pub(crate) fn renew(member: &Member) -> Result<RenewalOutcome, ReplaceError> {
+pub(crate) fn renew(member: &LocalCoordinator) -> Result<RenewalOutcome, ReplaceError> {
     let (_, state) = member.raft.state();
     if state.has_left(member.id) {
         return Ok(RenewalOutcome::CoordinatorRemoved);

@@ -4,7 +4,7 @@
 //! A single Tokio task does this, so that all consumers get the entries in the same order. If that
 //! Tokio task falls too far behind, it rebuilds the consumers from the current state.
 
-use super::Member;
+use super::LocalCoordinator;
 use super::recent_events::EntryEvents;
 use crate::proposer::{Subscription, SubscriptionError};
 use crate::raft::{AppliedEntry, Update};
@@ -17,7 +17,11 @@ use yard_core::event::{ApplyResult, Event};
 use yard_core::state::State;
 
 /// Dispatches entries until `stop` is cancelled or Raft has stopped.
-pub(crate) async fn run(member: Arc<Member>, mut updates: Subscription, stop: CancellationToken) {
+pub(crate) async fn run(
+    member: Arc<LocalCoordinator>,
+    mut updates: Subscription,
+    stop: CancellationToken,
+) {
     loop {
         let update = tokio::select! {
             () = stop.cancelled() => return,
@@ -37,7 +41,7 @@ pub(crate) async fn run(member: Arc<Member>, mut updates: Subscription, stop: Ca
 }
 
 /// Rebuilds all consumers from the current state, after log entries were missed.
-fn reload_from_state(member: &Member) {
+fn reload_from_state(member: &LocalCoordinator) {
     let (index, state) = member.raft.state();
     member.leases.update_from_state(&state, state.nodes.iter().map(|(id, _)| id));
     member.attempts.resync_with_state(&state);
@@ -50,9 +54,9 @@ fn reload_from_state(member: &Member) {
 
 /// Records the nodes and the network of each new allocation in the attempt history. Also marks each
 /// allocation whose job saves result files, so that its record is retained longer.
-fn record_new_allocations(member: &Member, entry: &AppliedEntry) {
+fn record_new_allocations(member: &LocalCoordinator, entry: &AppliedEntry) {
     let mut cached_state = None;
-    for event in entry.outcomes.iter().flat_map(|(_, _, applied)| &applied.events) {
+    for event in entry.commands.iter().flat_map(|(_, _, applied)| &applied.events) {
         let Event::Granted { allocation, job, .. } = event else { continue };
         let state: &State = cached_state.get_or_insert_with(|| {
             let (_, state) = member.raft.state();
@@ -66,11 +70,11 @@ fn record_new_allocations(member: &Member, entry: &AppliedEntry) {
     }
 }
 
-fn dispatch_entry(member: &Member, entry: &AppliedEntry) {
+fn dispatch_entry(member: &LocalCoordinator, entry: &AppliedEntry) {
     let mut effects = EntryEffects::default();
     let mut entry_events =
         EntryEvents { index: entry.index, stamp: Stamp::default(), events: Vec::new() };
-    for (envelope, command, applied) in &entry.outcomes {
+    for (envelope, command, applied) in &entry.commands {
         entry_events.stamp = envelope.stamp;
         entry_events
             .events
@@ -264,7 +268,7 @@ fn node_of(command: &NodeCommand, reply: &Reply) -> Option<NodeId> {
         | NodeCommand::Undrain(node)
         | NodeCommand::ConfirmDead(node)
         | NodeCommand::Remove(node) => Some(*node),
-        NodeCommand::Lost(lost) => Some(lost.node),
+        NodeCommand::MarkLost(lost) => Some(lost.node),
         NodeCommand::LiftLeasePromises(lift) => Some(lift.node),
         // This command changes a job, not a node.
         NodeCommand::PinImage { .. } => None,

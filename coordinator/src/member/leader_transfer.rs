@@ -1,6 +1,6 @@
 //! Chooses the coordinator to which the leader transfers leadership.
 
-use super::Member;
+use super::LocalCoordinator;
 use futures_util::future::join_all;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -9,7 +9,7 @@ use yard_common::id::MemberId;
 /// How long a candidate may take to report its applied index. Writes continue during this wait.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(200);
 
-impl Member {
+impl LocalCoordinator {
     /// The other voter that is best suited to become the leader. Returns `None` if there is no
     /// other voter, or if this coordinator is not the leader.
     ///

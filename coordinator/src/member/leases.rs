@@ -11,8 +11,8 @@
 
 use crate::env::Env;
 use crate::limits::PROMISE_BATCHES_MAX;
-use crate::member::Member;
-use crate::proposer::Handle;
+use crate::member::LocalCoordinator;
+use crate::proposer::RaftHandle;
 use crate::raft::FatalError;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -35,7 +35,7 @@ const LIVENESS_INTERVAL: Duration = Duration::from_millis(STALL_THRESHOLD_MS / 4
 const DISK_FULL_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The lease grantor of this coordinator, and the queue through which its promises are persisted.
-pub(crate) struct Leases {
+pub(crate) struct LeaseService {
     member_id: MemberId,
     longest_lease: LeaseTimes,
     env: Arc<dyn Env>,
@@ -53,19 +53,19 @@ struct PromiseBatch {
 /// cannot leave a promise that is neither made nor withdrawn.
 pub(crate) struct PromiseWriter {
     grantor: Arc<Mutex<LeaseGrantor>>,
-    raft: Handle,
+    raft: RaftHandle,
     queue: mpsc::Receiver<PromiseBatch>,
 }
 
-impl Leases {
+impl LeaseService {
     /// Creates the grantor of a coordinator that starts now, and restores its persisted promises.
     pub(crate) fn new(
         member_id: MemberId,
         longest_lease: LeaseTimes,
         env: Arc<dyn Env>,
-        raft: &Handle,
+        raft: &RaftHandle,
         state: &State,
-    ) -> (Leases, PromiseWriter) {
+    ) -> (LeaseService, PromiseWriter) {
         let mut grantor = LeaseGrantor::new(
             member_id,
             state.membership.clone(),
@@ -77,7 +77,7 @@ impl Leases {
         let (write_tx, queue) = mpsc::channel(PROMISE_BATCHES_MAX);
         let promise_writer =
             PromiseWriter { grantor: Arc::clone(&grantor), raft: raft.clone(), queue };
-        let leases = Leases { member_id, longest_lease, env, grantor, write_tx };
+        let leases = LeaseService { member_id, longest_lease, env, grantor, write_tx };
         leases.update_from_state(state, state.nodes.iter().map(|(id, _)| id));
         (leases, promise_writer)
     }
@@ -145,7 +145,7 @@ impl Leases {
             leader: sweep.leader,
             member: self.member_id,
             heartbeat_ages_ms: Vec::new(),
-            votes: Vec::new(),
+            lease_votes: Vec::new(),
         };
         // Answer a deposed leader with an empty response.
         if state.leader.is_some_and(|leader| leader > sweep.leader) {
@@ -173,11 +173,11 @@ impl Leases {
                         pending_promises.push(pending_promise)
                     }
                     PromiseResponse::Promised(promise) => {
-                        response.votes.push(LeaseVote::Promised(promise))
+                        response.lease_votes.push(LeaseVote::Promised(promise))
                     }
                     PromiseResponse::Waiting { heartbeat_age_ms, .. } => {
                         response
-                            .votes
+                            .lease_votes
                             .push(LeaseVote::NotPromised { node: *node, heartbeat_age_ms });
                     }
                     PromiseResponse::Persisting | PromiseResponse::OtherLease { .. } => {}
@@ -189,7 +189,7 @@ impl Leases {
             queue_slot.send(PromiseBatch { pending_promises, promises_tx });
             // This fails only if the coordinator is stopping, and then the response is not needed.
             if let Ok(promises) = promises_rx.await {
-                response.votes.extend(promises.into_iter().map(LeaseVote::Promised));
+                response.lease_votes.extend(promises.into_iter().map(LeaseVote::Promised));
             }
         }
         response
@@ -197,7 +197,7 @@ impl Leases {
 }
 
 /// Periodically records in the grantor that this process is running, until `stop` is cancelled.
-pub(crate) async fn run_liveness_ticker(member: Arc<Member>, stop: CancellationToken) {
+pub(crate) async fn run_liveness_ticker(member: Arc<LocalCoordinator>, stop: CancellationToken) {
     let mut ticks = interval(LIVENESS_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -267,7 +267,7 @@ mod tests {
         grantor.on_lease_applied(NODE, LEASE);
         let (write_tx, mut queue) = mpsc::channel(1);
         let grantor = Arc::new(Mutex::new(grantor));
-        let leases = Leases {
+        let leases = LeaseService {
             member_id: MEMBER,
             longest_lease: LeaseTimes::DEFAULT,
             env,

@@ -1,4 +1,4 @@
-//! The components that every coordinator runs, leader or not, and the [`Member`] that holds them.
+//! The components that every coordinator runs, leader or not, and the [`LocalCoordinator`] that holds them.
 //! In identifiers, "member" means a coordinator.
 
 pub(crate) mod address_propagation;
@@ -16,7 +16,7 @@ pub(crate) mod user_limits;
 
 use self::catch_up::CatchUp;
 use self::dry_runs::DryRunLimiter;
-use self::leases::Leases;
+use self::leases::LeaseService;
 use self::read_index::ReadIndexHandle;
 use self::recent_events::RecentEvents;
 use self::user_limits::UserLimits;
@@ -30,13 +30,13 @@ use crate::history::History;
 use crate::instances::Instances;
 use crate::log_replicas::LogReplicas;
 use crate::peers::Peers;
-use crate::proposer::{Handle, Leadership};
+use crate::proposer::{Leadership, RaftHandle};
 use crate::replication::Replication;
 use crate::sealing_keys::SealingKeys;
 use crate::sessions::{RelayLimiter, Sessions, Tickets};
 use crate::timeouts::Timeouts;
-use crate::version::Build;
-use crate::volumes::AllowedServers;
+use crate::version::BuildInfo;
+use crate::volumes::InlineMountRule;
 use std::sync::Arc;
 use tokio::sync::{Notify, Semaphore};
 use tokio_util::sync::CancellationToken;
@@ -46,7 +46,7 @@ use yard_proto::internal::{MemberAddress, Members};
 use yard_runtime::identity::Authority;
 
 /// The components of a running coordinator, shared by all its Tokio tasks and RPC handlers.
-pub(crate) struct Member {
+pub(crate) struct LocalCoordinator {
     /// The id of this coordinator.
     pub(crate) id: MemberId,
     /// The id of its cluster.
@@ -58,15 +58,15 @@ pub(crate) struct Member {
     /// The job-file features that this coordinator accepts.
     pub(crate) features: Features,
     /// Servers from which jobs may mount volumes that are defined inline in the job file.
-    pub(crate) inline_mount_servers: Vec<AllowedServers>,
+    pub(crate) inline_mount_servers: Vec<InlineMountRule>,
     /// The version and feature level of this program.
-    pub(crate) build: Build,
+    pub(crate) build: BuildInfo,
     /// Clocks, randomness, files and sockets.
     pub(crate) env: Arc<dyn Env>,
     /// The handle to Raft, and to the replicated state.
-    pub(crate) raft: Handle,
+    pub(crate) raft: RaftHandle,
     /// The lease grantor.
-    pub(crate) leases: Leases,
+    pub(crate) leases: LeaseService,
     /// The latest events, for watches.
     pub(crate) recent_events: RecentEvents,
     /// Where attempts ran, and how they finished. The module `attempt_journal` records them.
@@ -86,7 +86,7 @@ pub(crate) struct Member {
     /// The control streams of agents. Only the leader has any.
     pub(crate) sessions: Sessions,
     /// The connected instances of services. Only the leader has any.
-    pub(crate) instances: Instances,
+    pub(crate) service_instances: Instances,
     /// Wakes the autoscaler when a pool may have become managed.
     pub(crate) autoscaler_wakeup: Notify,
     /// Wakes the sampler of trial parameters when a search may have been submitted.
@@ -122,7 +122,7 @@ pub(crate) struct Member {
     pub(crate) stop: CancellationToken,
 }
 
-impl Member {
+impl LocalCoordinator {
     /// The current leader, as far as this coordinator knows.
     pub(crate) fn leader(&self) -> Option<MemberId> {
         match *self.raft.watch_leadership().borrow() {
@@ -160,7 +160,7 @@ impl Member {
             member_id: id.0,
             address: peer.address.clone(),
         };
-        Members { members: peers.iter().map(to_address).collect(), index: index.0 }
+        Members { members: peers.iter().map(to_address).collect(), log_index: index.0 }
     }
 
     /// Waits until this coordinator has applied `index`. Returns false if it stops first.

@@ -3,7 +3,7 @@
 use crate::env::Env;
 use crate::limits::READS_WAITING_MAX;
 use crate::peers::{LeaderReply, Peers};
-use crate::proposer::{Handle, Leadership, ReadError};
+use crate::proposer::{Leadership, RaftHandle, ReadError};
 use crate::timeouts::Timeouts;
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,7 +37,7 @@ pub(crate) struct ReadIndexHandle(mpsc::Sender<ReplySender>);
 /// Obtains one read index from the leader for each batch of waiting reads.
 pub(crate) struct ReadIndexFetcher {
     queue: mpsc::Receiver<ReplySender>,
-    raft: Handle,
+    raft: RaftHandle,
     peers: Arc<Peers>,
     env: Arc<dyn Env>,
     /// How long a read waits for a leader.
@@ -46,7 +46,7 @@ pub(crate) struct ReadIndexFetcher {
 
 impl ReadIndexHandle {
     pub(crate) fn new(
-        raft: Handle,
+        raft: RaftHandle,
         peers: Arc<Peers>,
         env: Arc<dyn Env>,
         timeouts: Timeouts,
@@ -114,7 +114,7 @@ impl ReadIndexFetcher {
                 // Stop waiting for the old leader as soon as there is a new one.
                 Leadership::Follower { leader: Some(leader) } => tokio::select! {
                     read_index = self.request_from_leader(leader) => read_index,
-                    _ = leader_change_rx.wait_for(|current| current.is_deposed(leader)) => None,
+                    _ = leader_change_rx.wait_for(|current| current.has_replaced_leader(leader)) => None,
                 },
                 Leadership::Follower { leader: None } => None,
             };

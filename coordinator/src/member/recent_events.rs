@@ -84,7 +84,7 @@ impl RecentEvents {
     }
 
     /// A receiver for the index of the last log entry that this buffer has processed.
-    pub(crate) fn subscribe(&self) -> watch::Receiver<LogIndex> {
+    pub(crate) fn subscribe_to_last_index(&self) -> watch::Receiver<LogIndex> {
         self.last_index_tx.subscribe()
     }
 

@@ -4,7 +4,7 @@
 //! removed jobs they are absent from the state, but they do not count as removed. The coordinators
 //! may have the only copies of their outputs and logs, so those stay until they expire.
 
-use super::Member;
+use super::LocalCoordinator;
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -72,7 +72,11 @@ impl LostJobs {
 }
 
 /// Deletes the copies of removed jobs until `stop` is cancelled.
-pub(crate) async fn run(coordinator: Arc<Member>, data_dir: PathBuf, stop: CancellationToken) {
+pub(crate) async fn run(
+    coordinator: Arc<LocalCoordinator>,
+    data_dir: PathBuf,
+    stop: CancellationToken,
+) {
     let lost_jobs = Arc::new(LostJobs::read(&data_dir));
     let scan_loop = async {
         // Before it has caught up, this coordinator does not know which jobs exist.
@@ -105,7 +109,7 @@ pub(crate) async fn run(coordinator: Arc<Member>, data_dir: PathBuf, stop: Cance
 
 /// Deletes the copies of removed jobs. Returns the lost jobs whose copies were retained.
 async fn delete_copies_of_removed_jobs(
-    coordinator: &Member,
+    coordinator: &LocalCoordinator,
     lost_jobs: &Arc<LostJobs>,
 ) -> BTreeSet<JobId> {
     let (_, state) = coordinator.raft.state();

@@ -7,8 +7,8 @@
 //! limited too.
 
 use crate::limits::{
-    JOB_FILE_PARSES_MAX, LARGE_FILE_BURST_BYTES, LARGE_FILE_BYTES_PER_SECOND, USER_CALLS_MAX,
-    USER_WAITING_BYTES_MAX, USER_WATCHES_MAX, WAITING_CALL_OVERHEAD_BYTES,
+    JOB_FILE_PARSES_MAX, LARGE_JOB_FILE_BURST_BYTES, LARGE_JOB_FILE_BYTES_PER_SECOND,
+    USER_BUFFERED_BYTES_MAX, USER_CALLS_MAX, USER_WATCHES_MAX, WAITING_CALL_OVERHEAD_BYTES,
 };
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -19,12 +19,12 @@ use yard_common::id::PrincipalId;
 
 /// The processing time that a user's watches (event streams) may use in a burst, before they are
 /// rate-limited.
-const WATCH_BURST: Duration = Duration::from_millis(2);
+const WATCH_BURST_TIME: Duration = Duration::from_millis(2);
 
 /// The cost of a job file of this size in the per-user rate limit: the time that its bytes take at
 /// the allowed rate.
 fn job_file_cost(bytes: usize) -> Duration {
-    Duration::from_secs(bytes as u64) / LARGE_FILE_BYTES_PER_SECOND
+    Duration::from_secs(bytes as u64) / LARGE_JOB_FILE_BYTES_PER_SECOND
 }
 
 /// The limits that apply to each user.
@@ -50,11 +50,11 @@ impl Default for UserLimits {
     fn default() -> UserLimits {
         UserLimits {
             calls: PerUserLimit::new(USER_CALLS_MAX),
-            buffered_bytes: PerUserLimit::new(USER_WAITING_BYTES_MAX),
+            buffered_bytes: PerUserLimit::new(USER_BUFFERED_BYTES_MAX),
             watches: PerUserLimit::new(USER_WATCHES_MAX),
             large_job_files: PerUserLimit::new(1),
-            job_file_rate: RateLimit::new(job_file_cost(LARGE_FILE_BURST_BYTES)),
-            watch_rate: RateLimit::new(WATCH_BURST),
+            job_file_rate: RateLimit::new(job_file_cost(LARGE_JOB_FILE_BURST_BYTES)),
+            watch_rate: RateLimit::new(WATCH_BURST_TIME),
             parser_permits: Arc::new(Semaphore::new(JOB_FILE_PARSES_MAX)),
         }
     }

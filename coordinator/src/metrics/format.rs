@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn open_metrics_has_both_the_conforming_and_the_released_name() {
+    fn open_metrics_has_both_the_conforming_and_the_old_name() {
         let family_in_seconds =
             COUNTER_FAMILY.replace("microseconds", "seconds").replace("1500", "0.0015");
         assert_eq!(

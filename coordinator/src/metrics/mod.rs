@@ -9,7 +9,7 @@
 mod format;
 
 use crate::counters::{SingleLabel, register_counters};
-use crate::member::Member;
+use crate::member::LocalCoordinator;
 pub(crate) use format::Format;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::family::Family;
@@ -20,7 +20,7 @@ use yard_common::state::NodeState;
 use yard_core::state::State;
 
 /// Renders the response to a scrape.
-pub(crate) fn render(member: &Member, format: Format) -> String {
+pub(crate) fn render(member: &LocalCoordinator, format: Format) -> String {
     let counters = &member.counters;
     let mut registry = Registry::with_prefix("yard");
     register_counters(counters, &mut registry);
@@ -102,7 +102,7 @@ fn zeroed_gauges(
 
 /// Registers the health gauges. Series are per kind, never per node: there may be thousands of
 /// nodes.
-fn register_health_gauges(member: &Member, state: &State, registry: &mut Registry) {
+fn register_health_gauges(member: &LocalCoordinator, state: &State, registry: &mut Registry) {
     let conditions = zeroed_gauges("kind", ConditionKind::ALL.into_iter().map(|kind| kind.name()));
     let gpus = zeroed_gauges("state", ["free", "used", "bad", "held_back"]);
     let mut cordoned_count = 0;

@@ -122,7 +122,7 @@ pub(super) struct PendingCall {
 impl PendingCall {
     /// Records that the call did not time out: the peer responded, or the connection reported an
     /// error. After such an error, tonic reconnects automatically.
-    pub(super) fn mark_answered(self) {
+    pub(super) fn finish_in_time(self) {
         if let Some(cached) = self.connections.lock_cache().get_mut(&self.key) {
             cached.unanswered_since = None;
         }
@@ -182,7 +182,7 @@ mod tests {
         assert!(opens_new_connection(&connections));
         let call = connections.begin_call(KEY);
         advance(UNRESPONSIVE_TIMEOUT / 2).await;
-        call.mark_answered();
+        call.finish_in_time();
         advance(UNRESPONSIVE_TIMEOUT).await;
         let call = connections.begin_call(KEY);
         advance(UNRESPONSIVE_TIMEOUT / 2).await;

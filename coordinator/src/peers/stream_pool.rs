@@ -19,22 +19,22 @@ const UPGRADE_RECHECK_DELAY: Duration = Duration::from_secs(60);
 
 /// The idle streams of one gRPC method on one connection.
 #[derive(Default)]
-pub(super) struct StreamPool<Req, Resp>(Mutex<Pool<Req, Resp>>);
+pub(super) struct StreamPool<Req, Resp>(Mutex<PoolState<Req, Resp>>);
 
 #[derive(Default)]
-struct Pool<Req, Resp> {
+struct PoolState<Req, Resp> {
     idle: Vec<OpenStream<Req, Resp>>,
     /// Until then, the peer is assumed to lack the streaming method.
     unsupported_until: Option<Instant>,
 }
 
 struct OpenStream<Req, Resp> {
-    requests: mpsc::Sender<Req>,
+    request_tx: mpsc::Sender<Req>,
     responses: BoxStream<'static, Result<Resp, Status>>,
 }
 
 /// The stream of requests that is passed to the gRPC method.
-pub(super) type Requests<Req> = tokio_stream::wrappers::ReceiverStream<Req>;
+pub(super) type RequestStream<Req> = tokio_stream::wrappers::ReceiverStream<Req>;
 
 impl<Req: Message + Clone, Resp> StreamPool<Req, Resp> {
     /// Makes a call, which must be idempotent: if an idle stream fails, the request is sent again
@@ -43,7 +43,7 @@ impl<Req: Message + Clone, Resp> StreamPool<Req, Resp> {
     pub(super) async fn call<F, S>(
         &self,
         request: &Req,
-        open: impl FnOnce(Requests<Req>) -> F,
+        open: impl FnOnce(RequestStream<Req>) -> F,
     ) -> Option<Result<Response<Resp>, Status>>
     where
         F: Future<Output = Result<Response<S>, Status>>,
@@ -56,16 +56,16 @@ impl<Req: Message + Clone, Resp> StreamPool<Req, Resp> {
         }
         let idle_stream = self.lock().idle.pop();
         if let Some(stream) = idle_stream
-            && stream.requests.try_send(request.clone()).is_ok()
+            && stream.request_tx.try_send(request.clone()).is_ok()
             && let Ok(response) = self.receive_and_return_to_pool(stream).await
         {
             return Some(Ok(Response::new(response)));
         }
         let (request_tx, request_rx) = mpsc::channel(1);
         request_tx.try_send(request.clone()).ok()?;
-        match open(Requests::new(request_rx)).await.map(Response::into_parts) {
+        match open(RequestStream::new(request_rx)).await.map(Response::into_parts) {
             Ok((headers, responses, extensions)) => {
-                let stream = OpenStream { requests: request_tx, responses: responses.boxed() };
+                let stream = OpenStream { request_tx, responses: responses.boxed() };
                 let response = self.receive_and_return_to_pool(stream).await;
                 Some(response.map(|message| Response::from_parts(headers, message, extensions)))
             }
@@ -90,7 +90,7 @@ impl<Req: Message + Clone, Resp> StreamPool<Req, Resp> {
         Ok(response)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Pool<Req, Resp>> {
+    fn lock(&self) -> MutexGuard<'_, PoolState<Req, Resp>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -113,7 +113,7 @@ mod tests {
 
     impl FakePeer {
         async fn call(&self, text: &str) -> Option<String> {
-            let open = |requests: Requests<String>| async {
+            let open = |requests: RequestStream<String>| async {
                 self.streams_opened.update(|count| count + 1);
                 if self.lacks_streaming.get() {
                     return Err(Status::unimplemented(""));

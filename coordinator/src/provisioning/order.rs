@@ -1,7 +1,7 @@
 //! Turns the autoscaler's request for machines into an order, by adding their names, join tokens
 //! and first-boot data.
 
-use crate::member::Member;
+use crate::member::LocalCoordinator;
 use std::io;
 use thiserror::Error;
 use yard_autoscaler::OrderRequest;
@@ -16,7 +16,7 @@ pub(crate) enum OrderError {
     #[error("this coordinator does not have the certificate authority's keys")]
     NoCaKeys,
     #[error("cannot read this coordinator's program: {0}")]
-    Executable(#[from] io::Error),
+    UnreadableProgram(#[from] io::Error),
     #[error("the pool is not managed")]
     UnmanagedPool,
 }
@@ -32,7 +32,7 @@ pub(crate) fn join_token(authority: &Authority, machine_name: &str) -> Token {
 /// Builds the order for a request. `last_machine_id` is the id of the last machine of all earlier
 /// orders.
 pub(crate) async fn build_order(
-    this_coordinator: &Member,
+    this_coordinator: &LocalCoordinator,
     state: &State,
     request: &OrderRequest,
     last_machine_id: MachineId,
@@ -65,7 +65,7 @@ pub(crate) async fn build_order(
         offering: request.offering.clone(),
         gang_job: request.gang_job,
         workspace: request.workspace,
-        bootstrap: first_boot_inputs,
+        first_boot_inputs,
         machines: (0..request.count).map(new_machine).collect(),
         last_machine_id,
     })

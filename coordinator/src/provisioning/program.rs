@@ -12,7 +12,7 @@
 use crate::env::run_blocking;
 use crate::executable::Executable;
 use crate::limits::{PROGRAM_DOWNLOAD_TIMEOUT_MS, UNAUTHENTICATED_CONNECTION_TIMEOUT_MS};
-use crate::member::Member;
+use crate::member::LocalCoordinator;
 use bytes::Bytes;
 use futures_util::stream;
 use http::{Response, StatusCode, header};
@@ -26,7 +26,7 @@ use tonic::body::Body;
 use yard_common::id::{MachineId, TokenId};
 use yard_core::provision::MachinePhase;
 use yard_runtime::digest::Hash;
-use yard_runtime::tls::Caller;
+use yard_runtime::tls::ConnectionInfo;
 
 /// The prefix of all download URL paths.
 pub(crate) const PATH_PREFIX: &str = "/boot/";
@@ -35,19 +35,23 @@ const RETRY_AFTER_S: u32 = 1;
 
 /// A download in progress. It counts toward the limits on concurrent downloads until it is dropped.
 struct Download {
-    member: Arc<Member>,
+    member: Arc<LocalCoordinator>,
     machine: MachineId,
-    caller: Caller,
+    caller: ConnectionInfo,
     executable: Executable,
     offset: u64,
-    deadline: Instant,
+    download_deadline: Instant,
 }
 
 /// A refused download: the HTTP status, and a message for the machine's console.
 type DownloadRefusal = (StatusCode, &'static str);
 
 /// Answers a `GET` whose path begins with [`PATH_PREFIX`].
-pub(crate) async fn serve(member: Arc<Member>, path: String, caller: Caller) -> Response<Body> {
+pub(crate) async fn serve(
+    member: Arc<LocalCoordinator>,
+    path: String,
+    caller: ConnectionInfo,
+) -> Response<Body> {
     let response = Response::builder();
     let response = match admit_download(member, &path, caller).await {
         Ok(download) => response
@@ -64,12 +68,12 @@ pub(crate) async fn serve(member: Arc<Member>, path: String, caller: Caller) -> 
 }
 
 async fn admit_download(
-    member: Arc<Member>,
+    member: Arc<LocalCoordinator>,
     path: &str,
-    caller: Caller,
+    caller: ConnectionInfo,
 ) -> Result<Download, DownloadRefusal> {
     let unavailable = |text| (StatusCode::SERVICE_UNAVAILABLE, text);
-    if caller.peer.is_some() {
+    if caller.authenticated_peer.is_some() {
         // An authenticated connection has no time limit, so it could hold a download slot forever.
         return Err((StatusCode::FORBIDDEN, "download the program without a client certificate"));
     }
@@ -89,22 +93,22 @@ async fn admit_download(
     if !member.executable.try_begin_download(machine) {
         return Err(unavailable("too many downloads are in progress"));
     }
-    member.counters.provisioning.downloads.inc();
+    member.counters.provisioning.program_downloads.inc();
     let download_deadline = Instant::now() + Duration::from_millis(PROGRAM_DOWNLOAD_TIMEOUT_MS);
-    Ok(Download { member, machine, caller, executable, offset: 0, deadline: download_deadline })
+    Ok(Download { member, machine, caller, executable, offset: 0, download_deadline })
 }
 
 /// The machine that a URL path identifies, and the SHA-256 digest that the machine expects the
 /// executable to have. Returns `None` if there is no such machine, the token id is wrong, or the
 /// machine has already joined.
-fn find_booting_machine(member: &Member, path: &str) -> Option<(MachineId, Hash)> {
+fn find_booting_machine(member: &LocalCoordinator, path: &str) -> Option<(MachineId, Hash)> {
     let (name, token_id) =
         path.strip_prefix(PATH_PREFIX)?.strip_suffix("/yard")?.split_once('/')?;
     let token_id = token_id.parse::<TokenId>().ok()?;
     let (_, state) = member.raft.state();
     let (id, machine) = state.machine_named(name)?;
     let is_expected = machine.token_id == token_id && machine.phase <= MachinePhase::Booting;
-    is_expected.then_some((id, machine.bootstrap.program_sha256))
+    is_expected.then_some((id, machine.first_boot_inputs.program_sha256))
 }
 
 impl Download {
@@ -119,7 +123,7 @@ impl Download {
         // frees its slot.
         let stall_deadline =
             Instant::now() + Duration::from_millis(UNAUTHENTICATED_CONNECTION_TIMEOUT_MS);
-        self.caller.extend_deadline(stall_deadline.min(self.deadline));
+        self.caller.extend_deadline(stall_deadline.min(self.download_deadline));
         let executable = self.executable.clone();
         let offset = self.offset;
         let chunk = run_blocking(&*self.member.env, move || executable.read_chunk(offset)).await?;

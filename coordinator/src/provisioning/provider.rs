@@ -4,20 +4,20 @@
 
 use super::order::join_token;
 use crate::instances::CloseReason;
-use crate::member::Member;
+use crate::member::LocalCoordinator;
 use bytes::Bytes;
 use yard_common::id::PrincipalId;
 use yard_convert::wire::{Payload, PayloadError};
 use yard_core::command::{Actor, Command};
 use yard_core::limits::OBSERVATIONS_MAX;
 use yard_core::provision::{
-    Machine, Observation, ProviderHello, ProvisionCommand, ServiceInstance, provider_work,
+    Machine, Observation, ProviderHello, ProvisionCommand, ServiceInstance, build_intent_list,
 };
 use yard_core::state::State;
 
 /// Decodes a hello into the instance that it describes.
 pub(crate) fn decode_hello(hello: &[u8]) -> Result<ServiceInstance, CloseReason> {
-    Ok(ProviderHello::from_payload(hello).map_err(refuse_unreadable_message)?.instance)
+    Ok(ProviderHello::from_payload(hello).map_err(decode_error_to_close_reason)?.instance)
 }
 
 /// The machines of a service that are not deleted.
@@ -39,7 +39,7 @@ pub(crate) fn check_cloud_account(
 ) -> Result<(), CloseReason> {
     let Some(record) = state.services.get(&service) else { return Ok(()) };
     let Some(recorded_account) =
-        record.account.as_deref().filter(|recorded| **recorded != *instance.account)
+        record.account_or_url.as_deref().filter(|recorded| **recorded != *instance.account_or_url)
     else {
         return Ok(());
     };
@@ -53,13 +53,13 @@ pub(crate) fn check_cloud_account(
     Err(CloseReason::Refuse(format!(
         "this instance uses the account {:?}, but the service has {resource_kind} in the account \
          {recorded_account:?}; configure that account, or add another service for this one",
-        instance.account
+        instance.account_or_url
     )))
 }
 
 /// Encodes the work of a service: its machines, with their join tokens.
 pub(crate) fn encode_work(
-    member: &Member,
+    member: &LocalCoordinator,
     state: &State,
     service: PrincipalId,
 ) -> Result<Bytes, CloseReason> {
@@ -68,7 +68,7 @@ pub(crate) fn encode_work(
         member.authority.as_ref().ok_or_else(|| CloseReason::Redirect(no_keys_message.into()))?;
     let join_token_for =
         |machine: &Machine| join_token(authority, &machine.name).reveal().as_str().into();
-    provider_work(state, service, join_token_for).to_payload().map_err(|error| {
+    build_intent_list(state, service, join_token_for).to_payload().map_err(|error| {
         tracing::error!(%error, "cannot send a provider its work");
         CloseReason::Redirect(error.to_string())
     })
@@ -76,12 +76,12 @@ pub(crate) fn encode_work(
 
 /// Commits the observations in a provider's report, in the order in which they were made.
 pub(crate) async fn commit_observations(
-    member: &Member,
+    member: &LocalCoordinator,
     service: PrincipalId,
     report: &[u8],
 ) -> Result<(), CloseReason> {
     let observations =
-        Vec::<Observation>::from_payload(report).map_err(refuse_unreadable_message)?;
+        Vec::<Observation>::from_payload(report).map_err(decode_error_to_close_reason)?;
     for chunk in observations.chunks(OBSERVATIONS_MAX) {
         let command = Command::Provision(ProvisionCommand::RecordObservations(chunk.to_vec()));
         let failure_reason = match member.raft.propose(Actor::User(service), None, &command).await {
@@ -105,6 +105,6 @@ pub(crate) async fn commit_observations(
     Ok(())
 }
 
-fn refuse_unreadable_message(error: PayloadError) -> CloseReason {
+fn decode_error_to_close_reason(error: PayloadError) -> CloseReason {
     CloseReason::Refuse(format!("the coordinator cannot use a message of this instance: {error}"))
 }

@@ -1,7 +1,7 @@
 //! Lists the stored items of one coordinator (its *inventory*), and exchanges inventories between
 //! coordinators.
 
-use super::item::{self, EVACUATED_VERSION, Item, ItemUsage};
+use super::item::{self, EVACUATED_COPY_VERSION, Item, ItemUsage};
 use super::keys;
 use super::source::coordinator_address;
 use super::survey::Scope;
@@ -12,7 +12,7 @@ use crate::limits::{
     BUNDLE_RETENTION_MS, INVENTORY_ITEMS_MAX, INVENTORY_PAGE_ITEMS, LOG_REPLICA_HEAD_BYTES,
     LOG_REPLICAS_RETENTION_MS,
 };
-use crate::member::Member;
+use crate::member::LocalCoordinator;
 use crate::peers::PeerError;
 use crate::sessions::ResponseStream;
 use futures_util::{StreamExt, stream};
@@ -95,7 +95,8 @@ impl InventoryEntry {
     /// total length serves as the version. The store evicts the records with the lowest ids first,
     /// so the id stands in for the time of last use.
     pub(super) fn for_attempt(id: AllocationId, record: &AllocationRecord) -> InventoryEntry {
-        let list_entry_count = record.links.len() + record.starts.len() + record.ends.len();
+        let list_entry_count =
+            record.links.len() + record.attempt_starts.len() + record.attempt_ends.len();
         let version = (list_entry_count + record.failures.len()) as u64;
         InventoryEntry {
             version,
@@ -132,7 +133,7 @@ impl LogExtent {
 
 /// Fetches the inventory of coordinator `id`, which may be this one.
 pub(super) async fn fetch_inventory(
-    member: &Arc<Member>,
+    member: &Arc<LocalCoordinator>,
     id: MemberId,
     query: &InventoryQuery<'_>,
 ) -> Result<Inventory, ReplicationError> {
@@ -159,7 +160,7 @@ pub(super) async fn fetch_inventory(
 }
 
 async fn receive_pages(
-    member: &Member,
+    member: &LocalCoordinator,
     mut pages: Streaming<InventoryPage>,
 ) -> Result<Inventory, PeerError> {
     let mut inventory = Inventory::default();
@@ -178,7 +179,7 @@ async fn receive_pages(
 
 /// Serves another coordinator's inventory request. The response starts before the items are listed.
 pub(crate) fn serve_inventory(
-    member: &Arc<Member>,
+    member: &Arc<LocalCoordinator>,
     request: InventoryRequest,
 ) -> ResponseStream<InventoryPage> {
     let member = Arc::clone(member);
@@ -194,7 +195,7 @@ pub(crate) fn serve_inventory(
 }
 
 async fn build_pages(
-    member: &Arc<Member>,
+    member: &Arc<LocalCoordinator>,
     request: InventoryRequest,
 ) -> Result<Vec<InventoryPage>, ReplicationError> {
     wait_for_applied_index(member, LogIndex(request.applied_index)).await?;
@@ -221,7 +222,7 @@ async fn build_pages(
 
 /// Waits briefly until this coordinator has applied `index`, the position of the caller's state.
 pub(super) async fn wait_for_applied_index(
-    member: &Member,
+    member: &LocalCoordinator,
     index: LogIndex,
 ) -> Result<(), ReplicationError> {
     match timeout(member.timeouts.leader_request(), member.wait_until_applied(index)).await {
@@ -233,7 +234,7 @@ pub(super) async fn wait_for_applied_index(
 /// Lists the local copies, sorted by item. Keys and code are listed only if they are in
 /// `referenced_items`.
 async fn list_local(
-    member: &Arc<Member>,
+    member: &Arc<LocalCoordinator>,
     referenced_items: Vec<Item>,
     scope: Scope,
 ) -> Result<Inventory, ReplicationError> {
@@ -242,14 +243,14 @@ async fn list_local(
     for item in referenced_items {
         match item {
             Item::Key(id) => {
-                let is_stored = keys::ensure_stored(member, id).await;
+                let is_stored = keys::ensure_key_stored(member, id).await;
                 entries.extend(is_stored.then(|| InventoryEntry::new(Item::Key(id))));
             }
             Item::Code(owner, manifest_hash) => drop(code_trees.insert((owner, manifest_hash))),
             Item::Attempt(..) | Item::Output(_) | Item::Log(_) => {}
         }
     }
-    let complete_code_trees = member.code_bundles.complete_trees(code_trees).await?;
+    let complete_code_trees = member.code_bundles.find_complete_trees(code_trees).await?;
     let (outputs, logs) = match scope {
         Scope::All => {
             (member.output_copies.inventory().await?, member.log_replicas.inventory().await?)
@@ -271,7 +272,7 @@ async fn list_local(
             },
         ));
         entries.extend(outputs.into_iter().map(|copy| InventoryEntry {
-            version: if copy.is_evacuated { EVACUATED_VERSION } else { 0 },
+            version: if copy.is_evacuated { EVACUATED_COPY_VERSION } else { 0 },
             size_bytes: copy.disk_bytes,
             last_used_wall_ms: copy.stored_wall_ms,
             expires_wall_ms: copy.expires_wall_ms,

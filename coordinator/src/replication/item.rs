@@ -5,7 +5,7 @@ use crate::bundles::{CopyLabel, TreeId};
 use crate::env::run_blocking;
 use crate::limits::REPLICATION_COPIES;
 use crate::log_replicas::StreamId;
-use crate::member::Member;
+use crate::member::LocalCoordinator;
 use minicbor::{Decode, Encode};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -18,7 +18,7 @@ use yard_runtime::seal::sealing_key_id_of;
 
 /// The version (see `InventoryEntry::version`) of an evacuated output copy. Such a copy replaces an
 /// ordinary one, whose version is 0.
-pub(crate) const EVACUATED_VERSION: u64 = 1;
+pub(crate) const EVACUATED_COPY_VERSION: u64 = 1;
 
 /// The kind of an [`Item`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -102,7 +102,7 @@ pub(crate) struct ItemUsage {
     /// item counts as lost if no coordinator has it, and a learner must have it before it votes.
     pub(crate) is_required: bool,
     /// Whether the item's attempt is still running, so that its copies may differ briefly.
-    pub(crate) is_changing: bool,
+    pub(crate) is_attempt_running: bool,
     /// The item's size; 0 if the state does not record it.
     pub(crate) size_bytes: u64,
 }
@@ -119,7 +119,7 @@ pub(super) fn target_copy_count(kind: ItemKind, usage: &ItemUsage) -> Option<usi
 /// The items that the state references directly: keys and code. This scans all jobs, on a blocking
 /// thread.
 pub(super) async fn scan_referenced_items(
-    member: &Member,
+    member: &LocalCoordinator,
     state: Arc<State>,
     scope: Scope,
 ) -> io::Result<BTreeMap<Item, ItemUsage>> {
@@ -166,7 +166,12 @@ pub(super) fn derive_usage(state: &State, item: &Item) -> Option<ItemUsage> {
         }
     };
     let owner = Some(state.jobs.get(job)?.owner).filter(|_| item.kind() != ItemKind::Attempt);
-    Some(ItemUsage { owner, jobs: vec![job], is_changing, ..ItemUsage::default() })
+    Some(ItemUsage {
+        owner,
+        jobs: vec![job],
+        is_attempt_running: is_changing,
+        ..ItemUsage::default()
+    })
 }
 
 fn is_running(state: &State, job: JobId, task: TaskIndex, attempt: AttemptNumber) -> bool {

@@ -1,6 +1,6 @@
 //! Stores sealing keys on this coordinator, and fetches missing ones from the others.
 
-use crate::member::Member;
+use crate::member::LocalCoordinator;
 use crate::sealing_keys::SecretError;
 use std::sync::Arc;
 use yard_proto::internal::{SealingKeyRequest, SealingKeyResponse};
@@ -8,7 +8,10 @@ use yard_runtime::seal::SealingKey;
 use zeroize::Zeroizing;
 
 /// Parses a key, and stores it on this coordinator's disk.
-pub(crate) async fn store_key(member: &Member, text: &str) -> Result<Arc<SealingKey>, SecretError> {
+pub(crate) async fn store_key(
+    member: &LocalCoordinator,
+    text: &str,
+) -> Result<Arc<SealingKey>, SecretError> {
     let key = Arc::new(SealingKey::from_text(text)?);
     let store_result = member.sealing_keys.store(&*member.env, Arc::clone(&key)).await;
     store_result.map_err(|error| SecretError::Store(member.id, error))?;
@@ -17,7 +20,7 @@ pub(crate) async fn store_key(member: &Member, text: &str) -> Result<Arc<Sealing
 
 /// Ensures that this coordinator has a key on disk: rewrites a missing or damaged file from memory.
 /// Returns false if it does not have the key, or cannot write the file.
-pub(super) async fn ensure_stored(member: &Member, id: u64) -> bool {
+pub(super) async fn ensure_key_stored(member: &LocalCoordinator, id: u64) -> bool {
     let Some(key) = member.sealing_keys.find(&*member.env, id).await else { return false };
     let store_result = store_key(member, &key.to_text()).await;
     store_result
@@ -27,7 +30,7 @@ pub(super) async fn ensure_stored(member: &Member, id: u64) -> bool {
 
 /// Fetches a key from another coordinator, and stores it locally.
 pub(crate) async fn fetch_and_store_key(
-    member: &Member,
+    member: &LocalCoordinator,
     id: u64,
 ) -> Result<Arc<SealingKey>, SecretError> {
     store_key(member, &request_key_from_peers(member, id).await?).await
@@ -35,7 +38,7 @@ pub(crate) async fn fetch_and_store_key(
 
 /// Requests a key from each other coordinator in turn, and returns its text.
 pub(crate) async fn request_key_from_peers(
-    member: &Member,
+    member: &LocalCoordinator,
     id: u64,
 ) -> Result<Zeroizing<String>, SecretError> {
     let mut unreachable_count = 0;

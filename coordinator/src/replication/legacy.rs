@@ -3,18 +3,18 @@
 //! and evacuated copies.
 
 use super::inventory::{Inventory, InventoryEntry, InventoryQuery};
-use super::item::{EVACUATED_VERSION, Item};
+use super::item::{EVACUATED_COPY_VERSION, Item};
 use super::source::{coordinator_address, fetch_evacuated_page};
 use super::survey::Scope;
 use super::{ReplicationError, pull, quorum};
-use crate::member::Member;
+use crate::member::LocalCoordinator;
 use yard_common::id::{AllocationId, MemberId};
 use yard_proto::internal::SealingKeyRequest;
 use zeroize::Zeroizing;
 
 /// Lists those items of coordinator `id` that its RPCs reveal.
 pub(super) async fn assemble_inventory(
-    member: &Member,
+    member: &LocalCoordinator,
     id: MemberId,
     query: &InventoryQuery<'_>,
 ) -> Result<Inventory, ReplicationError> {
@@ -46,7 +46,7 @@ pub(super) async fn assemble_inventory(
             }
             after_label = last_label;
             entries.extend(page.into_iter().map(|copy| InventoryEntry {
-                version: EVACUATED_VERSION,
+                version: EVACUATED_COPY_VERSION,
                 last_used_wall_ms: member.env.wall_ms(),
                 expires_wall_ms: copy.pin.expires_wall_ms,
                 ..InventoryEntry::new(Item::Output(copy.label))
@@ -56,7 +56,11 @@ pub(super) async fn assemble_inventory(
     Ok(Inventory { entries, is_legacy: true, ..Inventory::default() })
 }
 
-async fn has_item(member: &Member, id: MemberId, item: &Item) -> Result<bool, ReplicationError> {
+async fn has_item(
+    member: &LocalCoordinator,
+    id: MemberId,
+    item: &Item,
+) -> Result<bool, ReplicationError> {
     match item {
         Item::Key(key_id) => {
             // A request without a key fetches the key.

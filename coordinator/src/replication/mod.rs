@@ -42,16 +42,18 @@ mod survey;
 mod uncopied;
 
 pub(crate) use inventory::serve_inventory;
-pub(crate) use item::{EVACUATED_VERSION, Item, ItemKind, code_of_unfinished_jobs, serving_nodes};
+pub(crate) use item::{
+    EVACUATED_COPY_VERSION, Item, ItemKind, code_of_unfinished_jobs, serving_nodes,
+};
 pub(crate) use keys::{fetch_and_store_key, request_key_from_peers, store_key};
 pub(crate) use promotion::PromotionChecks;
 pub(crate) use pull::merge_attempts;
 pub(crate) use quorum::{QuorumOutcome, replicate_code, replicate_key};
 pub(crate) use removal::{DrainOutcome, DrainStatus};
 pub(crate) use repair::{run, serve_repair};
-pub(crate) use report::{affected_jobs, replication_status};
-pub(crate) use source::{Chunk, PinCache, read_chunk};
-pub(crate) use survey::{Row, Survey, survey};
+pub(crate) use report::{replication_status, summarize_affected_jobs};
+pub(crate) use source::{Chunk, RetentionCache, read_chunk};
+pub(crate) use survey::{Survey, SurveyedItem, survey};
 pub(crate) use uncopied::{uncopied_on_node, uncopied_outputs};
 
 use crate::bundles::BundleError;
@@ -112,7 +114,7 @@ pub(crate) struct Replication {
     push_locks: quorum::PushLocks,
     status_cache: report::StatusCache,
     /// The removal of a coordinator that this leader is preparing, if any.
-    pub(crate) removal: tokio::sync::Mutex<removal::Removal>,
+    pub(crate) removal: tokio::sync::Mutex<removal::DrainSlot>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -4,7 +4,7 @@
 //! coordinator as a store of copies.
 
 use super::item::{ItemKind, target_copy_count};
-use super::survey::{InventoryStatus, Row, Site, Sites};
+use super::survey::{InventoryStatus, Site, Sites, SurveyedItem};
 use std::collections::BTreeSet;
 use yard_common::id::{JobId, MemberId};
 use yard_core::agent::coordinators_by_log_replica_preference;
@@ -32,11 +32,15 @@ pub(super) enum ReplicationHealth {
 ///   being removed.
 /// - A candidate whose last repair failed becomes a target, but may fail again. So the next
 ///   candidate becomes a target too.
-pub(super) fn pull_targets(row: &Row, sites: &Sites, leaving: Option<MemberId>) -> Vec<MemberId> {
+pub(super) fn pull_targets(
+    row: &SurveyedItem,
+    sites: &Sites,
+    leaving: Option<MemberId>,
+) -> Vec<MemberId> {
     // An outdated log replica of a running attempt needs no repair: the node is still sending data
     // to that replica.
     let is_being_written =
-        row.item.kind() == ItemKind::Log && row.usage.is_changing && leaving.is_none();
+        row.item.kind() == ItemKind::Log && row.usage.is_attempt_running && leaving.is_none();
     if row.holders.is_empty() || (is_being_written && !row.outdated_holders.is_empty()) {
         return Vec::new();
     }
@@ -72,7 +76,7 @@ pub(super) fn pull_targets(row: &Row, sites: &Sites, leaving: Option<MemberId>) 
 }
 
 /// How well an item is replicated on the reachable coordinators.
-pub(super) fn replication_health(row: &Row, sites: &Sites) -> ReplicationHealth {
+pub(super) fn replication_health(row: &SurveyedItem, sites: &Sites) -> ReplicationHealth {
     if row.holders.is_empty() {
         let are_all_reachable = sites.values().all(Site::is_reachable);
         return if are_all_reachable {
@@ -84,7 +88,8 @@ pub(super) fn replication_health(row: &Row, sites: &Sites) -> ReplicationHealth 
     let is_staying = |id: &&MemberId| sites.get(*id).is_some_and(|site| !site.is_leaving);
     let target_count = target_copy_count(row.item.kind(), &row.usage).unwrap_or(usize::MAX);
     let target_count = target_count.min(sites.keys().filter(is_staying).count());
-    if row.usage.is_changing || row.holders.iter().filter(is_staying).count() >= target_count {
+    if row.usage.is_attempt_running || row.holders.iter().filter(is_staying).count() >= target_count
+    {
         ReplicationHealth::Replicated
     } else {
         ReplicationHealth::UnderReplicated
@@ -103,7 +108,7 @@ pub(super) struct Departure {
 }
 
 /// Whether removing the departing coordinator would lose the last copy of an item.
-pub(super) fn is_last_copy(row: &Row, departure: &Departure) -> bool {
+pub(super) fn is_last_copy(row: &SurveyedItem, departure: &Departure) -> bool {
     let may_have_copy = row.holders.contains(&departure.id)
         || row.unreachable_holders.contains(&departure.id)
         || (departure.may_have_required_items && row.usage.is_required);
@@ -128,15 +133,18 @@ mod tests {
     }
 
     /// The code of a finished job, which needs two copies.
-    fn code_row(job: u64, holders: &[u64]) -> Row {
+    fn code_row(job: u64, holders: &[u64]) -> SurveyedItem {
         let usage = ItemUsage { jobs: vec![JobId(job)], ..ItemUsage::default() };
-        Row { holders: ids(holders), ..Row::new(Item::Code(PrincipalId(0), [0; 32]), usage) }
+        SurveyedItem {
+            holders: ids(holders),
+            ..SurveyedItem::new(Item::Code(PrincipalId(0), [0; 32]), usage)
+        }
     }
 
     /// A sealing key, which every coordinator needs.
-    fn key_row(holders: &[u64]) -> Row {
+    fn key_row(holders: &[u64]) -> SurveyedItem {
         let usage = ItemUsage { is_required: true, ..ItemUsage::default() };
-        Row { holders: ids(holders), ..Row::new(Item::Key(7), usage) }
+        SurveyedItem { holders: ids(holders), ..SurveyedItem::new(Item::Key(7), usage) }
     }
 
     const OVERDUE: bool = true;
@@ -261,16 +269,19 @@ mod tests {
         assert!(is_last_copy(&code_row(1, &[1]), &departure));
         assert!(is_last_copy(&code_row(1, &[1, 3]), &departure), "3 has not verified its copy");
         assert!(is_last_copy(
-            &Row { outdated_holders: ids(&[2]), ..code_row(1, &[1]) },
+            &SurveyedItem { outdated_holders: ids(&[2]), ..code_row(1, &[1]) },
             &departure
         ));
         assert!(is_last_copy(
-            &Row { unreachable_holders: ids(&[1]), ..code_row(1, &[]) },
+            &SurveyedItem { unreachable_holders: ids(&[1]), ..code_row(1, &[]) },
             &departure
         ));
-        assert!(is_last_copy(&Row { damaged_holders: ids(&[1]), ..code_row(1, &[]) }, &departure));
+        assert!(is_last_copy(
+            &SurveyedItem { damaged_holders: ids(&[1]), ..code_row(1, &[]) },
+            &departure
+        ));
         assert!(!is_last_copy(
-            &Row { damaged_holders: ids(&[1]), ..code_row(1, &[2]) },
+            &SurveyedItem { damaged_holders: ids(&[1]), ..code_row(1, &[2]) },
             &departure
         ));
         assert!(!is_last_copy(&code_row(1, &[1, 2]), &departure));

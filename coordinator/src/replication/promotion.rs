@@ -4,7 +4,7 @@
 
 use super::repair::request_repair;
 use super::{ReplicationError, code_of_unfinished_jobs};
-use crate::member::Member;
+use crate::member::LocalCoordinator;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,7 +46,11 @@ impl PromotionChecks {
     /// Returns whether a learner may vote now. `member` is this coordinator, the leader. If the
     /// learner has no unexpired check result, starts a check, in which the learner pulls the items
     /// that it lacks, and returns false. Call this again for the result.
-    pub(crate) fn poll_may_vote(&mut self, member: &Arc<Member>, learner_id: MemberId) -> bool {
+    pub(crate) fn poll_may_vote(
+        &mut self,
+        member: &Arc<LocalCoordinator>,
+        learner_id: MemberId,
+    ) -> bool {
         if let Some(Check::Running { result_rx, .. }) = self.checks.get_mut(&learner_id) {
             let Ok((result, finished_at)) = result_rx.try_recv() else { return false };
             let has_passed = result.is_ok();
@@ -92,7 +96,7 @@ impl PromotionChecks {
 }
 
 async fn make_learner_pull_required_items(
-    member: &Arc<Member>,
+    member: &Arc<LocalCoordinator>,
     learner_id: MemberId,
 ) -> Result<(), ReplicationError> {
     let request = RepairRequest { required_only: true, ..RepairRequest::default() };

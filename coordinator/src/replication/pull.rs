@@ -6,15 +6,15 @@
 
 use super::ReplicationError;
 use super::inventory::{InventoryEntry, LogExtent};
-use super::item::{EVACUATED_VERSION, Item, ItemKind};
+use super::item::{EVACUATED_COPY_VERSION, Item, ItemKind};
 use super::keys;
-use super::source::{self, ArchiveHeader, ArchiveReader, PinCache, coordinator_address};
-use super::survey::{InventoryStatus, Row, Survey};
+use super::source::{self, ArchiveHeader, ArchiveReader, RetentionCache, coordinator_address};
+use super::survey::{InventoryStatus, Survey, SurveyedItem};
 use crate::attempts::AllocationEntry;
 use crate::bundles::{CopyLabel, TreeId};
 use crate::limits::REPLICATION_CALL_FAILURES_MAX;
 use crate::log_replicas::{ReplicaPiece, StreamId};
-use crate::member::Member;
+use crate::member::LocalCoordinator;
 use crate::peers::PeerError;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -24,7 +24,7 @@ use yard_common::id::{AllocationId, MemberId};
 #[derive(Default)]
 pub(super) struct PullSources {
     /// The records that protect the sources' evacuated copies from eviction.
-    pins: PinCache,
+    retentions: RetentionCache,
     /// The coordinators whose attempt records were merged.
     merged_sources: BTreeSet<MemberId>,
     /// Consecutive failed calls to each source. After too many, the source is skipped, so that a
@@ -47,9 +47,9 @@ impl PullSources {
 
 /// Pulls an item from the first of its holders that delivers it.
 pub(super) async fn pull_item(
-    member: &Member,
+    member: &LocalCoordinator,
     survey: &Survey,
-    row: &Row,
+    row: &SurveyedItem,
     sources: &mut PullSources,
 ) -> Result<(), ReplicationError> {
     let _pull_lock = member.replication.pull_locks[row.item.kind() as usize].lock().await;
@@ -69,7 +69,7 @@ pub(super) async fn pull_item(
                 pull_code(member, holder, (*owner, *manifest_hash), last_used_wall_ms).await
             }
             Item::Output(label) => {
-                pull_output(member, holder, survey, (row, label), &mut sources.pins).await
+                pull_output(member, holder, survey, (row, label), &mut sources.retentions).await
             }
             Item::Log(stream) => {
                 pull_log(member, holder, (row, *stream), survey.local_version(row)).await
@@ -85,7 +85,7 @@ pub(super) async fn pull_item(
 
 /// Pulls the code of a job that is being submitted.
 pub(super) async fn pull_required_code(
-    member: &Member,
+    member: &LocalCoordinator,
     tree_id: TreeId,
     holders: &[MemberId],
 ) -> Result<(), ReplicationError> {
@@ -104,18 +104,19 @@ pub(super) async fn pull_required_code(
 /// Pulls a code bundle. `last_used_wall_ms` is `Some` if only finished jobs use the code. The copy
 /// then keeps that time of last use, and evicts no other bundle.
 async fn pull_code(
-    member: &Member,
+    member: &LocalCoordinator,
     from: MemberId,
     (owner, manifest_hash): TreeId,
     last_used_wall_ms: Option<u64>,
 ) -> Result<(), ReplicationError> {
     let bundles = &member.code_bundles;
-    if !bundles.complete_trees([(owner, manifest_hash)].into()).await?.is_empty() {
+    if !bundles.find_complete_trees([(owner, manifest_hash)].into()).await?.is_empty() {
         return Ok(());
     }
     let item = Item::Code(owner, manifest_hash);
     let mut archive = ArchiveReader::new(member, from, &item);
-    let ArchiveHeader { file_list, contents, ranges } = archive.read_header().await?;
+    let ArchiveHeader { manifest_bytes: file_list, contents, ranges } =
+        archive.read_header().await?;
     let missing_positions = match last_used_wall_ms {
         Some(_) => bundles.find_missing(owner, contents.clone()).await?,
         None => bundles.verify_and_find_missing(owner, contents.clone()).await?,
@@ -147,13 +148,13 @@ async fn pull_code(
 }
 
 async fn pull_output(
-    member: &Member,
+    member: &LocalCoordinator,
     from: MemberId,
     survey: &Survey,
-    (row, label): (&Row, &CopyLabel),
-    pins: &mut PinCache,
+    (row, label): (&SurveyedItem, &CopyLabel),
+    pins: &mut RetentionCache,
 ) -> Result<(), ReplicationError> {
-    let is_evacuated = row.version == EVACUATED_VERSION;
+    let is_evacuated = row.version == EVACUATED_COPY_VERSION;
     let local_copy = member.output_copies.describe_copy(label.clone()).await?;
     // An existing local copy is replaced only if it is an ordinary one (it has no pin) and the
     // source's copy is an evacuated one.
@@ -173,7 +174,8 @@ async fn pull_output(
         None
     };
     let mut archive = ArchiveReader::new(member, from, &row.item);
-    let ArchiveHeader { file_list, contents, ranges } = archive.read_header().await?;
+    let ArchiveHeader { manifest_bytes: file_list, contents, ranges } =
+        archive.read_header().await?;
     let label = Some(label.clone());
     let last_used_wall_ms = row.last_used_wall_ms;
     let upload = member
@@ -185,9 +187,9 @@ async fn pull_output(
 
 /// Extends the local replica of a log stream up to the end offset that the survey found.
 async fn pull_log(
-    member: &Member,
+    member: &LocalCoordinator,
     from: MemberId,
-    (row, stream): (&Row, StreamId),
+    (row, stream): (&SurveyedItem, StreamId),
     local_version: u64,
 ) -> Result<(), ReplicationError> {
     let local_extent = LogExtent::from_version(local_version);
@@ -218,7 +220,7 @@ async fn pull_log(
 /// for the survey. Each source is merged only once per repair. Otherwise, every record of a removed
 /// job, which merging skips, would cause another merge.
 async fn pull_attempt(
-    member: &Member,
+    member: &LocalCoordinator,
     from: MemberId,
     (id, version): (AllocationId, u64),
     sources: &mut PullSources,
@@ -239,7 +241,7 @@ async fn pull_attempt(
 /// Fetches the names of removed nodes that the local attempt records lack. A survey cannot detect
 /// missing names: a record's version does not count them, since coordinators of all releases must
 /// compute the same version.
-pub(super) async fn pull_node_names(member: &Member, survey: &Survey) {
+pub(super) async fn pull_node_names(member: &LocalCoordinator, survey: &Survey) {
     let Some(last_unnamed_allocation) = member.attempts.latest_with_missing_names() else { return };
     let mut are_all_merged = true;
     for (id, site) in survey.sites.iter().filter(|(id, _)| **id != member.id) {
@@ -253,7 +255,7 @@ pub(super) async fn pull_node_names(member: &Member, survey: &Survey) {
 
 /// Merges all attempt records of another coordinator into those of this one.
 pub(crate) async fn merge_attempts(
-    member: &Member,
+    member: &LocalCoordinator,
     from: MemberId,
 ) -> Result<(), ReplicationError> {
     let mut next_page_start = Some(AllocationId(0));
@@ -270,13 +272,13 @@ pub(crate) async fn merge_attempts(
 
 /// Fetches one page of another coordinator's attempt records, and the start of the next page.
 pub(super) async fn fetch_attempt_page(
-    member: &Member,
+    member: &LocalCoordinator,
     from: MemberId,
     page_start: AllocationId,
 ) -> Result<(Vec<AllocationEntry>, Option<AllocationId>), ReplicationError> {
     let page = member
         .peers
-        .read_attempt_records(from, &coordinator_address(member, from)?, page_start)
+        .read_attempt_journal(from, &coordinator_address(member, from)?, page_start)
         .await;
     let page = page.map_err(|error| ReplicationError::Peer(from, error))?;
     let last_id = page

@@ -6,7 +6,7 @@ use super::source::coordinator_address;
 use super::{Item, ReplicationError, keys, lock, pull};
 use crate::bundles::{BundleError, ContentReader, TreeId};
 use crate::env::Env;
-use crate::member::Member;
+use crate::member::LocalCoordinator;
 use crate::sealing_keys::SecretError;
 use bytes::Bytes;
 use futures_util::stream::FuturesUnordered;
@@ -14,8 +14,8 @@ use futures_util::{Stream, StreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, Weak};
 use yard_common::id::{MemberId, PrincipalId};
-use yard_proto::internal::put_pack_request::What;
-use yard_proto::internal::{HoldTreeRequest, PackHead, PutPackRequest, SealingKeyRequest};
+use yard_proto::internal::put_bundle_request::Payload;
+use yard_proto::internal::{BundleHeader, MissingCodeRequest, PutBundleRequest, SealingKeyRequest};
 use yard_runtime::archive::{ContentId, Manifest};
 
 /// The result of replicating a job's code.
@@ -56,7 +56,7 @@ struct MajorityNotReached {
 /// Sends code to all coordinators that lack it, and waits for a majority of the voters. `tree_id`
 /// identifies the code bundle by its owner and the hash of its file list (its manifest).
 pub(crate) async fn replicate_code(
-    member: &Arc<Member>,
+    member: &Arc<LocalCoordinator>,
     tree_id: TreeId,
 ) -> Result<QuorumOutcome, BundleError> {
     let (owner, manifest_hash) = tree_id;
@@ -88,8 +88,11 @@ pub(crate) async fn replicate_code(
 }
 
 /// Sends a key to all coordinators, and waits for a majority of the current voters.
-pub(crate) async fn replicate_key(member: &Arc<Member>, id: u64) -> Result<(), SecretError> {
-    let is_stored_locally = keys::ensure_stored(member, id).await;
+pub(crate) async fn replicate_key(
+    member: &Arc<LocalCoordinator>,
+    id: u64,
+) -> Result<(), SecretError> {
+    let is_stored_locally = keys::ensure_key_stored(member, id).await;
     let push_result = push_to_all(member, &Item::Key(id), is_stored_locally).await;
     push_result.map_err(|failure| SecretError::NoQuorum(failure.last_error))
 }
@@ -97,7 +100,7 @@ pub(crate) async fn replicate_key(member: &Arc<Member>, id: u64) -> Result<(), S
 /// Pushes an item to all other coordinators, and returns as soon as a majority of the voters has
 /// it.
 async fn push_to_all(
-    member: &Arc<Member>,
+    member: &Arc<LocalCoordinator>,
     item: &Item,
     is_stored_locally: bool,
 ) -> Result<(), MajorityNotReached> {
@@ -130,7 +133,7 @@ async fn push_to_all(
 /// Sends a key or code to coordinator `to`, if it is stored locally. Returns whether `to` has it
 /// now.
 pub(super) async fn push(
-    member: &Member,
+    member: &LocalCoordinator,
     to: MemberId,
     item: &Item,
 ) -> Result<bool, ReplicationError> {
@@ -154,7 +157,7 @@ pub(super) async fn push(
 /// Whether coordinator `id` has all files of a code bundle. If so, the call also protects them from
 /// eviction there for at least an hour.
 pub(super) async fn has_complete_code(
-    member: &Member,
+    member: &LocalCoordinator,
     id: MemberId,
     tree_id: TreeId,
 ) -> Result<bool, ReplicationError> {
@@ -162,17 +165,21 @@ pub(super) async fn has_complete_code(
     let request = missing_files_request(tree_id, no_file_list);
     let response =
         member.peers.query_missing_code(id, &coordinator_address(member, id)?, request).await;
-    Ok(response.map_err(|error| ReplicationError::Peer(id, error))?.is_whole)
+    Ok(response.map_err(|error| ReplicationError::Peer(id, error))?.has_all_files)
 }
 
 /// A request for the positions of the files in `file_list` that a coordinator lacks. With an empty
 /// list, the response only says whether the coordinator has the whole bundle.
-fn missing_files_request((owner, manifest_hash): TreeId, file_list: Bytes) -> HoldTreeRequest {
-    HoldTreeRequest { owner_id: owner.0, tree: manifest_hash.to_vec().into(), list: file_list }
+fn missing_files_request((owner, manifest_hash): TreeId, file_list: Bytes) -> MissingCodeRequest {
+    MissingCodeRequest {
+        owner_id: owner.0,
+        manifest_sha256: manifest_hash.to_vec().into(),
+        manifest: file_list,
+    }
 }
 
 async fn push_code(
-    member: &Member,
+    member: &LocalCoordinator,
     to: MemberId,
     tree_id: TreeId,
 ) -> Result<bool, ReplicationError> {
@@ -193,20 +200,26 @@ async fn push_code(
         .query_missing_code(to, &address, missing_files_request(tree_id, file_list.clone()))
         .await;
     let response = response.map_err(peer_error)?;
-    if response.is_whole {
+    if response.has_all_files {
         return Ok(true);
     }
     let no_local_copy = || ReplicationError::NoCopy(member.id);
     let contents = Manifest::from_bytes(&file_list).map_err(|_| no_local_copy())?.contents();
-    let missing_contents =
-        response.missing.iter().filter_map(|position| contents.get(*position as usize).copied());
+    let missing_contents = response
+        .missing_indexes
+        .iter()
+        .filter_map(|position| contents.get(*position as usize).copied());
     let missing_contents: Vec<ContentId> = missing_contents.collect();
     let reader = member
         .code_bundles
         .open_contents(owner, missing_contents)
         .await?
         .ok_or_else(no_local_copy)?;
-    let head = PackHead { owner_id: owner.0, list: file_list, positions: response.missing };
+    let head = BundleHeader {
+        owner_id: owner.0,
+        manifest: file_list,
+        content_indexes: response.missing_indexes,
+    };
     let messages = push_messages(Arc::clone(&member.env), reader, head);
     member.peers.put_bundle(to, &address, messages).await.map_err(peer_error)?;
     Ok(true)
@@ -217,13 +230,13 @@ async fn push_code(
 fn push_messages(
     env: Arc<dyn Env>,
     reader: ContentReader,
-    head: PackHead,
-) -> impl Stream<Item = PutPackRequest> + Send + 'static {
-    let head = PutPackRequest { what: Some(What::Head(head)) };
+    head: BundleHeader,
+) -> impl Stream<Item = PutBundleRequest> + Send + 'static {
+    let head = PutBundleRequest { payload: Some(Payload::Head(head)) };
     let data = stream::unfold((env, Arc::new(reader), 0), |(env, reader, offset)| async move {
         let data = reader.read_piece(&*env, offset).await.unwrap_or_default();
         let next_offset = offset + data.len() as u64;
-        let message = PutPackRequest { what: Some(What::Data(data)) };
+        let message = PutBundleRequest { payload: Some(Payload::Data(data)) };
         (next_offset > offset).then_some((message, (env, reader, next_offset)))
     });
     stream::iter([head]).chain(data)

@@ -12,7 +12,7 @@ use super::survey::survey;
 use super::uncopied::{find_candidates, query_node};
 use crate::attempts::UncopiedScope;
 use crate::limits::FINISHED_JOB_RETENTION_MS;
-use crate::member::Member;
+use crate::member::LocalCoordinator;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ use yard_common::state::NodeState;
 use yard_core::state::State;
 
 /// Requests copies after a start, after damage, and periodically. Never returns.
-pub(super) async fn run(member: &Arc<Member>) {
+pub(super) async fn run(member: &Arc<LocalCoordinator>) {
     let mut nodes_unqueried_since_restore = nodes_to_query_after_restore(member);
     let mut backoff = RETRY_BACKOFF;
     loop {
@@ -47,7 +47,7 @@ pub(super) async fn run(member: &Arc<Member>) {
 
 /// All nodes, if the cluster was restored so recently that jobs from before the restore can still
 /// exist. Otherwise no node.
-fn nodes_to_query_after_restore(member: &Member) -> BTreeSet<NodeId> {
+fn nodes_to_query_after_restore(member: &LocalCoordinator) -> BTreeSet<NodeId> {
     let (_, state) = member.raft.state();
     // Every incarnation after the first is the Unix time of its restore, in seconds.
     let restored_wall_ms = u64::from(state.incarnation.0) * 1_000;
@@ -63,7 +63,7 @@ fn node_exists(state: &State, node: NodeId) -> bool {
 /// Requests lost copies from the nodes that are up, and removes those nodes from
 /// `nodes_unqueried_since_restore`. Returns false if some nodes still have to be queried.
 async fn request_copies(
-    member: &Arc<Member>,
+    member: &Arc<LocalCoordinator>,
     nodes_unqueried_since_restore: &mut BTreeSet<NodeId>,
 ) -> Result<bool, ReplicationError> {
     let (_, state) = member.raft.state();

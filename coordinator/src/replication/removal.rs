@@ -2,16 +2,16 @@
 //! their own copies and pull the missing ones. The leader then determines which items the removal
 //! would still lose.
 //!
-//! A [`Survey`] collects the inventories of all coordinators. It has one [`Row`] per item, with the
+//! A [`Survey`] collects the inventories of all coordinators. It has one [`SurveyedItem`] per item, with the
 //! coordinators that store it, and one *site* per coordinator, with that coordinator's status.
 
 use super::item::ItemKind;
 use super::plan::{Departure, is_last_copy, pull_targets};
 use super::repair::{SURVEY_PAUSE_FACTOR, request_repair};
 use super::report::affected_data_of_rows;
-use super::survey::{Row, Survey, survey};
+use super::survey::{Survey, SurveyedItem, survey};
 use super::{ReplicationError, lock};
-use crate::member::Member;
+use crate::member::LocalCoordinator;
 use futures_util::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -42,7 +42,7 @@ const INVENTORY_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// coordinators must not rely on each other's copies. The caller keeps this struct locked until the
 /// removal is committed.
 #[derive(Default)]
-pub(crate) struct Removal {
+pub(crate) struct DrainSlot {
     drain: Option<Drain>,
 }
 
@@ -58,7 +58,7 @@ struct Drain {
 /// The copies that the staying coordinators have yet to pull.
 #[derive(Clone, Copy, Default)]
 struct RemainingCopies {
-    item_count: u64,
+    copy_count: u64,
     bytes: u64,
 }
 
@@ -66,7 +66,7 @@ struct RemainingCopies {
 pub(crate) enum DrainStatus {
     /// The drain is in progress. The fields are the number and total size of the copies that remain
     /// to be made.
-    InProgress { items: u64, bytes: u64 },
+    InProgress { copy_count: u64, bytes: u64 },
     /// Another coordinator is being drained.
     OtherDrainInProgress(MemberId),
     /// The drain has finished: every item that can be moved was moved.
@@ -82,11 +82,11 @@ pub(crate) struct DrainOutcome {
     pub(crate) warnings: Vec<String>,
 }
 
-impl Removal {
+impl DrainSlot {
     /// Starts or continues the drain of a coordinator, and waits briefly for its outcome.
-    pub(crate) async fn poll(
+    pub(crate) async fn advance_drain(
         &mut self,
-        member: &Arc<Member>,
+        member: &Arc<LocalCoordinator>,
         leaving: MemberId,
     ) -> Result<DrainStatus, ReplicationError> {
         if let Some(other_drain) = self.drain.as_ref().filter(|drain| drain.leaving != leaving) {
@@ -101,7 +101,7 @@ impl Removal {
                 drain.last_polled_at = Instant::now();
                 let remaining = *lock(&drain.remaining_copies);
                 return Ok(DrainStatus::InProgress {
-                    items: remaining.item_count,
+                    copy_count: remaining.copy_count,
                     bytes: remaining.bytes,
                 });
             };
@@ -122,7 +122,7 @@ impl Removal {
 }
 
 impl Drain {
-    fn start(member: &Arc<Member>, leaving: MemberId) -> Drain {
+    fn start(member: &Arc<LocalCoordinator>, leaving: MemberId) -> Drain {
         let cancel = member.stop.child_token();
         let remaining = Arc::<Mutex<RemainingCopies>>::default();
         let (outcome_tx, outcome_rx) = oneshot::channel();
@@ -143,7 +143,7 @@ impl Drain {
 }
 
 async fn run_drain(
-    member: &Arc<Member>,
+    member: &Arc<LocalCoordinator>,
     leaving: MemberId,
     remaining: &Mutex<RemainingCopies>,
 ) -> Result<DrainOutcome, ReplicationError> {
@@ -151,12 +151,12 @@ async fn run_drain(
     if !has_answered_survey(&current_survey, leaving) {
         // Nothing can be moved from an unreachable coordinator, so skip the rounds: they would only
         // delay its replacement.
-        let departure = describe_departure(
+        let departure = build_departure(
             &current_survey,
             leaving,
-            remaining_coordinators(&current_survey, leaving),
+            staying_coordinators(&current_survey, leaving),
         );
-        let lost_rows: Vec<&Row> =
+        let lost_rows: Vec<&SurveyedItem> =
             current_survey.rows.iter().filter(|row| is_last_copy(row, &departure)).collect();
         return Ok(build_outcome(member, &current_survey, leaving, &lost_rows, BTreeMap::new()));
     }
@@ -173,15 +173,15 @@ async fn run_drain(
             &mut current_survey,
             survey_including_leaving(member, leaving).await?,
         );
-        let trusted_holders = remaining_coordinators(&current_survey, leaving)
+        let trusted_holders = staying_coordinators(&current_survey, leaving)
             .intersection(&verified_coordinators)
             .copied()
             .collect();
-        let departure = describe_departure(&current_survey, leaving, trusted_holders);
-        let mut lost_rows: Vec<&Row> =
+        let departure = build_departure(&current_survey, leaving, trusted_holders);
+        let mut lost_rows: Vec<&SurveyedItem> =
             current_survey.rows.iter().filter(|row| is_last_copy(row, &departure)).collect();
         if round == ROUNDS_MAX
-            || (lost_rows.is_empty() && remaining_copies(&current_survey, leaving).item_count == 0)
+            || (lost_rows.is_empty() && remaining_copies(&current_survey, leaving).copy_count == 0)
         {
             // An item that appeared or grew during this round does not count as lost: its node is
             // still sending it to a second coordinator.
@@ -201,7 +201,7 @@ async fn run_drain(
 /// Runs a survey, and repeats it while the leaving coordinator is alive but has not listed its
 /// items.
 async fn survey_including_leaving(
-    member: &Arc<Member>,
+    member: &Arc<LocalCoordinator>,
     leaving: MemberId,
 ) -> Result<Survey, ReplicationError> {
     let deadline = Instant::now() + INVENTORY_TIMEOUT;
@@ -220,12 +220,12 @@ async fn survey_including_leaving(
 /// Runs a repair (a pull of all missing items) on all staying coordinators, and returns their
 /// errors. Adds those that have verified their copies to `verified_coordinators`.
 async fn repair_all(
-    member: &Arc<Member>,
+    member: &Arc<LocalCoordinator>,
     survey: &Survey,
     leaving: MemberId,
     verified_coordinators: &mut BTreeSet<MemberId>,
 ) -> BTreeMap<MemberId, String> {
-    let ids = remaining_coordinators(survey, leaving);
+    let ids = staying_coordinators(survey, leaving);
     let mut repairs = Vec::new();
     for id in &ids {
         let leaving_member_id = leaving.0;
@@ -249,7 +249,7 @@ async fn repair_all(
 
 /// Updates `remaining` periodically. Never returns; drop the future to stop it.
 async fn track_remaining_copies(
-    member: &Arc<Member>,
+    member: &Arc<LocalCoordinator>,
     leaving: MemberId,
     remaining: &Mutex<RemainingCopies>,
 ) {
@@ -266,16 +266,16 @@ async fn track_remaining_copies(
 
 fn remaining_copies(survey: &Survey, leaving: MemberId) -> RemainingCopies {
     let mut remaining = RemainingCopies::default();
-    for row in survey.rows.iter().filter(|row| !row.usage.is_changing) {
+    for row in survey.rows.iter().filter(|row| !row.usage.is_attempt_running) {
         let copy_count = pull_targets(row, &survey.sites, Some(leaving)).len() as u64;
-        remaining.item_count += copy_count;
+        remaining.copy_count += copy_count;
         remaining.bytes = remaining.bytes.saturating_add(row.size_bytes.saturating_mul(copy_count));
     }
     remaining
 }
 
 /// Whether a coordinator answers the leader's heartbeats.
-fn answers_heartbeats(member: &Member, id: MemberId) -> bool {
+fn answers_heartbeats(member: &LocalCoordinator, id: MemberId) -> bool {
     member.raft.leader_view().is_some_and(|view| view.membership.responsive_members.contains(&id))
 }
 
@@ -285,12 +285,12 @@ fn has_answered_survey(survey: &Survey, id: MemberId) -> bool {
 }
 
 /// The reachable coordinators that are not being removed.
-fn remaining_coordinators(survey: &Survey, leaving: MemberId) -> BTreeSet<MemberId> {
+fn staying_coordinators(survey: &Survey, leaving: MemberId) -> BTreeSet<MemberId> {
     let others = survey.sites.iter().filter(|(id, _)| **id != leaving);
     others.filter(|(_, site)| site.is_reachable() && !site.is_leaving).map(|(id, _)| *id).collect()
 }
 
-fn describe_departure(
+fn build_departure(
     survey: &Survey,
     id: MemberId,
     trusted_holders: BTreeSet<MemberId>,
@@ -301,15 +301,15 @@ fn describe_departure(
 }
 
 fn build_outcome(
-    member: &Member,
+    member: &LocalCoordinator,
     survey: &Survey,
     leaving: MemberId,
-    lost_rows: &[&Row],
+    lost_rows: &[&SurveyedItem],
     problems: BTreeMap<MemberId, String>,
 ) -> DrainOutcome {
     let mut outcome = DrainOutcome::default();
     for kind in ItemKind::ALL {
-        let rows: Vec<&Row> =
+        let rows: Vec<&SurveyedItem> =
             lost_rows.iter().copied().filter(|row| row.item.kind() == kind).collect();
         if !rows.is_empty() {
             let item_count_text = text::count(rows.len() as u64, kind.noun());
@@ -321,7 +321,7 @@ fn build_outcome(
         }
     }
     let mut warnings: Vec<String> = Vec::new();
-    let excess_logs: Vec<&Row> =
+    let excess_logs: Vec<&SurveyedItem> =
         survey.excess_logs.iter().filter(|row| row.holders == [leaving]).collect();
     if !excess_logs.is_empty() {
         let affected_names =

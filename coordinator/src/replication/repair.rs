@@ -9,11 +9,11 @@ use super::item::{Item, ItemKind, code_of_unfinished_jobs, scan_referenced_items
 use super::plan::pull_targets;
 use super::pull::PullSources;
 use super::source::coordinator_address;
-use super::survey::{Row, Scope, Survey, survey, survey_with_timeout};
+use super::survey::{Scope, Survey, SurveyedItem, survey, survey_with_timeout};
 use super::{ReplicationError, lock, pull, quorum, recopy};
 use crate::env::run_blocking;
 use crate::limits::REPLICATION_ITEM_FAILURES_MAX;
-use crate::member::Member;
+use crate::member::LocalCoordinator;
 use futures_util::future::{join, join_all, join3};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -35,7 +35,7 @@ const MEMBERSHIP_POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const SURVEY_PAUSE_FACTOR: u32 = 4;
 
 /// Repairs in the background, and applies the stores' retention, until the coordinator stops.
-pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
+pub(crate) async fn run(member: Arc<LocalCoordinator>, stop: CancellationToken) {
     let background_loops = async {
         // Before the coordinator has caught up, its state may lack items that are needed.
         if member.catch_up.subscribe().wait_for(|is_done| *is_done).await.is_err() {
@@ -60,7 +60,7 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
 
 /// Tells the stores which code and nodes are still in use, and lets them delete their expired
 /// items.
-async fn apply_retention(member: &Member) -> Result<(), ReplicationError> {
+async fn apply_retention(member: &LocalCoordinator) -> Result<(), ReplicationError> {
     let (_, state) = member.raft.state();
     let find_in_use =
         move || Ok::<_, io::Error>((code_of_unfinished_jobs(&state), serving_nodes(&state)));
@@ -71,7 +71,7 @@ async fn apply_retention(member: &Member) -> Result<(), ReplicationError> {
     Ok(member.output_copies.collect_garbage(protected_trees).await?)
 }
 
-async fn repair_on_changes(member: &Arc<Member>) {
+async fn repair_on_changes(member: &Arc<LocalCoordinator>) {
     let code_damaged = member.code_bundles.damage_signal();
     let output_damaged = member.output_copies.damage_signal();
     let log_damaged = member.log_replicas.damage_signal();
@@ -114,7 +114,7 @@ async fn repair_on_changes(member: &Arc<Member>) {
 
 /// Runs one survey and repair. Returns false if the repair failed or a coordinator was unreachable,
 /// so that it should soon be repeated.
-async fn run_background_repair(member: &Arc<Member>, should_wake_others: bool) -> bool {
+async fn run_background_repair(member: &Arc<LocalCoordinator>, should_wake_others: bool) -> bool {
     if member.raft.peers().len() < 2 {
         lock(&member.replication.repair_errors).clear();
         return true;
@@ -143,9 +143,9 @@ async fn run_background_repair(member: &Arc<Member>, should_wake_others: bool) -
 }
 
 /// Starts a repair on each other coordinator that has copies to pull.
-async fn wake_others(member: &Arc<Member>, survey: &Survey) {
+async fn wake_others(member: &Arc<LocalCoordinator>, survey: &Survey) {
     let mut target_ids = BTreeSet::new();
-    for row in survey.rows.iter().filter(|row| !row.usage.is_changing) {
+    for row in survey.rows.iter().filter(|row| !row.usage.is_attempt_running) {
         target_ids.extend(pull_targets(row, &survey.sites, None));
     }
     target_ids.remove(&member.id);
@@ -160,7 +160,7 @@ async fn wake_others(member: &Arc<Member>, survey: &Survey) {
 /// Pulls the items that the replication plan assigns to this coordinator. Returns the first
 /// failure.
 async fn pull_assigned_items(
-    member: &Member,
+    member: &LocalCoordinator,
     survey: &Survey,
     leaving: Option<MemberId>,
 ) -> Result<(), ReplicationError> {
@@ -171,12 +171,12 @@ async fn pull_assigned_items(
 }
 
 async fn pull_assigned_items_of_kind(
-    member: &Member,
+    member: &LocalCoordinator,
     survey: &Survey,
     leaving: Option<MemberId>,
     kind: ItemKind,
 ) -> Result<(), ReplicationError> {
-    let mut assigned_rows: Vec<&Row> = Vec::new();
+    let mut assigned_rows: Vec<&SurveyedItem> = Vec::new();
     for row in &survey.rows {
         if row.item.kind() == kind && pull_targets(row, &survey.sites, leaving).contains(&member.id)
         {
@@ -227,7 +227,7 @@ async fn pull_assigned_items_of_kind(
 /// Asks a coordinator to repair its copies. Waits until the repair has finished, unless
 /// `request.in_background` is set.
 pub(super) async fn request_repair(
-    member: &Arc<Member>,
+    member: &Arc<LocalCoordinator>,
     id: MemberId,
     mut request: RepairRequest,
 ) -> Result<RepairResponse, ReplicationError> {
@@ -252,7 +252,10 @@ pub(super) async fn request_repair(
 }
 
 /// Pushes the required items to a coordinator of version 0.4.0, which does not pull them.
-async fn push_required_items(member: &Member, id: MemberId) -> Result<(), ReplicationError> {
+async fn push_required_items(
+    member: &LocalCoordinator,
+    id: MemberId,
+) -> Result<(), ReplicationError> {
     let (_, state) = member.raft.state();
     for item in scan_referenced_items(member, state, Scope::Required).await?.into_keys() {
         quorum::push(member, id, &item).await?;
@@ -261,7 +264,10 @@ async fn push_required_items(member: &Member, id: MemberId) -> Result<(), Replic
 }
 
 /// Serves a repair request.
-pub(crate) async fn serve_repair(member: &Arc<Member>, request: RepairRequest) -> RepairResponse {
+pub(crate) async fn serve_repair(
+    member: &Arc<LocalCoordinator>,
+    request: RepairRequest,
+) -> RepairResponse {
     let mut response = RepairResponse::default();
     if request.in_background {
         member.replication.repair_requested.notify_one();
@@ -276,7 +282,7 @@ pub(crate) async fn serve_repair(member: &Arc<Member>, request: RepairRequest) -
 /// Runs a requested repair. Sets `is_verified` once the local copies are verified, even if a later
 /// step fails.
 async fn run_requested_repair(
-    member: &Arc<Member>,
+    member: &Arc<LocalCoordinator>,
     request: &RepairRequest,
     is_verified: &mut bool,
 ) -> Result<(), ReplicationError> {
@@ -315,7 +321,7 @@ async fn run_requested_repair(
 /// become the only ones. If it is unreachable, verifies all local copies. Damaged copies then count
 /// as missing. Returns whether all were intact.
 async fn verify_shared_copies(
-    member: &Member,
+    member: &LocalCoordinator,
     survey: &Survey,
     leaving: MemberId,
 ) -> Result<bool, ReplicationError> {

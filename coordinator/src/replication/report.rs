@@ -5,11 +5,11 @@ use super::inventory::HISTORY_PROBLEM_PREFIX;
 use super::item::ItemKind;
 use super::plan::{ReplicationHealth, replication_health};
 use super::repair::SURVEY_PAUSE_FACTOR;
-use super::survey::{InventoryStatus, Row, Scope, Site, Survey, survey_with_timeout};
+use super::survey::{InventoryStatus, Scope, Site, Survey, SurveyedItem, survey_with_timeout};
 use super::{ReplicationError, uncopied};
 use crate::env::run_blocking;
 use crate::limits::AFFECTED_NAMES_MAX;
-use crate::member::Member;
+use crate::member::LocalCoordinator;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +30,7 @@ pub(super) struct StatusCache(tokio::sync::Mutex<Option<(Instant, v1::Replicatio
 
 /// Reports how well the stored data is replicated.
 pub(crate) async fn replication_status(
-    member: &Arc<Member>,
+    member: &Arc<LocalCoordinator>,
 ) -> Result<v1::ReplicationStatusResponse, ReplicationError> {
     let requested_at = Instant::now();
     let mut cache = member.replication.status_cache.0.lock().await;
@@ -82,17 +82,17 @@ fn summarize_survey(
     v1::ReplicationStatusResponse {
         kinds: ItemKind::ALL.map(summarize_kind).into(),
         members: members.collect(),
-        uncopied: Some(affected_jobs(uncopied_jobs)),
+        uncopied: Some(summarize_affected_jobs(uncopied_jobs)),
         ..v1::ReplicationStatusResponse::default()
     }
 }
 
 fn coordinator_summary(survey: &Survey, id: MemberId, site: &Site) -> v1::MemberStorage {
-    let is_missing = |row: &&Row| {
+    let is_missing = |row: &&SurveyedItem| {
         let is_required_and_available = row.usage.is_required && !row.holders.is_empty();
         is_required_and_available && site.is_reachable() && !row.holders.contains(&id)
     };
-    let missing_rows: Vec<&Row> = survey.rows.iter().filter(is_missing).collect();
+    let missing_rows: Vec<&SurveyedItem> = survey.rows.iter().filter(is_missing).collect();
     let history_problems =
         site.problems.iter().filter(|(kind, _)| kind.starts_with(HISTORY_PROBLEM_PREFIX));
     v1::MemberStorage {
@@ -110,7 +110,7 @@ fn coordinator_summary(survey: &Survey, id: MemberId, site: &Site) -> v1::Member
 }
 
 /// Counts jobs, and lists the ids of the first [`AFFECTED_NAMES_MAX`].
-pub(crate) fn affected_jobs(jobs: &BTreeSet<JobId>) -> v1::AffectedData {
+pub(crate) fn summarize_affected_jobs(jobs: &BTreeSet<JobId>) -> v1::AffectedData {
     v1::AffectedData {
         jobs: jobs.len() as u64,
         job_ids: jobs.iter().take(AFFECTED_NAMES_MAX).map(|job| job.0).collect(),
@@ -120,7 +120,7 @@ pub(crate) fn affected_jobs(jobs: &BTreeSet<JobId>) -> v1::AffectedData {
 
 /// Counts the items in `rows`, and the jobs and secrets that depend on them. Lists the first
 /// [`AFFECTED_NAMES_MAX`] jobs and secrets.
-pub(super) fn affected_data_of_rows(rows: &[&Row]) -> v1::AffectedData {
+pub(super) fn affected_data_of_rows(rows: &[&SurveyedItem]) -> v1::AffectedData {
     let jobs: BTreeSet<u64> = rows.iter().flat_map(|row| &row.usage.jobs).map(|id| id.0).collect();
     let secrets: BTreeSet<&String> = rows.iter().flat_map(|row| &row.usage.secrets).collect();
     v1::AffectedData {

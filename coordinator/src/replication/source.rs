@@ -2,11 +2,11 @@
 //! calls that are used here.
 
 use super::{Item, ReplicationError};
-use crate::bundles::{CopyLabel, EvacuatedCopy, EvacuationPin, Upload};
+use crate::bundles::{CopyLabel, EvacuatedCopy, EvacuationRetention, Upload};
 use crate::env::run_blocking;
 use crate::limits::EVACUATED_LIST_BYTES_MAX;
 use crate::log_replicas::StreamEnd;
-use crate::member::Member;
+use crate::member::LocalCoordinator;
 use crate::peers::PeerError;
 use bytes::{Bytes, BytesMut};
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 use yard_common::id::MemberId;
-use yard_proto::internal::{ReadLogCopyRequest, ReadOutputRequest};
+use yard_proto::internal::{ReadLogReplicaRequest, ReadOutputRequest};
 use yard_proto::v1::LogStream;
 use yard_runtime::archive::{ContentId, Manifest, manifest_byte_range};
 
@@ -29,14 +29,14 @@ pub(crate) struct Chunk {
     /// Empty if the item ends at this offset, or if the coordinator has no intact copy.
     pub(crate) data: Bytes,
     /// For code and outputs: the hash of the manifest, which is the file list.
-    pub(crate) tree_hash: Bytes,
+    pub(crate) manifest_hash: Bytes,
     /// For a log, once all its bytes have been read: the stream's final size, if it is known.
     pub(crate) end: Option<StreamEnd>,
 }
 
 /// The address of a coordinator.
 pub(super) fn coordinator_address(
-    member: &Member,
+    member: &LocalCoordinator,
     id: MemberId,
 ) -> Result<String, ReplicationError> {
     member.address_of(id).map(|entry| entry.address).ok_or(ReplicationError::Removed(id))
@@ -45,7 +45,7 @@ pub(super) fn coordinator_address(
 /// Reads one chunk of a log, or of the archive stream (see [`ArchiveReader`]) of code or of an
 /// output. For other kinds of items, returns an empty chunk.
 pub(crate) async fn read_chunk(
-    member: &Member,
+    member: &LocalCoordinator,
     from: MemberId,
     item: &Item,
     offset: u64,
@@ -60,7 +60,7 @@ pub(crate) async fn read_chunk(
         Item::Key(_) | Item::Attempt(..) => return Ok(Chunk::default()),
         Item::Code(owner, manifest_hash) => {
             request.code_owner_id = owner.0;
-            request.code_tree = manifest_hash.to_vec().into();
+            request.code_manifest_hash = manifest_hash.to_vec().into();
         }
         Item::Output(label) => {
             request.job_id = label.job.0;
@@ -70,7 +70,7 @@ pub(crate) async fn read_chunk(
             request.name.clone_from(&label.name);
         }
         Item::Log(stream_id) => {
-            let request = ReadLogCopyRequest {
+            let request = ReadLogReplicaRequest {
                 job_id: stream_id.job.0,
                 task_index: stream_id.task,
                 attempt: stream_id.attempt.0,
@@ -83,24 +83,30 @@ pub(crate) async fn read_chunk(
                 member.peers.read_log_replica(from, &address, request).await.map_err(peer_error)?;
             let end = StreamEnd {
                 size: response.final_size,
-                is_other_stream_empty: response.other_is_empty,
+                is_other_stream_empty: response.is_other_stream_empty,
             };
             // A size of 0 means that the end is not known.
             let end = Some(end).filter(|end| end.size > 0);
             let is_found = response.found;
             let offset = response.offset;
             let data = response.data;
-            return Ok(Chunk { is_found, offset, data, tree_hash: Bytes::new(), end });
+            return Ok(Chunk { is_found, offset, data, manifest_hash: Bytes::new(), end });
         }
     }
     // This call reads code as well as outputs.
     let response = member.peers.pull_output(from, &address, request).await.map_err(peer_error)?;
-    let is_found = !response.data.is_empty() || !response.tree.is_empty();
-    Ok(Chunk { is_found, offset, data: response.data, tree_hash: response.tree, end: None })
+    let is_found = !response.data.is_empty() || !response.manifest_hash.is_empty();
+    Ok(Chunk {
+        is_found,
+        offset,
+        data: response.data,
+        manifest_hash: response.manifest_hash,
+        end: None,
+    })
 }
 
 async fn read_local_chunk(
-    member: &Member,
+    member: &LocalCoordinator,
     item: &Item,
     offset: u64,
 ) -> Result<Chunk, ReplicationError> {
@@ -118,18 +124,24 @@ async fn read_local_chunk(
             let (offset, data) = piece.unwrap_or_default();
             let end =
                 if data.is_empty() { member.log_replicas.stream_end(*stream).await } else { None };
-            return Ok(Chunk { is_found, offset, data, tree_hash: Bytes::new(), end });
+            return Ok(Chunk { is_found, offset, data, manifest_hash: Bytes::new(), end });
         }
     };
     let Some((manifest_hash, reader)) = archive else { return Ok(Chunk::default()) };
     let data = reader.read_piece(&*member.env, offset).await?;
-    Ok(Chunk { is_found: true, offset, data, tree_hash: manifest_hash.to_vec().into(), end: None })
+    Ok(Chunk {
+        is_found: true,
+        offset,
+        data,
+        manifest_hash: manifest_hash.to_vec().into(),
+        end: None,
+    })
 }
 
 /// Reads the *archive stream* of code or an output from a coordinator: the manifest, followed by
 /// the contents of the files.
 pub(super) struct ArchiveReader<'a> {
-    member: &'a Member,
+    member: &'a LocalCoordinator,
     from: MemberId,
     item: &'a Item,
     /// The last chunk that was read. It often contains the next small file too.
@@ -139,7 +151,7 @@ pub(super) struct ArchiveReader<'a> {
 /// The parsed header of an archive stream.
 pub(super) struct ArchiveHeader {
     /// The encoded manifest.
-    pub(super) file_list: Bytes,
+    pub(super) manifest_bytes: Bytes,
     /// The hash and length of each distinct file content.
     pub(super) contents: Vec<ContentId>,
     /// The byte range of each of `contents` in the stream.
@@ -147,7 +159,11 @@ pub(super) struct ArchiveHeader {
 }
 
 impl<'a> ArchiveReader<'a> {
-    pub(super) fn new(member: &'a Member, from: MemberId, item: &'a Item) -> ArchiveReader<'a> {
+    pub(super) fn new(
+        member: &'a LocalCoordinator,
+        from: MemberId,
+        item: &'a Item,
+    ) -> ArchiveReader<'a> {
         ArchiveReader { member, from, item, buffered_chunk: Chunk::default() }
     }
 
@@ -169,7 +185,7 @@ impl<'a> ArchiveReader<'a> {
         let mut offset = range.end as u64;
         let manifest_bytes = bytes.freeze().slice(range);
         let bytes_to_parse = manifest_bytes.clone();
-        let expected_hash = self.buffered_chunk.tree_hash.clone();
+        let expected_hash = self.buffered_chunk.manifest_hash.clone();
         let parse = move || {
             let is_intact = Manifest::hash_of(&bytes_to_parse)[..] == expected_hash[..];
             let manifest = Manifest::from_bytes(&bytes_to_parse).ok().filter(|_| is_intact);
@@ -182,7 +198,7 @@ impl<'a> ArchiveReader<'a> {
             ranges.push(offset..offset.saturating_add(content.len));
             offset = offset.saturating_add(content.len);
         }
-        Ok(ArchiveHeader { file_list: manifest_bytes, contents, ranges })
+        Ok(ArchiveHeader { manifest_bytes, contents, ranges })
     }
 
     /// Writes these ranges of the stream to an upload, which checks their hashes.
@@ -233,20 +249,20 @@ fn join_adjacent(ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
 /// eviction. Inventories omit these records, because one can be large. If lookups are made in
 /// ascending order of labels, each page is fetched only once.
 #[derive(Default)]
-pub(crate) struct PinCache {
+pub(crate) struct RetentionCache {
     /// The last page that was fetched from each coordinator.
     pages: BTreeMap<MemberId, Vec<EvacuatedCopy>>,
 }
 
-impl PinCache {
+impl RetentionCache {
     /// The retention record of a coordinator's copy; `None` if it has no evacuated copy with this
     /// label.
     pub(crate) async fn get_or_fetch(
         &mut self,
-        member: &Member,
+        member: &LocalCoordinator,
         from: MemberId,
         label: &CopyLabel,
-    ) -> Result<Option<EvacuationPin>, ReplicationError> {
+    ) -> Result<Option<EvacuationRetention>, ReplicationError> {
         // No output has an empty name, so this cursor sorts just before all labels of the same
         // attempt and node.
         let mut cursor = CopyLabel { name: String::new(), ..label.clone() };
@@ -270,7 +286,7 @@ impl PinCache {
 /// Fetches the page of a coordinator's evacuated copies that follows `after_label`. An empty page
 /// marks the end.
 pub(super) async fn fetch_evacuated_page(
-    member: &Member,
+    member: &LocalCoordinator,
     from: MemberId,
     after_label: Option<CopyLabel>,
 ) -> Result<Vec<EvacuatedCopy>, ReplicationError> {
@@ -278,7 +294,10 @@ pub(super) async fn fetch_evacuated_page(
         return Ok(member.output_copies.list_evacuated(after_label).await?);
     }
     let evacuated_after = minicbor::to_vec(after_label).map_err(io::Error::other)?.into();
-    let request = ReadOutputRequest { evacuated_after, ..ReadOutputRequest::default() };
+    let request = ReadOutputRequest {
+        evacuated_page_cursor: evacuated_after,
+        ..ReadOutputRequest::default()
+    };
     let response =
         member.peers.pull_output(from, &coordinator_address(member, from)?, request).await;
     let page = response.and_then(|response| {

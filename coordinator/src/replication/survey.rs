@@ -7,7 +7,7 @@ use crate::env::run_blocking;
 use crate::limits::{
     ATTEMPT_RECORDS_MAX, LOG_REPLICAS_BYTES_MAX, LOG_REPLICAS_STREAMS_MAX, REPLICATION_GRACE_MS,
 };
-use crate::member::Member;
+use crate::member::LocalCoordinator;
 use futures_util::future::join_all;
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,10 +22,10 @@ pub(crate) struct Survey {
     pub(crate) state: Arc<State>,
     /// One row for each required item (one without which jobs cannot start), and for each other
     /// item that some coordinator has. Sorted by item.
-    pub(crate) rows: Vec<Row>,
+    pub(crate) rows: Vec<SurveyedItem>,
     /// The log streams that are omitted from `rows`, because they exceed the limits of one
     /// coordinator's store.
-    pub(crate) excess_logs: Vec<Row>,
+    pub(crate) excess_logs: Vec<SurveyedItem>,
     /// The status of each coordinator.
     pub(super) sites: Sites,
     /// The inventory of this coordinator, sorted by item.
@@ -34,7 +34,7 @@ pub(crate) struct Survey {
 
 /// One item, and the coordinators that have copies of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Row {
+pub(crate) struct SurveyedItem {
     pub(crate) item: Item,
     pub(crate) usage: ItemUsage,
     /// The newest version on a reachable coordinator; see [`InventoryEntry::version`].
@@ -122,20 +122,20 @@ impl Survey {
     }
 
     /// The version of this coordinator's copy; 0 if it has none.
-    pub(super) fn local_version(&self, row: &Row) -> u64 {
+    pub(super) fn local_version(&self, row: &SurveyedItem) -> u64 {
         let search_result = self.local_entries.binary_search_by(|entry| entry.item.cmp(&row.item));
         search_result.map_or(0, |position| self.local_entries[position].version)
     }
 
-    pub(super) fn row(&self, item: &Item) -> Option<&Row> {
+    pub(super) fn row(&self, item: &Item) -> Option<&SurveyedItem> {
         self.rows.get(self.rows.binary_search_by(|row| row.item.cmp(item)).ok()?)
     }
 }
 
-impl Row {
-    pub(super) fn new(item: Item, usage: ItemUsage) -> Row {
+impl SurveyedItem {
+    pub(super) fn new(item: Item, usage: ItemUsage) -> SurveyedItem {
         let size_bytes = usage.size_bytes;
-        Row {
+        SurveyedItem {
             item,
             usage,
             version: 0,
@@ -170,7 +170,7 @@ impl Row {
 }
 
 /// Surveys all items on all coordinators.
-pub(crate) async fn survey(member: &Arc<Member>) -> Result<Survey, ReplicationError> {
+pub(crate) async fn survey(member: &Arc<LocalCoordinator>) -> Result<Survey, ReplicationError> {
     // Despite its name, this timeout applies to all slow calls between coordinators.
     let response_timeout = member.timeouts.leader_request();
     survey_with_timeout(member, Scope::All, response_timeout).await
@@ -179,7 +179,7 @@ pub(crate) async fn survey(member: &Arc<Member>) -> Result<Survey, ReplicationEr
 /// Surveys the items in `scope`. A coordinator that does not begin to respond within
 /// `response_timeout` counts as unreachable.
 pub(super) async fn survey_with_timeout(
-    member: &Arc<Member>,
+    member: &Arc<LocalCoordinator>,
     scope: Scope,
     response_timeout: Duration,
 ) -> Result<Survey, ReplicationError> {
@@ -278,9 +278,11 @@ fn build_rows(
     sites: &Sites,
     entries: &EntriesByCoordinator,
     wall_ms: u64,
-) -> Vec<Row> {
-    let keyed_row = |(item, usage): (Item, ItemUsage)| (item.clone(), Row::new(item, usage));
-    let mut rows: BTreeMap<Item, Row> = referenced_items.into_iter().map(keyed_row).collect();
+) -> Vec<SurveyedItem> {
+    let keyed_row =
+        |(item, usage): (Item, ItemUsage)| (item.clone(), SurveyedItem::new(item, usage));
+    let mut rows: BTreeMap<Item, SurveyedItem> =
+        referenced_items.into_iter().map(keyed_row).collect();
     for (id, entries) in entries {
         let is_reachable = sites.get(id).is_some_and(Site::is_reachable);
         for entry in entries.iter() {
@@ -296,7 +298,7 @@ fn build_rows(
             }
         }
     }
-    let has_any_copy = |row: &Row| {
+    let has_any_copy = |row: &SurveyedItem| {
         row.holders.len() + row.unreachable_holders.len() + row.damaged_holders.len() > 0
     };
     rows.into_values().filter(|row| row.usage.is_required || has_any_copy(row)).collect()
@@ -305,11 +307,11 @@ fn build_rows(
 /// Removes and returns the rows of `kind` that do not fit into a store with these limits. It
 /// chooses the rows that the store would evict: the oldest ones of the owners who store the most.
 fn remove_excess_rows(
-    rows: &mut Vec<Row>,
+    rows: &mut Vec<SurveyedItem>,
     kind: ItemKind,
     count_max: usize,
     bytes_max: u64,
-) -> Vec<Row> {
+) -> Vec<SurveyedItem> {
     let mut newest_first: Vec<usize> =
         (0..rows.len()).filter(|index| rows[*index].item.kind() == kind).collect();
     newest_first.sort_unstable_by_key(|index| Reverse((rows[*index].last_used_wall_ms, *index)));
@@ -407,12 +409,12 @@ mod tests {
 
     #[test]
     fn items_beyond_the_limits_of_a_store_are_not_replicated() {
-        let row = |(id, last_used_wall_ms)| Row {
+        let row = |(id, last_used_wall_ms)| SurveyedItem {
             last_used_wall_ms,
             size_bytes: 10,
-            ..Row::new(attempt(id), ItemUsage::default())
+            ..SurveyedItem::new(attempt(id), ItemUsage::default())
         };
-        let key_row = Row::new(Item::Key(1), ItemUsage::default());
+        let key_row = SurveyedItem::new(Item::Key(1), ItemUsage::default());
         let all_rows = [vec![key_row], [(1, 30), (2, 10), (3, 20)].map(row).into()].concat();
         for (count_max, bytes_max) in [(2, u64::MAX), (9, 29)] {
             let mut rows = all_rows.clone();
@@ -427,10 +429,14 @@ mod tests {
         let row = |id: u64| {
             let usage =
                 ItemUsage { owner: Some(PrincipalId(u32::from(id > 1))), ..ItemUsage::default() };
-            Row { last_used_wall_ms: id, size_bytes: 10, ..Row::new(attempt(id), usage) }
+            SurveyedItem {
+                last_used_wall_ms: id,
+                size_bytes: 10,
+                ..SurveyedItem::new(attempt(id), usage)
+            }
         };
         for (count_max, bytes_max) in [(3, u64::MAX), (9, 30)] {
-            let mut rows: Vec<Row> = (1..=5).map(row).collect();
+            let mut rows: Vec<SurveyedItem> = (1..=5).map(row).collect();
             let excess = remove_excess_rows(&mut rows, ItemKind::Attempt, count_max, bytes_max);
             assert_eq!(rows, [1, 4, 5].map(row));
             assert_eq!(excess, [2, 3].map(row));

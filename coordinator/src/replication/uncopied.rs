@@ -6,8 +6,8 @@ use super::item::Item;
 use super::survey::{Survey, survey};
 use crate::attempts::{CopyInventory, UncopiedData, UncopiedScope};
 use crate::env::run_blocking;
-use crate::limits::{SAMPLE_NODES_MAX, UNCOPIED_REQUEST_ITEMS_MAX};
-use crate::member::Member;
+use crate::limits::{QUERIED_NODES_MAX, UNCOPIED_REQUEST_ITEMS_MAX};
+use crate::member::LocalCoordinator;
 use crate::sessions::call_agent;
 use futures_util::{StreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +16,9 @@ use std::time::Duration;
 use tokio::time::timeout;
 use yard_common::id::{JobId, NodeId};
 use yard_common::state::NodeState;
-use yard_proto::internal::{UncopiedItem, UncopiedWant, agent_data, member_data};
+use yard_proto::internal::{
+    FindUncopiedRequest, UncopiedItem, agent_data_message, coordinator_data_message,
+};
 
 /// How long a node may take to answer one request.
 const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -32,19 +34,19 @@ pub(crate) struct UncopiedJobs {
 
 /// The jobs whose files would be lost with a node.
 pub(crate) async fn uncopied_on_node(
-    member: &Arc<Member>,
+    member: &Arc<LocalCoordinator>,
     node: NodeId,
 ) -> Result<UncopiedJobs, ReplicationError> {
     let survey = survey(member).await?;
     let scope = UncopiedScope { node: Some(node), includes_logs: true };
     let items = find_candidates(member, &survey, scope).await?.remove(&node).unwrap_or_default();
-    Ok(confirm_with_node(member, node, items, UncopiedData::may_have_files).await)
+    Ok(confirm_with_node(member, node, items, UncopiedData::is_expected_on_node).await)
 }
 
 /// For each node, the jobs whose outputs a backup would lack because no coordinator has a copy.
 /// Damaged copies are reported separately.
 pub(crate) async fn uncopied_outputs(
-    member: &Arc<Member>,
+    member: &Arc<LocalCoordinator>,
     survey: &Survey,
 ) -> Result<Vec<UncopiedJobs>, ReplicationError> {
     let mut confirmations = Vec::new();
@@ -55,22 +57,25 @@ pub(crate) async fn uncopied_outputs(
         // removed node, include only those for which it probably had files.
         let node_exists =
             survey.state.nodes.get(node).is_some_and(|record| record.state != NodeState::Removed);
-        let fallback_filter =
-            if node_exists { UncopiedData::may_have_files } else { UncopiedData::likely_has_files };
+        let fallback_filter = if node_exists {
+            UncopiedData::is_expected_on_node
+        } else {
+            UncopiedData::is_expected_assuming_one_writer
+        };
         confirmations.push(confirm_with_node(member, node, items, fallback_filter));
     }
-    Ok(stream::iter(confirmations).buffer_unordered(SAMPLE_NODES_MAX).collect().await)
+    Ok(stream::iter(confirmations).buffer_unordered(QUERIED_NODES_MAX).collect().await)
 }
 
 /// The jobs that probably have outputs without a copy. This queries no node.
 pub(super) async fn jobs_likely_uncopied(
-    member: &Arc<Member>,
+    member: &Arc<LocalCoordinator>,
     survey: &Survey,
 ) -> Result<BTreeSet<JobId>, ReplicationError> {
     let candidates =
         find_candidates(member, survey, UncopiedScope::default()).await?.into_values().flatten();
     Ok(candidates
-        .filter(|item| item.likely_has_files() && !item.is_damaged)
+        .filter(|item| item.is_expected_assuming_one_writer() && !item.is_damaged)
         .map(|item| item.label.job)
         .collect())
 }
@@ -78,7 +83,7 @@ pub(super) async fn jobs_likely_uncopied(
 /// Finds, for each node, the outputs and logs in the attempt history for which a survey has no
 /// intact copy.
 pub(super) async fn find_candidates(
-    member: &Arc<Member>,
+    member: &Arc<LocalCoordinator>,
     survey: &Survey,
     scope: UncopiedScope,
 ) -> Result<BTreeMap<NodeId, Vec<UncopiedData>>, ReplicationError> {
@@ -108,7 +113,7 @@ pub(super) async fn find_candidates(
 /// Returns the jobs of those `items` that the node has. If it does not respond, `fallback_filter`
 /// selects the items instead.
 async fn confirm_with_node(
-    member: &Member,
+    member: &LocalCoordinator,
     node: NodeId,
     items: Vec<UncopiedData>,
     fallback_filter: fn(&UncopiedData) -> bool,
@@ -123,7 +128,7 @@ async fn confirm_with_node(
             None => fallback_filter(item),
         };
         if is_on_node {
-            let jobs = if item.is_logs() {
+            let jobs = if item.is_log_data() {
                 &mut uncopied.jobs_with_logs
             } else {
                 &mut uncopied.jobs_with_outputs
@@ -138,7 +143,7 @@ async fn confirm_with_node(
 /// `should_copy_again`, the node also sends the files to the coordinators. Returns `None` if the
 /// node is down, does not respond, or has an agent that is too old.
 pub(super) async fn query_node(
-    member: &Member,
+    member: &LocalCoordinator,
     node: NodeId,
     items: &[UncopiedData],
     should_copy_again: bool,
@@ -153,16 +158,22 @@ pub(super) async fn query_node(
     let mut present_positions = BTreeSet::new();
     for batch_start in (0..items.len()).step_by(UNCOPIED_REQUEST_ITEMS_MAX) {
         let batch = items[batch_start..].iter().take(UNCOPIED_REQUEST_ITEMS_MAX);
-        let request = UncopiedWant {
+        let request = FindUncopiedRequest {
             items: batch.map(uncopied_item_to_proto).collect(),
             copy_again: should_copy_again,
         };
         let call = async {
-            let result = call_agent(member, node, None, member_data::What::Uncopied(request)).await;
+            let result = call_agent(
+                member,
+                node,
+                None,
+                coordinator_data_message::Payload::FindUncopied(request),
+            )
+            .await;
             let mut response = result.ok()?;
             response.next().await.ok()?
         };
-        let Ok(Some(agent_data::What::Uncopied(response))) =
+        let Ok(Some(agent_data_message::Payload::Uncopied(response))) =
             timeout(NODE_RESPONSE_TIMEOUT, call).await
         else {
             return None;

@@ -15,7 +15,7 @@ mod stored;
 pub use stored::scan_stored_files;
 
 use crate::atomic_dir::{AtomicDir, AtomicDirError};
-use crate::backup::{BackupError, BackupHead, Report, RestoreContents, RestoreSource};
+use crate::backup::{BackupError, BackupHeader, Report, RestoreContents, RestoreSource};
 use crate::data_dir::{DataDir, FIRST_INCARNATION, issue_identity, write_incarnation};
 use crate::env::Env;
 use crate::member::removed_jobs::LostJobs;
@@ -24,7 +24,7 @@ use crate::proposer::{self, DiskOptions, StartError};
 use crate::raft::{FatalError, MembershipError};
 use crate::storage::{self, MembershipConfig, Peer, Position, StorageError};
 use crate::timeouts::Timeouts;
-use crate::version::Build;
+use crate::version::BuildInfo;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -48,9 +48,9 @@ pub struct RestoreOptions {
     /// The `host:port` at which clients and agents reach the new coordinator.
     pub address: String,
     /// The version and feature level of this program.
-    pub build: Build,
+    pub build: BuildInfo,
     /// Data directories of previous coordinators, whose stored files supplement the backup.
-    pub copy_source_dirs: Vec<PathBuf>,
+    pub previous_data_dirs: Vec<PathBuf>,
     /// Whether a truncated backup is accepted.
     pub allows_truncated: bool,
 }
@@ -79,7 +79,7 @@ pub enum RestoreError {
     Backup(#[from] BackupError),
     /// The data directory, or the staging directory next to it, cannot be used.
     #[error(transparent)]
-    AtomicDir(#[from] AtomicDirError),
+    UnusableDataDir(#[from] AtomicDirError),
     /// A directory in `previous_data_dirs` does not belong to this cluster.
     #[error("{} is not the data directory of a coordinator of cluster {}", .0.display(), .1)]
     OtherCluster(PathBuf, ClusterId),
@@ -137,7 +137,7 @@ struct RestoreParams {
 }
 
 fn choose_params(
-    head: &BackupHead,
+    head: &BackupHeader,
     state: &State,
     now_wall_ms: u64,
 ) -> Result<RestoreParams, RestoreError> {
@@ -188,11 +188,12 @@ pub async fn restore(
     tls::endpoint(&options.address).map_err(RestoreError::Address)?;
     let params = choose_params(&backup.head, &backup.state, env.wall_ms())?;
     let cluster = backup.head.cluster;
-    for source_dir in &options.copy_source_dirs {
-        let identity = Identity::load(&DataDir::new(source_dir).identity);
+    for source_dir in &options.previous_data_dirs {
+        let identity = Identity::load(&DataDir::new(source_dir).identity_dir);
         // A damaged certificate is no reason to reject the directory's files.
-        let is_of_this_cluster = identity
-            .map_or(is_data_directory(source_dir), |identity| identity.peer().cluster == cluster);
+        let is_of_this_cluster = identity.map_or(is_data_directory(source_dir), |identity| {
+            identity.certificate_info().cluster == cluster
+        });
         if !is_of_this_cluster {
             return Err(RestoreError::OtherCluster(source_dir.clone(), cluster));
         }
@@ -232,7 +233,7 @@ async fn populate_data_dir(
     let first_new_job_id = bootstrap(dir, options, params, (&authority, state_bytes), env).await?;
     let source_dir =
         if let RestoreSource::Directory(source_dir) = &source { Some(source_dir) } else { None };
-    let sources = source_dir.into_iter().chain(&options.copy_source_dirs);
+    let sources = source_dir.into_iter().chain(&options.previous_data_dirs);
     let lost_jobs = LostJobs::after_restore(state.jobs.next_id()..first_new_job_id, sources);
     lost_jobs.write(staging_dir)?;
     // Restore the stored files last, so that they cannot take the disk space that the log needs.
@@ -260,10 +261,10 @@ async fn bootstrap(
     let RestoreParams { incarnation, member, snapshot_position, backup_age_ms } = params;
     authority.save(&dir.authority)?;
     let identity = issue_identity(authority, Principal::Member(member), address, env.wall_ms())?;
-    identity.save(&dir.identity)?;
+    identity.save(&dir.identity_dir)?;
     write_incarnation(dir, incarnation)?;
     let storage_identity =
-        storage::Identity { cluster: authority.trust().cluster(), incarnation, member };
+        storage::StorageIdentity { cluster: authority.trust().cluster(), incarnation, member };
     let members = MembershipConfig {
         voters: BTreeSet::from([member]),
         new_voters: None,
@@ -313,14 +314,14 @@ mod tests {
 
     const NOW_MS: u64 = 1_795_000_000_000;
 
-    fn backup_head(created_wall_ms: u64) -> BackupHead {
+    fn backup_head(created_wall_ms: u64) -> BackupHeader {
         let leader = LeaderId { term: 7, member: MemberId(3) };
-        BackupHead {
+        BackupHeader {
             cluster: ClusterId::from_u128(5),
             incarnation: Incarnation(1),
             last_applied: Position { leader, index: LogIndex(900) },
             created_wall_ms,
-            version: "0.1.0".into(),
+            program_version: "0.1.0".into(),
             feature_level: feature::INITIAL,
             coordinators: vec![(MemberId(1), "a:1".into()), (MemberId(4), "b:1".into())],
             job_count: 0,
@@ -350,7 +351,7 @@ mod tests {
             second_restore.snapshot_position.index.0 - first_restore.snapshot_position.index.0,
             1 << 20
         );
-        let later_head = BackupHead {
+        let later_head = BackupHeader {
             incarnation: second_restore.incarnation,
             last_applied: second_restore.snapshot_position,
             ..head
@@ -377,7 +378,7 @@ mod tests {
         assert!(matches!(clock_ahead, Err(RestoreError::ClockTooFarAhead)));
         let last_applied = Position { index: LogIndex(u64::MAX), ..backup_head(0).last_applied };
         let clock_ahead =
-            choose_params(&BackupHead { last_applied, ..backup_head(NOW_MS) }, &state, NOW_MS);
+            choose_params(&BackupHeader { last_applied, ..backup_head(NOW_MS) }, &state, NOW_MS);
         assert!(matches!(clock_ahead, Err(RestoreError::ClockTooFarAhead)));
     }
 }

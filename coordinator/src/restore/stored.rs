@@ -12,7 +12,7 @@ use crate::backup::{
 use crate::bundles::{self, BundleStore};
 use crate::data_dir::DataDir;
 use crate::env::Env;
-use crate::history::backup::{offline_pages, sink};
+use crate::history::backup::{database_sink, offline_database_pages};
 use crate::log_replicas::LogReplicas;
 use crate::member::removed_jobs::LostJobs;
 use std::collections::BTreeSet;
@@ -39,7 +39,7 @@ pub(super) struct Target<'a> {
     pub(super) lost_jobs: &'a LostJobs,
 }
 
-/// Fills the stores from `source`, and then from the directories in `options.copy_source_dirs`.
+/// Fills the stores from `source`, and then from the directories in `options.previous_data_dirs`.
 /// Returns the report, and the jobs that are newer than the backup and whose copies were recovered.
 pub(super) async fn restore_stored_data(
     target: &Target<'_>,
@@ -61,8 +61,8 @@ pub(super) async fn restore_stored_data(
         logs: LogReplicas::new(dir.log_replicas.clone(), Arc::clone(env)),
         restored_wall_ms: env.wall_ms(),
     });
-    receiver.database_sink = Some(sink(dir.history.clone(), &**env));
-    let mut source_dirs = options.copy_source_dirs.clone();
+    receiver.database_sink = Some(database_sink(dir.history.clone(), &**env));
+    let mut source_dirs = options.previous_data_dirs.clone();
     let source_contents = match source {
         RestoreSource::File(items) => {
             items.read_into(&mut receiver, options.allows_truncated, on_progress).await?
@@ -80,7 +80,7 @@ pub(super) async fn restore_stored_data(
         scanned_files.send_code(&mut receiver, &code_trees).await;
         let should_restore_job = |job| state.jobs.contains(job) || lost_jobs.contains(job);
         scanned_files.send_copies(&mut receiver, should_restore_job).await;
-        offline_pages(&DataDir::new(source_dir).history)
+        offline_database_pages(&DataDir::new(source_dir).history)
             .for_each(|page| receiver.receive_database_page(page));
         let path = DataDir::new(source_dir).attempts;
         match journal::read_offline(&path) {

@@ -3,7 +3,7 @@
 //! An arbiter *vouches* for a node without a lease by answering that it has no lease either, so
 //! that the node's ranks may keep running. The detector asks arbiters to promise never to vouch for
 //! certain leases again. The streams send these requests in each node's [`ArbiterTerms`] (*terms*
-//! as in a contract, not Raft terms), and collect a [`TermsAck`] once the node has persisted them.
+//! as in a contract, not Raft terms), and collect a [`ArbiterTermsAck`] once the node has persisted them.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use yard_common::id::NodeId;
 use yard_core::feature;
-use yard_core::lease::{ArbiterSetId, ArbiterTerms, NodeLease, TermsAck};
+use yard_core::lease::{ArbiterSetId, ArbiterTerms, ArbiterTermsAck, NodeLease};
 use yard_core::state::State;
 
 /// Unchanged terms are sent again after this time: an arbiter's address may have changed, and a
@@ -27,7 +27,7 @@ struct ExchangeState {
     /// For each arbiter, the leases that it must never vouch for again.
     requested_promises: BTreeMap<NodeId, Vec<NodeLease>>,
     /// The latest acknowledgment of each node, until the failure detector takes it.
-    acks: BTreeMap<NodeId, TermsAck>,
+    acks: BTreeMap<NodeId, ArbiterTermsAck>,
 }
 
 impl ArbiterExchange {
@@ -57,12 +57,12 @@ impl ArbiterExchange {
     }
 
     /// Records a node's confirmation that it has persisted its terms.
-    pub(crate) fn record_ack(&self, node: NodeId, ack: TermsAck) {
+    pub(crate) fn record_ack(&self, node: NodeId, ack: ArbiterTermsAck) {
         self.lock().acks.insert(node, ack);
     }
 
     /// Takes the acknowledgments that have arrived since the last call.
-    pub(crate) fn take_acks(&self) -> BTreeMap<NodeId, TermsAck> {
+    pub(crate) fn take_acks(&self) -> BTreeMap<NodeId, ArbiterTermsAck> {
         std::mem::take(&mut self.lock().acks)
     }
 }
@@ -84,7 +84,7 @@ struct TermsSummary {
 
 impl SentTerms {
     /// Returns the node's terms if they have changed or are due again, and records them as sent.
-    pub(super) fn take_if_due(
+    pub(super) fn next_terms_if_due(
         &mut self,
         state: &State,
         node_id: NodeId,

@@ -10,7 +10,7 @@ use super::evacuation::SentEvacuation;
 use super::report_batches::ReportBatcher;
 use super::{ResponseStream, StreamHandle};
 use crate::limits::{CONTROL_STREAM_IDLE_TIMEOUT_MS, NODE_DETAILS_BYTES_MAX};
-use crate::member::Member;
+use crate::member::LocalCoordinator;
 use crate::proposer::ProposeError;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, stream};
@@ -32,14 +32,14 @@ use yard_core::command::{
 };
 use yard_core::feature;
 use yard_core::launch;
-use yard_core::lease::{MembershipId, TermsAck};
+use yard_core::lease::{ArbiterTermsAck, MembershipId};
 use yard_core::locality::CacheEntry;
 use yard_core::state::{Node, State};
-use yard_proto::internal::agent_message::What as AgentBody;
-use yard_proto::internal::coordinator_message::What;
+use yard_proto::internal::agent_message::Payload as AgentBody;
+use yard_proto::internal::coordinator_message::Payload;
 use yard_proto::internal::{
-    AgentMessage, ArbiterTerms, CoordinatorMessage, Detail, FileServer, Goodbye, Hello,
-    MemberAddress, Pong, PoolSetup, Reported, Welcome,
+    AgentMessage, ArbiterTerms, AssignmentDetail, CoordinatorMessage, FileServerConfig, Goodbye,
+    Hello, MemberAddress, Pong, PoolSetup, ReportAck, Welcome,
 };
 use yard_proto::v1::PoolImages;
 use yard_runtime::identity::Peer;
@@ -49,7 +49,7 @@ const CLIENT_LIST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Serves the control stream of a node whose agent is authenticated.
 pub(crate) fn serve_control_stream(
-    member: Arc<Member>,
+    member: Arc<LocalCoordinator>,
     node: NodeId,
     peer: Arc<Peer>,
     inbound: Streaming<AgentMessage>,
@@ -58,7 +58,8 @@ pub(crate) fn serve_control_stream(
     let Some(handle) = handle else {
         let leader = other_leader_address(&member);
         let reason = "this coordinator is not the leader".to_string();
-        let goodbye = wrap_message(What::Goodbye(Goodbye { leader, reason, removed: false }));
+        let goodbye =
+            wrap_message(Payload::Goodbye(Goodbye { leader, reason, is_node_removed: false }));
         return Box::pin(stream::iter([Ok(goodbye)]));
     };
     let control_stream = ControlStream {
@@ -75,8 +76,8 @@ pub(crate) fn serve_control_stream(
         reported_inventory: None,
         supports_packed_gang_layout: false,
         inventory_level: feature::INITIAL,
-        pending_inventory: None,
-        inventory_update: None,
+        queued_inventory: None,
+        inventory_proposal: None,
         highest_fence: Fence::NONE,
         sent_assignments: BTreeSet::new(),
         sent_membership: None,
@@ -85,7 +86,7 @@ pub(crate) fn serve_control_stream(
         sent_default_image: String::new(),
         sent_preload_images: None,
         file_server: FileServerSync::default(),
-        sent_terms: None,
+        sent_arbiter_terms: None,
         sent_evacuation: SentEvacuation::default(),
         batches_received: 0,
         is_closed: false,
@@ -98,12 +99,12 @@ pub(crate) fn serve_control_stream(
     }))
 }
 
-fn wrap_message(body: What) -> CoordinatorMessage {
-    CoordinatorMessage { what: Some(body) }
+fn wrap_message(body: Payload) -> CoordinatorMessage {
+    CoordinatorMessage { payload: Some(body) }
 }
 
 /// The address of the leader, unless that is this coordinator.
-fn other_leader_address(member: &Member) -> Option<MemberAddress> {
+fn other_leader_address(member: &LocalCoordinator) -> Option<MemberAddress> {
     let leader = member.leader().filter(|leader| *leader != member.id)?;
     member.address_of(leader)
 }
@@ -119,7 +120,7 @@ type InventoryUpdateResult = Result<Result<Reply, Rejection>, ProposeError>;
 struct FileServerSync {
     /// Whether the agent can act as a file server.
     is_supported: bool,
-    sent_config: Option<FileServer>,
+    sent_config: Option<FileServerConfig>,
     /// The revision of the exports from which the configuration was last computed.
     revision: u64,
     /// The earliest time at which the rate limit allows the next update.
@@ -138,7 +139,7 @@ async fn sleep_until_optional(deadline: Option<Instant>) {
 
 /// The state of one control stream.
 struct ControlStream {
-    member: Arc<Member>,
+    member: Arc<LocalCoordinator>,
     node: NodeId,
     peer: Arc<Peer>,
     handle: StreamHandle,
@@ -157,9 +158,9 @@ struct ControlStream {
     /// fields.
     inventory_level: FeatureLevel,
     /// An inventory that waits for `inventory_proposal` to finish before it is proposed.
-    pending_inventory: Option<Inventory>,
+    queued_inventory: Option<Inventory>,
     /// The proposal of an inventory that is in progress.
-    inventory_update: Option<BoxFuture<'static, InventoryUpdateResult>>,
+    inventory_proposal: Option<BoxFuture<'static, InventoryUpdateResult>>,
     /// The highest fence of a desired set that was sent, or that the agent has reported.
     highest_fence: Fence,
     /// The assignments of the last desired set, whose details were sent on this stream.
@@ -175,7 +176,7 @@ struct ControlStream {
     sent_preload_images: Option<Vec<String>>,
     file_server: FileServerSync,
     /// The arbiter terms that were sent last; `None` if the agent does not support arbiters.
-    sent_terms: Option<SentTerms>,
+    sent_arbiter_terms: Option<SentTerms>,
     sent_evacuation: SentEvacuation,
     report_batcher: ReportBatcher,
     batches_received: u64,
@@ -198,10 +199,10 @@ impl ControlStream {
                 let leader = other_leader_address(&self.member);
                 let (_, state) = self.member.raft.state();
                 let is_node_removed = state.nodes.get(self.node).is_none();
-                self.send_queue.push_back(wrap_message(What::Goodbye(Goodbye {
+                self.send_queue.push_back(wrap_message(Payload::Goodbye(Goodbye {
                     leader,
                     reason,
-                    removed: is_node_removed,
+                    is_node_removed,
                 })));
                 self.is_closed = true;
             }
@@ -214,7 +215,7 @@ impl ControlStream {
             self.last_received_at + Duration::from_millis(CONTROL_STREAM_IDLE_TIMEOUT_MS);
         let has_batch_in_flight = self.report_batcher.has_in_flight();
         let update_finished = async {
-            match &mut self.inventory_update {
+            match &mut self.inventory_proposal {
                 Some(proposal) => proposal.await,
                 None => std::future::pending().await,
             }
@@ -233,17 +234,17 @@ impl ControlStream {
                     // Send the desired set before the acknowledgment, because the set shows the
                     // agent which of its reported checkpoints were refused.
                     self.send_desired_set()?;
-                    self.enqueue(What::Reported(Reported { sequence: committed_sequence.0 }));
+                    self.enqueue(Payload::ReportAck(ReportAck { sequence: committed_sequence.0 }));
                 }
                 Ok(())
             }
             outcome = update_finished => {
-                self.inventory_update = None;
+                self.inventory_proposal = None;
                 self.on_inventory_updated(outcome)
             }
             () = self.handle.wake.notified() => self.on_wake(),
             Some(call) = self.handle.data_calls_rx.recv() => {
-                self.enqueue(What::DataCall(call));
+                self.enqueue(Payload::DataCall(call));
                 Ok(())
             }
             received = self.inbound.message() => {
@@ -271,7 +272,7 @@ impl ControlStream {
         pool_lease_ms.min(self.member.leases.longest_lease().lease_ms())
     }
 
-    fn enqueue(&mut self, body: What) {
+    fn enqueue(&mut self, body: Payload) {
         self.send_queue.push_back(wrap_message(body));
     }
 
@@ -283,7 +284,7 @@ impl ControlStream {
         let node = state.nodes.get(self.node).ok_or("this node was removed")?;
         if self.agent_boot_id != Some(node.inventory.boot_id) {
             self.sync_inventory(&state, node);
-            while let Some(proposal) = self.inventory_update.take() {
+            while let Some(proposal) = self.inventory_proposal.take() {
                 self.on_inventory_updated(proposal.await)?;
             }
         }
@@ -294,14 +295,14 @@ impl ControlStream {
         if self.agent_boot_id.is_some() && !self.is_confirmed {
             self.confirm().await?;
         }
-        match message.what {
+        match message.payload {
             Some(AgentBody::Hello(hello)) => self.on_hello(&hello).await,
             Some(AgentBody::Reports(reports)) => {
                 if self.agent_boot_id.is_none() {
                     return Err("the agent sent reports before its hello".into());
                 }
                 // A working stream loses no message, so a missing batch means that it is broken.
-                let batch_number = reports.nth;
+                let batch_number = reports.batch_number;
                 let expected_number = self.batches_received + 1;
                 if batch_number != expected_number {
                     return Err(format!(
@@ -315,27 +316,27 @@ impl ControlStream {
             }
             Some(AgentBody::Ping(ping)) => {
                 let fence = Fence::from_payload(&ping.fence).map_err(|error| error.to_string())?;
-                self.on_heartbeat(ping.held_lease_id, ping.sent, fence)?;
+                self.on_hello_or_ping(ping.held_lease_id, ping.sent_batch_count, fence)?;
                 let (_, state) = self.member.raft.state();
-                self.enqueue(What::Pong(Pong { lease_ms: self.lease_ms(&state) }));
+                self.enqueue(Payload::Pong(Pong { lease_ms: self.lease_ms(&state) }));
                 self.send_evacuation(&state);
                 self.send_arbiter_terms(&state)
             }
-            Some(AgentBody::Receipt(encoded)) => {
-                let ack = TermsAck::from_payload(&encoded.payload);
+            Some(AgentBody::ArbiterTermsAck(encoded)) => {
+                let ack = ArbiterTermsAck::from_payload(&encoded.payload);
                 let ack = ack.map_err(|error| error.to_string())?;
                 self.member.sessions.arbiters.record_ack(self.node, ack);
                 Ok(())
             }
-            Some(AgentBody::Facts(report)) => {
-                let details = report.facts.unwrap_or_default();
+            Some(AgentBody::NodeDetails(report)) => {
+                let details = report.details.unwrap_or_default();
                 // Node details are informational, so oversized ones are ignored rather than fatal.
                 if node_details_encoded_len(&details) <= NODE_DETAILS_BYTES_MAX {
                     self.member.sessions.set_node_details(self.node, details);
                 }
                 Ok(())
             }
-            Some(AgentBody::Kept(encoded)) => {
+            Some(AgentBody::CacheContents(encoded)) => {
                 // The contents of the node's cache. They are only a hint for the scheduler, so an
                 // invalid message is ignored.
                 if let Ok(cache_entries) = Vec::<CacheEntry>::from_payload(&encoded.payload) {
@@ -361,9 +362,9 @@ impl ControlStream {
         let fence = Fence::from_payload(&hello.fence).map_err(|error| error.to_string())?;
         let inventory = Inventory::from_payload(&hello.inventory);
         let inventory = inventory.map_err(|error| error.to_string())?;
-        self.on_heartbeat(hello.held_lease_id, hello.sent, fence)?;
-        let relaying_coordinator = hello.through_member_id.map(MemberId);
-        self.member.sessions.set_relay(self.node, relaying_coordinator);
+        self.on_hello_or_ping(hello.held_lease_id, hello.sent_batch_count, fence)?;
+        let relaying_coordinator = hello.relay_member_id.map(MemberId);
+        self.member.sessions.set_relaying_coordinator(self.node, relaying_coordinator);
         let (_, state) = self.member.raft.state();
         let node = state.nodes.get(self.node).ok_or("this node was removed")?;
         if self.agent_boot_id.is_none() {
@@ -377,12 +378,12 @@ impl ControlStream {
                      longest_lease_ms on all coordinators"
                 );
             }
-            self.enqueue(What::Welcome(Welcome {
+            self.enqueue(Payload::Welcome(Welcome {
                 term: self.handle.leader.term,
                 member_id: self.handle.leader.member.0,
                 members: Some(members),
                 lease_ms: self.lease_ms(&state),
-                reported_sequence: node.last_report_sequence.0,
+                last_report_sequence: node.last_report_sequence.0,
                 incarnation: state.incarnation.0,
                 wall_ms: self.member.env.wall_ms(),
                 feature_level: state.feature_level.0,
@@ -395,7 +396,7 @@ impl ControlStream {
             self.send_setup(&state, node, is_new_stream)?;
             self.file_server.is_supported = inventory.capability(capability::SERVE).is_some();
             self.send_file_server_config();
-            self.sent_terms =
+            self.sent_arbiter_terms =
                 inventory.has_capability(capability::FENCING).then(SentTerms::default);
         }
         self.agent_boot_id = Some(inventory.boot_id);
@@ -406,7 +407,7 @@ impl ControlStream {
     }
 
     /// Handles the fields that hellos and pings have in common.
-    fn on_heartbeat(
+    fn on_hello_or_ping(
         &mut self,
         held_lease: Option<u64>,
         batches_sent: u64,
@@ -442,24 +443,24 @@ impl ControlStream {
             .clone()
             .map(|inventory| inventory.restricted_to_level(self.inventory_level));
         if let Some(inventory) = inventory.filter(|inventory| *node.inventory != *inventory) {
-            self.pending_inventory = Some(inventory);
+            self.queued_inventory = Some(inventory);
             self.propose_inventory();
         }
     }
 
     /// Proposes the queued inventory, unless a proposal is already in progress.
     fn propose_inventory(&mut self) {
-        if self.inventory_update.is_some() {
+        if self.inventory_proposal.is_some() {
             return;
         }
-        let Some(inventory) = self.pending_inventory.take() else { return };
+        let Some(inventory) = self.queued_inventory.take() else { return };
         let node = self.node;
         let raft = self.member.raft.clone();
         let propose = async move {
             let command = Command::Node(NodeCommand::UpdateInventory { node, inventory });
             raft.propose(Actor::Node(node), None, &command).await
         };
-        self.inventory_update = Some(propose.boxed());
+        self.inventory_proposal = Some(propose.boxed());
     }
 
     fn on_inventory_updated(&mut self, outcome: InventoryUpdateResult) -> Result<(), CloseReason> {
@@ -485,7 +486,7 @@ impl ControlStream {
         if self.sent_membership != Some(state.membership.id) {
             self.sent_membership = Some(state.membership.id);
             let members = self.member.member_addresses();
-            self.enqueue(What::Members(members));
+            self.enqueue(Payload::Members(members));
         }
         if let Some(node) = state.nodes.get(self.node) {
             let is_new_stream = false;
@@ -529,11 +530,11 @@ impl ControlStream {
                 path_checks.to_payload().map_err(|error| error.to_string())?;
             let feature_level = state.feature_level.0;
             let setup = PoolSetup {
-                looks: encoded_path_checks,
+                path_checks: encoded_path_checks,
                 feature_level,
                 ..setup_message_for_agent(pool, agent_setup_id)
             };
-            self.enqueue(What::Setup(setup));
+            self.enqueue(Payload::Setup(setup));
         }
         self.agent_setup_id = pool_setup_id;
         self.sent_path_checks = path_checks;
@@ -544,7 +545,9 @@ impl ControlStream {
             .is_some_and(|sent_images| is_new_stream || sent_images != image_references)
         {
             self.sent_preload_images = Some(image_references.to_vec());
-            self.enqueue(What::Preload(PoolImages { references: image_references.to_vec() }));
+            self.enqueue(Payload::PreloadImages(PoolImages {
+                references: image_references.to_vec(),
+            }));
         }
         Ok(())
     }
@@ -579,13 +582,13 @@ impl ControlStream {
         let (_, state) = self.member.raft.state();
         let clients = if exports.is_empty() { Vec::new() } else { launch::client_networks(&state) };
         let config =
-            FileServer { exports: exports.iter().map(ToProto::to_proto).collect(), clients };
+            FileServerConfig { exports: exports.iter().map(ToProto::to_proto).collect(), clients };
         self.file_server.revision = revision;
         self.file_server.postponed_update_at = None;
         self.file_server.next_update_allowed_at = Some(Instant::now() + CLIENT_LIST_INTERVAL);
         if self.file_server.sent_config.as_ref() != Some(&config) {
             self.file_server.sent_config = Some(config.clone());
-            self.enqueue(What::FileServer(config));
+            self.enqueue(Payload::FileServer(config));
         }
     }
 
@@ -594,21 +597,24 @@ impl ControlStream {
     /// [`super::arbiters`]).
     fn send_arbiter_terms(&mut self, state: &State) -> Result<(), CloseReason> {
         let arbiters = &self.member.sessions.arbiters;
-        if let Some(terms) =
-            self.sent_terms.as_mut().and_then(|sent| sent.take_if_due(state, self.node, arbiters))
+        if let Some(terms) = self
+            .sent_arbiter_terms
+            .as_mut()
+            .and_then(|sent| sent.next_terms_if_due(state, self.node, arbiters))
         {
             let payload = terms.to_payload().map_err(|error| error.to_string())?;
-            self.enqueue(What::Terms(ArbiterTerms { payload }));
+            self.enqueue(Payload::ArbiterTerms(ArbiterTerms { payload }));
         }
         Ok(())
     }
 
     /// Sends the evacuation request of a managed machine, if it has changed.
     fn send_evacuation(&mut self, state: &State) {
-        if let Some(request) =
-            self.agent_boot_id.and_then(|_| self.sent_evacuation.take_if_changed(state, self.node))
+        if let Some(request) = self
+            .agent_boot_id
+            .and_then(|_| self.sent_evacuation.next_request_to_send(state, self.node))
         {
-            self.enqueue(What::Evacuate(request));
+            self.enqueue(Payload::Evacuate(request));
         }
     }
 
@@ -632,16 +638,16 @@ impl ControlStream {
         let new_ids = ids.difference(&self.sent_assignments);
         let details = new_ids.filter_map(|id| self.assignment_detail(&state, *id)).collect();
         let parts = desired_set_messages(&desired, details).map_err(|error| error.to_string())?;
-        self.send_queue.extend(parts.into_iter().map(|part| wrap_message(What::Desired(part))));
+        self.send_queue.extend(parts.into_iter().map(|part| wrap_message(Payload::Desired(part))));
         self.sent_assignments = ids;
         self.highest_fence = fence;
         Ok(())
     }
 
     /// The data that the agent needs to run an assignment, such as its launch spec.
-    fn assignment_detail(&self, state: &State, id: AssignmentId) -> Option<Detail> {
+    fn assignment_detail(&self, state: &State, id: AssignmentId) -> Option<AssignmentDetail> {
         let now_ms = self.member.env.monotonic_ms();
-        self.member.sessions.details.build_detail(
+        self.member.sessions.assignment_details.detail_for(
             state,
             self.node,
             id,

@@ -1,4 +1,4 @@
-//! Builds the [`Detail`] of an assignment: the data, such as the launch spec and the gang's nodes,
+//! Builds the [`AssignmentDetail`] of an assignment: the data, such as the launch spec and the gang's nodes,
 //! that an agent needs in addition to the desired set. Caches the parts that many control streams
 //! need at the same time.
 
@@ -8,7 +8,7 @@ use yard_common::id::{AllocationId, JobId, NodeId};
 use yard_convert::detail::{GangLayout, ParsedSpec, build_detail};
 use yard_core::agent::AssignmentId;
 use yard_core::state::State;
-use yard_proto::internal::Detail;
+use yard_proto::internal::AssignmentDetail;
 
 /// The maximum number of entries in each cache.
 const CACHE_ENTRIES_MAX: usize = 64;
@@ -29,14 +29,14 @@ pub(super) struct DetailCache {
 impl DetailCache {
     /// Builds the detail of one assignment. `supports_packed_layout` is whether the agent
     /// understands the compact encoding of the gang's layout.
-    pub(super) fn build_detail(
+    pub(super) fn detail_for(
         &self,
         state: &State,
         node: NodeId,
         id: AssignmentId,
         now_ms: u64,
         supports_packed_layout: bool,
-    ) -> Option<Detail> {
+    ) -> Option<AssignmentDetail> {
         let allocation = state.allocations.get(id.allocation)?;
         let job = state.jobs.get(allocation.job)?;
         let parsed_spec = self.parsed_specs.get_or_insert_cell((allocation.job, job.revision));

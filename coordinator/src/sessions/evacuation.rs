@@ -4,7 +4,7 @@ use crate::limits::NEEDED_CHECKPOINTS_MAX;
 use std::time::Duration;
 use tokio::time::Instant;
 use yard_common::id::NodeId;
-use yard_core::provision::{Capacity, Machine, MachinePhase};
+use yard_core::provision::{CapacityType, Machine, MachinePhase};
 use yard_core::state::{State, TaskPhase};
 use yard_proto::internal::{Evacuate, NeededCheckpoint};
 
@@ -18,7 +18,11 @@ pub(super) struct SentEvacuation(Option<(Evacuate, Instant)>);
 impl SentEvacuation {
     /// Returns the current request, and records it as sent. `None` if the agent already has it, or
     /// if the node is not a managed machine.
-    pub(super) fn take_if_changed(&mut self, state: &State, node_id: NodeId) -> Option<Evacuate> {
+    pub(super) fn next_request_to_send(
+        &mut self,
+        state: &State,
+        node_id: NodeId,
+    ) -> Option<Evacuate> {
         let node = state.nodes.get(node_id)?;
         let machine = state.machine_of(node)?;
         let has_unsaved_data = machine.unsaved_data.is_some();
@@ -26,7 +30,7 @@ impl SentEvacuation {
             .then_some(machine.evacuation_number);
         // `None` means that the node must not evacuate.
         if let Some((sent_request, computed_at)) = &self.0
-            && sent_request.drain == evacuation_number
+            && sent_request.evacuation_number == evacuation_number
             && (sent_request.checkpoints.is_empty() || computed_at.elapsed() < RESCAN_INTERVAL)
         {
             return None;
@@ -34,10 +38,10 @@ impl SentEvacuation {
         let checkpoints = evacuation_number
             .map(|_| needed_checkpoints(state, node_id, machine))
             .unwrap_or_default();
-        let evacuates_after_each_attempt = machine.capacity_type == Capacity::Spot;
+        let evacuates_after_each_attempt = machine.capacity_type == CapacityType::Spot;
         let request = Evacuate {
-            drain: evacuation_number,
-            after_each_attempt: evacuates_after_each_attempt,
+            evacuation_number,
+            copy_after_each_attempt: evacuates_after_each_attempt,
             checkpoints,
         };
         let previous = self.0.replace((request.clone(), Instant::now()));
@@ -63,7 +67,7 @@ fn needed_checkpoints(state: &State, node: NodeId, machine: &Machine) -> Vec<Nee
     // The `local` driver's machines are processes on one host, whose disk outlives them.
     let provider_instance =
         state.services.get(&machine.provider).and_then(|service| service.active_instance.as_ref());
-    if provider_instance.is_some_and(|instance| &*instance.driver == "local") {
+    if provider_instance.is_some_and(|instance| &*instance.driver_or_issuer == "local") {
         return Vec::new();
     }
     let unfinished_jobs = state.jobs.iter().filter(|(_, job)| !job.state.is_terminal());
@@ -93,7 +97,7 @@ mod tests {
     const ALL_SAVED: bool = false;
 
     #[test]
-    fn machine_evacuates_only_if_idle_and_draining_or_unsaved() {
+    fn only_an_idle_machine_evacuates_when_it_drains_or_has_unsaved_data() {
         let evacuates_when_idle = |phase, has_unsaved_data| {
             let is_idle = true;
             must_evacuate(phase, has_unsaved_data, is_idle)

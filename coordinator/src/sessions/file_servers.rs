@@ -4,12 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use yard_common::id::NodeId;
-use yard_core::launch::{Export, exports_by_node};
+use yard_core::launch::{Export, file_server_exports_by_node};
 use yard_core::state::State;
 
 /// The directories that each node exports over NFS.
 #[derive(Default)]
-pub(crate) struct FileServers(Mutex<ExportTable>);
+pub(crate) struct FileServerExports(Mutex<ExportTable>);
 
 #[derive(Default)]
 struct ExportTable {
@@ -19,7 +19,7 @@ struct ExportTable {
     exports: BTreeMap<NodeId, Vec<Export>>,
 }
 
-impl FileServers {
+impl FileServerExports {
     fn lock(&self) -> MutexGuard<'_, ExportTable> {
         // Poisoning can be ignored, since no code panics while it holds the lock.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
@@ -28,7 +28,7 @@ impl FileServers {
     /// Recomputes the exports after volumes or the set of nodes have changed. Returns the nodes
     /// that had exports before or have them now; the caller must wake their control streams.
     pub(crate) fn recompute(&self, state: &State) -> BTreeSet<NodeId> {
-        let exports = exports_by_node(state);
+        let exports = file_server_exports_by_node(state);
         let mut table = self.lock();
         table.revision += 1;
         let previous_exports = std::mem::replace(&mut table.exports, exports);

@@ -7,15 +7,17 @@
 
 use super::relay::RelayError;
 use super::{AgentRequestError, ResponseStream, call_agent_streaming};
-use crate::member::Member;
+use crate::member::LocalCoordinator;
 use futures_util::{StreamExt, stream};
 use thiserror::Error;
 use tonic::{Status, Streaming};
 use yard_common::id::NodeId;
 use yard_convert::GangLinkEnds;
 use yard_core::state::State;
-use yard_proto::internal::agent_data::What;
-use yard_proto::internal::{DataErrorKind, GangWant, MemberData, RelayPiece, member_data};
+use yard_proto::internal::agent_data_message::Payload;
+use yard_proto::internal::{
+    CoordinatorDataMessage, DataErrorKind, GangLinkRequest, TunnelChunk, coordinator_data_message,
+};
 
 /// Why a link between two shims cannot be relayed.
 #[derive(Debug, Error)]
@@ -51,11 +53,11 @@ fn is_within_gang(state: &State, caller_node: NodeId, ends: &GangLinkEnds) -> bo
 
 /// Connects a shim on `caller_node` with a shim on the target node, until either side closes.
 pub(crate) async fn relay_gang_link(
-    member: &Member,
+    member: &LocalCoordinator,
     caller_node: NodeId,
     ends: &GangLinkEnds,
-    inbound: Streaming<RelayPiece>,
-) -> Result<ResponseStream<RelayPiece>, GangRelayError> {
+    inbound: Streaming<TunnelChunk>,
+) -> Result<ResponseStream<TunnelChunk>, GangRelayError> {
     let is_allowed = {
         let (_, state) = member.raft.state();
         is_within_gang(&state, caller_node, ends)
@@ -64,15 +66,17 @@ pub(crate) async fn relay_gang_link(
         return Err(GangRelayError::NotInGang);
     }
     let permit = member.relays.try_acquire(caller_node).ok_or(RelayError::TooMany)?;
-    let gang_request = GangWant {
+    let gang_request = GangLinkRequest {
         allocation_id: ends.target_assignment.allocation.0,
-        group: ends.target_assignment.group_index.into(),
+        group_index: ends.target_assignment.group_index.into(),
         node_rank: ends.caller_node_rank,
     };
-    let to_request_body = |piece: RelayPiece| member_data::What::GangPiece(piece.data);
-    let relayed_messages = inbound
-        .map(move |piece| piece.map(|piece| MemberData { what: Some(to_request_body(piece)) }));
-    let request = member_data::What::Gang(gang_request);
+    let to_request_body =
+        |piece: TunnelChunk| coordinator_data_message::Payload::GangPiece(piece.data);
+    let relayed_messages = inbound.map(move |piece| {
+        piece.map(|piece| CoordinatorDataMessage { payload: Some(to_request_body(piece)) })
+    });
+    let request = coordinator_data_message::Payload::Gang(gang_request);
     let requesting_user = None;
     let mut response = call_agent_streaming(
         member,
@@ -84,8 +88,8 @@ pub(crate) async fn relay_gang_link(
     .await?;
     // The first message has no data, and confirms that the target node runs the shim.
     match response.next().await {
-        Ok(Some(What::GangPiece(_))) => {}
-        Ok(Some(What::Error(error))) => {
+        Ok(Some(Payload::GangPiece(_))) => {}
+        Ok(Some(Payload::Error(error))) => {
             let is_missing = error.kind() == DataErrorKind::NotFound;
             let to_error =
                 if is_missing { GangRelayError::NoShim } else { GangRelayError::Refused };
@@ -100,8 +104,8 @@ pub(crate) async fn relay_gang_link(
     }
     Ok(Box::pin(stream::unfold((response, permit), |(mut response, permit)| async {
         match response.next().await {
-            Ok(Some(What::GangPiece(data))) => {
-                Some((Ok::<_, Status>(RelayPiece { data }), (response, permit)))
+            Ok(Some(Payload::GangPiece(data))) => {
+                Some((Ok::<_, Status>(TunnelChunk { data }), (response, permit)))
             }
             // The link has closed or failed. In both cases the calling agent reconnects.
             Ok(_) | Err(_) => None,

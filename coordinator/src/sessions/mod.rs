@@ -19,13 +19,13 @@ pub(crate) use control::serve_control_stream;
 pub(crate) use gang_relay::{GangRelayError, relay_gang_link};
 pub(crate) use relay::{RelayError, RelayLimiter, relay_connection};
 pub(crate) use ticket::{
-    AgentRequestError, AgentResponse, Tickets, call_agent, call_agent_for_small_response,
+    AgentRequestError, AgentResponseStream, Tickets, call_agent, call_agent_for_small_response,
     call_agent_streaming, serve_data_stream,
 };
 
 use arbiters::ArbiterExchange;
 use details::DetailCache;
-use file_servers::FileServers;
+use file_servers::FileServerExports;
 use futures_util::Stream;
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -49,9 +49,9 @@ pub(crate) struct Sessions {
     registry: Arc<Mutex<StreamRegistry>>,
     /// Caches parts of the per-assignment data, such as launch specs, that was sent to agents
     /// recently.
-    details: DetailCache,
+    assignment_details: DetailCache,
     /// The directories that nodes export to each other.
-    pub(crate) file_servers: FileServers,
+    pub(crate) file_servers: FileServerExports,
     /// The promises that are requested from arbiters, and their acknowledgments.
     pub(crate) arbiters: ArbiterExchange,
 }
@@ -191,14 +191,14 @@ impl Sessions {
     }
 
     /// Records which coordinator relays a node's stream, if any.
-    pub(crate) fn set_relay(&self, node: NodeId, coordinator: Option<MemberId>) {
+    pub(crate) fn set_relaying_coordinator(&self, node: NodeId, coordinator: Option<MemberId>) {
         if let Some(entry) = lock(&self.registry).streams.get_mut(&node) {
             entry.relaying_coordinator = coordinator;
         }
     }
 
     /// The coordinator that relays a node's stream, if any.
-    pub(crate) fn relay_of(&self, node: NodeId) -> Option<MemberId> {
+    pub(crate) fn relaying_coordinator(&self, node: NodeId) -> Option<MemberId> {
         lock(&self.registry).streams.get(&node)?.relaying_coordinator
     }
 

@@ -10,7 +10,7 @@ use super::ResponseStream;
 use crate::limits::{
     CONTROL_STREAM_IDLE_TIMEOUT_MS, RELAYS_MAX, RELAYS_PER_NODE_MAX, STREAM_QUEUE_LEN_MAX,
 };
-use crate::member::Member;
+use crate::member::LocalCoordinator;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
 use yard_common::id::{MemberId, NodeId};
-use yard_proto::internal::RelayPiece;
+use yard_proto::internal::TunnelChunk;
 use yard_runtime::tls::Tunnel;
 
 /// A relayed connection is closed after this time without data. Agents and leaders send pings
@@ -39,7 +39,7 @@ pub(crate) struct RelayLimiter(Arc<Mutex<BTreeMap<NodeId, usize>>>);
 
 /// Counts one connection toward the limits until it is dropped.
 pub(super) struct RelayPermit {
-    relays: RelayLimiter,
+    limiter: RelayLimiter,
     node: NodeId,
 }
 
@@ -76,13 +76,13 @@ impl RelayLimiter {
             return None;
         }
         counts.insert(node, node_connection_count + 1);
-        Some(RelayPermit { relays: self.clone(), node })
+        Some(RelayPermit { limiter: self.clone(), node })
     }
 }
 
 impl Drop for RelayPermit {
     fn drop(&mut self) {
-        let mut counts = self.relays.lock();
+        let mut counts = self.limiter.lock();
         match counts.get_mut(&self.node) {
             Some(count) if *count > 1 => *count -= 1,
             Some(_) | None => drop(counts.remove(&self.node)),
@@ -92,7 +92,10 @@ impl Drop for RelayPermit {
 
 /// The host and port of coordinator `target`, or of the leader if `target` is `None`. `member` is
 /// this coordinator.
-fn target_address(member: &Member, target: Option<MemberId>) -> Result<(String, u16), RelayError> {
+fn target_address(
+    member: &LocalCoordinator,
+    target: Option<MemberId>,
+) -> Result<(String, u16), RelayError> {
     let id = target.or_else(|| member.leader()).ok_or(RelayError::NoLeader)?;
     if id == member.id {
         return Err(RelayError::TargetIsSelf);
@@ -103,11 +106,11 @@ fn target_address(member: &Member, target: Option<MemberId>) -> Result<(String, 
 
 /// Opens a connection to another coordinator for a node's agent, and relays it until it closes.
 pub(crate) async fn relay_connection(
-    member: &Arc<Member>,
+    member: &Arc<LocalCoordinator>,
     node: NodeId,
     target: Option<MemberId>,
-    inbound: Streaming<RelayPiece>,
-) -> Result<ResponseStream<RelayPiece>, RelayError> {
+    inbound: Streaming<TunnelChunk>,
+) -> Result<ResponseStream<TunnelChunk>, RelayError> {
     let (host, port) = target_address(member, target)?;
     let permit = member.relays.try_acquire(node).ok_or(RelayError::TooMany)?;
     tracing::debug!(%node, host, port, "relaying a connection to another coordinator");
@@ -127,7 +130,7 @@ pub(crate) async fn relay_connection(
     });
     Ok(Box::pin(stream::unfold((outbound_rx, copy_tasks), |(mut outbound_rx, copy_tasks)| async {
         let data: Bytes = outbound_rx.recv().await?;
-        Some((Ok::<_, Status>(RelayPiece { data }), (outbound_rx, copy_tasks)))
+        Some((Ok::<_, Status>(TunnelChunk { data }), (outbound_rx, copy_tasks)))
     })))
 }
 

@@ -4,7 +4,7 @@
 //! so that a node that runs many short tasks does not wait for one disk flush per task.
 
 use crate::limits::{REPORT_BATCHES_MAX, REPORT_RANGES_MAX, UNACKNOWLEDGED_REPORTS_MAX};
-use crate::proposer::{Handle, ProposeError};
+use crate::proposer::{ProposeError, RaftHandle};
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesOrdered;
 use futures_util::{FutureExt, StreamExt};
@@ -27,14 +27,14 @@ pub(crate) enum BatchError {
     NotCommitted(ProposeError),
     /// The agent exceeded the limit on unacknowledged reports.
     #[error("more than {UNACKNOWLEDGED_REPORTS_MAX} unacknowledged reports")]
-    TooMany,
+    TooManyUnacknowledged,
 }
 
 /// The uncommitted reports of one control stream.
 pub(crate) struct ReportBatcher {
     node: NodeId,
     /// The handle through which commands are proposed.
-    raft: Handle,
+    raft: RaftHandle,
     queued: Vec<Report>,
     in_flight: FuturesOrdered<BoxFuture<'static, ProposalResult>>,
     /// The number of reports in each batch of `in_flight`, oldest first.
@@ -42,7 +42,7 @@ pub(crate) struct ReportBatcher {
 }
 
 impl ReportBatcher {
-    pub(crate) fn new(node: NodeId, raft: Handle) -> ReportBatcher {
+    pub(crate) fn new(node: NodeId, raft: RaftHandle) -> ReportBatcher {
         ReportBatcher {
             node,
             raft,
@@ -58,7 +58,7 @@ impl ReportBatcher {
         let in_flight_count: usize = self.in_flight_sizes.iter().sum();
         let unacknowledged_count = in_flight_count + self.queued.len() + reports.len();
         if unacknowledged_count as u64 > UNACKNOWLEDGED_REPORTS_MAX {
-            return Err(BatchError::TooMany);
+            return Err(BatchError::TooManyUnacknowledged);
         }
         self.queued.extend(reports);
         self.propose_queued().await;

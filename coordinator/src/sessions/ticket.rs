@@ -3,8 +3,8 @@
 //! request.
 
 use super::ResponseStream;
-use crate::limits::{TICKET_LIFETIME_MS, TICKETS_MAX, TICKETS_USER_MAX};
-use crate::member::Member;
+use crate::limits::{TICKET_LIFETIME_MS, TICKETS_MAX, TICKETS_PER_USER_MAX};
+use crate::member::LocalCoordinator;
 use crate::peers::LeaderReply;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
@@ -18,8 +18,10 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::{Status, Streaming};
 use yard_common::id::{NodeId, PrincipalId};
 use yard_common::state::NodeState;
-use yard_proto::internal::agent_data::What;
-use yard_proto::internal::{AgentData, DataCall, MemberData, member_data};
+use yard_proto::internal::agent_data_message::Payload;
+use yard_proto::internal::{
+    AgentDataMessage, CoordinatorDataMessage, DataCall, coordinator_data_message,
+};
 
 /// How long to wait for the agent's data stream before the *data call*, the message with the
 /// ticket, is sent again. A data call is lost if the agent dies, or if its control stream has
@@ -39,16 +41,16 @@ struct PendingRequest {
     /// The requesting user; `None` for the cluster's own requests.
     user: Option<PrincipalId>,
     expires_at_ms: u64,
-    request: member_data::What,
+    request: coordinator_data_message::Payload,
     /// The messages to the agent that follow the request: the rest of the response stream of the
     /// agent's RPC. The end of this stream cancels the request.
-    follow_up: ResponseStream<MemberData>,
-    response_tx: oneshot::Sender<AgentResponse>,
+    follow_up: ResponseStream<CoordinatorDataMessage>,
+    response_tx: oneshot::Sender<AgentResponseStream>,
 }
 
 /// An agent's streamed response to one request. Dropping it cancels the request.
-pub(crate) struct AgentResponse {
-    inbound: Streaming<AgentData>,
+pub(crate) struct AgentResponseStream {
+    inbound: Streaming<AgentDataMessage>,
     _cancel_on_drop: DropGuard,
 }
 
@@ -66,7 +68,7 @@ pub(crate) enum AgentRequestError {
     NoLeader,
     /// Too many requests are pending in total.
     #[error("too many pending requests to agents; try again")]
-    TooMany,
+    TooManyInTotal,
     /// This user has too many pending requests.
     #[error("you have {0} pending requests to agents, which is the per-user limit; try again")]
     TooManyForUser(usize),
@@ -74,7 +76,7 @@ pub(crate) enum AgentRequestError {
 
 impl AgentRequestError {
     /// The error for a node whose agent is not connected.
-    pub(crate) fn not_connected(coordinator: &Member, node: NodeId) -> AgentRequestError {
+    pub(crate) fn not_connected(coordinator: &LocalCoordinator, node: NodeId) -> AgentRequestError {
         let (name, state) = name_and_state(coordinator, node);
         let state_description = match state {
             NodeState::Up | NodeState::Suspect => "is unreachable",
@@ -85,7 +87,7 @@ impl AgentRequestError {
     }
 }
 
-fn name_and_state(coordinator: &Member, id: NodeId) -> (String, NodeState) {
+fn name_and_state(coordinator: &LocalCoordinator, id: NodeId) -> (String, NodeState) {
     let (_, state) = coordinator.raft.state();
     let entry = state.nodes.get(id).map(|node| (node.name.to_string(), node.state));
     entry.unwrap_or_else(|| (format!("number {id}"), NodeState::Removed))
@@ -95,19 +97,19 @@ impl Tickets {
     /// Issues a ticket, after dropping the expired and the cancelled ones.
     fn issue(
         &self,
-        coordinator: &Member,
+        coordinator: &LocalCoordinator,
         node: NodeId,
         user: Option<PrincipalId>,
-        request: member_data::What,
-        follow_up: ResponseStream<MemberData>,
-    ) -> Result<(Ticket, oneshot::Receiver<AgentResponse>), AgentRequestError> {
+        request: coordinator_data_message::Payload,
+        follow_up: ResponseStream<CoordinatorDataMessage>,
+    ) -> Result<(Ticket, oneshot::Receiver<AgentResponseStream>), AgentRequestError> {
         let mut pending_requests = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let now_ms = coordinator.env.monotonic_ms();
         pending_requests.retain(|_, pending| {
             pending.expires_at_ms > now_ms && !pending.response_tx.is_closed()
         });
         if pending_requests.len() >= TICKETS_MAX {
-            return Err(AgentRequestError::TooMany);
+            return Err(AgentRequestError::TooManyInTotal);
         }
         // Limit each user, so that requests to unresponsive agents cannot use up other users'
         // tickets.
@@ -115,7 +117,7 @@ impl Tickets {
             .values()
             .filter(|pending| user.is_some() && pending.user == user)
             .count();
-        if user_request_count >= TICKETS_USER_MAX {
+        if user_request_count >= TICKETS_PER_USER_MAX {
             return Err(AgentRequestError::TooManyForUser(user_request_count));
         }
         let high_bits = coordinator.env.random();
@@ -142,23 +144,23 @@ impl Tickets {
 /// Sends a request to a node's agent, and waits until it opens the data stream. `user` is `None`
 /// for the cluster's own requests.
 pub(crate) async fn call_agent(
-    coordinator: &Member,
+    coordinator: &LocalCoordinator,
     node: NodeId,
     user: Option<PrincipalId>,
-    request: member_data::What,
-) -> Result<AgentResponse, AgentRequestError> {
+    request: coordinator_data_message::Payload,
+) -> Result<AgentResponseStream, AgentRequestError> {
     call_agent_streaming(coordinator, node, user, request, Box::pin(stream::pending())).await
 }
 
 /// Like [`call_agent`], with further messages after the request. The end of `follow_up` cancels the
 /// request.
 pub(crate) async fn call_agent_streaming(
-    coordinator: &Member,
+    coordinator: &LocalCoordinator,
     node: NodeId,
     user: Option<PrincipalId>,
-    request: member_data::What,
-    follow_up: ResponseStream<MemberData>,
-) -> Result<AgentResponse, AgentRequestError> {
+    request: coordinator_data_message::Payload,
+    follow_up: ResponseStream<CoordinatorDataMessage>,
+) -> Result<AgentResponseStream, AgentRequestError> {
     let is_response_small = false;
     request_data_stream(coordinator, node, user, request, follow_up, is_response_small).await
 }
@@ -166,11 +168,11 @@ pub(crate) async fn call_agent_streaming(
 /// Like [`call_agent`], for a short response that the caller reads immediately. The agent may then
 /// reuse a connection, which saves a TLS handshake.
 pub(crate) async fn call_agent_for_small_response(
-    coordinator: &Member,
+    coordinator: &LocalCoordinator,
     node: NodeId,
     user: Option<PrincipalId>,
-    request: member_data::What,
-) -> Result<AgentResponse, AgentRequestError> {
+    request: coordinator_data_message::Payload,
+) -> Result<AgentResponseStream, AgentRequestError> {
     let is_response_small = true;
     request_data_stream(
         coordinator,
@@ -184,13 +186,13 @@ pub(crate) async fn call_agent_for_small_response(
 }
 
 async fn request_data_stream(
-    coordinator: &Member,
+    coordinator: &LocalCoordinator,
     node: NodeId,
     user: Option<PrincipalId>,
-    request: member_data::What,
-    follow_up: ResponseStream<MemberData>,
+    request: coordinator_data_message::Payload,
+    follow_up: ResponseStream<CoordinatorDataMessage>,
     is_response_small: bool,
-) -> Result<AgentResponse, AgentRequestError> {
+) -> Result<AgentResponseStream, AgentRequestError> {
     let (ticket, mut response_rx) =
         coordinator.tickets.issue(coordinator, node, user, request, follow_up)?;
     let call = DataCall {
@@ -198,7 +200,7 @@ async fn request_data_stream(
         address: coordinator.own_address(),
         member_id: coordinator.id.0,
         user_id: user.map(|user| user.0),
-        is_small: is_response_small,
+        has_small_response: is_response_small,
     };
     let no_data_stream_error = || {
         let (name, _) = name_and_state(coordinator, node);
@@ -226,7 +228,7 @@ async fn request_data_stream(
 /// Passes the data call to the agent's control stream, which is on the leader. Returns whether the
 /// stream accepted it.
 async fn send_data_call(
-    coordinator: &Member,
+    coordinator: &LocalCoordinator,
     node: NodeId,
     call: DataCall,
 ) -> Result<bool, AgentRequestError> {
@@ -236,7 +238,7 @@ async fn send_data_call(
     let leader = coordinator.leader().and_then(|leader| coordinator.address_of(leader));
     let leader = leader.ok_or(AgentRequestError::NoLeader)?;
     let leader_id = yard_common::id::MemberId(leader.member_id);
-    match coordinator.peers.call_agent(leader_id, &leader.address, node, call).await {
+    match coordinator.peers.relay_data_call(leader_id, &leader.address, node, call).await {
         Ok(LeaderReply::Answer(is_accepted)) => Ok(is_accepted),
         Ok(LeaderReply::NotLeader) => Err(AgentRequestError::NoLeader),
         Err(error) => {
@@ -251,16 +253,17 @@ async fn send_data_call(
 /// # Errors
 /// If the agent does not present a valid ticket in time, or the request was cancelled.
 pub(crate) async fn serve_data_stream(
-    coordinator: &Member,
+    coordinator: &LocalCoordinator,
     node: NodeId,
-    mut inbound: Streaming<AgentData>,
-) -> Result<ResponseStream<MemberData>, Status> {
+    mut inbound: Streaming<AgentDataMessage>,
+) -> Result<ResponseStream<CoordinatorDataMessage>, Status> {
     let invalid_ticket_error =
         || Status::permission_denied("the ticket is unknown, already used, or expired");
     let first_message = timeout(Duration::from_millis(TICKET_LIFETIME_MS), inbound.message()).await;
     let first_message = first_message
         .map_err(|_| Status::deadline_exceeded("timed out waiting for the ticket"))??;
-    let Some(What::Ticket(presented_ticket)) = first_message.and_then(|data| data.what) else {
+    let Some(Payload::Ticket(presented_ticket)) = first_message.and_then(|data| data.payload)
+    else {
         return Err(Status::invalid_argument("the ticket must be the first message"));
     };
     let now_ms = coordinator.env.monotonic_ms();
@@ -269,13 +272,13 @@ pub(crate) async fn serve_data_stream(
         .redeem(&presented_ticket, node, now_ms)
         .ok_or_else(invalid_ticket_error)?;
     let cancelled = CancellationToken::new();
-    let response = AgentResponse { inbound, _cancel_on_drop: cancelled.clone().drop_guard() };
+    let response = AgentResponseStream { inbound, _cancel_on_drop: cancelled.clone().drop_guard() };
     // This fails if the requester has stopped waiting.
     pending_request
         .response_tx
         .send(response)
         .map_err(|_| Status::cancelled("the request was cancelled"))?;
-    let request_message = MemberData { what: Some(pending_request.request) };
+    let request_message = CoordinatorDataMessage { payload: Some(pending_request.request) };
     let stop = coordinator.stop.clone();
     let cancelled_or_stopped = async move {
         tokio::select! {
@@ -288,24 +291,24 @@ pub(crate) async fn serve_data_stream(
     Ok(Box::pin(stream::iter([Ok(request_message)]).chain(follow_up)))
 }
 
-impl AgentResponse {
+impl AgentResponseStream {
     /// The next message of the response; `None` at its end.
     ///
     /// # Errors
     /// If the stream broke.
-    pub(crate) async fn next(&mut self) -> Result<Option<What>, Status> {
+    pub(crate) async fn next(&mut self) -> Result<Option<Payload>, Status> {
         loop {
             match self.inbound.message().await? {
-                Some(AgentData { what: Some(What::End(_)) }) => return Ok(None),
+                Some(AgentDataMessage { payload: Some(Payload::End(_)) }) => return Ok(None),
                 // The stream also ends if the agent dies, but then without an `End` message.
                 None => {
                     return Err(Status::unavailable(
                         "the agent closed the stream before the response was complete",
                     ));
                 }
-                Some(AgentData { what: Some(payload) }) => return Ok(Some(payload)),
+                Some(AgentDataMessage { payload: Some(payload) }) => return Ok(Some(payload)),
                 // Ignore a message kind of a newer version.
-                Some(AgentData { what: None }) => {}
+                Some(AgentDataMessage { payload: None }) => {}
             }
         }
     }

@@ -24,12 +24,12 @@ pub enum AtomicDirError {
     #[error("another process is creating {}", .0.display())]
     Busy(PathBuf, #[source] FileError),
     /// A file system operation failed.
-    #[error("cannot {step} {}", path.display())]
+    #[error("cannot {operation} {}", path.display())]
     Io {
         /// The path that the operation was applied to.
         path: PathBuf,
         /// The operation, as a verb for the message.
-        step: &'static str,
+        operation: &'static str,
         /// The file system's error.
         #[source]
         source: io::Error,
@@ -154,7 +154,7 @@ fn io_error_mapper(
     operation: &'static str,
 ) -> impl FnOnce(io::Error) -> AtomicDirError {
     let path = path.to_path_buf();
-    move |source| AtomicDirError::Io { path, step: operation, source }
+    move |source| AtomicDirError::Io { path, operation, source }
 }
 
 #[cfg(test)]
@@ -184,7 +184,7 @@ mod tests {
         std::fs::create_dir_all(root.path().join("full/of")).unwrap();
         assert!(matches!(check_path("full"), Err(AtomicDirError::NotEmpty(_))));
         std::fs::write(root.path().join("file"), "").unwrap();
-        assert!(matches!(check_path("file"), Err(AtomicDirError::Io { step: "read", .. })));
+        assert!(matches!(check_path("file"), Err(AtomicDirError::Io { operation: "read", .. })));
         let mount_point_result = AtomicDir::new(Path::new("/proc"), "new").unwrap().check_target();
         assert!(matches!(
             mount_point_result,

@@ -12,12 +12,12 @@ pub struct DiskSpace(Arc<Inner>);
 
 struct Inner {
     log: LogView,
-    reserve: ReserveFile,
+    reserve_file: ReserveFile,
     /// Space is low if fewer bytes than this would remain after writing a snapshot.
-    floor_bytes: u64,
+    free_bytes_min: u64,
     /// The intended size of the *reserve file*, which holds space for essential writes when the
     /// disk is full.
-    reserve_bytes: u64,
+    reserve_file_bytes: u64,
     free_bytes: AtomicU64,
     is_low: AtomicBool,
 }
@@ -35,9 +35,9 @@ impl DiskSpace {
         let is_low = AtomicBool::new(false);
         DiskSpace(Arc::new(Inner {
             log,
-            reserve: reserve_file,
-            floor_bytes: free_bytes_min,
-            reserve_bytes: reserve_file_bytes,
+            reserve_file,
+            free_bytes_min,
+            reserve_file_bytes,
             free_bytes,
             is_low,
         }))
@@ -57,7 +57,7 @@ impl DiskSpace {
     /// while space is not low. When it is low, the bytes must fit in the log's preallocated space,
     /// or in the space that the reserve file holds.
     pub fn log_has_space_for(&self, bytes: u64) -> bool {
-        let Inner { log, reserve, .. } = &*self.0;
+        let Inner { log, reserve_file: reserve, .. } = &*self.0;
         let needed_bytes =
             bytes.saturating_add(log.queued_bytes()).saturating_add(LOG_VOTE_HEADROOM_BYTES);
         !self.is_low() || needed_bytes <= log.preallocated_bytes().max(reserve.size_bytes())
@@ -71,7 +71,12 @@ impl DiskSpace {
     /// # Errors
     /// File system errors, except for a full disk.
     pub fn refresh(&self, snapshot_bytes: u64) -> Result<Option<bool>, StorageError> {
-        let Inner { reserve, floor_bytes, reserve_bytes, .. } = &*self.0;
+        let Inner {
+            reserve_file: reserve,
+            free_bytes_min: floor_bytes,
+            reserve_file_bytes: reserve_bytes,
+            ..
+        } = &*self.0;
         let mut free_bytes = reserve.disk_free_bytes()?;
         let is_reserve_ready = reserve.size_bytes() > 0 || *reserve_bytes == 0;
         let needed_bytes = floor_bytes.saturating_add(snapshot_bytes);

@@ -16,6 +16,6 @@ pub const LOG_QUEUED_WRITES_MAX: usize = 1_024;
 pub const LOG_CACHE_BYTES_MAX: usize = 32 << 20;
 /// Bytes preallocated for appends to the lease promises file. When they are used up, the file is
 /// rewritten.
-pub const PROMISES_APPEND_BYTES: u64 = 64 << 10;
+pub const PROMISES_PREALLOCATION_BYTES: u64 = 64 << 10;
 /// The size of a snapshot chunk, the unit in which snapshots are written, verified and sent.
 pub const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;

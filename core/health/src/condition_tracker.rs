@@ -366,7 +366,8 @@ fn device_conditions(
         conditions.push((ConditionKind::GpuForeign, reason));
     }
     if reading.is_dirty() {
-        let reason = format!("{} MiB in use by no visible process", reading.used_bytes >> 20);
+        let reason =
+            format!("{} MiB in use by no visible process", reading.used_memory_bytes >> 20);
         conditions.push((ConditionKind::GpuDirty, reason));
     }
     if let Some(link) = reading.degraded_link() {
@@ -561,7 +562,7 @@ mod tests {
         assert_eq!(poll_result_at(&foreign_use_readings, 4_000), "GpuForeign@0|0");
         assert_eq!(poll_result_at(&healthy_readings(), 4_001), "|");
         let mut leaked_memory = healthy_readings();
-        leaked_memory[1].used_bytes = 40 * GIB;
+        leaked_memory[1].used_memory_bytes = 40 * GIB;
         assert_eq!(poll_result_at(&leaked_memory, 5_000), "|");
         assert_eq!(poll_result_at(&leaked_memory, 13_000), "GpuDirty@1|1");
         let mut throttled_readings = healthy_readings();
@@ -602,7 +603,7 @@ mod tests {
     #[test]
     fn used_memory_is_dirty_only_on_a_discrete_gpu_that_is_known_to_have_no_processes() {
         let half_used_gpu =
-            GpuReading { used_bytes: 40 * GIB, ..GpuReading::healthy("a", 80 * GIB) };
+            GpuReading { used_memory_bytes: 40 * GIB, ..GpuReading::healthy("a", 80 * GIB) };
         assert!(half_used_gpu.is_dirty());
         assert!(!GpuReading { uses_system_memory: true, ..half_used_gpu.clone() }.is_dirty());
         assert!(!GpuReading { can_list_processes: false, ..half_used_gpu.clone() }.is_dirty());

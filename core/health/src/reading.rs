@@ -36,9 +36,9 @@ pub struct GpuReading {
     /// How the driver responded. Unless that is a success, the fields below are meaningless.
     pub response: DriverResponse,
     /// Total memory, in bytes.
-    pub memory_bytes: u64,
+    pub total_memory_bytes: u64,
     /// Memory that is in use, in bytes.
-    pub used_bytes: u64,
+    pub used_memory_bytes: u64,
     /// Whether the kernel manages the GPU's memory like system memory, as on NVIDIA Grace. The
     /// kernel then keeps pages cached after their processes have exited.
     pub uses_system_memory: bool,
@@ -72,8 +72,8 @@ impl GpuReading {
         GpuReading {
             uuid: uuid.to_string(),
             response: DriverResponse::Success,
-            memory_bytes,
-            used_bytes: 0,
+            total_memory_bytes: memory_bytes,
+            used_memory_bytes: 0,
             uses_system_memory: false,
             busy_percent: 0,
             uncorrected_error_count: 0,
@@ -94,7 +94,8 @@ impl GpuReading {
         const DRIVER_RESERVE_BYTES: u64 = 1 << 30;
         let is_usage_attributable = self.can_list_processes && !self.uses_system_memory;
         // The driver itself may use the fixed reserve plus 2% of the GPU's memory.
-        let exceeds_reserve = self.used_bytes > DRIVER_RESERVE_BYTES + self.memory_bytes / 50;
+        let exceeds_reserve =
+            self.used_memory_bytes > DRIVER_RESERVE_BYTES + self.total_memory_bytes / 50;
         is_usage_attributable && self.processes.is_empty() && exceeds_reserve
     }
 

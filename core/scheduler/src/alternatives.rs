@@ -56,7 +56,7 @@ impl Round<'_> {
         let backfill_depth = view.queues[job.queue].settings.policy().backfill_depth;
         if allowed_options.iter().any(|option| {
             self.could_start_after_growth(&request, option)
-                && self.future_machine_count(option.pool) > 0
+                && self.addable_machine_count(option.pool) > 0
         }) {
             return StartProspect::OnNewMachines;
         }
@@ -64,12 +64,12 @@ impl Round<'_> {
             return StartProspect::AfterPreemption;
         }
         let start_times_ms = allowed_options.iter().filter_map(|option| {
-            if !self.could_start_when_empty(&request, option) {
+            if !self.could_start_on_idle_cluster(&request, option) {
                 return None;
             }
             let may_get_hold = self.hold_count(option) < backfill_depth;
             let fit = if may_get_hold { self.earliest_fit(job_id, &request, option) } else { None };
-            Some(fit.map_or(u64::MAX, |fit| fit.moment.at_ms))
+            Some(fit.map_or(u64::MAX, |fit| fit.start_moment.at_ms))
         });
         start_times_ms.min().map_or(StartProspect::Never, StartProspect::AtTime)
     }

@@ -9,7 +9,7 @@
 //! An *option* ([`PoolOption`]) is one choice of pool, GPU model and zone for a task.
 
 use crate::hold::{HeldAssignment, Hold, HoldKind};
-use crate::limits::RESERVATION_ENDS_MAX;
+use crate::limits::RESERVATION_END_TRIES_MAX;
 use crate::limits::{HOLD_EXTENSION_INTERVAL_MS, HOLD_EXTENSION_NODES_MAX};
 use crate::placement_request::{PlacementRequest, PoolOption};
 use crate::round::Round;
@@ -50,8 +50,10 @@ impl Round<'_> {
         if task_count == 0 {
             return HoldOutcome::AllHeld;
         }
-        let mut viable_options: Vec<_> =
-            options.iter().filter(|option| self.could_start_when_empty(request, option)).collect();
+        let mut viable_options: Vec<_> = options
+            .iter()
+            .filter(|option| self.could_start_on_idle_cluster(request, option))
+            .collect();
         if viable_options.is_empty() {
             return match self.hold_until_pool_grows(job_id, request, options) {
                 HoldOutcome::NeverFits => self.hold_after_reservations(job_id, request, options),
@@ -74,7 +76,7 @@ impl Round<'_> {
                 }
                 Some((*option, self.earliest_fit(job_id, request, option)?))
             });
-            let earliest_choice = fits.min_by_key(|(_, fit)| fit.moment);
+            let earliest_choice = fits.min_by_key(|(_, fit)| fit.start_moment);
             let is_held = earliest_choice.is_some();
             if let Some((option, fit)) = earliest_choice {
                 self.add_hold(job_id, request, option, fit);
@@ -110,8 +112,8 @@ impl Round<'_> {
         request: &PlacementRequest<'_>,
         fit: EarliestFit,
     ) -> Hold {
-        let starts_at_ms =
-            (fit.moment.at_ms < UNKNOWN_TIME_MS).then(|| fit.moment.at_ms.max(self.now_ms));
+        let starts_at_ms = (fit.start_moment.at_ms < UNKNOWN_TIME_MS)
+            .then(|| fit.start_moment.at_ms.max(self.now_ms));
         let occupancy_ms =
             (request.release_at_ms < UNKNOWN_TIME_MS).then(|| request.release_at_ms - self.now_ms);
         let ends_at_ms =
@@ -129,7 +131,7 @@ impl Round<'_> {
         option: &PoolOption<'_>,
         fit: EarliestFit,
     ) {
-        let is_first_in_line = fit.moment > Moment::NOW && self.hold_count(option) == 0;
+        let is_first_in_line = fit.start_moment > Moment::NOW && self.hold_count(option) == 0;
         let hold = self.build_hold(job_id, request, fit);
         let extension =
             is_first_in_line.then(|| self.build_extension(&hold, request, option)).flatten();
@@ -304,7 +306,7 @@ impl Round<'_> {
         });
         let choices = growable_options.map(|option| {
             let needed_busy_node_count =
-                nodes_min.saturating_sub(self.future_machine_count(option.pool));
+                nodes_min.saturating_sub(self.addable_machine_count(option.pool));
             let nodes =
                 self.nodes_by_fit_time(request, option, group_index).take(nodes_min).enumerate();
             let nodes = nodes.take_while(|(index, (moment, _))| {
@@ -386,14 +388,17 @@ impl Round<'_> {
         let end_times_ms: BTreeSet<u64> = reservations
             .map(|(_, reservation)| reservation.window.ends_at_ms.max(self.now_ms))
             .collect();
-        end_times_ms.into_iter().take(RESERVATION_ENDS_MAX).find_map(|end_at_ms| {
+        end_times_ms.into_iter().take(RESERVATION_END_TRIES_MAX).find_map(|end_at_ms| {
             let later_request = PlacementRequest::for_shape(view, job, request.shape, end_at_ms);
             let later_request = later_request.with_required_paths(view, job);
-            if !self.could_start_when_empty(&later_request, option) {
+            if !self.could_start_on_idle_cluster(&later_request, option) {
                 return None;
             }
             let fit = self.earliest_fit(job_id, &later_request, option)?;
-            Some((end_at_ms, EarliestFit { moment: fit.moment.max(Moment::at(end_at_ms)), ..fit }))
+            Some((
+                end_at_ms,
+                EarliestFit { start_moment: fit.start_moment.max(Moment::at(end_at_ms)), ..fit },
+            ))
         })
     }
 }

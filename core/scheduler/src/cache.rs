@@ -38,7 +38,7 @@ impl Cache {
                 self.update_job_and_attempt_indexes(&old_view, view, &mut changed_nodes)
             }
             None => {
-                *self = Cache { job_classes: JobClasses::from_view(view), ..Cache::default() };
+                *self = Cache { job_classes: JobClasses::from_state(view), ..Cache::default() };
                 if has_preempting_queue(view) {
                     view.allocations.iter().for_each(|(allocation_id, _)| {
                         self.victim_index.insert(view, allocation_id)

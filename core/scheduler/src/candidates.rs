@@ -1,8 +1,8 @@
 //! Iterates over the open nodes (those that accept tasks now) of the given [`NodeKind`]s, best fit
 //! first. A kind is a set of nodes that differ only in their amounts and labels. Its nodes are
-//! sorted by [`FreeKey`]: their free GPUs, their free CPUs and their id.
+//! sorted by [`FreeResourcesKey`]: their free GPUs, their free CPUs and their id.
 
-use crate::node_index::{FreeKey, NodeKind};
+use crate::node_index::{FreeResourcesKey, NodeKind};
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use yard_common::id::NodeId;
@@ -23,7 +23,7 @@ pub(crate) struct Candidates<'s> {
 struct KindHead {
     /// Whether the node has GPUs that the job would not use.
     wastes_gpus: bool,
-    free_key: FreeKey,
+    free_key: FreeResourcesKey,
     kind_index: usize,
 }
 
@@ -41,7 +41,7 @@ impl MinimumFree {
         MinimumFree { gpu_parts: demand.gpus.parts(), cpu_milli: demand.amounts.cpu_milli }
     }
 
-    pub(crate) fn is_met_by(&self, free_key: &FreeKey) -> bool {
+    pub(crate) fn is_met_by(&self, free_key: &FreeResourcesKey) -> bool {
         self.gpu_parts <= free_key.gpu_parts && self.cpu_milli <= free_key.cpu_milli
     }
 }
@@ -53,7 +53,7 @@ impl<'s> Candidates<'s> {
         minimum_free: MinimumFree,
     ) -> Candidates<'s> {
         let mut candidates = Candidates { kinds, minimum_free, heads: BinaryHeap::new() };
-        let first_key = FreeKey {
+        let first_key = FreeResourcesKey {
             gpu_parts: minimum_free.gpu_parts,
             cpu_milli: minimum_free.cpu_milli,
             node: NodeId(0),
@@ -66,7 +66,7 @@ impl<'s> Candidates<'s> {
 
     /// Adds the head of a kind: its first node at or after `start_key` that has enough free CPU.
     /// Adds nothing if the kind has no such node.
-    fn push_next_head(&mut self, kind_index: usize, mut start_key: FreeKey) {
+    fn push_next_head(&mut self, kind_index: usize, mut start_key: FreeResourcesKey) {
         let open_nodes = &self.kinds[kind_index].open_nodes;
         while let Some((free_key, ())) = open_nodes.range(start_key..).next() {
             if free_key.cpu_milli >= self.minimum_free.cpu_milli {
@@ -77,7 +77,7 @@ impl<'s> Candidates<'s> {
                 return;
             }
             // Skip the nodes that have the same free GPUs and too little free CPU.
-            start_key = FreeKey {
+            start_key = FreeResourcesKey {
                 gpu_parts: free_key.gpu_parts,
                 cpu_milli: self.minimum_free.cpu_milli,
                 node: NodeId(0),
@@ -92,7 +92,10 @@ impl Iterator for Candidates<'_> {
     fn next(&mut self) -> Option<NodeId> {
         let Reverse(KindHead { free_key, kind_index, .. }) = self.heads.pop()?;
         if let Some(next_node_id) = free_key.node.0.checked_add(1) {
-            self.push_next_head(kind_index, FreeKey { node: NodeId(next_node_id), ..free_key });
+            self.push_next_head(
+                kind_index,
+                FreeResourcesKey { node: NodeId(next_node_id), ..free_key },
+            );
         }
         Some(free_key.node)
     }

@@ -9,7 +9,7 @@ use crate::repair::RepairShortage;
 use crate::round::WaitReason;
 use crate::{PoolWait, SchedulerInputs};
 use std::collections::BTreeMap;
-use yard_common::gpu::GpuCount;
+use yard_common::gpu::GpuQuantity;
 use yard_common::id::{AttemptNumber, JobId, NodeId, QueueId, TaskId, TaskIndex};
 use yard_common::state::TaskState;
 use yard_common::{Amounts, PendingReason};
@@ -157,7 +157,7 @@ pub struct GroupNodeCounts {
     /// The per-node request, in the first pool that the job may use.
     pub amounts: Amounts,
     /// The per-node GPU request.
-    pub gpus: GpuCount,
+    pub gpus: GpuQuantity,
     /// The number of nodes in the cluster.
     pub total_node_count: u32,
     /// The number of nodes that could run an assignment of the group if they were empty.
@@ -183,7 +183,7 @@ impl GroupNodeCounts {
     /// Whether the group requests GPUs, and no node has any.
     #[must_use]
     pub fn lacks_gpus(&self) -> bool {
-        self.gpus != GpuCount::None && self.total_node_count > 0 && self.gpu_node_count == 0
+        self.gpus != GpuQuantity::None && self.total_node_count > 0 && self.gpu_node_count == 0
     }
 }
 
@@ -281,11 +281,12 @@ pub fn explain(
 /// The nodes that a task avoids because attempts of its job failed there.
 fn avoided_nodes(job: &Job, task_index: TaskIndex, now_ms: u64) -> Option<Constraint> {
     let excluded_node = job.node_to_avoid(now_ms);
-    let nodes = job.failures.iter().flat_map(FailuresByNode::records).map(|failure| AvoidedNode {
-        node: failure.node,
-        attempt: (failure.task == task_index).then_some(failure.attempt),
-        is_excluded: excluded_node == Some(failure.node),
-    });
+    let nodes =
+        job.failures_by_node.iter().flat_map(FailuresByNode::records).map(|failure| AvoidedNode {
+            node: failure.node,
+            attempt: (failure.task == task_index).then_some(failure.attempt),
+            is_excluded: excluded_node == Some(failure.node),
+        });
     let nodes: Vec<_> = nodes.collect();
     (!nodes.is_empty()).then_some(Constraint::AvoidedNodes(nodes))
 }

@@ -1,7 +1,7 @@
 //! Whether an assignment fits a node, and which of the node's GPUs it gets.
 
 use yard_common::Amounts;
-use yard_common::gpu::{GPU_PARTS, GpuCount, GpuGrant};
+use yard_common::gpu::{GPU_PARTS, GpuGrant, GpuQuantity};
 use yard_core::fit::{Demand, FreeResources};
 use yard_core::state::Node;
 
@@ -10,13 +10,13 @@ use yard_core::state::Node;
 pub(crate) struct NodeAvailability<'r> {
     pub(crate) node: &'r Node,
     /// If set, replaces the free resources in the node's record.
-    pub(crate) available: Option<&'r FreeResources>,
+    pub(crate) free_override: Option<&'r FreeResources>,
 }
 
 impl NodeAvailability<'_> {
     /// The free fraction of one GPU, in *parts*: ten-thousandths of a GPU.
     pub(crate) fn free_parts(&self, device_index: usize) -> u16 {
-        match self.available {
+        match self.free_override {
             Some(free) => free.gpu_parts[device_index],
             None => self.node.free_parts(device_index),
         }
@@ -25,11 +25,11 @@ impl NodeAvailability<'_> {
     /// The GPUs that an assignment would get; `None` if the assignment does not fit. `model` is the
     /// gang's GPU model.
     pub(crate) fn choose_gpus(&self, demand: &Demand<'_>, model: Option<&str>) -> Option<GpuGrant> {
-        let (free_amounts, is_idle) = match self.available {
+        let (free_amounts, is_idle) = match self.free_override {
             Some(free) => (free.amounts, free.is_idle),
             None => (self.node.free_amounts(), self.node.is_idle()),
         };
-        if !demand.amounts_on(self.node).fits(&free_amounts) || demand.is_exclusive && !is_idle {
+        if !demand.amounts_on(self.node).fits_in(&free_amounts) || demand.is_exclusive && !is_idle {
             return None;
         }
         if demand.is_exclusive {
@@ -57,7 +57,7 @@ impl NodeAvailability<'_> {
             return Some(grant);
         }
         let free_devices = self
-            .accepted_devices(demand, model)
+            .matching_devices(demand, model)
             .filter(|device_index| self.free_parts(*device_index) == GPU_PARTS);
         let mut free_devices: Vec<usize> = free_devices.collect();
         free_devices.sort_by_key(|device_index| !is_preferred(*device_index));
@@ -66,7 +66,7 @@ impl NodeAvailability<'_> {
 
     /// The indexes of the healthy GPUs that match `demand` and `model`, whether or not they are
     /// free.
-    fn accepted_devices(
+    fn matching_devices(
         &self,
         demand: &Demand<'_>,
         model: Option<&str>,
@@ -91,7 +91,7 @@ impl NodeAvailability<'_> {
             return 1;
         }
         let free_amounts =
-            self.available.map_or_else(|| self.node.free_amounts(), |free| free.amounts);
+            self.free_override.map_or_else(|| self.node.free_amounts(), |free| free.amounts);
         let free_gpu_parts: u64 = self
             .node
             .grantable_devices()
@@ -103,24 +103,24 @@ impl NodeAvailability<'_> {
 
     /// Chooses the GPUs of a non-exclusive assignment; `None` if too few are free.
     fn choose_free_gpus(&self, demand: &Demand<'_>, model: Option<&str>) -> Option<GpuGrant> {
-        let mut device_indexes = self.accepted_devices(demand, model);
+        let mut device_indexes = self.matching_devices(demand, model);
         match demand.gpus.count {
-            GpuCount::None => Some(GpuGrant::NONE),
-            GpuCount::Whole(count) | GpuCount::Mig(_, count) => {
+            GpuQuantity::None => Some(GpuGrant::NONE),
+            GpuQuantity::Whole(count) | GpuQuantity::Mig(_, count) => {
                 let free_devices = device_indexes
                     .filter(|device_index| self.free_parts(*device_index) == GPU_PARTS);
                 let grant = GpuGrant::whole(free_devices.take(count.into()).collect());
                 (grant.devices.len() == u32::from(count)).then_some(grant)
             }
             // Use the fullest GPU that fits, so that fractional requests leave whole GPUs free.
-            GpuCount::Part(requested_parts) => {
+            GpuQuantity::Part(requested_parts) => {
                 let fullest_device = device_indexes
                     .by_ref()
                     .map(|device_index| (self.free_parts(device_index), device_index))
                     .filter(|(free_parts, _)| *free_parts >= requested_parts)
                     .min();
                 fullest_device
-                    .map(|(_, device_index)| GpuGrant::part(device_index, requested_parts))
+                    .map(|(_, device_index)| GpuGrant::fraction(device_index, requested_parts))
             }
         }
     }

@@ -11,7 +11,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
-use yard_common::id::{JobId, PrincipalId, QueueId, ShapeId, WorkspaceId};
+use yard_common::id::{JobId, PrincipalId, QueueId, TaskShapeId, WorkspaceId};
 use yard_common::state::TaskState;
 use yard_core::sharing::PreemptionProfile;
 use yard_core::state::{Job, QuotaSubjects, State, Timer};
@@ -29,7 +29,7 @@ pub(crate) struct LaneKey {
 /// The properties that the jobs of one class share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ClassKey {
-    pub(crate) task_shape_id: ShapeId,
+    pub(crate) task_shape_id: TaskShapeId,
     pub(crate) lane: LaneKey,
     /// A hash of the job's alternative task shapes; 0 without any. A job that has run and has
     /// spares or alternatives gets a unique value, and so a class of its own, since its next task
@@ -151,7 +151,7 @@ pub(crate) struct JobClasses {
 
 impl JobClasses {
     /// Builds the classes of all pending jobs.
-    pub(crate) fn from_view(state: &State) -> JobClasses {
+    pub(crate) fn from_state(state: &State) -> JobClasses {
         let mut jobs_by_class: BTreeMap<ClassKey, Vec<JobId>> = BTreeMap::new();
         let jobs_in_backoff = state.timers.iter().filter_map(|(_, timer)| {
             let Timer::Backoff(job_id, _) = timer else { return None };

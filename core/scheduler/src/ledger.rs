@@ -9,7 +9,7 @@
 use crate::cache::Cache;
 use crate::candidates::MinimumFree;
 use crate::hold::{HeldAssignment, Hold};
-use crate::node_index::{FreeKey, NodeKind, accepts_tasks};
+use crate::node_index::{FreeResourcesKey, NodeKind, accepts_tasks};
 use crate::node_map::NodeMap;
 use crate::timeline::{Moment, Release};
 use std::collections::BTreeSet;
@@ -35,12 +35,12 @@ pub(crate) struct NodeEntry {
     holds: Vec<NodeHold>,
     /// For each time at which a hold starts, earliest first: the resources that are available to an
     /// attempt which runs past that time.
-    available_past_holds: Vec<(u64, FreeResources)>,
+    available_by_hold_start: Vec<(u64, FreeResources)>,
     /// The node's sort key in [`NodeKind::open_nodes`]. It counts only the resources that no hold
     /// needs, which an attempt without a time limit could get.
-    unheld_key: FreeKey,
+    unheld_key: FreeResourcesKey,
     /// The sort key that counts all of `free_resources`, held or not.
-    free_key: FreeKey,
+    free_key: FreeResourcesKey,
 }
 
 /// One assignment of a hold, with the hold's period in cluster time.
@@ -59,7 +59,7 @@ pub(crate) struct Ledger<'a> {
     now_ms: u64,
     /// A copy of the cache's node kinds, whose open nodes are updated with this round's placements
     /// and holds.
-    pub(crate) kinds: Vec<NodeKind>,
+    pub(crate) node_kinds: Vec<NodeKind>,
     /// All holds, indexed by [`HoldId`]. A removed hold keeps its slot, without assignments.
     pub(crate) holds: Vec<Hold>,
     /// For each topology domain, by index: the GPU parts and the thousandths of a CPU that this
@@ -69,7 +69,7 @@ pub(crate) struct Ledger<'a> {
     entry_indexes: NodeMap<usize>,
     /// The nodes that have a **backfill gap**: free resources that are held only from a later time,
     /// so that a short job can be backfilled there. Keyed by kind index and that time.
-    backfill_gaps: BTreeSet<(usize, u64, FreeKey)>,
+    backfill_gaps: BTreeSet<(usize, u64, FreeResourcesKey)>,
     placement_count: usize,
 }
 
@@ -79,7 +79,7 @@ impl<'a> Ledger<'a> {
             view,
             cache,
             now_ms,
-            kinds: cache.node_index.kinds.clone(),
+            node_kinds: cache.node_index.kinds.clone(),
             holds: Vec::new(),
             placed_by_domain: vec![(0, 0); cache.topology.domains.len()],
             entries: Vec::new(),
@@ -109,20 +109,21 @@ impl<'a> Ledger<'a> {
 
     /// Whether nothing more can be placed: no node is open, and none has a backfill gap.
     pub(crate) fn is_exhausted(&self) -> bool {
-        self.backfill_gaps.is_empty() && self.kinds.iter().all(|kind| kind.open_nodes.is_empty())
+        self.backfill_gaps.is_empty()
+            && self.node_kinds.iter().all(|kind| kind.open_nodes.is_empty())
     }
 
     /// Whether a node accepts another allocation, regardless of its free resources.
-    pub(crate) fn is_open(&self, node_id: NodeId) -> bool {
+    pub(crate) fn accepts_allocation(&self, node_id: NodeId) -> bool {
         let Some(indexed) = self.cache.node_index.get(node_id) else { return false };
         match self.get(node_id) {
             Some(entry) => entry.remaining_allocation_count > 0,
-            None => self.kinds[indexed.kind_index].open_nodes.contains(&indexed.free_key),
+            None => self.node_kinds[indexed.kind_index].open_nodes.contains(&indexed.free_key),
         }
     }
 
     /// The kind index of a schedulable node, and the key of its currently free resources.
-    pub(crate) fn kind_and_free_key(&self, node_id: NodeId) -> Option<(usize, FreeKey)> {
+    pub(crate) fn kind_and_free_key(&self, node_id: NodeId) -> Option<(usize, FreeResourcesKey)> {
         let indexed = self.cache.node_index.get(node_id)?;
         Some((
             indexed.kind_index,
@@ -139,7 +140,7 @@ impl<'a> Ledger<'a> {
     ) -> Option<&FreeResources> {
         let entry = self.get(node_id)?;
         let last_overlapping_hold = entry
-            .available_past_holds
+            .available_by_hold_start
             .iter()
             .rfind(|(hold_starts_at_ms, _)| *hold_starts_at_ms < ends_at_ms);
         Some(last_overlapping_hold.map_or(&entry.free_resources, |(_, available)| available))
@@ -150,8 +151,8 @@ impl<'a> Ledger<'a> {
         &self,
         kind_index: usize,
         ends_at_ms: u64,
-    ) -> impl Iterator<Item = FreeKey> {
-        let min_key = FreeKey { gpu_parts: 0, cpu_milli: 0, node: NodeId(0) };
+    ) -> impl Iterator<Item = FreeResourcesKey> {
+        let min_key = FreeResourcesKey { gpu_parts: 0, cpu_milli: 0, node: NodeId(0) };
         self.backfill_gaps
             .range((kind_index, ends_at_ms, min_key)..(kind_index + 1, 0, min_key))
             .map(|(.., free_key)| *free_key)
@@ -167,7 +168,7 @@ impl<'a> Ledger<'a> {
     /// When a node's backfill gap ends, which is the start of its last hold; `None` if it has no
     /// gap.
     fn gap_ends_at_ms(&self, entry: &NodeEntry) -> Option<u64> {
-        let (hold_starts_at_ms, _) = entry.available_past_holds.last()?;
+        let (hold_starts_at_ms, _) = entry.available_by_hold_start.last()?;
         let is_gap = *hold_starts_at_ms > self.now_ms
             && entry.unheld_key != entry.free_key
             && entry.remaining_allocation_count > 0;
@@ -347,7 +348,7 @@ impl<'a> Ledger<'a> {
             .get(node_id)
             .copied()
             .unwrap_or_else(|| self.add_entry(indexed.free_key));
-        self.kinds[indexed.kind_index].open_nodes.remove(&self.entries[index].unheld_key);
+        self.node_kinds[indexed.kind_index].open_nodes.remove(&self.entries[index].unheld_key);
         if let Some(gap_ends_at_ms) = self.gap_ends_at_ms(&self.entries[index]) {
             self.backfill_gaps.remove(&(
                 indexed.kind_index,
@@ -356,17 +357,18 @@ impl<'a> Ledger<'a> {
             ));
         }
         change(&mut self.entries[index]);
-        let available_by_start = self.compute_available_past_holds(node_id, &self.entries[index]);
+        let available_by_start =
+            self.compute_available_by_hold_start(node_id, &self.entries[index]);
         let entry = &mut self.entries[index];
-        entry.free_key = FreeKey::from_resources(node_id, &entry.free_resources);
-        entry.unheld_key = available_by_start
-            .last()
-            .map_or(entry.free_key, |(_, available)| FreeKey::from_resources(node_id, available));
-        entry.available_past_holds = available_by_start;
+        entry.free_key = FreeResourcesKey::from_resources(node_id, &entry.free_resources);
+        entry.unheld_key = available_by_start.last().map_or(entry.free_key, |(_, available)| {
+            FreeResourcesKey::from_resources(node_id, available)
+        });
+        entry.available_by_hold_start = available_by_start;
         if entry.remaining_allocation_count > 0
             && (entry.holds.is_empty() || entry.unheld_key.cpu_milli > 0)
         {
-            self.kinds[indexed.kind_index].open_nodes.insert(entry.unheld_key, ());
+            self.node_kinds[indexed.kind_index].open_nodes.insert(entry.unheld_key, ());
         }
         let entry = &self.entries[index];
         self.backfill_gaps.extend(
@@ -376,7 +378,7 @@ impl<'a> Ledger<'a> {
     }
 
     /// Creates the entry of a node from the view, and returns its index.
-    fn add_entry(&mut self, free_key: FreeKey) -> usize {
+    fn add_entry(&mut self, free_key: FreeResourcesKey) -> usize {
         let node = &self.view.nodes[free_key.node];
         let index = self.entries.len();
         let allocations_max =
@@ -388,7 +390,7 @@ impl<'a> Ledger<'a> {
                 .saturating_sub(node.allocations.len() + node.leftovers.len()),
             placement_releases: Vec::new(),
             holds: Vec::new(),
-            available_past_holds: Vec::new(),
+            available_by_hold_start: Vec::new(),
             unheld_key: free_key,
             free_key,
         });
@@ -397,7 +399,7 @@ impl<'a> Ledger<'a> {
 
     /// Computes [`NodeEntry::available_by_hold_start`]. No entry exceeds the previous one, since an
     /// attempt that starts now needs its resources at all earlier times too.
-    fn compute_available_past_holds(
+    fn compute_available_by_hold_start(
         &self,
         node_id: NodeId,
         entry: &NodeEntry,

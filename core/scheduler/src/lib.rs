@@ -180,7 +180,7 @@ pub fn plan(
     round.resume_preemptions();
     round.run_repairs();
     // Here, `Done` means that every pending job has had its turn.
-    let is_complete = round.run_queues() == turn::TurnEnd::Done;
+    let is_complete = round.run_pending_job_turns() == turn::TurnEnd::Done;
     if is_complete {
         round.add_nodes_to_running_attempts();
     }

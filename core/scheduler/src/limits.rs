@@ -33,4 +33,4 @@ pub(crate) const LOCALITY_CANDIDATES_MAX: usize = 64;
 // --- Reservations ----------------------------------------------------------------------------
 
 /// If reservations block a task, up to this many of their end times are tried as its start time.
-pub(crate) const RESERVATION_ENDS_MAX: usize = 8;
+pub(crate) const RESERVATION_END_TRIES_MAX: usize = 8;

@@ -62,7 +62,7 @@ pub enum ViolationKind {
     /// assignments are not sorted by group, or name an unknown group.
     InvalidGroup(u8),
     /// The gang spans two pools, zones, topology domains or GPU models.
-    SpansDomains,
+    HeterogeneousGang,
     /// A node cannot take its assignment.
     Unfit(NodeId, Unfit),
     /// On the given node, the job takes resources that are held for the given job, which has a
@@ -75,9 +75,9 @@ pub enum ViolationKind {
     /// waiting for it.
     TakesClaimedQuota(QuotaKey, JobId),
     /// The job holds nodes, but later jobs use the quota that it needs to start there.
-    LosesQuota(QuotaExcess),
+    QuotaTakenByLaterJobs(QuotaExcess),
     /// The job waits although it would fit.
-    PassedOver,
+    WaitsAlthoughItFits,
     /// The job copies data that is cached on this node, although the node is in use anyway and the
     /// job fits there.
     AvoidableCopy(NodeId),
@@ -112,7 +112,7 @@ pub fn lint(
             .report(first_excess_placement.job, ViolationKind::TooManyPlacements(placements.len()));
     }
     let ordered_jobs = linter.pending_jobs_in_order();
-    linter.positions =
+    linter.precedence_positions =
         ordered_jobs.iter().enumerate().map(|(position, job)| (*job, position)).collect();
     if !linter.has_fixed_order(&ordered_jobs) {
         linter.check_in_plan_order(result, &ordered_jobs);
@@ -183,7 +183,7 @@ struct Linter<'a> {
     withheld: &'a WithheldResources,
     placements: &'a [Placement],
     /// Each job's position in the order of precedence.
-    positions: BTreeMap<JobId, usize>,
+    precedence_positions: BTreeMap<JobId, usize>,
     /// The nodes that checked placements use.
     usage_by_node: BTreeMap<NodeId, NodeUsage>,
     /// The quotas, with the usage of the checked placements.
@@ -225,7 +225,7 @@ impl<'a> Linter<'a> {
             inputs,
             withheld: &result.withheld,
             placements: &result.plan.placements,
-            positions: BTreeMap::new(),
+            precedence_positions: BTreeMap::new(),
             usage_by_node: BTreeMap::new(),
             quotas: view.quota_table.clone(),
             jobs_with_holds: Vec::new(),
@@ -265,8 +265,8 @@ impl<'a> Linter<'a> {
     }
 
     /// Whether `first` has a higher precedence than `second`.
-    fn is_before(&self, first: JobId, second: JobId) -> bool {
-        self.positions.get(&first) < self.positions.get(&second)
+    fn has_precedence_over(&self, first: JobId, second: JobId) -> bool {
+        self.precedence_positions.get(&first) < self.precedence_positions.get(&second)
     }
 
     fn task_shape(&self, job: &Job) -> &'a TaskShape {
@@ -380,7 +380,7 @@ impl<'a> Linter<'a> {
         }
         node_usage.new_allocation_count += usize::from(is_first_on_node);
         let allocation = self.view.allocations.next_id();
-        let moment = Moment::of_allocation_end(self.release_at_ms(job), allocation);
+        let moment = Moment::of_allocation_end(self.latest_release_at_ms(job), allocation);
         let amounts = demand.amounts_on(node);
         node_usage.placement_releases.push(Release {
             moment,
@@ -475,7 +475,7 @@ impl<'a> Linter<'a> {
         let spans_zones =
             zones.len() > 1 && pools.iter().any(|pool| needs_one_zone(view, *pool, shape));
         if pools.len() > 1 || models.len() > 1 || domains.len() > 1 || spans_zones {
-            self.report(placement.job, ViolationKind::SpansDomains);
+            self.report(placement.job, ViolationKind::HeterogeneousGang);
         }
         let is_sorted = placement.assignments.is_sorted_by_key(|assignment| assignment.group_index);
         if !is_sorted

@@ -12,11 +12,11 @@
 //! lookups.
 //!
 //! An *option* is a pool, zone and GPU model that a gang could use. A node *kind* is a set of nodes
-//! with the same pool, zone and GPUs. A [`FreeKey`] sorts nodes by their free resources, least
+//! with the same pool, zone and GPUs. A [`FreeResourcesKey`] sorts nodes by their free resources, least
 //! first.
 
 use crate::limits::{LOCALITY_CANDIDATES_MAX, SLOW_COPY_BYTES_MIN};
-use crate::node_index::FreeKey;
+use crate::node_index::FreeResourcesKey;
 use crate::placement_request::{PlacementRequest, PoolOption, PoolOptions};
 use crate::round::Round;
 use std::cmp::Reverse;
@@ -165,8 +165,8 @@ impl Round<'_> {
         else {
             return false;
         };
-        let kinds = &self.ledger.kinds;
-        let free_amounts = |free_key: FreeKey| (free_key.gpu_parts, free_key.cpu_milli);
+        let kinds = &self.ledger.node_kinds;
+        let free_amounts = |free_key: FreeResourcesKey| (free_key.gpu_parts, free_key.cpu_milli);
         let wastes_gpus = !uses_gpus
             && !kinds[kind_index].gpus.is_empty()
             && kinds[best_fit_kind_index].gpus.is_empty();
@@ -175,8 +175,9 @@ impl Round<'_> {
         if !wastes_gpus && !wastes_idle_node {
             return true;
         }
-        let equally_free_nodes =
-            || kinds[kind_index].open_nodes.range(FreeKey { node: NodeId(0), ..free_key }..);
+        let equally_free_nodes = || {
+            kinds[kind_index].open_nodes.range(FreeResourcesKey { node: NodeId(0), ..free_key }..)
+        };
         // At least one equally free node must remain after this one and the gang's other nodes are
         // taken.
         saved_bytes >= SLOW_COPY_BYTES_MIN

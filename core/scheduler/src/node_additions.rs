@@ -55,7 +55,7 @@ impl Round<'_> {
         group_assignments
             .find_map(|assignment| self.cache.node_index.get(assignment.node))
             .is_some_and(|indexed_node| {
-                let node_kind = &self.ledger.kinds[indexed_node.kind_index];
+                let node_kind = &self.ledger.node_kinds[indexed_node.kind_index];
                 let demand = &option.demands[usize::from(group_index)];
                 option.includes(node_kind)
                     && node_kind.has_gpus(demand, option.gpu_model.as_deref())
@@ -98,7 +98,8 @@ impl Round<'_> {
             ..base_request
         };
         // Quotas are ignored here, and checked once the nodes are chosen.
-        let mut options = request.pool_options(view, &self.ledger.kinds, &QuotaTable::default());
+        let mut options =
+            request.pool_options(view, &self.ledger.node_kinds, &QuotaTable::default());
         options.allowed.retain(|option| self.option_matches_attempt(allocation, option));
         let Some(mut gang) = self.choose_gang(&request, &mut options) else { return };
         let can_all_join = gang

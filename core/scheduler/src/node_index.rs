@@ -7,7 +7,7 @@
 use crate::node_map::NodeMap;
 use crate::zones::{Zone, zone_of};
 use yard_common::Amounts;
-use yard_common::gpu::{GpuCount, GpuDevice};
+use yard_common::gpu::{GpuDevice, GpuQuantity};
 use yard_common::id::{NodeId, PoolId};
 use yard_common::limits::NODE_ASSIGNMENTS_MAX;
 use yard_common::state::NodeState;
@@ -19,7 +19,7 @@ use yard_core::table::OrderedMap;
 /// A sort key made of a node's free resources. The fullest node sorts first, so the first fit is
 /// the best fit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct FreeKey {
+pub(crate) struct FreeResourcesKey {
     /// The free parts of healthy GPUs, in ten-thousandths of a GPU.
     pub(crate) gpu_parts: u64,
     /// The free CPUs, in thousandths.
@@ -28,17 +28,17 @@ pub(crate) struct FreeKey {
     pub(crate) node: NodeId,
 }
 
-impl FreeKey {
-    pub(crate) fn from_resources(node_id: NodeId, free: &FreeResources) -> FreeKey {
+impl FreeResourcesKey {
+    pub(crate) fn from_resources(node_id: NodeId, free: &FreeResources) -> FreeResourcesKey {
         let gpu_parts = free.gpu_parts.iter().copied().map(u64::from).sum();
-        FreeKey { gpu_parts, cpu_milli: free.amounts.cpu_milli, node: node_id }
+        FreeResourcesKey { gpu_parts, cpu_milli: free.amounts.cpu_milli, node: node_id }
     }
 
     /// The key of a node according to the view.
-    pub(crate) fn from_node(node_id: NodeId, node: &Node) -> FreeKey {
+    pub(crate) fn from_node(node_id: NodeId, node: &Node) -> FreeResourcesKey {
         let free_parts = (0..node.inventory.devices.len())
             .map(|device_index| u64::from(node.free_parts(device_index)));
-        FreeKey {
+        FreeResourcesKey {
             gpu_parts: free_parts.sum(),
             cpu_milli: node.free_amounts().cpu_milli,
             node: node_id,
@@ -59,12 +59,12 @@ pub(crate) struct NodeKind {
     /// The healthy GPUs, without their UUIDs.
     pub(crate) gpus: Vec<GpuDevice>,
     /// `gpus`, run-length encoded: each sequence of equal devices, with its length.
-    pub(crate) gpus_by_type: Vec<(GpuDevice, usize)>,
+    pub(crate) gpu_type_counts: Vec<(GpuDevice, usize)>,
     /// The **schedulable** nodes: those that accept tasks now, or are expected to within minutes.
     pub(crate) schedulable_nodes: OrderedMap<NodeId, ()>,
     /// The **open** nodes: those that accept tasks now. Sorted by their free resources; the
     /// ledger's copy also subtracts held resources.
-    pub(crate) open_nodes: OrderedMap<FreeKey, ()>,
+    pub(crate) open_nodes: OrderedMap<FreeResourcesKey, ()>,
 }
 
 impl NodeKind {
@@ -75,9 +75,9 @@ impl NodeKind {
             return false;
         }
         let requested_count = match demand.gpus.count {
-            GpuCount::None => return true,
-            GpuCount::Whole(count) | GpuCount::Mig(_, count) => usize::from(count),
-            GpuCount::Part(_) => 1,
+            GpuQuantity::None => return true,
+            GpuQuantity::Whole(count) | GpuQuantity::Mig(_, count) => usize::from(count),
+            GpuQuantity::Part(_) => 1,
         };
         let is_accepted = |(device, _): &(&GpuDevice, usize)| {
             demand.gpus.accepts(device) && model.is_none_or(|model| model == device.model)
@@ -88,12 +88,12 @@ impl NodeKind {
 
     /// Each sequence of equal GPUs, with its length.
     pub(crate) fn gpu_types_with_counts(&self) -> impl Iterator<Item = (&GpuDevice, usize)> {
-        self.gpus_by_type.iter().map(|(device, count)| (device, *count))
+        self.gpu_type_counts.iter().map(|(device, count)| (device, *count))
     }
 
     /// Whether no drain begins before `ends_at_ms`. `None` stands for an attempt without a time
     /// limit.
-    pub(crate) fn is_undrained_until(&self, ends_at_ms: Option<u64>) -> bool {
+    pub(crate) fn has_no_drain_before(&self, ends_at_ms: Option<u64>) -> bool {
         match (self.drain_at_ms, ends_at_ms) {
             (None, _) => true,
             (Some(drain_at_ms), Some(ends_at_ms)) => ends_at_ms <= drain_at_ms,
@@ -130,7 +130,7 @@ fn is_same_gpu_type(first: &GpuDevice, second: &GpuDevice) -> bool {
 pub(crate) struct IndexedNode {
     /// The node's kind, as an index into [`NodeIndex::kinds`].
     pub(crate) kind_index: usize,
-    pub(crate) free_key: FreeKey,
+    pub(crate) free_key: FreeResourcesKey,
     /// Free CPU, memory and disk. Copied here, since reading the record of every node is slow.
     pub(crate) free_amounts: Amounts,
 }
@@ -161,7 +161,7 @@ impl NodeIndex {
             let reservation_windows =
                 view.reservations_of(node_id).map(|reservation| reservation.window).collect();
             let kind_index = self.find_or_add_kind(node, zone_of(view, node), reservation_windows);
-            let free_key = FreeKey::from_node(node_id, node);
+            let free_key = FreeResourcesKey::from_node(node_id, node);
             let entry = IndexedNode { kind_index, free_key, free_amounts: node.free_amounts() };
             let kind = &mut self.kinds[kind_index];
             kind.schedulable_nodes.insert(node_id, ());
@@ -193,7 +193,7 @@ impl NodeIndex {
             zone,
             drain_at_ms: node.drain_at_ms(),
             reservation_windows,
-            gpus_by_type: gpus
+            gpu_type_counts: gpus
                 .chunk_by(is_same_gpu_type)
                 .map(|equal_gpus| (equal_gpus[0].clone(), equal_gpus.len()))
                 .collect(),

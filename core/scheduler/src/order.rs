@@ -123,7 +123,7 @@ impl FamilyRemainder {
 
 /// Yields the turns of the pending jobs of all queues that start tasks.
 pub(crate) struct TurnOrder<'a> {
-    view: &'a State,
+    state: &'a State,
     classes: &'a JobClasses,
     lanes: Vec<Lane<'a>>,
     /// Lane indexes by precedence. Placements can only lower a lane's precedence, so an outdated
@@ -164,7 +164,7 @@ impl<'a> TurnOrder<'a> {
         let guaranteed_keys =
             state.sharing.entitlements.iter().map(|(id, _)| QuotaKey::Workspace(*id));
         let mut turn_order = TurnOrder {
-            view: state,
+            state,
             classes,
             lanes: Vec::new(),
             ranking: BinaryHeap::new(),
@@ -173,7 +173,9 @@ impl<'a> TurnOrder<'a> {
             family_remainder: None,
             promoted_users: BTreeSet::new(),
             fair_share_usage: BTreeMap::new(),
-            guarantee_usage: guaranteed_keys.map(|key| (key, state.quota_table.get(key))).collect(),
+            guarantee_usage: guaranteed_keys
+                .map(|key| (key, state.quota_table.usage(key)))
+                .collect(),
             next_promotion_at_ms: None,
         };
         let explained_job = explained_job.map(|id| (id, ClassKey::for_job(id, &state.jobs[id])));
@@ -188,7 +190,7 @@ impl<'a> TurnOrder<'a> {
                 turn_order
                     .fair_share_usage
                     .entry(account)
-                    .or_insert_with(|| state.sharing.usage(account, now_ms));
+                    .or_insert_with(|| state.sharing.usage_score(account, now_ms));
             }
             let explained_in_lane = explained_job.iter().filter(|(_, class)| class.lane == *key);
             let added_turns = explained_in_lane.map(|&(id, class)| {
@@ -219,10 +221,10 @@ impl<'a> TurnOrder<'a> {
         heads: &BTreeMap<LanePosition, FamilyHead>,
         now_ms: u64,
     ) {
-        let period_ms = self.view.queues[lane.queue].settings.policy().effective_aging_ms();
+        let period_ms = self.state.queues[lane.queue].settings.policy().effective_aging_ms();
         let Some(period_ms) = period_ms.filter(|_| !mutant!("never_promoted")) else { return };
-        let last_promoted_at_ms = self.view.sharing.account(user_account(lane)).promoted_at_ms;
-        let state = self.view;
+        let last_promoted_at_ms = self.state.sharing.account(user_account(lane)).promoted_at_ms;
+        let state = self.state;
         let classes = self.classes;
         let due_at_ms = |job_id: JobId| {
             state.jobs[job_id].submitted_at.cluster_ms.max(last_promoted_at_ms) + period_ms
@@ -263,7 +265,7 @@ impl<'a> TurnOrder<'a> {
         let precedence = Precedence {
             tier,
             job_priority: Reverse(0),
-            ..Precedence::without_policies(self.view, job_id)
+            ..Precedence::without_policies(self.state, job_id)
         };
         let (_, remainder) = self.extra_turns.entry(precedence).or_insert((class, None));
         *remainder = remainder.or(new_remainder);
@@ -322,7 +324,7 @@ impl<'a> TurnOrder<'a> {
     fn lane_precedence(&self, lane_index: usize) -> Option<Precedence> {
         let (&(priority, job_id), _) = self.lanes[lane_index].peek()?;
         let Lane { key, uses_fair_share, .. } = self.lanes[lane_index];
-        let entitlement = self.view.sharing.entitlement(key.workspace);
+        let entitlement = self.state.sharing.entitlement(key.workspace);
         // The tier is `Guaranteed` if any of the guarantee is unused, that is, if it covers the
         // current usage plus the smallest possible amount.
         let amounts = Amounts { cpu_milli: 1, ..Amounts::ZERO };
@@ -334,7 +336,7 @@ impl<'a> TurnOrder<'a> {
         let [workspace_usage, user_usage] = fair_share_accounts(&key)
             .map(|account| if uses_fair_share { self.fair_share_usage[&account] } else { 0 });
         Some(Precedence {
-            queue_priority: Reverse(self.view.queues[key.queue].settings.priority),
+            queue_priority: Reverse(self.state.queues[key.queue].settings.priority),
             tier: if is_guaranteed { Tier::Guaranteed } else { Tier::Normal },
             job_priority: if mutant!("priority_ignored") { Reverse(0) } else { priority },
             workspace_usage: workspace_usage.saturating_mul(USAGE_SCALE)

@@ -14,11 +14,11 @@ use crate::zones::{self, Zone};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use yard_common::Amounts;
-use yard_common::gpu::GpuCount;
+use yard_common::gpu::GpuQuantity;
 use yard_common::id::{NodeId, PoolId};
 use yard_core::fit::{self, Demand};
 use yard_core::job::TaskShape;
-use yard_core::provision::{Capacity, CapacityOrder};
+use yard_core::provision::{CapacityOrder, CapacityType};
 use yard_core::sharing::ReservationWindow;
 use yard_core::state::{
     FailuresByNode, Job, Node, QuotaExcess, QuotaSubjects, QuotaTable, QuotaUsage, State,
@@ -68,7 +68,7 @@ pub(crate) struct PlacementRequest<'a> {
     pub(crate) nodes_lacking_paths: Vec<&'a str>,
     /// Whether a recent attempt of the job did not find a required directory or program on its
     /// node. Always false in a cluster without managed pools.
-    pub(crate) has_missed_path: bool,
+    pub(crate) recent_attempt_lacked_path: bool,
     /// The nodes that have cached the job's data.
     pub(crate) locality_savings: LocalitySavings,
     /// Nodes that are tried first, such as a repair's surviving nodes, each with a group index.
@@ -155,7 +155,7 @@ impl<'a> PlacementRequest<'a> {
             avoided_nodes: Vec::new(),
             failing_node_name: None,
             nodes_lacking_paths: Vec::new(),
-            has_missed_path: false,
+            recent_attempt_lacked_path: false,
             locality_savings: LocalitySavings::default(),
             preferred_nodes: Vec::new(),
             repair_survivors: None,
@@ -172,7 +172,7 @@ impl<'a> PlacementRequest<'a> {
         job: &Job,
     ) -> PlacementRequest<'a> {
         let request = self.with_required_paths(view, job);
-        let Some(failures) = &job.failures else { return request };
+        let Some(failures) = &job.failures_by_node else { return request };
         let failing_node = job.node_to_avoid(now_ms).and_then(|id| view.nodes.get(id));
         let avoided_nodes = failures.records().iter().map(|failure| failure.node).collect();
         PlacementRequest {
@@ -188,7 +188,11 @@ impl<'a> PlacementRequest<'a> {
         let node_names =
             lacking_nodes.iter().filter_map(|(id, _)| Some(&*view.nodes.get(*id)?.name));
         let has_missed_path = !view.managed_pools.is_empty() && recently_missed_a_path(job);
-        PlacementRequest { nodes_lacking_paths: node_names.collect(), has_missed_path, ..self }
+        PlacementRequest {
+            nodes_lacking_paths: node_names.collect(),
+            recent_attempt_lacked_path: has_missed_path,
+            ..self
+        }
     }
 
     /// Whether the node selector and the job's exclusions allow a node of a permitted pool.
@@ -233,7 +237,7 @@ impl<'a> PlacementRequest<'a> {
             )
         };
         option.includes(kind)
-            && kind.is_undrained_until(self.time_limit_at_ms)
+            && kind.has_no_drain_before(self.time_limit_at_ms)
             && !kind.reservation_windows.iter().any(excludes_job)
     }
 
@@ -281,7 +285,7 @@ impl<'a> PlacementRequest<'a> {
     /// that order. `None` stands for nodes without GPUs.
     fn allowed_gpu_models(&self, kinds: &[NodeKind]) -> Vec<Option<String>> {
         let gpu_groups =
-            self.shape.groups.iter().filter(|group| group.gpus.count != GpuCount::None);
+            self.shape.groups.iter().filter(|group| group.gpus.count != GpuQuantity::None);
         let model_lists: Vec<&[String]> =
             gpu_groups.map(|group| group.gpus.models.as_slice()).collect();
         if model_lists.is_empty() && !self.shape.is_exclusive {
@@ -402,10 +406,10 @@ impl PoolOptions<'_> {
 /// The position of a pool in a queue's capacity order; lower is used first.
 pub(crate) fn capacity_preference_index(view: &State, order: CapacityOrder, pool: PoolId) -> u8 {
     match (view.capacity_type_of_pool(pool), order) {
-        (Capacity::Spot, CapacityOrder::SpotFirst) => 0,
-        (Capacity::Reserved, _) => 1,
-        (Capacity::Dedicated, _) => 2,
-        (Capacity::Spot, CapacityOrder::DedicatedFirst) => 3,
+        (CapacityType::Spot, CapacityOrder::SpotFirst) => 0,
+        (CapacityType::Reserved, _) => 1,
+        (CapacityType::Dedicated, _) => 2,
+        (CapacityType::Spot, CapacityOrder::DedicatedFirst) => 3,
     }
 }
 
@@ -415,7 +419,7 @@ fn recently_missed_a_path(job: &Job) -> bool {
     let Some(required_paths) = &job.compiled.required_paths else { return false };
     let next_task_cause = job.tasks.queued().next().and_then(|(_, status)| status.cause);
     let failure_causes =
-        job.failures.iter().flat_map(FailuresByNode::records).map(|failure| failure.cause);
+        job.failures_by_node.iter().flat_map(FailuresByNode::records).map(|failure| failure.cause);
     next_task_cause
         .into_iter()
         .chain(failure_causes)

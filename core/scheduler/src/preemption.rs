@@ -150,8 +150,10 @@ impl Round<'_> {
     fn build_stored_hold(&self, preemption: &Preemption) -> Hold {
         let shape = &self.view.jobs[preemption.job].compiled.shape;
         // Skip the nodes that no longer accept tasks.
-        let usable_assignments =
-            preemption.assignments.iter().filter(|assignment| self.ledger.is_open(assignment.node));
+        let usable_assignments = preemption
+            .assignments
+            .iter()
+            .filter(|assignment| self.ledger.accepts_allocation(assignment.node));
         let assignments =
             usable_assignments.map(|&AssignmentChoice { node: node_id, group_index, gpus }| {
                 let node = &self.view.nodes[node_id];
@@ -236,12 +238,12 @@ impl Round<'_> {
             ..self.view.jobs[job_id].preemption_profile()
         };
         let victim_sets = options.iter().filter_map(|option| {
-            let is_possible = self.has_victims(profile, &option.min_usage)
+            let is_possible = self.has_preemption_victims(profile, &option.min_usage)
                 && self
                     .quota_projected
                     .first_excess(&request.quota_subjects, &option.min_usage)
                     .is_none()
-                && self.could_start_when_empty(request, option);
+                && self.could_start_on_idle_cluster(request, option);
             let rights = is_possible.then(|| self.preemption_rights(profile, &option.min_usage))?;
             let mut victim_set = self.cheapest_victim_set(request, option, rights)?;
             // Exclusive nodes may be larger than the job's request, and then exceed the guarantee.
@@ -285,7 +287,7 @@ impl Round<'_> {
             self.preemptions.stopping_usage.get(&profile.workspace).unwrap_or(&no_usage);
         let running_usage = self
             .quota_used
-            .get(QuotaKey::Workspace(profile.workspace))
+            .usage(QuotaKey::Workspace(profile.workspace))
             .minus_resources(stopping_usage);
         let usage_without_victims = own_workspace_victims
             .clone()
@@ -306,7 +308,7 @@ impl Round<'_> {
                 )
             })
             && waiting_profiles.filter(|other| other.workspace != profile.workspace).any(|other| {
-                let other_usage = view.quota_table.get(QuotaKey::Workspace(other.workspace));
+                let other_usage = view.quota_table.usage(QuotaKey::Workspace(other.workspace));
                 let may_reclaim =
                     view.sharing.entitlement(other.workspace).covers(&other_usage, other.uses_gpus);
                 view.may_preempt(other, may_reclaim, profile, &usage_after)
@@ -336,13 +338,13 @@ impl Round<'_> {
                 .min_by_key(|(node_id, _)| *node_id)
                 .map_or(1, |(_, node)| {
                     let available = FreeResources::when_empty(node);
-                    NodeAvailability { node, available: Some(&available) }
+                    NodeAvailability { node, free_override: Some(&available) }
                         .count_fitting_assignments(option, hardest_group)
                         .max(1) as usize
                 });
             let missing_node_count =
                 (request.shape.nodes_min() as usize).saturating_sub(free_node_count).max(1);
-            let future_parts = self.future_machine_count(option.pool) * PARTS_PER_MACHINE;
+            let future_parts = self.addable_machine_count(option.pool) * PARTS_PER_MACHINE;
             let awaited_parts =
                 self.preemptions.awaited_machine_parts.entry(option.pool).or_default();
             let unclaimed_parts = future_parts.saturating_sub(*awaited_parts);
@@ -366,7 +368,7 @@ impl Round<'_> {
     ) -> PreemptionRights {
         let total_usage = self
             .quota_projected
-            .get(QuotaKey::Workspace(profile.workspace))
+            .usage(QuotaKey::Workspace(profile.workspace))
             .plus_resources(requested);
         let entitlement = self.view.sharing.entitlement(profile.workspace);
         let is_guaranteed = entitlement.covers(&total_usage, profile.uses_gpus)
@@ -376,7 +378,7 @@ impl Round<'_> {
 
     /// Whether a task with the quota usage `min_usage` could preempt any attempt in the cluster.
     /// Takes `&mut self` only to cache the answer for the round.
-    pub(crate) fn has_victims(
+    pub(crate) fn has_preemption_victims(
         &mut self,
         profile: PreemptionProfile,
         min_usage: &QuotaUsage,
@@ -413,7 +415,7 @@ impl Round<'_> {
             .copied()
             .unwrap_or_default();
         let workspace_usage =
-            self.view.quota_table.get(QuotaKey::Workspace(victim_profile.workspace));
+            self.view.quota_table.usage(QuotaKey::Workspace(victim_profile.workspace));
         let workspace_usage =
             workspace_usage.minus_resources(&stopping_usage).minus_resources(already_preempted);
         !(rights.exempts_own_workspace && victim_profile.workspace == rights.profile.workspace)

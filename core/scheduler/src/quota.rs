@@ -13,14 +13,14 @@ impl Round<'_> {
     /// Whether any quota applies to a job.
     pub(crate) fn has_quota(&self, subjects: &QuotaSubjects) -> bool {
         subjects
-            .keys_with_scopes()
+            .keys_scopes_and_reasons()
             .iter()
             .any(|(_, scope, _)| self.quota_used.quota(*scope).is_some())
     }
 
     /// Whether a quota applies to a job, and no job ahead has claimed it.
     pub(crate) fn has_unclaimed_quota(&self, subjects: &QuotaSubjects) -> bool {
-        subjects.keys_with_scopes().iter().any(|(key, scope, _)| {
+        subjects.keys_scopes_and_reasons().iter().any(|(key, scope, _)| {
             self.quota_used.quota(*scope).is_some() && !self.quota_claims.contains_key(key)
         })
     }
@@ -34,7 +34,7 @@ impl Round<'_> {
         min_usage: &QuotaUsage,
     ) {
         self.quota_projected.add(subjects, min_usage);
-        let keys = subjects.keys_with_scopes().into_iter();
+        let keys = subjects.keys_scopes_and_reasons().into_iter();
         let keys_with_quota =
             keys.filter(|(_, scope, _)| self.quota_used_or_claimed.quota(*scope).is_some());
         self.claim_quota(job_id, keys_with_quota.map(|(key, ..)| key).collect(), min_usage);
@@ -48,7 +48,7 @@ impl Round<'_> {
         requested: &QuotaUsage,
     ) {
         for key in keys {
-            if !self.quota_claims.contains_key(&key) && !mutant!("limit_not_kept") {
+            if !self.quota_claims.contains_key(&key) && !mutant!("quota_not_held") {
                 self.quota_claims.insert(key, job_id);
                 self.quota_used_or_claimed.add_to(key, requested);
             }
@@ -65,8 +65,7 @@ impl Round<'_> {
         over_quota: &OverQuota,
     ) -> WaitReason {
         let OverQuota { excess, requested } = *over_quota;
-        let keys =
-            self.quota_used_or_claimed.totals_to_reserve(&request.quota_subjects, &requested);
+        let keys = self.quota_used_or_claimed.keys_to_claim(&request.quota_subjects, &requested);
         let claimant = keys.last().and_then(|key| self.quota_claims.get(key)).copied();
         let reason =
             match (self.quota_used.first_excess(&request.quota_subjects, &requested), claimant) {
@@ -95,7 +94,7 @@ impl Round<'_> {
         let request =
             PlacementRequest::new(self.view, job, self.now_ms).with_required_paths(self.view, job);
         let options =
-            request.pool_options(self.view, &self.ledger.kinds, &self.quota_used_or_claimed);
+            request.pool_options(self.view, &self.ledger.node_kinds, &self.quota_used_or_claimed);
         if options.allowed.is_empty()
             && let Some(over_quota) = options.over_quota
         {
@@ -106,10 +105,14 @@ impl Round<'_> {
     /// Whether a task could start if all other jobs finished, and managed pools grew.
     fn could_start_alone(&self, request: &PlacementRequest<'_>) -> bool {
         let options = request
-            .pool_options(self.view, &self.ledger.kinds, &self.view.quota_table.without_usage())
+            .pool_options(
+                self.view,
+                &self.ledger.node_kinds,
+                &self.view.quota_table.without_usage(),
+            )
             .allowed;
         options.iter().any(|option| {
-            self.could_start_when_empty(request, option)
+            self.could_start_on_idle_cluster(request, option)
                 || self.could_start_after_growth(request, option)
         })
     }

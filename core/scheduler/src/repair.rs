@@ -26,7 +26,7 @@ use yard_core::state::{Job, QuotaTable, Repair, State, TaskPhase};
 
 /// The group index that `Repair::surviving_nodes` assigns to spares, in calls that use only the
 /// node ids. Its value does not matter.
-const PLACEHOLDER_GROUP_INDEX: u8 = 0;
+const UNUSED_SPARE_GROUP_INDEX: u8 = 0;
 
 /// Why a repair has to wait, and which nodes it has and needs.
 #[derive(Clone, Debug)]
@@ -39,7 +39,7 @@ pub(crate) struct RepairShortage {
     /// The surviving nodes that are full, for example because an earlier repair took them.
     full_survivors: Vec<(NodeId, u8)>,
     /// How many of `usable_survivors` are free only once the last attempt's processes have exited.
-    pub(crate) reaping_count: u32,
+    pub(crate) unreaped_node_count: u32,
     /// The pool, zone and GPU model of the surviving nodes; `None` if the repair has no hold.
     pub(crate) survivor_location: Option<SurvivorLocation>,
 }
@@ -116,7 +116,7 @@ impl Round<'_> {
             view.repairs.iter().filter(|(task, _)| is_queue_open(task)).collect();
         repairs.sort_by_key(|(task, _)| repair_precedence(view, **task));
         let survivors =
-            repairs.iter().flat_map(|(_, repair)| repair.surviving_nodes(PLACEHOLDER_GROUP_INDEX));
+            repairs.iter().flat_map(|(_, repair)| repair.surviving_nodes(UNUSED_SPARE_GROUP_INDEX));
         let survivors_of_all_repairs: BTreeSet<NodeId> =
             survivors.map(|(node_id, _)| node_id).collect();
         for (task, repair) in &repairs {
@@ -129,7 +129,7 @@ impl Round<'_> {
     }
 
     /// Summarizes a job's repairs in this round.
-    pub(crate) fn job_repairs(&self, job_id: JobId, job: &Job) -> JobRepairs {
+    pub(crate) fn summarize_job_repairs(&self, job_id: JobId, job: &Job) -> JobRepairs {
         let mut repairs = JobRepairs::default();
         if self.view.repairs.is_empty() {
             return repairs;
@@ -163,8 +163,9 @@ impl Round<'_> {
         let base_request =
             PlacementRequest { failing_node_name: None, is_repair: true, ..base_request };
         let (mut shortage, needed_shape) = self.assess_repair(job, repair, &base_request);
-        let running_count =
-            job.allocation_count.saturating_add(self.job_repairs(task.job, job).placed_count);
+        let running_count = job
+            .allocation_count
+            .saturating_add(self.summarize_job_repairs(task.job, job).placed_count);
         let running_max = job.compiled.array.as_ref().and_then(|array| array.running_max);
         if running_max.is_some_and(|max| running_count >= max) {
             return Some(RepairShortage { reason: WaitReason::ArrayThrottle, ..shortage });
@@ -182,7 +183,7 @@ impl Round<'_> {
             shortage.usable_survivors.iter().all(|(survivor, _)| survivor != node_id)
         });
         let mut options =
-            request.pool_options(view, &self.ledger.kinds, &self.quota_used_or_claimed);
+            request.pool_options(view, &self.ledger.node_kinds, &self.quota_used_or_claimed);
         options.allowed.sort_by_cached_key(|option| {
             Reverse(self.count_eligible_survivors(&shortage, &request, option))
         });
@@ -237,9 +238,9 @@ impl Round<'_> {
             self.ledger.is_held(node_id)
                 && shortage.full_survivors.iter().any(|(full_id, _)| *full_id == node_id)
         };
-        let is_reaping = shortage.reaping_count > 0
+        let is_reaping = shortage.unreaped_node_count > 0
             || repair
-                .surviving_nodes(PLACEHOLDER_GROUP_INDEX)
+                .surviving_nodes(UNUSED_SPARE_GROUP_INDEX)
                 .any(|(node_id, _)| is_full_and_held(node_id));
         is_reaping && self.now_ms < repair.reap_wait_until_ms()
     }
@@ -254,7 +255,7 @@ impl Round<'_> {
         target_size: usize,
     ) -> bool {
         let future_machine_count = if self.could_start_after_growth(request, option) {
-            self.future_machine_count(option.pool)
+            self.addable_machine_count(option.pool)
         } else {
             0
         };
@@ -271,7 +272,7 @@ impl Round<'_> {
         request: &PlacementRequest<'_>,
     ) -> (RepairShortage, TaskShape) {
         let view = self.view;
-        let kinds = &self.ledger.kinds;
+        let kinds = &self.ledger.node_kinds;
         let resizable_group_index = job.compiled.sizing().group_index;
         let options = request.pool_options(view, kinds, &QuotaTable::default()).allowed;
         let mut usable_survivors = Vec::new();
@@ -329,7 +330,7 @@ impl Round<'_> {
             needed_counts,
             usable_survivors,
             full_survivors,
-            reaping_count,
+            unreaped_node_count: reaping_count,
             survivor_location: None,
         };
         (shortage, shape)
@@ -384,7 +385,7 @@ impl Round<'_> {
         // The gang needs surviving nodes of other repairs. Prefer all free nodes that no repair has
         // claimed, so that it takes as few of those survivors as possible.
         let all_options = request
-            .pool_options(self.view, &self.ledger.kinds, &self.quota_used_or_claimed)
+            .pool_options(self.view, &self.ledger.node_kinds, &self.quota_used_or_claimed)
             .allowed;
         let mut unclaimed_nodes = Vec::new();
         for (group_index, group) in (0u8..).zip(&request.shape.groups) {
@@ -454,7 +455,7 @@ impl Round<'_> {
             ..base_request.with_required_paths(view, job)
         };
         let options =
-            request.pool_options(view, &self.ledger.kinds, &QuotaTable::default()).allowed;
+            request.pool_options(view, &self.ledger.node_kinds, &QuotaTable::default()).allowed;
         let survivor_option = options.iter().find(|option| location.matches(option));
         if let Some(fit) =
             survivor_option.and_then(|option| self.earliest_fit(task.job, &request, option))

@@ -17,7 +17,7 @@ use crate::turn::TurnEnd;
 use crate::{Cursor, RoundResult, SchedulerInputs, WithheldResources, WorkBudget};
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use yard_common::id::{JobId, NodeId, PoolId, QueueId, ShapeId, TaskId, WorkspaceId};
+use yard_common::id::{JobId, NodeId, PoolId, QueueId, TaskId, TaskShapeId, WorkspaceId};
 use yard_common::limits::PLAN_PLACEMENTS_MAX;
 use yard_core::command::{NodeAddition, Placement, Plan};
 use yard_core::fit::Demand;
@@ -49,7 +49,7 @@ pub(crate) struct JobDecisions {
     /// The number of tasks that have a hold.
     pub(crate) held_task_count: u32,
     /// How many more tasks would have fit if the round had not stopped early.
-    pub(crate) free_slots_at_stop: u32,
+    pub(crate) free_slots_at_round_end: u32,
     /// The index of the alternative task shape that the job switches to.
     pub(crate) new_shape_index: Option<u8>,
 }
@@ -65,7 +65,7 @@ pub(crate) struct PlacedGang {
 /// Jobs with the same key and time limit are eligible for the same nodes.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct EligibilityKey {
-    task_shape_id: ShapeId,
+    task_shape_id: TaskShapeId,
     /// See [`ClassKey::alternatives_key`].
     alternatives_key: u64,
     queue: QueueId,
@@ -115,7 +115,7 @@ pub(crate) struct Round<'a> {
     classes_without_decision: Vec<ClassKey>,
     /// For each eligibility key, the duration of a job that was **stuck**: it neither fit nor got a
     /// hold. A job with the same key and at least that duration is stuck too.
-    blocked_durations: BTreeMap<EligibilityKey, JobDuration>,
+    stuck_durations: BTreeMap<EligibilityKey, JobDuration>,
 }
 
 impl<'a> Round<'a> {
@@ -151,14 +151,14 @@ impl<'a> Round<'a> {
             promoted_jobs: Vec::new(),
             remaining_work_budget: Cell::new(budget.0),
             classes_without_decision: Vec::new(),
-            blocked_durations: BTreeMap::new(),
+            stuck_durations: BTreeMap::new(),
         }
     }
 
     /// Gives every pending job its turn. In a dry run, returns how the explained job's turn ended.
     /// Otherwise returns `Done` if all jobs were considered, and `Yielded` if the round stopped
     /// early.
-    pub(crate) fn run_queues(&mut self) -> TurnEnd {
+    pub(crate) fn run_pending_job_turns(&mut self) -> TurnEnd {
         let may_preempt = !self.cache.victim_index.is_empty();
         while let Some(turn) = self.turn_order.next_turn() {
             if self.must_stop() {
@@ -245,11 +245,13 @@ impl<'a> Round<'a> {
         if self.inputs.cursor.skipped_classes.contains(class) {
             return true;
         }
-        let stuck_duration = self.blocked_duration(class, Vec::new());
+        let stuck_duration = self.stuck_duration(class, Vec::new());
         let is_stuck = stuck_duration
-            .or_else(|| self.blocked_duration(class, self.nodes_lacking_paths(turn.job)))
+            .or_else(|| self.stuck_duration(class, self.nodes_lacking_paths(turn.job)))
             .is_some();
-        if !is_stuck || self.has_victims(class.preemption_profile(), &QuotaUsage::default()) {
+        if !is_stuck
+            || self.has_preemption_victims(class.preemption_profile(), &QuotaUsage::default())
+        {
             return false;
         }
         self.claim_quota_for_skipped_job(turn.job, class);
@@ -299,21 +301,21 @@ impl<'a> Round<'a> {
 
     /// If the jobs of a class are stuck, returns the duration of the earlier job that proves it;
     /// see `stuck_durations`.
-    fn blocked_duration(
+    fn stuck_duration(
         &self,
         class: &ClassKey,
         nodes_lacking_paths: Vec<NodeId>,
     ) -> Option<JobDuration> {
         let stuck_duration =
-            self.blocked_durations.get(&self.eligibility_key(class, nodes_lacking_paths));
+            self.stuck_durations.get(&self.eligibility_key(class, nodes_lacking_paths));
         stuck_duration.copied().filter(|stuck_duration| class.duration.is_at_least(*stuck_duration))
     }
 
     /// Records that a job neither fit nor got a hold, so that the round skips similar jobs that are
     /// at least as long.
-    pub(crate) fn mark_blocked(&mut self, job_id: JobId, class: &ClassKey) {
+    pub(crate) fn mark_stuck(&mut self, job_id: JobId, class: &ClassKey) {
         let key = self.eligibility_key(class, self.nodes_lacking_paths(job_id));
-        self.blocked_durations.insert(key, class.duration);
+        self.stuck_durations.insert(key, class.duration);
     }
 
     /// Subtracts from the round's work budget.
@@ -332,7 +334,7 @@ impl<'a> Round<'a> {
 
     /// The options that the remaining quotas allow a task.
     pub(crate) fn pool_options<'r>(&self, request: &PlacementRequest<'r>) -> PoolOptions<'r> {
-        request.pool_options(self.view, &self.ledger.kinds, &self.quota_used_or_claimed)
+        request.pool_options(self.view, &self.ledger.node_kinds, &self.quota_used_or_claimed)
     }
 
     /// Subtracts a gang from the free resources, and adds it to quotas and fair-share accounts.

@@ -7,7 +7,7 @@ use crate::chains;
 use crate::gpus::count_assignments_fitting_in;
 use crate::placement_request::{FIRST_GROUP, PlacementRequest, PoolOption, PoolOptions};
 use crate::round::{JobDecisions, Round};
-use yard_common::gpu::GpuCount;
+use yard_common::gpu::GpuQuantity;
 use yard_common::id::{JobId, NodeId, TaskRange};
 use yard_common::state::TaskState;
 use yard_core::state::{FailuresByNode, Job};
@@ -28,7 +28,7 @@ impl Round<'_> {
     /// The tasks for each of the job's placed gangs, in the order of the placements.
     fn build_job_chains(&self, job_id: JobId, decisions: &JobDecisions) -> Vec<Vec<TaskRange>> {
         let job = &self.view.jobs[job_id];
-        let tasks_in_repair = self.job_repairs(job_id, job).queued_tasks;
+        let tasks_in_repair = self.summarize_job_repairs(job_id, job).queued_tasks;
         let gang_count = decisions.placed_gangs.len();
         if !tasks_in_repair.is_empty() {
             return chains::single_task_chains(job, &tasks_in_repair, gang_count);
@@ -45,7 +45,7 @@ impl Round<'_> {
             let slot_count = job
                 .allocation_count
                 .saturating_add(gang_count)
-                .saturating_add(decisions.free_slots_at_stop);
+                .saturating_add(decisions.free_slots_at_round_end);
             chains::chain_len(
                 queued_count,
                 slot_count,
@@ -63,8 +63,8 @@ impl Round<'_> {
     /// just failed, and in a pool with writable volumes, where each task must save its outputs.
     pub(crate) fn may_chain_on(&self, job: &Job, node_id: NodeId) -> bool {
         let Some((kind_index, _)) = self.ledger.kind_and_free_key(node_id) else { return false };
-        let node_kind = &self.ledger.kinds[kind_index];
-        let mut failures = job.failures.iter().flat_map(FailuresByNode::records);
+        let node_kind = &self.ledger.node_kinds[kind_index];
+        let mut failures = job.failures_by_node.iter().flat_map(FailuresByNode::records);
         node_kind.drain_at_ms.is_none()
             && node_kind.reservation_windows.iter().all(|window| window.workspace == job.workspace)
             && !self.ledger.is_held(node_id)
@@ -105,7 +105,7 @@ impl Round<'_> {
         let needs_only_cpu_memory_and_disk = !request.has_node_selector
             && request.nodes_lacking_paths.is_empty()
             && !demand.is_exclusive
-            && demand.gpus.count == GpuCount::None;
+            && demand.gpus.count == GpuQuantity::None;
         // Fast path: if the ledger has no entry for the node, this round has not changed it, so its
         // cached free amounts are current.
         if needs_only_cpu_memory_and_disk

@@ -3,10 +3,10 @@
 use crate::candidates::{Candidates, MinimumFree};
 use crate::chains::{build_chains, chain_len};
 use crate::gpus::{NodeAvailability, count_assignments_fitting_in};
-use crate::node_index::{FreeKey, NodeIndex, NodeKind};
+use crate::node_index::{FreeResourcesKey, NodeIndex, NodeKind};
 use proptest::collection::btree_set;
 use proptest::prelude::*;
-use yard_common::gpu::{GPU_PARTS, GpuCount, GpuDevice, GpuGrant, GpuRequest};
+use yard_common::gpu::{GPU_PARTS, GpuDevice, GpuGrant, GpuQuantity, GpuRequest};
 use yard_common::id::*;
 use yard_common::state::{JobState, NodeState};
 use yard_common::{Amounts, Bytes};
@@ -20,13 +20,16 @@ use yard_core::table::{OrderedMap, Shared};
 
 /// A set of nodes with the same GPUs. `open_nodes` has the free resources of those that accept
 /// tasks now.
-fn node_kind(gpus_per_node: usize, open_nodes: impl IntoIterator<Item = FreeKey>) -> NodeKind {
+fn node_kind(
+    gpus_per_node: usize,
+    open_nodes: impl IntoIterator<Item = FreeResourcesKey>,
+) -> NodeKind {
     let mut open_node_map = OrderedMap::default();
     for free_key in open_nodes {
         open_node_map.insert(free_key, ());
     }
     NodeKind {
-        gpus_by_type: Vec::new(),
+        gpu_type_counts: Vec::new(),
         pool: PoolId(0),
         zone: None,
         drain_at_ms: None,
@@ -92,33 +95,33 @@ fn node_with_gpus(models: &[&str], used_parts: &[u16]) -> Node {
     }
 }
 
-fn choose_gpus(node: &Node, count: GpuCount, model: Option<&str>) -> Option<GpuGrant> {
+fn choose_gpus(node: &Node, count: GpuQuantity, model: Option<&str>) -> Option<GpuGrant> {
     let gpus = GpuRequest { count, ..GpuRequest::NONE };
     let demand = Demand { amounts: Amounts::ZERO, gpus: &gpus, is_exclusive: false };
-    NodeAvailability { node, available: None }.choose_gpus(&demand, model)
+    NodeAvailability { node, free_override: None }.choose_gpus(&demand, model)
 }
 
 #[test]
 fn whole_gpu_request_gets_unused_gpus_of_one_model() {
     let node = node_with_gpus(&["a100", "h100", "h100", "h100"], &[0, 0, 1, 0]);
-    let two_gpus = choose_gpus(&node, GpuCount::Whole(2), Some("h100"));
+    let two_gpus = choose_gpus(&node, GpuQuantity::Whole(2), Some("h100"));
     assert_eq!(two_gpus, Some(GpuGrant::whole([1, 3].into_iter().collect())));
-    assert_eq!(choose_gpus(&node, GpuCount::Whole(3), Some("h100")), None);
-    assert_eq!(choose_gpus(&node, GpuCount::Whole(2), Some("a100")), None);
+    assert_eq!(choose_gpus(&node, GpuQuantity::Whole(3), Some("h100")), None);
+    assert_eq!(choose_gpus(&node, GpuQuantity::Whole(2), Some("a100")), None);
 }
 
 #[test]
 fn gpu_fraction_uses_the_fullest_gpu_that_fits() {
     let node = node_with_gpus(&["h100"; 4], &[0, 5_000, 9_000, GPU_PARTS]);
-    let choose_fraction = |parts| choose_gpus(&node, GpuCount::Part(parts), Some("h100"));
-    assert_eq!(choose_fraction(1_000), Some(GpuGrant::part(2, 1_000)));
-    assert_eq!(choose_fraction(1_001), Some(GpuGrant::part(1, 1_001)));
-    assert_eq!(choose_fraction(5_001), Some(GpuGrant::part(0, 5_001)));
+    let choose_fraction = |parts| choose_gpus(&node, GpuQuantity::Part(parts), Some("h100"));
+    assert_eq!(choose_fraction(1_000), Some(GpuGrant::fraction(2, 1_000)));
+    assert_eq!(choose_fraction(1_001), Some(GpuGrant::fraction(1, 1_001)));
+    assert_eq!(choose_fraction(5_001), Some(GpuGrant::fraction(0, 5_001)));
 }
 
 /// A slot is the capacity for one allocation of the array.
 #[test]
-fn chain_length_is_half_the_queued_tasks_per_concurrent_gang() {
+fn chain_length_is_half_the_queued_tasks_per_slot() {
     for (queued_count, slot_count, len_max, expected_len) in [
         (1_000, 10, 256, 50),
         (1_000_000, 10, 256, 256),
@@ -143,7 +146,7 @@ fn job_with_tasks(tasks: Tasks) -> Job {
         queue: QueueId(0),
         experiment: None,
         compiled: compiled.into(),
-        task_shape_id: ShapeId(0),
+        task_shape_id: TaskShapeId(0),
         spec: Shared::from(Box::from("")),
         request_id: RequestId::from_u128(1),
         revision: 0,
@@ -155,7 +158,7 @@ fn job_with_tasks(tasks: Tasks) -> Job {
         state: JobState::Queued,
         cancellations: Vec::new(),
         task_duration: None,
-        failures: None,
+        failures_by_node: None,
         checkpoints: None,
         last_preemption: None,
         image_pins: None,
@@ -185,8 +188,8 @@ fn retried_tasks_are_not_chained() {
     assert_eq!(chain_texts, ["0-2", "3", "4", "5", "6-7,9", "10-11"]);
 }
 
-fn any_free_key() -> impl Strategy<Value = FreeKey> {
-    (0..5u64, 0..6u64, 0..40u32).prop_map(|(half_gpu_count, cpu_count, node)| FreeKey {
+fn any_free_key() -> impl Strategy<Value = FreeResourcesKey> {
+    (0..5u64, 0..6u64, 0..40u32).prop_map(|(half_gpu_count, cpu_count, node)| FreeResourcesKey {
         gpu_parts: half_gpu_count * 5_000,
         cpu_milli: cpu_count * 1_000,
         node: NodeId(node),
@@ -211,7 +214,7 @@ proptest! {
         let now_ms = 0;
         node_index.update(&state, node_id, now_ms);
         let indexed = node_index.get(node_id).unwrap();
-        let availability = NodeAvailability { node: &node, available: None };
+        let availability = NodeAvailability { node: &node, free_override: None };
         let from_record = availability.estimate_fitting_assignments(&demand, None);
         let gpu_parts = 0;
         let from_index = count_assignments_fitting_in(&indexed.free_amounts, gpu_parts, &demand);
@@ -226,12 +229,12 @@ proptest! {
         half_gpu_count in 0..4u64,
         cpu_count in 0..6u64,
     ) {
-        let without_gpus = without_gpus.into_iter().map(|key| FreeKey { gpu_parts: 0, ..key });
+        let without_gpus = without_gpus.into_iter().map(|key| FreeResourcesKey { gpu_parts: 0, ..key });
         let kinds = [node_kind(2, with_gpus), node_kind(0, without_gpus)];
         let minimum =
             MinimumFree { gpu_parts: half_gpu_count * 5_000, cpu_milli: cpu_count * 1_000 };
         let actual: Vec<NodeId> = Candidates::new(&kinds, [0, 1], minimum).collect();
-        let mut expected: Vec<(bool, FreeKey)> = Vec::new();
+        let mut expected: Vec<(bool, FreeResourcesKey)> = Vec::new();
         for kind in &kinds {
             let wastes_gpus = half_gpu_count == 0 && !kind.gpus.is_empty();
             let fitting = kind.open_nodes.iter().map(|(key, ())| *key).filter(|key| {

@@ -58,8 +58,11 @@ impl Moment {
     /// the end is unknown.
     pub(crate) fn of_allocation_end(at_ms: u64, allocation_id: AllocationId) -> Moment {
         // The mutant is a deliberate bug that expects the newest attempt to end first.
-        let tie_breaker =
-            if mutant!("claim_wanders") { u64::MAX - allocation_id.0 } else { allocation_id.0 };
+        let tie_breaker = if mutant!("hold_moves_each_round") {
+            u64::MAX - allocation_id.0
+        } else {
+            allocation_id.0
+        };
         if at_ms < UNKNOWN_TIME_MS {
             Moment::at(at_ms)
         } else {

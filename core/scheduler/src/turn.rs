@@ -67,7 +67,10 @@ impl<'a> Round<'a> {
         // The node on which the job keeps failing is allowed again if the job cannot start without
         // it.
         if request.failing_node_name.is_some()
-            && !options.allowed.iter().any(|option| self.could_start_when_empty(&request, option))
+            && !options
+                .allowed
+                .iter()
+                .any(|option| self.could_start_on_idle_cluster(&request, option))
         {
             request.failing_node_name = None;
         }
@@ -88,7 +91,8 @@ impl<'a> Round<'a> {
             startable_count -= 1;
             if startable_count > 0 && self.must_stop() {
                 let free_slot_count = self.count_free_slots(&request, &options, startable_count);
-                self.job_decisions.entry(job_id).or_default().free_slots_at_stop = free_slot_count;
+                self.job_decisions.entry(job_id).or_default().free_slots_at_round_end =
+                    free_slot_count;
                 return TurnEnd::Yielded;
             }
             // A job with spares gets a new turn for each task, since the task shape may differ
@@ -141,7 +145,7 @@ impl<'a> Round<'a> {
         let startable_count = backlog.startable_count().min(tasks_max);
         let mut waiting_count = backlog.waiting_count().min(tasks_max);
         let min_usage = QuotaUsage::default();
-        if self.has_victims(turn.class.preemption_profile(), &min_usage) {
+        if self.has_preemption_victims(turn.class.preemption_profile(), &min_usage) {
             let awaiting_machines_count =
                 self.claim_future_machines(request, &options.allowed, startable_count);
             let try_preempt = |_: &u32| self.try_preempt(turn.job, request, &options.allowed);
@@ -175,7 +179,7 @@ impl<'a> Round<'a> {
                     && (class.alternatives_key == 0
                         || !self.has_quota(&request.quota_subjects)) =>
             {
-                self.mark_blocked(job_id, class)
+                self.mark_stuck(job_id, class)
             }
             (HoldOutcome::PartlyHeld | HoldOutcome::NeverFits | HoldOutcome::HeldUpToQuota, _) => {}
         }
@@ -191,7 +195,7 @@ impl<'a> Round<'a> {
 
     pub(crate) fn backlog(&self, job_id: JobId) -> Backlog {
         let job = &self.view.jobs[job_id];
-        let repairs = self.job_repairs(job_id, job);
+        let repairs = self.summarize_job_repairs(job_id, job);
         let placed_or_held_count = self
             .job_decisions
             .get(&job_id)

@@ -29,7 +29,7 @@ pub(crate) fn needs_one_zone(state: &State, pool: PoolId, task_shape: &TaskShape
     let managed = state.managed_pools.get(&pool).filter(|_| zones_matter(state, pool, task_shape));
     let Some(managed) = managed else { return false };
     let mut machine_counts: BTreeMap<&Zone, u32> = BTreeMap::new();
-    for (_, machine) in state.machines_of(pool).filter(|(_, machine)| machine.counts_toward_min()) {
+    for (_, machine) in state.machines_of(pool).filter(|(_, machine)| machine.is_active()) {
         *machine_counts.entry(&machine.offering.zone).or_default() += 1;
     }
     let machines_in_fullest_zone = machine_counts.values().max().unwrap_or(&0);

@@ -1,6 +1,6 @@
 //! The state machine of an agent: one input in, a list of actions out.
 //!
-//! An input only updates the agent's state. [`Agent::advance`] then makes whichever transition is
+//! An input only updates the agent's state. [`AgentAutomaton::advance`] then makes whichever transition is
 //! due for each assignment in its current state, so the order of the inputs does not matter. Times
 //! are on the **boot clock**, which counts from the node's boot and includes suspensions.
 
@@ -20,7 +20,7 @@ use yard_common::state::AssignmentState;
 
 /// The state machine of one agent. See the [module](super) for its invariants.
 #[derive(Clone, Debug)]
-pub struct Agent {
+pub struct AgentAutomaton {
     pub(super) persistent: PersistentState,
     lease: Option<LeaseDeadlines>,
     /// Whether a leader has confirmed, since the agent started, that it has received no reports
@@ -49,15 +49,15 @@ pub(super) struct Effects {
     must_flush: bool,
 }
 
-impl Agent {
+impl AgentAutomaton {
     /// An agent with this persistent state, which has not connected to a leader yet.
     pub(super) fn new(
         persistent: PersistentState,
         lease: Option<LeaseDeadlines>,
         now_ms: u64,
-    ) -> Agent {
+    ) -> AgentAutomaton {
         let last_sent_sequence = persistent.last_sequence;
-        Agent {
+        AgentAutomaton {
             persistent,
             lease,
             is_state_confirmed: false,
@@ -156,7 +156,7 @@ impl Agent {
         let Some(record) = self.persistent.records.get_mut(&id) else { return };
         if record.is_unfinished()
             && record.instruction < ShimInstruction::Start
-            && record.assignment.startable_task_count < record.effective_len
+            && record.assignment.startable_task_count < record.unrecalled_task_count
         {
             // Before the start instruction, tasks are recalled (returned to the queue unstarted)
             // without involving the shim. After a disk rollback, the record may count started tasks
@@ -166,7 +166,7 @@ impl Agent {
             self.queue_reports(id, recall_report, effects);
         }
         let Some(record) = self.persistent.records.get_mut(&id) else { return };
-        if record.is_unfinished() && record.exited_count == record.effective_len {
+        if record.is_unfinished() && record.exited_count == record.unrecalled_task_count {
             record.on_chain_finished();
             effects.dirty_records.insert(id);
         }
@@ -179,7 +179,7 @@ impl Agent {
             (_, Some(stop)) => {
                 if now_ms >= stop.kill_at_ms {
                     effects.request_kill(record);
-                } else if record.signal_at_ms.take_if(|at_ms| now_ms >= *at_ms).is_some() {
+                } else if record.stop_signal_at_ms.take_if(|at_ms| now_ms >= *at_ms).is_some() {
                     effects.instruct_shim(id, Action::SignalStop(id));
                 }
             }
@@ -192,7 +192,7 @@ impl Agent {
                 // which would cost a retry.
                 let is_before_deadline = lease
                     .is_none_or(|lease| now_ms < record.assignment.lease_kill_at_ms(&lease))
-                    || mutant!("made_to_be_killed");
+                    || mutant!("prepares_without_lease");
                 let may_prepare = has_report_capacity && is_before_deadline;
                 if record.instruction == ShimInstruction::Nothing
                     && may_prepare
@@ -204,7 +204,8 @@ impl Agent {
                 }
                 if record.instruction == ShimInstruction::Prepare && should_start {
                     record.instruction = ShimInstruction::Start;
-                    effects.instruct_shim(id, Action::Start { id, len: record.effective_len });
+                    effects
+                        .instruct_shim(id, Action::Start { id, len: record.unrecalled_task_count });
                 }
             }
         }
@@ -280,7 +281,7 @@ impl Agent {
             }
             // During a stop, the cause of the stop takes precedence over the failure.
             ShimEvent::Failed(cause) if is_unfinished && record.stop.is_none() => {
-                record.on_failed(*cause)
+                record.on_failed_before_start(*cause)
             }
             ShimEvent::Failed(_) => Vec::new(),
             ShimEvent::Started(count) => record.on_started(*count).into_iter().collect(),
@@ -294,9 +295,10 @@ impl Agent {
             ShimEvent::Truncated(_) => Vec::new(),
             ShimEvent::Died { started_count } => {
                 if is_unfinished {
-                    record.started_count =
-                        record.started_count.max((*started_count).min(record.effective_len));
-                    let cause = if mutant!("unknown_is_success") {
+                    record.started_count = record
+                        .started_count
+                        .max((*started_count).min(record.unrecalled_task_count));
+                    let cause = if mutant!("unknown_exit_succeeds") {
                         ExitCause::Exited(0)
                     } else {
                         ExitCause::Lost(LostReason::Shim)
@@ -446,7 +448,11 @@ impl Agent {
             let stop_kill_at_ms = record.stop.map(|stop| stop.kill_at_ms);
             let lease_kill_at_ms =
                 self.lease.map(|lease| record.assignment.lease_kill_at_ms(&lease));
-            stop_kill_at_ms.into_iter().chain(lease_kill_at_ms).chain(record.signal_at_ms).min()
+            stop_kill_at_ms
+                .into_iter()
+                .chain(lease_kill_at_ms)
+                .chain(record.stop_signal_at_ms)
+                .min()
         });
         let Some(next_deadline_at_ms) = deadlines_ms.min() else { return };
         if self.timer_at_ms.is_none_or(|at_ms| next_deadline_at_ms < at_ms) {
@@ -465,7 +471,7 @@ impl Effects {
             StateChange::Acknowledged(_) => true,
             StateChange::RecordUpdated(record) => self.ready_without_report.contains(&record.id()),
             StateChange::Booted(_)
-            | StateChange::SetAccepted { .. }
+            | StateChange::DesiredSetAccepted { .. }
             | StateChange::RecordDeleted(_)
             | StateChange::ReportQueued(_) => false,
         };

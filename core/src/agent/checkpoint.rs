@@ -6,7 +6,7 @@
 //! long the cluster has no leader. The exception is that a second report may be sent when the
 //! assignment exits or its agent restarts.
 
-use super::automaton::{Agent, Effects};
+use super::automaton::{AgentAutomaton, Effects};
 use super::desired::{AssignmentId, DesiredPhase};
 use super::persistent_state::PersistentState;
 use super::record::AssignmentRecord;
@@ -31,10 +31,10 @@ pub struct CheckpointReport {
     /// Whether the job wrote the checkpoint in response to the checkpoint request that precedes a
     /// planned stop.
     #[n(3)]
-    pub answers_stop: bool,
+    pub is_for_planned_stop: bool,
 }
 
-impl Agent {
+impl AgentAutomaton {
     /// Reports a checkpoint, unless it was already reported.
     pub(super) fn on_checkpoint(
         &mut self,

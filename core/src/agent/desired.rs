@@ -115,7 +115,7 @@ pub struct DesiredAssignment {
     /// How much the lease duration that the job requests (`isolation.lease`) exceeds the node's;
     /// `None` if it does not.
     #[n(7)]
-    pub lease_extra_ms: Option<u64>,
+    pub lease_excess_ms: Option<u64>,
     /// Set during a stop to request a checkpoint from the ranks. The stop signal is then delayed
     /// until a set arrives without this field, but for at most this many milliseconds. The grace
     /// period starts with the signal.
@@ -248,7 +248,7 @@ impl DesiredAssignment {
     /// not renewed.
     #[must_use]
     pub fn lease_kill_at_ms(&self, lease: &LeaseDeadlines) -> u64 {
-        lease.kill_at_ms(self.isolation, self.lease_extra_ms.unwrap_or(0))
+        lease.kill_at_ms(self.isolation, self.lease_excess_ms.unwrap_or(0))
     }
 
     fn validate(&self) -> Result<(), DesiredSetError> {
@@ -307,7 +307,7 @@ mod tests {
             phase: DesiredPhase::Run,
             isolation: Isolation::Fenced,
             time_limit_ms: None,
-            lease_extra_ms: None,
+            lease_excess_ms: None,
             checkpoint_timeout_ms: None,
             permit: None,
         };

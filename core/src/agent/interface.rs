@@ -247,7 +247,7 @@ pub struct ObservedShim {
     pub started_count: u32,
     /// The number of tasks that have started or may still start. Valid only if
     /// `has_received_start`.
-    pub effective_len: u32,
+    pub startable_count: u32,
     /// How each task exited, from the first position on.
     pub exits: Vec<ObservedExit>,
     /// The cause, if the shim failed before any rank started.

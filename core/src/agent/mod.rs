@@ -53,7 +53,7 @@ mod report;
 #[cfg(test)]
 mod tests;
 
-pub use automaton::Agent;
+pub use automaton::AgentAutomaton;
 pub use chain::{Chain, ChainLink};
 pub use checkpoint::CheckpointReport;
 pub use desired::{

@@ -48,7 +48,7 @@ pub enum StateChange {
     Booted(#[n(0)] BootId),
     /// The agent has accepted a new desired set.
     #[n(1)]
-    SetAccepted {
+    DesiredSetAccepted {
         /// Its fence.
         #[n(0)]
         fence: Fence,
@@ -106,7 +106,7 @@ impl PersistentState {
     pub(super) fn is_stale(&self, last_received: Sequence) -> bool {
         // The mutant is a deliberate bug that trusts a stale state.
         last_received > self.last_sequence_before_start.unwrap_or(self.last_sequence)
-            && !mutant!("old_memory_trusted")
+            && !mutant!("rolled_back_disk_trusted")
     }
 
     /// Applies one change. When the agent starts, it replays the changes on its disk through this
@@ -114,7 +114,7 @@ impl PersistentState {
     pub fn apply(&mut self, change: StateChange) {
         match change {
             StateChange::Booted(boot) => self.boot = boot,
-            StateChange::SetAccepted { fence, lease } => {
+            StateChange::DesiredSetAccepted { fence, lease } => {
                 assert!(fence > self.fence, "set {fence} is not above {}", self.fence);
                 self.fence = fence;
                 self.lease = lease;

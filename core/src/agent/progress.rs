@@ -4,7 +4,7 @@
 //! **Invariant:** progress and permits are both cumulative, so a message may be repeated, or
 //! replaced by a later one. A task's last progress is reported before its exit.
 
-use super::automaton::{Agent, Effects};
+use super::automaton::{AgentAutomaton, Effects};
 use super::desired::AssignmentId;
 use super::record::AssignmentRecord;
 use super::report::ReportKind;
@@ -34,7 +34,7 @@ pub enum Permit {
     Work(#[n(0)] WorkGrant),
 }
 
-impl Agent {
+impl AgentAutomaton {
     /// Reports the progress of an unfinished assignment. These reports cannot overflow the queue of
     /// unacknowledged reports: a trial has few rungs, and a worker needs a permit to continue.
     pub(super) fn on_progress(

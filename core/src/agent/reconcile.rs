@@ -1,6 +1,6 @@
 //! Reconciles an agent's records with a newer desired set.
 
-use super::automaton::{Agent, Effects};
+use super::automaton::{AgentAutomaton, Effects};
 use super::chain::Chain;
 use super::desired::{AssignmentId, DesiredAssignment, DesiredPhase, DesiredSet};
 use super::interface::Action;
@@ -14,7 +14,7 @@ use yard_common::cause::LostReason;
 use yard_common::id::{AttemptNumber, JobId, TaskRange};
 use yard_common::state::AssignmentState;
 
-impl Agent {
+impl AgentAutomaton {
     /// Applies a desired set, but only if its fence is higher than that of the last accepted one.
     pub(super) fn reconcile(&mut self, desired: DesiredSet, effects: &mut Effects) {
         if desired.fence <= self.persistent.fence && !mutant!("fence_ignored") {
@@ -24,7 +24,7 @@ impl Agent {
         let lease = desired.lease;
         self.persistent.fence = fence;
         self.persistent.lease = lease;
-        effects.changes.push(StateChange::SetAccepted { fence, lease });
+        effects.changes.push(StateChange::DesiredSetAccepted { fence, lease });
         let mut unmatched_assignments: BTreeMap<AssignmentId, DesiredAssignment> =
             desired.assignments.into_iter().map(|assignment| (assignment.id, assignment)).collect();
         let now_ms = self.now_ms;
@@ -48,7 +48,7 @@ impl Agent {
                     // had a record on this node and may have started. Treat it as lost, so that it
                     // never starts twice.
                     record.instruction = ShimInstruction::Start;
-                    let unrecalled_task_count = record.effective_len;
+                    let unrecalled_task_count = record.unrecalled_task_count;
                     record.started_count = unrecalled_task_count;
                     record.stop_immediately(ExitCause::Lost(LostReason::Unknown), now_ms);
                 }
@@ -114,7 +114,7 @@ fn update_record(
         return stop_undesired(record, now_ms, effects);
     }
     let startable_count = assignment.startable_task_count;
-    let unrecalled_task_count = record.effective_len;
+    let unrecalled_task_count = record.unrecalled_task_count;
     if startable_count < unrecalled_task_count
         && startable_count < record.assignment.startable_task_count
         && record.instruction == ShimInstruction::Start
@@ -125,14 +125,14 @@ fn update_record(
     }
     record.assignment = assignment;
     let DesiredPhase::Stop { cause, grace_ms } = record.assignment.phase else { return };
-    let is_signal_unsent = record.stop.is_none() || record.signal_at_ms.is_some();
+    let is_signal_unsent = record.stop.is_none() || record.stop_signal_at_ms.is_some();
     let may_await_checkpoint = record.state == AssignmentState::Running && is_signal_unsent;
     match record.assignment.checkpoint_timeout_ms.filter(|_| may_await_checkpoint) {
         Some(timeout_ms) => {
             // A later set never postpones the signal.
             let signal_at_ms =
-                now_ms.saturating_add(timeout_ms).min(record.signal_at_ms.unwrap_or(u64::MAX));
-            record.signal_at_ms = Some(signal_at_ms);
+                now_ms.saturating_add(timeout_ms).min(record.stop_signal_at_ms.unwrap_or(u64::MAX));
+            record.stop_signal_at_ms = Some(signal_at_ms);
             record.schedule_requested_stop(cause, signal_at_ms.saturating_add(grace_ms));
         }
         None => stop_with_grace(record, cause, grace_ms, now_ms, effects),
@@ -159,7 +159,7 @@ fn stop_with_grace(
         return;
     }
     let grace_ms = if record.instruction == ShimInstruction::Start { grace_ms } else { 0 };
-    let was_signal_delayed = record.signal_at_ms.take().is_some();
+    let was_signal_delayed = record.stop_signal_at_ms.take().is_some();
     if (record.stop.is_none() || was_signal_delayed) && grace_ms > 0 {
         effects.instruct_shim(record.id(), Action::SignalStop(record.id()));
     }

@@ -50,7 +50,7 @@ pub struct ScheduledStop {
     /// Whether a desired set caused the stop. If not, the agent must report an exit even if no task
     /// has started, so that the leader learns the cause.
     #[n(2)]
-    pub is_requested: bool,
+    pub is_from_desired_set: bool,
 }
 
 /// The persistent record of one assignment.
@@ -72,7 +72,7 @@ pub struct AssignmentRecord {
     /// The number of tasks that have started or may still start: the length of the chain without
     /// its recalled tasks.
     #[n(4)]
-    pub effective_len: u32,
+    pub unrecalled_task_count: u32,
     /// The number of tasks that have started, or may have.
     #[n(5)]
     pub started_count: u32,
@@ -96,7 +96,7 @@ pub struct AssignmentRecord {
     pub is_stalled: bool,
     /// When the stop signal is due, by the boot clock, while it is delayed for a checkpoint.
     #[n(11)]
-    pub signal_at_ms: Option<u64>,
+    pub stop_signal_at_ms: Option<u64>,
     /// The last reported checkpoint: its own number, and the sequence number of the report that
     /// carried it.
     #[n(12)]
@@ -128,14 +128,14 @@ impl AssignmentRecord {
             is_desired: true,
             state: AssignmentState::Preparing,
             instruction: ShimInstruction::Nothing,
-            effective_len: len,
+            unrecalled_task_count: len,
             started_count: 0,
             exited_count: 0,
             stop: None,
             is_kill_requested: false,
             gpu_fault_xid: None,
             is_stalled: false,
-            signal_at_ms: None,
+            stop_signal_at_ms: None,
             last_checkpoint: None,
         }
     }
@@ -174,9 +174,10 @@ impl AssignmentRecord {
     /// The tasks that are running or may still start.
     #[must_use]
     pub fn remaining_tasks(&self) -> Chain {
-        self.assignment
-            .chain
-            .slice(self.exited_count, self.effective_len.min(self.assignment.startable_task_count))
+        self.assignment.chain.slice(
+            self.exited_count,
+            self.unrecalled_task_count.min(self.assignment.startable_task_count),
+        )
     }
 
     /// Moves to `next_state`.
@@ -213,7 +214,7 @@ impl AssignmentRecord {
             return None;
         }
         let id = self.id();
-        let effective_len = self.effective_len;
+        let effective_len = self.unrecalled_task_count;
         assert!(
             started_count <= effective_len,
             "assignment {id} started {started_count} tasks, but only {effective_len} may start"
@@ -317,7 +318,7 @@ impl AssignmentRecord {
             }
         }
         let id = self.id();
-        let len = self.effective_len;
+        let len = self.unrecalled_task_count;
         assert!(
             exited_count <= len,
             "assignment {id} has {exited_count} exits, but only {len} tasks may start"
@@ -332,7 +333,7 @@ impl AssignmentRecord {
     /// # Panics
     /// If one of those has started.
     pub(super) fn recall_from(&mut self, new_len: u32) -> Option<ReportKind> {
-        if new_len >= self.effective_len {
+        if new_len >= self.unrecalled_task_count {
             return None;
         }
         let id = self.id();
@@ -341,16 +342,16 @@ impl AssignmentRecord {
             started_count <= new_len,
             "assignment {id} is truncated to {new_len} tasks, but {started_count} have started"
         );
-        let recalled_tasks = self.assignment.chain.slice(new_len, self.effective_len);
-        self.effective_len = new_len;
+        let recalled_tasks = self.assignment.chain.slice(new_len, self.unrecalled_task_count);
+        self.unrecalled_task_count = new_len;
         Some(ReportKind::Recalled(recalled_tasks))
     }
 
     /// Records a failure before any rank started. The first task gets the cause; the others are
     /// recalled, and may run elsewhere without using a retry.
-    pub(super) fn on_failed(&mut self, cause: ExitCause) -> Vec<ReportKind> {
+    pub(super) fn on_failed_before_start(&mut self, cause: ExitCause) -> Vec<ReportKind> {
         let mut reports = Vec::new();
-        if self.started_count == 0 && self.effective_len > 0 {
+        if self.started_count == 0 && self.unrecalled_task_count > 0 {
             let exits = self.record_exits(std::iter::once(ExitDetails::without_status(cause)));
             reports.push(ReportKind::Exited(exits));
         }
@@ -366,7 +367,7 @@ impl AssignmentRecord {
     pub(super) fn on_reaped(&mut self) -> Vec<ReportKind> {
         let shim_lost = ExitCause::Lost(LostReason::Shim);
         let (cause, is_from_desired_set) =
-            self.stop.map_or((shim_lost, false), |stop| (stop.cause, stop.is_requested));
+            self.stop.map_or((shim_lost, false), |stop| (stop.cause, stop.is_from_desired_set));
         let mut reports = Vec::new();
         if self.exited_count < self.started_count {
             let unaccounted_count = (self.started_count - self.exited_count) as usize;
@@ -374,7 +375,7 @@ impl AssignmentRecord {
                 std::iter::repeat_n(ExitDetails::without_status(cause), unaccounted_count);
             reports.push(ReportKind::Exited(self.record_exits(details)));
         } else if !is_from_desired_set && self.is_unfinished() {
-            reports.extend(self.on_failed(cause));
+            reports.extend(self.on_failed_before_start(cause));
         }
         reports.extend(self.recall_from(self.exited_count));
         self.transition_to(AssignmentState::Reaped);
@@ -384,12 +385,12 @@ impl AssignmentRecord {
 
     /// Schedules a kill for now, on the agent's own initiative.
     pub(super) fn stop_immediately(&mut self, cause: ExitCause, now_ms: u64) {
-        self.schedule_stop(ScheduledStop { cause, kill_at_ms: now_ms, is_requested: false });
+        self.schedule_stop(ScheduledStop { cause, kill_at_ms: now_ms, is_from_desired_set: false });
     }
 
     /// Schedules the kill for a stop that a desired set caused.
     pub(super) fn schedule_requested_stop(&mut self, cause: ExitCause, kill_at_ms: u64) {
-        self.schedule_stop(ScheduledStop { cause, kill_at_ms, is_requested: true });
+        self.schedule_stop(ScheduledStop { cause, kill_at_ms, is_from_desired_set: true });
     }
 
     /// Records a stop. An existing stop keeps its cause, and the earlier kill time wins.

@@ -1,6 +1,6 @@
 //! Recovery when an agent starts: reconciles its persistent state with the shims on the node.
 
-use super::automaton::{Agent, Effects};
+use super::automaton::{AgentAutomaton, Effects};
 use super::desired::AssignmentId;
 use super::interface::{Action, LeaseDeadlines, ObservedShim};
 use super::persistent_state::{PersistentState, StateChange};
@@ -12,20 +12,20 @@ use yard_common::cause::LostReason;
 use yard_common::id::BootId;
 use yard_common::state::AssignmentState;
 
-impl Agent {
+impl AgentAutomaton {
     /// Creates an agent from its persistent state when the agent process starts. `boot` is the
     /// current boot, and `shims` lists all shims on the node. Adopts the shims that have a record,
     /// and kills the others.
     ///
     /// `lease` is the lease that the shims hold in shared memory; `None` after a reboot.
-    pub fn restore(
+    pub fn recover(
         persistent: PersistentState,
         boot: BootId,
         shims: Vec<ObservedShim>,
         lease: Option<LeaseDeadlines>,
         now_ms: u64,
-    ) -> (Agent, Vec<Action>) {
-        let mut agent = Agent::new(persistent, lease, now_ms);
+    ) -> (AgentAutomaton, Vec<Action>) {
+        let mut agent = AgentAutomaton::new(persistent, lease, now_ms);
         let mut effects = Effects::default();
         let has_rebooted = agent.persistent.boot != boot;
         if has_rebooted {
@@ -77,7 +77,7 @@ impl Agent {
             // Without a trace of the shim, every task that the start instruction covered may have
             // started.
             None if record.instruction == ShimInstruction::Start => {
-                record.started_count = record.effective_len
+                record.started_count = record.unrecalled_task_count
             }
             None => {}
         }
@@ -121,12 +121,12 @@ fn update_record_from_shim(
     if shim.has_received_start {
         record.instruction = ShimInstruction::Start;
         // The tasks that the shim will not start are recalled: they return to the queue.
-        reports.extend(record.recall_from(shim.effective_len));
+        reports.extend(record.recall_from(shim.startable_count));
         if is_shim_alive {
             reports.extend(record.on_started(shim.started_count));
         } else {
             record.started_count =
-                record.started_count.max(shim.started_count.min(record.effective_len));
+                record.started_count.max(shim.started_count.min(record.unrecalled_task_count));
         }
         let first_position = 0;
         reports.extend(record.on_exited(first_position, &shim.exits));
@@ -136,7 +136,7 @@ fn update_record_from_shim(
         record.instruction = ShimInstruction::Prepare;
     }
     if let Some(cause) = shim.failure.filter(|_| record.stop.is_none()) {
-        reports.extend(record.on_failed(cause));
+        reports.extend(record.on_failed_before_start(cause));
     }
     reports
 }
@@ -161,13 +161,13 @@ fn repeat_instructions(
             }
         }
         (ShimInstruction::Start, Some(stop)) => {
-            if now_ms < stop.kill_at_ms && record.signal_at_ms.is_none() {
+            if now_ms < stop.kill_at_ms && record.stop_signal_at_ms.is_none() {
                 effects.actions.push(Action::SignalStop(id));
             }
         }
         (ShimInstruction::Start, None) => {
             let startable_count = record.assignment.startable_task_count;
-            if startable_count < record.effective_len {
+            if startable_count < record.unrecalled_task_count {
                 effects.actions.push(Action::Truncate { id, len: startable_count });
             }
         }

@@ -5,7 +5,7 @@ use super::checkpoint::CheckpointReport;
 use super::desired::AssignmentId;
 use super::progress::Progress;
 use crate::feature;
-use crate::retry::{CREDENTIALS_EXPIRED, SECRET_KEY_LOST};
+use crate::retry::{IMAGE_CREDENTIALS_EXPIRED, SECRET_KEY_LOST};
 use minicbor::{Decode, Encode};
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
@@ -132,9 +132,9 @@ fn feature_level_of_cause(cause: ExitCause) -> FeatureLevel {
         ExitCause::NodeOutOfMemory => feature::NODE_FAULTS,
         ExitCause::InputMissing(_) => feature::POOL_VOLUMES,
         ExitCause::PrepareFailed(PrepareStep::ImageRefused) => feature::IMAGES,
-        CREDENTIALS_EXPIRED | SECRET_KEY_LOST | ExitCause::PrepareFailed(PrepareStep::CodeLost) => {
-            feature::OPERATIONS
-        }
+        IMAGE_CREDENTIALS_EXPIRED
+        | SECRET_KEY_LOST
+        | ExitCause::PrepareFailed(PrepareStep::CodeLost) => feature::OPERATIONS,
         _ => feature::INITIAL,
     }
 }
@@ -143,7 +143,7 @@ fn feature_level_of_cause(cause: ExitCause) -> FeatureLevel {
 fn substitute_cause(cause: ExitCause) -> ExitCause {
     match cause {
         ExitCause::NodeOutOfMemory => ExitCause::OutOfMemory,
-        CREDENTIALS_EXPIRED => ExitCause::PrepareFailed(PrepareStep::Image),
+        IMAGE_CREDENTIALS_EXPIRED => ExitCause::PrepareFailed(PrepareStep::Image),
         SECRET_KEY_LOST => ExitCause::PrepareFailed(PrepareStep::Secret),
         _ => ExitCause::PrepareFailed(PrepareStep::Setup),
     }
@@ -192,7 +192,7 @@ mod tests {
         assert_eq!(input_missing.downgraded_to(feature::JOB_DATA), prepare_failed);
         let image_failed = report(exit(ExitCause::PrepareFailed(PrepareStep::Image), None));
         assert_eq!(
-            report(exit(CREDENTIALS_EXPIRED, None)).downgraded_to(feature::PROVISIONING),
+            report(exit(IMAGE_CREDENTIALS_EXPIRED, None)).downgraded_to(feature::PROVISIONING),
             image_failed
         );
         let cancelled_with_node_oom =

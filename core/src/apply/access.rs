@@ -40,7 +40,7 @@ impl State {
                 self.add_user(context, level, name, unix_login.as_deref(), grants)
             }
             AccessCommand::SetUser { user, unix_login, grants } => {
-                self.check_role_source(*user, grants)?;
+                self.check_roles_are_editable(*user, grants)?;
                 self.set_user(context, *user, unix_login.as_deref(), grants)
             }
             AccessCommand::DisableUser { user, is_disabled } => {
@@ -231,7 +231,7 @@ impl State {
         let user = &self.principals[owner];
         // Skip the scan if the user may submit to every workspace, or has no unfinished jobs.
         if user.has_role(Role::User, None)
-            || self.quota_table.get(QuotaKey::Owner(owner)).job_count == 0
+            || self.quota_table.usage(QuotaKey::Owner(owner)).job_count == 0
         {
             return;
         }
@@ -297,7 +297,7 @@ impl State {
         }
         check_capacity(detail::too_many_tokens, self.tokens.len(), limits::TOKENS_MAX)?;
         if let TokenScope::SsoLink { user, .. } = scope {
-            self.drop_sso_tokens(context, user);
+            self.revoke_link_tokens(context, user);
         }
         let expires_at_ms = context.now_ms.saturating_add(lifetime_ms);
         let token = Token {
@@ -515,7 +515,7 @@ impl State {
             return Err(Rejection::NotFound(object));
         }
         if let Some(pool) = self.pool_using_secret(key).filter(|_| self.secrets.contains(key)) {
-            let pool_name = self.name_in_key(Object::Pool(pool));
+            let pool_name = self.kind_and_name_of(Object::Pool(pool));
             return Err(Rejection::InUse(object, detail::secret_used_by_pool(pool_name)));
         }
         self.secrets.remove(key).ok_or(Rejection::NotFound(object))?;

@@ -12,7 +12,7 @@ use crate::fit::granted_gpu_model;
 use crate::limits::CHAIN_DURATION_MS;
 use crate::mutant;
 use crate::retry::{
-    RetryCounts, RetryVerdict, TaskOutcome, decide, relocation_verdict, reset_after_long_run,
+    RetryCounts, RetryVerdict, TaskOutcome, decide, relocation_verdict, reset_infra_after_long_run,
 };
 use crate::state::{
     Allocation, Assignment, BilledResources, Leftover, Node, QuotaUsage, State, TaskPhase,
@@ -109,7 +109,7 @@ impl State {
                 // cancelled, and then spend less time saving its results.
                 let notifies_nodes_of_cancel = self.feature_level >= feature::POOL_VOLUMES;
                 if notifies_nodes_of_cancel {
-                    self.bump_generations(context, id);
+                    self.bump_gang_generations(context, id);
                 }
             }
             return self.handle_repeated_stop(context, id, cause);
@@ -136,12 +136,12 @@ impl State {
             let new_status = TaskStatus { phase: TaskPhase::Stopping(id), ..status };
             self.set_task_status(context, job_id, TaskRange::one(index), new_status);
         }
-        self.bump_generations(context, id);
+        self.bump_gang_generations(context, id);
     }
 
     /// Increments the desired set's generation on every node of an allocation, so that the leader
     /// sends each of them its new desired set.
-    pub(super) fn bump_generations(&mut self, context: &mut Context, id: AllocationId) {
+    pub(super) fn bump_gang_generations(&mut self, context: &mut Context, id: AllocationId) {
         for assignment_index in 0..self.allocations[id].assignments.len() {
             self.bump_generation(context, self.allocations[id].assignments[assignment_index].node);
         }
@@ -188,7 +188,7 @@ impl State {
             self.jobs[job_id].tasks.first_range_within(next_task, tasks.end())
         {
             next_task = subrange.end();
-            let retry_counts = reset_after_long_run(
+            let retry_counts = reset_infra_after_long_run(
                 feature_level,
                 &self.jobs[job_id].compiled.retry,
                 status.retry_counts,
@@ -321,7 +321,7 @@ impl State {
         if let Some(wait) = allocation.checkpoint_wait() {
             self.timers.cancel(wait.expires_at_ms, Timer::Checkpoint(id));
         }
-        if let Some(current_task_since_ms) = allocation.chain_front_since_ms {
+        if let Some(current_task_since_ms) = allocation.current_task_since_ms {
             self.timers.cancel(current_task_since_ms + CHAIN_DURATION_MS, Timer::SlowChainTask(id));
         }
         for assignment in &allocation.assignments {
@@ -333,7 +333,9 @@ impl State {
             self.stop_charging_resources(&quota_subjects, &allocation.quota_usage());
         }
         self.jobs[allocation.job].allocation_count -= 1;
-        if !(mutant!("usage_forgotten") && allocation.stop_cause == Some(ExitCause::NodeLost)) {
+        if !(mutant!("lost_attempt_not_billed")
+            && allocation.stop_cause == Some(ExitCause::NodeLost))
+        {
             self.record_usage(context, &allocation, &allocation.assignments);
         }
         self.task_shapes.release(allocation.task_shape_id);
@@ -356,7 +358,7 @@ impl State {
         // enabled that deliberate bug.
         let is_freed = match assignment.state {
             AssignmentState::Exited => mutant!("freed_before_reaped"),
-            AssignmentState::Gone => mutant!("doubt_forgotten"),
+            AssignmentState::Gone => mutant!("in_doubt_resources_freed"),
             AssignmentState::Reaped => true,
             AssignmentState::Preparing | AssignmentState::Ready | AssignmentState::Running => false,
         };

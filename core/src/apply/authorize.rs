@@ -41,7 +41,7 @@ impl State {
     fn describe_required_permission(&self, required_actor: RequiredActor) -> Detail {
         match required_actor {
             RequiredActor::Leader => detail::needs_leader(),
-            RequiredActor::Bearer => detail::needs_token(),
+            RequiredActor::TokenBearer => detail::needs_token(),
             RequiredActor::Agent(node) => detail::needs_agent(node),
             RequiredActor::AgentOrOperator(node) => detail::needs_agent_or_operator(node),
             RequiredActor::LeaderOrOperator => {
@@ -73,7 +73,7 @@ impl State {
     fn has_permission(&self, actor: Actor, required_actor: RequiredActor) -> bool {
         match required_actor {
             RequiredActor::Leader => actor == Actor::Leader,
-            RequiredActor::Bearer => actor == Actor::Bearer,
+            RequiredActor::TokenBearer => actor == Actor::TokenBearer,
             RequiredActor::Agent(node) => actor == Actor::Node(node),
             RequiredActor::AgentOrOperator(node) => {
                 actor == Actor::Node(node) || self.has_role(actor, Role::Operator, None)
@@ -126,7 +126,7 @@ impl State {
             Actor::User(id) => {
                 self.principals.get(id).is_some_and(|user| user.has_role(role, workspace))
             }
-            Actor::Leader | Actor::Node(_) | Actor::Bearer => false,
+            Actor::Leader | Actor::Node(_) | Actor::TokenBearer => false,
         }
     }
 }

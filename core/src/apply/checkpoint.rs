@@ -30,7 +30,7 @@ impl State {
         {
             return;
         }
-        self.allocations[id].has_checkpoint_reports = Some(true);
+        self.allocations[id].checkpoint_report_marker = Some(true);
         // Ignore an older step of the same attempt: reports from two nodes of a gang may arrive out
         // of order. A new attempt may begin at any step.
         let last_checkpoint = self.jobs[job_id].checkpoint_of(task);
@@ -56,7 +56,7 @@ impl State {
         }
         // Only a checkpoint that answers the stop's request ends the wait. One that was already in
         // progress when the stop began may be many steps old.
-        if report.answers_stop {
+        if report.is_for_planned_stop {
             self.end_checkpoint_wait(context, id);
         }
         self.open_growth_window(context.now_ms, id);
@@ -66,7 +66,7 @@ impl State {
     /// stop waits for it.
     pub(super) fn on_checkpoint_progress(&mut self, context: &Context, id: AllocationId) {
         if self.jobs[self.allocations[id].job].compiled.checkpoint.is_some() {
-            self.allocations[id].has_checkpoint_reports = Some(true);
+            self.allocations[id].checkpoint_report_marker = Some(true);
             self.extend_checkpoint_wait(context, id);
         }
     }

@@ -41,7 +41,7 @@ impl State {
             // `admit_command` has already recorded the new leader.
             ClusterCommand::LeaderStarted => {
                 self.deactivate_services(context);
-                self.charge_outage(context);
+                self.meter_machines_for_outage(context);
                 Ok(Reply::Done)
             }
             // A tick only advances the cluster's time. Due timers fire after every command.
@@ -50,7 +50,7 @@ impl State {
                 self.begin_incarnation(context, *incarnation, *backup_age_ms)
             }
             ClusterCommand::RaiseFeatureLevel(raise) => self.raise_feature_level(context, raise),
-            ClusterCommand::SetVoters { voters, next_voters } => {
+            ClusterCommand::SetVoters { voters, new_voters: next_voters } => {
                 self.set_membership(context, voters, next_voters.as_ref())
             }
             ClusterCommand::PromoteToVoter(member) => {
@@ -226,7 +226,7 @@ impl State {
             return Err(Rejection::WrongState(Object::Member(*id), problem));
         }
         self.feature_level = *level;
-        self.level_version = version.as_str().into();
+        self.feature_level_version = version.as_str().into();
         if old_level < feature::SHARING && feature::SHARING <= *level {
             self.begin_fair_share();
         }
@@ -238,7 +238,7 @@ impl State {
         }
         let pool_ids: Vec<PoolId> = self.pools.iter().map(|(id, _)| id).collect();
         for pool in pool_ids {
-            self.recompute_pool_sizes(pool);
+            self.recompute_pool_node_sizes(pool);
         }
         context.emit_changed(Object::Cluster);
         Ok(Reply::Done)

@@ -10,21 +10,21 @@ use super::validation::{
 };
 use super::{Context, QUOTED_CHARS_MAX};
 use crate::command::{
-    ConfigCommand, Object, PoolConfig, PoolMount, QueueConfig, QuotaLimits, QuotaScope, Rejection,
-    Reply, Setup, SetupId, TokenScope, capability, check_required_mounts,
+    ConfigCommand, Object, PoolConfig, PoolMount, PoolSetupScript, QueueConfig, QuotaLimits,
+    QuotaScope, Rejection, Reply, SetupId, TokenScope, capability, validate_required_mounts,
 };
 use crate::detail;
 use crate::feature;
 use crate::launch::{MountSpec, parse_stored_volume, paths_overlap};
 use crate::lease::{LEASE_MS_MAX, LEASE_MS_MIN};
 use crate::limits::{
-    CONFIG_ENTRIES_MAX, DEFINITION_BYTES_MAX, DURATION_MS_MAX, FENCE_MS_MAX, FENCE_MS_MIN,
-    PRIORITY_ABS_MAX, QUOTA_SCOPES_MAX, REASON_BYTES_MAX,
+    CONFIG_ENTRIES_MAX, CONFIG_ENTRY_BYTES_MAX, DURATION_MS_MAX, FENCE_MS_MAX, FENCE_MS_MIN,
+    POOLS_QUEUES_WORKSPACES_MAX, PRIORITY_ABS_MAX, REASON_BYTES_MAX,
 };
 use crate::provision::BudgetScope;
 use crate::state::{Pool, Queue, SecretName, State, VolumeRecord, Workspace};
 use yard_common::egress::NETWORKS_MAX;
-use yard_common::id::{MountId, PoolId, QueueId, WorkspaceId};
+use yard_common::id::{PoolId, QueueId, VolumeId, WorkspaceId};
 
 impl State {
     pub(super) fn apply_config_command(
@@ -67,7 +67,11 @@ impl State {
         if let Some(existing_id) = self.workspaces.find(name) {
             return Err(Rejection::AlreadyExists(Object::Workspace(existing_id)));
         }
-        check_capacity(detail::too_many_workspaces, self.workspaces.len(), QUOTA_SCOPES_MAX)?;
+        check_capacity(
+            detail::too_many_workspaces,
+            self.workspaces.len(),
+            POOLS_QUEUES_WORKSPACES_MAX,
+        )?;
         let workspace = Workspace { name: name.into(), job_count: 0, object_count: 0 };
         Ok(emit_created(context, Object::Workspace(self.workspaces.push(name, workspace))))
     }
@@ -114,7 +118,7 @@ impl State {
         if let Some(existing_id) = self.pools.find(name) {
             return Err(Rejection::AlreadyExists(Object::Pool(existing_id)));
         }
-        check_capacity(detail::too_many_pools, self.pools.len(), QUOTA_SCOPES_MAX)?;
+        check_capacity(detail::too_many_pools, self.pools.len(), POOLS_QUEUES_WORKSPACES_MAX)?;
         let settings = merge_pool_settings(settings, PoolConfig::default());
         let pool = Pool {
             name: name.into(),
@@ -161,7 +165,7 @@ impl State {
             self.nodes[node_id].is_unhealthy = is_unhealthy;
             context.emit_changed(Object::Node(node_id));
             if is_unhealthy {
-                self.recall_node_tasks(context, node_id);
+                self.recall_unstarted_tasks_on_node(context, node_id);
             }
         }
         context.emit_changed(Object::Pool(id));
@@ -214,7 +218,7 @@ impl State {
         if self.secrets.contains(&key) {
             return Ok(());
         }
-        let workspace_name = self.name_in_key(Object::Workspace(workspace));
+        let workspace_name = self.kind_and_name_of(Object::Workspace(workspace));
         Err(Rejection::invalid("mounts", detail::no_such_secret(workspace_name, &key.name)))
     }
 
@@ -235,19 +239,22 @@ impl State {
     /// Validates a pool's settings.
     fn check_pool_settings(&self, settings: &PoolConfig) -> Result<(), Rejection> {
         check_max_bytes("description", settings.description.as_bytes(), REASON_BYTES_MAX)?;
-        if let Some(Err(problem)) = settings.required_mounts.as_deref().map(check_required_mounts) {
+        if let Some(Err(problem)) =
+            settings.required_mounts.as_deref().map(validate_required_mounts)
+        {
             // `needs` is the name of this setting in the API.
             return Err(Rejection::invalid("needs", problem));
         }
         let mounts = settings.volumes.as_deref().unwrap_or_default();
         let paths: Vec<String> = mounts.iter().map(|mount| mount.path.clone()).collect();
         // The mount points of volumes follow the same rules as the paths of required mounts.
-        check_required_mounts(&paths).map_err(|problem| Rejection::invalid("mounts", problem))?;
+        validate_required_mounts(&paths)
+            .map_err(|problem| Rejection::invalid("mounts", problem))?;
         let volume_key = |mount: &PoolMount| (mount.workspace, mount.name.as_str().into());
         if let Some(unknown_mount) =
             mounts.iter().find(|mount| !self.volume_names.contains(&volume_key(mount)))
         {
-            let workspace_name = self.name_in_key(Object::Workspace(unknown_mount.workspace));
+            let workspace_name = self.kind_and_name_of(Object::Workspace(unknown_mount.workspace));
             let quoted_name = detail::quote(&unknown_mount.name, QUOTED_CHARS_MAX);
             let problem = detail::no_such_volume(workspace_name, quoted_name);
             return Err(Rejection::invalid("mounts", problem));
@@ -298,9 +305,9 @@ impl State {
         &mut self,
         context: &mut Context,
         id: PoolId,
-        setup: Option<&Setup>,
+        setup: Option<&PoolSetupScript>,
     ) -> Result<Reply, Rejection> {
-        if let Some(Err((field, problem))) = setup.map(Setup::check) {
+        if let Some(Err((field, problem))) = setup.map(PoolSetupScript::check) {
             return Err(Rejection::invalid(field, problem));
         }
         let pool = self.pools.get_mut(id).ok_or(Rejection::NotFound(Object::Pool(id)))?;
@@ -323,7 +330,7 @@ impl State {
             self.nodes[node_id].is_setup_incomplete = is_setup_incomplete;
             context.emit_changed(Object::Node(node_id));
             if is_setup_incomplete {
-                self.recall_node_tasks(context, node_id);
+                self.recall_unstarted_tasks_on_node(context, node_id);
             }
         }
         context.emit_changed(Object::Pool(id));
@@ -346,7 +353,7 @@ impl State {
             return Err(Rejection::InUse(object, detail::pool_not_empty(node_count)));
         }
         if let Some(referrer) = self.object_referring_to_pool(id) {
-            let referrer_name = self.name_in_key(referrer);
+            let referrer_name = self.kind_and_name_of(referrer);
             return Err(Rejection::InUse(object, detail::pool_referenced(referrer_name)));
         }
         self.pools.remove(id, &name);
@@ -383,7 +390,7 @@ impl State {
         if let Some(existing_id) = self.queues.find(name) {
             return Err(Rejection::AlreadyExists(Object::Queue(existing_id)));
         }
-        check_capacity(detail::too_many_queues, self.queues.len(), QUOTA_SCOPES_MAX)?;
+        check_capacity(detail::too_many_queues, self.queues.len(), POOLS_QUEUES_WORKSPACES_MAX)?;
         let queue = Queue { name: name.into(), settings: settings.clone(), job_count: 0 };
         Ok(emit_created(context, Object::Queue(self.queues.push(name, queue))))
     }
@@ -416,7 +423,7 @@ impl State {
         }
         self.queues.remove(id, &name);
         self.quota_table.set_quota(QuotaScope::Queue(id), None);
-        self.quota_table.set_quota(QuotaScope::EachOwner(id), None);
+        self.quota_table.set_quota(QuotaScope::EachOwnerInQueue(id), None);
         context.emit_changed(object);
         Ok(Reply::Done)
     }
@@ -431,7 +438,7 @@ impl State {
         check_duration_range("time_limit_max_ms", time_limit_max_ms, 1, DURATION_MS_MAX)?;
         let time_limit_default_ms = settings.time_limit_default_ms.unwrap_or(1);
         check_duration_range("time_limit_default_ms", time_limit_default_ms, 1, time_limit_max_ms)?;
-        check_range("pools", settings.pools.len(), 0, QUOTA_SCOPES_MAX)?;
+        check_range("pools", settings.pools.len(), 0, POOLS_QUEUES_WORKSPACES_MAX)?;
         let mut pools = settings.pools.clone();
         pools.sort_unstable();
         if pools.windows(2).any(|pair| pair[0] == pair[1]) {
@@ -448,7 +455,7 @@ impl State {
         quota: Option<QuotaLimits>,
     ) -> Result<Reply, Rejection> {
         let (exists, object) = match scope {
-            QuotaScope::Queue(id) | QuotaScope::EachOwner(id) => {
+            QuotaScope::Queue(id) | QuotaScope::EachOwnerInQueue(id) => {
                 (self.queues.get(id).is_some(), Object::Queue(id))
             }
             QuotaScope::Workspace(id) => (self.workspaces.get(id).is_some(), Object::Workspace(id)),
@@ -474,7 +481,7 @@ impl State {
         let name = Box::from(name);
         match value {
             Some(value) => {
-                check_max_bytes("value", value.as_bytes(), DEFINITION_BYTES_MAX)?;
+                check_max_bytes("value", value.as_bytes(), CONFIG_ENTRY_BYTES_MAX)?;
                 if !self.settings.contains(&name) {
                     check_capacity(
                         detail::too_many_settings,
@@ -501,7 +508,7 @@ impl State {
     ) -> Result<Reply, Rejection> {
         self.check_workspace_exists(workspace)?;
         check_name(self.feature_level, "name", name)?;
-        check_max_bytes("definition", definition.as_bytes(), DEFINITION_BYTES_MAX)?;
+        check_max_bytes("definition", definition.as_bytes(), CONFIG_ENTRY_BYTES_MAX)?;
         let key = (workspace, Box::from(name));
         if let Some(existing_id) = self.volume_names.get(&key) {
             return Err(Rejection::AlreadyExists(Object::Volume(*existing_id)));
@@ -511,17 +518,17 @@ impl State {
         let id = self.volumes.push(volume);
         self.volume_names.insert(key, id);
         self.workspaces[workspace].object_count += 1;
-        self.require_volume_support(context, id);
+        self.require_volume_capabilities(context, id);
         Ok(emit_created(context, Object::Volume(id)))
     }
 
     fn set_volume(
         &mut self,
         context: &mut Context,
-        id: MountId,
+        id: VolumeId,
         definition: &str,
     ) -> Result<Reply, Rejection> {
-        check_max_bytes("definition", definition.as_bytes(), DEFINITION_BYTES_MAX)?;
+        check_max_bytes("definition", definition.as_bytes(), CONFIG_ENTRY_BYTES_MAX)?;
         let volume = self.volumes.get(id).ok_or(Rejection::NotFound(Object::Volume(id)))?;
         let pools = self.pools_mounting(volume);
         if !pools.is_empty() {
@@ -532,18 +539,18 @@ impl State {
         }
         self.volumes[id].definition = definition.into();
         context.emit_changed(Object::Volume(id));
-        self.require_volume_support(context, id);
+        self.require_volume_capabilities(context, id);
         for pool in pools {
             self.update_pool_requirements(context, pool);
         }
         Ok(Reply::Done)
     }
 
-    fn remove_volume(&mut self, context: &mut Context, id: MountId) -> Result<Reply, Rejection> {
+    fn remove_volume(&mut self, context: &mut Context, id: VolumeId) -> Result<Reply, Rejection> {
         let object = Object::Volume(id);
         let volume = self.volumes.get(id).ok_or(Rejection::NotFound(object))?;
         if let Some(pool) = self.pools_mounting(volume).first() {
-            let pool_name = self.name_in_key(Object::Pool(*pool));
+            let pool_name = self.kind_and_name_of(Object::Pool(*pool));
             return Err(Rejection::InUse(object, detail::volume_used_by_pool(pool_name)));
         }
         let volume = self.volumes.remove(id).ok_or(Rejection::NotFound(object))?;

@@ -112,7 +112,7 @@ impl State {
         node.is_setup_incomplete =
             self.pools[node.pool].is_setup_incomplete(&node.inventory, is_managed);
         if node.is_unhealthy || node.is_setup_incomplete {
-            self.recall_node_tasks(context, id);
+            self.recall_unstarted_tasks_on_node(context, id);
         }
         let node = &mut self.nodes[id];
         let Some(cordon) = node.cordon_details.as_ref().filter(|_| node.is_cordoned) else {
@@ -152,8 +152,10 @@ impl State {
         let node = &mut self.nodes[id];
         let doublings = node.cordon_count.saturating_sub(1).min(CORDON_DOUBLINGS_MAX);
         let check_at_ms = context.now_plus_ms(CORDON_DURATION_MS << doublings);
-        // The deliberate bug `cordon_for_ever` never checks a cordoned node again.
-        if let Some(cordon) = node.cordon_details.as_mut().filter(|_| !mutant!("cordon_for_ever")) {
+        // The deliberate bug `cordon_never_rechecked` never checks a cordoned node again.
+        if let Some(cordon) =
+            node.cordon_details.as_mut().filter(|_| !mutant!("cordon_never_rechecked"))
+        {
             self.timers.cancel(cordon.check_at_ms, Timer::HealthCheck(id));
             cordon.check_at_ms = check_at_ms;
             self.timers.set(check_at_ms, Timer::HealthCheck(id));

@@ -91,7 +91,7 @@ impl State {
             self.change_time_limit(context, id, limit_ms);
         }
         if adjustment.running_max.is_some() {
-            self.recall_tasks_over_max_running(context, id);
+            self.recall_tasks_over_running_max(context, id);
         }
         context.emit_changed(Object::Job(id));
         context.mark_job_for_update(id);
@@ -121,7 +121,7 @@ impl State {
             self.move_time_limit_deadline(allocation, old_limit_ms, limit_ms);
             if self.feature_level >= feature::NODE_FAULTS {
                 // The nodes also enforce the limit, so they need the new one.
-                self.bump_generations(context, allocation);
+                self.bump_gang_generations(context, allocation);
             }
         }
     }
@@ -166,7 +166,7 @@ impl State {
         check_reason(reason)?;
         self.jobs[id].blockers.hold_reason = Some(reason.into());
         context.emit_changed(Object::Job(id));
-        if mutant!("hold_ignored") {
+        if mutant!("user_hold_ignored") {
             return Ok(Reply::AffectedTaskCount(0));
         }
         self.recall_job_tasks(context, id);

@@ -7,7 +7,7 @@
 use super::Context;
 use crate::feature;
 use crate::limits::{
-    MISSING_PATH_CHECK_NODES, MISSING_PATH_CHECK_TIMEOUT_MS, MISSING_PATH_RETENTION_MS,
+    MISSING_PATH_CHECK_NODE_COUNT, MISSING_PATH_CHECK_TIMEOUT_MS, MISSING_PATH_RETENTION_MS,
     MISSING_PATH_WAITERS_MAX, PARTLY_MISSING_PATH_RETENTION_MS,
 };
 use crate::retry::{self, RelocationTiming, RetryCounts};
@@ -35,8 +35,11 @@ impl State {
         let login = self.principals.get(job.owner).and_then(|owner| owner.unix_login.clone());
         let path_index = self.find_or_insert_missing_path(&path, login, context.now_ms);
         let is_first_miss_on_node = !self.missing_paths[path_index].has_status(node);
-        let needs_new_check =
-            self.missing_paths[path_index].record_job_miss(node, context.now_ms, context.wall_ms);
+        let needs_new_check = self.missing_paths[path_index].record_not_found_by_job(
+            node,
+            context.now_ms,
+            context.wall_ms,
+        );
         if needs_new_check {
             self.resend_path_check(context, path_index);
         }
@@ -46,7 +49,7 @@ impl State {
         let is_node_fault =
             self.missing_path_blame(path_index, job_id, context.now_ms) == PathBlame::Node;
         if is_first_miss_on_node && is_node_fault
-            || self.count_checking_nodes(path_index, job_id, node) < MISSING_PATH_CHECK_NODES
+            || self.count_checking_nodes(path_index, job_id, node) < MISSING_PATH_CHECK_NODE_COUNT
         {
             self.request_path_checks(context, job_id, node, path_index);
         }
@@ -102,7 +105,7 @@ impl State {
                 && self.job_allows_node(&self.jobs[job_id], *node_id)
         });
         let nodes_to_ask: Vec<NodeId> =
-            candidates.map(|(node_id, _)| node_id).take(MISSING_PATH_CHECK_NODES).collect();
+            candidates.map(|(node_id, _)| node_id).take(MISSING_PATH_CHECK_NODE_COUNT).collect();
         if nodes_to_ask.is_empty() {
             return;
         }
@@ -143,7 +146,7 @@ impl State {
                 None => {}
             }
         }
-        self.review_missing_paths(context);
+        self.resolve_and_prune_missing_paths(context);
     }
 
     /// Drops the path check results of a removed node.
@@ -151,11 +154,11 @@ impl State {
         self.missing_paths
             .iter_mut()
             .for_each(|record| record.node_statuses.retain(|(node, _)| *node != id));
-        self.review_missing_paths(context);
+        self.resolve_and_prune_missing_paths(context);
     }
 
     /// Retries or fails the waiting tasks whose blame is now decided, and drops obsolete records.
-    fn review_missing_paths(&mut self, context: &mut Context) {
+    fn resolve_and_prune_missing_paths(&mut self, context: &mut Context) {
         for path_index in 0..self.missing_paths.len() {
             let waiting_tasks = std::mem::take(&mut self.missing_paths[path_index].waiting_tasks);
             for (job_id, tasks) in waiting_tasks {
@@ -181,7 +184,7 @@ impl State {
 
     /// Handles the timer at which a missing path's record may expire.
     pub(super) fn expire_missing_paths(&mut self, context: &mut Context) {
-        self.review_missing_paths(context);
+        self.resolve_and_prune_missing_paths(context);
         self.set_missing_path_timer(context.now_ms);
     }
 

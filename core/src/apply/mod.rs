@@ -48,7 +48,7 @@ use crate::command::{
 };
 use crate::detail;
 use crate::encoding::chained_hash;
-use crate::event::{ApplyResult, Audit};
+use crate::event::{ApplyResult, AuditRecord};
 use crate::mutant;
 use crate::state::{RequestOutcome, RequestRecord, State};
 use yard_common::id::LogIndex;
@@ -127,14 +127,14 @@ impl State {
                 }
                 Some(_) => Ok(()),
             },
-            Actor::Leader | Actor::Bearer => Ok(()),
+            Actor::Leader | Actor::TokenBearer => Ok(()),
         }
     }
 
     /// Advances the cluster's time, which never decreases.
     fn advance_clock(&mut self, envelope: &Envelope) -> u64 {
         self.clock.cluster_ms = self.clock.cluster_ms.max(envelope.stamp.cluster_ms);
-        if mutant!("clock_falls") {
+        if mutant!("cluster_time_set_back") {
             self.clock.cluster_ms = envelope.stamp.cluster_ms;
         }
         self.clock.wall_ms = envelope.stamp.wall_ms;
@@ -175,7 +175,7 @@ impl State {
             }
             other_reply => RequestOutcome::NoJob(context.now_ms, other_reply.clone()),
         };
-        if !mutant!("dedup_forgets") {
+        if !mutant!("duplicate_request_applied") {
             self.dedup.insert(context.actor, request_id, RequestRecord { command_hash, outcome });
         }
         Ok(reply)
@@ -236,7 +236,7 @@ fn with_audit_record(
     command: &Command,
     reply: Result<Reply, Rejection>,
 ) -> ApplyResult {
-    let audit = Audit {
+    let audit = AuditRecord {
         index: context.log_index,
         actor: envelope.actor,
         request_id: envelope.request_id,
@@ -256,7 +256,7 @@ fn extend_history_hash(
     context: &Context,
 ) -> u64 {
     // Mutant: a value that differs between coordinators enters the hash.
-    let previous_hash = if mutant!("hash_by_member") {
+    let previous_hash = if mutant!("hash_differs_by_coordinator") {
         previous_hash ^ context.events.as_ptr() as u64
     } else {
         previous_hash

@@ -8,7 +8,7 @@ use super::health::check_conditions;
 use super::validation::{check_capacity, check_max_bytes, check_name, check_range};
 use crate::command::{
     Actor, DrainSchedule, Inventory, NodeCommand, Object, Rejection, Reply, TokenScope,
-    check_capabilities, check_path_results,
+    check_capabilities, validate_path_results,
 };
 use crate::detail;
 use crate::event::Event;
@@ -17,7 +17,7 @@ use crate::job::{IsolationClass, NodeSize, SmallestNode};
 use crate::lease::{LiftPromises, MarkLost};
 use crate::limits;
 use crate::mutant;
-use crate::provision::{MachinePhase, PhaseReason};
+use crate::provision::{MachinePhase, RebootOrRemovalReason};
 use crate::state::{Allocation, Drain, Node, State, Timer};
 use crate::table::{OrderedMap, Shared};
 use yard_common::id::{Generation, LeaseId, MachineId, NodeId, PoolId, Sequence, TokenId};
@@ -41,7 +41,7 @@ impl State {
                 self.check_reachability_change(context, *node, *lease)?;
                 self.transition_node(context, *node, NodeState::Suspect)
             }
-            NodeCommand::Lost(loss) => self.mark_lost(context, loss),
+            NodeCommand::MarkLost(loss) => self.mark_lost(context, loss),
             NodeCommand::MarkReachable { node, lease } => {
                 self.check_reachability_change(context, *node, *lease)?;
                 self.transition_node(context, *node, NodeState::Up)
@@ -196,7 +196,8 @@ impl State {
         check_inventory(inventory)?;
         let pool = node.pool;
         let has_rebooted = node.inventory.boot_id != inventory.boot_id
-            || mutant!("change_is_boot") && node.inventory.amounts != inventory.amounts;
+            || mutant!("resource_change_counts_as_reboot")
+                && node.inventory.amounts != inventory.amounts;
         let mut device_pairs = node.inventory.devices.iter().zip(&inventory.devices);
         let keeps_device_order = inventory.devices.len() >= node.inventory.devices.len()
             && device_pairs.all(|(old, new)| old.uuid == new.uuid);
@@ -226,10 +227,10 @@ impl State {
             || self.pools[pool].node_sizes.is_none()
             || self.feature_level < feature::SHARING
         {
-            self.recompute_pool_sizes(pool);
+            self.recompute_pool_node_sizes(pool);
         }
         if let Some(machine) = self.nodes[id].machine {
-            self.measure_shape(context, machine);
+            self.record_machine_shape_resources(context, machine);
         }
         context.emit_changed(Object::Node(id));
         Ok(Reply::Node { node: id, lease, generation })
@@ -237,7 +238,7 @@ impl State {
 
     /// Recomputes the distinct node sizes of a pool, and its smallest node. The machine shapes of a
     /// managed pool count too, so it has sizes even while it is empty.
-    pub(super) fn recompute_pool_sizes(&mut self, pool: PoolId) {
+    pub(super) fn recompute_pool_node_sizes(&mut self, pool: PoolId) {
         let should_record_sizes = self.feature_level >= feature::NODE_FAULTS;
         let mut smallest_node = None;
         let mut sizes = Vec::new();
@@ -328,14 +329,14 @@ impl State {
             |state: &State, allocation: &Allocation| !is_tolerant(state, allocation.job);
         self.record_node_loss(context, id, is_abandoned);
         self.abandon_assignments(context, id, is_abandoned);
-        self.free_node_if_reclaimed(context, id);
+        self.free_resources_if_reclaimed(context, id);
         // The remaining allocations are those of `tolerant` jobs.
         if !self.nodes[id].allocations.is_empty() {
             if self.feature_level >= feature::RECOVERY {
                 self.cancel_tolerance_timers(id);
             }
             let until_ms = context.now_plus_ms(limits::TOLERANT_ISOLATION_GRACE_MS);
-            self.timers.set(until_ms, Timer::Tolerance(id));
+            self.timers.set(until_ms, Timer::TolerantIsolationLimit(id));
         }
         Ok(Reply::Done)
     }
@@ -344,7 +345,8 @@ impl State {
     /// jobs on a `Lost` node, and would fire too early: the node's ranks rely on the full grace
     /// period from the latest loss.
     fn cancel_tolerance_timers(&mut self, id: NodeId) {
-        let earlier_timers = self.timers.iter().filter(|(_, timer)| *timer == Timer::Tolerance(id));
+        let earlier_timers =
+            self.timers.iter().filter(|(_, timer)| *timer == Timer::TolerantIsolationLimit(id));
         for (at_ms, timer) in earlier_timers.collect::<Vec<_>>() {
             self.timers.cancel(at_ms, timer);
         }
@@ -533,7 +535,7 @@ impl State {
         if let Some(machine_id) =
             machine.filter(|machine_id| self.machines[*machine_id].phase < MachinePhase::Deleting)
         {
-            self.begin_deletion(context, machine_id, PhaseReason::Operator);
+            self.begin_deletion(context, machine_id, RebootOrRemovalReason::Operator);
         }
         Ok(Reply::Done)
     }
@@ -587,9 +589,9 @@ impl State {
         let pool = self.nodes[id].pool;
         self.nodes.remove(id, &name);
         self.pools[pool].node_count -= 1;
-        self.recompute_pool_sizes(pool);
+        self.recompute_pool_node_sizes(pool);
         self.drop_tokens(context, |token| token.scope == TokenScope::RenewNodeCertificate(id));
-        self.drop_promises_of_node(id);
+        self.drop_holds_on_node(id);
         self.forget_path_results(context, id);
         context.events.push(Event::Node { node: id, state: NodeState::Removed });
     }
@@ -628,7 +630,7 @@ fn check_inventory(inventory: &Inventory) -> Result<(), Rejection> {
         return Err(Rejection::invalid("memory", detail::invalid_capacity()));
     }
     // `looked` is the frozen name of `path_results`.
-    if let Some(Err(problem)) = inventory.path_results.as_deref().map(check_path_results) {
+    if let Some(Err(problem)) = inventory.path_results.as_deref().map(validate_path_results) {
         return Err(Rejection::invalid("looked", problem));
     }
     if let Some(Err(problem)) = inventory.capabilities.as_deref().map(check_capabilities) {

@@ -7,7 +7,7 @@ use crate::command::{Condition, Inventory, Object};
 use crate::detail::cordon;
 use crate::feature;
 use crate::limits::{
-    NODE_FAILURE_WINDOW_MS, NODE_FAILURES_MAX, NODE_LOSSES_MAX, WIDESPREAD_PROBLEM_ONE_IN,
+    NODE_FAILED_JOBS_MAX, NODE_FAILURE_WINDOW_MS, NODE_LOSSES_MAX, WIDESPREAD_PROBLEM_ONE_IN,
 };
 use crate::mutant;
 use crate::state::{Allocation, Cordon, FailureOnNode, Node, State};
@@ -70,7 +70,7 @@ impl State {
             has_succeeded_elsewhere: false,
             is_blamed_on_node: false,
         };
-        self.jobs[job].failures.get_or_insert_default().record_failure(failure);
+        self.jobs[job].failures_by_node.get_or_insert_default().record_failure(failure);
     }
 
     /// Records a success. The earlier failures of these tasks now count against the nodes where
@@ -83,14 +83,14 @@ impl State {
         link: &ChainLink,
     ) {
         let job = &self.jobs[job_id];
-        let Some(mut failures) = job.failures.clone() else { return };
+        let Some(mut failures) = job.failures_by_node.clone() else { return };
         let is_unfinished = |task| {
             let status = job.tasks.get(task);
             status.is_some_and(|status| !status.phase.state().is_terminal())
         };
         let node_specific_failures =
             failures.record_success(context.now_ms, node, link.tasks, is_unfinished);
-        self.jobs[job_id].failures =
+        self.jobs[job_id].failures_by_node =
             Some(failures).filter(|failures| !failures.records().is_empty());
         let feature_level = self.feature_level;
         for failure in node_specific_failures
@@ -134,7 +134,7 @@ impl State {
             !is_same_job_or_owner(*other_job) && is_recent(*at_ms, context.now_ms)
         });
         recent_faults.push((job, context.now_ms));
-        let has_enough_failures = recent_faults.len() >= NODE_FAILURES_MAX;
+        let has_enough_failures = recent_faults.len() >= NODE_FAILED_JOBS_MAX;
         let jobs: Vec<JobId> = recent_faults.iter().map(|(job, _)| *job).collect();
         self.nodes[failure.node].recent_faults = recent_faults;
         let has_failed_recently =
@@ -265,19 +265,19 @@ impl State {
         let blames_node = if is_below_node_faults_level {
             legacy_blames_node(cause)
         } else {
-            cause.blames_machine()
+            cause.blames_node()
         };
         let is_self_reported = is_reported_by_node(self.feature_level, cause)
             && self.nodes[id].has_reported_or_may_report_disk_pressure(now_ms);
         // Mutant: a misspelled program name counts against the nodes that were to run it.
-        if (!blames_node || is_self_reported) && !mutant!("typo_blames_machine") {
+        if (!blames_node || is_self_reported) && !mutant!("user_error_blames_node") {
             return;
         }
         let node = &mut self.nodes[id];
         node.recent_faults
             .retain(|(other_job, at_ms)| *other_job != job && is_recent(*at_ms, now_ms));
         node.recent_faults.push((job, now_ms));
-        if node.recent_faults.len() < NODE_FAILURES_MAX {
+        if node.recent_faults.len() < NODE_FAILED_JOBS_MAX {
             return;
         }
         let jobs: Vec<JobId> = node.recent_faults.iter().map(|(job, _)| *job).collect();
@@ -303,7 +303,7 @@ impl State {
         });
         self.schedule_cordon_health_check(context, id);
         context.emit_changed(Object::Node(id));
-        self.recall_node_tasks(context, id);
+        self.recall_unstarted_tasks_on_node(context, id);
     }
 }
 
@@ -336,7 +336,7 @@ fn is_local_failure(cause: ExitCause) -> bool {
         ExitCause::StoppedWithGang,
         lease_expired,
         code_lost,
-        crate::retry::CREDENTIALS_EXPIRED,
+        crate::retry::IMAGE_CREDENTIALS_EXPIRED,
         crate::retry::SECRET_KEY_LOST,
     ];
     matches!(cause.fault(), Fault::User | Fault::Infra) && !cluster_causes.contains(&cause)

@@ -101,8 +101,8 @@ impl State {
             return;
         }
         // Take back the tasks that are assigned to the node but have not started.
-        self.recall_node_tasks(context, id);
-        if notice.kind.stops_jobs() && !mutant!("notice_stops_nothing") {
+        self.recall_unstarted_tasks_on_node(context, id);
+        if notice.kind.stops_jobs() && !mutant!("cloud_notice_ignored") {
             let cause = ExitCause::PlannedEvent;
             let time_left_ms =
                 notice.starts_at_ms.saturating_sub(context.now_plus_ms(EXIT_REPORT_MARGIN_MS));
@@ -117,12 +117,12 @@ impl State {
                 }
             }
         }
-        self.free_node_if_reclaimed(context, id);
+        self.free_resources_if_reclaimed(context, id);
     }
 
     /// Frees the resources of a `Lost` node whose announced reclaim time has passed: the node is
     /// dead.
-    pub(super) fn free_node_if_reclaimed(&mut self, context: &mut Context, id: NodeId) {
+    pub(super) fn free_resources_if_reclaimed(&mut self, context: &mut Context, id: NodeId) {
         let node = &self.nodes[id];
         if node.state == NodeState::Lost && node.is_reclaimed(context.now_ms) {
             self.end_work_of_dead_node(context, id);

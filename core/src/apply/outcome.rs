@@ -11,7 +11,7 @@ use yard_common::state::AssignmentState;
 impl Allocation {
     /// Why the attempt as a whole ends, as far as is known.
     pub(super) fn final_cause(&self, level: FeatureLevel) -> ExitCause {
-        let has_succeeded = if self.first_rank_decides {
+        let has_succeeded = if self.first_rank_decides_outcome {
             self.assignments.first().is_some_and(Assignment::has_succeeded)
         } else {
             self.assignments.iter().all(Assignment::has_succeeded)
@@ -19,7 +19,7 @@ impl Allocation {
         // From the feature level `RESULTS` on, an interrupted attempt does not count as a success.
         if has_succeeded
             && level >= feature::RESULTS
-            && !mutant!("stopped_is_success")
+            && !mutant!("stopped_attempt_succeeds")
             && let Some(interruption) = self.interruption_cause()
         {
             return self.stop_cause.filter(|cause| is_interruption(*cause)).unwrap_or(interruption);
@@ -31,7 +31,7 @@ impl Allocation {
             // The stop began because the rank that decides the outcome succeeded, but a node was
             // lost before all results were saved.
             Some(cause) if cause.is_success() => ExitCause::NodeLost,
-            Some(ExitCause::NodeLost) if mutant!("lost_is_success") => ExitCause::Exited(0),
+            Some(ExitCause::NodeLost) if mutant!("lost_attempt_succeeds") => ExitCause::Exited(0),
             Some(cause) => cause,
             None if has_succeeded => ExitCause::Exited(0),
             None => {

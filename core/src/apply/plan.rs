@@ -7,9 +7,7 @@
 use super::Context;
 use super::spares::split_off_spares;
 use crate::agent::{Chain, ChainLink};
-use crate::command::{
-    AssignmentChoice, Object, Placement, Plan, Rejection, Reply, ResourcePromise,
-};
+use crate::command::{AssignmentChoice, Object, Placement, Plan, Rejection, Reply, SchedulerHold};
 use crate::detail;
 use crate::event::Event;
 use crate::feature;
@@ -90,21 +88,21 @@ impl State {
             // Nodes that no longer fit are skipped; the next round tries again.
             let _ = self.add_spare_nodes(context, addition);
         }
-        self.resource_promises = Default::default();
-        for hold in &plan.promises {
-            self.record_promise(hold);
+        self.scheduler_holds = Default::default();
+        for hold in &plan.holds {
+            self.record_hold(hold);
         }
         Ok(Reply::PlanApplied { placements: placement_results })
     }
 
     /// Records the scheduler's hold on nodes for a waiting task, if the task is still queued and
     /// the nodes still exist.
-    fn record_promise(&mut self, hold: &ResourcePromise) {
+    fn record_hold(&mut self, hold: &SchedulerHold) {
         let job = self.jobs.get(hold.job);
         let status = job.and_then(|job| job.tasks.get(hold.task));
         let is_queued = status.is_some_and(|status| status.phase == TaskPhase::Queued);
         if is_queued && hold.nodes.iter().all(|node| self.nodes.get(*node).is_some()) {
-            self.resource_promises.insert((hold.job, hold.task), hold.clone());
+            self.scheduler_holds.insert((hold.job, hold.task), hold.clone());
         }
     }
 
@@ -148,7 +146,7 @@ impl State {
         self.allocations.push(Allocation {
             job: placement.job,
             task_shape_id,
-            chain_len: validated_placement.chain.len(),
+            unrecalled_chain_len: validated_placement.chain.len(),
             startable_task_count: validated_placement.chain.len(),
             chain: validated_placement.chain,
             started_task_count: 0,
@@ -159,14 +157,14 @@ impl State {
             granted_at_ms: context.now_ms,
             deadline_at_ms: Some(deadline_at_ms),
             cancelled_tasks: Vec::new(),
-            first_rank_decides,
+            first_rank_decides_outcome: first_rank_decides,
             ends_when_reaped,
             stall_stop_at_ms: None,
-            chain_front_since_ms: None,
+            current_task_since_ms: None,
             task_started_at_ms: None,
             saves_results: saves_results_override,
             stop_times: None,
-            has_checkpoint_reports: None,
+            checkpoint_report_marker: None,
             spares: None,
             lost_nodes: None,
             may_grow_until_ms: None,
@@ -176,7 +174,7 @@ impl State {
         });
         self.init_spares(context, id, &validated_placement.spares);
         self.start_chain_task_timer(context.now_ms, id);
-        self.bump_generations(context, id);
+        self.bump_gang_generations(context, id);
         Ok(id)
     }
 
@@ -200,7 +198,7 @@ impl State {
                 let new_status = TaskStatus { phase: TaskPhase::Preparing(id), attempt, ..status };
                 self.set_task_status(context, job, subrange, new_status);
             }
-            self.drop_promises(job, tasks);
+            self.drop_holds(job, tasks);
         }
     }
 
@@ -212,7 +210,7 @@ impl State {
     ) -> Result<ValidatedPlacement, Rejection> {
         let object = Object::Job(placement.job);
         let job = self.jobs.get(placement.job).ok_or(Rejection::NotFound(object))?;
-        let is_blocked = job.blockers.is_blocking() && !mutant!("hold_ignored");
+        let is_blocked = job.blockers.is_blocking() && !mutant!("user_hold_ignored");
         if is_blocked || !self.queues[job.queue].settings.starts_tasks {
             return Err(Rejection::DoesNotFit(detail::job_not_startable()));
         }
@@ -359,7 +357,7 @@ impl State {
 
 /// The rejection for an assignment that does not fit its node.
 fn unfit_rejection(node_name: &str, reason: Unfit) -> Rejection {
-    Rejection::DoesNotFit(detail::node_unfit(node_name, reason))
+    Rejection::DoesNotFit(detail::from_unfit_reason(node_name, reason))
 }
 
 /// Checks that a gang stays in one pool, since a job's `auto` amounts of CPU and memory depend on

@@ -28,7 +28,7 @@ impl State {
                     work_queue.record_report(task, allocation_id, *report, context.now_ms)
                 {
                     // A new generation makes the leader send the desired set, with its permit.
-                    self.bump_generations(context, changed_allocation);
+                    self.bump_gang_generations(context, changed_allocation);
                 }
             }
         }
@@ -57,7 +57,7 @@ impl State {
         let is_running =
             |task| tasks.get(task).is_some_and(|status| status.phase.state() == TaskState::Running);
         for granted_allocation in work_queue.dispatch(is_running) {
-            self.bump_generations(context, granted_allocation);
+            self.bump_gang_generations(context, granted_allocation);
         }
     }
 }

@@ -59,7 +59,7 @@ impl State {
         };
         if startable_count < allocation.startable_task_count {
             allocation.startable_task_count = startable_count;
-            self.bump_generations(context, id);
+            self.bump_gang_generations(context, id);
         }
     }
 
@@ -92,8 +92,8 @@ impl State {
     }
 
     /// Recalls all unstarted tasks on a node.
-    pub(super) fn recall_node_tasks(&mut self, context: &mut Context, id: NodeId) {
-        if mutant!("drain_keeps_dealt") {
+    pub(super) fn recall_unstarted_tasks_on_node(&mut self, context: &mut Context, id: NodeId) {
+        if mutant!("drain_keeps_unstarted_tasks") {
             return;
         }
         let allocations = self.allocations_on(id);
@@ -122,7 +122,7 @@ impl State {
     pub(super) fn recall_tasks_over_quota(&mut self, context: &mut Context, scope: QuotaScope) {
         let Some(quota) = self.quota_table.quota(scope) else { return };
         // Quotas count unstarted tasks only from the feature level `REQUIRED_PATHS` on.
-        if self.feature_level < feature::REQUIRED_PATHS || mutant!("limit_keeps_granted") {
+        if self.feature_level < feature::REQUIRED_PATHS || mutant!("lowered_quota_ignored") {
             return;
         }
         let mut usage_table = QuotaTable::with_quota(scope, *quota);
@@ -134,7 +134,10 @@ impl State {
             (id, quota_subjects, quota_usage, has_started)
         });
         let allocations = allocations.filter(|(_, quota_subjects, ..)| {
-            quota_subjects.keys_with_scopes().iter().any(|(_, key_scope, _)| *key_scope == scope)
+            quota_subjects
+                .keys_scopes_and_reasons()
+                .iter()
+                .any(|(_, key_scope, _)| *key_scope == scope)
         });
         let (started_allocations, unstarted_allocations): (Vec<_>, Vec<_>) =
             allocations.partition(|(.., has_started)| *has_started);
@@ -165,8 +168,8 @@ impl State {
     /// Applies a change of an array's limit on running tasks. Tasks that wait behind others in a
     /// chain are recalled, to be placed again. If the array has more allocations than the limit,
     /// the excess ones that have not started are recalled entirely.
-    pub(super) fn recall_tasks_over_max_running(&mut self, context: &mut Context, id: JobId) {
-        if mutant!("throttle_keeps_granted") {
+    pub(super) fn recall_tasks_over_running_max(&mut self, context: &mut Context, id: JobId) {
+        if mutant!("lowered_throttle_ignored") {
             return;
         }
         let array = self.jobs[id].compiled.array.as_ref();
@@ -218,7 +221,7 @@ impl State {
             return;
         }
         let has_tasks_behind = allocation.has_waiting_tasks();
-        let previous_since_ms = self.allocations[id].chain_front_since_ms.replace(now_ms);
+        let previous_since_ms = self.allocations[id].current_task_since_ms.replace(now_ms);
         if let Some(previous_since_ms) = previous_since_ms {
             self.timers.cancel(previous_since_ms + CHAIN_DURATION_MS, Timer::SlowChainTask(id));
         }
@@ -237,7 +240,7 @@ impl State {
     ) {
         let allocation = &self.allocations[id];
         let Some(since_ms) =
-            allocation.chain_front_since_ms.filter(|_| allocation.stop_cause.is_none())
+            allocation.current_task_since_ms.filter(|_| allocation.stop_cause.is_none())
         else {
             return;
         };
@@ -251,7 +254,7 @@ impl State {
     /// can start elsewhere.
     pub(super) fn on_chain_task_timer(&mut self, context: &mut Context, id: AllocationId) {
         let Some(allocation) = self.allocations.get(id) else { return };
-        let since_ms = allocation.chain_front_since_ms.filter(|_| allocation.has_waiting_tasks());
+        let since_ms = allocation.current_task_since_ms.filter(|_| allocation.has_waiting_tasks());
         if since_ms.is_some_and(|since_ms| since_ms + CHAIN_DURATION_MS <= context.now_ms) {
             if allocation.started_task_count > allocation.ended_task_count {
                 let job = allocation.job;
@@ -281,7 +284,7 @@ impl State {
         // coordinators do, because all coordinators compare the resulting events.
         let is_below_node_faults_level = self.feature_level < feature::NODE_FAULTS;
         let should_reuse_attempt =
-            never_started && !is_below_node_faults_level || mutant!("number_used_twice");
+            never_started && !is_below_node_faults_level || mutant!("lost_attempt_number_reused");
         for link in &unstarted_tasks.0 {
             if cancelled_ranges.is_empty() && !is_below_node_faults_level {
                 self.requeue_unstarted_range(context, job, link.tasks, should_reuse_attempt);

@@ -3,7 +3,7 @@
 
 use super::Context;
 use crate::feature;
-use crate::limits::{GROWTH_FREE_RETRY_WINDOW_MS, REPAIRS_MAX, RETRY_CLAIM_LEAD_TIME_MS};
+use crate::limits::{FREE_RETRY_AFTER_GROWTH_MS, REPAIRS_MAX, RETRY_CLAIM_LEAD_TIME_MS};
 use crate::mutant;
 use crate::state::{
     Allocation, Assignment, FailuresByNode, Repair, RepairOutcome, State, TaskPhase, Timer,
@@ -55,7 +55,7 @@ impl State {
             self.allocations[id].stop_cause = Some(cause);
             self.clear_peer_failures(id, node);
             // The new cause gives the ranks less time to exit.
-            self.bump_generations(context, id);
+            self.bump_gang_generations(context, id);
         }
         ends_attempt
     }
@@ -66,9 +66,9 @@ impl State {
         let allocation = &self.allocations[id];
         let Some((task, attempt)) = allocation.remaining_chain().tasks().next() else { return };
         let job = &mut self.jobs[allocation.job];
-        let Some(mut failures) = job.failures.take() else { return };
+        let Some(mut failures) = job.failures_by_node.take() else { return };
         let cleared_failures = failures.remove_secondary_failures(task, attempt, failed_node);
-        job.failures = Some(failures).filter(|failures| !failures.records().is_empty());
+        job.failures_by_node = Some(failures).filter(|failures| !failures.records().is_empty());
         for failure in cleared_failures {
             if let Some(node) = self.nodes.get_mut(failure.node) {
                 // If the node's failure streak began with this failure or later, the streak is
@@ -132,7 +132,7 @@ impl State {
         let has_survived = |node: &NodeId| {
             !allocation.lost_nodes.iter().flatten().any(|lost_node| lost_node == node)
         };
-        let failures = || job.failures.iter().flat_map(FailuresByNode::records);
+        let failures = || job.failures_by_node.iter().flat_map(FailuresByNode::records);
         let attempt = job.tasks.get(task_index).map(|status| status.attempt);
         let was_prepared = |node: &NodeId| {
             !has_prepare_failed
@@ -177,9 +177,9 @@ impl State {
         let Some(allocation) = self.allocations.get(id) else { return false };
         let Some(repair_outcome) = &allocation.repair_outcome else { return false };
         let mut failures =
-            self.jobs[allocation.job].failures.iter().flat_map(FailuresByNode::records);
+            self.jobs[allocation.job].failures_by_node.iter().flat_map(FailuresByNode::records);
         cause.fault() == Fault::User
-            && runtime_ms < GROWTH_FREE_RETRY_WINDOW_MS
+            && runtime_ms < FREE_RETRY_AFTER_GROWTH_MS
             && failures.any(|failure| {
                 failure.failed_at_ms >= allocation.granted_at_ms
                     && repair_outcome.added_nodes.contains(&failure.node)

@@ -139,7 +139,7 @@ impl State {
             && allocation.state == AttemptState::Preparing
         {
             allocation.state = AttemptState::Running;
-            self.bump_generations(context, id);
+            self.bump_gang_generations(context, id);
         }
     }
 
@@ -159,7 +159,9 @@ impl State {
             return;
         }
         let chain_position = if is_single_node { allocation.started_task_count } else { 0 };
-        if started_chain.is_empty() || !allocation.matches_links(chain_position, &started_chain.0) {
+        if started_chain.is_empty()
+            || !allocation.chain_continues_with(chain_position, &started_chain.0)
+        {
             return;
         }
         let state = allocation.assignments[assignment_index].state;
@@ -260,7 +262,7 @@ impl State {
         allocation.assignments[assignment_index].exit_cause = Some(exit.cause);
         let node = allocation.assignments[assignment_index].node;
         let job = allocation.job;
-        let decides_outcome = allocation.first_rank_decides && assignment_index == 0;
+        let decides_outcome = allocation.first_rank_decides_outcome && assignment_index == 0;
         let cause = if is_first_cause_of_end { exit.cause } else { ExitCause::StoppedWithGang };
         if decides_outcome || !exit.cause.is_success() {
             self.begin_stop(context, id, exit.cause);
@@ -284,7 +286,7 @@ impl State {
     fn on_chain_tasks_exited(&mut self, context: &mut Context, id: AllocationId, exit: &Exit) {
         let allocation = &mut self.allocations[id];
         let job = allocation.job;
-        if !allocation.matches_links(allocation.ended_task_count, &[exit.link]) {
+        if !allocation.chain_continues_with(allocation.ended_task_count, &[exit.link]) {
             return;
         }
         allocation.ended_task_count += exit.link.tasks.len;
@@ -340,7 +342,7 @@ impl State {
     /// passes a pending stop on to the next task.
     fn advance_or_end_chain(&mut self, context: &mut Context, id: AllocationId) -> bool {
         let allocation = &self.allocations[id];
-        if allocation.ended_task_count == allocation.chain_len {
+        if allocation.ended_task_count == allocation.unrecalled_chain_len {
             // A chain has only one assignment.
             let assignment_index = 0;
             self.transition_assignment(id, assignment_index, AssignmentState::Exited);
@@ -377,7 +379,7 @@ impl State {
         if allocation.assignments[assignment_index].is_over() {
             return;
         }
-        let chain_len = allocation.chain_len;
+        let chain_len = allocation.unrecalled_chain_len;
         let recalled_count = recalled_tasks.len();
         let new_len = chain_len.saturating_sub(recalled_count);
         if recalled_count == 0
@@ -420,7 +422,7 @@ impl State {
         let returned_tasks = recalled_tasks.slice(ended_count, recalled_count);
         self.return_unstarted_tasks(context, id, &returned_tasks, never_started);
         let allocation = &mut self.allocations[id];
-        allocation.chain_len = new_len;
+        allocation.unrecalled_chain_len = new_len;
         allocation.startable_task_count = allocation.startable_task_count.min(new_len);
         let has_chain_ended = self.advance_or_end_chain(context, id);
         // Below the feature level `TASK_DEADLINES`, the time limit restarts here, even if that

@@ -20,7 +20,7 @@ impl State {
     /// Validates a new search. If it extends an earlier search, numbers its tasks after the earlier
     /// one's, and adds the coordinator memory that the earlier trials occupy to that of the new
     /// search.
-    pub(super) fn validate_and_link_search(
+    pub(super) fn validate_and_link_to_base_search(
         &self,
         workspace: WorkspaceId,
         compiled: &mut CompiledJob,
@@ -28,7 +28,7 @@ impl State {
         let (Some(policy), Some(array)) = (&mut compiled.search, &mut compiled.array) else {
             return Ok(());
         };
-        if let Some(id) = policy.extended_search {
+        if let Some(id) = policy.base_search {
             let earlier_job = self.jobs.get(id).filter(|job| job.workspace == workspace);
             let earlier_job = earlier_job.ok_or(Rejection::NotFound(Object::Job(id)))?;
             let compatible_earlier_policy =
@@ -50,11 +50,8 @@ impl State {
 
     /// The initial state of a job's search.
     pub(super) fn new_search(&self, compiled: &CompiledJob) -> Option<Box<Search>> {
-        let earlier_search = compiled
-            .search
-            .as_ref()?
-            .extended_search
-            .and_then(|id| self.jobs.get(id)?.search.as_ref());
+        let earlier_search =
+            compiled.search.as_ref()?.base_search.and_then(|id| self.jobs.get(id)?.search.as_ref());
         let trials = earlier_search.map(|search| search.trials.clone()).unwrap_or_default();
         Some(Box::new(Search { trials, ..Search::default() }))
     }
@@ -77,7 +74,7 @@ impl State {
         let unsampled_trials = job.trials_to_sample();
         let mut queued_count = 0;
         for parameters in trial_parameters.iter().filter(|parameters| {
-            unsampled_trials.contains(&parameters.task) || mutant!("drawn_twice")
+            unsampled_trials.contains(&parameters.task) || mutant!("parameters_sampled_twice")
         }) {
             if let Some(search) = &mut self.jobs[id].search {
                 search
@@ -134,7 +131,7 @@ impl State {
                 job.tasks.get(task).and_then(|task_status| task_status.phase.allocation())
             {
                 // The new desired set carries the permit to continue.
-                self.bump_generations(context, allocation);
+                self.bump_gang_generations(context, allocation);
             } else {
                 self.queue_trials(context, id, range);
             }

@@ -129,7 +129,7 @@ impl State {
         let may_grow =
             allocation.group_size(sizing.group_index) < size_max && allocation.stop_cause.is_none();
         if may_grow
-            && (has_run_long_enough || mutant!("grows_at_once"))
+            && (has_run_long_enough || mutant!("regrow_delay_ignored"))
             && allocation.assignments.iter().all(stays_available)
         {
             self.allocations[id].may_grow_until_ms =

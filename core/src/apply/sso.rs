@@ -27,7 +27,7 @@ impl State {
         let (_, portal) = self.portal()?;
         // A portal reports its issuer in `driver`, the field in which a provider service reports
         // its cloud driver.
-        let issuer = portal.active_instance.as_ref()?.driver.trim_end_matches('/');
+        let issuer = portal.active_instance.as_ref()?.driver_or_issuer.trim_end_matches('/');
         (!issuer.is_empty()).then_some(issuer)
     }
 
@@ -98,7 +98,7 @@ impl State {
             };
             self.check_subject_is_free(subject, user)?;
             let reply = self.sign_in_as(context, user, role_source, sign_in)?;
-            self.drop_sso_tokens(context, user);
+            self.revoke_link_tokens(context, user);
             context.emit_changed(Object::User(user));
             return Ok(reply);
         }
@@ -161,7 +161,7 @@ impl State {
             role_source,
         });
         let reply = self.replace_user(context, id, Principal { sso, ..user.clone() })?;
-        self.drop_sso_tokens(context, id);
+        self.revoke_link_tokens(context, id);
         Ok(reply)
     }
 
@@ -178,7 +178,7 @@ impl State {
             Principal { sso: Some(sso_identity(subject, role_source)), ..self.user(id)?.clone() };
         self.check_subject_is_free(subject, id)?;
         let reply = self.replace_user(context, id, linked_user)?;
-        self.drop_sso_tokens(context, id);
+        self.revoke_link_tokens(context, id);
         Ok(reply)
     }
 
@@ -193,13 +193,13 @@ impl State {
     }
 
     /// Revokes a user's unused link tokens: only an admin's latest decision counts.
-    pub(super) fn drop_sso_tokens(&mut self, context: &mut Context, user: PrincipalId) {
+    pub(super) fn revoke_link_tokens(&mut self, context: &mut Context, user: PrincipalId) {
         self.drop_tokens(context, |token| token.scope.is_sso_link_of(user));
     }
 
     /// Rejects a manual change of roles that come from the identity provider's groups, since the
     /// user's next sign-in would overwrite it.
-    pub(super) fn check_role_source(
+    pub(super) fn check_roles_are_editable(
         &self,
         id: PrincipalId,
         grants: &[RoleGrant],

@@ -6,7 +6,7 @@
 
 use super::Context;
 use crate::event::Event;
-use crate::limits::STALL_DEFER_MS;
+use crate::limits::STALL_STOP_DEFERRAL_MS;
 use crate::state::{Assignment, State, Timer};
 use yard_common::ExitCause;
 use yard_common::id::AllocationId;
@@ -105,7 +105,7 @@ impl State {
         let mut unfinished_assignments =
             allocation.assignments.iter().filter(|assignment| !assignment.is_over());
         if !unfinished_assignments.all(can_report) {
-            self.set_stall_timer(id, Some(context.now_ms.saturating_add(STALL_DEFER_MS)));
+            self.set_stall_timer(id, Some(context.now_ms.saturating_add(STALL_STOP_DEFERRAL_MS)));
             return;
         }
         self.begin_stop(context, id, ExitCause::Stalled);

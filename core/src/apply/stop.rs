@@ -48,7 +48,7 @@ impl State {
         let mut capabilities = compiled.shape.selector.required_capabilities.iter().flatten();
         // A job without checkpoint reports saves on its stop signal, if at all, so its grace period
         // may last until the deadline.
-        let reports_checkpoints = self.allocations[id].has_checkpoint_reports.is_some()
+        let reports_checkpoints = self.allocations[id].checkpoint_report_marker.is_some()
             || capabilities.any(|name| **name == *capability::CHECKPOINT);
         let grace_max_ms =
             if reports_checkpoints { within_ms / GRACE_FRACTION_DIVISOR } else { within_ms };
@@ -64,7 +64,7 @@ impl State {
             sent_at_ms: context.now_ms,
         };
         self.set_stop_times(id, times);
-        self.bump_generations(context, id);
+        self.bump_gang_generations(context, id);
     }
 
     /// Makes a new stop wait for a checkpoint, if the attempt can be expected to save one.
@@ -79,7 +79,7 @@ impl State {
         // The job has already received a checkpoint request before its time limit. So an attempt
         // that timed out without ever reporting a checkpoint gets no extra time.
         let is_unresponsive =
-            cause == ExitCause::TimedOut && allocation.has_checkpoint_reports.is_none();
+            cause == ExitCause::TimedOut && allocation.checkpoint_report_marker.is_none();
         if !is_planned_stop(cause)
             || is_unresponsive
             || policy.wait_ms == 0
@@ -143,7 +143,7 @@ impl State {
                 id,
                 StopTimes { checkpoint_wait: None, sent_at_ms: context.now_ms, ..times },
             );
-            self.bump_generations(context, id);
+            self.bump_gang_generations(context, id);
         }
     }
 

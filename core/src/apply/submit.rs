@@ -17,7 +17,7 @@ use crate::state::{
     Experiment, Job, JobBlockers, QuotaSubjects, QuotaUsage, State, TaskPhase, Tasks, Timer,
 };
 use crate::table::Shared;
-use yard_common::gpu::{GPU_PARTS, GpuCount};
+use yard_common::gpu::{GPU_PARTS, GpuQuantity};
 use yard_common::id::{
     ExperimentId, FeatureLevel, JobId, PrincipalId, RequestId, TaskRange, WorkspaceId,
 };
@@ -50,7 +50,7 @@ impl State {
         self.quota_table.add(&quota_subjects, &quota_usage);
         self.workspaces[submission.workspace].job_count += 1;
         self.queues[submission.queue].job_count += 1;
-        let shape_id = self.task_shapes.acquire(&compiled.shape);
+        let shape_id = self.task_shapes.intern(&compiled.shape);
         let blockers = self.initial_blockers(context, id, &compiled);
         let phase = initial_phase(&compiled, &blockers);
         let task_range = compiled.tasks();
@@ -74,7 +74,7 @@ impl State {
             allocation_count: 0,
             cancellations: Vec::new(),
             task_duration: None,
-            failures: None,
+            failures_by_node: None,
             checkpoints: None,
             last_preemption: None,
             image_pins: None,
@@ -135,7 +135,7 @@ impl State {
         self.queues[old_quota_subjects.queue].job_count -= 1;
         self.queues[replacement.queue].job_count += 1;
         self.leave_experiment(context, old_experiment);
-        let shape_id = self.task_shapes.acquire(&compiled.shape);
+        let shape_id = self.task_shapes.intern(&compiled.shape);
         self.task_shapes.release(old_shape_id);
         let blockers = self.initial_blockers(context, id, &compiled);
         let phase = initial_phase(&compiled, &blockers);
@@ -203,7 +203,7 @@ impl State {
         }
         for dependency in &dependencies {
             self.dependents.insert((*dependency, id), ());
-            self.update_evictable(*dependency);
+            self.update_job_evictability(*dependency);
         }
         if !dependencies.is_empty() {
             self.resolve_dependencies(context, id);
@@ -219,7 +219,7 @@ impl State {
         self.timers.cancel(earliest_start_at_ms, Timer::NotBefore(id));
         for dependency in dependencies.job_ids() {
             self.dependents.remove(&(dependency, id));
-            self.update_evictable(dependency);
+            self.update_job_evictability(dependency);
         }
     }
 
@@ -237,7 +237,7 @@ impl State {
         let state = self.jobs.get(id)?.state;
         state.is_terminal().then(|| match required_outcome {
             RequiredOutcome::Any => true,
-            RequiredOutcome::Success if mutant!("dependency_any") => true,
+            RequiredOutcome::Success if mutant!("failed_dependency_accepted") => true,
             RequiredOutcome::Success => state == JobState::Succeeded,
             RequiredOutcome::Failure => state != JobState::Succeeded,
         })
@@ -303,7 +303,7 @@ impl State {
         self.check_time_limit(submission.queue, compiled.time_limit_ms)?;
         check_field_limits(self.feature_level, submission)?;
         check_durations(&compiled)?;
-        self.validate_and_link_search(submission.workspace, &mut compiled)?;
+        self.validate_and_link_to_base_search(submission.workspace, &mut compiled)?;
         for shape in std::iter::once(&compiled.shape).chain(&compiled.other_shapes) {
             self.check_shape(shape)?;
         }
@@ -417,7 +417,7 @@ impl Context {
     pub(super) fn require_user(&self) -> Result<PrincipalId, Rejection> {
         match self.actor {
             Actor::User(user) => Ok(user),
-            Actor::Leader | Actor::Node(_) | Actor::Bearer => {
+            Actor::Leader | Actor::Node(_) | Actor::TokenBearer => {
                 Err(Rejection::NotAllowed(detail::needs_user()))
             }
         }
@@ -517,10 +517,10 @@ fn check_group(level: FeatureLevel, group: &Group) -> Result<(), Rejection> {
     check_range("resources.gpus", model_count, 0, limits::GPU_MODELS_MAX as u64)?;
     let devices_max = limits::NODE_DEVICES_MAX as u64;
     match group.gpus.count {
-        GpuCount::None => Ok(()),
-        GpuCount::Whole(count) => check_range("resources.gpus", count.into(), 1, devices_max),
-        GpuCount::Mig(_, count) => check_range("resources.mig", count.into(), 1, devices_max),
-        GpuCount::Part(parts) => {
+        GpuQuantity::None => Ok(()),
+        GpuQuantity::Whole(count) => check_range("resources.gpus", count.into(), 1, devices_max),
+        GpuQuantity::Mig(_, count) => check_range("resources.mig", count.into(), 1, devices_max),
+        GpuQuantity::Part(parts) => {
             check_range("resources.gpus", parts.into(), 1, u64::from(GPU_PARTS) - 1)
         }
     }

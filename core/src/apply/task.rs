@@ -47,7 +47,7 @@ impl State {
         }
         if new_state.is_terminal() {
             context.finished_tasks.push((id, tasks));
-            self.drop_promises(id, tasks);
+            self.drop_holds(id, tasks);
             self.prune_checkpoints(id, tasks);
         }
         context.mark_job_for_update(id);
@@ -237,7 +237,7 @@ impl State {
         let finished_at = self.clock;
         let job = &mut self.jobs[id];
         job.finished_at = Some(finished_at);
-        job.failures = None;
+        job.failures_by_node = None;
         let earliest_start_at_ms = std::mem::take(&mut job.blockers).earliest_start_at_ms;
         let quota_subjects = State::quota_subjects(job);
         let quota_usage = job.quota_usage();
@@ -247,10 +247,10 @@ impl State {
         }
         self.quota_table.subtract(&quota_subjects, &quota_usage);
         self.finished_jobs.insert((now_ms, id), ());
-        self.update_evictable(id);
+        self.update_job_evictability(id);
         for dependency in dependencies.job_ids() {
             self.dependents.remove(&(dependency, id));
-            self.update_evictable(dependency);
+            self.update_job_evictability(dependency);
         }
         for dependent in self.dependents_of(id) {
             self.timers.set(now_ms, Timer::Dependency(dependent));
@@ -258,24 +258,24 @@ impl State {
     }
 
     /// Drops the scheduler's holds that include a node which is being removed.
-    pub(super) fn drop_promises_of_node(&mut self, node: NodeId) {
-        let holds = self.resource_promises.iter();
+    pub(super) fn drop_holds_on_node(&mut self, node: NodeId) {
+        let holds = self.scheduler_holds.iter();
         let holds_on_node = holds.filter(|(_, hold)| hold.nodes.contains(&node));
         let keys: Vec<_> = holds_on_node.map(|(key, _)| *key).collect();
         for key in keys {
-            self.resource_promises.remove(&key);
+            self.scheduler_holds.remove(&key);
         }
     }
 
     /// Drops the scheduler's holds for these tasks, which no longer wait for resources.
-    pub(super) fn drop_promises(&mut self, id: JobId, tasks: TaskRange) {
-        if self.resource_promises.is_empty() {
+    pub(super) fn drop_holds(&mut self, id: JobId, tasks: TaskRange) {
+        if self.scheduler_holds.is_empty() {
             return;
         }
         let range = (id, tasks.first)..(id, tasks.end());
-        let keys: Vec<_> = self.resource_promises.range(range).map(|(key, _)| *key).collect();
+        let keys: Vec<_> = self.scheduler_holds.range(range).map(|(key, _)| *key).collect();
         for key in keys {
-            self.resource_promises.remove(&key);
+            self.scheduler_holds.remove(&key);
         }
     }
 }

@@ -30,18 +30,22 @@ impl State {
                 Timer::Maintenance(node) => self.end_maintenance(context, node),
                 Timer::Token(token) => self.expire_token(token),
                 Timer::Dependency(job) => self.resolve_dependencies(context, job),
-                Timer::Tolerance(node) => self.on_tolerance_timer(context, node),
+                Timer::TolerantIsolationLimit(node) => {
+                    self.on_tolerant_isolation_timer(context, node)
+                }
                 Timer::HealthCheck(node) => self.request_due_health_check(context, node),
                 Timer::Stall(allocation) => self.on_stall_timer(context, allocation),
                 Timer::SlowChainTask(allocation) => self.on_chain_task_timer(context, allocation),
                 Timer::Repair(task) => self.on_repair_timer(context, task),
-                Timer::ArbiterExit(machine) => self.emit_changed_if_draining(context, machine),
+                Timer::ArbiterRemovalTimeout(machine) => {
+                    self.emit_changed_if_draining(context, machine)
+                }
                 Timer::ShapeMeasurement(pool) => {
                     let should_discard_all = false;
                     self.discard_measurements(context, pool, should_discard_all);
                 }
-                Timer::Sharing => self.review_reservations(context),
-                Timer::Spending => self.review_spending(context),
+                Timer::ReservationReview => self.review_reservations(context),
+                Timer::SpendingReview => self.review_spending(context),
                 Timer::MissingPaths => self.expire_missing_paths(context),
                 Timer::Checkpoint(allocation) => self.on_checkpoint_timer(context, allocation),
             }
@@ -59,7 +63,7 @@ impl State {
             wall_elapsed_ms - elapsed_ms(self.clock.cluster_ms, previous_stamp.cluster_ms);
         if self.feature_level < feature::NODE_FAULTS
             || shift_ms.unsigned_abs() < u128::from(CLOCK_SHIFT_MIN_MS)
-            || mutant!("calendar_ignored")
+            || mutant!("wall_clock_jump_ignored")
         {
             return;
         }
@@ -73,16 +77,16 @@ impl State {
             | Timer::Maintenance(_)
             | Timer::Token(_)
             | Timer::Dependency(_)
-            | Timer::Tolerance(_)
+            | Timer::TolerantIsolationLimit(_)
             | Timer::HealthCheck(_)
             | Timer::Stall(_)
             | Timer::SlowChainTask(_)
             | Timer::Checkpoint(_)
             | Timer::Repair(_)
-            | Timer::ArbiterExit(_)
+            | Timer::ArbiterRemovalTimeout(_)
             | Timer::ShapeMeasurement(_)
-            | Timer::Sharing
-            | Timer::Spending
+            | Timer::ReservationReview
+            | Timer::SpendingReview
             | Timer::MissingPaths => None,
         });
         for (at_ms, id) in not_before_timers.collect::<Vec<_>>() {
@@ -179,7 +183,7 @@ impl State {
             node.drain.as_ref().is_some_and(|drain| drain.starts_at_ms <= context.now_ms);
         context.emit_changed(crate::command::Object::Node(id));
         if has_begun {
-            self.recall_node_tasks(context, id);
+            self.recall_unstarted_tasks_on_node(context, id);
         }
         if deadline_at_ms.is_some_and(|at_ms| at_ms <= context.now_ms) {
             for allocation in self.allocations_on(id) {
@@ -198,7 +202,7 @@ impl State {
     }
 
     /// Abandons the assignments of `tolerant` jobs on a node that has stayed `Lost` for too long.
-    fn on_tolerance_timer(&mut self, context: &mut Context, id: NodeId) {
+    fn on_tolerant_isolation_timer(&mut self, context: &mut Context, id: NodeId) {
         let is_lost = self.nodes.get(id).is_some_and(|node| node.state == NodeState::Lost);
         if is_lost {
             // Abandon all assignments, since only those of `tolerant` jobs remain on a lost node.

@@ -22,7 +22,7 @@ impl State {
         let finished_jobs: Vec<JobId> =
             self.finished_jobs.iter().map(|((_, id), ())| *id).collect();
         for id in finished_jobs {
-            self.update_evictable(id);
+            self.update_job_evictability(id);
         }
     }
 
@@ -39,7 +39,7 @@ impl State {
             .compiled
             .search
             .as_ref()
-            .and_then(|search| self.jobs.get(search.extended_search?));
+            .and_then(|search| self.jobs.get(search.base_search?));
         let trial_bytes = submission.compiled.search_memory_bytes()
             + base_search_job.map_or(0, |job| job.compiled.search_memory_bytes());
         let bytes = job_memory_bytes(&submission.spec)
@@ -85,7 +85,7 @@ impl State {
             return excess.map_or(Ok(()), reject);
         }
         let replaced_job_quotas =
-            replaced_job.map(|job| State::quota_subjects(job).keys_with_scopes());
+            replaced_job.map(|job| State::quota_subjects(job).keys_scopes_and_reasons());
         // A job that was submitted below `USER_QUOTAS` has no recorded size, but still uses memory.
         let replaced_bytes =
             replaced_job.map_or(0, |job| job.quota_bytes.unwrap_or_else(|| job.memory_bytes()));
@@ -94,7 +94,7 @@ impl State {
         let usage_to_add = |is_already_charged: bool| {
             if is_already_charged { &usage_increase } else { requested_usage }
         };
-        let mut applicable_quotas = quota_subjects.keys_with_scopes().into_iter();
+        let mut applicable_quotas = quota_subjects.keys_scopes_and_reasons().into_iter();
         let excess = applicable_quotas.find_map(|quota| {
             let is_already_charged = replaced_job_quotas
                 .as_ref()
@@ -115,11 +115,11 @@ impl State {
     fn quota_rejection(&self, excess: &QuotaExcess) -> Rejection {
         let (object, is_per_user) = match excess.scope {
             QuotaScope::Queue(id) => (Object::Queue(id), false),
-            QuotaScope::EachOwner(id) => (Object::Queue(id), true),
+            QuotaScope::EachOwnerInQueue(id) => (Object::Queue(id), true),
             QuotaScope::Workspace(id) => (Object::Workspace(id), false),
             QuotaScope::Owner(id) => (Object::User(id), false),
         };
-        let kind_and_name = self.name_in_key(object);
+        let kind_and_name = self.kind_and_name_of(object);
         let (kind, name) = kind_and_name.split_once(' ').unwrap_or(("", &kind_and_name));
         let limit_bytes = Bytes(excess.limit);
         let problem = match (excess.resource, is_per_user) {
@@ -138,7 +138,7 @@ impl State {
 
     /// Updates whether a finished job is in the list of evictable jobs: it is, unless an unfinished
     /// job depends on it. Does nothing for an unfinished job.
-    pub(super) fn update_evictable(&mut self, id: JobId) {
+    pub(super) fn update_job_evictability(&mut self, id: JobId) {
         let Some(job) = self.jobs.get(id).filter(|_| self.feature_level >= feature::USER_QUOTAS)
         else {
             return;

@@ -11,12 +11,16 @@ use crate::launch::parse_stored_volume;
 use crate::state::State;
 use crate::table::Shared;
 use std::collections::BTreeSet;
-use yard_common::id::{AllocationId, JobId, MountId};
+use yard_common::id::{AllocationId, JobId, VolumeId};
 
 impl State {
     /// Makes the unfinished jobs that mount a volume require the capabilities for its current
     /// definition. No requirement is removed, since a job may need it for another volume.
-    pub(super) fn require_volume_support(&mut self, context: &mut Context, volume_id: MountId) {
+    pub(super) fn require_volume_capabilities(
+        &mut self,
+        context: &mut Context,
+        volume_id: VolumeId,
+    ) {
         if self.feature_level < feature::OPERATIONS {
             return;
         }
@@ -39,7 +43,7 @@ impl State {
             let has_added_options_capability = volume.has_tuning_options()
                 && compiled.require_capability(capability::BUCKET_OPTIONS);
             if has_added_mount_capability || has_added_options_capability {
-                let shape_id = self.task_shapes.acquire(&compiled.shape);
+                let shape_id = self.task_shapes.intern(&compiled.shape);
                 let job = &mut self.jobs[id];
                 job.compiled = Shared::from(compiled);
                 self.task_shapes.release(std::mem::replace(&mut job.task_shape_id, shape_id));

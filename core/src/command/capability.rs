@@ -68,8 +68,10 @@ pub fn is_for_job_data(name: &str) -> bool {
 /// Returns `None` for an unknown capability, and for one from before 0.3.0. Those versions had
 /// several levels each, so the version does not identify a level.
 pub(super) fn required_level(name: &str) -> Option<FeatureLevel> {
-    let first_version =
-        KNOWN_CAPABILITIES.iter().find(|known_capability| known_capability.name == name)?.since;
+    let first_version = KNOWN_CAPABILITIES
+        .iter()
+        .find(|known_capability| known_capability.name == name)?
+        .since_version;
     let level = feature::LEVELS.iter().find(|level| level.version == first_version)?.number;
     (level >= feature::RESULTS).then_some(level)
 }
@@ -140,8 +142,9 @@ mod tests {
     fn a_capability_needs_the_feature_level_of_its_version() {
         let levels = [IMAGE, MASK_SECRETS, CHECKPOINT_RESTORE, "mount.nfs"].map(required_level);
         assert_eq!(levels, [None, Some(feature::RESULTS), Some(feature::OPERATIONS), None]);
-        let mut newer_capabilities =
-            KNOWN_CAPABILITIES.iter().filter(|known_capability| known_capability.since != "0.2.0");
+        let mut newer_capabilities = KNOWN_CAPABILITIES
+            .iter()
+            .filter(|known_capability| known_capability.since_version != "0.2.0");
         assert_eq!(
             newer_capabilities
                 .find(|known_capability| required_level(known_capability.name).is_none()),

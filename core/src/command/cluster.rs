@@ -52,7 +52,7 @@ pub enum ClusterCommand {
         voters: BTreeSet<MemberId>,
         /// The new voters during a membership change (Raft's joint consensus); otherwise `None`.
         #[n(1)]
-        next_voters: Option<BTreeSet<MemberId>>,
+        new_voters: Option<BTreeSet<MemberId>>,
     },
     /// Requests that a coordinator that has joined becomes a voter, even if the number of voters is
     /// then even.

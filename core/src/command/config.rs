@@ -1,12 +1,12 @@
 //! Commands that configure workspaces, pools, queues, quotas, settings and volumes.
 
-use super::Setup;
+use super::PoolSetupScript;
 use crate::job::IsolationClass;
 use crate::provision::CapacityOrder;
 use crate::sharing::QueuePolicy;
 use minicbor::{Decode, Encode};
 use yard_common::Amounts;
-use yard_common::id::{MountId, PoolId, PrincipalId, QueueId, WorkspaceId};
+use yard_common::id::{PoolId, PrincipalId, QueueId, VolumeId, WorkspaceId};
 
 /// A change to a workspace, pool, queue, quota, cluster setting or volume.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -57,13 +57,13 @@ pub enum ConfigCommand {
     },
     /// Changes the definition of a volume.
     #[n(11)]
-    SetVolume(#[n(0)] MountId, #[n(1)] String),
+    SetVolume(#[n(0)] VolumeId, #[n(1)] String),
     /// Removes a volume.
     #[n(12)]
-    RemoveVolume(#[n(0)] MountId),
+    RemoveVolume(#[n(0)] VolumeId),
     /// Sets the script that a pool's nodes run before they accept jobs; `None` removes it.
     #[n(13)]
-    SetPoolSetup(#[n(0)] PoolId, #[n(1)] Option<Setup>),
+    SetPoolSetup(#[n(0)] PoolId, #[n(1)] Option<PoolSetupScript>),
 }
 
 /// The settings of a pool, both in the state and in a command that replaces them. Older clients do
@@ -188,7 +188,7 @@ pub enum QuotaScope {
     Owner(#[n(0)] PrincipalId),
     /// The jobs of one owner in this queue. The same quota applies to each owner separately.
     #[n(3)]
-    EachOwner(#[n(0)] QueueId),
+    EachOwnerInQueue(#[n(0)] QueueId),
 }
 
 /// The limits of a quota. A field that is `None` is unlimited, except that an owner's `jobs` and

@@ -26,13 +26,13 @@ pub use config::{ConfigCommand, PoolConfig, PoolMount, QueueConfig, QuotaLimits,
 pub use job::{Interaction, JobAdjustment, JobCommand, JobSubmission};
 pub use node::{Condition, DrainSchedule, Inventory, NodeCommand};
 pub use path_check::{
-    AbsentPath, PathCheck, PathResult, check_path_results, check_required_mounts,
+    AbsentPath, PathCheck, PathResult, validate_path_results, validate_required_mounts,
 };
-pub use plan::{AssignmentChoice, AttemptStop, NodeAddition, Placement, Plan, ResourcePromise};
+pub use plan::{AssignmentChoice, AttemptStop, NodeAddition, Placement, Plan, SchedulerHold};
 pub(crate) use preconditions::RequiredActor;
 pub use preconditions::{Preconditions, preconditions, required_level};
 pub use reply::{Object, Rejection, Reply};
-pub use setup::{Setup, SetupId, SetupReport, SetupStage};
+pub use setup::{PoolSetupScript, SetupId, SetupReport, SetupStage};
 
 use crate::agent::Report;
 use crate::portal::PortalCommand;
@@ -73,7 +73,7 @@ pub enum Actor {
     Node(#[n(0)] NodeId),
     /// A caller that presents a token. The command carries the hash of the token's secret.
     #[n(3)]
-    Bearer,
+    TokenBearer,
 }
 
 /// The cluster time and the wall-clock time of a command.

@@ -56,7 +56,7 @@ pub enum NodeCommand {
     /// Marks a node `Lost`: a majority of the coordinators has promised never to renew its lease
     /// again.
     #[n(3)]
-    Lost(#[n(0)] MarkLost),
+    MarkLost(#[n(0)] MarkLost),
     /// The node sends heartbeats again, under its current lease.
     #[n(4)]
     MarkReachable {
@@ -273,7 +273,7 @@ impl Inventory {
     #[must_use]
     pub fn peer_port(&self) -> Option<u16> {
         // The details of the `GANG` capability are the port number.
-        self.capability(capability::GANG)?.details.parse().ok()
+        self.capability(capability::GANG_CONNECTIONS)?.details.parse().ok()
     }
 
     /// The agent's report about the named capability.

@@ -83,7 +83,7 @@ impl AbsentPath {
 ///
 /// # Errors
 /// If there are too many results, or a text is too long.
-pub fn check_path_results(results: &[PathResult]) -> Result<(), Detail> {
+pub fn validate_path_results(results: &[PathResult]) -> Result<(), Detail> {
     if results.len() > PATH_CHECKS_MAX {
         return Err(detail::too_many(results.len(), PATH_CHECKS_MAX));
     }
@@ -105,7 +105,7 @@ pub fn check_path_results(results: &[PathResult]) -> Result<(), Detail> {
 /// # Errors
 /// If there are too many paths, one is too long or not a normalized absolute path, or they are not
 /// strictly sorted.
-pub fn check_required_mounts(paths: &[String]) -> Result<(), Detail> {
+pub fn validate_required_mounts(paths: &[String]) -> Result<(), Detail> {
     // Each required path uses one of a node's path checks. Leave most of them for the paths that
     // jobs do not find.
     let paths_max = PATH_CHECKS_MAX / 4;
@@ -147,7 +147,9 @@ mod tests {
     #[test]
     fn required_mounts_must_be_normalized_absolute_and_sorted() {
         let validate = |paths: &[&str]| {
-            check_required_mounts(&paths.iter().map(|path| (*path).to_string()).collect::<Vec<_>>())
+            validate_required_mounts(
+                &paths.iter().map(|path| (*path).to_string()).collect::<Vec<_>>(),
+            )
         };
         assert_eq!(validate(&["/home", "/share/data"]), Ok(()));
         for invalid_paths in

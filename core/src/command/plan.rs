@@ -19,7 +19,7 @@ pub struct Plan {
     pub stops: Vec<AttemptStop>,
     /// The scheduler's holds for waiting tasks. They replace those of all earlier plans.
     #[n(2)]
-    pub promises: Vec<ResourcePromise>,
+    pub holds: Vec<SchedulerHold>,
     /// Additional nodes for running attempts; `None` if there are none.
     #[n(3)]
     pub node_additions: Option<Vec<NodeAddition>>,
@@ -42,7 +42,7 @@ impl Plan {
     pub fn is_empty(&self) -> bool {
         self.placements.is_empty()
             && self.stops.is_empty()
-            && self.promises.is_empty()
+            && self.holds.is_empty()
             && self.node_additions.is_none()
             && self.policy_decisions.is_none()
     }
@@ -103,7 +103,7 @@ pub struct AttemptStop {
 
 /// Nodes that the scheduler keeps for the later start of a waiting task.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct ResourcePromise {
+pub struct SchedulerHold {
     /// The job.
     #[n(0)]
     pub job: JobId,

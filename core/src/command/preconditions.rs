@@ -14,7 +14,7 @@ use crate::agent::Report;
 use crate::feature;
 use crate::job::CompiledJob;
 use crate::portal::PortalCommand;
-use crate::provision::{PhaseReason, ProvisionCommand, ServiceKind};
+use crate::provision::{ProvisionCommand, RebootOrRemovalReason, ServiceKind};
 use crate::sharing::SharingCommand;
 use yard_common::id::{FeatureLevel, JobId, NodeId, PrincipalId, TokenId, WorkspaceId};
 use yard_common::spec::volume::{Volume, VolumeKind};
@@ -25,7 +25,7 @@ pub(crate) enum RequiredActor {
     /// The leader itself.
     Leader,
     /// A caller that presents a token. The token is verified when the command is applied.
-    Bearer,
+    TokenBearer,
     /// The agent of this node.
     Agent(NodeId),
     /// The agent of this node, or an operator of the cluster.
@@ -65,7 +65,7 @@ pub struct Preconditions {
 // The most common preconditions, by who may issue the command. They need no feature level, and add
 // no work.
 const BY_LEADER: Preconditions = Preconditions::issued_by(RequiredActor::Leader);
-const BY_TOKEN_BEARER: Preconditions = Preconditions::issued_by(RequiredActor::Bearer);
+const BY_TOKEN_BEARER: Preconditions = Preconditions::issued_by(RequiredActor::TokenBearer);
 const BY_ADMIN: Preconditions = Preconditions::issued_by(RequiredActor::ClusterRole(Role::Admin));
 const BY_OPERATOR: Preconditions =
     Preconditions::issued_by(RequiredActor::ClusterRole(Role::Operator));
@@ -158,8 +158,8 @@ fn needs_budgets_level(command: &ProvisionCommand) -> bool {
         ProvisionCommand::SetBudget(..)
             | ProvisionCommand::AcknowledgeAlert(..)
             | ProvisionCommand::DeleteUnknownVm(..)
-            | ProvisionCommand::Drain { reason: PhaseReason::KeptTooLong, .. }
-            | ProvisionCommand::Delete { reason: PhaseReason::KeptTooLong, .. }
+            | ProvisionCommand::Drain { reason: RebootOrRemovalReason::KeptTooLong, .. }
+            | ProvisionCommand::Delete { reason: RebootOrRemovalReason::KeptTooLong, .. }
     )
 }
 
@@ -309,7 +309,7 @@ fn required_level_of_volume(definition: &str) -> FeatureLevel {
     match Volume::read(definition) {
         Ok(volume) if volume.has_tuning_options() => feature::OPERATIONS,
         Ok(volume) if volume.public || volume.kind == VolumeKind::Node => feature::FILE_SERVERS,
-        Ok(volume) if !volume.is_old() => feature::POOL_VOLUMES,
+        Ok(volume) if !volume.is_supported_before_level_6() => feature::POOL_VOLUMES,
         Ok(_) | Err(_) => feature::INITIAL,
     }
 }
@@ -361,7 +361,7 @@ fn node_preconditions(command: &NodeCommand) -> Preconditions {
         NodeCommand::PinImage { node, .. } => Preconditions::issued_by(RequiredActor::Agent(*node))
             .with_required_level(feature::IMAGES),
         NodeCommand::MarkSuspect { .. }
-        | NodeCommand::Lost(_)
+        | NodeCommand::MarkLost(_)
         | NodeCommand::MarkReachable { .. }
         | NodeCommand::LiftLeasePromises(_) => BY_LEADER,
         NodeCommand::Drain { .. }

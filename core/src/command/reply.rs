@@ -7,7 +7,7 @@ use std::fmt;
 use yard_common::ErrorCode;
 use yard_common::id::{
     AllocationId, ExperimentId, FeatureLevel, Generation, Incarnation, JobId, LeaseId, MachineId,
-    MemberId, MountId, NodeId, PoolId, PrincipalId, QueueId, Sequence, TokenId, WorkspaceId,
+    MemberId, NodeId, PoolId, PrincipalId, QueueId, Sequence, TokenId, VolumeId, WorkspaceId,
 };
 
 /// The reply to an accepted command.
@@ -93,9 +93,9 @@ pub enum Object {
     /// A queue.
     #[n(5)]
     Queue(#[n(0)] QueueId),
-    /// A volume. `MountId` is the id of a volume, which the command line calls a mount.
+    /// A volume. `VolumeId` is the id of a volume, which the command line calls a mount.
     #[n(6)]
-    Volume(#[n(0)] MountId),
+    Volume(#[n(0)] VolumeId),
     /// A node.
     #[n(7)]
     Node(#[n(0)] NodeId),

@@ -12,7 +12,7 @@ use std::fmt;
 
 /// The script that a pool's nodes run when they join, after each boot, and when the script changes.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Setup {
+pub struct PoolSetupScript {
     /// The script for `/bin/bash -c`.
     #[n(0)]
     pub script: String,
@@ -73,7 +73,7 @@ pub struct SetupReport {
 impl SetupId {
     /// The id after the pool's setup is replaced by `setup`, or removed.
     #[must_use]
-    pub fn next(self, setup: Option<&Setup>) -> SetupId {
+    pub fn next(self, setup: Option<&PoolSetupScript>) -> SetupId {
         let revision = self.revision.saturating_add(1);
         // The hash 0 is reserved for the absence of a setup.
         let hash = setup.map_or(0, |setup| chained_hash(u64::from(revision), setup).max(1));
@@ -93,7 +93,7 @@ impl fmt::Display for SetupId {
     }
 }
 
-impl Setup {
+impl PoolSetupScript {
     /// Validates the setup.
     ///
     /// # Errors
@@ -155,12 +155,12 @@ fn variable_problem(name: &str, value: &str) -> Option<Detail> {
 mod tests {
     use super::*;
 
-    fn valid_setup() -> Setup {
-        Setup { script: "true".into(), variables: Vec::new(), timeout_ms: 1_000 }
+    fn valid_setup() -> PoolSetupScript {
+        PoolSetupScript { script: "true".into(), variables: Vec::new(), timeout_ms: 1_000 }
     }
 
     /// Applies a change to a valid setup, and returns the field that validation rejects.
-    fn invalid_field(change: impl FnOnce(&mut Setup)) -> Option<&'static str> {
+    fn invalid_field(change: impl FnOnce(&mut PoolSetupScript)) -> Option<&'static str> {
         let mut setup = valid_setup();
         change(&mut setup);
         setup.check().err().map(|(field, _)| field)

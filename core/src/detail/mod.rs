@@ -133,7 +133,7 @@ pub(crate) fn role_key(role: Role) -> &'static str {
 
 impl State {
     /// How a key refers to an object: `queue gpu`, or `queue 3` if the queue does not exist.
-    pub(crate) fn name_in_key(&self, object: Object) -> String {
+    pub(crate) fn kind_and_name_of(&self, object: Object) -> String {
         let kind_and_name = |kind: &str, name: Option<&str>, id: u32| match name {
             Some(name) => format!("{kind} {name}"),
             None => format!("{kind} {id}"),
@@ -170,7 +170,7 @@ impl State {
 
 /// Converts the reason why an assignment does not fit a node into the cause of a rejection. The
 /// keys are frozen; the suffix `Ever` means "even when the node is empty".
-pub(crate) fn node_unfit(node_name: &str, reason: Unfit) -> Detail {
+pub(crate) fn from_unfit_reason(node_name: &str, reason: Unfit) -> Detail {
     let (key, message) = match reason {
         Unfit::Pool => ("Pool", "is in a pool that the job or its queue does not use"),
         Unfit::Excluded => ("Excluded", "is excluded by the job"),

@@ -46,7 +46,7 @@ enum ReleasedRejection {
 /// One rejection for each variant that carries a `Detail`, paired with its released form.
 fn sample_rejections() -> [(Rejection, ReleasedRejection); 6] {
     let job = Object::Job(JobId(7));
-    let job_name_in_key = State::default().name_in_key(job);
+    let job_name_in_key = State::default().kind_and_name_of(job);
     let released_quota_text = "bytes of jobs of each user in queue gpu that have not ended, and \
                                of those that they wait for (1GiB; an operator can raise it: yard \
                                queue set gpu --each-user --job-bytes-max)";
@@ -75,7 +75,7 @@ fn sample_rejections() -> [(Rejection, ReleasedRejection); 6] {
             },
         ),
         (
-            Rejection::DoesNotFit(node_unfit("n1", Unfit::Unwell)),
+            Rejection::DoesNotFit(from_unfit_reason("n1", Unfit::Unwell)),
             ReleasedRejection::DoesNotFit("node n1: Unwell".into()),
         ),
         (
@@ -86,7 +86,7 @@ fn sample_rejections() -> [(Rejection, ReleasedRejection); 6] {
 }
 
 #[test]
-fn rejections_are_encoded_as_released() {
+fn rejections_are_encoded_as_in_released_versions() {
     for (rejection, released) in sample_rejections() {
         let bytes = encode_to_vec(&released);
         assert_eq!(encode_to_vec(&rejection), bytes, "{rejection}");
@@ -109,7 +109,7 @@ fn rewording_does_not_change_the_hash() {
 }
 
 #[test]
-fn apply_hashes_a_rejection_as_released() {
+fn apply_hashes_a_rejection_as_released_versions_do() {
     let mut state = State::default();
     let envelope = |actor| Envelope {
         actor,

@@ -3,7 +3,7 @@
 use super::{Group, RequestedAmount};
 use minicbor::{Decode, Encode};
 use yard_common::Amounts;
-use yard_common::gpu::{GPU_PARTS, GpuCount, GpuDevice};
+use yard_common::gpu::{GPU_PARTS, GpuDevice, GpuQuantity};
 
 /// `auto` amounts exclude 1/16 of a node, as headroom for small jobs and the system. Without it, a
 /// running one-CPU job would block a job that requests all GPUs, and so all CPUs, of the node.
@@ -24,7 +24,7 @@ pub struct NodeSize {
 }
 
 impl NodeSize {
-    fn of_node(amounts: &Amounts, devices: &[GpuDevice]) -> NodeSize {
+    fn from_node(amounts: &Amounts, devices: &[GpuDevice]) -> NodeSize {
         let without_uuid_and_health =
             |device: &GpuDevice| GpuDevice { uuid: String::new(), healthy: true, ..device.clone() };
         NodeSize {
@@ -41,7 +41,7 @@ impl NodeSize {
 
     /// Adds a node to the sorted sizes of its pool: to its class, or as a new one.
     pub fn add_node(sizes: &mut Vec<NodeSize>, amounts: &Amounts, devices: &[GpuDevice]) {
-        let new_size = NodeSize::of_node(amounts, devices);
+        let new_size = NodeSize::from_node(amounts, devices);
         match sizes.binary_search_by(|size| size.class_key().cmp(&new_size.class_key())) {
             Ok(index) => {
                 sizes[index].amounts = Amounts::min(&sizes[index].amounts, &new_size.amounts);
@@ -53,9 +53,9 @@ impl NodeSize {
     /// Whether an empty node of this size could run one assignment of the group.
     fn could_run(&self, group: &Group) -> bool {
         let gpus_needed = match group.gpus.count {
-            GpuCount::None => 0,
-            GpuCount::Whole(count) | GpuCount::Mig(_, count) => u32::from(count),
-            GpuCount::Part(_) => 1,
+            GpuQuantity::None => 0,
+            GpuQuantity::Whole(count) | GpuQuantity::Mig(_, count) => u32::from(count),
+            GpuQuantity::Part(_) => 1,
         };
         let gpu_matches =
             gpus_needed == 0 || self.first_gpu.as_ref().is_some_and(|gpu| group.gpus.accepts(gpu));
@@ -65,7 +65,7 @@ impl NodeSize {
         };
         gpu_matches
             && gpus_needed <= self.gpu_count
-            && fits(group.requested_cpus(), self.amounts.cpu_milli)
+            && fits(group.effective_cpu_request(), self.amounts.cpu_milli)
             && fits(group.memory, self.amounts.memory_bytes)
     }
 }
@@ -103,7 +103,7 @@ impl SmallestNode {
 
 impl Group {
     /// The CPU request. Without GPUs, `auto` resolves to one CPU per rank, on any node.
-    fn requested_cpus(&self) -> RequestedAmount {
+    fn effective_cpu_request(&self) -> RequestedAmount {
         match self.cpus {
             RequestedAmount::Auto if self.gpus.parts() == 0 => {
                 RequestedAmount::Exactly(u64::from(self.ranks_per_node) * 1000)
@@ -145,7 +145,7 @@ impl Group {
         let gpu_parts = self.gpus.parts();
         let node_gpu_parts = u64::from(size.gpu_count) * u64::from(GPU_PARTS);
         let without_headroom = |amount: u64| amount - amount / HEADROOM_DIVISOR;
-        let cpu_milli = match self.requested_cpus() {
+        let cpu_milli = match self.effective_cpu_request() {
             RequestedAmount::Exactly(milli) => milli,
             RequestedAmount::Auto => {
                 let milli = fraction_of(
@@ -173,7 +173,7 @@ impl Group {
     pub fn legacy_auto_amounts(&self, smallest: &SmallestNode) -> Amounts {
         let gpu_parts = self.gpus.parts();
         let node_gpu_parts = u64::from(smallest.gpu_count) * u64::from(GPU_PARTS);
-        let cpu_milli = match self.requested_cpus() {
+        let cpu_milli = match self.effective_cpu_request() {
             RequestedAmount::Exactly(milli) => milli,
             RequestedAmount::Auto => {
                 fraction_of(smallest.amounts.cpu_milli, gpu_parts, node_gpu_parts).max(1)
@@ -226,7 +226,7 @@ mod tests {
         }
     }
 
-    fn group(gpus: GpuCount, cpus: RequestedAmount, memory: RequestedAmount) -> Group {
+    fn group(gpus: GpuQuantity, cpus: RequestedAmount, memory: RequestedAmount) -> Group {
         Group {
             name: "main".into(),
             nodes_min: 1,
@@ -239,7 +239,7 @@ mod tests {
         }
     }
 
-    fn auto_group(gpus: GpuCount) -> Group {
+    fn auto_group(gpus: GpuQuantity) -> Group {
         group(gpus, RequestedAmount::Auto, RequestedAmount::Auto)
     }
 
@@ -247,14 +247,14 @@ mod tests {
     fn auto_is_proportional_to_gpus_and_leaves_headroom() {
         let sizes = [node_size(8, "h100", 96, 960)];
         let amounts_for = |gpus| auto_group(gpus).auto_amounts(&sizes);
-        assert_eq!(amounts_for(GpuCount::Whole(2)), amounts(22, 225));
+        assert_eq!(amounts_for(GpuQuantity::Whole(2)), amounts(22, 225));
         // A one-CPU job fits next to a job that takes every GPU.
-        assert_eq!(amounts_for(GpuCount::Whole(8)), amounts(90, 900));
+        assert_eq!(amounts_for(GpuQuantity::Whole(8)), amounts(90, 900));
         let half_gpu_amounts = Amounts { memory_bytes: 56 * GIB + GIB / 4, ..amounts(5, 0) };
-        assert_eq!(amounts_for(GpuCount::Part(5_000)), half_gpu_amounts);
+        assert_eq!(amounts_for(GpuQuantity::Part(5_000)), half_gpu_amounts);
         // Less than one CPU is not rounded.
         let few_cpus = [node_size(8, "t4", 4, 64)];
-        assert_eq!(auto_group(GpuCount::Whole(1)).auto_amounts(&few_cpus).cpu_milli, 468);
+        assert_eq!(auto_group(GpuQuantity::Whole(1)).auto_amounts(&few_cpus).cpu_milli, 468);
     }
 
     #[test]
@@ -264,25 +264,25 @@ mod tests {
         let h100_server = node_size(8, "h100", 192, 2_048);
         let a100_server = node_size(8, "a100", 96, 1_024);
         let sizes = [cpu_only, workstation, a100_server, h100_server];
-        assert_eq!(auto_group(GpuCount::Whole(8)).auto_amounts(&sizes), amounts(90, 960));
-        let mut h100_only = auto_group(GpuCount::Whole(4));
+        assert_eq!(auto_group(GpuQuantity::Whole(8)).auto_amounts(&sizes), amounts(90, 960));
+        let mut h100_only = auto_group(GpuQuantity::Whole(4));
         h100_only.gpus.models = vec!["h100".into()];
         assert_eq!(h100_only.auto_amounts(&sizes), amounts(90, 960));
         // If a group also fits the workstation, it gets the workstation's smaller amounts on every
         // node.
-        assert_eq!(auto_group(GpuCount::Whole(1)).auto_amounts(&sizes), amounts(7, 60));
+        assert_eq!(auto_group(GpuQuantity::Whole(1)).auto_amounts(&sizes), amounts(7, 60));
         let many_cpus =
-            group(GpuCount::None, RequestedAmount::Exactly(96_000), RequestedAmount::Auto);
+            group(GpuQuantity::None, RequestedAmount::Exactly(96_000), RequestedAmount::Auto);
         assert_eq!(many_cpus.auto_amounts(&sizes), amounts(96, 960));
-        let oversized_group = auto_group(GpuCount::Whole(16));
+        let oversized_group = auto_group(GpuQuantity::Whole(16));
         assert!(oversized_group.auto_amounts(&sizes).cpu_milli > 0);
     }
 
     #[test]
     fn auto_without_gpus_is_one_cpu_per_rank() {
         let sizes = [node_size(8, "h100", 96, 1_024)];
-        assert_eq!(auto_group(GpuCount::None).auto_amounts(&sizes), amounts(2, 20));
-        assert_eq!(auto_group(GpuCount::None).auto_amounts(&[]).cpu_milli, 2_000);
+        assert_eq!(auto_group(GpuQuantity::None).auto_amounts(&sizes), amounts(2, 20));
+        assert_eq!(auto_group(GpuQuantity::None).auto_amounts(&[]).cpu_milli, 2_000);
     }
 
     #[test]
@@ -298,11 +298,11 @@ mod tests {
     fn legacy_auto_is_a_fraction_of_the_smallest_node() {
         let smallest = SmallestNode { amounts: amounts(96, 960), gpu_count: 8 };
         let amounts_for = |gpus| auto_group(gpus).legacy_auto_amounts(&smallest);
-        assert_eq!(amounts_for(GpuCount::Whole(2)), amounts(24, 240));
-        assert_eq!(amounts_for(GpuCount::Part(5_000)), amounts(6, 60));
-        assert_eq!(amounts_for(GpuCount::None), amounts(2, 20));
+        assert_eq!(amounts_for(GpuQuantity::Whole(2)), amounts(24, 240));
+        assert_eq!(amounts_for(GpuQuantity::Part(5_000)), amounts(6, 60));
+        assert_eq!(amounts_for(GpuQuantity::None), amounts(2, 20));
         let in_empty_pool =
-            auto_group(GpuCount::Whole(2)).legacy_auto_amounts(&SmallestNode::default());
+            auto_group(GpuQuantity::Whole(2)).legacy_auto_amounts(&SmallestNode::default());
         assert_eq!((in_empty_pool.cpu_milli, in_empty_pool.memory_bytes), (1, 0));
     }
 }

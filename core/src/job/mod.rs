@@ -11,7 +11,7 @@ mod sizing;
 
 pub use crate::agent::Isolation as IsolationClass;
 pub use auto::{NodeSize, SmallestNode};
-pub use sizing::Sizing;
+pub use sizing::GangSizing;
 
 use crate::command::capability;
 use crate::locality::LocalityKeys;
@@ -69,7 +69,7 @@ pub struct CompiledJob {
     pub success_rule: SuccessRule,
     /// The tasks of an array, a search or a batch scoring job; `None` for a job with a single task.
     #[n(13)]
-    pub array: Option<Array>,
+    pub array: Option<TaskArray>,
     /// The job's remaining alternative shapes (`any_of` in a job file), in order of preference. The
     /// current one, `shape`, is not among them.
     #[n(14)]
@@ -94,7 +94,7 @@ pub struct CompiledJob {
     /// The gang's spares, and when it may shrink or grow; `None` for a fixed-size gang without
     /// spares.
     #[n(20)]
-    pub sizing: Option<Sizing>,
+    pub sizing: Option<GangSizing>,
     /// Present for a hyperparameter search.
     #[n(21)]
     pub search: Option<Box<SearchPolicy>>,
@@ -280,7 +280,7 @@ impl CompiledJob {
 
 /// An array of tasks.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Array {
+pub struct TaskArray {
     /// The task numbers that the state uses, called *positions*. They equal the indices that users
     /// see, unless those have gaps; see `user_indices`.
     #[n(0)]

@@ -4,13 +4,13 @@
 use super::{CompiledJob, TaskShape};
 use crate::encoding::chained_hash;
 use crate::limits::TRANSFER_ALLOWANCE_MS;
-use yard_common::gpu::GpuCount;
+use yard_common::gpu::GpuQuantity;
 
 impl TaskShape {
     /// Whether any node group of the task requests GPUs.
     #[must_use]
     pub fn uses_gpus(&self) -> bool {
-        self.groups.iter().any(|group| group.gpus.count != GpuCount::None)
+        self.groups.iter().any(|group| group.gpus.count != GpuQuantity::None)
     }
 }
 

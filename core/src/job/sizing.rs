@@ -10,7 +10,7 @@ use std::ops::RangeInclusive;
 
 /// The spares of a gang, and when it may shrink or grow.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Sizing {
+pub struct GangSizing {
     /// The index of the group that has the spares, and whose size may change.
     #[n(0)]
     pub group_index: u8,
@@ -27,7 +27,7 @@ pub struct Sizing {
 impl CompiledJob {
     /// The job's sizing. The default has no spares.
     #[must_use]
-    pub fn sizing(&self) -> Sizing {
+    pub fn sizing(&self) -> GangSizing {
         self.sizing.unwrap_or_default()
     }
 

@@ -4,7 +4,7 @@
 //! default file in the user's home directory is usually for a single machine, so the wrapper passes
 //! another file, which only selects multi-process mode.
 
-use super::{Gang, Launcher, StartMode, SuccessRule, Wiring};
+use super::{Gang, Launcher, LauncherSettings, StartMode, SuccessRule};
 use crate::command::capability;
 use yard_common::spec::JobSpec;
 use yard_common::spec::run::Launch;
@@ -14,7 +14,7 @@ pub(super) const ACCELERATE: Launcher = Launcher {
     success_rule: SuccessRule::EveryRank,
     required_capabilities: &[capability::FRAMEWORKS],
     starter_program: None,
-    build_wiring,
+    build_settings: build_wiring,
 };
 
 /// The script that wraps `accelerate`. [`super::Wrapper::new`] defines `$next` as the real program,
@@ -32,8 +32,8 @@ exec "$next" launch --config_file "$config" \
     --deepspeed_multinode_launcher standard "$@"
 "#;
 
-fn build_wiring(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
-    Wiring::new(StartMode::Ranks)
+fn build_settings(spec: &JobSpec, gang: &Gang<'_>) -> LauncherSettings {
+    LauncherSettings::new(StartMode::Ranks)
         .with_rendezvous_port()
         .with_wrapper("accelerate", WRAPPER_SCRIPT)
         .with_threads_per_process(spec, gang)

@@ -2,7 +2,7 @@
 //! shared directory. The job's script selects its shard by `AZ_BATCHAI_TASK_INDEX`, the variable
 //! that Azure Batch AI set for this purpose.
 
-use super::{Launcher, StartMode, SuccessRule, Wiring};
+use super::{Launcher, LauncherSettings, StartMode, SuccessRule};
 use crate::command::capability;
 use yard_common::spec::run::Launch;
 
@@ -11,8 +11,8 @@ pub(super) const CAFFE2: Launcher = Launcher {
     success_rule: SuccessRule::EveryRank,
     required_capabilities: &[capability::LAUNCH],
     starter_program: None,
-    build_wiring: |spec, gang| {
-        Wiring::new(StartMode::Ranks)
+    build_settings: |spec, gang| {
+        LauncherSettings::new(StartMode::Ranks)
             .with_variable("AZ_BATCHAI_TASK_INDEX", "${YARD_RANK}")
             .with_network_variables(spec, gang)
     },

@@ -6,7 +6,7 @@ use crate::command::capability;
 use yard_common::image::{Format, Reference};
 use yard_common::spec::JobSpec;
 use yard_common::spec::policy::{Checkpoint, CheckpointMode};
-use yard_common::spec::python::{PackageFile, Python};
+use yard_common::spec::python::{PackageFileFormat, Python};
 use yard_common::spec::run::Command;
 use yard_common::spec::storage::Output;
 
@@ -21,7 +21,7 @@ pub(crate) fn capabilities_for_fields(spec: &JobSpec, sources: &DataSources<'_>)
         volumes.iter().any(|volume| !volume.read_only && has_server(&volume.kind));
     let python = spec.python.as_ref();
     let package_format = python.map(Python::format);
-    let image = spec.container();
+    let image = spec.container_image();
     let runs_as_root_in_image = image.is_some_and(|image| image.root);
     let reference = image.and_then(|image| image.reference.as_str().parse().ok());
     let is_squashfs =
@@ -36,9 +36,12 @@ pub(crate) fn capabilities_for_fields(spec: &JobSpec, sources: &DataSources<'_>)
         (runs_as_root_in_image && !is_squashfs, capability::IMAGE_ROOT),
         (is_squashfs, capability::IMAGE_SQUASHFS),
         (spec.code.is_some(), capability::CODE),
-        (package_format.is_some_and(|format| format != PackageFile::Conda), capability::PACKAGES),
-        (package_format == Some(PackageFile::Lock), capability::PACKAGES_LOCKED),
-        (package_format == Some(PackageFile::Conda), capability::PACKAGES_CONDA),
+        (
+            package_format.is_some_and(|format| format != PackageFileFormat::Conda),
+            capability::PACKAGES,
+        ),
+        (package_format == Some(PackageFileFormat::Lock), capability::PACKAGES_LOCKED),
+        (package_format == Some(PackageFileFormat::Conda), capability::PACKAGES_CONDA),
         (python.and_then(Python::options).is_some(), capability::PACKAGES_OPTIONS),
         (!spec.secrets.is_empty(), capability::SECRETS),
         (spec.logs.mask_secrets, capability::MASK_SECRETS),

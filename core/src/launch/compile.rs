@@ -6,14 +6,16 @@ use super::spec::{
     CheckpointSettings, GpuVisibility, LaunchSpec, LimitValue, LogSettings, PrepareCommand,
     Program, RendezvousPort, ResourceLimits, StartMode, StopSettings, Variable,
 };
-use super::{Gang, Network, Tracker, Wiring, find_launcher, search_and_batch, shared_temp};
+use super::{
+    Gang, LauncherSettings, Network, Tracker, find_launcher, search_and_batch, shared_temp,
+};
 use crate::retry::CausePattern;
 use thiserror::Error;
 use yard_common::spec::JobSpec;
 use yard_common::spec::gang::{GpuIds, Visible};
 use yard_common::spec::interpreter::Interpreter;
 use yard_common::spec::metrics;
-use yard_common::spec::policy::{self, SignalName, StopTo};
+use yard_common::spec::policy::{self, SignalName, StopTarget};
 use yard_common::spec::run::{self, Launch};
 use yard_common::spec::scalar::Limit;
 use yard_common::spec::text::Text;
@@ -53,14 +55,14 @@ pub fn compile(
     let node = gang.nodes.get(gang.node_index).ok_or_else(no_group_error)?;
     let role_command = spec.roles.get(usize::from(node.group_index)).map(|role| &role.command);
     let command = role_command.or(spec.command.as_ref()).ok_or_else(no_group_error)?;
-    let Wiring {
+    let LauncherSettings {
         start_mode,
         has_rendezvous_port,
         mut variables,
         wrappers,
         command_prefix,
         replacement_program,
-    } = (launcher.build_wiring)(spec, gang);
+    } = (launcher.build_settings)(spec, gang);
     variables.extend(shared_temp::variables(spec, gang));
     let program_of_ranks = replacement_program.unwrap_or_else(|| {
         let Program { arguments: command_arguments, script } = rank_program(spec, command);
@@ -108,7 +110,7 @@ pub fn compile(
         prepare_timeout_ms: Some(spec.prepare_timeout.ms()),
         // The caller fills in the locality keys from the compiled job.
         locality: None,
-        image: spec.container().map(|image| Box::new(image.into())),
+        image: spec.container_image().map(|image| Box::new(image.into())),
         interface: spec.launch_options.interface.as_ref().map(|name| name.as_str().into()),
         gang_devices: network_for_command.map(Network::devices),
         metrics: spec.metrics.as_ref().map(|sources| Box::new(sources.into())),
@@ -147,7 +149,7 @@ fn compile_stop_settings(stop: &policy::Stop) -> StopSettings {
     StopSettings {
         signal: signal_number(stop.signal),
         grace_ms: stop.grace.ms(),
-        signals_all_processes: stop.to == StopTo::All,
+        signals_all_processes: stop.to == StopTarget::All,
     }
 }
 
@@ -191,7 +193,7 @@ fn compile_checkpoint_settings(checkpoint: &policy::Checkpoint) -> CheckpointSet
     CheckpointSettings {
         dir: checkpoint.dir.as_str().into(),
         signal: checkpoint.signal.map(signal_number),
-        time_limit_lead_ms: checkpoint.notice_ms(),
+        time_limit_lead_ms: checkpoint.wait_ms(),
         interval_ms: checkpoint.every.map(|interval| interval.ms()),
         is_published_mode: checkpoint.mode == policy::CheckpointMode::Published,
         format: checkpoint.format.as_ref().map(|format| format.to_string().into()),

@@ -5,7 +5,7 @@
 //! they run instead of `ssh` to start processes on other nodes.
 
 use super::mpi::open_mpi_variables;
-use super::{Launcher, StartMode, SuccessRule, Wiring};
+use super::{Launcher, LauncherSettings, StartMode, SuccessRule};
 use yard_common::spec::run::Launch;
 
 pub(super) const CUSTOM: Launcher = Launcher {
@@ -13,10 +13,10 @@ pub(super) const CUSTOM: Launcher = Launcher {
     success_rule: SuccessRule::FirstRank,
     required_capabilities: &[],
     starter_program: None,
-    build_wiring: |spec, gang| {
-        let wiring = Wiring {
+    build_settings: |spec, gang| {
+        let wiring = LauncherSettings {
             variables: open_mpi_variables(spec, gang),
-            ..Wiring::new(StartMode::FirstRank)
+            ..LauncherSettings::new(StartMode::FirstRank)
         };
         if gang.nodes.len() < 2 {
             // Without a hostfile, the program may start any number of ranks, as outside a job.

@@ -112,7 +112,7 @@ pub struct SecretSpec {
     pub name: Box<str>,
     /// Whether the variable holds the value, and not the path of a file with it.
     #[n(2)]
-    pub is_passed_by_value: bool,
+    pub is_value_in_variable: bool,
     /// Whether the value is masked in logs.
     #[n(3)]
     #[cbor(default)]
@@ -224,7 +224,7 @@ pub(super) fn compile_secrets(spec: &JobSpec) -> Vec<SecretSpec> {
     let secrets = spec.secrets.iter().map(|(variable, secret)| SecretSpec {
         variable: variable.as_str().into(),
         name: secret.secret.as_str().into(),
-        is_passed_by_value: secret.delivery == SecretAs::Env,
+        is_value_in_variable: secret.delivery == SecretAs::Env,
         is_masked: spec.logs.mask_secrets,
     });
     secrets.collect()

@@ -3,7 +3,7 @@
 //! By default, DeepSpeed would reach the other nodes of its hostfile by `ssh`. The wrapper turns
 //! that off, and passes this node's rank instead.
 
-use super::{Gang, Launcher, StartMode, SuccessRule, Wiring};
+use super::{Gang, Launcher, LauncherSettings, StartMode, SuccessRule};
 use crate::command::capability;
 use yard_common::spec::JobSpec;
 use yard_common::spec::run::Launch;
@@ -13,7 +13,7 @@ pub(super) const DEEPSPEED: Launcher = Launcher {
     success_rule: SuccessRule::EveryRank,
     required_capabilities: &[capability::FRAMEWORKS],
     starter_program: None,
-    build_wiring,
+    build_settings: build_wiring,
 };
 
 /// The script that wraps `deepspeed`. The host names only have to be distinct, since they are never
@@ -32,8 +32,8 @@ exec "$next" --hostfile "$hosts" --no_ssh --node_rank "$YARD_RANK" \
 "#;
 
 /// Builds this launcher's part of the launch spec: how the ranks are started and find each other.
-fn build_wiring(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
-    Wiring::new(StartMode::Ranks)
+fn build_settings(spec: &JobSpec, gang: &Gang<'_>) -> LauncherSettings {
+    LauncherSettings::new(StartMode::Ranks)
         .with_rendezvous_port()
         .with_wrapper("deepspeed", WRAPPER_SCRIPT)
         .with_threads_per_process(spec, gang)

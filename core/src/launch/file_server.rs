@@ -5,12 +5,12 @@
 //! another directory. For that reason it is derived from the volume's id.
 
 use super::data::MountSpec;
-use super::network::{Endpoint, Interface, Network, is_loopback};
+use super::network::{Interface, Network, NodeNetworkInfo, is_loopback};
 use crate::command::capability::{EXTRA_ADDRESSES, NODE_VOLUME_KIND, SERVE};
 use crate::state::{Node, State};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use yard_common::id::{MountId, NodeId};
+use yard_common::id::{NodeId, VolumeId};
 use yard_common::spec::volume::Volume;
 
 /// The name of the mount option whose value is the volume's export name.
@@ -35,7 +35,7 @@ pub struct Export {
 
 /// The name of a volume's export. It includes the volume's id, since volume names are unique only
 /// per workspace.
-pub(super) fn export_name(volume_name: &str, volume_id: MountId) -> Box<str> {
+pub(super) fn export_name(volume_name: &str, volume_id: VolumeId) -> Box<str> {
     format!("{volume_name}.{volume_id}").into()
 }
 
@@ -48,7 +48,7 @@ pub fn is_served_by_node(definition: &str) -> bool {
 
 /// The exports of each node, from the volumes that name it as their server.
 #[must_use]
-pub fn exports_by_node(state: &State) -> BTreeMap<NodeId, Vec<Export>> {
+pub fn file_server_exports_by_node(state: &State) -> BTreeMap<NodeId, Vec<Export>> {
     let mut by_node: BTreeMap<NodeId, Vec<Export>> = BTreeMap::new();
     let served_volumes = state
         .volumes
@@ -72,7 +72,7 @@ pub fn exports_by_node(state: &State) -> BTreeMap<NodeId, Vec<Export>> {
 
 /// The name of the node that serves a volume, and the directory on it; `None` for other kinds.
 #[must_use]
-pub fn server_of(mount: &MountSpec) -> Option<(&str, &str)> {
+pub fn serving_node_and_directory(mount: &MountSpec) -> Option<(&str, &str)> {
     mount.source.split_once(':').filter(|_| *mount.kind == *NODE_VOLUME_KIND)
 }
 
@@ -81,7 +81,7 @@ pub fn server_of(mount: &MountSpec) -> Option<(&str, &str)> {
 /// pressure. Volumes of other kinds are returned unchanged.
 #[must_use]
 pub fn resolve_mount_on_node(state: &State, mount: MountSpec, node: NodeId) -> MountSpec {
-    let Some((server_name, directory)) = server_of(&mount) else { return mount };
+    let Some((server_name, directory)) = serving_node_and_directory(&mount) else { return mount };
     let server_id = state.nodes.find(server_name);
     let client_node = state.nodes.get(node);
     let server_node = server_id.and_then(|id| state.nodes.get(id));
@@ -129,9 +129,9 @@ fn server_address(client: &Node, server: &Node) -> Box<str> {
     }
 }
 
-fn endpoint(node: &Node) -> Endpoint<'_> {
+fn endpoint(node: &Node) -> NodeNetworkInfo<'_> {
     let capabilities = node.inventory.capabilities.as_deref().unwrap_or_default();
-    Endpoint { address: &node.inventory.address, capabilities }
+    NodeNetworkInfo { address: &node.inventory.address, capabilities }
 }
 
 /// The networks that a file server admits as clients: the addresses of all nodes. They are merged

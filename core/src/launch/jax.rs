@@ -5,7 +5,7 @@
 //! coordinator of the cluster. The job's script must pass `JAX_NUM_PROCESSES` and `JAX_PROCESS_ID`
 //! to `initialize` itself.
 
-use super::{Gang, Launcher, StartMode, SuccessRule, Wiring};
+use super::{Gang, Launcher, LauncherSettings, StartMode, SuccessRule};
 use crate::command::capability;
 use yard_common::spec::JobSpec;
 use yard_common::spec::run::Launch;
@@ -15,13 +15,13 @@ pub(super) const JAX: Launcher = Launcher {
     success_rule: SuccessRule::EveryRank,
     required_capabilities: &[capability::LAUNCH],
     starter_program: None,
-    build_wiring,
+    build_settings: build_wiring,
 };
 
 /// Describes how the ranks are started and find each other. Each `${...}` is a placeholder, which
 /// is filled in for each rank.
-fn build_wiring(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
-    Wiring::new(StartMode::Ranks)
+fn build_settings(spec: &JobSpec, gang: &Gang<'_>) -> LauncherSettings {
+    LauncherSettings::new(StartMode::Ranks)
         .with_rendezvous_port()
         .with_variable("JAX_COORDINATOR_ADDRESS", gang.first_rank_address())
         .with_variable("JAX_NUM_PROCESSES", "${YARD_WORLD_SIZE}")

@@ -24,7 +24,7 @@ pub(crate) fn locality_keys(
         // The file name is included because it determines the format.
         LocalityKey::from_parts(&("packages", account, file.as_str(), &hash[..]))
     });
-    let reference = spec.container().and_then(|image| image.reference.as_str().parse().ok());
+    let reference = spec.container_image().and_then(|image| image.reference.as_str().parse().ok());
     let image = reference.map(|reference| LocalityKey::of_image(&reference, account));
     let keys = LocalityKeys { inputs, packages, image };
     (keys != LocalityKeys::default()).then(|| keys.into())

@@ -45,17 +45,20 @@ pub(crate) use capabilities::capabilities_for_fields;
 pub use compile::{CompileError, compile};
 pub use data::{DataSources, InputSpec, MountSpec, OutputDestination, OutputSpec, SecretSpec};
 pub use file_server::{
-    Export, client_networks, exports_by_node, is_served_by_node, resolve_mount_on_node, server_of,
+    Export, client_networks, file_server_exports_by_node, is_served_by_node, resolve_mount_on_node,
+    serving_node_and_directory,
 };
 pub use finding::Finding;
 pub use image::{ImageSpec, PullPolicy, RegistryCredentialSource};
 pub(crate) use locality::locality_keys;
 pub use metrics::{MetricSources, Tracker};
-pub use network::{BRIDGE_PREFIXES, Endpoint, Interface, Network, Route, is_local_interface};
+pub use network::{
+    BRIDGE_PREFIXES, Interface, Network, NodeNetworkInfo, Route, is_container_or_vm_interface,
+};
 pub use port::{RENDEZVOUS_PORTS, default_port};
 pub(crate) use remote_and_pool_volumes::paths_overlap;
 pub(crate) use remote_and_pool_volumes::reachability_capabilities;
-pub use remote_and_pool_volumes::{is_disjoint_from, pool_volumes, with_pool_volumes};
+pub use remote_and_pool_volumes::{is_disjoint_from_job_mounts, pool_volumes, with_pool_volumes};
 pub use search_and_batch::{TrialSpec, WorkerSpec};
 pub use shared_temp::SHARED_TEMP_VARIABLE;
 pub(crate) use shared_temp::needs_shared_directory;
@@ -71,7 +74,7 @@ pub use volume::workspace_volume;
 use crate::job::SuccessRule;
 use std::net::Ipv6Addr;
 use yard_common::Amounts;
-use yard_common::gpu::GpuCount;
+use yard_common::gpu::GpuQuantity;
 use yard_common::id::AllocationId;
 use yard_common::spec::JobSpec;
 use yard_common::spec::gang::Resources;
@@ -116,7 +119,7 @@ pub struct Launcher {
     /// nodes start the job's command directly.
     pub starter_program: Option<&'static str>,
     /// Builds the launcher's part of the launch spec, its *wiring*, for one node of a gang.
-    build_wiring: fn(&JobSpec, &Gang<'_>) -> Wiring,
+    build_settings: fn(&JobSpec, &Gang<'_>) -> LauncherSettings,
 }
 
 /// A gang, from the point of view of the node whose launch spec is compiled.
@@ -192,7 +195,7 @@ pub struct GangNode<'a> {
 }
 
 /// A launcher's part of a launch spec: how the ranks are started and find each other.
-struct Wiring {
+struct LauncherSettings {
     start_mode: StartMode,
     /// Whether the first rank listens on a rendezvous port.
     has_rendezvous_port: bool,
@@ -204,9 +207,9 @@ struct Wiring {
     replacement_program: Option<Program>,
 }
 
-impl Wiring {
-    fn new(start_mode: StartMode) -> Wiring {
-        Wiring {
+impl LauncherSettings {
+    fn new(start_mode: StartMode) -> LauncherSettings {
+        LauncherSettings {
             start_mode,
             has_rendezvous_port: false,
             variables: Vec::new(),
@@ -216,18 +219,18 @@ impl Wiring {
         }
     }
 
-    fn with_rendezvous_port(self) -> Wiring {
-        Wiring { has_rendezvous_port: true, ..self }
+    fn with_rendezvous_port(self) -> LauncherSettings {
+        LauncherSettings { has_rendezvous_port: true, ..self }
     }
 
     /// Sets a variable for every rank. `value` is a template.
-    fn with_variable(mut self, name: &str, value: &str) -> Wiring {
+    fn with_variable(mut self, name: &str, value: &str) -> LauncherSettings {
         self.variables.push(Variable::new(name, value));
         self
     }
 
     /// Sets the variable if there is a value.
-    fn with_optional_variable(self, name: &str, value: Option<&str>) -> Wiring {
+    fn with_optional_variable(self, name: &str, value: Option<&str>) -> LauncherSettings {
         match value {
             Some(value) => self.with_variable(name, value),
             None => self,
@@ -235,14 +238,14 @@ impl Wiring {
     }
 
     /// Adds a wrapper that shadows the program `name`; see [`Wrapper::new`].
-    fn with_wrapper(mut self, name: &str, script: &str) -> Wiring {
+    fn with_wrapper(mut self, name: &str, script: &str) -> LauncherSettings {
         self.wrappers.push(Wrapper::new(name, script));
         self
     }
 
     /// Sets the network interface for NCCL and Gloo: the one that the job names, or else the one on
     /// the gang's network.
-    fn with_network_variables(self, spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
+    fn with_network_variables(self, spec: &JobSpec, gang: &Gang<'_>) -> LauncherSettings {
         let requested_interface =
             spec.launch_options.interface.as_ref().map(text::Interface::as_str);
         let gang_interface = gang.interface();
@@ -258,10 +261,10 @@ impl Wiring {
     /// Sets `OMP_NUM_THREADS` for a command that starts one process per GPU, so that these
     /// processes divide the node's allocated CPUs among them. The variable's default value would
     /// give all of those CPUs to each process.
-    fn with_threads_per_process(self, spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
+    fn with_threads_per_process(self, spec: &JobSpec, gang: &Gang<'_>) -> LauncherSettings {
         let process_count = match gang.resources(spec).gpu_request().count {
-            GpuCount::Whole(gpus) | GpuCount::Mig(_, gpus) => gpus.max(1),
-            GpuCount::None | GpuCount::Part(_) => 1,
+            GpuQuantity::Whole(gpus) | GpuQuantity::Mig(_, gpus) => gpus.max(1),
+            GpuQuantity::None | GpuQuantity::Part(_) => 1,
         };
         let threads_per_process = gang.amounts.cpu_milli / 1_000 / u64::from(process_count);
         self.with_variable("OMP_NUM_THREADS", &threads_per_process.max(1).to_string())

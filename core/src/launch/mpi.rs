@@ -9,8 +9,8 @@
 use super::network::is_loopback;
 use super::old_agents::command_texts;
 use super::{
-    Argument, CpuTopologyLevel, Gang, Launcher, MpiKind, MpiOptions, StartMode, StarterProgram,
-    SuccessRule, Variable, Wiring,
+    Argument, CpuTopologyLevel, Gang, Launcher, LauncherSettings, MpiKind, MpiOptions, StartMode,
+    StarterProgram, SuccessRule, Variable,
 };
 use yard_common::spec::JobSpec;
 use yard_common::spec::run::{self, Bind, Launch};
@@ -20,11 +20,11 @@ pub(super) const MPI: Launcher = Launcher {
     success_rule: SuccessRule::FirstRank,
     required_capabilities: &[],
     starter_program: Some(MPIRUN),
-    build_wiring: |spec, gang| {
+    build_settings: |spec, gang| {
         let arguments = mpirun_arguments(spec);
         let mpi = Some(mpi_options(spec));
         let variables = [open_mpi_variables(spec, gang), fabric_variables(spec, gang)].concat();
-        Wiring::new(StartMode::Program(StarterProgram { arguments, variables, mpi }))
+        LauncherSettings::new(StartMode::Program(StarterProgram { arguments, variables, mpi }))
     },
 };
 

@@ -22,7 +22,7 @@ pub const BRIDGE_PREFIXES: [&str; 6] = ["docker", "virbr", "cni", "podman", "lxc
 /// Whether an interface leads only to the containers and VMs of its node, judging by its name. Such
 /// interfaces have the same addresses on all nodes.
 #[must_use]
-pub fn is_local_interface(name: &str) -> bool {
+pub fn is_container_or_vm_interface(name: &str) -> bool {
     // These prefixes only suggest a local interface: interfaces to real networks sometimes have
     // them too. That is why they are not in `BRIDGE_PREFIXES`.
     let ambiguous_prefixes = ["br-", "veth", "vnet"];
@@ -89,14 +89,14 @@ impl Interface {
 
 /// The address and interfaces of a gang's node, as its agent reported them.
 #[derive(Clone, Copy, Debug)]
-pub struct Endpoint<'a> {
+pub struct NodeNetworkInfo<'a> {
     /// The address at which other nodes reach its agent.
     pub address: &'a str,
     /// Its capabilities, sorted by name.
     pub capabilities: &'a [Capability],
 }
 
-impl Endpoint<'_> {
+impl NodeNetworkInfo<'_> {
     /// The node's preferred interface in a subnet, which is the one that the subnet's capability
     /// describes. `capability_name` identifies the subnet.
     fn preferred_interface(&self, capability_name: &str) -> Option<Interface> {
@@ -170,11 +170,13 @@ impl Network {
     /// Chooses the network of a gang. `requested_interface` is the interface that its job names, if
     /// any.
     #[must_use]
-    pub fn choose(nodes: &[Endpoint<'_>], requested_interface: Option<&str>) -> Network {
-        let agent_network =
-            || Network { subnet: None, routes: nodes.iter().map(Endpoint::agent_route).collect() };
+    pub fn choose(nodes: &[NodeNetworkInfo<'_>], requested_interface: Option<&str>) -> Network {
+        let agent_network = || Network {
+            subnet: None,
+            routes: nodes.iter().map(NodeNetworkInfo::agent_route).collect(),
+        };
         let [first_node, _, ..] = nodes else { return agent_network() };
-        if nodes.iter().all(Endpoint::is_loopback) {
+        if nodes.iter().all(NodeNetworkInfo::is_loopback) {
             return agent_network();
         }
         let capability_names = first_node.capabilities.iter().map(|capability| &*capability.name);
@@ -231,7 +233,7 @@ impl<'a> SharedSubnet<'a> {
     /// The subnet with this capability name; `None` if a node has no suitable interface in it.
     fn find(
         capability_name: &'a str,
-        nodes: &[Endpoint<'_>],
+        nodes: &[NodeNetworkInfo<'_>],
         requested_interface: Option<&str>,
     ) -> Option<SharedSubnet<'a>> {
         let interfaces = nodes.iter().map(|node| match requested_interface {
@@ -252,7 +254,7 @@ impl<'a> SharedSubnet<'a> {
         if has_conflict {
             return None;
         }
-        let is_agent_address = |(interface, node): (&Interface, &Endpoint<'_>)| {
+        let is_agent_address = |(interface, node): (&Interface, &NodeNetworkInfo<'_>)| {
             node.address.parse().is_ok_and(|address: IpAddr| address == interface.address)
         };
         let has_agent_addresses = interfaces.iter().zip(nodes).all(is_agent_address);
@@ -327,9 +329,9 @@ mod tests {
             (address.to_string(), capabilities)
         };
         let nodes: Vec<_> = nodes.iter().map(parse_node).collect();
-        let nodes: Vec<Endpoint<'_>> = nodes
+        let nodes: Vec<NodeNetworkInfo<'_>> = nodes
             .iter()
-            .map(|(address, capabilities)| Endpoint { address, capabilities })
+            .map(|(address, capabilities)| NodeNetworkInfo { address, capabilities })
             .collect();
         let network = Network::choose(&nodes, requested_interface);
         let addresses: Vec<&str> = network.routes.iter().map(|route| &*route.address).collect();
@@ -485,7 +487,7 @@ mod tests {
         });
         let nodes =
             [("10.0.0.1", &capabilities_by_node[0]), ("10.0.0.2", &capabilities_by_node[1])];
-        let nodes = nodes.map(|(address, capabilities)| Endpoint { address, capabilities });
+        let nodes = nodes.map(|(address, capabilities)| NodeNetworkInfo { address, capabilities });
         let network = Network::choose(&nodes, Some("eth0"));
         assert_eq!(network.to_string(), "10.0.0.0/24 (eth0)");
         assert_eq!(&*network.routes[1].address, "10.0.0.12");

@@ -21,7 +21,7 @@ const VARIABLES_UNKNOWN_TO_OLD_AGENTS: [&str; 6] = [
     "AZ_BATCHAI_SHARED_JOB_TEMP",
 ];
 /// The longest shell line that old agents can pass as one argument, leaving space for `"$@"`.
-const LINE_BYTES_MAX: usize = 127 * 1024;
+const OLD_SHELL_LINE_BYTES_MAX: usize = 127 * 1024;
 
 /// The capabilities that keep a job off old agents, in a cluster at this feature level.
 ///
@@ -85,7 +85,7 @@ fn is_run_differently(spec: &JobSpec, command: &Command) -> bool {
                 let script = compile_command(spec, command, &[]).script;
                 script.is_some_and(|script| script.interpreter_kind != InterpreterKind::Shell)
             };
-            line.len() > LINE_BYTES_MAX
+            line.len() > OLD_SHELL_LINE_BYTES_MAX
                 || line.contains(['\r', '\u{feff}'])
                 || line.starts_with("#!") && is_other_language()
         }

@@ -1,6 +1,6 @@
 //! `plain`: each node starts its ranks, with only the standard variables that every rank gets.
 
-use super::{Launcher, StartMode, SuccessRule, Wiring};
+use super::{Launcher, LauncherSettings, StartMode, SuccessRule};
 use yard_common::spec::run::Launch;
 
 pub(super) const PLAIN: Launcher = Launcher {
@@ -8,5 +8,5 @@ pub(super) const PLAIN: Launcher = Launcher {
     success_rule: SuccessRule::EveryRank,
     required_capabilities: &[],
     starter_program: None,
-    build_wiring: |_, _| Wiring::new(StartMode::Ranks),
+    build_settings: |_, _| LauncherSettings::new(StartMode::Ranks),
 };

@@ -65,7 +65,7 @@ fn compile_shell_text(spec: &JobSpec, source: &str, args: &[&str]) -> Program {
     let literal = |argument: &&str| Argument::Text((*argument).into());
     let args = args.iter().map(literal);
     if let Some((interpreter_command, extension, interpreter_kind)) =
-        script_runner(&shell_command, &text)
+        script_invocation(&shell_command, &text)
     {
         let interpreter_arguments =
             interpreter_command.into_iter().map(|argument| Argument::Text(argument.into()));
@@ -86,11 +86,11 @@ fn compile_shell_text(spec: &JobSpec, source: &str, args: &[&str]) -> Program {
 
 /// How to run `text` from a file: the interpreter's command line, the file's extension, and the
 /// kind of interpreter. `None` if the text is passed to its interpreter as an argument instead.
-fn script_runner(
+fn script_invocation(
     shell_command: &[&str],
     text: &str,
 ) -> Option<(Vec<String>, &'static str, InterpreterKind)> {
-    if let Some(invocation) = shebang_runner(text).filter(|_| shell_command == DEFAULT_SHELL) {
+    if let Some(invocation) = shebang_invocation(text).filter(|_| shell_command == DEFAULT_SHELL) {
         return Some(invocation);
     }
     let (interpreter, interpreter_command) = interpreter::script_file_command(shell_command)?;
@@ -118,7 +118,7 @@ fn interpreter_kind_of(interpreter: &Interpreter) -> InterpreterKind {
 
 /// Like [`script_invocation`], for the interpreter that the text's `#!` line names. `None` if there
 /// is no such line, or if it names a shell that the default shell, Bash, can replace.
-fn shebang_runner(text: &str) -> Option<(Vec<String>, &'static str, InterpreterKind)> {
+fn shebang_invocation(text: &str) -> Option<(Vec<String>, &'static str, InterpreterKind)> {
     let shebang = text.lines().next()?.strip_prefix("#!")?;
     let interpreter_command: Vec<String> = shebang.split_whitespace().map(str::to_string).collect();
     let is_option = |argument: &&String| argument.starts_with('-') || argument.contains('=');

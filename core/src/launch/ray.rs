@@ -1,7 +1,7 @@
 //! `ray`: a Ray cluster on the gang's nodes. The first node starts the head and then the command.
 //! The others run only a Ray worker, until the command exits.
 
-use super::{Argument, Gang, Launcher, Program, StartMode, SuccessRule, Wiring};
+use super::{Argument, Gang, Launcher, LauncherSettings, Program, StartMode, SuccessRule};
 use crate::command::capability;
 use yard_common::spec::JobSpec;
 use yard_common::spec::run::Launch;
@@ -11,13 +11,13 @@ pub(super) const RAY: Launcher = Launcher {
     success_rule: SuccessRule::FirstRank,
     required_capabilities: &[capability::LAUNCH],
     starter_program: None,
-    build_wiring,
+    build_settings: build_wiring,
 };
 
 /// Flags for every node. By default, Ray claims the whole machine and sends usage statistics.
 const COMMON_FLAGS: &str = "--num-gpus \"$YARD_NUM_GPUS\" --disable-usage-stats";
 /// Flags for the head node, followed by shell code that runs the command once the head is up.
-const HEAD_FLAGS: &str = "--head --node-ip-address \"$YARD_MASTER_ADDR\" \
+const HEAD_FLAGS_THEN_COMMAND: &str = "--head --node-ip-address \"$YARD_MASTER_ADDR\" \
     --port \"$YARD_MASTER_PORT\" --include-dashboard=false && exec \"$0\" \"$@\"";
 /// Flags for the worker nodes.
 const WORKER_FLAGS: &str = "--address \"$RAY_ADDRESS\" --block";
@@ -32,7 +32,7 @@ const STORE_BYTES_MAX: u64 = 200_000_000_000;
 const STORE_ON_DISK_BYTES_MAX: u64 = 10_000_000_000;
 
 /// Builds the commands and variables with which one node joins the Ray cluster.
-fn build_wiring(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
+fn build_settings(spec: &JobSpec, gang: &Gang<'_>) -> LauncherSettings {
     let cpus = (gang.amounts.cpu_milli / 1_000).max(1);
     let (preamble, memory_flags) = memory_settings(spec, gang.amounts.memory_bytes);
     let start_command = |role_flags: &str| {
@@ -41,16 +41,16 @@ fn build_wiring(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
         );
         ["/bin/sh", "-c", &script].map(|argument| Argument::Text(argument.into())).to_vec()
     };
-    let wiring = Wiring::new(StartMode::Ranks)
+    let wiring = LauncherSettings::new(StartMode::Ranks)
         .with_rendezvous_port()
         .with_variable("RAY_ADDRESS", gang.first_rank_address())
         .with_network_variables(spec, gang);
     let is_head = gang.node_index == 0;
     if is_head {
-        Wiring { command_prefix: start_command(HEAD_FLAGS), ..wiring }
+        LauncherSettings { command_prefix: start_command(HEAD_FLAGS_THEN_COMMAND), ..wiring }
     } else {
         let worker = Program { arguments: start_command(WORKER_FLAGS), script: None };
-        Wiring { replacement_program: Some(worker), ..wiring }
+        LauncherSettings { replacement_program: Some(worker), ..wiring }
     }
 }
 
@@ -104,7 +104,8 @@ mod tests {
         let nodes = [GangNode { group_index: 0, address: "a", rank_count: 1 }; 2];
         [0, 1].map(|node_index| {
             let gang = Gang::new(&nodes, node_index, Amounts { memory_bytes, ..Amounts::ZERO });
-            let Wiring { command_prefix, replacement_program, .. } = build_wiring(&spec, &gang);
+            let LauncherSettings { command_prefix, replacement_program, .. } =
+                build_settings(&spec, &gang);
             let arguments = replacement_program.map_or(command_prefix, |program| program.arguments);
             // The script follows `/bin/sh -c`.
             arguments[2].expand("", |_| None)

@@ -93,7 +93,7 @@ pub(super) fn normal_components(path: &str) -> impl Iterator<Item = &str> {
 
 /// Whether a pool's volume overlaps none of a job's mount points, `job_targets`. An overlapping
 /// volume is not mounted for the job, since that would require nested mounts.
-pub fn is_disjoint_from<'a>(
+pub fn is_disjoint_from_job_mounts<'a>(
     volume: &MountSpec,
     mut job_targets: impl Iterator<Item = &'a str>,
 ) -> bool {
@@ -109,7 +109,7 @@ pub fn with_pool_volumes(
     let job_targets = || launch.mounts.iter().map(|mount| &*mount.target);
     let mount_specs = volumes.into_iter().map(|(_, volume)| volume);
     let mut added_mounts: Vec<MountSpec> =
-        mount_specs.filter(|volume| is_disjoint_from(volume, job_targets())).collect();
+        mount_specs.filter(|volume| is_disjoint_from_job_mounts(volume, job_targets())).collect();
     launch.mounts.append(&mut added_mounts);
     launch.mounts.sort_by(|left, right| left.target.cmp(&right.target));
     launch

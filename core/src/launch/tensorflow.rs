@@ -5,7 +5,7 @@
 //! roles of a job are TensorFlow's task types. Without roles, all ranks are workers.
 
 use super::port::default_port;
-use super::{Gang, Launcher, StartMode, SuccessRule, Wiring};
+use super::{Gang, Launcher, LauncherSettings, StartMode, SuccessRule};
 use crate::command::capability;
 use std::collections::BTreeMap;
 use yard_common::id::AllocationId;
@@ -17,7 +17,7 @@ pub(super) const TENSORFLOW: Launcher = Launcher {
     success_rule: SuccessRule::EveryRank,
     required_capabilities: &[capability::FRAMEWORKS],
     starter_program: None,
-    build_wiring,
+    build_settings: build_wiring,
 };
 
 /// The task types that lead the training. Scripts for Azure Batch AI count them as workers.
@@ -74,7 +74,7 @@ fn tensorflow_tasks<'a>(spec: &'a JobSpec, gang: &Gang<'a>) -> Vec<TensorflowTas
     tasks
 }
 
-fn build_wiring(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
+fn build_settings(spec: &JobSpec, gang: &Gang<'_>) -> LauncherSettings {
     let tasks = tensorflow_tasks(spec, gang);
     let is_local = |task: &&TensorflowTask<'_>| task.node_index == gang.node_index;
     let local_task_type = tasks.iter().find(is_local).map_or("worker", |task| task.task_type);
@@ -84,7 +84,7 @@ fn build_wiring(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
     };
     // A single rank needs no config, and some distribution strategies reject a cluster of one.
     let config = (tasks.len() > 1).then(|| tf_config_json(&tasks, local_task_type));
-    Wiring::new(StartMode::Ranks)
+    LauncherSettings::new(StartMode::Ranks)
         .with_rendezvous_port()
         .with_optional_variable("TF_CONFIG", config.as_deref())
         // For scripts that were written for Azure Batch AI.

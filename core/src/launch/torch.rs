@@ -1,6 +1,6 @@
 //! `torch`: each node starts its ranks, with the variables that `torch.distributed` reads.
 
-use super::{Gang, Launcher, StartMode, SuccessRule, Wiring};
+use super::{Gang, Launcher, LauncherSettings, StartMode, SuccessRule};
 use yard_common::spec::JobSpec;
 use yard_common::spec::run::Launch;
 
@@ -9,13 +9,13 @@ pub(super) const TORCH: Launcher = Launcher {
     success_rule: SuccessRule::EveryRank,
     required_capabilities: &[],
     starter_program: None,
-    build_wiring,
+    build_settings: build_wiring,
 };
 
-fn build_wiring(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
+fn build_settings(spec: &JobSpec, gang: &Gang<'_>) -> LauncherSettings {
     let options = &spec.launch_options;
     let backend = options.backend.map(|backend| backend.to_string());
-    Wiring::new(StartMode::Ranks)
+    LauncherSettings::new(StartMode::Ranks)
         .with_rendezvous_port()
         .with_variable("MASTER_ADDR", "${YARD_MASTER_ADDR}")
         .with_variable("MASTER_PORT", "${YARD_MASTER_PORT}")

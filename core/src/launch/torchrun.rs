@@ -3,9 +3,9 @@
 //! `torchrun` reads the defaults of its flags from the environment variables `PET_*`, so `torchrun
 //! train.py` needs no flags.
 
-use super::{Gang, Launcher, StartMode, SuccessRule, Wiring};
+use super::{Gang, Launcher, LauncherSettings, StartMode, SuccessRule};
 use crate::command::capability;
-use yard_common::gpu::GpuCount;
+use yard_common::gpu::GpuQuantity;
 use yard_common::spec::JobSpec;
 use yard_common::spec::run::Launch;
 
@@ -15,17 +15,17 @@ pub(super) const TORCHRUN: Launcher = Launcher {
     required_capabilities: &[capability::LAUNCH],
     // Each node runs the job's command directly.
     starter_program: None,
-    build_wiring,
+    build_settings: build_wiring,
 };
 
-fn build_wiring(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
+fn build_settings(spec: &JobSpec, gang: &Gang<'_>) -> LauncherSettings {
     let backend = spec.launch_options.backend.map(|backend| backend.to_string());
     let processes_per_node = match gang.resources(spec).gpu_request().count {
-        GpuCount::Whole(_) | GpuCount::Mig(..) => "${YARD_NUM_GPUS}",
-        GpuCount::None | GpuCount::Part(_) => "1",
+        GpuQuantity::Whole(_) | GpuQuantity::Mig(..) => "${YARD_NUM_GPUS}",
+        GpuQuantity::None | GpuQuantity::Part(_) => "1",
     };
     // Each node starts its own rank, which is the `torchrun` process.
-    Wiring::new(StartMode::Ranks)
+    LauncherSettings::new(StartMode::Ranks)
         .with_rendezvous_port()
         .with_variable("PET_NNODES", "${YARD_WORLD_SIZE}")
         .with_variable("PET_NODE_RANK", "${YARD_RANK}")

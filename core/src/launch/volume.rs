@@ -33,7 +33,7 @@ pub(crate) fn parse_stored_volume(workspace: WorkspaceId, definition: &str) -> O
 
 fn to_mount_spec(workspace: WorkspaceId, volume: &Volume) -> MountSpec {
     let mut options: Vec<(Box<str>, Box<str>)> =
-        volume.plain_options().map(|(name, value)| (name.into(), value.into())).collect();
+        volume.mount_program_options().map(|(name, value)| (name.into(), value.into())).collect();
     // For a custom volume, the name of its mount program becomes part of the kind. Each kind
     // requires a capability, so only nodes with that program mount the volume.
     let program_index = options.iter().position(|(name, _)| **name == *PROGRAM_OPTION);

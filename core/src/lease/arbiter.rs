@@ -71,7 +71,7 @@ pub struct ArbiterAddress {
 
 /// A node's acknowledgment that it has persisted its [`ArbiterTerms`].
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct TermsAck {
+pub struct ArbiterTermsAck {
     /// The arbiter set that the node uses for its polls from now on.
     #[n(0)]
     pub arbiter_set: ArbiterSetId,
@@ -161,9 +161,9 @@ impl ArbiterTerms {
     /// The acknowledgment of these received terms. `stored` is the result of
     /// [`merged_with`](Self::merged_with); send the acknowledgment only once that is on disk.
     #[must_use]
-    pub fn acknowledgment(&self, stored: &ArbiterTerms) -> TermsAck {
+    pub fn acknowledgment(&self, stored: &ArbiterTerms) -> ArbiterTermsAck {
         let is_stored = |lease: &&NodeLease| has_covering_promise(&stored.promises, **lease);
-        TermsAck {
+        ArbiterTermsAck {
             arbiter_set: stored.arbiter_set,
             promises: self.promises.iter().filter(is_stored).copied().collect(),
         }
@@ -174,12 +174,12 @@ impl ArbiterTerms {
     #[must_use]
     pub fn vouches_for(&self, requester: NodeId, query: VouchQuery, holds_lease: bool) -> bool {
         let has_promised = has_covering_promise(&self.promises, (requester, query.lease))
-            && !mutant!("arbiter_forgets");
+            && !mutant!("arbiter_promise_forgotten");
         !holds_lease && query.incarnation == self.arbiter_set.incarnation && !has_promised
     }
 }
 
-impl TermsAck {
+impl ArbiterTermsAck {
     /// Checks the size limit.
     ///
     /// # Errors
@@ -292,7 +292,7 @@ mod tests {
         assert_eq!(merged, terms(1, 5, &[(7, 4), (8, 3), (9, 1)]));
         assert_eq!(
             outdated.acknowledgment(&merged),
-            TermsAck { arbiter_set: stored.arbiter_set, promises: outdated.promises }
+            ArbiterTermsAck { arbiter_set: stored.arbiter_set, promises: outdated.promises }
         );
         assert_eq!(
             terms(1, 5, &[]).merged_with(Some(&merged)),

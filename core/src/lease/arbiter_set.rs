@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn each_node_has_as_many_arbiters_as_nodes_that_it_arbitrates_for() {
+    fn all_nodes_have_equally_many_arbiters_and_are_chosen_equally_often() {
         for len in (1..70).chain([1_000]) {
             let set = arbiter_set(len);
             let expected = set.len().min(ARBITERS_MAX) - 1;
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn half_of_a_fleet_outvotes_a_node_and_more_than_half_wins_its_poll() {
+    fn outvoting_a_node_takes_half_of_the_fleet_and_winning_a_poll_takes_a_majority() {
         // For fleets of 1 to 6 nodes: the fewest votes of other nodes that satisfy `is_enough`.
         let fewest_needed = |is_enough: fn(usize, usize) -> bool| -> Vec<Option<usize>> {
             (0..6)

@@ -3,7 +3,7 @@
 
 use crate::command::ClusterCommand;
 use crate::feature;
-use crate::lease::arbiter::{NodeLease, TermsAck, has_covering_promise};
+use crate::lease::arbiter::{ArbiterTermsAck, NodeLease, has_covering_promise};
 use crate::limits::ARBITER_PROMISES_MAX;
 use crate::mutant;
 use crate::state::{Node, State};
@@ -13,7 +13,7 @@ use yard_common::state::NodeState;
 
 /// The minimum interval between arbiter sets, per node of the fleet, in milliseconds. It grows with
 /// the fleet because every node writes each new set to its disk.
-const SET_INTERVAL_MS_PER_NODE: u64 = 5;
+const ROTATION_INTERVAL_MS_PER_NODE: u64 = 5;
 
 /// The promises and arbiter sets that arbiters have reported to this leader as persisted.
 #[derive(Debug, Default)]
@@ -21,9 +21,9 @@ pub(crate) struct ArbiterTracker {
     /// Each arbiter's latest acknowledgment. The leader repeats the request for a promise until the
     /// lease's node is marked `Lost`, so the latest acknowledgment has all promises that are still
     /// needed.
-    acks: BTreeMap<NodeId, TermsAck>,
+    acks: BTreeMap<NodeId, ArbiterTermsAck>,
     /// The earliest time of the next arbiter set, by the leader's boot clock.
-    next_set_at_ms: u64,
+    next_rotation_at_ms: u64,
 }
 
 impl ArbiterTracker {
@@ -32,7 +32,7 @@ impl ArbiterTracker {
         self.acks.retain(|id, _| state.nodes.get(*id).is_some());
     }
 
-    pub(crate) fn on_terms_ack(&mut self, arbiter: NodeId, ack: TermsAck) {
+    pub(crate) fn on_arbiter_terms_ack(&mut self, arbiter: NodeId, ack: ArbiterTermsAck) {
         self.acks.insert(arbiter, ack);
     }
 
@@ -62,15 +62,16 @@ impl ArbiterTracker {
 
     /// The command that starts the next arbiter set, if one is due. Replacing a set completely
     /// takes two such commands, since after the first it is still in use as the previous set.
-    pub(crate) fn poll_next_set_command(
+    pub(crate) fn rotation_command_if_due(
         &mut self,
         state: &State,
         now_ms: u64,
     ) -> Option<ClusterCommand> {
-        if state.feature_level < feature::RECOVERY || now_ms < self.next_set_at_ms {
+        if state.feature_level < feature::RECOVERY || now_ms < self.next_rotation_at_ms {
             return None;
         }
-        self.next_set_at_ms = now_ms + SET_INTERVAL_MS_PER_NODE * state.nodes.len() as u64;
+        self.next_rotation_at_ms =
+            now_ms + ROTATION_INTERVAL_MS_PER_NODE * state.nodes.len() as u64;
         let arbiter_sets = &state.arbiter_sets;
         if arbiter_sets.previous == arbiter_sets.current
             && *arbiter_sets.current == state.next_arbiter_set()
@@ -84,7 +85,7 @@ impl ArbiterTracker {
         let mut nodes_that_may_run_jobs = state.nodes.iter().filter(|(_, node)| may_run_jobs(node));
         let is_persisted_everywhere = nodes_that_may_run_jobs
             .all(|(id, node)| !node.supports_arbiters() || has_current_set(id));
-        (is_persisted_everywhere || mutant!("roll_not_awaited"))
+        (is_persisted_everywhere || mutant!("arbiter_set_rotated_early"))
             .then_some(ClusterCommand::RotateArbiters { persisted_set_number: arbiter_sets.number })
     }
 }

@@ -29,7 +29,7 @@ impl Default for EvictionLimitRule {
 
 /// Whether the limit delays the eviction of an unreachable node that has `fenced` jobs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum EvictionLimit {
+pub enum EvictionLimitStatus {
     /// The node is not part of a mass failure.
     Off,
     /// The node is part of a mass failure, whose nodes are evicted one at a time.
@@ -55,13 +55,13 @@ impl EvictionLimitRule {
         failure_times_ms: &[u64],
         node_count: u64,
         last_eviction_at_ms: Option<u64>,
-    ) -> EvictionLimit {
+    ) -> EvictionLimitStatus {
         if !self.is_mass_failure(unreachable_since_ms, failure_times_ms, node_count) {
-            return EvictionLimit::Off;
+            return EvictionLimitStatus::Off;
         }
         let next_eviction_at_ms =
             last_eviction_at_ms.map_or(0, |at_ms| at_ms.saturating_add(self.interval_ms));
-        EvictionLimit::On { next_eviction_at_ms }
+        EvictionLimitStatus::On { next_eviction_at_ms }
     }
 
     /// Whether so many simultaneous failures in a cluster of this size are a mass failure.
@@ -109,7 +109,7 @@ mod tests {
 
     fn is_limited(unreachable_since_ms: u64, failure_times_ms: &[u64], node_count: u64) -> bool {
         RULE.evaluate(unreachable_since_ms, failure_times_ms, node_count, None)
-            != EvictionLimit::Off
+            != EvictionLimitStatus::Off
     }
 
     #[test]
@@ -136,11 +136,11 @@ mod tests {
     fn one_node_per_interval_is_evicted() {
         assert_eq!(
             RULE.evaluate(5, &[5, 5, 5], 3, None),
-            EvictionLimit::On { next_eviction_at_ms: 0 }
+            EvictionLimitStatus::On { next_eviction_at_ms: 0 }
         );
         assert_eq!(
             RULE.evaluate(5, &[5, 5, 5], 3, Some(7_000)),
-            EvictionLimit::On { next_eviction_at_ms: 17_000 }
+            EvictionLimitStatus::On { next_eviction_at_ms: 17_000 }
         );
     }
 

@@ -9,8 +9,8 @@ use crate::command::{ClusterCommand, NodeCommand};
 use crate::lease::arbiter_tracker::ArbiterTracker;
 use crate::lease::loss_vote::SUSPECT_AFTER_MS;
 use crate::lease::{
-    EvictionLimit, EvictionLimitRule, LeaseVote, LiftPromises, MarkLost, Membership, NodeLease,
-    TermsAck,
+    ArbiterTermsAck, EvictionLimitRule, EvictionLimitStatus, LeaseVote, LiftPromises, MarkLost,
+    Membership, NodeLease,
 };
 use crate::lease::{LossVote, VoteOutcome, is_suspect};
 use crate::mutant;
@@ -168,8 +168,8 @@ impl FailureDetector {
     }
 
     /// Records that an arbiter has persisted the settings and promises that the leader sent it.
-    pub fn on_terms_ack(&mut self, arbiter: NodeId, ack: TermsAck) {
-        self.arbiter_tracker.on_terms_ack(arbiter, ack);
+    pub fn on_arbiter_terms_ack(&mut self, arbiter: NodeId, ack: ArbiterTermsAck) {
+        self.arbiter_tracker.on_arbiter_terms_ack(arbiter, ack);
     }
 
     /// Derives commands from the replies so far. `reported_lease` gives the lease that a node's
@@ -181,7 +181,7 @@ impl FailureDetector {
         reported_lease: impl Fn(NodeId) -> Option<(LeaseId, u64)>,
         now_ms: u64,
     ) -> DetectorVerdict {
-        let next_arbiter_set = self.arbiter_tracker.poll_next_set_command(state, now_ms);
+        let next_arbiter_set = self.arbiter_tracker.rotation_command_if_due(state, now_ms);
         let mut verdict = DetectorVerdict {
             next_arbiter_set_command: next_arbiter_set,
             ..DetectorVerdict::default()
@@ -204,7 +204,7 @@ impl FailureDetector {
                 // The greatest age such that a majority of the voters reports at least that age.
                 let majority_age_ms = state
                     .membership
-                    .majority_reached_at_ms(|member| heartbeat_ages_ms.get(&member).copied());
+                    .value_reached_by_majority(|member| heartbeat_ages_ms.get(&member).copied());
                 let unreachable_for_ms =
                     unadjusted_age_ms(state, node, majority_age_ms.unwrap_or(0));
                 self.unreachable_since_ms
@@ -277,7 +277,7 @@ impl FailureDetector {
             let have_job_leases_expired = now_ms.saturating_sub(expired_lease.detected_at_ms)
                 >= state.job_lease_excess_ms(node);
             if have_job_leases_expired {
-                verdict.commands.push(NodeCommand::Lost(mark_lost));
+                verdict.commands.push(NodeCommand::MarkLost(mark_lost));
             }
             return;
         }
@@ -298,7 +298,7 @@ impl FailureDetector {
             .is_some_and(|at_ms| now_ms < at_ms + RECONNECT_GRACE_MS);
         let may_job_lease_be_valid =
             now_ms.saturating_sub(expired_lease.detected_at_ms) < state.job_lease_excess_ms(node);
-        if is_in_reconnect_grace && !mutant!("last_heard_is_lost")
+        if is_in_reconnect_grace && !mutant!("no_grace_after_partition")
             || may_job_lease_be_valid && !mutant!("job_lease_ignored")
         {
             return;
@@ -319,7 +319,7 @@ impl FailureDetector {
         if is_rate_limited && !self.try_admit_eviction(state, id, now_ms) {
             verdict.nodes_deferred_by_eviction_limit.push(id);
         } else {
-            verdict.commands.push(NodeCommand::Lost(mark_lost));
+            verdict.commands.push(NodeCommand::MarkLost(mark_lost));
         }
     }
 
@@ -350,7 +350,7 @@ impl FailureDetector {
             self.maintenance_ended_at_ms.insert(id, None);
             return 0;
         }
-        if mutant!("leave_is_silence") {
+        if mutant!("maintenance_counts_as_missed_heartbeats") {
             return u64::MAX;
         }
         let ended_at_ms = self
@@ -379,12 +379,12 @@ impl FailureDetector {
             node_count,
             self.last_eviction_at_ms,
         ) {
-            EvictionLimit::Off => true,
-            EvictionLimit::On { next_eviction_at_ms } if next_eviction_at_ms <= now_ms => {
+            EvictionLimitStatus::Off => true,
+            EvictionLimitStatus::On { next_eviction_at_ms } if next_eviction_at_ms <= now_ms => {
                 self.last_eviction_at_ms = Some(now_ms);
                 true
             }
-            EvictionLimit::On { .. } => false,
+            EvictionLimitStatus::On { .. } => false,
         }
     }
 }
@@ -393,7 +393,7 @@ impl FailureDetector {
 /// they have subtracted the allowance for a long heartbeat interval.
 fn unadjusted_age_ms(state: &State, node: &Node, adjusted_age_ms: u64) -> u64 {
     let interval_ms = heartbeat::proposed_interval_ms(state.nodes.len());
-    adjusted_age_ms + heartbeat::extra_grace_ms(interval_ms, state.lease_ms(node.pool))
+    adjusted_age_ms + heartbeat::extra_detection_delay_ms(interval_ms, state.lease_ms(node.pool))
 }
 
 /// Whether a node has jobs, and has been unreachable for about one lease duration.

@@ -403,7 +403,7 @@ impl LeaseGrantor {
 impl NodeRecord {
     /// The extra time that the node's heartbeat interval allows before the node is suspect.
     fn heartbeat_allowance_ms(&self, proposed_interval_ms: u64, longest_times: LeaseTimes) -> u64 {
-        heartbeat::extra_grace_ms(
+        heartbeat::extra_detection_delay_ms(
             self.heartbeat_interval_ms.unwrap_or(proposed_interval_ms),
             self.lease_ms.unwrap_or(longest_times.lease_ms()),
         )

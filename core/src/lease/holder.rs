@@ -38,7 +38,7 @@ pub struct LeaseHolder {
     node: NodeId,
     lease: LeaseId,
     /// The lease times without the pool's fence times, which `times()` adds.
-    times: LeaseTimes,
+    base_times: LeaseTimes,
     /// When the renewals of this lease were sent, within the last lease duration.
     send_times_ms: VecDeque<u64>,
     /// One tally of acknowledgments per membership, in ascending order of membership id.
@@ -65,11 +65,11 @@ impl AckTally {
     fn record_ack(&mut self, member: MemberId, sent_at_ms: u64) {
         let latest_sent_at_ms = self.acked_send_times_ms.entry(member).or_insert(sent_at_ms);
         *latest_sent_at_ms = sent_at_ms.max(*latest_sent_at_ms);
-        self.majority_sent_at_ms = if mutant!("ack_one_enough") {
+        self.majority_sent_at_ms = if mutant!("one_reply_renews_lease") {
             self.acked_send_times_ms.values().copied().max()
         } else {
             self.membership
-                .majority_reached_at_ms(|member| self.acked_send_times_ms.get(&member).copied())
+                .value_reached_by_majority(|member| self.acked_send_times_ms.get(&member).copied())
         };
     }
 }
@@ -81,7 +81,7 @@ impl LeaseHolder {
         LeaseHolder {
             node,
             lease,
-            times,
+            base_times: times,
             send_times_ms: VecDeque::new(),
             tallies: Vec::new(),
             inherited_deadlines_ms: [None; 3],
@@ -109,7 +109,7 @@ impl LeaseHolder {
             node: self.node,
             lease: self.lease,
             sent_at_ms: now_ms,
-            lease_ms: self.times.lease_ms(),
+            lease_ms: self.base_times.lease_ms(),
         }
     }
 
@@ -177,8 +177,8 @@ impl LeaseHolder {
     /// The lease times, with the fence times of the node's pool.
     #[must_use]
     pub fn times(&self) -> LeaseTimes {
-        self.fence_times_ms.map_or(self.times, |(fence_ms, single_voter_fence_ms)| {
-            self.times.with_fence_times(fence_ms, single_voter_fence_ms)
+        self.fence_times_ms.map_or(self.base_times, |(fence_ms, single_voter_fence_ms)| {
+            self.base_times.with_fence_times(fence_ms, single_voter_fence_ms)
         })
     }
 
@@ -190,7 +190,7 @@ impl LeaseHolder {
     /// Records that the node has won an arbiter poll: the cluster has no leader, so `fenced` and
     /// `tolerant` ranks keep running.
     pub fn on_poll_won(&mut self, poll: &ArbiterPoll) {
-        if !mutant!("outage_ends_jobs") {
+        if !mutant!("outage_kills_fenced_ranks") {
             self.won_poll_sent_at_ms = self.won_poll_sent_at_ms.max(Some(poll.sent_at_ms));
         }
     }
@@ -228,7 +228,7 @@ impl LeaseHolder {
     /// identifies its renewal only by the send time, so this call does nothing if a renewal was
     /// sent in the same millisecond.
     pub fn set_times(&mut self, times: LeaseTimes, now_ms: u64) {
-        if times != self.times && !self.send_times_ms.contains(&now_ms) {
+        if times != self.base_times && !self.send_times_ms.contains(&now_ms) {
             self.restart_tallies(times);
         }
     }
@@ -239,14 +239,14 @@ impl LeaseHolder {
         self.save_deadlines();
         self.send_times_ms.clear();
         self.tallies.clear();
-        self.times = times;
+        self.base_times = times;
     }
 
     /// Forgets the renewals that are older than the lease duration. An acknowledgment that takes
     /// that long would yield a strict deadline in the past, and shows that the network is too slow
     /// to hold a lease.
     fn drop_expired_send_times(&mut self, now_ms: u64) {
-        let lease_ms = self.times.lease_ms();
+        let lease_ms = self.base_times.lease_ms();
         self.send_times_ms.retain(|sent_at_ms| sent_at_ms.saturating_add(lease_ms) > now_ms);
     }
 

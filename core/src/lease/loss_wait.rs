@@ -11,7 +11,7 @@ use yard_common::state::NodeState;
 /// The condition that must be met before the jobs of an unreachable node are rescheduled or
 /// continue.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum LossWait {
+pub enum RescheduleBlocker {
     /// The expiry of a lease: that of the node's pool, or the longest lease of a job on the node.
     Lease {
         /// The duration of the lease, in milliseconds.
@@ -37,11 +37,11 @@ pub enum LossWait {
 impl State {
     /// The condition that a node's jobs wait for. `None` if the node is up, removed or unknown.
     #[must_use]
-    pub fn loss_wait(&self, node_id: NodeId) -> Option<LossWait> {
+    pub fn reschedule_blocker(&self, node_id: NodeId) -> Option<RescheduleBlocker> {
         let node = self.nodes.get(node_id)?;
         match node.state {
             NodeState::Up | NodeState::Removed => return None,
-            NodeState::Lost => return Some(LossWait::NodeReturn),
+            NodeState::Lost => return Some(RescheduleBlocker::NodeReturn),
             NodeState::Suspect => {}
         }
         let now_ms = self.now_ms();
@@ -58,16 +58,18 @@ impl State {
         let may_still_run_jobs = self.has_ranks_that_outlive_lease(node)
             && !arbiter_sets.is_outvoted(node_id, is_reachable);
         let blocker = if may_still_run_jobs {
-            LossWait::PowerOffConfirmation
+            RescheduleBlocker::PowerOffConfirmation
         } else if node.maintenance_until_ms > now_ms {
-            LossWait::Maintenance { until_ms: node.maintenance_until_ms }
+            RescheduleBlocker::Maintenance { until_ms: node.maintenance_until_ms }
         } else if job_lease_ms.is_none()
             && self.is_subject_to_eviction_limit(node)
             && eviction_rule.exceeds_threshold(unexpectedly_unreachable.count() as u64, node_count)
         {
-            LossWait::EvictionLimit { interval_ms: eviction_rule.interval_ms }
+            RescheduleBlocker::EvictionLimit { interval_ms: eviction_rule.interval_ms }
         } else {
-            LossWait::Lease { lease_ms: job_lease_ms.unwrap_or(0).max(self.lease_ms(node.pool)) }
+            RescheduleBlocker::Lease {
+                lease_ms: job_lease_ms.unwrap_or(0).max(self.lease_ms(node.pool)),
+            }
         };
         Some(blocker)
     }

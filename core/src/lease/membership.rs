@@ -44,20 +44,20 @@ impl Membership {
     /// Whether the coordinator is a voter; during a change, in either set.
     #[must_use]
     pub fn is_voter(&self, member: MemberId) -> bool {
-        self.halves().any(|voters| voters.contains(&member))
+        self.voter_sets().any(|voters| voters.contains(&member))
     }
 
     /// Whether the cluster has at most one voter; during a change, in each set.
     #[must_use]
     pub fn has_single_voter(&self) -> bool {
-        self.halves().all(|voters| voters.len() <= 1)
+        self.voter_sets().all(|voters| voters.len() <= 1)
     }
 
     /// Whether the voters that satisfy `is_counted` are a majority; during a change, of both sets.
     /// An empty set of voters has no majority.
     #[must_use]
     pub fn is_majority(&self, is_counted: impl Fn(MemberId) -> bool) -> bool {
-        self.halves().all(|voters| {
+        self.voter_sets().all(|voters| {
             let count = voters.iter().filter(|&&member| is_counted(member)).count();
             2 * count > voters.len()
         })
@@ -67,9 +67,12 @@ impl Membership {
     /// that each voter has reached. For the times 10, 20 and 30, this is 20. During a change,
     /// returns the earlier of the results for the two sets. `None` while no majority has a time.
     #[must_use]
-    pub fn majority_reached_at_ms(&self, time_of: impl Fn(MemberId) -> Option<u64>) -> Option<u64> {
+    pub fn value_reached_by_majority(
+        &self,
+        time_of: impl Fn(MemberId) -> Option<u64>,
+    ) -> Option<u64> {
         let mut reached_at_ms = u64::MAX;
-        for voters in self.halves() {
+        for voters in self.voter_sets() {
             // Use an array to avoid a heap allocation, since this runs for every renewal of every
             // node. A set that overflows the array yields `None`; apply rejects such a membership
             // anyway.
@@ -87,7 +90,7 @@ impl Membership {
         Some(reached_at_ms)
     }
 
-    fn halves(&self) -> impl Iterator<Item = &BTreeSet<MemberId>> {
+    fn voter_sets(&self) -> impl Iterator<Item = &BTreeSet<MemberId>> {
         std::iter::once(&self.voters).chain(&self.new_voters)
     }
 }
@@ -139,14 +142,14 @@ mod tests {
             for combination in 0..256usize {
                 let times: Vec<_> =
                     (0..4).map(|index| possible_times[combination >> (2 * index) & 3]).collect();
-                let actual = membership.majority_reached_at_ms(|member| times[member.index()]);
+                let actual = membership.value_reached_by_majority(|member| times[member.index()]);
                 assert_eq!(actual, oracle(&membership, &times), "{membership:?} {times:?}");
             }
         }
     }
 
     #[test]
-    fn a_joint_membership_needs_a_majority_of_both_halves() {
+    fn a_joint_membership_needs_a_majority_of_both_sets() {
         let joint = membership(&[1, 2, 3], Some(&[3, 4, 5]));
         let is_in = |ids: &'static [u64]| move |member: MemberId| ids.contains(&member.0);
         assert!(!joint.is_majority(is_in(&[1, 2])));
@@ -156,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_joint_membership_has_a_single_voter_only_if_both_halves_do() {
+    fn a_joint_membership_has_a_single_voter_only_if_both_sets_do() {
         assert!(membership(&[1], None).has_single_voter());
         assert!(membership(&[1], Some(&[2])).has_single_voter());
         assert!(!membership(&[1], Some(&[1, 2, 3])).has_single_voter());

@@ -122,14 +122,16 @@ pub mod membership;
 pub mod message;
 pub mod times;
 
-pub use arbiter::{ArbiterAddress, ArbiterPoll, ArbiterTerms, NodeLease, TermsAck, VouchQuery};
+pub use arbiter::{
+    ArbiterAddress, ArbiterPoll, ArbiterTerms, ArbiterTermsAck, NodeLease, VouchQuery,
+};
 pub use arbiter_set::{ArbiterSetId, ArbiterSets};
-pub use eviction_limit::{EvictionLimit, EvictionLimitRule};
+pub use eviction_limit::{EvictionLimitRule, EvictionLimitStatus};
 pub use failure_detector::{DetectorVerdict, FailureDetector, LEASE_REPORT_VALIDITY_MS};
 pub use grantor::{LeaseGrantor, PendingPromise, PromiseResponse};
 pub use holder::{LeaseHolder, LeaseState};
 pub use loss_vote::{LossVote, VoteOutcome, is_suspect};
-pub use loss_wait::LossWait;
+pub use loss_wait::RescheduleBlocker;
 pub use membership::{Membership, MembershipId};
 pub use message::{
     LeaseVote, LiftPromises, MarkLost, Promise, PromiseRecord, Renewal, RenewalAck, RenewalRefusal,

@@ -24,7 +24,7 @@ fn event(kind: NoticeKind, name: &str, starts_in_ms: u64) -> PlannedEvent {
 }
 
 fn current_response(events: &[PlannedEvent]) -> NoticeResponse {
-    derive_response(events, NOW_MS, DRAIN_LEAD_MS, NOW_MS)
+    decide_reaction(events, NOW_MS, DRAIN_LEAD_MS, NOW_MS)
 }
 
 fn reported_name(events: &[PlannedEvent]) -> String {
@@ -73,7 +73,7 @@ fn a_short_freeze_is_tolerated_and_a_long_one_drains_the_node() {
     );
     let short_response = current_response(&[freeze(0, Some(FREEZE_MS_MAX))]);
     assert_eq!(
-        (short_response.notice.unwrap().drains_in_ms(), short_response.approval_ids.len()),
+        (short_response.notice.unwrap().drains_in_ms(), short_response.ids_to_approve.len()),
         (None, 0)
     );
     let long_response = current_response(&[freeze(0, Some(FREEZE_MS_MAX + 1))]);
@@ -97,17 +97,17 @@ fn only_due_events_that_affect_no_other_machine_are_approved() {
     let shared_event = PlannedEvent { affects_other_machines: true, ..event(Down, "shared", 0) };
     let events =
         [shared_event, event(Down, "own", DRAIN_LEAD_MS), event(Down, "far", DRAIN_LEAD_MS + 1)];
-    assert_eq!(current_response(&events).approval_ids, ["own"]);
-    assert!(current_response(&events[2..]).approval_ids.is_empty());
+    assert_eq!(current_response(&events).ids_to_approve, ["own"]);
+    assert!(current_response(&events[2..]).ids_to_approve.is_empty());
 }
 
 #[test]
 fn an_overdue_event_expires_if_the_cloud_cannot_be_polled() {
     let events = [event(Down, "soon", 0), event(Down, "far", DAY_MS)];
     let reported_name_at = |polled_at_ms, now_ms| {
-        derive_response(&events, polled_at_ms, DRAIN_LEAD_MS, now_ms).notice.unwrap().name
+        decide_reaction(&events, polled_at_ms, DRAIN_LEAD_MS, now_ms).notice.unwrap().name
     };
-    let expires_at_ms = NOW_MS + UNCONFIRMED_TIMEOUT_MS;
+    let expires_at_ms = NOW_MS + STALE_EVENT_TIMEOUT_MS;
     let polled_at_ms = NOW_MS;
     assert_eq!(reported_name_at(polled_at_ms, expires_at_ms), "soon");
     assert_eq!(reported_name_at(polled_at_ms, expires_at_ms + 1), "far");

@@ -6,7 +6,7 @@ use crate::table::OrderedMap;
 use minicbor::{Decode, Encode};
 use std::ops::Range;
 use yard_common::id::{PoolId, WorkspaceId};
-use yard_common::spec::time::month_of_day;
+use yard_common::spec::time::days_of_month_containing;
 
 /// Costs and budgets of all managed pools.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
@@ -165,7 +165,7 @@ impl BudgetPeriod {
     pub fn days(self, day: u32) -> Range<u32> {
         match self {
             BudgetPeriod::Day => day..day.saturating_add(1),
-            BudgetPeriod::Month => month_of_day(day),
+            BudgetPeriod::Month => days_of_month_containing(day),
         }
     }
 

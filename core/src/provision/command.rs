@@ -1,8 +1,8 @@
 //! Commands about services, managed pools and machines.
 
 use super::{
-    BudgetKey, BudgetSettings, FirstBootInputs, MachineResources, Offering, PhaseReason,
-    ProviderError, ProvisioningSettings, RunningJobs, ServiceInstance, ServiceKind,
+    BudgetKey, BudgetSettings, DrainPolicy, FirstBootInputs, MachineResources, Offering,
+    ProviderError, ProvisioningSettings, RebootOrRemovalReason, ServiceInstance, ServiceKind,
 };
 use minicbor::{Decode, Encode};
 use yard_common::id::{JobId, MachineId, PoolId, PrincipalId, TokenId, WorkspaceId};
@@ -52,7 +52,7 @@ pub enum ProvisionCommand {
     #[n(4)]
     Order(#[n(0)] Box<Order>),
     /// The leader or an operator starts to drain a machine that has joined. With
-    /// `PhaseReason::Idle`, the command is rejected if the node is busy. Repeating the command
+    /// `RebootOrRemovalReason::Idle`, the command is rejected if the node is busy. Repeating the command
     /// changes the drain policy.
     #[n(5)]
     Drain {
@@ -61,10 +61,10 @@ pub enum ProvisionCommand {
         machine: MachineId,
         /// Why the machine is drained.
         #[n(1)]
-        reason: PhaseReason,
+        reason: RebootOrRemovalReason,
         /// What happens to the jobs that run on the machine.
         #[n(2)]
-        drain_policy: RunningJobs,
+        drain_policy: DrainPolicy,
     },
     /// The leader cancels a drain: the machine is needed again, or holds the only copy of data.
     #[n(6)]
@@ -78,14 +78,14 @@ pub enum ProvisionCommand {
         machine: MachineId,
         /// Why the machine is deleted.
         #[n(1)]
-        reason: PhaseReason,
+        reason: RebootOrRemovalReason,
         /// Whether the jobs and data on the machine may be lost.
         #[n(2)]
         force: bool,
     },
     /// The leader requests the reboot of a machine.
     #[n(8)]
-    Reboot(#[n(0)] MachineId, #[n(1)] PhaseReason),
+    Reboot(#[n(0)] MachineId, #[n(1)] RebootOrRemovalReason),
     /// A provider service reports on its own machines and shapes. Repeated and outdated
     /// observations change nothing.
     #[n(9)]
@@ -122,7 +122,7 @@ pub struct Order {
     pub gang_job: Option<JobId>,
     /// The inputs of their first-boot data.
     #[n(3)]
-    pub bootstrap: FirstBootInputs,
+    pub first_boot_inputs: FirstBootInputs,
     /// The machines.
     #[n(4)]
     pub machines: Vec<NewMachine>,

@@ -19,7 +19,7 @@ pub const UNDATED_DAY: u32 = 0;
 pub struct Meter {
     /// The time up to which the machine is accounted for in [`Costs`], in cluster time.
     #[n(0)]
-    pub read_at_ms: u64,
+    pub metered_until_ms: u64,
     /// The machine's time and cost up to `metered_until_ms`.
     #[n(1)]
     pub time: MachineTime,

@@ -1,7 +1,7 @@
 //! The record of a machine: the intent to create it, and its lifecycle phase.
 
 use super::cost::cost_micros_of;
-use super::{Capacity, MachineTime, Meter, Offering, ProviderError, ProviderFailureKind};
+use super::{CapacityType, MachineTime, Meter, Offering, ProviderError, ProviderFailureKind};
 use crate::limits::DELETION_TIMEOUT_MS;
 use crate::mutant;
 use minicbor::{Decode, Encode};
@@ -31,13 +31,13 @@ pub struct Machine {
     pub offering: Offering,
     /// How it is bought.
     #[n(6)]
-    pub capacity_type: Capacity,
+    pub capacity_type: CapacityType,
     /// The hourly price when it was ordered, in millionths of the operator's currency.
     #[n(7)]
     pub hourly_price_micros: Option<u64>,
     /// The inputs of its create call, fixed so that a repeated call is identical.
     #[n(8)]
-    pub bootstrap: FirstBootInputs,
+    pub first_boot_inputs: FirstBootInputs,
     /// The public part of its join token.
     #[n(9)]
     pub token_id: TokenId,
@@ -49,7 +49,7 @@ pub struct Machine {
     pub phase_since_ms: u64,
     /// Why it is draining, being deleted or was last rebooted.
     #[n(12)]
-    pub reason: Option<PhaseReason>,
+    pub reason: Option<RebootOrRemovalReason>,
     /// Its node, from the agent's join until the VM is deleted and the gangs that ran there have
     /// stopped.
     #[n(13)]
@@ -100,7 +100,7 @@ pub struct Machine {
     pub secret_sha256: [u8; 32],
     /// The policy for running jobs in its last drain; `None` if it was never drained.
     #[n(28)]
-    pub last_drain_policy: Option<RunningJobs>,
+    pub last_drain_policy: Option<DrainPolicy>,
     /// Whether it was ordered for the pool's initial size (`--initial`). If it cannot be created,
     /// another one is ordered.
     #[n(29)]
@@ -127,7 +127,7 @@ impl Machine {
 
     /// Whether it counts toward the pool's minimum size: it is neither draining nor being deleted.
     #[must_use]
-    pub fn counts_toward_min(&self) -> bool {
+    pub fn is_active(&self) -> bool {
         self.phase <= MachinePhase::Joined
     }
 
@@ -137,7 +137,11 @@ impl Machine {
     pub fn counts_toward_max(&self) -> bool {
         let is_vm_down = matches!(
             self.reason,
-            Some(PhaseReason::CreateFailed(_) | PhaseReason::Reclaimed | PhaseReason::Stopped)
+            Some(
+                RebootOrRemovalReason::CreateFailed(_)
+                    | RebootOrRemovalReason::Reclaimed
+                    | RebootOrRemovalReason::Stopped
+            )
         );
         let is_exempt = is_vm_down || mutant!("deleting_not_counted");
         self.may_exist() && !(self.phase == MachinePhase::Deleting && is_exempt)
@@ -166,7 +170,7 @@ impl Machine {
     #[must_use]
     pub fn time_and_cost(&self, now_ms: u64) -> MachineTime {
         if let Some(mut meter) = self.meter.clone() {
-            meter.advance(self.hourly_price_micros, now_ms.saturating_sub(meter.read_at_ms));
+            meter.advance(self.hourly_price_micros, now_ms.saturating_sub(meter.metered_until_ms));
             return meter.time;
         }
         let Some(created_at_ms) = self.created_at_ms else { return MachineTime::default() };
@@ -238,7 +242,7 @@ pub struct FirstBootInputs {
 /// What happens to the jobs that run on a machine when it is drained for removal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
-pub enum RunningJobs {
+pub enum DrainPolicy {
     /// The jobs get a checkpoint request, are stopped, and run again without using a retry.
     #[default]
     #[n(0)]
@@ -253,7 +257,7 @@ pub enum RunningJobs {
 
 /// Why a machine is rebooted or removed.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum PhaseReason {
+pub enum RebootOrRemovalReason {
     /// It was idle for the pool's idle time.
     #[n(0)]
     Idle,
@@ -292,31 +296,34 @@ pub enum PhaseReason {
     KeptTooLong,
 }
 
-impl PhaseReason {
+impl RebootOrRemovalReason {
     /// Whether the machine or the cloud caused the removal. Otherwise the cluster or an operator
     /// chose it.
     #[must_use]
     pub fn is_involuntary(&self) -> bool {
         self.is_machine_fault()
-            || matches!(self, PhaseReason::Reclaimed | PhaseReason::CreateFailed(_))
+            || matches!(
+                self,
+                RebootOrRemovalReason::Reclaimed | RebootOrRemovalReason::CreateFailed(_)
+            )
     }
 
     /// Whether the machine itself failed. Its boot log is then saved.
     #[must_use]
     pub fn is_machine_fault(&self) -> bool {
         match self {
-            PhaseReason::NotJoined
-            | PhaseReason::SetupFailed
-            | PhaseReason::Unhealthy
-            | PhaseReason::Unreachable
-            | PhaseReason::Stopped => true,
-            PhaseReason::Idle
-            | PhaseReason::Resized
-            | PhaseReason::Operator
-            | PhaseReason::OrderIncomplete
-            | PhaseReason::CreateFailed(_)
-            | PhaseReason::Reclaimed
-            | PhaseReason::KeptTooLong => false,
+            RebootOrRemovalReason::NotJoined
+            | RebootOrRemovalReason::SetupFailed
+            | RebootOrRemovalReason::Unhealthy
+            | RebootOrRemovalReason::Unreachable
+            | RebootOrRemovalReason::Stopped => true,
+            RebootOrRemovalReason::Idle
+            | RebootOrRemovalReason::Resized
+            | RebootOrRemovalReason::Operator
+            | RebootOrRemovalReason::OrderIncomplete
+            | RebootOrRemovalReason::CreateFailed(_)
+            | RebootOrRemovalReason::Reclaimed
+            | RebootOrRemovalReason::KeptTooLong => false,
         }
     }
 }

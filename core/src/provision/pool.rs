@@ -1,6 +1,6 @@
 //! The settings and status of a managed pool.
 
-use super::{Machine, OrderId, PhaseReason, RunningJobs, Waste};
+use super::{DrainPolicy, Machine, OrderId, RebootOrRemovalReason, Waste};
 use crate::command::Inventory;
 use minicbor::{Decode, Encode};
 use yard_common::gpu::GpuDevice;
@@ -38,14 +38,14 @@ pub struct ManagedPool {
     pub errors: Vec<PoolError>,
     /// The time and cost of its deleted machines.
     #[n(8)]
-    pub deleted_machines_time: MachineTime,
+    pub deleted_machine_totals: MachineTime,
     /// The pool's spending that produced no work; `None` below the feature level `BUDGETS`.
     #[n(9)]
     pub waste: Option<Waste>,
     /// Set when an operator discards the shapes' measurements: the last machine that was ordered
     /// until then. Only later machines are measured.
     #[n(10)]
-    pub measure_after_machine: Option<MachineId>,
+    pub last_unmeasured_machine: Option<MachineId>,
 }
 
 impl ManagedPool {
@@ -81,8 +81,8 @@ impl ManagedPool {
     /// current VM image, and was ordered after the measurements were last discarded.
     #[must_use]
     pub fn is_representative(&self, id: MachineId, machine: &Machine) -> bool {
-        machine.bootstrap.vm_image == self.settings.vm_image
-            && self.measure_after_machine.is_none_or(|last_excluded| id > last_excluded)
+        machine.first_boot_inputs.vm_image == self.settings.vm_image
+            && self.last_unmeasured_machine.is_none_or(|last_excluded| id > last_excluded)
     }
 
     /// The backoff that keeps an offering from being ordered at `now_ms`, if any.
@@ -126,7 +126,7 @@ impl ProvisioningSettings {
 
     /// How the machines of an offering are bought.
     #[must_use]
-    pub fn capacity_type_of(&self, offering: &Offering) -> Capacity {
+    pub fn capacity_type_of(&self, offering: &Offering) -> CapacityType {
         offering.fallback_capacity_type.unwrap_or(self.capacity_type)
     }
 }
@@ -145,7 +145,7 @@ pub struct ProvisioningSettings {
     pub zones: Vec<Box<str>>,
     /// How its machines are bought.
     #[n(3)]
-    pub capacity_type: Capacity,
+    pub capacity_type: CapacityType,
     /// The minimum number of machines, which are kept even if they are idle.
     #[n(4)]
     pub machines_min: u32,
@@ -154,7 +154,7 @@ pub struct ProvisioningSettings {
     pub machines_max: u32,
     /// What happens to running jobs while the pool has more machines than its maximum.
     #[n(6)]
-    pub drain_policy: RunningJobs,
+    pub drain_policy: DrainPolicy,
     /// How long a machine is idle before it is removed.
     #[n(7)]
     pub idle_timeout_ms: u64,
@@ -169,7 +169,7 @@ pub struct ProvisioningSettings {
     pub should_create_accounts: bool,
     /// How machines are bought while every offering of `capacity_type` is in backoff.
     #[n(11)]
-    pub fallback_capacity_type: Option<Capacity>,
+    pub fallback_capacity_type: Option<CapacityType>,
     /// How long a machine is kept because it holds the only copy of some data; `None` means
     /// forever.
     #[n(12)]
@@ -211,12 +211,12 @@ pub struct ShapeInfo {
     /// The machine on which `measured_resources` was measured; `None` below the feature level
     /// `BUDGETS`.
     #[n(3)]
-    pub measurement_source: Option<MeasurementSource>,
+    pub measured_machine: Option<MeasuredMachine>,
 }
 
 /// The machine on which a shape was measured. This record outlives that of the machine.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct MeasurementSource {
+pub struct MeasuredMachine {
     /// The machine.
     #[n(0)]
     pub id: MachineId,
@@ -308,7 +308,7 @@ impl MachineResources {
 /// The purchase option: how machines are bought.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
-pub enum Capacity {
+pub enum CapacityType {
     /// Already paid for. Nodes that were installed by hand count as reserved.
     #[n(0)]
     Reserved,
@@ -345,7 +345,7 @@ pub struct Offering {
     pub zone: Option<Box<str>>,
     /// The pool's fallback capacity type, if the offering uses it; `None` for the primary type.
     #[n(2)]
-    pub fallback_capacity_type: Option<Capacity>,
+    pub fallback_capacity_type: Option<CapacityType>,
 }
 
 /// An offering that is not ordered for a while after an error.
@@ -415,7 +415,7 @@ pub struct PoolError {
     pub offering: Offering,
     /// Why the machine failed.
     #[n(3)]
-    pub reason: PhaseReason,
+    pub reason: RebootOrRemovalReason,
     /// The end of the machine's console output, with its join token removed.
     #[n(4)]
     pub boot_log: Option<Box<str>>,

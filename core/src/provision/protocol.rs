@@ -1,10 +1,10 @@
 //! The messages between the leader and a provider service. They are never stored.
 //!
 //! The service opens a stream with a [`ProviderHello`]. While it is the active instance, it
-//! receives a complete [`ProviderWork`] after each change, and answers with
+//! receives a complete [`IntentList`] after each change, and answers with
 //! [`Observation`](super::Observation)s.
 
-use super::{Capacity, FirstBootInputs, Offering, ProvisioningSettings, ServiceInstance};
+use super::{CapacityType, FirstBootInputs, Offering, ProvisioningSettings, ServiceInstance};
 use minicbor::{Decode, Encode};
 use yard_common::id::ClusterId;
 
@@ -18,7 +18,7 @@ pub struct ProviderHello {
 
 /// Everything that a provider service is responsible for.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct ProviderWork {
+pub struct IntentList {
     /// The cluster's id, with which its VMs are tagged.
     #[n(0)]
     pub cluster: ClusterId,
@@ -67,7 +67,7 @@ pub struct PoolCheck {
     pub joined_machine_count: u32,
     /// The names of all pools of the provider.
     #[n(4)]
-    pub provider_pools: Vec<String>,
+    pub provider_pool_names: Vec<String>,
 }
 
 /// The desired state of one machine.
@@ -84,7 +84,7 @@ pub struct Intent {
     pub offering: Offering,
     /// How it is bought.
     #[n(3)]
-    pub capacity_type: Capacity,
+    pub capacity_type: CapacityType,
     /// The action that the provider must take.
     #[n(4)]
     pub action: DesiredAction,
@@ -98,7 +98,7 @@ pub enum DesiredAction {
     Create {
         /// The inputs of its first-boot data.
         #[n(0)]
-        bootstrap: FirstBootInputs,
+        first_boot_inputs: FirstBootInputs,
         /// Its join token, as `yard agent` reads it. A secret.
         #[n(1)]
         join_token: Box<str>,

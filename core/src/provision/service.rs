@@ -31,7 +31,7 @@ pub struct Service {
     /// machines, an instance with another account is refused: it would not find their VMs, and
     /// would create them again.
     #[n(3)]
-    pub account: Option<Box<str>>,
+    pub account_or_url: Option<Box<str>>,
     /// The sorted names of the VMs that have this cluster's tag but no machine record.
     #[n(4)]
     pub unknown_vms: Vec<Box<str>>,
@@ -73,9 +73,9 @@ pub struct ServiceInstance {
     /// For a provider, its driver, such as `qemu`. For a portal, the issuer of its identity
     /// provider, if any.
     #[n(2)]
-    pub driver: Box<str>,
+    pub driver_or_issuer: Box<str>,
     /// For a provider, the scope of the VMs that it manages: a cloud account, or a directory on a
     /// host. For a portal, its URL.
     #[n(3)]
-    pub account: Box<str>,
+    pub account_or_url: Box<str>,
 }

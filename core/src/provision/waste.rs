@@ -6,9 +6,9 @@
 //! the pool orders again, but the alarm stays. Only a machine that does work closes the breaker
 //! fully. After [`BREAKER_PAUSES_MAX`] pauses, the pool orders nothing until an operator resets it.
 
-use super::{ManagedPool, Offering, OrderId, PhaseReason, ProvisioningSettings};
+use super::{ManagedPool, Offering, OrderId, ProvisioningSettings, RebootOrRemovalReason};
 use crate::limits::{
-    BREAKER_PAUSES_MAX, EARLY_LOSSES_MAX, FAILURES_TO_OPEN_BREAKER, GANG_BOOT_TIMEOUTS_MAX,
+    BREAKER_PAUSES_MAX, EARLY_LOSSES_MAX, FAILURES_TO_OPEN_BREAKER, GANG_WAIT_IN_BOOT_TIMEOUTS,
     PROBATION_MS,
 };
 use crate::mutant;
@@ -40,7 +40,7 @@ pub struct Waste {
     pub pause_count: u32,
     /// Why the circuit breaker is open or half-open; `None` if it is closed.
     #[n(6)]
-    pub alarm: Option<WasteCause>,
+    pub breaker_cause: Option<BreakerTripCause>,
     /// Offerings whose machines were lost early. They are ordered only if no other offering is
     /// available.
     #[n(7)]
@@ -51,7 +51,7 @@ pub struct Waste {
     /// When the pool last ordered machines, or paid for machines while it ran no job. This record
     /// expires some time afterwards.
     #[n(9)]
-    pub last_active_at_ms: u64,
+    pub last_spending_at_ms: u64,
     /// The gangs whose ordered machines did not all become ready, oldest first.
     #[n(10)]
     pub failed_gangs: Vec<GangFailures>,
@@ -59,13 +59,13 @@ pub struct Waste {
 
 /// Why a pool's circuit breaker has opened.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum WasteCause {
+pub enum BreakerTripCause {
     /// Machines failed in a row, the last one for this reason.
     #[n(0)]
-    Failures(#[n(0)] PhaseReason),
+    Failures(#[n(0)] RebootOrRemovalReason),
     /// Machines were lost soon after their creation, the last one for this reason.
     #[n(1)]
-    EarlyLosses(#[n(0)] PhaseReason),
+    EarlyLosses(#[n(0)] RebootOrRemovalReason),
     /// The pool had machines for a long time, and ran no job.
     #[n(2)]
     NoJobs,
@@ -80,14 +80,14 @@ pub struct GangFailures {
     pub job: JobId,
     /// Why its last machine failed.
     #[n(1)]
-    pub reason: PhaseReason,
+    pub reason: RebootOrRemovalReason,
     /// The number of its VMs that were created, but failed before the gang started.
     #[n(2)]
     pub failed_machines: u32,
     /// How many times its healthy machines were released, that is, no longer kept for it, because
     /// the others did not become ready.
     #[n(3)]
-    pub release_count: u32,
+    pub machine_release_count: u32,
     /// The newest order at the time of the last release. Releases of machines of this order or an
     /// older one do not count again.
     #[n(4)]
@@ -133,8 +133,9 @@ impl ManagedPool {
     /// Whether ordering has stopped until an operator resets the pool.
     #[must_use]
     pub fn is_paused_until_reset(&self) -> bool {
-        let has_reached_pause_limit =
-            |waste: &Waste| waste.alarm.is_some() && waste.pause_count >= BREAKER_PAUSES_MAX;
+        let has_reached_pause_limit = |waste: &Waste| {
+            waste.breaker_cause.is_some() && waste.pause_count >= BREAKER_PAUSES_MAX
+        };
         self.waste.as_ref().is_some_and(has_reached_pause_limit) && !mutant!("pool_never_stops")
     }
 
@@ -146,15 +147,15 @@ impl ManagedPool {
 
     /// Whether the circuit breaker is open or half-open. Both raise an alarm.
     #[must_use]
-    pub fn has_breaker_alarm(&self) -> bool {
+    pub fn is_breaker_tripped(&self) -> bool {
         self.consecutive_failures >= FAILURES_TO_OPEN_BREAKER
-            || self.waste.as_ref().is_some_and(|waste| waste.alarm.is_some())
+            || self.waste.as_ref().is_some_and(|waste| waste.breaker_cause.is_some())
     }
 
     /// Whether the pool has recorded waste or gang failures that will expire.
     pub(crate) fn has_expiring_waste(&self) -> bool {
         let will_expire =
-            |waste: &Waste| waste.last_active_at_ms > 0 && !self.is_paused_until_reset();
+            |waste: &Waste| waste.last_spending_at_ms > 0 && !self.is_paused_until_reset();
         self.waste.as_ref().is_some_and(will_expire) || !self.failed_gangs().is_empty()
     }
 
@@ -187,7 +188,7 @@ impl ProvisioningSettings {
     /// ordered.
     #[must_use]
     pub fn gang_wait_ms_max(&self) -> u64 {
-        GANG_BOOT_TIMEOUTS_MAX * self.boot_timeout_ms
+        GANG_WAIT_IN_BOOT_TIMEOUTS * self.boot_timeout_ms
     }
 
     /// The time without a job that opens the circuit breaker. It is longer than any machine waits

@@ -230,7 +230,7 @@ fn a_task_waits_for_the_key_of_its_secret_without_using_up_the_infra_budget() {
 
 #[test]
 fn expired_registry_credentials_back_off_without_using_up_the_infra_budget() {
-    let exit_cause = CREDENTIALS_EXPIRED;
+    let exit_cause = IMAGE_CREDENTIALS_EXPIRED;
     let policy = RetryPolicy::default();
     let mut counts = RetryCounts::default();
     let mut delays_ms = Vec::new();

@@ -58,7 +58,7 @@ impl Search {
     ) -> Vec<TaskIndex> {
         let Some(trial) = self.trials.get_mut(&task) else { return Vec::new() };
         trial.last_observation = report.last_observation.or(trial.last_observation);
-        if mutant!("rung_judged_again") {
+        if mutant!("rung_score_replaced") {
             trial.rung_scores.clear();
         }
         let new_rungs = trial.rung_scores.len()..report.rung_scores.len().min(SEARCH_RUNGS_MAX);
@@ -108,7 +108,7 @@ impl Search {
         // A better trial has a lower key.
         let sort_key_at_rung = |trial: &Trial| {
             let score = *trial.rung_scores.get(rung)?;
-            Some(if trial.is_disqualified() { u64::MAX } else { objective.loss(score) })
+            Some(if trial.is_disqualified() { u64::MAX } else { objective.sort_key(score) })
         };
         let mut ranked_trials: Vec<_> = self
             .trials

@@ -23,7 +23,7 @@ use yard_common::spec::search::{self, Goal};
 
 /// One GPU-hour as a GPU time. GPU times are measured in parts of a GPU ([`GPU_PARTS`] per GPU)
 /// multiplied by milliseconds.
-pub const GPU_TIME_PER_GPU_HOUR: u64 = GPU_PARTS as u64 * 3_600_000;
+pub const GPU_PART_MS_PER_GPU_HOUR: u64 = GPU_PARTS as u64 * 3_600_000;
 
 /// The settings of a search, compiled from the job file for use in decisions.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -34,12 +34,12 @@ pub struct SearchPolicy {
     /// The metric that ranks the trials, and the early-stopping rule.
     #[n(1)]
     pub objective: Objective,
-    /// The limit on GPU time; see [`GPU_TIME_PER_GPU_HOUR`] for the unit.
+    /// The limit on GPU time; see [`GPU_PART_MS_PER_GPU_HOUR`] for the unit.
     #[n(2)]
     pub gpu_time_max: Option<u64>,
     /// The earlier, finished search that this one extends. This search inherits its trials.
     #[n(3)]
-    pub extended_search: Option<JobId>,
+    pub base_search: Option<JobId>,
     /// The memory that the trials occupy on each coordinator, which counts toward the owner's
     /// quota.
     #[n(4)]
@@ -53,7 +53,7 @@ pub struct Search {
     /// [`SearchPolicy::base_search`].
     #[n(0)]
     pub trials: OrderedMap<TaskIndex, Trial>,
-    /// The GPU time of its finished attempts; see [`GPU_TIME_PER_GPU_HOUR`] for the unit.
+    /// The GPU time of its finished attempts; see [`GPU_PART_MS_PER_GPU_HOUR`] for the unit.
     #[n(1)]
     pub gpu_time: u64,
     /// Why the search's unfinished trials were canceled, if they were.
@@ -149,9 +149,9 @@ impl From<&search::Search> for SearchPolicy {
             objective: Objective { metric, maximizes, halving },
             gpu_time_max: spec
                 .max_gpu_hours
-                .map(|hours| (hours.get() * GPU_TIME_PER_GPU_HOUR as f64) as u64),
-            extended_search: spec.extends,
-            memory_bytes: spec.bytes(),
+                .map(|hours| (hours.get() * GPU_PART_MS_PER_GPU_HOUR as f64) as u64),
+            base_search: spec.extends,
+            memory_bytes: spec.state_bytes(),
         }
     }
 }
@@ -191,7 +191,7 @@ impl Trial {
         let rungs_reached = if self.has_result() { usize::MAX } else { self.rung_scores.len() };
         Reverse(
             last_observation
-                .map(|observation| (rungs_reached, Reverse(objective.loss(observation.score)))),
+                .map(|observation| (rungs_reached, Reverse(objective.sort_key(observation.score)))),
         )
     }
 }

@@ -73,7 +73,7 @@ impl Score {
 impl Objective {
     /// Maps a score to an integer that is lower for a better score. NaN and both infinities are the
     /// worst.
-    pub(super) fn loss(&self, score: Score) -> u64 {
+    pub(super) fn sort_key(&self, score: Score) -> u64 {
         const SIGN_BIT: u64 = 1 << 63;
         if !score.is_finite() {
             return u64::MAX;

@@ -135,7 +135,7 @@ fn a_flat_metric_promotes_a_third_of_the_trials_with_a_factor_of_3() {
 }
 
 #[test]
-fn a_trial_can_be_stopped_only_at_its_highest_rung_and_only_if_unfinished() {
+fn a_trial_is_not_stopped_at_a_rung_that_it_has_left_or_after_it_has_finished() {
     let objective = default_objective();
     let mut search = search_with_trials(3);
     search.record_report(&objective, 0, &first_report(&objective, 1, 0.1));

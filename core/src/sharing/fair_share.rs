@@ -7,7 +7,7 @@ use yard_common::gpu::GPU_PARTS;
 use yard_common::id::{PrincipalId, WorkspaceId};
 
 /// The [`fair_share_cost`] of one GPU, or of 16 CPUs.
-pub const GPU_COST: u64 = 80_000;
+pub const FAIR_SHARE_COST_PER_GPU: u64 = 80_000;
 /// The number of CPUs, in thousandths, that cost as much as one GPU.
 const CPU_MILLI_PER_GPU: u64 = 16_000;
 /// Fractional bits of an average, so that an update after a millisecond is not lost to rounding.
@@ -23,8 +23,9 @@ pub type AccountKey = (WorkspaceId, Option<PrincipalId>);
 /// The fair-share cost of a set of resources.
 #[must_use]
 pub fn fair_share_cost(usage: &QuotaUsage) -> u64 {
-    let gpu_cost = usage.gpu_parts.saturating_mul(GPU_COST / u64::from(GPU_PARTS));
-    let cpu_cost = usage.amounts.cpu_milli.saturating_mul(GPU_COST / CPU_MILLI_PER_GPU);
+    let gpu_cost = usage.gpu_parts.saturating_mul(FAIR_SHARE_COST_PER_GPU / u64::from(GPU_PARTS));
+    let cpu_cost =
+        usage.amounts.cpu_milli.saturating_mul(FAIR_SHARE_COST_PER_GPU / CPU_MILLI_PER_GPU);
     gpu_cost.saturating_add(cpu_cost)
 }
 
@@ -113,7 +114,7 @@ impl Sharing {
 
     /// The sum of an account's average and running cost. Fair share schedules the lowest first.
     #[must_use]
-    pub fn usage(&self, key: AccountKey, now_ms: u64) -> u64 {
+    pub fn usage_score(&self, key: AccountKey, now_ms: u64) -> u64 {
         let account = self.account(key);
         account
             .average_cost(now_ms, self.settings.half_life_ms)
@@ -171,7 +172,8 @@ mod tests {
 
     #[test]
     fn frequent_updates_accumulate_no_rounding_error() {
-        let busy_account = UsageAccount { running_cost: 8 * GPU_COST, ..UsageAccount::default() };
+        let busy_account =
+            UsageAccount { running_cost: 8 * FAIR_SHARE_COST_PER_GPU, ..UsageAccount::default() };
         let updated_account =
             (0..100_000).fold(busy_account, |account, now_ms| account.advanced_to(now_ms, WEEK_MS));
         assert_eq!(

@@ -10,7 +10,9 @@ mod policy;
 mod preemption;
 mod reservation;
 
-pub use fair_share::{AccountKey, Entitlement, GPU_COST, UsageAccount, fair_share_cost};
+pub use fair_share::{
+    AccountKey, Entitlement, FAIR_SHARE_COST_PER_GPU, UsageAccount, fair_share_cost,
+};
 pub use policy::{Backfill, IdleGpuPolicy, QueuePolicy};
 pub use preemption::{Preemption, PreemptionProfile, PreemptionRecord, Preemptor};
 pub use reservation::{NewReservation, Reservation, ReservationWindow};

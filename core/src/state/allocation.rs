@@ -9,7 +9,7 @@ use super::{QuotaUsage, RepairOutcome, Spare};
 use crate::agent::{AssignmentId, Chain, ChainLink};
 use minicbor::{Decode, Encode};
 use yard_common::gpu::GpuGrant;
-use yard_common::id::{AllocationId, JobId, NodeId, ShapeId, TaskRange};
+use yard_common::id::{AllocationId, JobId, NodeId, TaskRange, TaskShapeId};
 use yard_common::state::{AssignmentState, AttemptState};
 use yard_common::{Amounts, ExitCause};
 
@@ -22,13 +22,13 @@ pub struct Allocation {
     pub job: JobId,
     /// The id of the task's interned resource request (`TaskShape`).
     #[n(1)]
-    pub task_shape_id: ShapeId,
+    pub task_shape_id: TaskShapeId,
     /// The attempts in the order in which they run.
     #[n(2)]
     pub chain: Chain,
     /// The length of the chain, without the tasks that were recalled.
     #[n(14)]
-    pub chain_len: u32,
+    pub unrecalled_chain_len: u32,
     /// How many tasks of the chain are known to have started.
     #[n(3)]
     pub started_task_count: u32,
@@ -55,7 +55,7 @@ pub struct Allocation {
     /// Whether the exit of the first assignment, which runs rank 0, alone decides the outcome of
     /// the attempt.
     #[n(12)]
-    pub first_rank_decides: bool,
+    pub first_rank_decides_outcome: bool,
     /// Whether the attempt ends only once its processes are reaped, and not when its ranks exit.
     /// Set if none of its processes may overlap with the next attempt, or if the files that it
     /// wrote must be saved first.
@@ -74,7 +74,7 @@ pub struct Allocation {
     /// When the first unfinished task reached the front of the chain, in cluster time. Only for
     /// arrays.
     #[n(17)]
-    pub chain_front_since_ms: Option<u64>,
+    pub current_task_since_ms: Option<u64>,
     /// When the current task started, in cluster time. Its time limit counts from this time.
     #[n(18)]
     pub task_started_at_ms: Option<u64>,
@@ -89,7 +89,7 @@ pub struct Allocation {
     /// `Some(true)` once the attempt has reported a checkpoint, whether complete or still being
     /// written. Never `Some(false)`.
     #[n(21)]
-    pub has_checkpoint_reports: Option<bool>,
+    pub checkpoint_report_marker: Option<bool>,
     /// The resources held on spare nodes; `None` if there are no spares.
     #[n(22)]
     pub spares: Option<Vec<Spare>>,
@@ -238,15 +238,15 @@ impl Allocation {
     /// `start_position` on, and none of their tasks was recalled. A recalled task may already run
     /// elsewhere, so this node's reports about it must be ignored.
     #[must_use]
-    pub fn matches_links(&self, start_position: u32, links: &[ChainLink]) -> bool {
+    pub fn chain_continues_with(&self, start_position: u32, links: &[ChainLink]) -> bool {
         let end_position =
             links.iter().fold(start_position, |end, link| end.saturating_add(link.tasks.len));
-        end_position <= self.chain_len && self.chain.has_links_at(start_position, links)
+        end_position <= self.unrecalled_chain_len && self.chain.has_links_at(start_position, links)
     }
 
     /// The part of the chain that has neither ended nor been recalled.
     #[must_use]
     pub fn remaining_chain(&self) -> Chain {
-        self.chain.slice(self.ended_task_count, self.chain_len)
+        self.chain.slice(self.ended_task_count, self.unrecalled_chain_len)
     }
 }

@@ -1,8 +1,8 @@
 //! The objects that organize a cluster: workspaces, experiments, pools, queues and volumes.
 
 use crate::command::{
-    Inventory, MissingCapabilityReason, PathCheck, PathResult, PoolConfig, QueueConfig, Setup,
-    SetupId, SetupStage, capability,
+    Inventory, MissingCapabilityReason, PathCheck, PathResult, PoolConfig, PoolSetupScript,
+    QueueConfig, SetupId, SetupStage, capability,
 };
 use crate::job::{Group, NodeSize, SmallestNode};
 use minicbor::{Decode, Encode};
@@ -57,7 +57,7 @@ pub struct Pool {
     /// The setup script that the pool's nodes run before they accept jobs.
     #[n(4)]
     #[cbor(default)]
-    pub setup: Option<Setup>,
+    pub setup: Option<PoolSetupScript>,
     /// The id of the latest change of `setup`, even if that change removed it.
     #[n(5)]
     #[cbor(default)]

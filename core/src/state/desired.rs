@@ -86,9 +86,9 @@ impl State {
             // Below `feature::NODE_FAULTS`, the limit is not sent: a change of it produces no new
             // desired set at those levels, so a node would enforce an outdated limit.
             time_limit_ms: compiled.time_limit_ms.filter(|_| {
-                self.feature_level >= feature::NODE_FAULTS && !mutant!("limit_not_told")
+                self.feature_level >= feature::NODE_FAULTS && !mutant!("time_limit_not_sent")
             }),
-            lease_extra_ms: Some(compiled.isolation.lease_excess_ms(lease_ms))
+            lease_excess_ms: Some(compiled.isolation.lease_excess_ms(lease_ms))
                 .filter(|extra_ms| *extra_ms > 0),
             // While the stop signal is delayed, the ranks have time to save a checkpoint.
             checkpoint_timeout_ms: stop_times
@@ -118,7 +118,7 @@ impl State {
             phase: DesiredPhase::Stop { cause: ExitCause::StoppedWithGang, grace_ms: 0 },
             isolation: isolation.unwrap_or(IsolationClass::Strict),
             time_limit_ms: None,
-            lease_extra_ms: None,
+            lease_excess_ms: None,
             checkpoint_timeout_ms: None,
             permit: None,
         }

@@ -7,7 +7,9 @@
 //! A node is blamed once the job succeeds elsewhere. If the job fails on several nodes at the same
 //! time, the job is blamed.
 
-use crate::limits::{CONSECUTIVE_FAILURES_TO_AVOID_NODE, FAILED_NODES_MAX, NODE_FAILURE_WINDOW_MS};
+use crate::limits::{
+    AVOIDED_NODES_MAX, CONSECUTIVE_FAILURES_TO_AVOID_NODE, NODE_FAILURE_WINDOW_MS,
+};
 use minicbor::{Decode, Encode};
 use yard_common::ExitCause;
 use yard_common::id::{AttemptNumber, NodeId, TaskIndex, TaskRange};
@@ -86,7 +88,7 @@ impl FailuresByNode {
     pub(crate) fn record_failure(&mut self, failure: FailureOnNode) {
         let position = self.0.iter().position(|record| record.node == failure.node);
         let previous_record = position.map(|index| self.0.remove(index));
-        if self.0.len() >= FAILED_NODES_MAX {
+        if self.0.len() >= AVOIDED_NODES_MAX {
             self.0.remove(0);
         }
         self.0.push(FailureOnNode {

@@ -15,8 +15,8 @@ use crate::sharing::PreemptionRecord;
 use crate::table::{OrderedMap, Shared};
 use minicbor::{Decode, Encode};
 use yard_common::id::{
-    AttemptNumber, ExperimentId, JobId, NodeId, PrincipalId, QueueId, RequestId, ShapeId,
-    TaskIndex, TaskRange, WorkspaceId,
+    AttemptNumber, ExperimentId, JobId, NodeId, PrincipalId, QueueId, RequestId, TaskIndex,
+    TaskRange, TaskShapeId, WorkspaceId,
 };
 use yard_common::state::{JobState, TaskState};
 
@@ -40,7 +40,7 @@ pub struct Job {
     pub compiled: Shared<CompiledJob>,
     /// The id of the job's interned resource request (`TaskShape`).
     #[n(5)]
-    pub task_shape_id: ShapeId,
+    pub task_shape_id: TaskShapeId,
     /// The canonical text of the job spec.
     #[n(6)]
     pub spec: Shared<Box<str>>,
@@ -77,7 +77,7 @@ pub struct Job {
     pub task_duration: Option<AverageTaskDuration>,
     /// The nodes on which attempts have failed.
     #[n(17)]
-    pub failures: Option<FailuresByNode>,
+    pub failures_by_node: Option<FailuresByNode>,
     /// The bytes that count against the owner's quota until the job finishes. `None` for a job that
     /// was submitted while the feature level was below `feature::USER_QUOTAS`.
     #[n(18)]
@@ -204,7 +204,7 @@ impl Job {
         if counts.finished_count() == self.tasks.range().len {
             let is_search_or_batch_scoring = self.compiled.reports_progress();
             return if is_search_or_batch_scoring {
-                self.state_by_result()
+                self.final_state_of_search_or_scoring()
             } else if has_task_in(TaskState::Failed) {
                 JobState::Failed
             } else if has_task_in(TaskState::Cancelled) {
@@ -226,7 +226,7 @@ impl Job {
 
     /// The final state of a search or a batch scoring job. Such a job can succeed even if some of
     /// its tasks do not.
-    fn state_by_result(&self) -> JobState {
+    fn final_state_of_search_or_scoring(&self) -> JobState {
         let all_tasks = self.tasks.range();
         let failed_count = self.tasks.counts().in_state(TaskState::Failed);
         let are_results_merged =
@@ -278,7 +278,7 @@ impl Job {
     /// available.
     #[must_use]
     pub fn node_to_avoid(&self, now_ms: u64) -> Option<NodeId> {
-        self.failures.as_ref()?.node_to_avoid(now_ms, self.allocation_count > 0)
+        self.failures_by_node.as_ref()?.node_to_avoid(now_ms, self.allocation_count > 0)
     }
 
     /// The job's key in the pending index, which gives its position in its queue.

@@ -1,10 +1,10 @@
 //! The index of machines, and queries about machines and managed pools.
 
 use super::{Assignment, Node, State};
-use crate::limits::{ARBITER_EXIT_TIMEOUT_MS, MACHINES_MAX};
+use crate::limits::{ARBITER_SET_EXIT_TIMEOUT_MS, MACHINES_MAX};
 use crate::notice::NoticeKind;
 use crate::provision::{
-    Capacity, GangFailures, Machine, MachinePhase, MachineTime, ManagedPool, MissingGpus,
+    CapacityType, GangFailures, Machine, MachinePhase, MachineTime, ManagedPool, MissingGpus,
 };
 use crate::table::OrderedMap;
 use minicbor::{Decode, Encode};
@@ -64,15 +64,17 @@ impl State {
     /// How the new machines of a pool are bought, for example as spot machines. A pool that is not
     /// managed counts as `Reserved`: its nodes are already paid for.
     #[must_use]
-    pub fn capacity_type_of_pool(&self, pool: PoolId) -> Capacity {
-        self.managed_pools.get(&pool).map_or(Capacity::Reserved, |pool| pool.settings.capacity_type)
+    pub fn capacity_type_of_pool(&self, pool: PoolId) -> CapacityType {
+        self.managed_pools
+            .get(&pool)
+            .map_or(CapacityType::Reserved, |pool| pool.settings.capacity_type)
     }
 
     /// How the machine of a node was bought. The pool's setting may have changed since. A node that
     /// was installed by hand counts as `Reserved`.
     #[must_use]
-    pub fn capacity_type_of_node(&self, node: &Node) -> Capacity {
-        self.machine_of(node).map_or(Capacity::Reserved, |machine| machine.capacity_type)
+    pub fn capacity_type_of_node(&self, node: &Node) -> CapacityType {
+        self.machine_of(node).map_or(CapacityType::Reserved, |machine| machine.capacity_type)
     }
 
     /// How many more machines a pool may order now.
@@ -104,7 +106,7 @@ impl State {
         let deleted_machines_time = self
             .managed_pools
             .get(&pool)
-            .map(|pool| pool.deleted_machines_time)
+            .map(|pool| pool.deleted_machine_totals)
             .unwrap_or_default();
         self.machines_of(pool).fold(deleted_machines_time, |sum, (_, machine)| {
             sum.plus(machine.time_and_cost(now_ms))
@@ -113,7 +115,7 @@ impl State {
 
     /// The job that a machine was ordered for, if that job is a gang and still has a queued task.
     #[must_use]
-    pub fn waiting_gang(&self, machine: &Machine) -> Option<JobId> {
+    pub fn waiting_gang_job(&self, machine: &Machine) -> Option<JobId> {
         machine.gang_job.filter(|job| self.has_queued_tasks(*job))
     }
 
@@ -121,7 +123,7 @@ impl State {
     pub fn waiting_failed_gangs(&self, pool: PoolId) -> impl Iterator<Item = &GangFailures> {
         let gangs = self.managed_pools.get(&pool).into_iter().flat_map(ManagedPool::failed_gangs);
         gangs.filter(|gang| {
-            gang.failed_machines + gang.release_count > 0 && self.has_queued_tasks(gang.job)
+            gang.failed_machines + gang.machine_release_count > 0 && self.has_queued_tasks(gang.job)
         })
     }
 
@@ -136,7 +138,7 @@ impl State {
         let managed_pool = self.managed_pools.get(&pool)?;
         let expected_gpu_count = managed_pool.estimated_resources(shape)?.gpu_count;
         let shape_info = &managed_pool.shape_infos[managed_pool.shape_index(shape)?];
-        let measured_machine = shape_info.measurement_source.as_ref();
+        let measured_machine = shape_info.measured_machine.as_ref();
         let measured_gpu_count = measured_machine
             .map_or(shape_info.measured_resources.as_ref()?.gpu_count, |machine| {
                 machine.device_count
@@ -188,7 +190,7 @@ impl State {
             });
         let idle_since_ms = machine.phase_since_ms.max(machine.idle_since_ms.unwrap_or(0));
         let is_arbiter_wait_over = !self.arbiter_sets.includes(id)
-            || idle_since_ms + ARBITER_EXIT_TIMEOUT_MS <= self.now_ms();
+            || idle_since_ms + ARBITER_SET_EXIT_TIMEOUT_MS <= self.now_ms();
         machine.phase == MachinePhase::Draining
             && node.is_idle()
             && is_evacuated
@@ -218,7 +220,7 @@ impl Node {
     /// The fraction of the node that an assignment holds, in thousandths: of its GPUs or its CPUs,
     /// whichever is greater, and at least 1.
     #[must_use]
-    pub fn permille_of(&self, assignment: &Assignment) -> u64 {
+    pub fn permille_used_by(&self, assignment: &Assignment) -> u64 {
         let node_gpu_parts = self.inventory.devices.len() as u64 * u64::from(GPU_PARTS);
         let gpu_permille = 1_000 * assignment.gpus.total_parts() / node_gpu_parts.max(1);
         let cpu_permille =

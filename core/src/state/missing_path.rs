@@ -114,7 +114,12 @@ impl MissingPathRecord {
     /// Records that a job did not find the path on a node. If the node had reported the path as
     /// present, the check gets a new sequence number, which invalidates that result. Returns
     /// whether that happened.
-    pub(crate) fn record_job_miss(&mut self, id: NodeId, now_ms: u64, wall_ms: u64) -> bool {
+    pub(crate) fn record_not_found_by_job(
+        &mut self,
+        id: NodeId,
+        now_ms: u64,
+        wall_ms: u64,
+    ) -> bool {
         let was_present = self.status(id) == Some(&PathStatus::Present);
         if !matches!(self.status(id), Some(PathStatus::Missing(..))) {
             let is_confirmed = false;

@@ -58,7 +58,7 @@ pub use task_duration::AverageTaskDuration;
 pub use timer::{Timer, Timers};
 pub use usage::{BilledResources, ResourceTime, Usage, UsageKey, UsageTable};
 
-use crate::command::{ResourcePromise, Stamp};
+use crate::command::{SchedulerHold, Stamp};
 use crate::encoding::encode_to_vec;
 use crate::feature;
 use crate::lease::{ArbiterSets, Membership, MembershipId};
@@ -69,13 +69,13 @@ use crate::table::{NamedTable, OrderedMap, Table};
 use minicbor::{Decode, Encode};
 use yard_common::id::{
     AllocationId, ClusterId, ExperimentId, FeatureLevel, Incarnation, JobId, LeaderId, LogIndex,
-    MachineId, MemberId, MountId, NodeId, PoolId, PrincipalId, QueueId, TaskId, TaskIndex, TokenId,
-    WorkspaceId,
+    MachineId, MemberId, NodeId, PoolId, PrincipalId, QueueId, TaskId, TaskIndex, TokenId,
+    VolumeId, WorkspaceId,
 };
 
 /// The CBOR field number of `State::feature_level_version`. The number never changes, so that any
 /// program version can read that field.
-const LEVEL_VERSION_FIELD: u32 = 36;
+const FEATURE_LEVEL_VERSION_FIELD: u32 = 36;
 
 /// The state that all coordinators agree on.
 ///
@@ -141,12 +141,12 @@ pub struct State {
     /// Cluster-wide settings.
     #[n(19)]
     pub settings: OrderedMap<Box<str>, Box<str>>,
-    /// Volumes. A `MountId` identifies a volume, not one mount of it.
+    /// Volumes. A `VolumeId` identifies a volume, not one mount of it.
     #[n(20)]
-    pub volumes: Table<MountId, VolumeRecord>,
+    pub volumes: Table<VolumeId, VolumeRecord>,
     /// Volumes by workspace and name.
     #[n(21)]
-    pub volume_names: OrderedMap<(WorkspaceId, Box<str>), MountId>,
+    pub volume_names: OrderedMap<(WorkspaceId, Box<str>), VolumeId>,
     /// The quotas, and the usage that counts against them.
     #[n(22)]
     pub quota_table: QuotaTable,
@@ -174,7 +174,7 @@ pub struct State {
     pub allocations: Table<AllocationId, Allocation>,
     /// Nodes that the scheduler has set aside for a pending task's later start.
     #[n(30)]
-    pub resource_promises: OrderedMap<(JobId, TaskIndex), ResourcePromise>,
+    pub scheduler_holds: OrderedMap<(JobId, TaskIndex), SchedulerHold>,
     /// Deduplicates requests: records their outcomes, so that a retry has no second effect.
     #[n(31)]
     pub dedup: DedupTable,
@@ -196,7 +196,7 @@ pub struct State {
     /// The version of the program that requested the current feature level; empty at level 0.
     #[n(36)]
     #[cbor(default)]
-    pub level_version: Box<str>,
+    pub feature_level_version: Box<str>,
     /// Paths that jobs did not find on some nodes, oldest first.
     #[n(37)]
     #[cbor(default)]
@@ -285,13 +285,13 @@ impl Default for State {
             finished_jobs: OrderedMap::default(),
             task_shapes: TaskShapeTable::default(),
             allocations: Table::default(),
-            resource_promises: OrderedMap::default(),
+            scheduler_holds: OrderedMap::default(),
             dedup: DedupTable::default(),
             timers: Timers::default(),
             usage: UsageTable::default(),
             members: OrderedMap::default(),
             last_member_id: 0,
-            level_version: "".into(),
+            feature_level_version: "".into(),
             missing_paths: Vec::new(),
             evictable_jobs: OwnerIndex::default(),
             arbiter_sets: ArbiterSets::default(),
@@ -346,11 +346,11 @@ impl State {
     /// Reads `feature_level_version` from a snapshot that this program version may be unable to
     /// decode as a whole. Returns an empty string if the field cannot be read.
     #[must_use]
-    pub fn read_level_version(bytes: &[u8]) -> String {
+    pub fn read_feature_level_version(bytes: &[u8]) -> String {
         let mut decoder = minicbor::Decoder::new(bytes);
         let mut read_field = || {
             decoder.array()?;
-            for _ in 0..LEVEL_VERSION_FIELD {
+            for _ in 0..FEATURE_LEVEL_VERSION_FIELD {
                 decoder.skip()?;
             }
             decoder.str()

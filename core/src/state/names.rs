@@ -44,7 +44,7 @@ impl State {
         match actor {
             Actor::User(id) => self.principals.get(id).map(|user| user.name.to_string()),
             Actor::Node(id) => self.nodes.get(id).map(|node| format!("node {}", node.name)),
-            Actor::Leader | Actor::Bearer => None,
+            Actor::Leader | Actor::TokenBearer => None,
         }
         .unwrap_or_else(|| "the cluster".into())
     }

@@ -256,7 +256,7 @@ impl Node {
     /// CPU, memory and disk that are free.
     #[must_use]
     pub fn free_amounts(&self) -> Amounts {
-        if mutant!("shrunk_has_all") {
+        if mutant!("shrunk_node_counts_as_free") {
             return self
                 .inventory
                 .amounts
@@ -330,10 +330,12 @@ impl Node {
         // Compare the request with the free resources, instead of the new total with the capacity.
         // A node may report less capacity than is already held, for example if its disk shrank. It
         // can then still take an assignment that needs none of that resource.
-        let new_used =
-            self.used_amounts.checked_add(amounts).filter(|_| amounts.fits(&self.free_amounts()));
+        let new_used = self
+            .used_amounts
+            .checked_add(amounts)
+            .filter(|_| amounts.fits_in(&self.free_amounts()));
         let new_used = new_used
-            .filter(|sum| sum.fits(&self.inventory.amounts) || !mutant!("shrunk_is_broken"));
+            .filter(|sum| sum.fits_in(&self.inventory.amounts) || !mutant!("shrunk_node_panics"));
         self.used_amounts = new_used.unwrap_or_else(|| panic!("node {} overcommitted", self.name));
         if gpus.devices.is_empty() {
             return;

@@ -98,13 +98,13 @@ impl QuotaSubjects {
     /// The totals that the job counts against. Each item is the key of a total, the scope of its
     /// quota, and the pending reason that users see if that quota blocks the job.
     #[must_use]
-    pub fn keys_with_scopes(&self) -> [(QuotaKey, QuotaScope, PendingReason); 4] {
+    pub fn keys_scopes_and_reasons(&self) -> [(QuotaKey, QuotaScope, PendingReason); 4] {
         let QuotaSubjects { queue, workspace, owner } = *self;
         [
             (QuotaKey::Queue(queue), QuotaScope::Queue(queue), PendingReason::QueueLimit),
             (
                 QuotaKey::OwnerInQueue(queue, owner),
-                QuotaScope::EachOwner(queue),
+                QuotaScope::EachOwnerInQueue(queue),
                 PendingReason::OwnerLimit,
             ),
             (QuotaKey::Owner(owner), QuotaScope::Owner(owner), PendingReason::OwnerLimit),
@@ -140,7 +140,7 @@ pub struct QuotaExcess {
     /// The value of the quota.
     pub limit: u64,
     /// The amount that is already in use.
-    pub held: u64,
+    pub used: u64,
     /// The additional amount that was requested.
     pub requested: u64,
 }
@@ -148,12 +148,12 @@ pub struct QuotaExcess {
 impl QuotaTable {
     /// The total usage for a key.
     #[must_use]
-    pub fn get(&self, key: QuotaKey) -> QuotaUsage {
+    pub fn usage(&self, key: QuotaKey) -> QuotaUsage {
         self.totals.get(&key).copied().unwrap_or_default()
     }
 
     /// All non-zero totals.
-    pub fn iter(&self) -> impl Iterator<Item = (&QuotaKey, &QuotaUsage)> {
+    pub fn totals(&self) -> impl Iterator<Item = (&QuotaKey, &QuotaUsage)> {
         self.totals.iter()
     }
 
@@ -181,19 +181,19 @@ impl QuotaTable {
             return None;
         }
         subjects
-            .keys_with_scopes()
+            .keys_scopes_and_reasons()
             .into_iter()
             .find_map(|scoped_key| self.excess_of(scoped_key, requested))
     }
 
-    /// Like [`QuotaTable::first_excess`], for a single item of [`QuotaSubjects::keys_with_scopes`].
+    /// Like [`QuotaTable::first_excess`], for a single item of [`QuotaSubjects::keys_scopes_and_reasons`].
     pub(crate) fn excess_of(
         &self,
         (key, scope, reason): (QuotaKey, QuotaScope, PendingReason),
         requested: &QuotaUsage,
     ) -> Option<QuotaExcess> {
         let quota = self.quotas.get(&scope)?;
-        let used = self.get(key);
+        let used = self.usage(key);
         let nonzero = |amount: u64| (amount > 0).then_some(amount);
         let checks = [
             (
@@ -223,14 +223,7 @@ impl QuotaTable {
             let limit = limit.filter(|limit| {
                 requested_amount > 0 && used.saturating_add(requested_amount) > *limit
             })?;
-            Some(QuotaExcess {
-                scope,
-                reason,
-                resource,
-                limit,
-                held: used,
-                requested: requested_amount,
-            })
+            Some(QuotaExcess { scope, reason, resource, limit, used, requested: requested_amount })
         })
     }
 
@@ -244,7 +237,7 @@ impl QuotaTable {
     ) -> Option<QuotaExcess> {
         let scope = QuotaScope::Owner(owner);
         let configured_quota = self.quotas.get(&scope).copied().unwrap_or_default();
-        let used = self.get(QuotaKey::Owner(owner));
+        let used = self.usage(QuotaKey::Owner(owner));
         let checks = [
             ("jobs", configured_quota.jobs, OWNER_JOBS_MAX, used.job_count, requested.job_count),
             (
@@ -266,7 +259,7 @@ impl QuotaTable {
                     reason,
                     resource,
                     limit,
-                    held: used,
+                    used,
                     requested: requested_amount,
                 })
             },
@@ -280,12 +273,8 @@ impl QuotaTable {
     /// narrower totals are included because the request needs their quota too. Wider ones are
     /// omitted: their quota would not help a job that a narrower quota blocks.
     #[must_use]
-    pub fn totals_to_reserve(
-        &self,
-        subjects: &QuotaSubjects,
-        requested: &QuotaUsage,
-    ) -> Vec<QuotaKey> {
-        let [queue, owner_in_queue, owner, workspace] = subjects.keys_with_scopes();
+    pub fn keys_to_claim(&self, subjects: &QuotaSubjects, requested: &QuotaUsage) -> Vec<QuotaKey> {
+        let [queue, owner_in_queue, owner, workspace] = subjects.keys_scopes_and_reasons();
         let mut keys = Vec::new();
         for scoped_key @ (key, _, _) in [owner_in_queue, owner, workspace, queue] {
             keys.push(key);
@@ -321,7 +310,7 @@ impl QuotaTable {
     /// amounts so large that their sum over a thousand nodes overflows.
     #[must_use]
     pub fn can_add(&self, subjects: &QuotaSubjects, added: &QuotaUsage) -> bool {
-        subjects.keys_with_scopes().iter().all(|(key, _, _)| {
+        subjects.keys_scopes_and_reasons().iter().all(|(key, _, _)| {
             self.totals
                 .get(key)
                 .is_none_or(|used| used.amounts.checked_add(&added.amounts).is_some())
@@ -333,7 +322,7 @@ impl QuotaTable {
     /// # Panics
     /// If a total overflows; check with [`QuotaTable::can_add`] first.
     pub fn add(&mut self, subjects: &QuotaSubjects, added: &QuotaUsage) {
-        for (key, _, _) in subjects.keys_with_scopes() {
+        for (key, _, _) in subjects.keys_scopes_and_reasons() {
             self.add_to(key, added);
         }
     }
@@ -360,7 +349,7 @@ impl QuotaTable {
     /// # Panics
     /// If more is subtracted than was added.
     pub(crate) fn subtract(&mut self, subjects: &QuotaSubjects, removed: &QuotaUsage) {
-        for (key, _, _) in subjects.keys_with_scopes() {
+        for (key, _, _) in subjects.keys_scopes_and_reasons() {
             let total = self.totals.get_mut(&key);
             let remaining_usage =
                 total.as_deref().copied().unwrap_or_default().checked_sub(removed);

@@ -6,15 +6,15 @@
 use crate::job::TaskShape;
 use crate::table::{OrderedMap, Shared, Table};
 use minicbor::{Decode, Encode};
-use yard_common::id::ShapeId;
+use yard_common::id::TaskShapeId;
 
 /// The resource requests of all jobs and allocations in the state.
 #[derive(Clone, Debug, Default, Encode, Decode)]
 pub struct TaskShapeTable {
     #[n(0)]
-    records: Table<ShapeId, InternedShape>,
+    records: Table<TaskShapeId, InternedShape>,
     #[n(1)]
-    by_content: OrderedMap<Shared<TaskShape>, ShapeId>,
+    by_content: OrderedMap<Shared<TaskShape>, TaskShapeId>,
 }
 
 #[derive(Clone, Debug, Encode, Decode)]
@@ -32,28 +32,30 @@ impl TaskShapeTable {
     /// # Panics
     /// If the shape is no longer in use.
     #[must_use]
-    pub fn get(&self, id: ShapeId) -> &Shared<TaskShape> {
+    pub fn get(&self, id: TaskShapeId) -> &Shared<TaskShape> {
         &self.records[id].shape
     }
 
     /// The shape with this id, if it is still in use.
     #[must_use]
-    pub fn try_get(&self, id: ShapeId) -> Option<&Shared<TaskShape>> {
+    pub fn try_get(&self, id: TaskShapeId) -> Option<&Shared<TaskShape>> {
         self.records.get(id).map(|interned| &interned.shape)
     }
 
     /// All shapes with their reference counts.
-    pub fn iter(&self) -> impl Iterator<Item = (ShapeId, &Shared<TaskShape>, u64)> {
+    pub fn iter(&self) -> impl Iterator<Item = (TaskShapeId, &Shared<TaskShape>, u64)> {
         self.records.iter().map(|(id, interned)| (id, &interned.shape, interned.reference_count))
     }
 
     /// All shapes in the order of their content.
-    pub(super) fn by_content(&self) -> impl Iterator<Item = (&Shared<TaskShape>, ShapeId)> {
+    pub(super) fn iter_sorted_by_content(
+        &self,
+    ) -> impl Iterator<Item = (&Shared<TaskShape>, TaskShapeId)> {
         self.by_content.iter().map(|(shape, id)| (shape, *id))
     }
 
     /// Interns a shape, increments its reference count, and returns its id.
-    pub fn acquire(&mut self, shape: &TaskShape) -> ShapeId {
+    pub fn intern(&mut self, shape: &TaskShape) -> TaskShapeId {
         if let Some(id) =
             self.by_content.get_by(|stored_shape| (**stored_shape).cmp(shape)).copied()
         {
@@ -67,12 +69,12 @@ impl TaskShapeTable {
     }
 
     /// Increments the reference count of a shape that is in use.
-    pub(crate) fn add_reference(&mut self, id: ShapeId) {
+    pub(crate) fn add_reference(&mut self, id: TaskShapeId) {
         self.records[id].reference_count += 1;
     }
 
     /// Decrements the reference count, and removes the shape when it reaches 0.
-    pub(crate) fn release(&mut self, id: ShapeId) {
+    pub(crate) fn release(&mut self, id: TaskShapeId) {
         let interned = &mut self.records[id];
         interned.reference_count -= 1;
         if interned.reference_count == 0 {

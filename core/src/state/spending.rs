@@ -19,7 +19,7 @@ impl State {
         for ((_, id), ()) in self.machine_index.not_deleted.iter() {
             let machine = &self.machines[*id];
             let Some(mut meter) = machine.meter.clone() else { continue };
-            let unmetered_ms = now.cluster_ms.saturating_sub(meter.read_at_ms);
+            let unmetered_ms = now.cluster_ms.saturating_sub(meter.metered_until_ms);
             for (key, time_and_cost) in
                 self.advance_meter(machine, &mut meter, unmetered_ms, now.wall_ms)
             {

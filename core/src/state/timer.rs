@@ -36,7 +36,7 @@ pub enum Timer {
     /// A lost node has been unreachable for as long as jobs with `tolerant` isolation allow, so
     /// their attempts stop waiting for it.
     #[n(7)]
-    Tolerance(#[n(0)] NodeId),
+    TolerantIsolationLimit(#[n(0)] NodeId),
     /// A health check is requested from a cordoned node.
     #[n(8)]
     HealthCheck(#[n(0)] NodeId),
@@ -62,7 +62,7 @@ pub enum Timer {
     /// A drained machine has waited too long to be removed from the set of arbiters, and may now be
     /// deleted anyway.
     #[n(15)]
-    ArbiterExit(#[n(0)] MachineId),
+    ArbiterRemovalTimeout(#[n(0)] MachineId),
     /// A measurement of the resources of a pool's machine shape expires, because no second machine
     /// has confirmed it.
     #[n(16)]
@@ -70,11 +70,11 @@ pub enum Timer {
     /// A deadline of cluster sharing passes: a reservation starts or expires, or the resources that
     /// were freed for a preempting job are no longer held for it.
     #[n(17)]
-    Sharing,
+    ReservationReview,
     /// The costs of machines are recorded, and each pool's budgets and wasted machine time are
     /// checked.
     #[n(18)]
-    Spending,
+    SpendingReview,
 }
 
 /// The timers that are set, ordered by the cluster time at which they are due.

@@ -42,12 +42,12 @@ pub struct ResourceTime {
 impl ResourceTime {
     /// The sum as one integer.
     #[must_use]
-    pub fn get(self) -> u128 {
+    pub fn to_u128(self) -> u128 {
         u128::from(self.high) << 64 | u128::from(self.low)
     }
 
     fn add(&mut self, amount: u64, duration_ms: u64) {
-        let sum = self.get().saturating_add(u128::from(amount) * u128::from(duration_ms));
+        let sum = self.to_u128().saturating_add(u128::from(amount) * u128::from(duration_ms));
         *self = ResourceTime { high: (sum >> 64) as u64, low: sum as u64 };
     }
 }
@@ -154,7 +154,7 @@ mod tests {
         let end_wall_ms = 10 * DAY_MS + 100;
         table.add(&key, &resources, duration_ms, end_wall_ms);
         let duration_by_day: Vec<_> =
-            table.iter().map(|(key, row)| (key.day, row.cpu_milli_ms.get() / 500)).collect();
+            table.iter().map(|(key, row)| (key.day, row.cpu_milli_ms.to_u128() / 500)).collect();
         assert_eq!(duration_by_day, [(8, 200), (9, u128::from(DAY_MS)), (10, 100)]);
     }
 
@@ -172,7 +172,7 @@ mod tests {
             duration_ms,
             end_wall_ms,
         );
-        let sum: u128 = table.iter().map(|(_, row)| row.cpu_milli_ms.get()).sum();
+        let sum: u128 = table.iter().map(|(_, row)| row.cpu_milli_ms.to_u128()).sum();
         assert_eq!(sum, u128::from(duration_ms));
     }
 }

@@ -8,7 +8,7 @@
 
 #![forbid(unsafe_code)]
 
-mod node;
+mod btree_node;
 mod ordered;
 mod paged;
 mod run_length;

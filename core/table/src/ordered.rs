@@ -2,7 +2,7 @@
 //!
 //! A change copies at most one node on each level, and only if a clone shares that node.
 
-use crate::node::{InsertOutcome, Node, search_leaf};
+use crate::btree_node::{InsertOutcome, Node, search_leaf};
 use minicbor::decode::{Decoder, Error as DecodeError};
 use minicbor::encode::{Encoder, Error as EncodeError, Write};
 use minicbor::{Decode, Encode};
@@ -280,7 +280,7 @@ where
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::FANOUT;
+    use crate::btree_node::FANOUT;
     use std::collections::BTreeMap;
     use std::rc::Rc;
 

@@ -115,8 +115,9 @@ fn membership_is_recorded_before_the_cluster_is_initialized() {
     let mut cluster = TestCluster::new();
     cluster.state = State::default();
     let voters: BTreeSet<_> = (1..=3).map(MemberId).collect();
-    let set_voters =
-        |voters, next_voters| Command::Cluster(ClusterCommand::SetVoters { voters, next_voters });
+    let set_voters = |voters, next_voters| {
+        Command::Cluster(ClusterCommand::SetVoters { voters, new_voters: next_voters })
+    };
     cluster.apply_ok(Actor::Leader, set_voters(voters.clone(), None));
     assert_eq!(cluster.state.membership.id.0, cluster.state.applied_index);
     let new_voters: BTreeSet<_> = (3..=5).map(MemberId).collect();
@@ -392,14 +393,14 @@ fn a_token_works_once() {
     let bob = principal_id(cluster.add_user("bob", Vec::new()));
     apply_as_admin(&mut cluster, add_token_command(1, TokenScope::Login(bob)));
     let wrong_secret_rejection =
-        cluster.apply_refused(Actor::Bearer, redeem_login_command(1, [4; 32]));
+        cluster.apply_refused(Actor::TokenBearer, redeem_login_command(1, [4; 32]));
     assert_eq!(wrong_secret_rejection, Rejection::BadToken);
     assert_eq!(
-        cluster.apply_ok(Actor::Bearer, redeem_login_command(1, SECRET_SHA256)),
+        cluster.apply_ok(Actor::TokenBearer, redeem_login_command(1, SECRET_SHA256)),
         Reply::LoggedIn(bob)
     );
     assert_eq!(
-        cluster.apply_refused(Actor::Bearer, redeem_login_command(1, SECRET_SHA256)),
+        cluster.apply_refused(Actor::TokenBearer, redeem_login_command(1, SECRET_SHA256)),
         Rejection::BadToken
     );
     assert!(cluster.state.timers.is_empty());
@@ -422,8 +423,8 @@ fn all_invalid_tokens_get_the_same_rejection() {
         (3, SECRET_SHA256),
         (4, SECRET_SHA256),
     ] {
-        let rejection =
-            cluster.apply_refused(Actor::Bearer, redeem_login_command(token_id, secret_sha256));
+        let rejection = cluster
+            .apply_refused(Actor::TokenBearer, redeem_login_command(token_id, secret_sha256));
         assert_eq!(rejection, Rejection::BadToken, "token {token_id}");
     }
     let join = |token_id| {
@@ -433,12 +434,13 @@ fn all_invalid_tokens_get_the_same_rejection() {
         Command::Node(NodeCommand::Join { token, secret_sha256: SECRET_SHA256, name, inventory })
     };
     for token_id in [1, 3, 4, 404] {
-        assert_eq!(cluster.apply_refused(Actor::Bearer, join(token_id)), Rejection::BadToken);
+        assert_eq!(cluster.apply_refused(Actor::TokenBearer, join(token_id)), Rejection::BadToken);
     }
     cluster.now_ms += 59_999;
-    cluster.apply_ok(Actor::Bearer, join(2));
+    cluster.apply_ok(Actor::TokenBearer, join(2));
     cluster.now_ms += 1;
-    let rejection = cluster.apply_refused(Actor::Bearer, redeem_login_command(1, SECRET_SHA256));
+    let rejection =
+        cluster.apply_refused(Actor::TokenBearer, redeem_login_command(1, SECRET_SHA256));
     assert_eq!(rejection, Rejection::BadToken, "the token has expired");
     assert!(cluster.state.tokens.is_empty(), "the expiry timer has fired");
 }
@@ -452,7 +454,10 @@ fn a_join_with_an_unknown_token_reveals_no_node_names() {
         let inventory = node_inventory("a", ONE_CPU, NO_GPUS, FIRST_BOOT);
         let name = name.to_string();
         let join = NodeCommand::Join { token, secret_sha256: SECRET_SHA256, name, inventory };
-        assert_eq!(cluster.apply_refused(Actor::Bearer, Command::Node(join)), Rejection::BadToken);
+        assert_eq!(
+            cluster.apply_refused(Actor::TokenBearer, Command::Node(join)),
+            Rejection::BadToken
+        );
     }
 }
 

@@ -441,7 +441,7 @@ fn a_time_limit_set_later_also_counts_from_the_start() {
 }
 
 #[test]
-fn dependencies_release_or_fail_jobs_transitively() {
+fn dependencies_unblock_or_fail_jobs_transitively() {
     let mut cluster = TestCluster::new();
     let node = cluster.join_node("a", 4, &[]);
     let dependency = cluster.submit(single_task_job());
@@ -621,9 +621,9 @@ fn a_scheduler_hold_is_released_when_its_task_or_node_is_removed() {
     let node_a = cluster.join_node("a", 4, &[]);
     let node_b = cluster.join_node("b", 4, &[]);
     let job = cluster.submit(array_of(3));
-    let hold_for = |task, node| ResourcePromise { job, task, nodes: vec![node], starts_at_ms: 0 };
+    let hold_for = |task, node| SchedulerHold { job, task, nodes: vec![node], starts_at_ms: 0 };
     let holds = vec![hold_for(0, node_a), hold_for(1, node_a), hold_for(2, node_b)];
-    cluster.apply_ok(Actor::Leader, Command::Plan(Plan { promises: holds, ..Plan::default() }));
+    cluster.apply_ok(Actor::Leader, Command::Plan(Plan { holds, ..Plan::default() }));
     cluster.cancel(job, Some(TaskRange::one(0)));
     let schedule = DrainSchedule { delay_ms: 0, grace_ms: None, reason: String::new() };
     cluster.apply_ok(
@@ -632,7 +632,7 @@ fn a_scheduler_hold_is_released_when_its_task_or_node_is_removed() {
     );
     cluster.apply_ok(cluster.admin_actor(), Command::Node(NodeCommand::Remove(node_b)));
     let held_tasks: Vec<_> =
-        cluster.state.resource_promises.iter().map(|((_, task), _)| *task).collect();
+        cluster.state.scheduler_holds.iter().map(|((_, task), _)| *task).collect();
     assert_eq!(held_tasks, [1]);
 }
 

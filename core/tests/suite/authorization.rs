@@ -8,7 +8,8 @@ use yard_core::command::*;
 use yard_core::lease::{LiftPromises, MarkLost};
 use yard_core::portal::PortalCommand;
 use yard_core::provision::{
-    BudgetKey, BudgetPeriod, BudgetScope, PhaseReason, ProvisionCommand, RunningJobs, ServiceKind,
+    BudgetKey, BudgetPeriod, BudgetScope, DrainPolicy, ProvisionCommand, RebootOrRemovalReason,
+    ServiceKind,
 };
 use yard_core::sharing::SharingCommand;
 
@@ -67,7 +68,7 @@ fn new_fixture() -> Fixture {
     };
     let mut actors = vec![
         (LEADER, Actor::Leader),
-        (TOKEN_BEARER, Actor::Bearer),
+        (TOKEN_BEARER, Actor::TokenBearer),
         (NODE_AGENT, Actor::Node(node)),
         (OTHER_NODE_AGENT, Actor::Node(other_node)),
     ];
@@ -237,12 +238,12 @@ fn provision_commands() -> Vec<Command> {
         ProvisionCommand::Order(Box::new(scratch_cluster.build_order(pool, 0, 1))),
         ProvisionCommand::Drain {
             machine,
-            reason: PhaseReason::Idle,
-            drain_policy: RunningJobs::Wait,
+            reason: RebootOrRemovalReason::Idle,
+            drain_policy: DrainPolicy::Wait,
         },
         ProvisionCommand::CancelDrain(machine),
-        ProvisionCommand::Delete { machine, reason: PhaseReason::Idle, force: true },
-        ProvisionCommand::Reboot(machine, PhaseReason::Unhealthy),
+        ProvisionCommand::Delete { machine, reason: RebootOrRemovalReason::Idle, force: true },
+        ProvisionCommand::Reboot(machine, RebootOrRemovalReason::Unhealthy),
         ProvisionCommand::RecordObservations(Vec::new()),
         ProvisionCommand::ConfirmDeleted(machine),
         ProvisionCommand::SetBudget(
@@ -274,7 +275,7 @@ fn allowed_node_actors(command: &NodeCommand) -> &'static [ActorKey] {
         | NodeCommand::SetNotice { .. }
         | NodeCommand::AgentReconnected(_) => &[NODE_AGENT, CLUSTER_ADMIN, CLUSTER_OPERATOR],
         NodeCommand::MarkSuspect { .. }
-        | NodeCommand::Lost(_)
+        | NodeCommand::MarkLost(_)
         | NodeCommand::MarkReachable { .. }
         | NodeCommand::LiftLeasePromises(_) => &[LEADER],
         NodeCommand::Drain { .. }
@@ -330,7 +331,7 @@ fn config_commands(fixture: &Fixture) -> Vec<Command> {
     let pool = fixture.cluster.pool;
     let queue = fixture.cluster.queue;
     let workspace = fixture.job_workspace;
-    let volume = MountId(0);
+    let volume = VolumeId(0);
     let name = "data".to_string();
     let definition = String::new();
     let commands = vec![
@@ -369,7 +370,7 @@ fn node_commands(fixture: &Fixture) -> Vec<Command> {
         NodeCommand::SetNotice { node, notice: None },
         NodeCommand::AgentReconnected(node),
         NodeCommand::MarkSuspect { node, lease },
-        NodeCommand::Lost(MarkLost { node, lease, membership }),
+        NodeCommand::MarkLost(MarkLost { node, lease, membership }),
         NodeCommand::MarkReachable { node, lease },
         NodeCommand::LiftLeasePromises(LiftPromises { node, lease }),
         NodeCommand::Drain { node, schedule },
@@ -425,7 +426,7 @@ fn all_commands(fixture: &Fixture) -> Vec<Command> {
         Command::Cluster(ClusterCommand::RaiseFeatureLevel(feature_level_raise(
             FEATURE_LEVEL_MAX.0 + 1,
         ))),
-        Command::Cluster(ClusterCommand::SetVoters { voters, next_voters: None }),
+        Command::Cluster(ClusterCommand::SetVoters { voters, new_voters: None }),
         Command::Cluster(ClusterCommand::CoordinatorLeft(MemberId(1))),
         Command::Cluster(ClusterCommand::RotateArbiters { persisted_set_number: 0 }),
         Command::Cluster(ClusterCommand::PromoteToVoter(MemberId(1))),

@@ -23,8 +23,8 @@ fn an_attempt_on_a_rebooted_node_is_billed_until_the_reboot() {
         Command::Node(NodeCommand::UpdateInventory { node, inventory }),
     );
     let rows = || cluster.state.usage.iter().map(|(_, row)| row);
-    let gpu_part_ms: u128 = rows().map(|row| row.gpu_part_ms.get()).sum();
-    let lost_gpu_part_ms: u128 = rows().map(|row| row.lost_gpu_part_ms.get()).sum();
+    let gpu_part_ms: u128 = rows().map(|row| row.gpu_part_ms.to_u128()).sum();
+    let lost_gpu_part_ms: u128 = rows().map(|row| row.lost_gpu_part_ms.to_u128()).sum();
     // One GPU, which is 10,000 parts, was allocated for 10,000 ms. All of that time was lost to the
     // reboot.
     assert_eq!((gpu_part_ms, lost_gpu_part_ms), (100_000_000, 100_000_000));

@@ -396,7 +396,7 @@ fn checkpoints_of_a_replaced_attempt_are_ignored() {
         [(CHECKPOINT_URI_BYTES_MAX + 1, 3), (CHECKPOINT_URI_BYTES_MAX, 4)]
     {
         let uri = "x".repeat(uri_len).into();
-        let report = CheckpointReport { number: 2, uri, step: 4, answers_stop: false };
+        let report = CheckpointReport { number: 2, uri, step: 4, is_for_planned_stop: false };
         gang.report(0, ReportKind::Checkpoint(report));
         assert_eq!(gang.last_checkpoint(), Some((2, expected_step)));
     }
@@ -443,7 +443,7 @@ fn checkpoint_policies_and_reports_require_the_recovery_feature_level() {
 }
 
 #[test]
-fn the_fallback_checkpoint_and_the_node_are_recorded_from_the_results_level() {
+fn recording_the_fallback_checkpoint_and_the_node_requires_the_results_feature_level() {
     let earlier_level = feature::IMAGES;
     for level in [earlier_level, feature::RESULTS] {
         let mut gang = RunningGang::in_cluster(

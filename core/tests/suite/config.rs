@@ -8,8 +8,8 @@ use yard_common::{Amounts, ErrorCode, ExitCause};
 use yard_core::command::*;
 use yard_core::feature;
 use yard_core::launch::{
-    DataSources, Gang, GangNode, compile, is_disjoint_from, pool_volumes, with_pool_volumes,
-    workspace_volume,
+    DataSources, Gang, GangNode, compile, is_disjoint_from_job_mounts, pool_volumes,
+    with_pool_volumes, workspace_volume,
 };
 use yard_core::limits;
 
@@ -103,12 +103,12 @@ fn commands_on_missing_objects_return_not_found() {
             QueueConfig { pools: vec![pool], ..QueueConfig::default() },
         ),
         ConfigCommand::RemoveQueue(queue),
-        ConfigCommand::SetQuota(QuotaScope::EachOwner(queue), None),
+        ConfigCommand::SetQuota(QuotaScope::EachOwnerInQueue(queue), None),
         ConfigCommand::SetQuota(QuotaScope::Owner(PrincipalId(404)), None),
         ConfigCommand::SetQuota(QuotaScope::Workspace(WorkspaceId(404)), None),
         ConfigCommand::SetClusterSetting("absent".into(), None),
-        ConfigCommand::SetVolume(MountId(404), String::new()),
-        ConfigCommand::RemoveVolume(MountId(404)),
+        ConfigCommand::SetVolume(VolumeId(404), String::new()),
+        ConfigCommand::RemoveVolume(VolumeId(404)),
         ConfigCommand::SetPoolSetup(pool, None),
     ] {
         let rejection = apply_refused_as_admin(&mut cluster, command.clone());
@@ -206,7 +206,7 @@ fn a_referenced_pool_cannot_be_removed() {
 fn a_queue_with_jobs_cannot_be_removed() {
     let mut cluster = TestCluster::new();
     let queue = add_queue(&mut cluster, "night");
-    for scope in [QuotaScope::Queue(queue), QuotaScope::EachOwner(queue)] {
+    for scope in [QuotaScope::Queue(queue), QuotaScope::EachOwnerInQueue(queue)] {
         apply_as_admin(&mut cluster, ConfigCommand::SetQuota(scope, Some(QuotaLimits::default())));
     }
     let default_queue = std::mem::replace(&mut cluster.queue, queue);
@@ -308,7 +308,7 @@ fn a_quota_applies_to_later_submissions() {
 fn settings_and_volume_definitions_have_a_size_limit() {
     let mut cluster = TestCluster::new();
     let workspace = cluster.workspace;
-    let too_long_text = "x".repeat(limits::DEFINITION_BYTES_MAX + 1);
+    let too_long_text = "x".repeat(limits::CONFIG_ENTRY_BYTES_MAX + 1);
     let set_motd =
         |value: &str| ConfigCommand::SetClusterSetting("motd".into(), Some(value.into()));
     assert_eq!(
@@ -445,7 +445,7 @@ const SSH_VOLUME: &str =
     r#"{"kind":"ssh","source":"a@b:/c","options":{"host_key":"x y"},"secret":"key"}"#;
 
 /// Adds an SSH volume to a workspace, and returns its id. The volume uses the secret `key`.
-fn add_ssh_volume(cluster: &mut TestCluster, workspace: WorkspaceId) -> MountId {
+fn add_ssh_volume(cluster: &mut TestCluster, workspace: WorkspaceId) -> VolumeId {
     let name = "files".to_string();
     let definition = SSH_VOLUME.to_string();
     let add_volume = ConfigCommand::AddVolume { workspace, name, definition };
@@ -545,7 +545,7 @@ fn a_pool_volume_has_the_same_capability_name_in_all_workspaces() {
     let volumes = || pool_volumes(&cluster.state, pool, default_workspace);
     let (_, pool_volume) = &volumes()[0];
     let is_mounted_despite_job_mount =
-        |path: &str| is_disjoint_from(pool_volume, [path].into_iter());
+        |path: &str| is_disjoint_from_job_mounts(pool_volume, [path].into_iter());
     for (path, is_mounted) in
         [("/a", false), ("/a/b/", false), ("/a/b/c", false), ("/a/bc", true), ("a/b", true)]
     {

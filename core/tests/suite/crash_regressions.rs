@@ -103,7 +103,7 @@ fn a_node_cannot_start_or_finish_tasks_that_were_recalled_from_it() {
 fn a_placement_that_would_overflow_the_disk_total_is_refused() {
     let mut cluster = TestCluster::new();
     // Checking the whole state after each command is too slow with this many nodes.
-    cluster.should_audit = false;
+    cluster.should_check_invariants = false;
     let names = (0..1_200).map(|index| format!("n{index}"));
     let nodes: Vec<_> = names.map(|name| cluster.join_node(&name, 1, &[])).collect();
     for node in &nodes {

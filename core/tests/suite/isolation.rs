@@ -9,10 +9,10 @@ use yard_core::command::*;
 use yard_core::feature;
 use yard_core::job::{CompiledJob, IsolationClass, IsolationPolicy};
 use yard_core::lease::{DetectorVerdict, FailureDetector};
-use yard_core::lease::{LeaseVote, LossWait, Promise};
+use yard_core::lease::{LeaseVote, Promise, RescheduleBlocker};
 use yard_core::limits::{FENCE_MS_MAX, FENCE_MS_MIN, TOLERANT_ISOLATION_GRACE_MS};
 use yard_core::notice::{NoticeKind, NoticeReport};
-use yard_core::provision::{Capacity, Observation, ProvisioningSettings};
+use yard_core::provision::{CapacityType, Observation, ProvisioningSettings};
 
 const FENCED: IsolationPolicy = IsolationPolicy { class: IsolationClass::Fenced, lease_ms: None };
 const STRICT: IsolationPolicy = IsolationPolicy { class: IsolationClass::Strict, lease_ms: None };
@@ -35,7 +35,7 @@ impl Fleet {
         let voters = [1, 2, 3].map(MemberId).into();
         cluster.apply_ok(
             Actor::Leader,
-            Command::Cluster(ClusterCommand::SetVoters { voters, next_voters: None }),
+            Command::Cluster(ClusterCommand::SetVoters { voters, new_voters: None }),
         );
         let mut fleet =
             Fleet { cluster, detector: FailureDetector::default(), unreachable_nodes: [].into() };
@@ -50,7 +50,7 @@ impl Fleet {
             let node =
                 self.cluster.join_node(&format!("n{}", self.cluster.state.nodes.len()), 4, &[]);
             // The `details` of `GANG` hold the port on which the agent accepts its peers.
-            let capabilities = [(capability::FENCING, ""), (capability::GANG, "7101")];
+            let capabilities = [(capability::FENCING, ""), (capability::GANG_CONNECTIONS, "7101")];
             let to_capability = |(name, details): (&str, &str)| Capability {
                 name: name.into(),
                 details: details.into(),
@@ -72,7 +72,7 @@ impl Fleet {
     fn add_spot_machines(&mut self, count: u64) -> Vec<MachineId> {
         let provider = self.cluster.add_provider("cloud");
         let settings = ProvisioningSettings {
-            capacity_type: Capacity::Spot,
+            capacity_type: CapacityType::Spot,
             ..machines::default_provisioning_settings(provider)
         };
         let pool = self.cluster.add_managed_pool("spot", settings);
@@ -125,7 +125,7 @@ impl Fleet {
                 let terms = state
                     .arbiter_terms(id, arbiter_requests.get(&id).cloned().unwrap_or_default())
                     .unwrap();
-                self.detector.on_terms_ack(id, terms.acknowledgment(&terms));
+                self.detector.on_arbiter_terms_ack(id, terms.acknowledgment(&terms));
             }
         }
     }
@@ -161,8 +161,8 @@ impl Fleet {
     }
 
     /// The reason why a node's loss is not final yet, as users see it.
-    fn loss_wait(&self, node: u32) -> Option<LossWait> {
-        self.cluster.state.loss_wait(NodeId(node))
+    fn loss_wait(&self, node: u32) -> Option<RescheduleBlocker> {
+        self.cluster.state.reschedule_blocker(NodeId(node))
     }
 
     fn set_pool_settings(&mut self, settings: PoolConfig) {
@@ -180,7 +180,7 @@ fn half_of_a_fleet_is_marked_lost_once_the_other_half_has_promised() {
     fleet.run_for(500);
     assert_eq!(
         (fleet.lost_nodes(), fleet.loss_wait(0)),
-        (vec![], Some(LossWait::Lease { lease_ms: 3_000 }))
+        (vec![], Some(RescheduleBlocker::Lease { lease_ms: 3_000 }))
     );
     fleet.run_for(500);
     assert_eq!(fleet.lost_nodes(), [0, 1]);
@@ -199,7 +199,7 @@ fn losing_most_of_a_fleet_needs_confirmation_even_if_new_nodes_join() {
     fleet.run_for(120_000);
     assert_eq!(
         (fleet.lost_nodes(), fleet.loss_wait(2)),
-        (vec![], Some(LossWait::PowerOffConfirmation))
+        (vec![], Some(RescheduleBlocker::PowerOffConfirmation))
     );
     let old_lease = fleet.cluster.state.nodes[NodeId(2)].lease;
     fleet
@@ -252,7 +252,7 @@ fn the_eviction_limit_applies_until_the_fence_time_has_passed() {
     fleet.set_pool_settings(PoolConfig { fence_ms: Some(20_000), ..PoolConfig::default() });
     fleet.partition_with_jobs(&[0, 1, 2, 3, 4], FENCED);
     fleet.run_for(15_000);
-    let rate_limited = LossWait::EvictionLimit { interval_ms: 10_000 };
+    let rate_limited = RescheduleBlocker::EvictionLimit { interval_ms: 10_000 };
     assert_eq!((fleet.lost_nodes(), fleet.loss_wait(4)), (vec![0, 1], Some(rate_limited)));
     fleet.run_for(6_000);
     assert_eq!(fleet.lost_nodes(), [0, 1, 2, 3, 4]);
@@ -276,14 +276,14 @@ fn a_longer_job_lease_is_sent_to_the_node_and_delays_its_loss() {
     fleet.partition_with_jobs(&[0], IsolationPolicy { lease_ms: Some(30_000), ..STRICT });
     let desired_set = fleet.cluster.state.desired_set(NodeId(0)).unwrap();
     assert_eq!(
-        desired_set.assignments[0].lease_extra_ms,
+        desired_set.assignments[0].lease_excess_ms,
         Some(27_000),
         "the job's lease of 30 s minus the node's lease of 3 s"
     );
     fleet.run_for(29_000);
     assert_eq!(
         (fleet.lost_nodes(), fleet.loss_wait(0)),
-        (vec![], Some(LossWait::Lease { lease_ms: 30_000 }))
+        (vec![], Some(RescheduleBlocker::Lease { lease_ms: 30_000 }))
     );
     fleet.run_for(1_500);
     assert_eq!(fleet.lost_nodes(), [0]);
@@ -299,7 +299,7 @@ fn the_tolerance_period_restarts_at_each_loss() {
     let cluster = &mut fleet.cluster;
     let node = NodeId(0);
     cluster.mark_lost(node);
-    assert_eq!(cluster.state.loss_wait(node), Some(LossWait::NodeReturn));
+    assert_eq!(cluster.state.reschedule_blocker(node), Some(RescheduleBlocker::NodeReturn));
     cluster.mark_reachable(node);
     cluster.advance_time(TOLERANT_ISOLATION_GRACE_MS - 1_000);
     cluster.mark_lost(node);
@@ -428,7 +428,7 @@ fn a_failed_node_needs_no_confirmation_once_the_reclaimed_majority_is_deleted() 
     fleet.run_for(5_000);
     assert_eq!(
         (fleet.lost_nodes(), fleet.loss_wait(0)),
-        (vec![], Some(LossWait::PowerOffConfirmation))
+        (vec![], Some(RescheduleBlocker::PowerOffConfirmation))
     );
     for machine_id in machine_ids {
         fleet.cluster.report_observation(machine_id, |machine| Observation::Stopped {

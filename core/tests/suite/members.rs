@@ -26,7 +26,10 @@ fn commit_membership(cluster: &mut TestCluster, voters: &[u64], next_voters: Opt
     let next_voters = next_voters.map(member_ids);
     cluster.apply_ok(
         Actor::Leader,
-        Command::Cluster(ClusterCommand::SetVoters { voters: member_ids(voters), next_voters }),
+        Command::Cluster(ClusterCommand::SetVoters {
+            voters: member_ids(voters),
+            new_voters: next_voters,
+        }),
     );
 }
 
@@ -73,7 +76,7 @@ fn join_command_at_level(
 fn join_new_member(cluster: &mut TestCluster, seed: u128) -> MemberId {
     let token = add_join_token(cluster, seed);
     let address = format!("m{seed}:7100");
-    match cluster.apply_ok(Actor::Bearer, join_command(token, [seed as u8; 32], &address)) {
+    match cluster.apply_ok(Actor::TokenBearer, join_command(token, [seed as u8; 32], &address)) {
         Reply::CoordinatorJoined(id) => id,
         other => panic!("{other:?}"),
     }
@@ -117,19 +120,20 @@ fn a_state_without_a_member_counter_does_not_reuse_the_id_of_a_voter() {
 fn a_join_can_be_retried_with_the_same_key_until_the_token_expires() {
     let mut cluster = cluster_with_one_voter();
     let token = add_join_token(&mut cluster, 1);
-    let first_reply = cluster.apply_ok(Actor::Bearer, join_command(token, KEY_SHA256, "b:7100"));
+    let first_reply =
+        cluster.apply_ok(Actor::TokenBearer, join_command(token, KEY_SHA256, "b:7100"));
     assert_eq!(
-        cluster.apply_ok(Actor::Bearer, join_command(token, KEY_SHA256, "b:7100")),
+        cluster.apply_ok(Actor::TokenBearer, join_command(token, KEY_SHA256, "b:7100")),
         first_reply
     );
     assert_eq!(cluster.state.members.len(), 1);
     // A different machine tries the same token.
     let rejection =
-        cluster.apply_refused(Actor::Bearer, join_command(token, OTHER_KEY_SHA256, "c:7100"));
+        cluster.apply_refused(Actor::TokenBearer, join_command(token, OTHER_KEY_SHA256, "c:7100"));
     assert_eq!(rejection, Rejection::BadToken);
     cluster.advance_time(TOKEN_LIFETIME_MS);
     assert_eq!(
-        cluster.apply_refused(Actor::Bearer, join_command(token, KEY_SHA256, "b:7100")),
+        cluster.apply_refused(Actor::TokenBearer, join_command(token, KEY_SHA256, "b:7100")),
         Rejection::BadToken
     );
     assert_eq!(cluster.state.members.len(), 1, "the coordinator remains a member");
@@ -139,13 +143,13 @@ fn a_join_can_be_retried_with_the_same_key_until_the_token_expires() {
 fn a_leaving_member_cannot_rejoin_with_its_token() {
     let mut cluster = cluster_with_one_voter();
     let token = add_join_token(&mut cluster, 1);
-    cluster.apply_ok(Actor::Bearer, join_command(token, KEY_SHA256, "b:7100"));
+    cluster.apply_ok(Actor::TokenBearer, join_command(token, KEY_SHA256, "b:7100"));
     cluster.apply_ok(
         cluster.admin_actor(),
         cluster_command(ClusterCommand::RemoveCoordinator(MemberId(2))),
     );
     assert_eq!(
-        cluster.apply_refused(Actor::Bearer, join_command(token, KEY_SHA256, "b:7100")),
+        cluster.apply_refused(Actor::TokenBearer, join_command(token, KEY_SHA256, "b:7100")),
         Rejection::BadToken
     );
 }
@@ -167,11 +171,11 @@ fn an_invalid_join_does_not_consume_the_token() {
     join_new_member(&mut cluster, 1);
     let valid_token = add_join_token(&mut cluster, 7);
     let address_taken_rejection =
-        cluster.apply_refused(Actor::Bearer, join_command(valid_token, KEY_SHA256, "m1:7100"));
+        cluster.apply_refused(Actor::TokenBearer, join_command(valid_token, KEY_SHA256, "m1:7100"));
     assert_eq!(address_taken_rejection.code(), ErrorCode::InvalidArgument);
     for address in ["", &"x".repeat(254)] {
-        let rejection =
-            cluster.apply_refused(Actor::Bearer, join_command(valid_token, KEY_SHA256, address));
+        let rejection = cluster
+            .apply_refused(Actor::TokenBearer, join_command(valid_token, KEY_SHA256, address));
         assert_eq!(rejection.code(), ErrorCode::InvalidArgument);
     }
     let wrong_secret_join = AccessCommand::JoinMember {
@@ -183,7 +187,7 @@ fn an_invalid_join_does_not_consume_the_token() {
     };
     // A caller without a valid token does not learn which addresses are taken.
     assert_eq!(
-        cluster.apply_refused(Actor::Bearer, Command::Access(wrong_secret_join)),
+        cluster.apply_refused(Actor::TokenBearer, Command::Access(wrong_secret_join)),
         Rejection::BadToken
     );
     let login_token = TokenId::from_u128(8);
@@ -196,10 +200,10 @@ fn an_invalid_join_does_not_consume_the_token() {
     };
     cluster.apply_ok(cluster.admin_actor(), Command::Access(add_login_token));
     assert_eq!(
-        cluster.apply_refused(Actor::Bearer, join_command(login_token, KEY_SHA256, "b:7100")),
+        cluster.apply_refused(Actor::TokenBearer, join_command(login_token, KEY_SHA256, "b:7100")),
         Rejection::BadToken
     );
-    cluster.apply_ok(Actor::Bearer, join_command(valid_token, KEY_SHA256, "b:7100"));
+    cluster.apply_ok(Actor::TokenBearer, join_command(valid_token, KEY_SHA256, "b:7100"));
 }
 
 #[test]
@@ -209,8 +213,8 @@ fn the_number_of_members_is_limited() {
         join_new_member(&mut cluster, seed);
     }
     let extra_token = add_join_token(&mut cluster, 999);
-    let rejection =
-        cluster.apply_refused(Actor::Bearer, join_command(extra_token, KEY_SHA256, "late:7100"));
+    let rejection = cluster
+        .apply_refused(Actor::TokenBearer, join_command(extra_token, KEY_SHA256, "late:7100"));
     assert_eq!(rejection.code(), ErrorCode::LimitReached);
 }
 
@@ -291,7 +295,7 @@ fn members_are_promoted_and_removed_on_request_but_the_last_voter_stays() {
 fn all_current_and_future_members_must_support_a_raised_feature_level() {
     let mut cluster = TestCluster::at_level(feature::INITIAL);
     let voters = member_ids(&[1, 2]);
-    let set_voters = ClusterCommand::SetVoters { voters: voters.clone(), next_voters: None };
+    let set_voters = ClusterCommand::SetVoters { voters: voters.clone(), new_voters: None };
     cluster.apply_ok(Actor::Leader, Command::Cluster(set_voters));
     let third_member = join_new_member(&mut cluster, 1);
     let raise_command = |supported_by: &BTreeSet<MemberId>| {
@@ -304,12 +308,15 @@ fn all_current_and_future_members_must_support_a_raised_feature_level() {
     assert!(rejection.to_string().starts_with("coordinator 3 is not confirmed"), "{rejection}");
     let all_members = voters.iter().copied().chain([third_member]).collect();
     cluster.apply_ok(Actor::Leader, raise_command(&all_members));
-    assert_eq!((cluster.state.feature_level.0, &*cluster.state.level_version), (1, "0.1.0"));
+    assert_eq!(
+        (cluster.state.feature_level.0, &*cluster.state.feature_level_version),
+        (1, "0.1.0")
+    );
 
     let token = add_join_token(&mut cluster, 9);
     let old_level = 0;
     let old_join = join_command_at_level(token, KEY_SHA256, "d:7100", old_level);
-    let rejection = cluster.apply_refused(Actor::Bearer, old_join);
+    let rejection = cluster.apply_refused(Actor::TokenBearer, old_join);
     assert_eq!(
         rejection,
         Rejection::invalid("level_max", Detail::from_key("0; the cluster is at 1"))
@@ -317,7 +324,7 @@ fn all_current_and_future_members_must_support_a_raised_feature_level() {
     // The rejection did not consume the token.
     let current_level = 1;
     let current_join = join_command_at_level(token, KEY_SHA256, "d:7100", current_level);
-    cluster.apply_ok(Actor::Bearer, current_join);
+    cluster.apply_ok(Actor::TokenBearer, current_join);
 }
 
 #[test]
@@ -326,7 +333,7 @@ fn a_leaving_member_does_not_block_a_feature_level() {
     let voters = [MemberId(1), MemberId(2)].into();
     cluster.apply_ok(
         Actor::Leader,
-        Command::Cluster(ClusterCommand::SetVoters { voters, next_voters: None }),
+        Command::Cluster(ClusterCommand::SetVoters { voters, new_voters: None }),
     );
     cluster.apply_ok(
         cluster.admin_actor(),

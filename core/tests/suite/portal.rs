@@ -1,7 +1,7 @@
 //! Single sign-on, session tokens and the outbox of notifications.
 //!
 //! A *subject* identifies an account at an identity provider, and has the form `ISSUER ID`, such as
-//! `i 1`. Tests in which the issuer does not matter give only the id. `Actor::Bearer` is a caller
+//! `i 1`. Tests in which the issuer does not matter give only the id. `Actor::TokenBearer` is a caller
 //! that has only a token.
 
 use crate::support::{TestCluster, feature_level_raise, single_task_job};
@@ -208,7 +208,7 @@ fn the_portal_acts_as_an_existing_user_only_after_an_admin_has_linked_them() {
 }
 
 #[test]
-fn sign_ins_match_by_name_only_before_links_by_subject_exist() {
+fn sign_ins_match_users_by_name_only_at_old_feature_levels() {
     // The last level before `BUDGETS`, which introduced links by subject.
     let mut cluster = TestCluster::at_level(feature::TASK_DEADLINES);
     let Reply::Created(Object::Service(portal_id)) =
@@ -304,7 +304,7 @@ fn a_link_token_works_once_unless_it_expires_or_is_withdrawn() {
     cluster.apply_ok(cluster.admin_actor(), add_link_token_command(3, user));
     cluster.apply_ok(user_actor, add_session_token_command(4, user));
     // Link tokens and session tokens are not interchangeable.
-    cluster.apply_refused(Actor::Bearer, redeem_token_command(3));
+    cluster.apply_refused(Actor::TokenBearer, redeem_token_command(3));
     cluster.apply_refused(portal, link_sign_in_command("i 1", 4, SECRET_SHA256));
     cluster.apply_refused(portal, link_sign_in_command("i 1", 3, WRONG_SECRET_SHA256));
     assert_eq!(
@@ -329,12 +329,12 @@ fn session_tokens_are_created_only_by_their_user_and_are_limited_and_revocable()
     }
     cluster.apply_refused(user_actor, add_session_token_command(17, user));
     assert_eq!(
-        cluster.apply_ok(Actor::Bearer, redeem_token_command(1)),
+        cluster.apply_ok(Actor::TokenBearer, redeem_token_command(1)),
         Reply::SessionRedeemed { user, lifetime_ms: TOKEN_LIFETIME_MS }
     );
-    cluster.apply_refused(Actor::Bearer, redeem_token_command(1));
+    cluster.apply_refused(Actor::TokenBearer, redeem_token_command(1));
     cluster.apply_ok(cluster.admin_actor(), Command::Access(AccessCommand::RevokeUser(user)));
-    cluster.apply_refused(Actor::Bearer, redeem_token_command(2));
+    cluster.apply_refused(Actor::TokenBearer, redeem_token_command(2));
     assert_eq!(
         [
             add_session_token_command(1, user),

@@ -10,7 +10,7 @@ use crate::support::{self, *};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use yard_common::cause::{LostReason, PrepareStep};
-use yard_common::gpu::{DeviceSet, GpuCount, GpuDevice, GpuGrant, GpuRequest};
+use yard_common::gpu::{DeviceSet, GpuDevice, GpuGrant, GpuQuantity, GpuRequest};
 use yard_common::id::*;
 use yard_common::limits::{NODE_CAPACITY_BYTES_MAX, NODE_CPU_MILLI_MAX};
 use yard_common::{Bytes, ExitCause};
@@ -130,7 +130,7 @@ impl Scenario {
             }
             Command::Node(
                 NodeCommand::MarkSuspect { .. }
-                | NodeCommand::Lost(_)
+                | NodeCommand::MarkLost(_)
                 | NodeCommand::MarkReachable { .. }
                 | NodeCommand::LiftLeasePromises(_),
             )
@@ -172,7 +172,7 @@ impl Scenario {
         let _ = self.cluster.apply(self.cluster.admin_actor(), Some(request_id), submit);
     }
 
-    /// A scheduler plan with one placement and one hold (`ResourcePromise`), and sometimes a stop
+    /// A scheduler plan with one placement and one hold (`SchedulerHold`), and sometimes a stop
     /// or added nodes.
     fn plan_command(&self, seeds: [u8; 5]) -> Command {
         let [job_seed, node_seed, task_seed, gpu_seed, variant_seed] = seeds;
@@ -188,10 +188,10 @@ impl Scenario {
         let gpu_position = usize::from(gpu_seed);
         let gpus = match job_record.map(|job| job.compiled.shape.groups[0].gpus.count) {
             _ if variant_seed.is_multiple_of(16) => {
-                GpuGrant { devices: DeviceSet::one(gpu_position / 2), parts: u16::MAX }
+                GpuGrant { devices: DeviceSet::single(gpu_position / 2), parts: u16::MAX }
             }
-            Some(GpuCount::Whole(_)) => whole_gpus([gpu_position % 3]),
-            Some(GpuCount::Part(parts)) => GpuGrant::part(gpu_position % 3, parts),
+            Some(GpuQuantity::Whole(_)) => whole_gpus([gpu_position % 3]),
+            Some(GpuQuantity::Part(parts)) => GpuGrant::fraction(gpu_position % 3, parts),
             _ if variant_seed % 16 < 3 => whole_gpus([0, 1, 2]),
             _ => GpuGrant::NONE,
         };
@@ -214,7 +214,7 @@ impl Scenario {
             allocation: self.pick_allocation(variant_seed),
             cause: ExitCause::Preempted,
         });
-        let hold = ResourcePromise {
+        let hold = SchedulerHold {
             job,
             task: task_range.first,
             nodes: node_ids,
@@ -228,7 +228,7 @@ impl Scenario {
             node_additions: gpu_seed.is_multiple_of(3).then(|| vec![node_addition]),
             placements: vec![Placement { job, tasks, assignments }],
             stops: attempt_stop.into_iter().collect(),
-            promises: vec![hold],
+            holds: vec![hold],
             policy_decisions: None,
         })
     }
@@ -285,7 +285,9 @@ impl Scenario {
             }
             9 | 10 => ReportKind::Recalled(reported_tasks),
             11 => ReportKind::Recalled(
-                allocation_record.chain.slice(first_position, allocation_record.chain_len),
+                allocation_record
+                    .chain
+                    .slice(first_position, allocation_record.unrecalled_chain_len),
             ),
             12 | 13 => ReportKind::Reaped,
             14 => ReportKind::Stalled { inactive_for_ms: ordinary_or_extreme(detail_seed) },
@@ -356,7 +358,7 @@ impl Scenario {
             16 => NodeCommand::SetNotice { node, notice: Some(notice) },
             17 => NodeCommand::SetNotice { node, notice: None },
             0 => NodeCommand::MarkSuspect { node, lease },
-            1 | 2 => NodeCommand::Lost(MarkLost { node, lease, membership }),
+            1 | 2 => NodeCommand::MarkLost(MarkLost { node, lease, membership }),
             3..=5 => NodeCommand::MarkReachable { node, lease },
             6 => NodeCommand::LiftLeasePromises(LiftPromises { node, lease }),
             7 => NodeCommand::Drain { node, schedule },
@@ -461,7 +463,7 @@ fn compiled_job_from(kind_seed: u8, size_seed: u8) -> CompiledJob {
     compiled.sizing = (kind_seed % 8 < 3 && size_seed > 128).then(|| {
         let group_index = size_seed % 16 / 14;
         let spares = u32::from(size_seed % 3);
-        yard_core::job::Sizing {
+        yard_core::job::GangSizing {
             group_index,
             spare_count: spares,
             regrow_after_ms: ordinary_or_extreme(size_seed / 2),
@@ -472,7 +474,7 @@ fn compiled_job_from(kind_seed: u8, size_seed: u8) -> CompiledJob {
         group.disk = Bytes(u64::from(size_seed) * GIB / 2);
     }
     if kind_seed % 16 == 3 {
-        group.gpus = GpuRequest { count: GpuCount::Part(5_000), ..GpuRequest::NONE };
+        group.gpus = GpuRequest { count: GpuQuantity::Part(5_000), ..GpuRequest::NONE };
     }
     compiled.shape.is_exclusive = kind_seed % 8 < 2 && size_seed.is_multiple_of(5);
     // The retry budgets for failures of the job itself, and of the infrastructure.

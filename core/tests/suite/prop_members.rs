@@ -63,7 +63,7 @@ impl RaftModel {
     fn new() -> RaftModel {
         let mut cluster = TestCluster::new();
         let voters = BTreeSet::from([MemberId(1)]);
-        let set_voters = ClusterCommand::SetVoters { voters: voters.clone(), next_voters: None };
+        let set_voters = ClusterCommand::SetVoters { voters: voters.clone(), new_voters: None };
         cluster.apply_ok(Actor::Leader, Command::Cluster(set_voters));
         RaftModel {
             cluster,
@@ -118,7 +118,7 @@ impl RaftModel {
     fn commit_membership(&mut self) {
         let voters = self.voters.clone();
         let next_voters = self.next_voters.clone();
-        let set_voters = ClusterCommand::SetVoters { voters, next_voters };
+        let set_voters = ClusterCommand::SetVoters { voters, new_voters: next_voters };
         self.cluster.apply_ok(Actor::Leader, Command::Cluster(set_voters));
     }
 
@@ -233,7 +233,7 @@ impl RaftModel {
                 };
                 let highest_id_before = self.cluster.state.last_member_id;
                 let reply =
-                    self.cluster.apply(Actor::Bearer, request_id, Command::Access(join)).reply;
+                    self.cluster.apply(Actor::TokenBearer, request_id, Command::Access(join)).reply;
                 if let Ok(reply) = reply {
                     assert_eq!(
                         reply,
@@ -253,7 +253,7 @@ impl RaftModel {
                 // Like the API, refuse the removal if the remaining voters would have no quorum.
                 let id = self.pick_member(selector);
                 let view = self.membership_view();
-                let remaining_voters = view.voters_without(id, &self.cluster.state.members);
+                let remaining_voters = view.staying_voters_except(id, &self.cluster.state.members);
                 if !view.voters.contains(&id) || view.has_quorum(&remaining_voters) {
                     let remove = Command::Cluster(ClusterCommand::RemoveCoordinator(id));
                     let _ = self.cluster.apply(self.cluster.admin_actor(), request_id, remove);

@@ -127,10 +127,10 @@ fn any_pool_config() -> impl Strategy<Value = PoolConfig> {
     })
 }
 
-fn any_setup() -> impl Strategy<Value = Setup> {
+fn any_setup() -> impl Strategy<Value = PoolSetupScript> {
     let script = prop_oneof![Just(""), Just("true")];
     let variables = prop_oneof![Just(vec![]), Just(vec![("A".to_string(), String::new()); 2])];
-    (script, variables, 999..1_002u64).prop_map(|(script, variables, timeout_ms)| Setup {
+    (script, variables, 999..1_002u64).prop_map(|(script, variables, timeout_ms)| PoolSetupScript {
         script: script.into(),
         variables,
         timeout_ms,
@@ -142,7 +142,7 @@ fn any_quota() -> impl Strategy<Value = (QuotaScope, Option<QuotaLimits>)> {
         0 => QuotaScope::Queue(QueueId(id)),
         1 => QuotaScope::Workspace(WorkspaceId(id)),
         2 => QuotaScope::Owner(PrincipalId(id)),
-        _ => QuotaScope::EachOwner(QueueId(id)),
+        _ => QuotaScope::EachOwnerInQueue(QueueId(id)),
     });
     let limits =
         option::of(0..3u64).prop_map(|jobs| QuotaLimits { jobs, ..QuotaLimits::default() });
@@ -151,7 +151,7 @@ fn any_quota() -> impl Strategy<Value = (QuotaScope, Option<QuotaLimits>)> {
 
 fn any_config_command() -> impl Strategy<Value = Command> {
     let workspace = || any_id().prop_map(WorkspaceId);
-    let volume_id = || any_id().prop_map(MountId);
+    let volume_id = || any_id().prop_map(VolumeId);
     let pool = || any_id().prop_map(PoolId);
     let queue = || any_id().prop_map(QueueId);
     let ssh_volume = r#"{"kind":"ssh","source":"a@b:/c","secret":"a"}"#;
@@ -200,8 +200,9 @@ fn any_cluster_command() -> impl Strategy<Value = Command> {
                 ..feature_level_raise(level)
             })
         }),
-        (members(), option::of(members()))
-            .prop_map(|(voters, next_voters)| ClusterCommand::SetVoters { voters, next_voters }),
+        (members(), option::of(members())).prop_map(|(voters, next_voters)| {
+            ClusterCommand::SetVoters { voters, new_voters: next_voters }
+        }),
         (0..12u64).prop_map(|id| ClusterCommand::CoordinatorLeft(MemberId(id))),
         (0..2u64).prop_map(|persisted_set_number| {
             ClusterCommand::RotateArbiters { persisted_set_number }
@@ -274,7 +275,7 @@ fn any_command() -> impl Strategy<Value = Command> {
 fn any_actor() -> impl Strategy<Value = Option<Actor>> {
     let random_actor = prop_oneof![
         Just(Actor::Leader),
-        Just(Actor::Bearer),
+        Just(Actor::TokenBearer),
         any_id().prop_map(|id| Actor::User(PrincipalId(id))),
         any_id().prop_map(|id| Actor::Node(NodeId(id))),
     ];
@@ -290,15 +291,15 @@ fn authorized_actor(command: &Command) -> Actor {
         ) => admin,
         Command::Cluster(_) => Actor::Leader,
         Command::Access(AccessCommand::RedeemLogin { .. } | AccessCommand::JoinMember { .. }) => {
-            Actor::Bearer
+            Actor::TokenBearer
         }
-        Command::Node(NodeCommand::Join { .. }) => Actor::Bearer,
+        Command::Node(NodeCommand::Join { .. }) => Actor::TokenBearer,
         _ => admin,
     }
 }
 
 /// The encoded state, without its log position, clock and hashes.
-fn encoded_tables(state: &State) -> Vec<u8> {
+fn encoded_contents(state: &State) -> Vec<u8> {
     let empty_state = State::default();
     let mut state = state.clone();
     state.applied_index = empty_state.applied_index;
@@ -312,7 +313,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
     #[test]
-    fn a_refused_command_changes_nothing(
+    fn a_rejected_command_changes_nothing(
         steps in vec((any_actor(), any_command(), any::<bool>(), 0..2_000u64), 1..60),
         // If present, this list has one entry per step. A step whose entry has seeds applies the
         // provisioning command that they generate, instead of its own command.
@@ -325,7 +326,7 @@ proptest! {
         for (index, (actor, command, has_request_id, delay_ms)) in steps.into_iter().enumerate() {
             // Fire due timers first, since they would also fire with a rejected command.
             cluster.advance_time(delay_ms);
-            let contents_before = encoded_tables(&cluster.state);
+            let contents_before = encoded_contents(&cluster.state);
             let step_seeds = provisioning_seeds.as_ref().and_then(|seeds| seeds[index]);
             let (default_actor, command) = match step_seeds {
                 Some(seeds) => random_provisioning::provisioning_command(&cluster, seeds),
@@ -335,7 +336,7 @@ proptest! {
             let request_id = has_request_id.then(|| cluster.next_request_id());
             let result = cluster.apply(actor, request_id, command.clone());
             if let Err(rejection) = result.reply {
-                let is_unchanged = encoded_tables(&cluster.state) == contents_before;
+                let is_unchanged = encoded_contents(&cluster.state) == contents_before;
                 prop_assert!(is_unchanged, "{:?} by {:?}: {}", command, actor, rejection);
                 prop_assert!(result.events.is_empty(), "{:?}: {:?}", command, result.events);
             }

@@ -28,7 +28,7 @@ enum Operation {
     ChangeNode { node_seed: u8, variant_seed: u8 },
     Provision([u8; 4]),
     Wait { seconds: u16 },
-    Restore { backup_age_s: u16 },
+    RestoreBackup { backup_age_s: u16 },
 }
 
 fn any_operation() -> impl Strategy<Value = Operation> {
@@ -50,7 +50,7 @@ fn any_operation() -> impl Strategy<Value = Operation> {
         }),
         5 => any::<[u8; 4]>().prop_map(Operation::Provision),
         3 => (0..2_000u16).prop_map(|seconds| Operation::Wait { seconds }),
-        1 => (0..2_000u16).prop_map(|backup_age_s| Operation::Restore { backup_age_s }),
+        1 => (0..2_000u16).prop_map(|backup_age_s| Operation::RestoreBackup { backup_age_s }),
     ]
 }
 
@@ -58,7 +58,7 @@ fn pick<T: Copy>(choices: &[T], seed: u8) -> Option<T> {
     choices.get(usize::from(seed) % choices.len().max(1)).copied()
 }
 
-fn compiled_job_from(seed: u8) -> CompiledJob {
+fn job_from_seed(seed: u8) -> CompiledJob {
     let mut compiled = match seed % 6 {
         0 => single_task_job(),
         1 => gang_of(2, 2),
@@ -73,7 +73,7 @@ fn compiled_job_from(seed: u8) -> CompiledJob {
         }
     };
     if seed % 6 == 4 && seed > 100 {
-        compiled.sizing = Some(yard_core::job::Sizing {
+        compiled.sizing = Some(yard_core::job::GangSizing {
             spare_count: u32::from(seed / 6 % 3),
             ..Default::default()
         });
@@ -146,7 +146,7 @@ impl Scenario {
                 self.apply_and_check_rejection(actor, command);
             }
             Operation::Wait { seconds } => self.cluster.advance_time(u64::from(seconds) * 1_000),
-            Operation::Restore { backup_age_s } => {
+            Operation::RestoreBackup { backup_age_s } => {
                 let incarnation = Incarnation(self.cluster.state.incarnation.0 + 1);
                 let restore_command = ClusterCommand::Restored {
                     incarnation,
@@ -160,7 +160,7 @@ impl Scenario {
     }
 
     fn submit_job(&mut self, kind_seed: u8, dependency_seed: u8) {
-        let mut compiled = compiled_job_from(kind_seed);
+        let mut compiled = job_from_seed(kind_seed);
         let has_same_task_range = |job: &JobId| {
             self.cluster
                 .state
@@ -258,13 +258,14 @@ impl Scenario {
                 self.cluster.report_started(node, allocation, ONE_TASK)
             }
             4 if is_single_node
-                && allocation_record.startable_task_count < allocation_record.chain_len =>
+                && allocation_record.startable_task_count
+                    < allocation_record.unrecalled_chain_len =>
             {
                 let recalled_tasks = allocation_record.chain.slice(
                     allocation_record
                         .startable_task_count
                         .max(allocation_record.started_task_count),
-                    allocation_record.chain_len,
+                    allocation_record.unrecalled_chain_len,
                 );
                 self.cluster.report(node, allocation, ReportKind::Recalled(recalled_tasks));
             }
@@ -334,7 +335,7 @@ impl Scenario {
             15 => NodeCommand::SetNotice { node, notice: Some(notice) },
             16 => NodeCommand::SetNotice { node, notice: None },
             0 => NodeCommand::MarkSuspect { node, lease },
-            1 | 2 => NodeCommand::Lost(yard_core::lease::MarkLost { node, lease, membership }),
+            1 | 2 => NodeCommand::MarkLost(yard_core::lease::MarkLost { node, lease, membership }),
             3 | 4 => NodeCommand::MarkReachable { node, lease },
             5 => NodeCommand::LiftLeasePromises(yard_core::lease::LiftPromises { node, lease }),
             6 => NodeCommand::Drain { node, schedule },
@@ -368,7 +369,7 @@ impl Scenario {
 
     /// Changes or removes the pool's setup script.
     fn change_setup(&mut self, variant_seed: u8) {
-        let setup = Setup {
+        let setup = PoolSetupScript {
             script: format!("echo {}", variant_seed % 3),
             variables: Vec::new(),
             timeout_ms: 1_000,
@@ -455,7 +456,7 @@ proptest! {
         snapshot_index in 0..80usize,
     ) {
         let mut scenario = Scenario::new();
-        scenario.cluster.should_audit = false;
+        scenario.cluster.should_check_invariants = false;
         let mut restored_state = None;
         for (index, operation) in operations.iter().enumerate() {
             if index == snapshot_index.min(operations.len() - 1) {

@@ -4,7 +4,7 @@
 use crate::support::*;
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
-use yard_common::gpu::{GPU_PARTS, GpuCount, GpuGrant};
+use yard_common::gpu::{GPU_PARTS, GpuGrant, GpuQuantity};
 use yard_common::id::{AllocationId, AttemptNumber, FeatureLevel, JobId, NodeId, TaskRange};
 use yard_common::state::TaskState;
 use yard_core::agent::{DesiredPhase, ReportKind};
@@ -38,7 +38,8 @@ fn report_recall_from(
     first_position: u32,
 ) {
     let allocation_state = &cluster.state.allocations[allocation];
-    let recalled_tasks = allocation_state.chain.slice(first_position, allocation_state.chain_len);
+    let recalled_tasks =
+        allocation_state.chain.slice(first_position, allocation_state.unrecalled_chain_len);
     cluster.report(node, allocation, ReportKind::Recalled(recalled_tasks));
 }
 
@@ -293,8 +294,9 @@ fn a_gpu_quota_does_not_recall_tasks_without_gpus() {
     let mut cluster = TestCluster::new();
     let node = cluster.join_node("a", 8, &["h100"; 2]);
     let mut gpu_job = single_task_job();
-    gpu_job.shape.groups[0].gpus.count = GpuCount::Whole(1);
-    let gpu_grants = [GpuGrant::NONE, GpuGrant::part(0, GPU_PARTS), GpuGrant::part(1, GPU_PARTS)];
+    gpu_job.shape.groups[0].gpus.count = GpuQuantity::Whole(1);
+    let gpu_grants =
+        [GpuGrant::NONE, GpuGrant::fraction(0, GPU_PARTS), GpuGrant::fraction(1, GPU_PARTS)];
     let compiled_jobs = [single_task_job(), gpu_job.clone(), gpu_job];
     let mut allocations = Vec::new();
     for (compiled, gpus) in compiled_jobs.into_iter().zip(gpu_grants) {

@@ -69,7 +69,8 @@ fn rejection_cases() -> Vec<(Rejection, &'static str)> {
     cases.push((unfit_rejection, "cannot place the job: node a has too few free CPUs"));
     let redeem_login =
         AccessCommand::RedeemLogin { token: TokenId::from_u128(1), secret_sha256: [0; 32] };
-    let bad_token_rejection = cluster.apply_refused(Actor::Bearer, Command::Access(redeem_login));
+    let bad_token_rejection =
+        cluster.apply_refused(Actor::TokenBearer, Command::Access(redeem_login));
     let message = "the token is not valid: it is unknown, expired, already used, or for another \
                 purpose; ask for a new one";
     cases.push((bad_token_rejection, message));
@@ -168,14 +169,14 @@ fn each_error_code_of_the_state_machine_has_a_test_case() {
 fn the_workspace_limit_is_exact() {
     let mut cluster = TestCluster::new();
     let admin = cluster.admin_actor();
-    cluster.should_audit = false;
-    let remaining_count = limits::QUOTA_SCOPES_MAX - cluster.state.workspaces.len();
+    cluster.should_check_invariants = false;
+    let remaining_count = limits::POOLS_QUEUES_WORKSPACES_MAX - cluster.state.workspaces.len();
     for number in 0..remaining_count {
         cluster.apply_ok(admin, Command::Config(ConfigCommand::AddWorkspace(format!("w{number}"))));
     }
     let rejection = cluster
         .apply_refused(admin, Command::Config(ConfigCommand::AddWorkspace("one-more".into())));
-    let limit = limits::QUOTA_SCOPES_MAX as u64;
+    let limit = limits::POOLS_QUEUES_WORKSPACES_MAX as u64;
     assert_eq!(
         rejection,
         Rejection::LimitReached { detail: Detail::from_key("workspaces"), limit }

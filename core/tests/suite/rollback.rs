@@ -17,7 +17,7 @@ fn corrupted_cluster() -> (TestCluster, NodeId, AllocationId) {
     let allocation = cluster.place(job, TaskRange::one(0), &[node]);
     cluster.report_started(node, allocation, ONE_TASK);
     cluster.state.nodes[node].used_amounts = Amounts::ZERO;
-    cluster.should_audit = false;
+    cluster.should_check_invariants = false;
     (cluster, node, allocation)
 }
 
@@ -35,7 +35,7 @@ fn apply_with_rollback(
 }
 
 /// The encoded state, without its log position, clock and hashes.
-fn encoded_tables(state: &State) -> Vec<u8> {
+fn encoded_contents(state: &State) -> Vec<u8> {
     let empty_state = State::default();
     let mut state = state.clone();
     state.applied_index = empty_state.applied_index;
@@ -59,7 +59,7 @@ fn a_command_that_breaks_an_invariant_changes_nothing_on_any_coordinator() {
         (first_result.events.len(), violation.as_deref()),
         (0, Some("node a freed more than held"))
     );
-    assert!(encoded_tables(&first_replica) == encoded_tables(&cluster.state));
+    assert!(encoded_contents(&first_replica) == encoded_contents(&cluster.state));
     assert_eq!(first_replica.applied_index.0, cluster.state.applied_index.0 + 1);
     let (second_result, _) =
         apply_with_rollback(&mut second_replica, &cluster, Actor::Node(node), &reaped_report);

@@ -20,7 +20,7 @@ use yard_core::agent::ReportKind;
 use yard_core::command::*;
 use yard_core::feature;
 use yard_core::job::CodeRef;
-use yard_core::job::{CheckpointPolicy, CompiledJob, IsolationClass, RequiredPaths, Sizing};
+use yard_core::job::{CheckpointPolicy, CompiledJob, GangSizing, IsolationClass, RequiredPaths};
 use yard_core::locality::{LocalityKey, LocalityKeys};
 use yard_core::notice::{NoticeKind, NoticeReport};
 use yard_core::provision::*;
@@ -34,7 +34,7 @@ fn sample_state(level: FeatureLevel) -> State {
     let next_voters = Some([MemberId(1)].into());
     cluster.apply_ok(
         Actor::Leader,
-        Command::Cluster(ClusterCommand::SetVoters { voters, next_voters }),
+        Command::Cluster(ClusterCommand::SetVoters { voters, new_voters: next_voters }),
     );
     add_pools_and_queues(&mut cluster);
     if level >= feature::POOL_VOLUMES {
@@ -99,12 +99,13 @@ fn add_managed_pools(cluster: &mut TestCluster) {
     let version = "1".into();
     let driver = "qemu".into();
     let account = "a".into();
-    let instance = ServiceInstance { host, version, driver, account };
+    let instance =
+        ServiceInstance { host, version, driver_or_issuer: driver, account_or_url: account };
     cluster.apply_provision_command(ProvisionCommand::SetInstance(provider, Some(instance)));
     let fallback_capacity_type =
-        (cluster.state.feature_level >= feature::PORTAL).then_some(Capacity::Dedicated);
+        (cluster.state.feature_level >= feature::PORTAL).then_some(CapacityType::Dedicated);
     let settings = ProvisioningSettings {
-        capacity_type: Capacity::Spot,
+        capacity_type: CapacityType::Spot,
         fallback_capacity_type,
         ..machines::default_provisioning_settings(provider)
     };
@@ -121,8 +122,8 @@ fn add_managed_pools(cluster: &mut TestCluster) {
         Actor::Leader,
         Command::Cluster(ClusterCommand::RotateArbiters { persisted_set_number: 1 }),
     );
-    let reason = PhaseReason::Unhealthy;
-    let drain_policy = RunningJobs::Terminate;
+    let reason = RebootOrRemovalReason::Unhealthy;
+    let drain_policy = DrainPolicy::Terminate;
     cluster.apply_provision_command(ProvisionCommand::Drain {
         machine: machine_ids[0],
         reason,
@@ -137,7 +138,7 @@ fn add_managed_pools(cluster: &mut TestCluster) {
     let job = cluster.submit(single_task_job());
     cluster.place(job, TaskRange::one(0), &[nodes[1]]);
     // The placement's plan has replaced the holds, so restore them.
-    cluster.apply_ok(Actor::Leader, Command::Plan(Plan { promises: holds, ..Plan::default() }));
+    cluster.apply_ok(Actor::Leader, Command::Plan(Plan { holds, ..Plan::default() }));
     cluster.mark_lost(nodes[1]);
     cluster.report_observation(machine_ids[2], |machine| Observation::Stopped {
         machine,
@@ -161,8 +162,8 @@ fn add_managed_pools(cluster: &mut TestCluster) {
 
 /// The scheduler's holds for pending tasks. Each plan replaces all holds, so a test that places a
 /// job reads them first, and restores them with another plan afterwards.
-fn current_holds(cluster: &TestCluster) -> Vec<ResourcePromise> {
-    cluster.state.resource_promises.iter().map(|(_, promise)| promise.clone()).collect()
+fn current_holds(cluster: &TestCluster) -> Vec<SchedulerHold> {
+    cluster.state.scheduler_holds.iter().map(|(_, promise)| promise.clone()).collect()
 }
 
 /// Adds two gangs with a spare each on the same three nodes, and marks one node `Lost`. Only the
@@ -170,14 +171,14 @@ fn current_holds(cluster: &TestCluster) -> Vec<ResourcePromise> {
 /// repair.
 fn add_repairs(cluster: &mut TestCluster) {
     let nodes = ["r0", "r1", "r2"].map(|name| cluster.join_node(name, NODE_CPU_COUNT, NO_GPUS));
-    let sizing = Some(Sizing { group_index: 0, spare_count: 1, regrow_after_ms: 9 });
+    let sizing = Some(GangSizing { group_index: 0, spare_count: 1, regrow_after_ms: 9 });
     let holds = current_holds(cluster);
     let [first_allocation, _] = [0, 1].map(|_| {
         let job = cluster.submit(CompiledJob { sizing, ..gang_of(3, 1) });
         cluster.place(job, TaskRange::one(0), &nodes)
     });
     // The placements' plans have replaced the holds, so restore them.
-    cluster.apply_ok(Actor::Leader, Command::Plan(Plan { promises: holds, ..Plan::default() }));
+    cluster.apply_ok(Actor::Leader, Command::Plan(Plan { holds, ..Plan::default() }));
     cluster.mark_lost(nodes[0]);
     cluster.report_reaped(nodes[1], first_allocation);
 }
@@ -259,7 +260,7 @@ fn add_arbiters(cluster: &mut TestCluster) {
         Command::Config(ConfigCommand::AddPool("patient".into(), pool_config)),
     );
     let node = cluster.join_node("arbiter", NODE_CPU_COUNT, NO_GPUS);
-    let capability_names = [capability::FENCING, capability::GANG];
+    let capability_names = [capability::FENCING, capability::GANG_CONNECTIONS];
     let capabilities = capability_names.map(|name| Capability {
         name: name.into(),
         details: "7101".into(),
@@ -300,7 +301,7 @@ fn add_users_and_tokens(cluster: &mut TestCluster) {
         address: "c:7100".into(),
         level_max: cluster.state.feature_level,
     };
-    cluster.apply_ok(Actor::Bearer, Command::Access(join));
+    cluster.apply_ok(Actor::TokenBearer, Command::Access(join));
     for command in [
         AccessCommand::RevokeCertificate {
             serial: vec![1, 2],
@@ -322,7 +323,7 @@ fn add_pools_and_queues(cluster: &mut TestCluster) {
     let admin = cluster.admin_actor();
     let queue = cluster.queue;
     let variables = vec![("A".to_string(), "b".to_string())];
-    let setup = Setup { script: "true".into(), variables, timeout_ms: 60_000 };
+    let setup = PoolSetupScript { script: "true".into(), variables, timeout_ms: 60_000 };
     let quota = QuotaLimits { jobs: Some(100), ..QuotaLimits::default() };
     for command in [
         ConfigCommand::AddPool("h100".into(), PoolConfig::default()),
@@ -372,8 +373,8 @@ fn add_jobs(cluster: &mut TestCluster) {
         cluster.run_to_end(node_a, allocation, ExitCause::PrepareFailed(PrepareStep::Workdir));
     }
     let hold =
-        ResourcePromise { job: pending_array, task: 0, nodes: vec![node_a], starts_at_ms: 9_000 };
-    let plan = Plan { promises: vec![hold], ..Plan::default() };
+        SchedulerHold { job: pending_array, task: 0, nodes: vec![node_a], starts_at_ms: 9_000 };
+    let plan = Plan { holds: vec![hold], ..Plan::default() };
     cluster.apply_ok(Actor::Leader, Command::Plan(plan));
     let mut experiment_submission = cluster.submission(single_task_job());
     experiment_submission.experiment = Some("sweep".into());
@@ -398,7 +399,7 @@ fn add_checkpoints(cluster: &mut TestCluster) {
     let holds = current_holds(cluster);
     let allocation = cluster.place(job, TaskRange::one(0), &[node]);
     // The placement's plan has replaced the holds, so restore them.
-    cluster.apply_ok(Actor::Leader, Command::Plan(Plan { promises: holds, ..Plan::default() }));
+    cluster.apply_ok(Actor::Leader, Command::Plan(Plan { holds, ..Plan::default() }));
     cluster.report_started(node, allocation, ONE_TASK);
     let answers_stop = false;
     cluster.report(node, allocation, checkpoint_report(9, answers_stop));
@@ -419,7 +420,7 @@ fn add_images(cluster: &mut TestCluster) {
     let holds = current_holds(cluster);
     let allocation = cluster.place(job, TaskRange::one(0), &[node]);
     // The placement's plan has replaced the holds, so restore them.
-    cluster.apply_ok(Actor::Leader, Command::Plan(Plan { promises: holds, ..Plan::default() }));
+    cluster.apply_ok(Actor::Leader, Command::Plan(Plan { holds, ..Plan::default() }));
     let pin = NodeCommand::PinImage { node, allocation, digest: Digest([7; 32]) };
     cluster.apply_ok(Actor::Node(node), Command::Node(pin));
     let image = Some("a:1".into());

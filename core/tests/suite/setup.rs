@@ -7,12 +7,12 @@ use yard_common::id::*;
 use yard_core::command::*;
 use yard_core::fit::{Unfit, check_accepts_work};
 
-fn setup_with_script(script: &str) -> Option<Setup> {
-    Some(Setup { script: script.into(), variables: Vec::new(), timeout_ms: 60_000 })
+fn setup_with_script(script: &str) -> Option<PoolSetupScript> {
+    Some(PoolSetupScript { script: script.into(), variables: Vec::new(), timeout_ms: 60_000 })
 }
 
 /// Sets or removes the setup of the default pool, and returns the new setup id.
-fn set_setup(cluster: &mut TestCluster, setup: Option<Setup>) -> SetupId {
+fn set_setup(cluster: &mut TestCluster, setup: Option<PoolSetupScript>) -> SetupId {
     let pool = cluster.pool;
     cluster
         .apply_ok(cluster.admin_actor(), Command::Config(ConfigCommand::SetPoolSetup(pool, setup)));

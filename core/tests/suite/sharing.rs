@@ -54,7 +54,7 @@ fn commit_preemption(
     );
     // Each plan replaces all of the scheduler's holds, so keep the current ones for the
     // preemption's plan.
-    let holds = cluster.state.resource_promises.iter().map(|(_, hold)| hold.clone()).collect();
+    let holds = cluster.state.scheduler_holds.iter().map(|(_, hold)| hold.clone()).collect();
     let node = cluster.join_node("contested", 1, &[]);
     let preemptible = Some(victim_kind == VictimKind::Preemptible);
     let victim_job = cluster.submit(CompiledJob { preemptible, ..single_task_job() });
@@ -72,7 +72,7 @@ fn commit_preemption(
     let decisions = Some(PolicyDecisions { preemptions, ..Default::default() }.into());
     cluster.apply_ok(
         Actor::Leader,
-        Command::Plan(Plan { policy_decisions: decisions, promises: holds, ..Plan::default() }),
+        Command::Plan(Plan { policy_decisions: decisions, holds, ..Plan::default() }),
     );
     (node, victim_allocation)
 }

@@ -9,7 +9,7 @@ use yard_core::agent::ReportKind;
 use yard_core::command::*;
 use yard_core::event::Event;
 use yard_core::job::CompiledJob;
-use yard_core::limits::STALL_DEFER_MS;
+use yard_core::limits::STALL_STOP_DEFERRAL_MS;
 
 const FIRST_TASK: TaskRange = TaskRange { first: 0, len: 1 };
 const GANG_NODE_COUNT: u32 = 2;
@@ -155,7 +155,7 @@ fn the_stall_timeout_is_deferred_while_the_agent_is_in_maintenance() {
     cluster.advance_time(61_000);
     assert_eq!(cluster.state.jobs[job].state, JobState::Running, "the agent is in maintenance");
     // The maintenance has 29 s remaining.
-    cluster.advance_time(29_000 + STALL_DEFER_MS);
+    cluster.advance_time(29_000 + STALL_STOP_DEFERRAL_MS);
     assert_eq!(cluster.state.jobs[job].state, JobState::Stopping, "the deferral has expired");
 }
 

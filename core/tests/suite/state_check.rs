@@ -37,8 +37,8 @@ fn populated_state() -> State {
     cluster.cancel(finished_job, None);
     let queued_job = cluster.submit(single_task_job());
     let holds =
-        vec![ResourcePromise { job: queued_job, task: 0, nodes: vec![node_b], starts_at_ms: 0 }];
-    cluster.apply_ok(Actor::Leader, Command::Plan(Plan { promises: holds, ..Plan::default() }));
+        vec![SchedulerHold { job: queued_job, task: 0, nodes: vec![node_b], starts_at_ms: 0 }];
+    cluster.apply_ok(Actor::Leader, Command::Plan(Plan { holds, ..Plan::default() }));
     let workspace = cluster.workspace;
     let name = "data".to_string();
     let definition = "nfs".to_string();
@@ -158,7 +158,7 @@ fn job_and_node_corruptions() -> Vec<(Rule, Corruption)> {
 }
 
 fn index_and_reference_corruptions() -> Vec<(Rule, Corruption)> {
-    const VOLUME: MountId = MountId(0);
+    const VOLUME: VolumeId = VolumeId(0);
     vec![
         (Rule::TaskShapes, |state| {
             state.jobs[QUEUED_JOB].task_shape_id = state.jobs[RUNNING_JOB].task_shape_id
@@ -189,10 +189,10 @@ fn index_and_reference_corruptions() -> Vec<(Rule, Corruption)> {
             state.principals[PrincipalId(0)].role_grants.push(grant);
         }),
         (Rule::SchedulingRecords, |state| {
-            let (key, hold) = state.resource_promises.first().expect("a hold");
+            let (key, hold) = state.scheduler_holds.first().expect("a hold");
             let key = *key;
-            let hold = ResourcePromise { nodes: vec![NodeId(404)], ..hold.clone() };
-            state.resource_promises.insert(key, hold);
+            let hold = SchedulerHold { nodes: vec![NodeId(404)], ..hold.clone() };
+            state.scheduler_holds.insert(key, hold);
         }),
         (Rule::SchedulingRecords, |state| drop(state.jobs.remove(QUEUED_JOB))),
         (Rule::Admin, |state| state.principals[PrincipalId(0)].is_disabled = true),

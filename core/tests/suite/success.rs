@@ -108,7 +108,7 @@ fn losing_a_node_whose_ranks_have_succeeded_does_not_stop_the_others() {
 }
 
 #[test]
-fn the_older_success_rules_apply_below_the_feature_level_named_results() {
+fn older_feature_levels_keep_the_older_success_rules() {
     let (mut cluster, [first_node, other_node], job, allocation) =
         start_gang(LEVEL_BEFORE_RESULTS, SuccessRule::FirstRank);
     cluster.report_exited(other_node, allocation, ExitCause::Drained);

@@ -144,7 +144,7 @@ fn replacing_a_job_counts_only_the_added_bytes() {
     assert!(replace(0, 200).is_ok(), "the job is already counted");
     assert_eq!(replace(1, 201).unwrap_err().code(), ErrorCode::LimitReached);
     assert!(replace(1, 50).is_ok());
-    let usage = cluster.state.quota_table.get(QuotaKey::Queue(cluster.queue));
+    let usage = cluster.state.quota_table.usage(QuotaKey::Queue(cluster.queue));
     assert_eq!((usage.job_count, usage.job_bytes), (1, JOB_RECORD_BYTES + 50));
 }
 
@@ -157,7 +157,7 @@ fn dependencies_count_toward_the_quota_of_the_waiting_user() {
     cluster.cancel(finished_job, None);
     let dependent = cluster.submit_as(bob, held_dependent_of(&[finished_job]));
     let used_bytes = |cluster: &TestCluster, user| {
-        cluster.state.quota_table.get(QuotaKey::Owner(user_id(user))).job_bytes
+        cluster.state.quota_table.usage(QuotaKey::Owner(user_id(user))).job_bytes
     };
     assert_eq!((used_bytes(&cluster, ann), used_bytes(&cluster, bob)), (0, 2 * SMALL_JOB_BYTES));
     // A finished job that another job depends on cannot be evicted from the state.
@@ -182,7 +182,7 @@ fn finished_jobs_of_the_user_with_the_most_bytes_are_evicted_first() {
     let second_ann_job = add_finished_job(ann);
     let third_ann_job = add_finished_job(ann);
     // Pretend that one job's spec alone reaches the size limit for all finished jobs.
-    cluster.should_audit = false;
+    cluster.should_check_invariants = false;
     let finished_at_ms = cluster.state.jobs[second_ann_job].finished_at.unwrap().cluster_ms;
     cluster.state.evictable_jobs.insert(
         user_id(ann),
@@ -212,7 +212,7 @@ fn a_large_job_among_many_small_ones_is_not_evicted_when_it_finishes() {
     cluster.cancel(small_job, None);
     // Pretend that a thousand users together have the maximum number of finished jobs, all as small
     // as that one.
-    cluster.should_audit = false;
+    cluster.should_check_invariants = false;
     let (&(_, finished_at_ms, _), &job_bytes) = cluster.state.evictable_jobs.iter().next().unwrap();
     for index in 0..FINISHED_JOBS_MAX as u32 {
         let owner = PrincipalId(1_000 + index % 1_000);
@@ -268,7 +268,7 @@ fn jobs_accepted_before_quotas_existed_stay_even_if_they_exceed_a_quota() {
         ))),
     );
     let owner_usage =
-        |cluster: &TestCluster| cluster.state.quota_table.get(QuotaKey::Owner(cluster.admin));
+        |cluster: &TestCluster| cluster.state.quota_table.usage(QuotaKey::Owner(cluster.admin));
     // Jobs from before that level count toward the number of jobs, but not toward the bytes.
     assert_eq!((owner_usage(&cluster).job_count, owner_usage(&cluster).job_bytes), (3, 0));
     let tight_quota =

@@ -12,7 +12,7 @@ pub const MACHINE_SECRET_SHA256: [u8; 32] = [3; 32];
 /// The number of CPUs that every machine reports.
 const CPU_COUNT: u64 = 4;
 /// Identifies a machine's boot; these machines never reboot.
-const FIRST_BOOT_NUMBER: u128 = 1;
+const BOOT_NUMBER: u128 = 1;
 
 /// Settings for up to 8 dedicated machines of the shape `small`: 4 CPUs, 16 GiB and 2 GPUs.
 pub fn default_provisioning_settings(provider: PrincipalId) -> ProvisioningSettings {
@@ -35,10 +35,10 @@ pub fn default_provisioning_settings(provider: PrincipalId) -> ProvisioningSetti
         }],
         fallback_capacity_type: None,
         zones: Vec::new(),
-        capacity_type: Capacity::Dedicated,
+        capacity_type: CapacityType::Dedicated,
         machines_min: 0,
         machines_max: 8,
-        drain_policy: RunningJobs::Requeue,
+        drain_policy: DrainPolicy::Requeue,
         idle_timeout_ms: 600_000,
         boot_timeout_ms: 900_000,
         vm_image: None,
@@ -70,15 +70,17 @@ pub fn configure_pool_command(
 /// and let it act as an arbiter.
 pub fn machine_inventory(name: &str, gpu_count: usize) -> Inventory {
     let peer_port = "7101";
-    let capabilities =
-        [(capability::CHECKPOINT, ""), (capability::FENCING, ""), (capability::GANG, peer_port)];
+    let capabilities = [
+        (capability::CHECKPOINT, ""),
+        (capability::FENCING, ""),
+        (capability::GANG_CONNECTIONS, peer_port),
+    ];
     let to_capability = |(name, details): (&str, &str)| Capability {
         name: name.into(),
         details: details.into(),
         unavailable_reason: None,
     };
-    let base_inventory =
-        node_inventory(name, CPU_COUNT, &vec!["h100"; gpu_count], FIRST_BOOT_NUMBER);
+    let base_inventory = node_inventory(name, CPU_COUNT, &vec!["h100"; gpu_count], BOOT_NUMBER);
     Inventory { capabilities: Some(capabilities.map(to_capability).into()), ..base_inventory }
 }
 
@@ -133,7 +135,7 @@ impl TestCluster {
                 .unwrap(),
             gang_job: None,
             workspace: None,
-            bootstrap: FirstBootInputs::default(),
+            first_boot_inputs: FirstBootInputs::default(),
             machines: (last_id + 1..=last_id + count).map(new_machine).collect(),
             last_machine_id: MachineId(last_id),
         }
@@ -170,7 +172,7 @@ impl TestCluster {
             token: *token,
             secret_sha256: MACHINE_SECRET_SHA256,
             name: name.to_string(),
-            inventory: node_inventory(name, CPU_COUNT, &[], FIRST_BOOT_NUMBER),
+            inventory: node_inventory(name, CPU_COUNT, &[], BOOT_NUMBER),
         })
     }
 
@@ -179,7 +181,7 @@ impl TestCluster {
     pub fn boot_machine(&mut self, id: MachineId, gpu_count: usize) -> NodeId {
         self.report_observation(id, Observation::Created);
         // A joining machine has no certificate yet, so it acts as the bearer of its join token.
-        self.apply_ok(Actor::Bearer, self.join_command(id));
+        self.apply_ok(Actor::TokenBearer, self.join_command(id));
         let machine = &self.state.machines[id];
         let node = machine.node.unwrap();
         let booted_inventory = machine_inventory(&machine.name, gpu_count);

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use yard_common::Bytes;
 use yard_common::ExitCause;
 use yard_common::amount::Amounts;
-use yard_common::gpu::{DeviceSet, GpuCount, GpuDevice, GpuGrant, GpuRequest};
+use yard_common::gpu::{DeviceSet, GpuDevice, GpuGrant, GpuQuantity, GpuRequest};
 use yard_common::id::*;
 use yard_core::agent::{AssignmentId, ChainLink, CheckpointReport, Exit, Report, ReportKind};
 use yard_core::command::*;
@@ -53,7 +53,7 @@ pub struct TestCluster {
     /// The result of the last command.
     pub last_result: Option<ApplyResult>,
     /// Whether the whole state is audited after each command.
-    pub should_audit: bool,
+    pub should_check_invariants: bool,
     /// If `Some`, each applied command is appended to it.
     pub command_log: Option<Vec<(LogIndex, Envelope, Command)>>,
     last_request_number: u128,
@@ -79,7 +79,7 @@ impl TestCluster {
             workspace: WorkspaceId(0),
             leader: LeaderId { term: 1, member: MemberId(1) },
             last_result: None,
-            should_audit: true,
+            should_check_invariants: true,
             command_log: None,
             last_request_number: 1,
             last_report_sequences: BTreeMap::new(),
@@ -117,7 +117,7 @@ impl TestCluster {
             workspace,
             leader,
             last_result: None,
-            should_audit: true,
+            should_check_invariants: true,
             command_log: None,
             // Start far above the request ids that the state may already have recorded.
             last_request_number: 1 << 64,
@@ -150,7 +150,7 @@ impl TestCluster {
         if let Some(log) = &mut self.command_log {
             log.push((log_index, envelope, command.clone()));
         }
-        if self.should_audit {
+        if self.should_check_invariants {
             let violations = self.state.check();
             assert!(violations.is_empty(), "after {command:?}:\n{violations:#?}");
         }
@@ -200,7 +200,7 @@ impl TestCluster {
         let inventory = node_inventory(name, cpu_count, gpu_models, boot_number);
         let name = name.to_string();
         let join = NodeCommand::Join { token, secret_sha256, name, inventory };
-        match self.apply_ok(Actor::Bearer, Command::Node(join)) {
+        match self.apply_ok(Actor::TokenBearer, Command::Node(join)) {
             Reply::Node { node, .. } => node,
             other => panic!("{other:?}"),
         }
@@ -363,7 +363,7 @@ impl TestCluster {
         let lease = self.state.nodes[node].lease;
         let membership = self.state.membership.id;
         let mark_lost = yard_core::lease::MarkLost { node, lease, membership };
-        self.apply_ok(Actor::Leader, Command::Node(NodeCommand::Lost(mark_lost)));
+        self.apply_ok(Actor::Leader, Command::Node(NodeCommand::MarkLost(mark_lost)));
     }
 
     /// Commits that an unreachable node is reachable again.
@@ -426,12 +426,7 @@ pub fn node_inventory(
 /// checkpoint in response to a planned stop.
 pub fn checkpoint_report(step: u64, is_for_planned_stop: bool) -> ReportKind {
     let uri = format!("/c/{step}").into();
-    ReportKind::Checkpoint(CheckpointReport {
-        number: step,
-        uri,
-        step,
-        answers_stop: is_for_planned_stop,
-    })
+    ReportKind::Checkpoint(CheckpointReport { number: step, uri, step, is_for_planned_stop })
 }
 
 /// A job of one task on one node with one CPU.
@@ -456,7 +451,7 @@ pub fn gang_of(node_count: u32, cpu_count: u64) -> CompiledJob {
 pub fn array_of(task_count: u32) -> CompiledJob {
     let tasks = TaskRange { first: 0, len: task_count };
     let array =
-        Some(Array { tasks, running_max: None, failures_max: None, user_indices: Vec::new() });
+        Some(TaskArray { tasks, running_max: None, failures_max: None, user_indices: Vec::new() });
     CompiledJob { array, ..single_task_job() }
 }
 
@@ -464,7 +459,7 @@ pub fn array_of(task_count: u32) -> CompiledJob {
 pub fn job_with_gpus(gpu_count: u16) -> CompiledJob {
     let mut compiled = single_task_job();
     compiled.shape.groups[0].gpus =
-        GpuRequest { count: GpuCount::Whole(gpu_count), ..GpuRequest::NONE };
+        GpuRequest { count: GpuQuantity::Whole(gpu_count), ..GpuRequest::NONE };
     compiled
 }
 

@@ -31,7 +31,7 @@ impl AgentsProcess {
         let client = cluster.client();
         let request = v1::CreateJoinTokenRequest { pool: "default".into(), ..Default::default() };
         let create_token_calls =
-            stream::iter(node_numbers.clone()).map(|_| client.join_token(request.clone()));
+            stream::iter(node_numbers.clone()).map(|_| client.call(request.clone()));
         let responses: Vec<_> = create_token_calls.buffered(64).collect().await;
         for (number, response) in node_numbers.clone().zip(responses) {
             let token = response

@@ -16,7 +16,7 @@ use tonic::transport::Channel;
 use yard_common::id::{ClusterId, MemberId, PrincipalId};
 use yard_runtime::files;
 use yard_runtime::identity::{
-    Authority, IDENTITY_FILE, Identity, KeyRequest, Principal, TRUST_FILE,
+    Authority, IDENTITY_FILE, Identity, KeyWithCsr, Principal, TRUST_FILE,
 };
 use yard_runtime::tls::{ClientTls, ExpectedServer, channel};
 
@@ -57,10 +57,10 @@ impl Etcd {
         let authority = Authority::create(ClusterId::from_u128(1), now_wall_ms);
         let authority = authority.map_err(io::Error::other)?;
         let issue_identity = |principal, server_names: &[String]| -> Result<Identity, _> {
-            let key_request = KeyRequest::new()?;
+            let key_request = KeyWithCsr::new()?;
             let issued =
                 authority.issue(key_request.der(), principal, server_names, now_wall_ms, DAY_MS)?;
-            key_request.complete(&issued.certificate, authority.trust().clone())
+            key_request.into_identity(&issued.certificate, authority.trust().clone())
         };
         let identity_dir = root_dir.path().join("server");
         let server_names = ["127.0.0.1".to_string(), "localhost".to_string()];
@@ -134,8 +134,8 @@ impl EtcdClient {
 
 /// A new key, with the same length as a Trainyard request id.
 fn next_key() -> Vec<u8> {
-    static NEXT_KEY: AtomicU64 = AtomicU64::new(0);
-    format!("{:016x}", NEXT_KEY.fetch_add(1, Ordering::Relaxed)).into_bytes()
+    static NEXT_KEY_NUMBER: AtomicU64 = AtomicU64::new(0);
+    format!("{:016x}", NEXT_KEY_NUMBER.fetch_add(1, Ordering::Relaxed)).into_bytes()
 }
 
 /// Finds ports that are currently free.

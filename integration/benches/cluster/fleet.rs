@@ -4,11 +4,11 @@
 //! run. `YARD_FLEET_CONFIG` adds lines to the coordinators' configuration.
 
 use crate::agents::AgentsProcess;
-use crate::ha::{await_caught_up, leader_pid};
 use crate::harness::{
     BenchCluster, cpu_seconds, is_finished, new_runtime, print_elapsed, resident_kib,
     submit_request,
 };
+use crate::high_availability::{await_caught_up, leader_pid};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;

@@ -3,7 +3,7 @@
 use crate::harness::{self, BenchCluster};
 use std::time::{Duration, Instant};
 use yard_coordinator_history::{DAY_MS, Database, Quotas, jobs};
-use yard_proto::internal::history_record::What;
+use yard_proto::internal::history_record::Payload;
 use yard_proto::internal::{HistoryRecord, JobRecord, UsageLine, UsageRecord};
 use yard_proto::v1;
 
@@ -94,7 +94,7 @@ fn job_and_usage_records(id: u64, now_wall_ms: u64) -> [HistoryRecord; 2] {
         gpu_model: format!("g{}", id % 3),
         amounts: Some(v1::UsageAmounts { gpu_hours: 1.5, cpu_hours: 12.0, ..Default::default() }),
     };
-    let usage = Some(What::Usage(UsageRecord {
+    let usage = Some(Payload::Usage(UsageRecord {
         scope: workspace_scope,
         owner,
         queue,
@@ -103,6 +103,6 @@ fn job_and_usage_records(id: u64, now_wall_ms: u64) -> [HistoryRecord; 2] {
     }));
     [
         jobs::finished_job_record(job_record),
-        HistoryRecord { key: format!("usage/{id}"), what: usage, ..Default::default() },
+        HistoryRecord { key: format!("usage/{id}"), payload: usage, ..Default::default() },
     ]
 }

@@ -6,7 +6,7 @@
 //! overlaps that job's cleanup. The second series pauses between jobs, which lets the CPUs enter
 //! sleep states. A third series counts flushes.
 
-use crate::flushes::FlushTracer;
+use crate::flush_counter::FlushTracer;
 use crate::harness::{BenchCluster, is_finished, print_percentiles, submit_request};
 use std::io::Write;
 use std::path::Path;

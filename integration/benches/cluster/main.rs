@@ -9,20 +9,20 @@ mod code;
 mod compare;
 mod etcd;
 mod fleet;
-mod flushes;
+mod flush_counter;
 mod follow;
-mod greedy;
-mod ha;
 mod harness;
+mod high_availability;
 mod history;
 mod idle;
-mod large;
+mod large_scale;
 mod latency;
 mod metrics;
 mod node;
 mod recovery;
 mod remove;
 mod throughput;
+mod user_isolation;
 
 fn main() {
     // The clock is read first, because the `stamp` subcommand reports this value as the time of the
@@ -35,9 +35,9 @@ fn main() {
         ["latency"] => latency::run(),
         ["throughput"] => throughput::run(),
         ["follow"] => follow::run(),
-        ["greedy"] => greedy::run(),
+        ["greedy"] => user_isolation::run(),
         ["idle"] => idle::run(),
-        ["ha"] => ha::run(),
+        ["ha"] => high_availability::run(),
         ["history"] => history::run(),
         ["metrics"] => metrics::run(),
         ["node"] => node::run(),
@@ -45,7 +45,7 @@ fn main() {
         ["remove"] => remove::run(),
         ["fleet", node_count] => fleet::run(node_count.parse().expect("the number of nodes")),
         ["compare", old, new] => compare::run([old.as_ref(), new.as_ref()]),
-        ["large", job_count] => large::run(job_count.parse().expect("the number of jobs")),
+        ["large", job_count] => large_scale::run(job_count.parse().expect("the number of jobs")),
         ["agents", address, directory] => agents::run_agents(address, directory.as_ref()),
         // The jobs of `latency`, `follow` and `metrics` run this same program.
         ["stamp", directory] => latency::write_start_time(start_time, directory.as_ref()),

@@ -23,7 +23,7 @@ mod seeded_rng;
 #[path = "../../tests/cluster/world/mod.rs"]
 mod world;
 
-use hosts::{COORDINATOR_MACHINE, Hosts};
+use hosts::{COORDINATOR_MACHINE, MultiHostCluster};
 use std::fs;
 use std::time::Instant;
 
@@ -51,7 +51,7 @@ fn main() {
 /// Measures each gang size on a new cluster, and prints the results.
 fn measure(result_prefix: &str, agent_settings: &str, gang_sizes: &[u8]) {
     let host_count = gang_sizes.iter().max().copied().unwrap_or(1);
-    let hosts = Hosts::start_with_coordinators(1, host_count, agent_settings);
+    let hosts = MultiHostCluster::start_with_coordinators(1, host_count, agent_settings);
     // Each agent's host and the coordinator is a machine of the virtual network.
     for machine in
         (1..=host_count).map(|number| hosts.host_machine(number)).chain([COORDINATOR_MACHINE])
@@ -88,7 +88,7 @@ fn measure(result_prefix: &str, agent_settings: &str, gang_sizes: &[u8]) {
 
 /// Runs a gang to completion, and returns the duration in milliseconds. `code_field` is the job
 /// file's `code` line, or empty.
-fn time_gang_ms(hosts: &Hosts, node_count: u8, code_field: &str) -> f64 {
+fn time_gang_ms(hosts: &MultiHostCluster, node_count: u8, code_field: &str) -> f64 {
     let job_text = format!(
         "nodes: {node_count}\nresources: {{cpus: 0.01, memory: 16MiB}}\n\
          command: 'true'\n{code_field}"
@@ -104,7 +104,7 @@ fn time_gang_ms(hosts: &Hosts, node_count: u8, code_field: &str) -> f64 {
 }
 
 /// Writes a pseudo-random file that no node has cached. Returns the seed for the next call.
-fn write_random_code(hosts: &Hosts, seed: u64) -> u64 {
+fn write_random_code(hosts: &MultiHostCluster, seed: u64) -> u64 {
     let mut rng_state = seed;
     let next_byte = |_| {
         // A linear congruential generator, whose high bits are the most random.

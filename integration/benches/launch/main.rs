@@ -26,7 +26,7 @@ mod seeded_rng;
 #[path = "../../tests/cluster/world/mod.rs"]
 mod world;
 
-use hosts::Hosts;
+use hosts::MultiHostCluster;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -89,14 +89,14 @@ fn main() {
 type LaunchCommand = fn(&Bench, &Path) -> Command;
 
 struct Bench {
-    hosts: Hosts,
+    hosts: MultiHostCluster,
     /// The pid of the first host's agent, whose namespaces `mpirun` and `srun` enter.
     first_host_pid: i32,
 }
 
 impl Bench {
     fn new() -> Bench {
-        let hosts = Hosts::start_with_short_lease(HOST_COUNT);
+        let hosts = MultiHostCluster::start_with_short_lease(HOST_COUNT);
         let agent_pids: Vec<i32> = (1..=HOST_COUNT).map(|number| hosts.agent(number).pid).collect();
         let bench = Bench { hosts, first_host_pid: agent_pids[0] };
         let source_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("benches/launch");

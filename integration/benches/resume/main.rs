@@ -39,7 +39,7 @@ const SCENARIOS: [(&str, fn()); 7] = [
     ("stops", measure_planned_stops),
     ("strict", measure_strict_isolation),
     ("fenced", measure_fenced_isolation),
-    ("noise", measure_short_freezes),
+    ("noise", measure_packet_loss_and_freezes),
     ("outage", measure_coordinator_outage),
 ];
 /// The kinds of network partition.
@@ -253,7 +253,7 @@ fn print_disturbances(name: &str, report: &resilience::DisturbanceReport) {
 }
 
 /// Hosts lose packets, and are frozen briefly.
-fn measure_short_freezes() {
+fn measure_packet_loss_and_freezes() {
     let job_count = 5;
     let minutes = 10;
     let (report, freeze_times_ms) =

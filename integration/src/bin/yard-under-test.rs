@@ -15,7 +15,7 @@ use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::process::ExitCode;
 use yard_common::id::FeatureLevel;
-use yard_coordinator::{Build, CommandCodec, Commands};
+use yard_coordinator::{BuildInfo, CommandCodec, Commands};
 use yard_core::command::{Command, ConfigCommand};
 use yard_integration::NEXT_VERSION_MARK;
 
@@ -24,13 +24,13 @@ const NEW_COMMAND_TAG: u32 = 1_000;
 /// The setting that only the later version can set.
 const NEW_SETTING: &str = "next";
 /// The feature level that the new command requires.
-const NEXT_FEATURE_LEVEL: FeatureLevel = FeatureLevel(Build::CURRENT.feature_level_max.0 + 1);
+const NEXT_FEATURE_LEVEL: FeatureLevel = FeatureLevel(BuildInfo::CURRENT.feature_level_max.0 + 1);
 
 fn main() -> ExitCode {
     if !has_next_version_mark().unwrap_or(false) {
-        return yard_program::main(Build::CURRENT);
+        return yard_program::main(BuildInfo::CURRENT);
     }
-    let build = Build {
+    let build = BuildInfo {
         version: concat!(env!("CARGO_PKG_VERSION_MAJOR"), ".999.0"),
         feature_level_max: NEXT_FEATURE_LEVEL,
         codec: CommandCodec {
@@ -66,13 +66,13 @@ fn new_setting_value(command: &Command) -> Option<&str> {
 fn required_feature_level(command: &Command) -> FeatureLevel {
     match new_setting_value(command) {
         Some(_) => NEXT_FEATURE_LEVEL,
-        None => (Build::CURRENT.codec.required_level)(command),
+        None => (BuildInfo::CURRENT.codec.required_level)(command),
     }
 }
 
 fn encode_command(command: &Command) -> Vec<u8> {
     let Some(value) = new_setting_value(command) else {
-        return (Build::CURRENT.codec.encode_command)(command);
+        return (BuildInfo::CURRENT.codec.encode_command)(command);
     };
     let mut encoder = Encoder::new(Vec::new());
     let cannot_fail_reason = "writing to memory does not fail";

@@ -23,7 +23,7 @@ use std::time::Duration;
 const TIMESTAMP_INTERVAL: Duration = Duration::from_millis(1);
 const STEP_DURATION: Duration = Duration::from_millis(100);
 // Byte offsets of the values in the file.
-const TIMESTAMPS_OFFSET: u64 = 0;
+const LATEST_TIMESTAMP_OFFSET: u64 = 0;
 const LATEST_STEP_OFFSET: u64 = 24;
 const SAVED_STEP_OFFSET: u64 = 32;
 
@@ -46,7 +46,7 @@ fn main() -> Result<(), AnyError> {
     let file = File::create(&temp_path)?;
     file.lock()?;
     let initial_values = [started_at_us, 0, initial_step, initial_step, 0];
-    file.write_all_at(&initial_values.map(u64::to_le_bytes).concat(), TIMESTAMPS_OFFSET)?;
+    file.write_all_at(&initial_values.map(u64::to_le_bytes).concat(), LATEST_TIMESTAMP_OFFSET)?;
     fs::rename(temp_path, directory.join(file_name))?;
     let timestamp_file = file.try_clone()?;
     std::thread::spawn(move || {
@@ -82,7 +82,7 @@ fn write_timestamps(file: &File, started_at_us: u64) -> std::io::Error {
         previous_us = now_us;
         // A single write updates the latest timestamp and the longest pause, which follows it.
         let packed = u128::from(longest_pause_us) << 64 | u128::from(now_us);
-        if let Err(error) = file.write_all_at(&packed.to_le_bytes(), TIMESTAMPS_OFFSET) {
+        if let Err(error) = file.write_all_at(&packed.to_le_bytes(), LATEST_TIMESTAMP_OFFSET) {
             return error;
         }
         std::thread::sleep(TIMESTAMP_INTERVAL);

@@ -6,7 +6,7 @@ use yard_integration::history::{Answer, Call, JobStatus, Phase, Refusal};
 use yard_integration::linearizability::{
     self, CallInterval, CheckError, SearchLimits, SequentialSpec,
 };
-use yard_integration::objects::{GpuObject, GpuStep, JobObject, JobStep};
+use yard_integration::objects::{GpuEvent, GpuModel, JobModel, JobStep};
 
 /// Whether the calls can be put in a sequence in which `spec` gives the recorded answers. The
 /// sequence must contain every call that ended, and may contain the others. No call may precede one
@@ -101,9 +101,9 @@ fn job_steps() -> impl Strategy<Value = JobStep> + Clone {
     })
 }
 
-fn gpu_steps() -> impl Strategy<Value = GpuStep> + Clone {
+fn gpu_steps() -> impl Strategy<Value = GpuEvent> + Clone {
     (any::<bool>(), 0u64..2).prop_map(|(is_allocation, attempt_key)| {
-        if is_allocation { GpuStep::Allocated(attempt_key) } else { GpuStep::Freed(attempt_key) }
+        if is_allocation { GpuEvent::Allocated(attempt_key) } else { GpuEvent::Freed(attempt_key) }
     })
 }
 
@@ -157,7 +157,7 @@ fn run_property<S: std::fmt::Debug>(
 fn search_agrees_with_brute_force_for_jobs() {
     for is_schedulable in [false, true] {
         run_property(job_steps(), 3_000, |calls, counts| {
-            check_searches_agree(&JobObject { is_schedulable }, calls, counts)
+            check_searches_agree(&JobModel { is_schedulable }, calls, counts)
         });
     }
 }
@@ -165,6 +165,6 @@ fn search_agrees_with_brute_force_for_jobs() {
 #[test]
 fn search_agrees_with_brute_force_for_gpus() {
     run_property(gpu_steps(), 3_000, |calls, counts| {
-        check_searches_agree(&GpuObject, calls, counts)
+        check_searches_agree(&GpuModel, calls, counts)
     });
 }

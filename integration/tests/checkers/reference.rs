@@ -5,7 +5,7 @@ use yard_integration::history::{
     Answer, Call, History, JobStatus, Outcome, PendingCall, Phase, Recorder, Refusal,
 };
 use yard_integration::model::{AttemptResult, Gpu, LogEvent, LogRecord};
-use yard_integration::objects::{GpuObservation, GpuStep};
+use yard_integration::objects::{GpuEvent, GpuObservation};
 
 /// A seeded random number generator.
 pub(crate) struct SplitMix64(u64);
@@ -129,7 +129,7 @@ impl ReferenceCluster {
 
     /// Advances a random job: starts it, ends its attempt, or reaps that attempt. Returns the
     /// resulting GPU event, if any.
-    fn advance_random_job(&mut self, rng: &mut SplitMix64) -> Option<(Gpu, GpuStep)> {
+    fn advance_random_job(&mut self, rng: &mut SplitMix64) -> Option<(Gpu, GpuEvent)> {
         let job_number = rng.below(self.jobs.len().max(1) as u64) as usize;
         let (job, attempt) = *self.jobs.get(job_number)?;
         let gpu = |device| Gpu { node: 0, device };
@@ -149,7 +149,7 @@ impl ReferenceCluster {
                     rng,
                     LogEvent::GpusAllocated { job, attempt_key, gpus: vec![gpu(free_device)] },
                 );
-                Some((gpu(free_device), GpuStep::Allocated(attempt_key)))
+                Some((gpu(free_device), GpuEvent::Allocated(attempt_key)))
             }
             (Phase::Active | Phase::Stopping, Some(attempt_key)) => {
                 let result =
@@ -172,7 +172,7 @@ impl ReferenceCluster {
             (_, Some(attempt_key)) => {
                 let device = self.gpu_by_attempt[attempt_key].take()?;
                 self.append_to_log(rng, LogEvent::Reaped(attempt_key as u64));
-                Some((gpu(device), GpuStep::Freed(attempt_key as u64)))
+                Some((gpu(device), GpuEvent::Freed(attempt_key as u64)))
             }
             _ => None,
         }
@@ -203,7 +203,7 @@ pub(crate) fn generate_trace(seed: u64, step_count: u64, are_jobs_schedulable: b
             let start = step * 1_000_000;
             observations.extend(gpu_event.map(|(gpu, gpu_step)| GpuObservation {
                 gpu,
-                step: gpu_step,
+                event: gpu_step,
                 start_sequence: start,
                 end_sequence: Some(start + 1),
             }));

@@ -21,7 +21,7 @@ fn valid_histories_pass_both_checkers() {
         let trace = generate_trace(seed, step_count, are_jobs_schedulable);
         replay::check(&trace.history, &trace.log, REQUIREMENTS)
             .unwrap_or_else(|error| panic!("seed {seed}: {error}"));
-        let counts = objects::check(
+        let counts = objects::check_linearizability(
             &trace.history,
             &trace.gpu_observations,
             |_| are_jobs_schedulable,

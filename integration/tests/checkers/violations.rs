@@ -7,7 +7,7 @@ use yard_integration::history::{
 use yard_integration::linearizability;
 use yard_integration::linearizability::{CallInterval, CheckError, SearchLimits};
 use yard_integration::model::{AttemptResult, Gpu, LogEvent, LogRecord};
-use yard_integration::objects::{self, GpuObservation, GpuStep, JobObject, JobStep};
+use yard_integration::objects::{self, GpuEvent, GpuObservation, JobModel, JobStep};
 use yard_integration::replay::{self, HistoryRequirements, ReplayError};
 
 const NO_REQUIREMENTS: HistoryRequirements =
@@ -57,7 +57,7 @@ impl Scenario {
 
     fn is_linearizable(&self) -> bool {
         let limits = SearchLimits::default();
-        objects::check(&self.recorder.history(), &[], |_| false, limits).is_ok()
+        objects::check_linearizability(&self.recorder.history(), &[], |_| false, limits).is_ok()
     }
 }
 
@@ -221,17 +221,22 @@ fn gpu_that_is_allocated_twice_is_detected() {
         assert_eq!(scenario.check_by_replay().is_ok(), is_reaped);
         let observation = |start, step| GpuObservation {
             gpu,
-            step,
+            event: step,
             start_sequence: start,
             end_sequence: Some(start + 1),
         };
         let mut observations =
-            vec![observation(10, GpuStep::Allocated(1)), observation(30, GpuStep::Allocated(2))];
+            vec![observation(10, GpuEvent::Allocated(1)), observation(30, GpuEvent::Allocated(2))];
         if is_reaped {
-            observations.push(observation(20, GpuStep::Freed(1)));
+            observations.push(observation(20, GpuEvent::Freed(1)));
         }
         let history = scenario.recorder.history();
-        let result = objects::check(&history, &observations, |_| true, SearchLimits::default());
+        let result = objects::check_linearizability(
+            &history,
+            &observations,
+            |_| true,
+            SearchLimits::default(),
+        );
         assert_eq!(result.is_ok(), is_reaped, "{result:?}");
     }
 }
@@ -281,7 +286,7 @@ fn malformed_history_is_rejected() {
 }
 
 #[test]
-fn search_that_exceeds_its_limits_does_not_pass() {
+fn linearizability_search_that_exceeds_its_limits_fails() {
     // The history has holds and releases that may take effect at any time, and then an impossible
     // answer. The search has to try every combination of them.
     let step = |call, answer| JobStep { request: None, call, answer };
@@ -304,7 +309,7 @@ fn search_that_exceeds_its_limits_does_not_pass() {
         start_sequence: 50,
         end_sequence: Some(51),
     });
-    let job = JobObject { is_schedulable: false };
+    let job = JobModel { is_schedulable: false };
     let limits = |steps_max, configurations_max| SearchLimits { steps_max, configurations_max };
     assert!(matches!(
         linearizability::check(&job, &calls, limits(1_000, 10_000)),
@@ -424,7 +429,7 @@ fn linearizability_check_detects_most_wrong_reads() {
         let mut trace = generate_trace(seed, 300, are_jobs_schedulable);
         if inject_wrong_read(&mut trace, &mut SplitMix64::new(seed)) {
             injected_count += 1;
-            let result = objects::check(
+            let result = objects::check_linearizability(
                 &trace.history,
                 &trace.gpu_observations,
                 |_| are_jobs_schedulable,

@@ -50,7 +50,7 @@ fn await_coordinator_addresses(cluster: &Cluster, address: &str) -> Vec<(u64, St
     })
 }
 
-fn has_recent_heartbeat(cluster: &Cluster) -> bool {
+fn node_has_recent_heartbeat(cluster: &Cluster) -> bool {
     let node = cluster.json(&["node", "show", "n1"]);
     node["state"] == "Up"
         && node["silent_ms"].as_u64().is_some_and(|heartbeat_age_ms| heartbeat_age_ms < 1_000)
@@ -59,16 +59,18 @@ fn has_recent_heartbeat(cluster: &Cluster) -> bool {
 #[test]
 fn coordinators_find_each_other_after_all_addresses_change() {
     let replicated =
-        ReplicatedCluster::from_cluster(Cluster::start(1), "longest_lease_ms = 60000\n");
+        ReplicatedCluster::add_coordinators_to(Cluster::start(1), "longest_lease_ms = 60000\n");
     let cluster = &replicated.cluster;
     let gate = Gate::new(cluster, "gate");
     let job = gate.submit(cluster, &[]);
-    let rank = gate.await_sole_process(0);
+    let rank = gate.await_process_of_rank(0);
     let config_file = cluster.dev_path("coordinator.toml").display().to_string();
     let address_command = |args: &[&str]| {
         cluster.yard(&[&["coordinator", "address", "--config", &config_file], args].concat())
     };
-    address_command(&[]).exits(1).assert_stderr_has(&["the coordinator is running; stop it first"]);
+    address_command(&[])
+        .run_expecting(1)
+        .assert_stderr_has(&["the coordinator is running; stop it first"]);
 
     (1..=3).for_each(|id| cluster.kill(&coordinator_process_name(id)));
     let ports = [(); 3].map(|()| Port::reserve());
@@ -80,11 +82,11 @@ fn coordinators_find_each_other_after_all_addresses_change() {
     // arguments are rejected. A valid but wrong address is accepted, and the last run must override
     // it.
     address_command(&["4=127.0.0.1:1"])
-        .exits(1)
+        .run_expecting(1)
         .assert_stderr_has(&["there is no coordinator 4; the coordinators are 1 at"]);
-    address_command(&["127.0.0.1"]).exits(1).assert_stderr_has(&["write HOST:PORT"]);
+    address_command(&["127.0.0.1"]).run_expecting(1).assert_stderr_has(&["write HOST:PORT"]);
     address_command(&[&new_addresses[1], &format!("2={}", new_addresses[1])])
-        .exits(1)
+        .run_expecting(1)
         .assert_stderr_has(&["cannot both be at"]);
     address_command(&["127.0.0.1:1"]).run_ok();
     let other_address_args = [format!("2={}", new_addresses[1]), format!("3={}", new_addresses[2])];
@@ -129,11 +131,11 @@ fn coordinators_find_each_other_after_all_addresses_change() {
     drop(coordinators[usize::try_from(leader_id).expect("the id is small") - 1].take());
     let later_job = cluster.submit(&["--", "true"]);
     assert_eq!(cluster.wait(later_job), 0);
-    await_true("the node sends heartbeats", || has_recent_heartbeat(cluster));
+    await_true("the node sends heartbeats", || node_has_recent_heartbeat(cluster));
     assert!(rank.is_alive());
-    gate.open(0);
+    gate.open_with_exit_code(0);
     assert_eq!(cluster.wait(job), 0);
-    assert_eq!(gate.await_starts(0, 1).len(), 1, "the rank was never restarted");
+    assert_eq!(gate.await_rank_starts(0, 1).len(), 1, "the rank was never restarted");
 }
 
 #[test]
@@ -166,7 +168,7 @@ fn single_coordinator_keeps_its_nodes_after_its_address_changes() {
     });
     // Agents and users learn the new address from the cluster.
     let _agent = spawn_daemon(&cluster, "n1");
-    await_true("the node sends heartbeats", || has_recent_heartbeat(&cluster));
+    await_true("the node sends heartbeats", || node_has_recent_heartbeat(&cluster));
     let job = cluster.submit(&["--", "true"]);
     assert_eq!(cluster.wait(job), 0);
 }

@@ -44,7 +44,7 @@ fn first_job_after_a_graceful_restart_is_not_lost() {
         });
         // The job is placed as soon as the node accepts work again.
         let job = cluster.submit(&["--", "sleep", "1.5"]);
-        cluster.restart_stopped();
+        cluster.start_stopped_daemons();
         assert_eq!(cluster.wait(job), 0);
         assert_eq!(attempt_cause_kinds(&cluster, job), ["Exited"]);
     }
@@ -68,7 +68,7 @@ fn gang_moves_immediately_when_its_node_powers_off() {
     let job = gate.submit(&cluster, &["--nodes", "2", "--set", "retry.infra=0"]);
     let await_starts_of_both_ranks = |start_count| {
         for rank in [0, 1] {
-            gate.await_starts(rank, start_count);
+            gate.await_rank_starts(rank, start_count);
         }
     };
     await_starts_of_both_ranks(1);
@@ -82,12 +82,12 @@ fn gang_moves_immediately_when_its_node_powers_off() {
         !allocated_nodes.as_array().expect("nodes").contains(&node.clone().into()),
         "{allocated_nodes}"
     );
-    gate.open(EXIT_SUCCESS);
+    gate.open_with_exit_code(EXIT_SUCCESS);
     assert_eq!(cluster.wait(job), 0);
     assert_eq!(attempt_cause_kinds(&cluster, job), ["PlannedEvent", "Exited"]);
     // After the next boot, the node accepts jobs again.
     fs::remove_dir_all(cluster.home.override_programs_dir()).expect("a directory can be removed");
-    cluster.restart_stopped();
+    cluster.start_stopped_daemons();
     let node_flags = only_on_node_flags(&node);
     let job = cluster.submit(&[&node_flags[0], &node_flags[1], "--", "true"]);
     assert_eq!(cluster.wait(job), 0);
@@ -121,18 +121,18 @@ fn restored_data_directory_repeats_no_task_and_blocks_no_gang() {
     // Start another job after the backup, and restore the directory while that job is running.
     let gate = Gate::new(&cluster, "unknown");
     let newer_job = gate.submit(&cluster, &[&node_flags[0], &node_flags[1]]);
-    let rank = gate.await_sole_process(0);
+    let rank = gate.await_process_of_rank(0);
     // Without cgroups, the agent detects the restore only because the coordinator has received a
     // report that the restored directory lacks. So the test waits until the start is reported.
     await_true("the start is reported", || cluster.job(newer_job)["state"] == "Running");
     terminate_agent(&cluster, "n1");
     fs::remove_dir_all(&data_dir).expect("a directory can be removed");
     fs::rename(&backup_dir, &data_dir).expect("a directory can be renamed");
-    cluster.restart_stopped();
+    cluster.start_stopped_daemons();
     // The agent kills that job's rank, and the job is retried.
     rank.await_exit();
-    gate.await_starts(0, 2);
-    gate.open(EXIT_SUCCESS);
+    gate.await_rank_starts(0, 2);
+    gate.open_with_exit_code(EXIT_SUCCESS);
     assert_eq!(cluster.wait(newer_job), 0);
     assert_eq!(attempt_cause_kinds(&cluster, newer_job), ["NodeLost", "Exited"]);
     let gang_job = cluster.submit(&["--nodes", "2", "--", "true"]);
@@ -141,10 +141,10 @@ fn restored_data_directory_repeats_no_task_and_blocks_no_gang() {
     // The restore is detected only once: another restart of the agent disturbs no job.
     let gate = Gate::new(&cluster, "after");
     let job = gate.submit(&cluster, &[&node_flags[0], &node_flags[1]]);
-    let rank = gate.await_sole_process(0);
+    let rank = gate.await_process_of_rank(0);
     cluster.kill("n1");
-    cluster.restart_stopped();
-    gate.open(EXIT_SUCCESS);
+    cluster.start_stopped_daemons();
+    gate.open_with_exit_code(EXIT_SUCCESS);
     rank.await_exit();
     assert_eq!(cluster.wait(job), 0);
     assert_eq!(attempt_cause_kinds(&cluster, job), ["Exited"]);

@@ -42,14 +42,15 @@ fn python_example_submits_watches_paginates_and_reads_logs() {
     // job per page, the listing needs two pages.
     let failing_script =
         script.replace("echo hello", "--page-size 1 sh -c 'sleep 1; echo oops; exit 3'");
-    let result = bash_command(&cluster, &failing_script).current_dir(repository_root()).exits(1);
+    let result =
+        bash_command(&cluster, &failing_script).current_dir(repository_root()).run_expecting(1);
     let expected_end = "job 1 is FAILED\noops\n0\tapi-example\tSUCCEEDED\n1\tapi-example\tFAILED\n";
     assert!(result.stdout.ends_with(expected_end), "{result}");
 
     let script_without_command = script.replace("echo hello", "");
     bash_command(&cluster, &script_without_command)
         .current_dir(repository_root())
-        .exits(2)
+        .run_expecting(2)
         .assert_stderr_has(&["INVALID_ARGUMENT"]);
 }
 

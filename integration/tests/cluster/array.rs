@@ -71,8 +71,8 @@ fn array_respects_its_concurrency_limit() {
     // Running a later job proves that the scheduler has had another round.
     cluster.yard(&["run", "--cpus", "0.1", "--", "true"]).run_ok();
     assert_eq!(running_count(&cluster), 3);
-    assert_eq!(gate.await_starts(FIRST_RANK, 3).len(), 3);
-    gate.open(SUCCESS_EXIT_CODE);
+    assert_eq!(gate.await_rank_starts(FIRST_RANK, 3).len(), 3);
+    gate.open_with_exit_code(SUCCESS_EXIT_CODE);
     assert_eq!(cluster.wait(job), 0);
     assert_eq!(task_results(&cluster, job), vec![successful_result(); 10]);
 }
@@ -83,11 +83,15 @@ fn range_of_tasks_can_be_cancelled() {
     let gate = Gate::new(&cluster, "cancelled");
     let job = gate.submit(&cluster, &["--array", "0-9%5"]);
     // The cancelled range has both running and queued tasks.
-    assert_eq!(gate.await_starts(FIRST_RANK, 5).len(), 5);
+    assert_eq!(gate.await_rank_starts(FIRST_RANK, 5).len(), 5);
     let result = cluster.yard(&["cancel", &format!("{job}[3-7]")]).run_ok();
     result.assert_stderr_has(&["5 tasks"]);
-    gate.open(SUCCESS_EXIT_CODE);
-    assert_eq!(cluster.wait(job), exit_code::NO_STATUS, "cancelled tasks have no exit status");
+    gate.open_with_exit_code(SUCCESS_EXIT_CODE);
+    assert_eq!(
+        cluster.wait(job),
+        exit_code::JOB_WITHOUT_EXIT_CODE,
+        "cancelled tasks have no exit status"
+    );
     let expected = (0..10).map(|task| match task {
         3..=7 => ("Cancelled".to_string(), None),
         _ => successful_result(),
@@ -101,7 +105,7 @@ fn commands_default_to_the_first_task_if_the_array_does_not_start_at_0() {
     let gate = Gate::new(&cluster, "one-based");
     let script = format!("echo task $YARD_TASK_INDEX; {}", gate.script());
     let job = cluster.submit(&["--array", "1-3", "--", "bash", "-c", &script]);
-    gate.await_starts(FIRST_RANK, 3);
+    gate.await_rank_starts(FIRST_RANK, 3);
     let job_id = job.to_string();
     let yard = |args: &[&str]| cluster.yard(args);
     let log_follower = yard(&["logs", &job_id, "-f"]).spawn();
@@ -113,7 +117,7 @@ fn commands_default_to_the_first_task_if_the_array_does_not_start_at_0() {
     // The request reaches the first task's node, which refuses it because the job has no
     // checkpoints.
     yard(&["checkpoint", &job_id])
-        .exits(1)
+        .run_expecting(1)
         .assert_stderr_has(&["on n1: the job has no checkpoints"]);
     // Naming a task that does not exist is an error, with no fallback to the first task.
     let missing_task = format!("{job_id}[0]");
@@ -122,9 +126,11 @@ fn commands_default_to_the_first_task_if_the_array_does_not_start_at_0() {
         &["exec", &missing_task, "--", "true"],
         &["forward", &missing_task, "0:1"],
     ] {
-        yard(args).exits(exit_code::NOT_FOUND).assert_stderr_has(&["there is no task \"0\""]);
+        yard(args)
+            .run_expecting(exit_code::NOT_FOUND)
+            .assert_stderr_has(&["there is no task \"0\""]);
     }
-    gate.open(SUCCESS_EXIT_CODE);
+    gate.open_with_exit_code(SUCCESS_EXIT_CODE);
     assert_eq!(cluster.wait(job), 0);
     let result = log_follower.wait();
     assert_eq!((result.exit_code, result.stdout.as_str()), (0, "task 1\n"), "{result}");
@@ -174,12 +180,12 @@ fn dependencies_delay_or_fail_jobs() {
     let why = cluster.json(&["why", &after_ok_job.to_string()]);
     assert_eq!(why["reason"], "Dependency", "{why}");
     let failure_exit_code: u8 = 6;
-    gate.open(failure_exit_code);
+    gate.open_with_exit_code(failure_exit_code);
     assert_eq!(cluster.wait(first_job), i32::from(failure_exit_code));
     assert_eq!(cluster.wait(after_any_job), 0);
     assert_eq!(cluster.wait(after_failed_job), 0);
     for (job, state) in [(after_ok_job, "Failed"), (transitively_dependent_job, "Failed")] {
-        assert_eq!(cluster.wait(job), exit_code::NO_STATUS);
+        assert_eq!(cluster.wait(job), exit_code::JOB_WITHOUT_EXIT_CODE);
         let job_json = cluster.job(job);
         assert_eq!(job_json["state"], state, "{job_json}");
         assert_eq!(job_json["cause"]["kind"], "DependencyFailed", "{job_json}");
@@ -188,7 +194,7 @@ fn dependencies_delay_or_fail_jobs() {
     let gate = Gate::new(&cluster, "second");
     let second_job = gate.submit(&cluster, &[]);
     let after_ok_job = submit_after("ok", second_job);
-    gate.open(SUCCESS_EXIT_CODE);
+    gate.open_with_exit_code(SUCCESS_EXIT_CODE);
     assert_eq!(cluster.wait(after_ok_job), 0);
     // With several jobs, `yard wait` exits with the code of the first listed one that did not
     // succeed.
@@ -198,5 +204,5 @@ fn dependencies_delay_or_fail_jobs() {
         &first_job.to_string(),
         &transitively_dependent_job.to_string(),
     ];
-    cluster.yard(&wait_args).exits(i32::from(failure_exit_code));
+    cluster.yard(&wait_args).run_expecting(i32::from(failure_exit_code));
 }

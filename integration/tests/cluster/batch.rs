@@ -63,7 +63,7 @@ fn bad_items_are_listed_and_results_are_never_overwritten() {
     );
     cluster
         .yard(&["run", "job.yaml"])
-        .exits(1)
+        .run_expecting(1)
         .assert_stderr_has(&["results.jsonl already exists"]);
     assert_results(&cluster, &[0, 99]);
 }
@@ -72,7 +72,7 @@ fn bad_items_are_listed_and_results_are_never_overwritten() {
 fn broken_program_fails_the_job_and_marks_no_item_as_failed() {
     let cluster = Cluster::start(1);
     let job = submit_doubling_job(&cluster, "size: 10", "import missing");
-    cluster.yard(&["wait", &job]).exits(1);
+    cluster.yard(&["wait", &job]).run_expecting(1);
     assert!(
         cluster.yard(&["why", &job]).run_ok().stdout.contains("fails on every item that was tried")
     );
@@ -101,7 +101,7 @@ fn an_interrupted_worker_repeats_only_its_unfinished_batch() {
     assert!(cluster.json(&["show", &job])["batch"]["remaining_ms"].is_u64());
     ["n1", "coordinator"].iter().for_each(|daemon| cluster.kill(daemon));
     fs::write(cluster.home.work_dir().join("30"), "").unwrap();
-    cluster.restart_stopped();
+    cluster.start_stopped_daemons();
     await_batch_at(60);
     cluster.yard(&["requeue", &job]).run_ok();
     await_true("the worker has restarted", || read_json_lines(&cluster, "starts").len() == 2);

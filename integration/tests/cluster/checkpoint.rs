@@ -62,7 +62,7 @@ fn checkpoint_request_writes_the_file_and_signals_only_processes_that_handle_it(
     assert_eq!(cluster.wait(shell_job), 0);
     assert_eq!(cluster.yard(&["logs", &shell_job.to_string()]).run_ok().stdout, "worker\nafter\n");
     // A request fails for a finished job, and for a job without a `checkpoint` field.
-    cluster.yard(&["checkpoint", &shell_job.to_string()]).exits(1);
+    cluster.yard(&["checkpoint", &shell_job.to_string()]).run_expecting(1);
     let job_without_checkpoints = cluster.submit(&[
         "--env",
         &shared_dir_env,
@@ -72,7 +72,8 @@ fn checkpoint_request_writes_the_file_and_signals_only_processes_that_handle_it(
         "echo $$ > $SHARED_DIR/sleeper.pid; sleep 1000",
     ]);
     await_pids(&shared_dir.join("sleeper.pid"), 1);
-    let result = cluster.yard(&["checkpoint", &job_without_checkpoints.to_string()]).exits(1);
+    let result =
+        cluster.yard(&["checkpoint", &job_without_checkpoints.to_string()]).run_expecting(1);
     assert!(
         result
             .assert_stderr_has(&["checkpoint: { dir: /path }"])

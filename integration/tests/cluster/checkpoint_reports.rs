@@ -217,7 +217,7 @@ fn reports_outlive_agent_and_coordinator() {
         "124\n",
         "the wait times out, because nothing is published without a cluster"
     );
-    cluster.restart_stopped();
+    cluster.start_stopped_daemons();
     assert_eq!(cluster.wait(job), 0);
     assert_eq!(cluster.yard(&["logs", &job.to_string()]).run_ok().stdout, "21 s3://b/21\n");
 }
@@ -258,12 +258,13 @@ fn each_task_resumes_from_its_own_checkpoint_and_invalid_reports_are_rejected() 
     }
     let unusable_dir_args =
         ["--set", "checkpoint={dir: /proc/none, mode: published}", "--", "true"];
-    let result =
-        cluster.yard(&[&["run"][..], &unusable_dir_args].concat()).exits(exit_code::NO_STATUS);
+    let result = cluster
+        .yard(&[&["run"][..], &unusable_dir_args].concat())
+        .run_expecting(exit_code::JOB_WITHOUT_EXIT_CODE);
     result.assert_stderr_has(&["checkpoint.dir must be", "PrepareFailed(Setup)"]);
     cluster
         .yard(&["report", "--progress"])
-        .exits(exit_code::USAGE)
+        .run_expecting(exit_code::USAGE)
         .assert_stderr_has(&["checkpoint: { dir: /path }"]);
     let has_shared_dir_warning = |mode: &str| {
         let args = ["submit", "--hold", "--set", "checkpoint.dir=/c", "--set", mode, "--", "true"];
@@ -336,7 +337,7 @@ fn a_report_outlives_its_shim() {
     assert_eq!(await_complete_file(&shared_dir.join("report-status")), "0\n");
     shim.kill();
     shim.await_exit();
-    cluster.restart_stopped();
+    cluster.start_stopped_daemons();
     assert_eq!(cluster.wait(job), 0);
     assert_eq!(cluster.yard(&["logs", &job.to_string()]).run_ok().stdout, "5\n");
 }

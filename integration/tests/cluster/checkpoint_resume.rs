@@ -1,7 +1,7 @@
 //! Which checkpoint an attempt resumes from, and which directory it gets.
 
 use crate::exit_code;
-use crate::multi_host::hosts::Hosts;
+use crate::multi_host::hosts::MultiHostCluster;
 use crate::world::{Cluster, await_true};
 use std::fs;
 use std::path::Path;
@@ -103,15 +103,15 @@ fn sweep_tasks_share_a_checkpoint_directory_only_if_per_task_is_false() {
 }
 
 #[test]
-fn node_local_checkpoint_directory_is_detected_at_the_first_start_as_root() {
-    let mut hosts = Hosts::start_with_short_lease(2);
+fn unshared_checkpoint_directory_is_detected_before_the_ranks_start_as_root() {
+    let mut hosts = MultiHostCluster::start_with_short_lease(2);
     // Each host has its own `/dev/shm`.
     let dir = Path::new("/dev/shm/ck");
     let expected_error = "/dev/shm/ck is not shared: node n";
     let refused_run =
         hosts.yard_run_command(&job_file(dir, "format: huggingface", "nodes: 2", "sleep 1000"));
     refused_run
-        .exits(exit_code::NO_STATUS)
+        .run_expecting(exit_code::JOB_WITHOUT_EXIT_CODE)
         .assert_stderr_has(&[expected_error, "PrepareFailed(Setup)"]);
     hosts
         .yard_run_command(&job_file(dir, "mode: published", "nodes: 2", "true"))
@@ -123,7 +123,8 @@ fn node_local_checkpoint_directory_is_detected_at_the_first_start_as_root() {
     let job_yaml = job_file(dir, "mode: published", "", script);
     fs::write(hosts.home.work_dir().join("job.yaml"), job_yaml).expect("the disk has free space");
     let job = hosts.yard(&["submit", "job.yaml"]).run_ok().stdout.trim().to_string();
-    let job_json = |hosts: &Hosts| hosts.yard(&["show", &job, "-o", "json"]).run_ok().json();
+    let job_json =
+        |hosts: &MultiHostCluster| hosts.yard(&["show", &job, "-o", "json"]).run_ok().json();
     await_true("the job has reported a checkpoint", || job_json(&hosts)["checkpoint"]["step"] == 1);
     let is_on_n1 =
         job_json(&hosts)["checkpoint"]["uri"].as_str().is_some_and(|uri| uri.ends_with("n1"));

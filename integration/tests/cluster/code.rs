@@ -71,14 +71,14 @@ fn code_outlives_the_coordinator_that_received_it() {
     };
     // Coordinators that join copy the code before they become voters.
     let first_job = submit_held(&cluster, "1");
-    let replicated = ReplicatedCluster::from_cluster(cluster, "");
+    let replicated = ReplicatedCluster::add_coordinators_to(cluster, "");
     let cluster = &replicated.cluster;
     cluster.kill(&coordinator_process_name(1));
     replicated.await_leader();
     release_and_check(cluster, first_job, "1");
     // An upload succeeds even if one of three coordinators is down.
     let second_job = submit_held(cluster, "2");
-    cluster.restart_stopped();
+    cluster.start_stopped_daemons();
     cluster.kill(&coordinator_process_name(replicated.await_leader()));
     replicated.await_leader();
     release_and_check(cluster, second_job, "2");
@@ -118,7 +118,7 @@ fn excluded_files_are_listed_and_explain_a_failure() {
     let cause = "data/a.csv was not uploaded: .gitignore:1 excludes data/";
     cluster
         .yard(&args)
-        .exits(1)
+        .run_expecting(1)
         .assert_stderr_has(&["left out of the code: data/ (.gitignore:1)", cause]);
     let why = cluster.yard(&["why", "last"]).run_ok().stdout;
     assert!(why.contains(cause) && why.contains("add the line !/data/a.csv"), "{why}");

@@ -114,7 +114,7 @@ fn no_acknowledged_job_is_lost_when_the_coordinator_is_killed() {
     // A gate keeps a job running until the test opens it with an exit code.
     let long_gate = Gate::new(&cluster, "long");
     let long_job = long_gate.submit(&cluster, &["--name", "long", "--nodes", "2"]);
-    let long_ranks = [0, 1].map(|rank| long_gate.await_sole_process(rank));
+    let long_ranks = [0, 1].map(|rank| long_gate.await_process_of_rank(rank));
     // Each of these jobs exits while the coordinator is down.
     let outage_gates: Vec<(Gate, u64)> = (0..KILL_COUNT)
         .map(|kill_index| {
@@ -124,7 +124,7 @@ fn no_acknowledged_job_is_lost_when_the_coordinator_is_killed() {
         })
         .collect();
     let outage_ranks: Vec<_> =
-        outage_gates.iter().map(|(gate, _)| gate.await_sole_process(0)).collect();
+        outage_gates.iter().map(|(gate, _)| gate.await_process_of_rank(0)).collect();
 
     let should_stop = AtomicBool::new(false);
     let acked_jobs = Mutex::new(Vec::new());
@@ -142,9 +142,9 @@ fn no_acknowledged_job_is_lost_when_the_coordinator_is_killed() {
             let delay_us = next_random(&mut rng_state) % KILL_DELAY_MAX_US;
             std::thread::sleep(Duration::from_micros(delay_us));
             cluster.kill(COORDINATOR);
-            gate.open(OUTAGE_EXIT_CODE_BASE + kill_index as u8);
+            gate.open_with_exit_code(OUTAGE_EXIT_CODE_BASE + kill_index as u8);
             outage_ranks[kill_index].await_exit();
-            cluster.restart_stopped();
+            cluster.start_stopped_daemons();
         }
     });
 
@@ -164,7 +164,7 @@ fn no_acknowledged_job_is_lost_when_the_coordinator_is_killed() {
         assert_eq!(starts.lines().count(), 1, "{name} must run once");
     }
     for (kill_index, (gate, job)) in outage_gates.iter().enumerate() {
-        assert_eq!(gate.await_starts(0, 1).len(), 1, "job {job} must not restart");
+        assert_eq!(gate.await_rank_starts(0, 1).len(), 1, "job {job} must not restart");
         assert_eq!(
             cluster.wait(*job),
             i32::from(OUTAGE_EXIT_CODE_BASE) + kill_index as i32,
@@ -172,12 +172,12 @@ fn no_acknowledged_job_is_lost_when_the_coordinator_is_killed() {
         );
     }
     assert_eq!(
-        [0, 1].map(|rank| long_gate.await_sole_process(rank)),
+        [0, 1].map(|rank| long_gate.await_process_of_rank(rank)),
         long_ranks,
         "the long job's ranks must not be replaced"
     );
     assert_eq!(cluster.job(long_job)["state"], "Running");
-    long_gate.open(7);
+    long_gate.open_with_exit_code(7);
     assert_eq!(cluster.wait(long_job), 7);
     assert_eq!(cluster.job(long_job)["attempt"], 1);
 }
@@ -190,12 +190,12 @@ fn yard_run_resumes_after_a_coordinator_restart() {
     let args = ["run", "--cpus", "0.1", "--memory", "32MiB", "--", "bash", "-c", &script];
     let client = cluster.yard(&args).spawn();
     let rank = await_some("the job runs", || {
-        (gate.await_starts(0, 1).len() == 1).then(|| gate.await_sole_process(0))
+        (gate.await_rank_starts(0, 1).len() == 1).then(|| gate.await_process_of_rank(0))
     });
     cluster.kill(COORDINATOR);
-    cluster.restart_stopped();
+    cluster.start_stopped_daemons();
     assert!(rank.is_alive());
-    gate.open(3);
+    gate.open_with_exit_code(3);
     let result = client.wait();
     assert_eq!(result.exit_code, 3, "{result}");
     assert_eq!(result.stdout, "before\n", "no log line may be lost or repeated: {result}");

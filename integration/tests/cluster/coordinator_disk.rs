@@ -76,7 +76,7 @@ impl LoneCoordinator {
     fn assert_start_fails(&self, exit_code: i32, messages: &[&str]) {
         let config_file = self.config_path().display().to_string();
         let args = self.with_config_flag(&["coordinator", "run"], &config_file);
-        self.home.yard(&args).exits(exit_code).assert_stderr_has(messages);
+        self.home.yard(&args).run_expecting(exit_code).assert_stderr_has(messages);
     }
 
     /// Submits a job, which stays queued. Returns its id, or the failed command's output.
@@ -106,7 +106,7 @@ fn second_process_cannot_open_the_data_directory() {
     coordinator
         .home
         .yard(&args)
-        .exits(1)
+        .run_expecting(1)
         .assert_stderr_has(&["another process uses this data directory"]);
     let first_job_id = 0;
     assert_eq!(

@@ -114,7 +114,7 @@ fn a_task_of_an_array_costs_its_shim_few_system_calls_and_no_flush() {
 }
 
 #[test]
-fn submit_with_wait_makes_the_node_open_no_connection() {
+fn submit_with_wait_needs_no_new_connection_from_the_node() {
     let cluster = Cluster::start(1);
     let trace = Trace::start(&cluster, &["-e", "trace=writev,connect"]);
     await_true("a job causes no connection", || {

@@ -8,7 +8,8 @@ use serde_json::Value;
 /// The name of each daemon, and whether it runs, according to `yard dev status`. That command must
 /// exit with `expected_exit_code`: 0 if the daemons run, and 1 if they are stopped.
 fn daemon_states(home: &Home, expected_exit_code: i32) -> Vec<(String, bool)> {
-    let status = home.yard(&["dev", "status", "-o", "json"]).exits(expected_exit_code).json();
+    let status =
+        home.yard(&["dev", "status", "-o", "json"]).run_expecting(expected_exit_code).json();
     let items = status["items"].as_array().cloned().unwrap_or_default();
     let string_field = |item: &Value, key: &str| item[key].as_str().unwrap_or_default().to_string();
     items
@@ -32,8 +33,10 @@ fn all_stopped() -> Vec<(String, bool)> {
 #[test]
 fn first_start_creates_a_cluster_and_reset_removes_it() {
     let home = Home::new();
-    home.yard(&["dev", "status"]).exits(exit_code::NOT_FOUND);
-    home.yard(&["run", "--", "true"]).exits(exit_code::UNREACHABLE).assert_stderr_has(&["error"]);
+    home.yard(&["dev", "status"]).run_expecting(exit_code::NOT_FOUND);
+    home.yard(&["run", "--", "true"])
+        .run_expecting(exit_code::UNREACHABLE)
+        .assert_stderr_has(&["error"]);
 
     let first_start = home.yard(&["dev", "--detach"]).run_ok();
     first_start.assert_stderr_has(&["n1 is up: ", "n2 is up: ", "context dev"]);
@@ -45,12 +48,12 @@ fn first_start_creates_a_cluster_and_reset_removes_it() {
     let nodes = home.yard(&["node", "ls", "-o", "name"]).run_ok();
     assert_eq!(nodes.stdout, "n1\nn2\n");
 
-    home.yard(&["dev", "reset"]).exits(exit_code::USAGE).assert_stderr_has(&["--yes"]);
+    home.yard(&["dev", "reset"]).run_expecting(exit_code::USAGE).assert_stderr_has(&["--yes"]);
     home.yard(&["dev", "reset", "--yes"]).run_ok();
     assert!(!home.path("data/yard/dev").exists());
-    home.yard(&["dev", "status"]).exits(exit_code::NOT_FOUND);
+    home.yard(&["dev", "status"]).run_expecting(exit_code::NOT_FOUND);
     assert_eq!(process::processes_mentioning_path(&home.path("data")), [], "no process may remain");
-    home.yard(&["ls"]).exits(exit_code::UNREACHABLE);
+    home.yard(&["ls"]).run_expecting(exit_code::UNREACHABLE);
 }
 
 #[test]
@@ -59,7 +62,7 @@ fn stop_leaves_no_process_and_the_next_start_retries_the_job() {
     // The job's ranks wait at the gate until the test opens it with an exit code.
     let gate = Gate::new(&cluster, "long");
     let job = gate.submit(&cluster, &["--nodes", "2"]);
-    let ranks = [0, 1].map(|rank| gate.await_sole_process(rank));
+    let ranks = [0, 1].map(|rank| gate.await_process_of_rank(rank));
     let finished_job = cluster.submit(&["--", "bash", "-c", "exit 9"]);
     assert_eq!(cluster.wait(finished_job), 9);
 
@@ -71,12 +74,12 @@ fn stop_leaves_no_process_and_the_next_start_retries_the_job() {
     assert_eq!(process::processes_mentioning_path(&home), [], "no process may remain");
     assert_eq!(daemon_states(&cluster.home, 1), all_stopped());
 
-    cluster.restart_stopped();
+    cluster.start_stopped_daemons();
     assert_eq!(daemon_states(&cluster.home, 0), all_running());
     for rank in [0, 1] {
-        assert_eq!(gate.await_starts(rank, 2).len(), 2, "rank {rank} must start once more");
+        assert_eq!(gate.await_rank_starts(rank, 2).len(), 2, "rank {rank} must start once more");
     }
-    gate.open(5);
+    gate.open_with_exit_code(5);
     assert_eq!(cluster.wait(job), 5);
     assert_eq!(cluster.job(job)["attempt"], 2);
     assert_eq!(cluster.wait(finished_job), 9, "a finished job must keep its result");
@@ -97,7 +100,7 @@ fn concurrent_first_starts_do_not_conflict() {
 }
 
 #[test]
-fn reset_leaves_no_cgroup_as_root() {
+fn reset_removes_the_cgroup_of_an_agent_that_runs_as_root() {
     require_root();
     let cluster = Cluster::start(1);
     cluster.yard(&["run", "--", "true"]).run_ok();

@@ -13,9 +13,11 @@ fn a_lease_that_the_coordinator_shortens_is_reported() {
     // Lower `longest_lease_ms` from one minute to 30 s.
     fs::write(&file, settings.replace("= 60000", "= 30000")).expect("a file can be written");
     cluster.kill(COORDINATOR);
-    cluster.restart_stopped();
+    cluster.start_stopped_daemons();
     let problem = "pool default has a lease of 1m, but coordinator 1 grants at most 30s";
-    for result in [cluster.yard(&["doctor"]).exits(1), cluster.yard(&["why", &job]).run_ok()] {
+    for result in
+        [cluster.yard(&["doctor"]).run_expecting(1), cluster.yard(&["why", &job]).run_ok()]
+    {
         assert!(
             result.stdout.contains(problem) && result.stdout.contains("longest_lease_ms"),
             "{result}"

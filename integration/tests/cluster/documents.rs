@@ -17,7 +17,7 @@ pub(crate) fn repository_root() -> &'static Path {
 }
 
 /// The README, and the Markdown pages directly in `docs/`.
-fn user_pages() -> Vec<PathBuf> {
+fn documentation_pages() -> Vec<PathBuf> {
     let entries = fs::read_dir(repository_root().join("docs")).expect("there is documentation");
     let mut pages: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
     pages.retain(|path| path.extension().is_some_and(|extension| extension == "md"));
@@ -64,7 +64,7 @@ fn every_job_file_in_the_documentation_is_valid() {
     let home = Home::new();
     let mut failures = Vec::new();
     let mut job_file_count = 0;
-    for page in user_pages() {
+    for page in documentation_pages() {
         let text = fs::read_to_string(&page).expect("a page can be read");
         for (line_number, block) in
             yaml_blocks(&text).into_iter().filter(|(_, block)| block.starts_with(JOB_FILE_MARKER))
@@ -92,5 +92,5 @@ fn invalid_block_is_extracted_and_rejected() {
     let home = Home::new();
     let (_, invalid_job_file) = &extracted_blocks[0];
     fs::write(home.work_dir().join("job.yaml"), invalid_job_file).expect("a file can be written");
-    home.yard(&["submit", "--dry-run", "job.yaml"]).exits(exit_code::USAGE);
+    home.yard(&["submit", "--dry-run", "job.yaml"]).run_expecting(exit_code::USAGE);
 }

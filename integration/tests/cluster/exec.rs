@@ -21,7 +21,7 @@ const DESCRIBE_PROCESS_SCRIPT: &str = "id -u; id -G; pwd; umask; \
 fn start_gated_job(cluster: &Cluster, name: &str) -> (Gate, String, Process) {
     let gate = Gate::new(cluster, name);
     let job = gate.submit(cluster, &[]).to_string();
-    let rank = gate.await_sole_process(0);
+    let rank = gate.await_process_of_rank(0);
     (gate, job, rank)
 }
 
@@ -49,7 +49,7 @@ fn exec_runs_in_the_environment_of_the_rank() {
         gate.script()
     );
     let job = cluster.submit(&["--", "bash", "-c", &script]).to_string();
-    let rank = gate.await_sole_process(0);
+    let rank = gate.await_process_of_rank(0);
     let exec = |args: &[&str]| cluster.yard(&[&["exec", &job, "--"], args].concat());
     let description = exec(&["bash", "-c", DESCRIBE_PROCESS_SCRIPT]).run_ok();
     assert_eq!(
@@ -58,26 +58,29 @@ fn exec_runs_in_the_environment_of_the_rank() {
         "{description}"
     );
     assert_eq!(exec(&["sh", "-c", "echo out; echo err >&2"]).run_ok().stdout, "out\n");
-    exec(&["sh", "-c", "exit 7"]).exits(7);
-    exec(&["sh", "-c", "kill -9 $$"]).exits(137);
+    exec(&["sh", "-c", "exit 7"]).run_expecting(7);
+    exec(&["sh", "-c", "kill -9 $$"]).run_expecting(137);
     // The client does not wait for a background process, even one that keeps writing.
-    exec(&["sh", "-c", "yes & exit 4"]).exits(4);
+    exec(&["sh", "-c", "yes & exit 4"]).run_expecting(4);
     exec(&["no-such-program"])
-        .exits(exit_code::NOT_FOUND)
+        .run_expecting(exit_code::NOT_FOUND)
         .assert_stderr_has(&["no-such-program did not start"]);
     // Large input and output arrive complete.
     let large_input = "0123456789abcdef\n".repeat(100_000);
     assert_eq!(exec(&["cat"]).input(&large_input).run_ok().stdout, large_input);
     // The default program is a shell.
-    let result = cluster.yard(&["exec", &job]).input("echo $YARD_JOB_ID\nexit 3\n").exits(3);
+    let result =
+        cluster.yard(&["exec", &job]).input("echo $YARD_JOB_ID\nexit 3\n").run_expecting(3);
     assert_eq!(result.stdout, format!("{job}\n"));
     cluster
         .yard(&["exec", &job, "--rank", "1", "--", "true"])
-        .exits(exit_code::NOT_FOUND)
+        .run_expecting(exit_code::NOT_FOUND)
         .assert_stderr_has(&["rank"]);
-    cluster.yard(&["exec", &job, "--attempt", "2", "--", "true"]).exits(exit_code::NOT_FOUND);
+    cluster
+        .yard(&["exec", &job, "--attempt", "2", "--", "true"])
+        .run_expecting(exit_code::NOT_FOUND);
     assert!(rank.is_alive());
-    gate.open(0);
+    gate.open_with_exit_code(0);
     assert_eq!(cluster.wait(job.parse().expect("an id")), 0);
     let result = exec(&["true"]).run();
     assert!(result.exit_code != 0 && result.stderr.contains("Succeeded"), "{result}");
@@ -92,7 +95,7 @@ fn exec_with_tty_has_a_controlling_terminal() {
     let lines: Vec<&str> = result.stdout.lines().map(str::trim_end).collect();
     assert!(lines[0].starts_with("/dev/pts/"), "{result}");
     assert_eq!(&lines[1..], ["24 80", "/dev/tty"], "{result}");
-    gate.open(0);
+    gate.open_with_exit_code(0);
 }
 
 #[test]
@@ -119,9 +122,9 @@ fn exec_program_exits_with_its_client_its_agent_or_its_job() {
     let result = client.wait();
     // The exit code is 1 if the connection broke before the client learned that the program
     // started.
-    assert!(matches!(result.exit_code, 1 | exit_code::NO_STATUS), "{result}");
+    assert!(matches!(result.exit_code, 1 | exit_code::JOB_WITHOUT_EXIT_CODE), "{result}");
     program.await_exit();
-    cluster.restart_stopped();
+    cluster.start_stopped_daemons();
     assert!(rank.is_alive(), "the rank must not be affected");
     // The job is cancelled.
     let (client, program) = await_some("the agent has restarted", || {
@@ -133,7 +136,7 @@ fn exec_program_exits_with_its_client_its_agent_or_its_job() {
     program.await_exit();
     client.wait();
     let job_id = job.parse().expect("an id");
-    assert_eq!(cluster.wait(job_id), exit_code::NO_STATUS);
+    assert_eq!(cluster.wait(job_id), exit_code::JOB_WITHOUT_EXIT_CODE);
 }
 
 /// The resident anonymous memory of a process.
@@ -149,7 +152,7 @@ fn anonymous_memory_bytes(process: Process) -> u64 {
 const OVERSIZED_INPUT_BYTES: usize = 64 << 20;
 /// How much a daemon's memory may grow: a few flow-control windows, which a coordinator allocates
 /// in huge pages.
-const MEMORY_GROWTH_MAX_BYTES: u64 = 32 << 20;
+const MEMORY_GROWTH_BYTES_MAX: u64 = 32 << 20;
 
 #[test]
 fn unread_input_uses_limited_memory_and_does_not_block_a_disconnect() {
@@ -177,7 +180,7 @@ fn unread_input_uses_limited_memory_and_does_not_block_a_disconnect() {
     for (daemon, memory_before) in daemons.into_iter().zip(memory_before) {
         let growth_bytes = anonymous_memory_bytes(daemon).saturating_sub(memory_before);
         assert!(
-            growth_bytes < MEMORY_GROWTH_MAX_BYTES,
+            growth_bytes < MEMORY_GROWTH_BYTES_MAX,
             "{} grew by {growth_bytes} bytes",
             daemon.command_line()
         );
@@ -189,7 +192,7 @@ fn unread_input_uses_limited_memory_and_does_not_block_a_disconnect() {
     client.kill();
     program.await_exit();
     assert!(rank.is_alive());
-    gate.open(0);
+    gate.open_with_exit_code(0);
 }
 
 #[test]
@@ -202,16 +205,16 @@ fn only_the_owner_and_admins_may_exec_or_forward() {
         user.login(&invite(&cluster, name)).run_ok();
         for args in [&["exec", &job, "--", "id"][..], &["forward", &job, "0:22"]] {
             user.yard(args)
-                .exits(exit_code::DENIED)
+                .run_expecting(exit_code::DENIED)
                 .assert_stderr_has(&["the owner of the job, or an admin"]);
         }
-        user.yard(&["exec", "999", "--", "id"]).exits(exit_code::NOT_FOUND);
+        user.yard(&["exec", "999", "--", "id"]).run_expecting(exit_code::NOT_FOUND);
         if role == "operator" {
             cluster.yard(&["user", "set", name, "--role", "admin"]).run_ok();
             user.yard(&["exec", &job, "--", "true"]).run_ok();
         }
     }
-    gate.open(0);
+    gate.open_with_exit_code(0);
 }
 
 /// Sends `request` to a local port, half-closes the connection, and returns the whole response.
@@ -280,14 +283,14 @@ fn forward_reaches_only_the_ports_of_the_job() {
     let coordinator_port = cluster.port.number.to_string();
     let result = cluster
         .yard(&["forward", &job, &format!("0:{coordinator_port}"), "--timeout=1s"])
-        .exits(exit_code::NOT_FOUND);
+        .run_expecting(exit_code::NOT_FOUND);
     result.assert_stderr_has(&[
         "no process of the job listens on port",
         &format!("job listens on {port}"),
     ]);
-    cluster.yard(&["forward", &job, "0:0"]).exits(exit_code::USAGE);
+    cluster.yard(&["forward", &job, "0:0"]).run_expecting(exit_code::USAGE);
     cluster.yard(&["cancel", &job]).run_ok();
-    assert_eq!(cluster.wait(job_id), exit_code::NO_STATUS);
+    assert_eq!(cluster.wait(job_id), exit_code::JOB_WITHOUT_EXIT_CODE);
     drop(client);
     assert!(processes_mentioning_path(&port_file).is_empty(), "the server must have exited");
 }
@@ -314,7 +317,7 @@ fn exec_survives_a_reader_that_pauses_like_a_pager() {
         assert_eq!(result.exit_code, 0, "{result}");
         assert_eq!(fs::metadata(output_file).expect("the file was written").len(), size);
     }
-    gate.open(0);
+    gate.open_with_exit_code(0);
 }
 
 #[test]
@@ -359,7 +362,7 @@ fn run_with_pty_exits_with_the_status_of_its_command() {
         cluster.yard::<&str>(&[]).with_argv(&["script", "-qec", &command_line, "/dev/null"])
     };
     let run_pty = |command: &str| run_pty_with_flags("", command);
-    let result = run_pty("sh -c 'tty; exit 5'").exits(5);
+    let result = run_pty("sh -c 'tty; exit 5'").run_expecting(5);
     assert!(result.stdout.contains("/dev/pts/"), "{result}");
     let last_job = cluster.json(&["show", "last"]);
     assert_eq!(
@@ -371,14 +374,14 @@ fn run_with_pty_exits_with_the_status_of_its_command() {
     cluster.yard(&["wait", "last"]).run_ok();
     cluster
         .yard(&["run", "--pty", "--", "true"])
-        .exits(exit_code::USAGE)
+        .run_expecting(exit_code::USAGE)
         .assert_stderr_has(&["needs a terminal"]);
     // With `--pty`, a gang runs only one process, on its first node, because ranks without the
     // terminal would never exit.
     let result = run_pty_with_flags("--nodes 2", "sh -c 'wc -l < $YARD_HOSTFILE'").run_ok();
     assert!(result.stdout.contains('2'), "{result}");
     assert_eq!(cluster.json(&["show", "last"])["state"], "Succeeded");
-    let result = run_pty_with_flags("--launch torch", "true").exits(exit_code::USAGE);
+    let result = run_pty_with_flags("--launch torch", "true").run_expecting(exit_code::USAGE);
     assert!(result.stdout.contains("omit --launch"), "{result}");
 }
 
@@ -394,7 +397,7 @@ fn a_script_runs_on_a_terminal_with_or_without_uploaded_code() {
             format!("{} run --pty {flags} {code_flag} dbg.py -- a", program.display());
         let command =
             cluster.yard::<&str>(&[]).with_argv(&["script", "-qec", &command_line, "/dev/null"]);
-        let result = command.exits(5);
+        let result = command.run_expecting(5);
         assert!(
             result.stdout.contains("True ['a']") && !result.stdout.contains("warning"),
             "{result}"

@@ -2,13 +2,13 @@
 
 use crate::exit_code;
 use crate::world::await_true;
-use crate::world::trio::{MEMBERS, Trio, TrioOptions};
+use crate::world::trio::{COORDINATOR_IDS, Trio, TrioOptions};
 use serde_json::Value;
 
 /// Runs on a `Trio`: three coordinators, whose ids are `MEMBERS`. `yard_at` sends a command to one
 /// of them. The suffix `_as_root` marks a test that needs root.
 #[test]
-fn every_coordinator_shows_what_the_agents_report_as_root() {
+fn agent_reports_are_visible_on_every_coordinator_as_root() {
     let cluster = Trio::start(TrioOptions { has_node: true, ..TrioOptions::default() });
     // `facts` is the node's inventory, which its agent reports only to the leader.
     let hostname_shown_by = |coordinator| -> Value {
@@ -16,9 +16,9 @@ fn every_coordinator_shows_what_the_agents_report_as_root() {
             .take()
     };
     await_true("the agent has reported", || hostname_shown_by(cluster.await_leader()).is_string());
-    for coordinator in MEMBERS {
+    for coordinator in COORDINATOR_IDS {
         assert!(hostname_shown_by(coordinator).is_string(), "coordinator {coordinator}");
-        cluster.yard_at(coordinator, "node show n2").exits(exit_code::NOT_FOUND);
+        cluster.yard_at(coordinator, "node show n2").run_expecting(exit_code::NOT_FOUND);
     }
 
     cluster
@@ -28,7 +28,7 @@ fn every_coordinator_shows_what_the_agents_report_as_root() {
         cluster.yard_at(coordinator, "pool show default").run_ok().stderr.contains("does not exist")
     };
     await_true("the agent has checked the image", || has_image_warning(cluster.await_leader()));
-    for coordinator in MEMBERS {
+    for coordinator in COORDINATOR_IDS {
         assert!(has_image_warning(coordinator), "coordinator {coordinator}");
     }
 }

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
-use yard_fake_nvml::{Gpu, Script};
+use yard_fake_nvml::{FakeGpuScript, Gpu};
 
 /// Resource flags small enough for all jobs of a test to run concurrently.
 const SMALL_JOB_FLAGS: [&str; 5] = ["--cpus", "0.1", "--memory", "32MiB", "--"];
@@ -21,7 +21,7 @@ const HEALTH_CONFIG: &str = "\n[health]\nevery_ms = 200\ntimeout_ms = 5000\n";
 struct GpuCluster {
     cluster: Cluster,
     /// Controls what the fake library reports.
-    fake_nvml: Script,
+    fake_nvml: FakeGpuScript,
     library_dir: PathBuf,
 }
 
@@ -59,15 +59,15 @@ impl GpuCluster {
     fn with_nvml(
         gpu_count: u32,
         health_settings: &str,
-        configure: impl FnOnce(&mut Script),
+        configure: impl FnOnce(&mut FakeGpuScript),
     ) -> GpuCluster {
         let cluster = Cluster::start(1);
         let library_dir = cluster.home.path("nvml");
         fs::create_dir(&library_dir).expect("a directory can be created");
         std::os::unix::fs::symlink(fake_nvml_path(), library_dir.join("libnvidia-ml.so.1"))
             .expect("a link can be created");
-        let mut script =
-            Script::new(&library_dir.join("gpus"), gpu_count).expect("a file can be written");
+        let mut script = FakeGpuScript::new(&library_dir.join("gpus"), gpu_count)
+            .expect("a file can be written");
         configure(&mut script);
         script.write().expect("a file can be written");
         let config_file = cluster.dev_path("n1.toml");
@@ -175,11 +175,11 @@ fn a_job_sees_its_gpus_and_no_others() {
     // parts.
     let gate = Gate::new(&fixture.cluster, "gate");
     let jobs: Vec<u64> = (0..4).map(|_| gate.submit(&fixture.cluster, &["--gpus", "1"])).collect();
-    gate.await_starts(0, 4);
+    gate.await_rank_starts(0, 4);
     assert!(fixture.gpus().iter().all(|gpu| gpu["parts_used"] == 10_000));
     let fifth_job = gate.submit(&fixture.cluster, &["--gpus", "1"]);
     assert_eq!(fixture.cluster.job(fifth_job)["state"], "Queued");
-    gate.open(0);
+    gate.open_with_exit_code(0);
     for job in jobs.into_iter().chain([fifth_job]) {
         assert_eq!(fixture.cluster.wait(job), 0);
     }
@@ -187,11 +187,11 @@ fn a_job_sees_its_gpus_and_no_others() {
     // Two half-GPU jobs share one GPU. Fractions are only accounted, not isolated.
     let gate = Gate::new(&fixture.cluster, "halves");
     let half_gpu_jobs = [0, 1].map(|_| gate.submit(&fixture.cluster, &["--gpus", "0.5"]));
-    gate.await_starts(0, 2);
+    gate.await_rank_starts(0, 2);
     let parts_used: Vec<u64> =
         fixture.gpus().iter().map(|gpu| gpu["parts_used"].as_u64().unwrap_or(0)).collect();
     assert_eq!(parts_used, [10_000, 0, 0, 0]);
-    gate.open(0);
+    gate.open_with_exit_code(0);
     for job in half_gpu_jobs {
         assert_eq!(fixture.cluster.wait(job), 0);
     }
@@ -242,9 +242,9 @@ fn gpu_that_falls_off_the_bus_fails_only_the_attempt_that_uses_it() {
     let neighbor_gate = Gate::new(&fixture.cluster, "other");
     let affected_job =
         affected_gate.submit(&fixture.cluster, &["--gpus", "1", "--set", "retry.backoff=1s..2s"]);
-    let affected_rank = affected_gate.await_sole_process(0);
+    let affected_rank = affected_gate.await_process_of_rank(0);
     let neighbor_job = neighbor_gate.submit(&fixture.cluster, &["--gpus", "1"]);
-    let neighbor_rank = neighbor_gate.await_sole_process(0);
+    let neighbor_rank = neighbor_gate.await_process_of_rank(0);
     // XID 13 is an application error, and has no effect. XID 79 means that the GPU fell off the
     // bus.
     fixture.fake_nvml.raise_xid(0, 13).expect("a file can be written");
@@ -264,10 +264,10 @@ fn gpu_that_falls_off_the_bus_fails_only_the_attempt_that_uses_it() {
     assert_eq!(job_json["cause"]["fault"], "Infra", "{job_json}");
     // The job runs again once the other GPU is free. The fault survives a restart of the agent.
     fixture.restart_agent();
-    neighbor_gate.open(0);
+    neighbor_gate.open_with_exit_code(0);
     assert_eq!(fixture.cluster.wait(neighbor_job), 0);
-    affected_gate.await_starts(0, 2);
-    affected_gate.open(0);
+    affected_gate.await_rank_starts(0, 2);
+    affected_gate.open_with_exit_code(0);
     assert_eq!(fixture.cluster.wait(affected_job), 0);
     assert_eq!(fixture.conditions(), [("GpuFault".to_string(), Some(0))].into());
     // A health check does not clear a fault that requires a reboot.
@@ -281,11 +281,11 @@ fn contained_ecc_error_is_blamed_on_the_node_and_undrain_clears_a_fault() {
     let mut fixture = GpuCluster::new(1, "");
     let gate = Gate::new(&fixture.cluster, "gate");
     let job = gate.submit(&fixture.cluster, &["--gpus", "1", "--set", "retry.infra=0"]);
-    gate.await_sole_process(0);
+    gate.await_process_of_rank(0);
     // XID 94 is a contained ECC error.
     fixture.fake_nvml.raise_xid(0, 94).expect("a file can be written");
     fixture.await_condition("GpuResetDue", Some(0));
-    gate.open(7);
+    gate.open_with_exit_code(7);
     fixture.cluster.wait(job);
     let job_json = fixture.cluster.job(job);
     assert_eq!(json_string(&job_json["cause"]["text"]), "GpuFault(94)", "{job_json}");
@@ -514,7 +514,7 @@ fn gpu_with_a_foreign_process_is_not_allocated_and_ranks_are_not_foreign() {
     let mut fixture = GpuCluster::new(1, "");
     let gate = Gate::new(&fixture.cluster, "gate");
     let job = gate.submit(&fixture.cluster, &["--gpus", "1"]);
-    let rank_pid = gate.await_starts(0, 1)[0];
+    let rank_pid = gate.await_rank_starts(0, 1)[0];
     fixture.update_gpus(|gpus| {
         gpus[0].pids = vec![u32::try_from(rank_pid).expect("a pid is positive")]
     });
@@ -525,7 +525,7 @@ fn gpu_with_a_foreign_process_is_not_allocated_and_ranks_are_not_foreign() {
     let foreign_process = ForeignProcess::start();
     fixture.update_gpus(|gpus| gpus[0].pids.push(foreign_process.pid()));
     fixture.await_condition("GpuForeign", Some(0));
-    gate.open(0);
+    gate.open_with_exit_code(0);
     assert_eq!(fixture.cluster.wait(job), 0, "the running job must not be affected");
     let next_job = fixture.cluster.submit(&["--gpus", "1", "--", "true"]);
     assert_eq!(fixture.cluster.job(next_job)["state"], "Queued");
@@ -626,7 +626,7 @@ fn busy_gpu_prevents_a_stall_warning() {
     fixture.update_gpus(|gpus| gpus[0].pids.clear());
     await_true("the job counts as stalled", || fixture.cluster.job(job)["silent_attempts"] == 1);
     fixture.cluster.yard(&["cancel", &job.to_string()]).run_ok();
-    assert_eq!(fixture.cluster.wait(job), exit_code::NO_STATUS);
+    assert_eq!(fixture.cluster.wait(job), exit_code::JOB_WITHOUT_EXIT_CODE);
 }
 
 /// A mock `libcuda` whose GPUs are those of `CUDA_VISIBLE_DEVICES`.
@@ -655,7 +655,7 @@ fn the_hardware_check_reports_what_passes_fails_and_is_skipped() {
     let home = Home::new();
     std::os::unix::fs::symlink(fake_nvml_path(), home.path("libnvidia-ml.so.1"))
         .expect("a link can be created");
-    Script::new(&home.path("gpus"), 2)
+    FakeGpuScript::new(&home.path("gpus"), 2)
         .and_then(|script| script.write())
         .expect("the file can be written");
     fs::write(home.path("cuda.c"), MOCK_CUDA).expect("a file can be written");
@@ -728,13 +728,13 @@ fn a_job_with_idle_gpus_is_warned_and_then_held() {
     cluster.yard(&["queue", "set", "default", "--idle-gpu-warn=1s"]).run_ok();
     await_stdout_has("why", "GPU utilization has been below 5%");
     await_stdout_has("show", "0% of 1 GPU");
-    gate.await_sole_process(0);
+    gate.await_process_of_rank(0);
 
     cluster.yard(&["queue", "set", "default", "--idle-gpu-stop=2s"]).run_ok();
     await_stdout_has("why", "its GPUs were idle");
     cluster.yard(&["queue", "set", "default", "--idle-gpu-stop=none"]).run_ok();
     cluster.yard(&["release", &job]).run_ok();
-    gate.await_starts(0, 2);
+    gate.await_rank_starts(0, 2);
 }
 
 #[test]

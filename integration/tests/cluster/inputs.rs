@@ -1,6 +1,6 @@
 //! Job inputs: they are checked before the job starts, and copied to the node's cache on request.
 
-use crate::multi_host::hosts::Hosts;
+use crate::multi_host::hosts::MultiHostCluster;
 use crate::world::gate::Gate;
 use crate::world::{Cluster, SMALL_JOB, await_true};
 use std::fs::{self, Permissions};
@@ -100,10 +100,10 @@ fn jobs_prefer_the_node_with_a_cached_input_while_it_has_capacity() {
     let gate = Gate::new(&cluster, "exclusive");
     gate.submit(&cluster, &["--set", "exclusive=true", "--set", "place.only_nodes=n3"]);
     let (rank, start_count) = (0, 1);
-    gate.await_starts(rank, start_count);
+    gate.await_rank_starts(rank, start_count);
     assert_eq!(run_and_get_node(""), "n1\n");
     let exit_code = 0;
-    gate.open(exit_code);
+    gate.open_with_exit_code(exit_code);
 }
 
 /// A custom mount program. It mounts a tmpfs that holds a copy of the volume's source directory.
@@ -124,7 +124,7 @@ struct InputCopy {
 }
 
 #[test]
-fn cached_input_from_a_public_volume_is_shared_by_all_accounts_as_root() {
+fn accounts_share_one_cached_copy_of_a_public_volume_as_root() {
     let directory = tempfile::tempdir().expect("a directory can be created");
     let program = directory.path().join("mount-copy");
     let datasets = directory.path().join("sets");
@@ -138,7 +138,7 @@ fn cached_input_from_a_public_volume_is_shared_by_all_accounts_as_root() {
     set_mode(&program, 0o755);
     set_mode(&datasets.join("closed/one"), 0o600);
     let settings = format!("volume_programs = [\"copy={}\"]\n", program.display());
-    let hosts = Hosts::start_with_settings(1, &settings);
+    let hosts = MultiHostCluster::start_with_settings(1, &settings);
     let source = datasets.display().to_string();
     let create_args = ["mount", "create", "sets", "custom", &source, "-O", "program=copy"];
     hosts.yard(&[&create_args[..], &["--read-only", "--public"]].concat()).run_ok();

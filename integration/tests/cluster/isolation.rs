@@ -1,6 +1,6 @@
 //! How a job's isolation class is chosen, and how unreachable nodes are reported to the user.
 
-use crate::multi_host::hosts::Hosts;
+use crate::multi_host::hosts::MultiHostCluster;
 use crate::world::yard::CommandResult;
 use crate::world::{Cluster, await_some, await_true};
 use serde_json::json;
@@ -54,8 +54,8 @@ fn job_isolation_defaults_to_that_of_its_pool() {
 }
 
 #[test]
-fn job_on_an_unreachable_majority_of_nodes_is_requeued_only_after_confirm_dead_as_root() {
-    let mut hosts = Hosts::start_with_short_lease(3);
+fn job_is_requeued_only_after_confirm_dead_if_most_nodes_are_unreachable_as_root() {
+    let mut hosts = MultiHostCluster::start_with_short_lease(3);
     // A node has stored the arbiter set once its file holds the addresses of both other nodes.
     let has_arbiters = |host: u8| {
         let file = hosts.home.path(&format!("n{host}/agent/identity/arbiters"));
@@ -66,7 +66,7 @@ fn job_on_an_unreachable_majority_of_nodes_is_requeued_only_after_confirm_dead_a
     let submit_args = ["submit", "--nodes", "2", "--cpus", "0.1", "--memory", "64MiB"];
     let selector_and_command = ["--set", "place.only_nodes=n2,n3", "--", "sleep", "1000"];
     hosts.yard(&[&submit_args[..], &selector_and_command].concat()).run_ok();
-    let job_state = |hosts: &Hosts| {
+    let job_state = |hosts: &MultiHostCluster| {
         hosts.yard(&["show", "last", "-o", "json"]).run_ok().json()["state"].clone()
     };
     await_true("the job runs", || job_state(&hosts) == "Running");

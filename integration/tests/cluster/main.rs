@@ -15,7 +15,6 @@ mod agent;
 mod agent_restart;
 mod api_example;
 mod array;
-mod bad_day;
 mod batch;
 #[path = "../shared/calls.rs"]
 mod calls;
@@ -39,6 +38,7 @@ mod follower_reads;
 mod gpus;
 mod images;
 mod inputs;
+mod invalid_traffic;
 mod isolation;
 mod launch_warnings;
 #[path = "../shared/log_converter.rs"]
@@ -58,6 +58,7 @@ mod outputs;
 mod packages;
 mod planned_events;
 mod provisioning;
+mod recovery_runbook;
 mod relay;
 mod removal;
 mod repair;
@@ -74,18 +75,17 @@ mod setup;
 mod shim;
 mod stall;
 mod stored_data;
-mod stuck;
 mod submission;
 mod top;
 #[path = "../training/mod.rs"]
 mod training;
 #[path = "../turmoil/mod.rs"]
 mod turmoil;
+mod unkillable_processes;
 mod unrunnable_jobs;
 mod upgrade;
 mod user;
 mod volumes;
-mod wire;
 mod world;
 
 /// The exit codes of `yard`; see docs/cli.md.
@@ -102,5 +102,5 @@ mod exit_code {
     /// The job reached its time limit, or `wait --timeout` expired.
     pub(crate) const TIMED_OUT: i32 = 124;
     /// The job ended without an exit code of its own, for example because it was cancelled.
-    pub(crate) const NO_STATUS: i32 = 125;
+    pub(crate) const JOB_WITHOUT_EXIT_CODE: i32 = 125;
 }

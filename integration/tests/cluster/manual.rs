@@ -84,14 +84,14 @@ fn read_page(page: &str) -> String {
 }
 
 /// A user who follows a page on a local cluster.
-struct ManualUser {
+struct ManualReader {
     cluster: Cluster,
     /// The Python environment that is active in the user's shell.
     python_environment: Option<PathBuf>,
 }
 
-impl ManualUser {
-    fn new(cluster: Cluster) -> ManualUser {
+impl ManualReader {
+    fn new(cluster: Cluster) -> ManualReader {
         let home = &cluster.home;
         fs::create_dir_all(home.override_programs_dir()).expect("a directory can be created");
         symlink(yard::program(), home.override_programs_dir().join("yard"))
@@ -99,21 +99,21 @@ impl ManualUser {
         // Pages name the default location of the development cluster.
         fs::create_dir_all(home.path(".local")).expect("a directory can be created");
         symlink(home.path("data"), home.path(".local/share")).expect("a symlink can be created");
-        ManualUser { cluster, python_environment: None }
+        ManualReader { cluster, python_environment: None }
     }
 
     /// Starts two nodes. They have the tests' usual long lease, so that a busy test host does not
     /// cause a second attempt.
-    fn with_two_nodes() -> ManualUser {
-        ManualUser::new(Cluster::start(2))
+    fn with_two_nodes() -> ManualReader {
+        ManualReader::new(Cluster::start(2))
     }
 
-    fn with_python_environment(self, environment: &Path) -> ManualUser {
-        ManualUser { python_environment: Some(environment.to_path_buf()), ..self }
+    fn with_python_environment(self, environment: &Path) -> ManualReader {
+        ManualReader { python_environment: Some(environment.to_path_buf()), ..self }
     }
 
     /// Copies `examples/`, for pages whose commands start in the root of the repository.
-    fn with_examples(self) -> ManualUser {
+    fn with_examples(self) -> ManualReader {
         let mut copy = Command::new("cp");
         copy.arg("-r").arg(repository_root().join("examples")).arg(self.cluster.home.work_dir());
         assert!(copy.status().expect("cp is installed").success());
@@ -121,11 +121,11 @@ impl ManualUser {
     }
 
     /// Writes the files and runs the examples of a page, in order.
-    fn follow_page(&self, page: &str) {
+    fn run_page_examples(&self, page: &str) {
         self.follow_markdown(page, &read_page(page));
     }
 
-    /// Like [`Self::follow_page`], for the Markdown `text`. `page` only labels failure messages.
+    /// Like [`Self::run_page_examples`], for the Markdown `text`. `page` only labels failure messages.
     fn follow_markdown(&self, page: &str, text: &str) {
         let steps = page::parse_steps(text);
         assert!(steps.iter().any(|step| matches!(step, Step::RunScript(_))), "{page} runs nothing");
@@ -183,14 +183,16 @@ fn usage_error(home: &Home, arguments: &[String]) -> Option<String> {
 #[test]
 fn readme() {
     require_python_modules(&["mpi4py", "numpy", "sklearn"]);
-    ManualUser::new(Cluster::start_with_short_lease(4)).with_examples().follow_page("README.md");
+    ManualReader::new(Cluster::start_with_short_lease(4))
+        .with_examples()
+        .run_page_examples("README.md");
 }
 
 #[test]
 fn tutorial() {
     require_python_modules(&["torch"]);
-    let user = ManualUser::new(Cluster::start_with_short_lease(2));
-    user.follow_page("docs/tutorial.md");
+    let user = ManualReader::new(Cluster::start_with_short_lease(2));
+    user.run_page_examples("docs/tutorial.md");
     let attempts = user.cluster.yard(&["show", "adder", "--attempts"]).run_ok();
     assert!(attempts.stdout.contains("NodeLost"), "{attempts}");
 }
@@ -198,7 +200,7 @@ fn tutorial() {
 #[test]
 fn pytorch() {
     require_python_modules(&["torch"]);
-    ManualUser::with_two_nodes().with_examples().follow_page("docs/pytorch.md");
+    ManualReader::with_two_nodes().with_examples().run_page_examples("docs/pytorch.md");
 }
 
 #[test]
@@ -207,21 +209,21 @@ fn huggingface_and_lightning() {
     let configured_environment = std::env::var_os("YARD_TRAINING");
     let environment =
         configured_environment.map_or_else(|| installed_path("training"), PathBuf::from);
-    let user = ManualUser::with_two_nodes().with_examples().with_python_environment(&environment);
-    user.follow_page("docs/huggingface-lightning.md");
+    let user = ManualReader::with_two_nodes().with_examples().with_python_environment(&environment);
+    user.run_page_examples("docs/huggingface-lightning.md");
 }
 
 #[test]
 #[ignore = "slow: needs JAX"]
 fn jax() {
     let jax_environment = installed_path("frameworks/today");
-    ManualUser::with_two_nodes()
+    ManualReader::with_two_nodes()
         .with_python_environment(&jax_environment)
-        .follow_page("docs/jax.md");
+        .run_page_examples("docs/jax.md");
 }
 
 fn follow_guide(page: &str) {
-    ManualUser::with_two_nodes().follow_page(page);
+    ManualReader::with_two_nodes().run_page_examples(page);
 }
 
 /// Defines a test for each page that needs nothing but two nodes.
@@ -293,7 +295,7 @@ fn the_argument_parser_rejects_a_wrong_command() {
 #[test]
 #[should_panic(expected = "page:1 failed")]
 fn a_failing_command_fails_its_page() {
-    ManualUser::new(Cluster::start(1))
+    ManualReader::new(Cluster::start(1))
         .follow_markdown("page", "```sh\nyard run -- false\ntrue\n```\n");
 }
 
@@ -301,5 +303,5 @@ fn a_failing_command_fails_its_page() {
 #[should_panic(expected = "page:1 did not print \"b\"")]
 fn missing_output_fails_its_page() {
     let text = "```sh\necho a\n```\n<!-- expect -->\n```text\na\nb\n```\n";
-    ManualUser::new(Cluster::start(1)).follow_markdown("page", text);
+    ManualReader::new(Cluster::start(1)).follow_markdown("page", text);
 }

@@ -17,7 +17,7 @@ fn job_account() -> String {
 }
 
 /// The machine of the only coordinator. The test adds an agent to it.
-struct HeadNode {
+struct CoordinatorHost {
     home: Home,
     port: Port,
     job_account: String,
@@ -25,7 +25,7 @@ struct HeadNode {
 }
 
 /// Creates a cluster, and starts its coordinator.
-fn start_head_node() -> HeadNode {
+fn start_coordinator_host() -> CoordinatorHost {
     let home = Home::new();
     let port = Port::reserve();
     let account = job_account();
@@ -44,12 +44,12 @@ fn start_head_node() -> HeadNode {
     let run_args = ["coordinator", "run", "--folder", &data_directory, "--listen", &address];
     let coordinator = home.yard(&run_args).spawn();
     await_true("the coordinator leads", || home.yard(&["cluster", "status"]).run().exit_code == 0);
-    HeadNode { home, port, job_account: account, _coordinator: coordinator }
+    CoordinatorHost { home, port, job_account: account, _coordinator: coordinator }
 }
 
 #[test]
 fn node_joins_runs_jobs_is_drained_and_moves_to_another_pool() {
-    let head = start_head_node();
+    let head = start_coordinator_host();
     let home = &head.home;
     let config_file = home.path("data/agent.toml");
     // Use no cgroup, because the agent's cgroup would outlive the test.
@@ -96,7 +96,7 @@ fn node_joins_runs_jobs_is_drained_and_moves_to_another_pool() {
     home.yard(&["wait", &job, "--timeout", "1m"]).run_ok();
 
     // A node can be removed only after it is drained.
-    home.yard(&["node", "rm", "n1"]).exits(1);
+    home.yard(&["node", "rm", "n1"]).run_expecting(1);
     home.yard(&["node", "drain", "n1"]).run_ok();
     home.yard(&["node", "rm", "n1"]).run_ok();
     assert_eq!(home.yard(&["node", "ls", "-o", "name"]).run_ok().stdout, "");

@@ -13,16 +13,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 pub(crate) struct ReplicatedCluster {
     pub(crate) cluster: Cluster,
     /// The ports of coordinators 2 and 3.
-    ports: [Port; 2],
+    added_coordinator_ports: [Port; 2],
 }
 
 impl ReplicatedCluster {
     fn start(node_count: u16) -> ReplicatedCluster {
-        ReplicatedCluster::from_cluster(Cluster::start_with_short_lease(node_count), "")
+        ReplicatedCluster::add_coordinators_to(Cluster::start_with_short_lease(node_count), "")
     }
 
     /// Adds two coordinators to `cluster`, with the extra configuration lines in `settings`.
-    pub(crate) fn from_cluster(cluster: Cluster, settings: &str) -> ReplicatedCluster {
+    pub(crate) fn add_coordinators_to(cluster: Cluster, settings: &str) -> ReplicatedCluster {
         let replicated = ReplicatedCluster::configure_without_starting(cluster, settings);
         replicated.cluster.yard(&["dev", "--coordinators", "3", "--detach"]).run_ok();
         replicated
@@ -38,7 +38,7 @@ impl ReplicatedCluster {
             fs::write(cluster.dev_path(&format!("{process_name}.toml")), config)
                 .expect("a file can be written");
         }
-        ReplicatedCluster { cluster, ports }
+        ReplicatedCluster { cluster, added_coordinator_ports: ports }
     }
 
     /// Waits until there is a leader, and returns its id.
@@ -75,7 +75,7 @@ fn killing_leaders_disturbs_no_job_or_client() {
     let args = ["run", "--cpus", "0.1", "--memory", "32MiB", "--", "bash", "-c", &script];
     let attached_run = cluster.yard(&args).spawn();
     let rank = await_some("the job runs", || {
-        (gate.await_starts(0, 1).len() == 1).then(|| gate.await_sole_process(0))
+        (gate.await_rank_starts(0, 1).len() == 1).then(|| gate.await_process_of_rank(0))
     });
     let mut acked_jobs: Vec<u64> = (0..5).map(|_| cluster.submit(&["--", "true"])).collect();
     let mut killed_leaders = Vec::new();
@@ -96,7 +96,7 @@ fn killing_leaders_disturbs_no_job_or_client() {
         let new_leader = replicated.await_leader();
         assert_ne!(new_leader, leader);
         assert!(rank.is_alive(), "the rank must survive the leader");
-        cluster.restart_stopped();
+        cluster.start_stopped_daemons();
         let has_caught_up =
             || coordinator_status(cluster, leader).is_some_and(|status| status["lag_entries"] == 0);
         await_true("the killed coordinator is up to date", has_caught_up);
@@ -109,8 +109,8 @@ fn killing_leaders_disturbs_no_job_or_client() {
     acked_jobs.sort_unstable();
     acked_jobs.dedup();
     assert_eq!(acked_jobs.len(), 8, "duplicate job ids: {acked_jobs:?}, {killed_leaders:?}");
-    assert_eq!(gate.await_sole_process(0), rank, "the rank must not restart");
-    gate.open(3);
+    assert_eq!(gate.await_process_of_rank(0), rank, "the rank must not restart");
+    gate.open_with_exit_code(3);
     let result = attached_run.wait();
     assert_eq!((result.exit_code, result.stdout.as_str()), (3, "before\n"), "{result}");
 }
@@ -135,7 +135,7 @@ fn a_rolling_restart_fails_no_command() {
             let process = cluster.daemon(&coordinator_process_name(id));
             process.terminate();
             process.await_exit();
-            cluster.restart_stopped();
+            cluster.start_stopped_daemons();
             await_true("the coordinator is up to date", || {
                 coordinator_status(cluster, id).is_some_and(|status| status["lag_entries"] == 0)
             });
@@ -176,16 +176,16 @@ fn coordinators_are_discovered_and_a_removed_leader_hands_over() {
     cluster.yard(&["cluster", "transfer-leader"]).run_ok();
     let leader = replicated.await_leader();
     assert_ne!(leader, 2);
-    cluster.yard(&["cluster", "transfer-leader", "9"]).exits(1);
+    cluster.yard(&["cluster", "transfer-leader", "9"]).run_expecting(1);
 
     let gate = Gate::new(cluster, "held");
     let job = gate.submit(cluster, &[]);
-    let rank = gate.await_sole_process(0);
+    let rank = gate.await_process_of_rank(0);
     let leader_arg = leader.to_string();
     let removed_process = cluster.daemon(&coordinator_process_name(leader));
     cluster
         .yard(&["cluster", "remove", &leader_arg])
-        .exits(exit_code::USAGE)
+        .run_expecting(exit_code::USAGE)
         .assert_stderr_has(&["--yes"]);
     cluster
         .yard(&["cluster", "remove", &leader_arg, "--yes"])
@@ -203,14 +203,14 @@ fn coordinators_are_discovered_and_a_removed_leader_hands_over() {
     let log = log.expect("there is a log");
     assert!(log.contains("was removed from the cluster") && log.contains("Y3008"), "{log}");
     assert!(rank.is_alive());
-    gate.open(4);
+    gate.open_with_exit_code(4);
     assert_eq!(cluster.wait(job), 4);
     // Removal is idempotent, but an id that never existed is an error.
     cluster.yard(&["cluster", "remove", &leader_arg, "--yes"]).run_ok();
-    cluster.yard(&["cluster", "remove", "9", "--yes"]).exits(exit_code::NOT_FOUND);
+    cluster.yard(&["cluster", "remove", "9", "--yes"]).run_expecting(exit_code::NOT_FOUND);
     cluster
         .yard(&["cluster", "remove", "9"])
-        .exits(exit_code::NOT_FOUND)
+        .run_expecting(exit_code::NOT_FOUND)
         .assert_stderr_has(&["there is no coordinator 9"]);
 
     // A client that uses a CI credential knows only the addresses that it is given, and discovers
@@ -220,7 +220,7 @@ fn coordinators_are_discovered_and_a_removed_leader_hands_over() {
     let unused_port = Port::reserve();
     let ls = cluster.yard(&["--address", &unused_port.address(), "ls"]);
     ls.env("YARD_CREDENTIAL_FILE", "ci.credential".as_ref())
-        .exits(exit_code::UNREACHABLE)
+        .run_expecting(exit_code::UNREACHABLE)
         .assert_stderr_has(&["YARD_ADDR"]);
 }
 
@@ -231,7 +231,7 @@ fn interrupted_join_does_not_block_a_development_cluster() {
     let cluster = &replicated.cluster;
     // Simulate a coordinator that was admitted, and killed before it stored its identity.
     let first_address = cluster.port.address();
-    let address = replicated.ports[0].address();
+    let address = replicated.added_coordinator_ports[0].address();
     let abandoned_directory = cluster.home.path("lost");
     let abandoned_path = abandoned_directory.display().to_string();
     let token = cluster.yard(&["cluster", "token"]).run_ok().stdout;
@@ -287,10 +287,10 @@ fn second_coordinator_joins_a_cluster_with_jobs_and_leaves() {
     let foreign_join_result = cluster
         .yard(&join_args)
         .input(&format!("{token_prefix}.{foreign_ca_hash}"))
-        .exits(exit_code::DENIED);
+        .run_expecting(exit_code::DENIED);
     foreign_join_result.assert_stderr_has(&["the secret was not sent"]);
     let node_token = cluster.yard(&["node", "invite"]).run_ok().stdout;
-    cluster.yard(&join_args).input(&node_token).exits(exit_code::USAGE);
+    cluster.yard(&join_args).input(&node_token).run_expecting(exit_code::USAGE);
     assert!(!cluster.home.path("second").exists());
 
     assert_joins_as(&cluster, &join_args, &token, 2);
@@ -299,7 +299,7 @@ fn second_coordinator_joins_a_cluster_with_jobs_and_leaves() {
     let third_directory = cluster.home.path("third").display().to_string();
     let third_flags = ["--address", "127.0.0.1:1", "--folder", &third_directory];
     let third_join_args = [join_command, third_flags].concat();
-    cluster.yard(&third_join_args).input(&token).exits(exit_code::DENIED);
+    cluster.yard(&third_join_args).input(&token).run_expecting(exit_code::DENIED);
     assert!(!cluster.home.path("third").exists());
 
     let second_coordinator = spawn_coordinator(&cluster, &data_directory, &address);
@@ -324,14 +324,14 @@ fn second_coordinator_joins_a_cluster_with_jobs_and_leaves() {
     let reset_args = ["coordinator", "reset", "--folder", &data_directory];
     cluster
         .yard(&[&reset_args[..], &["--yes"]].concat())
-        .exits(1)
+        .run_expecting(1)
         .assert_stderr_has(&["stop it first"]);
     cluster.yard(&["cluster", "remove", "2", "--yes"]).run_ok();
     // The remaining coordinator keeps working alone.
     let job = cluster.submit(&["--", "true"]);
     assert_eq!(cluster.wait(job), 0);
     drop(second_coordinator);
-    let unconfirmed_reset = cluster.yard(&reset_args).exits(exit_code::USAGE);
+    let unconfirmed_reset = cluster.yard(&reset_args).run_expecting(exit_code::USAGE);
     unconfirmed_reset.assert_stderr_has(&[
         "coordinator 2 of cluster",
         "all jobs are lost",

@@ -64,7 +64,7 @@ impl ShareFixture {
 }
 
 #[test]
-fn node_without_the_share_is_avoided_until_the_share_appears_as_root() {
+fn node_without_the_share_is_avoided_until_it_is_mounted_as_root() {
     let fixture = ShareFixture::new(3, HIDE_SHARE_SCRIPT);
     let cluster = &fixture.cluster;
     let jobs: Vec<u64> = (0..24).map(|_| fixture.submit("ann", &[])).collect();

@@ -105,7 +105,7 @@ impl Node<'_> {
         match victim_choice {
             0 => {
                 self.cluster.kill("n1");
-                self.cluster.restart_stopped();
+                self.cluster.start_stopped_daemons();
                 "the agent"
             }
             1 | 2 => {
@@ -196,7 +196,7 @@ fn submit_with_share(cluster: &Cluster, command: &str, flags: &[&str]) -> u64 {
 }
 
 #[test]
-fn a_server_hang_is_reported_and_blocks_only_jobs_that_mount_it_as_root() {
+fn a_hung_server_is_reported_and_blocks_only_its_own_jobs_as_root() {
     let cluster = Cluster::start_with_short_lease(1);
     let node = Node::new(&cluster);
     let server = SshServer::start(&cluster);
@@ -208,7 +208,7 @@ fn a_server_hang_is_reported_and_blocks_only_jobs_that_mount_it_as_root() {
     let neighbor_gate = Gate::new(&cluster, "neighbour");
     let neighbor_job = neighbor_gate.submit(&cluster, &[]);
     await_true("the job uses the share", || share_dir.join("started").exists());
-    let neighbor_rank = neighbor_gate.await_sole_process(0);
+    let neighbor_rank = neighbor_gate.await_process_of_rank(0);
     server.freeze();
     let mut heartbeat_age_ms_max = 0;
     let node_details = await_some("the node reports the unresponsive server", || {
@@ -237,12 +237,12 @@ fn a_server_hang_is_reported_and_blocks_only_jobs_that_mount_it_as_root() {
     cluster.yard(&["release", &waiting_job.to_string()]).run_ok();
     assert_eq!(cluster.wait(cluster.submit(&["--", "true"])), 0);
     cluster.yard(&["cancel", &hanging_job.to_string()]).run_ok();
-    assert_eq!(cluster.wait(hanging_job), exit_code::NO_STATUS);
+    assert_eq!(cluster.wait(hanging_job), exit_code::JOB_WITHOUT_EXIT_CODE);
     assert_eq!(cluster.job(waiting_job)["state"], "Queued");
     server.thaw();
     assert_eq!(cluster.wait(waiting_job), 0);
     assert!(neighbor_rank.is_alive() && !share_dir.join("started").exists());
-    neighbor_gate.open(0);
+    neighbor_gate.open_with_exit_code(0);
     assert_eq!(cluster.wait(neighbor_job), 0);
     node.await_clean();
 }
@@ -281,14 +281,14 @@ fn every_job_gets_the_volumes_of_its_pool_as_root() {
     // the volume again.
     let neighbor_gate = Gate::new(&cluster, "neighbour");
     let neighbor_job = neighbor_gate.submit(&cluster, &[]);
-    neighbor_gate.await_sole_process(0);
+    neighbor_gate.await_process_of_rank(0);
     processes_mentioning_path(&node.volumes_root).into_iter().for_each(Process::kill);
     await_true("the node reports the lost client", || {
         let node_details = cluster.json(&["node", "show", "n1"]);
         node_details["facts"]["mounts"][0]["problem"] == "has lost its client"
     });
     assert_eq!(read_name_file(&[]), format!("{}\n", tools_dir.display()));
-    neighbor_gate.open(0);
+    neighbor_gate.open_with_exit_code(0);
     assert_eq!(cluster.wait(neighbor_job), 0);
     let rejection = cluster.yard(&["secret", "rm", "ssh-key", "--workspace", "team"]).run();
     assert!(

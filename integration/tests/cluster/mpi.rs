@@ -36,6 +36,6 @@ fn one_mpirun_starts_all_ranks_on_all_nodes() {
         job_yaml.replace("echo", "test $OMPI_COMM_WORLD_RANK = 3 && exit 11; sleep 100; echo");
     fs::write(cluster.home.work_dir().join("bad.yaml"), failing_job_yaml)
         .expect("a file can be written");
-    let result = cluster.yard(&["run", "bad.yaml"]).exits(11);
+    let result = cluster.yard(&["run", "bad.yaml"]).run_expecting(11);
     result.assert_stderr_has(&["Failed (Exited(11))"]);
 }

@@ -1,8 +1,8 @@
 //! A node whose disk runs out of bytes or inodes. Its running jobs finish normally, and new jobs
 //! run on another node. The jobs keep running until the test opens their [`Gate`].
 
+use crate::world::cleanup_guard::CleanupGuard;
 use crate::world::gate::Gate;
-use crate::world::guard::CleanupGuard;
 use crate::world::yard::RunningCommand;
 use crate::world::{Cluster, await_true, create_private_dir, require_root};
 use std::fs::{self, File};
@@ -162,7 +162,7 @@ impl SmallDiskCluster {
         }
     }
 
-    fn free_disk(&self) {
+    fn free_disk_space(&self) {
         fs::remove_dir_all(self.mount_point().join("filler")).expect("the filler can be removed");
     }
 
@@ -174,7 +174,7 @@ impl SmallDiskCluster {
 
     /// Submits a job while `n1` is drained, so that the small node is tried first. Afterwards the
     /// job may run on either node.
-    fn submit_to_small_node_first(&self) -> u64 {
+    fn submit_preferring_small_node(&self) -> u64 {
         self.cluster.yard(&["node", "drain", "n1"]).run_ok();
         let job = self.cluster.submit(&["--set", "retry.backoff=1s..1s", "--", "true"]);
         // The job is placed on the small node, unless that node has reported `DiskPressure`.
@@ -218,11 +218,11 @@ impl SmallDiskCluster {
         let flags: &[&str] =
             if let Scenario::JobTimesOut = scenario { &["--time-limit", "4s"] } else { &[] };
         let running_job = self.submit_to_small_node(flags, &gate);
-        gate.await_starts(ONLY_RANK, 1);
+        gate.await_rank_starts(ONLY_RANK, 1);
         let mut new_jobs = Vec::new();
         match scenario {
             Scenario::AgentDown => self.kill_agent(),
-            Scenario::JobPrepares => new_jobs.push(self.submit_to_small_node_first()),
+            Scenario::JobPrepares => new_jobs.push(self.submit_preferring_small_node()),
             _ => {}
         }
         self.fill_disk(shortage);
@@ -238,10 +238,10 @@ impl SmallDiskCluster {
             Scenario::AgentDown => self.start_agent(),
             Scenario::CoordinatorKilled => {
                 self.cluster.kill(crate::world::COORDINATOR);
-                self.cluster.restart_stopped();
+                self.cluster.start_stopped_daemons();
             }
             Scenario::FilledTwice => {
-                self.free_disk();
+                self.free_disk_space();
                 self.fill_disk(shortage);
             }
             Scenario::JobPrepares
@@ -250,7 +250,7 @@ impl SmallDiskCluster {
             | Scenario::JobTimesOut
             | Scenario::SubmitAfterFreeing => {}
         }
-        new_jobs.push(self.submit_to_small_node_first());
+        new_jobs.push(self.submit_preferring_small_node());
         let expected_cause = match scenario {
             Scenario::JobCancelled => {
                 self.cluster.yard(&["cancel", &running_job.to_string()]).run_ok();
@@ -259,7 +259,7 @@ impl SmallDiskCluster {
             Scenario::JobTimesOut => "TimedOut",
             _ => {
                 let exit_code = 0;
-                gate.open(exit_code);
+                gate.open_with_exit_code(exit_code);
                 "Exited"
             }
         };
@@ -273,9 +273,9 @@ impl SmallDiskCluster {
         for job in &new_jobs {
             assert_eq!(self.cluster.wait(*job), 0, "{case}");
         }
-        self.free_disk();
+        self.free_disk_space();
         if let Scenario::SubmitAfterFreeing = scenario {
-            assert_eq!(self.cluster.wait(self.submit_to_small_node_first()), 0, "{case}");
+            assert_eq!(self.cluster.wait(self.submit_preferring_small_node()), 0, "{case}");
         }
         await_true(&format!("DiskPressure is cleared ({case})"), || !self.has_disk_pressure());
         // Failed attempts on the small node may have cordoned it.
@@ -293,7 +293,7 @@ fn full_node_disk_loses_no_job_as_root() {
     let long_gate = Gate::new(&fixture.cluster, "long");
     let long_jobs: Vec<u64> =
         (0..LONG_JOB_COUNT).map(|_| fixture.submit_to_small_node(&[], &long_gate)).collect();
-    let pids = long_gate.await_starts(ONLY_RANK, LONG_JOB_COUNT);
+    let pids = long_gate.await_rank_starts(ONLY_RANK, LONG_JOB_COUNT);
     let shortages = [Shortage::Bytes, Shortage::Inodes];
     let cases =
         SCENARIOS.iter().flat_map(|scenario| shortages.map(|shortage| (*scenario, shortage)));
@@ -308,9 +308,13 @@ fn full_node_disk_loses_no_job_as_root() {
             );
         }
     }
-    assert_eq!(long_gate.await_starts(ONLY_RANK, LONG_JOB_COUNT), pids, "no job was restarted");
+    assert_eq!(
+        long_gate.await_rank_starts(ONLY_RANK, LONG_JOB_COUNT),
+        pids,
+        "no job was restarted"
+    );
     let long_job_exit_code = 7;
-    long_gate.open(long_job_exit_code);
+    long_gate.open_with_exit_code(long_job_exit_code);
     for job in long_jobs {
         fixture.cluster.wait(job);
         assert_eq!(last_cause_and_attempt_count(&fixture.cluster, job), ("Exited".into(), 1));

@@ -3,7 +3,7 @@
 //!
 //! Tests whose names end in `_as_root` must be run by root.
 
-use crate::multi_host::hosts::Hosts;
+use crate::multi_host::hosts::MultiHostCluster;
 use crate::world::gate::Gate;
 use crate::world::image::Image;
 use crate::world::yard::YardCommand;
@@ -12,7 +12,12 @@ use serde_json::{Value, json};
 use std::fs;
 
 /// Writes a small job file with `fields` and `script`, and builds `yard SUBCOMMAND` for it.
-fn job_command(cluster: &Cluster, subcommand: &str, fields: &str, script: &str) -> YardCommand {
+fn yard_with_job_file(
+    cluster: &Cluster,
+    subcommand: &str,
+    fields: &str,
+    script: &str,
+) -> YardCommand {
     let job_yaml = format!("shell: [/bin/sh, -ec]\ncommand: {}\n{fields}\n", Value::from(script));
     fs::write(cluster.home.work_dir().join("job.yaml"), job_yaml).expect("a file can be written");
     cluster.yard(&[&[subcommand, "job.yaml"][..], &SMALL_JOB].concat())
@@ -39,7 +44,7 @@ fn paths_below_the_working_directory_are_outputs() {
     let script = "test ! -e out; test $YARD_OUTPUT_MODEL = $PWD/out; mkdir -p tmp/best a runs/7; \
                   echo w > tmp/best/w; mv tmp out; echo 9 > a/score.txt; \
                   echo 7 > runs/7/w; ln -s runs/7 latest; exit 3";
-    let result = job_command(&cluster, "run", fields, script).exits(3);
+    let result = yard_with_job_file(&cluster, "run", fields, script).run_expecting(3);
     result.assert_stderr_has(&["output none: empty: the job wrote nothing to missing"]);
     result.assert_stderr_has(&["outputs.old: files in old.bin are uploaded with the code"]);
     result.assert_stderr_has(&["output old: on n1: the job did not write to old.bin"]);
@@ -52,18 +57,23 @@ fn paths_below_the_working_directory_are_outputs() {
     assert_eq!(contents, ["w\n", "w\n", "9\n", "7\n"]);
 
     // Without `code`, the working directory is the user's own, so its files stay in place.
-    job_command(&cluster, "run", "outputs: {model: {path: out}}", "mkdir out; echo w > out/w")
-        .run_ok();
+    yard_with_job_file(
+        &cluster,
+        "run",
+        "outputs: {model: {path: out}}",
+        "mkdir out; echo w > out/w",
+    )
+    .run_ok();
     assert_eq!(
         (read_job_file(&cluster, "last:model/w"), workdir.join("out/w").exists()),
         ("w\n".into(), true)
     );
-    job_command(&cluster, "run", "outputs: {model: out}", "true")
+    yard_with_job_file(&cluster, "run", "outputs: {model: out}", "true")
         .run()
         .assert_stderr_has(&["{path: out}"]);
 
     let fields = format!("outputs: {{model: {{path: {}}}}}", workdir.join("old.bin/m").display());
-    let failure = job_command(&cluster, "run", &fields, "true").run();
+    let failure = yard_with_job_file(&cluster, "run", &fields, "true").run();
     failure.assert_stderr_has(&[
         "PrepareFailed(Setup)",
         "outputs.model: cannot create",
@@ -75,7 +85,7 @@ fn paths_below_the_working_directory_are_outputs() {
 fn undeclared_files_and_empty_outputs_are_reported() {
     let cluster = Cluster::start(1);
     let script = "mkdir out __pycache__; head -c 5242880 /dev/zero > out/w; echo > __pycache__/a";
-    let result = job_command(&cluster, "run", "code: .\noutputs: [out]", script).run_ok();
+    let result = yard_with_job_file(&cluster, "run", "code: .\noutputs: [out]", script).run_ok();
     let undeclared_warning = "the job wrote 5MiB in out/, which is not an output";
     let expected_warnings =
         ["empty: the job wrote nothing to $YARD_OUTPUT_OUT", undeclared_warning, "get 0:workdir"];
@@ -93,16 +103,24 @@ fn undeclared_files_and_empty_outputs_are_reported() {
         cluster.home.work_dir().join("../got/out/w").metadata().map(|metadata| metadata.len());
     assert_eq!(size.ok(), Some(5 << 20));
 
-    let job_without_new_files =
-        job_command(&cluster, "run", "code: .\nprepare: touch built; sleep 0.05", "touch *.yaml");
+    let job_without_new_files = yard_with_job_file(
+        &cluster,
+        "run",
+        "code: .\nprepare: touch built; sleep 0.05",
+        "touch *.yaml",
+    );
     assert!(!job_without_new_files.run_ok().stderr.contains("warning"));
     assert!(!cluster.dev_path("n1").join("logs/1/0.1/outputs").exists());
 
     // The files of an attempt that failed are reported after a later one succeeds.
     let fields = "code: .\nretry: {user: 1, backoff: 10ms}";
-    let result =
-        job_command(&cluster, "run", fields, "[ $YARD_ATTEMPT = 2 ] || { echo x > dump; exit 1; }")
-            .run_ok();
+    let result = yard_with_job_file(
+        &cluster,
+        "run",
+        fields,
+        "[ $YARD_ATTEMPT = 2 ] || { echo x > dump; exit 1; }",
+    )
+    .run_ok();
     result
         .assert_stderr_has(&["attempt 1 wrote 2B in dump", "yard files get 2:workdir --attempt 1"]);
 
@@ -122,7 +140,7 @@ fn output_declared_by_path_is_separate_per_task_and_per_node() {
     let cluster = Cluster::start(2);
     let fields = "code: .\noutputs: {model: {path: w}}\narray: {indices: '3,5,8'}";
     let script = "if [ $YARD_TASK_INDEX = 5 ]; then echo x > v; else echo $YARD_TASK_INDEX > w; fi";
-    let result = job_command(&cluster, "run", fields, script).run_ok();
+    let result = yard_with_job_file(&cluster, "run", fields, script).run_ok();
     result.assert_stderr_has(&[
         "output model: empty in task 5:",
         "2B in v",
@@ -135,7 +153,7 @@ fn output_declared_by_path_is_separate_per_task_and_per_node() {
 
     let fields = "code: .\noutputs: {model: {path: w}}\nnodes: 2";
     let result =
-        job_command(&cluster, "run", fields, "[ $YARD_NODE_RANK = 0 ] || echo 1 | tee w v")
+        yard_with_job_file(&cluster, "run", fields, "[ $YARD_NODE_RANK = 0 ] || echo 1 | tee w v")
             .run_ok();
     assert!(!result.stderr.contains("output model"), "{result}");
     let job_details = cluster.json(&["show", "last"]);
@@ -154,7 +172,7 @@ fn files_in_the_working_directory_of_an_image_are_collected_as_root() {
     for code_field in ["", "code: ."] {
         let fields = format!("{image_field}\n{code_field}\noutputs: {{model: {{path: out}}}}");
         let result =
-            job_command(&cluster, "run", &fields, "mkdir out; echo w > out/w; echo l > log")
+            yard_with_job_file(&cluster, "run", &fields, "mkdir out; echo w > out/w; echo l > log")
                 .run_ok();
         result.assert_stderr_has(&["the job wrote 2B in log, which is not an output"]);
         assert_eq!(
@@ -170,8 +188,9 @@ fn a_cancelled_job_keeps_an_output_that_is_too_large_to_copy() {
     let gate = Gate::new(&cluster, "gate");
     let script = format!("truncate -s 300M w; {}", gate.script());
     let run_command =
-        job_command(&cluster, "run", "code: .\noutputs: {model: {path: w}}", &script).spawn();
-    gate.await_starts(0, 1);
+        yard_with_job_file(&cluster, "run", "code: .\noutputs: {model: {path: w}}", &script)
+            .spawn();
+    gate.await_rank_starts(0, 1);
     cluster.yard(&["cancel", "last"]).run_ok();
     let result = run_command.wait();
     result.assert_stderr_has(&[
@@ -187,16 +206,16 @@ fn output_is_copied_even_if_the_job_ends_while_the_coordinator_is_down() {
     let cluster = Cluster::start(1);
     let gate = Gate::new(&cluster, "gate");
     let script = format!("echo w > $YARD_OUTPUT_MODEL/w; {}", gate.script());
-    job_command(&cluster, "submit", "outputs: [model]", &script).run_ok();
-    gate.await_starts(0, 1);
+    yard_with_job_file(&cluster, "submit", "outputs: [model]", &script).run_ok();
+    gate.await_rank_starts(0, 1);
     cluster.kill(COORDINATOR);
-    gate.open(0);
+    gate.open_with_exit_code(0);
     let outputs_record = cluster.dev_path("n1").join("logs/0/0.1/.outputs");
     await_true("the first upload has failed", || {
         fs::read(&outputs_record)
             .is_ok_and(|bytes| String::from_utf8_lossy(&bytes).contains("cannot reach"))
     });
-    cluster.restart_stopped();
+    cluster.start_stopped_daemons();
     // The cluster's first job has the id 0.
     assert_eq!((cluster.wait(0), copy_count(&cluster)), (0, 1.into()));
 }
@@ -209,13 +228,14 @@ fn a_copy_that_was_refused_is_retried_after_the_agent_restarts() {
     cluster.kill(COORDINATOR);
     let _ = fs::remove_dir_all(&copies_directory);
     fs::write(&copies_directory, "").expect("a file can be written");
-    cluster.restart_stopped();
+    cluster.start_stopped_daemons();
     let result =
-        job_command(&cluster, "run", "outputs: [model]", "echo w > $YARD_OUTPUT_MODEL/w").run_ok();
+        yard_with_job_file(&cluster, "run", "outputs: [model]", "echo w > $YARD_OUTPUT_MODEL/w")
+            .run_ok();
     result.assert_stderr_has(&["output model is only on node n1", "the node keeps trying"]);
     cluster.kill("n1");
     fs::remove_file(&copies_directory).expect("the path exists");
-    cluster.restart_stopped();
+    cluster.start_stopped_daemons();
     await_true("the copy exists", || copy_count(&cluster) == 1);
     let copy_queue_directory = cluster.dev_path("n1").join("copy-queue");
     await_true("the queue is empty", || {
@@ -225,13 +245,13 @@ fn a_copy_that_was_refused_is_retried_after_the_agent_restarts() {
 
 #[test]
 fn files_in_the_working_directory_survive_a_reboot_of_the_node_as_root() {
-    let mut hosts = Hosts::start_with_short_lease(1);
+    let mut hosts = MultiHostCluster::start_with_short_lease(1);
     let gate = Gate::in_home(&hosts.home, "gate");
     let script = format!("echo w > w; echo l > log; {}", gate.script());
     let flags = ["submit", "--code", ".", "--set", "outputs={model: {path: w}}"];
     fs::write(hosts.home.work_dir().join("train.py"), "").expect("a file can be written");
     hosts.yard(&[&flags[..], &SMALL_JOB, &["--", "sh", "-c", &script]].concat()).run_ok();
-    gate.await_starts(0, 1);
+    gate.await_rank_starts(0, 1);
     hosts.switch_host_off(1);
     hosts.switch_host_on(1);
     for (path, text) in [("0:model/w", "w\n"), ("0:workdir/log", "l\n")] {
@@ -241,14 +261,15 @@ fn files_in_the_working_directory_survive_a_reboot_of_the_node_as_root() {
 }
 
 #[test]
-fn retry_of_some_tasks_is_rejected_as_input_for_the_whole_array() {
+fn an_array_input_is_rejected_if_its_job_retried_only_some_tasks() {
     let cluster = Cluster::start(1);
     let marker = cluster.home.path("failed");
     let script =
         format!("echo 1 > $YARD_OUTPUT_R/r; test $YARD_TASK_INDEX = 0 || ! mkdir {marker:?}");
-    job_command(&cluster, "run", "name: sweep\narray: 0-1\noutputs: [r]", &script).run();
+    yard_with_job_file(&cluster, "run", "name: sweep\narray: 0-1\noutputs: [r]", &script).run();
     let retry_result = cluster.yard(&["retry", "sweep", "--failed"]).run_ok();
     retry_result.assert_stderr_has(&["the outputs of the others stay in job 0"]);
-    let rejection = job_command(&cluster, "submit", "inputs: {all: 'sweep:r'}", "true").run();
+    let rejection =
+        yard_with_job_file(&cluster, "submit", "inputs: {all: 'sweep:r'}", "true").run();
     rejection.assert_stderr_has(&["has only 1 of the 2 tasks of job 0"]);
 }

@@ -4,7 +4,7 @@
 mod projects;
 
 use crate::exit_code;
-use crate::multi_host::hosts::Hosts;
+use crate::multi_host::hosts::MultiHostCluster;
 use crate::world::{Cluster, installed_path};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -150,11 +150,13 @@ greet = { path = "wheels/greet-1.0-py3-none-any.whl" }
 
 /// This test needs root, as its suffix `_as_root` says.
 #[test]
-fn lock_file_is_installed_once_and_rejected_if_outdated_as_root() {
+fn lock_file_is_installed_once_and_must_be_current_as_root() {
     let uv = uv_path();
     let uv_directory = uv.parent().expect("the path has a parent").display();
-    let hosts =
-        Hosts::start_with_settings(1, &format!("job_path = \"{uv_directory}:/usr/bin:/bin\"\n"));
+    let hosts = MultiHostCluster::start_with_settings(
+        1,
+        &format!("job_path = \"{uv_directory}:/usr/bin:/bin\"\n"),
+    );
     let workdir = hosts.home.work_dir();
     fs::create_dir(workdir.join("wheels")).expect("the disk has space");
     write_greet_wheels(&workdir.join("wheels"));
@@ -177,7 +179,7 @@ fn lock_file_is_installed_once_and_rejected_if_outdated_as_root() {
     fs::write(workdir.join("pyproject.toml"), pyproject_with_new_dependency)
         .expect("the disk has space");
     // The job fails before its command starts, so it has no exit status of its own.
-    hosts.yard_run_command(job_yaml).exits(exit_code::NO_STATUS);
+    hosts.yard_run_command(job_yaml).run_expecting(exit_code::JOB_WITHOUT_EXIT_CODE);
     let why = hosts.yard(&["why", "last"]).run_ok().stdout;
     assert!(why.contains("it has no six; run: uv lock"), "{why}");
 }

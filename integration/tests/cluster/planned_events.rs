@@ -21,7 +21,7 @@ fn restart_agent_with_metadata(cluster: &Cluster, server: &MetadataServer, setti
     let other_settings: String = other_lines.map(|line| format!("{line}\n")).collect();
     let config = format!("cloud_endpoint = \"{}\"\n{settings}\n{other_settings}", server.address);
     fs::write(config_file, config).expect("a file can be written");
-    cluster.restart_stopped();
+    cluster.start_stopped_daemons();
     await_true("n1 is healthy again", || conditions_of_n1(cluster).is_empty());
 }
 
@@ -49,7 +49,7 @@ fn start_job_on_n1(cluster: &Cluster, gate: &Gate, script_prefix: &str, flags: &
     let script = format!("{script_prefix}{}", gate.script());
     let job =
         cluster.submit(&[flags, &["--set", "retry.infra=0", "--", "bash", "-c", &script]].concat());
-    gate.await_starts(0, 1);
+    gate.await_rank_starts(0, 1);
     cluster.yard(&["node", "undrain", "n2"]).run_ok();
     job
 }
@@ -70,10 +70,10 @@ fn jobs_are_suspended_requeued_and_moved_off_a_node() {
     let job_id = &*job.to_string();
     let drain = |args: &[&str]| cluster.yard(&[&["node", "drain", "n1"], args].concat());
     drain(&["--at", "2020-01-01T08:00Z"])
-        .exits(exit_code::USAGE)
+        .run_expecting(exit_code::USAGE)
         .assert_stderr_has(&["2020-01-01T08:00:00Z is in the past"]);
     drain(&["--at", "8am"])
-        .exits(exit_code::USAGE)
+        .run_expecting(exit_code::USAGE)
         .assert_stderr_has(&["such as 2027-01-31T08:00Z"]);
     let now_s = std::time::UNIX_EPOCH.elapsed().expect("the clock is after the epoch").as_secs();
     let almost_two_hours_s = 2 * 3_600 - 1;
@@ -97,29 +97,29 @@ fn jobs_are_suspended_requeued_and_moved_off_a_node() {
         &["PlannedDrain", "n1 is to be drained"],
     );
     // Asserts that the planned drain has not restarted the job yet.
-    gate.await_sole_process(0);
+    gate.await_process_of_rank(0);
     drain(&["--evict", "--wait"]).run_ok().assert_stderr_has(&["n1: empty"]);
-    gate.await_starts(0, 2);
+    gate.await_rank_starts(0, 2);
     assert_eq!(cluster.job(job)["nodes_held"][0], "n2");
     cluster.yard(&["node", "undrain", "n1"]).run_ok();
     assert_eq!(cluster.wait(long_job), 0);
 
     cluster.yard(&["requeue", job_id]).run_ok().assert_stderr_has(&["1 task stopped and requeued"]);
-    gate.await_starts(0, 3);
+    gate.await_rank_starts(0, 3);
     cluster
         .yard(&["resume", job_id])
-        .exits(exit_code::REJECTED)
+        .run_expecting(exit_code::REJECTED)
         .assert_stderr_has(&["not suspended"]);
     cluster.yard(&["suspend", job_id, "--reason", "demo"]).run_ok();
     await_true("the job is suspended", || cluster.job(job)["state"] == "Queued");
     assert_prints(&cluster, &["why", job_id], &["suspended: demo"]);
-    gate.open(0);
+    gate.open_with_exit_code(0);
     cluster.yard(&["resume", job_id]).run_ok();
     assert_eq!(cluster.wait(job), 0);
     assert_eq!(attempt_cause_kinds(&cluster, job), ["Drained", "Requeued", "Suspended", "Exited"]);
     cluster
         .yard(&["requeue", job_id])
-        .exits(exit_code::REJECTED)
+        .run_expecting(exit_code::REJECTED)
         .assert_stderr_has(&["yard retry"]);
 }
 
@@ -142,7 +142,7 @@ fn azure_node_is_drained_and_approves_only_events_that_affect_no_other_vm() {
         server.set_response(AZURE_EVENTS_PATH, &azure_events_response(&[event]));
     };
     announce_event("Reboot", &["vm", "other"]);
-    gate.await_starts(0, 2);
+    gate.await_rank_starts(0, 2);
     assert_eq!(cluster.job(job)["nodes_held"][0], "n2");
     for args in [&["node", "show", "n1"][..], &["why", &job.to_string()]] {
         assert_prints(&cluster, args, &["n1 goes down in ", "(Azure Reboot id-Reboot)"]);
@@ -162,7 +162,7 @@ fn azure_node_is_drained_and_approves_only_events_that_affect_no_other_vm() {
     let approval =
         format!(r#"POST {AZURE_EVENTS_PATH} {{"StartRequests":[{{"EventId":"id-Redeploy"}}]}}"#);
     assert_eq!(server.requests_with_prefix("POST"), [approval]);
-    gate.open(0);
+    gate.open_with_exit_code(0);
     assert_eq!(cluster.wait(job), 0);
     assert_eq!(attempt_cause_kinds(&cluster, job), ["PlannedEvent", "Exited"]);
 }
@@ -186,8 +186,8 @@ fn a_strict_job_survives_an_announced_freeze_longer_than_its_lease() {
     agent.thaw();
     await_true("the node has recovered", || conditions_of_n1(&cluster).is_empty());
     // Asserts that the job was not restarted.
-    gate.await_sole_process(0);
-    gate.open(0);
+    gate.await_process_of_rank(0);
+    gate.open_with_exit_code(0);
     assert_eq!(cluster.wait(job), 0);
     assert_eq!(attempt_cause_kinds(&cluster, job), ["Exited"]);
 }
@@ -201,11 +201,11 @@ fn job_that_ignores_sigterm_is_killed_before_its_spot_instance_is_reclaimed() {
     let job = start_job_on_n1(&cluster, &gate, "trap '' TERM; ", &["--set", "stop.grace=10m"]);
     server
         .set_response(EC2_SPOT_PATH, r#"{"action": "terminate", "time": "2022-04-11T22:00:04Z"}"#);
-    gate.await_starts(0, 2);
+    gate.await_rank_starts(0, 2);
     // The metadata service may stop responding before the VM is terminated.
     server.set_response(EC2_SPOT_PATH, NEVER_RESPOND);
     assert_prints(&cluster, &["node", "ls"], &["Notice: EC2 spot terminate"]);
-    gate.open(0);
+    gate.open_with_exit_code(0);
     assert_eq!(cluster.wait(job), 0);
     assert_eq!(attempt_cause_kinds(&cluster, job), ["PlannedEvent", "Exited"]);
 }

@@ -4,7 +4,7 @@
 use crate::world::SMALL_JOB;
 use crate::world::gate::Gate;
 use crate::world::network::Network;
-use crate::world::trio::{COORDINATOR_PORT, MEMBERS, NODE_MACHINE, Trio, TrioOptions};
+use crate::world::trio::{COORDINATOR_IDS, COORDINATOR_PORT, NODE_MACHINE, Trio, TrioOptions};
 use std::time::{Duration, Instant};
 
 /// The time after which a node is marked `Lost` if a majority of the coordinators receives no
@@ -31,13 +31,13 @@ fn start_gated_job(trio: &Trio) -> (String, Gate) {
     let job = trio.yard(&args).run_ok().stdout.trim().to_string();
     let rank = 0;
     let start_count = 1;
-    gate.await_starts(rank, start_count);
+    gate.await_rank_starts(rank, start_count);
     (job, gate)
 }
 
 fn finish_and_assert_one_attempt(trio: &Trio, (job, gate): &(String, Gate)) {
     let exit_code = 0;
-    gate.open(exit_code);
+    gate.open_with_exit_code(exit_code);
     trio.yard(&["wait", job, "--timeout", "1m"]).run_ok();
     let job_details = trio.yard(&["show", job, "-o", "json"]).run_ok().json();
     assert_eq!(job_details["attempts"].as_array().map(Vec::len), Some(1), "{job_details}");
@@ -55,7 +55,7 @@ fn node_that_reaches_only_the_leader_keeps_its_lease_as_root() {
     let gated_job = start_gated_job(&trio);
     let leader = trio.await_leader();
     let followers: Vec<u8> =
-        MEMBERS.into_iter().filter(|coordinator| *coordinator != leader).collect();
+        COORDINATOR_IDS.into_iter().filter(|coordinator| *coordinator != leader).collect();
     followers.iter().for_each(|coordinator| partition_node_from(&trio, *coordinator));
     let partitioned_at = Instant::now();
     while partitioned_at.elapsed() < LOSS_DETECTION_TIME {
@@ -74,7 +74,7 @@ fn node_that_reaches_any_coordinator_keeps_its_lease_and_gets_jobs_as_root() {
     let gated_job = start_gated_job(&trio);
     let leader = trio.await_leader();
     let followers: Vec<u8> =
-        MEMBERS.into_iter().filter(|coordinator| *coordinator != leader).collect();
+        COORDINATOR_IDS.into_iter().filter(|coordinator| *coordinator != leader).collect();
     partition_node_from(&trio, leader);
     run_job_and_read_logs(&trio, leader);
     finish_and_assert_one_attempt(&trio, &gated_job);

@@ -52,7 +52,7 @@ fn removing_a_finished_job_deletes_its_logs_outputs_and_copies() {
     let first_job_id = first_job.to_string();
     cluster
         .yard(&["rm", &first_job_id])
-        .exits(exit_code::USAGE)
+        .run_expecting(exit_code::USAGE)
         .assert_stderr_has(&["and its outputs: model?", "add --yes"]);
     let result = cluster.yard(&["rm", &first_job_id, "--yes"]).run_ok();
     result.assert_stderr_has(&[&format!("{first_job_id}: removed"), "own are not deleted"]);
@@ -61,8 +61,8 @@ fn removing_a_finished_job_deletes_its_logs_outputs_and_copies() {
         fs::read_to_string(user_directory.join("o")).expect("the user's own file remains"),
         "o\n"
     );
-    cluster.yard(&["show", &first_job_id]).exits(exit_code::NOT_FOUND);
-    cluster.yard(&["rm", &first_job_id, "--yes"]).exits(exit_code::NOT_FOUND);
+    cluster.yard(&["show", &first_job_id]).run_expecting(exit_code::NOT_FOUND);
+    cluster.yard(&["rm", &first_job_id, "--yes"]).run_expecting(exit_code::NOT_FOUND);
     await_true("its copies are gone", || {
         let remaining_copies = stored_copy_names(&cluster);
         let has_copies_of =
@@ -75,13 +75,14 @@ fn removing_a_finished_job_deletes_its_logs_outputs_and_copies() {
     assert_eq!(cluster.yard(&cat_args).run_ok().stdout, "w\n");
 
     let running_job = cluster.submit(&["--", "sleep", "600"]).to_string();
-    let result = cluster.yard(&["rm", "-y", &second_job.to_string(), &running_job]).exits(1);
+    let result =
+        cluster.yard(&["rm", "-y", &second_job.to_string(), &running_job]).run_expecting(1);
     result.assert_stderr_has(&[
         &format!("{second_job}: removed"),
         &format!("cancel it first: yard cancel {running_job}"),
     ]);
     cluster.yard(&["cancel", &running_job]).run_ok();
-    cluster.yard(&["wait", &running_job]).exits(exit_code::NO_STATUS);
+    cluster.yard(&["wait", &running_job]).run_expecting(exit_code::JOB_WITHOUT_EXIT_CODE);
     // A job can be removed even while its node is down.
     cluster.kill("n1");
     await_true("the job is removed", || {

@@ -2,7 +2,7 @@
 //! from one surviving data directory.
 //!
 //! Long-running jobs wait at a [`Gate`] until the test opens it with an exit code.
-//! `gate.await_starts(0, n)` waits until rank 0 has started `n` times.
+//! `gate.await_rank_starts(0, n)` waits until rank 0 has started `n` times.
 
 use crate::exit_code;
 use crate::members::{ReplicatedCluster, coordinator_process_name, coordinator_status};
@@ -44,7 +44,7 @@ fn cluster_is_restored_from_its_backup() {
     cluster.yard(&["user", "add", "bob"]).run_ok();
     let gate = Gate::new(&cluster, "known");
     let running_job = gate.submit(&cluster, &[]);
-    let first_rank = gate.await_sole_process(0);
+    let first_rank = gate.await_process_of_rank(0);
     let backup = home_path(&cluster, "backup");
     save_and_check_backup(&cluster, &backup);
     let index_at_backup = cluster.json(&["cluster", "status"])["applied_index"].clone();
@@ -55,12 +55,12 @@ fn cluster_is_restored_from_its_backup() {
     assert_eq!(cluster.wait(job_after_backup), 0);
     let unknown_job_gate = Gate::new(&cluster, "unknown");
     unknown_job_gate.submit(&cluster, &[]);
-    let unknown_job_rank = unknown_job_gate.await_sole_process(0);
+    let unknown_job_rank = unknown_job_gate.await_process_of_rank(0);
     cluster.kill(COORDINATOR);
     fs::rename(cluster.dev_path(COORDINATOR), cluster.dev_path("former"))
         .expect("a directory can be renamed");
     check_refusals_and_restore(&cluster, &backup);
-    cluster.restart_stopped();
+    cluster.start_stopped_daemons();
 
     let status = cluster.json(&["cluster", "status"]);
     let incarnation = status["incarnation"].as_u64().expect("the incarnation is a number");
@@ -74,17 +74,17 @@ fn cluster_is_restored_from_its_backup() {
     let next_index = index_at_backup.as_u64().map_or(1, |index| index + 1).to_string();
     cluster
         .yard(&["events", "--from", &next_index])
-        .exits(exit_code::REJECTED)
+        .run_expecting(exit_code::REJECTED)
         .assert_stderr_has(&["are no longer retained"]);
     assert_eq!(cluster.job(finished_job)["state"], "Failed");
     assert_eq!(cluster.wait(finished_job), 7);
-    cluster.yard(&["show", &job_after_backup.to_string()]).exits(exit_code::NOT_FOUND);
+    cluster.yard(&["show", &job_after_backup.to_string()]).run_expecting(exit_code::NOT_FOUND);
     let users = cluster.yard(&["user", "ls", "-o", "name"]).run_ok().stdout;
     assert!(users.contains("bob"), "{users}");
 
     // The agent reconnects automatically. Jobs that are in the backup get a new attempt, and
     // unknown jobs are killed.
-    gate.await_starts(0, 2);
+    gate.await_rank_starts(0, 2);
     assert!(!first_rank.is_alive(), "the former attempt overlaps with the new one");
     await_true("the unknown job is killed", || !unknown_job_rank.is_alive());
     let new_job = cluster.submit(&["--", "true"]);
@@ -97,10 +97,10 @@ fn cluster_is_restored_from_its_backup() {
     check_former_coordinator_is_rejected(&cluster, &gate);
     check_second_coordinator_joins(&cluster, incarnation);
     let rank_exit_code = 3;
-    gate.open(rank_exit_code);
+    gate.open_with_exit_code(rank_exit_code);
     assert_eq!(cluster.wait(running_job), i32::from(rank_exit_code));
-    assert_eq!(gate.await_starts(0, 2).len(), 2, "the job was restarted exactly once");
-    assert_eq!(unknown_job_gate.await_starts(0, 1).len(), 1);
+    assert_eq!(gate.await_rank_starts(0, 2).len(), 2, "the job was restarted exactly once");
+    assert_eq!(unknown_job_gate.await_rank_starts(0, 1).len(), 1);
 }
 
 fn save_and_check_backup(cluster: &Cluster, backup: &str) {
@@ -111,7 +111,7 @@ fn save_and_check_backup(cluster: &Cluster, backup: &str) {
     assert_eq!(mode, 0o600);
     cluster
         .yard(&["cluster", "snapshot", "save", backup])
-        .exits(exit_code::REJECTED)
+        .run_expecting(exit_code::REJECTED)
         .assert_stderr_has(&["already exists"]);
     // Only an administrator may save a backup, because it contains the CA keys.
     let token = cluster.yard(&["user", "invite", "bob"]).run_ok().stdout;
@@ -123,7 +123,7 @@ fn save_and_check_backup(cluster: &Cluster, backup: &str) {
     cluster
         .home
         .yard_with_config(&bob_config, &["cluster", "snapshot", "save", &bob_backup])
-        .exits(exit_code::DENIED);
+        .run_expecting(exit_code::DENIED);
     assert!(!cluster.home.path("other").exists());
     let summary =
         cluster.yard(&["cluster", "snapshot", "show", backup, "-o", "json"]).run_ok().json();
@@ -155,7 +155,7 @@ fn check_refusals_and_restore(cluster: &Cluster, backup: &str) {
     let data_directory = data_directory.display().to_string();
     let args =
         ["coordinator", "restore", backup, "--folder", &data_directory, "--address", &address];
-    let unconfirmed_restore = cluster.yard(&args).exits(exit_code::USAGE);
+    let unconfirmed_restore = cluster.yard(&args).run_expecting(exit_code::USAGE);
     unconfirmed_restore.assert_stderr_has(&[
         "1 live of 2 known",
         "1 job had running tasks",
@@ -170,23 +170,24 @@ fn check_refusals_and_restore(cluster: &Cluster, backup: &str) {
         fs::write(&damaged_backup, damaged_bytes).expect("a file can be written");
         let args =
             ["coordinator", "restore", &damaged_backup, "--folder", &data_directory, "--yes"];
-        cluster.yard(&args).exits(exit_code::REJECTED).assert_stderr_has(&["Y3006"]);
+        cluster.yard(&args).run_expecting(exit_code::REJECTED).assert_stderr_has(&["Y3006"]);
         cluster
             .yard(&["cluster", "snapshot", "show", &damaged_backup])
-            .exits(exit_code::REJECTED)
+            .run_expecting(exit_code::REJECTED)
             .assert_stderr_has(&["Y3006"]);
     }
     assert!(!cluster.dev_path(COORDINATOR).exists());
     let restore_result = cluster.yard(&[&args[..], &["--yes"]].concat()).run_ok();
     restore_result.assert_stderr_has(&["restored in", "next: yard coordinator run"]);
-    let second_restore = cluster.yard(&[&args[..], &["--yes"]].concat()).exits(exit_code::REJECTED);
+    let second_restore =
+        cluster.yard(&[&args[..], &["--yes"]].concat()).run_expecting(exit_code::REJECTED);
     second_restore.assert_stderr_has(&["is not empty"]);
 }
 
 /// Starts the former coordinator at the same address while the restored one is down. Checks that
 /// neither the agent nor clients accept it.
 fn check_former_coordinator_is_rejected(cluster: &Cluster, gate: &Gate) {
-    let pids = gate.await_starts(0, 2);
+    let pids = gate.await_rank_starts(0, 2);
     let rank = Process::find(pids[1]).expect("the new attempt runs");
     cluster.kill(COORDINATOR);
     let data_directory = cluster.dev_path("former").display().to_string();
@@ -200,18 +201,18 @@ fn check_former_coordinator_is_rejected(cluster: &Cluster, gate: &Gate) {
     for args in [&["ls"][..], &["--address", &address, "ls"]] {
         cluster
             .yard(args)
-            .exits(exit_code::UNREACHABLE)
+            .run_expecting(exit_code::UNREACHABLE)
             .assert_stderr_has(&["belongs to incarnation 1 of the cluster"]);
     }
     assert!(rank.is_alive(), "the former incarnation killed a rank");
     drop(former_coordinator);
-    cluster.restart_stopped();
+    cluster.start_stopped_daemons();
     await_true("the agent is back", || {
         let node = cluster.json(&["node", "show", "n1"]);
         node["silent_ms"].as_u64().is_some_and(|heartbeat_age_ms| heartbeat_age_ms < 1_000)
     });
     assert!(rank.is_alive());
-    assert_eq!(gate.await_starts(0, 2).len(), 2);
+    assert_eq!(gate.await_rank_starts(0, 2).len(), 2);
 }
 
 /// Checks that another coordinator can join the restored one, and gets the new incarnation's log.
@@ -367,7 +368,7 @@ fn stored_files_survive_a_restore_or_are_reported_missing() {
     corrupt_stored_code(&cluster, "alpha");
     let lost_code_message = format!("code of job {alpha_job}: ");
     snapshot_command(&["save", &incomplete_backup])
-        .exits(exit_code::REJECTED)
+        .run_expecting(exit_code::REJECTED)
         .assert_stderr_has(&["Y3012", &lost_code_message, "--allow-incomplete"]);
     assert!(!Path::new(&incomplete_backup).exists());
     assert!(
@@ -377,14 +378,15 @@ fn stored_files_survive_a_restore_or_are_reported_missing() {
     snapshot_command(&["save", &incomplete_backup, "--allow-incomplete"])
         .run_ok()
         .assert_stderr_has(&["is incomplete", &lost_code_message]);
-    let summary =
-        snapshot_command(&["show", &incomplete_backup, "-o", "json"]).exits(EXIT_INCOMPLETE).json();
+    let summary = snapshot_command(&["show", &incomplete_backup, "-o", "json"])
+        .run_expecting(EXIT_INCOMPLETE)
+        .json();
     assert_eq!(summary["missing"][0]["job_ids"][0].to_string(), alpha_job, "{summary}");
 
     // The backup file is damaged.
     assert!(corrupt_code_in_file(Path::new(&full_backup), "alpha"));
     snapshot_command(&["show", &full_backup])
-        .exits(exit_code::REJECTED)
+        .run_expecting(exit_code::REJECTED)
         .assert_stderr_has(&["Y3006", &lost_code_message]);
     // This job is newer than the backup, so only the former data directory has its copies.
     let newer_job = run_with_output(&cluster, "newer");
@@ -396,7 +398,8 @@ fn stored_files_survive_a_restore_or_are_reported_missing() {
     let address = cluster.port.address();
     let restore_args = ["coordinator", "restore", &full_backup, "--folder", &data_directory];
     let args = [&restore_args[..], &["--address", &address]].concat();
-    let restore_result = cluster.yard(&[&args[..], &["--yes"]].concat()).exits(EXIT_INCOMPLETE);
+    let restore_result =
+        cluster.yard(&[&args[..], &["--yes"]].concat()).run_expecting(EXIT_INCOMPLETE);
     restore_result.assert_stderr_has(&[
         "partly restored",
         "Y3012",
@@ -412,9 +415,9 @@ fn stored_files_survive_a_restore_or_are_reported_missing() {
     let restore_with_copies =
         cluster.yard(&[&args[..], &["--yes", "--copies-from", &former_directory]].concat());
     restore_with_copies
-        .exits(EXIT_INCOMPLETE)
+        .run_expecting(EXIT_INCOMPLETE)
         .assert_stderr_has(&[&lost_code_message, &format!("kept the copies of job {newer_job}")]);
-    cluster.restart_stopped();
+    cluster.start_stopped_daemons();
 
     check_restored_job_data(&cluster, &bravo_job, &first_job);
     check_removal_keeps_copies_of_lost_job(&cluster, &first_job, &newer_job);
@@ -465,7 +468,7 @@ fn check_removal_keeps_copies_of_lost_job(cluster: &Cluster, known_job: &str, lo
 /// Two of three data directories are lost. The third contains everything that a restore needs.
 #[test]
 fn cluster_is_restored_from_one_of_three_data_directories() {
-    let replicated = ReplicatedCluster::from_cluster(Cluster::start_with_short_lease(1), "");
+    let replicated = ReplicatedCluster::add_coordinators_to(Cluster::start_with_short_lease(1), "");
     let cluster = &replicated.cluster;
     let finished_job = cluster.submit(&["--", "bash", "-c", "echo kept; exit 7"]);
     assert_eq!(cluster.wait(finished_job), 7);
@@ -497,18 +500,18 @@ fn cluster_is_restored_from_one_of_three_data_directories() {
     ];
     let restore = || cluster.yard(&[&args[..], &["--yes"]].concat());
     restore()
-        .exits(exit_code::REJECTED)
+        .run_expecting(exit_code::REJECTED)
         .assert_stderr_has(&["the coordinator is running; stop it first"]);
     (1..=3).for_each(|id| cluster.kill(&coordinator_process_name(id)));
-    restore().exits(exit_code::REJECTED).assert_stderr_has(&["is not empty"]);
+    restore().run_expecting(exit_code::REJECTED).assert_stderr_has(&["is not empty"]);
     fs::remove_dir_all(cluster.dev_path("coordinator-3")).expect("the directory exists");
     fs::remove_dir_all(&data_directory).expect("the directory exists");
     let restore_from_root = ["coordinator", "restore", "/", "--folder", &data_directory, "--yes"];
     cluster
         .yard(&restore_from_root)
-        .exits(exit_code::REJECTED)
+        .run_expecting(exit_code::REJECTED)
         .assert_stderr_has(&["/ is not a coordinator's data directory"]);
-    cluster.yard(&args).exits(exit_code::USAGE).assert_stderr_has(&[
+    cluster.yard(&args).run_expecting(exit_code::USAGE).assert_stderr_has(&[
         "1 live of 2 known",
         "will be lost",
         "add --yes",

@@ -90,7 +90,7 @@ fn tasks_resume_from_checkpoints_that_the_backup_lacks() {
     let restore_args =
         ["coordinator", "restore", &backup, "--folder", &data_directory, "--address", &address];
     cluster.yard(&[&restore_args[..], &["--yes"]].concat()).run_ok();
-    cluster.restart_stopped();
+    cluster.start_stopped_daemons();
     let highest_attempt_before_restore = 2;
     for rank in ranks {
         assert_eq!(await_resumed_step(rank, highest_attempt_before_restore), "20", "{rank:?}");

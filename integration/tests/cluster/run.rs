@@ -114,20 +114,20 @@ fn signals_timeouts_and_cancellation_have_their_own_exit_codes() {
     let gate = Gate::new(&cluster, "cancelled");
     let job = gate.submit(&cluster, &[]);
     let rank = 0;
-    let rank_process = gate.await_sole_process(rank);
+    let rank_process = gate.await_process_of_rank(rank);
     let job_id = job.to_string();
     let wait_command = cluster.yard(&["wait", &job_id]).spawn();
     cluster.yard(&["cancel", &job_id, "--reason", "wrong data"]).run_ok();
-    assert_eq!(wait_command.wait().exit_code, exit_code::NO_STATUS);
+    assert_eq!(wait_command.wait().exit_code, exit_code::JOB_WITHOUT_EXIT_CODE);
     assert!(!rank_process.is_alive(), "a cancelled rank is still running");
     assert_eq!(cluster.job(job)["state"], "Cancelled");
 
     // The timeout of `yard wait` does not affect the job.
     let gate = Gate::new(&cluster, "waited");
     let job_id = gate.submit(&cluster, &[]).to_string();
-    cluster.yard(&["wait", &job_id, "--timeout", "100ms"]).exits(exit_code::TIMED_OUT);
+    cluster.yard(&["wait", &job_id, "--timeout", "100ms"]).run_expecting(exit_code::TIMED_OUT);
     let job_exit_code = 0;
-    gate.open(job_exit_code);
+    gate.open_with_exit_code(job_exit_code);
     cluster.yard(&["wait", &job_id]).run_ok();
 }
 
@@ -156,15 +156,15 @@ fn job_and_yard_run_survive_a_coordinator_restart() {
     let redirect_script = format!("exec \"$@\" 2> {}", stderr_file.display());
     let run_command = cluster.yard(&args).wrapped_in(&["sh", "-c", &redirect_script, "sh"]).spawn();
     let (rank, start_count) = (0, 1);
-    gate.await_starts(rank, start_count);
+    gate.await_rank_starts(rank, start_count);
     cluster.kill("coordinator");
     let read_stderr = || std::fs::read_to_string(&stderr_file).unwrap_or_default();
     crate::world::await_true("`yard run` reports that the job keeps running", || {
         read_stderr().contains("job 0 is not affected")
     });
     let job_exit_code = 5;
-    gate.open(job_exit_code);
-    cluster.restart_stopped();
+    gate.open_with_exit_code(job_exit_code);
+    cluster.start_stopped_daemons();
     let result = run_command.wait();
     assert_eq!(
         (result.exit_code, result.stdout.as_str()),
@@ -200,7 +200,7 @@ fn cancel_continues_with_the_other_jobs_after_an_error() {
     let ids = [0, 1, 2].map(|_| cluster.submit(&["--hold", "--", "true"]).to_string());
     cluster.yard(&["cancel", &ids[1]]).run_ok();
     let [first, second, third] = &ids;
-    let result = cluster.yard(&["cancel", second, first, third]).exits(exit_code::REJECTED);
+    let result = cluster.yard(&["cancel", second, first, third]).run_expecting(exit_code::REJECTED);
     result.assert_stderr_has(&[
         &format!("{second}: job {second} is Cancelled"),
         &format!("{third}: 1 task"),
@@ -214,10 +214,10 @@ fn cancel_continues_with_the_other_jobs_after_an_error() {
 fn missing_workdir_or_program_is_reported() {
     let cluster = Cluster::start(1);
     let result = run_script(&cluster, &["--workdir", "/nonexistent/place"], "true");
-    assert_eq!(result.exit_code, exit_code::NO_STATUS, "{result}");
+    assert_eq!(result.exit_code, exit_code::JOB_WITHOUT_EXIT_CODE, "{result}");
     result.assert_stderr_has(&["PrepareFailed(Workdir)"]);
     let args = [&["run"][..], &SMALL_JOB, &["--", "/nonexistent/program"]].concat();
     let result = cluster.yard(&args).run();
-    assert_eq!(result.exit_code, exit_code::NO_STATUS, "{result}");
+    assert_eq!(result.exit_code, exit_code::JOB_WITHOUT_EXIT_CODE, "{result}");
     result.assert_stderr_has(&["StartFailed("]);
 }

@@ -17,7 +17,7 @@ fn a_workspace_reclaims_its_guarantee_after_the_minimum_run_time() {
     let gate = Gate::new(&cluster, "borrower");
     let borrower_job = gate.submit(&cluster, &["--gpus=1", "--priority=high"]);
     let rank = 0;
-    gate.await_starts(rank, 1);
+    gate.await_rank_starts(rank, 1);
 
     let job_args = "--workspace vision --gpus 1 --cpus 0.1 -- true";
     let estimated_start = yard(&format!("plan -o json {job_args}")).json()["start"].take();
@@ -31,39 +31,40 @@ fn a_workspace_reclaims_its_guarantee_after_the_minimum_run_time() {
     yard("queue set default --min-run none");
     yard(&format!("run {job_args}"));
     // The borrower was preempted, and starts for the second time.
-    gate.await_starts(rank, 2);
+    gate.await_rank_starts(rank, 2);
 }
 
 #[test]
 fn mistakes_in_policies_and_topology_are_reported() {
     let cluster = Cluster::start(1);
     let yard = |line: &str| cluster.yard(&line.split(' ').collect::<Vec<_>>());
-    yard("queue create late --idle-gpu-warn 2h --idle-gpu-stop 1h").exits(exit_code::REJECTED);
-    yard("queue show late").exits(exit_code::NOT_FOUND);
+    yard("queue create late --idle-gpu-warn 2h --idle-gpu-stop 1h")
+        .run_expecting(exit_code::REJECTED);
+    yard("queue show late").run_expecting(exit_code::NOT_FOUND);
     // `rakc` is a deliberate misspelling of `rack`.
     yard("scheduler set --topology rakc")
         .run_ok()
         .assert_stderr_has(&["no node has a label with the key"]);
     yard("scheduler set --topology rack=7")
-        .exits(exit_code::REJECTED)
+        .run_expecting(exit_code::REJECTED)
         .assert_stderr_has(&["is not a label key"]);
     yard("queue set default --each-user --preemption true")
-        .exits(exit_code::USAGE)
+        .run_expecting(exit_code::USAGE)
         .assert_stderr_has(&["--each-user"]);
     yard("queue set default --each-user --priority 1")
-        .exits(exit_code::USAGE)
+        .run_expecting(exit_code::USAGE)
         .assert_stderr_has(&["--priority changes the"]);
     yard("queue set default --each-user --gpus-max 1 --starts false")
-        .exits(exit_code::USAGE)
+        .run_expecting(exit_code::USAGE)
         .assert_stderr_has(&["--starts"]);
     yard("queue set default --each-user")
-        .exits(exit_code::USAGE)
+        .run_expecting(exit_code::USAGE)
         .assert_stderr_has(&["needs a quota"]);
     yard("queue set default --aging 0s")
-        .exits(exit_code::USAGE)
+        .run_expecting(exit_code::USAGE)
         .assert_stderr_has(&["at least 1s, or none"]);
     yard("reserve --nodes 1 --for 1h --workspace default")
-        .exits(exit_code::USAGE)
+        .run_expecting(exit_code::USAGE)
         .assert_stderr_has(&["--from"]);
     let plan_with_alternative =
         |entry: &str| yard(&format!("plan --cpus 0.1 --set any_of=[{entry}] -- true"));

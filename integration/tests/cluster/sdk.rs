@@ -17,7 +17,7 @@ fn the_example_uploads_code_prints_logs_and_downloads_the_output() {
         |name: &str, text: &str| fs::write(workdir.join(name), text).expect("the disk has space");
 
     write("train.py", "print('diverged')\nraise SystemExit(3)\n");
-    let failed_run = example_command(&cluster.home).exits(1);
+    let failed_run = example_command(&cluster.home).run_expecting(1);
     assert_eq!(failed_run.stdout, "diverged\n");
     failed_run.assert_stderr_has(&["JobFailed", "Exited(3)"]);
     assert!(!workdir.join("model").exists());
@@ -38,5 +38,7 @@ fn the_example_uploads_code_prints_logs_and_downloads_the_output() {
 
 #[test]
 fn missing_context_error_suggests_yard_login() {
-    example_command(&Home::new()).exits(1).assert_stderr_has(&["Unreachable", "yard login"]);
+    example_command(&Home::new())
+        .run_expecting(1)
+        .assert_stderr_has(&["Unreachable", "yard login"]);
 }

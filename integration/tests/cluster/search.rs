@@ -46,7 +46,7 @@ fn worse_trials_stop_at_their_rung_and_a_dependent_job_gets_the_best_output() {
         submit_script_job(&cluster, "inputs: {m: 'tune:best:model'}", "cat $YARD_INPUT_M/m");
     cluster
         .yard(&["logs", "tune:best"])
-        .exits(exit_code::NOT_FOUND)
+        .run_expecting(exit_code::NOT_FOUND)
         .assert_stderr_has(&["no trial of job"]);
     cluster.yard(&["release", &job]).run_ok();
     let warnings = ["1 trial failed", "1 trial never reported loss", "NaN", "empty in task 4:"];
@@ -72,7 +72,7 @@ fn worse_trials_stop_at_their_rung_and_a_dependent_job_gets_the_best_output() {
     );
     cluster
         .yard(&["logs", "last:best"])
-        .exits(exit_code::USAGE)
+        .run_expecting(exit_code::USAGE)
         .assert_stderr_has(&["is not a search"]);
 }
 
@@ -247,7 +247,7 @@ fn run_search_with_kills(cluster: &Cluster, seed: usize) {
         await_true("a trial runs", || !read_work_file(cluster, &file).is_empty());
         cluster.kill(["coordinator", "coordinator-2", "coordinator-3"][(seed + round) % 3]);
         cluster.kill(["n1", "n2"][round % 2]);
-        cluster.restart_stopped();
+        cluster.start_stopped_daemons();
     }
     cluster.yard(&["wait", &job]).run_ok();
     let trials = json_items(cluster, &["results", &job]);

@@ -58,7 +58,7 @@ fn restore_with_passphrase(cluster: &Cluster, keyless_backup: &str, backup_with_
     let data_directory = data_directory.display().to_string();
     let keyless_restore = cluster
         .yard(&["coordinator", "restore", keyless_backup, "--folder", &data_directory])
-        .exits(exit_code::USAGE);
+        .run_expecting(exit_code::USAGE);
     keyless_restore.assert_stderr_has(&[
         "without the encryption keys, and",
         "cannot decrypt",
@@ -76,20 +76,20 @@ fn restore_with_passphrase(cluster: &Cluster, keyless_backup: &str, backup_with_
     ];
     cluster
         .yard(&restore_args)
-        .exits(exit_code::USAGE)
+        .run_expecting(exit_code::USAGE)
         .assert_stderr_has(&["--passphrase-file", "--no-keys"]);
     let restore_args = [&restore_args[..], &["--passphrase-file", "-"]].concat();
     cluster
         .yard(&restore_args)
         .input("correct house\n")
-        .exits(exit_code::REJECTED)
+        .run_expecting(exit_code::REJECTED)
         .assert_stderr_has(&["not the passphrase"]);
     cluster
         .yard(&restore_args)
         .input("correct horse\n")
         .run_ok()
         .assert_stderr_has(&["the secret encryption keys are in"]);
-    cluster.restart_stopped();
+    cluster.start_stopped_daemons();
 }
 
 #[test]
@@ -119,7 +119,7 @@ fn job_gets_its_secrets_and_no_file_response_or_command_line_reveals_them() {
         .unwrap();
     let job = cluster.submit(&["job.yaml"]);
     let rank = 0;
-    gate.await_sole_process(rank);
+    gate.await_process_of_rank(rank);
     let mut hasher = Sha256::default();
     hasher.update(canary.as_bytes());
     let hash = hex(&hasher.finish());
@@ -131,7 +131,7 @@ fn job_gets_its_secrets_and_no_file_response_or_command_line_reveals_them() {
     let save_args =
         ["cluster", "snapshot", "save", &backup_with_keys, "--keys", "--passphrase-file", "-"];
     cluster.yard(&save_args).input("correct horse\n").run_ok();
-    cluster.yard(&save_args).input("short\n").exits(exit_code::USAGE);
+    cluster.yard(&save_args).input("short\n").run_expecting(exit_code::USAGE);
     for subcommand in [&["show"][..], &["why"], &["logs"]] {
         let response = cluster.yard(&[subcommand, &[&job.to_string()]].concat()).run_ok();
         assert!(!response.stdout.contains(&canary), "{response}");
@@ -141,11 +141,11 @@ fn job_gets_its_secrets_and_no_file_response_or_command_line_reveals_them() {
         assert!(!process.command_line().contains(&canary));
     }
     let rank_exit_code = 0;
-    gate.open(rank_exit_code);
+    gate.open_with_exit_code(rank_exit_code);
     assert_eq!(cluster.wait(job), 0);
 
     cluster.yard(&["secret", "rm", "hub"]).run_ok();
-    let rejection = cluster.yard(&["submit", "job.yaml"]).exits(exit_code::NOT_FOUND);
+    let rejection = cluster.yard(&["submit", "job.yaml"]).run_expecting(exit_code::NOT_FOUND);
     assert!(rejection.stderr.contains("yard secret set hub"), "{rejection}");
 
     restore_with_passphrase(&cluster, &keyless_backup, &backup_with_keys);

@@ -7,13 +7,13 @@ use std::fs;
 use std::path::PathBuf;
 
 /// A cluster of one node, with helpers that set and observe the pool's setup.
-struct TestCluster {
+struct Fixture {
     cluster: Cluster,
 }
 
-impl TestCluster {
-    fn new() -> TestCluster {
-        TestCluster { cluster: Cluster::start(1) }
+impl Fixture {
+    fn new() -> Fixture {
+        Fixture { cluster: Cluster::start(1) }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -55,12 +55,12 @@ impl TestCluster {
 
 #[test]
 fn node_accepts_jobs_only_after_the_setup_of_its_pool_succeeds() {
-    let fixture = TestCluster::new();
+    let fixture = Fixture::new();
     let cluster = &fixture.cluster;
     let setup_release_file = fixture.path("release-setup");
     let job_gate = Gate::new(cluster, "before");
     let running_job = job_gate.submit(cluster, &[]);
-    let rank_process = job_gate.await_sole_process(0);
+    let rank_process = job_gate.await_process_of_rank(0);
     let waiting_script = format!(
         "echo waits for $WHAT\nuntil [ -e {} ]; do sleep 0.1; done",
         setup_release_file.display()
@@ -81,7 +81,7 @@ fn node_accepts_jobs_only_after_the_setup_of_its_pool_succeeds() {
     assert!(rank_process.is_alive(), "running jobs are unaffected");
     fs::write(&setup_release_file, "").expect("a file can be written");
     assert_eq!(cluster.wait(waiting_job), 0);
-    job_gate.open(0);
+    job_gate.open_with_exit_code(0);
     assert_eq!(cluster.wait(running_job), 0);
     let pool = cluster.json(&["pool", "show", "default"]);
     assert_eq!(pool["setup"]["nodes_done"], 1, "{pool}");
@@ -89,7 +89,7 @@ fn node_accepts_jobs_only_after_the_setup_of_its_pool_succeeds() {
 
     // A restarted agent does not repeat the setup.
     cluster.kill("n1");
-    cluster.restart_stopped();
+    cluster.start_stopped_daemons();
     assert_eq!(cluster.wait(cluster.submit(&["--", "true"])), 0);
     assert_eq!(
         (fixture.setup_status()["stage"].as_str(), fixture.setup_run_count()),
@@ -127,14 +127,14 @@ fn node_accepts_jobs_only_after_the_setup_of_its_pool_succeeds() {
 
 #[test]
 fn node_that_disallows_setup_scripts_accepts_no_jobs() {
-    let fixture = TestCluster::new();
+    let fixture = Fixture::new();
     let cluster = &fixture.cluster;
     let config_file = cluster.dev_path("n1.toml");
     let config = fs::read_to_string(&config_file).expect("the agent has a configuration");
     fs::write(&config_file, config + "\n[setup]\nallowed = false\n")
         .expect("a file can be written");
     cluster.kill("n1");
-    cluster.restart_stopped();
+    cluster.start_stopped_daemons();
     fixture.set_setup_script("", &[]);
     fixture.await_stage(1, "Refused");
     assert_eq!(fixture.setup_run_count(), 0);

@@ -11,16 +11,16 @@ fn killed_shim_counts_as_an_infrastructure_failure() {
     // With no user retries, the job would fail if the shim's death counted as the user's fault.
     let flags = ["--nodes", "2", "--set", "retry.user=0"];
     let job = gate.submit(&cluster, &flags);
-    let ranks = [0, 1].map(|rank| gate.await_sole_process(rank));
+    let ranks = [0, 1].map(|rank| gate.await_process_of_rank(rank));
     ranks[1].shim().kill();
     for rank in ranks {
         rank.await_exit();
     }
     for rank in [0, 1] {
-        assert_eq!(gate.await_starts(rank, 2).len(), 2, "rank {rank} was started once more");
+        assert_eq!(gate.await_rank_starts(rank, 2).len(), 2, "rank {rank} was started once more");
     }
     let exit_code = 0;
-    gate.open(exit_code);
+    gate.open_with_exit_code(exit_code);
     assert_eq!(cluster.wait(job), 0);
     assert_eq!(cluster.job(job)["attempt"], 2);
     let attempts = cluster.json(&["show", &job.to_string(), "--attempts"]);

@@ -112,7 +112,7 @@ fn stalled_gang_is_flagged_and_its_outlier_rank_is_named() {
     // The flag survives restarts of the coordinator and an agent, and its event is not repeated.
     for process_name in ["coordinator", "n1"] {
         cluster.kill(process_name);
-        cluster.restart_stopped();
+        cluster.start_stopped_daemons();
     }
     await_true("both nodes report", || job_activity(&cluster, job)["silent_ms"].is_number());
     assert_eq!(cluster.job(job)["silent_attempts"], 1);
@@ -162,5 +162,5 @@ fn stall_kill_stops_a_stalled_job_and_stall_warnings_can_be_disabled() {
     });
     assert_eq!(cluster.job(unmonitored_job)["silent_attempts"], 0);
     cluster.yard(&["cancel", &unmonitored_job.to_string()]).run_ok();
-    assert_eq!(cluster.wait(unmonitored_job), exit_code::NO_STATUS);
+    assert_eq!(cluster.wait(unmonitored_job), exit_code::JOB_WITHOUT_EXIT_CODE);
 }

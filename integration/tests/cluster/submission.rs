@@ -42,7 +42,8 @@ fn unused_arguments_and_a_deleted_workdir_are_rejected_with_a_fix() {
     let work_dir = cluster.home.work_dir();
     let job_yaml = "command: |\n  cd /tmp\n  echo hello\n";
     fs::write(work_dir.join("job.yaml"), job_yaml).expect("the test's home is writable");
-    let result = cluster.yard(&["run", "job.yaml", "--", "--lr", "0.1"]).exits(exit_code::USAGE);
+    let result =
+        cluster.yard(&["run", "job.yaml", "--", "--lr", "0.1"]).run_expecting(exit_code::USAGE);
     result.assert_stderr_has(&["none of them uses its arguments: --lr 0.1", "echo hello \"$@\""]);
 
     let deleted_dir_wrapper =
@@ -50,7 +51,7 @@ fn unused_arguments_and_a_deleted_workdir_are_rejected_with_a_fix() {
     let result = cluster
         .yard(&["submit", "--", "true"])
         .wrapped_in(&deleted_dir_wrapper)
-        .exits(exit_code::USAGE);
+        .run_expecting(exit_code::USAGE);
     result.assert_stderr_has(&["was removed", "--workdir"]);
     let args = ["submit", "--workdir", "/", "--", "true"];
     cluster.yard(&args).wrapped_in(&deleted_dir_wrapper).run_ok();
@@ -75,7 +76,7 @@ fn job_uses_the_active_virtual_environment() {
 
     // If the node lacks the environment, its own Python runs, and exits with 1 on the bad import.
     let args = [&["run"][..], &SMALL_JOB, &["--", "python3", "-c", "import nothing"]].concat();
-    let result = cluster.yard(&args).env("VIRTUAL_ENV", &venv.join("other")).exits(1);
+    let result = cluster.yard(&args).env("VIRTUAL_ENV", &venv.join("other")).run_expecting(1);
     result.assert_stderr_has(&["is not on node n1: the node's own programs run instead"]);
     let second_job_id = "1";
     let why = cluster.yard(&["why", second_job_id]).run_ok();

@@ -42,7 +42,7 @@ fn top_shows_the_usage_of_running_jobs() {
     let csv = cluster.yard(&["top", &gang_job.to_string(), "--nodes", "-o", "csv"]).run_ok().stdout;
     // A header, and one row per node.
     assert_eq!(csv.lines().count(), 3, "{csv}");
-    cluster.yard(&["top", "999"]).exits(exit_code::NOT_FOUND);
+    cluster.yard(&["top", "999"]).run_expecting(exit_code::NOT_FOUND);
     // If one node does not respond, `yard top` still shows the jobs of the other node.
     cluster.daemon("n2").freeze();
     let result = cluster.yard(&["top"]).run();
@@ -52,7 +52,7 @@ fn top_shows_the_usage_of_running_jobs() {
     assert!(result.stdout.contains("busy"), "{result}");
     for job in [busy_job, gang_job] {
         cluster.yard(&["cancel", &job.to_string()]).run_ok();
-        assert_eq!(cluster.wait(job), exit_code::NO_STATUS);
+        assert_eq!(cluster.wait(job), exit_code::JOB_WITHOUT_EXIT_CODE);
     }
     assert_eq!(usage_of(busy_job), None);
 }

@@ -40,11 +40,11 @@ fn oversized_job_stays_queued_with_an_explanation() {
         assert_eq!(cluster.job(job)["state"], "Queued");
         cluster.yard(&["cancel", &job.to_string()]).run_ok();
         assert_eq!(cluster.job(job)["state"], "Cancelled");
-        assert_eq!(cluster.wait(job), exit_code::NO_STATUS);
+        assert_eq!(cluster.wait(job), exit_code::JOB_WITHOUT_EXIT_CODE);
     }
 
     let args = ["submit", "--strict", "--cpus", "1000", "--", "hostname"];
-    cluster.yard(&args).exits(exit_code::USAGE);
+    cluster.yard(&args).run_expecting(exit_code::USAGE);
     // The job that `--strict` rejected was not created: only the three earlier jobs exist.
     assert_eq!(cluster.yard(&["ls", "--all", "-o", "name"]).run_ok().stdout, "0\n1\n2\n");
 }
@@ -122,7 +122,7 @@ fn invalid_job_file_reports_every_error_and_submits_nothing() {
         "name: Not A Name\nndoes: 4\nresources:\n  memory: 64\ntime_limit: 10:30\ncommand: x\n";
     fs::write(&file, job_yaml).expect("a file can be written");
     for subcommand in ["submit", "run"] {
-        let result = cluster.yard(&[subcommand, "job.yaml"]).exits(exit_code::USAGE);
+        let result = cluster.yard(&[subcommand, "job.yaml"]).run_expecting(exit_code::USAGE);
         assert_eq!(result.stdout, "", "{result}");
         result.assert_stderr_has(&[
             "error: 4 problems in the job\n",
@@ -159,10 +159,10 @@ fn unknown_objects_exit_with_not_found() {
     // In a job, an unknown queue is a usage error, like any other invalid field.
     cluster
         .yard(&["submit", "--queue", "none", "--", "true"])
-        .exits(exit_code::USAGE)
+        .run_expecting(exit_code::USAGE)
         .assert_stderr_has(&["[Y2001]"]);
-    cluster.yard(&["show", "a[b"]).exits(exit_code::USAGE);
-    cluster.yard(&["no-such-verb"]).exits(exit_code::USAGE);
+    cluster.yard(&["show", "a[b"]).run_expecting(exit_code::USAGE);
+    cluster.yard(&["no-such-verb"]).run_expecting(exit_code::USAGE);
 }
 
 #[test]
@@ -214,7 +214,7 @@ fn jobs_mount_only_from_servers_that_an_operator_allows() {
     let file = file.display().to_string();
     // Use a dry run, because the test has no NFS server.
     let submit = || cluster.yard(&["submit", "--dry-run", &file]);
-    let rejection = submit().exits(exit_code::REJECTED);
+    let rejection = submit().run_expecting(exit_code::REJECTED);
     rejection.assert_stderr_has(&[
         "mounts[0].nfs: jobs may not mount from 127.0.0.1",
         "inline_mounts = [",
@@ -224,6 +224,6 @@ fn jobs_mount_only_from_servers_that_an_operator_allows() {
     config.push_str("inline_mounts = [\"nfs:127.0.0.0/8\"]\n");
     fs::write(&config_file, config).expect("a file can be written");
     cluster.kill("coordinator");
-    cluster.restart_stopped();
+    cluster.start_stopped_daemons();
     submit().run_ok();
 }

@@ -70,7 +70,7 @@ fn restart_gracefully(cluster: &Cluster, daemon: &str) {
     let process = cluster.daemon(daemon);
     process.terminate();
     process.await_exit();
-    cluster.restart_stopped();
+    cluster.start_stopped_daemons();
 }
 
 fn program_version(program: &Path, cluster: &Cluster) -> String {
@@ -132,7 +132,8 @@ impl Drop for StopOnDrop<'_> {
 /// Checks the cluster while coordinator 1 runs the current version and the others run the next one.
 fn check_mixed_versions(replicated: &ReplicatedCluster) {
     let cluster = &replicated.cluster;
-    let refusal = cluster.yard(&["cluster", "raise-level", "--yes"]).exits(exit_code::REJECTED);
+    let refusal =
+        cluster.yard(&["cluster", "raise-level", "--yes"]).run_expecting(exit_code::REJECTED);
     let version = program_version(&current_version_program(), cluster);
     let blocker_message =
         format!("coordinator 1 (version {version}) supports levels up to {CURRENT_LEVEL}");
@@ -164,12 +165,12 @@ fn check_old_version_is_refused(replicated: &ReplicatedCluster) {
         let result = cluster
             .home
             .yard_with_program(&current_version_program(), &run_args)
-            .exits(TOO_OLD_EXIT_CODE);
+            .run_expecting(TOO_OLD_EXIT_CODE);
         let level_message = format!("the cluster is at feature level {NEXT_LEVEL}");
         result.assert_stderr_has(&["[Y3007]", &level_message, &install_hint, "nothing is lost"]);
     }
     let job = cluster.submit(&["--", "true"]);
-    cluster.restart_stopped();
+    cluster.start_stopped_daemons();
     await_true("coordinator 3 is back", || {
         coordinator_status(cluster, 3)
             .is_some_and(|status| status["lag_entries"] == 0 && status["reachable"] == true)
@@ -187,7 +188,7 @@ fn check_old_version_is_refused(replicated: &ReplicatedCluster) {
         .home
         .yard_with_program(&current_version_program(), &join_args)
         .input(&token)
-        .exits(exit_code::REJECTED);
+        .run_expecting(exit_code::REJECTED);
     refusal.assert_stderr_has(&["(Y3007)", &install_hint, "the token is still valid"]);
     cluster
         .yard(&join_args)
@@ -198,12 +199,14 @@ fn check_old_version_is_refused(replicated: &ReplicatedCluster) {
 
 #[test]
 fn coordinators_are_upgraded_one_by_one_and_back_until_the_level_is_raised() {
-    let replicated =
-        ReplicatedCluster::from_cluster(Cluster::start_upgradable(1), "longest_lease_ms = 60000\n");
+    let replicated = ReplicatedCluster::add_coordinators_to(
+        Cluster::start_upgradable(1),
+        "longest_lease_ms = 60000\n",
+    );
     let cluster = &replicated.cluster;
     let gate = Gate::new(cluster, "long");
     let job = gate.submit(cluster, &[]);
-    let rank = gate.await_sole_process(0);
+    let rank = gate.await_process_of_rank(0);
     let should_stop = AtomicBool::new(false);
     let acked_jobs = std::thread::scope(|scope| {
         let stop_guard = StopOnDrop(&should_stop);
@@ -225,8 +228,9 @@ fn coordinators_are_upgraded_one_by_one_and_back_until_the_level_is_raised() {
         }
         // Until the level is raised, commands of the next feature level are refused, and a rollback
         // is still possible.
-        let refusal =
-            cluster.yard(&["config", "set", NEXT_LEVEL_SETTING, "1"]).exits(exit_code::REJECTED);
+        let refusal = cluster
+            .yard(&["config", "set", NEXT_LEVEL_SETTING, "1"])
+            .run_expecting(exit_code::REJECTED);
         let level_message = format!(
             "needs feature level {NEXT_LEVEL}, but the cluster is at level {CURRENT_LEVEL}"
         );
@@ -257,9 +261,9 @@ fn coordinators_are_upgraded_one_by_one_and_back_until_the_level_is_raised() {
     let wait_args: Vec<&str> =
         ["wait"].into_iter().chain(job_args.iter().map(String::as_str)).collect();
     cluster.yard(&wait_args).run_ok();
-    assert_eq!(gate.await_sole_process(0), rank, "the rank was restarted");
+    assert_eq!(gate.await_process_of_rank(0), rank, "the rank was restarted");
     let rank_exit_code = 5;
-    gate.open(rank_exit_code);
+    gate.open_with_exit_code(rank_exit_code);
     assert_eq!(cluster.wait(job), i32::from(rank_exit_code));
     assert_eq!(cluster.job(job)["attempt"], 1);
 }
@@ -312,8 +316,9 @@ fn mixed_agent_and_coordinator_versions_work_and_ranks_survive_agent_upgrades() 
         (gate.submit(&cluster, &["--set", &node_selector]), gate)
     });
     let find_ranks = || {
-        let single_node_ranks = single_node_jobs.iter().map(|(_, gate)| gate.await_sole_process(0));
-        let gang_ranks = [0, 1].map(|rank| gang_gate.await_sole_process(rank));
+        let single_node_ranks =
+            single_node_jobs.iter().map(|(_, gate)| gate.await_process_of_rank(0));
+        let gang_ranks = [0, 1].map(|rank| gang_gate.await_process_of_rank(rank));
         gang_ranks.into_iter().chain(single_node_ranks).collect::<Vec<_>>()
     };
     let original_ranks = find_ranks();
@@ -329,11 +334,11 @@ fn mixed_agent_and_coordinator_versions_work_and_ranks_survive_agent_upgrades() 
     );
     // Each job exits with a different code, to show that the adopted shims report the right one.
     for (rank_exit_code, (job, gate)) in (31..).zip(&single_node_jobs) {
-        gate.open(rank_exit_code);
+        gate.open_with_exit_code(rank_exit_code);
         assert_eq!(cluster.wait(*job), i32::from(rank_exit_code), "job {job}");
     }
     let gang_exit_code = 33;
-    gang_gate.open(gang_exit_code);
+    gang_gate.open_with_exit_code(gang_exit_code);
     assert_eq!(cluster.wait(gang_job), i32::from(gang_exit_code));
     for job in single_node_jobs.iter().map(|(job, _)| *job).chain([gang_job]) {
         assert_eq!(cluster.job(job)["attempt"], 1);

@@ -1,9 +1,9 @@
 //! Users: login, roles, quotas, and revoking access.
 //!
-//! A `Gate` keeps a job running until `open` gives it an exit code. `await_sole_process(0)` returns
+//! A `Gate` keeps a job running until `open` gives it an exit code. `await_process_of_rank(0)` returns
 //! the process of its rank 0.
 
-use crate::exit_code::{DENIED, NO_STATUS, NOT_FOUND, REJECTED, UNREACHABLE, USAGE};
+use crate::exit_code::{DENIED, JOB_WITHOUT_EXIT_CODE, NOT_FOUND, REJECTED, UNREACHABLE, USAGE};
 use crate::world::gate::Gate;
 use crate::world::yard::YardCommand;
 use crate::world::{Cluster, SMALL_JOB, create_private_dir};
@@ -49,7 +49,7 @@ fn user_logs_in_runs_jobs_and_loses_access_when_disabled() {
     let cluster = Cluster::start(1);
     cluster.yard(&["user", "add", "ann"]).run_ok();
     let ann = User::new(&cluster, "ann");
-    ann.yard(&["ls"]).exits(UNREACHABLE);
+    ann.yard(&["ls"]).run_expecting(UNREACHABLE);
     let token = invite(&cluster, "ann");
     ann.login(&token).run_ok().assert_stderr_has(&["logged in as ann"]);
     let user_details = ann.yard(&["user", "show", "-o", "json"]).run_ok().json();
@@ -61,18 +61,18 @@ fn user_logs_in_runs_jobs_and_loses_access_when_disabled() {
     let gate = Gate::new(&cluster, "ann");
     let own_job = ann.submit(&gate.script());
     assert_eq!(ann.yard(&["show", &own_job, "-o", "json"]).run_ok().json()["owner"], "ann");
-    let rank = gate.await_sole_process(0);
+    let rank = gate.await_process_of_rank(0);
     ann.yard(&["cancel", &own_job]).run_ok();
     rank.await_exit();
     // A cancelled job has no exit status of its own.
-    ann.yard(&["wait", &own_job]).exits(NO_STATUS);
+    ann.yard(&["wait", &own_job]).run_expecting(JOB_WITHOUT_EXIT_CODE);
     let args = [&["run"][..], &SMALL_JOB, &["--", "echo", "hello"]].concat();
     assert_eq!(ann.yard(&args).run_ok().stdout, "hello\n");
 
     // A user can see the jobs of others, but can neither change them nor administer the cluster.
     let gate = Gate::new(&cluster, "foreign");
     let other_users_job = gate.submit(&cluster, &[]).to_string();
-    let rank = gate.await_sole_process(0);
+    let rank = gate.await_process_of_rank(0);
     ann.yard(&["show", &other_users_job]).run_ok();
     for args in [
         &["cancel", &other_users_job][..],
@@ -89,7 +89,7 @@ fn user_logs_in_runs_jobs_and_loses_access_when_disabled() {
         let result = ann.yard(args).run();
         assert_eq!(result.exit_code, DENIED, "{result}");
     }
-    ann.yard(&["cancel", "999"]).exits(NOT_FOUND);
+    ann.yard(&["cancel", "999"]).run_expecting(NOT_FOUND);
     assert!(rank.is_alive(), "another user's job was stopped");
 
     // Disabling a user takes effect with their next request.
@@ -99,35 +99,36 @@ fn user_logs_in_runs_jobs_and_loses_access_when_disabled() {
         let result = ann.yard(args).run();
         assert_eq!(result.exit_code, DENIED, "{result}");
     }
-    User::new(&cluster, "late").login(&unused_token).exits(DENIED);
+    User::new(&cluster, "late").login(&unused_token).run_expecting(DENIED);
     // Enabling the user does not restore the old certificate, which may have been stolen.
     cluster.yard(&["user", "enable", "ann"]).run_ok().assert_stderr_has(&["yard user invite ann"]);
-    ann.yard(&["ls"]).exits(DENIED);
+    ann.yard(&["ls"]).run_expecting(DENIED);
     ann.login(&invite(&cluster, "ann")).run_ok();
     ann.yard(&["show", &own_job]).run_ok();
-    gate.open(0);
+    gate.open_with_exit_code(0);
 }
 
 /// A login token works only once. A reused token and a wrong secret give the same error, which does
 /// not name the user.
 fn check_bad_tokens_are_refused(cluster: &Cluster, used_token: &str) {
     let thief = User::new(cluster, "thief");
-    let reuse_result = thief.login(used_token).exits(DENIED);
+    let reuse_result = thief.login(used_token).run_expecting(DENIED);
     let [id, secret, ca_fingerprint] = used_token.trim().split('.').collect::<Vec<_>>()[..] else {
         panic!("{used_token} is no token");
     };
     let wrong_secret: String = secret.chars().rev().collect();
-    let guess_result = thief.login(&format!("{id}.{wrong_secret}.{ca_fingerprint}")).exits(DENIED);
+    let guess_result =
+        thief.login(&format!("{id}.{wrong_secret}.{ca_fingerprint}")).run_expecting(DENIED);
     assert_eq!(reuse_result.stderr, guess_result.stderr, "both failures must look the same");
     // With the fingerprint of another cluster, the client does not send the secret.
     let wrong_fingerprint: String = ca_fingerprint.chars().rev().collect();
     thief
         .login(&format!("{id}.{secret}.{wrong_fingerprint}"))
-        .exits(DENIED)
+        .run_expecting(DENIED)
         .assert_stderr_has(&["this is another cluster", "check the address"]);
-    thief.login("rubbish").exits(USAGE);
+    thief.login("rubbish").run_expecting(USAGE);
     assert!(!reuse_result.stderr.contains("ann"), "{reuse_result}");
-    thief.yard(&["ls"]).exits(UNREACHABLE);
+    thief.yard(&["ls"]).run_expecting(UNREACHABLE);
 }
 
 #[test]
@@ -141,23 +142,23 @@ fn revoke_invalidates_all_logins_but_keeps_the_user_and_their_jobs() {
     }
     let gate = Gate::new(&cluster, "ann");
     let job = laptop.submit(&gate.script());
-    let rank = gate.await_sole_process(0);
+    let rank = gate.await_process_of_rank(0);
     let unused_token = invite(&cluster, "ann");
-    laptop.yard(&["user", "revoke", "ann"]).exits(DENIED);
+    laptop.yard(&["user", "revoke", "ann"]).run_expecting(DENIED);
     cluster.yard(&["user", "revoke", "ann"]).run_ok().assert_stderr_has(&["yard user invite ann"]);
     for device in [&laptop, &desktop] {
-        device.yard(&["ls"]).exits(DENIED).assert_stderr_has(&[
+        device.yard(&["ls"]).run_expecting(DENIED).assert_stderr_has(&[
             "Y2015",
             "log in again",
             "yard user invite",
         ]);
     }
-    laptop.login(&unused_token).exits(DENIED);
+    laptop.login(&unused_token).run_expecting(DENIED);
     desktop.login(&invite(&cluster, "ann")).run_ok();
     assert!(rank.is_alive(), "revoking a login must not stop the user's jobs");
     desktop.yard(&["cancel", &job]).run_ok();
     rank.await_exit();
-    laptop.yard(&["ls"]).exits(DENIED);
+    laptop.yard(&["ls"]).run_expecting(DENIED);
     // Enabling an enabled user keeps their login valid.
     cluster.yard(&["user", "enable", "ann"]).run_ok();
     desktop.yard(&["ls"]).run_ok();
@@ -165,9 +166,9 @@ fn revoke_invalidates_all_logins_but_keeps_the_user_and_their_jobs() {
     let admin_name = cluster.json(&["user", "show"])["name"].as_str().expect("a name").to_string();
     cluster
         .yard(&["user", "revoke", &admin_name])
-        .exits(REJECTED)
+        .run_expecting(REJECTED)
         .assert_stderr_has(&["another admin"]);
-    cluster.yard(&["user", "revoke", "eve"]).exits(NOT_FOUND);
+    cluster.yard(&["user", "revoke", "eve"]).run_expecting(NOT_FOUND);
 }
 
 #[test]
@@ -184,12 +185,12 @@ fn quotas_are_enforced_shown_and_can_be_raised() {
     ] {
         let [scope_kind, _, scope_name] = set_args;
         cluster.yard(&[&set_args[..], &["--jobs-max", "0"]].concat()).run_ok();
-        ann.yard(&submit_args).exits(REJECTED).assert_stderr_has(&[
+        ann.yard(&submit_args).run_expecting(REJECTED).assert_stderr_has(&[
             "Y2005",
             "limit of 0",
             raise_hint,
         ]);
-        ann.yard(&[&set_args[..], &["--jobs-max", "9"]].concat()).exits(DENIED);
+        ann.yard(&[&set_args[..], &["--jobs-max", "9"]].concat()).run_expecting(DENIED);
         let details = cluster.yard(&[scope_kind, "show", scope_name]).run_ok();
         assert!(details.stdout.contains("quota: unfinished jobs 0"), "{details}");
         let listing = cluster.yard(&[scope_kind, "ls", "-o", "wide"]).run_ok();
@@ -201,13 +202,13 @@ fn quotas_are_enforced_shown_and_can_be_raised() {
     cluster.yard(&[&each_user_args[..], &["4KiB"]].concat()).run_ok();
     let raise_hint = "yard queue set default --each-user --job-bytes-max";
     ann.yard(&submit_args)
-        .exits(REJECTED)
+        .run_expecting(REJECTED)
         .assert_stderr_has(&["you have a quota of 4KiB", raise_hint]);
     let queue = cluster.json(&["queue", "show", "default"]);
     assert_eq!(queue["limit_each_user"]["job_bytes"], 4_096, "{queue}");
     cluster
         .yard(&[&each_user_args[..], &["much"]].concat())
-        .exits(USAGE)
+        .run_expecting(USAGE)
         .assert_stderr_has(&["--job-bytes-max", "none"]);
     let usage = cluster.json(&["user", "show", "ann"]);
     assert!(usage["jobs"] == 3 && usage["job_bytes"].as_u64() > Some(3 * 1_024), "{usage}");
@@ -221,19 +222,19 @@ fn operator_manages_jobs_nodes_and_queues_but_only_an_admin_manages_users() {
     olga.login(&invite(&cluster, "olga")).run_ok();
     let gate = Gate::new(&cluster, "foreign");
     let other_users_job = gate.submit(&cluster, &[]).to_string();
-    let rank = gate.await_sole_process(0);
+    let rank = gate.await_process_of_rank(0);
     olga.yard(&["cancel", &other_users_job]).run_ok();
     rank.await_exit();
     olga.yard(&["node", "drain", "n1"]).run_ok();
     olga.yard(&["node", "undrain", "n1"]).run_ok();
     olga.yard(&["queue", "create", "night"]).run_ok();
-    olga.yard(&["user", "add", "eve"]).exits(DENIED);
+    olga.yard(&["user", "add", "eve"]).run_expecting(DENIED);
     cluster.yard(&["user", "set", "olga", "--role", "admin"]).run_ok();
     olga.yard(&["user", "add", "eve"]).run_ok();
     // The last admin cannot be disabled.
     cluster.yard(&["user", "disable", "olga"]).run_ok();
     let admin_name = cluster.json(&["user", "show"])["name"].as_str().expect("a name").to_string();
-    cluster.yard(&["user", "disable", &admin_name]).exits(REJECTED);
+    cluster.yard(&["user", "disable", &admin_name]).run_expecting(REJECTED);
     cluster.yard(&["ls"]).run_ok();
 }
 
@@ -256,8 +257,10 @@ fn coordinator_login_works_without_a_token_or_a_leader() {
         .yard(&login_args)
         .run_ok()
         .assert_stderr_has(&["no leader responds at 127.0.0.1:", "once there is a leader"]);
-    user_during_outage.yard(&[&login_args[..], &["--user", "bo"]].concat()).exits(UNREACHABLE);
-    cluster.restart_stopped();
+    user_during_outage
+        .yard(&[&login_args[..], &["--user", "bo"]].concat())
+        .run_expecting(UNREACHABLE);
+    cluster.start_stopped_daemons();
     user_during_outage.yard(&["user", "ls"]).run_ok();
 
     admin.yard(&["user", "disable", "admin"]).run_ok();
@@ -268,6 +271,6 @@ fn coordinator_login_works_without_a_token_or_a_leader() {
         .assert_stderr_has(&["logged in as the administrator bo at"]);
     user_after_admin_disabled
         .yard(&[&login_args[..], &["--user", "admin"]].concat())
-        .exits(REJECTED);
+        .run_expecting(REJECTED);
     user_after_admin_disabled.yard(&["user", "enable", "admin"]).run_ok();
 }

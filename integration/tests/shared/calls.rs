@@ -8,7 +8,7 @@ use yard_proto::v1;
 
 /// Whether a submitted job can ever start. A [`Call::Submit`] identifies its job file by a number,
 /// and the files with odd numbers request more GPUs than any node has.
-pub(crate) fn can_start(file_number: u64) -> bool {
+pub(crate) fn can_job_start(file_number: u64) -> bool {
     file_number.is_multiple_of(2)
 }
 
@@ -100,19 +100,19 @@ pub(crate) fn refusal_for_code(code: &str) -> Option<Refusal> {
 }
 
 /// Converts the response to a [`Call::Show`] into an answer and its log index.
-pub(crate) fn show_answer(response: v1::GetJobResponse) -> (Answer, Option<u64>) {
+pub(crate) fn answer_to_show(response: v1::GetJobResponse) -> (Answer, Option<u64>) {
     let job = response.job.unwrap_or_default();
     let status = JobStatus { phase: phase_of(job.state()), is_held: job.held.is_some() };
     (Answer::Status(status), Some(response.applied_index))
 }
 
 /// Converts the response to a cancel, hold or release into an answer and its log index.
-pub(crate) fn change_answer(response: v1::JobChanged) -> (Answer, Option<u64>) {
+pub(crate) fn answer_to_change(response: v1::JobChanged) -> (Answer, Option<u64>) {
     (Answer::TasksAffected(response.tasks), Some(response.applied_index))
 }
 
 /// Converts the response to a submit into an answer and its log index.
-pub(crate) fn submit_answer(response: v1::SubmitResponse) -> (Answer, Option<u64>) {
+pub(crate) fn answer_to_submit(response: v1::SubmitResponse) -> (Answer, Option<u64>) {
     (Answer::Job(response.job_id), Some(response.applied_index))
 }
 

@@ -9,7 +9,7 @@
 //! | `YARD_TRIALS` | power-loss runs per example, half of them during a save; 10 by default |
 //! | `YARD_SEED` | chooses which host is powered off, and when |
 
-use crate::multi_host::hosts::Hosts;
+use crate::multi_host::hosts::MultiHostCluster;
 use crate::seeded_rng::SeededRng;
 use crate::world::installed_path;
 use serde_json::Value;
@@ -100,7 +100,7 @@ fn compare_disturbed_runs(example: &Example) {
     let seed = env_number("YARD_SEED").unwrap_or_else(unix_seconds);
     eprintln!("{}: YARD_SEED={seed}", example.name);
     let mut rng = SeededRng::new(seed, example.name);
-    let mut hosts = Hosts::start_with_short_lease(2);
+    let mut hosts = MultiHostCluster::start_with_short_lease(2);
     // Build the library that blocks a rank in the middle of a save.
     let mut compiler = Command::new("cc");
     compiler.args(["-shared", "-fPIC", "-o"]).arg(hosts.home.path("stall.so"));
@@ -125,7 +125,7 @@ fn compare_disturbed_runs(example: &Example) {
 /// Powers a host off during one run: inside a save if `run_number` is even, and shortly after the
 /// start of a save if it is odd. Returns the path of the downloaded final checkpoint.
 fn run_with_power_loss(
-    hosts: &mut Hosts,
+    hosts: &mut MultiHostCluster,
     example: &Example,
     run_number: u64,
     rng: &mut SeededRng,
@@ -218,7 +218,12 @@ struct TrainingRun {
 }
 
 impl TrainingRun {
-    fn submit(hosts: &Hosts, example: &Example, name: &str, settings: &[String]) -> TrainingRun {
+    fn submit(
+        hosts: &MultiHostCluster,
+        example: &Example,
+        name: &str,
+        settings: &[String],
+    ) -> TrainingRun {
         let checkpoint_dir = hosts.home.path(name).display().to_string();
         let common_settings = [
             format!("checkpoint.dir={checkpoint_dir}"),
@@ -242,7 +247,7 @@ impl TrainingRun {
     }
 
     /// Whether the job has succeeded. Panics if it has failed.
-    fn has_succeeded(&self, hosts: &Hosts) -> bool {
+    fn has_succeeded(&self, hosts: &MultiHostCluster) -> bool {
         let details: Value = hosts.yard(&["show", &self.job_id, "-o", "json"]).run_ok().json();
         assert!(details["state"] != "Failed", "{}", hosts.yard(&["why", &self.job_id]).run());
         details["state"] == "Succeeded"
@@ -250,7 +255,12 @@ impl TrainingRun {
 
     /// Polls `condition` every 5 ms. At every 1,000th poll, it also checks that the job has not
     /// finished, because the condition could then never become true.
-    fn await_while_running(&self, hosts: &Hosts, description: &str, condition: impl Fn() -> bool) {
+    fn await_while_running(
+        &self,
+        hosts: &MultiHostCluster,
+        description: &str,
+        condition: impl Fn() -> bool,
+    ) {
         let mut poll_count = 0_u32;
         wait_until(description, 5, || {
             poll_count += 1;
@@ -263,7 +273,7 @@ impl TrainingRun {
     }
 
     /// Waits until the job has succeeded, and downloads its final checkpoint. Returns that path.
-    fn await_success_and_download(&self, hosts: &Hosts) -> PathBuf {
+    fn await_success_and_download(&self, hosts: &MultiHostCluster) -> PathBuf {
         let poll_interval_ms = 1_000;
         wait_until("the job has succeeded", poll_interval_ms, || self.has_succeeded(hosts));
         let destination = format!("{}.download", self.name);

@@ -28,10 +28,10 @@ use yard_core::agent::{
 use yard_core::command::Inventory;
 use yard_core::lease::{LeaseTimes, Renewal, RenewalRefusal};
 use yard_integration::model::Gpu;
-use yard_integration::objects::GpuStep;
-use yard_proto::internal::agent_message::What as AgentMessageKind;
+use yard_integration::objects::GpuEvent;
+use yard_proto::internal::agent_message::Payload as AgentMessageKind;
 use yard_proto::internal::agent_service_client::AgentServiceClient;
-use yard_proto::internal::coordinator_message::What as CoordinatorMessageKind;
+use yard_proto::internal::coordinator_message::Payload as CoordinatorMessageKind;
 use yard_proto::internal::renew_response::Answer;
 use yard_proto::internal::{self, AgentMessage, CoordinatorMessage};
 use yard_runtime::identity::{Identity, PrincipalKind};
@@ -176,13 +176,13 @@ impl FakeAgent {
             inventory: inventory(self.node).to_payload().unwrap(),
             fence: self.fence.to_payload().unwrap(),
             held_lease_id: Some(self.lease_id.load(Ordering::Relaxed)),
-            sent: 0,
+            sent_batch_count: 0,
             agent_version: "0.1.0".into(),
             setup: None,
-            through_member_id: None,
+            relay_member_id: None,
             reads_packed_gang: false,
         };
-        let hello = AgentMessage { what: Some(AgentMessageKind::Hello(hello)) };
+        let hello = AgentMessage { payload: Some(AgentMessageKind::Hello(hello)) };
         outgoing.try_send(hello).expect("the channel is empty");
         let mut client = self.connector.client(member);
         let incoming = client.control(ReceiverStream::new(outgoing_rx)).await?.into_inner();
@@ -205,10 +205,10 @@ impl FakeAgent {
                 biased;
                 message = stream.incoming.message() => {
                     last_message_at = Instant::now();
-                    match message.ok()??.what? {
+                    match message.ok()??.payload? {
                         CoordinatorMessageKind::Welcome(_) => has_received_welcome = true,
                         CoordinatorMessageKind::Desired(desired) => self.apply_desired_set(desired),
-                        CoordinatorMessageKind::Reported(ack) => {
+                        CoordinatorMessageKind::ReportAck(ack) => {
                             self.unacked_reports.retain(|report| report.sequence.0 > ack.sequence);
                         }
                         CoordinatorMessageKind::Goodbye(goodbye) => {
@@ -216,8 +216,8 @@ impl FakeAgent {
                         }
                         CoordinatorMessageKind::DataCall(_)
                         | CoordinatorMessageKind::FileServer(_)
-                        | CoordinatorMessageKind::Preload(_)
-                        | CoordinatorMessageKind::Terms(_)
+                        | CoordinatorMessageKind::PreloadImages(_)
+                        | CoordinatorMessageKind::ArbiterTerms(_)
                         | CoordinatorMessageKind::Evacuate(_)
                         | CoordinatorMessageKind::Members(_)
                         | CoordinatorMessageKind::Pong(_)
@@ -230,7 +230,7 @@ impl FakeAgent {
                     }
                     let held_lease_id = Some(self.lease_id.load(Ordering::Relaxed));
                     let fence = self.fence.to_payload().unwrap();
-                    let ping = internal::Ping { held_lease_id, sent: stream.batches_sent, fence };
+                    let ping = internal::Ping { held_lease_id, sent_batch_count: stream.batches_sent, fence };
                     stream.send(AgentMessageKind::Ping(ping))?;
                 }
                 () = sleep_until(wake_at) => (),
@@ -250,7 +250,7 @@ impl FakeAgent {
         stream.batches_sent += 1;
         let batch_number = stream.batches_sent;
         let payload = unsent_reports.to_payload().unwrap();
-        stream.send(AgentMessageKind::Reports(internal::Reports { nth: batch_number, payload }))
+        stream.send(AgentMessageKind::Reports(internal::ReportBatch { batch_number, payload }))
     }
 
     fn queue_report(&mut self, assignment: AssignmentId, kind: ReportKind) {
@@ -263,9 +263,9 @@ impl FakeAgent {
     }
 
     /// Applies a desired set, unless its fence is not newer than the current one.
-    fn apply_desired_set(&mut self, message: internal::Desired) {
+    fn apply_desired_set(&mut self, message: internal::DesiredSetUpdate) {
         for detail in message.details {
-            self.gpu_uuids.insert((detail.allocation_id, detail.group), detail.gpu_uuids);
+            self.gpu_uuids.insert((detail.allocation_id, detail.group_index), detail.gpu_uuids);
         }
         let desired = DesiredSet::from_payload(&message.payload).unwrap();
         if desired.fence <= self.fence {
@@ -283,7 +283,7 @@ impl FakeAgent {
             self.assignments.keys().filter(|id| !is_desired(id)).copied().collect();
         for id in released_ids {
             if let Some(AssignmentState::Running { gpus, .. }) = self.assignments.remove(&id) {
-                self.record_gpu_events(&gpus, GpuStep::Freed(id.allocation.0));
+                self.record_gpu_events(&gpus, GpuEvent::Freed(id.allocation.0));
             }
         }
     }
@@ -294,7 +294,7 @@ impl FakeAgent {
         match (self.assignments.get(&id), assignment.phase) {
             (None, DesiredPhase::Run) => {
                 let gpus = self.gpus_of(id);
-                self.record_gpu_events(&gpus, GpuStep::Allocated(id.allocation.0));
+                self.record_gpu_events(&gpus, GpuEvent::Allocated(id.allocation.0));
                 self.queue_report(id, ReportKind::Started(chain.clone()));
                 let exit_at = Instant::now() + Duration::from_millis(self.rng.in_range(20, 600));
                 self.assignments.insert(id, AssignmentState::Running { chain, gpus, exit_at });
@@ -322,8 +322,8 @@ impl FakeAgent {
         uuids.expect("details come with the desired set").iter().map(to_gpu).collect()
     }
 
-    fn record_gpu_events(&self, gpus: &[Gpu], event: GpuStep) {
-        gpus.iter().for_each(|gpu| self.shared.record_gpu_event(*gpu, event, now_ms()));
+    fn record_gpu_events(&self, gpus: &[Gpu], event: GpuEvent) {
+        gpus.iter().for_each(|gpu| self.shared.record_gpu_observation(*gpu, event, now_ms()));
     }
 
     fn next_exit_at(&self) -> Option<Instant> {
@@ -355,7 +355,7 @@ impl FakeAgent {
         };
         let exit_of = |link| Exit { link, cause, overridden_status: None, rank: Some(0) };
         self.queue_report(id, ReportKind::Exited(chain.0.into_iter().map(exit_of).collect()));
-        self.record_gpu_events(&gpus, GpuStep::Freed(id.allocation.0));
+        self.record_gpu_events(&gpus, GpuEvent::Freed(id.allocation.0));
         self.queue_report(id, ReportKind::Reaped);
     }
 }
@@ -363,7 +363,7 @@ impl FakeAgent {
 impl ControlStream {
     /// Returns `None` if the stream is closed, or its queue is full.
     fn send(&self, kind: AgentMessageKind) -> Option<()> {
-        self.outgoing.try_send(AgentMessage { what: Some(kind) }).ok()
+        self.outgoing.try_send(AgentMessage { payload: Some(kind) }).ok()
     }
 }
 

@@ -6,7 +6,8 @@ use super::initial_cluster::{MEMBER_COUNT, coordinator_address};
 use super::net::{self, Connections};
 use super::shared_state::SharedState;
 use crate::calls::{
-    CallGenerator, can_start, change_answer, refusal_for_code, show_answer, submit_answer,
+    CallGenerator, answer_to_change, answer_to_show, answer_to_submit, can_job_start,
+    refusal_for_code,
 };
 use crate::seeded_rng::SeededRng;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 use yard_integration::history::{Answer, Call, ClientNumber, Outcome};
-use yard_proto::convert::error::Refused;
+use yard_proto::convert::error::ErrorStatus;
 use yard_proto::v1;
 use yard_proto::v1::job_service_client::JobServiceClient;
 use yard_runtime::identity::{Identity, PrincipalKind};
@@ -171,7 +172,7 @@ impl Client {
         let id_bytes = || bytes::Bytes::from(request_id.unwrap_or(0).to_be_bytes().to_vec());
         let result = match call {
             Call::Submit(file_number) => {
-                let gpus = if can_start(file_number) { 1 } else { GPU_COUNT + 1 };
+                let gpus = if can_job_start(file_number) { 1 } else { GPU_COUNT + 1 };
                 let resources = format!("resources: {{ gpus: {gpus} }}");
                 let spec = format!("name: job-{file_number}\ncommand: 'true'\n{resources}\n");
                 let submit_dir = "/srv".to_string();
@@ -181,25 +182,28 @@ impl Client {
                     submit_dir,
                     ..Default::default()
                 };
-                client.submit(request).await.map(|response| submit_answer(response.into_inner()))
+                client.submit(request).await.map(|response| answer_to_submit(response.into_inner()))
             }
             Call::Cancel(job_id) => {
                 let request =
                     v1::CancelRequest { request_id: id_bytes(), job_id, ..Default::default() };
-                client.cancel(request).await.map(|response| change_answer(response.into_inner()))
+                client.cancel(request).await.map(|response| answer_to_change(response.into_inner()))
             }
             Call::Hold(job_id) => {
                 let request =
                     v1::HoldRequest { request_id: id_bytes(), job_id, reason: "test".into() };
-                client.hold(request).await.map(|response| change_answer(response.into_inner()))
+                client.hold(request).await.map(|response| answer_to_change(response.into_inner()))
             }
             Call::Release(job_id) => {
                 let request = v1::ReleaseRequest { request_id: id_bytes(), job_id };
-                client.release(request).await.map(|response| change_answer(response.into_inner()))
+                client
+                    .release(request)
+                    .await
+                    .map(|response| answer_to_change(response.into_inner()))
             }
             Call::Show(job_id) => {
                 let response = client.get(v1::GetJobRequest { job_id }).await;
-                response.map(|response| show_answer(response.into_inner()))
+                response.map(|response| answer_to_show(response.into_inner()))
             }
         };
         result.or_else(refusal_as_answer)
@@ -208,7 +212,7 @@ impl Client {
 
 /// Converts an error that is a refusal by the state machine into an answer, which has no log index.
 fn refusal_as_answer(status: Status) -> Result<(Answer, Option<u64>), Status> {
-    match refusal_for_code(&Refused::read(&status).reason) {
+    match refusal_for_code(&ErrorStatus::from_status(&status).reason) {
         Some(reason) => Ok((Answer::Refused(reason), None)),
         None => Err(status),
     }

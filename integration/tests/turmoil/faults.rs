@@ -7,7 +7,7 @@ use yard_coordinator::env::Crash;
 /// An event that starts or ends a fault. A `u64` field is a coordinator's id, unless the variant's
 /// comment gives it another meaning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fault {
+pub(crate) enum FaultEvent {
     /// Kills a coordinator.
     Kill(u64, Crash),
     /// Kills the leader, if there is one.
@@ -15,7 +15,7 @@ pub(crate) enum Fault {
     /// Restarts a coordinator.
     Restart(u64),
     /// Restarts all coordinators that are not running.
-    RestartAll,
+    RestartStopped,
     /// Makes a coordinator's disk fail permanently, after the given number of further operations.
     FailDisk(u64, u64),
     /// Holds back the messages between two coordinators.
@@ -53,7 +53,7 @@ pub(crate) const NORMAL_LATENCY_MAX_MS: u64 = 4;
 
 /// The faults of a seed, each with its time in milliseconds since the cluster formed, in order.
 /// Every fault ends within [`FAULT_PERIOD_MS`].
-pub(crate) fn random_schedule(seed: u64) -> Vec<(u64, Fault)> {
+pub(crate) fn random_schedule(seed: u64) -> Vec<(u64, FaultEvent)> {
     let mut rng = SeededRng::new(seed, "faults");
     let mut schedule = Vec::new();
     let mut at_ms = 1_000;
@@ -83,46 +83,53 @@ pub(crate) fn random_schedule(seed: u64) -> Vec<(u64, Fault)> {
         match rng.in_range(0, 14) {
             0..3 if member_healthy_at_ms[member as usize] <= at_ms => {
                 let crash = random_crash(&mut rng);
-                add_outage(Fault::Kill(member, crash), Fault::Restart(member));
+                add_outage(FaultEvent::Kill(member, crash), FaultEvent::Restart(member));
                 member_healthy_at_ms[member as usize] = end_at_ms + 1;
             }
-            3 | 4 if is_link_healthy => {
-                add_outage(Fault::HoldMessages(member, peer), Fault::ReleaseMessages(member, peer))
-            }
+            3 | 4 if is_link_healthy => add_outage(
+                FaultEvent::HoldMessages(member, peer),
+                FaultEvent::ReleaseMessages(member, peer),
+            ),
             5 if is_link_healthy => {
-                add_outage(Fault::Partition(member, peer), Fault::Heal(member, peer))
+                add_outage(FaultEvent::Partition(member, peer), FaultEvent::Heal(member, peer))
             }
-            6 if is_link_healthy => {
-                add_outage(Fault::PartitionOneWay(member, peer), Fault::Heal(member, peer))
-            }
+            6 if is_link_healthy => add_outage(
+                FaultEvent::PartitionOneWay(member, peer),
+                FaultEvent::Heal(member, peer),
+            ),
             7 if link_healthy_at_ms.iter().flatten().all(|healthy_ms| *healthy_ms <= at_ms) => {
-                add_outage(Fault::Isolate(member), Fault::Rejoin(member));
+                add_outage(FaultEvent::Isolate(member), FaultEvent::Rejoin(member));
                 link_healthy_at_ms =
                     [[end_at_ms + 1; MEMBER_COUNT as usize + 1]; MEMBER_COUNT as usize + 1];
             }
             8 => add_outage(
-                Fault::SetMaxLatency(rng.in_range(10, 60)),
-                Fault::SetMaxLatency(NORMAL_LATENCY_MAX_MS),
+                FaultEvent::SetMaxLatency(rng.in_range(10, 60)),
+                FaultEvent::SetMaxLatency(NORMAL_LATENCY_MAX_MS),
             ),
             9 => {
                 let jump_ms = rng.in_range(0, 7_200_000) as i64 - 3_600_000;
-                schedule.push((at_ms, Fault::JumpClock(member, jump_ms)));
+                schedule.push((at_ms, FaultEvent::JumpClock(member, jump_ms)));
             }
-            10 => schedule.push((at_ms, Fault::TransferLeadership(member))),
-            11 => schedule.push((at_ms, Fault::WriteSnapshot(member))),
+            10 => schedule.push((at_ms, FaultEvent::TransferLeadership(member))),
+            11 => schedule.push((at_ms, FaultEvent::WriteSnapshot(member))),
             12 => schedule.extend(random_node_outage(&mut rng, at_ms, &mut node_healthy_at_ms)),
             13 if member_healthy_at_ms[member as usize] <= at_ms => {
-                schedule.push((at_ms, Fault::FailDisk(member, rng.in_range(1, 40))));
-                schedule
-                    .push((end_at_ms, Fault::Kill(member, Crash::LoseRandomly(rng.next_u64()))));
-                schedule.push((end_at_ms, Fault::Restart(member)));
+                schedule.push((at_ms, FaultEvent::FailDisk(member, rng.in_range(1, 40))));
+                schedule.push((
+                    end_at_ms,
+                    FaultEvent::Kill(member, Crash::LoseRandomly(rng.next_u64())),
+                ));
+                schedule.push((end_at_ms, FaultEvent::Restart(member)));
                 member_healthy_at_ms[member as usize] = end_at_ms + 1;
             }
             _ => continue,
         }
         // If the last event ends a fault of a link, that link is unavailable for new faults until
         // then.
-        if matches!(schedule.last(), Some((_, Fault::ReleaseMessages(..) | Fault::Heal(..)))) {
+        if matches!(
+            schedule.last(),
+            Some((_, FaultEvent::ReleaseMessages(..) | FaultEvent::Heal(..)))
+        ) {
             link_healthy_at_ms[lower_id][higher_id] = end_at_ms + 1;
         }
     }
@@ -144,12 +151,12 @@ fn random_node_outage(
     rng: &mut SeededRng,
     at_ms: u64,
     node_healthy_at_ms: &mut [u64],
-) -> Vec<(u64, Fault)> {
+) -> Vec<(u64, FaultEvent)> {
     let node = rng.in_range(0, u64::from(NODE_COUNT)) as u32;
     if node_healthy_at_ms[node as usize] > at_ms {
         return Vec::new();
     }
     let end_at_ms = (at_ms + rng.in_range(500, 8_000)).min(FAULT_PERIOD_MS);
     node_healthy_at_ms[node as usize] = end_at_ms + 1;
-    vec![(at_ms, Fault::DisconnectNode(node)), (end_at_ms, Fault::ReconnectNode(node))]
+    vec![(at_ms, FaultEvent::DisconnectNode(node)), (end_at_ms, FaultEvent::ReconnectNode(node))]
 }

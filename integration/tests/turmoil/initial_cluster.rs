@@ -18,7 +18,7 @@ use yard_coordinator::proposer;
 use yard_coordinator::raft::{OutboundRpc, Transport, TransportError};
 use yard_coordinator::storage::{self, Peer};
 use yard_core::command::{AccessCommand, Actor, ClusterCommand, Command, NodeCommand, TokenScope};
-use yard_runtime::identity::{Authority, Identity, KeyRequest, Principal};
+use yard_runtime::identity::{Authority, Identity, KeyWithCsr, Principal};
 
 /// The number of coordinators, which are the *members* of the Raft group. Their ids start at 1.
 pub(crate) const MEMBER_COUNT: u64 = 3;
@@ -97,11 +97,11 @@ impl InitialCluster {
 }
 
 fn issue_identity(authority: &Authority, principal: Principal, host_names: &[String]) -> Identity {
-    let request = KeyRequest::new().unwrap();
+    let request = KeyWithCsr::new().unwrap();
     let issued_certificate = authority
         .issue(request.der(), principal, host_names, START_WALL_MS, CERTIFICATE_LIFETIME_MS)
         .unwrap();
-    request.complete(&issued_certificate.certificate, authority.trust().clone()).unwrap()
+    request.into_identity(&issued_certificate.certificate, authority.trust().clone()).unwrap()
 }
 
 /// A transport that reaches no peer, for the time in which the first coordinator is alone.
@@ -121,9 +121,10 @@ pub(crate) const DISK_OPTIONS: proposer::DiskOptions =
 /// Writes the first log entries, which initialize the cluster and join the nodes.
 async fn write_initial_log(cluster: ClusterId, disk: MemoryDisk, seed: u64) {
     let member = MemberId(1);
-    let storage_identity = storage::Identity { cluster, incarnation: Incarnation(1), member };
+    let storage_identity =
+        storage::StorageIdentity { cluster, incarnation: Incarnation(1), member };
     let round_trip_ms = proposer::DEFAULT_ROUND_TRIP_MS;
-    let build = yard_coordinator::Build::CURRENT;
+    let build = yard_coordinator::BuildInfo::CURRENT;
     let directory = "data".into();
     let disk_options = DISK_OPTIONS;
     let options = proposer::Options {
@@ -153,7 +154,11 @@ async fn write_initial_log(cluster: ClusterId, disk: MemoryDisk, seed: u64) {
             |index: u32| Some(RequestId::from_u128(u128::MAX - u128::from(2 * node + index)));
         let admin = Actor::User(PrincipalId(0));
         handle.propose(admin, request_id(0), &Command::Access(add_token)).await.unwrap().unwrap();
-        handle.propose(Actor::Bearer, request_id(1), &Command::Node(join)).await.unwrap().unwrap();
+        handle
+            .propose(Actor::TokenBearer, request_id(1), &Command::Node(join))
+            .await
+            .unwrap()
+            .unwrap();
     }
     handle.shutdown();
     service.wait().await.unwrap();

@@ -16,7 +16,7 @@ mod net;
 mod run;
 mod shared_state;
 
-use faults::Fault;
+use faults::FaultEvent;
 use initial_cluster::MEMBER_COUNT;
 use run::{run_schedule, run_seed};
 use yard_coordinator::env::Crash;
@@ -27,12 +27,12 @@ fn random_faults_of_seed_1_keep_the_history_consistent() {
 }
 
 /// A schedule in which all coordinators lose power together, and restart.
-fn power_loss_schedule() -> Vec<(u64, Fault)> {
+fn power_loss_schedule() -> Vec<(u64, FaultEvent)> {
     let kill_at_ms = 3_000;
     let restart_at_ms = 3_100;
-    let kills =
-        (1..=MEMBER_COUNT).map(|member| (kill_at_ms, Fault::Kill(member, Crash::LoseUnflushed)));
-    let restarts = (1..=MEMBER_COUNT).map(|member| (restart_at_ms, Fault::Restart(member)));
+    let kills = (1..=MEMBER_COUNT)
+        .map(|member| (kill_at_ms, FaultEvent::Kill(member, Crash::LoseUnflushed)));
+    let restarts = (1..=MEMBER_COUNT).map(|member| (restart_at_ms, FaultEvent::Restart(member)));
     kills.chain(restarts).collect()
 }
 
@@ -60,7 +60,8 @@ fn power_loss_loses_no_acknowledged_write() {
 fn coordinators_converge_soon_after_a_partition_heals() {
     let seed = 6;
     for peer in [2, 3] {
-        let schedule = vec![(2_000, Fault::Partition(1, peer)), (3_500, Fault::Heal(1, peer))];
+        let schedule =
+            vec![(2_000, FaultEvent::Partition(1, peer)), (3_500, FaultEvent::Heal(1, peer))];
         let result = run_schedule(seed, schedule, |_| ());
         assert!(result.convergence_duration_ms < 4_000, "{} ms", result.convergence_duration_ms);
     }
@@ -70,8 +71,8 @@ fn coordinators_converge_soon_after_a_partition_heals() {
 #[test]
 fn writes_resume_within_a_second_after_the_leader_dies() {
     let crash = |round| if round % 2 == 0 { Crash::Process } else { Crash::LoseUnflushed };
-    let kills = (1..7).map(|round| (round * 2_500, Fault::KillLeader(crash(round))));
-    let restarts = (1..7).map(|round| (round * 2_500 + 2_000, Fault::RestartAll));
+    let kills = (1..7).map(|round| (round * 2_500, FaultEvent::KillLeader(crash(round))));
+    let restarts = (1..7).map(|round| (round * 2_500 + 2_000, FaultEvent::RestartStopped));
     let mut schedule: Vec<_> = kills.chain(restarts).collect();
     schedule.sort_by_key(|(at_ms, _)| *at_ms);
     let seed = 8;

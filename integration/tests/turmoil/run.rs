@@ -4,14 +4,14 @@
 use super::agent::FakeAgent;
 use super::client::Client;
 use super::env::ClockSkew;
-use super::faults::{Fault, NORMAL_LATENCY_MAX_MS, random_schedule};
+use super::faults::{FaultEvent, NORMAL_LATENCY_MAX_MS, random_schedule};
 use super::initial_cluster::{
     InitialCluster, MEMBER_COUNT, NODE_COUNT, coordinator_host, node_host,
 };
 use super::member::Member;
 use super::net::SentMessage;
 use super::shared_state::SharedState;
-use crate::calls::can_start;
+use crate::calls::can_job_start;
 use futures_util::FutureExt;
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -52,7 +52,7 @@ pub(crate) struct RunResult {
     pub(crate) recovery_duration_ms: u64,
     /// The time from the last fault until all coordinators had the same state.
     pub(crate) convergence_duration_ms: u64,
-    /// When [`Fault::KillLeader`] killed a leader.
+    /// When [`FaultEvent::KillLeader`] killed a leader.
     pub(crate) leader_kills_at_ms: Vec<u64>,
 }
 
@@ -91,8 +91,8 @@ struct Simulation<'a> {
     shared: SharedState,
     members: Vec<Member>,
     /// The faults that are still to come, with their times since the cluster formed.
-    schedule: VecDeque<(u64, Fault)>,
-    /// When [`Fault::KillLeader`] killed a leader.
+    schedule: VecDeque<(u64, FaultEvent)>,
+    /// When [`FaultEvent::KillLeader`] killed a leader.
     leader_kills_at_ms: Vec<u64>,
 }
 
@@ -106,7 +106,7 @@ pub(crate) fn run_seed(seed: u64) -> RunResult {
 /// before it starts.
 pub(crate) fn run_schedule(
     seed: u64,
-    schedule: Vec<(u64, Fault)>,
+    schedule: Vec<(u64, FaultEvent)>,
     prepare: fn(&InitialCluster),
 ) -> RunResult {
     let cluster = InitialCluster::new(seed);
@@ -161,7 +161,7 @@ pub(crate) fn run_schedule(
         messages: simulation.shared.trace.messages(),
         history: simulation.shared.recorder.history(),
         log: simulation.shared.model_records(),
-        gpu_events: simulation.shared.gpu_events(),
+        gpu_events: simulation.shared.gpu_observations(),
         final_state,
         recovery_duration_ms,
         convergence_duration_ms,
@@ -179,9 +179,13 @@ fn check_history(result: &RunResult) {
         panic!("{violation}\nthe history:{}", format_history());
     });
     // Check that the calls are linearizable for each object: each job, and each GPU.
-    let summary =
-        objects::check(&result.history, &result.gpu_events, can_start, SearchLimits::default())
-            .unwrap_or_else(|error| panic!("{error}\nthe history:{}", format_history()));
+    let summary = objects::check_linearizability(
+        &result.history,
+        &result.gpu_events,
+        can_job_start,
+        SearchLimits::default(),
+    )
+    .unwrap_or_else(|error| panic!("{error}\nthe history:{}", format_history()));
     assert!(summary.job_count >= 10 && result.gpu_events.len() >= 10, "{summary:?}");
 }
 
@@ -230,70 +234,70 @@ impl Simulation<'_> {
         }
     }
 
-    fn inject(&mut self, fault: Fault) {
+    fn inject(&mut self, fault: FaultEvent) {
         match fault {
-            Fault::Kill(member, crash) => self.kill(member, crash),
-            Fault::KillLeader(crash) => {
+            FaultEvent::Kill(member, crash) => self.kill(member, crash),
+            FaultEvent::KillLeader(crash) => {
                 if let Some((leader, _)) = self.leader() {
                     self.leader_kills_at_ms.push(self.now_ms());
                     self.kill(leader, crash);
                 }
             }
-            Fault::RestartAll => (1..=MEMBER_COUNT).for_each(|member| {
+            FaultEvent::RestartStopped => (1..=MEMBER_COUNT).for_each(|member| {
                 if !self.sim.is_host_running(coordinator_host(member)) {
                     // Turmoil's `bounce` restarts a host.
                     self.sim.bounce(coordinator_host(member));
                 }
             }),
-            Fault::FailDisk(member, remaining_steps) => {
+            FaultEvent::FailDisk(member, remaining_steps) => {
                 let disk = &self.members[member as usize - 1].disk;
                 disk.fail_from_step(disk.step_count() + remaining_steps);
                 // A coordinator exits when its disk fails, which must not fail the test.
                 self.shared.allow_exit(member);
             }
-            Fault::Restart(member) => self.sim.bounce(coordinator_host(member)),
-            Fault::HoldMessages(member, peer) => {
+            FaultEvent::Restart(member) => self.sim.bounce(coordinator_host(member)),
+            FaultEvent::HoldMessages(member, peer) => {
                 self.sim.hold(coordinator_host(member), coordinator_host(peer))
             }
-            Fault::ReleaseMessages(member, peer) => {
+            FaultEvent::ReleaseMessages(member, peer) => {
                 self.sim.release(coordinator_host(member), coordinator_host(peer))
             }
-            Fault::Partition(member, peer) => {
+            FaultEvent::Partition(member, peer) => {
                 self.sim.partition(coordinator_host(member), coordinator_host(peer))
             }
-            Fault::PartitionOneWay(member, peer) => {
+            FaultEvent::PartitionOneWay(member, peer) => {
                 self.sim.partition_oneway(coordinator_host(member), coordinator_host(peer))
             }
-            Fault::Heal(member, peer) => {
+            FaultEvent::Heal(member, peer) => {
                 self.sim.repair(coordinator_host(member), coordinator_host(peer))
             }
-            Fault::Isolate(member) => {
+            FaultEvent::Isolate(member) => {
                 self.other_hosts(member)
                     .for_each(|peer| self.sim.partition(coordinator_host(member), peer));
             }
-            Fault::Rejoin(member) => {
+            FaultEvent::Rejoin(member) => {
                 self.other_hosts(member)
                     .for_each(|peer| self.sim.repair(coordinator_host(member), peer));
             }
-            Fault::DisconnectNode(node) => (1..=MEMBER_COUNT).for_each(|member| {
+            FaultEvent::DisconnectNode(node) => (1..=MEMBER_COUNT).for_each(|member| {
                 self.sim.partition(node_host(node), coordinator_host(member));
             }),
-            Fault::ReconnectNode(node) => (1..=MEMBER_COUNT).for_each(|member| {
+            FaultEvent::ReconnectNode(node) => (1..=MEMBER_COUNT).for_each(|member| {
                 self.sim.repair(node_host(node), coordinator_host(member));
             }),
-            Fault::SetMaxLatency(latency_ms) => {
+            FaultEvent::SetMaxLatency(latency_ms) => {
                 self.sim.set_max_message_latency(Duration::from_millis(latency_ms))
             }
-            Fault::JumpClock(member, jump_ms) => {
+            FaultEvent::JumpClock(member, jump_ms) => {
                 self.members[member as usize - 1].clock_skew.jump(jump_ms)
             }
-            Fault::TransferLeadership(member) => {
+            FaultEvent::TransferLeadership(member) => {
                 if let Some((_, leader)) = self.leader() {
                     // This only requests the transfer, which may not happen.
                     let _ = leader.raft().transfer_leadership(MemberId(member)).now_or_never();
                 }
             }
-            Fault::WriteSnapshot(member) => {
+            FaultEvent::WriteSnapshot(member) => {
                 if let Some(handle) = self.shared.running_coordinators().get(&member) {
                     let _ = handle.raft().trigger_snapshot().now_or_never();
                 }

@@ -8,7 +8,7 @@ use yard_coordinator::Handle;
 use yard_coordinator::raft::AppliedEntry;
 use yard_integration::history::Recorder;
 use yard_integration::model::{Gpu, LogRecord};
-use yard_integration::objects::{GpuObservation, GpuStep};
+use yard_integration::objects::{GpuEvent, GpuObservation};
 
 /// A handle to the shared state. Clones refer to the same state.
 #[derive(Clone, Default)]
@@ -31,7 +31,7 @@ struct Inner {
     /// The ids of the jobs that the clients have submitted, oldest first.
     jobs: Vec<u64>,
     /// The allocations and releases of GPUs that the agents have observed.
-    gpu_events: Vec<GpuObservation>,
+    gpu_observations: Vec<GpuObservation>,
     /// The coordinators with an injected disk failure, which are expected to exit.
     coordinators_allowed_to_exit: BTreeSet<u64>,
     is_formed: bool,
@@ -61,7 +61,7 @@ impl SharedState {
         self.lock().coordinators_allowed_to_exit.insert(member);
     }
 
-    pub(crate) fn may_exit(&self, member: u64) -> bool {
+    pub(crate) fn is_expected_to_exit(&self, member: u64) -> bool {
         self.lock().coordinators_allowed_to_exit.contains(&member)
     }
 
@@ -117,22 +117,22 @@ impl SharedState {
     }
 
     /// Records that an agent has allocated or released a GPU.
-    pub(crate) fn record_gpu_event(&self, gpu: Gpu, step: GpuStep, at_ms: u64) {
+    pub(crate) fn record_gpu_observation(&self, gpu: Gpu, step: GpuEvent, at_ms: u64) {
         // The checker treats an observation as an operation with a start and an end. So the
         // observation gets two consecutive positions (*moments*) in the history.
         let start = self.recorder.allocate_moment(at_ms);
         let end = self.recorder.allocate_moment(at_ms);
         let observation = GpuObservation {
             gpu,
-            step,
+            event: step,
             start_sequence: start.sequence,
             end_sequence: Some(end.sequence),
         };
-        self.lock().gpu_events.push(observation);
+        self.lock().gpu_observations.push(observation);
     }
 
-    pub(crate) fn gpu_events(&self) -> Vec<GpuObservation> {
-        self.lock().gpu_events.clone()
+    pub(crate) fn gpu_observations(&self) -> Vec<GpuObservation> {
+        self.lock().gpu_observations.clone()
     }
 
     /// Records an entry that a coordinator has applied. It is a violation if another coordinator
@@ -140,9 +140,9 @@ impl SharedState {
     pub(crate) fn record_applied(&self, member: u64, entry: &Arc<AppliedEntry>) {
         let mut inner = self.lock();
         let first_applied = inner.log.entry(entry.index.0).or_insert_with(|| Arc::clone(entry));
-        if first_applied.outcomes != entry.outcomes {
-            let expected = &first_applied.outcomes;
-            let actual = &entry.outcomes;
+        if first_applied.commands != entry.commands {
+            let expected = &first_applied.commands;
+            let actual = &entry.commands;
             let index = entry.index;
             let violation =
                 format!("member {member} applied another entry {index}: {actual:?} {expected:?}");
@@ -160,7 +160,7 @@ impl SharedState {
     pub(crate) fn model_records(&self) -> Vec<LogRecord> {
         let mut converter = LogConverter::default();
         for (index, entry) in &self.lock().log {
-            for (envelope, command, applied) in &entry.outcomes {
+            for (envelope, command, applied) in &entry.commands {
                 converter.add_command(*index, envelope, command, applied);
             }
         }

@@ -4,7 +4,7 @@ mod openapi;
 mod reads;
 
 use crate::actions::{self, NoParameters, Outcome};
-use crate::app::{App, Viewer};
+use crate::app::{App, AuthenticatedUser};
 use crate::error::Result;
 use crate::input::{self, Query};
 use crate::{files, logs, submit};
@@ -83,7 +83,7 @@ impl ApiBuilder {
         &mut self,
         path: &str,
         summary: &str,
-        operation: fn(Viewer, P, Q) -> F,
+        operation: fn(AuthenticatedUser, P, Q) -> F,
     ) where
         R: Serialize + JsonSchema + 'static,
         F: Future<Output = Result<R>> + Send + 'static,
@@ -101,7 +101,7 @@ impl ApiBuilder {
         &mut self,
         path: &str,
         summary: &str,
-        operation: fn(Viewer, P, Q) -> F,
+        operation: fn(AuthenticatedUser, P, Q) -> F,
     ) where
         F: Future<Output = Result<Response>> + Send + 'static,
     {
@@ -115,7 +115,7 @@ impl ApiBuilder {
         &mut self,
         path: &str,
         summary: &str,
-        operation: fn(Viewer, P, B) -> F,
+        operation: fn(AuthenticatedUser, P, B) -> F,
     ) where
         F: Future<Output = Result<Outcome>> + Send + 'static,
     {
@@ -137,12 +137,12 @@ impl ApiBuilder {
         &mut self,
         path: &str,
         summary: &str,
-        operation: fn(Viewer, P, B) -> F,
+        operation: fn(AuthenticatedUser, P, B) -> F,
     ) where
         F: Future<Output = Result<Outcome>> + Send + 'static,
     {
         self.register_post(path, summary, operation);
-        let handler = move |viewer: Viewer, Path(id), body: Bytes| async move {
+        let handler = move |viewer: AuthenticatedUser, Path(id), body: Bytes| async move {
             let app = Arc::clone(&viewer.app);
             let session = Arc::clone(&viewer.session);
             let (object_url, _action) = viewer.relative_url.rsplit_once('/').unwrap_or_default();
@@ -150,7 +150,7 @@ impl ApiBuilder {
             let result = async { operation(viewer, id, input::parse_form(&body)?).await }.await;
             match result {
                 Ok(outcome) => {
-                    let new_job_url = outcome.store_as_flash(&session);
+                    let new_job_url = outcome.flash_and_get_job_url(&session);
                     app.site.redirect(&new_job_url.unwrap_or(object_url))
                 }
                 Err(error) => {

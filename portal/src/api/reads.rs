@@ -6,10 +6,10 @@
 
 use super::ApiBuilder;
 use crate::actions::NoParameters;
-use crate::app::Viewer;
+use crate::app::AuthenticatedUser;
 use crate::error::Result;
 use crate::files::{self, FileQuery};
-use crate::queries::{self, JobFilter, Paging, UsageFilter};
+use crate::queries::{self, JobFilter, PageQuery, UsageFilter};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use yard_present::json::{self, List, Object, convert_all};
@@ -55,7 +55,7 @@ struct Page<T> {
 impl<T> Page<T> {
     /// Creates a last page, whose `next` is empty. `kind` names the type of the items, such as
     /// `Job`.
-    fn new(caller: &Viewer, kind: &str, items: Vec<T>) -> Self {
+    fn new(caller: &AuthenticatedUser, kind: &str, items: Vec<T>) -> Self {
         Page { list: List::new(kind, items), next: String::new(), warnings: caller.warnings() }
     }
 
@@ -64,17 +64,21 @@ impl<T> Page<T> {
     }
 }
 
-async fn user(caller: Viewer, (): (), _: NoParameters) -> Result<Object<json::User>> {
+async fn user(caller: AuthenticatedUser, (): (), _: NoParameters) -> Result<Object<json::User>> {
     Ok(Object::new("User", (&caller.user).into()))
 }
 
-async fn jobs(caller: Viewer, (): (), filter: JobFilter) -> Result<Page<json::Job>> {
+async fn jobs(caller: AuthenticatedUser, (): (), filter: JobFilter) -> Result<Page<json::Job>> {
     let job_page = queries::first_nonempty_job_page(&caller, filter.into_request()?).await?;
     Ok(Page { next: job_page.next_key, ..Page::new(&caller, "Job", convert_all(&job_page.jobs)) })
 }
 
-async fn job(caller: Viewer, job_id: u64, _: NoParameters) -> Result<Object<json::JobDetails>> {
-    let mut details = inspect::typed_details(&caller, job_id).await?;
+async fn job(
+    caller: AuthenticatedUser,
+    job_id: u64,
+    _: NoParameters,
+) -> Result<Object<json::JobDetails>> {
+    let mut details = inspect::job_details(&caller, job_id).await?;
     details.warnings.extend(caller.warnings());
     Ok(Object::new("Job", details))
 }
@@ -87,7 +91,7 @@ struct TaskQuery {
 }
 
 async fn explain_job(
-    caller: Viewer,
+    caller: AuthenticatedUser,
     job_id: u64,
     TaskQuery { task }: TaskQuery,
 ) -> Result<Object<json::Explanation>> {
@@ -95,12 +99,16 @@ async fn explain_job(
     Ok(Object::new("Explanation", (&response).into()))
 }
 
-fn page_request(paging: Paging) -> Option<v1::Page> {
+fn page_request(paging: PageQuery) -> Option<v1::Page> {
     Some(v1::Page { after_key: paging.after, ..Default::default() })
 }
 
 /// Lists a job's tasks. Each `TaskRun` is a range of consecutive tasks with the same state.
-async fn tasks(caller: Viewer, job_id: u64, paging: Paging) -> Result<Page<json::TaskRun>> {
+async fn tasks(
+    caller: AuthenticatedUser,
+    job_id: u64,
+    paging: PageQuery,
+) -> Result<Page<json::TaskRun>> {
     let response = caller
         .client
         .tasks(v1::ListTasksRequest { job_id, page: page_request(paging), ..Default::default() })
@@ -108,7 +116,11 @@ async fn tasks(caller: Viewer, job_id: u64, paging: Paging) -> Result<Page<json:
     Ok(Page::new(&caller, "TaskRun", convert_all(&response.runs)).with_next_key(response.page))
 }
 
-async fn attempts(caller: Viewer, job_id: u64, paging: Paging) -> Result<Page<json::Attempt>> {
+async fn attempts(
+    caller: AuthenticatedUser,
+    job_id: u64,
+    paging: PageQuery,
+) -> Result<Page<json::Attempt>> {
     let response = caller
         .client
         .attempts(v1::AttemptsRequest { job_id, page: page_request(paging), tasks: None })
@@ -117,7 +129,7 @@ async fn attempts(caller: Viewer, job_id: u64, paging: Paging) -> Result<Page<js
 }
 
 async fn trials(
-    caller: Viewer,
+    caller: AuthenticatedUser,
     job_id: u64,
     _: NoParameters,
 ) -> Result<Page<json::TrialWithMetrics>> {
@@ -125,7 +137,7 @@ async fn trials(
     let message = format!("job {job_id} is not a hyperparameter search");
     let mut search = search
         .ok_or_else(|| crate::error::WebError::invalid(message, "list its tasks and metrics"))?;
-    let latest_metrics = yard_sdk::metrics::latest_or_warn(&caller, &[job_id]).await;
+    let latest_metrics = yard_sdk::metrics::latest_values_or_warn(&caller, &[job_id]).await;
     view::search::update_running_trials(&mut search, &latest_metrics);
     let with_metrics = |trial: &v1::Trial| json::TrialWithMetrics {
         trial: json::Trial::new(&search, trial),
@@ -148,7 +160,7 @@ struct MetricFilter {
 }
 
 async fn metrics(
-    caller: Viewer,
+    caller: AuthenticatedUser,
     job_id: u64,
     filter: MetricFilter,
 ) -> Result<Page<json::MetricPoint>> {
@@ -178,51 +190,75 @@ async fn metrics(
     Ok(Page::new(&caller, "MetricPoint", points.collect()).with_next_key(response.page))
 }
 
-async fn output_files(caller: Viewer, job_id: u64, query: FileQuery) -> Result<Page<json::File>> {
+async fn output_files(
+    caller: AuthenticatedUser,
+    job_id: u64,
+    query: FileQuery,
+) -> Result<Page<json::File>> {
     let response = files::list(&caller, job_id, &query).await?;
     Ok(Page::new(&caller, "File", convert_all(&response.entries)).with_next_key(response.page))
 }
 
-async fn experiments(caller: Viewer, (): (), paging: Paging) -> Result<Page<json::Experiment>> {
+async fn experiments(
+    caller: AuthenticatedUser,
+    (): (),
+    paging: PageQuery,
+) -> Result<Page<json::Experiment>> {
     let response = queries::experiments(&caller, paging).await?;
     Ok(Page::new(&caller, "Experiment", convert_all(&response.experiments))
         .with_next_key(response.page))
 }
 
-async fn nodes(caller: Viewer, (): (), _: NoParameters) -> Result<Page<json::Node>> {
+async fn nodes(caller: AuthenticatedUser, (): (), _: NoParameters) -> Result<Page<json::Node>> {
     let nodes = queries::nodes(&caller).await?;
     Ok(Page::new(&caller, "Node", convert_all(&nodes)))
 }
 
-async fn node(caller: Viewer, node: String, _: NoParameters) -> Result<Object<json::NodeDetails>> {
+async fn node(
+    caller: AuthenticatedUser,
+    node: String,
+    _: NoParameters,
+) -> Result<Object<json::NodeDetails>> {
     // Only the leader has the node's live GPU readings.
     caller.client.prefer_leader().await?;
     let response = caller.client.node(v1::GetNodeRequest { node }).await?;
     Ok(Object::new("Node", (&response).into()))
 }
 
-async fn pools(caller: Viewer, (): (), _: NoParameters) -> Result<Page<json::Pool>> {
+async fn pools(caller: AuthenticatedUser, (): (), _: NoParameters) -> Result<Page<json::Pool>> {
     let pools = queries::pools(&caller).await?;
     Ok(Page::new(&caller, "Pool", convert_all(&pools)))
 }
 
-async fn machines(caller: Viewer, (): (), _: NoParameters) -> Result<Page<json::Machine>> {
+async fn machines(
+    caller: AuthenticatedUser,
+    (): (),
+    _: NoParameters,
+) -> Result<Page<json::Machine>> {
     let include_deleted = false;
     let machines = queries::machines(&caller, include_deleted).await?;
     Ok(Page::new(&caller, "Machine", convert_all(&machines.rows)))
 }
 
-async fn queues(caller: Viewer, (): (), _: NoParameters) -> Result<Page<json::Queue>> {
+async fn queues(caller: AuthenticatedUser, (): (), _: NoParameters) -> Result<Page<json::Queue>> {
     let queues = queries::queues(&caller).await?;
     Ok(Page::new(&caller, "Queue", convert_all(&queues)))
 }
 
-async fn workspaces(caller: Viewer, (): (), _: NoParameters) -> Result<Page<json::Workspace>> {
+async fn workspaces(
+    caller: AuthenticatedUser,
+    (): (),
+    _: NoParameters,
+) -> Result<Page<json::Workspace>> {
     let workspaces = queries::workspaces(&caller).await?;
     Ok(Page::new(&caller, "Workspace", convert_all(&workspaces)))
 }
 
-async fn usage(caller: Viewer, (): (), filter: UsageFilter) -> Result<Page<json::Usage>> {
+async fn usage(
+    caller: AuthenticatedUser,
+    (): (),
+    filter: UsageFilter,
+) -> Result<Page<json::Usage>> {
     let report = queries::usage(&caller, &filter).await?;
     Ok(Page::new(&caller, "Usage", convert_all(view::history::sort_largest_first(&report.rows))))
 }

@@ -1,7 +1,7 @@
 //! The layout that all pages share, and the response when an open page polls for an update.
 
 use super::{banner, with_inline_code};
-use crate::app::{PAGE_VERSION_HEADER, Viewer};
+use crate::app::{AuthenticatedUser, PAGE_VERSION_HEADER};
 use crate::assets;
 use crate::error::WebError;
 use crate::sessions::{lock, sha256};
@@ -49,7 +49,7 @@ impl Page {
 
     /// Responds with the whole document. If an open page is polling, responds only with the content
     /// that can change, or with 204 if the page already shows that content.
-    pub(crate) fn respond(self, viewer: &Viewer) -> Response {
+    pub(crate) fn respond(self, viewer: &AuthenticatedUser) -> Response {
         let content = html! {
             div #live data-refresh=(self.refresh_interval as u32) {
                 header #title { h1 { (self.title) } (self.subtitle) div.row { (self.actions) } }
@@ -83,7 +83,7 @@ impl Page {
     }
 }
 
-fn navigation(viewer: &Viewer) -> Markup {
+fn navigation(viewer: &AuthenticatedUser) -> Markup {
     let current_section = viewer.relative_url.split(['/', '?']).next();
     html! {
         aside {

@@ -136,17 +136,17 @@ pub(crate) fn listing_table(
             .columns
             .iter()
             .enumerate()
-            .filter(|(_, column)| !column.is_wide() && !column.title().is_empty())
+            .filter(|(_, column)| !column.is_wide_only() && !column.title().is_empty())
     };
     let sentence_case_title = |(_, column): (_, &yard_present::output::Column)| {
         let (initial, rest) = column.title().split_at(1);
         let title =
             format!("{initial}{}", rest.to_lowercase()).replace("Gpu", "GPU").replace("Cpu", "CPU");
-        if column.is_right() { format!(">{title}") } else { title }
+        if column.is_right_aligned() { format!(">{title}") } else { title }
     };
     let rows = html! {
         @for row in &listing.rows { tr {
-            @for (index, column) in shown_columns() { td.num[column.is_right()] {
+            @for (index, column) in shown_columns() { td.num[column.is_right_aligned()] {
                 @if index == 0 { (render_first_cell(row)) }
                 @else if column.title() == "STATE" { (badge(&row.cells[index])) }
                 @else { (column.display(&row.cells[index])) }

@@ -15,9 +15,9 @@ use std::sync::Arc;
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 use webhook::Webhook;
-use yard_proto::internal::portal_report::What as ReportPayload;
+use yard_proto::internal::portal_report::Payload as ReportPayload;
 use yard_proto::internal::{
-    Delivery, Notification, PortalReport, PortalWork, WebhookList, WebhookName,
+    ConfiguredWebhook, Delivery, Notification, PortalReport, PortalWork, WebhookList,
 };
 use yard_service::ActiveWork;
 
@@ -41,9 +41,10 @@ impl Notifier {
         let mut webhooks = BTreeMap::new();
         for config in configs {
             let name = config.name.clone();
-            webhook_list
-                .webhooks
-                .push(WebhookName { name: name.clone(), workspaces: config.workspaces.clone() });
+            webhook_list.webhooks.push(ConfiguredWebhook {
+                name: name.clone(),
+                workspaces: config.workspaces.clone(),
+            });
             let webhook = Webhook::new(config, portal_url.clone(), http.clone())
                 .map_err(|reason| format!("webhooks.{name}: {reason}"))?;
             webhooks.insert(name, Arc::new(Mutex::new(webhook)));
@@ -79,7 +80,7 @@ impl Notifier {
             }
             current_work = new_work;
             let Some(active_work) = &current_work else { continue };
-            let encoded_outbox = active_work.work.clone();
+            let encoded_outbox = active_work.payload.clone();
             let Ok(outbox) = PortalWork::decode(encoded_outbox) else {
                 tracing::error!("cannot read the notifications from the leader");
                 continue;
@@ -130,5 +131,5 @@ async fn deliver_and_report(
 }
 
 fn report_to_leader(active_work: &ActiveWork, content: ReportPayload) {
-    active_work.report(PortalReport { what: Some(content) }.encode_to_vec().into());
+    active_work.report(PortalReport { payload: Some(content) }.encode_to_vec().into());
 }

@@ -100,9 +100,11 @@ impl Webhook {
         let key = notification.key.unwrap_or_default();
         // The id includes the time, because log indexes can repeat after a restore from a backup.
         let wall_ms = notification.wall_ms;
-        let message_id = match key.alert {
+        let message_id = match key.alert_id {
             Some(alert_number) => format!("msg_budget_{wall_ms}_{alert_number}"),
-            None => format!("msg_{}_{wall_ms}_{}_{}", key.job_id, key.index, key.position),
+            None => {
+                format!("msg_{}_{wall_ms}_{}_{}", key.job_id, key.log_index, key.subscription_index)
+            }
         };
         let body = payload(notification, &self.portal_url, self.config.is_slack).to_string();
         let now_wall_s = now_wall_ms() / 1_000;

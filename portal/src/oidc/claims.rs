@@ -30,7 +30,7 @@ pub(super) fn has_all_required_claims(config: &OidcConfig, sources: &[Value]) ->
 pub(super) fn settings_with_editable_claims(
     config: &OidcConfig,
 ) -> impl Iterator<Item = (&'static str, &str)> {
-    let unix_setting = config.unix_claim.as_deref().map(|name| ("oidc.unix_claim", name));
+    let unix_setting = config.unix_account_claim.as_deref().map(|name| ("oidc.unix_claim", name));
     // `email` is exempt as the groups claim. By default, a sign-in then requires a verified
     // address.
     let groups_setting =
@@ -67,7 +67,8 @@ pub(super) fn to_sign_in_request(
     }
     let is_unverified = lacks_email_verification(config, sources);
     if is_unverified
-        && (config.groups_claim == EMAIL_CLAIM || config.unix_claim.as_deref() == Some(EMAIL_CLAIM))
+        && (config.groups_claim == EMAIL_CLAIM
+            || config.unix_account_claim.as_deref() == Some(EMAIL_CLAIM))
     {
         return Err(UNVERIFIED_EMAIL_MESSAGE.into());
     }
@@ -100,7 +101,7 @@ pub(super) fn to_sign_in_request(
     Ok(v1::SignInRequest {
         subject: format!("{} {}", string_claim("iss")?, string_claim("sub")?),
         user: if is_unverified { String::new() } else { name.to_ascii_lowercase() },
-        unix_login: config.unix_claim.as_deref().map_or(Ok(""), string_claim)?.into(),
+        unix_login: config.unix_account_claim.as_deref().map_or(Ok(""), string_claim)?.into(),
         grants: role_by_workspace
             .into_iter()
             .map(|(workspace, role)| v1::Grant { workspace, role })
@@ -111,7 +112,7 @@ pub(super) fn to_sign_in_request(
 
 /// The names of the claims that the configuration uses.
 fn configured_claims(config: &OidcConfig) -> impl Iterator<Item = &String> {
-    [&config.name_claim, &config.groups_claim].into_iter().chain(&config.unix_claim)
+    [&config.name_claim, &config.groups_claim].into_iter().chain(&config.unix_account_claim)
 }
 
 /// Whether the configuration uses the email address and requires its verification, but no source

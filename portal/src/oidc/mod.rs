@@ -7,7 +7,7 @@ mod id_token;
 pub(crate) use claims::UNVERIFIED_EMAIL_MESSAGE;
 
 use crate::config::{OidcConfig, read_secret};
-use crate::device::Prompt;
+use crate::device::DeviceAuthorization;
 use crate::error::{Result, WebError};
 use crate::input::encode_segment;
 use crate::outbound;
@@ -30,7 +30,7 @@ pub(crate) struct OidcClient {
     redirect_uri: String,
     http: reqwest::Client,
     /// Fetched at the first sign-in, so that the portal can start even if the provider is down.
-    endpoints: OnceCell<DiscoveryDocument>,
+    discovery_document: OnceCell<DiscoveryDocument>,
     request_permits: Semaphore,
 }
 
@@ -106,13 +106,13 @@ impl OidcClient {
             client_secret,
             redirect_uri,
             http,
-            endpoints: OnceCell::new(),
+            discovery_document: OnceCell::new(),
             request_permits,
         })
     }
 
     pub(crate) async fn authorization_url(&self, flow: &FlowSecrets) -> Result<String> {
-        let mut url = parse_endpoint_url(&self.discover_endpoints().await?.authorization_endpoint)?;
+        let mut url = parse_endpoint_url(&self.discover().await?.authorization_endpoint)?;
         url.query_pairs_mut().extend_pairs([
             ("response_type", "code"),
             ("client_id", &self.config.client_id),
@@ -139,15 +139,13 @@ impl OidcClient {
             ("redirect_uri", &self.redirect_uri),
             ("code_verifier", &flow.verifier),
         ];
-        let tokens = self
-            .post_form(&self.discover_endpoints().await?.token_endpoint, &form)
-            .await?
-            .into_result()?;
+        let tokens =
+            self.post_form(&self.discover().await?.token_endpoint, &form).await?.into_result()?;
         self.identify_user(tokens, Some(&flow.nonce)).await
     }
 
-    pub(crate) async fn start_device_flow(&self) -> Result<Prompt> {
-        let url = self.discover_endpoints().await?.device_authorization_endpoint.as_ref();
+    pub(crate) async fn start_device_flow(&self) -> Result<DeviceAuthorization> {
+        let url = self.discover().await?.device_authorization_endpoint.as_ref();
         let url = url.ok_or_else(|| WebError {
             fix: "an operator must enable it for this client".into(),
             ..provider_error("the device flow is not enabled".into())
@@ -163,7 +161,7 @@ impl OidcClient {
             ("grant_type", "urn:ietf:params:oauth:grant-type:device_code"),
             ("device_code", device_code),
         ];
-        self.post_form(&self.discover_endpoints().await?.token_endpoint, &form).await
+        self.post_form(&self.discover().await?.token_endpoint, &form).await
     }
 
     /// Verifies the tokens, and returns the sign-in request for the user that their claims
@@ -173,7 +171,7 @@ impl OidcClient {
         tokens: Tokens,
         nonce: Option<&str>,
     ) -> Result<v1::SignInRequest> {
-        let discovery = self.discover_endpoints().await?;
+        let discovery = self.discover().await?;
         let encoded_id_token = tokens
             .id_token
             .ok_or_else(|| provider_error("no ID token; add openid to oidc.scopes".into()))?;
@@ -210,7 +208,7 @@ impl OidcClient {
     }
 
     /// The provider's discovery document, which is fetched on first use.
-    async fn discover_endpoints(&self) -> Result<&DiscoveryDocument> {
+    async fn discover(&self) -> Result<&DiscoveryDocument> {
         let fetch_document = || async {
             let issuer = self.config.issuer.trim_end_matches('/');
             let url = format!("{issuer}/.well-known/openid-configuration");
@@ -221,7 +219,7 @@ impl OidcClient {
                 Err(provider_error(format!("its issuer is {}, not {issuer}", document.issuer)))
             }
         };
-        self.endpoints.get_or_try_init(fetch_document).await
+        self.discovery_document.get_or_try_init(fetch_document).await
     }
 
     /// Posts a form with the portal's client credentials.
@@ -230,8 +228,7 @@ impl OidcClient {
         url: &str,
         form: &[(&str, &str)],
     ) -> Result<ProviderResponse<T>> {
-        let auth_methods =
-            self.discover_endpoints().await?.token_endpoint_auth_methods_supported.as_ref();
+        let auth_methods = self.discover().await?.token_endpoint_auth_methods_supported.as_ref();
         let supports_basic_auth = auth_methods
             .is_none_or(|methods| methods.iter().any(|method| method == "client_secret_basic"));
         let mut request = self.http.post(parse_endpoint_url(url)?);

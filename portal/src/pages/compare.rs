@@ -1,6 +1,6 @@
 //! `/compare`: the differences and the curves of two jobs or tasks.
 
-use crate::app::Viewer;
+use crate::app::AuthenticatedUser;
 use crate::error::Result;
 use crate::html::chart::{Chart, Series};
 use crate::html::{self, card, layout::Page};
@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use yard_present::output::Tone;
 use yard_present::view::diff::{self, ComparisonSide};
 use yard_proto::v1;
-use yard_sdk::inspect::read_diff_side;
+use yard_sdk::inspect::read_comparison_side;
 
 /// The number of points to which each curve is downsampled.
 const POINTS_MAX: u32 = 1_000;
@@ -30,7 +30,7 @@ pub(super) struct CompareQuery {
 }
 
 pub(super) async fn page(
-    viewer: Viewer,
+    viewer: AuthenticatedUser,
     Query(CompareQuery { first, second }): Query<CompareQuery>,
 ) -> Response {
     let content = if first.is_empty() || second.is_empty() {
@@ -51,7 +51,10 @@ pub(super) async fn page(
     Page::new("Compare", body).respond(&viewer)
 }
 
-async fn read_series(viewer: &Viewer, side: &ComparisonSide) -> Result<Vec<v1::MetricSeries>> {
+async fn read_series(
+    viewer: &AuthenticatedUser,
+    side: &ComparisonSide,
+) -> Result<Vec<v1::MetricSeries>> {
     let task_range = side.task.as_ref().and_then(|task_run| task_run.tasks);
     let task = task_range.map_or(0, |range| range.first);
     // `values` has the latest value of each metric. If it is empty, there are no series to read.
@@ -63,13 +66,13 @@ async fn read_series(viewer: &Viewer, side: &ComparisonSide) -> Result<Vec<v1::M
 }
 
 async fn render_comparison(
-    viewer: &Viewer,
+    viewer: &AuthenticatedUser,
     first_selector: &str,
     second_selector: &str,
 ) -> Result<Markup> {
     let sides: [ComparisonSide; 2] = tokio::try_join!(
-        read_diff_side(viewer, first_selector),
-        read_diff_side(viewer, second_selector)
+        read_comparison_side(viewer, first_selector),
+        read_comparison_side(viewer, second_selector)
     )?
     .into();
     let [first_side, second_side] = &sides;

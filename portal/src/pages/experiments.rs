@@ -3,11 +3,11 @@
 //! task of an array, or a job that is not an array.
 
 use super::runs::{self, RunQuery};
-use crate::app::Viewer;
+use crate::app::AuthenticatedUser;
 use crate::error::{Result, WebError};
 use crate::html::{self, layout::Page};
 use crate::input::Query;
-use crate::queries::{self, JobFilter, Paging};
+use crate::queries::{self, JobFilter, PageQuery};
 use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::response::Response;
@@ -16,9 +16,12 @@ use yard_present::output::Row;
 use yard_present::view;
 
 /// The maximum number of jobs that the page of an experiment shows.
-const JOBS_PER_EXPERIMENT_MAX: u32 = 1_000;
+const JOBS_SHOWN_MAX: u32 = 1_000;
 
-pub(super) async fn list_page(viewer: Viewer, Query(paging): Query<Paging>) -> Result<Response> {
+pub(super) async fn list_page(
+    viewer: AuthenticatedUser,
+    Query(paging): Query<PageQuery>,
+) -> Result<Response> {
     let response = queries::experiments(&viewer, paging).await?;
     let listing = view::history::experiment_listing(&response.experiments);
     let link_to_experiment = |row: &Row| {
@@ -41,14 +44,14 @@ pub(super) async fn list_page(viewer: Viewer, Query(paging): Query<Paging>) -> R
 }
 
 pub(super) async fn detail_page(
-    viewer: Viewer,
+    viewer: AuthenticatedUser,
     Path(name): Path<String>,
     Query(query): Query<RunQuery>,
 ) -> Result<Response> {
     let filter = JobFilter {
         experiment: name.clone(),
         workspace: query.workspace.clone(),
-        limit: Some(JOBS_PER_EXPERIMENT_MAX),
+        limit: Some(JOBS_SHOWN_MAX),
         ..Default::default()
     };
     // A page of the filtered job list can be empty even if later pages have matching jobs.

@@ -3,7 +3,7 @@
 use super::job_frame::JobFrame;
 use super::runs::{self, RunQuery};
 use super::{jobs, outputs, timeline};
-use crate::app::Viewer;
+use crate::app::AuthenticatedUser;
 use crate::error::Result;
 use crate::html::chart::Chart;
 use crate::html::{self, card};
@@ -23,7 +23,7 @@ const METRIC_CHARTS_MAX: usize = 12;
 const ATTEMPTS_SHOWN_MAX: u32 = 12;
 
 pub(super) async fn summary_page(
-    viewer: Viewer,
+    viewer: AuthenticatedUser,
     Path(job_id): Path<u64>,
     Query(query): Query<RunQuery>,
 ) -> Result<Response> {
@@ -51,7 +51,7 @@ pub(super) async fn summary_page(
 }
 
 pub(super) async fn spec_page(
-    viewer: Viewer,
+    viewer: AuthenticatedUser,
     Path(job_id): Path<u64>,
     Query(query): Query<RunQuery>,
 ) -> Result<Response> {
@@ -67,7 +67,10 @@ pub(super) async fn spec_page(
 
 /// The content of the Status card: the explanation that `yard why` prints and, for a whole array, a
 /// summary of its tasks. Adds the explanation's warnings to the page.
-async fn render_status(viewer: &Viewer, JobFrame { job, details, task }: &JobFrame) -> Markup {
+async fn render_status(
+    viewer: &AuthenticatedUser,
+    JobFrame { job, details, task }: &JobFrame,
+) -> Markup {
     let drain_and_notice_warnings = details.leaving.clone();
     viewer.add_warnings(drain_and_notice_warnings);
     let array_summary = (job.is_array && task.is_none()).then(|| {
@@ -94,7 +97,7 @@ async fn render_status(viewer: &Viewer, JobFrame { job, details, task }: &JobFra
     }
 }
 
-async fn fetch_explanation(viewer: &Viewer, job: &v1::Job, task: Option<u32>) -> Report {
+async fn fetch_explanation(viewer: &AuthenticatedUser, job: &v1::Job, task: Option<u32>) -> Report {
     let simple_report = |headline, blocks| Report { headline, blocks, has_start_estimate: false };
     if job.archived {
         let expiry_note = Block::Statement("Its logs, outputs and code have expired.".into());
@@ -151,7 +154,11 @@ fn render_details(frame: &JobFrame) -> Markup {
 
 /// The metrics, timeline and ranks of one task. Only metrics whose name starts with `metric_prefix`
 /// are shown.
-async fn render_task(viewer: &Viewer, frame: &JobFrame, metric_prefix: &str) -> Result<Markup> {
+async fn render_task(
+    viewer: &AuthenticatedUser,
+    frame: &JobFrame,
+    metric_prefix: &str,
+) -> Result<Markup> {
     let job_id = frame.job.id;
     let task = frame.task.unwrap_or(0);
     let pattern = format!("{metric_prefix}*");

@@ -1,6 +1,6 @@
 //! The title, actions and tabs that all pages of a job share.
 
-use crate::app::Viewer;
+use crate::app::AuthenticatedUser;
 use crate::error::Result;
 use crate::html::layout::{Page, RefreshInterval};
 use crate::html::{self, action_button, badge};
@@ -24,7 +24,7 @@ pub(super) struct JobFrame {
 }
 
 /// The selector of a job or a task in the CLI's syntax, such as `812` or `812[3]`.
-pub(super) fn selector(job_id: u64, task: Option<u32>) -> String {
+pub(super) fn job_selector(job_id: u64, task: Option<u32>) -> String {
     task.map_or(job_id.to_string(), |task| format!("{job_id}[{task}]"))
 }
 
@@ -37,7 +37,11 @@ pub(super) fn job_url(job_id: u64, tab_suffix: &str, task: Option<u32>) -> Strin
 }
 
 impl JobFrame {
-    pub(super) async fn load(viewer: &Viewer, job_id: u64, task: Option<u32>) -> Result<JobFrame> {
+    pub(super) async fn load(
+        viewer: &AuthenticatedUser,
+        job_id: u64,
+        task: Option<u32>,
+    ) -> Result<JobFrame> {
         let details = viewer.client.job(v1::GetJobRequest { job_id }).await?;
         Ok(JobFrame { job: details.job.clone().unwrap_or_default(), details, task })
     }
@@ -45,7 +49,7 @@ impl JobFrame {
     /// Loads the frame for a page that can show only one task of an array. If `task` is `None`,
     /// sets it to the array's first task.
     pub(super) async fn load_with_default_task(
-        viewer: &Viewer,
+        viewer: &AuthenticatedUser,
         job_id: u64,
         task: &mut Option<u32>,
     ) -> Result<JobFrame> {
@@ -81,7 +85,7 @@ impl JobFrame {
     /// `TABS`.
     pub(super) fn wrap_in_page(
         &self,
-        viewer: &Viewer,
+        viewer: &AuthenticatedUser,
         current_suffix: &str,
         content: Markup,
     ) -> Page {
@@ -116,7 +120,7 @@ impl JobFrame {
         }
     }
 
-    fn action_buttons(&self, viewer: &Viewer) -> Markup {
+    fn action_buttons(&self, viewer: &AuthenticatedUser) -> Markup {
         let job = &self.job;
         let target_prefix = if job.is_array { "all of " } else { "" };
         let url = format!("jobs/{}", job.id);
@@ -138,7 +142,7 @@ impl JobFrame {
                 (html::select("Tasks", "failed", "", &[("", "All"), ("true", "Only failed ones")]))
             }
         };
-        let compare_url = with_query("compare", &[("a", &selector(job.id, self.task))]);
+        let compare_url = with_query("compare", &[("a", &job_selector(job.id, self.task))]);
         html! {
             a.button href=(compare_url) { "Compare" }
             @if job.ended.is_some() && viewer.has_role(Role::User, &job.workspace) {

@@ -1,6 +1,6 @@
 //! `/jobs`: current and past jobs, with the reason why each queued job waits.
 
-use crate::app::Viewer;
+use crate::app::AuthenticatedUser;
 use crate::error::Result;
 use crate::html::layout::Page;
 use crate::html::{self, badge, input, select};
@@ -24,7 +24,10 @@ const STATE_OPTIONS: [(&str, &str); 6] = [
 ];
 const METRICS_SHOWN_MAX: usize = 2;
 
-pub(super) async fn page(viewer: Viewer, Query(filter): Query<JobFilter>) -> Result<Response> {
+pub(super) async fn page(
+    viewer: AuthenticatedUser,
+    Query(filter): Query<JobFilter>,
+) -> Result<Response> {
     let (mut job_page, workspaces, queues) = tokio::try_join!(
         queries::first_nonempty_job_page(&viewer, filter.clone().into_request()?),
         queries::workspaces(&viewer),
@@ -85,14 +88,18 @@ pub(super) fn size_text(job: &v1::Job) -> String {
     }
 }
 
-pub(super) async fn job_table(viewer: &Viewer, jobs: &[v1::Job], now: &v1::Stamp) -> Markup {
+pub(super) async fn job_table(
+    viewer: &AuthenticatedUser,
+    jobs: &[v1::Job],
+    now: &v1::Stamp,
+) -> Markup {
     let should_show_metrics = |job: &&v1::Job| {
         !job.is_array && matches!(job.state(), v1::JobState::Running | v1::JobState::Succeeded)
     };
     let job_ids: Vec<u64> = jobs.iter().filter(should_show_metrics).map(|job| job.id).collect();
     let (reasons, latest_metrics) = tokio::join!(
         viewer.session.reason_cache.get_and_refresh(&viewer.client, &viewer.app.explain_lock, jobs),
-        yard_sdk::metrics::latest_or_warn(viewer, &job_ids),
+        yard_sdk::metrics::latest_values_or_warn(viewer, &job_ids),
     );
     let rows = html! {
         @for job in jobs {

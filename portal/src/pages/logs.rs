@@ -1,7 +1,7 @@
 //! `/jobs/ID/logs`: the live tail of a log, any earlier part, or the results of a search.
 
 use super::job_frame::{JobFrame, job_url};
-use crate::app::Viewer;
+use crate::app::AuthenticatedUser;
 use crate::error::Result;
 use crate::html::layout::RefreshInterval;
 use crate::html::{self, ansi, input, select};
@@ -21,7 +21,7 @@ const STREAM_OPTIONS: [(&str, &str); 4] = [
 ];
 
 pub(super) async fn page(
-    viewer: Viewer,
+    viewer: AuthenticatedUser,
     Path(job_id): Path<u64>,
     Query(mut query): Query<LogQuery>,
 ) -> Result<Response> {
@@ -52,10 +52,15 @@ fn stream_name(line: &Line) -> &'static str {
     if line.source.stream == LogStream::Stderr { "stderr" } else { "stdout" }
 }
 
-fn render_window(viewer: &Viewer, job_id: u64, query: &LogQuery, window: &Window) -> Markup {
-    let attempt = window.head.attempt.to_string();
+fn render_window(
+    viewer: &AuthenticatedUser,
+    job_id: u64,
+    query: &LogQuery,
+    window: &Window,
+) -> Markup {
+    let attempt = window.metadata.attempt.to_string();
     let is_search = !query.search_text.is_empty();
-    let shows_several_ranks = query.is_all_ranks() && window.head.ranks > 1;
+    let shows_several_ranks = query.is_all_ranks() && window.metadata.ranks > 1;
     let tail_url = with_query(&viewer.relative_url, &[("q", ""), ("from", ""), ("before", "")]);
     // Positions are valid only within one attempt, so links with a position name the attempt.
     let attempt_url = with_query(&tail_url, &[("attempt", &attempt)]);
@@ -94,7 +99,7 @@ fn render_window(viewer: &Viewer, job_id: u64, query: &LogQuery, window: &Window
     html! {
         div #log-bar .row {
             span.muted.grow {
-                "Attempt " (attempt) " with " (text::count(window.head.ranks.into(), "rank")) " · "
+                "Attempt " (attempt) " with " (text::count(window.metadata.ranks.into(), "rank")) " · "
                 @if query.is_tail() { "last " } (line_count)
                 @if !query.is_tail() { " up to " (text::bytes(window.consumed_bytes())) }
                 span.paused { " · paused while you scroll or select" }

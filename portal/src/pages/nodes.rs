@@ -1,7 +1,7 @@
 //! `/nodes` and `/nodes/NAME`: the nodes, and the jobs, load and health of each GPU.
 
 use super::jobs;
-use crate::app::Viewer;
+use crate::app::AuthenticatedUser;
 use crate::error::Result;
 use crate::html::{self, action_button, badge, card, layout::Page, meter};
 use crate::input::{Query, encode_segment};
@@ -36,7 +36,7 @@ pub(super) struct NodeFilter {
 }
 
 pub(super) async fn list_page(
-    viewer: Viewer,
+    viewer: AuthenticatedUser,
     Query(filter): Query<NodeFilter>,
 ) -> Result<Response> {
     // Only the leader has the nodes' current load.
@@ -80,7 +80,10 @@ pub(super) async fn list_page(
     Ok(Page::new("Nodes", body).respond(&viewer))
 }
 
-pub(super) async fn detail_page(viewer: Viewer, Path(name): Path<String>) -> Result<Response> {
+pub(super) async fn detail_page(
+    viewer: AuthenticatedUser,
+    Path(name): Path<String>,
+) -> Result<Response> {
     viewer.client.prefer_leader().await?;
     let details = viewer.client.node(v1::GetNodeRequest { node: name.clone() }).await?;
     let node = details.node.clone().unwrap_or_default();
@@ -112,7 +115,7 @@ pub(super) async fn detail_page(viewer: Viewer, Path(name): Path<String>) -> Res
 }
 
 /// The jobs that have an allocation on these nodes. Jobs that cannot be fetched are omitted.
-async fn fetch_jobs_on_nodes(viewer: &Viewer, nodes: &[v1::Node]) -> Vec<v1::Job> {
+async fn fetch_jobs_on_nodes(viewer: &AuthenticatedUser, nodes: &[v1::Node]) -> Vec<v1::Job> {
     let job_ids: BTreeSet<u64> = nodes.iter().flat_map(|node| node.job_ids.clone()).collect();
     let results = join_all(
         job_ids

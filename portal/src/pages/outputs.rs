@@ -1,7 +1,7 @@
 //! `/jobs/ID/outputs`: a job's outputs on each node, and the files in them.
 
 use super::job_frame::{JobFrame, job_url};
-use crate::app::Viewer;
+use crate::app::AuthenticatedUser;
 use crate::error::Result;
 use crate::files::{self, FileQuery};
 use crate::html::{self, card};
@@ -18,7 +18,7 @@ use yard_proto::v1;
 const OUTPUT_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) async fn page(
-    viewer: Viewer,
+    viewer: AuthenticatedUser,
     Path(job_id): Path<u64>,
     Query(mut query): Query<FileQuery>,
 ) -> Result<Response> {
@@ -42,7 +42,10 @@ pub(super) async fn page(
 }
 
 /// Adds warnings about the empty or lost outputs and the undeclared files of a finished job.
-pub(super) async fn add_output_warnings(viewer: &Viewer, JobFrame { job, details, .. }: &JobFrame) {
+pub(super) async fn add_output_warnings(
+    viewer: &AuthenticatedUser,
+    JobFrame { job, details, .. }: &JobFrame,
+) {
     let is_finished = job.ended.is_some();
     if !is_finished || job.archived {
         return;
@@ -79,7 +82,7 @@ fn output_urls(job_id: u64, query: &FileQuery, node: &str, path: &str) -> Output
 }
 
 async fn render_outputs(
-    viewer: &Viewer,
+    viewer: &AuthenticatedUser,
     JobFrame { job, details, .. }: &JobFrame,
     query: &FileQuery,
 ) -> Result<Markup> {
@@ -140,7 +143,11 @@ async fn render_outputs(
     Ok(card("Outputs", body))
 }
 
-async fn render_directory(viewer: &Viewer, job_id: u64, query: &FileQuery) -> Result<Markup> {
+async fn render_directory(
+    viewer: &AuthenticatedUser,
+    job_id: u64,
+    query: &FileQuery,
+) -> Result<Markup> {
     let response = files::list(viewer, job_id, query).await?;
     let urls_of = |path: &str| output_urls(job_id, query, &query.node, path);
     let rows = html! {

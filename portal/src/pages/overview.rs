@@ -1,7 +1,7 @@
 //! `/`: the GPUs in use, the running and queued jobs, and the problems that need attention.
 
 use super::{jobs, nodes};
-use crate::app::Viewer;
+use crate::app::AuthenticatedUser;
 use crate::error::Result;
 use crate::html::layout::Page;
 use crate::html::{self, card, empty_state, link, stat_card, with_inline_code};
@@ -20,7 +20,7 @@ const FAILURES_SHOWN_MAX: u32 = 3;
 const PROBLEMS_SHOWN_MAX: usize = 8;
 const NODES_SHOWN_MAX: u32 = 48;
 
-pub(super) async fn page(viewer: Viewer) -> Result<Response> {
+pub(super) async fn page(viewer: AuthenticatedUser) -> Result<Response> {
     if viewer.user.grants.is_empty() {
         let body = empty_state("You have no role in any workspace. Ask an admin for one.");
         return Ok(Page::new("Overview", body).respond(&viewer));
@@ -144,7 +144,7 @@ fn render_node_tiles(
 }
 
 /// The first few jobs, and a link to all jobs in `states`.
-async fn render_job_list(viewer: &Viewer, job_page: &JobPage, states: &str) -> Markup {
+async fn render_job_list(viewer: &AuthenticatedUser, job_page: &JobPage, states: &str) -> Markup {
     let shown_jobs = &job_page.jobs[..job_page.jobs.len().min(JOBS_SHOWN_MAX)];
     let table = jobs::job_table(viewer, shown_jobs, &job_page.now).await;
     html! {

@@ -1,6 +1,6 @@
 //! `/pools` and `/pools/NAME`: each pool's size over time, pending VMs, errors and cost.
 
-use crate::app::Viewer;
+use crate::app::AuthenticatedUser;
 use crate::error::Result;
 use crate::html::chart::{Chart, Series};
 use crate::html::{self, banner, card, layout::Page, stat_card};
@@ -28,7 +28,7 @@ pub(super) fn pool_link(name: &str) -> Markup {
     html::link(&format!("pools/{}", encode_segment(name)), name)
 }
 
-pub(super) async fn list_page(viewer: Viewer) -> Result<Response> {
+pub(super) async fn list_page(viewer: AuthenticatedUser) -> Result<Response> {
     let include_deleted = true;
     let (mut pools, machines) =
         tokio::try_join!(queries::pools(&viewer), queries::machines(&viewer, include_deleted))?;
@@ -45,7 +45,10 @@ pub(super) async fn list_page(viewer: Viewer) -> Result<Response> {
     Ok(Page::new("Pools", body).respond(&viewer))
 }
 
-pub(super) async fn detail_page(viewer: Viewer, Path(name): Path<String>) -> Result<Response> {
+pub(super) async fn detail_page(
+    viewer: AuthenticatedUser,
+    Path(name): Path<String>,
+) -> Result<Response> {
     let response = viewer.client.pool(v1::GetPoolRequest { pool: name.clone() }).await?;
     let pool = response.pool.unwrap_or_default();
     let include_deleted = true;
@@ -82,7 +85,7 @@ pub(super) async fn detail_page(viewer: Viewer, Path(name): Path<String>) -> Res
 }
 
 /// Empty unless the pool is managed and the user is an operator.
-fn resize_button(viewer: &Viewer, pool: &v1::Pool) -> Markup {
+fn resize_button(viewer: &AuthenticatedUser, pool: &v1::Pool) -> Markup {
     let settings = pool.managed.as_ref().and_then(|managed| managed.settings.as_ref());
     let Some(settings) = settings.filter(|_| viewer.is_operator()) else { return html! {} };
     let selected =

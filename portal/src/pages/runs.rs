@@ -1,8 +1,8 @@
 //! The runs of a search, a sweep or an experiment: leaderboard, curves and parallel coordinates. A
 //! run is one task of an array, or a job that is not an array.
 
-use super::job_frame::{JobFrame, job_url, selector};
-use crate::app::Viewer;
+use super::job_frame::{JobFrame, job_selector, job_url};
+use crate::app::AuthenticatedUser;
 use crate::error::Result;
 use crate::html::chart::{Chart, Series};
 use crate::html::parallel_coordinates::{self, Axis};
@@ -59,7 +59,7 @@ impl Run {
 }
 
 pub(super) async fn render_array(
-    viewer: &Viewer,
+    viewer: &AuthenticatedUser,
     frame: &JobFrame,
     query: &RunQuery,
 ) -> Result<Markup> {
@@ -69,7 +69,7 @@ pub(super) async fn render_array(
     let to_run = |trial: &v1::Trial| Run {
         job_id: trial.job_id,
         task: Some(trial.task),
-        label: selector(trial.job_id, Some(trial.task)),
+        label: job_selector(trial.job_id, Some(trial.task)),
         state: view::search::state_name(trial),
         step: trial.step,
         parameters: search.parameters.iter().cloned().zip(trial.values.clone()).collect(),
@@ -83,7 +83,7 @@ pub(super) async fn render_array(
 }
 
 pub(super) async fn render_jobs(
-    viewer: &Viewer,
+    viewer: &AuthenticatedUser,
     jobs: &[v1::Job],
     query: &RunQuery,
 ) -> Result<Markup> {
@@ -101,7 +101,7 @@ pub(super) async fn render_jobs(
             runs.push(Run {
                 job_id: job.id,
                 task,
-                label: format!("{} {name}", selector(job.id, task)),
+                label: format!("{} {name}", job_selector(job.id, task)),
                 state: run
                     .task
                     .map_or(text::job_state(job.state), |(_, state)| text::task_state(state)),
@@ -116,7 +116,7 @@ pub(super) async fn render_jobs(
 
 /// Fills in each run's latest step and metric values. Stops reading a job at its first task that is
 /// not in `runs`, so that a large array is not read in full.
-async fn load_latest_metrics(viewer: &Viewer, runs: &mut [Run]) -> Result<()> {
+async fn load_latest_metrics(viewer: &AuthenticatedUser, runs: &mut [Run]) -> Result<()> {
     let job_ids = Vec::from_iter(runs.iter().map(|run| run.job_id).collect::<BTreeSet<_>>());
     let mut run_by_task: BTreeMap<_, _> =
         runs.iter_mut().map(|run| ((run.job_id, run.task.unwrap_or(0)), run)).collect();
@@ -172,7 +172,7 @@ fn sort_best_first(runs: &mut [Run], metric: &str, is_higher_better: bool) {
 }
 
 async fn render_runs(
-    viewer: &Viewer,
+    viewer: &AuthenticatedUser,
     mut runs: Vec<Run>,
     search: Option<&v1::SearchStatus>,
     query: &RunQuery,
@@ -246,7 +246,11 @@ async fn render_runs(
     })
 }
 
-async fn best_runs_chart(viewer: &Viewer, scored_runs: &[&Run], metric: &str) -> Result<Chart> {
+async fn best_runs_chart(
+    viewer: &AuthenticatedUser,
+    scored_runs: &[&Run],
+    metric: &str,
+) -> Result<Chart> {
     let best_runs = &scored_runs[..scored_runs.len().min(COLOR_COUNT)];
     let names = [metric];
     let mut series_requests = Vec::new();
@@ -309,8 +313,8 @@ fn leaderboard(runs: &[Run], offset: usize, metrics: &[&str]) -> Markup {
     titles.push(">Compare".into());
     let compare_with_best_url = |run: &Run| {
         let best_run = &runs[0];
-        let best_selector = selector(best_run.job_id, best_run.task);
-        let run_selector = selector(run.job_id, run.task);
+        let best_selector = job_selector(best_run.job_id, best_run.task);
+        let run_selector = job_selector(run.job_id, run.task);
         crate::input::with_query("compare", &[("a", &best_selector), ("b", &run_selector)])
     };
     let rows = html! {

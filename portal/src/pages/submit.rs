@@ -1,7 +1,7 @@
 //! `/submit`: submits a job from a form or from YAML, and shows each problem at its field or line.
 
 use crate::actions::Outcome;
-use crate::app::Viewer;
+use crate::app::AuthenticatedUser;
 use crate::error::{Problem, Result, WebError};
 use crate::html::layout::{Page, RefreshInterval};
 use crate::html::{banner, with_inline_code};
@@ -17,7 +17,7 @@ use yard_common::spec::Draft;
 use yard_present::output::{self, Tone};
 
 /// For each input of the form: the path of its job field, its label and its placeholder.
-const FIELDS: [[&str; 3]; 15] = [
+const FORM_INPUTS: [[&str; 3]; 15] = [
     ["command", "Command", "python train.py --lr 3e-4"],
     ["name", "Name", "From the command"],
     ["image", "Container image", "The pool's, or none"],
@@ -35,7 +35,7 @@ const FIELDS: [[&str; 3]; 15] = [
     ["priority", "Priority", "0"],
 ];
 /// The index of the command in [`FORM_INPUTS`].
-const COMMAND_FIELD_INDEX: usize = 0;
+const COMMAND_INPUT_INDEX: usize = 0;
 const EXAMPLE_JOB_FILE: &str =
     "name: hello\nnodes: 1\ncommand: echo \"hello from $YARD_NODE_NAME\"\n";
 
@@ -61,7 +61,9 @@ impl Form {
             return Ok(self.input_value("spec"));
         }
         let mut draft = Draft::empty();
-        for [path, label, _] in FIELDS.into_iter().filter(|[path, ..]| self.0.contains_key(*path)) {
+        for [path, label, _] in
+            FORM_INPUTS.into_iter().filter(|[path, ..]| self.0.contains_key(*path))
+        {
             match path {
                 "command" => draft.set_text(path, &self.input_value(path), label),
                 _ => draft.set(path, self.input_value(path).trim(), label),
@@ -70,7 +72,7 @@ impl Form {
         Ok(submit::validate(&draft)?.to_json())
     }
 
-    async fn submit_job(&self, viewer: &Viewer) -> Result<Outcome> {
+    async fn submit_job(&self, viewer: &AuthenticatedUser) -> Result<Outcome> {
         let spec = self.spec()?;
         let workspace = self.input_value("workspace").trim().to_string();
         // The request id consists of the rendered form's nonce and the entered values. So a double
@@ -98,7 +100,7 @@ impl Form {
     }
 }
 
-pub(super) async fn page(viewer: Viewer, Query(form): Query<Form>) -> Response {
+pub(super) async fn page(viewer: AuthenticatedUser, Query(form): Query<Form>) -> Response {
     // Only the mode is taken from the query: a link must not be able to fill in a command.
     let form = Form(
         [("mode".into(), form.input_value("mode")), ("spec".into(), EXAMPLE_JOB_FILE.into())]
@@ -107,21 +109,21 @@ pub(super) async fn page(viewer: Viewer, Query(form): Query<Form>) -> Response {
     render(&viewer, &form, Ok(Outcome::default())).await
 }
 
-pub(super) async fn handle_post(viewer: Viewer, body: Bytes) -> Result<Response> {
+pub(super) async fn handle_post(viewer: AuthenticatedUser, body: Bytes) -> Result<Response> {
     let mut form: Form = input::parse_form(&body)?;
     let should_convert = form.input_value("action") == "yaml" && !form.is_yaml();
     let result =
         if should_convert { form.convert_to_yaml() } else { form.submit_job(&viewer).await };
     Ok(match result {
         Ok(outcome) if !outcome.job_ids.is_empty() => {
-            let job_url = outcome.store_as_flash(&viewer.session).unwrap_or_default();
+            let job_url = outcome.flash_and_get_job_url(&viewer.session).unwrap_or_default();
             viewer.app.site.redirect(&job_url)
         }
         result => render(&viewer, &form, result).await,
     })
 }
 
-async fn render(viewer: &Viewer, form: &Form, result: Result<Outcome>) -> Response {
+async fn render(viewer: &AuthenticatedUser, form: &Form, result: Result<Outcome>) -> Response {
     // Errors are ignored: without suggestions, the form still works and keeps the user's input.
     let (workspaces, queues, pools) =
         tokio::join!(queries::workspaces(viewer), queries::queues(viewer), queries::pools(viewer));
@@ -179,15 +181,15 @@ fn render_fields(form: &Form, problems: &[Problem]) -> Markup {
     // If a problem's job field has no input in the form, the problem is shown at the command's
     // input.
     let input_index_of = |problem: &Problem| {
-        FIELDS
+        FORM_INPUTS
             .iter()
             .position(|[path, ..]| problem.field.starts_with(path))
-            .unwrap_or(COMMAND_FIELD_INDEX)
+            .unwrap_or(COMMAND_INPUT_INDEX)
     };
     let first_invalid_index = problems.iter().map(input_index_of).min();
     html! {
         div.fields {
-            @for (index, [path, label, placeholder]) in FIELDS.into_iter().enumerate() {
+            @for (index, [path, label, placeholder]) in FORM_INPUTS.into_iter().enumerate() {
                 @let input_problems: Vec<_> =
                     problems.iter().filter(|problem| input_index_of(problem) == index).collect();
                 @let problems_id = format!("problems-{index}");
@@ -196,7 +198,7 @@ fn render_fields(form: &Form, problems: &[Problem]) -> Markup {
                 div {
                     label {
                         span { (label) }
-                        @if index == COMMAND_FIELD_INDEX {
+                        @if index == COMMAND_INPUT_INDEX {
                             textarea name=(path) rows="3" placeholder=(placeholder)
                                 spellcheck="false" aria-invalid=(is_invalid)
                                 aria-describedby=(problems_id)

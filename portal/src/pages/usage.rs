@@ -1,6 +1,6 @@
 //! `/usage`: GPU-hours, CPU-hours and cost, by workspace, owner, queue, pool or experiment.
 
-use crate::app::Viewer;
+use crate::app::AuthenticatedUser;
 use crate::error::Result;
 use crate::html::layout::{Page, RefreshInterval};
 use crate::html::{self, select, stat_card};
@@ -16,7 +16,10 @@ const PERIOD_OPTIONS: [(&str, &str); 5] =
     [("1", "Today"), ("7", "7 days"), ("30", "30 days"), ("90", "90 days"), ("365", "365 days")];
 const ROWS_SHOWN_MAX: usize = 200;
 
-pub(super) async fn page(viewer: Viewer, Query(filter): Query<UsageFilter>) -> Result<Response> {
+pub(super) async fn page(
+    viewer: AuthenticatedUser,
+    Query(filter): Query<UsageFilter>,
+) -> Result<Response> {
     let report = queries::usage(&viewer, &filter).await?;
     let sum_rows = |amount_of: fn(UsageAmounts) -> f64| {
         report

@@ -26,9 +26,12 @@ pub fn queue_to_proto(state: &State, id: QueueId, queue: &Queue) -> v1::Queue {
         settings: Some(queue_settings_to_proto(state, &queue.settings)),
         jobs: queue.job_count,
         jobs_pending: pending_jobs_of(&state.pending_jobs, id).count() as u64,
-        held: Some(state.quota_table.get(QuotaKey::Queue(id)).to_proto()),
+        held: Some(state.quota_table.usage(QuotaKey::Queue(id)).to_proto()),
         limit: state.quota_table.quota(QuotaScope::Queue(id)).map(ToProto::to_proto),
-        limit_each_owner: state.quota_table.quota(QuotaScope::EachOwner(id)).map(ToProto::to_proto),
+        limit_each_owner: state
+            .quota_table
+            .quota(QuotaScope::EachOwnerInQueue(id))
+            .map(ToProto::to_proto),
         policy: Some(queue_policy_to_proto(queue.settings.policy())),
         capacity_order: queue.settings.capacity_order.unwrap_or_default().to_proto().into(),
     }
@@ -151,7 +154,7 @@ pub fn workspace_to_proto(state: &State, id: WorkspaceId, workspace: &Workspace)
         name: workspace.name.to_string(),
         jobs: workspace.job_count,
         holds: workspace.object_count,
-        held: Some(state.quota_table.get(QuotaKey::Workspace(id)).to_proto()),
+        held: Some(state.quota_table.usage(QuotaKey::Workspace(id)).to_proto()),
         limit: state.quota_table.quota(QuotaScope::Workspace(id)).map(ToProto::to_proto),
     }
 }
@@ -274,8 +277,8 @@ pub fn quota_scope_to_proto(state: &State, scope: QuotaScope) -> v1::LimitScope 
     let named_scope = match scope {
         QuotaScope::Queue(id) => NamedScope::Queue(queue_name(state, id)),
         QuotaScope::Workspace(id) => NamedScope::Workspace(workspace_name(state, id)),
-        QuotaScope::Owner(id) => NamedScope::Owner(user_name(state, id)),
-        QuotaScope::EachOwner(id) => NamedScope::EachOwnerInQueue(queue_name(state, id)),
+        QuotaScope::Owner(id) => NamedScope::Owner(principal_name(state, id)),
+        QuotaScope::EachOwnerInQueue(id) => NamedScope::EachOwnerInQueue(queue_name(state, id)),
     };
     v1::LimitScope { what: Some(named_scope) }
 }
@@ -293,7 +296,7 @@ pub fn quota_scope_from_proto(
         NamedScope::Queue(name) => QuotaScope::Queue(queue_id(state, name)?),
         NamedScope::Workspace(name) => QuotaScope::Workspace(workspace_id(state, name)?),
         NamedScope::Owner(name) => QuotaScope::Owner(user_id(state, name)?),
-        NamedScope::EachOwnerInQueue(name) => QuotaScope::EachOwner(queue_id(state, name)?),
+        NamedScope::EachOwnerInQueue(name) => QuotaScope::EachOwnerInQueue(queue_id(state, name)?),
     })
 }
 
@@ -304,14 +307,14 @@ pub fn usage_row_to_proto(state: &State, key: &UsageKey, usage: &Usage) -> v1::U
     let parts_per_gpu = u128::from(yard_common::gpu::GPU_PARTS);
     v1::UsageRow {
         day: key.day,
-        owner: user_name(state, key.owner),
+        owner: principal_name(state, key.owner),
         queue: queue_name(state, key.queue),
         gpu_model: key.gpu_model.to_string(),
         // There are 1,000 milli-CPUs in a CPU.
-        cpu_core_ms: to_whole_units(usage.cpu_milli_ms.get(), 1_000),
-        memory_mib_ms: to_whole_units(usage.memory_byte_ms.get(), BYTES_PER_MIB),
-        gpu_ms: to_whole_units(usage.gpu_part_ms.get(), parts_per_gpu),
-        gpu_lost_ms: to_whole_units(usage.lost_gpu_part_ms.get(), parts_per_gpu),
+        cpu_core_ms: to_whole_units(usage.cpu_milli_ms.to_u128(), 1_000),
+        memory_mib_ms: to_whole_units(usage.memory_byte_ms.to_u128(), BYTES_PER_MIB),
+        gpu_ms: to_whole_units(usage.gpu_part_ms.to_u128(), parts_per_gpu),
+        gpu_lost_ms: to_whole_units(usage.lost_gpu_part_ms.to_u128(), parts_per_gpu),
     }
 }
 
@@ -329,6 +332,6 @@ fn workspace_name(state: &State, id: WorkspaceId) -> String {
     state.workspaces.get(id).map_or_else(|| id.to_string(), |workspace| workspace.name.to_string())
 }
 
-pub(crate) fn user_name(state: &State, id: PrincipalId) -> String {
+pub(crate) fn principal_name(state: &State, id: PrincipalId) -> String {
     state.principals.get(id).map_or_else(|| id.to_string(), |user| user.name.to_string())
 }

@@ -1,4 +1,4 @@
-//! Builds the *detail* of an assignment (the protobuf message [`Detail`]): the data that its agent
+//! Builds the *detail* of an assignment (the protobuf message [`AssignmentDetail`]): the data that its agent
 //! needs in addition to the desired set, such as the launch spec and the gang's nodes.
 
 use crate::task::{RankRange, TaskIndices, rank_ranges};
@@ -13,9 +13,13 @@ use yard_common::spec::JobSpec;
 use yard_core::agent::{self, AssignmentId, Chain};
 use yard_core::command::capability;
 use yard_core::job::TaskShape;
-use yard_core::launch::{self, DataSources, Endpoint, LaunchSpec, MountSpec, Network, Route};
+use yard_core::launch::{
+    self, DataSources, LaunchSpec, MountSpec, Network, NodeNetworkInfo, Route,
+};
 use yard_core::state::{Allocation, Assignment, Job, SecretName, State};
-use yard_proto::internal::{Desired, Detail, DetailTask, GangNode, PackedGang, TaskParameter};
+use yard_proto::internal::{
+    AssignmentDetail, ChainTaskRange, DesiredSetUpdate, GangNode, PackedGang, TaskParameter,
+};
 
 /// The maximum total size of the details in one message. It leaves space for the largest desired
 /// set, and 1 MiB for the encoding overhead.
@@ -83,8 +87,8 @@ impl GangLayout {
     /// Converts a detail for an older agent, which reads the gang's nodes from the field `gang`
     /// instead of `packed_gang`.
     #[must_use]
-    pub fn with_unpacked_gang(&self, detail: Detail) -> Detail {
-        Detail { gang: self.nodes.clone(), packed_gang: Bytes::new(), ..detail }
+    pub fn with_unpacked_gang(&self, detail: AssignmentDetail) -> AssignmentDetail {
+        AssignmentDetail { gang: self.nodes.clone(), packed_gang: Bytes::new(), ..detail }
     }
 }
 
@@ -98,7 +102,7 @@ pub fn build_detail(
     id: AssignmentId,
     parsed_spec: &ParsedSpec,
     layout: &GangLayout,
-) -> Option<Detail> {
+) -> Option<AssignmentDetail> {
     let allocation = state.allocations.get(id.allocation)?;
     let job = state.jobs.get(allocation.job)?;
     let task_shape: &TaskShape = state.task_shapes.try_get(allocation.task_shape_id)?;
@@ -124,9 +128,9 @@ pub fn build_detail(
         .into_iter()
         .flatten()
         .map(|(workspace, volume)| (workspace, resolve_on_node(volume)));
-    Some(Detail {
+    Some(AssignmentDetail {
         allocation_id: id.allocation.0,
-        group: id.group_index.into(),
+        group_index: id.group_index.into(),
         job_id: allocation.job.0,
         job_name: job.compiled.name.to_string(),
         workspace: or_empty(state.workspaces.get(job.workspace).map(|workspace| &*workspace.name)),
@@ -137,7 +141,7 @@ pub fn build_detail(
         ),
         owner: or_empty(owner.map(|owner| &*owner.name)),
         unix_login: or_empty(owner.and_then(|owner| owner.unix_login.as_deref())),
-        launch: compile_launch_spec(
+        launch_spec: compile_launch_spec(
             parsed_spec,
             &layout.nodes,
             gang_without_nodes,
@@ -195,9 +199,9 @@ fn compile_launch_spec(
     pool_volumes: Vec<(WorkspaceId, MountSpec)>,
 ) -> Option<LaunchSpec> {
     let nodes = gang_nodes.iter().map(|node| launch::GangNode {
-        group_index: u8::try_from(node.group).unwrap_or(u8::MAX),
+        group_index: u8::try_from(node.group_index).unwrap_or(u8::MAX),
         address: &node.address,
-        rank_count: node.ranks,
+        rank_count: node.rank_count,
     });
     let nodes: Vec<launch::GangNode<'_>> = nodes.collect();
     let gang = launch::Gang { nodes: &nodes, ..gang_without_nodes };
@@ -244,12 +248,12 @@ fn choose_network(state: &State, nodes: &[NodeId], spec: Option<&JobSpec>) -> Ne
     let to_endpoint = |node: &NodeId| {
         let inventory = state.nodes.get(*node).map(|node| &node.inventory);
         let capabilities = inventory.and_then(|inventory| inventory.capabilities.as_deref());
-        Endpoint {
+        NodeNetworkInfo {
             address: inventory.map_or("", |inventory| inventory.address.as_str()),
             capabilities: capabilities.unwrap_or_default(),
         }
     };
-    let endpoints: Vec<Endpoint<'_>> = nodes.iter().map(to_endpoint).collect();
+    let endpoints: Vec<NodeNetworkInfo<'_>> = nodes.iter().map(to_endpoint).collect();
     let requested_interface = spec.and_then(|spec| spec.launch_options.interface.as_ref());
     Network::choose(&endpoints, requested_interface.map(|name| name.as_str()))
 }
@@ -259,7 +263,7 @@ fn choose_network(state: &State, nodes: &[NodeId], spec: Option<&JobSpec>) -> Ne
 fn shared_directory<'a>(state: &'a State, assignments: &[Assignment]) -> Option<&'a str> {
     let directory_of = |assignment: &Assignment| {
         let inventory = &state.nodes.get(assignment.node)?.inventory;
-        inventory.capability(capability::SHARED).map(|capability| &*capability.details)
+        inventory.capability(capability::SHARED_DIRECTORY).map(|capability| &*capability.details)
     };
     let directory = directory_of(assignments.first()?)?;
     assignments
@@ -285,24 +289,24 @@ fn gang_node(
     let assignment = rank_range.assignment;
     let inventory = state.nodes.get(assignment.node).map(|node| &node.inventory);
     GangNode {
-        group: assignment.group_index.into(),
+        group_index: assignment.group_index.into(),
         group_name: group_name(task_shape, assignment.group_index),
         node_id: assignment.node.0,
-        name: crate::node_name(state, assignment.node),
+        node_name: crate::node_name(state, assignment.node),
         address: route.address.to_string(),
         peer_port: inventory.and_then(|inventory| inventory.peer_port()).map_or(0, u32::from),
         agent_address: inventory.map_or(String::new(), |inventory| inventory.address.clone()),
         // In the message, `ranks` and `gpus` are counts.
-        ranks: rank_range.rank_count,
+        rank_count: rank_range.rank_count,
         first_rank: rank_range.first_rank,
-        gpus: u32::try_from(assignment.gpus.devices.positions().count()).unwrap_or(u32::MAX),
+        gpu_count: u32::try_from(assignment.gpus.devices.positions().count()).unwrap_or(u32::MAX),
     }
 }
 
 /// Lists the tasks of a chain in order. Consecutive tasks that differ only in their index form one
 /// entry. A task has a position within its job, and a user index that users see: see
 /// [`TaskIndices`].
-fn chain_tasks(job: &Job, spec: Option<&JobSpec>, chain: &Chain) -> Vec<DetailTask> {
+fn chain_tasks(job: &Job, spec: Option<&JobSpec>, chain: &Chain) -> Vec<ChainTaskRange> {
     let indices = TaskIndices::for_job(&job.compiled);
     let mut entries = Vec::new();
     for link in &chain.0 {
@@ -313,12 +317,12 @@ fn chain_tasks(job: &Job, spec: Option<&JobSpec>, chain: &Chain) -> Vec<DetailTa
             for user_range in indices.to_user_ranges(status_range) {
                 let positions = TaskRange { first: next_position, len: user_range.len };
                 next_position = next_position.saturating_add(user_range.len);
-                let new_entry = |positions: TaskRange, first_user_index: u32| DetailTask {
+                let new_entry = |positions: TaskRange, first_user_index: u32| ChainTaskRange {
                     tasks: Some(positions.into()),
                     last_cause: status.cause.map(Into::into),
                     parameters: Vec::new(),
                     // The user index of the entry's first task.
-                    shown_first: first_user_index,
+                    first_user_index,
                 };
                 let Some(spec) = spec.filter(|spec| spec.has_parameters()) else {
                     entries.push(new_entry(positions, user_range.first));
@@ -327,7 +331,7 @@ fn chain_tasks(job: &Job, spec: Option<&JobSpec>, chain: &Chain) -> Vec<DetailTa
                 for (position, user_index) in positions.indices().zip(user_range.indices()) {
                     let parameters = detail_parameters(job, spec, user_index);
                     let entry = new_entry(TaskRange::one(position), user_index);
-                    entries.push(DetailTask { parameters, ..entry });
+                    entries.push(ChainTaskRange { parameters, ..entry });
                 }
             }
         }
@@ -349,10 +353,10 @@ fn detail_parameters(job: &Job, spec: &JobSpec, user_index: u32) -> Vec<TaskPara
 /// If the desired set, or a single detail, exceeds its size limit.
 pub fn desired_set_messages(
     desired_set: &agent::DesiredSet,
-    details: Vec<Detail>,
-) -> Result<Vec<Desired>, PayloadError> {
+    details: Vec<AssignmentDetail>,
+) -> Result<Vec<DesiredSetUpdate>, PayloadError> {
     let payload = desired_set.to_payload()?;
-    let mut messages: Vec<Desired> = Vec::new();
+    let mut messages: Vec<DesiredSetUpdate> = Vec::new();
     let mut batch = Vec::new();
     let mut batch_bytes = 0;
     for detail in details {
@@ -366,12 +370,12 @@ pub fn desired_set_messages(
         }
         if batch_bytes + detail_bytes > DETAILS_BYTES_MAX {
             let details = std::mem::take(&mut batch);
-            messages.push(Desired { payload: Bytes::new(), details });
+            messages.push(DesiredSetUpdate { payload: Bytes::new(), details });
             batch_bytes = 0;
         }
         batch_bytes += detail_bytes;
         batch.push(detail);
     }
-    messages.push(Desired { payload, details: batch });
+    messages.push(DesiredSetUpdate { payload, details: batch });
     Ok(messages)
 }

@@ -18,5 +18,5 @@ pub(crate) fn egress_restrictions(state: &State, node: NodeId, gang: &[NodeId]) 
         addresses.extend(interface_addresses.chain(inventory.address.parse().ok()));
     }
     let gang_addresses = addresses.iter().map(ToString::to_string).collect();
-    Some(Egress { allow: egress_policy.allow, deny: egress_policy.deny, gang: gang_addresses })
+    Some(Egress { allow: egress_policy.allow, deny: egress_policy.deny, gang_addresses })
 }

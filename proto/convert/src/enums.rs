@@ -8,28 +8,28 @@ use yard_core::command::{Role, SetupStage};
 use yard_core::fit::Unfit;
 use yard_core::job::IsolationClass;
 use yard_core::notice::NoticeKind;
-use yard_core::provision::{BudgetLevel, BudgetPeriod, Capacity, CapacityOrder, RunningJobs};
+use yard_core::provision::{BudgetLevel, BudgetPeriod, CapacityOrder, CapacityType, DrainPolicy};
 use yard_proto::convert::ConvertError;
 use yard_proto::v1;
 
 /// Implements the conversions in both directions for each listed enum. The protobuf enum has the
 /// additional variant `Unspecified`.
 macro_rules! same_variants {
-    ($($name:ident { $($variant:ident),+ $(,)? })+) => {
+    ($($name:ident = v1::$proto:ident { $($variant:ident),+ $(,)? })+) => {
         $(
             impl ToProto for $name {
-                type Proto = v1::$name;
+                type Proto = v1::$proto;
 
-                fn to_proto(&self) -> v1::$name {
-                    match self { $($name::$variant => v1::$name::$variant,)+ }
+                fn to_proto(&self) -> v1::$proto {
+                    match self { $($name::$variant => v1::$proto::$variant,)+ }
                 }
             }
 
             impl FromProtoEnum for $name {
                 fn from_number(field: &'static str, number: i32) -> Result<Self, ConvertError> {
-                    match v1::$name::try_from(number) {
-                        $(Ok(v1::$name::$variant) => Ok($name::$variant),)+
-                        Ok(v1::$name::Unspecified) | Err(_) => {
+                    match v1::$proto::try_from(number) {
+                        $(Ok(v1::$proto::$variant) => Ok($name::$variant),)+
+                        Ok(v1::$proto::Unspecified) | Err(_) => {
                             Err(ConvertError::Unknown { field, found: number })
                         }
                     }
@@ -42,22 +42,21 @@ macro_rules! same_variants {
 same_variants! {
     // What a cloud has announced for a machine. `Gone`: a power-off or deletion. `Down`: a restart,
     // migration or long pause. `AtRisk`: a possible reclaim. `Freeze`: a brief pause.
-    NoticeKind { Gone, Down, AtRisk, Freeze }
-    IsolationClass { Strict, Fenced, Tolerant }
-    Role { Viewer, User, Operator, Admin }
+    NoticeKind = v1::NoticeKind { Gone, Down, AtRisk, Freeze }
+    IsolationClass = v1::IsolationClass { Strict, Fenced, Tolerant }
+    Role = v1::Role { Viewer, User, Operator, Admin }
     // Why a node cannot take a task. The suffix `Ever` means that the resource would not suffice
     // even on the empty node. `Unwell`: the node is unhealthy. `Lacks`: a path or volume is
     // missing. `Incapable`: a capability is missing.
-    Unfit {
+    Unfit = v1::Unfit {
         Pool, Excluded, NotNamed, Label, GpuKind, CpusEver, MemoryEver, DiskEver, GpusEver, NotUp,
         Cordoned, Unwell, Maintenance, Draining, PlannedDrain, NotIdle, Full, Cpus, Memory, Disk,
         Gpus, Setup, Lacks, Incapable, Spot,
     }
-    BudgetPeriod { Day, Month }
-    BudgetLevel { Ok, Warning, Exhausted }
-    Capacity { Reserved, Dedicated, Spot }
-    CapacityOrder { DedicatedFirst, SpotFirst }
-    // The policy for running jobs when a machine is drained.
-    RunningJobs { Requeue, Wait, Terminate }
-    SetupStage { Running, Failed, Done, Refused }
+    BudgetPeriod = v1::BudgetPeriod { Day, Month }
+    BudgetLevel = v1::BudgetLevel { Ok, Warning, Exhausted }
+    CapacityType = v1::Capacity { Reserved, Dedicated, Spot }
+    CapacityOrder = v1::CapacityOrder { DedicatedFirst, SpotFirst }
+    DrainPolicy = v1::RunningJobs { Requeue, Wait, Terminate }
+    SetupStage = v1::SetupStage { Running, Failed, Done, Refused }
 }

@@ -20,14 +20,14 @@ use yard_proto::v1::{self, event::What as EventBody};
 #[must_use]
 pub fn event_to_proto(state: &State, event: &Event) -> Vec<EventBody> {
     let single_task_range = |job: &JobId, task_position: &u32| {
-        user_ranges(state, *job, TaskRange::one(*task_position)).pop().map(Into::into)
+        user_index_ranges(state, *job, TaskRange::one(*task_position)).pop().map(Into::into)
     };
     let body = match event {
         Event::ObjectChanged(object) => EventBody::Changed(object_changed(state, *object)),
         Event::Job { job, state: job_state } => job_state_changed(*job, *job_state),
         Event::Tasks { job, tasks, state: task_state, cause } => {
             let to_body = |tasks| task_state_changed(*job, tasks, *task_state, *cause);
-            return user_ranges(state, *job, *tasks).into_iter().map(to_body).collect();
+            return user_index_ranges(state, *job, *tasks).into_iter().map(to_body).collect();
         }
         Event::Granted { allocation: allocation_id, job, tasks, attempt } => {
             let allocation = state.allocations.get(*allocation_id);
@@ -44,7 +44,7 @@ pub fn event_to_proto(state: &State, event: &Event) -> Vec<EventBody> {
                         .collect(),
                 })
             };
-            return user_ranges(state, *job, *tasks).into_iter().map(to_body).collect();
+            return user_index_ranges(state, *job, *tasks).into_iter().map(to_body).collect();
         }
         Event::AttemptEnded { job, tasks, attempt, cause, allocation } => {
             let to_body = |tasks: TaskRange| {
@@ -56,7 +56,7 @@ pub fn event_to_proto(state: &State, event: &Event) -> Vec<EventBody> {
                     allocation_id: allocation.0,
                 })
             };
-            return user_ranges(state, *job, *tasks).into_iter().map(to_body).collect();
+            return user_index_ranges(state, *job, *tasks).into_iter().map(to_body).collect();
         }
         Event::AllocationReleased(allocation) => {
             EventBody::Freed(v1::Freed { allocation_id: allocation.0 })
@@ -143,7 +143,7 @@ fn node_state_changed(state: &State, node: NodeId, node_state: NodeState) -> Eve
 }
 
 /// Converts task positions to ranges of user indices.
-fn user_ranges(state: &State, job: JobId, positions: TaskRange) -> Vec<TaskRange> {
+fn user_index_ranges(state: &State, job: JobId, positions: TaskRange) -> Vec<TaskRange> {
     let indices =
         state.jobs.get(job).map(|job| TaskIndices::for_job(&job.compiled)).unwrap_or_default();
     indices.to_user_ranges(positions)

@@ -11,7 +11,7 @@ impl ToProto for Export {
 
     fn to_proto(&self) -> internal::Export {
         internal::Export {
-            number: self.number.into(),
+            export_id: self.number.into(),
             name: self.name.to_string(),
             directory: self.directory.to_string(),
             read_only: self.read_only,
@@ -25,16 +25,16 @@ impl ToProto for Export {
 /// # Errors
 /// A message that names the invalid client or export.
 pub fn file_server_from_proto(
-    message: internal::FileServer,
+    message: internal::FileServerConfig,
 ) -> Result<(Vec<Export>, Vec<String>), String> {
     if let Some(client) = message.clients.iter().find(|client| !is_address_or_network(client)) {
         return Err(format!("{client:?} is not an IP address or network"));
     }
     let exports = message.exports.into_iter().map(|export| {
         let export_number =
-            u16::try_from(export.number).ok().filter(|export_number| *export_number > 0);
+            u16::try_from(export.export_id).ok().filter(|export_number| *export_number > 0);
         let export_number = export_number
-            .ok_or_else(|| format!("{} is not a valid export number", export.number))?;
+            .ok_or_else(|| format!("{} is not a valid export number", export.export_id))?;
         let name = &export.name;
         let directory = &export.directory;
         if !is_config_safe(name)
@@ -79,7 +79,7 @@ mod tests {
         let round_trip = |export: Export, client: &str| {
             let exports = vec![export.to_proto()];
             let clients = vec![client.to_string()];
-            file_server_from_proto(internal::FileServer { exports, clients })
+            file_server_from_proto(internal::FileServerConfig { exports, clients })
         };
         let valid_export = new_export("data.17", "/srv/data");
         let clients = vec!["10.0.0.0/28".to_string()];

@@ -3,7 +3,7 @@
 use crate::limits::{INSTANCE_TEXT_BYTES_MAX, PAYLOAD_BYTES_MAX, SMALL_PAYLOAD_BYTES_MAX};
 use crate::wire::Payload;
 use yard_core::provision::{
-    Observation, PoolCheck, ProviderHello, ProviderWork, ServiceInstance, VmQuery,
+    IntentList, Observation, PoolCheck, ProviderHello, ServiceInstance, VmQuery,
 };
 
 impl Payload for PoolCheck {
@@ -21,7 +21,8 @@ impl Payload for ProviderHello {
     const BYTES_MAX: usize = SMALL_PAYLOAD_BYTES_MAX;
 
     fn validate(&self) -> Result<(), String> {
-        let ServiceInstance { host, version, driver, account } = &self.instance;
+        let ServiceInstance { host, version, driver_or_issuer: driver, account_or_url: account } =
+            &self.instance;
         let fields =
             [("host", host), ("version", version), ("driver", driver), ("account", account)];
         for (field, text) in fields {
@@ -36,7 +37,7 @@ impl Payload for ProviderHello {
     }
 }
 
-impl Payload for ProviderWork {
+impl Payload for IntentList {
     const NAME: &'static str = "provider work";
     const BYTES_MAX: usize = PAYLOAD_BYTES_MAX;
 }

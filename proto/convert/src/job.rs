@@ -4,7 +4,7 @@ use crate::ToProto;
 use crate::limits::{SUMMARY_NODES_MAX, SUMMARY_TASK_RUNS_MAX};
 use crate::task::allocation_ids;
 use std::collections::BTreeSet;
-use yard_common::gpu::{GpuCount, GpuRequest};
+use yard_common::gpu::{GpuQuantity, GpuRequest};
 use yard_common::id::{JobId, NodeId};
 use yard_common::state::{JobState, TaskState};
 use yard_common::{ExitCause, PendingReason};
@@ -271,9 +271,9 @@ impl ToProto for GpuRequest {
 
 /// The MIG profile of a GPU request, such as `1g.10gb`; empty if it requests no MIG instances.
 #[must_use]
-pub fn mig_profile(count: GpuCount) -> String {
+pub fn mig_profile(count: GpuQuantity) -> String {
     match count {
-        GpuCount::Mig(profile, _) => profile.to_string(),
-        GpuCount::None | GpuCount::Whole(_) | GpuCount::Part(_) => String::new(),
+        GpuQuantity::Mig(profile, _) => profile.to_string(),
+        GpuQuantity::None | GpuQuantity::Whole(_) | GpuQuantity::Part(_) => String::new(),
     }
 }

@@ -1,16 +1,16 @@
 //! Converts the machines of managed pools to API messages.
 
 use crate::ToProto;
-use crate::config::{pool_name, user_name};
+use crate::config::{pool_name, principal_name};
 use yard_common::id::JobId;
 use yard_common::state::NodeState;
 use yard_core::command::SetupStage;
 use yard_core::provision::{
-    Machine, MachinePhase, MachineTime, Meter, PhaseReason, PoolError, ProviderError,
-    ProviderFailureKind, UnsavedData,
+    Machine, MachinePhase, MachineTime, Meter, PoolError, ProviderError, ProviderFailureKind,
+    RebootOrRemovalReason, UnsavedData,
 };
 use yard_core::state::{Node, State};
-use yard_proto::convert::wall_ms;
+use yard_proto::convert::estimate_wall_ms;
 use yard_proto::v1::{self, MachineReason, MachineState, ProviderErrorKind};
 
 /// The unsaved data that prevents a machine's deletion. When an evacuation fails, the drain is
@@ -38,7 +38,8 @@ pub fn machine_to_proto(
     is_visible: impl Fn(JobId) -> bool,
 ) -> v1::Machine {
     let node = machine.node.and_then(|id| state.nodes.get(id));
-    let mut job_ids = node.map(|node| crate::node::job_ids(state, node)).unwrap_or_default();
+    let mut job_ids =
+        node.map(|node| crate::node::job_ids_on_node(state, node)).unwrap_or_default();
     job_ids.retain(|job| is_visible(JobId(*job)));
     let unsaved = current_unsaved_data(machine, node).map(|data| v1::UnsavedData {
         bytes: data.bytes,
@@ -52,16 +53,17 @@ pub fn machine_to_proto(
     // are derived from cluster time, and so are wrong by the duration of any outage of all
     // coordinators.
     let meter = machine.meter.clone().unwrap_or_else(|| Meter {
-        ordered_wall_ms: wall_ms(machine.ordered_at_ms, now),
-        created_wall_ms: machine.created_at_ms.map(|cluster_ms| wall_ms(cluster_ms, now)),
-        ready_wall_ms: machine.ready_at_ms.map(|cluster_ms| wall_ms(cluster_ms, now)),
-        deleted_wall_ms: (!machine.may_exist()).then(|| wall_ms(machine.phase_since_ms, now)),
+        ordered_wall_ms: estimate_wall_ms(machine.ordered_at_ms, now),
+        created_wall_ms: machine.created_at_ms.map(|cluster_ms| estimate_wall_ms(cluster_ms, now)),
+        ready_wall_ms: machine.ready_at_ms.map(|cluster_ms| estimate_wall_ms(cluster_ms, now)),
+        deleted_wall_ms: (!machine.may_exist())
+            .then(|| estimate_wall_ms(machine.phase_since_ms, now)),
         ..Meter::default()
     });
     v1::Machine {
         name: machine.name.to_string(),
         pool: pool_name(state, machine.pool),
-        provider: user_name(state, machine.provider),
+        provider: principal_name(state, machine.provider),
         state: display_state.into(),
         reason: reason.into(),
         error,
@@ -69,7 +71,7 @@ pub fn machine_to_proto(
         zone: machine.offering.zone.as_deref().unwrap_or_default().into(),
         capacity: machine.capacity_type.to_proto().into(),
         price_micros: machine.hourly_price_micros,
-        vm_image: machine.bootstrap.vm_image.as_deref().unwrap_or_default().into(),
+        vm_image: machine.first_boot_inputs.vm_image.as_deref().unwrap_or_default().into(),
         ordered_wall_ms: meter.ordered_wall_ms,
         created_wall_ms: meter.created_wall_ms,
         ready_wall_ms: meter.ready_wall_ms,
@@ -162,22 +164,24 @@ pub fn machine_error_to_proto(
 }
 
 /// Converts the reason for a reboot or removal, with the provider's error if it has one.
-pub(crate) fn reason_to_proto(reason: &PhaseReason) -> (MachineReason, Option<v1::ProviderError>) {
+pub(crate) fn reason_to_proto(
+    reason: &RebootOrRemovalReason,
+) -> (MachineReason, Option<v1::ProviderError>) {
     let machine_reason = match reason {
-        PhaseReason::CreateFailed(error) => {
+        RebootOrRemovalReason::CreateFailed(error) => {
             return (MachineReason::CreateFailed, Some(error.to_proto()));
         }
-        PhaseReason::Idle => MachineReason::Idle,
-        PhaseReason::Resized => MachineReason::Resized,
-        PhaseReason::Operator => MachineReason::Operator,
-        PhaseReason::OrderIncomplete => MachineReason::OrderIncomplete,
-        PhaseReason::NotJoined => MachineReason::NotJoined,
-        PhaseReason::SetupFailed => MachineReason::SetupFailed,
-        PhaseReason::Unhealthy => MachineReason::Unhealthy,
-        PhaseReason::Unreachable => MachineReason::Unreachable,
-        PhaseReason::Reclaimed => MachineReason::Reclaimed,
-        PhaseReason::Stopped => MachineReason::Stopped,
-        PhaseReason::KeptTooLong => MachineReason::KeptTooLong,
+        RebootOrRemovalReason::Idle => MachineReason::Idle,
+        RebootOrRemovalReason::Resized => MachineReason::Resized,
+        RebootOrRemovalReason::Operator => MachineReason::Operator,
+        RebootOrRemovalReason::OrderIncomplete => MachineReason::OrderIncomplete,
+        RebootOrRemovalReason::NotJoined => MachineReason::NotJoined,
+        RebootOrRemovalReason::SetupFailed => MachineReason::SetupFailed,
+        RebootOrRemovalReason::Unhealthy => MachineReason::Unhealthy,
+        RebootOrRemovalReason::Unreachable => MachineReason::Unreachable,
+        RebootOrRemovalReason::Reclaimed => MachineReason::Reclaimed,
+        RebootOrRemovalReason::Stopped => MachineReason::Stopped,
+        RebootOrRemovalReason::KeptTooLong => MachineReason::KeptTooLong,
     };
     (machine_reason, None)
 }

@@ -1,14 +1,14 @@
 //! Converts the settings and status of managed pools.
 
-use crate::config::user_name;
+use crate::config::principal_name;
 use crate::machine::machine_state;
 use crate::{FromProtoEnum, ToProto, budget_to_proto, failed_orders_to_proto, pool_waste_to_proto};
 use std::collections::BTreeMap;
 use yard_common::id::{PoolId, PrincipalId};
 use yard_common::{Amounts, Bytes};
 use yard_core::provision::{
-    BudgetKey, BudgetPeriod, BudgetScope, Capacity, MachineResources, OfferingBackoff,
-    ProvisioningSettings, RunningJobs as DrainPolicy, ShapeChoice, ShapeInfo,
+    BudgetKey, BudgetPeriod, BudgetScope, CapacityType, DrainPolicy, MachineResources,
+    OfferingBackoff, ProvisioningSettings, ShapeChoice, ShapeInfo,
 };
 use yard_core::state::State;
 use yard_proto::convert::ConvertError;
@@ -35,7 +35,7 @@ pub fn managed_pool_to_proto(state: &State, id: PoolId, now_ms: u64) -> Option<v
         service.active_instance.as_ref().map(|instance| v1::ProviderInstance {
             host: instance.host.to_string(),
             version: instance.version.to_string(),
-            driver: instance.driver.to_string(),
+            driver: instance.driver_or_issuer.to_string(),
             since_wall_ms: service.changed_wall_ms,
         })
     });
@@ -95,7 +95,7 @@ fn shape_status(
     choice: &ShapeChoice,
     info: &ShapeInfo,
 ) -> v1::ShapeStatus {
-    let source = info.measurement_source.as_ref();
+    let source = info.measured_machine.as_ref();
     let description = info.described_resources.as_ref();
     v1::ShapeStatus {
         name: choice.name.to_string(),
@@ -116,7 +116,7 @@ fn provisioning_to_proto(state: &State, settings: &ProvisioningSettings) -> v1::
         fallback_price_micros: choice.fallback_price_micros,
     };
     v1::Provisioning {
-        provider: user_name(state, settings.provider),
+        provider: principal_name(state, settings.provider),
         shapes: settings.shapes.iter().map(shape_to_proto).collect(),
         zones: settings.zones.iter().map(ToString::to_string).collect(),
         capacity: settings.capacity_type.to_proto().into(),
@@ -151,7 +151,7 @@ pub fn provisioning_from_proto(
             fallback_price_micros: choice.fallback_price_micros,
         })
     };
-    let capacity_type = Capacity::from_number_or_default("capacity", settings.capacity)?;
+    let capacity_type = CapacityType::from_number_or_default("capacity", settings.capacity)?;
     Ok(ProvisioningSettings {
         provider,
         shapes: settings
@@ -171,7 +171,7 @@ pub fn provisioning_from_proto(
             .map(Into::into),
         should_create_accounts: settings.create_accounts,
         // `Dedicated` is on-demand capacity.
-        fallback_capacity_type: Some(Capacity::Dedicated)
+        fallback_capacity_type: Some(CapacityType::Dedicated)
             .filter(|fallback| settings.on_demand_fallback && *fallback != capacity_type),
         unsaved_data_timeout_ms: settings.keep_limit.and_then(|limit| limit.for_ms),
     })

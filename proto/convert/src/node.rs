@@ -121,12 +121,12 @@ pub fn node_summary_to_proto(
         maintenance_until_cluster_ms: node
             .is_in_maintenance(state.now_ms())
             .then_some(node.maintenance_until_ms),
-        job_ids: job_ids(state, node),
+        job_ids: job_ids_on_node(state, node),
         // The API calls the heartbeat age `silent_ms`.
         silent_ms: heartbeat_age_ms,
         generation: node.generation.0,
         lease_id: node.lease.0,
-        boot_id: yard_proto::convert::boot_id_bytes(inventory.boot_id),
+        boot_id: yard_proto::convert::boot_id_to_bytes(inventory.boot_id),
         health: inventory
             .conditions
             .iter()
@@ -304,7 +304,7 @@ fn drained_gpu_to_proto(drained_gpu: &DrainedGpu) -> v1::HeldBackGpu {
 
 /// The ids of the jobs that have an assignment or a spare on the node, sorted and without
 /// duplicates.
-pub(crate) fn job_ids(state: &State, node: &Node) -> Vec<u64> {
+pub(crate) fn job_ids_on_node(state: &State, node: &Node) -> Vec<u64> {
     let allocation_ids = node.allocations.iter().map(|(id, ())| id).chain(node.spare_of());
     let allocations = allocation_ids.filter_map(|id| state.allocations.get(*id));
     let jobs: std::collections::BTreeSet<JobId> =

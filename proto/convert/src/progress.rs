@@ -1,6 +1,6 @@
 //! Converts the progress of hyperparameter searches and batch scoring jobs.
 
-use yard_core::search::{AbortReason, GPU_TIME_PER_GPU_HOUR, TrialStatus};
+use yard_core::search::{AbortReason, GPU_PART_MS_PER_GPU_HOUR, TrialStatus};
 use yard_core::state::{Job, State};
 use yard_proto::v1;
 
@@ -39,7 +39,7 @@ pub fn search_status(state: &State, job: &Job, now_ms: u64) -> Option<v1::Search
         parameters: policy.parameter_names.iter().map(ToString::to_string).collect(),
         trials: trials.collect(),
         has_best: ranking.first().is_some_and(|(_, trial)| trial.has_result()),
-        gpu_hours: state.search_gpu_time(job, now_ms) as f64 / GPU_TIME_PER_GPU_HOUR as f64,
+        gpu_hours: state.search_gpu_time(job, now_ms) as f64 / GPU_PART_MS_PER_GPU_HOUR as f64,
         over_budget: search.abort_reason == Some(AbortReason::GpuTimeExhausted),
     })
 }
@@ -51,7 +51,8 @@ pub fn batch_status(job: &Job, now_ms: u64) -> Option<v1::BatchStatus> {
     let work_queue = job.work_queue.as_ref()?;
     let rate_window_end_at_ms =
         job.finished_at.map_or(now_ms, |finished_at| finished_at.cluster_ms);
-    let (recent_item_count, elapsed_ms) = work_queue.recent_rate(rate_window_end_at_ms);
+    let (recent_item_count, elapsed_ms) =
+        work_queue.recent_count_and_duration_ms(rate_window_end_at_ms);
     Some(v1::BatchStatus {
         items: work_queue.item_count,
         done: work_queue.finished_item_count,

@@ -1,13 +1,13 @@
-//! Converts the rejection of a command to a gRPC error, a [`Refused`].
+//! Converts the rejection of a command to a gRPC error, a [`ErrorStatus`].
 
 use crate::ToProto;
 use tonic::Code;
 use yard_core::command::Rejection;
-use yard_proto::convert::error::Refused;
+use yard_proto::convert::error::ErrorStatus;
 
 /// The gRPC status code of a rejection. `Rejection::code`, in contrast, is Trainyard's own error
 /// code.
-fn status_code(rejection: &Rejection) -> Code {
+fn grpc_code(rejection: &Rejection) -> Code {
     match rejection {
         Rejection::NotFound(_) => Code::NotFound,
         Rejection::AlreadyExists(_) => Code::AlreadyExists,
@@ -28,10 +28,10 @@ fn status_code(rejection: &Rejection) -> Code {
 }
 
 impl ToProto for Rejection {
-    type Proto = Refused;
+    type Proto = ErrorStatus;
 
-    fn to_proto(&self) -> Refused {
-        let refusal = Refused::new(status_code(self), self.code(), self.to_string());
+    fn to_proto(&self) -> ErrorStatus {
+        let refusal = ErrorStatus::new(grpc_code(self), self.code(), self.to_string());
         match self {
             Rejection::NotFound(object)
             | Rejection::AlreadyExists(object)
@@ -40,14 +40,14 @@ impl ToProto for Rejection {
             | Rejection::QueueClosed(object)
             | Rejection::Revoked(object)
             | Rejection::WrongState(object, _)
-            | Rejection::InUse(object, _) => refusal.with("object", object),
+            | Rejection::InUse(object, _) => refusal.with_metadata("object", object),
             Rejection::LimitReached { detail, limit } => {
                 // `what` names the limit, by the frozen key of its message.
-                refusal.with("what", detail.key()).with("limit", limit)
+                refusal.with_metadata("what", detail.key()).with_metadata("limit", limit)
             }
-            Rejection::InvalidArgument { field, .. } => refusal.with("field", field),
+            Rejection::InvalidArgument { field, .. } => refusal.with_metadata("field", field),
             Rejection::FeatureLevelTooLow { required, current } => {
-                refusal.with("needed", required).with("have", current)
+                refusal.with_metadata("needed", required).with_metadata("have", current)
             }
             Rejection::StaleLeader => {
                 let delay_ms = 0;

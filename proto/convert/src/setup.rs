@@ -5,7 +5,7 @@ use crate::{FromProto, ToProto};
 use std::collections::BTreeMap;
 use yard_common::id::PoolId;
 use yard_common::limits::SETUP_TIMEOUT_MS_DEFAULT;
-use yard_core::command::{Setup, SetupId, SetupStage};
+use yard_core::command::{PoolSetupScript, SetupId, SetupStage};
 use yard_core::state::{Node, Pool, State};
 use yard_proto::{internal, v1};
 
@@ -79,7 +79,7 @@ pub(super) fn node_setup_to_proto(state: &State, node: &Node) -> Option<v1::Node
     Some(message)
 }
 
-impl ToProto for Setup {
+impl ToProto for PoolSetupScript {
     type Proto = v1::Setup;
 
     fn to_proto(&self) -> v1::Setup {
@@ -97,7 +97,7 @@ impl ToProto for Setup {
 
 /// Does not check limits. `State::apply` checks them, and so does each agent that receives the
 /// setup.
-impl FromProto<v1::Setup> for Setup {
+impl FromProto<v1::Setup> for PoolSetupScript {
     fn from_proto(message: v1::Setup) -> Self {
         let variables =
             message.variables.into_iter().map(|variable| (variable.name, variable.value));
@@ -105,7 +105,7 @@ impl FromProto<v1::Setup> for Setup {
         variables.sort();
         let timeout_ms =
             if message.timeout_ms == 0 { SETUP_TIMEOUT_MS_DEFAULT } else { message.timeout_ms };
-        Setup { script: message.command, variables, timeout_ms }
+        PoolSetupScript { script: message.command, variables, timeout_ms }
     }
 }
 
@@ -133,7 +133,7 @@ pub fn setup_message_for_agent(pool: &Pool, agent_setup_id: SetupId) -> internal
         id: Some(pool.setup_id.to_proto()),
         setup: pool.setup.as_ref().filter(|_| is_outdated).map(ToProto::to_proto),
         pool: pool.name.to_string(),
-        looks: bytes::Bytes::new(),
+        path_checks: bytes::Bytes::new(),
         feature_level: 0,
         default_image: image_to_check(pool).into(),
     }
@@ -155,10 +155,12 @@ pub fn image_to_check(pool: &Pool) -> &str {
 ///
 /// # Errors
 /// If the id is missing, or the script exceeds a limit.
-pub fn setup_from_proto(message: internal::PoolSetup) -> Result<(SetupId, Option<Setup>), String> {
+pub fn setup_from_proto(
+    message: internal::PoolSetup,
+) -> Result<(SetupId, Option<PoolSetupScript>), String> {
     let id = SetupId::from_proto(message.id.ok_or("setup.id is missing")?);
-    let setup = message.setup.map(Setup::from_proto);
-    if let Some(Err((field, problem))) = setup.as_ref().map(Setup::check) {
+    let setup = message.setup.map(PoolSetupScript::from_proto);
+    if let Some(Err((field, problem))) = setup.as_ref().map(PoolSetupScript::check) {
         return Err(format!("{field}: {problem}"));
     }
     Ok((id, setup))
@@ -168,17 +170,20 @@ pub fn setup_from_proto(message: internal::PoolSetup) -> Result<(SetupId, Option
 mod tests {
     use super::*;
 
-    fn sample_setup() -> Setup {
+    fn sample_setup() -> PoolSetupScript {
         let variables = vec![("A".to_string(), "1".to_string()), ("B".into(), String::new())];
-        Setup { script: "true".into(), variables, timeout_ms: 5_000 }
+        PoolSetupScript { script: "true".into(), variables, timeout_ms: 5_000 }
     }
 
     #[test]
     fn conversion_sorts_variables_and_defaults_the_timeout() {
         let mut message = sample_setup().to_proto();
         message.variables.reverse();
-        assert_eq!(Setup::from_proto(message), sample_setup());
-        assert_eq!(Setup::from_proto(v1::Setup::default()).timeout_ms, SETUP_TIMEOUT_MS_DEFAULT);
+        assert_eq!(PoolSetupScript::from_proto(message), sample_setup());
+        assert_eq!(
+            PoolSetupScript::from_proto(v1::Setup::default()).timeout_ms,
+            SETUP_TIMEOUT_MS_DEFAULT
+        );
     }
 
     #[test]

@@ -216,7 +216,7 @@ pub fn current_attempts(
         allocation.chain.slice(allocation.ended_task_count, allocation.started_task_count);
     let waiting_tasks = allocation.chain.slice(
         allocation.started_task_count.max(allocation.ended_task_count),
-        allocation.chain_len,
+        allocation.unrecalled_chain_len,
     );
     let waiting_state = match allocation.state {
         AttemptState::Preparing | AttemptState::Running => AttemptState::Preparing,

@@ -3,22 +3,24 @@
 
 use crate::ToProto;
 use crate::machine::reason_to_proto;
-use yard_core::provision::{GangFailures, ManagedPool, MissingGpus, Offering, WasteCause};
+use yard_core::provision::{BreakerTripCause, GangFailures, ManagedPool, MissingGpus, Offering};
 use yard_proto::v1::{self, BreakerCause};
 
 /// Converts a pool's waste at the cluster time `now_ms`.
 #[must_use]
 pub fn pool_waste_to_proto(pool: &ManagedPool, now_ms: u64) -> v1::PoolWaste {
     let waste = pool.waste.clone().unwrap_or_default();
-    let (cause, last_reason) = match &waste.alarm {
-        Some(WasteCause::Failures(last_reason)) => (BreakerCause::Failures, Some(last_reason)),
-        Some(WasteCause::EarlyLosses(last_reason)) => {
+    let (cause, last_reason) = match &waste.breaker_cause {
+        Some(BreakerTripCause::Failures(last_reason)) => {
+            (BreakerCause::Failures, Some(last_reason))
+        }
+        Some(BreakerTripCause::EarlyLosses(last_reason)) => {
             (BreakerCause::EarlyLosses, Some(last_reason))
         }
-        Some(WasteCause::NoJobs) => (BreakerCause::NoJobs, None),
+        Some(BreakerTripCause::NoJobs) => (BreakerCause::NoJobs, None),
         // Below feature level 18, no cause is recorded, so take the reason from the pool's last
         // error.
-        None if pool.has_breaker_alarm() => {
+        None if pool.is_breaker_tripped() => {
             (BreakerCause::Failures, pool.errors.last().map(|error| &error.reason))
         }
         None => (BreakerCause::Unspecified, None),
@@ -55,7 +57,7 @@ pub fn failed_orders_to_proto(failures: &GangFailures, now_ms: u64) -> v1::Faile
         error,
         failed_machines: failures.failed_machines,
         // How often the gang's ready machines were released because the rest did not become ready.
-        releases: failures.release_count,
+        releases: failures.machine_release_count,
         cost_micros: failures.cost_micros,
         pauses: failures.pause_count,
         paused_for_ms: failures

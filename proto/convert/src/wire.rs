@@ -15,7 +15,7 @@ use yard_core::agent::{DesiredSet, Fence, Report};
 use yard_core::command::{Actor, Command, Inventory, PathCheck, Rejection, Reply};
 use yard_core::launch::LaunchSpec;
 use yard_core::lease::{
-    ArbiterTerms, LeaseVote, Renewal, RenewalAck, RenewalRefusal, TermsAck, VouchQuery,
+    ArbiterTerms, ArbiterTermsAck, LeaseVote, Renewal, RenewalAck, RenewalRefusal, VouchQuery,
 };
 use yard_core::locality::CacheEntry;
 
@@ -163,12 +163,12 @@ impl Payload for ArbiterTerms {
     }
 }
 
-impl Payload for TermsAck {
+impl Payload for ArbiterTermsAck {
     const NAME: &'static str = "receipt of an arbiter";
     const BYTES_MAX: usize = SMALL_PAYLOAD_BYTES_MAX;
 
     fn validate(&self) -> Result<(), String> {
-        TermsAck::check_limits(self)
+        ArbiterTermsAck::check_limits(self)
     }
 }
 
@@ -294,7 +294,7 @@ pub struct LeaseSweepReply {
     /// The coordinator's vote on each requested lease: whether it has promised not to renew it.
     /// Promises that it is still persisting are omitted.
     #[n(3)]
-    pub votes: Vec<LeaseVote>,
+    pub lease_votes: Vec<LeaseVote>,
 }
 
 impl Payload for LeaseSweepReply {
@@ -304,6 +304,6 @@ impl Payload for LeaseSweepReply {
     fn validate(&self) -> Result<(), String> {
         check_count("nodes", self.heartbeat_ages_ms.len(), NODES_MAX)?;
         // Error messages call votes "answers".
-        check_count("answers", self.votes.len(), NODES_MAX)
+        check_count("answers", self.lease_votes.len(), NODES_MAX)
     }
 }

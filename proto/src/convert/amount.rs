@@ -29,7 +29,9 @@ impl From<TaskRange> for v1::TaskRange {
 ///
 /// # Errors
 /// If the range is empty, or its end overflows a task index.
-pub fn range(range: Option<&v1::TaskRange>) -> Result<Option<TaskRange>, ConvertError> {
+pub fn task_range_from_proto(
+    range: Option<&v1::TaskRange>,
+) -> Result<Option<TaskRange>, ConvertError> {
     let Some(&v1::TaskRange { first, len }) = range else { return Ok(None) };
     if len == 0 || first.checked_add(len).is_none() {
         return Err(ConvertError::OutOfRange {
@@ -45,10 +47,14 @@ pub fn range(range: Option<&v1::TaskRange>) -> Result<Option<TaskRange>, Convert
 /// the current time on both clocks, which are assumed to advance at the same rate. Use the result
 /// only for display, never for decisions.
 #[must_use]
-pub fn wall_ms(cluster_ms: u64, now: &v1::Stamp) -> u64 {
+pub fn estimate_wall_ms(cluster_ms: u64, now: &v1::Stamp) -> u64 {
     if cluster_ms >= now.cluster_ms {
         now.wall_ms.saturating_add(cluster_ms - now.cluster_ms)
     } else {
         now.wall_ms.saturating_sub(now.cluster_ms - cluster_ms)
     }
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{estimate_wall_ms as wall_ms, task_range_from_proto as range};

@@ -1,7 +1,7 @@
 //! Converts exit causes to and from their protobuf message.
 
 use super::ConvertError;
-use super::enums::known;
+use super::enums::decode_enum;
 use crate::v1::{self, ExitKind};
 use yard_common::ExitCause;
 
@@ -73,9 +73,11 @@ impl TryFrom<&v1::ExitCause> for ExitCause {
             ExitKind::GpuFault => ExitCause::GpuFault(narrow_number(message)?),
             ExitKind::StartFailed => ExitCause::StartFailed(narrow_number(message)?),
             ExitKind::PrepareFailed => {
-                ExitCause::PrepareFailed(known::<v1::PrepareStep, _>("step", message.step)?)
+                ExitCause::PrepareFailed(decode_enum::<v1::PrepareStep, _>("step", message.step)?)
             }
-            ExitKind::Lost => ExitCause::Lost(known::<v1::LostReason, _>("lost", message.lost)?),
+            ExitKind::Lost => {
+                ExitCause::Lost(decode_enum::<v1::LostReason, _>("lost", message.lost)?)
+            }
             ExitKind::OutOfMemory => ExitCause::OutOfMemory,
             ExitKind::TimedOut => ExitCause::TimedOut,
             ExitKind::Preempted => ExitCause::Preempted,

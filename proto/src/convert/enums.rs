@@ -76,7 +76,7 @@ same_variants! {
 ///
 /// # Errors
 /// If the number is zero (unspecified), or unknown to this version.
-pub fn known<Proto, Domain>(field: &'static str, number: i32) -> Result<Domain, ConvertError>
+pub fn decode_enum<Proto, Domain>(field: &'static str, number: i32) -> Result<Domain, ConvertError>
 where
     Proto: TryFrom<i32>,
     Domain: TryFrom<Proto>,
@@ -89,7 +89,7 @@ where
 ///
 /// # Errors
 /// If a number is zero (unspecified), or unknown to this version.
-pub fn known_all<Proto, Domain>(
+pub fn decode_enums<Proto, Domain>(
     field: &'static str,
     numbers: &[i32],
 ) -> Result<Vec<Domain>, ConvertError>
@@ -97,5 +97,9 @@ where
     Proto: TryFrom<i32>,
     Domain: TryFrom<Proto>,
 {
-    numbers.iter().map(|number| known::<Proto, Domain>(field, *number)).collect()
+    numbers.iter().map(|number| decode_enum::<Proto, Domain>(field, *number)).collect()
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{decode_enum as known, decode_enums as known_all};

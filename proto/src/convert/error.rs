@@ -20,7 +20,7 @@ pub const DOMAIN: &str = "trainyard";
 /// A key in [`Refused::metadata`], set when a revoked certificate is refused. Its value is a Unix
 /// time in milliseconds: the user's certificates are accepted only if they were issued from then
 /// on.
-pub const VALID_FROM: &str = "valid_from_wall_ms";
+pub const VALID_FROM_KEY: &str = "valid_from_wall_ms";
 
 const ERROR_INFO_TYPE_URL: &str = "type.googleapis.com/google.rpc.ErrorInfo";
 const RETRY_INFO_TYPE_URL: &str = "type.googleapis.com/google.rpc.RetryInfo";
@@ -37,7 +37,7 @@ const FRAMING_BYTES: usize = 16;
 /// The error with which a server refused a call, as plain data that converts to and from a gRPC
 /// [`Status`].
 #[derive(Clone, Debug, PartialEq)]
-pub struct Refused {
+pub struct ErrorStatus {
     /// The gRPC status code.
     pub code: Code,
     /// The stable error code, such as `Y2001`, which gRPC's `ErrorInfo` calls the reason; empty if
@@ -53,17 +53,20 @@ pub struct Refused {
     pub retry_after_ms: Option<u64>,
 }
 
-impl Refused {
+impl ErrorStatus {
     /// Creates a refusal with a stable error code.
     #[must_use]
-    pub fn new(code: Code, error_code: ErrorCode, message: impl Into<String>) -> Refused {
-        Refused { reason: error_code.to_string(), ..Refused::plain(code, message) }
+    pub fn new(code: Code, error_code: ErrorCode, message: impl Into<String>) -> ErrorStatus {
+        ErrorStatus {
+            reason: error_code.to_string(),
+            ..ErrorStatus::without_error_code(code, message)
+        }
     }
 
     /// Creates a refusal without a stable error code.
     #[must_use]
-    pub fn plain(code: Code, message: impl Into<String>) -> Refused {
-        Refused {
+    pub fn without_error_code(code: Code, message: impl Into<String>) -> ErrorStatus {
+        ErrorStatus {
             code,
             reason: String::new(),
             message: message.into(),
@@ -75,14 +78,14 @@ impl Refused {
 
     /// Adds a metadata entry.
     #[must_use]
-    pub fn with(mut self, key: &str, value: impl ToString) -> Refused {
+    pub fn with_metadata(mut self, key: &str, value: impl ToString) -> ErrorStatus {
         self.metadata.insert(key.to_string(), value.to_string());
         self
     }
 
     /// Sets the delay after which the client should retry.
     #[must_use]
-    pub fn retry_after(mut self, retry_after_ms: u64) -> Refused {
+    pub fn retry_after(mut self, retry_after_ms: u64) -> ErrorStatus {
         self.retry_after_ms = Some(retry_after_ms);
         self
     }
@@ -90,8 +93,8 @@ impl Refused {
     /// Decodes a refusal from a gRPC status. Details that are malformed, or of another type or
     /// domain, are ignored.
     #[must_use]
-    pub fn read(status: &Status) -> Refused {
-        let mut refused = Refused::plain(status.code(), status.message());
+    pub fn from_status(status: &Status) -> ErrorStatus {
+        let mut refused = ErrorStatus::without_error_code(status.code(), status.message());
         let details = pb::Status::decode(status.details()).unwrap_or_default().details;
         for detail in &details {
             match detail.type_url.as_str() {
@@ -116,9 +119,9 @@ impl Refused {
     }
 }
 
-impl From<Refused> for Status {
+impl From<ErrorStatus> for Status {
     /// Includes every detail that fits, the most useful ones first.
-    fn from(refused: Refused) -> Status {
+    fn from(refused: ErrorStatus) -> Status {
         let message = truncate_message(refused.message);
         // The details are sent in Base64, which takes 4 bytes for every 3.
         let binary_bytes_max = (STATUS_BYTES_MAX - percent_encoded_len(&message)) * 3 / 4;
@@ -226,34 +229,57 @@ fn duration_to_ms(delay: &prost_types::Duration) -> u64 {
         .saturating_add(u64::try_from(delay.nanos / 1_000_000).unwrap_or(0))
 }
 
-impl From<&ConvertError> for Refused {
-    fn from(error: &ConvertError) -> Refused {
-        let refusal_with = |code| Refused::new(code, error.code(), error.to_string());
+impl From<&ConvertError> for ErrorStatus {
+    fn from(error: &ConvertError) -> ErrorStatus {
+        let refusal_with = |code| ErrorStatus::new(code, error.code(), error.to_string());
         match error {
             ConvertError::NoSuch { what: kind, name } => {
-                refusal_with(Code::NotFound).with("object", format!("{kind} {name}"))
+                refusal_with(Code::NotFound).with_metadata("object", format!("{kind} {name}"))
             }
             ConvertError::Length { field, .. }
             | ConvertError::Missing { field }
             | ConvertError::Unknown { field, .. }
             | ConvertError::OutOfRange { field, .. } => {
-                refusal_with(Code::InvalidArgument).with("field", field)
+                refusal_with(Code::InvalidArgument).with_metadata("field", field)
             }
             ConvertError::BadKey => {
-                refusal_with(Code::InvalidArgument).with("field", "page.after_key")
+                refusal_with(Code::InvalidArgument).with_metadata("field", "page.after_key")
             }
         }
     }
 }
 
-impl From<&Problems> for Refused {
+impl From<&Problems> for ErrorStatus {
     /// The message is only the summary line, with the number of problems. The details list them.
-    fn from(problems: &Problems) -> Refused {
+    fn from(problems: &Problems) -> ErrorStatus {
         let code =
             problems.list().first().map_or(ErrorCode::InvalidArgument, |problem| problem.code);
         let text = problems.to_string();
         let message = text.lines().next().unwrap_or_default();
-        let refused = Refused::new(Code::InvalidArgument, code, message);
-        Refused { problems: Some(problems.into()), ..refused }
+        let refused = ErrorStatus::new(Code::InvalidArgument, code, message);
+        ErrorStatus { problems: Some(problems.into()), ..refused }
+    }
+}
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{ErrorStatus as Refused, VALID_FROM_KEY as VALID_FROM};
+
+// Former names, which released programs use.
+#[doc(hidden)]
+impl Refused {
+    #[must_use]
+    pub fn with(self, key: &str, value: impl ToString) -> Refused {
+        self.with_metadata(key, value)
+    }
+
+    #[must_use]
+    pub fn plain(code: Code, message: impl Into<String>) -> Refused {
+        Self::without_error_code(code, message)
+    }
+
+    #[must_use]
+    pub fn read(status: &Status) -> Refused {
+        Self::from_status(status)
     }
 }

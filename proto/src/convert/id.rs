@@ -8,13 +8,13 @@ use yard_common::id::{BootId, ClusterId, RequestId, TokenId};
 ///
 /// # Errors
 /// If it is not 16 bytes long.
-pub fn request_id(bytes: &[u8]) -> Result<RequestId, ConvertError> {
+pub fn request_id_from_bytes(bytes: &[u8]) -> Result<RequestId, ConvertError> {
     decode_u128("request_id", bytes).map(RequestId::from_u128)
 }
 
 /// Encodes a request id.
 #[must_use]
-pub fn request_id_bytes(id: RequestId) -> Bytes {
+pub fn request_id_to_bytes(id: RequestId) -> Bytes {
     encode_u128(id.to_u128())
 }
 
@@ -22,13 +22,13 @@ pub fn request_id_bytes(id: RequestId) -> Bytes {
 ///
 /// # Errors
 /// If it is not 16 bytes long.
-pub fn token_id(bytes: &[u8]) -> Result<TokenId, ConvertError> {
+pub fn token_id_from_bytes(bytes: &[u8]) -> Result<TokenId, ConvertError> {
     decode_u128("token_id", bytes).map(TokenId::from_u128)
 }
 
 /// Encodes a token id, the public part of a token.
 #[must_use]
-pub fn token_id_bytes(id: TokenId) -> Bytes {
+pub fn token_id_to_bytes(id: TokenId) -> Bytes {
     encode_u128(id.to_u128())
 }
 
@@ -36,19 +36,19 @@ pub fn token_id_bytes(id: TokenId) -> Bytes {
 ///
 /// # Errors
 /// If it is not 16 bytes long.
-pub fn cluster_id(bytes: &[u8]) -> Result<ClusterId, ConvertError> {
+pub fn cluster_id_from_bytes(bytes: &[u8]) -> Result<ClusterId, ConvertError> {
     decode_u128("cluster_id", bytes).map(ClusterId::from_u128)
 }
 
 /// Encodes a cluster id.
 #[must_use]
-pub fn cluster_id_bytes(id: ClusterId) -> Bytes {
+pub fn cluster_id_to_bytes(id: ClusterId) -> Bytes {
     encode_u128(id.to_u128())
 }
 
 /// Encodes a kernel boot id.
 #[must_use]
-pub fn boot_id_bytes(id: BootId) -> Bytes {
+pub fn boot_id_to_bytes(id: BootId) -> Bytes {
     encode_u128(id.to_u128())
 }
 
@@ -63,3 +63,12 @@ fn decode_u128(field: &'static str, bytes: &[u8]) -> Result<u128, ConvertError> 
 fn encode_u128(value: u128) -> Bytes {
     Bytes::copy_from_slice(&value.to_be_bytes())
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{
+    boot_id_to_bytes as boot_id_bytes, cluster_id_from_bytes as cluster_id,
+    cluster_id_to_bytes as cluster_id_bytes, request_id_from_bytes as request_id,
+    request_id_to_bytes as request_id_bytes, token_id_from_bytes as token_id,
+    token_id_to_bytes as token_id_bytes,
+};

@@ -13,11 +13,11 @@ pub mod error;
 pub mod page;
 pub mod problem;
 
-pub use amount::{range, wall_ms};
-pub use enums::{known, known_all};
+pub use amount::{estimate_wall_ms, task_range_from_proto};
+pub use enums::{decode_enum, decode_enums};
 pub use id::{
-    boot_id_bytes, cluster_id, cluster_id_bytes, request_id, request_id_bytes, token_id,
-    token_id_bytes,
+    boot_id_to_bytes, cluster_id_from_bytes, cluster_id_to_bytes, request_id_from_bytes,
+    request_id_to_bytes, token_id_from_bytes, token_id_to_bytes,
 };
 
 use yard_common::ErrorCode;
@@ -86,3 +86,13 @@ impl ConvertError {
         }
     }
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{
+    boot_id_to_bytes as boot_id_bytes, cluster_id_from_bytes as cluster_id,
+    cluster_id_to_bytes as cluster_id_bytes, decode_enum as known, decode_enums as known_all,
+    estimate_wall_ms as wall_ms, request_id_from_bytes as request_id,
+    request_id_to_bytes as request_id_bytes, task_range_from_proto as range,
+    token_id_from_bytes as token_id, token_id_to_bytes as token_id_bytes,
+};

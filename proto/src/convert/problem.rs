@@ -9,7 +9,7 @@ impl From<&Problems> for v1::ProblemList {
     fn from(problems: &Problems) -> Self {
         v1::ProblemList {
             problems: problems.list().iter().map(v1::Problem::from).collect(),
-            left_out: u32::try_from(problems.left_out()).unwrap_or(u32::MAX),
+            left_out: u32::try_from(problems.omitted_count()).unwrap_or(u32::MAX),
         }
     }
 }

@@ -6,9 +6,9 @@ use super::{AwsDriver, PostRequest};
 use crate::check::{CheckReport, Quota};
 use crate::cloud::JsonExt;
 use crate::driver::NewVm;
-use crate::error::invalid_error;
+use crate::error::invalid_request_error;
 use serde_json::{Value, json};
-use yard_core::provision::{Capacity, PoolCheck, ProviderError};
+use yard_core::provision::{CapacityType, PoolCheck, ProviderError};
 
 impl AwsDriver {
     /// Checks a pool's settings. `sample_vms` has one VM for each of the pool's offerings, and is
@@ -20,7 +20,7 @@ impl AwsDriver {
         report: &mut CheckReport,
     ) {
         let settings = self.settings.vm_settings.for_pool(&pool.name);
-        self.settings.vm_settings.check_pool_names(&pool.provider_pools, report);
+        self.settings.vm_settings.check_pool_names(&pool.provider_pool_names, report);
         settings.common.check_reservation(&sample_vms[0], report);
         let image = report.value_or_add_failure("image", self.fetch_image(&sample_vms[0]).await);
         image.iter().for_each(|image| report.add_pass("image", &image.name));
@@ -126,7 +126,7 @@ impl AwsDriver {
             .settings
             .quotas_endpoint
             .as_ref()
-            .ok_or_else(|| invalid_error("set aws.quotas_endpoint"))?;
+            .ok_or_else(|| invalid_request_error("set aws.quotas_endpoint"))?;
         let shape = &vm.offering.shape;
         let family = shape.split(|c: char| !c.is_alphabetic()).next();
         // The Service Quotas codes of each instance family's vCPU limits.
@@ -137,10 +137,13 @@ impl AwsDriver {
                 ("L-1216C47A", "L-34B43A08")
             }
             _ => {
-                return Err(invalid_error(format!("see Service Quotas for the family of {shape}")));
+                return Err(invalid_request_error(format!(
+                    "see Service Quotas for the family of {shape}"
+                )));
             }
         };
-        let quota_code = if vm.capacity == Capacity::Spot { spot_code } else { on_demand_code };
+        let quota_code =
+            if vm.capacity_type == CapacityType::Spot { spot_code } else { on_demand_code };
         let request = PostRequest {
             endpoint,
             service: "servicequotas",
@@ -151,13 +154,14 @@ impl AwsDriver {
             ],
             body: json!({"ServiceCode": "ec2", "QuotaCode": quota_code}).to_string(),
         };
-        let response = self.sign_and_send(&self.credential().await?, request).await?;
+        let response = self.sign_and_send(&self.credentials().await?, request).await?;
         let body = response.json();
         match (body.get("Quota"), body["__type"].as_str()) {
             (Some(quota), _) => Ok(quota.clone()),
-            (None, Some(error_code)) => {
-                Err(invalid_error(format!("{error_code}: {}", body["Message"].str_or_empty())))
-            }
+            (None, Some(error_code)) => Err(invalid_request_error(format!(
+                "{error_code}: {}",
+                body["Message"].str_or_empty()
+            ))),
             (None, None) => Err(response.unexpected_error("GetServiceQuota")),
         }
     }

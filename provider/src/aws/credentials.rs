@@ -3,7 +3,7 @@
 use crate::cloud::http::HttpClient;
 use crate::cloud::settings::{self, MetadataEndpoint};
 use crate::cloud::{JsonExt, read_secret, sha256_hex};
-use crate::error::invalid_error;
+use crate::error::invalid_request_error;
 use reqsign_aws_v4::{Credential, RequestSigner};
 use reqsign_core::{Context, SignRequest};
 use reqwest::header::HeaderMap;
@@ -29,7 +29,7 @@ pub(super) enum CredentialSource {
 
 impl CredentialSource {
     /// Reads the credential settings from the provider's configuration.
-    pub(super) fn read(section: &mut Section<'_>) -> Option<CredentialSource> {
+    pub(super) fn from_config(section: &mut Section<'_>) -> Option<CredentialSource> {
         settings::read_credentials(
             section,
             [
@@ -69,7 +69,10 @@ pub(super) fn read_key_file(file: &Path, profile: &str) -> Result<Credential, Pr
     let get_value = |key: &str| {
         let value = ini_file.get_from(Some(profile), key).map(String::from);
         value.ok_or_else(|| {
-            invalid_error(format!("{} has no line `{key} = ...` below [{profile}]", file.display()))
+            invalid_request_error(format!(
+                "{} has no line `{key} = ...` below [{profile}]",
+                file.display()
+            ))
         })
     };
     Ok(Credential {
@@ -106,7 +109,7 @@ async fn fetch_role_credential(
     let role = send(role_credentials_request("")).await?.body;
     let body = send(role_credentials_request(role.trim())).await?.json();
     if body["Code"] != "Success" {
-        return Err(invalid_error(format!(
+        return Err(invalid_request_error(format!(
             "{OPERATION}: {}: {}",
             body["Code"].str_or_empty(),
             body["Message"].str_or_empty()
@@ -128,8 +131,9 @@ pub(super) async fn signed_headers(
     headers: &[(&str, &str)],
     body: &str,
 ) -> Result<HeaderMap, ProviderError> {
-    let signing_error =
-        |error: &dyn std::error::Error| invalid_error(format!("cannot sign a request: {error}"));
+    let signing_error = |error: &dyn std::error::Error| {
+        invalid_request_error(format!("cannot sign a request: {error}"))
+    };
     // Without this header, the signer leaves the body unsigned, which only S3 accepts.
     let request =
         http::Request::post(url.as_str()).header("x-amz-content-sha256", sha256_hex(body));

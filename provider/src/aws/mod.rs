@@ -23,7 +23,7 @@ use crate::cloud::http::{HttpClient, Response};
 use crate::cloud::settings::{Endpoint, missing_setting};
 use crate::cloud::{self, CLUSTER_TAG, MACHINE_TAG, PAGES_MAX};
 use crate::driver::{Driver, DriverContext, DriverSettings, ListedVm, NewVm, VmKey, VmState};
-use crate::error::{invalid_error, transient_error};
+use crate::error::{invalid_request_error, transient_error};
 use credentials::CredentialSource;
 use reqsign_aws_v4::{Credential, RequestSigner};
 use request::Form;
@@ -41,7 +41,7 @@ pub(crate) fn read_settings(section: &mut Section<'_>) -> Option<Box<dyn DriverS
 }
 
 impl DriverSettings for Settings {
-    fn open(&self, _: &DriverContext) -> Result<Arc<dyn Driver>, ProviderError> {
+    fn create_driver(&self, _: &DriverContext) -> Result<Arc<dyn Driver>, ProviderError> {
         // Fail at startup if the key file is unusable.
         if let CredentialSource::KeyFile { file, profile } = &self.credentials {
             credentials::read_key_file(file, profile)?;
@@ -95,7 +95,7 @@ struct PostRequest<'a> {
 impl AwsDriver {
     /// Returns the cached credentials, or fetches new ones. New ones must belong to the configured
     /// account: with those of another account, every VM would appear to be deleted.
-    async fn credential(&self) -> Result<Credential, ProviderError> {
+    async fn credentials(&self) -> Result<Credential, ProviderError> {
         let fetch = async {
             let (credential, lifetime) = self.settings.credentials.fetch(&self.http).await?;
             let form = Form::from_pairs(&[
@@ -110,7 +110,7 @@ impl AwsDriver {
             if groups.iter().any(|group| group.owner_id == self.settings.account) {
                 Ok((credential, lifetime))
             } else {
-                Err(invalid_error(format!(
+                Err(invalid_request_error(format!(
                     "the credentials do not belong to account {}, or it has no VPC in {}",
                     self.settings.account, self.settings.region
                 )))
@@ -158,11 +158,11 @@ impl AwsDriver {
 
     /// Calls an EC2 action. After an authentication error, retries once with new credentials.
     async fn call(&self, action: &'static str, form: Form) -> Result<ResponseBody, ProviderError> {
-        match self.call_with_credential(&self.credential().await?, action, form.clone()).await {
+        match self.call_with_credential(&self.credentials().await?, action, form.clone()).await {
             // The keys may have been rotated.
             Err(error) if matches!(error_code(&error), "AuthFailure" | "RequestExpired") => {
                 self.credential_cache.clear().await;
-                self.call_with_credential(&self.credential().await?, action, form).await
+                self.call_with_credential(&self.credentials().await?, action, form).await
             }
             result => result,
         }
@@ -212,7 +212,9 @@ impl AwsDriver {
 
     async fn find_instance_id(&self, key: &VmKey) -> Result<String, ProviderError> {
         let first_instance = self.find_instances(key).await?.into_iter().next();
-        first_instance.map(|instance| instance.instance_id).ok_or_else(|| cloud::no_such_vm(key))
+        first_instance
+            .map(|instance| instance.instance_id)
+            .ok_or_else(|| cloud::no_such_vm_error(key))
     }
 
     async fn fetch_instance_type(&self, name: &str) -> Result<InstanceType, ProviderError> {
@@ -223,18 +225,16 @@ impl AwsDriver {
             .instance_type_set
             .item
             .pop()
-            .ok_or_else(|| invalid_error(format!("no instance type {name}")))
+            .ok_or_else(|| invalid_request_error(format!("no instance type {name}")))
     }
 
     async fn fetch_image(&self, vm: &NewVm) -> Result<Image, ProviderError> {
         let id = self.settings.vm_settings.for_pool(&vm.pool).common.image(vm)?;
         let mut response =
             self.call("DescribeImages", Form::from_pairs(&[("ImageId.1", id)])).await?;
-        response
-            .images_set
-            .item
-            .pop()
-            .ok_or_else(|| invalid_error(format!("{} has no image {id}", self.settings.region)))
+        response.images_set.item.pop().ok_or_else(|| {
+            invalid_request_error(format!("{} has no image {id}", self.settings.region))
+        })
     }
 
     /// The first of the pool's subnets in the VM's zone.
@@ -256,18 +256,18 @@ impl AwsDriver {
         };
         let subnet = subnets.into_iter().find(is_in_zone);
         subnet.ok_or_else(|| {
-            invalid_error(format!("`subnets` has none in zone {zone}, only in {zones}"))
+            invalid_request_error(format!("`subnets` has none in zone {zone}, only in {zones}"))
         })
     }
 }
 
 #[tonic::async_trait]
 impl Driver for AwsDriver {
-    fn account(&self) -> String {
+    fn account_name(&self) -> String {
         format!("aws:{}/{}", self.settings.account, self.settings.region)
     }
 
-    async fn describe(&self, shape: &str) -> Result<MachineResources, ProviderError> {
+    async fn describe_shape(&self, shape: &str) -> Result<MachineResources, ProviderError> {
         Ok(self.fetch_instance_type(shape).await?.resources())
     }
 
@@ -294,7 +294,7 @@ impl Driver for AwsDriver {
         }
     }
 
-    async fn get(&self, key: &VmKey) -> Result<VmState, ProviderError> {
+    async fn get_state(&self, key: &VmKey) -> Result<VmState, ProviderError> {
         Ok(self.find_instances(key).await?.first().map_or(VmState::NotFound, Instance::state))
     }
 
@@ -350,8 +350,9 @@ impl Driver for AwsDriver {
         };
         base64_output.retain(|c| !c.is_whitespace());
         let bytes = data_encoding::BASE64.decode(base64_output.as_bytes());
-        let bytes = bytes
-            .map_err(|error| invalid_error(format!("the console output is not base64: {error}")))?;
+        let bytes = bytes.map_err(|error| {
+            invalid_request_error(format!("the console output is not base64: {error}"))
+        })?;
         Ok(String::from_utf8_lossy(&bytes).into())
     }
 

@@ -5,9 +5,9 @@ use super::settings::VmSettings;
 use crate::cloud;
 use crate::cloud::settings::KeyValue;
 use crate::driver::NewVm;
-use crate::error::invalid_error;
+use crate::error::invalid_request_error;
 use std::collections::BTreeMap;
-use yard_core::provision::{Capacity, ProviderError};
+use yard_core::provision::{CapacityType, ProviderError};
 
 /// The form parameters of an EC2 call.
 #[derive(Clone, Default)]
@@ -61,7 +61,7 @@ pub(super) fn run_instances_form(
     add_volumes(&mut form, settings, image)?;
     let card_interface_types = interface_types(vm, settings, &instance_type.network_info)?;
     add_interfaces(&mut form, settings, subnet, &card_interface_types);
-    if vm.capacity == Capacity::Spot {
+    if vm.capacity_type == CapacityType::Spot {
         form.set("InstanceMarketOptions.MarketType", "spot");
         // Force a one-time request: a launch template could make it persistent, and EC2 would then
         // replace each terminated instance.
@@ -113,7 +113,7 @@ fn check_image(
     }
     let shape = &vm.offering.shape;
     let architectures = supported_architectures.join(" or ");
-    Err(invalid_error(format!(
+    Err(invalid_request_error(format!(
         "{shape} needs a Linux image for {architectures}, which {} is not",
         image.name
     )))
@@ -132,7 +132,7 @@ fn add_volumes(form: &mut Form, settings: &VmSettings, image: &Image) -> Result<
         form.set(key("Ebs.DeleteOnTermination"), true);
         if *device_name == image.root_device_name {
             if image_volume_gib > common.disk_gib() {
-                return Err(invalid_error(format!(
+                return Err(invalid_request_error(format!(
                     "{} needs a `disk` of at least {image_volume_gib}GiB",
                     image.name
                 )));
@@ -156,10 +156,11 @@ fn interface_types(
     let efa_count = usize::from(network.efa_info.maximum_efa_interfaces);
     match efa_count {
         _ if !settings.uses_efa => Ok(vec!["interface"]),
-        0 => {
-            Err(invalid_error(format!("{shape} has no EFA; set efa = false for pool {}", vm.pool)))
-        }
-        2.. if settings.common.has_public_address => Err(invalid_error(format!(
+        0 => Err(invalid_request_error(format!(
+            "{shape} has no EFA; set efa = false for pool {}",
+            vm.pool
+        ))),
+        2.. if settings.common.has_public_address => Err(invalid_request_error(format!(
             "EC2 gives no public address to {shape} with {efa_count} EFAs; use a NAT gateway"
         ))),
         // If an instance type has more cards than EFAs, its first card does not support EFA.

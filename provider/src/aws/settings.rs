@@ -63,13 +63,14 @@ pub(super) struct VmSettings {
 impl Settings {
     /// Reads the table. Each call of `describe` documents the key that is read next.
     pub(super) fn read(section: &mut Section<'_>) -> Option<Settings> {
-        section.describe("EC2 API of the region");
+        section.describe_next_key("EC2 API of the region");
         let endpoint = section.required("endpoint", "\"https://ec2.REGION.amazonaws.com\"");
-        section.describe("Service Quotas API, with which `yard pool check` reads quotas");
+        section.describe_next_key("Service Quotas API, with which `yard pool check` reads quotas");
         let quotas_endpoint =
             section.optional("quotas_endpoint", "\"https://servicequotas.REGION.amazonaws.com\"");
-        let region =
-            section.describe("Region of the VMs").required::<String>("region", "\"us-east-1\"");
+        let region = section
+            .describe_next_key("Region of the VMs")
+            .required::<String>("region", "\"us-east-1\"");
         if let Some(name) = region.as_ref().filter(|name| !name.ends_with(char::is_numeric)) {
             section.report_invalid(
                 "region",
@@ -79,11 +80,11 @@ impl Settings {
             );
         }
         let account = section
-            .describe("Account of the VMs")
+            .describe_next_key("Account of the VMs")
             .required::<String>("account", "\"123456789012\"");
-        let credentials = CredentialSource::read(section);
+        let credentials = CredentialSource::from_config(section);
         Some(Settings {
-            polling: settings::read_polling(section, DEFAULT_VISIBILITY_DELAY_MS),
+            polling: settings::read_polling_settings(section, DEFAULT_VISIBILITY_DELAY_MS),
             vm_settings: PerPool::read(section, VmSettings::override_from),
             endpoint: endpoint?,
             quotas_endpoint,
@@ -99,10 +100,12 @@ impl VmSettings {
     /// Overrides these settings with the keys that are set in `section`.
     fn override_from(&mut self, section: &mut Section<'_>) {
         self.common.override_from(section);
-        section.describe("Subnets of the VMs, one per zone; pools without --zone use the first");
+        section.describe_next_key(
+            "Subnets of the VMs, one per zone; pools without --zone use the first",
+        );
         self.subnets =
             section.list_or("subnets", self.subnets.clone(), SUBNETS_MAX, "\"subnet-...\"");
-        section.describe("Security groups of the VMs; default: that of the VPC");
+        section.describe_next_key("Security groups of the VMs; default: that of the VPC");
         self.security_groups = section.list_or(
             "security_groups",
             self.security_groups.clone(),
@@ -113,24 +116,24 @@ impl VmSettings {
             section.report_invalid("security_groups", &group, "this is not an ID", "write sg-...");
         }
         override_optional(
-            section.describe("Cluster placement group"),
+            section.describe_next_key("Cluster placement group"),
             "placement_group",
             &mut self.placement_group,
             "a name",
         );
         self.uses_efa = section
-            .describe("Whether each network card gets an Elastic Fabric Adapter")
+            .describe_next_key("Whether each network card gets an Elastic Fabric Adapter")
             .flag("efa", self.uses_efa);
-        section.describe("Whether `reservation` is a Capacity Block");
+        section.describe_next_key("Whether `reservation` is a Capacity Block");
         self.is_capacity_block = section.flag("capacity_block", self.is_capacity_block);
-        section.describe("Launch template, for settings that have no key here");
+        section.describe_next_key("Launch template, for settings that have no key here");
         override_optional(
             section,
             "launch_template",
             &mut self.launch_template,
             "an ID or a name, with an optional :VERSION",
         );
-        section.describe("Further parameters of RunInstances");
+        section.describe_next_key("Further parameters of RunInstances");
         for parameter in
             section.list::<KeyValue>("parameters", EXTRA_PARAMETERS_MAX, "\"KeyName=mine\"")
         {

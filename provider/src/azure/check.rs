@@ -4,11 +4,11 @@ use super::response::size_capability;
 use super::settings::VmSettings;
 use super::{AzureDriver, COMPUTE_API_VERSION, NETWORK_API_VERSION, request};
 use crate::check::{CheckReport, Quota};
-use crate::cloud::{JsonExt, base_name};
+use crate::cloud::{JsonExt, last_path_segment};
 use crate::driver::NewVm;
-use crate::error::invalid_error;
+use crate::error::invalid_request_error;
 use serde_json::Value;
-use yard_core::provision::{Capacity, PoolCheck, ProviderError};
+use yard_core::provision::{CapacityType, PoolCheck, ProviderError};
 
 /// The actions that the provider needs permission for in its resource group.
 const REQUIRED_ACTIONS: &[&str] = &[
@@ -44,7 +44,7 @@ impl AzureDriver {
     ) {
         let settings = self.settings.vm_settings.for_pool(&pool.name);
         let location = &self.settings.location;
-        self.settings.vm_settings.check_pool_names(&pool.provider_pools, report);
+        self.settings.vm_settings.check_pool_names(&pool.provider_pool_names, report);
         settings.common.check_reservation(&sample_vms[0], report);
         self.check_permissions(settings, &sample_vms[0], report).await;
         let image_result = self.check_image(settings, &sample_vms[0], report).await;
@@ -57,7 +57,7 @@ impl AzureDriver {
         let placement_groups = placement_groups.into_iter().flatten().map(|group| &*group.id);
         for id in placement_groups.chain(settings.common.reservation(&sample_vms[0])) {
             let result = self.get_in_region(id, COMPUTE_API_VERSION).await;
-            report.add_result("placement", result.map(|_| base_name(id).into()));
+            report.add_result("placement", result.map(|_| last_path_segment(id).into()));
         }
         let url = self.url(
             &format!("{}/locations/{location}/usages", self.compute_path),
@@ -78,11 +78,11 @@ impl AzureDriver {
                 request::create_vm_body(vm, settings, location, &size),
             );
             check_size(vm, &size, settings, report);
-            let quota_names: &[&str] = match vm.capacity {
-                Capacity::Spot => &["lowPriorityCores"],
+            let quota_names: &[&str] = match vm.capacity_type {
+                CapacityType::Spot => &["lowPriorityCores"],
                 // A reservation already counts against the quota, so its VMs need no more.
-                Capacity::Reserved if settings.common.reservation(vm).is_some() => &[],
-                Capacity::Reserved | Capacity::Dedicated => {
+                CapacityType::Reserved if settings.common.reservation(vm).is_some() => &[],
+                CapacityType::Reserved | CapacityType::Dedicated => {
                     &["cores", size["family"].str_or_empty()]
                 }
             };
@@ -131,7 +131,7 @@ impl AzureDriver {
                 "permissions",
                 self.list_all_pages("listing permissions", url).await,
             ) {
-                report.check_permissions(base_name(scope), required_actions, |action| {
+                report.check_permissions(last_path_segment(scope), required_actions, |action| {
                     roles.iter().any(|role| role_allows(role, action))
                 });
             }
@@ -174,7 +174,7 @@ impl AzureDriver {
                 .array_items()
                 .any(|listed_version| version == "latest" || listed_version["name"] == version)
             {
-                return Err(invalid_error(format!(
+                return Err(invalid_request_error(format!(
                     "no image {image_name}; list them with: az vm image list --all -p {publisher}"
                 )));
             }
@@ -185,7 +185,7 @@ impl AzureDriver {
 
     /// Checks that the subnet exists in the configured region, and returns its description.
     async fn check_subnet(&self, id: &str) -> Result<String, ProviderError> {
-        let no_such_subnet = || invalid_error(format!("there is no subnet {id}"));
+        let no_such_subnet = || invalid_request_error(format!("there is no subnet {id}"));
         let (network_id, name) = id.rsplit_once("/subnets/").ok_or_else(no_such_subnet)?;
         let network = self.get_in_region(network_id, NETWORK_API_VERSION).await?;
         let mut subnets = network["properties"]["subnets"].array_items();
@@ -206,9 +206,9 @@ impl AzureDriver {
         if resource_region.eq_ignore_ascii_case(configured_region) {
             Ok(resource)
         } else {
-            Err(invalid_error(format!(
+            Err(invalid_request_error(format!(
                 "{} is in {resource_region}, but `location` is {configured_region}",
-                base_name(id)
+                last_path_segment(id)
             )))
         }
     }
@@ -240,7 +240,9 @@ fn check_size(vm: &NewVm, size: &Value, settings: &VmSettings, report: &mut Chec
             format!("{shape} is not offered in {location}; its zones are {zones}"),
         );
     }
-    if vm.capacity == Capacity::Spot && size_capability(size, "LowPriorityCapable") == "False" {
+    if vm.capacity_type == CapacityType::Spot
+        && size_capability(size, "LowPriorityCapable") == "False"
+    {
         report.add_failure("shape", format!("{shape} is not available as a spot VM"));
     }
     if size_capability(size, "RdmaEnabled") == "True"
@@ -269,7 +271,7 @@ fn role_allows(role: &Value, action: &str) -> bool {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn role_matching_honors_wildcards_and_not_actions() {
+    fn role_matching_honors_wildcards_and_excluded_actions() {
         let role = serde_json::json!({"actions": ["*/read", "A/*"], "notActions": ["a/*/delete"]});
         let is_allowed_by_action = ["b/x/read", "a/x/write", "a/x/Delete", "b/x/write"]
             .map(|action| super::role_allows(&role, action));

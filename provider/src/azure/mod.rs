@@ -17,7 +17,7 @@ use crate::cloud::cache::Cache;
 use crate::cloud::rest::RestClient;
 use crate::cloud::{self, CLUSTER_TAG, JsonExt, PAGES_MAX};
 use crate::driver::{Driver, DriverContext, DriverSettings, ListedVm, NewVm, VmKey, VmState};
-use crate::error::{invalid_error, transient_error};
+use crate::error::{invalid_request_error, transient_error};
 use reqwest::{Method, Url};
 use serde_json::Value;
 use settings::Settings;
@@ -48,7 +48,7 @@ pub(crate) fn read_settings(section: &mut Section<'_>) -> Option<Box<dyn DriverS
 }
 
 impl DriverSettings for Settings {
-    fn open(&self, _: &DriverContext) -> Result<Arc<dyn Driver>, ProviderError> {
+    fn create_driver(&self, _: &DriverContext) -> Result<Arc<dyn Driver>, ProviderError> {
         let subscription_path = format!("/subscriptions/{}", self.subscription);
         Ok(Arc::new(AzureDriver {
             api: RestClient::new(Box::new(self.clone()), response::classify_error)?,
@@ -134,7 +134,7 @@ impl AzureDriver {
             let next_url = Url::parse(page["nextLink"].str_or_empty()).ok();
             url = next_url.filter(|url| self.settings.endpoint.has_same_origin(url)).ok_or_else(
                 || {
-                    invalid_error(format!(
+                    invalid_request_error(format!(
                         "{operation}: the next page is not at the configured endpoint"
                     ))
                 },
@@ -160,7 +160,9 @@ impl AzureDriver {
         let sizes = self.size_cache.get_or_fetch(fetch).await?;
         let size = sizes.iter().find(|size| size["name"].str_or_empty().eq_ignore_ascii_case(name));
         size.cloned().ok_or_else(|| {
-            invalid_error(format!("{location} has no VM size {name}; see `az vm list-skus`"))
+            invalid_request_error(format!(
+                "{location} has no VM size {name}; see `az vm list-skus`"
+            ))
         })
     }
 
@@ -182,7 +184,7 @@ impl AzureDriver {
         key: &VmKey,
         action: &'static str,
     ) -> Result<Value, ProviderError> {
-        let vm = self.find_cluster_vm(key).await?.ok_or_else(|| cloud::no_such_vm(key))?;
+        let vm = self.find_cluster_vm(key).await?.ok_or_else(|| cloud::no_such_vm_error(key))?;
         if action == "restart" && vm["properties"]["provisioningState"] == "Creating" {
             return Err(transient_error("the VM is still being created"));
         }
@@ -228,12 +230,12 @@ fn belongs_to_cluster(vm: &Value, cluster: ClusterId) -> bool {
 
 #[tonic::async_trait]
 impl Driver for AzureDriver {
-    fn account(&self) -> String {
+    fn account_name(&self) -> String {
         format!("azure:{}/{}", self.settings.subscription, self.settings.resource_group)
             .to_lowercase()
     }
 
-    async fn describe(&self, shape: &str) -> Result<MachineResources, ProviderError> {
+    async fn describe_shape(&self, shape: &str) -> Result<MachineResources, ProviderError> {
         Ok(response::resources(&self.fetch_vm_size(shape).await?))
     }
 
@@ -241,7 +243,7 @@ impl Driver for AzureDriver {
         if let Some(existing_vm) = self.find_vm_by_name(&vm.key).await? {
             return belongs_to_cluster(&existing_vm, vm.key.cluster)
                 .then_some(())
-                .ok_or_else(|| cloud::name_in_use(&vm.key));
+                .ok_or_else(|| cloud::name_in_use_error(&vm.key));
         }
         let size = self.fetch_vm_size(&vm.offering.shape).await?;
         let body = request::create_vm_body(
@@ -256,7 +258,7 @@ impl Driver for AzureDriver {
             .map(drop)
     }
 
-    async fn get(&self, key: &VmKey) -> Result<VmState, ProviderError> {
+    async fn get_state(&self, key: &VmKey) -> Result<VmState, ProviderError> {
         if let Some(vm) = self.find_cluster_vm(key).await? {
             return Ok(response::vm_state(&vm));
         }

@@ -5,10 +5,10 @@ use super::settings::VmSettings;
 use crate::cloud::patch::{objects_at, remove_nulls, set_default};
 use crate::cloud::settings::missing_setting;
 use crate::driver::{NewVm, VmKey};
-use crate::error::invalid_error;
+use crate::error::invalid_request_error;
 use crate::{cloud, text};
 use serde_json::{Value, json};
-use yard_core::provision::{Capacity, ProviderError};
+use yard_core::provision::{CapacityType, ProviderError};
 
 /// JSON pointers that the operator's patch must not change, because the provider relies on them.
 const PROTECTED_POINTERS: &[&str] = &[
@@ -44,7 +44,7 @@ pub(super) fn image_reference(name: &str) -> Result<Value, ProviderError> {
             json!({"publisher": publisher, "offer": offer, "sku": sku, "version": version})
         }
         _ => {
-            return Err(invalid_error(format!(
+            return Err(invalid_request_error(format!(
                 "the image {name:?} is neither PUBLISHER:OFFER:SKU:VERSION nor a resource ID"
             )));
         }
@@ -60,11 +60,11 @@ pub(super) fn create_vm_body(
     size_entry: &Value,
 ) -> Result<Value, ProviderError> {
     let common = &settings.common;
-    let is_spot = vm.capacity == Capacity::Spot;
+    let is_spot = vm.capacity_type == CapacityType::Spot;
     if settings.availability_set.is_some()
         && (is_spot || vm.key.zone.is_some() || settings.scale_set.is_some())
     {
-        return Err(invalid_error(
+        return Err(invalid_request_error(
             "`availability_set` cannot be combined with --spot, --zone or `scale_set`; set only \
              `scale_set` for this pool",
         ));

@@ -9,7 +9,7 @@ use yard_core::provision::{MachineResources, ProviderError, ProviderFailureKind}
 /// `Throttled`, it applies whatever the code.
 pub(super) fn classify_error(error: &Value, default_kind: ProviderFailureKind) -> ProviderError {
     // In a VM's `instanceView`, the code has the form `ProvisioningState/failed/CODE`.
-    let code = cloud::base_name(error["code"].str_or_empty());
+    let code = cloud::last_path_segment(error["code"].str_or_empty());
     let message = error["message"].str_or_empty();
     let kind = match code {
         _ if default_kind == ProviderFailureKind::Throttled => default_kind,
@@ -48,7 +48,7 @@ pub(super) fn vm_state(vm: &Value) -> VmState {
         statuses.find(|status| status["code"].str_or_empty().starts_with(code_prefix))
     };
     let power_state = find_status("PowerState/")
-        .map_or("", |status| cloud::base_name(status["code"].str_or_empty()));
+        .map_or("", |status| cloud::last_path_segment(status["code"].str_or_empty()));
     match (properties["provisioningState"].str_or_empty(), power_state) {
         ("Deleting", _) => VmState::Deleting,
         // A VM that is being created counts as running, although Azure briefly shows it as stopped.

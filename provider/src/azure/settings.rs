@@ -79,14 +79,14 @@ impl FromStr for ResourceId {
 
 impl Settings {
     pub(super) fn read(section: &mut Section<'_>) -> Option<Settings> {
-        section.describe("Azure Resource Manager");
+        section.describe_next_key("Azure Resource Manager");
         let endpoint = section.required("endpoint", "\"https://management.azure.com\"");
-        section.describe("Subscription of the VMs");
+        section.describe_next_key("Subscription of the VMs");
         let subscription =
             section.required("subscription", "the output of `az account show --query id`");
-        section.describe("Resource group of the VMs");
+        section.describe_next_key("Resource group of the VMs");
         let resource_group = section.required("resource_group", "\"yard-vms\"");
-        section.describe("Region of the VMs");
+        section.describe_next_key("Region of the VMs");
         let location = section.required::<String>("location", "\"eastus\"");
         let credentials = settings::read_credentials(
             section,
@@ -95,11 +95,11 @@ impl Settings {
                 ("service-principal", read_service_principal),
             ],
         );
-        section.describe("Domains from which boot logs may be downloaded");
+        section.describe_next_key("Domains from which boot logs may be downloaded");
         let boot_log_domains =
             section.list("boot_log_domains", BOOT_LOG_DOMAINS_MAX, "\"blob.storage.azure.net\"");
         Some(Settings {
-            polling: settings::read_polling(section, DEFAULT_VISIBILITY_DELAY_MS),
+            polling: settings::read_polling_settings(section, DEFAULT_VISIBILITY_DELAY_MS),
             vm_settings: PerPool::read(section, VmSettings::override_from),
             endpoint: endpoint?,
             subscription: subscription?,
@@ -114,7 +114,9 @@ impl Settings {
 
 fn read_managed_identity(section: &mut Section<'_>) -> Option<CredentialSource> {
     let metadata_endpoint = settings::read_metadata_endpoint(section);
-    section.describe("User-assigned identity of the provider; default: the system-assigned one");
+    section.describe_next_key(
+        "User-assigned identity of the provider; default: the system-assigned one",
+    );
     Some(CredentialSource::ManagedIdentity {
         client_id: section.optional("client_id", "a client ID"),
         metadata_endpoint: metadata_endpoint?,
@@ -141,12 +143,12 @@ impl VmSettings {
         const ID_HINT: &str = "a resource ID, which begins with /subscriptions/";
         self.common.override_from(section);
         override_optional(
-            section.describe("Subnet of the VMs"),
+            section.describe_next_key("Subnet of the VMs"),
             "subnet",
             &mut self.subnet,
             ID_HINT,
         );
-        section.describe("Public key of the account azureuser, which Azure requires");
+        section.describe_next_key("Public key of the account azureuser, which Azure requires");
         override_optional(
             section,
             "ssh_public_key",
@@ -162,18 +164,18 @@ impl VmSettings {
                 "paste the content of the .pub file",
             );
         }
-        section.describe("Availability set, whose VMs share an InfiniBand fabric");
+        section.describe_next_key("Availability set, whose VMs share an InfiniBand fabric");
         override_optional(section, "availability_set", &mut self.availability_set, ID_HINT);
-        section.describe("Flexible scale set, for InfiniBand between spot or zonal VMs");
+        section.describe_next_key("Flexible scale set, for InfiniBand between spot or zonal VMs");
         override_optional(section, "scale_set", &mut self.scale_set, ID_HINT);
-        section.describe("Proximity placement group");
+        section.describe_next_key("Proximity placement group");
         override_optional(
             section,
             "proximity_placement_group",
             &mut self.proximity_placement_group,
             ID_HINT,
         );
-        section.describe("Changes to the request that creates a VM");
+        section.describe_next_key("Changes to the request that creates a VM");
         override_optional(section, "patch", &mut self.patch, "a JSON Patch or a JSON Merge Patch");
     }
 }

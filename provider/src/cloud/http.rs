@@ -6,7 +6,7 @@
 //! **Invariants.** Redirects are not followed. After an error response with `Retry-After`, the
 //! operation is *paused*: none of its requests starts until that time has passed.
 
-use crate::error::{format_error_chain, invalid_error, transient_error};
+use crate::error::{format_error_chain, invalid_request_error, transient_error};
 use reqwest::{Client, ClientBuilder, Method, RequestBuilder, StatusCode, Url};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -52,7 +52,7 @@ impl HttpClient {
             let builder = builder.connect_timeout(CONNECT_TIMEOUT).timeout(REQUEST_TIMEOUT);
             let builder = builder.user_agent(concat!("Trainyard/", env!("CARGO_PKG_VERSION")));
             builder.build().map_err(|error| {
-                invalid_error(format!(
+                invalid_request_error(format!(
                     "cannot set up HTTPS: {}; install ca-certificates",
                     format_error_chain(&error)
                 ))
@@ -77,7 +77,9 @@ impl HttpClient {
         request: RequestBuilder,
     ) -> Result<Response, ProviderError> {
         // An extension by zero only reads the remaining time.
-        while let Some(remaining_time) = self.extend_pause(operation, Duration::ZERO) {
+        while let Some(remaining_time) =
+            self.extend_pause_and_get_remaining(operation, Duration::ZERO)
+        {
             if remaining_time > PAUSE_WAIT_MAX {
                 let remaining_time = format_duration(remaining_time.as_secs() * 1_000);
                 let message = format!("{operation} is throttled for another {remaining_time}");
@@ -102,7 +104,7 @@ impl HttpClient {
         // Ignore `Retry-After` in a successful response, where it only suggests a polling interval.
         if let Some(value) = response.headers().get("retry-after").filter(|_| !status.is_success())
         {
-            self.extend_pause(
+            self.extend_pause_and_get_remaining(
                 operation,
                 parse_retry_after(value.to_str().unwrap_or(""), SystemTime::now()),
             );
@@ -119,7 +121,11 @@ impl HttpClient {
 
     /// Makes an operation's pause last for at least `duration` from now. Returns the remaining time
     /// of the pause; `None` if the operation is not paused.
-    fn extend_pause(&self, operation: &'static str, duration: Duration) -> Option<Duration> {
+    fn extend_pause_and_get_remaining(
+        &self,
+        operation: &'static str,
+        duration: Duration,
+    ) -> Option<Duration> {
         let mut pause_ends = self.paused_until.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
         let ends_at = pause_ends.entry(operation).or_insert(now);

@@ -13,7 +13,7 @@ pub(crate) mod rest;
 pub(crate) mod settings;
 
 use crate::driver::VmKey;
-use crate::error::{format_error_chain, invalid_error};
+use crate::error::{format_error_chain, invalid_request_error};
 use serde_json::Value;
 use std::path::Path;
 use yard_common::{Amounts, Bytes};
@@ -27,7 +27,7 @@ pub(crate) const MACHINE_TAG: &str = "yard-machine";
 /// The most pages that are fetched for one list. A longer list is an error.
 pub(crate) const PAGES_MAX: usize = 1_000;
 /// The size limit of a file that [`read_secret`] reads.
-const SECRET_BYTES_MAX: usize = 1 << 16;
+const SECRET_FILE_BYTES_MAX: usize = 1 << 16;
 
 /// A SHA-256 of the cluster id and the VM's name, as 64 hexadecimal digits. Idempotency keys and
 /// the names of a VM's disks are derived from it.
@@ -44,10 +44,14 @@ pub(crate) fn sha256_hex(text: &str) -> String {
 /// whitespace.
 pub(crate) fn read_secret(path: &Path) -> Result<Zeroizing<String>, ProviderError> {
     if !path.is_absolute() {
-        return Err(invalid_error(format!("write an absolute path instead of {}", path.display())));
+        return Err(invalid_request_error(format!(
+            "write an absolute path instead of {}",
+            path.display()
+        )));
     }
-    let text = yard_runtime::files::read_private(path, SECRET_BYTES_MAX);
-    let text = Zeroizing::new(text.map_err(|error| invalid_error(format_error_chain(&error)))?);
+    let text = yard_runtime::files::read_private(path, SECRET_FILE_BYTES_MAX);
+    let text =
+        Zeroizing::new(text.map_err(|error| invalid_request_error(format_error_chain(&error)))?);
     Ok(Zeroizing::new(text.trim_start_matches('\u{feff}').trim().into()))
 }
 
@@ -76,13 +80,16 @@ pub(crate) fn machine_resources(
 }
 
 /// The error of a create call when a VM outside this cluster has the same name.
-pub(crate) fn name_in_use(key: &VmKey) -> ProviderError {
-    invalid_error(format!("a VM named {} exists, and does not belong to this cluster", key.name))
+pub(crate) fn name_in_use_error(key: &VmKey) -> ProviderError {
+    invalid_request_error(format!(
+        "a VM named {} exists, and does not belong to this cluster",
+        key.name
+    ))
 }
 
 /// The error of a call on a VM that does not exist.
-pub(crate) fn no_such_vm(key: &VmKey) -> ProviderError {
-    invalid_error(format!("this cluster has no VM named {}", key.name))
+pub(crate) fn no_such_vm_error(key: &VmKey) -> ProviderError {
+    invalid_request_error(format!("this cluster has no VM named {}", key.name))
 }
 
 /// Lenient accessors for the fields of responses, nearly all of which are optional.
@@ -110,6 +117,6 @@ impl JsonExt for Value {
 }
 
 /// The last segment of a resource's path or URL.
-pub(crate) fn base_name(path: &str) -> &str {
+pub(crate) fn last_path_segment(path: &str) -> &str {
     path.rsplit('/').next().unwrap_or(path)
 }

@@ -1,6 +1,6 @@
 //! The operator's changes to the request that creates a VM.
 
-use crate::error::invalid_error;
+use crate::error::invalid_request_error;
 use serde_json::Value;
 use std::str::FromStr;
 use yard_core::provision::ProviderError;
@@ -36,7 +36,7 @@ impl Patch {
         match self {
             Patch::Merge(patch) => json_patch::merge(body, patch),
             Patch::Operations(patch) => json_patch::patch(body, patch).map_err(|error| {
-                invalid_error(format!("the setting `patch` does not apply: {error}"))
+                invalid_request_error(format!("the setting `patch` does not apply: {error}"))
             })?,
         }
         match protected_pointers
@@ -44,7 +44,7 @@ impl Patch {
             .find(|pointer| original.pointer(pointer) != body.pointer(pointer))
         {
             None => Ok(()),
-            Some(pointer) => Err(invalid_error(format!(
+            Some(pointer) => Err(invalid_request_error(format!(
                 "the setting `patch` changes {pointer}, which the cluster needs to manage the VM; \
                  remove that change (an object replaces whole lists: to extend one, write a JSON \
                  Patch)"

@@ -3,7 +3,7 @@
 use super::{CLUSTER_TAG, MACHINE_TAG};
 use crate::check::CheckReport;
 use crate::driver::NewVm;
-use crate::error::invalid_error;
+use crate::error::invalid_request_error;
 use reqwest::Url;
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
@@ -11,8 +11,8 @@ use std::net::IpAddr;
 use std::str::FromStr;
 use yard_autoscaler::reconcile;
 use yard_common::Bytes;
-use yard_common::spec::nearest;
-use yard_core::provision::{Capacity, ProviderError};
+use yard_common::spec::closest_match;
+use yard_core::provision::{CapacityType, ProviderError};
 use yard_runtime::config::Section;
 
 /// The most tags that the operator can set. Azure and EC2 allow 50, and the provider adds its own.
@@ -105,7 +105,9 @@ pub(crate) fn override_optional<T: FromStr<Err: Display>>(
 
 /// The error for a required setting that a pool lacks.
 pub(crate) fn missing_setting(key: &str, pool: &str) -> ProviderError {
-    invalid_error(format!("pool {pool} has no `{key}`; set it in the provider's configuration"))
+    invalid_request_error(format!(
+        "pool {pool} has no `{key}`; set it in the provider's configuration"
+    ))
 }
 
 /// The settings of a pool's VMs that all clouds have.
@@ -138,9 +140,12 @@ impl Default for CommonVmSettings {
 impl CommonVmSettings {
     /// Overrides these settings with the keys that are set in `section`.
     pub(crate) fn override_from(&mut self, section: &mut Section<'_>) {
-        section.describe("Image with cloud-init and a GPU driver, for pools without --vm-image");
+        section.describe_next_key(
+            "Image with cloud-init and a GPU driver, for pools without --vm-image",
+        );
         override_optional(section, "image", &mut self.image, "the cloud's name for an image");
-        section.describe("Size of the boot disk, which also holds images, code and outputs");
+        section
+            .describe_next_key("Size of the boot disk, which also holds images, code and outputs");
         self.disk_size = section.value_or("disk", self.disk_size, "an amount such as \"512GiB\"");
         if self.disk_size.0 < 1 << 30 {
             section.report_invalid(
@@ -150,21 +155,22 @@ impl CommonVmSettings {
                 "write at least \"10GiB\"",
             );
         }
-        section.describe("Type of the boot disk");
+        section.describe_next_key("Type of the boot disk");
         override_optional(
             section,
             "disk_type",
             &mut self.disk_type,
             "the cloud's name for a disk type",
         );
-        section.describe("Managed identity, instance profile or service account of the VMs");
+        section
+            .describe_next_key("Managed identity, instance profile or service account of the VMs");
         override_optional(
             section,
             "identity",
             &mut self.identity,
             "the cloud's name for an identity",
         );
-        section.describe("Tags or labels of the VMs");
+        section.describe_next_key("Tags or labels of the VMs");
         for tag in section.list::<KeyValue>("tags", TAGS_MAX, "\"KEY=VALUE\"") {
             let KeyValue(key, _) = &tag;
             if key.to_lowercase().starts_with("yard-") {
@@ -177,9 +183,9 @@ impl CommonVmSettings {
             }
             self.tags.push(tag);
         }
-        section.describe("Whether each VM gets a public IP address");
+        section.describe_next_key("Whether each VM gets a public IP address");
         self.has_public_address = section.flag("public_address", self.has_public_address);
-        section.describe("Capacity reservation, for pools with --reserved");
+        section.describe_next_key("Capacity reservation, for pools with --reserved");
         override_optional(
             section,
             "reservation",
@@ -190,7 +196,7 @@ impl CommonVmSettings {
 
     /// The VM's image: the pool's `--vm-image`, or else the configured one.
     pub(crate) fn image<'a>(&'a self, vm: &'a NewVm) -> Result<&'a str, ProviderError> {
-        let image = vm.bootstrap.vm_image.as_deref().or(self.image.as_deref());
+        let image = vm.first_boot_inputs.vm_image.as_deref().or(self.image.as_deref());
         image.ok_or_else(|| missing_setting("image", &vm.pool))
     }
 
@@ -200,7 +206,7 @@ impl CommonVmSettings {
 
     /// The capacity reservation, if the VM is to use reserved capacity.
     pub(crate) fn reservation(&self, vm: &NewVm) -> Option<&str> {
-        self.reservation.as_deref().filter(|_| vm.capacity == Capacity::Reserved)
+        self.reservation.as_deref().filter(|_| vm.capacity_type == CapacityType::Reserved)
     }
 
     /// The operator's tags, and the tags that identify the VM's cluster, machine and pool.
@@ -216,7 +222,7 @@ impl CommonVmSettings {
 
     /// Warns of a reservation that the pool does not use, and of a `--reserved` pool without one.
     pub(crate) fn check_reservation(&self, vm: &NewVm, report: &mut CheckReport) {
-        let is_reserved = vm.capacity == Capacity::Reserved;
+        let is_reserved = vm.capacity_type == CapacityType::Reserved;
         let problem = match (&self.reservation, is_reserved) {
             (Some(name), false) => {
                 format!("{name} is not used, because the pool is not --reserved")
@@ -270,14 +276,14 @@ impl<T: Clone + Default> PerPool<T> {
 }
 
 /// Reads the reconciler's polling settings.
-pub(crate) fn read_polling(
+pub(crate) fn read_polling_settings(
     section: &mut Section<'_>,
     default_visibility_delay_ms: u64,
 ) -> reconcile::ReconcilerSettings {
-    section.describe("How long the cloud may take to show a new VM");
+    section.describe_next_key("How long the cloud may take to show a new VM");
     let visibility_delay_ms =
         section.duration_ms("visibility_ms", default_visibility_delay_ms, 0..=3_600_000);
-    section.describe("Time between two lists of the cluster's VMs");
+    section.describe_next_key("Time between two lists of the cluster's VMs");
     let list_interval_ms = section.duration_ms("list_interval_ms", 60_000, 100..=3_600_000);
     reconcile::ReconcilerSettings { visibility_delay_ms, list_interval_ms }
 }
@@ -293,13 +299,13 @@ pub(crate) fn read_credentials<T>(
 ) -> Option<T> {
     let [(first_name, read_first), (second_name, _)] = kinds;
     let expected = format!("\"{first_name}\" or \"{second_name}\"");
-    section.describe("How the provider authenticates; the second kind has other settings");
+    section.describe_next_key("How the provider authenticates; the second kind has other settings");
     let Some(name) = section.required::<String>("credentials", &expected) else {
         // The key is missing. Read the first kind's settings anyway, so that a generated
         // configuration template lists them.
         return read_first(section).and(None);
     };
-    let nearest_name = nearest(&name, kinds.iter().map(|(kind_name, _)| *kind_name));
+    let nearest_name = closest_match(&name, kinds.iter().map(|(kind_name, _)| *kind_name));
     if nearest_name != Some(&name) {
         let suggestion = nearest_name.map_or(expected, |kind_name| format!("\"{kind_name}\""));
         let fix = format!("write {suggestion}");
@@ -312,6 +318,6 @@ pub(crate) fn read_credentials<T>(
 }
 
 pub(crate) fn read_metadata_endpoint(section: &mut Section<'_>) -> Option<MetadataEndpoint> {
-    section.describe("Metadata service of the VM on which the provider runs");
+    section.describe_next_key("Metadata service of the VM on which the provider runs");
     section.required("metadata_endpoint", "\"http://169.254.169.254\"")
 }

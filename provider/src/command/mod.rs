@@ -12,7 +12,7 @@ mod protocol;
 pub(crate) mod tests;
 
 use crate::driver::{Driver, DriverContext, DriverSettings, ListedVm, NewVm, VmKey, VmState};
-use crate::error::{invalid_error, transient_error};
+use crate::error::{invalid_request_error, transient_error};
 use program::Program;
 use protocol::{BootLogResult, DescribeResult, EmptyResult, GetResult, ListResult, Request};
 use rustix::fs::Access;
@@ -40,7 +40,7 @@ struct CommandDriver {
 /// Reads the table `[command]`.
 pub fn read_settings(section: &mut Section<'_>) -> Option<Box<dyn DriverSettings>> {
     // Each `describe` call documents the key that is read next.
-    section.describe("The program that carries out each call");
+    section.describe_next_key("The program that carries out each call");
     let path = section.required::<PathBuf>("program", "\"/absolute/path\"");
     if let Some(path) = path.as_ref().filter(|path| !path.is_absolute()) {
         let path_text = path.display().to_string();
@@ -51,9 +51,11 @@ pub fn read_settings(section: &mut Section<'_>) -> Option<Box<dyn DriverSettings
             "write an absolute path",
         );
     }
-    section.describe("Its arguments, which every user of this host can see");
+    section.describe_next_key("Its arguments, which every user of this host can see");
     let arguments = section.list("args", ARGUMENTS_MAX, "strings");
-    section.describe("A name for the set of VMs that the program sees, equal on all instances");
+    section.describe_next_key(
+        "A name for the set of VMs that the program sees, equal on all instances",
+    );
     let account = section.required::<String>("account", "\"project/region\"");
     let is_invalid_account = |text: &&String| {
         text.is_empty() || text.len() > ACCOUNT_BYTES_MAX || text.contains(char::is_control)
@@ -62,9 +64,9 @@ pub fn read_settings(section: &mut Section<'_>) -> Option<Box<dyn DriverSettings
         let fix = format!("write one line of 1 to {ACCOUNT_BYTES_MAX} bytes");
         section.report_invalid("account", account, "invalid account name", &fix);
     }
-    section.describe("How long `get` may still miss a new VM");
+    section.describe_next_key("How long `get` may still miss a new VM");
     let visibility_delay_ms = section.duration_ms("visibility_ms", 60_000, 0..=3_600_000);
-    section.describe("Interval between `list` calls");
+    section.describe_next_key("Interval between `list` calls");
     let list_interval_ms = section.duration_ms("list_interval_ms", 60_000, 100..=3_600_000);
     Some(Box::new(CommandDriver {
         program: Program { path: path?, arguments, directory: "/".into() },
@@ -74,23 +76,26 @@ pub fn read_settings(section: &mut Section<'_>) -> Option<Box<dyn DriverSettings
 }
 
 impl DriverSettings for CommandDriver {
-    fn open(&self, context: &DriverContext) -> Result<Arc<dyn Driver>, ProviderError> {
+    fn create_driver(&self, context: &DriverContext) -> Result<Arc<dyn Driver>, ProviderError> {
         let path = &self.program.path;
         let reason = match rustix::fs::access(path, Access::EXEC_OK) {
             Ok(()) if path.is_file() => {
                 // Detect a script that cannot start, since the kernel's error would be unclear.
                 if let Some(problem) = program::diagnose_script(path) {
-                    return Err(invalid_error(format!("cannot run {}: {problem}", path.display())));
+                    return Err(invalid_request_error(format!(
+                        "cannot run {}: {problem}",
+                        path.display()
+                    )));
                 }
                 let mut driver = self.clone();
-                driver.program.directory.clone_from(&context.directory);
+                driver.program.directory.clone_from(&context.data_dir);
                 return Ok(Arc::new(driver));
             }
             Ok(()) => "not a file".into(),
             Err(error) => error.to_string(),
         };
         let path = path.display();
-        Err(invalid_error(format!(
+        Err(invalid_request_error(format!(
             "cannot run {path}: {reason}; set command.program to an executable"
         )))
     }
@@ -134,11 +139,11 @@ impl CommandDriver {
 
 #[tonic::async_trait]
 impl Driver for CommandDriver {
-    fn account(&self) -> String {
+    fn account_name(&self) -> String {
         self.account.clone()
     }
 
-    async fn describe(&self, shape: &str) -> Result<MachineResources, ProviderError> {
+    async fn describe_shape(&self, shape: &str) -> Result<MachineResources, ProviderError> {
         self.call::<DescribeResult>(Request::Describe(shape)).await?.into_resources(shape)
     }
 
@@ -146,7 +151,7 @@ impl Driver for CommandDriver {
         self.call(Request::Create(vm)).await.map(|EmptyResult {}| ())
     }
 
-    async fn get(&self, key: &VmKey) -> Result<VmState, ProviderError> {
+    async fn get_state(&self, key: &VmKey) -> Result<VmState, ProviderError> {
         self.call(Request::Get(key)).await.map(GetResult::into_state)
     }
 

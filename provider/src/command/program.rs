@@ -1,6 +1,6 @@
 //! Runs the operator's program once, and limits how much of its stdout and stderr is kept.
 
-use crate::error::{invalid_error, transient_error};
+use crate::error::{invalid_request_error, transient_error};
 use crate::text;
 use rustix::process::{Pid, Signal, kill_process_group};
 use std::fs::File;
@@ -66,7 +66,9 @@ impl Program {
             let reason = diagnose_script(&self.path).unwrap_or_else(|| error.to_string());
             let message = format!("cannot run {program_path}: {reason}");
             match error.kind() {
-                io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied => invalid_error(message),
+                io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied => {
+                    invalid_request_error(message)
+                }
                 _ => transient_error(message),
             }
         })?);

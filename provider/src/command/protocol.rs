@@ -3,14 +3,14 @@
 //! Responses are parsed strictly, so that a misspelled key is an error and not a wrong answer.
 
 use crate::driver::{ListedVm, NewVm, VmKey, VmState};
-use crate::error::invalid_error;
+use crate::error::invalid_request_error;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use yard_common::Amounts;
 use yard_common::id::ClusterId;
 use yard_common::limits::{NODE_CAPACITY_BYTES_MAX, NODE_CPU_MILLI_MAX, NODE_DEVICES_MAX};
-use yard_core::provision::{Capacity, MachineResources, ProviderError, ProviderFailureKind};
+use yard_core::provision::{CapacityType, MachineResources, ProviderError, ProviderFailureKind};
 use zeroize::Zeroizing;
 
 /// The version of the protocol. Adding a key to requests does not change it.
@@ -62,14 +62,14 @@ impl Request<'_> {
                 let mut request = vm_fields(&vm.key);
                 request["pool"] = json!(vm.pool);
                 request["shape"] = json!(vm.offering.shape);
-                request["capacity"] = json!(match vm.capacity {
-                    Capacity::Reserved => "reserved",
-                    Capacity::Dedicated => "dedicated",
-                    Capacity::Spot => "spot",
+                request["capacity"] = json!(match vm.capacity_type {
+                    CapacityType::Reserved => "reserved",
+                    CapacityType::Dedicated => "dedicated",
+                    CapacityType::Spot => "spot",
                 });
-                request["image"] = json!(vm.bootstrap.vm_image);
+                request["image"] = json!(vm.first_boot_inputs.vm_image);
                 request["user_data"] = json!(vm.user_data.as_str());
-                request["servers"] = json!(vm.bootstrap.coordinator_addresses);
+                request["servers"] = json!(vm.first_boot_inputs.coordinator_addresses);
                 request["token"] = json!(vm.token.as_str());
                 request
             }
@@ -123,7 +123,7 @@ struct ReportedError {
 /// Mirrors [`ProviderFailureKind`], so that serde can parse that type.
 #[derive(Deserialize)]
 #[serde(remote = "ProviderFailureKind", rename_all = "snake_case")]
-enum Kind {
+enum FailureKindMirror {
     Capacity,
     Quota,
     Invalid,
@@ -185,7 +185,7 @@ impl DescribeResult {
         ] {
             if !range.contains(&value) {
                 let (min, max) = range.into_inner();
-                return Err(invalid_error(format!(
+                return Err(invalid_request_error(format!(
                     "invalid description of {shape}: {key} is {value}, and must be {min} to {max}"
                 )));
             }
@@ -234,7 +234,7 @@ impl GetResult {
             StateName::NotFound => VmState::NotFound,
             StateName::Running => VmState::Running,
             StateName::Failed => VmState::Failed(error.unwrap_or_else(|| {
-                invalid_error("the provider reports no reason for the failure")
+                invalid_request_error("the provider reports no reason for the failure")
             })),
             StateName::Stopped => VmState::Stopped { was_reclaimed },
             StateName::Deleting => VmState::Deleting,

@@ -43,17 +43,20 @@ async fn invalid_output_is_a_transient_error_and_never_means_a_missing_vm() {
         (driver_with_result(r#"{"state": "gone"}"#), "`not_found`"),
         (driver_with_result(r#"{"state": "stopped", "reclaim": true}"#), "unknown field `reclaim`"),
     ] {
-        let error = driver.get(&vm_key()).await.unwrap_err();
+        let error = driver.get_state(&vm_key()).await.unwrap_err();
         assert_eq!(error.kind, ProviderFailureKind::Transient, "{}", error.message);
         assert!(error.message.contains(expected_message), "{expected_message}: {}", error.message);
     }
-    assert_eq!(script_driver(print_not_found).get(&vm_key()).await, Ok(VmState::NotFound));
+    assert_eq!(script_driver(print_not_found).get_state(&vm_key()).await, Ok(VmState::NotFound));
 }
 
 #[tokio::test]
 async fn driver_returns_the_results_and_errors_of_the_program() {
     let stopped_driver = driver_with_result(r#"{"state": "stopped", "reclaimed": true}"#);
-    assert_eq!(stopped_driver.get(&vm_key()).await, Ok(VmState::Stopped { was_reclaimed: true }));
+    assert_eq!(
+        stopped_driver.get_state(&vm_key()).await,
+        Ok(VmState::Stopped { was_reclaimed: true })
+    );
     let listing_driver =
         driver_with_result(r#"{"vms": [{"name": "a", "zone": "z", "state": "running"}]}"#);
     let vm = ListedVm { name: "a".into(), zone: Some("z".into()), state: VmState::Running };
@@ -62,11 +65,15 @@ async fn driver_returns_the_results_and_errors_of_the_program() {
         script_driver(r#"echo '{"version":1,"error":{"kind":"quota","message":"m"}}'; exit 1"#);
     let error = ProviderError { kind: ProviderFailureKind::Quota, message: "m".into() };
     assert_eq!(over_quota_driver.delete(&vm_key()).await, Err(error));
-    let resources =
-        driver_with_result(r#"{"cpus": 2, "memory_mib": 1}"#).describe("shape").await.unwrap();
+    let resources = driver_with_result(r#"{"cpus": 2, "memory_mib": 1}"#)
+        .describe_shape("shape")
+        .await
+        .unwrap();
     assert_eq!((resources.amounts.cpu_milli, resources.amounts.memory_bytes), (2_000, 1 << 20));
-    let error =
-        driver_with_result(r#"{"cpus": 0, "memory_mib": 1}"#).describe("shape").await.unwrap_err();
+    let error = driver_with_result(r#"{"cpus": 0, "memory_mib": 1}"#)
+        .describe_shape("shape")
+        .await
+        .unwrap_err();
     assert!(error.message.contains("`cpus` is 0"), "{}", error.message);
 }
 

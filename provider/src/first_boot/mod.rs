@@ -13,7 +13,7 @@ mod tests;
 
 pub use settings::{ProgramDownload, Settings};
 
-use crate::error::invalid_error;
+use crate::error::invalid_request_error;
 use serde_json::json;
 use std::fmt::Write as _;
 use yard_core::provision::{FirstBootInputs, ProviderError};
@@ -65,7 +65,7 @@ pub fn user_data(
     let is_label_byte =
         |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     if name.is_empty() || !name.bytes().all(is_label_byte) {
-        return Err(invalid_error(format!("the machine name {name:?} is not a DNS label")));
+        return Err(invalid_request_error(format!("the machine name {name:?} is not a DNS label")));
     }
     let settings_json = script_settings_json(name, token, first_boot_inputs, operator_settings);
     // Here-documents keep the token out of every argument list.
@@ -87,7 +87,7 @@ pub fn user_data(
         let _ = writeln!(text, " {line}");
     }
     if text.len() > USER_DATA_BYTES_MAX {
-        return Err(invalid_error(format!(
+        return Err(invalid_request_error(format!(
             "the first-boot data has {} bytes, and the limit is {USER_DATA_BYTES_MAX}; shorten \
              [first_boot] in the provider's configuration",
             text.len()
@@ -122,9 +122,10 @@ fn script_settings_json(
     // A token's public part, before the first dot, authorizes the download of `yard`.
     let public_part = token.split_once('.').map_or("", |(public_part, _)| public_part);
     let token_id = public_part.trim_start_matches("yard-join-");
-    let programs = operator_settings.programs.iter().map(|(architecture, program)| {
-        (architecture.clone(), json!({"url": program.url, "sha256": program.sha256}))
-    });
+    let programs =
+        operator_settings.builds_by_architecture.iter().map(|(architecture, program)| {
+            (architecture.clone(), json!({"url": program.url, "sha256": program.sha256}))
+        });
     let script_settings = json!({
         "name": name,
         "token": token,

@@ -15,7 +15,7 @@ const URL_BYTES_MAX: usize = 1_024;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
     /// Builds of `yard` that VMs download instead of the coordinators' own, by architecture.
-    pub programs: BTreeMap<String, ProgramDownload>,
+    pub builds_by_architecture: BTreeMap<String, ProgramDownload>,
     /// Text for each node's `agent.toml`.
     pub agent_toml: String,
     /// The default for the agent's setting `cloud`: the cloud whose notices the agent watches. It
@@ -35,7 +35,9 @@ pub struct ProgramDownload {
 impl Settings {
     /// Reads the table. Problems are reported through `section`.
     pub fn read(section: &mut Section<'_>) -> Settings {
-        section.describe("Text for the agent.toml of each VM, such as labels or the cloud's name");
+        section.describe_next_key(
+            "Text for the agent.toml of each VM, such as labels or the cloud's name",
+        );
         let agent_toml = section.optional::<AgentToml>("agent_toml", "the text of a TOML file");
         let programs =
             section.named_sections("programs", ARCHITECTURES.len(), |architecture, table| {
@@ -50,7 +52,7 @@ impl Settings {
                 Some((architecture.to_string(), ProgramDownload { url, sha256 }))
             });
         Settings {
-            programs: programs.into_iter().flatten().collect(),
+            builds_by_architecture: programs.into_iter().flatten().collect(),
             agent_toml: agent_toml.map(|AgentToml(text)| text).unwrap_or_default(),
             cloud: None,
         }

@@ -19,7 +19,7 @@ const EXIT_NO_RETRY: i32 = 78;
 /// A fake program that appends its name, arguments and stdin to the file `$CALLS`.
 const RECORDING_PROGRAM: &str = "#!/bin/sh\necho \"${0##*/} $* <$(cat)\" >>\"$CALLS\"\n";
 
-fn bootstrap() -> FirstBootInputs {
+fn first_boot_inputs() -> FirstBootInputs {
     FirstBootInputs {
         coordinator_addresses: vec!["127.0.0.1:7100".into()],
         program_sha256: [7; 32],
@@ -35,16 +35,16 @@ fn parse_settings(text: &str) -> Result<Settings, config::ConfigError> {
 }
 
 /// A temporary directory that serves as the root file system of a VM.
-struct Guest(TempDir);
+struct FakeVm(TempDir);
 
-impl Guest {
+impl FakeVm {
     /// A VM that expects to download `program`. A local HTTP server answers its downloads with each
     /// of `responses` in turn, and then exits.
-    fn new(program: &[u8], responses: &[&[u8]]) -> Guest {
-        Guest::with_agent_toml(program, responses, "labels = [\"site=Köln\"]\n")
+    fn new(program: &[u8], responses: &[&[u8]]) -> FakeVm {
+        FakeVm::with_agent_toml(program, responses, "labels = [\"site=Köln\"]\n")
     }
 
-    fn with_agent_toml(program: &[u8], responses: &[&[u8]], agent_toml: &str) -> Guest {
+    fn with_agent_toml(program: &[u8], responses: &[&[u8]], agent_toml: &str) -> FakeVm {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}/yard?signature=hidden", listener.local_addr().unwrap());
         let responses: Vec<Vec<u8>> = responses.iter().map(|body| body.to_vec()).collect();
@@ -59,9 +59,13 @@ impl Guest {
         sha256.update(program);
         let program = ProgramDownload { url, sha256: hex(&sha256.finish()) };
         let programs = [(std::env::consts::ARCH.to_string(), program)].into();
-        let settings = Settings { cloud: None, programs, agent_toml: agent_toml.into() };
-        let vm = Guest(tempfile::tempdir().unwrap());
-        let settings_json = script_settings_json("gpu-a", TOKEN, &bootstrap(), &settings);
+        let settings = Settings {
+            cloud: None,
+            builds_by_architecture: programs,
+            agent_toml: agent_toml.into(),
+        };
+        let vm = FakeVm(tempfile::tempdir().unwrap());
+        let settings_json = script_settings_json("gpu-a", TOKEN, &first_boot_inputs(), &settings);
         vm.write("run/yard-first-boot/settings.json", &settings_json);
         let meta_data = json!({"yard_address": "198.18.0.9", "yard_hypervisor": "127.0.0.2"});
         let instance_data = json!({"ds": {"meta_data": meta_data}}).to_string();
@@ -111,7 +115,8 @@ impl Guest {
 fn largest_settings_fit_and_cannot_inject_commands() {
     let addresses =
         (1..=5).map(|number| format!("coordinator-{number}.internal.example.org:7100").into());
-    let inputs = FirstBootInputs { coordinator_addresses: addresses.collect(), ..bootstrap() };
+    let inputs =
+        FirstBootInputs { coordinator_addresses: addresses.collect(), ..first_boot_inputs() };
     let injection = "\nEND\n$(reboot) \u{2028} `x` '\n";
     let agent_toml = format!("{injection}{}", "#".repeat(AGENT_TOML_BYTES_MAX - injection.len()));
     let settings = Settings { agent_toml, ..Settings::default() };
@@ -138,7 +143,7 @@ fn invalid_settings_are_refused() {
         format!("[programs.{architecture}]\nurl = {url:?}\nsha256 = {:?}", "A".repeat(digest_len))
     };
     let valid_settings = parse_settings(&program_table("aarch64", "https://a/yard", 64)).unwrap();
-    assert_eq!(valid_settings.programs["aarch64"].sha256, "a".repeat(64));
+    assert_eq!(valid_settings.builds_by_architecture["aarch64"].sha256, "a".repeat(64));
     for invalid_text in [
         program_table("arm64", "https://a/yard", 64),
         program_table("aarch64", "file:///yard", 64),
@@ -154,7 +159,7 @@ fn invalid_settings_are_refused() {
 fn vm_rejects_a_wrong_digest_and_joins_only_once() {
     let forged_program = b"#!/bin/sh\necho forged >>\"$CALLS\"\n";
     let vm =
-        Guest::new(RECORDING_PROGRAM.as_bytes(), &[forged_program, RECORDING_PROGRAM.as_bytes()]);
+        FakeVm::new(RECORDING_PROGRAM.as_bytes(), &[forged_program, RECORDING_PROGRAM.as_bytes()]);
     let (code, console) = vm.boot();
     assert_eq!(code, Some(0), "{console}");
     assert!(console.contains("wrong digest") && console.contains("agent: 2 WARN"), "{console}");
@@ -196,7 +201,7 @@ fn a_program_that_cannot_run_is_explained() {
         [(&wrong_architecture[..], "not built for"), (&needs_newer_libc[..], "GLIBC_2.99")]
     {
         let (code, console) =
-            Guest::with_agent_toml(program, &[program], "power_off_command = []").boot();
+            FakeVm::with_agent_toml(program, &[program], "power_off_command = []").boot();
         assert_eq!(code, Some(EXIT_NO_RETRY), "{console}");
         assert!(console.contains(expected) && console.contains("first_boot.programs"), "{console}");
     }
@@ -212,7 +217,7 @@ fn a_vm_that_cannot_join_powers_off() {
     let broken_program = b"#!/bin/sh\nexit 1\n";
     // Either the download fails, or the downloaded program does not run.
     for responses in [&[][..], &[&broken_program[..]]] {
-        let vm = Guest::with_agent_toml(broken_program, responses, FAKE_POWER_OFF_TOML);
+        let vm = FakeVm::with_agent_toml(broken_program, responses, FAKE_POWER_OFF_TOML);
         let (_, console) = vm.boot();
         assert_eq!(vm.read("calls"), "off\n", "{console}");
         assert!(console.contains("powering off: this VM has not joined"), "{console}");
@@ -221,7 +226,7 @@ fn a_vm_that_cannot_join_powers_off() {
 
 #[test]
 fn a_vm_that_has_joined_leaves_the_power_off_to_its_agent() {
-    let vm = Guest::with_agent_toml(b"", &[], FAKE_POWER_OFF_TOML);
+    let vm = FakeVm::with_agent_toml(b"", &[], FAKE_POWER_OFF_TOML);
     vm.write("var/lib/yard/joined", "");
     // Pretend that the script started long ago, so that the power-off would be due.
     vm.write("run/yard-first-boot/started", "-1e9");
@@ -235,7 +240,7 @@ fn a_vm_that_has_joined_leaves_the_power_off_to_its_agent() {
 #[test]
 fn an_older_agent_gets_no_setting_that_it_would_refuse() {
     let old_program = b"#!/bin/sh\necho yard 0.10.0\n";
-    let vm = Guest::new(old_program, &[old_program]);
+    let vm = FakeVm::new(old_program, &[old_program]);
     let (code, console) = vm.boot();
     assert_eq!(code, Some(0), "{console}");
     assert!(console.contains("warning: yard 0.10.0 does not power off"), "{console}");

@@ -2,13 +2,13 @@
 
 use super::{GcpDriver, request};
 use crate::check::{CheckReport, Quota};
-use crate::cloud::{JsonExt, base_name};
+use crate::cloud::{JsonExt, last_path_segment};
 use crate::driver::NewVm;
-use crate::error::invalid_error;
+use crate::error::invalid_request_error;
 use reqwest::Method;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use yard_core::provision::{Capacity, PoolCheck, ProviderError};
+use yard_core::provision::{CapacityType, PoolCheck, ProviderError};
 
 /// The permissions that the provider needs in its project.
 const REQUIRED_PERMISSIONS: &[&str] = &[
@@ -39,7 +39,7 @@ impl GcpDriver {
         let settings = &self.settings;
         let cache = &mut ResourceCache::new();
         let common_vm_settings = &settings.vm_settings.for_pool(&pool_check.name).common;
-        settings.vm_settings.check_pool_names(&pool_check.provider_pools, report);
+        settings.vm_settings.check_pool_names(&pool_check.provider_pool_names, report);
         common_vm_settings.check_reservation(&sample_vms[0], report);
         let project_path = format!("projects/{}", settings.project);
         match &settings.resource_manager_endpoint {
@@ -68,10 +68,10 @@ impl GcpDriver {
                 // A shared reservation is written as `projects/OWNER/reservations/NAME`.
                 let owner_project = reservation.split('/').nth(1).unwrap_or(&settings.project);
                 let zone_path = settings.zone_path(&vm.key);
-                let name = base_name(reservation);
+                let name = last_path_segment(reservation);
                 let path = format!(
                     "projects/{owner_project}/zones/{}/reservations/{name}",
-                    base_name(&zone_path)
+                    last_path_segment(&zone_path)
                 );
                 report.add_result("reservation", self.get_cached(&path, cache).await.map(|_| path));
                 // A reservation already counts against the quotas, so its VMs need no more.
@@ -132,7 +132,9 @@ impl GcpDriver {
                 if image_gib <= disk["diskSizeGb"].number_or_zero() {
                     Ok(name.into())
                 } else {
-                    Err(invalid_error(format!("{name} needs a `disk` of at least {image_gib}GiB")))
+                    Err(invalid_request_error(format!(
+                        "{name} needs a `disk` of at least {image_gib}GiB"
+                    )))
                 }
             });
         report.add_result("image", image);
@@ -148,12 +150,15 @@ impl GcpDriver {
             else {
                 continue;
             };
-            if base_name(subnet["region"].str_or_empty()) == base_name(&region_path) {
+            if last_path_segment(subnet["region"].str_or_empty()) == last_path_segment(&region_path)
+            {
                 report
                     .add_pass("subnet", format!("{path}: {}", subnet["ipCidrRange"].str_or_empty()))
             } else {
-                report
-                    .add_failure("subnet", format!("{path} is not in {}", base_name(&region_path)))
+                report.add_failure(
+                    "subnet",
+                    format!("{path} is not in {}", last_path_segment(&region_path)),
+                )
             }
             if is_first_use {
                 let mut required = vec!["compute.subnetworks.use"];
@@ -181,8 +186,9 @@ fn check_quotas(
     // Spot VMs count against the standard quota, unless the project has a nonzero `PREEMPTIBLE_`
     // quota.
     let find_spot_quota = |metric: &str| {
-        find_quota(&format!("PREEMPTIBLE_{metric}"))
-            .filter(|quota| vm.capacity == Capacity::Spot && quota["limit"].number_or_zero() > 0.0)
+        find_quota(&format!("PREEMPTIBLE_{metric}")).filter(|quota| {
+            vm.capacity_type == CapacityType::Spot && quota["limit"].number_or_zero() > 0.0
+        })
     };
     let accelerator = &machine_type["accelerators"][0];
     let cpu_count = machine_type["guestCpus"].number_or_zero();

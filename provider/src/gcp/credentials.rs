@@ -4,7 +4,7 @@ use crate::cloud::http::HttpClient;
 use crate::cloud::rest::TokenSource;
 use crate::cloud::settings::{self, Endpoint, MetadataEndpoint};
 use crate::cloud::{JsonExt, read_secret};
-use crate::error::invalid_error;
+use crate::error::invalid_request_error;
 use data_encoding::BASE64URL_NOPAD;
 use reqwest::{Method, RequestBuilder};
 use ring::signature::{RSA_PKCS1_SHA256, RsaKeyPair};
@@ -28,7 +28,7 @@ pub(super) enum CredentialSource {
 
 impl CredentialSource {
     /// Reads the credential settings from the provider's configuration.
-    pub(super) fn read(section: &mut Section<'_>) -> Option<CredentialSource> {
+    pub(super) fn from_config(section: &mut Section<'_>) -> Option<CredentialSource> {
         settings::read_credentials(
             section,
             [
@@ -56,7 +56,7 @@ impl TokenSource for CredentialSource {
             }
             CredentialSource::KeyFile(path) => jwt_exchange_request(http, &read_secret(path)?)
                 .ok_or_else(|| {
-                    invalid_error(format!(
+                    invalid_request_error(format!(
                         "{} is not the JSON key of a service account; create one with: gcloud iam \
                      service-accounts keys create",
                         path.display()

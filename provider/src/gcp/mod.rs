@@ -15,9 +15,9 @@ mod settings;
 
 use crate::check::CheckReport;
 use crate::cloud::rest::RestClient;
-use crate::cloud::{self, CLUSTER_TAG, JsonExt, PAGES_MAX, base_name};
+use crate::cloud::{self, CLUSTER_TAG, JsonExt, PAGES_MAX, last_path_segment};
 use crate::driver::{Driver, DriverContext, DriverSettings, ListedVm, NewVm, VmKey, VmState};
-use crate::error::{invalid_error, no_capacity_error, transient_error};
+use crate::error::{invalid_request_error, no_capacity_error, transient_error};
 use reqwest::{Method, Url};
 use serde_json::Value;
 use settings::Settings;
@@ -34,7 +34,7 @@ pub(crate) fn read_settings(section: &mut Section<'_>) -> Option<Box<dyn DriverS
 }
 
 impl DriverSettings for Settings {
-    fn open(&self, _: &DriverContext) -> Result<Arc<dyn Driver>, ProviderError> {
+    fn create_driver(&self, _: &DriverContext) -> Result<Arc<dyn Driver>, ProviderError> {
         let api = RestClient::new(Box::new(self.credentials.clone()), response::classify_error)?;
         Ok(Arc::new(GcpDriver { settings: self.clone(), api }))
     }
@@ -97,7 +97,7 @@ impl GcpDriver {
             let zones = page["items"].as_object().into_iter().flatten();
             // Each zone lists its entries under the last segment of the path, such as `instances`.
             let aggregated_entries =
-                zones.flat_map(|(_, zone)| zone[base_name(path)].array_items());
+                zones.flat_map(|(_, zone)| zone[last_path_segment(path)].array_items());
             entries.extend(aggregated_entries.chain(page["items"].array_items()).cloned());
             match page["nextPageToken"].str_or_empty() {
                 "" => return Ok(entries),
@@ -115,7 +115,10 @@ impl GcpDriver {
         let url = self.url(&format!("{zone_path}/machineTypes/{shape}"), &[]);
         let machine_type = self.api.get_optional("getting a machine type", url).await?;
         machine_type.ok_or_else(|| {
-            no_capacity_error(format!("{shape} is not offered in {}", base_name(&zone_path)))
+            no_capacity_error(format!(
+                "{shape} is not offered in {}",
+                last_path_segment(&zone_path)
+            ))
         })
     }
 
@@ -145,13 +148,13 @@ fn belongs_to_cluster(vm: &Value, cluster: ClusterId) -> bool {
 
 #[tonic::async_trait]
 impl Driver for GcpDriver {
-    fn account(&self) -> String {
+    fn account_name(&self) -> String {
         // Include the default zone, because a provider with another default zone would not find the
         // same VMs.
         format!("gcp:{}/{}", self.settings.project, self.settings.default_zone)
     }
 
-    async fn describe(&self, shape: &str) -> Result<MachineResources, ProviderError> {
+    async fn describe_shape(&self, shape: &str) -> Result<MachineResources, ProviderError> {
         let Settings { project, default_zone, .. } = &self.settings;
         // Try the default zone first, because lists omit custom machine types.
         let path = format!("projects/{project}/zones/{default_zone}/machineTypes/{shape}");
@@ -165,7 +168,7 @@ impl Driver for GcpDriver {
                 .pop();
         }
         machine_type.as_ref().map(response::resources).ok_or_else(|| {
-            invalid_error(format!(
+            invalid_request_error(format!(
                 "no machine type {shape}; list them with: gcloud compute machine-types list"
             ))
         })
@@ -175,7 +178,7 @@ impl Driver for GcpDriver {
         if let Some(existing_vm) = self.find_vm_by_name(&vm.key).await? {
             return belongs_to_cluster(&existing_vm, vm.key.cluster)
                 .then_some(())
-                .ok_or_else(|| cloud::name_in_use(&vm.key));
+                .ok_or_else(|| cloud::name_in_use_error(&vm.key));
         }
         let body =
             request::create_vm_body(vm, &self.settings, &self.fetch_machine_type(vm).await?)?;
@@ -184,7 +187,7 @@ impl Driver for GcpDriver {
         self.api.call("creating an instance", Method::POST, url, Some(&body)).await.map(drop)
     }
 
-    async fn get(&self, key: &VmKey) -> Result<VmState, ProviderError> {
+    async fn get_state(&self, key: &VmKey) -> Result<VmState, ProviderError> {
         let fetch_state = async || {
             self.find_cluster_vm(key)
                 .await
@@ -220,7 +223,7 @@ impl Driver for GcpDriver {
         let listed_vms =
             instances.iter().filter(|vm| belongs_to_cluster(vm, cluster)).map(|vm| ListedVm {
                 name: vm["name"].str_or_empty().into(),
-                zone: Some(base_name(vm["zone"].str_or_empty()).into()),
+                zone: Some(last_path_segment(vm["zone"].str_or_empty()).into()),
                 state: response::vm_state(vm),
             });
         Ok(listed_vms.collect())
@@ -236,7 +239,7 @@ impl Driver for GcpDriver {
     }
 
     async fn reboot(&self, key: &VmKey) -> Result<(), ProviderError> {
-        self.find_cluster_vm(key).await?.ok_or_else(|| cloud::no_such_vm(key))?;
+        self.find_cluster_vm(key).await?.ok_or_else(|| cloud::no_such_vm_error(key))?;
         self.api
             .call("resetting an instance", Method::POST, self.vm_url(key, "reset", &[]), None)
             .await
@@ -244,7 +247,7 @@ impl Driver for GcpDriver {
     }
 
     async fn boot_log(&self, key: &VmKey) -> Result<String, ProviderError> {
-        self.find_cluster_vm(key).await?.ok_or_else(|| cloud::no_such_vm(key))?;
+        self.find_cluster_vm(key).await?.ok_or_else(|| cloud::no_such_vm_error(key))?;
         // A negative `start` counts from the end of the output. Fetch twice as much as the caller
         // keeps, so that a join token that begins before the kept part is complete, and can be
         // redacted.

@@ -7,7 +7,7 @@ use crate::cloud::settings::missing_setting;
 use crate::cloud::{self, JsonExt};
 use crate::driver::{NewVm, VmKey};
 use serde_json::{Value, json};
-use yard_core::provision::{Capacity, ProviderError};
+use yard_core::provision::{CapacityType, ProviderError};
 
 /// JSON pointers that the operator's patch must not change, because the provider relies on them.
 const PROTECTED_POINTERS: &[&str] =
@@ -30,7 +30,7 @@ pub(super) fn create_vm_body(
     let zone_path = settings.zone_path(&vm.key);
     let region_path = settings.region_path(&vm.key);
     let common_settings = &vm_settings.common;
-    let is_spot = vm.capacity == Capacity::Spot;
+    let is_spot = vm.capacity_type == CapacityType::Spot;
     let subnet = vm_settings.subnet.as_ref().ok_or_else(|| missing_setting("subnet", &vm.pool))?;
     let images_path = format!("projects/{}/global/images", settings.project);
     let disk = json!({

@@ -43,16 +43,19 @@ pub(super) struct VmSettings {
 
 impl Settings {
     pub(super) fn read(section: &mut Section<'_>) -> Option<Settings> {
-        section.describe("Compute Engine API");
+        section.describe_next_key("Compute Engine API");
         let endpoint = section.required("endpoint", "\"https://compute.googleapis.com\"");
-        section.describe("Resource Manager API, with which `yard pool check` tests permissions");
+        section.describe_next_key(
+            "Resource Manager API, with which `yard pool check` tests permissions",
+        );
         let resource_manager_endpoint = section.optional(
             "resource_manager_endpoint",
             "\"https://cloudresourcemanager.googleapis.com\"",
         );
-        let project = section.describe("Project of the VMs").required("project", "a project ID");
+        let project =
+            section.describe_next_key("Project of the VMs").required("project", "a project ID");
         let zone = section
-            .describe("Zone of pools without --zone")
+            .describe_next_key("Zone of pools without --zone")
             .required::<String>("zone", "\"us-central1-a\"");
         if let Some(name) = zone.as_ref().filter(|name| name.split('-').count() < 3) {
             section.report_invalid(
@@ -62,9 +65,9 @@ impl Settings {
                 "write one like us-central1-a",
             );
         }
-        let credentials = CredentialSource::read(section);
+        let credentials = CredentialSource::from_config(section);
         Some(Settings {
-            polling: settings::read_polling(section, DEFAULT_VISIBILITY_DELAY_MS),
+            polling: settings::read_polling_settings(section, DEFAULT_VISIBILITY_DELAY_MS),
             vm_settings: PerPool::read(section, VmSettings::override_from),
             endpoint: endpoint?,
             resource_manager_endpoint,
@@ -123,27 +126,32 @@ impl VmSettings {
             );
         }
         override_optional(
-            section.describe("Subnet of the VMs"),
+            section.describe_next_key("Subnet of the VMs"),
             "subnet",
             &mut self.subnet,
             "a name or a path",
         );
-        section.describe("Compact placement policy");
+        section.describe_next_key("Compact placement policy");
         override_optional(
             section,
             "placement_policy",
             &mut self.placement_policy,
             "a name or a path",
         );
-        section.describe("Whether older machine series use gVNIC too, which is faster than VirtIO");
+        section.describe_next_key(
+            "Whether older machine series use gVNIC too, which is faster than VirtIO",
+        );
         self.uses_gvnic = section.flag("gvnic", self.uses_gvnic);
-        section
-            .describe("Whether the project's SSH keys get accounts on the VMs, with root access");
+        section.describe_next_key(
+            "Whether the project's SSH keys get accounts on the VMs, with root access",
+        );
         self.allows_project_ssh_keys =
             section.flag("project_ssh_keys", self.allows_project_ssh_keys);
-        section.describe("Whether the VMs use OS Login, which an organization policy can require");
+        section.describe_next_key(
+            "Whether the VMs use OS Login, which an organization policy can require",
+        );
         self.uses_os_login = section.flag("os_login", self.uses_os_login);
-        section.describe("Changes to the request that creates a VM");
+        section.describe_next_key("Changes to the request that creates a VM");
         override_optional(section, "patch", &mut self.patch, "a JSON Patch or a JSON Merge Patch");
     }
 }

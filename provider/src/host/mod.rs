@@ -29,7 +29,7 @@ mod tests;
 pub use process::Process;
 
 use crate::driver::{ListedVm, VmKey, VmState};
-use crate::error::{file_error, format_error_chain, invalid_error, transient_error};
+use crate::error::{file_error, format_error_chain, invalid_request_error, transient_error};
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, Read, Seek, SeekFrom};
@@ -37,7 +37,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use yard_common::id::ClusterId;
-use yard_core::provision::{Capacity, ProviderError};
+use yard_core::provision::{CapacityType, ProviderError};
 use yard_runtime::files::{self, DirectoryLock};
 
 const VMS_DIRECTORY: &str = "vms";
@@ -86,7 +86,7 @@ impl VmStore {
     pub fn open(data_directory: &Path) -> Result<VmStore, ProviderError> {
         let root = data_directory.join(VMS_DIRECTORY);
         files::ensure_private_directory(&root)
-            .map_err(|error| invalid_error(format_error_chain(&error)))?;
+            .map_err(|error| invalid_request_error(format_error_chain(&error)))?;
         let path = root.join("account");
         if !exists(&path)? {
             let _lock = DirectoryLock::try_acquire(&root)
@@ -99,7 +99,7 @@ impl VmStore {
             }
         }
         let account = files::read_text(&path, 64)
-            .map_err(|error| invalid_error(format_error_chain(&error)))?;
+            .map_err(|error| invalid_request_error(format_error_chain(&error)))?;
         Ok(VmStore { root, account })
     }
 
@@ -116,7 +116,9 @@ impl VmStore {
     pub async fn lock(&self, key: &VmKey) -> Result<LockedVm, ProviderError> {
         let name = &*key.name;
         if !is_dns_label(name) {
-            return Err(invalid_error(format!("invalid machine name {name:?}: not a DNS label")));
+            return Err(invalid_request_error(format!(
+                "invalid machine name {name:?}: not a DNS label"
+            )));
         }
         let cluster_directory = self.root.join(key.cluster.to_string());
         create_directory(&cluster_directory)?;
@@ -202,8 +204,8 @@ impl LockedVm {
 
     /// If this is a spot machine, writes the marker that makes the exit of its process count as a
     /// spot eviction.
-    pub fn record_capacity_type(&self, capacity_type: Capacity) -> Result<(), ProviderError> {
-        if capacity_type == Capacity::Spot { self.write_file(SPOT_MARKER, b"") } else { Ok(()) }
+    pub fn record_capacity_type(&self, capacity_type: CapacityType) -> Result<(), ProviderError> {
+        if capacity_type == CapacityType::Spot { self.write_file(SPOT_MARKER, b"") } else { Ok(()) }
     }
 
     /// Writes a private file in the machine's directory, atomically and durably.
@@ -232,7 +234,10 @@ impl LockedVm {
         if self.has_file(CREATED_MARKER)? && !self.has_file(DELETING_MARKER)? {
             Ok(())
         } else {
-            Err(invalid_error(format!("there is no machine in {}", self.directory.display())))
+            Err(invalid_request_error(format!(
+                "there is no machine in {}",
+                self.directory.display()
+            )))
         }
     }
 

@@ -1,6 +1,6 @@
 //! The copy-on-write disk of a VM.
 
-use crate::error::{invalid_error, transient_error};
+use crate::error::{invalid_request_error, transient_error};
 use serde::Deserialize;
 use std::path::Path;
 use std::process::Stdio;
@@ -26,7 +26,7 @@ pub(super) async fn create(
     size_bytes: u64,
 ) -> Result<(), ProviderError> {
     let unusable_image_error = |reason: String| {
-        invalid_error(format!(
+        invalid_request_error(format!(
             "cannot use the VM image {} on the provider's host: {reason}",
             image_path.display()
         ))

@@ -21,7 +21,7 @@ mod settings;
 mod tests;
 
 use crate::driver::{Driver, DriverContext, DriverSettings, ListedVm, NewVm, VmKey, VmState};
-use crate::error::{file_error, invalid_error, no_capacity_error};
+use crate::error::{file_error, invalid_request_error, no_capacity_error};
 use crate::host::{LockedVm, VmStore};
 use crate::shape::Shape;
 use network::Network;
@@ -59,16 +59,16 @@ pub fn read_settings(section: &mut Section<'_>) -> Option<Box<dyn DriverSettings
 }
 
 impl DriverSettings for Settings {
-    fn open(&self, context: &DriverContext) -> Result<Arc<dyn Driver>, ProviderError> {
+    fn create_driver(&self, context: &DriverContext) -> Result<Arc<dyn Driver>, ProviderError> {
         if std::env::consts::ARCH != "x86_64" {
-            return Err(invalid_error("the qemu provider needs an x86-64 host"));
+            return Err(invalid_request_error("the qemu provider needs an x86-64 host"));
         }
         let search_path = std::env::var_os("PATH").unwrap_or_default();
         for program in [QEMU_PROGRAM, disk::QEMU_IMG] {
             if !std::env::split_paths(&search_path)
                 .any(|directory| directory.join(program).is_file())
             {
-                return Err(invalid_error(format!(
+                return Err(invalid_request_error(format!(
                     "the qemu provider needs {program}; on Debian and Ubuntu, run: apt-get \
                      install qemu-system-x86 qemu-utils"
                 )));
@@ -86,7 +86,7 @@ impl DriverSettings for Settings {
             }
         };
         Ok(Arc::new(QemuDriver {
-            vms: VmStore::open(&context.directory)?,
+            vms: VmStore::open(&context.data_dir)?,
             settings: self.clone(),
             uses_kvm,
         }))
@@ -105,20 +105,20 @@ struct QemuDriver {
 
 #[tonic::async_trait]
 impl Driver for QemuDriver {
-    fn account(&self) -> String {
+    fn account_name(&self) -> String {
         self.vms.account()
     }
 
-    async fn describe(&self, shape: &str) -> Result<MachineResources, ProviderError> {
+    async fn describe_shape(&self, shape: &str) -> Result<MachineResources, ProviderError> {
         parse_shape(shape).map(Shape::resources)
     }
 
     async fn create(&self, new_vm: &NewVm) -> Result<(), ProviderError> {
         let shape = parse_shape(&new_vm.offering.shape)?;
-        let image = new_vm.bootstrap.vm_image.as_deref().map(Path::new);
+        let image = new_vm.first_boot_inputs.vm_image.as_deref().map(Path::new);
         let image = image.or(self.settings.image.as_deref()).ok_or_else(|| {
             let pool = &new_vm.pool;
-            invalid_error(format!(
+            invalid_request_error(format!(
                 "no VM image; run: yard pool set {pool} --vm-image /path/of/image"
             ))
         })?;
@@ -127,7 +127,7 @@ impl Driver for QemuDriver {
         if !needs_creation {
             return Ok(());
         }
-        vm.record_capacity_type(new_vm.capacity)?;
+        vm.record_capacity_type(new_vm.capacity_type)?;
         let network = self.assign_network(&vm, new_vm).await?;
         disk::create(&vm.directory().join(DISK_FILE), image, self.settings.disk_size.0).await?;
         let name = &*new_vm.key.name;
@@ -149,7 +149,7 @@ impl Driver for QemuDriver {
         start_qemu(&vm).await
     }
 
-    async fn get(&self, key: &VmKey) -> Result<VmState, ProviderError> {
+    async fn get_state(&self, key: &VmKey) -> Result<VmState, ProviderError> {
         let vm = self.vms.lock(key).await?;
         if let Err(error) = trim_console(&vm) {
             tracing::warn!(machine = &*key.name, why = &*error.message, "cannot trim the boot log");
@@ -194,9 +194,9 @@ impl QemuDriver {
                     .parse()
                     .is_ok_and(|socket_address: SocketAddr| socket_address.ip().is_loopback())
             };
-            let coordinator_addresses = &new_vm.bootstrap.coordinator_addresses;
+            let coordinator_addresses = &new_vm.first_boot_inputs.coordinator_addresses;
             return match coordinator_addresses.iter().find(|address| is_loopback(address)) {
-                Some(address) => Err(invalid_error(format!(
+                Some(address) => Err(invalid_request_error(format!(
                     "VMs on the bridge {bridge} cannot reach the coordinator at {address}; remove \
                      qemu.bridge from the provider's configuration"
                 ))),
@@ -225,7 +225,7 @@ impl QemuDriver {
 fn parse_shape(name: &str) -> Result<Shape, ProviderError> {
     match Shape::parse(name)? {
         shape if shape.gpu_count == 0 => Ok(shape),
-        _ => Err(invalid_error(format!(
+        _ => Err(invalid_request_error(format!(
             "invalid shape {name:?}: VMs of the qemu provider have no GPUs"
         ))),
     }
@@ -282,7 +282,7 @@ async fn start_qemu(vm: &LockedVm) -> Result<(), ProviderError> {
     if process.is_running()? {
         Ok(())
     } else {
-        Err(invalid_error(format!("QEMU exited at startup: {}", vm.process_log()?.trim())))
+        Err(invalid_request_error(format!("QEMU exited at startup: {}", vm.process_log()?.trim())))
     }
 }
 

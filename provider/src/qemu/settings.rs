@@ -35,7 +35,7 @@ pub(super) enum Accelerator {
 
 impl Settings {
     pub(super) fn read(section: &mut Section<'_>) -> Settings {
-        section.describe("Disk image with cloud-init, for pools without --vm-image");
+        section.describe_next_key("Disk image with cloud-init, for pools without --vm-image");
         let image = section.optional::<PathBuf>("image", "an absolute path");
         if let Some(path) = image.as_ref().filter(|path| !path.is_absolute()) {
             let path_text = path.display().to_string();
@@ -46,11 +46,15 @@ impl Settings {
                 "write an absolute path",
             );
         }
-        section.describe("kvm, tcg (emulation), or auto: KVM if this host supports it");
+        section.describe_next_key("kvm, tcg (emulation), or auto: KVM if this host supports it");
         let accelerator = section.value_or("accelerator", Accelerator::Auto, "auto, kvm or tcg");
-        section.describe("Size of each VM's disk; only written blocks take space on this host");
+        section.describe_next_key(
+            "Size of each VM's disk; only written blocks take space on this host",
+        );
         let disk_size = section.value_or("disk", DEFAULT_DISK_SIZE, "an amount such as \"100GiB\"");
-        section.describe("Bridge with a DHCP server; default: NAT, and a network among the VMs");
+        section.describe_next_key(
+            "Bridge with a DHCP server; default: NAT, and a network among the VMs",
+        );
         let bridge = section.optional::<Bridge>("bridge", "an interface name such as \"br0\"");
         Settings { image, accelerator, disk_size, bridge: bridge.map(|Bridge(name)| name) }
     }

@@ -1,7 +1,7 @@
 //! Tests of the `qemu` driver that boot no VM. `scripts/demo-pool` boots real ones.
 
 use super::*;
-use yard_core::provision::{Capacity, FirstBootInputs, Offering, ProviderFailureKind};
+use yard_core::provision::{CapacityType, FirstBootInputs, Offering, ProviderFailureKind};
 use yard_runtime::config;
 
 fn parse_settings(text: &str) -> Result<Settings, config::ConfigError> {
@@ -18,15 +18,15 @@ fn qemu_driver(directory: &Path, settings_text: &str) -> QemuDriver {
     }
 }
 
-fn new_vm(name: &str, shape: &str, image: Option<&str>) -> NewVm {
+fn create_request(name: &str, shape: &str, image: Option<&str>) -> NewVm {
     let coordinator_addresses = vec!["127.0.0.1:7100".into()];
     let vm_image = image.map(Box::from);
     NewVm {
         key: VmKey { cluster: ClusterId::from_u128(1), name: name.into(), zone: None },
         pool: "gpu".into(),
         offering: Offering { shape: shape.into(), zone: None, fallback_capacity_type: None },
-        capacity: Capacity::Dedicated,
-        bootstrap: FirstBootInputs {
+        capacity_type: CapacityType::Dedicated,
+        first_boot_inputs: FirstBootInputs {
             coordinator_addresses,
             vm_image,
             ..FirstBootInputs::default()
@@ -57,14 +57,14 @@ async fn invalid_create_call_explains_the_problem_and_leaves_a_deletable_vm() {
         ("bridge = \"br0\"", "1cpu-1gb", Some("/a.img"), "cannot reach the coordinator"),
     ] {
         let qemu = qemu_driver(directory.path(), settings_text);
-        let request = new_vm("gpu-a", shape, image);
+        let request = create_request("gpu-a", shape, image);
         let error = qemu.create(&request).await.unwrap_err();
         assert!(
             error.kind == ProviderFailureKind::Invalid && error.message.contains(expected_message),
             "{error:?}"
         );
         qemu.delete(&request.key).await.unwrap();
-        assert_eq!(qemu.get(&request.key).await.unwrap(), VmState::NotFound);
+        assert_eq!(qemu.get_state(&request.key).await.unwrap(), VmState::NotFound);
     }
 }
 
@@ -72,8 +72,8 @@ async fn invalid_create_call_explains_the_problem_and_leaves_a_deletable_vm() {
 async fn vm_address_is_stable_and_unique() {
     let directory = tempfile::tempdir().unwrap();
     let qemu = qemu_driver(directory.path(), "");
-    let first_vm = new_vm("gpu-a", "", None);
-    let second_vm = new_vm("gpu-b", "", None);
+    let first_vm = create_request("gpu-a", "", None);
+    let second_vm = create_request("gpu-b", "", None);
     // Give the first VM the address that the second would prefer.
     let preferred_address = network::find_free_address("gpu-b", &BTreeSet::new()).unwrap();
     let locked_first_vm = qemu.vms.lock(&first_vm.key).await.unwrap();
@@ -90,13 +90,13 @@ async fn vm_address_is_stable_and_unique() {
 async fn a_long_console_log_keeps_its_end() {
     let directory = tempfile::tempdir().unwrap();
     let qemu = qemu_driver(directory.path(), "");
-    let key = new_vm("gpu-a", "", None).key;
+    let key = create_request("gpu-a", "", None).key;
     let vm = qemu.vms.lock(&key).await.unwrap();
     vm.begin_create().await.unwrap();
     let path = vm.directory().join(CONSOLE_FILE);
     fs::write(&path, "x".repeat(CONSOLE_BYTES_MAX as usize) + "last\r\n").unwrap();
     drop(vm);
-    qemu.get(&key).await.unwrap();
+    qemu.get_state(&key).await.unwrap();
     assert!(path.metadata().unwrap().len() < CONSOLE_BYTES_MAX);
     assert!(qemu.boot_log(&key).await.unwrap().ends_with("xlast\n"));
 }

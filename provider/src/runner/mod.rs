@@ -20,7 +20,7 @@ use yard_common::format_duration;
 use yard_convert::wire::{Payload, PayloadError};
 use yard_core::limits::{BOOT_LOG_BYTES_MAX, OBSERVATIONS_MAX, PROVIDER_MESSAGE_BYTES_MAX};
 use yard_core::provision::{
-    Observation, PoolCheck, ProviderError, ProviderFailureKind, ProviderHello, ProviderWork,
+    IntentList, Observation, PoolCheck, ProviderError, ProviderFailureKind, ProviderHello,
     ServiceInstance, VmQuery,
 };
 use yard_proto::instance::QUERY_TIMEOUT;
@@ -39,19 +39,23 @@ pub async fn run(
 ) -> Result<(), ServiceError> {
     let Config { directory, coordinators, token_file, driver_settings, .. } = config;
     let service = Service::open(service::Options { directory, coordinators, token_file })?;
-    let driver = driver_settings.open(context);
+    let driver = driver_settings.create_driver(context);
     let driver = driver.map_err(|error| ServiceError::Refused(error.message.into()))?;
     let instance = ServiceInstance {
         host: rustix::system::uname().nodename().to_string_lossy().into(),
         version: version.into(),
-        driver: config.driver_name.into(),
-        account: driver.account().into(),
+        driver_or_issuer: config.driver_name.into(),
+        account_or_url: driver.account_name().into(),
     };
-    tracing::info!(driver = config.driver_name, account = &*instance.account, "provider starting");
+    tracing::info!(
+        driver = config.driver_name,
+        account = &*instance.account_or_url,
+        "provider starting"
+    );
     let hello = ProviderHello { instance }.to_payload().map_err(payload_error)?;
     let call_timeout = Duration::from_millis(config.call_timeout_ms);
     let delete_errors = DeleteErrors::default();
-    let executor = Arc::new(DriverCaller {
+    let executor = Arc::new(CallExecutor {
         driver,
         first_boot: config.first_boot,
         call_timeout,
@@ -68,7 +72,7 @@ pub async fn run(
 }
 
 /// Answers the leader's queries: for the list of VMs, and for `yard pool check`.
-async fn answer_queries(service: &Service, executor: &Arc<DriverCaller>, list_requested: &Notify) {
+async fn answer_queries(service: &Service, executor: &Arc<CallExecutor>, list_requested: &Notify) {
     let mut queries = service.subscribe_to_queries();
     loop {
         // A lagging receiver misses queries. That needs no handling here: the leader reports an
@@ -110,7 +114,7 @@ fn payload_error(error: PayloadError) -> ServiceError {
 /// stream to the leader, but only while this process is the provider's active instance.
 async fn reconcile(
     mut reconciler: Reconciler,
-    executor: Arc<DriverCaller>,
+    executor: Arc<CallExecutor>,
     mut work_rx: watch::Receiver<Option<ActiveWork>>,
     list_requested: &Notify,
 ) -> Result<(), ServiceError> {
@@ -131,7 +135,7 @@ async fn reconcile(
                 reconciler.disconnect();
             }
             if let Some(latest) = &latest_work {
-                let work = ProviderWork::from_payload(&latest.work).map_err(payload_error)?;
+                let work = IntentList::from_payload(&latest.payload).map_err(payload_error)?;
                 reconciler.set_intents(work, now_ms());
             }
             active_work = latest_work;
@@ -167,14 +171,14 @@ async fn reconcile(
 }
 
 /// Makes individual driver calls, with a timeout and logging.
-struct DriverCaller {
+struct CallExecutor {
     driver: Arc<dyn Driver>,
     first_boot: first_boot::Settings,
     call_timeout: Duration,
     delete_errors: DeleteErrors,
 }
 
-impl DriverCaller {
+impl CallExecutor {
     /// Makes and logs a call, within the timeout. Tokens are redacted from the result.
     async fn call(&self, call: &Call) -> Result<Reply, ProviderError> {
         let started_at = Instant::now();
@@ -214,23 +218,25 @@ impl DriverCaller {
         let cluster = call.cluster;
         let key_of = |vm: &VmRef| VmKey { cluster, name: vm.name.clone(), zone: vm.zone.clone() };
         match &call.action {
-            Action::Describe(shape) => driver.describe(shape).await.map(Reply::ShapeResources),
+            Action::DescribeShape(shape) => {
+                driver.describe_shape(shape).await.map(Reply::ShapeResources)
+            }
             Action::Create(create) => {
                 let name = &create.vm.name;
                 let token = &create.join_token;
-                let bootstrap = &create.bootstrap;
+                let bootstrap = &create.first_boot_inputs;
                 let vm = NewVm {
                     key: key_of(&create.vm),
                     pool: create.pool.clone(),
                     offering: create.offering.clone(),
-                    capacity: create.capacity_type,
-                    bootstrap: bootstrap.clone(),
+                    capacity_type: create.capacity_type,
+                    first_boot_inputs: bootstrap.clone(),
                     token: Zeroizing::new(token.to_string()),
                     user_data: first_boot::user_data(name, token, bootstrap, &self.first_boot)?,
                 };
                 driver.create(&vm).await.map(|()| Reply::Accepted)
             }
-            Action::Get(vm) => Ok(Reply::State(match driver.get(&key_of(vm)).await? {
+            Action::Get(vm) => Ok(Reply::State(match driver.get_state(&key_of(vm)).await? {
                 VmState::Failed(error) => VmState::Failed(sanitize_error(error)),
                 VmState::Terminated { was_reclaimed, error } => {
                     VmState::Terminated { was_reclaimed, error: error.map(sanitize_error) }

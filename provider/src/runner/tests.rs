@@ -11,7 +11,7 @@ async fn call_boot_log(script: &str, timeout_ms: u64) -> Result<Reply, ProviderE
     let call_timeout = Duration::from_millis(timeout_ms);
     let action = Action::BootLog(VmRef { name: "a".into(), zone: None });
     let call = Call { id: CallId(1), cluster: ClusterId::from_u128(1), action };
-    DriverCaller {
+    CallExecutor {
         driver: script_driver(script),
         first_boot,
         call_timeout,

@@ -1,7 +1,7 @@
 //! Answers the leader's query for the VMs that exist in the provider's account. In the answer's
 //! `error`, "it" is the provider.
 
-use super::{DriverCaller, sanitize_error};
+use super::{CallExecutor, sanitize_error};
 use crate::driver::{ListedVm, VmState};
 use crate::error::transient_error;
 use std::collections::BTreeMap;
@@ -40,7 +40,7 @@ impl DeleteErrors {
 }
 
 /// Lists the VMs that exist, including stopped ones, which may still cost money.
-pub(super) async fn list(driver_caller: &DriverCaller, cluster: ClusterId) -> v1::ProviderVms {
+pub(super) async fn list(driver_caller: &CallExecutor, cluster: ClusterId) -> v1::ProviderVms {
     let result = timeout(QUERY_TIMEOUT, driver_caller.driver.list(cluster)).await;
     match result.unwrap_or_else(|_| Err(transient_error("the call timed out"))) {
         Ok(listed_vms) => build_answer(listed_vms, &driver_caller.delete_errors),

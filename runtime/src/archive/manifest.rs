@@ -151,7 +151,7 @@ impl Manifest {
 
     /// The total size of all files, in bytes.
     #[must_use]
-    pub fn bytes(&self) -> u64 {
+    pub fn total_file_bytes(&self) -> u64 {
         self.files().fold(0, |sum: u64, (_, content)| sum.saturating_add(content.len))
     }
 
@@ -200,5 +200,14 @@ impl Manifest {
     #[must_use]
     pub fn head_of(manifest_bytes: &[u8]) -> Vec<u8> {
         Manifest::stream_prefix(manifest_bytes)
+    }
+}
+
+// Former names, which released programs use.
+#[doc(hidden)]
+impl Manifest {
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.total_file_bytes()
     }
 }

@@ -26,7 +26,7 @@ pub(super) fn to_toml_string(text: &str) -> String {
 /// Returns a file in which each setting is commented out, with its default. A setting that has a
 /// `(key, value)` pair in `overrides` is set to that value instead.
 #[must_use]
-pub fn template(header: &str, settings: &[Setting], overrides: &[(&str, &str)]) -> String {
+pub fn render_template(header: &str, settings: &[Setting], overrides: &[(&str, &str)]) -> String {
     let mut text = format_comment(header);
     for setting in settings {
         text.push('\n');
@@ -70,7 +70,7 @@ fn format_comment(prose: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{Section, parse, settings};
+    use crate::config::{Section, list_settings, parse};
     use std::path::{Path, PathBuf};
 
     /// The values of the settings `name`, `path`, `number`, `flag`, `owner` (which has no default)
@@ -78,19 +78,22 @@ mod tests {
     type SettingValues = (String, PathBuf, u64, bool, Option<String>, u64);
 
     fn read_values(root: &mut Section<'_>) -> Option<SettingValues> {
-        let name = root.describe("Its name").value_or("name", "a \"b\"".to_string(), "a word");
-        let path = root.describe("The location").path("path", Path::new("/var/x"));
-        let number = root.describe("How many").number("number", 7, 1..=9);
-        let flag = root.describe("Whether it is enabled").flag("flag", true);
-        let optional_name = root.describe("The owner; none by default").optional("owner", "a name");
-        let nested_size = root
-            .section("part", |part| part.describe("The size of a part").number("size", 3, 0..=5));
+        let name =
+            root.describe_next_key("Its name").value_or("name", "a \"b\"".to_string(), "a word");
+        let path = root.describe_next_key("The location").path("path", Path::new("/var/x"));
+        let number = root.describe_next_key("How many").number("number", 7, 1..=9);
+        let flag = root.describe_next_key("Whether it is enabled").flag("flag", true);
+        let optional_name =
+            root.describe_next_key("The owner; none by default").optional("owner", "a name");
+        let nested_size = root.section("part", |part| {
+            part.describe_next_key("The size of a part").number("size", 3, 0..=5)
+        });
         Some((name, path, number, flag, optional_name, nested_size))
     }
 
     #[test]
     fn every_setting_is_listed_with_its_default() {
-        let text = template("Settings.\nMore of it.", &settings(read_values), &[]);
+        let text = render_template("Settings.\nMore of it.", &list_settings(read_values), &[]);
         let expected = "\
 # Settings.
 # More of it.
@@ -128,7 +131,7 @@ mod tests {
 
     #[test]
     fn an_override_is_written_uncommented() {
-        let text = template("x", &settings(read_values), &[("owner", "ann")]);
+        let text = render_template("x", &list_settings(read_values), &[("owner", "ann")]);
         assert!(text.contains("\nowner = \"ann\"\n"), "{text}");
         let (_, _, _, _, optional_name, _) = parse(&text, "x", read_values).unwrap();
         assert_eq!(optional_name.as_deref(), Some("ann"));

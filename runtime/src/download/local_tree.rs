@@ -6,7 +6,7 @@
 
 use super::scan::RemoteFile;
 use super::{
-    DownloadError, DownloadOptions, Located, RemoteDirectory, RemoteEntryKind, RemoteError,
+    DownloadError, DownloadOptions, LocatedEntry, RemoteDirectory, RemoteEntryKind, RemoteError,
 };
 use futures_util::StreamExt;
 use rustix::fs::OFlags;
@@ -28,7 +28,7 @@ const COMPARED_TAIL_BYTES: u64 = 64 * 1024;
 /// If the remote file cannot be read, or the local disk cannot be written.
 pub async fn download_file<R: RemoteDirectory>(
     remote: &R,
-    file: &Located,
+    file: &LocatedEntry,
     local_path: &Path,
     options: DownloadOptions,
 ) -> Result<(u64, u64), DownloadError<R::Error>> {

@@ -16,7 +16,7 @@ pub(super) const PAGE_ENTRIES_MAX: u32 = 1_000;
 
 /// A file or directory, and the nodes that have it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Located {
+pub struct LocatedEntry {
     /// The path, without symlinks.
     pub path: String,
     /// The type of the entry on the first node that has it: a file or a directory.
@@ -36,7 +36,7 @@ pub struct Located {
 pub async fn locate<R: RemoteDirectory>(
     remote: &R,
     path: &str,
-) -> Result<Located, DownloadError<R::Error>> {
+) -> Result<LocatedEntry, DownloadError<R::Error>> {
     if path_components(path).any(|component| component == "..") {
         return Err(DownloadError::NotAllowed("the path points outside its directory".into()));
     }
@@ -100,7 +100,7 @@ pub async fn locate<R: RemoteDirectory>(
             ));
         }
     }
-    Ok(Located { path: resolved_path, kind, nodes, missing: missing_messages })
+    Ok(LocatedEntry { path: resolved_path, kind, nodes, missing: missing_messages })
 }
 
 /// The message for a symlink whose target was not reported.
@@ -208,3 +208,7 @@ pub(super) async fn query_entry_kind<R: RemoteDirectory>(
         }
     }
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::LocatedEntry as Located;

@@ -8,13 +8,13 @@ use super::links::safe_target;
 use super::local_tree::{LocalTree, PARTIAL_SUFFIX, check_space, has_same_content};
 use super::scan::{DownloadItem, RemoteFile, node_suffix, scan};
 use super::{
-    DownloadError, DownloadOptions, DownloadReport, Located, RemoteDirectory, RemoteError,
+    DownloadError, DownloadOptions, DownloadReport, LocatedEntry, RemoteDirectory, RemoteError,
     join_relative, split_parent,
 };
 use futures_util::{StreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use yard_common::limits::FILES_COPIED_MAX;
+use yard_common::limits::TRANSFER_FILES_MAX;
 
 /// The most files that are transferred concurrently. It is low because a node serves only a limited
 /// number of concurrent calls for one user.
@@ -31,7 +31,7 @@ type VersionsByPath = BTreeMap<String, Vec<(usize, DownloadItem)>>;
 /// If a node stops answering, the directory is too large, or the local disk cannot be written.
 pub async fn download<R: RemoteDirectory>(
     remote: &R,
-    directory: &Located,
+    directory: &LocatedEntry,
     local_directory: &Path,
     options: DownloadOptions,
 ) -> Result<DownloadReport, DownloadError<R::Error>> {
@@ -42,8 +42,8 @@ pub async fn download<R: RemoteDirectory>(
         for (path, item) in scan(remote, *node, &directory.path, &mut report).await? {
             versions.entry(path).or_default().push((*node, item));
         }
-        if versions.len() > FILES_COPIED_MAX {
-            let message = format!("more than {FILES_COPIED_MAX} files and directories");
+        if versions.len() > TRANSFER_FILES_MAX {
+            let message = format!("more than {TRANSFER_FILES_MAX} files and directories");
             return Err(DownloadError::TooMany(message));
         }
     }

@@ -17,7 +17,7 @@ mod scan;
 
 pub use links::make_target_relative;
 pub use local_tree::download_file;
-pub use locate::{Located, locate};
+pub use locate::{LocatedEntry, locate};
 pub use merge::download;
 
 use bytes::Bytes;
@@ -163,6 +163,10 @@ pub use self::{
     DownloadReport as Report, ListingPage as Page, RemoteDirectory as Remote,
     RemoteEntryKind as Kind,
 };
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::LocatedEntry as Located;
 
 #[cfg(test)]
 mod tests;

@@ -6,7 +6,7 @@ use super::{
     DownloadError, DownloadReport, RemoteDirectory, RemoteEntryKind, RemoteError, join_relative,
 };
 use std::collections::BTreeMap;
-use yard_common::limits::{FILES_COPIED_MAX, FILES_DEPTH_MAX};
+use yard_common::limits::{TRANSFER_DEPTH_MAX, TRANSFER_FILES_MAX};
 
 /// A directory entry that can be created locally.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -186,8 +186,8 @@ async fn list_recursively<R: RemoteDirectory>(
             if !is_path_component(&name) || entries.contains_key(&path) {
                 report.missing.push(format!("{path:?}{node_suffix}: the name is not valid"));
                 continue;
-            } else if kind == RemoteEntryKind::Directory && depth >= FILES_DEPTH_MAX {
-                let reason = format!("it is nested more than {FILES_DEPTH_MAX} levels deep");
+            } else if kind == RemoteEntryKind::Directory && depth >= TRANSFER_DEPTH_MAX {
+                let reason = format!("it is nested more than {TRANSFER_DEPTH_MAX} levels deep");
                 report.missing.push(format!("{path}/{node_suffix}: {reason}"));
                 continue;
             } else if kind == RemoteEntryKind::Directory {
@@ -195,9 +195,9 @@ async fn list_recursively<R: RemoteDirectory>(
             }
             entries.insert(path, kind);
         }
-        if entries.len() + report.missing.len() > FILES_COPIED_MAX {
+        if entries.len() + report.missing.len() > TRANSFER_FILES_MAX {
             let message =
-                format!("more than {FILES_COPIED_MAX} files and directories{node_suffix}");
+                format!("more than {TRANSFER_FILES_MAX} files and directories{node_suffix}");
             return Err(DownloadError::TooMany(message));
         }
     }

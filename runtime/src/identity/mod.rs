@@ -27,13 +27,17 @@ mod trust;
 #[doc(hidden)]
 pub use self::CREDENTIAL_LIFETIME_RANGE_MS as CREDENTIAL_LIFE_MS;
 
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::KeyWithCsr as KeyRequest;
+
 #[cfg(test)]
 mod tests;
 
 pub use authority::{Authority, CERTIFICATE_LIFETIME_MS, IssuedCertificate, csr_key_sha256};
 pub use credential::{CREDENTIAL_LIFETIME_RANGE_MS, Credential};
 pub use peer::{Peer, PeerError, Principal, PrincipalKind};
-pub use store::{IDENTITY_FILE, Identity, KeyRequest, TRUST_FILE};
+pub use store::{IDENTITY_FILE, Identity, KeyWithCsr, TRUST_FILE};
 pub use token::{Token, TokenError, TokenKind, TokenSecret};
 pub use trust::{Fingerprint, Trust};
 

@@ -165,7 +165,7 @@ impl Peer {
         if !trailing_bytes.is_empty() {
             return Err(PeerError::Unreadable);
         }
-        let uri = only_uri(&certificate).ok_or(PeerError::NoPrincipal)?;
+        let uri = subject_uri(&certificate).ok_or(PeerError::NoPrincipal)?;
         let (cluster, principal) = Principal::from_uri(uri).ok_or(PeerError::NoPrincipal)?;
         let serial = certificate.tbs_certificate.serial.to_bytes_be();
         if serial.len() > CERTIFICATE_SERIAL_BYTES_MAX {
@@ -249,7 +249,7 @@ impl Peer {
 }
 
 /// The URI among the subject alternative names, if there is exactly one.
-pub(super) fn only_uri<'a>(certificate: &'a X509Certificate<'_>) -> Option<&'a str> {
+pub(super) fn subject_uri<'a>(certificate: &'a X509Certificate<'_>) -> Option<&'a str> {
     let names = certificate.subject_alternative_name().ok()??;
     let mut uris = names.value.general_names.iter().filter_map(|name| match name {
         GeneralName::URI(uri) => Some(*uri),

@@ -25,28 +25,28 @@ pub const TRUST_FILE: &str = "ca.pem";
 pub const IDENTITY_FILE: &str = "identity.pem";
 
 /// A private key and its certificate signing request (CSR), before the certificate is issued.
-pub struct KeyRequest {
+pub struct KeyWithCsr {
     key: KeyPair,
     /// The CSR in DER.
     csr_der: Vec<u8>,
 }
 
-impl KeyRequest {
+impl KeyWithCsr {
     /// Generates a key and its CSR.
     ///
     /// # Errors
     /// If the key or the CSR cannot be generated.
-    pub fn new() -> Result<KeyRequest, IdentityError> {
-        KeyRequest::from_key(generate_key()?)
+    pub fn new() -> Result<KeyWithCsr, IdentityError> {
+        KeyWithCsr::from_key(generate_key()?)
     }
 
     /// Loads a key that [`Self::save`] has written, and creates a new CSR for it.
     ///
     /// # Errors
     /// If the file cannot be read, or others may read it.
-    pub fn load(path: &Path) -> Result<KeyRequest, IdentityError> {
+    pub fn load(path: &Path) -> Result<KeyWithCsr, IdentityError> {
         let pem = Zeroizing::new(files::read_private(path, PEM_FILE_BYTES_MAX)?);
-        KeyRequest::from_key(KeyPair::from_pem(&pem).map_err(IdentityError::ReadKey)?)
+        KeyWithCsr::from_key(KeyPair::from_pem(&pem).map_err(IdentityError::ReadKey)?)
     }
 
     /// Saves the key, so that a request whose response was lost can be retried with the same key.
@@ -58,11 +58,11 @@ impl KeyRequest {
         Ok(files::write_durably(path, pem.as_bytes(), files::PRIVATE_MODE)?)
     }
 
-    fn from_key(key: KeyPair) -> Result<KeyRequest, IdentityError> {
+    fn from_key(key: KeyPair) -> Result<KeyWithCsr, IdentityError> {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         let csr = params.serialize_request(&key).map_err(IdentityError::WriteRequest)?;
-        Ok(KeyRequest { csr_der: csr.der().to_vec(), key })
+        Ok(KeyWithCsr { csr_der: csr.der().to_vec(), key })
     }
 
     /// The CSR in DER. It has no names, since the issuer chooses them.
@@ -75,14 +75,18 @@ impl KeyRequest {
     /// key.
     /// # Errors
     /// If the certificate does not match this key, or the CAs did not issue it.
-    pub fn complete(self, certificate: &[u8], trust: Trust) -> Result<Identity, IdentityError> {
+    pub fn into_identity(
+        self,
+        certificate: &[u8],
+        trust: Trust,
+    ) -> Result<Identity, IdentityError> {
         let key = PrivateKeyDer::try_from(self.key.serialize_der());
         let key = key.map_err(|_| IdentityError::BadPem("the private key"))?;
         Identity::from_parts(trust, CertificateDer::from(certificate.to_vec()), key)
     }
 }
 
-impl fmt::Debug for KeyRequest {
+impl fmt::Debug for KeyWithCsr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("KeyRequest(...)")
     }
@@ -162,7 +166,7 @@ impl Identity {
 
     /// The principal and validity period in this identity's own certificate, as its peers see them.
     #[must_use]
-    pub fn peer(&self) -> &Peer {
+    pub fn certificate_info(&self) -> &Peer {
         &self.peer
     }
 
@@ -184,5 +188,26 @@ impl Identity {
 impl fmt::Debug for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Identity({} of {:?})", self.peer.principal, self.trust)
+    }
+}
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::KeyWithCsr as KeyRequest;
+
+// Former names, which released programs use.
+#[doc(hidden)]
+impl Identity {
+    #[must_use]
+    pub fn peer(&self) -> &Peer {
+        self.certificate_info()
+    }
+}
+
+// Former names, which released programs use.
+#[doc(hidden)]
+impl KeyRequest {
+    pub fn complete(self, certificate: &[u8], trust: Trust) -> Result<Identity, IdentityError> {
+        self.into_identity(certificate, trust)
     }
 }

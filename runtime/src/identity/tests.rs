@@ -23,7 +23,7 @@ fn unix_time(wall_ms: u64) -> UnixTime {
 }
 
 fn issue_certificate(authority: &Authority, principal: Principal) -> CertificateDer<'static> {
-    let key_request = KeyRequest::new().unwrap();
+    let key_request = KeyWithCsr::new().unwrap();
     let issued =
         authority.issue(key_request.der(), principal, &[], NOW_WALL_MS, CERTIFICATE_LIFETIME_MS);
     CertificateDer::from(issued.unwrap().certificate)
@@ -32,7 +32,7 @@ fn issue_certificate(authority: &Authority, principal: Principal) -> Certificate
 #[test]
 fn the_issuer_chooses_the_contents_of_a_certificate() {
     let authority = new_authority();
-    let key_request = KeyRequest::new().unwrap();
+    let key_request = KeyWithCsr::new().unwrap();
     let server_names = ["node7.example.org".to_string(), "10.0.0.7".into(), "::1".into()];
     let issued =
         authority.issue(key_request.der(), NODE, &server_names, NOW_WALL_MS, 60_000).unwrap();
@@ -41,8 +41,9 @@ fn the_issuer_chooses_the_contents_of_a_certificate() {
     assert_eq!(issued.peer.not_after_wall_ms, NOW_WALL_MS + 60_000);
     assert!(issued.peer.not_before_wall_ms < NOW_WALL_MS, "the certificate is backdated");
     assert_eq!(issued.peer.serial.len(), 16, "the serial number has 16 bytes");
-    let identity = key_request.complete(&issued.certificate, authority.trust().clone()).unwrap();
-    assert_eq!(*identity.peer(), issued.peer);
+    let identity =
+        key_request.into_identity(&issued.certificate, authority.trust().clone()).unwrap();
+    assert_eq!(*identity.certificate_info(), issued.peer);
 }
 
 #[test]
@@ -78,7 +79,7 @@ fn an_invalid_csr_is_refused() {
     assert!(matches!(issue_error(b"not a CSR"), IdentityError::ReadRequest(_)));
     // One byte more than the limit of 8 KiB.
     assert!(matches!(issue_error(&[0x30; 8 * 1024 + 1]), IdentityError::LargeRequest(8_193)));
-    let mut damaged_csr = KeyRequest::new().unwrap().der().to_vec();
+    let mut damaged_csr = KeyWithCsr::new().unwrap().der().to_vec();
     *damaged_csr.last_mut().unwrap() ^= 1;
     assert!(
         matches!(issue_error(&damaged_csr), IdentityError::ReadRequest(_)),
@@ -88,7 +89,7 @@ fn an_invalid_csr_is_refused() {
     let p384_key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).unwrap();
     let p384_csr = rcgen::CertificateParams::default().serialize_request(&p384_key).unwrap();
     assert!(matches!(issue_error(p384_csr.der()), IdentityError::WeakKey));
-    let valid_key_request = KeyRequest::new().unwrap();
+    let valid_key_request = KeyWithCsr::new().unwrap();
     let non_ascii_names = ["näme".to_string()];
     let error = authority
         .issue(valid_key_request.der(), NODE, &non_ascii_names, NOW_WALL_MS, 60_000)
@@ -208,32 +209,35 @@ fn an_identity_round_trips_and_rejects_mismatched_parts() {
     let path = directory.path().join("me");
     let authority = new_authority();
     let issue_for_new_key = || {
-        let key_request = KeyRequest::new().unwrap();
+        let key_request = KeyWithCsr::new().unwrap();
         let issued = authority.issue(key_request.der(), NODE, &[], NOW_WALL_MS, 60_000).unwrap();
         (key_request, issued)
     };
     let (key_request, issued) = issue_for_new_key();
-    let identity = key_request.complete(&issued.certificate, authority.trust().clone()).unwrap();
+    let identity =
+        key_request.into_identity(&issued.certificate, authority.trust().clone()).unwrap();
     identity.save(&path).unwrap();
-    assert_eq!(Identity::load(&path).unwrap().peer(), identity.peer());
+    assert_eq!(Identity::load(&path).unwrap().certificate_info(), identity.certificate_info());
     // The certificate belongs to another key.
     let (key_request, _) = issue_for_new_key();
-    let mismatch_result = key_request.complete(&issued.certificate, authority.trust().clone());
+    let mismatch_result = key_request.into_identity(&issued.certificate, authority.trust().clone());
     assert!(matches!(mismatch_result, Err(IdentityError::KeyMismatch(_))));
     // The trusted CAs did not issue the certificate.
     let (key_request, issued) = issue_for_new_key();
     let forged_ca = Authority::create(cluster_id(1), NOW_WALL_MS).unwrap();
-    let untrusted_result = key_request.complete(&issued.certificate, forged_ca.trust().clone());
+    let untrusted_result =
+        key_request.into_identity(&issued.certificate, forged_ca.trust().clone());
     assert!(matches!(untrusted_result, Err(IdentityError::Peer(PeerError::NotIssued))));
 }
 
 #[test]
 fn debug_output_shows_no_keys() {
     let authority = new_authority();
-    let key_request = KeyRequest::new().unwrap();
+    let key_request = KeyWithCsr::new().unwrap();
     assert_eq!(format!("{key_request:?}"), "KeyRequest(...)");
     let issued = authority.issue(key_request.der(), NODE, &[], NOW_WALL_MS, 60_000).unwrap();
-    let identity = key_request.complete(&issued.certificate, authority.trust().clone()).unwrap();
+    let identity =
+        key_request.into_identity(&issued.certificate, authority.trust().clone()).unwrap();
     let debug_text = format!("{identity:?} {authority:?}");
     assert!(debug_text.starts_with("Identity(node/7 of Trust("), "{debug_text}");
     assert!(debug_text.len() < 300, "{debug_text}");
@@ -242,7 +246,7 @@ fn debug_output_shows_no_keys() {
 #[test]
 fn extreme_clock_values_do_not_break_issuing() {
     let authority = new_authority();
-    let key_request = KeyRequest::new().unwrap();
+    let key_request = KeyWithCsr::new().unwrap();
     for now_wall_ms in [0, u64::MAX] {
         let issued = authority.issue(key_request.der(), NODE, &[], now_wall_ms, u64::MAX).unwrap();
         assert!(issued.peer.not_after_wall_ms >= issued.peer.not_before_wall_ms);
@@ -250,7 +254,7 @@ fn extreme_clock_values_do_not_break_issuing() {
 }
 
 #[test]
-fn derived_token_depends_only_on_authority_kind_and_request() {
+fn derived_token_depends_only_on_the_ca_the_token_kind_and_the_request() {
     let original_authority = new_authority();
     let directory = tempfile::tempdir().unwrap();
     let directory = directory.path().join("authority");
@@ -301,7 +305,7 @@ fn clusters_of_the_first_release_keep_their_identities() {
     write_first_release_files(&directory);
     let released_authority = Authority::load(&directory.join("authority")).unwrap();
     let node_identity = Identity::load(&directory).unwrap();
-    assert_eq!(node_identity.peer().principal, NODE);
+    assert_eq!(node_identity.certificate_info().principal, NODE);
     let trust = released_authority.trust();
     let peer = trust.verify_server(node_identity.certificate(), unix_time(NOW_WALL_MS)).unwrap();
     assert_eq!(peer.principal, NODE);
@@ -309,9 +313,9 @@ fn clusters_of_the_first_release_keep_their_identities() {
     let token = released_authority.derive_token(TokenKind::Join, b"ada.1");
     assert_eq!(token.reveal().as_str(), include_str!("released/token").trim_end());
     // A key in the old format loads as a `KeyRequest`, and the old CA issues a certificate for it.
-    let key_request = KeyRequest::load(&directory.join("authority/user-ca.key")).unwrap();
+    let key_request = KeyWithCsr::load(&directory.join("authority/user-ca.key")).unwrap();
     let issued = released_authority
         .issue(key_request.der(), USER, &[], NOW_WALL_MS, CERTIFICATE_LIFETIME_MS)
         .unwrap();
-    assert!(key_request.complete(&issued.certificate, node_identity.trust().clone()).is_ok());
+    assert!(key_request.into_identity(&issued.certificate, node_identity.trust().clone()).is_ok());
 }

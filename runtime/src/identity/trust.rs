@@ -159,9 +159,7 @@ impl Trust {
         let verifier = &self.client_verifiers[peer.principal.kind() as usize];
         let effective_now = verification_time(&peer, now);
         // There are no intermediate certificates: the CAs issue directly.
-        verifier
-            .verify_client_cert(leaf, &[], effective_now)
-            .map_err(|_| PeerError::NotIssued)?;
+        verifier.verify_client_cert(leaf, &[], effective_now).map_err(|_| PeerError::NotIssued)?;
         Ok(peer)
     }
 
@@ -230,7 +228,7 @@ fn parse_authority_certificate(der: &[u8]) -> Result<(ClusterId, PrincipalKind),
     if !trailing_bytes.is_empty() || !certificate.is_ca() {
         return Err(IdentityError::BadBundle("a certificate is not a CA certificate"));
     }
-    let cluster_and_kind = peer::only_uri(&certificate).and_then(|uri| {
+    let cluster_and_kind = peer::subject_uri(&certificate).and_then(|uri| {
         let (cluster, kind) = uri.strip_prefix(URI_PREFIX)?.split_once("/ca/")?;
         Some((cluster.parse().ok()?, PrincipalKind::from_name(kind)?))
     });

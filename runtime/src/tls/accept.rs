@@ -6,14 +6,14 @@
 //! stalled. No error terminates the loop.
 
 use super::connection_limits::{ConnectionLimiter, ConnectionPermit, LimitReached};
-use super::stream::{AcceptedConnection, Caller};
+use super::stream::{AcceptedConnection, ConnectionInfo};
 use super::{ALPN_HTTP2, ServerTls};
 use crate::fd_limit;
 use crate::identity::Peer;
 use crate::limits::{
     CONNECTIONS_MAX, CONNECTIONS_PER_PEER_MAX, HANDSHAKE_TIMEOUT_MS, HANDSHAKES_MAX,
     UNAUTHENTICATED_CONNECTION_TIMEOUT_MS, UNAUTHENTICATED_CONNECTIONS_MAX,
-    UNAUTHENTICATED_PER_ADDRESS_MAX,
+    UNAUTHENTICATED_CONNECTIONS_PER_ADDRESS_MAX,
 };
 use futures_util::{Stream, StreamExt};
 use rustix::net::sockopt;
@@ -46,9 +46,9 @@ pub struct ListenerLimits {
     /// The handshake timeout, in milliseconds.
     pub handshake_timeout_ms: u64,
     /// The most connections with a client certificate, in total.
-    pub connections_max: usize,
+    pub authenticated_max: usize,
     /// The most connections of one authenticated principal.
-    pub per_peer_max: usize,
+    pub per_principal_max: usize,
     /// The most connections without a client certificate, in total.
     pub unauthenticated_max: usize,
     /// The most connections without a client certificate from one IP address.
@@ -75,10 +75,10 @@ impl ListenerLimits {
         let unauthenticated_max = defaults.unauthenticated_max.min(descriptor_limit / 8);
         ListenerLimits {
             handshakes_max,
-            connections_max: defaults
-                .connections_max
+            authenticated_max: defaults
+                .authenticated_max
                 .min(sockets_max.saturating_sub(handshakes_max + unauthenticated_max)),
-            per_peer_max: defaults.per_peer_max.min(descriptor_limit / 8).max(1),
+            per_principal_max: defaults.per_principal_max.min(descriptor_limit / 8).max(1),
             unauthenticated_max,
             unauthenticated_per_address_max: defaults
                 .unauthenticated_per_address_max
@@ -94,10 +94,10 @@ impl Default for ListenerLimits {
         ListenerLimits {
             handshakes_max: HANDSHAKES_MAX,
             handshake_timeout_ms: HANDSHAKE_TIMEOUT_MS,
-            connections_max: CONNECTIONS_MAX,
-            per_peer_max: CONNECTIONS_PER_PEER_MAX,
+            authenticated_max: CONNECTIONS_MAX,
+            per_principal_max: CONNECTIONS_PER_PEER_MAX,
             unauthenticated_max: UNAUTHENTICATED_CONNECTIONS_MAX,
-            unauthenticated_per_address_max: UNAUTHENTICATED_PER_ADDRESS_MAX,
+            unauthenticated_per_address_max: UNAUTHENTICATED_CONNECTIONS_PER_ADDRESS_MAX,
             unauthenticated_timeout_ms: UNAUTHENTICATED_CONNECTION_TIMEOUT_MS,
         }
     }
@@ -155,7 +155,7 @@ pub(super) fn set_socket_options(socket: &TcpStream) -> io::Result<()> {
 pub struct Incoming<S, IO> {
     tls: Arc<ServerTls>,
     limits: ListenerLimits,
-    sockets: S,
+    listener: S,
     is_listener_closed: bool,
     handshakes: JoinSet<Option<AcceptedConnection<IO>>>,
     /// The source address and abort handle of each handshake, oldest first. Some may have finished.
@@ -179,7 +179,7 @@ impl Incoming<TcpConnections, TcpStream> {
     /// # Errors
     /// If `getsockname` fails.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.sockets.local_addr()
+        self.listener.local_addr()
     }
 }
 
@@ -192,7 +192,7 @@ where
     pub fn new(listener: S, tls: Arc<ServerTls>, limits: ListenerLimits) -> Self {
         Incoming {
             tls,
-            sockets: listener,
+            listener,
             is_listener_closed: false,
             handshakes: JoinSet::new(),
             handshakes_by_age: VecDeque::new(),
@@ -285,7 +285,7 @@ async fn perform_handshake<IO: AsyncRead + AsyncWrite + Unpin>(
         };
     let start_timer = || Box::pin(sleep(Duration::from_millis(limits.unauthenticated_timeout_ms)));
     let expiry_timer = peer.is_none().then(start_timer);
-    Some(AcceptedConnection::new(stream, Caller::new(peer, address), expiry_timer, permit))
+    Some(AcceptedConnection::new(stream, ConnectionInfo::new(peer, address), expiry_timer, permit))
 }
 
 /// Acquires a connection permit. An authenticated peer waits up to `wait_max` for one instead of
@@ -332,7 +332,7 @@ where
                 ready!(retry_timer.as_mut().poll(cx));
                 this.accept_retry_timer = None;
             }
-            match ready!(this.sockets.poll_next_unpin(cx)) {
+            match ready!(this.listener.poll_next_unpin(cx)) {
                 Some(Ok((socket, address))) => {
                     this.start_handshake(socket, address);
                     // Yield, so that a burst of handshakes does not starve existing connections.
@@ -364,8 +364,12 @@ mod tests {
     #[test]
     fn connection_limits_leave_descriptors_for_files() {
         for descriptor_limit in [64, 1_024, 1 << 20] {
-            let ListenerLimits { handshakes_max, connections_max, unauthenticated_max, .. } =
-                ListenerLimits::for_descriptor_limit(descriptor_limit);
+            let ListenerLimits {
+                handshakes_max,
+                authenticated_max: connections_max,
+                unauthenticated_max,
+                ..
+            } = ListenerLimits::for_descriptor_limit(descriptor_limit);
             let sockets_max = handshakes_max + connections_max + unauthenticated_max;
             assert!(
                 sockets_max <= descriptor_limit - descriptor_limit / 4,
@@ -373,7 +377,10 @@ mod tests {
             );
             assert!(handshakes_max > 0 && connections_max > 0 && unauthenticated_max > 0);
         }
-        assert_eq!(ListenerLimits::for_descriptor_limit(1 << 20).connections_max, CONNECTIONS_MAX);
+        assert_eq!(
+            ListenerLimits::for_descriptor_limit(1 << 20).authenticated_max,
+            CONNECTIONS_MAX
+        );
     }
 
     #[test]

@@ -136,7 +136,9 @@ impl fmt::Debug for ClientTls {
 fn check_unexpired(identity: &Identity) -> Result<(), TlsError> {
     // This checks a server's identity too: its certificate is also valid for client authentication.
     let verification = identity.trust().verify_client(identity.certificate(), UnixTime::now());
-    verification.map(drop).map_err(|_| TlsError::NotCurrent(identity.peer().principal.to_string()))
+    verification
+        .map(drop)
+        .map_err(|_| TlsError::NotCurrent(identity.certificate_info().principal.to_string()))
 }
 
 fn server_config(

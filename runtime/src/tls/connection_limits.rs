@@ -59,7 +59,7 @@ impl ConnectionLimiter {
         let semaphore = |count: usize| Arc::new(Semaphore::new(count));
         ConnectionLimiter(Arc::new(LimiterState {
             limits,
-            authenticated_permits: semaphore(limits.connections_max),
+            authenticated_permits: semaphore(limits.authenticated_max),
             user_permits: semaphore(user_connections_max(&limits)),
             unauthenticated_permits: semaphore(limits.unauthenticated_max),
             count_by_peer: Mutex::default(),
@@ -80,21 +80,21 @@ impl ConnectionLimiter {
             unauthenticated_permits,
             ..
         } = &*self.0;
-        let authenticated_max = limits.connections_max;
+        let authenticated_max = limits.authenticated_max;
         let unauthenticated_max = limits.unauthenticated_max;
         let principal = peer.map(|peer| peer.principal);
         let peer_key = principal.map_or(PeerKey::Unauthenticated(address), PeerKey::Authenticated);
         // Each shared limit is a semaphore and its size, in the order of `shared_permits`.
         let (per_peer_max, shared_limits) = match principal {
             Some(Principal::User(_)) => (
-                limits.per_peer_max,
+                limits.per_principal_max,
                 [
                     Some((user_permits, user_connections_max(limits))),
                     Some((authenticated_permits, authenticated_max)),
                 ],
             ),
             Some(Principal::Member(_) | Principal::Node(_)) => (
-                limits.per_peer_max.max(CONNECTIONS_PER_DAEMON_MIN),
+                limits.per_principal_max.max(CONNECTIONS_PER_DAEMON_MIN),
                 [None, Some((authenticated_permits, authenticated_max))],
             ),
             None => (
@@ -136,7 +136,7 @@ impl ConnectionLimiter {
 /// The connection limit for all users together. The remaining quarter of the authenticated
 /// connections is reserved for agents and coordinators.
 fn user_connections_max(limits: &ListenerLimits) -> usize {
-    limits.connections_max - limits.connections_max / 4
+    limits.authenticated_max - limits.authenticated_max / 4
 }
 
 impl Drop for ConnectionPermit {
@@ -180,8 +180,11 @@ mod tests {
 
     #[test]
     fn users_leave_capacity_for_agents_and_coordinators() {
-        let limits =
-            ListenerLimits { connections_max: 8, per_peer_max: 4, ..ListenerLimits::default() };
+        let limits = ListenerLimits {
+            authenticated_max: 8,
+            per_principal_max: 4,
+            ..ListenerLimits::default()
+        };
         let limiter = ConnectionLimiter::new(limits);
         let connect_user =
             |id| limiter.try_acquire(Some(&peer(Principal::User(PrincipalId(id)))), loopback(1));
@@ -201,7 +204,7 @@ mod tests {
 
     #[test]
     fn nodes_have_a_higher_per_peer_limit_than_users() {
-        let limits = ListenerLimits { per_peer_max: 2, ..ListenerLimits::default() };
+        let limits = ListenerLimits { per_principal_max: 2, ..ListenerLimits::default() };
         let limiter = ConnectionLimiter::new(limits);
         let acquire = |principal| limiter.try_acquire(Some(&peer(principal)), loopback(1));
         let connect_node = || acquire(Principal::Node(NodeId(1)));

@@ -31,7 +31,7 @@ pub use accept::{Incoming, ListenerLimits, TcpConnections};
 pub use bootstrap::{BootstrapError, connect_pinned};
 pub use config::{ClientPolicy, ClientTls, ServerTls, TlsError};
 pub use connect::{ConnectError, Connector, ExpectedServer, channel, channel_over, dial, endpoint};
-pub use stream::{AcceptedConnection, Caller};
+pub use stream::{AcceptedConnection, ConnectionInfo};
 pub use tunnel::Tunnel;
 
 use rustls::crypto::CryptoProvider;

@@ -14,19 +14,19 @@ use tonic::transport::server::Connected;
 
 /// The client of a connection. tonic adds it to the extensions of every request.
 #[derive(Clone, Debug)]
-pub struct Caller {
+pub struct ConnectionInfo {
     /// The identity in the client's verified certificate. `None` if the client presented no
     /// certificate. Such a client may only join, log in or download the `yard` program.
-    pub peer: Option<Arc<Peer>>,
+    pub authenticated_peer: Option<Arc<Peer>>,
     /// The client's address, for audit records.
     pub address: SocketAddr,
-    /// The deadline that [`Caller::extend_deadline`] set for the connection.
+    /// The deadline that [`ConnectionInfo::extend_deadline`] set for the connection.
     extended_deadline: Arc<Mutex<Option<Instant>>>,
 }
 
-impl Caller {
-    pub(super) fn new(peer: Option<Arc<Peer>>, address: SocketAddr) -> Caller {
-        Caller { peer, address, extended_deadline: Arc::default() }
+impl ConnectionInfo {
+    pub(super) fn new(peer: Option<Arc<Peer>>, address: SocketAddr) -> ConnectionInfo {
+        ConnectionInfo { authenticated_peer: peer, address, extended_deadline: Arc::default() }
     }
 
     /// Keeps a connection without a certificate open until `deadline`, even beyond its usual time
@@ -42,7 +42,7 @@ impl Caller {
 #[derive(Debug)]
 pub struct AcceptedConnection<IO> {
     tls_stream: TlsStream<IO>,
-    caller: Caller,
+    caller: ConnectionInfo,
     /// The timer that closes a connection without a certificate.
     expiry_timer: Option<Pin<Box<Sleep>>>,
     /// Counts the connection towards the listener's limits until it is dropped.
@@ -52,7 +52,7 @@ pub struct AcceptedConnection<IO> {
 impl<IO> AcceptedConnection<IO> {
     pub(super) fn new(
         tls_stream: TlsStream<IO>,
-        caller: Caller,
+        caller: ConnectionInfo,
         expiry_timer: Option<Pin<Box<Sleep>>>,
         permit: ConnectionPermit,
     ) -> AcceptedConnection<IO> {
@@ -61,7 +61,7 @@ impl<IO> AcceptedConnection<IO> {
 
     /// The client of this connection.
     #[must_use]
-    pub fn caller(&self) -> &Caller {
+    pub fn caller(&self) -> &ConnectionInfo {
         &self.caller
     }
 
@@ -87,9 +87,9 @@ impl<IO> AcceptedConnection<IO> {
 }
 
 impl<IO> Connected for AcceptedConnection<IO> {
-    type ConnectInfo = Caller;
+    type ConnectInfo = ConnectionInfo;
 
-    fn connect_info(&self) -> Caller {
+    fn connect_info(&self) -> ConnectionInfo {
         self.caller.clone()
     }
 }

@@ -3,7 +3,7 @@
 
 use super::*;
 use crate::identity::{
-    Authority, CERTIFICATE_LIFETIME_MS, Identity, KeyRequest, Principal, PrincipalKind,
+    Authority, CERTIFICATE_LIFETIME_MS, Identity, KeyWithCsr, Principal, PrincipalKind,
 };
 use futures_util::StreamExt;
 use std::net::SocketAddr;
@@ -36,11 +36,11 @@ fn identity_issued_at(
     principal: Principal,
     issued_wall_ms: u64,
 ) -> Identity {
-    let key_request = KeyRequest::new().unwrap();
+    let key_request = KeyWithCsr::new().unwrap();
     let lifetime_ms = CERTIFICATE_LIFETIME_MS;
     let issued =
         authority.issue(key_request.der(), principal, &[], issued_wall_ms, lifetime_ms).unwrap();
-    key_request.complete(&issued.certificate, authority.trust().clone()).unwrap()
+    key_request.into_identity(&issued.certificate, authority.trust().clone()).unwrap()
 }
 
 type Listener = Incoming<TcpConnections, TcpStream>;
@@ -62,7 +62,7 @@ async fn spawn_echo_server(
         let mut connections = tokio::task::JoinSet::new();
         while let Some(Ok(mut stream)) = incoming.next().await {
             connections.spawn(async move {
-                let peer = stream.caller().peer.clone();
+                let peer = stream.caller().authenticated_peer.clone();
                 let name = peer.map_or("unauthenticated".into(), |peer| peer.principal.to_string());
                 let _ = stream.write_all(format!("{name}\n").as_bytes()).await;
                 let _ = stream.flush().await;
@@ -187,13 +187,13 @@ async fn unauthenticated_clients_are_admitted_only_where_allowed() {
 }
 
 #[tokio::test]
-async fn a_user_at_the_connection_limit_waits_for_a_permit() {
+async fn a_user_at_the_connection_limit_waits_until_a_connection_closes() {
     let authority = new_authority();
     let server_tls =
         ServerTls::new(&issue_identity(&authority, COORDINATOR), ClientPolicy::AuthenticatedOnly)
             .unwrap();
     let limits = ListenerLimits {
-        per_peer_max: 1,
+        per_principal_max: 1,
         handshake_timeout_ms: 600_000,
         ..ListenerLimits::default()
     };
@@ -254,7 +254,7 @@ async fn the_time_limit_of_a_connection_can_be_extended() {
 }
 
 #[tokio::test]
-async fn a_joining_client_obtains_the_cas_that_match_the_fingerprint() {
+async fn a_joining_client_obtains_the_ca_certificates_that_match_the_fingerprint() {
     let authority = new_authority();
     let server_tls = ServerTls::new(
         &issue_identity(&authority, COORDINATOR),
@@ -361,7 +361,7 @@ async fn replacing_certificates_keeps_open_connections() {
     let mut new_stream =
         connect(address, &client_tls, ExpectedServer::Only(COORDINATOR)).await.unwrap();
     assert_eq!(read_line(&mut new_stream).await.unwrap(), "node/7");
-    assert_eq!(server_serial(&new_stream), renewed_identity.peer().serial);
+    assert_eq!(server_serial(&new_stream), renewed_identity.certificate_info().serial);
     assert_ne!(server_serial(&old_stream), server_serial(&new_stream));
     old_stream.write_all(b"x").await.unwrap();
     assert_eq!(old_stream.read_u8().await.unwrap(), b'x', "the old connection stays open");

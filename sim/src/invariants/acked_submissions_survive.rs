@@ -34,7 +34,7 @@ impl Invariant for AckedSubmissionsSurvive {
                 }
             }
             Observation::CommandApplied(step) => {
-                for event in &step.applied.events {
+                for event in &step.result.events {
                     if let Event::JobArchived(job) = event {
                         self.archived_jobs.push(*job);
                     }

@@ -21,7 +21,7 @@ impl Invariant for CheckpointsFenced {
 
     fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
         let Observation::CommandApplied(step) = observation else { return Ok(()) };
-        for event in &step.applied.events {
+        for event in &step.result.events {
             match event {
                 Event::Granted { job, tasks, attempt, .. } => {
                     self.current_attempts

@@ -3,15 +3,15 @@
 //! This is part of guarantee P9 (see the parent module).
 //!
 //! There is one exception. A job that fails on one machine by chance, and succeeds on another,
-//! makes the first machine appear broken. [`NODE_FAILURES_MAX`] such jobs justify a cordon.
+//! makes the first machine appear broken. [`NODE_FAILED_JOBS_MAX`] such jobs justify a cordon.
 
 use super::{Invariant, Observation};
-use crate::clock::{MS, Micros};
+use crate::clock::{Micros, US_PER_MS};
 use crate::ground_truth::GroundTruth;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::ExitCause;
 use yard_common::id::{JobId, NodeId};
-use yard_common::limits::{NODE_FAILURE_WINDOW_MS, NODE_FAILURES_MAX};
+use yard_common::limits::{NODE_FAILED_JOBS_MAX, NODE_FAILURE_WINDOW_MS};
 use yard_core::event::Event;
 
 /// Tracks the cordoned nodes, and where each job has failed and succeeded.
@@ -41,7 +41,7 @@ impl CordonsExplained {
         let suspicious_failures = failures.filter(|((_, job), failed_at_us)| {
             **failed_at_us >= window_starts_at_us && succeeded_elsewhere(job)
         });
-        suspicious_failures.count() >= NODE_FAILURES_MAX
+        suspicious_failures.count() >= NODE_FAILED_JOBS_MAX
     }
 }
 
@@ -69,7 +69,7 @@ impl Invariant for CordonsExplained {
             }
         }
         let Observation::CommandApplied(step) = observation else { return Ok(()) };
-        for event in &step.applied.events {
+        for event in &step.result.events {
             let Event::AttemptEnded { job, cause, allocation, .. } = event else { continue };
             if matches!(cause, ExitCause::PrepareFailed(_)) {
                 let machines = truth.machine_indexes_of(*allocation);
@@ -83,7 +83,8 @@ impl Invariant for CordonsExplained {
                 continue;
             }
             let machine_index = id.0 as usize;
-            let window_starts_at_us = truth.now_us.saturating_sub(NODE_FAILURE_WINDOW_MS * MS);
+            let window_starts_at_us =
+                truth.now_us.saturating_sub(NODE_FAILURE_WINDOW_MS * US_PER_MS);
             let last_fault_at_us =
                 truth.local_faults_at_us.get(&machine_index).and_then(|times| times.last());
             let is_explained = truth.broken_machines.contains(&machine_index)

@@ -5,13 +5,13 @@
 //! parent module).
 
 use super::{Invariant, Observation};
-use crate::clock::{MS, SECOND};
+use crate::clock::{SECOND, US_PER_MS};
 use crate::ground_truth::{Execution, GroundTruth};
 use yard_core::job::IsolationClass;
 
 /// The fence time of 60 s, plus 61 ms for a clock that is slow by a thousandth, plus 200 ms for the
 /// kill.
-const OVERLAP_US_MAX: u64 = 60 * SECOND + 61 * MS + 200 * MS;
+const OVERLAP_US_MAX: u64 = 60 * SECOND + 61 * US_PER_MS + 200 * US_PER_MS;
 
 /// The same limit for the one-hour fence time of a single coordinator.
 const SINGLE_COORDINATOR_OVERLAP_US_MAX: u64 = 60 * OVERLAP_US_MAX;
@@ -41,7 +41,7 @@ impl Invariant for FencedOverlapBounded {
         // A renewal is *replicated* if the cluster had more than one coordinator, and a majority
         // acknowledged it.
         let first_replicated_renewal_at_us =
-            truth.first_replicated_renewal_at_us.get(&execution.machine_index);
+            truth.first_multi_voter_renewal_at_us.get(&execution.machine_index);
         let since_replicated_renewal_us =
             first_replicated_renewal_at_us.map_or(0, |renewed_at_us| truth.now_us - renewed_at_us);
         if overlap_us > SINGLE_COORDINATOR_OVERLAP_US_MAX
@@ -52,7 +52,7 @@ impl Invariant for FencedOverlapBounded {
                 execution.job,
                 execution.task,
                 execution.attempt,
-                overlap_us / MS
+                overlap_us / US_PER_MS
             ));
         }
         Ok(())

@@ -53,7 +53,7 @@ impl Invariant for GangAllOrNothing {
     fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
         match observation {
             Observation::CommandApplied(step) => {
-                for event in &step.applied.events {
+                for event in &step.result.events {
                     if let Event::Granted { allocation, .. }
                     | Event::AllocationReleased(allocation) = event
                     {
@@ -62,7 +62,7 @@ impl Invariant for GangAllOrNothing {
                 }
                 Ok(())
             }
-            Observation::Audit { state, .. } => {
+            Observation::PeriodicCheck { state, .. } => {
                 state.allocations.iter().try_for_each(|(id, _)| check_allocation(state, id))
             }
             _ => Ok(()),

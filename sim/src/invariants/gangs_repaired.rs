@@ -55,7 +55,7 @@ impl Invariant for GangsRepaired {
         match observation {
             Observation::CommandApplied(step) => {
                 self.record_exit_reports(step.command);
-                step.applied.events.iter().try_for_each(|event| self.observe_event(step, event))
+                step.result.events.iter().try_for_each(|event| self.observe_event(step, event))
             }
             Observation::Planned { state, round_result, now_ms, .. } => {
                 for (task, pending_repair) in &self.pending_repairs {
@@ -165,7 +165,7 @@ fn check_survivors_are_reserved(
     let Some(job) = state.jobs.get(task.job) else { return Ok(()) };
     let shape = &job.compiled.shape;
     let queue = &state.queues[job.queue].settings;
-    let quota_keys = State::quota_subjects(job).keys_with_scopes();
+    let quota_keys = State::quota_subjects(job).keys_scopes_and_reasons();
     let may_be_blocked = !queue.starts_tasks
         || job.tasks.get(task.index).is_none_or(|status| status.phase != TaskPhase::Queued)
         || job.compiled.array.as_ref().is_some_and(|array| array.running_max.is_some())

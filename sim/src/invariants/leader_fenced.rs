@@ -20,7 +20,7 @@ impl Invariant for LeaderFenced {
     fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
         let Observation::CommandApplied(step) = observation else { return Ok(()) };
         let stamping_leader = step.envelope.leader;
-        let is_refused = step.applied.reply == Err(Rejection::StaleLeader);
+        let is_refused = step.result.reply == Err(Rejection::StaleLeader);
         if matches!(step.command, Command::Cluster(ClusterCommand::SetVoters { .. })) {
             // A membership change takes effect through the Raft log, whichever leader stamped it.
             return Ok(());

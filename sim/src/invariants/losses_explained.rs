@@ -76,7 +76,7 @@ impl Invariant for LossesExplained {
         truth: &GroundTruth,
     ) -> Result<(), String> {
         let Observation::CommandApplied(step) = observation else { return Ok(()) };
-        for event in &step.applied.events {
+        for event in &step.result.events {
             match event {
                 Event::Granted { allocation, .. } => {
                     self.granted_at_us.insert(*allocation, truth.now_us);

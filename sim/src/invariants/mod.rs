@@ -5,66 +5,66 @@
 //!
 //! - **P1**: an acknowledged job is never lost, and ends in exactly one terminal state:
 //!   [`acked_submissions_survive`], [`requests_idempotent`], [`one_terminal_state`],
-//!   [`cancel_sticks`], [`every_job_ends`], [`trials_once`]
+//!   [`cancel_is_final`], [`all_jobs_finish`], [`trial_decisions_final`]
 //! - **P2**: only one attempt of a task has any effect; a superseded attempt is stopped, and its
-//!   reports are ignored: [`attempts_rise`], [`start_once`], [`fences_rise`],
+//!   reports are ignored: [`attempt_numbers_increase`], [`start_once`], [`fences_increase`],
 //!   [`reaped_before_granted`], [`no_overlap_strict`], [`fenced_overlap_bounded`],
 //!   [`checkpoints_fenced`]
 //! - **P3**: a gang holds all of its resources or none, no resource is granted twice, and queue
-//!   order and limits are respected: [`gang_all_or_nothing`], [`gpu_one_holder`],
-//!   [`less_is_no_loss`], [`limits_kept`], [`waits_respected`], [`queue_order`],
-//!   [`first_not_overtaken`], [`pending_reason_matches`], [`usage_adds_up`]
-//! - **P4**: an exit status comes from the kernel, and is never invented: [`exit_status_true`],
-//!   [`stopped_is_no_success`]
+//!   order and limits are respected: [`gang_all_or_nothing`], [`gpu_exclusive`],
+//!   [`shrunk_node_keeps_jobs`], [`quotas_respected`], [`waits_respected`], [`queue_order`],
+//!   [`queue_head_not_overtaken`], [`pending_reason_matches`], [`usage_adds_up`]
+//! - **P4**: an exit status comes from the kernel, and is never invented: [`exit_status_accurate`],
+//!   [`stopped_attempt_not_successful`]
 //! - **P5**: a job's stdout and stderr have no gaps and no duplicates. Simulated jobs print
 //!   nothing, so tests with real processes check this.
 //! - **P6**: any minority of the coordinators may fail, and no acknowledged command is undone:
 //!   [`leader_fenced`]
 //! - **P7**: agents stop, restart and are upgraded without harming running jobs:
-//!   [`leave_is_no_silence`], [`time_limits_kept`], [`capable_only`], [`notice_empties_node`]
+//!   [`maintenance_not_penalized`], [`time_limits_enforced`], [`capabilities_respected`], [`cloud_notice_drains_node`]
 //! - **P8**: the coordinators' states never diverge undetected, despite faulty disks and clocks:
-//!   [`replicas_agree`], [`state_check`], [`time_never_falls`], [`time_not_lost`], [`dates_kept`]
+//!   [`replicas_agree`], [`state_check`], [`cluster_time_monotonic`], [`cluster_time_advances`], [`start_dates_respected`]
 //! - **P9**: a machine's fault is never charged to a job, nor a job's to a machine:
 //!   [`losses_explained`], [`retries_within_budget`], [`cordons_explained`], [`gangs_repaired`],
-//!   [`boots_rise`]
+//!   [`boots_in_order`]
 
 pub mod acked_submissions_survive;
-pub mod attempts_rise;
-pub mod boots_rise;
-pub mod cancel_sticks;
-pub mod capable_only;
+pub mod all_jobs_finish;
+pub mod attempt_numbers_increase;
+pub mod boots_in_order;
+pub mod cancel_is_final;
+pub mod capabilities_respected;
 pub mod checkpoints_fenced;
+pub mod cloud_notice_drains_node;
+pub mod cluster_time_advances;
+pub mod cluster_time_monotonic;
 pub mod cordons_explained;
-pub mod dates_kept;
-pub mod every_job_ends;
-pub mod exit_status_true;
+pub mod exit_status_accurate;
 pub mod fenced_overlap_bounded;
-pub mod fences_rise;
-pub mod first_not_overtaken;
+pub mod fences_increase;
 pub mod gang_all_or_nothing;
 pub mod gangs_repaired;
-pub mod gpu_one_holder;
+pub mod gpu_exclusive;
 pub mod leader_fenced;
-pub mod leave_is_no_silence;
-pub mod less_is_no_loss;
-pub mod limits_kept;
 pub mod losses_explained;
+pub mod maintenance_not_penalized;
 pub mod no_overlap_strict;
-pub mod notice_empties_node;
 pub mod one_terminal_state;
 pub mod pending_reason_matches;
+pub mod queue_head_not_overtaken;
 pub mod queue_order;
+pub mod quotas_respected;
 pub mod reaped_before_granted;
 pub mod replicas_agree;
 pub mod requests_idempotent;
 pub mod retries_within_budget;
+pub mod shrunk_node_keeps_jobs;
+pub mod start_dates_respected;
 pub mod start_once;
 pub mod state_check;
-pub mod stopped_is_no_success;
-pub mod time_limits_kept;
-pub mod time_never_falls;
-pub mod time_not_lost;
-pub mod trials_once;
+pub mod stopped_attempt_not_successful;
+pub mod time_limits_enforced;
+pub mod trial_decisions_final;
 pub mod usage_adds_up;
 pub mod waits_respected;
 
@@ -99,7 +99,7 @@ pub struct ApplyStep<'a> {
     pub envelope: &'a Envelope,
     pub command: &'a Command,
     /// The command's reply and events.
-    pub applied: &'a ApplyResult,
+    pub result: &'a ApplyResult,
     /// The state after the command.
     pub state: &'a State,
 }
@@ -140,7 +140,7 @@ pub enum Observation<'a> {
     RanksEnded(&'a Execution),
     /// The periodic inspection of the state of the coordinator that has applied the most entries,
     /// about once a second.
-    Audit { state: &'a State, machines: &'a [Machine] },
+    PeriodicCheck { state: &'a State, machines: &'a [Machine] },
     /// The cluster has settled, and the run is over.
     RunFinished {
         state: &'a State,
@@ -150,7 +150,7 @@ pub enum Observation<'a> {
 }
 
 /// The name of a violated invariant, and the details of the violation.
-pub type NameAndDescription = (&'static str, String);
+pub type InvariantViolation = (&'static str, String);
 
 /// A rule that must hold in every run.
 pub trait Invariant: std::fmt::Debug {
@@ -181,7 +181,7 @@ impl InvariantSet {
         &mut self,
         observation: &Observation<'_>,
         truth: &GroundTruth,
-    ) -> Option<NameAndDescription> {
+    ) -> Option<InvariantViolation> {
         self.0.iter_mut().find_map(|invariant| {
             let description = invariant.observe(observation, truth).err()?;
             Some((invariant.name(), description))
@@ -194,25 +194,25 @@ impl InvariantSet {
 pub fn all_invariants() -> InvariantSet {
     InvariantSet(vec![
         Box::<acked_submissions_survive::AckedSubmissionsSurvive>::default(),
-        Box::<attempts_rise::AttemptsRise>::default(),
-        Box::<boots_rise::BootsRise>::default(),
-        Box::<cancel_sticks::CancelSticks>::default(),
-        Box::<capable_only::CapableOnly>::default(),
+        Box::<attempt_numbers_increase::AttemptNumbersIncrease>::default(),
+        Box::<boots_in_order::BootsInOrder>::default(),
+        Box::<cancel_is_final::CancellationIsFinal>::default(),
+        Box::<capabilities_respected::StartsOnlyOnCapableAgents>::default(),
         Box::<checkpoints_fenced::CheckpointsFenced>::default(),
         Box::<cordons_explained::CordonsExplained>::default(),
-        Box::<dates_kept::DatesKept>::default(),
-        Box::<exit_status_true::ExitStatusTrue>::default(),
+        Box::<start_dates_respected::StartDatesRespected>::default(),
+        Box::<exit_status_accurate::ExitStatusAccurate>::default(),
         Box::<fenced_overlap_bounded::FencedOverlapBounded>::default(),
-        Box::<fences_rise::FencesRise>::default(),
-        Box::<first_not_overtaken::FirstNotOvertaken>::default(),
+        Box::<fences_increase::FencesIncrease>::default(),
+        Box::<queue_head_not_overtaken::QueueHeadNotOvertaken>::default(),
         Box::<gang_all_or_nothing::GangAllOrNothing>::default(),
         Box::<gangs_repaired::GangsRepaired>::default(),
-        Box::<gpu_one_holder::GpuOneHolder>::default(),
+        Box::<gpu_exclusive::GpuExclusive>::default(),
         Box::<leader_fenced::LeaderFenced>::default(),
-        Box::<leave_is_no_silence::LeaveIsNoSilence>::default(),
-        Box::<notice_empties_node::NoticeEmptiesNode>::default(),
-        Box::<less_is_no_loss::LessIsNoLoss>::default(),
-        Box::<limits_kept::LimitsKept>::default(),
+        Box::<maintenance_not_penalized::MaintenanceNotPenalized>::default(),
+        Box::<cloud_notice_drains_node::CloudNoticeDrainsNode>::default(),
+        Box::<shrunk_node_keeps_jobs::ShrunkNodeKeepsJobs>::default(),
+        Box::<quotas_respected::QuotasRespected>::default(),
         Box::<losses_explained::LossesExplained>::default(),
         Box::<no_overlap_strict::NoOverlapStrict>::default(),
         Box::<one_terminal_state::OneTerminalState>::default(),
@@ -224,11 +224,11 @@ pub fn all_invariants() -> InvariantSet {
         Box::<retries_within_budget::RetriesWithinBudget>::default(),
         Box::<start_once::StartOnce>::default(),
         Box::<state_check::StateCheck>::default(),
-        Box::<stopped_is_no_success::StoppedIsNoSuccess>::default(),
-        Box::<trials_once::TrialsOnce>::default(),
-        Box::<time_limits_kept::TimeLimitsKept>::default(),
-        Box::<time_never_falls::TimeNeverFalls>::default(),
-        Box::<time_not_lost::TimeNotLost>::default(),
+        Box::<stopped_attempt_not_successful::StoppedAttemptNotSuccessful>::default(),
+        Box::<trial_decisions_final::TrialDecisionsFinal>::default(),
+        Box::<time_limits_enforced::TimeLimitsEnforced>::default(),
+        Box::<cluster_time_monotonic::ClusterTimeMonotonic>::default(),
+        Box::<cluster_time_advances::ClusterTimeAdvances>::default(),
         Box::<usage_adds_up::UsageAddsUp>::default(),
         Box::<waits_respected::WaitsRespected>::default(),
     ])

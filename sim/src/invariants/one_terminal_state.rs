@@ -26,7 +26,7 @@ impl Invariant for OneTerminalState {
     fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
         match observation {
             Observation::CommandApplied(command_outcome) => {
-                for event in &command_outcome.applied.events {
+                for event in &command_outcome.result.events {
                     self.observe_event(event)?;
                 }
             }

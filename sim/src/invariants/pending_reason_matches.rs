@@ -24,9 +24,9 @@ mod nodes;
 
 /// An audit is a periodic inspection of the state. Audits are sampled at this interval, because an
 /// explanation costs as much as several plans.
-const AUDITS_PER_CHECK: u64 = 40;
+const AUDIT_SAMPLING_INTERVAL: u64 = 40;
 /// Plans are sampled at this interval, for the same reason.
-const PLANS_PER_CHECK: u64 = 400;
+const PLAN_SAMPLING_INTERVAL: u64 = 400;
 
 /// Samples audits and plans, and checks the explanations of up to two tasks in each.
 #[derive(Debug, Default)]
@@ -44,9 +44,9 @@ impl Invariant for PendingReasonMatches {
 
     fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
         match observation {
-            Observation::Audit { state, .. } => {
+            Observation::PeriodicCheck { state, .. } => {
                 self.audit_count += 1;
-                if self.audit_count % AUDITS_PER_CHECK == 1 {
+                if self.audit_count % AUDIT_SAMPLING_INTERVAL == 1 {
                     let now_ms = state.now_ms();
                     let scheduler_inputs = SchedulerInputs::default();
                     let cache = &mut Cache::default();
@@ -62,7 +62,7 @@ impl Invariant for PendingReasonMatches {
             }
             Observation::Planned { state, round_result, now_ms, scheduler_inputs } => {
                 self.plan_count += 1;
-                if self.plan_count % PLANS_PER_CHECK == 1 {
+                if self.plan_count % PLAN_SAMPLING_INTERVAL == 1 {
                     return self.check_sampled_tasks(
                         state,
                         *now_ms,
@@ -193,7 +193,9 @@ impl Oracle<'_> {
             }
             // If a quota blocks the job everywhere, the reason must name that quota. Repairs are
             // exempt, since they need fewer resources than the job's first attempt did.
-            _ if !is_repair && self.is_limited_everywhere(job) => Err("a quota blocks it".into()),
+            _ if !is_repair && self.would_exceed_limit_in_every_pool(job) => {
+                Err("a quota blocks it".into())
+            }
             Reason::Unsatisfiable
             | Reason::NodesInDoubt
             | Reason::PlannedDrain

@@ -22,7 +22,7 @@ impl Invariant for ReapedBeforeGranted {
         truth: &GroundTruth,
     ) -> Result<(), String> {
         let Observation::CommandApplied(applied_command) = observation else { return Ok(()) };
-        for event in &applied_command.applied.events {
+        for event in &applied_command.result.events {
             let Event::Granted { allocation, .. } = event else { continue };
             let Some(new_allocation) = applied_command.state.allocations.get(*allocation) else {
                 continue;
@@ -31,7 +31,7 @@ impl Invariant for ReapedBeforeGranted {
                 // In the simulator, a node's id is also the index of its machine.
                 let machine_index = assignment.node.0 as usize;
                 for other_assignment in truth
-                    .processes_on(machine_index)
+                    .assignments_with_processes_on(machine_index)
                     .filter(|other_assignment| other_assignment.allocation != *allocation)
                 {
                     let grant = truth.gpu_grants.get(&(

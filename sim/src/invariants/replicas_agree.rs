@@ -19,7 +19,7 @@ pub struct ReplicasAgree {
 struct ReplicaHashes {
     member_index: usize,
     history_hash: u64,
-    digest: u64,
+    contents_hash: u64,
 }
 
 impl Invariant for ReplicasAgree {
@@ -33,11 +33,11 @@ impl Invariant for ReplicasAgree {
                 let replica = ReplicaHashes {
                     member_index: *member_index,
                     history_hash: state.history_hash,
-                    digest: state.digest.hash,
+                    contents_hash: state.digest.hash,
                 };
                 let first_replica = *self.first_replicas.entry(*log_index).or_insert(replica);
                 if first_replica.history_hash != replica.history_hash
-                    || first_replica.digest != replica.digest
+                    || first_replica.contents_hash != replica.contents_hash
                 {
                     let first_index = first_replica.member_index;
                     return Err(format!(

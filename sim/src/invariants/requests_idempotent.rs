@@ -22,7 +22,7 @@ impl Invariant for RequestsIdempotent {
     fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
         match observation {
             Observation::CommandApplied(step) => {
-                let (Some(request), Ok(reply)) = (step.envelope.request_id, &step.applied.reply)
+                let (Some(request), Ok(reply)) = (step.envelope.request_id, &step.result.reply)
                 else {
                     return Ok(());
                 };

@@ -49,7 +49,7 @@ impl Invariant for RetriesWithinBudget {
     ) -> Result<(), String> {
         let Observation::CommandApplied(step) = observation else { return Ok(()) };
         self.record_failures(step);
-        for event in &step.applied.events {
+        for event in &step.result.events {
             match event {
                 Event::AttemptEnded { job, tasks, cause, allocation, .. } => {
                     for index in tasks.indices() {
@@ -75,7 +75,7 @@ impl Invariant for RetriesWithinBudget {
 
 impl RetriesWithinBudget {
     fn record_failures(&mut self, step: &ApplyStep<'_>) {
-        let (Command::Report(batch), Ok(_)) = (step.command, &step.applied.reply) else { return };
+        let (Command::Report(batch), Ok(_)) = (step.command, &step.result.reply) else { return };
         for report in &batch.reports {
             if let ReportKind::Exited(exits) = &report.kind
                 && exits.iter().any(|exit| !exit.cause.is_success())

@@ -27,7 +27,9 @@ impl Invariant for StateCheck {
     ) -> Result<(), String> {
         let state = match observation {
             // `Audit` is the simulator's periodic inspection of the state.
-            Observation::Audit { state, .. } if truth.now_us >= self.next_check_at_us => state,
+            Observation::PeriodicCheck { state, .. } if truth.now_us >= self.next_check_at_us => {
+                state
+            }
             Observation::RunFinished { state, .. } => state,
             _ => return Ok(()),
         };

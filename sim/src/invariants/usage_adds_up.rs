@@ -15,9 +15,9 @@ use yard_core::state::State;
 pub struct UsageAddsUp {
     /// For each current allocation: when it was granted, and the GPU parts (fractions of a GPU)
     /// that its assignments hold.
-    open_allocations: BTreeMap<AllocationId, (u64, u64)>,
+    grant_time_and_parts: BTreeMap<AllocationId, (u64, u64)>,
     /// When the spares were last counted, and the GPU parts that all of them held then.
-    last_spare_sample: (u64, u64),
+    spare_sample_time_and_parts: (u64, u64),
     /// The total so far, in GPU parts times milliseconds.
     gpu_part_ms: u128,
 }
@@ -25,16 +25,17 @@ pub struct UsageAddsUp {
 impl UsageAddsUp {
     /// Adds the spares' GPU time since the last sample, and takes a new sample.
     fn accrue_spare_usage(&mut self, state: &State, now_ms: u64) {
-        let (sampled_at_ms, parts) = self.last_spare_sample;
+        let (sampled_at_ms, parts) = self.spare_sample_time_and_parts;
         self.gpu_part_ms += u128::from(now_ms.saturating_sub(sampled_at_ms)) * u128::from(parts);
         let spares = state.allocations.iter().flat_map(|(_, allocation)| allocation.spares());
-        self.last_spare_sample = (now_ms, spares.map(|spare| spare.gpus.total_parts()).sum());
+        self.spare_sample_time_and_parts =
+            (now_ms, spares.map(|spare| spare.gpus.total_parts()).sum());
     }
 
     /// Adds the GPU time of assignments that a gang has lost. A rebooted machine releases its GPUs
     /// while the gang's other nodes still hold theirs.
     fn accrue_lost_assignments(&mut self, state: &State, now_ms: u64) {
-        for (id, (granted_at_ms, parts)) in &mut self.open_allocations {
+        for (id, (granted_at_ms, parts)) in &mut self.grant_time_and_parts {
             let Some(allocation) = state.allocations.get(*id) else { continue };
             let current_parts: u64 =
                 allocation.assignments.iter().map(|assignment| assignment.gpus.total_parts()).sum();
@@ -58,7 +59,7 @@ impl Invariant for UsageAddsUp {
                 if matches!(step.command, Command::Node(_)) {
                     self.accrue_lost_assignments(step.state, now_ms);
                 }
-                for event in &step.applied.events {
+                for event in &step.result.events {
                     match event {
                         Event::Granted { allocation, .. } => {
                             let new_allocation = step.state.allocations.get(*allocation);
@@ -68,11 +69,11 @@ impl Invariant for UsageAddsUp {
                                 .iter()
                                 .map(|assignment| assignment.gpus.total_parts())
                                 .sum();
-                            self.open_allocations.entry(*allocation).or_insert((now_ms, parts));
+                            self.grant_time_and_parts.entry(*allocation).or_insert((now_ms, parts));
                         }
                         Event::AllocationReleased(allocation) => {
                             if let Some((granted_at_ms, parts)) =
-                                self.open_allocations.remove(allocation)
+                                self.grant_time_and_parts.remove(allocation)
                             {
                                 self.gpu_part_ms +=
                                     u128::from(now_ms - granted_at_ms) * u128::from(parts);
@@ -85,7 +86,7 @@ impl Invariant for UsageAddsUp {
             }
             Observation::RunFinished { state, .. } => {
                 let billed_part_ms: u128 =
-                    state.usage.iter().map(|(_, row)| row.gpu_part_ms.get()).sum();
+                    state.usage.iter().map(|(_, row)| row.gpu_part_ms.to_u128()).sum();
                 if billed_part_ms == self.gpu_part_ms {
                     return Ok(());
                 }

@@ -78,7 +78,7 @@ impl WaitsRespected {
             let is_drained = node.drain_at_ms().is_some_and(|at_ms| at_ms <= state.now_ms());
             node.is_cordoned || node.is_unhealthy || is_drained
         };
-        let changed_nodes = step.applied.events.iter().filter_map(|event| match event {
+        let changed_nodes = step.result.events.iter().filter_map(|event| match event {
             Event::ObjectChanged(Object::Node(id)) if state.nodes.get(*id).is_some() => Some(*id),
             _ => None,
         });
@@ -94,7 +94,7 @@ impl WaitsRespected {
             _ => (None, None),
         };
         // For a new limit, the state machine chooses which allocations to recall, and only its
-        // choices are recorded here. The invariant `limits_kept` checks that it recalls enough.
+        // choices are recorded here. The invariant `quotas_respected` checks that it recalls enough.
         let changes_limit = match step.command {
             Command::Config(ConfigCommand::SetQuota(..)) => true,
             Command::Job(JobCommand::Adjust { adjustment, .. }) => adjustment.running_max.is_some(),
@@ -178,7 +178,7 @@ impl Invariant for WaitsRespected {
             _ => return Ok(()),
         };
         let state = step.state;
-        for event in &step.applied.events {
+        for event in &step.result.events {
             let Event::Granted { job: id, tasks, allocation, .. } = event else { continue };
             let Some(job) = state.jobs.get(*id) else { continue };
             if self.held_jobs.contains(id) || self.suspended_jobs.contains(id) {
@@ -203,7 +203,7 @@ impl Invariant for WaitsRespected {
                 }
             }
         }
-        if step.applied.reply.is_ok() {
+        if step.result.reply.is_ok() {
             let Envelope { actor, request_id, .. } = *step.envelope;
             let is_repeated =
                 request_id.is_some_and(|id| !self.applied_requests.insert((actor, id)));

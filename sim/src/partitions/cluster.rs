@@ -77,7 +77,7 @@ impl Cluster {
             ClusterCommand::RaiseFeatureLevel(FeatureLevelRaise { level, version, supported_by })
         });
         let voters = (0..MEMBER_COUNT).map(member_id).collect();
-        let set_voters = ClusterCommand::SetVoters { voters, next_voters: None };
+        let set_voters = ClusterCommand::SetVoters { voters, new_voters: None };
         for command in [ClusterCommand::LeaderStarted, initialize].into_iter().chain(level_raises) {
             cluster.commit_or_panic(Actor::Leader, Command::Cluster(command));
         }
@@ -123,7 +123,7 @@ impl Cluster {
         let inventory = machine.inventory();
         let join = NodeCommand::Join { token, secret_sha256, name, inventory };
         // A joining node acts as the bearer of a token.
-        self.commit_or_panic(Actor::Bearer, Command::Node(join));
+        self.commit_or_panic(Actor::TokenBearer, Command::Node(join));
         for isolation in isolations {
             let (seed, request_number) = (0, 0);
             let (mut submission, _) =
@@ -156,7 +156,7 @@ impl Cluster {
     pub(super) fn start_member(&mut self, member_index: usize, now_us: Micros) {
         let member = &mut self.members[member_index];
         let membership = self.state.membership.clone();
-        let now_ms = member.clock.now_ms(now_us);
+        let now_ms = member.clock.boot_ms(now_us);
         let mut grantor =
             LeaseGrantor::new(member_id(member_index), membership, LeaseTimes::DEFAULT, now_ms);
         grantor.load_promises(member.promises.iter().copied());
@@ -168,10 +168,10 @@ impl Cluster {
     /// detector: the heartbeat age of every node, and a vote on each requested promise.
     pub(super) fn query_liveness(&mut self, member_index: usize, now_us: Micros) {
         let Some(leadership) = &mut self.leadership else { return };
-        let leader_now_ms = self.members[leadership.member_index].clock.now_ms(now_us);
+        let leader_now_ms = self.members[leadership.member_index].clock.boot_ms(now_us);
         let member = &mut self.members[member_index];
         let Some(grantor) = &mut member.grantor else { return };
-        let now_ms = member.clock.now_ms(now_us);
+        let now_ms = member.clock.boot_ms(now_us);
         let heartbeat_ages_ms = self
             .state
             .nodes

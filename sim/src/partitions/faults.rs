@@ -1,7 +1,7 @@
 //! The random faults of one run of the partition simulation, and their timing.
 
 use super::cluster::MEMBER_COUNT;
-use crate::clock::{MS, Micros, SECOND};
+use crate::clock::{Micros, SECOND, US_PER_MS};
 use crate::message::Party;
 use crate::rng::Rng;
 
@@ -139,7 +139,7 @@ pub(super) fn draw_episodes(
         Episode {
             fault,
             starts_at_us,
-            ends_at_us: starts_at_us + rng.between(shortest_ms, 30_000) * MS,
+            ends_at_us: starts_at_us + rng.between(shortest_ms, 30_000) * US_PER_MS,
         }
     };
     (0..episode_count).map(draw_episode).collect()
@@ -148,7 +148,7 @@ pub(super) fn draw_episodes(
 /// Draws one partition for each node, which separates it from all coordinators. The partitions
 /// start together, and heal within three seconds of each other.
 fn draw_coordinator_isolation(rng: &mut Rng, node_count: usize) -> Vec<Episode> {
-    let healing_starts_at_us = WARMUP_US + rng.between(5_000, 30_000) * MS;
+    let healing_starts_at_us = WARMUP_US + rng.between(5_000, 30_000) * US_PER_MS;
     let draw_episode = |node_index: usize| {
         let partition = Partition {
             node_mask: 1 << node_index,

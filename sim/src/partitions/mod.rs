@@ -9,8 +9,8 @@
 //!
 //! | rule | what must hold |
 //! |---|---|
-//! | `strict_cut` | `strict` ranks are dead when their node is marked `Lost` |
-//! | `fenced_cut` | `fenced` ranks are dead one fence time after their node is marked `Lost` |
+//! | `strict_partition` | `strict` ranks are dead when their node is marked `Lost` |
+//! | `fenced_partition` | `fenced` ranks are dead one fence time after their node is marked `Lost` |
 //! | `outage` | `fenced` ranks keep running while the coordinators are unreachable for all nodes |
 //! | `lone_cut` | a single partitioned node is soon `Lost`, and kills its ranks in time |
 
@@ -23,7 +23,7 @@ use crate::invariants::Violation;
 use partition_run::PartitionRun;
 
 /// The names of the rules.
-pub const RULES: [&str; 4] = ["strict_cut", "fenced_cut", "outage", "lone_cut"];
+pub const RULES: [&str; 4] = ["strict_partition", "fenced_partition", "outage", "lone_cut"];
 
 /// Totals over all runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! A node of the partition simulation: its lease, its arbiter settings ("terms", unrelated to
 //! Raft's), and ranks that run until their kill deadline.
 
-use crate::clock::{Clock, MS, Micros};
+use crate::clock::{Clock, Micros, US_PER_MS};
 use yard_common::id::{LeaseId, NodeId};
 use yard_common::limits::LEASE_MS_DEFAULT;
 use yard_core::agent::LeaseDeadlines;
@@ -10,19 +10,19 @@ use yard_core::lease::LeaseHolder;
 use yard_core::lease::{ArbiterPoll, ArbiterTerms, LeaseTimes};
 
 /// The longest time that a kill takes.
-const KILL_DURATION_US: Micros = 200 * MS;
+const KILL_DURATION_US: Micros = 200 * US_PER_MS;
 
 /// The ranks of one job.
-pub(super) struct Ranks {
+pub(super) struct JobRanks {
     pub(super) isolation: IsolationPolicy,
     /// The time at which the last rank dies. The time is computed when the stop signal is sent, so
     /// it may be in the future.
     pub(super) dead_at_us: Option<Micros>,
 }
 
-impl Ranks {
+impl JobRanks {
     /// The time by which the job's own lease exceeds the default lease.
-    pub(super) fn lease_extra_ms(&self) -> u64 {
+    pub(super) fn lease_excess_ms(&self) -> u64 {
         self.isolation.lease_excess_ms(LEASE_MS_DEFAULT)
     }
 }
@@ -41,7 +41,7 @@ pub(super) struct Node {
     /// rank runs before then.
     deadlines: Option<LeaseDeadlines>,
     /// The ranks of each job on the node.
-    pub(super) job_ranks: Vec<Ranks>,
+    pub(super) job_ranks: Vec<JobRanks>,
     /// When the node was first marked `Lost`.
     pub(super) lost_at_us: Option<Micros>,
 }
@@ -50,7 +50,7 @@ impl Node {
     /// A node without an agent, which has one job for each of `isolations`.
     pub(super) fn new(clock: Clock, isolations: &[IsolationPolicy]) -> Node {
         let ranks =
-            isolations.iter().map(|&isolation| Ranks { isolation, dead_at_us: None }).collect();
+            isolations.iter().map(|&isolation| JobRanks { isolation, dead_at_us: None }).collect();
         let lease_id = LeaseId(1);
         Node {
             clock,
@@ -87,9 +87,9 @@ impl Node {
     }
 
     /// The ranks that have started, and are not dead at `now_us`.
-    pub(super) fn running_ranks(&self, now_us: Micros) -> impl Iterator<Item = &Ranks> {
+    pub(super) fn running_ranks(&self, now_us: Micros) -> impl Iterator<Item = &JobRanks> {
         let is_alive =
-            move |ranks: &&Ranks| ranks.dead_at_us.is_none_or(|dead_at_us| dead_at_us > now_us);
+            move |ranks: &&JobRanks| ranks.dead_at_us.is_none_or(|dead_at_us| dead_at_us > now_us);
         self.job_ranks.iter().filter(|_| self.deadlines.is_some()).filter(is_alive)
     }
 
@@ -99,9 +99,9 @@ impl Node {
         let Some(deadlines) = self.deadlines else { return };
         for ranks in self.job_ranks.iter_mut().filter(|ranks| ranks.dead_at_us.is_none()) {
             let class = ranks.isolation.class;
-            let lease_excess_ms = ranks.lease_extra_ms();
+            let lease_excess_ms = ranks.lease_excess_ms();
             let unlimited_grace_ms = u64::MAX;
-            if self.clock.now_ms(now_us)
+            if self.clock.boot_ms(now_us)
                 >= deadlines.signal_at_ms(class, lease_excess_ms, unlimited_grace_ms)
             {
                 let kill_at_us =

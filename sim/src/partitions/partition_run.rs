@@ -5,7 +5,7 @@ use super::RunTotals;
 use super::cluster::{Cluster, FENCE_TIME_MS, Leadership, MEMBER_COUNT};
 use super::faults::{Episode, Fault, FaultProfile, draw_episodes};
 use super::node::Node;
-use crate::clock::{Clock, MS, Micros, SECOND};
+use crate::clock::{Clock, Micros, SECOND, US_PER_MS};
 use crate::invariants::Violation;
 use crate::message::Party;
 use crate::rng::Rng;
@@ -15,15 +15,15 @@ use yard_common::id::{LeaseId, NodeId};
 use yard_core::command::{Actor, Command, NodeCommand};
 use yard_core::job::{IsolationClass, IsolationPolicy};
 use yard_core::lease::{
-    ArbiterPoll, ArbiterTerms, LeaseTimes, Renewal, RenewalAck, TermsAck, VouchQuery,
+    ArbiterPoll, ArbiterTerms, ArbiterTermsAck, LeaseTimes, Renewal, RenewalAck, VouchQuery,
 };
 
-const STEP_US: Micros = 250 * MS;
+const STEP_US: Micros = 250 * US_PER_MS;
 /// How long a run continues after its last fault has healed.
 const COOLDOWN_US: Micros = 2 * SECOND;
 /// How much longer than the fence time ranks may run, because the node's clock may be slow and
 /// killing them takes time.
-const FENCE_SLACK_US: Micros = 250 * MS;
+const FENCE_SLACK_US: Micros = 250 * US_PER_MS;
 /// A single partitioned node must be marked `Lost` within this time after its longest lease has
 /// expired.
 const LOSS_DELAY_US_MAX: Micros = 4 * SECOND;
@@ -41,7 +41,7 @@ enum Message {
         has_work: bool,
     },
     /// A node confirms that it has stored its arbiter terms.
-    TermsAck(TermsAck),
+    TermsAck(ArbiterTermsAck),
     /// A node without a lease polls an arbiter.
     ArbiterQuery {
         query: VouchQuery,
@@ -120,7 +120,7 @@ impl PartitionRun<'_> {
     pub(super) fn run(mut self) -> Result<(), Violation> {
         let ends_at_us =
             self.episodes.iter().map(|episode| episode.ends_at_us).max().unwrap_or(0) + COOLDOWN_US;
-        let steps_per_heartbeat = self.heartbeat_interval_ms * MS / STEP_US;
+        let steps_per_heartbeat = self.heartbeat_interval_ms * US_PER_MS / STEP_US;
         for step in 0..ends_at_us / STEP_US {
             self.now_us = step * STEP_US;
             self.nodes.iter_mut().for_each(|node| node.enforce_deadlines(self.now_us));
@@ -270,7 +270,7 @@ impl PartitionRun<'_> {
     fn send_heartbeats(&mut self, node_index: usize) {
         let node = &mut self.nodes[node_index];
         let from = Party::Machine(node_index);
-        let now_ms = node.clock.now_ms(self.now_us);
+        let now_ms = node.clock.boot_ms(self.now_us);
         let Some(holder) = &mut node.lease_holder else { return };
         let renewal = holder.create_renewal(now_ms);
         let poll_interval_ms = holder.times().poll_interval_ms();
@@ -302,7 +302,7 @@ impl PartitionRun<'_> {
     fn deliver_to_member(&mut self, member_index: usize, node_index: usize, message: Message) {
         let node_id = NodeId(node_index as u32);
         let cluster = &mut self.cluster;
-        let now_ms = cluster.members[member_index].clock.now_ms(self.now_us);
+        let now_ms = cluster.members[member_index].clock.boot_ms(self.now_us);
         let leadership = cluster
             .leadership
             .as_mut()
@@ -324,7 +324,7 @@ impl PartitionRun<'_> {
                 cluster.state.arbiter_terms(node_id, promises).map(pong)
             }
             (Message::TermsAck(terms_ack), _, Some(leadership)) => {
-                leadership.detector.on_terms_ack(node_id, terms_ack);
+                leadership.detector.on_arbiter_terms_ack(node_id, terms_ack);
                 None
             }
             _ => None,
@@ -336,7 +336,7 @@ impl PartitionRun<'_> {
 
     fn deliver_to_node(&mut self, node_index: usize, from: Party, message: Message) {
         let node = &mut self.nodes[node_index];
-        let now_ms = node.clock.now_ms(self.now_us);
+        let now_ms = node.clock.boot_ms(self.now_us);
         let Some(holder) = &mut node.lease_holder else { return };
         let mut response = None;
         match (message, from) {
@@ -388,7 +388,7 @@ impl PartitionRun<'_> {
         (0..MEMBER_COUNT)
             .for_each(|member_index| cluster.query_liveness(member_index, self.now_us));
         let Some(leadership) = &mut cluster.leadership else { return };
-        let now_ms = cluster.members[leadership.member_index].clock.now_ms(self.now_us);
+        let now_ms = cluster.members[leadership.member_index].clock.boot_ms(self.now_us);
         let verdict = leadership.detector.evaluate(
             &cluster.state,
             |node_id| leadership.reported_leases.get(&node_id).copied(),
@@ -398,7 +398,7 @@ impl PartitionRun<'_> {
         let commands = verdict.commands.into_iter().map(Command::Node);
         for command in commands.chain(verdict.next_arbiter_set_command.map(Command::Cluster)) {
             if cluster.commit(Actor::Leader, &command).is_some()
-                && let Command::Node(NodeCommand::Lost(loss)) = command
+                && let Command::Node(NodeCommand::MarkLost(loss)) = command
             {
                 self.nodes[loss.node.0 as usize].lost_at_us.get_or_insert(self.now_us);
                 self.totals.lost_node_count += 1;
@@ -411,7 +411,7 @@ impl PartitionRun<'_> {
         let node = &self.nodes[node_index];
         let now_us = self.now_us;
         let violation = |rule, problem: &str| {
-            let now_ms = now_us / MS;
+            let now_ms = now_us / US_PER_MS;
             let episodes = &self.episodes;
             Err(Violation {
                 rule,
@@ -430,8 +430,8 @@ impl PartitionRun<'_> {
             _ => None,
         });
         for ranks in node.running_ranks(now_us) {
-            let lease_extra_us = ranks.lease_extra_ms() * MS;
-            let limit_us = FENCE_TIME_MS * MS + lease_extra_us + FENCE_SLACK_US;
+            let lease_extra_us = ranks.lease_excess_ms() * US_PER_MS;
+            let limit_us = FENCE_TIME_MS * US_PER_MS + lease_extra_us + FENCE_SLACK_US;
             if isolated_for_us.is_some_and(|isolated_for_us| isolated_for_us > limit_us) {
                 return violation("lone_cut", "runs ranks beyond its fence time");
             }
@@ -439,15 +439,18 @@ impl PartitionRun<'_> {
                 continue;
             };
             if !is_fenced(ranks.isolation) {
-                return violation("strict_cut", "is lost and runs strict ranks");
+                return violation("strict_partition", "is lost and runs strict ranks");
             } else if overlap_us > limit_us {
-                return violation("fenced_cut", "runs fenced ranks a fence time after its loss");
+                return violation(
+                    "fenced_partition",
+                    "runs fenced ranks a fence time after its loss",
+                );
             }
-            let overlap_ms = overlap_us.saturating_sub(lease_extra_us) / MS;
+            let overlap_ms = overlap_us.saturating_sub(lease_extra_us) / US_PER_MS;
             self.totals.overlap_ms_max = self.totals.overlap_ms_max.max(overlap_ms);
         }
         let lease_ms = node.job_ranks.iter().filter_map(|ranks| ranks.isolation.lease_ms).max();
-        let lease_us = lease_ms.unwrap_or(0).max(LeaseTimes::DEFAULT.lease_ms()) * MS;
+        let lease_us = lease_ms.unwrap_or(0).max(LeaseTimes::DEFAULT.lease_ms()) * US_PER_MS;
         if isolated_for_us
             .is_some_and(|isolated_for_us| isolated_for_us > lease_us + LOSS_DELAY_US_MAX)
             && node.lost_at_us.is_none()

@@ -139,7 +139,7 @@ impl World {
     }
 
     fn try_join(&mut self, vm_index: usize) {
-        let name = self.cloud.vms[vm_index].key.name.to_string();
+        let name = self.cloud.vms[vm_index].vm_ref.name.to_string();
         let (token, secret_sha256) = join_token_of(&name);
         // A real agent retries a refused join. This one sends its join only once it would succeed.
         if self.state.machine_to_join(&name, token, &secret_sha256).is_none() {
@@ -148,7 +148,7 @@ impl World {
         let inventory = Inventory { capabilities: None, ..self.inventory(vm_index) };
         let join = NodeCommand::Join { token, secret_sha256, name, inventory };
         // The agent has no certificate yet, so it acts as the bearer of its join token.
-        match self.apply(Actor::Bearer, &Command::Node(join)) {
+        match self.apply(Actor::TokenBearer, &Command::Node(join)) {
             Ok(Reply::Node { node, .. }) => {
                 // A second join replaces the certificate of the first.
                 let previous_vms =
@@ -166,7 +166,7 @@ impl World {
         let lease = node.lease;
         let node_state = node.state;
         if node_state == NodeState::Up {
-            self.must_apply(
+            self.apply_expecting_success(
                 Actor::Leader,
                 &Command::Node(NodeCommand::MarkSuspect { node: node_id, lease }),
             );
@@ -180,7 +180,10 @@ impl World {
                 .has_reached_or_wake_at(self.cloud.vms[vm_index].guest.mark_lost_at_ms.unwrap_or(0))
         {
             let mark_lost = MarkLost { node: node_id, lease, membership: self.state.membership.id };
-            self.must_apply(Actor::Leader, &Command::Node(NodeCommand::Lost(mark_lost)));
+            self.apply_expecting_success(
+                Actor::Leader,
+                &Command::Node(NodeCommand::MarkLost(mark_lost)),
+            );
         }
     }
 
@@ -193,7 +196,7 @@ impl World {
             let reachable_again = NodeCommand::MarkReachable { node: node_id, lease: node.lease };
             // The state may refuse the node of a machine that is being deleted.
             if machine.is_some_and(|machine| machine.phase < MachinePhase::Deleting) {
-                self.must_apply(Actor::Leader, &Command::Node(reachable_again));
+                self.apply_expecting_success(Actor::Leader, &Command::Node(reachable_again));
             }
             return;
         }
@@ -207,7 +210,7 @@ impl World {
         let inventory = self.inventory(vm_index);
         if *self.state.nodes[node_id].inventory != inventory {
             let update = NodeCommand::UpdateInventory { node: node_id, inventory };
-            return self.must_apply(Actor::Node(node_id), &Command::Node(update));
+            return self.apply_expecting_success(Actor::Node(node_id), &Command::Node(update));
         }
         if let Some(reclaim_at_ms) =
             self.cloud.vms[vm_index].guest.reclaim_at_ms.filter(|_| !has_reclaim_notice)
@@ -221,7 +224,7 @@ impl World {
                 drain_lead_ms: reclaim_in_ms,
             };
             let notice = NodeCommand::SetNotice { node: node_id, notice: Some(notice_report) };
-            return self.must_apply(Actor::Node(node_id), &Command::Node(notice));
+            return self.apply_expecting_success(Actor::Node(node_id), &Command::Node(notice));
         }
         if needs_at_risk_notice {
             let name = "rebalance recommendation".into();
@@ -231,7 +234,7 @@ impl World {
                 starts_in_ms: 0,
                 drain_lead_ms: 0,
             });
-            return self.must_apply(
+            return self.apply_expecting_success(
                 Actor::Node(node_id),
                 &Command::Node(NodeCommand::SetNotice { node: node_id, notice: notice_report }),
             );
@@ -247,7 +250,7 @@ impl World {
             }
         }
         if !reports.is_empty() {
-            self.must_apply(
+            self.apply_expecting_success(
                 Actor::Node(node_id),
                 &Command::Report(NodeReportBatch { node: node_id, reports }),
             );
@@ -345,7 +348,7 @@ impl World {
     }
 
     fn inventory(&self, vm_index: usize) -> Inventory {
-        let name = &self.cloud.vms[vm_index].key.name;
+        let name = &self.cloud.vms[vm_index].vm_ref.name;
         let guest = &self.cloud.vms[vm_index].guest;
         let pool = guest.node.and_then(|node| self.state.nodes.get(node)).map(|node| node.pool);
         let setup_id = pool.map(|pool| self.state.pools[pool].setup_id).filter(|id| id.has_setup());

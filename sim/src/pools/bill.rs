@@ -90,7 +90,7 @@ impl World {
 
     /// Records that a task has finished on a VM, which resets its pool's waste.
     pub(super) fn record_task_finished(&mut self, vm_index: usize) {
-        let pool_index = pool_index_of(&self.cloud.vms[vm_index].key.name);
+        let pool_index = pool_index_of(&self.cloud.vms[vm_index].vm_ref.name);
         self.waste.pools[pool_index] =
             PoolWaste { last_task_finished_at_ms: self.now_ms, ..PoolWaste::default() };
     }
@@ -151,7 +151,7 @@ impl World {
         for vm in
             self.cloud.vms.iter().filter(|vm| vm.is_running() && vm.cluster == self.cluster_id)
         {
-            let machine = self.state.machine_named(&vm.key.name).map(|(_, machine)| machine);
+            let machine = self.state.machine_named(&vm.vm_ref.name).map(|(_, machine)| machine);
             let Some(machine) = machine.filter(|machine| machine.pool == self.pool_ids[pool_index])
             else {
                 continue;
@@ -182,7 +182,7 @@ impl World {
         let state = &self.state;
         let pool = &state.managed_pools[pool_id];
         let mut shapes = pool.settings.shapes.iter();
-        pool.has_breaker_alarm()
+        pool.is_breaker_tripped()
             || state.waiting_failed_gangs(pool_id).any(|gang| gang.pause_count > 0)
             || state
                 .machines_of(pool_id)

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use yard_autoscaler::reconcile::{Action, Call, CreateVm, Reply, VmRef};
 use yard_common::id::ClusterId;
 use yard_core::provision::{
-    Capacity, ListedVm, MachinePhase, MachineResources, Offering, ProviderError,
+    CapacityType, ListedVm, MachinePhase, MachineResources, Offering, ProviderError,
     ProviderFailureKind, VmState,
 };
 
@@ -52,7 +52,7 @@ impl CloudKind {
 /// A VM that exists or has existed.
 pub(super) struct Vm {
     pub(super) cluster: ClusterId,
-    pub(super) key: VmRef,
+    pub(super) vm_ref: VmRef,
     pub(super) is_spot: bool,
     /// `Running`, `Failed`, `Stopped` or `Terminated`.
     pub(super) state: VmState,
@@ -64,7 +64,7 @@ pub(super) struct Vm {
     /// From this time on, every API call sees the VM.
     visible_at_ms: u64,
     /// When `state` last changed. It is read only once the VM is terminated.
-    terminated_at_ms: u64,
+    state_changed_at_ms: u64,
 }
 
 impl Vm {
@@ -80,7 +80,7 @@ impl Vm {
     fn new(cluster: ClusterId, vm_ref: VmRef, guest: Guest) -> Vm {
         Vm {
             cluster,
-            key: vm_ref,
+            vm_ref,
             is_spot: false,
             state: VmState::Running,
             guest,
@@ -88,7 +88,7 @@ impl Vm {
             shape: "".into(),
             is_deleting: false,
             visible_at_ms: 0,
-            terminated_at_ms: 0,
+            state_changed_at_ms: 0,
         }
     }
 }
@@ -108,7 +108,7 @@ pub(super) struct Cloud {
 
 impl Cloud {
     /// An account in which another cluster has VMs, with names like those of this cluster.
-    pub(super) fn with_other_cluster() -> Cloud {
+    pub(super) fn with_foreign_vms() -> Cloud {
         let foreign_vm = |zone: Option<&str>| {
             let name = format!("pool0-other{}", zone.unwrap_or("")).into();
             let vm_ref = VmRef { name, zone: zone.map(Box::from) };
@@ -138,7 +138,7 @@ impl World {
             vm_index = vm_index.filter(|index| self.draw_is_visible(*index));
         }
         match (&call.action, vm_index) {
-            (Action::Describe(_), _) => {
+            (Action::DescribeShape(_), _) => {
                 // Shapes have a GPU only in the scenario that tests a missing GPU driver.
                 let gpu_count = u16::from(
                     self.scenario.persistent_fault == Some(PersistentFault::MissingGpuDriver),
@@ -195,7 +195,7 @@ impl World {
     pub(super) fn finish_deletion(&mut self, vm_index: usize) {
         // A restore from a backup may have undone the decision to delete this VM. The VM may then
         // run jobs again, and for those jobs its deletion is a fault.
-        let machine = self.state.machine_named(&self.cloud.vms[vm_index].key.name);
+        let machine = self.state.machine_named(&self.cloud.vms[vm_index].vm_ref.name);
         if machine.is_some_and(|(_, machine)| machine.phase < MachinePhase::Draining) {
             self.record_vm_fault(vm_index);
         }
@@ -223,12 +223,12 @@ impl World {
     }
 
     pub(super) fn set_vm_state(&mut self, vm_index: usize, state: VmState) {
-        let name = self.cloud.vms[vm_index].key.name.clone();
+        let name = self.cloud.vms[vm_index].vm_ref.name.clone();
         self.write_trace(format_args!("{name} is {state:?}"));
         let vm = &mut self.cloud.vms[vm_index];
         if vm.exists() {
             vm.state = state;
-            vm.terminated_at_ms = self.now_ms;
+            vm.state_changed_at_ms = self.now_ms;
             self.wake_agents(SECOND_MS);
         }
     }
@@ -236,14 +236,14 @@ impl World {
     /// Whether the cloud's API still has a record of the VM.
     fn has_record(&self, vm: &Vm) -> bool {
         let is_ec2 = self.scenario.cloud_kind == CloudKind::Ec2;
-        vm.exists() || is_ec2 && self.now_ms < vm.terminated_at_ms + TERMINATED_RETENTION_MS
+        vm.exists() || is_ec2 && self.now_ms < vm.state_changed_at_ms + TERMINATED_RETENTION_MS
     }
 
     fn find_vm(&self, cluster_id: ClusterId, vm_ref: &VmRef) -> Option<usize> {
         let cloud_kind = self.scenario.cloud_kind;
         self.cloud.vms.iter().position(|vm| {
-            (vm.cluster, &vm.key.name) == (cluster_id, &vm_ref.name)
-                && (cloud_kind == CloudKind::Azure || vm.key.zone == vm_ref.zone)
+            (vm.cluster, &vm.vm_ref.name) == (cluster_id, &vm_ref.name)
+                && (cloud_kind == CloudKind::Azure || vm.vm_ref.zone == vm_ref.zone)
                 && (cloud_kind == CloudKind::Ec2 || vm.exists())
         })
     }
@@ -274,7 +274,7 @@ impl World {
         let mut list = Vec::new();
         for vm_index in 0..self.cloud.vms.len() {
             if self.cloud.vms[vm_index].cluster == cluster && self.draw_is_visible(vm_index) {
-                let VmRef { name, zone } = self.cloud.vms[vm_index].key.clone();
+                let VmRef { name, zone } = self.cloud.vms[vm_index].vm_ref.clone();
                 list.push(ListedVm { name, zone, state: self.reported_state(vm_index) });
             }
         }
@@ -325,7 +325,7 @@ impl World {
         }
         let vm_index = self.cloud.vms.len();
         self.cloud.vms.push(Vm {
-            is_spot: request.capacity_type == Capacity::Spot,
+            is_spot: request.capacity_type == CapacityType::Spot,
             shape: request.offering.shape.clone(),
             visible_at_ms: now_ms + self.rng.between(0, cloud_kind.visibility_delay_max_ms()),
             ..Vm::new(cluster, request.vm.clone(), guest)

@@ -7,8 +7,8 @@ use yard_common::id::{QueueId, WorkspaceId};
 use yard_core::command::{Command, JobCommand, JobSubmission};
 use yard_core::job::CompiledJob;
 use yard_core::provision::{
-    BudgetKey, BudgetLevel, BudgetPeriod, BudgetScope, BudgetSettings, PhaseReason,
-    ProvisionCommand, ProvisioningSettings, RunningJobs, VmState,
+    BudgetKey, BudgetLevel, BudgetPeriod, BudgetScope, BudgetSettings, DrainPolicy,
+    ProvisionCommand, ProvisioningSettings, RebootOrRemovalReason, VmState,
 };
 
 impl World {
@@ -25,7 +25,10 @@ impl World {
             JobSubmission { workspace, queue, experiment: None, compiled, spec: "{}".into() };
         if self.leader.is_up {
             self.count_coverage("jobs");
-            self.must_apply(ADMIN, &Command::Job(JobCommand::Submit(Box::new(submission))));
+            self.apply_expecting_success(
+                ADMIN,
+                &Command::Job(JobCommand::Submit(Box::new(submission))),
+            );
         }
     }
 
@@ -87,7 +90,7 @@ impl World {
             stops_jobs: self.rng.chance_permille(500),
             webhook: None,
         };
-        self.must_apply(
+        self.apply_expecting_success(
             ADMIN,
             &Command::Provision(ProvisionCommand::SetBudget(key, Some(settings))),
         );
@@ -101,7 +104,10 @@ impl World {
             if level == BudgetLevel::Exhausted {
                 self.count_coverage("budget_exhausted");
             }
-            self.must_apply(ADMIN, &Command::Provision(ProvisionCommand::SetBudget(key, None)));
+            self.apply_expecting_success(
+                ADMIN,
+                &Command::Provision(ProvisionCommand::SetBudget(key, None)),
+            );
         }
         let settings = self.scenario.pools[pool_index].clone();
         if self
@@ -158,9 +164,9 @@ impl World {
     fn resize_pool(&mut self) {
         let pool_index = self.rng.below(self.pool_ids.len() as u64) as usize;
         let size = self.rng.below(6) as u32;
-        let drain_policies = [RunningJobs::Requeue, RunningJobs::Wait, RunningJobs::Terminate];
+        let drain_policies = [DrainPolicy::Requeue, DrainPolicy::Wait, DrainPolicy::Terminate];
         let drain_policy = self.rng.pick(&drain_policies);
-        self.history.allows_cancelled_jobs |= drain_policy == RunningJobs::Terminate;
+        self.history.allows_cancelled_jobs |= drain_policy == DrainPolicy::Terminate;
         let original_settings = self.scenario.pools[pool_index].clone();
         self.count_coverage("resize");
         let should_remeasure = None;
@@ -196,7 +202,7 @@ impl World {
             should_remeasure,
         };
         if self.leader.is_up {
-            self.must_apply(ADMIN, &Command::Provision(configure));
+            self.apply_expecting_success(ADMIN, &Command::Provision(configure));
         }
     }
 
@@ -204,12 +210,12 @@ impl World {
     fn remove_machine(&mut self) {
         let pool = self.rng.pick(&self.pool_ids);
         let Some((machine_id, machine)) = self.state.machines_of(pool).next() else { return };
-        let reason = PhaseReason::Operator;
+        let reason = RebootOrRemovalReason::Operator;
         let command = match machine.node {
             Some(_) => ProvisionCommand::Drain {
                 machine: machine_id,
                 reason,
-                drain_policy: RunningJobs::Requeue,
+                drain_policy: DrainPolicy::Requeue,
             },
             None => ProvisionCommand::Delete { machine: machine_id, reason, force: false },
         };

@@ -11,7 +11,9 @@ use yard_autoscaler::reconcile::{Action, Call, CreateVm, VmRef};
 use yard_autoscaler::{Decisions, decide};
 use yard_common::id::{ClusterId, JobId, MachineId, PoolId};
 use yard_common::state::{JobState, NodeState};
-use yard_core::provision::{Machine, MachinePhase, Observation, PhaseReason, ProvisionCommand};
+use yard_core::provision::{
+    Machine, MachinePhase, Observation, ProvisionCommand, RebootOrRemovalReason,
+};
 use yard_core::state::State;
 
 /// The names of the invariants.
@@ -22,11 +24,11 @@ pub const INVARIANTS: &[&str] = &[
     // No two VMs have the same name, and a repeated create call has the same arguments.
     "vm_unique",
     // Only a VM whose deletion was committed is deleted, and no VM of another cluster.
-    "only_own_deleted",
+    "only_own_vms_deleted",
     // No order takes a pool above its maximum, and a pool above it is shrunk.
     "max_respected",
     // A machine is recorded as stopped or deleted only when its VM no longer runs.
-    "dead_is_off",
+    "dead_machine_powered_off",
     // A running VM with the only copy of outputs is deleted only if it is unreachable even after a
     // reboot.
     "results_kept",
@@ -73,7 +75,7 @@ impl World {
     /// Records that a VM had a fault for which its jobs may use a retry.
     pub(super) fn record_vm_fault(&mut self, vm_index: usize) {
         self.history.faulted_vms.insert(vm_index);
-        self.record_faulted_jobs();
+        self.record_jobs_on_faulted_vms();
     }
 
     /// Records that `backup` is about to replace the state. Outputs that VMs hold from before the
@@ -102,7 +104,7 @@ impl World {
             };
             if !is_allowed || call.cluster != self.cluster_id {
                 self.record_violation(
-                    "only_own_deleted",
+                    "only_own_vms_deleted",
                     format!("{} without an intent", call.action),
                 );
             }
@@ -122,7 +124,7 @@ impl World {
     /// Checks the autoscaler's decisions against the state from which they were computed. Also
     /// updates the record of faulted jobs.
     pub(super) fn check_decisions(&mut self, decisions: &Decisions) {
-        self.record_faulted_jobs();
+        self.record_jobs_on_faulted_vms();
         for command in &decisions.commands {
             if let ProvisionCommand::Delete { machine, .. } = command {
                 self.check_deletion(*machine);
@@ -241,7 +243,7 @@ impl World {
         let has_live_machine =
             |name| self.state.machine_named(name).is_some_and(|(_, machine)| machine.may_exist());
         let stray_names: BTreeSet<_> =
-            cluster_vms.map(|vm| &vm.key.name).filter(|name| !has_live_machine(name)).collect();
+            cluster_vms.map(|vm| &vm.vm_ref.name).filter(|name| !has_live_machine(name)).collect();
         let reported_names = &self.state.services.get(&self.provider_service)?.unknown_vms;
         let is_settled = stray_names.iter().copied().eq(reported_names)
             && stray_names.iter().all(|name| self.history.lost_in_restore.contains(*name));
@@ -256,7 +258,7 @@ impl World {
         self.check_costs();
         if self.cloud.vms.iter().any(|vm| vm.cluster != self.cluster_id && !vm.is_running()) {
             self.record_violation(
-                "only_own_deleted",
+                "only_own_vms_deleted",
                 "a VM of the other cluster was deleted".into(),
             );
         }
@@ -283,11 +285,11 @@ impl World {
     }
 
     fn vms_named(&self, name: &str) -> impl Iterator<Item = &Vm> {
-        self.cloud.vms.iter().filter(move |vm| *vm.key.name == *name)
+        self.cloud.vms.iter().filter(move |vm| *vm.vm_ref.name == *name)
     }
 
     /// Records the jobs that currently have an allocation on a faulted or partitioned VM.
-    pub(super) fn record_faulted_jobs(&mut self) {
+    pub(super) fn record_jobs_on_faulted_vms(&mut self) {
         let is_partitioned = self.now_ms < self.partition_ends_at_ms;
         for (vm_index, vm) in self.cloud.vms.iter().enumerate() {
             let node = vm.guest.node.and_then(|node| self.state.nodes.get(node));
@@ -359,7 +361,7 @@ impl World {
             let was_requested = previous_state
                 .machine_named(name)
                 .is_some_and(|(_, machine)| machine.phase == MachinePhase::Requested);
-            let vms = self.cloud.vms.iter_mut().filter(|vm| vm.key.name == *name);
+            let vms = self.cloud.vms.iter_mut().filter(|vm| vm.vm_ref.name == *name);
             // A VM is acknowledged once the cluster has recorded its creation.
             vms.for_each(|vm| vm.is_acknowledged |= was_requested);
         }
@@ -379,7 +381,10 @@ impl World {
         if previous_machine.phase != current_machine.phase
             && self.vms_named(name).filter(belongs_to_machine).any(Vm::is_running)
         {
-            self.record_violation("dead_is_off", format!("{observation:?}, but the VM runs"));
+            self.record_violation(
+                "dead_machine_powered_off",
+                format!("{observation:?}, but the VM runs"),
+            );
         }
     }
 
@@ -391,19 +396,19 @@ impl World {
 }
 
 /// The coverage point for a machine's removal.
-fn removal_coverage_point(reason: &PhaseReason) -> &'static str {
+fn removal_coverage_point(reason: &RebootOrRemovalReason) -> &'static str {
     match reason {
-        PhaseReason::Idle => "removed_idle",
-        PhaseReason::Resized => "removed_resized",
-        PhaseReason::Operator => "removed_by_operator",
-        PhaseReason::OrderIncomplete => "removed_order_incomplete",
-        PhaseReason::CreateFailed(_) => "removed_create_failed",
-        PhaseReason::NotJoined => "removed_not_joined",
-        PhaseReason::SetupFailed => "removed_setup_failed",
-        PhaseReason::Unhealthy => "removed_unhealthy",
-        PhaseReason::Unreachable => "removed_unreachable",
-        PhaseReason::Reclaimed => "removed_reclaimed",
-        PhaseReason::Stopped => "removed_stopped",
-        PhaseReason::KeptTooLong => "removed_kept_too_long",
+        RebootOrRemovalReason::Idle => "removed_idle",
+        RebootOrRemovalReason::Resized => "removed_resized",
+        RebootOrRemovalReason::Operator => "removed_by_operator",
+        RebootOrRemovalReason::OrderIncomplete => "removed_order_incomplete",
+        RebootOrRemovalReason::CreateFailed(_) => "removed_create_failed",
+        RebootOrRemovalReason::NotJoined => "removed_not_joined",
+        RebootOrRemovalReason::SetupFailed => "removed_setup_failed",
+        RebootOrRemovalReason::Unhealthy => "removed_unhealthy",
+        RebootOrRemovalReason::Unreachable => "removed_unreachable",
+        RebootOrRemovalReason::Reclaimed => "removed_reclaimed",
+        RebootOrRemovalReason::Stopped => "removed_stopped",
+        RebootOrRemovalReason::KeptTooLong => "removed_kept_too_long",
     }
 }

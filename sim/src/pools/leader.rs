@@ -56,7 +56,8 @@ impl World {
         let now_ms = self.cluster_ms();
         let next_timer_at_ms = self.state.timers.next_due_at_ms();
         if next_timer_at_ms.is_some_and(|at_ms| at_ms <= now_ms) {
-            return self.must_apply(Actor::Leader, &Command::Cluster(ClusterCommand::Tick));
+            return self
+                .apply_expecting_success(Actor::Leader, &Command::Cluster(ClusterCommand::Tick));
         }
         let decisions = decide(&self.state, now_ms);
         self.check_decisions(&decisions);
@@ -101,7 +102,7 @@ impl World {
             && self.state.timers.next_due_at_ms().is_none_or(|at_ms| at_ms > self.cluster_ms());
         for command in &commands {
             if is_current {
-                self.must_apply(Actor::Leader, command);
+                self.apply_expecting_success(Actor::Leader, command);
             } else if self.apply(Actor::Leader, command).is_err() {
                 self.count_coverage("outdated_proposal");
             }
@@ -144,7 +145,7 @@ impl World {
         self.leader.is_up = true;
         self.leader.term += 1;
         for command in [ClusterCommand::LeaderStarted].into_iter().chain(restore_command) {
-            self.must_apply(Actor::Leader, &Command::Cluster(command));
+            self.apply_expecting_success(Actor::Leader, &Command::Cluster(command));
         }
         self.connect_providers();
     }
@@ -172,7 +173,7 @@ impl World {
             pool,
             offering,
             gang_job,
-            bootstrap: first_boot_inputs,
+            first_boot_inputs,
             machines,
             last_machine_id: MachineId(*last_machine_id),
             workspace,

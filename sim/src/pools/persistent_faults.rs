@@ -7,7 +7,7 @@ use super::agents::Defect;
 use super::cloud::Vm;
 use super::scenario::{self, MINUTE_MS, SECOND_MS};
 use super::world::{Event, World};
-use yard_common::gpu::GpuCount;
+use yard_common::gpu::GpuQuantity;
 use yard_core::provision::{GangFailures, ManagedPool, VmState};
 
 /// The operator fixes the fault once no VM has been created for this long. It is longer than any
@@ -124,7 +124,7 @@ impl World {
         group.nodes_min = if needs_gpus { 1 } else { self.rng.pick(&[1, 4, 4]) };
         group.nodes_max = group.nodes_min;
         if needs_gpus {
-            group.gpus.count = GpuCount::Whole(1);
+            group.gpus.count = GpuQuantity::Whole(1);
         }
         self.submit_job(job);
     }

@@ -8,8 +8,8 @@ use super::world::{Event, World};
 use yard_autoscaler::reconcile::{Action, Call, CallId, Reconciler, ReconcilerSettings, Reply};
 use yard_core::command::{Actor, Command};
 use yard_core::provision::{
-    Observation, ProviderError, ProviderFailureKind, ProviderWork, ProvisionCommand,
-    ServiceInstance, provider_work,
+    IntentList, Observation, ProviderError, ProviderFailureKind, ProvisionCommand, ServiceInstance,
+    build_intent_list,
 };
 
 /// One instance of the provider service.
@@ -24,10 +24,10 @@ pub(super) struct ProviderInstance {
     is_connected: bool,
     /// Whether the leader considers the instance connected, and so sends intents to it.
     is_active: bool,
-    last_sent_work: Option<ProviderWork>,
+    last_sent_intents: Option<IntentList>,
     /// When the last message to the instance arrives. Later messages do not overtake it, since a
     /// stream preserves order.
-    work_arrives_at_ms: u64,
+    intents_arrive_at_ms: u64,
     /// Likewise for the last message to the leader.
     observations_arrive_at_ms: u64,
     wake_at_ms: Option<u64>,
@@ -40,7 +40,7 @@ pub(super) enum ProviderEvent {
     /// The instance detects that the connection with this number is broken.
     DisconnectDetected(u32),
     /// Intents arrive on the connection with this number.
-    WorkArrived(u32, ProviderWork),
+    IntentsArrived(u32, IntentList),
     /// The instance's observations arrive at the leader. The number is the leader's term when they
     /// were sent.
     ObservationsArrived(u64, Vec<Observation>),
@@ -64,8 +64,8 @@ impl ProviderInstance {
             connection_number: 0,
             is_connected: false,
             is_active: false,
-            last_sent_work: None,
-            work_arrives_at_ms: 0,
+            last_sent_intents: None,
+            intents_arrive_at_ms: 0,
             observations_arrive_at_ms: 0,
             wake_at_ms: None,
         }
@@ -92,7 +92,7 @@ impl World {
                 if self.leader.is_up {
                     let command =
                         Command::Provision(ProvisionCommand::RecordObservations(observations));
-                    self.must_apply(Actor::User(self.provider_service), &command);
+                    self.apply_expecting_success(Actor::User(self.provider_service), &command);
                 }
                 return;
             }
@@ -102,7 +102,7 @@ impl World {
             ProviderEvent::WakeUp if provider.wake_at_ms == Some(now_ms) => {
                 provider.wake_at_ms = None
             }
-            ProviderEvent::WorkArrived(connection_number, intents)
+            ProviderEvent::IntentsArrived(connection_number, intents)
                 if connection_number == provider.connection_number && provider.is_connected =>
             {
                 provider.reconciler.set_intents(intents, now_ms);
@@ -128,11 +128,11 @@ impl World {
             let provider = &mut self.providers[instance_index];
             if provider.is_running
                 && !provider.is_connected
-                && (!has_active_instance || self.scenario.is_split_brain)
+                && (!has_active_instance || self.scenario.has_two_active_providers)
             {
                 provider.is_connected = true;
                 provider.is_active = true;
-                provider.last_sent_work = None;
+                provider.last_sent_intents = None;
                 provider.connection_number += 1;
             }
         }
@@ -140,8 +140,8 @@ impl World {
         let active_instance = active_index.map(|instance_index| ServiceInstance {
             host: format!("host{instance_index}").into(),
             version: "1".into(),
-            driver: "fake".into(),
-            account: "account".into(),
+            driver_or_issuer: "fake".into(),
+            account_or_url: "account".into(),
         });
         if self
             .state
@@ -150,9 +150,9 @@ impl World {
             .is_some_and(|service| service.active_instance != active_instance)
         {
             let command = ProvisionCommand::SetInstance(self.provider_service, active_instance);
-            self.must_apply(Actor::Leader, &Command::Provision(command));
+            self.apply_expecting_success(Actor::Leader, &Command::Provision(command));
         }
-        self.send_work();
+        self.send_intents();
     }
 
     /// Breaks an instance's connection to the leader. Until the instance detects that, it continues
@@ -188,20 +188,21 @@ impl World {
     }
 
     /// Sends the intents to the active instances if they have changed.
-    pub(super) fn send_work(&mut self) {
+    pub(super) fn send_intents(&mut self) {
         for instance_index in 0..self.providers.len() {
             if !self.providers[instance_index].is_active {
                 continue;
             }
-            let intents =
-                provider_work(&self.state, self.provider_service, |machine| machine.name.clone());
-            if self.providers[instance_index].last_sent_work.as_ref() != Some(&intents) {
+            let intents = build_intent_list(&self.state, self.provider_service, |machine| {
+                machine.name.clone()
+            });
+            if self.providers[instance_index].last_sent_intents.as_ref() != Some(&intents) {
                 let arrives_at_ms = self.now_ms + self.draw_stream_delay_ms();
                 let provider = &mut self.providers[instance_index];
-                provider.last_sent_work = Some(intents.clone());
-                provider.work_arrives_at_ms = provider.work_arrives_at_ms.max(arrives_at_ms);
-                let event = ProviderEvent::WorkArrived(provider.connection_number, intents);
-                let delay_ms = provider.work_arrives_at_ms - self.now_ms;
+                provider.last_sent_intents = Some(intents.clone());
+                provider.intents_arrive_at_ms = provider.intents_arrive_at_ms.max(arrives_at_ms);
+                let event = ProviderEvent::IntentsArrived(provider.connection_number, intents);
+                let delay_ms = provider.intents_arrive_at_ms - self.now_ms;
                 self.schedule_after(delay_ms, Event::Provider(instance_index, event));
             }
         }

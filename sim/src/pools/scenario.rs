@@ -6,8 +6,8 @@ use crate::rng::Rng;
 use crate::workload::node_group;
 use yard_common::Amounts;
 use yard_common::id::{PoolId, PrincipalId, TaskRange};
-use yard_core::job::{Array, CompiledJob, IsolationClass, IsolationPolicy, TaskShape};
-use yard_core::provision::{Capacity, ProvisioningSettings, RunningJobs, ShapeChoice};
+use yard_core::job::{CompiledJob, IsolationClass, IsolationPolicy, TaskArray, TaskShape};
+use yard_core::provision::{CapacityType, DrainPolicy, ProvisioningSettings, ShapeChoice};
 use yard_core::retry::RetryPolicy;
 
 pub(super) const SECOND_MS: u64 = 1_000;
@@ -27,7 +27,7 @@ pub(super) const HOURLY_PRICE_MICROS: u64 = 3_600_000;
 pub(super) struct Scenario {
     pub(super) cloud_kind: CloudKind,
     /// Whether the leader sends work to both provider instances.
-    pub(super) is_split_brain: bool,
+    pub(super) has_two_active_providers: bool,
     /// The base probability of each kind of fault in a call or message, in thousandths.
     pub(super) call_fault_permille: u64,
     /// The probability that a new VM is defective.
@@ -44,7 +44,7 @@ impl Scenario {
     pub(super) fn random(rng: &mut Rng) -> Scenario {
         Scenario {
             cloud_kind: rng.pick(&[CloudKind::Azure, CloudKind::Ec2, CloudKind::Google]),
-            is_split_brain: rng.chance_permille(250),
+            has_two_active_providers: rng.chance_permille(250),
             call_fault_permille: rng.pick(&[0, 20, 60, 120]),
             defect_permille: rng.pick(&[0, 0, 100, 200, 700]),
             vms_per_shape_max: rng.pick(&[3, 6, 100, 100]),
@@ -67,10 +67,10 @@ fn random_pool_settings(rng: &mut Rng) -> ProvisioningSettings {
         provider: PrincipalId(0),
         shapes: ["first", "second"].iter().take(rng.pick(&[1, 2])).map(shape_choice).collect(),
         zones: ["a", "b"].into_iter().take(rng.pick(&[0, 1, 2, 2])).map(Box::from).collect(),
-        capacity_type: rng.pick(&[Capacity::Dedicated, Capacity::Spot]),
+        capacity_type: rng.pick(&[CapacityType::Dedicated, CapacityType::Spot]),
         machines_min: rng.pick(&[0, 0, 1, 2]),
         machines_max: rng.between(GANG_NODES_MAX, 8) as u32,
-        drain_policy: RunningJobs::Requeue,
+        drain_policy: DrainPolicy::Requeue,
         idle_timeout_ms: rng.pick(&[0, 20 * SECOND_MS, 5 * MINUTE_MS]),
         boot_timeout_ms: rng.pick(&[5 * MINUTE_MS, 10 * MINUTE_MS]),
         vm_image: None,
@@ -81,9 +81,9 @@ fn random_pool_settings(rng: &mut Rng) -> ProvisioningSettings {
     // Some spot pools fall back to dedicated machines. The parity of the random maximum size serves
     // as the coin toss.
     let has_fallback =
-        settings.capacity_type == Capacity::Spot && settings.machines_max.is_multiple_of(2);
+        settings.capacity_type == CapacityType::Spot && settings.machines_max.is_multiple_of(2);
     ProvisioningSettings {
-        fallback_capacity_type: has_fallback.then_some(Capacity::Dedicated),
+        fallback_capacity_type: has_fallback.then_some(CapacityType::Dedicated),
         ..settings
     }
 }
@@ -93,7 +93,8 @@ pub(super) fn random_job(rng: &mut Rng, pool: PoolId) -> CompiledJob {
     let node_count =
         if rng.chance_permille(400) { rng.between(2, GANG_NODES_MAX) as u32 } else { 1 };
     let tasks = TaskRange { first: 0, len: rng.between(2, 6) as u32 };
-    let array = Array { tasks, running_max: None, failures_max: None, user_indices: Vec::new() };
+    let array =
+        TaskArray { tasks, running_max: None, failures_max: None, user_indices: Vec::new() };
     let cpus_per_node = rng.pick(&[2, 4, 4]);
     let groups = vec![node_group("main", node_count, cpus_per_node)];
     let isolation_class = rng.pick(&[IsolationClass::Fenced, IsolationClass::Strict]);

@@ -16,7 +16,7 @@ use yard_common::id::{ClusterId, FeatureLevel, LeaderId, LogIndex, MemberId, Poo
 use yard_common::id::{PrincipalId, RequestId};
 use yard_core::command::{
     Actor, ClusterCommand, Command, ConfigCommand, Envelope, FEATURE_LEVEL_MAX, FeatureLevelRaise,
-    Rejection, Reply, Setup, Stamp,
+    PoolSetupScript, Rejection, Reply, Stamp,
 };
 use yard_core::provision::{ProvisionCommand, ServiceKind};
 use yard_core::state::State;
@@ -105,7 +105,7 @@ impl World {
                 ProviderInstance::new(scenario.cloud_kind),
                 ProviderInstance::new(scenario.cloud_kind),
             ],
-            cloud: Cloud::with_other_cluster(),
+            cloud: Cloud::with_foreign_vms(),
             persistent_fault: scenario.persistent_fault,
             waste: WasteTracker::default(),
             scenario,
@@ -238,18 +238,18 @@ impl World {
         if matches!(command, Command::Plan(_)) {
             // Check the plan's new attempts now: a node's reboot may end one before the leader's
             // next step.
-            self.record_faulted_jobs();
+            self.record_jobs_on_faulted_vms();
         }
         let leader_delay_ms = 5;
         let agent_delay_ms = 20;
         self.wake_leader(leader_delay_ms);
         self.wake_agents(agent_delay_ms);
-        self.send_work();
+        self.send_intents();
         reply
     }
 
     /// Applies a command, and records a violation if it is rejected.
-    pub(super) fn must_apply(&mut self, actor: Actor, command: &Command) {
+    pub(super) fn apply_expecting_success(&mut self, actor: Actor, command: &Command) {
         if let Err(rejection) = self.apply(actor, command) {
             self.record_violation("commands_accepted", format!("{command:?}: {rejection}"));
         }
@@ -257,29 +257,32 @@ impl World {
 
     fn set_up(&mut self) {
         self.count_coverage(self.scenario.cloud_kind.name());
-        if self.scenario.is_split_brain {
+        if self.scenario.has_two_active_providers {
             self.count_coverage("two_active_instances");
         }
         self.leader.is_up = true;
         self.leader.term = 1;
-        self.must_apply(Actor::Leader, &Command::Cluster(ClusterCommand::LeaderStarted));
+        self.apply_expecting_success(
+            Actor::Leader,
+            &Command::Cluster(ClusterCommand::LeaderStarted),
+        );
         let initialize = ClusterCommand::Initialize {
             cluster: self.cluster_id,
             admin_name: "admin".into(),
             unix_login: None,
         };
-        self.must_apply(Actor::Leader, &Command::Cluster(initialize));
+        self.apply_expecting_success(Actor::Leader, &Command::Cluster(initialize));
         for level in (1..=FEATURE_LEVEL_MAX.0).map(FeatureLevel) {
             let raise =
                 FeatureLevelRaise { level, version: "1".into(), supported_by: Default::default() };
-            self.must_apply(
+            self.apply_expecting_success(
                 Actor::Leader,
                 &Command::Cluster(ClusterCommand::RaiseFeatureLevel(raise)),
             );
         }
         let add_service =
             ProvisionCommand::AddService { name: "cloud".into(), kind: ServiceKind::Provider };
-        self.must_apply(ADMIN, &Command::Provision(add_service));
+        self.apply_expecting_success(ADMIN, &Command::Provision(add_service));
         self.provider_service =
             self.state.service_named("cloud").expect("the service was just added");
         for pool_index in 0..self.scenario.pools.len() {
@@ -321,12 +324,13 @@ impl World {
             initial_count,
             should_remeasure: None,
         };
-        self.must_apply(ADMIN, &Command::Provision(configure));
+        self.apply_expecting_success(ADMIN, &Command::Provision(configure));
         let pool_id = self.state.pools.find(&pool_name).expect("the pool was just created");
         self.pool_ids.push(pool_id);
         if self.rng.chance_permille(500) {
-            let setup = Setup { script: "true".into(), variables: vec![], timeout_ms: MINUTE_MS };
-            self.must_apply(
+            let setup =
+                PoolSetupScript { script: "true".into(), variables: vec![], timeout_ms: MINUTE_MS };
+            self.apply_expecting_success(
                 ADMIN,
                 &Command::Config(ConfigCommand::SetPoolSetup(pool_id, Some(setup))),
             );

@@ -5,7 +5,7 @@ use super::TraceJob;
 use crate::instant_cluster::{ADMIN, InstantCluster, SECRET_SHA256, build_inventory};
 use std::collections::{BTreeMap, BTreeSet};
 use yard_autoscaler::{OrderRequest, decide};
-use yard_common::gpu::{GpuCount, GpuRequest};
+use yard_common::gpu::{GpuQuantity, GpuRequest};
 use yard_common::id::{
     AllocationId, JobId, MachineId, PoolId, PrincipalId, QueueId, TaskRange, TokenId, WorkspaceId,
 };
@@ -13,11 +13,11 @@ use yard_common::spec::JobSpec;
 use yard_common::{Amounts, Bytes};
 use yard_core::command::{Actor, Command, Inventory, NodeCommand, Object, Reply};
 use yard_core::compile::{CompileContext, compile};
-use yard_core::job::{Array, CompiledJob};
+use yard_core::job::{CompiledJob, TaskArray};
 use yard_core::provision::{
-    Capacity, Evacuation, FirstBootInputs, MachineResources, NewMachine, Observation, Order,
-    ProvisionCommand, ProvisioningSettings, RunningJobs, ServiceInstance, ServiceKind, ShapeChoice,
-    generate_machine_name,
+    CapacityType, DrainPolicy, Evacuation, FirstBootInputs, MachineResources, NewMachine,
+    Observation, Order, ProvisionCommand, ProvisioningSettings, ServiceInstance, ServiceKind,
+    ShapeChoice, generate_machine_name,
 };
 use yard_scheduler::{Cache, SchedulerInputs, WorkBudget, plan};
 
@@ -81,10 +81,10 @@ impl ReplayCluster {
                 hourly_price_micros: None,
             }],
             zones: Vec::new(),
-            capacity_type: Capacity::Dedicated,
+            capacity_type: CapacityType::Dedicated,
             machines_min,
             machines_max,
-            drain_policy: RunningJobs::Wait,
+            drain_policy: DrainPolicy::Wait,
             idle_timeout_ms,
             boot_timeout_ms: (2 * boot_duration_ms).max(60_000),
             vm_image: None,
@@ -114,9 +114,9 @@ impl ReplayCluster {
         group.nodes_max = job.node_count;
         if job.gpus_per_node > 0 {
             group.gpus =
-                GpuRequest { count: GpuCount::Whole(job.gpus_per_node), ..GpuRequest::NONE };
+                GpuRequest { count: GpuQuantity::Whole(job.gpus_per_node), ..GpuRequest::NONE };
         }
-        compiled.array = (task_count > 1).then(|| Array {
+        compiled.array = (task_count > 1).then(|| TaskArray {
             tasks: TaskRange { first: 0, len: task_count },
             running_max: None,
             failures_max: None,
@@ -161,7 +161,12 @@ impl ReplayCluster {
             self.provider = id;
         }
         let [host, version, driver, account] = ["host", "1", "replay", "account"].map(Box::from);
-        let instance = Some(ServiceInstance { host, version, driver, account });
+        let instance = Some(ServiceInstance {
+            host,
+            version,
+            driver_or_issuer: driver,
+            account_or_url: account,
+        });
         let set_instance = ProvisionCommand::SetInstance(self.provider, instance);
         self.instant_cluster.apply(Actor::Leader, &Command::Provision(set_instance));
     }
@@ -238,7 +243,7 @@ impl ReplayCluster {
             pool,
             offering,
             gang_job,
-            bootstrap: FirstBootInputs::default(),
+            first_boot_inputs: FirstBootInputs::default(),
             machines,
             last_machine_id,
             workspace,
@@ -274,7 +279,7 @@ impl ReplayCluster {
             name,
             inventory: join_inventory,
         };
-        self.instant_cluster.apply(Actor::Bearer, &Command::Node(join));
+        self.instant_cluster.apply(Actor::TokenBearer, &Command::Node(join));
         self.instant_cluster.apply(
             Actor::Node(node),
             &Command::Node(NodeCommand::UpdateInventory { node, inventory }),

@@ -64,7 +64,7 @@ pub fn run_seed(seed: u64, should_trace: bool) -> Outcome {
     let violations = result.err().map(|violation| (seed, violation)).into_iter().collect();
     Outcome {
         seed_count: 1,
-        counts: world.counts,
+        counts: world.coverage_counts,
         violations,
         trace: world.trace.unwrap_or_default(),
     }

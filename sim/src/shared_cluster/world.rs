@@ -4,11 +4,11 @@ use super::job_order::OrderChecker;
 use super::oracle::{GPUS_PER_NODE, PARTS_PER_GPU, Round};
 use super::preemption::PreemptionChecker;
 use super::require;
-use crate::instant_cluster::{ADMIN, EPOCH_WALL_MS, InstantCluster, Tenant};
+use crate::instant_cluster::{ADMIN, CLUSTER_START_WALL_MS, InstantCluster, Tenant};
 use crate::invariants::Violation;
 use crate::rng::Rng;
 use std::collections::BTreeMap;
-use yard_common::gpu::GpuCount;
+use yard_common::gpu::GpuQuantity;
 use yard_common::id::{AllocationId, JobId, NodeId, PoolId, QueueId, TaskRange, WorkspaceId};
 use yard_common::spec::JobSpec;
 use yard_common::{Amounts, Bytes};
@@ -17,7 +17,7 @@ use yard_core::command::{
     QuotaLimits, QuotaScope,
 };
 use yard_core::compile::{CompileContext, compile};
-use yard_core::job::{Array, CheckpointPolicy, CompiledJob, TaskShape};
+use yard_core::job::{CheckpointPolicy, CompiledJob, TaskArray, TaskShape};
 use yard_core::provision::MachineResources;
 use yard_core::sharing::{
     Backfill, Entitlement, NewReservation, QueuePolicy, SchedulerSettings, SharingCommand,
@@ -33,7 +33,7 @@ const STEPS_MAX: u32 = 5_000;
 
 pub(super) struct World {
     /// How often each coverage point was reached.
-    pub(super) counts: BTreeMap<&'static str, u64>,
+    pub(super) coverage_counts: BTreeMap<&'static str, u64>,
     pub(super) trace: Option<String>,
     cluster: InstantCluster,
     rng: Rng,
@@ -58,7 +58,7 @@ impl World {
         let spec = JobSpec::from_yaml("command: train").expect("the job is valid");
         let checkpoint = Some(CheckpointPolicy { wait_ms: 0, total_wait_ms_max: 0 });
         World {
-            counts: BTreeMap::new(),
+            coverage_counts: BTreeMap::new(),
             trace: should_trace.then(String::new),
             scheduler_cache: Cache::default(),
             job_template: CompiledJob { checkpoint, ..compile(&spec, &CompileContext::EMPTY) },
@@ -188,7 +188,7 @@ impl World {
                     pool: PoolId(0),
                     labels: Vec::new(),
                     node_count: self.rng.pick(&[1, 2]),
-                    start_wall_ms: EPOCH_WALL_MS + now_ms + self.rng.below(20 * MINUTE_MS),
+                    start_wall_ms: CLUSTER_START_WALL_MS + now_ms + self.rng.below(20 * MINUTE_MS),
                     duration_ms: self.rng.between(MINUTE_MS, 30 * MINUTE_MS),
                 };
                 self.change_node_availability(
@@ -257,14 +257,14 @@ impl World {
         let group = &mut shape.groups[0];
         group.nodes_min = node_count;
         group.nodes_max = node_count;
-        group.gpus.count = GpuCount::Whole(gpus_per_node);
+        group.gpus.count = GpuQuantity::Whole(gpus_per_node);
         shape
     }
 
     fn submit_random_job(&mut self) {
         let tasks = TaskRange { first: 0, len: 4 };
         let array =
-            Array { tasks, running_max: None, failures_max: None, user_indices: Vec::new() };
+            TaskArray { tasks, running_max: None, failures_max: None, user_indices: Vec::new() };
         let limit_ms = self.rng.pick(&[5, 15, 40]) * MINUTE_MS;
         let compiled = CompiledJob {
             shape: self.random_task_shape(),
@@ -359,7 +359,7 @@ impl World {
 
     fn count_coverage(&mut self, point: &'static str, times: usize) {
         if times > 0 {
-            *self.counts.entry(point).or_default() += times as u64;
+            *self.coverage_counts.entry(point).or_default() += times as u64;
         }
     }
 

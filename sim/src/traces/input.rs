@@ -1,8 +1,8 @@
 //! Converts the rows of CSV files into nodes and jobs.
 
 use super::table::{self, Row};
-use super::{Estimates, Options};
-use yard_common::gpu::{GPU_PARTS, GpuCount, GpuRequest};
+use super::{Options, TimeLimitSource};
+use yard_common::gpu::{GPU_PARTS, GpuQuantity, GpuRequest};
 use yard_common::limits::{DURATION_MS_MAX, GANG_NODES_MAX};
 use yard_common::{Amounts, Bytes};
 use yard_core::job::{Group, RequestedAmount};
@@ -67,7 +67,7 @@ pub(super) fn cluster_nodes(options: &Options) -> Result<Vec<MachineResources>, 
 pub(super) fn parse_job(
     row: &Row<'_>,
     cluster_nodes: &[MachineResources],
-    estimates: Estimates,
+    estimates: TimeLimitSource,
 ) -> Result<TraceJob, String> {
     let gpu_parts = row.scaled_number("gpus_total", GPU_PARTS.into())?.unwrap_or(0);
     let cpu_milli = match row.scaled_number("cpus", 1_000)? {
@@ -87,9 +87,9 @@ pub(super) fn parse_job(
         ));
     }
     let gpu_count = match gpu_parts.div_ceil(node_count) {
-        0 => GpuCount::None,
-        parts @ ..PARTS_PER_GPU => GpuCount::Part(parts as u16),
-        parts => GpuCount::Whole(parts.div_ceil(PARTS_PER_GPU) as u16),
+        0 => GpuQuantity::None,
+        parts @ ..PARTS_PER_GPU => GpuQuantity::Part(parts as u16),
+        parts => GpuQuantity::Whole(parts.div_ceil(PARTS_PER_GPU) as u16),
     };
     let memory_bytes = row.scaled_number("mem_mib", BYTES_PER_MIB)?.unwrap_or(0);
     let group = Group {
@@ -106,8 +106,8 @@ pub(super) fn parse_job(
     };
     let duration_ms = row.scaled_number("duration_s", 1_000)?;
     let time_limit_ms = match estimates {
-        Estimates::Perfect => duration_ms,
-        Estimates::User => row
+        TimeLimitSource::Perfect => duration_ms,
+        TimeLimitSource::User => row
             .scaled_number("limit_s", 1_000)?
             .map(|limit_ms| limit_ms.max(duration_ms.unwrap_or(0))),
     };

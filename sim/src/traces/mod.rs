@@ -33,14 +33,14 @@ pub struct Options {
     policy: PolicyName,
     /// Source of the jobs' time limits.
     #[arg(long, requires = "trace", default_value = "user")]
-    estimates: Estimates,
+    estimates: TimeLimitSource,
     /// Number of waiting jobs that get a hold.
     #[arg(long, default_value_t = 1, value_parser = value_parser!(u32).range(1..=1_024))]
     backfill_depth: u32,
     /// Guarantee each user an equal part of the cluster, and reclaim it from these victims. Jobs
     /// checkpoint every 30 minutes, but not when they are preempted.
     #[arg(long, requires = "trace")]
-    preempt: Option<Victims>,
+    preempt: Option<VictimOrder>,
     /// Measure packing: jobs arrive in random order and never leave, until they have requested this
     /// percentage of the GPUs.
     // `pct` is short for percent.
@@ -64,7 +64,7 @@ enum PolicyName {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Estimates {
+enum TimeLimitSource {
     /// The `limit_s` column, or the run time if that is longer; without it, no time limit.
     User,
     /// The actual run time.
@@ -72,7 +72,7 @@ enum Estimates {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Victims {
+enum VictimOrder {
     /// The jobs that lose the least work, as in production.
     LeastLostWork,
     /// The jobs that started last.

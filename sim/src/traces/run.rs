@@ -1,7 +1,7 @@
 //! The event loop of a replay, and its metrics.
 
 use super::input::{PARTS_PER_GPU, TraceJob};
-use super::{Metric, Options, PolicyName, Victims};
+use super::{Metric, Options, PolicyName, VictimOrder};
 use crate::instant_cluster::{ADMIN, InstantCluster, Tenant};
 use crate::rng::Rng;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +12,7 @@ use yard_common::spec::JobSpec;
 use yard_core::command::{Command, ConfigCommand, QueueConfig};
 use yard_core::compile::{CompileContext, compile};
 use yard_core::job::{CheckpointPolicy, CompiledJob};
-use yard_core::limits::QUOTA_SCOPES_MAX;
+use yard_core::limits::POOLS_QUEUES_WORKSPACES_MAX;
 use yard_core::provision::MachineResources;
 use yard_core::sharing::{Backfill, Entitlement, QueuePolicy, SharingCommand};
 use yard_scheduler::{Cache, SchedulerInputs, VictimChoice, WorkBudget, plan};
@@ -57,11 +57,11 @@ pub(super) fn run(
     mut jobs: Vec<TraceJob>,
 ) -> Result<Vec<Metric>, String> {
     let users: BTreeSet<&String> = jobs.iter().map(|job| &job.user).collect();
-    if users.len() >= QUOTA_SCOPES_MAX {
+    if users.len() >= POOLS_QUEUES_WORKSPACES_MAX {
         return Err(format!(
             "the trace has {} users; the limit is {}",
             users.len(),
-            QUOTA_SCOPES_MAX - 1
+            POOLS_QUEUES_WORKSPACES_MAX - 1
         ));
     }
     let mut replay = Replay::new(options, nodes, &users);
@@ -118,8 +118,8 @@ impl Replay {
             );
         }
         let victim_choice = match options.preempt {
-            Some(Victims::Newest) => VictimChoice::Newest,
-            Some(Victims::LeastLostWork) | None => VictimChoice::LeastLostWork,
+            Some(VictimOrder::Newest) => VictimChoice::Newest,
+            Some(VictimOrder::LeastLostWork) | None => VictimChoice::LeastLostWork,
         };
         let spec = JobSpec::from_yaml("command: train").expect("the job is valid");
         let checkpoint =

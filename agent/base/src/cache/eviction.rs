@@ -3,11 +3,11 @@
 
 use super::entry::COMPLETE_MARKER;
 use super::request::keys_in_use;
-use super::{DIGEST_HEX_LEN, is_key, locality};
+use super::{DIGEST_HEX_LEN, is_entry_key, locality};
 use crate::disk;
 use crate::limits::{
-    CACHE_DISK_PERCENT_DEFAULT, CACHE_FREE_DISK_PERCENT_MIN, DISK_DEPTH_MAX, DISK_ENTRY_BYTES_MIN,
-    LOCALITY_BYTES_MIN, LOCALITY_KEYS_MAX,
+    CACHE_DISK_PERCENT_DEFAULT, CACHE_FREE_DISK_PERCENT_MIN, DIRECTORY_DEPTH_MAX,
+    DISK_ENTRY_BYTES_MIN, LOCALITY_BYTES_MIN, LOCALITY_KEYS_MAX,
 };
 use crate::paths::Paths;
 use crate::tree::{WalkEvent, WalkRoot, remove, stat_at, walk};
@@ -287,7 +287,8 @@ impl ScanState {
         let inode = fstat(&entry_fd).ok()?.st_ino;
         // A complete entry whose name is a hash is immutable. Other entries, such as the Python
         // installers' download cache, may grow with each use.
-        let is_immutable = path.file_name().is_some_and(|name| is_key(&name.to_string_lossy()));
+        let is_immutable =
+            path.file_name().is_some_and(|name| is_entry_key(&name.to_string_lossy()));
         let inode_and_last_use = (inode, if is_immutable { 0 } else { last_used_at_s });
         let is_complete = last_used_at_s > 0;
         let known_size = self
@@ -319,7 +320,7 @@ fn open_entry(path: &Path) -> io::Result<OwnedFd> {
 fn disk_usage(entry_fd: OwnedFd) -> u64 {
     let mut total_bytes = 0u64;
     let fields = StatxFlags::BLOCKS | StatxFlags::NLINK;
-    let _ = walk(entry_fd, DISK_DEPTH_MAX, &mut |entry, event| {
+    let _ = walk(entry_fd, DIRECTORY_DEPTH_MAX, &mut |entry, event| {
         if matches!(event, WalkEvent::Directory | WalkEvent::NonDirectory)
             && let Ok(stat) = stat_at(entry.parent, entry.name, fields)
         {

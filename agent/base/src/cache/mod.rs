@@ -95,7 +95,7 @@ pub fn compute_key<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> String {
 }
 
 /// Whether a text has the format of an entry's key.
-pub fn is_key(text: &str) -> bool {
+pub fn is_entry_key(text: &str) -> bool {
     // Image keys are full digests, so that an attacker cannot find two layers with the same key.
     [KEY_HEX_LEN, DIGEST_HEX_LEN].contains(&text.len())
         && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))

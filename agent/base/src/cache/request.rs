@@ -4,7 +4,7 @@
 //! The step's request and the program's response use one file in the shim's directory, which the
 //! program receives as its standard input. The job has no other access to that file.
 
-use super::{CacheKind, is_key};
+use super::{CacheKind, is_entry_key};
 use crate::paths::Paths;
 use crate::prepare_error::PrepareError;
 use minicbor::{Decode, Encode};
@@ -92,7 +92,7 @@ pub fn keys_in_use(paths: &Paths) -> io::Result<BTreeSet<String>> {
         let shim_dir = shim_dir?.path();
         for kind in CacheKind::ALL {
             keys.extend(
-                try_read_response(&shim_dir, kind)?.into_iter().filter(|line| is_key(line)),
+                try_read_response(&shim_dir, kind)?.into_iter().filter(|line| is_entry_key(line)),
             );
         }
     }
@@ -113,14 +113,16 @@ mod tests {
         let request = ("/cache/packages/1000", vec![200u8; 32]);
         let file = write_request(shim_dir.path(), CacheKind::Packages, &request).unwrap();
         assert!(
-            !read_response(shim_dir.path(), CacheKind::Packages).iter().any(|line| is_key(line))
+            !read_response(shim_dir.path(), CacheKind::Packages)
+                .iter()
+                .any(|line| is_entry_key(line))
         );
         let mut response = ResponseWriter { file, still_holds_request: true };
         let key = super::super::compute_key([&b"a"[..]]);
         response.write_line(&key).unwrap();
         response.write_line("../../../etc").unwrap();
         assert_eq!(read_response(shim_dir.path(), CacheKind::Packages), [&*key, "../../../etc"]);
-        assert!(is_key(&key) && !is_key("../../../etc"));
+        assert!(is_entry_key(&key) && !is_entry_key("../../../etc"));
         assert_eq!(read_response(shim_dir.path(), CacheKind::Inputs), [""; 0]);
     }
 }

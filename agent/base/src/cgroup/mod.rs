@@ -204,7 +204,7 @@ impl CgroupSupport {
 
     /// Removes this agent's empty cgroups, and its parent cgroup in each hierarchy. Called when the
     /// node leaves its cluster.
-    pub fn remove_roots(&self) {
+    pub fn remove_agent_cgroups(&self) {
         let any_name = |_: &str| true;
         self.remove_empty_cgroups(any_name);
         for root in self.roots() {
@@ -251,7 +251,7 @@ impl CgroupSupport {
     ///
     /// # Errors
     /// If a directory cannot be created.
-    pub fn create_v1_cgroup(&self, name: &str) -> Result<Cgroup, CgroupError> {
+    pub fn create_in_v1_hierarchies(&self, name: &str) -> Result<Cgroup, CgroupError> {
         let cgroup = self.cgroup_named(name);
         cgroup.v1_directories().try_for_each(|path| create_cgroup_directory(path))?;
         Ok(cgroup)
@@ -428,7 +428,7 @@ impl Cgroup {
 
     /// Whether the cgroup has a directory in any hierarchy. If not, its processes are found through
     /// `/proc`.
-    pub fn is_available(&self) -> bool {
+    pub fn has_any_hierarchy(&self) -> bool {
         self.directories().next().is_some()
     }
 

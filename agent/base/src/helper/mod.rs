@@ -13,7 +13,7 @@ pub mod metrics;
 pub mod record;
 
 /// The executable of the standalone helper; empty if the build machine could not link it.
-pub const EXECUTABLE: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/helper"));
+pub const HELPER_EXECUTABLE: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/helper"));
 
 #[cfg(test)]
 mod tests {

@@ -7,7 +7,7 @@
 use minicbor::{Decode, Encode};
 use std::io;
 use std::path::{Path, PathBuf};
-use yard_common::limits::LOG_EXPORT_RECORD_BYTES_MAX;
+use yard_common::limits::LOG_EXPORT_SIDECAR_BYTES_MAX;
 use yard_runtime::files;
 
 /// The position from which the export is contiguous: the end of the stream's last gap, or the
@@ -28,7 +28,7 @@ pub struct ExportOffset {
 impl ExportOffset {
     /// Reads the sidecar of a stream; `None` if nothing has been exported yet.
     pub fn read(stream_path: &Path) -> Option<ExportOffset> {
-        let bytes = files::read(&sidecar_path(stream_path), LOG_EXPORT_RECORD_BYTES_MAX).ok()?;
+        let bytes = files::read(&sidecar_path(stream_path), LOG_EXPORT_SIDECAR_BYTES_MAX).ok()?;
         minicbor::decode(&bytes).ok()
     }
 

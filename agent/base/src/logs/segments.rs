@@ -190,19 +190,19 @@ mod tests {
 
     const LIMIT_BYTES: u64 = 1 << 20;
 
-    struct TestNode {
+    struct TestStream {
         _directory: tempfile::TempDir,
         logs: AttemptLogs,
         stream_path: PathBuf,
     }
 
-    fn test_node() -> TestNode {
+    fn test_stream() -> TestStream {
         let directory = tempfile::tempdir().unwrap();
         let paths = Paths::new(directory.path());
         let logs = AttemptLogs::new(&paths, JobId(8), 3, AttemptNumber(1));
         let stream_path = logs.path(WriterId::Rank(0), StreamKind::Stdout);
         fs::create_dir_all(stream_path.parent().unwrap()).unwrap();
-        TestNode { _directory: directory, logs, stream_path }
+        TestStream { _directory: directory, logs, stream_path }
     }
 
     fn own_uid_and_gid() -> (u32, u32) {
@@ -214,7 +214,7 @@ mod tests {
         (start..end).map(|offset| (offset % 251) as u8).collect()
     }
 
-    impl TestNode {
+    impl TestStream {
         /// Reads the whole stream, and returns the contiguous ranges that are present.
         fn present_ranges(&self) -> Vec<(u64, u64)> {
             let reader = self.logs.open(WriterId::Rank(0), StreamKind::Stdout).unwrap();
@@ -246,7 +246,7 @@ mod tests {
 
     #[test]
     fn a_segmented_stream_keeps_its_head_and_tail() {
-        let stream = test_node();
+        let stream = test_stream();
         let mut writer =
             SegmentWriter::new(&stream.stream_path, LIMIT_BYTES, own_uid_and_gid()).unwrap();
         assert_eq!(stream.present_ranges(), []);
@@ -275,7 +275,7 @@ mod tests {
 
     #[test]
     fn bytes_that_cannot_be_written_become_a_gap() {
-        let stream = test_node();
+        let stream = test_stream();
         let mut writer =
             SegmentWriter::new(&stream.stream_path, LIMIT_BYTES, own_uid_and_gid()).unwrap();
         writer.write(&stream_bytes(0, LIMIT_BYTES / 4));

@@ -68,7 +68,7 @@ pub fn remove(path: &Path, should_continue: &mut dyn FnMut() -> bool) -> RemoveO
         let mut pass = RemovalPass {
             root: root_fd.as_fd(),
             has_moved_subtree: false,
-            handled_entry_count: 0,
+            removed_or_moved_count: 0,
             first_failure: None,
         };
         let mut visit = |entry: TreeEntry<'_>, event| {
@@ -84,7 +84,7 @@ pub fn remove(path: &Path, should_continue: &mut dyn FnMut() -> bool) -> RemoveO
         retry_count += u32::from(!pass.has_moved_subtree);
         match unlinkat(entry.parent, entry.name, AtFlags::REMOVEDIR) {
             Ok(()) | Err(Errno::NOENT) => return RemoveOutcome::Complete,
-            Err(errno) if pass.handled_entry_count == 0 || retry_count > RETRIES_MAX => {
+            Err(errno) if pass.removed_or_moved_count == 0 || retry_count > RETRIES_MAX => {
                 return pass
                     .first_failure
                     .map_or_else(|| failure_outcome(errno), RemoveOutcome::Failed);
@@ -130,7 +130,7 @@ struct RemovalPass<'a> {
     /// The tree's root, to which subtrees that exceed the depth limit are moved.
     root: BorrowedFd<'a>,
     has_moved_subtree: bool,
-    handled_entry_count: u64,
+    removed_or_moved_count: u64,
     /// The reason for the first failure.
     first_failure: Option<String>,
 }
@@ -149,7 +149,7 @@ impl RemovalPass<'_> {
             WalkEvent::Unreadable(errno) => Err(errno),
         };
         match result {
-            Ok(()) => self.handled_entry_count += 1,
+            Ok(()) => self.removed_or_moved_count += 1,
             // Another process removed the entry, or the entry is a directory with a child whose
             // failure is already recorded.
             Err(Errno::NOENT | Errno::NOTEMPTY | Errno::EXIST) => {}

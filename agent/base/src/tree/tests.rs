@@ -94,7 +94,7 @@ const UNUSUAL_TREES: [(&str, BuildTree); 17] = [
 
 /// Whether to run the full-scale variant: a million files, on a real disk. The variable
 /// `YARD_ALL_MOMENTS` selects that variant of several tests.
-fn is_exhaustive() -> bool {
+fn is_full_scale() -> bool {
     std::env::var_os("YARD_ALL_MOMENTS").is_some()
 }
 
@@ -103,7 +103,7 @@ fn always_continue() -> bool {
 }
 
 fn many_files_count() -> u32 {
-    if is_exhaustive() { 1_000_000 } else { 5_000 }
+    if is_full_scale() { 1_000_000 } else { 5_000 }
 }
 
 fn create_files(path: &Path, count: u32) {
@@ -131,7 +131,7 @@ impl Fixture {
     fn new() -> Fixture {
         // Prefer memory, since some disks take milliseconds to remove a directory.
         let memory_dir = Path::new("/dev/shm");
-        let directory = if memory_dir.is_dir() && !is_exhaustive() {
+        let directory = if memory_dir.is_dir() && !is_full_scale() {
             tempfile::tempdir_in(memory_dir).unwrap()
         } else {
             tempfile::tempdir().unwrap()

@@ -6,7 +6,7 @@
 //! source directly, and a warning is printed.
 
 use super::tree::{VisitFn, walk_tree};
-use super::{Input, InputsRequest, RESPONSE_PRESENT, cached_file_name};
+use super::{Input, InputsRequest, RESPONSE_READ_AT_SOURCE, cached_file_name};
 use std::fs::{self, DirBuilder, File, Metadata, OpenOptions, Permissions};
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
@@ -102,7 +102,7 @@ fn copy_and_respond(
     response: &mut ResponseWriter,
 ) -> io::Result<()> {
     if !input.spec.should_cache {
-        return response.write_line(RESPONSE_PRESENT);
+        return response.write_line(RESPONSE_READ_AT_SOURCE);
     }
     // The entry stays locked until the response has recorded its use.
     let mut locked_entry = None;
@@ -110,7 +110,7 @@ fn copy_and_respond(
         Ok(key) => response.write_line(&key),
         Err(CopyError { reason, .. }) => {
             report_not_cached(request, input, &reason);
-            response.write_line(RESPONSE_PRESENT)
+            response.write_line(RESPONSE_READ_AT_SOURCE)
         }
     }
 }
@@ -135,7 +135,7 @@ pub(super) fn find_or_create_copy(
         }
     })?;
     let (total_bytes, hash_before_copy) = fingerprint.finish();
-    let key = compute_key([input.origin.as_bytes(), &hash_before_copy]);
+    let key = compute_key([input.source_id.as_bytes(), &hash_before_copy]);
     let id = &input.spec.id;
     // The lock of a public copy may be held by another user's job that is slow or suspended, so do
     // not wait long for it.
@@ -297,7 +297,7 @@ impl<'a> CopyProgress<'a> {
             copied_bytes >> 20,
             self.total_bytes >> 20
         );
-        if disk::shortage(self.target).is_some() {
+        if disk::detect_shortage(self.target).is_some() {
             return Err(io::ErrorKind::StorageFull.into());
         }
         let time_to_deadline = self.deadline.saturating_duration_since(Instant::now());
@@ -416,7 +416,7 @@ mod tests {
             path,
             location: Location::OnNode,
             alternative_path: None,
-            origin,
+            source_id: origin,
             public_path: None,
         };
         let request = InputsRequest {

@@ -1,7 +1,8 @@
 //! `yard find-inputs`: checks that the inputs of a job exist and are readable, as the job's user.
 
 use super::{
-    Input, InputsRequest, Location, RESPONSE_ABSENT, RESPONSE_MISSING_ON_NODE, RESPONSE_PRESENT,
+    Input, InputsRequest, Location, RESPONSE_ABSENT, RESPONSE_MISSING_ON_NODE,
+    RESPONSE_READ_AT_SOURCE,
 };
 use nix::unistd::{AccessFlags, access};
 use std::fs;
@@ -10,7 +11,7 @@ use std::path::Path;
 use std::process::ExitCode;
 use yard_agent_base::cache::read_request;
 use yard_agent_base::prepare_error::EXIT_JOB_ERROR;
-use yard_common::spec::nearest;
+use yard_common::spec::closest_match;
 
 /// How many entries of a directory are compared with a missing name, to suggest a similar one.
 const COMPARED_NAMES_MAX: usize = 10_000;
@@ -57,12 +58,12 @@ fn check_inputs(
                 let fix = "use an absolute path, or mount the volume elsewhere";
                 return Ok(Some(format!("inputs.{id}: {}: {reason}; {fix}", input.spec.path)));
             }
-            respond(RESPONSE_PRESENT)?;
+            respond(RESPONSE_READ_AT_SOURCE)?;
             continue;
         };
         let message = format!("inputs.{id}: {}", problem.reason);
         match input.location {
-            _ if problem.is_job_error => return Ok(Some(message)),
+            _ if problem.is_always_fatal => return Ok(Some(message)),
             _ if input.spec.is_optional => respond(RESPONSE_ABSENT)?,
             Location::OnNode => {
                 respond(&format!("{RESPONSE_MISSING_ON_NODE} {input_index} {message}"))?;
@@ -81,13 +82,13 @@ struct InputProblem {
     reason: String,
     /// Whether the job fails even if the input is `optional`, and no other node would help: the job
     /// itself must be fixed.
-    is_job_error: bool,
+    is_always_fatal: bool,
 }
 
 /// Checks one input. Returns `None` if it is usable. An I/O error is the fault of the node or of a
 /// file server.
 fn check_input(path: &Path, input: &Input, node: &str) -> io::Result<Option<InputProblem>> {
-    let fatal_problem = |reason: String| Ok(Some(InputProblem { reason, is_job_error: true }));
+    let fatal_problem = |reason: String| Ok(Some(InputProblem { reason, is_always_fatal: true }));
     // Users know staged files, such as uploaded code, by their relative path. So messages omit the
     // directory in which the node has staged them.
     let staging_directory = input
@@ -119,7 +120,7 @@ fn check_input(path: &Path, input: &Input, node: &str) -> io::Result<Option<Inpu
                 "{shown_path} {absence_phrase}{}",
                 strip_staging_directory(missing_path_hint(path))
             );
-            return Ok(Some(InputProblem { reason, is_job_error: false }));
+            return Ok(Some(InputProblem { reason, is_always_fatal: false }));
         }
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {
             return fatal_problem(format!("{shown_path} is not accessible to the job's user"));
@@ -155,7 +156,7 @@ fn directory_hint(parent: &Path, name: &str) -> String {
     let mut names: Vec<String> =
         entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
     names.sort_unstable();
-    if let Some(similar_name) = nearest(name, names.iter().map(String::as_str)) {
+    if let Some(similar_name) = closest_match(name, names.iter().map(String::as_str)) {
         return format!("; did you mean {}?", parent.join(similar_name).display());
     }
     let parent = parent.display();
@@ -196,7 +197,7 @@ mod tests {
             path,
             location,
             alternative_path: None,
-            origin: String::new(),
+            source_id: String::new(),
             public_path: None,
         }
     }
@@ -254,7 +255,7 @@ mod tests {
             assert_eq!(
                 response_lines,
                 [
-                    RESPONSE_PRESENT.to_string(),
+                    RESPONSE_READ_AT_SOURCE.to_string(),
                     format!("{RESPONSE_MISSING_ON_NODE} 1 inputs.sets: {expected_reason}")
                 ]
             );
@@ -275,7 +276,10 @@ mod tests {
         let (response_lines, job_error) = run_check(vec![optional_input(&file, Location::OnNode)]);
         if nix::unistd::geteuid().is_root() {
             // Root can read a file of any mode.
-            assert_eq!((response_lines, job_error), (vec![RESPONSE_PRESENT.to_string()], None));
+            assert_eq!(
+                (response_lines, job_error),
+                (vec![RESPONSE_READ_AT_SOURCE.to_string()], None)
+            );
         } else {
             assert!(job_error.unwrap().contains("is not readable by the job's user"));
         }

@@ -39,7 +39,7 @@ pub struct Input {
     /// Identifies the input's source in the cache key, since different sources may appear at the
     /// same path.
     #[n(4)]
-    pub origin: String,
+    pub source_id: String,
     /// The input's location on a public volume: one whose copies all accounts may share. If `None`,
     /// a copy is private to the job's account.
     #[n(5)]
@@ -104,7 +104,7 @@ pub struct InputsRequest {
 // A helper program answers an `InputsRequest` with one response line for each input.
 
 /// The response line for an input that exists, and that the job reads at its source.
-pub(crate) const RESPONSE_PRESENT: &str = "-";
+pub(crate) const RESPONSE_READ_AT_SOURCE: &str = "-";
 /// The response line for an optional input that does not exist.
 pub const RESPONSE_ABSENT: &str = "!";
 /// The response line for an input that gets no public copy, and may be copied only for the job's

@@ -7,7 +7,7 @@
 //! `yard copy-inputs` then copies it for the job's account.
 
 use super::copy::{CopyError, copy_deadline, find_or_create_copy, report_not_cached};
-use super::{Input, InputsRequest, PublicVolumePath, RESPONSE_PRESENT, RESPONSE_PRIVATE};
+use super::{Input, InputsRequest, PublicVolumePath, RESPONSE_PRIVATE, RESPONSE_READ_AT_SOURCE};
 use nix::fcntl::{OFlag, open};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::stat::{Mode, umask};
@@ -19,7 +19,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::Instant;
-use yard_agent_base::account::PUBLIC_CACHE_ID;
+use yard_agent_base::account::PUBLIC_CACHE_OWNER_ID;
 use yard_agent_base::cache::{LockedEntry, ResponseWriter, read_request};
 use yard_agent_sys::FsIdentityGuard;
 
@@ -64,7 +64,7 @@ fn copy_and_respond(
         Err(CopyError { is_inaccessible: true, .. }) => response.write_line(RESPONSE_PRIVATE),
         Err(CopyError { reason, .. }) => {
             report_not_cached(request, input, &reason);
-            response.write_line(RESPONSE_PRESENT)
+            response.write_line(RESPONSE_READ_AT_SOURCE)
         }
     }
 }
@@ -95,7 +95,7 @@ fn copy_from_volume(
     Ok((key, locked_entry))
 }
 
-/// Chroots this thread into the volume, and switches it to the unprivileged user `PUBLIC_CACHE_ID`.
+/// Chroots this thread into the volume, and switches it to the unprivileged user `PUBLIC_CACHE_OWNER_ID`.
 /// The thread's working directory becomes the cache, which is outside the new root.
 fn enter_volume(
     volume_directory: &Path,
@@ -111,12 +111,12 @@ fn enter_volume(
     fchdir(&volume_fd)?;
     chroot(".")?;
     fchdir(&cache_fd)?;
-    let identity_guard = FsIdentityGuard::switch_to((PUBLIC_CACHE_ID, PUBLIC_CACHE_ID));
+    let identity_guard = FsIdentityGuard::switch_to((PUBLIC_CACHE_OWNER_ID, PUBLIC_CACHE_OWNER_ID));
     // `setfsuid` and `setfsgid` do not report failure, so verify the switch. With an invalid id,
     // each call only returns the current id.
     let uid = setfsuid(Uid::from_raw(u32::MAX));
     let gid = setfsgid(Gid::from_raw(u32::MAX));
-    if (uid.as_raw(), gid.as_raw()) == (PUBLIC_CACHE_ID, PUBLIC_CACHE_ID) {
+    if (uid.as_raw(), gid.as_raw()) == (PUBLIC_CACHE_OWNER_ID, PUBLIC_CACHE_OWNER_ID) {
         Ok(identity_guard)
     } else {
         Err(io::ErrorKind::PermissionDenied.into())
@@ -146,7 +146,8 @@ mod tests {
             }
             fs::set_permissions(node.directory.path(), Permissions::from_mode(0o755)).unwrap();
             fs::write(node.path("volume/at/sets/deep/one"), "1").unwrap();
-            chown(node.path("cache"), Some(PUBLIC_CACHE_ID), Some(PUBLIC_CACHE_ID)).unwrap();
+            chown(node.path("cache"), Some(PUBLIC_CACHE_OWNER_ID), Some(PUBLIC_CACHE_OWNER_ID))
+                .unwrap();
             node
         }
 
@@ -169,7 +170,7 @@ mod tests {
                 path: "/where/the/job/has/it".into(),
                 location: Location::OnVolume,
                 alternative_path: None,
-                origin: path.into(),
+                source_id: path.into(),
                 public_path: Some(volume_path.clone()),
             };
             let request = InputsRequest {
@@ -194,7 +195,7 @@ mod tests {
         let copied_file = node.path("cache").join(&key).join("sets/deep/one");
         assert_eq!(fs::read_to_string(&copied_file).unwrap(), "1");
         let metadata = copied_file.metadata().unwrap();
-        assert_eq!((metadata.uid(), metadata.mode() & 0o777), (PUBLIC_CACHE_ID, 0o444));
+        assert_eq!((metadata.uid(), metadata.mode() & 0o777), (PUBLIC_CACHE_OWNER_ID, 0o444));
         let entry_metadata = node.path("cache").join(&key).metadata().unwrap();
         assert_eq!(entry_metadata.mode() & 0o777, 0o711);
         assert_eq!(node.copy_input("/sets"), Ok(key), "the copy is reused");

@@ -19,7 +19,7 @@ use std::process::ExitCode;
 use std::{fs, io};
 use yard_agent_base::output_size::has_no_files;
 use yard_agent_base::tree::WalkRoot;
-use yard_agent_sys::{Identity, become_user};
+use yard_agent_sys::{UnixIdentity, become_user};
 
 /// The exit code for invalid arguments: `EX_USAGE` of sysexits.h.
 const EXIT_USAGE: u8 = 64;
@@ -90,7 +90,7 @@ impl Collector {
         let writable_layer = plan.open_base(shim_dir, BaseDirectory::WritableLayer);
         let baseline = Baseline::open(shim_dir)?;
         if let Some((uid, gid, groups)) = plan.identity.clone() {
-            become_user(&Identity { uid, gid, groups })?;
+            become_user(&UnixIdentity { uid, gid, groups })?;
         }
         Ok(Collector {
             plan,

@@ -15,9 +15,9 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use yard_agent_base::shim_dir::CODE_BUNDLE;
+use yard_agent_base::shim_dir::CODE_BUNDLE_FILE;
 use yard_agent_base::tree::{TreeEntry, WalkEvent, stat_at, walk};
-use yard_common::limits::{CODE_LIST_BYTES_MAX, FILES_DEPTH_MAX};
+use yard_common::limits::{CODE_LIST_BYTES_MAX, TRANSFER_DEPTH_MAX};
 use yard_runtime::archive::{ContentId, EntryKind, StreamReader};
 use yard_runtime::digest::Sha256;
 
@@ -52,7 +52,7 @@ impl Baseline {
     pub(super) fn open(shim_dir: &Path) -> io::Result<Baseline> {
         let plan_metadata = shim_dir.join(COLLECTION_PLAN_FILE).metadata()?;
         let collection_plan_ctime = (plan_metadata.ctime(), plan_metadata.ctime_nsec());
-        let code_bundle = File::open(shim_dir.join(CODE_BUNDLE));
+        let code_bundle = File::open(shim_dir.join(CODE_BUNDLE_FILE));
         Ok(Baseline {
             collection_plan_ctime,
             code_bundle: code_bundle.ok(),
@@ -72,7 +72,7 @@ impl Baseline {
     ) -> ControlFlow<()> {
         // The path of each ancestor of the current entry, and whether its contents are ignored.
         let mut ancestors: Vec<(PathBuf, bool)> = Vec::new();
-        walk(directory, FILES_DEPTH_MAX, &mut |entry, event| {
+        walk(directory, TRANSFER_DEPTH_MAX, &mut |entry, event| {
             let name = OsStr::from_bytes(entry.name.to_bytes());
             let (parent, is_ignored) = ancestors
                 .last()
@@ -117,8 +117,7 @@ impl Baseline {
         }
         match self.uploaded_entries().get(path.as_os_str().as_bytes()) {
             Some(EntryKind::File { content, .. }) => {
-                stat.stx_size != content.len
-                    || !starts_with_content(entry, content).unwrap_or(false)
+                stat.stx_size != content.len || !has_matching_hash(entry, content).unwrap_or(false)
             }
             Some(EntryKind::Link(target)) => !readlinkat(entry.parent, entry.name, Vec::new())
                 .is_ok_and(|actual_target| actual_target.as_bytes() == target),
@@ -157,7 +156,7 @@ fn is_generated_directory(entry: TreeEntry<'_>) -> bool {
 }
 
 /// Whether the first `content.len` bytes of a file have the hash `content.sha256`.
-fn starts_with_content(entry: TreeEntry<'_>, content: &ContentId) -> io::Result<bool> {
+fn has_matching_hash(entry: TreeEntry<'_>, content: &ContentId) -> io::Result<bool> {
     let flags =
         OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
     let mut file =
@@ -218,7 +217,7 @@ mod tests {
         );
         std::os::unix::fs::symlink("train.py", code_directory.join("main.py")).unwrap();
         let manifest = build_manifest(code_directory, 100, hash_file).unwrap();
-        fs::write(shim_dir.join(CODE_BUNDLE), Manifest::stream_prefix(&manifest.to_bytes()))
+        fs::write(shim_dir.join(CODE_BUNDLE_FILE), Manifest::stream_prefix(&manifest.to_bytes()))
             .unwrap();
         fs::write(shim_dir.join(COLLECTION_PLAN_FILE), "").unwrap();
         assert_eq!(find_new_files(shim_dir, code_directory, &[]), [""; 0]);

@@ -8,7 +8,7 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use yard_agent_base::shim_dir::WRITABLE_LAYER;
+use yard_agent_base::shim_dir::WRITABLE_LAYER_DIR;
 use yard_agent_base::tree::{TreeEntry, WalkRoot};
 use yard_common::limits::ASSIGNMENT_DETAIL_BYTES_MAX;
 use yard_runtime::files;
@@ -127,7 +127,7 @@ impl CollectionPlan {
                 retained_scratch
             }
             BaseDirectory::Scratch => PathBuf::from(&self.scratch_directory),
-            BaseDirectory::WritableLayer => shim_dir.join(WRITABLE_LAYER).join("upper"),
+            BaseDirectory::WritableLayer => shim_dir.join(WRITABLE_LAYER_DIR).join("upper"),
         };
         Ok(WalkRoot::open(&path)?.entry().open_directory()?)
     }

@@ -139,7 +139,7 @@ fn suggest_fix(packages: &RequestedPackages, cause: &str, lines: &[&str]) -> Opt
     if let Some(host) = untrusted_host {
         return Some(format!("pip ignores the http:// index at {host}: add --trusted-host {host}"));
     }
-    if !packages.names_index
+    if !packages.specifies_index
         && ["+cu", "+cpu", "+rocm"].iter().any(|local_version| cause.contains(local_version))
     {
         let fix = "versions with a + suffix are on a separate index: add it with --extra-index-url";
@@ -153,7 +153,7 @@ fn suggest_fix(packages: &RequestedPackages, cause: &str, lines: &[&str]) -> Opt
 
 /// The requirement for which pip found no versions: either none exist, or an index failed without
 /// an error message.
-pub(super) fn package_without_versions(output: &str) -> Option<&str> {
+pub(super) fn requirement_without_versions(output: &str) -> Option<&str> {
     let line = output.lines().rev().find(|line| line.contains("(from versions: none)"))?;
     let (_, rest) = line.split_once("satisfies the requirement ")?;
     Some(rest.split_whitespace().next()?.trim_end_matches(';'))
@@ -528,10 +528,10 @@ mod tests {
     }
 
     #[test]
-    fn a_package_without_versions_is_named() {
+    fn a_requirement_without_versions_is_named() {
         let output = "ERROR: Could not find a version that satisfies the requirement six==1.16.0 \
                     (from versions: none)\nERROR: No matching";
-        assert_eq!(package_without_versions(output), Some("six==1.16.0"));
-        assert_eq!(package_without_versions("requirement six==9 (from versions: 1, 2)"), None);
+        assert_eq!(requirement_without_versions(output), Some("six==1.16.0"));
+        assert_eq!(requirement_without_versions("requirement six==9 (from versions: 1, 2)"), None);
     }
 }

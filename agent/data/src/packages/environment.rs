@@ -22,7 +22,7 @@ const DOWNLOADS_KEY: &str = "downloads";
 const RECORD_FILE: &str = "record";
 /// How many cache keys are tried before the final one. The final key also covers the hash of the
 /// job's code, so its environment is always accepted.
-const KEY_TRIES_MAX: usize = 3;
+const NON_FINAL_KEYS_MAX: usize = 3;
 
 /// Prepares the environment of one job.
 pub(super) struct EnvironmentBuilder<'a> {
@@ -78,11 +78,11 @@ impl EnvironmentBuilder<'_> {
             let on_wait =
                 || println!("waiting for another job that is creating the same environment");
             let entry = LockedEntry::lock(cache, &cache_key, on_wait)
-                .map_err(PackageFailure::write_error_at(cache))?;
-            response.write_line(&cache_key).map_err(PackageFailure::write_error_at(cache))?;
+                .map_err(PackageFailure::io_error_at(cache))?;
+            response.write_line(&cache_key).map_err(PackageFailure::io_error_at(cache))?;
             let entry_path = entry.path().to_path_buf();
             let (record, job_requirements) = if entry.is_complete() {
-                entry.touch().map_err(PackageFailure::write_error_at(&entry_path))?;
+                entry.touch().map_err(PackageFailure::io_error_at(&entry_path))?;
                 // A key that was reported to the shim protects its entry from eviction. So unlock
                 // the entry, and other jobs need not wait for this job's build.
                 drop(entry);
@@ -95,7 +95,7 @@ impl EnvironmentBuilder<'_> {
                 let job_requirements = record.requirements.clone();
                 (record, job_requirements)
             };
-            if job_requirements == record.requirements || try_count > KEY_TRIES_MAX {
+            if job_requirements == record.requirements || try_count > NON_FINAL_KEYS_MAX {
                 let mut warnings = [record.warnings, state.warnings].concat();
                 warnings.dedup();
                 return Ok(ReadyEnvironment {
@@ -107,7 +107,7 @@ impl EnvironmentBuilder<'_> {
                 "the dependencies of the job's local projects have changed since the last job"
             );
             let code_hash: &[u8] =
-                if try_count == KEY_TRIES_MAX { &self.request.code_hash } else { &[] };
+                if try_count == NON_FINAL_KEYS_MAX { &self.request.code_hash } else { &[] };
             cache_key = compute_key([cache_key.as_bytes(), job_requirements.as_bytes(), code_hash]);
         }
     }
@@ -133,7 +133,7 @@ impl EnvironmentBuilder<'_> {
         state: &mut BuildState<'_>,
         entry: &LockedEntry,
     ) -> Result<EnvironmentRecord, PackageFailure> {
-        let to_write_failure = PackageFailure::write_error_at(entry.path());
+        let to_write_failure = PackageFailure::io_error_at(entry.path());
         entry.clear().map_err(&to_write_failure)?;
         let packages = self.main_installer.packages;
         state.snapshot.get_or_insert_with(|| CodeSnapshot::take(&packages.code_directory));
@@ -184,7 +184,7 @@ impl EnvironmentBuilder<'_> {
         projects: &[LocalProject],
     ) -> Result<String, PackageFailure> {
         let code_directory = &self.main_installer.packages.code_directory;
-        state.overlay.clear().map_err(PackageFailure::write_error_at(state.overlay.path()))?;
+        state.overlay.clear().map_err(PackageFailure::io_error_at(state.overlay.path()))?;
         if projects.is_empty() {
             return Ok(String::new());
         }
@@ -202,19 +202,19 @@ impl EnvironmentBuilder<'_> {
         ]);
         let on_wait = || println!("waiting for another job that is building the same code");
         let entry = LockedEntry::lock(state.cache, &cache_key, on_wait)
-            .map_err(PackageFailure::write_error_at(state.cache))?;
-        let to_write_failure = PackageFailure::write_error_at(entry.path());
+            .map_err(PackageFailure::io_error_at(state.cache))?;
+        let to_write_failure = PackageFailure::io_error_at(entry.path());
         if entry.is_complete() {
             CodeSnapshot::restore_build(entry.path(), code_directory)
                 .and_then(|()| entry.touch())
                 .map_err(to_write_failure)?;
-            return Ok(state.overlay.requirements_text(projects));
+            return Ok(state.overlay.dependencies_fingerprint(projects));
         }
         entry.clear().map_err(&to_write_failure)?;
         let snapshot = state.snapshot.get_or_insert_with(|| CodeSnapshot::take(code_directory));
         let downloads = lock_downloads(state.cache)?;
         let dirs = InstallDirs { cache_entry: environment_entry, downloads: downloads.path() };
-        state.overlay.create().map_err(PackageFailure::write_error_at(state.overlay.path()))?;
+        state.overlay.create().map_err(PackageFailure::io_error_at(state.overlay.path()))?;
         state.warnings.extend(self.main_installer.install_projects(
             dirs,
             projects,
@@ -223,11 +223,11 @@ impl EnvironmentBuilder<'_> {
         state
             .overlay
             .write_pth_files_for_egg_links()
-            .map_err(PackageFailure::write_error_at(state.overlay.path()))?;
+            .map_err(PackageFailure::io_error_at(state.overlay.path()))?;
         if snapshot.save_build(state.overlay.path(), entry.path()).map_err(&to_write_failure)? {
             entry.mark_complete().map_err(&to_write_failure)?;
         }
-        Ok(state.overlay.requirements_text(projects))
+        Ok(state.overlay.dependencies_fingerprint(projects))
     }
 }
 
@@ -248,8 +248,8 @@ impl EnvironmentRecord {
 /// Takes a shared lock on the cache entry with the downloads, and marks the entry as used.
 fn lock_downloads(cache: &Path) -> Result<LockedEntry, PackageFailure> {
     let downloads = LockedEntry::lock_shared(cache, DOWNLOADS_KEY)
-        .map_err(PackageFailure::write_error_at(cache))?;
-    downloads.touch().map_err(PackageFailure::write_error_at(cache))?;
+        .map_err(PackageFailure::io_error_at(cache))?;
+    downloads.touch().map_err(PackageFailure::io_error_at(cache))?;
     Ok(downloads)
 }
 

@@ -59,7 +59,7 @@ pub(super) fn apply_node_settings(
     if let Some(links) = variables.get_mut("UV_FIND_LINKS") {
         *links = format!("{links},{index}");
     }
-    let job_specifies_index = packages.names_index
+    let job_specifies_index = packages.specifies_index
         || EXTRA_INDEX_VARIABLES.iter().any(|name| variables.contains_key(*name));
     // `--no-index` would also disable the job's index, so the directory replaces only the default.
     if job_specifies_index {
@@ -270,7 +270,7 @@ mod tests {
     #[test]
     fn a_wheel_directory_does_not_disable_the_index_of_a_job() {
         let settings = PackageSettings { index: Some("/srv/wheels".into()), ca_file: None };
-        let with_index = RequestedPackages { names_index: true, ..default_packages() };
+        let with_index = RequestedPackages { specifies_index: true, ..default_packages() };
         for (packages, mut job_variables) in [
             (with_index, variables(&[])),
             (default_packages(), variables(&[("PIP_EXTRA_INDEX_URL", "https://a")])),

@@ -186,7 +186,7 @@ impl<'a> Installer<'a> {
                     .as_ref()
                     .map(|conda_file| conda_file.to_yaml_without_pip_list());
                 fs::write(&file, text.unwrap_or_default())
-                    .map_err(PackageFailure::write_error_at(&file))?;
+                    .map_err(PackageFailure::io_error_at(&file))?;
                 let mut command = self.base_command(conda, dirs, &[]);
                 command.args(["env", "create", "--file"]).arg(file).arg("--prefix");
                 command
@@ -311,7 +311,7 @@ impl<'a> Installer<'a> {
         command.args(self.builds_without_isolation().then_some("--no-build-isolation"));
         // `node_files` are packages on the node, outside the job's code. Without `--refresh`, uv
         // would reuse its earlier build of such a directory.
-        command.args((self.is_uv() && !packages.node_files.is_empty()).then_some("--refresh"));
+        command.args((self.is_uv() && !packages.external_files.is_empty()).then_some("--refresh"));
         command
     }
 
@@ -401,8 +401,7 @@ impl<'a> Installer<'a> {
         let files = [(REQUIREMENTS_FILE, lines), (CONSTRAINTS_FILE, &self.packages.pins[..])];
         let files = files.map(|(name, lines)| (self.packages.working_directory.join(name), lines));
         for (path, lines) in &files {
-            fs::write(path, lines.join("\n") + "\n")
-                .map_err(PackageFailure::write_error_at(path))?;
+            fs::write(path, lines.join("\n") + "\n").map_err(PackageFailure::io_error_at(path))?;
         }
         let run = |is_index_disabled: bool| {
             let mut command = make_command();
@@ -425,7 +424,7 @@ impl<'a> Installer<'a> {
             result => result.map(|output| (output, None)),
         };
         for (path, _) in &files {
-            fs::remove_file(path).map_err(PackageFailure::write_error_at(path))?;
+            fs::remove_file(path).map_err(PackageFailure::io_error_at(path))?;
         }
         result
     }
@@ -450,7 +449,7 @@ impl<'a> Installer<'a> {
         let diagnose = |output: &str| diagnosis::diagnose(self.packages, output);
         let mut failure = diagnose(&output);
         if let Some(requirement) =
-            diagnosis::package_without_versions(&output).filter(|_| failure.is_job_error())
+            diagnosis::requirement_without_versions(&output).filter(|_| failure.is_job_error())
         {
             let verbose_failure =
                 self.query_index_verbosely(requirement, dirs).map(|output| diagnose(&output));

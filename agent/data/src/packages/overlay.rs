@@ -27,7 +27,7 @@ pub(super) struct LocalProject {
     /// The line of the job's requirements file that names the project; `None` if the project comes
     /// from a project file or was discovered by the installer.
     #[n(1)]
-    pub(super) listed_line: Option<String>,
+    pub(super) requirements_file_line: Option<String>,
     #[n(2)]
     pub(super) is_editable: bool,
 }
@@ -45,7 +45,7 @@ impl LocalProject {
     pub(super) fn requirement_line(&self, code_directory: &Path) -> String {
         let flag = if self.is_editable { "-e " } else { "" };
         let from_path = || format!("{flag}{}", local::file_url(&code_directory.join(&self.path)));
-        self.listed_line.clone().unwrap_or_else(from_path)
+        self.requirements_file_line.clone().unwrap_or_else(from_path)
     }
 }
 
@@ -96,7 +96,7 @@ impl Overlay {
 
     /// A text with all properties of the installed projects that determine their dependencies. It
     /// does not contain the job's directory, so it can be compared between jobs.
-    pub(super) fn requirements_text(&self, projects: &[LocalProject]) -> String {
+    pub(super) fn dependencies_fingerprint(&self, projects: &[LocalProject]) -> String {
         let mut lines = self.project_names();
         for (core_metadata, egg_requirements) in self.read_metadata() {
             let headers = core_metadata.lines().take_while(|line| !line.is_empty());
@@ -154,7 +154,7 @@ impl Overlay {
                 fs::write(bin_directory.join("uv"), uv_wrapper_script(uv, environment, options))?;
                 fs::set_permissions(bin_directory.join("uv"), fs::Permissions::from_mode(0o755))
             };
-            write_wrapper().map_err(PackageFailure::write_error_at(&bin_directory))?;
+            write_wrapper().map_err(PackageFailure::io_error_at(&bin_directory))?;
         }
         if self.prefix.exists() {
             activation.path_entries.insert(0, bin_directory.display().to_string());
@@ -192,7 +192,7 @@ pub(super) fn projects_installed_from(
         let path =
             requirements::normalize_path(Path::new(&path).strip_prefix(code_directory).ok()?)?;
         let path = path.to_str()?.into();
-        Some(LocalProject { path, listed_line: None, is_editable })
+        Some(LocalProject { path, requirements_file_line: None, is_editable })
     };
     site_packages_entries(environment, "dist-info").into_iter().filter_map(read_project).collect()
 }

@@ -70,7 +70,7 @@ pub(super) fn run(
             }
             continue;
         }
-        let Some(low_resource) = disk::shortage(install_dir) else {
+        let Some(low_resource) = disk::detect_shortage(install_dir) else {
             disk_low_since = None;
             continue;
         };

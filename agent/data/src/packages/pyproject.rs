@@ -94,7 +94,9 @@ impl Pyproject {
             if !seen_extras.insert(normalize_name(&extra)) {
                 continue;
             }
-            for line in string_items(Some(self.lookup(&EXTRAS_KEY, "extra", &extra)?)) {
+            for line in
+                string_items(Some(self.find_extra_or_group(&EXTRAS_KEY, "extra", &extra)?))
+            {
                 // A line such as `project[a,b]` names the project itself: it selects other extras,
                 // and is not installed from an index.
                 match line
@@ -126,7 +128,7 @@ impl Pyproject {
             if !seen_groups.insert(normalize_name(&group)) {
                 continue;
             }
-            let declared_group = self.lookup(&GROUPS_KEY, "dependency group", &group);
+            let declared_group = self.find_extra_or_group(&GROUPS_KEY, "dependency group", &group);
             let items = declared_group
                 .or_else(|failure| uv_dev_dependencies.filter(|_| group == "dev").ok_or(failure))?;
             requirements.extend(string_items(Some(items)));
@@ -140,7 +142,12 @@ impl Pyproject {
 
     /// Looks up an extra or a dependency group by its normalized name. `kind` is `extra` or
     /// `dependency group`, for the error message.
-    fn lookup(&self, table_key: &[&str], kind: &str, name: &str) -> Result<&Value, PackageFailure> {
+    fn find_extra_or_group(
+        &self,
+        table_key: &[&str],
+        kind: &str,
+        name: &str,
+    ) -> Result<&Value, PackageFailure> {
         let entries =
             || value_at(&self.document, table_key).and_then(Value::as_table).into_iter().flatten();
         let entry = entries().find(|(key, _)| normalize_name(key) == normalize_name(name));

@@ -10,11 +10,11 @@ use crate::limits::PACKAGE_FILE_BYTES_MAX;
 use std::fs;
 use std::path::{Path, PathBuf};
 use yard_common::decode;
-use yard_common::spec::python::PackageFile;
+use yard_common::spec::python::PackageFileFormat;
 use yard_common::spec::python::PythonOptions;
 
 /// The name of the `python.preinstall` list in messages.
-const PREINSTALL_NAME: &str = "python.preinstall";
+const PREINSTALL_FIELD_NAME: &str = "python.preinstall";
 
 /// The packages that one run of an installer installs.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -40,9 +40,9 @@ pub(super) struct RequestedPackages {
     /// Whether the package file or uv's settings replace the default index.
     pub(super) replaces_index: bool,
     /// Whether the package file or uv's settings specify any package index.
-    pub(super) names_index: bool,
+    pub(super) specifies_index: bool,
     /// The files to install that are on the node, outside the job's code.
-    pub(super) node_files: Vec<PathBuf>,
+    pub(super) external_files: Vec<PathBuf>,
     /// The file or section that requires uv; `None` if pip works too.
     pub(super) uv_required_by: Option<&'static str>,
     /// The project's `requires-python` version range.
@@ -80,10 +80,10 @@ impl RequestedPackages {
         options: &PythonOptions,
         variables: &Variables,
     ) -> Result<RequestedPackages, PackageFailure> {
-        let file_kind = PackageFile::of(file);
+        let file_kind = PackageFileFormat::of(file);
         // Users run pip in the root of their code, but run uv and conda next to the package file.
         let relative_directory =
-            Path::new(file).parent().filter(|_| file_kind != PackageFile::Requirements);
+            Path::new(file).parent().filter(|_| file_kind != PackageFileFormat::Requirements);
         let relative_directory = relative_directory.unwrap_or(Path::new(""));
         let working_directory = code_directory.join(relative_directory);
         let reader =
@@ -96,11 +96,11 @@ impl RequestedPackages {
         };
         let mut packages = empty_request();
         match file_kind {
-            PackageFile::Requirements => packages.set_requirements(reader.read_file(file)?),
-            PackageFile::Project | PackageFile::Lock => {
+            PackageFileFormat::Requirements => packages.set_requirements(reader.read_file(file)?),
+            PackageFileFormat::Project | PackageFileFormat::Lock => {
                 packages.read_project(file_kind, options)?
             }
-            PackageFile::Conda => {
+            PackageFileFormat::Conda => {
                 let needs_pip = !options.preinstall.is_empty();
                 let conda = CondaFile::parse(
                     file,
@@ -119,10 +119,11 @@ impl RequestedPackages {
         if !options.preinstall.is_empty() {
             let mut preinstall = RequestedPackages {
                 format: DependencyFormat::Preinstall,
-                package_file: PREINSTALL_NAME.into(),
+                package_file: PREINSTALL_FIELD_NAME.into(),
                 ..empty_request()
             };
-            preinstall.set_requirements(reader.read_list(PREINSTALL_NAME, &options.preinstall)?);
+            preinstall
+                .set_requirements(reader.read_list(PREINSTALL_FIELD_NAME, &options.preinstall)?);
             preinstall.configure_as_preinstall(&packages, &options.preinstall)?;
             packages.preinstall = Some(preinstall.into());
         }
@@ -131,16 +132,16 @@ impl RequestedPackages {
 
     fn set_requirements(&mut self, requirements: Requirements) {
         self.cache_key_parts = requirements.cache_key_parts;
-        self.pins = requirements.pins;
+        self.pins = requirements.version_constraints;
         self.projects = requirements.projects;
         self.index_lines = requirements.index_lines;
-        self.node_files = requirements.node_files;
+        self.external_files = requirements.external_files;
     }
 
     /// Reads the `pyproject.toml`, and the `uv.lock` if that is the package file.
     fn read_project(
         &mut self,
-        file_kind: PackageFile,
+        file_kind: PackageFileFormat,
         options: &PythonOptions,
     ) -> Result<(), PackageFailure> {
         let pyproject_path =
@@ -152,7 +153,7 @@ impl RequestedPackages {
             [project.dependencies(&options.extras)?, group_requirements.clone()].concat();
         self.requires_python = project.requires_python();
         let mut local_paths = pyproject::uv_source_paths(&self.working_directory);
-        if file_kind == PackageFile::Lock {
+        if file_kind == PackageFileFormat::Lock {
             let text = read_and_convert_to_utf8(&self.code_directory, &self.package_file)?;
             let lock = UvLock::parse(&self.package_file, &text)?;
             if let Some(missing_package) = lock.first_unlocked_requirement(&dependencies) {
@@ -175,17 +176,21 @@ impl RequestedPackages {
             self.format = DependencyFormat::ProjectDependencies;
             self.requirement_lines = dependencies;
         }
-        if file_kind == PackageFile::Project && project.is_package {
+        if file_kind == PackageFileFormat::Project && project.is_package {
             let editable = format!("-e {}", project_requirement(&options.extras));
             self.format = DependencyFormat::PackageProject;
             self.requirement_lines = [vec![editable], group_requirements].concat();
             let path =
                 requirements::normalize_path(pyproject_path.parent().unwrap_or(Path::new("")));
             let path = path.unwrap_or_default().to_string_lossy().into_owned();
-            self.projects.push(LocalProject { path, listed_line: None, is_editable: true });
+            self.projects.push(LocalProject {
+                path,
+                requirements_file_line: None,
+                is_editable: true,
+            });
         }
         self.cache_key_parts.push(format!("{} {}", self.package_file, project.is_package));
-        self.node_files.extend(local_paths.into_iter().filter(|path| path.is_absolute()));
+        self.external_files.extend(local_paths.into_iter().filter(|path| path.is_absolute()));
         Ok(())
     }
 
@@ -196,10 +201,11 @@ impl RequestedPackages {
         let index_lines = || self.index_lines.iter();
         self.replaces_index = uv_indexes.replaces_default
             || index_lines().any(|line| requirements::replaces_index(line));
-        self.names_index =
-            uv_indexes.names_any_index || index_lines().any(|line| requirements::names_index(line));
+        self.specifies_index = uv_indexes.names_any_index
+            || index_lines().any(|line| requirements::specifies_index(line));
         self.cache_key_parts.push(pyproject::dependency_fingerprint(&self.working_directory));
-        self.cache_key_parts.extend(self.node_files.iter().map(|path| local::fingerprint(path)));
+        self.cache_key_parts
+            .extend(self.external_files.iter().map(|path| local::fingerprint(path)));
     }
 
     /// Makes this request install `lines` before `main_request`, with that request's indexes and
@@ -212,7 +218,8 @@ impl RequestedPackages {
     ) -> Result<(), PackageFailure> {
         if let Some(project) = self.projects.iter().find(|project| project.is_editable) {
             let line = project.requirement_line(&self.code_directory);
-            let reason = format!("{PREINSTALL_NAME} cannot contain the editable install {line}");
+            let reason =
+                format!("{PREINSTALL_FIELD_NAME} cannot contain the editable install {line}");
             return Err(PackageFailure::job_error(format!(
                 "{reason}; move it to {}",
                 main_request.package_file
@@ -279,7 +286,7 @@ pub(super) fn replace_file(path: &Path, text: &str) -> Result<(), PackageFailure
     let temporary_path = path.with_extension("yard");
     fs::write(&temporary_path, text)
         .and_then(|()| fs::rename(&temporary_path, path))
-        .map_err(PackageFailure::write_error_at(path))
+        .map_err(PackageFailure::io_error_at(path))
 }
 
 #[cfg(test)]

@@ -26,13 +26,13 @@ pub(super) struct Requirements {
     /// that are installed.
     pub(super) cache_key_parts: Vec<String>,
     /// The requirements that restrict a version, in the form of pip constraints.
-    pub(super) pins: Vec<String>,
+    pub(super) version_constraints: Vec<String>,
     /// The directories of the job's code that are installed.
     pub(super) projects: Vec<LocalProject>,
     /// The lines that configure package sources.
     pub(super) index_lines: Vec<String>,
     /// The files on the node, outside the job's code, that are installed.
-    pub(super) node_files: Vec<PathBuf>,
+    pub(super) external_files: Vec<PathBuf>,
 }
 
 /// Reads the requirements of a job.
@@ -162,7 +162,7 @@ impl RequirementsReader<'_> {
             let absolute_option =
                 links_path.map(|path| format!("--find-links {}", local::file_url(&path)));
             requirements.index_lines.push(absolute_option.unwrap_or_else(|| raw_line.into()));
-        } else if names_index(line)
+        } else if specifies_index(line)
             || ["--no-index", "--trusted-host"].iter().any(|flag| line.starts_with(flag))
         {
             requirements.index_lines.push(raw_line.into());
@@ -170,7 +170,7 @@ impl RequirementsReader<'_> {
             let is_editable = true;
             self.record_local_package(source, raw_line, target, is_editable, requirements)?;
         } else if !line.starts_with('-') {
-            requirements.pins.extend(to_constraint(raw_line));
+            requirements.version_constraints.extend(to_constraint(raw_line));
             let is_editable = false;
             self.record_local_package(source, raw_line, line, is_editable, requirements)?;
         }
@@ -201,16 +201,16 @@ impl RequirementsReader<'_> {
             Some(path) => {
                 requirements.projects.push(LocalProject {
                     path,
-                    listed_line: Some(raw_line.into()),
+                    requirements_file_line: Some(raw_line.into()),
                     is_editable,
                 });
             }
             None if node_path.is_absolute() && node_path.exists() => {
                 if is_editable {
                     // Its code is imported in place, so only its metadata affects the environment.
-                    requirements.node_files.extend(local::editable_metadata_files(node_path));
+                    requirements.external_files.extend(local::editable_metadata_files(node_path));
                 } else {
-                    requirements.node_files.push(node_path.into());
+                    requirements.external_files.push(node_path.into());
                 }
             }
             // An environment marker may exclude the package on this node.
@@ -246,7 +246,7 @@ pub(super) fn replaces_index(line: &str) -> bool {
 }
 
 /// Whether a line names an index.
-pub(super) fn names_index(line: &str) -> bool {
+pub(super) fn specifies_index(line: &str) -> bool {
     replaces_index(line) || option_value(line, &EXTRA_INDEX_OPTIONS).is_some()
 }
 
@@ -404,7 +404,7 @@ mod tests {
         ] {
             let code = code_with_files(&[("r.txt", &bytes)]);
             assert_eq!(
-                read_requirements(&code, "r.txt").unwrap().pins,
+                read_requirements(&code, "r.txt").unwrap().version_constraints,
                 ["six==1.16.0", "torch>=2"]
             );
             assert_eq!(fs::read_to_string(code.path().join("r.txt")).unwrap(), unix_text);
@@ -428,7 +428,7 @@ mod tests {
             let code = code_with_files(&[("a/r.txt", text.as_bytes()), ("mylib/setup.py", b"")]);
             let expected = LocalProject {
                 path: "mylib".into(),
-                listed_line: Some(line.into()),
+                requirements_file_line: Some(line.into()),
                 is_editable: true,
             };
             assert_eq!(read_requirements(&code, "a/r.txt").unwrap().projects, [expected]);
@@ -452,7 +452,7 @@ mod tests {
         ]);
         let requirements = read_requirements(&code, "envs/all.txt").unwrap();
         assert_eq!(
-            (requirements.pins.join(" "), requirements.projects),
+            (requirements.version_constraints.join(" "), requirements.projects),
             ("a==1 six==1.16.0".into(), vec![])
         );
         for (file, affects_key) in
@@ -502,7 +502,7 @@ mod tests {
         let requirements = read_requirements(&code, "r.txt").unwrap();
         // The empty name stands for the whole directory, which the non-editable install records.
         let tracked_names = ["pyproject.toml", "setup.py", "setup.cfg", ""];
-        assert_eq!(requirements.node_files, tracked_names.map(|name| home.path().join(name)));
+        assert_eq!(requirements.external_files, tracked_names.map(|name| home.path().join(name)));
         assert_eq!(requirements.projects, []);
     }
 

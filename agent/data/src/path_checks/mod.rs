@@ -32,7 +32,7 @@ const CHECK_PROCESSES_MAX: usize = 2 * PATH_CHECKS_MAX;
 #[derive(Debug)]
 pub struct PathChecker {
     /// The path of the `yard` executable.
-    pub program: PathBuf,
+    pub yard_executable: PathBuf,
     /// The search path in which ranks find programs.
     pub search_path: String,
     /// The Unix groups that ranks run without. A check process runs without them too.
@@ -113,7 +113,7 @@ impl PathChecker {
             } else if processes.len() < CHECK_PROCESSES_MAX {
                 state.is_running = true;
                 state.due_at = now + Duration::from_millis(PATH_CHECK_TIMEOUT_MS);
-                let mut command = Command::new(&self.program);
+                let mut command = Command::new(&self.yard_executable);
                 command.args(program::command_arguments(
                     check,
                     &self.search_path,

@@ -67,18 +67,18 @@ fn run_check(
     }
     if must_be_mounted {
         let mountinfo = fs::read_to_string("/proc/self/mountinfo")?;
-        return Ok(check_mount(&mountinfo, path));
+        return Ok(find_mount_problem(&mountinfo, path));
     }
     Ok(if path.starts_with('/') {
-        check_path(Path::new(path))
+        find_missing_component(Path::new(path))
     } else {
-        check_program(search_path, path)
+        find_missing_program(search_path, path)
     })
 }
 
 /// Finds the first missing component of a path. If that component's parent is empty, the parent is
 /// reported instead: it is usually the mount point of an unmounted network share.
-fn check_path(path: &Path) -> Option<AbsentPath> {
+fn find_missing_component(path: &Path) -> Option<AbsentPath> {
     let mut ancestors: Vec<&Path> = path.ancestors().collect();
     ancestors.reverse();
     let mut parent = Path::new("/");
@@ -112,7 +112,7 @@ fn is_empty_directory(directory: &Path) -> bool {
 
 /// Returns `None` if a file system is mounted at `path` and responds. `mountinfo` is the text of
 /// `/proc/self/mountinfo`.
-fn check_mount(mountinfo: &str, path: &str) -> Option<AbsentPath> {
+fn find_mount_problem(mountinfo: &str, path: &str) -> Option<AbsentPath> {
     if !mountinfo
         .lines()
         .filter_map(|line| line.split(' ').nth(MOUNT_POINT_FIELD_INDEX))
@@ -140,7 +140,7 @@ fn unescape(text: &str) -> String {
 }
 
 /// Returns `None` if a directory of `search_path` contains the program `name`.
-fn check_program(search_path: &str, name: &str) -> Option<AbsentPath> {
+fn find_missing_program(search_path: &str, name: &str) -> Option<AbsentPath> {
     let mut candidates =
         search_path.split(':').map(|directory| PathBuf::from(directory).join(name));
     let exists =
@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     fn absent_path_and_reason(path: &Path) -> Option<(String, String)> {
-        check_path(path).map(|absent| (absent.path.into(), absent.reason.into()))
+        find_missing_component(path).map(|absent| (absent.path.into(), absent.reason.into()))
     }
 
     #[test]
@@ -197,8 +197,9 @@ mod tests {
     fn a_mount_check_fails_if_the_mount_is_missing_or_unreadable() {
         let mountinfo = "22 1 0:5 / / rw - ext4 /dev/sda rw\n30 22 0:9 / /tmp rw - tmpfs a rw\n\
                       31 22 0:9 / /my\\040data rw - tmpfs a rw\n";
-        assert_eq!(check_mount(mountinfo, "/tmp"), None);
-        let reason_for = |path: &str| check_mount(mountinfo, path).map(|absent| absent.reason);
+        assert_eq!(find_mount_problem(mountinfo, "/tmp"), None);
+        let reason_for =
+            |path: &str| find_mount_problem(mountinfo, path).map(|absent| absent.reason);
         assert_eq!(reason_for("/share").as_deref(), Some("has nothing mounted"));
         assert_eq!(
             reason_for("/my data").as_deref(),
@@ -208,9 +209,9 @@ mod tests {
 
     #[test]
     fn a_program_is_looked_up_in_the_search_path() {
-        assert_eq!(check_program("/nowhere:/bin", "sh"), None);
+        assert_eq!(find_missing_program("/nowhere:/bin", "sh"), None);
         assert_eq!(
-            check_program("/nowhere", "sh").map(|absent| absent.path).as_deref(),
+            find_missing_program("/nowhere", "sh").map(|absent| absent.path).as_deref(),
             Some("sh")
         );
     }

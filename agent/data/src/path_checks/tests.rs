@@ -18,7 +18,7 @@ fn checker_with_script(
     let requests_tx = watch::Sender::new(None);
     let results = watch::Sender::new(Vec::new());
     let checker = PathChecker {
-        program,
+        yard_executable: program,
         search_path: "/bin".into(),
         dropped_groups: Vec::new(),
         requested_checks: requests_tx.subscribe(),

@@ -2,7 +2,7 @@
 //! switched to the job's user.
 
 use super::program::ReplyWriter;
-use super::{ImageVolume, PIECE_BYTES, ReaderRequest};
+use super::{ImageVolume, PIECE_BYTES_MAX, ReaderRequest};
 use crate::ImageFailure;
 use crate::compression::{decompressing_reader, is_compressed};
 use crate::unpack::confine_path;
@@ -179,7 +179,7 @@ fn for_each_piece(
     path: &Path,
     mut on_piece: impl FnMut(&[u8]) -> Result<(), ImageFailure>,
 ) -> Result<(), ImageFailure> {
-    let mut piece = vec![0; PIECE_BYTES];
+    let mut piece = vec![0; PIECE_BYTES_MAX];
     loop {
         match reader.read(&mut piece).map_err(read_error_converter(path))? {
             0 => return Ok(()),

@@ -44,7 +44,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How many idle readers are kept.
 const IDLE_READERS_MAX: usize = 8;
 /// The maximum size of a piece, the part of a response's bytes that one message carries.
-const PIECE_BYTES: usize = 256 * 1024;
+const PIECE_BYTES_MAX: usize = 256 * 1024;
 /// The size limit of a message, which holds one piece or the node's CA certificates.
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
 /// The environment variables that a registry reader inherits from the agent: proxies and CA
@@ -67,7 +67,7 @@ pub(crate) struct ReaderSetup {
     /// The account to switch to, as `(uid, gid, groups)`. If `None`, the reader keeps the agent's
     /// account.
     #[n(0)]
-    pub(crate) identity: Option<(u32, u32, Vec<u32>)>,
+    pub(crate) run_as: Option<(u32, u32, Vec<u32>)>,
     /// The registry to access. If `None`, the reader reads files.
     #[n(1)]
     pub(crate) registry: Option<RegistryAccess>,
@@ -152,7 +152,7 @@ pub(crate) enum ReaderRequest {
 
 /// One message of a response.
 #[derive(Debug, Encode, Decode)]
-enum Reply {
+enum ResponseMessage {
     /// The total size, sent first if it is known.
     #[n(0)]
     Size(#[n(0)] u64),
@@ -198,7 +198,7 @@ impl Drop for Reader {
 }
 
 /// A reader's streaming response to one request.
-pub(crate) struct ReplyStream {
+pub(crate) struct ResponseStream {
     reader: Option<Reader>,
     /// The pool that the reader returns to afterwards. If `None`, the reader is killed.
     pool: Option<ReaderPool>,
@@ -220,7 +220,7 @@ impl ReaderPool {
         &self,
         setup: &ReaderSetup,
         request: &ReaderRequest,
-    ) -> Result<ReplyStream, ImageFailure> {
+    ) -> Result<ResponseStream, ImageFailure> {
         let idle_reader = {
             let mut idle_readers = lock(&self.idle_readers);
             let position = idle_readers.iter().rposition(|(_, reader)| reader.setup == *setup);
@@ -229,7 +229,7 @@ impl ReaderPool {
         if let Some(mut reader) = idle_reader
             && reader.socket.write_all(&encode_frame(request)).await.is_ok()
         {
-            return Ok(ReplyStream {
+            return Ok(ResponseStream {
                 reader: Some(reader),
                 pool: Some(self.clone()),
                 total_bytes: None,
@@ -237,7 +237,7 @@ impl ReaderPool {
         }
         let response = self.send_request_in_directory(Path::new("/"), setup, request).await?;
         // Do not pool a reader with a volume, since it would keep the volume mounted.
-        Ok(ReplyStream { pool: setup.volume.is_none().then(|| self.clone()), ..response })
+        Ok(ResponseStream { pool: setup.volume.is_none().then(|| self.clone()), ..response })
     }
 
     /// Sends a request to a new reader whose working directory is `directory`. The reader can use
@@ -247,14 +247,14 @@ impl ReaderPool {
         directory: &Path,
         setup: &ReaderSetup,
         request: &ReaderRequest,
-    ) -> Result<ReplyStream, ImageFailure> {
+    ) -> Result<ResponseStream, ImageFailure> {
         let start_result = self.start_reader(directory, setup);
         let mut reader = start_result.map_err(|error| {
             ImageFailure::node_error(format!("cannot start the image reader process: {error}"))
         })?;
         let messages = [encode_frame(setup), encode_frame(request)].concat();
         reader.socket.write_all(&messages).await.map_err(connection_lost_failure)?;
-        Ok(ReplyStream { reader: Some(reader), pool: None, total_bytes: None })
+        Ok(ResponseStream { reader: Some(reader), pool: None, total_bytes: None })
     }
 
     fn start_reader(&self, directory: &Path, setup: &ReaderSetup) -> io::Result<Reader> {
@@ -292,7 +292,7 @@ impl ReaderPool {
     }
 }
 
-impl ReplyStream {
+impl ResponseStream {
     /// The next bytes, which are empty for a keepalive. Returns `None` at the end of the response.
     pub(crate) async fn next_bytes(&mut self) -> Result<Option<Vec<u8>>, ImageFailure> {
         while let Some(reader) = &mut self.reader {
@@ -300,15 +300,15 @@ impl ReplyStream {
                 let limit = format_duration(READ_TIMEOUT.as_millis());
                 ImageFailure::source_error(format!("no data received for {limit}"))
             };
-            match timeout(READ_TIMEOUT, reader.read_reply())
+            match timeout(READ_TIMEOUT, reader.read_message())
                 .await
                 .map_err(to_timeout_failure)?
                 .map_err(connection_lost_failure)?
             {
-                Reply::Size(size) => self.total_bytes = Some(size),
-                Reply::Data(data) => return Ok(Some(data.into())),
-                Reply::Failed(failure) => return Err(failure),
-                Reply::End => {
+                ResponseMessage::Size(size) => self.total_bytes = Some(size),
+                ResponseMessage::Data(data) => return Ok(Some(data.into())),
+                ResponseMessage::Failed(failure) => return Err(failure),
+                ResponseMessage::End => {
                     if let (Some(reader), Some(pool)) = (self.reader.take(), self.pool.take()) {
                         pool.return_to_pool(reader);
                     }
@@ -334,7 +334,7 @@ impl ReplyStream {
 }
 
 impl Reader {
-    async fn read_reply(&mut self) -> io::Result<Reply> {
+    async fn read_message(&mut self) -> io::Result<ResponseMessage> {
         let len = self.socket.read_u32_le().await? as usize;
         if len > MESSAGE_BYTES_MAX {
             return Err(io::ErrorKind::InvalidData.into());

@@ -2,7 +2,9 @@
 //! the agent, and its standard input is a socket to the agent.
 
 use super::registry::Registry;
-use super::{MESSAGE_BYTES_MAX, PIECE_BYTES, ReaderRequest, ReaderSetup, Reply, files};
+use super::{
+    MESSAGE_BYTES_MAX, PIECE_BYTES_MAX, ReaderRequest, ReaderSetup, ResponseMessage, files,
+};
 use crate::ImageFailure;
 use nix::sys::resource::{Resource, setrlimit};
 use std::io::{self, Write};
@@ -11,7 +13,7 @@ use std::path::Path;
 use std::process::ExitCode;
 use yard_agent_base::{cgroup, wire};
 use yard_agent_sys as sys;
-use yard_agent_sys::Identity;
+use yard_agent_sys::UnixIdentity;
 
 /// The memory limit of a registry reader. `oci-client` reads whole documents, of any size.
 const MEMORY_BYTES_MAX: u64 = 512 << 20;
@@ -22,7 +24,7 @@ pub(super) struct ReplyWriter {
 }
 
 impl ReplyWriter {
-    fn send(&mut self, reply: &Reply) -> Result<(), ImageFailure> {
+    fn send(&mut self, reply: &ResponseMessage) -> Result<(), ImageFailure> {
         // The returned failure cannot be sent to the agent; it only aborts the current request.
         self.socket
             .write_all(&wire::encode_frame(reply))
@@ -36,19 +38,19 @@ impl ReplyWriter {
 
     /// Sends the total size of the response.
     pub(super) fn send_size(&mut self, total_bytes: u64) -> Result<(), ImageFailure> {
-        self.send(&Reply::Size(total_bytes))
+        self.send(&ResponseMessage::Size(total_bytes))
     }
 
     /// Sends the next bytes of the response.
     pub(super) fn send_data(&mut self, bytes: &[u8]) -> Result<(), ImageFailure> {
         bytes
-            .chunks(PIECE_BYTES)
-            .try_for_each(|piece| self.send(&Reply::Data(piece.to_vec().into())))
+            .chunks(PIECE_BYTES_MAX)
+            .try_for_each(|piece| self.send(&ResponseMessage::Data(piece.to_vec().into())))
     }
 
     /// Sends a keepalive.
     pub(super) fn send_keepalive(&mut self) -> Result<(), ImageFailure> {
-        self.send(&Reply::Data(Vec::new().into()))
+        self.send(&ResponseMessage::Data(Vec::new().into()))
     }
 }
 
@@ -66,7 +68,7 @@ pub fn main(cgroup_paths: impl Iterator<Item = String>) -> ExitCode {
 
 fn serve(mut cgroup_paths: impl Iterator<Item = String>) -> io::Result<()> {
     let mut replies = ReplyWriter { socket: sys::take_stdin()?.into() };
-    let ReaderSetup { identity, registry: registry_access, volume } =
+    let ReaderSetup { run_as: identity, registry: registry_access, volume } =
         wire::read_message(&mut replies.socket, MESSAGE_BYTES_MAX)?;
     cgroup_paths
         .try_for_each(|cgroup_path| cgroup::enter(Path::new(&cgroup_path)))
@@ -78,7 +80,7 @@ fn serve(mut cgroup_paths: impl Iterator<Item = String>) -> io::Result<()> {
     }
     let volume = volume.map(files::OpenVolume::open).transpose()?;
     if let Some((uid, gid, groups)) = identity {
-        sys::become_user(&Identity { uid, gid, groups })?;
+        sys::become_user(&UnixIdentity { uid, gid, groups })?;
     }
     // Prevent other processes of the same Unix user from reading the registry credentials in this
     // process's memory.
@@ -94,7 +96,10 @@ fn serve(mut cgroup_paths: impl Iterator<Item = String>) -> io::Result<()> {
                 None => files::handle_request(&request, &mut replies),
             },
         };
-        if replies.send(&result.map_or_else(Reply::Failed, |()| Reply::End)).is_err() {
+        if replies
+            .send(&result.map_or_else(ResponseMessage::Failed, |()| ResponseMessage::End))
+            .is_err()
+        {
             return Ok(());
         }
     }

@@ -2,7 +2,7 @@
 //! *reader*, the child process that reads images for the agent.
 
 use super::program::ReplyWriter;
-use super::{PIECE_BYTES, ReaderRequest, RegistryAccess, certificates};
+use super::{PIECE_BYTES_MAX, ReaderRequest, RegistryAccess, certificates};
 use crate::ImageFailure;
 use futures_util::{StreamExt, stream};
 use oci_client::client::{
@@ -112,12 +112,12 @@ impl Registry {
         };
         Arc::clone(&self.runtime).block_on(async {
             let is_token_reused = self.authenticated_repository.as_ref() == Some(repository);
-            match self.try_request(&image, request, replies).await {
+            match self.send_request_once(&image, request, replies).await {
                 // The failure may mean that the token has expired: `oci-client` falls back to
                 // anonymous access if it cannot renew a token. So authenticate again.
                 Err(failure) if is_token_reused && failure.blame.is_refusal() => {
                     self.authenticated_repository = None;
-                    self.try_request(&image, request, replies).await
+                    self.send_request_once(&image, request, replies).await
                 }
                 result => result,
             }
@@ -125,7 +125,7 @@ impl Registry {
     }
 
     /// Authenticates if necessary, and sends a request once, without retries.
-    async fn try_request(
+    async fn send_request_once(
         &mut self,
         image: &Reference,
         request: &ReaderRequest,
@@ -217,7 +217,7 @@ impl Registry {
                 BlobResponse::Partial(rest) => (rest, 0),
                 BlobResponse::Full(body) => (body, offset),
             };
-        let mut buffer = Vec::with_capacity(2 * PIECE_BYTES);
+        let mut buffer = Vec::with_capacity(2 * PIECE_BYTES_MAX);
         let mut last_sent_at = std::time::Instant::now();
         while let Some(piece) = pieces.next().await {
             let piece = match piece {
@@ -236,7 +236,7 @@ impl Registry {
             bytes_to_skip -= skipped_bytes as u64;
             buffer.extend_from_slice(&piece[skipped_bytes..]);
             // Batch the data: TLS delivers 16 KiB at a time, and each message wakes three threads.
-            if buffer.len() >= PIECE_BYTES
+            if buffer.len() >= PIECE_BYTES_MAX
                 || last_sent_at.elapsed().as_millis() >= BATCH_INTERVAL_MS
             {
                 if buffer.is_empty() {

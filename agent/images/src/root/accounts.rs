@@ -2,7 +2,7 @@
 //! resolution.
 
 use super::tree::ImageTree;
-use super::{ImageFailure, RootInfo, RootRequest};
+use super::{ImageFailure, RootFsInfo, RootFsRequest};
 use nix::unistd::{Gid, Group};
 use std::path::Path;
 
@@ -22,8 +22,8 @@ pub(super) const ID_COLUMN: usize = 2;
 /// image also its environment variables.
 pub(super) fn write_etc_files(
     tree: &ImageTree,
-    request: &RootRequest,
-    info: &mut RootInfo,
+    request: &RootFsRequest,
+    info: &mut RootFsInfo,
 ) -> Result<(), ImageFailure> {
     info.shell = if tree.exists("/bin/bash") { "/bin/bash" } else { "/bin/sh" }.into();
     for path in NETWORK_FILES.map(Path::new) {
@@ -57,7 +57,7 @@ pub(super) fn write_etc_files(
 }
 
 /// The user's home directory in the container.
-pub(super) fn home_directory(request: &RootRequest) -> &str {
+pub(super) fn home_directory(request: &RootFsRequest) -> &str {
     if request.runs_as_root { "/root" } else { &request.user.home }
 }
 

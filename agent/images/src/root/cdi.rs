@@ -2,7 +2,7 @@
 //! and hooks that a container needs to use it (CDI 1.0, `SPEC.md`).
 
 use super::tree::Bind;
-use super::{ImageFailure, node_failure};
+use super::{ImageFailure, to_node_error};
 use saphyr_parser::{Event, Parser};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -231,7 +231,7 @@ impl MergedEdits {
                 "open {} (after a driver upgrade, run `nvidia-ctk cdi generate`)",
                 source.display()
             );
-            Bind::of_trusted_path(source, target, *is_read_only).map_err(node_failure(&action))
+            Bind::of_trusted_path(source, target, *is_read_only).map_err(to_node_error(&action))
         };
         self.files.iter().map(open_bind).collect()
     }
@@ -264,9 +264,9 @@ impl Hook {
         command.env_clear().envs(self.env.iter().filter_map(|variable| variable.split_once('=')));
         command
             .current_dir("/")
-            .stdin(state_file.map_err(node_failure(&action))?)
+            .stdin(state_file.map_err(to_node_error(&action))?)
             .stdout(Stdio::null());
-        match command.status().map_err(node_failure(&action))? {
+        match command.status().map_err(to_node_error(&action))? {
             status if status.success() => Ok(()),
             status => Err(ImageFailure::node_error(format!("the node cannot {action}: {status}"))),
         }

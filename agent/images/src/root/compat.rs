@@ -37,7 +37,7 @@ pub(super) enum LibcudaChoice {
     /// The image's `libcuda`, which is in this directory.
     Image(&'static str),
     /// The node's `libcuda`, because the image's newer one cannot be used. The field is the reason.
-    ImageUnsupported(String),
+    NodeAsFallback(String),
 }
 
 /// The JSON in the library's ELF note.
@@ -75,7 +75,7 @@ impl CompatLibrary {
         };
         let is_consumer = |model: &&&str| CONSUMER_MODELS.iter().any(|word| model.contains(word));
         if let Some(model) = models.iter().find(is_consumer) {
-            return LibcudaChoice::ImageUnsupported(format!(
+            return LibcudaChoice::NodeAsFallback(format!(
                 "a {model} does not support CUDA forward compatibility"
             ));
         }
@@ -83,7 +83,7 @@ impl CompatLibrary {
             Some(supported_branches) if !supported_branches.contains(&node_branch) => {
                 let supported_branches: Vec<String> =
                     supported_branches.iter().map(u32::to_string).collect();
-                LibcudaChoice::ImageUnsupported(format!(
+                LibcudaChoice::NodeAsFallback(format!(
                     "its compatibility library supports the drivers {}, but not {node_branch}",
                     supported_branches.join(", ")
                 ))
@@ -134,7 +134,7 @@ mod tests {
         CompatLibrary::find(&ImageTree::of_directory(image.path())).unwrap()
     }
 
-    fn choose_for(note_json: &str, driver_version: &str, model: &str) -> LibcudaChoice {
+    fn choose_libcuda_for(note_json: &str, driver_version: &str, model: &str) -> LibcudaChoice {
         // Fill the header with `{`, which the parser must not mistake for the start of the JSON.
         let note = [
             &[b'{'; NOTE_HEADER_BYTES][..],
@@ -151,21 +151,21 @@ mod tests {
 
     #[test]
     fn the_compat_library_is_used_only_on_older_drivers_that_it_lists() {
-        let choice_on_driver = |version| choose_for(NOTE_JSON, version, "NVIDIA H100");
+        let choice_on_driver = |version| choose_libcuda_for(NOTE_JSON, version, "NVIDIA H100");
         assert_eq!(choice_on_driver("550.54.15"), LibcudaChoice::Image(COMPAT_DIRECTORIES[0]));
         assert_eq!(
             [choice_on_driver("575.51.03"), choice_on_driver("580.65.06"), choice_on_driver("")],
             [const { LibcudaChoice::Node }; 3]
         );
         for version in ["525.60.13", "545.23.06", "555.42.06"] {
-            let LibcudaChoice::ImageUnsupported(reason) = choice_on_driver(version) else {
+            let LibcudaChoice::NodeAsFallback(reason) = choice_on_driver(version) else {
                 panic!("{version}")
             };
             assert!(reason.ends_with(&format!("570, 575, but not {}", &version[..3])), "{reason}");
         }
         assert!(matches!(
-            choose_for(NOTE_JSON, "550.1", "GeForce RTX 4090"),
-            LibcudaChoice::ImageUnsupported(_)
+            choose_libcuda_for(NOTE_JSON, "550.1", "GeForce RTX 4090"),
+            LibcudaChoice::NodeAsFallback(_)
         ));
     }
 
@@ -173,7 +173,7 @@ mod tests {
     fn a_library_that_lists_no_branches_is_used_on_any_older_driver() {
         for json in ["", "{", r#"{"format":1,"CUDA version":"13.2"}"#] {
             assert_eq!(
-                choose_for(json, "555.42.06", "NVIDIA H100"),
+                choose_libcuda_for(json, "555.42.06", "NVIDIA H100"),
                 LibcudaChoice::Image(COMPAT_DIRECTORIES[0])
             );
         }

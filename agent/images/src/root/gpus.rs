@@ -4,7 +4,7 @@
 use super::cdi::{self, FileMount, MergedEdits};
 use super::compat::{self, LibcudaChoice};
 use super::tree::ImageTree;
-use super::{ImageFailure, RootInfo};
+use super::{ImageFailure, RootFsInfo};
 use minicbor::{Decode, Encode};
 use std::env::consts::ARCH;
 use std::path::{Path, PathBuf};
@@ -69,7 +69,7 @@ impl ContainerGpus {
     pub(super) fn container_edits(
         &self,
         tree: &ImageTree,
-        root_info: &mut RootInfo,
+        root_info: &mut RootFsInfo,
     ) -> Result<MergedEdits, ImageFailure> {
         self.choose_libcuda(tree, root_info);
         let mut edits = self.driver_edits(tree, root_info)?;
@@ -77,7 +77,7 @@ impl ContainerGpus {
         Ok(edits)
     }
 
-    fn choose_libcuda(&self, tree: &ImageTree, root_info: &mut RootInfo) {
+    fn choose_libcuda(&self, tree: &ImageTree, root_info: &mut RootFsInfo) {
         let Some(library) = compat::CompatLibrary::find(tree) else { return };
         let version_text =
             std::fs::read_to_string(Path::new(&self.device_files.directory).join("../version"));
@@ -88,8 +88,10 @@ impl ContainerGpus {
         let models: Vec<&str> = granted_gpus.map(|gpu| gpu.model.as_str()).collect();
         match library.choose_libcuda(version_text.as_deref().unwrap_or_default(), &models) {
             LibcudaChoice::Node => {}
-            LibcudaChoice::Image(directory) => root_info.library_directory = Some(directory.into()),
-            LibcudaChoice::ImageUnsupported(reason) => root_info.notes.push(format!(
+            LibcudaChoice::Image(directory) => {
+                root_info.cuda_compat_directory = Some(directory.into())
+            }
+            LibcudaChoice::NodeAsFallback(reason) => root_info.notes.push(format!(
                 "{IMAGE_NOTE_PREFIX}the image's CUDA is newer than the node's driver, and \
                  {reason}; ranks use the node's libcuda, so if CUDA fails, use an older image"
             )),
@@ -101,7 +103,7 @@ impl ContainerGpus {
     fn driver_edits(
         &self,
         tree: &ImageTree,
-        root_info: &mut RootInfo,
+        root_info: &mut RootFsInfo,
     ) -> Result<MergedEdits, ImageFailure> {
         let node_gpus = self.device_files.list_gpus();
         let minor_of =
@@ -132,8 +134,7 @@ impl ContainerGpus {
             ))
         };
         let edits = edits_without_cdi(&minors.ok_or_else(mig_failure)?, tree);
-        root_info
-            .notes.push(format!(
+        root_info.notes.push(format!(
             "{IMAGE_NOTE_PREFIX}{no_spec_reason}, so the driver libraries were located by name"
         ));
         Ok(edits)
@@ -143,18 +144,18 @@ impl ContainerGpus {
 /// Mounts `devices`, from the agent's setting `images.devices`, and the node's files that the
 /// libraries for these devices read.
 pub(super) fn add_devices(edits: &mut MergedEdits, devices: &[String]) {
-    devices.iter().for_each(|path| add_node_file(edits, path));
+    devices.iter().for_each(|path| add_bind_mount(edits, path));
     if devices.iter().any(|path| path.starts_with("/dev/nvidia-fs")) {
         GPUDIRECT_STORAGE_FILES
             .iter()
             .filter(|path| Path::new(path).exists())
-            .for_each(|path| add_node_file(edits, path));
+            .for_each(|path| add_bind_mount(edits, path));
     }
 }
 
 /// Adds a bind mount of `path` from the node to the same path in the container, unless the edits
 /// already have a mount there. Only devices are writable.
-fn add_node_file(edits: &mut MergedEdits, path: &str) {
+fn add_bind_mount(edits: &mut MergedEdits, path: &str) {
     if edits.files.iter().all(|file| file.target != Path::new(path)) {
         let is_read_only = !path.starts_with("/dev/");
         edits.files.push(FileMount { source: path.into(), target: path.into(), is_read_only });
@@ -172,7 +173,7 @@ fn adapt_to_existing_devices(
     CONTROL_DEVICES
         .iter()
         .filter(|path| exists(Path::new(path)))
-        .for_each(|path| add_node_file(edits, path));
+        .for_each(|path| add_bind_mount(edits, path));
     let sources = edits.files.iter().map(|file| file.source.clone());
     let missing_devices: Vec<_> =
         sources.filter(|source| source.starts_with("/dev") && !exists(source)).collect();

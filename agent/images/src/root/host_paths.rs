@@ -5,7 +5,7 @@
 //! one node with a broken network share would fail each job that is placed on it, without a retry.
 
 use super::tree::{Bind, ImageTree};
-use super::{ImageFailure, ImageWorkdir, RootRequest, SetupError, accounts};
+use super::{ImageFailure, ImageWorkdir, RootFsRequest, SetupError, accounts};
 use rustix::io::Errno;
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -42,7 +42,7 @@ pub(super) enum WorkdirMount {
 
 impl HostPaths {
     /// Opens the paths in the mount namespace of the calling thread.
-    pub(super) fn open(request: &RootRequest) -> Result<HostPaths, SetupError> {
+    pub(super) fn open(request: &RootFsRequest) -> Result<HostPaths, SetupError> {
         let mut binds = Vec::new();
         for path in request.host_paths.iter().map(Path::new) {
             if would_hide_image_directory(path) {
@@ -103,7 +103,7 @@ impl WorkdirMount {
     pub(super) fn prepare_start_directory(
         &self,
         tree: &ImageTree,
-        request: &RootRequest,
+        request: &RootFsRequest,
         binds: &[Bind],
         notes: &mut Vec<String>,
     ) -> Result<String, SetupError> {
@@ -182,7 +182,7 @@ impl WorkdirMount {
 }
 
 /// Assigns the blame for a path that cannot be opened.
-fn host_path_error(request: &RootRequest, path: &Path, error: &io::Error) -> SetupError {
+fn host_path_error(request: &RootFsRequest, path: &Path, error: &io::Error) -> SetupError {
     let message = cannot_mount_message(path, error);
     // The job does not choose its home: if that is missing, the account is not set up on this node.
     let lacks_home = is_missing(error) && path == Path::new(&request.user.home);
@@ -251,7 +251,7 @@ mod tests {
     use std::os::unix::fs::{PermissionsExt, symlink};
 
     #[test]
-    fn only_a_missing_or_private_workdir_counts_as_absent_as_root() {
+    fn a_workdir_is_broken_unless_it_is_missing_or_private_as_root() {
         assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
         let directory = tempfile::tempdir_in("/tmp").unwrap();
         let path_of = |name: &str| directory.path().join(name);
@@ -276,10 +276,10 @@ mod tests {
         let user = JobAccount { home: "/home/ann".into(), ..JobAccount::default() };
         // `None` stands for a working directory error, whose blame the coordinator decides.
         let blame = |workdir: &str, path: &str, errno: Errno| {
-            let request = RootRequest {
+            let request = RootFsRequest {
                 user: user.clone(),
                 workdir: workdir.into(),
-                ..RootRequest::default()
+                ..RootFsRequest::default()
             };
             match host_path_error(&request, Path::new(path), &errno.into()) {
                 SetupError::Workdir(_) => None,

@@ -45,7 +45,7 @@ use yard_agent_sys as sys;
 use yard_agent_sys::JobMountNamespace;
 use yard_common::limits::IMAGE_NOTE_PREFIX;
 
-/// The size limit of the [`RootInfo`] message to the shim.
+/// The size limit of the [`RootFsInfo`] message to the shim.
 const ROOT_INFO_BYTES_MAX: usize = 128 * 1024;
 /// The directories of the image that the job's own temporary directory replaces.
 const TMP_DIRECTORIES: [&str; 2] = ["/var/tmp", "/tmp"];
@@ -77,7 +77,7 @@ pub struct StagedImage {
 
 /// The request to `yard image-root`: the root file system to build.
 #[derive(Clone, Debug, Default, Encode, Decode)]
-pub struct RootRequest {
+pub struct RootFsRequest {
     /// The directory that contains all layers.
     #[n(0)]
     pub store_directory: String,
@@ -119,7 +119,7 @@ pub struct RootRequest {
     pub gpus: Option<ContainerGpus>,
     /// Whether the container gets the InfiniBand devices.
     #[n(12)]
-    pub has_rdma: bool,
+    pub needs_rdma_devices: bool,
     /// Whether the job has a mount namespace, in which `host_paths` and `workdir` are resolved.
     #[n(13)]
     pub has_job_mounts: bool,
@@ -155,7 +155,7 @@ pub struct JobAccount {
 
 /// The information about a built root file system that the shim needs to start ranks in it.
 #[derive(Clone, Debug, Default, Encode, Decode)]
-pub struct RootInfo {
+pub struct RootFsInfo {
     /// The directory in which ranks start.
     #[n(0)]
     pub start_directory: String,
@@ -167,7 +167,7 @@ pub struct RootInfo {
     pub env: Vec<(String, String)>,
     /// A directory to put first in the library search path.
     #[n(3)]
-    pub library_directory: Option<String>,
+    pub cuda_compat_directory: Option<String>,
     /// Notes for the user.
     #[n(4)]
     pub notes: Vec<String>,
@@ -178,7 +178,7 @@ pub struct RootInfo {
 #[derive(Debug)]
 pub struct ContainerRoot {
     /// The information that `yard image-root` reported.
-    pub info: RootInfo,
+    pub info: RootFsInfo,
     /// The container's root directory.
     pub directory: OwnedFd,
     /// The mount namespace.
@@ -201,10 +201,10 @@ impl From<ImageFailure> for SetupError {
     }
 }
 
-impl RootRequest {
+impl RootFsRequest {
     /// A request for an image in the node's store, with defaults for all other fields.
-    pub fn for_image(paths: &Paths, image: &PulledImage) -> RootRequest {
-        RootRequest {
+    pub fn for_image(paths: &Paths, image: &PulledImage) -> RootFsRequest {
+        RootFsRequest {
             store_directory: store::store_directory(paths).to_string_lossy().into(),
             layers: image
                 .keys_to_mount()
@@ -213,7 +213,7 @@ impl RootRequest {
                 .collect(),
             is_squashfs: image.is_squashfs,
             image_user: image.config.user.clone(),
-            ..RootRequest::default()
+            ..RootFsRequest::default()
         }
     }
 }
@@ -222,7 +222,7 @@ impl ContainerRoot {
     /// Receives the namespaces from `yard image-root`, after that process has exited.
     pub fn receive(socket: BorrowedFd<'_>) -> io::Result<ContainerRoot> {
         let mut bytes = vec![0; ROOT_INFO_BYTES_MAX];
-        let (len, descriptors) = sys::receive_files(socket, &mut bytes)?;
+        let (len, descriptors) = sys::receive_with_fds(socket, &mut bytes)?;
         let info = minicbor::decode(&bytes[..len]).map_err(io::Error::other)?;
         let mut descriptors = descriptors.into_iter();
         let (directory, mount_namespace) =
@@ -243,7 +243,7 @@ impl ContainerRoot {
     }
 }
 
-/// Runs `yard image-root`. The argument is the file with the [`RootRequest`].
+/// Runs `yard image-root`. The argument is the file with the [`RootFsRequest`].
 ///
 /// To get a user namespace without entering it, `yard image-root` starts a child of itself without
 /// an argument. That child only creates the namespace, and keeps it alive until the parent has
@@ -256,8 +256,9 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let request =
         std::fs::read(path).and_then(|bytes| minicbor::decode(&bytes).map_err(io::Error::other));
     let build_and_send = || -> Result<(), SetupError> {
-        let root = build_root(&request.map_err(node_failure("read the container configuration"))?)?;
-        Ok(root.send().map_err(node_failure("send the container root to the shim"))?)
+        let root =
+            build_root(&request.map_err(to_node_error("read the container configuration"))?)?;
+        Ok(root.send().map_err(to_node_error("send the container root to the shim"))?)
     };
     let (exit_code, message) = match build_and_send() {
         Ok(()) => return ExitCode::SUCCESS,
@@ -272,7 +273,7 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
 }
 
 /// Returns a function that converts an error into the node's failure to perform `action`.
-fn node_failure<E: Into<io::Error>>(action: &str) -> impl Fn(E) -> ImageFailure {
+fn to_node_error<E: Into<io::Error>>(action: &str) -> impl Fn(E) -> ImageFailure {
     move |error| ImageFailure::node_error(format!("the node cannot {action}: {}", error.into()))
 }
 
@@ -291,14 +292,14 @@ fn hidden_files_note(directory: &str, mut names: Vec<String>) -> Option<String> 
     ))
 }
 
-fn build_root(request: &RootRequest) -> Result<ContainerRoot, SetupError> {
+fn build_root(request: &RootFsRequest) -> Result<ContainerRoot, SetupError> {
     let is_rootless = !geteuid().is_root();
     if !is_rootless {
         let groups: Vec<Gid> = request.user.groups.iter().copied().map(Gid::from_raw).collect();
-        setgroups(&groups).map_err(node_failure("set the user's supplementary groups"))?;
+        setgroups(&groups).map_err(to_node_error("set the user's supplementary groups"))?;
     }
     let job_mounts = request.has_job_mounts.then(JobMountNamespace::take_inherited).transpose();
-    let job_mounts = job_mounts.map_err(node_failure("open the job's mount namespace"))?;
+    let job_mounts = job_mounts.map_err(to_node_error("open the job's mount namespace"))?;
     let image_user = ImageUser::look_up(request);
     let (mount_namespace, user_namespace) = namespaces::enter_new_namespaces(request)?;
     // Open the host paths before mounting anything, or their recursive binds would include the new
@@ -307,10 +308,10 @@ fn build_root(request: &RootRequest) -> Result<ContainerRoot, SetupError> {
     let HostPaths { binds: job_binds, workdir } = match job_mounts {
         Some(job_mounts) => job_mounts
             .run_inside(open_host_paths)
-            .map_err(node_failure("enter the job's mount namespace"))??,
+            .map_err(to_node_error("enter the job's mount namespace"))??,
         None => open_host_paths()?,
     };
-    let mut info = RootInfo::default();
+    let mut info = RootFsInfo::default();
     let tree = owners::mount_image(request, image_user.as_ref(), is_rootless, &mut info.notes)?;
     accounts::write_etc_files(&tree, request, &mut info)?;
     // The job's own temporary directories are about to be mounted over those of the image, so list
@@ -320,7 +321,7 @@ fn build_root(request: &RootRequest) -> Result<ContainerRoot, SetupError> {
             .iter()
             .filter_map(|path| hidden_files_note(path, tree.list_directory(path))),
     );
-    let system_binds = tree.mount_private_directories(request)?;
+    let system_binds = tree.set_up_system_directories(request)?;
     info.start_directory =
         workdir.prepare_start_directory(&tree, request, &job_binds, &mut info.notes)?;
     // Create the home directory only now, because it may be in `/tmp`, which was just mounted.
@@ -344,7 +345,7 @@ fn build_root(request: &RootRequest) -> Result<ContainerRoot, SetupError> {
     tree::attach_binds(gpu_binds)?;
     if is_rootless && !hooks.is_empty() {
         namespaces::make_capabilities_ambient()
-            .map_err(node_failure("pass capabilities to the CDI hooks"))?;
+            .map_err(to_node_error("pass capabilities to the CDI hooks"))?;
     }
     // Hooks run as root and follow the image's symlinks. Mount `/proc` only afterwards, since links
     // through it would lead to the node.

@@ -1,6 +1,6 @@
 //! The namespaces that an image is mounted in.
 
-use super::{ImageFailure, RootRequest, node_failure};
+use super::{ImageFailure, RootFsRequest, to_node_error};
 use nix::sched::{CloneFlags, unshare};
 use nix::unistd::geteuid;
 use rustix::io::Errno;
@@ -17,7 +17,7 @@ use std::process::{Command, ExitCode, Stdio};
 /// Enters a new mount namespace, and returns it. Also returns a user namespace for the ranks if the
 /// agent is not root, or if the ranks of an ordinary user run as root in the container.
 pub(super) fn enter_new_namespaces(
-    request: &RootRequest,
+    request: &RootFsRequest,
 ) -> Result<(OwnedFd, Option<OwnedFd>), ImageFailure> {
     let (uid, gid) = request.user.uid_and_gid;
     let (container_uid, container_gid) = if request.runs_as_root { (0, 0) } else { (uid, gid) };
@@ -34,8 +34,8 @@ pub(super) fn enter_new_namespaces(
         create_user_namespace((id_map_line(0, uid), id_map_line(0, gid))).map(Some)
     };
     let user_namespace =
-        user_namespace.map_err(node_failure("create a user namespace (run the agent as root)"))?;
-    let to_failure = node_failure("create a mount namespace (run the agent outside a container)");
+        user_namespace.map_err(to_node_error("create a user namespace (run the agent as root)"))?;
+    let to_failure = to_node_error("create a mount namespace (run the agent outside a container)");
     unshare(CloneFlags::CLONE_NEWNS).map_err(|errno| to_failure(io::Error::from(errno)))?;
     // Later mounts on the node propagate into this namespace, but none propagate out of it.
     let propagation = MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC;

@@ -6,7 +6,7 @@
 
 use super::accounts::{ID_COLUMN, NAME_COLUMN};
 use super::tree::{ImageTree, TEXT_BYTES_MAX};
-use super::{ImageFailure, ImageWorkdir, RootRequest, namespaces, node_failure};
+use super::{ImageFailure, ImageWorkdir, RootFsRequest, namespaces, to_node_error};
 use crate::unpack::LayerStack;
 use std::path::{Path, PathBuf};
 use yard_common::limits::IMAGE_NOTE_PREFIX;
@@ -26,9 +26,9 @@ pub(super) struct ImageUser {
 
 impl ImageUser {
     /// Looks up the image's `USER` in its account files.
-    pub(super) fn look_up(request: &RootRequest) -> Option<ImageUser> {
+    pub(super) fn look_up(request: &RootFsRequest) -> Option<ImageUser> {
         // Skip reading the account files if `USER` is absent or root.
-        non_root_user_name(request)?;
+        non_root_user(request)?;
         let layers =
             request.layers.iter().map(|layer| Path::new(&request.store_directory).join(layer));
         let stack = LayerStack(layers.collect());
@@ -58,7 +58,7 @@ impl ImageUser {
 
 /// Mounts the image with the file ownership that the job should see.
 pub(super) fn mount_image(
-    request: &RootRequest,
+    request: &RootFsRequest,
     image_user: Option<&ImageUser>,
     is_rootless: bool,
     notes: &mut Vec<String>,
@@ -68,18 +68,17 @@ pub(super) fn mount_image(
     let mount_unmapped = || ImageTree::mount(request, None, is_rootless);
     let mount_swapped = |image_ids: (u32, u32)| -> Result<ImageTree, ImageFailure> {
         let idmap_namespace = namespaces::create_swapping_namespace(image_ids, job_ids)
-            .map_err(node_failure("create a user namespace"))?;
+            .map_err(to_node_error("create a user namespace"))?;
         ImageTree::mount(request, Some(&idmap_namespace), is_rootless)
     };
     let mut add_note = |suffix: &str| {
-        let user = non_root_user_name(request).unwrap_or_default();
+        let user = non_root_user(request).unwrap_or_default();
         let name = &request.user.name;
         notes.push(format!(
             "{IMAGE_NOTE_PREFIX}USER {user} is ignored; ranks run as {name}{suffix}"
         ));
     };
-    let is_for_other_user =
-        non_root_user_name(request).is_some_and(|name| name != request.user.name);
+    let is_for_other_user = non_root_user(request).is_some_and(|name| name != request.user.name);
     let (tree, note_suffix) = match image_user {
         // In a rootless or squashfs image, all files already belong to the job's user.
         _ if is_rootless || request.is_squashfs => (mount_unmapped()?, ""),
@@ -131,7 +130,7 @@ pub(super) fn mount_image(
 /// the other account.
 fn chown_home_and_work_directories(
     tree: &ImageTree,
-    request: &RootRequest,
+    request: &RootFsRequest,
     image_user: &ImageUser,
     owner_uid: u32,
 ) -> Result<(), ImageFailure> {
@@ -150,7 +149,7 @@ fn chown_home_and_work_directories(
 }
 
 /// The user part of `USER`, a name or a uid, unless it is absent or root.
-fn non_root_user_name(request: &RootRequest) -> Option<&str> {
+fn non_root_user(request: &RootFsRequest) -> Option<&str> {
     request.image_user.split(':').next().filter(|user| !["", "0", "root"].contains(user))
 }
 

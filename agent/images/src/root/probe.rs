@@ -1,7 +1,7 @@
 //! Probes whether this node can run ranks in images, by building the root file system of an empty
 //! image.
 
-use super::{JobAccount, RootRequest};
+use super::{JobAccount, RootFsRequest};
 use crate::lock;
 use crate::reader::find_unsquashfs;
 use nix::unistd::{getegid, geteuid};
@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
-use yard_agent_base::helper::EXECUTABLE;
+use yard_agent_base::helper::HELPER_EXECUTABLE;
 use yard_agent_base::paths::Paths;
 use yard_agent_base::tree::remove;
 use yard_common::limits::{IMAGE_NOTE_PREFIX, LABEL_BYTES_MAX};
@@ -77,7 +77,7 @@ pub fn probe_image_capabilities(data_directory: &Path, agent_executable: &Path) 
 }
 
 fn probe_node(data_directory: &Path, agent_executable: &Path) -> ProbeResult {
-    if EXECUTABLE.is_empty() {
+    if HELPER_EXECUTABLE.is_empty() {
         let error = Some(NO_HELPER_REASON.to_string());
         return ProbeResult {
             probed_at: Instant::now(),
@@ -113,7 +113,7 @@ fn run_probe(
     fs::create_dir(path_of("tmp"))?;
     let ids =
         if geteuid().is_root() { NOBODY_IDS } else { (geteuid().as_raw(), getegid().as_raw()) };
-    let request = RootRequest {
+    let request = RootFsRequest {
         store_directory: path_of("store"),
         layers: vec!["layer".into()],
         writable_layer_directory: path_of("top"),
@@ -126,7 +126,7 @@ fn run_probe(
         },
         workdir: "/".into(),
         runs_as_root: as_root,
-        ..RootRequest::default()
+        ..RootFsRequest::default()
     };
     let request_path = path_of("order");
     fs::write(&request_path, minicbor::to_vec(request).map_err(io::Error::other)?)?;

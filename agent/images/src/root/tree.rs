@@ -1,7 +1,7 @@
 //! The mounts of a container: an overlay of the image's layers, the standard Linux file systems,
 //! and bind mounts from the node.
 
-use super::{ImageFailure, RootRequest, TMP_DIRECTORIES, node_failure};
+use super::{ImageFailure, RootFsRequest, TMP_DIRECTORIES, to_node_error};
 use crate::unpack::open_in_root;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::unistd::{fchdir, pivot_root};
@@ -124,21 +124,21 @@ fn creation_failure(path: &Path) -> impl Fn(Errno) -> ImageFailure {
                 path.display()
             ))
         }
-        errno => node_failure(&format!("create {} in the container", path.display()))(errno),
+        errno => to_node_error(&format!("create {} in the container", path.display()))(errno),
     }
 }
 
 /// Opens the layers, the highest first. If the user namespace `idmap_namespace` is given, they are
 /// opened through a mount with its ID mapping.
 fn open_layers(
-    request: &RootRequest,
+    request: &RootFsRequest,
     idmap_namespace: Option<&OwnedFd>,
 ) -> Result<Vec<OwnedFd>, ImageFailure> {
     let mut store = open(&request.store_directory, DIRECTORY_FLAGS, Mode::empty())
-        .map_err(node_failure("open the image layers"))?;
+        .map_err(to_node_error("open the image layers"))?;
     if let Some(idmap_namespace) = idmap_namespace {
         let to_failure =
-            node_failure("create an ID-mapped mount of the image (requires Linux 5.19)");
+            to_node_error("create an ID-mapped mount of the image (requires Linux 5.19)");
         store = clone_mount(&store).map_err(&to_failure)?;
         sys::make_id_mapped(store.as_fd(), idmap_namespace.as_fd()).map_err(&to_failure)?;
         // overlayfs accepts only mounts that are attached.
@@ -150,7 +150,7 @@ fn open_layers(
     let open_layer =
         |layer: &String| openat(&store, layer, DIRECTORY_FLAGS | OFlags::NOFOLLOW, Mode::empty());
     let layers: Result<Vec<OwnedFd>, Errno> = request.layers.iter().rev().map(open_layer).collect();
-    layers.map_err(node_failure("open the image layers"))
+    layers.map_err(to_node_error("open the image layers"))
 }
 
 impl ImageTree {
@@ -169,7 +169,7 @@ impl ImageTree {
     /// `idmap_namespace` is the user namespace that maps the owners of the layers' files.
     /// `is_rootless` is whether this process is in a user namespace with a single user.
     pub(super) fn mount(
-        request: &RootRequest,
+        request: &RootFsRequest,
         idmap_namespace: Option<&OwnedFd>,
         is_rootless: bool,
     ) -> Result<ImageTree, ImageFailure> {
@@ -183,22 +183,22 @@ impl ImageTree {
                     .iter()
                     .try_for_each(|name| fs::create_dir_all(writable_layer.join(name)))
             });
-        create_result.map_err(node_failure("create the writable layer"))?;
+        create_result.map_err(to_node_error("create the writable layer"))?;
         let owner = Some(request.user.uid_and_gid).filter(|_| !is_rootless);
         if request.runs_as_root || request.is_squashfs {
             let (uid, gid) = owner.unzip();
             std::os::unix::fs::chown(writable_layer.join("upper"), uid, gid)
-                .map_err(node_failure("change the owner of the writable layer"))?;
+                .map_err(to_node_error("change the owner of the writable layer"))?;
         }
         let layers = open_layers(request, idmap_namespace)?;
         let open_subdirectory =
             |name: &str| open(writable_layer.join(name), DIRECTORY_FLAGS, Mode::empty());
         let upper_and_work =
             open_subdirectory("upper").and_then(|upper| Ok([upper, open_subdirectory("work")?]));
-        let upper_and_work = upper_and_work.map_err(node_failure("open the writable layer"))?;
+        let upper_and_work = upper_and_work.map_err(to_node_error("open the writable layer"))?;
         // Mount options are limited to one page and have no quoting, so directories are named by
         // their descriptor numbers.
-        std::env::set_current_dir("/proc/self/fd").map_err(node_failure("enter /proc"))?;
+        std::env::set_current_dir("/proc/self/fd").map_err(to_node_error("enter /proc"))?;
         let lower: Vec<String> = layers.iter().map(|layer| layer.as_raw_fd().to_string()).collect();
         let lower = lower.join(":");
         let [upper, work] = upper_and_work.each_ref().map(AsRawFd::as_raw_fd);
@@ -208,12 +208,12 @@ impl ImageTree {
         let mount_point = writable_layer.join("root");
         let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
         mount(Some("overlay"), &mount_point, Some("overlay"), flags, Some(&*options)).map_err(
-            node_failure(
+            to_node_error(
                 "mount an overlay (the agent's directory must be on ext4, XFS, Btrfs or tmpfs)",
             ),
         )?;
         Ok(ImageTree {
-            root_fd: open_subdirectory("root").map_err(node_failure("open the overlay"))?,
+            root_fd: open_subdirectory("root").map_err(to_node_error("open the overlay"))?,
             mount_point,
             new_file_owner: owner,
         })
@@ -268,7 +268,7 @@ impl ImageTree {
         let file = openat(&parent, name, flags, Mode::from_raw_mode(0o644))
             .map_err(creation_failure(path))?;
         self.chown_to_user(&parent, name).map_err(creation_failure(path))?;
-        File::from(file).write_all(bytes).map_err(node_failure("write a file in the container"))
+        File::from(file).write_all(bytes).map_err(to_node_error("write a file in the container"))
     }
 
     fn chown_to_user(&self, parent: &OwnedFd, name: &OsStr) -> Result<(), Errno> {
@@ -361,7 +361,7 @@ impl ImageTree {
     ) -> Result<Vec<(Bind, OwnedFd)>, ImageFailure> {
         let with_mount_point = |bind: Bind| {
             let path = &*bind.target;
-            let stat = fstat(&bind.mount).map_err(node_failure("stat a mount source"))?;
+            let stat = fstat(&bind.mount).map_err(to_node_error("stat a mount source"))?;
             let mount_point = if FileType::from_raw_mode(stat.st_mode) == FileType::Directory {
                 self.make_directory(path)?
             } else {
@@ -380,9 +380,9 @@ impl ImageTree {
     /// Mounts the attempt's private `/dev`, `/dev/shm` and temporary directories. Returns the binds
     /// that the caller still has to attach: those of the node's standard devices, `/proc` and
     /// `/sys`.
-    pub(super) fn mount_private_directories(
+    pub(super) fn set_up_system_directories(
         &self,
-        request: &RootRequest,
+        request: &RootFsRequest,
     ) -> Result<Vec<Bind>, ImageFailure> {
         let shm_size_option =
             request.shm_bytes.map_or(String::new(), |bytes| format!(",size={bytes}"));
@@ -400,27 +400,28 @@ impl ImageTree {
                 flags,
                 Some(options),
             );
-            mount_result.map_err(node_failure(&format!("mount {path}")))?;
+            mount_result.map_err(to_node_error(&format!("mount {path}")))?;
         }
         let dev = self.make_directory(Path::new("/dev"))?;
         let create_symlink = |(name, target): &(&str, &str)| symlinkat(*target, &dev, *name);
         DEV_SYMLINKS
             .iter()
             .try_for_each(create_symlink)
-            .map_err(node_failure("create symlinks in /dev"))?;
+            .map_err(to_node_error("create symlinks in /dev"))?;
         let node_pts_directory = self.set_up_terminals(&dev)?;
-        let to_failure = node_failure("mount devices and kernel file systems in the container");
+        let to_failure = to_node_error("mount devices and kernel file systems in the container");
         // Do not follow a symlink: the user owns the parent directory, and could have replaced the
         // job's temporary directory with one.
         let tmp = open(&request.tmp_directory, DIRECTORY_FLAGS | OFlags::NOFOLLOW, Mode::empty());
-        let tmp = tmp.map_err(node_failure("open the job's /tmp"))?;
+        let tmp = tmp.map_err(to_node_error("open the job's /tmp"))?;
         let bind_tmp = |path: &str| Ok(Bind { mount: clone_mount(&tmp)?, target: path.into() });
         let tmp_binds = TMP_DIRECTORIES.into_iter().map(bind_tmp).collect::<io::Result<_>>();
         attach_binds(self.create_mount_points(tmp_binds.map_err(&to_failure)?)?)?;
         let mut paths: Vec<PathBuf> =
             STANDARD_DEVICES.iter().map(|name| Path::new("/dev").join(name)).collect();
-        let other_paths =
-            ["/proc", "/sys"].into_iter().chain(request.has_rdma.then_some(RDMA_DIRECTORY));
+        let other_paths = ["/proc", "/sys"]
+            .into_iter()
+            .chain(request.needs_rdma_devices.then_some(RDMA_DIRECTORY));
         paths.extend(other_paths.chain(node_pts_directory).map(Into::into));
         paths.retain(|path| path.exists());
         let bind_in_place = |path: PathBuf| {
@@ -434,7 +435,7 @@ impl ImageTree {
     /// it. That mount makes the terminal of `yard exec` visible in the container.
     fn set_up_terminals(&self, dev: &OwnedFd) -> Result<Option<&'static str>, ImageFailure> {
         let mode = Mode::from_raw_mode(0o666);
-        let to_failure = node_failure("set up /dev/ptmx");
+        let to_failure = to_node_error("set up /dev/ptmx");
         if mknodat(dev, "ptmx", FileType::CharacterDevice, mode, makedev(PTMX_MAJOR, PTMX_MINOR))
             .is_ok()
         {
@@ -450,7 +451,7 @@ impl ImageTree {
         let options = Some("newinstance,ptmxmode=0666,mode=0620");
         let mount_result =
             mount(fs_type, &*proc_fd_path(&mount_point), fs_type, MsFlags::MS_NOSUID, options);
-        mount_result.map(|()| None).map_err(node_failure("mount /dev/pts"))
+        mount_result.map(|()| None).map_err(to_node_error("mount /dev/pts"))
     }
 
     /// Makes the kernel settings read-only, makes the image the root of the mount namespace, and
@@ -461,14 +462,14 @@ impl ImageTree {
             let mount = clone_mount(&mount_point)
                 .and_then(|copy| sys::make_read_only(copy.as_fd()).map(|()| copy));
             let mount = mount
-                .map_err(node_failure("make the kernel settings read-only in the container"))?;
+                .map_err(to_node_error("make the kernel settings read-only in the container"))?;
             attach_binds(vec![(Bind { mount, target: path.into() }, mount_point)])?;
         }
         let pivot_result = fchdir(&self.root_fd)
             .and_then(|()| pivot_root(".", "."))
             .and_then(|()| umount2(".", MntFlags::MNT_DETACH));
         pivot_result
-            .map_err(node_failure("pivot_root (the node must not run from its initramfs)"))?;
+            .map_err(to_node_error("pivot_root (the node must not run from its initramfs)"))?;
         Ok(self.root_fd)
     }
 }

@@ -501,7 +501,7 @@ impl LayerUnpacker<'_> {
             return Ok(());
         }
         self.bytes_since_disk_check = 0;
-        disk::shortage(self.path).map_or(Ok(()), |_shortage| Err(Errno::NOSPC))
+        disk::detect_shortage(self.path).map_or(Ok(()), |_shortage| Err(Errno::NOSPC))
     }
 
     /// Applies the deferred attributes of directories, and saves the gaps.

@@ -41,8 +41,8 @@ use yard_common::spec::policy::CheckpointFormat;
 pub(crate) struct CheckpointFilesInput {
     /// The job's `checkpoint.dir`.
     #[n(0)]
-    pub(crate) root_directory: String,
-    /// `$YARD_CHECKPOINT_DIR`: `root_directory`, or a directory below it.
+    pub(crate) configured_directory: String,
+    /// `$YARD_CHECKPOINT_DIR`: `configured_directory`, or a directory below it.
     #[n(1)]
     pub(crate) directory: String,
     /// The job's `checkpoint.format`; `None` if the job reports its checkpoints itself.
@@ -52,7 +52,7 @@ pub(crate) struct CheckpointFilesInput {
     /// other mode is `simple`.
     #[n(3)]
     pub(crate) is_published_mode: bool,
-    /// Identifies the task among all that may use `root_directory`: the job's id, a dot, and the
+    /// Identifies the task among all that may use `configured_directory`: the job's id, a dot, and the
     /// task's position in the job.
     #[n(4)]
     pub(crate) task_id: String,
@@ -63,7 +63,7 @@ pub(crate) struct CheckpointFilesInput {
     pub(crate) node_names: Vec<String>,
     /// The index of this node in `node_names`.
     #[n(7)]
-    pub(crate) node_rank: usize,
+    pub(crate) node_index: usize,
     /// Whether all nodes write a marker file, to check that they share the directory.
     #[n(8)]
     pub(crate) should_check_dir_is_shared: bool,
@@ -115,12 +115,12 @@ impl CheckpointFilesInput {
     }
 
     fn node_name(&self) -> &str {
-        self.node_names.get(self.node_rank).map_or("", String::as_str)
+        self.node_names.get(self.node_index).map_or("", String::as_str)
     }
 }
 
 /// Whether a checkpoint may exist. A URI cannot be checked, and is assumed to exist.
-fn may_exist((uri, _): &CheckpointLocation) -> bool {
+fn checkpoint_may_exist((uri, _): &CheckpointLocation) -> bool {
     !uri.starts_with('/')
         || !std::fs::metadata(&**uri).is_err_and(|error| error.kind() == ErrorKind::NotFound)
 }

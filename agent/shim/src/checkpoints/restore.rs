@@ -2,7 +2,7 @@
 //! (docs/adr/0068). To make this possible, each checkpoint report also writes a checkpoint record,
 //! a small file next to the checkpoints.
 
-use super::{CheckpointFilesInput, CheckpointLocation, ResumeChoice, may_exist};
+use super::{CheckpointFilesInput, CheckpointLocation, ResumeChoice, checkpoint_may_exist};
 use std::fs;
 use std::path::{Path, PathBuf};
 use yard_agent_base::helper::record::{self, CheckpointRecord};
@@ -12,7 +12,7 @@ use yard_agent_base::helper::record::{self, CheckpointRecord};
 pub(super) fn choose_after_restore(input: &CheckpointFilesInput) -> Option<ResumeChoice> {
     let records_directory =
         record::records_directory(input.directory(), &input.attempt.to_string());
-    let known_checkpoint = input.last_checkpoint.clone().filter(may_exist);
+    let known_checkpoint = input.last_checkpoint.clone().filter(checkpoint_may_exist);
     let is_not_older_than_known = |record: &CheckpointRecord| {
         let (_, recorded_step) = &record.last;
         known_checkpoint.as_ref().is_none_or(|(_, known_step)| recorded_step >= known_step)
@@ -63,7 +63,8 @@ fn newest_recorded_checkpoints(
         numbered_entries(records_directory, &record::file_name_prefix(&input.display_task_id), "");
     records.iter().rev().find_map(|(_, path)| {
         let CheckpointRecord { last, previous } = CheckpointRecord::read(path)?;
-        let mut existing_checkpoints = std::iter::once(last).chain(previous).filter(may_exist);
+        let mut existing_checkpoints =
+            std::iter::once(last).chain(previous).filter(checkpoint_may_exist);
         Some(CheckpointRecord {
             last: existing_checkpoints.next()?,
             previous: existing_checkpoints.next(),
@@ -118,7 +119,7 @@ fn agree_with_gang(
     }
     let path = records_directory
         .join(format!(".yard-resume-{}-{}", input.display_task_id, input.allocation_id));
-    let writer_id = format!("{}-{}", input.allocation_id, input.node_rank);
+    let writer_id = format!("{}-{}", input.allocation_id, input.node_index);
     // Linking fails if the file exists, so the first writer wins. Buckets have no hard links, so on
     // a bucket each node keeps its own choice.
     let _ = local_choice.write(&path, &writer_id, |source, target| fs::hard_link(source, target));
@@ -205,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_report_of_the_last_attempt_is_chosen() {
+    fn the_highest_reported_step_of_the_last_attempt_is_chosen() {
         let mut task = RestoredTask::new();
         task.save_and_report(1, 50);
         task.save_and_report(2, 30);
@@ -267,7 +268,7 @@ mod tests {
         task.save_and_report(1, 20);
         assert_eq!(task.resume_step(), Some(20));
         task.save_and_report(1, 30);
-        task.input.node_rank = 1;
+        task.input.node_index = 1;
         assert_eq!(task.resume_step(), Some(20));
         task.input.allocation_id += 1;
         assert_eq!(task.resume_step(), Some(30));

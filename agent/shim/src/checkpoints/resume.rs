@@ -4,7 +4,9 @@
 //! program that searches the directory itself finds the same checkpoint. No other node moves files.
 
 use super::layout::{self, CompleteCheckpoint, LAST_CKPT, ScanResult, file_name};
-use super::{CheckpointFilesInput, CheckpointLocation, ResumeChoice, may_exist, restore, sharing};
+use super::{
+    CheckpointFilesInput, CheckpointLocation, ResumeChoice, checkpoint_may_exist, restore, sharing,
+};
 use crate::limits::CHECKPOINT_NOTES_MAX;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -24,7 +26,7 @@ pub(super) fn choose_and_prepare(
     input: &CheckpointFilesInput,
 ) -> Result<ResumeChoice, ResumeFailure> {
     let mut notes = Vec::new();
-    if input.directory != input.root_directory && !input.is_published_mode {
+    if input.directory != input.configured_directory && !input.is_published_mode {
         // Ignore errors: in `simple` mode, the job's own program reports a directory that cannot be
         // created.
         let _ = fs::create_dir_all(input.directory());
@@ -37,21 +39,22 @@ pub(super) fn choose_and_prepare(
     choice.notes.splice(0..0, notes);
     choice.notes.truncate(CHECKPOINT_NOTES_MAX);
     // The first node later looks for every node's marker, to check that all share the directory.
-    sharing::write_marker(input, &choice.resume_from);
+    sharing::write_node_marker(input, &choice.resume_from);
     Ok(choice)
 }
 
 /// A warning if `checkpoint.dir` holds files outside the per-task directories: the job may expect
 /// all its tasks to share one directory.
 fn shared_files_note(input: &CheckpointFilesInput) -> Option<String> {
-    let entries = fs::read_dir(&input.root_directory).ok().filter(|_| input.node_rank == 0)?;
+    let entries =
+        fs::read_dir(&input.configured_directory).ok().filter(|_| input.node_index == 0)?;
     let mut names = entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned());
     let other_name = names
         .find(|name| !["task-", "search-", "."].iter().any(|prefix| name.starts_with(prefix)))?;
     Some(format!(
         "this task has its own directory, {}, and does not use {}/{other_name}; to share one \
          directory between all tasks, set checkpoint.per_task: false",
-        input.directory, input.root_directory
+        input.directory, input.configured_directory
     ))
 }
 
@@ -62,8 +65,10 @@ fn choose_from_reports(input: &CheckpointFilesInput) -> Result<ResumeChoice, Res
     {
         return Ok(choice);
     }
-    let previous = input.previous_checkpoint.clone().filter(may_exist);
-    let Some(missing_last) = input.last_checkpoint.as_ref().filter(|last| !may_exist(last)) else {
+    let previous = input.previous_checkpoint.clone().filter(checkpoint_may_exist);
+    let Some(missing_last) =
+        input.last_checkpoint.as_ref().filter(|last| !checkpoint_may_exist(last))
+    else {
         let notes = unreported_checkpoints_note(input).into_iter().collect();
         return Ok(ResumeChoice {
             resume_from: input.last_checkpoint.clone(),
@@ -102,7 +107,7 @@ fn cannot_resume_failure(input: &CheckpointFilesInput, problem: &str) -> ResumeF
 /// incomplete checkpoint that the program may try to load. In `published` mode, it warns if earlier
 /// attempts seem to have saved checkpoints without reporting them.
 fn unreported_checkpoints_note(input: &CheckpointFilesInput) -> Option<String> {
-    if input.last_checkpoint.is_some() || input.attempt < 2 || input.node_rank > 0 {
+    if input.last_checkpoint.is_some() || input.attempt < 2 || input.node_index > 0 {
         return None;
     }
     if !input.is_published_mode {
@@ -164,7 +169,7 @@ fn choose_from_directory(
     }
     let stale_last_ckpt_path = stale_last_ckpt(format, &scan);
     let mut notes = Vec::new();
-    if input.node_rank == 0 {
+    if input.node_index == 0 {
         notes = clean_up_directory(input, &scan, stale_last_ckpt_path.as_deref())?;
     } else if sharing::is_on_fuse(input.directory()) {
         wait_for_directory_cleanup(&scan);
@@ -182,7 +187,7 @@ fn choose_from_directory(
         .iter()
         .find(is_older)
         .map(|checkpoint| to_location(&checkpoint.path, checkpoint.step));
-    if input.node_rank == 0 {
+    if input.node_index == 0 {
         notes.splice(0..0, start_note(input, format, resume_from.as_ref()));
     }
     Ok(ResumeChoice { resume_from, previous_checkpoint: previous, notes })

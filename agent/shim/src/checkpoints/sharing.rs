@@ -47,14 +47,17 @@ fn marker_content(resume_from: &Option<CheckpointLocation>) -> String {
 /// Writes this node's marker. With `checkpoint.mode: simple`, the job may create the directory
 /// later, so the marker is written to the directory's nearest existing ancestor. A node that cannot
 /// write its marker is reported as not sharing the directory.
-pub(super) fn write_marker(input: &CheckpointFilesInput, resume_from: &Option<CheckpointLocation>) {
+pub(super) fn write_node_marker(
+    input: &CheckpointFilesInput,
+    resume_from: &Option<CheckpointLocation>,
+) {
     if !input.should_check_dir_is_shared {
         return;
     }
-    let checkpoint_dir = Path::new(&input.root_directory);
+    let checkpoint_dir = Path::new(&input.configured_directory);
     let directory = checkpoint_dir.ancestors().find(|path| path.is_dir());
     let Some(directory) = directory.filter(|directory| !is_on_fuse(directory)) else { return };
-    let marker_path = |attempt| directory.join(marker_file_name(input, attempt, input.node_rank));
+    let marker_path = |attempt| directory.join(marker_file_name(input, attempt, input.node_index));
     // The previous attempt may have stopped before its marker was checked and removed.
     let _ = fs::remove_file(marker_path(input.attempt.saturating_sub(1)));
     let _ = fs::File::create_new(marker_path(input.attempt))
@@ -70,7 +73,7 @@ fn take_marker(input: &CheckpointFilesInput, node_rank: usize) -> Option<String>
         let _ = fs::remove_file(path);
         Ok(text)
     };
-    let checkpoint_dir = Path::new(&input.root_directory);
+    let checkpoint_dir = Path::new(&input.configured_directory);
     checkpoint_dir.ancestors().find_map(|directory| read_and_remove(directory.join(&name)).ok())
 }
 

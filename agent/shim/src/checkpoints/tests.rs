@@ -40,7 +40,7 @@ impl Fixture {
         let root = directory.path().display().to_string();
         let input = CheckpointFilesInput {
             directory: root.clone(),
-            root_directory: root,
+            configured_directory: root,
             format: format.map(Into::into),
             attempt: 2,
             node_names: vec!["n1".into(), "n2".into()],
@@ -64,7 +64,7 @@ impl Fixture {
     }
 
     /// The path and step of a checkpoint, in the form that `ResumeChoice` and the input use.
-    fn location(&self, name: &str, step: u64) -> Option<(Box<str>, u64)> {
+    fn path_and_step(&self, name: &str, step: u64) -> Option<(Box<str>, u64)> {
         Some((self.path_of(name).to_string_lossy().into(), step))
     }
 
@@ -122,7 +122,7 @@ fn a_trainer_checkpoint_with_any_file_missing_or_truncated_is_set_aside() {
         fixture.save_trainer_checkpoint(100);
         assert_eq!(
             fixture.choose_checkpoint().resume_from,
-            fixture.location("checkpoint-100", 100)
+            fixture.path_and_step("checkpoint-100", 100)
         );
         let name = format!("checkpoint-100/{file}");
         if is_missing {
@@ -131,17 +131,17 @@ fn a_trainer_checkpoint_with_any_file_missing_or_truncated_is_set_aside() {
             fixture.remove_last_byte(&name);
         }
         let second_node_choice = resume::choose_and_prepare(&CheckpointFilesInput {
-            node_rank: 1,
+            node_index: 1,
             ..fixture.input.clone()
         })
         .unwrap();
         assert!(fixture.path_of("checkpoint-100").exists(), "only the first node sets it aside");
         let ResumeChoice { resume_from, previous_checkpoint: previous, notes } =
             fixture.choose_checkpoint();
-        assert_eq!(resume_from, fixture.location("checkpoint-10", 10), "{name}");
+        assert_eq!(resume_from, fixture.path_and_step("checkpoint-10", 10), "{name}");
         assert_eq!(
             (second_node_choice.resume_from, previous),
-            (resume_from, fixture.location("checkpoint-9", 9))
+            (resume_from, fixture.path_and_step("checkpoint-9", 9))
         );
         assert!(notes[1].contains("checkpoint-100 is incomplete"), "{notes:?}");
         assert!(!fixture.path_of("checkpoint-100").exists());
@@ -161,7 +161,7 @@ fn every_shard_of_a_model_is_required_and_optimizer_state_is_optional() {
     fixture.write("checkpoint-5/model.safetensors.index.json", index);
     fixture.write("checkpoint-5/1.safetensors", &safetensors_file());
     fixture.write("checkpoint-5/2.safetensors", &safetensors_file());
-    assert_eq!(fixture.choose_checkpoint().resume_from, fixture.location("checkpoint-5", 5));
+    assert_eq!(fixture.choose_checkpoint().resume_from, fixture.path_and_step("checkpoint-5", 5));
     fs::remove_file(fixture.path_of("checkpoint-5/2.safetensors")).unwrap();
     let ResumeChoice { resume_from, notes, .. } = fixture.choose_checkpoint();
     assert!(resume_from.is_none() && notes[0].contains("starts from the beginning"), "{notes:?}");
@@ -181,7 +181,7 @@ fn a_truncated_or_outdated_last_ckpt_becomes_a_copy_of_the_newest_checkpoint() {
             fixture.remove_last_byte(last_ckpt);
         }
         let old_content = fs::read(fixture.path_of(last_ckpt)).unwrap();
-        assert_eq!(fixture.choose_checkpoint().resume_from, fixture.location(last_ckpt, 20));
+        assert_eq!(fixture.choose_checkpoint().resume_from, fixture.path_and_step(last_ckpt, 20));
         assert_eq!(
             fs::read(fixture.path_of(last_ckpt)).unwrap(),
             fs::read(fixture.path_of(epoch_ckpt)).unwrap()
@@ -193,7 +193,7 @@ fn a_truncated_or_outdated_last_ckpt_becomes_a_copy_of_the_newest_checkpoint() {
     }
     fixture.save_lightning_checkpoint("logs/version_1/epoch=2.ckpt", 30);
     fixture.remove_last_byte("logs/version_1/epoch=2.ckpt");
-    assert_eq!(fixture.choose_checkpoint().resume_from, fixture.location(last_ckpt, 20));
+    assert_eq!(fixture.choose_checkpoint().resume_from, fixture.path_and_step(last_ckpt, 20));
     assert!(fixture.path_of(".set-aside/epoch=2.ckpt.1").exists());
 }
 
@@ -201,8 +201,8 @@ fn a_truncated_or_outdated_last_ckpt_becomes_a_copy_of_the_newest_checkpoint() {
 fn a_missing_checkpoint_falls_back_to_the_previous_one_or_the_error_names_its_node() {
     for format in [None, Some("s*")] {
         let mut fixture = Fixture::new(format);
-        fixture.input.last_checkpoint = fixture.location("s2", 2);
-        fixture.input.previous_checkpoint = fixture.location("s1", 1);
+        fixture.input.last_checkpoint = fixture.path_and_step("s2", 2);
+        fixture.input.previous_checkpoint = fixture.path_and_step("s1", 1);
         fixture.input.reporting_node = Some("n7".into());
         let failure = resume::choose_and_prepare(&fixture.input).unwrap_err();
         let expected_phrases = ["saved on node n7", "does not exist on node n1", "all nodes share"];
@@ -226,22 +226,22 @@ fn markers_reveal_an_unshared_directory_or_a_different_step_and_are_removed() {
     let unshared_fixture = Fixture::new(None);
     fixture.input.should_check_dir_is_shared = true;
     let check_with_second_node = |root: &str, step| {
-        sharing::write_marker(&fixture.input, &fixture.location("s", 1));
+        sharing::write_node_marker(&fixture.input, &fixture.path_and_step("s", 1));
         let second_node_input = CheckpointFilesInput {
-            node_rank: 1,
-            root_directory: root.into(),
+            node_index: 1,
+            configured_directory: root.into(),
             ..fixture.input.clone()
         };
-        sharing::write_marker(&second_node_input, &fixture.location("s", step));
+        sharing::write_node_marker(&second_node_input, &fixture.path_and_step("s", step));
         sharing::check_markers(&fixture.input)
     };
-    assert_eq!(check_with_second_node(&fixture.input.root_directory, 1), None);
+    assert_eq!(check_with_second_node(&fixture.input.configured_directory, 1), None);
     assert_eq!(
-        check_with_second_node(&fixture.input.root_directory, 2),
+        check_with_second_node(&fixture.input.configured_directory, 2),
         Some(SharingProblem::DifferentStep("n2".into()))
     );
     assert_eq!(
-        check_with_second_node(&unshared_fixture.input.root_directory, 1),
+        check_with_second_node(&unshared_fixture.input.configured_directory, 1),
         Some(SharingProblem::NotShared("n2".into()))
     );
     assert_eq!(fs::read_dir(fixture.path_of("")).unwrap().count(), 0);

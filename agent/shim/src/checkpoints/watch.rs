@@ -36,7 +36,7 @@ pub(super) fn run(input: &CheckpointFilesInput) -> ExitCode {
     let _ = SigSet::all().thread_block();
     let shim_pid = getppid();
     let format = input.parse_format();
-    let root = &input.root_directory;
+    let root = &input.configured_directory;
     let node = input.node_name();
     // Each node has written a marker file to the directory, so all markers must be visible here.
     match sharing::check_markers(input) {

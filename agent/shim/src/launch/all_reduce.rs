@@ -16,7 +16,7 @@ const MESSAGE_NODES_MAX: usize = 8;
 
 impl Sandbox {
     fn has_multi_node_preflight(&self) -> bool {
-        self.launch.has_preflight_check && self.input.assignment.nodes.len() > 1
+        self.launch.has_preflight_check && self.shim_input.assignment.nodes.len() > 1
     }
 
     /// The process that checks whether `python3` has PyTorch; `None` unless the job has a preflight
@@ -30,7 +30,7 @@ impl Sandbox {
     /// A note for the first node's log that names the nodes without PyTorch. Returns `None` on
     /// other nodes, without a multi-node preflight check, or if all nodes have PyTorch.
     pub(crate) fn all_reduce_skipped_note(&self) -> Option<String> {
-        let assignment = &self.input.assignment;
+        let assignment = &self.shim_input.assignment;
         let nodes_without_torch = assignment
             .nodes
             .iter()
@@ -50,7 +50,7 @@ impl Sandbox {
 
     /// This node's all-reduce process; `None` unless all nodes can take part.
     pub(crate) fn all_reduce_process(&self) -> Result<Option<Process>, PrepareError> {
-        let nodes = &self.input.assignment.nodes;
+        let nodes = &self.shim_input.assignment.nodes;
         let all_have_torch =
             self.gang_offers.len() > 1 && self.gang_offers.iter().all(|offer| offer.can_all_reduce);
         // Reuse the first node's preflight port, which the network check no longer needs.
@@ -59,7 +59,7 @@ impl Sandbox {
         if !all_have_torch {
             return Ok(None);
         }
-        let node_rank = self.input.assignment.node_rank.to_string();
+        let node_rank = self.shim_input.assignment.node_rank.to_string();
         let node_count = nodes.len().to_string();
         self.python_process(&[
             "-c",

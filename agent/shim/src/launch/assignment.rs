@@ -11,7 +11,7 @@ use yard_core::launch::{LaunchSpec, StartMode};
 
 /// The details of one assignment that the desired set does not contain.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Assignment {
+pub struct AssignmentDetails {
     /// The job.
     #[n(0)]
     pub job: JobId,
@@ -88,7 +88,7 @@ pub struct Assignment {
     #[cbor(default)]
     pub feature_level: FeatureLevel,
     /// The launch spec; `None` from an older coordinator, which sends only
-    /// [`Assignment::job_file_json`].
+    /// [`AssignmentDetails::job_file_json`].
     #[n(23)]
     #[cbor(default)]
     pub launch: Option<LaunchSpec>,
@@ -149,7 +149,7 @@ pub struct DisplayIndexRange {
     pub first_display_index: TaskIndex,
 }
 
-impl Assignment {
+impl AssignmentDetails {
     /// The user-visible index of the task at a position: `array: 5,10` has the tasks 5 and 10, at
     /// positions 0 and 1.
     #[must_use]

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::net::IpAddr;
 use std::path::Path;
-use yard_core::launch::{BRIDGE_PREFIXES, is_local_interface};
+use yard_core::launch::{BRIDGE_PREFIXES, is_container_or_vm_interface};
 
 /// The sysfs directory of RDMA devices.
 pub(super) const RDMA_SYSFS_DIRECTORY: &str = "/sys/class/infiniband";
@@ -44,7 +44,7 @@ impl NetworkDevices {
             devices.has_gang_address |= Some(address) == gang_address && !address.is_loopback();
             // A name such as `eth0:1` labels an additional address of `eth0`.
             let name = interface.interface_name.split(':').next().unwrap_or_default().to_string();
-            if is_local_interface(&name) && Some(address) != gang_address {
+            if is_container_or_vm_interface(&name) && Some(address) != gang_address {
                 devices.bridges.insert(name);
             } else if interface.flags.contains(InterfaceFlags::IFF_RUNNING) {
                 devices.non_bridges.insert(name);
@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     /// The variables after excluding the bridges, for a job that sets `job_variables` itself.
-    fn env_without_bridges(
+    fn env_after_excluding_bridges(
         bridges: &str,
         non_bridges: &str,
         command: &str,
@@ -152,13 +152,13 @@ mod tests {
 
     #[test]
     fn bridges_are_excluded_and_other_devices_stay() {
-        let env = env_without_bridges("br-5f docker0", "eth0 lo mlx5_0:1", "./ring", &[]);
+        let env = env_after_excluding_bridges("br-5f docker0", "eth0 lo mlx5_0:1", "./ring", &[]);
         assert!(env["OMPI_MCA_btl_tcp_if_exclude"].starts_with("127.0.0.1/8,sppp,docker,"));
         assert!(env["OMPI_MCA_btl_tcp_if_exclude"].ends_with(",br-5f,docker0"));
         assert_eq!(env["OMPI_MCA_oob_tcp_if_exclude"], "br-5f,docker0");
         assert_eq!(env["UCX_NET_DEVICES"], "eth0,lo,mlx5_0:1");
-        assert!(env_without_bridges("", "eth0 lo", "./ring", &[]).is_empty());
-        assert!(env_without_bridges("br-ex", "lo", "./ring", &[]).is_empty());
+        assert!(env_after_excluding_bridges("", "eth0 lo", "./ring", &[]).is_empty());
+        assert!(env_after_excluding_bridges("br-ex", "lo", "./ring", &[]).is_empty());
     }
 
     #[test]
@@ -177,11 +177,15 @@ mod tests {
     #[test]
     fn interfaces_selected_by_the_job_are_kept() {
         let job_variables = ["OMPI_MCA_btl_tcp_if_include", "UCX_NET_DEVICES"];
-        let env = env_without_bridges("docker0", "eth0", "./ring", &job_variables);
+        let env = env_after_excluding_bridges("docker0", "eth0", "./ring", &job_variables);
         assert!(!env.contains_key("OMPI_MCA_btl_tcp_if_exclude"));
         assert_eq!(env["UCX_NET_DEVICES"], "own");
-        let env =
-            env_without_bridges("docker0", "eth0", "mpirun --mca btl_tcp_if_include eth0 a", &[]);
+        let env = env_after_excluding_bridges(
+            "docker0",
+            "eth0",
+            "mpirun --mca btl_tcp_if_include eth0 a",
+            &[],
+        );
         assert!(!env.contains_key("OMPI_MCA_btl_tcp_if_exclude"));
     }
 

@@ -50,9 +50,9 @@ impl Sandbox {
             } else if self.launch.trial.is_some() {
                 // A hyperparameter search: include the job's id, since the same trial index has
                 // different parameters in another search job.
-                root.join(format!("search-{}/task-{task}", self.input.assignment.job))
+                root.join(format!("search-{}/task-{task}", self.shim_input.assignment.job))
             } else {
-                root.join(format!("task-{}", self.input.assignment.display_index(task)))
+                root.join(format!("task-{}", self.shim_input.assignment.display_index(task)))
             }
         })
     }
@@ -94,7 +94,7 @@ impl Sandbox {
 
     /// The program that watches for new checkpoints; `None` if this node needs none.
     pub(crate) fn checkpoint_watcher_process(&self) -> Result<Option<Process>, PrepareError> {
-        let is_first_node = self.input.assignment.node_rank == 0;
+        let is_first_node = self.shim_input.assignment.node_rank == 0;
         let is_needed = |settings: &&CheckpointSettings| {
             is_first_node && (settings.format.is_some() || settings.should_check_dir_is_shared)
         };
@@ -109,9 +109,9 @@ impl Sandbox {
         subcommand: &str,
     ) -> Result<Process, PrepareError> {
         let (task, attempt) = self.first_task()?;
-        let assignment = &self.input.assignment;
+        let assignment = &self.shim_input.assignment;
         let program_input = CheckpointFilesInput {
-            root_directory: checkpoint_settings.dir.to_string(),
+            configured_directory: checkpoint_settings.dir.to_string(),
             directory: self
                 .checkpoint_directory(checkpoint_settings, task, attempt)
                 .to_string_lossy()
@@ -121,14 +121,14 @@ impl Sandbox {
             task_id: format!("{}.{task}", assignment.job),
             attempt: attempt.0,
             node_names: assignment.nodes.iter().map(|node| node.name.clone()).collect(),
-            node_rank: assignment.node_rank as usize,
+            node_index: assignment.node_rank as usize,
             should_check_dir_is_shared: checkpoint_settings.should_check_dir_is_shared,
             last_checkpoint: checkpoint_settings.last_checkpoint.clone(),
             previous_checkpoint: checkpoint_settings.previous_checkpoint.clone(),
             reporting_node: checkpoint_settings.reporting_node.clone(),
             is_cluster_restored: checkpoint_settings.is_after_restore,
             display_task_id: format!("{}.{}", assignment.job, assignment.display_index(task)),
-            allocation_id: self.input.id.allocation.0,
+            allocation_id: self.shim_input.id.allocation.0,
         };
         let bytes = minicbor::to_vec(&program_input).expect("writing to memory does not fail");
         let path = self.shim_dir.join(subcommand);
@@ -145,11 +145,11 @@ impl Sandbox {
             ))?,
             c_string(&format!("YARD_CHECKPOINT_DIR={}", program_input.directory))?,
             c_string(&super::assignment_marker(
-                &self.input.settings,
-                &yard_agent_base::paths::assignment_tag(self.input.id),
+                &self.shim_input.settings,
+                &yard_agent_base::paths::assignment_tag(self.shim_input.id),
             ))?,
         ];
-        let base_process = self.yard_tool_process(&["yard", "checkpoint-files", subcommand])?;
+        let base_process = self.yard_program_process(&["yard", "checkpoint-files", subcommand])?;
         Ok(Process { stdin, variables, workdir: Some(c"/".into()), ..base_process })
     }
 

@@ -53,11 +53,11 @@ impl Sandbox {
 
     /// Adds the image's CUDA forward-compatibility libraries to `LD_LIBRARY_PATH`, if the node's
     /// older GPU driver needs them. They come first, unless the job sets that variable itself.
-    pub(super) fn add_compat_library_path(&self, variables: &mut Variables) {
+    pub(super) fn add_cuda_compat_library_path(&self, variables: &mut Variables) {
         let compat_directory = self
             .container
             .as_ref()
-            .and_then(|container| container.root.info.library_directory.as_ref());
+            .and_then(|container| container.root.info.cuda_compat_directory.as_ref());
         let Some(compat_directory) = compat_directory else { return };
         let existing_path =
             variables.get("LD_LIBRARY_PATH").filter(|existing_path| !existing_path.is_empty());
@@ -97,7 +97,7 @@ impl Sandbox {
         entrypoint
             .cloned()
             .chain(self.tracker_wrapper())
-            .chain(self.worker_wrapper())
+            .chain(self.worker_wrapper_arguments())
             .chain(self.program_arguments(self.rank_program(), variables))
             .chain(self.resume_arguments().into_iter().flatten())
             .collect()

@@ -39,17 +39,17 @@ impl Sandbox {
         self.set_gang_variables(&mut env);
         self.set_gpu_variables(local_rank, &mut env);
         if let Some(local_rank) = local_rank {
-            let rank = self.input.assignment.first_rank().saturating_add(local_rank);
+            let rank = self.shim_input.assignment.first_rank().saturating_add(local_rank);
             set_variable(&mut env, "YARD_RANK", rank);
             set_variable(&mut env, "YARD_LOCAL_RANK", local_rank);
-            let first_rank_in_group = self.input.assignment.first_rank_in_group();
+            let first_rank_in_group = self.shim_input.assignment.first_rank_in_group();
             set_variable(
                 &mut env,
                 "YARD_ROLE_RANK",
                 first_rank_in_group.saturating_add(local_rank),
             );
         }
-        env.extend(self.variables.clone());
+        env.extend(self.prepare_step_variables.clone());
         if self.launch.rendezvous_port.is_some() {
             set_variable(&mut env, "YARD_MASTER_PORT", context.rendezvous_port);
         }
@@ -62,14 +62,14 @@ impl Sandbox {
             // packages.
             None if self.launch.packages_file.is_some() || self.launch.image.is_some() => {}
             None => {
-                virtual_env::activate_submitted(
+                virtual_env::activate_from_submission(
                     &self.launch.env,
                     |path| self.to_shim_path(path),
                     &mut env,
                 );
             }
         }
-        self.add_compat_library_path(&mut env);
+        self.add_cuda_compat_library_path(&mut env);
         // Put `yard` on the `PATH`, for `yard report`. It comes last, so that it hides no program
         // of the job.
         if let Some(path) = env.get_mut("PATH") {
@@ -94,8 +94,8 @@ impl Sandbox {
             Vec::from_iter(python_paths.into_iter().flatten()).join(":"),
         );
         let marker = assignment_marker(
-            &self.input.settings,
-            &yard_agent_base::paths::assignment_tag(self.input.id),
+            &self.shim_input.settings,
+            &yard_agent_base::paths::assignment_tag(self.shim_input.id),
         );
         let (name, value) = marker.split_once('=').unwrap_or_default();
         set_variable(&mut env, name, value);
@@ -104,13 +104,13 @@ impl Sandbox {
 
     fn set_account_and_default_variables(&self, env: &mut Variables) {
         let account = &self.account;
-        let assignment = &self.input.assignment;
+        let assignment = &self.shim_input.assignment;
         set_variable(env, "HOME", &account.home);
         set_variable(env, "USER", &account.name);
         set_variable(env, "LOGNAME", &account.name);
         set_variable(env, "SHELL", &account.shell);
         set_variable(env, "LANG", "C.UTF-8");
-        set_variable(env, "PATH", &self.input.settings.job_search_path);
+        set_variable(env, "PATH", &self.shim_input.settings.job_search_path);
         set_variable(env, "PYTHONUNBUFFERED", 1);
         let rank_count = assignment.this_node().map_or(1, |node| node.rank_count.max(1));
         let cpus_per_rank = assignment.amounts.cpu_milli / 1_000 / u64::from(rank_count);
@@ -118,7 +118,7 @@ impl Sandbox {
     }
 
     fn set_job_variables(&self, context: &TaskContext, env: &mut Variables) {
-        let assignment = &self.input.assignment;
+        let assignment = &self.shim_input.assignment;
         set_variable(env, "YARD_JOB_ID", assignment.job);
         set_variable(env, "YARD_JOB_NAME", &assignment.job_name);
         set_variable(env, "YARD_WORKSPACE", &assignment.workspace);
@@ -162,7 +162,7 @@ impl Sandbox {
     }
 
     fn set_gang_variables(&self, env: &mut Variables) {
-        let assignment = &self.input.assignment;
+        let assignment = &self.shim_input.assignment;
         let nodes = &assignment.nodes;
         set_variable(env, "YARD_WORLD_SIZE", assignment.world_size());
         set_variable(
@@ -171,8 +171,8 @@ impl Sandbox {
             assignment.this_node().map_or(0, |node| node.rank_count),
         );
         set_variable(env, "YARD_NODE_RANK", assignment.node_rank);
-        set_variable(env, "YARD_NODE_NAME", &self.input.settings.node_name);
-        if self.input.settings.is_managed {
+        set_variable(env, "YARD_NODE_NAME", &self.shim_input.settings.node_name);
+        if self.shim_input.settings.is_managed {
             set_variable(env, "YARD_MANAGED_NODE", "true");
         }
         set_variable(env, "YARD_NUM_NODES", nodes.len());
@@ -189,7 +189,7 @@ impl Sandbox {
     }
 
     fn set_gpu_variables(&self, local_rank: Option<u32>, env: &mut Variables) {
-        let assignment = &self.input.assignment;
+        let assignment = &self.shim_input.assignment;
         let mut visible_gpus = assignment.gpus.as_slice();
         set_variable(env, "YARD_NUM_GPUS", visible_gpus.len());
         set_variable(env, "AZ_BATCHAI_NUM_GPUS", visible_gpus.len());
@@ -225,8 +225,8 @@ impl Sandbox {
 
     /// The CUDA device index of a GPU. CUDA counts only the GPUs that the process can open.
     fn cuda_index_of(&self, gpu: &GrantedGpu) -> usize {
-        let settings = &self.input.settings;
-        let granted_gpus = &self.input.assignment.gpus;
+        let settings = &self.shim_input.settings;
+        let granted_gpus = &self.shim_input.assignment.gpus;
         // The cgroup hides the other GPUs only if a device access rule exists for the granted ones.
         let are_other_gpus_hidden = settings.cgroups().isolates_gpus()
             && settings.gpu_device_files.device_rule(granted_gpus).is_some();

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::Path;
 use yard_agent_base::prepare_error::PrepareError;
-use yard_core::launch::{StartMode, is_local_interface};
+use yard_core::launch::{StartMode, is_container_or_vm_interface};
 
 /// Name prefixes of interfaces that cannot reach other nodes. Interfaces of overlay networks can
 /// reach other nodes, and so are not listed.
@@ -36,7 +36,7 @@ struct InterfaceRequirement<'a> {
 
 impl Sandbox {
     /// Checks `launch_options.interface` against the interfaces of this node.
-    pub(crate) fn check_interface(&mut self) -> Result<(), PrepareError> {
+    pub(crate) fn check_network_interface(&mut self) -> Result<(), PrepareError> {
         let Some(name) = self.launch.interface.as_deref() else { return Ok(()) };
         // In the other modes, one process starts the ranks of all nodes, as `mpirun` does.
         let may_use_mpi = self.launch.start_mode != StartMode::Ranks;
@@ -47,7 +47,7 @@ impl Sandbox {
             return Ok(());
         }
         let Some(addresses) = list_interface_addresses() else { return Ok(()) };
-        let assignment = &self.input.assignment;
+        let assignment = &self.shim_input.assignment;
         let gang_address = assignment.this_node().map_or("", |node| node.address.as_str());
         let is_distributed = assignment.nodes.iter().any(|node| node.address != gang_address);
         let requirement = InterfaceRequirement {
@@ -57,7 +57,7 @@ impl Sandbox {
             gang_address: gang_address.parse().ok(),
         };
         let Some(reason) = unusable_reason(requirement, &addresses) else { return Ok(()) };
-        let node = self.input.settings.node_name.clone();
+        let node = self.shim_input.settings.node_name.clone();
         let error = PrepareError::UnusableInterface { name: name.into(), node, reason };
         if may_use_mpi || assignment.nodes.len() > 1 {
             return Err(error);
@@ -109,7 +109,7 @@ fn unusable_reason(
         .filter(|entry| is_usable(entry))
         .map(|entry| entry.interface_name.as_str());
     let suggestions: BTreeSet<&str> =
-        suggestions.filter(|name| !is_local_interface(name)).collect();
+        suggestions.filter(|name| !is_container_or_vm_interface(name)).collect();
     let suggestions: Vec<&str> = suggestions.into_iter().take(SUGGESTIONS_MAX).collect();
     Some(if suggestions.is_empty() {
         reason.into()

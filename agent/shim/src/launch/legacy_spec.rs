@@ -3,12 +3,12 @@
 //!
 //! No other part of the agent parses job files. This module is to be removed in the next release.
 
-use super::assignment::Assignment;
+use super::assignment::AssignmentDetails;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_common::spec::JobSpec;
 use yard_core::launch::{DataSources, Gang, GangNode, LaunchSpec, compile};
 
-impl Assignment {
+impl AssignmentDetails {
     /// The launch spec, compiled from the job file if the assignment has none.
     ///
     /// # Errors

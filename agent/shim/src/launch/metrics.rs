@@ -22,7 +22,7 @@ impl Sandbox {
     /// names a rank that the gang lacks, the sources go to the last node, whose reader reports the
     /// problem.
     fn local_metric_sources(&self) -> Option<&MetricSources> {
-        let assignment = &self.input.assignment;
+        let assignment = &self.shim_input.assignment;
         let sources = self.launch.metrics.as_deref()?;
         let rank = sources.rank.min(assignment.world_size().saturating_sub(1));
         let local_rank = rank.checked_sub(assignment.first_rank())?;
@@ -33,7 +33,7 @@ impl Sandbox {
     pub(crate) fn write_metric_reader_config(&self) -> Result<(), PrepareError> {
         let Some(mut sources) = self.local_metric_sources().cloned() else { return Ok(()) };
         let context = self.first_task_context()?;
-        let assignment = &self.input.assignment;
+        let assignment = &self.shim_input.assignment;
         let variables = self.environment(&context, Some(sources.rank - assignment.first_rank()));
         let mut problems = Vec::new();
         for path in sources.jsonl_file.iter_mut().chain(&mut sources.tensorboard_dir) {
@@ -54,19 +54,19 @@ impl Sandbox {
             sources,
             // The reader reaches the root directory of a container through an inherited file
             // descriptor.
-            rank_root: if self.container.is_some() {
+            rank_root_directory: if self.container.is_some() {
                 format!("/proc/self/fd/{EXTRA_FD}")
             } else {
                 String::new()
             },
             metrics_socket: self.shim_dir.join(METRICS_SOCKET),
-            data_directory: self.input.settings.data_directory.clone(),
+            data_directory: self.shim_input.settings.data_directory.clone(),
             job: assignment.job,
             task: context.task,
             attempt: context.attempt,
             problems,
             // The reader fills in the files' end positions before the ranks start.
-            baseline: Default::default(),
+            baseline_positions: Default::default(),
         };
         let path = self.shim_dir.join(READER_CONFIG_FILE);
         let write_result =
@@ -95,12 +95,12 @@ impl Sandbox {
         Ok(Some(Process {
             stdin: Some(config_file.map_err(|source| PrepareError::CreatePath { path, source })?),
             variables: vec![c_string(&super::assignment_marker(
-                &self.input.settings,
-                &assignment_tag(self.input.id),
+                &self.shim_input.settings,
+                &assignment_tag(self.shim_input.id),
             ))?],
             workdir: Some(c"/".into()),
             gets_image_root: true,
-            ..self.yard_tool_process(&["yard", "read-metrics", subcommand])?
+            ..self.yard_program_process(&["yard", "read-metrics", subcommand])?
         }))
     }
 }

@@ -40,7 +40,7 @@ mod tracker;
 mod virtual_env;
 mod worker;
 
-pub use assignment::{Assignment, DisplayIndexRange, GangNode, TaskParams};
+pub use assignment::{AssignmentDetails, DisplayIndexRange, GangNode, TaskParams};
 pub(crate) use checkpoint::CheckpointRequester;
 pub(crate) use container::Container;
 pub use environment::{assignment_marker, assignment_marker_prefix};

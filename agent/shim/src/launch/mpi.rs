@@ -46,7 +46,7 @@ pub(crate) struct PmixSetup {
 
 impl Sandbox {
     /// The job's MPI options; `None` if it is not an MPI job.
-    fn mpi_settings(&self) -> Option<&MpiOptions> {
+    fn mpi_options(&self) -> Option<&MpiOptions> {
         match &self.launch.start_mode {
             StartMode::Program(launcher) => launcher.mpi.as_ref(),
             StartMode::Ranks | StartMode::FirstRank => None,
@@ -58,7 +58,7 @@ impl Sandbox {
         &self,
         context: &TaskContext,
     ) -> Result<Option<DetectedMpi>, PrepareError> {
-        let Some(mpi) = self.mpi_settings() else { return Ok(None) };
+        let Some(mpi) = self.mpi_options() else { return Ok(None) };
         let variables = self.environment(context, None);
         let arguments = self.program_arguments(self.rank_program(), &variables);
         let value_of = |name: &str| variables.get(name).map_or("", String::as_str);
@@ -77,13 +77,13 @@ impl Sandbox {
         )?;
         drop(fs_identity);
         // A single rank works with any MPI, so even an uncertain detection is treated as certain.
-        let is_single_rank = self.input.assignment.world_size() == 1;
+        let is_single_rank = self.shim_input.assignment.world_size() == 1;
         // The PMIx server cannot load an image's library, so the image's `mpirun` starts the ranks.
         let pmix_compatible_open_mpi =
-            detected.servable_open_mpi.filter(|_| self.container.is_none());
+            detected.pmix_compatible_open_mpi.filter(|_| self.container.is_none());
         Ok(Some(DetectedMpi {
             is_certain: detected.is_certain || is_single_rank,
-            servable_open_mpi: pmix_compatible_open_mpi,
+            pmix_compatible_open_mpi,
             ..detected
         }))
     }
@@ -91,15 +91,17 @@ impl Sandbox {
     /// The MPI to announce to the other nodes in this node's `GangOffer`. Errors are ignored here,
     /// and reported when the ranks start.
     pub(super) fn detect_mpi_for_offer(&self) -> Option<DetectedMpi> {
-        self.mpi_settings()?;
+        self.mpi_options()?;
         let (task, attempt) = self.first_task().ok()?;
-        self.pre_start_context(task, attempt).and_then(|context| self.detect_mpi(&context)).ok()?
+        self.create_pre_start_context(task, attempt)
+            .and_then(|context| self.detect_mpi(&context))
+            .ok()?
     }
 
     /// Decides for all tasks whether the shims or `mpirun` start Open MPI ranks. Each node has the
     /// `GangOffer` of every node, so all reach the same decision.
     pub(crate) fn choose_mpi_launcher(&mut self) {
-        if self.mpi_settings().is_none() {
+        if self.mpi_options().is_none() {
             return;
         }
         let offers = if self.gang_offers.is_empty() {
@@ -111,7 +113,7 @@ impl Sandbox {
         // nodes can.
         let nonces = offers.iter().map(|offer| offer.pmix_nonce).collect::<Option<Vec<u64>>>();
         // If this node can run a PMIx server, `build_offer` has stored its Open MPI libraries.
-        let nonces_and_libraries = nonces.zip(self.servable_open_mpi.take());
+        let nonces_and_libraries = nonces.zip(self.pmix_compatible_open_mpi.take());
         self.pmix_setup = nonces_and_libraries.map(|(nonces, libraries)| {
             let first_node_nonce = nonces[0];
             PmixSetup {
@@ -140,9 +142,9 @@ impl Sandbox {
         socket: File,
     ) -> Result<(Process, PmixNamespace), PrepareError> {
         let Some(PmixSetup { library, namespace: namespace_name }) = &self.pmix_setup else {
-            return Err(self.input.assignment.inconsistency_error());
+            return Err(self.shim_input.assignment.inconsistency_error());
         };
-        let context = self.pre_start_context(task, attempt)?;
+        let context = self.create_pre_start_context(task, attempt)?;
         let job_env = self.environment(&context, None);
         let job_variable = |name: &str| Some((name.to_string(), job_env.get(name)?.clone()));
         let mut variables: Variables =
@@ -158,7 +160,7 @@ impl Sandbox {
         }
         let argv = ["yard".into(), "pmix-server".into(), library.to_string_lossy().into_owned()];
         let server = yard_process(&argv, &variables, context.log_files.stream_paths("prepare"))?;
-        let assignment = &self.input.assignment;
+        let assignment = &self.shim_input.assignment;
         let node_index = assignment.node_rank;
         let tmp_directory = job_env.get("TMPDIR").map_or("/tmp", String::as_str);
         let nodes = assignment.nodes.iter().map(|node| (node.name.clone(), node.rank_count));
@@ -176,8 +178,8 @@ impl Sandbox {
 
     /// If a multi-node job may use MPI, sets variables that keep it off this node's container and
     /// VM bridges.
-    pub(super) fn avoid_bridges(&self, env: &mut Variables) {
-        let assignment = &self.input.assignment;
+    pub(super) fn exclude_bridge_interfaces(&self, env: &mut Variables) {
+        let assignment = &self.shim_input.assignment;
         let may_use_mpi = self.launch.start_mode != StartMode::Ranks && assignment.nodes.len() > 1;
         let Some(node) = assignment.this_node().filter(|_| may_use_mpi) else { return };
         let script = self.launch.program.script.iter().map(|script| script.text.to_string());
@@ -188,8 +190,8 @@ impl Sandbox {
 
     /// The CPUs that a rank is bound to; `None` if it may use all.
     pub(super) fn rank_cpu_binding(&self, local_rank: u32) -> Option<CpuShare> {
-        let rank_count = self.input.assignment.this_node().map_or(1, |node| node.rank_count);
-        cpus::rank_cpu_binding(self.mpi_settings()?, local_rank, rank_count)
+        let rank_count = self.shim_input.assignment.this_node().map_or(1, |node| node.rank_count);
+        cpus::rank_cpu_binding(self.mpi_options()?, local_rank, rank_count)
     }
 
     /// Sets the variables that a rank's MPI library reads for the protocol.
@@ -205,7 +207,7 @@ impl Sandbox {
         env.retain(|name, _| {
             is_pmix_setting(name) || !foreign_prefixes.iter().any(|prefix| name.starts_with(prefix))
         });
-        let assignment = &self.input.assignment;
+        let assignment = &self.shim_input.assignment;
         let local_rank_count: i64 = assignment.this_node().map_or(0, |node| node.rank_count).into();
         let rank = assignment.first_rank().saturating_add(local_rank).into();
         let world_size = assignment.world_size().into();

@@ -5,7 +5,7 @@
 //! fallback is the `mpirun` on its `PATH`, which usually belongs to the MPI that a Python binding
 //! was built for.
 
-use super::open_mpi::{self, ServableOpenMpi};
+use super::open_mpi::{self, PmixCompatibleOpenMpi};
 use std::path::{Path, PathBuf};
 use yard_agent_base::elf;
 use yard_agent_base::prepare_error::MpiError;
@@ -40,7 +40,7 @@ pub(crate) struct DetectedMpi {
     /// one rank.
     pub(crate) is_certain: bool,
     /// For Open MPI, the libraries with which the shim can start the ranks without `mpirun`.
-    pub(crate) servable_open_mpi: Option<ServableOpenMpi>,
+    pub(crate) pmix_compatible_open_mpi: Option<PmixCompatibleOpenMpi>,
 }
 
 /// The environment in which a job's programs and libraries are resolved.
@@ -85,10 +85,14 @@ pub(super) fn detect(
         }
     };
     let servable_open_mpi = match kind {
-        MpiKind::Openmpi => open_mpi::find_servable_open_mpi(program.as_deref(), context),
+        MpiKind::Openmpi => open_mpi::find_pmix_compatible_open_mpi(program.as_deref(), context),
         MpiKind::Mpich => None,
     };
-    Ok(DetectedMpi { kind, is_certain: program.is_some(), servable_open_mpi })
+    Ok(DetectedMpi {
+        kind,
+        is_certain: program.is_some(),
+        pmix_compatible_open_mpi: servable_open_mpi,
+    })
 }
 
 /// The kind of an MPI library, by its soname version. All MPICH derivatives share one version.

@@ -17,14 +17,14 @@ const MPI_LIBRARY: &str = "libmpi.so.40";
 const PMIX_LIBRARY: &str = "libpmix.so.2";
 /// The MCA components that Open MPI 4.1 needs: one for an external PMIx library, and one for ranks
 /// that `mpirun` did not start.
-const REQUIRED_COMPONENTS: [&str; 2] = ["mca_pmix_ext3x.so", "mca_schizo_jsm.so"];
+const VERSION_4_COMPONENTS: [&str; 2] = ["mca_pmix_ext3x.so", "mca_schizo_jsm.so"];
 /// The directories of MCA components, relative to an installation's library directory.
 const COMPONENT_DIRECTORIES: [&str; 2] = ["openmpi", "openmpi/lib/openmpi3"];
 
 /// An Open MPI installation whose ranks can use the shim's PMIx server instead of `mpirun`. Paths
 /// are as the job sees them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ServableOpenMpi {
+pub(crate) struct PmixCompatibleOpenMpi {
     /// The Open MPI library.
     pub(crate) mpi_library: PathBuf,
     /// The matching PMIx library.
@@ -35,10 +35,10 @@ pub(crate) struct ServableOpenMpi {
 ///
 /// Returns `None` if the installation needs `mpirun`. Also returns `None` if the lookup reaches a
 /// directory on a volume, which only the job can see.
-pub(super) fn find_servable_open_mpi(
+pub(super) fn find_pmix_compatible_open_mpi(
     program: Option<&Path>,
     context: PathLookupContext<'_>,
-) -> Option<ServableOpenMpi> {
+) -> Option<PmixCompatibleOpenMpi> {
     // Maps a path as the job sees it to the path at which the shim can open it.
     let to_shim_path = context.to_shim_path;
     let is_file = |path: &Path| to_shim_path(path).is_some_and(|file| file.is_file());
@@ -62,7 +62,7 @@ pub(super) fn find_servable_open_mpi(
     // Open MPI 5 links the PMIx library directly. Version 4.1 loads it through a component.
     let links_pmix = elf::needed_libraries(&library).iter().any(|name| name == PMIX_LIBRARY);
     let has_components = |dir: &&str| {
-        REQUIRED_COMPONENTS.iter().all(|component| is_file(&directory.join(dir).join(component)))
+        VERSION_4_COMPONENTS.iter().all(|component| is_file(&directory.join(dir).join(component)))
     };
     if !links_pmix && !COMPONENT_DIRECTORIES.iter().any(has_components) {
         return None;
@@ -72,7 +72,7 @@ pub(super) fn find_servable_open_mpi(
         bundled_directories.into_iter().chain(library_directories(Path::new("/usr")));
     let pmix_library = candidates.find(|dir| is_file(&dir.join(PMIX_LIBRARY)))?.join(PMIX_LIBRARY);
     is_supported_pmix(&to_shim_path(&pmix_library)?)
-        .then(|| ServableOpenMpi { mpi_library: directory.join(MPI_LIBRARY), pmix_library })
+        .then(|| PmixCompatibleOpenMpi { mpi_library: directory.join(MPI_LIBRARY), pmix_library })
 }
 
 /// The installation prefix of the first `mpirun` on the job's `PATH`, or `/usr` without one.
@@ -119,12 +119,12 @@ mod tests {
             workdir: Path::new("/"),
             to_shim_path,
         };
-        let library = find_servable_open_mpi(None, context)?.pmix_library;
+        let library = find_pmix_compatible_open_mpi(None, context)?.pmix_library;
         Some(library.strip_prefix(root).unwrap_or(&library).display().to_string())
     }
 
     #[test]
-    fn only_open_mpi_built_for_an_external_pmix_is_servable() {
+    fn only_open_mpi_built_for_an_external_pmix_is_compatible() {
         let directory = tempfile::tempdir().unwrap();
         let root = directory.path();
         create_empty_files(root, &["bin/mpirun"]);
@@ -222,12 +222,12 @@ mod tests {
             to_shim_path,
         };
         assert_eq!(
-            find_servable_open_mpi(Some(&program), context),
+            find_pmix_compatible_open_mpi(Some(&program), context),
             None,
             "its MPI lacks the components"
         );
         assert!(
-            find_servable_open_mpi(None, context).is_some(),
+            find_pmix_compatible_open_mpi(None, context).is_some(),
             "Debian's Open MPI has the components; install it with apt-get install openmpi-bin"
         );
     }

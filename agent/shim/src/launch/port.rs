@@ -71,7 +71,7 @@ mod tests {
     use yard_core::launch::default_port;
 
     #[test]
-    fn a_port_with_a_listener_is_not_free() {
+    fn listeners_occupy_ports_and_the_default_port_follows_the_allocation() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let port = listener.local_addr().unwrap().port();
         assert!(!is_free(port));

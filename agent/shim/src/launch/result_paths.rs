@@ -15,7 +15,7 @@ impl Sandbox {
     /// the attempt number, so that the next attempt finds the files of the previous one.
     pub(crate) fn output_directory(&self, output: &OutputSpec) -> Result<PathBuf, PrepareError> {
         let (task, attempt) = self.first_task()?;
-        let assignment = &self.input.assignment;
+        let assignment = &self.shim_input.assignment;
         Ok(match &output.destination {
             OutputDestination::Cluster => {
                 self.stored_outputs_directory(task, attempt).join(&*output.id)

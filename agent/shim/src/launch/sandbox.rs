@@ -6,7 +6,7 @@ use super::checkpoint::CheckpointRequester;
 use super::container::Container;
 use super::environment::Variables;
 use super::mpi::PmixSetup;
-use super::open_mpi::ServableOpenMpi;
+use super::open_mpi::PmixCompatibleOpenMpi;
 use super::port::ReservedPort;
 use super::shim_input::ShimInput;
 use std::ffi::{CString, OsString};
@@ -45,7 +45,7 @@ pub(super) struct NamedProgram<'a> {
 /// any point, even before all steps have run.
 #[derive(Debug)]
 pub(crate) struct Sandbox {
-    pub(crate) input: ShimInput,
+    pub(crate) shim_input: ShimInput,
     pub(crate) launch: LaunchSpec,
     /// The account that the job's processes run as.
     pub(crate) account: Account,
@@ -56,7 +56,7 @@ pub(crate) struct Sandbox {
     /// The working directory of the job's processes.
     pub(crate) workdir: CString,
     /// The environment variables that the prepare steps add.
-    pub(crate) variables: Variables,
+    pub(crate) prepare_step_variables: Variables,
     /// Per-process resource limits.
     pub(crate) process_limits: Vec<ProcessLimit>,
     /// Notes for the user, such as requests that this node could not satisfy.
@@ -72,7 +72,7 @@ pub(crate) struct Sandbox {
     pub(crate) mount_namespace: Option<OwnedFd>,
     /// Directories that are bind-mounted in that namespace, each as a pair of the path that the job
     /// sees and the path that the shim sees.
-    pub(crate) bind_mounts: Vec<(&'static str, PathBuf)>,
+    pub(crate) temp_dir_mounts: Vec<(&'static str, PathBuf)>,
     /// While the image is being mounted, the socket pair over which the shim receives its
     /// namespace. The shim's end is first.
     pub(crate) image_handover_sockets: Option<[OwnedFd; 2]>,
@@ -88,7 +88,7 @@ pub(crate) struct Sandbox {
     /// The PMIx setup for Open MPI ranks; `None` if `mpirun` starts them.
     pub(crate) pmix_setup: Option<PmixSetup>,
     /// The Open MPI installation for which this node has offered to run a PMIx server.
-    pub(super) servable_open_mpi: Option<ServableOpenMpi>,
+    pub(super) pmix_compatible_open_mpi: Option<PmixCompatibleOpenMpi>,
     /// Whether the job's `python3` has PyTorch. Checked only for a *preflight*: the check, before
     /// the ranks start, that the nodes can reach each other.
     pub(crate) has_torch: bool,
@@ -133,37 +133,37 @@ impl Sandbox {
             shim_dir: shim_dir.into(),
             scratch_dir: Paths::new(&settings.data_directory).scratch(assignment.job, *id),
             workdir: c"/".into(),
-            variables: Variables::new(),
+            prepare_step_variables: Variables::new(),
             process_limits: Vec::new(),
             notes,
             checkpoint_notes: Vec::new(),
             cgroup: settings.cgroups().cgroup_named(&assignment_tag(*id)),
             cgroup_handle: None,
             mount_namespace: None,
-            bind_mounts: Vec::new(),
+            temp_dir_mounts: Vec::new(),
             image_handover_sockets: None,
             container: None,
             virtual_env: None,
             gang_offers: Vec::new(),
             pmix_setup: None,
-            servable_open_mpi: None,
+            pmix_compatible_open_mpi: None,
             has_torch: false,
             preflight_port: None,
             masker: None,
-            created_at_ms: sys::boot_ms(),
+            created_at_ms: sys::boot_clock_ms(),
             launch,
-            input,
+            shim_input: input,
         })
     }
 
     /// Sets a variable in the environment of all processes.
     pub(crate) fn set_variable(&mut self, name: &str, value: impl ToString) {
-        self.variables.insert(name.into(), value.to_string());
+        self.prepare_step_variables.insert(name.into(), value.to_string());
     }
 
     /// The remaining time of the job's prepare timeout, in milliseconds.
     pub(crate) fn remaining_prepare_ms(&self) -> u64 {
-        let elapsed_ms = sys::boot_ms().saturating_sub(self.created_at_ms);
+        let elapsed_ms = sys::boot_clock_ms().saturating_sub(self.created_at_ms);
         self.launch
             .prepare_timeout_ms
             .map_or(u64::MAX, |timeout_ms| timeout_ms.saturating_sub(elapsed_ms))
@@ -190,7 +190,7 @@ impl Sandbox {
         if let Some(container) = &self.container {
             return Some(container.to_shim_path(path));
         }
-        let bind_source = self.bind_mounts.iter().find_map(|(job_path, shim_path)| {
+        let bind_source = self.temp_dir_mounts.iter().find_map(|(job_path, shim_path)| {
             let relative_path = path.strip_prefix(job_path).ok()?;
             Some(shim_path.join(relative_path))
         });
@@ -223,7 +223,7 @@ impl Sandbox {
     pub(crate) fn missing_workdir_error(&self, path: &Path) -> PrepareError {
         PrepareError::MissingWorkdir {
             path: path.into(),
-            node: self.input.settings.node_name.clone(),
+            node: self.shim_input.settings.node_name.clone(),
         }
     }
 
@@ -241,20 +241,20 @@ impl Sandbox {
         self.preflight_port = self.launch.has_preflight_check.then(ReservedPort::reserve).flatten();
         let (mpi_kind, servable_open_mpi) = self
             .detect_mpi_for_offer()
-            .map(|detected| (detected.kind, detected.servable_open_mpi))
+            .map(|detected| (detected.kind, detected.pmix_compatible_open_mpi))
             .unzip();
-        self.servable_open_mpi = servable_open_mpi.flatten();
+        self.pmix_compatible_open_mpi = servable_open_mpi.flatten();
         GangOffer {
             preflight_ports: self.preflight_port.iter().map(|port| port.number).collect(),
             mpi_kind,
-            pmix_nonce: self.servable_open_mpi.as_ref().map(|_| rand::random()),
+            pmix_nonce: self.pmix_compatible_open_mpi.as_ref().map(|_| rand::random()),
             can_all_reduce: self.has_torch,
         }
     }
 
     /// The program that the ranks run.
     pub(super) fn rank_program(&self) -> NamedProgram<'_> {
-        NamedProgram { program: &self.launch.program, name: &self.input.assignment.job_name }
+        NamedProgram { program: &self.launch.program, name: &self.shim_input.assignment.job_name }
     }
 
     /// The job's `prepare` program, which runs before the ranks.
@@ -291,7 +291,7 @@ impl Sandbox {
     pub(crate) fn yard_program_directory(&self) -> PathBuf {
         match self.launch.image {
             Some(_) => self.shim_dir.join(WRAPPERS_DIRECTORY),
-            None => Paths::new(&self.input.settings.data_directory).bin_dir(),
+            None => Paths::new(&self.shim_input.settings.data_directory).bin_dir(),
         }
     }
 
@@ -300,7 +300,7 @@ impl Sandbox {
     pub(crate) fn yard_program_path(&self) -> PathBuf {
         match self.launch.image {
             Some(_) => self.shim_dir.join(WRAPPERS_DIRECTORY).join("yard"),
-            None => self.input.settings.yard_executable.clone().into(),
+            None => self.shim_input.settings.yard_executable.clone().into(),
         }
     }
 
@@ -336,7 +336,7 @@ impl Sandbox {
     /// The attempt's relative path within a checkpoint or log directory that several jobs may
     /// share.
     pub(super) fn attempt_subdirectory(&self, task: TaskIndex, attempt: AttemptNumber) -> String {
-        let assignment = &self.input.assignment;
+        let assignment = &self.shim_input.assignment;
         let job = assignment.job;
         if self.launch.logs.has_export_dir_per_task {
             format!("{job}/task-{}/attempt-{attempt}", assignment.display_index(task))
@@ -354,7 +354,7 @@ impl Sandbox {
     pub(crate) fn oom_exit_cause(&self, oom_cause: OomCause) -> ExitCause {
         match oom_cause {
             // Agents of feature level 0 cannot read `ExitCause::NodeOutOfMemory`.
-            OomCause::Node if self.input.assignment.feature_level >= FeatureLevel(1) => {
+            OomCause::Node if self.shim_input.assignment.feature_level >= FeatureLevel(1) => {
                 ExitCause::NodeOutOfMemory
             }
             OomCause::Node | OomCause::Limit => ExitCause::OutOfMemory,
@@ -363,7 +363,7 @@ impl Sandbox {
 
     /// The node rank of a host, given by name or by an address that is unique in the gang.
     pub(crate) fn node_rank_of(&self, host: &str) -> Option<u32> {
-        let ranked_nodes = || (0..).zip(&self.input.assignment.nodes);
+        let ranked_nodes = || (0..).zip(&self.shim_input.assignment.nodes);
         let node_with_name = ranked_nodes().find(|(_, node)| node.name == host);
         let mut nodes_with_address = ranked_nodes().filter(|(_, node)| node.address == host);
         let only_node_with_address =
@@ -378,14 +378,14 @@ impl Sandbox {
         task: TaskIndex,
         attempt: AttemptNumber,
     ) -> PathBuf {
-        let paths = Paths::new(&self.input.settings.data_directory);
-        paths.outputs(self.input.assignment.job, task, attempt)
+        let paths = Paths::new(&self.shim_input.settings.data_directory);
+        paths.outputs(self.shim_input.assignment.job, task, attempt)
     }
 
     /// The directory of an attempt's logs.
     pub(crate) fn log_directory(&self, task: TaskIndex, attempt: AttemptNumber) -> PathBuf {
-        let paths = Paths::new(&self.input.settings.data_directory);
-        paths.attempt_logs(self.input.assignment.job, task, attempt)
+        let paths = Paths::new(&self.shim_input.settings.data_directory);
+        paths.attempt_logs(self.shim_input.assignment.job, task, attempt)
     }
 }
 

@@ -1,6 +1,6 @@
 //! The input file in a shim's directory: the shim's assignment, and the node's settings.
 
-use super::assignment::Assignment;
+use super::assignment::AssignmentDetails;
 use minicbor::{Decode, Encode};
 use std::path::PathBuf;
 use yard_agent_base::cgroup::{CgroupSupport, GpuDeviceFiles};
@@ -23,7 +23,7 @@ pub struct ShimInput {
     pub isolation: Isolation,
     /// The assignment's details.
     #[n(3)]
-    pub assignment: Assignment,
+    pub assignment: AssignmentDetails,
     /// The node's settings.
     #[n(4)]
     pub settings: NodeSettings,
@@ -75,7 +75,7 @@ pub struct NodeSettings {
     /// Whether a job's CPUs are a hard quota, not only a weight.
     #[n(11)]
     #[cbor(default)]
-    pub has_cpu_quota: bool,
+    pub enforces_cpu_limits: bool,
     /// The login names of the root-equivalent accounts that jobs may run as.
     #[n(12)]
     #[cbor(default)]

@@ -108,7 +108,7 @@ pub(crate) struct TaskLaunch {
 impl Sandbox {
     /// The attempt's log export; `None` unless the job sets `logs.dir`.
     fn log_export(&self, task: TaskIndex, attempt: AttemptNumber) -> Option<LogExport> {
-        let ShimInput { settings, .. } = &self.input;
+        let ShimInput { settings, .. } = &self.shim_input;
         let log_settings = &self.launch.logs;
         let dir = log_settings.export_dir.as_ref()?.to_string();
         let subdirectory = self.attempt_subdirectory(task, attempt);
@@ -148,12 +148,12 @@ impl Sandbox {
 
     /// The rendezvous port that all nodes derive independently.
     fn agreed_port(&self) -> u16 {
-        self.fixed_port().unwrap_or_else(|| default_port(self.input.id.allocation))
+        self.fixed_port().unwrap_or_else(|| default_port(self.shim_input.id.allocation))
     }
 
     /// Whether the first rank runs on this node and listens on a rendezvous port.
     fn hosts_rendezvous(&self) -> bool {
-        self.launch.rendezvous_port.is_some() && self.input.assignment.node_rank == 0
+        self.launch.rendezvous_port.is_some() && self.shim_input.assignment.node_rank == 0
     }
 
     /// Chooses the rendezvous port. On the first node, checks that the port is free.
@@ -163,7 +163,7 @@ impl Sandbox {
             return Ok(agreed_port);
         }
         // If no other node needs to know the port, any free port will do.
-        let is_single_node = self.input.assignment.nodes.len() == 1;
+        let is_single_node = self.shim_input.assignment.nodes.len() == 1;
         let may_use_other_port = is_single_node && self.fixed_port().is_none();
         let other_port = may_use_other_port
             .then(port::ReservedPort::reserve)
@@ -171,7 +171,7 @@ impl Sandbox {
             .map(|reserved_port| reserved_port.number);
         other_port.ok_or_else(|| PrepareError::PortInUse {
             port: agreed_port,
-            node: self.input.settings.node_name.clone(),
+            node: self.shim_input.settings.node_name.clone(),
         })
     }
 
@@ -191,8 +191,8 @@ impl Sandbox {
         task: TaskIndex,
         attempt: AttemptNumber,
     ) -> Result<TaskLaunch, PrepareError> {
-        let assignment = &self.input.assignment;
-        let context = self.prepare_start_context(task, attempt)?;
+        let assignment = &self.shim_input.assignment;
+        let context = self.create_task_context(task, attempt)?;
         let mpi = self.detect_mpi(&context)?;
         let protocol = self.bootstrap_protocol(mpi.as_ref());
         let role = self.node_role(protocol);
@@ -201,7 +201,7 @@ impl Sandbox {
         if let (StartMode::FirstRank, Some(variables)) =
             (&self.launch.start_mode, &mut launcher_variables)
         {
-            self.avoid_bridges(variables);
+            self.exclude_bridge_interfaces(variables);
         }
         let mut processes = Vec::new();
         let mut log_pipes = Vec::new();
@@ -213,7 +213,7 @@ impl Sandbox {
             if launcher_program.mpi.is_some() {
                 mpi::skip_fabric_probing(variables);
             }
-            self.avoid_bridges(variables);
+            self.exclude_bridge_interfaces(variables);
             log_pipes = self.prepare_log_pipes(&context.log_files)?;
             exit_pipes = self.exit_pipes();
             if role == NodeRole::StartsLauncher {
@@ -236,7 +236,7 @@ impl Sandbox {
                 mpi::skip_fabric_probing(&mut variables);
                 self.set_protocol_variables(protocol, local_rank, &mut variables);
             }
-            self.avoid_bridges(&mut variables);
+            self.exclude_bridge_interfaces(&mut variables);
             let argv = self.rank_command_line(&variables);
             let log_files = context.log_files.stream_paths(&self.log_file_stem(local_rank));
             let process = new_process(Some(local_rank), &argv, &variables, log_files)?;
@@ -260,14 +260,14 @@ impl Sandbox {
 
     /// The context of a task that is about to start. Creates its log directory, writes the notes
     /// for the user there, and chooses the rendezvous port.
-    fn prepare_start_context(
+    fn create_task_context(
         &self,
         task: TaskIndex,
         attempt: AttemptNumber,
     ) -> Result<TaskContext, PrepareError> {
         let log_files = self.create_task_files(task, attempt)?;
         log_files.append_notes(&self.notes, &self.account);
-        let time_limit_ms = self.input.assignment.time_limit_ms;
+        let time_limit_ms = self.shim_input.assignment.time_limit_ms;
         let deadline_wall_s =
             time_limit_ms.and_then(|limit_ms| now_wall_s()?.checked_add(limit_ms / 1_000));
         Ok(TaskContext {
@@ -281,7 +281,7 @@ impl Sandbox {
 
     /// This node's role, given the MPI bootstrap protocol that its shim serves.
     fn node_role(&self, protocol: Option<MpiBootstrapProtocol>) -> NodeRole {
-        let is_first_node = self.input.assignment.node_rank == 0;
+        let is_first_node = self.shim_input.assignment.node_rank == 0;
         match &self.launch.start_mode {
             StartMode::Ranks => NodeRole::StartsRanks,
             StartMode::Program(_) if protocol.is_some() => NodeRole::StartsRanks,
@@ -301,7 +301,7 @@ impl Sandbox {
             None => virtual_env::missing_environment_warning(
                 &self.launch.env,
                 to_shim_path,
-                &self.input.settings.node_name,
+                &self.shim_input.settings.node_name,
             ),
         };
         self.add_checkpoint_notes(&mut preamble);
@@ -332,7 +332,7 @@ impl Sandbox {
 
     /// The local ranks that the shim starts, or creates pipes for.
     fn local_ranks(&self) -> std::ops::Range<u32> {
-        let rank_count = self.input.assignment.this_node().map_or(0, |node| node.rank_count);
+        let rank_count = self.shim_input.assignment.this_node().map_or(0, |node| node.rank_count);
         match self.launch.start_mode {
             StartMode::FirstRank => 0..1,
             StartMode::Ranks | StartMode::Program(_) => 0..rank_count,
@@ -341,18 +341,18 @@ impl Sandbox {
 
     /// The base name of a rank's log files: its global rank.
     fn log_file_stem(&self, local_rank: u32) -> String {
-        self.input.assignment.first_rank().saturating_add(local_rank).to_string()
+        self.shim_input.assignment.first_rank().saturating_add(local_rank).to_string()
     }
 
     /// The context of the first task, for programs that run before it starts.
     pub(super) fn first_task_context(&self) -> Result<TaskContext, PrepareError> {
         let (task, attempt) = self.first_task()?;
-        self.pre_start_context(task, attempt)
+        self.create_pre_start_context(task, attempt)
     }
 
     /// The context of a task, for programs that run before it starts. Creates the task's log
     /// directory.
-    pub(super) fn pre_start_context(
+    pub(super) fn create_pre_start_context(
         &self,
         task: TaskIndex,
         attempt: AttemptNumber,
@@ -369,7 +369,7 @@ impl Sandbox {
 
     /// The job's `prepare` command. It has the first task's environment, without the per-rank
     /// variables.
-    pub(crate) fn prepare_command_process(&self) -> Result<Option<Process>, PrepareError> {
+    pub(crate) fn process_for_prepare_command(&self) -> Result<Option<Process>, PrepareError> {
         let Some(program) = self.prepare_program() else { return Ok(None) };
         let context = self.first_task_context()?;
         let variables = self.environment(&context, None);
@@ -448,7 +448,7 @@ impl Sandbox {
         endpoints_file: &Path,
     ) -> Result<Process, PrepareError> {
         let (task, attempt) = self.first_task()?;
-        let node_rank = self.input.assignment.node_rank.to_string();
+        let node_rank = self.shim_input.assignment.node_rank.to_string();
         let endpoints_file = endpoints_file.to_string_lossy().into_owned();
         let argv = ["yard".into(), "network-check".into(), node_rank, endpoints_file];
         let log_files = self.create_task_files(task, attempt)?.stream_paths("prepare");
@@ -457,7 +457,7 @@ impl Sandbox {
 
     /// The process for a program of the node, which runs as the job's user before the first task,
     /// outside any image. `argv[0]` is the program's path.
-    pub(crate) fn tool_process(&self, argv: &[&str]) -> Result<Process, PrepareError> {
+    pub(crate) fn node_program_process(&self, argv: &[&str]) -> Result<Process, PrepareError> {
         let (task, attempt) = self.first_task()?;
         let argv: Vec<String> = argv.iter().map(ToString::to_string).collect();
         let log_files = self.create_task_files(task, attempt)?.stream_paths("prepare");
@@ -468,8 +468,11 @@ impl Sandbox {
     }
 
     /// Like `node_program_process`, but runs the `yard` executable.
-    pub(crate) fn yard_tool_process(&self, argv: &[&str]) -> Result<Process, PrepareError> {
-        Ok(Process { executable_paths: vec![c"/proc/self/exe".into()], ..self.tool_process(argv)? })
+    pub(crate) fn yard_program_process(&self, argv: &[&str]) -> Result<Process, PrepareError> {
+        Ok(Process {
+            executable_paths: vec![c"/proc/self/exe".into()],
+            ..self.node_program_process(argv)?
+        })
     }
 
     /// The log directory of the first task. Creates it if necessary.
@@ -479,8 +482,8 @@ impl Sandbox {
 
     /// The first task of the chain, and its attempt.
     pub(crate) fn first_task(&self) -> Result<(TaskIndex, AttemptNumber), PrepareError> {
-        let first_task = self.input.chain.tasks().next();
-        first_task.ok_or_else(|| self.input.assignment.inconsistency_error())
+        let first_task = self.shim_input.chain.tasks().next();
+        first_task.ok_or_else(|| self.shim_input.assignment.inconsistency_error())
     }
 
     /// The shell of an exec session: the image's shell in a container. Otherwise the user's login
@@ -515,7 +518,7 @@ impl TaskLaunch {
     /// An error if another program uses the rendezvous port. Call this after all ranks have exited.
     pub(crate) fn port_conflict(&self, sandbox: &Sandbox) -> Option<PrepareError> {
         let port = self.context.rendezvous_port;
-        let node = &sandbox.input.settings.node_name;
+        let node = &sandbox.shim_input.settings.node_name;
         let is_taken = sandbox.hosts_rendezvous() && !port::is_free(port);
         is_taken.then(|| PrepareError::PortInUse { port, node: node.clone() })
     }
@@ -547,7 +550,7 @@ impl TaskLaunch {
         let mut argv =
             ["yard", "mpi-watch", mpi_kind::name_in_job_files(mpi.kind)].map(String::from).to_vec();
         let expected_open_mpi = mpi
-            .servable_open_mpi
+            .pmix_compatible_open_mpi
             .as_ref()
             .filter(|_| self.protocol == Some(MpiBootstrapProtocol::Pmix));
         argv.extend(

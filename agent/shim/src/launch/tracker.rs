@@ -20,7 +20,7 @@ impl Sandbox {
     /// Sets the experiment tracker's variables. The job's own `env` overrides them.
     pub(super) fn set_tracker_variables(&self, task_index: TaskIndex, env: &mut Variables) {
         let Some(tracker) = &self.launch.tracker else { return };
-        let assignment = &self.input.assignment;
+        let assignment = &self.shim_input.assignment;
         let mut set_variable =
             |name: &str, value: &str| drop(env.insert(name.into(), value.into()));
         let job = assignment.job;

@@ -14,7 +14,7 @@ const VIRTUAL_ENV_VARIABLE_NAMES: [&str; 2] = ["VIRTUAL_ENV", "CONDA_PREFIX"];
 /// directories to `PATH`, unless the job sets `PATH` itself. `to_shim_path` translates a path as
 /// the job sees it into one that the shim can access. It returns `None` if the shim cannot see that
 /// file.
-pub(super) fn activate_submitted(
+pub(super) fn activate_from_submission(
     job_env: &[Variable],
     to_shim_path: impl Fn(&Path) -> Option<PathBuf>,
     variables: &mut Variables,
@@ -22,7 +22,7 @@ pub(super) fn activate_submitted(
     let is_usable =
         |directory: &str| unusable_reason(Path::new(directory), &to_shim_path).is_none();
     for (_, directory) in
-        submitted_environments(job_env).filter(|(_, directory)| is_usable(directory)).rev()
+        environments_at_submission(job_env).filter(|(_, directory)| is_usable(directory)).rev()
     {
         let path = variables.get("PATH").map_or("", String::as_str);
         let path = format!("{directory}/bin:{path}");
@@ -58,7 +58,7 @@ pub(super) fn missing_environment_warning(
         let reason = unusable_reason(Path::new(directory), &to_shim_path)?;
         Some((name, directory, reason))
     };
-    let (name, directory, reason) = submitted_environments(job_env).find_map(with_reason)?;
+    let (name, directory, reason) = environments_at_submission(job_env).find_map(with_reason)?;
     Some(format!(
         "yard: the virtual environment {directory} was active at submission, but {reason} node \
          {node}: the node's own programs run instead. Put it on shared storage, create it \
@@ -68,7 +68,7 @@ pub(super) fn missing_environment_warning(
 
 /// The virtual environments that were active at submission, each as a variable's name and a
 /// directory. Yields none if the job sets `PATH` itself.
-fn submitted_environments(
+fn environments_at_submission(
     job_env: &[Variable],
 ) -> impl DoubleEndedIterator<Item = (&'static str, &str)> {
     let value_of = |name: &str| {
@@ -114,7 +114,7 @@ mod tests {
         let env: Vec<Variable> = pairs.map(|(name, value)| Variable::new(name, value)).collect();
         let mut variables = Variables::from([("PATH".to_string(), "/bin".to_string())]);
         let to_shim_path = |path: &Path| Some(path.to_path_buf());
-        activate_submitted(&env, to_shim_path, &mut variables);
+        activate_from_submission(&env, to_shim_path, &mut variables);
         (variables["PATH"].clone(), missing_environment_warning(&env, to_shim_path, "n1"))
     }
 

@@ -6,13 +6,13 @@ use yard_agent_base::shim_dir::WORK_SOCKET;
 
 impl Sandbox {
     /// The arguments that precede a worker's command; empty unless this is a batch scoring job.
-    pub(super) fn worker_wrapper(&self) -> impl Iterator<Item = String> {
+    pub(super) fn worker_wrapper_arguments(&self) -> impl Iterator<Item = String> {
         self.launch.worker.iter().flat_map(|worker| {
             [
                 self.yard_program_path().to_string_lossy().into(),
                 "run-batches".into(),
                 self.shim_dir.join(WORK_SOCKET).to_string_lossy().into(),
-                self.input.assignment.job.to_string(),
+                self.shim_input.assignment.job.to_string(),
                 worker.items.clone(),
                 worker.output_dir.clone(),
                 worker.batch_size.to_string(),

@@ -21,8 +21,8 @@ use minicbor::{Decode, Encode};
 use std::path::Path;
 use std::{fs, io};
 use yard_agent_base::logs::{StreamKind, WriterId};
-use yard_agent_sys::Identity;
-use yard_common::limits::{FILE_PATH_BYTES_MAX, LOG_EXPORT_RECORD_BYTES_MAX};
+use yard_agent_sys::UnixIdentity;
+use yard_common::limits::{FILE_PATH_BYTES_MAX, LOG_EXPORT_SIDECAR_BYTES_MAX};
 use yard_runtime::files;
 
 /// The file that stores a [`LogExport`] next to an attempt's logs until all of them are exported.
@@ -44,7 +44,7 @@ pub struct ExportTarget {
 
 impl ExportTarget {
     /// Creates a target whose files are written with this identity and umask.
-    pub fn new(dir: String, identity: Option<&Identity>, umask: u32) -> ExportTarget {
+    pub fn new(dir: String, identity: Option<&UnixIdentity>, umask: u32) -> ExportTarget {
         let ids = identity.map(|identity| (identity.uid, identity.gid, identity.groups.clone()));
         ExportTarget { dir, identity: ids, umask }
     }
@@ -80,7 +80,7 @@ impl LogExport {
     /// Loads the export saved in an attempt's log directory; `None` if no export is pending.
     pub fn load(attempt_log_dir: &Path) -> Option<LogExport> {
         let bytes =
-            files::read(&attempt_log_dir.join(PENDING_EXPORT_FILE), LOG_EXPORT_RECORD_BYTES_MAX)
+            files::read(&attempt_log_dir.join(PENDING_EXPORT_FILE), LOG_EXPORT_SIDECAR_BYTES_MAX)
                 .ok()?;
         minicbor::decode(&bytes).ok()
     }
@@ -127,7 +127,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let logs_dir = directory.path();
         assert_eq!(LogExport::load(logs_dir), None);
-        let identity = Identity { uid: 7, gid: 8, groups: vec![8, 9] };
+        let identity = UnixIdentity { uid: 7, gid: 8, groups: vec![8, 9] };
         let target = ExportTarget::new("/share".into(), Some(&identity), 0o022);
         let subdirectory = "8/attempt-1".into();
         let node = "n1".into();

@@ -20,7 +20,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::ExitCode;
-use yard_agent_sys::{Identity, become_user};
+use yard_agent_sys::{UnixIdentity, become_user};
 
 /// The exit code for wrong arguments, `EX_USAGE` of `sysexits.h`.
 const EXIT_USAGE: u8 = 64;
@@ -79,7 +79,7 @@ fn serve() -> io::Result<()> {
     let agent_pid = getppid();
     let Some(target) = read_frame::<ExportTarget>(&mut input)? else { return Ok(()) };
     if let Some((uid, gid, groups)) = target.identity {
-        become_user(&Identity { uid, gid, groups })?;
+        become_user(&UnixIdentity { uid, gid, groups })?;
     }
     umask(Mode::from_bits_truncate(target.umask));
     let mut files = ExportFiles {

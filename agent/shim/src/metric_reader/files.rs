@@ -10,7 +10,7 @@ use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use yard_metrics::limits::SERIES_MAX;
 use yard_metrics::report::{LineSplitter, Report};
-use yard_metrics::tfevents::{EventReader, name_prefix};
+use yard_metrics::tfevents::{EventReader, metric_name_prefix};
 
 /// How many bytes before the read position are checksummed to detect a rewritten file.
 const CHECKSUMMED_TAIL_BYTES: u64 = 256;
@@ -92,7 +92,7 @@ impl MetricFileFollower<'_> {
         };
         MetricFileFollower {
             config,
-            followed_files: config.baseline.iter().map(follow_from_baseline).collect(),
+            followed_files: config.baseline_positions.iter().map(follow_from_baseline).collect(),
             fields_with_values: BTreeSet::new(),
             last_events: BTreeMap::new(),
         }
@@ -242,7 +242,7 @@ fn list_metric_files(config: &MetricReaderConfig, problems: &mut Vec<String>) ->
     while let Some(subdirectory) =
         pending_subdirectories.pop_front().filter(|_| remaining_entry_count > 0)
     {
-        let directory = format!("{}{tensorboard_dir}{subdirectory}", config.rank_root);
+        let directory = format!("{}{tensorboard_dir}{subdirectory}", config.rank_root_directory);
         let entries = fs::read_dir(directory).into_iter().flatten();
         for entry in entries.flatten().take(remaining_entry_count) {
             remaining_entry_count -= 1;
@@ -252,7 +252,7 @@ fn list_metric_files(config: &MetricReaderConfig, problems: &mut Vec<String>) ->
             } else if name.contains("tfevents") {
                 metric_files.push(MetricFile {
                     path: format!("{tensorboard_dir}{subdirectory}/{name}"),
-                    metric_name_prefix: Some(name_prefix(&subdirectory)),
+                    metric_name_prefix: Some(metric_name_prefix(&subdirectory)),
                 });
             }
         }
@@ -272,7 +272,7 @@ fn open_metric_file(config: &MetricReaderConfig, metric_file: &MetricFile) -> io
     File::options()
         .read(true)
         .custom_flags(nix::libc::O_NONBLOCK)
-        .open(format!("{}{}", config.rank_root, metric_file.path))
+        .open(format!("{}{}", config.rank_root_directory, metric_file.path))
 }
 
 fn modification_time_ns(metadata: &fs::Metadata) -> i64 {

@@ -52,7 +52,7 @@ pub(crate) struct MetricReaderConfig {
     pub(crate) sources: MetricSources,
     /// The path by which this process reaches the ranks' root directory, without a trailing slash.
     #[n(1)]
-    pub(crate) rank_root: String,
+    pub(crate) rank_root_directory: String,
     /// The job's metrics socket, on which the shim listens.
     #[n(2)]
     pub(crate) metrics_socket: PathBuf,
@@ -70,7 +70,7 @@ pub(crate) struct MetricReaderConfig {
     pub(crate) problems: Vec<String>,
     /// The end positions of the files before the ranks started.
     #[n(8)]
-    pub(crate) baseline: BTreeMap<String, ReadPosition>,
+    pub(crate) baseline_positions: BTreeMap<String, ReadPosition>,
 }
 
 /// Runs the program with the arguments after its name.
@@ -91,7 +91,7 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
 /// Adds the files' current end positions to the configuration, and writes the configuration back to
 /// stdin, which is a regular file. The helper later reads the same file in the mode `follow`.
 fn save_baseline(mut config: MetricReaderConfig) -> io::Result<()> {
-    config.baseline = files::end_positions(&config);
+    config.baseline_positions = files::end_positions(&config);
     let bytes = minicbor::to_vec(config).map_err(io::Error::other)?;
     let config_file = File::from(io::stdin().as_fd().try_clone_to_owned()?);
     config_file.write_all_at(&bytes, 0)

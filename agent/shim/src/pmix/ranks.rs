@@ -17,7 +17,7 @@ pub(crate) enum PmixAction {
     CompleteFence(Option<Vec<u8>>),
     /// A rank has exited without finalizing MPI, or without starting a session that other ranks of
     /// its node have started. The other ranks may wait for it forever.
-    RankMissing(u32),
+    ExitedWithoutFinalize(u32),
     /// Every rank of the gang has exited.
     AllExited,
 }
@@ -46,7 +46,7 @@ struct RankState {
     /// The rank has initialized MPI, and not finalized it.
     is_in_session: bool,
     has_exited: bool,
-    /// The rank was already reported with `PmixAction::RankMissing`.
+    /// The rank was already reported with `PmixAction::ExitedWithoutFinalize`.
     is_reported_missing: bool,
 }
 
@@ -98,7 +98,7 @@ impl RankTracker {
         rank_state.has_exited = true;
         let unfinalized_exit_action = std::mem::take(&mut rank_state.is_in_session).then(|| {
             rank_state.is_reported_missing = true;
-            PmixAction::RankMissing(rank)
+            PmixAction::ExitedWithoutFinalize(rank)
         });
         let missing_rank_action = unfinalized_exit_action.or_else(|| self.report_missing_rank());
         missing_rank_action.into_iter().chain(self.contribute_if_ready()).collect()
@@ -137,7 +137,7 @@ impl RankTracker {
         };
         let local_rank = self.ranks.iter().position(is_missing)?;
         self.ranks[local_rank].is_reported_missing = true;
-        Some(PmixAction::RankMissing(local_rank as u32))
+        Some(PmixAction::ExitedWithoutFinalize(local_rank as u32))
     }
 
     /// Returns the action that sends this node's part, once per round, when a fence is queued or
@@ -215,7 +215,11 @@ mod tests {
         let results = complete_round(&mut nodes, actions);
         assert_eq!(results[1], [PmixAction::CompleteFence(None)]);
         let actions = vec![results[0].clone(), nodes[1].on_exit(0)];
-        assert_eq!(actions[1][0], PmixAction::RankMissing(0), "the rank did not finalize MPI");
+        assert_eq!(
+            actions[1][0],
+            PmixAction::ExitedWithoutFinalize(0),
+            "the rank did not finalize MPI"
+        );
         assert_eq!(
             complete_round(&mut nodes, actions),
             [[PmixAction::AllExited], [PmixAction::AllExited]]
@@ -226,7 +230,7 @@ mod tests {
     fn a_rank_that_exits_without_initializing_is_reported_once() {
         let mut node = RankTracker::new(3);
         assert_eq!(node.on_exit(1), []);
-        assert_eq!(node.on_init(0), [PmixAction::RankMissing(1)]);
+        assert_eq!(node.on_init(0), [PmixAction::ExitedWithoutFinalize(1)]);
         assert_eq!(node.on_init(2), [], "already reported");
         // Rank 0 runs a second MPI program, and rank 1 does not.
         let mut node = RankTracker::new(2);
@@ -235,6 +239,6 @@ mod tests {
             node.on_finalize(rank);
         }
         assert_eq!(node.on_exit(1), []);
-        assert_eq!(node.on_init(0), [PmixAction::RankMissing(1)]);
+        assert_eq!(node.on_init(0), [PmixAction::ExitedWithoutFinalize(1)]);
     }
 }

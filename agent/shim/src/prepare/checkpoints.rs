@@ -3,7 +3,7 @@
 
 use super::{Step, StepProgram, mkdir_program, scripts};
 use crate::launch::Sandbox;
-use crate::limits::CHECKPOINT_DIR_TIMEOUT_MS;
+use crate::limits::JOB_DIRECTORY_TIMEOUT_MS;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_common::cause::PrepareStep;
 use yard_common::format_duration;
@@ -25,7 +25,7 @@ impl Step for SetUpCheckpoints {
         let Some(directory) = sandbox.wrapper_directory().filter(|_| needs_wrapper) else {
             return Ok(());
         };
-        let quoted_program = sandbox.input.settings.yard_executable.replace('\'', "'\\''");
+        let quoted_program = sandbox.shim_input.settings.yard_executable.replace('\'', "'\\''");
         let script = format!("#!/bin/sh\nexec '{quoted_program}' \"$@\"\n");
         scripts::write_executable(&directory.join("yard"), &script, 0o500, &sandbox.account)
     }
@@ -60,7 +60,7 @@ impl Step for ChooseResumeCheckpoint {
     fn build_program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
         // Allow at least the prepare timeout, since the program may have to copy a checkpoint.
         let timeout_ms =
-            sandbox.launch.prepare_timeout_ms.unwrap_or(0).max(CHECKPOINT_DIR_TIMEOUT_MS);
+            sandbox.launch.prepare_timeout_ms.unwrap_or(0).max(JOB_DIRECTORY_TIMEOUT_MS);
         Ok(sandbox.resume_chooser_process()?.map(|process| StepProgram {
             process,
             name: "checkpoint selection",

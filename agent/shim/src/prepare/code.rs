@@ -6,7 +6,7 @@ use crate::launch::Sandbox;
 use std::fs::File;
 use std::path::PathBuf;
 use yard_agent_base::prepare_error::PrepareError;
-use yard_agent_base::shim_dir::CODE_BUNDLE;
+use yard_agent_base::shim_dir::CODE_BUNDLE_FILE;
 use yard_common::cause::PrepareStep;
 use yard_common::format_duration;
 
@@ -33,8 +33,8 @@ impl Step for UnpackCode {
 
     fn build_program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
         let Some(directory) = code_directory(sandbox) else { return Ok(None) };
-        let bundle =
-            File::open(sandbox.shim_dir.join(CODE_BUNDLE)).map_err(PrepareError::MissingCode)?;
+        let bundle = File::open(sandbox.shim_dir.join(CODE_BUNDLE_FILE))
+            .map_err(PrepareError::MissingCode)?;
         Ok(Some(StepProgram {
             process: sandbox.code_unpacker_process(&directory, bundle)?,
             name: "the code unpacker",

@@ -15,7 +15,7 @@ impl Step for RunPrepareCommand {
     }
 
     fn build_program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
-        let Some(process) = sandbox.prepare_command_process()? else { return Ok(None) };
+        let Some(process) = sandbox.process_for_prepare_command()? else { return Ok(None) };
         let timeout_ms = sandbox.launch.prepare.as_ref().map_or(0, |prepare| prepare.timeout_ms);
         let timeout_text = format_duration(timeout_ms);
         Ok(Some(StepProgram {

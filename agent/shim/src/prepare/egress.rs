@@ -9,7 +9,8 @@ use yard_agent_sys::EgressFilter;
 /// Attaches the pool's egress filter, if it has one. The addresses of the gang's nodes and of this
 /// node stay reachable.
 pub(super) fn restrict_egress(sandbox: &mut Sandbox) -> io::Result<()> {
-    let Some((policy, gang_addresses)) = &sandbox.input.assignment.egress_policy_and_gang_addresses
+    let Some((policy, gang_addresses)) =
+        &sandbox.shim_input.assignment.egress_policy_and_gang_addresses
     else {
         return Ok(());
     };
@@ -30,7 +31,7 @@ pub(super) fn restrict_egress(sandbox: &mut Sandbox) -> io::Result<()> {
         .ok_or_else(|| io::Error::other("the job has no cgroup v2"))?;
     EgressFilter::new(&filter_rules)?.attach(std::fs::File::open(cgroup_path)?.as_fd())?;
     // Show the restrictions to the user once per attempt, from the first node.
-    if sandbox.input.assignment.node_rank == 0 {
+    if sandbox.shim_input.assignment.node_rank == 0 {
         sandbox.notes.push(format!("network: jobs in this pool {policy}"));
     }
     Ok(())

@@ -20,11 +20,11 @@ impl Step for SetUpGangFiles {
     }
 
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
-        sandbox.check_interface()?;
+        sandbox.check_network_interface()?;
         let open_mpi_line = |node: &GangNode| format!("{} slots={}\n", node.name, node.rank_count);
         let variables = ["YARD_HOSTFILE", "AZ_BATCHAI_MPI_HOST_FILE"];
         write_hostfile(sandbox, "hostfile", variables, open_mpi_line)?;
-        let is_single_node = sandbox.input.assignment.nodes.len() == 1;
+        let is_single_node = sandbox.shim_input.assignment.nodes.len() == 1;
         // In this mode the first rank starts all other processes, as `mpirun` does.
         if sandbox.launch.start_mode == StartMode::FirstRank && !is_single_node {
             let mpich_line = |node: &GangNode| format!("{}:{}\n", node.address, node.rank_count);
@@ -52,7 +52,7 @@ fn write_hostfile(
     format_line: impl Fn(&GangNode) -> String,
 ) -> Result<(), PrepareError> {
     let path = sandbox.shim_dir.join(file_name);
-    let lines: String = sandbox.input.assignment.nodes.iter().map(format_line).collect();
+    let lines: String = sandbox.shim_input.assignment.nodes.iter().map(format_line).collect();
     let write_result = fs::write(&path, lines);
     write_result.map_err(|source| PrepareError::CreatePath { path: path.clone(), source })?;
     variables.iter().for_each(|variable| sandbox.set_variable(variable, path.display()));

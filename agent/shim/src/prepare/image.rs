@@ -9,14 +9,14 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
-use yard_agent_base::helper::EXECUTABLE;
+use yard_agent_base::helper::HELPER_EXECUTABLE;
 use yard_agent_base::paths::Paths;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::python_package;
 use yard_agent_base::secret_files::SecretDirectory;
-use yard_agent_base::shim_dir::{STAGED_IMAGE, WRITABLE_LAYER};
+use yard_agent_base::shim_dir::{STAGED_IMAGE_FILE, WRITABLE_LAYER_DIR};
 use yard_agent_images::root::{
-    ContainerGpus, ContainerRoot, ImageWorkdir, JobAccount, RootRequest, StagedImage,
+    ContainerGpus, ContainerRoot, ImageWorkdir, JobAccount, RootFsRequest, StagedImage,
 };
 use yard_common::cause::PrepareStep;
 use yard_common::format_duration;
@@ -26,7 +26,7 @@ use yard_core::launch::{ImageSpec, SHARED_TEMP_VARIABLE};
 /// The timeout of the mount helper. It is long, since a bind-mounted path may be on a slow network
 /// file system, and GPU hooks take time.
 const MOUNT_TIMEOUT_MS: u64 = 120_000;
-/// The file in the shim's directory that contains the mount helper's input, a `RootRequest`.
+/// The file in the shim's directory that contains the mount helper's input, a `RootFsRequest`.
 const ROOT_REQUEST_FILE: &str = "image-order";
 /// The prefixes of the variables that hold the paths of the job's inputs and outputs.
 const PATH_VARIABLE_PREFIXES: [&str; 2] = ["YARD_INPUT_", "YARD_OUTPUT_"];
@@ -43,7 +43,7 @@ impl Step for MountImage {
         let Some(image) = sandbox.launch.image.clone() else { return Ok(()) };
         scripts::write_executable(
             &sandbox.yard_program_path(),
-            EXECUTABLE,
+            HELPER_EXECUTABLE,
             0o500,
             &sandbox.account,
         )?;
@@ -55,8 +55,8 @@ impl Step for MountImage {
         let path = sandbox.shim_dir.join(ROOT_REQUEST_FILE);
         fs::write(&path, bytes).map_err(|source| PrepareError::CreatePath { path, source })?;
         let (shim_socket, helper_socket) =
-            UnixDatagram::pair().map_err(PrepareError::MissingImage)?;
-        shim_socket.set_nonblocking(true).map_err(PrepareError::MissingImage)?;
+            UnixDatagram::pair().map_err(PrepareError::ImageNotReady)?;
+        shim_socket.set_nonblocking(true).map_err(PrepareError::ImageNotReady)?;
         sandbox.image_handover_sockets = Some([shim_socket, helper_socket].map(OwnedFd::from));
         Ok(())
     }
@@ -64,7 +64,7 @@ impl Step for MountImage {
     fn build_program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
         let Some([_, helper_socket]) = &sandbox.image_handover_sockets else { return Ok(None) };
         let helper_stdin =
-            File::from(helper_socket.try_clone().map_err(PrepareError::MissingImage)?);
+            File::from(helper_socket.try_clone().map_err(PrepareError::ImageNotReady)?);
         let mut process = sandbox.root_helper_process("image-root", helper_stdin)?;
         process.argv.push(c_string(&sandbox.shim_dir.join(ROOT_REQUEST_FILE).to_string_lossy())?);
         Ok(Some(StepProgram {
@@ -92,7 +92,7 @@ impl Step for ReceiveImageNamespace {
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         let Some([shim_socket, _]) = sandbox.image_handover_sockets.take() else { return Ok(()) };
         let root =
-            ContainerRoot::receive(shim_socket.as_fd()).map_err(PrepareError::MissingImage)?;
+            ContainerRoot::receive(shim_socket.as_fd()).map_err(PrepareError::ImageNotReady)?;
         let StagedImage { image, note, .. } = read_staged_image(sandbox)?;
         sandbox.workdir = c_string(&root.info.start_directory)?;
         sandbox.set_variable("TMPDIR", "/tmp");
@@ -100,9 +100,11 @@ impl Step for ReceiveImageNamespace {
         sandbox.notes.extend(note.map(|note| format!("{IMAGE_NOTE_PREFIX}{note}")));
         sandbox.notes.extend(root.info.notes.clone());
         let locality_key = sandbox.launch.locality.as_ref().and_then(|keys| keys.image);
-        let store_directory =
-            RootRequest::for_image(&Paths::new(&sandbox.input.settings.data_directory), &image)
-                .store_directory;
+        let store_directory = RootFsRequest::for_image(
+            &Paths::new(&sandbox.shim_input.settings.data_directory),
+            &image,
+        )
+        .store_directory;
         let largest_layer = Path::new(&store_directory).join(&image.largest_layer_key);
         super::record_cache_locality(sandbox, locality_key, &largest_layer);
         sandbox.container = Some(Container { root, config: image.config });
@@ -112,8 +114,8 @@ impl Step for ReceiveImageNamespace {
 
 fn read_staged_image(sandbox: &Sandbox) -> Result<StagedImage, PrepareError> {
     let bytes =
-        fs::read(sandbox.shim_dir.join(STAGED_IMAGE)).map_err(PrepareError::MissingImage)?;
-    minicbor::decode(&bytes).map_err(|error| PrepareError::MissingImage(io::Error::other(error)))
+        fs::read(sandbox.shim_dir.join(STAGED_IMAGE_FILE)).map_err(PrepareError::ImageNotReady)?;
+    minicbor::decode(&bytes).map_err(|error| PrepareError::ImageNotReady(io::Error::other(error)))
 }
 
 /// Builds the input of the helper that mounts the image.
@@ -121,10 +123,10 @@ fn build_root_request(
     sandbox: &Sandbox,
     image: &ImageSpec,
     staged_image: StagedImage,
-) -> Result<RootRequest, PrepareError> {
+) -> Result<RootFsRequest, PrepareError> {
     let account = &sandbox.account;
-    let assignment = &sandbox.input.assignment;
-    let settings = &sandbox.input.settings;
+    let assignment = &sandbox.shim_input.assignment;
+    let settings = &sandbox.shim_input.settings;
     let path_to_string = |path: &Path| path.to_string_lossy().into();
     let groups =
         account.identity.as_ref().map_or(vec![account.gid], |identity| identity.groups.clone());
@@ -134,8 +136,8 @@ fn build_root_request(
     let gpu_device_files = settings.gpu_device_files.clone();
     let cdi_dirs = staged_image.cdi_dirs;
     let memory_bytes = Some(assignment.amounts.memory_bytes).filter(|bytes| *bytes > 0);
-    Ok(RootRequest {
-        writable_layer_directory: path_to_string(&sandbox.shim_dir.join(WRITABLE_LAYER)),
+    Ok(RootFsRequest {
+        writable_layer_directory: path_to_string(&sandbox.shim_dir.join(WRITABLE_LAYER_DIR)),
         user: JobAccount { name, home, uid_and_gid: sandbox.owner_ids(), groups },
         runs_as_root: image.runs_as_root,
         tmp_directory: path_to_string(&scratch::tmp_directory(&sandbox.scratch_dir)),
@@ -150,13 +152,13 @@ fn build_root_request(
             .uses_image_workdir
             .then(|| ImageWorkdir(staged_image.image.config.workdir.clone())),
         devices: staged_image.devices,
-        has_rdma: !gpu_uuids.is_empty() || assignment.nodes.len() > 1,
+        needs_rdma_devices: !gpu_uuids.is_empty() || assignment.nodes.len() > 1,
         gpus: (!gpu_uuids.is_empty()).then_some(ContainerGpus {
             uuids: gpu_uuids,
             device_files: gpu_device_files,
             cdi_dirs,
         }),
-        ..RootRequest::for_image(&Paths::new(&settings.data_directory), &staged_image.image)
+        ..RootFsRequest::for_image(&Paths::new(&settings.data_directory), &staged_image.image)
     })
 }
 
@@ -164,7 +166,7 @@ fn build_root_request(
 /// visible in the image.
 fn paths_to_bind_mount(sandbox: &Sandbox, image: &ImageSpec) -> Result<Vec<PathBuf>, PrepareError> {
     let launch_spec = &sandbox.launch;
-    let shim_input = &sandbox.input;
+    let shim_input = &sandbox.shim_input;
     let mut paths = vec![
         sandbox.scratch_dir.clone(),
         sandbox.shim_dir.clone(),
@@ -175,7 +177,8 @@ fn paths_to_bind_mount(sandbox: &Sandbox, image: &ImageSpec) -> Result<Vec<PathB
     paths.extend(launch_spec.mounts.iter().map(|mount| PathBuf::from(&*mount.target)));
     let is_path_variable =
         |name: &str| PATH_VARIABLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
-    let path_variables = sandbox.variables.iter().filter(|(name, _)| is_path_variable(name));
+    let path_variables =
+        sandbox.prepare_step_variables.iter().filter(|(name, _)| is_path_variable(name));
     paths.extend(path_variables.map(|(_, path)| path.into()));
     let shared_temp_variables = launch_spec
         .launcher_variables
@@ -184,7 +187,7 @@ fn paths_to_bind_mount(sandbox: &Sandbox, image: &ImageSpec) -> Result<Vec<PathB
     paths.extend(shared_temp_variables.map(|variable| PathBuf::from(&*variable.value)));
     paths.extend(launch_spec.checkpoint.as_ref().map(|checkpoint| PathBuf::from(&*checkpoint.dir)));
     paths.extend(launch_spec.worker.as_ref().map(|worker| PathBuf::from(&worker.output_dir)));
-    if launch_spec.secrets.iter().any(|secret| !secret.is_passed_by_value) {
+    if launch_spec.secrets.iter().any(|secret| !secret.is_value_in_variable) {
         paths.extend(
             SecretDirectory::for_assignment(
                 Path::new(&shim_input.settings.data_directory),

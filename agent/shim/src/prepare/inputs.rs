@@ -160,7 +160,7 @@ impl Step for UseCachedCopies {
             let cache_directory = ensure_cache_directory(sandbox, cache_kind)?;
             // For an input that was copied, the response is the key of its cache entry.
             let copied_inputs =
-                inputs.iter().zip(responses).filter(|(_, response)| cache::is_key(response));
+                inputs.iter().zip(responses).filter(|(_, response)| cache::is_entry_key(response));
             for (input, cache_key) in copied_inputs {
                 let cache_entry = cache_directory.join(cache_key);
                 let is_shared_cache = cache_kind == CacheKind::PublicInputs;
@@ -201,7 +201,7 @@ fn user_helper_process(
     subcommand: &str,
     request_file: File,
 ) -> Result<Process, PrepareError> {
-    let process = sandbox.yard_tool_process(&["yard", subcommand])?;
+    let process = sandbox.yard_program_process(&["yard", subcommand])?;
     Ok(Process { stdin: Some(request_file), workdir: Some(c"/".into()), ..process })
 }
 
@@ -211,7 +211,7 @@ fn write_request_file(
     cache_kind: CacheKind,
     inputs: Vec<Input>,
 ) -> Result<File, PrepareError> {
-    let settings = &sandbox.input.settings;
+    let settings = &sandbox.shim_input.settings;
     let cache_directory = ensure_cache_directory(sandbox, cache_kind)?;
     let default_cache_bytes =
         || disk::capacity_percent_to_bytes(&cache_directory, CACHE_DISK_PERCENT_DEFAULT);
@@ -244,7 +244,7 @@ fn ensure_cache_directory(
     sandbox: &Sandbox,
     cache_kind: CacheKind,
 ) -> Result<PathBuf, PrepareError> {
-    let paths = Paths::new(&sandbox.input.settings.data_directory);
+    let paths = Paths::new(&sandbox.shim_input.settings.data_directory);
     match cache_kind {
         CacheKind::PublicInputs => {
             create_account_directory(&paths, cache_kind, &Account::public_cache_owner())
@@ -296,7 +296,7 @@ fn resolve_input(sandbox: &Sandbox, spec: &InputSpec) -> Input {
         location,
         public_path,
         alternative_path: alternative_path.map(|path| path.to_string_lossy().into_owned()),
-        origin,
+        source_id: origin,
     }
 }
 
@@ -345,7 +345,7 @@ fn public_volume_path(sandbox: &Sandbox, path: &Path) -> Option<PublicVolumePath
 
 /// Whether a path is in one of the job's private temporary directories, or its `/dev/shm`.
 fn is_in_private_tmp(sandbox: &Sandbox, path: &Path) -> bool {
-    let mut private_directories = sandbox.bind_mounts.iter().map(|(job_path, _)| *job_path);
+    let mut private_directories = sandbox.temp_dir_mounts.iter().map(|(job_path, _)| *job_path);
     private_directories.any(|directory| path.starts_with(directory))
-        || !sandbox.bind_mounts.is_empty() && path.starts_with(SHARED_MEMORY_DIRECTORY)
+        || !sandbox.temp_dir_mounts.is_empty() && path.starts_with(SHARED_MEMORY_DIRECTORY)
 }

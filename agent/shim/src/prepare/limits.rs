@@ -34,7 +34,7 @@ impl Step for ApplyLimits {
 }
 
 fn create_assignment_cgroup(sandbox: &Sandbox) -> Result<Cgroup, PrepareError> {
-    let ShimInput { id, assignment, settings, .. } = &sandbox.input;
+    let ShimInput { id, assignment, settings, .. } = &sandbox.shim_input;
     let amounts = &assignment.amounts;
     let cpu_list = std::fs::read_to_string(sandbox.shim_dir.join(CPUS_FILE)).ok();
     let limits = CgroupLimits {
@@ -47,7 +47,7 @@ fn create_assignment_cgroup(sandbox: &Sandbox) -> Result<Cgroup, PrepareError> {
         cpu_milli: Some(amounts.cpu_milli).filter(|cpu_milli| *cpu_milli > 0),
         cpu_limit: match cpu_list.and_then(|text| text.parse().ok()) {
             Some(cpus) => CpuLimit::Pinned(cpus),
-            None if settings.has_cpu_quota && amounts.cpu_milli > 0 => CpuLimit::Quota,
+            None if settings.enforces_cpu_limits && amounts.cpu_milli > 0 => CpuLimit::Quota,
             None => CpuLimit::Unlimited,
         },
     };
@@ -83,8 +83,7 @@ fn process_limits(requested_limits: &launch::ResourceLimits) -> (Vec<ProcessLimi
             LimitValue::Exactly(value) => value.min(ceiling),
         };
         if let LimitValue::Exactly(requested_value) = requested_limit {
-            let (granted_value, reason) = match raise_hard_limit_or_get_current(nix_resource, value)
-            {
+            let (granted_value, reason) = match hard_limit_if_unraisable(nix_resource, value) {
                 Some(hard_limit) => {
                     (hard_limit, "the agent lacks CAP_SYS_RESOURCE to raise its own limit")
                 }
@@ -103,7 +102,7 @@ fn process_limits(requested_limits: &launch::ResourceLimits) -> (Vec<ProcessLimi
 
 /// The shim's hard limit, if it cannot be raised to `value`; otherwise `None`. This function does
 /// raise the limit, since only trying shows whether that is permitted.
-fn raise_hard_limit_or_get_current(resource: Resource, value: u64) -> Option<u64> {
+fn hard_limit_if_unraisable(resource: Resource, value: u64) -> Option<u64> {
     let (soft_limit, hard_limit) = getrlimit(resource).ok()?;
     let has_failed = value > hard_limit && setrlimit(resource, soft_limit, value).is_err();
     has_failed.then_some(hard_limit)

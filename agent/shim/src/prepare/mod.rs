@@ -34,10 +34,10 @@ mod shared_temp;
 mod workdir;
 mod wrappers;
 
-pub use namespaces::are_possible as namespaces_are_possible;
+pub use namespaces::can_create_job_mount_namespace as namespaces_are_possible;
 
 use crate::launch::{Process, Sandbox, ShimInput};
-use crate::limits::CHECKPOINT_DIR_TIMEOUT_MS;
+use crate::limits::JOB_DIRECTORY_TIMEOUT_MS;
 use std::path::Path;
 use yard_agent_base::cache;
 use yard_agent_base::paths::Paths;
@@ -150,7 +150,7 @@ pub struct FinishedAssignment<'a> {
 /// Records the locality key of a cache entry. Without that record, later jobs may be placed on
 /// nodes that lack the entry.
 fn record_cache_locality(sandbox: &Sandbox, key: Option<LocalityKey>, entry: &Path) {
-    let paths = Paths::new(&sandbox.input.settings.data_directory);
+    let paths = Paths::new(&sandbox.shim_input.settings.data_directory);
     let result = key.map_or(Ok(()), |key| cache::record_locality_key(&paths, key, entry));
     if let Err(error) = result {
         log(format_args!(
@@ -172,12 +172,12 @@ fn mkdir_program(sandbox: &Sandbox, field: &str, path: &str) -> Result<StepProgr
     let hint = format!("yard: {field} must be writable by the user who runs the job");
     let script = format!("mkdir -p -- \"$0\" || {{ echo '{hint}' >&2; exit {EXIT_JOB_ERROR}; }}");
     Ok(StepProgram {
-        process: sandbox.tool_process(&["/bin/sh", "-c", &script, path])?,
+        process: sandbox.node_program_process(&["/bin/sh", "-c", &script, path])?,
         name: "mkdir",
-        timeout_ms: CHECKPOINT_DIR_TIMEOUT_MS,
+        timeout_ms: JOB_DIRECTORY_TIMEOUT_MS,
         timeout_message: format!(
             "{field} did not respond within {}",
-            format_duration(CHECKPOINT_DIR_TIMEOUT_MS)
+            format_duration(JOB_DIRECTORY_TIMEOUT_MS)
         ),
         failure_kind: PrepareStep::Mount,
         prints_own_error: true,

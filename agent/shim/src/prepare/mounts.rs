@@ -34,7 +34,7 @@ impl Step for MountVolumes {
         }
         if sandbox.mount_namespace.is_none() {
             return Err(PrepareError::NoMountNamespace {
-                node: sandbox.input.settings.node_name.clone(),
+                node: sandbox.shim_input.settings.node_name.clone(),
             });
         }
         let path = sandbox.shim_dir.join(BIND_LIST_FILE);

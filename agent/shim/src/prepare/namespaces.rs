@@ -48,7 +48,7 @@ impl Step for CreateNamespaces {
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         // `identity` holds the ids to switch to, and is `None` if no switch is needed.
         let switches_user = sandbox.account.identity.is_some();
-        let is_isolated = switches_user && !sandbox.input.settings.runs_jobs_as_agent;
+        let is_isolated = switches_user && !sandbox.shim_input.settings.runs_jobs_as_agent;
         // System V shared memory outlives its processes, and could exhaust the node's limit. A
         // private IPC namespace frees it with the attempt. The ranks of a node have one shim, so
         // they share that namespace.
@@ -68,7 +68,7 @@ impl Step for CreateNamespaces {
 /// Whether the job needs a path in the node's temporary directories or `/dev/shm`. If so, the job
 /// gets no private temporary directories, which would hide that path.
 fn needs_node_temp_directories(sandbox: &Sandbox) -> bool {
-    let settings = &sandbox.input.settings;
+    let settings = &sandbox.shim_input.settings;
     let workdir = sandbox.workdir.to_string_lossy();
     let needed_paths =
         [&*settings.data_directory, &*settings.yard_executable, &*sandbox.account.home, &*workdir];
@@ -84,7 +84,7 @@ fn set_up_mounts(sandbox: &mut Sandbox, private_tmp: Option<PathBuf>) {
                 // `bind_mounts` lets the shim translate the job's paths. If the shim stayed inside
                 // the namespace (`None`), no translation is needed.
                 if mount_namespace.is_some() {
-                    sandbox.bind_mounts = TEMP_DIRECTORIES
+                    sandbox.temp_dir_mounts = TEMP_DIRECTORIES
                         .map(|temp_directory| (temp_directory, private_tmp.clone()))
                         .into();
                 }
@@ -144,7 +144,7 @@ fn create_mount_namespace(private_tmp: Option<&Path>) -> nix::Result<Option<Owne
 
 /// Whether this node can give a job a mount namespace that its shim is not in, as volumes require.
 /// The probe runs in a thread, whose namespaces disappear when it exits.
-pub fn are_possible() -> bool {
+pub fn can_create_job_mount_namespace() -> bool {
     let probe = || {
         // `setns` fails in a thread that shares its root directory with other threads.
         unshare(CloneFlags::CLONE_FS)?;

@@ -88,7 +88,7 @@ impl Step for CheckNetwork {
         if !sandbox.launch.has_preflight_check || ports.len() < 2 {
             return Ok(None);
         }
-        let nodes_with_ports = sandbox.input.assignment.nodes.iter().zip(ports);
+        let nodes_with_ports = sandbox.shim_input.assignment.nodes.iter().zip(ports);
         let to_endpoint = |(node, port): (&GangNode, u16)| NodeEndpoint {
             name: node.name.clone(),
             address: node.address.clone(),

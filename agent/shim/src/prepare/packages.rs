@@ -32,8 +32,8 @@ impl Step for InstallPackages {
             code_directory: code_directory.to_string(),
             code_hash: sandbox.launch.code.as_ref().map_or([0; 32], |code| code.manifest_sha256),
             package_file: packages_file.to_string(),
-            settings: sandbox.input.settings.packages.clone(),
-            node: sandbox.input.settings.node_name.clone(),
+            settings: sandbox.shim_input.settings.packages.clone(),
+            node: sandbox.shim_input.settings.node_name.clone(),
             options: sandbox.launch.python_options.as_deref().cloned().unwrap_or_default(),
         };
         let request_file = cache::write_request(&sandbox.shim_dir, CacheKind::Packages, &request)?;
@@ -70,7 +70,7 @@ impl Step for ActivateEnvironment {
             // The installer's response lists keys of cache entries, and the last key is that of the
             // environment. The response's final line describes how to activate the environment.
             let response_lines = cache::read_response(&sandbox.shim_dir, CacheKind::Packages);
-            let cache_key = response_lines.iter().rfind(|line| cache::is_key(line));
+            let cache_key = response_lines.iter().rfind(|line| cache::is_entry_key(line));
             let cache_directory = ensure_cache_directory(sandbox)?;
             if let Some(cache_entry) = cache_key.map(|cache_key| cache_directory.join(cache_key)) {
                 let locality_key = sandbox.launch.locality.as_ref().and_then(|keys| keys.packages);
@@ -91,6 +91,6 @@ impl Step for ActivateEnvironment {
 
 /// Returns the directory of the account's package cache, and creates it if necessary.
 fn ensure_cache_directory(sandbox: &Sandbox) -> Result<PathBuf, PrepareError> {
-    let paths = Paths::new(&sandbox.input.settings.data_directory);
+    let paths = Paths::new(&sandbox.shim_input.settings.data_directory);
     create_account_directory(&paths, CacheKind::Packages, &sandbox.account)
 }

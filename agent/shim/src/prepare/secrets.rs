@@ -32,7 +32,7 @@ impl Step for PassSecrets {
             sandbox.masker = Some(masker.into());
         }
         for secret in sandbox.launch.secrets.clone() {
-            if !secret.is_passed_by_value {
+            if !secret.is_value_in_variable {
                 sandbox
                     .set_variable(&secret.variable, directory.secret_path(&secret.name).display());
                 continue;
@@ -58,7 +58,7 @@ impl Step for PassSecrets {
 
     fn build_program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
         let file_secrets =
-            sandbox.launch.secrets.iter().filter(|secret| !secret.is_passed_by_value);
+            sandbox.launch.secrets.iter().filter(|secret| !secret.is_value_in_variable);
         let names: Vec<&str> = file_secrets.map(|secret| &*secret.name).collect();
         if names.is_empty() {
             return Ok(None);
@@ -67,7 +67,7 @@ impl Step for PassSecrets {
         let files_path = directory.files_dir();
         let files_path = files_path.to_string_lossy();
         let arguments = [&["yard", "secret-files", &*files_path], &names[..]].concat();
-        let mut process = sandbox.yard_tool_process(&arguments)?;
+        let mut process = sandbox.yard_program_process(&arguments)?;
         process.stdin = Some(directory.open_values().map_err(secret_error)?);
         process.workdir = Some(c"/".into());
         Ok(Some(StepProgram {
@@ -82,7 +82,7 @@ impl Step for PassSecrets {
 }
 
 fn secret_directory(sandbox: &Sandbox) -> Result<SecretDirectory, PrepareError> {
-    let shim_input = &sandbox.input;
+    let shim_input = &sandbox.shim_input;
     let directory = SecretDirectory::for_assignment(
         Path::new(&shim_input.settings.data_directory),
         shim_input.id,

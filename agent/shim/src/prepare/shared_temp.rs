@@ -51,9 +51,9 @@ impl Step for CreateSharedTemp {
 
     fn build_program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
         let Some(directory) = shared_temp_path(sandbox) else { return Ok(None) };
-        let node_rank = sandbox.input.assignment.node_rank.to_string();
+        let node_rank = sandbox.shim_input.assignment.node_rank.to_string();
         Ok(Some(StepProgram {
-            process: sandbox.tool_process(&[
+            process: sandbox.node_program_process(&[
                 "/bin/sh",
                 "-c",
                 CREATE_SCRIPT,

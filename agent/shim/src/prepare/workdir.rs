@@ -18,7 +18,7 @@ impl Step for ChooseWorkdir {
     /// starts.
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         let code_directory = code::code_directory(sandbox);
-        let submit_directory = sandbox.input.assignment.submit_dir.as_ref().map(Path::new);
+        let submit_directory = sandbox.shim_input.assignment.submit_dir.as_ref().map(Path::new);
         let base_directory =
             code_directory.as_deref().or(submit_directory).unwrap_or(&sandbox.scratch_dir);
         let configured_workdir = sandbox.launch.workdir.as_deref();

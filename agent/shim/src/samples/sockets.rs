@@ -5,7 +5,7 @@
 //! connection, and `/proc` gives the process that holds each connection. This misses UDP, RDMA,
 //! Unix sockets, shared memory, and connections that open and close between two samples.
 
-use crate::limits::STALL_SOCKETS_MAX;
+use crate::limits::SAMPLED_SOCKETS_MAX;
 use nix::sys::socket::sockopt::ReceiveTimeout;
 use nix::sys::socket::{
     AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, setsockopt, socket,
@@ -99,7 +99,7 @@ fn parse_reply(mut reply: &[u8], bytes_by_inode: &mut BTreeMap<u64, u64>) -> io:
             }
             _ => {
                 if let Some((inode, bytes)) = parse_connection(message)
-                    && bytes_by_inode.len() < STALL_SOCKETS_MAX
+                    && bytes_by_inode.len() < SAMPLED_SOCKETS_MAX
                 {
                     bytes_by_inode.insert(inode, bytes);
                 }
@@ -173,7 +173,7 @@ impl TrafficCounter {
         bytes_by_inode: &BTreeMap<u64, u64>,
     ) {
         let mut connections = BTreeMap::new();
-        let mut remaining_socket_count = STALL_SOCKETS_MAX;
+        let mut remaining_socket_count = SAMPLED_SOCKETS_MAX;
         for (pid, rank) in pids_with_ranks {
             // A process's scan is limited to as many open files as there may still be sockets.
             let inodes = socket_inodes(*pid, remaining_socket_count);

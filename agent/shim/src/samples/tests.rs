@@ -159,6 +159,8 @@ fn a_usage_query_enables_traffic_sampling_temporarily() {
         }),
         None
     );
-    assert!(sampler.was_queried_recently(boot_ms()));
-    assert!(!sampler.was_queried_recently(boot_ms() + TRAFFIC_SAMPLING_AFTER_QUERY_MS + 1_000));
+    assert!(sampler.was_queried_recently(boot_clock_ms()));
+    assert!(
+        !sampler.was_queried_recently(boot_clock_ms() + TRAFFIC_SAMPLING_AFTER_QUERY_MS + 1_000)
+    );
 }

@@ -14,7 +14,7 @@ impl Shim {
 
     /// Executes the commands that the agent has sent.
     pub(super) fn receive_agent_commands(&mut self) -> Result<(), ShimError> {
-        let Some(agent) = &mut self.journal.agent_wire else { return Ok(()) };
+        let Some(agent) = &mut self.journal.agent_connection else { return Ok(()) };
         let receive_result = agent.flush().and_then(|()| agent.receive::<ToShim>());
         match receive_result {
             Ok(commands) => {
@@ -22,7 +22,7 @@ impl Shim {
                     self.handle_command(&command)?;
                 }
             }
-            Err(_) => self.journal.agent_wire = None,
+            Err(_) => self.journal.agent_connection = None,
         }
         Ok(())
     }
@@ -42,7 +42,7 @@ impl Shim {
             ToShim::SignalStop => self.begin_stop(),
             ToShim::Kill => {
                 if self.journal.recorded_state.is_reaped {
-                    self.journal.report(FromShim::Reaped);
+                    self.journal.report_to_agent(FromShim::Reaped);
                     return Ok(());
                 }
                 self.begin_kill(KillReason::Requested)
@@ -88,16 +88,16 @@ impl Shim {
             .max(self.journal.recorded_state.started_count)
             .max(self.journal.recorded_state.started_or_starting_count);
         if self.journal.recorded_state.has_received_start
-            && truncated_len < self.journal.recorded_state.effective_len
+            && truncated_len < self.journal.recorded_state.startable_count
         {
             self.journal.write(&Entry::ChainTruncated(truncated_len))?;
         }
         let final_len = if self.journal.recorded_state.has_received_start {
-            self.journal.recorded_state.effective_len
+            self.journal.recorded_state.startable_count
         } else {
             truncated_len
         };
-        self.journal.report(FromShim::ChainTruncated(final_len));
+        self.journal.report_to_agent(FromShim::ChainTruncated(final_len));
         Ok(())
     }
 

@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn background_processes_get_a_delay_then_sigterm_then_the_kill() {
+    fn background_processes_get_sigterm_after_a_delay_and_then_sigkill() {
         const EXITED_AT_MS: u64 = 7;
         let mut child = std::process::Command::new("sleep").arg("1000").spawn().unwrap();
         let remaining_pids = [child.id() as i32];

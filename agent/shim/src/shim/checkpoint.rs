@@ -80,7 +80,7 @@ impl Shim {
         if self.stop_signal_at_ms.is_some() || self.journal.is_stopping() || self.is_killing {
             return None;
         }
-        let limit_ms = self.time_limit_ms.or(sandbox.input.assignment.time_limit_ms);
+        let limit_ms = self.time_limit_ms.or(sandbox.shim_input.assignment.time_limit_ms);
         let (due_run_time_ms, trigger) = running_task.timed_requests.next_request(
             checkpoint.interval_ms,
             limit_ms,
@@ -96,7 +96,7 @@ impl Shim {
 
     /// Requests a checkpoint from the running task if a timed request is due.
     pub(super) fn request_due_checkpoint(&mut self) {
-        let now_ms = sys::boot_ms();
+        let now_ms = sys::boot_clock_ms();
         let due_request = self.next_timed_request().filter(|(due_at_ms, _)| now_ms >= *due_at_ms);
         let Some(((_, trigger), running_task)) = due_request.zip(self.running_task.as_mut()) else {
             return;
@@ -149,7 +149,7 @@ impl Shim {
             return Ok(0);
         };
         let position_in_chain = running_task.position as usize;
-        let task = sandbox.input.chain.tasks().nth(position_in_chain);
+        let task = sandbox.shim_input.chain.tasks().nth(position_in_chain);
         let is_selected = |range: TaskRange| task.is_some_and(|(task, _)| range.contains(task));
         if !tasks.is_none_or(is_selected) {
             return Ok(0);
@@ -165,7 +165,7 @@ impl Shim {
             .map_err(|error| format!("cannot write the checkpoint request file: {error}"))?;
         let main_process_count = running_task.main_processes.len() as u32;
         let has_signal = requester.signal.is_some();
-        let root_pids = match running_task.plan.role {
+        let root_pids = match running_task.task_launch.role {
             NodeRole::StartsRanks | NodeRole::StartsLauncher => running_task.live_main_pids(),
             NodeRole::RunsRemoteCommands => self.remote_command_pids(),
         };
@@ -229,8 +229,8 @@ impl RunningTask {
     /// Writes a line to the task's findings, and to the stderr of this local rank. If the task has
     /// no such rank, uses the stderr of its first process.
     fn write_warning(&self, sandbox: &Sandbox, local_rank: Option<u32>, text: &str) {
-        self.plan.log_finding(text);
-        let processes = &self.plan.processes;
+        self.task_launch.log_finding(text);
+        let processes = &self.task_launch.processes;
         let process =
             processes.iter().find(|process| process.local_rank == local_rank).or(processes.first());
         if let Some(process) = process {

@@ -28,7 +28,7 @@ const FINISH_SIGNAL_INTERVAL_MS: u64 = 20;
 /// or the metric reader. The state is never reset for a next task, because a shim with a scanner
 /// runs only one task.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum WatcherState {
+pub(super) enum ScannerState {
     #[default]
     NotStarted,
     /// The process runs with this id.
@@ -39,7 +39,7 @@ pub(super) enum WatcherState {
     Done,
 }
 
-impl WatcherState {
+impl ScannerState {
     /// Whether the process is running and has this id.
     pub(super) fn has_pid(self, expected_pid: i32) -> bool {
         matches!(self, Self::Running(pid) | Self::Finishing { pid, .. } if pid == expected_pid)
@@ -48,7 +48,7 @@ impl WatcherState {
     /// Signals the process to do its last scan, once the ranks have exited. Returns whether the
     /// task still has to wait for the process.
     pub(super) fn request_last_scan(&mut self, timeout_ms: u64) -> bool {
-        let now_ms = sys::boot_ms();
+        let now_ms = sys::boot_clock_ms();
         if let Self::Running(pid) = *self {
             *self = Self::Finishing { pid, deadline_at_ms: now_ms + timeout_ms };
         }
@@ -59,7 +59,8 @@ impl WatcherState {
 
     /// When [`ScannerState::request_last_scan`] has to be called again.
     pub(super) fn due_at_ms(self) -> Option<u64> {
-        matches!(self, Self::Finishing { .. }).then(|| sys::boot_ms() + FINISH_SIGNAL_INTERVAL_MS)
+        matches!(self, Self::Finishing { .. })
+            .then(|| sys::boot_clock_ms() + FINISH_SIGNAL_INTERVAL_MS)
     }
 }
 
@@ -69,16 +70,16 @@ impl Shim {
         let (Some(sandbox), Some(running_task)) = (&self.sandbox, &self.running_task) else {
             return;
         };
-        if self.checkpoint_reports.checkpoint_watcher != WatcherState::NotStarted {
+        if self.checkpoint_reports.checkpoint_watcher != ScannerState::NotStarted {
             return;
         }
-        let pid = start_watcher_process(sandbox, running_task.plan.processes.first())
+        let pid = start_watcher_process(sandbox, running_task.task_launch.processes.first())
             .unwrap_or_else(|error| {
                 log(format_args!("cannot start the checkpoint watcher: {error}"));
                 None
             });
         self.checkpoint_reports.checkpoint_watcher =
-            pid.map_or(WatcherState::Done, WatcherState::Running);
+            pid.map_or(ScannerState::Done, ScannerState::Running);
     }
 
     /// Handles a reaped process. Returns whether it is the watcher, whose exit code may fail the
@@ -87,7 +88,7 @@ impl Shim {
         if !self.checkpoint_reports.checkpoint_watcher.has_pid(pid) {
             return false;
         }
-        self.checkpoint_reports.checkpoint_watcher = WatcherState::Done;
+        self.checkpoint_reports.checkpoint_watcher = ScannerState::Done;
         // These exit codes fail the attempt as if a prepare step had failed. The step assigns the
         // blame: `Setup` is the job's fault, while after `Mount` another attempt may succeed.
         let fatal_exit_codes =
@@ -116,7 +117,7 @@ fn start_watcher_process(
     // cannot punch holes in files: logs are then split into segment files, which allow only one
     // writer.
     let warnings_file =
-        match first_rank_process.filter(|_| !sandbox.input.settings.lacks_hole_punching) {
+        match first_rank_process.filter(|_| !sandbox.shim_input.settings.lacks_hole_punching) {
             Some(Process { log_files: [_, stderr_path], .. }) => {
                 open_for_appending_with_owner(stderr_path, sandbox.owner_ids())?
             }

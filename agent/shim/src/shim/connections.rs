@@ -61,7 +61,7 @@ struct Connection {
 impl ConnectionWatch {
     /// Creates the watch for a task that is about to start; `None` if this node does not watch it.
     pub(super) fn new(task_launch: &TaskLaunch, sandbox: &Sandbox) -> Option<ConnectionWatch> {
-        let assignment = &sandbox.input.assignment;
+        let assignment = &sandbox.shim_input.assignment;
         let rendezvous_port = sandbox.launch.rendezvous_port.map(|_| task_launch.rendezvous_port());
         let should_watch = match sandbox.launch.start_mode {
             StartMode::Ranks => rendezvous_port.is_some() && assignment.node_rank < 2,
@@ -82,7 +82,7 @@ impl ConnectionWatch {
         let connections = read_tcp_table()?.into_iter().map(|(connection, _)| connection);
         let stale_connections =
             connections.filter(|connection| peers.is_rendezvous(connection)).collect();
-        let now_ms = sys::boot_ms();
+        let now_ms = sys::boot_clock_ms();
         Some(ConnectionWatch {
             peers,
             stale_connections,
@@ -128,9 +128,9 @@ impl Peers {
 
 impl Shim {
     /// Takes a sample if one is due, or if the task has just exited.
-    pub(super) fn watch_connections(&mut self, has_task_exited: bool) {
+    pub(super) fn sample_rank_connections(&mut self, has_task_exited: bool) {
         let Some(running_task) = &mut self.running_task else { return };
-        let now_ms = sys::boot_ms();
+        let now_ms = sys::boot_clock_ms();
         let watch = running_task.connection_watch.as_mut();
         let Some(watch) =
             watch.filter(|watch| has_task_exited || now_ms >= watch.next_sample_at_ms)
@@ -156,7 +156,7 @@ impl Shim {
                 .then_some(Finding::NODES_NOT_CONNECTED.raised_prefix)
         };
         if let Some(finding_line) = finding_line {
-            running_task.plan.log_finding(finding_line);
+            running_task.task_launch.log_finding(finding_line);
         }
     }
 }

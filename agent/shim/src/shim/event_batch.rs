@@ -23,14 +23,14 @@ impl EventBatch {
     /// Records that `started_count` tasks have started in total.
     pub(super) fn record_started(&mut self, started_count: u32) {
         self.started_count = Some(started_count);
-        self.due_at_ms.get_or_insert_with(|| sys::boot_ms() + SHIM_BATCH_DELAY_MS);
+        self.due_at_ms.get_or_insert_with(|| sys::boot_clock_ms() + SHIM_BATCH_DELAY_MS);
     }
 
     /// Records a task's exit. Exits must be added in chain order.
     pub(super) fn record_exit(&mut self, position: u32, exit: TaskExit) {
         let (_, exits) = self.exits.get_or_insert_with(|| (position, Vec::new()));
         exits.push(exit);
-        self.due_at_ms.get_or_insert_with(|| sys::boot_ms() + SHIM_BATCH_DELAY_MS);
+        self.due_at_ms.get_or_insert_with(|| sys::boot_clock_ms() + SHIM_BATCH_DELAY_MS);
     }
 
     /// Empties the batch, and returns its messages: starts before exits.

@@ -145,7 +145,7 @@ impl Shim {
             ExecSession::AwaitingFileDescriptors(stream) => {
                 // The file descriptors arrive together with one byte of data.
                 let mut byte = [0];
-                match sys::receive_files(stream.as_fd(), &mut byte) {
+                match sys::receive_with_fds(stream.as_fd(), &mut byte) {
                     Ok((1, stdio_fds)) => self.advance_session(ExecSession::AwaitingRequest(
                         FramedConnection::new(stream).ok()?,
                         stdio_fds,
@@ -171,9 +171,9 @@ impl Shim {
                 // The program leads a Unix session and thus a process group, so its children get
                 // the signal too.
                 process::send_signal(-pid, libc::SIGHUP);
-                Some(ExecSession::HungUp(pid, Some(sys::boot_ms() + HANG_UP_GRACE_MS)))
+                Some(ExecSession::HungUp(pid, Some(sys::boot_clock_ms() + HANG_UP_GRACE_MS)))
             }
-            ExecSession::HungUp(pid, Some(kill_at_ms)) if sys::boot_ms() >= kill_at_ms => {
+            ExecSession::HungUp(pid, Some(kill_at_ms)) if sys::boot_clock_ms() >= kill_at_ms => {
                 process::send_signal(-pid, libc::SIGKILL);
                 Some(ExecSession::HungUp(pid, None))
             }
@@ -237,7 +237,7 @@ impl Shim {
         let (Some(running_task), Some(sandbox)) = (&self.running_task, &self.sandbox) else {
             return Err("the job's ranks are not running".into());
         };
-        let task_and_attempt = sandbox.input.chain.tasks().nth(running_task.position as usize);
+        let task_and_attempt = sandbox.shim_input.chain.tasks().nth(running_task.position as usize);
         if task_and_attempt != Some((program.task, program.attempt)) {
             return Err("this attempt of the task is not running".into());
         }
@@ -245,8 +245,12 @@ impl Shim {
             return Err("the attempt is being stopped on this node".into());
         }
         let term = program.term.as_deref();
-        let process =
-            running_task.plan.exec_process(sandbox, program.local_rank, &program.arguments, term);
+        let process = running_task.task_launch.exec_process(
+            sandbox,
+            program.local_rank,
+            &program.arguments,
+            term,
+        );
         let process = process.map_err(|error| error.to_string())?;
         // `strict_until_ms` is the expiry of the lease itself, whatever the job's isolation.
         let lease_expires_at_ms = self

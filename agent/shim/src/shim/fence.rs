@@ -19,19 +19,19 @@ pub(super) struct FencingDeadlines {
     /// When the ranks get the stop signal; 0 until the lease has been read.
     signal_at_ms: u64,
     /// When the ranks must be dead; 0 until the lease has been read.
-    deadline_at_ms: u64,
+    kill_at_ms: u64,
     /// When the lease is next read: at `signal_at_ms` or, once that has passed, at `kill_at_ms`.
     pub(super) check_at_ms: u64,
     /// Whether the agent has reported a lease change, which may have made a deadline earlier.
     pub(super) has_lease_changed: bool,
     /// The last `kill_at_ms` that the journal has recorded.
-    recorded_deadline_at_ms: u64,
+    recorded_kill_at_ms: u64,
 }
 
 impl Shim {
     /// Stops or kills the ranks when their deadline has passed, unless the lease was renewed.
     pub(super) fn enforce_fencing_deadlines(&mut self) -> Result<(), ShimError> {
-        let now_ms = sys::boot_ms();
+        let now_ms = sys::boot_clock_ms();
         let is_check_due = std::mem::take(&mut self.fencing_deadlines.has_lease_changed)
             || now_ms >= self.fencing_deadlines.check_at_ms;
         let Some(sandbox) =
@@ -42,25 +42,25 @@ impl Shim {
         let deadlines = &mut self.fencing_deadlines;
         match self.lease_file.as_ref().and_then(LeaseFile::read) {
             Some(lease) => {
-                let isolation = sandbox.input.isolation;
-                let lease_extra_ms = sandbox.input.lease_extra_ms;
-                deadlines.deadline_at_ms = lease.kill_at_ms(isolation, lease_extra_ms);
+                let isolation = sandbox.shim_input.isolation;
+                let lease_extra_ms = sandbox.shim_input.lease_extra_ms;
+                deadlines.kill_at_ms = lease.kill_at_ms(isolation, lease_extra_ms);
                 deadlines.signal_at_ms =
                     lease.signal_at_ms(isolation, lease_extra_ms, sandbox.launch.stop.grace_ms);
             }
             // An unreadable lease counts as not renewed, so the last deadlines still apply.
-            None if deadlines.deadline_at_ms > 0 => {}
+            None if deadlines.kill_at_ms > 0 => {}
             None => return Ok(()),
         }
-        let FencingDeadlines { signal_at_ms, deadline_at_ms: kill_at_ms, .. } = *deadlines;
+        let FencingDeadlines { signal_at_ms, kill_at_ms, .. } = *deadlines;
         deadlines.check_at_ms = if now_ms < signal_at_ms { signal_at_ms } else { kill_at_ms };
         if now_ms >= kill_at_ms {
             self.begin_kill(KillReason::FenceDeadline)?;
         } else if now_ms >= signal_at_ms {
             self.stop_for_fencing(kill_at_ms);
         }
-        if kill_at_ms >= self.fencing_deadlines.recorded_deadline_at_ms + DEADLINE_RECORD_STEP_MS {
-            self.fencing_deadlines.recorded_deadline_at_ms = kill_at_ms;
+        if kill_at_ms >= self.fencing_deadlines.recorded_kill_at_ms + DEADLINE_RECORD_STEP_MS {
+            self.fencing_deadlines.recorded_kill_at_ms = kill_at_ms;
             self.journal.write(&Entry::FenceDeadline(kill_at_ms))?;
         }
         Ok(())

@@ -22,7 +22,7 @@ pub(super) struct Journal {
     /// The state that results from applying all entries of the record.
     pub(super) recorded_state: RecordedState,
     /// The connection to the agent, if there is one.
-    pub(super) agent_wire: Option<FramedConnection>,
+    pub(super) agent_connection: Option<FramedConnection>,
     /// Starts and exits that have not been sent to the agent yet.
     pub(super) unsent_events: EventBatch,
     /// The number of task exits that are durable: flushed in this record, or saved by the agent.
@@ -44,7 +44,7 @@ impl Journal {
         Journal {
             record,
             recorded_state,
-            agent_wire: Some(agent_connection),
+            agent_connection: Some(agent_connection),
             unsent_events: EventBatch::default(),
             durable_exit_count: 0,
             flush_at_ms: None,
@@ -77,7 +77,7 @@ impl Journal {
     }
 
     /// Sends the batched events and then this message, if an agent is connected.
-    pub(super) fn report(&mut self, message: FromShim) {
+    pub(super) fn report_to_agent(&mut self, message: FromShim) {
         let events = self.unsent_events.take_messages();
         self.send_to_agent(events.chain([message]));
     }
@@ -85,7 +85,7 @@ impl Journal {
     /// Sends the batched events if they are due, or if no more are expected.
     pub(super) fn send_events_if_due(&mut self, expects_more_events: bool) {
         let Some(due_at_ms) = self.unsent_events.due_at_ms else { return };
-        if !expects_more_events || sys::boot_ms() >= due_at_ms {
+        if !expects_more_events || sys::boot_clock_ms() >= due_at_ms {
             let events = self.unsent_events.take_messages();
             self.send_to_agent(events);
         }
@@ -94,19 +94,19 @@ impl Journal {
     /// Sends the messages in one write. If the agent does not read them, it is disconnected, and
     /// receives the whole state when it reconnects.
     fn send_to_agent(&mut self, mut messages: impl Iterator<Item = FromShim>) {
-        let Some(connection) = &mut self.agent_wire else { return };
+        let Some(connection) = &mut self.agent_connection else { return };
         let queue_result = messages.try_for_each(|message| connection.enqueue(&message));
         if queue_result.and_then(|()| connection.flush()).is_err() {
-            self.agent_wire = None;
+            self.agent_connection = None;
         }
     }
 
     /// Switches to a new agent, and sends it the whole state.
     pub(super) fn attach_agent(&mut self, connection: FramedConnection) {
-        self.agent_wire = Some(connection);
+        self.agent_connection = Some(connection);
         // The state includes the batched events, so drop them.
         self.unsent_events = EventBatch::default();
-        self.report(FromShim::State(self.shim_state()));
+        self.report_to_agent(FromShim::State(self.shim_state()));
     }
 
     fn shim_state(&self) -> ShimState {
@@ -116,7 +116,7 @@ impl Journal {
             prepare_failure: recorded_state.prepare_failure,
             has_received_start: recorded_state.has_received_start,
             started_count: recorded_state.started_count,
-            effective_len: recorded_state.effective_len,
+            startable_count: recorded_state.startable_count,
             exits: recorded_state.exits.iter().map(|exit| (*exit).into()).collect(),
             is_reaped: recorded_state.is_reaped,
             version: env!("CARGO_PKG_VERSION").to_string(),
@@ -130,13 +130,13 @@ impl Journal {
     pub(super) fn flush_if_due(&mut self, has_zombies: bool) -> Result<(), ShimError> {
         let exit_count = self.exit_count();
         if self.durable_exit_count < exit_count {
-            let now_ms = sys::boot_ms();
+            let now_ms = sys::boot_clock_ms();
             let flush_at_ms = *self.flush_at_ms.get_or_insert(now_ms + SHIM_FLUSH_DELAY_MS);
             // Without an agent, only the shim can make the exits durable.
-            let has_no_agent = self.agent_wire.is_none();
+            let has_no_agent = self.agent_connection.is_none();
             let is_final_flush = self.recorded_state.kill_reason.is_some() && has_zombies;
             if has_no_agent || is_final_flush || now_ms >= flush_at_ms {
-                let is_flushed = self.record.sync().map_err(ShimError::Record)?;
+                let is_flushed = self.record.try_flush().map_err(ShimError::Record)?;
                 if is_flushed {
                     self.durable_exit_count = exit_count;
                 } else {

@@ -26,7 +26,7 @@ impl KillTimer {
 
     /// Records a poll that found killed processes still alive; the first call starts the timer.
     /// Returns whether to report them as stuck now. If so, the report counts as sent.
-    pub(super) fn take_due_report(&mut self, now_ms: u64) -> bool {
+    pub(super) fn record_poll_and_check_stuck(&mut self, now_ms: u64) -> bool {
         let started_at_ms = *self.started_at_ms.get_or_insert(now_ms);
         let due_at_ms =
             self.reported_at_ms.map_or(started_at_ms + STUCK_AFTER_KILL_MS, |reported_at_ms| {
@@ -64,7 +64,7 @@ mod tests {
         let mut now_ms = 7;
         let mut poll_count = 0;
         while now_ms < 200_000 {
-            if kill_timer.take_due_report(now_ms) {
+            if kill_timer.record_poll_and_check_stuck(now_ms) {
                 report_times_s.push(now_ms / 1_000);
             }
             now_ms += kill_timer.poll_interval_ms(now_ms);
@@ -73,10 +73,13 @@ mod tests {
         assert_eq!(report_times_s, [5, 65, 125, 185]);
         assert!(poll_count < 1_000, "{poll_count}");
         kill_timer.reset_stuck_report();
-        assert!(kill_timer.take_due_report(now_ms) && !kill_timer.take_due_report(now_ms + 1));
+        assert!(
+            kill_timer.record_poll_and_check_stuck(now_ms)
+                && !kill_timer.record_poll_and_check_stuck(now_ms + 1)
+        );
         kill_timer.reset();
         assert_eq!(kill_timer.poll_interval_ms(now_ms), POLL_INTERVAL_MS_MIN);
         kill_timer.reset_stuck_report();
-        assert!(!kill_timer.take_due_report(now_ms), "the new kill is not stuck yet");
+        assert!(!kill_timer.record_poll_and_check_stuck(now_ms), "the new kill is not stuck yet");
     }
 }

@@ -17,21 +17,21 @@ impl Shim {
             self.log_check_at_ms = None;
             return;
         };
-        if self.journal.agent_wire.is_some() {
+        if self.journal.agent_connection.is_some() {
             self.log_check_at_ms = None;
             return;
         }
-        let now_ms = sys::boot_ms();
+        let now_ms = sys::boot_clock_ms();
         let check_at_ms = *self.log_check_at_ms.get_or_insert(now_ms + CHECK_INTERVAL_MS);
         if now_ms < check_at_ms {
             return;
         }
         self.log_check_at_ms = Some(now_ms + CHECK_INTERVAL_MS);
         if let Some((task, attempt)) =
-            sandbox.input.chain.tasks().nth(running_task.position as usize)
+            sandbox.shim_input.chain.tasks().nth(running_task.position as usize)
         {
-            let paths = Paths::new(&sandbox.input.settings.data_directory);
-            let logs = AttemptLogs::new(&paths, sandbox.input.assignment.job, task, attempt);
+            let paths = Paths::new(&sandbox.shim_input.settings.data_directory);
+            let logs = AttemptLogs::new(&paths, sandbox.shim_input.assignment.job, task, attempt);
             // Only an agent exports logs to `logs.dir`. Raise the limit, so that the next agent
             // finds the bytes that have not been exported yet.
             let unexported_bytes_max =

@@ -113,7 +113,7 @@ pub struct ShimState {
     pub started_count: u32,
     /// The number of tasks of the chain that have started or may still start.
     #[n(4)]
-    pub effective_len: u32,
+    pub startable_count: u32,
     /// The exits of the finished tasks, in chain order.
     #[n(5)]
     pub exits: Vec<TaskExit>,

@@ -102,7 +102,7 @@ pub fn main(cgroups: impl Iterator<Item = OsString>) -> ExitCode {
 pub(crate) enum ShimError {
     /// A startup step failed.
     #[error("cannot {step}: {source}")]
-    Setup {
+    Startup {
         /// The action that failed, worded to follow "cannot".
         step: &'static str,
         /// The operating system's error.
@@ -123,7 +123,7 @@ impl ShimError {
     /// Whether the cause is a full disk.
     fn is_disk_full(&self) -> bool {
         match self {
-            ShimError::Setup { source, .. } | ShimError::Record(source) => is_disk_full(source),
+            ShimError::Startup { source, .. } | ShimError::Record(source) => is_disk_full(source),
             ShimError::Wait(_) | ShimError::Poll(_) => false,
         }
     }

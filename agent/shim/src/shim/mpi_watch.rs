@@ -53,7 +53,8 @@ pub(super) struct MpiWatch {
 impl MpiWatch {
     /// Schedules the watcher for ranks that start now, if they need one.
     pub(super) fn new(task_launch: &TaskLaunch) -> MpiWatch {
-        let start_at_ms = task_launch.may_load_other_mpi().then(|| sys::boot_ms() + START_DELAY_MS);
+        let start_at_ms =
+            task_launch.may_load_other_mpi().then(|| sys::boot_clock_ms() + START_DELAY_MS);
         MpiWatch { start_at_ms, pid: None }
     }
 
@@ -77,7 +78,7 @@ impl Shim {
             return;
         };
         let Some(start_at_ms) = running_task.mpi_watch.start_at_ms else { return };
-        if sys::boot_ms() < start_at_ms {
+        if sys::boot_clock_ms() < start_at_ms {
             return;
         }
         running_task.mpi_watch.start_at_ms = None;
@@ -93,7 +94,7 @@ impl Shim {
             .and_then(LeaseFile::read)
             .map_or(0, |lease| lease.strict_until_ms);
         // The ranks keep running even if the watcher cannot start.
-        let process = running_task.plan.mpi_watch_process().ok().flatten();
+        let process = running_task.task_launch.mpi_watch_process().ok().flatten();
         let pid = process
             .and_then(|process| start_with_log_files(sandbox, &process, lease_expires_at_ms).ok());
         running_task.mpi_watch.pid = pid;

@@ -11,7 +11,7 @@ use nix::libc::SIGTERM;
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use std::time::Duration;
-use yard_agent_sys::boot_ms;
+use yard_agent_sys::boot_clock_ms;
 use yard_common::ExitCause;
 use yard_common::cause::LostReason;
 
@@ -32,7 +32,7 @@ pub(super) struct ShutdownDetector {
 impl ShutdownDetector {
     pub(super) fn on_signal(&mut self, signal: u32) {
         if signal == SIGTERM as u32 {
-            self.sigterm_at_ms = Some(boot_ms());
+            self.sigterm_at_ms = Some(boot_clock_ms());
         }
     }
 
@@ -63,7 +63,7 @@ impl Shim {
         }
         self.shutdown_detector.poll_sigterm();
         match self.shutdown_detector.sigterm_at_ms {
-            Some(sigterm_at_ms) if boot_ms() < sigterm_at_ms + SHUTDOWN_DURATION_MS_MAX => {
+            Some(sigterm_at_ms) if boot_clock_ms() < sigterm_at_ms + SHUTDOWN_DURATION_MS_MAX => {
                 ExitCause::Lost(LostReason::Reboot)
             }
             Some(_) | None => cause,

@@ -154,7 +154,7 @@ impl LogSink {
     fn new(log_path: &Path, sandbox: &Sandbox) -> io::Result<LogSink> {
         // A rank's size limit is split evenly between its two streams.
         let bytes_max = sandbox.launch.logs.rank_bytes_max / 2;
-        if sandbox.input.settings.lacks_hole_punching {
+        if sandbox.shim_input.settings.lacks_hole_punching {
             SegmentWriter::new(log_path, bytes_max, sandbox.owner_ids()).map(LogSink::Segmented)
         } else {
             SingleFile::new(log_path, sandbox).map(LogSink::SingleFile)
@@ -373,7 +373,7 @@ impl Pipe {
             order_recorder.record_write(
                 stream_id,
                 self.sink.len(),
-                (sys::wall_ms(), sys::boot_ms()),
+                (sys::wall_ms(), sys::boot_clock_ms()),
             );
         }
     }

@@ -61,7 +61,7 @@ enum ConnectionError {
 impl PmiService {
     /// Creates the service for a task of this sandbox.
     pub(super) fn for_task(sandbox: &Sandbox) -> PmiService {
-        let assignment = &sandbox.input.assignment;
+        let assignment = &sandbox.shim_input.assignment;
         let rank_counts: Vec<u32> = assignment.nodes.iter().map(|node| node.rank_count).collect();
         PmiService::new(&rank_counts, assignment.node_rank as usize)
     }
@@ -110,7 +110,10 @@ impl PmiService {
 
     /// Releases the ranks whose barrier has timed out.
     pub(super) fn release_expired_barrier(&mut self) {
-        if self.barrier_release_at_ms.is_some_and(|release_at_ms| sys::boot_ms() >= release_at_ms) {
+        if self
+            .barrier_release_at_ms
+            .is_some_and(|release_at_ms| sys::boot_clock_ms() >= release_at_ms)
+        {
             let actions = self.server.release_barrier_early();
             self.perform_actions(actions);
         }
@@ -199,7 +202,7 @@ impl PmiService {
         }
         let has_waiters = !self.is_single_node && self.server.has_barrier_waiters();
         self.barrier_release_at_ms = if has_waiters {
-            self.barrier_release_at_ms.or_else(|| Some(sys::boot_ms() + BARRIER_TIMEOUT_MS))
+            self.barrier_release_at_ms.or_else(|| Some(sys::boot_clock_ms() + BARRIER_TIMEOUT_MS))
         } else {
             None
         };

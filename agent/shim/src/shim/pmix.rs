@@ -41,7 +41,7 @@ pub(super) struct PmixServer {
     /// `None` once the process has exited.
     pid: Option<i32>,
     /// `None` once the connection is closed.
-    wire: Option<FramedConnection>,
+    connection: Option<FramedConnection>,
     namespace: PmixNamespace,
     state: ServerState,
     /// When the server is killed for not becoming ready or not exiting. `None` if no timeout
@@ -81,11 +81,11 @@ impl PmixServer {
     fn new(pid: i32, connection: FramedConnection, namespace: PmixNamespace) -> PmixServer {
         PmixServer {
             pid: Some(pid),
-            wire: Some(connection),
+            connection: Some(connection),
             rank_tracker: RankTracker::new(namespace.local_ranks().len() as u32),
             namespace,
             state: ServerState::Starting,
-            kill_at_ms: Some(sys::boot_ms() + READY_TIMEOUT_MS),
+            kill_at_ms: Some(sys::boot_clock_ms() + READY_TIMEOUT_MS),
             is_exit_requested: false,
             next_round: 1,
             have_all_ranks_exited: false,
@@ -106,7 +106,7 @@ impl PmixServer {
     }
 
     pub(super) fn add_poll_fds<'a>(&'a self, fds: &mut Vec<PollFd<'a>>) {
-        if let Some(connection) = &self.wire {
+        if let Some(connection) = &self.connection {
             let write_flags =
                 if connection.has_unsent_bytes() { PollFlags::POLLOUT } else { PollFlags::empty() };
             fds.push(PollFd::new(connection.fd(), PollFlags::POLLIN | write_flags));
@@ -131,18 +131,18 @@ impl PmixServer {
 
     /// Handles the server's messages.
     pub(super) fn serve(&mut self) {
-        let Some(connection) = &mut self.wire else { return };
+        let Some(connection) = &mut self.connection else { return };
         match connection.flush().and_then(|()| connection.receive::<FromServer>()) {
             Ok(messages) => messages.into_iter().for_each(|message| self.on_message(message)),
             // The exit status is handled when the process is reaped.
-            Err(WireError::Closed) => self.wire = None,
+            Err(WireError::Closed) => self.connection = None,
             Err(error) => self.disconnect(&error.to_string()),
         }
     }
 
     /// Closes the connection, and warns the user with the reason.
     fn disconnect(&mut self, reason: &str) {
-        if self.wire.take().is_some() {
+        if self.connection.take().is_some() {
             // The warning goes to the stderr of local rank 0.
             self.pending_actions.push_back(ShimAction::Warn(
                 0,
@@ -240,7 +240,7 @@ impl PmixServer {
                 PmixAction::CompleteFence(data) => {
                     self.send(&ToServer::FenceComplete(data.map(ByteVec::from)))
                 }
-                PmixAction::RankMissing(rank) => {
+                PmixAction::ExitedWithoutFinalize(rank) => {
                     self.pending_actions.push_back(ShimAction::ExitedWithoutFinalize(rank))
                 }
                 PmixAction::AllExited => {
@@ -252,12 +252,12 @@ impl PmixServer {
     }
 
     fn send(&mut self, message: &ToServer) {
-        match self.wire.as_mut().map(|connection| connection.send(message)) {
+        match self.connection.as_mut().map(|connection| connection.send(message)) {
             Some(Err(error @ (WireError::TooLong(_) | WireError::SendQueueFull))) => {
                 self.disconnect(&error.to_string());
             }
             // The server's exit is handled when it is reaped.
-            Some(Err(WireError::Closed | WireError::Io(_))) => self.wire = None,
+            Some(Err(WireError::Closed | WireError::Io(_))) => self.connection = None,
             Some(Ok(())) | None => {}
         }
     }
@@ -268,10 +268,10 @@ impl PmixServer {
         if self.pid.is_none() {
             return false;
         }
-        self.wire = None;
+        self.connection = None;
         if !self.is_exit_requested {
             self.is_exit_requested = true;
-            self.kill_at_ms = Some(sys::boot_ms() + EXIT_TIMEOUT_MS);
+            self.kill_at_ms = Some(sys::boot_clock_ms() + EXIT_TIMEOUT_MS);
         }
         self.kill_if_overdue();
         true
@@ -285,7 +285,8 @@ impl PmixServer {
 
     /// Kills the server if its timeout has expired. Returns whether the timeout has expired.
     fn kill_if_overdue(&mut self) -> bool {
-        let is_overdue = self.kill_at_ms.is_some_and(|kill_at_ms| sys::boot_ms() >= kill_at_ms);
+        let is_overdue =
+            self.kill_at_ms.is_some_and(|kill_at_ms| sys::boot_clock_ms() >= kill_at_ms);
         if let Some(pid) = self.pid.filter(|_| is_overdue) {
             process::send_signal(pid, libc::SIGKILL);
             self.kill_at_ms = None;
@@ -310,7 +311,7 @@ impl Shim {
             .as_ref()
             .and_then(LeaseFile::read)
             .map_or(0, |lease| lease.strict_until_ms);
-        if !self.journal.is_stopping() && sys::boot_ms() < lease_expires_at_ms {
+        if !self.journal.is_stopping() && sys::boot_clock_ms() < lease_expires_at_ms {
             let first_position = 0;
             let _ = self.ensure_pmix_server(first_position, lease_expires_at_ms);
         }
@@ -329,7 +330,7 @@ impl Shim {
         };
         let server_error = |reason: String| {
             Err(PrepareError::OpenMpiServer {
-                node: sandbox.input.settings.node_name.clone(),
+                node: sandbox.shim_input.settings.node_name.clone(),
                 reason,
             })
         };
@@ -379,7 +380,7 @@ impl Shim {
         server.serve();
         server.pid = None;
         server.kill_at_ms = None;
-        server.wire = None;
+        server.connection = None;
         // Unblock the nodes that wait for a reply.
         let incoming_requests = std::mem::take(&mut server.incoming_requests).into_values();
         server
@@ -411,7 +412,7 @@ impl Shim {
     /// Handles another node's request for the data that a local rank has published.
     pub(super) fn on_pmix_request(&mut self, node_rank: u32, request_id: u64, body: &[u8]) {
         let server = self.rank_server.as_mut().and_then(RankServer::as_pmix_mut);
-        let server = server.filter(|server| server.wire.is_some());
+        let server = server.filter(|server| server.connection.is_some());
         if let (Some(server), Ok(rank)) = (server, minicbor::decode(body)) {
             server.last_request_id += 1;
             server.incoming_requests.insert(server.last_request_id, (node_rank, request_id));
@@ -451,7 +452,7 @@ fn start_server_process(
         StartFailure::Process(StartError { step: StartStep::DescriptorSetup, errno })
     };
     let (shim_socket, server_socket) = UnixStream::pair().map_err(setup_error)?;
-    let task = sandbox.input.chain.tasks().nth(position as usize);
+    let task = sandbox.shim_input.chain.tasks().nth(position as usize);
     let task = task.map_or_else(|| sandbox.first_task(), Ok).map_err(StartFailure::Prepare)?;
     let process = sandbox.pmix_server_process(task, File::from(OwnedFd::from(server_socket)));
     let (process, namespace) = process.map_err(StartFailure::Prepare)?;

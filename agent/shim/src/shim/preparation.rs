@@ -115,7 +115,7 @@ impl Shim {
                 return self.handle_gang_events();
             }
             let Some(sandbox) = &mut self.sandbox else { return Ok(()) };
-            let started_at_ms = sys::boot_ms();
+            let started_at_ms = sys::boot_clock_ms();
             match step.prepare(sandbox).and_then(|()| step.build_program(sandbox)) {
                 Ok(None) => log_if_slow(step_index, started_at_ms),
                 Ok(Some(program)) => {
@@ -127,7 +127,7 @@ impl Shim {
             }
         }
         self.journal.write(&Entry::Prepared)?;
-        self.journal.report(FromShim::Prepared);
+        self.journal.report_to_agent(FromShim::Prepared);
         if let Some(sandbox) = &mut self.sandbox {
             sandbox.choose_mpi_launcher();
         }
@@ -142,7 +142,7 @@ impl Shim {
     ) -> Result<(), ShimError> {
         // The exit cause alone does not show the user which value was wrong.
         if let Some(sandbox) = &self.sandbox
-            && let Some((task, attempt)) = sandbox.input.chain.tasks().next()
+            && let Some((task, attempt)) = sandbox.shim_input.chain.tasks().next()
         {
             write_prepare_error(&sandbox.log_directory(task, attempt), &error.to_string());
         }
@@ -182,7 +182,7 @@ impl Shim {
             return self.start_step_program();
         }
         let Some(status) = execution.exit_status else {
-            if !execution.has_timed_out && sys::boot_ms() >= execution.deadline_at_ms() {
+            if !execution.has_timed_out && sys::boot_clock_ms() >= execution.deadline_at_ms() {
                 execution.has_timed_out = true;
                 self.is_killing = true;
             }
@@ -209,12 +209,12 @@ impl Shim {
         else {
             return;
         };
-        let elapsed_ms = sys::boot_ms().saturating_sub(execution.started_at_ms);
+        let elapsed_ms = sys::boot_clock_ms().saturating_sub(execution.started_at_ms);
         if elapsed_ms >= SLOW_STEP_THRESHOLD_MS {
             execution.is_reported_slow = true;
             let started_wall_ms = sys::wall_ms().saturating_sub(elapsed_ms);
             let name = PREPARE_STEPS[execution.step_index].name().to_string();
-            self.journal.report(FromShim::SlowPrepareStep(name, started_wall_ms));
+            self.journal.report_to_agent(FromShim::SlowPrepareStep(name, started_wall_ms));
         }
     }
 
@@ -225,7 +225,7 @@ impl Shim {
         let (Some(sandbox), Some(execution)) = (&mut self.sandbox, &mut self.step_execution) else {
             return Ok(());
         };
-        if sys::boot_ms() >= lease_expires_at_ms {
+        if sys::boot_clock_ms() >= lease_expires_at_ms {
             self.is_waiting_for_lease = true;
             return Ok(());
         }
@@ -236,7 +236,7 @@ impl Shim {
             Ok(pid) => {
                 self.is_waiting_for_lease = false;
                 execution.pid = Some(pid);
-                execution.started_at_ms = sys::boot_ms();
+                execution.started_at_ms = sys::boot_clock_ms();
                 Ok(())
             }
             Err(StartError { step: StartStep::Deadline, .. }) => {
@@ -366,7 +366,7 @@ fn classify_failure(
 
 /// Logs the duration of a slow step.
 fn log_if_slow(step_index: usize, started_at_ms: u64) {
-    let duration_ms = sys::boot_ms().saturating_sub(started_at_ms);
+    let duration_ms = sys::boot_clock_ms().saturating_sub(started_at_ms);
     if duration_ms >= SLOW_STEP_THRESHOLD_MS {
         let duration = format_duration(duration_ms);
         log(format_args!("preparing: {} took {duration}", PREPARE_STEPS[step_index].name()));

@@ -167,7 +167,7 @@ impl Shim {
     }
 
     /// Answers the ranks' requests, and performs the pending actions.
-    pub(super) fn serve_ranks(&mut self) -> Result<(), ShimError> {
+    pub(super) fn serve_ranks_and_perform_actions(&mut self) -> Result<(), ShimError> {
         self.answer_rank_requests();
         if let Some(pmi) = self.rank_server.as_mut().and_then(RankServer::as_pmi_mut) {
             pmi.release_expired_barrier();
@@ -234,7 +234,9 @@ impl Shim {
             self.running_task.as_mut().filter(|running_task| running_task.failure.is_none());
         if let Some(running_task) = running_task {
             running_task.unfinalized_rank = running_task.unfinalized_rank.or(Some(rank));
-            running_task.kill_at_ms.get_or_insert_with(|| sys::boot_ms() + UNFINALIZED_GRACE_MS);
+            running_task
+                .kill_at_ms
+                .get_or_insert_with(|| sys::boot_clock_ms() + UNFINALIZED_GRACE_MS);
         }
     }
 
@@ -272,7 +274,7 @@ impl Shim {
         let (Some(running_task), Some(sandbox)) = (&self.running_task, &self.sandbox) else {
             return;
         };
-        let mut processes = running_task.plan.processes.iter();
+        let mut processes = running_task.task_launch.processes.iter();
         let Some(process) = processes.find(|process| process.local_rank == Some(rank)) else {
             return;
         };

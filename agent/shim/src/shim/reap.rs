@@ -165,7 +165,7 @@ impl Shim {
         let Some(running_task) = &self.running_task else { return Ok(()) };
         let start_mode = self.sandbox.as_ref().map(|sandbox| &sandbox.launch.start_mode);
         let is_launched_by_script = start_mode == Some(&StartMode::FirstRank);
-        let is_finished = match running_task.plan.role {
+        let is_finished = match running_task.task_launch.role {
             // A node that runs remote commands is finished when all of their processes have exited.
             // If the job's own script is the launcher, it may send further commands, so the node
             // finishes only with a stop.
@@ -234,7 +234,7 @@ impl Shim {
             .into_iter()
             .filter(|pid| !self.is_auxiliary(*pid))
             .collect();
-        let now_ms = sys::boot_ms();
+        let now_ms = sys::boot_clock_ms();
         let Some(running_task) = &mut self.running_task else { return false };
         let background_processes = running_task
             .background_processes
@@ -263,7 +263,7 @@ impl Shim {
             let mut remaining_pids = process::descendants(std::process::id() as i32);
             remaining_pids.retain(|pid| spared_pid != Some(*pid));
             process::kill_all(&remaining_pids);
-            if self.kill_timer.take_due_report(sys::boot_ms()) {
+            if self.kill_timer.record_poll_and_check_stuck(sys::boot_clock_ms()) {
                 self.report_stuck(remaining_pids);
             }
         }
@@ -282,7 +282,7 @@ impl Shim {
             }
             self.is_killing = false;
             self.journal.write(&Entry::Reaped)?;
-            self.journal.report(FromShim::Reaped);
+            self.journal.report_to_agent(FromShim::Reaped);
         }
         Ok(())
     }
@@ -299,7 +299,7 @@ impl Shim {
         remaining_pids.extend(self.sandbox.iter().flat_map(|sandbox| sandbox.cgroup.pids()));
         let description = process::describe(&remaining_pids);
         log(format_args!("processes have not exited after SIGKILL: {description}"));
-        self.journal.report(FromShim::Stuck(description));
+        self.journal.report_to_agent(FromShim::Stuck(description));
     }
 
     /// Reaps the main processes of tasks whose exits are durable.

@@ -24,7 +24,7 @@ use yard_runtime::reserved_space::is_disk_full;
 const MAGIC: [u8; 8] = *b"yardshim";
 const FORMAT_VERSION: u32 = 1;
 /// The highest frame kind that this version of yard knows.
-const KIND_MAX: u16 = 14;
+const KNOWN_FRAME_KIND_MAX: u16 = 14;
 
 /// One entry of the record.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -180,7 +180,7 @@ impl Entry {
             Entry::StopSignalSent => 11,
             Entry::Killing(_) => 12,
             Entry::FenceDeadline(_) => 13,
-            Entry::Reaped => KIND_MAX,
+            Entry::Reaped => KNOWN_FRAME_KIND_MAX,
         }
     }
 }
@@ -215,7 +215,7 @@ impl RecordWriter {
 
     /// Appends an entry, which then survives a crash of the shim, unless it [waits for disk
     /// space](Self::has_unwritten_entries). The entry survives a crash of the node only after
-    /// [`Self::sync`].
+    /// [`Self::try_flush`].
     pub(super) fn append(&mut self, entry: &Entry) -> io::Result<()> {
         let body = minicbor::to_vec(entry).map_err(io::Error::other)?;
         self.checksum_chain.append_frame(entry.frame_kind(), &body, &mut self.unwritten_frames);
@@ -242,7 +242,7 @@ impl RecordWriter {
     }
 
     /// Flushes all entries to disk. Returns `false` if the disk is full.
-    pub(super) fn sync(&mut self) -> io::Result<bool> {
+    pub(super) fn try_flush(&mut self) -> io::Result<bool> {
         self.try_write_frames()?;
         if self.has_unwritten_entries() {
             return Ok(false);
@@ -264,7 +264,7 @@ pub struct RecordedState {
     pub has_received_start: bool,
     /// The number of the chain's tasks that have started or may still start: the count in the start
     /// command, lowered by any truncation.
-    pub effective_len: u32,
+    pub startable_count: u32,
     /// The number of tasks that have started or are about to start.
     pub started_or_starting_count: u32,
     /// The number of tasks whose processes have started.
@@ -292,7 +292,7 @@ impl RecordedState {
             Entry::PrepareFailed(cause) => self.prepare_failure = Some(*cause),
             Entry::StartReceived(task_count) => {
                 self.has_received_start = true;
-                self.effective_len = *task_count;
+                self.startable_count = *task_count;
             }
             Entry::Starting(position) => {
                 self.started_or_starting_count = self.started_or_starting_count.max(position + 1)
@@ -313,7 +313,7 @@ impl RecordedState {
                 }
             }
             Entry::ChainTruncated(task_count) => {
-                self.effective_len = self.effective_len.min(*task_count)
+                self.startable_count = self.startable_count.min(*task_count)
             }
             Entry::StopSignalSent => self.has_sent_stop_signal = true,
             Entry::Killing(reason) => self.kill_reason = Some(*reason),
@@ -340,7 +340,7 @@ impl RecordedState {
         for (kind, body_range) in parsed_file.frames {
             match minicbor::decode(&bytes[body_range]) {
                 Ok(entry) => state.apply(&entry),
-                Err(_) if kind > KIND_MAX => {}
+                Err(_) if kind > KNOWN_FRAME_KIND_MAX => {}
                 Err(_) => state.is_damaged = true,
             }
         }
@@ -373,7 +373,7 @@ impl RecordedState {
             } else {
                 self.started_or_starting_count.max(self.started_count)
             },
-            effective_len: self.effective_len,
+            startable_count: self.startable_count,
             exits: self.exits.clone(),
             failure: self.prepare_failure,
             // The checkpoint and the progress have separate files, so that the record stays small
@@ -387,7 +387,7 @@ impl RecordedState {
             // `SHIM_STARTS_AHEAD_MAX` tasks beyond the last durable exit, which limits how many can
             // have started.
             observed_shim.has_received_start = true;
-            observed_shim.effective_len = requested_count;
+            observed_shim.startable_count = requested_count;
             let known_exit_count = durable_exit_count.max(self.exits.len() as u32);
             let started_count_max = known_exit_count.saturating_add(SHIM_STARTS_AHEAD_MAX);
             observed_shim.started_count =
@@ -395,7 +395,7 @@ impl RecordedState {
         }
         if self.is_damaged && !is_alive {
             observed_shim.has_received_start = true;
-            observed_shim.effective_len = chain_len;
+            observed_shim.startable_count = chain_len;
             observed_shim.started_count = chain_len;
         }
         observed_shim
@@ -453,7 +453,7 @@ mod tests {
         write_record(&path, &sample_entries());
         let state = RecordedState::read(&path).unwrap();
         assert_eq!(
-            (state.started_or_starting_count, state.started_count, state.effective_len),
+            (state.started_or_starting_count, state.started_count, state.startable_count),
             (2, 1, CHAIN_LEN)
         );
         assert_eq!(state.main_processes[0].pid, 77);
@@ -486,7 +486,7 @@ mod tests {
         };
         let with_start_request = observe_after_reboot(Some(CHAIN_LEN), 3);
         assert_eq!(
-            (with_start_request.has_received_start, with_start_request.effective_len),
+            (with_start_request.has_received_start, with_start_request.startable_count),
             (true, CHAIN_LEN)
         );
         assert_eq!(with_start_request.started_count, 3 + SHIM_STARTS_AHEAD_MAX);
@@ -519,7 +519,7 @@ mod tests {
         let path = directory.path().join("record");
         let mut writer = RecordWriter::create(&path).unwrap();
         let mut unknown_frame = Vec::new();
-        writer.checksum_chain.append_frame(KIND_MAX + 1, b"\xff", &mut unknown_frame);
+        writer.checksum_chain.append_frame(KNOWN_FRAME_KIND_MAX + 1, b"\xff", &mut unknown_frame);
         writer.unwritten_frames.extend(unknown_frame);
         writer.append(&Entry::Prepared).unwrap();
         let state = RecordedState::read(&path).unwrap();

@@ -328,7 +328,7 @@ impl Shim {
                 continue;
             }
             let own_node_rank =
-                self.sandbox.as_ref().map(|sandbox| sandbox.input.assignment.node_rank);
+                self.sandbox.as_ref().map(|sandbox| sandbox.shim_input.assignment.node_rank);
             let target_node_rank = match (&request.host, &self.sandbox) {
                 (Some(host), Some(sandbox)) => sandbox.node_rank_of(host),
                 _ => own_node_rank,
@@ -374,7 +374,7 @@ impl Shim {
         let client = &mut self.remote_exec.clients[client_index];
         let is_stopping = self.journal.is_stopping();
         let have_all_tasks_exited =
-            self.journal.exit_count() >= self.journal.recorded_state.effective_len;
+            self.journal.exit_count() >= self.journal.recorded_state.startable_count;
         if is_stopping || self.journal.recorded_state.has_received_start && have_all_tasks_exited {
             client.refuse("the attempt is being stopped on this node".to_string());
             return Ok(());
@@ -384,17 +384,18 @@ impl Shim {
         };
         let lease = self.lease_file.as_ref().and_then(LeaseFile::read);
         let lease_expires_at_ms = lease.map_or(0, |lease| lease.strict_until_ms);
-        let process = match running_task.plan.remote_command_process(sandbox, &request.arguments) {
-            Ok(process) => process,
-            Err(error) => {
-                client.refuse(error.to_string());
-                return Ok(());
-            }
-        };
+        let process =
+            match running_task.task_launch.remote_command_process(sandbox, &request.arguments) {
+                Ok(process) => process,
+                Err(error) => {
+                    client.refuse(error.to_string());
+                    return Ok(());
+                }
+            };
         match start_with_log_files(sandbox, &process, lease_expires_at_ms) {
             Ok(pid) => {
                 running_task.has_run_remote_command |=
-                    running_task.plan.role == NodeRole::RunsRemoteCommands;
+                    running_task.task_launch.role == NodeRole::RunsRemoteCommands;
                 client.state = ClientState::Running(pid);
             }
             Err(error) => {

@@ -10,7 +10,7 @@
 //! job's report that it is still writing a checkpoint, which extends the stop's wait.
 
 use super::CHECKPOINT_REPORT_FILE;
-use super::checkpoint_watcher::WatcherState;
+use super::checkpoint_watcher::ScannerState;
 use super::message::FromShim;
 use super::run::Shim;
 use super::saved_report;
@@ -42,7 +42,7 @@ pub(super) struct CheckpointReports {
     /// milliseconds of the boot clock.
     last_sent_number_and_time: Option<(u64, u64)>,
     /// Whether the last checkpoint that was sent answered a stop's checkpoint request.
-    is_stop_answered: bool,
+    has_sent_stop_answer: bool,
     /// The number of the last published checkpoint.
     pub(super) published_number: u64,
     /// Whether the job has reported progress that has not been sent yet.
@@ -53,7 +53,7 @@ pub(super) struct CheckpointReports {
     /// Reports that wait for a write-back volume to upload their files, in order of arrival.
     reports_awaiting_upload: Vec<ReportAwaitingUpload>,
     /// The process that finds and reports checkpoints for a job with `checkpoint.format`.
-    pub(super) checkpoint_watcher: WatcherState,
+    pub(super) checkpoint_watcher: ScannerState,
 }
 
 /// A report that is accepted only once the files written before it are uploaded. The reporting
@@ -62,7 +62,7 @@ pub(super) struct CheckpointReports {
 struct ReportAwaitingUpload {
     /// The connection to the reporting process. `None` if the process got its reply early, because
     /// a file is still open and is uploaded only once the process closes it.
-    wire: Option<FramedConnection>,
+    connection: Option<FramedConnection>,
     report: JobReport,
     uploads: PendingUploads,
     timeout_at_ms: u64,
@@ -71,7 +71,7 @@ struct ReportAwaitingUpload {
 /// A process that waits for the reply to its report.
 #[derive(Debug)]
 struct Waiter {
-    wire: FramedConnection,
+    connection: FramedConnection,
     /// The number of the checkpoint that must be published first; 0 for none.
     awaited_number: u64,
     /// Whether the report answers a stop's checkpoint request. The reply is then delayed until the
@@ -85,7 +85,7 @@ impl CheckpointReports {
         let Some((sent_number, sent_at_ms)) = self.last_sent_number_and_time else {
             return Some(0);
         };
-        let is_urgent = latest_checkpoint.answers_stop && !self.is_stop_answered;
+        let is_urgent = latest_checkpoint.is_for_planned_stop && !self.has_sent_stop_answer;
         if sent_number >= latest_checkpoint.number {
             None
         } else if is_urgent {
@@ -167,7 +167,9 @@ impl Shim {
         let is_still_waiting = |connection: &mut FramedConnection| {
             connection.receive::<()>().is_ok() && !connection.has_partial_message()
         };
-        self.checkpoint_reports.waiters.retain_mut(|waiter| is_still_waiting(&mut waiter.wire));
+        self.checkpoint_reports
+            .waiters
+            .retain_mut(|waiter| is_still_waiting(&mut waiter.connection));
         let checkpoint_path = report.checkpoint.as_ref().map(|(uri, _)| Path::new(&**uri));
         let may_need_upload = checkpoint_path.map_or(report.wait_for_publish, Path::is_absolute);
         let sandbox = self.sandbox.as_ref().filter(|_| may_need_upload);
@@ -175,7 +177,7 @@ impl Shim {
         let uploads = sandbox
             .map(|sandbox| PendingUploads::find(&sandbox.shim_dir, checkpoint_path, job_pids));
         let mut uploads = uploads.unwrap_or_default();
-        if uploads.poll_done() {
+        if uploads.poll_all_uploaded() {
             return self.accept_report(Some(connection), report);
         }
         if self.checkpoint_reports.reports_awaiting_upload.len() >= CHECKPOINT_WAITERS_MAX {
@@ -199,9 +201,9 @@ impl Shim {
             None => Some(connection),
         };
         let report = report.clone();
-        let timeout_at_ms = sys::boot_ms() + CHECKPOINT_WAIT_MS_MAX;
+        let timeout_at_ms = sys::boot_clock_ms() + CHECKPOINT_WAIT_MS_MAX;
         self.checkpoint_reports.reports_awaiting_upload.push(ReportAwaitingUpload {
-            wire: connection,
+            connection,
             report,
             uploads,
             timeout_at_ms,
@@ -212,9 +214,9 @@ impl Shim {
         match (self.record_report(report), connection) {
             (Ok(Some(checkpoint)), Some(connection)) => {
                 let awaited_number = if report.wait_for_publish { checkpoint.number } else { 0 };
-                let is_awaiting_stop_signal = checkpoint.answers_stop;
+                let is_awaiting_stop_signal = checkpoint.is_for_planned_stop;
                 self.checkpoint_reports.waiters.push(Waiter {
-                    wire: connection,
+                    connection,
                     awaited_number,
                     is_awaiting_stop_signal,
                 });
@@ -232,13 +234,13 @@ impl Shim {
         for mut pending_report in
             std::mem::take(&mut self.checkpoint_reports.reports_awaiting_upload)
         {
-            if self.running_task.is_none() || pending_report.uploads.poll_done() {
-                self.accept_report(pending_report.wire, &pending_report.report);
+            if self.running_task.is_none() || pending_report.uploads.poll_all_uploaded() {
+                self.accept_report(pending_report.connection, &pending_report.report);
             } else if now_ms >= pending_report.timeout_at_ms {
                 let timeout_text = format_duration(CHECKPOINT_WAIT_MS_MAX);
                 let reason =
                     format!("uploading the files to the volume timed out after {timeout_text}");
-                refuse_report(pending_report.wire, reason);
+                refuse_report(pending_report.connection, reason);
             } else {
                 // An upload counts as progress, so that a stop waits for the upload as it does for
                 // the writing of the checkpoint.
@@ -276,7 +278,7 @@ impl Shim {
         }
         self.checkpoint_reports.has_unsent_progress |= report.is_making_progress;
         let Some((uri, step)) = report.checkpoint.clone() else { return Ok(None) };
-        let task = sandbox.input.chain.tasks().nth(running_task.position as usize);
+        let task = sandbox.shim_input.chain.tasks().nth(running_task.position as usize);
         let attempt_directory =
             task.and_then(|(task, attempt)| sandbox.attempt_checkpoint_directory(task, attempt));
         // A job that has saved no new checkpoint may report the one that it resumed from.
@@ -303,8 +305,12 @@ impl Shim {
             sandbox.record_result_path(task, attempt, std::path::Path::new(&*uri));
         }
         let number = last_reported.map_or(0, |last_reported| last_reported.number) + 1;
-        let accepted_checkpoint =
-            CheckpointReport { number, uri, step, answers_stop: self.stop_signal_at_ms.is_some() };
+        let accepted_checkpoint = CheckpointReport {
+            number,
+            uri,
+            step,
+            is_for_planned_stop: self.stop_signal_at_ms.is_some(),
+        };
         save_checkpoint_report(&sandbox.shim_dir, &accepted_checkpoint);
         sandbox.checkpoint_requester().iter().for_each(|requester| requester.remove_request());
         self.running_task
@@ -323,18 +329,18 @@ impl Shim {
         let is_stop_waiting = self.stop_signal_at_ms.is_some() && !self.journal.is_stopping();
         // Progress is not part of the state that is sent to a new agent, so it stays unsent until
         // an agent is connected.
-        self.journal.agent_wire.as_ref()?;
+        self.journal.agent_connection.as_ref()?;
         self.checkpoint_reports.progress_due_at_ms(notice_ms, is_stop_waiting)
     }
 
     /// The earliest time at which a report must be sent, uploads must be polled, or the process
     /// that scans for checkpoints must be signaled.
-    pub(super) fn reports_due_at_ms(&self) -> Option<u64> {
+    pub(super) fn checkpoint_reports_due_at_ms(&self) -> Option<u64> {
         let upload_poll_at_ms = self
             .checkpoint_reports
             .reports_awaiting_upload
             .first()
-            .map(|_| sys::boot_ms() + UPLOAD_POLL_INTERVAL_MS);
+            .map(|_| sys::boot_clock_ms() + UPLOAD_POLL_INTERVAL_MS);
         let due_times_ms = [
             self.checkpoint_report_due_at_ms(),
             self.progress_report_due_at_ms(),
@@ -349,8 +355,8 @@ impl Shim {
 
     /// Sends the due reports to the agent, and replies to the processes that need not wait any
     /// longer.
-    pub(super) fn serve_reports(&mut self) {
-        let now_ms = sys::boot_ms();
+    pub(super) fn send_due_reports_and_replies(&mut self) {
+        let now_ms = sys::boot_clock_ms();
         self.poll_uploads(now_ms);
         if self.checkpoint_report_due_at_ms().is_some_and(|due_at_ms| now_ms >= due_at_ms) {
             self.send_unsent_checkpoint();
@@ -358,7 +364,7 @@ impl Shim {
         if self.progress_report_due_at_ms().is_some_and(|due_at_ms| now_ms >= due_at_ms) {
             self.checkpoint_reports.has_unsent_progress = false;
             self.checkpoint_reports.progress_sent_at_ms = Some(now_ms);
-            self.journal.report(FromShim::CheckpointProgress);
+            self.journal.report_to_agent(FromShim::CheckpointProgress);
         }
         let is_running_without_failure =
             self.running_task.as_ref().is_some_and(|running_task| running_task.failure.is_none());
@@ -371,7 +377,7 @@ impl Shim {
         self.checkpoint_reports
             .waiters
             .extract_if(.., can_reply)
-            .for_each(|waiter| send_reply(waiter.wire, None));
+            .for_each(|waiter| send_reply(waiter.connection, None));
     }
 
     /// Sends the latest checkpoint to the agent, unless it has been sent.
@@ -385,9 +391,9 @@ impl Shim {
             .filter(|latest_checkpoint| latest_checkpoint.number > last_sent_number)
         {
             self.checkpoint_reports.last_sent_number_and_time =
-                Some((latest_checkpoint.number, sys::boot_ms()));
-            self.checkpoint_reports.is_stop_answered = latest_checkpoint.answers_stop;
-            self.journal.report(FromShim::Checkpoint(latest_checkpoint));
+                Some((latest_checkpoint.number, sys::boot_clock_ms()));
+            self.checkpoint_reports.has_sent_stop_answer = latest_checkpoint.is_for_planned_stop;
+            self.journal.report_to_agent(FromShim::Checkpoint(latest_checkpoint));
         }
     }
 }
@@ -397,11 +403,11 @@ mod tests {
     use super::*;
 
     fn checkpoint_report(number: u64) -> CheckpointReport {
-        CheckpointReport { number, uri: "/c/a".into(), step: number, answers_stop: false }
+        CheckpointReport { number, uri: "/c/a".into(), step: number, is_for_planned_stop: false }
     }
 
     fn stop_answer(number: u64) -> CheckpointReport {
-        CheckpointReport { answers_stop: true, ..checkpoint_report(number) }
+        CheckpointReport { is_for_planned_stop: true, ..checkpoint_report(number) }
     }
 
     #[test]
@@ -418,7 +424,7 @@ mod tests {
             Some(50 + CHECKPOINT_INTERVAL_MS_MIN)
         );
         reports.last_sent_number_and_time = Some((900, 60));
-        reports.is_stop_answered = true;
+        reports.has_sent_stop_answer = true;
         assert_eq!(
             reports.checkpoint_due_at_ms(&stop_answer(901)),
             None,

@@ -165,7 +165,7 @@ impl Shim {
     /// Records and reports that preparation has failed. No task will run.
     pub(super) fn on_prepare_failed(&mut self, cause: ExitCause) -> Result<(), ShimError> {
         self.journal.write(&Entry::PrepareFailed(cause))?;
-        self.journal.report(FromShim::PrepareFailed(cause));
+        self.journal.report_to_agent(FromShim::PrepareFailed(cause));
         Ok(())
     }
 
@@ -182,7 +182,7 @@ impl Shim {
             self.serve_agents()?;
             self.serve_gang()?;
             self.serve_remote_exec()?;
-            self.serve_ranks()?;
+            self.serve_ranks_and_perform_actions()?;
             self.poll_rank_exit_pipes();
             self.start_mpi_watcher_if_due();
             self.serve_exec_sessions();
@@ -191,13 +191,13 @@ impl Shim {
             self.request_due_checkpoint();
             self.deliver_checkpoint_signal();
             let is_final_sample = false;
-            self.watch_connections(is_final_sample);
-            self.serve_reports();
+            self.sample_rank_connections(is_final_sample);
+            self.send_due_reports_and_replies();
             self.advance_assignment()?;
             self.start_checkpoint_watcher();
             self.start_metric_reader();
             self.serve_metrics();
-            self.serve_work();
+            self.serve_batch_worker();
             self.enforce_log_limits();
             self.flush_record_and_reap()?;
             let expects_more_events = self.running_task.is_some() || self.may_start_task();
@@ -223,7 +223,7 @@ impl Shim {
         {
             // The shim works even if it cannot move.
             let _ = sandbox
-                .input
+                .shim_input
                 .settings
                 .cgroups()
                 .cgroup_named(SHIMS_CGROUP)
@@ -234,7 +234,7 @@ impl Shim {
 
     /// Fails if entries of the record are waiting for disk space. No task may start then, since its
     /// start would be unknown if the shim died. Running tasks are not affected.
-    pub(super) fn check_record_is_written(&self) -> Result<(), PrepareError> {
+    pub(super) fn check_journal_is_written(&self) -> Result<(), PrepareError> {
         let disk_full_error = || io::ErrorKind::StorageFull.into();
         if self.journal.has_unwritten_entries() {
             Err(PrepareError::CreatePath { path: RECORD_FILE.into(), source: disk_full_error() })
@@ -253,7 +253,7 @@ impl Shim {
     fn wait_for_event(&mut self) -> Result<(), ShimError> {
         let mut due_at_ms = self.next_timer_at_ms();
         // Repeat for as long as only the ranks' I/O is ready.
-        while self.poll_for_rank_io_only(due_at_ms)? {
+        while self.poll_once(due_at_ms)? {
             self.copy_rank_logs();
             self.serve_metrics();
             if self.answer_rank_requests() {
@@ -272,9 +272,10 @@ impl Shim {
 
     /// Calls `poll` once, on all descriptors. Returns `true` if only the ranks' I/O (logs, metrics
     /// or MPI requests) is ready, and no timer is due.
-    fn poll_for_rank_io_only(&self, due_at_ms: Option<u64>) -> Result<bool, ShimError> {
-        let remaining_ms = due_at_ms
-            .map(|due_at_ms| due_at_ms.saturating_sub(sys::boot_ms()).min(POLL_TIMEOUT_MS_MAX));
+    fn poll_once(&self, due_at_ms: Option<u64>) -> Result<bool, ShimError> {
+        let remaining_ms = due_at_ms.map(|due_at_ms| {
+            due_at_ms.saturating_sub(sys::boot_clock_ms()).min(POLL_TIMEOUT_MS_MAX)
+        });
         let timeout = remaining_ms.map_or(PollTimeout::NONE, |remaining_ms| {
             PollTimeout::try_from(remaining_ms).unwrap_or(PollTimeout::MAX)
         });
@@ -282,7 +283,7 @@ impl Shim {
             PollFd::new(self.signal_fd.as_fd(), PollFlags::POLLIN),
             PollFd::new(self.agent_listener.as_fd(), PollFlags::POLLIN),
         ];
-        if let Some(agent) = &self.journal.agent_wire {
+        if let Some(agent) = &self.journal.agent_connection {
             let write_flags =
                 if agent.has_unsent_bytes() { PollFlags::POLLOUT } else { PollFlags::empty() };
             fds.push(PollFd::new(agent.fd(), PollFlags::POLLIN | write_flags));
@@ -312,7 +313,7 @@ impl Shim {
 
     /// When the earliest timer is due.
     fn next_timer_at_ms(&self) -> Option<u64> {
-        let now_ms = sys::boot_ms();
+        let now_ms = sys::boot_clock_ms();
         let fence_check_at_ms = Some(self.fencing_deadlines.check_at_ms)
             .filter(|at_ms| *at_ms > 0 && self.is_fencing_armed());
         // Before the first renewal there is no fencing deadline to wait for, so poll the lease.
@@ -342,7 +343,7 @@ impl Shim {
             self.checkpoint_due_at_ms(),
             self.time_limit_due_at_ms(),
             self.journal.flush_at_ms,
-            self.gang.as_ref().and_then(GangNetwork::due_at_ms),
+            self.gang.as_ref().and_then(GangNetwork::dial_due_at_ms),
             self.barrier.as_ref().and_then(Barrier::due_at_ms),
             self.rank_server.as_ref().and_then(RankServer::due_at_ms),
             task.and_then(|task| task.mpi_watch.start_at_ms),
@@ -350,7 +351,7 @@ impl Shim {
             task.and_then(|task| task.connection_watch.as_ref())
                 .map(|watch| watch.next_sample_at_ms),
             self.checkpoint_signal_due_at_ms(),
-            self.reports_due_at_ms(),
+            self.checkpoint_reports_due_at_ms(),
             self.metrics.due_at_ms(),
         ];
         due_times_ms.into_iter().flatten().min()

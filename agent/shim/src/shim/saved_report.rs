@@ -37,7 +37,7 @@ impl Shim {
             log(format_args!("cannot save the job's progress, keeping it in memory: {error}"));
         }
         self.journal.last_progress = Some(progress.clone());
-        self.journal.report(FromShim::Progress(progress));
+        self.journal.report_to_agent(FromShim::Progress(progress));
     }
 }
 

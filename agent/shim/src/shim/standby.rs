@@ -50,7 +50,7 @@ impl StandbyShim {
         let _ = self.agent_stream.write_all(&wire::encode_frame(&FromShim::Standby));
         let mut path_len_bytes = [0; 4];
         let (received_bytes, fds) =
-            match sys::receive_files(self.agent_stream.as_fd(), &mut path_len_bytes) {
+            match sys::receive_with_fds(self.agent_stream.as_fd(), &mut path_len_bytes) {
                 // The agent died without reading the `Standby` message.
                 Err(error) if error.kind() == io::ErrorKind::ConnectionReset => return Ok(None),
                 result => result?,

@@ -40,12 +40,12 @@ pub(super) struct Startup {
     signal_fd: SignalFd,
 }
 
-fn io_error(step: &'static str) -> impl Fn(io::Error) -> ShimError {
-    move |source| ShimError::Setup { step, source }
+fn wrap_io_error(step: &'static str) -> impl Fn(io::Error) -> ShimError {
+    move |source| ShimError::Startup { step, source }
 }
 
-fn errno_error(step: &'static str) -> impl Fn(nix::errno::Errno) -> ShimError {
-    move |errno| ShimError::Setup { step, source: errno.into() }
+fn wrap_errno(step: &'static str) -> impl Fn(nix::errno::Errno) -> ShimError {
+    move |errno| ShimError::Startup { step, source: errno.into() }
 }
 
 /// Does the setup that all assignments share, and waits for one. Returns `None` if the agent has
@@ -55,16 +55,18 @@ pub(super) fn set_up_and_wait_for_assignment(
 ) -> Result<Option<Startup>, ShimError> {
     // This fails only for a process group leader, and the agent never starts a shim as one.
     let _ = nix::unistd::setsid();
-    let agent_stream = sys::take_stdin().map_err(io_error("take over the agent connection"))?;
-    nix::sys::prctl::set_child_subreaper(true).map_err(errno_error("become a subreaper"))?;
-    let signal_fd = set_up_signals().map_err(errno_error("set up signals"))?;
+    let agent_stream =
+        sys::take_stdin().map_err(wrap_io_error("take over the agent connection"))?;
+    nix::sys::prctl::set_child_subreaper(true).map_err(wrap_errno("become a subreaper"))?;
+    let signal_fd = set_up_signals().map_err(wrap_errno("set up signals"))?;
     // The OOM killer should choose the shim last. An unprivileged shim cannot set this.
     let _ = std::fs::write("/proc/self/oom_score_adj", "-999");
     sys::join_new_session_keyring();
     // Other users must be able to traverse new directories, whatever the agent's umask is.
     nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o022));
     let standby = StandbyShim::new(agent_stream, cgroups);
-    let handover = standby.wait_for_assignment().map_err(io_error("wait for an assignment"))?;
+    let handover =
+        standby.wait_for_assignment().map_err(wrap_io_error("wait for an assignment"))?;
     Ok(handover.map(|handover| Startup { handover, signal_fd }))
 }
 
@@ -87,20 +89,20 @@ fn create_shim(startup: Startup) -> Result<Shim, ShimError> {
     let Startup { handover, signal_fd } = startup;
     let Handover { directory, lock, log, standby } = handover;
     let directory = directory.as_path();
-    nix::unistd::dup2_stderr(log).map_err(errno_error("open the log"))?;
-    std::env::set_current_dir(directory).map_err(io_error("enter the shim directory"))?;
-    let directory_fd = File::open(directory).map_err(io_error("open the shim directory"))?;
+    nix::unistd::dup2_stderr(log).map_err(wrap_errno("open the log"))?;
+    std::env::set_current_dir(directory).map_err(wrap_io_error("enter the shim directory"))?;
+    let directory_fd = File::open(directory).map_err(wrap_io_error("open the shim directory"))?;
     let input = read_input(directory);
     let mut record =
         RecordWriter::create(&directory.join(RECORD_FILE)).map_err(ShimError::Record)?;
     let mut recorded_state = RecordedState::default();
     let agent_listener = listen(&directory_fd, directory, AGENT_SOCKET)
-        .map_err(io_error("listen on the shim socket"))?;
+        .map_err(wrap_io_error("listen on the shim socket"))?;
     let first_entry = input.as_ref().map(|input| Entry::Created {
         id: input.id,
         job: input.assignment.job,
         boot_id: input.settings.boot_id,
-        created_at_ms: sys::boot_ms(),
+        created_at_ms: sys::boot_clock_ms(),
     });
     if let Ok(first_entry) = &first_entry {
         record.append(first_entry).map_err(ShimError::Record)?;
@@ -120,12 +122,12 @@ fn create_shim(startup: Startup) -> Result<Shim, ShimError> {
         .ok()
         .map(open_lease_file)
         .transpose()
-        .map_err(io_error("open the lease file"))?;
+        .map_err(wrap_io_error("open the lease file"))?;
     let resources = input.and_then(|input| {
         create_resources_or_log_error(input, directory, &directory_fd, standby.cgroup_entry_result)
     });
     let agent_wire = FramedConnection::new(standby.agent_stream)
-        .map_err(io_error("set up the agent connection"))?;
+        .map_err(wrap_io_error("set up the agent connection"))?;
     // The journal owns the record and the connection to the agent from here on.
     let journal = Journal::new(record, recorded_state, agent_wire);
     let mut shim = Shim::new(lock, signal_fd, agent_listener, journal, lease_file);
@@ -185,7 +187,7 @@ fn create_resources(
     directory_fd: &File,
 ) -> Result<AssignmentResources, PrepareError> {
     let sandbox = Sandbox::new(input, directory)?;
-    let input = &sandbox.input;
+    let input = &sandbox.shim_input;
     let mut job_listener = None;
     if let Some(path) = sandbox.job_socket_path() {
         let path_error = |source| PrepareError::CreatePath { path: path.clone(), source };

@@ -50,7 +50,7 @@ pub(super) struct RunningTask {
     /// The task's position in the chain.
     pub(super) position: u32,
     /// The task's processes on this node, and how to start them.
-    pub(super) plan: TaskLaunch,
+    pub(super) task_launch: TaskLaunch,
     pub(super) main_processes: Vec<TaskProcess>,
     /// When the task started, by the boot clock.
     pub(super) started_at_ms: u64,
@@ -108,7 +108,7 @@ impl RunningTask {
         sandbox.checkpoint_requester().iter().for_each(CheckpointRequester::remove_request);
         RunningTask {
             position,
-            started_at_ms: sys::boot_ms(),
+            started_at_ms: sys::boot_clock_ms(),
             timed_requests: TimedRequests::default(),
             checkpoint_signal: CheckpointSignal::default(),
             connection_watch: ConnectionWatch::new(&task_launch, sandbox),
@@ -125,14 +125,14 @@ impl RunningTask {
             unfinalized_rank: None,
             rank_exit_pipes: RankExitPipes::new(&task_launch, sandbox),
             mpi_watch: MpiWatch::new(&task_launch),
-            plan: task_launch,
+            task_launch,
         }
     }
 
     /// Whether every main process has exited. Always false on a node that only runs remote
     /// commands, which is finished when those have exited; see `reap`.
     pub(super) fn have_main_processes_exited(&self) -> bool {
-        self.plan.role != NodeRole::RunsRemoteCommands
+        self.task_launch.role != NodeRole::RunsRemoteCommands
             && self.main_processes.iter().all(|main_process| main_process.status.is_some())
     }
 
@@ -148,13 +148,14 @@ impl RunningTask {
     /// Sends the stop signal.
     pub(super) fn send_stop_signal(&mut self, sandbox: &Sandbox) {
         self.has_signalled_all_processes |= sandbox.launch.stop.signals_all_processes;
-        self.graceful_stop.begin(sandbox, self.plan.role, &self.live_main_pids());
+        self.graceful_stop.begin(sandbox, self.task_launch.role, &self.live_main_pids());
     }
 
     /// Writes a warning to the first process's stderr if background processes had to be terminated.
     fn warn_of_background_processes(&self, sandbox: &Sandbox) {
         let warning = self.background_processes.as_ref().and_then(BackgroundProcesses::warning);
-        let (Some(warning), Some(first_process)) = (warning, self.plan.processes.first()) else {
+        let (Some(warning), Some(first_process)) = (warning, self.task_launch.processes.first())
+        else {
             return;
         };
         let stderr =
@@ -169,7 +170,7 @@ impl Shim {
     pub(super) fn advance_assignment(&mut self) -> Result<(), ShimError> {
         let kill_at_ms =
             self.running_task.as_ref().and_then(|running_task| running_task.kill_at_ms);
-        if kill_at_ms.is_some_and(|at_ms| sys::boot_ms() >= at_ms) {
+        if kill_at_ms.is_some_and(|at_ms| sys::boot_clock_ms() >= at_ms) {
             let should_kill = self.handle_kill_deadline();
             self.is_killing |= should_kill;
         }
@@ -184,7 +185,7 @@ impl Shim {
         self.advance_preparation()?;
         // If a task fails to start, try the next one.
         while self.may_start_task() {
-            let is_running_or_waiting = self.try_start_next_task()?;
+            let is_running_or_waiting = self.start_next_task_or_wait()?;
             if is_running_or_waiting {
                 break;
             }
@@ -200,7 +201,7 @@ impl Shim {
             && recorded_state.kill_reason.is_none()
             && self.running_task.is_none()
             && !self.is_killing
-            && (recorded_state.exits.len() as u32) < recorded_state.effective_len
+            && (recorded_state.exits.len() as u32) < recorded_state.startable_count
             && (recorded_state.exits.len() as u32)
                 < self.journal.durable_exit_count + SHIM_STARTS_AHEAD_MAX
     }
@@ -208,11 +209,11 @@ impl Shim {
     /// Starts the next task, if the lease allows it. Returns `false` if the task failed without
     /// starting, so that the caller may try the one after it. Returns `true` if the task runs or
     /// has to wait.
-    fn try_start_next_task(&mut self) -> Result<bool, ShimError> {
+    fn start_next_task_or_wait(&mut self) -> Result<bool, ShimError> {
         let lease = self.lease_file.as_ref().and_then(LeaseFile::read);
         // `strict_until_ms` is the expiry of the lease itself, whatever the job's isolation.
         let lease_expires_at_ms = lease.map_or(0, |lease| lease.strict_until_ms);
-        if sys::boot_ms() >= lease_expires_at_ms {
+        if sys::boot_clock_ms() >= lease_expires_at_ms {
             self.is_waiting_for_lease = true;
             return Ok(true);
         }
@@ -225,11 +226,11 @@ impl Shim {
             self.journal.write(&Entry::Starting(position))?;
         }
         let Some(sandbox) = &self.sandbox else { return Ok(true) };
-        let Some((task, attempt)) = sandbox.input.chain.tasks().nth(position as usize) else {
+        let Some((task, attempt)) = sandbox.shim_input.chain.tasks().nth(position as usize) else {
             return Ok(true);
         };
         let launch_result = is_pmix_server_ready
-            .and_then(|_| self.check_record_is_written())
+            .and_then(|_| self.check_journal_is_written())
             .and_then(|()| sandbox.prepare_task_launch(task, attempt))
             .and_then(|task_launch| {
                 RankServer::install(task_launch, &mut self.rank_server, sandbox)
@@ -296,7 +297,7 @@ impl Shim {
         let pid = main_process.pid;
         let rank = main_process.rank;
         let cause = exit_cause_of(status);
-        let exited_at_ms = sys::boot_ms();
+        let exited_at_ms = sys::boot_clock_ms();
         self.journal.write(&Entry::RankExited { position, rank, status: cause, exited_at_ms })?;
         self.zombies.push((position, pid));
         if !cause.is_success() {
@@ -322,14 +323,14 @@ impl Shim {
         if !is_stopping && !running_task.have_main_processes_exited() {
             running_task.send_stop_signal(sandbox);
             let grace_ms = sandbox.launch.stop.grace_ms.min(SIBLING_RANK_GRACE_MS);
-            running_task.kill_at_ms = Some(sys::boot_ms() + grace_ms);
+            running_task.kill_at_ms = Some(sys::boot_clock_ms() + grace_ms);
         }
     }
 
     /// Determines and records the exit cause of the task, once all its processes have exited.
     pub(super) fn finish_task(&mut self) -> Result<(), ShimError> {
         let has_task_exited = true;
-        self.watch_connections(has_task_exited);
+        self.sample_rank_connections(has_task_exited);
         let Some(mut running_task) = self.running_task.take() else { return Ok(()) };
         // The logs must be complete before the exit is reported.
         self.log_pipes.finish();
@@ -399,7 +400,7 @@ impl Shim {
     /// was checked, which is not the job's fault. Also writes the explanation to the logs.
     fn diagnose_port_conflict(&self, running_task: &RunningTask) -> Option<PrepareError> {
         let has_started_recently =
-            sys::boot_ms().saturating_sub(running_task.started_at_ms) < RENDEZVOUS_WINDOW_MS;
+            sys::boot_clock_ms().saturating_sub(running_task.started_at_ms) < RENDEZVOUS_WINDOW_MS;
         // A program that cannot listen exits with an error, or aborts, as C++ programs do.
         let may_be_listen_failure = matches!(
             running_task.failure,
@@ -407,8 +408,9 @@ impl Shim {
         );
         let sandbox =
             self.sandbox.as_ref().filter(|_| has_started_recently && may_be_listen_failure)?;
-        let error = running_task.plan.port_conflict(sandbox)?;
-        let (task, attempt) = sandbox.input.chain.tasks().nth(running_task.position as usize)?;
+        let error = running_task.task_launch.port_conflict(sandbox)?;
+        let (task, attempt) =
+            sandbox.shim_input.chain.tasks().nth(running_task.position as usize)?;
         explain_prepare_error(sandbox, task, attempt, &error);
         Some(error)
     }
@@ -452,7 +454,7 @@ fn repeat_stderr_preamble(
     failed_rank: Option<u32>,
     owner_ids: (u32, u32),
 ) {
-    let processes = &running_task.plan.processes;
+    let processes = &running_task.task_launch.processes;
     let Some((first_process, preamble)) =
         processes.first().and_then(|process| Some((process, process.stderr_preamble.as_ref()?)))
     else {
@@ -478,7 +480,7 @@ fn start_all_processes(
     lease_expires_at_ms: u64,
     (pipes, mut pmi): (&mut LogPipes, Option<&mut PmiService>),
 ) -> Option<(StartError, Option<u32>)> {
-    for log_pipe in &running_task.plan.log_pipes {
+    for log_pipe in &running_task.task_launch.log_pipes {
         // A rank without a pipe writes to its launcher's logs.
         if let Err(error) = pipes.open_named(log_pipe, sandbox) {
             log(format_args!(
@@ -487,7 +489,7 @@ fn start_all_processes(
             ));
         }
     }
-    for process in &running_task.plan.processes {
+    for process in &running_task.task_launch.processes {
         let pmi_socket = pmi.as_mut().map(|pmi| pmi.create_rank_socket()).transpose();
         let start_result =
             pmi_socket.map_err(start_error_at(StartStep::DescriptorSetup)).and_then(|pmi_socket| {

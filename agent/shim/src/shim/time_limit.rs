@@ -10,7 +10,7 @@ use yard_common::ExitCause;
 
 /// The shim adds this margin to the time limit, so that the coordinators stop the task first,
 /// although they learn of its start later than the shim does.
-const COORDINATOR_LEAD_MS: u64 = 2_000;
+const TIME_LIMIT_MARGIN_MS: u64 = 2_000;
 
 impl Shim {
     /// When the shim must next act on the running task's time limit: send the stop signal or, if
@@ -29,7 +29,7 @@ impl Shim {
             (true, Some(sandbox)) => sandbox.launch.stop.grace_ms,
             (true, None) | (false, _) => 0,
         };
-        let limit_ms = self.time_limit_ms?.saturating_add(COORDINATOR_LEAD_MS);
+        let limit_ms = self.time_limit_ms?.saturating_add(TIME_LIMIT_MARGIN_MS);
         // A stop that waits for a checkpoint may delay the signal beyond the limit.
         let signal_at_ms = running_task.started_at_ms.saturating_add(limit_ms);
         Some(signal_at_ms.max(self.stop_signal_at_ms.unwrap_or(0)).saturating_add(grace_ms))
@@ -38,7 +38,7 @@ impl Shim {
     /// Stops the running task if it has exceeded its time limit, or kills it after the grace
     /// period.
     pub(super) fn enforce_time_limit(&mut self) {
-        let now_ms = sys::boot_ms();
+        let now_ms = sys::boot_clock_ms();
         if self.time_limit_due_at_ms().is_none_or(|due_at_ms| now_ms < due_at_ms) {
             return;
         }

@@ -15,7 +15,7 @@ pub(super) struct Trial {
     report: TrialReport,
     total_steps: Option<u64>,
     /// When the wait for the coordinators' decision at a rung times out.
-    decision_timeout_at_ms: u64,
+    decision_deadline_at_ms: u64,
 }
 
 impl Shim {
@@ -40,7 +40,7 @@ impl Shim {
                         .running_task
                         .as_ref()
                         .is_some_and(|running_task| running_task.have_main_processes_exited());
-            trial.decision_timeout_at_ms = sys::boot_ms() + DECISION_WAIT_MS;
+            trial.decision_deadline_at_ms = sys::boot_clock_ms() + DECISION_WAIT_MS;
             self.report_trial();
         }
     }
@@ -60,7 +60,7 @@ impl Shim {
         let is_stopping = self.journal.is_stopping() || self.stop_signal_at_ms.is_some();
         let is_awaiting_decision =
             self.trial.report.rung_scores.len() > passed_rung_count.into() && !is_stopping;
-        Some(self.trial.decision_timeout_at_ms)
-            .filter(|deadline_at_ms| is_awaiting_decision && sys::boot_ms() < *deadline_at_ms)
+        Some(self.trial.decision_deadline_at_ms)
+            .filter(|deadline_at_ms| is_awaiting_decision && sys::boot_clock_ms() < *deadline_at_ms)
     }
 }

@@ -87,7 +87,7 @@ impl WorkSocket {
 impl Shim {
     /// Passes the worker's report to the agent, and the next granted unit to the worker.
     /// Disconnects the worker during a stop.
-    pub(super) fn serve_work(&mut self) {
+    pub(super) fn serve_batch_worker(&mut self) {
         if let Some(report) = self.work_socket.receive_report() {
             self.report_progress(Progress::Work(report));
         }

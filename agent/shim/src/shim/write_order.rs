@@ -21,7 +21,7 @@ pub(super) struct WriteOrderRecorder {
     last_turn_wall_ms: u64,
     /// Limits the rate of turns to one per millisecond: each finished turn takes a one-millisecond
     /// slot of the boot clock. This is the last slot that was taken.
-    last_assigned_at_ms: u64,
+    last_slot_boot_ms: u64,
 }
 
 impl WriteOrderRecorder {
@@ -35,7 +35,7 @@ impl WriteOrderRecorder {
             finished_turns: Vec::new(),
             current_turn: None,
             last_turn_wall_ms,
-            last_assigned_at_ms: 0,
+            last_slot_boot_ms: 0,
         }
     }
 
@@ -51,9 +51,9 @@ impl WriteOrderRecorder {
             // Each turn takes its own millisecond. If streams alternate faster than that, the
             // timestamps would run too far ahead of the clock. A turn whose slot would be too far
             // ahead is therefore merged into a later turn.
-            let slot_boot_ms = self.last_assigned_at_ms.max(boot_ms) + 1;
+            let slot_boot_ms = self.last_slot_boot_ms.max(boot_ms) + 1;
             if slot_boot_ms <= boot_ms + CLOCK_LEAD_MS_MAX {
-                self.last_assigned_at_ms = slot_boot_ms;
+                self.last_slot_boot_ms = slot_boot_ms;
                 self.last_turn_wall_ms = finished_turn.end_wall_ms;
                 self.finished_turns.push(finished_turn);
             }

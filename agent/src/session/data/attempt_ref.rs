@@ -12,7 +12,7 @@ use yard_agent_base::logs::{AttemptLogs, LogError, StreamInfo, WriterId};
 use yard_agent_base::paths::{Paths, assignment_tag};
 use yard_agent_base::shim_dir::SHIM_INPUT_FILE;
 use yard_agent_base::tree::WalkRoot;
-use yard_agent_shim::launch::{Assignment, ShimInput};
+use yard_agent_shim::launch::{AssignmentDetails, ShimInput};
 use yard_common::id::{AllocationId, AttemptNumber, JobId, TaskIndex};
 use yard_common::limits::{ASSIGNMENT_DETAIL_BYTES_MAX, RANKS_PER_NODE_MAX};
 use yard_common::state::AssignmentState;
@@ -27,7 +27,7 @@ const FIRST_RANK_BYTES_MAX: usize = 32;
 /// One attempt of a task, in one assignment of this node.
 #[derive(Clone, Debug)]
 pub(super) struct AttemptRef {
-    shared: Arc<SessionState>,
+    session: Arc<SessionState>,
     pub(super) assignment_id: AssignmentId,
     pub(super) job: JobId,
     pub(super) task: TaskIndex,
@@ -54,12 +54,12 @@ impl AttemptRef {
     ) -> Result<AttemptRef, DataError> {
         let reference = reference
             .ok_or_else(|| DataError::not_found("the request does not specify an assignment"))?;
-        let group = u8::try_from(reference.group).map_err(|_| {
-            DataError::not_found(format!("group {} does not exist", reference.group))
+        let group = u8::try_from(reference.group_index).map_err(|_| {
+            DataError::not_found(format!("group {} does not exist", reference.group_index))
         })?;
         let allocation = AllocationId(reference.allocation_id);
         Ok(AttemptRef {
-            shared: session.clone(),
+            session: session.clone(),
             assignment_id: AssignmentId { allocation, group_index: group },
             job: JobId(reference.job_id),
             task: reference.task_index,
@@ -70,22 +70,22 @@ impl AttemptRef {
 
     /// The directory of the attempt's logs.
     pub(super) fn logs_dir(&self) -> PathBuf {
-        self.shared.paths.attempt_logs(self.job, self.task, self.attempt)
+        self.session.paths.attempt_logs(self.job, self.task, self.attempt)
     }
 
     /// The directory of the attempt's outputs.
     pub(super) fn outputs_dir(&self) -> PathBuf {
-        self.shared.paths.outputs(self.job, self.task, self.attempt)
+        self.session.paths.outputs(self.job, self.task, self.attempt)
     }
 
     /// The scratch directory of the assignment.
     pub(super) fn scratch_dir(&self) -> PathBuf {
-        self.shared.paths.scratch(self.job, self.assignment_id)
+        self.session.paths.scratch(self.job, self.assignment_id)
     }
 
     /// Reads the input of the assignment's shim; `None` once the assignment is released.
     pub(super) fn read_shim_input(&self) -> Option<ShimInput> {
-        let path = self.shared.paths.shim_dir(self.assignment_id).join(SHIM_INPUT_FILE);
+        let path = self.session.paths.shim_dir(self.assignment_id).join(SHIM_INPUT_FILE);
         let bytes = files::read(&path, 2 * ASSIGNMENT_DETAIL_BYTES_MAX).ok()?;
         ShimInput::from_bytes(&bytes).ok()
     }
@@ -109,13 +109,13 @@ impl AttemptRef {
         if let Some(shim_input) = self.read_shim_input() {
             return Ok(Some(shim_input.assignment.first_rank()));
         }
-        let path = first_rank_path(&self.shared.paths, self.assignment_id, self.job);
+        let path = first_rank_path(&self.session.paths, self.assignment_id, self.job);
         if let Ok(text) = files::read_text(&path, FIRST_RANK_BYTES_MAX)
             && let Ok(first_rank) = text.trim().parse()
         {
             return Ok(Some(first_rank));
         }
-        let logs = AttemptLogs::new(&self.shared.paths, self.job, self.task, self.attempt);
+        let logs = AttemptLogs::new(&self.session.paths, self.job, self.task, self.attempt);
         let streams = match logs.streams() {
             Ok(streams) => streams,
             Err(LogError::Missing) => return Ok(None),
@@ -130,7 +130,7 @@ impl AttemptRef {
 
     /// Asks the driver for the state of the attempt.
     pub(super) async fn fetch_phase(&mut self) -> Result<AttemptPhase, DataError> {
-        let statuses = self.shared.driver.statuses().await;
+        let statuses = self.session.driver.statuses().await;
         let (_fence, statuses) = statuses.map_err(|error| DataError::io(error.to_string()))?;
         let Some(status) = statuses.into_iter().find(|status| status.id == self.assignment_id)
         else {
@@ -179,7 +179,7 @@ fn first_rank_path(paths: &Paths, id: AssignmentId, job: JobId) -> PathBuf {
 
 /// Whether this node has several assignments of the gang. Their logs share a directory, so the logs
 /// alone do not show the first rank of each.
-pub(in crate::session) fn needs_first_rank_file(assignment: &Assignment) -> bool {
+pub(in crate::session) fn needs_first_rank_file(assignment: &AssignmentDetails) -> bool {
     let this_node_name = assignment.this_node().map(|node| &node.name);
     assignment.nodes.iter().filter(|node| Some(&node.name) == this_node_name).count() > 1
 }

@@ -8,23 +8,23 @@ use yard_agent_shim::exec_client::{self, ExecClient, ExecError};
 use yard_agent_shim::shim::message::{ExecReply, ExecRequest};
 use yard_common::limits::ASSIGNMENTS_PER_REQUEST_MAX;
 use yard_proto::convert;
-use yard_proto::internal::agent_data::What as Reply;
-use yard_proto::internal::{AssignmentRef, CheckpointAsked, CheckpointWant};
+use yard_proto::internal::agent_data_message::Payload as Reply;
+use yard_proto::internal::{AgentCheckpointRequest, AgentCheckpointResponse, AssignmentRef};
 
 /// Requests a checkpoint from each assignment, and skips those that no longer run. An error does
 /// not stop the remaining requests; the reply reports only the first error.
 pub(super) async fn handle_request(
     session: &Arc<SessionState>,
-    request: CheckpointWant,
+    request: AgentCheckpointRequest,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
-    let task_range = convert::range(request.tasks.as_ref());
+    let task_range = convert::task_range_from_proto(request.tasks.as_ref());
     let task_range = task_range.map_err(|_| DataError::not_found("invalid task range"))?;
-    let mut summary = CheckpointAsked::default();
+    let mut summary = AgentCheckpointResponse::default();
     for assignment_ref in request.assignments.into_iter().take(ASSIGNMENTS_PER_REQUEST_MAX) {
         match request_checkpoint(session, assignment_ref, ExecRequest::Checkpoint(task_range)).await
         {
-            Ok(rank_count) => summary.ranks += rank_count,
+            Ok(rank_count) => summary.rank_count += rank_count,
             Err(problem) if summary.problem.is_empty() => summary.problem = problem,
             Err(_) => {}
         }

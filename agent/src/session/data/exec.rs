@@ -19,9 +19,9 @@ use yard_agent_shim::exec_client::{self, ExecClient, ExecError};
 use yard_agent_shim::shim::message::{ExecProgram, ExecReply, ExecRequest};
 use yard_agent_sys as sys;
 use yard_common::limits::{EXEC_CHUNK_BYTES_MAX, TERMINAL_SIZE_MAX};
-use yard_proto::internal::agent_data::What as Reply;
-use yard_proto::internal::member_data::What as Request;
-use yard_proto::internal::{ExecWant, MemberData};
+use yard_proto::internal::agent_data_message::Payload as Reply;
+use yard_proto::internal::coordinator_data_message::Payload as Request;
+use yard_proto::internal::{CoordinatorDataMessage, StartExecRequest};
 use yard_proto::v1::exec_input::What as Input;
 use yard_proto::v1::exec_output::What as Output;
 use yard_proto::v1::{ExecEnded, ExecInput, ExecOutput, ExecStarted, TerminalSize, VisitGrant};
@@ -54,9 +54,9 @@ struct StdioFds {
 /// Runs a program until it exits or the client disconnects.
 pub(super) async fn handle_request(
     session: &Arc<SessionState>,
-    request: ExecWant,
+    request: StartExecRequest,
     replies: &ReplySender,
-    inputs: &mut Streaming<MemberData>,
+    inputs: &mut Streaming<CoordinatorDataMessage>,
 ) -> Result<(), ServeError> {
     let attempt_ref = AttemptRef::new(session, request.assignment)?;
     let start_request = request.start.unwrap_or_default();
@@ -109,7 +109,7 @@ async fn relay_stdio(
     stdio: AsyncStdio,
     shim: &mut ExecClient,
     replies: &ReplySender,
-    inputs: &mut Streaming<MemberData>,
+    inputs: &mut Streaming<CoordinatorDataMessage>,
 ) -> Result<i32, ServeError> {
     let exit_token = CancellationToken::new();
     let AsyncStdio { stdin, stdout, stderr, terminal_master } = stdio;
@@ -194,9 +194,12 @@ async fn send_output(
 
 /// Classifies a message from the client. A resize is applied to the terminal here, and needs no
 /// further handling.
-fn classify_input_or_resize(message: MemberData, terminal: Option<&File>) -> ClientInput {
+fn classify_input_or_resize(
+    message: CoordinatorDataMessage,
+    terminal: Option<&File>,
+) -> ClientInput {
     // An input type that only a newer version knows decodes as `None`.
-    let Some(Request::ExecInput(ExecInput { what: Some(input) })) = message.what else {
+    let Some(Request::ExecInput(ExecInput { what: Some(input) })) = message.payload else {
         return ClientInput::Ignored;
     };
     match input {

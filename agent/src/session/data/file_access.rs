@@ -8,7 +8,7 @@
 
 use super::DataError;
 use super::files::{FileReader, list_entries};
-use super::safe_open::{Creator, SafeRoot};
+use super::safe_open::{EntryCreator, SafeRoot};
 use bytes::Bytes;
 use minicbor::{Decode, Encode};
 use nix::errno::Errno;
@@ -22,10 +22,10 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
-use yard_agent_sys::{Identity, become_user};
+use yard_agent_sys::{UnixIdentity, become_user};
 use yard_common::limits::{INTERNAL_FRAME_BYTES_MAX, LOG_READ_BYTES_MAX};
-use yard_proto::internal::agent_data::What as Reply;
-use yard_proto::internal::{AgentData, FileData};
+use yard_proto::internal::agent_data_message::Payload as Reply;
+use yard_proto::internal::{AgentDataMessage, FileData};
 use yard_proto::v1::write_files_request::What as UploadMessage;
 use yard_proto::v1::write_files_response::What as UploadReply;
 use yard_proto::v1::{FileBegin, FileStored, WriteFilesRequest, WriteFilesResponse};
@@ -172,7 +172,7 @@ pub(super) fn encode_frame(message: &[u8]) -> Vec<u8> {
 }
 
 fn send_reply(output: &mut dyn Write, reply: Reply) -> io::Result<()> {
-    output.write_all(&encode_frame(&AgentData { what: Some(reply) }.encode_to_vec()))?;
+    output.write_all(&encode_frame(&AgentDataMessage { payload: Some(reply) }.encode_to_vec()))?;
     output.flush()
 }
 
@@ -192,13 +192,10 @@ impl FileRequest {
             Operation::Read { path, offset, len, should_follow } => {
                 send_file(FileReader::open(base_dir, path, offset)?, len, should_follow, output)
             }
-            Operation::Write(path) => UploadWriter {
-                root: base_dir,
-                destination_dir: path,
-                is_volume,
-                current_upload: None,
+            Operation::Write(path) => {
+                UploadWriter { base_dir, destination_dir: path, is_volume, current_upload: None }
+                    .run(input, output)
             }
-            .run(input, output),
         }
     }
 }
@@ -214,13 +211,13 @@ fn open_base_and_switch_user(
         let Some((uid, gid, groups)) = identity.filter(|_| geteuid().is_root()) else {
             return Ok(());
         };
-        let switch_result = become_user(&Identity { uid, gid, groups });
+        let switch_result = become_user(&UnixIdentity { uid, gid, groups });
         switch_result
             .map_err(|error| DataError::io(format!("cannot switch to user {uid}: {error}")))
     };
     match base {
         BaseDir::Attempt(base_path) => {
-            let base_dir = SafeRoot::open(base_path.as_ref(), Creator::Agent)?;
+            let base_dir = SafeRoot::open(base_path.as_ref(), EntryCreator::Agent)?;
             let metadata = base_dir.open_directory("")?.metadata();
             let metadata = metadata.map_err(|error| DataError::io(error.to_string()))?;
             let uid = metadata.uid();
@@ -288,7 +285,7 @@ fn send_file(
 
 /// Writes uploaded files below a directory.
 struct UploadWriter {
-    root: SafeRoot,
+    base_dir: SafeRoot,
     /// The destination directory, relative to `base_dir`.
     destination_dir: String,
     /// Whether the destination is a volume, which may be on a file server.
@@ -304,7 +301,7 @@ struct PartialFile {
     /// The path for error messages.
     display_path: String,
     file: File,
-    hash: Sha256,
+    hasher: Sha256,
     mode: u32,
 }
 
@@ -348,7 +345,7 @@ impl UploadWriter {
             return Err(DataError::not_allowed(format!("{path:?} is not a file name")));
         }
         let name = name.to_string();
-        Ok((self.root.open_directory(parent)?, name, full_path))
+        Ok((self.base_dir.open_directory(parent)?, name, full_path))
     }
 
     fn make_directory(&self, header: &FileBegin) -> Result<(), DataError> {
@@ -357,8 +354,8 @@ impl UploadWriter {
         match mkdirat(&parent, &*name, Mode::from_bits_truncate(mode)) {
             Ok(()) => Ok(()),
             // Fails if the existing entry is not a directory.
-            Err(Errno::EEXIST) => self.root.open_directory(&display_path).map(drop),
-            Err(errno) => Err(write_error(&display_path, errno)),
+            Err(Errno::EEXIST) => self.base_dir.open_directory(&display_path).map(drop),
+            Err(errno) => Err(write_error_from_errno(&display_path, errno)),
         }
     }
 
@@ -375,7 +372,8 @@ impl UploadWriter {
         let flags = OFlag::O_RDWR | OFlag::O_CREAT | OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK;
         let mode = Mode::from_bits_truncate(0o600);
         let open_result = openat(&parent, &*temporary_name, flags | OFlag::O_CLOEXEC, mode);
-        let mut file = File::from(open_result.map_err(|errno| write_error(&display_path, errno))?);
+        let mut file =
+            File::from(open_result.map_err(|errno| write_error_from_errno(&display_path, errno))?);
         if !file.metadata().is_ok_and(|metadata| metadata.is_file()) {
             return Err(DataError::not_allowed(format!("{temporary_name} is not a regular file")));
         }
@@ -387,7 +385,10 @@ impl UploadWriter {
         let mut stored_bytes = 0;
         let mut buffer = vec![0; CHUNK_BYTES];
         loop {
-            match file.read(&mut buffer).map_err(|error| io_write_error(&display_path, &error))? {
+            match file
+                .read(&mut buffer)
+                .map_err(|error| write_error_from_io(&display_path, &error))?
+            {
                 0 => break,
                 read_bytes => {
                     hasher.update(&buffer[..read_bytes]);
@@ -403,7 +404,7 @@ impl UploadWriter {
             final_name,
             display_path,
             file,
-            hash: hasher,
+            hasher,
             mode,
         });
         Ok(stored_bytes)
@@ -414,8 +415,11 @@ impl UploadWriter {
             .current_upload
             .as_mut()
             .ok_or_else(|| DataError::not_allowed("no upload is in progress"))?;
-        upload.hash.update(data);
-        upload.file.write_all(data).map_err(|error| io_write_error(&upload.display_path, &error))
+        upload.hasher.update(data);
+        upload
+            .file
+            .write_all(data)
+            .map_err(|error| write_error_from_io(&upload.display_path, &error))
     }
 
     /// Verifies the hash of the upload, and renames it to its final name.
@@ -424,15 +428,8 @@ impl UploadWriter {
             .current_upload
             .take()
             .ok_or_else(|| DataError::not_allowed("no upload is in progress"))?;
-        let PartialFile {
-            parent,
-            temporary_name,
-            final_name,
-            display_path,
-            file,
-            hash: hasher,
-            mode,
-        } = upload;
+        let PartialFile { parent, temporary_name, final_name, display_path, file, hasher, mode } =
+            upload;
         let actual_sha256: Hash = hasher.finish();
         if actual_sha256[..] != *expected_sha256 {
             let _ = unlinkat(&parent, &*temporary_name, UnlinkatFlags::NoRemoveDir);
@@ -445,11 +442,11 @@ impl UploadWriter {
         fchmod(file.as_fd(), mode).or_else(|errno| match errno {
             // Some file servers do not support permission modes.
             Errno::EPERM | Errno::EOPNOTSUPP | Errno::ENOSYS => Ok(()),
-            errno => Err(write_error(&display_path, errno)),
+            errno => Err(write_error_from_errno(&display_path, errno)),
         })?;
         if self.is_volume {
             // A file server may report a write error only on a flush.
-            file.sync_all().map_err(|error| io_write_error(&display_path, &error))?;
+            file.sync_all().map_err(|error| write_error_from_io(&display_path, &error))?;
         }
         drop(file);
         renameat(&parent, &*temporary_name, &parent, &*final_name).map_err(|errno| {
@@ -458,13 +455,13 @@ impl UploadWriter {
                 Errno::EISDIR | Errno::ENOTEMPTY | Errno::EEXIST => {
                     DataError::not_allowed(format!("{display_path} is a directory"))
                 }
-                errno => write_error(&display_path, errno),
+                errno => write_error_from_errno(&display_path, errno),
             }
         })
     }
 }
 
-fn write_error(display_path: &str, errno: Errno) -> DataError {
+fn write_error_from_errno(display_path: &str, errno: Errno) -> DataError {
     match errno {
         Errno::EACCES | Errno::EPERM => {
             DataError::not_allowed(format!("cannot write {display_path}: permission denied"))
@@ -477,11 +474,11 @@ fn write_error(display_path: &str, errno: Errno) -> DataError {
     }
 }
 
-fn io_write_error(display_path: &str, error: &io::Error) -> DataError {
+fn write_error_from_io(display_path: &str, error: &io::Error) -> DataError {
     let errno = error.raw_os_error().map(Errno::from_raw);
     errno.map_or_else(
         || DataError::io(format!("{display_path}: {error}")),
-        |errno| write_error(display_path, errno),
+        |errno| write_error_from_errno(display_path, errno),
     )
 }
 
@@ -514,7 +511,7 @@ mod tests {
         let mut output = &*output;
         let mut replies = Vec::new();
         while let Some(bytes) = read_frame(&mut output).unwrap() {
-            match AgentData::decode(&*bytes).unwrap().what {
+            match AgentDataMessage::decode(&*bytes).unwrap().payload {
                 Some(Reply::FileWritten(WriteFilesResponse { what: Some(response) })) => {
                     replies.push(response);
                 }

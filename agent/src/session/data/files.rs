@@ -2,7 +2,7 @@
 
 use super::attempt_ref::{AttemptPhase, AttemptRef};
 use super::file_access::{BaseDir, FileRequest, Operation};
-use super::safe_open::{Creator, SafeRoot, proc_fd_path};
+use super::safe_open::{EntryCreator, SafeRoot, proc_fd_path};
 use super::temporary_mounts::{run_helper, run_on_volume};
 use super::{DataError, Reply, ReplySender, ServeError, run_blocking};
 use crate::limits::{FILE_ENTRIES_MAX, FILE_ENTRIES_SCAN_MAX, LOG_READ_BYTES_MAX};
@@ -22,7 +22,10 @@ use yard_agent_base::account::identity_of;
 use yard_agent_base::paths::OUTPUTS_DIR;
 use yard_agent_base::tree::stat_at;
 use yard_agent_volumes::mounts::JOB_MOUNT_ROOT_DIR;
-use yard_proto::internal::{FileData, FileList, FileListWant, FileWant, FileWriteWant, MemberData};
+use yard_proto::internal::{
+    CoordinatorDataMessage, FileContentsRequest, FileData, FileList, ListDirectoryRequest,
+    StartUploadRequest,
+};
 use yard_proto::v1::{FileEntry, FileKind, FileRoot};
 use yard_runtime::download::make_target_relative;
 
@@ -38,7 +41,7 @@ fn resolve_root(
     attempt_ref: &AttemptRef,
     root: FileRoot,
     path: &str,
-) -> Result<(PathBuf, Creator, String), DataError> {
+) -> Result<(PathBuf, EntryCreator, String), DataError> {
     let first_component = Path::new(path).components().find(|part| *part != Component::CurDir);
     match root {
         // The log directory contains the outputs directory. The job controls the entries there, so
@@ -48,20 +51,24 @@ fn resolve_root(
                 "outputs cannot be read through the log directory; use the output's name",
             ))
         }
-        FileRoot::Logs => Ok((attempt_ref.logs_dir(), Creator::Agent, path.into())),
-        FileRoot::Temp => Ok((attempt_ref.scratch_dir(), Creator::Job, path.into())),
+        FileRoot::Logs => Ok((attempt_ref.logs_dir(), EntryCreator::Agent, path.into())),
+        FileRoot::Temp => Ok((attempt_ref.scratch_dir(), EntryCreator::Job, path.into())),
         // Each output is a directory of the job's user. Its parent, the outputs directory, belongs
         // to root.
         FileRoot::Output => {
             let path = path.trim_matches('/');
             if path.is_empty() {
-                return Ok((attempt_ref.outputs_dir(), Creator::Agent, String::new()));
+                return Ok((attempt_ref.outputs_dir(), EntryCreator::Agent, String::new()));
             }
             let (output_name, path_in_output) = path.split_once('/').unwrap_or((path, ""));
             if matches!(output_name, "." | "..") {
                 return Err(DataError::not_allowed("the path escapes its directory"));
             }
-            Ok((attempt_ref.outputs_dir().join(output_name), Creator::Job, path_in_output.into()))
+            Ok((
+                attempt_ref.outputs_dir().join(output_name),
+                EntryCreator::Job,
+                path_in_output.into(),
+            ))
         }
         FileRoot::Code => Err(DataError::not_allowed(
             "the uploaded code cannot be changed; the copy of a running job is in scratch/code",
@@ -78,7 +85,7 @@ fn resolve_root(
 /// Lists a directory, sorted by name.
 pub(super) async fn handle_list(
     shared: &Arc<SessionState>,
-    request: FileListWant,
+    request: ListDirectoryRequest,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
     if let Some(volume) = request.volume {
@@ -141,8 +148,8 @@ pub(super) fn list_entries(
     let mut list = FileList::default();
     let mut link_bytes = 0;
     for (name, raw_name) in raw_names {
-        list.more = list.entries.len() >= count_max || link_bytes > PAGE_LINK_BYTES_MAX;
-        if list.more {
+        list.has_more = list.entries.len() >= count_max || link_bytes > PAGE_LINK_BYTES_MAX;
+        if list.has_more {
             break;
         }
         // An entry that was removed in the meantime is left out.
@@ -151,7 +158,7 @@ pub(super) fn list_entries(
         list.entries.push(entry);
     }
     // If entries were deleted meanwhile, the page may not be full even though more names follow.
-    list.more |= is_truncated;
+    list.has_more |= is_truncated;
     Ok(list)
 }
 
@@ -229,10 +236,10 @@ impl FileReader {
 /// Sends the bytes of a file. With `follow`, also sends appended data until the attempt finishes.
 pub(super) async fn handle_read(
     shared: &Arc<SessionState>,
-    request: FileWant,
+    request: FileContentsRequest,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
-    let FileWant { offset, len, follow: should_follow, .. } = request;
+    let FileContentsRequest { offset, len, follow: should_follow, .. } = request;
     if let Some(volume) = request.volume {
         let operation = Operation::Read { path: request.path, offset, len, should_follow };
         return run_on_volume(shared, volume, operation, replies, None).await;
@@ -281,9 +288,9 @@ pub(super) async fn handle_read(
 /// Receives files for a running attempt or a volume.
 pub(super) async fn handle_write(
     shared: &Arc<SessionState>,
-    request: FileWriteWant,
+    request: StartUploadRequest,
     replies: &ReplySender,
-    upload_stream: &mut Streaming<MemberData>,
+    upload_stream: &mut Streaming<CoordinatorDataMessage>,
 ) -> Result<(), ServeError> {
     if let Some(volume) = request.volume {
         return run_on_volume(
@@ -309,7 +316,7 @@ pub(super) async fn handle_write(
         let message = "volumes are mounted there only inside the job: write to mount:NAME/PATH";
         return Err(DataError::not_allowed(message).into());
     }
-    if creator == Creator::Agent {
+    if creator == EntryCreator::Agent {
         return Err(DataError::not_allowed("the destination must be an output or scratch").into());
     }
     let Some(shim_input) = attempt_ref.read_shim_input() else {
@@ -342,7 +349,8 @@ mod tests {
         let file = root.join("a");
         std::fs::write(&file, "abc").unwrap();
         let mut reader =
-            FileReader::open(SafeRoot::open(&root, Creator::Job).unwrap(), "a".into(), 1).unwrap();
+            FileReader::open(SafeRoot::open(&root, EntryCreator::Job).unwrap(), "a".into(), 1)
+                .unwrap();
         let read_next = |reader: &mut FileReader| {
             reader.reopen_if_replaced_or_truncated().unwrap();
             let offset = reader.offset;
@@ -373,7 +381,7 @@ mod tests {
             let list = list_entries(&directory_file, after_name, 2).unwrap();
             let names: Vec<_> =
                 list.entries.iter().map(|entry| (entry.name.clone(), entry.kind())).collect();
-            (names, list.more)
+            (names, list.has_more)
         };
         let file = |name: &str| (name.to_string(), FileKind::File);
         let subdirectory = ("c".to_string(), FileKind::Directory);

@@ -14,8 +14,8 @@ use tokio::io::unix::AsyncFd;
 use tokio::net::tcp::OwnedWriteHalf;
 use tonic::Streaming;
 use yard_common::limits::EXEC_WINDOW_BYTES;
-use yard_proto::internal::MemberData;
-use yard_proto::internal::agent_data::What as Reply;
+use yard_proto::internal::CoordinatorDataMessage;
+use yard_proto::internal::agent_data_message::Payload as Reply;
 
 /// Consumed bytes are granted again in batches of at least this size. Otherwise, the grant messages
 /// could cause as much traffic as the data.
@@ -97,10 +97,10 @@ impl Window {
 /// `extract_input` finds the client's input in a message that the coordinator has relayed.
 pub(super) async fn forward_input(
     sink: Sink,
-    inputs: &mut Streaming<MemberData>,
+    inputs: &mut Streaming<CoordinatorDataMessage>,
     replies: &ReplySender,
     grant_reply: fn(u64) -> Reply,
-    mut extract_input: impl FnMut(MemberData) -> ClientInput,
+    mut extract_input: impl FnMut(CoordinatorDataMessage) -> ClientInput,
 ) -> ServeError {
     let mut sink = Some(sink);
     let mut window = Window::new();

@@ -20,9 +20,9 @@ use yard_agent_base::listening_ports;
 use yard_agent_shim::exec_client::{self, ExecClient, ExecError};
 use yard_agent_shim::shim::message::{ExecReply, ExecRequest};
 use yard_common::limits::EXEC_CHUNK_BYTES_MAX;
-use yard_proto::internal::agent_data::What as Reply;
-use yard_proto::internal::member_data::What as Request;
-use yard_proto::internal::{ForwardWant, MemberData};
+use yard_proto::internal::agent_data_message::Payload as Reply;
+use yard_proto::internal::coordinator_data_message::Payload as Request;
+use yard_proto::internal::{CoordinatorDataMessage, PortForwardRequest};
 use yard_proto::v1::forward_input::What as Input;
 use yard_proto::v1::forward_output::What as Output;
 use yard_proto::v1::{ForwardEnd, ForwardInput, ForwardOpened, ForwardOutput, VisitGrant};
@@ -38,9 +38,9 @@ const LISTED_PORTS_MAX: usize = 16;
 /// disconnects.
 pub(super) async fn handle_request(
     session: &Arc<SessionState>,
-    request: ForwardWant,
+    request: PortForwardRequest,
     replies: &ReplySender,
-    inputs: &mut Streaming<MemberData>,
+    inputs: &mut Streaming<CoordinatorDataMessage>,
 ) -> Result<(), ServeError> {
     let attempt_ref = AttemptRef::new(session, request.assignment)?;
     let port = u16::try_from(request.port).ok().filter(|port| *port > 0);
@@ -53,7 +53,7 @@ pub(super) async fn handle_request(
         Output::Opened(ForwardOpened { attempt: attempt_ref.attempt.0, node: String::new() });
     // A probe only checks that the port has a listener. It must not connect: debuggers such as
     // debugpy serve only their first connection.
-    if request.probe {
+    if request.probe_only {
         return Ok(send_reply(replies, opened_reply).await?);
     }
     let connect_error = |error| DataError::io(format!("cannot connect to port {port}: {error}"));
@@ -145,9 +145,9 @@ async fn send_output(
 }
 
 /// Classifies a message from the client.
-fn classify_input(message: MemberData) -> ClientInput {
+fn classify_input(message: CoordinatorDataMessage) -> ClientInput {
     // An input type that only a newer version knows decodes as `None`.
-    let Some(Request::ForwardInput(ForwardInput { what: Some(input) })) = message.what else {
+    let Some(Request::ForwardInput(ForwardInput { what: Some(input) })) = message.payload else {
         return ClientInput::Ignored;
     };
     match input {

@@ -11,20 +11,20 @@ use tonic::Streaming;
 use yard_common::id::AllocationId;
 use yard_common::limits::EXEC_CHUNK_BYTES_MAX;
 use yard_core::agent::AssignmentId;
-use yard_proto::internal::agent_data::What as Reply;
-use yard_proto::internal::member_data::What as Request;
-use yard_proto::internal::{GangWant, MemberData};
+use yard_proto::internal::agent_data_message::Payload as Reply;
+use yard_proto::internal::coordinator_data_message::Payload as Request;
+use yard_proto::internal::{CoordinatorDataMessage, GangLinkRequest};
 
 /// Relays data between an assignment's shim and that of another node, until either disconnects. The
 /// coordinator has authenticated the other node.
 pub(super) async fn handle_request(
     session: &Arc<SessionState>,
-    request: GangWant,
+    request: GangLinkRequest,
     replies: &ReplySender,
-    coordinator_messages: &mut Streaming<MemberData>,
+    coordinator_messages: &mut Streaming<CoordinatorDataMessage>,
 ) -> Result<(), ServeError> {
     let not_running_error = || DataError::not_found("the gang is not running on this node");
-    let group_index = u8::try_from(request.group).map_err(|_| not_running_error())?;
+    let group_index = u8::try_from(request.group_index).map_err(|_| not_running_error())?;
     let assignment_id =
         AssignmentId { allocation: AllocationId(request.allocation_id), group_index };
     let shim_connection =
@@ -43,7 +43,7 @@ pub(super) async fn handle_request(
         Ok::<(), Disconnected>(())
     };
     let relay_to_shim = async {
-        while let Ok(Some(MemberData { what: Some(Request::GangPiece(data)) })) =
+        while let Ok(Some(CoordinatorDataMessage { payload: Some(Request::GangPiece(data)) })) =
             coordinator_messages.message().await
         {
             if shim_writer.write_all(&data).await.is_err() {

@@ -5,14 +5,14 @@ use crate::node_images;
 use crate::session::SessionState;
 use std::sync::Arc;
 use yard_agent_images::{ImageFailure, ImageInfo, list_images, remove_image};
-use yard_proto::internal::agent_data::What as Reply;
-use yard_proto::internal::image_want::What as ImageRequest;
-use yard_proto::internal::{AgentData, ImageWant};
+use yard_proto::internal::agent_data_message::Payload as Reply;
+use yard_proto::internal::node_images_request::Payload as ImageRequest;
+use yard_proto::internal::{AgentDataMessage, NodeImagesRequest};
 use yard_proto::v1;
 
 pub(super) async fn handle_request(
     session: &Arc<SessionState>,
-    request: ImageWant,
+    request: NodeImagesRequest,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
     let to_data_error = |subject: &str, failure: ImageFailure| {
@@ -20,7 +20,7 @@ pub(super) async fn handle_request(
         let build_error = if blame.is_refusal() { DataError::not_found } else { DataError::io };
         build_error(format!("{subject}: {reason}"))
     };
-    let reply = match request.what {
+    let reply = match request.payload {
         Some(ImageRequest::List(_)) => {
             let list_result = list_images(session.images.clone(), session.cache.clone()).await;
             let cached_images = list_result.map_err(|failure| to_data_error("images", failure))?;
@@ -32,8 +32,9 @@ pub(super) async fn handle_request(
                 let progress =
                     v1::PullImageResponse { done_bytes, total_bytes, digest: String::new() };
                 // If the queue is full, this update is dropped; a later one supersedes it.
-                let _ =
-                    replies.queue.try_send(AgentData { what: Some(Reply::ImagePulled(progress)) });
+                let _ = replies
+                    .queue
+                    .try_send(AgentDataMessage { payload: Some(Reply::ImagePulled(progress)) });
             };
             let digest = node_images::pull_shared_image(
                 &session.images,

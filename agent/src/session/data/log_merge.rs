@@ -26,7 +26,7 @@ pub(super) struct LogCursor {
     /// `None` until the file exists.
     pub(super) reader: Option<Arc<LogStreamReader>>,
     /// The stream's marks, as last read from disk.
-    timestamps: StreamTimestamps,
+    marks: StreamTimestamps,
 }
 
 /// The next piece in write order.
@@ -42,13 +42,7 @@ pub(super) struct NextPiece {
 
 impl LogCursor {
     pub(super) fn new(local_rank: u32, kind: StreamKind, offset: u64) -> LogCursor {
-        LogCursor {
-            local_rank,
-            kind,
-            offset,
-            reader: None,
-            timestamps: StreamTimestamps::default(),
-        }
+        LogCursor { local_rank, kind, offset, reader: None, marks: StreamTimestamps::default() }
     }
 }
 
@@ -66,7 +60,7 @@ pub(super) fn read_next_piece(
         let Some(reader) = &cursor.reader else { continue };
         // A stream that has shrunk counts as unread too: it has a gap to report.
         if reader.size().map_err(log_error_to_data_error)? != cursor.offset {
-            cursor.timestamps = reader.timestamps();
+            cursor.marks = reader.timestamps();
             unread_streams.push((reader.modified_wall_ms(), index));
         }
     }
@@ -94,7 +88,7 @@ fn read_oldest_marked_piece(
     let mut runner_up_time_and_index = None;
     for (index, cursor) in cursors.iter().enumerate().filter(|(_, cursor)| cursor.reader.is_some())
     {
-        let Some(mark) = cursor.timestamps.mark_covering(cursor.offset) else { continue };
+        let Some(mark) = cursor.marks.mark_covering(cursor.offset) else { continue };
         let candidate = Some((mark.wall_ms, index));
         if oldest_time_and_index.is_none() || candidate < oldest_time_and_index {
             runner_up_time_and_index = oldest_time_and_index;
@@ -105,20 +99,15 @@ fn read_oldest_marked_piece(
     }
     let Some((wall_ms, index)) = oldest_time_and_index else { return Ok(None) };
     let cursor = &mut cursors[index];
-    let mark_end_offset = cursor
-        .timestamps
-        .mark_covering(cursor.offset)
-        .map_or(cursor.offset, |mark| mark.stream_len);
+    let mark_end_offset =
+        cursor.marks.mark_covering(cursor.offset).map_or(cursor.offset, |mark| mark.stream_len);
     let end_offset = match runner_up_time_and_index {
         _ if should_split_by_time => mark_end_offset,
         // Equal timestamps are ordered by index in `cursors`.
         Some((other_wall_ms, other_index)) => {
             let until_wall_ms =
                 if index < other_index { other_wall_ms } else { other_wall_ms.saturating_sub(1) };
-            cursor
-                .timestamps
-                .end_offset_written_until(cursor.offset, until_wall_ms)
-                .max(mark_end_offset)
+            cursor.marks.end_offset_written_until(cursor.offset, until_wall_ms).max(mark_end_offset)
         }
         None => u64::MAX,
     };

@@ -7,7 +7,7 @@
 use super::attempt_ref::{AttemptPhase, AttemptRef};
 use super::log_merge::{LogCursor, NextPiece, read_next_piece};
 use super::{DataError, Reply, ReplySender, ServeError, run_blocking};
-use crate::limits::{LOG_READ_BYTES_MAX, LOG_STREAMS_MAX, TAIL_BYTES_MAX};
+use crate::limits::{LOG_READ_BYTES_MAX, LOG_STREAMS_MAX, LOG_TAIL_SCAN_BYTES_MAX};
 use crate::session::SessionState;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use yard_agent_base::logs::{
     AttemptLogs, LogError, LogPiece, LogStreamReader, StreamKind, WriterId,
 };
 use yard_core::launch::Finding;
-use yard_proto::internal::{LogData, LogEnd, LogGap, LogSource, LogWant};
+use yard_proto::internal::{LogData, LogEnd, LogGap, LogSource, ReadLogsRequest};
 use yard_proto::v1::LogStream;
 
 /// While no file grows, the poll interval doubles from this value up to the maximum.
@@ -29,7 +29,7 @@ const UNKNOWN_ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Serves a request for logs.
 pub(super) async fn handle_request(
     shared: &Arc<SessionState>,
-    request: LogWant,
+    request: ReadLogsRequest,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
     let attempt_ref = AttemptRef::new(shared, request.assignment)?;
@@ -44,8 +44,8 @@ pub(super) async fn handle_request(
         cursors,
         start_filter,
         should_follow: request.follow,
-        should_split_by_time: request.times,
-        is_prepare_log: request.prepare,
+        should_split_by_time: request.include_times,
+        is_prepare_log: request.read_prepare_log,
         first_rank: None,
         has_opened_existing_files: false,
     };
@@ -322,7 +322,7 @@ fn stream_to_proto(kind: StreamKind) -> i32 {
 /// before the end, and no gap follows it.
 fn tail_offset(reader: &LogStreamReader, line_count: u32) -> Result<u64, DataError> {
     let size = reader.size().map_err(log_error_to_data_error)?;
-    let mut min_offset = size.saturating_sub(TAIL_BYTES_MAX);
+    let mut min_offset = size.saturating_sub(LOG_TAIL_SCAN_BYTES_MAX);
     let mut chunk_end = size;
     let mut newline_count = 0u32;
     while chunk_end > min_offset {

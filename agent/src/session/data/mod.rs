@@ -32,7 +32,7 @@ pub(crate) use temporary_mounts::TemporaryMounts;
 
 use super::SessionState;
 use crate::cluster::link;
-use request_limits::{LimitReached, Quota, RequestLimiter, RequestPermit, Requester};
+use request_limits::{LimitReached, RequestLimiter, RequestLimits, RequestPermit, Requester};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -43,9 +43,11 @@ use tonic::Streaming;
 use yard_agent_shim::exec_client::ExecError;
 use yard_common::id::MemberId;
 use yard_common::limits::STREAM_QUEUE_LEN_MAX;
-use yard_proto::internal::agent_data::What as Reply;
-use yard_proto::internal::member_data::What as Request;
-use yard_proto::internal::{self, AgentData, DataCall, DataEnd, DataErrorKind, MemberData};
+use yard_proto::internal::agent_data_message::Payload as Reply;
+use yard_proto::internal::coordinator_data_message::Payload as Request;
+use yard_proto::internal::{
+    self, AgentDataMessage, CoordinatorDataMessage, DataCall, DataEnd, DataErrorKind,
+};
 
 /// How long a coordinator may take to accept the stream, and then to send its request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -100,12 +102,12 @@ struct Disconnected;
 /// Sends the replies to one request.
 #[derive(Clone, Debug)]
 struct ReplySender {
-    queue: mpsc::Sender<AgentData>,
+    queue: mpsc::Sender<AgentDataMessage>,
 }
 
 impl ReplySender {
     async fn send(&self, reply: Reply) -> Result<(), Disconnected> {
-        self.queue.send(AgentData { what: Some(reply) }).await.map_err(|_| Disconnected)
+        self.queue.send(AgentDataMessage { payload: Some(reply) }).await.map_err(|_| Disconnected)
     }
 
     /// Reserves space for one reply, for a caller that does other work while the queue is full.
@@ -116,11 +118,11 @@ impl ReplySender {
 
 /// The permit to send one reply.
 #[must_use]
-struct ReplyPermit<'a>(mpsc::Permit<'a, AgentData>);
+struct ReplyPermit<'a>(mpsc::Permit<'a, AgentDataMessage>);
 
 impl ReplyPermit<'_> {
     fn send(self, reply: Reply) {
-        self.0.send(AgentData { what: Some(reply) });
+        self.0.send(AgentDataMessage { payload: Some(reply) });
     }
 }
 
@@ -161,9 +163,9 @@ impl DataRequests {
     pub(super) fn new(shared: Arc<SessionState>) -> DataRequests {
         DataRequests {
             shared,
-            request_limits: RequestLimiter::new(Quota::REQUESTS),
-            rejection_limits: RequestLimiter::new(Quota::REJECTIONS),
-            interactive_limits: RequestLimiter::new(Quota::INTERACTIVE_SESSIONS),
+            request_limits: RequestLimiter::new(RequestLimits::REQUESTS),
+            rejection_limits: RequestLimiter::new(RequestLimits::REFUSALS),
+            interactive_limits: RequestLimiter::new(RequestLimits::INTERACTIVE_SESSIONS),
             handlers: JoinSet::new(),
         }
     }
@@ -237,7 +239,7 @@ async fn connect_and_serve(
     let mut inputs = response.into_inner();
     let request = timeout(REQUEST_TIMEOUT, inputs.message()).await.map_err(timeout_error)?;
     let request = request.map_err(|status| link::describe_status(&status))?;
-    let Some(request) = request.and_then(|request| request.what) else {
+    let Some(request) = request.and_then(|request| request.payload) else {
         return Err("the coordinator sent no request".into());
     };
     // The permit is held until the coordinator has received all replies. The exception is a `Gang`
@@ -307,11 +309,12 @@ fn client_for(shared: &SessionState, call: &DataCall) -> Result<link::Client, St
     let member = MemberId(call.member_id);
     let relay_address = shared.cluster.relay_address_for(&address);
     let connections = &shared.cluster.connections;
-    let client = if call.is_small && connections.reachable_member_at(&address) == Some(member) {
-        connections.persistent_client(member, &address)
-    } else {
-        link::client_for_member(relay_address.as_deref(), member, &address, &shared.cluster.tls)
-    };
+    let client =
+        if call.has_small_response && connections.reachable_member_at(&address) == Some(member) {
+            connections.persistent_client(member, &address)
+        } else {
+            link::client_for_member(relay_address.as_deref(), member, &address, &shared.cluster.tls)
+        };
     client.map_err(|error| error.to_string())
 }
 
@@ -328,7 +331,7 @@ fn limit_reached_error(
 
 /// Waits until the coordinator closes the stream. An unexpected second message also cancels the
 /// request.
-async fn wait_for_cancel(inputs: &mut Streaming<MemberData>) {
+async fn wait_for_cancel(inputs: &mut Streaming<CoordinatorDataMessage>) {
     let _ = inputs.message().await;
 }
 
@@ -351,8 +354,8 @@ async fn dispatch_without_input(
         Request::OutputSizes(request) => {
             retained_output::handle_list_sizes(shared, request, replies).await
         }
-        Request::Uncopied(request) => uncopied::handle_request(shared, request, replies).await,
-        Request::Serve(request) => {
+        Request::FindUncopied(request) => uncopied::handle_request(shared, request, replies).await,
+        Request::ListExports(request) => {
             file_server_exports::handle_request(shared, request, replies).await
         }
         Request::Image(request) => images::handle_request(shared, request, replies).await,

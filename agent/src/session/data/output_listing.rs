@@ -12,7 +12,7 @@ use yard_agent_base::output_size::{
 use yard_agent_base::paths::Paths;
 use yard_common::id::{AttemptNumber, JobId, TaskIndex};
 use yard_common::limits::{OUTPUT_ROWS_MAX, UNDECLARED_OUTPUT_NAMES_MAX};
-use yard_proto::internal::{OutputSize, OutputSizes};
+use yard_proto::internal::{ListedOutput, OutputListing};
 use yard_proto::v1::{FileEntry, FileKind};
 
 /// Lists all outputs and undeclared files of one attempt on this node.
@@ -20,24 +20,24 @@ pub(crate) fn list_for_attempt(
     paths: &Paths,
     job: JobId,
     (task, attempt): (TaskIndex, AttemptNumber),
-) -> OutputSizes {
+) -> OutputListing {
     let retention = Retention::new(paths);
     // Check for an assignment before reading the record: once the job has none on this node, the
     // record is final.
     let has_assignment = retention.has_assignment(job);
     let record = OutputRecord::read(&paths.attempt_logs(job, task, attempt));
     let mut listing = build_rows(paths, job, (task, attempt), record.as_ref(), RowFilter::All);
-    listing.is_held = has_assignment;
-    listing.until_wall_ms = retention.guaranteed_until_wall_ms(job, task, attempt);
+    listing.has_assignment = has_assignment;
+    listing.expires_wall_ms = retention.guaranteed_until_wall_ms(job, task, attempt);
     listing
 }
 
 /// Lists the warnings for all finished attempts of a job: undeclared files, and outputs that are
 /// empty or have a collection error.
-pub(crate) fn list_warnings_for_job(paths: &Paths, job: JobId) -> OutputSizes {
+pub(crate) fn list_warnings_for_job(paths: &Paths, job: JobId) -> OutputListing {
     let retention = Retention::new(paths);
     let mut listing =
-        OutputSizes { is_held: retention.has_assignment(job), ..OutputSizes::default() };
+        OutputListing { has_assignment: retention.has_assignment(job), ..OutputListing::default() };
     for (task, attempt) in retention.attempts_of(job) {
         let Some(record) = OutputRecord::read(&paths.attempt_logs(job, task, attempt)) else {
             continue;
@@ -67,7 +67,7 @@ fn build_rows(
     (task, attempt): (TaskIndex, AttemptNumber),
     record: Option<&OutputRecord>,
     filter: RowFilter,
-) -> OutputSizes {
+) -> OutputListing {
     let outputs_dir = paths.outputs(job, task, attempt);
     let entries = fs::read_dir(&outputs_dir).into_iter().flatten().flatten();
     let mut names: Vec<_> =
@@ -76,22 +76,22 @@ fn build_rows(
     let build_row = |name: &str, collection_error: &str| {
         let DirectorySize { bytes: size_bytes, file_count } =
             directory_size(&outputs_dir.join(name));
-        OutputSize {
+        ListedOutput {
             name: name.into(),
             size_bytes,
-            files: file_count,
-            note: collection_error.into(),
+            file_count,
+            collection_error: collection_error.into(),
             task_index: task,
             attempt: attempt.0,
-            ..OutputSize::default()
+            ..ListedOutput::default()
         }
     };
-    let mut listing = OutputSizes::default();
+    let mut listing = OutputListing::default();
     let undeclared = record.and_then(|record| record.undeclared_files.as_ref());
     if let Some(undeclared) = undeclared {
         names.retain(|name| *name != undeclared.name);
-        listing.undeclared.push(OutputSize {
-            until_wall_ms: undeclared.expires_at_wall_ms,
+        listing.undeclared.push(ListedOutput {
+            expires_wall_ms: undeclared.expires_at_wall_ms,
             largest: largest_entries(&outputs_dir.join(&undeclared.name)),
             ..build_row(&undeclared.name, &undeclared.collection_error)
         });
@@ -103,7 +103,7 @@ fn build_rows(
             || !declared_output.collection_error.is_empty()
             || has_no_files(&outputs_dir.join(&name))
         {
-            listing.outputs.push(OutputSize {
+            listing.outputs.push(ListedOutput {
                 copy_problem: declared_output.copy_error,
                 ..build_row(&name, &declared_output.collection_error)
             });

@@ -5,7 +5,7 @@
 //! and some permits are reserved for **light users**, who have few open requests.
 
 use crate::limits::{
-    DATA_CALLS_LIGHT_USER_THRESHOLD, DATA_CALLS_MAX, DATA_CALLS_RESERVED, DATA_CALLS_USER_MAX,
+    DATA_CALLS_LIGHT_USER_THRESHOLD, DATA_CALLS_MAX, DATA_CALLS_PER_USER_MAX, DATA_CALLS_RESERVED,
     DATA_REFUSALS_MAX,
 };
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// The limits on one kind of open request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Quota {
+pub(super) struct RequestLimits {
     total_max: usize,
     per_user_max: usize,
     /// The number of permits that only users with fewer than `light_user_threshold` open requests
@@ -22,25 +22,25 @@ pub(super) struct Quota {
     light_user_threshold: usize,
 }
 
-impl Quota {
+impl RequestLimits {
     /// For all data requests.
-    pub(super) const REQUESTS: Quota = Quota {
+    pub(super) const REQUESTS: RequestLimits = RequestLimits {
         total_max: DATA_CALLS_MAX,
-        per_user_max: DATA_CALLS_USER_MAX,
+        per_user_max: DATA_CALLS_PER_USER_MAX,
         reserved_permit_count: DATA_CALLS_RESERVED,
         light_user_threshold: DATA_CALLS_LIGHT_USER_THRESHOLD,
     };
     /// For `exec` and `forward`, which may last for days and must leave capacity for other
     /// requests.
-    pub(super) const INTERACTIVE_SESSIONS: Quota = Quota {
+    pub(super) const INTERACTIVE_SESSIONS: RequestLimits = RequestLimits {
         total_max: DATA_CALLS_MAX / 2,
-        per_user_max: DATA_CALLS_USER_MAX / 2,
+        per_user_max: DATA_CALLS_PER_USER_MAX / 2,
         reserved_permit_count: DATA_CALLS_RESERVED / 2,
         light_user_threshold: DATA_CALLS_LIGHT_USER_THRESHOLD / 2,
     };
     /// For sending the refusals of requests that exceed `REQUESTS`. Beyond these limits, requests
     /// are dropped without a reply.
-    pub(super) const REJECTIONS: Quota = Quota {
+    pub(super) const REFUSALS: RequestLimits = RequestLimits {
         total_max: DATA_REFUSALS_MAX,
         per_user_max: DATA_REFUSALS_MAX / 8,
         reserved_permit_count: DATA_REFUSALS_MAX / 2,
@@ -71,7 +71,7 @@ pub(super) type Requester = Option<u32>;
 /// Enforces limits by counting the open requests of each user.
 #[derive(Clone, Debug)]
 pub(super) struct RequestLimiter {
-    quota: Quota,
+    limits: RequestLimits,
     open_counts: Arc<Mutex<BTreeMap<Requester, usize>>>,
 }
 
@@ -84,8 +84,8 @@ pub(super) struct RequestPermit {
 }
 
 impl RequestLimiter {
-    pub(super) fn new(limits: Quota) -> RequestLimiter {
-        RequestLimiter { quota: limits, open_counts: Arc::default() }
+    pub(super) fn new(limits: RequestLimits) -> RequestLimiter {
+        RequestLimiter { limits, open_counts: Arc::default() }
     }
 
     /// Acquires a permit, unless a limit is reached.
@@ -94,7 +94,7 @@ impl RequestLimiter {
         let total_open_count = counts.values().sum();
         let requester_open_count = counts.get(&requester).copied().unwrap_or(0);
         let is_user = requester.is_some();
-        self.quota.check(total_open_count, requester_open_count, is_user)?;
+        self.limits.check(total_open_count, requester_open_count, is_user)?;
         counts.insert(requester, requester_open_count + 1);
         Ok(RequestPermit { limiter: self.clone(), requester })
     }
@@ -105,7 +105,7 @@ impl RequestLimiter {
     }
 }
 
-impl Quota {
+impl RequestLimits {
     /// Checks whether a requester who has `requester_open_count` of the `total_open_count` permits
     /// may acquire another.
     fn check(
@@ -145,8 +145,12 @@ impl Drop for RequestPermit {
 mod tests {
     use super::*;
 
-    const SMALL_QUOTA: Quota =
-        Quota { total_max: 10, per_user_max: 5, reserved_permit_count: 4, light_user_threshold: 2 };
+    const SMALL_LIMITS: RequestLimits = RequestLimits {
+        total_max: 10,
+        per_user_max: 5,
+        reserved_permit_count: 4,
+        light_user_threshold: 2,
+    };
 
     /// Acquires permits until a limit is reached.
     fn acquire_until_limit(
@@ -164,7 +168,7 @@ mod tests {
 
     #[test]
     fn a_greedy_user_leaves_permits_for_others() {
-        let limiter = RequestLimiter::new(SMALL_QUOTA);
+        let limiter = RequestLimiter::new(SMALL_LIMITS);
         let (first_user_permits, limit) = acquire_until_limit(&limiter, Some(1));
         assert_eq!((first_user_permits.len(), limit), (5, LimitReached::User(5)));
         let (second_user_permits, limit) = acquire_until_limit(&limiter, Some(2));
@@ -182,8 +186,8 @@ mod tests {
     }
 
     #[test]
-    fn anonymous_requests_have_no_user_limit_but_leave_the_reserve() {
-        let limiter = RequestLimiter::new(SMALL_QUOTA);
+    fn requests_without_a_user_have_no_user_limit_but_cannot_take_reserved_permits() {
+        let limiter = RequestLimiter::new(SMALL_LIMITS);
         let (userless_permits, limit) = acquire_until_limit(&limiter, None);
         assert_eq!((userless_permits.len(), limit), (6, LimitReached::Total(6, 2)));
         drop((limiter.try_acquire(Some(1)).unwrap(), userless_permits));

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use yard_agent_base::logs::Retention;
 use yard_agent_base::tree::remove;
 use yard_common::id::JobId;
-use yard_proto::internal::{OutputRemoveWant, OutputRemoved, OutputSizesWant};
+use yard_proto::internal::{OutputSizesRequest, RemoveOutputsRequest, RemoveOutputsResponse};
 
 /// How long to wait until the assignments of a finished job are released.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -24,7 +24,7 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(120);
 /// the background.
 pub(super) async fn handle_remove(
     session: &Arc<SessionState>,
-    request: OutputRemoveWant,
+    request: RemoveOutputsRequest,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
     let job = JobId(request.job_id);
@@ -55,14 +55,14 @@ pub(super) async fn handle_remove(
             move || remove(&trash_path, &mut || std::time::Instant::now() < removal_deadline);
         drop(tokio::task::spawn_blocking(delete_trashed_files));
     }
-    Ok(replies.send(Reply::OutputRemoved(OutputRemoved {})).await?)
+    Ok(replies.send(Reply::OutputRemoved(RemoveOutputsResponse {})).await?)
 }
 
 /// Lists the files that an attempt or a job has left on this node, both its declared outputs and
 /// any others, and until when they are kept.
 pub(super) async fn handle_list_sizes(
     session: &Arc<SessionState>,
-    request: OutputSizesWant,
+    request: OutputSizesRequest,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
     let attempt_ref = AttemptRef::new(session, request.assignment)?;

@@ -19,7 +19,7 @@ use yard_common::limits::FILE_PATH_BYTES_MAX;
 
 /// Who creates the entries of a directory: the agent or the job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Creator {
+pub(super) enum EntryCreator {
     /// Only the agent. The job's user may own the entries, but cannot replace them.
     Agent,
     /// The job, which may create a hard link to a file that it cannot read.
@@ -45,7 +45,7 @@ const NO_SYMLINKS_OR_MOUNTS: ResolveFlag =
 
 impl SafeRoot {
     /// Opens a directory whose parents only the agent can change.
-    pub(super) fn open(path: &Path, creator: Creator) -> Result<SafeRoot, DataError> {
+    pub(super) fn open(path: &Path, creator: EntryCreator) -> Result<SafeRoot, DataError> {
         let open_result = tree::WalkRoot::open(path).and_then(|root| root.entry().open_directory());
         let directory = File::from(open_result.map_err(|errno| match errno {
             rustix::io::Errno::NOENT => {
@@ -57,7 +57,7 @@ impl SafeRoot {
             errno => DataError::io(format!("cannot open the directory: {errno}")),
         })?);
         let metadata = directory.metadata().map_err(|error| DataError::io(error.to_string()))?;
-        let owner = (creator == Creator::Job).then(|| (metadata.uid(), metadata.gid()));
+        let owner = (creator == EntryCreator::Job).then(|| (metadata.uid(), metadata.gid()));
         Ok(SafeRoot { directory, owner, resolve_flags: NO_SYMLINKS_OR_MOUNTS })
     }
 
@@ -156,10 +156,10 @@ mod tests {
     use yard_proto::internal::DataErrorKind;
 
     fn create_job_root() -> (tempfile::TempDir, SafeRoot) {
-        create_root(Creator::Job)
+        create_root(EntryCreator::Job)
     }
 
-    fn create_root(creator: Creator) -> (tempfile::TempDir, SafeRoot) {
+    fn create_root(creator: EntryCreator) -> (tempfile::TempDir, SafeRoot) {
         let directory = tempfile::tempdir().unwrap();
         let root_path = directory.path().join("root");
         std::fs::create_dir_all(root_path.join("sub")).unwrap();
@@ -186,7 +186,7 @@ mod tests {
 
     #[test]
     fn another_users_file_is_readable_only_in_an_agent_directory() {
-        for (creator, is_readable) in [(Creator::Agent, true), (Creator::Job, false)] {
+        for (creator, is_readable) in [(EntryCreator::Agent, true), (EntryCreator::Job, false)] {
             let (_directory, mut root) = create_root(creator);
             // Pretend that another user owns the directory, since changing the file's owner would
             // need root.
@@ -270,6 +270,8 @@ mod tests {
         assert_eq!(root.open_directory("dir").unwrap_err().kind, DataErrorKind::NotAllowed);
         // A root directory that is a symlink is rejected.
         symlink(directory.path(), directory.path().join("symlinked-root")).unwrap();
-        assert!(SafeRoot::open(&directory.path().join("symlinked-root"), Creator::Job).is_err());
+        assert!(
+            SafeRoot::open(&directory.path().join("symlinked-root"), EntryCreator::Job).is_err()
+        );
     }
 }

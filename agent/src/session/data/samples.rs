@@ -5,13 +5,15 @@ use super::{ReplySender, ServeError};
 use crate::session::SessionState;
 use std::sync::Arc;
 use yard_common::limits::ASSIGNMENTS_PER_REQUEST_MAX;
-use yard_proto::internal::agent_data::What as Reply;
-use yard_proto::internal::{AssignmentRef, AssignmentSample, RankSample, SampleList, SamplesWant};
+use yard_proto::internal::agent_data_message::Payload as Reply;
+use yard_proto::internal::{
+    AssignmentRef, AssignmentSample, RankSample, SampleList, UsageSamplesRequest,
+};
 
 /// Sends the latest sample of each running assignment, and skips the others.
 pub(super) async fn handle_request(
     session_state: &Arc<SessionState>,
-    request: SamplesWant,
+    request: UsageSamplesRequest,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
     let mut samples = Vec::new();
@@ -24,7 +26,7 @@ pub(super) async fn handle_request(
         };
         let rates = usage_report.rates;
         let usage = &usage_report.usage;
-        let should_include_ranks = request.ranks;
+        let should_include_ranks = request.include_ranks;
         samples.push(AssignmentSample {
             assignment: Some(AssignmentRef {
                 task_index: usage_report.task,
@@ -40,12 +42,12 @@ pub(super) async fn handle_request(
             write_bytes_per_s: usage.written_bytes.and(rates).map(|rates| rates.write_bytes_per_s),
             log_bytes_per_s: rates.map(|rates| rates.log_bytes_per_s),
             // Despite their names, `processes` and `gpus` are counts, not lists.
-            processes: usage.process_count,
+            process_count: usage.process_count,
             // The protocol calls the time without any activity `silent_ms`.
-            silent_ms: usage_report.idle_ms,
+            inactive_ms: usage_report.idle_ms,
             gpu_busy_percent: usage_report.gpu_usage.and_then(|gpu| gpu.busy_percent),
             gpu_memory_bytes: usage_report.gpu_usage.map(|gpu| gpu.used_bytes),
-            gpus: usage_report.gpu_usage.map_or(0, |gpu| gpu.count),
+            gpu_count: usage_report.gpu_usage.map_or(0, |gpu| gpu.count),
             net_bytes_per_s: rates.and_then(|rates| rates.net_bytes_per_s),
             ranks: if should_include_ranks {
                 rank_samples(&usage_report.idle_ms_by_rank)
@@ -59,5 +61,8 @@ pub(super) async fn handle_request(
 }
 
 fn rank_samples(idle_ms_by_rank: &[(u32, u64)]) -> Vec<RankSample> {
-    idle_ms_by_rank.iter().map(|&(rank, idle_ms)| RankSample { rank, silent_ms: idle_ms }).collect()
+    idle_ms_by_rank
+        .iter()
+        .map(|&(rank, idle_ms)| RankSample { rank, inactive_ms: idle_ms })
+        .collect()
 }

@@ -6,18 +6,18 @@ use crate::setup::output;
 use std::io;
 use std::sync::Arc;
 use yard_common::limits::LOG_READ_BYTES_MAX;
-use yard_proto::internal::agent_data::What as Reply;
-use yard_proto::internal::{SetupLog, SetupLogWant};
+use yard_proto::internal::agent_data_message::Payload as Reply;
+use yard_proto::internal::{ReadSetupLogRequest, SetupLog};
 
 /// Sends the log of one run of the script.
 pub(super) async fn handle_request(
     shared: &Arc<SessionState>,
-    request: SetupLogWant,
+    request: ReadSetupLogRequest,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
     let paths = shared.paths.clone();
     // 0 selects the last run, and 1 the run before it.
-    let runs_ago = request.back;
+    let runs_ago = request.runs_ago;
     let read_log = move || output::read(&paths, runs_ago).map_err(|error| read_error(&error));
     let bytes = bytes::Bytes::from(run_blocking(read_log).await?);
     for start in (0..bytes.len()).step_by(LOG_READ_BYTES_MAX) {

@@ -22,13 +22,13 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::Streaming;
 use yard_agent_base::account::{Account, AccountPolicy, resolve_account};
 use yard_agent_base::cgroup::CgroupSupport;
-use yard_agent_volumes::mounts::{failed_upload_messages, find_kind, flush, release};
+use yard_agent_volumes::mounts::{failed_upload_messages, find_kind, flush_volume, release_volume};
 use yard_agent_volumes::temporary_mounts::{VolumeSource, resolve_volume};
 use yard_common::format_duration;
 use yard_common::limits::INTERNAL_FRAME_BYTES_MAX;
 use yard_core::launch::MountSpec;
-use yard_proto::internal::member_data::What as Request;
-use yard_proto::internal::{AgentData, MemberData, VolumeVisit};
+use yard_proto::internal::coordinator_data_message::Payload as Request;
+use yard_proto::internal::{AgentDataMessage, CoordinatorDataMessage, TemporaryMountRequest};
 use yard_proto::v1::WriteFilesResponse;
 use yard_proto::v1::write_files_request::What as Input;
 use yard_proto::v1::write_files_response::What as WriteReply;
@@ -65,7 +65,7 @@ struct TemporaryMount {
 
 /// Keeps a volume mounted during one request. Dropping it schedules the release.
 struct MountGuard {
-    shared: Arc<SessionState>,
+    session: Arc<SessionState>,
     directory: String,
 }
 
@@ -106,20 +106,25 @@ impl TemporaryMounts {
 
 impl Drop for MountGuard {
     fn drop(&mut self) {
-        if let Some(mount) = self.shared.temporary_mounts.lock_mounts().get_mut(&self.directory) {
+        if let Some(mount) = self.session.temporary_mounts.lock_mounts().get_mut(&self.directory) {
             mount.request_count -= 1;
             mount.last_used_at = Instant::now();
         }
-        let session = Arc::clone(&self.shared);
+        let session = Arc::clone(&self.session);
         let directory = std::mem::take(&mut self.directory);
         // If the agent is exiting, it releases the mount at its next start.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         runtime.spawn(async move {
             sleep(IDLE_UNMOUNT_DELAY).await;
             if let Some(consumer_name) = session.temporary_mounts.remove_if_expired(&directory) {
-                let is_unresponsive = session.volumes.is_unresponsive(&directory);
-                release(&session.agent_executable, &directory, &consumer_name, is_unresponsive)
-                    .await;
+                let is_unresponsive = session.volume_mounter.is_unresponsive(&directory);
+                release_volume(
+                    &session.agent_executable,
+                    &directory,
+                    &consumer_name,
+                    is_unresponsive,
+                )
+                .await;
             }
         });
     }
@@ -129,10 +134,10 @@ impl Drop for MountGuard {
 /// user's login and the credentials.
 pub(super) async fn run_on_volume(
     session: &Arc<SessionState>,
-    volume: VolumeVisit,
+    volume: TemporaryMountRequest,
     operation: Operation,
     replies: &ReplySender,
-    inputs: Option<&mut Streaming<MemberData>>,
+    inputs: Option<&mut Streaming<CoordinatorDataMessage>>,
 ) -> Result<(), ServeError> {
     let spec: MountSpec = minicbor::decode(&volume.spec).map_err(|_| {
         DataError::not_allowed("the volume needs a newer agent version: upgrade the agent")
@@ -169,9 +174,9 @@ pub(super) async fn run_on_volume(
         VolumeSource::NeedsMount(mut mount_request) => {
             let directory = mount_request.directory.clone();
             mount_request.consumer = session.temporary_mounts.register_request(&directory);
-            let guard = MountGuard { shared: Arc::clone(session), directory };
+            let guard = MountGuard { session: Arc::clone(session), directory };
             let mount_result =
-                session.volumes.mount(&session.agent_executable, &mount_request).await;
+                session.volume_mounter.mount(&session.agent_executable, &mount_request).await;
             mount_result.map_err(|failure| {
                 if failure.is_job_fault {
                     DataError::not_allowed(failure.reason)
@@ -214,7 +219,7 @@ async fn flush_to_server(agent_executable: &Path, directory: &str) -> Result<(),
         Err(format!("the flush timed out after {}", format_duration(STORE_TIMEOUT.as_millis())))
     };
     let result = tokio::select! {
-        flush_result = timeout(STORE_TIMEOUT, flush(agent_executable, directory)) => {
+        flush_result = timeout(STORE_TIMEOUT, flush_volume(agent_executable, directory)) => {
             flush_result.unwrap_or_else(timeout_error)
         }
         reason = next_upload_failure => Err(reason),
@@ -246,7 +251,7 @@ pub(super) async fn run_helper(
     request: &FileRequest,
     flush_dir: Option<&str>,
     replies: &ReplySender,
-    inputs: Option<&mut Streaming<MemberData>>,
+    inputs: Option<&mut Streaming<CoordinatorDataMessage>>,
 ) -> Result<(), ServeError> {
     let mut command = Command::new(agent_executable);
     command.arg("file-access").env_clear().current_dir("/").process_group(0).kill_on_drop(true);
@@ -307,7 +312,7 @@ async fn forward_replies(
             continue;
         }
         let decode_error = |_| DataError::io("invalid message from the file access process");
-        match AgentData::decode(&*bytes).map_err(decode_error)?.what {
+        match AgentDataMessage::decode(&*bytes).map_err(decode_error)?.payload {
             Some(Reply::Error(error)) => {
                 let kind = error.kind();
                 let message = error.message;
@@ -348,12 +353,12 @@ async fn read_frame(stdout: &mut ChildStdout) -> io::Result<Option<Vec<u8>>> {
 /// only if a write times out.
 async fn forward_input(
     mut stdin: ChildStdin,
-    inputs: &mut Streaming<MemberData>,
+    inputs: &mut Streaming<CoordinatorDataMessage>,
     timer: &HelperTimer,
 ) -> DataError {
     timer.set(None);
     while let Ok(Some(message)) = inputs.message().await {
-        let Some(Request::FileInput(input)) = message.what else { continue };
+        let Some(Request::FileInput(input)) = message.payload else { continue };
         if matches!(input.what, Some(Input::Begin(_) | Input::End(_))) {
             timer.set(Some((Instant::now(), STORE_TIMEOUT)));
         }

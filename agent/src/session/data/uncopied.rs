@@ -9,12 +9,12 @@ use yard_agent_base::logs::{AttemptLogs, WriterId};
 use yard_agent_base::output_record::OutputRecord;
 use yard_agent_base::output_size::has_no_files;
 use yard_common::id::{AttemptNumber, JobId};
-use yard_proto::EVACUATED_LOGS;
-use yard_proto::internal::{UncopiedItem, UncopiedPresent, UncopiedWant};
+use yard_proto::EVACUATED_LOGS_OUTPUT_NAME;
+use yard_proto::internal::{FindUncopiedRequest, FindUncopiedResponse, UncopiedItem};
 
 pub(super) async fn handle_request(
     session: &Arc<SessionState>,
-    request: UncopiedWant,
+    request: FindUncopiedRequest,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
     let session = Arc::clone(session);
@@ -25,7 +25,7 @@ pub(super) async fn handle_request(
         Ok(present_items.map(|(position, _)| position).collect::<Vec<u32>>())
     };
     let present_positions = run_blocking(find_present_items).await?;
-    Ok(replies.send(Reply::Uncopied(UncopiedPresent { positions: present_positions })).await?)
+    Ok(replies.send(Reply::Uncopied(FindUncopiedResponse { positions: present_positions })).await?)
 }
 
 /// Returns whether an item has files on this node. If it has, and `should_copy` is set, also queues
@@ -36,7 +36,7 @@ fn find_and_requeue(session: &SessionState, item: &UncopiedItem, should_copy: bo
     let attempt = AttemptNumber(item.attempt);
     let paths = &session.paths;
     // This reserved name stands for the attempt's logs instead of an output.
-    if item.name == EVACUATED_LOGS {
+    if item.name == EVACUATED_LOGS_OUTPUT_NAME {
         let streams = AttemptLogs::new(paths, job, task, attempt).streams().unwrap_or_default();
         let has_files = streams
             .iter()

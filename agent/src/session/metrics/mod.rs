@@ -48,7 +48,7 @@ pub(crate) struct SampleRound {
 
 /// Creates the spool directory. Also installs the `yard` symlink and the `yardwork` package, with
 /// which jobs report metrics.
-pub(crate) fn set_up_job_metrics(paths: &Paths, agent_executable: &Path) -> io::Result<()> {
+pub(crate) fn install_metric_reporting(paths: &Paths, agent_executable: &Path) -> io::Result<()> {
     for (directory, mode) in [(paths.metric_spool(), 0o700), (paths.bin_dir(), 0o755)] {
         fs::create_dir_all(&directory)?;
         fs::set_permissions(directory, fs::Permissions::from_mode(mode))?;
@@ -201,7 +201,7 @@ fn read_spool(spool: &Path) -> io::Result<Upload> {
             job_id: file.job.0,
             task: file.task,
             attempt: file.attempt.0,
-            rank: file.first_rank,
+            first_rank: file.first_rank,
             recording: recording.into(),
             ..MetricBatch::default()
         });

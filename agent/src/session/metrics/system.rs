@@ -106,7 +106,7 @@ impl SystemSeries {
             job_id,
             task,
             attempt,
-            rank,
+            first_rank: rank,
             since_wall_ms: wall_ms,
             idle_ms: 0,
             gpu_uuid,
@@ -128,13 +128,13 @@ impl SystemSeries {
                 job_id,
                 task,
                 attempt,
-                rank,
+                first_rank: rank,
                 is_system: true,
                 recording,
                 owner: String::new(),
             });
         }
-        request.idle.extend(self.unsent_idle_times.values().cloned());
+        request.gpu_idle_times.extend(self.unsent_idle_times.values().cloned());
     }
 
     pub(crate) fn mark_sent(&mut self) {

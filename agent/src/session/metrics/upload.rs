@@ -35,7 +35,7 @@ impl Uploader {
         let is_small = prost::Message::encoded_len(request) <= SMALL_UPLOAD_BYTES_MAX;
         self.clients.retain(|member, _| members.contains(member));
         let mut calls = FuturesUnordered::new();
-        let is_paused = |address: &str| cluster.connections.pacing.is_paused(address);
+        let is_paused = |address: &str| cluster.connections.pacing.is_reconnect_paused(address);
         for member in members.into_iter().filter(|(_, address)| !is_paused(address)) {
             let (member_id, address) = &member;
             let client = if is_small {
@@ -56,7 +56,7 @@ impl Uploader {
             match response {
                 Ok(response) => {
                     let refused_positions: BTreeSet<u32> =
-                        response.into_inner().refused.into_iter().collect();
+                        response.into_inner().rejected_batch_indexes.into_iter().collect();
                     outcome = Ok(match outcome {
                         Ok(refused_by_others) => {
                             refused_by_others.intersection(&refused_positions).copied().collect()

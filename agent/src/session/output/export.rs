@@ -5,10 +5,10 @@
 //! resumes it.
 
 use super::MaintenanceResult;
-use super::export_worker::{ExportItem, ExportRoundResult, ExportWorker};
+use super::export_worker::{ExportRoundResult, ExportWorker, PendingExport};
 use super::exported_offsets::ExportedOffsets;
-use super::monitor::Attempt;
-use crate::limits::{LOG_EXPORT_FINISHED_MAX, LOG_EXPORT_STALL_TIMEOUT_MS};
+use super::monitor::TaskAttempt;
+use crate::limits::{FINISHED_ATTEMPT_EXPORTS_MAX, LOG_EXPORT_STALL_TIMEOUT_MS};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::path::PathBuf;
@@ -30,13 +30,13 @@ pub(super) struct LogExporter {
     exported_offsets: ExportedOffsets,
     workers: BTreeMap<ExportTarget, WorkerSlot>,
     /// The pending exports of attempts that have finished.
-    exports_of_finished_attempts: BTreeMap<Attempt, LogExport>,
+    exports_of_finished_attempts: BTreeMap<TaskAttempt, LogExport>,
     /// Whether attempts were left out of `exports_of_finished_attempts` because it was full.
     has_overflowed: bool,
     /// Attempts whose logs already have a warning about their export.
-    warned_attempts: BTreeSet<Attempt>,
+    warned_attempts: BTreeSet<TaskAttempt>,
     /// The current problem of each stalled or failing export.
-    problems: BTreeMap<Attempt, String>,
+    problems: BTreeMap<TaskAttempt, String>,
 }
 
 /// A worker and its schedule.
@@ -67,20 +67,20 @@ impl LogExporter {
     }
 
     /// Attempts whose export is stalled or failing, with the reason.
-    pub(super) fn problems(&self) -> &BTreeMap<Attempt, String> {
+    pub(super) fn problems(&self) -> &BTreeMap<TaskAttempt, String> {
         &self.problems
     }
 
     /// Resumes exports that were interrupted by a restart of the agent, or that did not fit into
     /// `exports_of_finished_attempts`.
-    pub(super) fn resume(&mut self, pending_exports: Vec<(Attempt, LogExport)>) {
+    pub(super) fn resume(&mut self, pending_exports: Vec<(TaskAttempt, LogExport)>) {
         for (attempt, export) in pending_exports {
             self.add_export_of_finished_attempt(attempt, export);
         }
     }
 
-    fn add_export_of_finished_attempt(&mut self, attempt: Attempt, export: LogExport) {
-        if self.exports_of_finished_attempts.len() < LOG_EXPORT_FINISHED_MAX {
+    fn add_export_of_finished_attempt(&mut self, attempt: TaskAttempt, export: LogExport) {
+        if self.exports_of_finished_attempts.len() < FINISHED_ATTEMPT_EXPORTS_MAX {
             self.exports_of_finished_attempts.insert(attempt, export);
         } else {
             self.has_overflowed = true;
@@ -91,7 +91,7 @@ impl LogExporter {
     /// scan the disk for the exports that were left out.
     pub(super) fn take_rescan_request(&mut self) -> bool {
         let should_rescan = self.has_overflowed
-            && self.exports_of_finished_attempts.len() < LOG_EXPORT_FINISHED_MAX / 2;
+            && self.exports_of_finished_attempts.len() < FINISHED_ATTEMPT_EXPORTS_MAX / 2;
         self.has_overflowed &= !should_rescan;
         should_rescan
     }
@@ -100,12 +100,12 @@ impl LogExporter {
     /// that the periodic scan of the logs has found. Returns the new problems to warn about.
     pub(super) fn start_rounds(
         &mut self,
-        scanned_items: Vec<ExportItem>,
+        scanned_items: Vec<PendingExport>,
         tokio_tasks: &mut JoinSet<MaintenanceResult>,
-    ) -> Vec<(Attempt, String)> {
+    ) -> Vec<(TaskAttempt, String)> {
         let now = Instant::now();
-        let mut items_by_target: BTreeMap<ExportTarget, Vec<ExportItem>> = BTreeMap::new();
-        let mut add_item = |item: ExportItem| {
+        let mut items_by_target: BTreeMap<ExportTarget, Vec<PendingExport>> = BTreeMap::new();
+        let mut add_item = |item: PendingExport| {
             items_by_target.entry(item.export.target.clone()).or_default().push(item);
         };
         for item in scanned_items {
@@ -116,9 +116,13 @@ impl LogExporter {
             }
         }
         for (attempt, export) in &self.exports_of_finished_attempts {
-            add_item(ExportItem { attempt: *attempt, export: export.clone(), is_finished: true });
+            add_item(PendingExport {
+                attempt: *attempt,
+                export: export.clone(),
+                is_finished: true,
+            });
         }
-        let exporting_attempts: BTreeSet<Attempt> =
+        let exporting_attempts: BTreeSet<TaskAttempt> =
             items_by_target.values().flatten().map(|item| item.attempt).collect();
         let problems = self.stall_problems(&items_by_target);
         // Dropping a worker without work stops its process.
@@ -154,8 +158,8 @@ impl LogExporter {
     /// the worker's round began.
     fn stall_problems(
         &self,
-        items: &BTreeMap<ExportTarget, Vec<ExportItem>>,
-    ) -> Vec<(Attempt, String)> {
+        items: &BTreeMap<ExportTarget, Vec<PendingExport>>,
+    ) -> Vec<(TaskAttempt, String)> {
         let is_stalled = |slot: &WorkerSlot| {
             slot.worker.is_none()
                 && slot.round_started_at.elapsed().as_millis() > LOG_EXPORT_STALL_TIMEOUT_MS.into()
@@ -170,7 +174,10 @@ impl LogExporter {
     }
 
     /// Takes back a worker after its round. Returns the new problems to warn about.
-    pub(super) fn on_round_finished(&mut self, round: ExportRoundResult) -> Vec<(Attempt, String)> {
+    pub(super) fn on_round_finished(
+        &mut self,
+        round: ExportRoundResult,
+    ) -> Vec<(TaskAttempt, String)> {
         let ExportRoundResult { worker, error_free_attempts, completed_attempts, failures } = round;
         for attempt in error_free_attempts {
             self.problems.remove(&attempt);
@@ -197,8 +204,11 @@ impl LogExporter {
 
     /// Returns the problems whose attempts have had no warning yet, and marks those attempts as
     /// warned.
-    fn take_new_warnings(&mut self, problems: Vec<(Attempt, String)>) -> Vec<(Attempt, String)> {
-        if self.warned_attempts.len() > 2 * LOG_EXPORT_FINISHED_MAX {
+    fn take_new_warnings(
+        &mut self,
+        problems: Vec<(TaskAttempt, String)>,
+    ) -> Vec<(TaskAttempt, String)> {
+        if self.warned_attempts.len() > 2 * FINISHED_ATTEMPT_EXPORTS_MAX {
             self.warned_attempts.clear();
         }
         problems.into_iter().filter(|(attempt, _)| self.warned_attempts.insert(*attempt)).collect()
@@ -206,22 +216,22 @@ impl LogExporter {
 }
 
 /// The pending exports of jobs that have no assignment on this node any more.
-pub(super) fn find_pending(paths: &Paths) -> Vec<(Attempt, LogExport)> {
+pub(super) fn find_pending(paths: &Paths) -> Vec<(TaskAttempt, LogExport)> {
     let attempts = Retention::new(paths).finished_attempts().unwrap_or_default();
     let pending_exports = attempts.into_iter().filter_map(|(job, task, attempt)| {
-        let attempt = Attempt { job, task, attempt };
+        let attempt = TaskAttempt { job, task, number: attempt };
         Some((attempt, attempt.pending_export(paths)?))
     });
     // One extra entry makes `resume` set the overflow flag.
-    pending_exports.take(LOG_EXPORT_FINISHED_MAX + 1).collect()
+    pending_exports.take(FINISHED_ATTEMPT_EXPORTS_MAX + 1).collect()
 }
 
 /// Writes a warning about each failing export into the attempt's preparation log.
-pub(super) fn write_warnings(paths: &Paths, problems: Vec<(Attempt, String)>) {
+pub(super) fn write_warnings(paths: &Paths, problems: Vec<(TaskAttempt, String)>) {
     for (attempt, reason) in problems {
-        let Attempt { job, task, .. } = attempt;
+        let TaskAttempt { job, task, .. } = attempt;
         tracing::warn!(%job, task, why = reason, "cannot write logs to the job's logs.dir");
-        let logs = AttemptLogs::new(paths, attempt.job, attempt.task, attempt.attempt);
+        let logs = AttemptLogs::new(paths, attempt.job, attempt.task, attempt.number);
         let file = open_for_appending(&logs.path(WriterId::Prepare, StreamKind::Stderr));
         let text = format!(
             "logs.dir: cannot write logs to {reason}; they stay on the node, and are copied \

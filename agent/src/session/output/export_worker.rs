@@ -7,7 +7,7 @@
 //! does; no other Tokio task waits for it.
 
 use super::exported_offsets::{ExportedOffsets, StreamId};
-use super::monitor::Attempt;
+use super::monitor::TaskAttempt;
 use nix::errno::Errno;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -38,8 +38,8 @@ const FRAME_PREFIX_BYTES: usize = 4;
 
 /// An attempt whose logs are exported.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct ExportItem {
-    pub(super) attempt: Attempt,
+pub(super) struct PendingExport {
+    pub(super) attempt: TaskAttempt,
     pub(super) export: LogExport,
     /// Whether the attempt has finished, so that its logs no longer grow.
     pub(super) is_finished: bool,
@@ -76,11 +76,11 @@ struct StreamPosition {
 pub(super) struct ExportRoundResult {
     pub(super) worker: ExportWorker,
     /// Attempts that had no error in this round.
-    pub(super) error_free_attempts: Vec<Attempt>,
+    pub(super) error_free_attempts: Vec<TaskAttempt>,
     /// Finished attempts whose logs are completely exported.
-    pub(super) completed_attempts: Vec<Attempt>,
+    pub(super) completed_attempts: Vec<TaskAttempt>,
     /// Attempts whose export failed, with the reason.
-    pub(super) failures: Vec<(Attempt, String)>,
+    pub(super) failures: Vec<(TaskAttempt, String)>,
 }
 
 /// Why a piece could not be exported.
@@ -120,10 +120,10 @@ impl ExportWorker {
     }
 
     /// Exports new data until none remains or `ROUND_DURATION_MAX` has passed.
-    pub(super) async fn run_round(mut self, items: Vec<ExportItem>) -> ExportRoundResult {
+    pub(super) async fn run_round(mut self, items: Vec<PendingExport>) -> ExportRoundResult {
         let deadline = Instant::now() + ROUND_DURATION_MAX;
-        let mut failures: BTreeMap<Attempt, String> = BTreeMap::new();
-        let mut attempts_with_more_data: BTreeSet<Attempt> =
+        let mut failures: BTreeMap<TaskAttempt, String> = BTreeMap::new();
+        let mut attempts_with_more_data: BTreeSet<TaskAttempt> =
             items.iter().map(|item| item.attempt).collect();
         while !attempts_with_more_data.is_empty() && Instant::now() < deadline {
             for item in &items {
@@ -144,12 +144,12 @@ impl ExportWorker {
             }
         }
         let mut completed_attempts = Vec::new();
-        let is_fully_exported = |item: &&ExportItem| {
+        let is_fully_exported = |item: &&PendingExport| {
             item.is_finished
                 && !attempts_with_more_data.contains(&item.attempt)
                 && !failures.contains_key(&item.attempt)
         };
-        let fully_exported_items: Vec<&ExportItem> =
+        let fully_exported_items: Vec<&PendingExport> =
             items.iter().filter(is_fully_exported).collect();
         for item in fully_exported_items {
             match self.finish_export(item).await {
@@ -169,9 +169,9 @@ impl ExportWorker {
     }
 
     /// Exports a few pieces of each stream of an attempt. Returns whether there was new data.
-    async fn export_pieces(&mut self, item: &ExportItem) -> Result<bool, ExportError> {
+    async fn export_pieces(&mut self, item: &PendingExport) -> Result<bool, ExportError> {
         let attempt = item.attempt;
-        let logs = AttemptLogs::new(&self.paths, attempt.job, attempt.task, attempt.attempt);
+        let logs = AttemptLogs::new(&self.paths, attempt.job, attempt.task, attempt.number);
         let logs_to_list = logs.clone();
         let streams = run_blocking(move || Ok(logs_to_list.streams().unwrap_or_default())).await?;
         let mut has_sent_data = false;
@@ -200,7 +200,7 @@ impl ExportWorker {
     /// Exports the next piece of a stream. Returns whether there was one.
     async fn export_piece(
         &mut self,
-        item: &ExportItem,
+        item: &PendingExport,
         stream_id: StreamId,
         logs: &AttemptLogs,
         stream: StreamInfo,
@@ -323,7 +323,7 @@ impl ExportWorker {
 
     /// Closes the files of a completely exported attempt, and removes the record of its pending
     /// export.
-    async fn finish_export(&mut self, item: &ExportItem) -> Result<(), ExportError> {
+    async fn finish_export(&mut self, item: &PendingExport) -> Result<(), ExportError> {
         let belongs_to_attempt = |(attempt, ..): &StreamId| *attempt == item.attempt;
         let paths: Vec<String> = self
             .positions
@@ -339,7 +339,7 @@ impl ExportWorker {
         let attempt = item.attempt;
         let bytes_max = item.export.local_copy_bytes_max;
         let directory = attempt.directory(&self.paths);
-        let logs = AttemptLogs::new(&self.paths, attempt.job, attempt.task, attempt.attempt);
+        let logs = AttemptLogs::new(&self.paths, attempt.job, attempt.task, attempt.number);
         let mark_finished = move || {
             // While the export was pending, data that was not yet exported was exempt from the size
             // limit. Enforce the limit now.

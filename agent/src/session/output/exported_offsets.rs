@@ -1,13 +1,13 @@
 //! How far each log stream has been exported to the job's `logs.dir`. The exporter writes these
 //! offsets. The log monitor reads them before it discards part of a log to enforce the size limit.
 
-use super::monitor::Attempt;
+use super::monitor::TaskAttempt;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use yard_agent_base::logs::{StreamKind, WriterId};
 
 /// A log stream of an attempt on this node.
-pub(super) type StreamId = (Attempt, WriterId, StreamKind);
+pub(super) type StreamId = (TaskAttempt, WriterId, StreamKind);
 
 /// The offset of each stream's first unexported byte. Clones share the same map.
 #[derive(Clone, Debug, Default)]
@@ -25,7 +25,7 @@ impl ExportedOffsets {
     }
 
     /// Removes the offsets of an attempt whose export is complete or abandoned.
-    pub(super) fn remove_attempt(&self, attempt: Attempt) {
+    pub(super) fn remove_attempt(&self, attempt: TaskAttempt) {
         let mut offsets = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         offsets.retain(|(stream_attempt, ..), _| *stream_attempt != attempt);
     }

@@ -18,11 +18,11 @@ pub(crate) use lost_logs::LostLogs;
 
 use super::SessionState;
 use crate::fatal::FatalError;
-use crate::limits::{LOG_REPLICA_FINISHED_MAX, REPORTED_DELAYED_EXPORTS_MAX};
+use crate::limits::{REPORTED_DELAYED_EXPORTS_MAX, UNREPLICATED_ATTEMPTS_MAX};
 use export::LogExporter;
 use export_worker::ExportRoundResult;
 use exported_offsets::ExportedOffsets;
-use monitor::{Attempt, LogMonitor, LogScan};
+use monitor::{LogMonitor, LogScan, TaskAttempt};
 use replicate::LogReplicator;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -72,7 +72,7 @@ enum MaintenanceResult {
     Replicated(LogReplicator),
     Exported(Box<ExportRoundResult>),
     /// Old logs were removed. Holds the pending exports of the logs that remain.
-    OldLogsRemoved(Vec<(Attempt, LogExport)>),
+    OldLogsRemoved(Vec<(TaskAttempt, LogExport)>),
     WarningsWritten,
 }
 
@@ -87,8 +87,8 @@ async fn maintain_logs(
         LogExporter::new(&session.paths, session.agent_executable.clone(), exported_offsets);
     let mut replicator = Some(LogReplicator::new(session));
     // Attempts that finished since the last round of replication.
-    let mut finished_attempts: BTreeSet<Attempt> = BTreeSet::new();
-    let mut running_attempts: Vec<Attempt> = Vec::new();
+    let mut finished_attempts: BTreeSet<TaskAttempt> = BTreeSet::new();
+    let mut running_attempts: Vec<TaskAttempt> = Vec::new();
     let mut scan_ticks = delaying_interval(SCAN_INTERVAL);
     let mut replication_ticks = delaying_interval(REPLICATION_INTERVAL);
     let mut removal_ticks = delaying_interval(RETENTION_INTERVAL);
@@ -100,7 +100,7 @@ async fn maintain_logs(
                 let log_scan;
                 (monitor, log_scan) = scan_logs(session, monitor).await?;
                 running_attempts = log_scan.running_attempts;
-                let capacity = LOG_REPLICA_FINISHED_MAX.saturating_sub(finished_attempts.len());
+                let capacity = UNREPLICATED_ATTEMPTS_MAX.saturating_sub(finished_attempts.len());
                 finished_attempts.extend(log_scan.finished_attempts.into_iter().take(capacity));
                 let problems = exporter.start_rounds(log_scan.pending_exports, tokio_tasks);
                 warn_users(session, problems, tokio_tasks);
@@ -213,7 +213,7 @@ fn spawn_old_log_removal(
 /// Writes warnings about failing exports into the logs of their attempts.
 fn warn_users(
     session: &Arc<SessionState>,
-    problems: Vec<(Attempt, String)>,
+    problems: Vec<(TaskAttempt, String)>,
     tokio_tasks: &mut JoinSet<MaintenanceResult>,
 ) {
     if !problems.is_empty() {
@@ -229,10 +229,10 @@ fn warn_users(
 /// Publishes the stalled and failing exports, which are shown with the node and with the job.
 fn publish_export_problems(session: &SessionState, exporter: &LogExporter) {
     // In the API, `LateOutput` is a delayed log export.
-    let to_proto = |(attempt, reason): (&Attempt, &String)| v1::LateOutput {
+    let to_proto = |(attempt, reason): (&TaskAttempt, &String)| v1::LateOutput {
         job_id: attempt.job.0,
         task_index: attempt.task,
-        attempt: attempt.attempt.0,
+        attempt: attempt.number.0,
         text: reason.clone(),
         node: session.node_name.clone(),
     };

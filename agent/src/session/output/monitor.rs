@@ -1,6 +1,6 @@
 //! Enforces the size limits on the logs of running attempts, and records their timestamps.
 
-use super::export_worker::ExportItem;
+use super::export_worker::PendingExport;
 use super::exported_offsets::ExportedOffsets;
 use crate::driver::{AssignmentStatus, ReleasedAssignment};
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,16 +24,16 @@ const LOG_TARGET: &str = "yard_agent::session::output::limits";
 
 /// One attempt of a task that has logs on this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Attempt {
+pub(super) struct TaskAttempt {
     pub(super) job: JobId,
     pub(super) task: TaskIndex,
-    pub(super) attempt: AttemptNumber,
+    pub(super) number: AttemptNumber,
 }
 
-impl Attempt {
+impl TaskAttempt {
     /// The directory of the attempt's logs.
     pub(super) fn directory(self, paths: &Paths) -> std::path::PathBuf {
-        paths.attempt_logs(self.job, self.task, self.attempt)
+        paths.attempt_logs(self.job, self.task, self.number)
     }
 
     /// Reads the attempt's pending log export from disk; `None` if it has no export, or the export
@@ -47,11 +47,11 @@ impl Attempt {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct LogScan {
     /// Attempts that are running.
-    pub(super) running_attempts: Vec<Attempt>,
+    pub(super) running_attempts: Vec<TaskAttempt>,
     /// Attempts that have finished since the last scan.
-    pub(super) finished_attempts: Vec<Attempt>,
+    pub(super) finished_attempts: Vec<TaskAttempt>,
     /// The running and finished attempts that have a pending export.
-    pub(super) pending_exports: Vec<ExportItem>,
+    pub(super) pending_exports: Vec<PendingExport>,
 }
 
 /// Scans the log files of this node's assignments.
@@ -61,7 +61,7 @@ pub(super) struct LogMonitor {
     retention: Retention,
     assignments: BTreeMap<AssignmentId, AssignmentLogState>,
     /// The streams of running attempts.
-    streams: BTreeMap<(Attempt, WriterId, StreamKind), StreamState>,
+    streams: BTreeMap<(TaskAttempt, WriterId, StreamKind), StreamState>,
     /// Set if the file system does not support hole punching, with which the middle of an oversized
     /// log is discarded. A warning is logged once.
     cannot_punch_holes: bool,
@@ -75,7 +75,7 @@ struct AssignmentLogState {
     job: JobId,
     chain: Chain,
     /// The size limit of each rank's logs.
-    bytes_max: u64,
+    rank_bytes_max: u64,
     /// Whether the logs are also exported to a user's directory.
     is_exported: bool,
     /// The number of the chain's tasks that had finished at the last scan.
@@ -112,7 +112,7 @@ impl LogMonitor {
         for status in statuses.iter().filter(|status| status.started_count > 0) {
             let Some(state) = self.get_or_load_assignment(status.id) else { continue };
             let job = state.job;
-            let rank_bytes_max = state.bytes_max;
+            let rank_bytes_max = state.rank_bytes_max;
             let is_exported = state.is_exported;
             let first_unfinished_position =
                 std::mem::replace(&mut state.finished_task_count, status.exited_count);
@@ -122,7 +122,7 @@ impl LogMonitor {
                 .tasks()
                 .collect();
             for (position, (task, number)) in (first_unfinished_position..).zip(tasks) {
-                let attempt = Attempt { job, task, attempt: number };
+                let attempt = TaskAttempt { job, task, number };
                 let is_finished = position < status.exited_count;
                 let has_pending_export =
                     is_exported && self.add_pending_export(attempt, is_finished, &mut scan);
@@ -148,11 +148,11 @@ impl LogMonitor {
             let first_unfinished_position =
                 state.as_ref().map_or(0, |state| state.finished_task_count);
             let rank_bytes_max =
-                state.map_or(Logs::DEFAULT.max_per_rank.0, |state| state.bytes_max);
+                state.map_or(Logs::DEFAULT.max_per_rank.0, |state| state.rank_bytes_max);
             let tasks: Vec<_> =
                 chain.slice(first_unfinished_position, chain.len()).tasks().collect();
             for (task, number) in tasks {
-                let attempt = Attempt { job, task, attempt: number };
+                let attempt = TaskAttempt { job, task, number };
                 let is_finished = true;
                 let has_pending_export =
                     is_exported && self.add_pending_export(attempt, is_finished, &mut scan);
@@ -172,13 +172,18 @@ impl LogMonitor {
     }
 
     /// Adds an attempt's pending export to the scan. Returns whether it has one.
-    fn add_pending_export(&self, attempt: Attempt, is_finished: bool, scan: &mut LogScan) -> bool {
+    fn add_pending_export(
+        &self,
+        attempt: TaskAttempt,
+        is_finished: bool,
+        scan: &mut LogScan,
+    ) -> bool {
         let Some(export) = attempt.pending_export(&self.paths) else { return false };
-        scan.pending_exports.push(ExportItem { attempt, export, is_finished });
+        scan.pending_exports.push(PendingExport { attempt, export, is_finished });
         true
     }
 
-    fn mark_finished(&mut self, attempt: Attempt, scan: &mut LogScan) {
+    fn mark_finished(&mut self, attempt: TaskAttempt, scan: &mut LogScan) {
         self.streams.retain(|(stream_attempt, ..), _| *stream_attempt != attempt);
         scan.finished_attempts.push(attempt);
     }
@@ -210,7 +215,7 @@ impl LogMonitor {
                 AssignmentLogState {
                     job,
                     chain,
-                    bytes_max: rank_bytes_max,
+                    rank_bytes_max,
                     is_exported,
                     finished_task_count: 0,
                 },
@@ -222,13 +227,13 @@ impl LogMonitor {
     /// Records the growth of each stream of an attempt, and enforces its size limit.
     fn update_streams(
         &mut self,
-        attempt: Attempt,
+        attempt: TaskAttempt,
         rank_bytes_max: u64,
         wall_ms: u64,
         is_finished: bool,
         has_pending_export: bool,
     ) {
-        let logs = AttemptLogs::new(&self.paths, attempt.job, attempt.task, attempt.attempt);
+        let logs = AttemptLogs::new(&self.paths, attempt.job, attempt.task, attempt.number);
         // An attempt that never wrote logs has no directory.
         let Ok(streams) = logs.streams() else { return };
         for (index, stream) in streams.iter().enumerate() {
@@ -259,7 +264,7 @@ impl LogMonitor {
                     );
                 }
                 Err(error) => {
-                    let Attempt { job, task, .. } = attempt;
+                    let TaskAttempt { job, task, .. } = attempt;
                     tracing::debug!(
                         target: LOG_TARGET,
                         %job,
@@ -276,7 +281,7 @@ impl LogMonitor {
     fn enforce_limit(
         &self,
         logs: &AttemptLogs,
-        attempt: Attempt,
+        attempt: TaskAttempt,
         stream: &StreamInfo,
         stream_bytes_max: u64,
         has_pending_export: bool,
@@ -295,7 +300,7 @@ impl LogMonitor {
     fn record_size(
         &mut self,
         logs: &AttemptLogs,
-        attempt: Attempt,
+        attempt: TaskAttempt,
         stream: StreamInfo,
         wall_ms: u64,
     ) -> io::Result<()> {
@@ -337,15 +342,15 @@ mod tests {
         AssignmentId { allocation: AllocationId(7), group_index: 0 }
     }
 
-    fn attempt_of_task(task: TaskIndex) -> Attempt {
-        Attempt { job: JOB, task, attempt: AttemptNumber(1) }
+    fn attempt_of_task(task: TaskIndex) -> TaskAttempt {
+        TaskAttempt { job: JOB, task, number: AttemptNumber(1) }
     }
 
     fn assignment_state(chain: Chain) -> AssignmentLogState {
         AssignmentLogState {
             job: JOB,
             chain,
-            bytes_max: LOG_BYTES_MAX,
+            rank_bytes_max: LOG_BYTES_MAX,
             is_exported: true,
             finished_task_count: 0,
         }
@@ -475,7 +480,8 @@ mod tests {
         let log_dir = node.paths.attempt_logs(JOB, 0, AttemptNumber(1));
         export.save(&log_dir).unwrap();
         let scan = node.scan(1, 0, 1_000);
-        let pending_export = ExportItem { attempt: attempt_of_task(0), export, is_finished: false };
+        let pending_export =
+            PendingExport { attempt: attempt_of_task(0), export, is_finished: false };
         assert_eq!(scan.pending_exports, std::slice::from_ref(&pending_export));
         let disk_bytes = || std::fs::metadata(log_dir.join("0.out")).unwrap().blocks() * 512;
         assert!(disk_bytes() >= 4 * LOG_BYTES_MAX);
@@ -486,12 +492,12 @@ mod tests {
         // The scan also lists the pending export of an attempt that has just finished.
         assert_eq!(
             node.scan(1, 1, 3_000).pending_exports,
-            [ExportItem { is_finished: true, ..pending_export }]
+            [PendingExport { is_finished: true, ..pending_export }]
         );
     }
 
     #[test]
-    fn a_truncated_log_continues_after_its_previous_size() {
+    fn offsets_keep_rising_after_a_job_truncates_its_log() {
         let mut node = node_with_chain();
         node.append_log(0, "0.out", b"0123456789");
         node.scan(1, 0, 1_000);

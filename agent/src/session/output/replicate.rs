@@ -5,12 +5,12 @@
 //! only after the coordinator has accepted the data, and resent data is identical. A stream that
 //! grows faster than it is replicated loses its middle, never its end.
 
-use super::monitor::Attempt;
+use super::monitor::TaskAttempt;
 use crate::cluster::link;
 use crate::limits::{
-    LOG_READ_BYTES_MAX, LOG_REPLICA_CHUNKS_MAX, LOG_REPLICA_FINISHED_MAX, LOG_REPLICA_HEAD_BYTES,
+    LOG_READ_BYTES_MAX, LOG_REPLICA_CHUNKS_MAX, LOG_REPLICA_HEAD_BYTES,
     LOG_REPLICA_MESSAGE_BYTES_MAX, LOG_REPLICA_ROUND_BYTES_MAX, LOG_REPLICA_TAIL_BYTES,
-    REPLICA_COUNT,
+    REPLICA_COUNT, UNREPLICATED_ATTEMPTS_MAX,
 };
 use crate::session::SessionState;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,7 +22,7 @@ use yard_agent_base::logs::{AttemptLogs, LogPiece, LogStreamReader, StreamKind, 
 use yard_agent_base::paths::Paths;
 use yard_common::id::MemberId;
 use yard_core::agent::coordinators_by_log_replica_preference;
-use yard_proto::internal::{CopyLogsRequest, LogCopy};
+use yard_proto::internal::{CopyLogsRequest, LogReplicaChunk};
 use yard_proto::v1::LogStream;
 use yard_runtime::identity::Principal;
 use yard_runtime::tls::{ClientTls, ExpectedServer};
@@ -36,21 +36,21 @@ const FINAL_RETRY_PERIOD: Duration = Duration::from_secs(60);
 const PARTIAL_SEND_BYTES_MIN: u64 = 64 * 1024;
 
 /// A stream of a rank: the attempt, the rank, and stdout or stderr.
-type RankStreamId = (Attempt, u32, StreamKind);
+type RankStreamId = (TaskAttempt, u32, StreamKind);
 
 /// Sends log replicas in rounds.
 pub(super) struct LogReplicator {
-    shared: Arc<SessionState>,
-    replicas: BTreeMap<MemberId, ReplicaState>,
+    session: Arc<SessionState>,
+    progress_by_coordinator: BTreeMap<MemberId, CoordinatorProgress>,
     /// The finished attempts that may not be completely replicated, each with the deadline for
     /// retries.
-    retry_deadlines: BTreeMap<Attempt, Instant>,
+    retry_deadlines: BTreeMap<TaskAttempt, Instant>,
     round_count: usize,
 }
 
 /// How far replication to one coordinator has progressed, and the connection to it.
 #[derive(Debug, Default)]
-struct ReplicaState {
+struct CoordinatorProgress {
     /// How far each stream was sent.
     sent_offsets: BTreeMap<RankStreamId, u64>,
     /// The cached connection, with the address that it leads to.
@@ -61,19 +61,19 @@ struct ReplicaState {
 struct Transfer {
     member: MemberId,
     address: String,
-    replica: ReplicaState,
-    attempts: Vec<Attempt>,
+    progress: CoordinatorProgress,
+    attempts: Vec<TaskAttempt>,
     /// Attempts whose logs no longer grow.
-    finished_attempts: BTreeSet<Attempt>,
+    finished_attempts: BTreeSet<TaskAttempt>,
     /// The result: attempts for which the coordinator has accepted all new data.
-    up_to_date_attempts: BTreeSet<Attempt>,
+    up_to_date_attempts: BTreeSet<TaskAttempt>,
 }
 
 impl LogReplicator {
     pub(super) fn new(session: &Arc<SessionState>) -> LogReplicator {
         LogReplicator {
-            shared: session.clone(),
-            replicas: BTreeMap::new(),
+            session: session.clone(),
+            progress_by_coordinator: BTreeMap::new(),
             retry_deadlines: BTreeMap::new(),
             round_count: 0,
         }
@@ -87,11 +87,11 @@ impl LogReplicator {
     /// Sends the new data of each attempt to the coordinators that store its replicas.
     pub(super) async fn run_round(
         mut self,
-        running_attempts: Vec<Attempt>,
-        newly_finished_attempts: BTreeSet<Attempt>,
+        running_attempts: Vec<TaskAttempt>,
+        newly_finished_attempts: BTreeSet<TaskAttempt>,
     ) -> LogReplicator {
         let now = Instant::now();
-        let free_slot_count = LOG_REPLICA_FINISHED_MAX.saturating_sub(self.retry_deadlines.len());
+        let free_slot_count = UNREPLICATED_ATTEMPTS_MAX.saturating_sub(self.retry_deadlines.len());
         self.retry_deadlines.extend(
             newly_finished_attempts
                 .into_iter()
@@ -99,19 +99,19 @@ impl LogReplicator {
                 .map(|attempt| (attempt, now + FINAL_RETRY_PERIOD)),
         );
         // An attempt may be listed twice: two assignments of a gang can share a node.
-        let running_attempts: BTreeSet<Attempt> = running_attempts.into_iter().collect();
+        let running_attempts: BTreeSet<TaskAttempt> = running_attempts.into_iter().collect();
         let finished_attempts =
             self.retry_deadlines.keys().filter(|attempt| !running_attempts.contains(attempt));
-        let finished_attempts: BTreeSet<Attempt> = finished_attempts.copied().collect();
-        let active_attempts: BTreeSet<Attempt> =
+        let finished_attempts: BTreeSet<TaskAttempt> = finished_attempts.copied().collect();
+        let active_attempts: BTreeSet<TaskAttempt> =
             running_attempts.into_iter().chain(self.retry_deadlines.keys().copied()).collect();
-        let attempts: Vec<Attempt> = active_attempts.iter().copied().collect();
+        let attempts: Vec<TaskAttempt> = active_attempts.iter().copied().collect();
         if attempts.is_empty() {
             return self;
         }
         self.round_count = self.round_count.wrapping_add(1);
         let transfers = self.build_transfers(&attempts, &finished_attempts);
-        let mut missing_replica_counts: BTreeMap<Attempt, usize> =
+        let mut missing_replica_counts: BTreeMap<TaskAttempt, usize> =
             self.retry_deadlines.keys().map(|attempt| (*attempt, 0)).collect();
         for attempt in transfers.iter().flat_map(|transfer| &transfer.attempts) {
             missing_replica_counts.entry(*attempt).and_modify(|count| *count += 1);
@@ -119,7 +119,7 @@ impl LogReplicator {
         let mut tokio_tasks = JoinSet::new();
         for transfer in transfers {
             tokio_tasks
-                .spawn(transfer.send(self.shared.paths.clone(), self.shared.cluster.tls.clone()));
+                .spawn(transfer.send(self.session.paths.clone(), self.session.cluster.tls.clone()));
         }
         while let Some(result) = tokio_tasks.join_next().await {
             // An interrupted transfer loses its offsets, and restarts in the next round.
@@ -129,16 +129,16 @@ impl LogReplicator {
                     *count -= 1;
                 }
             }
-            self.replicas.insert(transfer.member, transfer.replica);
+            self.progress_by_coordinator.insert(transfer.member, transfer.progress);
         }
         self.retry_deadlines.retain(|attempt, deadline| {
             *deadline > now && missing_replica_counts.get(attempt) != Some(&0)
         });
         let retry_deadlines = &self.retry_deadlines;
-        for progress in self.replicas.values_mut() {
+        for progress in self.progress_by_coordinator.values_mut() {
             // A finished attempt has just left `retry_deadlines` if it is replicated or has timed
             // out.
-            let has_left_backlog = |attempt: &Attempt| {
+            let has_left_backlog = |attempt: &TaskAttempt| {
                 missing_replica_counts.contains_key(attempt)
                     && !retry_deadlines.contains_key(attempt)
             };
@@ -153,13 +153,13 @@ impl LogReplicator {
     /// is starved.
     fn build_transfers(
         &mut self,
-        attempts: &[Attempt],
-        finished_attempts: &BTreeSet<Attempt>,
+        attempts: &[TaskAttempt],
+        finished_attempts: &BTreeSet<TaskAttempt>,
     ) -> Vec<Transfer> {
-        let roster = self.shared.cluster.roster_store.subscribe().borrow().clone();
+        let roster = self.session.cluster.roster_store.subscribe().borrow().clone();
         let members: Vec<MemberId> = roster.members.iter().map(|(member, _)| *member).collect();
-        self.replicas.retain(|member, _| members.contains(member));
-        let mut attempts_by_member: BTreeMap<MemberId, Vec<Attempt>> = BTreeMap::new();
+        self.progress_by_coordinator.retain(|member, _| members.contains(member));
+        let mut attempts_by_member: BTreeMap<MemberId, Vec<TaskAttempt>> = BTreeMap::new();
         let first_index = self.round_count % attempts.len().max(1);
         for attempt in attempts[first_index..].iter().chain(&attempts[..first_index]) {
             let preferred_members =
@@ -171,13 +171,13 @@ impl LogReplicator {
         let mut transfers = Vec::new();
         for (member, address) in roster.members {
             if let Some(attempts) = attempts_by_member.remove(&member) {
-                let replica = self.replicas.remove(&member).unwrap_or_default();
+                let replica = self.progress_by_coordinator.remove(&member).unwrap_or_default();
                 let finished_attempts = finished_attempts.clone();
                 let up_to_date_attempts = BTreeSet::new();
                 transfers.push(Transfer {
                     member,
                     address,
-                    replica,
+                    progress: replica,
                     attempts,
                     finished_attempts,
                     up_to_date_attempts,
@@ -192,7 +192,7 @@ impl Transfer {
     /// Sends the new data. Holds no reference to `SessionState`, since the agent does not wait for
     /// this Tokio task at shutdown.
     async fn send(mut self, paths: Paths, tls: Arc<ClientTls>) -> Transfer {
-        let sent_offsets = std::mem::take(&mut self.replica.sent_offsets);
+        let sent_offsets = std::mem::take(&mut self.progress.sent_offsets);
         let attempts = self.attempts.clone();
         let finished_attempts = std::mem::take(&mut self.finished_attempts);
         let read_logs = move || {
@@ -200,7 +200,7 @@ impl Transfer {
             (sent_offsets, unsent_logs)
         };
         let Ok((sent_offsets, unsent_logs)) = spawn_blocking(read_logs).await else { return self };
-        self.replica.sent_offsets = sent_offsets;
+        self.progress.sent_offsets = sent_offsets;
         let mut incomplete_attempts = BTreeSet::new();
         let mut messages = unsent_logs.messages.into_iter();
         for message in messages.by_ref() {
@@ -213,7 +213,7 @@ impl Transfer {
                             incomplete_attempts.insert(attempt);
                         } else {
                             // An earlier chunk that was refused becomes a gap in the replica.
-                            self.replica.sent_offsets.insert(stream, end_offset);
+                            self.progress.sent_offsets.insert(stream, end_offset);
                         }
                     }
                 }
@@ -223,7 +223,7 @@ impl Transfer {
                         error,
                         "cannot replicate logs to a coordinator"
                     );
-                    self.replica.client = None;
+                    self.progress.client = None;
                     incomplete_attempts
                         .extend(chunks.into_iter().map(|((attempt, ..), _)| attempt));
                     break;
@@ -241,10 +241,10 @@ impl Transfer {
     async fn send_message(
         &mut self,
         tls: &Arc<ClientTls>,
-        chunks: Vec<LogCopy>,
+        chunks: Vec<LogReplicaChunk>,
     ) -> Result<Vec<u32>, String> {
         let cached_client =
-            self.replica.client.take().filter(|(address, _)| *address == self.address);
+            self.progress.client.take().filter(|(address, _)| *address == self.address);
         let mut client = match cached_client {
             Some((_, client)) => client,
             None => {
@@ -257,7 +257,7 @@ impl Transfer {
             timeout(RESPONSE_TIMEOUT, client.copy_logs(CopyLogsRequest { copies: chunks })).await;
         let response = response.map_err(|_| "the coordinator does not respond".to_string())?;
         let response = response.map_err(|status| link::describe_status(&status))?;
-        self.replica.client = Some((self.address.clone(), client));
+        self.progress.client = Some((self.address.clone(), client));
         Ok(response.into_inner().refused)
     }
 }
@@ -265,13 +265,13 @@ impl Transfer {
 /// The messages that a round has to send.
 #[derive(Debug, Default)]
 struct UnsentLogs {
-    messages: Vec<Vec<LogCopy>>,
+    messages: Vec<Vec<LogReplicaChunk>>,
     /// Attempts that are up to date once these messages are accepted.
-    up_to_date_attempts: BTreeSet<Attempt>,
+    up_to_date_attempts: BTreeSet<TaskAttempt>,
 }
 
 impl UnsentLogs {
-    fn push(&mut self, chunk: LogCopy) {
+    fn push(&mut self, chunk: LogReplicaChunk) {
         let fits = self.messages.last().is_some_and(|message| {
             let bytes: usize = message.iter().map(|chunk| chunk.data.len()).sum();
             message.len() < LOG_REPLICA_CHUNKS_MAX
@@ -290,13 +290,13 @@ impl UnsentLogs {
 fn read_unsent(
     paths: &Paths,
     sent_offsets: &BTreeMap<RankStreamId, u64>,
-    attempts: &[Attempt],
-    finished_attempts: &BTreeSet<Attempt>,
+    attempts: &[TaskAttempt],
+    finished_attempts: &BTreeSet<TaskAttempt>,
 ) -> UnsentLogs {
     let mut unsent_logs = UnsentLogs::default();
     let mut budget_bytes = LOG_REPLICA_ROUND_BYTES_MAX;
     for attempt in attempts {
-        let logs = AttemptLogs::new(paths, attempt.job, attempt.task, attempt.attempt);
+        let logs = AttemptLogs::new(paths, attempt.job, attempt.task, attempt.number);
         let mut is_up_to_date = true;
         let mut stream_sizes = BTreeMap::new();
         for stream in logs.streams().unwrap_or_default() {
@@ -332,32 +332,32 @@ fn read_unsent(
 
 /// Chunks without data that give the final size of each non-empty stream. A coordinator needs them
 /// to know that its replica is complete.
-fn end_markers(sizes: &BTreeMap<RankStreamId, u64>) -> impl Iterator<Item = LogCopy> {
+fn end_markers(sizes: &BTreeMap<RankStreamId, u64>) -> impl Iterator<Item = LogReplicaChunk> {
     sizes.iter().map(|(&(attempt, rank, kind), size)| {
         let has_data = |kind| sizes.contains_key(&(attempt, rank, kind));
         let is_other_stream_empty = !(has_data(StreamKind::Stdout) && has_data(StreamKind::Stderr));
-        LogCopy {
+        LogReplicaChunk {
             is_end: true,
             other_is_empty: is_other_stream_empty,
-            ..empty_piece((attempt, rank, kind), *size)
+            ..empty_chunk((attempt, rank, kind), *size)
         }
     })
 }
 
 /// A chunk of a stream, without data.
-fn empty_piece((attempt, rank, kind): RankStreamId, offset: u64) -> LogCopy {
+fn empty_chunk((attempt, rank, kind): RankStreamId, offset: u64) -> LogReplicaChunk {
     let stream = match kind {
         StreamKind::Stdout => LogStream::Stdout,
         StreamKind::Stderr => LogStream::Stderr,
     };
-    LogCopy {
+    LogReplicaChunk {
         job_id: attempt.job.0,
         task_index: attempt.task,
-        attempt: attempt.attempt.0,
+        attempt: attempt.number.0,
         rank,
         stream: stream.into(),
         offset,
-        ..LogCopy::default()
+        ..LogReplicaChunk::default()
     }
 }
 
@@ -387,7 +387,8 @@ fn read_range(
             Ok(LogPiece::Bytes(bytes)) if !bytes.is_empty() => {
                 let offset = start;
                 start += bytes.len() as u64;
-                unsent_logs.push(LogCopy { data: bytes.into(), ..empty_piece(stream_id, offset) });
+                unsent_logs
+                    .push(LogReplicaChunk { data: bytes.into(), ..empty_chunk(stream_id, offset) });
             }
             Ok(LogPiece::Gap { resume_offset, .. }) if resume_offset > start => {
                 start = resume_offset
@@ -399,11 +400,11 @@ fn read_range(
 }
 
 /// The stream of a chunk, and the offset at which the chunk ends.
-fn stream_and_end(chunk: &LogCopy) -> (RankStreamId, u64) {
-    let attempt = Attempt {
+fn stream_and_end(chunk: &LogReplicaChunk) -> (RankStreamId, u64) {
+    let attempt = TaskAttempt {
         job: yard_common::id::JobId(chunk.job_id),
         task: chunk.task_index,
-        attempt: yard_common::id::AttemptNumber(chunk.attempt),
+        number: yard_common::id::AttemptNumber(chunk.attempt),
     };
     let kind = match chunk.stream() {
         LogStream::Stderr => StreamKind::Stderr,
@@ -449,7 +450,7 @@ mod tests {
     fn a_round_respects_its_budget_and_reports_complete_attempts() {
         let directory = tempfile::tempdir().unwrap();
         let paths = Paths::new(directory.path());
-        let attempt = |task| Attempt { job: JobId(8), task, attempt: AttemptNumber(1) };
+        let attempt = |task| TaskAttempt { job: JobId(8), task, number: AttemptNumber(1) };
         let write_log = |task, name: &str, len: u64| {
             let log_dir = paths.attempt_logs(JobId(8), task, AttemptNumber(1));
             std::fs::create_dir_all(&log_dir).unwrap();

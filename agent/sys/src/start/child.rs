@@ -5,7 +5,7 @@
 //! parent reads.
 
 use super::{ChildArgs, EXTRA_FD, ProcessLimit, SIGSET_BYTES, SessionKind, StartStep};
-use crate::boot_ms;
+use crate::boot_clock_ms;
 use crate::cpu_share::select_cpus;
 use nix::libc;
 use std::os::fd::RawFd;
@@ -101,7 +101,7 @@ unsafe fn set_up_and_exec(args: &ChildArgs) -> (StartStep, i32) {
         }
         // Check the deadline here rather than in the parent, since the node may have been paused
         // since the parent's `clone`.
-        if boot_ms() >= args.deadline_at_ms {
+        if boot_clock_ms() >= args.deadline_at_ms {
             return (StartStep::Deadline, libc::ETIME);
         }
         let mut exec_errno = libc::ENOENT;

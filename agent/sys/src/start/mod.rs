@@ -29,7 +29,7 @@ pub struct ProcessLimit {
 
 /// The user and groups that a process runs as.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Identity {
+pub struct UnixIdentity {
     /// The user id.
     pub uid: u32,
     /// The primary group id.
@@ -90,7 +90,7 @@ pub struct Program<'a> {
     /// Mode bits that new files do not get.
     pub umask: u32,
     /// The identity to switch to; `None` keeps the parent's.
-    pub identity: Option<&'a Identity>,
+    pub identity: Option<&'a UnixIdentity>,
     /// Whether the process keeps root's capabilities. Otherwise it has none, and cannot gain any.
     pub is_privileged: bool,
     /// The latest time at which the program may start, in milliseconds of the boot clock.

@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn an_inaccessible_volume_fails_only_if_it_is_required_as_root() {
+    fn only_a_required_volume_must_be_accessible_as_root() {
         with_empty_mnt(|| {
             create_directory("/mnt/closed", OTHER_UID, 0o700);
             create_directory("/mnt/homes", OTHER_UID, 0o711);

@@ -45,7 +45,7 @@ pub struct ClientError {
     /// The explanation for the user. Errors with the same cause have the same text.
     pub cause: &'static str,
     /// The client's first log line about the error, without credentials.
-    pub quote: String,
+    pub log_line: String,
     /// Whether the client retries the write, so that nothing is lost if a later flush succeeds.
     pub is_retried: bool,
 }
@@ -118,7 +118,7 @@ fn find_errors(client: &str, log: &str) -> Vec<ClientError> {
         {
             errors.push(ClientError {
                 cause,
-                quote: format!("{client}: {}", quote_last_lines(line)),
+                log_line: format!("{client}: {}", quote_last_lines(line)),
                 is_retried: pattern == RCLONE_UPLOAD_FAILED_PATTERN,
             });
         }
@@ -189,7 +189,7 @@ mod tests {
         let errors = find_errors("s3fs", log);
         let causes: Vec<&str> = errors.iter().map(|error| error.cause).collect();
         assert_eq!(causes, [CAUSE_FILE_TOO_LARGE, CAUSE_DENIED]);
-        assert_eq!(errors[1].quote, "s3fs: HTTP response code 403, returning EPERM.");
+        assert_eq!(errors[1].log_line, "s3fs: HTTP response code 403, returning EPERM.");
         assert_eq!(find_errors("sshfs", log), []);
         let proxy_quote =
             quote_last_lines("invalid proxy \"http://ann:s@same@proxy:3128\": no route");

@@ -31,7 +31,7 @@ pub(super) struct ClientRecord {
     /// The client's environment.
     #[n(4)]
     pub(super) variables: Vec<(String, String)>,
-    /// A known defect of the client; see [`client_known_defect`].
+    /// A known defect of the client; see [`known_client_defect`].
     #[n(5)]
     pub(super) known_defect: Option<String>,
 }
@@ -50,6 +50,6 @@ impl ClientRecord {
 /// The known defect, if any, of the client of the volume in `directory`. Such a defect causes I/O
 /// errors in jobs. The result is a message for the user, which includes the fix.
 #[must_use]
-pub fn client_known_defect(directory: &str) -> Option<String> {
+pub fn known_client_defect(directory: &str) -> Option<String> {
     ClientRecord::read(Path::new(directory))?.known_defect
 }

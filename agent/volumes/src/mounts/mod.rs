@@ -36,13 +36,13 @@ mod volume;
 
 pub use bind::{BindList, BindMount, BindSource, MountFailure, main as bind_main};
 pub use client_log::{ClientError, client_errors, failed_upload_messages};
-pub use client_record::client_known_defect;
-pub use kind::{KINDS, find_kind};
+pub use client_record::known_client_defect;
+pub use kind::{VOLUME_KINDS, find_kind};
 pub use rotation::{RotationOutcome, rotate_secret};
 pub use uploads::{PendingUploads, files_pending_upload};
 pub use volume::{
-    Capacity, HelperRequest, MOUNT_POINT_DIR, MountRequest, PROBLEM_UNRESPONSIVE, SPEC_FILE,
-    USES_DIR, VolumeOperation, main as volume_main,
+    CONSUMERS_DIR, Capacity, HelperRequest, MOUNT_POINT_DIR, MountRequest, PROBLEM_UNRESPONSIVE,
+    SPEC_FILE, VolumeOperation, main as volume_main,
 };
 
 use std::path::Path;
@@ -102,7 +102,7 @@ pub async fn mount(
 ///
 /// # Errors
 /// Why some writes may be missing on the server.
-pub async fn flush(yard_executable: &Path, directory: &str) -> Result<(), String> {
+pub async fn flush_volume(yard_executable: &Path, directory: &str) -> Result<(), String> {
     let request_for = |operation| HelperRequest {
         directory: directory.into(),
         consumer: String::new(),
@@ -132,7 +132,7 @@ pub async fn flush(yard_executable: &Path, directory: &str) -> Result<(), String
 
 /// Removes `consumer` from the volume in `directory`, and unmounts the volume if it has no other
 /// consumer. The unmount is forced if a normal one times out, or immediately if `is_unresponsive`.
-pub async fn release(
+pub async fn release_volume(
     yard_executable: &Path,
     directory: &str,
     consumer: &str,
@@ -172,7 +172,7 @@ fn list_consumers(paths: &Paths) -> Vec<(String, String)> {
     let mut pairs = Vec::new();
     for volume_dir in list_entries(&paths.volume_mounts()).map(|entry| entry.path()) {
         let mut consumers: Vec<_> =
-            list_entries(&volume_dir.join(USES_DIR)).map(|entry| entry.file_name()).collect();
+            list_entries(&volume_dir.join(CONSUMERS_DIR)).map(|entry| entry.file_name()).collect();
         if consumers.is_empty() {
             consumers.push(NO_CONSUMER.into());
         }
@@ -190,7 +190,7 @@ pub async fn clean_up_leftovers(paths: &Paths, yard_executable: &Path) {
     for (directory, consumer) in list_consumers(paths) {
         if parse_assignment_tag(&consumer).is_none_or(|id| !paths.shim_dir(id).exists()) {
             let is_unresponsive = false;
-            release(yard_executable, &directory, &consumer, is_unresponsive).await;
+            release_volume(yard_executable, &directory, &consumer, is_unresponsive).await;
         }
     }
     let paths = paths.clone();
@@ -229,13 +229,13 @@ async fn run_helper(
     time_limit: Duration,
 ) -> HelperResult {
     let should_await_exit = false;
-    run_helper_process(yard_executable, request, time_limit, should_await_exit).await
+    run_helper_with_options(yard_executable, request, time_limit, should_await_exit).await
 }
 
 /// Executes a request in a helper process, which is killed after `time_limit`. If
 /// `should_await_exit`, also waits for the killed helper to exit, which may take long: the helper
 /// may ignore the signal while its server hangs.
-pub async fn run_helper_process(
+pub async fn run_helper_with_options(
     yard_executable: &Path,
     request: &HelperRequest,
     time_limit: Duration,
@@ -290,7 +290,7 @@ mod tests;
 
 /// The name of the cgroup of mount clients. It is outside the agent's systemd unit, so that clients
 /// outlive the agent.
-pub const CLIENT_CGROUP: &str = "volumes";
+pub const MOUNT_CLIENT_CGROUP: &str = "volumes";
 
 /// The name of a volume's directory: a hash of everything that jobs must have in common to share a
 /// mount. If only one user may use the mount, `exclusive_owner` is that user's uid and gid. If only

@@ -38,7 +38,7 @@ impl MountPoint {
             is_relative || AUTO_CREATE_ROOTS.iter().any(|root| Path::new(target).starts_with(root));
         let mut components = split_path(target)?;
         let name =
-            components.pop().ok_or_else(|| job_fault("the mount path must name a directory"))?;
+            components.pop().ok_or_else(|| job_failure("the mount path must name a directory"))?;
         let open_or_create = |parent: &OwnedFd, component: &str, depth: usize| {
             let open_as_job_user = || {
                 let _identity_guard = FsIdentityGuard::switch_to(job_user);
@@ -77,7 +77,7 @@ fn split_path(target: &str) -> Result<Vec<String>, MountFailure> {
             Component::Normal(name) => names.push(name.to_string_lossy().into_owned()),
             Component::RootDir | Component::CurDir => {}
             Component::ParentDir | Component::Prefix(_) => {
-                return Err(job_fault("the mount path must not contain `..`"));
+                return Err(job_failure("the mount path must not contain `..`"));
             }
         }
     }
@@ -100,7 +100,7 @@ fn create_directory(
     match mkdirat(parent, name, Mode::from_bits_truncate(0o755)) {
         Ok(()) | Err(Errno::EEXIST) => Ok(()),
         Err(errno @ (Errno::EACCES | Errno::EPERM | Errno::EROFS)) if owner.is_some() => {
-            Err(job_fault(&format!(
+            Err(job_failure(&format!(
                 "cannot create {name} as the job's user: {}; mount on an existing directory, or \
                  on a relative path",
                 errno.desc()
@@ -112,14 +112,14 @@ fn create_directory(
 
 fn explain_open_error(component: &str, errno: Errno) -> MountFailure {
     match errno {
-        Errno::ENOENT => job_fault(&format!(
+        Errno::ENOENT => job_failure(&format!(
             "this node has no such directory; ask an operator to create it, or mount under {}",
             AUTO_CREATE_ROOTS.join(" or ")
         )),
-        Errno::ENOTDIR | Errno::ELOOP => job_fault(&format!(
+        Errno::ENOTDIR | Errno::ELOOP => job_failure(&format!(
             "{component} is a symlink or not a directory; use the real directory path"
         )),
-        Errno::EACCES => job_fault(&format!(
+        Errno::EACCES => job_failure(&format!(
             "the parent of {component} is not accessible to the job's user: Permission denied; \
              choose another path"
         )),
@@ -127,6 +127,6 @@ fn explain_open_error(component: &str, errno: Errno) -> MountFailure {
     }
 }
 
-fn job_fault(reason: &str) -> MountFailure {
+fn job_failure(reason: &str) -> MountFailure {
     MountFailure { reason: reason.into(), is_job_fault: true }
 }

@@ -59,7 +59,7 @@ impl Sshd {
     }
 
     /// Stops the server's child processes with SIGSTOP, so that its open connections hang.
-    fn freeze(&self) {
+    fn freeze_connections(&self) {
         let sshd_pid = i32::try_from(self.process.id()).unwrap();
         for pid in yard_agent_base::process::descendants(sshd_pid) {
             yard_agent_base::process::send_signal(pid, nix::libc::SIGSTOP);
@@ -227,7 +227,7 @@ fn a_hung_volume_can_be_force_unmounted_as_root() {
     let node = FakeNode { directory: tempfile::tempdir().unwrap() };
     node.execute("a", "57-0", mount_operation(&sshd, remote_dir.path(), &sshd.host_key())).unwrap();
     std::fs::write(remote_dir.path().join("file"), "").unwrap();
-    sshd.freeze();
+    sshd.freeze_connections();
     // Run `ls` on a file of the volume, which must fail. `ls` on the mount point could succeed,
     // since the empty directory briefly exists after the unmount.
     let file = node.mount_point("a").join("file");

@@ -100,7 +100,7 @@ impl PendingUploads {
     /// Removes uploaded files from the list, and returns whether it is now empty. Files that the
     /// job has deleted or rewritten meanwhile are removed too, since a file that changes every
     /// second would never be uploaded.
-    pub fn poll_done(&mut self) -> bool {
+    pub fn poll_all_uploaded(&mut self) -> bool {
         while let Some(DirtyFile { state_path, modified_at }) = self.files.last() {
             let is_unchanged = |current_modified_at: Value| {
                 current_modified_at.is_null()
@@ -204,13 +204,16 @@ mod tests {
             Some("/data/ck/weights".into())
         );
         let mut uploads = find_uploads("/data/log");
-        assert!(uploads.open_checkpoint_file.is_none() && !uploads.poll_done());
+        assert!(uploads.open_checkpoint_file.is_none() && !uploads.poll_all_uploaded());
         // The job rewrites one file, and rclone has truncated the state file of another.
         write_state("metrics", is_dirty, 2);
         fs::write(state_path("ck/weights"), "").unwrap();
-        assert!(!uploads.poll_done(), "a state file that is being rewritten proves nothing");
+        assert!(
+            !uploads.poll_all_uploaded(),
+            "a state file that is being rewritten proves nothing"
+        );
         let is_dirty = false;
         write_state("ck/weights", is_dirty, 1);
-        assert!(uploads.poll_done());
+        assert!(uploads.poll_all_uploaded());
     }
 }

@@ -33,7 +33,7 @@ const STACKED_MOUNTS_MAX: usize = 8;
 /// disk, and cannot change.
 pub const MOUNT_POINT_DIR: &str = "at";
 /// The subdirectory of a volume's directory that has one file for each consumer.
-pub const USES_DIR: &str = "uses";
+pub const CONSUMERS_DIR: &str = "uses";
 /// The file in a volume's directory that holds the volume's spec.
 pub const SPEC_FILE: &str = "what";
 /// The phrase that describes a volume whose server does not respond.
@@ -137,7 +137,7 @@ pub struct MountRequest {
 #[must_use]
 pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     if let Some(seconds) = arguments.next().and_then(|text| text.parse().ok()) {
-        kill_self_after(Duration::from_secs(seconds));
+        kill_own_group_after(Duration::from_secs(seconds));
     }
     let mut request_bytes = Vec::new();
     let read_result =
@@ -158,7 +158,7 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
 }
 
 /// Kills this process's group after `delay`. The group includes a client that has not daemonized.
-fn kill_self_after(delay: Duration) {
+fn kill_own_group_after(delay: Duration) {
     let kill_group = move || {
         std::thread::sleep(delay);
         // Pid 0 addresses the caller's own process group.
@@ -249,13 +249,13 @@ impl<'a> VolumeDirectory<'a> {
         for cgroup_path in &request.cgroup_dirs {
             drop(cgroup::enter(Path::new(cgroup_path)));
         }
-        let is_new_consumer = !self.file_path(&format!("{USES_DIR}/{consumer}")).exists();
+        let is_new_consumer = !self.file_path(&format!("{CONSUMERS_DIR}/{consumer}")).exists();
         {
             let _base_lock = self.lock_base_dir()?;
             create_base_dir(self.base_dir())?;
             create_private_dir(self.directory)
                 .map_err(io_error_formatter("make", self.directory))?;
-            for path in [self.mount_point(), self.directory.join(USES_DIR)] {
+            for path in [self.mount_point(), self.directory.join(CONSUMERS_DIR)] {
                 // Do not stat an existing mount point: its server may hang.
                 match DirBuilder::new().mode(0o700).create(&path) {
                     Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
@@ -264,7 +264,7 @@ impl<'a> VolumeDirectory<'a> {
                     _ => {}
                 }
             }
-            self.write_file(&format!("{USES_DIR}/{consumer}"), &request.spec.target)?;
+            self.write_file(&format!("{CONSUMERS_DIR}/{consumer}"), &request.spec.target)?;
             let spec_bytes =
                 minicbor::to_vec(&request.spec).expect("writing to memory does not fail");
             self.replace_file(SPEC_FILE, spec_bytes)?;
@@ -274,7 +274,7 @@ impl<'a> VolumeDirectory<'a> {
             // A mount whose client has died fails every call, and must be replaced.
             if self.check_client_alive().is_ok() {
                 if is_new_consumer {
-                    self.mark_log_start(consumer)?;
+                    self.record_log_start_offset(consumer)?;
                     kind::clear_directory_cache(self);
                 }
                 return Ok(());
@@ -285,7 +285,7 @@ impl<'a> VolumeDirectory<'a> {
         let client = kind::prepare_client(request, self)?;
         let pid = self.start_client(&client)?;
         self.replace_file(CLIENT_RECORD_FILE, client.to_record(request, pid).to_bytes())?;
-        self.mark_log_start(consumer)?;
+        self.record_log_start_offset(consumer)?;
         let entry = self.find_mount()?.ok_or_else(|| {
             "the mount client reported success, but nothing is mounted".to_string()
         })?;
@@ -303,7 +303,7 @@ impl<'a> VolumeDirectory<'a> {
 
     /// Records the current length of the client's log, since earlier errors do not concern
     /// `consumer`.
-    fn mark_log_start(self, consumer: &str) -> Result<(), String> {
+    fn record_log_start_offset(self, consumer: &str) -> Result<(), String> {
         let log_len =
             fs::metadata(self.file_path(CLIENT_LOG_FILE)).map_or(0, |metadata| metadata.len());
         let path = client_log::start_offset_file(self.directory, consumer);
@@ -384,7 +384,7 @@ impl<'a> VolumeDirectory<'a> {
                 lock_result => Some(lock_result?),
             }
         };
-        let _ = fs::remove_file(self.directory.join(USES_DIR).join(consumer));
+        let _ = fs::remove_file(self.directory.join(CONSUMERS_DIR).join(consumer));
         let _ = fs::remove_file(client_log::start_offset_file(self.directory, consumer));
         if self.has_consumers() {
             return Ok(());
@@ -470,7 +470,7 @@ impl<'a> VolumeDirectory<'a> {
     }
 
     fn has_consumers(self) -> bool {
-        let consumer_files = fs::read_dir(self.directory.join(USES_DIR));
+        let consumer_files = fs::read_dir(self.directory.join(CONSUMERS_DIR));
         consumer_files.is_ok_and(|mut consumer_files| consumer_files.next().is_some())
     }
 
@@ -488,7 +488,7 @@ impl<'a> VolumeDirectory<'a> {
     fn remove_directory(self) -> io::Result<()> {
         kind::remove_cache(self)?;
         fs::remove_dir(self.mount_point())?;
-        fs::remove_dir(self.directory.join(USES_DIR))?;
+        fs::remove_dir(self.directory.join(CONSUMERS_DIR))?;
         for entry in fs::read_dir(self.directory)? {
             fs::remove_file(entry?.path())?;
         }

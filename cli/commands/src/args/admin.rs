@@ -224,7 +224,7 @@ pub enum QueueCommand {
         #[command(flatten)]
         queue: QueueArgs,
         #[command(flatten)]
-        limits: QuotaArgs,
+        quotas: QuotaArgs,
         /// Apply the quotas to each user's jobs in the queue instead of the whole queue
         #[arg(long)]
         each_user: bool,
@@ -305,7 +305,7 @@ pub enum WorkspaceCommand {
         /// Workspace name
         workspace: String,
         #[command(flatten)]
-        limits: QuotaArgs,
+        quotas: QuotaArgs,
     },
     /// Delete an empty workspace
     Rm {

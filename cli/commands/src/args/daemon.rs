@@ -93,7 +93,7 @@ pub struct NewCoordinatorArgs {
     #[arg(long, value_name = "HOST:PORT")]
     pub address: Option<String>,
     #[command(flatten)]
-    pub settings: CoordinatorPathArgs,
+    pub paths: CoordinatorPathArgs,
 }
 
 #[derive(Debug, Args)]
@@ -104,7 +104,7 @@ pub struct CoordinatorJoinArgs {
     /// Token from `yard cluster token`; `-` reads it from stdin, which hides it from `ps`
     pub token: String,
     #[command(flatten)]
-    pub place: NewCoordinatorArgs,
+    pub new_coordinator: NewCoordinatorArgs,
     /// How long to retry while no coordinator is reachable
     #[arg(long, value_name = "DURATION", default_value = "1m")]
     pub patience: DurationMs,
@@ -122,7 +122,7 @@ pub struct CoordinatorLoginArgs {
     #[arg(long, default_value = "default", value_name = "NAME")]
     pub name: String,
     #[command(flatten)]
-    pub settings: CoordinatorPathArgs,
+    pub paths: CoordinatorPathArgs,
 }
 
 #[derive(Debug, Args)]
@@ -132,7 +132,7 @@ pub struct CoordinatorAddressArgs {
     #[arg(value_name = "[ID=]HOST:PORT", value_parser = parse_coordinator_address)]
     pub addresses: Vec<(Option<u64>, String)>,
     #[command(flatten)]
-    pub settings: CoordinatorPathArgs,
+    pub paths: CoordinatorPathArgs,
 }
 
 /// Parses `[ID=]HOST:PORT` into a coordinator id and an address. The id is `None` if it is omitted,
@@ -153,7 +153,7 @@ pub struct CoordinatorRestoreArgs {
     /// the quorum is permanently lost
     pub file: PathBuf,
     #[command(flatten)]
-    pub place: NewCoordinatorArgs,
+    pub new_coordinator: NewCoordinatorArgs,
     /// Do not ask for confirmation
     #[arg(long, short)]
     pub yes: bool,
@@ -189,7 +189,7 @@ pub struct CoordinatorExtractArgs {
 #[derive(Debug, Args)]
 pub struct CoordinatorResetArgs {
     #[command(flatten)]
-    pub settings: CoordinatorPathArgs,
+    pub paths: CoordinatorPathArgs,
     /// Do not ask for confirmation
     #[arg(long, short)]
     pub yes: bool,
@@ -201,7 +201,7 @@ pub struct CoordinatorInitArgs {
     #[arg(value_name = "HOST:PORT")]
     pub address: String,
     #[command(flatten)]
-    pub settings: CoordinatorPathArgs,
+    pub paths: CoordinatorPathArgs,
     /// User name of the first administrator
     #[arg(long, default_value = "admin")]
     pub admin: String,
@@ -217,7 +217,7 @@ pub struct CoordinatorInitArgs {
 #[derive(Debug, Args)]
 pub struct CoordinatorRunArgs {
     #[command(flatten)]
-    pub settings: CoordinatorPathArgs,
+    pub paths: CoordinatorPathArgs,
     /// IP address and port to listen on [default: from the configuration]
     #[arg(long, value_name = "ADDRESS:PORT")]
     pub listen: Option<SocketAddr>,

@@ -28,7 +28,7 @@ pub struct FilesLsArgs {
     #[arg(value_name = "PLACE", required = true, num_args = 1..=2)]
     pub place: Vec<String>,
     #[command(flatten)]
-    pub spot: FileScopeArgs,
+    pub scope: FileScopeArgs,
 }
 
 #[derive(Debug, Args)]
@@ -41,7 +41,7 @@ pub struct FilesGetArgs {
     #[arg(long)]
     pub per_node: bool,
     #[command(flatten)]
-    pub spot: FileScopeArgs,
+    pub scope: FileScopeArgs,
 }
 
 #[derive(Debug, Args)]
@@ -53,7 +53,7 @@ pub struct FilesPutArgs {
     #[arg(value_name = "PLACE")]
     pub to: String,
     #[command(flatten)]
-    pub spot: FileScopeArgs,
+    pub scope: FileScopeArgs,
 }
 
 #[derive(Debug, Args)]
@@ -69,7 +69,7 @@ pub struct FilesCatArgs {
     #[arg(long, value_name = "BYTES")]
     pub len: Option<u64>,
     #[command(flatten)]
-    pub spot: FileScopeArgs,
+    pub scope: FileScopeArgs,
 }
 
 #[derive(Debug, Args)]
@@ -82,7 +82,7 @@ pub struct FilesFollowArgs {
     #[arg(long, value_name = "LINES", default_value_t = 10)]
     pub tail: usize,
     #[command(flatten)]
-    pub spot: FileScopeArgs,
+    pub scope: FileScopeArgs,
 }
 
 /// Selects the attempt, node and workspace of a remote path.

@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn the_fast_path_parses_the_examples_like_the_complete_parser() {
+    fn the_fast_parser_and_the_complete_parser_agree_on_the_examples() {
         let mut compared_count = 0;
         for example in EXAMPLES.lines().flat_map(yard_invocations) {
             let mut arguments: Vec<OsString> = example.iter().map(Into::into).collect();

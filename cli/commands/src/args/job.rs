@@ -187,7 +187,7 @@ impl JobSourceArgs {
 #[derive(Debug, Args)]
 pub struct RunArgs {
     #[command(flatten)]
-    pub submit: JobSourceArgs,
+    pub source: JobSourceArgs,
     /// Run the job interactively on this terminal, e.g. for a shell or debugger
     #[arg(long, conflicts_with_all = ["array", "each", "dry_run"])]
     pub pty: bool,
@@ -303,7 +303,7 @@ impl FromStr for PortPair {
 #[derive(Debug, Args)]
 pub struct SubmitArgs {
     #[command(flatten)]
-    pub submit: JobSourceArgs,
+    pub source: JobSourceArgs,
     /// Wait for the job to finish, and exit with its exit code
     #[arg(long)]
     pub wait: bool,

@@ -124,7 +124,7 @@ pub struct ScaleArgs {
     #[arg(long, value_enum, value_name = "ACTION", default_value = "requeue")]
     pub running: RunningJobsAction,
     #[command(flatten)]
-    pub wait: MachineWaitArgs,
+    pub wait_args: MachineWaitArgs,
 }
 
 #[derive(Debug, Args)]
@@ -202,5 +202,5 @@ pub struct MachineRmArgs {
     #[arg(long, short)]
     pub yes: bool,
     #[command(flatten)]
-    pub wait: MachineWaitArgs,
+    pub wait_args: MachineWaitArgs,
 }

@@ -373,7 +373,7 @@ mod tests {
     fn the_workspace_flag_sets_the_job_field() {
         let cli = parse("yard submit --workspace vision -- true").unwrap();
         let Command::Submit(args) = cli.command else { panic!("submit") };
-        assert_eq!(args.submit.to_job_source().fields.workspace.as_deref(), Some("vision"));
+        assert_eq!(args.source.to_job_source().fields.workspace.as_deref(), Some("vision"));
     }
 
     #[test]
@@ -389,9 +389,9 @@ mod tests {
     fn arguments_after_two_dashes_are_passed_unchanged() {
         let cli = parse("yard run --nodes 2 -- python3 train.py --lr 3 -o x").unwrap();
         let Command::Run(args) = cli.command else { panic!("run") };
-        assert_eq!(args.submit.words, ["python3", "train.py", "--lr", "3", "-o", "x"]);
-        assert_eq!(args.submit.file, None);
-        assert_eq!(args.submit.fields.nodes.as_deref(), Some("2"));
+        assert_eq!(args.source.words, ["python3", "train.py", "--lr", "3", "-o", "x"]);
+        assert_eq!(args.source.file, None);
+        assert_eq!(args.source.fields.nodes.as_deref(), Some("2"));
         assert_eq!(cli.global.output, None);
     }
 
@@ -399,9 +399,9 @@ mod tests {
     fn a_file_may_be_followed_by_arguments() {
         let cli = parse("yard submit job.yaml --array 0-9%2 --set env.A=b -- --lr 3").unwrap();
         let Command::Submit(args) = cli.command else { panic!("submit") };
-        assert_eq!(args.submit.file.as_deref(), Some(std::path::Path::new("job.yaml")));
-        assert_eq!(args.submit.words, ["--lr", "3"]);
-        assert_eq!(args.submit.set, ["env.A=b"]);
+        assert_eq!(args.source.file.as_deref(), Some(std::path::Path::new("job.yaml")));
+        assert_eq!(args.source.words, ["--lr", "3"]);
+        assert_eq!(args.source.set, ["env.A=b"]);
     }
 
     #[test]

@@ -394,7 +394,7 @@ mod tests {
     fn hint_for(line: &str) -> String {
         let arguments: Vec<String> = line.split(' ').map(String::from).collect();
         if let Err(failure) = check_dashes(&arguments) {
-            return failure.hint;
+            return failure.fix;
         }
         let version = "1";
         match Cli::parse_arguments(version, version, arguments.iter().map(OsString::from)) {
@@ -402,7 +402,7 @@ mod tests {
             Err(error) => {
                 let is_file = |file: &str| matches!(file, "job.yaml" | "train.py");
                 suggest_correction(&arguments, &error, is_file)
-                    .map_or("clap error".into(), |failure| failure.hint)
+                    .map_or("clap error".into(), |failure| failure.fix)
             }
         }
     }

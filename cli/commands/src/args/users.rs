@@ -23,7 +23,7 @@ pub enum UserCommand {
         #[command(flatten)]
         user: UserArgs,
         #[command(flatten)]
-        limits: QuotaArgs,
+        quotas: QuotaArgs,
     },
     /// Reject all of a user's requests, and hold their jobs; running attempts continue
     Disable {

@@ -17,7 +17,7 @@ pub(crate) async fn cluster(session: &Session, command: &ClusterCommand) -> Resu
         ClusterCommand::Token { life: lifetime } => {
             let request =
                 v1::CreateMemberTokenRequest { life_ms: lifetime.ms(), ..Default::default() };
-            let response = session.client.member_token(request).await?;
+            let response = session.client.call(request).await?;
             super::users::print_token(session, response.token, response.expires_wall_ms)?;
         }
         ClusterCommand::Add { member: coordinator_id } => {

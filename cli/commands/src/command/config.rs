@@ -72,6 +72,6 @@ mod tests {
         let failure = check_name("c", &[]).unwrap_err();
         assert_eq!(failure.exit_code, exit::USAGE);
         assert!(failure.message.contains("\"c\"") && failure.message.ends_with("have no effect"));
-        assert!(failure.hint.contains("yard pool set"));
+        assert!(failure.fix.contains("yard pool set"));
     }
 }

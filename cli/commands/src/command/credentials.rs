@@ -18,7 +18,7 @@ use yard_present::view::access;
 use yard_proto::{convert, v1};
 use yard_runtime::files;
 use yard_runtime::identity::{
-    CREDENTIAL_LIFETIME_RANGE_MS, Credential, KeyRequest, Principal, Trust,
+    CREDENTIAL_LIFETIME_RANGE_MS, Credential, KeyWithCsr, Principal, Trust,
 };
 use zeroize::Zeroizing;
 
@@ -46,7 +46,7 @@ pub(super) async fn create(session: &Session, args: &CredentialArgs) -> Result<(
     }
     let credential = issue(session, user_name, lifetime_ms).await?;
     let secret = credential.reveal();
-    let expires_wall_ms = credential.identity.peer().not_after_wall_ms;
+    let expires_wall_ms = credential.identity.certificate_info().not_after_wall_ms;
     let usage_hint = match &args.file {
         Some(file) => {
             let line = Zeroizing::new(format!("{}\n", *secret));
@@ -91,13 +91,13 @@ fn validate_args(args: &CredentialArgs) -> Result<(), Failure> {
     {
         let fix =
             "choose a new file; --rotate replaces a file, and revokes all earlier credentials";
-        return Err(Failure::new(exit::REFUSED, format!("{display_path} already exists"), fix));
+        return Err(Failure::new(exit::FAILED, format!("{display_path} already exists"), fix));
     }
     let directory = file.parent().filter(|parent| !parent.as_os_str().is_empty());
     rustix::fs::access(directory.unwrap_or(Path::new(".")), rustix::fs::Access::WRITE_OK).map_err(
         |error| {
             let fix = "choose a directory that exists, and that you can write to";
-            Failure::new(exit::REFUSED, format!("cannot create {display_path}: {error}"), fix)
+            Failure::new(exit::FAILED, format!("cannot create {display_path}: {error}"), fix)
         },
     )
 }
@@ -106,7 +106,7 @@ fn validate_args(args: &CredentialArgs) -> Result<(), Failure> {
 async fn issue(session: &Session, user: &str, lifetime_ms: u64) -> Result<Credential, Failure> {
     let status = session.client.status(v1::StatusRequest { brief: true }).await?;
     let addresses = status.members.into_iter().map(|coordinator| coordinator.address).collect();
-    let key_request = KeyRequest::new().map_err(ClientError::from)?;
+    let key_request = KeyWithCsr::new().map_err(ClientError::from)?;
     let request = v1::CreateCredentialRequest {
         user: user.into(),
         csr_der: key_request.der().to_vec().into(),
@@ -118,7 +118,7 @@ async fn issue(session: &Session, user: &str, lifetime_ms: u64) -> Result<Creden
         response.trust_der.iter().map(|der| der.to_vec().into()).collect();
     let trust = Trust::from_certificates(&ca_certificates).map_err(ClientError::from)?;
     let certificate = response.chain_der.first().ok_or(ClientError::Incomplete("certificate"))?;
-    let identity = key_request.complete(certificate, trust).map_err(ClientError::from)?;
+    let identity = key_request.into_identity(certificate, trust).map_err(ClientError::from)?;
     Ok(Credential { addresses, identity })
 }
 
@@ -133,10 +133,10 @@ pub(super) async fn revoke(session: &Session, user: &v1::User, file: &Path) -> R
     let credential = Credential::parse(&String::from_utf8_lossy(&bytes)).map_err(|error| {
         Failure::usage(format!("cannot read {display_path}: {error}"), &revoke_all_hint)
     })?;
-    let certificate = credential.identity.peer();
+    let certificate = credential.identity.certificate_info();
     let cluster_id = session.client.who_am_i(v1::WhoAmIRequest {}).await?.cluster_id;
     if certificate.principal != Principal::User(PrincipalId(user.id))
-        || convert::cluster_id_bytes(certificate.cluster) != cluster_id
+        || convert::cluster_id_to_bytes(certificate.cluster) != cluster_id
     {
         let message = format!("{display_path} is not a credential of {user_name} in this cluster");
         return Err(Failure::usage(message, revoke_all_hint));

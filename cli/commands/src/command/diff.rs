@@ -13,15 +13,17 @@ use std::path::{Path, PathBuf};
 use yard_present::output::Format;
 use yard_present::view::diff::{self, ComparisonSide, Difference};
 use yard_runtime::digest::{Hash, Sha256};
-use yard_sdk::inspect::read_diff_side;
+use yard_sdk::inspect::read_comparison_side;
 
 /// Files larger than this are reported as changed, but without a patch.
 const PATCH_BYTES_MAX: u64 = 1 << 20;
 
 /// Runs `yard diff`.
 pub(crate) async fn diff(session: &Session, args: &DiffArgs) -> Result<u8, Failure> {
-    let sides =
-        [read_diff_side(session, &args.first).await?, read_diff_side(session, &args.second).await?];
+    let sides = [
+        read_comparison_side(session, &args.first).await?,
+        read_comparison_side(session, &args.second).await?,
+    ];
     let mut differences = diff::compare(&sides);
     let [first, second] = &sides;
     let both_code_refs = first.details.code.as_ref().zip(second.details.code.as_ref());

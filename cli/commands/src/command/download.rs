@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use yard_common::spec::storage::Outputs;
 use yard_sdk::draft::PreparedJob;
 use yard_sdk::files::download::{self, Summary};
-use yard_sdk::files::{FileScope, Place};
+use yard_sdk::files::{FileLocation, FileScope};
 
 /// Runs `yard files get`. Its positional arguments are the remote path and an optional destination.
 pub(super) async fn get(session: &Session, args: &FilesGetArgs) -> Result<u8, Failure> {
-    let (remote_path, remaining_args) = Place::read(&args.words)?;
+    let (remote_path, remaining_args) = FileLocation::parse_prefix(&args.words)?;
     let destination = match remaining_args {
         [] => None,
         [destination] => Some(Path::new(destination)),
@@ -22,7 +22,7 @@ pub(super) async fn get(session: &Session, args: &FilesGetArgs) -> Result<u8, Fa
             ));
         }
     };
-    let scope = args.spot.to_file_scope();
+    let scope = args.scope.to_file_scope();
     let summary = download::get(session, &remote_path, &scope, destination, args.per_node).await?;
     Ok(exit_code(&summary))
 }
@@ -57,10 +57,10 @@ pub(super) async fn fetch_outputs(
     per_node: bool,
 ) -> Result<u8, Failure> {
     let scope = FileScope::default();
-    Ok(exit_code(&download::outputs(session, job, &scope, destination, per_node).await?))
+    Ok(exit_code(&download::get_outputs(session, job, &scope, destination, per_node).await?))
 }
 
 /// Returns 0 if the download is complete, and 1 if files are missing.
 fn exit_code(summary: &Summary) -> u8 {
-    if summary.missing.is_empty() { 0 } else { exit::REFUSED }
+    if summary.missing.is_empty() { 0 } else { exit::FAILED }
 }

@@ -149,7 +149,7 @@ async fn wait_until_empty(session: &Session, name: &str) -> Result<(), Failure> 
         let now = response.now.unwrap_or_default();
         let Some(drain) = &node.drain else {
             return Err(Failure::new(
-                exit::REFUSED,
+                exit::FAILED,
                 format!("{name} was undrained before it became empty"),
                 "",
             ));
@@ -164,7 +164,7 @@ async fn wait_until_empty(session: &Session, name: &str) -> Result<(), Failure> 
         if !is_empty && node.state() == v1::NodeState::Lost {
             let message = format!("{name} is lost, and its job processes may still be running");
             let hint = format!("if the machine is powered off: yard node confirm-dead {name}");
-            return Err(Failure::new(exit::REFUSED, message, &hint));
+            return Err(Failure::new(exit::FAILED, message, &hint));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -44,7 +44,7 @@ pub(crate) async fn events(session: &Session, args: &EventsArgs) -> Result<u8, F
             WatchItem::Compacted { first_index } => {
                 let hint = format!("yard events --from {first_index}");
                 let message = format!("events before index {first_index} are no longer retained");
-                return Err(Failure::new(crate::failure::exit::REFUSED, message, hint));
+                return Err(Failure::new(crate::failure::exit::FAILED, message, hint));
             }
         }
     }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
-use yard_client::{Client, ClientError, Exec, Inputs, WatchItem};
+use yard_client::{Client, ClientError, Exec, InputSender, WatchItem};
 use yard_proto::v1::{self, exec_output, forward_output};
 use yard_sdk::draft::PreparedJob;
 use yard_sdk::select::resolve_one;
@@ -123,7 +123,7 @@ async fn receive_output(
     loop {
         let next_output = async {
             // Backpressure: wait for a slow reader of the local output, without a timeout.
-            writer.ready().await;
+            writer.wait_for_space().await;
             exec.next().await
         };
         let next_signal = async {
@@ -218,7 +218,7 @@ impl StdinForwarder {
     }
 }
 
-async fn forward_stdin(inputs: Inputs<v1::ExecInput>, is_raw_mode: bool) {
+async fn forward_stdin(inputs: InputSender<v1::ExecInput>, is_raw_mode: bool) {
     let mut stdin_chunks = terminal::spawn_stdin_reader(is_raw_mode);
     while let Some(bytes) = stdin_chunks.recv().await {
         if inputs.write(bytes.into()).await.is_err() {
@@ -269,7 +269,7 @@ pub(crate) async fn run_on_terminal(
         let request = v1::CancelRequest { job_id, reason, ..v1::CancelRequest::default() };
         let _ = session.client.cancel(request).await;
     }
-    session.remember_members();
+    session.cache_coordinators();
     let program_exit_code = exec_result?;
     let job_exit_code = wait_for_job_end(&session, job_id).await?;
     super::output_warnings::print_warnings(&session, job_id).await?;
@@ -303,7 +303,7 @@ async fn prepare_placeholder_job(
         // The command comes from a job file. The job runs the placeholder instead, and the file's
         // command runs on the terminal.
         let mut unchecked_job = super::submit::read_job(args)?;
-        unchecked_job.hold_terminal(&placeholder_command);
+        unchecked_job.set_keepalive_command(&placeholder_command);
         let prepared = super::submit::validate_job(global, unchecked_job).await?;
         let user_command = prepared.on_terminal.clone();
         return Ok((prepared, user_command));
@@ -492,7 +492,7 @@ pub(super) async fn serve_connections(
 /// server may be restarting (`REFUSED`, `NOT_FOUND`), or the coordinators may be electing a new
 /// leader (`UNREACHABLE`).
 fn is_transient(exit_code: u8) -> bool {
-    matches!(exit_code, exit::REFUSED | exit::NOT_FOUND | exit::UNREACHABLE)
+    matches!(exit_code, exit::FAILED | exit::NOT_FOUND | exit::UNREACHABLE)
 }
 
 /// Relays one connection in both directions, until the job closes it or the local socket fails.

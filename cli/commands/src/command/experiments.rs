@@ -100,7 +100,7 @@ async fn show(
         return Err(Failure::usage(message, "show one job at a time: yard results JOB"));
     }
     let job_ids: Vec<_> = jobs.iter().map(|job| job.id).collect();
-    let latest_metrics = yard_sdk::metrics::latest_or_warn(session, &job_ids).await;
+    let latest_metrics = yard_sdk::metrics::latest_values_or_warn(session, &job_ids).await;
     let metrics_by_task: BTreeMap<_, _> = latest_metrics
         .iter()
         .map(|task_metrics| ((task_metrics.job_id, task_metrics.task), task_metrics))
@@ -136,7 +136,7 @@ async fn rm(
     if let Some(v1::Job { id, .. }) = jobs.iter().find(|job| job.ended.is_none()) {
         let message = format!("cannot remove experiment {name}: job {id} has not finished");
         return Err(Failure::new(
-            exit::REFUSED,
+            exit::FAILED,
             message,
             format!("cancel it first: yard cancel {id}"),
         ));

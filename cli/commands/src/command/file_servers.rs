@@ -80,7 +80,7 @@ async fn create(session: &Session, args: &FileserverArgs) -> Result<(), Failure>
             "serving starts once the problem is fixed; check with `yard fileserver ls`, or \
              remove the server: yard fileserver rm {name}"
         );
-        return Err(Failure::new(exit::REFUSED, message, &hint));
+        return Err(Failure::new(exit::FAILED, message, &hint));
     }
     let free_space = text::bytes(server.free_bytes);
     print_message(&format!("{node} serves {path}, {free_space} free; to mount it in a job:"));

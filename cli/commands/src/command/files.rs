@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use yard_present::{text, view};
 use yard_proto::v1;
 use yard_runtime::download::{RemoteDirectory, RemoteEntryKind};
-use yard_sdk::files::{Place, RemoteFiles, TaskFiles};
+use yard_sdk::files::{FileLocation, RemoteFiles, TaskFiles};
 use yard_sdk::pages::Rows;
 use yard_sdk::select::resolve_one;
 
@@ -26,15 +26,15 @@ pub(crate) async fn files(session: &Session, command: &FilesCommand) -> Result<u
 }
 
 async fn ls(session: &Session, args: &FilesLsArgs) -> Result<u8, Failure> {
-    let remote_path = Place::read_all(&args.place)?;
-    if let Place::Job { job, .. } = &remote_path
+    let remote_path = FileLocation::parse(&args.place)?;
+    if let FileLocation::Job { job, .. } = &remote_path
         && remote_path.is_whole_job()
     {
         return ls_top_level(session, job, args).await;
     }
     let all_tasks_by_default = false;
-    let scope = args.spot.to_file_scope();
-    let tasks = remote_path.tasks(session, &scope, all_tasks_by_default).await?;
+    let scope = args.scope.to_file_scope();
+    let tasks = remote_path.files_by_task(session, &scope, all_tasks_by_default).await?;
     let mut all_entries = Vec::new();
     let mut missing_notes = Vec::new();
     for TaskFiles { index: task_index, is_alone: is_only_task, files } in &tasks {
@@ -60,16 +60,18 @@ async fn ls(session: &Session, args: &FilesLsArgs) -> Result<u8, Failure> {
 /// Lists the top-level directories of a job: its outputs and its code.
 async fn ls_top_level(session: &Session, job: &str, args: &FilesLsArgs) -> Result<u8, Failure> {
     // Every task that has run has the path `logs`, so resolving it yields the task's nodes.
-    let logs_path = Place::Job { job: job.into(), path: "logs".into() };
+    let logs_path = FileLocation::Job { job: job.into(), path: "logs".into() };
     let all_tasks_by_default = false;
-    let scope = args.spot.to_file_scope();
-    let tasks = logs_path.tasks(session, &scope, all_tasks_by_default).await?;
+    let scope = args.scope.to_file_scope();
+    let tasks = logs_path.files_by_task(session, &scope, all_tasks_by_default).await?;
     let mut directories = BTreeMap::new();
     // A task that has not run has no outputs.
     if let Some(TaskFiles { files: Ok(files), .. }) = tasks.first() {
         for node_index in 0..files.nodes().len() {
-            let outputs_directory =
-                v1::FilePlace { root: v1::FileRoot::Output.into(), ..files.place(node_index, "") };
+            let outputs_directory = v1::FilePlace {
+                root: v1::FileRoot::Output.into(),
+                ..files.location_on_node(node_index, "")
+            };
             for entry in list_on_node(session, &outputs_directory).await.unwrap_or_default() {
                 directories.entry(entry.name.clone()).or_insert(entry);
             }
@@ -99,7 +101,9 @@ async fn list_merged(
     let location = files.locate().await?;
     let mut entries_by_name = BTreeMap::new();
     for node_index in &location.nodes {
-        for entry in list_on_node(session, &files.place(*node_index, &location.path)).await? {
+        for entry in
+            list_on_node(session, &files.location_on_node(*node_index, &location.path)).await?
+        {
             entries_by_name.entry(entry.name.clone()).or_insert(entry);
         }
     }
@@ -127,10 +131,10 @@ async fn cat(session: &Session, args: &FilesCatArgs) -> Result<u8, Failure> {
     if args.len == Some(0) {
         return Ok(0);
     }
-    let remote_path = Place::read_all(&args.place)?;
+    let remote_path = FileLocation::parse(&args.place)?;
     let all_tasks_by_default = false;
-    let scope = args.spot.to_file_scope();
-    let tasks = remote_path.tasks(session, &scope, all_tasks_by_default).await?;
+    let scope = args.scope.to_file_scope();
+    let tasks = remote_path.files_by_task(session, &scope, all_tasks_by_default).await?;
     let mut writer = OutputWriter::open()?;
     let mut missing_notes = Vec::new();
     for TaskFiles { index: task_index, files, .. } in &tasks {
@@ -161,7 +165,7 @@ async fn print_file(
     if location.kind != RemoteEntryKind::Directory {
         files.note_other_versions(&location);
     }
-    let remote_file = Some(files.place(location.nodes[0], &location.path));
+    let remote_file = Some(files.location_on_node(location.nodes[0], &location.path));
     let offset = args.offset;
     // A length of 0 reads to the end of the file.
     let len = args.len.unwrap_or(0);
@@ -169,7 +173,7 @@ async fn print_file(
     let mut file = session.client.read_file(request).on_wait(note_stream_wait);
     // Stop early if the reader of stdout closes the pipe.
     while !writer.is_closed(StdStream::Out) {
-        writer.ready().await;
+        writer.wait_for_space().await;
         writer.check_write_errors()?;
         let Some(chunk) = file.next().await? else { break };
         writer.push(StdStream::Out, chunk.data);
@@ -183,5 +187,5 @@ fn report_missing(missing_notes: &[String]) -> u8 {
     missing_notes
         .iter()
         .for_each(|note| print_message(&format!("missing: {}", text::sanitize(note))));
-    if missing_notes.is_empty() { 0 } else { exit::REFUSED }
+    if missing_notes.is_empty() { 0 } else { exit::FAILED }
 }

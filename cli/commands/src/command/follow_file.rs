@@ -9,7 +9,7 @@ use crate::session::Session;
 use std::time::Duration;
 use tokio::time::sleep;
 use yard_proto::v1;
-use yard_sdk::files::Place;
+use yard_sdk::files::FileLocation;
 use yard_sdk::follow::{next_attempt, read_task_status};
 
 /// Only this many bytes at the end of a file are searched for its last lines.
@@ -21,9 +21,9 @@ const ALL_LINES: usize = usize::MAX;
 
 /// Follows a job's file until its task finishes, or a volume's file until the user interrupts.
 pub(super) async fn follow(session: &Session, args: &FilesFollowArgs) -> Result<u8, Failure> {
-    let scope = args.spot.to_file_scope();
-    let location = Place::read_all(&args.place)?;
-    let remote_file = location.find(session, &scope).await?;
+    let scope = args.scope.to_file_scope();
+    let location = FileLocation::parse(&args.place)?;
+    let remote_file = location.resolve(session, &scope).await?;
     let mut follower =
         FileFollower { session, writer: OutputWriter::open()?, has_noted_missing_file: false };
     let is_job_file = remote_file.volume.is_empty();
@@ -153,7 +153,7 @@ impl FileFollower<'_> {
         let mut file = self.session.client.read_file(request);
         let mut expected_offset = offset;
         while !self.writer.is_closed(StdStream::Out) {
-            self.writer.ready().await;
+            self.writer.wait_for_space().await;
             self.writer.check_write_errors()?;
             let Some(chunk) = file.next().await? else { return Ok(FollowOutcome::EndOfFile) };
             if chunk.offset < expected_offset {

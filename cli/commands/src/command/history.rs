@@ -67,7 +67,7 @@ pub(crate) async fn audit(session: &Session, args: &AuditArgs) -> Result<u8, Fai
     let user = args.user.clone().unwrap_or_default();
     let mut object = args.object.join(" ");
     if let Some(job) = object.strip_prefix("job ") {
-        object = format!("job {}", resolve_one(session, job).await?.whole("audit")?);
+        object = format!("job {}", resolve_one(session, job).await?.whole_job_id("audit")?);
     }
     let request = v1::AuditRequest { page: None, user, object, since_wall_ms, until_wall_ms };
     let fetch_page = async |page| {
@@ -104,7 +104,7 @@ pub(super) async fn list_newest_jobs(
         let response = session.client.jobs(request).await?;
         if needs_history_support && !response.supports_history {
             let message = "the coordinator cannot filter by label or date";
-            return Err(Failure::new(exit::REFUSED, message, "upgrade it to version 0.6.0"));
+            return Err(Failure::new(exit::FAILED, message, "upgrade it to version 0.6.0"));
         }
         Ok(PageResponse { rows: response.jobs, info: response.page, warnings: response.warnings })
     };

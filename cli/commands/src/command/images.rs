@@ -18,7 +18,7 @@ use yard_sdk::now_wall_ms;
 const CONCURRENT_NODES_MAX: usize = 16;
 
 /// Runs a subcommand of `yard image`.
-pub(crate) async fn image(
+pub(crate) async fn run_image_command(
     session: &Session,
     command: &ImageCommand,
     hooks: ProgramHooks,

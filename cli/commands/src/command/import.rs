@@ -21,7 +21,7 @@ pub(super) fn import(global: &GlobalArgs, command: &ImportCommand) -> Result<u8,
     let translation = yard_sdk::batchai::import(job_json, cluster_json, provider);
     let translation = translation.map_err(|problem| Failure::new(exit::USAGE, problem, ""))?;
     // By default this prints the job file, with the notes as comments; `--output` can select JSON.
-    print_to_stdout(&translation.item().render(global.output.unwrap_or(Format::Table)))?;
+    print_to_stdout(&translation.to_output_item().render(global.output.unwrap_or(Format::Table)))?;
     // If stdout is redirected, the user may submit the job file without reading its comments. So
     // repeat the notes on stderr.
     if global.output.is_none() && !std::io::stdout().is_terminal() {

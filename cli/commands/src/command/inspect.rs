@@ -10,7 +10,7 @@ use yard_common::spec::JobSpec;
 use yard_present::output::{Format, Row};
 use yard_present::view;
 use yard_proto::v1;
-use yard_sdk::inspect::{self, attempts, task_runs};
+use yard_sdk::inspect::{self, list_attempts, list_task_ranges};
 use yard_sdk::pages::Rows;
 use yard_sdk::select::{resolve, resolve_one};
 
@@ -25,7 +25,7 @@ pub(crate) async fn ls(session: &Session, args: &LsArgs) -> Result<u8, Failure> 
         let mut jobs = Vec::new();
         let mut now = v1::Stamp::default();
         for selected in resolve(session, &args.jobs).await? {
-            let job_id = selected.whole("ls")?;
+            let job_id = selected.whole_job_id("ls")?;
             let response = session.client.job(v1::GetJobRequest { job_id }).await?;
             now = response.now.unwrap_or_default();
             jobs.extend(response.job);
@@ -44,13 +44,13 @@ pub(crate) async fn ls(session: &Session, args: &LsArgs) -> Result<u8, Failure> 
     if format == Format::Wide {
         let started_single_task_jobs = jobs.iter().filter(|job| !job.is_array && job.attempt > 0);
         let job_ids: Vec<_> = started_single_task_jobs.map(|job| job.id).collect();
-        let latest_metrics = yard_sdk::metrics::latest_or_warn(session, &job_ids).await;
+        let latest_metrics = yard_sdk::metrics::latest_values_or_warn(session, &job_ids).await;
         let metrics_by_job: BTreeMap<_, _> =
             latest_metrics.iter().map(|task_metrics| (task_metrics.job_id, task_metrics)).collect();
         let row_metrics: Vec<_> =
             jobs.iter().map(|job| metrics_by_job.get(&job.id).copied()).collect();
         if latest_metrics.iter().any(|task_metrics| !task_metrics.values.is_empty()) {
-            view::metrics::add_brief_columns(&mut listing, &row_metrics);
+            view::metrics::add_summary_columns(&mut listing, &row_metrics);
         }
     }
     print_to_stdout(&listing.render(format))?;
@@ -91,10 +91,10 @@ async fn list_matching_jobs(session: &Session, args: &LsArgs) -> Result<Rows<v1:
 
 /// Shows one job.
 pub(crate) async fn show(session: &Session, args: &ShowArgs) -> Result<u8, Failure> {
-    let job_id = resolve_one(session, &args.job).await?.whole("show")?;
+    let job_id = resolve_one(session, &args.job).await?.whole_job_id("show")?;
     if args.attempts {
         let response = session.client.job(v1::GetJobRequest { job_id }).await?;
-        let attempts = attempts(session, job_id).await?.rows;
+        let attempts = list_attempts(session, job_id).await?.rows;
         session.print_list(&view::job::attempt_listing(
             &attempts,
             &response.now.unwrap_or_default(),
@@ -103,7 +103,7 @@ pub(crate) async fn show(session: &Session, args: &ShowArgs) -> Result<u8, Failu
     }
     if args.tasks {
         let states = if args.failed { vec![v1::TaskState::Failed.into()] } else { Vec::new() };
-        let tasks = task_runs(session, job_id, &states).await?;
+        let tasks = list_task_ranges(session, job_id, &states).await?;
         session.print_list(&view::job::task_listing(&tasks))?;
         return Ok(0);
     }
@@ -130,7 +130,7 @@ pub(crate) async fn why(session: &Session, args: &WhyArgs) -> Result<u8, Failure
 
 /// Runs `yard results`.
 pub(crate) async fn results(session: &Session, args: &ResultsArgs) -> Result<u8, Failure> {
-    let job_id = resolve_one(session, &args.job).await?.whole("results")?;
+    let job_id = resolve_one(session, &args.job).await?.whole_job_id("results")?;
     print_results(session, job_id, &args.sort).await?;
     Ok(0)
 }
@@ -146,14 +146,14 @@ pub(super) async fn print_results(
         return print_trials(session, search, sort).await;
     }
     let any_state = &[];
-    let task_ranges = task_runs(session, job_id, any_state).await?;
-    let attempts = attempts(session, job_id).await?.rows;
+    let task_ranges = list_task_ranges(session, job_id, any_state).await?;
+    let attempts = list_attempts(session, job_id).await?.rows;
     // The coordinator's canonical spec should always parse. If it does not, print the results
     // without their parameters.
     let spec = JobSpec::from_json(&response.spec).ok();
     let listing =
         view::results::listing(job_id, &task_ranges, &attempts, spec.as_ref(), session.format);
-    let latest_metrics = yard_sdk::metrics::latest_or_warn(session, &[job_id]).await;
+    let latest_metrics = yard_sdk::metrics::latest_values_or_warn(session, &[job_id]).await;
     let metrics_by_task: BTreeMap<_, _> = latest_metrics
         .iter()
         .map(|task_metrics| (task_metrics.task.to_string(), task_metrics))
@@ -187,7 +187,8 @@ async fn print_trials(
     sort: &SortArgs,
 ) -> Result<(), Failure> {
     let job_ids: BTreeSet<u64> = search.trials.iter().map(|trial| trial.job_id).collect();
-    let latest_metrics = yard_sdk::metrics::latest_or_warn(session, &Vec::from_iter(job_ids)).await;
+    let latest_metrics =
+        yard_sdk::metrics::latest_values_or_warn(session, &Vec::from_iter(job_ids)).await;
     view::search::update_running_trials(&mut search, &latest_metrics);
     let metrics_by_task: BTreeMap<_, _> =
         latest_metrics.iter().map(|task_metrics| (task_metrics.task, task_metrics)).collect();

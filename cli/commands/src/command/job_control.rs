@@ -136,7 +136,7 @@ fn describe_task_count(task_count: u32) -> String {
 pub(crate) async fn hold(session: &Session, args: &HoldOrSuspendArgs) -> Result<u8, Failure> {
     for_each_job(select_jobs(session, &args.jobs, "hold").await?, async |selected| {
         let request = v1::HoldRequest {
-            job_id: selected.whole("hold")?,
+            job_id: selected.whole_job_id("hold")?,
             reason: args.reason.clone(),
             ..v1::HoldRequest::default()
         };
@@ -150,7 +150,7 @@ pub(crate) async fn hold(session: &Session, args: &HoldOrSuspendArgs) -> Result<
 /// Lets held jobs start.
 pub(crate) async fn release(session: &Session, args: &JobSelectionArgs) -> Result<u8, Failure> {
     for_each_job(select_jobs(session, args, "release").await?, async |selected| {
-        let job_id = selected.whole("release")?;
+        let job_id = selected.whole_job_id("release")?;
         let request = v1::ReleaseRequest { job_id, ..v1::ReleaseRequest::default() };
         session.client.release(request).await?;
         print_message(&format!("{selected}: released"));
@@ -163,7 +163,7 @@ pub(crate) async fn release(session: &Session, args: &JobSelectionArgs) -> Resul
 pub(crate) async fn suspend(session: &Session, args: &HoldOrSuspendArgs) -> Result<u8, Failure> {
     for_each_job(select_jobs(session, &args.jobs, "suspend").await?, async |selected| {
         let request = v1::SuspendRequest {
-            job_id: selected.whole("suspend")?,
+            job_id: selected.whole_job_id("suspend")?,
             reason: args.reason.clone(),
             ..v1::SuspendRequest::default()
         };
@@ -180,7 +180,7 @@ pub(crate) async fn suspend(session: &Session, args: &HoldOrSuspendArgs) -> Resu
 /// Lets suspended jobs start again.
 pub(crate) async fn resume(session: &Session, args: &JobSelectionArgs) -> Result<u8, Failure> {
     for_each_job(select_jobs(session, args, "resume").await?, async |selected| {
-        let job_id = selected.whole("resume")?;
+        let job_id = selected.whole_job_id("resume")?;
         let request = v1::ResumeRequest { job_id, ..v1::ResumeRequest::default() };
         session.client.resume(request).await?;
         print_message(&format!("{selected}: resumed"));
@@ -215,7 +215,7 @@ pub(crate) async fn requeue(session: &Session, args: &JobSelectionArgs) -> Resul
 /// finished job.
 fn with_retry_hint(mut failure: Failure, selected: &SelectedJob) -> Failure {
     if failure.error_code == Some(ErrorCode::WrongState.to_string()) {
-        failure.hint =
+        failure.fix =
             format!("the job has finished; to submit it again: yard retry {}", selected.job);
     }
     failure
@@ -224,7 +224,7 @@ fn with_retry_hint(mut failure: Failure, selected: &SelectedJob) -> Failure {
 /// Changes a job's settings, and prints their old and new values.
 pub(crate) async fn set(session: &Session, args: &SetArgs) -> Result<u8, Failure> {
     let selected = resolve_one(session, &args.job).await?;
-    let job_id = selected.whole("set")?;
+    let job_id = selected.whole_job_id("set")?;
     let time_limit_ms = match &args.time_limit {
         None => None,
         Some(argument) => {

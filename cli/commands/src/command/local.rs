@@ -26,7 +26,7 @@ const CONTEXT_NAME_LEN_MAX: usize = 63;
 
 /// Logs in to a cluster, and saves the login as a context.
 pub(crate) async fn login(args: &LoginArgs) -> Result<u8, Failure> {
-    let config_directory = Environment::of_process().folder()?;
+    let config_directory = Environment::from_process().config_directory()?;
     let mut contexts = Contexts::load(&config_directory)?;
     let authority = args
         .address
@@ -56,7 +56,7 @@ pub(crate) async fn login(args: &LoginArgs) -> Result<u8, Failure> {
         "logged in as {} at {}; the context is {name}",
         login_result.name, args.address
     ));
-    let certificate = login_result.identity.peer();
+    let certificate = login_result.identity.certificate_info();
     if !certificate.is_renewable() {
         print_message(&format!(
             "note: log in again after {}",
@@ -87,7 +87,7 @@ pub(crate) fn explain(code: &str) -> Result<u8, Failure> {
 
 /// Lists the contexts (saved cluster logins) on this machine.
 pub(crate) fn list_contexts(global: &GlobalArgs) -> Result<u8, Failure> {
-    let contexts = Contexts::load(&Environment::of_process().folder()?)?;
+    let contexts = Contexts::load(&Environment::from_process().config_directory()?)?;
     let summaries = contexts.contexts.iter().map(|(name, context)| view::admin::ContextSummary {
         name,
         current: contexts.current.as_ref() == Some(name),
@@ -102,7 +102,7 @@ pub(crate) fn list_contexts(global: &GlobalArgs) -> Result<u8, Failure> {
 
 /// Makes `name` the current context.
 pub(crate) fn use_context(name: &str) -> Result<u8, Failure> {
-    let config_directory = Environment::of_process().folder()?;
+    let config_directory = Environment::from_process().config_directory()?;
     let mut contexts = Contexts::load(&config_directory)?;
     contexts.switch(name)?;
     contexts.save(&config_directory)?;
@@ -126,7 +126,7 @@ pub(crate) fn init(path: &Path) -> Result<u8, Failure> {
     if path.exists() {
         let message = format!("{} already exists", path.display());
         return Err(Failure::new(
-            exit::REFUSED,
+            exit::FAILED,
             message,
             "choose another file name: yard init FILE",
         ));
@@ -150,7 +150,7 @@ pub(crate) async fn doctor(global: &GlobalArgs) -> Result<u8, Failure> {
     let mut findings = Vec::new();
     // An error stops the checks, and is reported as the last finding.
     if let Err(failure) = run_doctor_checks(global, &mut findings).await {
-        findings.push(finding(failure.message, failure.hint));
+        findings.push(finding(failure.message, failure.fix));
         print_message("note: the remaining checks did not run");
     }
     print_to_stdout(&view::doctor::render(&findings, global.output.unwrap_or_default()))?;
@@ -172,10 +172,15 @@ pub(super) fn client_options(
     {
         return Ok(("credential".into(), options));
     }
-    let SelectedContext { name, context, addresses_only: has_explicit_addresses } =
-        Contexts::load(&environment.folder()?)?.choose(context_flag, address_flag, environment)?;
-    let options =
-        context.options(context.load_identity()?, has_explicit_addresses, note_coordinator_wait);
+    let SelectedContext { name, context, addresses_only: has_explicit_addresses } = Contexts::load(
+        &environment.config_directory()?,
+    )?
+    .select(context_flag, address_flag, environment)?;
+    let options = context.client_options(
+        context.load_identity()?,
+        has_explicit_addresses,
+        note_coordinator_wait,
+    );
     Ok((format!("context {name}"), options))
 }
 
@@ -184,10 +189,10 @@ async fn run_doctor_checks(
     global: &GlobalArgs,
     findings: &mut Vec<Finding>,
 ) -> Result<(), Failure> {
-    let environment = Environment::of_process();
+    let environment = Environment::from_process();
     let (login_source, options) = client_options(global, &environment)?;
     let identity = options.identity.clone();
-    let expires_wall_ms = identity.peer().not_after_wall_ms;
+    let expires_wall_ms = identity.certificate_info().not_after_wall_ms;
     findings.extend(certificate_expiry_finding(expires_wall_ms, now_wall_ms()));
     print_message(&format!("{login_source}: {}", options.addresses.join(", ")));
     let client = Client::connect(&options)?;
@@ -205,7 +210,7 @@ async fn run_doctor_checks(
     findings.extend(status.alarms.iter().map(finding_from_alarm));
     let replication = client.replication_status(v1::ReplicationStatusRequest::default()).await;
     if let Some(replication) =
-        unwrap_or_add_finding("stored data", replication.map_err(Failure::from), findings)
+        ok_or_add_finding("stored data", replication.map_err(Failure::from), findings)
     {
         findings.extend(view::replication::findings(&replication));
     }
@@ -225,7 +230,7 @@ async fn run_doctor_checks(
     findings.extend(relayed_node_findings(&nodes, &status));
     findings.extend(view::old_agents::findings(&nodes, &status.version));
     if let Some(pools) =
-        unwrap_or_add_finding("pools", super::pools::list_pools(&leader_client).await, findings)
+        ok_or_add_finding("pools", super::pools::list_pools(&leader_client).await, findings)
     {
         findings.extend(view::lease::findings(&pools, &status.members));
         for coordinator in
@@ -241,15 +246,15 @@ async fn run_doctor_checks(
     let include_deleted = false;
     let machines =
         super::scale::list_machines(&leader_client, no_pool_filter, include_deleted).await;
-    if let Some(machines) = unwrap_or_add_finding("machines", machines, findings) {
-        let unsaved_data_problems = machines.rows.iter().filter_map(view::vm::kept_machine_problem);
+    if let Some(machines) = ok_or_add_finding("machines", machines, findings) {
+        let unsaved_data_problems = machines.rows.iter().filter_map(view::vm::unsaved_data_problem);
         findings.extend(unsaved_data_problems.map(|(problem, fix)| finding(problem, fix)));
     }
     if let Some(users) =
-        unwrap_or_add_finding("administrators", super::users::list_users(&client).await, findings)
+        ok_or_add_finding("administrators", super::users::list_users(&client).await, findings)
     {
         let certificate_remaining_ms = expires_wall_ms.saturating_sub(now_wall_ms());
-        let own_user_id = identity.peer().principal.numeric_id();
+        let own_user_id = identity.certificate_info().principal.numeric_id();
         findings.extend(check_sole_administrator(&users, own_user_id, certificate_remaining_ms));
         findings.extend(view::sso::findings(&users));
     }
@@ -259,7 +264,7 @@ async fn run_doctor_checks(
 /// Returns the data that a check needs. If fetching it failed, adds a finding that `subject` could
 /// not be checked. If the user lacks permission, prints a note instead, because that is not a
 /// problem of the cluster.
-fn unwrap_or_add_finding<T>(
+fn ok_or_add_finding<T>(
     subject: &str,
     result: Result<T, Failure>,
     findings: &mut Vec<Finding>,
@@ -269,7 +274,7 @@ fn unwrap_or_add_finding<T>(
         Err(Failure { exit_code: exit::DENIED, message, .. }) => {
             print_message(&format!("note: did not check {subject}: {message}"));
         }
-        Err(Failure { message, hint, .. }) => {
+        Err(Failure { message, fix: hint, .. }) => {
             findings.push(finding(format!("cannot check {subject}: {message}"), hint));
         }
     }
@@ -321,7 +326,7 @@ mod tests {
         let mut findings = Vec::new();
         for code in [exit::DENIED, exit::UNREACHABLE] {
             let failure = Failure::new(code, "no answer", "retry");
-            assert_eq!(unwrap_or_add_finding::<()>("pools", Err(failure), &mut findings), None);
+            assert_eq!(ok_or_add_finding::<()>("pools", Err(failure), &mut findings), None);
         }
         assert_eq!(findings, [finding("cannot check pools: no answer", "retry")]);
     }
@@ -331,7 +336,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("job.yaml");
         assert_eq!(init(&path), Ok(0));
-        assert_eq!(init(&path).unwrap_err().exit_code, exit::REFUSED);
+        assert_eq!(init(&path).unwrap_err().exit_code, exit::FAILED);
         assert_eq!(std::fs::read_to_string(&path).unwrap(), JOB_FILE_TEMPLATE);
     }
 

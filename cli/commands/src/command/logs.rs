@@ -237,7 +237,7 @@ async fn print_attempt(
             attempt = head.attempt;
         }
         printer.print(&item);
-        printer.ready().await?;
+        printer.wait_for_space().await?;
         if printer.is_closed(main_stream) {
             return Ok(None);
         }

@@ -60,7 +60,7 @@ async fn resolve_removal_targets(
             Err(failure) => return Err(failure),
         };
         if args.force
-            && let Some(vm) = unknown_vms::find(session, name).await?
+            && let Some(vm) = unknown_vms::find_and_await_report(session, name).await?
         {
             unknown_vm_list.push(vm);
             continue;
@@ -116,9 +116,9 @@ async fn remove(session: &Session, args: &MachineRmArgs) -> Result<(), Failure> 
     for pool in pools {
         note_replacements_and_missing_provider(session, pool).await?;
     }
-    let should_wait = args.wait.wait;
+    let should_wait = args.wait_args.wait;
     if should_wait {
-        let mut wait_status = WaitStatusPrinter::new(&args.wait);
+        let mut wait_status = WaitStatusPrinter::new(&args.wait_args);
         for machine in &machines {
             wait_until_deleted(session, &machine.name, &mut wait_status).await?;
         }
@@ -197,11 +197,11 @@ async fn wait_until_deleted(
             return Ok(());
         }
         if !vm::is_being_removed(machine.state()) {
-            let (problem, fix) = vm::kept_machine_problem(&machine).unwrap_or_else(|| {
+            let (problem, fix) = vm::unsaved_data_problem(&machine).unwrap_or_else(|| {
                 let problem = format!("the removal of machine {name} was cancelled");
                 (problem, format!("see `yard machine show {name}`"))
             });
-            return Err(Failure::new(exit::REFUSED, problem, fix));
+            return Err(Failure::new(exit::FAILED, problem, fix));
         }
         let error = machine.retrying.as_ref().map(vm::describe_provider_error);
         let retry_suffix = error.map(|error| format!("; retrying: {error}")).unwrap_or_default();

@@ -153,7 +153,7 @@ async fn print_points(
     let mut is_downsampled = false;
     while !writer.is_closed(StdStream::Out) {
         let Some(page) = reader.next_page().await? else {
-            if !should_follow || reader.is_finished() {
+            if !should_follow || reader.is_job_finished() {
                 break;
             }
             sleep(POLL_INTERVAL).await;
@@ -218,7 +218,7 @@ pub(super) fn print_with_metric_columns(
     // Move the sort metric to the first column.
     names.sort_by_key(|name| Some(*name) != sort_metric);
     let (column_count_max, wider_format) = match session.format {
-        Format::Table => (view::metrics::COLUMNS_SHOWN, Some("wide")),
+        Format::Table => (view::metrics::COLUMNS_DEFAULT, Some("wide")),
         Format::Wide | Format::Csv => (view::metrics::COLUMNS_MAX, Some("json")),
         Format::Json | Format::Jsonl | Format::Yaml | Format::Name => (0, None),
     };

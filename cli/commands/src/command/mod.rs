@@ -94,7 +94,7 @@ pub async fn run(cli: Cli, hooks: ProgramHooks) -> Result<u8, Failure> {
         | Command::Provider(_)
         | Command::Cluster(ClusterCommand::Snapshot(_))
         | Command::Schema { .. }
-        | Command::Report(_) => return Err(client_only_program_failure()),
+        | Command::Report(_) => return Err(needs_full_program_failure()),
         Command::Exec(args) if exec_pipes::needs_child_process(args) => {
             return exec_pipes::run_in_child_process();
         }
@@ -106,36 +106,36 @@ pub async fn run(cli: Cli, hooks: ProgramHooks) -> Result<u8, Failure> {
         Command::Config(crate::args::ConfigCommand::Use { context }) => {
             return local::use_context(context);
         }
-        Command::Run(RunArgs { submit: job_args, .. })
-        | Command::Submit(SubmitArgs { submit: job_args, .. })
+        Command::Run(RunArgs { source: job_args, .. })
+        | Command::Submit(SubmitArgs { source: job_args, .. })
             if job_args.dry_run =>
         {
             return submit::dry_run(&global, job_args).await;
         }
-        Command::Run(RunArgs { submit: job_args, pty: true, .. }) => {
+        Command::Run(RunArgs { source: job_args, pty: true, .. }) => {
             return exec::run_on_terminal(&global, job_args).await;
         }
         // Prepare the job before connecting, so that errors in the job file are reported even
         // without a cluster.
         Command::Run(args) => {
-            let prepared = submit::prepare(&global, &args.submit).await?;
+            let prepared = submit::prepare(&global, &args.source).await?;
             let session = Session::open(&global).await?;
             let result = run::run(&session, args, &prepared).await;
-            session.remember_members();
+            session.cache_coordinators();
             return result;
         }
         Command::Submit(args) => {
-            let prepared = submit::prepare(&global, &args.submit).await?;
+            let prepared = submit::prepare(&global, &args.source).await?;
             let session = Session::open(&global).await?;
             let result = submit::submit(&session, args, &prepared).await;
-            session.remember_members();
+            session.cache_coordinators();
             return result;
         }
         _ => {}
     }
     let session = Session::open(&global).await?;
     let result = run_on_cluster(&session, &global, &cli.command, hooks).await;
-    session.remember_members();
+    session.cache_coordinators();
     result
 }
 
@@ -161,7 +161,7 @@ async fn run_on_cluster(
             Some(PortalCommand::Token { life: lifetime }) => {
                 portal::token(session, global, *lifetime).await
             }
-            _ => Err(client_only_program_failure()),
+            _ => Err(needs_full_program_failure()),
         },
         Command::Experiment(command) => experiments::experiment(session, command).await,
         Command::Usage(args) => history::usage(session, args).await,
@@ -188,7 +188,7 @@ async fn run_on_cluster(
         Command::Wait(args) => wait::wait(session, args).await,
         Command::Retry(args) => retry::retry(session, args).await,
         Command::Node(command) => nodes::node(session, command).await,
-        Command::Pool(command) => pools::pool(session, command).await,
+        Command::Pool(command) => pools::run_pool_command(session, command).await,
         Command::Machine(command) => machines::machine(session, command).await,
         Command::Share(command) => scheduling::fair_share(session, command).await,
         Command::Reserve(args) => scheduling::reserve(session, args).await,
@@ -199,9 +199,9 @@ async fn run_on_cluster(
         Command::Config(command) => config::config(session, command, hooks.setting_names).await,
         Command::Workspace(command) => queues_and_workspaces::workspace(session, command).await,
         // `yard mount` manages volumes.
-        Command::Mount(command) => volumes::volume(session, command).await,
+        Command::Mount(command) => volumes::run(session, command).await,
         Command::Fileserver(command) => file_servers::file_server(session, command).await,
-        Command::Image(command) => images::image(session, command, hooks).await,
+        Command::Image(command) => images::run_image_command(session, command, hooks).await,
         Command::Secret(command) => secrets::secret(session, command).await,
         Command::User(command) => users::user(session, command).await,
         Command::Service(command) => services::service(session, command).await,
@@ -226,6 +226,6 @@ async fn run_on_cluster(
 
 /// Returns the error for a command that this crate does not implement: it needs a daemon's code,
 /// which only the package `yard` links.
-fn client_only_program_failure() -> Failure {
+fn needs_full_program_failure() -> Failure {
     Failure::usage("this program has only the client commands", "run this command on Linux")
 }

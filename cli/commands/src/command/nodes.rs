@@ -52,7 +52,7 @@ pub(crate) async fn node(session: &Session, command: &NodeCommand) -> Result<u8,
                 life_ms: lifetime.ms(),
                 ..v1::CreateJoinTokenRequest::default()
             };
-            let created_token = session.client.join_token(request).await?;
+            let created_token = session.client.call(request).await?;
             super::users::print_token(session, created_token.token, created_token.expires_wall_ms)?;
         }
     }

@@ -125,7 +125,7 @@ async fn submit_notebook_job(
     if let Some(idle_policy) = idle_policy {
         print_message(&idle_policy.describe());
     }
-    if prepared.spec.code.is_some() || prepared.spec.container().is_some() {
+    if prepared.spec.code.is_some() || prepared.spec.container_image().is_some() {
         print_message(&format!(
             "note: notebooks are saved on the node; save them on a volume, or download them after \
              the job has finished: yard files get {job_id}:workdir"
@@ -156,7 +156,7 @@ async fn forward_to_jupyter(
     let port = server_info["port"].as_u64().and_then(|port| u32::try_from(port).ok());
     let Some((port, token)) = port.zip(token) else {
         let hint = format!("yard logs {}", jupyter_rank.job_id);
-        return Err(Failure::new(exit::REFUSED, "cannot read Jupyter's port and token", hint));
+        return Err(Failure::new(exit::FAILED, "cannot read Jupyter's port and token", hint));
     };
     let forward_request =
         v1::ForwardStart { place: Some(jupyter_rank), port, ..Default::default() };

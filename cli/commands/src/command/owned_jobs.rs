@@ -15,7 +15,7 @@ const ACTIVE_STATES: [JobState; 3] = [JobState::Preparing, JobState::Running, Jo
 
 /// Holds the unfinished jobs in workspaces where `grants` no longer let `owner` submit jobs, and
 /// prints how to cancel them. From feature level 12 on, the coordinators have already held them.
-pub(super) async fn hold_and_report(
+pub(super) async fn hold_unauthorized_jobs(
     session: &Session,
     owner: &str,
     grants: &[v1::Grant],

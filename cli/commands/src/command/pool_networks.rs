@@ -9,7 +9,7 @@ use yard_proto::v1;
 
 /// Returns the `current` restrictions with the two flags applied, or `None` if neither flag is
 /// given.
-pub(super) fn apply_network_flags(
+pub(super) fn networks_with_flags(
     current: Option<v1::PoolNetworks>,
     args: &PoolArgs,
 ) -> Result<Option<v1::PoolNetworks>, Failure> {
@@ -53,7 +53,7 @@ fn parse_networks(list_name: &str, values: &[String]) -> Result<Vec<String>, Fai
 /// Prints the pool's resulting restrictions, and warns about IPv6 that is still allowed and about
 /// nodes that cannot start jobs. Does nothing if neither flag is given.
 pub(super) async fn report_restrictions(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
-    let Some(requested) = apply_network_flags(None, args)? else { return Ok(()) };
+    let Some(requested) = networks_with_flags(None, args)? else { return Ok(()) };
     let pool = super::pools::get_pool(session, &args.pool).await?;
     let v1::PoolNetworks { allow, deny } =
         pool.settings.and_then(|settings| settings.networks).unwrap_or_default();

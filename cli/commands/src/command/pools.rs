@@ -34,7 +34,10 @@ pub(super) async fn list_pools(client: &Client) -> Result<Vec<v1::Pool>, Failure
 }
 
 /// Runs a subcommand of `yard pool`.
-pub(crate) async fn pool(session: &Session, command: &PoolCommand) -> Result<u8, Failure> {
+pub(crate) async fn run_pool_command(
+    session: &Session,
+    command: &PoolCommand,
+) -> Result<u8, Failure> {
     match command {
         PoolCommand::Ls => {
             let pools = list_pools(&session.client).await?;
@@ -44,14 +47,14 @@ pub(crate) async fn pool(session: &Session, command: &PoolCommand) -> Result<u8,
         PoolCommand::Show { pool } => show(session, pool).await?,
         PoolCommand::Create(args) => {
             create(session, args).await?;
-            note_volume_access(args);
+            print_volume_access_note(args);
             pool_lease::warn_if_lease_not_allowed(session, args).await;
             verify_on_demand_fallback(session, args).await?;
             pool_networks::report_restrictions(session, args).await?;
         }
         PoolCommand::Set(args) => {
-            set(session, args).await?;
-            note_volume_access(args);
+            update(session, args).await?;
+            print_volume_access_note(args);
             pool_lease::warn_if_lease_not_allowed(session, args).await;
             verify_on_demand_fallback(session, args).await?;
             pool_networks::report_restrictions(session, args).await?;
@@ -131,7 +134,7 @@ async fn check_pool(session: &Session, pool: &str) -> Result<u8, Failure> {
 /// Returns the error for a setting that an older coordinator has silently dropped.
 pub(super) fn ignored_setting_error(setting: &str) -> Failure {
     Failure::new(
-        exit::REFUSED,
+        exit::FAILED,
         format!("the cluster ignored {setting}"),
         "upgrade all coordinators to 0.8.0 or later",
     )
@@ -234,7 +237,7 @@ async fn create(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
     report_provisioning(session, args).await
 }
 
-async fn set(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
+async fn update(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
     let pool = &args.pool;
     let current_pool = get_pool(session, &args.pool).await?;
     let current_settings = current_pool.settings.unwrap_or_default();
@@ -327,7 +330,7 @@ async fn report_provisioning(session: &Session, args: &PoolArgs) -> Result<(), F
     }
     if args.provisioning.keep_at_most.is_some() && settings.keep_limit.is_none() {
         let fix = "upgrade all coordinators to 0.11.0 or later";
-        return Err(Failure::new(exit::REFUSED, "the cluster ignored --keep-at-most", fix));
+        return Err(Failure::new(exit::FAILED, "the cluster ignored --keep-at-most", fix));
     }
     if args.setup.setup_timeout.is_some_and(|timeout| timeout.ms() >= settings.boot_timeout_ms) {
         print_message(&format!(
@@ -345,7 +348,7 @@ async fn report_provisioning(session: &Session, args: &PoolArgs) -> Result<(), F
     match rejected_shape.filter(|_| has_shape_or_provider_flag) {
         None => Ok(()),
         Some((configured_shape, _)) => Err(Failure::new(
-            exit::REFUSED,
+            exit::FAILED,
             format!(
                 "provider {} cannot describe the shape {:?}",
                 settings.provider, configured_shape.name
@@ -407,7 +410,7 @@ async fn remove_pool(session: &Session, pool: &str) -> Result<(), Failure> {
 /// hint by ones that explain how to empty the pool.
 async fn with_hint_to_delete_machines(session: &Session, name: &str, failure: Failure) -> Failure {
     let pool = match failure.exit_code {
-        exit::REFUSED => get_pool(session, name).await.ok().and_then(|pool| pool.managed),
+        exit::FAILED => get_pool(session, name).await.ok().and_then(|pool| pool.managed),
         _ => None,
     };
     let Some(pool) = pool.filter(|pool| !pool.machines.is_empty()) else { return failure };
@@ -416,7 +419,7 @@ async fn with_hint_to_delete_machines(session: &Session, name: &str, failure: Fa
             "pool {name} still has machines: {}",
             managed_pool::describe_machines(&pool)
         ),
-        hint: format!("delete them first: yard pool scale {name} 0 --wait"),
+        fix: format!("delete them first: yard pool scale {name} 0 --wait"),
         ..failure
     }
 }
@@ -448,7 +451,7 @@ fn apply_pool_flags(
         fence_ms: args.fence.map(|fence| fence.ms()).or(current.fence_ms),
         isolation: isolation_class.map_or(current.isolation, Into::into),
         image: args.image.clone().or(current.image),
-        networks: pool_networks::apply_network_flags(current.networks, args)?,
+        networks: pool_networks::networks_with_flags(current.networks, args)?,
         preload: args.preload.as_ref().map_or(current.preload, |images| {
             let references =
                 images.iter().filter(|reference| !reference.is_empty()).cloned().collect();
@@ -458,7 +461,7 @@ fn apply_pool_flags(
 }
 
 /// Prints a note that the volumes of `--mount` are no longer private to their workspaces.
-fn note_volume_access(args: &PoolArgs) {
+fn print_volume_access_note(args: &PoolArgs) {
     for mount in args.mount.iter().flatten().filter_map(|text| parse_pool_mount(text).ok()) {
         print_message(&format!(
             "note: jobs of all workspaces in pool {} can access volume {} of workspace {}",

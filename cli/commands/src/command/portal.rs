@@ -68,10 +68,10 @@ pub(super) async fn token(
     global: &GlobalArgs,
     lifetime: Option<DurationMs>,
 ) -> Result<u8, Failure> {
-    let (_, options) = super::local::client_options(global, &Environment::of_process())?;
+    let (_, options) = super::local::client_options(global, &Environment::from_process())?;
     // A renewable login gets a separate, short-lived certificate as its API token. For a
     // non-renewable login, such as one from single sign-on, its own credential is the API token.
-    let identity = if options.identity.peer().is_renewable() {
+    let identity = if options.identity.certificate_info().is_renewable() {
         let response = create_session_token(
             session,
             lifetime.map_or(SESSION_LIFETIME_MS_DEFAULT, DurationMs::ms),
@@ -85,8 +85,8 @@ pub(super) async fn token(
         let message = "cannot choose a lifetime: the token expires together with your login";
         return Err(Failure::usage(message, "omit --life"));
     };
-    let expires_wall_ms = identity.peer().not_after_wall_ms;
-    session.print_item(&view::admin::invitation_token_item(
+    let expires_wall_ms = identity.certificate_info().not_after_wall_ms;
+    session.print_item(&view::admin::expiring_token_item(
         &Credential { addresses: options.addresses, identity }.reveal(),
         expires_wall_ms,
     ))?;
@@ -109,7 +109,7 @@ async fn create_session_token(
     }
     Ok(session
         .client
-        .session_token(v1::CreateSessionTokenRequest { life_ms: lifetime_ms, ..Default::default() })
+        .call(v1::CreateSessionTokenRequest { life_ms: lifetime_ms, ..Default::default() })
         .await?)
 }
 
@@ -119,7 +119,7 @@ pub(super) async fn authorize_with_sso(address: &str) -> Result<Approval, Failur
     let url = address.parse().map_err(|reason| {
         Failure::usage(format!("cannot log in at {address} without a token: {reason}"), fix)
     })?;
-    let print_prompt = |prompt: &device::Prompt| {
+    let print_prompt = |prompt: &device::DeviceAuthorization| {
         let verification_url =
             prompt.verification_uri_complete.as_ref().unwrap_or(&prompt.verification_uri);
         print_message(&format!(

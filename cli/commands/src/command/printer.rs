@@ -121,7 +121,7 @@ impl LogPrinter {
                 self.has_stdout_gap |= stream == StdStream::Out && !end.complete;
                 self.write_formatted(stream, |format, buffer| {
                     if let StreamFormat::Lines(lines) = format {
-                        lines.end(Some(end.rank), buffer);
+                        lines.flush_unfinished_lines(Some(end.rank), buffer);
                     }
                 });
             }
@@ -171,7 +171,7 @@ impl LogPrinter {
             }
             StreamFormat::Lines(_) => self.write_formatted(stream, |format, buffer| {
                 if let StreamFormat::Lines(lines) = format {
-                    is_line_split = lines.take(*rank, *written_wall_ms, data, buffer);
+                    is_line_split = lines.push(*rank, *written_wall_ms, data, buffer);
                 }
             }),
         }
@@ -209,7 +209,7 @@ impl LogPrinter {
                 buffer.push(b'\n');
                 *is_mid_line = false;
             }
-            StreamFormat::Lines(lines) => lines.end(Some(rank), buffer),
+            StreamFormat::Lines(lines) => lines.flush_unfinished_lines(Some(rank), buffer),
             StreamFormat::Exact { .. } | StreamFormat::Text(_) => {}
         });
         self.print_message(&format!(
@@ -236,7 +236,7 @@ impl LogPrinter {
     fn hide_unfinished_line(&mut self, stream: StdStream) {
         if let StreamFormat::Lines(lines) = &self.formats[stream as usize] {
             let mut buffer = Vec::new();
-            lines.hide(&mut buffer);
+            lines.hide_progress_bar(&mut buffer);
             self.writer.push(stream, buffer);
         }
     }
@@ -244,7 +244,7 @@ impl LogPrinter {
     fn restore_unfinished_line(&mut self, stream: StdStream) {
         if let StreamFormat::Lines(lines) = &mut self.formats[stream as usize] {
             let mut buffer = Vec::new();
-            lines.show(&mut buffer);
+            lines.show_progress_bar(&mut buffer);
             self.writer.push(stream, buffer);
         }
     }
@@ -305,7 +305,7 @@ impl LogPrinter {
         for stream in BOTH_STREAMS {
             self.write_formatted(stream, |format, buffer| {
                 if let StreamFormat::Lines(lines) = format {
-                    lines.end(None, buffer);
+                    lines.flush_unfinished_lines(None, buffer);
                 }
             });
         }
@@ -322,8 +322,8 @@ impl LogPrinter {
     ///
     /// # Errors
     /// If an earlier write has failed.
-    pub(crate) async fn ready(&mut self) -> Result<(), Failure> {
-        self.writer.ready().await;
+    pub(crate) async fn wait_for_space(&mut self) -> Result<(), Failure> {
+        self.writer.wait_for_space().await;
         self.writer.check_write_errors()
     }
 

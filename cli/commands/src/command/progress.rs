@@ -54,7 +54,8 @@ impl LiveProgress {
             return;
         }
         if self.refresh_at.is_none_or(|refresh_at| refresh_at <= Instant::now()) {
-            self.latest_metrics = yard_sdk::metrics::latest_or_warn(session, &[job.id]).await;
+            self.latest_metrics =
+                yard_sdk::metrics::latest_values_or_warn(session, &[job.id]).await;
             self.refresh_at = Some(Instant::now() + REFRESH_INTERVAL);
             if details.batch.is_some() {
                 for warning in view::metrics::warnings(&self.latest_metrics) {

@@ -6,7 +6,7 @@ use crate::args::{MachineRetentionLimit, ProvisioningArgs, RunningJobsAction};
 use crate::failure::Failure;
 use std::ops::RangeInclusive;
 use yard_common::gpu::model_name;
-use yard_common::spec::nearest;
+use yard_common::spec::closest_match;
 use yard_common::{Bytes, Cpus};
 use yard_present::text::shell_quote;
 use yard_proto::v1;
@@ -322,19 +322,21 @@ fn parse_hourly_price_micros(flag: &str, text: &str) -> Result<u64, Failure> {
         return Err(invalid_price("not a price per hour", "give the price of one machine-hour"));
     }
     money::parse_micros(amount).map_err(|error| match error {
-        money::Error::Comma => invalid_price(
+        money::ParseAmountError::Comma => invalid_price(
             "not a price",
             "write one price with a decimal point, such as 3.06, or SHAPE=PRICE for each shape",
         ),
         // An unquoted `$3.06` arrives as `.06`, and `$0.50` as `bash.50`.
-        money::Error::Malformed => invalid_price(
+        money::ParseAmountError::Malformed => invalid_price(
             "not a price",
             "write a price such as 3.06 or 0.50; omit the $, which your shell expands",
         ),
-        money::Error::TooPrecise => {
+        money::ParseAmountError::TooPrecise => {
             invalid_price("more than six decimal places", "round the price")
         }
-        money::Error::TooLarge => invalid_price("too large", "give the price of one machine-hour"),
+        money::ParseAmountError::TooLarge => {
+            invalid_price("too large", "give the price of one machine-hour")
+        }
     })
 }
 
@@ -370,7 +372,7 @@ fn parse_resources(list: &str) -> Result<v1::ShapeResources, Failure> {
             "gpu-model" => resources.gpu_model = model_name(value),
             "gpu-memory" => resources.gpu_memory_bytes = parse_bytes()?,
             unknown_key => {
-                let fix = match nearest(unknown_key, RESOURCE_KEYS.into_iter()) {
+                let fix = match closest_match(unknown_key, RESOURCE_KEYS.into_iter()) {
                     Some(key) => format!("did you mean {key}?"),
                     None => format!("use {}", RESOURCE_KEYS.join(", ")),
                 };

@@ -64,7 +64,7 @@ pub(crate) async fn queue(session: &Session, command: &QueueCommand) -> Result<u
             }
             print_message(&format!("queue {} created", args.queue));
         }
-        QueueCommand::Set { queue: args, limits: quota_args, each_user } => {
+        QueueCommand::Set { queue: args, quotas: quota_args, each_user } => {
             if *each_user {
                 check_per_user_flags(args, quota_args)?;
             }
@@ -172,7 +172,7 @@ pub(crate) async fn workspace(
                 print_message(&format!("note: {note}"));
             }
         }
-        WorkspaceCommand::Set { workspace, limits: quota_args } => {
+        WorkspaceCommand::Set { workspace, quotas: quota_args } => {
             let current_quota = get_workspace(session, workspace).await?.limit;
             let scope = QuotaScope::Workspace(workspace.clone());
             quotas::update_quota(session, scope, current_quota, quota_args).await?;

@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn levels_are_requested_in_order_and_an_unsupported_level_alone() {
+    fn all_levels_up_to_the_target_are_requested_unless_it_is_unsupported() {
         // Arguments: the current level, the highest supported level, the requested level.
         assert_eq!(levels_to_request(0, 12, None), 1..=12);
         assert_eq!(levels_to_request(3, 12, Some(9)), 4..=9);

@@ -93,8 +93,8 @@ pub(crate) async fn rm(session: &Session, args: &JobSelectionArgs) -> Result<u8,
         if !has_several_jobs || failure.exit_code == exit::UNREACHABLE {
             return Err(failure);
         }
-        let separator = if failure.hint.is_empty() { "" } else { "; " };
-        print_message(&format!("{job_label}: {}{separator}{}", failure.message, failure.hint));
+        let separator = if failure.fix.is_empty() { "" } else { "; " };
+        print_message(&format!("{job_label}: {}{separator}{}", failure.message, failure.fix));
         exit_code = failure.exit_code;
         Ok(())
     };
@@ -123,13 +123,13 @@ async fn fetch_finished_job(
     selected: &SelectedJob,
 ) -> Result<JobToRemove, Failure> {
     let command_name = "rm";
-    let job_id = selected.whole(command_name)?;
+    let job_id = selected.whole_job_id(command_name)?;
     let response = session.client.job(v1::GetJobRequest { job_id }).await?;
     let job = response.job.unwrap_or_default();
     if !has_ended(&job) {
         let message = format!("job {job_id} is {}", text::job_state(job.state));
         return Err(Failure::new(
-            exit::REFUSED,
+            exit::FAILED,
             message,
             format!("cancel it first: yard cancel {job_id}"),
         ));

@@ -59,7 +59,7 @@ pub(crate) async fn run(
     if let Some(fetch_directory) = &args.fetch {
         download::check_fetch_flag(prepared, fetch_directory)?;
     }
-    let response = submit::send(session, prepared, args.submit.strict).await?;
+    let response = submit::send(session, prepared, args.source.strict).await?;
     let mut follower = JobFollower::new(session, response.job_id, response.applied_index)?;
     // Uploaded code is a snapshot. A job without it runs the live files of its directory.
     if prepared.code.is_none() {
@@ -333,7 +333,7 @@ impl<'a> JobFollower<'a> {
                 match &mut self.logs {
                     Some(logs) => {
                         // Backpressure: fetch more logs only once the write queue has space.
-                        self.printer.ready().await?;
+                        self.printer.wait_for_space().await?;
                         Ok::<_, Failure>(logs.next().await)
                     }
                     None => std::future::pending().await,
@@ -342,10 +342,10 @@ impl<'a> JobFollower<'a> {
             let connection_error = tokio::select! {
                 item = self.watch.next() => match item {
                     Err(error) if is_connection_error(&error) => error,
-                    item => return Ok(self.note_connected(FollowerInput::Watch(item?))),
+                    item => return Ok(self.mark_connected(FollowerInput::Watch(item?))),
                 },
                 item = next_log_item => match item? {
-                    Ok(item) => return Ok(self.note_connected(FollowerInput::Log(item))),
+                    Ok(item) => return Ok(self.mark_connected(FollowerInput::Log(item))),
                     Err(error) if is_connection_error(&error) => error,
                     Err(error) => {
                         // The job is not affected, and `yard logs` can be tried later.
@@ -356,7 +356,7 @@ impl<'a> JobFollower<'a> {
                 },
                 _ = self.interrupts.recv() => return Ok(FollowerInput::Interrupt),
                 () = sleep_until_or_forever(live_files_note_at) => {
-                    self.note_live_files();
+                    self.print_live_files_note();
                     continue;
                 }
                 () = sleep_until_or_forever(show_prepare_step_at) => {
@@ -379,7 +379,7 @@ impl<'a> JobFollower<'a> {
     }
 
     /// Prints the live files note ([`LIVE_FILES_NOTE_DELAY`]) if the job has not been placed yet.
-    fn note_live_files(&mut self) {
+    fn print_live_files_note(&mut self) {
         self.live_files_note_at = None;
         if self.last_placed_attempt == 0
             && self.last_logs_attempt == 0
@@ -420,7 +420,7 @@ impl<'a> JobFollower<'a> {
                 Err(failure) if failure.exit_code == exit::UNREACHABLE => {
                     self.pause_before_reconnect(&failure.message).await?;
                 }
-                result => return Ok(self.note_connected(result?)),
+                result => return Ok(self.mark_connected(result?)),
             }
         }
     }
@@ -446,7 +446,7 @@ impl<'a> JobFollower<'a> {
 
     /// Records that a coordinator has answered, and reports the end of an outage. Returns `value`
     /// unchanged.
-    fn note_connected<T>(&mut self, value: T) -> T {
+    fn mark_connected<T>(&mut self, value: T) -> T {
         if std::mem::take(&mut self.is_disconnected) {
             self.printer.print_message("note: reconnected to a coordinator");
         }
@@ -633,7 +633,7 @@ impl<'a> JobFollower<'a> {
     /// Prints the open log stream to its end.
     async fn drain_logs(&mut self) -> Result<(), StopReason> {
         while let Some(logs) = &mut self.logs {
-            self.printer.ready().await?;
+            self.printer.wait_for_space().await?;
             match logs.next().await {
                 Ok(Some(item)) => self.print_log_item(&item),
                 Ok(None) => self.close_logs(LogCompleteness::Complete),

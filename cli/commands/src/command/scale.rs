@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const REMOVAL_CHOICE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a pool may be too large without removing a machine before `--wait` fails. The
 /// autoscaler pauses while a leader is elected.
-const STUCK_TIMEOUT: Duration = Duration::from_secs(10);
+const NO_PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Sets both the minimum and the maximum size of a managed pool to the requested count.
 pub(super) async fn scale(session: &Session, args: &ScaleArgs) -> Result<(), Failure> {
@@ -29,7 +29,7 @@ pub(super) async fn scale(session: &Session, args: &ScaleArgs) -> Result<(), Fai
     let pool = get_pool(session, name).await?.managed.unwrap_or_default();
     let Some(old_settings) = pool.settings.clone() else {
         return Err(Failure::new(
-            exit::REFUSED,
+            exit::FAILED,
             format!("cannot scale pool {name}: it has no provider"),
             format!(
                 "add nodes with `yard node invite`, or set a provider: \
@@ -58,7 +58,7 @@ pub(super) async fn scale(session: &Session, args: &ScaleArgs) -> Result<(), Fai
         managed_pool::describe_size(&settings)
     ));
     report_removals(session, name, &settings, &candidates).await?;
-    let should_wait = args.wait.wait;
+    let should_wait = args.wait_args.wait;
     if should_wait {
         return wait_for_size(session, args, &pool).await;
     }
@@ -205,7 +205,7 @@ async fn wait_for_size(
 ) -> Result<(), Failure> {
     let name = &args.pool;
     let count = args.count;
-    let mut wait_status = WaitStatusPrinter::new(&args.wait);
+    let mut wait_status = WaitStatusPrinter::new(&args.wait_args);
     let mut known_errors = pool_before.errors.clone();
     let mut last_progress_at = Instant::now();
     loop {
@@ -225,7 +225,7 @@ async fn wait_for_size(
             return Ok(());
         }
         let to_failure =
-            |(problem, fix): (String, String)| Failure::new(exit::REFUSED, problem, fix);
+            |(problem, fix): (String, String)| Failure::new(exit::FAILED, problem, fix);
         if let Some(problem_and_fix) = blocking_problem(name, &pool, count) {
             return Err(to_failure(problem_and_fix));
         }
@@ -233,10 +233,10 @@ async fn wait_for_size(
         // removed.
         if machine_count <= count || count_staying_machines(&pool) < machine_count {
             last_progress_at = Instant::now();
-        } else if last_progress_at.elapsed() >= STUCK_TIMEOUT {
+        } else if last_progress_at.elapsed() >= NO_PROGRESS_TIMEOUT {
             // `pool.stuck` lists machines that are kept for their data, or whose provider calls
             // keep failing.
-            let kept_machine_problem = pool.stuck.iter().find_map(vm::kept_machine_problem);
+            let kept_machine_problem = pool.stuck.iter().find_map(vm::unsaved_data_problem);
             return Err(to_failure(kept_machine_problem.unwrap_or_else(|| {
                 let problem = format!("pool {name} keeps {machine_count} of its machines");
                 (problem, "a file server's node is never removed; see `yard fileserver ls`".into())

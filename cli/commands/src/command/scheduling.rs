@@ -10,7 +10,7 @@ use yard_present::view::scheduling as view;
 use yard_proto::v1;
 
 /// Fetches the scheduler settings, the fair shares and the reservations.
-async fn get_scheduling(session: &Session) -> Result<v1::GetSchedulingResponse, Failure> {
+async fn fetch_scheduling_config(session: &Session) -> Result<v1::GetSchedulingResponse, Failure> {
     Ok(session.client.scheduling(v1::GetSchedulingRequest {}).await?)
 }
 
@@ -70,7 +70,7 @@ pub(super) async fn fair_share(
         session.client.set_share(request).await?;
         print_message(&format!("share of workspace {workspace} updated"));
     }
-    let scheduling = get_scheduling(session).await?;
+    let scheduling = fetch_scheduling_config(session).await?;
     if let FairShareCommand::Ls = command {
         session.print_list(&view::fair_share_listing(&scheduling.shares))?;
         let is_truncated = scheduling.more;
@@ -102,7 +102,7 @@ pub(super) async fn reserve(session: &Session, args: &ReserveArgs) -> Result<u8,
         ..Default::default()
     };
     session.client.create_reservation(request).await?;
-    let mut reservations = get_scheduling(session).await?.reservations;
+    let mut reservations = fetch_scheduling_config(session).await?.reservations;
     reservations.retain(|reservation| reservation.name == name);
     let listing = view::reservation_listing(&reservations, local_time::format_wall_ms);
     let text_below_table = "";
@@ -118,7 +118,7 @@ pub(super) async fn reservation(
 ) -> Result<u8, Failure> {
     match command {
         ReservationCommand::Ls => {
-            let mut reservations = get_scheduling(session).await?.reservations;
+            let mut reservations = fetch_scheduling_config(session).await?.reservations;
             reservations.sort_by_key(|reservation| reservation.from_wall_ms);
             session.print_list(&view::reservation_listing(
                 &reservations,
@@ -149,7 +149,7 @@ pub(super) async fn scheduler(
         };
         session.client.set_scheduler(request).await?;
     }
-    let scheduling = get_scheduling(session).await?;
+    let scheduling = fetch_scheduling_config(session).await?;
     session.print_item(&view::settings_item(&scheduling))?;
     if let SchedulerCommand::Set { topology: Some(_), .. } = command {
         let levels_without_nodes = scheduling.topology.iter().filter(|level| level.nodes == 0);

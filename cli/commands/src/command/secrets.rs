@@ -52,7 +52,7 @@ pub(crate) async fn secret(session: &Session, command: &SecretCommand) -> Result
                  secrets: {{VARIABLE: {{secret: {name}, as: env}}}}\n  \
                  the path of a file with the value: secrets: {{VARIABLE_FILE: {name}}}"
             ));
-            super::volumes::note_secret_rotation(session, workspace, name).await;
+            super::volumes::note_volumes_with_old_secret(session, workspace, name).await;
         }
         SecretCommand::Rm { secrets, .. } => {
             for name in secrets {

@@ -17,8 +17,7 @@ pub(crate) async fn service(session: &Session, command: &ServiceCommand) -> Resu
             let response = session.client.services(v1::ListServicesRequest {}).await?;
             let now_wall_ms = response.now.map_or(0, |now| now.wall_ms);
             session.print_list(&view::service::listing(&response.services, now_wall_ms))?;
-            let warnings =
-                response.services.iter().filter_map(view::service::unknown_machines_warning);
+            let warnings = response.services.iter().filter_map(view::service::unknown_vms_warning);
             warnings.for_each(|warning| print_message(&warning));
         }
         ServiceCommand::Add { token: token_args, kind } => {
@@ -61,7 +60,7 @@ async fn create_token(session: &Session, args: &ServiceTokenArgs) -> Result<(), 
         life_ms: args.life.ms(),
         ..Default::default()
     };
-    let response = session.client.service_token(request).await?;
+    let response = session.client.call(request).await?;
     let token = Zeroizing::new(response.token.unwrap_or_default().text);
     let (file, printed_token, instruction) = match &args.token_file {
         Some(file) => {
@@ -110,7 +109,7 @@ async fn remove(session: &Session, name: &str, force: bool) -> Result<(), Failur
     unknown_vms::print_findings(&vm_warnings);
     if has_vms && !force {
         return Err(Failure::new(
-            exit::REFUSED,
+            exit::FAILED,
             format!(
                 "cannot remove service {name}: it still has VMs, and nothing else would \
                  report them"

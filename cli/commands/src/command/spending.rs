@@ -54,7 +54,7 @@ pub(super) async fn budget(session: &Session, command: &BudgetCommand) -> Result
             response
                 .budgets
                 .iter()
-                .for_each(|listed_budget| print_findings(listed_budget, &response));
+                .for_each(|listed_budget| print_budget_warnings(listed_budget, &response));
             if response.budgets.is_empty() {
                 let status = session.client.status(v1::StatusRequest::default()).await;
                 let level = status.map(|status| status.feature_level).map_err(Failure::from);
@@ -101,7 +101,7 @@ async fn set_budget(session: &Session, args: &BudgetSetArgs) -> Result<(), Failu
     for budget in
         response.budgets.iter().filter(|budget| budget.key.as_ref().is_some_and(has_same_scope))
     {
-        print_findings(budget, &response);
+        print_budget_warnings(budget, &response);
     }
     for warning in missing_price_warnings(&key, &pools::list_pools(&session.client).await?) {
         print_message(&warning);
@@ -204,7 +204,7 @@ async fn write_budget(
     Ok(())
 }
 
-fn print_findings(listed_budget: &v1::Budget, response: &v1::ListBudgetsResponse) {
+fn print_budget_warnings(listed_budget: &v1::Budget, response: &v1::ListBudgetsResponse) {
     for warning in budget::findings(listed_budget, response.now.unwrap_or_default().wall_ms) {
         print_message(&format!("warning: {}\n  fix: {}", warning.problem, warning.fix));
     }
@@ -246,17 +246,17 @@ fn parse_limit(text: &str) -> Result<(u64, BudgetPeriod), Failure> {
         _ => return Err(invalid_limit("the period must be day or month", example)),
     };
     let micros = money::parse_micros(amount).map_err(|error| match error {
-        money::Error::Comma => {
+        money::ParseAmountError::Comma => {
             invalid_limit("not an amount", "omit the comma, or use a decimal point")
         }
-        money::Error::Malformed => invalid_limit(
+        money::ParseAmountError::Malformed => invalid_limit(
             "not an amount",
             &format!("{example}; omit the $, which your shell expands"),
         ),
-        money::Error::TooPrecise => {
+        money::ParseAmountError::TooPrecise => {
             invalid_limit("more than six decimal places", "round the amount")
         }
-        money::Error::TooLarge => invalid_limit("too large", "give a smaller amount"),
+        money::ParseAmountError::TooLarge => invalid_limit("too large", "give a smaller amount"),
     })?;
     // The shell turns an unquoted `$500/day` into `00/day`, which would stop all spending.
     if amount.starts_with('0') && amount.len() > 1 && !amount.starts_with("0.") {

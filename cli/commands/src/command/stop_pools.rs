@@ -34,11 +34,7 @@ pub(super) async fn stop(session: &Session, args: &StopPoolsArgs) -> Result<u8, 
     for name in &args.pools {
         if pools::get_pool(session, name).await?.managed.is_none() {
             let message = format!("cannot stop pool {name}: it has no provider");
-            return Err(Failure::new(
-                exit::REFUSED,
-                message,
-                "use `yard node drain` for its nodes",
-            ));
+            return Err(Failure::new(exit::FAILED, message, "use `yard node drain` for its nodes"));
         }
     }
     let (pools, machines) = fetch_selected_pools(session, args).await?;
@@ -158,7 +154,7 @@ async fn scale_to_zero(
     }
     let previous_size =
         PreviousSize { pool: name.into(), min: old_settings.min, max: old_settings.max };
-    print_message(&match previous_size.undo() {
+    print_message(&match previous_size.undo_command() {
         Some(undo_command) => format!("pool {name} is stopping; to undo: {undo_command}"),
         None => {
             format!("pool {name} already has a maximum of 0; `yard audit` has its earlier size")
@@ -185,14 +181,14 @@ async fn wait_until_empty(
             force_delete_machines(session, args).await?;
         }
         let (pools, machines) = fetch_selected_pools(session, args).await?;
-        let mut survey = TeardownObstacles::of_pools(&pools, &machines);
+        let mut survey = TeardownObstacles::from_pools(&pools, &machines);
         // Query the clouds only at the timeout, or when the cluster has no deletion in progress.
         if is_timed_out || survey.outlook() != Some(Outlook::InProgress) {
             // With `--all`, the list of providers stays empty, which selects all of them.
             let providers = pools.iter().filter_map(provisioning_settings).filter(|_| !args.all);
             let providers = providers.map(|settings| settings.provider.clone()).collect();
             let vm_lists = unknown_vms::list_vms(session, providers).await?;
-            survey.add_listed(&vm_lists, |vm| is_selected(args, vm));
+            survey.add_listed_vms(&vm_lists, |vm| is_selected(args, vm));
             if vm_lists.is_empty() {
                 print_message(
                     "warning: the cluster has no provider, so no cloud was checked for VMs",
@@ -217,12 +213,12 @@ async fn wait_until_empty(
             Some(Outlook::InProgress) => last_progress_at = Instant::now(),
             Some(Outlook::Doubtful) if stall_duration < TRANSIENT_OBSTACLE_TIMEOUT => {}
             Some(Outlook::Blocked) if stall_duration < BLOCKED_TIMEOUT => {}
-            Some(Outlook::Doubtful | Outlook::Blocked) => return Ok((survey, exit::REFUSED)),
+            Some(Outlook::Doubtful | Outlook::Blocked) => return Ok((survey, exit::FAILED)),
         }
         if is_timed_out {
             return Ok((survey, exit::TIMED_OUT));
         }
-        let line = survey.progress();
+        let line = survey.progress_line();
         if line != last_line {
             print_message(&line);
             last_line = line;

@@ -115,7 +115,7 @@ pub(crate) async fn dry_run(global: &GlobalArgs, args: &JobSourceArgs) -> Result
     let text = format!("{annotated_spec}{listing}");
     let item = view::submission::dry_run_item(
         &prepared.spec,
-        bundle.as_deref().map(CodeBundle::value),
+        bundle.as_deref().map(CodeBundle::listing_json),
         text,
     );
     print_to_stdout(&item.render(format))?;
@@ -160,7 +160,7 @@ pub(crate) async fn submit(
     args: &SubmitArgs,
     prepared: &PreparedJob,
 ) -> Result<u8, Failure> {
-    let response = send(session, prepared, args.submit.strict).await?;
+    let response = send(session, prepared, args.source.strict).await?;
     print_isolation(&response);
     session.print_item(&view::submission::submitted_item(&response))?;
     if args.wait {

@@ -82,12 +82,12 @@ pub(crate) async fn tensorboard(session: &Session, args: &TensorboardArgs) -> Re
         .spawn();
     let hint = "install it on this machine: pip install tensorboard";
     let mut child = spawn_result.map_err(|error| {
-        Failure::new(exit::REFUSED, format!("cannot run tensorboard: {error}"), hint)
+        Failure::new(exit::FAILED, format!("cannot run tensorboard: {error}"), hint)
     })?;
     tokio::select! {
         status = child.wait() => {
             let exit_code = status.map_err(to_failure)?.code();
-            Ok(exit_code.map_or(exit::REFUSED, |code| code as u8))
+            Ok(exit_code.map_or(exit::FAILED, |code| code as u8))
         }
         _ = interrupts.recv() => Ok(0),
         _ = terminations.recv() => Ok(0),
@@ -143,7 +143,8 @@ impl<'a> MetricsExporter<'a> {
                 self.add_job(SelectedJob { job: job.id, tasks: Vec::new() }, job);
             }
         }
-        for (job, reader) in self.jobs.values_mut().filter(|(_, reader)| !reader.is_finished()) {
+        for (job, reader) in self.jobs.values_mut().filter(|(_, reader)| !reader.is_job_finished())
+        {
             while let Some(page) = reader.next_page().await? {
                 for series in &page {
                     let hint = || format!("check that {} is writable", self.directory.display());

@@ -21,7 +21,7 @@ pub(crate) async fn top(session: &Session, args: &TopArgs) -> Result<u8, Failure
     let selected_jobs =
         if args.jobs.is_empty() { Vec::new() } else { resolve(session, &args.jobs).await? };
     let job_ids: Result<Vec<u64>, _> =
-        selected_jobs.iter().map(|selected| selected.whole("top")).collect();
+        selected_jobs.iter().map(|selected| selected.whole_job_id("top")).collect();
     let request = v1::LatestSamplesRequest { job_ids: job_ids?, all_users: args.all_users };
     let is_per_node = args.nodes;
     let is_table = matches!(session.format, Format::Table | Format::Wide);

@@ -76,7 +76,7 @@ pub(super) async fn find_leftover_vms(
         vm_lists = list_vms(session, vec![provider.into()]).await?;
     }
     let mut obstacles = TeardownObstacles::default();
-    obstacles.add_listed(&vm_lists, |vm| vm.pool.is_empty());
+    obstacles.add_listed_vms(&vm_lists, |vm| vm.pool.is_empty());
     let has_vms = vm_lists.iter().flat_map(|vm_list| &vm_list.vms).any(|vm| vm.pool.is_empty());
     Ok(LeftoverVms { has_vms, findings: obstacles.findings() })
 }
@@ -105,7 +105,10 @@ pub(super) fn print_findings(findings: &[Finding]) {
 ///
 /// # Errors
 /// If the VM's name shows that the cluster did not create it.
-pub(super) async fn find(session: &Session, name: &str) -> Result<Option<UnknownVm>, Failure> {
+pub(super) async fn find_and_await_report(
+    session: &Session,
+    name: &str,
+) -> Result<Option<UnknownVm>, Failure> {
     let vm_lists = list_vms(session, Vec::new()).await?;
     let provider_and_vm = vm_lists.iter().find_map(|vm_list| {
         Some((&vm_list.provider, vm_list.vms.iter().find(|vm| vm.unknown && vm.name == name)?))
@@ -113,7 +116,7 @@ pub(super) async fn find(session: &Session, name: &str) -> Result<Option<Unknown
     let Some((provider, vm)) = provider_and_vm else { return Ok(None) };
     if vm.foreign {
         return Err(Failure::new(
-            exit::REFUSED,
+            exit::FAILED,
             format!(
                 "cannot delete VM {name}: it has this cluster's tag, but the cluster did not \
                  create it"
@@ -159,7 +162,7 @@ pub(super) async fn wait_until_deleted(
         if last_cloud_poll_at.elapsed() >= CLOUD_POLL_INTERVAL {
             let mut obstacles = TeardownObstacles::default();
             let vm_lists = list_vms(session, vec![vm.provider.clone()]).await?;
-            obstacles.add_listed(&vm_lists, |listed_vm| listed_vm.name == *name);
+            obstacles.add_listed_vms(&vm_lists, |listed_vm| listed_vm.name == *name);
             status_line = obstacles.findings().pop().map_or(status_line, |finding| finding.problem);
             last_cloud_poll_at = Instant::now();
         }

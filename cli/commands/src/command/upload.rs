@@ -11,11 +11,11 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::Path;
 use yard_client::{FileWriter, WriteError};
-use yard_common::limits::{FILES_COPIED_MAX, LOG_READ_BYTES_MAX};
+use yard_common::limits::{LOG_READ_BYTES_MAX, TRANSFER_FILES_MAX};
 use yard_present::text;
 use yard_proto::v1;
 use yard_runtime::digest::Sha256;
-use yard_sdk::files::{Place, is_directory};
+use yard_sdk::files::{FileLocation, is_directory};
 
 /// The error code for an upload to a job that is not running.
 const WRONG_STATE_CODE: &str = "Y2004";
@@ -27,7 +27,7 @@ const CHUNK_BYTES_MAX: usize = LOG_READ_BYTES_MAX;
 /// destination itself even if it exists, so that repeating the command resumes an interrupted
 /// upload. A trailing slash always means "into this directory".
 pub(super) async fn put(session: &Session, args: &FilesPutArgs) -> Result<u8, Failure> {
-    let remote_path = Place::read_all(std::slice::from_ref(&args.to))?;
+    let remote_path = FileLocation::parse(std::slice::from_ref(&args.to))?;
     if remote_path.is_whole_job() {
         let hint = format!("give one of the job's directories: {}scratch/", args.to);
         return Err(Failure::usage("cannot upload to the top level of a job", hint));
@@ -42,8 +42,8 @@ pub(super) async fn put(session: &Session, args: &FilesPutArgs) -> Result<u8, Fa
     // only once it is resolved.
     let source_name = args.from.file_name().or(source.file_name()).unwrap_or_default();
     let source_name = source_name.to_string_lossy().into_owned();
-    let scope = args.spot.to_file_scope();
-    let destination = remote_path.find(session, &scope).await?;
+    let scope = args.scope.to_file_scope();
+    let destination = remote_path.resolve(session, &scope).await?;
     let has_trailing_slash = args.to.ends_with('/') || args.to.ends_with("/.");
     let (directory, name) = if has_trailing_slash
         || (!is_source_directory && is_directory(session, &destination).await?)
@@ -113,9 +113,9 @@ impl Uploader {
             let mut entries = entries.map_err(to_failure)?;
             entries.sort_by_key(std::fs::DirEntry::file_name);
             entry_count += entries.len();
-            if entry_count > FILES_COPIED_MAX {
+            if entry_count > TRANSFER_FILES_MAX {
                 let message =
-                    format!("cannot upload more than {FILES_COPIED_MAX} files and directories");
+                    format!("cannot upload more than {TRANSFER_FILES_MAX} files and directories");
                 return Err(Failure::usage(message, "upload the subdirectories one by one"));
             }
             for entry in entries {
@@ -177,8 +177,8 @@ fn upload_failure(error: WriteError, source: &Path) -> Failure {
     match error {
         WriteError::Client(error) => {
             let mut failure = Failure::from(error);
-            if failure.error_code.as_deref() == Some(WRONG_STATE_CODE) && failure.hint.is_empty() {
-                failure.hint = "upload to a running job, or to a volume".into();
+            if failure.error_code.as_deref() == Some(WRONG_STATE_CODE) && failure.fix.is_empty() {
+                failure.fix = "upload to a running job, or to a volume".into();
             }
             failure
         }
@@ -187,7 +187,7 @@ fn upload_failure(error: WriteError, source: &Path) -> Failure {
 }
 
 fn read_failure(path: &Path, error: &io::Error) -> Failure {
-    Failure::new(exit::REFUSED, format!("cannot read {}: {error}", path.display()), "")
+    Failure::new(exit::FAILED, format!("cannot read {}: {error}", path.display()), "")
 }
 
 #[cfg(test)]

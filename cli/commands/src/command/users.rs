@@ -19,7 +19,7 @@ pub(crate) async fn user(session: &Session, command: &UserCommand) -> Result<u8,
         UserCommand::Ls => ls(session).await?,
         UserCommand::Show { user } => show(session, user.as_deref()).await?,
         UserCommand::Add(args) => add(session, args).await?,
-        UserCommand::Set { user, limits: quota_args } => set(session, user, quota_args).await?,
+        UserCommand::Set { user, quotas: quota_args } => set(session, user, quota_args).await?,
         UserCommand::Disable { user } => set_disabled(session, user, /* disabled */ true).await?,
         UserCommand::Enable { user } => set_disabled(session, user, /* disabled */ false).await?,
         UserCommand::Credential(args) => credentials::create(session, args).await?,
@@ -42,7 +42,7 @@ pub(crate) async fn user(session: &Session, command: &UserCommand) -> Result<u8,
                 life_ms: lifetime.ms(),
                 ..v1::CreateLoginTokenRequest::default()
             };
-            let response = session.client.login_token(request).await?;
+            let response = session.client.call(request).await?;
             print_token(session, response.token, response.expires_wall_ms)?;
         }
     }
@@ -56,7 +56,7 @@ pub(super) fn print_token(
     expires_wall_ms: u64,
 ) -> Result<(), Failure> {
     let token_text = token.unwrap_or_default().text;
-    session.print_item(&view::admin::invitation_token_item(&token_text, expires_wall_ms))?;
+    session.print_item(&view::admin::expiring_token_item(&token_text, expires_wall_ms))?;
     let expiry = text::timestamp(expires_wall_ms);
     print_message(&format!(
         "note: the token can be used once, expires at {expiry}, and cannot be shown again"
@@ -85,7 +85,7 @@ pub(super) async fn get_user(session: &Session, name: &str) -> Result<v1::User, 
         failure if failure.exit_code == exit::NOT_FOUND => {
             let hint = "check the name with `yard user ls`; only cluster-wide operators and admins \
                         can see or change other users";
-            Failure { hint: hint.into(), ..failure }
+            Failure { fix: hint.into(), ..failure }
         }
         failure => failure,
     })?;
@@ -179,7 +179,7 @@ async fn set_access(
         for warning in access::role_change_warnings(name, &old_user.grants, &grants, &scopes) {
             print_message(&format!("warning: {warning}"));
         }
-        owned_jobs::hold_and_report(session, name, &grants).await?;
+        owned_jobs::hold_unauthorized_jobs(session, name, &grants).await?;
     }
     warn_about_unix_account(session, name).await;
     Ok(())
@@ -251,7 +251,7 @@ async fn set_disabled(session: &Session, name: &str, disabled: bool) -> Result<(
     if disabled {
         print_message(&format!("user {name} disabled"));
         let no_grants = &[];
-        return owned_jobs::hold_and_report(session, name, no_grants).await;
+        return owned_jobs::hold_unauthorized_jobs(session, name, no_grants).await;
     }
     print_message(&format!(
         "user {name} enabled; create a login token with `yard user invite {name}`"

@@ -12,7 +12,7 @@ use yard_proto::v1::get_references_request::Target;
 use yard_sdk::pages::Rows;
 
 /// Runs a subcommand of `yard mount`.
-pub(crate) async fn volume(session: &Session, command: &VolumeCommand) -> Result<u8, Failure> {
+pub(crate) async fn run(session: &Session, command: &VolumeCommand) -> Result<u8, Failure> {
     let (VolumeCommand::Ls { workspace }
     | VolumeCommand::Show { workspace, .. }
     | VolumeCommand::Create(VolumeArgs { workspace, .. })
@@ -94,7 +94,7 @@ async fn set_volume(session: &Session, workspace: &str, args: &VolumeArgs) -> Re
 
 /// Prints a note for each volume that running jobs have mounted with the previous value of
 /// `secret`.
-pub(super) async fn note_secret_rotation(session: &Session, workspace: &str, secret: &str) {
+pub(super) async fn note_volumes_with_old_secret(session: &Session, workspace: &str, secret: &str) {
     match rotation_notes(session, workspace, secret).await {
         Ok(notes) => notes.iter().for_each(|note| print_message(note)),
         // The secret is already set, so this failure must not fail the command.

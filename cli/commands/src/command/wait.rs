@@ -13,7 +13,7 @@ use yard_sdk::select::resolve;
 pub(crate) async fn wait(session: &Session, args: &WaitArgs) -> Result<u8, Failure> {
     let selected_jobs = resolve(session, &args.jobs).await?;
     let job_ids: Result<Vec<u64>, _> =
-        selected_jobs.iter().map(|selected| selected.whole("wait")).collect();
+        selected_jobs.iter().map(|selected| selected.whole_job_id("wait")).collect();
     let job_ids = job_ids?;
     let timeout = args.timeout.map(|timeout| Duration::from_millis(timeout.ms()));
     wait_and_warn(session, &job_ids, args.any, timeout).await

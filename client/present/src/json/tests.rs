@@ -89,7 +89,7 @@ fn released_keys_keep_their_names_and_types() {
 }
 
 #[test]
-fn hidden_setup_script_adds_no_keys() {
+fn pool_setup_without_its_script_has_no_script_keys() {
     let setup = v1::PoolSetup { revision: 2, ..Default::default() };
     let text = to_value(PoolSetup::from(&setup)).to_string();
     assert_eq!(text, r#"{"nodes_done":0,"nodes_due":0,"nodes_failed":0,"revision":2}"#);

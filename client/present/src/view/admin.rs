@@ -274,7 +274,7 @@ pub fn context_listing(contexts: &[ContextSummary<'_>]) -> Listing {
 }
 
 /// The output of a command that creates an invitation token.
-pub fn invitation_token_item(token: &str, expires_wall_ms: u64) -> Item {
+pub fn expiring_token_item(token: &str, expires_wall_ms: u64) -> Item {
     let value = to_value(json::Invitation { token: token.into(), expires_wall_ms });
     Item::new("Token", token.into(), value, format!("{token}\n"))
 }
@@ -283,9 +283,10 @@ pub fn invitation_token_item(token: &str, expires_wall_ms: u64) -> Item {
 #[doc(hidden)]
 pub use self::{
     capacity_order_line as capacity_line, context_listing as contexts,
-    invitation_token_item as token, pool_listing as pools, queue_listing as queues,
-    secret_listing as secrets, setting_listing as settings, user_listing as users,
-    volume_listing as volumes, workspace_listing as workspaces,
+    expiring_token_item as token, expiring_token_item as invitation_token_item,
+    pool_listing as pools, queue_listing as queues, secret_listing as secrets,
+    setting_listing as settings, user_listing as users, volume_listing as volumes,
+    workspace_listing as workspaces,
 };
 
 #[cfg(test)]

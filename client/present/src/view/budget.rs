@@ -157,7 +157,7 @@ pub fn describe_change(change: &v1::BudgetChanged) -> String {
 }
 
 /// A change of a budget's level, as JSON.
-pub fn change_value(change: &v1::BudgetChanged) -> Value {
+pub fn level_change_json(change: &v1::BudgetChanged) -> Value {
     to_value(json::BudgetChange::from(change))
 }
 
@@ -202,5 +202,6 @@ fn spent_percent(spent_micros: u64, limit_micros: u64) -> u128 {
 #[doc(hidden)]
 pub use self::{
     describe_budget as name, describe_change as change, describe_scope as scope,
-    exhausted_message as exhausted, json_value as value, raise_limit_hint as raise_hint,
+    exhausted_message as exhausted, json_value as value, level_change_json as change_value,
+    raise_limit_hint as raise_hint,
 };

@@ -55,7 +55,7 @@ pub fn describe(constraint: &Kind, now_cluster_ms: u64) -> String {
         Kind::Throttle(v1::Throttle { running, max }) => {
             format!("{running} of at most {max} tasks of the array hold resources")
         }
-        Kind::Limit(excess) => describe_exceeded_limit(excess),
+        Kind::Limit(excess) => describe_exceeded_quota(excess),
         Kind::Nodes(group_list) => {
             group_list.groups.iter().map(describe_group).collect::<Vec<_>>().join("\n")
         }
@@ -223,7 +223,7 @@ pub fn describe_repair(repair: &v1::Repair, nodes_min: Option<u32>, now_cluster_
     lines.join("\n")
 }
 
-fn describe_exceeded_limit(excess: &v1::LimitPassed) -> String {
+fn describe_exceeded_quota(excess: &v1::LimitPassed) -> String {
     let resource = &excess.what;
     let used = format_quantity(resource, excess.held);
     let requested = format_quantity(resource, excess.asked);

@@ -265,7 +265,7 @@ fn push_stall_details(blocks: &mut Vec<Block>, progress: &v1::ProgressReport, no
         blocks.push(Block::Detail(format!("all ranks on {nodes} are stalled; others are not")));
     }
     let Some(outliers) = &progress.contrast else { return };
-    let ranks: Vec<String> = outliers.ranks.iter().map(describe_stalled_rank).collect();
+    let ranks: Vec<String> = outliers.ranks.iter().map(describe_outlier_rank).collect();
     let ranks = ranks.join(", ");
     let rank_count = outliers.ranks_known;
     match v1::RankContrastKind::try_from(outliers.kind) {
@@ -285,7 +285,7 @@ fn push_stall_details(blocks: &mut Vec<Block>, progress: &v1::ProgressReport, no
     }
 }
 
-fn describe_stalled_rank(rank: &v1::SilentRank) -> String {
+fn describe_outlier_rank(rank: &v1::SilentRank) -> String {
     let duration = text::duration(rank.silent_ms);
     format!("rank {} on {} (stalled for {duration})", rank.rank, text::sanitize(&rank.node))
 }

@@ -120,7 +120,7 @@ pub enum Dependency {
 
 impl Failure {
     /// A sentence on what happened; `None` if there is nothing to add to the exit cause.
-    pub fn fact(&self) -> Option<String> {
+    pub fn what_happened(&self) -> Option<String> {
         Some(match self.cause {
             ExitCause::DependencyFailed => match self.dependency.as_ref()? {
                 Dependency::Hidden => {
@@ -350,6 +350,14 @@ fn crash_description(signal: i32) -> Option<&'static str> {
 #[doc(hidden)]
 pub use self::NextAction as Next;
 
+// Former names, which released programs use.
+#[doc(hidden)]
+impl Failure {
+    pub fn fact(&self) -> Option<String> {
+        self.what_happened()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -376,11 +384,14 @@ mod tests {
     #[test]
     fn a_refused_default_image_is_attributed_to_its_pool() {
         let job_image_failure = failure(ExitCause::PrepareFailed(PrepareStep::ImageRefused));
-        assert_eq!(job_image_failure.fact(), None);
+        assert_eq!(job_image_failure.what_happened(), None);
         let pool_image = Some(PoolImage { pool: "gpu".into(), reference: "base:7".into() });
         let pool_image_failure = Failure { pool_image, ..job_image_failure };
         assert!(
-            pool_image_failure.fact().unwrap().contains("base:7, is the default image of pool gpu")
+            pool_image_failure
+                .what_happened()
+                .unwrap()
+                .contains("base:7, is the default image of pool gpu")
         );
         assert!(pool_image_failure.hint().contains("yard pool set gpu --image"));
     }
@@ -401,10 +412,10 @@ mod tests {
     #[test]
     fn a_crash_is_described_but_a_kill_is_not() {
         let crash = failure(ExitCause::Signaled(SIGSEGV));
-        assert_eq!(crash.fact().unwrap(), "the process crashed: segmentation fault");
+        assert_eq!(crash.what_happened().unwrap(), "the process crashed: segmentation fault");
         assert!(crash.hint().contains("native code"));
         let sigkill = 9;
-        assert_eq!(failure(ExitCause::Signaled(sigkill)).fact(), None);
+        assert_eq!(failure(ExitCause::Signaled(sigkill)).what_happened(), None);
     }
 
     #[test]
@@ -412,7 +423,7 @@ mod tests {
         let hint = failure(ExitCause::Exited(3)).hint();
         assert_eq!(hint, "read the end of stderr: yard logs '8[6]' --stderr --attempt 1");
         let not_found = failure(ExitCause::StartFailed(ENOENT));
-        assert_eq!(not_found.fact().unwrap(), "the program mpirun: not found");
+        assert_eq!(not_found.what_happened().unwrap(), "the program mpirun: not found");
         assert_eq!(not_found.missing_program(), Some("mpirun"));
         assert_eq!(failure(ExitCause::StartFailed(EACCES)).missing_program(), None);
         assert!(not_found.hint().starts_with("install Open MPI"));

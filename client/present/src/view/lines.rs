@@ -57,7 +57,7 @@ impl LineMerger {
     /// Consumes bytes that a rank wrote at `wall_ms`, and appends the lines that they complete to
     /// `out`. Returns `true` if the buffer limit was exceeded, in which case the rank's unfinished
     /// line was written too.
-    pub fn take(&mut self, rank: u32, wall_ms: u64, bytes: &[u8], out: &mut Vec<u8>) -> bool {
+    pub fn push(&mut self, rank: u32, wall_ms: u64, bytes: &[u8], out: &mut Vec<u8>) -> bool {
         let mut buffer = self.ranks.remove(&rank).unwrap_or_default();
         self.buffered_bytes -= buffer.unfinished_line.len();
         let filtered_bytes =
@@ -67,7 +67,7 @@ impl LineMerger {
         let prefix = self.line_prefix(rank, wall_ms);
         let mut rest = bytes;
         if bytes.contains(&b'\n') {
-            self.hide(out);
+            self.hide_progress_bar(out);
         }
         while let Some(line_end) = rest.iter().position(|byte| *byte == b'\n') {
             let (line, from_line_break) = rest.split_at(line_end);
@@ -93,7 +93,7 @@ impl LineMerger {
         }
         let is_over_limit = self.buffered_bytes + buffer.unfinished_line.len() > BUFFERED_BYTES_MAX;
         if is_over_limit {
-            self.hide(out);
+            self.hide_progress_bar(out);
             self.write_line(&buffer.prefix, &buffer.unfinished_line, out);
             buffer.unfinished_line.clear();
         }
@@ -103,13 +103,13 @@ impl LineMerger {
         if is_progress_bar {
             self.progress_bar_rank = Some(rank);
         }
-        self.show(out);
+        self.show_progress_bar(out);
         is_over_limit
     }
 
     /// Flushes the unfinished line of `rank`, with a line break. With `None`, flushes those of all
     /// ranks.
-    pub fn end(&mut self, rank: Option<u32>, out: &mut Vec<u8>) {
+    pub fn flush_unfinished_lines(&mut self, rank: Option<u32>, out: &mut Vec<u8>) {
         let ranks: Vec<u32> = match rank {
             Some(rank) => vec![rank],
             None => self.ranks.keys().copied().collect(),
@@ -118,22 +118,22 @@ impl LineMerger {
             let Some(buffer) = self.ranks.remove(&rank) else { continue };
             self.buffered_bytes -= buffer.unfinished_line.len();
             if !buffer.unfinished_line.is_empty() {
-                self.hide(out);
+                self.hide_progress_bar(out);
                 self.write_line(&buffer.prefix, &buffer.unfinished_line, out);
             }
         }
-        self.show(out);
+        self.show_progress_bar(out);
     }
 
     /// Erases the progress bar from the terminal, so that the caller can write other text there.
-    pub fn hide(&self, out: &mut Vec<u8>) {
+    pub fn hide_progress_bar(&self, out: &mut Vec<u8>) {
         if self.progress_bar_rank.is_some() {
             out.extend_from_slice(CLEAR_LINE);
         }
     }
 
     /// Redraws the progress bar, if there is one.
-    pub fn show(&mut self, out: &mut Vec<u8>) {
+    pub fn show_progress_bar(&mut self, out: &mut Vec<u8>) {
         let Some(rank) = self.progress_bar_rank else { return };
         let Some(buffer) = self.ranks.get(&rank).filter(|buffer| buffer.is_progress_bar) else {
             self.progress_bar_rank = None;
@@ -193,6 +193,26 @@ fn drop_overwritten_text(line: &mut Vec<u8>) {
 #[doc(hidden)]
 pub use self::{LineMerger as Lines, LineStyle as Style};
 
+// Former names, which released programs use.
+#[doc(hidden)]
+impl LineMerger {
+    pub fn take(&mut self, rank: u32, wall_ms: u64, bytes: &[u8], out: &mut Vec<u8>) -> bool {
+        self.push(rank, wall_ms, bytes, out)
+    }
+
+    pub fn end(&mut self, rank: Option<u32>, out: &mut Vec<u8>) {
+        self.flush_unfinished_lines(rank, out)
+    }
+
+    pub fn hide(&self, out: &mut Vec<u8>) {
+        self.hide_progress_bar(out)
+    }
+
+    pub fn show(&mut self, out: &mut Vec<u8>) {
+        self.show_progress_bar(out)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -205,9 +225,9 @@ mod tests {
         let mut merger = LineMerger::new(style);
         let mut out = Vec::new();
         for (rank, text) in chunks {
-            merger.take(*rank, 0, text.as_bytes(), &mut out);
+            merger.push(*rank, 0, text.as_bytes(), &mut out);
         }
-        merger.end(None, &mut out);
+        merger.flush_unfinished_lines(None, &mut out);
         String::from_utf8(out).unwrap()
     }
 
@@ -267,14 +287,14 @@ mod tests {
         let mut out = Vec::new();
         for step in 0..100_000 {
             out.clear();
-            merger.take(0, 0, format!("\rstep {step}").as_bytes(), &mut out);
+            merger.push(0, 0, format!("\rstep {step}").as_bytes(), &mut out);
         }
         assert!(
             merger.buffered_bytes < 100
                 && merger.buffered_bytes == merger.ranks[&0].unfinished_line.len()
         );
         out.clear();
-        merger.end(None, &mut out);
+        merger.flush_unfinished_lines(None, &mut out);
         assert_eq!(render_screen(std::str::from_utf8(&out).unwrap()), "[r0] step 99999\n");
     }
 
@@ -291,7 +311,7 @@ mod tests {
             (0, "\r100%\n", "[r0] start\n[r1] hello\n[r0] 100%\n[r1] 50%"),
             (1, "\rok\n", "[r0] start\n[r1] hello\n[r0] 100%\n[r1] ok\n"),
         ] {
-            merger.take(rank, 0, text.as_bytes(), &mut out);
+            merger.push(rank, 0, text.as_bytes(), &mut out);
             assert_eq!(
                 render_screen(std::str::from_utf8(&out).unwrap()),
                 expected_screen,
@@ -300,7 +320,7 @@ mod tests {
         }
         // A long progress bar is truncated, so that it does not wrap.
         out.clear();
-        merger.take(0, 0, format!("\r{}", "x".repeat(500)).as_bytes(), &mut out);
+        merger.push(0, 0, format!("\r{}", "x".repeat(500)).as_bytes(), &mut out);
         assert_eq!(
             render_screen(std::str::from_utf8(&out).unwrap()).len(),
             TERMINAL_STYLE.columns - 1
@@ -317,9 +337,9 @@ mod tests {
     fn line_is_prefixed_with_the_time_of_its_first_byte() {
         let mut merger = LineMerger::new(LineStyle { times: true, ..TAGGED_PIPE_STYLE });
         let mut out = Vec::new();
-        merger.take(3, 1_000, b"ab", &mut out);
-        merger.take(3, 9_000, b"c\nd\n", &mut out);
-        merger.take(3, 0, b"e\n", &mut out);
+        merger.push(3, 1_000, b"ab", &mut out);
+        merger.push(3, 9_000, b"c\nd\n", &mut out);
+        merger.push(3, 0, b"e\n", &mut out);
         let expected = "1970-01-01T00:00:01Z [r3] abc\n1970-01-01T00:00:09Z [r3] d\n\
                         -                    [r3] e\n";
         assert_eq!(String::from_utf8(out).unwrap(), expected);
@@ -331,14 +351,14 @@ mod tests {
         let mut out = Vec::new();
         let half_of_limit = vec![b'x'; BUFFERED_BYTES_MAX / 2];
         assert!(
-            !merger.take(0, 0, &half_of_limit, &mut out)
-                && !merger.take(1, 0, &half_of_limit, &mut out)
+            !merger.push(0, 0, &half_of_limit, &mut out)
+                && !merger.push(1, 0, &half_of_limit, &mut out)
         );
         assert!(out.is_empty());
-        assert!(merger.take(1, 0, b"y", &mut out), "exceeding the limit is reported");
+        assert!(merger.push(1, 0, b"y", &mut out), "exceeding the limit is reported");
         assert_eq!(out.len(), half_of_limit.len() + "[r1] y\n".len());
         assert_eq!(merger.buffered_bytes, half_of_limit.len());
-        merger.end(Some(0), &mut out);
+        merger.flush_unfinished_lines(Some(0), &mut out);
         assert_eq!(merger.buffered_bytes, 0);
     }
 }

@@ -9,13 +9,13 @@ use std::collections::BTreeSet;
 use yard_proto::v1::{MetricPoint, MetricSeries, MetricValue, MetricsWarning, TaskMetrics};
 
 /// The number of metric columns that a table shows without `-o wide`.
-pub const COLUMNS_SHOWN: usize = 6;
+pub const COLUMNS_DEFAULT: usize = 6;
 /// The limit on the metric columns of any table. JSON has all values.
 pub const COLUMNS_MAX: usize = 1_000;
 /// The maximum number of distinct warnings that are shown.
 const WARNINGS_SHOWN_MAX: usize = 8;
 /// The number of metrics in the `METRICS` column of `ls -o wide`.
-const BRIEF_METRICS_SHOWN: usize = 3;
+const SUMMARY_METRICS_SHOWN: usize = 3;
 
 /// Formats a value with about four significant digits.
 #[must_use]
@@ -108,13 +108,13 @@ pub fn add_json_keys(value: &mut Value, task: Option<&TaskMetrics>) {
 }
 
 /// Adds the columns of `ls -o wide`. `tasks` has an entry per row.
-pub fn add_brief_columns(listing: &mut Listing, tasks: &[Option<&TaskMetrics>]) {
+pub fn add_summary_columns(listing: &mut Listing, tasks: &[Option<&TaskMetrics>]) {
     listing.columns.extend(["PROGRESS", "METRICS"].map(|title| column(title).wide()));
     for (row, task) in listing.rows.iter_mut().zip(tasks) {
         let task = task.filter(|task| !task.values.is_empty());
         row.cells.extend(match task {
             Some(task) => {
-                [describe_step_progress(task), summarize_values(task, BRIEF_METRICS_SHOWN)]
+                [describe_step_progress(task), summarize_values(task, SUMMARY_METRICS_SHOWN)]
             }
             None => [NONE; 2].map(String::from),
         });
@@ -227,9 +227,10 @@ fn parse_warning_of_older_coordinator(text: &str) -> MetricsWarning {
 // Former names, which released programs use.
 #[doc(hidden)]
 pub use self::{
-    add_json_keys as add_json, describe_step_progress as progress, format_number as number,
-    metric_names as names, point_listing as points, sort_by_metric as sort,
-    summarize_values as brief,
+    COLUMNS_DEFAULT as COLUMNS_SHOWN, add_json_keys as add_json,
+    add_summary_columns as add_brief_columns, describe_step_progress as progress,
+    format_number as number, metric_names as names, point_listing as points,
+    sort_by_metric as sort, summarize_values as brief,
 };
 
 #[cfg(test)]

@@ -27,13 +27,13 @@ pub fn findings(nodes: &[v1::Node], coordinator_version: &str) -> Vec<Finding> {
         let is_reported =
             |name: &str| node.capabilities.iter().any(|capability| capability.name == name);
         let missing_capabilities = KNOWN_CAPABILITIES.iter().filter(|capability| {
-            let first_release = major_minor(capability.since);
+            let first_release = major_minor(capability.since_version);
             agent_release < first_release
                 && first_release <= coordinator_release
                 && !is_reported(capability.name)
         });
         let missing_capabilities =
-            missing_capabilities.map(|capability| capability.allows).collect();
+            missing_capabilities.map(|capability| capability.description).collect();
         node_names_by_version
             .entry((node.agent_version.as_str(), missing_capabilities))
             .or_default()

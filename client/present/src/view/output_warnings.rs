@@ -22,7 +22,7 @@ use yard_proto::v1;
 pub(super) const LISTED_MAX: usize = 3;
 /// A `response_row_count` that is below the row limit. Pass it to [`abbreviated_list`] for a list
 /// that is known to be complete.
-const COMPLETE_LIST: usize = 0;
+const BELOW_ROW_LIMIT: usize = 0;
 
 /// All warnings, for the end of `yard run`; empty if there are none.
 pub fn render(job: &v1::Job, spec: &JobSpec, response: &v1::ListOutputsResponse) -> String {
@@ -144,7 +144,7 @@ pub(super) fn undeclared_paragraphs(
     }
     let collecting_nodes = &response.busy_nodes;
     if has_ended(job) && !collecting_nodes.is_empty() {
-        let nodes = abbreviated_list(collecting_nodes.clone(), COMPLETE_LIST);
+        let nodes = abbreviated_list(collecting_nodes.clone(), BELOW_ROW_LIMIT);
         paragraphs.push(format!("files are still being collected on {nodes}: yard show {job_id}"));
     }
     paragraphs
@@ -180,7 +180,7 @@ fn describe_attempt_files(job: &v1::Job, spec: &JobSpec, rows: &[&v1::JobOutput]
             row.node.clone()
         }
     };
-    let nodes = abbreviated_list(rows.iter().map(location).collect(), COMPLETE_LIST);
+    let nodes = abbreviated_list(rows.iter().map(location).collect(), BELOW_ROW_LIMIT);
     let (written_files, largest_name) = summarize_files(rows);
     let fix = misplaced_checkpoints_fix(spec, rows).unwrap_or_else(|| {
         let path = Value::from(largest_name);

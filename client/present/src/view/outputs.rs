@@ -206,7 +206,7 @@ mod tests {
     /// A time on 2027-01-15.
     const EXPIRES_WALL_MS: Option<u64> = Some(1_800_000_000_000);
 
-    fn output(name: &str, size_bytes: u64, copies: u32) -> v1::JobOutput {
+    fn output_row(name: &str, size_bytes: u64, copies: u32) -> v1::JobOutput {
         let name = name.into();
         let node = "n3".into();
         let copies_until_wall_ms = EXPIRES_WALL_MS.filter(|_| copies > 0);
@@ -228,7 +228,7 @@ mod tests {
         let spec = JobSpec::from_yaml("command: x\noutputs: [model]").unwrap();
         let job = v1::Job { is_array: true, ..v1::Job::default() };
         let removed_node_row =
-            v1::JobOutput { problem: "the node was removed".into(), ..output("", 0, 0) };
+            v1::JobOutput { problem: "the node was removed".into(), ..output_row("", 0, 0) };
         let response =
             v1::ListOutputsResponse { outputs: vec![removed_node_row; 5], ..Default::default() };
         let text = render(&job, &spec, &response, 0);
@@ -254,13 +254,13 @@ mod tests {
         let lost_node_row = v1::JobOutput {
             node_until_wall_ms: None,
             problem: "the node is gone".into(),
-            ..output("gone", 5 << 20, 1)
+            ..output_row("gone", 5 << 20, 1)
         };
         let model_row = v1::JobOutput {
             copies_until_wall_ms: Some(1_900_000_000_000),
-            ..output("model", 3 << 20, 2)
+            ..output_row("model", 3 << 20, 2)
         };
-        let rows = [output("big", 1_200 << 20, 0), lost_node_row, model_row];
+        let rows = [output_row("big", 1_200 << 20, 0), lost_node_row, model_row];
         let expected = "
 outputs
   big    1.1GiB in 2 files, only on n3 until 2027-01-15: outputs over 256MiB are not copied to \
@@ -276,7 +276,7 @@ coordinators
         let evacuated_line = |copies, copy_problem: &str| {
             let evacuated = true;
             let copy_problem = copy_problem.into();
-            let row = output("big", 9, copies);
+            let row = output_row("big", 9, copies);
             let row = v1::JobOutput { evacuated, copy_problem, node_until_wall_ms: None, ..row };
             location_line(&row, has_ended(&job))
         };
@@ -285,7 +285,7 @@ coordinators
         );
         assert!(evacuated_line(0, "no space").ends_with("lost with n3: no space"));
         let unreachable_node_row =
-            v1::JobOutput { problem: "it reboots".into(), ..output("", 0, 0) };
+            v1::JobOutput { problem: "it reboots".into(), ..output_row("", 0, 0) };
         let text = render_outputs(&job, &[unreachable_node_row], 0);
         assert!(text.contains("status on n3 unknown: it reboots"), "{text}");
         assert!(!text.contains("not found"), "{text}");

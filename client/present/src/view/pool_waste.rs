@@ -14,7 +14,7 @@ pub fn findings(pool_name: &str, pool: &v1::ManagedPool) -> Vec<Finding> {
         let job = gang.job_id.map_or("a multi-node job".into(), |id| format!("job {id}"));
         finding(
             format!("{job} cannot get all of its VMs: {}", describe_failed_orders(gang)),
-            inspect_and_reset_fix(pool_name, pool),
+            waste_fix(pool_name, pool),
         )
     });
     let failed_deletion_count = pool.undeleted;
@@ -53,7 +53,7 @@ pub fn circuit_breaker_finding(pool_name: &str, pool: &v1::ManagedPool) -> Optio
         ),
         None => format!("the circuit breaker is half-open, so VMs are ordered one by one: {cause}"),
     };
-    Some(finding(problem, inspect_and_reset_fix(pool_name, pool)))
+    Some(finding(problem, waste_fix(pool_name, pool)))
 }
 
 /// Why a circuit breaker has opened, and the cost of the waste. `consecutive_failures` is the
@@ -153,7 +153,7 @@ pub(super) fn describe_avoided_offerings(pool: &v1::ManagedPool) -> String {
 }
 
 /// The suggested fix for waste: find the cause, and then reset the pool's back-off.
-fn inspect_and_reset_fix(pool_name: &str, pool: &v1::ManagedPool) -> String {
+fn waste_fix(pool_name: &str, pool: &v1::ManagedPool) -> String {
     let command = match pool.errors.last() {
         Some(error) => format!("yard machine show {}", error.machine),
         None => format!("yard pool show {pool_name}"),

@@ -47,7 +47,7 @@ pub fn listing(
     columns.extend(parameter_names.iter().map(|name| column((*name).to_string())));
     columns.extend([
         column("STATE"),
-        column("EXIT").cause(),
+        column("EXIT").with_exit_causes(),
         column("TRY").right(),
         column("DURATION").right(),
         column("OUTPUT"),

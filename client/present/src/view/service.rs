@@ -28,7 +28,7 @@ pub fn listing(services: &[v1::Service], now_wall_ms: u64) -> Listing {
 }
 
 /// A warning about the VMs of a service that the cluster has no record of, if there are any.
-pub fn unknown_machines_warning(service: &v1::Service) -> Option<String> {
+pub fn unknown_vms_warning(service: &v1::Service) -> Option<String> {
     let names = text::sanitize(&service.unknown_machines.join(", "));
     let name = &service.name;
     (!names.is_empty()).then(|| {
@@ -85,7 +85,10 @@ pub(crate) fn state_and_tone(service: &v1::Service) -> (&'static str, Tone) {
 
 // Former names, which released programs use.
 #[doc(hidden)]
-pub use self::{token_item as token, unknown_machines_warning as unknown_machines};
+pub use self::{
+    token_item as token, unknown_vms_warning as unknown_machines,
+    unknown_vms_warning as unknown_machines_warning,
+};
 
 #[cfg(test)]
 mod tests {
@@ -110,8 +113,8 @@ mod tests {
             unknown_machines: vec!["gpu-1".into()],
             ..down_service.clone()
         };
-        assert_eq!(unknown_machines_warning(&down_service), None);
-        assert!(unknown_machines_warning(&active_service).unwrap().contains("unknown VMs: gpu-1;"));
+        assert_eq!(unknown_vms_warning(&down_service), None);
+        assert!(unknown_vms_warning(&active_service).unwrap().contains("unknown VMs: gpu-1;"));
         let csv = listing(&[down_service, active_service], 61_000).render(Format::Csv);
         let rows: Vec<_> = csv.lines().skip(1).collect();
         assert_eq!(

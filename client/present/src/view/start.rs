@@ -8,11 +8,11 @@ use yard_proto::v1::{self, StartBasis};
 
 /// The maximum number of items, such as nodes or preempted jobs, that a text lists. The JSON has
 /// all of them.
-const LISTED_MAX: usize = 8;
+const LISTED_ITEMS_MAX: usize = 8;
 
 /// The advice to lower a job's time limit to `limit_ms`, so that the job can be backfilled.
 #[must_use]
-pub fn shorter_limit_advice(limit_ms: u64) -> String {
+pub fn shorter_time_limit_advice(limit_ms: u64) -> String {
     format!(
         "set a time limit of {} or less, so that it is backfilled",
         text::precise_duration(limit_ms)
@@ -22,7 +22,7 @@ pub fn shorter_limit_advice(limit_ms: u64) -> String {
 /// The first few items, and how many more there are.
 pub(super) fn abbreviated_list(items: impl IntoIterator<Item = impl ToString>) -> String {
     let mut items = items.into_iter().map(|item| item.to_string());
-    let listed_items = items.by_ref().take(LISTED_MAX).collect::<Vec<_>>().join(", ");
+    let listed_items = items.by_ref().take(LISTED_ITEMS_MAX).collect::<Vec<_>>().join(", ");
     match items.count() {
         0 => listed_items,
         omitted_count => format!("{listed_items} and {omitted_count} more"),
@@ -97,4 +97,7 @@ pub fn plan_command_item(job_name: &str, explanation: v1::Explanation) -> Item {
 
 // Former names, which released programs use.
 #[doc(hidden)]
-pub use self::{plan_command_item as plan, shorter_limit_advice as shorter_limit};
+pub use self::{
+    plan_command_item as plan, shorter_time_limit_advice as shorter_limit,
+    shorter_time_limit_advice as shorter_limit_advice,
+};

@@ -16,7 +16,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_jobs_in_terminal_states_have_ended() {
+    fn stopping_jobs_and_jobs_in_unknown_states_have_not_ended() {
         let job = |state: i32| v1::Job { state, ..v1::Job::default() };
         assert!(!has_ended(&job(v1::JobState::Stopping.into())));
         assert!(has_ended(&job(v1::JobState::Cancelled.into())));

@@ -21,7 +21,7 @@ pub struct PreviousSize {
 
 impl PreviousSize {
     /// The command that restores this size; `None` if the pool was already stopped.
-    pub fn undo(&self) -> Option<String> {
+    pub fn undo_command(&self) -> Option<String> {
         let PreviousSize { pool, min, max } = self;
         (*max > 0).then(|| format!("yard pool set {pool} --min {min} --max {max}"))
     }
@@ -65,7 +65,7 @@ pub struct TeardownObstacles {
 
 impl TeardownObstacles {
     /// The obstacles that the cluster's own records show for these pools and their machines.
-    pub fn of_pools(pools: &[v1::Pool], machines: &[v1::Machine]) -> TeardownObstacles {
+    pub fn from_pools(pools: &[v1::Pool], machines: &[v1::Machine]) -> TeardownObstacles {
         let mut obstacles = TeardownObstacles::default();
         for v1::Pool { name, managed, .. } in pools {
             let Some(managed) = managed else { continue };
@@ -86,7 +86,11 @@ impl TeardownObstacles {
 
     /// Adds the VMs that `should_add` selects from the providers' lists, unless they are already
     /// included. Also adds an obstacle for each provider that could not list its VMs.
-    pub fn add_listed(&mut self, lists: &[v1::ProviderVms], should_add: impl Fn(&v1::Vm) -> bool) {
+    pub fn add_listed_vms(
+        &mut self,
+        lists: &[v1::ProviderVms],
+        should_add: impl Fn(&v1::Vm) -> bool,
+    ) {
         let mut seen_names: BTreeSet<String> = self.vms.iter().map(|vm| vm.name.clone()).collect();
         for list in lists {
             let new_vms =
@@ -137,7 +141,7 @@ impl TeardownObstacles {
     }
 
     /// A status line for the wait: the summary, with the obstacle that most needs attention.
-    pub fn progress(&self) -> String {
+    pub fn progress_line(&self) -> String {
         let problems = self.problems.iter().map(|(outlook, problem)| (*outlook, problem));
         let obstacles = self.vms.iter().map(|vm| (vm.outlook, &vm.finding)).chain(problems);
         match obstacles.min_by_key(|(outlook, _)| *outlook) {
@@ -152,7 +156,7 @@ impl TeardownObstacles {
             name: size.pool.clone(),
             previous_min: size.min,
             previous_max: size.max,
-            undo: size.undo(),
+            undo: size.undo_command(),
         });
         let vms = self.vms.iter().map(|vm| json::RemainingVm {
             name: vm.name.clone(),
@@ -182,7 +186,7 @@ fn classify_machine(machine: &v1::Machine, is_provider_connected: bool) -> Remai
     let v1::Machine { name, provider, .. } = machine;
     let state = machine.state();
     let (status, outlook, vm_finding) = if let Some((problem, fix)) =
-        vm::kept_machine_problem(machine)
+        vm::unsaved_data_problem(machine)
     {
         ("Kept", Outlook::Blocked, finding(problem, fix))
     } else if state == MachineState::Draining {
@@ -278,6 +282,30 @@ fn pending_deletion_finding(name: &str, error: &str) -> Finding {
 // Former names, which released programs use.
 #[doc(hidden)]
 pub use self::TeardownObstacles as Survey;
+
+// Former names, which released programs use.
+#[doc(hidden)]
+impl TeardownObstacles {
+    pub fn add_listed(&mut self, lists: &[v1::ProviderVms], should_add: impl Fn(&v1::Vm) -> bool) {
+        self.add_listed_vms(lists, should_add)
+    }
+
+    pub fn of_pools(pools: &[v1::Pool], machines: &[v1::Machine]) -> TeardownObstacles {
+        Self::from_pools(pools, machines)
+    }
+
+    pub fn progress(&self) -> String {
+        self.progress_line()
+    }
+}
+
+// Former names, which released programs use.
+#[doc(hidden)]
+impl PreviousSize {
+    pub fn undo(&self) -> Option<String> {
+        self.undo_command()
+    }
+}
 
 #[cfg(test)]
 mod tests;

@@ -9,7 +9,7 @@ use yard_proto::v1;
 /// The number of most recent attempts that a timeline shows.
 pub const ATTEMPTS_SHOWN: usize = 5;
 /// The maximum number of nodes that one line names.
-const NODES_SHOWN: usize = 8;
+const LISTED_NODES_MAX: usize = 8;
 
 /// One event of a timeline.
 struct TimelineEvent {
@@ -109,8 +109,8 @@ fn describe_placement(attempt: &v1::Attempt) -> String {
         }
     };
     let listed_nodes: Vec<String> =
-        assignments.iter().take(NODES_SHOWN).map(describe_assignment).collect();
-    let omitted_count = assignments.len().saturating_sub(NODES_SHOWN);
+        assignments.iter().take(LISTED_NODES_MAX).map(describe_assignment).collect();
+    let omitted_count = assignments.len().saturating_sub(LISTED_NODES_MAX);
     let network = match attempt.network.as_str() {
         "" => String::new(),
         network => format!("; network {network}"),

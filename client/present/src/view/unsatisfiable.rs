@@ -36,7 +36,7 @@ pub fn too_few_nodes_warning(
 
 /// The warning of a dry run, from the scheduler's explanation. `missing_capabilities` describes the
 /// capabilities that the nodes lack, if there are any.
-pub fn from_explanation(
+pub fn warning_from_explanation(
     explanation: &v1::Explanation,
     missing_capabilities: Option<String>,
 ) -> v1::Warning {
@@ -105,7 +105,9 @@ fn shortage_message(
 
 // Former names, which released programs use.
 #[doc(hidden)]
-pub use self::too_few_nodes_warning as too_few_nodes;
+pub use self::{
+    too_few_nodes_warning as too_few_nodes, warning_from_explanation as from_explanation,
+};
 
 #[cfg(test)]
 mod tests {
@@ -133,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dry_run_without_gpus_shows_no_placeholders_and_no_enum_names() {
+    fn dry_run_warning_says_in_plain_words_that_no_node_has_a_gpu() {
         let unfit = vec![v1::UnfitCount { why: v1::Unfit::GpuKind.into(), nodes: 2 }];
         let groups =
             vec![v1::GroupNumbers { gpu_parts: 80_000, lacks_gpus: true, unfit, ..group(1) }];
@@ -141,7 +143,7 @@ mod tests {
         let constraints = vec![v1::Constraint { what, text: String::new() }];
         let explanation = v1::Explanation { constraints, ..Default::default() };
         assert_eq!(
-            from_explanation(&explanation, None).message,
+            warning_from_explanation(&explanation, None).message,
             "the job will stay queued: it needs 1 node with 8 GPUs, and no node has a GPU"
         );
     }

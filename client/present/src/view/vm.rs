@@ -176,7 +176,7 @@ pub fn describe_unsaved_data(data: &v1::UnsavedData) -> String {
 
 /// The problem and the fix for a machine that [`is_kept_for_unsaved_data`]; `None` for any other
 /// machine.
-pub fn kept_machine_problem(machine: &v1::Machine) -> Option<(String, String)> {
+pub fn unsaved_data_problem(machine: &v1::Machine) -> Option<(String, String)> {
     let data = machine.unsaved.as_ref().filter(|_| is_kept_for_unsaved_data(machine))?;
     let name = &machine.name;
     let cause = sanitize_to_one_line(&data.why);
@@ -201,7 +201,7 @@ pub fn kept_machine_problem(machine: &v1::Machine) -> Option<(String, String)> {
 /// failing.
 pub(super) fn problem_lines(machine: &v1::Machine) -> String {
     let unsaved_data_lines =
-        kept_machine_problem(machine).map(|(problem, fix)| format!("{problem}\n  fix: {fix}\n"));
+        unsaved_data_problem(machine).map(|(problem, fix)| format!("{problem}\n  fix: {fix}\n"));
     let retry_line = machine.retrying.as_ref().map(|error| {
         let error = describe_provider_error(error);
         format!("provider calls for machine {} fail and are retried: {error}\n", machine.name)
@@ -213,7 +213,7 @@ pub(super) fn problem_lines(machine: &v1::Machine) -> String {
 pub fn details(response: v1::GetMachineResponse) -> Item {
     let value = to_value(json::MachineDetails::from(&response));
     let machine = response.machine.unwrap_or_default();
-    let mut text = describe(&machine) + &problem_lines(&machine);
+    let mut text = field_lines(&machine) + &problem_lines(&machine);
     for error in &response.errors {
         let time = text::timestamp(error.wall_ms);
         let cause = describe_reason(error.reason, error.error.as_ref());
@@ -257,7 +257,7 @@ fn escape_control_characters(line: &str) -> String {
 }
 
 /// The lines of `yard machine show` that list the machine's fields.
-fn describe(machine: &v1::Machine) -> String {
+fn field_lines(machine: &v1::Machine) -> String {
     // `ordered_wall_ms` is 0 if only the machine's errors are still on record. Its times and
     // purchase option (`capacity`) are then unknown.
     let ordered_wall_ms = Some(machine.ordered_wall_ms).filter(|wall_ms| *wall_ms > 0);
@@ -323,7 +323,8 @@ pub(crate) fn idle_ms(time: &v1::MachineTime) -> u64 {
 pub use self::{
     describe_jobs as jobs, describe_provider_error as provider_error, describe_reason as reason,
     describe_unsaved_data as unsaved, is_being_removed as is_leaving,
-    is_kept_for_unsaved_data as is_kept, json_value as value, kept_machine_problem as kept,
+    is_kept_for_unsaved_data as is_kept, json_value as value, unsaved_data_problem as kept,
+    unsaved_data_problem as kept_machine_problem,
 };
 
 #[cfg(test)]

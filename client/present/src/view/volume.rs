@@ -22,7 +22,7 @@ pub fn details(volume: &v1::Volume) -> Item {
     let listing = super::admin::volume_listing(std::slice::from_ref(volume));
     let mut text = listing.render(Format::Wide);
     let mut row = listing.rows.into_iter().next().unwrap_or_default();
-    let abilities = supported_operations(&row.value);
+    let abilities = abilities_of(&row.value);
     text.extend(abilities.as_ref().map(describe_abilities));
     if let Some(mounted_by) = mounting_jobs_and_pools(volume) {
         text += &format!("mounted by       {mounted_by}\n");
@@ -131,7 +131,7 @@ fn jobs_on_old_agents(volume: &v1::Volume, nodes: &[v1::Node]) -> Option<String>
 /// The file operations that a volume supports, given the volume as JSON. `None` if they are not
 /// known: for a local directory, a custom mount program, or a kind that is newer than this version
 /// of `yard`.
-fn supported_operations(volume: &Value) -> Option<Abilities> {
+fn abilities_of(volume: &Value) -> Option<Abilities> {
     let kind = volume["kind"].as_str()?;
     let abilities =
         VolumeKind::ALL.iter().find(|known_kind| known_kind.as_str() == kind)?.rules().abilities?;
@@ -198,7 +198,7 @@ mod tests {
 
     #[test]
     fn the_visibility_delay_includes_the_cache_time() {
-        let delay_s = |definition: Value| supported_operations(&definition).unwrap().seen_after_s;
+        let delay_s = |definition: Value| abilities_of(&definition).unwrap().seen_after_s;
         assert_eq!(delay_s(json!({"kind": "s3"})), Some(10));
         assert_eq!(delay_s(json!({"kind": "s3", "read_only": true})), Some(302));
         assert_eq!(delay_s(json!({"kind": "gcs", "options": {"cache_time": "1h"}})), Some(3_602));

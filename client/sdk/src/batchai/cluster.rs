@@ -21,7 +21,7 @@ pub(super) fn translate(
     provider: &str,
     import: &mut Import,
 ) -> Result<ClusterProperties, String> {
-    let vm_size = cluster.get("vmSize").read_required()?;
+    let vm_size = cluster.get("vmSize").read_required_text()?;
     let mut flags =
         vec![format!("--provider {} --shape {}", shell_quote(provider), shell_quote(&vm_size))];
     let gpus_per_node = gpus_of_vm_size(&vm_size);
@@ -40,7 +40,7 @@ pub(super) fn translate(
     let image = cluster.get("virtualMachineConfiguration.imageReference");
     let has_image = image.mark_read_and_check_exists();
     if has_image {
-        let image_field = |key| image.get(key).read_required();
+        let image_field = |key| image.get(key).read_required_text();
         let version = image_field("version").unwrap_or("latest".into());
         let name = match image_field("virtualMachineImageId") {
             Ok(id) => id,
@@ -123,8 +123,10 @@ fn setup_flag(setup_task: &Field<'_>, import: &mut Import) -> Result<Option<Stri
     let mut script = String::new();
     for variable in setup_task.get("environmentVariables").items() {
         let value = quote_with_expansion(&variable.get("value").read_text().unwrap_or_default());
-        script +=
-            &format!("export {}={value}; ", shell_quote(&variable.get("name").read_required()?));
+        script += &format!(
+            "export {}={value}; ",
+            shell_quote(&variable.get("name").read_required_text()?)
+        );
     }
     script += &command_line;
     if script.contains("AZ_BATCH") {

@@ -82,7 +82,7 @@ pub(super) fn translate(
 
 fn translate_image(job: &Field<'_>, import: &mut Import) -> Result<(), String> {
     let registry = job.get("containerSettings.imageSourceRegistry");
-    let mut reference = registry.get("image").read_required()?;
+    let mut reference = registry.get("image").read_required_text()?;
     let host_of = |reference: &str| {
         let (first_component, _) = reference.split_once('/')?;
         first_component.contains(['.', ':']).then(|| first_component.to_string())
@@ -141,8 +141,8 @@ fn translate_directories(
     ] {
         let mut entries = Map::new();
         for entry in job.get(list_key).items() {
-            let id = entry.get("id").read_required()?;
-            let path_text = entry.get(path_key).read_required()?;
+            let id = entry.get("id").read_required_text()?;
+            let path_text = entry.get(path_key).read_required_text()?;
             let variable = format!("AZ_BATCHAI_{direction}_{id}");
             let value = match (resolve_path(&path_text, cluster, mounts), direction) {
                 (Some(path), "INPUT") => json!({"path": path}),
@@ -228,7 +228,7 @@ fn translate_variables(job: &Field<'_>, import: &mut Import) -> Result<String, S
     let mut env = Map::new();
     let mut secrets = Map::new();
     for entry in job.get("environmentVariables").items() {
-        let name = entry.get("name").read_required()?;
+        let name = entry.get("name").read_required_text()?;
         let value = entry.get("value").read_text().unwrap_or_default();
         let starts_with_variable =
             |rest: &str| rest.starts_with(|c: char| c.is_ascii_uppercase() || c == '{');
@@ -252,7 +252,7 @@ fn translate_variables(job: &Field<'_>, import: &mut Import) -> Result<String, S
     for entry in
         job.get("secrets").items().iter().filter(|entry| entry.mark_read_and_check_exists())
     {
-        let name = entry.get("name").read_required()?;
+        let name = entry.get("name").read_required_text()?;
         let secret = import.add_secret(&name, "the value of this secret variable");
         secrets.insert(name, json!({"secret": secret, "as": "env"}));
     }

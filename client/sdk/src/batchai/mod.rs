@@ -10,6 +10,15 @@
 mod cluster;
 mod job;
 mod source;
+// Former names, which released programs use.
+#[doc(hidden)]
+impl Import {
+    #[must_use]
+    pub fn item(&self) -> Item {
+        self.to_output_item()
+    }
+}
+
 #[cfg(test)]
 mod tests;
 mod toolkit;
@@ -18,7 +27,7 @@ mod volumes;
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::{Value, json};
-use source::{Field, Source};
+use source::{Field, SourceFile};
 use yard_common::spec::JobSpec;
 use yard_present::json::to_value;
 use yard_present::output::{Item, render_yaml};
@@ -55,11 +64,11 @@ pub fn import(job: Value, cluster: Option<Value>, provider: &str) -> Result<Impo
     if !cluster.iter().chain([&job]).all(Value::is_object) {
         return Err("each file must be one JSON object; for a list, use `jq '.[0]'`".into());
     }
-    let job_source = Source::new(job);
-    let cluster_source = cluster.map(Source::new);
+    let job_source = SourceFile::new(job);
+    let cluster_source = cluster.map(SourceFile::new);
     let mut imported = Import::default();
     let job = job_source.root();
-    let cluster = cluster_source.as_ref().map(Source::root);
+    let cluster = cluster_source.as_ref().map(SourceFile::root);
     if job.get("vmSize").exists() {
         return Err("the first file describes a cluster; name the job file first".into());
     }
@@ -147,7 +156,7 @@ impl Import {
 
     /// The result of `yard import batchai`, as text and JSON.
     #[must_use]
-    pub fn item(&self) -> Item {
+    pub fn to_output_item(&self) -> Item {
         let job = Value::from_iter(self.fields.iter().cloned());
         let name = job["name"].as_str().unwrap_or_default().into();
         Item::new(

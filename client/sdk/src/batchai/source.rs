@@ -5,25 +5,25 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 
 /// A parsed job or cluster file.
-pub(super) struct Source {
+pub(super) struct SourceFile {
     value: Value,
     /// The paths of the fields that were read.
-    read_paths: RefCell<BTreeSet<String>>,
+    visited_paths: RefCell<BTreeSet<String>>,
 }
 
 /// A value in a [`SourceFile`]; null if it is absent.
 #[derive(Clone)]
 pub(super) struct Field<'a> {
-    source: &'a Source,
+    source: &'a SourceFile,
     value: &'a Value,
     /// The field's path in messages, such as `mountVolumes.fileServers[0]`.
     pub(super) path: String,
 }
 
-impl Source {
+impl SourceFile {
     /// Accepts both the body of a REST request, whose settings are below `properties`, and the
     /// output of `az ... show`.
-    pub(super) fn new(mut value: Value) -> Source {
+    pub(super) fn new(mut value: Value) -> SourceFile {
         if let Value::Object(object) = &mut value {
             if let Some(Value::Object(properties)) = object.remove("properties") {
                 object.extend(properties);
@@ -31,7 +31,7 @@ impl Source {
             object
                 .retain(|key, _| !["$schema", "id", "type", "apiVersion"].contains(&key.as_str()));
         }
-        Source { value, read_paths: RefCell::default() }
+        SourceFile { value, visited_paths: RefCell::default() }
     }
 
     pub(super) fn root(&self) -> Field<'_> {
@@ -66,7 +66,7 @@ impl<'a> Field<'a> {
 
     /// Marks the field and everything below it as read. Returns whether the field exists.
     pub(super) fn mark_read_and_check_exists(&self) -> bool {
-        self.source.read_paths.borrow_mut().insert(self.path.clone());
+        self.source.visited_paths.borrow_mut().insert(self.path.clone());
         self.exists()
     }
 
@@ -81,7 +81,7 @@ impl<'a> Field<'a> {
         (self.mark_read_and_check_exists() && !text.is_empty()).then_some(text)
     }
 
-    pub(super) fn read_required(&self) -> Result<String, String> {
+    pub(super) fn read_required_text(&self) -> Result<String, String> {
         self.read_text().ok_or_else(|| format!("{} is required", self.path))
     }
 
@@ -118,7 +118,7 @@ impl<'a> Field<'a> {
     /// The paths of the values that were not read.
     pub(super) fn unread_paths(&self) -> Vec<String> {
         match self.value {
-            _ if !self.exists() || self.source.read_paths.borrow().contains(&self.path) => {
+            _ if !self.exists() || self.source.visited_paths.borrow().contains(&self.path) => {
                 Vec::new()
             }
             Value::Object(object) => object

@@ -14,7 +14,7 @@ fn python_job(toolkit: &str, mut settings: Value) -> Value {
 
 /// The job fields that result from importing `job` with a cluster of this VM size.
 fn import_job_fields(job: Value, vm_size: &str) -> Value {
-    import(job, Some(json!({"vmSize": vm_size})), PROVIDER).unwrap().item().to_json()["job"].take()
+    import(job, Some(json!({"vmSize": vm_size})), PROVIDER).unwrap().to_output_item().to_json()["job"].take()
 }
 
 #[test]
@@ -109,7 +109,7 @@ fn variable_expansion_and_read_only_mounts_are_preserved() {
         "environment_variables": variables,
         "mount_volumes": {"azure_blob_file_systems": [blob]},
     });
-    let imported = import(job, None, PROVIDER).unwrap().item().to_json();
+    let imported = import(job, None, PROVIDER).unwrap().to_output_item().to_json();
     assert_eq!(imported["job"]["env"], json!({"P": "pa$$w"}));
     let command = imported["job"]["command"].as_str().unwrap();
     assert!(command.ends_with(r#"export B="${HOME}"; export A="$B/y"; true"#), "{command}");

@@ -106,13 +106,13 @@ pub(super) fn translate(
 /// The toolkit's command without the user's arguments.
 fn base_command(toolkit: &Field<'_>, launcher: &str) -> Result<String, String> {
     let quoted_path =
-        |key| toolkit.get(key).read_required().map(|path| quote_with_expansion(&path));
+        |key| toolkit.get(key).read_required_text().map(|path| quote_with_expansion(&path));
     let has_config = toolkit.get("configFilePath").exists();
     // The script's language follows from which path is set. Mark `languageType` as read, so that
     // the user is not warned that it was ignored.
     toolkit.get("languageType").mark_read_and_check_exists();
     Ok(match launcher {
-        "mpi" | "custom" => toolkit.get("commandLine").read_required()?,
+        "mpi" | "custom" => toolkit.get("commandLine").read_required_text()?,
         "cntk" if has_config => format!("cntk configFile={}", quoted_path("configFilePath")?),
         "caffe" if has_config => format!("caffe train --solver={}", quoted_path("configFilePath")?),
         _ => format!(

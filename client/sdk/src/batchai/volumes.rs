@@ -26,13 +26,13 @@ pub(super) fn translate(
     {
         for entry in mount_volumes.get(list_key).items() {
             let path =
-                entry.get("relativeMountPath").read_required()?.trim_matches('/').to_string();
+                entry.get("relativeMountPath").read_required_text()?.trim_matches('/').to_string();
             let volume = match list_key {
                 "azureFileShares" => translate_file_share(&entry, import)?,
                 "azureBlobFileSystems" => {
                     let account =
                         entry.get("accountName").read_text().unwrap_or(ACCOUNT_PLACEHOLDER.into());
-                    let container = entry.get("containerName").read_required()?;
+                    let container = entry.get("containerName").read_required_text()?;
                     add_storage_volume(&entry, "blob", (&account, &container), "", import)
                 }
                 "fileServers" => translate_file_server(&entry, import)?,
@@ -49,7 +49,7 @@ fn translate_file_share(entry: &Field<'_>, import: &mut Import) -> Result<String
     let url_field = entry.get("azureFileUrl");
     // The account is taken from the URL instead. Only mark the field as read.
     entry.get("accountName").mark_read_and_check_exists();
-    let url = url_field.read_required()?;
+    let url = url_field.read_required_text()?;
     let parse_url = || {
         // Drop the query, since it may be a SAS token.
         let (_, host_and_path) = url.split('?').next()?.split_once("://")?;
@@ -85,7 +85,8 @@ fn add_storage_volume(
 ) -> String {
     // The credentials are not imported, but replaced by a secret. Only mark the field as read.
     entry.get("credentials").mark_read_and_check_exists();
-    let options = format!("{options}{}", read_only_flag(&entry.get("mountOptions"), import));
+    let options =
+        format!("{options}{}", translate_mount_options(&entry.get("mountOptions"), import));
     let account_name = account.replace(ACCOUNT_PLACEHOLDER, "account");
     let secret =
         import.add_secret(&format!("{account_name}-key"), "the key of the storage account");
@@ -99,7 +100,7 @@ fn add_storage_volume(
 
 /// Adds the command for the NFS export of a Batch AI file server, and returns the volume's name.
 fn translate_file_server(entry: &Field<'_>, import: &mut Import) -> Result<String, String> {
-    let server = to_valid_name(last_segment(&entry.get("fileServer.id").read_required()?));
+    let server = to_valid_name(last_segment(&entry.get("fileServer.id").read_required_text()?));
     let subdirectory = entry
         .get("sourceDirectory")
         .read_text()
@@ -107,7 +108,7 @@ fn translate_file_server(entry: &Field<'_>, import: &mut Import) -> Result<Strin
         .unwrap_or_default();
     let volume = to_valid_name(&format!("{server}{subdirectory}"));
     let variable = format!("NFS_{}", server.replace('-', "_").to_uppercase());
-    let flag = read_only_flag(&entry.get("mountOptions"), import);
+    let flag = translate_mount_options(&entry.get("mountOptions"), import);
     import.add_command(format!(
         "yard mount create {volume} nfs {}{flag}",
         quote_with_expansion(&format!("${{{variable}:?}}{subdirectory}"))
@@ -126,13 +127,13 @@ fn translate_mount_command(
     path: &str,
     import: &mut Import,
 ) -> Result<String, String> {
-    let command = command_field.read_required()?;
+    let command = command_field.read_required_text()?;
     let volume = to_valid_name(path);
     let words: Vec<&str> = command.split_whitespace().collect();
     let is_nfs = words.windows(2).any(|pair| pair[0] == "-t" && pair[1].starts_with("nfs"));
     match words.iter().find(|word| is_nfs && word.contains(":/")) {
         Some(export) => {
-            let flag = read_only_flag(command_field, import);
+            let flag = translate_mount_options(command_field, import);
             import.add_command(format!(
                 "yard mount create {volume} nfs {}{flag}",
                 shell_quote(export)
@@ -148,7 +149,7 @@ fn translate_mount_command(
 
 /// The `--read-only` flag if the mount options call for it, and otherwise an empty string. No other
 /// mount option is imported; if there are any, adds a note to `import`.
-fn read_only_flag(options: &Field<'_>, import: &mut Import) -> &'static str {
+fn translate_mount_options(options: &Field<'_>, import: &mut Import) -> &'static str {
     let text = options.read_text().unwrap_or_default();
     if !["", "ro", "rw"].contains(&text.trim_start_matches("-o ")) {
         import.add_note(options, "mount options other than `ro` were not imported");

@@ -35,7 +35,7 @@ impl TrackedPaths {
 /// The tracked files at and below one directory of a repository, and the repository's exclude
 /// files.
 #[derive(Debug)]
-pub(super) struct Repository {
+pub(super) struct RepositoryFiles {
     /// `None` if git is not installed, refuses the repository, or times out.
     pub(super) tracked: Option<TrackedPaths>,
     /// `core.excludesFile` and `info/exclude`, in order of increasing precedence. They need not
@@ -43,9 +43,9 @@ pub(super) struct Repository {
     pub(super) exclude_files: Vec<PathBuf>,
 }
 
-impl Repository {
+impl RepositoryFiles {
     /// Queries git about `directory`, which is in the repository whose root is `work_tree`.
-    pub(super) fn read(work_tree: &Path, directory: &Path) -> Repository {
+    pub(super) fn read(work_tree: &Path, directory: &Path) -> RepositoryFiles {
         let deadline = Instant::now() + LIST_TIMEOUT;
         let queries = [
             Query::start(directory, &["ls-files", "-z"]),
@@ -65,7 +65,7 @@ impl Repository {
             let names = stdout.split(|byte| *byte == 0).filter(|name| !name.is_empty());
             TrackedPaths(names.map(|name| directory.join(OsStr::from_bytes(name))).collect())
         });
-        Repository {
+        RepositoryFiles {
             tracked,
             exclude_files: global_excludes.into_iter().chain([local_excludes]).collect(),
         }

@@ -32,7 +32,7 @@ const CHARACTER_CLASSES: [(&str, &str); 10] = [
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Rule {
     /// File and line, such as `.gitignore:3`.
-    pub(super) source: String,
+    pub(super) location: String,
     /// Whether the line begins with `!`, and so includes the path instead of excluding it.
     pub(super) is_include: bool,
     /// Whether the pattern has no wildcard.
@@ -45,9 +45,9 @@ pub(super) struct IgnoreFile {
     all_patterns: Gitignore,
     /// The patterns that apply inside an excluded directory. A `!` line applies there only if it
     /// contains a `/`. Otherwise `!*.json` would upload parts of every ignored virtual environment.
-    patterns_inside_excluded: Gitignore,
+    patterns_in_excluded_dirs: Gitignore,
     /// The ancestor directories of the paths that `!` lines name.
-    parents_of_included: Gitignore,
+    parents_of_included_paths: Gitignore,
     pub(super) warnings: Vec<String>,
 }
 
@@ -111,8 +111,8 @@ impl IgnoreFile {
         };
         Ok(IgnoreFile {
             all_patterns: build(all_patterns)?,
-            patterns_inside_excluded: build(patterns_in_excluded_dirs)?,
-            parents_of_included: build(parents_of_included_paths)?,
+            patterns_in_excluded_dirs: build(patterns_in_excluded_dirs)?,
+            parents_of_included_paths: build(parents_of_included_paths)?,
             warnings,
         })
     }
@@ -126,9 +126,9 @@ impl IgnoreFile {
         is_inside_excluded: bool,
     ) -> Option<Rule> {
         let patterns =
-            if is_inside_excluded { &self.patterns_inside_excluded } else { &self.all_patterns };
+            if is_inside_excluded { &self.patterns_in_excluded_dirs } else { &self.all_patterns };
         let to_rule = |glob: &Glob| Rule {
-            source: glob.from().map(|source| source.display().to_string()).unwrap_or_default(),
+            location: glob.from().map(|source| source.display().to_string()).unwrap_or_default(),
             is_include: glob.is_whitelist(),
             is_literal: !glob.original().contains(['*', '?', '[']),
         };
@@ -141,12 +141,12 @@ impl IgnoreFile {
     /// Whether this directory is an ancestor of a path that a `!` line may include.
     pub(super) fn may_include_below(&self, directory: &Path) -> bool {
         let is_dir = true;
-        !self.parents_of_included.matched(directory, is_dir).is_none()
+        !self.parents_of_included_paths.matched(directory, is_dir).is_none()
     }
 
     /// Whether the file has `!` lines without a `/`, such as `!*.json`.
-    pub(super) fn has_slashless_includes(&self) -> bool {
-        self.all_patterns.num_whitelists() > self.patterns_inside_excluded.num_whitelists()
+    pub(super) fn has_includes_without_slash(&self) -> bool {
+        self.all_patterns.num_whitelists() > self.patterns_in_excluded_dirs.num_whitelists()
     }
 }
 

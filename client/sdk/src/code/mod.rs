@@ -25,7 +25,7 @@ use std::collections::HashSet;
 use std::io::{self, Write};
 use std::sync::Arc;
 use std::time::Duration;
-use yard_client::{ClientError, UploadInputs};
+use yard_client::{ClientError, UploadSender};
 use yard_proto::v1;
 use yard_runtime::archive::{self, ArchiveError};
 use yard_runtime::digest::Hash;
@@ -88,7 +88,7 @@ async fn try_upload(cluster: &Cluster, bundle: &Arc<CodeBundle>) -> Result<(), E
         missing_contents.clone().fold(0, |sum: u64, content| sum.saturating_add(content.len));
     cluster.notify(Notice::Uploading { bytes: missing_bytes, root: bundle.root.clone() });
     let missing_hashes: HashSet<Hash> = missing_contents.map(|content| content.sha256).collect();
-    let sender = upload.inputs();
+    let sender = upload.sender();
     let bundle = Arc::clone(bundle);
     let write_archive = move || {
         let should_send = |content: &archive::ContentId| missing_hashes.contains(&content.sha256);
@@ -119,7 +119,7 @@ async fn try_upload(cluster: &Cluster, bundle: &Arc<CodeBundle>) -> Result<(), E
 }
 
 /// A writer that sends its bytes as the chunks of an upload.
-struct ChunkWriter(UploadInputs);
+struct ChunkWriter(UploadSender);
 
 impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {

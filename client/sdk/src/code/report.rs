@@ -81,7 +81,7 @@ impl CodeBundle {
     }
 
     /// Every uploaded file and every exclusion, as JSON.
-    pub fn value(&self) -> Value {
+    pub fn listing_json(&self) -> Value {
         to_value(CodeListing {
             root: self.root.to_string_lossy().into_owned(),
             bytes: self.code.bytes,
@@ -98,4 +98,12 @@ impl CodeBundle {
 
 fn display_path(entry: &Entry) -> String {
     String::from_utf8_lossy(&entry.path).into_owned()
+}
+
+// Former names, which released programs use.
+#[doc(hidden)]
+impl CodeBundle {
+    pub fn value(&self) -> Value {
+        self.listing_json()
+    }
 }

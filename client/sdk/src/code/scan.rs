@@ -109,7 +109,7 @@ pub(crate) fn build_bundle(
         // `tree` is the manifest's hash, `bytes` is the total size of the files, and `files` is the
         // number of entries.
         tree: Manifest::hash_of(&manifest_bytes).to_vec().into(),
-        bytes: manifest.bytes(),
+        bytes: manifest.total_file_bytes(),
         files: u32::try_from(manifest.entries().len()).unwrap_or(u32::MAX),
         revision: String::new(),
     };

@@ -7,7 +7,7 @@
 //! 3. Files that git tracks are uploaded.
 //! 4. Paths that match git's ignore files are excluded.
 
-use super::git::{Repository, TrackedPaths};
+use super::git::{RepositoryFiles, TrackedPaths};
 use super::ignore_file::{IgnoreFile, Rule, YARDIGNORE};
 use crate::error::Error;
 use schemars::JsonSchema;
@@ -106,7 +106,7 @@ struct Walk<'a> {
     has_gitignore_exclusions: bool,
     /// The sources (`FILE:LINE`) of the `!` lines that need no further warning: each has either
     /// included an entry, or been warned about already.
-    handled_includes: BTreeSet<String>,
+    used_or_reported_includes: BTreeSet<String>,
     /// The excluded directories that `warn_of_ineffective_includes` examines, each with the
     /// `.yardignore` files that apply to it.
     directories_to_examine: VecDeque<(PathBuf, Vec<Rc<IgnoreFile>>)>,
@@ -121,7 +121,7 @@ pub(super) fn select(root: &Path) -> Result<Selection, Error> {
         selection: Selection::default(),
         unlisted_repositories: Vec::new(),
         has_gitignore_exclusions: false,
-        handled_includes: BTreeSet::new(),
+        used_or_reported_includes: BTreeSet::new(),
         directories_to_examine: VecDeque::new(),
     };
     let mut rules = DirectoryRules::default();
@@ -182,7 +182,7 @@ impl DirectoryRules {
         let exclusion = match yardignore_rule {
             _ if path.ends_with("__pycache__") => inherited.cloned().or(Some(Exclusion::Always)),
             Some(Rule { is_include: true, .. }) => None,
-            Some(rule) => Some(Exclusion::Yardignore(rule.source.clone())),
+            Some(rule) => Some(Exclusion::Yardignore(rule.location.clone())),
             None => inherited.cloned().or_else(|| {
                 let has_excluded_ancestor = false;
                 let gitignore_rule = self
@@ -190,7 +190,8 @@ impl DirectoryRules {
                     .iter()
                     .rev()
                     .find_map(|file| file.matching_rule(path, is_dir, has_excluded_ancestor))?;
-                (!gitignore_rule.is_include).then_some(Exclusion::Gitignore(gitignore_rule.source))
+                (!gitignore_rule.is_include)
+                    .then_some(Exclusion::Gitignore(gitignore_rule.location))
             }),
         };
         exclusion.filter(|exclusion| exclusion.overrides_git() || !self.tracked.contains(path))
@@ -237,7 +238,8 @@ impl Walk<'_> {
         directory: &Path,
         rules: &mut DirectoryRules,
     ) -> Result<(), Error> {
-        let Repository { tracked, exclude_files } = Repository::read(work_tree, directory);
+        let RepositoryFiles { tracked, exclude_files } =
+            RepositoryFiles::read(work_tree, directory);
         if tracked.is_none() {
             self.unlisted_repositories.push(work_tree.to_path_buf());
         }
@@ -305,7 +307,7 @@ impl Walk<'_> {
         }
         let is_explicitly_included = rule.as_ref().is_some_and(|rule| rule.is_literal);
         self.select_entry(entry, is_explicitly_included)?;
-        self.handled_includes.extend(rule.map(|rule| rule.source));
+        self.used_or_reported_includes.extend(rule.map(|rule| rule.location));
         if is_dir {
             self.visit_directory(
                 &path,
@@ -358,7 +360,7 @@ impl Walk<'_> {
         }
         if is_dir
             && !is_always_excluded
-            && rules.yardignore_files.iter().any(|file| file.has_slashless_includes())
+            && rules.yardignore_files.iter().any(|file| file.has_includes_without_slash())
         {
             self.directories_to_examine.push_back((path.clone(), rules.yardignore_files.clone()));
         }
@@ -447,13 +449,15 @@ impl Walk<'_> {
                     .rev()
                     .find_map(|file| file.matching_rule(&path, is_dir, has_excluded_ancestor));
                 match rule.filter(|rule| rule.is_include) {
-                    Some(Rule { source, .. }) if !self.handled_includes.contains(&source) => {
+                    Some(Rule { location: source, .. })
+                        if !self.used_or_reported_includes.contains(&source) =>
+                    {
                         let name = self.display_path(&path);
                         self.selection.warnings.push(format!(
                             "{source}: the line does not include {name}, because its directory \
                              is excluded\n  fix: write the path, as in !{name}"
                         ));
-                        self.handled_includes.insert(source);
+                        self.used_or_reported_includes.insert(source);
                     }
                     _ if is_dir => {
                         self.directories_to_examine.push_back((path, yardignore_files.clone()));

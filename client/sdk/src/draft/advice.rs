@@ -70,7 +70,7 @@ fn unexpanded_placeholder_warning(words: &[&str]) -> Option<String> {
     let program =
         code_with_placeholder.find(|code| !code.by.is_shell() && !starts_local_shell(code.by))?.by;
     let name = program.name();
-    Some(if program.has_environment() {
+    Some(if program.inherits_environment() {
         format!(
             "${{YARD_...}} is not replaced in {name} code; read the variables from the \
              environment"

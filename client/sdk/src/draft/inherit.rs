@@ -98,7 +98,7 @@ fn is_selectable_by_pattern(name: &str, value: &str) -> bool {
         || SESSION_AND_RANK_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
         || name.ends_with(VISIBLE_GPUS_SUFFIX)
         // Active virtual environments are sent separately, even without `inherit_env`.
-        || crate::submit_context::VIRTUAL_ENV_VARIABLES.contains(&name);
+        || crate::submit_context::PYTHON_ENV_VARIABLES.contains(&name);
     !is_excluded && name.parse::<EnvName>().is_ok() && value.parse::<Text>().is_ok()
 }
 
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn all_omits_session_variables_rank_variables_and_secrets() {
+    fn inheriting_all_omits_session_variables_rank_variables_and_secrets() {
         let selection = select_variables(&InheritEnv::All, &shell_variables());
         assert_eq!(joined_names(&selection), "LANG LD_LIBRARY_PATH HF_ENDPOINT");
         let warning = selection.warning.unwrap();

@@ -19,7 +19,7 @@ impl UncheckedJob {
     /// Makes the job run `keepalive_command`, whose only purpose is to keep the job running, so
     /// that its original command can run on a terminal. That command moves to
     /// [`super::PreparedJob::on_terminal`].
-    pub fn hold_terminal(&mut self, keepalive_command: &[&str]) {
+    pub fn set_keepalive_command(&mut self, keepalive_command: &[&str]) {
         self.keepalive_command =
             Some(keepalive_command.iter().map(|word| (*word).to_string()).collect());
     }
@@ -125,6 +125,14 @@ fn script_command(spec: &JobSpec, text: &str) -> Vec<String> {
         text.to_string()
     };
     vec!["/bin/sh".into(), "-c".into(), line, file_name, text]
+}
+
+// Former names, which released programs use.
+#[doc(hidden)]
+impl UncheckedJob {
+    pub fn hold_terminal(&mut self, keepalive_command: &[&str]) {
+        self.set_keepalive_command(keepalive_command)
+    }
 }
 
 #[cfg(test)]

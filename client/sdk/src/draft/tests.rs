@@ -278,7 +278,7 @@ fn inherited_variables_are_sent_as_ordinary_env_entries() {
         shell_variables.map(|(name, value)| (name.to_string(), value.to_string())).to_vec();
     let mut context = SubmitContext::in_directory("/nowhere/ann");
     context.variables = variables;
-    context.virtual_envs = vec![("VIRTUAL_ENV", "/v".to_string())];
+    context.python_envs = vec![("VIRTUAL_ENV", "/v".to_string())];
     let sent_env = |file: &str, text: &str| {
         let unchecked = build_unchecked_job(
             &job_source(Some(file), &[]),

@@ -1,7 +1,7 @@
 //! Downloads files from all nodes of all selected tasks. The result lists every file that could not
 //! be downloaded.
 
-use super::location::{FileScope, Place, stored_outputs};
+use super::location::{FileLocation, FileScope, stored_outputs};
 use super::remote::{RemoteFiles, TaskFiles};
 use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind};
@@ -10,7 +10,7 @@ use crate::select::resolve_one;
 use std::path::{Component, Path, PathBuf};
 use yard_present::text;
 use yard_runtime::download::{
-    DownloadOptions, DownloadReport, Located, RemoteDirectory, RemoteEntryKind, download,
+    DownloadOptions, DownloadReport, LocatedEntry, RemoteDirectory, RemoteEntryKind, download,
     download_file,
 };
 
@@ -50,20 +50,20 @@ struct LocalLayout {
 /// If nothing can be downloaded. Files that are missing are listed in the summary.
 pub async fn get(
     cluster: &Cluster,
-    location: &Place,
+    location: &FileLocation,
     scope: &FileScope,
     to: Option<&Path>,
     per_node: bool,
 ) -> Result<Summary, Error> {
-    if let Place::Job { job, .. } = location
+    if let FileLocation::Job { job, .. } = location
         && location.is_whole_job()
     {
-        return outputs(cluster, job, scope, to.unwrap_or(Path::new(".")), per_node).await;
+        return get_outputs(cluster, job, scope, to.unwrap_or(Path::new(".")), per_node).await;
     }
     let layout = LocalLayout { per_node, skips_empty_outputs: false };
     let select_all_tasks_by_default = true;
-    let tasks = location.tasks(cluster, scope, select_all_tasks_by_default).await?;
-    let name = location.name();
+    let tasks = location.files_by_task(cluster, scope, select_all_tasks_by_default).await?;
+    let name = location.local_name();
     // `is_alone` means that this is the only selected task.
     let [TaskFiles { files, is_alone: true, .. }] = tasks.as_slice() else {
         let is_directory = true;
@@ -80,7 +80,7 @@ pub async fn get(
 ///
 /// # Errors
 /// If the job has no outputs, or a call fails. Missing files are listed in the summary.
-pub async fn outputs(
+pub async fn get_outputs(
     cluster: &Cluster,
     job: &str,
     scope: &FileScope,
@@ -91,9 +91,9 @@ pub async fn outputs(
     let layout = LocalLayout { per_node, skips_empty_outputs: true };
     let mut total = Summary::default();
     for name in stored_outputs(cluster, selected_job.job).await? {
-        let location = Place::Job { job: selected_job.to_string(), path: name.clone() };
+        let location = FileLocation::Job { job: selected_job.to_string(), path: name.clone() };
         let select_all_tasks_by_default = true;
-        let tasks = location.tasks(cluster, scope, select_all_tasks_by_default).await?;
+        let tasks = location.files_by_task(cluster, scope, select_all_tasks_by_default).await?;
         total.add(download_tasks(cluster, &tasks, &name, &to.join(&name), layout).await?);
     }
     Ok(total)
@@ -104,7 +104,7 @@ fn destination(requested_path: Option<&Path>, name: &str, is_directory: bool) ->
     match requested_path {
         // Use the path itself even if it exists, since it may hold an interrupted download to
         // resume.
-        Some(requested_path) if is_directory && !names_containing_directory(requested_path) => {
+        Some(requested_path) if is_directory && !is_container_path(requested_path) => {
             requested_path.into()
         }
         Some(requested_path) if requested_path.is_dir() || is_directory => {
@@ -117,7 +117,7 @@ fn destination(requested_path: Option<&Path>, name: &str, is_directory: bool) ->
 
 /// Whether `path` is a directory to download into, such as `copies/`, `.` or `..`, rather than the
 /// name that the download should get.
-fn names_containing_directory(path: &Path) -> bool {
+fn is_container_path(path: &Path) -> bool {
     let last_component = path.components().next_back();
     path.to_string_lossy().ends_with('/')
         || matches!(last_component, Some(Component::CurDir | Component::ParentDir))
@@ -177,7 +177,7 @@ async fn download_tasks(
 async fn download_path(
     cluster: &Cluster,
     files: &RemoteFiles<'_>,
-    located: &Located,
+    located: &LocatedEntry,
     target: &Path,
     layout: LocalLayout,
 ) -> Result<Summary, Error> {
@@ -186,7 +186,7 @@ async fn download_path(
         let (bytes, resumed_bytes) =
             download_file(files, located, target, DownloadOptions::default()).await?;
         if resumed_bytes > 0 {
-            cluster.note(format!(
+            cluster.emit_note(format!(
                 "resumed after {} that were already downloaded",
                 text::bytes(resumed_bytes)
             ));
@@ -224,7 +224,7 @@ async fn download_path(
     let mut missing = located.missing.clone();
     for node in nodes_with_files {
         let missing = std::mem::take(&mut missing);
-        let on_single_node = Located { nodes: vec![node], missing, ..located.clone() };
+        let on_single_node = LocatedEntry { nodes: vec![node], missing, ..located.clone() };
         let target = target.join(&files.nodes()[node]);
         total.add(notify_and_summarize(
             cluster,
@@ -245,3 +245,7 @@ fn notify_and_summarize(cluster: &Cluster, target: &Path, mut report: DownloadRe
     cluster.notify(Notice::DirectoryDownloaded { path: target.into(), report });
     summary
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::get_outputs as outputs;

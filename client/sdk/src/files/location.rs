@@ -34,7 +34,7 @@ pub struct FileScope {
 
 /// The location of a file or directory in the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum FileLocation {
     /// Files of a job.
     Job {
         /// The job's selector, such as `812` or `last`.
@@ -51,27 +51,27 @@ pub enum Place {
     },
 }
 
-impl Place {
+impl FileLocation {
     /// Parses a location from the first command-line arguments: `JOB:PATH`, `JOB [PATH]` or
     /// `mount:VOLUME/PATH`. Returns it with the remaining arguments.
     ///
     /// # Errors
     /// If there is no argument, or the name of a volume is invalid.
-    pub fn read(arguments: &[String]) -> Result<(Place, &[String]), Error> {
+    pub fn parse_prefix(arguments: &[String]) -> Result<(FileLocation, &[String]), Error> {
         let fix = "write JOB:PATH, such as last:model, or mount:VOLUME/PATH";
         let (first, rest) = arguments
             .split_first()
             .ok_or_else(|| Error::invalid("missing job or volume path", fix))?;
         let Some((prefix, path)) = split_job_and_path(first) else {
             let (path, rest) = rest.split_first().map_or(("", rest), |(path, rest)| (path, rest));
-            return Ok((Place::Job { job: first.clone(), path: path.into() }, rest));
+            return Ok((FileLocation::Job { job: first.clone(), path: path.into() }, rest));
         };
         if prefix != VOLUME_PREFIX {
-            return Ok((Place::Job { job: prefix.into(), path: path.into() }, rest));
+            return Ok((FileLocation::Job { job: prefix.into(), path: path.into() }, rest));
         }
         let (name, path) = path.split_once('/').unwrap_or((path, ""));
         if is_name(name) {
-            Ok((Place::Volume { name: name.into(), path: path.into() }, rest))
+            Ok((FileLocation::Volume { name: name.into(), path: path.into() }, rest))
         } else {
             let message = format!("invalid volume name {name:?}");
             Err(Error::invalid(message, "list the volumes: yard mount ls"))
@@ -82,8 +82,8 @@ impl Place {
     ///
     /// # Errors
     /// If the location is invalid, or more arguments follow.
-    pub fn read_all(arguments: &[String]) -> Result<Place, Error> {
-        match Place::read(arguments)? {
+    pub fn parse(arguments: &[String]) -> Result<FileLocation, Error> {
+        match FileLocation::parse_prefix(arguments)? {
             (location, []) => Ok(location),
             (_, [extra_argument, ..]) => Err(Error::invalid(
                 format!("unexpected argument {extra_argument:?}"),
@@ -94,15 +94,15 @@ impl Place {
 
     /// Whether this is the top level of a job's files, rather than one of its directories.
     pub fn is_whole_job(&self) -> bool {
-        matches!(self, Place::Job { path, .. } if matches!(path.as_str(), "" | "." | "/"))
+        matches!(self, FileLocation::Job { path, .. } if matches!(path.as_str(), "" | "." | "/"))
     }
 
     /// The default name of a local copy: the last component of the path or, if the path is empty,
     /// the job's selector or the volume's name.
-    pub fn name(&self) -> &str {
+    pub fn local_name(&self) -> &str {
         let (job_or_volume, path) = match self {
-            Place::Job { job, path } => (job, path),
-            Place::Volume { name, path } => (name, path),
+            FileLocation::Job { job, path } => (job, path),
+            FileLocation::Volume { name, path } => (name, path),
         };
         let path = path.trim_end_matches('/');
         if path.is_empty() { job_or_volume } else { path.rsplit('/').next().unwrap_or(path) }
@@ -113,10 +113,14 @@ impl Place {
     ///
     /// # Errors
     /// If the path is invalid, or the selector does not name one job or task.
-    pub async fn find(&self, cluster: &Cluster, scope: &FileScope) -> Result<v1::FilePlace, Error> {
+    pub async fn resolve(
+        &self,
+        cluster: &Cluster,
+        scope: &FileScope,
+    ) -> Result<v1::FilePlace, Error> {
         let node = scope.node.clone().unwrap_or_default();
         let (job, path) = match self {
-            Place::Volume { name: volume, path } => {
+            FileLocation::Volume { name: volume, path } => {
                 let named_workspace =
                     Some(scope.workspace.as_str()).filter(|name| !name.is_empty());
                 return Ok(v1::FilePlace {
@@ -127,7 +131,7 @@ impl Place {
                     ..v1::FilePlace::default()
                 });
             }
-            Place::Job { job, path } => (job, path),
+            FileLocation::Job { job, path } => (job, path),
         };
         let (root, path) = split_root(path)?;
         let selected_job = resolve_one(cluster, job).await?;
@@ -149,7 +153,7 @@ impl Place {
     ///
     /// # Errors
     /// If the path is invalid, the tasks do not exist, or a call fails.
-    pub async fn tasks<'a>(
+    pub async fn files_by_task<'a>(
         &self,
         cluster: &'a Cluster,
         scope: &FileScope,
@@ -159,8 +163,8 @@ impl Place {
             let files = Ok(RemoteFiles::new(cluster, location, Vec::new()));
             Ok(vec![TaskFiles { index: 0, is_alone: true, files }])
         };
-        let Place::Job { job, path } = self else {
-            return single_task_files(self.find(cluster, scope).await?);
+        let FileLocation::Job { job, path } = self else {
+            return single_task_files(self.resolve(cluster, scope).await?);
         };
         let (root, path) = split_root(path)?;
         let selected_job = resolve_one(cluster, job).await?;
@@ -205,7 +209,7 @@ async fn keep_tasks_with_undeclared_files(tasks: Vec<TaskFiles<'_>>) -> Vec<Task
     let mut first_task_without_files = None;
     for mut task in tasks {
         let has_files = match &mut task.files {
-            Ok(files) => files.keep_nodes_with_root().await,
+            Ok(files) => files.retain_nodes_with_files().await,
             Err(_) => false,
         };
         if has_files {
@@ -234,7 +238,7 @@ async fn selected_task_files<'a>(
         let first_index = tasks[0].index;
         let last_index = tasks[tasks.len() - 1].index;
         let count = tasks.len();
-        cluster.note(format!(
+        cluster.emit_note(format!(
             "this is the first of {count} tasks; '{job_id}[{first_index}-{last_index}]' selects all"
         ));
         tasks.truncate(1);
@@ -245,7 +249,8 @@ async fn selected_task_files<'a>(
         && location.root() == v1::FileRoot::Output
         && tasks.iter().any(is_writing)
     {
-        cluster.note(format!("job {job_id} is still running, so its outputs may not be final"));
+        cluster
+            .emit_note(format!("job {job_id} is still running, so its outputs may not be final"));
     }
     let mut nodes_by_attempt = tasks::attempt_nodes(cluster, job_id, &tasks).await?;
     let files_of_task = |task: &tasks::Task| {
@@ -303,7 +308,7 @@ pub(crate) async fn stored_outputs(cluster: &Cluster, job_id: u64) -> Result<Vec
     let (stored, not_stored): (Vec<_>, Vec<_>) =
         spec.outputs.0.iter().partition(|(_, output)| output.is_stored());
     for (name, _) in not_stored {
-        cluster.note(format!("{name} is not downloaded: yard show {job_id} prints its path"));
+        cluster.emit_note(format!("{name} is not downloaded: yard show {job_id} prints its path"));
     }
     Ok(stored.into_iter().map(|(name, _)| name.to_string()).collect())
 }
@@ -326,6 +331,39 @@ fn split_root(path: &str) -> Result<(v1::FileRoot, &str), Error> {
     }
 }
 
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::FileLocation as Place;
+
+// Former names, which released programs use.
+#[doc(hidden)]
+impl Place {
+    pub fn read(arguments: &[String]) -> Result<(Place, &[String]), Error> {
+        Self::parse_prefix(arguments)
+    }
+
+    pub fn read_all(arguments: &[String]) -> Result<Place, Error> {
+        Self::parse(arguments)
+    }
+
+    pub fn name(&self) -> &str {
+        self.local_name()
+    }
+
+    pub async fn find(&self, cluster: &Cluster, scope: &FileScope) -> Result<v1::FilePlace, Error> {
+        self.resolve(cluster, scope).await
+    }
+
+    pub async fn tasks<'a>(
+        &self,
+        cluster: &'a Cluster,
+        scope: &FileScope,
+        select_all_by_default: bool,
+    ) -> Result<Vec<TaskFiles<'a>>, Error> {
+        self.files_by_task(cluster, scope, select_all_by_default).await
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -333,29 +371,29 @@ mod tests {
     #[test]
     fn job_and_volume_paths_are_parsed() {
         let job_location =
-            |job: &str, path: &str| Place::Job { job: job.into(), path: path.into() };
+            |job: &str, path: &str| FileLocation::Job { job: job.into(), path: path.into() };
         for (line, expected, remaining_count) in [
             ("812:model/a home", job_location("812", "model/a"), 1),
             ("812 model/a home", job_location("812", "model/a"), 1),
             ("last", job_location("last", ""), 0),
             ("8[3]:scratch/a:b", job_location("8[3]", "scratch/a:b"), 0),
             ("mount model", job_location("mount", "model"), 0),
-            ("mount:sets/a/b", Place::Volume { name: "sets".into(), path: "a/b".into() }, 0),
-            ("mount:sets", Place::Volume { name: "sets".into(), path: String::new() }, 0),
+            ("mount:sets/a/b", FileLocation::Volume { name: "sets".into(), path: "a/b".into() }, 0),
+            ("mount:sets", FileLocation::Volume { name: "sets".into(), path: String::new() }, 0),
         ] {
             let arguments: Vec<String> = line.split(' ').map(String::from).collect();
-            let (location, remaining) = Place::read(&arguments).unwrap();
+            let (location, remaining) = FileLocation::parse_prefix(&arguments).unwrap();
             assert_eq!((location, remaining.len()), (expected, remaining_count), "{line}");
         }
         for invalid_path in ["mount:", "mount:/etc", "mount:../a"] {
             assert_eq!(
-                Place::read(&[invalid_path.into()]).unwrap_err().kind,
+                FileLocation::parse_prefix(&[invalid_path.into()]).unwrap_err().kind,
                 ErrorKind::Invalid,
                 "{invalid_path}"
             );
         }
         assert_eq!(
-            Place::read_all(&["8:a".into(), "b".into()]).unwrap_err().kind,
+            FileLocation::parse(&["8:a".into(), "b".into()]).unwrap_err().kind,
             ErrorKind::Invalid
         );
     }
@@ -363,8 +401,8 @@ mod tests {
     #[test]
     fn local_copy_is_named_after_the_last_path_component() {
         let local_name = |argument: &str| {
-            let (location, _) = Place::read(&[argument.into()]).unwrap();
-            location.name().to_string()
+            let (location, _) = FileLocation::parse_prefix(&[argument.into()]).unwrap();
+            location.local_name().to_string()
         };
         assert_eq!(local_name("812:model/a/"), "a");
         assert_eq!(local_name("mount:sets/"), "sets");

@@ -4,9 +4,9 @@ pub mod download;
 mod location;
 mod remote;
 
-pub use location::{CODE_DIRECTORY_NAME, FileScope, Place};
+pub use location::{CODE_DIRECTORY_NAME, FileLocation, FileScope};
 pub use remote::{RemoteFiles, TaskFiles, is_directory};
 
 // Former names, which released programs use.
 #[doc(hidden)]
-pub use self::CODE_DIRECTORY_NAME as CODE;
+pub use self::{CODE_DIRECTORY_NAME as CODE, FileLocation as Place};

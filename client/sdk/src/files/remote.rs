@@ -8,7 +8,7 @@ use futures_util::stream::{self, LocalBoxStream};
 use yard_present::text;
 use yard_proto::v1;
 use yard_runtime::download::{
-    DownloadError, ListingPage, Located, RemoteDirectory, RemoteEntryKind, RemoteError,
+    DownloadError, ListingPage, LocatedEntry, RemoteDirectory, RemoteEntryKind, RemoteError,
     join_relative, locate,
 };
 
@@ -32,7 +32,7 @@ pub struct RemoteFiles<'a> {
     cluster: &'a Cluster,
     /// The location of the root directory. Its `path` is the name of an output, or empty for any
     /// other root.
-    root: v1::FilePlace,
+    root_location: v1::FilePlace,
     /// The names of the nodes, in rank order. An empty name lets the coordinator choose the node.
     nodes: Vec<String>,
     /// The path that the user requested, relative to the root.
@@ -50,13 +50,18 @@ impl<'a> RemoteFiles<'a> {
         let root_path = root_path.to_string();
         let path = path.trim_matches('/').to_string();
         let nodes = if nodes.is_empty() { vec![location.node.clone()] } else { nodes };
-        RemoteFiles { cluster, root: v1::FilePlace { path: root_path, ..location }, nodes, path }
+        RemoteFiles {
+            cluster,
+            root_location: v1::FilePlace { path: root_path, ..location },
+            nodes,
+            path,
+        }
     }
 
     /// Removes the nodes on which the root does not exist: unlike declared outputs, undeclared
     /// files have a root only on the nodes that wrote some. If no node has the root, changes
     /// nothing and returns false.
-    pub(crate) async fn keep_nodes_with_root(&mut self) -> bool {
+    pub(crate) async fn retain_nodes_with_files(&mut self) -> bool {
         let mut nodes_with_root = Vec::new();
         for (node_index, name) in self.nodes.iter().enumerate() {
             let count_max = 1;
@@ -80,32 +85,32 @@ impl<'a> RemoteFiles<'a> {
     ///
     /// # Errors
     /// If no node has the path, or none answers.
-    pub async fn locate(&self) -> Result<Located, Error> {
-        if self.root.volume.is_empty() {
+    pub async fn locate(&self) -> Result<LocatedEntry, Error> {
+        if self.root_location.volume.is_empty() {
             return Ok(locate(self, &self.path).await?);
         }
         // On a volume, the node follows symlinks itself, and the parent directory may not be
         // readable. So a path that its parent's listing does not show may still exist, and is
         // assumed to be a file.
-        let kind = if is_directory(self.cluster, &self.place(0, &self.path)).await? {
+        let kind = if is_directory(self.cluster, &self.location_on_node(0, &self.path)).await? {
             RemoteEntryKind::Directory
         } else {
             let listed_kind = locate(self, &self.path).await.map(|located| located.kind);
             listed_kind.unwrap_or(RemoteEntryKind::File { len: 0, executable: None })
         };
-        Ok(Located { path: self.path.clone(), kind, nodes: vec![0], missing: Vec::new() })
+        Ok(LocatedEntry { path: self.path.clone(), kind, nodes: vec![0], missing: Vec::new() })
     }
 
     /// The API's location of `path`, which is relative to the root, on the node with this index.
-    pub fn place(&self, node_index: usize, path: &str) -> v1::FilePlace {
+    pub fn location_on_node(&self, node_index: usize, path: &str) -> v1::FilePlace {
         let node = self.nodes[node_index].clone();
-        let path = join_relative(&self.root.path, path);
-        v1::FilePlace { node, path, ..self.root.clone() }
+        let path = join_relative(&self.root_location.path, path);
+        v1::FilePlace { node, path, ..self.root_location.clone() }
     }
 
     /// Sends the user a note if other nodes have a file at the same path, or could not be checked
     /// for one.
-    pub fn note_other_versions(&self, file: &Located) {
+    pub fn note_other_versions(&self, file: &LocatedEntry) {
         let node_names: Vec<&str> =
             file.nodes.iter().map(|node| self.nodes[*node].as_str()).collect();
         if let [first_node, other_nodes @ ..] = node_names.as_slice()
@@ -113,12 +118,12 @@ impl<'a> RemoteFiles<'a> {
         {
             let path = text::sanitize(&file.path);
             let other_nodes = other_nodes.join(", ");
-            self.cluster.note(format!(
+            self.cluster.emit_note(format!(
                 "this is {path} of {first_node}; also on {other_nodes}: choose with --node"
             ));
         }
         for node_problem in &file.missing {
-            self.cluster.note(format!("not searched: {}", text::sanitize(node_problem)));
+            self.cluster.emit_note(format!("not searched: {}", text::sanitize(node_problem)));
         }
     }
 }
@@ -142,9 +147,10 @@ impl RemoteDirectory for RemoteFiles<'_> {
             after_key: start_after.into(),
             ..v1::Page::default()
         });
-        let request = v1::ListFilesRequest { place: Some(self.place(node_index, path)), page };
+        let request =
+            v1::ListFilesRequest { place: Some(self.location_on_node(node_index, path)), page };
         let mut response = self.cluster.client.list_files(request).await?;
-        let root_kind = self.root.root();
+        let root_kind = self.root_location.root();
         if root_kind == v1::FileRoot::Logs && path.is_empty() {
             // Hide the outputs here: users address them by their own names, not below `logs`.
             response
@@ -164,9 +170,9 @@ impl RemoteDirectory for RemoteFiles<'_> {
         path: &str,
         offset: u64,
     ) -> LocalBoxStream<'_, Result<Bytes, Error>> {
-        let place = Some(self.place(node_index, path));
+        let place = Some(self.location_on_node(node_index, path));
         let request = v1::ReadFileRequest { place, offset, ..v1::ReadFileRequest::default() };
-        let next_chunk = |mut file: yard_client::FileBytes| async move {
+        let next_chunk = |mut file: yard_client::FileStream| async move {
             Ok::<_, Error>(file.next().await?.map(|chunk| (chunk.data, file)))
         };
         stream::try_unfold(self.cluster.client.read_file(request), next_chunk).boxed_local()
@@ -233,5 +239,13 @@ impl From<DownloadError<Error>> for Error {
                 Error::new(ErrorKind::Local, message, "")
             }
         }
+    }
+}
+
+// Former names, which released programs use.
+#[doc(hidden)]
+impl<'a> RemoteFiles<'a> {
+    pub fn place(&self, node_index: usize, path: &str) -> v1::FilePlace {
+        self.location_on_node(node_index, path)
     }
 }

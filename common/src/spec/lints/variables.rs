@@ -4,12 +4,12 @@
 //! as outputs.
 
 use super::shell::{self, Token};
-use super::steps::{is_harmless, strip_command_prefixes};
+use super::steps::{only_prints_or_configures, strip_command_prefixes};
 use crate::spec::interpreter;
 use crate::spec::job::JobFields;
-use crate::spec::nearest::nearest;
+use crate::spec::nearest::closest_match;
 use crate::spec::placeholder::{
-    ENVIRONMENT_ONLY, INPUT_PREFIX, OUTPUT_PREFIX, PARAM_PREFIX, PLACEHOLDERS,
+    INPUT_PREFIX, NON_PLACEHOLDER_VARIABLES, OUTPUT_PREFIX, PARAM_PREFIX, PLACEHOLDERS,
 };
 use crate::spec::problem::escaped_excerpt;
 
@@ -82,7 +82,8 @@ fn lint_single_quotes(words: &[Token]) -> Option<LintWarning> {
         }) && !word.text.contains(char::is_whitespace)
     };
     let texts: Vec<&str> = words.iter().map(|word| word.text.as_str()).collect();
-    let is_exempt = is_harmless(&program.text) || !interpreter::find_inline_code(&texts).is_empty();
+    let is_exempt = only_prints_or_configures(&program.text)
+        || !interpreter::find_inline_code(&texts).is_empty();
     let word = arguments.iter().find(is_quoted_variable).filter(|_| !is_exempt)?;
     let message =
         format!("the shell does not expand {} in single quotes", escaped_excerpt(&word.raw));
@@ -112,7 +113,7 @@ fn lint_unset_variable(
 ) -> Option<LintWarning> {
     let name = reference.name;
     let built_in_names =
-        || PLACEHOLDERS.iter().chain(ENVIRONMENT_ONLY).chain(&CLIENT_VARIABLES).copied();
+        || PLACEHOLDERS.iter().chain(NON_PLACEHOLDER_VARIABLES).chain(&CLIENT_VARIABLES).copied();
     let empty_variable_warning = |reason: &str, fix: String| {
         Some((format!("${} is empty: {reason}", escaped_excerpt(name)), fix))
     };
@@ -146,10 +147,12 @@ fn lint_unset_variable(
         Some((id, prefix, _)) => {
             let ids =
                 declared_names.iter().filter_map(|known_name| known_name.strip_prefix(prefix));
-            nearest(id, ids).map(|id| format!("{prefix}{id}"))
+            closest_match(id, ids).map(|id| format!("{prefix}{id}"))
         }
-        None => nearest(name, built_in_names().chain(declared_names.iter().map(String::as_str)))
-            .map(String::from),
+        None => {
+            closest_match(name, built_in_names().chain(declared_names.iter().map(String::as_str)))
+                .map(String::from)
+        }
     };
     let fix = match (suggestion, prefix_match) {
         (Some(suggestion), _) => format!("write ${suggestion}"),

@@ -1,22 +1,22 @@
 //! The `search` field: a hyperparameter search.
 //!
-//! The types are declared with `record!` and `words!` from `declare.rs`. After a struct's name,
+//! The types are declared with `record!` and `keyword_enum!` from `declare.rs`. After a struct's name,
 //! `manual` means that the type implements `SpecValue` itself, and `check f` makes `f` validate its
-//! fields together. `Count<MIN, MAX>` is an integer in that range, and `Count::LEAST` is `MIN`.
+//! fields together. `Count<MIN, MAX>` is an integer in that range, and `Count::SMALLEST` is `MIN`.
 
 mod space;
 
 pub use space::{Distribution, Parameter, Real, Space};
 
-use super::declare::{record, words};
+use super::declare::{keyword_enum, record};
 use super::json::Json;
 use super::json_schema::Schema;
-use super::nearest::nearest;
+use super::nearest::closest_match;
 use super::problem::Issue;
 use super::scalar::Count;
 use super::text::{Text, Word};
 use super::tree::{Key, Node, Value};
-use super::walk::{Detail, FieldOutline, MapView, SpecValue, Walk};
+use super::walk::{FieldOutline, JsonDetail, MapView, SpecValue, Walk};
 use crate::ErrorCode;
 use crate::id::JobId;
 use crate::limits::{SEARCH_BYTES_MAX, SEARCH_TRIALS_MAX};
@@ -44,7 +44,7 @@ record! {
         /// Number of trials of a random or TPE search.
         samples: Option<TrialCount> = None,
         /// Seed of the sampler.
-        seed: Count<0, { u32::MAX }> = Count::LEAST,
+        seed: Count<0, { u32::MAX }> = Count::SMALLEST,
         /// How parameters are appended to the command: `flags` as `--lr=0.1`, `hydra` as `lr=0.1`.
         /// `YARD_PARAM_<NAME>` is always set.
         pass: Pass = Pass::Env,
@@ -74,7 +74,7 @@ record! {
     }
 }
 
-words! {
+keyword_enum! {
     /// The direction of a search.
     pub enum Goal ("a goal") {
         /// The lowest value is best.
@@ -84,7 +84,7 @@ words! {
     }
 }
 
-words! {
+keyword_enum! {
     /// How parameter values are chosen.
     pub enum Method ("a sampling method") {
         /// Every combination.
@@ -96,7 +96,7 @@ words! {
     }
 }
 
-words! {
+keyword_enum! {
     /// How parameters reach the program.
     pub enum Pass ("a way to pass parameters") {
         /// Only as environment variables.
@@ -111,13 +111,13 @@ words! {
 impl Search {
     /// The sampling method: `method`, or its default.
     #[must_use]
-    pub fn sampling(&self) -> Method {
+    pub fn sampling_method(&self) -> Method {
         self.method.unwrap_or(if self.samples.is_some() { Method::Random } else { Method::Grid })
     }
 
     /// The number of trials.
     #[must_use]
-    pub fn count(&self) -> u32 {
+    pub fn trial_count(&self) -> u32 {
         self.samples.map(Count::get).or(self.params.grid_size()).unwrap_or(0)
     }
 
@@ -126,14 +126,14 @@ impl Search {
     pub fn running_max(&self) -> Option<u32> {
         self.max_running
             .map(Count::get)
-            .or((self.sampling() == Method::Tpe).then_some(TPE_DEFAULT_RUNNING_MAX))
+            .or((self.sampling_method() == Method::Tpe).then_some(TPE_DEFAULT_RUNNING_MAX))
     }
 
     /// An estimate of the memory that the search's trials use on each coordinator.
     #[must_use]
-    pub fn bytes(&self) -> u64 {
+    pub fn state_bytes(&self) -> u64 {
         let value_bytes = self.params.iter().map(|param| param.distribution.value_bytes_max());
-        u64::from(self.count()) * (TRIAL_OVERHEAD_BYTES + value_bytes.sum::<u64>())
+        u64::from(self.trial_count()) * (TRIAL_OVERHEAD_BYTES + value_bytes.sum::<u64>())
     }
 }
 
@@ -142,10 +142,10 @@ fn check_search(search: &Search, map: &MapView<'_>, walk: &mut Walk<'_>) {
     if walk.problems.list().iter().any(|problem| problem.field.starts_with("search.")) {
         return;
     }
-    let sampling_method = search.sampling();
+    let sampling_method = search.sampling_method();
     let is_grid = sampling_method == Method::Grid;
-    let trial_count = search.count();
-    let state_bytes = search.bytes();
+    let trial_count = search.trial_count();
+    let state_bytes = search.state_bytes();
     // The first mistake, as a tuple: the key of the field that has it, the message, and the fix.
     let (key, message, fix) = if search.params.is_empty() {
         ("params", "the search has no parameters".into(), "add one, such as lr: log 1e-5..1e-1")
@@ -172,13 +172,13 @@ fn check_search(search: &Search, map: &MapView<'_>, walk: &mut Walk<'_>) {
         {
             let message =
                 format!("{trial_count} trials repeat some of the {grid_size} combinations");
-            walk.warn(map.at, message, "remove samples and method to run each one once");
+            walk.warn(map.location, message, "remove samples and method to run each one once");
         }
         return;
     };
     let node = map.get(key);
-    let location = node.map_or(map.at, |node| &node.at);
-    let value_excerpt = node.map_or(String::new(), Node::shown);
+    let location = node.map_or(map.location, |node| &node.at);
+    let value_excerpt = node.map_or(String::new(), Node::short_description);
     let issue = Issue::new(ErrorCode::OutOfRange, message, fix);
     walk.within(key, |walk| walk.report(location, value_excerpt, issue));
 }
@@ -197,7 +197,7 @@ fn find_ambiguous_hydra_value(search: &Search) -> Option<&str> {
 
 /// Detects common mistakes in an entry of `search`, such as a misspelled setting, or a parameter
 /// with the name of a setting.
-fn entry_issue(key: &str, node: &Node, setting_keys: &[&'static str]) -> Option<Issue> {
+fn find_common_mistake(key: &str, node: &Node, setting_keys: &[&'static str]) -> Option<Issue> {
     let is_list_or_range = match &node.value {
         Value::Scalar(text, _) => text.contains(".."),
         Value::List(_) => true,
@@ -223,7 +223,7 @@ fn entry_issue(key: &str, node: &Node, setting_keys: &[&'static str]) -> Option<
                 "parallel" => Some("max_running"),
                 "mode" | "direction" => Some("goal"),
                 "parameters" => Some("params"),
-                _ => nearest(key, setting_keys.iter().copied()),
+                _ => closest_match(key, setting_keys.iter().copied()),
             };
             let fix = suggestion.map_or(space::PARAMETER_FORMS_FIX.into(), |suggestion| {
                 format!("write {suggestion}")
@@ -243,7 +243,7 @@ impl SpecValue for Search {
         let mut setting_entries = Vec::new();
         let mut params = Vec::new();
         for (key, value) in walk.read_entries(node)? {
-            if let Some(issue) = entry_issue(&key.text, value, &setting_keys) {
+            if let Some(issue) = find_common_mistake(&key.text, value, &setting_keys) {
                 walk.within(&key.text, |walk| walk.reject(value, issue));
             } else if key.text == "params" {
                 let nested_params = walk.within("params", |walk| walk.read_entries(value));
@@ -262,16 +262,35 @@ impl SpecValue for Search {
         Search::read_record(&to_mapping(setting_entries), walk)
     }
 
-    fn write(&self, detail: Detail) -> Json {
+    fn write(&self, detail: JsonDetail) -> Json {
         self.write_record(detail)
     }
 
-    fn outline() -> Vec<FieldOutline> {
+    fn field_outlines() -> Vec<FieldOutline> {
         Search::fields()
     }
 
     fn schema() -> Schema {
         // Any other key is a parameter.
         Schema::map(Schema::scalar().or_list()).with_fields(Search::fields())
+    }
+}
+
+// Former names, which released programs use.
+#[doc(hidden)]
+impl Search {
+    #[must_use]
+    pub fn sampling(&self) -> Method {
+        self.sampling_method()
+    }
+
+    #[must_use]
+    pub fn count(&self) -> u32 {
+        self.trial_count()
+    }
+
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.state_bytes()
     }
 }

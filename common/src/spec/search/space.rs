@@ -11,7 +11,7 @@ use crate::spec::json::Json;
 use crate::spec::problem::Issue;
 use crate::spec::text::{Ident, Text};
 use crate::spec::tree::{Node, Value};
-use crate::spec::walk::{Detail, ReadMode, Scalar, SpecValue, Walk};
+use crate::spec::walk::{JsonDetail, ReadMode, Scalar, SpecValue, Walk};
 
 /// The suggested fix for an invalid parameter, which lists the valid forms.
 pub(super) const PARAMETER_FORMS_FIX: &str =
@@ -152,7 +152,7 @@ impl SpecValue for Distribution {
         walk.ok_or_reject(node, Distribution::parse_range(&text))
     }
 
-    fn write(&self, detail: Detail) -> Json {
+    fn write(&self, detail: JsonDetail) -> Json {
         match self {
             Distribution::Choice(values) => values.write(detail),
             Distribution::Range { low, high, is_log, is_integer } => {
@@ -214,7 +214,7 @@ impl SpecValue for Space {
         Some(Space(params))
     }
 
-    fn write(&self, detail: Detail) -> Json {
+    fn write(&self, detail: JsonDetail) -> Json {
         Json::Map(
             self.iter()
                 .map(|param| (param.name.clone(), param.distribution.write(detail)))

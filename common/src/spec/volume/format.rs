@@ -124,7 +124,7 @@ pub(super) static SMB_SHARE: Format = new_format("//SERVER/SHARE", |text| {
 });
 pub(super) static SMB_VERSION: Format =
     new_format("2.1, 3.0, 3.0.2 or 3.1.1", |text| ["2.1", "3.0", "3.0.2", "3.1.1"].contains(&text));
-pub(super) static CUSTOM_TEXT: Format =
+pub(super) static CUSTOM_PROGRAM_ARGUMENT: Format =
     new_format("a source that its program accepts, without ..", |text| {
         !text.is_empty() && !text.split('/').any(|part| part == "..")
     });

@@ -4,9 +4,9 @@
 
 use super::format::{
     ABSOLUTE_DIRECTORY, AZURE_CONTAINER, AZURE_SHARE, BOOLEAN, BUCKET, CACHE_TIME, CEPH_PATH,
-    COUNT_UP_TO_16, CUSTOM_TEXT, Format, GLUSTER_VOLUME, HOST, HOST_KEY, LUSTRE_PATH, NFS_EXPORT,
-    NFS_VERSION, NO_SOURCE, NODE_PATH, PART_SIZE, PORT, REGION, S3_CLIENT, SHELL_SAFE_FILE_PATH,
-    SIMPLE_NAME, SIZE, SMB_SHARE, SMB_VERSION, SSH_PATH, URL,
+    COUNT_UP_TO_16, CUSTOM_PROGRAM_ARGUMENT, Format, GLUSTER_VOLUME, HOST, HOST_KEY, LUSTRE_PATH,
+    NFS_EXPORT, NFS_VERSION, NO_SOURCE, NODE_PATH, PART_SIZE, PORT, REGION, S3_CLIENT,
+    SHELL_SAFE_FILE_PATH, SIMPLE_NAME, SIZE, SMB_SHARE, SMB_VERSION, SSH_PATH, URL,
 };
 use super::{VolumeKind, bucket};
 
@@ -94,7 +94,7 @@ impl VolumeKind {
 
     /// Whether this is one of the first kinds, which every feature level supports. Feature level 6
     /// added the others.
-    pub(super) const fn predates_level_6(self) -> bool {
+    pub(super) const fn is_original_kind(self) -> bool {
         use VolumeKind::{Local, Nfs, S3, Smb, Ssh, Tmpfs};
         matches!(self, Local | Nfs | S3 | Smb | Ssh | Tmpfs)
     }
@@ -134,7 +134,7 @@ static CEPHFS: KindRules = KindRules {
 };
 
 static CUSTOM: KindRules = KindRules {
-    source_format: &CUSTOM_TEXT,
+    source_format: &CUSTOM_PROGRAM_ARGUMENT,
     option_formats: &[],
     secret_requirement: SecretRequirement::Optional,
     abilities: None,

@@ -14,22 +14,35 @@ pub mod kinds;
 #[doc(hidden)]
 pub use self::PROGRAM_OPTION as PROGRAM;
 
+// Former names, which released programs use.
+#[doc(hidden)]
+impl Volume {
+    #[must_use]
+    pub fn is_old(&self) -> bool {
+        self.is_supported_before_level_6()
+    }
+
+    pub fn plain_options(&self) -> impl Iterator<Item = (&str, String)> {
+        self.mount_program_options()
+    }
+}
+
 #[cfg(test)]
 mod tests;
 
-use super::declare::{record, words};
+use super::declare::{keyword_enum, record};
 use super::feature::Features;
 use super::json::Json;
 use super::problem::{Issue, Problems};
 use super::text::{Ident, Name};
 use super::tree::{Node, Origin, parse_yaml};
-use super::walk::{Detail, MapView, ReadMode, Scalar, SpecValue, Walk};
+use super::walk::{JsonDetail, MapView, ReadMode, Scalar, SpecValue, Walk};
 use crate::limits::VOLUME_TEXT_BYTES_MAX;
 use crate::{Bytes, ErrorCode};
 use kinds::SecretRequirement;
 use std::collections::BTreeMap;
 
-words! {
+keyword_enum! {
     /// The type of storage that a volume mounts.
     pub enum VolumeKind("a volume kind") {
         /// A container of Azure Blob Storage.
@@ -155,7 +168,7 @@ impl Volume {
     /// The canonical form, in JSON.
     #[must_use]
     pub fn to_json(&self) -> String {
-        self.write_record(Detail::NonDefaultFields).to_string()
+        self.write_record(JsonDetail::NonDefaultFields).to_string()
     }
 
     /// The name of the file server's node and the directory that it serves, or `None` unless the
@@ -168,14 +181,14 @@ impl Volume {
 
     /// Whether versions before feature level 6 can parse and mount this volume correctly.
     #[must_use]
-    pub fn is_old(&self) -> bool {
+    pub fn is_supported_before_level_6(&self) -> bool {
         let source = self.source.as_ref().map_or("", VolumeText::as_str);
         let has_port = self.options.keys().any(|name| name.as_str() == "port");
         match self.kind {
             VolumeKind::Nfs => !has_port,
             // These versions reject an underscore in the SSH user name.
             VolumeKind::Ssh => !source.split('@').next().unwrap_or_default().contains('_'),
-            kind => kind.predates_level_6(),
+            kind => kind.is_original_kind(),
         }
     }
 
@@ -187,7 +200,7 @@ impl Volume {
     }
 
     /// The options as they are passed to the mount program: `size` is converted to bytes.
-    pub fn plain_options(&self) -> impl Iterator<Item = (&str, String)> {
+    pub fn mount_program_options(&self) -> impl Iterator<Item = (&str, String)> {
         self.options.iter().map(|(name, value)| {
             let name = name.as_str();
             let value = value.as_str();
@@ -217,12 +230,12 @@ fn check_volume(volume: &Volume, map: &MapView<'_>, walk: &mut Walk<'_>) {
             format!("this is not a valid source for {kind}"),
             format!("write {}", rules.source_format.description),
         );
-        walk.within("source", |walk| walk.report(map.at, source.into(), issue));
+        walk.within("source", |walk| walk.report(map.location, source.into(), issue));
     }
     for (name, value) in &volume.options {
         if let Err(issue) = kind.check_option(name.as_str(), value.as_str()) {
             let field = format!("options.{}", name.as_str());
-            walk.within(&field, |walk| walk.report(map.at, value.0.clone(), issue));
+            walk.within(&field, |walk| walk.report(map.location, value.0.clone(), issue));
         }
     }
     if kind == VolumeKind::Custom
@@ -230,12 +243,12 @@ fn check_volume(volume: &Volume, map: &MapView<'_>, walk: &mut Walk<'_>) {
     {
         let fix = "name one of volume_programs in agent.toml: program=NAME";
         let issue = Issue::new(ErrorCode::FieldMissing, "custom needs a program", fix);
-        walk.within("options", |walk| walk.report(map.at, String::new(), issue));
+        walk.within("options", |walk| walk.report(map.location, String::new(), issue));
     }
     if volume.public && !volume.read_only {
         let message = "a public volume must be read-only: writes would make cached copies stale";
         let issue = Issue::new(ErrorCode::Conflict, message, "set read_only too, or leave it out");
-        walk.within("public", |walk| walk.report(map.at, "true".into(), issue));
+        walk.within("public", |walk| walk.report(map.location, "true".into(), issue));
     }
     let has_user_option = volume.options.keys().any(|name| name.as_str() == "user");
     let issue = match (&volume.secret, &rules.secret_requirement) {
@@ -256,7 +269,7 @@ fn check_volume(volume: &Volume, map: &MapView<'_>, walk: &mut Walk<'_>) {
         (Some(_), SecretRequirement::Optional | SecretRequirement::Required(_))
         | (None, SecretRequirement::Forbidden | SecretRequirement::Optional) => return,
     };
-    walk.within("secret", |walk| walk.report(map.at, String::new(), issue));
+    walk.within("secret", |walk| walk.report(map.location, String::new(), issue));
 }
 
 impl VolumeKind {
@@ -267,7 +280,7 @@ impl VolumeKind {
             // receives each as an environment variable.
             return match name {
                 PROGRAM_OPTION => Name::parse(value).map(drop),
-                _ => format::CUSTOM_TEXT.check(name, value),
+                _ => format::CUSTOM_PROGRAM_ARGUMENT.check(name, value),
             };
         }
         let Some((_, format)) = valid_options.iter().find(|(option_name, _)| *option_name == name)

@@ -34,7 +34,7 @@ fn valid_volumes_round_trip_and_stored_ones_stay_readable() {
     assert!(Volume::read(stored_definition).is_err());
     assert!(Volume::read_stored(stored_definition).is_some_and(|volume| volume.options.len() == 1));
     let tmpfs = Volume::read("{kind: tmpfs, options: {size: 1GiB}}").unwrap();
-    let options: Vec<_> = tmpfs.plain_options().collect();
+    let options: Vec<_> = tmpfs.mount_program_options().collect();
     assert_eq!(options, [("size", (1u64 << 30).to_string())]);
 }
 
@@ -46,7 +46,12 @@ fn exponents_are_rejected_in_numeric_options_and_kept_in_custom_ones() {
     }
     let custom_volume =
         Volume::read("{kind: custom, source: x, options: {program: a, size: '1e9'}}");
-    assert!(custom_volume.unwrap().plain_options().any(|option| option == ("size", "1e9".into())));
+    assert!(
+        custom_volume
+            .unwrap()
+            .mount_program_options()
+            .any(|option| option == ("size", "1e9".into()))
+    );
 }
 
 #[test]

@@ -139,7 +139,7 @@ impl ConsistencyChecker {
         MemberStatus {
             vote,
             last_position,
-            is_disk_full: disk_space.is_low(),
+            is_disk_space_low: disk_space.is_low(),
             free_bytes: disk_space.free_bytes(),
             cluster_ms,
         }
@@ -238,7 +238,7 @@ impl ConsistencyChecker {
         let body = minicbor::to_vec(&request).expect("writing to memory does not fail").into();
         let rpc = OutboundRpc {
             recipient,
-            peer,
+            recipient_address: peer,
             lane: Lane::Control,
             kind: RpcKind::ConsistencyCheck,
             body,

@@ -112,7 +112,7 @@ pub(crate) struct MemberStatus {
     pub(crate) last_position: Option<Position>,
     /// Whether its disk has too little free space for new work.
     #[n(2)]
-    pub(crate) is_disk_full: bool,
+    pub(crate) is_disk_space_low: bool,
     /// The free space on its disk.
     #[n(3)]
     pub(crate) free_bytes: u64,

@@ -73,7 +73,7 @@ impl DiskMonitor {
                 Err(error) => return self.fatal_error.set_if_first(FatalError::Storage(error)),
             }
             checks_to_skip = if self.disk_space.is_low() && checks_to_skip == 0 {
-                self.try_transfer_leadership().await
+                self.transfer_leadership_and_get_backoff().await
             } else {
                 checks_to_skip.saturating_sub(1)
             };
@@ -82,16 +82,16 @@ impl DiskMonitor {
 
     /// If this member is the leader, asks a voter with free space to take over. Returns the
     /// backoff: the number of checks to skip before the next try.
-    async fn try_transfer_leadership(&self) -> u32 {
+    async fn transfer_leadership_and_get_backoff(&self) -> u32 {
         if !matches!(self.consensus.watch_role().current(), Role::Leader(_)) {
             return 0;
         }
         let peer_statuses = self.consistency_checker.peer_statuses();
         let voters = self.consensus.voters();
         let has_free_space = |member: &MemberId| {
-            peer_statuses
-                .get(member)
-                .is_some_and(|(status, age_ms)| !status.is_disk_full && *age_ms < STATUS_AGE_MS_MAX)
+            peer_statuses.get(member).is_some_and(|(status, age_ms)| {
+                !status.is_disk_space_low && *age_ms < STATUS_AGE_MS_MAX
+            })
         };
         // A lagging or unreachable voter could not take over, and the leader accepts no writes
         // while it waits for the transfer.
@@ -124,7 +124,7 @@ pub(super) fn lacks_space_for_new_work(
         return true;
     }
     let full_voters = checker.peer_statuses().into_iter().filter(|(member, (status, age_ms))| {
-        status.is_disk_full && *age_ms < STATUS_AGE_MS_MAX && voters.contains(member)
+        status.is_disk_space_low && *age_ms < STATUS_AGE_MS_MAX && voters.contains(member)
     });
     let voters_with_space = voters.len().saturating_sub(full_voters.count());
     let majority = voters.len() / 2 + 1;

@@ -9,11 +9,11 @@ use crate::disk_space::DiskSpace;
 use crate::env::Env;
 use crate::limits::COMMAND_BYTES_MAX;
 use crate::raft::{
-    CompactionHold, Consensus, FatalError, FatalErrorSlot, InboundRpcError, LeaderView,
+    CompactionDelay, Consensus, FatalError, FatalErrorSlot, InboundRpcError, LeaderView,
     MembershipError, OperationError, Replay, RpcKind, SharedState, Update,
 };
 use crate::storage::{Peer, Promises};
-use crate::version::Build;
+use crate::version::BuildInfo;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -61,7 +61,7 @@ pub enum ProposeError {
 
 /// Access to the replicated state. Clones are cheap, and refer to the same member.
 #[derive(Clone)]
-pub struct Handle(pub(super) Arc<HandleInner>);
+pub struct RaftHandle(pub(super) Arc<HandleInner>);
 
 /// The components that all clones of a handle share.
 pub(super) struct HandleInner {
@@ -71,7 +71,7 @@ pub(super) struct HandleInner {
     pub(super) lease_promises: Promises,
     pub(super) consistency_checker: ConsistencyChecker,
     pub(super) disk_space: DiskSpace,
-    pub(super) build: Build,
+    pub(super) build: BuildInfo,
     pub(super) proposal_tx: mpsc::Sender<Proposal>,
     /// One permit for each KiB that is still free in the proposal queue.
     pub(super) queue_capacity_kib: Arc<Semaphore>,
@@ -133,7 +133,7 @@ impl Subscription {
     }
 }
 
-impl Handle {
+impl RaftHandle {
     /// Proposes a command, and returns its result once it is durable on a majority and applied on
     /// this member. Dropping the future does not withdraw the command.
     ///
@@ -223,15 +223,15 @@ impl Handle {
     /// The last log entry with a command that was rejected for violating an invariant of the state,
     /// and a description of that invariant.
     #[must_use]
-    pub fn last_rule_violation(&self) -> Option<(LogIndex, String)> {
-        self.0.shared_state.last_rule_violation()
+    pub fn last_invariant_violation(&self) -> Option<(LogIndex, String)> {
+        self.0.shared_state.last_invariant_violation()
     }
 
     /// The disk reports of this member and of the others that have reported recently.
     #[must_use]
     pub fn disk_reports(&self) -> BTreeMap<MemberId, DiskReport> {
         let to_report = |status: &MemberStatus| DiskReport {
-            is_full: status.is_disk_full,
+            is_full: status.is_disk_space_low,
             free_bytes: status.free_bytes,
         };
         let mut reports = BTreeMap::new();
@@ -276,8 +276,8 @@ impl Handle {
     /// entries. It has no effect unless the member was started with a subscriber, by
     /// `Service::start_subscribed`.
     #[must_use]
-    pub fn compaction_hold(&self) -> &CompactionHold {
-        &self.0.shared_state.compaction_hold
+    pub fn compaction_delay(&self) -> &CompactionDelay {
+        &self.0.shared_state.compaction_delay
     }
 
     /// Watches the index of the last applied entry.
@@ -328,7 +328,7 @@ impl Handle {
     ///
     /// # Errors
     /// If this member already belongs to a cluster with other members, or the proposal fails. As
-    /// with [`Handle::propose`], a rejection of the command is the inner error.
+    /// with [`RaftHandle::propose`], a rejection of the command is the inner error.
     pub async fn init_cluster(
         &self,
         own_address: Peer,
@@ -468,17 +468,17 @@ impl Handle {
         self.0.consensus.peers()
     }
 
-    /// The index of the latest membership entry, from which [`Handle::peers`] is read.
+    /// The index of the latest membership entry, from which [`RaftHandle::peers`] is read.
     pub fn membership_index(&self) -> LogIndex {
         self.0.consensus.membership_index()
     }
 
-    /// [`Handle::membership_index`] and [`Handle::peers`], read atomically.
+    /// [`RaftHandle::membership_index`] and [`RaftHandle::peers`], read atomically.
     pub fn membership(&self) -> (LogIndex, BTreeMap<MemberId, Peer>) {
         self.0.consensus.membership()
     }
 
-    /// Starts writing a snapshot. [`Handle::latest_snapshot`] shows when it is complete.
+    /// Starts writing a snapshot. [`RaftHandle::latest_snapshot`] shows when it is complete.
     ///
     /// # Errors
     /// If this member has stopped.

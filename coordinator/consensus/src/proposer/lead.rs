@@ -52,7 +52,7 @@ impl Leadership {
     /// Whether `leader`, which is another member, is known to have lost the leadership. Requests
     /// that were sent to that member may then never be answered.
     #[must_use]
-    pub fn is_deposed(&self, leader: MemberId) -> bool {
+    pub fn has_replaced_leader(&self, leader: MemberId) -> bool {
         match self {
             Leadership::Leader { .. } => true,
             Leadership::Follower { leader: Some(current_leader) } => *current_leader != leader,
@@ -176,7 +176,7 @@ impl ProposerLoop {
 
     /// Updates the leadership from Raft's current role, and proposes the barrier after an election.
     async fn handle_role_change(&mut self) {
-        self.proposer.consensus.update_raft_timer();
+        self.proposer.consensus.pause_or_resume_raft_timer();
         match self.role_watcher.current() {
             Role::Leader(id)
                 if self.own_leadership.as_ref().is_some_and(|current| current.id == id) => {}

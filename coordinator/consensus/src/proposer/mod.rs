@@ -1,6 +1,6 @@
 //! The interface of the consensus crate: proposes commands and confirms reads.
 //!
-//! [`Service`] is this coordinator's running Raft member, and [`Handle`] gives the rest of the
+//! [`Service`] is this coordinator's running Raft member, and [`RaftHandle`] gives the rest of the
 //! coordinator access to it. Commands wait in one queue of limited size. The leader stamps them
 //! with its id and the time as it dequeues them, batches them into log entries, and keeps a few
 //! entries in flight at a time.
@@ -18,7 +18,7 @@ mod read_index;
 mod service;
 mod watchdog;
 
-pub use handle::{DiskReport, Handle, ProposeError, Subscription, SubscriptionError};
+pub use handle::{DiskReport, ProposeError, RaftHandle, Subscription, SubscriptionError};
 pub use lead::Leadership;
 pub use read_index::ReadError;
 pub use service::{DEFAULT_ROUND_TRIP_MS, DiskOptions, Options, Service, StartError};

@@ -3,7 +3,7 @@
 use super::Subscription;
 use super::batch::Proposal;
 use super::disk_monitor::DiskMonitor;
-use super::handle::{Handle, HandleInner};
+use super::handle::{HandleInner, RaftHandle};
 use super::lead::{Leadership, Proposer};
 use super::read_index;
 use super::watchdog::Watchdog;
@@ -14,8 +14,8 @@ use crate::limits::{
     LOG_RESERVE_BYTES, QUEUED_PROPOSALS_KIB_MAX, QUEUED_PROPOSALS_MAX, READS_WAITING_MAX,
 };
 use crate::raft::{self, Acks, Consensus, FatalError, FatalErrorSlot, SharedState, Transport};
-use crate::storage::{Identity, Log, StorageError, Store};
-use crate::version::Build;
+use crate::storage::{Log, StorageError, StorageIdentity, Store};
+use crate::version::BuildInfo;
 use futures_util::future::BoxFuture;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ use tokio_util::sync::CancellationToken;
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The member's identity. A data directory is bound to the identity that created it.
-    pub identity: Identity,
+    pub identity: StorageIdentity,
     /// The directory for the log and the snapshots.
     pub directory: PathBuf,
     /// The thresholds for a slow or full disk.
@@ -37,7 +37,7 @@ pub struct Options {
     /// The highest round-trip time to another member in normal operation, in milliseconds.
     pub round_trip_ms: u64,
     /// The program's version, and the commands that it supports.
-    pub build: Build,
+    pub build: BuildInfo,
 }
 
 /// The default of [`Options::round_trip_ms`].
@@ -81,7 +81,7 @@ pub enum StartError {
 
 /// A running member. The owner must call [`Service::wait`].
 pub struct Service {
-    handle: Handle,
+    handle: RaftHandle,
     tasks: JoinSet<()>,
     /// Completes when the log writer has exited.
     writer_exit: BoxFuture<'static, ()>,
@@ -91,7 +91,7 @@ pub struct Service {
 
 impl Service {
     /// Starts a member from its data directory, which is created if necessary. A new member belongs
-    /// to no cluster until [`Handle::init_cluster`] creates one, or a leader adds the member.
+    /// to no cluster until [`RaftHandle::init_cluster`] creates one, or a leader adds the member.
     ///
     /// # Errors
     /// If the data directory or its contents cannot be used.
@@ -105,14 +105,14 @@ impl Service {
 
     /// Like [`Service::start`], but also returns a subscription that includes the entries replayed
     /// at startup. The subscriber then controls log compaction: an entry is kept until the
-    /// subscriber releases it through [`Handle::compaction_hold`].
+    /// subscriber releases it through [`RaftHandle::compaction_delay`].
     pub async fn start_subscribed(
         options: Options,
         env: Arc<dyn Env>,
         transport: Arc<dyn Transport>,
     ) -> Result<(Service, Subscription), StartError> {
         let shared_state = SharedState::new();
-        shared_state.compaction_hold.block_all_entries();
+        shared_state.compaction_delay.block_all_entries();
         let (_, _, update_rx) = shared_state.subscribe();
         let subscription = Subscription(update_rx);
         Ok((Service::start_with_state(options, env, transport, shared_state).await?, subscription))
@@ -174,7 +174,7 @@ impl Service {
         let (read_tx, read_rx) = mpsc::channel(READS_WAITING_MAX);
         let (leadership_tx, leadership_rx) = watch::channel(Leadership::Follower { leader: None });
         let queue_capacity_kib = Arc::new(Semaphore::new(QUEUED_PROPOSALS_KIB_MAX as usize));
-        let handle = Handle(Arc::new(HandleInner {
+        let handle = RaftHandle(Arc::new(HandleInner {
             consensus,
             shared_state,
             env,
@@ -197,7 +197,7 @@ impl Service {
 
     /// A handle to this member.
     #[must_use]
-    pub fn handle(&self) -> Handle {
+    pub fn handle(&self) -> RaftHandle {
         self.handle.clone()
     }
 
@@ -243,7 +243,7 @@ impl Service {
 /// Spawns the Tokio tasks that serve proposals and reads.
 fn spawn_request_tasks(
     tasks: &mut JoinSet<()>,
-    handle: &Handle,
+    handle: &RaftHandle,
     proposal_rx: mpsc::Receiver<Proposal>,
     leadership_tx: watch::Sender<Leadership>,
     read_rx: mpsc::Receiver<read_index::ReadWaiter>,
@@ -263,7 +263,12 @@ fn spawn_request_tasks(
 }
 
 /// Spawns the Tokio tasks that monitor the member's disk, consistency and fatal errors.
-fn spawn_monitoring_tasks(tasks: &mut JoinSet<()>, handle: &Handle, log: Log, disk: DiskOptions) {
+fn spawn_monitoring_tasks(
+    tasks: &mut JoinSet<()>,
+    handle: &RaftHandle,
+    log: Log,
+    disk: DiskOptions,
+) {
     let HandleInner {
         consensus,
         shared_state,

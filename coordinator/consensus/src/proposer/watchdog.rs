@@ -135,7 +135,7 @@ impl Watchdog {
     /// found the compaction blocked. Returns the count to pass at the next check, or `None` if the
     /// compaction is not blocked.
     fn limit_compaction_delay(&self, appended_bytes_when_blocked: Option<u64>) -> Option<u64> {
-        let snapshot_index = self.shared_state.compaction_hold.blocked_snapshot_index()?;
+        let snapshot_index = self.shared_state.compaction_delay.blocked_snapshot_index()?;
         let appended_bytes = self.log.appended_bytes();
         let appended_bytes_when_blocked = appended_bytes_when_blocked.unwrap_or(appended_bytes);
         if !self.disk_space.is_low()
@@ -147,7 +147,7 @@ impl Watchdog {
             index = %snapshot_index,
             "compacting log entries that the history has not recorded"
         );
-        self.shared_state.compaction_hold.release_through(snapshot_index);
+        self.shared_state.compaction_delay.release_through(snapshot_index);
         None
     }
 }

@@ -1,6 +1,6 @@
 //! The state to which this member applies the log, and its publication to readers and subscribers.
 
-use super::compaction::CompactionHold;
+use super::compaction::CompactionDelay;
 use super::rollback::RollbackLog;
 use crate::consistency::{ScanRequest, StateHashes};
 use crate::limits::{RECENT_STATE_HASHES_MAX, SUBSCRIBER_LAG_ENTRIES_MAX};
@@ -31,7 +31,7 @@ pub struct AppliedEntry {
     /// commands.
     pub index: LogIndex,
     /// The entry's commands in order, each with its envelope and its result.
-    pub outcomes: Vec<(Envelope, Command, ApplyResult)>,
+    pub commands: Vec<(Envelope, Command, ApplyResult)>,
     /// The states before and after the entry. `None` if the entry was published in a batch, during
     /// a replay of the log.
     pub states: Option<StateTransition>,
@@ -50,7 +50,7 @@ pub struct StateTransition {
 impl AppliedEntry {
     /// The update for subscribers. `None` for an entry without commands.
     fn into_update(self) -> Option<Update> {
-        (!self.outcomes.is_empty()).then(|| Update::Entry(Arc::new(self)))
+        (!self.commands.is_empty()).then(|| Update::Entry(Arc::new(self)))
     }
 }
 
@@ -58,9 +58,9 @@ impl AppliedEntry {
 pub(super) struct LockedState {
     pub(super) state: State,
     pub(super) last_applied: Option<Position>,
-    pub(super) members: MembershipConfig,
+    pub(super) membership: MembershipConfig,
     /// The entry that defined `membership`.
-    pub(super) members_position: Option<Position>,
+    pub(super) membership_position: Option<Position>,
     /// The state hashes after each of the latest entries, oldest first.
     recent_hashes: VecDeque<StateHashes>,
     /// A consistency scan whose entry has not been applied yet.
@@ -70,7 +70,7 @@ pub(super) struct LockedState {
     /// Rebuilds the state if an entry violates one of the state's invariants.
     pub(super) rollback: RollbackLog,
     /// The last entry that violated an invariant, and a description of that invariant.
-    pub(super) last_rule_violation: Option<(LogIndex, String)>,
+    pub(super) last_invariant_violation: Option<(LogIndex, String)>,
     /// Entries up to this one are published in batches, without their [`StateTransition`].
     batched_through: LogIndex,
     /// The current batch: entries that are applied, but not yet published.
@@ -83,8 +83,8 @@ impl LockedState {
         let SnapshotMeta { last_included, membership, membership_position } = meta;
         self.state = state;
         self.last_applied = Some(last_included);
-        self.members = membership;
-        self.members_position = membership_position;
+        self.membership = membership;
+        self.membership_position = membership_position;
         self.recent_hashes.clear();
         self.rollback.reset_to(&self.state);
         self.record_for_consistency_check();
@@ -127,7 +127,7 @@ pub(crate) struct SharedState {
     applied_index_tx: watch::Sender<LogIndex>,
     scan_ready: Arc<Notify>,
     /// Delays log compaction until the history recorder has processed the entries.
-    pub(crate) compaction_hold: CompactionHold,
+    pub(crate) compaction_delay: CompactionDelay,
 }
 
 impl SharedState {
@@ -135,13 +135,13 @@ impl SharedState {
         let locked = LockedState {
             state: State::default(),
             last_applied: None,
-            members: MembershipConfig::default(),
-            members_position: None,
+            membership: MembershipConfig::default(),
+            membership_position: None,
             recent_hashes: VecDeque::new(),
             pending_scan: None,
             ready_scan: None,
             rollback: RollbackLog::default(),
-            last_rule_violation: None,
+            last_invariant_violation: None,
             batched_through: LogIndex(0),
             unpublished_entries: Vec::new(),
         };
@@ -152,7 +152,7 @@ impl SharedState {
             update_tx: broadcast::Sender::new(SUBSCRIBER_LAG_ENTRIES_MAX),
             applied_index_tx: watch::Sender::new(LogIndex(0)),
             scan_ready: Arc::default(),
-            compaction_hold: CompactionHold::new(),
+            compaction_delay: CompactionDelay::new(),
         }
     }
 
@@ -248,8 +248,8 @@ impl SharedState {
 
     /// The last entry that violated an invariant of the state since this member started, and a
     /// description of that invariant.
-    pub(crate) fn last_rule_violation(&self) -> Option<(LogIndex, String)> {
-        self.lock().last_rule_violation.clone()
+    pub(crate) fn last_invariant_violation(&self) -> Option<(LogIndex, String)> {
+        self.lock().last_invariant_violation.clone()
     }
 
     pub(super) fn has_subscribers(&self) -> bool {

@@ -11,28 +11,28 @@ use yard_common::id::LogIndex;
 
 /// Lets the history recorder delay log compaction. Clones share their state.
 #[derive(Clone)]
-pub struct CompactionHold(watch::Sender<HoldState>);
+pub struct CompactionDelay(watch::Sender<DelayState>);
 
 #[derive(Clone, Copy)]
-struct HoldState {
+struct DelayState {
     /// The entries up to this one may be compacted.
     released_through: LogIndex,
     /// The last entry of the newest snapshot that was started.
     newest_snapshot_index: LogIndex,
 }
 
-impl HoldState {
+impl DelayState {
     fn is_blocking(&self) -> bool {
         self.newest_snapshot_index > self.released_through
     }
 }
 
-impl CompactionHold {
+impl CompactionDelay {
     /// Creates a delay that blocks nothing until `block_all_entries` is called.
-    pub(super) fn new() -> CompactionHold {
+    pub(super) fn new() -> CompactionDelay {
         let state =
-            HoldState { released_through: LogIndex(u64::MAX), newest_snapshot_index: LogIndex(0) };
-        CompactionHold(watch::Sender::new(state))
+            DelayState { released_through: LogIndex(u64::MAX), newest_snapshot_index: LogIndex(0) };
+        CompactionDelay(watch::Sender::new(state))
     }
 
     /// Blocks the compaction of all entries, until they are released.
@@ -55,27 +55,27 @@ impl CompactionHold {
     /// Waits until a snapshot is blocked.
     pub async fn wait_for_blocked_snapshot(&self) {
         // The sender is `self`, so the channel stays open.
-        let _ = self.0.subscribe().wait_for(HoldState::is_blocking).await;
+        let _ = self.0.subscribe().wait_for(DelayState::is_blocking).await;
     }
 
     /// Registers a snapshot whose last entry is `index`, and requests permission to compact the log
     /// up to that entry.
-    pub(super) fn request_permit(&self, index: LogIndex) -> PendingCompactionPermit {
+    pub(super) fn request_compaction(&self, index: LogIndex) -> PendingCompaction {
         self.0.send_modify(|state| state.newest_snapshot_index = index);
-        PendingCompactionPermit { hold_rx: self.0.subscribe(), snapshot_index: index }
+        PendingCompaction { state_rx: self.0.subscribe(), snapshot_index: index }
     }
 }
 
 /// A snapshot's request to replace the previous one, and so to compact the log.
-pub(super) struct PendingCompactionPermit {
-    hold_rx: watch::Receiver<HoldState>,
+pub(super) struct PendingCompaction {
+    state_rx: watch::Receiver<DelayState>,
     snapshot_index: LogIndex,
 }
 
-impl PendingCompactionPermit {
+impl PendingCompaction {
     /// Waits until the compaction is allowed. Returns false if this Raft member stops first.
-    pub(super) async fn wait_until_granted(&mut self) -> bool {
+    pub(super) async fn wait_until_allowed(&mut self) -> bool {
         let snapshot_index = self.snapshot_index;
-        self.hold_rx.wait_for(|state| state.released_through >= snapshot_index).await.is_ok()
+        self.state_rx.wait_for(|state| state.released_through >= snapshot_index).await.is_ok()
     }
 }

@@ -2,8 +2,8 @@
 
 use super::transport::RpcKind;
 use super::types::{
-    Config, entry_to_raft, is_valid_membership, position_to_ours, position_to_raft, vote_to_ours,
-    vote_to_raft,
+    Config, entry_to_raft, is_valid_membership, position_from_raft, position_to_raft,
+    vote_from_raft, vote_to_raft,
 };
 use super::wire::{
     AppendReply, AppendRpc, LeadershipTransferReply, LeadershipTransferRpc, SnapshotReply,
@@ -55,7 +55,7 @@ pub(super) struct SnapshotReceiver {
 
 /// A snapshot of which only some chunks have arrived.
 struct PartialSnapshot {
-    vote: Vote,
+    leader_vote: Vote,
     meta: SnapshotMeta,
     next_chunk_index: u64,
     writer: SnapshotWriter,
@@ -135,10 +135,10 @@ async fn handle_append(raft: &RaftNode, rpc: AppendRpc) -> Result<Bytes, Inbound
     let reply = match raft.append_entries(request).await.map_err(unavailable_error)? {
         AppendEntriesResponse::Success => AppendReply::Success,
         AppendEntriesResponse::PartialSuccess(last_log_id) => {
-            AppendReply::PartialSuccess(last_log_id.as_ref().map(position_to_ours))
+            AppendReply::PartialSuccess(last_log_id.as_ref().map(position_from_raft))
         }
         AppendEntriesResponse::Conflict => AppendReply::Conflict,
-        AppendEntriesResponse::HigherVote(vote) => AppendReply::HigherVote(vote_to_ours(&vote)),
+        AppendEntriesResponse::HigherVote(vote) => AppendReply::HigherVote(vote_from_raft(&vote)),
     };
     Ok(encode_message(&reply))
 }
@@ -156,9 +156,9 @@ async fn handle_vote(
         if is_pre_vote { raft.pre_vote(request).await } else { raft.vote(request).await };
     let response = response.map_err(unavailable_error)?;
     let reply = VoteReply {
-        vote: vote_to_ours(&response.vote),
+        vote: vote_from_raft(&response.vote),
         is_granted: response.vote_granted,
-        last_position: response.last_log_id.as_ref().map(position_to_ours),
+        last_position: response.last_log_id.as_ref().map(position_from_raft),
     };
     Ok(encode_message(&reply))
 }
@@ -174,13 +174,13 @@ async fn handle_leadership_transfer(
         rpc.successor.0,
         last_log_id,
     );
-    let to_position = |log_id: Option<_>| log_id.as_ref().map(position_to_ours);
+    let to_position = |log_id: Option<_>| log_id.as_ref().map(position_from_raft);
     let reply = match raft.handle_transfer_leader(request).await.map_err(unavailable_error)? {
         Ok(()) => LeadershipTransferReply::Accepted,
         Err(TransferLeaderError::VoteChanged { expected, actual }) => {
             LeadershipTransferReply::VoteChanged {
-                expected: vote_to_ours(&expected),
-                actual: vote_to_ours(&actual),
+                expected: vote_from_raft(&expected),
+                actual: vote_from_raft(&actual),
             }
         }
         Err(TransferLeaderError::LogNotFlushed { expected, actual }) => {
@@ -215,7 +215,7 @@ impl SnapshotReceiver {
         let snapshots = self.snapshots.clone();
         let mut partial_guard = self.partial_snapshot.lock().await;
         let expects_this_chunk = |partial: &PartialSnapshot| {
-            partial.vote == vote
+            partial.leader_vote == vote
                 && partial.meta == rpc.meta
                 && partial.next_chunk_index == rpc.chunk_index
         };
@@ -233,7 +233,12 @@ impl SnapshotReceiver {
                 Some(partial) => partial,
                 None => {
                     let writer = snapshots.create(rpc.meta.clone())?;
-                    PartialSnapshot { vote, meta: rpc.meta, next_chunk_index: 0, writer }
+                    PartialSnapshot {
+                        leader_vote: vote,
+                        meta: rpc.meta,
+                        next_chunk_index: 0,
+                        writer,
+                    }
                 }
             };
             partial.writer.write(&rpc.bytes)?;
@@ -253,7 +258,7 @@ impl SnapshotReceiver {
         drop(partial_guard);
         let snapshot = state_machine::snapshot_to_raft(snapshot);
         let install_result = raft.install_full_snapshot(vote_to_raft(vote), snapshot).await;
-        let own_vote = vote_to_ours(&install_result.map_err(unavailable_error)?.vote);
+        let own_vote = vote_from_raft(&install_result.map_err(unavailable_error)?.vote);
         Ok(encode_message(&SnapshotReply::Done(own_vote)))
     }
 }

@@ -1,6 +1,6 @@
 //! The leader's view of replication, and the leader's operations on other members.
 
-use super::types::{index_to_ours, members_to_ours};
+use super::types::{index_from_raft, members_from_raft};
 use super::{Config, Consensus, MembershipError};
 use crate::limits::MEMBER_LAG_ENTRIES_MAX;
 use crate::storage::Peer;
@@ -44,14 +44,14 @@ impl Consensus {
         let member_ids: Vec<u64> = replication.keys().copied().chain([self.own_id.0]).collect();
         let match_indexes: BTreeMap<MemberId, LogIndex> = member_ids
             .iter()
-            .map(|id| (MemberId(*id), index_to_ours(match_index_of(id))))
+            .map(|id| (MemberId(*id), index_from_raft(match_index_of(id))))
             .collect();
         let is_caught_up = |id: &&u64| {
             match_index_of(id).saturating_add(MEMBER_LAG_ENTRIES_MAX) >= last_raft_index
         };
         let caught_up_members =
             member_ids.iter().filter(is_caught_up).copied().map(MemberId).collect();
-        let config = members_to_ours(metrics.membership_config.membership());
+        let config = members_from_raft(metrics.membership_config.membership());
         let is_changing_voters = config.new_voters.is_some()
             || metrics.membership_config != metrics.committed_membership_config;
         // During a membership change, the old voters still vote, even those that the change
@@ -70,7 +70,7 @@ impl Consensus {
         };
         Some(LeaderView {
             term: metrics.current_term,
-            last_index: index_to_ours(last_raft_index),
+            last_index: index_from_raft(last_raft_index),
             match_indexes,
             membership,
         })

@@ -3,8 +3,8 @@
 use super::fatal_error::{FatalError, FatalErrorSlot};
 use super::fsync_latency::FsyncLatency;
 use super::types::{
-    Config, RaftEntry, entry_to_ours, entry_to_raft, index_to_ours, position_to_ours,
-    position_to_raft, vote_to_ours, vote_to_raft,
+    Config, RaftEntry, entry_from_raft, entry_to_raft, index_from_raft, position_from_raft,
+    position_to_raft, vote_from_raft, vote_to_raft,
 };
 use crate::limits::ENTRIES_READ_BYTES_MAX;
 use crate::storage::{Log, StorageError};
@@ -41,7 +41,7 @@ impl LogStore {
         end: u64,
         bytes_max: usize,
     ) -> Result<Vec<RaftEntry>, io::Error> {
-        let start_index = index_to_ours(start);
+        let start_index = index_from_raft(start);
         // Our log indexes start at 1, and openraft's at 0. Add 1 as `index_from_raft` does, but
         // saturate, because `end` may be `u64::MAX`.
         let end_index = LogIndex(end.saturating_add(1));
@@ -133,7 +133,7 @@ impl RaftLogStorage<Config> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &VoteOf<Config>) -> Result<(), io::Error> {
-        let save_result = self.log.save_vote(vote_to_ours(vote)).await;
+        let save_result = self.log.save_vote(vote_from_raft(vote)).await;
         save_result.map_err(|error| self.record_fatal_error(error))
     }
 
@@ -142,7 +142,7 @@ impl RaftLogStorage<Config> for LogStore {
         I: IntoIterator<Item = RaftEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let entries = entries.into_iter().map(entry_to_ours).collect();
+        let entries = entries.into_iter().map(entry_from_raft).collect();
         let store = self.clone();
         let started_at = Instant::now();
         let on_flushed = move |outcome: Result<(), StorageError>| {
@@ -158,13 +158,13 @@ impl RaftLogStorage<Config> for LogStore {
         last_retained: Option<LogIdOf<Config>>,
     ) -> Result<(), io::Error> {
         let last_retained_index =
-            last_retained.map_or(LogIndex(0), |log_id| index_to_ours(log_id.index));
+            last_retained.map_or(LogIndex(0), |log_id| index_from_raft(log_id.index));
         let enqueue_result = self.log.truncate_after(last_retained_index).await;
         enqueue_result.map_err(|error| self.record_fatal_error(error))
     }
 
     async fn purge(&mut self, last_purged: LogIdOf<Config>) -> Result<(), io::Error> {
-        let enqueue_result = self.log.purge(position_to_ours(&last_purged)).await;
+        let enqueue_result = self.log.purge(position_from_raft(&last_purged)).await;
         enqueue_result.map_err(|error| self.record_fatal_error(error))
     }
 }

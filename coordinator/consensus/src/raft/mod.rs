@@ -30,7 +30,7 @@ mod wire;
 mod tests;
 
 pub use applied::{AppliedEntry, StateTransition, Update};
-pub use compaction::CompactionHold;
+pub use compaction::CompactionDelay;
 pub use fatal_error::{FatalError, UpgradeAdvice};
 pub use inbound::InboundRpcError;
 pub use leader_view::LeaderView;
@@ -48,13 +48,13 @@ use self::inbound::SnapshotReceiver;
 use self::log_store::LogStore;
 use self::network::Network;
 use self::state_machine::StateMachine;
-use self::types::{Config, EncodedCommands, leader_to_ours, leader_to_raft};
+use self::types::{Config, EncodedCommands, leader_from_raft, leader_to_raft};
 use crate::disk_space::DiskSpace;
 use crate::env::Env;
 use crate::limits::LOG_RETAINED_ENTRIES;
 use crate::storage::{Log, LogView, Peer, Snapshot, SnapshotStore};
 use crate::timeouts::Timeouts;
-use crate::version::Build;
+use crate::version::BuildInfo;
 use bytes::Bytes;
 use openraft::Instant;
 use openraft::async_runtime::WatchReceiver;
@@ -143,7 +143,7 @@ impl PendingEntry {
     /// Waits until the entry is applied. Returns its index, and the outcome of each command.
     pub(crate) async fn outcome(self) -> Result<(LogIndex, CommandReplies), OperationError> {
         match self.result_rx.await {
-            Ok(Ok(response)) => Ok((types::index_to_ours(response.log_id.index), response.data)),
+            Ok(Ok(response)) => Ok((types::index_from_raft(response.log_id.index), response.data)),
             Ok(Err(ClientWriteError::ForwardToLeader(forward))) => {
                 Err(not_leader_error(&forward, self.own_id))
             }
@@ -203,7 +203,7 @@ pub(crate) struct Dependencies {
     pub(crate) fatal_error: FatalErrorSlot,
     pub(crate) acks: Acks,
     pub(crate) disk_space: DiskSpace,
-    pub(crate) build: Build,
+    pub(crate) build: BuildInfo,
 }
 
 impl Consensus {
@@ -261,7 +261,7 @@ impl Consensus {
     /// Pauses Raft's timer while this member is the leader and the only member, since it then has
     /// no heartbeats to send and no election to start. Resumes the timer otherwise. Call it after
     /// each change that [`RoleWatcher`] reports, which includes membership changes.
-    pub(crate) fn update_raft_timer(&self) {
+    pub(crate) fn pause_or_resume_raft_timer(&self) {
         let is_leader = matches!(self.watch_role().current(), Role::Leader(_));
         let is_sole_leader = is_leader && self.peers().into_keys().eq([self.own_id]);
         self.raft.runtime_config().tick(!is_sole_leader);
@@ -369,7 +369,7 @@ impl Consensus {
     }
 
     /// A replay of the log from its beginning.
-    pub(crate) fn replay(&self, build: Build) -> Replay {
+    pub(crate) fn replay(&self, build: BuildInfo) -> Replay {
         Replay::new(self.log.clone(), Arc::clone(&self.current_snapshot), build)
     }
 
@@ -442,7 +442,7 @@ impl RoleWatcher {
     /// This member's current role.
     pub(crate) fn current(&self) -> Role {
         let metrics = self.metrics.borrow_watched();
-        let leader = leader_to_ours(&metrics.vote.leader_id);
+        let leader = leader_from_raft(&metrics.vote.leader_id);
         let is_elected = metrics.vote.committed && leader.member == self.own_id;
         match metrics.state {
             ServerState::Leader if is_elected => Role::Leader(leader),

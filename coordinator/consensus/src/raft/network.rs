@@ -4,7 +4,7 @@ use super::acks::Acks;
 use super::piggyback::piggyback_commit_index;
 use super::transport::{Lane, OutboundRpc, RpcKind, Transport, TransportError};
 use super::types::{
-    Config, entry_to_ours, position_to_ours, position_to_raft, vote_to_ours, vote_to_raft,
+    Config, entry_from_raft, position_from_raft, position_to_raft, vote_from_raft, vote_to_raft,
 };
 use super::wire::{
     AppendReply, AppendRpc, LeadershipTransferReply, LeadershipTransferRpc, SnapshotReply,
@@ -102,7 +102,8 @@ impl Link {
         let target = self.target;
         let peer = self.peer.clone();
         let body = encode_message(rpc);
-        let request = OutboundRpc { recipient: target, peer, lane, kind, body, timeout };
+        let request =
+            OutboundRpc { recipient: target, recipient_address: peer, lane, kind, body, timeout };
         let pending_reply = self.network.transport.send_rpc(request);
         let reply_bytes = match tokio::time::timeout(timeout, pending_reply).await {
             Ok(result) => result.map_err(|error| self.to_rpc_error(error, kind, timeout))?,
@@ -142,8 +143,8 @@ impl Link {
         request: VoteRequest<Config>,
         timeout: Duration,
     ) -> Result<VoteResponse<Config>, RPCError<Config>> {
-        let last_position = request.last_log_id.as_ref().map(position_to_ours);
-        let vote = vote_to_ours(&request.vote);
+        let last_position = request.last_log_id.as_ref().map(position_from_raft);
+        let vote = vote_from_raft(&request.vote);
         let rpc =
             VoteRpc { vote, last_position, is_leadership_transfer: request.leadership_transfer };
         let reply: VoteReply = self.call(kind, &rpc, timeout).await?;
@@ -169,7 +170,7 @@ impl Link {
             let bytes = read_result.map_err(|error: StorageError| {
                 StreamingError::Network(NetworkError::new(&error))
             })?;
-            let vote = vote_to_ours(&vote);
+            let vote = vote_from_raft(&vote);
             let meta = snapshot.meta().clone();
             let rpc = SnapshotRpc { vote, meta, chunk_index, is_last_chunk, bytes };
             let timeout = if is_last_chunk { last_chunk_timeout } else { CHUNK_TIMEOUT };
@@ -196,10 +197,10 @@ impl RaftNetworkV2<Config> for Link {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<Config>, RPCError<Config>> {
         let rpc = AppendRpc {
-            vote: vote_to_ours(&request.vote),
-            previous_position: request.prev_log_id.as_ref().map(position_to_ours),
-            entries: request.entries.into_iter().map(entry_to_ours).collect(),
-            commit_position: request.leader_commit.as_ref().map(position_to_ours),
+            vote: vote_from_raft(&request.vote),
+            previous_position: request.prev_log_id.as_ref().map(position_from_raft),
+            entries: request.entries.into_iter().map(entry_from_raft).collect(),
+            commit_position: request.leader_commit.as_ref().map(position_from_raft),
         };
         let timeout = match self.lane {
             Lane::Log => APPEND_TIMEOUT.max(option.hard_ttl()),
@@ -296,9 +297,9 @@ impl RaftNetworkV2<Config> for Link {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Config>, RPCError<Config>> {
         let rpc = LeadershipTransferRpc {
-            leader_vote: vote_to_ours(request.from_leader()),
+            leader_vote: vote_from_raft(request.from_leader()),
             successor: MemberId(*request.to_node_id()),
-            last_position: request.last_log_id().map(position_to_ours),
+            last_position: request.last_log_id().map(position_from_raft),
         };
         let reply = self.call(RpcKind::LeadershipTransfer, &rpc, option.hard_ttl()).await?;
         Ok(match reply {

@@ -7,7 +7,7 @@ use super::types::entry_to_raft;
 use crate::env::run_blocking;
 use crate::limits::ENTRIES_READ_BYTES_MAX;
 use crate::storage::{Log, MembershipConfig, Position, SnapshotStore};
-use crate::version::Build;
+use crate::version::BuildInfo;
 use std::sync::Arc;
 use yard_common::id::LogIndex;
 use yard_core::state::State;
@@ -19,7 +19,7 @@ pub struct OfflineState {
     /// The last entry. `None` if there is neither a snapshot nor an entry.
     pub last_applied: Option<Position>,
     /// The membership as of that entry.
-    pub members: MembershipConfig,
+    pub membership: MembershipConfig,
 }
 
 /// Loads the last snapshot, and applies all later log entries to it. The files do not record which
@@ -31,7 +31,7 @@ pub struct OfflineState {
 pub async fn load_offline_state(
     log: &Log,
     snapshots: SnapshotStore,
-    build: Build,
+    build: BuildInfo,
 ) -> Result<OfflineState, FatalError> {
     let shared_state = SharedState::new();
     let latest_snapshot = snapshots.latest_at_open().cloned();
@@ -69,6 +69,6 @@ pub async fn load_offline_state(
     Ok(OfflineState {
         state: locked_state.state.clone(),
         last_applied: locked_state.last_applied,
-        members: locked_state.members.clone(),
+        membership: locked_state.membership.clone(),
     })
 }

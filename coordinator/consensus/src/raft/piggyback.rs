@@ -36,7 +36,7 @@ pub(super) fn piggyback_commit_index(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::types::{entry_to_raft, position_to_ours, position_to_raft, vote_to_raft};
+    use crate::raft::types::{entry_to_raft, position_from_raft, position_to_raft, vote_to_raft};
     use crate::storage::{Entry, Payload, Position, Vote};
     use yard_common::id::{LeaderId, LogIndex, MemberId};
 
@@ -82,7 +82,7 @@ mod tests {
                 || is_urgent,
             );
             let commit_indexes = sent_appends
-                .map(|request| position_to_ours(&request.leader_commit.unwrap()).index.0);
+                .map(|request| position_from_raft(&request.leader_commit.unwrap()).index.0);
             assert_eq!(commit_indexes.collect::<Vec<_>>().await, expected_commit_indexes);
         }
     }

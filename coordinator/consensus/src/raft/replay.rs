@@ -5,7 +5,7 @@ use super::fatal_error::FatalError;
 use super::state_machine::{apply_commands, commands_to_apply, decode_commands, load_snapshot};
 use crate::limits::ENTRIES_READ_BYTES_MAX;
 use crate::storage::{Entry, LogView, Snapshot};
-use crate::version::Build;
+use crate::version::BuildInfo;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 use yard_common::id::LogIndex;
@@ -15,7 +15,7 @@ use yard_core::state::State;
 pub struct Replay {
     log: LogView,
     current_snapshot: Arc<Mutex<Option<Snapshot>>>,
-    build: Build,
+    build: BuildInfo,
     index: LogIndex,
     state: Arc<State>,
     /// The entries after `index` that were read ahead.
@@ -27,7 +27,7 @@ impl Replay {
     pub(super) fn new(
         log: LogView,
         current_snapshot: Arc<Mutex<Option<Snapshot>>>,
-        build: Build,
+        build: BuildInfo,
     ) -> Replay {
         let read_ahead_entries = VecDeque::new();
         Replay {
@@ -104,6 +104,10 @@ impl Replay {
         self.index = index;
         let state_before = std::mem::replace(&mut self.state, Arc::new(state));
         let transition = StateTransition { before: state_before, after: Arc::clone(&self.state) };
-        Ok(Update::Entry(Arc::new(AppliedEntry { index, outcomes, states: Some(transition) })))
+        Ok(Update::Entry(Arc::new(AppliedEntry {
+            index,
+            commands: outcomes,
+            states: Some(transition),
+        })))
     }
 }

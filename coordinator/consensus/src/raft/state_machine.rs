@@ -1,16 +1,16 @@
 //! Raft's state machine: applies committed entries, and builds and installs snapshots.
 
 use super::applied::{AppliedEntry, LockedState, SharedState};
-use super::compaction::PendingCompactionPermit;
+use super::compaction::PendingCompaction;
 use super::fatal_error::{FatalError, FatalErrorSlot, UpgradeAdvice};
 use super::types::{
-    CommandReplies, Config, RaftEntry, entry_to_ours, position_to_raft, stored_membership_to_raft,
+    CommandReplies, Config, RaftEntry, entry_from_raft, position_to_raft, stored_membership_to_raft,
 };
 use crate::env::run_blocking;
 use crate::storage::{
     Entry, MembershipConfig, Payload, Position, Snapshot, SnapshotMeta, SnapshotStore, StorageError,
 };
-use crate::version::{Build, Commands};
+use crate::version::{BuildInfo, Commands};
 use futures_util::{Stream, TryStreamExt};
 use minicbor::decode::Error as DecodeError;
 use openraft::OptionalSend;
@@ -30,7 +30,7 @@ pub(super) struct StateMachine {
     pub(super) snapshots: SnapshotStore,
     /// The latest durable snapshot.
     pub(super) current_snapshot: Arc<Mutex<Option<Snapshot>>>,
-    pub(super) build: Build,
+    pub(super) build: BuildInfo,
     pub(super) fatal_error: FatalErrorSlot,
 }
 
@@ -38,7 +38,7 @@ pub(super) struct StateMachine {
 pub(super) struct SnapshotBuilder {
     state: State,
     meta: SnapshotMeta,
-    permit: PendingCompactionPermit,
+    compaction_permit: PendingCompaction,
     snapshots: SnapshotStore,
     current_snapshot: Arc<Mutex<Option<Snapshot>>>,
     fatal_error: FatalErrorSlot,
@@ -93,12 +93,12 @@ fn set_voters_command(
     let envelope = Envelope { actor: Actor::Leader, leader, stamp, request_id: None };
     let voters = members.voters.clone();
     let next_voters = members.new_voters.clone();
-    (envelope, Command::Cluster(ClusterCommand::SetVoters { voters, next_voters }))
+    (envelope, Command::Cluster(ClusterCommand::SetVoters { voters, new_voters: next_voters }))
 }
 
 /// Fails if the state's feature level is above this program's, since the state and later entries
 /// may then contain data that it cannot interpret.
-fn check_feature_level(build: &Build, state: &State) -> Result<(), FatalError> {
+fn check_feature_level(build: &BuildInfo, state: &State) -> Result<(), FatalError> {
     let level = state.feature_level;
     let level_max = build.feature_level_max;
     if level <= level_max {
@@ -106,18 +106,18 @@ fn check_feature_level(build: &Build, state: &State) -> Result<(), FatalError> {
     }
     let advice = UpgradeAdvice {
         running_version: build.version,
-        required_version: state.level_version.to_string(),
+        required_version: state.feature_level_version.to_string(),
     };
     Err(FatalError::ProgramTooOld { level, level_max, advice })
 }
 
 /// Reads and decodes the state in a snapshot. Blocks.
-pub(super) fn load_snapshot(snapshot: &Snapshot, build: &Build) -> Result<State, FatalError> {
+pub(super) fn load_snapshot(snapshot: &Snapshot, build: &BuildInfo) -> Result<State, FatalError> {
     let bytes = snapshot.read().map_err(FatalError::Storage)?;
     let state = State::from_bytes(&bytes).map_err(|source| {
         let advice = UpgradeAdvice {
             running_version: build.version,
-            required_version: State::read_level_version(&bytes),
+            required_version: State::read_feature_level_version(&bytes),
         };
         FatalError::UnknownSnapshot { index: snapshot.meta().last_included.index, advice, source }
     })?;
@@ -126,7 +126,7 @@ pub(super) fn load_snapshot(snapshot: &Snapshot, build: &Build) -> Result<State,
 }
 
 /// Decodes the commands in an entry's payload. Blank and membership entries have none.
-pub(super) fn decode_commands(build: &Build, entry: &Entry) -> Result<Commands, DecodeError> {
+pub(super) fn decode_commands(build: &BuildInfo, entry: &Entry) -> Result<Commands, DecodeError> {
     match &entry.payload {
         Payload::Blank | Payload::Membership(_) => Ok(Vec::new()),
         Payload::Commands(bytes) => (build.codec.decode_entry)(bytes),
@@ -136,7 +136,7 @@ pub(super) fn decode_commands(build: &Build, entry: &Entry) -> Result<Commands, 
 /// The commands to apply to `state` for an entry: those in `decode_result`, or the command that
 /// represents a membership entry.
 pub(super) fn commands_to_apply(
-    build: &Build,
+    build: &BuildInfo,
     state: &State,
     entry: &Entry,
     decode_result: Result<Commands, DecodeError>,
@@ -144,7 +144,7 @@ pub(super) fn commands_to_apply(
     let mut commands = decode_result.map_err(|source| {
         let advice = UpgradeAdvice {
             running_version: build.version,
-            required_version: state.level_version.to_string(),
+            required_version: state.feature_level_version.to_string(),
         };
         FatalError::UnknownEntry { index: entry.position.index, advice, source }
     })?;
@@ -184,7 +184,7 @@ impl StateMachine {
                 locked_state.state.apply_or_refuse(index, envelope, command);
             if let Some(rule) = violated_rule {
                 tracing::error!(%index, rule, reply = ?applied.reply, "a log entry breaks a rule");
-                locked_state.last_rule_violation = Some((index, rule));
+                locked_state.last_invariant_violation = Some((index, rule));
             }
             applied
         });
@@ -196,7 +196,7 @@ impl StateMachine {
 
     /// Applies one entry atomically: readers see none of its effects until all are applied.
     pub(super) fn apply_entry(&self, entry: RaftEntry) -> Result<CommandReplies, FatalError> {
-        let entry = entry_to_ours(entry);
+        let entry = entry_from_raft(entry);
         let position = entry.position;
         let index = entry.position.index;
         // Decode before taking the lock, so that no reader waits for the decoding.
@@ -205,8 +205,8 @@ impl StateMachine {
         let mut locked_state = self.shared_state.lock();
         let commands = commands_to_apply(&self.build, &locked_state.state, &entry, decode_result)?;
         if let Payload::Membership(members) = &entry.payload {
-            locked_state.members = members.clone();
-            locked_state.members_position = Some(position);
+            locked_state.membership = members.clone();
+            locked_state.membership_position = Some(position);
         }
         let state = &mut locked_state.state;
         let apply = AssertUnwindSafe(|| {
@@ -231,8 +231,10 @@ impl StateMachine {
         locked_state.record_applied(entry);
         self.shared_state
             .observe_applied_time(locked_state.state.now_ms(), self.snapshots.env().monotonic_ms());
-        self.shared_state
-            .publish_entry(&mut locked_state, AppliedEntry { index, outcomes, states: None });
+        self.shared_state.publish_entry(
+            &mut locked_state,
+            AppliedEntry { index, commands: outcomes, states: None },
+        );
         Ok(replies)
     }
 
@@ -291,7 +293,7 @@ impl RaftStateMachine<Config> for StateMachine {
     ) -> Result<(Option<LogIdOf<Config>>, StoredMembershipOf<Config>), io::Error> {
         let locked_state = self.shared_state.lock();
         let members =
-            stored_membership_to_raft(&locked_state.members, locked_state.members_position);
+            stored_membership_to_raft(&locked_state.membership, locked_state.membership_position);
         Ok((locked_state.last_applied.map(position_to_raft), members))
     }
 
@@ -322,12 +324,15 @@ impl RaftStateMachine<Config> for StateMachine {
         let locked_state = self.shared_state.lock();
         let meta = SnapshotMeta {
             last_included: locked_state.last_applied.unwrap_or(LOG_START),
-            membership: locked_state.members.clone(),
-            membership_position: locked_state.members_position,
+            membership: locked_state.membership.clone(),
+            membership_position: locked_state.membership_position,
         };
         SnapshotBuilder {
             state: locked_state.state.clone(),
-            permit: self.shared_state.compaction_hold.request_permit(meta.last_included.index),
+            compaction_permit: self
+                .shared_state
+                .compaction_delay
+                .request_compaction(meta.last_included.index),
             meta,
             snapshots: self.snapshots.clone(),
             current_snapshot: Arc::clone(&self.current_snapshot),
@@ -369,7 +374,7 @@ impl RaftSnapshotBuilder<Config> for SnapshotBuilder {
             }
         };
         let write_result = run_blocking(&**self.snapshots.env(), write_snapshot).await;
-        if write_result.is_ok() && !self.permit.wait_until_granted().await {
+        if write_result.is_ok() && !self.compaction_permit.wait_until_allowed().await {
             return Err(io::Error::other("the coordinator has stopped"));
         }
         let store_result = match write_result {

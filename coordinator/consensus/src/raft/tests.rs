@@ -3,7 +3,7 @@ use super::state_machine::StateMachine;
 use super::types::{self, Config};
 use super::*;
 use crate::env::{MemoryDisk, TestEnv};
-use crate::storage::{Entry, Identity, MembershipConfig, Payload, Position, Store, Vote};
+use crate::storage::{Entry, MembershipConfig, Payload, Position, StorageIdentity, Store, Vote};
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 use std::path::Path;
@@ -24,14 +24,14 @@ impl StoreBuilder<Config, LogStore, StateMachine, DirectoryLock> for TestStoreBu
         let env: Arc<dyn Env> = Arc::new(TestEnv::new(MemoryDisk::default(), 1, 1));
         let cluster = ClusterId::from_u128(7);
         let incarnation = Incarnation(1);
-        let identity = Identity { cluster, incarnation, member: MemberId(0) };
+        let identity = StorageIdentity { cluster, incarnation, member: MemberId(0) };
         let store = Store::open(&env, Path::new("data"), identity).await.unwrap();
         let shared_state = SharedState::new();
         let fatal_error = FatalErrorSlot::new();
         let current_snapshot = Arc::new(Mutex::new(None));
         let snapshots = store.snapshots;
         let log = store.log;
-        let build = crate::version::Build::CURRENT;
+        let build = crate::version::BuildInfo::CURRENT;
         let state_machine = StateMachine {
             shared_state,
             snapshots,
@@ -75,7 +75,7 @@ fn conversions_to_openraft_types_round_trip() {
     let position = Position { leader, index: LogIndex(1) };
     assert_eq!(types::position_to_raft(position).index, 0);
     let vote = Vote { leader, is_committed: true };
-    assert_eq!(types::vote_to_ours(&types::vote_to_raft(vote)), vote);
+    assert_eq!(types::vote_from_raft(&types::vote_to_raft(vote)), vote);
     let peer = Peer { address: "a:1".into() };
     let member_ids = |ids: &[u64]| ids.iter().copied().map(MemberId).collect();
     let joint_members = MembershipConfig {
@@ -91,7 +91,7 @@ fn conversions_to_openraft_types_round_trip() {
     ];
     for payload in payloads {
         let entry = Entry { position, payload };
-        assert_eq!(types::entry_to_ours(types::entry_to_raft(entry.clone())), entry);
+        assert_eq!(types::entry_from_raft(types::entry_to_raft(entry.clone())), entry);
     }
     assert!(
         types::is_valid_membership(&joint_members)
@@ -117,7 +117,7 @@ fn entry_with_commands(index: u64, commands: Vec<(Actor, Command)>) -> types::Ra
 }
 
 #[tokio::test]
-async fn rule_violation_rejects_only_the_offending_command() {
+async fn invariant_violation_rejects_only_the_offending_command() {
     let (_lock, _, state_machine) = TestStoreBuilder.build().await.unwrap();
     let cluster = ClusterId::from_u128(7);
     let admin_name = "ann".to_string();
@@ -158,12 +158,12 @@ async fn rule_violation_rejects_only_the_offending_command() {
     let (index, state) = state_machine.shared_state.state();
     let names: Vec<_> = state.workspaces.iter().map(|(_, workspace)| &*workspace.name).collect();
     assert_eq!((index, names.join(" ")), (LogIndex(3), "default c d e".into()));
-    let (index, rule) = state_machine.shared_state.last_rule_violation().unwrap();
+    let (index, rule) = state_machine.shared_state.last_invariant_violation().unwrap();
     assert_eq!((index, &*rule), (LogIndex(3), "name c did not belong to 1"));
 }
 
 #[tokio::test]
-async fn subscribers_receive_all_entries_but_no_states_for_batched_ones() {
+async fn updates_of_batched_entries_are_delivered_without_states() {
     let (_lock, _, state_machine) = TestStoreBuilder.build().await.unwrap();
     let apply = |index| {
         let tick = (Actor::Leader, Command::Cluster(ClusterCommand::Tick));

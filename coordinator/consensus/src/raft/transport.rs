@@ -42,7 +42,7 @@ pub struct OutboundRpc {
     /// The recipient.
     pub recipient: MemberId,
     /// The recipient's address.
-    pub peer: Peer,
+    pub recipient_address: Peer,
     /// The lane to send it on.
     pub lane: Lane,
     /// The kind of the request.

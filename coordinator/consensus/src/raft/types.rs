@@ -46,7 +46,7 @@ impl fmt::Display for EncodedCommands {
     }
 }
 
-pub(super) fn index_to_ours(index: u64) -> LogIndex {
+pub(super) fn index_from_raft(index: u64) -> LogIndex {
     LogIndex(index + 1)
 }
 
@@ -60,10 +60,10 @@ pub(super) fn index_to_raft(index: LogIndex) -> u64 {
 
 /// The index of the entry that defined this membership, or 0 if there is none.
 pub(super) fn membership_entry_index(membership: &StoredMembershipOf<Config>) -> LogIndex {
-    membership.log_id().as_ref().map_or(LogIndex(0), |log_id| index_to_ours(log_id.index))
+    membership.log_id().as_ref().map_or(LogIndex(0), |log_id| index_from_raft(log_id.index))
 }
 
-pub(super) fn leader_to_ours(leader: &RaftLeader<u64, u64>) -> LeaderId {
+pub(super) fn leader_from_raft(leader: &RaftLeader<u64, u64>) -> LeaderId {
     LeaderId { term: leader.term, member: MemberId(leader.node_id) }
 }
 
@@ -71,16 +71,16 @@ pub(super) fn leader_to_raft(leader: LeaderId) -> RaftLeader<u64, u64> {
     RaftLeader::new(leader.term, leader.member.0)
 }
 
-pub(super) fn position_to_ours(log_id: &LogIdOf<Config>) -> Position {
-    Position { leader: leader_to_ours(&log_id.leader_id), index: index_to_ours(log_id.index) }
+pub(super) fn position_from_raft(log_id: &LogIdOf<Config>) -> Position {
+    Position { leader: leader_from_raft(&log_id.leader_id), index: index_from_raft(log_id.index) }
 }
 
 pub(super) fn position_to_raft(position: Position) -> LogIdOf<Config> {
     LogId { leader_id: leader_to_raft(position.leader), index: index_to_raft(position.index) }
 }
 
-pub(super) fn vote_to_ours(vote: &VoteOf<Config>) -> Vote {
-    Vote { leader: leader_to_ours(&vote.leader_id), is_committed: vote.committed }
+pub(super) fn vote_from_raft(vote: &VoteOf<Config>) -> Vote {
+    Vote { leader: leader_from_raft(&vote.leader_id), is_committed: vote.committed }
 }
 
 pub(super) fn vote_to_raft(vote: Vote) -> VoteOf<Config> {
@@ -88,7 +88,7 @@ pub(super) fn vote_to_raft(vote: Vote) -> VoteOf<Config> {
 }
 
 /// Converts openraft's membership to ours.
-pub(super) fn members_to_ours(membership: &Membership<u64, Peer>) -> MembershipConfig {
+pub(super) fn members_from_raft(membership: &Membership<u64, Peer>) -> MembershipConfig {
     let to_member_ids =
         |ids: &BTreeSet<u64>| ids.iter().copied().map(MemberId).collect::<BTreeSet<_>>();
     let mut voter_sets = membership.get_joint_config().iter().map(to_member_ids);
@@ -136,13 +136,13 @@ pub(super) fn stored_membership_to_raft(
     openraft::StoredMembership::new(position.map(position_to_raft), members_to_raft(members))
 }
 
-pub(super) fn entry_to_ours(entry: RaftEntry) -> Entry {
+pub(super) fn entry_from_raft(entry: RaftEntry) -> Entry {
     let payload = match entry.payload {
         EntryPayload::Blank => Payload::Blank,
         EntryPayload::Normal(commands) => Payload::Commands(commands.0),
-        EntryPayload::Membership(membership) => Payload::Membership(members_to_ours(&membership)),
+        EntryPayload::Membership(membership) => Payload::Membership(members_from_raft(&membership)),
     };
-    Entry { position: position_to_ours(&entry.log_id), payload }
+    Entry { position: position_from_raft(&entry.log_id), payload }
 }
 
 pub(super) fn entry_to_raft(entry: Entry) -> RaftEntry {

@@ -251,14 +251,14 @@ mod tests {
     use yard_common::id::{JobId, NodeId};
     use yard_core::command::Stamp;
 
-    fn test_entry(allocation_id: u64, job_id: u64) -> AllocationEntry {
+    fn test_record(allocation_id: u64, job_id: u64) -> AllocationEntry {
         let record = AllocationRecord {
             job: JobId(job_id),
             links: Vec::new(),
             assignments: vec![(NodeId(4), 0)],
             granted_at: Stamp { cluster_ms: 5, wall_ms: 6 },
-            starts: Vec::new(),
-            ends: Vec::new(),
+            attempt_starts: Vec::new(),
+            attempt_ends: Vec::new(),
             failures: Vec::new(),
             saves_files: false,
             node_names: Default::default(),
@@ -287,36 +287,39 @@ mod tests {
         let disk = MemoryDisk::default();
         let (mut journal, initial_records) = open_journal(&disk);
         assert_eq!(initial_records, []);
-        journal.write_changes(&[test_entry(1, 8)], || vec![test_entry(1, 8)]).unwrap();
-        journal.write_changes(&[test_entry(2, 8), test_entry(1, 9)], panic_on_rewrite).unwrap();
-        assert_eq!(stored_records(&disk), [test_entry(1, 9), test_entry(2, 8)]);
+        journal.write_changes(&[test_record(1, 8)], || vec![test_record(1, 8)]).unwrap();
+        journal.write_changes(&[test_record(2, 8), test_record(1, 9)], panic_on_rewrite).unwrap();
+        assert_eq!(stored_records(&disk), [test_record(1, 9), test_record(2, 8)]);
         // After a restart, the journal appends to the existing file.
         let (mut journal, _) = open_journal(&disk);
-        journal.write_changes(&[test_entry(3, 9)], panic_on_rewrite).unwrap();
-        assert_eq!(stored_records(&disk), [test_entry(1, 9), test_entry(2, 8), test_entry(3, 9)]);
+        journal.write_changes(&[test_record(3, 9)], panic_on_rewrite).unwrap();
+        assert_eq!(
+            stored_records(&disk),
+            [test_record(1, 9), test_record(2, 8), test_record(3, 9)]
+        );
     }
 
     #[test]
     fn damaged_record_is_dropped_and_the_file_is_rewritten() {
         let disk = MemoryDisk::default();
         let (mut journal, _) = open_journal(&disk);
-        journal.write_changes(&[test_entry(1, 8)], || vec![test_entry(1, 8)]).unwrap();
-        journal.write_changes(&[test_entry(2, 8)], panic_on_rewrite).unwrap();
+        journal.write_changes(&[test_record(1, 8)], || vec![test_record(1, 8)]).unwrap();
+        journal.write_changes(&[test_record(2, 8)], panic_on_rewrite).unwrap();
         let file = disk.open_directory().open(FILE_NAME).unwrap();
         file.write_at(file.size().unwrap() - 1, &[0xff]).unwrap();
         let (mut journal, intact_records) = open_journal(&disk);
-        assert_eq!(intact_records, [test_entry(1, 8)]);
+        assert_eq!(intact_records, [test_record(1, 8)]);
         journal
-            .write_changes(&[test_entry(3, 8)], || vec![test_entry(1, 8), test_entry(3, 8)])
+            .write_changes(&[test_record(3, 8)], || vec![test_record(1, 8), test_record(3, 8)])
             .unwrap();
-        assert_eq!(stored_records(&disk), [test_entry(1, 8), test_entry(3, 8)]);
+        assert_eq!(stored_records(&disk), [test_record(1, 8), test_record(3, 8)]);
     }
 
     #[test]
     fn rewrites_limit_the_size_of_a_growing_file() {
         let disk = MemoryDisk::default();
         let (mut journal, _) = open_journal(&disk);
-        let records: Vec<AllocationEntry> = (0..2_000).map(|id| test_entry(id, 8)).collect();
+        let records: Vec<AllocationEntry> = (0..2_000).map(|id| test_record(id, 8)).collect();
         for _ in 0..100 {
             journal.write_changes(&records, || records.clone()).unwrap();
             let len = journal.open_file.as_ref().unwrap().len_bytes;
@@ -331,11 +334,11 @@ mod tests {
         disk.set_capacity(Some(1 << 20));
         let (mut journal, _) = open_journal(&disk);
         let error =
-            journal.write_changes(&[test_entry(1, 8)], || vec![test_entry(1, 8)]).unwrap_err();
+            journal.write_changes(&[test_record(1, 8)], || vec![test_record(1, 8)]).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::StorageFull);
         disk.set_capacity(None);
         journal
-            .write_changes(&[test_entry(2, 8)], || vec![test_entry(1, 8), test_entry(2, 8)])
+            .write_changes(&[test_record(2, 8)], || vec![test_record(1, 8), test_record(2, 8)])
             .unwrap();
         assert_eq!(stored_records(&disk).len(), 2);
     }

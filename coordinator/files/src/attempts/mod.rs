@@ -292,8 +292,8 @@ impl HistoryTables {
                 links: Vec::new(),
                 assignments: placement.assignments.iter().map(node_and_group).collect(),
                 granted_at,
-                starts: Vec::new(),
-                ends: Vec::new(),
+                attempt_starts: Vec::new(),
+                attempt_ends: Vec::new(),
                 failures: Vec::new(),
                 saves_files: false,
                 node_names: self
@@ -417,8 +417,8 @@ impl HistoryTables {
                         cause: *cause,
                         ended_at: stamp,
                     };
-                    if !record.ends.iter().any(|existing| existing.is_same_attempt(&end)) {
-                        record.ends.push(end);
+                    if !record.attempt_ends.iter().any(|existing| existing.is_same_attempt(&end)) {
+                        record.attempt_ends.push(end);
                         self.changed_ids.insert(*allocation);
                     }
                 }
@@ -475,8 +475,8 @@ fn record_from_state(state: &State, allocation: &Allocation) -> AllocationRecord
         assignments,
         node_names,
         granted_at: Stamp { cluster_ms: allocation.granted_at_ms, wall_ms: granted_wall_ms },
-        starts: Vec::new(),
-        ends: Vec::new(),
+        attempt_starts: Vec::new(),
+        attempt_ends: Vec::new(),
         failures: Vec::new(),
         saves_files: state.jobs.get(allocation.job).is_some_and(|job| job.compiled.saves_results()),
     }

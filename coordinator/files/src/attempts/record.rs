@@ -30,10 +30,10 @@ pub struct AllocationRecord {
     /// When each attempt was first reported as started, oldest first. Starts from before this
     /// coordinator joined the cluster may be missing.
     #[n(4)]
-    pub starts: Vec<AttemptStart>,
+    pub attempt_starts: Vec<AttemptStart>,
     /// How each attempt finished, oldest first.
     #[n(5)]
-    pub ends: Vec<AttemptEnd>,
+    pub attempt_ends: Vec<AttemptEnd>,
     /// The unsuccessful exits that nodes reported, oldest first. There is one per assignment and
     /// attempt.
     #[n(6)]
@@ -187,7 +187,7 @@ impl AllocationRecord {
 
     /// When the task's attempt started.
     pub fn start_of(&self, task: TaskIndex) -> Option<Stamp> {
-        let start = self.starts.iter().find(|start| start.link.tasks.contains(task));
+        let start = self.attempt_starts.iter().find(|start| start.link.tasks.contains(task));
         start.map(|start| start.started_at)
     }
 
@@ -200,8 +200,8 @@ impl AllocationRecord {
         if !is_granted || self.start_of(link.tasks.first).is_some() {
             return;
         }
-        let is_full = self.starts.len() >= CHAIN_TASKS_MAX as usize;
-        match self.starts.last_mut() {
+        let is_full = self.attempt_starts.len() >= CHAIN_TASKS_MAX as usize;
+        match self.attempt_starts.last_mut() {
             Some(last_start)
                 if last_start.started_at == started_at
                     && is_contiguous(&last_start.link, &link) =>
@@ -209,7 +209,7 @@ impl AllocationRecord {
                 last_start.link.tasks.len += link.tasks.len;
             }
             _ if is_full => {}
-            _ => self.starts.push(AttemptStart { link, started_at }),
+            _ => self.attempt_starts.push(AttemptStart { link, started_at }),
         }
     }
 
@@ -218,8 +218,8 @@ impl AllocationRecord {
     pub(super) fn merge_into(self, mut their_record: AllocationRecord) -> AllocationRecord {
         let AllocationRecord {
             links,
-            starts,
-            ends,
+            attempt_starts: starts,
+            attempt_ends: ends,
             failures,
             saves_files,
             node_names,
@@ -232,15 +232,15 @@ impl AllocationRecord {
         let is_in_their_record = |start: &AttemptStart| {
             let first_task = start.link.tasks.first;
             their_record
-                .starts
+                .attempt_starts
                 .iter()
                 .any(|their_start| their_start.link.tasks.contains(first_task))
         };
         let new_starts: Vec<AttemptStart> =
             starts.into_iter().filter(|start| !is_in_their_record(start)).collect();
-        their_record.starts.extend(new_starts);
+        their_record.attempt_starts.extend(new_starts);
         extend_unique(&mut their_record.links, links, |their_link, link| their_link == link);
-        extend_unique(&mut their_record.ends, ends, AttemptEnd::is_same_attempt);
+        extend_unique(&mut their_record.attempt_ends, ends, AttemptEnd::is_same_attempt);
         extend_unique(
             &mut their_record.failures,
             failures,
@@ -274,7 +274,7 @@ impl AllocationRecord {
 
     /// How the task's attempt finished.
     pub fn end_of(&self, task: TaskIndex) -> Option<&AttemptEnd> {
-        self.ends.iter().find(|end| end.tasks.contains(task))
+        self.attempt_ends.iter().find(|end| end.tasks.contains(task))
     }
 
     /// How one assignment, given as node and group index, exited in the attempt that `end`

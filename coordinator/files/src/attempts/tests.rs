@@ -6,7 +6,7 @@ use yard_common::gpu::GpuGrant;
 use yard_common::id::{LeaderId, LogIndex, MemberId, Sequence, TaskRange};
 use yard_core::agent::{AssignmentId, Chain, Exit, Report};
 use yard_core::command::{Actor, Detail, Placement, Rejection};
-use yard_core::event::Audit;
+use yard_core::event::AuditRecord;
 
 const JOB: JobId = JobId(3);
 const NODE: NodeId = NodeId(7);
@@ -27,7 +27,7 @@ fn apply_at(
 ) {
     let leader = LeaderId { term: 1, member: MemberId(1) };
     let envelope = Envelope { actor: Actor::Leader, leader, stamp, request_id: None };
-    let audit = Audit {
+    let audit = AuditRecord {
         index: LogIndex(1),
         actor: Actor::Leader,
         request_id: None,
@@ -166,7 +166,7 @@ fn only_the_first_start_report_of_a_task_is_recorded() {
         [0, 1, 2, 3].map(|task| record.start_of(task)),
         [first_stamp, first_stamp, None, None]
     );
-    assert_eq!(record.starts.len(), 1, "adjacent tasks with one start time are merged");
+    assert_eq!(record.attempt_starts.len(), 1, "adjacent tasks with one start time are merged");
 }
 
 #[test]
@@ -207,7 +207,7 @@ fn replayed_event_does_not_change_a_loaded_record() {
 }
 
 #[test]
-fn latest_allocation_of_an_attempt_is_found_until_the_job_is_evicted() {
+fn latest_allocation_of_an_attempt_is_found_until_the_job_is_archived() {
     let history = AttemptHistory::default();
     allocate(&history, 1, 1);
     allocate(&history, 2, 2);
@@ -225,8 +225,8 @@ fn record_with_nodes(node_count: u32) -> AllocationRecord {
         links: Vec::new(),
         assignments: (0..node_count).map(|node| (NodeId(node), 0)).collect(),
         granted_at: Stamp { cluster_ms: 5, wall_ms: 6 },
-        starts: Vec::new(),
-        ends: Vec::new(),
+        attempt_starts: Vec::new(),
+        attempt_ends: Vec::new(),
         failures: Vec::new(),
         saves_files: false,
         node_names: NodeNames::default(),
@@ -286,22 +286,22 @@ fn merge_puts_remote_events_before_local_ones() {
     };
     let their_record = AllocationRecord {
         links: vec![link(0), link(1)],
-        starts: vec![start(0, 10), start(1, 20)],
-        ends: vec![end(0, 15)],
+        attempt_starts: vec![start(0, 10), start(1, 20)],
+        attempt_ends: vec![end(0, 15)],
         ..record_with_nodes(1)
     };
     // This coordinator began from a snapshot, which lacks the start of task 1.
     let our_record = AllocationRecord {
         links: vec![link(1), link(2)],
-        starts: vec![start(2, 30)],
-        ends: vec![end(1, 25)],
+        attempt_starts: vec![start(2, 30)],
+        attempt_ends: vec![end(1, 25)],
         granted_at: stamp(9),
         ..record_with_nodes(1)
     };
     let merged = AllocationRecord {
         links: vec![link(0), link(1), link(2)],
-        starts: vec![start(0, 10), start(1, 20), start(2, 30)],
-        ends: vec![end(0, 15), end(1, 25)],
+        attempt_starts: vec![start(0, 10), start(1, 20), start(2, 30)],
+        attempt_ends: vec![end(0, 15), end(1, 25)],
         ..record_with_nodes(1)
     };
     let history = AttemptHistory::default();

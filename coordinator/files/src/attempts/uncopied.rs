@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::{AttemptNumber, JobId, NodeId, TaskIndex};
 use yard_common::spec::JobSpec;
 use yard_core::state::State;
-use yard_proto::EVACUATED_LOGS;
+use yard_proto::EVACUATED_LOGS_OUTPUT_NAME;
 
 /// Which outputs and logs have copies, on all coordinators together.
 #[derive(Debug, Default)]
@@ -33,7 +33,7 @@ pub struct UncopiedScope {
 /// Only the node knows whether the files exist.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UncopiedData {
-    /// Identifies the output or the logs. For logs, the label's name is [`EVACUATED_LOGS`].
+    /// Identifies the output or the logs. For logs, the label's name is [`EVACUATED_LOGS_OUTPUT_NAME`].
     pub label: CopyLabel,
     /// Whether the data has copies, all of which are damaged.
     pub is_damaged: bool,
@@ -48,23 +48,24 @@ pub struct UncopiedData {
 impl UncopiedData {
     /// Whether the data is an attempt's logs, and not an output.
     #[must_use]
-    pub fn is_logs(&self) -> bool {
-        self.label.name == EVACUATED_LOGS
+    pub fn is_log_data(&self) -> bool {
+        self.label.name == EVACUATED_LOGS_OUTPUT_NAME
     }
 
     /// Whether there is a reason to expect files on the node: a damaged copy shows that they
     /// existed, a successful attempt should have written its outputs, and a restore may have lost
     /// log replicas.
     #[must_use]
-    pub fn may_have_files(&self) -> bool {
-        self.is_damaged || if self.is_logs() { self.predates_restore } else { self.is_successful }
+    pub fn is_expected_on_node(&self) -> bool {
+        self.is_damaged
+            || if self.is_log_data() { self.predates_restore } else { self.is_successful }
     }
 
     /// Like [`UncopiedData::is_expected_on_node`], but assumes that only one node of a gang writes
     /// each output, as is usual. So it is false if another node's files have a copy.
     #[must_use]
-    pub fn likely_has_files(&self) -> bool {
-        self.may_have_files() && !self.is_partly_copied
+    pub fn is_expected_assuming_one_writer(&self) -> bool {
+        self.is_expected_on_node() && !self.is_partly_copied
     }
 }
 
@@ -135,8 +136,10 @@ fn find_uncopied_among(
             continue;
         };
         let nodes: BTreeSet<NodeId> = record.assignments.iter().map(|(node, _)| *node).collect();
-        let attempt_ends_and_ages =
-            record.ends.iter().map(|end| (end, now_wall_ms.saturating_sub(end.ended_at.wall_ms)));
+        let attempt_ends_and_ages = record
+            .attempt_ends
+            .iter()
+            .map(|end| (end, now_wall_ms.saturating_sub(end.ended_at.wall_ms)));
         for (end, age_ms) in
             attempt_ends_and_ages.filter(|(_, age_ms)| *age_ms <= retention.retention_ms)
         {
@@ -148,7 +151,7 @@ fn find_uncopied_among(
                 let lacks_logs = should_check_logs
                     && !copies.attempts_with_log_replica.contains(&(job, task, attempt));
                 let output_names = retention.output_names.iter().map(String::as_str);
-                for name in output_names.chain(lacks_logs.then_some(EVACUATED_LOGS)) {
+                for name in output_names.chain(lacks_logs.then_some(EVACUATED_LOGS_OUTPUT_NAME)) {
                     let label_on_node = |node: &NodeId| CopyLabel {
                         job,
                         task,
@@ -161,7 +164,7 @@ fn find_uncopied_among(
                     let is_partly_copied = labels.len() < nodes.len();
                     labels.retain(|label| scope.node.is_none_or(|node| node == label.node));
                     for label in labels {
-                        if name == EVACUATED_LOGS {
+                        if name == EVACUATED_LOGS_OUTPUT_NAME {
                             let log_count = log_count_by_node.entry(label.node).or_default();
                             *log_count += 1;
                             if *log_count > UNCOPIED_LOGS_MAX {
@@ -205,8 +208,8 @@ mod tests {
             links: Vec::new(),
             assignments: vec![(NodeId(0), 0), (NodeId(1), 0), (NodeId(1), 1)],
             granted_at: time_zero,
-            starts: Vec::new(),
-            ends: vec![AttemptEnd {
+            attempt_starts: Vec::new(),
+            attempt_ends: vec![AttemptEnd {
                 tasks: TaskRange::one(task),
                 attempt: ATTEMPT,
                 cause,
@@ -246,7 +249,11 @@ mod tests {
             now_wall_ms,
         );
         let to_row = |uncopied: UncopiedData| {
-            (uncopied.label.clone(), uncopied.may_have_files(), uncopied.likely_has_files())
+            (
+                uncopied.label.clone(),
+                uncopied.is_expected_on_node(),
+                uncopied.is_expected_assuming_one_writer(),
+            )
         };
         uncopied_by_node.into_values().flatten().map(to_row).collect()
     }
@@ -284,8 +291,9 @@ mod tests {
             attempts_with_log_replica: [(JobId(7), 2, ATTEMPT)].into(),
             ..CopyInventory::default()
         };
-        let log_row =
-            |task, expects_files| (label(task, 1, EVACUATED_LOGS), expects_files, expects_files);
+        let log_row = |task, expects_files| {
+            (label(task, 1, EVACUATED_LOGS_OUTPUT_NAME), expects_files, expects_files)
+        };
         assert_eq!(uncopied_on_node_1(&candidates, &copies, 0), [log_row(1, true)]);
         assert_eq!(
             uncopied_on_node_1(&candidates, &copies, LOG_ARRIVAL_GRACE_MS),

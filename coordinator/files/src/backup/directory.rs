@@ -5,7 +5,7 @@
 
 use super::item::{BundleHeader, ItemKey};
 use super::receive::{HASH_MISMATCH_CAUSE, ItemReceiver};
-use crate::bundles::{BundleTable, CopyLabel, TreeId};
+use crate::bundles::{BundleSummary, CopyLabel, TreeId};
 use crate::env::File;
 use crate::limits::{BACKUP_FILE_LIST_BYTES_MAX, BUNDLE_READ_BYTES_MAX};
 use crate::log_replicas::{Replica, StreamId, read_replica};
@@ -25,11 +25,11 @@ pub struct ScannedDirectory {
     /// offset and a length.
     code_locations: BTreeMap<(PrincipalId, Hash), (usize, u64, u64)>,
     /// Each output copy, with the path and the table of contents of its bundle file.
-    pub(super) copies: Vec<(CopyLabel, PathBuf, BundleTable)>,
+    pub(super) copies: Vec<(CopyLabel, PathBuf, BundleSummary)>,
     /// Each log replica, with the path of its file.
     pub(super) log_replicas: Vec<(StreamId, PathBuf)>,
     /// A description of each file or directory that cannot be read or identified, with the cause.
-    pub unreadable_descriptions: Vec<String>,
+    pub read_errors: Vec<String>,
 }
 
 impl ScannedDirectory {
@@ -53,9 +53,9 @@ impl ScannedDirectory {
         // A restore may run out of space, so the most important copies come first: evacuated ones,
         // whose nodes are gone, and then those of the latest jobs. Only evacuated copies have a
         // `retention`.
-        scanned
-            .copies
-            .sort_by_key(|(label, _, table)| (table.pin.is_none(), std::cmp::Reverse(label.job.0)));
+        scanned.copies.sort_by_key(|(label, _, table)| {
+            (table.retention.is_none(), std::cmp::Reverse(label.job.0))
+        });
         for path in scanned.scan_files(logs_dir) {
             let stream = path.file_name().and_then(|name| name.to_str()?.parse().ok());
             scanned.log_replicas.extend(stream.map(|stream| (stream, path)));
@@ -90,19 +90,24 @@ impl ScannedDirectory {
         receiver: &mut ItemReceiver,
         is_wanted: impl Fn(JobId) -> bool,
     ) {
-        receiver.outcomes.unidentified_losses.extend_from_slice(&self.unreadable_descriptions);
+        receiver.outcomes.unidentified_losses.extend_from_slice(&self.read_errors);
         for (label, path, table) in self.copies.iter().filter(|(label, ..)| is_wanted(label.job)) {
             let key = ItemKey::Copy(label.clone());
             // Skip a copy that the receiver has, unless this one is evacuated and the receiver's is
             // not.
             let is_new = !receiver.outcomes.intact_items.contains(&key);
-            if !is_new && (table.pin.is_none() || receiver.has_evacuated_copy(label)) {
+            if !is_new && (table.retention.is_none() || receiver.has_evacuated_copy(label)) {
                 continue;
             }
             let contents = table.content_offsets.iter().map(|(content, _)| *content).collect();
             let label = Some(label.clone());
-            let pin = table.pin.clone();
-            receiver.begin_bundle(BundleHeader { owner: table.owner, contents, label, pin });
+            let pin = table.retention.clone();
+            receiver.begin_bundle(BundleHeader {
+                owner: table.owner,
+                contents,
+                label,
+                retention: pin,
+            });
             let ranges = table
                 .content_offsets
                 .iter()
@@ -144,25 +149,21 @@ impl ScannedDirectory {
         let ranges: Option<Vec<_>> =
             non_empty_contents.map(|content| locate(content.sha256)).collect();
         let Some(ranges) = ranges else { return Ok(()) };
-        receiver.begin_bundle(BundleHeader { owner, contents, label: None, pin: None });
+        receiver.begin_bundle(BundleHeader { owner, contents, label: None, retention: None });
         send_ranges(receiver, ranges).await
     }
 
     /// Reads the table of each bundle file in a directory, and records the unreadable ones.
-    fn scan_bundles(&mut self, directory: &Path) -> Vec<(PathBuf, BundleTable)> {
+    fn scan_bundles(&mut self, directory: &Path) -> Vec<(PathBuf, BundleSummary)> {
         let mut bundles = Vec::new();
         for path in self.scan_files(directory) {
             if path.extension().is_none_or(|extension| extension != "pack") {
                 continue;
             }
-            match ReadOnlyFile::open(&path).and_then(|file| BundleTable::read(&file)) {
+            match ReadOnlyFile::open(&path).and_then(|file| BundleSummary::read(&file)) {
                 Ok(Some(table)) => bundles.push((path, table)),
-                Ok(None) => {
-                    self.unreadable_descriptions.push(format!("{} is damaged", path.display()))
-                }
-                Err(error) => {
-                    self.unreadable_descriptions.push(read_error_at(&path, &error).to_string())
-                }
+                Ok(None) => self.read_errors.push(format!("{} is damaged", path.display())),
+                Err(error) => self.read_errors.push(read_error_at(&path, &error).to_string()),
             }
         }
         bundles
@@ -182,7 +183,7 @@ impl ScannedDirectory {
         };
         list_files().unwrap_or_else(|error| {
             if error.kind() != io::ErrorKind::NotFound {
-                self.unreadable_descriptions.push(read_error_at(directory, &error).to_string());
+                self.read_errors.push(read_error_at(directory, &error).to_string());
             }
             Vec::new()
         })

@@ -3,7 +3,7 @@
 use super::directory::{ScannedDirectory, read_file_list, read_replica_file};
 use super::item::ItemKey;
 use super::losses::{DataKind, Losses};
-use crate::bundles::{BundleTable, CopyLabel};
+use crate::bundles::{BundleSummary, CopyLabel};
 use crate::limits::BACKUP_FILE_LIST_BYTES_MAX;
 use crate::log_replicas::StreamId;
 use std::collections::BTreeSet;
@@ -19,7 +19,7 @@ pub struct ExtractionReport {
     /// The jobs for which files were written.
     pub jobs: BTreeSet<JobId>,
     /// The copies that could not be written.
-    pub missing: Losses,
+    pub losses: Losses,
 }
 
 impl ScannedDirectory {
@@ -42,7 +42,7 @@ impl ScannedDirectory {
                 Err(error) => {
                     let cause =
                         error.source().map(|cause| format!(": {cause}")).unwrap_or_default();
-                    report.missing.add(kind, &format!("{error}{cause}"), [job]);
+                    report.losses.add(kind, &format!("{error}{cause}"), [job]);
                 }
             };
         let mut written_paths = BTreeSet::new();
@@ -75,7 +75,7 @@ impl ScannedDirectory {
 /// name is sanitized to keep the path inside that directory.
 fn relative_path_of(CopyLabel { job, task, attempt, node, name }: &CopyLabel) -> PathBuf {
     let name = match name.as_str() {
-        yard_proto::EVACUATED_LOGS => "logs".into(),
+        yard_proto::EVACUATED_LOGS_OUTPUT_NAME => "logs".into(),
         "" | "." | ".." => format!("outputs/_{name}"),
         _ => format!("outputs/{}", name.replace('/', "_")),
     };
@@ -86,7 +86,7 @@ fn relative_path_of(CopyLabel { job, task, attempt, node, name }: &CopyLabel) ->
 /// archive order. So the archive stream can be rebuilt by putting a header in front of that data.
 fn extract_copy(
     path: &Path,
-    table: &BundleTable,
+    table: &BundleSummary,
     destination: &Path,
 ) -> Result<(), Box<dyn Error>> {
     // The first entry of the table is the file list.

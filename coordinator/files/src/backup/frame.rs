@@ -12,7 +12,7 @@ use zeroize::Zeroizing;
 /// The first bytes of every backup.
 pub const MAGIC: [u8; 7] = *b"YARDBAK";
 /// The format without code and without sealing keys.
-pub const FORMAT_PLAIN: u8 = 1;
+pub const FORMAT_WITHOUT_CODE: u8 = 1;
 /// The format with code.
 pub const FORMAT_WITH_CODE: u8 = 2;
 /// The format with sealing keys, and possibly code.
@@ -304,7 +304,7 @@ impl<R: Read> Reader<R> {
             return Err(OpenError::Truncated);
         }
         reader.format = reader.buffer[MAGIC.len()];
-        if !(FORMAT_PLAIN..=FORMAT_CURRENT).contains(&reader.format) {
+        if !(FORMAT_WITHOUT_CODE..=FORMAT_CURRENT).contains(&reader.format) {
             return Err(OpenError::UnknownFormat(reader.format));
         }
         reader.consume(MAGIC.len() + 1);

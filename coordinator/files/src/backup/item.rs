@@ -2,7 +2,7 @@
 //! them.
 
 use super::losses::{DataKind, Losses};
-use crate::bundles::{CopyLabel, EvacuationPin};
+use crate::bundles::{CopyLabel, EvacuationRetention};
 use crate::log_replicas::StreamEnd;
 use minicbor::bytes::ByteVec;
 use minicbor::{Decode, Encode};
@@ -31,7 +31,9 @@ impl ItemKey {
     pub fn data_kind(&self) -> DataKind {
         match self {
             ItemKey::Code(..) => DataKind::Code,
-            ItemKey::Copy(label) if label.name != yard_proto::EVACUATED_LOGS => DataKind::Outputs,
+            ItemKey::Copy(label) if label.name != yard_proto::EVACUATED_LOGS_OUTPUT_NAME => {
+                DataKind::Outputs
+            }
             ItemKey::Copy(_) | ItemKey::Log(..) => DataKind::Logs,
         }
     }
@@ -50,7 +52,7 @@ impl ItemKey {
 /// A backup's own list of its contents, written at its end. A reader compares the list with the
 /// items that it finds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Summary {
+pub struct BackupSummary {
     /// The items that were written completely.
     #[n(0)]
     pub items: BTreeSet<ItemKey>,
@@ -62,13 +64,13 @@ pub struct Summary {
     pub omits_code: bool,
     /// Data that should be in the backup, but could not be read.
     #[n(3)]
-    pub missing: Losses,
+    pub unreadable: Losses,
     /// Data that was left out on request, or that the coordinators were free to evict.
     #[n(4)]
     pub omitted: Losses,
     /// The keys of the items in `missing`, as far as they are known.
     #[n(5)]
-    pub missing_items: BTreeSet<ItemKey>,
+    pub unreadable_items: BTreeSet<ItemKey>,
     /// Whether a coordinator ran a version that cannot list all of its copies, so that some may be
     /// absent.
     #[n(6)]
@@ -94,12 +96,12 @@ pub(super) struct BundleHeader {
     pub(super) label: Option<CopyLabel>,
     /// Present for an evacuated copy, which must not be evicted.
     #[n(3)]
-    pub(super) pin: Option<EvacuationPin>,
+    pub(super) retention: Option<EvacuationRetention>,
 }
 
 /// The replica of one log stream.
 #[derive(Clone, Debug, Encode, Decode)]
-pub(super) struct LogPart {
+pub(super) struct LogReplicaPart {
     /// The stream's id, as text.
     #[n(0)]
     pub(super) stream: String,

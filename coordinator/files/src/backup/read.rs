@@ -2,7 +2,7 @@
 //! its items (code, output copies, logs and history).
 
 use super::frame::{FORMAT_CURRENT, OpenError, PartKind, ReadOutcome, Reader};
-use super::head::{BackupError, BackupHead, CaKeys, EncryptedSealingKeys};
+use super::header::{BackupError, BackupHeader, CaKeys, EncryptedSealingKeys};
 use super::receive::ItemReceiver;
 use super::report::{Report, SourceReadResult};
 use crate::attempts::{AllocationEntry, AttemptPage};
@@ -21,7 +21,7 @@ use zeroize::Zeroizing;
 /// The contents of a cluster that is about to be restored. The head, keys and state are verified.
 pub struct RestoreContents {
     /// Describes the backup.
-    pub head: BackupHead,
+    pub head: BackupHeader,
     /// The CAs.
     pub authority: Authority,
     /// The decoded state.
@@ -53,7 +53,7 @@ pub struct ItemReader<R> {
 
 /// The parts that precede the items.
 struct Preamble {
-    head: BackupHead,
+    head: BackupHeader,
     ca_keys: CaKeys,
     encrypted_sealing_keys: Option<EncryptedSealingKeys>,
     state_bytes: Vec<u8>,
@@ -140,7 +140,7 @@ pub async fn verify(
     (source, path): (impl Read, &Path),
     level_max: FeatureLevel,
     on_progress: &mut dyn FnMut(u64),
-) -> Result<(BackupHead, Report), BackupError> {
+) -> Result<(BackupHeader, Report), BackupError> {
     let (preamble, item_reader) = ItemReader::open(source, path)?;
     // A state that a newer version wrote cannot be decoded, so only its checksums are verified.
     let is_supported = preamble.head.feature_level <= level_max;
@@ -168,7 +168,8 @@ impl Preamble {
                 &format!("part {} of the state", self.state_part_count + 1),
             ),
         })?;
-        let trust = Trust::from_pem(&ca_keys.trust_pem).map_err(BackupError::InvalidCaKeys)?;
+        let trust =
+            Trust::from_pem(&ca_keys.certificates_pem).map_err(BackupError::InvalidCaKeys)?;
         let key_pems: Vec<&str> = ca_keys.keys_pem.iter().map(|key| key.as_str()).collect();
         let authority =
             Authority::from_keys(&trust, &key_pems).map_err(BackupError::InvalidCaKeys)?;

@@ -3,7 +3,7 @@
 
 use super::database::{self, DatabasePage, DatabaseSink};
 use super::frame::PartKind;
-use super::item::{BundleHeader, ContentVerifier, ItemKey, LogPart, Summary};
+use super::item::{BackupSummary, BundleHeader, ContentVerifier, ItemKey, LogReplicaPart};
 use crate::bundles::{BundleError, BundleStore, CopyLabel, Upload};
 use crate::limits::BACKUP_FILE_LIST_BYTES_MAX;
 use crate::log_replicas::{LogReplicas, Replica, ReplicaPiece, StreamId};
@@ -40,7 +40,7 @@ pub struct ItemOutcomes {
     /// and pages of the history database.
     pub unidentified_losses: Vec<String>,
     /// The summary of the backup, if it has an intact one.
-    pub summary: Option<Summary>,
+    pub summary: Option<BackupSummary>,
 }
 
 /// Verifies items, and optionally stores them. A failed item does not affect the next one.
@@ -107,7 +107,7 @@ impl ItemReceiver {
         {
             self.begin_bundle(header);
         } else if kind == PartKind::Log
-            && let Ok(LogPart { stream, pieces, end }) = minicbor::decode(&body)
+            && let Ok(LogReplicaPart { stream, pieces, end }) = minicbor::decode(&body)
             && let Ok(stream) = stream.parse::<StreamId>()
         {
             let pieces =
@@ -191,7 +191,7 @@ impl ItemReceiver {
                 return;
             }
         }
-        let is_evacuated = header.pin.is_some();
+        let is_evacuated = header.retention.is_some();
         self.evacuated_copies.extend(header.label.filter(|_| is_evacuated));
         self.outcomes.intact_items.insert(key);
     }
@@ -229,7 +229,8 @@ impl IncomingBundle {
         let mut upload = match self.upload.take() {
             Some(upload) => upload,
             None => {
-                let BundleHeader { owner, mut contents, label, pin } = self.header.clone();
+                let BundleHeader { owner, mut contents, label, retention: pin } =
+                    self.header.clone();
                 let store = if label.is_some() { &stores.outputs } else { &stores.code };
                 let file_list = Bytes::copy_from_slice(&self.file_list);
                 // The first entry is the file list itself.

@@ -1,8 +1,8 @@
 //! Compares the items (code bundles, output copies and log replicas) of a backup or a restore with
 //! those that the state needs.
 
-use super::frame::{FORMAT_CURRENT, FORMAT_PLAIN, FORMAT_WITH_KEYS};
-use super::item::{ItemKey, Summary};
+use super::frame::{FORMAT_CURRENT, FORMAT_WITH_KEYS, FORMAT_WITHOUT_CODE};
+use super::item::{BackupSummary, ItemKey};
 use super::losses::{DataKind, Losses};
 use super::receive::ItemOutcomes;
 use crate::attempts::AttemptHistory;
@@ -99,7 +99,7 @@ impl Report {
         read_result: &SourceReadResult,
         outcomes: &ItemOutcomes,
     ) -> Report {
-        let empty_summary = Summary::default();
+        let empty_summary = BackupSummary::default();
         let summary = outcomes.summary.as_ref().unwrap_or(&empty_summary);
         let count_items = |kind| {
             outcomes.intact_items.iter().filter(|key| key.data_kind() == kind).count() as u64
@@ -111,7 +111,7 @@ impl Report {
             log_count: count_items(DataKind::Logs),
             secret_count: state.map_or(0, |state| state.secrets.iter().count() as u64),
             first_damage_offset: read_result.first_damage_offset,
-            missing: summary.missing.clone(),
+            missing: summary.unreadable.clone(),
             omitted: summary.omitted.clone(),
             is_limited_by_version: summary.has_incomplete_inventory,
         };
@@ -157,9 +157,9 @@ impl Report {
 
     /// Clears the losses of copies that could not be read when the backup was made, if an old data
     /// directory has since supplied them.
-    fn remove_recovered_copies(&mut self, summary: &Summary, outcomes: &ItemOutcomes) {
+    fn remove_recovered_copies(&mut self, summary: &BackupSummary, outcomes: &ItemOutcomes) {
         let mut is_fully_recovered: BTreeMap<(DataKind, JobId), bool> = BTreeMap::new();
-        for key in &summary.missing_items {
+        for key in &summary.unreadable_items {
             let Some(job) = key.job() else { continue };
             *is_fully_recovered.entry((key.data_kind(), job)).or_insert(true) &=
                 outcomes.intact_items.contains(key);
@@ -175,11 +175,11 @@ impl Report {
         state: &State,
         read_result: &SourceReadResult,
         outcomes: &ItemOutcomes,
-        summary: &Summary,
+        summary: &BackupSummary,
     ) {
         let has_no_code = self.code_count == 0 && outcomes.failed_items.is_empty();
         let is_omitted = match read_result.format {
-            Some(FORMAT_PLAIN) => true,
+            Some(FORMAT_WITHOUT_CODE) => true,
             // This format does not record whether code was requested. If an intact backup has none,
             // assume that it was left out.
             Some(FORMAT_WITH_KEYS) => has_no_code && self.is_intact(),
@@ -197,7 +197,7 @@ impl Report {
             let key = ItemKey::Code(owner, manifest_sha256);
             let failure_cause = outcomes.failed_items.get(&key).map(String::as_str);
             let is_not_listed_as_missing =
-                |job: &JobId| !summary.missing.contains(DataKind::Code, *job);
+                |job: &JobId| !summary.unreadable.contains(DataKind::Code, *job);
             if outcomes.intact_items.contains(&key) {
                 jobs_with_code.extend(unfinished.into_iter().chain(finished));
             } else if failure_cause.is_some() || summary.items.contains(&key) {
@@ -223,7 +223,7 @@ impl Report {
         &mut self,
         state: &State,
         read_result: &SourceReadResult,
-        summary: &Summary,
+        summary: &BackupSummary,
     ) {
         let finished_jobs =
             state.jobs.iter().filter(|(_, job)| job.state.is_terminal() && has_run(job));

@@ -2,8 +2,8 @@
 //! from a coordinator whose copy is intact.
 
 use super::frame::{FORMAT_CURRENT, PartKind, Writer};
-use super::item::{BundleHeader, ContentVerifier, ItemKey, LogPart, Summary};
-use crate::bundles::EvacuationPin;
+use super::item::{BackupSummary, BundleHeader, ContentVerifier, ItemKey, LogReplicaPart};
+use crate::bundles::EvacuationRetention;
 use crate::limits::{
     BACKUP_FILE_LIST_BYTES_MAX, BUNDLE_READ_BYTES_MAX, LOG_REPLICA_HEAD_BYTES,
     LOG_REPLICA_TAIL_BYTES,
@@ -29,7 +29,7 @@ pub struct PlannedItem {
     /// The item's owner. Unused for log replicas.
     pub owner: PrincipalId,
     /// Present for an evacuated copy, which must not be evicted.
-    pub pin: Option<EvacuationPin>,
+    pub pin: Option<EvacuationRetention>,
     /// The jobs that are affected if the item is missing.
     pub jobs: Vec<JobId>,
     /// The coordinators that have the item, in the order in which they are tried.
@@ -74,7 +74,7 @@ pub(super) struct ItemWriter<'a> {
     /// The code files that are already in the backup, by owner and hash.
     written_code_files: HashSet<(PrincipalId, Hash)>,
     /// The outcomes so far.
-    pub(super) summary: Summary,
+    pub(super) summary: BackupSummary,
 }
 
 /// The result of copying an item from one coordinator. After an inner error, another coordinator
@@ -83,7 +83,7 @@ type CopyResult = io::Result<Result<(), FetchError>>;
 
 impl<'a> ItemWriter<'a> {
     /// Creates a writer that adds its outcomes to `summary`.
-    pub(super) fn new(fetch: &'a mut FetchFn<'a>, summary: Summary) -> ItemWriter<'a> {
+    pub(super) fn new(fetch: &'a mut FetchFn<'a>, summary: BackupSummary) -> ItemWriter<'a> {
         ItemWriter { fetch, written_code_files: HashSet::new(), summary }
     }
 
@@ -112,8 +112,8 @@ impl<'a> ItemWriter<'a> {
         if !item.is_required && failures.iter().all(|(_, error)| *error == FetchError::Absent) {
             self.summary.omitted.add(kind, "evicted or found damaged during the backup", jobs);
         } else {
-            self.summary.missing.add(kind, &describe_failures(&failures), jobs);
-            self.summary.missing_items.insert(item.key.clone());
+            self.summary.unreadable.add(kind, &describe_failures(&failures), jobs);
+            self.summary.unreadable_items.insert(item.key.clone());
         }
         Ok(())
     }
@@ -176,7 +176,7 @@ impl<'a> ItemWriter<'a> {
         let contents: Vec<_> =
             [file_list_id].into_iter().chain(all_contents.iter().copied().filter(is_new)).collect();
         let label = if let ItemKey::Copy(label) = &item.key { Some(label.clone()) } else { None };
-        let header = BundleHeader { owner, contents, label, pin: item.pin.clone() };
+        let header = BundleHeader { owner, contents, label, retention: item.pin.clone() };
         // The first entry is the file list, which was checked when it was read.
         let mut verifier = ContentVerifier::new(&header.contents[1..]);
         if let Some(writer) = &mut writer {
@@ -243,7 +243,10 @@ impl<'a> ItemWriter<'a> {
         };
         let pieces =
             pieces.into_iter().map(|(offset, data)| (offset, data.to_vec().into())).collect();
-        writer.write_marked_part(PartKind::Log, &LogPart { stream: stream.into(), pieces, end })?;
+        writer.write_marked_part(
+            PartKind::Log,
+            &LogReplicaPart { stream: stream.into(), pieces, end },
+        )?;
         Ok(None)
     }
 

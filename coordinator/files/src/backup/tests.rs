@@ -1,7 +1,7 @@
 use super::frame::{PartKind, ReadOutcome, Reader, Writer};
 use super::send::ItemWriter;
 use super::*;
-use crate::bundles::{self, BundleStore, CopyLabel, EvacuationPin};
+use crate::bundles::{self, BundleStore, CopyLabel, EvacuationRetention};
 use crate::env::{Env, SystemEnv};
 use crate::log_replicas::{LogReplicas, ReplicaPiece, StreamEnd, StreamId};
 use bytes::Bytes;
@@ -57,8 +57,8 @@ fn log_stream(job: u64) -> StreamId {
     StreamId { job: JobId(job), task: 0, attempt: AttemptNumber(1), rank: 0, is_stderr: false }
 }
 
-fn evacuation_pin() -> EvacuationPin {
-    EvacuationPin { expires_wall_ms: u64::MAX, version: [1; 32], output_listing: Vec::new() }
+fn evacuation_pin() -> EvacuationRetention {
+    EvacuationRetention { expires_wall_ms: u64::MAX, version: [1; 32], output_listing: Vec::new() }
 }
 
 /// Two coordinators that have the same four items. Items 0 and 1 are code bundles that share a
@@ -92,7 +92,7 @@ impl FakeCluster {
     }
 
     /// Writes a backup of the first `item_count` items, and returns the file and its summary.
-    fn write_backup(&self, format: u8, item_count: usize) -> (Vec<u8>, Summary) {
+    fn write_backup(&self, format: u8, item_count: usize) -> (Vec<u8>, BackupSummary) {
         let mut fetch = |key: &ItemKey, coordinator, offset: u64| {
             let stream = self.streams.get(&(key.clone(), coordinator)).ok_or(FetchError::Absent)?;
             let rest = &stream[offset as usize..];
@@ -108,7 +108,7 @@ impl FakeCluster {
             Ok(())
         };
         let mut writer = Writer::new(format, &mut sink).unwrap();
-        let mut item_writer = ItemWriter::new(&mut fetch, Summary::default());
+        let mut item_writer = ItemWriter::new(&mut fetch, BackupSummary::default());
         for (job, key) in (0..).zip(&self.keys[..item_count]) {
             let jobs = vec![JobId(job)];
             let sources = COORDINATORS.into();
@@ -192,7 +192,7 @@ async fn damaged_copy_is_read_from_another_coordinator() {
     cluster.streams.remove(&(cluster.keys[1].clone(), COORDINATORS[0]));
     for (format, item_count) in [(FORMAT_CURRENT, ITEM_COUNT), (FORMAT_WITH_CODE, 2)] {
         let (bytes, summary) = cluster.write_backup(format, item_count);
-        assert!(summary.missing.is_empty() && summary.omitted.is_empty(), "{summary:?}");
+        assert!(summary.unreadable.is_empty() && summary.omitted.is_empty(), "{summary:?}");
         let (outcomes, is_damaged) = read_backup(&bytes, ItemReceiver::default()).await;
         assert_eq!(outcomes.intact_items, cluster.keys[..item_count].iter().cloned().collect());
         assert!(outcomes.failed_items.is_empty() && !is_damaged, "{outcomes:?}");
@@ -222,7 +222,7 @@ async fn item_without_an_intact_copy_is_reported_with_its_jobs() {
         "code of job 0: damaged on coordinator 1, damaged on coordinator 2",
         "output copies of job 2: no reachable coordinator has an intact copy",
     ];
-    assert_eq!(loss_lines(&summary.missing), expected_missing);
+    assert_eq!(loss_lines(&summary.unreadable), expected_missing);
     assert_eq!(
         loss_lines(&summary.omitted),
         ["log copies of job 3: evicted or found damaged during the backup"]
@@ -311,7 +311,7 @@ async fn directory_is_restored_and_extracted_despite_damaged_files() {
 
     let target = root.path().join("files");
     let report = scan_data_directory(&new_dir).extract(&target, |_| true);
-    assert!(report.missing.is_empty(), "{report:?}");
+    assert!(report.losses.is_empty(), "{report:?}");
     assert_eq!(format_job_list(&report.jobs), "jobs 2-3");
     let read_extracted = |path: &str| std::fs::read_to_string(target.join(path)).unwrap();
     assert_eq!(read_extracted("2/0.1/node-7/outputs/model/weights"), "weights".repeat(100));
@@ -337,7 +337,7 @@ async fn log_end_survives_a_restore_from_a_file_or_a_directory() {
 
 #[test]
 fn backup_limited_by_an_older_version_is_intact_but_not_complete() {
-    let report_for = |format, summary: Summary| {
+    let report_for = |format, summary: BackupSummary| {
         let read_result = SourceReadResult { format: Some(format), ..SourceReadResult::default() };
         Report::new(
             None,
@@ -345,12 +345,12 @@ fn backup_limited_by_an_older_version_is_intact_but_not_complete() {
             &ItemOutcomes { summary: Some(summary), ..ItemOutcomes::default() },
         )
     };
-    assert!(report_for(FORMAT_CURRENT, Summary::default()).is_complete());
+    assert!(report_for(FORMAT_CURRENT, BackupSummary::default()).is_complete());
     let incomplete_inventory_report = report_for(
         FORMAT_CURRENT,
-        Summary { has_incomplete_inventory: true, ..Summary::default() },
+        BackupSummary { has_incomplete_inventory: true, ..BackupSummary::default() },
     );
-    let older_format_report = report_for(FORMAT_WITH_CODE, Summary::default());
+    let older_format_report = report_for(FORMAT_WITH_CODE, BackupSummary::default());
     for report in [&incomplete_inventory_report, &older_format_report] {
         assert!(report.is_intact() && !report.is_complete());
     }

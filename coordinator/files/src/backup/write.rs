@@ -2,8 +2,8 @@
 
 use super::database::{self, DatabasePage, DatabasePages};
 use super::frame::{FORMAT_CURRENT, PartKind, Writer};
-use super::head::{BackupHead, CaKeys, EncryptedSealingKeys};
-use super::item::Summary;
+use super::header::{BackupHeader, CaKeys, EncryptedSealingKeys};
+use super::item::BackupSummary;
 use super::losses::{DataKind, Losses};
 use super::send::{FetchFn, ItemWriter, PlannedItem};
 use crate::attempts::AttemptPage;
@@ -29,9 +29,9 @@ pub struct BackupPlan {
     /// The code bundles.
     pub code: Vec<PlannedItem>,
     /// The output copies and logs.
-    pub copies: Vec<PlannedItem>,
+    pub outputs_and_logs: Vec<PlannedItem>,
     /// The data that is already known to be missing or left out.
-    pub summary: Summary,
+    pub summary: BackupSummary,
     /// The coordinators that are unreachable, and so are not queried.
     pub unreachable_coordinators: BTreeSet<MemberId>,
 }
@@ -39,7 +39,7 @@ pub struct BackupPlan {
 /// The contents of a backup that is about to be written.
 pub struct Backup<'a> {
     /// Describes the backup.
-    pub head: &'a BackupHead,
+    pub head: &'a BackupHeader,
     /// The CAs.
     pub authority: &'a Authority,
     /// The encrypted sealing keys, if they were requested.
@@ -69,7 +69,7 @@ impl Backup<'_> {
         let mut writer = Writer::new(plan.format, sink)?;
         writer.write_part(PartKind::Head, &to_bytes(head))?;
         let trust_pem = authority.trust().to_pem();
-        let ca_keys = CaKeys { trust_pem, keys_pem: authority.keys_pem().into() };
+        let ca_keys = CaKeys { certificates_pem: trust_pem, keys_pem: authority.keys_pem().into() };
         writer.write_part(PartKind::CaKeys, &Zeroizing::new(to_bytes(&ca_keys)))?;
         if let Some(encrypted_sealing_keys) = encrypted_sealing_keys {
             writer.write_part(PartKind::EncryptedSealingKeys, &to_bytes(encrypted_sealing_keys))?;
@@ -100,7 +100,7 @@ impl Backup<'_> {
                     );
                 }
                 DatabasePage::Unreadable(cause) => {
-                    item_writer.summary.missing.add(
+                    item_writer.summary.unreadable.add(
                         DataKind::Other,
                         &database::describe_loss(&cause),
                         [],
@@ -110,13 +110,13 @@ impl Backup<'_> {
         }
         // The code is written and checked first, so that missing code fails the backup early.
         // Writing the outputs and logs can take hours.
-        for items in [&plan.code, &plan.copies] {
+        for items in [&plan.code, &plan.outputs_and_logs] {
             for item in items {
                 item_writer.write_item(&mut writer, item)?;
                 on_item_done();
             }
-            if !plan.allows_incomplete && !item_writer.summary.missing.is_empty() {
-                return Ok(Err(item_writer.summary.missing));
+            if !plan.allows_incomplete && !item_writer.summary.unreadable.is_empty() {
+                return Ok(Err(item_writer.summary.unreadable));
             }
         }
         if plan.format >= FORMAT_CURRENT {

@@ -1,6 +1,6 @@
 //! Access to bundles (the files that store job code and output copies) for backups and restores.
 
-use super::format::{self, CopyLabel, EvacuationPin};
+use super::format::{self, CopyLabel, EvacuationRetention};
 use super::{BundleError, BundleStore};
 use crate::env::File;
 use std::io;
@@ -23,29 +23,29 @@ impl BundleStore {
 
 /// A bundle's owner, label and file offsets, read directly from its file without the in-memory
 /// index.
-pub(crate) struct BundleTable {
+pub(crate) struct BundleSummary {
     /// The user to whom the bundle's files belong.
     pub(crate) owner: PrincipalId,
     /// Identifies an output copy. `None` for code.
     pub(crate) label: Option<CopyLabel>,
     /// Present for an evacuated copy, which must not be evicted.
-    pub(crate) pin: Option<EvacuationPin>,
+    pub(crate) retention: Option<EvacuationRetention>,
     /// The hash and length of each stored file, with its offset in the bundle.
     pub(crate) content_offsets: Vec<(ContentId, u64)>,
 }
 
-impl BundleTable {
+impl BundleSummary {
     /// Reads the summary from a bundle file's table of contents. Returns `None` if that is damaged.
-    pub(crate) fn read(file: &dyn File) -> io::Result<Option<BundleTable>> {
+    pub(crate) fn read(file: &dyn File) -> io::Result<Option<BundleSummary>> {
         let Some((table, _)) = format::read_table_and_last_use(file)? else { return Ok(None) };
         let content_offsets = table
             .content_ranges()
             .map(|(sha256, range)| (ContentId { sha256, len: range.len }, range.offset))
             .collect();
-        Ok(Some(BundleTable {
+        Ok(Some(BundleSummary {
             owner: table.owner,
             label: table.label,
-            pin: table.pin,
+            retention: table.retention,
             content_offsets,
         }))
     }

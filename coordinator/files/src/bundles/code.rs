@@ -44,7 +44,7 @@ impl BundleStore {
         self.on_blocking_thread(move |store| {
             store.with_index(|index, _| index.touch(owner, &contents, store.env.wall_ms()))?;
             store.verify_contents(owner, &contents, VerifyMode::SkipRecentlyVerified)?;
-            Ok(store.with_index(|index, _| missing_indexes(index, owner, &contents))?)
+            Ok(store.with_index(|index, _| missing_positions(index, owner, &contents))?)
         })
         .await
     }
@@ -57,7 +57,7 @@ impl BundleStore {
         contents: Vec<ContentId>,
     ) -> Result<Vec<u32>, BundleError> {
         self.on_blocking_thread(move |store| {
-            Ok(store.with_index(|index, _| missing_indexes(index, owner, &contents))?)
+            Ok(store.with_index(|index, _| missing_positions(index, owner, &contents))?)
         })
         .await
     }
@@ -72,7 +72,7 @@ impl BundleStore {
 
     /// Returns the complete trees among `trees`, each with the time of its last use. Marks nothing
     /// as used.
-    pub async fn complete_trees(
+    pub async fn find_complete_trees(
         &self,
         trees: BTreeSet<TreeId>,
     ) -> Result<Vec<(TreeId, u64)>, BundleError> {
@@ -117,7 +117,7 @@ impl BundleStore {
             };
             contents.push(ContentId { sha256: list_hash, len: file_list.len() as u64 });
             store.verify_contents(owner, &contents, mode)?;
-            Ok(store.with_index(|index, _| missing_indexes(index, owner, &contents))?.is_empty())
+            Ok(store.with_index(|index, _| missing_positions(index, owner, &contents))?.is_empty())
         })
         .await
     }
@@ -200,7 +200,7 @@ impl BundleStore {
         contents.push(ContentId { sha256: list_hash, len: file_list.len() as u64 });
         self.with_index(|index, _| {
             index.touch(owner, &contents, self.env.wall_ms());
-            missing_indexes(index, owner, &contents).is_empty().then_some(file_list)
+            missing_positions(index, owner, &contents).is_empty().then_some(file_list)
         })
     }
 
@@ -284,7 +284,7 @@ impl BundleStore {
 }
 
 /// The positions in `contents` of the contents that no bundle of the owner has.
-fn missing_indexes(index: &Index, owner: PrincipalId, contents: &[ContentId]) -> Vec<u32> {
+fn missing_positions(index: &Index, owner: PrincipalId, contents: &[ContentId]) -> Vec<u32> {
     let missing_contents =
         (0..).zip(contents).filter(|(_, content)| index.find_content(owner, content).is_none());
     missing_contents.map(|(position, _)| position).collect()

@@ -9,7 +9,7 @@ use super::format::{ByteRange, DATA_OFFSET};
 use super::index::{Bundle, CopyInfo, Index};
 use super::reader::{ContentReader, StreamLayout};
 use super::space::{EvacuationQuota, SpaceUsage};
-use super::{BundleError, BundleStore, CopyLabel, EvacuatedCopy, EvacuationPin};
+use super::{BundleError, BundleStore, CopyLabel, EvacuatedCopy, EvacuationRetention};
 use crate::limits::{BUNDLE_RETENTION_MS, EVACUATED_PAGE_BYTES, OUTPUT_ROWS_MAX};
 use bytes::Bytes;
 use minicbor::{Decode, Encode};
@@ -19,7 +19,7 @@ use std::io;
 use std::ops::Bound;
 use std::sync::Arc;
 use yard_common::id::{AttemptNumber, JobId, NodeId, PrincipalId};
-use yard_proto::internal::{OutputCopy, OutputSizes};
+use yard_proto::internal::{OutputCopy, OutputListing};
 use yard_runtime::archive::{ContentId, EntryKind, Manifest};
 use yard_runtime::digest::Hash;
 
@@ -80,7 +80,7 @@ impl Index {
         let assignment = assignment_of(first_label);
         self.copies_from(Bound::Included(first_label.clone()))
             .take_while(move |(_, copy)| assignment_of(&copy.label) == assignment)
-            .filter(|(_, copy)| copy.label.name != yard_proto::EVACUATED_LOGS)
+            .filter(|(_, copy)| copy.label.name != yard_proto::EVACUATED_LOGS_OUTPUT_NAME)
     }
 }
 
@@ -136,7 +136,7 @@ impl BundleStore {
 
     /// Returns whether this version of an evacuated copy is already stored. If it is not, also
     /// removes expired copies, and fails unless a copy of `copy_bytes` would fit.
-    pub async fn probe_evacuated(
+    pub async fn check_evacuated_upload(
         &self,
         owner: PrincipalId,
         (label, version): (CopyLabel, Hash),
@@ -145,7 +145,9 @@ impl BundleStore {
     ) -> Result<bool, BundleError> {
         self.on_blocking_thread(move |store| {
             store.with_index(|index, directory| {
-                let pin = index.find_intact_copy(&label).and_then(|(bundle, _)| bundle.pin());
+                let pin = index
+                    .find_intact_copy(&label)
+                    .and_then(|(bundle, _)| bundle.evacuation_retention());
                 if pin.is_some_and(|pin| pin.version == version) {
                     return Ok(true);
                 }
@@ -189,11 +191,11 @@ impl BundleStore {
     pub async fn describe_copy(
         &self,
         label: CopyLabel,
-    ) -> Result<Option<(PrincipalId, Option<EvacuationPin>, u64)>, BundleError> {
+    ) -> Result<Option<(PrincipalId, Option<EvacuationRetention>, u64)>, BundleError> {
         self.on_blocking_thread(move |store| {
             Ok(store.with_index(|index, _| {
                 let (bundle, copy) = index.find_intact_copy(&label)?;
-                Some((bundle.owner, copy.pin.clone(), bundle.used_at_ms))
+                Some((bundle.owner, copy.retention.clone(), bundle.used_at_ms))
             })?)
         })
         .await
@@ -225,7 +227,9 @@ impl BundleStore {
             for (bundle, copy) in
                 index.copies_from(after_label.map_or(Bound::Unbounded, Bound::Excluded))
             {
-                let Some(pin) = copy.pin.clone().filter(|_| !copy.is_damaged) else { continue };
+                let Some(pin) = copy.retention.clone().filter(|_| !copy.is_damaged) else {
+                    continue;
+                };
                 let other_fields_bytes_max = 256;
                 page_bytes += other_fields_bytes_max + pin.output_listing.len();
                 page.push(EvacuatedCopy { label: copy.label.clone(), owner: bundle.owner, pin });
@@ -246,7 +250,7 @@ impl BundleStore {
     pub async fn evacuated_listing(
         &self,
         label: CopyLabel,
-    ) -> Result<Option<OutputSizes>, BundleError> {
+    ) -> Result<Option<OutputListing>, BundleError> {
         let find_listing = move |index: &Index| {
             let is_whole_job = label.attempt == AttemptNumber(0);
             let is_requested = |other_label: &CopyLabel| {
@@ -258,10 +262,11 @@ impl BundleStore {
             let copies = index.copies_from(Bound::Included(first_label)).map(|(_, copy)| copy);
             let copies = copies.take_while(|copy| is_requested(&copy.label));
             let node_copies = copies.filter(|copy| copy.label.node == label.node);
-            let pins = node_copies
-                .filter_map(|copy| copy.pin.as_ref().filter(|pin| !pin.output_listing.is_empty()));
+            let pins = node_copies.filter_map(|copy| {
+                copy.retention.as_ref().filter(|pin| !pin.output_listing.is_empty())
+            });
             let mut listings =
-                pins.filter_map(|pin| OutputSizes::decode(&pin.output_listing[..]).ok());
+                pins.filter_map(|pin| OutputListing::decode(&pin.output_listing[..]).ok());
             if is_whole_job { collect_warnings(listings) } else { listings.next() }
         };
         self.on_blocking_thread(move |store| Ok(store.with_index(|index, _| find_listing(index))?))
@@ -293,9 +298,9 @@ impl BundleStore {
                     manifest.entries().iter().filter(|entry| entry.kind != EntryKind::Directory);
                 copies.push(OutputCopy {
                     name: stored_copy.label.name,
-                    size_bytes: manifest.bytes(),
-                    files: u32::try_from(files.count()).unwrap_or(u32::MAX),
-                    until_wall_ms: stored_copy.expires_wall_ms,
+                    size_bytes: manifest.total_file_bytes(),
+                    file_count: u32::try_from(files.count()).unwrap_or(u32::MAX),
+                    expires_wall_ms: stored_copy.expires_wall_ms,
                 });
             }
             Ok(copies)
@@ -369,7 +374,7 @@ impl BundleStore {
 }
 
 fn inventory_entry(bundle: &Bundle, copy: &CopyInfo) -> StoredCopy {
-    let evacuated_expires_wall_ms = copy.pin.as_ref().map(|pin| pin.expires_wall_ms);
+    let evacuated_expires_wall_ms = copy.retention.as_ref().map(|pin| pin.expires_wall_ms);
     StoredCopy {
         label: copy.label.clone(),
         owner: bundle.owner,
@@ -384,11 +389,13 @@ fn inventory_entry(bundle: &Bundle, copy: &CopyInfo) -> StoredCopy {
 
 /// Collects the rows that need a warning: undeclared files, and outputs that are empty or have a
 /// note. Returns `None` if there is no listing.
-fn collect_warnings(listings: impl Iterator<Item = OutputSizes>) -> Option<OutputSizes> {
-    let mut warnings: Option<OutputSizes> = None;
-    for OutputSizes { outputs, undeclared, .. } in listings {
+fn collect_warnings(listings: impl Iterator<Item = OutputListing>) -> Option<OutputListing> {
+    let mut warnings: Option<OutputListing> = None;
+    for OutputListing { outputs, undeclared, .. } in listings {
         let warnings = warnings.get_or_insert_default();
-        let warning_rows = outputs.into_iter().filter(|row| row.files == 0 || !row.note.is_empty());
+        let warning_rows = outputs
+            .into_iter()
+            .filter(|row| row.file_count == 0 || !row.collection_error.is_empty());
         warnings.outputs.extend(warning_rows);
         warnings.undeclared.extend(undeclared);
         if warnings.outputs.len() + warnings.undeclared.len() >= OUTPUT_ROWS_MAX {

@@ -25,7 +25,7 @@ pub(super) fn encode(bundle: &Bundle, copy: &CopyInfo) -> io::Result<Vec<u8>> {
         // The placeholder's hash is never checked.
         contents: vec![copy.file_list, ContentId { sha256: [0; 32], len: total_file_bytes }],
         label: Some(copy.label.clone()),
-        pin: copy.pin.clone(),
+        retention: copy.retention.clone(),
     };
     let record: DamageRecord = (table, bundle.used_at_ms, bundle.file.has_block_checksums);
     let mut bytes = minicbor::to_vec(record).map_err(io::Error::other)?;
@@ -53,7 +53,7 @@ pub(super) fn read(directory: &dyn DirectoryHandle, name: &str) -> Option<Metada
     let (table, used_at_ms, has_block_checksums) = minicbor::decode::<DamageRecord>(body).ok()?;
     Some(Metadata {
         table,
-        used_at_ms: Some(used_at_ms),
+        last_use_wall_ms: Some(used_at_ms),
         has_block_checksums,
         is_marked_damaged: true,
     })

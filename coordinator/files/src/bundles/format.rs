@@ -61,12 +61,12 @@ pub(super) struct TableOfContents {
     pub(super) label: Option<CopyLabel>,
     /// Present if the bundle is an evacuated copy.
     #[n(3)]
-    pub(super) pin: Option<EvacuationPin>,
+    pub(super) retention: Option<EvacuationRetention>,
 }
 
 /// Protects an evacuated copy from eviction, because its node is deleted or about to be.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct EvacuationPin {
+pub struct EvacuationRetention {
     /// When the copy expires, in milliseconds since 1970.
     #[n(0)]
     pub expires_wall_ms: u64,
@@ -111,7 +111,7 @@ pub struct EvacuatedCopy {
     pub owner: PrincipalId,
     /// The copy's version and time of expiry.
     #[n(2)]
-    pub pin: EvacuationPin,
+    pub pin: EvacuationRetention,
 }
 
 /// A range of bytes in a bundle file.
@@ -140,7 +140,7 @@ impl TableOfContents {
     /// checksums.
     pub(super) fn charged_bytes(&self) -> u64 {
         let listing_bytes =
-            self.pin.as_ref().map_or(0, |retention| retention.output_listing.len() as u64);
+            self.retention.as_ref().map_or(0, |retention| retention.output_listing.len() as u64);
         let table_bytes = TABLE_ENTRY_BYTES * (self.contents.len() as u64 + 1) + listing_bytes;
         self.data_bytes().saturating_add(DATA_OFFSET + table_bytes)
     }
@@ -164,7 +164,7 @@ pub(super) fn mark_damaged(file: &dyn File) -> io::Result<()> {
 pub(super) struct Metadata {
     pub(super) table: TableOfContents,
     /// The time of last use; `None` if that record is damaged.
-    pub(super) used_at_ms: Option<u64>,
+    pub(super) last_use_wall_ms: Option<u64>,
     pub(super) has_block_checksums: bool,
     pub(super) is_marked_damaged: bool,
 }
@@ -174,7 +174,7 @@ pub(super) struct Metadata {
 pub(super) fn read_table_and_last_use(
     file: &dyn File,
 ) -> io::Result<Option<(TableOfContents, Option<u64>)>> {
-    Ok(read_metadata(file)?.map(|metadata| (metadata.table, metadata.used_at_ms)))
+    Ok(read_metadata(file)?.map(|metadata| (metadata.table, metadata.last_use_wall_ms)))
 }
 
 /// Reads the header and the table of a bundle. Returns `None` if the file is not a bundle, or its
@@ -188,7 +188,8 @@ pub(super) fn read_metadata(file: &dyn File) -> io::Result<Option<Metadata>> {
     let [_, _, time_low, time_high, checksum] = le_u32s(&header);
     let is_last_use_intact = crc32fast::hash(&header[..LAST_USE_RECORD_BYTES - 4]) == checksum;
     Ok(Some(Metadata {
-        used_at_ms: is_last_use_intact.then_some(u64::from(time_high) << 32 | u64::from(time_low)),
+        last_use_wall_ms: is_last_use_intact
+            .then_some(u64::from(time_high) << 32 | u64::from(time_low)),
         has_block_checksums: table_offset > DATA_OFFSET.saturating_add(table.data_bytes()),
         is_marked_damaged: header.ends_with(&DAMAGE_MARK),
         table,

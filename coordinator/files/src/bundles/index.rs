@@ -5,7 +5,9 @@
 //! *tree* is a file list with the contents that it names.
 
 use super::bundle_file::{BundleFile, ReadFault};
-use super::format::{self, ByteRange, CopyLabel, EvacuationPin, Metadata, TableOfContents, Writer};
+use super::format::{
+    self, ByteRange, CopyLabel, EvacuationRetention, Metadata, TableOfContents, Writer,
+};
 use super::reader::StreamLayout;
 use super::space::{EvacuationQuota, SpaceUsage};
 use super::{BundleError, StoreSettings, TreeId, damage_record};
@@ -21,7 +23,7 @@ use yard_runtime::archive::ContentId;
 use yard_runtime::digest::Hash;
 
 /// The minimum interval at which a bundle's time of last use is written to its file.
-pub(super) const USE_PERSIST_INTERVAL_MS: u64 = 10 * 60 * 1_000;
+pub(super) const LAST_USE_WRITE_INTERVAL_MS: u64 = 10 * 60 * 1_000;
 
 /// A completely written bundle.
 pub(super) struct Bundle {
@@ -45,7 +47,7 @@ pub(super) struct CopyInfo {
     /// The hash and length of the file list, which is the first content in the bundle.
     pub(super) file_list: ContentId,
     /// Present for an evacuated copy, which must not be evicted before it expires.
-    pub(super) pin: Option<EvacuationPin>,
+    pub(super) retention: Option<EvacuationRetention>,
     /// A damaged copy is not deleted, since it may be the last one. It no longer counts as stored,
     /// but its intact files can be read until it is replaced.
     pub(super) is_damaged: bool,
@@ -117,8 +119,8 @@ pub(super) struct Index {
 }
 
 impl Bundle {
-    pub(super) fn pin(&self) -> Option<&EvacuationPin> {
-        self.copy.as_ref()?.pin.as_ref()
+    pub(super) fn evacuation_retention(&self) -> Option<&EvacuationRetention> {
+        self.copy.as_ref()?.retention.as_ref()
     }
 }
 
@@ -243,7 +245,7 @@ impl Index {
         used_at_ms: u64,
     ) -> Result<(u64, Writer), BundleError> {
         let required_usage = SpaceUsage::from_table(&table);
-        match table.pin {
+        match table.retention {
             Some(_) => self.check_evacuated_fits(
                 directory,
                 table.owner,
@@ -263,7 +265,7 @@ impl Index {
         used_at_ms: u64,
     ) -> Result<(u64, Writer), BundleError> {
         let owner = table.owner;
-        let is_evacuated = table.pin.is_some();
+        let is_evacuated = table.retention.is_some();
         let usage = SpaceUsage::from_table(&table);
         let number = self.next_bundle_number;
         self.next_bundle_number += 1;
@@ -281,7 +283,7 @@ impl Index {
         let Some(directory) = self.directory.clone() else { return };
         let metadata = Metadata {
             table,
-            used_at_ms: Some(used_at_ms),
+            last_use_wall_ms: Some(used_at_ms),
             has_block_checksums: true,
             is_marked_damaged: false,
         };
@@ -304,7 +306,12 @@ impl Index {
         number: u64,
         metadata: Metadata,
     ) {
-        let Metadata { table, used_at_ms, has_block_checksums, is_marked_damaged } = metadata;
+        let Metadata {
+            table,
+            last_use_wall_ms: used_at_ms,
+            has_block_checksums,
+            is_marked_damaged,
+        } = metadata;
         let owner = table.owner;
         let usage = SpaceUsage::from_table(&table);
         let used_at_ms = used_at_ms.unwrap_or(self.opened_at_ms);
@@ -326,7 +333,7 @@ impl Index {
             is_damaged: is_marked_damaged,
             label,
             file_list,
-            pin: table.pin,
+            retention: table.retention,
         });
         let label = copy.as_ref().map(|copy| copy.label.clone());
         let file = Arc::new(file);
@@ -340,8 +347,8 @@ impl Index {
             copy,
         };
         let account = self.accounts.entry(owner).or_default();
-        *account.usage_mut(bundle.pin().is_some()) += usage;
-        match bundle.pin() {
+        *account.usage_mut(bundle.evacuation_retention().is_some()) += usage;
+        match bundle.evacuation_retention() {
             Some(retention) => self.expiry_queue.insert((retention.expires_wall_ms, number)),
             None => account
                 .eviction_order
@@ -358,7 +365,7 @@ impl Index {
     fn register_copy(&mut self, label: CopyLabel, number: u64) {
         let preference = |number: u64| {
             let copy = self.bundles.get(&number).and_then(|bundle| bundle.copy.as_ref());
-            (copy.map(|copy| (!copy.is_damaged, copy.pin.is_some())), number)
+            (copy.map(|copy| (!copy.is_damaged, copy.retention.is_some())), number)
         };
         match self.copies_by_label.get(&label).copied() {
             Some(existing_number) if preference(existing_number) > preference(number) => {
@@ -382,11 +389,11 @@ impl Index {
         }
         let Some(bundle) = self.bundles.remove(&number) else { return };
         let account = self.accounts.entry(bundle.owner).or_default();
-        *account.usage_mut(bundle.pin().is_some()) -= bundle.usage;
+        *account.usage_mut(bundle.evacuation_retention().is_some()) -= bundle.usage;
         account
             .eviction_order
             .remove(&(bundle.used_at_ms / self.settings.use_granularity_ms, Reverse(number)));
-        if let Some(retention) = bundle.pin() {
+        if let Some(retention) = bundle.evacuation_retention() {
             self.expiry_queue.remove(&(retention.expires_wall_ms, number));
         }
         if let Some(copy) = &bundle.copy
@@ -471,7 +478,7 @@ impl Index {
             eviction_order.remove(&(bundle.used_at_ms / granularity_ms, Reverse(number)));
             bundle.used_at_ms = bundle.used_at_ms.max(now_wall_ms);
             eviction_order.insert((bundle.used_at_ms / granularity_ms, Reverse(number)));
-            if bundle.used_at_ms - bundle.persisted_used_at_ms >= USE_PERSIST_INTERVAL_MS {
+            if bundle.used_at_ms - bundle.persisted_used_at_ms >= LAST_USE_WRITE_INTERVAL_MS {
                 bundle.persisted_used_at_ms = bundle.used_at_ms;
                 // Ignore errors: at worst, the bundle expires earlier after a restart.
                 let _ =

@@ -39,13 +39,13 @@ use crate::limits::{
     BUNDLES_FREE_BYTES_MIN, BUNDLES_MAX, BUNDLES_PER_OWNER_BYTES_MAX, BUNDLES_PER_OWNER_MAX,
     CODE_READERS_MAX, EVACUATED_WRITERS_MAX,
 };
-pub(crate) use backup::BundleTable;
+pub(crate) use backup::BundleSummary;
 pub use copies::StoredCopy;
 pub use file_list::{FileList, FileListCache};
-pub use format::{CopyLabel, EvacuatedCopy, EvacuationPin};
+pub use format::{CopyLabel, EvacuatedCopy, EvacuationRetention};
 use index::Index;
 pub use reader::ContentReader;
-pub use sources::{DownloadCall, DownloadSources, RequestingNode};
+pub use sources::{DownloadGuard, DownloadSources, RequestingNode};
 use space::SpaceUsage;
 pub use space::{EvacuationQuota, Limit, Shortage};
 use std::io;

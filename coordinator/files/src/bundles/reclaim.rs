@@ -5,7 +5,7 @@
 
 use super::bundle_file::{BundleFile, ReadFault, check_hash, read_exact, split_range};
 use super::format::{self, ByteRange, TableOfContents, Writer};
-use super::index::{Index, USE_PERSIST_INTERVAL_MS};
+use super::index::{Index, LAST_USE_WRITE_INTERVAL_MS};
 use super::space::{SpaceRequest, SpaceUsage};
 use super::{BundleError, BundleStore, TreeId, damage_record, lock};
 use crate::limits::{BUNDLE_RETENTION_MS, CODE_BYTES_MAX, CODE_FILES_MAX, FALLBACK_FREE_BYTES_MIN};
@@ -46,7 +46,7 @@ impl BundleStore {
         let (is_full_refresh_due, trees_to_touch) = self.with_index(|index, _| {
             let is_full_refresh_due = index.needed_trees_touched_at_ms == 0
                 || index.needed_trees_touched_at_ms.abs_diff(now_wall_ms)
-                    >= USE_PERSIST_INTERVAL_MS;
+                    >= LAST_USE_WRITE_INTERVAL_MS;
             let trees_to_touch = needed_trees
                 .iter()
                 .filter(|tree| is_full_refresh_due || !index.needed_trees.contains(tree));
@@ -70,7 +70,7 @@ impl BundleStore {
         self.with_index(|index, _| {
             index.remove_expired(now_wall_ms);
             let expired_bundles = index.bundles.iter().filter(|(_, bundle)| {
-                bundle.pin().is_none()
+                bundle.evacuation_retention().is_none()
                     && bundle.used_at_ms.saturating_add(BUNDLE_RETENTION_MS) < now_wall_ms
             });
             let expired_numbers: Vec<u64> = expired_bundles.map(|(number, _)| *number).collect();
@@ -140,7 +140,7 @@ impl BundleStore {
         let mut batches: BTreeMap<PrincipalId, (SpaceUsage, Vec<RewriteSource>)> = BTreeMap::new();
         for number in bundle_numbers {
             let owner_and_source =
-                self.with_index(|index, _| prepare_rewrite(index, *number, cutoff_wall_ms))?;
+                self.with_index(|index, _| rewrite_source(index, *number, cutoff_wall_ms))?;
             let Some((owner, source)) = owner_and_source else { continue };
             let bytes = source.live_contents.iter().map(|(_, range)| range.len).sum();
             let source_usage =
@@ -181,7 +181,7 @@ impl BundleStore {
         if !contents.is_empty() {
             let used_at_ms =
                 sources.iter().map(|source| source.used_at_ms).max().unwrap_or_default();
-            let table = TableOfContents { owner, contents, label: None, pin: None };
+            let table = TableOfContents { owner, contents, label: None, retention: None };
             let (number, mut writer) = self.with_index(|index, directory| {
                 index.begin_bundle(&**directory, table, used_at_ms)
             })??;
@@ -242,7 +242,7 @@ impl BundleStore {
         // With this cutoff, all contents count as in use.
         let cutoff_wall_ms = 0;
         let owner_and_source =
-            self.with_index(|index, _| prepare_rewrite(index, number, cutoff_wall_ms))?;
+            self.with_index(|index, _| rewrite_source(index, number, cutoff_wall_ms))?;
         let Some((owner, source)) = owner_and_source else { return Ok(false) };
         tracing::error!(name, cause, "discarding a damaged code bundle");
         // Keep the intact contents, which may be all that other jobs need.
@@ -297,7 +297,7 @@ impl BundleStore {
 
 /// Returns a bundle's owner, and the bundle as the source of a rewrite. Returns `None` if the
 /// bundle was removed.
-fn prepare_rewrite(
+fn rewrite_source(
     index: &Index,
     number: u64,
     cutoff_wall_ms: u64,

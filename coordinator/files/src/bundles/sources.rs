@@ -18,7 +18,7 @@ use crate::limits::{CODE_DIRECT_READERS_MAX, CODE_READERS_PER_NODE_MAX};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use yard_common::id::{NodeId, PoolId};
-use yard_proto::internal::TreeSource;
+use yard_proto::internal::ContentSource;
 use yard_runtime::digest::Hash;
 
 /// How long after its own download a node is still chosen as a source, in milliseconds. The period
@@ -37,21 +37,21 @@ pub struct RequestingNode {
     pub pool: PoolId,
     /// The address at which other nodes can read from this one; `None` if it does not serve other
     /// nodes.
-    pub peer_address: Option<TreeSource>,
+    pub peer_address: Option<ContentSource>,
     /// Whether this node can read from another node.
     pub can_read_from_peers: bool,
 }
 
 /// A node whose download is in progress or ended recently.
 #[derive(Debug)]
-struct DownloadingNode {
+struct Reader {
     node: NodeId,
     pool: PoolId,
     /// Identifies the gRPC call. If a node's old call ends after its next call has begun, the id
     /// keeps the new call from being marked as ended.
     call_id: u64,
     /// The address at which other nodes can read from this one; `None` if they must not.
-    peer_address: Option<TreeSource>,
+    peer_address: Option<ContentSource>,
     /// The node that this one reads from; `None` if it reads from this coordinator.
     source_node: Option<NodeId>,
     /// The number of nodes that read from this one.
@@ -64,7 +64,7 @@ struct DownloadingNode {
 #[derive(Debug, Default)]
 struct DownloadTree {
     /// In the order of their requests.
-    readers: Vec<DownloadingNode>,
+    readers: Vec<Reader>,
     /// The number of nodes that currently read from this coordinator.
     direct_reader_count: usize,
     /// When a direct download last ended, by the boot clock.
@@ -78,7 +78,7 @@ impl DownloadTree {
         call_id: u64,
         requester: RequestingNode,
         now_ms: u64,
-    ) -> Option<TreeSource> {
+    ) -> Option<ContentSource> {
         self.remove_expired(now_ms);
         let RequestingNode { node, pool, mut peer_address, mut can_read_from_peers } = requester;
         let mut child_count = 0;
@@ -97,7 +97,7 @@ impl DownloadTree {
             can_read_from_peers = false;
         }
         let is_coordinator_busy = self.direct_reader_count >= CODE_DIRECT_READERS_MAX;
-        let is_usable_source = |reader: &&mut DownloadingNode| {
+        let is_usable_source = |reader: &&mut Reader| {
             let can_serve = reader.peer_address.is_some() && reader.pool == pool;
             can_serve && reader.child_count < CODE_READERS_PER_NODE_MAX
         };
@@ -116,7 +116,7 @@ impl DownloadTree {
                 (None, None)
             }
         };
-        self.readers.push(DownloadingNode {
+        self.readers.push(Reader {
             node,
             pool,
             call_id,
@@ -178,7 +178,7 @@ impl DownloadTree {
         }
     }
 
-    fn reader_mut(&mut self, node: NodeId) -> Option<&mut DownloadingNode> {
+    fn reader_mut(&mut self, node: NodeId) -> Option<&mut Reader> {
         self.readers.iter_mut().find(|reader| reader.node == node)
     }
 
@@ -203,13 +203,13 @@ struct Downloads {
 pub struct DownloadSources(Arc<Mutex<Downloads>>);
 
 /// A gRPC call in which a node downloads a content. The call counts as ended when this is dropped.
-pub struct DownloadCall {
+pub struct DownloadGuard {
     sources: DownloadSources,
     env: Arc<dyn Env>,
     content_hash: Hash,
     call_id: u64,
     /// The node to read from; `None` if this coordinator sends the content.
-    pub source: Option<TreeSource>,
+    pub source: Option<ContentSource>,
 }
 
 impl DownloadSources {
@@ -223,7 +223,7 @@ impl DownloadSources {
         env: &Arc<dyn Env>,
         content_hash: Hash,
         requester: RequestingNode,
-    ) -> DownloadCall {
+    ) -> DownloadGuard {
         let env = Arc::clone(env);
         let now_ms = env.monotonic_ms();
         let mut downloads = self.lock();
@@ -235,11 +235,11 @@ impl DownloadSources {
             .entry(content_hash)
             .or_default()
             .begin_call(call_id, requester, now_ms);
-        DownloadCall { sources: self.clone(), env, content_hash, call_id, source }
+        DownloadGuard { sources: self.clone(), env, content_hash, call_id, source }
     }
 }
 
-impl DownloadCall {
+impl DownloadGuard {
     /// Switches this redirected download to this coordinator, if the coordinator has had capacity
     /// for another direct download for long enough. Returns whether it did.
     pub fn try_take_over(&self) -> bool {
@@ -250,7 +250,7 @@ impl DownloadCall {
     }
 }
 
-impl Drop for DownloadCall {
+impl Drop for DownloadGuard {
     fn drop(&mut self) {
         let now_ms = self.env.monotonic_ms();
         if let Some(tree) = self.sources.lock().by_content.get_mut(&self.content_hash) {
@@ -285,7 +285,7 @@ mod tests {
     impl Fixture {
         /// Returns the id of the node's source; `None` means the coordinator.
         fn request_source(&mut self, node: u32, ability: PeerAbility, now_ms: u64) -> Option<u32> {
-            let address = TreeSource { node_id: node, port: 1, ..TreeSource::default() };
+            let address = ContentSource { node_id: node, port: 1, ..ContentSource::default() };
             let requester = RequestingNode {
                 node: NodeId(node),
                 pool: PoolId(node / 100),

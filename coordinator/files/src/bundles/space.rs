@@ -284,7 +284,7 @@ impl Index {
                 Some((owner, candidates.next()?))
             };
             let victim_owners =
-                eviction_victims(&self.settings, &usage_by_owner, request.owner, shortage);
+                owners_to_evict_from(&self.settings, &usage_by_owner, request.owner, shortage);
             let (owner, (number, live_usage)) =
                 victim_owners.into_iter().find_map(next_candidate).ok_or(shortage)?;
             let mut freed_usage =
@@ -404,7 +404,7 @@ fn find_shortage(
 }
 
 /// The owners whose bundles may be evicted, starting with the one who stores the most.
-fn eviction_victims(
+fn owners_to_evict_from(
     settings: &StoreSettings,
     usage_by_owner: &BTreeMap<PrincipalId, SpaceUsage>,
     requester: PrincipalId,

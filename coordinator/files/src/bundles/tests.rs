@@ -11,7 +11,7 @@ use yard_common::id::{AttemptNumber, JobId, NodeId};
 use yard_runtime::archive::{ContentId, Entry, EntryKind, Manifest, StreamReader};
 use yard_runtime::digest::Sha256;
 
-const ANN: PrincipalId = PrincipalId(1);
+const OWNER: PrincipalId = PrincipalId(1);
 const BEN: PrincipalId = PrincipalId(2);
 /// The wall clock time at which each test begins.
 const START_WALL_MS: u64 = 1_000_000;
@@ -98,7 +98,7 @@ async fn touch_and_is_complete(store: &BundleStore, owner: PrincipalId, names: &
     store.touch_and_read_file_list(tree_id(owner, names)).await.unwrap().is_some()
 }
 
-fn change_limits(store: &BundleStore, change: impl FnOnce(&mut StoreSettings)) {
+fn change_settings(store: &BundleStore, change: impl FnOnce(&mut StoreSettings)) {
     change(&mut lock(&store.index).settings);
 }
 
@@ -107,28 +107,28 @@ async fn second_upload_sends_only_new_files() {
     let disk = MemoryDisk::default();
     let store_before_restart = open_code_store(&disk);
     assert_eq!(
-        upload_files(&store_before_restart, ANN, &["a", "b", "empty", "c"]).await.unwrap(),
+        upload_files(&store_before_restart, OWNER, &["a", "b", "empty", "c"]).await.unwrap(),
         4
     );
-    assert_eq!(upload_files(&store_before_restart, ANN, &["a", "c", "d"]).await.unwrap(), 1);
+    assert_eq!(upload_files(&store_before_restart, OWNER, &["a", "c", "d"]).await.unwrap(), 1);
     for store in [store_before_restart, open_code_store(&disk)] {
         for names in [&["a", "b", "empty", "c"][..], &["a", "c", "d"]] {
-            let (owner, list_hash) = tree_id(ANN, names);
+            let (owner, list_hash) = tree_id(OWNER, names);
             let bytes = read_tree_stream(&store, (owner, list_hash)).await.unwrap();
             let stream = StreamReader::open(&bytes[..], 1 << 20).unwrap();
             assert_eq!(stream.manifest_hash(), list_hash);
             assert_eq!(stream.verify_remaining().unwrap(), manifest_of(names));
         }
-        assert!(!touch_and_is_complete(&store, ANN, &["a"]).await);
+        assert!(!touch_and_is_complete(&store, OWNER, &["a"]).await);
     }
 }
 
 #[tokio::test]
 async fn files_of_one_user_are_invisible_to_another() {
     let store = open_code_store(&MemoryDisk::default());
-    upload_files(&store, ANN, &["a"]).await.unwrap();
+    upload_files(&store, OWNER, &["a"]).await.unwrap();
     assert!(
-        touch_and_is_complete(&store, ANN, &["a"]).await
+        touch_and_is_complete(&store, OWNER, &["a"]).await
             && !touch_and_is_complete(&store, BEN, &["a"]).await
     );
     assert_eq!(store.verify_and_find_missing(BEN, vec![content_of("a")]).await.unwrap(), [0]);
@@ -142,7 +142,7 @@ async fn upload_that_does_not_match_its_list_is_refused_and_leaves_no_file() {
     let manifest = manifest_of(&["abc"]);
     for (data, is_damaged) in [("abd", true), ("ab", false), ("abcd", false)] {
         let begin_result =
-            store.begin_upload(ANN, manifest.to_bytes().into(), manifest.contents(), None).await;
+            store.begin_upload(OWNER, manifest.to_bytes().into(), manifest.contents(), None).await;
         let mut upload = begin_result.unwrap();
         let write_result = upload.write(Bytes::from_static(data.as_bytes())).await;
         let error = match write_result {
@@ -162,19 +162,19 @@ async fn acknowledged_upload_survives_a_crash_at_any_step() {
     let mut step = 1;
     loop {
         let disk = MemoryDisk::default();
-        upload_files(&open_code_store(&disk), ANN, &["a"]).await.unwrap();
+        upload_files(&open_code_store(&disk), OWNER, &["a"]).await.unwrap();
         disk.fail_from_step(disk.step_count() + step);
-        let upload_result = upload_files(&open_code_store(&disk), ANN, &["a", "b"]).await;
+        let upload_result = upload_files(&open_code_store(&disk), OWNER, &["a", "b"]).await;
         disk.crash(Crash::LoseUnflushed);
         let store_after_crash = open_code_store(&disk);
-        assert!(touch_and_is_complete(&store_after_crash, ANN, &["a"]).await, "step {step}");
+        assert!(touch_and_is_complete(&store_after_crash, OWNER, &["a"]).await, "step {step}");
         assert!(
             upload_result.is_err()
-                || touch_and_is_complete(&store_after_crash, ANN, &["a", "b"]).await,
+                || touch_and_is_complete(&store_after_crash, OWNER, &["a", "b"]).await,
             "step {step}"
         );
         assert_eq!(
-            upload_files(&store_after_crash, ANN, &["a", "b"]).await.unwrap(),
+            upload_files(&store_after_crash, OWNER, &["a", "b"]).await.unwrap(),
             usize::from(upload_result.is_err())
         );
         if upload_result.is_ok() {
@@ -189,50 +189,50 @@ async fn acknowledged_upload_survives_a_crash_at_any_step() {
 async fn unused_code_is_evicted_unless_a_job_needs_it() {
     let store = open_code_store(&MemoryDisk::default());
     for name in ["a", "b", "c"] {
-        upload_files(&store, ANN, &[name]).await.unwrap();
+        upload_files(&store, OWNER, &[name]).await.unwrap();
         tokio::time::advance(Duration::from_secs(60)).await;
     }
     // The store is full: each of its three bundles has two contents, a manifest and a file.
-    change_limits(&store, |settings| settings.total_max.content_count = 6);
-    let error = upload_files(&store, ANN, &["d"]).await.unwrap_err();
+    change_settings(&store, |settings| settings.total_max.content_count = 6);
+    let error = upload_files(&store, OWNER, &["d"]).await.unwrap_err();
     assert!(
         matches!(error, BundleError::Full(Shortage::Total { .. })),
         "all bundles are within the grace period: {error}"
     );
     tokio::time::advance(Duration::from_millis(BUNDLE_EVICTION_GRACE_MS)).await;
-    store.collect_garbage([tree_id(ANN, &["a"])].into()).await.unwrap();
-    upload_files(&store, ANN, &["d"]).await.unwrap();
+    store.collect_garbage([tree_id(OWNER, &["a"])].into()).await.unwrap();
+    upload_files(&store, OWNER, &["d"]).await.unwrap();
     // Among bundles last used in the same hour, the newer one is evicted, since it may depend on
     // the older one.
     assert!(
-        touch_and_is_complete(&store, ANN, &["a"]).await
-            && !touch_and_is_complete(&store, ANN, &["c"]).await
+        touch_and_is_complete(&store, OWNER, &["a"]).await
+            && !touch_and_is_complete(&store, OWNER, &["c"]).await
     );
     // The older bundle and the new upload both remain.
     assert!(
-        touch_and_is_complete(&store, ANN, &["b"]).await
-            && touch_and_is_complete(&store, ANN, &["d"]).await
+        touch_and_is_complete(&store, OWNER, &["b"]).await
+            && touch_and_is_complete(&store, OWNER, &["d"]).await
     );
     tokio::time::advance(Duration::from_millis(BUNDLE_RETENTION_MS + 1)).await;
-    store.collect_garbage([tree_id(ANN, &["a"])].into()).await.unwrap();
+    store.collect_garbage([tree_id(OWNER, &["a"])].into()).await.unwrap();
     assert!(
-        touch_and_is_complete(&store, ANN, &["a"]).await
-            && !touch_and_is_complete(&store, ANN, &["b"]).await
+        touch_and_is_complete(&store, OWNER, &["a"]).await
+            && !touch_and_is_complete(&store, OWNER, &["b"]).await
     );
 }
 
 #[tokio::test(start_paused = true)]
-async fn uploads_respect_the_owner_quota_and_the_minimum_free_space() {
+async fn uploads_respect_space_limits_and_a_damaged_bundle_is_discarded() {
     let disk = MemoryDisk::default();
     let store = open_code_store(&disk);
-    upload_files(&store, ANN, &["a"]).await.unwrap();
+    upload_files(&store, OWNER, &["a"]).await.unwrap();
     tokio::time::advance(Duration::from_millis(BUNDLE_EVICTION_GRACE_MS + 1)).await;
-    store.collect_garbage([tree_id(ANN, &["a"])].into()).await.unwrap();
-    change_limits(&store, |settings| settings.per_owner_max.bytes = 400);
-    let error = upload_files(&store, ANN, &["b"]).await.unwrap_err();
+    store.collect_garbage([tree_id(OWNER, &["a"])].into()).await.unwrap();
+    change_settings(&store, |settings| settings.per_owner_max.bytes = 400);
+    let error = upload_files(&store, OWNER, &["b"]).await.unwrap_err();
     assert!(matches!(error, BundleError::Full(Shortage::Owner { .. })), "{error}");
     upload_files(&store, BEN, &["b"]).await.unwrap();
-    change_limits(&store, |settings| settings.per_owner_max.bytes = BUNDLES_PER_OWNER_BYTES_MAX);
+    change_settings(&store, |settings| settings.per_owner_max.bytes = BUNDLES_PER_OWNER_BYTES_MAX);
     disk.set_capacity(Some(BUNDLES_FREE_BYTES_MIN));
     let error = upload_files(&store, BEN, &["c"]).await.unwrap_err();
     assert!(matches!(error, BundleError::Full(Shortage::Disk(_))), "{error}");
@@ -243,7 +243,7 @@ async fn uploads_respect_the_owner_quota_and_the_minimum_free_space() {
     bytes[table_byte_index] ^= 1;
     disk.overwrite_file(&file_name, &bytes);
     assert!(
-        !touch_and_is_complete(&open_code_store(&disk), ANN, &["a"]).await,
+        !touch_and_is_complete(&open_code_store(&disk), OWNER, &["a"]).await,
         "a bundle with a damaged table is discarded"
     );
 }
@@ -273,7 +273,7 @@ async fn store_copy(
     let list = manifest_of(&[name]).to_bytes().into();
     let contents = vec![content_of(name)];
     let version = content_of(name).sha256;
-    let retention = expires_wall_ms.map(|expires_wall_ms| EvacuationPin {
+    let retention = expires_wall_ms.map(|expires_wall_ms| EvacuationRetention {
         expires_wall_ms,
         version,
         output_listing: Vec::new(),
@@ -282,7 +282,7 @@ async fn store_copy(
         Some(retention) => {
             store
                 .begin_evacuated(
-                    ANN,
+                    OWNER,
                     list,
                     contents,
                     (copy_label(job), retention),
@@ -290,7 +290,7 @@ async fn store_copy(
                 )
                 .await?
         }
-        None => store.begin_upload(ANN, list, contents, Some(copy_label(job))).await?,
+        None => store.begin_upload(OWNER, list, contents, Some(copy_label(job))).await?,
     };
     upload.write(name.to_string().into()).await?;
     upload.finish().await
@@ -310,7 +310,7 @@ async fn evacuated_copy_is_kept_until_it_expires_and_excess_copies_are_refused()
         "{error}"
     );
     // Ordinary copies have their own limits, and evict only each other.
-    change_limits(&store, |settings| settings.total_max.bundle_count = 1);
+    change_settings(&store, |settings| settings.total_max.bundle_count = 1);
     for (job, name) in [(3, "c"), (4, "d")] {
         tokio::time::advance(Duration::from_secs(60)).await;
         store_copy(&store, job, name, None).await.unwrap();
@@ -320,15 +320,15 @@ async fn evacuated_copy_is_kept_until_it_expires_and_excess_copies_are_refused()
     store.collect_garbage(BTreeSet::new()).await.unwrap();
     for store in [&store, &open_output_store(&disk, 0)] {
         let copy_bytes = 1;
-        let is_already_stored = store.probe_evacuated(
-            ANN,
+        let is_already_stored = store.check_evacuated_upload(
+            OWNER,
             (copy_label(1), content_of("a").sha256),
             copy_bytes,
             EvacuationQuota::All,
         );
         assert!(is_already_stored.await.unwrap());
         assert_eq!(
-            store.list_output_copies(copy_label(1)).await.unwrap()[0].until_wall_ms,
+            store.list_output_copies(copy_label(1)).await.unwrap()[0].expires_wall_ms,
             expires_wall_ms
         );
     }
@@ -336,8 +336,8 @@ async fn evacuated_copy_is_kept_until_it_expires_and_excess_copies_are_refused()
     store_copy(&store, 2, "b", Some(u64::MAX)).await.unwrap();
     assert_eq!(jobs_with_copies(&store).await, [2]);
     store.remove_copies_of_jobs(|job| job == JobId(2)).await.unwrap();
-    let is_already_stored = store.probe_evacuated(
-        ANN,
+    let is_already_stored = store.check_evacuated_upload(
+        OWNER,
         (copy_label(5), content_of("e").sha256),
         evacuated_bytes_max,
         EvacuationQuota::All,
@@ -355,7 +355,7 @@ async fn evacuated_copy_is_replaced_only_by_another_evacuated_copy() {
     {
         store_copy(&store, 1, name, expires_wall_ms).await.unwrap();
         let (list_hash, _) = store.open_copy(copy_label(1)).await.unwrap().unwrap();
-        let (_, expected_hash) = tree_id(ANN, &[expected_name]);
+        let (_, expected_hash) = tree_id(OWNER, &[expected_name]);
         assert_eq!((list_hash, disk.file_names().len()), (expected_hash, 1), "after {name}");
     }
     disk.set_capacity(Some(EVACUATED_FREE_BYTES_MIN));
@@ -386,10 +386,10 @@ fn manifest_of_texts(texts: &[&str]) -> Manifest {
 async fn upload_texts(store: &BundleStore, texts: &[&str]) -> Result<(TreeId, usize), BundleError> {
     let list = manifest_of_texts(texts).to_bytes();
     let contents = manifest_of_texts(texts).contents();
-    let tree = (ANN, Manifest::hash_of(&list));
-    let missing_indexes = store.verify_and_find_missing(ANN, contents.clone()).await?;
+    let tree = (OWNER, Manifest::hash_of(&list));
+    let missing_indexes = store.verify_and_find_missing(OWNER, contents.clone()).await?;
     let missing_contents = missing_indexes.iter().map(|index| contents[*index as usize]).collect();
-    let mut upload = store.begin_upload(ANN, list.into(), missing_contents, None).await?;
+    let mut upload = store.begin_upload(OWNER, list.into(), missing_contents, None).await?;
     for index in &missing_indexes {
         upload.write(texts[*index as usize].to_string().into()).await?;
     }

@@ -3,7 +3,7 @@
 
 use super::format::{TableOfContents, Writer};
 use super::space::{EvacuationQuota, SpaceUsage};
-use super::{BundleError, BundleStore, CopyLabel, EvacuationPin};
+use super::{BundleError, BundleStore, CopyLabel, EvacuationRetention};
 use crate::env::run_blocking;
 use bytes::Bytes;
 use yard_common::id::PrincipalId;
@@ -16,14 +16,14 @@ pub struct Upload {
     bundle_number: Option<u64>,
     is_evacuated: bool,
     /// The time of last use that a replica inherits. If `None`, the time of completion is used.
-    used_at_ms: Option<u64>,
+    last_use_wall_ms: Option<u64>,
     /// `None` once the upload has failed or is finished.
     writer: Option<Writer>,
 }
 
 /// The rule by which an upload gets its disk space.
 #[derive(Clone, Copy)]
-enum Admission {
+enum SpacePolicy {
     /// New data. An evacuated copy must fit into the given quota, and evicts nothing. Any other
     /// upload ignores the quota, and evicts bundles if necessary.
     New(EvacuationQuota),
@@ -42,8 +42,8 @@ impl BundleStore {
         contents: Vec<ContentId>,
         label: Option<CopyLabel>,
     ) -> Result<Upload, BundleError> {
-        let table = TableOfContents { owner, contents, label, pin: None };
-        self.begin_with_admission(table, file_list, Admission::New(EvacuationQuota::All)).await
+        let table = TableOfContents { owner, contents, label, retention: None };
+        self.begin_with_space_policy(table, file_list, SpacePolicy::New(EvacuationQuota::All)).await
     }
 
     /// Begins the upload of an evacuated copy, which must fit into its owner's quota.
@@ -52,11 +52,12 @@ impl BundleStore {
         owner: PrincipalId,
         file_list: Bytes,
         contents: Vec<ContentId>,
-        (label, retention): (CopyLabel, EvacuationPin),
+        (label, retention): (CopyLabel, EvacuationRetention),
         quota: EvacuationQuota,
     ) -> Result<Upload, BundleError> {
-        let table = TableOfContents { owner, contents, label: Some(label), pin: Some(retention) };
-        self.begin_with_admission(table, file_list, Admission::New(quota)).await
+        let table =
+            TableOfContents { owner, contents, label: Some(label), retention: Some(retention) };
+        self.begin_with_space_policy(table, file_list, SpacePolicy::New(quota)).await
     }
 
     /// Begins a replica of another coordinator's bundle. The replica keeps the original's time of
@@ -68,18 +69,18 @@ impl BundleStore {
         file_list: Bytes,
         contents: Vec<ContentId>,
         label: Option<CopyLabel>,
-        retention: Option<EvacuationPin>,
+        retention: Option<EvacuationRetention>,
         last_use_wall_ms: u64,
     ) -> Result<Upload, BundleError> {
-        let table = TableOfContents { owner, contents, label, pin: retention };
-        self.begin_with_admission(table, file_list, Admission::Replica(last_use_wall_ms)).await
+        let table = TableOfContents { owner, contents, label, retention };
+        self.begin_with_space_policy(table, file_list, SpacePolicy::Replica(last_use_wall_ms)).await
     }
 
-    async fn begin_with_admission(
+    async fn begin_with_space_policy(
         &self,
         mut table: TableOfContents,
         file_list: Bytes,
-        space_policy: Admission,
+        space_policy: SpacePolicy,
     ) -> Result<Upload, BundleError> {
         let file_list_clone = file_list.clone();
         // Create the `Upload` on the blocking thread, so that its `Drop` releases the reservation
@@ -90,18 +91,18 @@ impl BundleStore {
                 len: file_list_clone.len() as u64,
             };
             table.contents.insert(0, list_content);
-            let is_evacuated = table.pin.is_some();
+            let is_evacuated = table.retention.is_some();
             let (number, writer) = store.reserve_space_and_begin_bundle(table, space_policy)?;
             let last_use_wall_ms = match space_policy {
-                Admission::New(_) => None,
-                Admission::Replica(last_use_wall_ms) => Some(last_use_wall_ms),
+                SpacePolicy::New(_) => None,
+                SpacePolicy::Replica(last_use_wall_ms) => Some(last_use_wall_ms),
             };
             let writer = Some(writer);
             Ok(Upload {
                 store: store.clone(),
                 bundle_number: Some(number),
                 is_evacuated,
-                used_at_ms: last_use_wall_ms,
+                last_use_wall_ms,
                 writer,
             })
         };
@@ -113,12 +114,12 @@ impl BundleStore {
     fn reserve_space_and_begin_bundle(
         &self,
         table: TableOfContents,
-        space_policy: Admission,
+        space_policy: SpacePolicy,
     ) -> Result<(u64, Writer), BundleError> {
         let now_wall_ms = self.env.wall_ms();
         match space_policy {
-            Admission::New(_) if table.pin.is_none() => self.evict_and_begin_bundle(table),
-            Admission::New(quota) => self.with_index(|index, directory| {
+            SpacePolicy::New(_) if table.retention.is_none() => self.evict_and_begin_bundle(table),
+            SpacePolicy::New(quota) => self.with_index(|index, directory| {
                 index.remove_expired(now_wall_ms);
                 index.check_evacuated_fits(
                     &**directory,
@@ -128,7 +129,7 @@ impl BundleStore {
                 )?;
                 index.begin_bundle(&**directory, table, now_wall_ms)
             })?,
-            Admission::Replica(last_use_wall_ms) => self.with_index(|index, directory| {
+            SpacePolicy::Replica(last_use_wall_ms) => self.with_index(|index, directory| {
                 index.begin_bundle_if_fits(&**directory, table, last_use_wall_ms)
             })?,
         }
@@ -177,7 +178,7 @@ impl Upload {
         let Some(number) = self.bundle_number.take() else {
             return Err(BundleError::LengthMismatch);
         };
-        let last_use_wall_ms = self.used_at_ms.unwrap_or_else(|| self.store.env.wall_ms());
+        let last_use_wall_ms = self.last_use_wall_ms.unwrap_or_else(|| self.store.env.wall_ms());
         self.store
             .on_blocking_thread(move |store| store.finish_bundle(number, writer, last_use_wall_ms))
             .await

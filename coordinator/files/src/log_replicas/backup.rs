@@ -1,7 +1,7 @@
 //! Reads a log replica directly from its file, without the in-memory index, so that an old data
 //! directory can be restored like a backup.
 
-use super::stream::{Extent, StreamEnd};
+use super::stream::{StoredRanges, StreamEnd};
 use crate::env::File;
 use crate::limits::LOG_READ_BYTES_MAX;
 use bytes::Bytes;
@@ -18,7 +18,7 @@ pub(crate) struct Replica {
 
 /// Reads all of a replica file. Returns `None` if its header is damaged.
 pub(crate) fn read_replica(file: &dyn File) -> io::Result<Option<Replica>> {
-    let Some(stored_ranges) = Extent::read(file)? else { return Ok(None) };
+    let Some(stored_ranges) = StoredRanges::read(file)? else { return Ok(None) };
     let mut pieces = Vec::new();
     let mut next_offset = 0;
     loop {

@@ -28,7 +28,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
-use stream::Extent;
+use stream::StoredRanges;
 pub use stream::StreamEnd;
 use tokio::sync::Notify;
 use tokio::time::sleep;
@@ -94,7 +94,7 @@ pub struct ReplicaPiece {
 
 /// Describes a stored replica, for the coordinator's inventory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct StoredStream {
+pub struct ReplicaSummary {
     /// The stream.
     #[n(0)]
     pub stream: StreamId,
@@ -143,7 +143,7 @@ struct ReplicaIndex {
     /// Opened on first use, so that a coordinator can start even if the directory is unusable.
     directory: Option<Arc<dyn DirectoryHandle>>,
     limits: ReplicaLimits,
-    streams: BTreeMap<StreamId, (Extent, Owner)>,
+    streams: BTreeMap<StreamId, (StoredRanges, Owner)>,
     usage_by_owner: BTreeMap<Owner, OwnerUsage>,
     total_bytes: u64,
 }
@@ -330,14 +330,15 @@ impl LogReplicas {
     }
 
     /// Describes all replicas, ordered by stream id.
-    pub async fn inventory(&self) -> io::Result<Vec<StoredStream>> {
-        let describe = |(stream, (extent, _)): (&StreamId, &(Extent, Owner))| StoredStream {
-            stream: *stream,
-            head_len: extent.head_len,
-            end_offset: extent.end_offset(),
-            disk_bytes: extent.disk_bytes(),
-            written_wall_ms: extent.written_wall_ms,
-        };
+    pub async fn inventory(&self) -> io::Result<Vec<ReplicaSummary>> {
+        let describe =
+            |(stream, (extent, _)): (&StreamId, &(StoredRanges, Owner))| ReplicaSummary {
+                stream: *stream,
+                head_len: extent.head_len,
+                end_offset: extent.end_offset(),
+                disk_bytes: extent.disk_bytes(),
+                written_wall_ms: extent.written_wall_ms,
+            };
         self.with_index(move |index, _| Ok(index.streams.iter().map(describe).collect())).await
     }
 
@@ -381,7 +382,7 @@ impl ReplicaIndex {
             // Ignore files that are not replicas.
             let Ok(stream) = name.parse() else { continue };
             let file = directory.open(&name)?;
-            match Extent::read(&*file)? {
+            match StoredRanges::read(&*file)? {
                 Some(extent) => self.insert_entry(stream, extent, None),
                 None => {
                     tracing::warn!(name, "discarding an incomplete or damaged log replica");
@@ -407,7 +408,7 @@ impl ReplicaIndex {
         }
     }
 
-    fn insert_entry(&mut self, stream: StreamId, extent: Extent, owner: Owner) {
+    fn insert_entry(&mut self, stream: StreamId, extent: StoredRanges, owner: Owner) {
         self.remove_entry(stream);
         self.total_bytes += extent.disk_bytes();
         let usage = self.usage_by_owner.entry(owner).or_default();
@@ -434,7 +435,7 @@ impl ReplicaIndex {
         let name = piece.stream.to_string();
         let (file, extent, owner) = match self.streams.get(&piece.stream) {
             Some((extent, owner)) => (directory.open(&name)?, *extent, *owner),
-            None => (directory.create(&name)?, Extent::default(), None),
+            None => (directory.create(&name)?, StoredRanges::default(), None),
         };
         match extent.write_piece(&*file, piece.offset, &piece.data, written_wall_ms) {
             Ok(extent) => {

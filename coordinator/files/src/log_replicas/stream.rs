@@ -28,7 +28,7 @@ const HEAD_OFFSET: u64 = blocks::TEXT_OFFSET;
 /// The file offset of the ring buffer.
 const RING_OFFSET: u64 = HEAD_OFFSET + LOG_REPLICA_HEAD_BYTES;
 /// The size of the range record: the magic number, four `u64` fields and a CRC-32.
-const EXTENT_RECORD_BYTES: usize = 44;
+const RANGE_RECORD_BYTES: usize = 44;
 /// The first bytes of every replica file. The last digit is the format version.
 const MAGIC: u64 = u64::from_le_bytes(*b"ydcopy01");
 
@@ -72,7 +72,7 @@ impl StreamEnd {
 
 /// The ranges of a stream that a replica stores: a head and a tail.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Extent {
+pub(super) struct StoredRanges {
     /// The number of bytes stored from the beginning of the stream.
     pub(super) head_len: u64,
     /// The stream offset at which the stored tail begins.
@@ -86,14 +86,14 @@ pub(super) struct Extent {
     is_legacy_format: bool,
 }
 
-impl Extent {
+impl StoredRanges {
     /// Reads the range record. Returns `None` if the file is truncated, damaged or not a replica.
-    pub(super) fn read(file: &dyn File) -> io::Result<Option<Extent>> {
-        let mut bytes = [0; EXTENT_RECORD_BYTES + 4];
-        if file.read_at(0, &mut bytes)? < EXTENT_RECORD_BYTES {
+    pub(super) fn read(file: &dyn File) -> io::Result<Option<StoredRanges>> {
+        let mut bytes = [0; RANGE_RECORD_BYTES + 4];
+        if file.read_at(0, &mut bytes)? < RANGE_RECORD_BYTES {
             return Ok(None);
         }
-        let (record, format_marker) = bytes.split_at(EXTENT_RECORD_BYTES);
+        let (record, format_marker) = bytes.split_at(RANGE_RECORD_BYTES);
         let Some((field_bytes, checksum)) = record.split_last_chunk::<4>() else { return Ok(None) };
         if u32::from_le_bytes(*checksum) != crc32fast::hash(field_bytes) {
             return Ok(None);
@@ -107,7 +107,7 @@ impl Extent {
             magic == MAGIC && head_len <= LOG_REPLICA_HEAD_BYTES && tail_start <= tail_end;
         // The format marker is the inverse of the checksum if the text has checksums.
         let is_legacy_format = format_marker != checksum.map(|byte| !byte).as_slice();
-        Ok(is_valid.then_some(Extent {
+        Ok(is_valid.then_some(StoredRanges {
             head_len,
             tail_start_offset: tail_start,
             tail_end_offset: tail_end,
@@ -117,7 +117,7 @@ impl Extent {
     }
 
     fn write(self, file: &dyn File) -> io::Result<()> {
-        let mut bytes = [0; EXTENT_RECORD_BYTES + 4];
+        let mut bytes = [0; RANGE_RECORD_BYTES + 4];
         let fields = [
             MAGIC,
             self.head_len,
@@ -128,11 +128,10 @@ impl Extent {
         for (slot, field) in bytes.chunks_exact_mut(8).zip(fields) {
             slot.copy_from_slice(&field.to_le_bytes());
         }
-        let checksum = crc32fast::hash(&bytes[..EXTENT_RECORD_BYTES - 4]);
+        let checksum = crc32fast::hash(&bytes[..RANGE_RECORD_BYTES - 4]);
         let format_marker = if self.is_legacy_format { checksum } else { !checksum };
-        bytes[EXTENT_RECORD_BYTES - 4..EXTENT_RECORD_BYTES]
-            .copy_from_slice(&checksum.to_le_bytes());
-        bytes[EXTENT_RECORD_BYTES..].copy_from_slice(&format_marker.to_le_bytes());
+        bytes[RANGE_RECORD_BYTES - 4..RANGE_RECORD_BYTES].copy_from_slice(&checksum.to_le_bytes());
+        bytes[RANGE_RECORD_BYTES..].copy_from_slice(&format_marker.to_le_bytes());
         file.write_at(0, &bytes)
     }
 
@@ -156,7 +155,7 @@ impl Extent {
         mut offset: u64,
         mut data: &[u8],
         written_wall_ms: u64,
-    ) -> io::Result<Extent> {
+    ) -> io::Result<StoredRanges> {
         self.written_wall_ms = self.written_wall_ms.max(written_wall_ms);
         if offset <= self.head_len && self.head_len < LOG_REPLICA_HEAD_BYTES {
             let head_capacity = LOG_REPLICA_HEAD_BYTES - offset;
@@ -257,7 +256,7 @@ mod tests {
     }
 
     /// Reads and checks all stored bytes, and returns their contiguous (start, end) ranges.
-    fn stored_ranges(stored: Extent, file: &dyn File) -> Vec<(u64, u64)> {
+    fn readable_ranges(stored: StoredRanges, file: &dyn File) -> Vec<(u64, u64)> {
         let mut next_offset = 0;
         let mut ranges = Vec::<(u64, u64)>::new();
         loop {
@@ -275,28 +274,28 @@ mod tests {
         }
     }
 
-    fn write_range(stored: Extent, file: &dyn File, start: u64, end: u64) -> Extent {
+    fn write_range(stored: StoredRanges, file: &dyn File, start: u64, end: u64) -> StoredRanges {
         stored.write_piece(file, start, &stream_bytes(start, end), 1).unwrap()
     }
 
     #[test]
     fn short_stream_is_stored_completely() {
         let file = empty_file();
-        let mut stored = Extent::default();
-        assert_eq!(stored_ranges(stored, &*file), []);
+        let mut stored = StoredRanges::default();
+        assert_eq!(readable_ranges(stored, &*file), []);
         for (start, end) in
             [(0, 10), (10, HEAD_BYTES + 7), (HEAD_BYTES + 7, HEAD_BYTES + TAIL_BYTES - 1)]
         {
             stored = write_range(stored, &*file, start, end);
-            assert_eq!(stored_ranges(stored, &*file), [(0, end)]);
+            assert_eq!(readable_ranges(stored, &*file), [(0, end)]);
         }
-        assert_eq!(Extent::read(&*file).unwrap(), Some(stored));
+        assert_eq!(StoredRanges::read(&*file).unwrap(), Some(stored));
     }
 
     #[test]
     fn long_stream_keeps_its_head_and_tail() {
         let file = empty_file();
-        let mut stored = Extent::default();
+        let mut stored = StoredRanges::default();
         let piece_len = 777_777;
         for piece_index in 0..40 {
             stored =
@@ -304,11 +303,11 @@ mod tests {
             assert!(stored.disk_bytes() <= HEAD_OFFSET + HEAD_BYTES + TAIL_BYTES);
         }
         let end = 40 * piece_len;
-        assert_eq!(stored_ranges(stored, &*file), [(0, HEAD_BYTES), (end - TAIL_BYTES, end)]);
+        assert_eq!(readable_ranges(stored, &*file), [(0, HEAD_BYTES), (end - TAIL_BYTES, end)]);
         // A single piece that is longer than the ring.
         stored = write_range(stored, &*file, end, end + 3 * TAIL_BYTES);
         assert_eq!(
-            stored_ranges(stored, &*file),
+            readable_ranges(stored, &*file),
             [(0, HEAD_BYTES), (end + 2 * TAIL_BYTES, end + 3 * TAIL_BYTES)]
         );
     }
@@ -316,42 +315,42 @@ mod tests {
     #[test]
     fn gaps_stay_missing_and_duplicate_pieces_change_nothing() {
         let file = empty_file();
-        let stored = write_range(Extent::default(), &*file, 0, 100);
+        let stored = write_range(StoredRanges::default(), &*file, 0, 100);
         let stored = write_range(stored, &*file, 10 * TAIL_BYTES + 3, 10 * TAIL_BYTES + 9);
         assert_eq!(
-            stored_ranges(stored, &*file),
+            readable_ranges(stored, &*file),
             [(0, 100), (10 * TAIL_BYTES + 3, 10 * TAIL_BYTES + 9)]
         );
         // A restarted agent sends earlier pieces again.
         for (start, end) in [(0, 100), (50, 60), (10 * TAIL_BYTES + 3, 10 * TAIL_BYTES + 9), (5, 7)]
         {
             assert_eq!(
-                stored_ranges(write_range(stored, &*file, start, end), &*file),
-                stored_ranges(stored, &*file)
+                readable_ranges(write_range(stored, &*file, start, end), &*file),
+                readable_ranges(stored, &*file)
             );
         }
         let stored = write_range(stored, &*file, 10 * TAIL_BYTES + 5, 10 * TAIL_BYTES + 20);
         assert_eq!(
-            stored_ranges(stored, &*file),
+            readable_ranges(stored, &*file),
             [(0, 100), (10 * TAIL_BYTES + 3, 10 * TAIL_BYTES + 20)]
         );
     }
 
     #[test]
-    fn damaged_extent_record_is_rejected() {
+    fn damaged_range_record_is_rejected() {
         let file = empty_file();
-        assert_eq!(Extent::read(&*file).unwrap(), None);
-        write_range(Extent::default(), &*file, 0, 10);
+        assert_eq!(StoredRanges::read(&*file).unwrap(), None);
+        write_range(StoredRanges::default(), &*file, 0, 10);
         // Overwrite a byte of the range record's `head_len`.
         file.write_at(9, &[0xff]).unwrap();
-        assert_eq!(Extent::read(&*file).unwrap(), None);
+        assert_eq!(StoredRanges::read(&*file).unwrap(), None);
     }
 
     #[test]
     fn damaged_text_is_neither_read_nor_hidden_by_the_next_piece() {
         for end in [100, HEAD_BYTES + 100] {
             let file = empty_file();
-            let stored = write_range(Extent::default(), &*file, 0, end);
+            let stored = write_range(StoredRanges::default(), &*file, 0, end);
             let file_end = if end < HEAD_BYTES { HEAD_OFFSET + end } else { RING_OFFSET + end };
             file.write_at(file_end - 1, &[0xff]).unwrap();
             let read_error = stored.read_piece(&*file, end - 1, 1).unwrap_err();
@@ -363,9 +362,17 @@ mod tests {
     #[test]
     fn file_without_checksums_can_be_read_and_appended_to() {
         let file = empty_file();
-        write_range(Extent { is_legacy_format: true, ..Extent::default() }, &*file, 0, 10);
-        file.write_at(EXTENT_RECORD_BYTES as u64, &[0; 4]).unwrap();
-        write_range(Extent::read(&*file).unwrap().unwrap(), &*file, 10, 20);
-        assert_eq!(stored_ranges(Extent::read(&*file).unwrap().unwrap(), &*file), [(0, 20)]);
+        write_range(
+            StoredRanges { is_legacy_format: true, ..StoredRanges::default() },
+            &*file,
+            0,
+            10,
+        );
+        file.write_at(RANGE_RECORD_BYTES as u64, &[0; 4]).unwrap();
+        write_range(StoredRanges::read(&*file).unwrap().unwrap(), &*file, 10, 20);
+        assert_eq!(
+            readable_ranges(StoredRanges::read(&*file).unwrap().unwrap(), &*file),
+            [(0, 20)]
+        );
     }
 }

@@ -30,10 +30,10 @@ pub fn build_audit_record(
         (Actor::User(_), _) => state.name_of_actor(envelope.actor),
         // A bearer is a caller that has only a token. If the token signed a user in, name that
         // user.
-        (Actor::Bearer, Ok(Reply::LoggedIn(user) | Reply::SessionRedeemed { user, .. })) => {
+        (Actor::TokenBearer, Ok(Reply::LoggedIn(user) | Reply::SessionRedeemed { user, .. })) => {
             state.name_of_actor(Actor::User(*user))
         }
-        (Actor::Bearer, _) => "(token)".into(),
+        (Actor::TokenBearer, _) => "(token)".into(),
         // The leader proposes a raise of the feature level on behalf of an administrator, whom the
         // Raft log does not name.
         (Actor::Leader, _) if raises_feature_level && envelope.request_id.is_some() => {
@@ -264,7 +264,7 @@ fn describe_config_command(state: &State, command: &ConfigCommand) -> AuditRecor
         ConfigCommand::SetQueue(id, _) => object_record("set", Object::Queue(*id)),
         ConfigCommand::RemoveQueue(id) => object_record("remove", Object::Queue(*id)),
         ConfigCommand::SetQuota(scope, _) => match *scope {
-            QuotaScope::Queue(id) | QuotaScope::EachOwner(id) => {
+            QuotaScope::Queue(id) | QuotaScope::EachOwnerInQueue(id) => {
                 object_record("set-quota", Object::Queue(id))
             }
             QuotaScope::Workspace(id) => object_record("set-quota", Object::Workspace(id)),
@@ -309,7 +309,7 @@ fn describe_node_command(state: &State, command: &NodeCommand) -> Option<AuditRe
         NodeCommand::SetNotice { node, .. } => node_record("notice", *node, ""),
         NodeCommand::UpdateInventory { .. }
         | NodeCommand::MarkSuspect { .. }
-        | NodeCommand::Lost(_)
+        | NodeCommand::MarkLost(_)
         | NodeCommand::MarkReachable { .. }
         | NodeCommand::LiftLeasePromises(_)
         | NodeCommand::PinImage { .. } => return None,

@@ -4,10 +4,10 @@ mod describe;
 
 pub use describe::build_audit_record;
 
-use crate::database::{Reader, Result, Writer};
+use crate::database::{ReadTransaction, Result, WriteTransaction};
 use rusqlite::params;
 use yard_proto::internal::HistoryRecord;
-use yard_proto::internal::history_record::What;
+use yard_proto::internal::history_record::Payload;
 use yard_proto::v1;
 
 /// The pagination key of an audit record, which the column `audit.position` stores. It sorts by
@@ -16,7 +16,7 @@ pub(crate) fn page_key(wall_ms: u64, record_key: &str) -> String {
     format!("{wall_ms:016x}{record_key}")
 }
 
-impl Writer<'_> {
+impl WriteTransaction<'_> {
     /// Adds an audit record, which is stored with the sequence number `seq`, to the index table
     /// `audit`.
     pub(crate) fn index_audit_record(
@@ -32,7 +32,7 @@ impl Writer<'_> {
     }
 }
 
-impl Reader<'_> {
+impl ReadTransaction<'_> {
     /// Lists the matching audit records, newest first, each with its pagination key.
     pub fn list_audit(
         &self,
@@ -63,8 +63,8 @@ impl Reader<'_> {
             params![request.object, request.user, start_key, end_key],
             rows_max,
         )?;
-        let with_page_key = |HistoryRecord { key, what: payload, .. }| match payload {
-            Some(What::Audit(record)) => Some((page_key(record.wall_ms, &key), record)),
+        let with_page_key = |HistoryRecord { key, payload, .. }| match payload {
+            Some(Payload::Audit(record)) => Some((page_key(record.wall_ms, &key), record)),
             _ => None,
         };
         Ok(records.into_iter().filter_map(with_page_key).collect())

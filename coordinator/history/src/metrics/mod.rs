@@ -8,7 +8,7 @@ mod repair;
 
 pub use read::TaskKey;
 
-use crate::database::{Reader, Result, Writer, saturating_i64};
+use crate::database::{ReadTransaction, Result, WriteTransaction, saturating_i64};
 use crate::jobs;
 use crate::records::{append_checksum, verified_blob};
 use prost::Message;
@@ -16,7 +16,7 @@ use rusqlite::{Row, ToSql, params};
 use yard_common::id::JobId;
 use yard_metrics::limits::{SERIES_POINTS_MAX, SERIES_POINTS_MIN};
 use yard_metrics::recording::Recording;
-use yard_proto::internal::history_record::What;
+use yard_proto::internal::history_record::Payload;
 use yard_proto::internal::{HistoryRecord, MetricBatch};
 
 /// The maximum points per series at each downsampling level. When a quota is exceeded, the level of
@@ -46,7 +46,7 @@ struct MergedBatches {
     damaged_seqs: Vec<i64>,
 }
 
-impl Reader<'_> {
+impl ReadTransaction<'_> {
     /// Merges the batches of a recording whose sequence numbers are above `after_seq`.
     fn merge_batches(&self, recording_id: i64, after_seq: i64) -> Result<MergedBatches> {
         let mut merged = MergedBatches::default();
@@ -54,7 +54,7 @@ impl Reader<'_> {
         self.query_rows(sql, [recording_id, after_seq], |row| {
             let seq = row.get(1)?;
             let record = self.decode_or_mark_damaged(row)?.unwrap_or_default();
-            if let Some(What::Metrics(batch)) = &record.what {
+            if let Some(Payload::Metrics(batch)) = &record.payload {
                 merged.recording.merge(Recording::from_bytes(&batch.recording).unwrap_or_default());
                 merged.last_batch = Some((record, seq));
                 merged.intact_seqs.push(seq);
@@ -82,19 +82,20 @@ impl Reader<'_> {
     fn find_recording(&self, batch: &MetricBatch) -> Result<Option<(Recording, i64)>> {
         let sql = "SELECT latest, id FROM recordings
                    WHERE (job, task, attempt, rank, is_system) = (?, ?, ?, ?, ?)";
-        let key = params![batch.job_id, batch.task, batch.attempt, batch.rank, batch.is_system];
+        let key =
+            params![batch.job_id, batch.task, batch.attempt, batch.first_rank, batch.is_system];
         Ok(self.query_rows(sql, key, |row| Ok((self.latest_points(row)?, row.get(1)?)))?.pop())
     }
 }
 
-impl Writer<'_> {
+impl WriteTransaction<'_> {
     pub(crate) fn add_metrics(&self, record: &HistoryRecord, batch: &MetricBatch) -> Result<()> {
         // Ignore an undecodable batch: a node that lost power may have left an incomplete file.
         let Some(incoming_recording) = Recording::from_bytes(&batch.recording) else {
             return Ok(());
         };
         let recording_key =
-            params![batch.job_id, batch.task, batch.attempt, batch.rank, batch.is_system];
+            params![batch.job_id, batch.task, batch.attempt, batch.first_rank, batch.is_system];
         let (mut latest_points, recording_id) = match self.find_recording(batch)? {
             // The recording already includes this batch.
             Some((latest_points, _)) if latest_points.covers(&incoming_recording) => return Ok(()),
@@ -211,7 +212,7 @@ impl Writer<'_> {
             .query_value("SELECT level FROM recordings WHERE id = ?", [recording_id])?
             .unwrap_or(0);
         recording.downsample(POINTS_MAX_BY_LEVEL[usize::min(level, POINTS_MAX_BY_LEVEL.len() - 1)]);
-        if let Some(What::Metrics(batch)) = &mut record.what {
+        if let Some(Payload::Metrics(batch)) = &mut record.payload {
             batch.recording = recording.to_bytes().into();
         }
         let body = append_checksum(record.encode_to_vec());

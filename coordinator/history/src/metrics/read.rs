@@ -1,6 +1,6 @@
 //! Reads the metric series and the latest metric values of tasks.
 
-use crate::database::{Reader, Result, saturating_i64};
+use crate::database::{ReadTransaction, Result, saturating_i64};
 use crate::limits::{PAGE_POINTS_MAX, PAGE_VALUES_MAX};
 use rusqlite::params;
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,7 +39,7 @@ struct TaskOverview {
     packages: Vec<String>,
 }
 
-impl Reader<'_> {
+impl ReadTransaction<'_> {
     /// Reads a page of series, starting at `first_task`. Also returns the first task of the next
     /// page, if there is one.
     pub fn read_series(
@@ -138,7 +138,7 @@ impl Reader<'_> {
                  the metrics quota; report fewer metrics, or remove old jobs"
             ));
         }
-        if self.lacks_evicted_metrics(JobId(job))? {
+        if self.has_lost_metrics_to_eviction(JobId(job))? {
             warnings.push(format!(
                 "metrics of job {job} were evicted, because the history database was full; an \
                  operator can raise history_mib"

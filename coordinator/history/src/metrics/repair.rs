@@ -1,16 +1,16 @@
 //! Replaces the damaged metric batches of a recording with a copy from another coordinator.
 
 use super::{BEFORE_FIRST_SEQ, MergedBatches};
-use crate::database::{Reader, Result, Writer};
+use crate::database::{ReadTransaction, Result, WriteTransaction};
 use crate::records::append_checksum;
 use prost::Message;
 use rusqlite::{Row, params};
 use yard_metrics::limits::SERIES_POINTS_MAX;
 use yard_metrics::recording::Recording;
-use yard_proto::internal::history_record::What;
+use yard_proto::internal::history_record::Payload;
 use yard_proto::internal::{HistoryRecord, MetricBatch};
 
-impl Reader<'_> {
+impl ReadTransaction<'_> {
     /// Identifies the recording to which the row `seq` of the table `records` belongs. The result
     /// is a `MetricBatch` with only its identifying fields set.
     pub(crate) fn recording_identity(&self, seq: i64) -> Result<Option<MetricBatch>> {
@@ -21,7 +21,7 @@ impl Reader<'_> {
                 job_id: row.get(0)?,
                 task: row.get(1)?,
                 attempt: row.get(2)?,
-                rank: row.get(3)?,
+                first_rank: row.get(3)?,
                 is_system: row.get(4)?,
                 ..MetricBatch::default()
             })
@@ -36,14 +36,14 @@ impl Reader<'_> {
             self.merge_batches(recording_id, BEFORE_FIRST_SEQ)?;
         let Some((mut record, _)) = last_batch else { return Ok(None) };
         recording.downsample(SERIES_POINTS_MAX);
-        if let Some(What::Metrics(batch)) = &mut record.what {
+        if let Some(Payload::Metrics(batch)) = &mut record.payload {
             batch.recording = recording.to_bytes().into();
         }
         Ok(Some(record))
     }
 }
 
-impl Writer<'_> {
+impl WriteTransaction<'_> {
     /// Replaces the damaged batches of a recording with `copy`, the metric batch that `record`
     /// contains. Does so only if no data would be missing afterwards: the copy and the intact
     /// batches together must reach the recording's latest points.

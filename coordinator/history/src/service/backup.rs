@@ -11,14 +11,14 @@ use yard_present::text::count;
 use yard_proto::internal::{HistoryCursor, HistoryPage};
 
 /// The pages of a running coordinator's database. The iterator does blocking I/O.
-pub fn pages(history: &History) -> DatabasePages {
+pub fn database_pages(history: &History) -> DatabasePages {
     let store = Arc::clone(&history.store);
     paginate(move |cursor| store.database()?.read(|db| db.changes(cursor)))
 }
 
 /// The pages of a stopped coordinator's database.
-pub fn offline_pages(directory: &Path) -> DatabasePages {
-    match Database::open_existing(directory) {
+pub fn offline_database_pages(directory: &Path) -> DatabasePages {
+    match Database::open_read_only(directory) {
         Ok(Some(database)) => paginate(move |cursor| database.read(|db| db.changes(cursor))),
         Ok(None) => Box::new(std::iter::empty()),
         Err(error) => Box::new(std::iter::once(DatabasePage::Unreadable(error.to_string()))),
@@ -40,7 +40,7 @@ fn paginate(
         Some(match read_page(cursor) {
             Ok(page) => {
                 next_cursor = page.next.filter(|_| page.has_more);
-                damaged_count += u64::from(page.damaged);
+                damaged_count += u64::from(page.damaged_count);
                 DatabasePage::Records(page.encode_to_vec())
             }
             Err(error) => DatabasePage::Unreadable(error.to_string()),
@@ -49,7 +49,7 @@ fn paginate(
 }
 
 /// Returns a function that stores pages in the database of a new data directory.
-pub fn sink(directory: PathBuf, env: &dyn Env) -> DatabaseSink {
+pub fn database_sink(directory: PathBuf, env: &dyn Env) -> DatabaseSink {
     // No quota during the restore: the coordinator applies its configured quota later.
     let quotas = Quotas { user_bytes: u64::MAX, ..Quotas::default() };
     // On a simulated file system, the database is kept in memory.

@@ -7,13 +7,13 @@
 use crate::progress::Gap;
 use std::sync::Arc;
 use yard_common::id::{Incarnation, LogIndex};
-use yard_coordinator_consensus::proposer::{Handle, Subscription, SubscriptionError};
+use yard_coordinator_consensus::proposer::{RaftHandle, Subscription, SubscriptionError};
 use yard_coordinator_consensus::raft::{AppliedEntry, FatalError, Replay, Update};
 use yard_core::command::Stamp;
 use yard_proto::internal::LogRange;
 
 /// The result of one step of the feed.
-pub(super) enum Item {
+pub(super) enum FeedStep {
     Entry(Arc<AppliedEntry>),
     Gap(Gap),
     /// The step produced neither an entry nor a gap. Later steps may.
@@ -32,7 +32,7 @@ enum Source {
 }
 
 pub(super) struct Feed {
-    raft: Handle,
+    raft: RaftHandle,
     incarnation: Incarnation,
     updates: Subscription,
     /// Positioned at the last delivered entry, so that a replay starts at the first missed one.
@@ -44,7 +44,7 @@ pub(super) struct Feed {
 impl Feed {
     /// Creates a feed that starts after the entry at `delivered_index`.
     pub(super) fn new(
-        raft: Handle,
+        raft: RaftHandle,
         incarnation: Incarnation,
         updates: Subscription,
         delivered_index: LogIndex,
@@ -59,21 +59,21 @@ impl Feed {
     }
 
     /// Takes one step. Returns `None` if all applied entries were delivered. May block the thread.
-    pub(super) fn advance(&mut self) -> Result<Option<Item>, FatalError> {
+    pub(super) fn advance(&mut self) -> Result<Option<FeedStep>, FatalError> {
         match self.source {
             Source::Subscription | Source::Overflowed => Ok(self.receive_update()),
             Source::Log(last_index) => self.replay_next(last_index).map(Some),
         }
     }
 
-    fn receive_update(&mut self) -> Option<Item> {
+    fn receive_update(&mut self) -> Option<FeedStep> {
         // Read the applied index first: all updates up to it were sent before it was published.
         let applied_index = *self.raft.watch_applied_index().borrow();
         let update = match self.updates.try_next() {
             Some(Ok(update)) => update,
             Some(Err(SubscriptionError::Lagged(_))) => {
                 self.source = Source::Overflowed;
-                return Some(Item::Empty);
+                return Some(FeedStep::Empty);
             }
             Some(Err(SubscriptionError::Stopped)) => return None,
             None => {
@@ -92,15 +92,15 @@ impl Feed {
                 if let Some(states) = &entry.states {
                     self.replay.seek(entry.index, Arc::clone(&states.after));
                 }
-                return Some(Item::Entry(entry));
+                return Some(FeedStep::Entry(entry));
             }
             Update::Entry(entry) => self.source = Source::Log(entry.index),
             Update::SnapshotInstalled(index) => self.source = Source::Log(index),
         }
-        Some(Item::Empty)
+        Some(FeedStep::Empty)
     }
 
-    fn replay_next(&mut self, last_index: LogIndex) -> Result<Item, FatalError> {
+    fn replay_next(&mut self, last_index: LogIndex) -> Result<FeedStep, FatalError> {
         let update = self.replay.advance(last_index)?;
         if self.replay.index() >= last_index {
             self.source = Source::Subscription;
@@ -109,21 +109,21 @@ impl Feed {
         self.delivered_index = previous_index.max(self.replay.index());
         let state = self.replay.state();
         Ok(match update {
-            Update::Entry(entry) if entry.index > previous_index => Item::Entry(entry),
+            Update::Entry(entry) if entry.index > previous_index => FeedStep::Entry(entry),
             // The log of a restored cluster starts with a snapshot of the previous incarnation,
             // which is not a gap.
             Update::SnapshotInstalled(index)
                 if index > previous_index && state.incarnation == self.incarnation =>
             {
-                Item::Gap(Gap {
-                    entries: LogRange { after: previous_index.0, through: index.0 },
+                FeedStep::Gap(Gap {
+                    log_range: LogRange { after: previous_index.0, through: index.0 },
                     last_entry_at: Stamp {
                         cluster_ms: state.now_ms(),
                         wall_ms: state.clock.wall_ms,
                     },
                 })
             }
-            Update::Entry(_) | Update::SnapshotInstalled(_) => Item::Empty,
+            Update::Entry(_) | Update::SnapshotInstalled(_) => FeedStep::Empty,
         })
     }
 }

@@ -106,12 +106,13 @@ impl Health {
             self.gaps.iter().filter(|gap| gap.last_entry_at.wall_ms >= since_wall_ms).collect();
         let (first_gap, last_gap) = gaps.first().zip(gaps.last())?;
         // A gap covers the log indexes from `after + 1` to `through`.
-        let entry_count: u64 = gaps.iter().map(|gap| gap.entries.through - gap.entries.after).sum();
+        let entry_count: u64 =
+            gaps.iter().map(|gap| gap.log_range.through - gap.log_range.after).sum();
         Some(format!(
             "the job history lacks the audit and usage records of {entry_count} log entries ({} to \
              {}, before {}), until another coordinator supplies them",
-            first_gap.entries.after + 1,
-            last_gap.entries.through,
+            first_gap.log_range.after + 1,
+            last_gap.log_range.through,
             text::timestamp(last_gap.last_entry_at.wall_ms)
         ))
     }

@@ -12,7 +12,7 @@ use yard_proto::internal::{FetchHistoryRequest, HistoryCursor, HistoryPage, Hist
 pub type PeerResponse<'a, T> = BoxFuture<'a, Result<Option<T>, String>>;
 
 /// The parts of a coordinator that the history service uses.
-pub trait Host: Send + Sync {
+pub trait HostCoordinator: Send + Sync {
     /// This coordinator's id.
     fn id(&self) -> MemberId;
 
@@ -30,10 +30,14 @@ pub trait Host: Send + Sync {
     fn job_record(&self, state: &State, id: JobId) -> Option<HistoryRecord>;
 
     /// Reads the page of another coordinator's changes that follows `cursor`.
-    fn peer_changes(&self, peer: MemberId, cursor: HistoryCursor) -> PeerResponse<'_, HistoryPage>;
+    fn fetch_peer_changes(
+        &self,
+        peer: MemberId,
+        cursor: HistoryCursor,
+    ) -> PeerResponse<'_, HistoryPage>;
 
     /// Reads another coordinator's copies of the records that `request` names.
-    fn peer_records(
+    fn fetch_peer_records(
         &self,
         peer: MemberId,
         request: FetchHistoryRequest,

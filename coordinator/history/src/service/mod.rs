@@ -20,14 +20,14 @@ mod recorder;
 mod sync;
 
 pub use health::Health;
-pub use host::{Host, PeerResponse};
+pub use host::{HostCoordinator, PeerResponse};
 pub use sync::pull;
 
 use crate::limits::{
-    HISTORY_BYTES_MAX, HISTORY_EVICT_BELOW_FREE_BYTES, HISTORY_FREE_BYTES_MIN,
-    HISTORY_GUARANTEED_BYTES, HISTORY_RETENTION_DAYS, USER_METRIC_BYTES_MAX,
+    DEFAULT_HISTORY_BYTES_MAX, DEFAULT_HISTORY_RETENTION_DAYS, DEFAULT_USER_METRIC_BYTES_MAX,
+    HISTORY_EVICT_BELOW_FREE_BYTES, HISTORY_FREE_BYTES_MIN, HISTORY_GUARANTEED_BYTES,
 };
-use crate::{Database, HistoryError, Quotas, Reader, Writer};
+use crate::{Database, HistoryError, Quotas, ReadTransaction, WriteTransaction};
 use health::Concern;
 use recorder::RecorderStatus;
 use std::io;
@@ -36,7 +36,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use yard_common::id::Incarnation;
-use yard_coordinator_consensus::proposer::{Handle, Subscription};
+use yard_coordinator_consensus::proposer::{RaftHandle, Subscription};
 use yard_coordinator_storage::env::{DirectoryHandle, Env, run_blocking};
 use yard_proto::internal::HistoryRecord;
 
@@ -54,9 +54,9 @@ pub struct HistoryOptions {
 impl Default for HistoryOptions {
     fn default() -> HistoryOptions {
         HistoryOptions {
-            retention_days: HISTORY_RETENTION_DAYS,
-            bytes_max: HISTORY_BYTES_MAX,
-            user_metric_bytes: USER_METRIC_BYTES_MAX,
+            retention_days: DEFAULT_HISTORY_RETENTION_DAYS,
+            bytes_max: DEFAULT_HISTORY_BYTES_MAX,
+            user_metric_bytes: DEFAULT_USER_METRIC_BYTES_MAX,
         }
     }
 }
@@ -64,7 +64,7 @@ impl Default for HistoryOptions {
 /// The history of one coordinator.
 pub struct History {
     incarnation: Incarnation,
-    store: Arc<Store>,
+    store: Arc<BlockingStore>,
     /// Writers queue on this asynchronous lock, so that they occupy no threads while they wait.
     write_lock: tokio::sync::Mutex<()>,
     /// The recorder's progress through the Raft log, and how often it has failed.
@@ -76,9 +76,9 @@ pub struct History {
 }
 
 /// The part of the history that blocking threads share.
-struct Store {
+struct BlockingStore {
     env: Arc<dyn Env>,
-    raft: Handle,
+    raft: RaftHandle,
     directory: PathBuf,
     options: HistoryOptions,
     /// The opened `directory`, for checks of free space.
@@ -102,10 +102,10 @@ impl History {
         directory: PathBuf,
         env: Arc<dyn Env>,
         options: HistoryOptions,
-        raft: Handle,
+        raft: RaftHandle,
         incarnation: Incarnation,
     ) -> History {
-        let store = Store {
+        let store = BlockingStore {
             env,
             raft,
             directory,
@@ -141,7 +141,7 @@ impl History {
     /// Runs a query on a blocking thread. Any damage that it finds is queued for repair.
     pub async fn read<T: Send + 'static>(
         &self,
-        query: impl FnOnce(&Reader<'_>) -> Result<T, HistoryError> + Send + 'static,
+        query: impl FnOnce(&ReadTransaction<'_>) -> Result<T, HistoryError> + Send + 'static,
     ) -> Result<T, HistoryError> {
         let store = Arc::clone(&self.store);
         let previous_damaged_count = store.damaged_record_count();
@@ -154,7 +154,7 @@ impl History {
 
     async fn write<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Writer<'_>) -> Result<T, HistoryError> + Send + 'static,
+        work: impl FnOnce(&WriteTransaction<'_>) -> Result<T, HistoryError> + Send + 'static,
     ) -> Result<T, String> {
         let store = Arc::clone(&self.store);
         let _write_guard = self.write_lock.lock().await;
@@ -186,7 +186,7 @@ impl History {
     }
 }
 
-impl Store {
+impl BlockingStore {
     /// Returns the database, and opens it on first use. Blocks.
     fn database(&self) -> Result<&Database, HistoryError> {
         let _open_guard = lock(&self.open_lock);
@@ -216,9 +216,9 @@ impl Store {
     /// size limit. Blocks.
     fn write<T>(
         &self,
-        work: impl FnOnce(&Writer<'_>) -> Result<T, HistoryError>,
+        work: impl FnOnce(&WriteTransaction<'_>) -> Result<T, HistoryError>,
     ) -> Result<T, String> {
-        let transaction = |db: &Writer<'_>| {
+        let transaction = |db: &WriteTransaction<'_>| {
             let bytes_max = self.update_size_limit(db)?;
             let previous_used_bytes = db.used_bytes()?;
             let free_bytes = self.free_bytes()?;
@@ -247,7 +247,7 @@ impl Store {
     /// Recomputes and returns the size above which the database evicts records. When the disk
     /// becomes nearly full, the limit is capped at the file's size at that time, until the disk has
     /// free space again. That cap is at least `HISTORY_GUARANTEED_BYTES`.
-    fn update_size_limit(&self, db: &Reader<'_>) -> Result<u64, HistoryError> {
+    fn update_size_limit(&self, db: &ReadTransaction<'_>) -> Result<u64, HistoryError> {
         let is_disk_low = self.free_bytes()? < HISTORY_EVICT_BELOW_FREE_BYTES;
         let new_low_disk_limit = db.file_bytes()?.max(HISTORY_GUARANTEED_BYTES);
         let mut health = lock(&self.health);
@@ -273,7 +273,7 @@ impl Store {
 
 /// Runs the recorder, the synchronization and the maintenance until `stop` is cancelled. The
 /// subscription `updates` must have been created before the log was replayed at startup.
-pub async fn run(host: Arc<dyn Host>, updates: Subscription, stop: CancellationToken) {
+pub async fn run(host: Arc<dyn HostCoordinator>, updates: Subscription, stop: CancellationToken) {
     let background = async {
         maintenance::refresh_health(host.history()).await;
         if host.watch_caught_up().wait_for(|is_caught_up| *is_caught_up).await.is_ok() {

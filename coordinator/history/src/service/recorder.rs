@@ -8,9 +8,9 @@
 //! stored. The log is not compacted beyond the checkpoint, so a stall or a crash loses nothing
 //! (docs/adr/0084).
 
-use super::feed::{Feed, Item};
+use super::feed::{Feed, FeedStep};
 use super::health::Concern;
-use super::{History, Host, lock};
+use super::{History, HostCoordinator, lock};
 use crate::limits::{HISTORY_BATCH_BYTES_MAX, HISTORY_BATCH_ENTRIES_MAX};
 use crate::progress::Gap;
 use crate::usage::{self, LostWork};
@@ -28,7 +28,7 @@ use yard_coordinator_storage::env::run_blocking;
 use yard_core::command::{Command, JobCommand};
 use yard_core::event::Event;
 use yard_proto::internal::HistoryRecord;
-use yard_proto::internal::history_record::What as RecordPayload;
+use yard_proto::internal::history_record::Payload as RecordPayload;
 
 /// How long entries are collected for one transaction.
 const BATCH_WINDOW: Duration = Duration::from_millis(250);
@@ -37,7 +37,7 @@ const STEP_INTERVAL_MAX: Duration = Duration::from_secs(2);
 /// How long a query of the history waits for the recorder to catch up.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 /// The number of jobs that one step of `backfill_job_records` compares with the database.
-const SCAN_BATCH_JOBS: usize = 1_000;
+const JOBS_PER_SCAN_STEP: usize = 1_000;
 /// If entries produce no records, a checkpoint is written only after this many entries, since each
 /// checkpoint costs a disk flush.
 const CHECKPOINT_INTERVAL_ENTRIES: u64 = 256;
@@ -68,7 +68,7 @@ struct Batch {
 }
 
 struct Recorder {
-    host: Arc<dyn Host>,
+    host: Arc<dyn HostCoordinator>,
     feed: Arc<Mutex<Feed>>,
     /// A batch that could not be stored yet.
     pending_batch: Option<Arc<Batch>>,
@@ -83,7 +83,11 @@ struct Recorder {
 }
 
 /// Records entries until `stop` is cancelled, and then stores one last batch.
-pub(super) async fn run(host: &Arc<dyn Host>, updates: Subscription, stop: &CancellationToken) {
+pub(super) async fn run(
+    host: &Arc<dyn HostCoordinator>,
+    updates: Subscription,
+    stop: &CancellationToken,
+) {
     let history = host.history();
     let Some(checkpoint) = stop.run_until_cancelled(read_checkpoint_with_retries(history)).await
     else {
@@ -93,7 +97,7 @@ pub(super) async fn run(host: &Arc<dyn Host>, updates: Subscription, stop: &Canc
     // without their states.
     history.store.raft.batch_updates_through(checkpoint);
     // This lock keeps Raft from compacting entries that are not recorded yet.
-    let compaction_hold = history.store.raft.compaction_hold();
+    let compaction_hold = history.store.raft.compaction_delay();
     compaction_hold.release_through(checkpoint);
     let feed = Feed::new(history.store.raft.clone(), history.incarnation, updates, checkpoint);
     let mut recorder = Recorder {
@@ -157,7 +161,7 @@ impl History {
 async fn read_checkpoint_with_retries(history: &History) -> LogIndex {
     let incarnation = history.incarnation;
     loop {
-        match history.read(move |db| db.checkpoint(incarnation)).await {
+        match history.read(move |db| db.last_processed_index(incarnation)).await {
             Ok(checkpoint) => return checkpoint,
             Err(error) => {
                 publish_outcome(history, Some(&format!("cannot read the job history: {error}")))
@@ -218,7 +222,7 @@ impl Recorder {
 
     async fn store_batch(&mut self, batch: &Arc<Batch>) -> Result<(), String> {
         let history = self.host.history();
-        let compaction_hold = history.store.raft.compaction_hold();
+        let compaction_hold = history.store.raft.compaction_delay();
         let is_checkpoint_due = batch.last_index.0
             >= self.checkpoint.0 + CHECKPOINT_INTERVAL_ENTRIES
             || compaction_hold
@@ -232,12 +236,12 @@ impl Recorder {
         let write = history.write(move |db| {
             db.put(&shared_batch.records)?;
             shared_batch.gap.map_or(Ok(()), |gap| db.add_gap(incarnation, gap))?;
-            db.set_checkpoint(incarnation, shared_batch.last_index)?;
+            db.set_last_processed_index(incarnation, shared_batch.last_index)?;
             db.gaps(incarnation)
         });
         let gaps = write.await?;
         if let Some(gap) = batch.gap.filter(|gap| gaps.contains(gap)) {
-            let entries = gap.entries;
+            let entries = gap.log_range;
             tracing::warn!(entries.after, entries.through, "the job history has a gap");
             lock(&history.store.health).gaps = gaps;
             history.sync_requested.notify_one();
@@ -250,7 +254,11 @@ impl Recorder {
 
 /// Derives the records of the next entries, up to `applied_index` or the size limit of a batch.
 /// Blocks.
-fn next_batch(host: &dyn Host, feed: &mut Feed, applied_index: LogIndex) -> io::Result<Batch> {
+fn next_batch(
+    host: &dyn HostCoordinator,
+    feed: &mut Feed,
+    applied_index: LogIndex,
+) -> io::Result<Batch> {
     let mut records = Vec::new();
     let mut gap = None;
     let mut batch_bytes = 0;
@@ -262,13 +270,13 @@ fn next_batch(host: &dyn Host, feed: &mut Feed, applied_index: LogIndex) -> io::
             break;
         }
         match feed.advance() {
-            Ok(Some(Item::Entry(entry))) => {
+            Ok(Some(FeedStep::Entry(entry))) => {
                 let entry_records = derive_records(host, &entry);
                 batch_bytes += entry_records.iter().map(Message::encoded_len).sum::<usize>();
                 records.extend(entry_records);
             }
-            Ok(Some(Item::Gap(new_gap))) => gap = Some(new_gap),
-            Ok(Some(Item::Empty)) => {}
+            Ok(Some(FeedStep::Gap(new_gap))) => gap = Some(new_gap),
+            Ok(Some(FeedStep::Empty)) => {}
             Err(error) if item_index == 0 => return Err(io::Error::other(error.to_string())),
             // After an error, store the records so far. The next batch reports the error.
             Ok(None) | Err(_) => break,
@@ -281,7 +289,7 @@ fn next_batch(host: &dyn Host, feed: &mut Feed, applied_index: LogIndex) -> io::
 /// Stores a record for each finished job in the state that has no intact one. Handles one batch of
 /// jobs, and returns the job at which to continue.
 async fn backfill_job_records(
-    host: &Arc<dyn Host>,
+    host: &Arc<dyn HostCoordinator>,
     first_job: JobId,
 ) -> Result<Option<JobId>, String> {
     let history = host.history();
@@ -291,7 +299,7 @@ async fn backfill_job_records(
         let mut records = Vec::new();
         let mut batch_bytes = 0;
         for (scanned_count, (id, job)) in state.jobs.iter_from(first_job).enumerate() {
-            if scanned_count == SCAN_BATCH_JOBS || batch_bytes >= HISTORY_BATCH_BYTES_MAX {
+            if scanned_count == JOBS_PER_SCAN_STEP || batch_bytes >= HISTORY_BATCH_BYTES_MAX {
                 return Ok((records, Some(id)));
             }
             if job.finished_at.is_some()
@@ -309,13 +317,13 @@ async fn backfill_job_records(
     history.put(records.into()).await.map(|()| next_job)
 }
 
-fn derive_records(host: &dyn Host, entry: &AppliedEntry) -> Vec<HistoryRecord> {
+fn derive_records(host: &dyn HostCoordinator, entry: &AppliedEntry) -> Vec<HistoryRecord> {
     let index = entry.index;
     let mut records = Vec::new();
     let Some(StateTransition { before: state_before, after: state_after }) = &entry.states else {
         return records;
     };
-    for (position, (envelope, command, outcome)) in entry.outcomes.iter().enumerate() {
+    for (position, (envelope, command, outcome)) in entry.commands.iter().enumerate() {
         let cluster_ms = envelope.stamp.cluster_ms;
         if let Some(record) =
             audit::build_audit_record(state_before, envelope, command, &outcome.reply)
@@ -326,7 +334,7 @@ fn derive_records(host: &dyn Host, entry: &AppliedEntry) -> Vec<HistoryRecord> {
                 key,
                 version: 0,
                 cluster_ms,
-                what: Some(RecordPayload::Audit(record)),
+                payload: Some(RecordPayload::Audit(record)),
             });
         }
         for event in &outcome.events {

@@ -2,7 +2,7 @@
 //! with their intact copies.
 
 use super::health::Concern;
-use super::{History, Host, lock, maintenance};
+use super::{History, HostCoordinator, lock, maintenance};
 use crate::HistoryError;
 use crate::progress::subtract_ranges;
 use futures_util::StreamExt;
@@ -18,7 +18,7 @@ const SYNC_PERIOD: Duration = Duration::from_secs(5);
 const BACKLOG_WARNING_PAGES: usize = 64;
 
 /// Pulls from every other coordinator, periodically and on request.
-pub(super) async fn run(host: &dyn Host) {
+pub(super) async fn run(host: &dyn HostCoordinator) {
     let history = host.history();
     // Pull concurrently, so that a coordinator that hangs does not delay the others.
     let mut pulls = FuturesUnordered::new();
@@ -67,7 +67,7 @@ impl History {
         let query = self.read(move |db| {
             let mut page = db.changes(cursor)?;
             if !page.has_more {
-                page.recorded = db.recorded_ranges(incarnation)?;
+                page.recorded_ranges = db.recorded_ranges(incarnation)?;
             }
             Ok(page)
         });
@@ -77,11 +77,14 @@ impl History {
 
 /// Copies all new changes from `peer`, and then fetches its copies of the records that are damaged
 /// here.
-pub async fn pull(host: &dyn Host, peer: MemberId) -> Result<(), String> {
+pub async fn pull(host: &dyn HostCoordinator, peer: MemberId) -> Result<(), String> {
     let history = host.history();
-    let mut cursor = history.read(move |db| db.peer_cursor(peer)).await.map_err(copy_error)?;
+    let mut cursor =
+        history.read(move |db| db.peer_cursor(peer)).await.map_err(describe_copy_error)?;
     for pages_copied in 0.. {
-        let Some(page) = host.peer_changes(peer, cursor).await.map_err(copy_error)? else {
+        let Some(page) =
+            host.fetch_peer_changes(peer, cursor).await.map_err(describe_copy_error)?
+        else {
             return Ok(());
         };
         if page.has_more && (cursor.sequence == 0 || pages_copied >= BACKLOG_WARNING_PAGES) {
@@ -98,7 +101,7 @@ pub async fn pull(host: &dyn Host, peer: MemberId) -> Result<(), String> {
             cursor = next_cursor;
         }
         if !page.has_more {
-            fill_gaps(history, page.recorded).await?;
+            fill_gaps(history, page.recorded_ranges).await?;
             break;
         }
     }
@@ -110,7 +113,7 @@ pub async fn pull(host: &dyn Host, peer: MemberId) -> Result<(), String> {
 /// records were just copied.
 async fn fill_gaps(history: &History, copied_ranges: Vec<LogRange>) -> Result<(), String> {
     let gaps = history.health().gaps;
-    if gaps.iter().all(|gap| subtract_ranges(gap.entries, &copied_ranges) == [gap.entries]) {
+    if gaps.iter().all(|gap| subtract_ranges(gap.log_range, &copied_ranges) == [gap.log_range]) {
         return Ok(());
     }
     let incarnation = history.incarnation;
@@ -121,18 +124,20 @@ async fn fill_gaps(history: &History, copied_ranges: Vec<LogRange>) -> Result<()
 }
 
 /// Replaces damaged records with the copies of `peer`, until a round repairs no record.
-async fn repair_from_peer(host: &dyn Host, peer: MemberId) -> Result<(), String> {
+async fn repair_from_peer(host: &dyn HostCoordinator, peer: MemberId) -> Result<(), String> {
     let history = host.history();
     let mut previous_request = None;
     while history.store.damaged_record_count() > 0 {
         let request = history
             .read(|db| db.prune_damaged_and_build_fetch_request())
             .await
-            .map_err(copy_error)?;
+            .map_err(describe_copy_error)?;
         if previous_request.replace(request.clone()).as_ref() == Some(&request) {
             break;
         }
-        let Some(copies) = host.peer_records(peer, request).await.map_err(copy_error)? else {
+        let Some(copies) =
+            host.fetch_peer_records(peer, request).await.map_err(describe_copy_error)?
+        else {
             break;
         };
         if !copies.is_empty() {
@@ -147,7 +152,7 @@ async fn reindex(history: &History) -> Result<(), String> {
     if history.store.damaged_record_count() == 0 {
         return Ok(());
     }
-    if !history.read(|db| db.misindexed_records()).await.map_err(copy_error)?.is_empty() {
+    if !history.read(|db| db.misindexed_records()).await.map_err(describe_copy_error)?.is_empty() {
         history.write(|db| db.reindex()).await?;
     }
     // Building a repair request has a side effect: it removes repaired records from the set of
@@ -156,9 +161,9 @@ async fn reindex(history: &History) -> Result<(), String> {
         .read(|db| db.prune_damaged_and_build_fetch_request())
         .await
         .map(drop)
-        .map_err(copy_error)
+        .map_err(describe_copy_error)
 }
 
-fn copy_error(error: impl std::fmt::Display) -> String {
+fn describe_copy_error(error: impl std::fmt::Display) -> String {
     format!("cannot copy the job history: {error}")
 }

@@ -43,22 +43,22 @@ fn each_kind_of_record_is_skipped_and_then_fetched_from_a_peer() {
     ]
     .concat();
     let local_db = database_with(1, &records);
-    local_db.write(|db| db.set_checkpoint(Incarnation(1), LogIndex(9))).unwrap();
+    local_db.write(|db| db.set_last_processed_index(Incarnation(1), LogIndex(9))).unwrap();
     // Damage the first four records: `damaged_records` and the first metric batch.
     execute_sql(&local_db, "UPDATE records SET body = substr(body, 3) WHERE seq <= 4");
     // While any record is damaged, no range of the log counts as completely recorded.
     let recorded_range_count =
         || local_db.read(|db| db.recorded_ranges(Incarnation(1))).unwrap().len();
-    let read_job = || local_db.read(|db| db.job(JobId(1), &ALL_SCOPES)).unwrap();
+    let read_job = || local_db.read(|db| db.job(JobId(1), &ALL_WORKSPACES)).unwrap();
 
     assert_eq!(audit_numbers(&local_db, 2), [2, 1], "a damaged row must not shorten the page");
     assert_eq!(read_job(), None);
-    let absence = local_db.read(|db| db.absence_reason(JobId(1), &ALL_SCOPES)).unwrap();
+    let absence = local_db.read(|db| db.absence_reason(JobId(1), &ALL_WORKSPACES)).unwrap();
     assert_eq!(absence, Some(AbsenceReason::Damaged));
     assert!(read_metrics(&local_db, JOB, FIRST_PAGE).warnings[0].contains("damaged"));
     assert_eq!(local_db.damaged_record_count(), 3, "the usage record has not been read yet");
     let page = local_db.read(|db| db.changes(Default::default())).unwrap();
-    assert_eq!((page.records.len(), page.damaged), (5, 4));
+    assert_eq!((page.records.len(), page.damaged_count), (5, 4));
     assert_eq!(recorded_range_count(), 0);
 
     // This peer has none of the four damaged records.

@@ -11,7 +11,8 @@ const NO_CURSOR: &str = "";
 /// A job of 50 kB. Odd and even ids have different owners.
 fn large_job(id: u64) -> HistoryRecord {
     let mut record = job_record(id);
-    if let Some(RecordPayload::Job(JobRecord { details: Some(details), .. })) = &mut record.what {
+    if let Some(RecordPayload::Job(JobRecord { details: Some(details), .. })) = &mut record.payload
+    {
         details.spec = "x".repeat(50_000);
     }
     record
@@ -19,11 +20,11 @@ fn large_job(id: u64) -> HistoryRecord {
 
 /// Metric batches of one job, recorded at `cluster_ms`. Their owner is the one that `job_record`
 /// gives that job: the user `u'0` or `u'1`.
-fn owned_metric_batches(job: u64, batch_count: u64, cluster_ms: u64) -> Vec<HistoryRecord> {
+fn metric_batches_with_owner(job: u64, batch_count: u64, cluster_ms: u64) -> Vec<HistoryRecord> {
     let mut records = metric_batches(job, 0, batch_count);
     for record in &mut records {
         record.cluster_ms = cluster_ms;
-        if let Some(RecordPayload::Metrics(batch)) = &mut record.what {
+        if let Some(RecordPayload::Metrics(batch)) = &mut record.payload {
             batch.owner = format!("u'{}", job % 2);
         }
     }
@@ -31,7 +32,8 @@ fn owned_metric_batches(job: u64, batch_count: u64, cluster_ms: u64) -> Vec<Hist
 }
 
 fn stored_job_ids(database: &Database) -> Vec<u64> {
-    let exists = |id: &u64| database.read(|db| db.job(JobId(*id), &ALL_SCOPES)).unwrap().is_some();
+    let exists =
+        |id: &u64| database.read(|db| db.job(JobId(*id), &ALL_WORKSPACES)).unwrap().is_some();
     (0..20).filter(exists).collect()
 }
 
@@ -43,7 +45,7 @@ fn evict_two_jobs(database: &Database) {
 #[test]
 fn oldest_jobs_of_the_user_with_the_most_data_are_evicted_first() {
     let jobs = [2, 3, 5, 7, 9].map(large_job);
-    let metrics = [1, 2, 3, 7].map(|job| owned_metric_batches(job, 1, 1)).concat();
+    let metrics = [1, 2, 3, 7].map(|job| metric_batches_with_owner(job, 1, 1)).concat();
     let database = database_with(1, &[&jobs[..], &metrics].concat());
     evict_two_jobs(&database);
     assert_eq!(stored_job_ids(&database), [2, 7, 9]);
@@ -56,11 +58,11 @@ fn oldest_jobs_of_the_user_with_the_most_data_are_evicted_first() {
     assert_eq!(totals.counts, EvictionCounts { job_record_count: 2, job_metrics_count: 1 });
 
     let absence_reason = |scopes| database.read(|db| db.absence_reason(JobId(3), &scopes)).unwrap();
-    assert_eq!(absence_reason(ALL_SCOPES), Some(AbsenceReason::Evicted));
+    assert_eq!(absence_reason(ALL_WORKSPACES), Some(AbsenceReason::Evicted));
     assert_eq!(absence_reason(WorkspaceScopes(Some(["other".into()].into()))), None);
     let has_evicted_jobs = |owner| {
         database
-            .read(|db| db.last_evicted_job_end_wall_ms(&ALL_SCOPES, owner, 0..u64::MAX))
+            .read(|db| db.last_evicted_job_end_wall_ms(&ALL_WORKSPACES, owner, 0..u64::MAX))
             .unwrap()
             .is_some()
     };
@@ -83,7 +85,7 @@ fn audit_and_usage_are_never_evicted_and_jobs_keep_a_minimum_of_space() {
 
 #[test]
 fn evicted_records_do_not_return_from_a_peer_that_keeps_them() {
-    let records = [&[1, 3, 5, 7].map(large_job)[..], &owned_metric_batches(1, 1, 1)].concat();
+    let records = [&[1, 3, 5, 7].map(large_job)[..], &metric_batches_with_owner(1, 1, 1)].concat();
     let evicting_db = database_with(1, &records);
     let peer_db = database_with(2, &records);
     evict_two_jobs(&evicting_db);
@@ -99,15 +101,15 @@ fn evicted_records_do_not_return_from_a_peer_that_keeps_them() {
 
     let new_peer = database_with(3, &[]);
     copy_changes(&evicting_db, &new_peer);
-    let absence = new_peer.read(|db| db.absence_reason(JobId(1), &ALL_SCOPES)).unwrap();
+    let absence = new_peer.read(|db| db.absence_reason(JobId(1), &ALL_WORKSPACES)).unwrap();
     assert_eq!(absence, Some(AbsenceReason::Evicted));
 }
 
 #[test]
 fn a_running_job_can_store_new_metrics_after_an_eviction() {
-    let database = database_with(1, &owned_metric_batches(1, 2, 1));
+    let database = database_with(1, &metric_batches_with_owner(1, 2, 1));
     database.write(|db| db.evict(1, NOW_MS)).unwrap();
-    database.write(|db| db.put(&owned_metric_batches(1, 3, NOW_MS + 1)[2..])).unwrap();
+    database.write(|db| db.put(&metric_batches_with_owner(1, 3, NOW_MS + 1)[2..])).unwrap();
     let response = read_metrics(&database, 1, NO_CURSOR);
     assert_eq!(response.series[0].points.len(), 10);
     assert!(response.warnings[0].contains("evicted"));

@@ -12,22 +12,23 @@ const PEER_DATABASE_ID: u64 = 2;
 
 /// Adds a gap of the log entries from `after + 1` to `through`, inclusive.
 fn add_gap(database: &Database, after: u64, through: u64) {
-    let gap = Gap { entries: LogRange { after, through }, last_entry_at: Default::default() };
+    let gap = Gap { log_range: LogRange { after, through }, last_entry_at: Default::default() };
     database.write(|db| db.add_gap(FIRST_INCARNATION, gap)).unwrap();
 }
 
 fn gaps(database: &Database) -> Vec<(u64, u64)> {
     let gaps = database.read(|db| db.gaps(FIRST_INCARNATION)).unwrap();
-    gaps.iter().map(|gap| (gap.entries.after, gap.entries.through)).collect()
+    gaps.iter().map(|gap| (gap.log_range.after, gap.log_range.through)).collect()
 }
 
 #[test]
 fn a_checkpoint_applies_only_to_the_log_of_its_incarnation() {
     let database = database_with(LOCAL_DATABASE_ID, &[]);
-    let checkpoint =
-        |incarnation| database.read(|db| db.checkpoint(Incarnation(incarnation))).unwrap().0;
+    let checkpoint = |incarnation| {
+        database.read(|db| db.last_processed_index(Incarnation(incarnation))).unwrap().0
+    };
     assert_eq!(checkpoint(1), 0);
-    database.write(|db| db.set_checkpoint(FIRST_INCARNATION, LogIndex(900))).unwrap();
+    database.write(|db| db.set_last_processed_index(FIRST_INCARNATION, LogIndex(900))).unwrap();
     assert_eq!((checkpoint(1), checkpoint(2)), (900, 0));
 }
 
@@ -46,9 +47,9 @@ fn gap_survives_a_restart_and_shrinks_only_by_ranges_that_a_peer_recorded() {
     };
     assert_eq!(fill_from_peer(), [(10, 100)]);
     add_gap(&peer_db, 30, 40);
-    peer_db.write(|db| db.set_checkpoint(FIRST_INCARNATION, LogIndex(99))).unwrap();
+    peer_db.write(|db| db.set_last_processed_index(FIRST_INCARNATION, LogIndex(99))).unwrap();
     assert_eq!(fill_from_peer(), [(30, 40), (99, 100)]);
-    peer_db.write(|db| db.set_checkpoint(FIRST_INCARNATION, LogIndex(500))).unwrap();
+    peer_db.write(|db| db.set_last_processed_index(FIRST_INCARNATION, LogIndex(500))).unwrap();
     assert_eq!(fill_from_peer(), [(30, 40)]);
 }
 
@@ -60,7 +61,9 @@ fn lagging_checkpoint_of_an_earlier_version_is_not_a_gap() {
     execute_sql(&upgraded_db, "INSERT INTO cursors VALUES (-2, 0, 0)");
     add_gap(&upgraded_db, 1_000, 1_256);
     add_gap(&upgraded_db, 2_000, 2_257);
-    upgraded_db.write(|db| db.set_checkpoint(FIRST_INCARNATION, LogIndex(3_000))).unwrap();
+    upgraded_db
+        .write(|db| db.set_last_processed_index(FIRST_INCARNATION, LogIndex(3_000)))
+        .unwrap();
     add_gap(&upgraded_db, 3_000, 3_001);
     assert_eq!(gaps(&upgraded_db), [(2_000, 2_257), (3_000, 3_001)]);
 }

@@ -10,7 +10,7 @@ use yard_common::gpu::{GPU_PARTS, GpuGrant};
 use yard_common::id::{AllocationId, JobId, NodeId};
 use yard_core::command::Stamp;
 use yard_core::state::{Allocation, Job, Node, State};
-use yard_proto::internal::history_record::What as RecordPayload;
+use yard_proto::internal::history_record::Payload as RecordPayload;
 use yard_proto::internal::{GpuIdleTime, HistoryRecord, UsageLine, UsageRecord};
 use yard_proto::v1::UsageAmounts;
 
@@ -33,7 +33,7 @@ impl LostWork {
         let mut failed_count = 0u32;
         let mut task_count = 0u32;
         let mut checkpoint_at_ms = 0;
-        for (task, attempt) in allocation.chain.slice(0, allocation.chain_len).tasks() {
+        for (task, attempt) in allocation.chain.slice(0, allocation.unrecalled_chain_len).tasks() {
             let Some(status) = job.tasks.get(task) else { continue };
             let fault = status.cause.map(|cause| cause.fault());
             let has_failed = matches!(fault, Some(Fault::User | Fault::Infra | Fault::Reclaim));
@@ -129,7 +129,7 @@ pub fn allocation_record(
         key: record_key(id),
         version: 0,
         cluster_ms: ended_at.cluster_ms,
-        what: Some(payload),
+        payload: Some(payload),
     })
 }
 
@@ -137,7 +137,8 @@ pub fn allocation_record(
 /// record's version, so that a later, larger measurement replaces an earlier one.
 #[must_use]
 pub fn idle_record(state: &State, node: NodeId, idle_time: &GpuIdleTime) -> Option<HistoryRecord> {
-    let GpuIdleTime { job_id, task, attempt, rank, since_wall_ms, idle_ms, gpu_uuid } = idle_time;
+    let GpuIdleTime { job_id, task, attempt, first_rank: rank, since_wall_ms, idle_ms, gpu_uuid } =
+        idle_time;
     let node = state.nodes.get(node)?;
     let line = UsageLine {
         day: u32::try_from(since_wall_ms / DAY_MS).ok()?,
@@ -158,7 +159,7 @@ pub fn idle_record(state: &State, node: NodeId, idle_time: &GpuIdleTime) -> Opti
         key: format!("idle/{job_id}/{task}/{attempt}/{rank}/{since_wall_ms}"),
         version: saturating_i64(*idle_ms),
         cluster_ms: state.now_ms(),
-        what: Some(usage_payload(state, JobId(*job_id), vec![line])?),
+        payload: Some(usage_payload(state, JobId(*job_id), vec![line])?),
     })
 }
 

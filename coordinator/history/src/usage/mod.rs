@@ -8,12 +8,12 @@ mod charge;
 pub(crate) use charge::record_at_version;
 pub use charge::{LostWork, allocation_record, idle_record, record_key};
 
-use crate::database::{Reader, Result, Writer};
+use crate::database::{ReadTransaction, Result, WriteTransaction};
 use crate::jobs::{WorkspaceScopes, workspace_name};
 use rusqlite::params;
 use std::collections::BTreeMap;
 use std::ops::Range;
-use yard_proto::internal::history_record::What as RecordPayload;
+use yard_proto::internal::history_record::Payload as RecordPayload;
 use yard_proto::internal::{HistoryRecord, UsageLine, UsageRecord};
 use yard_proto::v1::{UsageAmounts, UsageGroup, UsageReportRow};
 
@@ -50,7 +50,7 @@ fn group_name<'a>(group: UsageGroup, record: &'a UsageRecord, line: &'a UsageLin
     }
 }
 
-impl Writer<'_> {
+impl WriteTransaction<'_> {
     /// Adds a record to the daily sums if `sign` is 1, or subtracts it if `sign` is -1.
     pub(crate) fn update_usage_sums(&self, record: &UsageRecord, sign: i32) -> Result<()> {
         const ADD_SQL: &str = "INSERT INTO usage VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
@@ -82,7 +82,7 @@ impl Writer<'_> {
     }
 }
 
-impl Reader<'_> {
+impl ReadTransaction<'_> {
     /// Sums the usage of a range of days. `running_records` are provisional records of running
     /// allocations; each counts unless its final record has been stored in the meantime.
     pub fn usage_report(
@@ -114,7 +114,7 @@ impl Reader<'_> {
                 Ok(())
             },
         )?;
-        for HistoryRecord { key, what: payload, .. } in running_records {
+        for HistoryRecord { key, payload, .. } in running_records {
             let Some(RecordPayload::Usage(record)) = payload else { continue };
             if !scopes.contains(&record.scope) || self.record_version(key)?.is_some() {
                 continue;

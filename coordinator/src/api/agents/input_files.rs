@@ -15,17 +15,17 @@ use yard_common::id::{AttemptNumber, JobId, NodeId};
 use yard_common::spec::JobSpec;
 use yard_common::spec::producer::split_output_and_path;
 use yard_convert::TaskIndices;
-use yard_proto::internal::{InputPlace, InputSources, ListInputRequest, ReadInputRequest};
+use yard_proto::internal::{InputLocation, InputSources, ListInputRequest, ReadInputRequest};
 use yard_proto::v1;
 use yard_runtime::download::join_relative;
 
 impl Api {
     /// Lists the tasks that produced an input. If there is only one such task, or the request
     /// selects one, lists that task's nodes instead.
-    pub(crate) fn input_sources(
+    pub(crate) fn list_input_sources(
         &self,
         node: NodeId,
-        request: &InputPlace,
+        request: &InputLocation,
     ) -> Result<InputSources, Refusal> {
         let (view, file_location) = self.resolve_input(node, request)?;
         let (id, job) = view.job(file_location.job_id)?;
@@ -62,7 +62,8 @@ impl Api {
         node: NodeId,
         request: ListInputRequest,
     ) -> Result<v1::ListFilesResponse, Refusal> {
-        let (view, file_location) = self.resolve_input(node, &request.place.unwrap_or_default())?;
+        let (view, file_location) =
+            self.resolve_input(node, &request.location.unwrap_or_default())?;
         let size = request.entries_max;
         let after_key = request.after_name;
         self.list_directory_at(
@@ -78,7 +79,8 @@ impl Api {
         node: NodeId,
         request: ReadInputRequest,
     ) -> Result<ResponseStream<v1::ReadFileResponse>, Refusal> {
-        let (view, file_location) = self.resolve_input(node, &request.place.unwrap_or_default())?;
+        let (view, file_location) =
+            self.resolve_input(node, &request.location.unwrap_or_default())?;
         let file_location = Some(file_location);
         let offset = request.offset;
         // A length of 0 reads to the end of the file.
@@ -94,7 +96,7 @@ impl Api {
     fn resolve_input(
         &self,
         node: NodeId,
-        request: &InputPlace,
+        request: &InputLocation,
     ) -> Result<(View, v1::FilePlace), Refusal> {
         let (_, state) = self.raft.state();
         let job_id = JobId(request.job_id);
@@ -132,6 +134,6 @@ impl Api {
             ..v1::FilePlace::default()
         };
         let owner = job.owner;
-        Ok((self.view_of(state, owner), file_location))
+        Ok((self.view_from_state(state, owner), file_location))
     }
 }

@@ -24,18 +24,18 @@ use yard_core::state::State;
 use yard_proto::convert;
 use yard_proto::internal::agent_service_server::AgentService;
 use yard_proto::internal::{self, renew_response};
-use yard_proto::{RELAY_TO, v1};
+use yard_proto::{RELAY_TO_HEADER, v1};
 use yard_runtime::identity::Principal;
 
 #[tonic::async_trait]
 impl AgentService for Api {
     type ControlStream = crate::sessions::ResponseStream<internal::CoordinatorMessage>;
     type RenewStreamStream = crate::sessions::ResponseStream<internal::RenewResponse>;
-    type DataStream = crate::sessions::ResponseStream<internal::MemberData>;
-    type RelayStream = crate::sessions::ResponseStream<internal::RelayPiece>;
-    type FetchTreeStream = crate::sessions::ResponseStream<internal::TreePiece>;
+    type DataStream = crate::sessions::ResponseStream<internal::CoordinatorDataMessage>;
+    type RelayStream = crate::sessions::ResponseStream<internal::TunnelChunk>;
+    type FetchTreeStream = crate::sessions::ResponseStream<internal::ContentPiece>;
     type ReadInputStream = crate::sessions::ResponseStream<v1::ReadFileResponse>;
-    type ReachStream = crate::sessions::ResponseStream<internal::RelayPiece>;
+    type ReachStream = crate::sessions::ResponseStream<internal::TunnelChunk>;
 
     async fn join(
         &self,
@@ -78,7 +78,7 @@ impl AgentService for Api {
 
     async fn data(
         &self,
-        request: Request<Streaming<internal::AgentData>>,
+        request: Request<Streaming<internal::AgentDataMessage>>,
     ) -> Result<Response<Self::DataStream>, Status> {
         let node = ApiCaller::from_request(&request).node()?;
         Ok(Response::new(serve_data_stream(self, node, request.into_inner()).await?))
@@ -142,10 +142,10 @@ impl AgentService for Api {
 
     async fn describe_input(
         &self,
-        request: Request<internal::InputPlace>,
+        request: Request<internal::InputLocation>,
     ) -> Result<Response<internal::InputSources>, Status> {
         let node = ApiCaller::from_request(&request).node()?;
-        Ok(Response::new(self.input_sources(node, &request.into_inner())?))
+        Ok(Response::new(self.list_input_sources(node, &request.into_inner())?))
     }
 
     async fn list_input(
@@ -176,18 +176,21 @@ impl AgentService for Api {
     /// the leader.
     async fn relay(
         &self,
-        request: Request<Streaming<internal::RelayPiece>>,
+        request: Request<Streaming<internal::TunnelChunk>>,
     ) -> Result<Response<Self::RelayStream>, Status> {
         let node = ApiCaller::from_request(&request).node()?;
-        let target =
-            match request.metadata().get(RELAY_TO).map(|value| value.to_str().map(str::parse)) {
-                None => None,
-                Some(Ok(Ok(id))) => Some(MemberId(id)),
-                Some(_) => {
-                    let problem = format!("`{RELAY_TO}` is not a coordinator id");
-                    return Err(Refusal::without_error_code(Code::InvalidArgument, problem).into());
-                }
-            };
+        let target = match request
+            .metadata()
+            .get(RELAY_TO_HEADER)
+            .map(|value| value.to_str().map(str::parse))
+        {
+            None => None,
+            Some(Ok(Ok(id))) => Some(MemberId(id)),
+            Some(_) => {
+                let problem = format!("`{RELAY_TO_HEADER}` is not a coordinator id");
+                return Err(Refusal::without_error_code(Code::InvalidArgument, problem).into());
+            }
+        };
         let relay_result = relay_connection(self, node, target, request.into_inner()).await;
         let to_refusal = |error: RelayError| {
             let code = match error {
@@ -204,7 +207,7 @@ impl AgentService for Api {
     /// Relays a connection between the shims of two nodes of a gang (a *gang link*).
     async fn reach(
         &self,
-        request: Request<Streaming<internal::RelayPiece>>,
+        request: Request<Streaming<internal::TunnelChunk>>,
     ) -> Result<Response<Self::ReachStream>, Status> {
         let node = ApiCaller::from_request(&request).node()?;
         let invalid_metadata = || {
@@ -259,7 +262,7 @@ impl Api {
         self.issue_certificate(&request.csr_der, Principal::Node(NodeId(u32::MAX)), &names)?;
         let name = request.name;
         let join = NodeCommand::Join { token: token_id, secret_sha256, name, inventory };
-        let committed = self.write(Actor::Bearer, &request_id, Command::Node(join)).await?;
+        let committed = self.write(Actor::TokenBearer, &request_id, Command::Node(join)).await?;
         let Reply::Node { node, lease, generation } = committed.reply else {
             tracing::error!(reply = ?committed.reply, "unexpected reply to a node join");
             return Err(Refusal::without_error_code(
@@ -276,7 +279,7 @@ impl Api {
             node_id: node.0,
             lease_id: lease.0,
             generation: generation.0,
-            cluster_id: convert::cluster_id_bytes(self.cluster),
+            cluster_id: convert::cluster_id_to_bytes(self.cluster),
             incarnation: state.incarnation.0,
             members: Some(self.member_addresses()),
             lease_ms: pool.map_or(0, |pool| state.lease_ms(pool)),

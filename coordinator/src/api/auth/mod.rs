@@ -13,7 +13,7 @@ mod unauthenticated;
 
 use crate::api::shared::refusal::Refusal;
 use crate::data_dir::FIRST_INCARNATION;
-use crate::member::Member;
+use crate::member::LocalCoordinator;
 use crate::member::user_limits::UserPermit;
 use crate::metrics;
 use crate::provisioning::program;
@@ -27,16 +27,16 @@ use tokio::time::timeout;
 use tonic::body::Body;
 use tonic::{Code, Request, Status};
 use tower::{Layer, Service};
-use unauthenticated::{CallPermit, SizeLimitedBody, UnauthenticatedLimits};
+use unauthenticated::{CallPermit, SizeLimitedBody, UnauthenticatedCallLimiter};
 use yard_common::ErrorCode;
 use yard_common::id::{Incarnation, MemberId, NodeId, PrincipalId};
 use yard_common::limits::UNAUTHENTICATED_CALL_TIMEOUT_MS;
 use yard_core::command::{Object, Role};
 use yard_core::state::State;
-use yard_proto::convert::error::{Refused, VALID_FROM};
-use yard_proto::{INCARNATION, MEMBERS_INDEX};
+use yard_proto::convert::error::{ErrorStatus, VALID_FROM_KEY};
+use yard_proto::{INCARNATION_HEADER, MEMBERSHIP_INDEX_HEADER};
 use yard_runtime::identity::{Peer, Principal};
-use yard_runtime::tls::Caller;
+use yard_runtime::tls::ConnectionInfo;
 
 const PLAIN_TEXT: &str = "text/plain";
 
@@ -52,7 +52,10 @@ impl ApiCaller {
     /// The caller of a request.
     pub(crate) fn from_request<T>(request: &Request<T>) -> ApiCaller {
         let caller = request.extensions().get::<ApiCaller>().cloned();
-        caller.unwrap_or(ApiCaller { peer: None, required_permission: Permission::Authenticated })
+        caller.unwrap_or(ApiCaller {
+            peer: None,
+            required_permission: Permission::AuthenticatedNonService,
+        })
     }
 
     /// The calling user. Fails for any other kind of caller.
@@ -86,7 +89,7 @@ impl ApiCaller {
     }
 
     /// Checks the caller's certificate and permission again, for a long-running call.
-    pub(crate) fn reauthorize(&self, member: &Member) -> Result<(), Refusal> {
+    pub(crate) fn reauthorize(&self, member: &LocalCoordinator) -> Result<(), Refusal> {
         check_permission(member, self.required_permission, self.peer.as_deref())
     }
 
@@ -111,22 +114,22 @@ fn wrong_caller_kind(expected: &str) -> Refusal {
 /// A Tower layer that adds authentication to a service.
 #[derive(Clone)]
 pub(crate) struct AuthLayer {
-    member: Arc<Member>,
-    limits: UnauthenticatedLimits,
+    member: Arc<LocalCoordinator>,
+    limits: UnauthenticatedCallLimiter,
 }
 
 impl AuthLayer {
     /// Creates the layer for this coordinator.
-    pub(crate) fn new(member: Arc<Member>) -> AuthLayer {
-        AuthLayer { member, limits: UnauthenticatedLimits::default() }
+    pub(crate) fn new(member: Arc<LocalCoordinator>) -> AuthLayer {
+        AuthLayer { member, limits: UnauthenticatedCallLimiter::default() }
     }
 }
 
 /// Authenticates the calls of a service.
 #[derive(Clone)]
 pub(crate) struct AuthService<S> {
-    member: Arc<Member>,
-    limits: UnauthenticatedLimits,
+    member: Arc<LocalCoordinator>,
+    limits: UnauthenticatedCallLimiter,
     inner: S,
 }
 
@@ -156,8 +159,8 @@ where
 
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
         let member = &self.member;
-        let connection = request.extensions().get::<Caller>().cloned();
-        let peer = connection.as_ref().and_then(|connection| connection.peer.clone());
+        let connection = request.extensions().get::<ConnectionInfo>().cloned();
+        let peer = connection.as_ref().and_then(|connection| connection.authenticated_peer.clone());
         if request.method() == http::Method::GET || request.version() != http::Version::HTTP_2 {
             return self.serve_non_grpc(&request, connection).map(Ok).boxed();
         }
@@ -227,7 +230,7 @@ impl<S> AuthService<S> {
     fn serve_non_grpc(
         &self,
         request: &http::Request<Body>,
-        connection: Option<Caller>,
+        connection: Option<ConnectionInfo>,
     ) -> BoxFuture<'static, http::Response<Body>> {
         let member = Arc::clone(&self.member);
         let path = request.uri().path().to_string();
@@ -249,7 +252,7 @@ impl<S> AuthService<S> {
                     program::serve(member, path, connection).await
                 }
                 (connection, Ok(_)) if is_http2 => {
-                    let peer = connection.and_then(|connection| connection.peer);
+                    let peer = connection.and_then(|connection| connection.authenticated_peer);
                     serve_plain_http(&member, &path, peer.as_deref(), format)
                 }
                 (_, Ok(_)) => text_response(505, PLAIN_TEXT, "use HTTP/2\n".into()),
@@ -266,9 +269,10 @@ impl<S> AuthService<S> {
     /// Acquires a permit for a caller without a certificate. Other callers need none.
     fn acquire_unauthenticated_permit(
         &self,
-        connection: Option<&Caller>,
+        connection: Option<&ConnectionInfo>,
     ) -> Result<Option<CallPermit>, Refusal> {
-        let Some(anonymous_connection) = connection.filter(|connection| connection.peer.is_none())
+        let Some(anonymous_connection) =
+            connection.filter(|connection| connection.authenticated_peer.is_none())
         else {
             return Ok(None);
         };
@@ -284,7 +288,7 @@ impl<S> AuthService<S> {
 
 /// Buffers a user's request, and waits for a permit from the user's limit on concurrent calls.
 async fn acquire_user_permit(
-    member: &Member,
+    member: &LocalCoordinator,
     caller: &ApiCaller,
     user: PrincipalId,
     request: &mut http::Request<Body>,
@@ -292,7 +296,7 @@ async fn acquire_user_permit(
     let buffer_permit = member
         .user_limits
         .try_reserve_buffer(user)
-        .ok_or_else(request_buffer::buffer_quota_exceeded)?;
+        .ok_or_else(request_buffer::buffer_limit_refusal)?;
     let body = std::mem::take(request.body_mut());
     *request.body_mut() = request_buffer::buffer_request(body, buffer_permit).await?;
     let call_permit = member.user_limits.calls.acquire(user).await;
@@ -301,7 +305,7 @@ async fn acquire_user_permit(
     Ok(call_permit)
 }
 
-fn refusal_response(member: &Member, refusal: Refusal) -> http::Response<Body> {
+fn refusal_response(member: &LocalCoordinator, refusal: Refusal) -> http::Response<Body> {
     let status = Status::from(refusal);
     member.counters.count_call(status.code());
     let mut response = status.into_http();
@@ -312,24 +316,24 @@ fn refusal_response(member: &Member, refusal: Refusal) -> http::Response<Body> {
 /// Adds two headers. From the first, the log index of the current coordinator list, a client learns
 /// whether its own list is outdated. The second, the incarnation, lets a client ignore this
 /// coordinator if the cluster has since been restored elsewhere.
-fn add_membership_headers(member: &Member, response: &mut http::Response<Body>) {
+fn add_membership_headers(member: &LocalCoordinator, response: &mut http::Response<Body>) {
     let headers = response.headers_mut();
-    headers.insert(MEMBERS_INDEX, member.raft.membership_index().0.into());
-    headers.insert(INCARNATION, member.incarnation.0.into());
+    headers.insert(MEMBERSHIP_INDEX_HEADER, member.raft.membership_index().0.into());
+    headers.insert(INCARNATION_HEADER, member.incarnation.0.into());
 }
 
 /// Refuses a coordinator from another incarnation of the cluster, even if its certificate is valid:
 /// it must take no part in Raft or in anything else. A caller without the header is treated as
 /// being from the first incarnation.
 fn check_incarnation(
-    member: &Member,
+    member: &LocalCoordinator,
     required: Permission,
     headers: &http::HeaderMap,
 ) -> Result<(), Refusal> {
     let reported_incarnation =
-        headers.get(INCARNATION).and_then(|value| value.to_str().ok()?.parse::<u32>().ok());
+        headers.get(INCARNATION_HEADER).and_then(|value| value.to_str().ok()?.parse::<u32>().ok());
     let incarnation = reported_incarnation.map_or(FIRST_INCARNATION, Incarnation);
-    if required != Permission::Member || incarnation == member.incarnation {
+    if required != Permission::Coordinator || incarnation == member.incarnation {
         return Ok(());
     }
     let message = format!(
@@ -341,7 +345,11 @@ fn check_incarnation(
 }
 
 /// Checks that `peer` may call the RPC at `path`, and returns the permission that it requires.
-fn authorize_rpc(member: &Member, path: &str, peer: Option<&Peer>) -> Result<Permission, Refusal> {
+fn authorize_rpc(
+    member: &LocalCoordinator,
+    path: &str,
+    peer: Option<&Peer>,
+) -> Result<Permission, Refusal> {
     let Some(required) = required_permission(path) else {
         return Err(Refusal::without_error_code(Code::Unimplemented, "unknown RPC method"));
     };
@@ -349,7 +357,7 @@ fn authorize_rpc(member: &Member, path: &str, peer: Option<&Peer>) -> Result<Per
 }
 
 fn check_permission(
-    member: &Member,
+    member: &LocalCoordinator,
     required: Permission,
     peer: Option<&Peer>,
 ) -> Result<(), Refusal> {
@@ -369,11 +377,10 @@ fn check_permission(
         return if is_allowed { Ok(()) } else { Err(denied()) };
     }
     let is_allowed = match (required, peer.principal) {
-        (Permission::Anonymous | Permission::Authenticated, _) => true,
-        (Permission::Agent, Principal::Node(_)) | (Permission::Member, Principal::Member(_)) => {
-            true
-        }
-        (Permission::User | Permission::UserOrService, Principal::User(_)) => true,
+        (Permission::Anonymous | Permission::AuthenticatedNonService, _) => true,
+        (Permission::Agent, Principal::Node(_))
+        | (Permission::Coordinator, Principal::Member(_)) => true,
+        (Permission::AnyUser | Permission::UserOrService, Principal::User(_)) => true,
         (Permission::AnyWorkspace(role), Principal::User(id)) => {
             has_role_in_any_workspace(&state, id, role)
         }
@@ -396,10 +403,10 @@ fn describe_permission(required: Permission) -> String {
         Role::Admin => "a user with the role Admin",
     };
     match required {
-        Permission::Anonymous | Permission::Authenticated => {
+        Permission::Anonymous | Permission::AuthenticatedNonService => {
             "authenticated with a certificate".into()
         }
-        Permission::User => "a user".into(),
+        Permission::AnyUser => "a user".into(),
         Permission::Service => "a service".into(),
         Permission::UserOrService => "a user or a service".into(),
         Permission::AnyWorkspace(role) => format!("{} in a workspace", user_with_role(role)),
@@ -408,7 +415,7 @@ fn describe_permission(required: Permission) -> String {
             format!("the agent of the node, or {} in the cluster", user_with_role(role))
         }
         Permission::Agent => "the agent of a node".into(),
-        Permission::Member => "a coordinator".into(),
+        Permission::Coordinator => "a coordinator".into(),
     }
 }
 
@@ -419,14 +426,16 @@ fn has_role_in_any_workspace(state: &State, id: PrincipalId, role: Role) -> bool
 
 /// Checks that a certificate is neither expired nor revoked, and that its principal is still
 /// active.
-fn check_certificate(member: &Member, state: &State, peer: &Peer) -> Result<(), Refusal> {
+fn check_certificate(member: &LocalCoordinator, state: &State, peer: &Peer) -> Result<(), Refusal> {
     let revoked_refusal = |subject: &str| {
         let message = format!("{subject} is disabled or revoked");
         Refusal::new(Code::Unauthenticated, ErrorCode::Revoked, message)
     };
     if !peer.is_unexpired(member.env.wall_ms()) {
         let message = "the certificate has expired; log in or join again";
-        return Err(Refused::plain(Code::Unauthenticated, message).with("expired", true).into());
+        return Err(ErrorStatus::without_error_code(Code::Unauthenticated, message)
+            .with_metadata("expired", true)
+            .into());
     }
     // Until this coordinator has caught up, its state may lack principals that were added after the
     // last snapshot, and include some that were revoked since. Other coordinators are admitted,
@@ -446,8 +455,10 @@ fn check_certificate(member: &Member, state: &State, peer: &Peer) -> Result<(), 
                     && !user.accepts_certificate_issued_at(peer.issued_wall_ms()) =>
             {
                 let message = "this user's certificates were revoked; log in again";
-                let refused = Refused::new(Code::Unauthenticated, ErrorCode::Revoked, message);
-                return Err(refused.with(VALID_FROM, user.valid_from_wall_ms.unwrap_or(0)).into());
+                let refused = ErrorStatus::new(Code::Unauthenticated, ErrorCode::Revoked, message);
+                return Err(refused
+                    .with_metadata(VALID_FROM_KEY, user.valid_from_wall_ms.unwrap_or(0))
+                    .into());
             }
             user => user.is_some_and(|user| !user.is_disabled),
         },
@@ -465,7 +476,7 @@ fn check_certificate(member: &Member, state: &State, peer: &Peer) -> Result<(), 
 /// Checks that a calling coordinator belongs to the cluster. A coordinator stops when it receives
 /// the "was removed" error, so that error is returned only if the applied state confirms the
 /// removal.
-fn check_membership(member: &Member, state: &State, id: MemberId) -> Result<(), Refusal> {
+fn check_membership(member: &LocalCoordinator, state: &State, id: MemberId) -> Result<(), Refusal> {
     let peers = member.raft.peers();
     if peers.contains_key(&id) {
         return Ok(());
@@ -485,7 +496,7 @@ fn check_membership(member: &Member, state: &State, id: MemberId) -> Result<(), 
 
 /// Serves the plain HTTP endpoints: liveness, readiness and Prometheus metrics.
 fn serve_plain_http(
-    member: &Member,
+    member: &LocalCoordinator,
     path: &str,
     peer: Option<&Peer>,
     format: metrics::Format,
@@ -499,7 +510,7 @@ fn serve_plain_http(
         "/readyz" | "/metrics" if !member.catch_up.is_done() => {
             (503, PLAIN_TEXT, "not up to date yet\n".to_string())
         }
-        "/metrics" => match check_permission(member, Permission::Authenticated, peer) {
+        "/metrics" => match check_permission(member, Permission::AuthenticatedNonService, peer) {
             Ok(()) => (200, format.content_type(), metrics::render(member, format)),
             Err(_) => (403, PLAIN_TEXT, "a client certificate is required\n".to_string()),
         },

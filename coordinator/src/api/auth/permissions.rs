@@ -12,7 +12,7 @@ pub(crate) enum Permission {
     /// handler checks that token.
     Anonymous,
     /// Any user, regardless of role.
-    User,
+    AnyUser,
     /// A user with this role, or a higher one, in at least one workspace.
     AnyWorkspace(Role),
     /// A user with this role, or a higher one, in the whole cluster.
@@ -23,27 +23,27 @@ pub(crate) enum Permission {
     /// The agent of a node.
     Agent,
     /// A coordinator.
-    Member,
+    Coordinator,
     /// A service identity, such as that of the provider or the portal.
     Service,
     /// A user or a service.
     UserOrService,
     /// Any caller with a certificate, except a service.
-    Authenticated,
+    AuthenticatedNonService,
 }
 
 use Permission::{
-    Agent, AgentOrCluster, Anonymous, AnyWorkspace, Authenticated, Cluster, Member, Service, User,
-    UserOrService,
+    Agent, AgentOrCluster, Anonymous, AnyUser, AnyWorkspace, AuthenticatedNonService, Cluster,
+    Coordinator, Service, UserOrService,
 };
 use Role::{Admin, Operator, Viewer};
 
 /// The permission of each RPC, sorted by path for binary search.
 pub(crate) const PERMISSIONS: &[(&str, Permission)] = &[
     ("/grpc.health.v1.Health/Check", Anonymous),
-    ("/grpc.health.v1.Health/List", Authenticated),
-    ("/grpc.health.v1.Health/Watch", Authenticated),
-    ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", Authenticated),
+    ("/grpc.health.v1.Health/List", AuthenticatedNonService),
+    ("/grpc.health.v1.Health/Watch", AuthenticatedNonService),
+    ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", AuthenticatedNonService),
     ("/yard.internal.v1.AgentService/Control", Agent),
     ("/yard.internal.v1.AgentService/CopyLogs", Agent),
     ("/yard.internal.v1.AgentService/Data", Agent),
@@ -63,32 +63,32 @@ pub(crate) const PERMISSIONS: &[(&str, Permission)] = &[
     ("/yard.internal.v1.AgentService/RenewStream", Agent),
     ("/yard.internal.v1.AgentService/Secrets", Agent),
     ("/yard.internal.v1.InstanceService/Attach", Service),
-    ("/yard.internal.v1.MemberService/About", Member),
-    ("/yard.internal.v1.MemberService/Append", Member),
-    ("/yard.internal.v1.MemberService/AppendStream", Member),
-    ("/yard.internal.v1.MemberService/CallAgent", Member),
-    ("/yard.internal.v1.MemberService/Compare", Member),
-    ("/yard.internal.v1.MemberService/FetchHistory", Member),
-    ("/yard.internal.v1.MemberService/Forward", Member),
-    ("/yard.internal.v1.MemberService/ForwardRead", Member),
-    ("/yard.internal.v1.MemberService/ForwardStream", Member),
-    ("/yard.internal.v1.MemberService/HoldTree", Member),
-    ("/yard.internal.v1.MemberService/Inventory", Member),
+    ("/yard.internal.v1.MemberService/About", Coordinator),
+    ("/yard.internal.v1.MemberService/Append", Coordinator),
+    ("/yard.internal.v1.MemberService/AppendStream", Coordinator),
+    ("/yard.internal.v1.MemberService/CallAgent", Coordinator),
+    ("/yard.internal.v1.MemberService/Compare", Coordinator),
+    ("/yard.internal.v1.MemberService/FetchHistory", Coordinator),
+    ("/yard.internal.v1.MemberService/Forward", Coordinator),
+    ("/yard.internal.v1.MemberService/ForwardRead", Coordinator),
+    ("/yard.internal.v1.MemberService/ForwardStream", Coordinator),
+    ("/yard.internal.v1.MemberService/HoldTree", Coordinator),
+    ("/yard.internal.v1.MemberService/Inventory", Coordinator),
     ("/yard.internal.v1.MemberService/Join", Anonymous),
-    ("/yard.internal.v1.MemberService/PreVote", Member),
-    ("/yard.internal.v1.MemberService/PutPack", Member),
-    ("/yard.internal.v1.MemberService/ReadHistory", Member),
-    ("/yard.internal.v1.MemberService/ReadIndex", Member),
-    ("/yard.internal.v1.MemberService/ReadLogCopy", Member),
-    ("/yard.internal.v1.MemberService/ReadOutput", Member),
-    ("/yard.internal.v1.MemberService/Recall", Member),
-    ("/yard.internal.v1.MemberService/RenewCertificate", Member),
-    ("/yard.internal.v1.MemberService/Repair", Member),
-    ("/yard.internal.v1.MemberService/SealingKey", Member),
-    ("/yard.internal.v1.MemberService/Snapshot", Member),
-    ("/yard.internal.v1.MemberService/Sweep", Member),
-    ("/yard.internal.v1.MemberService/TransferLeader", Member),
-    ("/yard.internal.v1.MemberService/Vote", Member),
+    ("/yard.internal.v1.MemberService/PreVote", Coordinator),
+    ("/yard.internal.v1.MemberService/PutPack", Coordinator),
+    ("/yard.internal.v1.MemberService/ReadHistory", Coordinator),
+    ("/yard.internal.v1.MemberService/ReadIndex", Coordinator),
+    ("/yard.internal.v1.MemberService/ReadLogCopy", Coordinator),
+    ("/yard.internal.v1.MemberService/ReadOutput", Coordinator),
+    ("/yard.internal.v1.MemberService/Recall", Coordinator),
+    ("/yard.internal.v1.MemberService/RenewCertificate", Coordinator),
+    ("/yard.internal.v1.MemberService/Repair", Coordinator),
+    ("/yard.internal.v1.MemberService/SealingKey", Coordinator),
+    ("/yard.internal.v1.MemberService/Snapshot", Coordinator),
+    ("/yard.internal.v1.MemberService/Sweep", Coordinator),
+    ("/yard.internal.v1.MemberService/TransferLeader", Coordinator),
+    ("/yard.internal.v1.MemberService/Vote", Coordinator),
     // Only agents serve `PeerService`; coordinators do not.
     ("/yard.internal.v1.PeerService/Fetch", Agent),
     ("/yard.internal.v1.PeerService/FetchBlob", Agent),
@@ -103,7 +103,7 @@ pub(crate) const PERMISSIONS: &[(&str, Permission)] = &[
     ("/yard.v1.ClusterService/ReplicationStatus", Cluster(Viewer)),
     ("/yard.v1.ClusterService/SaveBackup", Cluster(Admin)),
     ("/yard.v1.ClusterService/SaveSnapshot", Cluster(Admin)),
-    ("/yard.v1.ClusterService/Status", User),
+    ("/yard.v1.ClusterService/Status", AnyUser),
     ("/yard.v1.ClusterService/TransferLeader", Cluster(Operator)),
     ("/yard.v1.ClusterService/Usage", AnyWorkspace(Viewer)),
     ("/yard.v1.CodeService/Upload", AnyWorkspace(Role::User)),
@@ -202,10 +202,10 @@ pub(crate) const PERMISSIONS: &[(&str, Permission)] = &[
     ("/yard.v1.UserService/Add", Cluster(Admin)),
     ("/yard.v1.UserService/CreateCredential", Cluster(Admin)),
     ("/yard.v1.UserService/CreateLoginToken", Cluster(Admin)),
-    ("/yard.v1.UserService/CreateSessionToken", User),
+    ("/yard.v1.UserService/CreateSessionToken", AnyUser),
     ("/yard.v1.UserService/Disable", Cluster(Admin)),
     ("/yard.v1.UserService/DropToken", Cluster(Operator)),
-    ("/yard.v1.UserService/Get", User),
+    ("/yard.v1.UserService/Get", AnyUser),
     ("/yard.v1.UserService/LinkSso", Cluster(Admin)),
     ("/yard.v1.UserService/List", Cluster(Operator)),
     ("/yard.v1.UserService/Login", Anonymous),
@@ -214,7 +214,7 @@ pub(crate) const PERMISSIONS: &[(&str, Permission)] = &[
     ("/yard.v1.UserService/Set", Cluster(Admin)),
     ("/yard.v1.UserService/SetSso", Cluster(Admin)),
     ("/yard.v1.UserService/SignIn", Service),
-    ("/yard.v1.UserService/WhoAmI", User),
+    ("/yard.v1.UserService/WhoAmI", AnyUser),
     ("/yard.v1.VolumeService/Create", Cluster(Operator)),
     ("/yard.v1.VolumeService/List", AnyWorkspace(Role::User)),
     ("/yard.v1.VolumeService/ListFileServers", AnyWorkspace(Role::User)),
@@ -291,14 +291,16 @@ mod tests {
         for rpc in yard_proto::rpcs() {
             let is_consistent = match required_permission(&rpc.path).unwrap() {
                 Permission::Anonymous => true,
-                Permission::User
+                Permission::AnyUser
                 | Permission::UserOrService
                 | Permission::AnyWorkspace(_)
                 | Permission::Cluster(_)
                 | Permission::AgentOrCluster(_) => rpc.is_public(),
                 Permission::Service if rpc.path == "/yard.v1.UserService/SignIn" => true,
-                Permission::Agent | Permission::Member | Permission::Service => !rpc.is_public(),
-                Permission::Authenticated => false,
+                Permission::Agent | Permission::Coordinator | Permission::Service => {
+                    !rpc.is_public()
+                }
+                Permission::AuthenticatedNonService => false,
             };
             assert!(is_consistent, "{}", rpc.path);
         }

@@ -40,7 +40,7 @@ pub(crate) async fn buffer_request(
             frame.map_err(|status| Refusal::without_error_code(status.code(), status.message()))?;
         let Ok(data) = frame.into_data() else { continue };
         if !buffer_permit.try_grow(data.len()) {
-            return Err(buffer_quota_exceeded());
+            return Err(buffer_limit_refusal());
         }
         buffered.extend_from_slice(&data);
     }
@@ -52,7 +52,7 @@ pub(crate) async fn buffer_request(
 }
 
 /// The refusal for a user whose buffered requests exceed their limit.
-pub(crate) fn buffer_quota_exceeded() -> Refusal {
+pub(crate) fn buffer_limit_refusal() -> Refusal {
     Refusal::unavailable("too many of your requests are pending at this coordinator; try again")
 }
 

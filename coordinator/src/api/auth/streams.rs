@@ -98,7 +98,7 @@ impl Api {
     fn check_session_allowed(&self, caller: &ApiCaller, job: JobId) -> Result<(), Refusal> {
         caller.reauthorize(self)?;
         let (_, state) = self.raft.state();
-        self.view_of(state, caller.user()?).authorize_session(job).map(drop)
+        self.view_from_state(state, caller.user()?).authorize_session(job).map(drop)
     }
 
     fn with_periodic_check<T: Send + 'static>(
@@ -140,7 +140,7 @@ impl Api {
         caller.reauthorize(self)?;
         let Some(job_id) = job else { return Ok(()) };
         let (_, state) = self.raft.state();
-        let view = self.view_of(state, caller.user()?);
+        let view = self.view_from_state(state, caller.user()?);
         if view.can_see_job(job_id) { Ok(()) } else { Err(Refusal::not_found("job", job_id)) }
     }
 }

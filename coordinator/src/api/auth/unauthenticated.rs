@@ -2,10 +2,10 @@
 //! and present only a token.
 //!
 //! **Invariant.** Before a token is checked, one connection can make a coordinator buffer at most
-//! `UNAUTHENTICATED_CALLS_MAX` calls of `UNAUTHENTICATED_BYTES_MAX` each. A message whose header
+//! `UNAUTHENTICATED_CALLS_MAX` calls of `UNAUTHENTICATED_REQUEST_BYTES_MAX` each. A message whose header
 //! declares a greater length is refused before any memory is allocated for it.
 
-use crate::limits::{UNAUTHENTICATED_BYTES_MAX, UNAUTHENTICATED_CALLS_MAX};
+use crate::limits::{UNAUTHENTICATED_CALLS_MAX, UNAUTHENTICATED_REQUEST_BYTES_MAX};
 use bytes::{Buf, Bytes};
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use std::collections::BTreeMap;
@@ -21,15 +21,15 @@ const HEADER_BYTES: usize = 5;
 
 /// The number of unauthenticated calls in progress on each connection.
 #[derive(Clone, Default)]
-pub(crate) struct UnauthenticatedLimits(Arc<Mutex<BTreeMap<SocketAddr, usize>>>);
+pub(crate) struct UnauthenticatedCallLimiter(Arc<Mutex<BTreeMap<SocketAddr, usize>>>);
 
 /// Counts one unauthenticated call toward its connection's limit until it is dropped.
 pub(crate) struct CallPermit {
-    limits: UnauthenticatedLimits,
+    limiter: UnauthenticatedCallLimiter,
     address: SocketAddr,
 }
 
-impl UnauthenticatedLimits {
+impl UnauthenticatedCallLimiter {
     /// Acquires a permit for a call. Returns `None` if the connection is at its limit.
     pub(crate) fn try_acquire(&self, address: SocketAddr) -> Option<CallPermit> {
         let mut call_counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -38,13 +38,13 @@ impl UnauthenticatedLimits {
             return None;
         }
         *count += 1;
-        Some(CallPermit { limits: self.clone(), address })
+        Some(CallPermit { limiter: self.clone(), address })
     }
 }
 
 impl Drop for CallPermit {
     fn drop(&mut self) {
-        let mut call_counts = self.limits.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut call_counts = self.limiter.0.lock().unwrap_or_else(PoisonError::into_inner);
         let remaining_count =
             call_counts.get(&self.address).map_or(0, |count| count.saturating_sub(1));
         if remaining_count == 0 {
@@ -69,7 +69,7 @@ pub(crate) struct SizeLimitedBody {
 
 impl SizeLimitedBody {
     pub(crate) fn new(inner: Body) -> SizeLimitedBody {
-        let body_remaining_bytes = UNAUTHENTICATED_BYTES_MAX;
+        let body_remaining_bytes = UNAUTHENTICATED_REQUEST_BYTES_MAX;
         SizeLimitedBody {
             inner,
             body_remaining_bytes,
@@ -96,7 +96,7 @@ impl SizeLimitedBody {
             if self.header_received_bytes == HEADER_BYTES {
                 let [_compression_flag, len_bytes @ ..] = self.header;
                 let len = usize::try_from(u32::from_be_bytes(len_bytes)).unwrap_or(usize::MAX);
-                if len > UNAUTHENTICATED_BYTES_MAX {
+                if len > UNAUTHENTICATED_REQUEST_BYTES_MAX {
                     return Err(size_limit_error());
                 }
                 self.header_received_bytes = 0;
@@ -109,7 +109,7 @@ impl SizeLimitedBody {
 
 fn size_limit_error() -> Status {
     let message = format!(
-        "the request exceeds the limit of {UNAUTHENTICATED_BYTES_MAX} bytes for calls with a \
+        "the request exceeds the limit of {UNAUTHENTICATED_REQUEST_BYTES_MAX} bytes for calls with a \
          token"
     );
     Status::out_of_range(message)
@@ -153,7 +153,7 @@ mod tests {
 
     #[test]
     fn concurrent_calls_are_limited_per_connection() {
-        let limiter = UnauthenticatedLimits::default();
+        let limiter = UnauthenticatedCallLimiter::default();
         let permits: Vec<_> =
             (0..UNAUTHENTICATED_CALLS_MAX).map(|_| limiter.try_acquire(address(1))).collect();
         assert!(permits.iter().all(Option::is_some) && limiter.try_acquire(address(1)).is_none());
@@ -172,9 +172,9 @@ mod tests {
         body.count_and_check(&[7, 7, 0, 0xff, 0xff]).unwrap();
         assert_eq!(body.count_and_check(&[0xff, 0xff]).unwrap_err().code(), Code::OutOfRange);
         let mut body = SizeLimitedBody::new(Body::empty());
-        let len_bytes = u32::try_from(UNAUTHENTICATED_BYTES_MAX).unwrap().to_be_bytes();
+        let len_bytes = u32::try_from(UNAUTHENTICATED_REQUEST_BYTES_MAX).unwrap().to_be_bytes();
         body.count_and_check(&[0, len_bytes[0], len_bytes[1], len_bytes[2], len_bytes[3]]).unwrap();
-        body.count_and_check(&vec![0; UNAUTHENTICATED_BYTES_MAX - HEADER_BYTES]).unwrap();
+        body.count_and_check(&vec![0; UNAUTHENTICATED_REQUEST_BYTES_MAX - HEADER_BYTES]).unwrap();
         assert_eq!(
             body.count_and_check(&[0]).unwrap_err().code(),
             Code::OutOfRange,

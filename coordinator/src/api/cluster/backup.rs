@@ -7,9 +7,12 @@
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::shared::refusal::Refusal;
-use crate::backup::{self, Backup, BackupHead, BackupScope, EncryptedSealingKeys, Losses};
+use crate::backup::{self, Backup, BackupHeader, BackupScope, EncryptedSealingKeys, Losses};
 use crate::env::run_blocking;
-use crate::limits::{BACKUP_CHUNKS_MAX, BACKUP_ERROR_BYTES_MAX, BACKUPS_MAX, SNAPSHOT_CHUNK_BYTES};
+use crate::limits::{
+    BACKUP_BUFFERED_CHUNKS_MAX, BACKUP_ERROR_BYTES_MAX, CONCURRENT_BACKUPS_MAX,
+    SNAPSHOT_CHUNK_BYTES,
+};
 use crate::secrets;
 use crate::sessions::ResponseStream;
 use crate::storage::Position;
@@ -33,8 +36,8 @@ type PieceSender = mpsc::Sender<Result<v1::BackupPiece, Status>>;
 
 /// The inputs of a backup that has passed all checks, and can be written.
 struct PreparedBackup {
-    head: BackupHead,
-    sealed_keys: Option<EncryptedSealingKeys>,
+    head: BackupHeader,
+    encrypted_sealing_keys: Option<EncryptedSealingKeys>,
     state: Arc<State>,
     scope: BackupScope,
     /// Limits concurrent backups. Held until the blocking thread exits, which can be long after the
@@ -96,7 +99,7 @@ impl Api {
         self.authority()?;
         let permit = Arc::clone(&self.backup_permits).try_acquire_owned().map_err(|_| {
             let message = format!(
-                "this coordinator is already writing a backup (limit: {BACKUPS_MAX}); try \
+                "this coordinator is already writing a backup (limit: {CONCURRENT_BACKUPS_MAX}); try \
                  again later"
             );
             Refusal::unavailable(message)
@@ -111,12 +114,11 @@ impl Api {
             scope.key_ids = Some(key_ids);
         }
         let head = self.backup_head(index, &state);
-        let head = BackupHead { has_sealing_keys: encrypted_sealing_keys.is_some(), ..head };
+        let head = BackupHeader { has_sealing_keys: encrypted_sealing_keys.is_some(), ..head };
         tracing::info!(user = %caller.user()?, %index, "sending a cluster backup");
-        let (piece_tx, mut piece_rx) = mpsc::channel(BACKUP_CHUNKS_MAX);
+        let (piece_tx, mut piece_rx) = mpsc::channel(BACKUP_BUFFERED_CHUNKS_MAX);
         let api = self.clone();
-        let prepared =
-            PreparedBackup { head, sealed_keys: encrypted_sealing_keys, state, scope, permit };
+        let prepared = PreparedBackup { head, encrypted_sealing_keys, state, scope, permit };
         // Write in a separate Tokio task. Otherwise a slow client would stall the fetches from
         // other coordinators until they time out.
         tokio::spawn(async move {
@@ -143,8 +145,7 @@ impl Api {
         prepared: PreparedBackup,
         piece_tx: PieceSender,
     ) -> Result<(), Refusal> {
-        let PreparedBackup { head, sealed_keys: encrypted_sealing_keys, state, scope, permit } =
-            prepared;
+        let PreparedBackup { head, encrypted_sealing_keys, state, scope, permit } = prepared;
         let backup_failed =
             |error: String| Refusal::unavailable(format!("the backup failed: {error}"));
         let backup_plan = backup::plan_backup(self, &state, &scope).await;
@@ -155,7 +156,7 @@ impl Api {
         let api = self.clone();
         let write = move || {
             let _permit = permit;
-            let total_count = (backup_plan.code.len() + backup_plan.copies.len()) as u64;
+            let total_count = (backup_plan.code.len() + backup_plan.outputs_and_logs.len()) as u64;
             let done_count = Cell::new(0);
             let mut sink = |bytes: Vec<u8>| -> io::Result<()> {
                 let mut bytes = Bytes::from(bytes);
@@ -225,11 +226,11 @@ impl Api {
         ))
     }
 
-    fn backup_head(&self, index: LogIndex, state: &State) -> BackupHead {
+    fn backup_head(&self, index: LogIndex, state: &State) -> BackupHeader {
         let no_leader = LeaderId { term: 0, member: MemberId(0) };
         let last_applied = Position { leader: state.leader.unwrap_or(no_leader), index };
         let peers = self.raft.peers().into_iter().map(|(id, peer)| (id, peer.address)).collect();
-        BackupHead::from_state(
+        BackupHeader::from_state(
             self.cluster,
             state,
             last_applied,

@@ -48,7 +48,7 @@ impl Api {
             known_members.filter(|id| !is_leaving(id)).collect();
         let blockers: Vec<String> = required_members
             .iter()
-            .filter_map(|id| upgrade_blocker(level, *id, &statuses))
+            .filter_map(|id| reason_against_level(level, *id, &statuses))
             .collect();
         if !blockers.is_empty() {
             let current_level = state.feature_level;
@@ -75,7 +75,7 @@ impl Api {
         // The command includes the set of queried coordinators, which may differ in a retry. So
         // each call gets a new request id.
         let random_bits = u128::from(self.env.random()) << 64 | u128::from(self.env.random());
-        let request_id = convert::request_id_bytes(RequestId::from_u128(random_bits));
+        let request_id = convert::request_id_to_bytes(RequestId::from_u128(random_bits));
         // Authorization has verified that the caller is an admin. The log records the leader as the
         // actor.
         let outcome = self.write(Actor::Leader, &request_id, command).await?;
@@ -97,7 +97,7 @@ impl Api {
         Err(version_too_old_error(format!(
             "the cluster is at feature level {level}, and version {version} supports levels \
              up to {level_max}; install version {} or a later one",
-            state.level_version
+            state.feature_level_version
         )))
     }
 }
@@ -107,7 +107,11 @@ fn version_too_old_error(message: String) -> Refusal {
 }
 
 /// Why coordinator `id` prevents raising the feature level to `level`, if it does.
-fn upgrade_blocker(level: FeatureLevel, id: MemberId, statuses: &MemberStatuses) -> Option<String> {
+fn reason_against_level(
+    level: FeatureLevel,
+    id: MemberId,
+    statuses: &MemberStatuses,
+) -> Option<String> {
     match statuses.get(&id) {
         Some(Ok(status)) if status.feature_level_max >= level.0 => None,
         Some(Ok(status)) => {

@@ -16,7 +16,7 @@ use yard_common::id::MemberId;
 use yard_core::command::{ClusterCommand, Command, TokenScope};
 use yard_core::state::State;
 use yard_present::view::replication::describe_affected_secrets_and_jobs;
-use yard_proto::convert::error::Refused;
+use yard_proto::convert::error::ErrorStatus;
 use yard_proto::{convert, v1};
 use yard_runtime::identity::TokenKind;
 
@@ -42,9 +42,9 @@ impl Api {
 
     fn redirect_to_leader(&self, leader: Option<MemberId>) -> Refusal {
         let message = "this coordinator is not the leader";
-        let refused = Refused::new(Code::Unavailable, ErrorCode::StaleLeader, message);
+        let refused = ErrorStatus::new(Code::Unavailable, ErrorCode::StaleLeader, message);
         match leader.and_then(|leader| self.address_of(leader)) {
-            Some(leader) => refused.with("leader", leader.address).into(),
+            Some(leader) => refused.with_metadata("leader", leader.address).into(),
             None => refused.retry_after(NO_LEADER_RETRY_DELAY_MS).into(),
         }
     }
@@ -60,14 +60,14 @@ impl Api {
             self.mint_token(caller, &request.request_id, kind_and_scope, request.life_ms).await?;
         Ok(v1::CreateMemberTokenResponse {
             token: Some(token.text),
-            token_id: convert::token_id_bytes(token.id),
+            token_id: convert::token_id_to_bytes(token.id),
             expires_wall_ms: token.expires_wall_ms,
         })
     }
 
     /// Promotes a learner to a voter, and waits for the promotion. If it stays pending, the error
     /// says why.
-    pub(crate) async fn add_member(
+    pub(crate) async fn promote_learner(
         &self,
         caller: &ApiCaller,
         request: v1::AddMemberRequest,
@@ -162,14 +162,14 @@ impl Api {
         }
         let (_, state) = self.raft.state();
         let keeps_quorum = |view: &LeaderView| {
-            let remaining_voters = view.membership.voters_without(id, &state.members);
+            let remaining_voters = view.membership.staying_voters_except(id, &state.members);
             remaining_voters.is_empty() || view.membership.has_quorum(&remaining_voters)
         };
         let Some(view) = self.wait_for_leader_view(keeps_quorum).await.filter(|_| self.is_leader())
         else {
             return Err(self.not_leader_error());
         };
-        let remaining_voters = view.membership.voters_without(id, &state.members);
+        let remaining_voters = view.membership.staying_voters_except(id, &state.members);
         // Check before proposing: a committed removal that has to wait for a quorum would take
         // effect later, when the operator no longer expects it.
         if view.membership.voters.contains(&id)
@@ -335,7 +335,8 @@ impl Api {
     fn current_members_response(&self) -> v1::MembersResponse {
         let (index, state) = self.raft.state();
         let no_statuses = std::collections::BTreeMap::new();
-        let members = self.member_rows(&state, &self.raft.peers(), self.leader(), &no_statuses);
+        let members =
+            self.describe_members(&state, &self.raft.peers(), self.leader(), &no_statuses);
         v1::MembersResponse { members, applied_index: index.0 }
     }
 }

@@ -29,12 +29,12 @@ serve!(ClusterService [
     transfer_leader: v1::TransferLeaderRequest => v1::TransferLeaderResponse = transfer_leadership;
     create_member_token: v1::CreateMemberTokenRequest => v1::CreateMemberTokenResponse
         = create_member_token;
-    add_member: v1::AddMemberRequest => v1::MembersResponse = add_member;
+    add_member: v1::AddMemberRequest => v1::MembersResponse = promote_learner;
     remove_member: v1::RemoveMemberRequest => v1::MembersResponse = remove_member;
     decommission_member: v1::DecommissionMemberRequest => v1::DecommissionMemberResponse
         = decommission;
     replication_status: v1::ReplicationStatusRequest => v1::ReplicationStatusResponse
-        = stored_data_status;
+        = get_replication_status;
     usage: v1::UsageRequest => v1::UsageResponse = list_usage;
     save_backup: v1::SaveBackupRequest => SaveBackupStream = save_backup;
     save_snapshot: v1::SaveSnapshotRequest => SaveSnapshotStream = save_snapshot;
@@ -48,7 +48,7 @@ impl Api {
         request: v1::UsageRequest,
     ) -> Result<v1::UsageResponse, Refusal> {
         let view = self.view(caller, request.page.as_ref()).await?;
-        let after_key = match page::after_name(request.page.as_ref()) {
+        let after_key = match page::after_key(request.page.as_ref()) {
             "" => None,
             key => Some(parse_usage_key(key).ok_or(convert::ConvertError::BadKey)?),
         };

@@ -4,7 +4,9 @@
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::shared::refusal::Refusal;
-use crate::replication::{self, DrainOutcome, DrainStatus, ReplicationError, affected_jobs};
+use crate::replication::{
+    self, DrainOutcome, DrainStatus, ReplicationError, summarize_affected_jobs,
+};
 use tonic::Code;
 use yard_common::ErrorCode;
 use yard_common::id::MemberId;
@@ -14,7 +16,7 @@ use yard_proto::v1;
 impl Api {
     /// The replication status as this coordinator sees it. Works even without a leader. If the
     /// request names a node, lists that node's outputs and logs that have no copy.
-    pub(crate) async fn stored_data_status(
+    pub(crate) async fn get_replication_status(
         &self,
         caller: &ApiCaller,
         request: v1::ReplicationStatusRequest,
@@ -26,8 +28,8 @@ impl Api {
             drop(state);
             let uncopied = replication::uncopied_on_node(self, node).await?;
             return Ok(v1::ReplicationStatusResponse {
-                uncopied: Some(affected_jobs(&uncopied.jobs_with_outputs)),
-                uncopied_logs: Some(affected_jobs(&uncopied.jobs_with_logs)),
+                uncopied: Some(summarize_affected_jobs(&uncopied.jobs_with_outputs)),
+                uncopied_logs: Some(summarize_affected_jobs(&uncopied.jobs_with_logs)),
                 is_confirmed_by_node: uncopied.is_confirmed,
                 ..v1::ReplicationStatusResponse::default()
             });
@@ -53,8 +55,8 @@ impl Api {
         let mut removal_guard = self.replication.removal.lock().await;
         let must_move_data = self.prepare_removal(id).await?;
         if must_move_data {
-            match removal_guard.poll(self, id).await? {
-                DrainStatus::InProgress { items, bytes } => {
+            match removal_guard.advance_drain(self, id).await? {
+                DrainStatus::InProgress { copy_count: items, bytes } => {
                     response.copies_left = items;
                     response.bytes_left = bytes;
                     return Ok(response);

@@ -14,11 +14,11 @@ use yard_common::id::MemberId;
 use yard_common::state::NodeState;
 use yard_convert::ToProto;
 use yard_core::state::State;
-use yard_proto::internal::{AboutResponse, LeaderView, Progress};
+use yard_proto::internal::{LeaderView, MemberStatusResponse, ReplicationProgress};
 use yard_proto::{convert, v1};
 
 /// The status of each coordinator, or the error of the request for it.
-pub(crate) type MemberStatuses = BTreeMap<MemberId, Result<AboutResponse, String>>;
+pub(crate) type MemberStatuses = BTreeMap<MemberId, Result<MemberStatusResponse, String>>;
 
 impl Api {
     /// The cluster's status as this coordinator sees it. Works even without a leader.
@@ -49,12 +49,17 @@ impl Api {
         alarms.extend(provisioning::metrics::alarms(&state));
         alarms.extend(spending_alarms::alarms(&state, self.now(&state), caller.user().ok()));
         Ok(v1::StatusResponse {
-            cluster_id: convert::cluster_id_bytes(self.cluster),
+            cluster_id: convert::cluster_id_to_bytes(self.cluster),
             incarnation: state.incarnation.0,
             feature_level: state.feature_level.0,
             feature_level_max: self.build.feature_level_max.0,
             leader: leader.map(|(term, member)| v1::Leader { term, member_id: member.0 }),
-            members: self.member_rows(&state, &peers, leader.map(|(_, member)| member), &statuses),
+            members: self.describe_members(
+                &state,
+                &peers,
+                leader.map(|(_, member)| member),
+                &statuses,
+            ),
             applied_index: applied_index.0,
             // The API defines this field as equal to `applied_index`.
             committed_index: applied_index.0,
@@ -120,7 +125,7 @@ impl Api {
                 code: ErrorCode::MembersDiffer.to_string(),
                 message: format!("this coordinator's state differs from another's {difference}"),
             });
-        let invariant_alarm = self.raft.last_rule_violation().map(|(index, rule)| v1::Alarm {
+        let invariant_alarm = self.raft.last_invariant_violation().map(|(index, rule)| v1::Alarm {
             member_id: self.id.0,
             code: ErrorCode::RuleBroken.to_string(),
             message: format!("log entry {index} breaks a rule and was rejected: {rule}"),
@@ -146,7 +151,7 @@ impl Api {
     }
 
     /// This coordinator's status, as reported to its peers.
-    pub(crate) fn local_status(&self) -> AboutResponse {
+    pub(crate) fn local_status(&self) -> MemberStatusResponse {
         let leader_view =
             self.raft.leader_view().filter(|_| self.is_leader()).map(|view| LeaderView {
                 term: view.term,
@@ -154,16 +159,19 @@ impl Api {
                 progress: view
                     .match_indexes
                     .iter()
-                    .map(|(id, index)| Progress { member_id: id.0, matched_index: index.0 })
+                    .map(|(id, index)| ReplicationProgress {
+                        member_id: id.0,
+                        matched_index: index.0,
+                    })
                     .collect(),
             });
         let (applied_index, _) = self.raft.state();
-        AboutResponse {
+        MemberStatusResponse {
             version: self.build.version.into(),
             applied_index: applied_index.0,
             certificate_expires_wall_ms: self.certificate.expires_wall_ms(),
             flush_p99_us: self.raft.flush_p99_us(),
-            leads: leader_view,
+            leader_view,
             alarms: self.local_alarms(),
             feature_level_max: self.build.feature_level_max.0,
             longest_lease_ms: Some(self.leases.longest_lease().lease_ms()),
@@ -172,7 +180,7 @@ impl Api {
 
     /// Describes each coordinator that is in the state or among the Raft peers, with details from
     /// `statuses`.
-    pub(crate) fn member_rows(
+    pub(crate) fn describe_members(
         &self,
         state: &State,
         peers: &BTreeMap<MemberId, Peer>,
@@ -182,7 +190,8 @@ impl Api {
         let mut addresses: BTreeMap<MemberId, String> =
             state.members.iter().map(|(id, record)| (*id, record.address.to_string())).collect();
         addresses.extend(peers.iter().map(|(id, peer)| (*id, peer.address.clone())));
-        let leader_views = statuses.values().flatten().filter_map(|status| status.leads.as_ref());
+        let leader_views =
+            statuses.values().flatten().filter_map(|status| status.leader_view.as_ref());
         // A deposed leader may not know of its successor yet, so use the view with the highest
         // term.
         let leader_view = leader_views.max_by_key(|leader_view| leader_view.term);

@@ -10,7 +10,7 @@
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::shared::refusal::Refusal;
-use crate::bundles::{BundleError, ContentReader, DownloadCall, RequestingNode, TreeId, Upload};
+use crate::bundles::{BundleError, ContentReader, DownloadGuard, RequestingNode, TreeId, Upload};
 use crate::env::{Env, run_blocking};
 use crate::replication::{QuorumOutcome, code_of_unfinished_jobs, replicate_code};
 use crate::sessions::ResponseStream;
@@ -28,7 +28,7 @@ use yard_common::id::{JobId, NodeId, PrincipalId};
 use yard_common::limits::{CODE_BYTES_MAX, CODE_FILES_MAX, CODE_LIST_BYTES_MAX};
 use yard_core::job::CodeRef;
 use yard_core::state::State;
-use yard_proto::internal::{self, TreePiece, TreeSource, put_pack_request};
+use yard_proto::internal::{self, ContentPiece, ContentSource, put_bundle_request};
 use yard_proto::v1::code_service_server::CodeService;
 use yard_proto::v1::{self, upload_request, upload_response};
 use yard_runtime::archive::{ContentId, Manifest};
@@ -156,7 +156,7 @@ impl Api {
         let manifest = run_blocking(&*self.env, parse).await.map_err(BundleError::from)?;
         let manifest = manifest.map_err(|error| Refusal::invalid("list", &error.to_string()))?;
         let file_count = manifest.entries().len();
-        let size_bytes = manifest.bytes();
+        let size_bytes = manifest.total_file_bytes();
         if file_count > CODE_FILES_MAX || size_bytes > CODE_BYTES_MAX {
             let problem = format!(
                 "the upload has {file_count} files and {size_bytes} bytes; the limits are \
@@ -194,7 +194,7 @@ impl Api {
         }
         Ok(v1::CodeRef {
             tree: tree_hash.to_vec().into(),
-            bytes: upload_manifest.manifest.bytes(),
+            bytes: upload_manifest.manifest.total_file_bytes(),
             files: u32::try_from(upload_manifest.manifest.entries().len()).unwrap_or(u32::MAX),
             revision: String::new(),
         })
@@ -248,46 +248,52 @@ impl Api {
     /// Reports to another coordinator whether this one has a tree, or which file contents it lacks.
     pub(crate) async fn report_tree_presence(
         &self,
-        request: internal::HoldTreeRequest,
-    ) -> Result<internal::HoldTreeResponse, Refusal> {
+        request: internal::MissingCodeRequest,
+    ) -> Result<internal::MissingCodeResponse, Refusal> {
         let owner = PrincipalId(request.owner_id);
-        let tree: TreeId = (owner, parse_tree_hash(&request.tree)?);
+        let tree: TreeId = (owner, parse_tree_hash(&request.manifest_sha256)?);
         if self.code_bundles.touch_and_read_file_list(tree).await?.is_some() {
-            return Ok(internal::HoldTreeResponse { is_whole: true, missing: Vec::new() });
+            return Ok(internal::MissingCodeResponse {
+                has_all_files: true,
+                missing_indexes: Vec::new(),
+            });
         }
-        let missing_positions = if request.list.is_empty() {
+        let missing_positions = if request.manifest.is_empty() {
             Vec::new()
         } else {
-            let contents = self.parse_manifest(request.list).await?.contents();
+            let contents = self.parse_manifest(request.manifest).await?.contents();
             self.code_bundles.verify_and_find_missing(owner, contents).await?
         };
-        Ok(internal::HoldTreeResponse { is_whole: false, missing: missing_positions })
+        Ok(internal::MissingCodeResponse {
+            has_all_files: false,
+            missing_indexes: missing_positions,
+        })
     }
 
     /// Stores a code bundle that another coordinator pushes.
     pub(crate) async fn receive_bundle(
         &self,
-        mut pieces: Streaming<internal::PutPackRequest>,
-    ) -> Result<internal::PutPackResponse, Refusal> {
-        let first_message = next_upload_message(&mut pieces).await?.and_then(|piece| piece.what);
-        let Some(put_pack_request::What::Head(head)) = first_message else {
+        mut pieces: Streaming<internal::PutBundleRequest>,
+    ) -> Result<internal::PutBundleResponse, Refusal> {
+        let first_message = next_upload_message(&mut pieces).await?.and_then(|piece| piece.payload);
+        let Some(put_bundle_request::Payload::Head(head)) = first_message else {
             return Err(Refusal::invalid("head", "must be the first message"));
         };
-        let contents = self.parse_manifest(head.list.clone()).await?.contents();
-        let contents = contents_at(&contents, &head.positions);
+        let contents = self.parse_manifest(head.manifest.clone()).await?.contents();
+        let contents = contents_at(&contents, &head.content_indexes);
         let output_label = None;
         let mut upload = self
             .code_bundles
-            .begin_upload(PrincipalId(head.owner_id), head.list, contents, output_label)
+            .begin_upload(PrincipalId(head.owner_id), head.manifest, contents, output_label)
             .await?;
         while let Some(piece) = next_upload_message(&mut pieces).await? {
-            let Some(put_pack_request::What::Data(data)) = piece.what else {
+            let Some(put_bundle_request::Payload::Data(data)) = piece.payload else {
                 return Err(Refusal::invalid("data", "only data may follow the head"));
             };
             upload.write(data).await?;
         }
         upload.finish().await?;
-        Ok(internal::PutPackResponse {})
+        Ok(internal::PutBundleResponse {})
     }
 
     /// Streams a job's code to an agent, or redirects the agent to a node that has the code.
@@ -295,7 +301,7 @@ impl Api {
         &self,
         node: NodeId,
         request: internal::FetchTreeRequest,
-    ) -> Result<ResponseStream<TreePiece>, Refusal> {
+    ) -> Result<ResponseStream<ContentPiece>, Refusal> {
         let (_, state) = self.raft.state();
         let job = JobId(request.job_id);
         // This coordinator may not have applied the assignment yet, or may lack files that another
@@ -323,10 +329,10 @@ impl Api {
         let mut registration =
             self.code_bundles.download_sources.begin_download(&self.env, tree_hash, requester);
         if let Some(source) = registration.source.take() {
-            self.counters.count_code_request("node");
+            self.counters.count_job_code_request("node");
             return Ok(self.redirect_to_node(source, registration));
         }
-        self.counters.count_code_request("coordinator");
+        self.counters.count_job_code_request("coordinator");
         let transfer = CodeTransfer {
             env: Arc::clone(&self.env),
             reader_slots: self.code_bundles.read_permits(),
@@ -343,10 +349,10 @@ impl Api {
 
     /// Whether all coordinators report that they lack a tree. One that is down may still have it.
     async fn is_tree_lost(&self, (owner, tree_hash): TreeId) -> bool {
-        let request = internal::HoldTreeRequest {
+        let request = internal::MissingCodeRequest {
             owner_id: owner.0,
-            tree: tree_hash.to_vec().into(),
-            list: Bytes::new(),
+            manifest_sha256: tree_hash.to_vec().into(),
+            manifest: Bytes::new(),
         };
         let other_peers = self.raft.peers().into_iter().filter(|(id, _)| *id != self.id);
         let requests = other_peers.map(|(id, peer)| {
@@ -355,7 +361,7 @@ impl Api {
         });
         let responses = join_all(requests).await;
         // Check locally again: a repair may have copied the tree here in the meantime.
-        responses.into_iter().all(|response| response.is_ok_and(|response| !response.is_whole))
+        responses.into_iter().all(|response| response.is_ok_and(|response| !response.has_all_files))
             && self
                 .code_bundles
                 .has_tree((owner, tree_hash))
@@ -367,10 +373,10 @@ impl Api {
     /// that this coordinator now has capacity to serve the agent itself.
     fn redirect_to_node(
         &self,
-        source: TreeSource,
-        registration: DownloadCall,
-    ) -> ResponseStream<TreePiece> {
-        let redirect = TreePiece { source: Some(source), ..TreePiece::default() };
+        source: ContentSource,
+        registration: DownloadGuard,
+    ) -> ResponseStream<ContentPiece> {
+        let redirect = ContentPiece { source: Some(source), ..ContentPiece::default() };
         let reader_slots = self.code_bundles.read_permits();
         let stop = self.stop.clone();
         let redirected = RedirectedTransfer { reader_slots, slot: None, stop, registration };
@@ -390,12 +396,12 @@ struct RedirectedTransfer {
     slot: Option<OwnedSemaphorePermit>,
     stop: CancellationToken,
     /// Registers the node as a reader of the tree, until it is dropped.
-    registration: DownloadCall,
+    registration: DownloadGuard,
 }
 
 impl RedirectedTransfer {
     /// Waits until this coordinator can serve the agent, and yields one empty piece as the offer.
-    async fn wait_for_takeover_offer(&mut self) -> Option<TreePiece> {
+    async fn wait_for_takeover_offer(&mut self) -> Option<ContentPiece> {
         while self.slot.is_none() {
             tokio::select! {
                 () = self.stop.cancelled() => return None,
@@ -404,7 +410,7 @@ impl RedirectedTransfer {
             let slot = Arc::clone(&self.reader_slots).try_acquire_owned().ok();
             self.slot = slot.filter(|_| self.registration.try_take_over());
             if self.slot.is_some() {
-                return Some(TreePiece::default());
+                return Some(ContentPiece::default());
             }
         }
         // Keep the slot a little longer: the agent closes the call when it receives the offer.
@@ -422,11 +428,11 @@ struct CodeTransfer {
     reader: Arc<ContentReader>,
     offset: u64,
     /// Registers the node as a reader of the tree, until it is dropped.
-    _registration: DownloadCall,
+    _registration: DownloadGuard,
 }
 
 impl CodeTransfer {
-    async fn next_piece(&mut self) -> Option<Result<TreePiece, Status>> {
+    async fn next_piece(&mut self) -> Option<Result<ContentPiece, Status>> {
         if self.slot.is_none() {
             // Serve a few nodes at full speed rather than all slowly, so that the first ones start
             // earlier.
@@ -437,7 +443,7 @@ impl CodeTransfer {
             Ok(data) if data.is_empty() => None,
             Ok(data) => {
                 self.offset += data.len() as u64;
-                Some(Ok(TreePiece { data, size_bytes, source: None }))
+                Some(Ok(ContentPiece { data, size_bytes, source: None }))
             }
             Err(error) => {
                 // An offset past the end makes the next call end the stream.
@@ -458,19 +464,19 @@ fn requesting_node(
     let node_record = state.nodes.get(node)?;
     // An older agent does not send the name under which it serves the tree, so it cannot be a
     // source.
-    let can_serve = request.name.len() == size_of::<Hash>();
+    let can_serve = request.serving_name.len() == size_of::<Hash>();
     let port = node_record.inventory.peer_port().filter(|port| *port > 0 && can_serve);
-    let peer_address = port.map(|port| TreeSource {
+    let peer_address = port.map(|port| ContentSource {
         node_id: node.0,
         address: node_record.inventory.address.clone(),
         port: port.into(),
-        name: request.name.clone(),
+        serving_name: request.serving_name.clone(),
     });
     Some(RequestingNode {
         node,
         pool: node_record.pool,
         peer_address,
-        can_read_from_peers: request.from_nodes,
+        can_read_from_peers: request.accepts_redirect,
     })
 }
 

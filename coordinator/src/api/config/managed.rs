@@ -127,7 +127,7 @@ impl Api {
         let compute_target = move || -> std::io::Result<u32> {
             let _permit = permit;
             let existing_count =
-                state.machines_of(id).filter(|(_, machine)| machine.counts_toward_min()).count();
+                state.machines_of(id).filter(|(_, machine)| machine.is_active()).count();
             let requests = yard_autoscaler::decide(&state, now_ms).order_requests;
             let order_counts =
                 requests.iter().filter(|request| request.pool == id).map(|request| request.count);

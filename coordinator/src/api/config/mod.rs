@@ -359,7 +359,7 @@ impl Api {
         request: v1::ListSettingsRequest,
     ) -> Result<v1::ListSettingsResponse, Refusal> {
         let view = self.view(caller, request.page.as_ref()).await?;
-        let after_name = page::after_name(request.page.as_ref());
+        let after_name = page::after_key(request.page.as_ref());
         let settings = view.state.settings.iter().filter(|&(name, _)| name[..] > *after_name);
         let rows = settings.map(|(name, value)| {
             (name, v1::Setting { name: name.to_string(), value: value.to_string() })

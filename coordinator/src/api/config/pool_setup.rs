@@ -6,9 +6,9 @@ use crate::api::jobs::files::{AGENT_MESSAGE_TIMEOUT, response_stream};
 use crate::api::shared::refusal::Refusal;
 use crate::sessions::{ResponseStream, call_agent};
 use yard_convert::FromProto;
-use yard_core::command::{Command, ConfigCommand, Setup};
-use yard_proto::internal::agent_data::What as AgentPayload;
-use yard_proto::internal::{SetupLogWant, member_data};
+use yard_core::command::{Command, ConfigCommand, PoolSetupScript};
+use yard_proto::internal::agent_data_message::Payload as AgentPayload;
+use yard_proto::internal::{ReadSetupLogRequest, coordinator_data_message};
 use yard_proto::v1;
 
 impl Api {
@@ -20,8 +20,10 @@ impl Api {
     ) -> Result<v1::Changed, Refusal> {
         let view = self.view(caller, /* page */ None).await?;
         let id = yard_convert::pool_id(&view.state, &request.pool)?;
-        let command =
-            Command::Config(ConfigCommand::SetPoolSetup(id, request.setup.map(Setup::from_proto)));
+        let command = Command::Config(ConfigCommand::SetPoolSetup(
+            id,
+            request.setup.map(PoolSetupScript::from_proto),
+        ));
         self.write_and_acknowledge(caller, &request.request_id, command).await
     }
 
@@ -33,10 +35,14 @@ impl Api {
     ) -> Result<ResponseStream<v1::SetupLogResponse>, Refusal> {
         let view = self.view(caller, /* page */ None).await?;
         let node = yard_convert::node_id(&view.state, &request.node)?;
-        let log_request = SetupLogWant { back: u32::from(request.previous) };
-        let agent_stream =
-            call_agent(self, node, caller.user().ok(), member_data::What::SetupLog(log_request))
-                .await?;
+        let log_request = ReadSetupLogRequest { runs_ago: u32::from(request.previous) };
+        let agent_stream = call_agent(
+            self,
+            node,
+            caller.user().ok(),
+            coordinator_data_message::Payload::SetupLog(log_request),
+        )
+        .await?;
         let responses =
             response_stream(agent_stream, Some(AGENT_MESSAGE_TIMEOUT), |message| match message {
                 AgentPayload::SetupLog(log) => Some(v1::SetupLogResponse { data: log.data }),

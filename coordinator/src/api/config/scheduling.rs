@@ -12,8 +12,8 @@ use yard_common::spec::text::LabelKey;
 use yard_core::command::{Command, ConfigCommand, QueueConfig, Role};
 use yard_core::fit::label_value;
 use yard_core::sharing::{
-    AccountKey, Backfill, Entitlement, GPU_COST, IdleGpuPolicy, NewReservation, QueuePolicy,
-    Reservation, SharingCommand,
+    AccountKey, Backfill, Entitlement, FAIR_SHARE_COST_PER_GPU, IdleGpuPolicy, NewReservation,
+    QueuePolicy, Reservation, SharingCommand,
 };
 use yard_core::state::State;
 use yard_present::text;
@@ -235,7 +235,7 @@ fn fair_share_message(view: &View, key @ (workspace, user): AccountKey) -> v1::F
     let account = sharing.account(key);
     let entitlement = user.is_none().then(|| sharing.entitlement(workspace));
     let user = user.and_then(|id| state.principals.get(id));
-    let to_milli_gpus = |cost: u64| cost / (GPU_COST / 1_000);
+    let to_milli_gpus = |cost: u64| cost / (FAIR_SHARE_COST_PER_GPU / 1_000);
     v1::FairShare {
         workspace: state.workspaces[workspace].name.to_string(),
         user: user.map(|user| user.name.to_string()).unwrap_or_default(),

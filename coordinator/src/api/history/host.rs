@@ -2,20 +2,20 @@
 //! builds job records from API messages, and calls the other coordinators.
 
 use crate::api::jobs::{ended_attempts, job_details, job_labels};
-use crate::member::Member;
+use crate::member::LocalCoordinator;
 use crate::peers::PeerError;
 use prost::Message;
 use tokio::sync::watch;
 use yard_common::id::{JobId, LogIndex, MemberId};
 use yard_coordinator_history::jobs;
 use yard_coordinator_history::limits::{HISTORY_JOB_ATTEMPTS_BYTES_MAX, HISTORY_TASK_RANGES_MAX};
-use yard_coordinator_history::service::{History, Host, PeerResponse};
+use yard_coordinator_history::service::{History, HostCoordinator, PeerResponse};
 use yard_core::state::State;
 use yard_proto::internal::{
     FetchHistoryRequest, HistoryCursor, HistoryPage, HistoryRecord, JobRecord,
 };
 
-impl Host for Member {
+impl HostCoordinator for LocalCoordinator {
     fn id(&self) -> MemberId {
         self.id
     }
@@ -30,7 +30,7 @@ impl Host for Member {
 
     fn watch_journal_index(&self) -> watch::Receiver<LogIndex> {
         // An entry reaches `recent_events` only after the attempt journal has recorded it.
-        self.recent_events.subscribe()
+        self.recent_events.subscribe_to_last_index()
     }
 
     fn job_record(&self, state: &State, id: JobId) -> Option<HistoryRecord> {
@@ -63,7 +63,11 @@ impl Host for Member {
         }))
     }
 
-    fn peer_changes(&self, peer: MemberId, cursor: HistoryCursor) -> PeerResponse<'_, HistoryPage> {
+    fn fetch_peer_changes(
+        &self,
+        peer: MemberId,
+        cursor: HistoryCursor,
+    ) -> PeerResponse<'_, HistoryPage> {
         Box::pin(async move {
             let Some(peer_info) = self.address_of(peer) else { return Ok(None) };
             // Versions before 0.6.0 have no history database, and lack this RPC.
@@ -73,7 +77,7 @@ impl Host for Member {
         })
     }
 
-    fn peer_records(
+    fn fetch_peer_records(
         &self,
         peer: MemberId,
         request: FetchHistoryRequest,

@@ -12,7 +12,7 @@ use yard_common::id::JobId;
 use yard_coordinator_history::jobs::{self, AbsenceReason, JobQuery};
 use yard_core::command::Role;
 use yard_proto::convert::page;
-use yard_proto::internal::history_record::What as RecordPayload;
+use yard_proto::internal::history_record::Payload as RecordPayload;
 use yard_proto::internal::{HistoryRecord, JobRecord};
 use yard_proto::v1;
 
@@ -170,7 +170,7 @@ impl Api {
         let removal_record = jobs::removal_record(id, view.now_ms());
         let audit_record = HistoryRecord {
             key: format!("audit/{}", removal_record.key),
-            what: Some(RecordPayload::Audit(audit_entry)),
+            payload: Some(RecordPayload::Audit(audit_entry)),
             ..removal_record
         };
         self.history
@@ -183,7 +183,7 @@ impl Api {
 
 impl View {
     fn owns_archived_job(&self, record: &JobRecord) -> bool {
-        jobs::summary(record).is_some_and(|job| job.owner == self.user_name())
+        jobs::job_summary(record).is_some_and(|job| job.owner == self.user_name())
     }
 
     /// The details of an archived job. Confidential values in its spec are shown only to its owner.

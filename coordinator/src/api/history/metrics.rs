@@ -18,7 +18,7 @@ use yard_coordinator_history::usage;
 use yard_core::command::Actor;
 use yard_metrics::limits::SERIES_MAX;
 use yard_proto::convert::page;
-use yard_proto::internal::history_record::What as RecordPayload;
+use yard_proto::internal::history_record::Payload as RecordPayload;
 use yard_proto::internal::{HistoryRecord, MetricBatch, PutMetricsRequest, PutMetricsResponse};
 use yard_proto::v1;
 use yard_proto::v1::metric_service_server::MetricService;
@@ -53,7 +53,7 @@ impl Api {
         let mut refused_positions = Vec::new();
         for (position, batch) in (0..).zip(request.batches) {
             let is_valid = batch.recording.len() <= METRIC_BATCH_BYTES_MAX
-                && ran_on_node(batch.job_id, batch.task, batch.attempt, batch.rank);
+                && ran_on_node(batch.job_id, batch.task, batch.attempt, batch.first_rank);
             let Some(job) = state.jobs.get(JobId(batch.job_id)).filter(|_| is_valid) else {
                 refused_positions.push(position);
                 continue;
@@ -61,15 +61,14 @@ impl Api {
             let task = TaskIndices::for_job(&job.compiled).to_user_index(batch.task);
             let owner = state.name_of_actor(Actor::User(job.owner));
             let payload = Some(RecordPayload::Metrics(MetricBatch { task, owner, ..batch }));
-            records.push(HistoryRecord { cluster_ms, what: payload, ..Default::default() });
+            records.push(HistoryRecord { cluster_ms, payload, ..Default::default() });
         }
-        let idle_reports = request
-            .idle
-            .iter()
-            .filter(|report| ran_on_node(report.job_id, report.task, report.attempt, report.rank));
+        let idle_reports = request.gpu_idle_times.iter().filter(|report| {
+            ran_on_node(report.job_id, report.task, report.attempt, report.first_rank)
+        });
         records.extend(idle_reports.filter_map(|report| usage::idle_record(&state, node, report)));
         self.history.put(records.into()).await.map_err(Refusal::unavailable)?;
-        Ok(PutMetricsResponse { refused: refused_positions })
+        Ok(PutMetricsResponse { rejected_batch_indexes: refused_positions })
     }
 
     async fn read_metrics(

@@ -19,8 +19,8 @@ use yard_core::command::{
     AccessCommand, Actor, Command, MissingCapabilityReason, NodeCommand, capability,
 };
 use yard_core::state::{Secret, SecretName, State};
-use yard_proto::internal::agent_data::What as AgentPayload;
-use yard_proto::internal::{ImageWant, image_want, member_data};
+use yard_proto::internal::agent_data_message::Payload as AgentPayload;
+use yard_proto::internal::{NodeImagesRequest, coordinator_data_message, node_images_request};
 use yard_proto::v1::image_service_server::ImageService;
 use yard_proto::{internal, v1};
 
@@ -76,7 +76,7 @@ impl Api {
             is_resolver_pending = pinned_digest.is_none();
         }
         let digest = pinned_digest.map(|digest| digest.0.to_vec().into()).unwrap_or_default();
-        Ok(internal::PinImageResponse { digest, is_awaited: is_resolver_pending })
+        Ok(internal::PinImageResponse { digest, is_resolver_pending })
     }
 
     /// Waits for the resolver to pin a digest. `None` on a timeout, or if `node` has become the
@@ -194,7 +194,7 @@ impl Api {
         caller: &ApiCaller,
         request: v1::ListImagesRequest,
     ) -> Result<v1::ListImagesResponse, Refusal> {
-        let image_request = image_want::What::List(request.clone());
+        let image_request = node_images_request::Payload::List(request.clone());
         let extract_response =
             |message| if let AgentPayload::Images(list) = message { Some(list) } else { None };
         single_response(
@@ -218,7 +218,7 @@ impl Api {
         if let Some(problem) = problem {
             return Err(Refusal::invalid("reference", &problem));
         }
-        let image_request = image_want::What::Pull(request.clone());
+        let image_request = node_images_request::Payload::Pull(request.clone());
         let extract_response = |message| {
             if let AgentPayload::ImagePulled(pull_progress) = message {
                 Some(pull_progress)
@@ -236,7 +236,7 @@ impl Api {
         caller: &ApiCaller,
         request: v1::RemoveImageRequest,
     ) -> Result<v1::RemoveImageResponse, Refusal> {
-        let image_request = image_want::What::Remove(request.clone());
+        let image_request = node_images_request::Payload::Remove(request.clone());
         let extract_response = |message| {
             if let AgentPayload::ImageRemoved(removal) = message { Some(removal) } else { None }
         };
@@ -252,7 +252,7 @@ impl Api {
         &self,
         caller: &ApiCaller,
         node_name: &str,
-        request: image_want::What,
+        request: node_images_request::Payload,
         extract_response: impl Fn(AgentPayload) -> Option<T> + Send + 'static,
     ) -> Result<ResponseStream<T>, Refusal> {
         let view = self.view(caller, None).await?;
@@ -264,7 +264,8 @@ impl Api {
                 format!("the agent of {node_name} ({version}) does not support images; upgrade it");
             return Err(Refusal::without_error_code(Code::FailedPrecondition, problem));
         }
-        let request = member_data::What::Image(ImageWant { what: Some(request) });
+        let request =
+            coordinator_data_message::Payload::Image(NodeImagesRequest { payload: Some(request) });
         let agent_stream = call_agent(self, node, caller.user().ok(), request).await?;
         Ok(response_stream(agent_stream, Some(AGENT_MESSAGE_TIMEOUT), extract_response))
     }

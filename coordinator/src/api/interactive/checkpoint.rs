@@ -11,8 +11,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use yard_common::id::{NodeId, TaskRange};
 use yard_core::command::Interaction;
-use yard_proto::internal::agent_data::What as AgentPayload;
-use yard_proto::internal::{AssignmentRef, CheckpointAsked, CheckpointWant, member_data};
+use yard_proto::internal::agent_data_message::Payload as AgentPayload;
+use yard_proto::internal::{
+    AgentCheckpointRequest, AgentCheckpointResponse, AssignmentRef, coordinator_data_message,
+};
 use yard_proto::v1;
 
 /// How long a node may take to respond.
@@ -54,8 +56,8 @@ impl Api {
         for (node, result) in results {
             let problem = match result {
                 Ok(outcome) => {
-                    response.ranks += outcome.ranks;
-                    response.nodes += u32::from(outcome.ranks > 0);
+                    response.ranks += outcome.rank_count;
+                    response.nodes += u32::from(outcome.rank_count > 0);
                     outcome.problem
                 }
                 Err(refusal) => refusal.message().to_string(),
@@ -77,9 +79,12 @@ impl Api {
         node: NodeId,
         assignments: Vec<AssignmentRef>,
         tasks: Option<TaskRange>,
-    ) -> Result<CheckpointAsked, Refusal> {
+    ) -> Result<AgentCheckpointResponse, Refusal> {
         let tasks = tasks.map(v1::TaskRange::from);
-        let request = member_data::What::Checkpoint(CheckpointWant { assignments, tasks });
+        let request = coordinator_data_message::Payload::Checkpoint(AgentCheckpointRequest {
+            assignments,
+            tasks,
+        });
         match self.query_node(node, request, NODE_RESPONSE_TIMEOUT).await? {
             AgentPayload::Checkpoint(outcome) => Ok(outcome),
             _ => Err(unexpected_reply()),

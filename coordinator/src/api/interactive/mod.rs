@@ -14,10 +14,10 @@ use crate::api::shared::attempt_location::node_display_name;
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
 use crate::limits::{
-    EXEC_ARGS_BYTES_MAX, EXEC_ARGUMENTS_MAX, EXEC_CHUNK_BYTES_MAX, TERMINAL_NAME_BYTES_MAX,
+    EXEC_ARGUMENTS_MAX, EXEC_CHUNK_BYTES_MAX, EXEC_COMMAND_BYTES_MAX, TERMINAL_NAME_BYTES_MAX,
     TERMINAL_SIZE_MAX,
 };
-use crate::sessions::{AgentResponse, ResponseStream, call_agent_streaming};
+use crate::sessions::{AgentResponseStream, ResponseStream, call_agent_streaming};
 use futures_util::{Stream, StreamExt};
 use std::future::ready;
 use std::time::Duration;
@@ -27,8 +27,11 @@ use yard_common::ErrorCode;
 use yard_common::id::{AttemptNumber, JobId, NodeId, TaskIndex};
 use yard_core::command::{Command, Interaction, JobCommand, Role};
 use yard_core::state::Job;
-use yard_proto::internal::agent_data::What as AgentPayload;
-use yard_proto::internal::{AssignmentRef, ExecWant, ForwardWant, MemberData, member_data};
+use yard_proto::internal::agent_data_message::Payload as AgentPayload;
+use yard_proto::internal::{
+    AssignmentRef, CoordinatorDataMessage, PortForwardRequest, StartExecRequest,
+    coordinator_data_message,
+};
 use yard_proto::v1;
 use yard_proto::v1::interactive_service_server::InteractiveService;
 
@@ -88,13 +91,13 @@ impl Api {
         check_exec_start(&start)?;
         let target = self.resolve_session_target(caller, start.place.as_ref()).await?;
         self.audit_session(caller, target.job, target.task, Interaction::Exec).await?;
-        let exec_request = ExecWant {
+        let exec_request = StartExecRequest {
             assignment: Some(target.assignment),
             local_rank: target.local_rank,
             start: Some(start),
         };
         let agent_inputs = inputs.scan((), |(), input| ready(wrap_exec_input(input)));
-        let agent_request = member_data::What::Exec(exec_request);
+        let agent_request = coordinator_data_message::Payload::Exec(exec_request);
         let agent_stream = self.open_session(caller, &target, agent_request, agent_inputs).await?;
         let node_name = target.node_name;
         let job = target.job;
@@ -124,14 +127,14 @@ impl Api {
         let port = port.ok_or_else(|| Refusal::invalid("start.port", "must be from 1 to 65535"))?;
         let target = self.resolve_session_target(caller, start.place.as_ref()).await?;
         self.audit_session(caller, target.job, target.task, Interaction::Forward(port)).await?;
-        let forward_request = ForwardWant {
+        let forward_request = PortForwardRequest {
             assignment: Some(target.assignment),
             port: u32::from(port),
-            probe: start.probe,
+            probe_only: start.probe,
             wait_ms: start.wait_ms,
         };
         let agent_inputs = inputs.scan((), |(), input| ready(wrap_forward_input(input)));
-        let agent_request = member_data::What::Forward(forward_request);
+        let agent_request = coordinator_data_message::Payload::Forward(forward_request);
         let agent_stream = self.open_session(caller, &target, agent_request, agent_inputs).await?;
         let node_name = target.node_name;
         let job = target.job;
@@ -154,11 +157,11 @@ impl Api {
         &self,
         caller: &ApiCaller,
         target: &SessionTarget,
-        request: member_data::What,
+        request: coordinator_data_message::Payload,
         inputs: S,
-    ) -> Result<AgentResponse, Refusal>
+    ) -> Result<AgentResponseStream, Refusal>
     where
-        S: Stream<Item = Result<MemberData, Status>> + Send + 'static,
+        S: Stream<Item = Result<CoordinatorDataMessage, Status>> + Send + 'static,
     {
         // The response stream rechecks authorization only while the client reads it, and a client
         // might send without reading. So the inputs need their own check.
@@ -253,10 +256,10 @@ pub(crate) async fn receive_first_message<T>(inputs: &mut Streaming<T>) -> Resul
 fn check_exec_start(start: &v1::ExecStart) -> Result<(), Refusal> {
     let arguments = &start.words;
     let args_bytes: usize = arguments.iter().map(String::len).sum();
-    if arguments.len() > EXEC_ARGUMENTS_MAX || args_bytes > EXEC_ARGS_BYTES_MAX {
+    if arguments.len() > EXEC_ARGUMENTS_MAX || args_bytes > EXEC_COMMAND_BYTES_MAX {
         let problem = format!(
             "the command has {} arguments and {args_bytes} bytes; the limits are \
-             {EXEC_ARGUMENTS_MAX} arguments and {EXEC_ARGS_BYTES_MAX} bytes",
+             {EXEC_ARGUMENTS_MAX} arguments and {EXEC_COMMAND_BYTES_MAX} bytes",
             arguments.len()
         );
         return Err(Refusal::invalid("start.words", &problem));
@@ -278,25 +281,27 @@ fn check_exec_start(start: &v1::ExecStart) -> Result<(), Refusal> {
 
 /// Wraps a client's input for the agent. Returns `None`, which ends the stream, for an error or an
 /// oversized chunk.
-fn wrap_exec_input(input: Result<v1::ExecInput, Status>) -> Option<Result<MemberData, Status>> {
+fn wrap_exec_input(
+    input: Result<v1::ExecInput, Status>,
+) -> Option<Result<CoordinatorDataMessage, Status>> {
     let input = input.ok()?;
     let len = match &input.what {
         Some(v1::exec_input::What::Stdin(bytes)) => bytes.len(),
         _ => 0,
     };
-    let payload = Some(member_data::What::ExecInput(input));
-    (len <= EXEC_CHUNK_BYTES_MAX).then_some(Ok(MemberData { what: payload }))
+    let payload = Some(coordinator_data_message::Payload::ExecInput(input));
+    (len <= EXEC_CHUNK_BYTES_MAX).then_some(Ok(CoordinatorDataMessage { payload }))
 }
 
 /// Like `wrap_exec_input`, for port forwarding.
 fn wrap_forward_input(
     input: Result<v1::ForwardInput, Status>,
-) -> Option<Result<MemberData, Status>> {
+) -> Option<Result<CoordinatorDataMessage, Status>> {
     let input = input.ok()?;
     let len = match &input.what {
         Some(v1::forward_input::What::Data(data)) => data.len(),
         _ => 0,
     };
-    let payload = Some(member_data::What::ForwardInput(input));
-    (len <= EXEC_CHUNK_BYTES_MAX).then_some(Ok(MemberData { what: payload }))
+    let payload = Some(coordinator_data_message::Payload::ForwardInput(input));
+    (len <= EXEC_CHUNK_BYTES_MAX).then_some(Ok(CoordinatorDataMessage { payload }))
 }

@@ -143,7 +143,7 @@ pub(crate) fn image_workdir_warning(
     has_image: bool,
     has_explicit_workdir: bool,
 ) -> Option<Warning> {
-    let use_image_workdir = spec.container().and_then(|image| image.use_workdir);
+    let use_image_workdir = spec.container_image().and_then(|image| image.use_workdir);
     let starts_in_image_workdir = has_image && use_image_workdir.unwrap_or(!has_explicit_workdir);
     // Only `simple` mode is affected. In `published` mode, a program has to read
     // `YARD_CHECKPOINT_DIR` anyway, so it finds the directory.

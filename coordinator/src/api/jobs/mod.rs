@@ -24,7 +24,7 @@ use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::serve;
 use crate::attempts::AllocationRecord;
 use crate::limits::{FILTER_LABELS_MAX, LIST_SCAN_MAX, SUMMARY_TASK_RUNS_MAX};
-use pending_reasons::PendingReasons;
+use pending_reasons::PendingReasonFinder;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::{AllocationId, JobId, TaskIndex, TaskRange};
 use yard_common::spec::JobSpec;
@@ -62,7 +62,7 @@ serve!(JobService [
     list_files: v1::ListFilesRequest => v1::ListFilesResponse = list_job_files;
     read_file: v1::ReadFileRequest => ReadFileStream = read_job_file;
     write_files: tonic::Streaming<v1::WriteFilesRequest> =>
-        WriteFilesStream = write_job_files;
+        WriteFilesStream = upload_files;
     list_outputs: v1::ListOutputsRequest => v1::ListOutputsResponse = list_job_outputs;
 });
 
@@ -78,7 +78,7 @@ impl Api {
         }
         let (id, job) = view.job(request.job_id)?;
         let mut message = yard_convert::job_to_proto(&view.state, id, job);
-        PendingReasons::new(&view.state, view.now_ms()).set_reason(id, job, &mut message);
+        PendingReasonFinder::new(&view.state, view.now_ms()).set_reason(id, job, &mut message);
         Ok(v1::GetJobResponse {
             job: Some(message),
             spec: visible_spec(&view, job),
@@ -123,7 +123,7 @@ impl Api {
         };
         let rows_max = page::rows_max(request.page.as_ref());
         let mut jobs = Vec::new();
-        let mut pending_reasons = PendingReasons::new(state, view.now_ms());
+        let mut pending_reasons = PendingReasonFinder::new(state, view.now_ms());
         let mut next_key = None;
         for (scanned_count, (id, job)) in candidates.enumerate() {
             if jobs.len() >= rows_max || scanned_count >= LIST_SCAN_MAX {
@@ -164,7 +164,7 @@ impl Api {
             let page = Some(view.page_info(None));
             return Ok(v1::ListTasksResponse { runs: Vec::new(), page });
         }
-        let states = convert::known_all::<v1::TaskState, TaskState>("states", &request.states)?;
+        let states = convert::decode_enums::<v1::TaskState, TaskState>("states", &request.states)?;
         let matches_state =
             |status: &TaskStatus| states.is_empty() || states.contains(&status.phase.state());
         let rows_max = page::rows_max(request.page.as_ref());
@@ -185,7 +185,7 @@ impl Api {
             return view.archived_attempts(record, &request);
         }
         let (id, job) = view.job(request.job_id)?;
-        let task_filter = convert::range(request.tasks.as_ref())?;
+        let task_filter = convert::task_range_from_proto(request.tasks.as_ref())?;
         let after_id = page::after_number::<u64>(request.page.as_ref())?;
         let mut attempts_by_allocation: BTreeMap<AllocationId, Vec<v1::Attempt>> = BTreeMap::new();
         let journal: BTreeMap<AllocationId, AllocationRecord> =
@@ -357,7 +357,7 @@ fn visible_spec(view: &View, job: &Job) -> String {
 /// A job's JSON spec as users other than its owner see it, with confidential values hidden.
 pub(crate) fn hide_confidential(spec_json: &str) -> String {
     match JobSpec::from_json(spec_json) {
-        Ok(mut spec) if spec.confidential().next().is_some() => {
+        Ok(mut spec) if spec.confidential_env_names().next().is_some() => {
             spec.hide_confidential();
             spec.to_json()
         }
@@ -373,7 +373,7 @@ fn attempt_started_at(
     record: &AllocationRecord,
     indices: &TaskIndices,
 ) -> Option<v1::Stamp> {
-    let user_range = convert::range(attempt.tasks.as_ref()).ok()??;
+    let user_range = convert::task_range_from_proto(attempt.tasks.as_ref()).ok()??;
     let first_position = indices.to_positions(TaskRange::one(user_range.first))?.first;
     record.start_of(first_position).as_ref().map(ToProto::to_proto)
 }
@@ -390,7 +390,7 @@ pub(crate) fn task_positions(
     job: &Job,
     range: Option<&v1::TaskRange>,
 ) -> Result<Option<TaskRange>, Refusal> {
-    let Some(user_range) = convert::range(range)? else { return Ok(None) };
+    let Some(user_range) = convert::task_range_from_proto(range)? else { return Ok(None) };
     let range_of_positions = TaskIndices::for_job(&job.compiled).to_positions(user_range);
     range_of_positions.map(Some).ok_or_else(|| Refusal::not_found("task", user_range))
 }
@@ -463,7 +463,7 @@ impl JobFilter {
                 .transpose()?,
             experiment: non_empty(&request.experiment),
             name: non_empty(&request.name),
-            states: convert::known_all::<v1::JobState, JobState>("states", &request.states)?,
+            states: convert::decode_enums::<v1::JobState, JobState>("states", &request.states)?,
             ended_since_cluster_ms: request
                 .ended_within_ms
                 .map(|within_ms| state.now_ms().saturating_sub(within_ms)),

@@ -5,7 +5,7 @@ use super::submit::unsatisfiable::find_group_with_too_few_nodes;
 use crate::limits::{CHECKED_TASK_SHAPES_MAX, LIST_FORECAST_JOBS_MAX};
 use std::collections::BTreeMap;
 use yard_common::PendingReason;
-use yard_common::id::{JobId, QueueId, ShapeId};
+use yard_common::id::{JobId, QueueId, TaskShapeId};
 use yard_common::state::{JobState, TaskState};
 use yard_core::state::{Job, State};
 use yard_proto::v1;
@@ -14,18 +14,18 @@ use yard_scheduler::{Forecast, check_pools_can_provide, forecast};
 /// Determines whether a queued job can never run, or waits for a managed pool. Results are cached
 /// by task shape (the resources that a task requests) and queue, for at most
 /// [`CHECKED_TASK_SHAPES_MAX`] combinations.
-pub(crate) struct PendingReasons<'a> {
+pub(crate) struct PendingReasonFinder<'a> {
     state: &'a State,
     /// For each task shape and queue that was checked, whether no node could ever run such a job.
-    unsatisfiable_cache: BTreeMap<(ShapeId, QueueId), bool>,
+    unsatisfiable_cache: BTreeMap<(TaskShapeId, QueueId), bool>,
     now_ms: u64,
     /// Computed on first use.
     forecast: Option<Forecast>,
 }
 
-impl<'a> PendingReasons<'a> {
-    pub(crate) fn new(state: &'a State, now_ms: u64) -> PendingReasons<'a> {
-        PendingReasons { state, unsatisfiable_cache: BTreeMap::new(), now_ms, forecast: None }
+impl<'a> PendingReasonFinder<'a> {
+    pub(crate) fn new(state: &'a State, now_ms: u64) -> PendingReasonFinder<'a> {
+        PendingReasonFinder { state, unsatisfiable_cache: BTreeMap::new(), now_ms, forecast: None }
     }
 
     /// Sets the pending reason in a job's message. Other reasons, such as a job with higher
@@ -39,7 +39,7 @@ impl<'a> PendingReasons<'a> {
         }
         let state = self.state;
         let has_single_task_shape = job.compiled.other_shapes.is_empty();
-        if has_single_task_shape && self.lookup_or_check_unsatisfiable(job) {
+        if has_single_task_shape && self.is_unsatisfiable(job) {
             message.set_reason(PendingReason::Unsatisfiable.into());
         } else if !state.managed_pools.is_empty()
             && state.pending_jobs.len() <= LIST_FORECAST_JOBS_MAX
@@ -56,7 +56,7 @@ impl<'a> PendingReasons<'a> {
 
     /// Whether neither a node nor a managed pool could ever run the job. Once the cache is full,
     /// returns false for a new task shape without checking it.
-    fn lookup_or_check_unsatisfiable(&mut self, job: &Job) -> bool {
+    fn is_unsatisfiable(&mut self, job: &Job) -> bool {
         let key = (job.task_shape_id, job.queue);
         if let Some(cached) = self.unsatisfiable_cache.get(&key) {
             return *cached;

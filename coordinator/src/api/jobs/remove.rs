@@ -16,8 +16,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use yard_common::id::{AttemptNumber, JobId, NodeId};
 use yard_core::command::{Command, JobCommand};
-use yard_proto::internal::agent_data::What as AgentPayload;
-use yard_proto::internal::{OutputRemoveWant, member_data};
+use yard_proto::internal::agent_data_message::Payload as AgentPayload;
+use yard_proto::internal::{RemoveOutputsRequest, coordinator_data_message};
 use yard_proto::v1;
 
 /// How long a node may take to respond. It may first have to finish cleaning up the job.
@@ -92,7 +92,8 @@ impl Api {
     }
 
     async fn remove_files_on_node(&self, node: NodeId, id: JobId) -> Result<(), Refusal> {
-        let request = member_data::What::RemoveOutput(OutputRemoveWant { job_id: id.0 });
+        let request =
+            coordinator_data_message::Payload::RemoveOutput(RemoveOutputsRequest { job_id: id.0 });
         match self.query_node(node, request, NODE_RESPONSE_TIMEOUT).await? {
             AgentPayload::OutputRemoved(_) => Ok(()),
             AgentPayload::Error(error) => {

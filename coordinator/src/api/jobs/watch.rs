@@ -129,7 +129,7 @@ impl Api {
             uncharged_message_count: 0,
             filter,
             next_index,
-            latest_index: self.recent_events.subscribe(),
+            latest_index: self.recent_events.subscribe_to_last_index(),
             outgoing_responses: VecDeque::new(),
             progress_due_at: Instant::now() + PROGRESS_INTERVAL,
             has_caught_up: false,
@@ -222,7 +222,7 @@ impl Watch {
             return;
         }
         let (_, state) = self.api.raft.state();
-        let view = self.api.view_of(state, self.user);
+        let view = self.api.view_from_state(state, self.user);
         for entry in entries {
             let mut position = 0;
             for event in &entry.events {

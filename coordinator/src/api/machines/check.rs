@@ -10,7 +10,7 @@ use tonic::Code;
 use yard_common::capability::parse_version;
 use yard_convert::wire::Payload;
 use yard_core::provision::PoolCheck;
-use yard_proto::instance::{HEARTBEAT, QUERY_TIMEOUT};
+use yard_proto::instance::{HEARTBEAT_INTERVAL, QUERY_TIMEOUT};
 use yard_proto::v1;
 
 /// The first provider version that can check a pool.
@@ -45,8 +45,12 @@ impl Api {
             ))
         };
         // Queries go to the active instance, which is the one that has been connected longest.
-        let version =
-            self.instances.oldest(provider_id).ok_or_else(not_connected_error)?.instance.version;
+        let version = self
+            .service_instances
+            .oldest(provider_id)
+            .ok_or_else(not_connected_error)?
+            .instance
+            .version;
         if parse_version(&version) < Some(PROVIDER_VERSION_MIN) {
             return Err(precondition_error(format!(
                 "provider {provider_name} has version {version}; upgrade it to 0.8.0 or later"
@@ -60,15 +64,15 @@ impl Api {
                 .machines_of(id)
                 .filter(|(_, machine)| machine.node.is_some())
                 .count() as u32,
-            provider_pools: state
+            provider_pool_names: state
                 .pools_of_provider(provider_id)
                 .map(|id| state.pools[id].name.to_string())
                 .collect(),
         };
-        let query = self.instances.query_active(provider_id, check.to_payload()?);
+        let query = self.service_instances.query_active(provider_id, check.to_payload()?);
         // The provider times out after `QUERY_TIMEOUT`; allow one more heartbeat interval for its
         // reply.
-        let reply = timeout(QUERY_TIMEOUT + HEARTBEAT, query).await;
+        let reply = timeout(QUERY_TIMEOUT + HEARTBEAT_INTERVAL, query).await;
         let response = reply.ok().flatten().and_then(|bytes| Message::decode(bytes).ok());
         response.ok_or_else(|| {
             precondition_error(format!(

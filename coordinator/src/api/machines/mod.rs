@@ -12,7 +12,7 @@ use yard_common::id::MachineId;
 use yard_convert::FromProtoEnum;
 use yard_core::command::{Command, Role};
 use yard_core::provision::{
-    Machine, MachinePhase, PhaseReason, PoolError, ProvisionCommand, RunningJobs,
+    DrainPolicy, Machine, MachinePhase, PoolError, ProvisionCommand, RebootOrRemovalReason,
 };
 use yard_proto::convert::page;
 use yard_proto::v1;
@@ -147,8 +147,8 @@ impl Api {
                 .await;
         }
         let (machine_id, machine) = view.machine_named(&request.machine)?;
-        let drain_policy = RunningJobs::from_number_or_default("running", request.running)?;
-        let reason = PhaseReason::Operator;
+        let drain_policy = DrainPolicy::from_number_or_default("running", request.running)?;
+        let reason = RebootOrRemovalReason::Operator;
         let force = request.force;
         let command = match machine.phase {
             _ if is_declared_deleted => ProvisionCommand::ConfirmDeleted(machine_id),

@@ -18,7 +18,7 @@ use yard_core::provision::{
     is_generated_name,
 };
 use yard_core::state::State;
-use yard_proto::instance::{HEARTBEAT, QUERY_TIMEOUT};
+use yard_proto::instance::{HEARTBEAT_INTERVAL, QUERY_TIMEOUT};
 use yard_proto::v1;
 
 /// The first provider version that can list its VMs on request, and delete unknown ones.
@@ -65,13 +65,14 @@ impl Api {
     /// Requests the VM list of one provider. A failure is reported in the listing's `error`.
     async fn fetch_provider_vms(&self, state: &State, id: PrincipalId) -> v1::ProviderVms {
         let error_listing = |error: String| v1::ProviderVms { error, ..Default::default() };
-        let (Some(oldest_instance), Some(cluster)) = (self.instances.oldest(id), state.cluster)
+        let (Some(oldest_instance), Some(cluster)) =
+            (self.service_instances.oldest(id), state.cluster)
         else {
             // A provider's cloud account is recorded when its first instance becomes active. A
             // provider without an account never connected, and so has no VMs. After a restore that
             // is uncertain, since the backup may predate its first connection.
             let was_restored = state.incarnation > FIRST_INCARNATION;
-            let was_never_connected = state.services[id].account.is_none() && !was_restored;
+            let was_never_connected = state.services[id].account_or_url.is_none() && !was_restored;
             if was_never_connected {
                 return v1::ProviderVms::default();
             }
@@ -80,11 +81,12 @@ impl Api {
         if let Some(problem) = version_problem(&oldest_instance.instance) {
             return error_listing(problem);
         }
-        let query =
-            async { self.instances.query_active(id, VmQuery { cluster }.to_payload().ok()?).await };
+        let query = async {
+            self.service_instances.query_active(id, VmQuery { cluster }.to_payload().ok()?).await
+        };
         // Wait slightly longer than the instance may work on the query, so that its reply can
         // arrive.
-        let reply = timeout(QUERY_TIMEOUT + HEARTBEAT, query).await.ok().flatten();
+        let reply = timeout(QUERY_TIMEOUT + HEARTBEAT_INTERVAL, query).await.ok().flatten();
         let reply = reply.and_then(|bytes| Message::decode(bytes).ok());
         reply.unwrap_or_else(|| error_listing("its instance did not answer".into()))
     }

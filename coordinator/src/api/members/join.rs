@@ -65,7 +65,7 @@ impl Api {
         let join =
             AccessCommand::JoinMember { token, secret_sha256, key_sha256, address, level_max };
         let join = Command::Access(join);
-        let outcome = self.write(Actor::Bearer, &request.request_id, join).await?;
+        let outcome = self.write(Actor::TokenBearer, &request.request_id, join).await?;
         let Reply::CoordinatorJoined(member) = outcome.reply else {
             tracing::error!(reply = ?outcome.reply, "unexpected reply to a coordinator join");
             return Err(Refusal::without_error_code(
@@ -86,7 +86,7 @@ impl Api {
         let keys = keys.iter().map(|key| Secret::from(key.to_string()));
         Ok(internal::JoinMemberResponse {
             member_id: member.0,
-            cluster_id: convert::cluster_id_bytes(self.cluster),
+            cluster_id: convert::cluster_id_to_bytes(self.cluster),
             certificate: Some(self.member_certificate_response(issued_certificate)?),
             members: Some(self.member_addresses()),
             authority_key_pem: keys.collect(),

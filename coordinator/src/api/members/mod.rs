@@ -5,7 +5,7 @@ mod join;
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::shared::refusal::Refusal;
-use crate::api::shared::serve::Reply;
+use crate::api::shared::serve::ResponseFuture;
 use crate::api::shared::write::disk_full_error;
 use crate::proposer::{ProposeError, ReadError};
 use crate::raft::{InboundRpcError, RpcKind};
@@ -109,8 +109,8 @@ impl MemberService for Api {
     /// node, and its request for a promise not to renew the leases of unreachable nodes.
     async fn sweep(
         &self,
-        request: Request<internal::SweepRequest>,
-    ) -> Result<Response<internal::SweepResponse>, Status> {
+        request: Request<internal::LeaseSweepRequest>,
+    ) -> Result<Response<internal::LeaseSweepResponse>, Status> {
         let sweep = LeaseSweep::from_payload(&request.get_ref().payload).map_err(Refusal::from)?;
         if ApiCaller::from_request(&request).member()? != sweep.leader.member {
             return Err(Status::permission_denied(
@@ -120,7 +120,7 @@ impl MemberService for Api {
         let (_, state) = self.raft.state();
         let result = self.leases.answer_sweep(&state, &sweep).await;
         let payload = result.to_payload().map_err(Refusal::from)?;
-        Ok(Response::new(internal::SweepResponse { payload }))
+        Ok(Response::new(internal::LeaseSweepResponse { payload }))
     }
 
     /// Asks the leader to pass a data request to an agent, over the agent's control stream.
@@ -134,7 +134,7 @@ impl MemberService for Api {
         let is_delivered =
             not_leader_reply.is_none() && self.sessions.try_send_data_call(NodeId(node_id), call);
         Ok(Response::new(internal::CallAgentResponse {
-            told: is_delivered,
+            delivered: is_delivered,
             not_leader: not_leader_reply,
         }))
     }
@@ -157,11 +157,11 @@ impl MemberService for Api {
     /// Returns this coordinator's status, and merges the address changes that the caller reports.
     async fn about(
         &self,
-        request: Request<internal::AboutRequest>,
-    ) -> Result<Response<internal::AboutResponse>, Status> {
+        request: Request<internal::MemberStatusRequest>,
+    ) -> Result<Response<internal::MemberStatusResponse>, Status> {
         self.peers.address_changes().merge_reports(
             self.id,
-            &request.get_ref().moves,
+            &request.get_ref().address_changes,
             &self.raft.peers(),
         );
         Ok(Response::new(self.local_status()))
@@ -170,8 +170,8 @@ impl MemberService for Api {
     /// Reads a chunk of a log replica: a rank's stdout or stderr, not the Raft log.
     async fn read_log_copy(
         &self,
-        request: Request<internal::ReadLogCopyRequest>,
-    ) -> Result<Response<internal::ReadLogCopyResponse>, Status> {
+        request: Request<internal::ReadLogReplicaRequest>,
+    ) -> Result<Response<internal::ReadLogReplicaResponse>, Status> {
         Ok(Response::new(self.serve_log_replica(request.into_inner()).await))
     }
 
@@ -187,16 +187,16 @@ impl MemberService for Api {
     /// those that it already has: they are kept for at least an hour.
     async fn hold_tree(
         &self,
-        request: Request<internal::HoldTreeRequest>,
-    ) -> Result<Response<internal::HoldTreeResponse>, Status> {
+        request: Request<internal::MissingCodeRequest>,
+    ) -> Result<Response<internal::MissingCodeResponse>, Status> {
         Ok(Response::new(self.report_tree_presence(request.into_inner()).await?))
     }
 
     /// Stores a code bundle, which the protocol calls a *pack*.
     async fn put_pack(
         &self,
-        request: Request<Streaming<internal::PutPackRequest>>,
-    ) -> Result<Response<internal::PutPackResponse>, Status> {
+        request: Request<Streaming<internal::PutBundleRequest>>,
+    ) -> Result<Response<internal::PutBundleResponse>, Status> {
         Ok(Response::new(self.receive_bundle(request.into_inner()).await?))
     }
 
@@ -259,12 +259,12 @@ impl MemberService for Api {
     /// Returns a page of this coordinator's attempt journal.
     async fn recall(
         &self,
-        request: Request<internal::RecallRequest>,
-    ) -> Result<Response<internal::RecallResponse>, Status> {
+        request: Request<internal::AttemptJournalRequest>,
+    ) -> Result<Response<internal::AttemptJournalResponse>, Status> {
         let first_allocation = AllocationId(request.get_ref().from_allocation_id);
         let payload =
             self.attempts.page_from(first_allocation).to_payload().map_err(Refusal::from)?;
-        Ok(Response::new(internal::RecallResponse { payload }))
+        Ok(Response::new(internal::AttemptJournalResponse { payload }))
     }
 }
 
@@ -273,7 +273,7 @@ impl Api {
     fn serve_stream_with<Input: Send + 'static, Output: 'static>(
         &self,
         request: Request<Streaming<Input>>,
-        method: fn(&Api, Request<Input>) -> Reply<'_, Output>,
+        method: fn(&Api, Request<Input>) -> ResponseFuture<'_, Output>,
     ) -> Response<ResponseStream<Output>> {
         let caller = ApiCaller::from_request(&request);
         let api = self.clone();

@@ -6,7 +6,7 @@ use crate::api::shared::drains;
 use crate::api::shared::read::{View, collect_page};
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::serve;
-use crate::api::volumes::file_servers::check_serves_nothing;
+use crate::api::volumes::file_servers::check_serves_no_volumes;
 use crate::sessions::ResponseStream;
 use tonic::Code;
 use yard_common::ErrorCode;
@@ -74,7 +74,7 @@ impl Api {
             "" => None,
             name => Some(yard_convert::pool_id(state, name)?),
         };
-        let states = convert::known_all::<v1::NodeState, NodeState>("states", &request.states)?;
+        let states = convert::decode_enums::<v1::NodeState, NodeState>("states", &request.states)?;
         let nodes = state.nodes.iter().filter(|(id, node)| {
             after_id.is_none_or(|after_id| id.0 > after_id)
                 && pool.is_none_or(|pool| pool == node.pool)
@@ -145,7 +145,7 @@ impl Api {
     /// stream, if any, and further health conditions.
     fn with_session_status(&self, node: v1::Node) -> v1::Node {
         let id = NodeId(node.id);
-        let through_member_id = self.sessions.relay_of(id).map(|member| member.0);
+        let through_member_id = self.sessions.relaying_coordinator(id).map(|member| member.0);
         let mut health = node.health;
         health.extend(self.sessions.conditions(id));
         v1::Node { through_member_id, health, ..node }
@@ -221,7 +221,7 @@ impl Api {
     ) -> Result<v1::Changed, Refusal> {
         let view = self.view(caller, None).await?;
         let node = yard_convert::node_id(&view.state, &request.node)?;
-        check_serves_nothing(&view.state, node)?;
+        check_serves_no_volumes(&view.state, node)?;
         let command = Command::Node(NodeCommand::Remove(node));
         self.write_and_acknowledge(caller, &request.request_id, command).await
     }
@@ -292,7 +292,7 @@ impl Api {
             self.mint_token(caller, &request.request_id, kind_and_scope, request.life_ms).await?;
         Ok(v1::CreateJoinTokenResponse {
             token: Some(token.text),
-            token_id: convert::token_id_bytes(token.id),
+            token_id: convert::token_id_to_bytes(token.id),
             expires_wall_ms: token.expires_wall_ms,
         })
     }

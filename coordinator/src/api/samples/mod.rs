@@ -7,8 +7,8 @@ use crate::api::shared::attempt_location::{assignment_ref, node_display_name, un
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::serve;
-use crate::limits::{ASSIGNMENTS_PER_REQUEST_MAX, SAMPLE_JOBS_MAX, SAMPLE_NODES_MAX};
-use crate::member::Member;
+use crate::limits::{ASSIGNMENTS_PER_REQUEST_MAX, QUERIED_NODES_MAX, SAMPLE_JOBS_MAX};
+use crate::member::LocalCoordinator;
 use futures_util::{StreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,8 +16,10 @@ use std::time::Duration;
 use yard_common::id::{AllocationId, JobId, NodeId};
 use yard_convert::TaskIndices;
 use yard_core::state::{Allocation, Assignment, Job, State};
-use yard_proto::internal::agent_data::What as AgentPayload;
-use yard_proto::internal::{AssignmentRef, AssignmentSample, RankSample, SamplesWant, member_data};
+use yard_proto::internal::agent_data_message::Payload as AgentPayload;
+use yard_proto::internal::{
+    AssignmentRef, AssignmentSample, RankSample, UsageSamplesRequest, coordinator_data_message,
+};
 use yard_proto::v1;
 use yard_proto::v1::sample_service_server::SampleService;
 
@@ -73,7 +75,7 @@ impl Api {
         let is_truncated = requests.is_truncated;
         let answers =
             stream::iter(requests.assignments_by_node).map(|(node, assignments)| async move {
-                let query = SamplesWant { assignments, ranks: false };
+                let query = UsageSamplesRequest { assignments, include_ranks: false };
                 (node, self.fetch_samples(node, query, SAMPLE_TIMEOUT).await)
             });
         let answers: Vec<_> = answers.buffer_unordered(CONCURRENT_REQUESTS_MAX).collect().await;
@@ -107,7 +109,7 @@ impl Api {
         let node_name = |node| node_display_name(state, node);
         let answers =
             stream::iter(requests.assignments_by_node).map(|(node, assignments)| async move {
-                let query = SamplesWant { assignments, ranks: true };
+                let query = UsageSamplesRequest { assignments, include_ranks: true };
                 (
                     node_name(node),
                     self.fetch_samples(node, query, RANK_SAMPLE_TIMEOUT).await.unwrap_or_default(),
@@ -116,7 +118,7 @@ impl Api {
         let answers: Vec<_> = answers.buffer_unordered(CONCURRENT_REQUESTS_MAX).collect().await;
         let mut ranks = Vec::new();
         for (node, samples) in answers {
-            for RankSample { rank, silent_ms } in
+            for RankSample { rank, inactive_ms: silent_ms } in
                 samples.into_iter().flat_map(|sample| sample.ranks)
             {
                 ranks.push(v1::SilentRank { rank, node: node.clone(), silent_ms });
@@ -132,10 +134,13 @@ impl Api {
     async fn fetch_samples(
         &self,
         node: NodeId,
-        query: SamplesWant,
+        query: UsageSamplesRequest,
         timeout: Duration,
     ) -> Result<Vec<AssignmentSample>, Refusal> {
-        match self.query_node(node, member_data::What::Samples(query), timeout).await? {
+        match self
+            .query_node(node, coordinator_data_message::Payload::Samples(query), timeout)
+            .await?
+        {
             AgentPayload::Samples(list) => Ok(list.samples),
             _ => Err(unexpected_reply()),
         }
@@ -145,7 +150,7 @@ impl Api {
 /// For each allocation, the highest of its nodes' mean GPU utilizations, in percent. An allocation
 /// is omitted unless all of its nodes with GPUs report their utilization.
 pub(crate) async fn fetch_gpu_utilization(
-    member: &Arc<Member>,
+    member: &Arc<LocalCoordinator>,
     state: &State,
     allocation_ids: &[AllocationId],
 ) -> BTreeMap<AllocationId, u32> {
@@ -167,7 +172,11 @@ pub(crate) async fn fetch_gpu_utilization(
     }
     let api = &Api(Arc::clone(member));
     let answers = stream::iter(assignments_by_node).map(|(node, assignments)| {
-        api.fetch_samples(node, SamplesWant { assignments, ranks: false }, SAMPLE_TIMEOUT)
+        api.fetch_samples(
+            node,
+            UsageSamplesRequest { assignments, include_ranks: false },
+            SAMPLE_TIMEOUT,
+        )
     });
     let answers: Vec<_> = answers.buffer_unordered(CONCURRENT_REQUESTS_MAX).collect().await;
     let mut percents_by_allocation: BTreeMap<u64, Vec<u32>> = BTreeMap::new();
@@ -190,7 +199,7 @@ impl SampleRequests {
         for assignment in allocation.assignments.iter().filter(|assignment| !assignment.is_over()) {
             let is_new_node = !self.assignments_by_node.contains_key(&assignment.node);
             if self.assignment_count >= ASSIGNMENTS_PER_REQUEST_MAX
-                || is_new_node && self.assignments_by_node.len() >= SAMPLE_NODES_MAX
+                || is_new_node && self.assignments_by_node.len() >= QUERIED_NODES_MAX
             {
                 self.is_truncated = true;
                 continue;
@@ -208,7 +217,7 @@ fn sample_message(view: &View, node: NodeId, sample: &AssignmentSample) -> Optio
     let reference = sample.assignment?;
     let allocation = view.state.allocations.get(AllocationId(reference.allocation_id))?;
     let is_sampled = |assignment: &&Assignment| {
-        assignment.node == node && u32::from(assignment.group_index) == reference.group
+        assignment.node == node && u32::from(assignment.group_index) == reference.group_index
     };
     let assignment = allocation.assignments.iter().find(is_sampled)?;
     let job = view.state.jobs.get(allocation.job)?;
@@ -231,11 +240,11 @@ fn sample_message(view: &View, node: NodeId, sample: &AssignmentSample) -> Optio
         read_bytes_per_s: sample.read_bytes_per_s,
         write_bytes_per_s: sample.write_bytes_per_s,
         log_bytes_per_s: sample.log_bytes_per_s,
-        processes: sample.processes,
-        silent_ms: sample.silent_ms,
+        processes: sample.process_count,
+        silent_ms: sample.inactive_ms,
         gpu_busy_percent: sample.gpu_busy_percent,
         gpu_memory_bytes: sample.gpu_memory_bytes,
-        gpus: sample.gpus,
+        gpus: sample.gpu_count,
         net_bytes_per_s: sample.net_bytes_per_s,
     })
 }

@@ -85,7 +85,7 @@ impl Api {
         match outcome {
             Err(refusal) if !refusal.is_unavailable() => {
                 let view = self.view(caller, None).await?;
-                let parsed_request_id = convert::request_id(request_id)?;
+                let parsed_request_id = convert::request_id_from_bytes(request_id)?;
                 let first_try = view.state.dedup.get(Actor::User(view.user), parsed_request_id);
                 let applied_index = view.applied_index();
                 first_try.map(|_| v1::Changed { applied_index }).ok_or(refusal)
@@ -101,7 +101,7 @@ impl Api {
     ) -> Result<v1::ListSecretsResponse, Refusal> {
         let view = self.view(caller, request.page.as_ref()).await?;
         let workspace = view.workspace(&request.workspace)?;
-        let after_name = page::after_name(request.page.as_ref());
+        let after_name = page::after_key(request.page.as_ref());
         let start_key = SecretName { workspace, name: after_name.into() };
         let workspace_secrets = view.state.secrets.range(start_key..);
         let workspace_secrets = workspace_secrets.take_while(|(key, _)| key.workspace == workspace);
@@ -139,7 +139,7 @@ impl Api {
     ) -> Result<internal::SecretsResponse, Refusal> {
         let state = self.fresh_state(LogIndex(0)).await?;
         let allocation = state.allocations.get(AllocationId(request.allocation_id));
-        let group = u8::try_from(request.group).ok();
+        let group = u8::try_from(request.group_index).ok();
         let allocation = allocation.filter(|allocation| {
             group.is_some_and(|group| allocation.assignment_index(node, group).is_some())
         });
@@ -159,7 +159,9 @@ impl Api {
             let pool_secrets = pool_volumes
                 .into_iter()
                 .flatten()
-                .filter(|(_, volume)| launch::is_disjoint_from(volume, job_mount_paths()))
+                .filter(|(_, volume)| {
+                    launch::is_disjoint_from_job_mounts(volume, job_mount_paths())
+                })
                 .filter_map(|(secret_workspace, volume)| {
                     Some((volume.secret?.to_string(), secret_workspace))
                 });
@@ -251,7 +253,8 @@ pub(crate) fn job_secret_names(
     spec: &JobSpec,
 ) -> BTreeSet<String> {
     let declared_names = spec.secrets.values().map(|secret| secret.secret.to_string());
-    let registry_login = spec.container().and_then(|image| Some(image.login.as_ref()?.to_string()));
+    let registry_login =
+        spec.container_image().and_then(|image| Some(image.login.as_ref()?.to_string()));
     declared_names
         .chain(registry_login)
         .chain(volume_secret_names(state, workspace, spec))

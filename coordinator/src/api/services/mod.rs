@@ -17,7 +17,7 @@ use yard_core::command::{Command, TokenScope};
 use yard_core::provision::{ProvisionCommand, Service, ServiceInstance, ServiceKind};
 use yard_core::state::State;
 use yard_proto::internal::instance_service_server::InstanceService;
-use yard_proto::internal::{InstanceMessage, InstanceReply};
+use yard_proto::internal::{InstanceMessage, MessageToInstance};
 use yard_proto::v1::service_service_server::ServiceService;
 use yard_proto::{convert, v1};
 use yard_runtime::identity::TokenKind;
@@ -32,7 +32,7 @@ serve!(ServiceService [] {
     remove: v1::RemoveServiceRequest => v1::Changed = remove_service;
 });
 
-serve!(InstanceService [AttachStream = InstanceReply] {
+serve!(InstanceService [AttachStream = MessageToInstance] {
     attach: Streaming<InstanceMessage> => AttachStream = attach_instance;
 });
 
@@ -64,7 +64,7 @@ impl Api {
             self.mint_token(caller, &request.request_id, kind_and_scope, request.life_ms).await?;
         Ok(v1::CreateLoginTokenResponse {
             token: Some(token.text),
-            token_id: convert::token_id_bytes(token.id),
+            token_id: convert::token_id_to_bytes(token.id),
             expires_wall_ms: token.expires_wall_ms,
         })
     }
@@ -82,7 +82,7 @@ impl Api {
             .state
             .services
             .iter()
-            .map(|(id, service)| self.service_row(&view.state, *id, service))
+            .map(|(id, service)| self.service_to_proto(&view.state, *id, service))
             .collect();
         services.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(v1::ListServicesResponse { services, now: view.now_proto() })
@@ -126,7 +126,7 @@ impl Api {
         id.ok_or_else(|| Refusal::not_found("service", name))
     }
 
-    fn service_row(&self, state: &State, id: PrincipalId, service: &Service) -> v1::Service {
+    fn service_to_proto(&self, state: &State, id: PrincipalId, service: &Service) -> v1::Service {
         let kind = match service.kind {
             ServiceKind::Provider => v1::ServiceKind::Provider,
             ServiceKind::Portal => v1::ServiceKind::Portal,
@@ -134,9 +134,14 @@ impl Api {
         v1::Service {
             name: state.principals[id].name.to_string(),
             kind: kind.into(),
-            active: service.active_instance.as_ref().map(instance_row),
+            active: service.active_instance.as_ref().map(instance_to_proto),
             changed_wall_ms: service.changed_wall_ms,
-            standby: self.instances.standby_instances(id).iter().map(instance_row).collect(),
+            standby: self
+                .service_instances
+                .standby_instances(id)
+                .iter()
+                .map(instance_to_proto)
+                .collect(),
             pools: pool_names_of_provider(state, id),
             machines: undeleted_machines(state, id).count() as u32,
             unknown_machines: service.unknown_vms.iter().map(ToString::to_string).collect(),
@@ -144,11 +149,11 @@ impl Api {
     }
 }
 
-fn instance_row(instance: &ServiceInstance) -> v1::ServiceInstance {
+fn instance_to_proto(instance: &ServiceInstance) -> v1::ServiceInstance {
     v1::ServiceInstance {
         host: instance.host.to_string(),
         version: instance.version.to_string(),
-        driver: instance.driver.to_string(),
-        account: instance.account.to_string(),
+        driver: instance.driver_or_issuer.to_string(),
+        account: instance.account_or_url.to_string(),
     }
 }

@@ -3,7 +3,7 @@
 
 use crate::api::shared::refusal::Refusal;
 use crate::instances::CloseReason;
-use crate::member::Member;
+use crate::member::LocalCoordinator;
 use bytes::Bytes;
 use prost::Message;
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use yard_core::command::{Actor, Command};
 use yard_core::portal::{NotificationId, PortalCommand, Webhook};
 use yard_core::provision::{BudgetLevel, ProviderHello, ProvisionCommand, ServiceInstance};
 use yard_core::state::State;
-use yard_proto::internal::portal_report::What as ReportKind;
+use yard_proto::internal::portal_report::Payload as ReportKind;
 use yard_proto::internal::{
     ConfiguredWorkspace, Delivery, Notification, NotificationKey, PortalHello, PortalReport,
     PortalWork,
@@ -30,14 +30,14 @@ pub(super) fn parse_hello(
     hello: &[u8],
 ) -> Result<(ServiceInstance, Vec<String>), CloseReason> {
     let PortalHello { host, version, url, issuer, workspaces } =
-        PortalHello::decode(hello).map_err(undecodable_message_refusal)?;
+        PortalHello::decode(hello).map_err(decode_error_to_close_reason)?;
     // Portals reuse the types `ServiceInstance` and `ProviderHello` of providers, and their
     // validation.
     let instance = ServiceInstance {
         host: host.into(),
         version: version.into(),
-        driver: issuer.into(),
-        account: url.into(),
+        driver_or_issuer: issuer.into(),
+        account_or_url: url.into(),
     };
     let hello = ProviderHello { instance };
     hello.validate().map_err(CloseReason::Refuse)?;
@@ -50,7 +50,7 @@ fn missing_workspace_warning(state: &State, workspace: &ConfiguredWorkspace) -> 
     let ConfiguredWorkspace { name, setting } = workspace;
     state.workspaces.find(name).is_none().then(|| {
         let existing_names = state.workspaces.iter().map(|(_, workspace)| &*workspace.name);
-        let fix = match yard_common::spec::nearest(name, existing_names) {
+        let fix = match yard_common::spec::closest_match(name, existing_names) {
             Some(nearest) => format!("did you mean {nearest}?"),
             None => format!("correct the name, or run `yard workspace create {name}`"),
         };
@@ -74,9 +74,9 @@ pub(super) fn encode_work(state: &State) -> Bytes {
     let notifications = oldest_by_webhook.into_values().map(|(id, notification)| Notification {
         key: Some(NotificationKey {
             job_id: id.job.0,
-            index: id.log_index.0,
-            position: id.subscription_index,
-            alert: None,
+            log_index: id.log_index.0,
+            subscription_index: id.subscription_index,
+            alert_id: None,
         }),
         webhook: notification.subscription.webhook.to_string(),
         event: notification.subscription.trigger.to_notify_on().as_str().into(),
@@ -84,13 +84,15 @@ pub(super) fn encode_work(state: &State) -> Bytes {
         job: Some(yard_convert::job_to_proto(state, id.job, &state.jobs[id.job])),
         budget: None,
     });
-    let work =
-        PortalWork { notifications: notifications.collect(), budget_alerts: budget_alerts(state) };
+    let work = PortalWork {
+        notifications: notifications.collect(),
+        budget_alerts: oldest_budget_alerts(state),
+    };
     work.encode_to_vec().into()
 }
 
 /// The oldest budget alert of each webhook.
-fn budget_alerts(state: &State) -> Vec<Notification> {
+fn oldest_budget_alerts(state: &State) -> Vec<Notification> {
     let mut oldest_by_webhook = BTreeMap::new();
     for (alert_id, alert) in state.spending.alerts.iter() {
         let event = match alert.change.level {
@@ -98,7 +100,7 @@ fn budget_alerts(state: &State) -> Vec<Notification> {
             BudgetLevel::Ok | BudgetLevel::Warning => "warning",
         };
         oldest_by_webhook.entry(&alert.webhook).or_insert_with(|| Notification {
-            key: Some(NotificationKey { alert: Some(*alert_id), ..Default::default() }),
+            key: Some(NotificationKey { alert_id: Some(*alert_id), ..Default::default() }),
             webhook: alert.webhook.to_string(),
             event: event.into(),
             wall_ms: alert.wall_ms,
@@ -111,11 +113,12 @@ fn budget_alerts(state: &State) -> Vec<Notification> {
 
 /// Commits a portal's report: its list of webhooks, or the result of a delivery.
 pub(super) async fn commit_report(
-    member: &Member,
+    member: &LocalCoordinator,
     service: PrincipalId,
     report: &[u8],
 ) -> Result<(), CloseReason> {
-    let command = match PortalReport::decode(report).map_err(undecodable_message_refusal)?.what {
+    let command = match PortalReport::decode(report).map_err(decode_error_to_close_reason)?.payload
+    {
         Some(ReportKind::Webhooks(list)) => {
             let webhooks = list
                 .webhooks
@@ -124,10 +127,15 @@ pub(super) async fn commit_report(
             Command::Portal(PortalCommand::SetWebhooks(webhooks.collect()))
         }
         Some(ReportKind::Delivery(Delivery { key, failure })) => match key.unwrap_or_default() {
-            NotificationKey { alert: Some(alert_id), .. } => {
+            NotificationKey { alert_id: Some(alert_id), .. } => {
                 Command::Provision(ProvisionCommand::AcknowledgeAlert(alert_id, failure))
             }
-            NotificationKey { job_id, index, position, alert: None } => {
+            NotificationKey {
+                job_id,
+                log_index: index,
+                subscription_index: position,
+                alert_id: None,
+            } => {
                 let id = NotificationId {
                     job: JobId(job_id),
                     log_index: LogIndex(index),
@@ -197,7 +205,7 @@ pub(crate) fn notification_warnings(state: &State, job: JobId, now_wall_ms: u64)
     failure.into_iter().chain(overdue_warning).map(|text| format!("notify: {text}")).collect()
 }
 
-fn undecodable_message_refusal(error: prost::DecodeError) -> CloseReason {
+fn decode_error_to_close_reason(error: prost::DecodeError) -> CloseReason {
     CloseReason::Refuse(format!(
         "this service is a portal, but the instance is not `yard portal`: {error}"
     ))

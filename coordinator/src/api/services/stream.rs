@@ -23,12 +23,12 @@ use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
 use yard_common::id::{LogIndex, PrincipalId};
 use yard_core::provision::ServiceKind;
-use yard_proto::instance::{QUERIES_MAX, TIMEOUT as INSTANCE_TIMEOUT};
-use yard_proto::internal::instance_message::What as InboundMessage;
-use yard_proto::internal::instance_reply::What as Reply;
+use yard_proto::instance::{IDLE_TIMEOUT as INSTANCE_TIMEOUT, QUERIES_MAX};
+use yard_proto::internal::instance_message::Payload as InboundMessage;
+use yard_proto::internal::message_to_instance::Payload as Reply;
 use yard_proto::internal::{
-    Heartbeat, InstanceMessage, InstanceQuery, InstanceRedirect, InstanceRefusal, InstanceReply,
-    InstanceStandby, InstanceWelcome,
+    Heartbeat, InstanceMessage, InstanceQueryOrAnswer, InstanceRedirect, InstanceRefusal,
+    InstanceStandby, InstanceWelcome, MessageToInstance,
 };
 
 /// The pause after computing the work, as a multiple of the time that the computation took. With
@@ -56,7 +56,7 @@ struct Session {
     /// The work is not recomputed before this time.
     next_recompute_at: Instant,
     /// The log index of the membership entry whose coordinator addresses were sent last.
-    members_index: u64,
+    sent_membership_index: u64,
     queries: mpsc::Receiver<Query>,
     /// The reply channels of the queries that await an answer, by query id.
     pending_queries: BTreeMap<u64, oneshot::Sender<Bytes>>,
@@ -71,7 +71,7 @@ impl Api {
         &self,
         caller: &ApiCaller,
         inbound: Streaming<InstanceMessage>,
-    ) -> Result<ResponseStream<InstanceReply>, Refusal> {
+    ) -> Result<ResponseStream<MessageToInstance>, Refusal> {
         let api = self.clone();
         let caller = caller.clone();
         let service = caller.user()?;
@@ -86,7 +86,9 @@ impl Api {
                 }
             }
         };
-        Ok(Box::pin(replies.flatten_stream().map(|reply| Ok(InstanceReply { what: Some(reply) }))))
+        Ok(Box::pin(
+            replies.flatten_stream().map(|reply| Ok(MessageToInstance { payload: Some(reply) })),
+        ))
     }
 
     /// The last reply of a stream, which gives the instance the reason for the closing.
@@ -119,7 +121,7 @@ impl Session {
         mut inbound: Streaming<InstanceMessage>,
     ) -> Result<OpenedSession, CloseReason> {
         let first_message = timeout(INSTANCE_TIMEOUT, inbound.message()).await;
-        let Ok(Ok(Some(InstanceMessage { what: Some(InboundMessage::Hello(hello)) }))) =
+        let Ok(Ok(Some(InstanceMessage { payload: Some(InboundMessage::Hello(hello)) }))) =
             first_message
         else {
             return Err(CloseReason::Redirect("the stream did not begin with a hello".into()));
@@ -133,24 +135,26 @@ impl Session {
         }
         api.confirm_leadership().await?;
         let (_, state) = api.raft.state();
-        let kind = state.services.get(&service).ok_or_else(revoked_refusal)?.kind;
+        let kind = state.services.get(&service).ok_or_else(close_as_revoked)?.kind;
         let (instance, warnings) = match kind {
             ServiceKind::Provider => (provider::decode_hello(&hello.payload)?, Vec::new()),
             ServiceKind::Portal => portal::parse_hello(&state, &hello.payload)?,
         };
         provider::check_cloud_account(&state, service, &instance)?;
-        let Attachment { serial, activated, closed: close_rx, queries } =
-            api.instances.attach(service, instance)?;
+        let Attachment { serial, activation_signal: activated, closed: close_rx, queries } =
+            api.service_instances.attach(service, instance)?;
         let members = api.member_addresses();
-        let sent_membership_index = members.index;
+        let sent_membership_index = members.log_index;
         let mut first_replies = vec![Reply::Welcome(InstanceWelcome {
             service: state.principals[service].name.to_string(),
             incarnation: api.incarnation.0,
             members: Some(members),
             warnings,
         })];
-        if let Some(active_instance) =
-            api.instances.oldest(service).filter(|active_instance| active_instance.serial != serial)
+        if let Some(active_instance) = api
+            .service_instances
+            .oldest(service)
+            .filter(|active_instance| active_instance.serial != serial)
         {
             first_replies.push(Reply::Standby(InstanceStandby {
                 active_host: active_instance.instance.host.into(),
@@ -169,7 +173,7 @@ impl Session {
             applied_index,
             last_work: None,
             next_recompute_at: Instant::now(),
-            members_index: sent_membership_index,
+            sent_membership_index,
             queries,
             pending_queries: BTreeMap::new(),
             last_query_id: 0,
@@ -206,9 +210,9 @@ impl Session {
     /// Handles events until one of them needs a reply.
     async fn next_reply(&mut self) -> Result<Reply, CloseReason> {
         loop {
-            if self.api.raft.membership_index().0 > self.members_index {
+            if self.api.raft.membership_index().0 > self.sent_membership_index {
                 let members = self.api.member_addresses();
-                self.members_index = members.index;
+                self.sent_membership_index = members.log_index;
                 return Ok(Reply::Members(members));
             }
             let activation_signal = &self.activation_signal;
@@ -248,13 +252,13 @@ impl Session {
         }
         self.last_query_id += 1;
         self.pending_queries.insert(self.last_query_id, answer_tx);
-        Ok(Some(Reply::Query(InstanceQuery { id: self.last_query_id, payload })))
+        Ok(Some(Reply::Query(InstanceQueryOrAnswer { id: self.last_query_id, payload })))
     }
 
     async fn on_message(&mut self, message: InstanceMessage) -> Result<Option<Reply>, CloseReason> {
-        self.api.instances.record_heartbeat(self.service, self.instance_serial);
+        self.api.service_instances.record_heartbeat(self.service, self.instance_serial);
         self.check_caller()?;
-        match message.what {
+        match message.payload {
             Some(InboundMessage::Heartbeat(_)) => {
                 self.api.confirm_leadership().await?;
                 return Ok(Some(Reply::Heartbeat(Heartbeat {})));
@@ -304,17 +308,21 @@ impl Session {
             // The instance has probably renewed its certificate since it connected.
             return Err(CloseReason::Redirect("the certificate of this stream has expired".into()));
         }
-        self.caller.reauthorize(&self.api).map_err(|_| revoked_refusal())
+        self.caller.reauthorize(&self.api).map_err(|_| close_as_revoked())
     }
 }
 
 impl Drop for Session {
     fn drop(&mut self) {
-        self.api.instances.detach(self.service, self.instance_serial, CloseReason::not_leader());
+        self.api.service_instances.detach(
+            self.service,
+            self.instance_serial,
+            CloseReason::not_leader(),
+        );
     }
 }
 
-fn revoked_refusal() -> CloseReason {
+fn close_as_revoked() -> CloseReason {
     let reason = "the service was removed, or this instance's certificate was revoked; `yard \
                   service token NAME` creates a new token";
     CloseReason::Refuse(reason.into())

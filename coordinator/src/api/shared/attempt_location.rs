@@ -10,9 +10,9 @@ use std::time::Duration;
 use tokio::time::timeout;
 use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, TaskIndex};
 use yard_core::state::{Assignment, Job, State};
-use yard_proto::convert::error::Refused;
-use yard_proto::internal::agent_data::What as AgentPayload;
-use yard_proto::internal::{AssignmentRef, DataErrorKind, member_data};
+use yard_proto::convert::error::ErrorStatus;
+use yard_proto::internal::agent_data_message::Payload as AgentPayload;
+use yard_proto::internal::{AssignmentRef, DataErrorKind, coordinator_data_message};
 use yard_proto::{internal, v1};
 
 /// The maximum length of an agent's error message. Longer ones are truncated.
@@ -52,7 +52,7 @@ impl Api {
     pub(crate) async fn query_node(
         &self,
         node: NodeId,
-        request: member_data::What,
+        request: coordinator_data_message::Payload,
         reply_timeout: Duration,
     ) -> Result<AgentPayload, Refusal> {
         let charged_user = None;
@@ -136,8 +136,8 @@ fn unknown_attempt_error(
              logs/{job_id}/ in the agent's data directory"
         )
     };
-    let error = Refused::new(tonic::Code::NotFound, yard_common::ErrorCode::NotFound, message);
-    error.with("object", format!("attempt {name} in this coordinator's history")).into()
+    let error = ErrorStatus::new(tonic::Code::NotFound, yard_common::ErrorCode::NotFound, message);
+    error.with_metadata("object", format!("attempt {name} in this coordinator's history")).into()
 }
 
 /// Computes the ranks of each assignment of an attempt. `assignments` has the node and the group
@@ -156,7 +156,7 @@ pub(crate) fn assignment_locations(
             node: *node,
             assignment: AssignmentRef {
                 allocation_id: allocation.0,
-                group: u32::from(*group_index),
+                group_index: u32::from(*group_index),
                 job_id: job_id.0,
                 task_index: task,
                 attempt: attempt.0,
@@ -217,7 +217,7 @@ pub(crate) fn assignment_ref(
 ) -> AssignmentRef {
     AssignmentRef {
         allocation_id: allocation_id.0,
-        group: u32::from(assignment.group_index),
+        group_index: u32::from(assignment.group_index),
         job_id: job.0,
         task_index: 0,
         attempt: 0,

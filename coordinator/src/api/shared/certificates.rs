@@ -105,7 +105,7 @@ impl Api {
             expires_wall_ms: subject.not_after_wall_ms,
             principal: subject.principal.uri(self.cluster),
             name,
-            cluster_id: convert::cluster_id_bytes(self.cluster),
+            cluster_id: convert::cluster_id_to_bytes(self.cluster),
         })
     }
 
@@ -121,7 +121,7 @@ impl Api {
         // The token is derived from the request, so that a retry gets the same one. `State::apply`
         // would reject a different token under the same request id.
         let user = caller.user()?;
-        let parsed_request_id = convert::request_id(request_id)?;
+        let parsed_request_id = convert::request_id_from_bytes(request_id)?;
         let mut derivation_input =
             format!("{user}.{}.{lifetime_ms}.", parsed_request_id.to_u128()).into_bytes();
         // CBOR with numbered fields is stable across releases.
@@ -155,12 +155,12 @@ impl Api {
         presented_token: &PresentedToken,
         request_id: &[u8],
     ) -> Result<(), Refusal> {
-        let parsed_request_id = convert::request_id(request_id)?;
+        let parsed_request_id = convert::request_id_from_bytes(request_id)?;
         let state = self.fresh_state(/* min_index */ LogIndex(0)).await?;
         let stored_token = state.tokens.get(&presented_token.id);
         let is_valid =
             stored_token.is_some_and(|token| token.matches_secret(&presented_token.secret_sha256));
-        let is_retry = || state.dedup.get(Actor::Bearer, parsed_request_id).is_some();
+        let is_retry = || state.dedup.get(Actor::TokenBearer, parsed_request_id).is_some();
         if is_valid || is_retry() { Ok(()) } else { Err(invalid_token_error()) }
     }
 }
@@ -176,7 +176,7 @@ pub(crate) fn key_bound_request_id(
     request_id: &bytes::Bytes,
     csr: &[u8],
 ) -> Result<bytes::Bytes, Refusal> {
-    let parsed_request_id = convert::request_id(request_id)?;
+    let parsed_request_id = convert::request_id_from_bytes(request_id)?;
     if state.feature_level < feature::USER_QUOTAS {
         return Ok(request_id.clone());
     }
@@ -185,7 +185,7 @@ pub(crate) fn key_bound_request_id(
     hash.update(&parsed_request_id.to_u128().to_be_bytes());
     let hash = hash.finish();
     let bytes = std::array::from_fn(|index| hash[index]);
-    Ok(convert::request_id_bytes(RequestId::from_u128(u128::from_be_bytes(bytes))))
+    Ok(convert::request_id_to_bytes(RequestId::from_u128(u128::from_be_bytes(bytes))))
 }
 
 /// The same error for every invalid token, so that the cause is not revealed.
@@ -199,7 +199,7 @@ pub(crate) fn parse_token(
     token_id: &[u8],
     secret: Option<&Secret>,
 ) -> Result<PresentedToken, Refusal> {
-    let parsed_id = convert::token_id(token_id).map_err(|_| invalid_token_error())?;
+    let parsed_id = convert::token_id_from_bytes(token_id).map_err(|_| invalid_token_error())?;
     let secret = secret
         .and_then(|secret| TokenSecret::from_text(&secret.text))
         .ok_or_else(invalid_token_error)?;

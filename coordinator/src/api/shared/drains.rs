@@ -9,7 +9,7 @@ use yard_common::id::{AllocationId, JobId, NodeId, TaskIndex};
 use yard_common::spec::time::DurationMs;
 use yard_core::fit::{self, Unfit};
 use yard_core::notice::NoticeKind;
-use yard_core::provision::RunningJobs;
+use yard_core::provision::DrainPolicy;
 use yard_core::state::{Drain, Job, Node, Notice, TaskStatus};
 use yard_proto::v1;
 
@@ -53,9 +53,8 @@ impl Api {
             nodes.extend(blocked_nodes.map(|(node_id, _)| node_id));
             let mut all_nodes = view.state.nodes.iter().map(|(_, node)| node);
             // A node cannot be undrained while its machine is being removed.
-            let can_undrain = |node: &Node| {
-                view.state.machine_of(node).is_none_or(|machine| machine.counts_toward_min())
-            };
+            let can_undrain =
+                |node: &Node| view.state.machine_of(node).is_none_or(|machine| machine.is_active());
             undrain_hint = all_nodes
                 .find(|node| node.drain.is_some() && is_blocked_by_drain(node) && can_undrain(node))
                 .map(|node| {
@@ -100,10 +99,9 @@ pub(crate) fn describe_for_nodes(
                 .as_ref()
                 .map(|node_notice| describe_notice(&node.name, node_notice, now_ms)),
         );
-        let departing_machine =
-            view.state.machine_of(node).filter(|machine| !machine.counts_toward_min());
+        let departing_machine = view.state.machine_of(node).filter(|machine| !machine.is_active());
         if departing_machine
-            .is_some_and(|machine| machine.last_drain_policy == Some(RunningJobs::Terminate))
+            .is_some_and(|machine| machine.last_drain_policy == Some(DrainPolicy::Terminate))
         {
             lines.push(format!("{} is being removed; its jobs are cancelled", node.name));
         } else {

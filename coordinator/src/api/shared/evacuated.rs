@@ -5,7 +5,7 @@
 use super::refusal::Refusal;
 use super::stored_files::{next_data, read_file_list};
 use crate::api::Api;
-use crate::bundles::{BundleError, CopyLabel, EvacuationPin, EvacuationQuota};
+use crate::bundles::{BundleError, CopyLabel, EvacuationQuota, EvacuationRetention};
 use crate::env::run_blocking;
 use crate::limits::{
     EVACUATED_FILES_MAX, EVACUATED_LIST_BYTES_MAX, FINISHED_JOB_RETENTION_MS,
@@ -16,7 +16,7 @@ use std::io;
 use tonic::{Code, Streaming};
 use yard_core::command::Role;
 use yard_core::state::State;
-use yard_proto::internal::{EvacuatedHead, PutOutputRequest, PutOutputResponse};
+use yard_proto::internal::{EvacuatedCopyHeader, PutOutputRequest, PutOutputResponse};
 use yard_runtime::archive::Manifest;
 
 impl Api {
@@ -26,7 +26,7 @@ impl Api {
         &self,
         label: CopyLabel,
         allocation_id: u64,
-        header: EvacuatedHead,
+        header: EvacuatedCopyHeader,
         mut messages: Streaming<PutOutputRequest>,
     ) -> Result<PutOutputResponse, Refusal> {
         // Refuse uploads until this coordinator has caught up after its start. With an outdated
@@ -65,7 +65,7 @@ impl Api {
         if header.is_probe {
             let probe_result = self
                 .output_copies
-                .probe_evacuated(owner, (label, pin.version), header.size_bytes, user_quota)
+                .check_evacuated_upload(owner, (label, pin.version), header.size_bytes, user_quota)
                 .await;
             return Ok(PutOutputResponse {
                 is_stored: probe_result.map_err(storage_refusal)?,
@@ -109,11 +109,14 @@ fn has_several_submitters(state: &State) -> bool {
     second_submitter.is_some()
 }
 
-/// Builds the `EvacuationPin` that protects a copy from eviction. The copy is kept until the later
+/// Builds the `EvacuationRetention` that protects a copy from eviction. The copy is kept until the later
 /// of two times: the expiry date that the node has shown to users, and the end of the remaining
 /// retention time by this coordinator's clock, in case the node's clock is behind. It is never kept
 /// for more than `FINISHED_JOB_RETENTION_MS`.
-fn retention_pin(header: &EvacuatedHead, now_wall_ms: u64) -> Result<EvacuationPin, Refusal> {
+fn retention_pin(
+    header: &EvacuatedCopyHeader,
+    now_wall_ms: u64,
+) -> Result<EvacuationRetention, Refusal> {
     let version = header.version[..].try_into();
     let version = version.map_err(|_| Refusal::invalid("version", "must have 32 bytes"))?;
     let output_listing = header.listing.as_ref().map(Message::encode_to_vec).unwrap_or_default();
@@ -124,7 +127,7 @@ fn retention_pin(header: &EvacuatedHead, now_wall_ms: u64) -> Result<EvacuationP
         ));
     }
     let until_wall_ms = header.until_wall_ms.max(now_wall_ms.saturating_add(header.remaining_ms));
-    Ok(EvacuationPin {
+    Ok(EvacuationRetention {
         expires_wall_ms: until_wall_ms.min(now_wall_ms + FINISHED_JOB_RETENTION_MS),
         version,
         output_listing,
@@ -162,14 +165,14 @@ mod tests {
         let expiry = |until_wall_ms, remaining_ms| {
             let version = vec![0; 32].into();
             let header =
-                EvacuatedHead { until_wall_ms, remaining_ms, version, ..Default::default() };
+                EvacuatedCopyHeader { until_wall_ms, remaining_ms, version, ..Default::default() };
             retention_pin(&header, now_wall_ms).ok().map(|pin| pin.expires_wall_ms)
         };
         assert_eq!(expiry(9_000, 1_000), Some(9_000), "the node's clock is ahead");
         assert_eq!(expiry(2_000, 1_000), Some(6_000), "the node's clock is behind");
         assert_eq!(expiry(u64::MAX, u64::MAX), Some(now_wall_ms + FINISHED_JOB_RETENTION_MS));
         assert!(
-            retention_pin(&EvacuatedHead::default(), 0).is_err(),
+            retention_pin(&EvacuatedCopyHeader::default(), 0).is_err(),
             "a request without a version is invalid"
         );
     }

@@ -16,10 +16,12 @@ use bytes::Bytes;
 use prost::Message;
 use yard_common::id::NodeId;
 use yard_core::launch::Finding;
-use yard_proto::internal::agent_data::What as AgentPayload;
-use yard_proto::internal::{IndexedLog, LogData, LogEnd, LogGap, LogIndex, LogSource, LogWant};
+use yard_proto::internal::agent_data_message::Payload as AgentPayload;
+use yard_proto::internal::{
+    EvacuatedLogIndex, IndexedLog, LogData, LogEnd, LogGap, LogSource, ReadLogsRequest,
+};
 use yard_proto::v1::LogStream;
-use yard_proto::{EVACUATED_LOG_INDEX, EVACUATED_LOGS};
+use yard_proto::{EVACUATED_LOG_INDEX_FILE, EVACUATED_LOGS_OUTPUT_NAME};
 
 /// Produces the response messages for one log request.
 pub(crate) struct EvacuatedLogs {
@@ -44,22 +46,24 @@ impl EvacuatedLogs {
         api: &Api,
         node: NodeId,
         first_rank: u32,
-        log_request: &LogWant,
+        log_request: &ReadLogsRequest,
     ) -> Option<EvacuatedLogs> {
         let assignment = log_request.assignment.filter(|_| {
             let (_, state) = api.raft.state();
             may_be_evacuated(&state, node)
         })?;
-        let mut reader =
-            StoredTreeReader::new(api, output_request(node, &assignment, EVACUATED_LOGS));
+        let mut reader = StoredTreeReader::new(
+            api,
+            output_request(node, &assignment, EVACUATED_LOGS_OUTPUT_NAME),
+        );
         let files = reader.file_list().await?;
         let index_range = files
-            .byte_range(EVACUATED_LOG_INDEX)
+            .byte_range(EVACUATED_LOG_INDEX_FILE)
             .filter(|range| range.end - range.start <= LOG_INDEX_BYTES_MAX)?;
-        let index = LogIndex::decode(reader.read_range(index_range).await?).ok()?;
+        let index = EvacuatedLogIndex::decode(reader.read_range(index_range).await?).ok()?;
         let mut cursors = Vec::new();
         for source in &log_request.sources {
-            let log = select_log(&index, source, first_rank, log_request.prepare)
+            let log = select_log(&index, source, first_rank, log_request.read_prepare_log)
                 .cloned()
                 .unwrap_or_default();
             let file_offset = files.byte_range(&log.name).map_or(0, |file| file.start);
@@ -108,7 +112,7 @@ impl EvacuatedLogs {
         }
         if cursor.buffer.is_empty() {
             let bytes_before_gap = gap.map_or(cursor.log.size_bytes, |gap| gap.offset) - offset;
-            cursor.buffer = self.reader.read(cursor.offset_in_copy(offset)).await.data;
+            cursor.buffer = self.reader.read_chunk(cursor.offset_in_copy(offset)).await.data;
             cursor.buffer.truncate(usize::try_from(bytes_before_gap).unwrap_or(usize::MAX));
         }
         if cursor.buffer.is_empty() {
@@ -167,7 +171,7 @@ fn gap_end(gap: &LogGap) -> u64 {
 /// Selects the log for a requested source. If the first rank of a node wrote nothing, falls back to
 /// the launcher's log, and then to the prepare log, which shows why the rank never started.
 fn select_log<'a>(
-    index: &'a LogIndex,
+    index: &'a EvacuatedLogIndex,
     source: &LogSource,
     first_rank: u32,
     is_prepare_log: bool,
@@ -245,7 +249,8 @@ mod tests {
     #[test]
     fn empty_log_of_first_rank_falls_back_to_prepare_log() {
         let logs = [("4.out", 3), ("4.err", 0), ("5.err", 1), ("prepare.err", 9), ("findings", 2)];
-        let index = LogIndex { logs: logs.map(|(name, size)| indexed_log(name, size)).into() };
+        let index =
+            EvacuatedLogIndex { logs: logs.map(|(name, size)| indexed_log(name, size)).into() };
         let first_rank = 4;
         let selected_name = |local_rank, stream: LogStream, is_prepare_log| {
             let source = LogSource { local_rank, stream: stream.into(), offset: 0 };

@@ -83,7 +83,7 @@ impl Api {
         if !self.is_leader() {
             return Err(self.not_leader_error());
         }
-        self.read_locally(self.view_of(state, PrincipalId(request.user_id)), read).await
+        self.read_locally(self.view_from_state(state, PrincipalId(request.user_id)), read).await
     }
 
     /// Forwards the read to the leader only if a pool has images, since their status is the only

@@ -7,7 +7,7 @@ use super::attempt_location::assignment_locations;
 use super::refusal::Refusal;
 use crate::api::Api;
 use crate::log_replicas::{ReplicaPiece, StreamEnd, StreamId};
-use crate::member::Member;
+use crate::member::LocalCoordinator;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::{AttemptNumber, JobId, MemberId, NodeId, TaskIndex};
@@ -19,7 +19,7 @@ use yard_common::state::NodeState;
 use yard_core::agent::coordinators_by_log_replica_preference;
 use yard_core::provision::MachinePhase;
 use yard_core::state::State;
-use yard_proto::internal::{self, LogCopy, ReadLogCopyRequest, ReadLogCopyResponse};
+use yard_proto::internal::{self, LogReplicaChunk, ReadLogReplicaRequest, ReadLogReplicaResponse};
 use yard_proto::v1::LogStream;
 
 /// The maximum size of the replica of one stream: its head and its tail.
@@ -64,7 +64,7 @@ impl Api {
                 continue;
             }
             let stream = stream_id((job, task, attempt), replica.rank, replica.stream());
-            let LogCopy { offset, data, is_end, other_is_empty, .. } = replica;
+            let LogReplicaChunk { offset, data, is_end, other_is_empty, .. } = replica;
             if is_end {
                 end_indexes.push(index);
                 ends.push((
@@ -94,26 +94,32 @@ impl Api {
     /// Reads a chunk of this coordinator's replica, for another coordinator.
     pub(crate) async fn serve_log_replica(
         &self,
-        request: ReadLogCopyRequest,
-    ) -> ReadLogCopyResponse {
+        request: ReadLogReplicaRequest,
+    ) -> ReadLogReplicaResponse {
         read_local_replica(self, &request).await
     }
 }
 
 async fn read_local_replica(
-    coordinator: &Member,
-    request: &ReadLogCopyRequest,
-) -> ReadLogCopyResponse {
+    coordinator: &LocalCoordinator,
+    request: &ReadLogReplicaRequest,
+) -> ReadLogReplicaResponse {
     let attempt_key = (JobId(request.job_id), request.task_index, AttemptNumber(request.attempt));
     let stream = stream_id(attempt_key, request.rank, request.stream());
     let Some((offset, data)) = coordinator.log_replicas.read(stream, request.offset).await else {
-        return ReadLogCopyResponse::default();
+        return ReadLogReplicaResponse::default();
     };
     let end =
         if data.is_empty() { coordinator.log_replicas.stream_end(stream).await } else { None };
     let (final_size, other_is_empty) =
         end.map_or((0, false), |end| (end.size, end.is_other_stream_empty));
-    ReadLogCopyResponse { found: true, offset, data, final_size, other_is_empty }
+    ReadLogReplicaResponse {
+        found: true,
+        offset,
+        data,
+        final_size,
+        is_other_stream_empty: other_is_empty,
+    }
 }
 
 fn stream_id(
@@ -127,7 +133,7 @@ fn stream_id(
 /// The ranks of an attempt that run or ran on a node. Empty if this coordinator has no record of
 /// the attempt.
 pub(crate) fn ranks_on_node(
-    coordinator: &Member,
+    coordinator: &LocalCoordinator,
     node: NodeId,
     (job_id, task, attempt): (JobId, TaskIndex, AttemptNumber),
 ) -> BTreeSet<u32> {
@@ -165,7 +171,7 @@ pub(crate) fn ranks_on_node(
 }
 
 /// Whether a node is lost or removed, so that its files can only be read from copies.
-pub(crate) fn is_lost_or_removed(coordinator: &Member, node: NodeId) -> bool {
+pub(crate) fn is_lost_or_removed(coordinator: &LocalCoordinator, node: NodeId) -> bool {
     let (_, state) = coordinator.raft.state();
     let node_state = state.nodes.get(node).map(|node| node.state);
     match node_state {
@@ -218,7 +224,7 @@ impl ReplicaReader {
     /// if no coordinator has more. Returns `None` if no coordinator has a replica of the stream.
     pub(crate) async fn read(
         &mut self,
-        coordinator: &Member,
+        coordinator: &LocalCoordinator,
         rank: u32,
         stream: LogStream,
         offset: u64,
@@ -230,7 +236,7 @@ impl ReplicaReader {
             let response = self
                 .query_coordinator(coordinator, id, self.build_request(rank, stream, offset))
                 .await;
-            let ReadLogCopyResponse { found: true, offset: chunk_offset, data, .. } = response
+            let ReadLogReplicaResponse { found: true, offset: chunk_offset, data, .. } = response
             else {
                 continue;
             };
@@ -251,7 +257,7 @@ impl ReplicaReader {
     /// Whether a stream is known to have ended at or before `offset`.
     pub(crate) async fn is_complete(
         &mut self,
-        coordinator: &Member,
+        coordinator: &LocalCoordinator,
         rank: u32,
         stream: LogStream,
         offset: u64,
@@ -273,7 +279,7 @@ impl ReplicaReader {
                     && self
                         .query_coordinator(coordinator, id, other_stream_request)
                         .await
-                        .other_is_empty)
+                        .is_other_stream_empty)
             {
                 return true;
             }
@@ -284,10 +290,10 @@ impl ReplicaReader {
     /// Queries one coordinator. An unreachable one is treated as having no replica.
     async fn query_coordinator(
         &mut self,
-        coordinator: &Member,
+        coordinator: &LocalCoordinator,
         id: MemberId,
-        request: ReadLogCopyRequest,
-    ) -> ReadLogCopyResponse {
+        request: ReadLogReplicaRequest,
+    ) -> ReadLogReplicaResponse {
         if id == coordinator.id {
             return read_local_replica(coordinator, &request).await;
         }
@@ -296,12 +302,12 @@ impl ReplicaReader {
             .peers()
             .remove(&id)
             .filter(|_| !self.unreachable_coordinators.contains(&id));
-        let Some(peer) = peer else { return ReadLogCopyResponse::default() };
+        let Some(peer) = peer else { return ReadLogReplicaResponse::default() };
         coordinator.peers.read_log_replica(id, &peer.address, request).await.unwrap_or_else(
             |error| {
                 tracing::debug!(%id, %error, "cannot read log replicas from a coordinator");
                 self.unreachable_coordinators.insert(id);
-                ReadLogCopyResponse::default()
+                ReadLogReplicaResponse::default()
             },
         )
     }
@@ -310,7 +316,7 @@ impl ReplicaReader {
     /// `from_offset`. Returns `None` if no coordinator has a replica.
     pub(crate) async fn read_tail(
         &mut self,
-        coordinator: &Member,
+        coordinator: &LocalCoordinator,
         rank: u32,
         stream: LogStream,
         from_offset: u64,
@@ -336,9 +342,9 @@ impl ReplicaReader {
         }
     }
 
-    fn build_request(&self, rank: u32, stream: LogStream, offset: u64) -> ReadLogCopyRequest {
+    fn build_request(&self, rank: u32, stream: LogStream, offset: u64) -> ReadLogReplicaRequest {
         let (job, task, attempt) = self.attempt_key;
-        ReadLogCopyRequest {
+        ReadLogReplicaRequest {
             job_id: job.0,
             task_index: task,
             attempt: attempt.0,

@@ -32,7 +32,7 @@ impl Api {
     pub(crate) fn local_view(&self, caller: &ApiCaller) -> Result<View, Refusal> {
         let user = caller.user()?;
         let (_, state) = self.raft.state();
-        Ok(self.view_of(state, user))
+        Ok(self.view_from_state(state, user))
     }
 
     /// A view that reflects every acknowledged write. If the request continues a paginated list,
@@ -45,11 +45,11 @@ impl Api {
         let user = caller.user()?;
         let previous_page_index = LogIndex(convert::page::index_min(page));
         let state = self.fresh_state(previous_page_index).await?;
-        Ok(self.view_of(state, user))
+        Ok(self.view_from_state(state, user))
     }
 
     /// A view of the given state for `user`.
-    pub(crate) fn view_of(&self, state: Arc<State>, user: PrincipalId) -> View {
+    pub(crate) fn view_from_state(&self, state: Arc<State>, user: PrincipalId) -> View {
         let now = self.now(&state);
         View { state, user, now }
     }

@@ -12,7 +12,7 @@ use yard_convert::wire::PayloadError;
 use yard_core::command::Rejection;
 use yard_core::state::State;
 use yard_proto::convert::ConvertError;
-use yard_proto::convert::error::Refused;
+use yard_proto::convert::error::ErrorStatus;
 use yard_runtime::identity::IdentityError;
 
 /// The default retry delay that is suggested to clients.
@@ -21,7 +21,7 @@ const RETRY_AFTER_MS: u64 = 100;
 /// The error of an API call. It boxes an [`ErrorStatus`], the decoded form of a gRPC status, to
 /// keep the size of each `Result` small. A [`Rejection`], in contrast, is the state machine's error
 /// for a command.
-pub(crate) struct Refusal(Box<Refused>);
+pub(crate) struct Refusal(Box<ErrorStatus>);
 
 impl Refusal {
     /// Whether the failure is transient, so that a retry or another coordinator may succeed.
@@ -36,22 +36,24 @@ impl Refusal {
 
     /// A refusal with a stable Trainyard error code.
     pub(crate) fn new(code: Code, error_code: ErrorCode, message: impl Into<String>) -> Refusal {
-        Refused::new(code, error_code, message).into()
+        ErrorStatus::new(code, error_code, message).into()
     }
 
     /// A refusal that has a gRPC code, but no Trainyard error code.
     pub(crate) fn without_error_code(code: Code, message: impl Into<String>) -> Refusal {
-        Refused::plain(code, message).into()
+        ErrorStatus::without_error_code(code, message).into()
     }
 
     /// A transient failure, which the client should retry soon.
     pub(crate) fn unavailable(message: impl Into<String>) -> Refusal {
-        Refused::plain(Code::Unavailable, message).retry_after(RETRY_AFTER_MS).into()
+        ErrorStatus::without_error_code(Code::Unavailable, message)
+            .retry_after(RETRY_AFTER_MS)
+            .into()
     }
 
     /// Converts the rejection of a command. The message shows names from `state` instead of ids.
     pub(crate) fn from_rejection(rejection: &Rejection, state: &State) -> Refusal {
-        Refused { message: rejection.describe(state), ..rejection.to_proto() }.into()
+        ErrorStatus { message: rejection.describe(state), ..rejection.to_proto() }.into()
     }
 
     /// The object does not exist, or the caller may not see it.
@@ -74,8 +76,8 @@ impl Refusal {
     /// A field of the request is invalid.
     pub(crate) fn invalid(field: &str, problem: &str) -> Refusal {
         let message = format!("{field}: {problem}");
-        let status = Refused::new(Code::InvalidArgument, ErrorCode::InvalidArgument, message);
-        status.with("field", field).into()
+        let status = ErrorStatus::new(Code::InvalidArgument, ErrorCode::InvalidArgument, message);
+        status.with_metadata("field", field).into()
     }
 
     /// This version does not support the requested feature.
@@ -85,8 +87,8 @@ impl Refusal {
     }
 }
 
-impl From<Refused> for Refusal {
-    fn from(status: Refused) -> Refusal {
+impl From<ErrorStatus> for Refusal {
+    fn from(status: ErrorStatus) -> Refusal {
         Refusal(Box::new(status))
     }
 }
@@ -105,7 +107,7 @@ impl fmt::Debug for Refusal {
 
 impl From<&ConvertError> for Refusal {
     fn from(error: &ConvertError) -> Refusal {
-        Refused::from(error).into()
+        ErrorStatus::from(error).into()
     }
 }
 
@@ -123,7 +125,7 @@ impl From<Rejection> for Refusal {
 
 impl From<&Problems> for Refusal {
     fn from(problems: &Problems) -> Refusal {
-        Refused::from(problems).into()
+        ErrorStatus::from(problems).into()
     }
 }
 
@@ -139,13 +141,13 @@ impl From<ReadIndexError> for Refusal {
             ReadIndexError::Overloaded => Code::ResourceExhausted,
             ReadIndexError::NoLeader | ReadIndexError::Stopped => Code::Unavailable,
         };
-        Refused::plain(code, error.to_string()).retry_after(RETRY_AFTER_MS).into()
+        ErrorStatus::without_error_code(code, error.to_string()).retry_after(RETRY_AFTER_MS).into()
     }
 }
 
 impl From<TooManyDryRuns> for Refusal {
     fn from(error: TooManyDryRuns) -> Refusal {
-        let status = Refused::plain(Code::ResourceExhausted, error.to_string());
+        let status = ErrorStatus::without_error_code(Code::ResourceExhausted, error.to_string());
         status.retry_after(RETRY_AFTER_MS).into()
     }
 }

@@ -3,7 +3,7 @@
 use futures_util::future::BoxFuture;
 
 /// The future that a method of a service returns.
-pub(crate) type Reply<'a, T> = BoxFuture<'a, Result<tonic::Response<T>, tonic::Status>>;
+pub(crate) type ResponseFuture<'a, T> = BoxFuture<'a, Result<tonic::Response<T>, tonic::Status>>;
 
 /// Implements a gRPC service for `Api`. Each line in the braces has the form `rpc: Request =>
 /// Response = handler;`, where `handler` is a method of `Api`. The square brackets list the
@@ -26,7 +26,7 @@ macro_rules! serve {
                 fn $rpc<'api, 'call>(
                     &'api self,
                     request: tonic::Request<$request>,
-                ) -> $crate::api::shared::serve::Reply<'call, $response>
+                ) -> $crate::api::shared::serve::ResponseFuture<'call, $response>
                 where
                     'api: 'call,
                     Self: 'call,
@@ -34,7 +34,7 @@ macro_rules! serve {
                     fn call(
                         api: &$crate::api::Api,
                         request: tonic::Request<$request>,
-                    ) -> $crate::api::shared::serve::Reply<'_, $response> {
+                    ) -> $crate::api::shared::serve::ResponseFuture<'_, $response> {
                         Box::pin(async move {
                             let caller = $crate::api::auth::ApiCaller::from_request(&request);
                             let response = api.$handler(&caller, request.into_inner()).await?;

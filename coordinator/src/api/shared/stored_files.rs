@@ -26,10 +26,10 @@ use std::sync::Arc;
 use tonic::{Code, Status, Streaming};
 use yard_common::ErrorCode;
 use yard_common::id::{AttemptNumber, JobId, MemberId, NodeId, PrincipalId};
-use yard_proto::EVACUATED_LOGS;
+use yard_proto::EVACUATED_LOGS_OUTPUT_NAME;
 use yard_proto::internal::{
     self, AssignmentRef, PutOutputRequest, PutOutputResponse, ReadOutputRequest,
-    ReadOutputResponse, put_output_request::What,
+    ReadOutputResponse, put_output_request::Payload,
 };
 use yard_proto::v1::{self, FileEntry, FileKind};
 use yard_runtime::archive::{EntryKind, Manifest, manifest_byte_range};
@@ -60,12 +60,12 @@ impl StoredPath {
         let (name, relative_path) = match location.root() {
             v1::FileRoot::Output => split_output_path(&location.path),
             v1::FileRoot::Logs if may_be_evacuated(&view.state, node) => {
-                (EVACUATED_LOGS, location.path.trim_matches('/'))
+                (EVACUATED_LOGS_OUTPUT_NAME, location.path.trim_matches('/'))
             }
             _ => return None,
         };
         let description = match name {
-            EVACUATED_LOGS => "logs",
+            EVACUATED_LOGS_OUTPUT_NAME => "logs",
             "" => "outputs",
             name => name,
         };
@@ -102,7 +102,7 @@ impl StoredPath {
         let manifest_hash =
             job.compiled.code.as_ref().ok_or_else(no_code_error)?.manifest_sha256.to_vec().into();
         let request = ReadOutputRequest {
-            code_tree: manifest_hash,
+            code_manifest_hash: manifest_hash,
             code_owner_id: job.owner.0,
             ..Default::default()
         };
@@ -127,7 +127,7 @@ impl Api {
         node: NodeId,
         mut messages: Streaming<PutOutputRequest>,
     ) -> Result<PutOutputResponse, Refusal> {
-        let Some(What::Head(head)) = next_message(&mut messages).await? else {
+        let Some(Payload::Head(head)) = next_message(&mut messages).await? else {
             return Err(Refusal::invalid("head", "must be the first message"));
         };
         let assignment = head.assignment.unwrap_or_default();
@@ -180,7 +180,7 @@ impl Api {
         &self,
         request: &ReadOutputRequest,
     ) -> ReadOutputResponse {
-        if let Ok(page_cursor) = minicbor::decode(&request.evacuated_after) {
+        if let Ok(page_cursor) = minicbor::decode(&request.evacuated_page_cursor) {
             // Empty data is not a valid page, so the caller notices a failure.
             let page = self.output_copies.list_evacuated(page_cursor).await.ok();
             let data = page.and_then(|page| minicbor::to_vec(page).ok()).unwrap_or_default().into();
@@ -193,14 +193,19 @@ impl Api {
             ..AssignmentRef::default()
         };
         let label = copy_label(NodeId(request.node_id), &assignment, &request.name);
-        let code_tree_hash = Hash::try_from(&request.code_tree[..]).ok();
+        let code_tree_hash = Hash::try_from(&request.code_manifest_hash[..]).ok();
         if label.name.is_empty() && code_tree_hash.is_none() {
             let listing =
                 self.output_copies.evacuated_listing(label.clone()).await.unwrap_or_default();
             let copies =
                 self.output_copies.list_output_copies(label.clone()).await.unwrap_or_default();
             let names = self.output_copies.output_names(label).await.unwrap_or_default();
-            return ReadOutputResponse { names, copies, listing, ..ReadOutputResponse::default() };
+            return ReadOutputResponse {
+                names,
+                copies,
+                evacuated_listing: listing,
+                ..ReadOutputResponse::default()
+            };
         }
         let hash_and_reader = match code_tree_hash {
             Some(tree_hash) => {
@@ -218,7 +223,7 @@ impl Api {
         let data = reader.read_piece(&*self.env, request.offset).await.unwrap_or_default();
         ReadOutputResponse {
             data,
-            tree: tree_hash.to_vec().into(),
+            manifest_hash: tree_hash.to_vec().into(),
             ..ReadOutputResponse::default()
         }
     }
@@ -254,17 +259,17 @@ impl Api {
     /// evacuates. That listing may show that the output had no files, so that nothing was lost.
     async fn no_copy_error(&self, stored_path: &StoredPath) -> Refusal {
         let name = stored_path.request.name.as_str();
-        if name.is_empty() || name == EVACUATED_LOGS {
+        if name.is_empty() || name == EVACUATED_LOGS_OUTPUT_NAME {
             return stored_path.missing_error();
         }
         let request = ReadOutputRequest { name: String::new(), ..stored_path.request.clone() };
         let responses = self.query_all_coordinators(&request).await;
         let listings: Vec<_> =
-            responses.into_iter().filter_map(|response| response.listing).collect();
+            responses.into_iter().filter_map(|response| response.evacuated_listing).collect();
         let mut listed_outputs =
             listings.iter().flat_map(|listing| listing.outputs.iter().chain(&listing.undeclared));
         if listings.is_empty()
-            || listed_outputs.any(|output| output.name == name && output.files > 0)
+            || listed_outputs.any(|output| output.name == name && output.file_count > 0)
         {
             return stored_path.missing_error();
         }
@@ -281,7 +286,8 @@ impl Api {
         &self,
         stored_path: &StoredPath,
     ) -> Result<Vec<FileEntry>, Refusal> {
-        if stored_path.request.name.is_empty() && stored_path.request.code_tree.is_empty() {
+        if stored_path.request.name.is_empty() && stored_path.request.code_manifest_hash.is_empty()
+        {
             let directory =
                 |name| FileEntry { name, kind: FileKind::Directory.into(), ..FileEntry::default() };
             let responses = self.query_all_coordinators(&stored_path.request).await;
@@ -330,7 +336,7 @@ impl Api {
                 // Even an empty range gets one message, which carries the file's size.
                 return (position == read_start).then(|| (Ok(response(Bytes::new())), None));
             }
-            let mut data = reader.read(position).await.data;
+            let mut data = reader.read_chunk(position).await.data;
             data.truncate(usize::try_from(read_end - position).unwrap_or(usize::MAX));
             if data.is_empty() {
                 let message = "the file was removed, or no coordinator has an intact copy of it";
@@ -364,12 +370,13 @@ impl StoredTreeReader {
     }
 
     /// The chunk at `offset`. Its data is empty if no coordinator has it.
-    pub(super) async fn read(&mut self, offset: u64) -> ReadOutputResponse {
+    pub(super) async fn read_chunk(&mut self, offset: u64) -> ReadOutputResponse {
         let request = ReadOutputRequest { offset, ..self.request.clone() };
         let tree_hash = self.tree_hash.clone();
         let is_usable = |response: &ReadOutputResponse| {
-            let is_same_version =
-                tree_hash.is_empty() || response.tree.is_empty() || response.tree == tree_hash;
+            let is_same_version = tree_hash.is_empty()
+                || response.manifest_hash.is_empty()
+                || response.manifest_hash == tree_hash;
             is_same_version && !response.data.is_empty()
         };
         if let Some(last_source) = self.last_source {
@@ -387,7 +394,7 @@ impl StoredTreeReader {
         while let Some((id, response)) = responses.next().await {
             if is_usable(&response) {
                 self.last_source = Some(id);
-                self.tree_hash = response.tree.clone();
+                self.tree_hash = response.manifest_hash.clone();
                 return response;
             }
         }
@@ -399,7 +406,7 @@ impl StoredTreeReader {
         let len = usize::try_from(range.end.saturating_sub(range.start)).ok()?;
         let mut bytes = BytesMut::new();
         while bytes.len() < len {
-            let data = self.read(range.start + bytes.len() as u64).await.data;
+            let data = self.read_chunk(range.start + bytes.len() as u64).await.data;
             if data.is_empty() {
                 return None;
             }
@@ -410,7 +417,7 @@ impl StoredTreeReader {
 
     /// Reads the list of the tree's files. Returns `None` if there is no copy.
     pub(super) async fn file_list(&mut self) -> Option<Arc<FileList>> {
-        let first_chunk = self.read(0).await.data;
+        let first_chunk = self.read_chunk(0).await.data;
         // Any tree may be an evacuated copy, whose file list has the highest size limit.
         let Range { start, end } =
             manifest_byte_range(&first_chunk, EVACUATED_LIST_BYTES_MAX).ok()??;
@@ -429,7 +436,7 @@ impl StoredTreeReader {
 }
 
 fn is_non_empty(response: &ReadOutputResponse) -> bool {
-    !response.names.is_empty() || !response.data.is_empty() || response.listing.is_some()
+    !response.names.is_empty() || !response.data.is_empty() || response.evacuated_listing.is_some()
 }
 
 fn copy_label(node: NodeId, assignment: &AssignmentRef, name: &str) -> CopyLabel {
@@ -525,13 +532,15 @@ pub(super) async fn next_data(
     messages: &mut Streaming<PutOutputRequest>,
 ) -> Result<Option<Bytes>, Refusal> {
     match next_message(messages).await? {
-        Some(What::Data(data)) => Ok(Some(data)),
-        Some(What::Head(_)) => Err(Refusal::invalid("head", "must be sent only once")),
+        Some(Payload::Data(data)) => Ok(Some(data)),
+        Some(Payload::Head(_)) => Err(Refusal::invalid("head", "must be sent only once")),
         None => Ok(None),
     }
 }
 
-async fn next_message(messages: &mut Streaming<PutOutputRequest>) -> Result<Option<What>, Refusal> {
+async fn next_message(
+    messages: &mut Streaming<PutOutputRequest>,
+) -> Result<Option<Payload>, Refusal> {
     let message: Option<internal::PutOutputRequest> =
         crate::api::code::next_upload_message(messages).await?;
     let unknown_kind_error = || {
@@ -540,7 +549,7 @@ async fn next_message(messages: &mut Streaming<PutOutputRequest>) -> Result<Opti
             "the stream has a message of an unknown type",
         )
     };
-    message.map(|message| message.what.ok_or_else(unknown_kind_error)).transpose()
+    message.map(|message| message.payload.ok_or_else(unknown_kind_error)).transpose()
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ use yard_common::id::{LogIndex, MemberId, RequestId};
 use yard_convert::wire::ForwardedCommand;
 use yard_core::command::{Actor, Command, Rejection, Reply};
 use yard_proto::convert;
-use yard_proto::convert::error::Refused;
+use yard_proto::convert::error::ErrorStatus;
 use yard_proto::v1;
 use yard_runtime::backoff::Backoff;
 
@@ -64,7 +64,7 @@ impl Api {
     /// A random id, for a write whose caller supplies none. Forwarding needs an id to retry safely.
     pub(crate) fn random_request_id(&self) -> bytes::Bytes {
         let bits = u128::from(self.env.random()) << 64 | u128::from(self.env.random());
-        convert::request_id_bytes(RequestId::from_u128(bits))
+        convert::request_id_to_bytes(RequestId::from_u128(bits))
     }
 
     /// Commits a command on behalf of the calling user, and returns `v1::Changed`, the response
@@ -86,7 +86,7 @@ impl Api {
         request_id: &[u8],
         command: Command,
     ) -> Result<WriteOutcome, Refusal> {
-        let parsed_request_id = convert::request_id(request_id)?;
+        let parsed_request_id = convert::request_id_from_bytes(request_id)?;
         tokio::select! {
             // A stopping coordinator receives no more entries, so it would never learn the outcome.
             () = self.stop.cancelled() => Err(stopping_error()),
@@ -138,7 +138,7 @@ impl Api {
                     result = timeout_at(deadline, self.forward_to_leader(leader, &forwarded)) => {
                         result.unwrap_or(TryOutcome::Unknown)
                     }
-                    _ = leadership_changes.wait_for(|updated| updated.is_deposed(leader)) => {
+                    _ = leadership_changes.wait_for(|updated| updated.has_replaced_leader(leader)) => {
                         TryOutcome::Unknown
                     }
                 },
@@ -240,16 +240,18 @@ fn too_large_error(error: &ProposeError) -> Refusal {
 /// The error for a full disk. A retry succeeds once space has been freed.
 pub(crate) fn disk_full_error(error: &ProposeError) -> Refusal {
     let message = format!("{error}; `yard cluster status` shows on which coordinator");
-    let refused = Refused::new(Code::ResourceExhausted, ErrorCode::DiskFull, message);
+    let refused = ErrorStatus::new(Code::ResourceExhausted, ErrorCode::DiskFull, message);
     refused.retry_after(DISK_FULL_RETRY_AFTER_MS).into()
 }
 
 fn is_disk_full(status: &tonic::Status) -> bool {
-    Refused::read(status).reason == ErrorCode::DiskFull.to_string()
+    ErrorStatus::from_status(status).reason == ErrorCode::DiskFull.to_string()
 }
 
 fn busy_error(message: String, retry_after_ms: u64) -> Refusal {
-    Refused::plain(Code::ResourceExhausted, message).retry_after(retry_after_ms).into()
+    ErrorStatus::without_error_code(Code::ResourceExhausted, message)
+        .retry_after(retry_after_ms)
+        .into()
 }
 
 fn stopping_error() -> Refusal {
@@ -282,6 +284,6 @@ mod tests {
         assert!(check_size(&hold_command(COMMAND_BYTES_MAX - 100)).is_ok());
         let status = Status::from(check_size(&hold_command(COMMAND_BYTES_MAX)).unwrap_err());
         assert_eq!(status.code(), Code::InvalidArgument);
-        assert_eq!(Refused::read(&status).reason, ErrorCode::LimitReached.to_string());
+        assert_eq!(ErrorStatus::from_status(&status).reason, ErrorCode::LimitReached.to_string());
     }
 }

@@ -56,7 +56,7 @@ impl Api {
         let user = view.state.principals.get(view.user);
         Ok(v1::WhoAmIResponse {
             user: user.map(|user| yard_convert::user_to_proto(&view.state, view.user, user)),
-            cluster_id: convert::cluster_id_bytes(self.cluster),
+            cluster_id: convert::cluster_id_to_bytes(self.cluster),
             certificate_expires_wall_ms: caller.peer()?.not_after_wall_ms,
         })
     }
@@ -148,7 +148,7 @@ impl Api {
         let token = self.mint_token(caller, &request.request_id, purpose, request.life_ms).await?;
         Ok(v1::CreateLoginTokenResponse {
             token: Some(token.text),
-            token_id: convert::token_id_bytes(token.id),
+            token_id: convert::token_id_to_bytes(token.id),
             expires_wall_ms: token.expires_wall_ms,
         })
     }
@@ -201,7 +201,7 @@ impl Api {
         caller: &ApiCaller,
         request: v1::DropTokenRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let token = convert::token_id(&request.token_id)?;
+        let token = convert::token_id_from_bytes(&request.token_id)?;
         let command = AccessCommand::DropToken(token);
         self.write_and_acknowledge(caller, &request.request_id, Command::Access(command)).await
     }
@@ -222,8 +222,8 @@ impl Api {
         let placeholder_user = Principal::User(PrincipalId(u32::MAX));
         self.issue_certificate(&request.csr_der, placeholder_user, &[])?;
         let redeem_command = Command::Access(AccessCommand::RedeemLogin { token, secret_sha256 });
-        // `Actor::Bearer` is a caller whose only proof of identity is the token.
-        let outcome = self.write(Actor::Bearer, &request_id, redeem_command).await?;
+        // `Actor::TokenBearer` is a caller whose only proof of identity is the token.
+        let outcome = self.write(Actor::TokenBearer, &request_id, redeem_command).await?;
         match outcome.reply {
             Reply::LoggedIn(user) => {
                 let session_lifetime_ms = None;

@@ -64,5 +64,9 @@ impl Api {
 
 /// The URL of the portal that was last connected, or an empty string if there was none.
 pub(super) fn portal_url(state: &State) -> String {
-    state.portal().and_then(|(_, portal)| portal.account.as_deref()).unwrap_or_default().into()
+    state
+        .portal()
+        .and_then(|(_, portal)| portal.account_or_url.as_deref())
+        .unwrap_or_default()
+        .into()
 }

@@ -122,8 +122,8 @@ impl Api {
 /// A second request id, for a call that commits two commands. It is derived from the call's own id,
 /// so that a retry uses the same one.
 fn derived_request_id(request_id: &[u8]) -> Result<Bytes, Refusal> {
-    let call_id = convert::request_id(request_id)?;
-    Ok(convert::request_id_bytes(RequestId::from_u128(!call_id.to_u128())))
+    let call_id = convert::request_id_from_bytes(request_id)?;
+    Ok(convert::request_id_to_bytes(RequestId::from_u128(!call_id.to_u128())))
 }
 
 /// Converts `v1::Sso`, the API's name for the source of a user's roles.

@@ -16,11 +16,13 @@ use yard_common::id::{JobId, NodeId, WorkspaceId};
 use yard_common::spec::volume::Volume;
 use yard_common::state::NodeState;
 use yard_core::command::{MissingCapabilityReason, capability};
-use yard_core::launch::{MountSpec, is_served_by_node, server_of, workspace_volume};
+use yard_core::launch::{
+    MountSpec, is_served_by_node, serving_node_and_directory, workspace_volume,
+};
 use yard_core::state::State;
 use yard_proto::convert::page;
-use yard_proto::internal::agent_data::What;
-use yard_proto::internal::{ServeWant, member_data};
+use yard_proto::internal::agent_data_message::Payload;
+use yard_proto::internal::{ListExportsRequest, coordinator_data_message};
 use yard_proto::v1;
 
 /// How long a node may take to list the directories that it serves.
@@ -46,14 +48,14 @@ impl Api {
     /// Refuses to remove a file server that nodes still report as mounted for jobs. That can happen
     /// if a pool mounted it for all of its jobs until recently. Only the leader receives the nodes'
     /// reports.
-    pub(crate) fn check_unmounted(
+    pub(crate) fn check_file_server_unmounted(
         &self,
         view: &View,
         workspace: WorkspaceId,
         name: &str,
     ) -> Result<(), Refusal> {
-        let file_server =
-            workspace_volume(&view.state, workspace, name).filter(|spec| server_of(spec).is_some());
+        let file_server = workspace_volume(&view.state, workspace, name)
+            .filter(|spec| serving_node_and_directory(spec).is_some());
         // The first option of a file server is its export name.
         let first_option = file_server.and_then(|spec| spec.options.into_iter().next());
         let Some((_, export_name)) = first_option else { return Ok(()) };
@@ -85,12 +87,14 @@ impl Api {
         node: NodeId,
         directory_to_create: &str,
     ) -> Result<Vec<v1::ServedDirectory>, Refusal> {
-        let request = member_data::What::Serve(ServeWant { directory: directory_to_create.into() });
+        let request = coordinator_data_message::Payload::ListExports(ListExportsRequest {
+            directory: directory_to_create.into(),
+        });
         match self.query_node(node, request, QUERY_TIMEOUT).await? {
-            What::Served(list) => Ok(list.served),
+            Payload::Exports(list) => Ok(list.directories),
             // The problem is with the directory, so do not report it as the caller's lack of
             // permission.
-            What::Error(error) => {
+            Payload::Error(error) => {
                 Err(Refusal::without_error_code(Code::FailedPrecondition, error.message))
             }
             _ => Err(unexpected_reply()),
@@ -109,7 +113,7 @@ impl Api {
             name => Some(view.workspace(name)?),
         };
         // A page key has the form `<workspace id>/<name>`.
-        let key_parts = page::after_name(request.page.as_ref()).split_once('/');
+        let key_parts = page::after_key(request.page.as_ref()).split_once('/');
         let after_key = key_parts.and_then(|(workspace_id, name)| {
             Some((WorkspaceId(workspace_id.parse().ok()?), Box::<str>::from(name)))
         });
@@ -119,7 +123,7 @@ impl Api {
                 None => view.can_see_workspace(server.workspace),
             };
             let matches_filter = |filter: &str, name: &str| filter.is_empty() || filter == name;
-            let (node, _) = server_of(&server.mount_spec).unwrap_or_default();
+            let (node, _) = serving_node_and_directory(&server.mount_spec).unwrap_or_default();
             is_in_scope
                 && matches_filter(&request.name, &server.name)
                 && matches_filter(&request.node, node)
@@ -128,7 +132,7 @@ impl Api {
         let rows = rows.map(|server| (format!("{}/{}", server.workspace, server.name), server));
         let (rows, next_key) = collect_page(rows, request.page.as_ref());
         let nodes = rows.iter().filter_map(|row| {
-            let (node_name, _) = server_of(&row.mount_spec)?;
+            let (node_name, _) = serving_node_and_directory(&row.mount_spec)?;
             state.nodes.find(node_name)
         });
         let should_query_nodes = request.look;
@@ -184,7 +188,8 @@ fn file_servers_after<'a>(
 impl FileServer {
     fn to_message(&self, view: &View, jobs: &[JobId], statuses: &ServerStatuses) -> v1::FileServer {
         let state = &view.state;
-        let (node_name, directory) = server_of(&self.mount_spec).unwrap_or_default();
+        let (node_name, directory) =
+            serving_node_and_directory(&self.mount_spec).unwrap_or_default();
         // The first option of a file server is its export name.
         let export_name =
             self.mount_spec.options.first().map_or("", |(_, export_name)| export_name);
@@ -291,9 +296,13 @@ fn jobs_per_file_server(state: &State, servers: &[FileServer]) -> Vec<Vec<JobId>
 
 /// Refuses to remove or move a file server that unfinished jobs use, since they would wait for it
 /// forever.
-pub(crate) fn check_unused(view: &View, workspace: WorkspaceId, name: &str) -> Result<(), Refusal> {
-    let file_server =
-        workspace_volume(&view.state, workspace, name).filter(|spec| server_of(spec).is_some());
+pub(crate) fn check_file_server_unused(
+    view: &View,
+    workspace: WorkspaceId,
+    name: &str,
+) -> Result<(), Refusal> {
+    let file_server = workspace_volume(&view.state, workspace, name)
+        .filter(|spec| serving_node_and_directory(spec).is_some());
     let Some(mount_spec) = file_server else { return Ok(()) };
     let server = FileServer { workspace, name: name.into(), mount_spec };
     let jobs = jobs_per_file_server(&view.state, &[server]).pop().unwrap_or_default();
@@ -313,11 +322,11 @@ pub(crate) fn check_unused(view: &View, workspace: WorkspaceId, name: &str) -> R
 }
 
 /// Refuses to remove a node that serves volumes. A node that is not `Up` may be removed.
-pub(crate) fn check_serves_nothing(state: &State, id: NodeId) -> Result<(), Refusal> {
+pub(crate) fn check_serves_no_volumes(state: &State, id: NodeId) -> Result<(), Refusal> {
     let is_up = state.nodes.get(id).is_some_and(|node| node.state == NodeState::Up);
     let node_name = node_display_name(state, id);
     let is_on_node = |server: &FileServer| {
-        server_of(&server.mount_spec).is_some_and(|(node, _)| node == node_name)
+        serving_node_and_directory(&server.mount_spec).is_some_and(|(node, _)| node == node_name)
     };
     let first_server = file_servers_after(state, None).find(is_on_node).filter(|_| is_up);
     let Some(FileServer { workspace, name: volume_name, .. }) = first_server else {

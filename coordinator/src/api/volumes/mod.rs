@@ -9,16 +9,16 @@ use crate::api::auth::ApiCaller;
 use crate::api::shared::read::{View, collect_page};
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::serve;
-use file_servers::check_unused;
+use file_servers::check_file_server_unused;
 use tonic::Code;
 use yard_common::ErrorCode;
-use yard_common::id::{MountId, WorkspaceId};
+use yard_common::id::{VolumeId, WorkspaceId};
 use yard_common::spec::JobSpec;
 use yard_common::spec::storage::Output;
 use yard_common::spec::volume::{Volume, VolumeKind};
 use yard_core::command::{Command, ConfigCommand, Rejection, required_level};
 use yard_core::feature::JOB_DATA;
-use yard_core::launch::{server_of, workspace_volume};
+use yard_core::launch::{serving_node_and_directory, workspace_volume};
 use yard_core::state::State;
 use yard_proto::convert::page;
 use yard_proto::v1;
@@ -77,7 +77,7 @@ impl Api {
         let old_server = old_volume.as_ref().and_then(Volume::server);
         let is_server_changed = old_server != volume.server();
         if is_server_changed {
-            check_unused(&view, view.workspace(&request.workspace)?, &request.name)?;
+            check_file_server_unused(&view, view.workspace(&request.workspace)?, &request.name)?;
         }
         if let (Some((old_node, _)), Some((new_node, _))) = (old_server, volume.server())
             && is_server_changed
@@ -103,7 +103,7 @@ impl Api {
     ) -> Result<v1::ListVolumesResponse, Refusal> {
         let view = self.view(caller, request.page.as_ref()).await?;
         let workspace = view.workspace(&request.workspace)?;
-        let after_name = page::after_name(request.page.as_ref());
+        let after_name = page::after_key(request.page.as_ref());
         let running_job_ids = usage::running_jobs(&view, workspace);
         let remaining_names = view.state.volume_names.range((workspace, Box::from(after_name))..);
         let remaining_names =
@@ -132,8 +132,8 @@ impl Api {
         let view = self.view(caller, None).await?;
         let id = resolve_volume_id(&view, &request.workspace, &request.name)?;
         let workspace = view.workspace(&request.workspace)?;
-        check_unused(&view, workspace, &request.name)?;
-        self.check_unmounted(&view, workspace, &request.name)?;
+        check_file_server_unused(&view, workspace, &request.name)?;
+        self.check_file_server_unmounted(&view, workspace, &request.name)?;
         let command = Command::Config(ConfigCommand::RemoveVolume(id));
         self.write_and_acknowledge(caller, &request.request_id, command).await
     }
@@ -169,7 +169,7 @@ pub(crate) fn check_job_volumes(
     let names = || spec.mounts.iter().filter_map(|mount| mount.name.as_ref());
     let volumes = names().filter_map(|name| workspace_volume(state, workspace, name.as_str()));
     let mut removed_servers = volumes.filter_map(|volume| {
-        let (node, _) = server_of(&volume)?;
+        let (node, _) = serving_node_and_directory(&volume)?;
         state.nodes.find(node).is_none().then(|| node.to_string())
     });
     if let Some(node) = removed_servers.next() {
@@ -282,7 +282,7 @@ pub(crate) fn checkpoint_warnings(
 }
 
 /// Looks up a volume by name. The id type of volumes is named after the command `yard mount`.
-fn resolve_volume_id(view: &View, workspace: &str, name: &str) -> Result<MountId, Refusal> {
+fn resolve_volume_id(view: &View, workspace: &str, name: &str) -> Result<VolumeId, Refusal> {
     let key = (view.workspace(workspace)?, Box::from(name));
     let id = view.state.volume_names.get(&key).copied();
     id.ok_or_else(|| Refusal::not_found("volume", name))

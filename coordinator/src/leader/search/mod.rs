@@ -5,7 +5,7 @@
 mod sampler;
 
 use crate::env::run_blocking;
-use crate::member::Member;
+use crate::member::LocalCoordinator;
 use futures_util::future::join_all;
 use std::io;
 use std::sync::Arc;
@@ -26,11 +26,11 @@ const PAUSE_FACTOR: u32 = 4;
 const ROUND_SEARCHES_MAX: usize = 64;
 
 /// Runs until `stop` is cancelled.
-pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
+pub(super) async fn run(member: Arc<LocalCoordinator>, stop: CancellationToken) {
     stop.run_until_cancelled(advance_searches(&member)).await;
 }
 
-async fn advance_searches(member: &Member) {
+async fn advance_searches(member: &LocalCoordinator) {
     let mut applied_index_rx = member.raft.watch_applied_index();
     // The ids of the unfinished searches; `None` if all jobs must be scanned for them.
     let mut cached_search_ids = None;

@@ -24,7 +24,7 @@ pub(super) fn sample_trials(
     tasks: &[TaskIndex],
 ) -> Vec<SampledParameters> {
     let sample_trial = |&task: &TaskIndex| {
-        let values = match search.sampling() {
+        let values = match search.sampling_method() {
             Method::Grid => grid_point(search, task),
             Method::Random => {
                 let resample_count = 0;
@@ -190,7 +190,7 @@ mod tests {
     /// The values of each trial of a search, joined by spaces.
     fn trial_values(fields: &str) -> Vec<String> {
         let search = parse_search(fields);
-        let trials = sample_trials(&search, Vec::new(), &Vec::from_iter(0..search.count()));
+        let trials = sample_trials(&search, Vec::new(), &Vec::from_iter(0..search.trial_count()));
         trials.iter().map(|trial| trial.parameter_values.join(" ")).collect()
     }
 

@@ -47,9 +47,9 @@ struct DiskState {
     /// Changes to `names` since the directory was last synced, in order.
     unsynced_name_changes: Vec<NameChange>,
     /// For each locked file name, the `boot_id` under which the lock was taken.
-    lock_owners: BTreeMap<String, u64>,
+    lock_epochs: BTreeMap<String, u64>,
     /// Increases with every crash, which invalidates all handles that were opened before it.
-    boot_id: u64,
+    epoch: u64,
     step_count: u64,
     /// The step at which an injected failure occurs.
     failing_step: Option<u64>,
@@ -81,18 +81,18 @@ struct NameChange {
 
 struct MemoryDirectory {
     disk: MemoryDisk,
-    boot_id: u64,
+    epoch: u64,
 }
 
 struct MemoryFile {
     disk: MemoryDisk,
-    boot_id: u64,
+    epoch: u64,
     inode: u64,
 }
 
 struct MemoryLockGuard {
     disk: MemoryDisk,
-    boot_id: u64,
+    epoch: u64,
     name: String,
 }
 
@@ -105,32 +105,32 @@ pub(super) fn splitmix64(value: u64) -> u64 {
 }
 
 impl MemoryDisk {
-    fn lock(&self) -> MutexGuard<'_, DiskState> {
+    fn lock_state(&self) -> MutexGuard<'_, DiskState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Opens the disk's directory. The handle is valid until the next crash.
     #[must_use]
     pub fn open_directory(&self) -> Arc<dyn DirectoryHandle> {
-        Arc::new(MemoryDirectory { disk: self.clone(), boot_id: self.lock().boot_id })
+        Arc::new(MemoryDirectory { disk: self.clone(), epoch: self.lock_state().epoch })
     }
 
     /// The number of steps (modifications and syncs) so far.
     #[must_use]
     pub fn step_count(&self) -> u64 {
-        self.lock().step_count
+        self.lock_state().step_count
     }
 
     /// Makes the step with this number fail, and also every later operation until the next crash.
     pub fn fail_from_step(&self, step: u64) {
-        let mut disk = self.lock();
+        let mut disk = self.lock_state();
         disk.failing_step = Some(step);
         disk.is_failure_permanent = true;
     }
 
     /// Makes only the step with this number fail. Later steps succeed again.
     pub fn fail_once_at_step(&self, step: u64) {
-        let mut disk = self.lock();
+        let mut disk = self.lock_state();
         disk.failing_step = Some(step);
         disk.is_failure_permanent = false;
     }
@@ -138,30 +138,30 @@ impl MemoryDisk {
     /// Sets the size of the disk; `None` means unlimited. Existing data stays even if it exceeds
     /// the size.
     pub fn set_capacity(&self, bytes: Option<u64>) {
-        self.lock().capacity_bytes = bytes;
+        self.lock_state().capacity_bytes = bytes;
     }
 
     /// The total size of all files in the directory.
     #[must_use]
     pub fn used_bytes(&self) -> u64 {
-        self.lock().used_bytes()
+        self.lock_state().used_bytes()
     }
 
     /// Makes all later syncs report success without doing anything. This breaks every durability
     /// guarantee, and so checks that a test can detect lost writes.
     pub fn ignore_syncs(&self) {
-        self.lock().should_ignore_syncs = true;
+        self.lock_state().should_ignore_syncs = true;
     }
 
     /// Simulates a crash: invalidates all open handles, releases all locks, and clears injected
     /// failures.
     pub fn crash(&self, crash: Crash) {
-        let mut disk = self.lock();
+        let mut disk = self.lock_state();
         let disk = &mut *disk;
-        disk.boot_id += 1;
+        disk.epoch += 1;
         disk.is_broken = false;
         disk.failing_step = None;
-        disk.lock_owners.clear();
+        disk.lock_epochs.clear();
         let mut random_state = match crash {
             Crash::Process => return,
             Crash::LoseUnflushed => None,
@@ -196,14 +196,14 @@ impl MemoryDisk {
     /// The current contents of a file, or `None` if it does not exist.
     #[must_use]
     pub fn read_file(&self, name: &str) -> Option<Vec<u8>> {
-        let disk = self.lock();
+        let disk = self.lock_state();
         let inode = disk.names.get(name)?;
         Some(disk.files[inode].current.clone())
     }
 
     /// Durably replaces or creates a file, without counting a step. Tests use it to inject damage.
     pub fn overwrite_file(&self, name: &str, bytes: &[u8]) {
-        let mut disk = self.lock();
+        let mut disk = self.lock_state();
         let disk = &mut *disk;
         let last_inode = &mut disk.last_inode;
         let inode = *disk.names.entry(name.into()).or_insert_with(|| {
@@ -219,7 +219,7 @@ impl MemoryDisk {
 
     /// Durably removes a file, without counting a step. Tests use it to inject damage.
     pub fn remove_file(&self, name: &str) {
-        let mut disk = self.lock();
+        let mut disk = self.lock_state();
         disk.names.remove(name);
         disk.durable_names.remove(name);
     }
@@ -227,13 +227,13 @@ impl MemoryDisk {
     /// The names of all files.
     #[must_use]
     pub fn file_names(&self) -> Vec<String> {
-        self.lock().names.keys().cloned().collect()
+        self.lock_state().names.keys().cloned().collect()
     }
 
     /// An independent disk with the same contents and capacity, without locks or injected failures.
     #[must_use]
     pub fn deep_copy(&self) -> MemoryDisk {
-        let disk = self.lock();
+        let disk = self.lock_state();
         let copy = DiskState {
             files: disk.files.clone(),
             last_inode: disk.last_inode,
@@ -241,7 +241,7 @@ impl MemoryDisk {
             durable_names: disk.durable_names.clone(),
             capacity_bytes: disk.capacity_bytes,
             unsynced_name_changes: disk.unsynced_name_changes.clone(),
-            boot_id: disk.boot_id + 1,
+            epoch: disk.epoch + 1,
             ..DiskState::default()
         };
         MemoryDisk(Arc::new(Mutex::new(copy)))
@@ -250,8 +250,8 @@ impl MemoryDisk {
     /// Locks the disk for a handle that was opened under `boot_id`. Fails if the handle predates a
     /// crash or the disk is broken.
     fn lock_for_handle(&self, boot_id: u64) -> io::Result<MutexGuard<'_, DiskState>> {
-        let disk = self.lock();
-        if disk.boot_id != boot_id || disk.is_broken {
+        let disk = self.lock_state();
+        if disk.epoch != boot_id || disk.is_broken {
             return Err(io::Error::other("the disk is gone"));
         }
         Ok(disk)
@@ -329,7 +329,7 @@ impl FileContents {
 
 impl DirectoryHandle for MemoryDirectory {
     fn create(&self, name: &str) -> io::Result<Arc<dyn File>> {
-        let mut disk = self.disk.begin_step(self.boot_id)?;
+        let mut disk = self.disk.begin_step(self.epoch)?;
         if disk.names.contains_key(name) {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
@@ -338,17 +338,17 @@ impl DirectoryHandle for MemoryDirectory {
         disk.files.insert(inode, FileContents::default());
         disk.names.insert(name.into(), inode);
         disk.unsynced_name_changes.push(NameChange { name: name.into(), inode: Some(inode) });
-        Ok(Arc::new(MemoryFile { disk: self.disk.clone(), boot_id: self.boot_id, inode }))
+        Ok(Arc::new(MemoryFile { disk: self.disk.clone(), epoch: self.epoch, inode }))
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn File>> {
-        let disk = self.disk.lock_for_handle(self.boot_id)?;
+        let disk = self.disk.lock_for_handle(self.epoch)?;
         let inode = *disk.names.get(name).ok_or(io::ErrorKind::NotFound)?;
-        Ok(Arc::new(MemoryFile { disk: self.disk.clone(), boot_id: self.boot_id, inode }))
+        Ok(Arc::new(MemoryFile { disk: self.disk.clone(), epoch: self.epoch, inode }))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        let mut disk = self.disk.begin_step(self.boot_id)?;
+        let mut disk = self.disk.begin_step(self.epoch)?;
         let inode = disk.names.remove(from).ok_or(io::ErrorKind::NotFound)?;
         disk.names.insert(to.into(), inode);
         disk.unsynced_name_changes.push(NameChange { name: to.into(), inode: Some(inode) });
@@ -357,18 +357,18 @@ impl DirectoryHandle for MemoryDirectory {
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        let mut disk = self.disk.begin_step(self.boot_id)?;
+        let mut disk = self.disk.begin_step(self.epoch)?;
         disk.names.remove(name).ok_or(io::ErrorKind::NotFound)?;
         disk.unsynced_name_changes.push(NameChange { name: name.into(), inode: None });
         Ok(())
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
-        Ok(self.disk.lock_for_handle(self.boot_id)?.names.keys().cloned().collect())
+        Ok(self.disk.lock_for_handle(self.epoch)?.names.keys().cloned().collect())
     }
 
     fn sync(&self) -> io::Result<()> {
-        let mut disk = self.disk.begin_step(self.boot_id)?;
+        let mut disk = self.disk.begin_step(self.epoch)?;
         if disk.should_ignore_syncs {
             return Ok(());
         }
@@ -378,17 +378,17 @@ impl DirectoryHandle for MemoryDirectory {
     }
 
     fn free_bytes(&self) -> io::Result<u64> {
-        Ok(self.disk.lock_for_handle(self.boot_id)?.free_bytes())
+        Ok(self.disk.lock_for_handle(self.epoch)?.free_bytes())
     }
 
     fn lock(&self, name: &str) -> io::Result<Box<dyn FileLockGuard>> {
-        let mut disk = self.disk.lock_for_handle(self.boot_id)?;
-        if disk.lock_owners.contains_key(name) {
+        let mut disk = self.disk.lock_for_handle(self.epoch)?;
+        if disk.lock_epochs.contains_key(name) {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        let boot_id = self.boot_id;
-        disk.lock_owners.insert(name.into(), boot_id);
-        Ok(Box::new(MemoryLockGuard { disk: self.disk.clone(), boot_id, name: name.into() }))
+        let boot_id = self.epoch;
+        disk.lock_epochs.insert(name.into(), boot_id);
+        Ok(Box::new(MemoryLockGuard { disk: self.disk.clone(), epoch: boot_id, name: name.into() }))
     }
 }
 
@@ -396,9 +396,9 @@ impl FileLockGuard for MemoryLockGuard {}
 
 impl Drop for MemoryLockGuard {
     fn drop(&mut self) {
-        let mut disk = self.disk.lock();
-        if disk.lock_owners.get(&self.name) == Some(&self.boot_id) {
-            disk.lock_owners.remove(&self.name);
+        let mut disk = self.disk.lock_state();
+        if disk.lock_epochs.get(&self.name) == Some(&self.epoch) {
+            disk.lock_epochs.remove(&self.name);
         }
     }
 }
@@ -406,15 +406,15 @@ impl Drop for MemoryLockGuard {
 impl MemoryFile {
     /// Applies `modify_contents` to the file, as one step.
     fn modify<T>(&self, modify_contents: impl FnOnce(&mut FileContents) -> T) -> io::Result<T> {
-        let mut disk = self.disk.begin_step(self.boot_id)?;
+        let mut disk = self.disk.begin_step(self.epoch)?;
         let contents = disk.files.get_mut(&self.inode).ok_or(io::ErrorKind::NotFound)?;
         Ok(modify_contents(contents))
     }
 
     /// Marks the dirty ranges as clean without writing them, as Linux does after a failed sync.
     fn discard_dirty_ranges(&self) {
-        let mut disk = self.disk.lock();
-        if disk.boot_id == self.boot_id
+        let mut disk = self.disk.lock_state();
+        if disk.epoch == self.epoch
             && let Some(contents) = disk.files.get_mut(&self.inode)
         {
             contents.dirty_ranges.clear();
@@ -422,7 +422,7 @@ impl MemoryFile {
     }
 
     fn with_contents<T>(&self, read: impl FnOnce(&[u8]) -> T) -> io::Result<T> {
-        let disk = self.disk.lock_for_handle(self.boot_id)?;
+        let disk = self.disk.lock_for_handle(self.epoch)?;
         let contents = disk.files.get(&self.inode).ok_or(io::ErrorKind::NotFound)?;
         Ok(read(&contents.current))
     }
@@ -443,7 +443,7 @@ impl File for MemoryFile {
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let mut disk = self.disk.begin_step(self.boot_id)?;
+        let mut disk = self.disk.begin_step(self.epoch)?;
         let free_bytes = disk.free_bytes();
         let contents = disk.files.get_mut(&self.inode).ok_or(io::ErrorKind::NotFound)?;
         let end = offset.saturating_add(bytes.len() as u64);
@@ -455,7 +455,7 @@ impl File for MemoryFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        let should_ignore_syncs = self.disk.lock().should_ignore_syncs;
+        let should_ignore_syncs = self.disk.lock_state().should_ignore_syncs;
         let result = self.modify(|contents| {
             if !should_ignore_syncs {
                 contents.sync()

@@ -1,6 +1,6 @@
 //! Storage errors. They stop the process, unless the caller can recover from a full disk.
 
-use super::record::Identity;
+use super::record::StorageIdentity;
 use std::io;
 use std::sync::Arc;
 use thiserror::Error;
@@ -46,9 +46,9 @@ pub enum StorageError {
         /// The file's name.
         file: String,
         /// The identity that the file records.
-        actual: Box<Identity>,
+        actual: Box<StorageIdentity>,
         /// This coordinator's identity.
-        expected: Box<Identity>,
+        expected: Box<StorageIdentity>,
     },
     /// A file has a format version that this program does not support.
     #[error("{file} has format {actual}; this program supports only format {supported}")]

@@ -86,14 +86,14 @@ pub(super) fn finish(buffer: &mut Vec<u8>, start: usize, previous_crc: u32) -> u
 }
 
 /// Whether `byte` is the expected marker byte, or zero because its sector was never written.
-fn is_mark_or_zero(byte: u8, mark: u8) -> bool {
+fn is_expected_or_zero(byte: u8, mark: u8) -> bool {
     byte == mark || byte == 0
 }
 
 /// Parses the header at the start of `bytes`. Returns `None` if it is truncated or invalid.
 fn parse_header(bytes: &[u8]) -> Option<Header> {
     let mut header_bytes: [u8; HEADER_BYTES] = bytes.get(..HEADER_BYTES)?.try_into().ok()?;
-    if !header_bytes.iter().zip(MAGIC).all(|(byte, mark)| is_mark_or_zero(*byte, mark)) {
+    if !header_bytes.iter().zip(MAGIC).all(|(byte, mark)| is_expected_or_zero(*byte, mark)) {
         return None;
     }
     header_bytes[..4].copy_from_slice(&MAGIC);
@@ -115,7 +115,7 @@ fn verify_frame(bytes: &[u8]) -> Option<Header> {
     let is_body_valid = bytes
         .get(HEADER_BYTES..body_end)
         .is_some_and(|body| chained_crc(header.previous_crc, body) == header.body_crc);
-    let has_end_mark = bytes.get(body_end).is_some_and(|byte| is_mark_or_zero(*byte, END_MARK));
+    let has_end_mark = bytes.get(body_end).is_some_and(|byte| is_expected_or_zero(*byte, END_MARK));
     (is_body_valid && has_end_mark).then_some(header)
 }
 

@@ -35,7 +35,9 @@ pub use error::StorageError;
 pub use log::{FlushCallback, Log, LogView};
 pub use open::Store;
 pub use promises::Promises;
-pub use record::{Entry, Identity, MembershipConfig, Payload, Peer, Position, SnapshotMeta, Vote};
+pub use record::{
+    Entry, MembershipConfig, Payload, Peer, Position, SnapshotMeta, StorageIdentity, Vote,
+};
 pub use reserved_space::ReserveFile;
 pub use restore::initialize_from_state;
 pub use snapshot::{Snapshot, SnapshotStore, SnapshotWriter};

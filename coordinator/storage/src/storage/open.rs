@@ -4,7 +4,7 @@ use super::StorageError;
 use super::frame;
 use super::log::Log;
 use super::promises::{self, Promises};
-use super::record::{DirectoryMeta, FORMAT_VERSION, Identity, SegmentHeader, to_cbor};
+use super::record::{DirectoryMeta, FORMAT_VERSION, SegmentHeader, StorageIdentity, to_cbor};
 use super::replay::replay;
 use super::reserved_space::ReserveFile;
 use super::segment::{
@@ -56,7 +56,7 @@ impl Store {
     pub async fn open(
         env: &Arc<dyn Env>,
         path: &Path,
-        identity: Identity,
+        identity: StorageIdentity,
     ) -> Result<Store, StorageError> {
         let store = Store::open_with_sizes(env, path, identity, SegmentSizes::DEFAULT).await?;
         let snapshot_index = store
@@ -80,7 +80,7 @@ impl Store {
     pub(super) async fn open_with_sizes(
         env: &Arc<dyn Env>,
         path: &Path,
-        identity: Identity,
+        identity: StorageIdentity,
         sizes: SegmentSizes,
     ) -> Result<Store, StorageError> {
         let owned_env = Arc::clone(env);
@@ -92,7 +92,7 @@ impl Store {
 fn open_blocking(
     env: &Arc<dyn Env>,
     path: &Path,
-    identity: Identity,
+    identity: StorageIdentity,
     sizes: SegmentSizes,
 ) -> Result<Store, StorageError> {
     let path_text = path.display().to_string();
@@ -126,7 +126,7 @@ fn open_blocking(
 fn open_log(
     env: &Arc<dyn Env>,
     directory: &Arc<dyn DirectoryHandle>,
-    identity: Identity,
+    identity: StorageIdentity,
     sizes: SegmentSizes,
     file_names: &[String],
     reserve: &ReserveFile,
@@ -172,7 +172,10 @@ fn open_log(
 }
 
 /// Checks that the `meta` file is intact, has the supported format, and records this identity.
-fn check_meta(directory: &dyn DirectoryHandle, identity: &Identity) -> Result<(), StorageError> {
+fn check_meta(
+    directory: &dyn DirectoryHandle,
+    identity: &StorageIdentity,
+) -> Result<(), StorageError> {
     let file = directory.open(META_FILE).map_err(StorageError::io("open", META_FILE))?;
     let bytes = file.read_all().map_err(StorageError::io("read", META_FILE))?;
     let scan = frame::scan(META_FILE, &bytes, /* previous_crc */ Some(0))?;
@@ -193,7 +196,7 @@ fn check_meta(directory: &dyn DirectoryHandle, identity: &Identity) -> Result<()
 fn initialize_directory(
     directory: &dyn DirectoryHandle,
     file_names: &[String],
-    identity: &Identity,
+    identity: &StorageIdentity,
     sizes: SegmentSizes,
 ) -> Result<(), StorageError> {
     // Without `meta`, the directory is either new or damaged. The leftovers of an interrupted

@@ -3,11 +3,11 @@
 
 use super::StorageError;
 use super::frame;
-use super::record::{FORMAT_VERSION, Identity, PromisesHeader, to_cbor};
+use super::record::{FORMAT_VERSION, PromisesHeader, StorageIdentity, to_cbor};
 use super::segment::{check_format_and_identity, rewrite_file};
 use super::snapshot::write_file_atomically;
 use crate::env::{DirectoryHandle, Env, File, run_blocking};
-use crate::limits::PROMISES_APPEND_BYTES;
+use crate::limits::PROMISES_PREALLOCATION_BYTES;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -25,7 +25,7 @@ pub struct Promises {
 
 struct PromisesFile {
     directory: Arc<dyn DirectoryHandle>,
-    identity: Identity,
+    identity: StorageIdentity,
     file: Arc<dyn File>,
     /// The preallocated length of the file.
     length_bytes: u64,
@@ -42,12 +42,12 @@ struct PromisesFile {
 /// Atomically creates or replaces the file, with these records and free space for appends.
 pub(super) fn create(
     directory: &dyn DirectoryHandle,
-    identity: &Identity,
+    identity: &StorageIdentity,
     records: &[PromiseRecord],
 ) -> Result<(), StorageError> {
     let record_bytes = to_cbor(&records);
     // The file is preallocated to this length, so a shorter file must have been truncated.
-    let length_bytes = record_bytes.len() as u64 + PROMISES_APPEND_BYTES;
+    let length_bytes = record_bytes.len() as u64 + PROMISES_PREALLOCATION_BYTES;
     let header = to_cbor(&PromisesHeader {
         format_version: FORMAT_VERSION,
         identity: *identity,
@@ -65,7 +65,7 @@ impl PromisesFile {
     /// Reads and verifies the file, and writes it back so that the loaded contents are durable.
     fn recover(
         directory: &Arc<dyn DirectoryHandle>,
-        identity: Identity,
+        identity: StorageIdentity,
     ) -> Result<PromisesFile, StorageError> {
         let file = directory.open(PROMISES_FILE).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => StorageError::Missing { file: PROMISES_FILE.into() },
@@ -153,7 +153,7 @@ impl Promises {
     pub(super) fn open(
         env: &Arc<dyn Env>,
         directory: &Arc<dyn DirectoryHandle>,
-        identity: Identity,
+        identity: StorageIdentity,
     ) -> Result<Promises, StorageError> {
         let file = Arc::new(Mutex::new(PromisesFile::recover(directory, identity)?));
         Ok(Promises { env: Arc::clone(env), file })

@@ -13,7 +13,7 @@ pub(super) const FORMAT_VERSION: u32 = 2;
 /// The owner of a set of storage files. Every file records it, so that a file of another
 /// coordinator, cluster or incarnation is detected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Identity {
+pub struct StorageIdentity {
     /// The cluster's id.
     #[n(0)]
     pub cluster: ClusterId,
@@ -25,7 +25,7 @@ pub struct Identity {
     pub member: MemberId,
 }
 
-impl fmt::Display for Identity {
+impl fmt::Display for StorageIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "member {} of cluster {}/{}", self.member, self.cluster, self.incarnation)
     }
@@ -134,7 +134,7 @@ pub(super) struct SegmentHeader {
     #[n(0)]
     pub(super) format_version: u32,
     #[n(1)]
-    pub(super) identity: Identity,
+    pub(super) identity: StorageIdentity,
     /// The segment's number. Numbers are consecutive.
     #[n(2)]
     pub(super) number: u64,
@@ -158,7 +158,7 @@ pub(super) struct DirectoryMeta {
     #[n(0)]
     pub(super) format_version: u32,
     #[n(1)]
-    pub(super) identity: Identity,
+    pub(super) identity: StorageIdentity,
 }
 
 /// The log position and the membership that a snapshot represents.
@@ -181,7 +181,7 @@ pub(super) struct SnapshotHeader {
     #[n(0)]
     pub(super) format_version: u32,
     #[n(1)]
-    pub(super) identity: Identity,
+    pub(super) identity: StorageIdentity,
     #[n(2)]
     pub(super) meta: SnapshotMeta,
 }
@@ -200,7 +200,7 @@ pub(super) struct PromisesHeader {
     #[n(0)]
     pub(super) format_version: u32,
     #[n(1)]
-    pub(super) identity: Identity,
+    pub(super) identity: StorageIdentity,
     /// The file's preallocated length, which never changes.
     #[n(2)]
     pub(super) length_bytes: u64,

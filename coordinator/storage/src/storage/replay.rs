@@ -3,7 +3,7 @@
 
 use super::StorageError;
 use super::index::{EntryLocation, Index};
-use super::record::{Identity, Record, SegmentHeader};
+use super::record::{Record, SegmentHeader, StorageIdentity};
 use super::segment::{Segment, check_format_and_identity, decode_record, end_frame_crc};
 use super::writer::{ClosedSegment, DurableState};
 use crate::env::DirectoryHandle;
@@ -35,7 +35,7 @@ struct ReplayState {
 /// Replays the segments with these numbers, which must be sorted.
 pub(super) fn replay(
     directory: &dyn DirectoryHandle,
-    identity: &Identity,
+    identity: &StorageIdentity,
     segment_numbers: &[u64],
     growth_step_bytes: u64,
 ) -> Result<ReplayedLog, StorageError> {
@@ -114,7 +114,7 @@ impl ReplayState {
     fn apply_frame(
         &mut self,
         segment: &Segment,
-        identity: &Identity,
+        identity: &StorageIdentity,
         frame_index: usize,
         body: &[u8],
         body_offset: usize,

@@ -3,7 +3,9 @@
 
 use super::StorageError;
 use super::open::Store;
-use super::record::{Entry, Identity, MembershipConfig, Payload, Position, SnapshotMeta, Vote};
+use super::record::{
+    Entry, MembershipConfig, Payload, Position, SnapshotMeta, StorageIdentity, Vote,
+};
 use crate::env::{Env, run_blocking};
 use std::path::Path;
 use std::sync::Arc;
@@ -18,7 +20,7 @@ use yard_common::id::{LeaderId, LogIndex};
 pub async fn initialize_from_state(
     env: &Arc<dyn Env>,
     path: &Path,
-    identity: Identity,
+    identity: StorageIdentity,
     (last_included, state): (Position, Vec<u8>),
     members: MembershipConfig,
 ) -> Result<(), StorageError> {

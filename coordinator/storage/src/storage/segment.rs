@@ -6,7 +6,7 @@
 use super::StorageError;
 use super::frame::{self, FrameScan};
 use super::open::TEMPORARY_SUFFIX;
-use super::record::{FORMAT_VERSION, Identity, Record, SegmentHeader};
+use super::record::{FORMAT_VERSION, Record, SegmentHeader, StorageIdentity};
 use crate::env::{DirectoryHandle, File};
 use crate::limits::{LOG_PREALLOCATION_STEP_BYTES, LOG_SEGMENT_BYTES};
 use std::sync::Arc;
@@ -341,8 +341,8 @@ fn build_header_frame(header: SegmentHeader, previous_crc: u32) -> (Vec<u8>, u32
 pub(super) fn check_format_and_identity(
     file_name: &str,
     format: u32,
-    actual: &Identity,
-    expected: &Identity,
+    actual: &StorageIdentity,
+    expected: &StorageIdentity,
 ) -> Result<(), StorageError> {
     if format != FORMAT_VERSION {
         let file = file_name.into();

@@ -9,7 +9,8 @@ use super::StorageError;
 use super::frame::{self, FRAME_OVERHEAD_BYTES};
 use super::open::TEMPORARY_SUFFIX;
 use super::record::{
-    FORMAT_VERSION, Identity, Position, SnapshotHeader, SnapshotMeta, SnapshotTrailer, to_cbor,
+    FORMAT_VERSION, Position, SnapshotHeader, SnapshotMeta, SnapshotTrailer, StorageIdentity,
+    to_cbor,
 };
 use super::segment::check_format_and_identity;
 use crate::env::{DirectoryHandle, Env, File};
@@ -26,7 +27,7 @@ const FLUSH_INTERVAL_BYTES: u64 = 8 << 20;
 pub struct SnapshotStore {
     env: Arc<dyn Env>,
     directory: Arc<dyn DirectoryHandle>,
-    identity: Identity,
+    identity: StorageIdentity,
     latest_at_open: Option<Snapshot>,
     /// The last log index in the latest committed snapshot. [`SnapshotStore::commit`] holds this
     /// mutex for the whole call.
@@ -127,7 +128,7 @@ impl SnapshotStore {
     pub(super) fn open(
         env: &Arc<dyn Env>,
         directory: &Arc<dyn DirectoryHandle>,
-        identity: Identity,
+        identity: StorageIdentity,
         file_names: &[String],
     ) -> Result<SnapshotStore, StorageError> {
         let mut snapshots = SnapshotStore {

@@ -17,10 +17,10 @@ use tokio::sync::oneshot;
 use yard_common::id::{ClusterId, Incarnation, LeaderId, LeaseId, LogIndex, MemberId, NodeId};
 use yard_core::lease::PromiseRecord;
 
-fn test_identity() -> Identity {
+fn test_identity() -> StorageIdentity {
     let cluster = ClusterId::from_u128(7);
     let incarnation = Incarnation(1);
-    Identity { cluster, incarnation, member: MemberId(1) }
+    StorageIdentity { cluster, incarnation, member: MemberId(1) }
 }
 
 /// Small enough that a few entries fill a segment.

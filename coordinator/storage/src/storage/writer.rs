@@ -4,7 +4,9 @@
 use super::frame;
 use super::index::{EntryLocation, Index};
 use super::log::FlushCallback;
-use super::record::{Entry, FORMAT_VERSION, Identity, Position, Record, SegmentHeader, Vote};
+use super::record::{
+    Entry, FORMAT_VERSION, Position, Record, SegmentHeader, StorageIdentity, Vote,
+};
 use super::reserved_space::{self, ReserveFile};
 use super::segment::{Segment, SegmentSizes, encode_record, end_frame_crc};
 use super::{StorageError, frame::FRAME_OVERHEAD_BYTES};
@@ -50,7 +52,7 @@ pub(super) struct DurableState {
 pub(super) struct Writer {
     pub(super) env: Arc<dyn Env>,
     pub(super) directory: Arc<dyn DirectoryHandle>,
-    pub(super) identity: Identity,
+    pub(super) identity: StorageIdentity,
     pub(super) sizes: SegmentSizes,
     pub(super) index: Arc<Mutex<Index>>,
     /// When the current flush started, in milliseconds since the host booted. 0 if no flush is

@@ -31,7 +31,7 @@ pub(crate) fn member_ids(ids: &[u64]) -> BTreeSet<MemberId> {
 }
 
 /// Waits until one of these members is the leader, and returns its position in the slice.
-pub(crate) async fn wait_for_leader_offset(members: &[&Member]) -> usize {
+pub(crate) async fn wait_for_leader_among(members: &[&Member]) -> usize {
     loop {
         for (position, member) in members.iter().enumerate() {
             let role = *member.handle.watch_leadership().borrow();
@@ -49,7 +49,7 @@ async fn members_agree_across_leader_changes() {
     let members = start_three_members(&net).await;
     let mut proposal_count = 0;
     for round in 0..6 {
-        let leader_position = wait_for_leader_offset(&members.iter().collect::<Vec<_>>()).await;
+        let leader_position = wait_for_leader_among(&members.iter().collect::<Vec<_>>()).await;
         let leader = &members[leader_position];
         for _ in 0..10 {
             let name = format!("user-{proposal_count}");
@@ -72,7 +72,7 @@ async fn members_agree_across_leader_changes() {
             net.partition(leader.id);
             let other_members: Vec<&Member> =
                 members.iter().filter(|member| member.id != leader.id).collect();
-            let new_leader_id = other_members[wait_for_leader_offset(&other_members).await]
+            let new_leader_id = other_members[wait_for_leader_among(&other_members).await]
                 .wait_until_leader()
                 .await;
             // A leader id starts with the Raft term, so a later leader has a higher one.
@@ -85,7 +85,7 @@ async fn members_agree_across_leader_changes() {
             leadership.wait_for(is_following).await.unwrap();
         }
     }
-    let leader_position = wait_for_leader_offset(&members.iter().collect::<Vec<_>>()).await;
+    let leader_position = wait_for_leader_among(&members.iter().collect::<Vec<_>>()).await;
     let index = members[leader_position].handle.read_barrier().await.unwrap();
     let first_state = members[0].wait_for_applied(index).await;
     for member in &members {
@@ -122,7 +122,7 @@ async fn deposed_leader_answers_all_pending_requests() {
     }
     let reader_handle = old_leader.handle.clone();
     let pending_read = tokio::spawn(async move { reader_handle.read_barrier().await });
-    let new_leader = followers[wait_for_leader_offset(&followers).await];
+    let new_leader = followers[wait_for_leader_among(&followers).await];
     let name = "user-of-the-new-leader";
     new_leader
         .handle
@@ -186,7 +186,7 @@ async fn partitioned_leader_soon_reports_an_unknown_outcome() {
     );
     net.heal_partition(old_leader.id);
     let followers = [&members[1], &members[2]];
-    let new_leader = followers[wait_for_leader_offset(&followers).await];
+    let new_leader = followers[wait_for_leader_among(&followers).await];
     let retry_outcome =
         new_leader.handle.propose(ADMIN, request_id(1), &first_command).await.unwrap();
     assert!(retry_outcome.is_ok(), "the same request takes effect once: {retry_outcome:?}");
@@ -209,7 +209,7 @@ async fn deposed_leader_that_receives_no_entries_soon_reports_an_unknown_outcome
     let command = add_user_command("on-its-way");
     let proposal = async move { handle.propose(ADMIN, request_id(1), &command).await };
     let pending_proposal = tokio::spawn(tokio::time::timeout(Duration::from_secs(3), proposal));
-    let new_leader = followers[wait_for_leader_offset(&followers).await];
+    let new_leader = followers[wait_for_leader_among(&followers).await];
     let mut leadership = old_leader.handle.watch_leadership();
     let step_down =
         leadership.wait_for(|role| *role == Leadership::Follower { leader: Some(new_leader.id) });
@@ -343,7 +343,7 @@ async fn failover_after_a_leader_crash_takes_less_than_a_second() {
     let killed_at = tokio::time::Instant::now();
     let disk = members.remove(0).kill(Crash::LoseUnflushed).await;
     let survivors: Vec<&Member> = members.iter().collect();
-    let new_leader = survivors[wait_for_leader_offset(&survivors).await];
+    let new_leader = survivors[wait_for_leader_among(&survivors).await];
     new_leader.handle.propose(ADMIN, None, &add_user_command("after")).await.unwrap().unwrap();
     let failover_time = killed_at.elapsed();
     assert!(failover_time < Duration::from_secs(1), "{failover_time:?}");

@@ -1,7 +1,7 @@
 //! The consistency check: members whose states diverge, and members that restart from an outdated
 //! disk.
 
-use crate::replication::cluster::{member_ids, start_three_members, wait_for_leader_offset};
+use crate::replication::cluster::{member_ids, start_three_members, wait_for_leader_among};
 use crate::replication::support::{ADMIN, Member, TestNetwork, add_user_command, has_user};
 use std::sync::Arc;
 use std::time::Duration;
@@ -84,7 +84,7 @@ async fn leader_whose_replies_differ_from_the_majority_stops() {
     let (error, _) = wait_for_fatal_error(members.remove(0), Duration::from_secs(2)).await;
     assert!(matches!(*error, FatalError::StateDiverged { .. }), "{error}");
     let survivors: Vec<&Member> = members.iter().collect();
-    let leader = survivors[wait_for_leader_offset(&survivors).await];
+    let leader = survivors[wait_for_leader_among(&survivors).await];
     commit_user(leader, "after").await;
     assert!(!has_user(&leader.current_state(), "right"), "the majority's version wins");
 }

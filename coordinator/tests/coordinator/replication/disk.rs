@@ -1,7 +1,7 @@
 //! Members with full disks: they reject new work, keep running on their reserve (disk space that is
 //! set aside for the log), and recover.
 
-use crate::replication::cluster::{start_three_members, wait_for_leader_offset};
+use crate::replication::cluster::{start_three_members, wait_for_leader_among};
 use crate::replication::support::{ADMIN, Member, TestNetwork, add_user_command, has_user};
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
@@ -50,7 +50,7 @@ async fn wait_until_new_work_is_rejected(member: &Member) {
 async fn wait_until_new_work_is_accepted(members: &[&Member], name: &str) -> Duration {
     let started_at = Instant::now();
     loop {
-        let leader = members[wait_for_leader_offset(members).await];
+        let leader = members[wait_for_leader_among(members).await];
         if let Ok(Ok(_)) = leader.handle.propose(ADMIN, None, &add_user_command(name)).await {
             return started_at.elapsed();
         }
@@ -182,7 +182,7 @@ async fn leader_with_a_full_disk_transfers_leadership_to_a_member_with_space() {
     fill_disk(&old_leader.disk);
     let followers: Vec<&Member> = members[1..].iter().collect();
     let new_leader =
-        followers[timeout(REACTION_TIMEOUT, wait_for_leader_offset(&followers)).await.unwrap()];
+        followers[timeout(REACTION_TIMEOUT, wait_for_leader_among(&followers)).await.unwrap()];
     let recovery_time = wait_until_new_work_is_accepted(&[new_leader], "after").await;
     assert!(recovery_time < Duration::from_secs(1), "{recovery_time:?}");
     tokio::time::sleep(Duration::from_secs(2)).await;

@@ -1,7 +1,7 @@
 //! A single member: acknowledged writes survive clean stops, crashes and disk failures.
 
 use crate::replication::support::{
-    ADMIN, Member, Replica, TestNetwork, add_user_command, has_user, replay_updates, request_id,
+    ADMIN, Member, StateCopy, TestNetwork, add_user_command, has_user, replay_updates, request_id,
 };
 use yard_common::id::{ClusterId, LogIndex};
 use yard_coordinator::env::{Crash, MemoryDisk};
@@ -16,7 +16,7 @@ async fn the_state_is_the_same_after_a_restart() {
     let disk = MemoryDisk::default();
     let member = Member::start(&net, 1, &disk).await;
     let (_, state, mut updates) = member.handle.subscribe();
-    let mut state_copy = Replica { state };
+    let mut state_copy = StateCopy { state };
     assert!(matches!(member.init_cluster().await, Ok(Reply::Created(_))));
     for number in 0..20 {
         let name = format!("user-{number}");
@@ -43,7 +43,7 @@ async fn the_state_is_the_same_after_a_restart() {
 
     let member = Member::start(&net, 1, &disk).await;
     let (_, state, mut updates) = member.handle.subscribe();
-    let mut state_copy = Replica { state };
+    let mut state_copy = StateCopy { state };
     member.wait_until_leader().await;
     replay_updates(&mut state_copy, &mut updates, index).await;
     assert_eq!(state_copy.state.to_bytes(), state_before_restart.to_bytes(), "byte for byte");

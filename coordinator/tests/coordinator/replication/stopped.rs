@@ -5,9 +5,9 @@ use crate::replication::support::{ADMIN, Member, TestNetwork, add_user_command, 
 use std::sync::Arc;
 use yard_common::id::{ClusterId, Incarnation, JobId, LogIndex, MemberId, NodeId};
 use yard_common::state::JobState;
-use yard_coordinator::Build;
+use yard_coordinator::BuildInfo;
 use yard_coordinator::env::{MemoryDisk, TestEnv};
-use yard_coordinator::storage::Identity;
+use yard_coordinator::storage::StorageIdentity;
 
 /// Builds a disk from a hex dump. Each file starts with the line `file <name> <length>`, followed
 /// by its bytes without the trailing zeros.
@@ -31,13 +31,18 @@ fn disk_from_hex_dump(text: &str) -> MemoryDisk {
 async fn node_disk_shrinking_below_its_allocated_space_does_not_stop_the_coordinator() {
     let disk = disk_from_hex_dump(include_str!("stopped/shrunk-disk.txt"));
     let cluster = ClusterId::from_u128(0xd335_7027_0353_a671_073a_19e1_66ad_972d);
-    let identity = Identity { cluster, incarnation: Incarnation(1), member: MemberId(1) };
+    let identity = StorageIdentity { cluster, incarnation: Incarnation(1), member: MemberId(1) };
     let seed = 1;
     let start_wall_ms = 1_800_000_000_000;
     let env = Arc::new(TestEnv::new(disk.clone(), seed, start_wall_ms));
-    let member =
-        Member::start_with_identity(&TestNetwork::default(), identity, &disk, env, Build::CURRENT)
-            .await;
+    let member = Member::start_with_identity(
+        &TestNetwork::default(),
+        identity,
+        &disk,
+        env,
+        BuildInfo::CURRENT,
+    )
+    .await;
     let member = member.unwrap();
     member.wait_until_leader().await;
     // The first release crashed at entry 20, which places a second job on a node whose disk has

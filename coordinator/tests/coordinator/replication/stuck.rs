@@ -1,7 +1,7 @@
 //! Stuck disks, whose flushes hang. These tests use real time and real threads, because a hung
 //! flush blocks its thread.
 
-use crate::replication::cluster::{member_ids, wait_for_leader_offset};
+use crate::replication::cluster::{member_ids, wait_for_leader_among};
 use crate::replication::support::{ADMIN, Member, TestNetwork, add_user_command, has_user};
 use futures_util::future::BoxFuture;
 use std::io;
@@ -214,7 +214,7 @@ async fn leader_with_a_stuck_disk_transfers_leadership() {
     let started_at = Instant::now();
     let proposal = spawn_proposal(old_leader, "behind-a-stuck-disk");
     let followers = [&members[1], &members[2]];
-    let follower_index = timeout(Duration::from_secs(30), wait_for_leader_offset(&followers))
+    let follower_index = timeout(Duration::from_secs(30), wait_for_leader_among(&followers))
         .await
         .expect("a new leader");
     let new_leader = followers[follower_index];

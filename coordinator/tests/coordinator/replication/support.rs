@@ -10,15 +10,15 @@ use std::time::Duration;
 use yard_common::id::{
     ClusterId, Incarnation, LeaderId, LogIndex, MemberId, PrincipalId, RequestId,
 };
-use yard_coordinator::Build;
+use yard_coordinator::BuildInfo;
 use yard_coordinator::env::{Crash, Env, MemoryDisk, TestEnv};
 use yard_coordinator::proposer::{
-    DEFAULT_ROUND_TRIP_MS, DiskOptions, Handle, Leadership, Options, Service, Subscription,
+    DEFAULT_ROUND_TRIP_MS, DiskOptions, Leadership, Options, RaftHandle, Service, Subscription,
 };
 use yard_coordinator::raft::{
     FatalError, Lane, OutboundRpc, RpcKind, Transport, TransportError, Update,
 };
-use yard_coordinator::storage::{Identity, Peer};
+use yard_coordinator::storage::{Peer, StorageIdentity};
 use yard_core::command::{AccessCommand, Actor, ClusterCommand, Command, Rejection, Reply};
 use yard_core::state::State;
 
@@ -31,7 +31,7 @@ pub(crate) struct TestNetwork(Arc<Mutex<NetworkState>>);
 
 #[derive(Default)]
 struct NetworkState {
-    handles: BTreeMap<MemberId, Handle>,
+    handles: BTreeMap<MemberId, RaftHandle>,
     partitioned_members: BTreeSet<MemberId>,
     /// Members whose outgoing messages and incoming log entries are lost. They still receive
     /// heartbeats.
@@ -121,7 +121,7 @@ impl TestNetwork {
     }
 
     /// The handle of `to`, if that member is running and no partition separates it from `from`.
-    fn reachable_handle(&self, from: MemberId, to: MemberId) -> Option<Handle> {
+    fn reachable_handle(&self, from: MemberId, to: MemberId) -> Option<RaftHandle> {
         let network = self.0.lock().unwrap();
         let is_partitioned = network.partitioned_members.contains(&from)
             || network.partitioned_members.contains(&to);
@@ -157,7 +157,7 @@ impl Transport for MemberTransport {
 pub(crate) struct Member {
     pub(crate) id: MemberId,
     pub(crate) disk: MemoryDisk,
-    pub(crate) handle: Handle,
+    pub(crate) handle: RaftHandle,
     service: Option<Service>,
     net: TestNetwork,
 }
@@ -188,7 +188,7 @@ impl Member {
         disk: &MemoryDisk,
         env: Arc<dyn Env>,
     ) -> Result<Member, yard_coordinator::proposer::StartError> {
-        Member::start_with_build(net, id, disk, env, Build::CURRENT).await
+        Member::start_with_build(net, id, disk, env, BuildInfo::CURRENT).await
     }
 
     /// Starts a member that simulates the program version `build`.
@@ -197,21 +197,21 @@ impl Member {
         id: u64,
         disk: &MemoryDisk,
         env: Arc<dyn Env>,
-        build: Build,
+        build: BuildInfo,
     ) -> Result<Member, yard_coordinator::proposer::StartError> {
         let cluster = ClusterId::from_u128(7);
         let incarnation = Incarnation(1);
-        let identity = Identity { cluster, incarnation, member: MemberId(id) };
+        let identity = StorageIdentity { cluster, incarnation, member: MemberId(id) };
         Member::start_with_identity(net, identity, disk, env, build).await
     }
 
     /// Starts a member with any identity, such as that of another cluster.
     pub(crate) async fn start_with_identity(
         net: &TestNetwork,
-        identity: Identity,
+        identity: StorageIdentity,
         disk: &MemoryDisk,
         env: Arc<dyn Env>,
-        build: Build,
+        build: BuildInfo,
     ) -> Result<Member, yard_coordinator::proposer::StartError> {
         let id = identity.member;
         let disk_options = DiskOptions { reserve_bytes: 256 << 10, ..DiskOptions::DEFAULT };
@@ -317,14 +317,14 @@ pub(crate) fn has_user(state: &State, name: &str) -> bool {
 /// Applies a subscription's entries to `replica` up to `last_index`, and checks that each command
 /// has the same outcome as on the member.
 pub(crate) async fn replay_updates(
-    replica: &mut Replica,
+    replica: &mut StateCopy,
     updates: &mut Subscription,
     last_index: LogIndex,
 ) {
     while replica.state.applied_index < last_index {
         match updates.next().await.unwrap() {
             Update::Entry(entry) => {
-                for (envelope, command, member_outcome) in &entry.outcomes {
+                for (envelope, command, member_outcome) in &entry.commands {
                     let replica_outcome = replica.state.apply(entry.index, envelope, command);
                     assert_eq!(replica_outcome, *member_outcome);
                 }
@@ -335,6 +335,6 @@ pub(crate) async fn replay_updates(
 }
 
 /// A test's own copy of the state, outside any member.
-pub(crate) struct Replica {
+pub(crate) struct StateCopy {
     pub(crate) state: State,
 }

@@ -10,13 +10,13 @@ use yard_common::id::{FeatureLevel, MemberId};
 use yard_coordinator::env::{MemoryDisk, TestEnv};
 use yard_coordinator::proposer::StartError;
 use yard_coordinator::raft::FatalError;
-use yard_coordinator::{Build, CommandCodec, Commands};
+use yard_coordinator::{BuildInfo, CommandCodec, Commands};
 use yard_core::command::{
     Actor, ClusterCommand, Command, FeatureLevelRaise, Rejection, required_level,
 };
 
 /// The feature level at which clusters of this version start.
-const CURRENT_LEVEL: FeatureLevel = Build::CURRENT.feature_level_max;
+const CURRENT_LEVEL: FeatureLevel = BuildInfo::CURRENT.feature_level_max;
 const NEXT_LEVEL: FeatureLevel = FeatureLevel(CURRENT_LEVEL.0 + 1);
 /// The tests treat `AddUser` with this user name as the new command of the next version. That
 /// version encodes it with a variant number that the current version does not know.
@@ -55,7 +55,7 @@ fn decode_as_next_version(bytes: &[u8]) -> Result<Commands, Error> {
 }
 
 /// The simulated next version.
-fn next_version_build() -> Build {
+fn next_version_build() -> BuildInfo {
     let required_level = |command: &Command| {
         if is_new_command(command) { NEXT_LEVEL } else { required_level(command) }
     };
@@ -64,13 +64,13 @@ fn next_version_build() -> Build {
         encode_command: encode_as_next_version,
         decode_entry: decode_as_next_version,
     };
-    Build { version: "9.0.0", feature_level_max: NEXT_LEVEL, codec }
+    BuildInfo { version: "9.0.0", feature_level_max: NEXT_LEVEL, codec }
 }
 
 async fn start_member(
     net: &TestNetwork,
     disk: &MemoryDisk,
-    build: Build,
+    build: BuildInfo,
 ) -> Result<Member, StartError> {
     let member_id = 1;
     let seed = 1;
@@ -80,7 +80,7 @@ async fn start_member(
 }
 
 /// Initializes a cluster with the given version, and stops its member.
-async fn init_cluster_and_stop(net: &TestNetwork, disk: &MemoryDisk, build: Build) {
+async fn init_cluster_and_stop(net: &TestNetwork, disk: &MemoryDisk, build: BuildInfo) {
     let member = start_member(net, disk, build).await.unwrap();
     member.init_cluster().await.unwrap();
     member.stop().await.unwrap();
@@ -99,7 +99,8 @@ async fn upgrade_keeps_the_initial_feature_level() {
     for initial_level in 0..=CURRENT_LEVEL.0 {
         let net = TestNetwork::default();
         let disk = MemoryDisk::default();
-        let build = Build { feature_level_max: FeatureLevel(initial_level), ..Build::CURRENT };
+        let build =
+            BuildInfo { feature_level_max: FeatureLevel(initial_level), ..BuildInfo::CURRENT };
         init_cluster_and_stop(&net, &disk, build).await;
         let member = start_member(&net, &disk, next_version_build()).await.unwrap();
         member.wait_until_leader().await;
@@ -112,7 +113,7 @@ async fn upgrade_keeps_the_initial_feature_level() {
 async fn command_above_the_feature_level_is_kept_out_of_the_log() {
     let net = TestNetwork::default();
     let disk = MemoryDisk::default();
-    init_cluster_and_stop(&net, &disk, Build::CURRENT).await;
+    init_cluster_and_stop(&net, &disk, BuildInfo::CURRENT).await;
     let member = start_member(&net, &disk, next_version_build()).await.unwrap();
     member.wait_until_leader().await;
     let result = member.handle.propose(ADMIN, None, &add_user_command(NEW_COMMAND_USER)).await;
@@ -123,7 +124,7 @@ async fn command_above_the_feature_level_is_kept_out_of_the_log() {
     let index_before_downgrade = member.applied_index();
     member.stop().await.unwrap();
     // The log does not contain the new command, so a downgrade still works.
-    let member = start_member(&net, &disk, Build::CURRENT).await.unwrap();
+    let member = start_member(&net, &disk, BuildInfo::CURRENT).await.unwrap();
     member.wait_until_leader().await;
     assert!(member.applied_index() > index_before_downgrade);
     member.stop().await.unwrap();
@@ -133,18 +134,18 @@ async fn command_above_the_feature_level_is_kept_out_of_the_log() {
 async fn downgrade_after_a_level_raise_stops_the_member_without_data_loss() {
     let net = TestNetwork::default();
     let disk = MemoryDisk::default();
-    init_cluster_and_stop(&net, &disk, Build::CURRENT).await;
+    init_cluster_and_stop(&net, &disk, BuildInfo::CURRENT).await;
     let member = start_member(&net, &disk, next_version_build()).await.unwrap();
     member.wait_until_leader().await;
     raise_to_next_level(&member).await;
     member.handle.propose(ADMIN, None, &add_user_command(NEW_COMMAND_USER)).await.unwrap().unwrap();
     member.stop().await.unwrap();
     for _ in 0..2 {
-        let downgraded_member = start_member(&net, &disk, Build::CURRENT).await.unwrap();
+        let downgraded_member = start_member(&net, &disk, BuildInfo::CURRENT).await.unwrap();
         let error = downgraded_member.wait_for_exit().await.unwrap_err();
         assert!(error.needs_newer_version() && !error.is_data_directory_unusable(), "{error:?}");
         assert_eq!(error.code(), Some(ErrorCode::VersionTooOld));
-        let current_version = Build::CURRENT.version;
+        let current_version = BuildInfo::CURRENT.version;
         let expected_message = format!(
             "the cluster is at feature level {NEXT_LEVEL}, and this program supports levels up to \
              {CURRENT_LEVEL}; this is version {current_version}: install version 9.0.0 or a \
@@ -162,7 +163,8 @@ async fn downgrade_after_a_level_raise_stops_the_member_without_data_loss() {
         tokio::task::yield_now().await;
     }
     member.stop().await.unwrap();
-    let Err(StartError::Consensus(error)) = start_member(&net, &disk, Build::CURRENT).await else {
+    let Err(StartError::Consensus(error)) = start_member(&net, &disk, BuildInfo::CURRENT).await
+    else {
         panic!("an earlier version loaded the snapshot of a later one")
     };
     assert!(matches!(*error, FatalError::ProgramTooOld { .. }), "{error:?}");
@@ -174,16 +176,16 @@ async fn entries_of_a_newer_version_stop_the_member() {
     let net = TestNetwork::default();
     let disk = MemoryDisk::default();
     // A buggy version that forgets to require the new level for its new command.
-    let required_level = Build::CURRENT.codec.required_level;
+    let required_level = BuildInfo::CURRENT.codec.required_level;
     let codec = CommandCodec { required_level, ..next_version_build().codec };
-    let buggy_build = Build { codec, ..next_version_build() };
-    init_cluster_and_stop(&net, &disk, Build::CURRENT).await;
+    let buggy_build = BuildInfo { codec, ..next_version_build() };
+    init_cluster_and_stop(&net, &disk, BuildInfo::CURRENT).await;
     let member = start_member(&net, &disk, buggy_build).await.unwrap();
     member.wait_until_leader().await;
     member.handle.propose(ADMIN, None, &add_user_command(NEW_COMMAND_USER)).await.unwrap().unwrap();
     let new_command_index = member.applied_index();
     member.stop().await.unwrap();
-    let downgraded_member = start_member(&net, &disk, Build::CURRENT).await.unwrap();
+    let downgraded_member = start_member(&net, &disk, BuildInfo::CURRENT).await.unwrap();
     let error = downgraded_member.wait_for_exit().await.unwrap_err();
     assert!(
         matches!(*error, FatalError::UnknownEntry { index, .. } if index == new_command_index),

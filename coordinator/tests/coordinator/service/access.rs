@@ -9,13 +9,13 @@ use tonic::Code;
 use tonic::body::Body;
 use tonic::codegen::{Body as _, Service as _, http};
 use yard_common::id::PrincipalId;
-use yard_proto::convert::error::{Refused, VALID_FROM};
+use yard_proto::convert::error::{ErrorStatus, VALID_FROM_KEY};
 use yard_proto::internal::agent_service_client::AgentServiceClient;
 use yard_proto::internal::member_service_client::MemberServiceClient;
 use yard_proto::internal::{RaftMessage, RenewRequest};
 use yard_proto::v1;
 use yard_proto::v1::job_service_client::JobServiceClient;
-use yard_runtime::identity::KeyRequest;
+use yard_runtime::identity::KeyWithCsr;
 
 // Error codes, as they appear in `Refused::reason`. Each has a page in docs/errors.
 const PERMISSION_DENIED: &str = "Y2003";
@@ -46,7 +46,7 @@ async fn each_kind_of_caller_is_limited_to_its_own_services() {
     let mut member_client = MemberServiceClient::new(admin.channel.clone());
     let error = member_client.append(RaftMessage::default()).await.unwrap_err();
     assert_eq!(error.code(), Code::PermissionDenied, "{error}");
-    assert_eq!(Refused::read(&error).reason, PERMISSION_DENIED);
+    assert_eq!(ErrorStatus::from_status(&error).reason, PERMISSION_DENIED);
     cluster.stop().await;
 }
 
@@ -102,7 +102,7 @@ async fn token_is_single_use_and_survives_an_invalid_request() {
     agent::join(&cluster, &token, "n1").await.unwrap();
     let reuse_error = agent::join(&cluster, &token, "n2").await.err().unwrap();
     assert_eq!(reuse_error.code(), Code::Unauthenticated, "{reuse_error}");
-    assert_eq!(Refused::read(&reuse_error).reason, INVALID_TOKEN);
+    assert_eq!(ErrorStatus::from_status(&reuse_error).reason, INVALID_TOKEN);
     // An expired token is invalid too. This one has a lifetime of 1 ms, and the submit below
     // advances the cluster's time past it.
     let request = v1::CreateJoinTokenRequest {
@@ -115,7 +115,7 @@ async fn token_is_single_use_and_survives_an_invalid_request() {
     let short_lived_token = response.token.unwrap().text.parse().unwrap();
     admin.submit("name: a\nhold: true\ncommand: 'true'\n").await.unwrap();
     let expiry_error = agent::join(&cluster, &short_lived_token, "n4").await.err().unwrap();
-    assert_eq!(Refused::read(&expiry_error).reason, INVALID_TOKEN, "{expiry_error}");
+    assert_eq!(ErrorStatus::from_status(&expiry_error).reason, INVALID_TOKEN, "{expiry_error}");
     // A login token does not let a node join.
     let login_token = admin.create_login_token(ADMIN_NAME).await;
     let wrong_kind_error = agent::join(&cluster, &login_token, "n3").await.err().unwrap();
@@ -133,16 +133,16 @@ async fn revoking_a_certificate_or_disabling_a_user_takes_effect_immediately() {
     bob.users.who_am_i(v1::WhoAmIRequest {}).await.unwrap();
     let revoke_request = v1::RevokeRequest {
         request_id: request_id(),
-        serial: identity.peer().serial.clone().into(),
+        serial: identity.certificate_info().serial.clone().into(),
         reason: "lost".into(),
-        expires_wall_ms: identity.peer().not_after_wall_ms,
+        expires_wall_ms: identity.certificate_info().not_after_wall_ms,
         ..v1::RevokeRequest::default()
     };
     admin.users.revoke(revoke_request).await.unwrap();
     // The revocation also applies to the connection that is already open.
     let error = bob.users.who_am_i(v1::WhoAmIRequest {}).await.unwrap_err();
     assert_eq!(error.code(), Code::Unauthenticated, "{error}");
-    assert_eq!(Refused::read(&error).reason, IDENTITY_REVOKED);
+    assert_eq!(ErrorStatus::from_status(&error).reason, IDENTITY_REVOKED);
     let token = admin.create_login_token("bob").await;
     let identity = cluster.log_in(&token).await.unwrap();
     let mut bob = cluster.clients_for(&identity);
@@ -169,8 +169,8 @@ async fn revoking_a_user_invalidates_all_earlier_certificates() {
     admin.users.revoke(revoke_request("bob")).await.unwrap();
     // The revocation applies to the open connection, which cannot renew the certificate either.
     let error = bob.users.who_am_i(v1::WhoAmIRequest {}).await.unwrap_err();
-    assert_eq!(Refused::read(&error).reason, IDENTITY_REVOKED, "{error}");
-    let key_request = KeyRequest::new().unwrap();
+    assert_eq!(ErrorStatus::from_status(&error).reason, IDENTITY_REVOKED, "{error}");
+    let key_request = KeyWithCsr::new().unwrap();
     let renew_request = v1::RenewCertificateRequest { csr_der: key_request.der().to_vec().into() };
     assert_eq!(bob.users.renew_certificate(renew_request).await.unwrap_err().code(), error.code());
     assert!(cluster.log_in(&unused_token).await.is_err(), "unused tokens are revoked too");
@@ -181,7 +181,7 @@ async fn revoking_a_user_invalidates_all_earlier_certificates() {
         bob.users.who_am_i(v1::WhoAmIRequest {}).await.unwrap();
         admin.users.revoke(revoke_request("bob")).await.unwrap();
         let error = bob.users.who_am_i(v1::WhoAmIRequest {}).await.unwrap_err();
-        assert_eq!(Refused::read(&error).reason, IDENTITY_REVOKED, "{error}");
+        assert_eq!(ErrorStatus::from_status(&error).reason, IDENTITY_REVOKED, "{error}");
     }
     let identity = cluster.log_in(&admin.create_login_token("bob").await).await.unwrap();
     bob = cluster.clients_for(&identity);
@@ -193,14 +193,14 @@ async fn revoking_a_user_invalidates_all_earlier_certificates() {
         admin.users.disable(request).await.unwrap();
         let error = bob.users.who_am_i(v1::WhoAmIRequest {}).await.unwrap_err();
         assert_eq!(
-            Refused::read(&error).reason,
+            ErrorStatus::from_status(&error).reason,
             IDENTITY_REVOKED,
             "disabled: {is_disabled}, {error}"
         );
     }
     let error = admin.users.revoke(revoke_request(ADMIN_NAME)).await.unwrap_err();
     assert_eq!(
-        Refused::read(&error).reason,
+        ErrorStatus::from_status(&error).reason,
         WRONG_STATE,
         "users cannot revoke themselves: {error}"
     );
@@ -208,7 +208,7 @@ async fn revoking_a_user_invalidates_all_earlier_certificates() {
 }
 
 #[tokio::test]
-async fn ca_keys_can_issue_a_valid_certificate_despite_a_future_revocation_cutoff() {
+async fn certificate_dated_after_a_future_revocation_is_accepted() {
     let cluster = TestCluster::start().await;
     cluster.add_user("bob", vec![grant("", v1::Role::User)]).await;
     let mut admin = cluster.admin();
@@ -231,7 +231,8 @@ async fn ca_keys_can_issue_a_valid_certificate_despite_a_future_revocation_cutof
         .await
         .unwrap_err();
     // The error reports the earliest start of validity that the cluster accepts.
-    let valid_from_wall_ms = Refused::read(&error).metadata[VALID_FROM].parse().unwrap();
+    let valid_from_wall_ms =
+        ErrorStatus::from_status(&error).metadata[VALID_FROM_KEY].parse().unwrap();
     bob_with_new_certificate(valid_from_wall_ms)
         .users
         .who_am_i(v1::WhoAmIRequest {})
@@ -245,12 +246,12 @@ async fn token_can_be_retried_only_with_the_same_key() {
     let cluster = TestCluster::start().await;
     cluster.add_user("bob", vec![grant("", v1::Role::User)]).await;
     let token = cluster.admin().create_login_token("bob").await;
-    let key = KeyRequest::new().unwrap();
+    let key = KeyWithCsr::new().unwrap();
     let shared_request_id = request_id();
     cluster.log_in_with_key(&token, &key, shared_request_id.clone()).await.unwrap();
     // A retry with the same key succeeds, because the first response may have been lost.
     cluster.log_in_with_key(&token, &key, shared_request_id.clone()).await.unwrap();
-    let other_key = KeyRequest::new().unwrap();
+    let other_key = KeyWithCsr::new().unwrap();
     let error = cluster.log_in_with_key(&token, &other_key, shared_request_id).await.unwrap_err();
     assert_eq!(error.code(), Code::Unauthenticated, "{error}");
 
@@ -262,8 +263,8 @@ async fn token_can_be_retried_only_with_the_same_key() {
     let key_file = temp_dir.path().join("key");
     key.save(&key_file).unwrap();
     let node = join_with_key(key).await.unwrap().node;
-    assert_eq!(join_with_key(KeyRequest::load(&key_file).unwrap()).await.unwrap().node, node);
-    let error = join_with_key(KeyRequest::new().unwrap()).await.err().unwrap();
+    assert_eq!(join_with_key(KeyWithCsr::load(&key_file).unwrap()).await.unwrap().node, node);
+    let error = join_with_key(KeyWithCsr::new().unwrap()).await.err().unwrap();
     assert_eq!(error.code(), Code::Unauthenticated, "{error}");
     cluster.stop().await;
 }
@@ -276,7 +277,7 @@ async fn coordinator_that_has_not_caught_up_returns_only_retryable_errors() {
     let mut admin = cluster.admin();
     let error = admin.users.who_am_i(v1::WhoAmIRequest {}).await.unwrap_err();
     assert_eq!(error.code(), Code::Unavailable, "{error}");
-    assert!(Refused::read(&error).retry_after_ms.is_some(), "{error}");
+    assert!(ErrorStatus::from_status(&error).retry_after_ms.is_some(), "{error}");
     let mut agent_client = AgentServiceClient::new(cluster.channel(&agent.identity));
     let error = agent_client.renew(RenewRequest::default()).await.unwrap_err();
     assert_eq!(error.code(), Code::Unavailable, "{error}");
@@ -344,7 +345,9 @@ async fn every_response_carries_the_cluster_incarnation() {
     let cluster = TestCluster::start().await;
     let (mut bob, _) = cluster.add_user("bob", vec![grant("", v1::Role::User)]).await;
     let incarnation_header = |metadata: &tonic::metadata::MetadataMap| {
-        metadata.get(yard_proto::INCARNATION).map(|value| value.to_str().unwrap().to_string())
+        metadata
+            .get(yard_proto::INCARNATION_HEADER)
+            .map(|value| value.to_str().unwrap().to_string())
     };
     let response = bob.cluster.status(v1::StatusRequest::default()).await.unwrap();
     assert_eq!(incarnation_header(response.metadata()).as_deref(), Some("1"));

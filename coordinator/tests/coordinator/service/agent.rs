@@ -18,12 +18,12 @@ use yard_core::agent::{
 };
 use yard_core::command::{Inventory, SetupId};
 use yard_core::lease::Renewal;
-use yard_proto::internal::agent_message::What as ToCoordinator;
+use yard_proto::internal::agent_message::Payload as ToCoordinator;
 use yard_proto::internal::agent_service_client::AgentServiceClient;
-use yard_proto::internal::coordinator_message::What as ToAgent;
+use yard_proto::internal::coordinator_message::Payload as ToAgent;
 use yard_proto::internal::renew_response::Answer;
-use yard_proto::internal::{self, AgentMessage, CoordinatorMessage, Detail};
-use yard_runtime::identity::{Identity, KeyRequest, Token};
+use yard_proto::internal::{self, AgentMessage, AssignmentDetail, CoordinatorMessage};
+use yard_runtime::identity::{Identity, KeyWithCsr, Token};
 
 const GIB: u64 = 1 << 30;
 /// The arbitrary timestamp that [`FakeAgent::renew`] sends, and that an acknowledgment echoes.
@@ -73,7 +73,7 @@ pub(crate) async fn join(
     token: &Token,
     name: &str,
 ) -> Result<FakeAgent, Status> {
-    join_with_key(cluster, token, name, (KeyRequest::new().unwrap(), request_id())).await
+    join_with_key(cluster, token, name, (KeyWithCsr::new().unwrap(), request_id())).await
 }
 
 /// Like [`join`], but with the given key and request id.
@@ -81,7 +81,7 @@ pub(crate) async fn join_with_key(
     cluster: &TestCluster,
     token: &Token,
     name: &str,
-    key_and_request_id: (KeyRequest, bytes::Bytes),
+    key_and_request_id: (KeyWithCsr, bytes::Bytes),
 ) -> Result<FakeAgent, Status> {
     let inventory_payload = default_inventory(name).to_payload().unwrap();
     join_with_inventory(cluster, token, name, key_and_request_id, inventory_payload).await
@@ -92,7 +92,7 @@ pub(crate) async fn join_with_inventory(
     cluster: &TestCluster,
     token: &Token,
     name: &str,
-    (key, request_id): (KeyRequest, bytes::Bytes),
+    (key, request_id): (KeyWithCsr, bytes::Bytes),
     inventory_payload: bytes::Bytes,
 ) -> Result<FakeAgent, Status> {
     let (channel, tls) = cluster.anonymous_channel();
@@ -106,7 +106,7 @@ pub(crate) async fn join_with_inventory(
     };
     let response = AgentServiceClient::new(channel).join(request).await?.into_inner();
     let certificate = &response.certificate.unwrap().chain_der[0];
-    let identity = key.complete(certificate, tls.pinned_trust().unwrap()).unwrap();
+    let identity = key.into_identity(certificate, tls.pinned_trust().unwrap()).unwrap();
     Ok(FakeAgent {
         identity,
         node: NodeId(response.node_id),
@@ -179,10 +179,10 @@ impl FakeAgent {
             fence: self.fence.to_payload().unwrap(),
             held_lease_id: Some(self.lease_id.0),
             // The number of report batches sent on this stream.
-            sent: 0,
+            sent_batch_count: 0,
             agent_version: "0.1.0".into(),
             setup: Some(known_setup.to_proto()),
-            through_member_id: None,
+            relay_member_id: None,
             reads_packed_gang: false,
         })
     }
@@ -194,7 +194,7 @@ impl FakeAgent {
         first_message: ToCoordinator,
     ) -> ControlStream {
         let (outbound, outbound_rx) = mpsc::channel(16);
-        outbound.send(AgentMessage { what: Some(first_message) }).await.unwrap();
+        outbound.send(AgentMessage { payload: Some(first_message) }).await.unwrap();
         let stream = self.client(cluster).control(ReceiverStream::new(outbound_rx)).await.unwrap();
         ControlStream { outbound, inbound: stream.into_inner(), sent_batch_count: 0 }
     }
@@ -206,7 +206,7 @@ impl FakeAgent {
 
     /// Builds the reports of a single-node assignment that starts, exits with `cause`, and is
     /// reaped. This advances `last_report_sequence`.
-    pub(crate) fn next_run_reports(
+    pub(crate) fn reports_of_complete_run(
         &mut self,
         assignment: &DesiredAssignment,
         cause: ExitCause,
@@ -225,7 +225,7 @@ impl FakeAgent {
 
 impl ControlStream {
     pub(crate) async fn send(&mut self, message: ToCoordinator) {
-        self.outbound.send(AgentMessage { what: Some(message) }).await.unwrap();
+        self.outbound.send(AgentMessage { payload: Some(message) }).await.unwrap();
     }
 
     /// Sends a ping, and waits for the pong, which shows that the coordinator has processed all
@@ -235,7 +235,7 @@ impl ControlStream {
         let held_lease_id = Some(agent.lease_id.0);
         self.send(ToCoordinator::Ping(internal::Ping {
             held_lease_id,
-            sent: self.sent_batch_count,
+            sent_batch_count: self.sent_batch_count,
             fence,
         }))
         .await;
@@ -257,13 +257,13 @@ impl ControlStream {
     /// Sends reports with an explicit batch number.
     pub(crate) async fn send_report_batch(&mut self, batch_number: u64, reports: &Vec<Report>) {
         let payload = reports.to_payload().unwrap();
-        self.send(ToCoordinator::Reports(internal::Reports { nth: batch_number, payload })).await;
+        self.send(ToCoordinator::Reports(internal::ReportBatch { batch_number, payload })).await;
     }
 
     /// Receives the next message, or `None` if the stream has closed.
     pub(crate) async fn receive(&mut self) -> Option<ToAgent> {
         let result = timeout(TEST_TIMEOUT, self.inbound.message()).await.unwrap();
-        result.ok().flatten().map(|message| message.what.unwrap())
+        result.ok().flatten().map(|message| message.payload.unwrap())
     }
 
     pub(crate) async fn expect_welcome(&mut self) -> internal::Welcome {
@@ -275,7 +275,7 @@ impl ControlStream {
 
     /// Waits for the next non-empty desired set. Returns it with one `Detail` per assignment, which
     /// has the launch spec and the job's name and owner.
-    pub(crate) async fn wait_for_assignments(&mut self) -> (DesiredSet, Vec<Detail>) {
+    pub(crate) async fn wait_for_assignments(&mut self) -> (DesiredSet, Vec<AssignmentDetail>) {
         loop {
             match self.receive().await {
                 Some(ToAgent::Desired(message)) => {
@@ -295,7 +295,7 @@ impl ControlStream {
     pub(crate) async fn wait_for_ack(&mut self, sequence: u64) {
         loop {
             match self.receive().await {
-                Some(ToAgent::Reported(ack)) if ack.sequence >= sequence => return,
+                Some(ToAgent::ReportAck(ack)) if ack.sequence >= sequence => return,
                 Some(ToAgent::Goodbye(goodbye)) => panic!("{goodbye:?}"),
                 Some(_) => {}
                 None => panic!("the stream ended"),

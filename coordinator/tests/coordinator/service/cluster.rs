@@ -14,14 +14,15 @@ use yard_common::id::PrincipalId;
 use yard_common::state::JobState;
 use yard_coordinator::env::SystemEnv;
 use yard_coordinator::{
-    Build, Handle, InitOptions, NewCluster, Options, ServeError, Service, init, issue_user_identity,
+    BuildInfo, Handle, InitOptions, NewCluster, Options, ServeError, Service, init,
+    issue_user_identity,
 };
 use yard_proto::v1::cluster_service_client::ClusterServiceClient;
 use yard_proto::v1::job_service_client::JobServiceClient;
 use yard_proto::v1::node_service_client::NodeServiceClient;
 use yard_proto::v1::user_service_client::UserServiceClient;
 use yard_proto::v1::{self, watch_response};
-use yard_runtime::identity::{Identity, KeyRequest, PrincipalKind, Token, Trust};
+use yard_runtime::identity::{Identity, KeyWithCsr, PrincipalKind, Token, Trust};
 use yard_runtime::tls::{ClientTls, ExpectedServer, channel};
 
 /// How long a test waits for a condition before it fails. A passing test never waits this long.
@@ -60,11 +61,11 @@ pub(crate) struct TestCluster {
 impl TestCluster {
     /// Initializes a cluster, and starts its coordinator.
     pub(crate) async fn start() -> TestCluster {
-        TestCluster::start_with_build(Build::CURRENT).await
+        TestCluster::start_with_build(BuildInfo::CURRENT).await
     }
 
     /// Like [`TestCluster::start`], but simulates the program version `build`.
-    pub(crate) async fn start_with_build(build: Build) -> TestCluster {
+    pub(crate) async fn start_with_build(build: BuildInfo) -> TestCluster {
         let temp_dir = tempfile::tempdir().unwrap();
         let data_dir = temp_dir.path().join("member");
         // The address is recorded in the log, so the port must be known before the coordinator
@@ -86,7 +87,7 @@ impl TestCluster {
     async fn spawn_and_wait_until_ready(
         data_dir: &std::path::Path,
         listen_address: SocketAddr,
-        build: Build,
+        build: BuildInfo,
     ) -> (Handle, JoinHandle<Result<(), ServeError>>) {
         let (handle, service_join_handle) =
             TestCluster::spawn_coordinator(data_dir, listen_address, build).await;
@@ -97,7 +98,7 @@ impl TestCluster {
     async fn spawn_coordinator(
         data_dir: &std::path::Path,
         listen_address: SocketAddr,
-        build: Build,
+        build: BuildInfo,
     ) -> (Handle, JoinHandle<Result<(), ServeError>>) {
         let options = Options { build, ..Options::new(data_dir.to_path_buf(), listen_address) };
         let service = Service::start(options, Arc::new(SystemEnv)).await.unwrap();
@@ -107,11 +108,11 @@ impl TestCluster {
 
     /// Shuts the coordinator down cleanly, and restarts it from its data directory.
     pub(crate) async fn restart(self) -> TestCluster {
-        self.restart_with_build(Build::CURRENT).await
+        self.restart_with_build(BuildInfo::CURRENT).await
     }
 
     /// Like [`TestCluster::restart`], but simulates the program version `build`.
-    pub(crate) async fn restart_with_build(mut self, build: Build) -> TestCluster {
+    pub(crate) async fn restart_with_build(mut self, build: BuildInfo) -> TestCluster {
         self.handle.shutdown();
         timeout(TEST_TIMEOUT, &mut self.service_join_handle).await.unwrap().unwrap().unwrap();
         let (handle, service_join_handle) =
@@ -135,7 +136,7 @@ impl TestCluster {
         assert!((0..10).any(try_copy));
         let listen_address = reserve_address();
         let (handle, service_join_handle) =
-            TestCluster::spawn_and_wait_until_ready(&data_dir, listen_address, Build::CURRENT)
+            TestCluster::spawn_and_wait_until_ready(&data_dir, listen_address, BuildInfo::CURRENT)
                 .await;
         let init_result = self.init_result.clone();
         TestCluster { temp_dir, data_dir, listen_address, init_result, handle, service_join_handle }
@@ -146,7 +147,7 @@ impl TestCluster {
     /// caller must keep, and the coordinator's Tokio task.
     pub(crate) async fn restart_without_waiting(
         mut self,
-        build: Build,
+        build: BuildInfo,
     ) -> (TempDir, JoinHandle<Result<(), ServeError>>) {
         self.handle.shutdown();
         timeout(TEST_TIMEOUT, &mut self.service_join_handle).await.unwrap().unwrap().unwrap();
@@ -162,7 +163,7 @@ impl TestCluster {
         timeout(TEST_TIMEOUT, &mut self.service_join_handle).await.unwrap().unwrap().unwrap();
         std::fs::remove_dir_all(self.data_dir.join("data")).unwrap();
         let (handle, service_join_handle) =
-            TestCluster::spawn_coordinator(&self.data_dir, self.listen_address, Build::CURRENT)
+            TestCluster::spawn_coordinator(&self.data_dir, self.listen_address, BuildInfo::CURRENT)
                 .await;
         TestCluster { handle, service_join_handle, ..self }
     }
@@ -226,18 +227,18 @@ impl TestCluster {
 
     /// Redeems a login token with a new key.
     pub(crate) async fn log_in(&self, token: &Token) -> Result<Identity, Status> {
-        let key = KeyRequest::new().unwrap();
+        let key = KeyWithCsr::new().unwrap();
         let certificate = self.log_in_with_key(token, &key, request_id()).await?;
         // The new identity trusts the same CAs as the administrator's.
         let trust: Trust = self.init_result.admin_identity.trust().clone();
-        Ok(key.complete(&certificate, trust).unwrap())
+        Ok(key.into_identity(&certificate, trust).unwrap())
     }
 
     /// Redeems a login token with the given key and request id, and returns the certificate.
     pub(crate) async fn log_in_with_key(
         &self,
         token: &Token,
-        key: &KeyRequest,
+        key: &KeyWithCsr,
         request_id: bytes::Bytes,
     ) -> Result<bytes::Bytes, Status> {
         let request = v1::LoginRequest {

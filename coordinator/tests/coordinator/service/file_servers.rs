@@ -9,9 +9,9 @@ use tonic::{Code, Status};
 use yard_convert::wire::Payload;
 use yard_core::command::Capability;
 use yard_core::launch::LaunchSpec;
-use yard_proto::internal::agent_data::What as DataFrame;
-use yard_proto::internal::coordinator_message::What as ToAgent;
-use yard_proto::internal::{self, member_data};
+use yard_proto::internal::agent_data_message::Payload as DataFrame;
+use yard_proto::internal::coordinator_message::Payload as ToAgent;
+use yard_proto::internal::{self, coordinator_data_message};
 use yard_proto::v1;
 use yard_proto::v1::volume_service_client::VolumeServiceClient;
 
@@ -39,7 +39,7 @@ async fn connect_agent(
 }
 
 /// Waits for the node's next file server configuration.
-async fn wait_for_file_server_config(stream: &mut ControlStream) -> internal::FileServer {
+async fn wait_for_file_server_config(stream: &mut ControlStream) -> internal::FileServerConfig {
     loop {
         match stream.receive().await {
             Some(ToAgent::FileServer(config)) => return config,
@@ -67,7 +67,9 @@ async fn create_volume(
     let call = wait_for_data_call(stream).await;
     let (frame_tx, data_request, _open_inbound_stream) =
         open_data_stream(cluster, agent, call.ticket).await.unwrap();
-    let member_data::What::Serve(serve_request) = data_request else { panic!("{data_request:?}") };
+    let coordinator_data_message::Payload::ListExports(serve_request) = data_request else {
+        panic!("{data_request:?}")
+    };
     assert_eq!(serve_request.directory, "/srv/data");
     frame_tx.send(data_message(agent_reply)).await.unwrap();
     create_call.await.unwrap().map(drop)
@@ -80,7 +82,7 @@ async fn node_exports_a_prepared_directory_to_all_nodes_of_the_cluster() {
     let (server_agent, mut server_stream) = connect_agent(&cluster, "n1", "10.0.0.1").await;
     assert_eq!(
         wait_for_file_server_config(&mut server_stream).await,
-        internal::FileServer::default()
+        internal::FileServerConfig::default()
     );
     let (_client_agent, mut client_stream) = connect_agent(&cluster, "n2", "10.0.0.2").await;
 
@@ -96,7 +98,7 @@ async fn node_exports_a_prepared_directory_to_all_nodes_of_the_cluster() {
     .await
     .unwrap_err();
     assert!(error.message().contains("is a link"), "{error}");
-    let success_reply = DataFrame::Served(internal::ServedList::default());
+    let success_reply = DataFrame::Exports(internal::ListExportsResponse::default());
     create_volume(&cluster, (&server_agent, &mut server_stream), success_reply).await.unwrap();
     let config = wait_for_file_server_config(&mut server_stream).await;
     assert_eq!(config.clients, ["10.0.0.1", "10.0.0.2"]);
@@ -118,7 +120,7 @@ async fn node_exports_a_prepared_directory_to_all_nodes_of_the_cluster() {
     for stream in [&mut server_stream, &mut client_stream] {
         let (_, assignment_details) = stream.wait_for_assignments().await;
         mounts.push(
-            LaunchSpec::from_payload(&assignment_details[0].launch).unwrap().mounts.remove(0),
+            LaunchSpec::from_payload(&assignment_details[0].launch_spec).unwrap().mounts.remove(0),
         );
     }
     let [server_mount, client_mount] = &mounts[..] else { unreachable!() };

@@ -16,9 +16,9 @@ use yard_core::command::{
 };
 use yard_core::compile::{CompileContext, compile};
 use yard_proto::internal::Hello;
-use yard_proto::internal::agent_message::What as ToCoordinator;
+use yard_proto::internal::agent_message::Payload as ToCoordinator;
 use yard_proto::v1;
-use yard_runtime::identity::KeyRequest;
+use yard_runtime::identity::KeyWithCsr;
 
 /// The node inventory with only the fields that version 0.1.0 sends.
 #[derive(Encode)]
@@ -83,7 +83,7 @@ async fn first_release_agent_receives_only_jobs_that_it_can_run() {
     };
     let inventory_payload: Bytes = minicbor::to_vec(&inventory).unwrap().into();
     let token = admin.create_join_token().await;
-    let key_request = KeyRequest::new().unwrap();
+    let key_request = KeyWithCsr::new().unwrap();
     let join_call = join_with_inventory(
         &cluster,
         &token,
@@ -115,7 +115,7 @@ async fn first_release_agent_receives_only_jobs_that_it_can_run() {
         !assignment_details[0].spec.contains("train_v2")
             && !assignment_details[0].spec.contains("healthy")
     );
-    let reports = agent.next_run_reports(assignment, ExitCause::Exited(0));
+    let reports = agent.reports_of_complete_run(assignment, ExitCause::Exited(0));
     stream.send_reports(&reports).await;
     stream.wait_for_ack(agent.last_report_sequence).await;
     admin.wait_for_job_state(&supported_job, JobState::Succeeded).await;

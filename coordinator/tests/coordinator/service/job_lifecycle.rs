@@ -25,7 +25,7 @@ async fn submitted_job_reaches_the_agent_and_succeeds() {
     let mut agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
     let welcome = stream.expect_welcome().await;
-    assert_eq!((welcome.member_id, welcome.reported_sequence), (1, 0));
+    assert_eq!((welcome.member_id, welcome.last_report_sequence), (1, 0));
     assert_eq!(welcome.members.unwrap().members[0].address, cluster.address());
 
     let submit_response = admin.submit(HELLO_JOB).await.unwrap();
@@ -43,11 +43,11 @@ async fn submitted_job_reaches_the_agent_and_succeeds() {
         (assignment_detail.workspace.as_str(), assignment_detail.gang.len()),
         ("default", 1)
     );
-    let launch = LaunchSpec::from_payload(&assignment_detail.launch).unwrap();
+    let launch = LaunchSpec::from_payload(&assignment_detail.launch_spec).unwrap();
     assert_eq!((launch.workdir.as_deref(), &*launch.env[0].value), (Some("/srv"), "0.1"));
     assert!(assignment_detail.spec.contains("\"workdir\":\"/srv\""), "{}", assignment_detail.spec);
 
-    let reports = agent.next_run_reports(assignment, ExitCause::Exited(0));
+    let reports = agent.reports_of_complete_run(assignment, ExitCause::Exited(0));
     stream.send_reports(&reports).await;
     stream.wait_for_ack(agent.last_report_sequence).await;
     admin.wait_for_job_state(&submit_response, JobState::Succeeded).await;
@@ -77,7 +77,7 @@ async fn jobs_survive_a_restart_and_the_agent_reconnects() {
     // The agent reports the run after it reconnects. Repeating the reports has no further effect.
     let mut stream = agent.connect(&cluster).await;
     stream.expect_welcome().await;
-    let reports = agent.next_run_reports(&desired_set.assignments[0], ExitCause::Exited(0));
+    let reports = agent.reports_of_complete_run(&desired_set.assignments[0], ExitCause::Exited(0));
     stream.send_reports(&reports).await;
     stream.wait_for_ack(agent.last_report_sequence).await;
     stream.send_reports(&reports).await;
@@ -94,7 +94,7 @@ async fn a_failure_is_explained_and_its_attempts_are_listed() {
     let mut stream = agent.connect(&cluster).await;
     let job = admin.submit("name: bad\ncommand: 'false'\n").await.unwrap();
     let (desired_set, _) = stream.wait_for_assignments().await;
-    let reports = agent.next_run_reports(&desired_set.assignments[0], ExitCause::Exited(3));
+    let reports = agent.reports_of_complete_run(&desired_set.assignments[0], ExitCause::Exited(3));
     stream.send_reports(&reports).await;
     admin.wait_for_job_state(&job, JobState::Failed).await;
     let request = v1::ExplainRequest { job_id: job.job_id, task_index: None };
@@ -160,7 +160,7 @@ async fn unsatisfiable_job_stays_pending_with_an_explanation() {
 }
 
 #[tokio::test]
-async fn array_parameters_reach_the_agent_and_fields_that_clients_expand_are_rejected() {
+async fn client_side_fields_are_rejected_and_array_parameters_reach_the_agent() {
     let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
     for client_side_field in ["array: { each: p.jsonl }", "inherit_env: [LANG]"] {
@@ -418,7 +418,7 @@ async fn job_watch_reports_when_the_allocation_is_freed() {
     let mut stream = agent.connect(&cluster).await;
     let job = admin.submit(HELLO_JOB).await.unwrap();
     let (desired_set, _) = stream.wait_for_assignments().await;
-    let reports = agent.next_run_reports(&desired_set.assignments[0], ExitCause::Exited(0));
+    let reports = agent.reports_of_complete_run(&desired_set.assignments[0], ExitCause::Exited(0));
     stream.send_reports(&reports).await;
     let request = v1::WatchJobsRequest {
         from_index: job.applied_index,
@@ -486,7 +486,8 @@ async fn out_of_range_rank_from_an_agent_is_omitted_from_the_failure_report() {
     let mut stream = agent.connect(&cluster).await;
     let job = admin.submit(HELLO_JOB).await.unwrap();
     let (desired_set, _) = stream.wait_for_assignments().await;
-    let mut reports = agent.next_run_reports(&desired_set.assignments[0], ExitCause::Exited(3));
+    let mut reports =
+        agent.reports_of_complete_run(&desired_set.assignments[0], ExitCause::Exited(3));
     for report in &mut reports {
         if let ReportKind::Exited(exits) = &mut report.kind {
             exits[0].rank = Some(u32::MAX);

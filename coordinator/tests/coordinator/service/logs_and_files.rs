@@ -10,9 +10,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Streaming};
 use yard_common::ExitCause;
 use yard_common::state::JobState;
-use yard_proto::internal::agent_data::What as DataFrame;
-use yard_proto::internal::coordinator_message::What as ToAgent;
-use yard_proto::internal::{self, AgentData, DataErrorKind, MemberData, member_data};
+use yard_proto::internal::agent_data_message::Payload as DataFrame;
+use yard_proto::internal::coordinator_message::Payload as ToAgent;
+use yard_proto::internal::{
+    self, AgentDataMessage, CoordinatorDataMessage, DataErrorKind, coordinator_data_message,
+};
 use yard_proto::v1;
 use yard_proto::v1::logs_response::What as LogsItem;
 
@@ -20,11 +22,11 @@ const TWO_RANK_JOB: &str = "name: hello\nranks_per_node: 2\ncommand: echo hi\n";
 const STDOUT: i32 = 1;
 const STDERR: i32 = 2;
 
-pub(crate) fn data_message(frame: DataFrame) -> AgentData {
-    AgentData { what: Some(frame) }
+pub(crate) fn data_message(frame: DataFrame) -> AgentDataMessage {
+    AgentDataMessage { payload: Some(frame) }
 }
 
-fn error_message(kind: DataErrorKind, message: &str) -> AgentData {
+fn error_message(kind: DataErrorKind, message: &str) -> AgentDataMessage {
     data_message(DataFrame::Error(internal::DataError {
         kind: kind.into(),
         message: message.into(),
@@ -49,13 +51,20 @@ pub(crate) async fn open_data_stream(
     cluster: &TestCluster,
     agent: &FakeAgent,
     ticket: bytes::Bytes,
-) -> Result<(mpsc::Sender<AgentData>, member_data::What, Streaming<MemberData>), tonic::Status> {
+) -> Result<
+    (
+        mpsc::Sender<AgentDataMessage>,
+        coordinator_data_message::Payload,
+        Streaming<CoordinatorDataMessage>,
+    ),
+    tonic::Status,
+> {
     let (frame_tx, frame_rx) = mpsc::channel(16);
     frame_tx.send(data_message(DataFrame::Ticket(ticket))).await.unwrap();
     let response = agent.client(cluster).data(ReceiverStream::new(frame_rx)).await?;
     let mut inbound_stream = response.into_inner();
     let request = inbound_stream.message().await?.unwrap();
-    Ok((frame_tx, request.what.unwrap(), inbound_stream))
+    Ok((frame_tx, request.payload.unwrap(), inbound_stream))
 }
 
 /// A chunk of a rank's stdout or stderr.
@@ -85,7 +94,9 @@ async fn logs_are_read_through_a_single_use_ticket() {
         open_data_stream(&cluster, &agent, call.ticket.clone()).await.unwrap();
     let reuse_error = open_data_stream(&cluster, &agent, call.ticket).await.err().unwrap();
     assert_eq!(reuse_error.code(), Code::PermissionDenied, "{reuse_error}");
-    let member_data::What::Log(log_request) = data_request else { panic!("{data_request:?}") };
+    let coordinator_data_message::Payload::Log(log_request) = data_request else {
+        panic!("{data_request:?}")
+    };
     let assignment = log_request.assignment.unwrap();
     assert_eq!(assignment.allocation_id, desired.assignments[0].id.allocation.0);
     assert_eq!(assignment.attempt, 1);
@@ -110,7 +121,7 @@ async fn logs_are_read_through_a_single_use_ticket() {
 
     // After the attempt has finished and its resources are free, its logs are still read from the
     // node.
-    let reports = agent.next_run_reports(&desired.assignments[0], ExitCause::Exited(0));
+    let reports = agent.reports_of_complete_run(&desired.assignments[0], ExitCause::Exited(0));
     stream.send_reports(&reports).await;
     stream.wait_for_ack(agent.last_report_sequence).await;
     let request = v1::LogsRequest { job_id: submitted_job.job_id, ..Default::default() };
@@ -118,7 +129,9 @@ async fn logs_are_read_through_a_single_use_ticket() {
     let call = wait_for_data_call(&mut stream).await;
     let (_frame_tx, data_request, _inbound_stream) =
         open_data_stream(&cluster, &agent, call.ticket).await.unwrap();
-    let member_data::What::Log(log_request) = data_request else { panic!("{data_request:?}") };
+    let coordinator_data_message::Payload::Log(log_request) = data_request else {
+        panic!("{data_request:?}")
+    };
     let assignment = log_request.assignment.unwrap();
     assert_eq!(assignment.allocation_id, desired.assignments[0].id.allocation.0);
     logs_call.abort();
@@ -142,7 +155,9 @@ async fn file_is_streamed_in_parts_and_agent_errors_keep_their_kind() {
     let call = wait_for_data_call(&mut stream).await;
     let (frame_tx, data_request, _inbound_stream) =
         open_data_stream(&cluster, &agent, call.ticket).await.unwrap();
-    let member_data::What::File(file_request) = data_request else { panic!("{data_request:?}") };
+    let coordinator_data_message::Payload::File(file_request) = data_request else {
+        panic!("{data_request:?}")
+    };
     assert_eq!((file_request.path.as_str(), file_request.offset), ("model/weights", 2));
     let part = internal::FileData { offset: 2, data: "bc".into(), size_bytes: 4 };
     frame_tx.send(data_message(DataFrame::File(part))).await.unwrap();
@@ -252,7 +267,7 @@ async fn coordinator_restarted_from_a_snapshot_knows_the_running_attempts() {
     // `wait_for_job_state` watches from the `applied_index` of a submit response, so raise that
     // index to one after the snapshot.
     let job_after_snapshot = v1::SubmitResponse { applied_index: applied_index + 1, ..job.clone() };
-    let reports = agent.next_run_reports(&desired.assignments[0], ExitCause::Exited(3));
+    let reports = agent.reports_of_complete_run(&desired.assignments[0], ExitCause::Exited(3));
     stream.send_reports(&reports).await;
     stream.wait_for_ack(agent.last_report_sequence).await;
     admin.wait_for_job_state(&job_after_snapshot, JobState::Failed).await;
@@ -267,7 +282,9 @@ async fn coordinator_restarted_from_a_snapshot_knows_the_running_attempts() {
     let call = wait_for_data_call(&mut stream).await;
     let (_frame_tx, data_request, _inbound_stream) =
         open_data_stream(&cluster, &agent, call.ticket).await.unwrap();
-    let member_data::What::Log(log_request) = data_request else { panic!("{data_request:?}") };
+    let coordinator_data_message::Payload::Log(log_request) = data_request else {
+        panic!("{data_request:?}")
+    };
     assert_eq!(
         log_request.assignment.unwrap().allocation_id,
         desired.assignments[0].id.allocation.0
@@ -393,7 +410,9 @@ async fn following_logs_resumes_after_a_data_stream_breaks() {
     let call = wait_for_data_call(&mut second_stream).await;
     let (frame_tx, data_request, _inbound_stream) =
         open_data_stream(&cluster, &second_agent, call.ticket).await.unwrap();
-    let member_data::What::Log(log_request) = data_request else { panic!("{data_request:?}") };
+    let coordinator_data_message::Payload::Log(log_request) = data_request else {
+        panic!("{data_request:?}")
+    };
     let offsets: Vec<u64> = log_request.sources.iter().map(|source| source.offset).collect();
     assert_eq!(offsets, [3, 0]);
     frame_tx.send(log_frame(3, "de")).await.unwrap();
@@ -407,13 +426,13 @@ async fn log_replicas_are_accepted_only_for_the_nodes_own_ranks() {
     let first_agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
     let second_agent = FakeAgent::join_and_keep_alive(&cluster, "n2").await;
     let (job, _streams) = start_two_node_gang(&cluster, [&first_agent, &second_agent]).await;
-    let replica_chunk = |job_id, rank, text: &'static str| internal::LogCopy {
+    let replica_chunk = |job_id, rank, text: &'static str| internal::LogReplicaChunk {
         job_id,
         attempt: 1,
         rank,
         stream: STDOUT,
         data: text.into(),
-        ..internal::LogCopy::default()
+        ..internal::LogReplicaChunk::default()
     };
     let job_id = job.job_id;
     let mut refused_indexes = Vec::new();
@@ -446,7 +465,7 @@ async fn failure_report_includes_the_stderr_tail_of_the_failed_rank() {
     let mut stream = agent.connect(&cluster).await;
     let job = admin.submit(TWO_RANK_JOB).await.unwrap();
     let (desired, _) = stream.wait_for_assignments().await;
-    let reports = agent.next_run_reports(&desired.assignments[0], ExitCause::Exited(3));
+    let reports = agent.reports_of_complete_run(&desired.assignments[0], ExitCause::Exited(3));
     stream.send_reports(&reports).await;
     admin.wait_for_job_state(&job, JobState::Failed).await;
     let request = v1::ExplainRequest { job_id: job.job_id, task_index: None };
@@ -454,7 +473,9 @@ async fn failure_report_includes_the_stderr_tail_of_the_failed_rank() {
     let call = wait_for_data_call(&mut stream).await;
     let (frame_tx, data_request, _inbound_stream) =
         open_data_stream(&cluster, &agent, call.ticket).await.unwrap();
-    let member_data::What::Log(log_request) = data_request else { panic!("{data_request:?}") };
+    let coordinator_data_message::Payload::Log(log_request) = data_request else {
+        panic!("{data_request:?}")
+    };
     let source = &log_request.sources[0];
     assert_eq!((source.local_rank, source.stream), (0, STDERR));
     assert_eq!(log_request.tail_lines, 20);

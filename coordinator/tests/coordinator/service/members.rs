@@ -21,9 +21,11 @@ use yard_common::state::JobState;
 use yard_coordinator::env::SystemEnv;
 use yard_coordinator::limits::LOG_RETAINED_ENTRIES;
 use yard_coordinator::proposer::Leadership;
-use yard_coordinator::{Build, Handle, JoinError, JoinOptions, Options, ServeError, Service, join};
+use yard_coordinator::{
+    BuildInfo, Handle, JoinError, JoinOptions, Options, ServeError, Service, join,
+};
 use yard_core::command::{AccessCommand, Actor, Capability, Command};
-use yard_proto::convert::error::Refused;
+use yard_proto::convert::error::ErrorStatus;
 use yard_proto::internal::agent_service_client::AgentServiceClient;
 use yard_proto::internal::member_service_client::MemberServiceClient;
 use yard_proto::internal::{
@@ -31,11 +33,11 @@ use yard_proto::internal::{
 };
 use yard_proto::v1;
 use yard_proto::v1::secret_service_client::SecretServiceClient;
-use yard_runtime::identity::{Authority, Identity, KeyRequest, Token};
+use yard_runtime::identity::{Authority, Identity, KeyWithCsr, Token};
 use yard_runtime::tls::{ClientTls, ExpectedServer, channel};
 
 /// The highest feature level that this version supports.
-const FEATURE_LEVEL_MAX: u32 = Build::CURRENT.feature_level_max.0;
+const FEATURE_LEVEL_MAX: u32 = BuildInfo::CURRENT.feature_level_max.0;
 /// The error code for a coordinator that is no longer part of the cluster.
 const NOT_IN_CLUSTER: &str = "Y3008";
 
@@ -66,7 +68,7 @@ fn join_options(
         coordinator_addresses: vec![cluster_address],
         address: own_address,
         timeout: Duration::from_secs(10),
-        build: Build::CURRENT,
+        build: BuildInfo::CURRENT,
     }
 }
 
@@ -306,7 +308,7 @@ async fn late_joiner_receives_a_snapshot_and_the_attempt_journal() {
     let mut stream = agent.connect(&cluster).await;
     let job = cluster.admin().submit(SMALL_JOB).await.unwrap();
     let (desired, _) = stream.wait_for_assignments().await;
-    let reports = agent.next_run_reports(&desired.assignments[0], ExitCause::Exited(3));
+    let reports = agent.reports_of_complete_run(&desired.assignments[0], ExitCause::Exited(3));
     stream.send_reports(&reports).await;
     cluster.admin().wait_for_job_state(&job, JobState::Failed).await;
     let raft = cluster.handle.raft();
@@ -373,7 +375,7 @@ async fn leadership_is_transferred_and_coordinators_are_removed() {
     // A follower rejects the removal, and names the leader.
     let remove_second_request = v1::RemoveMemberRequest { member_id: 2 };
     let error = admin.cluster.remove_member(remove_second_request).await.unwrap_err();
-    let leader_address = Refused::read(&error).metadata.get("leader").cloned();
+    let leader_address = ErrorStatus::from_status(&error).metadata.get("leader").cloned();
     assert_eq!(leader_address, Some(third_coordinator.address.to_string()));
 
     let identity = Identity::load(&second_coordinator.data_dir().join("identity")).unwrap();
@@ -402,7 +404,7 @@ async fn leadership_is_transferred_and_coordinators_are_removed() {
     // performs the removal.
     let remove_third_request = v1::RemoveMemberRequest { member_id: 3 };
     let error = leader_admin.cluster.remove_member(remove_third_request).await.unwrap_err();
-    let new_leader_address = Refused::read(&error).metadata.get("leader").cloned();
+    let new_leader_address = ErrorStatus::from_status(&error).metadata.get("leader").cloned();
     assert_eq!(new_leader_address, Some(cluster.address()), "leadership moved: {error:?}");
     poll_until("the removal by the new leader", || {
         let mut admin = admin.clone();
@@ -449,7 +451,7 @@ async fn removal_is_rejected_if_it_would_lose_the_quorum() {
 pub(crate) async fn send_join_request(
     cluster: &TestCluster,
     token: &Token,
-    key_and_csr: &KeyRequest,
+    key_and_csr: &KeyWithCsr,
     address: &str,
     feature_level_max: u32,
 ) -> Result<JoinMemberResponse, tonic::Status> {
@@ -470,8 +472,8 @@ pub(crate) async fn send_join_request(
 async fn join_can_be_retried_only_with_the_same_key() {
     let cluster = TestCluster::start().await;
     let token = create_coordinator_token(&mut cluster.admin()).await;
-    let key_and_csr = KeyRequest::new().unwrap();
-    let other_key_and_csr = KeyRequest::new().unwrap();
+    let key_and_csr = KeyWithCsr::new().unwrap();
+    let other_key_and_csr = KeyWithCsr::new().unwrap();
     for invalid_address in ["", "no port", "http://a:1/x"] {
         let error =
             send_join_request(&cluster, &token, &key_and_csr, invalid_address, FEATURE_LEVEL_MAX)
@@ -535,7 +537,7 @@ async fn joiner_keeps_its_private_key_when_an_outdated_coordinator_rejects_the_j
     assert!(matches!(join(options_for(&[&unused_address])).await, Err(JoinError::TimedOut { .. })));
     // The cluster accepts the join, but the response is lost.
     let key_file = temp_dir.path().join(".member.join/request.key");
-    let key_and_csr = KeyRequest::load(&key_file).unwrap();
+    let key_and_csr = KeyWithCsr::load(&key_file).unwrap();
     let lost_response =
         send_join_request(&cluster, &token, &key_and_csr, &own_address, FEATURE_LEVEL_MAX)
             .await
@@ -591,14 +593,14 @@ async fn requests_from_another_cluster_incarnation_are_rejected() {
     client.read_index(ReadIndexRequest {}).await.unwrap();
     let other_incarnation: u32 = 7;
     let mut request = tonic::Request::new(ReadIndexRequest {});
-    request.metadata_mut().insert(yard_proto::INCARNATION, other_incarnation.into());
+    request.metadata_mut().insert(yard_proto::INCARNATION_HEADER, other_incarnation.into());
     let error = client.read_index(request).await.unwrap_err();
-    assert_eq!(Refused::read(&error).reason, NOT_IN_CLUSTER, "{error:?}");
+    assert_eq!(ErrorStatus::from_status(&error).reason, NOT_IN_CLUSTER, "{error:?}");
     // A vote request with the wrong incarnation is rejected too, despite its valid certificate.
     let mut request = tonic::Request::new(yard_proto::internal::RaftMessage::default());
-    request.metadata_mut().insert(yard_proto::INCARNATION, other_incarnation.into());
+    request.metadata_mut().insert(yard_proto::INCARNATION_HEADER, other_incarnation.into());
     let error = client.vote(request).await.unwrap_err();
-    assert_eq!(Refused::read(&error).reason, NOT_IN_CLUSTER, "{error:?}");
+    assert_eq!(ErrorStatus::from_status(&error).reason, NOT_IN_CLUSTER, "{error:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -637,7 +639,7 @@ async fn join_creates_the_data_directory_atomically() {
         join(join_options(data_dir, &second_token, cluster.address(), own_address))
             .await
             .unwrap_err();
-    assert!(matches!(occupied_error, JoinError::AtomicDir(_)), "{occupied_error:?}");
+    assert!(matches!(occupied_error, JoinError::UnusableDataDir(_)), "{occupied_error:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

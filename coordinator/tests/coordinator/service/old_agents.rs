@@ -47,7 +47,8 @@ async fn job_with_an_image_runs_on_an_old_agent_only_if_no_other_node_could_run_
     let (mut old_agent, mut stream) = connect_agent(&cluster, "old", "0.4.0", &[IMAGE]).await;
     let job = admin.submit("command: a\nimage: app\nretry: none").await.unwrap();
     let (desired, _) = stream.wait_for_assignments().await;
-    let reports = old_agent.next_run_reports(&desired.assignments[0], ExitCause::Exited(126));
+    let reports =
+        old_agent.reports_of_complete_run(&desired.assignments[0], ExitCause::Exited(126));
     stream.send_reports(&reports).await;
     admin.wait_for_job_state(&job, JobState::Failed).await;
     // Disconnect the agent, because `explain` would otherwise wait for it to send the log's tail.

@@ -6,9 +6,9 @@ use crate::service::cluster::{TestCluster, request_id};
 use tonic::Code;
 use yard_convert::setup_from_proto;
 use yard_core::command::{SetupId, SetupReport, SetupStage};
-use yard_proto::internal::agent_message::What as ToCoordinator;
-use yard_proto::internal::coordinator_message::What as ToAgent;
-use yard_proto::internal::{Facts, PoolSetup};
+use yard_proto::internal::agent_message::Payload as ToCoordinator;
+use yard_proto::internal::coordinator_message::Payload as ToAgent;
+use yard_proto::internal::{NodeDetailsReport, PoolSetup};
 use yard_proto::v1;
 use yard_proto::v1::holder_service_client::HolderServiceClient;
 
@@ -139,7 +139,7 @@ async fn stuck_processes_and_delayed_logs_are_shown_for_the_node_and_the_job() {
         late: vec![delayed_logs(1), delayed_logs(2)],
         ..v1::NodeFacts::default()
     };
-    stream.send(ToCoordinator::Facts(Facts { facts: Some(node_status) })).await;
+    stream.send(ToCoordinator::NodeDetails(NodeDetailsReport { details: Some(node_status) })).await;
     // A repeated `Hello` does not clear the status.
     stream.send(agent.hello(SetupId::default())).await;
     // Messages are processed in order, so the pong shows that the status above has been stored.

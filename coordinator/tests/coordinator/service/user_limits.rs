@@ -7,7 +7,7 @@ use futures_util::future::{Either, select, select_all};
 use tokio::time::timeout;
 use tonic::Code;
 use yard_coordinator::limits::{STREAMS_PER_CONNECTION_MAX, USER_CALLS_MAX, USER_WATCHES_MAX};
-use yard_proto::convert::error::Refused;
+use yard_proto::convert::error::ErrorStatus;
 use yard_proto::v1;
 
 #[tokio::test]
@@ -46,7 +46,7 @@ async fn watch_beyond_the_limit_gets_a_retryable_error() {
     }
     let error = cluster.admin().jobs.watch(request.clone()).await.unwrap_err();
     assert_eq!(error.code(), Code::Unavailable, "{error}");
-    assert!(Refused::read(&error).retry_after_ms.is_some(), "{error}");
+    assert!(ErrorStatus::from_status(&error).retry_after_ms.is_some(), "{error}");
     // The watches do not block the user's other calls.
     cluster.admin().submit("name: a\nhold: true\ncommand: x\n").await.unwrap();
     drop(watches);

@@ -43,7 +43,7 @@ async fn named_volume_is_resolved_into_the_launch_spec() {
     stream.expect_welcome().await;
     admin.submit(spec).await.unwrap();
     let (_, assignment_details) = stream.wait_for_assignments().await;
-    let launch = LaunchSpec::from_payload(&assignment_details[0].launch).unwrap();
+    let launch = LaunchSpec::from_payload(&assignment_details[0].launch_spec).unwrap();
     let mount = &launch.mounts[0];
     assert_eq!((&*mount.kind, &*mount.source, &*mount.target), ("nfs", "nas:/sets", "/data"));
     assert!(mount.read_only);

@@ -7,7 +7,7 @@ use super::{PoolMachine, PoolRound};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::JobId;
-use yard_core::provision::{Machine, OrderId, PhaseReason, RunningJobs};
+use yard_core::provision::{DrainPolicy, Machine, OrderId, RebootOrRemovalReason};
 
 impl<'a> PoolRound<'a> {
     /// Releases the unused machines of gangs that will not be complete. Each such job then gets a
@@ -30,13 +30,14 @@ impl<'a> PoolRound<'a> {
                 continue;
             };
             let oldest_machine = oldest_entry.machine;
-            let failure_reasons: Vec<&PhaseReason> =
+            let failure_reasons: Vec<&RebootOrRemovalReason> =
                 self.failure_reasons_since(job, oldest_machine.order).collect();
             if failure_reasons.is_empty() {
                 continue;
             }
-            let has_create_failure =
-                failure_reasons.iter().any(|reason| matches!(reason, PhaseReason::CreateFailed(_)));
+            let has_create_failure = failure_reasons
+                .iter()
+                .any(|reason| matches!(reason, RebootOrRemovalReason::CreateFailed(_)));
             let wait_timeout_ms = self.pool.settings.gang_wait_ms_max();
             let is_ordering_paused = self.pool.is_paused(self.now_ms);
             let should_release = has_create_failure
@@ -52,13 +53,13 @@ impl<'a> PoolRound<'a> {
         }
         machines_to_release.sort_by_key(|entry| entry.id);
         for entry in &machines_to_release {
-            self.drain_or_delete(*entry, PhaseReason::OrderIncomplete, RunningJobs::Wait);
+            self.drain_or_delete(*entry, RebootOrRemovalReason::OrderIncomplete, DrainPolicy::Wait);
         }
         !machines_to_release.is_empty()
     }
 
     /// The gang orders that have a machine that is still starting.
-    pub(super) fn starting_gang_orders(&self) -> BTreeSet<OrderId> {
+    pub(super) fn gang_orders_still_starting(&self) -> BTreeSet<OrderId> {
         let starting_machines = self.machines.iter().filter(|entry| entry.is_starting());
         let gang_machines = starting_machines.filter(|entry| entry.machine.gang_job.is_some());
         gang_machines.map(|entry| entry.machine.order).collect()
@@ -68,14 +69,14 @@ impl<'a> PoolRound<'a> {
     /// for.
     fn unused_machines_by_waiting_job(&self) -> BTreeMap<JobId, Vec<PoolMachine<'a>>> {
         let unused_machines = self.undecided_machines(|entry| {
-            entry.machine.counts_toward_min()
+            entry.machine.is_active()
                 && entry.machine.unsaved_data.is_none()
                 && entry.has_never_run_jobs()
                 && !self.is_file_server(entry)
         });
         let mut machines_by_job: BTreeMap<JobId, Vec<PoolMachine<'a>>> = BTreeMap::new();
         for entry in unused_machines {
-            if let Some(job) = self.state.waiting_gang(entry.machine) {
+            if let Some(job) = self.state.waiting_gang_job(entry.machine) {
                 machines_by_job.entry(job).or_default().push(entry);
             }
         }
@@ -88,12 +89,12 @@ impl<'a> PoolRound<'a> {
         &self,
         job: JobId,
         first_order: OrderId,
-    ) -> impl Iterator<Item = &'a PhaseReason> {
+    ) -> impl Iterator<Item = &'a RebootOrRemovalReason> {
         let pool_id = self.pool_id;
         let is_discarded_gang_machine = move |machine: &&Machine| {
             machine.gang_job == Some(job)
                 && machine.pool == pool_id
-                && !machine.counts_toward_min()
+                && !machine.is_active()
                 && machine.has_never_run_jobs()
         };
         // An order is identified by the id of its first machine.

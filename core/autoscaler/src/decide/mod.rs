@@ -9,7 +9,7 @@
 //! 5. `scale_in`: idle machines are drained.
 //! 6. `orders`: machines are ordered for waiting jobs, and up to the minimum.
 //!
-//! **Invariant:** every deadline is checked with `PoolRound::is_due_else_wake`, which schedules
+//! **Invariant:** every deadline is checked with `PoolRound::is_due_or_schedule_round`, which schedules
 //! another round if the deadline is in the future. So [`Decisions::wake_at_ms`] is no later than
 //! the first deadline that could change a decision.
 
@@ -27,9 +27,11 @@ use crate::{Decisions, Demand, demand};
 use std::collections::BTreeSet;
 use yard_common::id::{JobId, MachineId, NodeId, PoolId};
 use yard_common::state::NodeState;
-use yard_core::launch::exports_by_node;
+use yard_core::launch::file_server_exports_by_node;
 use yard_core::mutant;
-use yard_core::provision::{Machine, ManagedPool, PhaseReason, ProvisionCommand, RunningJobs};
+use yard_core::provision::{
+    DrainPolicy, Machine, ManagedPool, ProvisionCommand, RebootOrRemovalReason,
+};
 use yard_core::state::{Node, State};
 
 /// Decides which machines to order, reboot and remove. `now_ms` is the leader's cluster time, which
@@ -39,7 +41,7 @@ pub fn decide(state: &State, now_ms: u64) -> Decisions {
         return Decisions::default();
     }
     let demand = demand(state, now_ms);
-    let file_servers: BTreeSet<NodeId> = exports_by_node(state).into_keys().collect();
+    let file_servers: BTreeSet<NodeId> = file_server_exports_by_node(state).into_keys().collect();
     let wake_at_ms = demand.recheck_at_ms.filter(|at_ms| *at_ms > now_ms);
     let mut decisions = Decisions { wake_at_ms, ..Decisions::default() };
     let mut order_requests = demand.order_requests.clone();
@@ -66,7 +68,7 @@ pub fn decide(state: &State, now_ms: u64) -> Decisions {
             }),
             active_machine_count: machines
                 .iter()
-                .filter(|pool_machine| pool_machine.machine.counts_toward_min())
+                .filter(|pool_machine| pool_machine.machine.is_active())
                 .count() as u32,
             has_removed_failed_machine: false,
             decided_machines: BTreeSet::new(),
@@ -105,7 +107,7 @@ impl<'a> PoolMachine<'a> {
 
     /// Whether the machine has not been ready yet, and is not being drained or deleted.
     fn is_starting(self) -> bool {
-        self.machine.counts_toward_min() && self.machine.ready_at_ms.is_none()
+        self.machine.is_active() && self.machine.ready_at_ms.is_none()
     }
 
     /// Whether the machine has joined, and its node sends no heartbeats.
@@ -160,7 +162,7 @@ impl<'a> PoolRound<'a> {
     }
 
     /// Whether `at_ms` has been reached. If not, another round is scheduled for that time.
-    fn is_due_else_wake(&mut self, at_ms: u64) -> bool {
+    fn is_due_or_schedule_round(&mut self, at_ms: u64) -> bool {
         self.schedule_wakeup(at_ms);
         at_ms <= self.now_ms
     }
@@ -172,7 +174,7 @@ impl<'a> PoolRound<'a> {
     /// reclaim cannot be detected.
     fn has_timed_out_else_wake(&mut self, since_ms: u64, timeout_ms: u64) -> bool {
         let Some(connected_since_ms) = self.provider_connected_since_ms else { return false };
-        self.is_due_else_wake(since_ms.max(connected_since_ms).saturating_add(timeout_ms))
+        self.is_due_or_schedule_round(since_ms.max(connected_since_ms).saturating_add(timeout_ms))
     }
 
     /// The machines that match `predicate` and for which this round has not proposed a command yet,
@@ -209,11 +211,11 @@ impl<'a> PoolRound<'a> {
     fn propose_deletion(
         &mut self,
         pool_machine: PoolMachine<'_>,
-        reason: PhaseReason,
+        reason: RebootOrRemovalReason,
         force: bool,
     ) {
         self.has_removed_failed_machine |= reason.is_involuntary();
-        self.active_machine_count -= u32::from(pool_machine.machine.counts_toward_min());
+        self.active_machine_count -= u32::from(pool_machine.machine.is_active());
         self.propose(
             pool_machine,
             ProvisionCommand::Delete { machine: pool_machine.id, reason, force },
@@ -224,15 +226,15 @@ impl<'a> PoolRound<'a> {
     fn drain_or_delete(
         &mut self,
         pool_machine: PoolMachine<'_>,
-        reason: PhaseReason,
-        drain_policy: RunningJobs,
+        reason: RebootOrRemovalReason,
+        drain_policy: DrainPolicy,
     ) {
         if pool_machine.node.is_none() {
             let force = false;
             return self.propose_deletion(pool_machine, reason, force);
         }
         self.has_removed_failed_machine |= reason.is_involuntary();
-        self.active_machine_count -= u32::from(pool_machine.machine.counts_toward_min());
+        self.active_machine_count -= u32::from(pool_machine.machine.is_active());
         self.propose(
             pool_machine,
             ProvisionCommand::Drain { machine: pool_machine.id, reason, drain_policy },

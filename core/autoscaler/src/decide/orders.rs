@@ -16,7 +16,7 @@ impl PoolRound<'_> {
         let is_ordering_blocked = self.provider_connected_since_ms.is_none()
             || needs_breaker_reset
             || self.is_over_budget;
-        if is_ordering_blocked || !self.is_due_else_wake(breaker_open_until_ms) {
+        if is_ordering_blocked || !self.is_due_or_schedule_round(breaker_open_until_ms) {
             return requests.retain(|request| request.pool != pool_id);
         }
         let pool_requests = requests.iter().filter(|request| request.pool == pool_id);
@@ -40,7 +40,7 @@ impl PoolRound<'_> {
                 workspace: None,
             });
         }
-        if pool.has_breaker_alarm() {
+        if pool.is_breaker_tripped() {
             // The circuit breaker has tripped and its open period has passed, so it is half-open:
             // only one machine, or one gang, is ordered as a probe, and only while no other machine
             // is starting.
@@ -76,7 +76,7 @@ impl PoolRound<'_> {
                 continue;
             }
             let backoff = pool.backoffs.iter().find(|backoff| backoff.offering == offering);
-            if backoff.is_none_or(|backoff| self.is_due_else_wake(backoff.until_ms)) {
+            if backoff.is_none_or(|backoff| self.is_due_or_schedule_round(backoff.until_ms)) {
                 return Some(offering);
             }
         }

@@ -13,7 +13,7 @@ use yard_common::state::NodeState;
 use yard_core::command::SetupStage;
 use yard_core::limits::FAILURES_TO_OPEN_BREAKER;
 use yard_core::mutant;
-use yard_core::provision::{MachinePhase, PhaseReason, ProvisionCommand, RunningJobs};
+use yard_core::provision::{DrainPolicy, MachinePhase, ProvisionCommand, RebootOrRemovalReason};
 use yard_core::state::Node;
 
 /// How long after its join a node may retry a failed setup. Capped at the pool's boot timeout.
@@ -70,7 +70,7 @@ impl PoolRound<'_> {
                     !node.allocations.is_empty() && !node.accepts_work(self.now_ms);
                 is_finishing_jobs
                     || (node.is_in_maintenance(self.now_ms)
-                        && !self.is_due_else_wake(node.maintenance_until_ms))
+                        && !self.is_due_or_schedule_round(node.maintenance_until_ms))
             });
             if should_defer_repair {
                 continue;
@@ -93,7 +93,7 @@ impl PoolRound<'_> {
         let reason = repair_reason(pool_machine);
         // A reboot does not restart the timeout of a waiting gang's machine, since the gang's other
         // machines cost money while they wait.
-        let is_gang_waiting = self.state.waiting_gang(machine).is_some();
+        let is_gang_waiting = self.state.waiting_gang_job(machine).is_some();
         let boot_started_at_ms = machine
             .reboot_requested_at_ms
             .filter(|_| !is_gang_waiting)
@@ -149,7 +149,7 @@ impl PoolRound<'_> {
         let is_repair_due = self.has_timed_out_else_wake(unhealthy_since_ms, fault_timeout_ms)
             && recent_reboot_at_ms
                 .is_none_or(|at_ms| self.has_timed_out_else_wake(at_ms, reboot_timeout_ms))
-            && self.is_due_else_wake(breaker_open_until_ms);
+            && self.is_due_or_schedule_round(breaker_open_until_ms);
         if !is_repair_due {
             return;
         }
@@ -171,7 +171,7 @@ impl PoolRound<'_> {
             self.propose_deletion(pool_machine, reason, force);
             allowance.remaining_replacements -= 1;
         } else if !self.awaits_evacuation_retry(pool_machine) {
-            let drain_policy = RunningJobs::Wait;
+            let drain_policy = DrainPolicy::Wait;
             self.drain_or_delete(pool_machine, reason, drain_policy);
             allowance.remaining_replacements -= 1;
         } else {
@@ -224,12 +224,12 @@ fn are_many_unreachable<'a>(nodes: impl Iterator<Item = &'a Node>) -> bool {
 }
 
 /// Why a broken machine needs repair.
-fn repair_reason(pool_machine: PoolMachine<'_>) -> PhaseReason {
+fn repair_reason(pool_machine: PoolMachine<'_>) -> RebootOrRemovalReason {
     match pool_machine.node.filter(|node| node.has_connected()) {
-        None => PhaseReason::NotJoined,
-        Some(_) if pool_machine.is_unreachable() => PhaseReason::Unreachable,
-        Some(node) if node.is_setup_incomplete => PhaseReason::SetupFailed,
-        Some(_) => PhaseReason::Unhealthy,
+        None => RebootOrRemovalReason::NotJoined,
+        Some(_) if pool_machine.is_unreachable() => RebootOrRemovalReason::Unreachable,
+        Some(node) if node.is_setup_incomplete => RebootOrRemovalReason::SetupFailed,
+        Some(_) => RebootOrRemovalReason::Unhealthy,
     }
 }
 

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::AllocationId;
 use yard_core::mutant;
-use yard_core::provision::{MachinePhase, PhaseReason};
+use yard_core::provision::{MachinePhase, RebootOrRemovalReason};
 use yard_core::state::{Allocation, State};
 
 /// Busy machines are chosen in batches, and the work that each removal would lose is recomputed
@@ -33,7 +33,7 @@ impl<'a> PoolRound<'a> {
         }
         // The candidates are active machines for which this round has not proposed a command yet.
         let candidates = self.undecided_machines(|pool_machine| {
-            pool_machine.machine.counts_toward_min() && !self.is_file_server(pool_machine)
+            pool_machine.machine.is_active() && !self.is_file_server(pool_machine)
         });
         // A machine whose evacuation has failed is chosen ahead of busy machines, even if it has
         // taken new jobs since. Otherwise, while that machine waits to retry its evacuation, other
@@ -55,7 +55,11 @@ impl<'a> PoolRound<'a> {
             first_to_remove.into_iter().chain(self.cheapest_to_stop(busy_machines, excess_count))
         {
             if !self.awaits_evacuation_retry(pool_machine) {
-                self.drain_or_delete(pool_machine, PhaseReason::Resized, settings.drain_policy);
+                self.drain_or_delete(
+                    pool_machine,
+                    RebootOrRemovalReason::Resized,
+                    settings.drain_policy,
+                );
             }
         }
     }
@@ -127,7 +131,7 @@ fn lost_work(state: &State, allocation: &Allocation, now_ms: u64) -> u128 {
     let permille_per_assignment = allocation
         .assignments
         .iter()
-        .map(|assignment| state.nodes[assignment.node].permille_of(assignment));
+        .map(|assignment| state.nodes[assignment.node].permille_used_by(assignment));
     u128::from(now_ms.saturating_sub(unsaved_since_ms))
         * u128::from(permille_per_assignment.sum::<u64>())
 }

@@ -8,7 +8,9 @@ use super::{PoolMachine, PoolRound};
 use std::collections::BTreeSet;
 use yard_core::mutant;
 use yard_core::notice::NoticeKind;
-use yard_core::provision::{Evacuation, Machine, MachinePhase, Payer, PhaseReason, RunningJobs};
+use yard_core::provision::{
+    DrainPolicy, Evacuation, Machine, MachinePhase, Payer, RebootOrRemovalReason,
+};
 use yard_core::state::Node;
 
 /// How long after a failed evacuation a machine is drained again. The wait ends early if the
@@ -25,7 +27,8 @@ impl PoolRound<'_> {
             .undecided_machines(|pool_machine| pool_machine.machine.phase == MachinePhase::Draining)
         {
             let Some(node) = pool_machine.node else { continue };
-            let reason = pool_machine.machine.reason.clone().unwrap_or(PhaseReason::Operator);
+            let reason =
+                pool_machine.machine.reason.clone().unwrap_or(RebootOrRemovalReason::Operator);
             let has_unsaved_results = current_evacuation(pool_machine)
                 .is_some_and(|report| report.unsaved_data.is_some());
             let has_saved_results = node.is_idle()
@@ -36,7 +39,7 @@ impl PoolRound<'_> {
                     || pool_machine.has_never_run_jobs()
                     || node
                         .reclaim_at_ms()
-                        .is_some_and(|reclaim_at_ms| self.is_due_else_wake(reclaim_at_ms))
+                        .is_some_and(|reclaim_at_ms| self.is_due_or_schedule_round(reclaim_at_ms))
                     || mutant!("drained_not_rebooted");
                 if is_expendable && self.state.may_delete(pool_machine.machine) {
                     self.propose_deletion(pool_machine, reason, /* force */ false);
@@ -45,7 +48,7 @@ impl PoolRound<'_> {
                 self.cancel_drain(pool_machine);
             } else if self.state.may_delete(pool_machine.machine) {
                 self.propose_deletion(pool_machine, reason, /* force */ false);
-            } else if has_unsaved_results && mutant!("unsaved_deleted") {
+            } else if has_unsaved_results && mutant!("unevacuated_node_deleted") {
                 self.propose_deletion(pool_machine, reason, /* force */ true);
             } else if has_unsaved_results
                 && node.is_idle()
@@ -53,14 +56,14 @@ impl PoolRound<'_> {
             {
                 self.propose_deletion(
                     pool_machine,
-                    PhaseReason::KeptTooLong,
+                    RebootOrRemovalReason::KeptTooLong,
                     /* force */ true,
                 );
             } else if has_unsaved_results && node.reclaim_at_ms().is_none() {
                 self.cancel_drain(pool_machine);
-            } else if reason == PhaseReason::Resized
-                && settings.drain_policy != RunningJobs::Wait
-                && pool_machine.machine.last_drain_policy == Some(RunningJobs::Wait)
+            } else if reason == RebootOrRemovalReason::Resized
+                && settings.drain_policy != DrainPolicy::Wait
+                && pool_machine.machine.last_drain_policy == Some(DrainPolicy::Wait)
             {
                 // The operator has changed the pool's policy: drain again, without waiting for the
                 // jobs.
@@ -80,12 +83,16 @@ impl PoolRound<'_> {
                 continue;
             };
             if !self.is_file_server(pool_machine)
-                && self.is_due_else_wake(
+                && self.is_due_or_schedule_round(
                     notice_drain_at_ms.saturating_sub(self.pool.settings.boot_timeout_ms),
                 )
                 && !self.awaits_evacuation_retry(pool_machine)
             {
-                self.drain_or_delete(pool_machine, PhaseReason::Reclaimed, RunningJobs::Wait);
+                self.drain_or_delete(
+                    pool_machine,
+                    RebootOrRemovalReason::Reclaimed,
+                    DrainPolicy::Wait,
+                );
             }
         }
     }
@@ -94,10 +101,10 @@ impl PoolRound<'_> {
     pub(super) fn drain_idle_machines(&mut self) {
         // Without a provider, idle machines could not be deleted, and a drain would only stop them
         // from accepting jobs.
-        if self.provider_connected_since_ms.is_none() || mutant!("idle_kept") {
+        if self.provider_connected_since_ms.is_none() || mutant!("idle_machine_kept") {
             return;
         }
-        let starting_gang_orders = self.starting_gang_orders();
+        let starting_gang_orders = self.gang_orders_still_starting();
         // The surviving nodes of a gang that lost nodes are reserved for its next attempt. Only the
         // node ids are used below, so it does not matter to which group the gang's spares are
         // assigned.
@@ -147,10 +154,10 @@ impl PoolRound<'_> {
                 idle_since_ms.saturating_add(idle_timeout_ms)
             };
             if self.active_machine_count > self.min_machines
-                && self.is_due_else_wake(drain_at_ms)
+                && self.is_due_or_schedule_round(drain_at_ms)
                 && !self.awaits_evacuation_retry(pool_machine)
             {
-                self.drain_or_delete(pool_machine, PhaseReason::Idle, RunningJobs::Wait);
+                self.drain_or_delete(pool_machine, RebootOrRemovalReason::Idle, DrainPolicy::Wait);
             }
         }
     }
@@ -169,8 +176,9 @@ impl PoolRound<'_> {
     pub(super) fn awaits_evacuation_retry(&mut self, pool_machine: PoolMachine<'_>) -> bool {
         pool_machine.machine.unsaved_data.is_some()
             && current_evacuation(pool_machine).is_none_or(|report| report.unsaved_data.is_some())
-            && !self
-                .is_due_else_wake(pool_machine.machine.phase_since_ms + EVACUATION_RETRY_DELAY_MS)
+            && !self.is_due_or_schedule_round(
+                pool_machine.machine.phase_since_ms + EVACUATION_RETRY_DELAY_MS,
+            )
             && !self.has_unsaved_data_timed_out(pool_machine)
     }
 
@@ -182,32 +190,38 @@ impl PoolRound<'_> {
             return false;
         };
         let Some(timeout_ms) = self.pool.settings.unsaved_data_timeout_ms else { return false };
-        self.is_due_else_wake(postponed_since_ms.saturating_add(timeout_ms))
+        self.is_due_or_schedule_round(postponed_since_ms.saturating_add(timeout_ms))
     }
 
     /// Whether the reason for a drain no longer applies.
-    fn should_cancel_drain(&self, pool_machine: PoolMachine<'_>, reason: &PhaseReason) -> bool {
+    fn should_cancel_drain(
+        &self,
+        pool_machine: PoolMachine<'_>,
+        reason: &RebootOrRemovalReason,
+    ) -> bool {
         let settings = &self.pool.settings;
         let is_needed = self.active_machine_count < self.min_machines
             || self.demand.drains_to_cancel.contains(&pool_machine.id);
         let has_reclaim_notice = pool_machine.node.and_then(reclaim_drain_at_ms).is_some();
         let may_stay = self.active_machine_count < settings.machines_max && !has_reclaim_notice;
         match reason {
-            PhaseReason::Idle => is_needed && may_stay || self.is_file_server(pool_machine),
-            PhaseReason::Resized => {
+            RebootOrRemovalReason::Idle => {
+                is_needed && may_stay || self.is_file_server(pool_machine)
+            }
+            RebootOrRemovalReason::Resized => {
                 may_stay && (is_needed || pool_machine.node.is_some_and(|node| !node.is_idle()))
             }
             // The cloud has withdrawn its notice.
-            PhaseReason::Reclaimed => may_stay,
-            PhaseReason::Operator
-            | PhaseReason::OrderIncomplete
-            | PhaseReason::CreateFailed(_)
-            | PhaseReason::NotJoined
-            | PhaseReason::SetupFailed
-            | PhaseReason::Unhealthy
-            | PhaseReason::Unreachable
-            | PhaseReason::Stopped
-            | PhaseReason::KeptTooLong => false,
+            RebootOrRemovalReason::Reclaimed => may_stay,
+            RebootOrRemovalReason::Operator
+            | RebootOrRemovalReason::OrderIncomplete
+            | RebootOrRemovalReason::CreateFailed(_)
+            | RebootOrRemovalReason::NotJoined
+            | RebootOrRemovalReason::SetupFailed
+            | RebootOrRemovalReason::Unhealthy
+            | RebootOrRemovalReason::Unreachable
+            | RebootOrRemovalReason::Stopped
+            | RebootOrRemovalReason::KeptTooLong => false,
         }
     }
 }

@@ -25,7 +25,7 @@ struct TestPool {
 }
 
 impl TestPool {
-    fn new(machines_min: u32, machines_max: u32) -> TestPool {
+    fn with_min_and_max(machines_min: u32, machines_max: u32) -> TestPool {
         let mut cluster = TestCluster::new();
         let zones = vec!["a".into(), "b".into()];
         let settings = ProvisioningSettings {
@@ -42,7 +42,12 @@ impl TestPool {
 
     fn set_provider_connected(&mut self, is_connected: bool) {
         let [host, version, driver, account] = ["h", "1", "fake", "a"].map(Box::from);
-        let instance = is_connected.then_some(ServiceInstance { host, version, driver, account });
+        let instance = is_connected.then_some(ServiceInstance {
+            host,
+            version,
+            driver_or_issuer: driver,
+            account_or_url: account,
+        });
         self.cluster.apply_provision_command(ProvisionCommand::SetInstance(
             self.settings.provider,
             instance,
@@ -138,7 +143,7 @@ impl TestPool {
 
 #[test]
 fn the_minimum_is_ordered_in_the_first_available_zone_and_only_with_a_provider() {
-    let mut pool = TestPool::new(2, 8);
+    let mut pool = TestPool::with_min_and_max(2, 8);
     assert_eq!(pool.requested_orders(), [("a".into(), 2)]);
     let failed_machine = pool.cluster.order_machines(pool.pool_id, 2)[0];
     assert_eq!(pool.requested_orders(), []);
@@ -151,7 +156,7 @@ fn the_minimum_is_ordered_in_the_first_available_zone_and_only_with_a_provider()
 
 #[test]
 fn a_machine_is_kept_until_its_results_are_saved() {
-    let mut pool = TestPool::new(1, 8);
+    let mut pool = TestPool::with_min_and_max(1, 8);
     let (id, _) = pool.add_ready_machines(2)[0];
     assert_eq!(pool.apply_next_commands(), "10: Drain 1 Idle");
     let unsaved_data = UnsavedData { bytes: 1, jobs: Vec::new(), reason: "no space".into() };
@@ -165,8 +170,8 @@ fn a_machine_is_kept_until_its_results_are_saved() {
 }
 
 #[test]
-fn a_machine_is_deleted_after_a_last_evacuation_at_the_unsaved_data_timeout() {
-    let mut pool = TestPool::new(0, 8);
+fn unsaved_data_keeps_a_machine_only_until_the_timeout_and_one_last_evacuation() {
+    let mut pool = TestPool::with_min_and_max(0, 8);
     let settings = ProvisioningSettings {
         unsaved_data_timeout_ms: Some(15 * MINUTE_MS),
         ..pool.settings.clone()
@@ -183,13 +188,13 @@ fn a_machine_is_deleted_after_a_last_evacuation_at_the_unsaved_data_timeout() {
     }
     assert_eq!(
         pool.cluster.state.managed_pools[pool.pool_id].errors[0].reason,
-        PhaseReason::KeptTooLong
+        RebootOrRemovalReason::KeptTooLong
     );
 }
 
 #[test]
 fn file_servers_and_manually_drained_nodes_are_not_removed() {
-    let mut pool = TestPool::new(0, 8);
+    let mut pool = TestPool::with_min_and_max(0, 8);
     let machines = pool.add_ready_machines(3);
     let (_, file_server) = machines[0];
     let (_, drained_node) = machines[1];
@@ -212,9 +217,9 @@ fn file_servers_and_manually_drained_nodes_are_not_removed() {
 }
 
 #[test]
-fn a_resize_removes_the_machines_that_lose_the_least_work_and_counts_whole_gangs() {
+fn shrinking_a_pool_loses_the_least_unsaved_work_including_that_of_whole_gangs() {
     let new_busy_pool = || {
-        let mut pool = TestPool::new(0, 8);
+        let mut pool = TestPool::with_min_and_max(0, 8);
         let nodes: Vec<_> = pool.add_ready_machines(6).into_iter().map(|(_, node)| node).collect();
         let checkpointed_allocation = pool.place_checkpointing_job(&nodes[..1]);
         let task_count = 1;
@@ -255,7 +260,7 @@ fn a_resize_removes_the_machines_that_lose_the_least_work_and_counts_whole_gangs
 
 #[test]
 fn the_healthy_machines_of_a_gang_wait_four_boot_timeouts_for_a_replacement() {
-    let mut pool = TestPool::new(0, 8);
+    let mut pool = TestPool::with_min_and_max(0, 8);
     let job = pool.cluster.submit(gang_of(3, NODE_CPU_COUNT));
     let ids = pool.order_for_gang(job, 3);
     pool.cluster.boot_machine(ids[0], GPUS_PER_MACHINE);
@@ -267,8 +272,8 @@ fn the_healthy_machines_of_a_gang_wait_four_boot_timeouts_for_a_replacement() {
 }
 
 #[test]
-fn boot_timeout_needs_a_provider_and_a_half_open_breaker_orders_one_machine() {
-    let mut pool = TestPool::new(3, 8);
+fn boots_time_out_only_while_the_provider_is_connected_and_then_one_probe_machine_is_ordered() {
+    let mut pool = TestPool::with_min_and_max(3, 8);
     for id in pool.cluster.order_machines(pool.pool_id, 3) {
         pool.cluster.report_observation(id, Observation::Created);
     }
@@ -298,7 +303,7 @@ fn boot_timeout_needs_a_provider_and_a_half_open_breaker_orders_one_machine() {
 
 #[test]
 fn machine_repairs_are_slower_while_many_nodes_are_unreachable() {
-    let mut pool = TestPool::new(8, 8);
+    let mut pool = TestPool::with_min_and_max(8, 8);
     // Lengthen the idle timeout. Otherwise this test's hours without a job would count as wasted
     // machine time, and open the pool's circuit breaker.
     pool.settings.idle_timeout_ms = 600 * MINUTE_MS;
@@ -321,7 +326,7 @@ fn machine_repairs_are_slower_while_many_nodes_are_unreachable() {
 
 #[test]
 fn a_machine_with_a_bad_gpu_is_rebooted_if_it_is_empty_and_drained_otherwise() {
-    let mut pool = TestPool::new(2, 2);
+    let mut pool = TestPool::with_min_and_max(2, 2);
     let machines = pool.add_ready_machines(2);
     let (busy_machine_id, busy_node) = machines[1];
     let allocation = pool.place_checkpointing_job(&[busy_node]);
@@ -335,6 +340,6 @@ fn a_machine_with_a_bad_gpu_is_rebooted_if_it_is_empty_and_drained_otherwise() {
     let busy_machine = &pool.cluster.state.machines[busy_machine_id];
     assert_eq!(
         (busy_machine.phase, busy_machine.last_drain_policy),
-        (MachinePhase::Draining, Some(RunningJobs::Wait))
+        (MachinePhase::Draining, Some(DrainPolicy::Wait))
     );
 }

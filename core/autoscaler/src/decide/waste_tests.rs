@@ -11,9 +11,9 @@ use yard_core::job::CompiledJob;
 use yard_core::limits::BREAKER_PAUSES_MAX;
 use yard_core::notice::{NoticeKind, NoticeReport};
 use yard_core::provision::{
-    BudgetKey, BudgetPeriod, BudgetScope, BudgetSettings, Capacity, Machine, MachinePhase,
-    ManagedPool, Observation, Order, PhaseReason, ProviderError, ProviderFailureKind,
-    ProvisionCommand, ProvisioningSettings, ServiceInstance, ShapeChoice, WasteCause,
+    BreakerTripCause, BudgetKey, BudgetPeriod, BudgetScope, BudgetSettings, CapacityType, Machine,
+    MachinePhase, ManagedPool, Observation, Order, ProviderError, ProviderFailureKind,
+    ProvisionCommand, ProvisioningSettings, RebootOrRemovalReason, ServiceInstance, ShapeChoice,
 };
 use yard_scheduler::{Cache, SchedulerInputs, WorkBudget, plan};
 
@@ -64,7 +64,8 @@ impl Simulation {
         edit_settings(&mut settings);
         let pool = cluster.add_managed_pool("gpu", settings);
         let [host, version, driver, account] = ["h", "1", "fake", "a"].map(Box::from);
-        let instance = ServiceInstance { host, version, driver, account };
+        let instance =
+            ServiceInstance { host, version, driver_or_issuer: driver, account_or_url: account };
         cluster.apply_provision_command(ProvisionCommand::SetInstance(provider, Some(instance)));
         Simulation { cluster, pool, shutdowns: Vec::new() }
     }
@@ -77,8 +78,8 @@ impl Simulation {
                 .shapes
                 .push(ShapeChoice { name: "large".into(), ..settings.shapes[0].clone() });
             settings.zones = vec!["a".into(), "b".into()];
-            settings.capacity_type = Capacity::Spot;
-            settings.fallback_capacity_type = Some(Capacity::Dedicated);
+            settings.capacity_type = CapacityType::Spot;
+            settings.fallback_capacity_type = Some(CapacityType::Dedicated);
         })
     }
 
@@ -269,7 +270,10 @@ fn orders_for_an_incomplete_gang_pause_then_stop_and_other_jobs_still_run() {
     simulation.run(2 * MINUTE_MS, behavior);
     let failed_gang = &simulation.managed_pool().failed_gangs()[0];
     // The gang's healthy machines were released once, and its orders were paused once.
-    assert_eq!((failed_gang.job, failed_gang.release_count, failed_gang.pause_count), (job, 1, 1));
+    assert_eq!(
+        (failed_gang.job, failed_gang.machine_release_count, failed_gang.pause_count),
+        (job, 1, 1)
+    );
     assert!(
         failed_gang.cost_micros > 0 && simulation.ordered_machine_count() <= 10,
         "{failed_gang:?}"
@@ -339,15 +343,15 @@ fn early_reclaims_try_every_spot_offering_and_then_the_fallback() {
     let mut simulation = Simulation::with_spot_offerings_and_fallback();
     let job = simulation.submit_gang(1);
     simulation.run(2 * MINUTE_MS, |_, _, machine| match machine.capacity_type {
-        Capacity::Spot => VmBehavior::PoweredOff { is_reclaimed: true },
-        Capacity::Dedicated | Capacity::Reserved => VmBehavior::Healthy,
+        CapacityType::Spot => VmBehavior::PoweredOff { is_reclaimed: true },
+        CapacityType::Dedicated | CapacityType::Reserved => VmBehavior::Healthy,
     });
     let spot_offerings = ["small a Spot", "small b Spot", "large a Spot", "large b Spot"];
     assert_eq!(
         simulation.ordered_offerings(),
         [&spot_offerings[..], &["small a Dedicated"]].concat()
     );
-    assert!(simulation.is_placed(job) && !simulation.managed_pool().has_breaker_alarm());
+    assert!(simulation.is_placed(job) && !simulation.managed_pool().is_breaker_tripped());
 }
 
 #[test]
@@ -360,9 +364,13 @@ fn a_pool_that_loses_every_vm_raises_its_alarm_and_stops_ordering_until_reset() 
             simulation.submit_gang(1);
         }
         simulation.run(2 * MINUTE_MS, |_, _, _| VmBehavior::PoweredOff { is_reclaimed });
-        let reason = if is_reclaimed { PhaseReason::Reclaimed } else { PhaseReason::Stopped };
-        let alarm = simulation.managed_pool().waste.as_ref().unwrap().alarm.clone();
-        assert_eq!(alarm, Some(WasteCause::EarlyLosses(reason)));
+        let reason = if is_reclaimed {
+            RebootOrRemovalReason::Reclaimed
+        } else {
+            RebootOrRemovalReason::Stopped
+        };
+        let alarm = simulation.managed_pool().waste.as_ref().unwrap().breaker_cause.clone();
+        assert_eq!(alarm, Some(BreakerTripCause::EarlyLosses(reason)));
         let ordered_before = simulation.ordered_machine_count();
         assert!(ordered_before <= 10, "{ordered_before}");
         simulation.run(DAY_MS / 2, |_, _, _| VmBehavior::PoweredOff { is_reclaimed });
@@ -381,7 +389,7 @@ fn a_pool_that_loses_every_vm_raises_its_alarm_and_stops_ordering_until_reset() 
         );
         simulation.run(MINUTE_MS, |_, _, _| VmBehavior::Healthy);
         assert_eq!(
-            (simulation.joined_machine_count(), simulation.managed_pool().has_breaker_alarm()),
+            (simulation.joined_machine_count(), simulation.managed_pool().is_breaker_tripped()),
             (1, false)
         );
     }
@@ -394,25 +402,25 @@ fn a_machine_that_does_work_closes_the_circuit_breaker() {
     simulation.run(2 * MINUTE_MS, |_, _, _| VmBehavior::PoweredOff { is_reclaimed: true });
     simulation.run(10 * MINUTE_MS, |_, _, _| VmBehavior::Healthy);
     assert!(
-        simulation.joined_machine_count() == 1 && simulation.managed_pool().has_breaker_alarm(),
+        simulation.joined_machine_count() == 1 && simulation.managed_pool().is_breaker_tripped(),
         "the machine is on probation"
     );
     simulation.run(10 * MINUTE_MS, |_, _, _| VmBehavior::Healthy);
-    assert!(!simulation.managed_pool().has_breaker_alarm());
+    assert!(!simulation.managed_pool().is_breaker_tripped());
 }
 
 #[test]
 fn short_tasks_that_finish_do_not_hide_early_losses() {
     let mut simulation = Simulation::new(|_| ());
     for _ in 0..3 {
-        assert!(!simulation.managed_pool().has_breaker_alarm());
+        assert!(!simulation.managed_pool().is_breaker_tripped());
         simulation.submit_gang(1);
         simulation.run(SECOND_MS, |_, _, _| VmBehavior::PoweredOff { is_reclaimed: false });
         simulation.finish_jobs();
         simulation.run(10 * SECOND_MS, |_, _, _| VmBehavior::Healthy);
     }
-    let alarm = simulation.managed_pool().waste.as_ref().unwrap().alarm.clone();
-    assert_eq!(alarm, Some(WasteCause::EarlyLosses(PhaseReason::Stopped)));
+    let alarm = simulation.managed_pool().waste.as_ref().unwrap().breaker_cause.clone();
+    assert_eq!(alarm, Some(BreakerTripCause::EarlyLosses(RebootOrRemovalReason::Stopped)));
 }
 
 #[test]
@@ -458,11 +466,14 @@ fn a_node_at_risk_of_reclaim_runs_jobs_only_if_no_other_has_capacity() {
 fn a_pool_whose_machines_never_get_a_job_raises_its_alarm() {
     let mut simulation = Simulation::new(|_| ());
     for _ in 0..3 {
-        assert!(!simulation.managed_pool().has_breaker_alarm());
+        assert!(!simulation.managed_pool().is_breaker_tripped());
         simulation.cluster.order_machines(simulation.pool, 1);
         simulation.run(10 * MINUTE_MS, |_, _, _| VmBehavior::Healthy);
     }
-    assert_eq!(simulation.managed_pool().waste.as_ref().unwrap().alarm, Some(WasteCause::NoJobs));
+    assert_eq!(
+        simulation.managed_pool().waste.as_ref().unwrap().breaker_cause,
+        Some(BreakerTripCause::NoJobs)
+    );
     simulation.run(DAY_MS / 4, |_, _, _| VmBehavior::Healthy);
-    assert!(!simulation.managed_pool().has_breaker_alarm(), "the waste of an unused pool expires");
+    assert!(!simulation.managed_pool().is_breaker_tripped(), "the waste of an unused pool expires");
 }

@@ -8,10 +8,11 @@ use yard_common::id::{JobId, NodeId, PoolId, TaskRange};
 use yard_common::{ExitCause, PendingReason};
 use yard_core::command::{Actor, Command, ConfigCommand, QueueConfig, QuotaLimits, QuotaScope};
 use yard_core::fit::Unfit;
-use yard_core::job::{CompiledJob, RequestedAmount, Sizing};
+use yard_core::job::{CompiledJob, GangSizing, RequestedAmount};
 use yard_core::provision::{
-    Capacity, CapacityOrder, Observation, Order, PhaseReason, ProviderError, ProviderFailureKind,
-    ProvisionCommand, ProvisioningSettings, RunningJobs, ServiceInstance, ShapeChoice,
+    CapacityOrder, CapacityType, DrainPolicy, Observation, Order, ProviderError,
+    ProviderFailureKind, ProvisionCommand, ProvisioningSettings, RebootOrRemovalReason,
+    ServiceInstance, ShapeChoice,
 };
 use yard_core::sharing::QueuePolicy;
 use yard_scheduler::{
@@ -42,7 +43,12 @@ impl Fixture {
         edit_settings(&mut settings);
         let pool = cluster.add_managed_pool("gpu", settings.clone());
         let [host, version, driver, account] = ["h", "1", "fake", "a"].map(Box::from);
-        let instance = Some(ServiceInstance { host, version, driver, account });
+        let instance = Some(ServiceInstance {
+            host,
+            version,
+            driver_or_issuer: driver,
+            account_or_url: account,
+        });
         cluster.apply_provision_command(ProvisionCommand::SetInstance(settings.provider, instance));
         Fixture { cluster, pool, settings }
     }
@@ -297,7 +303,7 @@ fn create_errors_fall_through_to_the_next_zone_shape_and_pool() {
         settings.shapes.push(ShapeChoice { name: "other".into(), ..settings.shapes[0].clone() });
     });
     let spot_settings = ProvisioningSettings {
-        capacity_type: Capacity::Spot,
+        capacity_type: CapacityType::Spot,
         ..default_provisioning_settings(fixture.settings.provider)
     };
     fixture.cluster.add_managed_pool("cheap", spot_settings);
@@ -330,9 +336,9 @@ fn create_errors_fall_through_to_the_next_zone_shape_and_pool() {
 #[test]
 fn on_demand_machines_are_ordered_only_while_no_spot_shape_is_available() {
     let mut fixture = Fixture::with_settings(|settings| {
-        settings.capacity_type = Capacity::Spot;
+        settings.capacity_type = CapacityType::Spot;
         // `Dedicated` means on-demand.
-        settings.fallback_capacity_type = Some(Capacity::Dedicated);
+        settings.fallback_capacity_type = Some(CapacityType::Dedicated);
         settings.shapes[0].fallback_price_micros = Some(9);
         settings.shapes.push(ShapeChoice { name: "other".into(), ..settings.shapes[0].clone() });
     });
@@ -342,7 +348,7 @@ fn on_demand_machines_are_ordered_only_while_no_spot_shape_is_available() {
     fixture.cluster.submit(single_task_job());
     for kind in [ProviderFailureKind::Quota, ProviderFailureKind::Capacity] {
         let machines = fixture.order_requested_machines();
-        assert_eq!(fixture.cluster.state.machines[machines[0]].capacity_type, Capacity::Spot);
+        assert_eq!(fixture.cluster.state.machines[machines[0]].capacity_type, CapacityType::Spot);
         fixture.cluster.advance_time(120_000);
         fixture.fail_creation(&machines, kind);
     }
@@ -351,7 +357,7 @@ fn on_demand_machines_are_ordered_only_while_no_spot_shape_is_available() {
     let machine = &fixture.cluster.state.machines[id];
     assert_eq!(
         (machine.capacity_type, machine.hourly_price_micros),
-        (Capacity::Dedicated, Some(9))
+        (CapacityType::Dedicated, Some(9))
     );
     fixture.boot(&[id]);
     fixture.cluster.advance_time(600_000);
@@ -403,8 +409,8 @@ fn a_drain_is_cancelled_instead_of_ordering_a_machine() {
     let mut fixture = Fixture::with_max_machines(8);
     let machines = fixture.add_idle_machines(FIRST_OFFERING, 2);
     for machine in machines.iter().copied() {
-        let reason = PhaseReason::Idle;
-        let drain_policy = RunningJobs::Wait;
+        let reason = RebootOrRemovalReason::Idle;
+        let drain_policy = DrainPolicy::Wait;
         fixture.cluster.apply_provision_command(ProvisionCommand::Drain {
             machine,
             reason,
@@ -422,7 +428,7 @@ fn a_drain_is_cancelled_instead_of_ordering_a_machine() {
 fn the_jobs_spot_setting_and_the_queues_capacity_preference_choose_the_pool() {
     let mut fixture = Fixture::with_max_machines(8);
     let spot_settings =
-        ProvisioningSettings { capacity_type: Capacity::Spot, ..fixture.settings.clone() };
+        ProvisioningSettings { capacity_type: CapacityType::Spot, ..fixture.settings.clone() };
     let spot_pool = fixture.cluster.add_managed_pool("cheap", spot_settings);
     let submit = |fixture: &mut Fixture, spot_requirement| {
         let mut job = gang_of(1, 4);
@@ -518,9 +524,9 @@ fn a_gang_repair_orders_one_replacement_in_the_zone_of_the_lost_node() {
 }
 
 #[test]
-fn an_elastic_gang_gets_its_minimum_and_its_spares() {
+fn an_elastic_gang_gets_its_minimum_and_a_lost_spare_is_replaced() {
     let mut fixture = Fixture::with_max_machines(8);
-    let sizing = Some(Sizing { spare_count: 1, ..Sizing::default() });
+    let sizing = Some(GangSizing { spare_count: 1, ..GangSizing::default() });
     let mut job = CompiledJob { sizing, ..gang_of(3, 4) };
     job.shape.groups[0].nodes_max = 6;
     fixture.cluster.submit(job);

@@ -3,7 +3,7 @@
 use std::fmt;
 use yard_common::id::ClusterId;
 use yard_core::provision::{
-    Capacity, FirstBootInputs, ListedVm, MachineResources, Offering, VmState,
+    CapacityType, FirstBootInputs, ListedVm, MachineResources, Offering, VmState,
 };
 
 /// Identifies a running call.
@@ -26,7 +26,7 @@ pub struct Call {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Describe the machine shape with this name. Returns [`Reply::ShapeResources`].
-    Describe(Box<str>),
+    DescribeShape(Box<str>),
     /// Create a VM. Returns [`Reply::Accepted`].
     Create(Box<CreateVm>),
     /// Get the state of a VM. Returns [`Reply::State`].
@@ -60,9 +60,9 @@ pub struct CreateVm {
     /// Its shape and zone.
     pub offering: Offering,
     /// Whether the VM is spot, dedicated or reserved.
-    pub capacity_type: Capacity,
+    pub capacity_type: CapacityType,
     /// The inputs from which the VM's first-boot data is generated.
-    pub bootstrap: FirstBootInputs,
+    pub first_boot_inputs: FirstBootInputs,
     /// The VM's join token, which is a secret.
     pub join_token: Box<str>,
 }
@@ -101,7 +101,7 @@ impl Action {
     #[must_use]
     pub fn vm(&self) -> Option<&VmRef> {
         match self {
-            Action::Describe(_) | Action::List => None,
+            Action::DescribeShape(_) | Action::List => None,
             Action::Create(create) => Some(&create.vm),
             Action::Get(vm) | Action::Delete(vm) | Action::Reboot(vm) | Action::BootLog(vm) => {
                 Some(vm)
@@ -114,7 +114,7 @@ impl fmt::Display for Action {
     /// The call and its subject, for logs.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Action::Describe(shape) => write!(f, "describe {shape}"),
+            Action::DescribeShape(shape) => write!(f, "describe {shape}"),
             Action::Create(create) => write!(f, "create {}", create.vm.name),
             Action::Get(vm) => write!(f, "get {}", vm.name),
             Action::List => f.write_str("list"),

@@ -27,11 +27,11 @@ use crate::limits::UNKNOWN_VMS_MAX;
 use call::CallKind;
 use pacing::{CallLimiter, ResendSchedule, retry_delay_ms};
 use std::collections::{BTreeMap, BTreeSet};
-use vm::{FAILURES_BEFORE_REPORT, Goal, Vm, is_permanent_error, mismatched_reply_error};
+use vm::{FAILURES_BEFORE_REPORT, Goal, TrackedVm, is_permanent_error, mismatched_reply_error};
 use yard_common::id::ClusterId;
 use yard_core::mutant;
 use yard_core::provision::{
-    DesiredAction, ListedVm, Observation, ProviderError, ProviderFailureKind, ProviderWork, VmState,
+    DesiredAction, IntentList, ListedVm, Observation, ProviderError, ProviderFailureKind, VmState,
 };
 
 /// The cluster may have an unknown VM on record that no `list` result contains, so its zone is not
@@ -70,7 +70,7 @@ pub struct Reconciler {
     /// The id of the cluster that sent the current intent list. `None` while disconnected.
     cluster: Option<ClusterId>,
     /// The tracked VMs, by name.
-    vms: BTreeMap<Box<str>, Vm>,
+    vms: BTreeMap<Box<str>, TrackedVm>,
     /// The sorted names of recently deleted machines, from the intent list.
     deleted_names: Vec<Box<str>>,
     /// The names of the unknown VMs that the cluster has on record, from the intent list.
@@ -138,8 +138,8 @@ impl Reconciler {
     }
 
     /// Replaces the intent list with the leader's latest.
-    pub fn set_intents(&mut self, intent_list: ProviderWork, now_ms: u64) {
-        let ProviderWork {
+    pub fn set_intents(&mut self, intent_list: IntentList, now_ms: u64) {
+        let IntentList {
             cluster,
             intents,
             deleted_machines,
@@ -159,7 +159,7 @@ impl Reconciler {
                 }
                 None => {
                     let vm_ref = VmRef { name: name.clone(), zone: intent.offering.zone.clone() };
-                    Vm::new(vm_ref, Goal::Intent(intent), now_ms, visibility_delay_ms)
+                    TrackedVm::new(vm_ref, Goal::Intent(intent), now_ms, visibility_delay_ms)
                 }
             };
             self.vms.insert(name, vm);
@@ -185,7 +185,7 @@ impl Reconciler {
     /// cluster.
     pub fn disconnect(&mut self) {
         self.cluster = None;
-        self.vms.retain(|_, vm| vm.is_rebooting());
+        self.vms.retain(|_, vm| vm.has_begun_reboot());
         self.describe_queries.clear();
         self.one_shot_observations.clear();
         self.list_query = Query::default();
@@ -271,7 +271,7 @@ impl Reconciler {
             None => Some(due_at_ms),
         };
         let report_times_ms =
-            self.vms.values().filter_map(Vm::next_report_at_ms).chain(unknown_report_at_ms);
+            self.vms.values().filter_map(TrackedVm::next_report_at_ms).chain(unknown_report_at_ms);
         step.wake_at_ms =
             self.planned_calls().filter_map(earliest_start_at_ms).chain(report_times_ms).min();
         step
@@ -330,7 +330,7 @@ impl Reconciler {
             }
             CallKind::Describe => {
                 self.describe_queries.get_mut(&subject)?.awaited_call = Some(id);
-                Action::Describe(subject.clone())
+                Action::DescribeShape(subject.clone())
             }
             CallKind::Create
             | CallKind::Delete
@@ -394,7 +394,7 @@ impl Reconciler {
         for (name, vm) in self.vms.iter_mut().filter(|(name, _)| !listed_names.contains(&***name)) {
             match vm.desired_action() {
                 None => vm.schedule_get_if_idle(now_ms),
-                Some(DesiredAction::Delete { .. }) if mutant!("unlisted_is_gone") => {
+                Some(DesiredAction::Delete { .. }) if mutant!("unlisted_vm_counts_as_deleted") => {
                     self.one_shot_observations.push(Observation::Deleted(name.clone()));
                 }
                 Some(_) => (),
@@ -447,8 +447,10 @@ impl Reconciler {
             // No visibility delay applies, since the VM is not new: a `list` call returned it, or
             // the cluster has it on record.
             let visibility_delay_ms = 0;
-            self.vms
-                .insert(vm_ref.name.clone(), Vm::new(vm_ref, goal, now_ms, visibility_delay_ms));
+            self.vms.insert(
+                vm_ref.name.clone(),
+                TrackedVm::new(vm_ref, goal, now_ms, visibility_delay_ms),
+            );
         }
     }
 

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::limits::CONCURRENT_CALLS_MAX;
-use yard_core::provision::{Capacity, FirstBootInputs, Intent, MachineResources, Offering};
+use yard_core::provision::{CapacityType, FirstBootInputs, Intent, MachineResources, Offering};
 
 /// The visibility delay of a driver that is strongly consistent.
 const NO_VISIBILITY_DELAY_MS: u64 = 0;
@@ -18,14 +18,14 @@ struct Harness {
 }
 
 impl Harness {
-    fn new(visibility_delay_ms: u64, intent_list: ProviderWork) -> Harness {
+    fn new(visibility_delay_ms: u64, intent_list: IntentList) -> Harness {
         let mut reconciler =
             Reconciler::new(ReconcilerSettings { visibility_delay_ms, list_interval_ms: 60_000 });
         reconciler.set_intents(intent_list, 0);
         Harness { reconciler, now_ms: 0, calls: Vec::new(), observations: Vec::new() }
     }
 
-    fn set_intents(&mut self, intent_list: ProviderWork) {
+    fn set_intents(&mut self, intent_list: IntentList) {
         self.reconciler.set_intents(intent_list, self.now_ms);
     }
 
@@ -75,14 +75,14 @@ fn intent(name: &str, desired_action: DesiredAction) -> Intent {
         name: name.into(),
         pool: "pool".into(),
         offering,
-        capacity_type: Capacity::Spot,
+        capacity_type: CapacityType::Spot,
         action: desired_action,
     }
 }
 
-fn empty_intent_list() -> ProviderWork {
+fn empty_intent_list() -> IntentList {
     let cluster = ClusterId::from_u128(1);
-    ProviderWork {
+    IntentList {
         cluster,
         intents: vec![],
         deleted_machines: vec![],
@@ -93,12 +93,15 @@ fn empty_intent_list() -> ProviderWork {
 }
 
 /// An intent list with one intent, for the VM `a`.
-fn intent_list_for_vm_a(desired_action: DesiredAction) -> ProviderWork {
-    ProviderWork { intents: vec![intent("a", desired_action)], ..empty_intent_list() }
+fn intent_list_for_vm_a(desired_action: DesiredAction) -> IntentList {
+    IntentList { intents: vec![intent("a", desired_action)], ..empty_intent_list() }
 }
 
 fn create_action() -> DesiredAction {
-    DesiredAction::Create { bootstrap: FirstBootInputs::default(), join_token: "secret".into() }
+    DesiredAction::Create {
+        first_boot_inputs: FirstBootInputs::default(),
+        join_token: "secret".into(),
+    }
 }
 
 fn provider_error(kind: ProviderFailureKind) -> ProviderError {
@@ -116,7 +119,7 @@ fn fake_cloud(
     let listed_vms: Vec<_> = listed_names.iter().map(to_listed_vm).collect();
     move |action| {
         Ok(match action {
-            Action::Describe(_) => Reply::ShapeResources(MachineResources::default()),
+            Action::DescribeShape(_) => Reply::ShapeResources(MachineResources::default()),
             Action::Get(_) => Reply::State(state.clone()),
             Action::List => Reply::VmList(listed_vms.clone()),
             Action::BootLog(_) => Reply::BootLog("panic".into()),
@@ -149,13 +152,13 @@ fn a_create_starts_immediately_and_is_reported_until_the_intent_changes() {
 fn concurrent_calls_are_limited_and_a_delete_waits_for_the_running_create() {
     let intents = (0..40).map(|index| intent(&format!("m{index:02}"), create_action())).collect();
     let mut reconciler =
-        Harness::new(NO_VISIBILITY_DELAY_MS, ProviderWork { intents, ..empty_intent_list() })
+        Harness::new(NO_VISIBILITY_DELAY_MS, IntentList { intents, ..empty_intent_list() })
             .reconciler;
     let first_calls = reconciler.step(0).calls;
     assert_eq!(first_calls.len(), CONCURRENT_CALLS_MAX as usize + 1, "the creates, and a list");
     assert!(!format!("{first_calls:?}").contains("secret"));
     let intents = vec![intent("m00", DesiredAction::Delete { should_save_boot_log: false })];
-    reconciler.set_intents(ProviderWork { intents, ..empty_intent_list() }, 1);
+    reconciler.set_intents(IntentList { intents, ..empty_intent_list() }, 1);
     assert_eq!(reconciler.step(1), Step::default());
     reconciler.finish_call(first_calls[0].id, Ok(Reply::Accepted), 2);
     let step = reconciler.step(2);
@@ -169,7 +172,7 @@ fn concurrent_calls_are_limited_and_a_delete_waits_for_the_running_create() {
 fn throttling_pauses_all_creates_and_is_reported() {
     let intents = (0..40).map(|index| intent(&format!("m{index:02}"), create_action())).collect();
     let mut harness =
-        Harness::new(NO_VISIBILITY_DELAY_MS, ProviderWork { intents, ..empty_intent_list() });
+        Harness::new(NO_VISIBILITY_DELAY_MS, IntentList { intents, ..empty_intent_list() });
     harness.run_until(10_000, |_| Err(provider_error(ProviderFailureKind::Throttled)));
     let retried_creates =
         harness.calls.iter().filter(|(at_ms, call)| *at_ms > 0 && call.starts_with("create"));
@@ -256,7 +259,7 @@ fn a_delete_is_repeated_until_a_get_confirms_it() {
 #[test]
 fn nothing_starts_while_disconnected_and_a_reboot_is_not_repeated() {
     let intents = vec![intent("a", DesiredAction::Reboot(1)), intent("b", create_action())];
-    let intent_list = ProviderWork { intents, ..empty_intent_list() };
+    let intent_list = IntentList { intents, ..empty_intent_list() };
     let mut harness = Harness::new(NO_VISIBILITY_DELAY_MS, intent_list.clone());
     harness.run_until(10, fake_cloud(VmState::Running, &[]));
     harness.reconciler.disconnect();
@@ -278,17 +281,15 @@ fn a_vm_without_an_intent_is_reported_as_unknown_but_not_deleted() {
     let listed_names = ["a", "late", "old"];
     let mut harness = Harness::new(
         NO_VISIBILITY_DELAY_MS,
-        ProviderWork { deleted_machines: vec!["late".into()], ..empty_intent_list() },
+        IntentList { deleted_machines: vec!["late".into()], ..empty_intent_list() },
     );
     harness.run_until(1_000, fake_cloud(VmState::Running, &listed_names));
     assert_eq!(harness.call_times_ms("delete late"), [0]);
     let watch_intents = intent_list_for_vm_a(DesiredAction::Watch { is_reachable: true });
-    harness.set_intents(ProviderWork {
-        deleted_machines: vec!["late".into()],
-        ..watch_intents.clone()
-    });
+    harness
+        .set_intents(IntentList { deleted_machines: vec!["late".into()], ..watch_intents.clone() });
     harness.run_until(6_000, fake_cloud(VmState::Running, &listed_names));
-    harness.set_intents(ProviderWork { unknown_vms: vec!["old".into()], ..watch_intents });
+    harness.set_intents(IntentList { unknown_vms: vec!["old".into()], ..watch_intents });
     harness.run_until(100_000, fake_cloud(VmState::Running, &[]));
     assert_eq!(harness.observations, [(5_000, Observation::UnknownVms(vec!["old".into()]))]);
     harness.run_until(120_000, fake_cloud(VmState::NotFound, &[]));
@@ -300,8 +301,8 @@ fn a_vm_without_an_intent_is_reported_as_unknown_but_not_deleted() {
 fn an_unknown_vm_is_deleted_on_request_and_stays_on_record_until_it_is_gone() {
     let listed_names = ["old", "other"];
     let intents_with_unknown_vms =
-        ProviderWork { unknown_vms: listed_names.map(Into::into).into(), ..empty_intent_list() };
-    let intents_with_deletion = ProviderWork {
+        IntentList { unknown_vms: listed_names.map(Into::into).into(), ..empty_intent_list() };
+    let intents_with_deletion = IntentList {
         unknown_vms_to_delete: Some(vec!["old".into()]),
         ..intents_with_unknown_vms.clone()
     };
@@ -334,7 +335,7 @@ fn an_unknown_vm_is_deleted_on_request_and_stays_on_record_until_it_is_gone() {
 fn a_shape_is_described_repeatedly_while_it_is_in_the_intent_list() {
     let mut harness = Harness::new(
         NO_VISIBILITY_DELAY_MS,
-        ProviderWork { shapes_to_describe: vec!["small".into()], ..empty_intent_list() },
+        IntentList { shapes_to_describe: vec!["small".into()], ..empty_intent_list() },
     );
     harness.run_until(1_000, |_| Err(provider_error(ProviderFailureKind::Transient)));
     harness.run_until(3_000, fake_cloud(VmState::Running, &[]));

@@ -8,7 +8,7 @@ use super::pacing::{PollTokenBucket, ResendSchedule, retry_delay_ms};
 use crate::limits::POLL_INTERVAL_MS;
 use yard_core::mutant;
 use yard_core::provision::{
-    Capacity, DesiredAction, Intent, Observation, ProviderError, ProviderFailureKind, VmState,
+    CapacityType, DesiredAction, Intent, Observation, ProviderError, ProviderFailureKind, VmState,
 };
 
 /// The first interval between polls. It doubles up to [`POLL_INTERVAL_MS`].
@@ -41,7 +41,7 @@ pub(super) enum Goal {
 
 /// The reconciler's state for one VM.
 #[derive(Clone, Debug)]
-pub(super) struct Vm {
+pub(super) struct TrackedVm {
     pub(super) vm_ref: VmRef,
     pub(super) goal: Goal,
     /// The running call whose result is used. A call from before a change of the goal is ignored.
@@ -71,10 +71,15 @@ pub(super) struct Vm {
     resend: ResendSchedule,
 }
 
-impl Vm {
+impl TrackedVm {
     /// Starts to track a VM that may have been created just now.
-    pub(super) fn new(vm_ref: VmRef, goal: Goal, now_ms: u64, visibility_delay_ms: u64) -> Vm {
-        let mut vm = Vm {
+    pub(super) fn new(
+        vm_ref: VmRef,
+        goal: Goal,
+        now_ms: u64,
+        visibility_delay_ms: u64,
+    ) -> TrackedVm {
+        let mut vm = TrackedVm {
             vm_ref,
             goal,
             awaited_call: None,
@@ -135,7 +140,7 @@ impl Vm {
         let vm_ref = VmRef { name: intent.name.clone(), zone: intent.offering.zone.clone() };
         let previous_vm = std::mem::replace(
             self,
-            Vm::new(vm_ref, Goal::Intent(intent), now_ms, visibility_delay_ms),
+            TrackedVm::new(vm_ref, Goal::Intent(intent), now_ms, visibility_delay_ms),
         );
         self.poll_tokens = previous_vm.poll_tokens;
         self.may_have_recorded_error = previous_vm.may_have_recorded_error;
@@ -161,7 +166,7 @@ impl Vm {
 
     /// Whether a reboot call is planned, running or done. The call is planned as soon as the boot
     /// log has been read. From then on, tracking the VM from scratch could reboot it a second time.
-    pub(super) fn is_rebooting(&self) -> bool {
+    pub(super) fn has_begun_reboot(&self) -> bool {
         matches!(self.desired_action(), Some(DesiredAction::Reboot(_))) && self.boot_log.is_some()
     }
 
@@ -284,7 +289,8 @@ impl Vm {
 
     fn create_arguments(&self) -> Option<CreateVm> {
         let Goal::Intent(intent) = &self.goal else { return None };
-        let DesiredAction::Create { bootstrap, join_token } = &intent.action else {
+        let DesiredAction::Create { first_boot_inputs: bootstrap, join_token } = &intent.action
+        else {
             return None;
         };
         let mut vm = self.vm_ref.clone();
@@ -296,7 +302,7 @@ impl Vm {
             pool: intent.pool.clone(),
             offering: intent.offering.clone(),
             capacity_type: intent.capacity_type,
-            bootstrap: bootstrap.clone(),
+            first_boot_inputs: bootstrap.clone(),
             join_token: join_token.clone(),
         })
     }
@@ -358,7 +364,7 @@ impl Vm {
             }
         };
         match self.desired_action() {
-            None if self.goal == Goal::Unknown && !mutant!("unknown_deleted") => {
+            None if self.goal == Goal::Unknown && !mutant!("unknown_vm_deleted") => {
                 self.unknown_vm_exists = Some(exists);
                 if exists && self.is_deletion_requested {
                     self.poll_or_delete(&state, now_ms);
@@ -403,8 +409,7 @@ impl Vm {
         let name = || self.vm_ref.name.clone();
         let stopped_observation =
             |was_reclaimed| Observation::Stopped { machine: name(), was_reclaimed };
-        let is_spot =
-            matches!(&self.goal, Goal::Intent(intent) if intent.capacity_type == Capacity::Spot);
+        let is_spot = matches!(&self.goal, Goal::Intent(intent) if intent.capacity_type == CapacityType::Spot);
         match state {
             // A VM that is being deleted may still run.
             VmState::Running | VmState::Deleting => Vec::new(),

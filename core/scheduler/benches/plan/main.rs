@@ -16,7 +16,7 @@ mod support;
 use std::time::Instant;
 use support::*;
 use yard_common::amount::Amounts;
-use yard_common::gpu::{GpuCount, GpuRequest};
+use yard_common::gpu::{GpuQuantity, GpuRequest};
 use yard_common::id::*;
 use yard_core::agent::ReportKind;
 use yard_core::command::*;
@@ -140,13 +140,13 @@ fn job_of_kind(kind: u32) -> CompiledJob {
     let mut compiled = single_task_job();
     let group = &mut compiled.shape.groups[0];
     let (node_count, cpus, gpus) = match kind % 10 {
-        0 => (1, 4, GpuCount::Part(5_000)),
-        1..=3 => (1, 8, GpuCount::Whole(1)),
-        4 | 5 => (1, 16, GpuCount::Whole(2)),
-        6 => (1, 32, GpuCount::Whole(4)),
-        7 => (1, 64, GpuCount::Whole(8)),
-        8 => (16, 64, GpuCount::Whole(8)),
-        _ => (1, 4, GpuCount::None),
+        0 => (1, 4, GpuQuantity::Part(5_000)),
+        1..=3 => (1, 8, GpuQuantity::Whole(1)),
+        4 | 5 => (1, 16, GpuQuantity::Whole(2)),
+        6 => (1, 32, GpuQuantity::Whole(4)),
+        7 => (1, 64, GpuQuantity::Whole(8)),
+        8 => (16, 64, GpuQuantity::Whole(8)),
+        _ => (1, 4, GpuQuantity::None),
     };
     group.nodes_min = node_count;
     group.nodes_max = node_count;
@@ -166,7 +166,7 @@ fn submit_as(cluster: &mut TestCluster, owner: PrincipalId, compiled: CompiledJo
 }
 
 /// Submits `JOB_COUNT` jobs of ten task shapes, spread over `owners`.
-fn submit_all_jobs(cluster: &mut TestCluster, owners: &[PrincipalId], time_limits: TimeLimits) {
+fn submit_job_backlog(cluster: &mut TestCluster, owners: &[PrincipalId], time_limits: TimeLimits) {
     for index in 0..JOB_COUNT {
         let mut compiled = job_of_kind(index);
         if time_limits == TimeLimits::AllDifferent {
@@ -206,7 +206,7 @@ fn finish_first_allocation(cluster: &mut TestCluster) {
 fn measure_full_plan() {
     let mut cluster = new_cluster();
     let owners = add_users(&mut cluster, 20);
-    submit_all_jobs(&mut cluster, &owners, TimeLimits::None);
+    submit_job_backlog(&mut cluster, &owners, TimeLimits::None);
     let result = run_round(&cluster, &mut Cache::default());
     println!("plan_fill_placements {} count", result.plan.placements.len());
     measure_cold("plan_fill_cold", &cluster);
@@ -221,7 +221,7 @@ fn measure_busy_cluster(time_limits: TimeLimits) {
     let mut cluster = new_cluster();
     let owners = add_users(&mut cluster, 20);
     occupy_all_nodes(&mut cluster);
-    submit_all_jobs(&mut cluster, &owners, time_limits);
+    submit_job_backlog(&mut cluster, &owners, time_limits);
     if time_limits == TimeLimits::AllDifferent {
         // A planned drain makes the time limits matter: a job may use that node only if it finishes
         // before the drain.
@@ -271,7 +271,7 @@ fn measure_exhausted_quotas() {
         let set_quota = ConfigCommand::SetQuota(QuotaScope::Owner(*owner), Some(quota));
         cluster.apply_ok(cluster.admin_actor(), Command::Config(set_quota));
     }
-    submit_all_jobs(&mut cluster, &owners, TimeLimits::None);
+    submit_job_backlog(&mut cluster, &owners, TimeLimits::None);
     measure_cold("plan_limited_cold", &cluster);
     measure_warm(
         "plan_limited_after_submit",

@@ -26,8 +26,11 @@ impl DryRun<'_> {
         round.resume_preemptions();
         round.run_repairs();
         // A task in repair has already had its turn, in `run_repairs`.
-        let turn_end =
-            if view.repairs.contains(&task) { TurnEnd::Done } else { round.run_queues() };
+        let turn_end = if view.repairs.contains(&task) {
+            TurnEnd::Done
+        } else {
+            round.run_pending_job_turns()
+        };
         round.select_tasks();
         let repair_shortage = round.repair_shortages.remove(&task);
         let wait_reason = match turn_end {
@@ -98,7 +101,7 @@ impl DryRun<'_> {
         }
         let mut blocked_nodes = BTreeSet::new();
         for pool_option in
-            &request.pool_options(self.view, &round.ledger.kinds, &round.quota_used).allowed
+            &request.pool_options(self.view, &round.ledger.node_kinds, &round.quota_used).allowed
         {
             let domains: BTreeSet<_> = round.capable_domains(request, pool_option).collect();
             let has_several_groups = pool_option.demands.len() > 1;
@@ -107,7 +110,7 @@ impl DryRun<'_> {
                     let free_resources =
                         round.ledger.get(*node_id).map(|entry| &entry.free_resources);
                     let fits_without_holds = || {
-                        NodeAvailability { node, available: free_resources }
+                        NodeAvailability { node, free_override: free_resources }
                             .choose_gpus_for_group(pool_option, group_index)
                             .is_some()
                     };
@@ -134,7 +137,7 @@ impl DryRun<'_> {
 
     /// How many jobs of the same queue precede the task, given the current fair-share usage.
     pub(super) fn count_jobs_ahead(&self) -> u32 {
-        let classes = JobClasses::from_view(self.view);
+        let classes = JobClasses::from_state(self.view);
         let mut jobs_ahead = BTreeSet::new();
         let mut turn_order = TurnOrder::new(&classes, self.view, self.now_ms, None);
         while let Some(turn) = turn_order.next_turn().filter(|turn| turn.job != self.task.job) {

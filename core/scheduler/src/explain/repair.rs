@@ -39,7 +39,7 @@ impl DryRun<'_> {
             cause: repair.cause,
             needed_node_count,
             surviving_nodes: shortage.usable_survivors.iter().map(|(node, _)| *node).collect(),
-            unreaped_node_count: shortage.reaping_count,
+            unreaped_node_count: shortage.unreaped_node_count,
             shrink_time_and_min_nodes: may_shrink_later
                 .then_some((repair.may_shrink_at_ms, nodes_min)),
             expires_at_ms: repair.expires_at_ms(),

@@ -11,7 +11,7 @@ use crate::round::WaitReason;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::Amounts;
-use yard_common::gpu::{GPU_PARTS, GpuCount};
+use yard_common::gpu::{GPU_PARTS, GpuQuantity};
 use yard_common::id::{JobId, NodeId, PoolId};
 use yard_common::state::NodeState;
 use yard_core::fit::{self, Demand, FreeResources, Unfit};
@@ -68,12 +68,12 @@ impl DryRun<'_> {
             return Err(Unfit::Gpus);
         }
         free.remaining_after(&demand.amounts_on(node), demand.is_exclusive)?;
-        let availability = NodeAvailability { node, available: Some(free) };
+        let availability = NodeAvailability { node, free_override: Some(free) };
         let models = node.grantable_devices().map(|(_, device)| device.model.as_str());
         let models: BTreeSet<&str> = models.collect();
         let fits_without_gpus = availability
             .choose_gpus(&demand, None)
-            .is_some_and(|_| group.gpus.count == GpuCount::None);
+            .is_some_and(|_| group.gpus.count == GpuQuantity::None);
         let fits = fits_without_gpus
             || models.iter().any(|model| availability.choose_gpus(&demand, Some(model)).is_some());
         if fits { Ok(()) } else { Err(Unfit::Gpus) }
@@ -254,7 +254,7 @@ impl DryRun<'_> {
     pub(super) fn suggest_changes(&self, result: &DryRunResult) -> Vec<SuggestedChange> {
         match &result.wait_reason {
             Some(WaitReason::QuotaExceeded(excess)) => {
-                let used_quota = excess.held;
+                let used_quota = excess.used;
                 let needed_limit = used_quota.saturating_add(excess.requested);
                 let changed_view =
                     what_if::with_quota(self.view, excess.scope, excess.resource, needed_limit);
@@ -349,12 +349,12 @@ impl DryRun<'_> {
                     .then_some(SuggestedChange::FewerNodes(counts.free_node_count)),
             );
         }
-        if let GpuCount::Whole(requested_gpus) = group.gpus.count
+        if let GpuQuantity::Whole(requested_gpus) = group.gpus.count
             && let Ok(free_gpus) = u16::try_from(counts.max_free_gpu_count)
             && (1..requested_gpus).contains(&free_gpus)
         {
             let mut smaller_shape = self.task_shape().clone();
-            smaller_shape.groups[0].gpus.count = GpuCount::Whole(free_gpus);
+            smaller_shape.groups[0].gpus.count = GpuQuantity::Whole(free_gpus);
             suggestions.extend(
                 would_start(&smaller_shape).then_some(SuggestedChange::FewerGpus(free_gpus)),
             );

@@ -81,7 +81,7 @@ impl DryRun<'_> {
         }
         // Even an idle cluster would not do, so only the end of a reservation can let the task
         // start.
-        if !options.iter().any(|option| round.could_start_when_empty(request, option)) {
+        if !options.iter().any(|option| round.could_start_on_idle_cluster(request, option)) {
             let earliest_at_ms =
                 self.estimate_start_after_reservations(round, request, &options)?;
             let known_at_ms = (earliest_at_ms < UNKNOWN_TIME_MS).then_some(earliest_at_ms);
@@ -90,7 +90,7 @@ impl DryRun<'_> {
         let Some(hold) = self.find_task_hold(round) else {
             let fits =
                 options.iter().filter_map(|option| round.earliest_fit(job_id, request, option));
-            let earliest_at_ms = fits.map(|fit| fit.moment.at_ms.max(self.now_ms)).min();
+            let earliest_at_ms = fits.map(|fit| fit.start_moment.at_ms.max(self.now_ms)).min();
             let known_at_ms = earliest_at_ms.filter(|at_ms| *at_ms < UNKNOWN_TIME_MS);
             return build_estimate(known_at_ms, EstimateBasis::Behind, Vec::new());
         };
@@ -142,7 +142,7 @@ impl DryRun<'_> {
         let fits = options
             .iter()
             .filter_map(|option| round.earliest_fit_after_reservations(job_id, request, option));
-        fits.map(|(_, fit)| fit.moment.at_ms).min()
+        fits.map(|(_, fit)| fit.start_moment.at_ms).min()
     }
 
     /// Returns an estimate that is earlier than `current_estimate`, if the task can preempt

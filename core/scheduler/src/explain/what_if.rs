@@ -100,7 +100,7 @@ pub(super) fn could_ever_start(dry_run: &DryRun<'_>) -> bool {
                 .filter(|entry| !is_reachability_report(entry));
             node.inventory.make_mut().capabilities = Some(other_capabilities.cloned().collect());
         }
-        if mutant!("full_is_never") {
+        if mutant!("full_cluster_is_unsatisfiable") {
             continue;
         }
         node.drain = None;
@@ -129,7 +129,7 @@ pub(super) fn could_ever_start(dry_run: &DryRun<'_>) -> bool {
 /// The state in which the job requests another task shape, and has no alternatives.
 pub(super) fn with_task_shape(dry_run: &DryRun<'_>, shape: &TaskShape) -> State {
     let mut copy = dry_run.view.clone();
-    let shape_id = copy.task_shapes.acquire(shape);
+    let shape_id = copy.task_shapes.intern(shape);
     copy.jobs[dry_run.task.job].task_shape_id = shape_id;
     copy.jobs[dry_run.task.job].compiled.make_mut().other_shapes.clear();
     copy

@@ -15,7 +15,7 @@ pub struct CandidateShape<'a> {
     /// The pool.
     pub pool: PoolId,
     /// The pool's entry for the machine shape, with its prices.
-    pub choice: &'a ShapeChoice,
+    pub shape_choice: &'a ShapeChoice,
     /// Whether the pool has a fallback capacity type, such as on-demand for a spot pool, that the
     /// job accepts.
     pub has_fallback: bool,
@@ -61,7 +61,7 @@ pub fn candidate_shapes<'a>(
             };
             candidates.push(CandidateShape {
                 pool,
-                choice,
+                shape_choice: choice,
                 has_fallback: settings.fallback_capacity_type.is_some_and(accepts_capacity),
                 machines_max: gang_nodes_max
                     .saturating_mul(concurrent_task_count)

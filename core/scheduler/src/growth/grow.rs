@@ -237,7 +237,7 @@ impl Forecaster<'_> {
         if managed_pool.waste.as_ref().is_some_and(|waste| waste.early_losses <= 1) {
             avoided_offerings.retain(|offering| {
                 !view.machines_of(pool).any(|(_, machine)| {
-                    let is_staying = machine.counts_toward_min();
+                    let is_staying = machine.is_active();
                     machine.gang_job == Some(job_id) && is_staying && machine.offering == *offering
                 })
             });
@@ -402,7 +402,7 @@ impl Forecaster<'_> {
         let has_shape = |other: &Offering| *other.shape == *shape.name;
         let view = self.round.view;
         let will_be_measured = |(id, machine): (MachineId, &Machine)| {
-            let is_staying = machine.counts_toward_min();
+            let is_staying = machine.is_active();
             is_staying
                 && has_shape(&machine.offering)
                 && view.managed_pools[pool].is_representative(id, machine)
@@ -579,7 +579,7 @@ impl Round<'_> {
         let Some(index_entry) = self.cache.node_index.get(node_id) else {
             return;
         };
-        self.ledger.kinds[index_entry.kind_index].schedulable_nodes.remove(&node_id);
+        self.ledger.node_kinds[index_entry.kind_index].schedulable_nodes.remove(&node_id);
         self.close_node(node_id);
     }
 
@@ -588,20 +588,20 @@ impl Round<'_> {
         let Some(index_entry) = self.cache.node_index.get(node_id) else {
             return;
         };
-        self.ledger.kinds[index_entry.kind_index].schedulable_nodes.insert(node_id, ());
+        self.ledger.node_kinds[index_entry.kind_index].schedulable_nodes.insert(node_id, ());
         self.open_node(node_id);
     }
 
     /// Lets placements use a latent node, even if it is not admitted.
     fn open_node(&mut self, node_id: NodeId) {
         let Some(index_entry) = self.cache.node_index.get(node_id) else { return };
-        self.ledger.kinds[index_entry.kind_index].open_nodes.insert(index_entry.free_key, ());
+        self.ledger.node_kinds[index_entry.kind_index].open_nodes.insert(index_entry.free_key, ());
     }
 
     /// Stops placements from using a latent node.
     fn close_node(&mut self, node_id: NodeId) {
         let Some(index_entry) = self.cache.node_index.get(node_id) else { return };
-        self.ledger.kinds[index_entry.kind_index].open_nodes.remove(&index_entry.free_key);
+        self.ledger.node_kinds[index_entry.kind_index].open_nodes.remove(&index_entry.free_key);
     }
 
     /// Whether an assignment of some group of a task fits on a latent node.
@@ -612,7 +612,7 @@ impl Round<'_> {
         option: &PoolOption<'_>,
     ) -> bool {
         let Some(index_entry) = self.cache.node_index.get(node_id) else { return false };
-        let kind = &self.ledger.kinds[index_entry.kind_index];
+        let kind = &self.ledger.node_kinds[index_entry.kind_index];
         (0..option.demands.len()).any(|group_index| {
             self.kind_suits_group(request, option, group_index, kind)
                 && self.fits_now(request, option, group_index, node_id)

@@ -15,7 +15,7 @@ use yard_core::command::{Capability, Inventory, capability};
 use yard_core::fit::{self, Demand, Unfit};
 use yard_core::job::{Group, RequestedAmount, TaskShape};
 use yard_core::limits::ORDER_MACHINES_MAX;
-use yard_core::provision::{Capacity, GangFailures, MachineResources, ManagedPool, Offering};
+use yard_core::provision::{CapacityType, GangFailures, MachineResources, ManagedPool, Offering};
 use yard_core::state::{Job, Node, State};
 use yard_core::table::{OrderedMap, Shared};
 
@@ -29,7 +29,7 @@ const UNKNOWN_LABEL: &str = "~";
 /// the same `yard` program as the coordinators.
 const BUILT_IN_CAPABILITIES: &[&str] = &[
     capability::LAUNCH,
-    capability::GANG,
+    capability::GANG_CONNECTIONS,
     capability::FRAMEWORKS,
     capability::PMI,
     capability::CODE,
@@ -56,7 +56,7 @@ pub(crate) struct SuitableShape<'a> {
     pub(crate) needs_measurement: bool,
     /// The capacity type of this entry's machines, if it is the pool's fallback; `None` if it is
     /// the primary one.
-    pub(crate) fallback_capacity_type: Option<Capacity>,
+    pub(crate) fallback_capacity_type: Option<CapacityType>,
 }
 
 impl SuitableShape<'_> {
@@ -175,7 +175,7 @@ pub(crate) fn find_order_blocker(
     let managed_pool = state.managed_pools.get(&pool)?;
     let is_in_pool =
         |name: &&str| state.machine_named(name).is_some_and(|(_, machine)| machine.pool == pool);
-    if request.has_missed_path || request.nodes_lacking_paths.iter().any(is_in_pool) {
+    if request.recent_attempt_lacked_path || request.nodes_lacking_paths.iter().any(is_in_pool) {
         Some(WaitCause::MissingPath)
     } else if managed_pool.is_paused(now_ms) {
         Some(WaitCause::BreakerOpen)
@@ -370,7 +370,7 @@ fn newest_node<'a>(
         *machine.offering.shape == *shape_name && managed_pool.is_representative(*id, machine)
     });
     let ready_machines = machines_of_shape.filter(|(_, machine)| {
-        let is_being_removed = !machine.counts_toward_min();
+        let is_being_removed = !machine.is_active();
         machine.ready_at_ms.is_some() && !is_being_removed
     });
     state.nodes.get(ready_machines.filter_map(|(_, machine)| machine.node).last()?)

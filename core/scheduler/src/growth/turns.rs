@@ -15,7 +15,7 @@ use crate::round::{Round, WaitReason};
 use crate::select::Gang;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::Amounts;
-use yard_common::gpu::GpuCount;
+use yard_common::gpu::GpuQuantity;
 use yard_common::id::{AllocationId, JobId, MachineId, NodeId, PoolId, TaskId};
 use yard_common::limits::RETRY_CLAIM_LEAD_TIME_MS;
 use yard_core::fit::Demand;
@@ -153,7 +153,8 @@ impl<'a> Forecaster<'a> {
         }
         // Missing paths are specific to a job, so the next job of its class may fit. Otherwise that
         // job gets a turn only if this one got all its holds.
-        let is_job_specific = request.has_missed_path || !request.nodes_lacking_paths.is_empty();
+        let is_job_specific =
+            request.recent_attempt_lacked_path || !request.nodes_lacking_paths.is_empty();
         Ok(is_job_specific || has_new_hold && wait_reason == WaitReason::NoFreeResources)
     }
 
@@ -200,7 +201,8 @@ impl<'a> Forecaster<'a> {
         let ([demand], [assignment]) = (&option.demands[..], &gang.assignments[..]) else {
             return 0;
         };
-        let is_nonexclusive_cpu_task = !demand.is_exclusive && demand.gpus.count == GpuCount::None;
+        let is_nonexclusive_cpu_task =
+            !demand.is_exclusive && demand.gpus.count == GpuQuantity::None;
         let entry = self
             .round
             .ledger

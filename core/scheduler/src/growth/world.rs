@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use yard_common::id::{JobId, MachineId, NodeId, PoolId, TokenId};
 use yard_common::state::NodeState;
 use yard_core::provision::{
-    FirstBootInputs, Machine, MachinePhase, ManagedPool, Offering, OrderId, PhaseReason,
+    FirstBootInputs, Machine, MachinePhase, ManagedPool, Offering, OrderId, RebootOrRemovalReason,
 };
 use yard_core::state::{Node, State};
 use yard_core::table::OrderedMap;
@@ -139,13 +139,13 @@ impl ForecastWorld {
         let Some((node_id, node)) = machine.node.map(|node| (node, &view.nodes[node])) else {
             let expected_node =
                 self.expected_node_of_shape(machine.pool, managed_pool, &machine.offering.shape);
-            let expected_node = expected_node.filter(|_| machine.counts_toward_min())?;
+            let expected_node = expected_node.filter(|_| machine.is_active())?;
             let node_id = self.add_latent_node(Node { machine: Some(machine_id), ..expected_node });
             return Some(starting_latent_node(node_id));
         };
-        if !machine.counts_toward_min() {
+        if !machine.is_active() {
             let can_undrain = machine.phase == MachinePhase::Draining
-                && machine.reason == Some(PhaseReason::Idle)
+                && machine.reason == Some(RebootOrRemovalReason::Idle)
                 && node.state == NodeState::Up;
             // Cancel the drain in the copy. If the real drain cannot be cancelled, cordon the node
             // instead, so that the forecast does not use it.
@@ -251,7 +251,7 @@ fn placeholder_machine(
         offering: offering.clone(),
         capacity_type: managed_pool.settings.capacity_type_of(offering),
         hourly_price_micros: None,
-        bootstrap: FirstBootInputs::default(),
+        first_boot_inputs: FirstBootInputs::default(),
         token_id: TokenId::from_u128(0),
         phase: MachinePhase::Requested,
         phase_since_ms: 0,

@@ -13,9 +13,9 @@ impl Linter<'_> {
     pub(super) fn check_capacity_order(&mut self, job: &Job, placement: &Placement) {
         let state = self.view;
         let task_shape = self.task_shape(job);
-        let quota_keys = State::quota_subjects(job).keys_with_scopes();
+        let quota_keys = State::quota_subjects(job).keys_scopes_and_reasons();
         let has_quota = quota_keys.iter().any(|(_, scope, _)| self.quotas.quota(*scope).is_some());
-        let has_failed_on_nodes = job.failures.is_some();
+        let has_failed_on_nodes = job.failures_by_node.is_some();
         let should_check = task_shape.is_single_node() && !has_failed_on_nodes && !has_quota;
         let chosen_node =
             placement.assignments.first().and_then(|assignment| state.nodes.get(assignment.node));
@@ -36,7 +36,7 @@ impl Linter<'_> {
         let skipped_node = preferred_domains.iter().find_map(|domain| {
             let demand = self.demand(task_shape, FIRST_GROUP, domain.pool);
             state.nodes.iter().find(|(node_id, node)| {
-                self.could_fit(job, &demand, domain, node)
+                self.could_fit_eventually(job, &demand, domain, node)
                     && self.fits_now(job, &demand, domain, *node_id)
                     && nodes_lacking_paths.iter().all(|(lacking_id, _)| lacking_id != node_id)
             })

@@ -77,11 +77,11 @@ impl Linter<'_> {
     fn check_unplaced_job(&mut self, job_id: JobId, job: &Job) {
         let view = self.view;
         let task_shape = self.task_shape(job);
-        let quota_keys = State::quota_subjects(job).keys_with_scopes();
+        let quota_keys = State::quota_subjects(job).keys_scopes_and_reasons();
         let placed_gang_count = 0;
         let only_nodes_can_block = task_shape.groups.len() == 1
             && job.tasks.counts().in_state(TaskState::Queued) > 0
-            && job.failures.is_none()
+            && job.failures_by_node.is_none()
             && view.nodes_lacking_paths(job).is_empty()
             && view.repairs_of(job_id).next().is_none()
             && !self.is_throttled(job, placed_gang_count)
@@ -89,11 +89,11 @@ impl Linter<'_> {
         for domain in self.placement_domains(task_shape).iter().filter(|_| only_nodes_can_block) {
             let demand = self.demand(task_shape, FIRST_GROUP, domain.pool);
             let free_nodes = view.nodes.iter().filter(|(node_id, node)| {
-                self.could_fit(job, &demand, domain, node)
+                self.could_fit_eventually(job, &demand, domain, node)
                     && self.fits_now(job, &demand, domain, *node_id)
             });
             if free_nodes.count() >= task_shape.nodes_min() as usize {
-                self.report(job_id, ViolationKind::PassedOver);
+                self.report(job_id, ViolationKind::WaitsAlthoughItFits);
             }
         }
     }
@@ -112,7 +112,7 @@ impl Linter<'_> {
     }
 
     /// The time at which an attempt of `job` that starts now releases its resources, at the latest.
-    pub(super) fn release_at_ms(&self, job: &Job) -> u64 {
+    pub(super) fn latest_release_at_ms(&self, job: &Job) -> u64 {
         self.now_ms.saturating_add(job.compiled.occupancy_ms_max().unwrap_or(u64::MAX))
     }
 
@@ -126,7 +126,9 @@ impl Linter<'_> {
             self.active_holds.iter().filter(|hold| hold.nodes().any(|held_id| held_id == node_id))
         };
         let start_of = |hold: &&Hold| hold.starts_at_ms.unwrap_or(self.now_ms);
-        for at_ms in node_holds().map(start_of).filter(|at_ms| *at_ms < self.release_at_ms(job)) {
+        for at_ms in
+            node_holds().map(start_of).filter(|at_ms| *at_ms < self.latest_release_at_ms(job))
+        {
             let mut free_at_hold_start = FreeResources::when_empty(node);
             for release in releases_of(self.view, node_id).iter().chain(&placement_releases) {
                 let is_still_allocated = at_ms == self.now_ms || release.moment.at_ms > at_ms;

@@ -6,7 +6,7 @@ use super::waiting::PlacementDomain;
 use super::{Linter, ViolationKind};
 use crate::limits::LOCALITY_CANDIDATES_MAX;
 use crate::placement_request::FIRST_GROUP;
-use yard_common::gpu::GpuCount;
+use yard_common::gpu::GpuQuantity;
 use yard_common::id::NodeId;
 use yard_core::command::Placement;
 use yard_core::fit;
@@ -52,15 +52,15 @@ impl Linter<'_> {
         let domain =
             PlacementDomain { pool: chosen_node.pool, zone: None, gpu_model, topology_domain };
         let avoided_nodes: Vec<NodeId> = job
-            .failures
+            .failures_by_node
             .iter()
             .flat_map(FailuresByNode::records)
             .map(|failure| failure.node)
             .collect();
         let nodes_lacking_paths = view.nodes_lacking_paths(job);
         let wastes_gpus = |node_id: NodeId| {
-            let is_cpu_only =
-                group.gpus.count == GpuCount::None && chosen_node.grantable_devices().count() == 0;
+            let is_cpu_only = group.gpus.count == GpuQuantity::None
+                && chosen_node.grantable_devices().count() == 0;
             is_cpu_only && view.nodes[node_id].grantable_devices().count() > 0
         };
         let is_better = |node_id: &NodeId| {
@@ -69,7 +69,7 @@ impl Linter<'_> {
                 && !wastes_gpus(*node_id)
                 && !avoided_nodes.contains(node_id)
                 && !nodes_lacking_paths.iter().any(|(lacking_id, _)| lacking_id == node_id)
-                && self.could_fit(job, &demand, &domain, &view.nodes[*node_id])
+                && self.could_fit_eventually(job, &demand, &domain, &view.nodes[*node_id])
                 && self.fits_now(job, &demand, &domain, *node_id)
         };
         let better_node = view.nodes.iter().map(|(node_id, _)| node_id).find(is_better);

@@ -69,7 +69,7 @@ impl<'a> Linter<'a> {
         }
         let demand = self.demand(self.task_shape(job), group_index.into(), node.pool);
         let mut domains = self.placement_domains(self.task_shape(job));
-        domains.retain(|domain| self.could_fit(job, &demand, domain, node));
+        domains.retain(|domain| self.could_fit_eventually(job, &demand, domain, node));
         let fits_now = domains.iter().any(|domain| self.fits_now(job, &demand, domain, node_id));
         (!domains.is_empty()).then_some(fits_now)
     }
@@ -121,7 +121,7 @@ impl<'a> Linter<'a> {
     /// Checks that a waiting repair holds its surviving nodes, and really lacks nodes. Skips jobs
     /// to which a quota applies.
     fn check_waiting_repair(&mut self, task: TaskId, job: &Job, repair: &Repair) {
-        let quota_keys = State::quota_subjects(job).keys_with_scopes();
+        let quota_keys = State::quota_subjects(job).keys_scopes_and_reasons();
         if quota_keys.iter().any(|(_, scope, _)| self.quotas.quota(*scope).is_some()) {
             return;
         }
@@ -149,12 +149,12 @@ impl<'a> Linter<'a> {
         for domain in self.placement_domains(task_shape) {
             let demand = self.demand(task_shape, ONLY_GROUP.into(), domain.pool);
             let free_nodes = view.nodes.iter().filter(|(id, node)| {
-                self.could_fit(job, &demand, &domain, node)
+                self.could_fit_eventually(job, &demand, &domain, node)
                     && self.fits_now(job, &demand, &domain, *id)
                     && self.fits_if_eligible(task, (*id, ONLY_GROUP)).is_some()
             });
             if free_nodes.count() >= repair.target_size as usize {
-                self.report(task.job, ViolationKind::PassedOver);
+                self.report(task.job, ViolationKind::WaitsAlthoughItFits);
             }
         }
     }

@@ -13,7 +13,7 @@ use crate::node_index::is_schedulable_soon;
 use crate::placement_request::FIRST_GROUP;
 use crate::zones::{Zone, needs_one_zone, zone_of};
 use std::collections::BTreeSet;
-use yard_common::gpu::{GPU_PARTS, GpuCount, GpuGrant};
+use yard_common::gpu::{GPU_PARTS, GpuGrant, GpuQuantity};
 use yard_common::id::{JobId, NodeId, PoolId};
 use yard_common::state::TaskState;
 use yard_core::command::Placement;
@@ -38,11 +38,12 @@ impl<'a> Linter<'a> {
         let shape = self.task_shape(job);
         let needed_node_count: usize =
             shape.groups.iter().map(|group| group.nodes_min as usize).sum();
-        let quota_keys = State::quota_subjects(job).keys_with_scopes();
+        let quota_keys = State::quota_subjects(job).keys_scopes_and_reasons();
         let claiming_job_of =
             |(key, _, _): &(QuotaKey, _, _)| self.withheld.quota_claims.get(key).copied();
         let is_ahead = |claimant| {
-            self.is_before(claimant, job_id) || self.view.repairs_of(claimant).next().is_some()
+            self.has_precedence_over(claimant, job_id)
+                || self.view.repairs_of(claimant).next().is_some()
         };
         if quota_keys.iter().filter_map(claiming_job_of).any(is_ahead) {
             // A job ahead has claimed one of the quotas, and the plan does not show how much of it
@@ -81,7 +82,7 @@ impl<'a> Linter<'a> {
             if free_nodes.len() >= needed_node_count
                 && !exceeds_quota(&self.max_usage(shape, &demands, &free_nodes))
             {
-                self.report(job_id, ViolationKind::PassedOver);
+                self.report(job_id, ViolationKind::WaitsAlthoughItFits);
             }
             // Later jobs cannot take nodes that accept no tasks, so those need no hold.
             let is_open = |id: &NodeId| {
@@ -120,7 +121,7 @@ impl<'a> Linter<'a> {
         let usable_nodes = self.view.nodes.iter().filter(|(node_id, node)| {
             Some(*node_id) != failing_node
                 && !nodes_lacking_paths.iter().any(|(lacking_id, _)| lacking_id == node_id)
-                && demands.iter().all(|demand| self.could_fit(job, demand, domain, node))
+                && demands.iter().all(|demand| self.could_fit_eventually(job, demand, domain, node))
         });
         usable_nodes.map(|(node_id, _)| node_id).collect()
     }
@@ -135,7 +136,7 @@ impl<'a> Linter<'a> {
             // `None` if the quota still suffices in some domain.
             let excesses: Option<Vec<_>> = min_usage_by_domain.iter().map(excess_of).collect();
             if let Some(excess) = excesses.and_then(|excesses| excesses.first().copied()) {
-                self.report(job_id, ViolationKind::LosesQuota(excess));
+                self.report(job_id, ViolationKind::QuotaTakenByLaterJobs(excess));
             }
         }
     }
@@ -153,20 +154,20 @@ impl<'a> Linter<'a> {
             let demands = [self.demand(shape, FIRST_GROUP, domain.pool)];
             let min_usage = self.min_usage(shape, &demands);
             let is_capable = |(_, node): &(NodeId, &Node)| {
-                self.could_fit(job, &demands[FIRST_GROUP], &domain, node)
+                self.could_fit_eventually(job, &demands[FIRST_GROUP], &domain, node)
             };
             let has_enough_nodes =
                 self.view.nodes.iter().filter(is_capable).count() >= group.nodes_min as usize;
             if has_enough_nodes
                 && self.quotas.without_usage().first_excess(&subjects, &min_usage).is_none()
             {
-                let key = self.quotas.totals_to_reserve(&subjects, &min_usage).last().copied();
+                let key = self.quotas.keys_to_claim(&subjects, &min_usage).last().copied();
                 blocking_quotas.push(key.zip(self.quotas.first_excess(&subjects, &min_usage)));
             }
         }
         let Some(Some((key, excess))) = blocking_quotas.first().copied() else { return };
         let is_key_of_exceeded_quota = subjects
-            .keys_with_scopes()
+            .keys_scopes_and_reasons()
             .iter()
             .any(|(other_key, scope, _)| (*other_key, *scope) == (key, excess.scope));
         let is_only_obstacle = blocking_quotas.iter().all(|blocking_quota| {
@@ -177,7 +178,7 @@ impl<'a> Linter<'a> {
         }
         let takes_quota = |placement: &&Placement| {
             let quota_keys =
-                State::quota_subjects(&self.view.jobs[placement.job]).keys_with_scopes();
+                State::quota_subjects(&self.view.jobs[placement.job]).keys_scopes_and_reasons();
             let uses_resource = match excess.resource {
                 "tasks" => true,
                 "gpus" => {
@@ -186,7 +187,7 @@ impl<'a> Linter<'a> {
                 _ => false,
             };
             uses_resource
-                && self.is_before(job_id, placement.job)
+                && self.has_precedence_over(job_id, placement.job)
                 && quota_keys.iter().any(|(other_key, ..)| *other_key == key)
         };
         let overtaking_jobs: Vec<_> =
@@ -203,7 +204,7 @@ impl<'a> Linter<'a> {
         let models = nodes()
             .flat_map(|node| node.grantable_devices().map(|(_, device)| device.model.as_str()));
         let mut models: BTreeSet<Option<&str>> = models.map(Some).collect();
-        if shape.groups.iter().all(|group| group.gpus.count == GpuCount::None) {
+        if shape.groups.iter().all(|group| group.gpus.count == GpuQuantity::None) {
             if !shape.is_exclusive {
                 models.clear();
             }
@@ -244,7 +245,7 @@ impl<'a> Linter<'a> {
     }
 
     /// Whether a node could take an assignment if other jobs finished.
-    pub(super) fn could_fit(
+    pub(super) fn could_fit_eventually(
         &self,
         job: &Job,
         demand: &Demand<'_>,
@@ -294,12 +295,12 @@ impl<'a> Linter<'a> {
         });
         let free_parts = accepted_gpus.map(|(device_index, _)| available.gpu_parts[device_index]);
         let has_gpus = match demand.gpus.count {
-            GpuCount::None => true,
-            GpuCount::Whole(count) | GpuCount::Mig(_, count) => {
+            GpuQuantity::None => true,
+            GpuQuantity::Whole(count) | GpuQuantity::Mig(_, count) => {
                 free_parts.filter(|free_parts| *free_parts == GPU_PARTS).count()
                     >= usize::from(count)
             }
-            GpuCount::Part(requested_parts) => free_parts
+            GpuQuantity::Part(requested_parts) => free_parts
                 .max()
                 .is_some_and(|largest_free_parts| largest_free_parts >= requested_parts),
         };

@@ -17,7 +17,7 @@ use yard_core::state::Node;
 
 impl Round<'_> {
     /// Whether a task could start with an option if all other jobs finished.
-    pub(crate) fn could_start_when_empty(
+    pub(crate) fn could_start_on_idle_cluster(
         &self,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
@@ -54,7 +54,7 @@ impl Round<'_> {
         option: &'r PoolOption<'_>,
         group_index: usize,
     ) -> impl Iterator<Item = usize> {
-        let kinds = self.ledger.kinds.iter().enumerate();
+        let kinds = self.ledger.node_kinds.iter().enumerate();
         kinds
             .filter(move |(_, kind)| self.kind_suits_group(request, option, group_index, kind))
             .map(|(index, _)| index)
@@ -69,7 +69,7 @@ impl Round<'_> {
         let capable_count =
             || self.capable_nodes(request, option, request.hardest_group_index()).count();
         supply::can_order_for(self.view, self.now_ms, request, option)
-            && capable_count() + self.future_machine_count(option.pool)
+            && capable_count() + self.addable_machine_count(option.pool)
                 >= request.shape.nodes_min() as usize
     }
 
@@ -77,13 +77,13 @@ impl Round<'_> {
     /// the number of machines that have become ready and are not being removed, or the number of
     /// schedulable nodes if that is larger. In a forecast, those nodes include the latent ones in
     /// use.
-    pub(crate) fn future_machine_count(&self, pool: PoolId) -> usize {
+    pub(crate) fn addable_machine_count(&self, pool: PoolId) -> usize {
         let machines_max =
             self.view.managed_pools.get(&pool).map_or(0, |pool| pool.settings.machines_max);
         let machines = self.view.machines_of(pool).map(|(_, machine)| machine);
         let ready_machines =
-            machines.filter(|machine| machine.counts_toward_min() && machine.ready_at_ms.is_some());
-        let kinds = self.ledger.kinds.iter().filter(|kind| kind.pool == pool);
+            machines.filter(|machine| machine.is_active() && machine.ready_at_ms.is_some());
+        let kinds = self.ledger.node_kinds.iter().filter(|kind| kind.pool == pool);
         let node_count: usize = kinds.map(|kind| kind.schedulable_nodes.len()).sum();
         (machines_max as usize).saturating_sub(ready_machines.count().max(node_count))
     }
@@ -97,7 +97,7 @@ impl Round<'_> {
     ) -> impl Iterator<Item = (NodeId, &'r Node)> {
         let kinds = self
             .ledger
-            .kinds
+            .node_kinds
             .iter()
             .filter(move |kind| self.kind_suits_group(request, option, group_index, kind));
         kinds
@@ -127,7 +127,7 @@ impl Round<'_> {
         group_index: usize,
         node: &Node,
     ) -> bool {
-        option.demands[group_index].amounts.fits(&node.inventory.amounts)
+        option.demands[group_index].amounts.fits_in(&node.inventory.amounts)
     }
 
     /// Whether the smallest gang would fit the nodes of a domain if they were all empty.
@@ -179,7 +179,7 @@ impl Round<'_> {
                         .get(node_id)
                         .cloned()
                         .unwrap_or_else(|| FreeResources::when_empty(node));
-                    let availability = NodeAvailability { node, available: Some(&available) };
+                    let availability = NodeAvailability { node, free_override: Some(&available) };
                     let Some(grant) = availability.choose_gpus_for_group(option, *group_index)
                     else {
                         continue;

@@ -3,7 +3,7 @@
 //! gangs.
 
 use crate::candidates::MinimumFree;
-use crate::node_index::FreeKey;
+use crate::node_index::FreeResourcesKey;
 use crate::placement_request::{PlacementRequest, PoolOption};
 use crate::round::Round;
 use crate::topology::{Domain, kind_bit};
@@ -36,7 +36,7 @@ pub(super) struct DomainQueue<'a> {
 /// The nodes of a domain, keyed by the position of their subdomain in the order of preference, and
 /// then by their free resources. They are sorted lazily, since a gang may need only a few of
 /// thousands of nodes.
-pub(super) struct DomainNodes(BinaryHeap<Reverse<(usize, FreeKey)>>);
+pub(super) struct DomainNodes(BinaryHeap<Reverse<(usize, FreeResourcesKey)>>);
 
 impl DomainNodes {
     pub(super) fn iter(&self) -> impl Iterator<Item = NodeId> {

@@ -7,7 +7,7 @@
 use crate::candidates::MinimumFree;
 use crate::gpus::NodeAvailability;
 use crate::hold::{HeldAssignment, Hold, HoldKind};
-use crate::limits::RESERVATION_ENDS_MAX;
+use crate::limits::RESERVATION_END_TRIES_MAX;
 use crate::node_index::accepts_tasks;
 use crate::placement_request::{PlacementRequest, PoolOption};
 use crate::round::Round;
@@ -19,7 +19,7 @@ use yard_core::fit::FreeResources;
 
 /// The assignments of a task's smallest gang, and the moment at which all of them fit.
 pub(crate) struct EarliestFit {
-    pub(crate) moment: Moment,
+    pub(crate) start_moment: Moment,
     pub(crate) assignments: Vec<HeldAssignment>,
 }
 
@@ -35,13 +35,14 @@ impl<'a> Round<'a> {
         let mut fit = self.earliest_fit_from(job_id, request, option, Moment::NOW)?;
         // A node that becomes free early may be reserved by the time the gang's last node is free.
         // In that case, try again from that time.
-        for _ in 0..RESERVATION_ENDS_MAX {
-            let is_unreserved =
-                |node_id| self.first_unreserved_moment(request, node_id, fit.moment) == fit.moment;
+        for _ in 0..RESERVATION_END_TRIES_MAX {
+            let is_unreserved = |node_id| {
+                self.first_unreserved_moment(request, node_id, fit.start_moment) == fit.start_moment
+            };
             if fit.assignments.iter().all(|assignment| is_unreserved(assignment.node)) {
                 break;
             }
-            fit = self.earliest_fit_from(job_id, request, option, fit.moment)?;
+            fit = self.earliest_fit_from(job_id, request, option, fit.start_moment)?;
         }
         Some(fit)
     }
@@ -60,7 +61,8 @@ impl<'a> Round<'a> {
         };
         let workspace = request.quota_subjects.workspace;
         let starts_at_ms = moment.at_ms.max(request.now_ms);
-        let mut windows = self.ledger.kinds[indexed_node.kind_index].reservation_windows.iter();
+        let mut windows =
+            self.ledger.node_kinds[indexed_node.kind_index].reservation_windows.iter();
         windows
             .find(|window| {
                 window.excludes(workspace, starts_at_ms, request.reservation_clearance_ms)
@@ -102,7 +104,7 @@ impl<'a> Round<'a> {
                 };
                 chosen_domain =
                     Some(request.domain_of(&self.view.nodes[group_fit.assignments[0].node]));
-                moment = moment.max(group_fit.moment);
+                moment = moment.max(group_fit.start_moment);
                 // Groups may share nodes, so the next group must see these assignments as held.
                 let has_next_group = request.groups_hardest_first.last() != Some(&group_index);
                 if has_next_group {
@@ -116,7 +118,7 @@ impl<'a> Round<'a> {
                 self.ledger.remove_hold(hold_id);
             }
             if do_all_groups_fit {
-                return Some(EarliestFit { moment, assignments });
+                return Some(EarliestFit { start_moment: moment, assignments });
             }
             rejected_domains.push(chosen_domain?);
         }
@@ -165,7 +167,7 @@ impl<'a> Round<'a> {
             let available = self.ledger.available_from(*node_id, held_from);
             self.choose_held_assignment(option, group_index, *node_id, &available, has_known_start)
         });
-        Some(EarliestFit { moment, assignments: assignments.collect::<Option<_>>()? })
+        Some(EarliestFit { start_moment: moment, assignments: assignments.collect::<Option<_>>()? })
     }
 
     /// The nodes on which an assignment will fit, each with the moment from which it does, earliest
@@ -212,7 +214,7 @@ impl<'a> Round<'a> {
                     self.spend_work_budget(1);
                     // A forecast removes the latent nodes that it does not use yet from the
                     // ledger's node kinds. Skip those nodes.
-                    if self.ledger.kinds[*kind_index].schedulable_nodes.contains(&node_id) {
+                    if self.ledger.node_kinds[*kind_index].schedulable_nodes.contains(&node_id) {
                         let bound = bound.max(self.ledger.moment_when_free(node_id, minimum_free));
                         let is_exact = false;
                         heap.push(Reverse(((bound, node_id), is_exact)));
@@ -256,7 +258,7 @@ impl<'a> Round<'a> {
         }
         let fits = |moment: Moment| {
             let available = self.ledger.available_from(node_id, moment);
-            NodeAvailability { node, available: Some(&available) }
+            NodeAvailability { node, free_override: Some(&available) }
                 .choose_gpus_for_group(option, group_index)
                 .is_some()
         };
@@ -288,14 +290,16 @@ impl<'a> Round<'a> {
     ) -> Option<HeldAssignment> {
         let node = &self.view.nodes[node_id];
         let demand = &option.demands[group_index];
-        let availability_now =
-            NodeAvailability { node, available: self.ledger.available_until(node_id, u64::MAX) };
+        let availability_now = NodeAvailability {
+            node,
+            free_override: self.ledger.available_until(node_id, u64::MAX),
+        };
         let is_preferred = |device_index: usize| {
             let is_busy_now =
                 availability_now.free_parts(device_index) < available.gpu_parts[device_index];
             is_busy_now == has_known_start
         };
-        let availability_at_start = NodeAvailability { node, available: Some(available) };
+        let availability_at_start = NodeAvailability { node, free_override: Some(available) };
         let gpus = availability_at_start.choose_gpus_preferring(
             demand,
             option.gpu_model.as_deref(),

@@ -237,7 +237,7 @@ impl<'a> Round<'a> {
             let kind = self
                 .ledger
                 .kind_and_free_key(*node_id)
-                .map(|(kind_index, _)| &self.ledger.kinds[kind_index]);
+                .map(|(kind_index, _)| &self.ledger.node_kinds[kind_index]);
             request.is_preferred(*node_id)
                 || kind.is_some_and(|kind| request.is_reserved_for_job(kind))
         };
@@ -466,7 +466,7 @@ impl<'a> Round<'a> {
         let minimum_free = MinimumFree::for_demand(demand);
         let (reserved_kinds, other_kinds): (Vec<usize>, Vec<usize>) = self
             .suitable_kinds(request, option, group_index)
-            .partition(|kind_index| request.is_reserved_for_job(&ledger.kinds[*kind_index]));
+            .partition(|kind_index| request.is_reserved_for_job(&ledger.node_kinds[*kind_index]));
         // A node has a *gap* if it is free until a hold starts, and the task would finish before
         // then. A `free_key` sorts nodes by best fit.
         let backfill_nodes = reserved_kinds
@@ -480,7 +480,7 @@ impl<'a> Round<'a> {
         let backfill_nodes =
             std::iter::from_fn(move || backfill_nodes.pop().map(|Reverse(free_key)| free_key.node));
         let open_nodes_of = |kind_indexes| {
-            Candidates::new(&ledger.kinds, kind_indexes, minimum_free)
+            Candidates::new(&ledger.node_kinds, kind_indexes, minimum_free)
                 .filter(move |node_id| !ledger.has_gap(*node_id, release_at_ms))
         };
         open_nodes_of(reserved_kinds).chain(backfill_nodes).chain(open_nodes_of(other_kinds))
@@ -495,8 +495,8 @@ impl<'a> Round<'a> {
         group_index: usize,
     ) -> bool {
         let Some((kind_index, _)) = self.ledger.kind_and_free_key(node_id) else { return false };
-        self.kind_suits_group(request, option, group_index, &self.ledger.kinds[kind_index])
-            && self.ledger.is_open(node_id)
+        self.kind_suits_group(request, option, group_index, &self.ledger.node_kinds[kind_index])
+            && self.ledger.accepts_allocation(node_id)
     }
 
     /// Whether a node is allowed and accepts tasks, and an assignment of a group fits on it now.
@@ -527,7 +527,7 @@ impl<'a> Round<'a> {
     ) -> NodeAvailability<'r> {
         let available =
             remaining.or_else(|| self.ledger.available_until(node_id, request.release_at_ms));
-        NodeAvailability { node, available }
+        NodeAvailability { node, free_override: available }
     }
 }
 
@@ -552,6 +552,6 @@ impl NodeAvailability<'_> {
 
     /// A copy of the available resources.
     pub(crate) fn clone_resources(&self) -> FreeResources {
-        self.available.cloned().unwrap_or_else(|| FreeResources::current(self.node))
+        self.free_override.cloned().unwrap_or_else(|| FreeResources::current(self.node))
     }
 }

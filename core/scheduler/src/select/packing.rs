@@ -40,8 +40,9 @@ impl Round<'_> {
         demand: &Demand<'_>,
         mut node_fits: impl Iterator<Item = NodeFit>,
     ) -> Option<NodeFit> {
-        let has_reserved_nodes =
-            || self.ledger.kinds.iter().any(|node_kind| request.is_reserved_for_job(node_kind));
+        let has_reserved_nodes = || {
+            self.ledger.node_kinds.iter().any(|node_kind| request.is_reserved_for_job(node_kind))
+        };
         if !request.full_shape.is_single_node()
             || demand.is_exclusive
             || !request.preferred_nodes.is_empty()
@@ -75,7 +76,7 @@ impl Round<'_> {
             .filter(|(_, free_summary)| free_summary.gpu_parts > 0)?;
         let node = &self.view.nodes[node_id];
         let total_gpu_parts =
-            self.ledger.kinds[node_kind_index].gpus.len() as u64 * u64::from(GPU_PARTS);
+            self.ledger.node_kinds[node_kind_index].gpus.len() as u64 * u64::from(GPU_PARTS);
         // The same fraction of the node's GPU parts as is free of another resource.
         let proportional_gpu_parts = |free_amount: u64, total_amount: u64| {
             free_amount.saturating_mul(total_gpu_parts) / total_amount.max(1)

@@ -371,7 +371,7 @@ impl<'t> VictimSelector<'t> {
     fn fits(&self, node_id: NodeId, group_index: usize) -> bool {
         let node = &self.round.view.nodes[node_id];
         let available = self.available_without_victims(node_id);
-        NodeAvailability { node, available: Some(&available) }
+        NodeAvailability { node, free_override: Some(&available) }
             .choose_gpus_for_group(self.option, group_index)
             .is_some()
     }

@@ -1,12 +1,12 @@
 //! Rounds that exhaust their work budget: the number of jobs and nodes that they may examine.
 
-use crate::scenario::Script;
+use crate::scenario::ScriptRunner;
 use yard_common::id::JobId;
 use yard_scheduler::WorkBudget;
 
 #[test]
 fn next_round_resumes_after_the_work_budget_is_exhausted() {
-    let mut script = Script::new();
+    let mut script = ScriptRunner::new();
     script.run("join a cpus=8");
     // Fifty job classes that can never fit precede the one job that does, `JobId(50)`.
     for cpus in 10..60 {

@@ -7,7 +7,7 @@ use yard_core::command::{
     AssignmentChoice, Command, ConfigCommand, Placement, Plan, QuotaLimits, QuotaScope,
 };
 use yard_core::fit::Unfit;
-use yard_core::job::{Array, CompiledJob};
+use yard_core::job::{CompiledJob, TaskArray};
 use yard_core::locality::{CacheEntry, LocalityKey, LocalityKeys};
 use yard_scheduler::{
     Cache, HeldAssignment, Hold, HoldKind, RoundResult, SchedulerInputs, ViolationKind, WorkBudget,
@@ -99,7 +99,10 @@ fn wrong_order_is_detected() {
 fn omitted_job_is_detected() {
     let violation_kinds =
         violations_after(&cluster_with_four_jobs(), |plan| drop(plan.placements.remove(2)));
-    assert!(violation_kinds.contains(&ViolationKind::PassedOver), "the job would have fit");
+    assert!(
+        violation_kinds.contains(&ViolationKind::WaitsAlthoughItFits),
+        "the job would have fit"
+    );
     assert!(violation_kinds.contains(&ViolationKind::WrongHoldSize(0)), "the job holds no nodes");
 }
 
@@ -147,8 +150,12 @@ fn exceeded_throttle_and_invalid_chains_are_detected() {
     cluster.join_node("a", 8, &[]);
     let mut compiled = array_of(10);
     let tasks = TaskRange { first: 0, len: 10 };
-    compiled.array =
-        Some(Array { tasks, running_max: Some(1), failures_max: None, user_indices: Vec::new() });
+    compiled.array = Some(TaskArray {
+        tasks,
+        running_max: Some(1),
+        failures_max: None,
+        user_indices: Vec::new(),
+    });
     cluster.submit(compiled);
     let add_second_task = |plan: &mut Plan| {
         let mut second_placement = plan.placements[0].clone();
@@ -236,7 +243,7 @@ fn gang_with_two_gpu_models_is_detected() {
         other_assignment.node = NodeId(1 - other_assignment.node.0);
         assignments.push(other_assignment);
     };
-    assert!(violations_after(&cluster, add_other_node).contains(&ViolationKind::SpansDomains));
+    assert!(violations_after(&cluster, add_other_node).contains(&ViolationKind::HeterogeneousGang));
 }
 
 #[test]
@@ -256,7 +263,8 @@ fn taking_the_quota_of_a_waiting_job_is_detected() {
     let assignments =
         vec![AssignmentChoice { node: NodeId(1), group_index: 0, gpus: whole_gpus([0]) }];
     let placement = Placement { job: small_job, tasks: vec![TaskRange::one(0)], assignments };
-    let is_quota_taken = |kind: &ViolationKind| matches!(kind, ViolationKind::LosesQuota(_));
+    let is_quota_taken =
+        |kind: &ViolationKind| matches!(kind, ViolationKind::QuotaTakenByLaterJobs(_));
     assert!(
         violations_after(&cluster, |plan| plan.placements.push(placement))
             .iter()

@@ -1,7 +1,7 @@
 //! Measures the savings and the cost of data locality: simulates a 16-hour working day of a small
 //! cluster, with and without cache reports from its nodes.
 
-use crate::scenario::Script;
+use crate::scenario::ScriptRunner;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::{AllocationId, NodeId};
 
@@ -78,12 +78,12 @@ impl DayTotals {
 }
 
 struct Simulation {
-    script: Script,
+    script: ScriptRunner,
     should_report_caches: bool,
     /// The datasets in each node's cache with their GiB, least recently used first.
     caches: BTreeMap<NodeId, Vec<(String, u64)>>,
     /// The running allocations, as (minute in which it finishes, id).
-    finish_minutes: BTreeSet<(u64, AllocationId)>,
+    running_allocations: BTreeSet<(u64, AllocationId)>,
     /// The lowest allocation id that `start_jobs` has not handled yet.
     first_unseen_allocation: AllocationId,
     totals: DayTotals,
@@ -91,7 +91,7 @@ struct Simulation {
 
 impl Simulation {
     fn new(should_report_caches: bool) -> Simulation {
-        let mut script = Script::new();
+        let mut script = ScriptRunner::new();
         // Skip the consistency check of the whole state after each command.
         script.cluster.should_audit = false;
         for index in 0..NODE_COUNT {
@@ -101,7 +101,7 @@ impl Simulation {
             script,
             should_report_caches,
             caches: BTreeMap::new(),
-            finish_minutes: BTreeSet::new(),
+            running_allocations: BTreeSet::new(),
             first_unseen_allocation: AllocationId(0),
             totals: DayTotals::default(),
         }
@@ -124,7 +124,7 @@ impl Simulation {
             } else {
                 0
             };
-            self.finish_minutes
+            self.running_allocations
                 .insert((minute + info.duration_minutes + copied_gib / GIB_PER_MINUTE, id));
         }
     }
@@ -167,10 +167,11 @@ fn simulate_day(should_report_caches: bool, seed: u64) -> DayTotals {
     let mut rng = Rng { state: seed };
     let mut next_submit_minute = 0;
     for minute in 0..DAY_MINUTES {
-        while let Some((finish_minute, allocation_id)) = simulation.finish_minutes.first().copied()
+        while let Some((finish_minute, allocation_id)) =
+            simulation.running_allocations.first().copied()
             && finish_minute <= minute
         {
-            simulation.finish_minutes.pop_first();
+            simulation.running_allocations.pop_first();
             simulation.script.run(&format!("end {allocation_id}"));
         }
         while next_submit_minute <= minute {

@@ -301,7 +301,7 @@ fn a_path_missing_everywhere_uses_a_user_retry() {
 }
 
 #[test]
-fn an_existing_program_that_never_starts_fails_the_job() {
+fn job_fails_at_the_relocation_limit_if_path_checks_find_a_program_that_cannot_start() {
     let mut cluster = TestCluster::new();
     let nodes = ["a", "b", "c"].map(|name| cluster.join_node(name, NODE_CPU_COUNT, NO_GPUS));
     let job = cluster.submit(job_in_directory("/share"));

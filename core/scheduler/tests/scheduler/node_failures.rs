@@ -8,7 +8,7 @@ use yard_common::id::*;
 use yard_core::command::{Actor, Command, Condition, Inventory, NodeCommand, Role, RoleGrant};
 use yard_core::feature;
 use yard_core::job::CompiledJob;
-use yard_core::limits::{CORDON_DURATION_MS, FAILED_NODES_MAX, NODE_LOSSES_MAX};
+use yard_core::limits::{AVOIDED_NODES_MAX, CORDON_DURATION_MS, NODE_LOSSES_MAX};
 use yard_scheduler::{AvoidedNode, Cache, Constraint, SchedulerInputs, WorkBudget, explain, plan};
 
 const EXIT_FAILURE: ExitCause = ExitCause::Exited(1);
@@ -135,7 +135,7 @@ fn the_failure_record_of_a_job_is_limited_to_a_few_nodes() {
         let failures = cluster.state.jobs[job].failures.clone().unwrap_or_default();
         failures.records().iter().map(|failure| failure.node).collect::<Vec<_>>()
     };
-    assert_eq!(recorded_nodes(&cluster).len(), FAILED_NODES_MAX);
+    assert_eq!(recorded_nodes(&cluster).len(), AVOIDED_NODES_MAX);
     // Succeeding on a node clears its failure record.
     let node = nodes[3];
     assert!(recorded_nodes(&cluster).contains(&node));
@@ -157,7 +157,7 @@ fn a_requeue_or_an_expired_lease_blames_no_node() {
 }
 
 #[test]
-fn a_full_disk_cordons_a_node_only_before_disk_pressure_is_supported() {
+fn a_full_disk_cordons_a_node_only_at_feature_levels_without_disk_pressure() {
     // Nodes can report disk pressure from feature level 2 on.
     for level in [1, 2] {
         let mut cluster = TestCluster::at_level(FeatureLevel(level));

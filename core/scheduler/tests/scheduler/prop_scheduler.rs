@@ -4,13 +4,13 @@
 //!
 //! A failure prints the script that leads to it, which can be saved as a scenario.
 
-use crate::scenario::Script;
+use crate::scenario::ScriptRunner;
 use crate::support;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use std::collections::BTreeSet;
 use yard_common::PendingReason;
-use yard_common::gpu::GpuCount;
+use yard_common::gpu::GpuQuantity;
 use yard_common::id::*;
 use yard_common::state::{NodeState, TaskState};
 use yard_core::command::{Actor, Command, Placement};
@@ -126,7 +126,7 @@ fn join_command(step: Step, node_count: usize) -> String {
 
 /// The script command for a step, if the step applies in the current state. The width of a range of
 /// kinds is the relative frequency of its command.
-fn command_for(step: Step, script: &Script) -> Option<String> {
+fn command_for(step: Step, script: &ScriptRunner) -> Option<String> {
     let Step { kind, choices: [choice, other_choice, _] } = step;
     let state = &script.cluster.state;
     let jobs: Vec<JobId> = state.jobs.iter().map(|(id, _)| id).collect();
@@ -290,7 +290,7 @@ proptest! {
 
     #[test]
     fn plans_are_valid_with_every_policy_enabled(steps in any_steps()) {
-        let mut script = Script::new();
+        let mut script = ScriptRunner::new();
         let policies = [
             "policy default preempts fair aging=5m depth=2",
             "policy high preempts shortest depth=1",
@@ -311,7 +311,7 @@ proptest! {
 }
 
 fn run_history(setup_commands: &[&str], steps: &[Step]) -> Result<(), TestCaseError> {
-    let mut script = Script::new();
+    let mut script = ScriptRunner::new();
     for line in setup_commands {
         script.run(line);
     }
@@ -328,7 +328,7 @@ fn run_history(setup_commands: &[&str], steps: &[Step]) -> Result<(), TestCaseEr
 
 /// Plans with an unlimited and with a small work budget, which lints both plans. After every fifth
 /// step, also checks the explanations of some pending tasks of each job.
-fn check_step(script: &mut Script, step_index: usize) -> Result<(), String> {
+fn check_step(script: &mut ScriptRunner, step_index: usize) -> Result<(), String> {
     let result = script.plan();
     let _ = script.plan_within(WorkBudget(step_index as u64 * 7 % 60));
     let state = &script.cluster.state;
@@ -509,7 +509,7 @@ impl ReasonOracle<'_> {
     fn placement_domains(&self, job: &Job) -> Vec<PlacementDomain> {
         let shape = self.state.task_shapes.get(job.task_shape_id);
         let nodes = || self.state.nodes.iter().map(|(_, node)| node);
-        let uses_gpus = shape.groups.iter().any(|group| group.gpus.count != GpuCount::None);
+        let uses_gpus = shape.groups.iter().any(|group| group.gpus.count != GpuQuantity::None);
         let models_of = |node: &Node| -> BTreeSet<Option<String>> {
             node.grantable_devices().map(|(_, device)| Some(device.model.clone())).collect()
         };

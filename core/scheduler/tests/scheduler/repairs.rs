@@ -8,7 +8,7 @@ use yard_common::id::*;
 use yard_core::agent::{DesiredPhase, ReportKind};
 use yard_core::command::*;
 use yard_core::feature;
-use yard_core::job::{CompiledJob, Sizing};
+use yard_core::job::{CompiledJob, GangSizing};
 use yard_core::limits::{REPAIR_GRACE_MS, REPAIRS_MAX};
 use yard_core::state::{QuotaKey, TaskPhase};
 use yard_scheduler::{Cache, RoundResult, SchedulerInputs, ViolationKind, WorkBudget, lint, plan};
@@ -40,7 +40,10 @@ fn start_on_three_nodes(
 
 /// A job with two nodes for ranks, and one spare.
 fn job_with_spare() -> CompiledJob {
-    CompiledJob { sizing: Some(Sizing { spare_count: 1, ..Sizing::default() }), ..gang_of(3, 4) }
+    CompiledJob {
+        sizing: Some(GangSizing { spare_count: 1, ..GangSizing::default() }),
+        ..gang_of(3, 4)
+    }
 }
 
 /// The grace period in the stop of a node's first desired assignment.
@@ -285,7 +288,7 @@ fn linter_detects_a_repair_that_is_passed_over_or_abandons_its_nodes() {
     let expected_without_placement = [
         ViolationKind::AbandonsSurvivor(a),
         ViolationKind::AbandonsSurvivor(b),
-        ViolationKind::PassedOver,
+        ViolationKind::WaitsAlthoughItFits,
     ];
     assert_eq!(violations_after(&|plan| plan.placements.clear()), expected_without_placement);
 }

@@ -7,7 +7,7 @@
 // itself.
 #![allow(clippy::disallowed_methods)]
 
-use crate::scenario::Script;
+use crate::scenario::ScriptRunner;
 use std::path::{Path, PathBuf};
 
 fn script_paths() -> Vec<PathBuf> {
@@ -20,7 +20,7 @@ fn script_paths() -> Vec<PathBuf> {
 
 /// Runs a script, and returns its text with the actual output in place of the expected one.
 fn run_script(text: &str) -> String {
-    let mut script = Script::new();
+    let mut script = ScriptRunner::new();
     let mut actual_text = String::new();
     let mut commands: Vec<&str> = Vec::new();
     let mut lines = text.lines();

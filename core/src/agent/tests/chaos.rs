@@ -15,7 +15,7 @@ use yard_common::cause::PrepareStep;
 /// which `pick_assignment` selects that assignment.
 #[derive(Clone, Copy, Debug)]
 enum Operation {
-    Add {
+    AddAssignment {
         skips_gang_wait: bool,
         isolation_index: u8,
         task_count: u32,
@@ -32,9 +32,9 @@ enum Operation {
     },
     RemoveFromDesiredSet(u8),
     MarkNodeLost,
-    DeliverLatestSet,
+    DeliverLatestDesiredSet,
     /// Delivers one of the desired sets that were sent so far, chosen by this number.
-    DeliverAnySet(u8),
+    DeliverAnyDesiredSet(u8),
     StepShim {
         target: u8,
         step: ShimStep,
@@ -82,7 +82,7 @@ fn any_operation() -> impl Strategy<Value = Operation> {
     let add_arguments = (any::<bool>(), 0u8..3, 1u32..5);
     prop_oneof![
         4 => add_arguments.prop_map(|(skips_gang_wait, isolation_index, task_count)| {
-            Operation::Add { skips_gang_wait, isolation_index, task_count }
+            Operation::AddAssignment { skips_gang_wait, isolation_index, task_count }
         }),
         4 => target.clone().prop_map(Operation::StartGang),
         2 => (target.clone(), prop_oneof![Just(0), Just(500), Just(5_000)])
@@ -91,8 +91,8 @@ fn any_operation() -> impl Strategy<Value = Operation> {
             .prop_map(|(target, startable_tasks)| Operation::Recall { target, startable_tasks }),
         1 => target.clone().prop_map(Operation::RemoveFromDesiredSet),
         1 => Just(Operation::MarkNodeLost),
-        10 => Just(Operation::DeliverLatestSet),
-        3 => any::<u8>().prop_map(Operation::DeliverAnySet),
+        10 => Just(Operation::DeliverLatestDesiredSet),
+        3 => any::<u8>().prop_map(Operation::DeliverAnyDesiredSet),
         24 => (target.clone(), any_shim_step())
             .prop_map(|(target, step)| Operation::StepShim { target, step }),
         12 => (1u8..8).prop_map(Operation::DeliverEvents),
@@ -132,7 +132,7 @@ fn apply_operation(world: &mut World, operation: Operation) {
     let desired_ids: Vec<AssignmentId> = world.desired_assignments.keys().copied().collect();
     let ids_on_node = world.node.assignment_ids();
     match operation {
-        Operation::Add { skips_gang_wait, isolation_index, task_count } => {
+        Operation::AddAssignment { skips_gang_wait, isolation_index, task_count } => {
             // `Run` prepares and starts immediately. `Prepare` waits for the phase `Start`.
             let phase = if skips_gang_wait { DesiredPhase::Run } else { DesiredPhase::Prepare };
             let isolations = [Isolation::Strict, Isolation::Fenced, Isolation::Tolerant];
@@ -163,9 +163,9 @@ fn apply_operation(world: &mut World, operation: Operation) {
             }
         }
         Operation::MarkNodeLost => world.mark_node_lost(),
-        Operation::DeliverLatestSet => world.deliver_latest_set(),
-        Operation::DeliverAnySet(index) => {
-            world.deliver_set(usize::from(index) % world.sent_sets.len().max(1))
+        Operation::DeliverLatestDesiredSet => world.deliver_latest_set(),
+        Operation::DeliverAnyDesiredSet(index) => {
+            world.deliver_nth_set(usize::from(index) % world.sent_sets.len().max(1))
         }
         Operation::StepShim { target, step } => {
             if let Some(id) = pick_assignment(&ids_on_node, target) {
@@ -237,7 +237,7 @@ fn heal_and_check(world: &mut World) {
 
 proptest! {
     #[test]
-    fn the_invariants_hold_in_every_schedule(
+    fn the_invariants_hold_in_every_sequence_of_operations(
         operations in prop::collection::vec(any_operation(), 0..250),
     ) {
         let mut world = World::new();

@@ -18,18 +18,18 @@ const SIGNALLED: ReceivedSignals = ReceivedSignals { is_signalled: true, is_kill
 const KILLED: ReceivedSignals = ReceivedSignals { is_signalled: true, is_killed: true };
 
 fn checkpoint_report(number: u64) -> CheckpointReport {
-    CheckpointReport { number, uri: "/c".into(), step: 10 * number, answers_stop: false }
+    CheckpointReport { number, uri: "/c".into(), step: 10 * number, is_for_planned_stop: false }
 }
 
 fn request_stop(world: &mut World, checkpoint_timeout_ms: Option<u64>) {
-    update_desired(world, FIRST_ID, |assignment| {
+    update_desired(world, FIRST_ASSIGNMENT, |assignment| {
         assignment.phase = PREEMPTION_STOP;
         assignment.checkpoint_timeout_ms = checkpoint_timeout_ms;
     });
 }
 
 fn received_signals(world: &World) -> ReceivedSignals {
-    let shim = &world.node.shims[&FIRST_ID];
+    let shim = &world.node.shims[&FIRST_ASSIGNMENT];
     ReceivedSignals { is_signalled: shim.has_received_stop, is_killed: shim.has_received_kill }
 }
 
@@ -42,9 +42,9 @@ fn signals_after(world: &mut World, duration_ms: u64) -> ReceivedSignals {
 
 /// The number of the last checkpoint that the agent knows to be *published*: stored by the cluster,
 /// so that the next attempt resumes from it.
-fn published_checkpoint(world: &World) -> Option<u64> {
+fn published_checkpoint_number(world: &World) -> Option<u64> {
     let persistent_state = world.agent.as_ref().expect("the agent is running").persistent_state();
-    persistent_state.published_checkpoint(&persistent_state.records[&FIRST_ID])
+    persistent_state.published_checkpoint(&persistent_state.records[&FIRST_ASSIGNMENT])
 }
 
 #[test]
@@ -66,7 +66,7 @@ fn the_delayed_signal_is_sent_without_a_coordinator_even_after_a_restart() {
     world.advance_time(500);
     // A later desired set does not restart the delay.
     request_stop(&mut world, Some(CHECKPOINT_TIMEOUT_MS));
-    crash_and_reconnect(&mut world);
+    restart_and_reconnect(&mut world);
     assert_eq!(signals_after(&mut world, 499), RUNNING);
     assert_eq!(signals_after(&mut world, 1), SIGNALLED);
     assert_eq!(signals_after(&mut world, 9_999), SIGNALLED);
@@ -76,27 +76,27 @@ fn the_delayed_signal_is_sent_without_a_coordinator_even_after_a_restart() {
 #[test]
 fn a_checkpoint_is_reported_once_and_published_when_acknowledged() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
-    world.step(Input::Checkpoint(FIRST_ID, checkpoint_report(1)));
-    assert_eq!(published_checkpoint(&world), None);
+    world.step(Input::Checkpoint(FIRST_ASSIGNMENT, checkpoint_report(1)));
+    assert_eq!(published_checkpoint_number(&world), None);
     // The 10 is the checkpoint's step, which `checkpoint_report` sets to ten times its number.
     assert_eq!(take_reports(&mut world), ["0: checkpoint 10"]);
-    assert_eq!(published_checkpoint(&world), Some(1));
-    crash_and_reconnect(&mut world);
-    world.step(Input::Checkpoint(FIRST_ID, checkpoint_report(1)));
+    assert_eq!(published_checkpoint_number(&world), Some(1));
+    restart_and_reconnect(&mut world);
+    world.step(Input::Checkpoint(FIRST_ASSIGNMENT, checkpoint_report(1)));
     assert!(take_reports(&mut world).is_empty());
     // The cluster ends the attempt before the second report arrives. The leader acknowledges that
     // report, but does not store its checkpoint.
-    world.step(Input::Checkpoint(FIRST_ID, checkpoint_report(2)));
-    world.remove_assignment(FIRST_ID);
+    world.step(Input::Checkpoint(FIRST_ASSIGNMENT, checkpoint_report(2)));
+    world.remove_assignment(FIRST_ASSIGNMENT);
     world.deliver_latest_set();
     take_reports(&mut world);
-    assert_eq!(published_checkpoint(&world), None);
+    assert_eq!(published_checkpoint_number(&world), None);
 }
 
 #[test]
-fn a_checkpoint_acknowledged_only_by_a_reconnect_is_reported_again() {
+fn a_checkpoint_is_reported_again_if_the_agent_reconnects_before_the_acknowledgment() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
-    world.step(Input::Checkpoint(FIRST_ID, checkpoint_report(1)));
+    world.step(Input::Checkpoint(FIRST_ASSIGNMENT, checkpoint_report(1)));
     let mut agent = world.agent.take().expect("the agent is running");
     let actions =
         agent.step(Input::Connected(agent.persistent_state().last_sequence), world.now_ms);
@@ -107,7 +107,9 @@ fn a_checkpoint_acknowledged_only_by_a_reconnect_is_reported_again() {
     };
     assert_eq!(resent_report.kind, ReportKind::Checkpoint(checkpoint_report(1)));
     assert_eq!(
-        agent.persistent_state().published_checkpoint(&agent.persistent_state().records[&FIRST_ID]),
+        agent
+            .persistent_state()
+            .published_checkpoint(&agent.persistent_state().records[&FIRST_ASSIGNMENT]),
         None
     );
 }
@@ -116,14 +118,15 @@ fn a_checkpoint_acknowledged_only_by_a_reconnect_is_reported_again() {
 fn a_checkpoint_written_while_the_agent_is_down_is_reported_before_the_exit() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
     world.crash_agent();
-    assert!(world.node.step_shim(FIRST_ID, EXIT_SUCCESSFULLY, world.now_ms));
+    assert!(world.node.step_shim(FIRST_ASSIGNMENT, EXIT_SUCCESSFULLY, world.now_ms));
     let shim = ObservedShim {
         checkpoint: Some(checkpoint_report(4)),
         ..world.node.observed_shims().remove(0)
     };
     let persistent_state = world.disk.clone();
     let boot_id = world.disk.boot;
-    let (agent, _) = Agent::restore(persistent_state, boot_id, vec![shim], None, world.now_ms);
+    let (agent, _) =
+        AgentAutomaton::recover(persistent_state, boot_id, vec![shim], None, world.now_ms);
     let report_kinds: Vec<_> =
         agent.persistent_state().outbox.iter().map(|report| &report.kind).collect();
     assert!(

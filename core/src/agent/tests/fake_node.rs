@@ -59,7 +59,7 @@ pub(super) struct FakeNode {
     kills_without_shim: BTreeSet<AssignmentId>,
     /// The time until which tasks may start: the lease's `strict` deadline, which the agent gives
     /// to real shims through shared memory.
-    pub(super) start_until_ms: u64,
+    pub(super) start_deadline_ms: u64,
 }
 
 impl FakeShim {
@@ -130,7 +130,7 @@ impl FakeNode {
             self.events.push_back((id, ShimEvent::Reaped));
             return true;
         }
-        let is_lease_valid = now_ms < self.start_until_ms;
+        let is_lease_valid = now_ms < self.start_deadline_ms;
         let Some(shim) = self.shims.get_mut(&id) else { return false };
         let is_healthy = !shim.is_dead && !shim.has_received_kill && shim.failure.is_none();
         match step {
@@ -226,7 +226,7 @@ impl FakeNode {
     pub(super) fn reboot(&mut self) {
         self.events.clear();
         self.kills_without_shim.clear();
-        self.start_until_ms = 0;
+        self.start_deadline_ms = 0;
         for shim in self.shims.values_mut() {
             shim.is_dead = true;
             shim.has_running_ranks = false;
@@ -241,7 +241,7 @@ impl FakeNode {
             is_prepared: shim.is_prepared,
             has_received_start: shim.has_received_start,
             started_count: shim.started_count,
-            effective_len: shim.effective_len,
+            startable_count: shim.effective_len,
             exits: shim.exits.clone(),
             failure: shim.failure,
             checkpoint: None,

@@ -12,7 +12,7 @@ pub(super) const PREEMPTION_STOP: DesiredPhase =
     DesiredPhase::Stop { cause: ExitCause::Preempted, grace_ms: 10_000 };
 
 /// The first assignment that a test adds.
-pub(super) const FIRST_ID: AssignmentId =
+pub(super) const FIRST_ASSIGNMENT: AssignmentId =
     AssignmentId { allocation: AllocationId(0), group_index: 0 };
 /// The second assignment that a test adds: another node group (job role) of the same allocation.
 pub(super) const SECOND_ID: AssignmentId =
@@ -35,8 +35,8 @@ pub(super) fn world_with_assignment(
 /// Like [`world_with_assignment`], with the first task running.
 pub(super) fn world_with_running_task(isolation: Isolation, task_count: u32) -> World {
     let mut world = world_with_assignment(DesiredPhase::Run, isolation, task_count);
-    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::Prepare);
-    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::StartNextTask);
+    step_shim_and_deliver(&mut world, FIRST_ASSIGNMENT, ShimStep::Prepare);
+    step_shim_and_deliver(&mut world, FIRST_ASSIGNMENT, ShimStep::StartNextTask);
     assert_eq!(take_reports(&mut world), ["0: started 0#1"]);
     world
 }
@@ -96,7 +96,7 @@ pub(super) fn take_reports(world: &mut World) -> Vec<String> {
 }
 
 /// Crashes the agent, restarts it, and reconnects it to the leader.
-pub(super) fn crash_and_reconnect(world: &mut World) {
+pub(super) fn restart_and_reconnect(world: &mut World) {
     world.crash_agent();
     world.start_agent();
     world.connect();

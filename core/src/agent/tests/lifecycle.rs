@@ -15,17 +15,19 @@ use yard_common::id::LeaseId;
 #[test]
 fn a_prepared_gang_waits_for_the_start_phase_and_then_runs() {
     let mut world = world_with_assignment(DesiredPhase::Prepare, Isolation::Fenced, 1);
-    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::Prepare);
+    step_shim_and_deliver(&mut world, FIRST_ASSIGNMENT, ShimStep::Prepare);
     assert_eq!(take_reports(&mut world), ["0: ready"]);
-    assert!(!world.node.step_shim(FIRST_ID, ShimStep::StartNextTask, world.now_ms));
+    assert!(!world.node.step_shim(FIRST_ASSIGNMENT, ShimStep::StartNextTask, world.now_ms));
 
-    update_desired(&mut world, FIRST_ID, |assignment| assignment.phase = DesiredPhase::Start);
-    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::StartNextTask);
-    step_shim_and_deliver(&mut world, FIRST_ID, EXIT_SUCCESSFULLY);
+    update_desired(&mut world, FIRST_ASSIGNMENT, |assignment| {
+        assignment.phase = DesiredPhase::Start
+    });
+    step_shim_and_deliver(&mut world, FIRST_ASSIGNMENT, ShimStep::StartNextTask);
+    step_shim_and_deliver(&mut world, FIRST_ASSIGNMENT, EXIT_SUCCESSFULLY);
     assert_eq!(take_reports(&mut world), ["0: started 0#1", "0: exited 0#1 Exited(0)"]);
 
     // Leftover processes are killed before the resources are freed.
-    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::FinishKill);
+    step_shim_and_deliver(&mut world, FIRST_ASSIGNMENT, ShimStep::FinishKill);
     assert_eq!(take_reports(&mut world), ["0: reaped"]);
     assert!(world.node.shims.is_empty(), "no shim remains on the node");
 
@@ -34,7 +36,7 @@ fn a_prepared_gang_waits_for_the_start_phase_and_then_runs() {
     world.publish_set();
     world.deliver_latest_set();
     assert!(world.node.shims.is_empty() && world.disk.records.len() == 1);
-    world.remove_assignment(FIRST_ID);
+    world.remove_assignment(FIRST_ASSIGNMENT);
     world.deliver_latest_set();
     assert!(world.disk.records.is_empty());
 }
@@ -52,8 +54,8 @@ fn a_single_node_task_is_prepared_and_started_in_one_step() {
         &actions[..],
         [
             Action::Persist(_),
-            Action::Prepare(FIRST_ID),
-            Action::Start { id: FIRST_ID, len: 1 },
+            Action::Prepare(FIRST_ASSIGNMENT),
+            Action::Start { id: FIRST_ASSIGNMENT, len: 1 },
             Action::SetTimer(FENCE_TIME_MS),
         ]
     ));
@@ -64,14 +66,14 @@ fn consecutive_tasks_with_the_same_exit_are_reported_as_one_range() {
     // The chain has five tasks: 0 to 3 in attempt 1, and task 9 in attempt 2, which the fixture
     // adds to every chain of more than two tasks.
     let mut world = world_with_assignment(DesiredPhase::Run, Isolation::Fenced, 4);
-    world.node.step_shim(FIRST_ID, ShimStep::Prepare, 0);
+    world.node.step_shim(FIRST_ASSIGNMENT, ShimStep::Prepare, 0);
     for exit_code in [0, 0, 3, 0, 0] {
-        world.node.step_shim(FIRST_ID, ShimStep::StartNextTask, 0);
-        world.node.step_shim(FIRST_ID, ShimStep::ExitTask(ExitCause::Exited(exit_code)), 0);
+        world.node.step_shim(FIRST_ASSIGNMENT, ShimStep::StartNextTask, 0);
+        world.node.step_shim(FIRST_ASSIGNMENT, ShimStep::ExitTask(ExitCause::Exited(exit_code)), 0);
     }
     // The agent was busy, and receives all starts and exits in one batch.
     world.node.events.clear();
-    world.node.resend_events(FIRST_ID);
+    world.node.resend_events(FIRST_ASSIGNMENT);
     world.deliver_all_events();
     assert_eq!(
         take_reports(&mut world),
@@ -89,11 +91,11 @@ fn consecutive_tasks_with_the_same_exit_are_reported_as_one_range() {
 fn a_recall_skips_tasks_that_have_started() {
     // The chain has tasks 0 to 3 in attempt 1, and the fixture's extra task 9 in attempt 2.
     let mut world = world_with_running_task(Isolation::Fenced, 4);
-    update_desired(&mut world, FIRST_ID, |assignment| assignment.startable_task_count = 0);
+    update_desired(&mut world, FIRST_ASSIGNMENT, |assignment| assignment.startable_task_count = 0);
     world.deliver_all_events();
     assert_eq!(take_reports(&mut world), ["0: recalled 1-3#1,9#2"]);
-    step_shim_and_deliver(&mut world, FIRST_ID, EXIT_SUCCESSFULLY);
-    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::FinishKill);
+    step_shim_and_deliver(&mut world, FIRST_ASSIGNMENT, EXIT_SUCCESSFULLY);
+    step_shim_and_deliver(&mut world, FIRST_ASSIGNMENT, ShimStep::FinishKill);
     assert_eq!(take_reports(&mut world), ["0: exited 0#1 Exited(0)", "0: reaped"]);
 }
 
@@ -104,9 +106,9 @@ fn tasks_recalled_before_the_first_desired_set_are_still_reported() {
     let mut world = World::new();
     world.connect();
     world.add_assignment(DesiredPhase::Prepare, Isolation::Fenced, 4);
-    update_desired(&mut world, FIRST_ID, |assignment| assignment.startable_task_count = 1);
+    update_desired(&mut world, FIRST_ASSIGNMENT, |assignment| assignment.startable_task_count = 1);
     assert_eq!(take_reports(&mut world), ["0: recalled 1-3#1,9#2"]);
-    assert!(world.node.shims.contains_key(&FIRST_ID));
+    assert!(world.node.shims.contains_key(&FIRST_ASSIGNMENT));
 }
 
 #[test]
@@ -120,9 +122,9 @@ fn an_assignment_that_arrives_already_stopped_is_recalled_and_reaped() {
 fn a_failed_prepare_step_fails_the_first_task_and_recalls_the_others() {
     let mut world = world_with_assignment(DesiredPhase::Run, Isolation::Fenced, 2);
     let cause = ExitCause::PrepareFailed(PrepareStep::Mount);
-    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::FailPrepare(cause));
+    step_shim_and_deliver(&mut world, FIRST_ASSIGNMENT, ShimStep::FailPrepare(cause));
     assert_eq!(take_reports(&mut world), ["0: exited 0#1 PrepareFailed(Mount)", "0: recalled 1#1"]);
-    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::FinishKill);
+    step_shim_and_deliver(&mut world, FIRST_ASSIGNMENT, ShimStep::FinishKill);
     assert_eq!(take_reports(&mut world), ["0: reaped"]);
 }
 
@@ -132,10 +134,10 @@ fn a_failed_prepare_step_fails_the_first_task_and_recalls_the_others() {
 fn a_recall_may_race_with_a_failure() {
     let mut world = world_with_assignment(DesiredPhase::Run, Isolation::Fenced, 1);
     let cause = ExitCause::PrepareFailed(PrepareStep::Code);
-    world.node.step_shim(FIRST_ID, ShimStep::FailPrepare(cause), 0);
-    update_desired(&mut world, FIRST_ID, |assignment| assignment.startable_task_count = 0);
+    world.node.step_shim(FIRST_ASSIGNMENT, ShimStep::FailPrepare(cause), 0);
+    update_desired(&mut world, FIRST_ASSIGNMENT, |assignment| assignment.startable_task_count = 0);
     world.deliver_all_events();
-    crash_and_reconnect(&mut world);
+    restart_and_reconnect(&mut world);
     assert_eq!(take_reports(&mut world), ["0: exited 0#1 PrepareFailed(Code)"]);
 }
 
@@ -144,8 +146,8 @@ fn a_recall_may_race_with_a_failure() {
 #[test]
 fn an_exit_after_the_stop_signal_has_the_stop_cause() {
     let mut world = world_with_running_task(Isolation::Fenced, 2);
-    update_desired(&mut world, FIRST_ID, |assignment| assignment.phase = PREEMPTION_STOP);
-    step_shim_and_deliver(&mut world, FIRST_ID, EXIT_SUCCESSFULLY);
+    update_desired(&mut world, FIRST_ASSIGNMENT, |assignment| assignment.phase = PREEMPTION_STOP);
+    step_shim_and_deliver(&mut world, FIRST_ASSIGNMENT, EXIT_SUCCESSFULLY);
     assert_eq!(
         take_reports(&mut world),
         ["0: recalled 1#1", "0: exited 0#1 Preempted (was Exited(0))"]
@@ -155,19 +157,19 @@ fn an_exit_after_the_stop_signal_has_the_stop_cause() {
 #[test]
 fn the_kill_follows_the_grace_period_and_the_earliest_kill_time_wins() {
     let mut world = world_with_running_task(Isolation::Tolerant, 1);
-    let is_killed = |world: &World| world.node.shims[&FIRST_ID].has_received_kill;
-    update_desired(&mut world, FIRST_ID, |assignment| assignment.phase = PREEMPTION_STOP);
+    let is_killed = |world: &World| world.node.shims[&FIRST_ASSIGNMENT].has_received_kill;
+    update_desired(&mut world, FIRST_ASSIGNMENT, |assignment| assignment.phase = PREEMPTION_STOP);
     world.advance_time(4_000);
     let cancel_stop = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 1_000 };
-    update_desired(&mut world, FIRST_ID, |assignment| assignment.phase = cancel_stop);
-    update_desired(&mut world, FIRST_ID, |assignment| assignment.phase = PREEMPTION_STOP);
+    update_desired(&mut world, FIRST_ASSIGNMENT, |assignment| assignment.phase = cancel_stop);
+    update_desired(&mut world, FIRST_ASSIGNMENT, |assignment| assignment.phase = PREEMPTION_STOP);
     world.advance_time(999);
     world.tick();
     assert!(!is_killed(&world));
     world.advance_time(1);
     world.tick();
     assert!(is_killed(&world));
-    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::FinishKill);
+    step_shim_and_deliver(&mut world, FIRST_ASSIGNMENT, ShimStep::FinishKill);
     // The first cause stays, since the task was already stopping.
     let reports = take_reports(&mut world);
     assert_eq!(reports, ["0: exited 0#1 Preempted (was Signaled(9))", "0: reaped"]);
@@ -183,13 +185,16 @@ fn each_isolation_class_has_its_own_kill_deadline() {
         let mut world = world_with_running_task(isolation, 2);
         world.advance_time(killed_after_ms.unwrap_or(10 * FENCE_TIME_MS) - 1);
         world.tick();
-        assert!(!world.node.shims[&FIRST_ID].has_received_kill, "{isolation:?}");
+        assert!(!world.node.shims[&FIRST_ASSIGNMENT].has_received_kill, "{isolation:?}");
         world.advance_time(1);
         world.tick();
-        assert_eq!(world.node.shims[&FIRST_ID].has_received_kill, killed_after_ms.is_some());
+        assert_eq!(
+            world.node.shims[&FIRST_ASSIGNMENT].has_received_kill,
+            killed_after_ms.is_some()
+        );
         if killed_after_ms.is_some() {
             assert!(take_reports(&mut world).is_empty(), "no report while ranks may still run");
-            step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::FinishKill);
+            step_shim_and_deliver(&mut world, FIRST_ASSIGNMENT, ShimStep::FinishKill);
             assert_eq!(
                 take_reports(&mut world),
                 [
@@ -208,7 +213,7 @@ fn a_frozen_node_enforces_expired_deadlines_before_it_applies_a_renewal() {
     let mut world = world_with_running_task(Isolation::Strict, 1);
     world.advance_time(LEASE_MS);
     world.renew_lease();
-    assert!(world.node.shims[&FIRST_ID].has_received_kill);
+    assert!(world.node.shims[&FIRST_ASSIGNMENT].has_received_kill);
 }
 
 #[test]
@@ -219,10 +224,10 @@ fn a_maintenance_window_extends_even_the_strict_deadline() {
     world.step(Input::Lease(lease));
     world.advance_time(119_999);
     world.tick();
-    assert!(!world.node.shims[&FIRST_ID].has_received_kill);
+    assert!(!world.node.shims[&FIRST_ASSIGNMENT].has_received_kill);
     world.advance_time(1);
     world.tick();
-    assert!(world.node.shims[&FIRST_ID].has_received_kill);
+    assert!(world.node.shims[&FIRST_ASSIGNMENT].has_received_kill);
 }
 
 #[test]
@@ -231,9 +236,9 @@ fn no_task_starts_without_the_lease_of_its_desired_set() {
     world.connect();
     world.add_assignment(DesiredPhase::Run, Isolation::Fenced, 1);
     world.deliver_latest_set();
-    let has_received_start = |world: &World| world.node.shims[&FIRST_ID].has_received_start;
+    let has_received_start = |world: &World| world.node.shims[&FIRST_ASSIGNMENT].has_received_start;
     assert!(
-        world.node.shims.contains_key(&FIRST_ID) && !has_received_start(&world),
+        world.node.shims.contains_key(&FIRST_ASSIGNMENT) && !has_received_start(&world),
         "only prepared"
     );
 
@@ -264,7 +269,7 @@ fn no_shim_is_created_under_an_expired_lease() {
     world.deliver_latest_set();
     assert!(world.node.shims.is_empty(), "the lease has expired");
     world.renew_lease();
-    assert!(world.node.shims[&FIRST_ID].has_received_start);
+    assert!(world.node.shims[&FIRST_ASSIGNMENT].has_received_start);
     assert_eq!(take_reports(&mut world), Vec::<String>::new());
 }
 
@@ -283,6 +288,6 @@ fn a_new_lease_that_was_never_renewed_kills_nothing() {
         grace_ms_max: 0,
     }));
     world.tick();
-    assert!(!world.node.shims[&FIRST_ID].has_received_kill);
+    assert!(!world.node.shims[&FIRST_ASSIGNMENT].has_received_kill);
     assert_eq!(take_reports(&mut world), Vec::<String>::new());
 }

@@ -17,15 +17,15 @@ const STEP_TIME_MS: u64 = 0;
 #[test]
 fn a_desired_set_that_is_not_newer_is_ignored() {
     let mut world = world_with_assignment(DesiredPhase::Prepare, Isolation::Fenced, 1);
-    update_desired(&mut world, FIRST_ID, |assignment| assignment.phase = PREEMPTION_STOP);
+    update_desired(&mut world, FIRST_ASSIGNMENT, |assignment| assignment.phase = PREEMPTION_STOP);
     let disk_after_stop = world.disk.clone();
-    world.deliver_set(0);
+    world.deliver_nth_set(0);
     world.deliver_latest_set();
     assert_eq!(world.disk, disk_after_stop);
-    crash_and_reconnect(&mut world);
-    world.deliver_set(0);
+    restart_and_reconnect(&mut world);
+    world.deliver_nth_set(0);
     assert_eq!(world.disk.fence, disk_after_stop.fence, "the fence outlives the agent");
-    assert!(world.disk.records[&FIRST_ID].stop.is_some());
+    assert!(world.disk.records[&FIRST_ASSIGNMENT].stop.is_some());
 }
 
 /// The phase `Start` means that the gang was ready. So the assignment was on this node before, and
@@ -34,7 +34,7 @@ fn a_desired_set_that_is_not_newer_is_ignored() {
 fn an_unknown_assignment_in_the_start_phase_is_reported_lost() {
     let mut world = world_with_assignment(DesiredPhase::Start, Isolation::Fenced, 1);
     assert!(take_reports(&mut world).is_empty() && world.node.shims.is_empty());
-    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::FinishKill);
+    step_shim_and_deliver(&mut world, FIRST_ASSIGNMENT, ShimStep::FinishKill);
     assert_eq!(take_reports(&mut world), ["0: exited 0#1 Lost(Unknown)", "0: reaped"]);
     assert!(world.node.start_counts.is_empty());
 }
@@ -43,8 +43,12 @@ fn an_unknown_assignment_in_the_start_phase_is_reported_lost() {
 fn a_restarted_agent_reports_the_exact_status_of_an_exit_that_it_missed() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
     world.crash_agent();
-    world.node.step_shim(FIRST_ID, ShimStep::ExitTask(ExitCause::OutOfMemory), STEP_TIME_MS);
-    crash_and_reconnect(&mut world);
+    world.node.step_shim(
+        FIRST_ASSIGNMENT,
+        ShimStep::ExitTask(ExitCause::OutOfMemory),
+        STEP_TIME_MS,
+    );
+    restart_and_reconnect(&mut world);
     assert_eq!(take_reports(&mut world), ["0: exited 0#1 OutOfMemory"]);
 }
 
@@ -52,16 +56,16 @@ fn a_restarted_agent_reports_the_exact_status_of_an_exit_that_it_missed() {
 #[test]
 fn a_recorded_but_unsent_start_is_sent_after_the_restart() {
     let mut world = world_with_assignment(DesiredPhase::Prepare, Isolation::Fenced, 1);
-    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::Prepare);
-    world.edit_assignment(FIRST_ID, |assignment| assignment.phase = DesiredPhase::Start);
+    step_shim_and_deliver(&mut world, FIRST_ASSIGNMENT, ShimStep::Prepare);
+    world.edit_assignment(FIRST_ASSIGNMENT, |assignment| assignment.phase = DesiredPhase::Start);
     // The agent crashes after its first action, the disk write.
     world.actions_until_crash = Some(1);
     world.deliver_latest_set();
-    assert!(world.agent.is_none() && !world.node.shims[&FIRST_ID].has_received_start);
+    assert!(world.agent.is_none() && !world.node.shims[&FIRST_ASSIGNMENT].has_received_start);
     world.start_agent();
-    assert!(!world.node.shims[&FIRST_ID].has_received_start, "a leader must confirm first");
+    assert!(!world.node.shims[&FIRST_ASSIGNMENT].has_received_start, "a leader must confirm first");
     world.connect();
-    assert!(world.node.shims[&FIRST_ID].has_received_start);
+    assert!(world.node.shims[&FIRST_ASSIGNMENT].has_received_start);
 }
 
 /// A world whose chain has finished, and whose disk was rolled back to before the chain started.
@@ -76,14 +80,14 @@ fn rolled_back_world() -> World {
         ShimStep::StartNextTask,
         EXIT_SUCCESSFULLY,
     ] {
-        step_shim_and_deliver(&mut world, FIRST_ID, step);
+        step_shim_and_deliver(&mut world, FIRST_ASSIGNMENT, step);
     }
-    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::FinishKill);
+    step_shim_and_deliver(&mut world, FIRST_ASSIGNMENT, ShimStep::FinishKill);
     assert_eq!(take_reports(&mut world).last().unwrap(), "0: reaped");
     assert!(world.last_received_sequence > old_received_sequence);
     world.roll_back_disk(old_disk);
     // When the disk had that state, the shim existed, but had not received the start instruction.
-    world.node.shims.insert(FIRST_ID, FakeShim::default());
+    world.node.shims.insert(FIRST_ASSIGNMENT, FakeShim::default());
     world
 }
 
@@ -92,10 +96,10 @@ fn an_agent_with_a_stale_disk_resets_and_reruns_no_task() {
     let mut world = rolled_back_world();
     world.start_agent();
     world.renew_lease();
-    assert!(!world.node.shims[&FIRST_ID].has_received_start, "a leader must confirm first");
+    assert!(!world.node.shims[&FIRST_ASSIGNMENT].has_received_start, "a leader must confirm first");
     world.connect();
     assert_eq!(world.reset_sequence, Some(world.last_received_sequence));
-    assert!(world.agent.is_none() && !world.node.shims[&FIRST_ID].has_received_start);
+    assert!(world.agent.is_none() && !world.node.shims[&FIRST_ASSIGNMENT].has_received_start);
 }
 
 /// Without the shim's records, the agent cannot know which tasks ran while it was down.
@@ -103,42 +107,42 @@ fn an_agent_with_a_stale_disk_resets_and_reruns_no_task() {
 fn a_started_chain_without_shim_records_is_lost() {
     let mut world = world_with_running_task(Isolation::Fenced, 2);
     world.crash_agent();
-    world.node.step_shim(FIRST_ID, EXIT_SUCCESSFULLY, STEP_TIME_MS);
-    world.node.step_shim(FIRST_ID, ShimStep::StartNextTask, STEP_TIME_MS);
-    world.node.destroy_shim(FIRST_ID);
-    crash_and_reconnect(&mut world);
-    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::FinishKill);
+    world.node.step_shim(FIRST_ASSIGNMENT, EXIT_SUCCESSFULLY, STEP_TIME_MS);
+    world.node.step_shim(FIRST_ASSIGNMENT, ShimStep::StartNextTask, STEP_TIME_MS);
+    world.node.destroy_shim(FIRST_ASSIGNMENT);
+    restart_and_reconnect(&mut world);
+    step_shim_and_deliver(&mut world, FIRST_ASSIGNMENT, ShimStep::FinishKill);
     assert_eq!(take_reports(&mut world), ["0: exited 0-1#1 Lost(Shim)", "0: reaped"]);
 }
 
 #[test]
 fn a_recorded_but_unsent_stop_is_sent_after_the_restart() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
-    world.edit_assignment(FIRST_ID, |assignment| assignment.phase = PREEMPTION_STOP);
+    world.edit_assignment(FIRST_ASSIGNMENT, |assignment| assignment.phase = PREEMPTION_STOP);
     // The agent crashes after its first action, the disk write.
     world.actions_until_crash = Some(1);
     world.deliver_latest_set();
-    assert!(world.agent.is_none() && !world.node.shims[&FIRST_ID].has_received_stop);
+    assert!(world.agent.is_none() && !world.node.shims[&FIRST_ASSIGNMENT].has_received_stop);
     world.start_agent();
-    assert!(world.node.shims[&FIRST_ID].has_received_stop);
+    assert!(world.node.shims[&FIRST_ASSIGNMENT].has_received_stop);
 }
 
 #[test]
 fn an_unstarted_assignment_gets_no_grace_period() {
     let mut world = world_with_assignment(DesiredPhase::Prepare, Isolation::Fenced, 1);
-    update_desired(&mut world, FIRST_ID, |assignment| assignment.phase = PREEMPTION_STOP);
+    update_desired(&mut world, FIRST_ASSIGNMENT, |assignment| assignment.phase = PREEMPTION_STOP);
     assert!(
-        world.node.shims[&FIRST_ID].has_received_kill
-            && !world.node.shims[&FIRST_ID].has_received_stop
+        world.node.shims[&FIRST_ASSIGNMENT].has_received_kill
+            && !world.node.shims[&FIRST_ASSIGNMENT].has_received_stop
     );
 }
 
 #[test]
 fn the_ranks_of_a_dead_shim_are_reported_lost_only_once_killed() {
     let mut world = world_with_running_task(Isolation::Fenced, 2);
-    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::Die);
-    assert!(world.node.has_running_ranks(FIRST_ID) && take_reports(&mut world).is_empty());
-    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::FinishKill);
+    step_shim_and_deliver(&mut world, FIRST_ASSIGNMENT, ShimStep::Die);
+    assert!(world.node.has_running_ranks(FIRST_ASSIGNMENT) && take_reports(&mut world).is_empty());
+    step_shim_and_deliver(&mut world, FIRST_ASSIGNMENT, ShimStep::FinishKill);
     let reports = take_reports(&mut world);
     assert_eq!(reports, ["0: exited 0#1 Lost(Shim)", "0: recalled 1#1", "0: reaped"]);
 }
@@ -148,10 +152,10 @@ fn after_a_reboot_recorded_exits_are_reported_and_the_running_task_is_lost() {
     // The fixture extends a chain of more than two tasks by task 9, in attempt 2.
     let mut world = world_with_running_task(Isolation::Fenced, 3);
     world.crash_agent();
-    world.node.step_shim(FIRST_ID, EXIT_SUCCESSFULLY, STEP_TIME_MS);
-    world.node.step_shim(FIRST_ID, ShimStep::StartNextTask, STEP_TIME_MS);
+    world.node.step_shim(FIRST_ASSIGNMENT, EXIT_SUCCESSFULLY, STEP_TIME_MS);
+    world.node.step_shim(FIRST_ASSIGNMENT, ShimStep::StartNextTask, STEP_TIME_MS);
     world.reboot();
-    crash_and_reconnect(&mut world);
+    restart_and_reconnect(&mut world);
     assert_eq!(
         take_reports(&mut world),
         [
@@ -170,17 +174,17 @@ fn unknown_shims_are_killed_and_cleaned_up() {
     world.crash_agent();
     world.disk.records.clear();
     world.start_agent();
-    assert!(world.node.shims[&FIRST_ID].has_received_kill);
-    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::FinishKill);
+    assert!(world.node.shims[&FIRST_ASSIGNMENT].has_received_kill);
+    step_shim_and_deliver(&mut world, FIRST_ASSIGNMENT, ShimStep::FinishKill);
     assert!(world.node.shims.is_empty());
 }
 
 #[test]
 fn an_assignment_that_leaves_the_desired_set_is_killed_and_forgotten() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
-    world.remove_assignment(FIRST_ID);
+    world.remove_assignment(FIRST_ASSIGNMENT);
     world.deliver_latest_set();
-    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::FinishKill);
+    step_shim_and_deliver(&mut world, FIRST_ASSIGNMENT, ShimStep::FinishKill);
     let expected_cause = "StoppedWithGang (was Signaled(9))";
     assert_eq!(
         take_reports(&mut world),
@@ -199,16 +203,16 @@ fn a_new_incarnation_prepares_nothing_until_older_assignments_are_reaped() {
     world.add_assignment(DesiredPhase::Run, Isolation::Fenced, 1);
     let new_id = *world.desired_assignments.keys().next().unwrap();
     world.deliver_latest_set();
-    assert!(world.node.shims[&FIRST_ID].has_received_kill);
+    assert!(world.node.shims[&FIRST_ASSIGNMENT].has_received_kill);
     assert!(!world.node.shims.contains_key(&new_id), "the old incarnation still holds the node");
     assert_eq!(world.disk.records[&new_id].instruction, ShimInstruction::Nothing);
-    crash_and_reconnect(&mut world);
+    restart_and_reconnect(&mut world);
     assert!(!world.node.shims.contains_key(&new_id), "even after an agent crash");
-    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::FinishKill);
+    step_shim_and_deliver(&mut world, FIRST_ASSIGNMENT, ShimStep::FinishKill);
     assert!(world.node.shims.contains_key(&new_id));
     // A surviving coordinator of the old incarnation is ignored, whatever its generation.
     let disk_before = world.disk.clone();
-    world.deliver_set(old_set_index);
+    world.deliver_nth_set(old_set_index);
     assert_eq!(world.disk, disk_before);
 }
 
@@ -221,31 +225,31 @@ fn the_lower_of_two_attempts_of_a_task_is_killed() {
     let chain = Chain::of_one_task(0, AttemptNumber(2));
     world.created_assignments.get_mut(&SECOND_ID).unwrap().chain = chain.clone();
     update_desired(&mut world, SECOND_ID, |assignment| assignment.chain = chain);
-    assert!(world.node.shims[&FIRST_ID].has_received_kill);
+    assert!(world.node.shims[&FIRST_ASSIGNMENT].has_received_kill);
     assert!(!world.node.shims[&SECOND_ID].has_received_kill);
 }
 
 #[test]
 fn an_assignment_whose_chain_changes_is_killed() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
-    update_desired(&mut world, FIRST_ID, |assignment| {
+    update_desired(&mut world, FIRST_ASSIGNMENT, |assignment| {
         assignment.chain = Chain::of_one_task(7, AttemptNumber(1));
     });
-    assert!(world.node.shims[&FIRST_ID].has_received_kill);
+    assert!(world.node.shims[&FIRST_ASSIGNMENT].has_received_kill);
 }
 
 #[test]
 fn reports_are_sent_again_in_order_until_they_are_acknowledged() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
     world.reports_in_flight.clear();
-    step_shim_and_deliver(&mut world, FIRST_ID, EXIT_SUCCESSFULLY);
-    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::FinishKill);
+    step_shim_and_deliver(&mut world, FIRST_ASSIGNMENT, EXIT_SUCCESSFULLY);
+    step_shim_and_deliver(&mut world, FIRST_ASSIGNMENT, ShimStep::FinishKill);
     let first_sent_reports: Vec<Report> = world.reports_in_flight.iter().cloned().collect();
     assert_eq!(first_sent_reports.len(), 2);
     world.connect();
     assert_eq!(world.reports_in_flight, first_sent_reports);
     world.step(Input::Acknowledged(first_sent_reports[0].sequence));
-    crash_and_reconnect(&mut world);
+    restart_and_reconnect(&mut world);
     assert_eq!(world.reports_in_flight, &first_sent_reports[1..]);
     world.step(Input::Acknowledged(Sequence(u64::MAX)));
     assert!(world.disk.outbox.is_empty());
@@ -258,11 +262,14 @@ fn reports_in_flight_and_the_outbox_are_limited() {
     let mut world = world_with_assignment(DesiredPhase::Prepare, Isolation::Fenced, 1);
     world.crash_agent();
     for sequence in 1..=AGENT_REPORT_BACKLOG_MAX as u64 {
-        let report =
-            Report { sequence: Sequence(sequence), assignment: FIRST_ID, kind: ReportKind::Ready };
+        let report = Report {
+            sequence: Sequence(sequence),
+            assignment: FIRST_ASSIGNMENT,
+            kind: ReportKind::Ready,
+        };
         world.disk.apply(StateChange::ReportQueued(report));
     }
-    crash_and_reconnect(&mut world);
+    restart_and_reconnect(&mut world);
     assert_eq!(world.reports_in_flight.len() as u64, UNACKNOWLEDGED_REPORTS_MAX);
     world.add_assignment(DesiredPhase::Run, Isolation::Fenced, 1);
     world.deliver_latest_set();
@@ -275,8 +282,8 @@ fn reports_in_flight_and_the_outbox_are_limited() {
 #[test]
 fn the_persistent_state_round_trips() {
     let mut world = world_with_running_task(Isolation::Strict, 4);
-    update_desired(&mut world, FIRST_ID, |assignment| assignment.phase = PREEMPTION_STOP);
-    step_shim_and_deliver(&mut world, FIRST_ID, EXIT_SUCCESSFULLY);
+    update_desired(&mut world, FIRST_ASSIGNMENT, |assignment| assignment.phase = PREEMPTION_STOP);
+    step_shim_and_deliver(&mut world, FIRST_ASSIGNMENT, EXIT_SUCCESSFULLY);
     let bytes = minicbor::to_vec(&world.disk).unwrap();
     assert_eq!(minicbor::decode::<PersistentState>(&bytes).unwrap(), world.disk);
     assert!(!world.disk.outbox.is_empty() && !world.disk.records.is_empty());
@@ -285,7 +292,7 @@ fn the_persistent_state_round_trips() {
 #[test]
 fn a_recall_survives_an_agent_crash() {
     let mut world = world_with_running_task(Isolation::Fenced, 2);
-    world.edit_assignment(FIRST_ID, |assignment| assignment.startable_task_count = 1);
+    world.edit_assignment(FIRST_ASSIGNMENT, |assignment| assignment.startable_task_count = 1);
     world.actions_until_crash = Some(1);
     world.deliver_latest_set();
     assert!(world.agent.is_none(), "the agent crashed between the write and the recall");
@@ -298,23 +305,25 @@ fn a_recall_survives_an_agent_crash() {
 #[test]
 fn a_running_task_survives_the_recall_of_its_whole_chain() {
     let mut world = world_with_running_task(Isolation::Fenced, 2);
-    update_desired(&mut world, FIRST_ID, |assignment| assignment.startable_task_count = 0);
+    update_desired(&mut world, FIRST_ASSIGNMENT, |assignment| assignment.startable_task_count = 0);
     world.deliver_all_events();
     assert_eq!(take_reports(&mut world), ["0: recalled 1#1"]);
     // After a disk rollback, the record shows the start, and the node has no trace of it.
     world.crash_agent();
-    world.node.shims.insert(FIRST_ID, FakeShim::default());
-    crash_and_reconnect(&mut world);
-    assert_eq!(world.disk.records[&FIRST_ID].effective_len, 1);
+    world.node.shims.insert(FIRST_ASSIGNMENT, FakeShim::default());
+    restart_and_reconnect(&mut world);
+    assert_eq!(world.disk.records[&FIRST_ASSIGNMENT].unrecalled_task_count, 1);
 }
 
 #[test]
 fn a_whole_chain_can_be_recalled_before_it_starts() {
     for phase in [DesiredPhase::Prepare, DesiredPhase::Run] {
         let mut world = world_with_assignment(phase, Isolation::Fenced, 2);
-        update_desired(&mut world, FIRST_ID, |assignment| assignment.startable_task_count = 0);
+        update_desired(&mut world, FIRST_ASSIGNMENT, |assignment| {
+            assignment.startable_task_count = 0
+        });
         world.deliver_all_events();
-        step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::FinishKill);
+        step_shim_and_deliver(&mut world, FIRST_ASSIGNMENT, ShimStep::FinishKill);
         assert_eq!(take_reports(&mut world), ["0: recalled 0-1#1", "0: reaped"]);
         assert!(world.node.start_counts.is_empty());
     }
@@ -326,5 +335,5 @@ fn a_restarted_agent_enforces_expired_deadlines() {
     world.crash_agent();
     world.advance_time(LEASE_MS);
     world.start_agent();
-    assert!(world.node.shims[&FIRST_ID].has_received_kill);
+    assert!(world.node.shims[&FIRST_ASSIGNMENT].has_received_kill);
 }

@@ -12,7 +12,7 @@ use yard_common::ExitCause;
 /// Passes the agent the stall status of the task at `position` in the chain, and returns the
 /// resulting reports. Each report starts with the id of the assignment, which is `0`.
 fn reports_after_stall_input(world: &mut World, position: u32, report: StallReport) -> Vec<String> {
-    world.step(Input::Stall { id: FIRST_ID, position, report });
+    world.step(Input::Stall { id: FIRST_ASSIGNMENT, position, report });
     take_reports(world)
 }
 
@@ -26,7 +26,7 @@ fn a_stall_is_reported_once_even_across_a_restart() {
         ["0: stalled for 600000 ms"]
     );
     assert!(reports_after_stall_input(&mut world, 0, StallReport::Stalled(605_000)).is_empty());
-    crash_and_reconnect(&mut world);
+    restart_and_reconnect(&mut world);
     take_reports(&mut world);
     let reports = reports_after_stall_input(&mut world, 0, StallReport::Stalled(700_000));
     assert!(reports.is_empty(), "already reported");
@@ -42,7 +42,7 @@ fn stalls_are_reported_only_for_the_running_task() {
         "task 1 is unstarted"
     );
     reports_after_stall_input(&mut world, 0, StallReport::Stalled(1));
-    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::ExitTask(ExitCause::Exited(0)));
+    step_shim_and_deliver(&mut world, FIRST_ASSIGNMENT, ShimStep::ExitTask(ExitCause::Exited(0)));
     take_reports(&mut world);
     assert!(
         reports_after_stall_input(&mut world, 0, StallReport::Active).is_empty(),
@@ -52,11 +52,11 @@ fn stalls_are_reported_only_for_the_running_task() {
         reports_after_stall_input(&mut world, 1, StallReport::Stalled(1)).is_empty(),
         "task 1 is unstarted"
     );
-    step_shim_and_deliver(&mut world, FIRST_ID, ShimStep::StartNextTask);
+    step_shim_and_deliver(&mut world, FIRST_ASSIGNMENT, ShimStep::StartNextTask);
     take_reports(&mut world);
     let reports = reports_after_stall_input(&mut world, 1, StallReport::Stalled(2));
     assert_eq!(reports, ["0: stalled for 2 ms"], "the next task is reported separately");
-    update_desired(&mut world, FIRST_ID, |assignment| {
+    update_desired(&mut world, FIRST_ASSIGNMENT, |assignment| {
         let cause = ExitCause::Cancelled;
         assignment.phase = DesiredPhase::Stop { cause, grace_ms: 1_000 };
     });
@@ -74,7 +74,7 @@ fn stall_reports_are_dropped_when_the_outbox_is_half_full() {
     let stall_input = |index: usize| {
         let report =
             if index.is_multiple_of(2) { StallReport::Stalled(1) } else { StallReport::Active };
-        Input::Stall { id: FIRST_ID, position: 0, report }
+        Input::Stall { id: FIRST_ASSIGNMENT, position: 0, report }
     };
     for index in 0..AGENT_REPORT_BACKLOG_MAX {
         let _ = agent.step(stall_input(index), world.now_ms);

@@ -56,7 +56,7 @@ pub(super) struct World {
     /// The version of `disk` that would survive a power loss.
     flushed_disk: PersistentState,
     /// `None` while the agent is not running.
-    pub(super) agent: Option<Agent>,
+    pub(super) agent: Option<AgentAutomaton>,
     /// The agent crashes after this many further actions.
     pub(super) actions_until_crash: Option<usize>,
     timer_at_ms: Option<u64>,
@@ -153,7 +153,7 @@ impl World {
             phase,
             isolation,
             time_limit_ms: None,
-            lease_extra_ms: None,
+            lease_excess_ms: None,
             checkpoint_timeout_ms: None,
             permit: None,
         };
@@ -271,11 +271,11 @@ impl World {
     // --- The network ------------------------------------------------------------------------
 
     pub(super) fn deliver_latest_set(&mut self) {
-        self.deliver_set(self.sent_sets.len().saturating_sub(1));
+        self.deliver_nth_set(self.sent_sets.len().saturating_sub(1));
     }
 
     /// Delivers the desired set at `index` in `sent_sets`, or the latest one if there are fewer.
-    pub(super) fn deliver_set(&mut self, index: usize) {
+    pub(super) fn deliver_nth_set(&mut self, index: usize) {
         let index = index.min(self.sent_sets.len().saturating_sub(1));
         if let Some(set) = self.sent_sets.get(index).cloned() {
             self.step(Input::Desired(set));
@@ -314,7 +314,7 @@ impl World {
             self.step(Input::Lease(lease));
             // The order matters: the agent first enforces the old deadline in `step`, and only then
             // do the shims get the new deadline.
-            self.node.start_until_ms = lease.strict_until_ms;
+            self.node.start_deadline_ms = lease.strict_until_ms;
         }
     }
 
@@ -376,7 +376,7 @@ impl World {
         self.disk.mark_unconfirmed();
         let persistent_state = self.disk.clone();
         let (agent, actions) =
-            Agent::restore(persistent_state, boot_id, shims, self.lease, self.now_ms);
+            AgentAutomaton::recover(persistent_state, boot_id, shims, self.lease, self.now_ms);
         self.agent = Some(agent);
         self.perform_actions(actions);
     }
@@ -528,7 +528,8 @@ impl World {
         for (id, record) in &self.disk.records {
             assert!(
                 record.exited_count <= record.started_count
-                    && record.started_count <= record.effective_len.max(record.exited_count)
+                    && record.started_count
+                        <= record.unrecalled_task_count.max(record.exited_count)
             );
             if !record.is_unfinished() || record.instruction == ShimInstruction::Nothing {
                 continue;

@@ -10,15 +10,15 @@ use crate::limits::{
     OFFERING_BACKOFF_MS_MAX, POOL_ERRORS_MAX, POOL_REPAIR_RETENTION_MS, POOL_REPAIRS_MAX,
 };
 use crate::provision::{
-    ManagedPool, Offering, OfferingBackoff, OrderId, PhaseReason, PoolError, ProviderError,
-    ProviderFailureKind, WasteCause,
+    BreakerTripCause, ManagedPool, Offering, OfferingBackoff, OrderId, PoolError, ProviderError,
+    ProviderFailureKind, RebootOrRemovalReason,
 };
 use crate::state::State;
 use yard_common::id::MachineId;
 
 /// The most entries that a pool keeps for similar faults of machines, each with its own boot log.
 /// Errors are similar if they have the same offering and kind.
-const BOOT_LOGS_PER_ERROR: usize = 3;
+const SIMILAR_MACHINE_FAULTS_MAX: usize = 3;
 /// Extra doublings of a primary offering's back-off, if the pool has a fallback capacity type. The
 /// fallback is used only while all primary offerings are in back-off together, and a cloud may take
 /// minutes to reject each of them.
@@ -33,11 +33,14 @@ impl State {
         &mut self,
         context: &Context,
         id: MachineId,
-        reason: &PhaseReason,
+        reason: &RebootOrRemovalReason,
     ) {
         // `KeptTooLong` means that the machine could not evacuate its data in time.
         if reason.is_involuntary()
-            || matches!(reason, PhaseReason::OrderIncomplete | PhaseReason::KeptTooLong)
+            || matches!(
+                reason,
+                RebootOrRemovalReason::OrderIncomplete | RebootOrRemovalReason::KeptTooLong
+            )
         {
             let machine = &self.machines[id];
             // Count the error only once: the reboot, the drain and the deletion of a machine all
@@ -52,7 +55,7 @@ impl State {
                 boot_log: None,
                 count: u32::from(!is_repeat),
             };
-            self.machine_pool_mut(id).add_error(error);
+            self.pool_of_machine_mut(id).add_error(error);
         }
     }
 
@@ -61,19 +64,20 @@ impl State {
         &mut self,
         context: &Context,
         id: MachineId,
-        reason: &PhaseReason,
+        reason: &RebootOrRemovalReason,
     ) {
         let machine = &self.machines[id];
         let now_ms = context.now_ms;
-        let PhaseReason::CreateFailed(error) = reason else {
+        let RebootOrRemovalReason::CreateFailed(error) = reason else {
             // A machine that worked until it was switched off is no sign that the next one will
             // fail.
-            let was_switched_off = *reason == PhaseReason::Stopped && machine.ready_at_ms.is_some();
+            let was_switched_off =
+                *reason == RebootOrRemovalReason::Stopped && machine.ready_at_ms.is_some();
             let is_isolated_failure = self.feature_level >= feature::BUDGETS
                 && machine.ready_at_ms.is_none()
                 && self.has_ready_peers(machine);
             if reason.is_machine_fault() && !was_switched_off && !is_isolated_failure {
-                self.machine_pool_mut(id).count_failure(reason, now_ms);
+                self.pool_of_machine_mut(id).count_failure(reason, now_ms);
             }
             return;
         };
@@ -83,7 +87,7 @@ impl State {
         // An order's id is that of its first machine, so no existing order has a higher id than
         // this.
         let newest_order = OrderId(MachineId(self.last_machine_id));
-        let pool = self.machine_pool_mut(id);
+        let pool = self.pool_of_machine_mut(id);
         // A machine of the pool's initial size (`--initial`) that could not be created must be
         // ordered again.
         pool.initial_machines_remaining = (pool.initial_machines_remaining + u32::from(is_initial))
@@ -122,7 +126,7 @@ impl State {
         };
         if let Some(index) = self.managed_pools[machine.pool].backoffs.iter().position(is_outdated)
         {
-            self.machine_pool_mut(id).backoffs.remove(index);
+            self.pool_of_machine_mut(id).backoffs.remove(index);
         }
     }
 }
@@ -138,15 +142,17 @@ impl ManagedPool {
         let is_similar = |old_error: &PoolError| {
             old_error.offering == new_error.offering
                 && match (&old_error.reason, &new_error.reason) {
-                    (PhaseReason::CreateFailed(old), PhaseReason::CreateFailed(new)) => {
-                        old.kind == new.kind
-                    }
+                    (
+                        RebootOrRemovalReason::CreateFailed(old),
+                        RebootOrRemovalReason::CreateFailed(new),
+                    ) => old.kind == new.kind,
                     (old_reason, new_reason) => old_reason == new_reason,
                 }
         };
         let similar_indices: Vec<usize> =
             (0..self.errors.len()).filter(|index| is_similar(&self.errors[*index])).collect();
-        let similar_max = if new_error.reason.is_machine_fault() { BOOT_LOGS_PER_ERROR } else { 1 };
+        let similar_max =
+            if new_error.reason.is_machine_fault() { SIMILAR_MACHINE_FAULTS_MAX } else { 1 };
         if let Some(&index) =
             similar_indices.iter().find(|index| self.errors[**index].machine == new_error.machine)
         {
@@ -212,7 +218,7 @@ impl ManagedPool {
 
     /// Counts a failure, and opens the circuit breaker after enough of them. Machines that fail
     /// while it is open were ordered earlier, and do not extend the pause.
-    fn count_failure(&mut self, reason: &PhaseReason, now_ms: u64) {
+    fn count_failure(&mut self, reason: &RebootOrRemovalReason, now_ms: u64) {
         if self.paused_until_ms > now_ms {
             return;
         }
@@ -226,10 +232,10 @@ impl ManagedPool {
         if let Some(waste) = &mut self.waste {
             // A failed create call costs nothing, so it does not count toward the maximum number of
             // pauses.
-            let was_billed = !matches!(reason, PhaseReason::CreateFailed(_));
+            let was_billed = !matches!(reason, RebootOrRemovalReason::CreateFailed(_));
             waste.pause_count = waste.pause_count.saturating_add(was_billed.into());
-            waste.alarm = Some(WasteCause::Failures(reason.clone()));
-            waste.last_active_at_ms = now_ms;
+            waste.breaker_cause = Some(BreakerTripCause::Failures(reason.clone()));
+            waste.last_spending_at_ms = now_ms;
         }
     }
 
@@ -238,9 +244,9 @@ impl ManagedPool {
     pub(super) fn reset_failures(&mut self) {
         self.consecutive_failures = 0;
         if let Some(waste) = &mut self.waste {
-            waste.alarm.take_if(|cause| matches!(cause, WasteCause::Failures(_)));
+            waste.breaker_cause.take_if(|cause| matches!(cause, BreakerTripCause::Failures(_)));
         }
-        if !self.has_breaker_alarm() {
+        if !self.is_breaker_tripped() {
             self.paused_until_ms = 0;
         }
     }

@@ -12,7 +12,8 @@ use crate::command::Object;
 use crate::limits::{BREAKER_PAUSE_MS, BREAKER_PAUSE_MS_MAX, EARLY_LOSSES_MAX, FAILED_GANGS_MAX};
 use crate::mutant;
 use crate::provision::{
-    GangFailures, Machine, OrderId, PhaseReason, ProviderFailureKind, ProvisioningSettings,
+    GangFailures, Machine, OrderId, ProviderFailureKind, ProvisioningSettings,
+    RebootOrRemovalReason,
 };
 use crate::state::State;
 use yard_common::id::{JobId, MachineId, PoolId};
@@ -24,13 +25,14 @@ impl State {
         &mut self,
         context: &mut Context,
         id: MachineId,
-        reason: &PhaseReason,
+        reason: &RebootOrRemovalReason,
     ) {
         let machine = &self.machines[id];
-        let Some(job) = self.waiting_gang(machine).filter(|_| machine.has_never_run_jobs()) else {
+        let Some(job) = self.waiting_gang_job(machine).filter(|_| machine.has_never_run_jobs())
+        else {
             return;
         };
-        if *reason == PhaseReason::OrderIncomplete {
+        if *reason == RebootOrRemovalReason::OrderIncomplete {
             self.count_gang_release(context, id, job);
         } else if reason.is_involuntary() {
             self.record_failed_gang_machine(id, job, reason);
@@ -40,10 +42,10 @@ impl State {
     /// Whether the gang that waits for this machine has other machines that are ready. If so, a
     /// failure is the fault of this VM, and not of the pool's settings.
     pub(super) fn has_ready_peers(&self, machine: &Machine) -> bool {
-        let Some(job) = self.waiting_gang(machine) else { return false };
+        let Some(job) = self.waiting_gang_job(machine) else { return false };
         self.machines_of(machine.pool).any(|(_, peer)| {
             // A machine counts toward the pool's minimum unless it is draining or being deleted.
-            peer.gang_job == Some(job) && peer.counts_toward_min() && peer.ready_at_ms.is_some()
+            peer.gang_job == Some(job) && peer.is_active() && peer.ready_at_ms.is_some()
         })
     }
 
@@ -55,7 +57,7 @@ impl State {
             return;
         }
         let gangs =
-            self.machine_pool_mut(id).waste.iter_mut().flat_map(|waste| &mut waste.failed_gangs);
+            self.pool_of_machine_mut(id).waste.iter_mut().flat_map(|waste| &mut waste.failed_gangs);
         for gang in gangs
             .filter(|gang| provider_failure_kind(&gang.reason) == Some(ProviderFailureKind::Quota))
         {
@@ -79,8 +81,13 @@ impl State {
     }
 
     /// Records the failure of one of a gang's machines, and creates the gang's record if necessary.
-    fn record_failed_gang_machine(&mut self, id: MachineId, job: JobId, reason: &PhaseReason) {
-        let Some(waste) = &mut self.machine_pool_mut(id).waste else { return };
+    fn record_failed_gang_machine(
+        &mut self,
+        id: MachineId,
+        job: JobId,
+        reason: &RebootOrRemovalReason,
+    ) {
+        let Some(waste) = &mut self.pool_of_machine_mut(id).waste else { return };
         let gang_index =
             waste.failed_gangs.iter().position(|gang| gang.job == job).unwrap_or_else(|| {
                 if waste.failed_gangs.len() >= FAILED_GANGS_MAX {
@@ -90,7 +97,7 @@ impl State {
                     job,
                     reason: reason.clone(),
                     failed_machines: 0,
-                    release_count: 0,
+                    machine_release_count: 0,
                     last_counted_order: None,
                     cost_micros: 0,
                     pause_count: 0,
@@ -111,7 +118,7 @@ impl State {
         let machine = self.machines[id].clone();
         // An order's id is that of its first machine, so no existing order has a higher id.
         let order_id_max = OrderId(MachineId(self.last_machine_id));
-        let pool = self.machine_pool_mut(id);
+        let pool = self.pool_of_machine_mut(id);
         let mut gangs = pool.waste.iter_mut().flat_map(|waste| &mut waste.failed_gangs);
         let Some(gang) = gangs.find(|gang| gang.job == job) else { return };
         let failure_kind = provider_failure_kind(&gang.reason);
@@ -125,8 +132,8 @@ impl State {
             return;
         }
         gang.last_counted_order = Some(order_id_max);
-        gang.release_count = gang.release_count.saturating_add(1);
-        if gang.release_count <= immediate_retries_max(&pool.settings, failure_kind) {
+        gang.machine_release_count = gang.machine_release_count.saturating_add(1);
+        if gang.machine_release_count <= immediate_retries_max(&pool.settings, failure_kind) {
             return;
         }
         gang.paused_until_ms = context.now_plus_ms(exponential_backoff_ms(
@@ -144,8 +151,8 @@ impl State {
 }
 
 /// The kind of the provider's failure, if the VM could not be created.
-fn provider_failure_kind(reason: &PhaseReason) -> Option<ProviderFailureKind> {
-    if let PhaseReason::CreateFailed(error) = reason { Some(error.kind) } else { None }
+fn provider_failure_kind(reason: &RebootOrRemovalReason) -> Option<ProviderFailureKind> {
+    if let RebootOrRemovalReason::CreateFailed(error) = reason { Some(error.kind) } else { None }
 }
 
 /// How many times a gang's machines are ordered again without a pause. After a provider's error,

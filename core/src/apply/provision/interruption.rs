@@ -10,7 +10,7 @@ use crate::apply::Context;
 use crate::command::Actor;
 use crate::detail;
 use crate::mutant;
-use crate::provision::{Capacity, Machine, MachinePhase, PhaseReason, RunningJobs};
+use crate::provision::{CapacityType, DrainPolicy, Machine, MachinePhase, RebootOrRemovalReason};
 use crate::retry::{RetryCounts, RetryVerdict, decide};
 use crate::state::{CancelRecord, Node, State, TaskStatus};
 use yard_common::ExitCause;
@@ -33,7 +33,7 @@ impl State {
         }
         let terminates_jobs = |machine: &Machine| {
             machine.phase >= MachinePhase::Draining
-                && machine.last_drain_policy == Some(RunningJobs::Terminate)
+                && machine.last_drain_policy == Some(DrainPolicy::Terminate)
         };
         let terminating_machine = self
             .machines_of_allocation(allocation)
@@ -68,10 +68,10 @@ impl State {
         }
         let mut lost_spot_machine = None;
         for (id, machine, node) in self.machines_of_allocation(allocation) {
-            let is_spot = machine.capacity_type == Capacity::Spot;
+            let is_spot = machine.capacity_type == CapacityType::Spot;
             let is_lost = node.state == NodeState::Lost;
-            let is_reclaimed =
-                machine.reason == Some(PhaseReason::Reclaimed) || node.reclaim_at_ms().is_some();
+            let is_reclaimed = machine.reason == Some(RebootOrRemovalReason::Reclaimed)
+                || node.reclaim_at_ms().is_some();
             let was_drained_for_removal = machine.last_drain_policy.is_some();
             let is_retry_free = if cause == ExitCause::Drained {
                 was_drained_for_removal
@@ -100,7 +100,7 @@ impl State {
     /// Resolves the provisionally free retries of a lost machine. With `should_charge`, the machine
     /// was not reclaimed, and each of those tasks is charged a retry. Otherwise the retries stay
     /// free.
-    pub(super) fn resolve_provisional_retries(
+    pub(super) fn charge_or_waive_free_retries(
         &mut self,
         context: &mut Context,
         id: MachineId,

@@ -5,34 +5,34 @@ use crate::apply::Context;
 use crate::command::{Actor, DrainSchedule, Object, Rejection, Reply};
 use crate::detail::{self, Detail};
 use crate::feature;
-use crate::limits::ARBITER_EXIT_TIMEOUT_MS;
-use crate::provision::{Machine, MachinePhase, PhaseReason, RunningJobs};
+use crate::limits::ARBITER_SET_EXIT_TIMEOUT_MS;
+use crate::provision::{DrainPolicy, Machine, MachinePhase, RebootOrRemovalReason};
 use crate::state::{State, Timer};
 use yard_common::id::{MachineId, NodeId};
 use yard_common::state::NodeState;
 
 /// A restore advances each machine's evacuation number by at least this much.
-const RESTORE_SKIPPED_EVACUATIONS_MIN: u32 = 1 << 16;
+const RESTORE_EVACUATION_NUMBER_GAP_MIN: u32 = 1 << 16;
 
 impl State {
     pub(super) fn drain_machine(
         &mut self,
         context: &mut Context,
         id: MachineId,
-        reason: &PhaseReason,
-        drain_policy: RunningJobs,
+        reason: &RebootOrRemovalReason,
+        drain_policy: DrainPolicy,
     ) -> Result<Reply, Rejection> {
         let machine = self.machine(id)?;
         let node = machine.node.filter(|_| machine.phase < MachinePhase::Deleting);
         let node = node.ok_or_else(|| wrong_phase_rejection(id, machine))?;
-        if *reason == PhaseReason::Idle && !self.nodes[node].is_idle() {
+        if *reason == RebootOrRemovalReason::Idle && !self.nodes[node].is_idle() {
             return Err(Rejection::InUse(Object::Machine(id), detail::machine_busy()));
         }
         // An operator's drain keeps its reason. Otherwise the autoscaler would mistake the drain
         // for one of its own, and cancel it when it needs the machine again.
         let reason = match machine.reason {
-            Some(PhaseReason::Operator) if machine.phase == MachinePhase::Draining => {
-                PhaseReason::Operator
+            Some(RebootOrRemovalReason::Operator) if machine.phase == MachinePhase::Draining => {
+                RebootOrRemovalReason::Operator
             }
             _ => truncated_reason(reason),
         };
@@ -42,7 +42,10 @@ impl State {
             let machine = self.enter_phase(context, id, MachinePhase::Draining);
             machine.evacuation_number = machine.evacuation_number.saturating_add(1);
             // The machine is deleted only after it has left the arbiter set, or after this timeout.
-            self.timers.set(context.now_plus_ms(ARBITER_EXIT_TIMEOUT_MS), Timer::ArbiterExit(id));
+            self.timers.set(
+                context.now_plus_ms(ARBITER_SET_EXIT_TIMEOUT_MS),
+                Timer::ArbiterRemovalTimeout(id),
+            );
         }
         self.record_pool_error(context, id, &reason);
         self.machine_mut_and_notify(context, id).reason = Some(reason);
@@ -57,10 +60,10 @@ impl State {
         context: &mut Context,
         id: MachineId,
         node: NodeId,
-        drain_policy: RunningJobs,
+        drain_policy: DrainPolicy,
     ) {
         self.machine_mut_and_notify(context, id).last_drain_policy = Some(drain_policy);
-        let grace_ms = (drain_policy != RunningJobs::Wait).then_some(0);
+        let grace_ms = (drain_policy != DrainPolicy::Wait).then_some(0);
         let reason = detail::DRAIN_REASON_MACHINE_REMOVAL.into();
         self.begin_drain(context, node, &DrainSchedule { delay_ms: 0, grace_ms, reason });
     }
@@ -96,7 +99,7 @@ impl State {
         &mut self,
         context: &mut Context,
         id: MachineId,
-        reason: &PhaseReason,
+        reason: &RebootOrRemovalReason,
         is_forced: bool,
     ) -> Result<Reply, Rejection> {
         let machine = self.machine(id)?;
@@ -119,7 +122,7 @@ impl State {
         &mut self,
         context: &mut Context,
         id: MachineId,
-        reason: PhaseReason,
+        reason: RebootOrRemovalReason,
     ) {
         let was_draining = self.machines[id].phase == MachinePhase::Draining;
         self.record_pool_error(context, id, &reason);
@@ -127,7 +130,7 @@ impl State {
         if !was_draining {
             self.record_machine_departure(context, id, &reason);
         }
-        self.resolve_provisional_retries(context, id, reason.is_machine_fault());
+        self.charge_or_waive_free_retries(context, id, reason.is_machine_fault());
         let machine = self.enter_phase(context, id, MachinePhase::Deleting);
         machine.reason = Some(reason);
         machine.unsaved_data = None;
@@ -135,10 +138,10 @@ impl State {
         let machine = &self.machines[id];
         let is_vm_running = self.nodes[node].state == NodeState::Up && machine.counts_toward_max();
         let drain_policy = match machine.last_drain_policy {
-            Some(RunningJobs::Terminate) if was_draining => RunningJobs::Terminate,
-            _ if is_vm_running => RunningJobs::Requeue,
+            Some(DrainPolicy::Terminate) if was_draining => DrainPolicy::Terminate,
+            _ if is_vm_running => DrainPolicy::Requeue,
             // The VM is not running, so its jobs must end as lost, not as drained.
-            _ => RunningJobs::Wait,
+            _ => DrainPolicy::Wait,
         };
         self.drain_machine_node(context, id, node, drain_policy);
     }
@@ -175,9 +178,9 @@ impl State {
         let machine_time = machine.time_and_cost(context.now_ms);
         let pool = machine.pool;
         let node = machine.node;
-        machine.bootstrap.coordinator_addresses = Vec::new();
-        self.managed_pools[pool].deleted_machines_time =
-            self.managed_pools[pool].deleted_machines_time.plus(machine_time);
+        machine.first_boot_inputs.coordinator_addresses = Vec::new();
+        self.managed_pools[pool].deleted_machine_totals =
+            self.managed_pools[pool].deleted_machine_totals.plus(machine_time);
         self.machine_index.not_deleted.remove(&(pool, id));
         // A machine that still has a node enters the `deleted` index later, when that node is
         // removed.
@@ -199,7 +202,7 @@ impl State {
         &mut self,
         context: &mut Context,
         id: MachineId,
-        reason: &PhaseReason,
+        reason: &RebootOrRemovalReason,
     ) -> Result<Reply, Rejection> {
         let machine = self.machine(id)?;
         if machine.phase == MachinePhase::Requested || machine.phase >= MachinePhase::Deleting {
@@ -265,7 +268,7 @@ impl State {
             // An incarnation derives from the wall time of its restore, so a later restore of the
             // same backup gets still higher numbers.
             *evacuation_number = evacuation_number
-                .saturating_add(RESTORE_SKIPPED_EVACUATIONS_MIN)
+                .saturating_add(RESTORE_EVACUATION_NUMBER_GAP_MIN)
                 .max(self.incarnation.0);
         }
     }
@@ -290,7 +293,7 @@ impl State {
         &mut self,
         context: &mut Context,
         id: MachineId,
-        reason: &PhaseReason,
+        reason: &RebootOrRemovalReason,
     ) {
         self.record_early_loss_or_survival(context, id, reason);
         self.record_gang_failure(context, id, reason);
@@ -298,9 +301,14 @@ impl State {
 
     /// Counts a drain, reboot or deletion toward the pool's rate limit for repairs of machines, if
     /// the leader initiated it because of a fault.
-    fn count_machine_repair(&mut self, context: &Context, id: MachineId, reason: &PhaseReason) {
+    fn count_machine_repair(
+        &mut self,
+        context: &Context,
+        id: MachineId,
+        reason: &RebootOrRemovalReason,
+    ) {
         if context.actor == Actor::Leader && reason.is_machine_fault() {
-            self.machine_pool_mut(id).record_machine_repair(context.now_ms);
+            self.pool_of_machine_mut(id).record_machine_repair(context.now_ms);
         }
     }
 }

@@ -37,10 +37,10 @@ impl State {
             }
         }
         let to_wall_ms = |at_ms: u64| context.wall_ms.saturating_sub(context.now_ms - at_ms);
-        for id in self.live_machine_ids() {
+        for id in self.undeleted_machine_ids() {
             let machine = &mut self.machines[id];
             machine.meter = Some(Meter {
-                read_at_ms: context.now_ms,
+                metered_until_ms: context.now_ms,
                 time: machine.time_and_cost(context.now_ms),
                 has_passed_probation: machine.ready_at_ms.is_some(),
                 ordered_wall_ms: to_wall_ms(machine.ordered_at_ms),
@@ -85,7 +85,7 @@ impl State {
         let is_review_scheduled = self.spending.next_review_at_ms.is_some();
         let last_review_at_ms =
             if is_review_scheduled { self.spending.reviewed_at.cluster_ms } else { context.now_ms };
-        for id in self.live_machine_ids() {
+        for id in self.undeleted_machine_ids() {
             self.charge_elapsed_time(context, id);
             self.update_meter(context, id);
         }
@@ -93,7 +93,7 @@ impl State {
         self.review_budgets(context);
         self.review_waste(context, context.now_ms - last_review_at_ms);
         if let Some(at_ms) = self.spending.next_review_at_ms.take() {
-            self.timers.cancel(at_ms, Timer::Spending);
+            self.timers.cancel(at_ms, Timer::SpendingReview);
         }
         self.schedule_spending_review(context);
     }
@@ -111,7 +111,7 @@ impl State {
             if has_budgets { BUDGET_REVIEW_INTERVAL_MS } else { SPENDING_REVIEW_INTERVAL_MS };
         let review_at_ms =
             context.now_plus_ms(interval_ms.max(machine_count * REVIEW_INTERVAL_MS_PER_MACHINE));
-        self.timers.set(review_at_ms, Timer::Spending);
+        self.timers.set(review_at_ms, Timer::SpendingReview);
         self.spending.next_review_at_ms = Some(review_at_ms);
         // The interval until that review starts now, whether or not a review has just run.
         self.spending.reviewed_at = Stamp { cluster_ms: context.now_ms, wall_ms: context.wall_ms };
@@ -119,7 +119,7 @@ impl State {
 
     /// Charges for an outage when a new leader starts. The cluster's time stands still while no
     /// coordinator runs, but VMs are billed, so the extra wall-clock time is added to their meters.
-    pub(in crate::apply) fn charge_outage(&mut self, context: &mut Context) {
+    pub(in crate::apply) fn meter_machines_for_outage(&mut self, context: &mut Context) {
         if self.spending.next_review_at_ms.is_none() {
             return;
         }
@@ -130,7 +130,7 @@ impl State {
             return;
         }
         let outage_start_wall_ms = context.wall_ms - outage_ms;
-        for id in self.live_machine_ids() {
+        for id in self.undeleted_machine_ids() {
             self.charge_elapsed_time_until(id, context.now_ms, outage_start_wall_ms);
             let is_outage = true;
             self.charge_machine_time(id, outage_ms.min(OUTAGE_MS_MAX), context.wall_ms, is_outage);
@@ -138,7 +138,7 @@ impl State {
         self.review_spending(context);
     }
 
-    fn live_machine_ids(&self) -> Vec<MachineId> {
+    fn undeleted_machine_ids(&self) -> Vec<MachineId> {
         self.machine_index.not_deleted.iter().map(|((_, id), ())| *id).collect()
     }
 
@@ -151,8 +151,8 @@ impl State {
     /// `wall_ms`.
     fn charge_elapsed_time_until(&mut self, id: MachineId, now_ms: u64, wall_ms: u64) {
         let Some(meter) = &mut self.machines[id].meter else { return };
-        let elapsed_ms = now_ms - meter.read_at_ms;
-        meter.read_at_ms = now_ms;
+        let elapsed_ms = now_ms - meter.metered_until_ms;
+        meter.metered_until_ms = now_ms;
         let is_outage = false;
         self.charge_machine_time(id, elapsed_ms, wall_ms, is_outage);
     }
@@ -206,7 +206,8 @@ impl State {
                 .assignments
                 .iter()
                 .filter(|assignment| Some(assignment.node) == machine.node);
-            let permille: u64 = assignments.map(|assignment| node.permille_of(assignment)).sum();
+            let permille: u64 =
+                assignments.map(|assignment| node.permille_used_by(assignment)).sum();
             *weights.entry(self.jobs[allocation.job].workspace).or_default() += permille.max(1);
         }
         // Give a sole payer a constant weight: its weight does not matter, and each change of it

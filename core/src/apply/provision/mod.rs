@@ -40,7 +40,7 @@ impl State {
             ProvisionCommand::AddService { name, kind } => self.add_service(context, name, *kind),
             ProvisionCommand::RemoveService(id) => self.remove_service(context, *id),
             ProvisionCommand::SetInstance(id, instance) => {
-                self.set_instance(context, *id, instance.as_ref())
+                self.set_active_instance(context, *id, instance.as_ref())
             }
             ProvisionCommand::ConfigurePool {
                 pool,
@@ -106,7 +106,7 @@ impl State {
 
     /// The pool of a machine that is not deleted. The pool exists, since it cannot be removed while
     /// it has such machines.
-    fn machine_pool_mut(&mut self, id: MachineId) -> &mut ManagedPool {
+    fn pool_of_machine_mut(&mut self, id: MachineId) -> &mut ManagedPool {
         let pool: PoolId = self.machines[id].pool;
         &mut self.managed_pools[pool]
     }

@@ -6,10 +6,10 @@ use crate::command::Object;
 use crate::event::Event;
 use crate::feature;
 use crate::limits::{
-    ARBITER_EXIT_TIMEOUT_MS, DELETED_MACHINE_RETENTION_MS, DELETED_MACHINES_MAX,
+    ARBITER_SET_EXIT_TIMEOUT_MS, DELETED_MACHINE_RETENTION_MS, DELETED_MACHINES_MAX,
     REMOVALS_PER_APPLY_MAX, UNCONFIRMED_SHAPE_RETENTION_MS,
 };
-use crate::provision::{MachinePhase, MachineResources, MeasurementSource, ShapeInfo};
+use crate::provision::{MachinePhase, MachineResources, MeasuredMachine, ShapeInfo};
 use crate::state::{Node, State, Timer};
 use yard_common::id::{MachineId, NodeId, PoolId};
 use yard_common::state::NodeState;
@@ -54,7 +54,7 @@ impl State {
             // The node is reachable, so the cloud has not reclaimed it. If it was lost earlier, the
             // attempts that were lost with it now count against their tasks' retry limits.
             let should_charge = true;
-            self.resolve_provisional_retries(context, id, should_charge);
+            self.charge_or_waive_free_retries(context, id, should_charge);
         }
         let machine = &self.machines[id];
         let node = &self.nodes[node];
@@ -73,13 +73,13 @@ impl State {
         if is_healthy {
             // Cancel any pending reboot: it would only kill the machine's next jobs.
             machine.reboots_done = machine.reboots_requested;
-            self.measure_shape(context, id);
+            self.record_machine_shape_resources(context, id);
         }
         if is_healthy
             && was_never_ready
             && self.managed_pools[self.machines[id].pool].consecutive_failures > 0
         {
-            self.machine_pool_mut(id).reset_failures();
+            self.pool_of_machine_mut(id).reset_failures();
         }
     }
 
@@ -126,14 +126,21 @@ impl State {
             machine.deletion_postponed_since_ms.filter(|_| !is_busy);
         if is_idle && machine.phase == MachinePhase::Draining {
             // Limit how long the deletion waits for the node to be removed from the arbiters.
-            self.timers.set(context.now_plus_ms(ARBITER_EXIT_TIMEOUT_MS), Timer::ArbiterExit(id));
+            self.timers.set(
+                context.now_plus_ms(ARBITER_SET_EXIT_TIMEOUT_MS),
+                Timer::ArbiterRemovalTimeout(id),
+            );
         }
     }
 
     /// Records the resources of a ready and healthy machine as those of its shape, since they are
     /// the best estimate for the next machine. A machine with fewer GPUs than an earlier one is not
     /// healthy, so it never shrinks the shape.
-    pub(in crate::apply) fn measure_shape(&mut self, context: &mut Context, id: MachineId) {
+    pub(in crate::apply) fn record_machine_shape_resources(
+        &mut self,
+        context: &mut Context,
+        id: MachineId,
+    ) {
         let machine = &self.machines[id];
         let Some(node) = machine.node else { return };
         if machine.ready_at_ms.is_none() || !machine.may_exist() {
@@ -167,7 +174,7 @@ impl State {
         // Keep the recorded source of the measurement, unless the resources changed or this machine
         // is newer.
         let old_source =
-            old_info.measurement_source.clone().filter(|source| is_unchanged && source.id >= id);
+            old_info.measured_machine.clone().filter(|source| is_unchanged && source.id >= id);
         // Measurement sources were added at the same feature level as budgets.
         let should_record_source = self.feature_level >= feature::BUDGETS;
         let source = old_source.or_else(|| {
@@ -178,7 +185,7 @@ impl State {
             described_resources,
             measured_resources: Some(new_resources),
             unconfirmed_measurement,
-            measurement_source: source,
+            measured_machine: source,
         };
         if new_info == *old_info {
             return;
@@ -191,7 +198,7 @@ impl State {
         // the pool, and this line is reached for every new machine, since each becomes the
         // measurement's source.
         if !is_unchanged || self.feature_level < feature::BUDGETS {
-            self.recompute_pool_sizes(pool_id);
+            self.recompute_pool_node_sizes(pool_id);
         }
         // This event reaches every agent, so emit it only if the number of GPUs changed.
         if !has_same_gpu_count {
@@ -220,7 +227,7 @@ impl State {
                 };
             }
         }
-        self.recompute_pool_sizes(id);
+        self.recompute_pool_node_sizes(id);
         context.emit_changed(Object::Pool(id));
     }
 
@@ -251,12 +258,12 @@ impl State {
 }
 
 /// The record of the machine on which a shape was measured.
-fn measurement_source(id: MachineId, node: &Node, wall_ms: u64) -> MeasurementSource {
+fn measurement_source(id: MachineId, node: &Node, wall_ms: u64) -> MeasuredMachine {
     let capabilities = node.inventory.capabilities.iter().flatten();
     let missing_capabilities = capabilities.filter_map(|capability| {
         Some((capability.name.clone(), capability.unavailable_reason.clone()?))
     });
-    MeasurementSource {
+    MeasuredMachine {
         id,
         name: node.name.clone(),
         wall_ms,

@@ -11,7 +11,8 @@ use crate::limits::{
     BOOT_LOG_BYTES_MAX, OBSERVATIONS_MAX, OFFERING_NAME_BYTES_MAX, SERVICE_UNKNOWN_VMS_MAX,
 };
 use crate::provision::{
-    MachinePhase, MachineResources, Observation, PhaseReason, ProviderError, ProviderFailureKind,
+    MachinePhase, MachineResources, Observation, ProviderError, ProviderFailureKind,
+    RebootOrRemovalReason,
 };
 use crate::state::State;
 use yard_common::id::{MachineId, PrincipalId};
@@ -67,14 +68,21 @@ impl State {
                 self.update_meter(context, id);
             }
             Observation::CreateFailed(_, error) if phase <= MachinePhase::Booting => {
-                self.begin_deletion(context, id, PhaseReason::CreateFailed(truncated_error(error)));
+                self.begin_deletion(
+                    context,
+                    id,
+                    RebootOrRemovalReason::CreateFailed(truncated_error(error)),
+                );
             }
             Observation::Stopped { was_reclaimed, .. } => {
                 // Record the reason first: declaring the node dead ends its attempts, and their
                 // retries depend on the reason.
                 if phase < MachinePhase::Deleting {
-                    let reason =
-                        if *was_reclaimed { PhaseReason::Reclaimed } else { PhaseReason::Stopped };
+                    let reason = if *was_reclaimed {
+                        RebootOrRemovalReason::Reclaimed
+                    } else {
+                        RebootOrRemovalReason::Stopped
+                    };
                     self.begin_deletion(context, id, reason);
                 }
                 self.declare_machine_node_dead(context, id);
@@ -88,7 +96,7 @@ impl State {
                 machine.last_retried_error = None;
             }
             Observation::BootLog(name, log) if !log.is_empty() => {
-                let errors = &mut self.machine_pool_mut(id).errors;
+                let errors = &mut self.pool_of_machine_mut(id).errors;
                 if let Some(error) = errors.iter_mut().rfind(|error| error.machine == *name) {
                     error.boot_log = Some(truncate_to_tail(log, BOOT_LOG_BYTES_MAX).into());
                 }
@@ -144,7 +152,7 @@ impl State {
             {
                 self.managed_pools[id].shape_infos[shape_index].described_resources =
                     Some(description.clone());
-                self.recompute_pool_sizes(id);
+                self.recompute_pool_node_sizes(id);
                 context.emit_changed(Object::Pool(id));
             }
         }

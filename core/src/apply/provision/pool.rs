@@ -74,14 +74,14 @@ impl State {
                 .map(|old_pool| old_pool.repair_times_ms.clone())
                 .unwrap_or_default(),
             errors: old_pool.map(|old_pool| old_pool.errors.clone()).unwrap_or_default(),
-            deleted_machines_time: old_pool
-                .map_or(MachineTime::default(), |old_pool| old_pool.deleted_machines_time),
+            deleted_machine_totals: old_pool
+                .map_or(MachineTime::default(), |old_pool| old_pool.deleted_machine_totals),
             waste: (self.feature_level >= feature::BUDGETS).then(Waste::default),
-            measure_after_machine: old_pool.and_then(|old_pool| old_pool.measure_after_machine),
+            last_unmeasured_machine: old_pool.and_then(|old_pool| old_pool.last_unmeasured_machine),
         };
         self.managed_pools.insert(id, pool);
         self.drop_tokens(context, |token| token.scope == TokenScope::JoinPool(id));
-        self.recompute_pool_sizes(id);
+        self.recompute_pool_node_sizes(id);
         Ok(reply)
     }
 
@@ -90,7 +90,7 @@ impl State {
     /// from a VM image that has since been fixed.
     pub(super) fn reset_measurements(&mut self, context: &mut Context, pool_name: &str) {
         let id = self.pools.find(pool_name).expect("the pool was just configured");
-        self.managed_pools[id].measure_after_machine = Some(MachineId(self.last_machine_id));
+        self.managed_pools[id].last_unmeasured_machine = Some(MachineId(self.last_machine_id));
         let should_discard_all = true;
         self.discard_measurements(context, id, should_discard_all);
     }
@@ -171,7 +171,7 @@ impl State {
         // `None`.
         if let Some(waste) = &mut self.managed_pools[order.pool].waste {
             // At least 1, because 0 means that the pool has had no activity.
-            waste.last_active_at_ms = context.now_ms.max(1);
+            waste.last_spending_at_ms = context.now_ms.max(1);
             self.schedule_spending_review(context);
         }
         Ok(Reply::Created(Object::Machine(first_id)))
@@ -199,7 +199,7 @@ fn retained_shape_info(
         described_resources: old_info.described_resources.clone().filter(Result::is_ok),
         measured_resources: old_info.measured_resources.clone().filter(|_| is_measurement_valid),
         unconfirmed_measurement: None,
-        measurement_source: old_info.measurement_source.clone().filter(|_| is_measurement_valid),
+        measured_machine: old_info.measured_machine.clone().filter(|_| is_measurement_valid),
     }
 }
 
@@ -213,7 +213,7 @@ fn new_machine(
 ) -> Machine {
     let now_ms = context.now_ms;
     let new_meter = || Meter {
-        read_at_ms: now_ms,
+        metered_until_ms: now_ms,
         // The workspaces whose budgets are charged for the machine.
         payers: order
             .workspace
@@ -241,10 +241,10 @@ fn new_machine(
         }),
         // The inputs of the first-boot data. Use the pool's current settings: they may have changed
         // since the leader read them.
-        bootstrap: FirstBootInputs {
+        first_boot_inputs: FirstBootInputs {
             vm_image: settings.vm_image.clone(),
             should_create_accounts: settings.should_create_accounts,
-            ..order.bootstrap.clone()
+            ..order.first_boot_inputs.clone()
         },
         token_id: ordered_machine.token_id,
         secret_sha256: ordered_machine.secret_sha256,

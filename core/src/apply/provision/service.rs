@@ -31,7 +31,7 @@ impl State {
             active_instance: None,
             changed_wall_ms: context.wall_ms,
             changed_at_ms: context.now_ms,
-            account: None,
+            account_or_url: None,
             unknown_vms: Vec::new(),
             unknown_vms_to_delete: None,
         };
@@ -98,7 +98,7 @@ impl State {
 
     /// Sets or clears a service's active instance. The cloud account may change only while the
     /// service has no machines.
-    pub(super) fn set_instance(
+    pub(super) fn set_active_instance(
         &mut self,
         context: &mut Context,
         id: PrincipalId,
@@ -110,18 +110,18 @@ impl State {
         if service.active_instance.as_ref() == instance {
             return Ok(Reply::Done);
         }
-        if let (Some(old_account), Some(new_instance)) = (&service.account, instance)
-            && *old_account != new_instance.account
+        if let (Some(old_account), Some(new_instance)) = (&service.account_or_url, instance)
+            && *old_account != new_instance.account_or_url
         {
             let pools: Vec<_> = self.pools_of_provider(id).collect();
             if pools.iter().any(|pool| self.machines_of(*pool).next().is_some()) {
-                let problem = detail::account_differs(old_account, &new_instance.account);
+                let problem = detail::account_differs(old_account, &new_instance.account_or_url);
                 return Err(Rejection::WrongState(object, problem));
             }
             // In another account, the same shape name may be a different machine type.
             for pool in pools {
                 self.managed_pools[pool].shape_infos.fill_with(Default::default);
-                self.recompute_pool_sizes(pool);
+                self.recompute_pool_node_sizes(pool);
             }
             self.services[id].set_unknown_vms(Vec::new());
         }
@@ -150,7 +150,7 @@ impl State {
         service.changed_at_ms = context.now_ms;
         service.changed_wall_ms = context.wall_ms;
         if let Some(instance) = instance {
-            service.account = Some(instance.account.clone());
+            service.account_or_url = Some(instance.account_or_url.clone());
         }
         context.emit_changed(Object::Service(id));
     }

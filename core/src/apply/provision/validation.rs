@@ -11,12 +11,12 @@ use crate::detail;
 use crate::limits::{
     BOOT_TIMEOUT_MS_MAX, BOOT_TIMEOUT_MS_MIN, DURATION_MS_MAX, LABEL_BYTES_MAX, LABELS_MAX,
     MACHINES_MAX, MEMBERS_MAX, NODE_CAPACITY_BYTES_MAX, NODE_CPU_MILLI_MAX, NODE_DEVICES_MAX,
-    OFFERING_NAME_BYTES_MAX, ORDER_MACHINES_MAX, POOL_CHOICES_MAX, PROVIDER_MESSAGE_BYTES_MAX,
-    VM_IMAGE_BYTES_MAX,
+    OFFERING_NAME_BYTES_MAX, ORDER_MACHINES_MAX, POOL_SHAPES_OR_ZONES_MAX,
+    PROVIDER_MESSAGE_BYTES_MAX, VM_IMAGE_BYTES_MAX,
 };
 use crate::provision::{
-    MachineResources, Order, PhaseReason, ProviderError, ProvisioningSettings, ServiceInstance,
-    is_valid_machine_name,
+    MachineResources, Order, ProviderError, ProvisioningSettings, RebootOrRemovalReason,
+    ServiceInstance, is_valid_machine_name,
 };
 
 /// The maximum length of each field of a service instance. It is this large because the `account`
@@ -56,8 +56,11 @@ pub(super) fn check_settings(settings: &ProvisioningSettings) -> Result<(), Reje
 
 /// Checks the names of a pool's shapes or zones.
 fn check_name_list(field: &str, names: &[&str]) -> Result<(), Rejection> {
-    if names.len() > POOL_CHOICES_MAX {
-        return Err(Rejection::invalid(field, detail::too_many(names.len(), POOL_CHOICES_MAX)));
+    if names.len() > POOL_SHAPES_OR_ZONES_MAX {
+        return Err(Rejection::invalid(
+            field,
+            detail::too_many(names.len(), POOL_SHAPES_OR_ZONES_MAX),
+        ));
     }
     for (index, name) in names.iter().enumerate() {
         check_identifier(field, name, OFFERING_NAME_BYTES_MAX)?;
@@ -105,7 +108,7 @@ pub(super) fn check_resources(resources: &MachineResources) -> Result<(), Reject
 
 pub(super) fn check_order(order: &Order) -> Result<(), Rejection> {
     check_range("machines", order.machines.len(), 1, ORDER_MACHINES_MAX)?;
-    let addresses = &order.bootstrap.coordinator_addresses;
+    let addresses = &order.first_boot_inputs.coordinator_addresses;
     check_range("servers", addresses.len(), 0, MEMBERS_MAX)?;
     for address in addresses {
         check_max_bytes("servers", address.as_bytes(), LABEL_BYTES_MAX + ":65535".len())?;
@@ -121,7 +124,8 @@ pub(super) fn check_order(order: &Order) -> Result<(), Rejection> {
 }
 
 pub(super) fn check_instance(instance: &ServiceInstance) -> Result<(), Rejection> {
-    let ServiceInstance { host, version, driver, account } = instance;
+    let ServiceInstance { host, version, driver_or_issuer: driver, account_or_url: account } =
+        instance;
     [("host", host), ("version", version), ("driver", driver), ("account", account)]
         .into_iter()
         .try_for_each(|(field, text)| {
@@ -134,9 +138,9 @@ pub(super) fn truncated_error(error: &ProviderError) -> ProviderError {
     ProviderError { kind: error.kind, message }
 }
 
-pub(super) fn truncated_reason(reason: &PhaseReason) -> PhaseReason {
-    let PhaseReason::CreateFailed(error) = reason else { return reason.clone() };
-    PhaseReason::CreateFailed(truncated_error(error))
+pub(super) fn truncated_reason(reason: &RebootOrRemovalReason) -> RebootOrRemovalReason {
+    let RebootOrRemovalReason::CreateFailed(error) = reason else { return reason.clone() };
+    RebootOrRemovalReason::CreateFailed(truncated_error(error))
 }
 
 /// The start of a text: at most `bytes_max` bytes, in whole characters.

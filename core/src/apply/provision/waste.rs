@@ -15,14 +15,14 @@
 use super::failures::exponential_backoff_ms;
 use crate::apply::Context;
 use crate::command::Object;
-use crate::launch::exports_by_node;
+use crate::launch::file_server_exports_by_node;
 use crate::limits::{
     BREAKER_PAUSE_MS, BREAKER_PAUSE_MS_MAX, EARLY_LOSSES_MAX, OFFERING_AVOIDANCE_MS, PROBATION_MS,
     WASTE_RETENTION_MS,
 };
 use crate::mutant;
 use crate::provision::{
-    Machine, MachinePhase, ManagedPool, Offering, OrderId, PhaseReason, WasteCause,
+    BreakerTripCause, Machine, MachinePhase, ManagedPool, Offering, OrderId, RebootOrRemovalReason,
 };
 use crate::state::{Assignment, State};
 use std::collections::BTreeSet;
@@ -63,7 +63,7 @@ impl State {
         for machine in machines.collect::<Vec<_>>() {
             // Skip machines that are being removed: their work must not clear the early loss that
             // was just counted for them.
-            let is_being_removed = !self.machines[machine].counts_toward_min();
+            let is_being_removed = !self.machines[machine].is_active();
             if !is_being_removed {
                 self.record_running_job(context, self.machines[machine].pool);
                 self.end_probation(context, machine);
@@ -78,9 +78,9 @@ impl State {
         &mut self,
         context: &mut Context,
         id: MachineId,
-        reason: &PhaseReason,
+        reason: &RebootOrRemovalReason,
     ) {
-        if *reason == PhaseReason::Idle {
+        if *reason == RebootOrRemovalReason::Idle {
             self.clear_waste_if_survivor(context, id);
         }
         let machine = &self.machines[id];
@@ -91,7 +91,7 @@ impl State {
         let offering = machine.offering.clone();
         let order = machine.order;
         let newest_order = OrderId(MachineId(self.last_machine_id));
-        let pool = self.machine_pool_mut(id);
+        let pool = self.pool_of_machine_mut(id);
         let losses_max = pool.settings.early_losses_max();
         let Some(waste) = &mut pool.waste else { return };
         // Machines that the cloud reclaims together count as one loss.
@@ -106,7 +106,7 @@ impl State {
         }
         let loss_count = waste.early_losses;
         if is_new_loss && loss_count >= losses_max {
-            pool.open_breaker(WasteCause::EarlyLosses(reason.clone()), context.now_ms);
+            pool.open_breaker(BreakerTripCause::EarlyLosses(reason.clone()), context.now_ms);
             context.emit_changed(Object::Pool(pool_id));
         }
         let avoid_from_ms = pool.paused_until_ms.max(context.now_ms);
@@ -131,10 +131,10 @@ impl State {
         };
         let cost_micros = meter.time.cost_micros;
         let gang_job = machine.gang_job;
-        let Some(waste) = &mut self.machine_pool_mut(id).waste else { return };
+        let Some(waste) = &mut self.pool_of_machine_mut(id).waste else { return };
         waste.machine_count = waste.machine_count.saturating_add(1);
         waste.cost_micros = waste.cost_micros.saturating_add(cost_micros);
-        waste.last_active_at_ms = context.now_ms;
+        waste.last_spending_at_ms = context.now_ms;
         if let Some(gang) = waste.failed_gangs.iter_mut().find(|gang| Some(gang.job) == gang_job) {
             gang.cost_micros = gang.cost_micros.saturating_add(cost_micros);
         }
@@ -143,7 +143,8 @@ impl State {
     /// Ends probations, and counts the time in which pools paid for machines and ran no job. The
     /// limit on that time catches every kind of waste that no more specific rule covers.
     pub(super) fn review_waste(&mut self, context: &mut Context, elapsed_ms: u64) {
-        let file_server_nodes: Vec<NodeId> = exports_by_node(self).into_keys().collect();
+        let file_server_nodes: Vec<NodeId> =
+            file_server_exports_by_node(self).into_keys().collect();
         let pools: Vec<PoolId> = self.managed_pools.iter().map(|(id, _)| *id).collect();
         for id in pools {
             self.forget_finished_gangs(id);
@@ -184,7 +185,7 @@ impl State {
     fn pool_activity(&self, pool: PoolId, file_servers: &[NodeId], now_ms: u64) -> PoolActivity {
         let is_kept_on_purpose = |id: NodeId, machine: &Machine| {
             let node = &self.nodes[id];
-            let is_drained_by_operator = machine.counts_toward_min() && node.drain.is_some();
+            let is_drained_by_operator = machine.is_active() && node.drain.is_some();
             (machine.unsaved_data.is_some() && node.state == NodeState::Up)
                 || is_drained_by_operator
                 || node.is_in_maintenance(now_ms)
@@ -199,7 +200,7 @@ impl State {
             let is_healthy = machine.ready_at_ms.is_some() && machine.unhealthy_since_ms.is_none();
             let is_long_ready =
                 machine.ready_at_ms.is_some_and(|at_ms| at_ms + PROBATION_MS <= now_ms);
-            if is_healthy && is_long_ready && machine.counts_toward_min() {
+            if is_healthy && is_long_ready && machine.is_active() {
                 activity.long_ready_machines.insert(id);
             }
             if machine.node.is_some_and(|node| self.is_running_job(node)) {
@@ -210,7 +211,7 @@ impl State {
                 }
             } else if machine.node.is_some_and(|node| is_kept_on_purpose(node, machine)) {
                 continue;
-            } else if is_healthy && machine.counts_toward_min() {
+            } else if is_healthy && machine.is_active() {
                 activity.idle_machines.push(id);
             } else {
                 activity.has_unusable_machines = true;
@@ -239,12 +240,12 @@ impl State {
     fn count_jobless_time(&mut self, context: &mut Context, id: PoolId, elapsed_ms: u64) {
         let pool = &mut self.managed_pools[id];
         let Some(waste) = &mut pool.waste else { return };
-        waste.last_active_at_ms = context.now_ms;
+        waste.last_spending_at_ms = context.now_ms;
         waste.jobless_ms += elapsed_ms;
         if waste.jobless_ms >= pool.settings.jobless_ms_max() && !mutant!("waste_ignored") {
             waste.jobless_ms = 0;
             // An open breaker already names a more specific cause.
-            let cause = waste.alarm.clone().unwrap_or(WasteCause::NoJobs);
+            let cause = waste.breaker_cause.clone().unwrap_or(BreakerTripCause::NoJobs);
             pool.open_breaker(cause, context.now_ms);
             context.emit_changed(Object::Pool(id));
         }
@@ -254,12 +255,12 @@ impl State {
     /// for `WASTE_RETENTION_MS`. Does nothing if the pool is paused until an operator resets it.
     fn forget_old_waste(&mut self, context: &mut Context, id: PoolId) {
         let pool = &self.managed_pools[id];
-        let Some(waste) = pool.waste.as_ref().filter(|waste| waste.last_active_at_ms > 0) else {
+        let Some(waste) = pool.waste.as_ref().filter(|waste| waste.last_spending_at_ms > 0) else {
             return;
         };
         let gang_pause_end_times_ms = waste.failed_gangs.iter().map(|gang| gang.paused_until_ms);
         let retention_start_ms = gang_pause_end_times_ms
-            .fold(waste.last_active_at_ms.max(pool.paused_until_ms), u64::max);
+            .fold(waste.last_spending_at_ms.max(pool.paused_until_ms), u64::max);
         if !pool.is_paused_until_reset()
             && retention_start_ms + WASTE_RETENTION_MS <= context.now_ms
         {
@@ -270,7 +271,7 @@ impl State {
     /// Records that a pool runs a job, which clears a `NoJobs` alarm.
     fn record_running_job(&mut self, context: &mut Context, id: PoolId) {
         let Some(waste) = &self.managed_pools[id].waste else { return };
-        if waste.alarm == Some(WasteCause::NoJobs) {
+        if waste.breaker_cause == Some(BreakerTripCause::NoJobs) {
             self.clear_waste(context, id);
         } else if waste.jobless_ms > 0
             && let Some(waste) = &mut self.managed_pools[id].waste
@@ -312,7 +313,7 @@ impl State {
 
     fn clear_waste(&mut self, context: &mut Context, id: PoolId) {
         let pool = &mut self.managed_pools[id];
-        if pool.has_breaker_alarm() {
+        if pool.is_breaker_tripped() {
             pool.consecutive_failures = 0;
             pool.paused_until_ms = 0;
             context.emit_changed(Object::Pool(id));
@@ -326,13 +327,13 @@ impl State {
 impl ManagedPool {
     /// Opens the circuit breaker: pauses all orders, for twice as long as the previous pause. Does
     /// nothing if they are already paused.
-    fn open_breaker(&mut self, cause: WasteCause, now_ms: u64) {
+    fn open_breaker(&mut self, cause: BreakerTripCause, now_ms: u64) {
         let is_open = self.is_paused(now_ms);
         let Some(waste) = self.waste.as_mut().filter(|_| !is_open) else { return };
         self.paused_until_ms = now_ms
             + exponential_backoff_ms(BREAKER_PAUSE_MS, waste.pause_count, BREAKER_PAUSE_MS_MAX);
         waste.pause_count = waste.pause_count.saturating_add(1);
-        waste.alarm = Some(cause);
+        waste.breaker_cause = Some(cause);
     }
 
     /// Makes an offering a last resort until `avoid_from_ms + OFFERING_AVOIDANCE_MS`. All avoided
@@ -349,19 +350,19 @@ impl ManagedPool {
 
 /// Whether a machine was reclaimed, was stopped or broke soon after its boot. A machine that broke
 /// before it became ready counts as a failure instead.
-fn is_early_loss(machine: &Machine, reason: &PhaseReason, now_ms: u64) -> bool {
+fn is_early_loss(machine: &Machine, reason: &RebootOrRemovalReason, now_ms: u64) -> bool {
     let is_lost = match reason {
-        PhaseReason::Reclaimed | PhaseReason::Stopped => true,
-        PhaseReason::Unhealthy | PhaseReason::Unreachable | PhaseReason::SetupFailed => {
-            machine.ready_at_ms.is_some()
-        }
-        PhaseReason::Idle
-        | PhaseReason::Resized
-        | PhaseReason::Operator
-        | PhaseReason::OrderIncomplete
-        | PhaseReason::CreateFailed(_)
-        | PhaseReason::NotJoined
-        | PhaseReason::KeptTooLong => false,
+        RebootOrRemovalReason::Reclaimed | RebootOrRemovalReason::Stopped => true,
+        RebootOrRemovalReason::Unhealthy
+        | RebootOrRemovalReason::Unreachable
+        | RebootOrRemovalReason::SetupFailed => machine.ready_at_ms.is_some(),
+        RebootOrRemovalReason::Idle
+        | RebootOrRemovalReason::Resized
+        | RebootOrRemovalReason::Operator
+        | RebootOrRemovalReason::OrderIncomplete
+        | RebootOrRemovalReason::CreateFailed(_)
+        | RebootOrRemovalReason::NotJoined
+        | RebootOrRemovalReason::KeptTooLong => false,
     };
     let lost_at_ms = machine.unhealthy_since_ms.unwrap_or(now_ms);
     is_lost

@@ -215,7 +215,7 @@ impl State {
         let Some(compiled) = job.and_then(|job| job.compiled.with_alternative(shape_index)) else {
             return;
         };
-        let shape_id = self.task_shapes.acquire(&compiled.shape);
+        let shape_id = self.task_shapes.intern(&compiled.shape);
         let job = &mut self.jobs[id];
         job.compiled = compiled.into();
         job.revision += 1;

@@ -48,7 +48,7 @@ impl State {
         let task_shape = &job.compiled.shape;
         let job_profile = job.preemption_profile();
         // The resources that the job's workspace would hold once the task has started.
-        let mut workspace_total = self.quota_table.get(QuotaKey::Workspace(job.workspace));
+        let mut workspace_total = self.quota_table.usage(QuotaKey::Workspace(job.workspace));
         for assignment in &preemption.assignments {
             let Some(node) = self.nodes.get(assignment.node) else { return false };
             let group_index = usize::from(assignment.group_index);
@@ -68,7 +68,7 @@ impl State {
             let Some(victim) = self.allocations.get(*id) else { return false };
             let victim_profile = self.jobs[victim.job].preemption_profile();
             let victim_workspace_total =
-                self.quota_table.get(QuotaKey::Workspace(victim_profile.workspace));
+                self.quota_table.usage(QuotaKey::Workspace(victim_profile.workspace));
             self.preemptible_at_ms(victim)
                 .is_some_and(|preemptible_at_ms| preemptible_at_ms <= now_ms)
                 && self.may_preempt(
@@ -149,7 +149,7 @@ impl State {
                 self.sharing.preemptions.remove(key);
             } else if hold.hold_expires_at_ms.is_none() && !has_stopping_victims() {
                 let expires_at_ms = context.now_plus_ms(PREEMPTION_HOLD_MS);
-                self.timers.set(expires_at_ms, Timer::Sharing);
+                self.timers.set(expires_at_ms, Timer::ReservationReview);
                 let hold = Preemption { hold_expires_at_ms: Some(expires_at_ms), ..hold.clone() };
                 self.sharing.preemptions.insert(*key, hold);
             }

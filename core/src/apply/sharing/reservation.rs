@@ -148,7 +148,7 @@ impl State {
             self.sharing
                 .reservations
                 .insert(name.clone(), Reservation { window, ..reservation.clone() });
-            self.timers.set(context.now_ms, Timer::Sharing);
+            self.timers.set(context.now_ms, Timer::ReservationReview);
         }
     }
 
@@ -165,7 +165,7 @@ impl State {
 
     /// Removes expired reservations, and replaces the unusable or missing nodes of the others. On
     /// the nodes of active reservations, stops the attempts of other workspaces. Runs again
-    /// whenever `Timer::Sharing` fires.
+    /// whenever `Timer::ReservationReview` fires.
     pub(in crate::apply) fn review_reservations(&mut self, context: &mut Context) {
         for (name, reservation) in self.sharing.reservations.clone().iter() {
             let window = reservation.window;
@@ -183,7 +183,7 @@ impl State {
                 }
             }
             let next_review_at_ms = if is_active { window.ends_at_ms } else { window.starts_at_ms };
-            self.timers.set(next_review_at_ms, Timer::Sharing);
+            self.timers.set(next_review_at_ms, Timer::ReservationReview);
             self.sharing.reservations.insert(name.clone(), reservation);
         }
     }

@@ -34,7 +34,7 @@ impl TestCluster {
         let voters = [1, 2, 3].map(MemberId).into();
         cluster.commit(
             Actor::Leader,
-            Command::Cluster(ClusterCommand::SetVoters { voters, next_voters: None }),
+            Command::Cluster(ClusterCommand::SetVoters { voters, new_voters: None }),
         );
         let token = TokenId::from_u128(1);
         let secret_sha256 = [7; 32];
@@ -58,7 +58,7 @@ impl TestCluster {
         };
         let name = "n1".to_string();
         let join = NodeCommand::Join { token, secret_sha256, name, inventory };
-        cluster.commit(Actor::Bearer, Command::Node(join));
+        cluster.commit(Actor::TokenBearer, Command::Node(join));
         cluster
     }
 
@@ -118,7 +118,7 @@ fn a_node_is_lost_only_once_a_majority_has_promised() {
     cluster.send_promise(&mut detector, 2, 4_000);
     let suspect = NodeCommand::MarkSuspect { node: NODE, lease: FIRST_LEASE };
     let membership = cluster.state.membership.id;
-    let mark_lost = NodeCommand::Lost(MarkLost { node: NODE, lease: FIRST_LEASE, membership });
+    let mark_lost = NodeCommand::MarkLost(MarkLost { node: NODE, lease: FIRST_LEASE, membership });
     assert_eq!(derive_commands(&mut detector, &cluster), [suspect, mark_lost]);
 }
 
@@ -212,12 +212,12 @@ fn heartbeats_missed_during_maintenance_do_not_count_afterwards() {
     let suspect = NodeCommand::MarkSuspect { node: NODE, lease: FIRST_LEASE };
     assert_eq!(commands_at(&mut detector, 12_500), std::slice::from_ref(&suspect));
     let membership = cluster.state.membership.id;
-    let mark_lost = NodeCommand::Lost(MarkLost { node: NODE, lease: FIRST_LEASE, membership });
+    let mark_lost = NodeCommand::MarkLost(MarkLost { node: NODE, lease: FIRST_LEASE, membership });
     assert_eq!(commands_at(&mut detector, 14_500), [suspect, mark_lost]);
 }
 
 #[test]
-fn a_node_that_is_reachable_again_before_its_eviction_gets_a_new_lease() {
+fn a_node_that_is_reachable_again_before_it_is_marked_lost_gets_a_new_lease() {
     let cluster = TestCluster::new();
     let mut detector = FailureDetector::default();
     detector.sync_with_state(&cluster.state);
@@ -235,7 +235,7 @@ fn a_lost_node_returns_when_its_agent_reports_the_current_lease() {
     let mut cluster = TestCluster::new();
     let membership = cluster.state.membership.id;
     let mark_lost = MarkLost { node: NODE, lease: FIRST_LEASE, membership };
-    cluster.commit(Actor::Leader, Command::Node(NodeCommand::Lost(mark_lost)));
+    cluster.commit(Actor::Leader, Command::Node(NodeCommand::MarkLost(mark_lost)));
     let next_lease = cluster.state.nodes[NODE].lease;
     let mut detector = FailureDetector::default();
     detector.sync_with_state(&cluster.state);
@@ -252,7 +252,7 @@ fn a_lost_node_returns_when_its_agent_reports_the_current_lease() {
 }
 
 #[test]
-fn a_membership_change_discards_the_vote() {
+fn a_membership_change_discards_the_promises() {
     let mut cluster = TestCluster::new();
     let mut detector = FailureDetector::default();
     detector.sync_with_state(&cluster.state);
@@ -261,7 +261,7 @@ fn a_membership_change_discards_the_vote() {
     let voters = [1, 2, 3, 4, 5].map(MemberId).into();
     cluster.commit(
         Actor::Leader,
-        Command::Cluster(ClusterCommand::SetVoters { voters, next_voters: None }),
+        Command::Cluster(ClusterCommand::SetVoters { voters, new_voters: None }),
     );
     detector.sync_with_state(&cluster.state);
     assert_eq!(
@@ -442,7 +442,7 @@ fn promises_to_an_earlier_leader_are_lifted_once_the_node_is_reachable() {
 }
 
 #[test]
-fn the_last_report_of_a_dead_coordinator_does_not_keep_a_node_up() {
+fn the_last_reply_of_a_dead_coordinator_does_not_keep_a_node_up() {
     // With a new leader, the detector has no earlier reply from the dead coordinator.
     for is_new_leader in [false, true] {
         let mut simulation = LeaseSimulation::new();

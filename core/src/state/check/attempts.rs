@@ -4,7 +4,7 @@
 use super::{Checker, Rule};
 use crate::state::{Allocation, QuotaKey, QuotaUsage, State, TaskPhase};
 use std::collections::{BTreeMap, BTreeSet};
-use yard_common::id::{AllocationId, AttemptNumber, JobId, ShapeId, TaskIndex};
+use yard_common::id::{AllocationId, AttemptNumber, JobId, TaskIndex, TaskShapeId};
 use yard_common::state::{AttemptState, TaskState};
 
 /// For each task that has an unfinished attempt: its allocation, its attempt number, and its
@@ -110,7 +110,7 @@ fn check_task_phase(
 fn check_chain(id: AllocationId, allocation: &Allocation, checker: &mut Checker) {
     let Allocation {
         chain,
-        chain_len: effective_len,
+        unrecalled_chain_len: effective_len,
         started_task_count: started_count,
         ended_task_count: ended_count,
         startable_task_count: startable_count,
@@ -215,7 +215,7 @@ fn check_quota_usage(state: &State, checker: &mut Checker) {
         }
     }
     let stored: BTreeMap<_, _> =
-        state.quota_table.iter().map(|(key, total)| (*key, *total)).collect();
+        state.quota_table.totals().map(|(key, total)| (*key, *total)).collect();
     checker.require_eq(Rule::QuotaUsage, || "totals".into(), &stored, &recomputed);
 }
 
@@ -223,7 +223,7 @@ fn check_quota_usage(state: &State, checker: &mut Checker) {
 /// by id and by content, agree.
 fn check_task_shapes(state: &State, checker: &mut Checker) {
     let rule = Rule::TaskShapes;
-    let mut recomputed: BTreeMap<ShapeId, u64> = BTreeMap::new();
+    let mut recomputed: BTreeMap<TaskShapeId, u64> = BTreeMap::new();
     for (id, job) in state.jobs.iter() {
         *recomputed.entry(job.task_shape_id).or_default() += 1;
         let is_interned = state
@@ -240,7 +240,7 @@ fn check_task_shapes(state: &State, checker: &mut Checker) {
     let stored: BTreeMap<_, _> =
         state.task_shapes.iter().map(|(id, _, references)| (id, references)).collect();
     checker.require_eq(rule, || "reference counts".into(), &stored, &recomputed);
-    let by_content: Vec<_> = state.task_shapes.by_content().collect();
+    let by_content: Vec<_> = state.task_shapes.iter_sorted_by_content().collect();
     let mut by_id: Vec<_> = state.task_shapes.iter().map(|(id, shape, _)| (shape, id)).collect();
     by_id.sort_unstable();
     checker.require_eq(rule, || "shapes by content".into(), &by_content, &by_id);

@@ -291,7 +291,7 @@ fn check_dedup(state: &State, checker: &mut Checker) {
 /// The scheduler's holds belong only to pending tasks, and name only nodes that exist.
 fn check_holds(state: &State, checker: &mut Checker) {
     let rule = Rule::SchedulingRecords;
-    for (key, hold) in state.resource_promises.iter() {
+    for (key, hold) in state.scheduler_holds.iter() {
         let (job_id, task) = *key;
         checker.require_eq(rule, || "key of a hold".into(), key, &(hold.job, hold.task));
         let status = state.jobs.get(job_id).and_then(|job| job.tasks.get(task));

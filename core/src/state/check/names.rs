@@ -35,7 +35,7 @@ pub(super) fn check(state: &State, checker: &mut Checker) {
     let volume_entries: Vec<_> = volume_entries.collect();
     let recomputed_index = volume_entries.iter().map(|(key, id)| (key, *id)).collect();
     checker.require_eq(Rule::Names, || "volumes".into(), &stored_index, &recomputed_index);
-    check_content_counts(state, checker);
+    check_stored_counts(state, checker);
     check_users(state, checker);
     check_references(state, checker);
     for (id, _) in state.members.iter() {
@@ -63,7 +63,7 @@ fn check_name_index<K: DenseId + Debug, T: Clone>(
 }
 
 /// Each workspace, queue and experiment stores the correct number of its jobs and other objects.
-fn check_content_counts(state: &State, checker: &mut Checker) {
+fn check_stored_counts(state: &State, checker: &mut Checker) {
     let rule = Rule::ContentCounts;
     for (id, workspace) in state.workspaces.iter() {
         let job_count = state.jobs.iter().filter(|(_, job)| job.workspace == id).count() as u64;
@@ -165,7 +165,9 @@ fn check_references(state: &State, checker: &mut Checker) {
     }
     for (scope, _) in state.quota_table.quotas() {
         let exists = match *scope {
-            QuotaScope::Queue(id) | QuotaScope::EachOwner(id) => state.queues.get(id).is_some(),
+            QuotaScope::Queue(id) | QuotaScope::EachOwnerInQueue(id) => {
+                state.queues.get(id).is_some()
+            }
             QuotaScope::Workspace(id) => state.workspaces.get(id).is_some(),
             QuotaScope::Owner(id) => state.principals.get(id).is_some(),
         };

@@ -25,7 +25,7 @@ pub(super) fn check(state: &State, checker: &mut Checker) {
             require_timer(state, at_ms, Timer::Deadline(id), checker);
         }
         if let Some(since_ms) =
-            allocation.chain_front_since_ms.filter(|_| allocation.has_waiting_tasks())
+            allocation.current_task_since_ms.filter(|_| allocation.has_waiting_tasks())
         {
             require_timer(state, since_ms + CHAIN_DURATION_MS, Timer::SlowChainTask(id), checker);
         }
@@ -40,7 +40,7 @@ pub(super) fn check(state: &State, checker: &mut Checker) {
         require_timer(state, token.expires_at_ms, Timer::Token(*id), checker);
     }
     if let Some(at_ms) = state.spending.next_review_at_ms {
-        require_timer(state, at_ms, Timer::Spending, checker);
+        require_timer(state, at_ms, Timer::SpendingReview, checker);
     }
     for (id, _) in state.nodes.iter() {
         check_node(state, id, checker);
@@ -135,16 +135,16 @@ fn has_backoff_timer(
         | Timer::Maintenance(_)
         | Timer::Token(_)
         | Timer::Dependency(_)
-        | Timer::Tolerance(_)
+        | Timer::TolerantIsolationLimit(_)
         | Timer::HealthCheck(_)
         | Timer::Stall(_)
         | Timer::SlowChainTask(_)
         | Timer::Checkpoint(_)
         | Timer::Repair(_)
-        | Timer::ArbiterExit(_)
+        | Timer::ArbiterRemovalTimeout(_)
         | Timer::ShapeMeasurement(_)
-        | Timer::Sharing
-        | Timer::Spending
+        | Timer::ReservationReview
+        | Timer::SpendingReview
         | Timer::MissingPaths => false,
     })
 }
@@ -184,7 +184,8 @@ fn check_node(state: &State, id: NodeId, checker: &mut Checker) {
     let mut unfinished_assignments =
         assignments.filter(|assignment| assignment.node == id && !assignment.is_over());
     if node.state == NodeState::Lost && unfinished_assignments.next().is_some() {
-        let is_set = state.timers.iter().any(|(_, timer)| timer == Timer::Tolerance(id));
+        let is_set =
+            state.timers.iter().any(|(_, timer)| timer == Timer::TolerantIsolationLimit(id));
         checker.require(Rule::Timers, is_set, || format!("lost node {id} has no tolerance timer"));
     }
 }

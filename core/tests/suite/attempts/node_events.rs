@@ -209,8 +209,11 @@ fn an_agent_that_returns_early_gets_work_and_keeps_its_maintenance_window() {
     let lease = cluster.state.nodes[node].lease;
     cluster.apply_ok(Actor::Leader, Command::Node(NodeCommand::MarkSuspect { node, lease }));
     let membership = cluster.state.membership.id;
-    let mark_lost_command =
-        Command::Node(NodeCommand::Lost(yard_core::lease::MarkLost { node, lease, membership }));
+    let mark_lost_command = Command::Node(NodeCommand::MarkLost(yard_core::lease::MarkLost {
+        node,
+        lease,
+        membership,
+    }));
     let rejection = cluster.apply_refused(Actor::Leader, mark_lost_command.clone());
     assert_eq!(rejection.code(), yard_common::ErrorCode::WrongState);
     // A second, shorter maintenance does not shorten the window.

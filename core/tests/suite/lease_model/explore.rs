@@ -37,11 +37,7 @@ pub(crate) fn explore(world: &World) -> Exploration {
         let mut next_frontier = Vec::new();
         for state in frontier {
             let state_index = index_by_state[&state.to_key()];
-            if state.check_for_violation(
-                world,
-                &mut decision_cache,
-                &mut exploration.coverage_points,
-            ) {
+            if state.violates_safety(world, &mut decision_cache, &mut exploration.coverage_points) {
                 exploration.violation_path = Some(path_to(&predecessors, state_index));
                 exploration.state_count = index_by_state.len();
                 return exploration;
@@ -51,7 +47,7 @@ pub(crate) fn explore(world: &World) -> Exploration {
             for (transition, mut successor) in successors.drain(..) {
                 // With instant disks, writes complete within the transition that starts them.
                 if world.has_instant_disks {
-                    successor.complete_disk_steps(world);
+                    successor.apply_entries_and_sync_promises(world);
                 }
                 successor.normalize(world);
                 let new_index = index_by_state.len() as u32;

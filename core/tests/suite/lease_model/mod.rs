@@ -184,16 +184,16 @@ fn weakened_rules_are_unsafe_with_a_fixed_membership() {
         has_instant_disks: true,
         ..fixed_membership_world()
     };
-    // `TimeAtAckArrival` is unsafe only with delayed acks.
+    // `LeaseStartsAtAckArrival` is unsafe only with delayed acks.
     assert_violated(
         World { has_instant_disks: true, ..fixed_membership_world() },
-        Weakening::TimeAtAckArrival,
+        Weakening::LeaseStartsAtAckArrival,
     );
-    assert_violated(world.clone(), Weakening::OneAck);
+    assert_violated(world.clone(), Weakening::OneAckSuffices);
     assert_violated(world.clone(), Weakening::NoRestartWait);
-    assert_violated(world.clone(), Weakening::PromiseForgotten);
-    assert_violated(world.clone(), Weakening::PromiseNotKept);
-    assert_violated(world, Weakening::ShortWait);
+    assert_violated(world.clone(), Weakening::PromiseLostOnRestart);
+    assert_violated(world.clone(), Weakening::RenewalDespitePromise);
+    assert_violated(world, Weakening::ShortWaitBeforePromise);
 }
 
 #[test]

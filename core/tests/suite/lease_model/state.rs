@@ -80,7 +80,7 @@ impl ModelState {
 
     /// Lets every member apply all committed entries that it has appended, and sync its pending
     /// promise.
-    pub(crate) fn complete_disk_steps(&mut self, world: &World) {
+    pub(crate) fn apply_entries_and_sync_promises(&mut self, world: &World) {
         for member in 0..MEMBER_COUNT as u8 {
             while let Some(next_state) = self
                 .after_applying_next_entry(world, member)
@@ -110,7 +110,7 @@ impl ModelState {
             {
                 // Member ids start at 1, and indexes at 0.
                 if !membership.is_voter(MemberId(index as u64 + 1))
-                    && !world.has_weakening(Weakening::OneAck)
+                    && !world.has_weakening(Weakening::OneAckSuffices)
                 {
                     *acked_age = world.expired_age();
                 }
@@ -178,7 +178,7 @@ impl ModelState {
 
     /// Whether the state violates the safety property. Also adds to `coverage_points` the names of
     /// the noteworthy situations that hold in this state.
-    pub(crate) fn check_for_violation(
+    pub(crate) fn violates_safety(
         &self,
         world: &World,
         decision_cache: &mut DecisionCache,
@@ -290,7 +290,7 @@ impl ModelState {
                 };
                 let membership_index = usize::from(membership_index);
                 let can_extend_lease = lease == self.holder_lease && age < expired_age;
-                let counts_from_arrival = world.has_weakening(Weakening::TimeAtAckArrival);
+                let counts_from_arrival = world.has_weakening(Weakening::LeaseStartsAtAckArrival);
                 for ack_arrives in [false, true] {
                     // An ack that cannot extend the lease is modeled as lost. Any other ack may be
                     // lost too, unless delivery is immediate.
@@ -319,7 +319,7 @@ impl ModelState {
             }
         }
         if member_state.in_flight_ack_age < expired_age {
-            let age = if world.has_weakening(Weakening::TimeAtAckArrival) {
+            let age = if world.has_weakening(Weakening::LeaseStartsAtAckArrival) {
                 0
             } else {
                 member_state.in_flight_ack_age
@@ -362,7 +362,9 @@ impl ModelState {
                     });
                     successors.push((Transition::RequestPromise { member }, state));
                 }
-                PromiseReply::MustPersist if world.has_weakening(Weakening::PromiseNotKept) => {
+                PromiseReply::MustPersist
+                    if world.has_weakening(Weakening::RenewalDespitePromise) =>
+                {
                     let state = self.with_member_changed(member, |member_state| {
                         member_state.delivered_promise_bits |= promise_bit(applied_membership_index)
                     });
@@ -465,7 +467,7 @@ impl ModelState {
         if world.allows_crashes {
             let restart_age =
                 if world.has_weakening(Weakening::NoRestartWait) { expired_age } else { 0 };
-            let forgets_promises = world.has_weakening(Weakening::PromiseForgotten);
+            let forgets_promises = world.has_weakening(Weakening::PromiseLostOnRestart);
             let state = self.with_member_changed(member, |member_state| {
                 member_state.last_ack_age = expired_age;
                 member_state.process_age = restart_age;

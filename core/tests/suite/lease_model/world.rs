@@ -32,15 +32,15 @@ const KILL_DURATION_MS: u64 = 200;
 pub(crate) enum Weakening {
     /// The holder counts the lease from the arrival of the ack, not from the sending of the
     /// renewal.
-    TimeAtAckArrival,
+    LeaseStartsAtAckArrival,
     /// The holder accepts one ack in place of a majority.
-    OneAck,
+    OneAckSuffices,
     /// A restarted member does not wait before it promises.
     NoRestartWait,
     /// A restarted member loses its promises.
-    PromiseForgotten,
+    PromiseLostOnRestart,
     /// Members report a promise, but keep acknowledging renewals.
-    PromiseNotKept,
+    RenewalDespitePromise,
     /// The members and the holder ignore membership changes.
     MembershipIgnored,
     /// A member does not wait after a membership change before it promises.
@@ -48,7 +48,7 @@ pub(crate) enum Weakening {
     /// A member acknowledges renewals under a membership that it has appended but not applied.
     AcksUnderUnappliedMembership,
     /// Members wait only 98% of the lease duration before they promise not to renew the lease.
-    ShortWait,
+    ShortWaitBeforePromise,
 }
 
 /// How acks are delivered to the holder. An ack can only extend the holder's deadline, so immediate
@@ -179,7 +179,7 @@ impl World {
 
     /// The lease times that the members use.
     fn member_times(&self) -> LeaseTimes {
-        if !self.has_weakening(Weakening::ShortWait) {
+        if !self.has_weakening(Weakening::ShortWaitBeforePromise) {
             return self.holder_times();
         }
         let wait_ms = self.lease_steps * STEP_MS * 98 / 100;
@@ -433,7 +433,7 @@ impl World {
         sent_at_ms: u64,
         membership_index: usize,
     ) -> RenewalAck {
-        let membership = if self.has_weakening(Weakening::OneAck) {
+        let membership = if self.has_weakening(Weakening::OneAckSuffices) {
             // Each ack names a distinct membership in which its sender is the only voter.
             membership(100 + member, &[member], None)
         } else {

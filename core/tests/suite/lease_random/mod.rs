@@ -41,7 +41,7 @@ fn assert_safe(seeds: std::ops::Range<u64>) {
     assert_coverage("grown from one member", |summary| summary.has_cluster_grown, 5);
     let late_fencing_seeds: Vec<u64> = summaries
         .iter()
-        .filter(|(_, summary)| summary.has_late_fencing)
+        .filter(|(_, summary)| summary.has_late_fence_deadline)
         .map(|(seed, _)| *seed)
         .collect();
     assert!(
@@ -71,14 +71,14 @@ fn leases_are_safe_for_the_next_1500_seeds() {
 #[test]
 fn weakened_rules_are_unsafe() {
     for weakening in [
-        Weakening::TimeAtAckArrival,
-        Weakening::OneAck,
+        Weakening::LeaseStartsAtAckArrival,
+        Weakening::OneAckSuffices,
         Weakening::NoRestartWait,
-        Weakening::PromiseForgotten,
-        Weakening::PromiseNotKept,
+        Weakening::PromiseLostOnRestart,
+        Weakening::RenewalDespitePromise,
         Weakening::MembershipIgnored,
         Weakening::NoMembershipWait,
-        Weakening::ShortWait,
+        Weakening::ShortWaitBeforePromise,
     ] {
         assert_violated(weakening);
     }

@@ -26,7 +26,7 @@ impl Random {
     }
 
     /// Returns `true` with a probability of `percent` in 100.
-    pub(crate) fn is_true_with_percent(&mut self, percent: u64) -> bool {
+    pub(crate) fn chance_percent(&mut self, percent: u64) -> bool {
         self.number_below(100) < percent
     }
 
@@ -60,11 +60,11 @@ impl Clock {
 pub(crate) struct NetworkPhase {
     pub(crate) ends_at_ms: u64,
     /// Whether the link from the node to the member is down.
-    pub(crate) is_down_to_member: [bool; MACHINE_COUNT],
+    pub(crate) is_node_to_member_down: [bool; MACHINE_COUNT],
     /// Whether the link from the member to the node is down.
-    pub(crate) is_down_from_member: [bool; MACHINE_COUNT],
+    pub(crate) is_member_to_node_down: [bool; MACHINE_COUNT],
     /// Whether the link between the member and the leader is down.
-    pub(crate) is_down_to_leader: [bool; MACHINE_COUNT],
+    pub(crate) is_leader_link_down: [bool; MACHINE_COUNT],
     pub(crate) delay_ms_max: u64,
     pub(crate) loss_percent: u64,
 }
@@ -79,21 +79,21 @@ impl NetworkPhase {
         };
         let failure_pattern = rng.number_below(6);
         for machine_index in 0..MACHINE_COUNT {
-            let mut chance_percent = |percent| rng.is_true_with_percent(percent);
+            let mut chance_percent = |percent| rng.chance_percent(percent);
             match failure_pattern {
                 0 => {}
-                1 => phase.is_down_to_member[machine_index] = true,
-                2 => phase.is_down_from_member[machine_index] = true,
-                3 => phase.is_down_to_leader[machine_index] = chance_percent(50),
+                1 => phase.is_node_to_member_down[machine_index] = true,
+                2 => phase.is_member_to_node_down[machine_index] = true,
+                3 => phase.is_leader_link_down[machine_index] = chance_percent(50),
                 4 => {
-                    phase.is_down_to_member[machine_index] = chance_percent(50);
-                    phase.is_down_from_member[machine_index] =
-                        phase.is_down_to_member[machine_index];
+                    phase.is_node_to_member_down[machine_index] = chance_percent(50);
+                    phase.is_member_to_node_down[machine_index] =
+                        phase.is_node_to_member_down[machine_index];
                 }
                 _ => {
-                    phase.is_down_to_member[machine_index] = chance_percent(40);
-                    phase.is_down_from_member[machine_index] = chance_percent(40);
-                    phase.is_down_to_leader[machine_index] = chance_percent(20);
+                    phase.is_node_to_member_down[machine_index] = chance_percent(40);
+                    phase.is_member_to_node_down[machine_index] = chance_percent(40);
+                    phase.is_leader_link_down[machine_index] = chance_percent(20);
                 }
             }
         }

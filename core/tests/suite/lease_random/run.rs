@@ -35,14 +35,14 @@ const LEADER_INTERVAL_MS: u64 = 100;
 /// A deliberately unsafe variant of a rule. `lease_model/world.rs` describes each one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Weakening {
-    TimeAtAckArrival,
-    OneAck,
+    LeaseStartsAtAckArrival,
+    OneAckSuffices,
     NoRestartWait,
-    PromiseForgotten,
-    PromiseNotKept,
+    PromiseLostOnRestart,
+    RenewalDespitePromise,
     MembershipIgnored,
     NoMembershipWait,
-    ShortWait,
+    ShortWaitBeforePromise,
 }
 
 /// An entry of the replicated log.
@@ -70,7 +70,7 @@ enum Event {
 }
 
 /// A coordinator's machine: its process and its disk.
-struct Machine {
+struct MemberMachine {
     clock: Clock,
     /// The grantor of the running process; `None` while the process is down.
     grantor: Option<LeaseGrantor>,
@@ -103,7 +103,7 @@ pub(crate) struct Summary {
     /// The node's acks came from a single-member cluster, and later from a larger one.
     pub(crate) has_cluster_grown: bool,
     /// The node's `fenced` ranks could outlive the fence time that its acks imply.
-    pub(crate) has_late_fencing: bool,
+    pub(crate) has_late_fence_deadline: bool,
 }
 
 /// The state of one simulated schedule.
@@ -118,7 +118,7 @@ pub(crate) struct Run {
     node_clock: Clock,
     holder: LeaseHolder,
     received_acks: ReceivedAcks,
-    machines: Vec<Machine>,
+    machines: Vec<MemberMachine>,
     network_phase: NetworkPhase,
     /// All memberships so far. Each `MembershipChange` entry of the log moves to the next one.
     memberships: Vec<Membership>,
@@ -194,7 +194,7 @@ impl Run {
         };
         for machine_index in 0..MACHINE_COUNT {
             let clock = Clock::random(&mut run.random);
-            run.machines.push(Machine {
+            run.machines.push(MemberMachine {
                 clock,
                 grantor: None,
                 start_count: 0,
@@ -248,14 +248,13 @@ impl Run {
 
     /// Draws the delay of a message, or `None` if the message is lost.
     fn draw_network_delay_ms(&mut self, is_partitioned: bool) -> Option<u64> {
-        let is_lost =
-            is_partitioned || self.random.is_true_with_percent(self.network_phase.loss_percent);
+        let is_lost = is_partitioned || self.random.chance_percent(self.network_phase.loss_percent);
         (!is_lost).then(|| 1 + self.random.number_below(self.network_phase.delay_ms_max))
     }
 
     /// The lease times that the members use.
     fn member_times(&self) -> LeaseTimes {
-        if self.has_weakening(Weakening::ShortWait) {
+        if self.has_weakening(Weakening::ShortWaitBeforePromise) {
             // The wait before a promise is then 2,930 ms of lease, 9 ms for drift and 1 ms for the
             // kill: 98% of the holder's lease of 3,000 ms.
             return LeaseTimes::new(2_930, RENEW_INTERVAL_MS, 1).unwrap();
@@ -268,7 +267,7 @@ impl Run {
     fn update_summary(&mut self) {
         let node_now_ms = self.node_clock.reading_at(self.now_ms);
         let fenced_deadline_at_ms = self.holder.deadline_ms(DeadlineKind::Fenced);
-        self.summary.has_late_fencing |=
+        self.summary.has_late_fence_deadline |=
             fenced_deadline_at_ms > Some(self.received_acks.latest_kill_at_ms(node_now_ms));
         if self.holder.may_start(node_now_ms) {
             self.summary.was_lease_held = true;
@@ -295,11 +294,11 @@ impl Run {
         if self.now_ms.is_multiple_of(RENEW_INTERVAL_MS) {
             self.send_renewals();
         }
-        if self.remaining_restarts > 0 && self.random.is_true_with_percent(1) {
+        if self.remaining_restarts > 0 && self.random.chance_percent(1) {
             let machine_index = self.random.number_below(MACHINE_COUNT as u64) as usize;
             self.crash(machine_index);
         }
-        if self.remaining_membership_changes > 0 && self.random.is_true_with_percent(1) {
+        if self.remaining_membership_changes > 0 && self.random.chance_percent(1) {
             self.start_membership_change();
         }
         self.replicate();
@@ -313,10 +312,10 @@ impl Run {
         let mut renewal = self.holder.create_renewal(self.node_clock.reading_at(self.now_ms));
         renewal.lease_ms = self.member_times().lease_ms();
         for machine_index in 0..MACHINE_COUNT {
-            let copy_count = if self.random.is_true_with_percent(5) { 2 } else { 1 };
+            let copy_count = if self.random.chance_percent(5) { 2 } else { 1 };
             for _ in 0..copy_count {
-                if let Some(delay_ms) =
-                    self.draw_network_delay_ms(self.network_phase.is_down_to_member[machine_index])
+                if let Some(delay_ms) = self
+                    .draw_network_delay_ms(self.network_phase.is_node_to_member_down[machine_index])
                 {
                     self.schedule_event(delay_ms, Event::RenewalArrived { machine_index, renewal });
                 }
@@ -350,7 +349,7 @@ impl Run {
         let membership = self.memberships[membership_index].clone();
         let mut grantor =
             LeaseGrantor::new(MemberId(machine_index as u64), membership, times, started_at_ms);
-        if !self.has_weakening(Weakening::PromiseForgotten) {
+        if !self.has_weakening(Weakening::PromiseLostOnRestart) {
             grantor.load_promises(machine.promises_on_disk.iter().copied());
         }
         grantor.on_lease_applied(NODE, snapshot.lease);
@@ -373,7 +372,7 @@ impl Run {
         }
         let all_members: BTreeSet<_> = (0..MACHINE_COUNT as u64).map(MemberId).collect();
         let mut new_voters = all_members.clone();
-        new_voters.retain(|_| self.random.is_true_with_percent(50));
+        new_voters.retain(|_| self.random.chance_percent(50));
         if new_voters.is_empty() {
             new_voters = all_members;
         }
@@ -395,9 +394,9 @@ impl Run {
     /// majority has. Once a joint membership is committed, proposes the final membership.
     fn replicate(&mut self) {
         for machine_index in 0..MACHINE_COUNT {
-            let is_reachable = !self.network_phase.is_down_to_leader[machine_index]
+            let is_reachable = !self.network_phase.is_leader_link_down[machine_index]
                 && self.machines[machine_index].grantor.is_some();
-            if is_reachable && self.random.is_true_with_percent(60) {
+            if is_reachable && self.random.chance_percent(60) {
                 self.append_and_apply(machine_index);
             }
         }
@@ -425,7 +424,7 @@ impl Run {
     fn append_and_apply(&mut self, machine_index: usize) {
         let skips_wait = self.has_weakening(Weakening::NoMembershipWait);
         let ignores_membership = self.has_weakening(Weakening::MembershipIgnored);
-        let is_lagging = self.random.is_true_with_percent(40);
+        let is_lagging = self.random.chance_percent(40);
         let machine = &mut self.machines[machine_index];
         let Some(grantor) = machine.grantor.as_mut() else { return };
         machine.appended_len = self.log.len();
@@ -446,7 +445,7 @@ impl Run {
             grantor
                 .on_membership_applied(self.memberships[membership_index].clone(), applied_at_ms);
         }
-        if self.random.is_true_with_percent(20) {
+        if self.random.chance_percent(20) {
             machine.snapshot_len = applicable_len;
         }
     }
@@ -458,7 +457,7 @@ impl Run {
             apply_log(&self.log[..self.committed_len], &self.memberships);
         // The node has no link of its own to the leader: the state of the first machine's link is
         // used instead.
-        let is_node_reachable = !self.network_phase.is_down_to_leader[0];
+        let is_node_reachable = !self.network_phase.is_leader_link_down[0];
         if lost_lease.is_none() && lease > self.holder.lease() && is_node_reachable {
             self.holder.switch_lease(lease, LeaseTimes::DEFAULT);
             self.received_acks.switch_lease();
@@ -467,7 +466,7 @@ impl Run {
         let latest_membership =
             self.memberships[apply_log(&self.log, &self.memberships).membership_index].clone();
         let new_vote = LossVote::new(NODE, lease, latest_membership.clone());
-        let should_restart_vote = self.random.is_true_with_percent(1);
+        let should_restart_vote = self.random.chance_percent(1);
         if should_restart_vote || !self.vote.is_about(NODE, lease, latest_membership.id) {
             self.vote = new_vote;
         }
@@ -481,7 +480,7 @@ impl Run {
             }
         }
         for machine_index in 0..MACHINE_COUNT {
-            if !self.network_phase.is_down_to_leader[machine_index] {
+            if !self.network_phase.is_leader_link_down[machine_index] {
                 self.request_promise(machine_index, lease);
             }
         }
@@ -496,7 +495,7 @@ impl Run {
         let response = grantor.on_promise_request(NODE, lease, member_now_ms);
         let reply = match response {
             PromiseResponse::MustPersist(pending_promise)
-                if self.has_weakening(Weakening::PromiseNotKept) =>
+                if self.has_weakening(Weakening::RenewalDespitePromise) =>
             {
                 // Send the promise, but reset the grantor, so that it keeps acknowledging renewals.
                 let promise = grantor_before_request.clone().confirm_durable(pending_promise);
@@ -529,10 +528,10 @@ impl Run {
             }
             Event::AckArrived(mut ack) => {
                 let node_now_ms = self.node_clock.reading_at(self.now_ms);
-                if self.has_weakening(Weakening::TimeAtAckArrival) {
+                if self.has_weakening(Weakening::LeaseStartsAtAckArrival) {
                     ack.sent_at_ms = self.holder.create_renewal(node_now_ms).sent_at_ms;
                 }
-                if self.has_weakening(Weakening::OneAck) {
+                if self.has_weakening(Weakening::OneAckSuffices) {
                     // Each ack names a distinct membership in which its sender is the only voter.
                     let id = MembershipId(LogIndex(100 + ack.member.0));
                     ack.membership = Membership::new(id, [ack.member]);
@@ -546,7 +545,7 @@ impl Run {
                 let machine = &mut self.machines[machine_index];
                 let has_crashed = machine.start_count != start_count || machine.grantor.is_none();
                 // A write that is in progress during a crash may or may not reach the disk.
-                if has_crashed && self.random.is_true_with_percent(50) {
+                if has_crashed && self.random.chance_percent(50) {
                     return;
                 }
                 machine.promises_on_disk.insert(pending_promise.record());
@@ -554,14 +553,14 @@ impl Run {
                     return;
                 };
                 let promise = grantor.confirm_durable(pending_promise);
-                if let Some(delay_ms) =
-                    self.draw_network_delay_ms(self.network_phase.is_down_to_leader[machine_index])
+                if let Some(delay_ms) = self
+                    .draw_network_delay_ms(self.network_phase.is_leader_link_down[machine_index])
                 {
                     self.schedule_event(delay_ms, Event::PromiseArrived(promise));
                 }
                 // Correlate the faults: a crash right after a promise is the most likely to expose
                 // a bug.
-                if self.remaining_restarts > 0 && self.random.is_true_with_percent(20) {
+                if self.remaining_restarts > 0 && self.random.chance_percent(20) {
                     self.crash(machine_index);
                 }
             }
@@ -586,7 +585,7 @@ impl Run {
         let Some(grantor) = machine.grantor.as_mut() else { return };
         let Ok(ack) = grantor.on_renewal(renewal, member_now_ms) else { return };
         if let Some(delay_ms) =
-            self.draw_network_delay_ms(self.network_phase.is_down_from_member[machine_index])
+            self.draw_network_delay_ms(self.network_phase.is_member_to_node_down[machine_index])
         {
             self.schedule_event(delay_ms, Event::AckArrived(ack));
         }

@@ -5,7 +5,7 @@ use super::*;
 /// Adds a provider with a dedicated and a spot pool, each with one ready machine.
 pub(crate) fn add_pools(cluster: &mut TestCluster) {
     let provider = cluster.add_provider("cloud");
-    for (name, capacity_type) in [("gpu", Capacity::Dedicated), ("spot", Capacity::Spot)] {
+    for (name, capacity_type) in [("gpu", CapacityType::Dedicated), ("spot", CapacityType::Spot)] {
         let pool = cluster.add_managed_pool(
             name,
             ProvisioningSettings { capacity_type, ..default_provisioning_settings(provider) },
@@ -40,7 +40,7 @@ pub(crate) fn provisioning_command(
         picked_id.filter(|_| target_seed < 240).unwrap_or(MachineId(target_seed.into()));
     let as_leader = |command| (Actor::Leader, Command::Provision(command));
     let as_admin = |command| (cluster.admin_actor(), Command::Provision(command));
-    let drain_policies = [RunningJobs::Requeue, RunningJobs::Wait, RunningJobs::Terminate];
+    let drain_policies = [DrainPolicy::Requeue, DrainPolicy::Wait, DrainPolicy::Terminate];
     let drain_policy = drain_policies[usize::from(second_seed % 3)];
     let reason = arbitrary_reason(first_seed);
     match (kind_seed % 25, pool, state.machines.get(&machine_id)) {
@@ -62,7 +62,7 @@ pub(crate) fn provisioning_command(
             let order = cluster.build_order(pool, offering_index, machine_count);
             as_leader(ProvisionCommand::Order(Box::new(order)))
         }
-        (6..=8, _, Some(_)) => (Actor::Bearer, cluster.join_command(machine_id)),
+        (6..=8, _, Some(_)) => (Actor::TokenBearer, cluster.join_command(machine_id)),
         (9..=11, _, Some(machine @ Machine { node: Some(node), .. })) => {
             let inventory = arbitrary_inventory(machine, first_seed, second_seed);
             let update = NodeCommand::UpdateInventory { node: *node, inventory };
@@ -141,16 +141,16 @@ fn arbitrary_budget_command(
     ProvisionCommand::SetBudget(key, (second_seed < 200).then_some(settings))
 }
 
-fn arbitrary_reason(seed: u8) -> PhaseReason {
+fn arbitrary_reason(seed: u8) -> RebootOrRemovalReason {
     match seed % 8 {
-        0 => PhaseReason::Idle,
-        1 => PhaseReason::Resized,
-        2 => PhaseReason::Operator,
-        3 => PhaseReason::CreateFailed(provider_error(ProviderFailureKind::Quota)),
-        4 => PhaseReason::NotJoined,
-        5 => PhaseReason::Unhealthy,
-        6 => PhaseReason::Unreachable,
-        _ => PhaseReason::Reclaimed,
+        0 => RebootOrRemovalReason::Idle,
+        1 => RebootOrRemovalReason::Resized,
+        2 => RebootOrRemovalReason::Operator,
+        3 => RebootOrRemovalReason::CreateFailed(provider_error(ProviderFailureKind::Quota)),
+        4 => RebootOrRemovalReason::NotJoined,
+        5 => RebootOrRemovalReason::Unhealthy,
+        6 => RebootOrRemovalReason::Unreachable,
+        _ => RebootOrRemovalReason::Reclaimed,
     }
 }
 

@@ -86,7 +86,7 @@ fn the_breaker_opens_half_opens_and_closes() {
         cloud.managed_pool().paused_until_ms.saturating_sub(cloud.cluster.now_ms)
     };
     for (failure_count, id) in (1..).zip(cloud.cluster.order_machines(cloud.pool, 6)) {
-        cloud.force_delete(id, PhaseReason::NotJoined);
+        cloud.force_delete(id, RebootOrRemovalReason::NotJoined);
         assert_eq!(
             remaining_pause_ms(&cloud),
             if failure_count < FAILURES_TO_OPEN_BREAKER { 0 } else { BREAKER_PAUSE_MS }
@@ -98,9 +98,9 @@ fn the_breaker_opens_half_opens_and_closes() {
     cloud.cluster.advance_time(BREAKER_PAUSE_MS);
     // A machine whose agent never starts does not close the breaker.
     let probe_machine = cloud.order_machine();
-    let token_bearer = Actor::Bearer;
+    let token_bearer = Actor::TokenBearer;
     cloud.cluster.apply_ok(token_bearer, cloud.cluster.join_command(probe_machine));
-    cloud.force_delete(probe_machine, PhaseReason::Unreachable);
+    cloud.force_delete(probe_machine, RebootOrRemovalReason::Unreachable);
     assert_eq!(remaining_pause_ms(&cloud), 2 * BREAKER_PAUSE_MS);
     cloud.cluster.advance_time(2 * BREAKER_PAUSE_MS);
     let (id, _) = cloud.add_ready_machine();
@@ -115,7 +115,7 @@ fn the_breaker_opens_half_opens_and_closes() {
 fn a_reboot_is_requested_once_and_dropped_if_the_machine_recovers() {
     let mut cloud = CloudFixture::new();
     let (id, node) = cloud.add_ready_machine();
-    let reboot = ProvisionCommand::Reboot(id, PhaseReason::Unhealthy);
+    let reboot = ProvisionCommand::Reboot(id, RebootOrRemovalReason::Unhealthy);
     cloud.cluster.update_inventory(node, |inventory| inventory.devices[0].healthy = false);
     assert_eq!(cloud.machine(id).unhealthy_since_ms, Some(cloud.cluster.now_ms));
     cloud.cluster.apply_provision_command(reboot.clone());
@@ -143,7 +143,7 @@ fn repeated_errors_keep_their_last_boot_logs_and_do_not_displace_other_errors() 
     fail_creation(&mut cloud, ids[0], ProviderFailureKind::Invalid);
     let long_log = format!("{}panic", "é".repeat(BOOT_LOG_BYTES_MAX));
     for &machine in &ids[1..] {
-        let reason = PhaseReason::NotJoined;
+        let reason = RebootOrRemovalReason::NotJoined;
         cloud.cluster.apply_provision_command(ProvisionCommand::Delete {
             machine,
             reason,
@@ -156,7 +156,7 @@ fn repeated_errors_keep_their_last_boot_logs_and_do_not_displace_other_errors() 
     let (first_error, later_errors) = cloud.managed_pool().errors.split_first().unwrap();
     assert_eq!(
         first_error.reason,
-        PhaseReason::CreateFailed(provider_error(ProviderFailureKind::Invalid))
+        RebootOrRemovalReason::CreateFailed(provider_error(ProviderFailureKind::Invalid))
     );
     // The 32 identical errors occupy only three entries, each with a boot log.
     assert_eq!(
@@ -173,15 +173,15 @@ fn a_machine_that_is_drained_and_then_deleted_counts_as_one_error() {
     let mut cloud = CloudFixture::new();
     let ids = [(); 3].map(|()| cloud.add_ready_machine()).map(|(machine, _)| machine);
     for machine in ids {
-        let reason = PhaseReason::OrderIncomplete;
-        let drain_policy = RunningJobs::Wait;
+        let reason = RebootOrRemovalReason::OrderIncomplete;
+        let drain_policy = DrainPolicy::Wait;
         cloud.cluster.apply_provision_command(ProvisionCommand::Drain {
             machine,
             reason,
             drain_policy,
         });
     }
-    ids.into_iter().for_each(|id| cloud.force_delete(id, PhaseReason::OrderIncomplete));
+    ids.into_iter().for_each(|id| cloud.force_delete(id, RebootOrRemovalReason::OrderIncomplete));
     assert_eq!(
         cloud.managed_pool().errors.iter().map(|error| error.count).collect::<Vec<_>>(),
         [3]

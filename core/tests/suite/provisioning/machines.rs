@@ -10,7 +10,7 @@ fn desired_action_text(cloud: &CloudFixture) -> String {
 }
 
 fn delete_idle_command(machine: MachineId) -> ProvisionCommand {
-    ProvisionCommand::Delete { machine, reason: PhaseReason::Idle, force: false }
+    ProvisionCommand::Delete { machine, reason: RebootOrRemovalReason::Idle, force: false }
 }
 
 #[test]
@@ -26,8 +26,9 @@ fn a_machine_boots_works_drains_and_is_deleted_with_its_node() {
     cloud.cluster.advance_time(2_000);
     let job = cloud.cluster.submit(single_task_job());
     let allocation = cloud.cluster.place(job, TaskRange::one(0), &[node]);
-    let drain_policy = RunningJobs::Requeue;
-    let drain = ProvisionCommand::Drain { machine: id, reason: PhaseReason::Idle, drain_policy };
+    let drain_policy = DrainPolicy::Requeue;
+    let drain =
+        ProvisionCommand::Drain { machine: id, reason: RebootOrRemovalReason::Idle, drain_policy };
     // A machine with a job cannot be drained for being idle.
     cloud.cluster.apply_refused(Actor::Leader, Command::Provision(drain.clone()));
     cloud.cluster.advance_time(4_000);
@@ -79,25 +80,25 @@ fn a_join_token_is_valid_only_for_its_machine_and_until_the_agent_connects() {
     ] {
         let join = NodeCommand::Join { token, secret_sha256, name, inventory: inventory.clone() };
         assert_eq!(
-            cloud.cluster.apply_refused(Actor::Bearer, Command::Node(join)),
+            cloud.cluster.apply_refused(Actor::TokenBearer, Command::Node(join)),
             Rejection::BadToken
         );
     }
     commit_restore(&mut cloud.cluster);
     let join = cloud.cluster.join_command(id);
-    let first_reply = cloud.cluster.apply_ok(Actor::Bearer, join.clone());
+    let first_reply = cloud.cluster.apply_ok(Actor::TokenBearer, join.clone());
     cloud.cluster.advance_time(2 * DEDUP_RETENTION_MS);
     assert_eq!(
-        cloud.cluster.apply_ok(Actor::Bearer, join.clone()),
+        cloud.cluster.apply_ok(Actor::TokenBearer, join.clone()),
         first_reply,
         "a retried join gets the same reply"
     );
     assert_eq!(cloud.machine(id).ready_at_ms, None);
     cloud.cluster.boot_machine(id, /* gpu_count */ 2);
-    assert_eq!(cloud.cluster.apply_refused(Actor::Bearer, join), Rejection::BadToken);
+    assert_eq!(cloud.cluster.apply_refused(Actor::TokenBearer, join), Rejection::BadToken);
     cloud.cluster.apply_provision_command(delete_idle_command(other_machine));
     assert_eq!(
-        cloud.cluster.apply_refused(Actor::Bearer, cloud.cluster.join_command(other_machine)),
+        cloud.cluster.apply_refused(Actor::TokenBearer, cloud.cluster.join_command(other_machine)),
         Rejection::BadToken
     );
 }
@@ -114,7 +115,7 @@ fn outdated_observations_change_nothing() {
     cloud.cluster.report_observation(id, |name| Observation::Rebooted(name, 1));
     cloud.cluster.report_observation(id, Observation::Deleted);
     assert_eq!(*cloud.machine(id), machine_before);
-    cloud.force_delete(id, PhaseReason::Idle);
+    cloud.force_delete(id, RebootOrRemovalReason::Idle);
     let pool_before = cloud.managed_pool().clone();
     cloud.cluster.report_observation(id, Observation::Deleted);
     cloud.report_reclaimed(id);
@@ -127,7 +128,7 @@ fn only_the_evacuation_report_for_the_current_drain_allows_a_deletion() {
     let (id, node) = cloud.add_ready_machine();
     let may_delete = |cloud: &CloudFixture| cloud.cluster.state.may_delete(cloud.machine(id));
     let unsaved_data = UnsavedData { bytes: 9, jobs: vec![JobId(1)], reason: "no space".into() };
-    cloud.drain(id, RunningJobs::Wait);
+    cloud.drain(id, DrainPolicy::Wait);
     cloud.cluster.report_evacuation(id, Some(unsaved_data.clone()));
     assert!(!may_delete(&cloud));
     cloud.cluster.apply_provision_command(ProvisionCommand::CancelDrain(id));
@@ -136,12 +137,12 @@ fn only_the_evacuation_report_for_the_current_drain_allows_a_deletion() {
 
     // Each drain needs a new evacuation report.
     let backup_state = cloud.cluster.state.clone();
-    cloud.drain(id, RunningJobs::Wait);
+    cloud.drain(id, DrainPolicy::Wait);
     cloud.cluster.report_evacuation(id, /* unsaved_data */ None);
     assert!(may_delete(&cloud));
     let evacuated_inventory = (*cloud.cluster.state.nodes[node].inventory).clone();
     cloud.cluster.apply_provision_command(ProvisionCommand::CancelDrain(id));
-    cloud.drain(id, RunningJobs::Wait);
+    cloud.drain(id, DrainPolicy::Wait);
     assert!(!may_delete(&cloud));
 
     cloud.cluster.state = backup_state;
@@ -151,7 +152,7 @@ fn only_the_evacuation_report_for_the_current_drain_allows_a_deletion() {
     ));
     commit_restore(&mut cloud.cluster);
     assert_eq!(cloud.cluster.state.services[cloud.provider].active_instance, None);
-    cloud.drain(id, RunningJobs::Wait);
+    cloud.drain(id, DrainPolicy::Wait);
     cloud.cluster.update_inventory(node, |inventory| *inventory = evacuated_inventory);
     assert!(!may_delete(&cloud), "the evacuation report is from before the restore");
 }
@@ -171,14 +172,14 @@ fn a_drained_machine_leaves_the_arbiter_set_before_it_is_deleted() {
             );
         };
         rotate_arbiters(&mut cloud.cluster);
-        cloud.drain(id, RunningJobs::Requeue);
+        cloud.drain(id, DrainPolicy::Requeue);
         cloud.cluster.report_evacuation(id, /* unsaved_data */ None);
         // After one rotation the machine is still in the previous arbiter set. It leaves with the
         // next rotation, or after a timeout.
         rotate_arbiters(&mut cloud.cluster);
         assert!(!cloud.cluster.state.may_delete(cloud.machine(id)));
         if should_time_out {
-            cloud.cluster.advance_time(ARBITER_EXIT_TIMEOUT_MS);
+            cloud.cluster.advance_time(ARBITER_SET_EXIT_TIMEOUT_MS);
         } else {
             rotate_arbiters(&mut cloud.cluster);
         }
@@ -196,7 +197,7 @@ fn node_commands_cannot_leave_a_vm_without_its_machine_record() {
     let (id, node) = cloud.add_ready_machine();
     let admin = cloud.cluster.admin_actor();
     let undrain = Command::Node(NodeCommand::Undrain(node));
-    cloud.drain(id, RunningJobs::Wait);
+    cloud.drain(id, DrainPolicy::Wait);
     assert!(
         cloud
             .apply_refused_with_message(Command::Node(NodeCommand::Remove(node)))
@@ -232,14 +233,14 @@ fn node_commands_cannot_leave_a_vm_without_its_machine_record() {
 #[ignore = "slow: 100,000 machines"]
 fn replacing_many_machines_does_not_grow_the_state_or_reach_the_node_limit() {
     let mut cloud = CloudFixture::new();
-    cloud.cluster.should_audit = false;
+    cloud.cluster.should_check_invariants = false;
     // The size of the state after each round of `DELETED_MACHINES_MAX` machines. Too little time
     // passes for records to expire, so only that limit removes them.
     let state_sizes = [(); 5].map(|()| {
         for _ in 0..DELETED_MACHINES_MAX {
             let (id, _) = cloud.add_ready_machine();
             cloud.cluster.now_ms += 100;
-            cloud.force_delete(id, PhaseReason::Idle);
+            cloud.force_delete(id, RebootOrRemovalReason::Idle);
         }
         assert!(cloud.cluster.state.nodes.is_empty());
         assert_eq!(cloud.cluster.state.machines.len(), DELETED_MACHINES_MAX);

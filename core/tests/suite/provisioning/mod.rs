@@ -65,16 +65,16 @@ impl CloudFixture {
         (id, self.cluster.boot_machine(id, gpu_count))
     }
 
-    fn drain(&mut self, machine: MachineId, drain_policy: RunningJobs) {
+    fn drain(&mut self, machine: MachineId, drain_policy: DrainPolicy) {
         self.cluster.apply_provision_command(ProvisionCommand::Drain {
             machine,
-            reason: PhaseReason::Resized,
+            reason: RebootOrRemovalReason::Resized,
             drain_policy,
         });
     }
 
     /// Deletes a machine by force, and confirms the deletion as the provider.
-    fn force_delete(&mut self, machine: MachineId, reason: PhaseReason) {
+    fn force_delete(&mut self, machine: MachineId, reason: RebootOrRemovalReason) {
         self.cluster.apply_provision_command(ProvisionCommand::Delete {
             machine,
             reason,
@@ -101,9 +101,9 @@ impl CloudFixture {
 
     /// The message that the provider would receive now. It lists the desired state (the *intent*)
     /// of each machine, and the requests that the provider must answer.
-    fn provider_work(&self) -> ProviderWork {
+    fn provider_work(&self) -> IntentList {
         let fake_join_token = |machine: &Machine| machine.token_id.to_string().into();
-        provider_work(&self.cluster.state, self.provider, fake_join_token)
+        build_intent_list(&self.cluster.state, self.provider, fake_join_token)
     }
 
     /// Applies a command as the administrator. It must be refused; returns the rejection's message.
@@ -135,7 +135,7 @@ fn instance_for_account(account: &str) -> ServiceInstance {
     let host = "h".into();
     let version = "0.4.0".into();
     let driver = "qemu".into();
-    ServiceInstance { host, version, driver, account: account.into() }
+    ServiceInstance { host, version, driver_or_issuer: driver, account_or_url: account.into() }
 }
 
 /// Commits the command that records a restore of the cluster from a backup.

@@ -33,7 +33,7 @@ fn provisioning_is_refused_below_its_feature_level() {
 }
 
 #[test]
-fn a_queue_keeps_its_spot_preference_if_a_change_omits_it() {
+fn a_queue_keeps_its_capacity_order_if_a_change_omits_it() {
     let mut cluster = TestCluster::new();
     for capacity_order in [Some(CapacityOrder::SpotFirst), None] {
         let queue_config = QueueConfig { capacity_order, ..QueueConfig::default() };
@@ -104,7 +104,7 @@ fn pools_and_services_are_removed_only_when_they_have_no_machines() {
             .apply_refused_with_message(remove_service.clone())
             .contains("pool gpu gets its machines from it")
     );
-    cloud.force_delete(id, PhaseReason::Operator);
+    cloud.force_delete(id, RebootOrRemovalReason::Operator);
     cloud.cluster.apply_ok(cloud.cluster.admin_actor(), remove_pool);
     assert_eq!(cloud.provider_work().deleted_machines, [cloud.machine(id).name.clone()]);
     cloud.cluster.apply_ok(cloud.cluster.admin_actor(), remove_service);
@@ -116,7 +116,7 @@ fn pools_and_services_are_removed_only_when_they_have_no_machines() {
 }
 
 #[test]
-fn an_instance_with_another_account_waits_until_there_are_no_machines() {
+fn an_instance_with_another_cloud_account_is_refused_while_machines_exist() {
     let mut cloud = CloudFixture::new();
     let provider = cloud.provider;
     let activate_instance =
@@ -129,7 +129,7 @@ fn an_instance_with_another_account_waits_until_there_are_no_machines() {
     let rejection =
         cloud.cluster.apply_refused(Actor::Leader, Command::Provision(activate_instance("b")));
     assert!(rejection.to_string().contains("machines in a, but this instance manages b"));
-    cloud.force_delete(id, PhaseReason::Operator);
+    cloud.force_delete(id, RebootOrRemovalReason::Operator);
     cloud.cluster.apply_provision_command(activate_instance("b"));
 }
 
@@ -231,7 +231,7 @@ fn an_order_is_accepted_once_and_never_exceeds_the_maximum() {
     let (machine, _) = cloud.add_ready_machine();
     cloud.cluster.apply_provision_command(ProvisionCommand::Delete {
         machine,
-        reason: PhaseReason::Idle,
+        reason: RebootOrRemovalReason::Idle,
         force: true,
     });
     assert_eq!(
@@ -284,7 +284,7 @@ fn auto_memory_in_a_pool_without_nodes_is_derived_from_its_machine_shape() {
     // The resources that a machine reported replace those of the shape, until the VM image changes.
     let (id, node) = cloud.add_ready_machine();
     cloud.cluster.update_inventory(node, |inventory| inventory.amounts.memory_bytes = 8 * GIB);
-    cloud.force_delete(id, PhaseReason::Idle);
+    cloud.force_delete(id, RebootOrRemovalReason::Idle);
     cloud.cluster.apply_ok(
         cloud.cluster.admin_actor(),
         cloud.change_settings_command(|settings| settings.machines_max = 1),
@@ -300,7 +300,8 @@ fn auto_memory_in_a_pool_without_nodes_is_derived_from_its_machine_shape() {
 #[test]
 fn a_shape_is_measured_only_after_the_setup_script_and_its_reboot() {
     let mut cloud = CloudFixture::new();
-    let setup = Setup { script: "install-driver".into(), variables: vec![], timeout_ms: 60_000 };
+    let setup =
+        PoolSetupScript { script: "install-driver".into(), variables: vec![], timeout_ms: 60_000 };
     cloud.cluster.apply_ok(
         cloud.cluster.admin_actor(),
         Command::Config(ConfigCommand::SetPoolSetup(cloud.pool, Some(setup))),
@@ -337,7 +338,7 @@ fn one_machine_with_a_missing_gpu_does_not_shrink_its_shape_permanently() {
         id
     };
     let first_machine = boot_with_gpus(&mut cloud, 1);
-    cloud.force_delete(first_machine, PhaseReason::Idle);
+    cloud.force_delete(first_machine, RebootOrRemovalReason::Idle);
     cloud.cluster.advance_time(UNCONFIRMED_SHAPE_RETENTION_MS - 1);
     assert_eq!(shape_gpu_count(&cloud), 1);
     cloud.cluster.advance_time(1);
@@ -387,9 +388,9 @@ fn after_a_measurement_reset_only_new_machines_measure_the_shape() {
     assert_eq!(cloud.managed_pool().shape_infos[0].measured_resources, None);
     let (new_machine, _) = cloud.add_ready_machine();
     assert_eq!(
-        cloud.managed_pool().shape_infos[0].measurement_source.as_ref().map(|source| source.id),
+        cloud.managed_pool().shape_infos[0].measured_machine.as_ref().map(|source| source.id),
         Some(new_machine)
     );
-    cloud.force_delete(old_machine, PhaseReason::Idle);
+    cloud.force_delete(old_machine, RebootOrRemovalReason::Idle);
     assert_eq!(cloud.cluster.state.missing_gpus(cloud.pool, "small"), None);
 }

@@ -8,7 +8,7 @@ use yard_core::notice::{NoticeKind, NoticeReport};
 use yard_core::retry::{RetryCounts, RetryPolicy};
 
 fn cloud_with_spot_pool() -> CloudFixture {
-    CloudFixture::with_settings(|settings| settings.capacity_type = Capacity::Spot)
+    CloudFixture::with_settings(|settings| settings.capacity_type = CapacityType::Spot)
 }
 
 /// Submits a job that saves checkpoints and has no retries.
@@ -48,11 +48,11 @@ fn assert_requeued_without_using_a_retry(cloud: &CloudFixture, job: JobId) {
 
 #[test]
 fn a_drain_requests_a_checkpoint_and_then_requeues_or_cancels() {
-    for running_jobs_policy in [RunningJobs::Requeue, RunningJobs::Terminate] {
+    for running_jobs_policy in [DrainPolicy::Requeue, DrainPolicy::Terminate] {
         let mut cloud = CloudFixture::new();
         let job = submit_job_without_retries(&mut cloud, 1);
         let (id, node, allocation) = start_on_new_machine(&mut cloud, job);
-        cloud.drain(id, RunningJobs::Wait);
+        cloud.drain(id, DrainPolicy::Wait);
         cloud.cluster.advance_time(3_600_000);
         assert_eq!(cloud.cluster.task_states(job), "0:Running");
         cloud.drain(id, running_jobs_policy);
@@ -60,7 +60,7 @@ fn a_drain_requests_a_checkpoint_and_then_requeues_or_cancels() {
         let (step, is_for_planned_stop) = (7, true);
         cloud.cluster.report(node, allocation, checkpoint_report(step, is_for_planned_stop));
         cloud.cluster.report_exited(node, allocation, ExitCause::Drained);
-        if running_jobs_policy == RunningJobs::Requeue {
+        if running_jobs_policy == DrainPolicy::Requeue {
             assert_requeued_without_using_a_retry(&cloud, job);
         } else {
             assert_eq!(cloud.cluster.task_states(job), "0:Cancelled");
@@ -149,7 +149,7 @@ fn a_job_that_crashes_spot_machines_runs_out_of_retries() {
             if does_node_return {
                 cloud.cluster.mark_reachable(node);
             } else {
-                cloud.force_delete(id, PhaseReason::Unreachable);
+                cloud.force_delete(id, RebootOrRemovalReason::Unreachable);
             }
             assert_eq!(cloud.cluster.task_states(job), expected_states);
         }
@@ -157,7 +157,7 @@ fn a_job_that_crashes_spot_machines_runs_out_of_retries() {
 }
 
 #[test]
-fn the_failure_of_a_dedicated_machine_uses_a_retry() {
+fn the_failure_of_an_on_demand_machine_uses_a_retry() {
     let mut cloud = CloudFixture::new();
     let job = submit_job_without_retries(&mut cloud, 1);
     let (id, ..) = start_on_new_machine(&mut cloud, job);

@@ -120,7 +120,7 @@ fn costs_are_split_at_midnight_and_outlive_their_pool() {
     cloud.cluster.advance_time(DAY_MS - 5 * MINUTE_MS);
     let (id, _) = cloud.add_ready_machine();
     cloud.cluster.advance_time(12 * MINUTE_MS);
-    cloud.force_delete(id, PhaseReason::Operator);
+    cloud.force_delete(id, RebootOrRemovalReason::Operator);
     cloud.cluster.apply_ok(
         cloud.cluster.admin_actor(),
         Command::Config(ConfigCommand::RemovePool(cloud.pool)),
@@ -173,7 +173,7 @@ fn raising_the_feature_level_keeps_the_earlier_cost() {
     let (machine_to_delete, _) = cloud.add_ready_machine();
     cloud.add_ready_machine();
     cloud.cluster.advance_time(10 * MINUTE_MS);
-    cloud.force_delete(machine_to_delete, PhaseReason::Operator);
+    cloud.force_delete(machine_to_delete, RebootOrRemovalReason::Operator);
     assert_eq!(cloud.cluster.state.spending, Spending::default());
     let raise = ClusterCommand::RaiseFeatureLevel(feature_level_raise(feature::BUDGETS.0));
     cloud.cluster.apply_ok(Actor::Leader, Command::Cluster(raise));
@@ -217,7 +217,7 @@ fn a_daily_budget_warns_then_refuses_orders_and_resets_at_midnight() {
         cloud.cluster.state.spending.alerts.iter().map(|(_, alert)| alert.change.level);
     assert_eq!(alert_levels.collect::<Vec<_>>(), [BudgetLevel::Warning, BudgetLevel::Exhausted]);
     cloud.finish_job(node, allocation);
-    cloud.force_delete(id, PhaseReason::Idle);
+    cloud.force_delete(id, RebootOrRemovalReason::Idle);
     advance_to_midnight(&mut cloud);
     assert_eq!(budget_level(&cloud), BudgetLevel::Ok);
     cloud.order_machine();
@@ -284,7 +284,7 @@ fn a_refused_deletion_counts_as_stuck_immediately_and_a_throttled_one_after_a_ti
     {
         let mut cloud = CloudFixture::new();
         let machine = cloud.order_machine();
-        let reason = PhaseReason::Operator;
+        let reason = RebootOrRemovalReason::Operator;
         cloud.cluster.apply_provision_command(ProvisionCommand::Delete {
             machine,
             reason,

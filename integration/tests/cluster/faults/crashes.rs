@@ -5,7 +5,7 @@ use super::{HISTORY_REQUIREMENTS, RECOVERY_TIME_MAX, SEED, await_recovery, let_l
 use crate::world::await_some;
 use crate::world::clients::{ClientLoad, longest_write_gap_ms};
 use crate::world::gate::Gate;
-use crate::world::trio::{MEMBERS, Trio, TrioOptions};
+use crate::world::trio::{COORDINATOR_IDS, Trio, TrioOptions};
 use std::time::Duration;
 use yard_proto::v1;
 
@@ -31,7 +31,7 @@ fn leaders_are_killed_under_load() {
     let load = ClientLoad::start(&cluster, SEED);
     let gate = Gate::in_home(&cluster.home, "held");
     let job = load.submit_test_job(&cluster, &gate.script());
-    let rank = gate.await_sole_process(/* rank */ 0);
+    let rank = gate.await_process_of_rank(/* rank */ 0);
     let mut fault_periods = Vec::new();
     for _ in 0..3 {
         load.await_more_answers(/* call_count */ 80);
@@ -53,7 +53,7 @@ fn coordinators_are_frozen_under_load() {
     let load = ClientLoad::start(&cluster, SEED);
     let gate = Gate::in_home(&cluster.home, "held");
     let job = load.submit_test_job(&cluster, &gate.script());
-    gate.await_sole_process(/* rank */ 0);
+    gate.await_process_of_rank(/* rank */ 0);
     load.await_more_answers(/* call_count */ 80);
     let leader = cluster.await_leader();
     let leader_frozen_at_ms = load.now_ms();
@@ -72,7 +72,8 @@ fn coordinators_are_frozen_under_load() {
     cluster.await_caught_up();
 
     let leader = cluster.await_leader();
-    let followers: Vec<u8> = MEMBERS.into_iter().filter(|member| *member != leader).collect();
+    let followers: Vec<u8> =
+        COORDINATOR_IDS.into_iter().filter(|member| *member != leader).collect();
     let follower_frozen_at_ms = load.now_ms();
     cluster.process(followers[0]).freeze();
     let_load_run_for(FREEZE_DURATION);
@@ -109,8 +110,8 @@ fn finish_and_verify(
     job: u64,
     fault_periods: &[(u64, u64)],
 ) -> yard_integration::history::History {
-    gate.await_sole_process(/* rank */ 0);
-    gate.open(/* exit_code */ 0);
+    gate.await_process_of_rank(/* rank */ 0);
+    gate.open_with_exit_code(/* exit_code */ 0);
     let job = job.to_string();
     let timeout_flag = ["--timeout", "1m"];
     cluster.yard(&[&["wait", &job][..], &timeout_flag].concat()).run_ok();

@@ -27,8 +27,11 @@ fn fill_disk(disk: &Path) -> PathBuf {
 fn one_disk_and_then_a_majority_fill_up_under_load() {
     // New work is refused below 2 MiB of free space, and 2 MiB are reserved for essential writes.
     let settings = "disk_floor_mib = 2\ndisk_reserve_mib = 2\n";
-    let cluster =
-        Trio::start(TrioOptions { disk_mib: Some(24), settings, ..TrioOptions::default() });
+    let cluster = Trio::start(TrioOptions {
+        disk_mib: Some(24),
+        extra_config: settings,
+        ..TrioOptions::default()
+    });
     let load = ClientLoad::start(&cluster, SEED);
     load.await_more_answers(100);
     let first_leader = cluster.await_leader();

@@ -4,7 +4,7 @@
 use super::{HISTORY_REQUIREMENTS, RECOVERY_TIME_MAX, SEED, await_recovery, let_load_run_for};
 use crate::world::clients::{ClientLoad, longest_write_gap_ms};
 use crate::world::fault_proxy::{LinkMode, LinkState, links_between, links_of};
-use crate::world::trio::{MEMBERS, Trio, TrioOptions};
+use crate::world::trio::{COORDINATOR_IDS, Trio, TrioOptions};
 use std::time::{Duration, Instant};
 use yard_integration::replay::HistoryRequirements;
 
@@ -20,13 +20,18 @@ fn current_term(cluster: &Trio) -> u64 {
 #[test]
 fn slow_links_keep_their_leader() {
     let settings = "round_trip_ms = 300\n";
-    let mut cluster =
-        Trio::start(TrioOptions { proxy_seed: Some(SEED), settings, ..TrioOptions::default() });
+    let mut cluster = Trio::start(TrioOptions {
+        proxy_seed: Some(SEED),
+        extra_config: settings,
+        ..TrioOptions::default()
+    });
     let load = ClientLoad::start(&cluster, SEED);
     load.await_more_answers(40);
     let delay_ms = 100;
     let jitter_ms = 30;
-    cluster.proxy().set_link_state(&links_between(&MEMBERS), LinkState::slow(delay_ms, jitter_ms));
+    cluster
+        .proxy()
+        .set_link_state(&links_between(&COORDINATOR_IDS), LinkState::slow(delay_ms, jitter_ms));
     await_recovery(&load);
     let initial_term = current_term(&cluster);
     let healthy_start_at_ms = load.now_ms();
@@ -38,7 +43,7 @@ fn slow_links_keep_their_leader() {
     cluster.kill(leader);
     await_recovery(&load);
     let recovery_ms = load.now_ms() - killed_at_ms;
-    cluster.proxy().set_link_state(&links_between(&MEMBERS), LinkState::default());
+    cluster.proxy().set_link_state(&links_between(&COORDINATOR_IDS), LinkState::default());
     cluster.restart(leader);
     // Fewer calls are answered than usual, because each waits for one or two slow round trips.
     let history = load.stop_and_check(
@@ -66,7 +71,7 @@ fn cluster_recovers_from_stalled_lossy_and_reset_links() {
     let cluster = Trio::start(TrioOptions { proxy_seed: Some(SEED), ..TrioOptions::default() });
     let load = ClientLoad::start(&cluster, SEED);
     load.await_more_answers(100);
-    let all_links = links_between(&MEMBERS);
+    let all_links = links_between(&COORDINATOR_IDS);
     for link_fault in [LinkMode::Buffer, LinkMode::Discard, LinkMode::StopReading] {
         // The fault affects the leader's links first, and then a follower's.
         for should_fail_leader in [true, false] {

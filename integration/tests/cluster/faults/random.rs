@@ -4,7 +4,7 @@ use super::{HISTORY_REQUIREMENTS, RECOVERY_TIME_MAX, await_recovery};
 use crate::seeded_rng::SeededRng;
 use crate::world::clients::ClientLoad;
 use crate::world::fault_proxy::{Link, LinkMode, LinkState, links_between, links_of};
-use crate::world::trio::{MEMBERS, Trio, TrioOptions};
+use crate::world::trio::{COORDINATOR_IDS, Trio, TrioOptions};
 use std::time::{Duration, Instant};
 
 /// The length of the fault schedule, unless `YARD_FAULTS_MS` is set.
@@ -42,7 +42,7 @@ fn fault_schedule(seed: u64, duration_ms: u64) -> Vec<(u64, FaultEvent)> {
     let mut schedule = Vec::new();
     let mut at_ms = 300;
     while at_ms < duration_ms {
-        let member = rng.choose(&MEMBERS).expect("there are coordinators");
+        let member = rng.choose(&COORDINATOR_IDS).expect("there are coordinators");
         let end_at_ms = at_ms + rng.in_range(100, 2_000);
         let link = links_of(member)[rng.in_range(0, 4) as usize];
         let links = if rng.in_range(0, 2) == 0 { links_of(member) } else { vec![link] };
@@ -140,7 +140,7 @@ fn random_faults_lose_no_acknowledged_write() {
         "{answered_during_faults} calls were answered during the faults"
     );
     load.await_more_answers(ANSWERS_WITHOUT_FAULTS_MIN);
-    cluster.proxy().set_link_state(&links_between(&MEMBERS), LinkState::default());
+    cluster.proxy().set_link_state(&links_between(&COORDINATOR_IDS), LinkState::default());
     // Check the history of the clients' calls and their answers.
     load.stop_and_check(&cluster, HISTORY_REQUIREMENTS);
 }

@@ -2,7 +2,7 @@
 
 use super::environment::{NO_PRIVILEGES_OUTPUT, PRINT_PRIVILEGES_SCRIPT};
 use super::{IMAGE_USER_FAULT, JobRunner, set_mode};
-use crate::multi_host::hosts::{self, Hosts};
+use crate::multi_host::hosts::{self, MultiHostCluster};
 use crate::world::image::{Image, Layer, run_tool};
 use crate::world::network::Network;
 use crate::world::registry::{REGISTRY_USER, Registry};
@@ -16,8 +16,8 @@ const ANN_ID: u32 = 4_242;
 
 /// Starts a host whose jobs run as `ann`, an account that exists only there. Also returns her home
 /// directory.
-fn start_host_with_account_ann(settings: &str) -> (Hosts, PathBuf) {
-    let hosts = Hosts::start_with_settings(1, settings);
+fn start_host_with_account_ann(settings: &str) -> (MultiHostCluster, PathBuf) {
+    let hosts = MultiHostCluster::start_with_settings(1, settings);
     let ann_home = hosts.home.path("ann");
     for (name, entry_tail) in
         [("passwd", format!("{ANN_ID}::{}:/bin/sh", ann_home.display())), ("group", "".into())]
@@ -111,7 +111,7 @@ fn image_files_and_docker_config_are_read_as_the_job_user() {
     let image_field = format!("image: {{ref: '{reference}', docker_config: true}}");
     let config = ann_home.join(".docker/config.json");
     let credentials = json!({"username": REGISTRY_USER, "password": registry.password});
-    let login = json!({"auths": {&registry.host: credentials}});
+    let login = json!({"auths": {&registry.host_and_port: credentials}});
     fs::create_dir(ann_home.join(".docker")).expect("a directory can be created");
     fs::write(&config, login.to_string()).expect("a file can be written");
     set_mode(&config, 0o600);

@@ -37,7 +37,8 @@ fn killed_agent_loses_no_rank_in_an_image_and_leaks_nothing() {
         (0..LONG_RUNNING_JOB_COUNT).map(|index| Gate::new(&cluster, &index.to_string())).collect();
     let long_jobs: Vec<_> =
         gates.iter().map(|gate| submit_gated_job(jobs, &reference, gate)).collect();
-    let current_ranks = || gates.iter().map(|gate| gate.await_sole_process(0)).collect::<Vec<_>>();
+    let current_ranks =
+        || gates.iter().map(|gate| gate.await_process_of_rank(0)).collect::<Vec<_>>();
     let original_ranks = current_ranks();
     let ranks_and_shims: Vec<Process> =
         original_ranks.iter().flat_map(|rank| [*rank, rank.shim()]).collect();
@@ -51,19 +52,19 @@ fn killed_agent_loses_no_rank_in_an_image_and_leaks_nothing() {
         // still starting when the agent is killed.
         let gate = Gate::new(&cluster, &format!("short-{kill_index}"));
         let short_job = submit_gated_job(jobs, &reference, &gate);
-        let rank = (kill_index % 2 == 0).then(|| gate.await_sole_process(0));
+        let rank = (kill_index % 2 == 0).then(|| gate.await_process_of_rank(0));
         let is_image_reader = |child: &Process| child.command_line().contains("image-reader");
         let image_readers: Vec<_> =
             cluster.daemon("n1").children().into_iter().filter(is_image_reader).collect();
         cluster.kill("n1");
         image_readers.into_iter().for_each(Process::await_exit);
-        gate.open(50 + kill_index);
+        gate.open_with_exit_code(50 + kill_index);
         rank.into_iter().for_each(Process::await_exit);
-        cluster.restart_stopped();
+        cluster.start_stopped_daemons();
         let wait_result = jobs.wait(&short_job);
         assert_eq!(wait_result.exit_code, i32::from(50 + kill_index), "{wait_result}");
         assert_eq!(
-            gate.await_starts(/* rank */ 0, /* count */ 1).len(),
+            gate.await_rank_starts(/* rank */ 0, /* count */ 1).len(),
             1,
             "the rank must not restart"
         );
@@ -75,7 +76,7 @@ fn killed_agent_loses_no_rank_in_an_image_and_leaks_nothing() {
         has_attempt_mounts(&cluster) && attempt_directories(&cluster).len() >= 2 * long_jobs.len()
     );
     for ((gate, job), gate_exit_code) in gates.iter().zip(&long_jobs).zip(10..) {
-        gate.open(gate_exit_code);
+        gate.open_with_exit_code(gate_exit_code);
         assert_eq!(jobs.wait(job).exit_code, i32::from(gate_exit_code));
     }
     ranks_and_shims.into_iter().for_each(Process::await_exit);

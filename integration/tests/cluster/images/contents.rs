@@ -104,7 +104,7 @@ fn image_env_and_workdir_apply_and_its_entrypoint_is_optional() {
     let job_yaml = format!("{plain_image_field}\nretry: none\ncommand: echo never\n");
     fs::write(cluster.home.work_dir().join("bash.yaml"), job_yaml).expect("a file can be written");
     let job = cluster.submit(&["bash.yaml"]);
-    assert_eq!(cluster.wait(job), exit_code::NO_STATUS);
+    assert_eq!(cluster.wait(job), exit_code::JOB_WITHOUT_EXIT_CODE);
     let logs = cluster.yard(&["logs", &job.to_string()]).run_ok().to_string();
     assert!(logs.contains("the image has no bash: set shell"), "{logs}");
 }

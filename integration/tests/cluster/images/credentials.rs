@@ -28,7 +28,8 @@ fn jobs_survive_password_expiry_and_helpers_are_limited_to_their_workspaces() {
     let push_and_get_field = |name: &str| format!("image: {}", registry.put_image(name, &image));
     assert_eq!(jobs.run(&push_and_get_field("ours/app:1"), "cat /name"), "via-helper\n");
     cluster.yard(&["workspace", "create", "other"]).run_ok();
-    let cached_image_field = format!("image: {{ref: '{}/ours/app:1', pull: never}}", registry.host);
+    let cached_image_field =
+        format!("image: {{ref: '{}/ours/app:1', pull: never}}", registry.host_and_port);
     let other_workspace_job =
         jobs.submit(&format!("workspace: other\n{cached_image_field}"), "true");
     jobs.assert_fails(&other_workspace_job, IMAGE_USER_FAULT, "image.pull is never");
@@ -44,7 +45,7 @@ fn jobs_survive_password_expiry_and_helpers_are_limited_to_their_workspaces() {
         expected_error,
     );
     let helper_calls = fs::read_to_string(cluster.home.path("calls")).expect("the helper has run");
-    assert_eq!(helper_calls, format!("get {} ours\n", registry.host));
+    assert_eq!(helper_calls, format!("get {} ours\n", registry.host_and_port));
 }
 
 /// Writes a fake credential helper, and returns agent settings with three helper entries that run
@@ -63,7 +64,7 @@ fn install_helper_and_get_settings(cluster: &Cluster, registry: &Registry) -> St
         format!(
             "[images.helpers.{name}]\nregistry = '{}/{name}'\nprogram = {program:?}\n\
              workspaces = ['{workspace}']\nenv = ['PROFILE={name}']\n",
-            registry.host
+            registry.host_and_port
         )
     };
     [("ours", "default"), ("theirs", "other"), ("broken", "*")].map(toml_table).concat()

@@ -115,7 +115,7 @@ fn volumes_are_mounted_at_the_requested_paths_in_an_image() {
 }
 
 #[test]
-fn exec_checkpoint_reports_and_the_disk_limit_work_in_an_image() {
+fn checkpoint_reports_and_exec_and_the_disk_limit_work_in_an_image() {
     let (cluster, reference) = start_with_image();
     let jobs = JobRunner(&cluster.home);
     let gate = Gate::new(&cluster, "held");
@@ -129,14 +129,14 @@ fn exec_checkpoint_reports_and_the_disk_limit_work_in_an_image() {
     let script = "echo written >/new; cp /name $YARD_CHECKPOINT_DIR/a; \
                   yard report --checkpoint a --step 7 --wait || exit 9";
     let job = jobs.submit(&fields, &format!("{script}; {}", gate.script()));
-    gate.await_sole_process(0);
+    gate.await_process_of_rank(0);
     assert_eq!(jobs.show_json(&job)["checkpoint"]["step"], 7);
     let exec_script = format!("cat /name /new; {PRINT_PRIVILEGES_SCRIPT}; exit 3");
-    let result = cluster.yard(&["exec", &job, "--", "sh", "-c", &exec_script]).exits(3);
+    let result = cluster.yard(&["exec", &job, "--", "sh", "-c", &exec_script]).run_expecting(3);
     assert_eq!(result.stdout, format!("inside\nwritten\n{NO_PRIVILEGES_OUTPUT}\n"));
     // Without a command, `yard exec` runs the image's shell.
     assert_eq!(cluster.yard(&["exec", &job]).input("cat /name\n").run_ok().stdout, "inside\n");
-    gate.open(0);
+    gate.open_with_exit_code(0);
     jobs.await_success(&job);
 
     let fields = format!("image: '{reference}'\nresources: {{disk: 4MiB}}");
@@ -165,7 +165,7 @@ fn common_pitfalls_of_images_are_explained_or_handled() {
     }
     let prepare_args = ["--set", "prepare=echo a", "--", "true"];
     yard_with_image("run", &prepare_args)
-        .exits(exit_code::NO_STATUS)
+        .run_expecting(exit_code::JOB_WITHOUT_EXIT_CODE)
         .assert_stderr_has(&["the image has no bash"]);
     yard_with_image("run", &[&["--set", "shell=[/bin/sh, -c]"], &prepare_args[..]].concat())
         .run_ok();

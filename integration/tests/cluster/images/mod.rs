@@ -124,7 +124,7 @@ fn reconfigure_agent(cluster: &Cluster, edit: impl FnOnce(String) -> String) {
     let settings = fs::read_to_string(&file).expect("the configuration file exists");
     fs::write(&file, edit(settings)).expect("a file can be written");
     cluster.kill("n1");
-    cluster.restart_stopped();
+    cluster.start_stopped_daemons();
     await_true("the new agent answers", || {
         cluster.yard(&["image", "ls", "--node", "n1"]).run().exit_code == 0
     });

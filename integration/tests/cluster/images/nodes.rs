@@ -3,7 +3,7 @@
 
 use super::environment::{NO_PRIVILEGES_OUTPUT, PRINT_PRIVILEGES_SCRIPT};
 use super::{IMAGE_CLUSTER_FAULT, JobRunner, directory_entries, reconfigure_agent, set_mode};
-use crate::world::guard::CleanupGuard;
+use crate::world::cleanup_guard::CleanupGuard;
 use crate::world::image::{Image, Layer, run_tool};
 use crate::world::yard::{self, RunningCommand};
 use crate::world::{Cluster, await_true};

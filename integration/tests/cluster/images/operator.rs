@@ -33,8 +33,14 @@ fn operators_can_pull_and_remove_images_on_a_node() {
         |subcommand: &str, image: &str| cluster.yard(&["image", subcommand, image, "--node", "n1"]);
     let refusal = image_command("pull", &first_reference).run();
     assert_ne!(refusal.assert_stderr_has(&["login"]).exit_code, 0, "{refusal}");
-    cluster.yard(&["image", "login", &registry.host]).input("no user").exits(exit_code::USAGE);
-    cluster.yard(&["image", "login", &registry.host]).input(&registry.credentials()).run_ok();
+    cluster
+        .yard(&["image", "login", &registry.host_and_port])
+        .input("no user")
+        .run_expecting(exit_code::USAGE);
+    cluster
+        .yard(&["image", "login", &registry.host_and_port])
+        .input(&registry.credentials())
+        .run_ok();
     // Discards the requests recorded so far.
     registry.take_requests();
     image_command("pull", &first_reference).run_ok().assert_stderr_has(&[&image.manifest().digest]);
@@ -43,11 +49,11 @@ fn operators_can_pull_and_remove_images_on_a_node() {
     assert_eq!(registry.take_request_summaries(), requests_of_one_pull(&image, first_tag));
     cluster
         .yard(&["image", "pull", &second_reference])
-        .exits(exit_code::USAGE)
+        .run_expecting(exit_code::USAGE)
         .assert_stderr_has(&["--node", "--pool"]);
     cluster
         .yard(&["image", "pull", &second_reference, "--pool", "absent"])
-        .exits(exit_code::NOT_FOUND);
+        .run_expecting(exit_code::NOT_FOUND);
     cluster
         .yard(&["image", "pull", &second_reference, "--pool", "default"])
         .run_ok()
@@ -64,7 +70,7 @@ fn operators_can_pull_and_remove_images_on_a_node() {
     let gate = Gate::new(&cluster, "running");
     let fields = format!("image: {first_reference}\nworkdir: {}", gate.directory().display());
     let job = jobs.submit(&fields, &gate.script());
-    gate.await_sole_process(0);
+    gate.await_process_of_rank(0);
     assert_eq!(cached_images(&cluster)[0]["in_use"], true);
     assert_ne!(
         image_command("rm", &first_reference)
@@ -73,7 +79,7 @@ fn operators_can_pull_and_remove_images_on_a_node() {
             .exit_code,
         0
     );
-    gate.open(0);
+    gate.open_with_exit_code(0);
     jobs.await_success(&job);
     await_true("the image can be removed", || {
         image_command("rm", &first_reference).run().exit_code == 0
@@ -88,7 +94,7 @@ fn operators_can_pull_and_remove_images_on_a_node() {
         "yard image pull",
     );
 
-    cluster.yard(&["image", "logout", &registry.host]).run_ok();
+    cluster.yard(&["image", "logout", &registry.host_and_port]).run_ok();
     assert_eq!(cluster.yard(&["image", "logins", "-o", "name"]).run_ok().stdout, "");
     jobs.assert_fails(
         &jobs.submit(&format!("image: {second_reference}"), "true"),
@@ -104,7 +110,10 @@ fn pool_has_a_default_image_and_preloads_images() {
     let images = ["usual", "other"].map(Image::busybox_with_name);
     let default_reference = registry.put_image("usual:1", &images[0]);
     let other_reference = registry.put_image("other:1", &images[1]);
-    cluster.yard(&["image", "login", &registry.host]).input(&registry.credentials()).run_ok();
+    cluster
+        .yard(&["image", "login", &registry.host_and_port])
+        .input(&registry.credentials())
+        .run_ok();
     let preload_list = format!("{default_reference},{other_reference}");
     cluster
         .yard(&[
@@ -142,10 +151,10 @@ fn pool_has_a_default_image_and_preloads_images() {
         .yard(&["submit", "--dry-run", "--", "true"])
         .run_ok()
         .assert_stderr_has(&["its pool's image"]);
-    cluster.yard(&["image", "rm", "absent", "--node", "n1"]).exits(exit_code::NOT_FOUND);
+    cluster.yard(&["image", "rm", "absent", "--node", "n1"]).run_expecting(exit_code::NOT_FOUND);
     cluster
         .yard(&["image", "logout", "registry.example"])
-        .exits(exit_code::NOT_FOUND)
+        .run_expecting(exit_code::NOT_FOUND)
         .assert_stderr_has(&["no credentials are stored"]);
 
     // The registry has no tag `10`.
@@ -188,7 +197,7 @@ fn full_cache_evicts_unused_images_and_keeps_those_in_use() {
         gate.directory().display()
     );
     let job = jobs.submit(&fields, &format!("({}); cat /name", gate.script()));
-    gate.await_sole_process(0);
+    gate.await_process_of_rank(0);
     let layers_dir = cluster.dev_path("n1/cache/images/0");
     let large_image = Image::busybox().with_layer(Layer::new().random_file("large", 1 << 20));
     jobs.run(&private_image_field(&registry.put_image("large:1", &large_image)), "test -s /large");
@@ -196,7 +205,7 @@ fn full_cache_evicts_unused_images_and_keeps_those_in_use() {
         directory_entries(&layers_dir).iter().all(|entry| !entry.join("root/large").exists())
     });
     assert_eq!(cached_references(&cluster), [used_reference]);
-    gate.open(0);
+    gate.open_with_exit_code(0);
     assert_eq!(jobs.await_success(&job), "used\n");
 }
 
@@ -206,7 +215,10 @@ fn preloaded_image_survives_a_full_cache_and_an_agent_restart() {
     reconfigure_agent(&cluster, |settings| format!("cache_size = \"1MiB\"\n{settings}"));
     let jobs = JobRunner(&cluster.home);
     let reference = registry.put_image("app:1", &Image::busybox_with_name("kept"));
-    cluster.yard(&["image", "login", &registry.host]).input(&registry.credentials()).run_ok();
+    cluster
+        .yard(&["image", "login", &registry.host_and_port])
+        .input(&registry.credentials())
+        .run_ok();
     cluster.yard(&["pool", "set", "default", "--preload", &reference]).run_ok();
     await_true("the node has the image", || cached_references(&cluster) == [&*reference]);
     registry.kill();

@@ -5,7 +5,7 @@ use super::{
     private_image_field_with, start_with_registry,
 };
 use crate::exit_code;
-use crate::multi_host::hosts::{self, Hosts};
+use crate::multi_host::hosts::{self, MultiHostCluster};
 use crate::secrets::{files_containing, hex};
 use crate::world::gate::Gate;
 use crate::world::image::Image;
@@ -71,12 +71,15 @@ fn image_errors_are_reported_in_one_line_and_blamed_correctly() {
     let foreign_platform_image = image.clone().with_foreign_architecture();
     cluster.yard(&["secret", "set", "old"]).input(&format!("{REGISTRY_USER}:expired")).run_ok();
     cluster.yard(&["secret", "set", "token"]).input("no-user-in-front").run_ok();
-    let damaged_image = image.with_tar(vec![b'x'; 2_048]);
+    let damaged_image = image.with_uncompressed_layer(vec![b'x'; 2_048]);
     let cases = [
         (format!("image: {valid_reference}"), "set image.login"),
         (format!("image: {{ref: '{valid_reference}', login: old}}"), "rejected the credentials"),
         (format!("image: {{ref: '{valid_reference}', login: token}}"), "is not USER:PASSWORD"),
-        (private_image_field(&format!("{}/app:2", registry.host)), "check its name and tag"),
+        (
+            private_image_field(&format!("{}/app:2", registry.host_and_port)),
+            "check its name and tag",
+        ),
         (
             private_image_field(&registry.put_image("app:foreign", &foreign_platform_image)),
             "is for linux/s390x",
@@ -96,7 +99,7 @@ fn image_errors_are_reported_in_one_line_and_blamed_correctly() {
     }
     let mut untrusted_registry = Registry::new("127.0.0.1");
     untrusted_registry.start();
-    let job = jobs.submit(&format!("image: {}/app:1", untrusted_registry.host), "true");
+    let job = jobs.submit(&format!("image: {}/app:1", untrusted_registry.host_and_port), "true");
     jobs.assert_fails(&job, IMAGE_CLUSTER_FAULT, "images.ca");
     // A plain `openssl req -x509` creates a CA certificate, which is rejected as a server's
     // certificate. With the flag that the error suggests, TLS succeeds.
@@ -124,9 +127,9 @@ fn plain_http_registry_is_used_only_on_loopback_or_if_allowed() {
     let remote_address = Network::address(hosts::USER_MACHINE);
     let [mut allowed_registry, mut forbidden_registry, mut loopback_registry] =
         [&*remote_address, &remote_address, "127.0.0.1"].map(Registry::new_insecure);
-    let hosts = Hosts::start_with_settings(
+    let hosts = MultiHostCluster::start_with_settings(
         1,
-        &format!("[images]\nplain_http = [{:?}]\n", allowed_registry.host),
+        &format!("[images]\nplain_http = [{:?}]\n", allowed_registry.host_and_port),
     );
     allowed_registry.start();
     forbidden_registry.start();
@@ -161,10 +164,10 @@ fn late_tasks_of_an_array_do_not_revert_the_cached_tag_to_their_pinned_image() {
         gate.script()
     );
     let array_job = jobs.submit(&fields, &script);
-    gate.await_sole_process(0);
+    gate.await_process_of_rank(0);
     registry.put_image("app:1", &Image::busybox_with_name("new"));
     assert_eq!(jobs.run(&private_image_field(&reference), "cat /name"), "new\n");
-    gate.open(0);
+    gate.open_with_exit_code(0);
     jobs.await_success(&array_job);
     assert_eq!(
         jobs.run(&private_image_field_with(&reference, "pull: never"), "cat /name"),
@@ -254,13 +257,16 @@ fn registry_password_appears_in_no_file_response_or_command_line() {
     let (cluster, registry) = start_with_registry();
     let jobs = JobRunner(&cluster.home);
     let reference = registry.put_image("app:1", &Image::busybox());
-    cluster.yard(&["image", "login", &registry.host]).input(&registry.credentials()).run_ok();
+    cluster
+        .yard(&["image", "login", &registry.host_and_port])
+        .input(&registry.credentials())
+        .run_ok();
     jobs.run(&format!("image: {reference}"), "true");
     let gate = Gate::new(&cluster, "held");
     let fields =
         format!("{}\nworkdir: {}", private_image_field(&reference), gate.directory().display());
     let job = jobs.submit(&fields, &format!("env; {}", gate.script()));
-    gate.await_sole_process(0);
+    gate.await_process_of_rank(0);
     let missing_image_job = jobs.submit(&private_image_field(&format!("{reference}0")), "true");
     jobs.assert_fails(&missing_image_job, IMAGE_USER_FAULT, "no such image");
     for job in [&job, &missing_image_job] {
@@ -272,10 +278,13 @@ fn registry_password_appears_in_no_file_response_or_command_line() {
         }
     }
     let logins = cluster.yard(&["image", "logins", "-o", "json"]).run_ok().stdout;
-    assert!(logins.contains(&registry.host) && !logins.contains(&registry.password), "{logins}");
+    assert!(
+        logins.contains(&registry.host_and_port) && !logins.contains(&registry.password),
+        "{logins}"
+    );
     assert_not_leaked(&cluster, &registry.password);
     assert_not_leaked(&cluster, &BASE64.encode(registry.credentials().as_bytes()));
-    gate.open(0);
+    gate.open_with_exit_code(0);
     jobs.await_success(&job);
 }
 

@@ -90,7 +90,7 @@ fn tokens_are_fetched_through_a_proxy_and_an_outage_falls_back_to_the_cache() {
     registry.put_image("app:1", &Image::busybox_with_name("older"));
     let fault = Arc::new(Mutex::new(ServerFault::None));
     let set_fault = |new_fault| *fault.lock().expect("the lock is not poisoned") = new_fault;
-    let proxy_address = start_fake_server(registry.host.clone(), Arc::clone(&fault));
+    let proxy_address = start_fake_server(registry.host_and_port.clone(), Arc::clone(&fault));
     reconfigure_agent(&cluster, |settings| {
         format!(
             "{settings}\n[images]\nproxy = 'http://{proxy_address}'\nno_proxy = '127.0.0.1'\n\

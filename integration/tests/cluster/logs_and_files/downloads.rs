@@ -117,16 +117,20 @@ fn lost_output_part_fails_the_download_and_the_consuming_job() {
     let lost_message = format!("node {second_node} is lost");
     cluster
         .yard(&["files", "get", "train:model"])
-        .exits(1)
+        .run_expecting(1)
         .assert_stderr_has(&[&lost_message, "bad\\xff"]);
     assert_eq!(read_work_file(&cluster, "model/log"), "0\n");
-    cluster.yard(&["files", "ls", "train:model"]).exits(1).assert_stderr_has(&[&lost_message]);
+    cluster
+        .yard(&["files", "ls", "train:model"])
+        .run_expecting(1)
+        .assert_stderr_has(&[&lost_message]);
     // `optional` allows an output that was never written, not one that was lost.
     let consumer_yaml =
         "inputs: {m: {path: 'train:model', optional: true}}\ncommand: echo started\n";
     write_job(&cluster, "next.yaml", consumer_yaml);
     // The job fails before it starts, so it has no exit code of its own.
-    let result = cluster.yard(&["run", "next.yaml"]).exits(exit_code::NO_STATUS);
+    let result =
+        cluster.yard(&["run", "next.yaml"]).run_expecting(exit_code::JOB_WITHOUT_EXIT_CODE);
     result.assert_stderr_has(&["inputs.m", "incomplete", &lost_message]);
     assert!(!result.stdout.contains("started"), "{result}");
 }
@@ -162,7 +166,7 @@ fn one_command_reads_all_tasks_of_a_sweep() {
     // `last` selects the most recent job. It is held, so none of its tasks has an output.
     cluster
         .yard(&["files", "get", "last:run", "none"])
-        .exits(1)
+        .run_expecting(1)
         .assert_stderr_has(&["3 of 3 tasks"]);
 }
 
@@ -236,10 +240,10 @@ fn only_the_owner_downloads_the_code_of_a_finished_job_or_uses_its_output() {
     let ann = User::new(&cluster, "ann");
     ann.login(&invite(&cluster, "ann")).run_ok();
     ann.yard(&["files", "cat", "mine:code/lib/a.py"])
-        .exits(exit_code::DENIED)
+        .run_expecting(exit_code::DENIED)
         .assert_stderr_has(&["only the owner"]);
     let submit_args = ["submit", "--set", "inputs={m: 'mine:m'}", "--", "true"];
     ann.yard(&submit_args)
-        .exits(exit_code::DENIED)
+        .run_expecting(exit_code::DENIED)
         .assert_stderr_has(&["inputs.m", "only the owner"]);
 }

@@ -20,7 +20,7 @@ fn files_are_listed_printed_and_downloaded_with_resumption() {
         gate.script()
     );
     let job = cluster.submit(&["--", "bash", "-c", &script]).to_string();
-    gate.await_starts(FIRST_RANK, 1);
+    gate.await_rank_starts(FIRST_RANK, 1);
     let big_content: String = (1..=200_000).map(|line| format!("{line}\n")).collect();
     let list_names = |path: &str| -> Vec<String> {
         let list = cluster.json(&["files", "ls", &job, path]);
@@ -73,11 +73,11 @@ fn files_are_listed_printed_and_downloaded_with_resumption() {
         fs::read_to_string(cluster.home.work_dir().join("d/big")).expect("the path exists"),
         big_content
     );
-    cluster.yard(&["files", "get", &job, "scratch/none"]).exits(exit_code::NOT_FOUND);
-    cluster.yard(&["files", "cat", &job, "scratch/none"]).exits(exit_code::NOT_FOUND);
+    cluster.yard(&["files", "get", &job, "scratch/none"]).run_expecting(exit_code::NOT_FOUND);
+    cluster.yard(&["files", "cat", &job, "scratch/none"]).run_expecting(exit_code::NOT_FOUND);
     // The job has no output of this name.
-    cluster.yard(&["files", "cat", &job, "output/x"]).exits(exit_code::NOT_FOUND);
-    gate.open(SUCCESS_EXIT_CODE);
+    cluster.yard(&["files", "cat", &job, "output/x"]).run_expecting(exit_code::NOT_FOUND);
+    gate.open_with_exit_code(SUCCESS_EXIT_CODE);
 }
 
 #[test]
@@ -85,7 +85,7 @@ fn files_are_uploaded_to_a_running_job_and_followed_as_they_grow() {
     let cluster = Cluster::start(1);
     let gate = Gate::new(&cluster, "put");
     let job = cluster.submit(&["--", "bash", "-c", &gate.script()]).to_string();
-    gate.await_starts(FIRST_RANK, 1);
+    gate.await_rank_starts(FIRST_RANK, 1);
     let local_directory = cluster.home.work_dir().join("data");
     fs::create_dir_all(local_directory.join("sub")).expect("a directory can be created");
     let big_content: String = (1..=200_000).map(|line| format!("{line}\n")).collect();
@@ -97,7 +97,9 @@ fn files_are_uploaded_to_a_running_job_and_followed_as_they_grow() {
     // Repeating an upload reuses the same destination, instead of nesting a second copy in it.
     for _ in 0..2 {
         put_data_dir("scratch/in").run_ok().assert_stderr_has(&["2 files"]);
-        cluster.yard(&["files", "ls", &job_path("scratch/in/data")]).exits(exit_code::NOT_FOUND);
+        cluster
+            .yard(&["files", "ls", &job_path("scratch/in/data")])
+            .run_expecting(exit_code::NOT_FOUND);
     }
     put_data_dir("scratch/in/").run_ok();
     for path in ["scratch/in/sub/big", "scratch/in/data/sub/big"] {
@@ -108,10 +110,10 @@ fn files_are_uploaded_to_a_running_job_and_followed_as_they_grow() {
     }
     cluster.yard(&["files", "put", "data/a", &job_path("scratch/b")]).run_ok();
     assert_eq!(cluster.yard(&["files", "cat", &job_path("scratch/b")]).run_ok().stdout, "small");
-    put_data_dir("logs/a").exits(exit_code::DENIED);
-    put_data_dir("scratch/../a").exits(exit_code::DENIED);
-    put_data_dir("scratch/none/a").exits(exit_code::NOT_FOUND);
-    put_data_dir("").exits(exit_code::USAGE);
+    put_data_dir("logs/a").run_expecting(exit_code::DENIED);
+    put_data_dir("scratch/../a").run_expecting(exit_code::DENIED);
+    put_data_dir("scratch/none/a").run_expecting(exit_code::NOT_FOUND);
+    put_data_dir("").run_expecting(exit_code::USAGE);
 
     let growing_file = cluster.home.work_dir().join("grown");
     let followed_path = job_path("scratch/in/grown");
@@ -142,13 +144,13 @@ fn files_are_uploaded_to_a_running_job_and_followed_as_they_grow() {
     std::io::Write::write_all(&mut file.expect("the file exists"), b"three\n")
         .expect("a file can be written");
     await_printed("one\ntwo\nthree\n");
-    gate.open(SUCCESS_EXIT_CODE);
+    gate.open_with_exit_code(SUCCESS_EXIT_CODE);
     assert_eq!(follower.wait().exit_code, 0);
-    put_data_dir("scratch/in").exits(1).assert_stderr_has(&["a running job"]);
+    put_data_dir("scratch/in").run_expecting(1).assert_stderr_has(&["a running job"]);
 }
 
 #[test]
-fn volume_files_are_accessed_with_the_permissions_of_the_caller_as_root() {
+fn volume_files_are_accessed_with_the_callers_permissions_when_the_agent_runs_as_root() {
     require_root();
     let cluster = Cluster::start(1);
     let volume_directory = cluster.home.path("disk");
@@ -171,10 +173,10 @@ fn volume_files_are_accessed_with_the_permissions_of_the_caller_as_root() {
     let downloaded_content = fs::read_to_string(cluster.home.work_dir().join("downloaded"));
     assert_eq!(downloaded_content.expect("the file was downloaded"), "inside");
     yard_files(&["put", "a", "mount:readonly/b"])
-        .exits(exit_code::DENIED)
+        .run_expecting(exit_code::DENIED)
         .assert_stderr_has(&["read-only"]);
-    yard_files(&["cat", "mount:writable/out/passwd"]).exits(exit_code::DENIED);
-    yard_files(&["ls", "mount:none"]).exits(exit_code::NOT_FOUND);
+    yard_files(&["cat", "mount:writable/out/passwd"]).run_expecting(exit_code::DENIED);
+    yard_files(&["ls", "mount:none"]).run_expecting(exit_code::NOT_FOUND);
     // Access has the permissions of the user's Unix account, and no others.
     let users = cluster.json(&["user", "ls"]);
     let user = users["items"][0]["name"].as_str().expect("a user has a name");
@@ -187,7 +189,7 @@ fn volume_files_are_accessed_with_the_permissions_of_the_caller_as_root() {
         fs::set_permissions(path, fs::Permissions::from_mode(mode))
             .expect("the test owns the path");
     }
-    yard_files(&["cat", "mount:writable/a"]).exits(exit_code::DENIED);
+    yard_files(&["cat", "mount:writable/a"]).run_expecting(exit_code::DENIED);
     yard_files(&["put", "a", "mount:writable/c"]).run_ok();
     assert_ne!(fs::metadata(volume_directory.join("c")).expect("the file was uploaded").uid(), 0);
 }
@@ -206,7 +208,7 @@ fn symlinks_and_special_files_of_a_job_are_not_read() {
         secret_file = secret_file.display()
     );
     let job = cluster.submit(&["--", "bash", "-c", &script]).to_string();
-    gate.await_starts(FIRST_RANK, 1);
+    gate.await_rank_starts(FIRST_RANK, 1);
     let secret_path = secret_file.display().to_string();
     for path in [
         "link",
@@ -252,6 +254,6 @@ fn symlinks_and_special_files_of_a_job_are_not_read() {
         }
         should_stop.store(true, std::sync::atomic::Ordering::Relaxed);
     });
-    gate.open(SUCCESS_EXIT_CODE);
+    gate.open_with_exit_code(SUCCESS_EXIT_CODE);
     await_true("the job has succeeded", || cluster.json(&["show", &job])["state"] == "Succeeded");
 }

@@ -10,7 +10,7 @@ use crate::world::{Cluster, await_true};
 #[test]
 fn followed_lines_arrive_exactly_once_while_agents_and_leaders_are_killed() {
     let replicated =
-        ReplicatedCluster::from_cluster(Cluster::start(1), "longest_lease_ms = 60000\n");
+        ReplicatedCluster::add_coordinators_to(Cluster::start(1), "longest_lease_ms = 60000\n");
     let cluster = &replicated.cluster;
     let stop_file = cluster.home.path("stop");
     let job = cluster.submit(&["--", "bash", "-c", &counting_script(&stop_file)]).to_string();
@@ -24,7 +24,7 @@ fn followed_lines_arrive_exactly_once_while_agents_and_leaders_are_killed() {
         } else {
             cluster.kill("n1");
         }
-        cluster.restart_stopped();
+        cluster.start_stopped_daemons();
         await_true("n1 is up", || {
             let node_result = cluster.yard(&["node", "show", "n1", "-o", "json"]).run();
             node_result.exit_code == 0 && node_result.json()["state"] == "Up"
@@ -50,8 +50,8 @@ fn the_next_attempt_is_announced_and_followed() {
     let job = cluster.submit(&["--set", retry_field, "--", "bash", "-c", &script]).to_string();
     let log_follower = cluster.yard(&["logs", &job, "-f"]).spawn();
     let (rank, start_count) = (0, 1);
-    gate.await_starts(rank, start_count);
-    gate.open(0);
+    gate.await_rank_starts(rank, start_count);
+    gate.open_with_exit_code(0);
     let result = log_follower.wait();
     assert_eq!((result.exit_code, result.stdout.as_str()), (0, "out 1\nout 2\n"), "{result}");
     result.assert_stderr_has(&[
@@ -79,7 +79,7 @@ fn logs_support_timestamps_since_and_raw() {
     await_true("the first line has a timestamp", || {
         timestamps_file.metadata().is_ok_and(|metadata| metadata.len() == 16)
     });
-    gate.open(0);
+    gate.open_with_exit_code(0);
     assert_eq!(cluster.wait(job.parse().expect("a number")), 0);
     let stdout = cluster.yard(&["logs", &job, "--timestamps"]).run_ok().stdout;
     let lines: Vec<&str> = stdout.lines().collect();
@@ -103,6 +103,6 @@ fn logs_support_timestamps_since_and_raw() {
     }
     cluster
         .yard(&["logs", &job, "--since", "noon"])
-        .exits(exit_code::USAGE)
+        .run_expecting(exit_code::USAGE)
         .assert_stderr_has(&["10m"]);
 }

@@ -34,7 +34,7 @@ fn export_is_complete_despite_the_size_limit_and_an_agent_crash() {
     cluster.kill("n1");
     let size_at_crash = size_on_node();
     await_true("the rank keeps writing", || size_on_node() > size_at_crash + 100_000);
-    cluster.restart_stopped();
+    cluster.start_stopped_daemons();
 
     // The 3,000,000 lines take 23 MB.
     let size_limit = "logs.max_per_rank=1MiB";
@@ -173,7 +173,9 @@ fn prepare_logs_and_export_setup_errors_are_shown() {
     fs::write(&file, "").expect("a file can be written");
     let logs_dir_field = format!("logs.dir={}/logs", file.display());
     let job = cluster.submit(&["--set", &logs_dir_field, "--", "echo", "ran"]).to_string();
-    cluster.yard(&["wait", &job, "--timeout", "1m"]).exits(exit_code::NO_STATUS);
+    cluster
+        .yard(&["wait", &job, "--timeout", "1m"])
+        .run_expecting(exit_code::JOB_WITHOUT_EXIT_CODE);
     let job_details = cluster.json(&["show", &job]);
     assert_eq!(job_details["cause"]["text"], "PrepareFailed(LogDir)", "{job_details}");
     cluster

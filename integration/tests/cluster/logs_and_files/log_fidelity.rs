@@ -102,7 +102,7 @@ fn stdout_stderr_and_nodes_are_merged_in_the_order_of_writing() {
 }
 
 #[test]
-fn truncation_joins_no_partial_lines_and_a_closed_pipe_is_no_error() {
+fn truncation_does_not_splice_lines_and_a_closed_pipe_is_no_error() {
     let cluster = Cluster::start(1);
     let gate = Gate::new(&cluster, "exit");
     let script = format!("seq 1000000 1400000; {}", gate.script());
@@ -110,7 +110,7 @@ fn truncation_joins_no_partial_lines_and_a_closed_pipe_is_no_error() {
     let job = cluster.submit(&["--set", size_limit, "--", "bash", "-c", &script]);
     let rank = 0;
     let start_count = 1;
-    gate.await_starts(rank, start_count);
+    gate.await_rank_starts(rank, start_count);
     let truncation_marker = await_log_file(&cluster, "n1", job, "0.out.cut");
     assert!(truncation_marker.exists(), "the log must be truncated");
     let job_id = job.to_string();
@@ -127,6 +127,6 @@ fn truncation_joins_no_partial_lines_and_a_closed_pipe_is_no_error() {
         cluster.yard(&["logs", &job_id]).wrapped_in(&["bash", "-c", pipe_to_head, "sh"]).run_ok();
     assert_eq!(first_line.stdout, "1000000\n");
     let exit_code = 0;
-    gate.open(exit_code);
+    gate.open_with_exit_code(exit_code);
     assert_eq!(cluster.wait(job), 0);
 }

@@ -7,7 +7,7 @@ use crate::exit_code;
 use crate::world::gate::Gate;
 use crate::world::network::Network;
 use crate::world::process;
-use crate::world::trio::{COORDINATOR_PORT, MEMBERS, NODE_MACHINE, Trio, TrioOptions};
+use crate::world::trio::{COORDINATOR_IDS, COORDINATOR_PORT, NODE_MACHINE, Trio, TrioOptions};
 use crate::world::{Cluster, SMALL_JOB, await_true};
 use std::path::Path;
 
@@ -42,7 +42,8 @@ fn logs_of_a_task_range_skip_the_tasks_whose_logs_were_lost() {
     for task in [0, 2] {
         std::fs::remove_file(replica_path(task)).expect("the replica exists");
     }
-    let logs = cluster.yard(&["logs", &format!("{job}[0-5]")]).exits(exit_code::UNREACHABLE);
+    let logs =
+        cluster.yard(&["logs", &format!("{job}[0-5]")]).run_expecting(exit_code::UNREACHABLE);
     assert_eq!(logs.stdout, "task1\ntask3\n");
     logs.assert_stderr_has(&["node n1 is lost", "cannot read the logs of 2 of the selected tasks"]);
     logs.assert_stderr_has(&["does not have, such as 4", "selects 4 of its tasks"]);
@@ -56,7 +57,7 @@ fn head_and_tail_of_a_log_survive_the_loss_of_its_node() {
     let script = format!("[ $YARD_ATTEMPT = 1 ] && seq 900000; echo ready; {}", gate.script());
     let job = cluster.submit(&["--", "bash", "-c", &script]);
     let rank = 0;
-    gate.await_starts(rank, 1);
+    gate.await_rank_starts(rank, 1);
     let allocated_nodes = &cluster.job(job)["nodes_held"];
     let node = allocated_nodes[0].as_str().expect("a node").to_string();
     await_log_file(&cluster, &node, job, "0.out");
@@ -77,7 +78,7 @@ fn head_and_tail_of_a_log_survive_the_loss_of_its_node() {
     }
     std::fs::rename(node_directory.join("logs"), cluster.home.path("gone"))
         .expect("the directory can be renamed");
-    gate.await_starts(rank, 2);
+    gate.await_rank_starts(rank, 2);
     let logs = cluster.yard(&["logs", &job.to_string(), "--attempt", "1"]).run_ok();
     logs.assert_stderr_has(&["the node is unreachable", "bytes of rank 0 is missing"]);
     assert_eq!(logs.stderr.matches("may be incomplete").count(), 1, "{}", logs.stderr);
@@ -94,10 +95,10 @@ fn head_and_tail_of_a_log_survive_the_loss_of_its_node() {
     assert_eq!(last_lines.stdout, "900000\nready\n");
     // The logs of the current attempt are read from its own node.
     assert_eq!(cluster.yard(&["logs", &job.to_string()]).run_ok().stdout, "ready\n");
-    gate.open(0);
+    gate.open_with_exit_code(0);
     assert_eq!(cluster.wait(job), 0);
     // Restart the agent, so that it kills the remaining processes of the first attempt.
-    cluster.restart_stopped();
+    cluster.start_stopped_daemons();
     await_true("the node is up", || cluster.json(&["node", "show", &node])["state"] == "Up");
 }
 
@@ -108,16 +109,16 @@ fn every_coordinator_serves_the_replicas_of_a_partitioned_node_as_root() {
     let script = format!("echo first; echo last; {}", gate.script());
     let args = [&["submit"][..], &SMALL_JOB, &["--", "bash", "-c", &script]].concat();
     let job = cluster.yard(&args).run_ok().stdout.trim().to_string();
-    gate.await_starts(0, 1);
+    gate.await_rank_starts(0, 1);
     let has_replica = |coordinator_id: &u8| {
         let replica = cluster.data_dir(*coordinator_id).join(format!("copies/{job}.0.1.0.out"));
         std::fs::read(replica).unwrap_or_default().windows(5).any(|window| window == b"last\n")
     };
     await_true("two coordinators have a replica", || {
-        MEMBERS.iter().filter(|coordinator_id| has_replica(coordinator_id)).count() == 2
+        COORDINATOR_IDS.iter().filter(|coordinator_id| has_replica(coordinator_id)).count() == 2
     });
     // The partition looks like a power failure: the node does not answer, and closes no connection.
-    for coordinator_id in MEMBERS {
+    for coordinator_id in COORDINATOR_IDS {
         cluster.network.block_one_way(NODE_MACHINE, coordinator_id);
         cluster.network.block_one_way(coordinator_id, NODE_MACHINE);
     }
@@ -126,7 +127,7 @@ fn every_coordinator_serves_the_replicas_of_a_partitioned_node_as_root() {
         let node_result = cluster.yard(&["node", "show", "n1", "-o", "json"]).run();
         node_result.exit_code == 0 && node_result.json()["state"] == "Lost"
     });
-    for coordinator_id in MEMBERS {
+    for coordinator_id in COORDINATOR_IDS {
         let address = format!("{}:{COORDINATOR_PORT}", Network::address(coordinator_id));
         let result =
             cluster.yard(&["logs", &job, "--attempt", "1", "--address", &address]).run_ok();
@@ -144,11 +145,11 @@ fn every_coordinator_serves_the_replicas_of_a_partitioned_node_as_root() {
     let result = cluster.yard(&["logs", &job, "--attempt", "1", "--address", &address]).run_ok();
     assert_eq!(result.stdout, "first\nlast\n", "{result}");
     // After the partition heals, the node kills the first attempt, and runs the next.
-    for coordinator_id in MEMBERS {
+    for coordinator_id in COORDINATOR_IDS {
         cluster.network.unblock_one_way(NODE_MACHINE, coordinator_id);
         cluster.network.unblock_one_way(coordinator_id, NODE_MACHINE);
     }
-    gate.open(0);
+    gate.open_with_exit_code(0);
     cluster.yard(&["wait", &job, "--timeout", "1m"]).run_ok();
     await_true("no shim is left", || {
         std::fs::read_dir(cluster.home.path("agent/shims"))

@@ -3,11 +3,11 @@
 //! In the guide, `ann` administers the workspace `vision`, `ben` administers `speech`, and `ci` is
 //! a service account. The isolation check adds `guest`, an admin of `vision` who can view `speech`.
 
-mod boundary;
+mod isolation;
 mod raw_client;
 mod rpcs;
 
-use super::ManualUser;
+use super::ManualReader;
 use crate::exit_code;
 use crate::world::yard::YardCommand;
 use crate::world::{Cluster, SMALL_JOB, await_true};
@@ -30,8 +30,8 @@ fn submit_as(cluster: &Cluster, user: &str, arguments: &[&str]) -> u64 {
 
 #[test]
 fn two_teams_are_isolated_and_can_be_administered() {
-    let manual_reader = ManualUser::new(Cluster::start(1));
-    manual_reader.follow_page("docs/operating/teams.md");
+    let manual_reader = ManualReader::new(Cluster::start(1));
+    manual_reader.run_page_examples("docs/operating/teams.md");
     let cluster = &manual_reader.cluster;
 
     fs::create_dir(cluster.home.work_dir().join("code")).expect("a directory can be created");
@@ -43,7 +43,7 @@ fn two_teams_are_isolated_and_can_be_administered() {
     let running_job = submit_as(cluster, "ben", &[&job_flags[..], &remaining_args].concat());
     await_true("the job runs", || cluster.job(running_job)["state"] == "Running");
 
-    boundary::check_isolation(cluster, running_job);
+    isolation::check_isolation(cluster, running_job);
     check_stream_ends_when_role_is_revoked(cluster, running_job);
     check_only_newest_credential_is_valid(cluster);
     check_sole_workspace_is_the_default(cluster);
@@ -73,13 +73,13 @@ fn check_stream_ends_when_role_is_revoked(cluster: &Cluster, job: u64) {
 /// wrote a newer `ci.credential`.
 fn check_only_newest_credential_is_valid(cluster: &Cluster) {
     yard_as_user(cluster, "ci-new", &["ls"])
-        .exits(exit_code::DENIED)
+        .run_expecting(exit_code::DENIED)
         .assert_stderr_has(&["yard user credential"]);
     yard_as_user(cluster, "ci", &["ls"]).run_ok();
     let revoke = |user| cluster.yard(&["user", "revoke", user, "--credential", "ci.credential"]);
-    revoke("ann").exits(exit_code::USAGE).assert_stderr_has(&["not a credential of ann"]);
+    revoke("ann").run_expecting(exit_code::USAGE).assert_stderr_has(&["not a credential of ann"]);
     revoke("ci").run_ok();
-    yard_as_user(cluster, "ci", &["ls"]).exits(exit_code::DENIED);
+    yard_as_user(cluster, "ci", &["ls"]).run_expecting(exit_code::DENIED);
 }
 
 fn check_sole_workspace_is_the_default(cluster: &Cluster) {
@@ -88,12 +88,12 @@ fn check_sole_workspace_is_the_default(cluster: &Cluster) {
     assert!(dry_run.stdout.contains("workspace: speech"), "{dry_run}");
     let submit_to_default = ["submit", "--workspace", "default", "--", "true"];
     yard_as_user(cluster, "ben", &submit_to_default)
-        .exits(exit_code::USAGE)
+        .run_expecting(exit_code::USAGE)
         .assert_stderr_has(&["one of your workspaces: speech"]);
     cluster.yard(&["user", "set", "guest", "--workspace", "speech", "--role", "user"]).run_ok();
     cluster.yard(&["user", "set", "guest", "--role", "viewer"]).run_ok();
     let ambiguous_submit =
-        yard_as_user(cluster, "guest", &["submit", "--", "true"]).exits(exit_code::USAGE);
+        yard_as_user(cluster, "guest", &["submit", "--", "true"]).run_expecting(exit_code::USAGE);
     ambiguous_submit.assert_stderr_has(&["one of your workspaces: vision, speech"]);
 }
 
@@ -138,13 +138,13 @@ fn check_removals_list_affected_objects(cluster: &Cluster, running_job: u64) {
 
     let grant_role_args = ["user", "set", "ann", "--workspace", "speech", "--role", "user"];
     yard_as_user(cluster, "ben", &grant_role_args)
-        .exits(exit_code::NOT_FOUND)
+        .run_expecting(exit_code::NOT_FOUND)
         .assert_stderr_has(&["only cluster-wide"]);
     let widening_result = cluster.yard(&["user", "set", "ben", "--role", "viewer"]).run_ok();
     widening_result.assert_stderr_has(&["widens access", "still admin in workspace speech"]);
     cluster
         .yard(&["user", "set", "ann", "--role", "none"])
-        .exits(exit_code::NOT_FOUND)
+        .run_expecting(exit_code::NOT_FOUND)
         .assert_stderr_has(&["workspace vision"]);
     cluster.yard(&["user", "disable", "ben"]).run_ok().assert_stderr_has(&[
         &format!("now held: 1 job ({queued_job})"),

@@ -45,14 +45,14 @@ fn run_and_archive<T>(cluster: &Cluster, run_jobs: impl FnOnce() -> T) -> T {
         &format!("coordinator restore backup --copies-from old {location_flags} --yes"),
     )
     .run_ok();
-    cluster.restart_stopped();
+    cluster.start_stopped_daemons();
     jobs
 }
 
 /// Asserts that `outsider` can neither read `job` nor find a trace of it in any list.
 fn assert_job_is_hidden_from(outsider: &User<'_>, job: &str) {
     for command in ["show", "metrics", "results"] {
-        outsider.yard(&[command, job]).exits(exit_code::NOT_FOUND);
+        outsider.yard(&[command, job]).run_expecting(exit_code::NOT_FOUND);
     }
     for list_command in
         [&["ls", "--all", "-a"][..], &["usage"], &["experiment", "ls"], &["audit", "job", job]]
@@ -107,18 +107,18 @@ fn archived_job_is_listed_shown_and_removed_only_by_authorized_users() {
     assert_eq!(json_items(&cluster, &["audit", "job", "old"]).len(), 1);
     cluster
         .yard(&["logs", &archived_job])
-        .exits(exit_code::NOT_FOUND)
+        .run_expecting(exit_code::NOT_FOUND)
         .assert_stderr_has(&["only in the history"]);
 
     assert!(
         !colleague.yard(&["show", &archived_job, "-o", "json"]).run_ok().stdout.contains("abc123")
     );
-    colleague.yard(&["rm", &archived_job]).exits(exit_code::DENIED);
-    colleague.yard(&["audit", "--user", "admin"]).exits(exit_code::DENIED);
+    colleague.yard(&["rm", &archived_job]).run_expecting(exit_code::DENIED);
+    colleague.yard(&["audit", "--user", "admin"]).run_expecting(exit_code::DENIED);
     assert_job_is_hidden_from(&outsider, &archived_job);
 
     yard_from_line(&cluster, "experiment rm e --yes")
-        .exits(1)
+        .run_expecting(1)
         .assert_stderr_has(&["has not finished"]);
     cluster.yard(&["cancel", &held_job]).run_ok();
     yard_from_line(&cluster, "experiment rm e --yes").run_ok();
@@ -155,7 +155,7 @@ fn full_database_evicts_jobs_and_metrics_but_keeps_audit_records() {
     let config_file = cluster.dev_path("coordinator.toml");
     fs::write(&config_file, fs::read_to_string(&config_file).unwrap() + "\nhistory_mib = 1\n")
         .unwrap();
-    cluster.restart_stopped();
+    cluster.start_stopped_daemons();
     let oldest_job = run_and_archive(&cluster, || {
         let oldest_job = run_script_job(&cluster, "name: oldest", "yard report loss=1");
         let padding = "x".repeat(55_000);
@@ -181,7 +181,10 @@ fn full_database_evicts_jobs_and_metrics_but_keeps_audit_records() {
         oldest_job
     });
     for job in [oldest_job.as_str(), "oldest"] {
-        cluster.yard(&["show", job]).exits(exit_code::NOT_FOUND).assert_stderr_has(&["evicted"]);
+        cluster
+            .yard(&["show", job])
+            .run_expecting(exit_code::NOT_FOUND)
+            .assert_stderr_has(&["evicted"]);
     }
     yard_from_line(&cluster, "ls --all").run_ok().assert_stderr_has(&["evicted"]);
     let audit = cluster.yard(&["audit", "job", &oldest_job]).run_ok();
@@ -194,17 +197,17 @@ fn usage_counts_running_and_failed_jobs_once_even_after_a_crash() {
     // The job runs until the gate is opened.
     let gate = Gate::new(&cluster, "held");
     let job = submit_script_job(&cluster, "experiment: e", &gate.script());
-    gate.await_sole_process(/* rank */ 0);
+    gate.await_process_of_rank(/* rank */ 0);
     let usage_hours = |key: &str| {
         json_items(&cluster, &["usage", "--by", "experiment"])[0][key].as_f64().unwrap()
     };
     // `lost_cpu_hours` counts the work of failed attempts since their last checkpoint.
     assert!(usage_hours("cpu_hours") > 0.0 && usage_hours("lost_cpu_hours") == 0.0);
-    gate.open(/* exit_code */ 3);
-    cluster.yard(&["wait", &job]).exits(3);
+    gate.open_with_exit_code(/* exit_code */ 3);
+    cluster.yard(&["wait", &job]).run_expecting(3);
     for _ in 0..2 {
         cluster.kill("coordinator");
-        cluster.restart_stopped();
+        cluster.start_stopped_daemons();
         let job_details = cluster.json(&["show", &job]);
         let cluster_time_ms = |key: &str| job_details[key]["cluster_ms"].as_f64().unwrap();
         // The job holds 0.1 CPUs for at most its whole lifetime. An hour has 3.6e6 ms.
@@ -231,16 +234,17 @@ async fn crash_loses_no_record_before_or_after_the_recorder_checkpoint() {
     // called its checkpoint, and is unrelated to the checkpoints of jobs.
     submit_held_jobs(260).await;
     await_true("the database has a checkpoint", || {
-        let database = Database::open_existing(&cluster.dev_path("coordinator/history")).unwrap();
+        let database = Database::open_read_only(&cluster.dev_path("coordinator/history")).unwrap();
         database.is_some_and(|database| {
-            let checkpoint = database.read(|reader| reader.checkpoint(Incarnation(1))).unwrap();
+            let checkpoint =
+                database.read(|reader| reader.last_processed_index(Incarnation(1))).unwrap();
             let log_index = checkpoint.0;
             log_index > 0
         })
     });
     submit_held_jobs(10).await;
     cluster.kill("coordinator");
-    cluster.restart_stopped();
+    cluster.start_stopped_daemons();
     let records = json_items(&cluster, &["audit", "--limit", "1000"]);
     assert_eq!(records.iter().filter(|record| record["action"] == "submit").count(), 270);
 }
@@ -252,7 +256,7 @@ fn a_damaged_database_is_reported_and_stops_no_job() {
     let directory = cluster.dev_path("coordinator/history");
     fs::remove_dir_all(&directory).and_then(|()| fs::create_dir(&directory)).unwrap();
     fs::write(directory.join("history.db"), [7; 8_192]).unwrap();
-    cluster.restart_stopped();
+    cluster.start_stopped_daemons();
     let job = run_script_job(&cluster, "", "yard report a=1");
     assert_eq!(
         yard_from_line(&cluster, "ls --all -o name")
@@ -264,11 +268,11 @@ fn a_damaged_database_is_reported_and_stops_no_job() {
     );
     assert!(yard_from_line(&cluster, "cluster status").run_ok().stdout.contains("job history"));
     yard_from_line(&cluster, "cluster snapshot save backup")
-        .exits(1)
+        .run_expecting(1)
         .assert_stderr_has(&["job history"]);
 
     cluster.kill("coordinator");
     fs::remove_dir_all(&directory).unwrap();
-    cluster.restart_stopped();
+    cluster.start_stopped_daemons();
     await_true("the node has resent its metrics", || metric_points(&cluster, &[&job]) == "a@0=1.0");
 }

@@ -3,7 +3,7 @@
 //! A test whose name ends in `_as_root` needs root privileges.
 
 use super::{json_items, run_script_job};
-use crate::world::trio::{MEMBERS, Trio, TrioOptions};
+use crate::world::trio::{COORDINATOR_IDS, Trio, TrioOptions};
 use crate::world::yard::CommandResult;
 use crate::world::{Cluster, SMALL_JOB, await_true};
 use futures_util::future::join_all;
@@ -82,12 +82,12 @@ fn has_snapshot(trio: &Trio, member: u8) -> bool {
 }
 
 fn start_with_small_history() -> Trio {
-    Trio::start(TrioOptions { settings: "history_mib = 1\n", ..TrioOptions::default() })
+    Trio::start(TrioOptions { extra_config: "history_mib = 1\n", ..TrioOptions::default() })
 }
 
 /// Stalls the history recorders of all coordinators until the connections are dropped.
 fn lock_all_databases(trio: &Trio) -> [Connection; 3] {
-    MEMBERS.map(|member| {
+    COORDINATOR_IDS.map(|member| {
         // Reading the audit log waits until the recorder has caught up, so it is idle afterwards.
         trio.yard_at(member, "audit").run_ok();
         lock_database(&trio.data_dir(member))
@@ -103,7 +103,7 @@ fn a_stall_of_all_history_recorders_is_reported_and_loses_nothing_as_root() {
     trio.restart(3);
     trio.yard_at(1, "audit").run_ok().assert_stderr_has(&["lacks the latest changes"]);
     drop(locks);
-    MEMBERS.into_iter().for_each(|member| assert_audited(&trio, member, &submitted_jobs));
+    COORDINATOR_IDS.into_iter().for_each(|member| assert_audited(&trio, member, &submitted_jobs));
 }
 
 #[test]
@@ -144,8 +144,10 @@ fn ten_thousand_submissions_survive_a_stall_crashes_and_compaction_as_root() {
 fn a_gap_stays_until_a_coordinator_with_its_records_returns_as_root() {
     let mut trio = Trio::start(TrioOptions::default());
     let submitted_jobs = submit_held_jobs(&trio, LARGE_JOB_COUNT, LARGE_JOB_PADDING_BYTES);
-    await_true("the logs are compacted", || MEMBERS.iter().all(|id| has_snapshot(&trio, *id)));
-    MEMBERS.into_iter().for_each(|member| trio.kill(member));
+    await_true("the logs are compacted", || {
+        COORDINATOR_IDS.iter().all(|id| has_snapshot(&trio, *id))
+    });
+    COORDINATOR_IDS.into_iter().for_each(|member| trio.kill(member));
     for member in [1, 2] {
         fs::remove_dir_all(trio.data_dir(member).join("history")).unwrap();
         trio.restart(member);
@@ -169,15 +171,19 @@ fn a_gap_stays_until_a_coordinator_with_its_records_returns_as_root() {
 #[ignore = "slow: fills and frees the disks of three coordinators"]
 fn records_are_written_from_the_log_once_full_disks_have_space_as_root() {
     let settings = "disk_floor_mib = 2\ndisk_reserve_mib = 2\n";
-    let trio = Trio::start(TrioOptions { disk_mib: Some(96), settings, ..TrioOptions::default() });
+    let trio = Trio::start(TrioOptions {
+        disk_mib: Some(96),
+        extra_config: settings,
+        ..TrioOptions::default()
+    });
     let mut submitted_jobs = submit_held_jobs(&trio, 10, 0);
     assert_audited(&trio, 1, &submitted_jobs);
-    let filler_files = MEMBERS.map(|member| trio.disk_path(member).join("filler"));
+    let filler_files = COORDINATOR_IDS.map(|member| trio.disk_path(member).join("filler"));
     filler_files.iter().for_each(|path| fs::write(path, vec![1; 64 << 20]).unwrap());
     submitted_jobs.extend(submit_held_jobs(&trio, 300, 0));
     trio.yard_at(1, "audit").run_ok().assert_stderr_has(&["MiB of the disk are free"]);
     filler_files.iter().for_each(|path| fs::remove_file(path).unwrap());
-    MEMBERS.into_iter().for_each(|member| assert_audited(&trio, member, &submitted_jobs));
+    COORDINATOR_IDS.into_iter().for_each(|member| assert_audited(&trio, member, &submitted_jobs));
 }
 
 #[test]

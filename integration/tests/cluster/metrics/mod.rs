@@ -78,7 +78,7 @@ fn attempts_and_ranks_form_one_series() {
     assert!(wide_listing.contains("3/6 (50%)  loss=2 late=-Infinity"), "{wide_listing}");
     cluster
         .yard(&["metrics", &job, "los"])
-        .exits(exit_code::NOT_FOUND)
+        .run_expecting(exit_code::NOT_FOUND)
         .assert_stderr_has(&["-o name"]);
 }
 
@@ -94,7 +94,7 @@ fn each_task_of_an_array_has_its_own_values_as_soon_as_it_finishes() {
     assert_eq!(metric_points(&cluster, &[&format!("{job}[13,20]")]), "score@0=13.0 score@0=20.0");
     cluster
         .yard(&["results", &job, "--sort", "loss"])
-        .exits(exit_code::USAGE)
+        .run_expecting(exit_code::USAGE)
         .assert_stderr_has(&["use one of: score"]);
 }
 
@@ -113,7 +113,7 @@ fn an_experiment_lists_every_task_with_its_parameters() {
 }
 
 #[test]
-fn values_of_mixed_ranks_or_of_abandoned_steps_cause_warnings() {
+fn values_without_a_rank_or_ahead_of_the_latest_attempt_cause_warnings() {
     let cluster = Cluster::start(1);
     let program = r#"s.sendall(b'{"a": 1, "_time_ms": 1798000000000.5}')"#;
     fs::write(cluster.home.work_dir().join("a.py"), [CONNECT_TO_METRICS_SOCKET, program].concat())
@@ -161,7 +161,10 @@ print(s.makefile().read())"#;
     }
     assert_eq!(metric_points(&cluster, &[&job]), "a@0=1.0 a@1=2.0");
     assert_eq!(cluster.json(&["show", &job])["warnings"].as_array().unwrap().len(), 4);
-    cluster.yard(&["report", "a=1"]).exits(exit_code::USAGE).assert_stderr_has(&["inside a job"]);
+    cluster
+        .yard(&["report", "a=1"])
+        .run_expecting(exit_code::USAGE)
+        .assert_stderr_has(&["inside a job"]);
 }
 
 #[test]
@@ -183,7 +186,7 @@ fn a_job_reports_while_its_agent_and_the_coordinator_are_down() {
     await_true("the first value is visible", || metric_points(&cluster, &[&job]) == "a@0=1.0");
     let follow_process = cluster.yard(&["metrics", &job, "a", "--follow"]).spawn();
     ["n1", "coordinator"].iter().for_each(|process_name| cluster.kill(process_name));
-    gate.open(0);
+    gate.open_with_exit_code(0);
     let spool_files = || {
         fs::read_dir(cluster.dev_path("n1/metrics")).unwrap().flatten().map(|entry| entry.path())
     };
@@ -191,7 +194,7 @@ fn a_job_reports_while_its_agent_and_the_coordinator_are_down() {
     await_true("the task has finished", || {
         spool_files().any(|path| path.extension().unwrap() == "last")
     });
-    cluster.restart_stopped();
+    cluster.start_stopped_daemons();
     await_true("the spool is uploaded", || spool_files().count() == 0);
     let stored_points = metric_points(&cluster, &[&job, "loss"]);
     assert!(

@@ -45,7 +45,7 @@ fn a_source_without_values_is_reported() {
         let field = format!("metrics.patterns=['{pattern}']");
         cluster
             .yard(&["submit", "--set", &field, "--", "true"])
-            .exits(exit_code::USAGE)
+            .run_expecting(exit_code::USAGE)
             .assert_stderr_has(&[expected_error]);
     }
 }
@@ -56,7 +56,7 @@ fn event_files_of_other_writers_are_ignored_with_a_warning() {
     let gate = Gate::new(&cluster, "other");
     let workdir = cluster.home.work_dir();
     submit_script_job(&cluster, "", &format!("echo $$ > pid; {}", gate.script()));
-    gate.await_sole_process(0);
+    gate.await_process_of_rank(0);
     fs::write(workdir.join("data"), [file_header(), scalar_record("a", 3, 0, 1.0)].concat())
         .unwrap();
     fs::write(workdir.join("events.out.tfevents.1.old"), "").unwrap();

@@ -1,11 +1,11 @@
 //! Backups while a node is unreachable.
 
-use super::hosts::Hosts;
+use super::hosts::MultiHostCluster;
 use crate::world::await_true;
 
 #[test]
 fn backup_warns_if_an_unreachable_node_may_hold_part_of_an_output() {
-    let mut hosts = Hosts::start_with_short_lease(2);
+    let mut hosts = MultiHostCluster::start_with_short_lease(2);
     // The job runs on both nodes, but only n1 writes to the output.
     let command = "if [ $YARD_NODE_NAME = n1 ]; then echo a >$YARD_OUTPUT_MODEL/a; fi";
     let job_yaml = format!("nodes: 2\noutputs: [model]\ncommand: {command}");

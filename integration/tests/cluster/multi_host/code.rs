@@ -1,6 +1,6 @@
 //! Distribution of a job's code to several nodes that need it at the same time.
 
-use super::hosts::{COORDINATOR_MACHINE, Hosts};
+use super::hosts::{COORDINATOR_MACHINE, MultiHostCluster};
 use crate::world::await_some;
 use std::fs;
 use yard_runtime::archive::hash_file;
@@ -16,7 +16,7 @@ const CHECKSUM_JOB_YAML: &str = "nodes: 6\nranks_per_node: 1\n\
                    command: sha256sum data\n";
 
 /// Writes a file of pseudo-random bytes into the job's code, and returns its SHA-256 hash.
-fn write_random_file(hosts: &Hosts, seed: u64) -> String {
+fn write_random_file(hosts: &MultiHostCluster, seed: u64) -> String {
     let mut rng_state = seed;
     let next_byte = |_| {
         // A linear congruential generator, whose high bits are the most random.
@@ -31,13 +31,13 @@ fn write_random_file(hosts: &Hosts, seed: u64) -> String {
 
 /// Returns how many code downloads the coordinator has served, and how many the nodes have served
 /// to each other.
-fn download_counts(hosts: &Hosts) -> [u64; 2] {
+fn download_counts(hosts: &MultiHostCluster) -> [u64; 2] {
     ["coordinator", "node"]
         .map(|source| hosts.metric(&format!("yard_code_reads_total{{from=\"{source}\"}}")))
 }
 
 /// Waits until a host serves code to another, and returns the number of the serving host.
-fn await_serving_host(hosts: &Hosts) -> u8 {
+fn await_serving_host(hosts: &MultiHostCluster) -> u8 {
     let agent_pids: Vec<i32> = hosts.host_numbers().map(|host| hosts.agent(host).pid).collect();
     await_some("a node reads from another one", || {
         (1..=HOST_COUNT).find(|host| {
@@ -56,7 +56,7 @@ fn await_serving_host(hosts: &Hosts) -> u8 {
 
 #[test]
 fn nodes_fetch_code_from_each_other_even_if_a_serving_agent_dies() {
-    let hosts = Hosts::start(HOST_COUNT);
+    let hosts = MultiHostCluster::start(HOST_COUNT);
     // Throttle the coordinator to 24 Mbit/s, so that all nodes request the code before any has it.
     hosts.network.limit_bandwidth(COORDINATOR_MACHINE, 24);
     let checksum = write_random_file(&hosts, 1);

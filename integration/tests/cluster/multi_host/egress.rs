@@ -2,7 +2,7 @@
 //! network from which `yard` commands are sent.
 
 use super::frameworks::train_digits_on;
-use super::hosts::{Hosts, USER_MACHINE};
+use super::hosts::{MultiHostCluster, USER_MACHINE};
 use crate::exit_code;
 use crate::images::{JobRunner, private_image_field};
 use crate::world::image::{Image, run_tool};
@@ -49,7 +49,7 @@ fn a_gang_trains_while_it_cannot_reach_a_denied_subnet() {
         CgroupCleanup { name_prefix: format!("yard-egress-{}", std::process::id()) };
     let mut registry = Registry::new(&Network::address(USER_MACHINE));
     // `Hosts` replaces `NODE` by each node's name.
-    let hosts = Hosts::start_with_settings(
+    let hosts = MultiHostCluster::start_with_settings(
         2,
         &format!("cgroup = \"{}-NODE\"\n{}", cgroup_cleanup.name_prefix, registry.trust_settings()),
     );
@@ -96,7 +96,7 @@ fn a_gang_trains_while_it_cannot_reach_a_denied_subnet() {
     hosts.yard_run_command(&job_yaml).run_ok().assert_stderr_has(&["Operation not permitted"]);
     hosts
         .yard_run_command("command: ': >/dev/tcp/10.77.0.2/9000'")
-        .exits(1)
+        .run_expecting(1)
         .assert_stderr_has(&["if a connection failed"]);
 
     set_pool(&["--allow-networks", "10.77.0.2"])
@@ -115,14 +115,16 @@ fn a_gang_trains_while_it_cannot_reach_a_denied_subnet() {
 
 #[test]
 fn a_node_that_cannot_enforce_the_restrictions_gets_no_jobs() {
-    let hosts = Hosts::start(1);
+    let hosts = MultiHostCluster::start(1);
     let deny_networks =
         |networks| hosts.yard(&["pool", "set", "default", "--deny-networks", networks]);
-    deny_networks("10.1.2.3/16").exits(exit_code::USAGE).assert_stderr_has(&["write 10.1.0.0/16"]);
+    deny_networks("10.1.2.3/16")
+        .run_expecting(exit_code::USAGE)
+        .assert_stderr_has(&["write 10.1.0.0/16"]);
     deny_networks("10.1.0.0/16").run_ok().assert_stderr_has(&["1 node", "no jobs"]);
     assert!(hosts.yard(&["node", "show", "n1"]).run_ok().stdout.contains("needs root, cgroup v2"));
     let job = hosts.yard(&["submit", "--", "true"]).run_ok().stdout;
-    hosts.yard(&["wait", job.trim(), "--timeout", "1s"]).exits(exit_code::TIMED_OUT);
+    hosts.yard(&["wait", job.trim(), "--timeout", "1s"]).run_expecting(exit_code::TIMED_OUT);
     deny_networks("").run_ok();
     hosts.yard(&["wait", job.trim()]).run_ok();
 }

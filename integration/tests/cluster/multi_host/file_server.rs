@@ -3,7 +3,7 @@
 //! The test machine's kernel may be unable to mount NFS, so the clients use `libnfs`. Real mounts
 //! are tested in the virtual machine.
 
-use super::hosts::{Hosts, USER_MACHINE};
+use super::hosts::{MultiHostCluster, USER_MACHINE};
 use crate::world::await_true;
 use std::fs;
 use std::process::Command;
@@ -13,7 +13,7 @@ const NFS_EXPORT_NAME: &str = "data.0";
 
 /// Runs a `libnfs` tool on `machine` against the file server, and returns its stdout, or `None` if
 /// it fails. An argument `nfs:PATH` is expanded to the URL of that path.
-fn run_nfs_tool(hosts: &Hosts, machine: u8, args: &[&str]) -> Option<String> {
+fn run_nfs_tool(hosts: &MultiHostCluster, machine: u8, args: &[&str]) -> Option<String> {
     let address = crate::world::network::Network::address(hosts.host_machine(1));
     let expand_url = |arg: &&str| match arg.strip_prefix("nfs:") {
         Some(path) => format!("nfs://{address}/{NFS_EXPORT_NAME}/{path}?version=4&nfsport=7102"),
@@ -29,14 +29,14 @@ fn run_nfs_tool(hosts: &Hosts, machine: u8, args: &[&str]) -> Option<String> {
 
 #[test]
 fn file_server_serves_only_the_nodes_of_the_cluster() {
-    let hosts = Hosts::start(2);
+    let hosts = MultiHostCluster::start(2);
     let directory = hosts.home.path("n1/data");
     let path = directory.display().to_string();
     let create_file_server = |path: &str| {
         let args = ["fileserver", "create", "data", "--node", "n1", "--path", path];
         hosts.yard(&args)
     };
-    create_file_server("/etc").exits(1).assert_stderr_has(&["/etc belongs to the system"]);
+    create_file_server("/etc").run_expecting(1).assert_stderr_has(&["/etc belongs to the system"]);
     create_file_server(&path)
         .run_ok()
         .assert_stderr_has(&["n1 serves", "mounts: [{name: data, path: /data}]"]);
@@ -73,7 +73,7 @@ fn file_server_serves_only_the_nodes_of_the_cluster() {
         run_nfs_tool(&hosts, n2_machine, &["nfs-cat", "nfs:out"]).as_deref(),
         Some("result\n")
     );
-    let rejection = hosts.yard(&["fileserver", "rm", "data"]).exits(1);
+    let rejection = hosts.yard(&["fileserver", "rm", "data"]).run_expecting(1);
     rejection.assert_stderr_has(&[&format!("still in use by job {job}")]);
     let server_list = hosts.yard(&["fileserver", "ls"]).run_ok().stdout;
     assert!(server_list.contains(&job), "{server_list}");
@@ -82,7 +82,10 @@ fn file_server_serves_only_the_nodes_of_the_cluster() {
 
     await_true("the agent is back", || hosts.is_up(1));
     hosts.yard(&["node", "drain", "n1"]).run_ok().assert_stderr_has(&["keeps serving data"]);
-    hosts.yard(&["node", "rm", "n1"]).exits(1).assert_stderr_has(&["n1 serves the volume data"]);
+    hosts
+        .yard(&["node", "rm", "n1"])
+        .run_expecting(1)
+        .assert_stderr_has(&["n1 serves the volume data"]);
     hosts
         .yard(&["fileserver", "rm", "data"])
         .run_ok()

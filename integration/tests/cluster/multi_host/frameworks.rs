@@ -3,7 +3,7 @@
 //! A fake framework uses those variables as real ones do: it listens and connects. One test trains
 //! with the real PyTorch; the ignored tests run the examples with the other frameworks.
 
-use super::hosts::Hosts;
+use super::hosts::MultiHostCluster;
 use crate::world::{await_true, installed_path, require_python_modules};
 use std::path::Path;
 use std::process::Command;
@@ -51,7 +51,7 @@ print("met on", split_address(own_address or leader)[0].rsplit(".", 1)[0])
 
 /// Runs a job on two hosts, and returns the lines of its stdout, sorted. Further job fields may
 /// follow the name in `launcher`, on lines of their own.
-fn run_on_two_hosts(hosts: &Hosts, launcher: &str, command: &str) -> Vec<String> {
+fn run_on_two_hosts(hosts: &MultiHostCluster, launcher: &str, command: &str) -> Vec<String> {
     let job_yaml = format!(
         "nodes: 2\nresources: {{cpus: 0.2, memory: 1GiB}}\nretry: none\nlaunch: {launcher}\n\
          command: {command}\n"
@@ -70,7 +70,7 @@ fn run_on_two_hosts(hosts: &Hosts, launcher: &str, command: &str) -> Vec<String>
 
 #[test]
 fn ranks_rendezvous_through_the_variables_of_each_launcher() {
-    let hosts = Hosts::start(2);
+    let hosts = MultiHostCluster::start(2);
     std::fs::write(hosts.home.work_dir().join("meet.py"), RENDEZVOUS_SCRIPT)
         .expect("a file can be written");
     for launcher in ["torch", "jax", "tensorflow"] {
@@ -82,7 +82,7 @@ fn ranks_rendezvous_through_the_variables_of_each_launcher() {
 /// Uses a fake program that makes the MPI calls which Horovod, ChainerMN, CNTK and Caffe need.
 #[test]
 fn mpi_frameworks_get_their_arguments_ranks_and_host_file() {
-    let hosts = Hosts::start(2);
+    let hosts = MultiHostCluster::start(2);
     let program = hosts.home.path("framework");
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../agent/tests/support/framework.c");
     let mut compiler = Command::new("mpicc.openmpi");
@@ -115,8 +115,10 @@ fn mpi_frameworks_get_their_arguments_ranks_and_host_file() {
 #[test]
 fn caffe2_shards_rendezvous_in_a_shared_directory() {
     let shared_directory = tempfile::tempdir().expect("the disk has space");
-    let hosts =
-        Hosts::start_with_settings(2, &format!("shared_dir = {:?}\n", shared_directory.path()));
+    let hosts = MultiHostCluster::start_with_settings(
+        2,
+        &format!("shared_dir = {:?}\n", shared_directory.path()),
+    );
     let rendezvous_command = "touch $YARD_SHARED_TEMP/$AZ_BATCHAI_TASK_INDEX; \
                 until [ $(ls $AZ_BATCHAI_SHARED_JOB_TEMP | wc -l) = 2 ]; do sleep 0.1; done; \
                 echo shard $AZ_BATCHAI_TASK_INDEX of $YARD_NUM_NODES";
@@ -142,7 +144,7 @@ fn all_reduce_example_runs_with_each_framework() {
     // The virtual environment `today` has current releases of JAX and TensorFlow.
     let jax_and_tf_python = python_of("today");
     let chainer_python = python_of("chainer");
-    let hosts = Hosts::start(2);
+    let hosts = MultiHostCluster::start(2);
     for (launcher, python, script) in [
         ("torch", "/usr/bin/python3", "with_torch"),
         ("jax", &jax_and_tf_python, "with_jax"),
@@ -163,7 +165,7 @@ fn all_reduce_example_runs_with_each_framework() {
 #[ignore = "slow: needs to import PyTorch on both hosts"]
 fn preflight_reports_all_reduce_speed() {
     require_python_modules(&["torch"]);
-    let hosts = Hosts::start(2);
+    let hosts = MultiHostCluster::start(2);
     run_on_two_hosts(&hosts, "torch\npreflight: true", "'true'");
     let prepare_logs = hosts.yard(&["logs", "0", "--prepare"]).run_ok().stdout;
     assert!(prepare_logs.contains("all-reduce over 2 nodes with gloo: "), "{prepare_logs}");
@@ -171,11 +173,11 @@ fn preflight_reports_all_reduce_speed() {
 
 /// Runs a job of `examples/digits` on two new hosts, and downloads its model. Returns its stdout.
 fn train_digits(file: &str, flags: &[&str]) -> String {
-    train_digits_on(&Hosts::start(2), file, flags)
+    train_digits_on(&MultiHostCluster::start(2), file, flags)
 }
 
 /// Like [`train_digits`], on existing hosts.
-pub(super) fn train_digits_on(hosts: &Hosts, file: &str, flags: &[&str]) -> String {
+pub(super) fn train_digits_on(hosts: &MultiHostCluster, file: &str, flags: &[&str]) -> String {
     let job_file = format!("{}/digits/{file}", examples_directory());
     let args = [&["run", &job_file, "--cpus", "0.5", "--fetch=result"], flags].concat();
     let result = hosts.yard(&args).timeout(JOB_TIMEOUT).run_ok();

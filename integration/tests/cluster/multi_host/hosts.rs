@@ -52,7 +52,7 @@ const APPEND_LOG_SCRIPT: &str = r#"exec "$@" 2>>"$0""#;
 const LOG_TAIL_LINES: usize = 25;
 
 /// A cluster of hosts `n1`, `n2` and so on, and of one or more coordinators.
-pub(crate) struct Hosts {
+pub(crate) struct MultiHostCluster {
     /// The root process of each host, or `None` while the host is off. Dropping a process kills it.
     host_processes: Vec<Option<RunningCommand>>,
     /// The process of each coordinator, or `None` while it is not running.
@@ -61,24 +61,28 @@ pub(crate) struct Hosts {
     pub(crate) network: Network,
 }
 
-impl Hosts {
+impl MultiHostCluster {
     /// Starts one coordinator and the hosts, and waits until they are up. The lease is one minute,
     /// so that no host is marked `Lost` on a busy test machine.
-    pub(crate) fn start(host_count: u8) -> Hosts {
-        Hosts::start_with_settings(host_count, "")
+    pub(crate) fn start(host_count: u8) -> MultiHostCluster {
+        MultiHostCluster::start_with_settings(host_count, "")
     }
 
-    /// Like [`Hosts::start`], with extra lines in each agent's configuration.
-    pub(crate) fn start_with_settings(host_count: u8, agent_settings: &str) -> Hosts {
-        let hosts =
-            Hosts::start_cluster(1, "longest_lease_ms = 60000\n", host_count, agent_settings);
+    /// Like [`MultiHostCluster::start`], with extra lines in each agent's configuration.
+    pub(crate) fn start_with_settings(host_count: u8, agent_settings: &str) -> MultiHostCluster {
+        let hosts = MultiHostCluster::start_cluster(
+            1,
+            "longest_lease_ms = 60000\n",
+            host_count,
+            agent_settings,
+        );
         hosts.yard(&["pool", "set", "default", "--lease", "1m"]).run_ok();
         hosts
     }
 
     /// Starts a cluster with the default lease of 3 seconds, for tests in which hosts are lost.
-    pub(crate) fn start_with_short_lease(host_count: u8) -> Hosts {
-        Hosts::start_with_coordinators(1, host_count, "")
+    pub(crate) fn start_with_short_lease(host_count: u8) -> MultiHostCluster {
+        MultiHostCluster::start_with_coordinators(1, host_count, "")
     }
 
     /// Starts a cluster with the default lease and the given number of coordinators, each on its
@@ -87,8 +91,8 @@ impl Hosts {
         coordinator_count: u8,
         host_count: u8,
         agent_settings: &str,
-    ) -> Hosts {
-        Hosts::start_cluster(coordinator_count, "", host_count, agent_settings)
+    ) -> MultiHostCluster {
+        MultiHostCluster::start_cluster(coordinator_count, "", host_count, agent_settings)
     }
 
     fn start_cluster(
@@ -96,14 +100,14 @@ impl Hosts {
         coordinator_settings: &str,
         host_count: u8,
         agent_settings: &str,
-    ) -> Hosts {
+    ) -> MultiHostCluster {
         let machine_count = USER_MACHINE + host_count + coordinator_count - 1;
         let network = Network::new(machine_count);
         let home = Home::new();
         network.enter(USER_MACHINE);
         create_private_dir(&home.path("config"));
         let empty_slots = |count| (0..count).map(|_| None).collect();
-        let mut hosts = Hosts {
+        let mut hosts = MultiHostCluster {
             host_processes: empty_slots(host_count),
             coordinator_processes: empty_slots(coordinator_count),
             home,
@@ -182,7 +186,7 @@ impl Hosts {
         Some(daemon.wrapped_in(&["sh", "-c", APPEND_LOG_SCRIPT, &log_file]).spawn())
     }
 
-    /// Starts a coordinator, or restarts it after [`Hosts::kill_coordinator`].
+    /// Starts a coordinator, or restarts it after [`MultiHostCluster::kill_coordinator`].
     pub(crate) fn start_coordinator(&mut self, coordinator: u8) {
         let process = self.spawn_daemon(
             self.coordinator_command(coordinator, &["run"]),
@@ -431,7 +435,7 @@ impl Hosts {
     }
 }
 
-impl Drop for Hosts {
+impl Drop for MultiHostCluster {
     /// Prints the end of each log if the test has failed.
     fn drop(&mut self) {
         if !std::thread::panicking() {

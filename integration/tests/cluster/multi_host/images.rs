@@ -1,6 +1,6 @@
 //! Container images on several hosts: gangs that run in an image, and a registry that dies.
 
-use super::hosts::{Hosts, USER_MACHINE};
+use super::hosts::{MultiHostCluster, USER_MACHINE};
 use super::mpi::build_ring_program;
 use crate::exit_code;
 use crate::images::{IMAGE_CLUSTER_FAULT, JobRunner, directory_entries, private_image_field};
@@ -16,9 +16,9 @@ use std::path::Path;
 const OMITTED_MPI_COMPONENTS: [&str; 6] = ["ofi", "psm", "ucx", "openib", "romio", "netlink"];
 
 /// Starts a registry on the user's machine, and hosts that trust it.
-fn start_hosts_and_registry(host_count: u8) -> (Hosts, Registry) {
+fn start_hosts_and_registry(host_count: u8) -> (MultiHostCluster, Registry) {
     let mut registry = Registry::new(&Network::address(USER_MACHINE));
-    let hosts = Hosts::start_with_settings(host_count, &registry.trust_settings());
+    let hosts = MultiHostCluster::start_with_settings(host_count, &registry.trust_settings());
     registry.start();
     JobRunner(&hosts.home).store_credentials(&registry);
     (hosts, registry)
@@ -38,7 +38,7 @@ fn layer_with_libraries(paths: &[String]) -> Layer {
 }
 
 /// Builds an image with one MPI library and the test program `ring`.
-fn image_with_mpi(hosts: &Hosts, library: &str) -> Image {
+fn image_with_mpi(hosts: &MultiHostCluster, library: &str) -> Image {
     let program = build_ring_program(hosts, library).display().to_string();
     let mut files = vec![program.clone()];
     if library == "openmpi" {
@@ -60,7 +60,7 @@ fn image_with_mpi(hosts: &Hosts, library: &str) -> Image {
     }
     let layer =
         layer.file("usr/bin/ring", 0o755, fs::read(program).expect("the program was built"));
-    Image::busybox().with_tar(layer.into_tar())
+    Image::busybox().with_uncompressed_layer(layer.into_tar())
 }
 
 fn sorted_lines(text: &str) -> Vec<&str> {
@@ -101,7 +101,8 @@ fn layer_download_resumes_after_the_registry_restarts() {
     let (hosts, mut registry) = start_hosts_and_registry(1);
     let jobs = JobRunner(&hosts.home);
     jobs.run(&private_image_field(&registry.put_image("app:base", &Image::busybox())), "true");
-    let image = Image::busybox().with_tar(Layer::new().random_file("large", 6 << 20).into_tar());
+    let image = Image::busybox()
+        .with_uncompressed_layer(Layer::new().random_file("large", 6 << 20).into_tar());
     let image_field = private_image_field(&registry.put_image("app:1", &image));
     let layer = &image.layers[1];
     // Throttle the registry to 1 Mbit/s, so that it can be killed in the middle of the download.
@@ -143,8 +144,8 @@ fn torch_all_reduce_runs_in_a_debian_image() {
     let debian_archive = installed_path("images/debian.tar");
     let (hosts, mut registry) = start_hosts_and_registry(2);
     let script = include_str!("../../../../examples/allreduce/with_torch.py");
-    let image =
-        Image::empty().with_tar(fs::read(debian_archive).expect("scripts/test built the image"));
+    let image = Image::empty()
+        .with_uncompressed_layer(fs::read(debian_archive).expect("scripts/test built the image"));
     let image = image.with_layer(Layer::new().text_file("app/with_torch.py", script));
     let image_field = private_image_field(&registry.put_image("torch:1", &image));
     let job_yaml = format!(

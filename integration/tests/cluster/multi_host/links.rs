@@ -1,7 +1,7 @@
 //! The nodes of a gang communicate through their agents while it starts. These tests check that
 //! start under network and process faults.
 
-use super::hosts::Hosts;
+use super::hosts::MultiHostCluster;
 use crate::exit_code;
 use crate::world::await_true;
 use std::process::Command;
@@ -18,7 +18,7 @@ fn require_mpi() {
     assert!(is_installed, "mpirun is missing, and this test runs it: apt-get install openmpi-bin");
 }
 
-fn assert_gang_runs_on_all_hosts(hosts: &Hosts) {
+fn assert_gang_runs_on_all_hosts(hosts: &MultiHostCluster) {
     let result = hosts.yard_run_command(PRINT_HOSTS_JOB_YAML).run_ok();
     let mut lines: Vec<&str> = result.stdout.lines().collect();
     lines.sort_unstable();
@@ -29,7 +29,7 @@ fn assert_gang_runs_on_all_hosts(hosts: &Hosts) {
 #[test]
 fn gang_starts_on_four_hosts_before_and_after_an_agent_restart() {
     require_mpi();
-    let hosts = Hosts::start(4);
+    let hosts = MultiHostCluster::start(4);
     assert_gang_runs_on_all_hosts(&hosts);
     let agent = hosts.agent(2);
     agent.kill();
@@ -40,7 +40,7 @@ fn gang_starts_on_four_hosts_before_and_after_an_agent_restart() {
 #[test]
 fn gang_starts_through_the_coordinator_if_the_agent_port_is_blocked() {
     require_mpi();
-    let hosts = Hosts::start(4);
+    let hosts = MultiHostCluster::start(4);
     // 7101 is the port on which agents accept connections from other agents.
     hosts.drop_packets(1, "iif eth0 ipproto tcp dport 7101");
     assert_gang_runs_on_all_hosts(&hosts);
@@ -48,7 +48,7 @@ fn gang_starts_through_the_coordinator_if_the_agent_port_is_blocked() {
 
 #[test]
 fn preflight_names_the_pair_of_nodes_that_cannot_connect() {
-    let hosts = Hosts::start(4);
+    let hosts = MultiHostCluster::start(4);
     // Without a Python on its PATH, the preflight is the same whether or not PyTorch is installed.
     let job_yaml = "nodes: 4\nresources: {cpus: 0.1, memory: 64MiB}\nlaunch: torch\n\
                     preflight: true\nretry: {infra: 0}\nenv: {PATH: /nonexistent}\n\
@@ -57,7 +57,7 @@ fn preflight_names_the_pair_of_nodes_that_cannot_connect() {
     // Make n3 drop TCP packets from n2 (10.77.0.4) to high ports, which include those of the
     // preflight.
     hosts.drop_packets(3, "from 10.77.0.4 ipproto tcp dport 20000-65000");
-    let result = hosts.yard_run_command(job_yaml).exits(exit_code::NO_STATUS);
+    let result = hosts.yard_run_command(job_yaml).run_expecting(exit_code::JOB_WITHOUT_EXIT_CODE);
     result.assert_stderr_has(&["PrepareFailed(Barrier)"]);
     // The rule also drops n2's replies to n3, so the check fails on both nodes, and either may
     // report first.
@@ -68,7 +68,7 @@ fn preflight_names_the_pair_of_nodes_that_cannot_connect() {
 #[test]
 fn gang_starts_even_if_the_coordinator_restarts_during_prepare() {
     require_mpi();
-    let mut hosts = Hosts::start(2);
+    let mut hosts = MultiHostCluster::start(2);
     let workdir = hosts.home.work_dir().to_path_buf();
     let job_yaml = "nodes: 2\nranks_per_node: 1\nresources: {cpus: 0.1, memory: 64MiB}\n\
                     launch: mpi\n\

@@ -1,6 +1,6 @@
 //! MPI on several hosts, with the real MPICH and Open MPI, and without `sshd`.
 
-use super::hosts::{Hosts, USER_MACHINE};
+use super::hosts::{MultiHostCluster, USER_MACHINE};
 use crate::world::await_true;
 use crate::world::network::Network;
 use crate::world::process::processes_mentioning_path;
@@ -24,7 +24,7 @@ const SLOW_TIER_GANG_START_COUNT: usize = 200;
 /// Builds `ring.c` with one of the MPI libraries, and returns the program's path. The program
 /// computes 1 + 2 + ... + N over its N ranks twice: by passing the sum around a ring, and with an
 /// all-reduce. Each rank prints both results, as `ring SUM, all SUM`.
-pub(super) fn build_ring_program(hosts: &Hosts, library: &str) -> PathBuf {
+pub(super) fn build_ring_program(hosts: &MultiHostCluster, library: &str) -> PathBuf {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../agent/tests/support/ring.c");
     let program = hosts.home.path(library);
     let build =
@@ -37,7 +37,7 @@ pub(super) fn build_ring_program(hosts: &Hosts, library: &str) -> PathBuf {
 
 #[test]
 fn ranks_connect_with_mpich_and_with_open_mpi() {
-    let hosts = Hosts::start(4);
+    let hosts = MultiHostCluster::start(4);
     let is_slow_tier = std::env::var_os("YARD_ALL_MOMENTS").is_some();
     let start_count = if is_slow_tier { SLOW_TIER_GANG_START_COUNT } else { GANG_START_COUNT };
     for library in ["mpich", "openmpi"] {
@@ -60,7 +60,7 @@ fn ranks_connect_with_mpich_and_with_open_mpi() {
 
 #[test]
 fn ranks_avoid_docker0_and_need_no_dns_on_nodes_that_share_no_subnet() {
-    let hosts = Hosts::start(2);
+    let hosts = MultiHostCluster::start(2);
     for host in hosts.host_numbers() {
         let machine = hosts.host_machine(host);
         let namespace = hosts.network.namespace(machine);
@@ -107,7 +107,7 @@ fn ranks_avoid_docker0_and_need_no_dns_on_nodes_that_share_no_subnet() {
 
 #[test]
 fn ranks_avoid_docker0_in_a_shared_subnet_and_a_wrong_interface_is_reported() {
-    let hosts = Hosts::start(2);
+    let hosts = MultiHostCluster::start(2);
     for host in hosts.host_numbers() {
         let namespace = hosts.network.namespace(hosts.host_machine(host));
         for ip_arguments in
@@ -143,7 +143,7 @@ fn ranks_avoid_docker0_in_a_shared_subnet_and_a_wrong_interface_is_reported() {
 }
 
 /// Gives all hosts a name server that never responds.
-fn start_unresponsive_name_server(hosts: &Hosts) -> UdpSocket {
+fn start_unresponsive_name_server(hosts: &MultiHostCluster) -> UdpSocket {
     let address = Network::address(USER_MACHINE);
     let socket = UdpSocket::bind((address.as_str(), 53)).expect("the port is free");
     socket.set_nonblocking(true).expect("a socket can be made nonblocking");
@@ -173,7 +173,7 @@ fn drain_queried_names(server: &UdpSocket) -> BTreeSet<String> {
 
 #[test]
 fn killed_rank_ends_the_gang_and_yard_why_names_it() {
-    let hosts = Hosts::start(4);
+    let hosts = MultiHostCluster::start(4);
     for (job_id, library) in [(0, "mpich"), (1, "openmpi")] {
         // Rank 5 is killed, so the exit code is 128 + SIGKILL.
         hosts
@@ -181,7 +181,7 @@ fn killed_rank_ends_the_gang_and_yard_why_names_it() {
                 "{JOB_WITHOUT_COMMAND}{} 5 kill",
                 build_ring_program(&hosts, library).display()
             ))
-            .exits(137);
+            .run_expecting(137);
         let why = hosts.yard(&["why", &job_id.to_string()]).run_ok();
         assert!(why.stdout.contains("first at rank 5"), "{library}: {why}");
         // Open MPI may leave behind the shared-memory file of a killed rank, so check only MPICH.
@@ -193,7 +193,7 @@ fn killed_rank_ends_the_gang_and_yard_why_names_it() {
 }
 
 /// Lists a host's `/dev/shm`, without the two files that the host's init script creates.
-fn shared_memory_files(hosts: &Hosts, host: u8) -> Vec<std::ffi::OsString> {
+fn shared_memory_files(hosts: &MultiHostCluster, host: u8) -> Vec<std::ffi::OsString> {
     let directory = format!("/proc/{}/root/dev/shm", hosts.agent(host).pid);
     let files = std::fs::read_dir(directory).expect("the host has a /dev/shm");
     let names = files.map(|file| file.expect("/dev/shm can be listed").file_name());
@@ -202,7 +202,7 @@ fn shared_memory_files(hosts: &Hosts, host: u8) -> Vec<std::ffi::OsString> {
 
 #[test]
 fn cancelled_ranks_get_the_grace_period_of_the_job() {
-    let hosts = Hosts::start(2);
+    let hosts = MultiHostCluster::start(2);
     let program = build_ring_program(&hosts, "openmpi");
     let job_yaml = format!(
         "nodes: 2\nresources: {{cpus: 0.2, memory: 512MiB}}\nlaunch: mpi\nstop: {{grace: 60s}}\n\
@@ -224,7 +224,7 @@ fn cancelled_ranks_get_the_grace_period_of_the_job() {
 
 #[test]
 fn cancelling_a_gang_leaves_no_rank_or_mpi_daemon() {
-    let hosts = Hosts::start(4);
+    let hosts = MultiHostCluster::start(4);
     for library in ["mpich", "openmpi"] {
         // The last rank never joins the ring, so all others wait.
         let program = build_ring_program(&hosts, library);
@@ -251,7 +251,7 @@ fn cancelling_a_gang_leaves_no_rank_or_mpi_daemon() {
 
 #[test]
 fn switching_off_a_host_ends_the_gang() {
-    let mut hosts = Hosts::start_with_short_lease(4);
+    let mut hosts = MultiHostCluster::start_with_short_lease(4);
     let program = build_ring_program(&hosts, "mpich");
     let job_file = hosts.home.work_dir().join("waits.yaml");
     let job_yaml =

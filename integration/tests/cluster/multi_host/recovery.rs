@@ -188,7 +188,7 @@ fn jobs_recover_from_a_coordinator_partition_with_any_extra_failure() {
 
 #[test]
 #[ignore = "slow: needs minutes"]
-fn jobs_recover_from_stopped_hosts_even_if_the_leader_dies_too() {
+fn jobs_recover_from_a_power_off_reboot_or_freeze_even_if_the_leader_dies_too() {
     let mut fleet = Fleet::start(5);
     for fault in [Fault::PowerOff, Fault::Reboot, Fault::Freeze] {
         for extra_failure in

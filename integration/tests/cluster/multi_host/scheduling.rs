@@ -1,10 +1,10 @@
 //! Backfill and preemption on five hosts with one fake GPU each.
 
-use super::hosts::Hosts;
+use super::hosts::MultiHostCluster;
 use super::trials::Fleet;
 use crate::world::gate::Gate;
 
-fn submit_gpu_job(hosts: &Hosts, flags: &[&str], script: &str) -> String {
+fn submit_gpu_job(hosts: &MultiHostCluster, flags: &[&str], script: &str) -> String {
     let submit_args = ["submit", "--gpus=1", "--cpus=0.1", "--memory=32MiB"];
     hosts
         .yard(&[&submit_args, flags, &["--", "bash", "-c", script]].concat())
@@ -16,11 +16,11 @@ fn submit_gpu_job(hosts: &Hosts, flags: &[&str], script: &str) -> String {
 
 #[test]
 fn small_jobs_are_backfilled_and_do_not_delay_a_gang() {
-    let hosts = Hosts::start_with_settings(5, "gpus_fake = 1\n");
+    let hosts = MultiHostCluster::start_with_settings(5, "gpus_fake = 1\n");
     let blocker_gate = Gate::in_home(&hosts.home, "blocker");
     submit_gpu_job(&hosts, &["--nodes=2", "--time-limit=1h"], &blocker_gate.script());
     let (rank, start_count) = (1, 1);
-    blocker_gate.await_starts(rank, start_count);
+    blocker_gate.await_rank_starts(rank, start_count);
     hosts.yard(&["queue", "set", "default", "--starts=false"]).run_ok();
     // Queue 100 pairs of a long and a short job. Only the short ones fit before the gang's start.
     let short_jobs = (0..100).map(|_| {
@@ -39,7 +39,7 @@ fn small_jobs_are_backfilled_and_do_not_delay_a_gang() {
     assert!(why.contains("by the time limits of the jobs ahead"), "{why}");
     // The long jobs never end, so the gang runs only if it waits for nothing but the blocker.
     let exit_code = 0;
-    blocker_gate.open(exit_code);
+    blocker_gate.open_with_exit_code(exit_code);
     hosts.yard(&["wait", &gang_job]).run_ok();
 }
 

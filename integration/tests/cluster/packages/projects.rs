@@ -4,7 +4,7 @@
 //! project.
 
 use super::uv_path;
-use crate::multi_host::hosts::{Hosts, USER_MACHINE};
+use crate::multi_host::hosts::{MultiHostCluster, USER_MACHINE};
 use crate::world::image::run_tool;
 use crate::world::network::Network;
 use crate::world::yard::CommandResult;
@@ -24,15 +24,15 @@ const MYLIB_SOURCE: &str = "import os, mylib_built\ndef main():\n  \
     print(__file__.removeprefix(os.environ['YARD_CODE_DIR']), mylib_built.BUILT)\n";
 
 /// A cluster of one node whose jobs install with uv from a directory of wheels.
-struct TestCluster {
+struct Fixture {
     cluster: Cluster,
 }
 
-impl TestCluster {
-    fn start() -> TestCluster {
+impl Fixture {
+    fn start() -> Fixture {
         let cluster = Cluster::start(1);
         write_wheels(&cluster.home.path("wheels"), &["base-1", "base-2", "more-1", "mylib-9"]);
-        TestCluster { cluster }
+        Fixture { cluster }
     }
 
     fn write_file(&self, name: &str, text: &str) {
@@ -98,7 +98,7 @@ const RUN_MYLIB_TWICE: &str = "cd /; mylib; base 'import mylib; mylib.main()'; e
 
 #[test]
 fn editable_project_is_imported_from_the_code_and_edits_reuse_the_environment() {
-    let fixture = TestCluster::start();
+    let fixture = Fixture::start();
     fixture.write_project("mylib", "base");
     fixture.write_file("r.txt", "-e mylib\n");
     let first_run = fixture.run_and_split_stdout("r.txt", RUN_MYLIB_TWICE);
@@ -132,8 +132,8 @@ fn editable_project_is_imported_from_the_code_and_edits_reuse_the_environment() 
 }
 
 #[test]
-fn build_imports_a_preinstalled_package_in_its_pinned_version() {
-    let fixture = TestCluster::start();
+fn build_can_import_the_pinned_version_of_a_preinstalled_package() {
+    let fixture = Fixture::start();
     fixture.write_project("ext", "");
     fixture.write_file("r.txt", "base==1\n./ext\n");
     let run_job =
@@ -146,7 +146,7 @@ fn build_imports_a_preinstalled_package_in_its_pinned_version() {
 
 #[test]
 fn missing_python_version_is_reported_on_every_run() {
-    let fixture = TestCluster::start();
+    let fixture = Fixture::start();
     fixture.write_file("r.txt", "base\n");
     fixture.write_file(".python-version", "\u{feff}3.99\r\n");
     for _ in 0..2 {
@@ -157,8 +157,9 @@ fn missing_python_version_is_reported_on_every_run() {
 }
 
 #[test]
-fn locked_project_is_editable_with_extras_and_groups_even_under_uv_run_as_root() {
-    let hosts = Hosts::start_with_settings(1, &format!("job_path = \"{}\"\n", path_with_uv()));
+fn uv_run_uses_the_editable_locked_project_with_its_extras_and_groups_as_root() {
+    let hosts =
+        MultiHostCluster::start_with_settings(1, &format!("job_path = \"{}\"\n", path_with_uv()));
     let wheel_directory =
         write_wheels(&hosts.home.path("wheels"), &["base-1", "more-1", "lint-1", "other-1"]);
     write_mylib_project(&hosts.home, ".", "");
@@ -182,7 +183,7 @@ fn locked_project_is_editable_with_extras_and_groups_even_under_uv_run_as_root()
 
 #[test]
 fn submit_warns_if_no_node_has_the_needed_installer_as_root() {
-    let hosts = Hosts::start_with_settings(1, "job_path = \"/usr/bin:/bin\"\n");
+    let hosts = MultiHostCluster::start_with_settings(1, "job_path = \"/usr/bin:/bin\"\n");
     for (file, expected_warning) in
         [("uv.lock", "uv not found"), ("environment.yml", "no micromamba")]
     {
@@ -197,7 +198,7 @@ fn submit_warns_if_no_node_has_the_needed_installer_as_root() {
     }
 }
 
-/// A package index without TLS, in the network of [`Hosts`]. It stops when it is dropped.
+/// A package index without TLS, in the network of [`MultiHostCluster`]. It stops when it is dropped.
 struct PackageIndex {
     server: Child,
 }
@@ -208,7 +209,7 @@ impl PackageIndex {
     }
 
     /// Serves one package, which is named `NAME-VERSION`.
-    fn serve(hosts: &Hosts, package: &str) -> PackageIndex {
+    fn serve(hosts: &MultiHostCluster, package: &str) -> PackageIndex {
         let (name, _) = package.split_once('-').expect("a package has a version");
         write_wheels(&hosts.home.path("index").join(name), &[package]);
         let mut python = Command::new("/usr/bin/python3");
@@ -235,7 +236,7 @@ fn extra_index_url_is_combined_with_the_index_of_the_node_as_root() {
     let directory = tempfile::tempdir().unwrap();
     let node_index = write_wheels(directory.path(), &["base-1", "more-1"]);
     let settings = format!("job_path = {:?}\npackages.index = {node_index:?}\n", path_with_uv());
-    let hosts = Hosts::start_with_settings(1, &settings);
+    let hosts = MultiHostCluster::start_with_settings(1, &settings);
     let index = PackageIndex::serve(&hosts, "more-1+cpu");
     let run_with_requirement = |requirement: &str| {
         write_work_file(
@@ -261,7 +262,7 @@ fn extra_index_url_is_combined_with_the_index_of_the_node_as_root() {
 fn pip_uses_an_http_index_and_does_not_need_it_again_after_an_edit_as_root() {
     let settings =
         format!("job_path = \"/usr/bin:/bin\"\npackages.index = {:?}\n", PackageIndex::url());
-    let hosts = Hosts::start_with_settings(1, &settings);
+    let hosts = MultiHostCluster::start_with_settings(1, &settings);
     let mut index = Some(PackageIndex::serve(&hosts, "base-1"));
     write_mylib_project(&hosts.home, ".", "base;extra=='train'");
     let job_yaml = "python: pyproject.toml[train]\ncode: .\nresources: {cpus: 1, memory: 1GiB}\n\
@@ -278,7 +279,7 @@ fn pip_uses_an_http_index_and_does_not_need_it_again_after_an_edit_as_root() {
 #[ignore = "slow: needs micromamba, and downloads Python"]
 fn conda_environment_provides_python_and_variables_and_pip_packages() {
     run_tool("micromamba", &["--version"]);
-    let fixture = TestCluster::start();
+    let fixture = Fixture::start();
     fixture.write_project("mylib", "base");
     let environment_yaml = "name: mine\r\nchannels: [conda-forge]\r\nvariables: {MODE: fast}\r\n\
                             dependencies:\r\n- python=3.12\r\n- pip:\r\n  - -e ../mylib\r\n";

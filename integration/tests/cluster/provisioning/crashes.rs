@@ -3,7 +3,7 @@
 //! `fake_cloud.py` kills the provider service, the coordinator or itself, before or after a call
 //! takes effect. All checks use the fake cloud's own log of calls, and its VM directories.
 
-use super::providers::{add_command_service, start_command_service};
+use super::providers::{add_script_provider, start_script_provider};
 use super::{await_machines, machines, subdirectories};
 use crate::documents::repository_root;
 use crate::seeded_rng::SeededRng;
@@ -76,8 +76,8 @@ impl TestCluster {
         let cluster = Cluster::start(1);
         create_private_dir(&cluster.home.path("vms"));
         let script = repository_root().join("integration/tests/cluster/provisioning/fake_cloud.py");
-        add_command_service(&cluster, &script);
-        TestCluster { provider: start_command_service(&cluster), cluster }
+        add_script_provider(&cluster, &script);
+        TestCluster { provider: start_script_provider(&cluster), cluster }
     }
 
     /// Returns a path in the fake cloud's directory.
@@ -175,8 +175,8 @@ impl TestCluster {
         }
         victim.into_iter().for_each(Process::await_exit);
         match crash.victim {
-            Victim::Provider => self.provider = start_command_service(&self.cluster),
-            Victim::Coordinator => self.cluster.restart_stopped(),
+            Victim::Provider => self.provider = start_script_provider(&self.cluster),
+            Victim::Coordinator => self.cluster.start_stopped_daemons(),
             Victim::CloudScript => {}
         }
         running_command.wait();

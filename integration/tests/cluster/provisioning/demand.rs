@@ -7,14 +7,14 @@ use crate::world::yard::YardCommand;
 use crate::world::{Cluster, await_true};
 
 /// Builds a `yard` command from arguments that are separated by spaces.
-fn yard_line(cluster: &Cluster, line: &str) -> YardCommand {
+fn yard_command(cluster: &Cluster, line: &str) -> YardCommand {
     cluster.yard(&line.split_whitespace().collect::<Vec<_>>())
 }
 
 /// Asserts that a command prints each of `parts` on stdout.
 #[track_caller]
 fn assert_prints(cluster: &Cluster, line: &str, parts: &[&str]) {
-    let result = yard_line(cluster, line).run_ok();
+    let result = yard_command(cluster, line).run_ok();
     assert!(
         parts.iter().all(|part| result.stdout.contains(part)),
         "not all of {parts:?} are in {result}"
@@ -34,7 +34,7 @@ fn submit_why_and_ls_explain_pending_jobs_in_a_managed_pool() {
     let flags = ["--spot", "--max", "1", "--setup", setup_file.to_str().unwrap()];
     create_local_pool(&cluster, "cheap", &flags);
 
-    let fitting_dry_run = yard_line(&cluster, "submit --dry-run --spot -- true").run_ok();
+    let fitting_dry_run = yard_command(&cluster, "submit --dry-run --spot -- true").run_ok();
     assert!(!fitting_dry_run.to_string().contains("stay queued"), "{fitting_dry_run}");
     for (flags, warning) in [
         ("--spot --cpus 2", "it needs 2 CPUs per node, and a VM has 1 CPU"),
@@ -42,12 +42,12 @@ fn submit_why_and_ls_explain_pending_jobs_in_a_managed_pool() {
         ("--spot --nodes 2", "the job needs 2 nodes, and pool cheap has at most 1 VM"),
         ("--no-spot --pool cheap", "pool cheap has only spot VMs"),
     ] {
-        yard_line(&cluster, &format!("submit --dry-run {flags} -- true"))
+        yard_command(&cluster, &format!("submit --dry-run {flags} -- true"))
             .run_ok()
             .assert_stderr_has(&[warning]);
     }
     let submit =
-        |flags: &str| yard_line(&cluster, &format!("submit --spot {flags} -- true")).run_ok();
+        |flags: &str| yard_command(&cluster, &format!("submit --spot {flags} -- true")).run_ok();
     submit("--cpus 2").assert_stderr_has(&["does not fit shape 1cpu-512mb of pool cheap"]);
     assert_prints(&cluster, "why last", &["Unsatisfiable", "does not fit shape"]);
     assert_eq!(machines(&cluster, "cheap").len(), 0);

@@ -40,7 +40,7 @@ fn stored_copies(cluster: &Cluster, coordinator: &str, extension: &str) -> Vec<P
 
 /// Waits until the coordinator has two complete copies: a job's output and its logs. The timeout
 /// restarts whenever bytes arrive, because a busy host is slow.
-fn await_large_copy(cluster: &Cluster) {
+fn await_output_and_log_copies(cluster: &Cluster) {
     let is_done = || stored_copies(cluster, COORDINATOR, "pack").len() == 2;
     let received_bytes = || -> u64 {
         let partial_copies = stored_copies(cluster, COORDINATOR, "new");
@@ -110,7 +110,7 @@ fn results_outlive_their_machines() {
     await_empty_pool(&cluster);
     // The copies and the names of the deleted nodes survive a coordinator restart.
     cluster.kill(COORDINATOR);
-    cluster.restart_stopped();
+    cluster.start_stopped_daemons();
     assert_prints(&cluster.yard(&["why", &failed_job]).run_ok(), &["last line: 700000", " p-"]);
 
     cluster.yard(&["rm", &job, &failed_job, "--yes"]).run_ok();
@@ -127,7 +127,7 @@ fn machine_is_not_deleted_while_its_results_exceed_the_evacuation_limit() {
     let settings = format!("{settings}evacuated_mib = 1\n");
     fs::write(cluster.dev_path("coordinator.toml"), settings).expect("a file can be written");
     cluster.kill(COORDINATOR);
-    cluster.restart_stopped();
+    cluster.start_stopped_daemons();
     create_local_pool(&cluster, "p", &["--max", "1", "--idle", "1s"]);
     let await_machine_with_unsaved_data = || {
         await_some("the machine is kept", || {
@@ -181,12 +181,12 @@ fn evacuation_restarts_after_the_agent_is_killed() {
     assert_eq!(stored_copies(&cluster, COORDINATOR, "pack"), [] as [PathBuf; 0]);
     let restarted_agent =
         cluster.yard(&command_line.split_whitespace().skip(1).collect::<Vec<_>>()).spawn();
-    await_large_copy(&cluster);
+    await_output_and_log_copies(&cluster);
     await_machines(&cluster, "p", 1, "Deleting");
     drop(restarted_agent);
     provider.thaw();
     await_empty_pool(&cluster);
-    assert_download_matches_log(&cluster, &job);
+    assert_download_has_printed_checksum(&cluster, &job);
 }
 
 #[test]
@@ -196,10 +196,10 @@ fn a_spot_machine_copies_a_large_output_right_after_the_job() {
     create_local_pool(&cluster, "p", &["--max", "1", "--idle", "1h", "--spot"]);
     let script = "cd $YARD_OUTPUT_MODEL; head -c 300M /dev/urandom > weights; sha256sum weights";
     let job = run_in_pool(&cluster, &["--outputs", "model"], script, 0);
-    await_large_copy(&cluster);
+    await_output_and_log_copies(&cluster);
     local_agent(&cluster, &await_machines(&cluster, "p", 1, "Idle")[0]).kill();
     await_empty_pool(&cluster);
-    assert_download_matches_log(&cluster, &job);
+    assert_download_has_printed_checksum(&cluster, &job);
 }
 
 #[test]
@@ -218,12 +218,12 @@ fn evacuated_copies_outlive_the_coordinator_that_received_them() {
         copy_counts.contains(&2)
     });
     cluster.kill(COORDINATOR);
-    assert_download_matches_log(&cluster, &job);
+    assert_download_has_printed_checksum(&cluster, &job);
     assert_prints(&cluster.yard(&["show", &job]).run_ok(), &["moved from p-"]);
 }
 
 /// Downloads a job's output, and compares it with the checksum that the job printed.
-fn assert_download_matches_log(cluster: &Cluster, job: &str) {
+fn assert_download_has_printed_checksum(cluster: &Cluster, job: &str) {
     let download = cluster.yard(&["files", "get", &format!("{job}:model")]);
     download.timeout(Duration::from_secs(600)).run_ok();
     let file = cluster.home.work_dir().join("model/weights");

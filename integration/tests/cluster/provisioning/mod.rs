@@ -4,13 +4,13 @@ mod budgets;
 mod crashes;
 mod demand;
 mod evacuation;
-mod node_side;
 mod pools;
 mod prices;
 mod providers;
 mod services;
 mod stock_image;
 mod teardown;
+mod vm_agent;
 mod waste;
 
 use crate::world::process::{self, Process};

@@ -1,7 +1,7 @@
 //! Managed pools as an operator uses them, with the `local` provider.
 //!
 //! Long-running jobs wait at a [`Gate`] until the test opens it with an exit code.
-//! `gate.await_starts(0, n)` waits until rank 0 has started `n` times.
+//! `gate.await_rank_starts(0, n)` waits until rank 0 has started `n` times.
 
 use super::{local_agent, local_vms};
 use crate::exit_code;
@@ -60,7 +60,7 @@ fn a_pool_grows_from_zero_for_an_array_and_a_gang_and_shrinks_again() {
     // Three tasks need three machines, and the maximum allows two.
     let gate = Gate::new(&cluster, "array");
     let array_job = submit(&cluster, &["--array", "0-2"], &gate.script());
-    gate.await_starts(0, 2);
+    gate.await_rank_starts(0, 2);
     let busy_pool = pool_status(&cluster);
     assert_eq!(
         (&busy_pool["target"], &busy_pool["machines"]["busy"]),
@@ -72,12 +72,12 @@ fn a_pool_grows_from_zero_for_an_array_and_a_gang_and_shrinks_again() {
     let machine_name = &machine_names(&cluster, "")[0];
     assert_eq!(cluster.json(&["node", "show", machine_name])["machine"]["shape"], "1cpu-512mb");
     yard_line(&cluster, "pool rm vms")
-        .exits(exit_code::REJECTED)
+        .run_expecting(exit_code::REJECTED)
         .assert_stderr_has(&["2 busy", "yard pool scale vms 0 --wait"]);
     yard_line(&cluster, "pool set vms --price 7200")
         .run_ok()
         .assert_stderr_has(&["applies only to new machines"]);
-    gate.open(0);
+    gate.open_with_exit_code(0);
     assert_eq!(cluster.wait(array_job), 0);
     yard_line(&cluster, "pool set vms --idle 0s").run_ok();
     await_empty_pool(&cluster);
@@ -124,24 +124,24 @@ fn check_settings_are_validated_and_preserved(cluster: &Cluster) {
     yard_line(cluster, "pool set vms --description plain").run_ok();
     assert_eq!(pool_status(cluster)["max"], 2);
     let unknown_provider = yard_line(cluster, "pool create typo --provider locl --shape 1cpu-1gb")
-        .exits(exit_code::NOT_FOUND);
+        .run_expecting(exit_code::NOT_FOUND);
     unknown_provider.assert_stderr_has(&["no provider \"locl\"", "the cluster has local"]);
     let mistyped_shape =
-        yard_line(cluster, "pool set vms --shape 2cpu-4g").exits(exit_code::REJECTED);
+        yard_line(cluster, "pool set vms --shape 2cpu-4g").run_expecting(exit_code::REJECTED);
     mistyped_shape.assert_stderr_has(&["invalid shape \"2cpu-4g\"", "yard pool set vms --shape"]);
     yard_line(cluster, "pool scale vms 1 --wait")
-        .exits(exit_code::REJECTED)
+        .run_expecting(exit_code::REJECTED)
         .assert_stderr_has(&["invalid shape"]);
     yard_line(cluster, "pool scale default 1")
-        .exits(exit_code::REJECTED)
+        .run_expecting(exit_code::REJECTED)
         .assert_stderr_has(&["has no provider"]);
     yard_line(cluster, "machine rm n1")
-        .exits(exit_code::REJECTED)
+        .run_expecting(exit_code::REJECTED)
         .assert_stderr_has(&["installed by hand"]);
     // If the setup script cannot be read, no half-created pool remains.
     yard_line(cluster, "pool create half --provider local --shape 1cpu-1gb --setup missing")
-        .exits(exit_code::REJECTED);
-    yard_line(cluster, "pool show half").exits(exit_code::NOT_FOUND);
+        .run_expecting(exit_code::REJECTED);
+    yard_line(cluster, "pool show half").run_expecting(exit_code::NOT_FOUND);
     yard_line(cluster, "pool rm vms").run_ok();
 }
 
@@ -166,7 +166,7 @@ fn a_resize_requeues_terminates_or_awaits_running_jobs() {
     let job = submit(&cluster, &["--set", &checkpoint_field, "--set", no_retries], &script);
     // The leader requests a checkpoint only from a job that it knows to be running.
     let await_running = || await_true("the job runs", || cluster.job(job)["state"] == "Running");
-    gate.await_starts(0, 1);
+    gate.await_rank_starts(0, 1);
     await_running();
 
     let scale_result = yard_line(&cluster, "pool scale vms 0 --wait").run_ok();
@@ -181,7 +181,7 @@ fn a_resize_requeues_terminates_or_awaits_running_jobs() {
     assert_eq!((save_count(), &cluster.job(job)["state"]), (1, &"Queued".into()));
 
     yard_line(&cluster, "pool scale vms 1 --wait").run_ok().assert_stderr_has(&["has 1 machine"]);
-    gate.await_starts(0, 2);
+    gate.await_rank_starts(0, 2);
     await_running();
     yard_line(&cluster, "pool scale vms 0 --running terminate --wait")
         .run_ok()
@@ -190,20 +190,20 @@ fn a_resize_requeues_terminates_or_awaits_running_jobs() {
 
     yard_line(&cluster, "pool set vms --max 1").run_ok();
     let job = submit(&cluster, &["--set", &checkpoint_field], &script);
-    gate.await_starts(0, 3);
+    gate.await_rank_starts(0, 3);
     let timed_out_scale =
         yard_line(&cluster, "pool scale vms 0 --running wait --wait --timeout 1s")
-            .exits(exit_code::TIMED_OUT);
+            .run_expecting(exit_code::TIMED_OUT);
     timed_out_scale.assert_stderr_has(&[&format!("job {job} will finish first"), "1 draining"]);
     let forced_removal = format!("machine rm --force {}", machine_names(&cluster, "")[0]);
-    yard_line(&cluster, &forced_removal).exits(exit_code::USAGE).assert_stderr_has(&[
+    yard_line(&cluster, &forced_removal).run_expecting(exit_code::USAGE).assert_stderr_has(&[
         "will be lost",
         "will be killed",
         "--yes",
     ]);
-    gate.open(0);
+    gate.open_with_exit_code(0);
     assert_eq!(cluster.wait(job), 0);
-    assert_eq!((save_count(), gate.await_starts(0, 3).len()), (2, 3));
+    assert_eq!((save_count(), gate.await_rank_starts(0, 3).len()), (2, 3));
     await_empty_pool(&cluster);
 }
 
@@ -216,13 +216,13 @@ fn a_killed_spot_machine_is_replaced_and_costs_no_retry() {
     yard_line(&cluster, "pool set vms --lease 0s").run_ok();
     let gate = Gate::new(&cluster, "job");
     let job = submit(&cluster, &["--set", "retry={infra: 0, preempted: 0}"], &gate.script());
-    let rank = gate.await_sole_process(0);
+    let rank = gate.await_process_of_rank(0);
     let first_machine = machine_names(&cluster, "").remove(0);
     let vm_processes = [local_agent(&cluster, &first_machine), rank.shim(), rank];
     vm_processes.iter().for_each(|process| process.freeze());
     vm_processes.iter().for_each(|process| process.kill());
-    gate.await_starts(0, 2);
-    gate.open(0);
+    gate.await_rank_starts(0, 2);
+    gate.open_with_exit_code(0);
     assert_eq!(cluster.wait(job), 0);
     let deleted_machine = await_some("the first machine is deleted", || {
         Some(cluster.json(&["machine", "show", &first_machine]))
@@ -242,7 +242,8 @@ fn a_killed_spot_machine_is_replaced_and_costs_no_retry() {
 fn a_failing_setup_causes_a_reboot_a_replacement_and_an_open_circuit_breaker() {
     let cluster = Cluster::start(1);
     create_pool(&cluster, "--boot-timeout 10s --setup-command false");
-    let failed_scale = yard_line(&cluster, "pool scale vms 3 --wait").exits(exit_code::REJECTED);
+    let failed_scale =
+        yard_line(&cluster, "pool scale vms 3 --wait").run_expecting(exit_code::REJECTED);
     failed_scale.assert_stderr_has(&[
         "setup script failed",
         "circuit breaker is open",
@@ -273,7 +274,7 @@ fn a_failing_setup_causes_a_reboot_a_replacement_and_an_open_circuit_breaker() {
         user_view.stdout.contains("only operators") && !user_view.stdout.contains("  | "),
         "{user_view}"
     );
-    ann.yard(&["pool", "scale", "vms", "0"]).exits(exit_code::DENIED);
+    ann.yard(&["pool", "scale", "vms", "0"]).run_expecting(exit_code::DENIED);
     ann.yard(&["machine", "rm", &first_machine]).run_ok().assert_stderr_has(&["already deleted"]);
 
     // A new setup script closes the circuit breaker.
@@ -284,7 +285,7 @@ fn a_failing_setup_causes_a_reboot_a_replacement_and_an_open_circuit_breaker() {
         "rm",
         &machine_names(&cluster, "").pop().expect("the pool has machines"),
     ])
-    .exits(exit_code::DENIED);
+    .run_expecting(exit_code::DENIED);
 }
 
 #[test]
@@ -323,7 +324,7 @@ fn a_restore_keeps_known_machines_and_reports_newer_ones() {
     let directory = directory.display().to_string();
     let restore_args = ["coordinator", "restore", &backup, "--folder", &directory, "--yes"];
     cluster.yard(&[&restore_args[..], &["--address", &address]].concat()).run_ok();
-    cluster.restart_stopped();
+    cluster.start_stopped_daemons();
 
     await_true("the newer VM is reported", || {
         pool_status(&cluster)["unknown_vms"][0] == newer_machine.as_str()
@@ -384,7 +385,7 @@ fn check_backup_includes_evacuated_copies(cluster: &Cluster, job: u64) {
     cluster
         .yard(&[&restore_args[..], &["--folder", &directory.display().to_string()]].concat())
         .run_ok();
-    cluster.restart_stopped();
+    cluster.start_stopped_daemons();
     assert!(yard_line(cluster, &format!("logs {job}")).run().stdout.contains("before"));
     let show_result = yard_line(cluster, &format!("show {job}")).run_ok();
     assert!(show_result.stdout.contains("on 1 coordinator until"), "{show_result}");

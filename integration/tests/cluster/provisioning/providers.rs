@@ -11,7 +11,7 @@ use std::path::Path;
 
 /// Adds a provider service named `cloud`, with the `command` driver. That driver runs `script`,
 /// which must take the same arguments as the example provider.
-pub(super) fn add_command_service(cluster: &Cluster, script: &Path) {
+pub(super) fn add_script_provider(cluster: &Cluster, script: &Path) {
     let directory = cluster.dev_path("cloud");
     let vms_directory = cluster.home.path("vms");
     let yard_program = program();
@@ -32,7 +32,7 @@ pub(super) fn add_command_service(cluster: &Cluster, script: &Path) {
 }
 
 /// Starts an instance of the service `cloud`. Its log is printed if the test fails.
-pub(super) fn start_command_service(cluster: &Cluster) -> RunningCommand {
+pub(super) fn start_script_provider(cluster: &Cluster) -> RunningCommand {
     let [config_file, log_file] =
         ["cloud.toml", "cloud.log"].map(|name| cluster.dev_path(name).display().to_string());
     let provider = cluster.yard(&["provider", "--config", &config_file]);
@@ -47,7 +47,7 @@ fn local_machines_survive_restarts_and_leave_nothing_behind() {
     let gate = Gate::new(&cluster, "job");
     let job = gate.submit(&cluster, &["--pool", "p"]);
     let rank = 0;
-    let rank_process = gate.await_sole_process(rank);
+    let rank_process = gate.await_process_of_rank(rank);
     let first_machine_name = await_machines(&cluster, "p", 1, "Busy").remove(0);
     let node_resources = &cluster.json(&["node", "show", &first_machine_name])["amounts"];
     assert_eq!(
@@ -60,11 +60,11 @@ fn local_machines_survive_restarts_and_leave_nothing_behind() {
     // The machine outlives its provider, and the restarted provider detects when the machine dies.
     let agent = local_agent(&cluster, &first_machine_name);
     cluster.kill("provider-local");
-    cluster.restart_stopped();
+    cluster.start_stopped_daemons();
     assert!(agent.is_alive() && rank_process.is_alive());
     agent.kill();
     let start_count = 2;
-    gate.await_starts(rank, start_count);
+    gate.await_rank_starts(rank, start_count);
     assert!(!rank_process.is_alive(), "a rank outlived its machine");
     let second_machine_name = await_machines(&cluster, "p", 1, "Busy").remove(0);
     assert_ne!(first_machine_name, second_machine_name);
@@ -75,9 +75,9 @@ fn local_machines_survive_restarts_and_leave_nothing_behind() {
         [],
         "processes are left"
     );
-    cluster.restart_stopped();
+    cluster.start_stopped_daemons();
     let start_count = 3;
-    let latest_pid = gate.await_starts(rank, start_count)[2];
+    let latest_pid = gate.await_rank_starts(rank, start_count)[2];
     let rank_process = process::Process::find(latest_pid).expect("the job runs again");
     assert_eq!(
         await_machines(&cluster, "p", 1, "Busy"),
@@ -95,8 +95,8 @@ fn local_machines_survive_restarts_and_leave_nothing_behind() {
 #[ignore = "slow: needs a cluster of its own; the crash tests also run the example's calls"]
 fn the_example_program_provides_a_pool() {
     let cluster = Cluster::start(1);
-    add_command_service(&cluster, &repository_root().join("examples/provider/provider.py"));
-    let mut provider = start_command_service(&cluster);
+    add_script_provider(&cluster, &repository_root().join("examples/provider/provider.py"));
+    let mut provider = start_script_provider(&cluster);
     let flags = ["--provider", "cloud", "--shape", "small", "--idle", "1s", "--lease", "1m"];
     cluster.yard(&[&["pool", "create", "p"], &flags[..]].concat()).run_ok();
     let run_args = [&["run", "--pool", "p"], &SMALL_JOB[..], &["--", "echo", "hello"]].concat();
@@ -114,7 +114,7 @@ fn the_example_program_provides_a_pool() {
     let config = cluster.dev_path("cloud.toml").display().to_string();
     cluster
         .yard(&["provider", "--config", &config])
-        .exits(1)
+        .run_expecting(1)
         .assert_stderr_has(&["in use by another process"]);
     process::Process::find(provider.pid().cast_signed()).expect("the provider runs").terminate();
     await_true("the provider has exited", || provider.try_exit_code() == Some(0));

@@ -13,16 +13,16 @@ use std::fs;
 use std::path::Path;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
-use yard_proto::internal::instance_message::What as MessageBody;
-use yard_proto::internal::instance_reply::What as Reply;
+use yard_proto::internal::instance_message::Payload as MessageBody;
 use yard_proto::internal::instance_service_client::InstanceServiceClient;
+use yard_proto::internal::message_to_instance::Payload as Reply;
 use yard_proto::internal::{InstanceHello, InstanceMessage};
 use yard_proto::v1;
 use yard_proto::v1::cluster_service_client::ClusterServiceClient;
 use yard_proto::v1::job_service_client::JobServiceClient;
 use yard_proto::v1::service_service_client::ServiceServiceClient;
 use yard_proto::v1::user_service_client::UserServiceClient;
-use yard_runtime::identity::{Identity, KeyRequest, PrincipalKind};
+use yard_runtime::identity::{Identity, KeyWithCsr, PrincipalKind};
 use yard_runtime::tls::{self, ClientTls, ExpectedServer};
 
 /// A fake cloud for the `command` driver. It appends create requests to the file `$0`, and lists
@@ -167,9 +167,9 @@ fn connect_as(server: &str, identity: &Identity) -> Channel {
 /// incarnation. Returns the first reply.
 async fn attach_from_later_incarnation(channel: Channel) -> Result<Option<Reply>, Status> {
     let hello = InstanceHello { incarnation: 2, ..InstanceHello::default() };
-    let requests = tokio_stream::once(InstanceMessage { what: Some(MessageBody::Hello(hello)) });
+    let requests = tokio_stream::once(InstanceMessage { payload: Some(MessageBody::Hello(hello)) });
     let mut replies = InstanceServiceClient::new(channel).attach(requests).await?.into_inner();
-    Ok(replies.message().await?.and_then(|reply| reply.what))
+    Ok(replies.message().await?.and_then(|reply| reply.payload))
 }
 
 /// Checks that a service may only renew its certificate and attach, and that a user may not attach.
@@ -197,7 +197,7 @@ async fn check_permissions(cluster: &Cluster, token: &str) {
         denied_calls.map(|call| call.expect_err("denied").code()),
         [Code::PermissionDenied; 4]
     );
-    let csr_der = KeyRequest::new().expect("a key").der().to_vec().into();
+    let csr_der = KeyWithCsr::new().expect("a key").der().to_vec().into();
     users.renew_certificate(v1::RenewCertificateRequest { csr_der }).await.expect("renewal");
     let reply = attach_from_later_incarnation(service_channel).await.expect("a service may attach");
     assert!(
@@ -241,7 +241,7 @@ fn service_may_only_attach_and_renew_and_is_disconnected_when_removed() {
             EXIT_REFUSED
         );
     }
-    cluster.yard(&["service", "token", "cloud"]).exits(exit_code::NOT_FOUND);
+    cluster.yard(&["service", "token", "cloud"]).run_expecting(exit_code::NOT_FOUND);
 }
 
 #[test]
@@ -253,7 +253,7 @@ fn standby_instance_takes_over_an_order_and_the_machine_downloads_the_program() 
     // Simulate an upgrade that replaces the `yard` file before the coordinator first reads it.
     home.install(Path::new("/bin/true"));
     home.yard_with_program(&program(), &CREATE_POOL_ARGS).run_ok();
-    let doctor = home.yard_with_program(&program(), &["doctor"]).exits(1);
+    let doctor = home.yard_with_program(&program(), &["doctor"]).run_expecting(1);
     // Y3010: a managed pool's provider is not connected.
     assert!(doctor.stdout.contains("Y3010"), "{doctor}");
     home.install(&program());

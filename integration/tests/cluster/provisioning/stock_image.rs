@@ -4,7 +4,7 @@
 use crate::world::{Cluster, SMALL_JOB, await_true, require_root};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use yard_fake_nvml::Script;
+use yard_fake_nvml::FakeGpuScript;
 
 /// A script for `sh -c SCRIPT DIRECTORY PROGRAM...`. It runs the program with private, writable
 /// overlays of `/etc` and `/home`, which it stores in the directory (`$0`).
@@ -54,7 +54,7 @@ fn a_fresh_node_gets_gpus_from_its_setup_and_creates_accounts() {
     fs::create_dir(&overlay_directory).expect("a directory can be created");
     let fake_gpus = node_directory.path().join("gpus");
     // Configures the fake NVML library with two GPUs.
-    Script::new(&fake_gpus, 2).expect("a file can be written");
+    FakeGpuScript::new(&fake_gpus, 2).expect("a file can be written");
     // The pool's setup command installs the NVML library. Make the health interval so long that
     // only the GPU probe that follows this command can find the GPUs.
     let config = format!(

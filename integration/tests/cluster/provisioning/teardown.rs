@@ -1,6 +1,6 @@
 //! No VM keeps running unnoticed when pools and their provider are stopped and removed.
 
-use super::providers::{add_command_service, start_command_service};
+use super::providers::{add_script_provider, start_script_provider};
 use super::{await_machines, create_local_pool, local_vms, machines};
 use crate::documents::repository_root;
 use crate::exit_code;
@@ -39,7 +39,7 @@ provider.main()
 "#;
 
 /// Builds a `yard` command from arguments that are separated by spaces.
-fn yard_line(cluster: &Cluster, line: &str) -> YardCommand {
+fn yard_command(cluster: &Cluster, line: &str) -> YardCommand {
     cluster.yard(&line.split(' ').collect::<Vec<_>>())
 }
 
@@ -49,7 +49,7 @@ fn add_fake_cloud_service(cluster: &Cluster) {
     let example_directory = format!("{:?}", repository_root().join("examples/provider"));
     fs::write(&script, FAKE_CLOUD_SCRIPT.replace("EXAMPLE", &example_directory))
         .expect("a file can be written");
-    add_command_service(cluster, &script);
+    add_script_provider(cluster, &script);
 }
 
 fn await_unknown_vms(cluster: &Cluster, names: &[&str]) {
@@ -62,38 +62,39 @@ fn await_unknown_vms(cluster: &Cluster, names: &[&str]) {
 fn removing_a_pool_or_its_provider_does_not_hide_unknown_vms() {
     let cluster = Cluster::start(1);
     add_fake_cloud_service(&cluster);
-    let provider = start_command_service(&cluster);
-    yard_line(&cluster, "pool create gpu --provider cloud --shape small").run_ok();
+    let provider = start_script_provider(&cluster);
+    yard_command(&cluster, "pool create gpu --provider cloud --shape small").run_ok();
     await_true("the provider is connected", || {
         cluster.json(&["service", "ls"])["items"][0]["state"] == "Active"
     });
     // The provider's periodic report of unknown VMs takes a few seconds. So these commands show
     // those VMs only if they query the provider themselves.
-    let stop_report =
-        yard_line(&cluster, "pool stop --all --yes -o json").exits(exit_code::REJECTED).json();
+    let stop_report = yard_command(&cluster, "pool stop --all --yes -o json")
+        .run_expecting(exit_code::REJECTED)
+        .json();
     assert_eq!(stop_report["vms"][1]["name"], UNKNOWN_VM, "{stop_report}");
-    yard_line(&cluster, "pool rm gpu")
+    yard_command(&cluster, "pool rm gpu")
         .run_ok()
         .assert_stderr_has(&[&format!("yard machine rm {UNKNOWN_VM} --force")]);
-    yard_line(&cluster, "service rm cloud")
-        .exits(exit_code::REJECTED)
+    yard_command(&cluster, "service rm cloud")
+        .run_expecting(exit_code::REJECTED)
         .assert_stderr_has(&[UNKNOWN_VM, "database", "--force"]);
 
-    yard_line(&cluster, "machine rm database --force --yes")
-        .exits(exit_code::REJECTED)
+    yard_command(&cluster, "machine rm database --force --yes")
+        .run_expecting(exit_code::REJECTED)
         .assert_stderr_has(&["did not create it"]);
-    yard_line(&cluster, &format!("machine rm {UNKNOWN_VM} --force"))
-        .exits(exit_code::USAGE)
+    yard_command(&cluster, &format!("machine rm {UNKNOWN_VM} --force"))
+        .run_expecting(exit_code::USAGE)
         .assert_stderr_has(&["--yes"]);
-    yard_line(&cluster, &format!("machine rm {UNKNOWN_VM}"))
-        .exits(exit_code::NOT_FOUND)
+    yard_command(&cluster, &format!("machine rm {UNKNOWN_VM}"))
+        .run_expecting(exit_code::NOT_FOUND)
         .assert_stderr_has(&["no record", "--force"]);
     let lock_file = cluster.home.path("vms/locked");
     fs::write(&lock_file, "").expect("a file can be written");
-    yard_line(&cluster, &format!("machine rm {UNKNOWN_VM} --force --yes")).run_ok();
+    yard_command(&cluster, &format!("machine rm {UNKNOWN_VM} --force --yes")).run_ok();
     await_true("the failed deletion is reported", || {
-        yard_line(&cluster, "pool stop --all --timeout 0s")
-            .exits(exit_code::TIMED_OUT)
+        yard_command(&cluster, "pool stop --all --timeout 0s")
+            .run_expecting(exit_code::TIMED_OUT)
             .stdout
             .contains("the VM is locked")
     });
@@ -102,15 +103,15 @@ fn removing_a_pool_or_its_provider_does_not_hide_unknown_vms() {
     // leader.
     drop(provider);
     cluster.kill(COORDINATOR);
-    cluster.restart_stopped();
-    yard_line(&cluster, "service rm cloud")
-        .exits(exit_code::REJECTED)
+    cluster.start_stopped_daemons();
+    yard_command(&cluster, "service rm cloud")
+        .run_expecting(exit_code::REJECTED)
         .assert_stderr_has(&[UNKNOWN_VM, "no instance is connected"]);
     fs::remove_file(lock_file).expect("the path exists");
-    let _provider = start_command_service(&cluster);
+    let _provider = start_script_provider(&cluster);
     await_unknown_vms(&cluster, &["database"]);
-    assert!(yard_line(&cluster, "audit").run_ok().stdout.contains(UNKNOWN_VM));
-    yard_line(&cluster, "service rm cloud --force")
+    assert!(yard_command(&cluster, "audit").run_ok().stdout.contains(UNKNOWN_VM));
+    yard_command(&cluster, "service rm cloud --force")
         .run_ok()
         .assert_stderr_has(&["database", "no longer reports"]);
 }
@@ -123,22 +124,22 @@ fn stopping_all_pools_keeps_only_the_machine_with_unsaved_results() {
     fs::write(cluster.dev_path("coordinator.toml"), settings + "evacuated_mib = 1\n")
         .expect("a file can be written");
     cluster.kill(COORDINATOR);
-    cluster.restart_stopped();
+    cluster.start_stopped_daemons();
     create_local_pool(&cluster, "busy", &["--min", "1", "--max", "3"]);
     create_local_pool(&cluster, "full", &["--max", "1"]);
     let gate = Gate::new(&cluster, "job");
     let running_job = gate.submit(&cluster, &["--pool", "busy"]);
     assert_eq!(cluster.wait(cluster.submit(&["--pool", "full", "--", "seq", "300000"])), 0);
-    gate.await_starts(0, 1);
+    gate.await_rank_starts(0, 1);
     let machine_with_unsaved_logs = await_machines(&cluster, "full", 1, "Idle").remove(0);
 
-    yard_line(&cluster, "pool stop busy typo --yes").exits(exit_code::NOT_FOUND);
-    yard_line(&cluster, "pool stop --all")
-        .exits(exit_code::USAGE)
+    yard_command(&cluster, "pool stop busy typo --yes").run_expecting(exit_code::NOT_FOUND);
+    yard_command(&cluster, "pool stop --all")
+        .run_expecting(exit_code::USAGE)
         .assert_stderr_has(&["stopped and requeued", "--yes"]);
     assert_eq!(cluster.json(&["pool", "show", "busy"])["managed"]["max"], 3);
     let stop_result =
-        yard_line(&cluster, "pool stop --all --yes -o json").exits(exit_code::REJECTED);
+        yard_command(&cluster, "pool stop --all --yes -o json").run_expecting(exit_code::REJECTED);
     let report =
         stop_result.assert_stderr_has(&["to undo: yard pool set busy --min 1 --max 3"]).json();
     let kept_vm = &report["vms"][0];
@@ -149,7 +150,7 @@ fn stopping_all_pools_keeps_only_the_machine_with_unsaved_results() {
     );
     assert_eq!(local_vms(&cluster).len(), 1);
 
-    let forced_stop = yard_line(&cluster, "pool stop --all --force --yes").run_ok();
+    let forced_stop = yard_command(&cluster, "pool stop --all --force --yes").run_ok();
     assert_eq!(
         forced_stop.assert_stderr_has(&[&machine_with_unsaved_logs, "will be lost"]).stdout,
         "no VM is left\n"
@@ -159,7 +160,7 @@ fn stopping_all_pools_keeps_only_the_machine_with_unsaved_results() {
 
     cluster.kill("provider-local");
     let unconfirmed_stop =
-        yard_line(&cluster, "pool stop --all --timeout 0s").exits(exit_code::TIMED_OUT);
+        yard_command(&cluster, "pool stop --all --timeout 0s").run_expecting(exit_code::TIMED_OUT);
     assert!(
         unconfirmed_stop.stdout.starts_with("cannot confirm that no VM is left"),
         "{unconfirmed_stop}"

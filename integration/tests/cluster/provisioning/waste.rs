@@ -1,7 +1,7 @@
 //! Cloud failures that could make a pool spend without limit. The tests use real daemons and
 //! `troubled_cloud.py`.
 
-use super::providers::{add_command_service, start_command_service};
+use super::providers::{add_script_provider, start_script_provider};
 use super::{await_machines, machines};
 use crate::documents::repository_root;
 use crate::world::gate::Gate;
@@ -30,15 +30,15 @@ impl TestCluster {
         create_private_dir(&cluster.home.path("vms"));
         let script =
             repository_root().join("integration/tests/cluster/provisioning/troubled_cloud.py");
-        add_command_service(&cluster, &script);
-        let fixture = TestCluster { _provider: start_command_service(&cluster), cluster };
+        add_script_provider(&cluster, &script);
+        let fixture = TestCluster { _provider: start_script_provider(&cluster), cluster };
         fixture.run_yard(&format!("pool create {pool} --provider cloud --price 3600 {flags}"), 0);
         fixture
     }
 
     /// Runs `yard` with arguments that are separated by spaces, and asserts its exit code.
     fn run_yard(&self, line: &str, expected_code: i32) -> CommandResult {
-        self.cluster.yard(&line.split_whitespace().collect::<Vec<_>>()).exits(expected_code)
+        self.cluster.yard(&line.split_whitespace().collect::<Vec<_>>()).run_expecting(expected_code)
     }
 
     /// Returns the VMs that the cloud has created, as `SHAPE ZONE CAPACITY`, where the capacity is

@@ -292,7 +292,7 @@ impl Fixture {
 
     /// Runs the held jobs, which need their code and secrets. Then removes the node, and reads the
     /// code, outputs and logs of all jobs from the coordinators.
-    pub(super) fn verify_without_node(&mut self) {
+    pub(super) fn run_held_jobs_and_verify_without_node(&mut self) {
         for job in self.jobs.iter().filter(|job| job.is_held) {
             self.yard(&["release", &job.id.to_string()]).run_ok();
         }

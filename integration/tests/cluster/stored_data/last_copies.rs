@@ -14,7 +14,7 @@ const LARGE_OUTPUT_SCRIPT: &str =
 /// The exit code of `yard cluster snapshot show` for a backup that lacks data.
 const INCOMPLETE_BACKUP_EXIT_CODE: i32 = 74;
 /// The size of a filler file in the job's code. It does not matter for this test.
-const SHARED_FILE_BYTES: usize = 1;
+const FILLER_FILE_BYTES: usize = 1;
 
 /// Builds `yard cluster snapshot SUBCOMMAND` for a backup file in the test's home.
 fn snapshot_command(
@@ -39,7 +39,7 @@ fn damage_output_copy(fixture: &Fixture) {
 #[test]
 fn nodes_resend_lost_copies_and_commands_warn_about_last_copies() {
     let mut fixture = Fixture::start();
-    let small_job = fixture.run_job(SHARED_FILE_BYTES);
+    let small_job = fixture.run_job(FILLER_FILE_BYTES);
     let empty_job = fixture.cluster.submit(&["--set", "outputs=[m]", "--", "true"]);
     let large_job = fixture.cluster.submit(&[
         "--array",
@@ -56,7 +56,7 @@ fn nodes_resend_lost_copies_and_commands_warn_about_last_copies() {
     damage_output_copy(&fixture);
     let damage_message = format!("output copies of job {small_job}: damaged");
     snapshot_command(&fixture, "save", "failed.backup", &[])
-        .exits(exit_code::REJECTED)
+        .run_expecting(exit_code::REJECTED)
         .assert_stderr_has(&[&damage_message]);
     fixture.await_replicated();
 
@@ -82,7 +82,9 @@ fn nodes_resend_lost_copies_and_commands_warn_about_last_copies() {
     let remove_command = format!("'{}' node rm n1", program().display());
     let remove_on_terminal =
         fixture.yard(&[]).with_argv(&["script", "-qec", &remove_command, "/dev/null"]).input("n\n");
-    assert!(remove_on_terminal.exits(exit_code::REJECTED).stdout.contains("Remove n1? [y/N]"));
+    assert!(
+        remove_on_terminal.run_expecting(exit_code::REJECTED).stdout.contains("Remove n1? [y/N]")
+    );
     fixture
         .yard(&["node", "rm", "n1"])
         .run_ok()
@@ -96,14 +98,14 @@ fn nodes_resend_lost_copies_and_commands_warn_about_last_copies() {
     damage_output_copy(&fixture);
     for _ in 0..2 {
         snapshot_command(&fixture, "save", "failed.backup", &[])
-            .exits(exit_code::REJECTED)
+            .run_expecting(exit_code::REJECTED)
             .assert_stderr_has(&[&damage_message]);
     }
     snapshot_command(&fixture, "save", "incomplete.backup", &["--allow-incomplete"])
         .run_ok()
         .assert_stderr_has(&[&damage_message]);
     snapshot_command(&fixture, "show", "incomplete.backup", &[])
-        .exits(INCOMPLETE_BACKUP_EXIT_CODE)
+        .run_expecting(INCOMPLETE_BACKUP_EXIT_CODE)
         .assert_stderr_has(&[&damage_message]);
     let status = fixture.yard(&["cluster", "status"]).run_ok();
     assert!(status.stdout.contains(&format!("lost: 1 output (job {small_job})")), "{status}");

@@ -29,7 +29,7 @@ fn data_moves_to_a_replacement_coordinator_and_last_copies_are_kept() {
     let second_id = fixture.join_coordinator();
     fixture.coordinators[&second_id].block_key_dir();
     fixture.start_coordinator_and_await_lease_renewal(second_id);
-    let refusal = fixture.yard(&["cluster", "add", "2"]).exits(exit_code::REJECTED);
+    let refusal = fixture.yard(&["cluster", "add", "2"]).run_expecting(exit_code::REJECTED);
     refusal.assert_stderr_has(&[
         "cannot vote yet",
         "default/s1, default/s2",
@@ -78,7 +78,7 @@ fn data_moves_to_a_replacement_coordinator_and_last_copies_are_kept() {
     reset_result.assert_stderr_has(&["copies of outputs and logs"]);
     let retry_result = fixture.yard(&["retry", &finished_job.to_string()]).run_ok();
     assert_eq!(fixture.cluster.wait(retry_result.stdout.trim().parse().unwrap()), 0);
-    fixture.verify_without_node();
+    fixture.run_held_jobs_and_verify_without_node();
 
     check_forced_removal_reports_lost_data(&mut fixture, second_id);
 }
@@ -125,7 +125,7 @@ fn a_job_waits_for_a_lost_key_until_its_file_is_copied_back() {
         let why = fixture.yard(&["why", &job_arg]).run_ok().stdout;
         why.contains("PrepareFailed(SecretKey)") && why.contains("retried until then")
     });
-    let doctor = fixture.yard(&["doctor"]).exits(exit_code::REJECTED);
+    let doctor = fixture.yard(&["doctor"]).run_expecting(exit_code::REJECTED);
     assert!(doctor.stdout.contains("lost: 1 encryption key (secret default/s1)"), "{doctor}");
 
     fs::rename(&saved_key_dir, &key_dir).unwrap();
@@ -165,7 +165,9 @@ fn a_coordinator_needs_a_working_store_to_vote_and_pulls_a_shared_file_once_afte
     let address = fixture.coordinators[&third_id].address.as_str();
     let save_command =
         fixture.yard(&["--address", address, "cluster", "snapshot", "save", &backup]);
-    save_command.exits(exit_code::REJECTED).assert_stderr_has(&["Y3012", "cannot list them"]);
+    save_command
+        .run_expecting(exit_code::REJECTED)
+        .assert_stderr_has(&["Y3012", "cannot list them"]);
     fs::remove_file(&log_store).unwrap();
 
     fixture.kill_coordinator(third_id);

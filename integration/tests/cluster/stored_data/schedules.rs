@@ -145,7 +145,7 @@ impl Schedule {
         self.fixture.yard(&["requeue", &self.trainer_job.to_string()]).run_ok();
         self.assert_trainer_resumes_after(attempt);
         self.fixture.yard(&["cancel", &self.trainer_job.to_string()]).run_ok();
-        self.fixture.verify_without_node();
+        self.fixture.run_held_jobs_and_verify_without_node();
         // Until now, the node could have sent lost copies again. Now that it is removed, only
         // replication can bring the data to the one coordinator that remains.
         for _ in 0..2 {
@@ -275,8 +275,10 @@ impl Schedule {
             &job.code_text,
         );
         let backup = self.fixture.cluster.home.path("incomplete").display().to_string();
-        let refusal =
-            self.fixture.yard(&["cluster", "snapshot", "save", &backup]).exits(exit_code::REJECTED);
+        let refusal = self
+            .fixture
+            .yard(&["cluster", "snapshot", "save", &backup])
+            .run_expecting(exit_code::REJECTED);
         refusal.assert_stderr_has(&[&format!("code of job {job_id}")]);
         let status = self.fixture.cluster.json(&["cluster", "status"]);
         assert_eq!(

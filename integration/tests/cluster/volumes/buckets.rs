@@ -1,6 +1,6 @@
 //! Real S3 clients behind a proxy, against a mock server that throttles and revokes keys.
 
-use crate::multi_host::hosts::{Hosts, USER_MACHINE};
+use crate::multi_host::hosts::{MultiHostCluster, USER_MACHINE};
 use crate::world::await_true;
 use crate::world::gate::Gate;
 use crate::world::network::Network;
@@ -16,7 +16,7 @@ const EXIT_SUCCESS: u8 = 0;
 /// A mock S3 server, and a one-node cluster whose volume `data` is a bucket on it. Initially, the
 /// server accepts only the access key `OLD`.
 struct BucketFixture {
-    hosts: Hosts,
+    hosts: MultiHostCluster,
     /// The mock server's state, as files: its valid keys, objects and request log, and the marker
     /// files that turn faults on.
     state_dir: PathBuf,
@@ -35,7 +35,7 @@ impl BucketFixture {
     fn start(client: &str) -> BucketFixture {
         let address = Network::address(USER_MACHINE);
         let settings = format!("[volumes]\nproxy = 'http://ann:{PROXY_PASSWORD}@{address}:3128'\n");
-        let hosts = Hosts::start_with_settings(1, &settings);
+        let hosts = MultiHostCluster::start_with_settings(1, &settings);
         let state_dir = hosts.home.path("s3");
         for subdirectory in ["keys", "objects"] {
             fs::create_dir_all(state_dir.join(subdirectory)).expect("a directory can be created");
@@ -94,7 +94,7 @@ impl BucketFixture {
         let id = self.hosts.yard(&["submit", "job.yaml"]).run_ok().stdout.trim().to_string();
         let rank = 0;
         let start_count = 1;
-        gate.await_starts(rank, start_count);
+        gate.await_rank_starts(rank, start_count);
         (id, gate)
     }
 
@@ -162,14 +162,14 @@ fn rclone_mounts_through_a_proxy_and_switches_to_a_rotated_key() {
     bucket.revoke_old_key();
     // By now, a writable mount's cache of directory listings would have expired, and the node has
     // probed the mount. Even so, each directory must have been listed only once.
-    reader_gate.open(EXIT_SUCCESS);
+    reader_gate.open_with_exit_code(EXIT_SUCCESS);
     hosts.yard(&["wait", &reader_job]).run_ok();
     // Count the listings of the bucket's root, and those of `set/`.
     assert_eq!(
         (bucket.count_requests("prefix=\n"), bucket.count_requests("prefix=set%2F")),
         (1, 1)
     );
-    writer_gate.open(EXIT_SUCCESS);
+    writer_gate.open_with_exit_code(EXIT_SUCCESS);
     hosts.yard(&["wait", &writer_job]).run_ok();
     assert_eq!(fs::read_to_string(bucket.state_dir.join("objects/set%after")).unwrap(), "new\n");
     assert!(!bucket.logs(&writer_job).contains("may be lost"));
@@ -201,7 +201,7 @@ fn why_reports_that_an_attempt_waits_for_an_upload() {
     bucket.write_state_file("full", "");
     let run_why = || hosts.yard(&["why", &job]).run_ok().stdout;
     assert!(!run_why().contains("have exited"));
-    gate.open(EXIT_SUCCESS);
+    gate.open_with_exit_code(EXIT_SUCCESS);
     await_true("`yard why` reports the flush", || {
         run_why().contains("the ranks on n1 have exited")
     });
@@ -231,7 +231,7 @@ fn s3fs_survives_throttling_and_reports_writes_lost_after_key_revocation() {
         hosts.yard(&["why", &job]).run_ok().stdout.contains("still uses its previous key on n1")
     });
     bucket.revoke_old_key();
-    gate.open(EXIT_SUCCESS);
+    gate.open_with_exit_code(EXIT_SUCCESS);
     hosts
         .yard(&["wait", &job])
         .run_ok()

@@ -3,7 +3,7 @@
 
 use super::await_volume_cleanup;
 use crate::exit_code;
-use crate::multi_host::hosts::Hosts;
+use crate::multi_host::hosts::MultiHostCluster;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 
@@ -26,7 +26,7 @@ fn custom_volumes_are_mounted_and_dry_runs_report_volume_problems() {
     fs::write(&program, MOUNT_PROGRAM).expect("a file can be written");
     fs::set_permissions(&program, Permissions::from_mode(0o755)).expect("the test owns the file");
     let settings = format!("volume_programs = [\"memory={}\"]\n", program.display());
-    let hosts = Hosts::start_with_settings(1, &settings);
+    let hosts = MultiHostCluster::start_with_settings(1, &settings);
     hosts.yard(&["secret", "set", "key"]).input("open sesame").run_ok();
     let create_volume = |name: &str, source: &str, program: &str| {
         let program_option = format!("program={program}");
@@ -50,7 +50,7 @@ fn custom_volumes_are_mounted_and_dry_runs_report_volume_problems() {
     let broken_fields = "command: 'true'\nmounts: [{name: broken, path: data}]";
     hosts
         .yard_run_command(&job_yaml(broken_fields))
-        .exits(exit_code::NO_STATUS)
+        .run_expecting(exit_code::JOB_WITHOUT_EXIT_CODE)
         .assert_stderr_has(&["PrepareFailed(Mount)", "no such thing: broken"]);
     await_volume_cleanup(&hosts, 1, &[]);
     // A slow mount is not mistaken for a hung server: the node keeps accepting jobs.

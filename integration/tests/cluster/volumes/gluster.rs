@@ -3,7 +3,7 @@
 use super::{
     await_volume_cleanup, files_written_by_rank, run_job_with_failing_mount, run_workload,
 };
-use crate::multi_host::hosts::{Hosts, USER_MACHINE};
+use crate::multi_host::hosts::{MultiHostCluster, USER_MACHINE};
 use crate::world::await_true;
 use crate::world::image::run_tool;
 use crate::world::network::Network;
@@ -42,7 +42,7 @@ struct GlusterServer {
 }
 
 impl GlusterServer {
-    fn start(hosts: &Hosts) -> GlusterServer {
+    fn start(hosts: &MultiHostCluster) -> GlusterServer {
         let brick = hosts.home.path("brick");
         let mut command = Command::new("unshare");
         command.args(["--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]);
@@ -70,7 +70,7 @@ impl Drop for GlusterServer {
 #[ignore = "slow: needs GlusterFS"]
 fn two_nodes_read_and_write_a_gluster_volume() {
     run_tool("glusterd", &["--version"]);
-    let hosts = Hosts::start(2);
+    let hosts = MultiHostCluster::start(2);
     let server = GlusterServer::start(&hosts);
     let create_volume = |name: &str, path: &str| {
         let source = format!("{}:/{path}", Network::address(USER_MACHINE));

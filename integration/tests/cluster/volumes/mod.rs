@@ -3,15 +3,15 @@
 //! SMB.
 
 mod buckets;
-mod canary;
 mod custom;
 mod gluster;
-mod mounted;
+mod object_stores;
+mod secret_leaks;
 mod ssh;
-mod stores;
+mod ssh_options;
 mod write_back;
 
-use crate::multi_host::hosts::Hosts;
+use crate::multi_host::hosts::MultiHostCluster;
 use crate::world::await_true;
 use std::fs::{self, Permissions};
 use std::os::unix::ffi::OsStrExt;
@@ -32,7 +32,7 @@ fn files_written_by_rank(rank: u8) -> [(String, String); 2] {
 
 /// Runs [`WORKLOAD_SCRIPT`] on the volume `data`. Also checks the visibility delay and the locking
 /// that `yard mount show` promises for that volume.
-fn run_workload(hosts: &Hosts) {
+fn run_workload(hosts: &MultiHostCluster) {
     // Run as an unprivileged account, because root would bypass the volume's permissions.
     let users = hosts.yard(&["user", "ls", "-o", "json"]).run_ok().json();
     let user = users["items"][0]["name"].as_str().expect("the user has a name").to_string();
@@ -79,7 +79,7 @@ fn run_workload(hosts: &Hosts) {
 /// Runs a job whose volume cannot be mounted, checks that it fails in the prepare step `step`, and
 /// returns the error text. The step `Setup` means that the volume is misconfigured, so the job is
 /// not retried on another node.
-fn run_job_with_failing_mount(hosts: &Hosts, volume: &str, step: &str) -> String {
+fn run_job_with_failing_mount(hosts: &MultiHostCluster, volume: &str, step: &str) -> String {
     let retry_field = if step == "Setup" { "" } else { "retry: none\n" };
     let job_yaml = format!(
         "resources: {{cpus: 0.1, memory: 64MiB}}\ncommand: echo ran\n{retry_field}\
@@ -93,7 +93,7 @@ fn run_job_with_failing_mount(hosts: &Hosts, volume: &str, step: &str) -> String
 
 /// The directory in which a node mounts its volumes. Its name includes a hash of the agent's data
 /// directory, because several agents share this machine's `/run`.
-fn mounts_dir(hosts: &Hosts, node_number: u8) -> String {
+fn mounts_dir(hosts: &MultiHostCluster, node_number: u8) -> String {
     let mut hash = Sha256::default();
     hash.update(hosts.home.path(&format!("n{node_number}/agent")).as_os_str().as_bytes());
     let hash_hex: String = hash.finish()[..8].iter().map(|byte| format!("{byte:02x}")).collect();
@@ -102,7 +102,7 @@ fn mounts_dir(hosts: &Hosts, node_number: u8) -> String {
 
 /// Waits until the nodes have unmounted all volumes, and none of the `mount_programs` is running.
 /// Also checks that no volume cache remains. An agent unmounts only after the job has finished.
-fn await_volume_cleanup(hosts: &Hosts, node_count: u8, mount_programs: &[&str]) {
+fn await_volume_cleanup(hosts: &MultiHostCluster, node_count: u8, mount_programs: &[&str]) {
     for node_number in 1..=node_count {
         let mountinfo_path = format!("/proc/{}/mountinfo", hosts.agent(node_number).pid);
         let directory = mounts_dir(hosts, node_number);

@@ -3,7 +3,7 @@
 use super::{
     await_volume_cleanup, files_written_by_rank, run_job_with_failing_mount, run_workload,
 };
-use crate::multi_host::hosts::{Hosts, USER_MACHINE};
+use crate::multi_host::hosts::{MultiHostCluster, USER_MACHINE};
 use crate::world::await_true;
 use crate::world::network::Network;
 use std::fs;
@@ -25,7 +25,7 @@ pub(super) struct Sshd {
 }
 
 impl Sshd {
-    pub(super) fn start(hosts: &Hosts) -> Sshd {
+    pub(super) fn start(hosts: &MultiHostCluster) -> Sshd {
         let directory = hosts.home.path("sshd");
         crate::world::create_private_dir(&directory);
         let path_of = |name: &str| directory.join(name).display().to_string();
@@ -72,7 +72,7 @@ impl Drop for Sshd {
 /// Creates a volume for the directory `path` of the server. `secret` names the secret with the
 /// private key.
 pub(super) fn create_ssh_volume(
-    hosts: &Hosts,
+    hosts: &MultiHostCluster,
     name: &str,
     secret: &str,
     path: &Path,
@@ -89,7 +89,7 @@ pub(super) fn create_ssh_volume(
 #[test]
 fn two_nodes_read_and_write_an_ssh_volume() {
     let node_count = 2;
-    let hosts = Hosts::start(node_count);
+    let hosts = MultiHostCluster::start(node_count);
     let sshd = Sshd::start(&hosts);
     let served_dir = hosts.home.path("share");
     fs::create_dir_all(served_dir.join("in")).expect("a directory can be created");

@@ -1,6 +1,6 @@
 //! Checkpoints on a volume that uploads files after they are closed.
 
-use crate::multi_host::hosts::{Hosts, USER_MACHINE};
+use crate::multi_host::hosts::{MultiHostCluster, USER_MACHINE};
 use crate::world::await_true;
 use crate::world::network::Network;
 use std::fs;
@@ -46,7 +46,7 @@ impl Drop for MockServer {
 
 #[test]
 fn a_checkpoint_is_published_only_after_the_volume_has_uploaded_it() {
-    let hosts = Hosts::start(1);
+    let hosts = MultiHostCluster::start(1);
     let address = Network::address(USER_MACHINE);
     let received_dir = hosts.home.path("received");
     fs::create_dir(&received_dir).expect("a directory can be created");

@@ -2,9 +2,10 @@
 //! history. Afterwards, it checks that history against the Raft log and for linearizability.
 
 use super::raft_log;
-use super::trio::{GPU_COUNT, MEMBERS, Trio};
+use super::trio::{COORDINATOR_IDS, GPU_COUNT, Trio};
 use crate::calls::{
-    CallGenerator, can_start, change_answer, refusal_for_code, show_answer, submit_answer,
+    CallGenerator, answer_to_change, answer_to_show, answer_to_submit, can_job_start,
+    refusal_for_code,
 };
 use crate::seeded_rng::SeededRng;
 use std::path::{Path, PathBuf};
@@ -109,7 +110,7 @@ impl ClientLoad {
                 ))
                 .await
         });
-        let (answer, index) = submit_answer(response.expect("the cluster is healthy"));
+        let (answer, index) = answer_to_submit(response.expect("the cluster is healthy"));
         self.shared.recorder.end(
             pending_call,
             Outcome::Answered { answer, log_index: index },
@@ -169,9 +170,9 @@ impl ClientLoad {
             let copy_dir = trio.home.path(&format!("log{member}-{}", history.operations.len()));
             trio.runtime().block_on(raft_log::read(&trio.data_dir(member), &copy_dir))
         };
-        let logs = MEMBERS.map(read_log);
+        let logs = COORDINATOR_IDS.map(read_log);
         let [reference_log, ..] = &logs;
-        for (member, log) in MEMBERS.into_iter().zip(&logs) {
+        for (member, log) in COORDINATOR_IDS.into_iter().zip(&logs) {
             let first_difference = raft_log::first_difference(reference_log, log, last_index);
             assert_eq!(first_difference, None, "coordinator {member} differs from coordinator 1");
         }
@@ -182,9 +183,13 @@ impl ClientLoad {
         replay::check(&history, &records, requirements)
             .unwrap_or_else(|violation| panic!("{violation}\nthe history:{}", format_history()));
         let no_gpu_observations = &[];
-        let summary =
-            objects::check(&history, no_gpu_observations, can_start, SearchLimits::default())
-                .unwrap_or_else(|error| panic!("{error}\nthe history:{}", format_history()));
+        let summary = objects::check_linearizability(
+            &history,
+            no_gpu_observations,
+            can_job_start,
+            SearchLimits::default(),
+        )
+        .unwrap_or_else(|error| panic!("{error}\nthe history:{}", format_history()));
         let conflicting_jobs =
             std::fs::read_to_string(self.shared.gpu_lock_dir.join("twice")).unwrap_or_default();
         assert_eq!(conflicting_jobs, "", "jobs that found their GPU in use");
@@ -303,23 +308,25 @@ impl RandomClient {
                 client
                     .submit(submit_request(request_id.unwrap_or(0), file_number, fields))
                     .await
-                    .map(submit_answer)
+                    .map(answer_to_submit)
             }
             Call::Cancel(job_id) => {
                 let request =
                     v1::CancelRequest { request_id: id_bytes(), job_id, ..Default::default() };
-                client.cancel(request).await.map(change_answer)
+                client.cancel(request).await.map(answer_to_change)
             }
             Call::Hold(job_id) => {
                 let request =
                     v1::HoldRequest { request_id: id_bytes(), job_id, reason: "test".into() };
-                client.hold(request).await.map(change_answer)
+                client.hold(request).await.map(answer_to_change)
             }
             Call::Release(job_id) => client
                 .release(v1::ReleaseRequest { request_id: id_bytes(), job_id })
                 .await
-                .map(change_answer),
-            Call::Show(job_id) => client.job(v1::GetJobRequest { job_id }).await.map(show_answer),
+                .map(answer_to_change),
+            Call::Show(job_id) => {
+                client.job(v1::GetJobRequest { job_id }).await.map(answer_to_show)
+            }
         }
     }
 }
@@ -341,7 +348,7 @@ fn gpu_locking_job_fields(gpu_lock_dir: &Path, file_number: u64) -> String {
         "exec 9>{dir}/$CUDA_VISIBLE_DEVICES; flock -n 9 || echo $YARD_JOB_ID >>{dir}/twice; \
          exec sleep 0.05"
     );
-    let gpus = if can_start(file_number) { 1 } else { GPU_COUNT + 1 };
+    let gpus = if can_job_start(file_number) { 1 } else { GPU_COUNT + 1 };
     let resources = format!("resources: {{ gpus: {gpus}, cpus: 0.1, memory: 32MiB }}\n");
     format!("command: {command:?}\n{resources}")
 }

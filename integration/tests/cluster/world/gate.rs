@@ -31,7 +31,7 @@ impl Gate {
 
     /// The script for `bash -c`. Each time that a rank starts, it appends its PID to the file named
     /// after its rank number. It then waits for the gate to open, and exits with the code that was
-    /// passed to [`Gate::open`].
+    /// passed to [`Gate::open_with_exit_code`].
     pub(crate) fn script(&self) -> String {
         let dir = self.directory.display();
         format!(
@@ -47,7 +47,7 @@ impl Gate {
     }
 
     /// Waits until a rank has started at least `count` times. Returns the PID of each start.
-    pub(crate) fn await_starts(&self, rank: u32, count: usize) -> Vec<i32> {
+    pub(crate) fn await_rank_starts(&self, rank: u32, count: usize) -> Vec<i32> {
         await_pids(&self.directory.join(rank.to_string()), count)
     }
 
@@ -55,14 +55,14 @@ impl Gate {
     ///
     /// # Panics
     /// If the rank was started more than once, or has exited.
-    pub(crate) fn await_sole_process(&self, rank: u32) -> Process {
-        let pids = self.await_starts(rank, 1);
+    pub(crate) fn await_process_of_rank(&self, rank: u32) -> Process {
+        let pids = self.await_rank_starts(rank, 1);
         assert_eq!(pids.len(), 1, "rank {rank} was started again: {pids:?}");
         Process::find(pids[0]).unwrap_or_else(|| panic!("rank {rank} has ended"))
     }
 
     /// Opens the gate: the ranks exit with `exit_code`.
-    pub(crate) fn open(&self, exit_code: u8) {
+    pub(crate) fn open_with_exit_code(&self, exit_code: u8) {
         let temp_file = self.directory.join("open.part");
         fs::write(&temp_file, format!("{exit_code}\n")).expect("a file can be written");
         fs::rename(temp_file, self.directory.join("open")).expect("a file can be renamed");

@@ -1,8 +1,8 @@
 //! A FUSE file system that hangs. A process that waits for it cannot be killed until the file
 //! system is aborted.
 
+use super::cleanup_guard::CleanupGuard;
 use super::create_private_dir;
-use super::guard::CleanupGuard;
 use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};

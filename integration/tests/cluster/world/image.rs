@@ -195,7 +195,7 @@ impl Image {
     }
 
     /// Adds a tar archive as a layer, for archives that would take too long to compress.
-    pub(crate) fn with_tar(mut self, tar: Vec<u8>) -> Image {
+    pub(crate) fn with_uncompressed_layer(mut self, tar: Vec<u8>) -> Image {
         let layer = Blob::new("layer.v1.tar", tar);
         self.diff_ids.push(layer.digest.clone());
         self.layers.push(layer);

@@ -1,10 +1,10 @@
 //! Test fixtures. The main ones are [`Home`], a temporary home directory with its own configuration
 //! and data, and [`Cluster`], a cluster in such a home. Both are removed when the test ends.
 
+pub(crate) mod cleanup_guard;
 pub(crate) mod clients;
 pub(crate) mod fault_proxy;
 pub(crate) mod gate;
-pub(crate) mod guard;
 pub(crate) mod hung_filesystem;
 pub(crate) mod image;
 pub(crate) mod network;
@@ -15,7 +15,7 @@ pub(crate) mod ssh_server;
 pub(crate) mod trio;
 pub(crate) mod yard;
 
-use guard::CleanupGuard;
+use cleanup_guard::CleanupGuard;
 use process::Process;
 use serde_json::Value;
 use std::ffi::OsStr;
@@ -367,7 +367,7 @@ impl Cluster {
     }
 
     /// Starts all daemons that are not running.
-    pub(crate) fn restart_stopped(&self) {
+    pub(crate) fn start_stopped_daemons(&self) {
         self.yard(&["dev", "--detach"]).run_ok();
     }
 }

@@ -6,7 +6,7 @@
 //! rule on the receiver blocks one direction between two machines. For partitions of whole groups
 //! and for packet loss, the switch drops packets with `nft`.
 
-use super::guard::CleanupGuard;
+use super::cleanup_guard::CleanupGuard;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use std::os::fd::AsFd;
 use std::process::Command;

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use yard_common::id::{Incarnation, LogIndex};
 use yard_coordinator::env::{Env, SystemEnv};
 use yard_coordinator::inspect_data_dir;
-use yard_coordinator::storage::{Entry, Identity, Payload, Store};
+use yard_coordinator::storage::{Entry, Payload, StorageIdentity, Store};
 use yard_core::command::{Actor, ClusterCommand, Command, Envelope, Stamp};
 use yard_core::state::State;
 use yard_integration::model::LogRecord;
@@ -36,7 +36,7 @@ pub(crate) async fn read(data_dir: &Path, copy_dir: &Path) -> RaftLog {
         let _ = fs::copy(&source, store_dir.join(source.file_name().expect("a file has a name")));
     }
     let stored_ids = inspect_data_dir(data_dir).expect("the directory is a coordinator's");
-    let identity = Identity {
+    let identity = StorageIdentity {
         cluster: stored_ids.cluster.expect("the certificate has the id"),
         incarnation: Incarnation(1),
         member: stored_ids.member.expect("the certificate has the id"),
@@ -101,7 +101,7 @@ pub(crate) fn to_model_records(log: &RaftLog, last_index: u64) -> Vec<LogRecord>
             let next_voters = members.new_voters.clone();
             commands.push((
                 envelope,
-                Command::Cluster(ClusterCommand::SetVoters { voters, next_voters }),
+                Command::Cluster(ClusterCommand::SetVoters { voters, new_voters: next_voters }),
             ));
         }
         for (envelope, command) in &commands {

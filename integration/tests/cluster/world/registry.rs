@@ -14,7 +14,7 @@ pub(crate) const REGISTRY_USER: &str = "team";
 
 /// A `docker-registry` server, which is killed when this is dropped.
 pub(crate) struct Registry {
-    pub(crate) host: String,
+    pub(crate) host_and_port: String,
     /// The password of [`REGISTRY_USER`]. It differs in every run, so that a scan for leaks finds
     /// no password from an earlier run.
     pub(crate) password: String,
@@ -23,7 +23,7 @@ pub(crate) struct Registry {
     log_lines_read: usize,
     /// Keeps the port reserved.
     _port: Port,
-    home: Home,
+    temp_dir: Home,
 }
 
 /// A request for a manifest or a blob.
@@ -88,22 +88,22 @@ impl Registry {
         });
         fs::write(path_of("settings.yaml"), settings.to_string()).expect("a file can be written");
         Registry {
-            host: host_and_port,
+            host_and_port,
             password,
             process: None,
             log_lines_read: 0,
             _port: port,
-            home: temp_dir,
+            temp_dir,
         }
     }
 
     /// Configures a registry without TLS or authentication, as users run one for experiments.
     pub(crate) fn new_insecure(ip_address: &str) -> Registry {
         let registry = Registry::new(ip_address);
-        let settings_file = registry.home.path("settings.yaml");
+        let settings_file = registry.temp_dir.path("settings.yaml");
         let text = fs::read_to_string(&settings_file).expect("the file exists");
         let mut settings: Value = serde_json::from_str(&text).expect("the settings are JSON");
-        settings["http"] = json!({"addr": registry.host, "secret": "none"});
+        settings["http"] = json!({"addr": registry.host_and_port, "secret": "none"});
         settings["auth"] = json!({});
         fs::write(settings_file, settings.to_string()).expect("a file can be written");
         registry
@@ -114,7 +114,7 @@ impl Registry {
     /// passed to `openssl req`.
     pub(crate) fn self_signed(extra_args: &[&str], other_registry: &Registry) -> Registry {
         let registry = Registry::new("127.0.0.1");
-        let path_of = |name: &str| registry.home.path(name).display().to_string();
+        let path_of = |name: &str| registry.temp_dir.path(name).display().to_string();
         let base_args = "req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 \
                          -subj /CN=own -addext subjectAltName=IP:127.0.0.1";
         let key = path_of("server.key");
@@ -125,7 +125,7 @@ impl Registry {
             &[&base_args.split(' ').collect::<Vec<_>>(), &file_args[..], extra_args].concat(),
         );
         let read_pem = |path: &Path| fs::read_to_string(path).expect("the file exists");
-        let ca_file = other_registry.home.path("ca.pem");
+        let ca_file = other_registry.temp_dir.path("ca.pem");
         let ca_certificates = read_pem(&ca_file) + &read_pem(Path::new(&certificate));
         fs::write(ca_file, ca_certificates).expect("a file can be written");
         registry
@@ -133,12 +133,12 @@ impl Registry {
 
     /// Starts the registry, or restarts it after [`Registry::kill`].
     pub(crate) fn start(&mut self) {
-        let log = File::options().append(true).create(true).open(self.home.path("log"));
+        let log = File::options().append(true).create(true).open(self.temp_dir.path("log"));
         let mut command = Command::new("docker-registry");
-        command.arg("serve").arg(self.home.path("settings.yaml"));
+        command.arg("serve").arg(self.temp_dir.path("settings.yaml"));
         command.stdout(log.expect("a file can be written")).stderr(Stdio::null());
         self.process = Some(command.spawn().expect("install docker-registry"));
-        await_true("the registry listens", || TcpStream::connect(&self.host).is_ok());
+        await_true("the registry listens", || TcpStream::connect(&self.host_and_port).is_ok());
     }
 
     pub(crate) fn kill(&mut self) {
@@ -151,7 +151,7 @@ impl Registry {
 
     /// The section of an agent's configuration that makes it trust this registry's CA.
     pub(crate) fn trust_settings(&self) -> String {
-        format!("\n[images]\nca = {:?}\n", self.home.path("ca.pem"))
+        format!("\n[images]\nca = {:?}\n", self.temp_dir.path("ca.pem"))
     }
 
     /// The credentials, as `USER:PASSWORD`.
@@ -195,16 +195,16 @@ impl Registry {
             store_and_link(&format!("_manifests/revisions/sha256/{}", blob.digest_hex()), &blob);
         }
         store_and_link(&format!("_manifests/tags/{tag}/current"), tagged_blob);
-        format!("{}/{name}", self.host)
+        format!("{}/{name}", self.host_and_port)
     }
 
     fn storage_path(&self, relative_path: &str) -> PathBuf {
-        self.home.path("data/docker/registry/v2").join(relative_path)
+        self.temp_dir.path("data/docker/registry/v2").join(relative_path)
     }
 
     /// The requests that the registry has answered since the last call.
     pub(crate) fn take_requests(&mut self) -> Vec<Request> {
-        let log = fs::read_to_string(self.home.path("log")).expect("the registry was started");
+        let log = fs::read_to_string(self.temp_dir.path("log")).expect("the registry was started");
         let lines: Vec<&str> = log.lines().skip(self.log_lines_read).collect();
         self.log_lines_read += lines.len();
         lines.into_iter().filter_map(parse_log_line).collect()
@@ -214,7 +214,8 @@ impl Registry {
     /// only after its last byte.
     pub(crate) fn await_layers_sent(&self, image: &Image) {
         await_true("the registry has logged all layers", || {
-            let log = fs::read_to_string(self.home.path("log")).expect("the registry was started");
+            let log =
+                fs::read_to_string(self.temp_dir.path("log")).expect("the registry was started");
             let requests: Vec<Request> =
                 log.lines().skip(self.log_lines_read).filter_map(parse_log_line).collect();
             let is_sent = |digest: &str| {

@@ -17,7 +17,7 @@ use yard_proto::v1;
 use yard_runtime::identity::Identity;
 
 /// The member ids of the coordinators, which are also the numbers of their machines.
-pub(crate) const MEMBERS: [u8; 3] = [1, 2, 3];
+pub(crate) const COORDINATOR_IDS: [u8; 3] = [1, 2, 3];
 /// The machine of the user, on which the test itself runs. It is never partitioned.
 pub(crate) const USER_MACHINE: u8 = 4;
 /// The machine that runs the fault-injecting proxy.
@@ -42,13 +42,13 @@ pub(crate) struct TrioOptions {
     /// If set, each coordinator's data directory is on its own disk of this size.
     pub(crate) disk_mib: Option<u32>,
     /// Additional lines for each coordinator's configuration file.
-    pub(crate) settings: &'static str,
+    pub(crate) extra_config: &'static str,
 }
 
 /// A running cluster of three coordinators.
 pub(crate) struct Trio {
     proxy: Option<FaultProxy>,
-    members: BTreeMap<u8, RunningCommand>,
+    coordinators: BTreeMap<u8, RunningCommand>,
     disks: BTreeMap<u8, SmallDisk>,
     _agent: Option<RunningCommand>,
     runtime: Runtime,
@@ -67,23 +67,33 @@ impl Trio {
         create_private_dir(&home.path("config"));
         let proxy = options.proxy_seed.map(|seed| {
             PROXY_OCTETS.iter().for_each(|octet| network.add_address(PROXY_MACHINE, *octet));
-            let targets = MEMBERS.map(|member| (member, COORDINATOR_PORT));
+            let targets = COORDINATOR_IDS.map(|member| (member, COORDINATOR_PORT));
             FaultProxy::start(&network.namespace(PROXY_MACHINE), seed, targets)
         });
         let mount_disk = |member: u8| {
             let mount_point = home.path(&format!("disk{member}"));
             options.disk_mib.map(|size_mib| (member, SmallDisk::mount(mount_point, size_mib)))
         };
-        let disks = MEMBERS.into_iter().filter_map(mount_disk).collect();
-        let mut builder = TrioBuilder { network, home, proxy, disks, members: BTreeMap::new() };
-        let context_dir = builder.form_cluster(options.settings);
+        let disks = COORDINATOR_IDS.into_iter().filter_map(mount_disk).collect();
+        let mut builder =
+            TrioBuilder { network, home, proxy, disks, coordinators: BTreeMap::new() };
+        let context_dir = builder.form_cluster(options.extra_config);
         let mut runtime_builder = tokio::runtime::Builder::new_multi_thread();
         let runtime = runtime_builder.worker_threads(2).enable_all().build();
         let runtime = runtime.expect("a runtime can be created");
         let client = runtime.block_on(async { connect(builder.addresses(), &context_dir) });
         let agent = options.has_node.then(|| builder.start_node());
-        let TrioBuilder { network, home, proxy, disks, members } = builder;
-        let trio = Trio { proxy, members, disks, _agent: agent, runtime, client, home, network };
+        let TrioBuilder { network, home, proxy, disks, coordinators: members } = builder;
+        let trio = Trio {
+            proxy,
+            coordinators: members,
+            disks,
+            _agent: agent,
+            runtime,
+            client,
+            home,
+            network,
+        };
         trio.await_caught_up();
         trio
     }
@@ -91,8 +101,8 @@ impl Trio {
     /// The addresses of all coordinators, rotated so that the one at `first_index % 3` comes first.
     fn addresses(&self, first_index: usize) -> Vec<String> {
         let mut addresses =
-            MEMBERS.map(|member| advertised_address(self.proxy.is_some(), member)).to_vec();
-        addresses.rotate_left(first_index % MEMBERS.len());
+            COORDINATOR_IDS.map(|member| advertised_address(self.proxy.is_some(), member)).to_vec();
+        addresses.rotate_left(first_index % COORDINATOR_IDS.len());
         addresses
     }
 
@@ -156,7 +166,7 @@ impl Trio {
 
     /// The process of a running coordinator.
     pub(crate) fn process(&self, member: u8) -> super::process::Process {
-        let pid = self.members[&member].pid().cast_signed();
+        let pid = self.coordinators[&member].pid().cast_signed();
         super::process::Process::find(pid)
             .unwrap_or_else(|| panic!("coordinator {member} has exited"))
     }
@@ -171,12 +181,12 @@ impl Trio {
     /// Restarts a coordinator that has exited.
     pub(crate) fn restart(&mut self, member: u8) {
         let process = spawn_coordinator(&self.home, &self.network, &self.disks, member);
-        self.members.insert(member, process);
+        self.coordinators.insert(member, process);
     }
 
     /// Waits until a coordinator exits on its own.
     pub(crate) fn await_exit(&mut self, member: u8) -> CommandResult {
-        self.members.remove(&member).expect("the coordinator was started").wait()
+        self.coordinators.remove(&member).expect("the coordinator was started").wait()
     }
 
     /// A coordinator's data directory, as a path that the test process can open.
@@ -212,18 +222,18 @@ struct TrioBuilder {
     home: Home,
     proxy: Option<FaultProxy>,
     disks: BTreeMap<u8, SmallDisk>,
-    members: BTreeMap<u8, RunningCommand>,
+    coordinators: BTreeMap<u8, RunningCommand>,
 }
 
 impl TrioBuilder {
     fn addresses(&self) -> Vec<String> {
-        MEMBERS.map(|member| advertised_address(self.proxy.is_some(), member)).to_vec()
+        COORDINATOR_IDS.map(|member| advertised_address(self.proxy.is_some(), member)).to_vec()
     }
 
     /// Initializes the cluster on coordinator 1, and joins the other two. Returns the directory of
     /// the administrator's context.
     fn form_cluster(&mut self, extra_config: &str) -> PathBuf {
-        for member in MEMBERS {
+        for member in COORDINATOR_IDS {
             let disk_dir = self.home.path(&format!("disk{member}"));
             if !self.disks.contains_key(&member) {
                 create_private_dir(&disk_dir);
@@ -257,7 +267,7 @@ impl TrioBuilder {
     }
 
     fn start_coordinator(&mut self, member: u8) {
-        self.members
+        self.coordinators
             .insert(member, spawn_coordinator(&self.home, &self.network, &self.disks, member));
     }
 

@@ -166,11 +166,11 @@ impl YardCommand {
 
     /// Runs the command, and asserts that it succeeds.
     pub(crate) fn run_ok(self) -> CommandResult {
-        self.exits(0)
+        self.run_expecting(0)
     }
 
     /// Runs the command, and asserts that it exits with `exit_code`.
-    pub(crate) fn exits(self, exit_code: i32) -> CommandResult {
+    pub(crate) fn run_expecting(self, exit_code: i32) -> CommandResult {
         let result = self.run();
         assert_eq!(result.exit_code, exit_code, "{result}");
         result

@@ -39,7 +39,7 @@ fn desired_set(assignment_count: u64) -> DesiredSet {
         phase: DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 30_000 },
         isolation: Isolation::Fenced,
         time_limit_ms: None,
-        lease_extra_ms: None,
+        lease_excess_ms: None,
         checkpoint_timeout_ms: None,
         permit: None,
     };
@@ -109,7 +109,7 @@ fn every_payload_round_trips() {
         leader,
         member: MemberId(2),
         heartbeat_ages_ms: vec![(node, 12)],
-        votes,
+        lease_votes: votes,
     });
 }
 
@@ -149,12 +149,12 @@ proptest! {
         let _ = LeaseSweepReply::from_payload(&bytes);
         let _ = internal::AgentMessage::decode(&*bytes);
         let _ = internal::CoordinatorMessage::decode(&*bytes);
-        let _ = internal::AgentData::decode(&*bytes);
+        let _ = internal::AgentDataMessage::decode(&*bytes);
         let _ = internal::ForwardRequest::decode(&*bytes);
         let _ = v1::SubmitRequest::decode(&*bytes);
         let _ = v1::SetQueueRequest::decode(&*bytes);
         let status = tonic::Status::with_details(tonic::Code::Internal, "", bytes.into());
-        let _decoded_error = yard_proto::convert::error::Refused::read(&status);
+        let _decoded_error = yard_proto::convert::error::ErrorStatus::from_status(&status);
     }
 
     /// Nearly valid input exercises more of the decoders than random bytes do.

@@ -12,7 +12,7 @@ use yard_common::spec::{Draft, Features};
 use yard_convert::ToProto;
 use yard_core::command::{Detail, Object, Rejection};
 use yard_proto::convert::ConvertError;
-use yard_proto::convert::error::{DOMAIN, Refused};
+use yard_proto::convert::error::{DOMAIN, ErrorStatus};
 use yard_proto::v1;
 
 fn sample_job() -> Object {
@@ -58,7 +58,7 @@ fn every_rejection_reaches_the_client() {
         error_codes.insert(rejection.code());
         let status = Status::from(refusal.clone());
         assert_eq!((status.code(), status.message()), (status_code, &*refusal.message));
-        assert_eq!(Refused::read(&status), refusal);
+        assert_eq!(ErrorStatus::from_status(&status), refusal);
     }
     assert_eq!(error_codes.len(), rejection_cases().len(), "each rejection has its own error code");
     assert!(error_codes.contains(&ErrorCode::Revoked));
@@ -67,7 +67,7 @@ fn every_rejection_reaches_the_client() {
 #[test]
 fn metadata_and_retry_delay_reach_the_client() {
     let refusal = Rejection::LimitReached { detail: Detail::from_key("jobs"), limit: 7 }.to_proto();
-    let received = Refused::read(&Status::from(refusal.retry_after(1_500)));
+    let received = ErrorStatus::from_status(&Status::from(refusal.retry_after(1_500)));
     assert_eq!(received.metadata["what"], "jobs");
     assert_eq!(received.metadata["limit"], "7");
     assert_eq!(received.retry_after_ms, Some(1_500));
@@ -76,11 +76,11 @@ fn metadata_and_retry_delay_reach_the_client() {
 #[test]
 fn a_conversion_error_names_the_field_or_object() {
     let error = ConvertError::Missing { field: "scope" };
-    let refusal = Refused::from(&error);
+    let refusal = ErrorStatus::from(&error);
     assert_eq!((refusal.code, &*refusal.reason), (Code::InvalidArgument, "Y2006"));
     assert_eq!(refusal.metadata["field"], "scope");
     let error = ConvertError::NoSuch { what: "queue", name: "fast".into() };
-    let refusal = Refused::from(&error);
+    let refusal = ErrorStatus::from(&error);
     assert_eq!((refusal.code, &*refusal.reason), (Code::NotFound, "Y2001"));
     assert_eq!(refusal.message, "there is no queue \"fast\"");
 }
@@ -90,7 +90,7 @@ fn every_problem_of_a_job_file_reaches_the_client() {
     let job_file = b"nodez: 2\ncommand: 'true'\nresources: { gpus: many }\n";
     let problems = Draft::read(job_file, Some("job.yaml")).validate(&Features::all()).unwrap_err();
     assert!(problems.list().len() >= 2);
-    let received = Refused::read(&Status::from(Refused::from(&problems)));
+    let received = ErrorStatus::from_status(&Status::from(ErrorStatus::from(&problems)));
     assert_eq!(received.code, Code::InvalidArgument);
     assert_eq!(received.reason, problems.list()[0].code.to_string());
     assert_eq!(received.message, format!("{} problems in job.yaml", problems.list().len()));
@@ -121,11 +121,11 @@ fn problems_that_do_not_fit_into_the_headers_are_only_counted() {
     job_file.insert_str(0, "nodes: many\n");
     let problems = Draft::read(job_file.as_bytes(), None).validate(&Features::all()).unwrap_err();
     assert_eq!(problems.list().len(), JOB_FILE_PROBLEMS_MAX);
-    let status = Status::from(Refused::from(&problems));
+    let status = Status::from(ErrorStatus::from(&problems));
     assert!(header_bytes(&status) <= CLIENT_HEADER_BYTES_MAX, "{}", header_bytes(&status));
-    let list = Refused::read(&status).problems.unwrap();
+    let list = ErrorStatus::from_status(&status).problems.unwrap();
     assert!(list.problems.len() > 5, "{}", list.problems.len());
-    let problem_count = problems.list().len() + problems.left_out();
+    let problem_count = problems.list().len() + problems.omitted_count();
     assert_eq!(list.problems.len() + list.left_out as usize, problem_count);
 }
 
@@ -145,11 +145,11 @@ fn no_refusal_is_too_long_for_a_client() {
     problems.push(new_problem("Y1002", 91));
     for error_message in ["short", &"Überlänge ".repeat(2_000)] {
         let refusal =
-            Refused::new(Code::InvalidArgument, ErrorCode::InvalidArgument, error_message);
+            ErrorStatus::new(Code::InvalidArgument, ErrorCode::InvalidArgument, error_message);
         let list = v1::ProblemList { problems: problems.clone(), left_out: 3 };
-        let status = Status::from(Refused { problems: Some(list), ..refusal.retry_after(5) });
+        let status = Status::from(ErrorStatus { problems: Some(list), ..refusal.retry_after(5) });
         assert!(header_bytes(&status) <= CLIENT_HEADER_BYTES_MAX, "{}", header_bytes(&status));
-        let received = Refused::read(&status);
+        let received = ErrorStatus::from_status(&status);
         assert_eq!((&*received.reason, received.retry_after_ms), ("Y2006", Some(5)));
         assert!(
             error_message.starts_with(received.message.trim_end_matches(" ...")),
@@ -184,7 +184,7 @@ fn error_info_of_another_domain_is_ignored() {
         details: vec![foreign_error_detail],
     };
     let bytes = status_details.encode_to_vec().into();
-    let received = Refused::read(&Status::with_details(Code::NotFound, "gone", bytes));
-    assert_eq!(received, Refused::plain(Code::NotFound, "gone"));
+    let received = ErrorStatus::from_status(&Status::with_details(Code::NotFound, "gone", bytes));
+    assert_eq!(received, ErrorStatus::without_error_code(Code::NotFound, "gone"));
     assert_ne!(DOMAIN, "elsewhere");
 }

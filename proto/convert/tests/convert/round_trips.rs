@@ -11,7 +11,7 @@ use yard_core::command::{PoolConfig, QuotaLimits, Role, SetupStage, Stamp};
 use yard_core::fit::Unfit;
 use yard_core::job::IsolationClass;
 use yard_core::notice::NoticeKind;
-use yard_proto::convert::{self, ConvertError, known, known_all};
+use yard_proto::convert::{self, ConvertError, decode_enum, decode_enums};
 use yard_proto::v1;
 
 /// Asserts that each enum has `$count` variants, each of which keeps its protobuf number, and that
@@ -50,9 +50,9 @@ fn enums_have_the_same_values_on_both_sides() {
         // `Bars` is the API's name for the scope that a health condition blocks.
         (BlockScope, v1::Bars, 3),
     );
-    let states = known_all::<v1::JobState, JobState>("states", &[1, 6]).unwrap();
+    let states = decode_enums::<v1::JobState, JobState>("states", &[1, 6]).unwrap();
     assert_eq!(states, [JobState::Queued, JobState::Failed]);
-    assert!(known_all::<v1::JobState, JobState>("states", &[1, 99]).is_err());
+    assert!(decode_enums::<v1::JobState, JobState>("states", &[1, 99]).is_err());
 }
 
 /// Asserts that an enum of `yard-core` has `count` variants, each of which keeps its number.
@@ -87,10 +87,10 @@ fn any_cause() -> impl Strategy<Value = ExitCause> {
         any::<u32>().prop_map(ExitCause::GpuFault),
         any::<i32>().prop_map(ExitCause::StartFailed),
         (1..=11).prop_map(|number| {
-            ExitCause::PrepareFailed(known::<v1::PrepareStep, _>("step", number).unwrap())
+            ExitCause::PrepareFailed(decode_enum::<v1::PrepareStep, _>("step", number).unwrap())
         }),
         (1..=5).prop_map(|number| {
-            ExitCause::Lost(known::<v1::LostReason, _>("lost", number).unwrap())
+            ExitCause::Lost(decode_enum::<v1::LostReason, _>("lost", number).unwrap())
         }),
         prop::sample::select(vec![
             ExitCause::OutOfMemory,
@@ -141,12 +141,12 @@ proptest! {
     #[test]
     fn ids_round_trip(value in any::<u128>()) {
         let request_id = RequestId::from_u128(value);
-        let request_id_bytes = convert::request_id_bytes(request_id);
-        prop_assert_eq!(convert::request_id(&request_id_bytes), Ok(request_id));
+        let request_id_bytes = convert::request_id_to_bytes(request_id);
+        prop_assert_eq!(convert::request_id_from_bytes(&request_id_bytes), Ok(request_id));
         let token = TokenId::from_u128(value);
-        prop_assert_eq!(convert::token_id(&convert::token_id_bytes(token)), Ok(token));
+        prop_assert_eq!(convert::token_id_from_bytes(&convert::token_id_to_bytes(token)), Ok(token));
         let cluster = ClusterId::from_u128(value);
-        prop_assert_eq!(convert::cluster_id(&convert::cluster_id_bytes(cluster)), Ok(cluster));
+        prop_assert_eq!(convert::cluster_id_from_bytes(&convert::cluster_id_to_bytes(cluster)), Ok(cluster));
     }
 
     #[test]
@@ -220,15 +220,16 @@ proptest! {
 
 #[test]
 fn an_id_of_the_wrong_length_is_rejected_with_the_expected_length() {
-    let error = convert::request_id(&[1; 15]).unwrap_err();
+    let error = convert::request_id_from_bytes(&[1; 15]).unwrap_err();
     assert_eq!(error.to_string(), "request_id: 15 bytes; give 16");
 }
 
 #[test]
 fn empty_and_overflowing_task_ranges_are_rejected() {
-    let convert_range = |first, len| convert::range(Some(&v1::TaskRange { first, len }));
+    let convert_range =
+        |first, len| convert::task_range_from_proto(Some(&v1::TaskRange { first, len }));
     assert_eq!(convert_range(3, 2), Ok(Some(TaskRange { first: 3, len: 2 })));
-    assert_eq!(convert::range(None), Ok(None));
+    assert_eq!(convert::task_range_from_proto(None), Ok(None));
     assert!(convert_range(3, 0).is_err());
     assert!(convert_range(u32::MAX, 2).is_err());
 }
@@ -236,7 +237,7 @@ fn empty_and_overflowing_task_ranges_are_rejected() {
 #[test]
 fn cluster_time_converts_to_wall_time() {
     let now = v1::Stamp { cluster_ms: 5_000, wall_ms: 1_000_000 };
-    assert_eq!(convert::wall_ms(4_000, &now), 999_000);
-    assert_eq!(convert::wall_ms(6_500, &now), 1_001_500);
-    assert_eq!(convert::wall_ms(0, &v1::Stamp { cluster_ms: 9, wall_ms: 3 }), 0);
+    assert_eq!(convert::estimate_wall_ms(4_000, &now), 999_000);
+    assert_eq!(convert::estimate_wall_ms(6_500, &now), 1_001_500);
+    assert_eq!(convert::estimate_wall_ms(0, &v1::Stamp { cluster_ms: 9, wall_ms: 3 }), 0);
 }

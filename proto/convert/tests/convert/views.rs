@@ -51,7 +51,11 @@ impl TestCluster {
 
     /// Builds an assignment's detail for an older agent, which needs the gang's nodes as a plain
     /// list (`gang`) and not as encoded bytes (`packed_gang`). Asserts that both forms agree.
-    fn unpacked_detail(&self, node: NodeId, id: AssignmentId) -> Option<internal::Detail> {
+    fn unpacked_detail(
+        &self,
+        node: NodeId,
+        id: AssignmentId,
+    ) -> Option<internal::AssignmentDetail> {
         let job = self.state.allocations[id.allocation].job;
         let parsed_spec = ParsedSpec::parse(&self.state.jobs[job]);
         let layout =
@@ -107,7 +111,7 @@ impl TestCluster {
         };
         let name = name.to_string();
         let join = NodeCommand::Join { token, secret_sha256, name, inventory };
-        match self.apply_ok(Actor::Bearer, Command::Node(join)) {
+        match self.apply_ok(Actor::TokenBearer, Command::Node(join)) {
             Reply::Node { node, .. } => node,
             other => panic!("{other:?}"),
         }
@@ -235,7 +239,7 @@ fn an_assignment_detail_has_its_job_launch_spec_gpus_and_gang() {
     assert_eq!((detail.job_id, &*detail.job_name, &*detail.owner), (id.0, "llama-ft", "ada"));
     assert_eq!((&*detail.unix_login, &*detail.experiment), ("ada1", "digits"));
     assert_eq!((detail.node_rank, &*detail.group_name), (1, "main"));
-    let launch = LaunchSpec::from_payload(&detail.launch).unwrap();
+    let launch = LaunchSpec::from_payload(&detail.launch_spec).unwrap();
     assert_eq!((launch.start_mode, launch.program.arguments.len()), (StartMode::Ranks, 3));
     let command_of =
         |text: &str| yard_common::spec::JobSpec::from_json(text).unwrap().command.clone();
@@ -249,7 +253,7 @@ fn an_assignment_detail_has_its_job_launch_spec_gpus_and_gang() {
     let gang: Vec<_> = detail
         .gang
         .iter()
-        .map(|node| (&*node.address, node.ranks, node.first_rank, node.gpus))
+        .map(|node| (&*node.address, node.rank_count, node.first_rank, node.gpu_count))
         .collect();
     assert_eq!(gang, [("n1.lan", 2, 0, 2), ("n2.lan", 2, 2, 2)]);
     assert_eq!((detail.task_count, detail.tasks.len()), (1, 1));
@@ -288,7 +292,7 @@ fn ranks_use_the_network_that_all_their_nodes_are_on() {
         cluster.unpacked_detail(nodes[1], AssignmentId { allocation, group_index: 0 }).unwrap();
     let addresses: Vec<_> = detail.gang.iter().map(|node| &*node.address).collect();
     assert_eq!(addresses, ["10.1.0.1", "10.1.0.2"]);
-    let launch = LaunchSpec::from_payload(&detail.launch).unwrap();
+    let launch = LaunchSpec::from_payload(&detail.launch_spec).unwrap();
     let nccl_variable = launch
         .launcher_variables
         .iter()
@@ -308,7 +312,10 @@ fn details_that_do_not_fit_with_the_desired_set_are_sent_first() {
     let mut cluster = TestCluster::new();
     let node = cluster.join_node("n1", 0);
     let desired_set = cluster.state.desired_set(node).unwrap();
-    let detail = internal::Detail { spec: "x".repeat(3 << 20), ..internal::Detail::default() };
+    let detail = internal::AssignmentDetail {
+        spec: "x".repeat(3 << 20),
+        ..internal::AssignmentDetail::default()
+    };
     let messages =
         yard_convert::detail::desired_set_messages(&desired_set, vec![detail; 5]).unwrap();
     // For each message: whether it lacks the desired set, and the number of its details.
@@ -348,8 +355,11 @@ fn tasks_are_reported_by_user_index() {
     let assignment = AssignmentId { allocation, group_index: 0 };
     let detail = cluster.unpacked_detail(node, assignment).unwrap();
     // Each pair is a task's position and its user index.
-    let tasks: Vec<_> =
-        detail.tasks.iter().map(|task| (task.tasks.unwrap().first, task.shown_first)).collect();
+    let tasks: Vec<_> = detail
+        .tasks
+        .iter()
+        .map(|task| (task.tasks.unwrap().first, task.first_user_index))
+        .collect();
     assert_eq!(tasks, [(0, 0), (1, 8)], "the chain has half of the tasks");
 
     // The first task of the chain runs while the second waits. The first then fails, and is
@@ -408,7 +418,7 @@ fn the_detail_of_a_parameter_sweep_has_the_parameters_of_each_task() {
                 .parameters
                 .iter()
                 .map(|parameter| format!("{}={}", parameter.key, parameter.value));
-            (task.shown_first, pairs.collect::<Vec<_>>().join(" "))
+            (task.first_user_index, pairs.collect::<Vec<_>>().join(" "))
         })
         .collect();
     let expected = [(0, "LR=0.1 SEED=0"), (1, "LR=0.1 SEED=1")];
@@ -431,7 +441,7 @@ fn an_array_task_gets_the_row_of_its_user_index() {
         let detail = cluster.unpacked_detail(node, assignment).unwrap();
         sent_tasks.extend(detail.tasks.iter().map(|task| {
             let position = task.tasks.unwrap().first;
-            (position, task.shown_first, task.parameters[0].value.clone())
+            (position, task.first_user_index, task.parameters[0].value.clone())
         }));
         // The spec in a detail has the placeholder `rows` instead of the array's parameter rows, so
         // that not every assignment receives all of them.
@@ -476,7 +486,7 @@ fn queue_settings_quota_scopes_and_grants_convert_by_name() {
     let error = yard_convert::queue_config_from_proto(&cluster.state, &settings).unwrap_err();
     assert_eq!(error, ConvertError::NoSuch { what: "pool", name: "nowhere".into() });
 
-    let scope = QuotaScope::EachOwner(queue);
+    let scope = QuotaScope::EachOwnerInQueue(queue);
     let scope_message = yard_convert::quota_scope_to_proto(&cluster.state, scope);
     assert_eq!(
         yard_convert::quota_scope_from_proto(&cluster.state, Some(&scope_message)),

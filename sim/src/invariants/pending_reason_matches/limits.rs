@@ -10,7 +10,7 @@ use yard_core::state::{Job, QuotaKey, QuotaUsage, State};
 
 /// Whether usage is measured before or after the placements of the plan.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum UsageTime {
+enum MeasuredAt {
     BeforePlan,
     AfterPlan,
 }
@@ -38,14 +38,14 @@ impl Oracle<'_> {
         let job = self.state.jobs.get(id);
         job.is_some_and(|job| {
             State::quota_subjects(job)
-                .keys_with_scopes()
+                .keys_scopes_and_reasons()
                 .iter()
                 .any(|(quota_key, _, _)| *quota_key == key)
         })
     }
 
     /// The resources that count against a quota key.
-    fn usage_of(&self, key: QuotaKey, measured_at: UsageTime) -> QuotaUsage {
+    fn usage_of(&self, key: QuotaKey, measured_at: MeasuredAt) -> QuotaUsage {
         let mut usage = QuotaUsage::default();
         for (_, allocation) in self
             .state
@@ -61,7 +61,7 @@ impl Oracle<'_> {
                 add_usage(&mut usage, &spare.amounts, spare.gpus.total_parts());
             }
         }
-        if measured_at == UsageTime::BeforePlan {
+        if measured_at == MeasuredAt::BeforePlan {
             return usage;
         }
         let placements = self.plan.placements.iter();
@@ -97,11 +97,11 @@ impl Oracle<'_> {
         &self,
         job: &Job,
         pool: PoolId,
-        measured_at: UsageTime,
+        measured_at: MeasuredAt,
     ) -> BTreeSet<PendingReason> {
         let task_usage = self.minimum_task_usage(pool);
         let mut exceeded_reasons = BTreeSet::new();
-        for (key, scope, reason) in State::quota_subjects(job).keys_with_scopes() {
+        for (key, scope, reason) in State::quota_subjects(job).keys_scopes_and_reasons() {
             let Some(quota) = self.state.quota_table.quota(scope) else { continue };
             let usage = self.usage_of(key, measured_at);
             let nonzero_limit = |amount: u64| (amount > 0).then_some(amount);
@@ -126,23 +126,23 @@ impl Oracle<'_> {
     }
 
     /// Whether one more task would exceed a limit in a pool, once the plan is applied.
-    pub(super) fn is_limited(&self, job: &Job, pool: PoolId) -> bool {
-        !self.exceeded_limits(job, pool, UsageTime::AfterPlan).is_empty()
+    pub(super) fn would_exceed_limit(&self, job: &Job, pool: PoolId) -> bool {
+        !self.exceeded_limits(job, pool, MeasuredAt::AfterPlan).is_empty()
     }
 
     /// Whether one more task would exceed a limit in every pool that it may use, even before the
     /// plan.
-    pub(super) fn is_limited_everywhere(&self, job: &Job) -> bool {
+    pub(super) fn would_exceed_limit_in_every_pool(&self, job: &Job) -> bool {
         let pools = self.allowed_pools(job);
         !pools.is_empty()
             && pools
                 .iter()
-                .all(|pool| !self.exceeded_limits(job, *pool, UsageTime::BeforePlan).is_empty())
+                .all(|pool| !self.exceeded_limits(job, *pool, MeasuredAt::BeforePlan).is_empty())
     }
 
     /// Whether none of a job's quota scopes has a limit.
-    pub(super) fn is_unlimited(&self, job: &Job) -> bool {
-        let keys = State::quota_subjects(job).keys_with_scopes();
+    pub(super) fn has_no_quota(&self, job: &Job) -> bool {
+        let keys = State::quota_subjects(job).keys_scopes_and_reasons();
         keys.iter().all(|(_, scope, _)| self.state.quota_table.quota(*scope).is_none())
     }
 
@@ -154,16 +154,16 @@ impl Oracle<'_> {
     ) -> Result<(), String> {
         let pools = self.allowed_pools(job);
         let exceeded_in_pool = |pool: &PoolId| {
-            let exceeded_before_plan = self.exceeded_limits(job, *pool, UsageTime::BeforePlan);
+            let exceeded_before_plan = self.exceeded_limits(job, *pool, MeasuredAt::BeforePlan);
             exceeded_before_plan
                 .into_iter()
-                .chain(self.exceeded_limits(job, *pool, UsageTime::AfterPlan))
+                .chain(self.exceeded_limits(job, *pool, MeasuredAt::AfterPlan))
                 .collect::<Vec<_>>()
         };
         let exceeded_reasons: BTreeSet<_> = pools.iter().flat_map(exceeded_in_pool).collect();
         // The usage of an exclusive job is known only once its nodes are chosen.
         let is_size_unknown =
-            self.state.task_shapes.get(job.task_shape_id).is_exclusive && !self.is_unlimited(job);
+            self.state.task_shapes.get(job.task_shape_id).is_exclusive && !self.has_no_quota(job);
         if exceeded_reasons.contains(&claimed_reason) || is_size_unknown {
             Ok(())
         } else {

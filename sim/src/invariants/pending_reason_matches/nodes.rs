@@ -6,7 +6,7 @@
 use super::Oracle;
 use std::collections::BTreeSet;
 use yard_common::Amounts;
-use yard_common::gpu::{GPU_PARTS, GpuCount, GpuGrant};
+use yard_common::gpu::{GPU_PARTS, GpuGrant, GpuQuantity};
 use yard_common::id::{JobId, NodeId, PoolId};
 use yard_common::limits::NODE_ASSIGNMENTS_MAX;
 use yard_common::state::NodeState;
@@ -163,11 +163,11 @@ impl<'a> Oracle<'a> {
             .collect();
         let whole_gpu_count = free_parts_by_gpu.iter().filter(|parts| **parts == GPU_PARTS).count();
         let has_enough_gpus = match group.gpus.count {
-            GpuCount::None => true,
-            GpuCount::Whole(count) | GpuCount::Mig(_, count) => {
+            GpuQuantity::None => true,
+            GpuQuantity::Whole(count) | GpuQuantity::Mig(_, count) => {
                 whole_gpu_count >= usize::from(count)
             }
-            GpuCount::Part(needed_parts) => {
+            GpuQuantity::Part(needed_parts) => {
                 free_parts_by_gpu.iter().any(|parts| *parts >= needed_parts)
             }
         };
@@ -180,7 +180,7 @@ impl<'a> Oracle<'a> {
             && self.accepts_job(job, node, assumption)
             && free.occupant_count < NODE_ASSIGNMENTS_MAX
             && (suits_exclusive_job || !shape.is_exclusive)
-            && pool.per_node_amounts(group).fits(&free.amounts)
+            && pool.per_node_amounts(group).fits_in(&free.amounts)
             && has_enough_gpus
     }
 
@@ -192,7 +192,7 @@ impl<'a> Oracle<'a> {
         let devices = nodes().flat_map(|node| node.grantable_devices().map(|(_, device)| device));
         let mut models: BTreeSet<Option<&str>> =
             devices.map(|device| Some(device.model.as_str())).collect();
-        if shape.groups.iter().all(|group| group.gpus.count == GpuCount::None) {
+        if shape.groups.iter().all(|group| group.gpus.count == GpuQuantity::None) {
             if !shape.is_exclusive {
                 models.clear();
             }
@@ -221,7 +221,7 @@ impl<'a> Oracle<'a> {
     /// is then easy to decide exactly whether a task fits.
     pub(super) fn is_simple_job(&self, job: &Job) -> bool {
         let has_one_group = self.state.task_shapes.get(job.task_shape_id).groups.len() == 1;
-        has_one_group && self.is_unlimited(job) && job.node_to_avoid(self.now_ms).is_none()
+        has_one_group && self.has_no_quota(job) && job.node_to_avoid(self.now_ms).is_none()
     }
 
     /// Whether one more task certainly fits on the nodes and within the limits. Always `false` for
@@ -230,13 +230,13 @@ impl<'a> Oracle<'a> {
         let explained_task_shape = &self.shape;
         let [group] = &explained_task_shape.groups[..] else { return false };
         let avoids_node = job.node_to_avoid(self.now_ms).is_some();
-        if avoids_node || explained_task_shape.is_exclusive && !self.is_unlimited(job) {
+        if avoids_node || explained_task_shape.is_exclusive && !self.has_no_quota(job) {
             return false;
         }
         self.placement_domains(job).into_iter().any(|domain| {
             let fits = |node: &(NodeId, &Node)| self.fits(job, group, &domain, *node, assumption);
             let node_count = self.state.nodes.iter().filter(fits).count();
-            node_count >= group.nodes_min as usize && !self.is_limited(job, domain.pool)
+            node_count >= group.nodes_min as usize && !self.would_exceed_limit(job, domain.pool)
         })
     }
 

@@ -8,11 +8,11 @@ use yard_sim::clock::SECOND;
 use yard_sim::ground_truth::Execution;
 
 planted! {
-    "capable_only": detects_start_on_agent_without_the_capability,
-    "attempts_rise": detects_repeated_attempt_number,
+    "capabilities_respected": detects_start_on_agent_without_the_capability,
+    "attempt_numbers_increase": detects_repeated_attempt_number,
     "checkpoints_fenced": detects_checkpoint_of_replaced_attempt,
-    "exit_status_true": detects_success_without_a_real_exit,
-    "stopped_is_no_success": detects_success_of_ranks_that_exited_because_a_peer_was_stopped,
+    "exit_status_accurate": detects_success_without_a_real_exit,
+    "stopped_attempt_not_successful": detects_success_of_ranks_that_exited_because_a_peer_was_stopped,
     "retries_within_budget": detects_retry_beyond_the_budget,
     "retries_within_budget": detects_final_failure_with_retries_remaining,
     "retries_within_budget": detects_free_retry_after_growth_when_an_old_node_fails_first,
@@ -289,7 +289,7 @@ fn accepts_overlapping_attempts_of_a_fenced_job() {
 /// `multi_voter_renewal_at_s`, when a cluster with several voters first renews the lease.
 fn observe_fenced_overlap(overlap_s: u64, multi_voter_renewal_at_s: u64) -> DetectedViolation {
     let mut checkers = Checkers::with_truth(ground_truth_with_job(IsolationClass::Fenced));
-    checkers.truth.first_replicated_renewal_at_us.insert(0, multi_voter_renewal_at_s * SECOND);
+    checkers.truth.first_multi_voter_renewal_at_us.insert(0, multi_voter_renewal_at_s * SECOND);
     checkers.truth.record_start(new_execution(0, 1, 1));
     checkers.truth.record_start(new_execution(1, 2, 2));
     checkers.truth.now_us = overlap_s * SECOND;
@@ -311,7 +311,7 @@ fn accepts_overlap_up_to_the_fence_time() {
 }
 
 #[test]
-fn single_coordinator_fence_time_is_an_hour_until_a_replicated_renewal() {
+fn fence_time_is_an_hour_until_a_cluster_with_several_voters_renews_the_lease() {
     assert_eq!(observe_fenced_overlap(72, 71), None);
     assert_eq!(observe_fenced_overlap(132, 71), Some("fenced_overlap_bounded"));
     assert_eq!(observe_fenced_overlap(3_700, 3_699), Some("fenced_overlap_bounded"));

@@ -9,16 +9,16 @@ use yard_sim::ground_truth::Execution;
 planted! {
     "cordons_explained": detects_cordon_after_only_one_failed_job,
     "leader_fenced": detects_accepted_command_of_a_stale_leader,
-    "leave_is_no_silence": detects_node_marked_lost_within_a_lease_after_maintenance,
-    "notice_empties_node": detects_job_still_on_a_node_whose_notice_is_due,
-    "time_never_falls": detects_cluster_time_ahead_of_true_time,
-    "time_never_falls": detects_decreasing_cluster_time,
-    "time_not_lost": detects_cluster_time_lost_while_a_majority_ran,
-    "dates_kept": detects_start_before_the_not_before_time,
-    "dates_kept": detects_job_still_deferred_after_its_not_before_time,
-    "time_limits_kept": detects_task_running_far_beyond_its_time_limit,
-    "fences_rise": detects_decreasing_fence_on_one_machine,
-    "boots_rise": detects_return_to_an_earlier_boot,
+    "maintenance_not_penalized": detects_node_marked_lost_within_a_lease_after_maintenance,
+    "cloud_notice_drains_node": detects_job_still_on_a_node_whose_notice_is_due,
+    "cluster_time_monotonic": detects_cluster_time_ahead_of_true_time,
+    "cluster_time_monotonic": detects_decreasing_cluster_time,
+    "cluster_time_advances": detects_cluster_time_lost_while_a_majority_ran,
+    "start_dates_respected": detects_start_before_the_not_before_time,
+    "start_dates_respected": detects_job_still_deferred_after_its_not_before_time,
+    "time_limits_enforced": detects_task_running_far_beyond_its_time_limit,
+    "fences_increase": detects_decreasing_fence_on_one_machine,
+    "boots_in_order": detects_return_to_an_earlier_boot,
     "replicas_agree": detects_diverging_replicas,
     "state_check": detects_wrong_allocation_count,
 }
@@ -123,7 +123,7 @@ fn observe_loss_after_maintenance(
     let membership = state.membership.id;
     let mark_lost = yard_core::lease::MarkLost { node, lease: LeaseId(1), membership };
     let mut observe_after = |wait_ms: u64, command, events| {
-        checkers.truth.now_us += wait_ms * yard_sim::clock::MS;
+        checkers.truth.now_us += wait_ms * yard_sim::clock::US_PER_MS;
         checkers.observe_command((LEADER, Command::Node(command)), Ok(Reply::Done), events, &state)
     };
     let node_changed = || vec![Event::ObjectChanged(Object::Node(node))];
@@ -131,7 +131,7 @@ fn observe_loss_after_maintenance(
     let maintenance_events = if is_repeated_request { vec![] } else { node_changed() };
     assert_eq!(observe_after(0, maintenance, maintenance_events), None);
     assert_eq!(observe_after(15_000, NodeCommand::AgentReconnected(node), node_changed()), None);
-    observe_after(lost_after_ms, NodeCommand::Lost(mark_lost), node_changed())
+    observe_after(lost_after_ms, NodeCommand::MarkLost(mark_lost), node_changed())
 }
 
 fn detects_node_marked_lost_within_a_lease_after_maintenance() -> DetectedViolation {

@@ -14,14 +14,14 @@ planted! {
     "one_terminal_state": detects_job_leaving_a_terminal_state,
     "one_terminal_state": detects_task_leaving_a_terminal_state,
     "requests_idempotent": detects_different_replies_to_one_request,
-    "cancel_sticks": detects_grant_to_a_cancelled_task,
-    "cancel_sticks": detects_cancelled_task_that_never_finishes,
+    "cancel_is_final": detects_grant_to_a_cancelled_task,
+    "cancel_is_final": detects_cancelled_task_that_never_finishes,
     "waits_respected": detects_grant_to_a_held_job,
     "waits_respected": detects_grant_on_a_draining_node,
     "pending_reason_matches": detects_pending_reason_that_wrongly_claims_full_nodes,
     "pending_reason_matches": detects_pending_reason_that_contradicts_the_plan,
-    "every_job_ends": detects_job_that_never_finishes,
-    "trials_once": detects_trial_started_without_parameters,
+    "all_jobs_finish": detects_job_that_never_finishes,
+    "trial_decisions_final": detects_trial_started_without_parameters,
 }
 
 const ONE_NODE: u32 = 1;
@@ -220,7 +220,7 @@ fn detects_job_that_never_finishes() -> DetectedViolation {
     let mut cluster = TestCluster::new();
     assert_eq!(describe_unsettled_state(&cluster.state), None);
     cluster.submit(ONE_NODE, |_| ());
-    describe_unsettled_state(&cluster.state).map(|_| "every_job_ends")
+    describe_unsettled_state(&cluster.state).map(|_| "all_jobs_finish")
 }
 
 fn detects_trial_started_without_parameters() -> DetectedViolation {

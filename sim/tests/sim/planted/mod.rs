@@ -4,10 +4,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::ExitCause;
-use yard_common::gpu::{GpuCount, GpuRequest};
+use yard_common::gpu::{GpuQuantity, GpuRequest};
 use yard_common::id::*;
 use yard_core::command::*;
-use yard_core::event::{ApplyResult, Audit, Event};
+use yard_core::event::{ApplyResult, AuditRecord, Event};
 use yard_core::job::{CompiledJob, IsolationClass, RequestedAmount, TaskShape};
 use yard_core::state::State;
 use yard_scheduler::{Cache, SchedulerInputs, WorkBudget, plan};
@@ -22,7 +22,7 @@ use yard_sim::workload::Workload;
 macro_rules! planted {
     ($($invariant:literal: $plant:ident),* $(,)?) => {
         /// The names of the invariants for which the calling module plants a violation.
-        pub(super) const RULES: &[&str] = &[$($invariant),*];
+        pub(super) const INVARIANT_NAMES: &[&str] = &[$($invariant),*];
 
         mod planted {
             $(#[test]
@@ -49,12 +49,17 @@ const SEED: u64 = 1;
 
 #[test]
 fn every_invariant_has_a_planted_violation() {
-    let planted_invariants =
-        [attempts::RULES, cluster::RULES, jobs::RULES, resources::RULES].concat();
+    let planted_invariants = [
+        attempts::INVARIANT_NAMES,
+        cluster::INVARIANT_NAMES,
+        jobs::INVARIANT_NAMES,
+        resources::INVARIANT_NAMES,
+    ]
+    .concat();
     let planted_invariants: BTreeSet<&str> = planted_invariants.into_iter().collect();
     let invariants = all_invariants();
-    // `every_job_ends` has no checker: the world checks it directly.
-    let invariant_names: BTreeSet<&str> = invariants.names().chain(["every_job_ends"]).collect();
+    // `all_jobs_finish` has no checker: the world checks it directly.
+    let invariant_names: BTreeSet<&str> = invariants.names().chain(["all_jobs_finish"]).collect();
     assert_eq!(
         invariant_names, planted_invariants,
         "left: all invariants; right: those with a planted violation"
@@ -69,7 +74,7 @@ fn ground_truth_with_job(class: IsolationClass) -> GroundTruth {
     let no_failures = (0, 0, 0);
     let behavior = JobBehavior {
         run_time_range_ms: (1, 1),
-        failure_permille: no_failures,
+        error_oom_prepare_permille: no_failures,
         is_program_missing: false,
     };
     truth.jobs.insert(JobId(1), JobTruth { compiled, behavior });
@@ -125,7 +130,7 @@ impl Checkers {
         let request_id = Some(RequestId::from_u128(self.request_count));
         let actor = Actor::User(PrincipalId(1));
         let envelope = Envelope { actor, leader, stamp: Stamp::default(), request_id };
-        let audit = Audit {
+        let audit = AuditRecord {
             index: LogIndex(1),
             actor,
             request_id,
@@ -139,7 +144,7 @@ impl Checkers {
             command_index: 0,
             envelope: &envelope,
             command: &command,
-            applied: &applied,
+            result: &applied,
             state,
         };
         self.observe(&Observation::CommandApplied(step))
@@ -152,7 +157,7 @@ impl Checkers {
 
     /// Observes a periodic audit of the state.
     fn observe_audit(&mut self, state: &State) -> DetectedViolation {
-        self.observe(&Observation::Audit { state, machines: &[] })
+        self.observe(&Observation::PeriodicCheck { state, machines: &[] })
     }
 
     /// Observes the end of a run in which a client requested each job of the state.
@@ -225,7 +230,7 @@ impl TestCluster {
         let inventory = machine.inventory().restricted_to_level(self.state.feature_level);
         let name = machine.name.clone();
         let join = NodeCommand::Join { token, secret_sha256, name, inventory };
-        self.apply(Actor::Bearer, Command::Node(join));
+        self.apply(Actor::TokenBearer, Command::Node(join));
     }
 
     /// Applies a command, which must be accepted. Returns its reply and its events.
@@ -253,7 +258,7 @@ impl TestCluster {
         group.nodes_min = node_count;
         group.nodes_max = node_count;
         group.cpus = RequestedAmount::Exactly(1_000);
-        group.gpus = GpuRequest { count: GpuCount::Whole(1), ..GpuRequest::NONE };
+        group.gpus = GpuRequest { count: GpuQuantity::Whole(1), ..GpuRequest::NONE };
         compiled.shape = TaskShape { groups: vec![group], ..TaskShape::default() };
         compiled.array = None;
         compiled.starts_held = false;

@@ -14,15 +14,15 @@ use yard_sim::ground_truth::Execution;
 
 // Generates a test from each pair: an invariant's name, and a function that violates it.
 planted! {
-    "first_not_overtaken": detects_first_gang_being_overtaken,
+    "queue_head_not_overtaken": detects_first_gang_being_overtaken,
     "gang_all_or_nothing": detects_gang_with_a_missing_assignment,
     "gang_all_or_nothing": detects_node_holding_a_released_allocation,
-    "gpu_one_holder": detects_oversubscribed_gpu,
-    "less_is_no_loss": detects_grant_of_more_disk_than_the_node_has,
-    "less_is_no_loss": detects_assignment_lost_without_a_reboot,
-    "limits_kept": detects_grant_beyond_a_quota,
-    "limits_kept": detects_array_exceeding_its_running_limit,
-    "limits_kept": detects_start_allowed_beyond_a_new_quota,
+    "gpu_exclusive": detects_oversubscribed_gpu,
+    "shrunk_node_keeps_jobs": detects_grant_of_more_disk_than_the_node_has,
+    "shrunk_node_keeps_jobs": detects_assignment_lost_without_a_reboot,
+    "quotas_respected": detects_grant_beyond_a_quota,
+    "quotas_respected": detects_array_exceeding_its_running_limit,
+    "quotas_respected": detects_start_allowed_beyond_a_new_quota,
     "queue_order": detects_plan_that_skips_the_first_job,
     "reaped_before_granted": detects_grant_of_a_gpu_with_unreaped_processes,
     "usage_adds_up": detects_released_allocation_without_recorded_usage,
@@ -72,7 +72,7 @@ fn detects_first_gang_being_overtaken() -> DetectedViolation {
 #[test]
 fn detects_overtaking_despite_a_change_of_an_ineligible_node() {
     let violation = observe_overtaken_gang(NodeId(2), |node| node.is_cordoned = true);
-    assert_eq!(violation, Some("first_not_overtaken"));
+    assert_eq!(violation, Some("queue_head_not_overtaken"));
 }
 
 #[test]
@@ -165,7 +165,7 @@ fn observe_shared_gpu(parts: u16) -> DetectedViolation {
     let machine_index = 0;
     let attempt = 1;
     for allocation in [1, 2] {
-        let grant = GpuGrant { devices: DeviceSet::one(2), parts };
+        let grant = GpuGrant { devices: DeviceSet::single(2), parts };
         checkers
             .truth
             .gpu_grants
@@ -269,7 +269,7 @@ fn accepts_grants_up_to_a_quota() {
 fn detects_array_exceeding_its_running_limit() -> DetectedViolation {
     let mut cluster = TestCluster::new();
     let tasks = TaskRange { first: 0, len: 2 };
-    let array = yard_core::job::Array {
+    let array = yard_core::job::TaskArray {
         tasks,
         running_max: Some(2),
         failures_max: None,
@@ -327,7 +327,7 @@ fn observe_grant_next_to_unreaped_processes(held_gpu_index: usize) -> DetectedVi
     let mut checkers = Checkers::with_leader();
     let machine_index = assignment.node.0 as usize;
     let allocation = AllocationId(99);
-    let held_gpu = GpuGrant::whole(DeviceSet::one(held_gpu_index));
+    let held_gpu = GpuGrant::whole(DeviceSet::single(held_gpu_index));
     checkers.truth.gpu_grants.insert((allocation, 0, machine_index), held_gpu);
     checkers.truth.processes.insert((machine_index, AssignmentId { allocation, group_index: 0 }));
     checkers.observe_events(grants, &cluster.state)

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 pub(super) const WILDCARDS: [char; 3] = ['*', '?', '['];
 
 /// The state of one scan of a directory tree for matching files.
-pub(super) struct Glob<'a> {
+pub(super) struct GlobScan<'a> {
     /// The pattern, split into its path components.
     pub(super) components: Vec<&'a str>,
     /// A directory that is not scanned, as a canonical path.
@@ -22,7 +22,7 @@ pub(super) struct Glob<'a> {
     pub(super) on_match: &'a mut dyn FnMut(&Path) -> io::Result<()>,
 }
 
-impl Glob<'_> {
+impl GlobScan<'_> {
     /// Scans a directory and its subdirectories. `positions` are the indexes of the pattern
     /// components that the directory's entries may match; with `**` there can be several. Each
     /// directory is read once, so no file is found twice.

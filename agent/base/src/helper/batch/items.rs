@@ -1,8 +1,8 @@
 //! Reads the items of the job's `batch.items`, each as JSON. The source is a directory, a glob
 //! pattern, or a manifest: a file with one item per line.
 
-use super::glob::{Glob, WILDCARDS};
-use super::{error_context, excerpt, json, other_error, warn};
+use super::glob::{GlobScan, WILDCARDS};
+use super::{error_context, excerpt, io_error, json, warn};
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::Path;
@@ -30,7 +30,7 @@ pub(super) fn read_items(
             (base_dir, pattern.split('/').filter(|component| !component.is_empty()).collect())
         }
         (Err(cause), None) => {
-            return Err(other_error(format!(
+            return Err(io_error(format!(
                 "cannot read batch.items, {source}: {cause}; use an absolute path on a volume or \
                  share, or a path in the job's code"
             )));
@@ -40,7 +40,7 @@ pub(super) fn read_items(
         pattern.push("*");
     }
     let on_match = &mut |path: &Path| on_item(&json::quote(&path.to_string_lossy()));
-    let mut glob = Glob {
+    let mut glob = GlobScan {
         components: pattern,
         excluded_dir: fs::canonicalize(output_dir)?,
         skipped_count: 0,
@@ -62,7 +62,7 @@ pub(super) fn read_items(
 fn read_manifest(path: &Path, on_item: &mut ItemSink<'_>) -> io::Result<()> {
     let extension = path.extension().unwrap_or_default().to_string_lossy().to_lowercase();
     let manifest_error =
-        |problem: String| other_error(format!("batch.items, {}: {problem}", path.display()));
+        |problem: String| io_error(format!("batch.items, {}: {problem}", path.display()));
     if ["csv", "tsv", "json", "parquet", "gz", "zst", "zip"].contains(&&*extension) {
         return Err(manifest_error(format!(
             "a manifest cannot be a .{extension} file; convert it to .jsonl, or to .txt with one \

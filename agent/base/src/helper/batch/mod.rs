@@ -77,7 +77,7 @@ fn run_worker(settings: &Settings, command: Vec<String>) -> io::Result<()> {
         // The line is empty if the connection to the shim has failed.
         let line = send_result.ok().and_then(|()| shim_lines.next()?.ok()).unwrap_or_default();
         let (list_id, unit) =
-            line.split_once(' ').ok_or_else(|| other_error("the worker is being stopped"))?;
+            line.split_once(' ').ok_or_else(|| io_error("the worker is being stopped"))?;
         let store =
             BatchStore::new(&settings.output_dir, settings.job_id, list_id, settings.batch_size);
         let mut score_batch = |batch| {
@@ -106,8 +106,7 @@ fn run_worker(settings: &Settings, command: Vec<String>) -> io::Result<()> {
 
 /// Parses a value that the shim has supplied: a command-line argument, or a field of its reply.
 fn parse_shim_value<T: FromStr>(text: Option<String>) -> io::Result<T> {
-    text.and_then(|text| text.parse().ok())
-        .ok_or_else(|| other_error("invalid message from the shim"))
+    text.and_then(|text| text.parse().ok()).ok_or_else(|| io_error("invalid message from the shim"))
 }
 
 fn log(text: impl Display) {
@@ -125,7 +124,7 @@ fn warn(text: &str) {
 }
 
 /// An I/O error of the kind `Other`, with this message.
-fn other_error(text: impl Into<String>) -> io::Error {
+fn io_error(text: impl Into<String>) -> io::Error {
     io::Error::other(text.into())
 }
 

@@ -1,7 +1,7 @@
 //! Runs the job's command, called the *program* here. The program receives one line per batch on
 //! stdin, and replies with one line on stdout. It is restarted after a crash or a timeout.
 
-use super::{error_context, excerpt, json, log, other_error, warn};
+use super::{error_context, excerpt, io_error, json, log, warn};
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, ChildStdout, Command, Stdio};
@@ -104,7 +104,7 @@ impl Program {
                 self.last_request_id,
                 excerpt(&reply_id)
             );
-            return Err(other_error(format!("{problem}; for each request, {FORMAT_HINT}")));
+            return Err(io_error(format!("{problem}; for each request, {FORMAT_HINT}")));
         }
         self.process = Some(process);
         Ok(reply.and_then(|results| {
@@ -141,7 +141,7 @@ impl Program {
 impl Process {
     fn start(command: &[String]) -> io::Result<Process> {
         let (executable, arguments) =
-            command.split_first().ok_or_else(|| other_error("no command"))?;
+            command.split_first().ok_or_else(|| io_error("no command"))?;
         let mut command = Command::new(executable);
         command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).process_group(0);
         let mut child = command.spawn().map_err(error_context("run", executable.as_ref()))?;
@@ -175,7 +175,7 @@ fn read_replies(stdout: ChildStdout, reply_tx: &SyncSender<io::Result<(String, R
         // A progress bar may have left an unfinished line in front of the reply.
         let reply_start = line.iter().position(|byte| *byte == b'{').unwrap_or(0);
         let reply = match len as u64 {
-            REPLY_BYTES_MAX => Some(Err(other_error("a reply exceeds 256 MiB; lower batch.size"))),
+            REPLY_BYTES_MAX => Some(Err(io_error("a reply exceeds 256 MiB; lower batch.size"))),
             _ => parse_reply(&line[reply_start..]),
         };
         let non_reply_len = if reply.is_some() { reply_start } else { len };
@@ -192,7 +192,7 @@ fn read_replies(stdout: ChildStdout, reply_tx: &SyncSender<io::Result<(String, R
 fn parse_reply(line: &[u8]) -> Option<io::Result<(String, Reply)>> {
     let text = String::from_utf8_lossy(line);
     let invalid_reply =
-        || other_error(format!("invalid reply {}; {FORMAT_HINT}", excerpt(text.trim())));
+        || io_error(format!("invalid reply {}; {FORMAT_HINT}", excerpt(text.trim())));
     let Some(members) = str::from_utf8(line).ok().and_then(json::parse_top_level_parts) else {
         let has_key = |key| {
             [format!("\"{key}\":"), format!("'{key}':")]

@@ -5,7 +5,7 @@
 //! failed.
 
 use super::program::Reply;
-use super::{excerpt, log, other_error};
+use super::{excerpt, io_error, log};
 use std::io;
 
 /// An item with its result, or with the reason for its failure. Each string is JSON.
@@ -82,7 +82,7 @@ impl<F: FnMut(&[String]) -> io::Result<Reply>> Scorer<F> {
         {
             return Ok(());
         }
-        Err(other_error(format!(
+        Err(io_error(format!(
             "the program fails on every item that was tried: {}",
             excerpt(reason)
         )))

@@ -14,7 +14,7 @@
 //! storage.
 
 use super::scorer::ItemOutcome;
-use super::{error_context, items, json, log, other_error};
+use super::{error_context, io_error, items, json, log};
 use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, BufRead, BufReader, BufWriter, Seek, SeekFrom, Write};
@@ -28,7 +28,7 @@ const BATCHES_MAX: u32 = 1_000_000;
 const BATCH_BYTES_MAX: u64 = 256 << 20;
 /// The most items in the sample that tests the scoring program. The program counts as broken only
 /// if they all fail.
-const SAMPLE_COUNT: u32 = 8;
+const SAMPLE_ITEMS_MAX: u32 = 8;
 /// How long a file that another node wrote may take to appear. NFS caches directories for up to a
 /// minute.
 const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(90);
@@ -84,15 +84,13 @@ impl BatchStore {
                 item_count += 1;
                 let batch_offset = index_entries[index_entries.len() - 1];
                 if item_count > ITEMS_MAX {
-                    Err(other_error(format!(
-                        "{source} has over {ITEMS_MAX} items; use several jobs"
-                    )))
+                    Err(io_error(format!("{source} has over {ITEMS_MAX} items; use several jobs")))
                 } else if item_count.div_ceil(self.batch_size) > BATCHES_MAX {
-                    Err(other_error(format!(
+                    Err(io_error(format!(
                         "{source} has over {BATCHES_MAX} batches; raise batch.size"
                     )))
                 } else if items_bytes - batch_offset > BATCH_BYTES_MAX {
-                    Err(other_error("a batch exceeds 256 MiB; lower batch.size"))
+                    Err(io_error("a batch exceeds 256 MiB; lower batch.size"))
                 } else {
                     writeln!(file, "{item}")
                 }
@@ -101,7 +99,7 @@ impl BatchStore {
         if item_count == 0 {
             let hint =
                 if source.contains('{') { "patterns cannot have braces" } else { "check the path" };
-            return Err(other_error(format!("batch.items, {source}, has no items; {hint}")));
+            return Err(io_error(format!("batch.items, {source}, has no items; {hint}")));
         }
         index_entries[0] = item_count.into();
         self.write_atomically(&self.list_dir.join("index"), |file| {
@@ -119,10 +117,7 @@ impl BatchStore {
         let items: Vec<_> =
             BufReader::new(file).lines().take(expected_count).collect::<io::Result<_>>()?;
         if items.len() != expected_count {
-            return Err(other_error(format!(
-                "the list in {} is truncated",
-                self.list_dir.display()
-            )));
+            return Err(io_error(format!("the list in {} is truncated", self.list_dir.display())));
         }
         Ok(items)
     }
@@ -130,7 +125,8 @@ impl BatchStore {
     /// Up to `SAMPLE_ITEMS_MAX` items, spread evenly over the whole list.
     pub(super) fn sample_items(&self) -> io::Result<Vec<String>> {
         let item_count = self.read_item_count()?;
-        let positions = (0..item_count).rev().step_by(item_count.div_ceil(SAMPLE_COUNT) as usize);
+        let positions =
+            (0..item_count).rev().step_by(item_count.div_ceil(SAMPLE_ITEMS_MAX) as usize);
         let item_at = |position: u32| -> io::Result<String> {
             let mut batch_items = self.batch_items(position / self.batch_size)?;
             Ok(batch_items.swap_remove((position % self.batch_size) as usize))
@@ -218,7 +214,7 @@ impl BatchStore {
     fn ensure_no_results_file(&self) -> io::Result<()> {
         let hint = "move it away, or choose another batch.output";
         if self.results_path.exists() {
-            return Err(other_error(format!(
+            return Err(io_error(format!(
                 "{} already exists; {hint}",
                 self.results_path.display()
             )));
@@ -252,7 +248,7 @@ impl BatchStore {
     fn open_list_file(&self, name: &str) -> io::Result<File> {
         let path = self.list_dir.join(name);
         if !path.exists() && self.results_path.exists() {
-            return Err(other_error(format!(
+            return Err(io_error(format!(
                 "{} is complete, and this job's list of items is gone; if the cluster was restored \
                  from a backup, the job had already finished, and these are its results",
                 self.results_path.display()
@@ -261,7 +257,7 @@ impl BatchStore {
         let hint = "batch.output must be on a volume or share that all nodes mount";
         let open_result =
             self.retry_until_visible(|| File::open(&path)).map_err(error_context("read", &path));
-        open_result.map_err(|cause| other_error(format!("{cause}; {hint}")))
+        open_result.map_err(|cause| io_error(format!("{cause}; {hint}")))
     }
 
     /// Retries `read` while its file does not exist, until the visibility deadline.

@@ -78,7 +78,7 @@ fn variable_value(command: &Command, variable_name: &str) -> Option<String> {
 }
 
 #[test]
-fn no_variable_redirects_an_install_out_of_the_environment() {
+fn no_variable_redirects_an_install_out_of_the_virtual_environment() {
     let overrides = [
         ("UV_PROJECT_ENVIRONMENT", "/home/ann/venv"),
         ("UV_LINK_MODE", "symlink"),
@@ -138,7 +138,7 @@ fn a_wheel_is_not_reused_if_it_was_built_differently() {
         uv_cache_directory(&fixture, &[], "torch-2")
     );
     // A package outside the job's code may have changed, so uv must refresh its cache.
-    fixture.packages.node_files.push("/home/ann/mylib".into());
+    fixture.packages.external_files.push("/home/ann/mylib".into());
     assert!(fixture.install_arguments().ends_with("-r r.txt --no-build-isolation --refresh"));
 }
 

@@ -139,7 +139,7 @@ fn replaced_and_additional_indexes_are_detected() {
     ] {
         let packages = read_pyproject(&format!("{PROJECT_SECTION}{section}\n"));
         let actual =
-            (packages.uv_required_by.is_some(), packages.replaces_index, packages.names_index);
+            (packages.uv_required_by.is_some(), packages.replaces_index, packages.specifies_index);
         assert_eq!(actual, (true, replaces_index, names_index), "{section}");
     }
     for (requirements, uv_toml, replaces_index, names_index) in [
@@ -150,7 +150,7 @@ fn replaced_and_additional_indexes_are_detected() {
     ] {
         let packages = read_packages(&[("r.txt", requirements), ("uv.toml", uv_toml)]).unwrap();
         assert_eq!(
-            (packages.replaces_index, packages.names_index),
+            (packages.replaces_index, packages.specifies_index),
             (replaces_index, names_index),
             "{requirements}"
         );

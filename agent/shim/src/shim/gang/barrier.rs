@@ -63,7 +63,7 @@ impl Shim {
         gang.contribute(BARRIER_ROUND, encoded_offer);
         self.barrier = Some(Barrier {
             next_step_index,
-            entered_at_ms: sys::boot_ms(),
+            entered_at_ms: sys::boot_clock_ms(),
             is_reported_slow: false,
         });
         true
@@ -118,11 +118,11 @@ impl Shim {
             self.barrier = None;
             return self.fail_preparation_and_explain(&error);
         }
-        let now_ms = sys::boot_ms();
+        let now_ms = sys::boot_clock_ms();
         if barrier.due_at_ms().is_some_and(|due_at_ms| now_ms >= due_at_ms) {
             barrier.is_reported_slow = true;
             let entered_wall_ms = sys::wall_ms().saturating_sub(now_ms - barrier.entered_at_ms);
-            self.journal.report(FromShim::SlowPrepareStep(
+            self.journal.report_to_agent(FromShim::SlowPrepareStep(
                 "other nodes of the gang".into(),
                 entered_wall_ms,
             ));

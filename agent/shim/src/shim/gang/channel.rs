@@ -83,7 +83,7 @@ pub(super) struct Channel {
     /// The number of received bytes that were acknowledged to the peer.
     acknowledged_bytes: u64,
     /// The received bytes that have not been returned as frames yet.
-    partial_frame: Vec<u8>,
+    receive_buffer: Vec<u8>,
 }
 
 /// Encodes a frame for a channel: its length, then its body.
@@ -156,7 +156,7 @@ impl Channel {
                 let duplicate_len = (self.received_bytes - offset) as usize;
                 if let Some(new_bytes) = bytes.get(duplicate_len..) {
                     self.received_bytes += new_bytes.len() as u64;
-                    self.partial_frame.extend_from_slice(new_bytes);
+                    self.receive_buffer.extend_from_slice(new_bytes);
                 }
             }
             ChannelMessage::Neighbour(_) | ChannelMessage::ParentUnreachable(_) => {
@@ -192,20 +192,20 @@ impl Channel {
     fn take_frames(&mut self, frame_bytes_max: usize) -> Result<Vec<Vec<u8>>, ChannelError> {
         let mut frames = Vec::new();
         let mut offset = 0;
-        while let Some(header) = self.partial_frame.get(offset..offset + FRAME_HEADER_BYTES) {
+        while let Some(header) = self.receive_buffer.get(offset..offset + FRAME_HEADER_BYTES) {
             let len = u32::from_le_bytes([header[0], header[1], header[2], header[3]]) as usize;
             if len > frame_bytes_max {
                 return Err(ChannelError::FrameTooLarge(len));
             }
             let body_start = offset + FRAME_HEADER_BYTES;
-            let Some(body) = self.partial_frame.get(body_start..body_start + len) else { break };
+            let Some(body) = self.receive_buffer.get(body_start..body_start + len) else { break };
             frames.push(body.to_vec());
             offset = body_start + len;
         }
-        self.partial_frame.drain(..offset);
-        if self.partial_frame.is_empty() {
+        self.receive_buffer.drain(..offset);
+        if self.receive_buffer.is_empty() {
             // Free the buffer: a shim has dozens of channels, and each may have held a large frame.
-            self.partial_frame = Vec::new();
+            self.receive_buffer = Vec::new();
         }
         Ok(frames)
     }

@@ -83,9 +83,9 @@ pub struct GangNetwork {
     /// Accepts the connections of neighbours, if there are any.
     listener: Option<UnixListener>,
     /// The connections to the parent and the children, by node rank.
-    neighbour_wires: BTreeMap<u32, FramedConnection>,
+    neighbour_connections: BTreeMap<u32, FramedConnection>,
     /// Connections whose peer has not been identified yet.
-    unidentified_wires: Vec<FramedConnection>,
+    unidentified_connections: Vec<FramedConnection>,
     /// Present if all nodes run on this host. The shim then dials its parent directly.
     local_gang: Option<LocalGang>,
     next_dial_at_ms: u64,
@@ -106,8 +106,8 @@ impl GangNetwork {
             own_node_rank,
             protocol: GangProtocol::new(own_node_rank, node_count),
             listener,
-            neighbour_wires: BTreeMap::new(),
-            unidentified_wires: Vec::new(),
+            neighbour_connections: BTreeMap::new(),
+            unidentified_connections: Vec::new(),
             local_gang,
             next_dial_at_ms: 0,
             dial_backoff_ms: DIAL_BACKOFF_MS_MIN,
@@ -149,7 +149,7 @@ impl GangNetwork {
     /// Why the parent's agent is unreachable, if it has been for at least `duration_ms`.
     pub(crate) fn parent_unreachable_reason(&self, duration_ms: u64) -> Option<&str> {
         let (first_failed_at_ms, reason) = self.parent_unreachable.as_ref()?;
-        (first_failed_at_ms + duration_ms <= sys::boot_ms()).then_some(reason)
+        (first_failed_at_ms + duration_ms <= sys::boot_clock_ms()).then_some(reason)
     }
 
     /// Adds the descriptors to poll.
@@ -157,7 +157,8 @@ impl GangNetwork {
         if let Some(listener) = &self.listener {
             fds.push(PollFd::new(listener.as_fd(), PollFlags::POLLIN));
         }
-        for connection in self.neighbour_wires.values().chain(&self.unidentified_wires) {
+        for connection in self.neighbour_connections.values().chain(&self.unidentified_connections)
+        {
             let write_flags =
                 if connection.has_unsent_bytes() { PollFlags::POLLOUT } else { PollFlags::empty() };
             fds.push(PollFd::new(connection.fd(), PollFlags::POLLIN | write_flags));
@@ -165,7 +166,7 @@ impl GangNetwork {
     }
 
     /// When the parent must be dialled again.
-    pub fn due_at_ms(&self) -> Option<u64> {
+    pub fn dial_due_at_ms(&self) -> Option<u64> {
         self.parent_to_dial().map(|_| self.next_dial_at_ms)
     }
 
@@ -174,12 +175,12 @@ impl GangNetwork {
         self.dial_parent();
         self.accept_connections();
         self.identify_connections();
-        let node_ranks: Vec<u32> = self.neighbour_wires.keys().copied().collect();
+        let node_ranks: Vec<u32> = self.neighbour_connections.keys().copied().collect();
         for node_rank in node_ranks {
-            let Some(connection) = self.neighbour_wires.get_mut(&node_rank) else { continue };
+            let Some(connection) = self.neighbour_connections.get_mut(&node_rank) else { continue };
             match connection.flush().and_then(|()| connection.receive::<ChannelMessage>()) {
                 Ok(messages) => self.handle_neighbour_messages(node_rank, messages),
-                Err(_) => drop(self.neighbour_wires.remove(&node_rank)),
+                Err(_) => drop(self.neighbour_connections.remove(&node_rank)),
             }
         }
         self.send_queued();
@@ -190,21 +191,21 @@ impl GangNetwork {
         if let Some(local_gang) = &self.local_gang {
             local_gang.remove_socket(self.own_node_rank);
         }
-        self.neighbour_wires.clear();
-        self.unidentified_wires.clear();
+        self.neighbour_connections.clear();
+        self.unidentified_connections.clear();
     }
 
     /// If the parent runs on this host and is not connected, returns the `LocalGang` through which
     /// to dial it, and its node rank.
     fn parent_to_dial(&self) -> Option<(&LocalGang, u32)> {
         let parent = parent_node_rank(self.own_node_rank)
-            .filter(|parent| !self.neighbour_wires.contains_key(parent));
+            .filter(|parent| !self.neighbour_connections.contains_key(parent));
         self.local_gang.as_ref().zip(parent)
     }
 
     /// Dials the parent, if it runs on this host.
     fn dial_parent(&mut self) {
-        let now_ms = sys::boot_ms();
+        let now_ms = sys::boot_clock_ms();
         let due_dial = self.parent_to_dial().filter(|_| now_ms >= self.next_dial_at_ms);
         let Some((local_gang, parent)) = due_dial else { return };
         let dial_result = local_gang.connect(parent).and_then(|stream| {
@@ -234,21 +235,21 @@ impl GangNetwork {
             .into_iter()
             .filter(|stream| is_peer_trusted(stream, /* trusted_uid */ None))
         {
-            if self.unidentified_wires.len() >= UNIDENTIFIED_CONNECTIONS_MAX {
-                self.unidentified_wires.remove(0);
+            if self.unidentified_connections.len() >= UNIDENTIFIED_CONNECTIONS_MAX {
+                self.unidentified_connections.remove(0);
             }
-            self.unidentified_wires
+            self.unidentified_connections
                 .extend(FramedConnection::with_receive_limit(stream, MESSAGE_BYTES_MAX));
         }
     }
 
     /// Reads the first message of each new connection, which identifies its peer.
     fn identify_connections(&mut self) {
-        for mut connection in std::mem::take(&mut self.unidentified_wires) {
+        for mut connection in std::mem::take(&mut self.unidentified_connections) {
             let Ok(messages) = connection.receive::<ChannelMessage>() else { continue };
             let mut messages = messages.into_iter();
             match messages.next() {
-                None => self.unidentified_wires.push(connection),
+                None => self.unidentified_connections.push(connection),
                 Some(ChannelMessage::Neighbour(node_rank)) => {
                     self.resume_channel(node_rank, connection);
                     self.handle_neighbour_messages(node_rank, messages.collect());
@@ -257,7 +258,7 @@ impl GangNetwork {
                     let first_failed_at_ms = self
                         .parent_unreachable
                         .take()
-                        .map_or(sys::boot_ms(), |(failed_at_ms, _)| failed_at_ms);
+                        .map_or(sys::boot_clock_ms(), |(failed_at_ms, _)| failed_at_ms);
                     self.parent_unreachable = reason.map(|reason| (first_failed_at_ms, reason));
                 }
                 Some(_) => {
@@ -281,7 +282,7 @@ impl GangNetwork {
             self.parent_unreachable = None;
         }
         if connection.send(&resume_message).is_ok() {
-            self.neighbour_wires.insert(node_rank, connection);
+            self.neighbour_connections.insert(node_rank, connection);
         }
     }
 
@@ -289,7 +290,7 @@ impl GangNetwork {
         for message in messages {
             if let Err(error) = self.protocol.on_message(node_rank, message) {
                 log(format_args!("gang: closing the connection to node rank {node_rank}: {error}"));
-                self.neighbour_wires.remove(&node_rank);
+                self.neighbour_connections.remove(&node_rank);
                 return;
             }
         }
@@ -298,7 +299,7 @@ impl GangNetwork {
     /// Sends queued messages until the sockets' buffers are full.
     fn send_queued(&mut self) {
         let protocol = &mut self.protocol;
-        self.neighbour_wires.retain(|node_rank, connection| {
+        self.neighbour_connections.retain(|node_rank, connection| {
             while !connection.has_unsent_bytes() {
                 let Some(message) = protocol.take_outgoing(*node_rank) else { break };
                 if connection.send(&message).is_err() {
@@ -353,7 +354,7 @@ mod tests {
             let round_complete = GangEvent::RoundComplete { round, parts: parts.clone() };
             assert_eq!(poll_until_events(&mut networks), vec![round_complete; 3]);
             // Break the connections. Both ends must recover.
-            networks[0].neighbour_wires.clear();
+            networks[0].neighbour_connections.clear();
         }
     }
 
@@ -365,7 +366,7 @@ mod tests {
         agent_connection
             .send(&ChannelMessage::ParentUnreachable(Some("connection refused".into())))
             .unwrap();
-        network.unidentified_wires.push(FramedConnection::new(shim_socket).unwrap());
+        network.unidentified_connections.push(FramedConnection::new(shim_socket).unwrap());
         network.poll_peers();
         assert_eq!(network.parent_unreachable_reason(0), Some("connection refused"));
         assert_eq!(
@@ -373,7 +374,7 @@ mod tests {
             None,
             "the parent's agent may only be restarting"
         );
-        assert!(network.unidentified_wires.is_empty());
+        assert!(network.unidentified_connections.is_empty());
     }
 
     #[test]

@@ -7,7 +7,7 @@
 
 mod socket;
 
-use super::checkpoint_watcher::WatcherState;
+use super::checkpoint_watcher::ScannerState;
 use super::pipes::LogPipes;
 use super::run::Shim;
 use super::task::start_with_log_files;
@@ -48,7 +48,7 @@ pub(super) struct MetricsCollector {
     socket: Option<MetricsSocket>,
     /// The metric reader: the process that reads the job's logs and files
     /// ([`crate::metric_reader`]).
-    pub(super) reader: WatcherState,
+    pub(super) reader: ScannerState,
     task_metrics: Option<TaskMetrics>,
     /// A spool file whose upload timed out. While it exists, later tasks do not wait for their
     /// uploads.
@@ -66,7 +66,7 @@ struct TaskMetrics {
     /// The parts of the newest spool file's name.
     spool_file: SpoolFile,
     /// The path of the newest spool file, until it is known to be uploaded.
-    spooled_path: Option<PathBuf>,
+    pending_upload_path: Option<PathBuf>,
     /// The batches that are not known to be uploaded.
     unsent_batches: Recording,
     /// When the newest spool file was written.
@@ -90,7 +90,7 @@ impl MetricsCollector {
     /// Requests the reader's last scan, once the ranks have exited. Returns whether the task has to
     /// wait for the reader.
     pub(super) fn finish_reader(&mut self, log_pipes: &mut LogPipes) -> bool {
-        if matches!(self.reader, WatcherState::Running(_)) {
+        if matches!(self.reader, ScannerState::Running(_)) {
             log_pipes.drain();
         }
         self.reader.request_last_scan(READER_FINISH_TIMEOUT_MS)
@@ -113,9 +113,9 @@ impl MetricsCollector {
 
 impl TaskMetrics {
     fn new(sandbox: &Sandbox, position: u32) -> Option<TaskMetrics> {
-        let (task, attempt) = sandbox.input.chain.tasks().nth(position as usize)?;
-        let job = sandbox.input.assignment.job;
-        let first_rank = sandbox.input.assignment.first_rank();
+        let (task, attempt) = sandbox.shim_input.chain.tasks().nth(position as usize)?;
+        let job = sandbox.shim_input.assignment.job;
+        let first_rank = sandbox.shim_input.assignment.first_rank();
         let resume_checkpoint = sandbox
             .launch
             .checkpoint
@@ -130,7 +130,7 @@ impl TaskMetrics {
             position,
             recorder: Recorder::new(first_rank, resume_step, packages),
             spool_file: SpoolFile { job, task, attempt, first_rank, sequence: 0, is_last: false },
-            spooled_path: None,
+            pending_upload_path: None,
             unsent_batches: Recording::default(),
             written_at_ms: 0,
             due_at_ms: None,
@@ -141,7 +141,8 @@ impl TaskMetrics {
     fn warn(&mut self, sandbox: &Sandbox, text: &str) {
         // Do not write to the log if secrets must be masked in it, or if the file system cannot
         // punch holes: the log is then split into segment files, which allow only one writer.
-        let may_write = !sandbox.input.settings.lacks_hole_punching && sandbox.masker.is_none();
+        let may_write =
+            !sandbox.shim_input.settings.lacks_hole_punching && sandbox.masker.is_none();
         if self.recorder.add_warning(text) && may_write {
             let SpoolFile { task, attempt, first_rank, .. } = self.spool_file;
             let path = sandbox.log_directory(task, attempt).join(format!("{first_rank}.err"));
@@ -154,17 +155,17 @@ impl TaskMetrics {
     /// Returns whether the agent still has to upload the newest spool file. Once the agent has
     /// deleted that file, drops the batches that were in it.
     fn poll_pending_upload(&mut self) -> bool {
-        if self.spooled_path.take_if(|path| !path.exists()).is_some() {
+        if self.pending_upload_path.take_if(|path| !path.exists()).is_some() {
             self.unsent_batches = Recording::default();
         }
-        self.spooled_path.is_some()
+        self.pending_upload_path.is_some()
     }
 
     /// Replaces the spool file with one that also contains the new reports.
     fn flush(&mut self, sandbox: &Sandbox) {
         self.due_at_ms = None;
         if !self.poll_pending_upload()
-            && self.unsent_batches.batches.is_empty()
+            && self.unsent_batches.batch_numbers.is_empty()
             && !self.recorder.has_changes()
         {
             return;
@@ -172,18 +173,18 @@ impl TaskMetrics {
         self.unsent_batches.merge(self.recorder.take_batch());
         self.unsent_batches.downsample(SERIES_POINTS_MAX);
         self.spool_file.sequence += 1;
-        self.written_at_ms = sys::boot_ms();
-        let path = Paths::new(&sandbox.input.settings.data_directory)
+        self.written_at_ms = sys::boot_clock_ms();
+        let path = Paths::new(&sandbox.shim_input.settings.data_directory)
             .metric_spool()
             .join(self.spool_file.to_string());
         let temporary_path = path.with_extension("new");
-        let previous_path = self.spooled_path.take();
+        let previous_path = self.pending_upload_path.take();
         let write_result = fs::write(&temporary_path, self.unsent_batches.to_bytes())
             .and_then(|()| fs::rename(&temporary_path, &path));
         match write_result {
             Ok(()) => {
                 let _ = previous_path.map(fs::remove_file);
-                self.spooled_path = Some(path);
+                self.pending_upload_path = Some(path);
             }
             Err(error) => {
                 let _ = fs::remove_file(temporary_path);
@@ -222,7 +223,8 @@ impl Shim {
     /// pending.
     pub(super) fn serve_metrics(&mut self) -> bool {
         let Some(mut socket) = self.metrics.socket.take() else { return false };
-        let node = self.sandbox.as_ref().and_then(|sandbox| sandbox.input.assignment.this_node());
+        let node =
+            self.sandbox.as_ref().and_then(|sandbox| sandbox.shim_input.assignment.this_node());
         let has_several_ranks = node.is_some_and(|node| node.rank_count > 1);
         let may_have_more = socket.serve(has_several_ranks, |report| {
             let Some((task_metrics, sandbox)) = self.ensure_task_metrics() else {
@@ -250,7 +252,7 @@ impl Shim {
             .as_mut()
             .filter(|task_metrics| task_metrics.recorder.has_changes());
         if let Some((task_metrics, sandbox)) = task_metrics.zip(self.sandbox.as_ref()) {
-            let now_ms = sys::boot_ms();
+            let now_ms = sys::boot_clock_ms();
             let batch_due_at_ms = *task_metrics.due_at_ms.get_or_insert(now_ms + BATCH_DURATION_MS);
             if now_ms >= batch_due_at_ms {
                 if task_metrics.poll_pending_upload()
@@ -269,7 +271,7 @@ impl Shim {
     /// Starts the metric reader once the ranks run, if the job needs one on this node.
     pub(super) fn start_metric_reader(&mut self) {
         let should_start =
-            self.running_task.is_some() && self.metrics.reader == WatcherState::NotStarted;
+            self.running_task.is_some() && self.metrics.reader == ScannerState::NotStarted;
         let Some(sandbox) = self.sandbox.as_ref().filter(|_| should_start) else { return };
         let no_deadline = u64::MAX;
         let start_reader = |reader| {
@@ -278,12 +280,12 @@ impl Shim {
         };
         let reader = sandbox.metric_reader_process("follow").map_err(io::Error::other);
         let start_result = reader.and_then(|reader| reader.map(start_reader).transpose());
-        self.metrics.reader = WatcherState::Done;
+        self.metrics.reader = ScannerState::Done;
         // Creating the task's metrics records the job's Python packages, even if the job reports
         // nothing.
         self.ensure_task_metrics();
         match start_result {
-            Ok(pid) => self.metrics.reader = pid.map_or(WatcherState::Done, WatcherState::Running),
+            Ok(pid) => self.metrics.reader = pid.map_or(ScannerState::Done, ScannerState::Running),
             Err(error) => self.warn_about_metrics(&format!("cannot start the reader: {error}")),
         }
     }
@@ -292,7 +294,7 @@ impl Shim {
     pub(super) fn handle_metric_reader_exit(&mut self, pid: i32, status: WaitStatus) -> bool {
         let is_reader = self.metrics.reader.has_pid(pid);
         if is_reader {
-            self.metrics.reader = WatcherState::Done;
+            self.metrics.reader = ScannerState::Done;
         }
         if is_reader && status != WaitStatus::Exited(0) {
             self.warn_about_metrics(
@@ -313,7 +315,7 @@ impl Shim {
         if let Some(socket) = &mut self.metrics.socket {
             // This value detects clients of one task that report the same metric without a rank, so
             // it must not carry over to the next task.
-            socket.last_unranked_metric = None;
+            socket.previous_client_rankless_metric = None;
         }
         let (Some(task_metrics), Some(sandbox)) = (&mut self.metrics.task_metrics, &self.sandbox)
         else {
@@ -323,8 +325,8 @@ impl Shim {
             task_metrics.spool_file.is_last = true;
             task_metrics.flush(sandbox);
         }
-        let now_ms = sys::boot_ms();
-        let may_wait = self.journal.agent_wire.is_some()
+        let now_ms = sys::boot_clock_ms();
+        let may_wait = self.journal.agent_connection.is_some()
             && self.journal.recorded_state.kill_reason.is_none()
             && !self.metrics.stuck_upload.as_ref().is_some_and(|path| path.exists());
         if task_metrics.poll_pending_upload()
@@ -334,8 +336,11 @@ impl Shim {
             task_metrics.due_at_ms = Some(now_ms + UPLOAD_POLL_INTERVAL_MS);
             return true;
         }
-        let pending_upload_path =
-            self.metrics.task_metrics.take().and_then(|task_metrics| task_metrics.spooled_path);
+        let pending_upload_path = self
+            .metrics
+            .task_metrics
+            .take()
+            .and_then(|task_metrics| task_metrics.pending_upload_path);
         if may_wait {
             self.metrics.stuck_upload = pending_upload_path;
         }

@@ -22,7 +22,7 @@ pub(super) struct MetricsSocket {
     clients: VecDeque<Client>,
     /// The `first_rankless_metric` of the client that set it most recently during the current task.
     /// It is kept after that client has disconnected, to compare successive clients.
-    pub(super) last_unranked_metric: Option<String>,
+    pub(super) previous_client_rankless_metric: Option<String>,
     /// Clients that have sent everything, and wait for the shim to close their connection.
     pub(super) finished_clients: Vec<UnixStream>,
 }
@@ -31,7 +31,7 @@ struct Client {
     stream: UnixStream,
     line_splitter: LineSplitter,
     /// The name of the first metric that the client has reported without a rank.
-    first_unranked_metric: Option<String>,
+    first_rankless_metric: Option<String>,
 }
 
 impl MetricsSocket {
@@ -39,7 +39,7 @@ impl MetricsSocket {
         MetricsSocket {
             listener,
             clients: VecDeque::new(),
-            last_unranked_metric: None,
+            previous_client_rankless_metric: None,
             finished_clients: Vec::new(),
         }
     }
@@ -71,7 +71,7 @@ impl MetricsSocket {
                 self.clients.push_back(Client {
                     stream,
                     line_splitter: LineSplitter::default(),
-                    first_unranked_metric: None,
+                    first_rankless_metric: None,
                 });
             } else {
                 let problem = format!(
@@ -95,16 +95,16 @@ impl MetricsSocket {
             for line in client.line_splitter.push(bytes) {
                 let mut report = Report::parse(&line);
                 let is_first_report_without_rank =
-                    report.rank.is_none() && client.first_unranked_metric.is_none();
+                    report.rank.is_none() && client.first_rankless_metric.is_none();
                 if let Some((name, _)) =
                     report.values.first().filter(|_| is_first_report_without_rank)
                 {
-                    client.first_unranked_metric = Some(name.clone());
+                    client.first_rankless_metric = Some(name.clone());
                     let is_same_as_previous_client =
-                        self.last_unranked_metric.replace(name.clone())
-                            == client.first_unranked_metric;
+                        self.previous_client_rankless_metric.replace(name.clone())
+                            == client.first_rankless_metric;
                     let has_same_metric = |other: &Client| {
-                        other.first_unranked_metric == client.first_unranked_metric
+                        other.first_rankless_metric == client.first_rankless_metric
                     };
                     // Warn if several clients report the same metric without a rank. Successive
                     // clients may belong to one rank, so they cause the warning only on a node with

@@ -48,7 +48,7 @@ struct PendingRequest {
     retry_at_ms: u64,
     /// For each rank that still awaits the signal, by the pid of its main process: the targets that
     /// have already received it.
-    signalled_targets_by_main_pid: BTreeMap<i32, BTreeSet<Target>>,
+    signalled_targets_by_rank: BTreeMap<i32, BTreeSet<Target>>,
     /// When the first process got the signal.
     first_sent_at_ms: Option<u64>,
 }
@@ -57,7 +57,7 @@ impl CheckpointSignal {
     /// Requests the signal for the ranks with these main processes, and replaces any pending
     /// request.
     pub(in crate::shim) fn request(&mut self, main_pids: &[i32]) {
-        let now_ms = sys::boot_ms();
+        let now_ms = sys::boot_clock_ms();
         let undelivered_request =
             self.pending_request.take().filter(|request| request.first_sent_at_ms.is_none());
         let requested_at_ms = undelivered_request.map_or(now_ms, |request| request.requested_at_ms);
@@ -66,7 +66,7 @@ impl CheckpointSignal {
         self.pending_request = Some(PendingRequest {
             requested_at_ms,
             retry_at_ms: now_ms,
-            signalled_targets_by_main_pid,
+            signalled_targets_by_rank: signalled_targets_by_main_pid,
             first_sent_at_ms: None,
         });
     }
@@ -83,10 +83,10 @@ impl CheckpointSignal {
 
     /// Signals the processes that are ready for the signal. Returns a message for the user, if any.
     pub(in crate::shim) fn deliver(&mut self, signal: i32, program: &Program) -> Option<String> {
-        let now_ms = sys::boot_ms();
+        let now_ms = sys::boot_clock_ms();
         let request =
             self.pending_request.as_mut().filter(|request| now_ms >= request.retry_at_ms)?;
-        if request.send(signal, program, now_ms) {
+        if request.signal_remaining_targets(signal, program, now_ms) {
             self.last_sent_at_ms = Some(now_ms);
         }
         let age_ms = now_ms - request.requested_at_ms;
@@ -99,7 +99,7 @@ impl CheckpointSignal {
                 .then(|| self.warn_once(signal))
                 .flatten();
         };
-        if request.signalled_targets_by_main_pid.is_empty()
+        if request.signalled_targets_by_rank.is_empty()
             || now_ms >= first_sent_at_ms + STRAGGLER_TIMEOUT_MS
         {
             self.pending_request = None;
@@ -119,7 +119,7 @@ impl CheckpointSignal {
     ) -> Option<String> {
         let was_sent_recently = self
             .last_sent_at_ms
-            .is_some_and(|sent_at_ms| sys::boot_ms() < sent_at_ms + EXIT_BLAME_WINDOW_MS);
+            .is_some_and(|sent_at_ms| sys::boot_clock_ms() < sent_at_ms + EXIT_BLAME_WINDOW_MS);
         let signal_exit_causes = [ExitCause::Signaled(signal), ExitCause::Exited(128 + signal)];
         if was_sent_recently && signal_exit_causes.contains(&exit_cause) {
             return Some(format!(
@@ -150,14 +150,13 @@ impl CheckpointSignal {
 
 impl PendingRequest {
     /// Signals the targets that have not received the signal yet. Returns whether it signalled any.
-    fn send(&mut self, signal: i32, program: &Program, now_ms: u64) -> bool {
+    fn signal_remaining_targets(&mut self, signal: i32, program: &Program, now_ms: u64) -> bool {
         let is_usr1_or_usr2 = matches!(signal, libc::SIGUSR1 | libc::SIGUSR2);
-        let main_pids: Vec<i32> = self.signalled_targets_by_main_pid.keys().copied().collect();
+        let main_pids: Vec<i32> = self.signalled_targets_by_rank.keys().copied().collect();
         let mut has_sent = false;
         for tree in tree::read_trees(&main_pids, signal, program) {
             let selection = targets::select_for_checkpoint(&tree, is_usr1_or_usr2);
-            let Some(signalled_targets) = self.signalled_targets_by_main_pid.get_mut(&tree.pid)
-            else {
+            let Some(signalled_targets) = self.signalled_targets_by_rank.get_mut(&tree.pid) else {
                 continue;
             };
             let is_old_enough =
@@ -171,7 +170,7 @@ impl PendingRequest {
             if selection.is_complete
                 && selection.targets.iter().all(|target| signalled_targets.contains(target))
             {
-                self.signalled_targets_by_main_pid.remove(&tree.pid);
+                self.signalled_targets_by_rank.remove(&tree.pid);
             }
         }
         self.first_sent_at_ms = self.first_sent_at_ms.or(has_sent.then_some(now_ms));

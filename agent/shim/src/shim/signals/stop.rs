@@ -149,7 +149,7 @@ impl GracefulStop {
         {
             return;
         }
-        let now_ms = sys::boot_ms();
+        let now_ms = sys::boot_clock_ms();
         self.awaited_processes.extend(stop_targets.immediate_targets);
         for launcher in stop_targets.launchers {
             if self
@@ -180,7 +180,7 @@ impl GracefulStop {
 
     /// Checks which processes have exited, and signals the launchers that are due.
     pub(in crate::shim) fn poll(&mut self, signal: i32) {
-        let now_ms = sys::boot_ms();
+        let now_ms = sys::boot_clock_ms();
         if self.poll_at_ms.is_none_or(|poll_at_ms| now_ms < poll_at_ms) {
             return;
         }

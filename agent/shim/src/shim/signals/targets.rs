@@ -54,7 +54,7 @@ enum TreePosition {
     BelowExitingParent,
     /// A shell with a trap is waiting for the process, and may need the process to run to
     /// completion.
-    BelowTrap,
+    BelowShellWithTrap,
 }
 
 impl ProcessTree {
@@ -148,15 +148,15 @@ impl StopTargets {
         }
         let is_childless_program = tree.kind == ProcessKind::Program && tree.children.is_empty();
         match position {
-            TreePosition::BelowTrap if tree.kind != ProcessKind::Launcher => {}
+            TreePosition::BelowShellWithTrap if tree.kind != ProcessKind::Launcher => {}
             TreePosition::BelowExitingParent if is_childless_program => {
                 self.bystanders.push(tree.root_target())
             }
-            TreePosition::Rank | TreePosition::BelowExitingParent | TreePosition::BelowTrap => {
-                self.immediate_targets.push(tree.root_target())
-            }
+            TreePosition::Rank
+            | TreePosition::BelowExitingParent
+            | TreePosition::BelowShellWithTrap => self.immediate_targets.push(tree.root_target()),
         }
-        let position = if position == TreePosition::BelowTrap {
+        let position = if position == TreePosition::BelowShellWithTrap {
             position
         } else {
             TreePosition::BelowExitingParent
@@ -176,7 +176,7 @@ impl StopTargets {
         }
         for child in &tree.children {
             if tree.kind == ProcessKind::Shell && !child.is_background {
-                self.add_tree(child, TreePosition::BelowTrap);
+                self.add_tree(child, TreePosition::BelowShellWithTrap);
             } else {
                 let is_deferred = false;
                 self.add_all_launchers(child, is_deferred);

@@ -16,7 +16,7 @@ const DEPTH_MAX: usize = 32;
 
 /// Scripts and Python modules that start worker processes, and kill them 30 s after receiving any
 /// signal.
-const LAUNCHERS: [&str; 11] = [
+const FRAMEWORK_LAUNCHERS: [&str; 11] = [
     "torchrun",
     "torch.distributed.run",
     "torch.distributed.launch",
@@ -231,7 +231,7 @@ fn classify_command(command_line: &[String]) -> ProcessKind {
         Some(interpreter) if interpreter.is_python() => base_name(python_program(arguments)),
         Some(_) | None => base_name(executable),
     };
-    if LAUNCHERS.contains(&name.as_str()) || WRAPPERS.contains(&name.as_str()) {
+    if FRAMEWORK_LAUNCHERS.contains(&name.as_str()) || WRAPPERS.contains(&name.as_str()) {
         ProcessKind::Launcher
     } else if MPI_PROGRAMS.contains(&name.split('.').next().unwrap_or_default()) {
         ProcessKind::Mpi

@@ -3,8 +3,8 @@
 
 use super::unsaved::EvacuationProblem;
 use super::upload::{CopyItem, CopySource, Uploader};
-use super::{Attempt, run_blocking, uncopied_data};
-use crate::limits::{CODE_BYTES_MAX, CODE_FILES_MAX, FILES_DEPTH_MAX, OUTPUT_NOTE_BYTES_MAX};
+use super::{TaskAttempt, run_blocking, uncopied_data};
+use crate::limits::{CODE_BYTES_MAX, CODE_FILES_MAX, OUTPUT_NOTE_BYTES_MAX, TRANSFER_DEPTH_MAX};
 use crate::session::SessionState;
 use crate::session::data::list_outputs;
 use nix::unistd::{Uid, User};
@@ -21,8 +21,8 @@ use yard_agent_base::paths::Paths;
 use yard_agent_base::tree::{TreeEntry, WalkEvent, WalkRoot, stat_at, walk};
 use yard_agent_sys::wall_ms;
 use yard_common::id::{AttemptNumber, JobId};
-use yard_proto::EVACUATED_LOGS;
-use yard_proto::internal::OutputSizes;
+use yard_proto::EVACUATED_LOGS_OUTPUT_NAME;
+use yard_proto::internal::OutputListing;
 use yard_runtime::digest::{Hash, Sha256};
 
 /// The copies that one attempt needs.
@@ -30,7 +30,7 @@ struct AttemptCopies {
     outputs: Vec<CopyItem>,
     logs: CopyItem,
     /// The listing of the outputs that `yard show` prints. It is stored with the logs.
-    listing: OutputSizes,
+    listing: OutputListing,
 }
 
 /// A summary of the files of one attempt.
@@ -55,20 +55,20 @@ impl AttemptCopies {
 /// Summarizes an attempt's files; `None` if it has none, or they have expired.
 pub(super) fn summarize_contents(
     paths: &Paths,
-    attempt: Attempt,
+    attempt: TaskAttempt,
 ) -> io::Result<Option<ContentSummary>> {
     Ok(required_copies(paths, attempt, wall_ms())?.and_then(|copies| copies.summarize()))
 }
 
 /// All attempts that have a log directory, sorted.
-pub(super) fn list_attempts(paths: &Paths) -> io::Result<Vec<Attempt>> {
+pub(super) fn list_attempts(paths: &Paths) -> io::Result<Vec<TaskAttempt>> {
     let mut attempts = Vec::new();
     for name in list_names(&paths.logs_root())? {
         let Ok(job) = name.parse().map(JobId) else { continue };
         let parse_attempt = |name: &String| {
             let (task, attempt) = name.split_once('.')?;
             let attempt = AttemptNumber(attempt.parse().ok()?);
-            Some(Attempt { job, task: task.parse().ok()?, attempt })
+            Some(TaskAttempt { job, task: task.parse().ok()?, number: attempt })
         };
         attempts
             .extend(list_names(&paths.logs_root().join(name))?.iter().filter_map(parse_attempt));
@@ -89,13 +89,13 @@ pub(super) fn list_names(directory: &Path) -> io::Result<Vec<String>> {
 /// Whether an attempt has an output that is too large for `crate::staging` to copy when the attempt
 /// finishes. Such a copy is a bundle, and has the same limits as a job's code. Returns `None` if
 /// the attempt may still be running.
-pub(super) fn has_large_output(paths: &Paths, attempt: Attempt) -> Option<bool> {
+pub(super) fn has_large_output(paths: &Paths, attempt: TaskAttempt) -> Option<bool> {
     let Some(record) = OutputRecord::read(&attempt.directory(paths)) else {
         let has_assignment =
             yard_agent_base::logs::Retention::new(paths).has_assignment(attempt.job);
         return (!has_assignment).then_some(false);
     };
-    let outputs_dir = paths.outputs(attempt.job, attempt.task, attempt.attempt);
+    let outputs_dir = paths.outputs(attempt.job, attempt.task, attempt.number);
     let mut sizes =
         record.outputs.iter().map(|output| directory_size(&outputs_dir.join(&output.name)));
     let is_shim_gone = !paths.shim_dir(record.assignment).exists();
@@ -108,7 +108,7 @@ pub(super) fn has_large_output(paths: &Paths, attempt: Attempt) -> Option<bool> 
 pub(super) async fn copy_attempt(
     session: &SessionState,
     uploader: &Uploader<'_>,
-    attempt: Attempt,
+    attempt: TaskAttempt,
 ) -> Vec<EvacuationProblem> {
     let paths = session.paths.clone();
     let job = attempt.job;
@@ -165,26 +165,27 @@ pub(super) async fn copy_attempt(
 /// Lists the copies that an attempt needs; `None` if its files have expired or were removed.
 fn required_copies(
     paths: &Paths,
-    attempt: Attempt,
+    attempt: TaskAttempt,
     now_wall_ms: u64,
 ) -> io::Result<Option<AttemptCopies>> {
     let directory = attempt.directory(paths);
-    let mut listing = list_outputs(paths, attempt.job, (attempt.task, attempt.attempt));
-    let expires_at_wall_ms = listing.until_wall_ms;
+    let mut listing = list_outputs(paths, attempt.job, (attempt.task, attempt.number));
+    let expires_at_wall_ms = listing.expires_wall_ms;
     if !fs::exists(&directory)? || expires_at_wall_ms < now_wall_ms {
         return Ok(None);
     }
     // The stored listing must not depend on the node's current state. So clear the assignment flag
     // and the earlier copy errors.
-    listing.is_held = false;
+    listing.has_assignment = false;
     listing.outputs.iter_mut().for_each(|row| row.copy_problem.clear());
     let record = OutputRecord::read(&directory);
-    let outputs_dir = paths.outputs(attempt.job, attempt.task, attempt.attempt);
+    let outputs_dir = paths.outputs(attempt.job, attempt.task, attempt.number);
     let allocation_id = record.as_ref().map_or(0, |record| record.assignment.allocation.0);
     let mut outputs = Vec::new();
     for name in list_names(&outputs_dir)? {
         let undeclared_row = listing.undeclared.iter().find(|row| row.name == name);
-        let expires_at_wall_ms = undeclared_row.map_or(expires_at_wall_ms, |row| row.until_wall_ms);
+        let expires_at_wall_ms =
+            undeclared_row.map_or(expires_at_wall_ms, |row| row.expires_wall_ms);
         if expires_at_wall_ms < now_wall_ms {
             continue;
         }
@@ -209,7 +210,7 @@ fn required_copies(
         };
         outputs.push(item);
     }
-    let logs = AttemptLogs::new(paths, attempt.job, attempt.task, attempt.attempt);
+    let logs = AttemptLogs::new(paths, attempt.job, attempt.task, attempt.number);
     let streams = logs.streams().map_err(io::Error::other)?;
     let stream_sizes: Vec<u8> =
         streams.iter().flat_map(|stream| stream.size.to_le_bytes()).collect();
@@ -221,7 +222,7 @@ fn required_copies(
     let size_bytes =
         log_paths.filter_map(|path| path.symlink_metadata().ok()).map(bytes_on_disk).sum();
     let version = digest(&[&stream_sizes, &listing.encode_to_vec()]);
-    let name = EVACUATED_LOGS.into();
+    let name = EVACUATED_LOGS_OUTPUT_NAME.into();
     let source = CopySource::Logs(logs);
     let is_empty =
         streams.iter().all(|stream| stream.size == 0 || stream.writer == WriterId::Prepare);
@@ -245,7 +246,7 @@ fn owner_login(path: &Path) -> io::Result<String> {
 fn fingerprint(path: &Path) -> io::Result<Hash> {
     let root = WalkRoot::open(path)?.entry().open_directory()?;
     let mut hash = Sha256::default();
-    let _ = walk(root, FILES_DEPTH_MAX, &mut |TreeEntry { parent, name }, event| {
+    let _ = walk(root, TRANSFER_DEPTH_MAX, &mut |TreeEntry { parent, name }, event| {
         hash.update(name.to_bytes_with_nul());
         if event == WalkEvent::NonDirectory
             && let Ok(stat) = stat_at(parent, name, StatxFlags::SIZE | StatxFlags::CTIME)
@@ -272,14 +273,14 @@ mod tests {
     use yard_common::id::AllocationId;
     use yard_core::agent::AssignmentId;
 
-    const ATTEMPT: Attempt = Attempt { job: JobId(8), task: 3, attempt: AttemptNumber(2) };
+    const ATTEMPT: TaskAttempt = TaskAttempt { job: JobId(8), task: 3, number: AttemptNumber(2) };
 
     /// A node with one attempt that expires at 2,000 ms; its undeclared files expire at 1,000 ms.
     fn create_node_with_attempt() -> (tempfile::TempDir, Paths) {
         let directory = tempfile::tempdir().unwrap();
         let paths = Paths::new(directory.path());
         for name in ["model", "workdir"] {
-            let output = paths.outputs(ATTEMPT.job, ATTEMPT.task, ATTEMPT.attempt).join(name);
+            let output = paths.outputs(ATTEMPT.job, ATTEMPT.task, ATTEMPT.number).join(name);
             fs::create_dir_all(&output).unwrap();
             fs::write(output.join("w"), name).unwrap();
         }

@@ -9,8 +9,8 @@ use std::collections::HashMap;
 use std::io::{self, Write};
 use yard_agent_base::logs::{AttemptLogs, FINDINGS_FILE, LogPiece, LogStreamReader};
 use yard_common::limits::LOG_READ_BYTES_MAX;
-use yard_proto::EVACUATED_LOG_INDEX;
-use yard_proto::internal::{IndexedLog, LogGap, LogIndex, LogMark};
+use yard_proto::EVACUATED_LOG_INDEX_FILE;
+use yard_proto::internal::{EvacuatedLogIndex, IndexedLog, LogGap, LogMark};
 use yard_runtime::archive::{ContentId, Entry, EntryKind, Manifest};
 use yard_runtime::digest::Sha256;
 
@@ -25,7 +25,7 @@ pub(super) fn write_archive(logs: &AttemptLogs, output: &mut dyn Write) -> io::R
     }
     // The node's findings about the attempt are not listed as a stream, but are archived like one.
     readers.extend(logs.open_findings().map(|reader| (FINDINGS_FILE.to_string(), reader)));
-    let mut index = LogIndex::default();
+    let mut index = EvacuatedLogIndex::default();
     let mut entries = Vec::new();
     let mut reader_by_content: HashMap<ContentId, &LogStreamReader> = HashMap::new();
     for (name, reader) in &readers {
@@ -42,7 +42,7 @@ pub(super) fn write_archive(logs: &AttemptLogs, output: &mut dyn Write) -> io::R
     let index_bytes = index.encode_to_vec();
     let mut hasher = ContentHasher::default();
     hasher.write_all(&index_bytes)?;
-    entries.push(file_entry(EVACUATED_LOG_INDEX, hasher.finish()));
+    entries.push(file_entry(EVACUATED_LOG_INDEX_FILE, hasher.finish()));
     let manifest = Manifest::new(entries).map_err(io::Error::other)?;
     output.write_all(&Manifest::stream_prefix(&manifest.to_bytes()))?;
     for content_id in manifest.contents() {
@@ -142,7 +142,8 @@ mod tests {
         write_archive(&logs, &mut archive).unwrap();
         yard_runtime::archive::unpack(&archive[..], unpack_dir.path(), 1 << 20).unwrap();
         let read_unpacked = |name| fs::read(unpack_dir.path().join(name)).unwrap();
-        let index = LogIndex::decode(&read_unpacked(EVACUATED_LOG_INDEX)[..]).unwrap();
+        let index =
+            EvacuatedLogIndex::decode(&read_unpacked(EVACUATED_LOG_INDEX_FILE)[..]).unwrap();
         let log = &index.logs[0];
         assert_eq!((log.name.as_str(), log.size_bytes), ("0.out", text.len() as u64));
         assert_eq!(log.marks, [LogMark { size_bytes: 10, wall_ms: 1_000 }]);

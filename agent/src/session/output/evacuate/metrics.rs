@@ -1,7 +1,7 @@
 //! Metrics that no coordinator has stored. They delay the deletion of a machine only for a limited
 //! time, and their loss is noted in the preparation log of their attempt.
 
-use super::Attempt;
+use super::TaskAttempt;
 use super::unsaved::EvacuationProblem;
 use crate::limits::UNSENT_METRICS_TIMEOUT_MS;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,14 +16,14 @@ const METRICS_LOST_MESSAGE: &str = "yard: some metrics of this attempt are lost:
     stored them before the machine was removed; see yard doctor\n";
 
 /// The attempts with unsent metrics, and when each wrote its newest spool file.
-pub(super) fn find_unsent(paths: &Paths) -> io::Result<BTreeMap<Attempt, SystemTime>> {
+pub(super) fn find_unsent(paths: &Paths) -> io::Result<BTreeMap<TaskAttempt, SystemTime>> {
     let spool = paths.metric_spool();
     let mut attempts = BTreeMap::new();
     for file in SpoolFile::list(&spool)? {
         // The file may have been uploaded meanwhile.
         let Ok(metadata) = spool.join(file.to_string()).metadata() else { continue };
         let written_at = metadata.modified()?;
-        let attempt = Attempt { job: file.job, task: file.task, attempt: file.attempt };
+        let attempt = TaskAttempt { job: file.job, task: file.task, number: file.attempt };
         let last_written_at = attempts.entry(attempt).or_insert(written_at);
         *last_written_at = written_at.max(*last_written_at);
     }
@@ -39,7 +39,7 @@ pub(super) fn are_overdue(written_at: SystemTime, now: SystemTime) -> bool {
 }
 
 /// The problem that delays the machine's deletion while an attempt has unsent metrics.
-pub(super) fn unsent_metrics_problem(attempt: Attempt) -> EvacuationProblem {
+pub(super) fn unsent_metrics_problem(attempt: TaskAttempt) -> EvacuationProblem {
     let reason = format!(
         "no coordinator has stored the metrics of job {}; see yard doctor. They keep the machine \
          for at most {} after the job",
@@ -54,8 +54,8 @@ pub(super) fn unsent_metrics_problem(attempt: Attempt) -> EvacuationProblem {
 /// already in `reported_attempts`. Returns whether the message was written.
 pub(super) fn report_loss_once(
     paths: &Paths,
-    attempt: Attempt,
-    reported_attempts: &mut BTreeSet<Attempt>,
+    attempt: TaskAttempt,
+    reported_attempts: &mut BTreeSet<TaskAttempt>,
 ) -> bool {
     if !reported_attempts.insert(attempt) {
         return false;

@@ -24,7 +24,7 @@ mod upload;
 
 pub(crate) use uncopied_data::describe_uncopied_data;
 
-use super::monitor::Attempt;
+use super::monitor::TaskAttempt;
 use crate::session::SessionState;
 use futures_util::{StreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
@@ -49,7 +49,7 @@ const RETRY_DELAY_MS_MIN: u64 = 1_000;
 const RETRY_DELAY_MS_MAX: u64 = 10_000;
 /// The number of rounds that must fail before a possibly temporary problem is reported to the
 /// leader.
-const FAILED_ROUNDS_BEFORE_ANSWER: u32 = 3;
+const FAILED_ROUNDS_BEFORE_REPORT: u32 = 3;
 /// How long finished assignments may take to unmount their volumes and collect their files.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a round waits for log exports that have reported no error.
@@ -60,13 +60,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// node is drained.
 const SCAN_INTERVAL: Duration = Duration::from_secs(2);
 /// The delay before a failed early copy is retried.
-const EARLY_COPY_RETRY_DELAY: Duration = Duration::from_secs(5 * 60);
+const COPY_RETRY_DELAY: Duration = Duration::from_secs(5 * 60);
 
 /// The leader's request, and the answer that the control stream reports.
 #[derive(Debug, Default)]
 pub(crate) struct EvacuationState {
     request: watch::Sender<Evacuate>,
-    pub(in crate::session) answer: watch::Sender<Option<Evacuation>>,
+    pub(in crate::session) answer_to_leader: watch::Sender<Option<Evacuation>>,
     /// Whether the node may power itself off when it cannot reach the coordinators. Such a node
     /// copies small outputs and logs while it is idle.
     may_power_off: bool,
@@ -88,14 +88,14 @@ pub(super) async fn run(session: &SessionState) -> Infallible {
     let mut requests = session.evacuation.request.subscribe();
     // When to retry the early copy of each attempt that was checked for large outputs; `None` means
     // that no retry is needed.
-    let mut large_output_retry_times: BTreeMap<Attempt, Option<Instant>> = BTreeMap::new();
+    let mut large_output_retry_times: BTreeMap<TaskAttempt, Option<Instant>> = BTreeMap::new();
     // The same schedule for the copies that an idle node makes.
     let mut idle_copy_retry_times = BTreeMap::new();
     let mut attempts_with_lost_metrics = BTreeSet::new();
     loop {
         let request = requests.borrow_and_update().clone();
-        replace_if_changed(&session.evacuation.answer, None);
-        if let Some(evacuation_number) = request.drain {
+        replace_if_changed(&session.evacuation.answer_to_leader, None);
+        if let Some(evacuation_number) = request.evacuation_number {
             let checkpoints = &request.checkpoints;
             let evacuation =
                 evacuate(session, evacuation_number, checkpoints, &mut attempts_with_lost_metrics);
@@ -103,8 +103,8 @@ pub(super) async fn run(session: &SessionState) -> Infallible {
                 _ = requests.changed() => {}
                 never = evacuation => match never {},
             }
-        } else if request.after_each_attempt || session.evacuation.may_power_off {
-            if request.after_each_attempt {
+        } else if request.copy_after_each_attempt || session.evacuation.may_power_off {
+            if request.copy_after_each_attempt {
                 copy_large_outputs_early(session, &mut large_output_retry_times, &requests).await;
             }
             if session.evacuation.may_power_off {
@@ -124,7 +124,7 @@ async fn evacuate(
     session: &SessionState,
     evacuation_number: u32,
     checkpoints: &[NeededCheckpoint],
-    attempts_with_lost_metrics: &mut BTreeSet<Attempt>,
+    attempts_with_lost_metrics: &mut BTreeSet<TaskAttempt>,
 ) -> Infallible {
     let started_at = Instant::now();
     let mut backoff = Backoff::new(RETRY_DELAY_MS_MIN, RETRY_DELAY_MS_MAX);
@@ -143,11 +143,12 @@ async fn evacuate(
         // Even overdue metrics count as lost only after a few rounds: the coordinators may have
         // just become reachable.
         let is_lost = |written_at: &SystemTime| {
-            round_count >= FAILED_ROUNDS_BEFORE_ANSWER
+            round_count >= FAILED_ROUNDS_BEFORE_REPORT
                 && metrics::are_overdue(*written_at, SystemTime::now())
         };
         if problems.is_empty() && unsent_metrics.values().all(is_lost) {
-            let mut newly_reported_attempts: Vec<Attempt> = unsent_metrics.into_keys().collect();
+            let mut newly_reported_attempts: Vec<TaskAttempt> =
+                unsent_metrics.into_keys().collect();
             // Keep the attempts whose loss of metrics had not been reported before.
             newly_reported_attempts.retain(|attempt| {
                 metrics::report_loss_once(&session.paths, *attempt, attempts_with_lost_metrics)
@@ -161,10 +162,10 @@ async fn evacuate(
             problems.extend(unsent_metrics.into_keys().map(metrics::unsent_metrics_problem));
         }
         let is_temporary = |problem: &EvacuationProblem| problem.is_temporary;
-        if round_count >= FAILED_ROUNDS_BEFORE_ANSWER || !problems.iter().any(is_temporary) {
+        if round_count >= FAILED_ROUNDS_BEFORE_REPORT || !problems.iter().any(is_temporary) {
             let answer =
                 Evacuation { number: evacuation_number, unsaved_data: summarize(&problems) };
-            if replace_if_changed(&session.evacuation.answer, Some(answer.clone())) {
+            if replace_if_changed(&session.evacuation.answer_to_leader, Some(answer.clone())) {
                 let elapsed_ms = started_at.elapsed().as_millis();
                 match answer.unsaved_data {
                     Some(unsaved_data) => {
@@ -194,7 +195,7 @@ async fn evacuate(
 /// node.
 async fn copy_remaining(
     session: &SessionState,
-    remaining_attempts: &mut Option<Vec<Attempt>>,
+    remaining_attempts: &mut Option<Vec<TaskAttempt>>,
 ) -> Result<Vec<EvacuationProblem>, String> {
     let attempts = match remaining_attempts.clone() {
         Some(attempts) => attempts,
@@ -226,7 +227,7 @@ async fn copy_remaining(
 /// current attempt, so that a drain does not restart a long upload.
 async fn copy_large_outputs_early(
     session: &SessionState,
-    retry_times: &mut BTreeMap<Attempt, Option<Instant>>,
+    retry_times: &mut BTreeMap<TaskAttempt, Option<Instant>>,
     requests: &watch::Receiver<Evacuate>,
 ) {
     let Ok(mut attempts) = list_attempts(&session.paths).await else { return };
@@ -250,13 +251,13 @@ async fn copy_large_outputs_early(
             && let Some(problem) = attempt::copy_attempt(session, &uploader, attempt).await.first()
         {
             tracing::warn!(job = %attempt.job, why = problem.reason, "cannot copy a large output");
-            retry_at = Some(Instant::now() + EARLY_COPY_RETRY_DELAY);
+            retry_at = Some(Instant::now() + COPY_RETRY_DELAY);
         }
         retry_times.insert(attempt, retry_at);
     }
 }
 
-async fn list_attempts(paths: &Paths) -> Result<Vec<Attempt>, String> {
+async fn list_attempts(paths: &Paths) -> Result<Vec<TaskAttempt>, String> {
     let paths = paths.clone();
     let list_result = run_blocking(move || attempt::list_attempts(&paths)).await;
     list_result.map_err(|error| format!("cannot list the logs and outputs on the node: {error}"))
@@ -284,7 +285,7 @@ async fn wait_for_release(paths: &Paths) -> Result<(), String> {
 /// at the deadline.
 async fn wait_for_export(
     session: &SessionState,
-    attempt: Attempt,
+    attempt: TaskAttempt,
     deadline: Instant,
 ) -> Result<(), String> {
     while attempt.pending_export(&session.paths).is_some() {

@@ -8,7 +8,7 @@
 //! change. A lost or damaged receipt only keeps the node powered on.
 
 use super::upload::Uploader;
-use super::{Attempt, EARLY_COPY_RETRY_DELAY, attempt, list_attempts, local_data, run_blocking};
+use super::{COPY_RETRY_DELAY, TaskAttempt, attempt, list_attempts, local_data, run_blocking};
 use crate::limits::CODE_BYTES_MAX;
 use crate::session::SessionState;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,11 +27,11 @@ pub(crate) async fn describe_uncopied_data(session: &SessionState) -> Option<Str
         return Some("the volumes that it serves".into());
     }
     let paths = session.paths.clone();
-    let description = run_blocking(move || find_uncopied(&paths)).await;
+    let description = run_blocking(move || describe_uncopied_files(&paths)).await;
     description.unwrap_or_else(|error| Some(format!("files that cannot be listed: {error}")))
 }
 
-fn find_uncopied(paths: &Paths) -> io::Result<Option<String>> {
+fn describe_uncopied_files(paths: &Paths) -> io::Result<Option<String>> {
     let has_pending_volume_uploads =
         || attempt::list_names(&paths.volume_caches()).map(|names| !names.is_empty());
     if has_assignments(paths)? || has_pending_volume_uploads()? {
@@ -56,7 +56,7 @@ fn find_uncopied(paths: &Paths) -> io::Result<Option<String>> {
 /// is needed.
 pub(super) async fn copy_while_idle(
     session: &SessionState,
-    retry_times: &mut BTreeMap<Attempt, Option<Instant>>,
+    retry_times: &mut BTreeMap<TaskAttempt, Option<Instant>>,
     evacuation_requests: &watch::Receiver<Evacuate>,
 ) {
     let may_copy = || {
@@ -102,32 +102,36 @@ pub(super) async fn copy_while_idle(
                 why = problem.reason,
                 "cannot copy a job's results"
             );
-            retry_at = Some(Instant::now() + EARLY_COPY_RETRY_DELAY);
+            retry_at = Some(Instant::now() + COPY_RETRY_DELAY);
         }
         retry_times.insert(attempt_id, retry_at);
     }
 }
 
 /// Records that the coordinators have this version of an attempt's files.
-pub(super) fn save_receipt(paths: &Paths, attempt_id: Attempt, version: &Hash) -> io::Result<()> {
+pub(super) fn save_receipt(
+    paths: &Paths,
+    attempt_id: TaskAttempt,
+    version: &Hash,
+) -> io::Result<()> {
     fs::create_dir_all(paths.evacuation_receipts())?;
     fs::write(paths.evacuation_receipts().join(receipt_name(attempt_id)), version)
 }
 
 /// The size of an attempt's outputs and logs; `None` if they are empty or have a receipt.
-fn uncopied_bytes(paths: &Paths, attempt_id: Attempt) -> io::Result<Option<u64>> {
+fn uncopied_bytes(paths: &Paths, attempt_id: TaskAttempt) -> io::Result<Option<u64>> {
     let Some(contents) = attempt::summarize_contents(paths, attempt_id)? else { return Ok(None) };
     let receipt =
         fs::read(paths.evacuation_receipts().join(receipt_name(attempt_id))).unwrap_or_default();
     Ok((receipt != contents.version).then_some(contents.size_bytes))
 }
 
-fn receipt_name(attempt_id: Attempt) -> String {
-    format!("{}.{}.{}", attempt_id.job, attempt_id.task, attempt_id.attempt)
+fn receipt_name(attempt_id: TaskAttempt) -> String {
+    format!("{}.{}.{}", attempt_id.job, attempt_id.task, attempt_id.number)
 }
 
 /// Removes the receipts of all attempts but these.
-fn remove_receipts_except(paths: &Paths, attempts: &[Attempt]) -> io::Result<()> {
+fn remove_receipts_except(paths: &Paths, attempts: &[TaskAttempt]) -> io::Result<()> {
     let needed_names: BTreeSet<String> = attempts.iter().copied().map(receipt_name).collect();
     let mut names = attempt::list_names(&paths.evacuation_receipts())?;
     names.retain(|name| !needed_names.contains(name));
@@ -145,7 +149,7 @@ mod tests {
     use super::*;
     use yard_common::id::{AttemptNumber, JobId};
 
-    const ATTEMPT: Attempt = Attempt { job: JobId(8), task: 0, attempt: AttemptNumber(1) };
+    const ATTEMPT: TaskAttempt = TaskAttempt { job: JobId(8), task: 0, number: AttemptNumber(1) };
 
     #[test]
     fn logs_are_uncopied_until_their_last_version_has_a_receipt() {
@@ -154,15 +158,15 @@ mod tests {
         fs::create_dir_all(ATTEMPT.directory(&paths)).unwrap();
         let log = ATTEMPT.directory(&paths).join("0.out");
         fs::write(&log, "").unwrap();
-        assert_eq!(find_uncopied(&paths).unwrap(), None);
+        assert_eq!(describe_uncopied_files(&paths).unwrap(), None);
         fs::write(&log, "epoch 1\n").unwrap();
-        assert_eq!(find_uncopied(&paths).unwrap().unwrap(), "outputs or logs of job 8");
+        assert_eq!(describe_uncopied_files(&paths).unwrap().unwrap(), "outputs or logs of job 8");
         let contents = attempt::summarize_contents(&paths, ATTEMPT).unwrap().unwrap();
         save_receipt(&paths, ATTEMPT, &contents.version).unwrap();
         remove_receipts_except(&paths, &[ATTEMPT]).unwrap();
-        assert_eq!(find_uncopied(&paths).unwrap(), None);
+        assert_eq!(describe_uncopied_files(&paths).unwrap(), None);
         fs::write(&log, "epoch 1\nepoch 2\n").unwrap();
-        assert!(find_uncopied(&paths).unwrap().is_some());
+        assert!(describe_uncopied_files(&paths).unwrap().is_some());
     }
 
     #[test]
@@ -172,10 +176,15 @@ mod tests {
         let checkpoints = paths.root().join("ckpt");
         fs::create_dir_all(ATTEMPT.directory(&paths)).unwrap();
         result_paths::add(&ATTEMPT.directory(&paths), &checkpoints).unwrap();
-        assert_eq!(find_uncopied(&paths).unwrap(), None);
+        assert_eq!(describe_uncopied_files(&paths).unwrap(), None);
         fs::create_dir(&checkpoints).unwrap();
-        assert_eq!(find_uncopied(&paths).unwrap(), None);
+        assert_eq!(describe_uncopied_files(&paths).unwrap(), None);
         fs::write(checkpoints.join("step-5.pt"), "weights").unwrap();
-        assert!(find_uncopied(&paths).unwrap().unwrap().starts_with("the files of job 8 in /"));
+        assert!(
+            describe_uncopied_files(&paths)
+                .unwrap()
+                .unwrap()
+                .starts_with("the files of job 8 in /")
+        );
     }
 }

@@ -2,7 +2,7 @@
 //! created, so it takes no space on the node.
 
 use super::unsaved::{EvacuationProblem, UNKNOWN_SIZE};
-use super::{Attempt, log_archive, run_blocking};
+use super::{TaskAttempt, log_archive, run_blocking};
 use crate::cluster::link;
 use crate::limits::{LOG_READ_BYTES_MAX, REPLICA_COUNT};
 use crate::session::SessionState;
@@ -25,9 +25,10 @@ use yard_agent_base::logs::AttemptLogs;
 use yard_agent_sys::wall_ms;
 use yard_common::id::MemberId;
 use yard_core::agent::coordinators_by_log_replica_preference;
-use yard_proto::internal::put_output_request::What as Part;
+use yard_proto::internal::put_output_request::Payload as Part;
 use yard_proto::internal::{
-    AssignmentRef, EvacuatedHead, OutputHead, OutputSizes, PutOutputRequest, PutOutputResponse,
+    AssignmentRef, EvacuatedCopyHeader, OutputHead, OutputListing, PutOutputRequest,
+    PutOutputResponse,
 };
 use yard_runtime::digest::Hash;
 use yard_runtime::shutdown::CancellationToken;
@@ -74,7 +75,7 @@ pub(super) enum CopySource {
 /// Uploads copies during one *round*, a single pass of the evacuation over all attempts. Caches the
 /// connections for that round.
 pub(super) struct Uploader<'a> {
-    shared: &'a SessionState,
+    session: &'a SessionState,
     /// The client or the connection error of each coordinator. A coordinator that was unreachable
     /// is not tried again in this round.
     clients: Mutex<BTreeMap<MemberId, Result<link::Client, Status>>>,
@@ -145,18 +146,18 @@ impl ResponseTally {
 
 impl<'a> Uploader<'a> {
     pub(super) fn new(session: &'a SessionState) -> Uploader<'a> {
-        Uploader { shared: session, clients: Mutex::default() }
+        Uploader { session, clients: Mutex::default() }
     }
 
     /// Stores a copy. Succeeds when enough coordinators have it on their disks, or its job was
     /// removed. `listing`, the attempt's list of outputs, is stored with the copy.
     pub(super) async fn store(
         &self,
-        attempt: Attempt,
+        attempt: TaskAttempt,
         item: &CopyItem,
-        listing: Option<OutputSizes>,
+        listing: Option<OutputListing>,
     ) -> Result<(), EvacuationProblem> {
-        let members = self.shared.cluster.roster_store.subscribe().borrow().members.clone();
+        let members = self.session.cluster.roster_store.subscribe().borrow().members.clone();
         let preferred_ids =
             coordinators_by_log_replica_preference(attempt.job, members.iter().map(|(id, _)| *id));
         let mut candidates = preferred_ids
@@ -187,7 +188,7 @@ impl<'a> Uploader<'a> {
                 let reason = format!(
                     "the coordinators have no record of its attempt, as after a restore; copy the \
                      files of all such jobs from {} on the machine, then remove it with --force",
-                    self.shared.paths.logs_root().display()
+                    self.session.paths.logs_root().display()
                 );
                 return Err(EvacuationProblem::permanent(None, UNKNOWN_SIZE, reason));
             }
@@ -203,7 +204,7 @@ impl<'a> Uploader<'a> {
             }
             let (piece_tx, piece_rx) = mpsc::channel(QUEUED_PIECES_MAX);
             let (archive_result, responses) = tokio::join!(
-                stream_archive(self.shared, item, piece_tx),
+                stream_archive(self.session, item, piece_tx),
                 send_to_all(
                     targets,
                     build_head(attempt, item, listing.clone(), HeadKind::Upload),
@@ -224,7 +225,7 @@ impl<'a> Uploader<'a> {
     }
 
     fn get_or_connect(&self, id: MemberId, address: &str) -> Result<link::Client, Status> {
-        let cluster = &self.shared.cluster;
+        let cluster = &self.session.cluster;
         let connect = || {
             let relay = cluster.relay_address_for(address);
             let client = link::client_for_member(relay.as_deref(), id, address, &cluster.tls);
@@ -248,12 +249,12 @@ enum HeadKind {
 
 /// The first message of a `put_output` call, which describes the copy.
 fn build_head(
-    attempt: Attempt,
+    attempt: TaskAttempt,
     item: &CopyItem,
-    listing: Option<OutputSizes>,
+    listing: Option<OutputListing>,
     kind: HeadKind,
 ) -> PutOutputRequest {
-    let evacuated = EvacuatedHead {
+    let evacuated = EvacuatedCopyHeader {
         until_wall_ms: item.expires_at_wall_ms,
         remaining_ms: item.expires_at_wall_ms.saturating_sub(wall_ms()),
         version: item.version.to_vec().into(),
@@ -263,13 +264,13 @@ fn build_head(
     };
     let assignment = Some(AssignmentRef {
         allocation_id: item.allocation_id,
-        group: 0,
+        group_index: 0,
         job_id: attempt.job.0,
         task_index: attempt.task,
-        attempt: attempt.attempt.0,
+        attempt: attempt.number.0,
     });
     let head = OutputHead { assignment, name: item.name.clone(), evacuated: Some(evacuated) };
-    PutOutputRequest { what: Some(Part::Head(head)) }
+    PutOutputRequest { payload: Some(Part::Head(head)) }
 }
 
 fn timeout_status() -> Status {
@@ -320,7 +321,7 @@ async fn send_to_all(
         let mut next_piece = Some(first_piece);
         while let Some(data) = next_piece.filter(|_| !queues.is_empty()) {
             for queue in std::mem::take(&mut queues) {
-                let request = PutOutputRequest { what: Some(Part::Data(data.clone())) };
+                let request = PutOutputRequest { payload: Some(Part::Data(data.clone())) };
                 if queue.send_timeout(request, STALL_TIMEOUT).await.is_ok() {
                     queues.push(queue);
                 }

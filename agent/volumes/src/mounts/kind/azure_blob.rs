@@ -1,7 +1,7 @@
 //! Azure Blob Storage containers, mounted with `blobfuse2` or `rclone`.
 
 use super::{
-    Blame, Invocation, MountClient, VolumeKind, cache, cache_time_option_s, config_error,
+    Blame, Invocation, MountClient, VolumeDriver, cache, cache_time_option_s, definition_failure,
     owner_options, rclone, require_single_line, volume_option,
 };
 use crate::mounts::MountRequest;
@@ -9,14 +9,14 @@ use crate::mounts::bind::MountFailure;
 use crate::mounts::client_record::ClientRecord;
 use crate::mounts::volume::VolumeDirectory;
 
-pub(super) static KIND: VolumeKind = VolumeKind {
+pub(super) static KIND: VolumeDriver = VolumeDriver {
     name: "azure-blob",
-    is_per_user: true,
+    needs_mount_per_user: true,
     clients: &[
         MountClient {
             program: BLOBFUSE_PROGRAM,
             package: "blobfuse2",
-            requires_one_of: &[],
+            dependency_alternatives: &[],
             supports_writes: true,
             stays_in_foreground: true,
             build_invocation: blobfuse_invocation,
@@ -63,7 +63,8 @@ struct ContainerAccess<'a> {
 
 fn parse_container_access(request: &MountRequest) -> Result<ContainerAccess<'_>, MountFailure> {
     let parts = request.spec.source.split_once('/');
-    let (account, container) = parts.ok_or_else(|| config_error("write ACCOUNT/CONTAINER"))?;
+    let (account, container) =
+        parts.ok_or_else(|| definition_failure("write ACCOUNT/CONTAINER"))?;
     let custom_endpoint = volume_option(request, "endpoint").map(str::to_string);
     let secret = request.credentials.as_deref().unwrap_or_default();
     let secret = require_single_line(secret)?.trim_start_matches('?');
@@ -84,7 +85,7 @@ pub(super) fn is_sas_token(secret: &str) -> bool {
 }
 
 /// Passes a new SAS token to a running blobfuse2, by rewriting its configuration file.
-pub(super) fn reload_blobfuse(
+pub(super) fn update_blobfuse_token(
     _: &ClientRecord,
     request: &MountRequest,
     volume: VolumeDirectory<'_>,
@@ -168,7 +169,7 @@ fn rclone_invocation(
     }
     let custom_endpoint = volume_option(request, "endpoint").filter(|_| !is_sas_token);
     remote_config.extend(custom_endpoint.map(|url| ("endpoint", url)));
-    let invocation = rclone::build_invocation(request, volume, &remote_config, container)?;
+    let invocation = rclone::build_rclone_invocation(request, volume, &remote_config, container)?;
     Ok(Invocation {
         // Old versions of rclone do not support an account key with a custom endpoint.
         has_azure_key_and_endpoint: custom_endpoint.is_some() && !is_emulated,

@@ -1,20 +1,20 @@
 //! Azure Files shares, mounted over SMB with the account name as user and its key as password.
 
 use super::{
-    Invocation, MountClient, VolumeKind, config_error, mount_args_with_source, owner_options,
-    require_single_line, smb, volume_option,
+    Invocation, MountClient, VolumeDriver, definition_failure, mount_args_with_source,
+    owner_options, require_single_line, smb, volume_option,
 };
 use crate::mounts::MountRequest;
 use crate::mounts::bind::MountFailure;
 use crate::mounts::volume::VolumeDirectory;
 
-pub(super) static KIND: VolumeKind = VolumeKind {
+pub(super) static KIND: VolumeDriver = VolumeDriver {
     name: "azure-files",
-    is_per_user: true,
+    needs_mount_per_user: true,
     clients: &[MountClient {
         program: "mount.cifs",
         package: "cifs-utils",
-        requires_one_of: &[],
+        dependency_alternatives: &[],
         supports_writes: true,
         stays_in_foreground: false,
         build_invocation: azure_files_invocation,
@@ -27,7 +27,7 @@ fn azure_files_invocation(
     volume: VolumeDirectory<'_>,
 ) -> Result<Invocation, MountFailure> {
     let parts = request.spec.source.split_once('/');
-    let (account, share) = parts.ok_or_else(|| config_error("write ACCOUNT/SHARE"))?;
+    let (account, share) = parts.ok_or_else(|| definition_failure("write ACCOUNT/SHARE"))?;
     let key = require_single_line(request.credentials.as_deref().unwrap_or_default())?;
     let mut options = smb::write_credentials_and_build_options(volume, Some((account, key)))?;
     options.extend(owner_options(request));

@@ -1,17 +1,17 @@
 //! BeeGFS, mounted by the kernel.
 
-use super::{Blame, Invocation, MountClient, VolumeKind, mount_args_with_source, volume_option};
+use super::{Blame, Invocation, MountClient, VolumeDriver, mount_args_with_source, volume_option};
 use crate::mounts::MountRequest;
 use crate::mounts::bind::MountFailure;
 use crate::mounts::volume::VolumeDirectory;
 
-pub(super) static KIND: VolumeKind = VolumeKind {
+pub(super) static KIND: VolumeDriver = VolumeDriver {
     name: "beegfs",
-    is_per_user: false,
+    needs_mount_per_user: false,
     clients: &[MountClient {
         program: "mount",
         package: "beegfs-client",
-        requires_one_of: &[DEFAULT_CONFIG_PATH],
+        dependency_alternatives: &[DEFAULT_CONFIG_PATH],
         supports_writes: true,
         stays_in_foreground: false,
         build_invocation: beegfs_invocation,

@@ -129,7 +129,7 @@ fn collect_dirty_state_paths(directory: &Path, dirty_state_paths: &mut Vec<PathB
             }
             // Skip the file of a `yard files put` that is in progress: that transfer flushes it
             // later.
-            Ok(_) if is_partial_upload(&entry.file_name().to_string_lossy()) => {}
+            Ok(_) if is_unfinished_put_file(&entry.file_name().to_string_lossy()) => {}
             Ok(_) => dirty_state_paths.extend(Some(entry.path()).filter(|path| is_dirty(path))),
             // The file was deleted meanwhile.
             Err(_) => {}
@@ -138,7 +138,7 @@ fn collect_dirty_state_paths(directory: &Path, dirty_state_paths: &mut Vec<PathB
 }
 
 /// Whether a file name is that of an incomplete file of `yard files put`.
-fn is_partial_upload(name: &str) -> bool {
+fn is_unfinished_put_file(name: &str) -> bool {
     name.starts_with(".yard-") && name.ends_with(".part")
 }
 

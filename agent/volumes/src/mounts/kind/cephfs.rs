@@ -1,19 +1,19 @@
 //! CephFS, mounted by the kernel.
 
 use super::{
-    Blame, Invocation, MountClient, VolumeKind, mount_args, require_single_line, volume_option,
+    Blame, Invocation, MountClient, VolumeDriver, mount_args, require_single_line, volume_option,
 };
 use crate::mounts::MountRequest;
 use crate::mounts::bind::MountFailure;
 use crate::mounts::volume::VolumeDirectory;
 
-pub(super) static KIND: VolumeKind = VolumeKind {
+pub(super) static KIND: VolumeDriver = VolumeDriver {
     name: "cephfs",
-    is_per_user: false,
+    needs_mount_per_user: false,
     clients: &[MountClient {
         program: "mount.ceph",
         package: "ceph-common",
-        requires_one_of: &[],
+        dependency_alternatives: &[],
         supports_writes: true,
         stays_in_foreground: false,
         build_invocation: cephfs_invocation,

@@ -3,21 +3,21 @@
 //! The program's environment variables and its required behavior are a public interface: see
 //! docs/volumes.md.
 
-use super::{Invocation, MountClient, VolumeKind};
+use super::{Invocation, MountClient, VolumeDriver};
 use crate::mounts::MountRequest;
 use crate::mounts::bind::MountFailure;
 use crate::mounts::volume::VolumeDirectory;
 
-pub(super) static KIND: VolumeKind = VolumeKind {
+pub(super) static KIND: VolumeDriver = VolumeDriver {
     name: "custom",
     // Each Unix user gets a separate mount.
-    is_per_user: true,
+    needs_mount_per_user: true,
     clients: &[MountClient {
         // Empty, since each volume selects its own program.
         program: "",
         package: "",
         // The client depends on no other program or file.
-        requires_one_of: &[],
+        dependency_alternatives: &[],
         supports_writes: true,
         stays_in_foreground: true,
         build_invocation: custom_invocation,

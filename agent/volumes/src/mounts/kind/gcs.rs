@@ -1,7 +1,7 @@
 //! Google Cloud Storage buckets, mounted with `gcsfuse` or `rclone`.
 
 use super::{
-    Blame, Invocation, MountClient, VolumeKind, cache, cache_time_option_s, config_error,
+    Blame, Invocation, MountClient, VolumeDriver, cache, cache_time_option_s, definition_failure,
     owner_options, rclone, volume_option,
 };
 use crate::mounts::MountRequest;
@@ -9,14 +9,14 @@ use crate::mounts::bind::MountFailure;
 use crate::mounts::volume::VolumeDirectory;
 use serde_json::{Map, Value};
 
-pub(super) static KIND: VolumeKind = VolumeKind {
+pub(super) static KIND: VolumeDriver = VolumeDriver {
     name: "gcs",
-    is_per_user: true,
+    needs_mount_per_user: true,
     clients: &[
         MountClient {
             program: "gcsfuse",
             package: "gcsfuse",
-            requires_one_of: rclone::FUSE_HELPERS,
+            dependency_alternatives: rclone::FUSE_HELPERS,
             supports_writes: true,
             stays_in_foreground: true,
             build_invocation: gcsfuse_invocation,
@@ -55,7 +55,7 @@ const SERVICE_ACCOUNT_FIELDS: [&str; 6] =
 fn sanitize_service_account(secret: &str) -> Result<String, MountFailure> {
     let original: Value = serde_json::from_str(secret).unwrap_or_default();
     if original["type"] != "service_account" {
-        return Err(config_error("the volume's secret must be a service account JSON file"));
+        return Err(definition_failure("the volume's secret must be a service account JSON file"));
     }
     let present_fields = SERVICE_ACCOUNT_FIELDS.iter().filter(|name| original[**name].is_string());
     let mut sanitized: Map<String, Value> =
@@ -130,5 +130,5 @@ fn rclone_invocation(
         None => ("anonymous", "true"),
     });
     remote_config.extend(volume_option(request, "endpoint").map(|url| ("endpoint", url)));
-    rclone::build_invocation(request, volume, &remote_config, &request.spec.source)
+    rclone::build_rclone_invocation(request, volume, &remote_config, &request.spec.source)
 }

@@ -1,17 +1,17 @@
 //! GlusterFS volumes, mounted with the native client.
 
-use super::{Blame, Invocation, MountClient, VolumeKind, mount_args, volume_option};
+use super::{Blame, Invocation, MountClient, VolumeDriver, mount_args, volume_option};
 use crate::mounts::MountRequest;
 use crate::mounts::bind::MountFailure;
 use crate::mounts::volume::VolumeDirectory;
 
-pub(super) static KIND: VolumeKind = VolumeKind {
+pub(super) static KIND: VolumeDriver = VolumeDriver {
     name: "glusterfs",
-    is_per_user: false,
+    needs_mount_per_user: false,
     clients: &[MountClient {
         program: "mount.glusterfs",
         package: "glusterfs-client",
-        requires_one_of: &[],
+        dependency_alternatives: &[],
         supports_writes: true,
         stays_in_foreground: false,
         build_invocation: glusterfs_invocation,

@@ -1,17 +1,17 @@
 //! Lustre, mounted by the kernel.
 
-use super::{Blame, Invocation, MountClient, VolumeKind, mount_args, volume_option};
+use super::{Blame, Invocation, MountClient, VolumeDriver, mount_args, volume_option};
 use crate::mounts::MountRequest;
 use crate::mounts::bind::MountFailure;
 use crate::mounts::volume::VolumeDirectory;
 
-pub(super) static KIND: VolumeKind = VolumeKind {
+pub(super) static KIND: VolumeDriver = VolumeDriver {
     name: "lustre",
-    is_per_user: false,
+    needs_mount_per_user: false,
     clients: &[MountClient {
         program: "mount.lustre",
         package: "lustre-client",
-        requires_one_of: &[],
+        dependency_alternatives: &[],
         supports_writes: true,
         stays_in_foreground: false,
         build_invocation: lustre_invocation,

@@ -1,7 +1,7 @@
 //! The kinds of volumes, one per file: the client programs that mount each, their command lines,
 //! and the meaning of their errors.
 //!
-//! To add a kind, add a file to this directory and an entry to [`KINDS`]. Its valid settings are
+//! To add a kind, add a file to this directory and an entry to [`VOLUME_KINDS`]. Its valid settings are
 //! defined in `yard_common::spec::volume`.
 //!
 //! No argument passes through a shell, and options come from a fixed list. A value cannot inject
@@ -53,12 +53,12 @@ pub(super) const SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/
 const THROTTLE_RETRY_DELAYS_S: [u64; 4] = [1, 2, 4, 8];
 
 /// A kind of volume.
-pub struct VolumeKind {
+pub struct VolumeDriver {
     /// The name of the kind in job files.
     pub name: &'static str,
     /// Whether the mount presents all files as owned by one user. If so, each Unix user gets a
     /// separate mount.
-    pub is_per_user: bool,
+    pub needs_mount_per_user: bool,
     /// The clients, in order of preference. Empty for `local` and `tmpfs`, which need no client and
     /// are mounted separately for each job.
     clients: &'static [MountClient],
@@ -71,7 +71,7 @@ struct MountClient {
     /// The package that provides the program.
     package: &'static str,
     /// Programs or files of which the client needs at least one, if any are listed.
-    requires_one_of: &'static [&'static str],
+    dependency_alternatives: &'static [&'static str],
     /// Whether the client supports all write operations that are documented for its kind. If not,
     /// it is used only for read-only mounts.
     supports_writes: bool,
@@ -120,7 +120,7 @@ pub(super) struct PreparedClient {
 }
 
 /// All kinds of volumes, sorted by name.
-pub static KINDS: &[&VolumeKind] = &[
+pub static VOLUME_KINDS: &[&VolumeDriver] = &[
     &azure_blob::KIND,
     &azure_files::KIND,
     &beegfs::KIND,
@@ -128,24 +128,24 @@ pub static KINDS: &[&VolumeKind] = &[
     &custom::KIND,
     &gcs::KIND,
     &glusterfs::KIND,
-    &VolumeKind { name: "local", is_per_user: false, clients: &[] },
+    &VolumeDriver { name: "local", needs_mount_per_user: false, clients: &[] },
     &lustre::KIND,
     &nfs::KIND,
     &s3::KIND,
     &smb::KIND,
     &ssh::KIND,
-    &VolumeKind { name: "tmpfs", is_per_user: false, clients: &[] },
+    &VolumeDriver { name: "tmpfs", needs_mount_per_user: false, clients: &[] },
 ];
 
-impl VolumeKind {
+impl VolumeDriver {
     /// Whether the volume is mounted once on the node and shared by jobs, rather than per job.
-    pub fn is_node_wide(&self) -> bool {
+    pub fn is_mounted_once_per_node(&self) -> bool {
         !self.clients.is_empty()
     }
 
     /// Returns the path of an installed client that supports writes. The path is empty if the kind
     /// needs no client, or is `custom`. The error lists the packages to install.
-    pub fn find_client_path(&self) -> Result<String, String> {
+    pub fn find_writing_client_path(&self) -> Result<String, String> {
         if self.clients.is_empty() {
             return Ok(String::new());
         }
@@ -188,16 +188,16 @@ impl MountClient {
         let find_file = |program: &str| {
             candidate_paths(program, SEARCH_PATH).into_iter().find(|path| Path::new(path).is_file())
         };
-        let has_dependencies = self.requires_one_of.is_empty()
-            || self.requires_one_of.iter().any(|candidate| find_file(candidate).is_some());
+        let has_dependencies = self.dependency_alternatives.is_empty()
+            || self.dependency_alternatives.iter().any(|candidate| find_file(candidate).is_some());
         find_file(self.program).filter(|_| has_dependencies)
     }
 }
 
 /// Finds a kind by name. A custom kind is written `custom.PROGRAM`.
-pub fn find_kind(name: &str) -> Result<&'static VolumeKind, String> {
+pub fn find_kind(name: &str) -> Result<&'static VolumeDriver, String> {
     let kind_name = name.split_once('.').map_or(name, |(kind, _)| kind);
-    let kind = KINDS.iter().copied().find(|kind| kind.name == kind_name);
+    let kind = VOLUME_KINDS.iter().copied().find(|kind| kind.name == kind_name);
     kind.ok_or_else(|| format!("this agent does not support {name} volumes; upgrade the agent"))
 }
 
@@ -212,7 +212,7 @@ pub(super) fn prepare_client(
             |name| format!("the volume has client={name}: install {name} on this node");
         let reason = client_option(&request.spec)
             .map(describe_missing)
-            .or_else(|| kind.find_client_path().err());
+            .or_else(|| kind.find_writing_client_path().err());
         return Err(reason
             .unwrap_or_else(|| format!("{} volumes cannot be mounted node-wide", kind.name))
             .into());
@@ -325,7 +325,7 @@ fn explain_output(program: &str, known_errors: &[KnownError], output: &str) -> M
 
 /// A failure caused by the volume's definition or secret. It counts as the job's fault, since it
 /// would recur on every node.
-fn config_error(reason: impl Into<String>) -> MountFailure {
+fn definition_failure(reason: impl Into<String>) -> MountFailure {
     MountFailure { reason: reason.into(), is_job_fault: true }
 }
 
@@ -334,7 +334,7 @@ fn config_error(reason: impl Into<String>) -> MountFailure {
 fn require_single_line(credentials: &str) -> Result<&str, MountFailure> {
     let line = credentials.trim();
     if line.is_empty() || line.contains(char::is_control) {
-        return Err(config_error("the volume's secret must hold one line of text"));
+        return Err(definition_failure("the volume's secret must hold one line of text"));
     }
     Ok(line)
 }
@@ -345,7 +345,8 @@ fn split_credentials<'a>(
     expected_format: &str,
 ) -> Result<(&'a str, &'a str), MountFailure> {
     let parts = require_single_line(credentials)?.split_once(':');
-    parts.ok_or_else(|| config_error(format!("the volume's secret must be {expected_format}")))
+    parts
+        .ok_or_else(|| definition_failure(format!("the volume's secret must be {expected_format}")))
 }
 
 /// The value of one of the volume's options.

@@ -1,17 +1,17 @@
 //! NFS shares, mounted by the kernel.
 
-use super::{Blame, Invocation, MountClient, VolumeKind, mount_args, volume_option};
+use super::{Blame, Invocation, MountClient, VolumeDriver, mount_args, volume_option};
 use crate::mounts::MountRequest;
 use crate::mounts::bind::MountFailure;
 use crate::mounts::volume::VolumeDirectory;
 
-pub(super) static KIND: VolumeKind = VolumeKind {
+pub(super) static KIND: VolumeDriver = VolumeDriver {
     name: "nfs",
-    is_per_user: false,
+    needs_mount_per_user: false,
     clients: &[MountClient {
         program: "mount.nfs",
         package: "nfs-common",
-        requires_one_of: &[],
+        dependency_alternatives: &[],
         supports_writes: true,
         stays_in_foreground: false,
         build_invocation: nfs_invocation,

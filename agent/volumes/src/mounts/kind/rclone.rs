@@ -3,7 +3,7 @@
 
 use super::cache;
 use super::{Blame, Invocation, KnownError, MountClient, MountRequest, VolumeDirectory};
-use super::{cache_time_option_s, client_command, config_error, run_server_check};
+use super::{cache_time_option_s, client_command, definition_failure, run_server_check};
 use crate::mounts::bind::MountFailure;
 use crate::mounts::client_record::{CLIENT_RECORD_FILE, ClientRecord};
 use crate::mounts::volume::{PROBLEM_CREDENTIALS_REJECTED, PROBLEM_UNRESPONSIVE};
@@ -67,7 +67,7 @@ pub(super) const fn mount_client(
     MountClient {
         program: PROGRAM,
         package: "rclone and fuse3",
-        requires_one_of: FUSE_HELPERS,
+        dependency_alternatives: FUSE_HELPERS,
         supports_writes: true,
         stays_in_foreground: true,
         build_invocation,
@@ -77,7 +77,7 @@ pub(super) const fn mount_client(
 
 /// Writes the configuration of the rclone remote, and builds the command line that mounts
 /// `remote_path`, a bucket or a directory in one.
-pub(super) fn build_invocation(
+pub(super) fn build_rclone_invocation(
     request: &MountRequest,
     volume: VolumeDirectory<'_>,
     remote_config: &[(&str, &str)],
@@ -88,7 +88,7 @@ pub(super) fn build_invocation(
         // rclone would interpret quotes and `%(name)s` references.
         if value.starts_with(['"', '`']) || value.contains("%(") || value.contains(char::is_control)
         {
-            return Err(config_error(format!("the volume's secret is not a valid {name}")));
+            return Err(definition_failure(format!("the volume's secret is not a valid {name}")));
         }
         config_text.push_str(&format!("{name} = {value}\n"));
     }

@@ -25,7 +25,7 @@ pub(in crate::mounts) fn find_reload_method(
     let old_key = record.request.credentials.as_deref()?;
     Some(match (&*record.request.spec.kind, &*record.program) {
         ("s3", rclone::PROGRAM) => ReloadMethod {
-            apply: s3::reload_rclone,
+            apply: s3::update_rclone_key,
             effect_message: "the mount uses the new key within 5 seconds",
         },
         // `mount-s3` reads the file again when its cached key is 15 minutes old.
@@ -38,7 +38,7 @@ pub(in crate::mounts) fn find_reload_method(
             if azure_blob::is_sas_token(old_key) && azure_blob::is_sas_token(new_key) =>
         {
             ReloadMethod {
-                apply: azure_blob::reload_blobfuse,
+                apply: azure_blob::update_blobfuse_token,
                 effect_message: "the mount now uses the new token",
             }
         }

@@ -2,7 +2,7 @@
 //! otherwise with `s3fs` or `rclone`.
 
 use super::{
-    Blame, Invocation, MountClient, VolumeKind, cache, cache_time_option_s, explain_output,
+    Blame, Invocation, MountClient, VolumeDriver, cache, cache_time_option_s, explain_output,
     owner_options, split_credentials, volume_option,
 };
 use super::{mount_args_with_source, rclone, run_server_check};
@@ -14,16 +14,16 @@ use crate::mounts::volume::VolumeDirectory;
 use serde_json::Value;
 use yard_common::spec::volume::bucket;
 
-pub(super) static KIND: VolumeKind = VolumeKind {
+pub(super) static KIND: VolumeDriver = VolumeDriver {
     name: "s3",
-    is_per_user: true,
+    needs_mount_per_user: true,
     // Some error patterns omit their first letter, so that they match whether or not it is
     // capitalized.
     clients: &[
         MountClient {
             program: MOUNT_S3_PROGRAM,
             package: "mount-s3",
-            requires_one_of: &[],
+            dependency_alternatives: &[],
             // `mount-s3` can neither modify nor rename existing files.
             supports_writes: false,
             stays_in_foreground: true,
@@ -41,7 +41,7 @@ pub(super) static KIND: VolumeKind = VolumeKind {
         MountClient {
             program: "s3fs",
             package: "s3fs",
-            requires_one_of: &[],
+            dependency_alternatives: &[],
             supports_writes: true,
             // In the background, s3fs would not report a wrong key.
             stays_in_foreground: true,
@@ -201,7 +201,7 @@ fn rclone_invocation(
     );
     remote_config.extend(region.map(|region| ("region", region)));
     let mut invocation =
-        rclone::build_invocation(request, volume, &remote_config, &request.spec.source)?;
+        rclone::build_rclone_invocation(request, volume, &remote_config, &request.spec.source)?;
     if let Some(access_key) = access_key {
         let script_path = volume.write_file("key.sh", CREDENTIAL_PROCESS_SCRIPT)?;
         let profile = format!("[default]\ncredential_process = /bin/sh {script_path}\n");
@@ -216,7 +216,7 @@ fn rclone_invocation(
 }
 
 /// Passes a new key to rclone, unless the server rejects it: a typo must not break running jobs.
-pub(super) fn reload_rclone(
+pub(super) fn update_rclone_key(
     record: &ClientRecord,
     request: &MountRequest,
     volume: VolumeDirectory<'_>,

@@ -1,20 +1,20 @@
 //! SMB shares of Windows and Samba servers, mounted by the kernel.
 
 use super::{
-    Blame, Invocation, KnownError, MountClient, VolumeKind, config_error, mount_args,
+    Blame, Invocation, KnownError, MountClient, VolumeDriver, definition_failure, mount_args,
     owner_options, split_credentials, volume_option,
 };
 use crate::mounts::MountRequest;
 use crate::mounts::bind::MountFailure;
 use crate::mounts::volume::VolumeDirectory;
 
-pub(super) static KIND: VolumeKind = VolumeKind {
+pub(super) static KIND: VolumeDriver = VolumeDriver {
     name: "smb",
-    is_per_user: true,
+    needs_mount_per_user: true,
     clients: &[MountClient {
         program: "mount.cifs",
         package: "cifs-utils",
-        requires_one_of: &[],
+        dependency_alternatives: &[],
         supports_writes: true,
         stays_in_foreground: false,
         build_invocation: smb_invocation,
@@ -65,7 +65,7 @@ pub(super) fn write_credentials_and_build_options(
     options.push(match login {
         // The kernel would treat the comma as the end of the option.
         Some((user, _)) if user.contains(',') => {
-            return Err(config_error(
+            return Err(definition_failure(
                 "the user name in the volume's secret must not contain a comma",
             ));
         }

@@ -1,20 +1,20 @@
 //! Directories on SSH servers, mounted with `sshfs`.
 
 use super::{
-    Blame, Invocation, MountClient, VolumeKind, config_error, mount_args, owner_options,
+    Blame, Invocation, MountClient, VolumeDriver, definition_failure, mount_args, owner_options,
     volume_option,
 };
 use crate::mounts::MountRequest;
 use crate::mounts::bind::MountFailure;
 use crate::mounts::volume::VolumeDirectory;
 
-pub(super) static KIND: VolumeKind = VolumeKind {
+pub(super) static KIND: VolumeDriver = VolumeDriver {
     name: "ssh",
-    is_per_user: true,
+    needs_mount_per_user: true,
     clients: &[MountClient {
         program: "sshfs",
         package: "sshfs",
-        requires_one_of: &[],
+        dependency_alternatives: &[],
         supports_writes: true,
         stays_in_foreground: false,
         build_invocation: sshfs_invocation,
@@ -40,7 +40,7 @@ fn sshfs_invocation(
     volume: VolumeDirectory<'_>,
 ) -> Result<Invocation, MountFailure> {
     let host_key = volume_option(request, "host_key")
-        .ok_or_else(|| config_error("the volume has no host_key; get it with ssh-keyscan"))?;
+        .ok_or_else(|| definition_failure("the volume has no host_key; get it with ssh-keyscan"))?;
     let known_hosts_path = volume.write_file("known_hosts", &format!("* {host_key}\n"))?;
     let private_key_path = write_private_key(request, volume)?;
     let mut options = owner_options(request);
@@ -80,7 +80,7 @@ pub(super) fn write_private_key(
 ) -> Result<String, MountFailure> {
     let key = request.credentials.as_deref();
     let key = key.ok_or_else(|| {
-        config_error("the volume has no secret; set one that holds a private key")
+        definition_failure("the volume has no secret; set one that holds a private key")
     })?;
     Ok(volume.replace_file("credentials", format!("{}\n", key.trim_end()))?)
 }

@@ -144,8 +144,11 @@ fn find_client(kind: &str, program: &str) -> &'static MountClient {
 #[test]
 fn every_kind_with_a_client_has_a_valid_example() {
     // A kind is node-wide if a mount client mounts it once for all jobs of a node.
-    let node_wide_kinds: Vec<&str> =
-        KINDS.iter().filter(|kind| kind.is_node_wide()).map(|kind| kind.name).collect();
+    let node_wide_kinds: Vec<&str> = VOLUME_KINDS
+        .iter()
+        .filter(|kind| kind.is_mounted_once_per_node())
+        .map(|kind| kind.name)
+        .collect();
     assert_eq!(node_wide_kinds, VALID_VOLUMES.iter().map(|(kind, ..)| *kind).collect::<Vec<_>>());
     for (kind, source, options) in VALID_VOLUMES {
         let yaml = volume_yaml(kind, source, &to_owned_options(options));
@@ -180,7 +183,7 @@ proptest! {
         };
         let parsed_source = parsed.source.as_ref().map_or("", |source| source.as_str());
         let parsed_options: Vec<(String, String)> =
-            parsed.plain_options().map(|(name, value)| (name.into(), value)).collect();
+            parsed.mount_program_options().map(|(name, value)| (name.into(), value)).collect();
         let clean_request = mount_request(kind, source, &to_owned_options(options));
         let injected_request = mount_request(kind, parsed_source, &parsed_options);
         let clean_invocations = build_invocations(&clean_request);

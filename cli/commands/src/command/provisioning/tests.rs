@@ -31,7 +31,7 @@ fn new_pool_has_default_settings() {
 }
 
 #[test]
-fn only_settings_with_a_flag_change() {
+fn flags_change_only_their_own_settings() {
     let old_pool =
         new_pool("--shape a,b --zone x --spot --price a=1,b=2 --create-accounts --vm-image i");
     let with_flags = |flags: &str| apply_flags(Some(&old_pool), flags).unwrap().unwrap();
@@ -85,9 +85,9 @@ fn prices_parse_with_optional_currency_and_unit() {
     for text in ["", "-1", "1e3", "3K", "3.", "3.06/month", "0.0000001", "99999999999999999999"] {
         assert!(parse_hourly_price_micros("--price", text).is_err(), "{text}");
     }
-    assert!(parse_hourly_price_micros("--price", ".06").unwrap_err().hint.contains("your shell"));
+    assert!(parse_hourly_price_micros("--price", ".06").unwrap_err().fix.contains("your shell"));
     assert!(
-        parse_hourly_price_micros("--price", "3,06").unwrap_err().hint.contains("decimal point")
+        parse_hourly_price_micros("--price", "3,06").unwrap_err().fix.contains("decimal point")
     );
 }
 
@@ -125,7 +125,7 @@ fn errors_name_the_flag_the_value_and_the_fix() {
         (Some(&old_pool), "--resources a:cpus=1", "lacks memory", "memory=1TiB"),
     ] {
         let failure = apply_flags(current, flags).unwrap_err();
-        assert!(failure.message.contains(message) && failure.hint.contains(fix), "{failure:?}");
+        assert!(failure.message.contains(message) && failure.fix.contains(fix), "{failure:?}");
         assert_eq!(failure.exit_code, crate::failure::exit::USAGE);
     }
 }

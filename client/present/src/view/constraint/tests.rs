@@ -48,9 +48,9 @@ fn request_above_the_whole_quota_shows_the_command_to_raise_it() {
     let mut exceeded_quota =
         v1::LimitPassed { scope, what: "tasks".into(), limit: 2, held: 2, asked: 2 };
     let expected = "limit on tasks of workspace vision: 2 in use, 2 requested, 2 allowed";
-    assert_eq!(describe_exceeded_limit(&exceeded_quota), expected);
+    assert_eq!(describe_exceeded_quota(&exceeded_quota), expected);
     exceeded_quota.asked = 4;
-    let description = describe_exceeded_limit(&exceeded_quota);
+    let description = describe_exceeded_quota(&exceeded_quota);
     assert!(description.contains("it can never start"), "{description}");
     assert!(description.ends_with(": yard workspace set vision --tasks-max N"), "{description}");
 }

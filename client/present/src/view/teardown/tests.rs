@@ -36,17 +36,17 @@ fn each_obstacle_has_an_outlook_and_a_fix() {
         (machine(MachineState::Deleting), false, Outlook::Doubtful, "--forget"),
     ];
     for (machine, is_connected, outlook, expected_fix) in cases {
-        let obstacles = TeardownObstacles::of_pools(&[pool(0, is_connected)], &[machine]);
+        let obstacles = TeardownObstacles::from_pools(&[pool(0, is_connected)], &[machine]);
         assert_eq!(obstacles.outlook(), Some(outlook), "{obstacles:?}");
         assert!(obstacles.findings()[0].fix.contains(expected_fix), "{obstacles:?}");
     }
     let is_connected = false;
     let stopped_pool = pool(0, is_connected);
-    assert_eq!(TeardownObstacles::of_pools(&[stopped_pool], &[]).outlook(), None);
+    assert_eq!(TeardownObstacles::from_pools(&[stopped_pool], &[]).outlook(), None);
     let is_connected = true;
     let pool_that_can_order = pool(2, is_connected);
     assert_eq!(
-        TeardownObstacles::of_pools(&[pool_that_can_order], &[]).outlook(),
+        TeardownObstacles::from_pools(&[pool_that_can_order], &[]).outlook(),
         Some(Outlook::Blocked)
     );
 }
@@ -55,7 +55,7 @@ fn each_obstacle_has_an_outlook_and_a_fix() {
 fn report_lists_each_vm_once_and_includes_provider_errors() {
     let is_connected = true;
     let mut obstacles =
-        TeardownObstacles::of_pools(&[pool(0, is_connected)], &[machine(MachineState::Deleting)]);
+        TeardownObstacles::from_pools(&[pool(0, is_connected)], &[machine(MachineState::Deleting)]);
     let vm = |name: &str| v1::Vm { name: name.into(), ..Default::default() };
     let list = v1::ProviderVms {
         provider: "cloud".into(),
@@ -63,7 +63,7 @@ fn report_lists_each_vm_once_and_includes_provider_errors() {
         error: "throttled".into(),
     };
     let include_every_vm = |_: &v1::Vm| true;
-    obstacles.add_listed(&[list], include_every_vm);
+    obstacles.add_listed_vms(&[list], include_every_vm);
     let report = obstacles.report(&[PreviousSize { pool: "gpu".into(), min: 1, max: 4 }]);
     let summary = "2 VMs left (1 deleting, 1 unknown), and there may be more\n";
     assert!(report.text.starts_with(summary), "{}", report.text);

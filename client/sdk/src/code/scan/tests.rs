@@ -119,7 +119,7 @@ fn tracked_files_are_uploaded_even_if_gitignore_matches_them() {
 }
 
 #[test]
-fn yardignore_includes_paths_inside_excluded_directories() {
+fn negated_yardignore_rules_include_paths_inside_excluded_directories() {
     let rules = "runs/\n!data/a.csv\n!data/deep/**/*.txt\n!runs/best/\n!*.json\n";
     let root = temp_dir_with(&[(".gitignore", "data/\n.venv/\n"), (".yardignore", rules)]);
     touch(root.path(), "data/a.csv data/b.csv data/deep/x/y/c.txt data/deep/d.txt data/deep/e");
@@ -169,7 +169,7 @@ fn credentials_get_a_warning_unless_yardignore_names_them() {
 }
 
 #[test]
-fn revision_gets_a_plus_if_the_upload_differs_from_the_commit() {
+fn revision_is_marked_as_dirty_if_the_upload_differs_from_the_commit() {
     let root = temp_dir_with(&[("a", "1"), (".gitignore", "out")]);
     let root = root.path();
     for arguments in ["init -q", "add .", "commit -qm a"] {

@@ -193,13 +193,16 @@ async fn damaged_evacuated_copy_counts_as_missing_but_its_intact_files_are_reada
     // The first file is so long that a read at its start does not reach the damage.
     let first_text = "y".repeat(300_000);
     let manifest = manifest_of_texts(&[&first_text, &large_file_text]);
-    let retention =
-        EvacuationPin { expires_wall_ms: u64::MAX, version: [7; 32], output_listing: Vec::new() };
+    let retention = EvacuationRetention {
+        expires_wall_ms: u64::MAX,
+        version: [7; 32],
+        output_listing: Vec::new(),
+    };
     let manifest_bytes = manifest.to_bytes().into();
     let contents = manifest.contents();
     let mut upload = store
         .begin_evacuated(
-            ANN,
+            OWNER,
             manifest_bytes,
             contents,
             (copy_label(JOB), retention),
@@ -218,7 +221,7 @@ async fn damaged_evacuated_copy_counts_as_missing_but_its_intact_files_are_reada
         );
         assert!(
             !store
-                .probe_evacuated(ANN, (copy_label(JOB), [7; 32]), 1, EvacuationQuota::All)
+                .check_evacuated_upload(OWNER, (copy_label(JOB), [7; 32]), 1, EvacuationQuota::All)
                 .await
                 .unwrap()
         );
@@ -253,7 +256,7 @@ async fn submission_verifies_a_large_bundle_again_only_if_its_file_has_changed()
         let path = directory.path().join("packs");
         let store =
             BundleStore::new(path.clone(), Arc::new(crate::env::SystemEnv), CODE_STORE_SETTINGS);
-        change_limits(&store, |limits| limits.free_bytes_min = 0);
+        change_settings(&store, |limits| limits.free_bytes_min = 0);
         let (tree, _) = upload_texts(&store, &[&text]).await.unwrap();
         assert!(store.verify_tree_unless_recent(tree).await.unwrap());
         let file = std::fs::File::options().write(true).open(path.join("code-1.pack")).unwrap();

@@ -34,8 +34,8 @@ fn label_on_lost_node(job: u64) -> CopyLabel {
 #[tokio::test(start_paused = true)]
 async fn oldest_copies_of_the_user_who_stores_the_most_are_evicted() {
     let store = open_evictable_store(&MemoryDisk::default()).await;
-    change_limits(&store, |limits| limits.total_max.bundle_count = 4);
-    store_small_copy(&store, ANN, copy_label(1)).await.unwrap();
+    change_settings(&store, |limits| limits.total_max.bundle_count = 4);
+    store_small_copy(&store, OWNER, copy_label(1)).await.unwrap();
     for job in 10..20 {
         store_small_copy(&store, BEN, copy_label(job)).await.unwrap();
     }
@@ -51,8 +51,8 @@ async fn oldest_copies_of_the_user_who_stores_the_most_are_evicted() {
 #[tokio::test(start_paused = true)]
 async fn upload_evicts_neither_copies_from_a_lost_node_nor_copies_of_a_user_who_stores_less() {
     let store = open_evictable_store(&MemoryDisk::default()).await;
-    change_limits(&store, |limits| limits.total_max.bundle_count = 3);
-    store_small_copy(&store, ANN, copy_label(1)).await.unwrap();
+    change_settings(&store, |limits| limits.total_max.bundle_count = 3);
+    store_small_copy(&store, OWNER, copy_label(1)).await.unwrap();
     for job in [10, 11] {
         store_small_copy(&store, BEN, label_on_lost_node(job)).await.unwrap();
     }
@@ -64,13 +64,13 @@ async fn upload_evicts_neither_copies_from_a_lost_node_nor_copies_of_a_user_who_
 #[tokio::test(start_paused = true)]
 async fn running_upload_is_not_evicted() {
     let store = open_evictable_store(&MemoryDisk::default()).await;
-    change_limits(&store, |limits| limits.total_max.bundle_count = 1);
+    change_settings(&store, |limits| limits.total_max.bundle_count = 1);
     let file_list = manifest_of(&["a"]).to_bytes().into();
     let contents = vec![content_of("a")];
     let mut running_upload =
-        store.begin_upload(ANN, file_list, contents, Some(copy_label(1))).await.unwrap();
+        store.begin_upload(OWNER, file_list, contents, Some(copy_label(1))).await.unwrap();
     advance_clock(10).await;
-    store_small_copy(&store, ANN, copy_label(2)).await.unwrap_err();
+    store_small_copy(&store, OWNER, copy_label(2)).await.unwrap_err();
     running_upload.write("a".into()).await.unwrap();
     running_upload.finish().await.unwrap();
     assert_eq!(jobs_with_copies(&store).await, [1]);
@@ -81,7 +81,7 @@ async fn full_disk_causes_eviction_only_if_that_frees_enough_space() {
     let disk = MemoryDisk::default();
     let store = open_evictable_store(&disk).await;
     for job in 1..4 {
-        store_small_copy(&store, ANN, copy_label(job)).await.unwrap();
+        store_small_copy(&store, OWNER, copy_label(job)).await.unwrap();
     }
     let set_free_bytes = |bytes: u64| disk.set_capacity(Some(disk.used_bytes() + bytes));
     // Eviction aims to leave `BUNDLES_FREE_BYTES_MIN` free, or else the lower fallback target. Far
@@ -89,7 +89,7 @@ async fn full_disk_causes_eviction_only_if_that_frees_enough_space() {
     for free_bytes in [BUNDLES_FREE_BYTES_MIN / 2, FALLBACK_FREE_BYTES_MIN / 2] {
         set_free_bytes(free_bytes);
         store.collect_garbage(BTreeSet::new()).await.unwrap();
-        let error = store_small_copy(&store, ANN, copy_label(4)).await.unwrap_err();
+        let error = store_small_copy(&store, OWNER, copy_label(4)).await.unwrap_err();
         assert!(matches!(error, BundleError::Full(Shortage::Disk(_))), "{error}");
         assert_eq!(jobs_with_copies(&store).await, [1, 2, 3]);
     }
@@ -114,7 +114,7 @@ async fn old_versions_of_a_large_file_do_not_exhaust_the_quota() {
     for set_limit in limit_setters {
         let disk = MemoryDisk::default();
         let store = open_code_store(&disk);
-        change_limits(&store, set_limit);
+        change_settings(&store, set_limit);
         let mut texts = vec![String::new()];
         for run in 0..12 {
             texts[0] = format!("{run:10000}");
@@ -141,7 +141,7 @@ async fn needed_code_survives_a_crash_at_any_step_of_a_compaction() {
         let (needed_tree, _) = upload_texts(&store, &["small"]).await.unwrap();
         advance_clock(BUNDLE_EVICTION_GRACE_MS + 1).await;
         store.collect_garbage([needed_tree].into()).await.unwrap();
-        change_limits(&store, |limits| limits.per_owner_max.bytes = 2_000);
+        change_settings(&store, |limits| limits.per_owner_max.bytes = 2_000);
         disk.fail_from_step(disk.step_count() + step);
         let upload_result = upload_texts(&store, &["other"]).await;
         disk.crash(Crash::LoseUnflushed);
@@ -161,31 +161,31 @@ async fn after_a_restart_no_code_is_evicted_until_the_unfinished_jobs_are_known(
     let open_store = || BundleStore::new("/packs".into(), Arc::clone(&env), CODE_STORE_SETTINGS);
     let store_before_restart = open_store();
     for name in ["a", "b"] {
-        upload_files(&store_before_restart, ANN, &[name]).await.unwrap();
+        upload_files(&store_before_restart, OWNER, &[name]).await.unwrap();
     }
     advance_clock(2 * BUNDLE_EVICTION_GRACE_MS).await;
     let store = open_store();
-    change_limits(&store, |limits| limits.per_owner_max.content_count = 4);
-    upload_files(&store, ANN, &["c"]).await.unwrap_err();
-    store.collect_garbage([tree_id(ANN, &["b"])].into()).await.unwrap();
-    upload_files(&store, ANN, &["c"]).await.unwrap();
+    change_settings(&store, |limits| limits.per_owner_max.content_count = 4);
+    upload_files(&store, OWNER, &["c"]).await.unwrap_err();
+    store.collect_garbage([tree_id(OWNER, &["b"])].into()).await.unwrap();
+    upload_files(&store, OWNER, &["c"]).await.unwrap();
     assert!(
-        !touch_and_is_complete(&store, ANN, &["a"]).await
-            && touch_and_is_complete(&store, ANN, &["b"]).await
+        !touch_and_is_complete(&store, OWNER, &["a"]).await
+            && touch_and_is_complete(&store, OWNER, &["b"]).await
     );
 }
 
 #[tokio::test(start_paused = true)]
 async fn replica_keeps_its_age_and_evicts_nothing() {
     let store = open_evictable_store(&MemoryDisk::default()).await;
-    change_limits(&store, |limits| limits.total_max.bundle_count = 1);
+    change_settings(&store, |limits| limits.total_max.bundle_count = 1);
     let inherited_used_at_ms = 5;
     let begin_replica = |job| {
         let no_retention = None;
         let file_list = manifest_of(&["empty"]).to_bytes().into();
         let contents = vec![content_of("empty")];
         store.begin_replica(
-            ANN,
+            OWNER,
             file_list,
             contents,
             Some(copy_label(job)),
@@ -197,7 +197,7 @@ async fn replica_keeps_its_age_and_evicts_nothing() {
     assert!(matches!(begin_replica(2).await, Err(BundleError::Full(_))));
     assert_eq!(
         store.describe_copy(copy_label(1)).await.unwrap(),
-        Some((ANN, None, inherited_used_at_ms))
+        Some((OWNER, None, inherited_used_at_ms))
     );
 }
 
@@ -209,23 +209,23 @@ async fn one_user_takes_at_most_half_of_the_space_for_evacuated_copies() {
         let file_list = manifest_of(&["empty"]).to_bytes().into();
         let contents = vec![content_of("empty")];
         let retention =
-            EvacuationPin { expires_wall_ms: u64::MAX, version, output_listing: Vec::new() };
+            EvacuationRetention { expires_wall_ms: u64::MAX, version, output_listing: Vec::new() };
         store
             .begin_evacuated(owner, file_list, contents, (copy_label(job), retention), quota)
             .await?
             .finish()
             .await
     };
-    evacuate(ANN, 1, EvacuationQuota::Half).await.unwrap();
-    let error = evacuate(ANN, 2, EvacuationQuota::Half).await.unwrap_err();
+    evacuate(OWNER, 1, EvacuationQuota::Half).await.unwrap();
+    let error = evacuate(OWNER, 2, EvacuationQuota::Half).await.unwrap_err();
     assert!(error.to_string().contains("half of evacuated_mib"), "{error}");
     let copy_bytes = 400;
     store
-        .probe_evacuated(ANN, (copy_label(2), version), copy_bytes, EvacuationQuota::Half)
+        .check_evacuated_upload(OWNER, (copy_label(2), version), copy_bytes, EvacuationQuota::Half)
         .await
         .unwrap_err();
     evacuate(BEN, 3, EvacuationQuota::Half).await.unwrap();
-    evacuate(ANN, 2, EvacuationQuota::All).await.unwrap();
+    evacuate(OWNER, 2, EvacuationQuota::All).await.unwrap();
 }
 
 /// Checks that the index lock is released between batches: the files of each batch are deleted
@@ -235,9 +235,9 @@ async fn large_job_is_removed_in_batches_and_frees_its_space() {
     let disk = MemoryDisk::default();
     let store = open_evictable_store(&disk).await;
     for task in 0..300 {
-        store_small_copy(&store, ANN, CopyLabel { task, ..copy_label(1) }).await.unwrap();
+        store_small_copy(&store, OWNER, CopyLabel { task, ..copy_label(1) }).await.unwrap();
     }
-    store_small_copy(&store, ANN, copy_label(2)).await.unwrap();
+    store_small_copy(&store, OWNER, copy_label(2)).await.unwrap();
     // The number of files on the disk when the scan reaches job 2, in its last batch.
     let file_count = Arc::new(Mutex::new(0));
     let observed_disk = disk.clone();
@@ -251,5 +251,5 @@ async fn large_job_is_removed_in_batches_and_frees_its_space() {
     store.remove_copies_of_jobs(should_remove).await.unwrap();
     assert!((2..300).contains(&*lock(&file_count)), "{file_count:?}");
     assert_eq!((jobs_with_copies(&store).await, disk.file_names().len()), (vec![2], 1));
-    assert_eq!(lock(&store.index).accounts[&ANN].usage.bundle_count, 1);
+    assert_eq!(lock(&store.index).accounts[&OWNER].usage.bundle_count, 1);
 }

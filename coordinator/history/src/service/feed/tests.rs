@@ -10,9 +10,9 @@ use yard_common::id::{ClusterId, MemberId};
 use yard_coordinator_consensus::limits::SUBSCRIBER_LAG_ENTRIES_MAX;
 use yard_coordinator_consensus::proposer::{DEFAULT_ROUND_TRIP_MS, DiskOptions, Options, Service};
 use yard_coordinator_consensus::raft::{OutboundRpc, Transport, TransportError};
-use yard_coordinator_consensus::version::Build;
+use yard_coordinator_consensus::version::BuildInfo;
 use yard_coordinator_storage::env::{MemoryDisk, TestEnv};
-use yard_coordinator_storage::storage::{Identity, Peer};
+use yard_coordinator_storage::storage::{Peer, StorageIdentity};
 use yard_core::command::{Actor, ClusterCommand, Command};
 
 struct NoPeers;
@@ -28,11 +28,11 @@ async fn start_cluster() -> (Service, Feed) {
     let cluster = ClusterId::from_u128(7);
     let incarnation = Incarnation(1);
     let options = Options {
-        identity: Identity { cluster, incarnation, member: MemberId(1) },
+        identity: StorageIdentity { cluster, incarnation, member: MemberId(1) },
         directory: "data".into(),
         disk: DiskOptions { reserve_bytes: 0, ..DiskOptions::DEFAULT },
         round_trip_ms: DEFAULT_ROUND_TRIP_MS,
-        build: Build::CURRENT,
+        build: BuildInfo::CURRENT,
     };
     let env = Arc::new(TestEnv::new(MemoryDisk::default(), 1, 1));
     let (service, updates) =
@@ -54,7 +54,7 @@ async fn start_cluster() -> (Service, Feed) {
 }
 
 /// Commits `count` entries, and returns their indexes.
-async fn commit_entries(raft: &Handle, count: usize) -> Vec<u64> {
+async fn commit_entries(raft: &RaftHandle, count: usize) -> Vec<u64> {
     let mut indexes = Vec::new();
     for _ in 0..count {
         raft.propose(Actor::Leader, None, &Command::Cluster(ClusterCommand::Tick))
@@ -73,12 +73,12 @@ fn read_to_end(feed: &mut Feed) -> (Vec<u64>, Vec<LogRange>) {
     let mut gaps = Vec::new();
     while let Some(item) = feed.advance().unwrap() {
         match item {
-            Item::Entry(entry) => {
+            FeedStep::Entry(entry) => {
                 assert_eq!(entry.states.as_ref().unwrap().after.applied_index, entry.index);
                 indexes.push(entry.index.0);
             }
-            Item::Gap(gap) => gaps.push(gap.entries),
-            Item::Empty => {}
+            FeedStep::Gap(gap) => gaps.push(gap.log_range),
+            FeedStep::Empty => {}
         }
     }
     (indexes, gaps)
@@ -92,12 +92,12 @@ async fn missed_entries_are_replayed_and_delay_the_snapshot() {
     raft.trigger_snapshot().await.unwrap();
     // The compaction hold blocks a snapshot until the recorder has released the entries that the
     // snapshot would replace.
-    raft.compaction_hold().wait_for_blocked_snapshot().await;
+    raft.compaction_delay().wait_for_blocked_snapshot().await;
     expected_indexes.extend(commit_entries(&raft, SUBSCRIBER_LAG_ENTRIES_MAX + 50).await);
     assert_eq!(raft.latest_snapshot(), None);
     assert_eq!(read_to_end(&mut feed), (expected_indexes, vec![]));
 
-    raft.compaction_hold().release_through(feed.delivered_index());
+    raft.compaction_delay().release_through(feed.delivered_index());
     while raft.latest_snapshot().is_none() {
         sleep(Duration::from_millis(10)).await;
     }
@@ -109,7 +109,7 @@ async fn compacted_entries_are_reported_as_a_gap() {
     let raft = service.handle();
     let last_delivered = feed.delivered_index().0;
     let last_compacted = *commit_entries(&raft, 50).await.last().unwrap();
-    raft.compaction_hold().release_through(LogIndex(last_compacted));
+    raft.compaction_delay().release_through(LogIndex(last_compacted));
     raft.trigger_snapshot().await.unwrap();
     while raft.latest_snapshot().is_none() {
         sleep(Duration::from_millis(10)).await;

@@ -21,7 +21,7 @@ use yard_present::view::failure::{
 pub(crate) struct FailedAttempt<'a> {
     /// The state, and the user who requests the explanation.
     pub(crate) view: &'a View,
-    pub(crate) id: JobId,
+    pub(crate) job_id: JobId,
     pub(crate) job: &'a Job,
     pub(crate) task: TaskIndex,
     /// The task's current status.
@@ -48,13 +48,13 @@ impl FailedAttempt<'_> {
         Failure {
             cause: self.cause,
             task: match compiled.array {
-                Some(_) => format!("{}[{user_index}]", self.id),
-                None => self.id.to_string(),
+                Some(_) => format!("{}[{user_index}]", self.job_id),
+                None => self.job_id.to_string(),
             },
             earlier_attempt: is_earlier_attempt.then_some(self.attempt),
             // `NAME` is a placeholder for the report's text, if the owner is unknown.
             owner: owner.map_or_else(|| "NAME".to_string(), |owner| owner.name.to_string()),
-            next: if self.is_moved_for_missing_path() {
+            next: if self.is_relocated_for_missing_path() {
                 NextAction::Move
             } else if self.is_retried {
                 NextAction::Retry
@@ -77,7 +77,7 @@ impl FailedAttempt<'_> {
 
     /// Whether the task is retried elsewhere because its node lacked a path that other nodes may
     /// have.
-    pub(crate) fn is_moved_for_missing_path(&self) -> bool {
+    pub(crate) fn is_relocated_for_missing_path(&self) -> bool {
         let required_paths = self.job.compiled.required_paths.as_ref();
         let has_missing_path = required_paths
             .is_some_and(|required_paths| required_paths.missing_path(self.cause).is_some());
@@ -103,7 +103,7 @@ impl FailedAttempt<'_> {
         let pool = state.pools.get(node.map(|node| node.pool).or(self.job.compiled.shape.pool)?)?;
         let reference = pool.settings.image.as_deref()?;
         let spec = JobSpec::from_json(&self.job.spec).ok()?;
-        (spec.container()?.reference.as_str() == reference)
+        (spec.container_image()?.reference.as_str() == reference)
             .then(|| PoolImage { pool: pool.name.to_string(), reference: reference.into() })
     }
 

@@ -16,7 +16,7 @@ impl Api {
     /// The warnings about a task's last attempt, each prefixed with `warning: `. The nodes are
     /// queried only if the job can have findings, that is, if it has several assignments or a
     /// checkpoint signal.
-    pub(crate) async fn finding_warnings(
+    pub(crate) async fn warnings_from_findings(
         &self,
         (id, job): (JobId, &Job),
         task: TaskIndex,

@@ -54,7 +54,9 @@ impl Api {
                 &members,
             )
         });
-        warnings.map(|warning| remark::warning(format!("{}; {}", warning.problem, warning.fix))).collect()
+        warnings
+            .map(|warning| remark::warning(format!("{}; {}", warning.problem, warning.fix)))
+            .collect()
     }
 }
 

@@ -1,7 +1,7 @@
 //! Converts the scheduler's explanation of why a task waits to its protobuf message.
 
 use super::pool_waits::pool_waits_to_proto;
-use yard_common::gpu::{GPU_PARTS, GpuCount};
+use yard_common::gpu::{GPU_PARTS, GpuQuantity};
 use yard_common::id::{JobId, NodeId};
 use yard_convert::{
     TaskIndices, ToProto, mig_profile, node_name, queue_name, quota_scope_to_proto, task_checkpoint,
@@ -86,7 +86,7 @@ fn constraint_to_proto<'a>(
             scope: Some(quota_scope_to_proto(state, excess.scope)),
             what: excess.resource.to_string(),
             limit: excess.limit,
-            held: excess.held,
+            held: excess.used,
             asked: excess.requested,
         }),
         Constraint::TooFewNodes(groups) => ConstraintKind::Nodes(v1::GroupNumbersList {
@@ -285,9 +285,9 @@ pub(crate) fn group_node_counts_to_proto(group: &GroupNodeCounts) -> v1::GroupNu
         wanted: group.needed_node_count,
         amounts: Some((&group.amounts).into()),
         gpu_parts: match group.gpus {
-            GpuCount::None => 0,
-            GpuCount::Part(parts) => parts.into(),
-            GpuCount::Whole(count) | GpuCount::Mig(_, count) => {
+            GpuQuantity::None => 0,
+            GpuQuantity::Part(parts) => parts.into(),
+            GpuQuantity::Whole(count) | GpuQuantity::Mig(_, count) => {
                 u64::from(count) * u64::from(GPU_PARTS)
             }
         },
@@ -319,7 +319,7 @@ fn suggested_change_to_proto(suggestion: &SuggestedChange) -> v1::Change {
         SuggestedChange::Release => change::What::Release(true),
         SuggestedChange::ShorterTimeLimit(time_limit_ms) => {
             return v1::Change {
-                text: yard_present::view::start::shorter_limit_advice(*time_limit_ms),
+                text: yard_present::view::start::shorter_time_limit_advice(*time_limit_ms),
                 what: None,
             };
         }

@@ -112,8 +112,7 @@ impl Api {
             task: Vec::new(),
             failure: explanation.failure.iter().flat_map(remark::from_failure_report).collect(),
         });
-        let remarks =
-            self.notes_and_warnings(&view, (id, job), (task, &status), &explanation).await;
+        let remarks = self.task_remarks(&view, (id, job), (task, &status), &explanation).await;
         for task_remark in remarks {
             remark::append(&mut explanation, task_remark);
         }
@@ -151,7 +150,7 @@ impl Api {
 
     /// All remarks about a task. A checkpoint note or a warning that is also in the job's stderr is
     /// listed only once.
-    async fn notes_and_warnings(
+    async fn task_remarks(
         &self,
         view: &View,
         (id, job): (JobId, &Job),
@@ -166,8 +165,8 @@ impl Api {
             let drains = self.describe_task_drains(view, (id, job), (task, status), explanation);
             drains.into_iter().map(remark::note).collect()
         };
-        remarks.extend(self.saving_remarks(&view.state, (id, job), (task, status)).await);
-        let mut notes = self.finding_warnings((id, job), task, status).await;
+        remarks.extend(self.unsaved_data_remarks(&view.state, (id, job), (task, status)).await);
+        let mut notes = self.warnings_from_findings((id, job), task, status).await;
         let checkpoint_notes =
             self.checkpoint_notes(&view.state, (id, job), (task, status), explanation).await;
         notes.extend(checkpoint_notes.into_iter().map(remark::note));
@@ -316,14 +315,24 @@ impl Api {
             ended_attempt.as_ref().and_then(|(_, record)| record.root_failure_of(task).copied());
         let attempt = report.attempt;
         let is_retried = report.next() == v1::NextStep::Retry;
-        let failed_attempt =
-            FailedAttempt { view, id, job, task, status, cause, attempt, is_retried, root_failure };
+        let failed_attempt = FailedAttempt {
+            view,
+            job_id: id,
+            job,
+            task,
+            status,
+            cause,
+            attempt,
+            is_retried,
+            root_failure,
+        };
         let failure = failed_attempt.collect_details();
-        report.facts = failure.fact().into_iter().chain(failure.old_agent_note()).collect();
+        report.facts =
+            failure.what_happened().into_iter().chain(failure.old_agent_note()).collect();
         report.hint = failure.hint();
         report.missing_program = failure.missing_program().unwrap_or_default().into();
         let is_infrastructure_fault =
-            failed_attempt.is_moved_for_missing_path() || failure.pool_image.is_some();
+            failed_attempt.is_relocated_for_missing_path() || failure.pool_image.is_some();
         if let Some(cause) = report.cause.as_mut().filter(|_| is_infrastructure_fault) {
             cause.set_fault(v1::Fault::Infra);
         }
@@ -455,7 +464,7 @@ pub(crate) fn ended_attempts(
     let indices = TaskIndices::for_job(&job.compiled);
     let group_at = |index: u8| job.compiled.shape.groups.get(usize::from(index));
     let mut attempts = Vec::new();
-    for end in &record.ends {
+    for end in &record.attempt_ends {
         let assignments = record.assignments.iter().map(|(node, group_index)| {
             let group = group_at(*group_index);
             let requested_amounts = group.zip(state.nodes.get(*node)).map(|(group, node)| {

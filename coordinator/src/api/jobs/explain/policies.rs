@@ -157,7 +157,7 @@ pub(super) fn policy_remarks(
 fn preemption_obstacles(state: &State, job: &Job, now_ms: u64) -> Option<String> {
     let preemptor = job.preemption_profile();
     let queue = &state.queues[job.queue];
-    let usage_of = |workspace| state.quota_table.get(QuotaKey::Workspace(workspace));
+    let usage_of = |workspace| state.quota_table.usage(QuotaKey::Workspace(workspace));
     let is_within_guarantee = |profile: PreemptionProfile, usage: &QuotaUsage| {
         state.sharing.entitlement(profile.workspace).covers(usage, profile.uses_gpus)
     };

@@ -8,7 +8,7 @@ use yard_common::gpu::GPU_PARTS;
 use yard_common::id::PoolId;
 use yard_convert::ToProto;
 use yard_core::fit::Unfit;
-use yard_core::provision::{Capacity, ProviderError};
+use yard_core::provision::{CapacityType, ProviderError};
 use yard_core::state::State;
 use yard_proto::v1::{self, PoolWaitKind as Kind};
 use yard_scheduler::{PoolWait, ShapeMismatch, WaitCause};
@@ -29,7 +29,7 @@ fn pool_wait_to_proto(state: &State, PoolWait { pool, cause }: &PoolWait) -> Opt
     let error_text = |error: &Option<ProviderError>| {
         error.as_ref().map(|error| error.message.to_string()).unwrap_or_default()
     };
-    let is_spot_pool = managed_pool.settings.capacity_type == Capacity::Spot;
+    let is_spot_pool = managed_pool.settings.capacity_type == CapacityType::Spot;
     let kind = match cause {
         WaitCause::AwaitingMachines { count, requested_at_ms, retried_error } => {
             message.machines = *count;
@@ -101,7 +101,7 @@ fn shape_mismatch_to_proto(
     let shape_info =
         managed_pool.shape_index(&mismatch.shape).map(|index| &managed_pool.shape_infos[index]);
     let measurement_source = shape_info
-        .and_then(|shape_info| shape_info.measurement_source.as_ref())
+        .and_then(|shape_info| shape_info.measured_machine.as_ref())
         .filter(|_| mismatch.is_measured);
     let mut missing_capabilities = measurement_source
         .into_iter()

@@ -19,7 +19,7 @@ const WRITE_LOSS_PATTERNS: [&str; 2] = ["may be lost", "not uploaded"];
 
 impl Api {
     /// Remarks on unsaved data of a task's current attempt, or of the attempt that succeeded.
-    pub(super) async fn saving_remarks(
+    pub(super) async fn unsaved_data_remarks(
         &self,
         state: &State,
         (id, job): (JobId, &Job),

@@ -12,8 +12,8 @@ use std::time::Duration;
 use tokio::time::timeout;
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, TaskIndex};
-use yard_proto::internal::agent_data::What as AgentPayload;
-use yard_proto::internal::{AssignmentRef, LogSource, LogWant, member_data};
+use yard_proto::internal::agent_data_message::Payload as AgentPayload;
+use yard_proto::internal::{AssignmentRef, LogSource, ReadLogsRequest, coordinator_data_message};
 use yard_proto::v1::LogStream;
 
 /// How long an explanation waits for the stderr lines. They are optional, and must not delay the
@@ -90,18 +90,18 @@ impl Api {
     ) -> Bytes {
         let assignment = AssignmentRef {
             allocation_id: allocation.0,
-            group: group.into(),
+            group_index: group.into(),
             job_id: job.0,
             task_index: task,
             attempt: attempt.0,
         };
         let stream = LogStream::Stderr.into();
-        let request = LogWant {
+        let request = ReadLogsRequest {
             assignment: Some(assignment),
             sources: vec![LogSource { local_rank, stream, offset: 0 }],
             tail_lines: FAILURE_TAIL_LINES,
-            prepare: is_prepare_log,
-            ..LogWant::default()
+            read_prepare_log: is_prepare_log,
+            ..ReadLogsRequest::default()
         };
         let mut tail = Vec::new();
         let read_tail = async {
@@ -111,10 +111,14 @@ impl Api {
                     .await?;
                 return Some(());
             }
-            let mut agent_stream =
-                call_agent_for_small_response(self, node, None, member_data::What::Log(request))
-                    .await
-                    .ok()?;
+            let mut agent_stream = call_agent_for_small_response(
+                self,
+                node,
+                None,
+                coordinator_data_message::Payload::Log(request),
+            )
+            .await
+            .ok()?;
             loop {
                 match agent_stream.next().await.ok()?? {
                     AgentPayload::Log(log) => append_to_tail(&mut tail, &log.data),
@@ -136,7 +140,7 @@ impl Api {
         &self,
         (job, task, attempt): (JobId, TaskIndex, AttemptNumber),
         node_and_group: (NodeId, u8),
-        request: &LogWant,
+        request: &ReadLogsRequest,
     ) -> Option<Vec<u8>> {
         let (_, state) = self.raft.state();
         let (allocation_id, journal_record) = self.attempts.find_attempt(job, task, attempt)?;
@@ -163,7 +167,7 @@ impl Api {
             return Some(tail);
         }
         // The prepare log has no replicas.
-        let source = request.sources.first().filter(|_| !request.prepare)?;
+        let source = request.sources.first().filter(|_| !request.read_prepare_log)?;
         let rank = first_rank.saturating_add(source.local_rank);
         let mut replicas = ReplicaReader::new(job, task, attempt);
         let from_offset = 0;

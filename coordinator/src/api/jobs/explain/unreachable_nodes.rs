@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use yard_common::id::NodeId;
 use yard_common::limits::{REPORTED_STUCK_ASSIGNMENTS_MAX, TOLERANT_ISOLATION_GRACE_MS};
 use yard_common::spec::time::DurationMs;
-use yard_core::lease::LossWait;
+use yard_core::lease::RescheduleBlocker;
 use yard_core::state::{State, TaskStatus};
 use yard_proto::v1;
 
@@ -25,9 +25,12 @@ pub(crate) fn unreachable_nodes_of(
     let nodes: BTreeSet<NodeId> = active_assignments.map(|assignment| assignment.node).collect();
     // A `LossWait` is the condition that must be met before the jobs of an unreachable node are
     // rescheduled or continue.
-    let waits: Vec<(NodeId, LossWait)> =
-        nodes.into_iter().filter_map(|node| Some((node, state.loss_wait(node)?))).collect();
-    let needs_confirmation = |wait: &LossWait| *wait == LossWait::PowerOffConfirmation;
+    let waits: Vec<(NodeId, RescheduleBlocker)> = nodes
+        .into_iter()
+        .filter_map(|node| Some((node, state.reschedule_blocker(node)?)))
+        .collect();
+    let needs_confirmation =
+        |wait: &RescheduleBlocker| *wait == RescheduleBlocker::PowerOffConfirmation;
     // Prefer to report a wait for a power-off confirmation: that wait has no timeout, so an
     // operator must act.
     let (_, wait) = waits.iter().find(|(_, wait)| needs_confirmation(wait)).or(waits.first())?;
@@ -40,7 +43,11 @@ pub(crate) fn unreachable_nodes_of(
 }
 
 /// The API value for the condition that the task waits for, and a text that explains it to users.
-fn wait_description(state: &State, wait: &LossWait, now_ms: u64) -> (v1::LossWait, String) {
+fn wait_description(
+    state: &State,
+    wait: &RescheduleBlocker,
+    now_ms: u64,
+) -> (v1::LossWait, String) {
     let format_duration = |ms: u64| {
         let whole_seconds = DurationMs::new(ms.div_ceil(1_000).saturating_mul(1_000));
         whole_seconds.map_or(String::new(), |duration| duration.to_string())
@@ -53,7 +60,7 @@ fn wait_description(state: &State, wait: &LossWait, now_ms: u64) -> (v1::LossWai
         )
     };
     match *wait {
-        LossWait::Lease { lease_ms } => {
+        RescheduleBlocker::Lease { lease_ms } => {
             let text = format!(
                 "the job restarts on other nodes after a lease of {} expires and the other nodes \
                  have recorded that on disk; if this takes longer, check their disks, or run \
@@ -62,18 +69,18 @@ fn wait_description(state: &State, wait: &LossWait, now_ms: u64) -> (v1::LossWai
             );
             (v1::LossWait::Lease, text)
         }
-        LossWait::Maintenance { until_ms } => {
+        RescheduleBlocker::Maintenance { until_ms } => {
             let remaining_time = format_duration(until_ms.saturating_sub(now_ms));
             let text =
                 format!("an agent was restarted, and has {remaining_time} left to reconnect");
             (v1::LossWait::Maintenance, text)
         }
-        LossWait::PowerOffConfirmation => {
+        RescheduleBlocker::PowerOffConfirmation => {
             let reason = "in a network partition their ranks keep running, so the job is not \
                  restarted until they reconnect or are confirmed dead";
             (v1::LossWait::Confirmation, format!("{}: {reason}", outage_summary()))
         }
-        LossWait::EvictionLimit { interval_ms } => {
+        RescheduleBlocker::EvictionLimit { interval_ms } => {
             let reason =
                 "a network failure is the likelier cause, so one node is marked Lost every";
             (
@@ -81,7 +88,7 @@ fn wait_description(state: &State, wait: &LossWait, now_ms: u64) -> (v1::LossWai
                 format!("{}: {reason} {}", outage_summary(), format_duration(interval_ms)),
             )
         }
-        LossWait::NodeReturn => {
+        RescheduleBlocker::NodeReturn => {
             let text = format!(
                 "the job is tolerant, and waits for at most {}",
                 format_duration(TOLERANT_ISOLATION_GRACE_MS)

@@ -12,7 +12,7 @@ use crate::api::shared::log_replicas::is_lost_or_removed;
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::stored_files::StoredPath;
-use crate::sessions::{AgentResponse, ResponseStream};
+use crate::sessions::{AgentResponseStream, ResponseStream};
 use futures_util::{StreamExt, stream};
 use std::time::Duration;
 use targets::FileTarget;
@@ -21,8 +21,10 @@ use tonic::{Code, Status};
 use yard_common::id::JobId;
 use yard_common::limits::PAGE_ROWS_MAX;
 use yard_proto::convert::page;
-use yard_proto::internal::agent_data::What as AgentPayload;
-use yard_proto::internal::{FileList, FileListWant, FileWant, member_data};
+use yard_proto::internal::agent_data_message::Payload as AgentPayload;
+use yard_proto::internal::{
+    FileContentsRequest, FileList, ListDirectoryRequest, coordinator_data_message,
+};
 use yard_proto::v1;
 
 /// How long an agent may take to send the next message of a response.
@@ -69,7 +71,7 @@ impl Api {
         location: v1::FilePlace,
         page: Option<v1::Page>,
     ) -> Result<v1::ListFilesResponse, Refusal> {
-        let after_name = page::after_name(page.as_ref());
+        let after_name = page::after_key(page.as_ref());
         let rows_max = page::rows_max(page.as_ref());
         let to_page = |entries| page_of(entries, after_name, rows_max);
         let file_list = if is_job_code(&location) {
@@ -79,7 +81,7 @@ impl Api {
         } else {
             let target = self.resolve_file_target(view, &location).await?;
             let (assignment, volume) = target.request_fields();
-            let request = FileListWant {
+            let request = ListDirectoryRequest {
                 assignment,
                 volume,
                 root: location.root,
@@ -101,7 +103,7 @@ impl Api {
         };
         let mut entries = file_list.entries;
         entries.truncate(PAGE_ROWS_MAX);
-        let next_key = entries.last().filter(|_| file_list.more).map(|last| last.name.clone());
+        let next_key = entries.last().filter(|_| file_list.has_more).map(|last| last.name.clone());
         Ok(v1::ListFilesResponse { entries, page: Some(view.page_info(next_key)) })
     }
 
@@ -109,10 +111,11 @@ impl Api {
         &self,
         view: &View,
         target: &FileTarget,
-        request: FileListWant,
+        request: ListDirectoryRequest,
     ) -> Result<FileList, Refusal> {
-        let mut agent_stream =
-            self.send_file_request(view, target, member_data::What::Files(request)).await?;
+        let mut agent_stream = self
+            .send_file_request(view, target, coordinator_data_message::Payload::Files(request))
+            .await?;
         match next_agent_message(&mut agent_stream, Some(FILE_MESSAGE_TIMEOUT)).await {
             Ok(Some(AgentPayload::Files(list))) => Ok(list),
             Ok(Some(AgentPayload::Error(error))) => Err(agent_error(&error)),
@@ -147,9 +150,11 @@ impl Api {
         let (assignment, volume) = target.request_fields();
         let root = location.root;
         let path = location.path;
-        let file_request = FileWant { assignment, volume, follow, root, path, offset, len };
-        let agent_stream_result =
-            self.send_file_request(view, &target, member_data::What::File(file_request)).await;
+        let file_request =
+            FileContentsRequest { assignment, volume, follow, root, path, offset, len };
+        let agent_stream_result = self
+            .send_file_request(view, &target, coordinator_data_message::Payload::File(file_request))
+            .await;
         let extract_chunk = |message| match message {
             AgentPayload::File(file) => Some(v1::ReadFileResponse {
                 offset: file.offset,
@@ -208,12 +213,12 @@ fn page_of(mut entries: Vec<v1::FileEntry>, after_name: &str, rows_max: usize) -
     entries.retain(|entry| entry.name.as_str() > after_name);
     let has_more = entries.len() > rows_max;
     entries.truncate(rows_max);
-    FileList { entries, more: has_more }
+    FileList { entries, has_more }
 }
 
 /// The next message from an agent, or an error if none arrives within `idle_timeout`.
 async fn next_agent_message(
-    agent_stream: &mut AgentResponse,
+    agent_stream: &mut AgentResponseStream,
     idle_timeout: Option<Duration>,
 ) -> Result<Option<AgentPayload>, Status> {
     let Some(idle_timeout) = idle_timeout else { return agent_stream.next().await };
@@ -226,7 +231,7 @@ async fn next_agent_message(
 /// Converts an agent's messages to responses with `extract`. The stream ends with an error if the
 /// agent reports one, sends an unexpected message, or exceeds `idle_timeout` between messages.
 pub(crate) fn response_stream<T: Send + 'static>(
-    agent_stream: AgentResponse,
+    agent_stream: AgentResponseStream,
     idle_timeout: Option<Duration>,
     extract: impl Fn(AgentPayload) -> Option<T> + Send + 'static,
 ) -> ResponseStream<T> {

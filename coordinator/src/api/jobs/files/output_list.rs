@@ -17,9 +17,10 @@ use yard_common::limits::{FINISHED_JOB_RETENTION_MS, OUTPUT_ROWS_MAX};
 use yard_convert::TaskIndices;
 use yard_core::search::TrialStatus;
 use yard_core::state::Job;
-use yard_proto::internal::agent_data::What as AgentPayload;
+use yard_proto::internal::agent_data_message::Payload as AgentPayload;
 use yard_proto::internal::{
-    AssignmentRef, OutputCopy, OutputSize, OutputSizes, OutputSizesWant, member_data,
+    AssignmentRef, ListedOutput, OutputCopy, OutputListing, OutputSizesRequest,
+    coordinator_data_message,
 };
 use yard_proto::v1;
 
@@ -76,7 +77,7 @@ impl Api {
         let queries =
             stream::iter(one_assignment_per_node(location)).map(|(node, assignment)| async move {
                 let sizes_request =
-                    OutputSizesWant { assignment: Some(assignment), warnings_only: false };
+                    OutputSizesRequest { assignment: Some(assignment), warnings_only: false };
                 let name = location.node_names.name_of(&view.state, node);
                 let (rows, copies) = tokio::join!(
                     self.output_rows_of_node(node, &name, sizes_request),
@@ -114,7 +115,7 @@ impl Api {
             }
         }
         let assignment = Some(AssignmentRef { job_id: id.0, ..AssignmentRef::default() });
-        let sizes_request = OutputSizesWant { assignment, warnings_only: true };
+        let sizes_request = OutputSizesRequest { assignment, warnings_only: true };
         let queries = stream::iter(nodes).map(|(node, name)| async move {
             self.output_rows_of_node(node, &name, sizes_request).await
         });
@@ -164,7 +165,7 @@ impl Api {
         &self,
         node: NodeId,
         node_name: &str,
-        sizes_request: OutputSizesWant,
+        sizes_request: OutputSizesRequest,
     ) -> v1::ListOutputsResponse {
         let (_, state) = self.raft.state();
         let may_have_evacuated_copies = may_be_evacuated(&state, node);
@@ -181,8 +182,8 @@ impl Api {
             let request =
                 output_request(node, &sizes_request.assignment.unwrap_or_default(), no_name_filter);
             let responses = self.query_all_coordinators(&request).await.into_iter();
-            let listings = responses.filter_map(|response| response.listing);
-            let row_count = |sizes: &OutputSizes| sizes.outputs.len() + sizes.undeclared.len();
+            let listings = responses.filter_map(|response| response.evacuated_listing);
+            let row_count = |sizes: &OutputListing| sizes.outputs.len() + sizes.undeclared.len();
             if let Some(sizes) = listings.max_by_key(row_count) {
                 return evacuated_rows(node_name, sizes, self.env.wall_ms());
             }
@@ -195,10 +196,14 @@ impl Api {
     async fn fetch_output_sizes(
         &self,
         node: NodeId,
-        sizes_request: OutputSizesWant,
-    ) -> Result<OutputSizes, Refusal> {
+        sizes_request: OutputSizesRequest,
+    ) -> Result<OutputListing, Refusal> {
         match self
-            .query_node(node, member_data::What::OutputSizes(sizes_request), NODE_RESPONSE_TIMEOUT)
+            .query_node(
+                node,
+                coordinator_data_message::Payload::OutputSizes(sizes_request),
+                NODE_RESPONSE_TIMEOUT,
+            )
             .await?
         {
             AgentPayload::OutputSizes(sizes) => Ok(sizes),
@@ -219,7 +224,7 @@ impl Api {
 /// Converts one node's response to rows. A node that did not respond gets one row without a name.
 fn rows_from_sizes(
     node_name: &str,
-    sizes: Result<OutputSizes, Refusal>,
+    sizes: Result<OutputListing, Refusal>,
 ) -> v1::ListOutputsResponse {
     let template = v1::JobOutput { node: node_name.into(), ..v1::JobOutput::default() };
     let sizes = match sizes {
@@ -229,16 +234,16 @@ fn rows_from_sizes(
             return v1::ListOutputsResponse { outputs, ..v1::ListOutputsResponse::default() };
         }
     };
-    let to_row = |output: OutputSize| v1::JobOutput {
+    let to_row = |output: ListedOutput| v1::JobOutput {
         name: output.name,
         size_bytes: output.size_bytes,
-        files: output.files,
-        node_until_wall_ms: [output.until_wall_ms, sizes.until_wall_ms]
+        files: output.file_count,
+        node_until_wall_ms: [output.expires_wall_ms, sizes.expires_wall_ms]
             .into_iter()
             .find(|wall_ms| *wall_ms > 0),
         task: output.task_index,
         attempt: output.attempt,
-        note: output.note,
+        note: output.collection_error,
         copy_problem: output.copy_problem,
         largest: output.largest,
         ..template.clone()
@@ -246,7 +251,7 @@ fn rows_from_sizes(
     v1::ListOutputsResponse {
         outputs: sizes.outputs.into_iter().map(to_row).collect(),
         undeclared: sizes.undeclared.into_iter().map(to_row).collect(),
-        busy_nodes: sizes.is_held.then(|| node_name.into()).into_iter().collect(),
+        busy_nodes: sizes.has_assignment.then(|| node_name.into()).into_iter().collect(),
     }
 }
 
@@ -254,7 +259,7 @@ fn rows_from_sizes(
 /// could not copy.
 fn evacuated_rows(
     node_name: &str,
-    sizes: OutputSizes,
+    sizes: OutputListing,
     now_wall_ms: u64,
 ) -> v1::ListOutputsResponse {
     let mut rows = rows_from_sizes(node_name, Ok(sizes));
@@ -282,7 +287,8 @@ fn evacuated_rows(
 fn add_copies(rows: &mut Vec<v1::JobOutput>, node_name: &str, copies: Vec<OutputCopy>) {
     let node_error_row = rows.iter().find(|row| row.name.is_empty());
     let problem = node_error_row.map(|row| row.problem.clone()).unwrap_or_default();
-    for OutputCopy { name, size_bytes, files, until_wall_ms } in copies {
+    for OutputCopy { name, size_bytes, file_count: files, expires_wall_ms: until_wall_ms } in copies
+    {
         let position = rows.iter().position(|row| row.name == name).unwrap_or_else(|| {
             let node_name = node_name.into();
             let problem = problem.clone();

@@ -9,7 +9,7 @@ use crate::api::shared::log_replicas::is_removed;
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
 use crate::secrets;
-use crate::sessions::{AgentResponse, ResponseStream, call_agent_streaming};
+use crate::sessions::{AgentResponseStream, ResponseStream, call_agent_streaming};
 use futures_util::stream;
 use std::collections::BTreeSet;
 use tonic::Code;
@@ -18,9 +18,13 @@ use yard_common::id::{AttemptNumber, JobId, NodeId, WorkspaceId};
 use yard_common::limits::FILE_PATH_BYTES_MAX;
 use yard_common::state::NodeState;
 use yard_core::command::{Role, capability};
-use yard_core::launch::{MountSpec, resolve_mount_on_node, server_of, workspace_volume};
+use yard_core::launch::{
+    MountSpec, resolve_mount_on_node, serving_node_and_directory, workspace_volume,
+};
 use yard_core::state::{SecretName, State};
-use yard_proto::internal::{AssignmentRef, MemberData, VolumeVisit, member_data};
+use yard_proto::internal::{
+    AssignmentRef, CoordinatorDataMessage, TemporaryMountRequest, coordinator_data_message,
+};
 use yard_proto::v1;
 
 /// The maximum number of nodes that are tried, in turn, for a volume.
@@ -40,7 +44,7 @@ pub(crate) enum FileLocation {
     /// The files of an attempt on one node.
     Attempt(JobId, AssignmentRef),
     /// A volume, with the details that the node needs to mount it temporarily.
-    Volume(VolumeVisit),
+    Volume(TemporaryMountRequest),
 }
 
 impl FileTarget {
@@ -77,7 +81,7 @@ impl FileTarget {
     }
 
     /// The `assignment` and `volume` fields of a request to the agent. Exactly one is set.
-    pub(crate) fn request_fields(&self) -> (Option<AssignmentRef>, Option<VolumeVisit>) {
+    pub(crate) fn request_fields(&self) -> (Option<AssignmentRef>, Option<TemporaryMountRequest>) {
         match &self.location {
             FileLocation::Attempt(_, assignment) => (Some(*assignment), None),
             FileLocation::Volume(mount) => (None, Some(mount.clone())),
@@ -170,7 +174,7 @@ impl Api {
         let unix_login =
             user.and_then(|user| user.unix_login.as_deref()).unwrap_or_default().into();
         let spec = minicbor::to_vec(&spec).expect("writing to memory does not fail").into();
-        let mount = VolumeVisit { spec, credentials, unix_login };
+        let mount = TemporaryMountRequest { spec, credentials, unix_login };
         Ok(FileTarget { nodes, location: FileLocation::Volume(mount), node_name: String::new() })
     }
 
@@ -179,8 +183,8 @@ impl Api {
         &self,
         view: &View,
         target: &FileTarget,
-        request: member_data::What,
-    ) -> Result<AgentResponse, Refusal> {
+        request: coordinator_data_message::Payload,
+    ) -> Result<AgentResponseStream, Refusal> {
         if target.node_and_assignment().is_some_and(|(node, _)| is_removed(&view.state, node)) {
             let message =
                 format!("node {} was removed, together with these files", target.node_name);
@@ -207,13 +211,13 @@ impl Api {
 
     /// Sends a request to the target's first node, followed by `further_messages`, such as the data
     /// of an upload.
-    pub(crate) async fn send_file_request_with_inputs(
+    pub(crate) async fn send_streaming_file_request(
         &self,
         caller: &ApiCaller,
         target: &FileTarget,
-        request: member_data::What,
-        further_messages: ResponseStream<MemberData>,
-    ) -> Result<AgentResponse, Refusal> {
+        request: coordinator_data_message::Payload,
+        further_messages: ResponseStream<CoordinatorDataMessage>,
+    ) -> Result<AgentResponseStream, Refusal> {
         let node = target.nodes.first().copied();
         let node =
             node.ok_or_else(|| Refusal::unavailable("no node is available for this request"))?;
@@ -229,7 +233,7 @@ fn choose_volume_nodes(
     place: &v1::FilePlace,
     spec: MountSpec,
 ) -> Result<(Vec<NodeId>, MountSpec), Refusal> {
-    let file_server_name = server_of(&spec).map(|(name, _)| name.to_string());
+    let file_server_name = serving_node_and_directory(&spec).map(|(name, _)| name.to_string());
     let required_node = Some(place.node.as_str()).filter(|name| !name.is_empty());
     let required_node = required_node.or(file_server_name.as_deref());
     let mut nodes = nodes_that_can_mount(state, workspace, &place.volume, &spec);

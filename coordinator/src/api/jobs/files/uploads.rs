@@ -12,15 +12,15 @@ use std::future::ready;
 use tonic::{Status, Streaming};
 use yard_common::limits::LOG_READ_BYTES_MAX;
 use yard_core::command::Interaction;
-use yard_proto::internal::agent_data::What as AgentPayload;
-use yard_proto::internal::{FileWriteWant, MemberData, member_data};
+use yard_proto::internal::agent_data_message::Payload as AgentPayload;
+use yard_proto::internal::{CoordinatorDataMessage, StartUploadRequest, coordinator_data_message};
 use yard_proto::v1;
 use yard_proto::v1::write_files_request::What as Input;
 
 impl Api {
     /// Writes files to an attempt or a volume. An attempt's files are written as the job's owner,
     /// so such a write is authorized and audited like an exec session.
-    pub(crate) async fn write_job_files(
+    pub(crate) async fn upload_files(
         &self,
         caller: &ApiCaller,
         mut inputs: Streaming<v1::WriteFilesRequest>,
@@ -40,14 +40,14 @@ impl Api {
             self.audit_session(caller, job_id, assignment.task_index, Interaction::Exec).await?;
         }
         let (assignment, volume) = target.request_fields();
-        let write_request = FileWriteWant {
+        let write_request = StartUploadRequest {
             assignment,
             root: target_directory.root,
             path: target_directory.path,
             volume,
         };
         let agent_inputs = inputs.scan((), |(), input| ready(wrap_upload_input(input)));
-        let agent_inputs: ResponseStream<MemberData> = match job {
+        let agent_inputs: ResponseStream<CoordinatorDataMessage> = match job {
             // The response stream rechecks authorization only while the client reads it, and a
             // client might send without reading. So the inputs need their own check.
             Some(job_id) => {
@@ -59,9 +59,9 @@ impl Api {
                 Box::pin(agent_inputs.take_until(Box::pin(revocation)))
             }
         };
-        let request = member_data::What::WriteFiles(write_request);
+        let request = coordinator_data_message::Payload::WriteFiles(write_request);
         let agent_stream =
-            self.send_file_request_with_inputs(caller, &target, request, agent_inputs).await?;
+            self.send_streaming_file_request(caller, &target, request, agent_inputs).await?;
         let idle_timeout = None;
         let responses = response_stream(agent_stream, idle_timeout, |message| match message {
             AgentPayload::FileWritten(write_response) => Some(write_response),
@@ -78,13 +78,13 @@ impl Api {
 /// oversized chunk.
 fn wrap_upload_input(
     input: Result<v1::WriteFilesRequest, Status>,
-) -> Option<Result<MemberData, Status>> {
+) -> Option<Result<CoordinatorDataMessage, Status>> {
     let input = input.ok()?;
     let len = match &input.what {
         Some(Input::Data(data)) => data.len(),
         _ => 0,
     };
-    let payload = Some(member_data::What::FileInput(input));
+    let payload = Some(coordinator_data_message::Payload::FileInput(input));
     // File chunks have the same size limit as log chunks.
-    (len <= LOG_READ_BYTES_MAX).then_some(Ok(MemberData { what: payload }))
+    (len <= LOG_READ_BYTES_MAX).then_some(Ok(CoordinatorDataMessage { payload }))
 }

@@ -22,7 +22,7 @@ const FOLLOW_MERGE_TIMEOUT: Duration = Duration::from_millis(100);
 struct NodeStream {
     responses: ResponseStream<LogsResponse>,
     /// The message that has been received but not emitted yet.
-    head: Option<Result<LogsResponse, Status>>,
+    next_message: Option<Result<LogsResponse, Status>>,
     /// When the latest received chunk was written. The merge sorts by this time.
     written_wall_ms: u64,
     /// Whether the stream has timed out. The merge does not wait for it until it sends again.
@@ -47,40 +47,43 @@ pub(crate) fn merge_by_time(
     let merge_timeout = if follow { FOLLOW_MERGE_TIMEOUT } else { MERGE_TIMEOUT };
     let new_stream = |responses| NodeStream {
         responses,
-        head: None,
+        next_message: None,
         written_wall_ms: 0,
         is_idle: false,
         is_finished: false,
     };
     let node_streams: Vec<NodeStream> = streams.into_iter().map(new_stream).collect();
     Box::pin(stream::unfold(node_streams, move |mut node_streams| async move {
-        if timeout(merge_timeout, fill_heads(&mut node_streams, WaitFor::AllActive)).await.is_err()
+        if timeout(merge_timeout, receive_next_messages(&mut node_streams, WaitFor::AllActive))
+            .await
+            .is_err()
         {
-            let timed_out_streams = node_streams.iter_mut().filter(|stream| stream.head.is_none());
+            let timed_out_streams =
+                node_streams.iter_mut().filter(|stream| stream.next_message.is_none());
             timed_out_streams.for_each(|stream| stream.is_idle = true);
-            fill_heads(&mut node_streams, WaitFor::Any).await;
+            receive_next_messages(&mut node_streams, WaitFor::Any).await;
         }
-        let ready_streams = node_streams.iter_mut().filter(|stream| stream.head.is_some());
+        let ready_streams = node_streams.iter_mut().filter(|stream| stream.next_message.is_some());
         let oldest_stream = ready_streams.min_by_key(|stream| stream.written_wall_ms)?;
-        Some((oldest_stream.head.take()?, node_streams))
+        Some((oldest_stream.next_message.take()?, node_streams))
     }))
 }
 
 /// Polls the streams until those that `wait_for` selects have a `next_message`, or until all have
 /// finished.
-async fn fill_heads(node_streams: &mut [NodeStream], wait_for: WaitFor) {
+async fn receive_next_messages(node_streams: &mut [NodeStream], wait_for: WaitFor) {
     poll_fn(|cx| {
         let mut has_any_message = false;
         let mut is_active_stream_pending = false;
         for stream in node_streams.iter_mut() {
-            if stream.head.is_none() && !stream.is_finished {
+            if stream.next_message.is_none() && !stream.is_finished {
                 match stream.responses.poll_next_unpin(cx) {
-                    Poll::Ready(Some(message)) => stream.set_head(message),
+                    Poll::Ready(Some(message)) => stream.set_next_message(message),
                     Poll::Ready(None) => stream.is_finished = true,
                     Poll::Pending => is_active_stream_pending |= !stream.is_idle,
                 }
             }
-            has_any_message |= stream.head.is_some();
+            has_any_message |= stream.next_message.is_some();
         }
         let are_all_finished = node_streams.iter().all(|stream| stream.is_finished);
         let must_wait = wait_for == WaitFor::AllActive && is_active_stream_pending;
@@ -94,12 +97,12 @@ async fn fill_heads(node_streams: &mut [NodeStream], wait_for: WaitFor) {
 }
 
 impl NodeStream {
-    fn set_head(&mut self, message: Result<LogsResponse, Status>) {
+    fn set_next_message(&mut self, message: Result<LogsResponse, Status>) {
         if let Ok(LogsResponse { what: Some(logs_response::What::Chunk(chunk)) }) = &message {
             // A chunk without a time keeps the time of the previous one.
             self.written_wall_ms = self.written_wall_ms.max(chunk.written_wall_ms);
         }
-        self.head = Some(message);
+        self.next_message = Some(message);
         self.is_idle = false;
     }
 }

@@ -16,7 +16,7 @@ use merge::merge_by_time;
 use node_logs::{NodeLogs, wait_for_any_node};
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::AttemptNumber;
-use yard_proto::internal::{LogSource, LogWant};
+use yard_proto::internal::{LogSource, ReadLogsRequest};
 use yard_proto::v1::{self, LogsResponse, logs_response};
 
 impl Api {
@@ -36,7 +36,7 @@ impl Api {
         let header = v1::LogHead { attempt: location.attempt.0, ranks: location.rank_count() };
         let reads_single_node = requests.len() == 1;
         let user = caller.user().ok();
-        let new_reader = |(assignment, node_request): (&AssignmentLocation, LogWant)| {
+        let new_reader = |(assignment, node_request): (&AssignmentLocation, ReadLogsRequest)| {
             NodeLogs::new(
                 self,
                 user,
@@ -67,7 +67,7 @@ impl Api {
 fn node_requests<'a>(
     location: &'a AttemptLocation,
     request: &v1::LogsRequest,
-) -> Result<Vec<(&'a AssignmentLocation, LogWant)>, Refusal> {
+) -> Result<Vec<(&'a AssignmentLocation, ReadLogsRequest)>, Refusal> {
     let selected_ranks: BTreeSet<u32> = request.ranks.iter().copied().collect();
     if let Some(rank) = selected_ranks.iter().find(|rank| **rank >= location.rank_count()) {
         return Err(Refusal::not_found("rank", rank));
@@ -92,7 +92,7 @@ fn node_requests<'a>(
         .iter()
         .map(|position| ((position.rank, position.stream), position.offset))
         .collect();
-    let mut requests: Vec<(&AssignmentLocation, LogWant)> = Vec::new();
+    let mut requests: Vec<(&AssignmentLocation, ReadLogsRequest)> = Vec::new();
     for assignment in &location.assignments {
         let mut sources = Vec::new();
         let assignment_ranks =
@@ -121,20 +121,20 @@ fn node_requests<'a>(
             }
         }
         if !sources.is_empty() {
-            let node_request = LogWant {
+            let node_request = ReadLogsRequest {
                 assignment: Some(assignment.assignment),
                 sources,
                 tail_lines: request.tail_lines,
                 follow: request.follow,
                 since_wall_ms: request.since_wall_ms,
-                times: request.times,
-                prepare: reads_prepare_log,
+                include_times: request.times,
+                read_prepare_log: reads_prepare_log,
             };
             requests.push((assignment, node_request));
         }
     }
     // To merge the logs of several nodes, ask each for the write times of its chunks.
     let needs_merge = requests.len() > 1;
-    requests.iter_mut().for_each(|(_, node_request)| node_request.times |= needs_merge);
+    requests.iter_mut().for_each(|(_, node_request)| node_request.include_times |= needs_merge);
     Ok(requests)
 }

@@ -13,7 +13,7 @@ use crate::api::shared::log_replicas::{
     ReplicaReader, is_lost_or_removed, is_removed, last_lines_offset,
 };
 use crate::api::shared::refusal::Refusal;
-use crate::sessions::{AgentRequestError, AgentResponse, ResponseStream, call_agent};
+use crate::sessions::{AgentRequestError, AgentResponseStream, ResponseStream, call_agent};
 use futures_util::future::{BoxFuture, MaybeDone, maybe_done, poll_fn};
 use futures_util::{FutureExt, stream};
 use std::collections::VecDeque;
@@ -24,8 +24,8 @@ use std::time::Duration;
 use tokio::time::sleep;
 use tonic::{Code, Status};
 use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, PrincipalId};
-use yard_proto::internal::agent_data::What as AgentPayload;
-use yard_proto::internal::{LogWant, member_data};
+use yard_proto::internal::agent_data_message::Payload as AgentPayload;
+use yard_proto::internal::{ReadLogsRequest, coordinator_data_message};
 use yard_proto::v1::{self, LogsResponse, logs_response};
 
 /// The maximum number of a node's streams that are probed to find out whether replicas exist.
@@ -59,12 +59,12 @@ pub(crate) struct NodeLogs {
     first_rank: u32,
     /// The request to the agent. It always lists the unfinished streams at their current offsets,
     /// so that it can be sent again.
-    request: LogWant,
+    request: ReadLogsRequest,
     /// Whether this is the only node that the client reads from. Errors then fail the whole call.
     is_only_node: bool,
     /// The future that sends `request`, and resolves to the agent's response stream.
-    pending_request: MaybeDone<BoxFuture<'static, Result<AgentResponse, AgentRequestError>>>,
-    agent_stream: Option<AgentResponse>,
+    pending_request: MaybeDone<BoxFuture<'static, Result<AgentResponseStream, AgentRequestError>>>,
+    agent_stream: Option<AgentResponseStream>,
     /// The reader of the replicas, if the node is lost or removed and replicas exist.
     replica_reader: Option<ReplicaReader>,
     /// The full logs, if the node is lost or removed and has evacuated them.
@@ -82,7 +82,7 @@ impl NodeLogs {
         api: &Api,
         user: Option<PrincipalId>,
         (node, first_rank): (NodeId, u32),
-        request: LogWant,
+        request: ReadLogsRequest,
         is_only_node: bool,
     ) -> NodeLogs {
         NodeLogs {
@@ -203,7 +203,7 @@ impl NodeLogs {
         self.evacuated_logs =
             EvacuatedLogs::open(&self.api, self.node, self.first_rank, &self.request).await;
         // The prepare log has no replicas.
-        if self.evacuated_logs.is_none() && !self.request.prepare {
+        if self.evacuated_logs.is_none() && !self.request.read_prepare_log {
             self.open_replicas().await;
         }
         if !self.can_serve_without_node() && self.is_node_removed() {
@@ -393,7 +393,7 @@ impl NodeLogs {
             | AgentPayload::OutputRemoved(_)
             | AgentPayload::OutputSizes(_)
             | AgentPayload::Uncopied(_)
-            | AgentPayload::Served(_)
+            | AgentPayload::Exports(_)
             | AgentPayload::Images(_)
             | AgentPayload::ImagePulled(_)
             | AgentPayload::ImageRemoved(_)
@@ -427,12 +427,13 @@ fn request_logs(
     api: &Api,
     user: Option<PrincipalId>,
     node: NodeId,
-    request: &LogWant,
-) -> BoxFuture<'static, Result<AgentResponse, AgentRequestError>> {
+    request: &ReadLogsRequest,
+) -> BoxFuture<'static, Result<AgentResponseStream, AgentRequestError>> {
     let api = api.clone();
     let request = request.clone();
     async move {
-        let agent_call = call_agent(&api, node, user, member_data::What::Log(request));
+        let agent_call =
+            call_agent(&api, node, user, coordinator_data_message::Payload::Log(request));
         let result = await_unless_node_gone(&api, node, agent_call).await;
         result.unwrap_or_else(|| Err(AgentRequestError::not_connected(&api, node)))
     }

@@ -21,7 +21,7 @@ pub(crate) fn with_image_defaults(
     let pool_image = pool_image.and_then(|reference| reference.parse().ok()).map(Image::new);
     // `container()` is the job's `image`, unless that field explicitly asks for no image. The
     // pool's image applies only if the field is absent.
-    let image = spec.container().cloned().or(pool_image.filter(|_| spec.image.is_none()));
+    let image = spec.container_image().cloned().or(pool_image.filter(|_| spec.image.is_none()));
     let Some(mut image) = image else { return Ok(None) };
     if let Ok(Reference::File(file)) = image.reference.as_str().parse()
         && !file.path.starts_with('/')
@@ -39,7 +39,7 @@ pub(crate) fn with_image_defaults(
 /// Whether `stored_json`, a job's spec in the state, could be the result of [`with_image_defaults`]
 /// for `spec`. This recognizes a retried submission, although its stored spec differs from the
 /// submitted one.
-pub(crate) fn could_derive_from(
+pub(crate) fn is_same_spec_with_image_defaults(
     stored_json: &str,
     spec: &JobSpec,
     host_env_names: &[String],

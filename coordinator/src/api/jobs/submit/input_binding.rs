@@ -77,7 +77,7 @@ impl Api {
                 let binder = InputBinder {
                     view: &view,
                     workspace,
-                    submitted_id: submitted_job_id,
+                    submitted_job_id,
                     field: format!("inputs.{input_name}"),
                 };
                 binder.bind(input, &mut fields.after)?;
@@ -97,10 +97,10 @@ impl Api {
         match submission {
             SubmissionKind::Replace(replaced_id) => {
                 let (id, owner) = view.job(replaced_id).map(|(id, job)| (id, job.owner))?;
-                Ok((self.view_of(view.state, owner), Some(id)))
+                Ok((self.view_from_state(view.state, owner), Some(id)))
             }
             SubmissionKind::New(request_id) => {
-                let request_id = convert::request_id(request_id).ok();
+                let request_id = convert::request_id_from_bytes(request_id).ok();
                 let first_try =
                     request_id.and_then(|id| view.state.dedup.get(Actor::User(view.user), id));
                 let id = match first_try.map(|response| &response.outcome) {
@@ -120,7 +120,7 @@ struct InputBinder<'a> {
     view: &'a View,
     workspace: WorkspaceId,
     /// The id of the submitted job, if it already has one. Only older jobs can be producers.
-    submitted_id: Option<JobId>,
+    submitted_job_id: Option<JobId>,
     /// The input's field name, for errors.
     field: String,
 }
@@ -181,7 +181,7 @@ impl InputBinder<'_> {
     fn find_producer(&self, producer: &Producer) -> Result<(JobId, &Job), Refusal> {
         let View { state, user, .. } = self.view;
         let is_older =
-            |id: JobId| self.submitted_id.is_none_or(|submitted_job_id| id < submitted_job_id);
+            |id: JobId| self.submitted_job_id.is_none_or(|submitted_job_id| id < submitted_job_id);
         let older_jobs = || state.jobs.iter().filter(|(id, _)| is_older(*id));
         let resolved_job = match &producer.job {
             ProducerJob::Id(id) => {

@@ -18,14 +18,14 @@ use crate::api::secrets;
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
 use crate::env::run_blocking;
-use crate::limits::JOB_FILE_SMALL_BYTES;
+use crate::limits::SMALL_JOB_FILE_BYTES_MAX;
 use crate::member::user_limits::UserPermit;
 use crate::volumes;
 use input_binding::SubmissionKind;
 use std::io;
 use std::sync::Arc;
-use unknown_names::ProblemCollector;
-use yard_common::gpu::GpuCount;
+use unknown_names::UnknownNameCollector;
+use yard_common::gpu::GpuQuantity;
 use yard_common::id::{JobId, PoolId, PrincipalId, QueueId, RequestId, WorkspaceId};
 use yard_common::spec::confidential::HIDDEN;
 use yard_common::spec::each::Each;
@@ -168,7 +168,7 @@ impl Api {
         let mut response = if dry_run {
             self.validate_only(caller, parsed).await?
         } else {
-            let parsed_request_id = convert::request_id(&request_id)?;
+            let parsed_request_id = convert::request_id_from_bytes(&request_id)?;
             let result = self.commit_new_job(caller, &request_id, &parsed).await;
             // A submission names no job, so any job with the same request id and spec is its
             // result.
@@ -210,7 +210,7 @@ impl Api {
         let (view, submission) = self.resolve_job_with_refresh(caller, &parsed).await?;
         let response = submit_response(&view.state, view.user, &submission, &parsed);
         let response = self.simulate_submission(view, submission, response).await?;
-        let resolved_spec = parsed.draft.print_resolved(&parsed.spec);
+        let resolved_spec = parsed.draft.resolved_yaml(&parsed.spec);
         Ok(SubmitResponse { resolved_spec, ..response })
     }
 
@@ -252,7 +252,7 @@ impl Api {
             self.parse_job(submit_request, large_file_permit.as_ref(), default_workspace).await?;
         self.bind_job_inputs(caller, &mut parsed, SubmissionKind::Replace(request.job_id)).await?;
         parsed.packages_hash = self.packages_file_hash(caller, &parsed).await;
-        let parsed_request_id = convert::request_id(&request_id)?;
+        let parsed_request_id = convert::request_id_from_bytes(&request_id)?;
         let job_id = request.job_id;
         let revision = request.revision;
         let result =
@@ -311,7 +311,7 @@ impl Api {
         };
         let is_same_spec = |stored_json: &str| {
             *stored_json == *parsed.canonical_json
-                || image_defaults::could_derive_from(
+                || image_defaults::is_same_spec_with_image_defaults(
                     stored_json,
                     &parsed.spec,
                     &parsed.host_env_names,
@@ -341,7 +341,7 @@ impl Api {
         request: &SubmitRequest,
     ) -> Result<Option<Arc<UserPermit>>, Refusal> {
         let spec_bytes = request.spec.len();
-        if spec_bytes <= JOB_FILE_SMALL_BYTES {
+        if spec_bytes <= SMALL_JOB_FILE_BYTES_MAX {
             return Ok(None);
         }
         Ok(Some(Arc::new(self.user_limits.admit_large_job_file(caller.user()?, spec_bytes).await)))
@@ -450,7 +450,7 @@ impl Api {
         crate::api::volumes::check_job_volumes(state, workspace, spec)?;
         secrets::check_secrets_exist(state, workspace, spec)?;
         crate::api::services::portal::check_webhooks(state, spec)?;
-        let array_rows = spec.array.as_ref().and_then(|array| array.rows()).unwrap_or(0);
+        let array_rows = spec.array.as_ref().and_then(|array| array.row_count()).unwrap_or(0);
         let find_volume = |name: &str| launch::workspace_volume(state, workspace, name);
         let sources = DataSources { code: parsed.code.as_ref(), find_volume: &find_volume };
         let owner = state.principals.get(owner);
@@ -473,7 +473,7 @@ impl Api {
             queue,
             compile(spec, &context).restricted_to_level(level),
         );
-        let has_explicit_isolation = parsed.draft.names_isolation();
+        let has_explicit_isolation = parsed.draft.has_explicit_isolation();
         if !has_explicit_isolation {
             compiled.isolation.class = state.default_isolation(pool, queue);
         } else if state.membership.has_single_voter() {
@@ -569,7 +569,7 @@ fn resolve_workspace_queue_and_pool(
 ) -> Result<(WorkspaceId, QueueId, Option<PoolId>), Refusal> {
     let state = &view.state;
     let spec = &parsed.spec;
-    let mut problems = ProblemCollector::default();
+    let mut problems = UnknownNameCollector::default();
     let workspace_name = spec.workspace.as_str();
     let queue_name = spec.queue.as_str();
     // If the job names no workspace and the user can only view `default`, report that workspace as
@@ -653,7 +653,9 @@ fn check_no_hidden_placeholder(spec: &JobSpec) -> Result<(), Refusal> {
     let is_placeholder = |name: &str| {
         spec.env.iter().any(|(key, value)| key.as_str() == name && value.as_str() == HIDDEN)
     };
-    let Some(name) = spec.confidential().find(|name| is_placeholder(name)) else { return Ok(()) };
+    let Some(name) = spec.confidential_env_names().find(|name| is_placeholder(name)) else {
+        return Ok(());
+    };
     let problem = format!(
         "{HIDDEN} is the placeholder of a hidden value: ask the owner of the original job to \
          submit it, or write your own value"
@@ -745,7 +747,7 @@ fn spec_warnings(state: &State, submission: &JobSubmission, spec: &JobSpec) -> V
     let shapes =
         std::iter::once(&submission.compiled.shape).chain(&submission.compiled.other_shapes);
     let mut groups = shapes.flat_map(|shape| &shape.groups);
-    if groups.any(|group| matches!(group.gpus.count, GpuCount::Part(_))) {
+    if groups.any(|group| matches!(group.gpus.count, GpuQuantity::Part(_))) {
         let message = "fractional GPUs are accounted, but not enforced: jobs that share a GPU can \
                        use all of it";
         let fix = "stay within your share, or request whole GPUs";
@@ -760,7 +762,7 @@ fn spec_warnings(state: &State, submission: &JobSubmission, spec: &JobSpec) -> V
 
 /// A warning if an environment variable seems to contain a secret.
 fn secret_in_env_warning(spec: &JobSpec) -> Option<Warning> {
-    let names: Vec<&str> = spec.confidential().collect();
+    let names: Vec<&str> = spec.confidential_env_names().collect();
     let message = format!(
         "{}: job specs are stored in the cluster's logs and backups, and must not contain a \
          secret",

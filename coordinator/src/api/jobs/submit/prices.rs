@@ -14,7 +14,7 @@ use yard_scheduler::{CandidateShape, candidate_shapes};
 pub(super) fn vm_prices(state: &State, job: &CompiledJob, queue_id: QueueId) -> Vec<v1::VmPrice> {
     let Some(queue) = state.queues.get(queue_id) else { return Vec::new() };
     let to_price =
-        |CandidateShape { pool, choice: shape_choice, has_fallback, machines_max }| v1::VmPrice {
+        |CandidateShape { pool, shape_choice, has_fallback, machines_max }| v1::VmPrice {
             pool: state.pools[pool].name.to_string(),
             shape: shape_choice.name.to_string(),
             capacity: state.capacity_type_of_pool(pool).to_proto().into(),

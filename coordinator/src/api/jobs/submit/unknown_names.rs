@@ -3,9 +3,9 @@
 use crate::api::shared::refusal::Refusal;
 use tonic::Code;
 use yard_common::ErrorCode;
-use yard_common::spec::nearest;
+use yard_common::spec::closest_match;
 use yard_common::spec::problem::escaped_excerpt;
-use yard_proto::convert::error::Refused;
+use yard_proto::convert::error::ErrorStatus;
 use yard_proto::v1;
 
 /// The maximum number of existing names among which the most similar one is suggested.
@@ -13,11 +13,11 @@ const SUGGESTION_CANDIDATES_MAX: usize = 1_000;
 
 /// Collects unknown names, so that all of them are reported in one error.
 #[derive(Default)]
-pub(crate) struct ProblemCollector {
+pub(crate) struct UnknownNameCollector {
     problems: Vec<v1::Problem>,
 }
 
-impl ProblemCollector {
+impl UnknownNameCollector {
     /// Returns `resolved`, the result of looking up `name`. If it is `None`, records a problem that
     /// suggests the most similar of `existing_names`.
     pub(crate) fn record_if_unknown<'a, T>(
@@ -28,7 +28,7 @@ impl ProblemCollector {
         existing_names: impl Iterator<Item = &'a str>,
     ) -> Option<T> {
         if resolved.is_none() {
-            let similar_name = nearest(name, existing_names.take(SUGGESTION_CANDIDATES_MAX));
+            let similar_name = closest_match(name, existing_names.take(SUGGESTION_CANDIDATES_MAX));
             self.problems.push(v1::Problem {
                 code: ErrorCode::NotFound.to_string(),
                 field: field.into(),
@@ -56,8 +56,8 @@ impl ProblemCollector {
             "cannot submit the job: unknown {} {}",
             first_problem.field, first_problem.value
         );
-        let error_details = Refused::new(Code::NotFound, ErrorCode::NotFound, message);
+        let error_details = ErrorStatus::new(Code::NotFound, ErrorCode::NotFound, message);
         let problems = Some(v1::ProblemList { problems: self.problems, left_out: 0 });
-        Err(Refused { problems, ..error_details }.into())
+        Err(ErrorStatus { problems, ..error_details }.into())
     }
 }

@@ -4,7 +4,7 @@
 
 use crate::api::jobs::explain::{message, pool_waits::pool_waits_to_proto};
 use std::collections::BTreeMap;
-use yard_common::gpu::GpuCount;
+use yard_common::gpu::GpuQuantity;
 use yard_common::id::{JobId, PoolId};
 use yard_common::spec::JobSpec;
 use yard_common::spec::gang::Resources;
@@ -16,7 +16,7 @@ use yard_core::job::{Group, RequestedAmount, TaskShape};
 use yard_core::state::{Node, Queue, State};
 use yard_present::text;
 use yard_present::view::pool_wait;
-use yard_present::view::unsatisfiable::{from_explanation, too_few_nodes_warning};
+use yard_present::view::unsatisfiable::{too_few_nodes_warning, warning_from_explanation};
 use yard_proto::v1::Warning;
 use yard_scheduler::{
     Constraint, Explanation, GroupNodeCounts, IncapableNodes, PoolWait, WaitCause,
@@ -47,7 +47,7 @@ pub(super) fn dry_run_warning(state: &State, explanation: &Explanation) -> Optio
     let is_visible = |_: JobId| false;
     let explanation_message =
         message::explanation_to_proto(state, explanation, state.now_ms(), &is_visible);
-    Some(from_explanation(&explanation_message, missing_capabilities))
+    Some(warning_from_explanation(&explanation_message, missing_capabilities))
 }
 
 /// A warning if the only pools that could run the job have exhausted their budget.
@@ -125,7 +125,7 @@ pub(super) fn capacity_warning(state: &State, submission: &JobSubmission) -> Opt
     if group.memory == RequestedAmount::Auto {
         amounts.memory_bytes = 0;
     }
-    if group.cpus == RequestedAmount::Auto && group.gpus.count != GpuCount::None {
+    if group.cpus == RequestedAmount::Auto && group.gpus.count != GpuQuantity::None {
         amounts.cpu_milli = 0;
     }
     let node_counts = GroupNodeCounts {

@@ -118,7 +118,7 @@ pub(crate) fn is_on_vm_disk(state: &State, pool_id: PoolId, path: &str) -> bool 
 fn uses_local_driver(state: &State, pool: &ManagedPool) -> bool {
     let provider = pool.settings.provider;
     match state.services.get(&provider).and_then(|service| service.active_instance.as_ref()) {
-        Some(instance) => *instance.driver == *LOCAL_DRIVER,
+        Some(instance) => *instance.driver_or_issuer == *LOCAL_DRIVER,
         None => {
             state.principals.get(provider).is_some_and(|service| *service.name == *LOCAL_DRIVER)
         }

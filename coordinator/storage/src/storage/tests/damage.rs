@@ -221,9 +221,9 @@ async fn locked_directory_and_files_of_another_identity_are_rejected() {
     assert!(matches!(open_store(&fixture.disk).await.err(), Some(StorageError::Locked)));
     close_store(store).await;
     let other_identities = [
-        Identity { member: MemberId(2), ..test_identity() },
-        Identity { incarnation: Incarnation(2), ..test_identity() },
-        Identity { cluster: ClusterId::from_u128(8), ..test_identity() },
+        StorageIdentity { member: MemberId(2), ..test_identity() },
+        StorageIdentity { incarnation: Incarnation(2), ..test_identity() },
+        StorageIdentity { cluster: ClusterId::from_u128(8), ..test_identity() },
     ];
     for other_identity in other_identities {
         let foreign_disk = MemoryDisk::default();

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use yard_common::Bytes;
-use yard_common::gpu::{GPU_PARTS, GpuCount, GpuRequest};
+use yard_common::gpu::{GPU_PARTS, GpuQuantity, GpuRequest};
 use yard_common::id::TaskRange;
 use yard_common::spec::time::DurationMs;
 
@@ -77,17 +77,17 @@ pub(crate) fn parse_gpu_request(text: &str) -> GpuRequest {
     let (models, count) = text.split_once(':').unwrap_or(("", text));
     if let Some(profile) = models.strip_prefix("mig-") {
         let profile = profile.parse().expect("a MIG profile");
-        let count = GpuCount::Mig(profile, count.parse().expect("a count"));
+        let count = GpuQuantity::Mig(profile, count.parse().expect("a count"));
         return GpuRequest { count, ..GpuRequest::NONE };
     }
     let count = match count.split_once('.') {
         Some((_, fraction)) => {
             let digits: u16 = fraction.parse().expect("a fraction");
-            GpuCount::Part(digits * (GPU_PARTS / 10u16.pow(fraction.len() as u32)))
+            GpuQuantity::Part(digits * (GPU_PARTS / 10u16.pow(fraction.len() as u32)))
         }
         None => match count.parse().expect("a count") {
-            0 => GpuCount::None,
-            count => GpuCount::Whole(count),
+            0 => GpuQuantity::None,
+            count => GpuQuantity::Whole(count),
         },
     };
     let models = models.split('/').filter(|model| !model.is_empty()).map(String::from).collect();

@@ -1,6 +1,6 @@
 //! Formats explanations for scenario files, with raw ids, cluster times and enum names.
 
-use yard_common::gpu::{GPU_PARTS, GpuCount};
+use yard_common::gpu::{GPU_PARTS, GpuQuantity};
 use yard_common::id::NodeId;
 use yard_common::{Amounts, Bytes, Cpus};
 use yard_core::command::QuotaScope;
@@ -40,7 +40,7 @@ fn format_constraint(constraint: &Constraint) -> String {
             format!("{running} of at most {max} tasks of the array hold resources")
         }
         Constraint::QuotaExceeded(excess) => {
-            let [held, requested, limit] = [excess.held, excess.requested, excess.limit]
+            let [held, requested, limit] = [excess.used, excess.requested, excess.limit]
                 .map(|value| format_quantity(excess.resource, value));
             let resource = excess.resource;
             let scope = format_scope(excess.scope);
@@ -136,7 +136,7 @@ fn format_scope(scope: QuotaScope) -> String {
         QuotaScope::Queue(id) => format!("queue {id}"),
         QuotaScope::Workspace(id) => format!("workspace {id}"),
         QuotaScope::Owner(id) => format!("owner {id}"),
-        QuotaScope::EachOwner(id) => format!("each owner in queue {id}"),
+        QuotaScope::EachOwnerInQueue(id) => format!("each owner in queue {id}"),
     }
 }
 
@@ -209,11 +209,11 @@ fn format_amounts(amounts: &Amounts) -> String {
 
 fn format_group_counts(group: &GroupNodeCounts) -> String {
     let requested_gpus = match group.gpus {
-        GpuCount::None => String::new(),
-        GpuCount::Whole(1) => ", 1 GPU".into(),
-        GpuCount::Whole(count) => format!(", {count} GPUs"),
-        GpuCount::Part(parts) => format!(", {} GPU", format_gpu_parts(parts.into())),
-        GpuCount::Mig(profile, count) => format!(", {count} of {profile}"),
+        GpuQuantity::None => String::new(),
+        GpuQuantity::Whole(1) => ", 1 GPU".into(),
+        GpuQuantity::Whole(count) => format!(", {count} GPUs"),
+        GpuQuantity::Part(parts) => format!(", {} GPU", format_gpu_parts(parts.into())),
+        GpuQuantity::Mig(profile, count) => format!(", {count} of {profile}"),
     };
     let unfit_texts: Vec<_> = group
         .unfit_counts
@@ -227,8 +227,8 @@ fn format_group_counts(group: &GroupNodeCounts) -> String {
     };
     let no_gpus_note = if group.lacks_gpus() { "; no node has a GPU" } else { "" };
     let free_gpus = match group.gpus {
-        GpuCount::None => String::new(),
-        GpuCount::Whole(_) | GpuCount::Part(_) | GpuCount::Mig(..) => {
+        GpuQuantity::None => String::new(),
+        GpuQuantity::Whole(_) | GpuQuantity::Part(_) | GpuQuantity::Mig(..) => {
             format!(", {} GPUs", group.max_free_gpu_count)
         }
     };

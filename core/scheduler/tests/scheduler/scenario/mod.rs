@@ -6,4 +6,4 @@ mod script;
 mod sharing;
 mod show;
 
-pub(crate) use script::Script;
+pub(crate) use script::ScriptRunner;

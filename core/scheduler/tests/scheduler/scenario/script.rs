@@ -50,14 +50,14 @@ use yard_common::state::NodeState;
 use yard_core::agent::{AssignmentId, ChainLink, Exit, Report, ReportKind};
 use yard_core::command::*;
 use yard_core::job::{
-    Array, CheckpointPolicy, CompiledJob, Group, RequestedAmount, Sizing, TaskShape,
+    CheckpointPolicy, CompiledJob, GangSizing, Group, RequestedAmount, TaskArray, TaskShape,
 };
 use yard_core::locality::{CacheEntry, LocalityIndex, LocalityKey, LocalityKeys};
 use yard_core::state::Allocation;
 use yard_scheduler::{Cache, RoundResult, SchedulerInputs, WorkBudget};
 
 /// Runs the commands of one script on its own test cluster.
-pub(crate) struct Script {
+pub(crate) struct ScriptRunner {
     pub(crate) cluster: TestCluster,
     cache: Cache,
     pub(crate) inputs: SchedulerInputs,
@@ -65,10 +65,15 @@ pub(crate) struct Script {
     pub(crate) history: Vec<String>,
 }
 
-impl Script {
-    pub(crate) fn new() -> Script {
+impl ScriptRunner {
+    pub(crate) fn new() -> ScriptRunner {
         let inputs = SchedulerInputs::default();
-        Script { cluster: TestCluster::new(), cache: Cache::default(), inputs, history: Vec::new() }
+        ScriptRunner {
+            cluster: TestCluster::new(),
+            cache: Cache::default(),
+            inputs,
+            history: Vec::new(),
+        }
     }
 
     /// Runs one command, and returns its output.
@@ -117,7 +122,7 @@ impl Script {
                 self.run_node_command(command, first_arg, &args)
             }
             "cancel" | "hold" | "release" => self.run_job_command(command, first_arg),
-            "close" | "open" => self.set_queue_open(first_arg, command == "open"),
+            "close" | "open" => self.set_queue_starts_tasks(first_arg, command == "open"),
             "explain" => return self.explain(&args),
             "jobs" => return show::format_jobs(&self.cluster.state),
             "nodes" => return show::format_nodes(&self.cluster.state),
@@ -163,7 +168,7 @@ impl Script {
         self.apply_config(ConfigCommand::AddQueue(name.into(), config));
     }
 
-    fn set_queue_open(&mut self, name: &str, starts_tasks: bool) {
+    fn set_queue_starts_tasks(&mut self, name: &str, starts_tasks: bool) {
         let id = self.queue_id(name);
         let config = QueueConfig { starts_tasks, ..self.cluster.state.queues[id].settings.clone() };
         self.apply_config(ConfigCommand::SetQueue(id, config));
@@ -173,7 +178,7 @@ impl Script {
         let workspace_id = |name| self.cluster.state.workspaces.find(name).expect(name);
         let scope = match (args.get("queue"), args.get("each"), args.get("workspace")) {
             (Some(name), _, _) => QuotaScope::Queue(self.queue_id(name)),
-            (_, Some(name), _) => QuotaScope::EachOwner(self.queue_id(name)),
+            (_, Some(name), _) => QuotaScope::EachOwnerInQueue(self.queue_id(name)),
             (_, _, Some(name)) => QuotaScope::Workspace(workspace_id(name)),
             (None, None, None) => QuotaScope::Owner(self.owner_id(args)),
         };
@@ -213,7 +218,7 @@ impl Script {
         }
         let name = name.to_string();
         let join = NodeCommand::Join { token, secret_sha256, name, inventory };
-        self.cluster.apply_ok(Actor::Bearer, Command::Node(join));
+        self.cluster.apply_ok(Actor::TokenBearer, Command::Node(join));
     }
 
     fn submit(&mut self, text: &str) -> String {
@@ -268,7 +273,8 @@ impl Script {
                 (0..).zip(&mut compiled.shape.groups).last().expect("the job has a group");
             group.nodes_min += spares;
             group.nodes_max += spares;
-            compiled.sizing = Some(Sizing { group_index, spare_count: spares, regrow_after_ms });
+            compiled.sizing =
+                Some(GangSizing { group_index, spare_count: spares, regrow_after_ms });
             compiled.checkpoint = Some(CheckpointPolicy { wait_ms: 60_000, total_wait_ms_max: 0 });
         }
         if args.has_flag("preemptible") {
@@ -284,7 +290,7 @@ impl Script {
         compiled.locality = (!keys.inputs.is_empty()).then(|| keys.into());
         compiled.array = args.get("array").map(|text| {
             let (tasks, running_max) = parse_array(text);
-            Array { tasks, running_max, failures_max: None, user_indices: Vec::new() }
+            TaskArray { tasks, running_max, failures_max: None, user_indices: Vec::new() }
         });
     }
 

@@ -2,14 +2,14 @@
 //! start estimate and that fail a node's preparation. `script.rs` lists their syntax.
 
 use super::args::Args;
-use super::script::Script;
+use super::script::ScriptRunner;
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_common::id::{AllocationId, JobId};
 use yard_core::command::{Command, ConfigCommand, QueueConfig};
 use yard_core::sharing::{Backfill, Entitlement, NewReservation, QueuePolicy, SharingCommand};
 
-impl Script {
+impl ScriptRunner {
     pub(super) fn set_queue_policy(&mut self, name: &str, args: &Args<'_>) {
         let backfill_modes = [("shortest", Backfill::ShortestFirst), ("strict", Backfill::Off)];
         let policy = Some(QueuePolicy {

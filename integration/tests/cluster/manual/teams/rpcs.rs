@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use prost::Message;
 use std::collections::BTreeSet;
-use yard_proto::convert::request_id_bytes;
+use yard_proto::convert::request_id_to_bytes;
 use yard_proto::v1::{self, get_references_request};
 
 /// A volume of the other team's workspace, `speech`.
@@ -62,7 +62,7 @@ macro_rules! case {
 }
 
 fn fresh_request_id() -> Bytes {
-    request_id_bytes(yard_client::new_request_id())
+    request_id_to_bytes(yard_client::new_request_id())
 }
 
 /// All cases, in the same order for every target. An RPC that has no case in this file must be

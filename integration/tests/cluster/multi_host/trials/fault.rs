@@ -126,7 +126,7 @@ impl FaultTrial {
     /// Runs the trial, and returns one outcome per job. The fleet must have no jobs before the
     /// call, and has none after it.
     pub(crate) fn run(&self, fleet: &mut Fleet) -> Vec<TrialOutcome> {
-        let leader = fleet.await_idle_and_healthy();
+        let leader = fleet.undrain_and_await_healthy();
         let (node_count, failed_node_count) = self.total_and_failed_nodes;
         let jobs = self.start_jobs(fleet);
         let choose_hosts_to_fail = |job: &u64| {
@@ -157,7 +157,7 @@ impl FaultTrial {
         let await_new_attempt =
             |job: &u64| fleet.witness.await_later_attempt(*job, OLD_ATTEMPT, node_count)[0].attempt;
         let new_attempts: Vec<u32> = jobs.iter().map(await_new_attempt).collect();
-        self.exercise_old_attempts(fleet, &jobs);
+        self.let_old_attempts_interfere(fleet, &jobs);
         self.revert_fault(fleet, &failed_hosts, leader);
         // Once the failed hosts hold no allocation, they have sent all reports about the old
         // attempts. A rebooted host may already run a new attempt, so the trial does not wait for
@@ -292,7 +292,7 @@ impl FaultTrial {
 
     /// Makes the old attempts try to affect their jobs, with a checkpoint or an exit code. Then
     /// waits for those attempts that are expected to end before the fault is reverted.
-    fn exercise_old_attempts(&self, fleet: &Fleet, jobs: &[u64]) {
+    fn let_old_attempts_interfere(&self, fleet: &Fleet, jobs: &[u64]) {
         let is_partition = !matches!(self.fault, Fault::PowerOff | Fault::Reboot | Fault::Freeze);
         let is_old_attempt_running = is_partition
             && self.isolation == "fenced"

@@ -9,7 +9,7 @@ pub(crate) mod resilience;
 pub(crate) mod stop;
 pub(crate) mod witness;
 
-use super::hosts::Hosts;
+use super::hosts::MultiHostCluster;
 use crate::world::await_true;
 use serde_json::Value;
 use witness::{RankRecord, Witness};
@@ -22,7 +22,7 @@ const CHECKPOINT_NOTICE_S: u32 = 3;
 
 /// A cluster for fault trials. Its hosts have one GPU each, so that no two jobs share a host.
 pub(crate) struct Fleet {
-    pub(crate) hosts: Hosts,
+    pub(crate) hosts: MultiHostCluster,
     pub(crate) witness: Witness,
 }
 
@@ -30,8 +30,11 @@ impl Fleet {
     /// Starts the hosts and three coordinators, with default settings.
     pub(crate) fn start(host_count: u8) -> Fleet {
         let coordinator_count = 3;
-        let hosts =
-            Hosts::start_with_coordinators(coordinator_count, host_count, "gpus_fake = 1\n");
+        let hosts = MultiHostCluster::start_with_coordinators(
+            coordinator_count,
+            host_count,
+            "gpus_fake = 1\n",
+        );
         Fleet { witness: Witness::new(hosts.home.path("witness")), hosts }
     }
 
@@ -100,7 +103,7 @@ impl Fleet {
 
     /// Undrains all hosts, and waits until they are free and all coordinators are up to date.
     /// Returns the leader's id.
-    pub(crate) fn await_idle_and_healthy(&self) -> u8 {
+    pub(crate) fn undrain_and_await_healthy(&self) -> u8 {
         self.undrain_and_await_free(&self.hosts.host_numbers().collect::<Vec<u8>>());
         self.hosts.await_coordinators()
     }

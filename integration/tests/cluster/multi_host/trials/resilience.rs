@@ -82,7 +82,7 @@ pub(crate) fn run_packet_loss_and_freezes(
 /// Starts one job for each gang size, and returns each job's id with its ranks. The ranks do not
 /// ignore SIGTERM, so the trial notices if the cluster tries to stop them.
 fn start_jobs(fleet: &Fleet, gang_sizes: &[usize]) -> Vec<(u64, Vec<RankRecord>)> {
-    fleet.await_idle_and_healthy();
+    fleet.undrain_and_await_healthy();
     let should_ignore_sigterm = false;
     let start_job = |node_count: &usize| {
         let job =

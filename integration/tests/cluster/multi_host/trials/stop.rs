@@ -16,7 +16,7 @@ pub(crate) enum StopReason {
 /// Runs a job on an idle fleet, and stops it after about `run_time`. Returns the number of training
 /// steps that the next attempt has to repeat.
 pub(crate) fn measure_lost_steps(fleet: &Fleet, reason: StopReason, run_time: Duration) -> u64 {
-    fleet.await_idle_and_healthy();
+    fleet.undrain_and_await_healthy();
     let job_fields = match reason {
         StopReason::Drain => String::new(),
         StopReason::TimeLimit => {

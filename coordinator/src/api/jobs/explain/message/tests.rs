@@ -66,7 +66,7 @@ fn join_node_with_one_gpu(state: &mut State) {
         capabilities: None,
     };
     let join = NodeCommand::Join { token, secret_sha256, name: "n1".into(), inventory };
-    apply(state, Actor::Bearer, &Command::Node(join));
+    apply(state, Actor::TokenBearer, &Command::Node(join));
 }
 
 fn submit(state: &mut State, yaml: &str) -> JobId {

@@ -1,0 +1,62 @@
+//! The reported exit of an attempt matches the ground truth. A success is reported only if the
+//! ranks that decide the job's success, either all or only the first, exited with 0. An exit code,
+//! a signal or an OOM kill is reported only if some rank ended that way. If no shim recorded an
+//! exit status, the cluster may fail to report that status, but must not invent one. Part of
+//! guarantee P4 (see the parent module).
+
+use super::{Invariant, Observation};
+use crate::ground_truth::{Execution, GroundTruth};
+use yard_common::ExitCause;
+use yard_core::event::Event;
+use yard_core::job::SuccessRule;
+
+/// Compares the cause of each `AttemptEnded` event with the actual exits of the attempt's ranks.
+#[derive(Debug, Default)]
+pub struct ExitStatusAccurate;
+
+impl Invariant for ExitStatusAccurate {
+    fn name(&self) -> &'static str {
+        "exit_status_accurate"
+    }
+
+    fn observe(
+        &mut self,
+        observation: &Observation<'_>,
+        truth: &GroundTruth,
+    ) -> Result<(), String> {
+        let Observation::CommandApplied(step) = observation else { return Ok(()) };
+        for event in &step.result.events {
+            let Event::AttemptEnded { job, tasks, attempt, cause, .. } = event else { continue };
+            let Some(job_truth) = truth.jobs.get(job) else { continue };
+            let compiled = &job_truth.compiled;
+            for task in tasks.indices() {
+                let executions = truth
+                    .executions_of(*job, task)
+                    .filter(|execution| execution.attempt == *attempt);
+                let matches_cause = |execution: &&Execution| {
+                    execution.exit.is_some_and(|exit| exit.status == *cause)
+                };
+                let is_truthful = match cause {
+                    ExitCause::Exited(0) => {
+                        let successes: Vec<_> = executions.filter(matches_cause).collect();
+                        let node_count_min = compiled.running_nodes_min();
+                        let required_count = if compiled.success_rule == SuccessRule::FirstRank {
+                            1
+                        } else {
+                            node_count_min
+                        };
+                        successes.len() as u32 >= required_count
+                    }
+                    ExitCause::Exited(_) | ExitCause::OutOfMemory | ExitCause::Signaled(_) => {
+                        executions.filter(matches_cause).count() > 0
+                    }
+                    _ => true,
+                };
+                if !is_truthful {
+                    return Err(format!("{job}[{task}]#{attempt} did not end as {cause}"));
+                }
+            }
+        }
+        Ok(())
+    }
+}

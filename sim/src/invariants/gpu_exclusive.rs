@@ -1,0 +1,82 @@
+//! No GPU is oversubscribed: the fractions ("parts") of one GPU that running ranks use never add up
+//! to more than the whole GPU, and neither do the fractions that the state has granted. Part of
+//! guarantee P3, which the parent module defines.
+
+use super::{Invariant, Observation};
+use crate::ground_truth::GroundTruth;
+use std::collections::BTreeMap;
+use yard_common::gpu::GPU_PARTS;
+
+/// Checks the rule above. Needs no data of its own.
+#[derive(Debug, Default)]
+pub struct GpuExclusive;
+
+impl Invariant for GpuExclusive {
+    fn name(&self) -> &'static str {
+        "gpu_exclusive"
+    }
+
+    fn observe(
+        &mut self,
+        observation: &Observation<'_>,
+        truth: &GroundTruth,
+    ) -> Result<(), String> {
+        match observation {
+            Observation::RanksStarted(execution) => {
+                let mut used_parts_by_gpu = BTreeMap::new();
+                for running_execution in truth.running_executions_on(execution.machine_index) {
+                    let id = running_execution.assignment;
+                    let grant = truth.gpu_grants.get(&(
+                        id.allocation,
+                        id.group_index,
+                        execution.machine_index,
+                    ));
+                    let Some(grant) = grant else { continue };
+                    for position in grant.devices.positions() {
+                        let used_parts = used_parts_by_gpu.entry(position).or_insert(0);
+                        *used_parts += grant.parts;
+                        if *used_parts > GPU_PARTS {
+                            let machine_index = execution.machine_index;
+                            return Err(format!(
+                                "GPU {position} of machine {machine_index} uses {used_parts} parts"
+                            ));
+                        }
+                    }
+                }
+                Ok(())
+            }
+            Observation::PeriodicCheck { state, .. } => {
+                for (id, node) in state.nodes.iter() {
+                    let mut used_parts_by_gpu = vec![0u32; node.inventory.devices.len()];
+                    let allocation_grants =
+                        node.allocations.iter().filter_map(|(allocation_id, ())| {
+                            let assignments =
+                                state.allocations.get(*allocation_id)?.assignments.iter();
+                            let node_assignments =
+                                assignments.filter(|assignment| assignment.node == id);
+                            Some(node_assignments.map(|assignment| assignment.gpus))
+                        });
+                    // Leftovers are assignments of ended attempts whose processes are not reaped
+                    // yet.
+                    let leftover_grants = node.leftovers.iter().map(|(_, leftover)| leftover.gpus);
+                    let spare_grants = state.spares_on(id).map(|(_, spare)| spare.gpus);
+                    for grant in
+                        allocation_grants.flatten().chain(leftover_grants).chain(spare_grants)
+                    {
+                        for position in grant.devices.positions() {
+                            used_parts_by_gpu[position] += u32::from(grant.parts);
+                        }
+                    }
+                    let used_parts_max = used_parts_by_gpu.iter().copied().max().unwrap_or(0);
+                    if used_parts_max > u32::from(GPU_PARTS) {
+                        return Err(format!(
+                            "{used_parts_max} parts of a GPU of node {id} are held"
+                        ));
+                    }
+                }
+                Ok(())
+            }
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! A maintenance window does not count as missed heartbeats. Once a leader has seen a node's window
+//! end, it must wait a whole lease duration before it marks the node `Lost`. Part of guarantee P7
+//! (see the parent module).
+
+use super::{Invariant, Observation};
+use crate::clock::{Micros, US_PER_MS};
+use crate::ground_truth::GroundTruth;
+use std::collections::BTreeMap;
+use yard_common::id::{LeaderId, NodeId};
+use yard_core::command::{Command, NodeCommand};
+
+/// The lease duration of 3 s, as measured by a clock that is fast by a thousandth.
+const LEASE_US: Micros = 2_997 * US_PER_MS;
+
+/// The shortest maintenance window that a leader is certain to observe. The leader polls its state
+/// only twice a second, and a slow disk delays changes to that state.
+const VISIBLE_WINDOW_US_MIN: Micros = 2_500 * US_PER_MS;
+
+/// Tracks the maintenance windows, and their ends.
+#[derive(Debug, Default)]
+pub struct MaintenanceNotPenalized {
+    /// Each node's maintenance window: its end in cluster time, and its start by the simulator's
+    /// own, exact clock.
+    maintenance_windows: BTreeMap<NodeId, (u64, Micros)>,
+    /// The current leader, and when its first command was applied.
+    leader: Option<(LeaderId, Micros)>,
+    /// For each node whose maintenance window was long enough for the leader to observe: when its
+    /// agent returned, and the leader at that time.
+    returns_from_maintenance: BTreeMap<NodeId, (Micros, LeaderId)>,
+}
+
+impl Invariant for MaintenanceNotPenalized {
+    fn name(&self) -> &'static str {
+        "maintenance_not_penalized"
+    }
+
+    fn observe(
+        &mut self,
+        observation: &Observation<'_>,
+        truth: &GroundTruth,
+    ) -> Result<(), String> {
+        let Observation::CommandApplied(step) = observation else { return Ok(()) };
+        let leader_since_us = match self.leader {
+            Some((leader, since_us)) if leader == step.envelope.leader => since_us,
+            Some(_) | None => truth.now_us,
+        };
+        self.leader = Some((step.envelope.leader, leader_since_us));
+        let Command::Node(command) = step.command else { return Ok(()) };
+        // A repeated request has no events, and does not extend a window.
+        if step.result.reply.is_err() || step.result.events.is_empty() {
+            return Ok(());
+        }
+        let now_ms = step.envelope.stamp.cluster_ms;
+        match command {
+            // A window of length 0, like `AgentReconnected`, reports the agent's return.
+            NodeCommand::SetMaintenance { node, duration_ms: 0 }
+            | NodeCommand::AgentReconnected(node) => {
+                let open_window = self
+                    .maintenance_windows
+                    .remove(node)
+                    .filter(|(ends_at_ms, _)| *ends_at_ms > now_ms);
+                let was_visible = open_window.is_some_and(|(_, started_at_us)| {
+                    truth.now_us >= started_at_us.max(leader_since_us) + VISIBLE_WINDOW_US_MIN
+                });
+                if was_visible {
+                    self.returns_from_maintenance
+                        .insert(*node, (truth.now_us, step.envelope.leader));
+                }
+            }
+            NodeCommand::SetMaintenance { node, duration_ms }
+            | NodeCommand::ShuttingDown { node, duration_ms } => {
+                let empty_window = (now_ms, truth.now_us);
+                let (ends_at_ms, started_at_us) =
+                    self.maintenance_windows.entry(*node).or_insert(empty_window);
+                if *ends_at_ms <= now_ms {
+                    *started_at_us = truth.now_us;
+                }
+                *ends_at_ms = (*ends_at_ms).max(now_ms + duration_ms);
+            }
+            NodeCommand::MarkLost(loss) => {
+                let Some((returned_at_us, leader)) = self.returns_from_maintenance.get(&loss.node)
+                else {
+                    return Ok(());
+                };
+                let elapsed_us = truth.now_us - returned_at_us;
+                if elapsed_us < LEASE_US && *leader == step.envelope.leader {
+                    return Err(format!(
+                        "node {} was marked Lost {} ms after its agent returned",
+                        loss.node,
+                        elapsed_us / US_PER_MS
+                    ));
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,104 @@
+//! No trial of a search is lost, duplicated or promoted twice. A trial's parameters and its score
+//! at a rung never change. A trial starts only once it has parameters and has passed every rung at
+//! which it has a score. A search that is not cancelled or aborted runs all its trials. Part of
+//! guarantee P1, which the parent module defines.
+
+use super::{Invariant, Observation};
+use crate::ground_truth::GroundTruth;
+use std::collections::BTreeMap;
+use yard_common::ExitCause;
+use yard_common::id::{JobId, TaskIndex};
+use yard_core::command::{Command, JobCommand};
+use yard_core::event::Event;
+use yard_core::search::{Trial, TrialStatus};
+use yard_core::state::Job;
+
+/// Tracks the trials of each unfinished search, as of the previous command.
+#[derive(Debug, Default)]
+pub struct TrialDecisionsFinal {
+    previous_trials: BTreeMap<JobId, BTreeMap<TaskIndex, Trial>>,
+}
+
+impl Invariant for TrialDecisionsFinal {
+    fn name(&self) -> &'static str {
+        "trial_decisions_final"
+    }
+
+    fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
+        let Observation::CommandApplied(step) = observation else { return Ok(()) };
+        let search_job = |id: &JobId| step.state.jobs.get(*id).filter(|job| job.search.is_some());
+        for event in &step.result.events {
+            if let Event::Granted { job, tasks, .. } = event
+                && let Some(trial) = search_job(job).map(|job| job.trial(tasks.first))
+                && trial
+                    .is_none_or(|trial| usize::from(trial.rungs_passed) != trial.rung_scores.len())
+            {
+                return Err(format!("{job}[{tasks}] starts as {trial:?}"));
+            }
+        }
+        match (step.command, &step.result.reply) {
+            (Command::Job(JobCommand::AdvanceSearch { job, .. }), _) => {
+                self.previous_trials.entry(*job).or_default();
+            }
+            (Command::Job(JobCommand::Replace { job, .. }), Ok(_)) => {
+                self.previous_trials.remove(job);
+            }
+            _ => {}
+        }
+        for (id, previous_trials) in &mut self.previous_trials {
+            search_job(id)
+                .map_or(Ok(()), |job| check_and_update_trials(*id, job, previous_trials))?;
+        }
+        self.previous_trials
+            .retain(|id, _| search_job(id).is_some_and(|job| job.finished_at.is_none()));
+        Ok(())
+    }
+}
+
+/// Checks that each trial of a search follows from its previous state, and then updates
+/// `previous_trials`.
+fn check_and_update_trials(
+    id: JobId,
+    job: &Job,
+    previous_trials: &mut BTreeMap<TaskIndex, Trial>,
+) -> Result<(), String> {
+    let is_unfinished =
+        |trial: &Trial| matches!(trial.status, TrialStatus::Active | TrialStatus::Paused);
+    let was_ended_early = !job.cancellations.is_empty()
+        || job.has_reached_failure_limit()
+        || job.search.as_ref().is_some_and(|search| search.abort_reason.is_some());
+    for task in job.tasks.range().indices() {
+        let previous_trial = previous_trials.get(&task);
+        let current_trial = job.trial(task);
+        let is_valid_transition = previous_trial.is_none_or(|previous_trial| {
+            current_trial.is_some_and(|current_trial| {
+                current_trial.parameter_values == previous_trial.parameter_values
+                    && current_trial.rung_scores.starts_with(&previous_trial.rung_scores)
+                    && (previous_trial.rungs_passed..=current_trial.rung_scores.len() as u8)
+                        .contains(&current_trial.rungs_passed)
+                    && (is_unfinished(previous_trial)
+                        || (current_trial.status, current_trial.rungs_passed)
+                            == (previous_trial.status, previous_trial.rungs_passed))
+            })
+        });
+        let is_lost = job.finished_at.is_some()
+            && match current_trial {
+                Some(current_trial) if current_trial.status != TrialStatus::Cancelled => {
+                    is_unfinished(current_trial)
+                }
+                _ => {
+                    !was_ended_early
+                        && job.tasks.get(task).and_then(|status| status.cause)
+                            != Some(ExitCause::DependencyFailed)
+                }
+            };
+        if !is_valid_transition || is_lost {
+            return Err(format!("{id}[{task}] was {previous_trial:?}, and is {current_trial:?}"));
+        }
+        if previous_trial != current_trial {
+            previous_trials
+                .extend(current_trial.map(|current_trial| (task, current_trial.clone())));
+        }
+    }
+    Ok(())
+}
