@@ -49,17 +49,18 @@ fn main() -> Result<(), Box<dyn Error>> {
     let out_dir = PathBuf::from(std::env::var("OUT_DIR")?);
     let all_descriptors = protox::compile(PUBLIC_FILES.iter().chain(&INTERNAL_FILES), [PROTO_DIR])?;
     let mut public_descriptors = protox::compile(PUBLIC_FILES, [PROTO_DIR])?;
-    let mut stripped_descriptors = all_descriptors.clone();
+    let mut all_embedded_descriptors = all_descriptors.clone();
     // Comments (`source_code_info`) become the documentation of the generated code. The descriptors
     // that are embedded in the program do not need them, so strip them there.
-    for file in public_descriptors.file.iter_mut().chain(&mut stripped_descriptors.file) {
+    for file in public_descriptors.file.iter_mut().chain(&mut all_embedded_descriptors.file) {
         file.source_code_info = None;
     }
     std::fs::write(out_dir.join("public.bin"), public_descriptors.encode_to_vec())?;
-    std::fs::write(out_dir.join("all.bin"), stripped_descriptors.encode_to_vec())?;
+    std::fs::write(out_dir.join("all.bin"), all_embedded_descriptors.encode_to_vec())?;
     let unary_request_impls = generate_unary_request_impls(&public_descriptors);
     std::fs::write(out_dir.join("unary_requests.rs"), unary_request_impls)?;
     tonic_prost_build::configure()
+        // Use `Bytes` for the `bytes` fields of all messages.
         .bytes(".")
         .boxed(".yard.internal.v1.JobRecord.details")
         // These types have redacting `Debug` implementations, in `src/secret.rs`.

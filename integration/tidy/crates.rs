@@ -4,7 +4,7 @@ use crate::lexer::split_source;
 use crate::repo::{self, File, Finding};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The manifests of the workspace's members, each with its directory.
+/// The directory and the `Cargo.toml` of each crate in the workspace.
 pub(crate) fn manifests() -> impl Iterator<Item = (&'static str, &'static File)> {
     repo::files().iter().filter_map(|file| Some((file.path.strip_suffix("/Cargo.toml")?, file)))
 }
@@ -105,6 +105,7 @@ fn agent_modules_have_no_import_cycle() {
     repo::assert_no_findings("Pass in the handle that a module needs, or move it down:", &findings);
 }
 
+/// Tries the rule on bad input, to show that it reports a violation.
 #[cfg(test)]
 mod the_rules_can_fail {
     use super::*;

@@ -141,11 +141,12 @@ impl Site {
         }
     }
 
-    /// The path and query of a request, without the site's path prefix and without leading slashes.
-    pub(crate) fn relative_url<'a>(&self, target: &'a str) -> &'a str {
-        let rest = target.strip_prefix(self.base_path().trim_end_matches('/'));
+    /// Converts the path and query of a request to a relative URL: removes the site's path prefix
+    /// and any leading slashes.
+    pub(crate) fn relative_url<'a>(&self, path_and_query: &'a str) -> &'a str {
+        let rest = path_and_query.strip_prefix(self.base_path().trim_end_matches('/'));
         rest.filter(|rest| rest.is_empty() || rest.starts_with(['/', '?']))
-            .unwrap_or(target)
+            .unwrap_or(path_and_query)
             .trim_start_matches('/')
     }
 
@@ -172,8 +173,8 @@ impl Site {
     /// The value of a `Set-Cookie` header. A lifetime of 0 deletes the cookie.
     pub(crate) fn set_cookie_header(&self, name: &str, value: &str, lifetime_ms: u64) -> String {
         let secure_attribute = if self.url.0.scheme() == "https" { "; Secure" } else { "" };
-        let prefix = self.base_path().trim_end_matches('/');
-        let path = if prefix.is_empty() { "/" } else { prefix };
+        let path_prefix = self.base_path().trim_end_matches('/');
+        let path = if path_prefix.is_empty() { "/" } else { path_prefix };
         let name = self.cookie_name(name);
         let max_age_s = lifetime_ms / 1_000;
         format!(
@@ -185,12 +186,12 @@ impl Site {
     /// The full name of a cookie. It includes the port, because browsers share cookies between the
     /// ports of a host.
     fn cookie_name(&self, name: &str) -> String {
-        let prefix = match (self.url.0.scheme(), self.base_path()) {
+        let security_prefix = match (self.url.0.scheme(), self.base_path()) {
             ("https", "/") => "__Host-",
             ("https", _) => "__Secure-",
             _ => "",
         };
-        format!("{prefix}yard-{name}-{}", self.url.0.port_or_known_default().unwrap_or(0))
+        format!("{security_prefix}yard-{name}-{}", self.url.0.port_or_known_default().unwrap_or(0))
     }
 }
 
@@ -216,8 +217,8 @@ mod tests {
     #[test]
     fn path_prefix_is_optional_and_invalid_public_urls_are_refused() {
         let site = site("https://example.com/j");
-        let relative_urls =
-            ["/j/jobs?a", "/jobs?a", "/j", "/j?a"].map(|target| site.relative_url(target));
+        let relative_urls = ["/j/jobs?a", "/jobs?a", "/j", "/j?a"]
+            .map(|path_and_query| site.relative_url(path_and_query));
         assert_eq!(relative_urls, ["jobs?a", "jobs?a", "", "?a"]);
         for invalid_url in
             ["https://example.com/jobs", "http://example.com", "example.com", "https://a/?b"]

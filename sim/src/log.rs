@@ -1,7 +1,8 @@
 //! The Raft log, snapshot and vote on one coordinator's simulated disk.
 //!
 //! An entry holds the commands of one batch. A position is an index together with the leader that
-//! wrote it. Leaders are ordered by (term, member), because two of them may share a term.
+//! wrote it. Unlike in textbook Raft, two leaders may be elected in one term, so leaders are
+//! ordered by (term, member).
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -60,7 +61,7 @@ pub struct DurableExtent {
 /// A coordinator's disk, including unflushed writes in the page cache.
 #[derive(Debug)]
 pub struct Disk {
-    /// The highest candidate or leader for which the coordinator has voted.
+    /// The coordinator's vote: the greatest (term, member) for which it has voted.
     pub vote: LeaderId,
     /// The entries after the snapshot.
     entries: VecDeque<Rc<Entry>>,
@@ -142,6 +143,7 @@ impl Disk {
         self.entries.truncate(retained_count);
         self.durable.last_index =
             self.durable.last_index.min(index.max(self.compacted_position.index));
+        // A membership's id is the index of its log entry.
         while self.memberships.len() > 1 && self.membership().id.0 > LogIndex(index) {
             self.memberships.pop();
         }

@@ -39,7 +39,7 @@ pub struct Member {
     pub should_fail_flush: bool,
     /// The Raft role.
     pub role: Role,
-    /// The index of the leader, as far as this coordinator knows.
+    /// The leader's position in `World::members`, as far as this coordinator knows.
     pub leader_hint: Option<usize>,
     /// When the last message from a leader arrived, or else when the coordinator started.
     pub last_leader_contact_at_us: Micros,

@@ -115,7 +115,8 @@ pub enum PrepareError {
     /// The job's downloaded code is missing.
     #[error("the job's code is missing on the node: {0}")]
     MissingCode(std::io::Error),
-    /// The job's downloaded or unpacked image is missing.
+    /// The job's downloaded or unpacked image is missing, or its mount namespace cannot be passed
+    /// to the shim.
     #[error("the job's image is not ready on the node: {0}")]
     MissingImage(std::io::Error),
     /// An input is missing on this node; other nodes may have it.
@@ -187,7 +188,9 @@ pub enum PrepareError {
 
 impl PrepareError {
     /// The prepare step that the failure is reported under, which also determines whose fault it
-    /// is. There are few steps, so some cover errors that their name does not suggest.
+    /// is. There are few steps, so some cover more than their name suggests: `Limits` also covers
+    /// the creation of files, `Code` the shim's input and the job spec, `Barrier` all contact among
+    /// the nodes of a gang, and `Setup` errors in the job's own settings.
     #[must_use]
     pub fn step(&self) -> PrepareStep {
         match self {

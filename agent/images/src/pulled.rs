@@ -13,7 +13,8 @@ pub struct PulledImage {
     /// The cache keys of its layers, the lowest first.
     #[n(1)]
     pub(crate) layer_keys: Vec<String>,
-    /// The cache keys of its indexes, manifest and configuration.
+    /// The cache keys of the JSON documents that describe it: its OCI indexes, manifest and
+    /// configuration.
     #[n(2)]
     pub(crate) document_keys: Vec<String>,
     /// Its runtime configuration.
@@ -25,8 +26,8 @@ pub struct PulledImage {
     /// The cache key of its largest layer.
     #[n(5)]
     pub largest_layer_key: String,
-    /// The cache keys of the entries to mount, the lowest first: the visible layers and their patch
-    /// layers. If `None`, the entries of `layer_keys` are mounted.
+    /// The cache keys of the entries to mount, the lowest first: the layers that higher ones do not
+    /// hide entirely, and their patch layers. If `None`, the entries of `layer_keys` are mounted.
     #[n(6)]
     pub(crate) patched_mount_keys: Option<Vec<String>>,
 }

@@ -28,8 +28,8 @@ const KMSG_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const RELOAD_INTERVAL: Duration = Duration::from_secs(300);
 /// The delay before another attempt to load the library.
 const LOAD_RETRY_DELAY: Duration = Duration::from_secs(5);
-/// How long after an error an identical one may be a duplicate, because both NVML and the kernel
-/// log report each error.
+/// Identical errors within this time may be duplicates, because both NVML and the kernel log report
+/// each error.
 const DUPLICATE_WINDOW: Duration = Duration::from_secs(5);
 
 /// An error that the driver reported for a GPU.
@@ -301,7 +301,10 @@ impl Deduplicator {
         });
         let mut duplicates = self.0.iter_mut().filter(|reported| reported.xid == *xid);
         let is_new = match source {
+            // The log may have several lines for one error, so any repetition is a duplicate.
             XidSource::KernelLog => duplicates.next().is_none(),
+            // NVML reports each error once, so its event is a duplicate only of an error that the
+            // kernel log has reported and NVML has not.
             XidSource::Nvml => {
                 match duplicates.find(|reported| reported.is_nvml_duplicate_expected) {
                     Some(reported) => {

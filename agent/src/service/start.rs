@@ -71,28 +71,33 @@ impl Service {
     #[expect(clippy::too_many_lines, reason = "it wires all parts together, in order")]
     pub async fn start(options: Options) -> Result<RunningAgent, ServiceError> {
         let node_files = NodeFiles::new(&options.data_dir);
-        let node_file = node_files
+        let identity_file = node_files
             .read_node_identity()?
             .ok_or(ServiceError::NotJoined(options.data_dir.clone()))?;
         let data_dir_lock = DirectoryLock::try_acquire(node_files.directory())
             .map_err(ServiceError::DirectoryInUse)?;
-        let identity = load_identity(&node_files, &node_file)?;
-        let seed_addresses = [options.coordinators.clone(), node_file.addresses.clone()].concat();
+        let identity = load_identity(&node_files, &identity_file)?;
+        let seed_addresses =
+            [options.coordinators.clone(), identity_file.addresses.clone()].concat();
         let roster_store = RosterStore::load(node_files.clone(), seed_addresses)?;
-        let cgroups = options.configure_cgroups(&node_file);
+        let cgroups = options.configure_cgroups(&identity_file);
         let (check_options, check_requests) =
             health::create_check_channel(&options.health, options.fake_gpu_count.is_some());
         let (stage_tx, stage_rx) = mpsc::channel(STAGE_QUEUE_LEN_MAX);
-        let driver =
-            Driver::start(options.driver_options(&node_file, &cgroups, check_options, stage_tx))
-                .await?;
+        let driver = Driver::start(options.driver_options(
+            &identity_file,
+            &cgroups,
+            check_options,
+            stage_tx,
+        ))
+        .await?;
         let (fatal_tx, fatal_rx) = mpsc::channel(FATAL_QUEUE_LEN_MAX);
         let mut startup = Startup {
             tls: ClientTls::new(&identity)?,
             tasks: TokioTasks::new(CancellationToken::new()),
             certificate_generation: watch::Sender::new(0),
             fatal_tx,
-            node_file,
+            node_file: identity_file,
             node_files,
             cgroups,
             driver: Arc::new(driver),
@@ -129,8 +134,8 @@ impl Service {
             tracing::warn!(target: LOG_TARGET, %error, "cannot prepare the node for metrics");
         }
         let code_cache = Arc::new(CodeCache::new(&paths));
-        let (link_tx, link_rx) = mpsc::channel(LINK_QUEUE_LEN_MAX);
-        let shared = Arc::new(SessionState {
+        let (gang_assignment_tx, gang_assignment_rx) = mpsc::channel(LINK_QUEUE_LEN_MAX);
+        let session = Arc::new(SessionState {
             node_name: startup.node_file.name.clone(),
             cluster,
             driver: startup.driver.clone(),
@@ -170,45 +175,45 @@ impl Service {
                 status_rx: status_channels.served_directories.subscribe(),
             }),
             cloud: options.cloud.clone(),
-            new_gang_assignments: link_tx,
+            new_gang_assignments: gang_assignment_tx,
         });
 
-        startup.spawn_file_server(&shared, status_channels.served_directories);
-        startup.spawn_path_checks(&shared, &options, status_channels.path_results);
-        startup.spawn_setup(&shared, &options, setup_file, setup_status_tx);
-        startup.spawn_peers(&shared, code_cache.clone(), link_rx);
-        startup.spawn_staging(&shared, code_cache, stage_rx);
-        startup.spawn_volume_watcher(&shared);
+        startup.spawn_file_server(&session, status_channels.served_directories);
+        startup.spawn_path_checks(&session, &options, status_channels.path_results);
+        startup.spawn_setup(&session, &options, setup_file, setup_status_tx);
+        startup.spawn_peers(&session, code_cache.clone(), gang_assignment_rx);
+        startup.spawn_staging(&session, code_cache, stage_rx);
+        startup.spawn_volume_watcher(&session);
         let stop = startup.tasks.stop_token();
-        startup.spawn_fallible("control stream", control::run(shared.clone(), stop.clone()));
+        startup.spawn_fallible("control stream", control::run(session.clone(), stop.clone()));
         startup.spawn_fallible("health", monitor.run(stop.clone()));
-        startup.spawn_fallible("output", output::run(shared.clone(), stop.clone()));
-        startup.tasks.spawn("disk space", disk_space::run(shared.clone(), stop.clone()));
-        startup.spawn_cache_tasks(&shared, status_channels.pool_images);
+        startup.spawn_fallible("output", output::run(session.clone(), stop.clone()));
+        startup.tasks.spawn("disk space", disk_space::run(session.clone(), stop.clone()));
+        startup.spawn_cache_tasks(&session, status_channels.pool_images);
         let (samples_tx, samples_rx) = mpsc::channel(SAMPLE_ROUNDS_MAX);
-        startup.tasks.spawn("samples", samples::run(shared.clone(), samples_tx, stop.clone()));
-        startup.tasks.spawn("metrics", metrics::run(shared.clone(), samples_rx, stop.clone()));
+        startup.tasks.spawn("samples", samples::run(session.clone(), samples_tx, stop.clone()));
+        startup.tasks.spawn("metrics", metrics::run(session.clone(), samples_rx, stop.clone()));
         if options.power_off.is_enabled() {
             let power_off_monitor =
-                power_off::run(shared.clone(), options.power_off.clone(), stop.clone());
+                power_off::run(session.clone(), options.power_off.clone(), stop.clone());
             startup.tasks.spawn("power off", power_off_monitor);
         }
         let certificate_generation = startup.certificate_generation.clone();
         let certificate_renewer =
-            CertificateRenewer { shared: shared.clone(), identity, certificate_generation };
+            CertificateRenewer { shared: session.clone(), identity, certificate_generation };
         startup.spawn_fallible("certificate", certificate_renewer.run(stop));
 
         let mut maintenance_task = TokioTasks::default();
         let maintenance_manager =
-            planned_stop::manage_maintenance(shared.clone(), maintenance_task.stop_token());
+            planned_stop::manage_maintenance(session.clone(), maintenance_task.stop_token());
         maintenance_task.spawn(
-            "return",
+            "maintenance",
             run_and_report_fatal_error(startup.fatal_tx.clone(), maintenance_manager),
         );
 
         Ok(RunningAgent {
             node_file: startup.node_file,
-            shared,
+            shared: session,
             driver: startup.driver,
             tasks: startup.tasks,
             maintenance_task,
@@ -254,7 +259,8 @@ struct Startup {
     tls: Arc<ClientTls>,
     driver: Arc<driver::DriverHandle>,
     tasks: TokioTasks,
-    /// Incremented with each new certificate.
+    /// The number of certificate renewals so far. It is unrelated to the generation of a desired
+    /// set.
     certificate_generation: watch::Sender<u64>,
     fatal_tx: mpsc::Sender<FatalError>,
     data_dir_lock: DirectoryLock,
@@ -334,17 +340,14 @@ impl Startup {
             options.job_process_matcher(&self.node_file),
         );
         let probe = probe.map_err(ServiceError::SpawnThread)?;
-        let round = probe.client().run_fresh_round().await;
-        let gpu_numa_nodes = round.scan.gpu_numa_nodes();
-        let scan = inventory_report::scan_node(
-            &inventory_options,
-            &self.cgroups,
-            Vec::new(),
-            gpu_numa_nodes,
-        )
-        .await?;
+        let probe_round = probe.client().run_fresh_round().await;
+        let gpu_numa_nodes = probe_round.scan.gpu_numa_nodes();
+        let no_gpus = Vec::new();
+        let scan =
+            inventory_report::scan_node(&inventory_options, &self.cgroups, no_gpus, gpu_numa_nodes)
+                .await?;
         let node = &self.node_file.name;
-        let gpu_detection = round.detection.to_string();
+        let gpu_detection = probe_round.detection.to_string();
         tracing::info!(
             target: LOG_TARGET,
             node,
@@ -380,6 +383,7 @@ impl Startup {
             ConditionTracker::new(options.health.xid_overrides.clone(), conditions);
         let health_problems = HealthProblems::new();
         let setup_status_tx = watch::Sender::new(setup_file.stored_status(base_inventory.boot_id));
+        // This changes only the inventory: the copy of the health problems is discarded.
         add_setup_status(
             &mut base_inventory,
             &mut health_problems.clone(),
@@ -389,7 +393,7 @@ impl Startup {
             &mut condition_tracker,
             &previous_inventory,
             base_inventory.clone(),
-            &round,
+            &probe_round,
             &health_problems,
         );
         // A failure is not fatal: a full disk must not keep the agent from managing the jobs that
@@ -431,7 +435,10 @@ impl Startup {
             requested_check_number: requested_check_number_rx,
             base_inventory,
             inventory: watch::Sender::new(inventory),
-            node_details: watch::Sender::new(node_details::build_node_details(&host_info, &round)),
+            node_details: watch::Sender::new(node_details::build_node_details(
+                &host_info,
+                &probe_round,
+            )),
             host_info,
             running_checks: JoinSet::new(),
         };
@@ -441,39 +448,43 @@ impl Startup {
     /// Spawns the Tokio task that serves directories of this node to other nodes.
     fn spawn_file_server(
         &mut self,
-        shared: &SessionState,
+        session: &SessionState,
         status_tx: watch::Sender<Vec<v1::ServedDirectory>>,
     ) {
         let cgroups = self.cgroups.clone();
         let peer_port = self.peer_port();
-        let desired_rx = shared.file_server.desired_tx.subscribe();
-        let supervisor =
-            file_server::Supervisor::new(&shared.paths, cgroups, &peer_port, desired_rx, status_tx);
+        let desired_rx = session.file_server.desired_tx.subscribe();
+        let supervisor = file_server::Supervisor::new(
+            &session.paths,
+            cgroups,
+            &peer_port,
+            desired_rx,
+            status_tx,
+        );
         self.tasks.spawn("file server", supervisor.run(self.tasks.stop_token()));
     }
 
     /// Spawns the Tokio task that checks the paths that the pool and its jobs require.
     fn spawn_path_checks(
         &mut self,
-        shared: &SessionState,
+        session: &SessionState,
         options: &Options,
         results_tx: watch::Sender<Vec<PathResult>>,
     ) {
         let checker = PathChecker {
             program: options.yard_executable.clone(),
             search_path: options.job_search_path.clone(),
-            dropped_groups: shared.temporary_mounts.account_policy.dropped_groups.clone(),
-            requested_checks: shared.path_checks.subscribe(),
+            dropped_groups: session.temporary_mounts.account_policy.dropped_groups.clone(),
+            requested_checks: session.path_checks.subscribe(),
             results: results_tx,
         };
-        // "looks" is the name of this Tokio task in logs.
-        self.tasks.spawn("looks", checker.run(self.tasks.stop_token()));
+        self.tasks.spawn("path checks", checker.run(self.tasks.stop_token()));
     }
 
     /// Spawns the Tokio task that runs the pool's setup script.
     fn spawn_setup(
         &mut self,
-        shared: &SessionState,
+        session: &SessionState,
         options: &Options,
         setup_file: SetupFile,
         status_tx: watch::Sender<SetupStatus>,
@@ -481,16 +492,16 @@ impl Startup {
         let context = setup::SetupContext {
             options: options.setup.clone(),
             node_name: self.node_file.name.clone(),
-            paths: shared.paths.clone(),
+            paths: session.paths.clone(),
             cgroups: self.cgroups.clone(),
-            boot: shared.inventory.borrow().boot_id,
+            boot: session.inventory.borrow().boot_id,
         };
         let runner = setup::SetupRunner {
             context,
             node_files: self.node_files.clone(),
             state: setup_file,
-            request_rx: shared.setup_request.subscribe(),
-            health_check_rx: shared.requested_check_number.subscribe(),
+            request_rx: session.setup_request.subscribe(),
+            health_check_rx: session.requested_check_number.subscribe(),
             status_tx,
         };
         self.spawn_fallible("setup", runner.run(self.tasks.stop_token()));
@@ -500,17 +511,17 @@ impl Startup {
     /// links of this node's shims.
     fn spawn_peers(
         &mut self,
-        shared: &SessionState,
+        session: &SessionState,
         code_cache: Arc<CodeCache>,
-        link_rx: mpsc::Receiver<AssignmentId>,
+        gang_assignment_rx: mpsc::Receiver<AssignmentId>,
     ) {
         let stop = self.tasks.stop_token();
         if let Some(Ok(listener)) = self.listener.take() {
             let server = listener.run(
-                shared.paths.clone(),
+                session.paths.clone(),
                 code_cache,
-                shared.images.clone(),
-                shared.arbiter.clone(),
+                session.images.clone(),
+                session.arbiter.clone(),
                 (
                     self.node_files.directory().to_path_buf(),
                     self.certificate_generation.subscribe(),
@@ -520,44 +531,44 @@ impl Startup {
             self.tasks.spawn("peers", server);
         }
         let links = GangLinks {
-            node_name: shared.node_name.clone(),
-            paths: shared.paths.clone(),
+            node_name: session.node_name.clone(),
+            paths: session.paths.clone(),
             tls: self.tls.clone(),
-            roster_rx: shared.cluster.roster_store.subscribe(),
+            roster_rx: session.cluster.roster_store.subscribe(),
         };
-        self.tasks.spawn("links", links.run(link_rx, stop));
+        self.tasks.spawn("links", links.run(gang_assignment_rx, stop));
     }
 
     fn spawn_staging(
         &mut self,
-        shared: &SessionState,
+        session: &SessionState,
         code_cache: Arc<CodeCache>,
         stage_rx: mpsc::Receiver<StageRequest>,
     ) {
         let context = Arc::new(staging::StageContext {
-            node_name: shared.node_name.clone(),
-            paths: shared.paths.clone(),
-            agent_executable: shared.agent_executable.clone(),
-            cluster: shared.cluster.clone(),
-            driver: shared.driver.clone(),
+            node_name: session.node_name.clone(),
+            paths: session.paths.clone(),
+            agent_executable: session.agent_executable.clone(),
+            cluster: session.cluster.clone(),
+            driver: session.driver.clone(),
             code_cache,
-            accounts: shared.accounts.clone(),
-            dropped_groups: shared.temporary_mounts.account_policy.dropped_groups.clone(),
-            images: shared.images.clone(),
-            volumes: shared.volumes.clone(),
-            file_server: shared.file_server.clone(),
+            accounts: session.accounts.clone(),
+            dropped_groups: session.temporary_mounts.account_policy.dropped_groups.clone(),
+            images: session.images.clone(),
+            volumes: session.volumes.clone(),
+            file_server: session.file_server.clone(),
         });
         self.tasks.spawn("stages", staging::run(context, stage_rx, self.tasks.stop_token()));
     }
 
-    fn spawn_volume_watcher(&mut self, shared: &SessionState) {
+    fn spawn_volume_watcher(&mut self, session: &SessionState) {
         let watcher = Watcher::new(volume_health::WatcherContext {
-            node_name: shared.node_name.clone(),
-            paths: shared.paths.clone(),
-            yard_executable: shared.agent_executable.clone(),
-            driver: shared.driver.clone(),
-            mounter: shared.volumes.clone(),
-            cluster: shared.cluster.clone(),
+            node_name: session.node_name.clone(),
+            paths: session.paths.clone(),
+            yard_executable: session.agent_executable.clone(),
+            driver: session.driver.clone(),
+            mounter: session.volumes.clone(),
+            cluster: session.cluster.clone(),
         });
         self.tasks.spawn("volumes", watcher.run(self.tasks.stop_token()));
     }
@@ -565,19 +576,19 @@ impl Startup {
     /// Spawns the Tokio tasks that evict old cache entries, and preload the pool's images.
     fn spawn_cache_tasks(
         &mut self,
-        shared: &SessionState,
+        session: &SessionState,
         results_tx: watch::Sender<Vec<v1::PoolImageCheck>>,
     ) {
         let stop = self.tasks.stop_token();
-        let images = shared.images.clone();
+        let images = session.images.clone();
         let eviction = cache::run_eviction_loop(
-            shared.cache.clone(),
+            session.cache.clone(),
             move || images.protected_entries(),
             stop.clone(),
         );
         self.tasks.spawn("cache", eviction);
-        let images = shared.images.clone();
-        let cluster = shared.cluster.clone();
+        let images = session.images.clone();
+        let cluster = session.cluster.clone();
         self.tasks.spawn("images", PoolImagePreloader { images, cluster, results_tx }.run(stop));
     }
 }

@@ -167,13 +167,13 @@ WantedBy=multi-user.target
     )
 }
 
-/// The unit of a service. The unit `yard-COMMAND` runs `yard COMMAND`. `runs_machines` means that
-/// the service runs machines as child processes.
+/// The unit of a service. The unit `yard-COMMAND` runs `yard COMMAND`. `hosts_machines` means that
+/// the service is a provider whose machines are its own child processes, as with QEMU.
 pub(super) fn service_unit(
     paths: UnitPaths<'_>,
     unit_name: &str,
     user: &str,
-    runs_machines: bool,
+    hosts_machines: bool,
 ) -> String {
     let UnitPaths { program, config_path, directory, .. } = paths;
     let command = unit_name.trim_start_matches("yard-");
@@ -184,11 +184,11 @@ pub(super) fn service_unit(
             format!("StateDirectory={}\nStateDirectoryMode=0700\n", relative_path.display())
         });
     let is_in_home = ["/home", "/root", "/run/user"].iter().any(|home| directory.starts_with(home));
-    let protect_home = if is_in_home || runs_machines { "read-only" } else { "yes" };
+    let protect_home = if is_in_home || hosts_machines { "read-only" } else { "yes" };
     let program = program.display();
     let config_path = config_path.display();
     let directory = directory.display();
-    let sandbox = if runs_machines { MACHINE_HOST_SANDBOX } else { SERVICE_SANDBOX };
+    let sandbox = if hosts_machines { MACHINE_HOST_SANDBOX } else { SERVICE_SANDBOX };
     let usage_exit_code = exit::USAGE;
     let refused_exit_code = yard_service::EXIT_REFUSED;
     format!(
@@ -279,8 +279,8 @@ mod tests {
 
     /// All values that a unit assigns to `key`.
     fn setting_values<'a>(unit: &'a str, key: &str) -> Vec<&'a str> {
-        let assignments = unit.lines().filter_map(|line| line.split_once('='));
-        assignments.filter(|(line_key, _)| *line_key == key).map(|(_, value)| value).collect()
+        let settings = unit.lines().filter_map(|line| line.split_once('='));
+        settings.filter(|(line_key, _)| *line_key == key).map(|(_, value)| value).collect()
     }
 
     #[test]

@@ -75,9 +75,10 @@ impl Recording {
     /// Merges the batches of `other` into this recording. Series, warnings and packages beyond the
     /// limits are dropped.
     pub fn merge(&mut self, other: Recording) {
-        let batches_end = |recording: &Recording| recording.batches.last().map(|range| range.end);
+        let batch_numbers_end =
+            |recording: &Recording| recording.batches.last().map(|range| range.end);
         // The recording with the later batch has the newer `total_steps`.
-        self.total_steps = if batches_end(&other) >= batches_end(self) {
+        self.total_steps = if batch_numbers_end(&other) >= batch_numbers_end(self) {
             other.total_steps.or(self.total_steps)
         } else {
             self.total_steps.or(other.total_steps)

@@ -86,8 +86,8 @@ fn parse_index_part(part: &str, ranges: &mut Vec<TaskRange>) -> Result<(), Issue
         // `1:10` is ambiguous: it means ten numbers in some languages and nine in Python, and here
         // it would be a single index with a step. So it is rejected.
         let first = parse_index(range)?;
-        let step_size = step_size as TaskIndex;
-        let suggestion = format!("{}-{}", first.min(step_size), first.max(step_size));
+        let second_number = step_size as TaskIndex;
+        let suggestion = format!("{}-{}", first.min(second_number), first.max(second_number));
         let message = "a step is only allowed after a range";
         let issue = Issue::new(ErrorCode::OutOfRange, message, format!("write {suggestion}"));
         return Err(issue.with_nearest(Some(suggestion)));
@@ -118,6 +118,8 @@ fn parse_index_part(part: &str, ranges: &mut Vec<TaskRange>) -> Result<(), Issue
 
 type TaskCount = Count<1, ARRAY_TASKS_MAX>;
 
+// `manual`: `SpecValue` is implemented by hand below. `check`: `check_array` validates the fields
+// together.
 record! {
     /// An array: one task per index. The short form `0-199%16` runs at most 16 tasks at a time.
     pub struct Array manual check check_array {

@@ -22,6 +22,7 @@ use yard_proto::internal::{FetchHistoryRequest, HistoryRecord};
 pub(crate) struct DamagedRows(Mutex<BTreeSet<i64>>);
 
 impl DamagedRows {
+    /// Remembers a damaged row, unless `DAMAGED_RECORDS_MAX` rows are known already.
     pub(crate) fn insert(&self, seq: i64) {
         let mut rows = lock(&self.0);
         if rows.len() < DAMAGED_RECORDS_MAX {
@@ -79,6 +80,7 @@ impl Reader<'_> {
                     // A batch of metrics has no key, so request its whole recording.
                     None => request.recordings.extend(self.recording_identity(seq)?),
                 },
+                // The row was deleted, or is intact again.
                 None | Some(_) => _ = lock(&self.damaged_rows.0).remove(&seq),
             }
         }
@@ -200,14 +202,14 @@ impl Writer<'_> {
         copy: &HistoryRecord,
     ) -> Result<()> {
         self.execute("DELETE FROM records WHERE seq = ?", [seq])?;
+        let minus_sign = -1;
         match &copy.what {
-            // The daily sums still include the damaged record, so subtract it: -1 is the sign.
+            // The daily sums still include the damaged record, so subtract it.
             Some(What::Usage(record)) if damaged_version == copy.version => {
-                self.update_usage_sums(record, -1)
+                self.update_usage_sums(record, minus_sign)
             }
-            Some(What::Usage(record)) => {
-                self.update_usage_sums(&usage::record_at_version(record, damaged_version), -1)
-            }
+            Some(What::Usage(record)) => self
+                .update_usage_sums(&usage::record_at_version(record, damaged_version), minus_sign),
             _ => Ok(()),
         }
     }

@@ -44,12 +44,12 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
         let mut backoff = Backoff::new(delay_ms_min, delay_ms_max);
         loop {
             match member.read_index.fetch().await {
-                Ok(index) => {
+                Ok(read_index) => {
                     // Wait until the index is not only applied, but also dispatched to the
                     // consumers of the state, such as the lease grantor.
                     let mut dispatched_index_rx = member.recent_events.subscribe();
                     let result =
-                        dispatched_index_rx.wait_for(|dispatched| *dispatched >= index).await;
+                        dispatched_index_rx.wait_for(|dispatched| *dispatched >= read_index).await;
                     return result.is_ok();
                 }
                 Err(error) => {

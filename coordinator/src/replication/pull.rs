@@ -1,8 +1,8 @@
 //! Copies one item from another coordinator to this one.
 //!
-//! Several repairs (replication passes) may run concurrently. So a pull first takes the lock of its
-//! item kind, and only then checks what is still missing. That way, files that several code bundles
-//! share are transferred only once.
+//! Several *repairs*, the passes that fetch the items that this coordinator lacks, may run
+//! concurrently. So a pull first takes the lock of its item kind, and only then checks what is
+//! still missing. That way, files that several code bundles share are transferred only once.
 
 use super::ReplicationError;
 use super::inventory::{InventoryEntry, LogExtent};
@@ -23,7 +23,7 @@ use yard_common::id::{AllocationId, MemberId};
 /// The coordinators that one repair pulls from: their failures, and data fetched from them.
 #[derive(Default)]
 pub(super) struct PullSources {
-    /// The records that protect the sources' evacuated copies from eviction.
+    /// The retention records of the sources' evacuated copies, which protect them from eviction.
     pins: PinCache,
     /// The coordinators whose attempt records were merged.
     merged_sources: BTreeSet<MemberId>,
@@ -49,30 +49,33 @@ impl PullSources {
 pub(super) async fn pull_item(
     member: &Member,
     survey: &Survey,
-    row: &Row,
+    surveyed: &Row,
     sources: &mut PullSources,
 ) -> Result<(), ReplicationError> {
-    let _pull_lock = member.replication.pull_locks[row.item.kind() as usize].lock().await;
+    let _pull_lock = member.replication.pull_locks[surveyed.item.kind() as usize].lock().await;
     let mut outcome = Ok(());
-    for holder in row.holders.iter().copied() {
+    for holder in surveyed.holders.iter().copied() {
         if sources.is_down(holder) {
             outcome = Err(ReplicationError::Peer(holder, PeerError::Timeout));
             continue;
         }
-        outcome = match &row.item {
+        outcome = match &surveyed.item {
             Item::Key(id) => {
                 keys::fetch_and_store_key(member, *id).await.map(drop).map_err(Into::into)
             }
-            Item::Attempt(_, id) => pull_attempt(member, holder, (*id, row.version), sources).await,
+            Item::Attempt(_, id) => {
+                pull_attempt(member, holder, (*id, surveyed.version), sources).await
+            }
             Item::Code(owner, manifest_hash) => {
-                let last_used_wall_ms = (!row.usage.is_required).then_some(row.last_used_wall_ms);
+                let last_used_wall_ms =
+                    (!surveyed.usage.is_required).then_some(surveyed.last_used_wall_ms);
                 pull_code(member, holder, (*owner, *manifest_hash), last_used_wall_ms).await
             }
             Item::Output(label) => {
-                pull_output(member, holder, survey, (row, label), &mut sources.pins).await
+                pull_output(member, holder, survey, (surveyed, label), &mut sources.pins).await
             }
             Item::Log(stream) => {
-                pull_log(member, holder, (row, *stream), survey.local_version(row)).await
+                pull_log(member, holder, (surveyed, *stream), survey.local_version(surveyed)).await
             }
         };
         sources.record_outcome(holder, &outcome);
@@ -129,14 +132,14 @@ async fn pull_code(
     let upload = match last_used_wall_ms {
         Some(last_used_wall_ms) => {
             let output_label = None;
-            let evacuation_pin = None;
+            let retention = None;
             bundles
                 .begin_replica(
                     owner,
                     file_list,
                     missing_contents,
                     output_label,
-                    evacuation_pin,
+                    retention,
                     last_used_wall_ms,
                 )
                 .await?
@@ -150,14 +153,14 @@ async fn pull_output(
     member: &Member,
     from: MemberId,
     survey: &Survey,
-    (row, label): (&Row, &CopyLabel),
-    pins: &mut PinCache,
+    (surveyed, label): (&Row, &CopyLabel),
+    retentions: &mut PinCache,
 ) -> Result<(), ReplicationError> {
-    let is_evacuated = row.version == EVACUATED_VERSION;
+    let is_evacuated = surveyed.version == EVACUATED_VERSION;
     let local_copy = member.output_copies.describe_copy(label.clone()).await?;
-    // An existing local copy is replaced only if it is an ordinary one (it has no pin) and the
-    // source's copy is an evacuated one.
-    if local_copy.is_some_and(|(_, pin, _)| pin.is_some() || !is_evacuated) {
+    // An existing local copy is replaced only if it is an ordinary one (it has no retention record)
+    // and the source's copy is an evacuated one.
+    if local_copy.is_some_and(|(_, retention, _)| retention.is_some() || !is_evacuated) {
         return Ok(());
     }
     // The job may have been removed since the survey.
@@ -167,18 +170,23 @@ async fn pull_output(
     };
     let owner = survey.state.jobs.get(label.job).map(|job| job.owner);
     let Some(owner) = owner.filter(|_| job_exists) else { return Ok(()) };
-    let pin = if is_evacuated {
-        Some(pins.get_or_fetch(member, from, label).await?.ok_or(ReplicationError::NoCopy(from))?)
+    let retention = if is_evacuated {
+        Some(
+            retentions
+                .get_or_fetch(member, from, label)
+                .await?
+                .ok_or(ReplicationError::NoCopy(from))?,
+        )
     } else {
         None
     };
-    let mut archive = ArchiveReader::new(member, from, &row.item);
+    let mut archive = ArchiveReader::new(member, from, &surveyed.item);
     let ArchiveHeader { file_list, contents, ranges } = archive.read_header().await?;
     let label = Some(label.clone());
-    let last_used_wall_ms = row.last_used_wall_ms;
+    let last_used_wall_ms = surveyed.last_used_wall_ms;
     let upload = member
         .output_copies
-        .begin_replica(owner, file_list, contents, label, pin, last_used_wall_ms)
+        .begin_replica(owner, file_list, contents, label, retention, last_used_wall_ms)
         .await?;
     archive.copy_ranges(ranges, upload).await
 }
@@ -187,36 +195,37 @@ async fn pull_output(
 async fn pull_log(
     member: &Member,
     from: MemberId,
-    (row, stream): (&Row, StreamId),
+    (surveyed, stream): (&Row, StreamId),
     local_version: u64,
 ) -> Result<(), ReplicationError> {
     let local_extent = LogExtent::from_version(local_version);
-    let target_extent = LogExtent::from_version(row.version);
+    let target_extent = LogExtent::from_version(surveyed.version);
+    // A replica has a head and a tail. Complete the head first; otherwise, continue at the end.
     let mut offset = if local_extent.head_len < target_extent.head_len {
         local_extent.head_len
     } else {
         local_extent.end_offset
     };
     while offset < target_extent.end_offset {
-        let chunk = source::read_chunk(member, from, &row.item, offset).await?;
+        let chunk = source::read_chunk(member, from, &surveyed.item, offset).await?;
         if chunk.data.is_empty() || chunk.offset < offset {
             return Err(ReplicationError::NoCopy(from));
         }
         offset = chunk.offset.saturating_add(chunk.data.len() as u64);
         let piece = ReplicaPiece { stream, offset: chunk.offset, data: chunk.data };
-        if !member.log_replicas.store_from_peer(piece, row.last_used_wall_ms).await {
+        if !member.log_replicas.store_from_peer(piece, surveyed.last_used_wall_ms).await {
             return Err(io::Error::other("the disk for log copies is full or has failed").into());
         }
     }
-    if let Some(end) = source::read_chunk(member, from, &row.item, offset).await?.end {
+    if let Some(end) = source::read_chunk(member, from, &surveyed.item, offset).await?.end {
         member.log_replicas.record_ends(vec![(stream, end)]).await;
     }
     Ok(())
 }
 
 /// Pulls an attempt record by merging all records of the source, including those that are too old
-/// for the survey. Each source is merged only once per repair. Otherwise, every record of a removed
-/// job, which merging skips, would cause another merge.
+/// for the survey. Each source is merged only once per repair: a merge skips the records of removed
+/// jobs, so they stay missing, and each of them would cause another merge.
 async fn pull_attempt(
     member: &Member,
     from: MemberId,
@@ -242,8 +251,8 @@ async fn pull_attempt(
 pub(super) async fn pull_node_names(member: &Member, survey: &Survey) {
     let Some(last_unnamed_allocation) = member.attempts.latest_with_missing_names() else { return };
     let mut are_all_merged = true;
-    for (id, site) in survey.sites.iter().filter(|(id, _)| **id != member.id) {
-        let is_reachable = !matches!(site.inventory_status, InventoryStatus::Unreachable { .. });
+    for (id, status) in survey.sites.iter().filter(|(id, _)| **id != member.id) {
+        let is_reachable = !matches!(status.inventory_status, InventoryStatus::Unreachable { .. });
         are_all_merged &= is_reachable && merge_attempts(member, *id).await.is_ok();
     }
     if are_all_merged {

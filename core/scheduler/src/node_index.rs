@@ -34,7 +34,7 @@ impl FreeKey {
         FreeKey { gpu_parts, cpu_milli: free.amounts.cpu_milli, node: node_id }
     }
 
-    /// The key of a node according to the view.
+    /// The key of a node, from its record in the state.
     pub(crate) fn from_node(node_id: NodeId, node: &Node) -> FreeKey {
         let free_parts = (0..node.inventory.devices.len())
             .map(|device_index| u64::from(node.free_parts(device_index)));
@@ -70,7 +70,8 @@ pub(crate) struct NodeKind {
 impl NodeKind {
     /// Whether the nodes have the requested GPUs. `model` is the gang's GPU model.
     pub(crate) fn has_gpus(&self, demand: &Demand<'_>, model: Option<&str>) -> bool {
-        // An exclusive assignment gets all GPUs of its node, even if it requests none.
+        // An exclusive assignment gets all GPUs of its node, even if it requests none. So those
+        // GPUs must be of the gang's model.
         if demand.is_exclusive && self.gpus.first().map(|device| device.model.as_str()) != model {
             return false;
         }
@@ -149,8 +150,8 @@ impl NodeIndex {
     }
 
     /// Updates a node's entry from its record, or removes the entry if the node is not schedulable.
-    pub(crate) fn update(&mut self, view: &State, node_id: NodeId, now_ms: u64) {
-        let node = view.nodes.get(node_id);
+    pub(crate) fn update(&mut self, state: &State, node_id: NodeId, now_ms: u64) {
+        let node = state.nodes.get(node_id);
         let old_entry = self.entries.get(node_id).copied();
         if let Some(entry) = old_entry {
             let kind = &mut self.kinds[entry.kind_index];
@@ -159,8 +160,8 @@ impl NodeIndex {
         }
         let new_entry = node.filter(|node| is_schedulable_soon(node, now_ms)).map(|node| {
             let reservation_windows =
-                view.reservations_of(node_id).map(|reservation| reservation.window).collect();
-            let kind_index = self.find_or_add_kind(node, zone_of(view, node), reservation_windows);
+                state.reservations_of(node_id).map(|reservation| reservation.window).collect();
+            let kind_index = self.find_or_add_kind(node, zone_of(state, node), reservation_windows);
             let free_key = FreeKey::from_node(node_id, node);
             let entry = IndexedNode { kind_index, free_key, free_amounts: node.free_amounts() };
             let kind = &mut self.kinds[kind_index];

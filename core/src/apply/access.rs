@@ -2,6 +2,9 @@
 //!
 //! At least one enabled user is always a cluster admin: otherwise the role could never be granted
 //! again. Every invalid token gets the same rejection, whatever is wrong with it.
+//!
+//! Secrets and revocations have no `Object` variant of their own: events and rejections name them
+//! as `Object::ConfigEntry`.
 
 use super::Context;
 use super::validation::{
@@ -18,7 +21,8 @@ use yard_common::id::{FeatureLevel, JobId, PrincipalId, TokenId, WorkspaceId};
 use yard_common::image::registry_host;
 use yard_common::name::is_user_name;
 
-/// The maximum length of a Unix login below the feature level `NODE_FAULTS`, as in `useradd`.
+/// The maximum length of a Unix login, as in `useradd`, until the feature level `NODE_FAULTS`
+/// relaxed the rules for logins.
 const LEGACY_LOGIN_BYTES_MAX: usize = 32;
 /// The reason shown for jobs that are put on hold because their owner was disabled. This text is
 /// part of the state's hash, so it must never change.
@@ -155,6 +159,7 @@ impl State {
         is_disabled: bool,
     ) -> Result<Reply, Rejection> {
         let old_user = self.user(id)?;
+        // The feature level `USER_QUOTAS` also introduced the revocation of a user's certificates.
         // Enabling a user who is already enabled must not invalidate their certificates.
         let valid_from_wall_ms = if self.feature_level >= feature::USER_QUOTAS
             && (is_disabled || old_user.is_disabled)
@@ -219,6 +224,7 @@ impl State {
         }
         self.principals[id] = new_user;
         context.emit_changed(Object::User(id));
+        // The feature level `OPERATIONS` also introduced this part of access control.
         if self.feature_level >= feature::OPERATIONS {
             self.hold_unauthorized_jobs(context, id);
         }
@@ -257,6 +263,7 @@ impl State {
         };
         self.jobs[id].blockers.hold_reason = Some(reason.into());
         context.emit_changed(Object::Job(id));
+        // Take back the job's tasks that were granted to nodes but have not started.
         self.recall_job_tasks(context, id);
         self.block_tasks(context, id);
     }
@@ -417,7 +424,7 @@ impl State {
         self.remove_token(id);
     }
 
-    /// Revokes all tokens for which `should_drop` holds.
+    /// Removes all tokens for which `should_drop` returns true.
     pub(super) fn drop_tokens(
         &mut self,
         context: &mut Context,
@@ -525,12 +532,12 @@ impl State {
     }
 }
 
-/// The wall-clock time that, as `valid_from_wall_ms`, revokes a user's current certificates: only
-/// certificates issued at or after this cutoff are valid.
+/// The new value of `valid_from_wall_ms` that revokes a user's current certificates. Only
+/// certificates that are issued at or after this cutoff are valid.
 ///
 /// The cutoff is the next whole second. It is always later than the previous cutoff, even if the
-/// leader's clock is behind: a login since then may have received a certificate dated at that
-/// previous cutoff.
+/// leader's clock is behind, because a login since the last revocation may have received a
+/// certificate that is dated at the previous cutoff.
 fn next_certificate_cutoff_wall_ms(user: &Principal, now_wall_ms: u64) -> u64 {
     let next_second_wall_ms = (now_wall_ms / 1_000).saturating_add(1).saturating_mul(1_000);
     user.valid_from_wall_ms.map_or(next_second_wall_ms, |cutoff_wall_ms| {

@@ -54,8 +54,8 @@ pub enum ClusterCommand {
         #[n(1)]
         next_voters: Option<BTreeSet<MemberId>>,
     },
-    /// Requests that a coordinator that has joined becomes a voter, even if the number of voters is
-    /// then even.
+    /// Requests that a coordinator that has joined becomes a voter. The request may result in an
+    /// even number of voters.
     #[n(6)]
     PromoteToVoter(#[n(0)] MemberId),
     /// Marks a coordinator for permanent removal, which the leader carries out. The last voter
@@ -65,7 +65,8 @@ pub enum ClusterCommand {
     /// A coordinator that was marked for removal has left the Raft membership.
     #[n(8)]
     CoordinatorLeft(#[n(0)] MemberId),
-    /// Replaces the arbiter set with one that is chosen from the current nodes.
+    /// Replaces the arbiter set, the nodes that act as arbiters, with one that is chosen from the
+    /// current nodes.
     #[n(9)]
     RotateArbiters {
         /// The sequence number of the arbiter set that all nodes have persisted. The command is

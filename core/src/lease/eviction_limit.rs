@@ -78,8 +78,8 @@ impl EvictionLimitRule {
         failure_times_ms: &[u64],
         node_count: u64,
     ) -> bool {
-        // Try each window that starts at a failure time. The windows are in ascending order, so the
-        // search for each window's end resumes at the previous `end_index`.
+        // Try each window that starts at a failure time. Later windows also end later, so
+        // `end_index`, the index of the first failure after the window, only moves forward.
         let first_index = failure_times_ms
             .partition_point(|at_ms| at_ms.saturating_add(self.window_ms) < unreachable_since_ms);
         let mut end_index = first_index;

@@ -10,7 +10,8 @@ use yard_common::id::{JobId, MachineId, PoolId, PrincipalId, TokenId, WorkspaceI
 /// Commands about services, managed pools and machines.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum ProvisionCommand {
-    /// An administrator adds a service and its principal. A login token gives it a certificate.
+    /// An administrator adds a service and its principal. The service gets its certificate later,
+    /// in exchange for a login token.
     #[n(0)]
     AddService {
         /// The service's name, unique among users and services.
@@ -97,8 +98,8 @@ pub enum ProvisionCommand {
     /// An operator sets a budget, or removes it.
     #[n(11)]
     SetBudget(#[n(0)] BudgetKey, #[n(1)] Option<BudgetSettings>),
-    /// The portal removes the budget alert with this sequence number. The text is the error, if the
-    /// alert could not be sent.
+    /// The portal removes the budget alert with this sequence number. If the alert could not be
+    /// sent, the second field is the error message.
     #[n(12)]
     AcknowledgeAlert(#[n(0)] u64, #[n(1)] Option<String>),
     /// An operator requests the deletion of an unknown VM: one that has the cluster's tag but no

@@ -19,6 +19,7 @@ enum Operation {
     /// Runs consecutive queued tasks as a chain, each with its own exit cause.
     Run {
         first_task: u32,
+        /// A number for each task, from which `exit_cause_from` derives its exit cause.
         cause_seeds: Vec<u8>,
     },
     Cancel {
@@ -111,6 +112,7 @@ impl Side {
                 &[self.node],
             );
             for seed in cause_seeds {
+                // The tasks of a chain start one at a time.
                 self.cluster.report_started(self.node, allocation, ONE_TASK);
                 self.cluster.report_exited(self.node, allocation, exit_cause_from(*seed));
             }
@@ -122,7 +124,7 @@ impl Side {
             let allocation = self.cluster.place(job, TaskRange::one(0), &[self.node]);
             self.cluster.run_to_end(self.node, allocation, exit_cause_from(*seed));
             // A node on which several jobs fail is cordoned. That cannot happen with the array,
-            // which is one job, so uncordon the node.
+            // which is one job, so lift the cordon with an undrain.
             if self.cluster.state.nodes[self.node].is_cordoned {
                 let undrain = NodeCommand::Undrain(self.node);
                 self.cluster.apply_ok(self.cluster.admin_actor(), Command::Node(undrain));

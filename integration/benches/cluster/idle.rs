@@ -12,9 +12,9 @@ const MEASUREMENT_PERIOD: Duration = Duration::from_secs(20);
 pub(crate) fn run() {
     let cluster = BenchCluster::start(1);
     let daemons = ["coordinator", "n1"];
-    let cpu_seconds_before = daemons.map(|daemon| cpu_seconds(cluster.pid(daemon)));
+    let initial_cpu_seconds = daemons.map(|daemon| cpu_seconds(cluster.pid(daemon)));
     std::thread::sleep(MEASUREMENT_PERIOD);
-    for (daemon, cpu_seconds_before) in daemons.into_iter().zip(cpu_seconds_before) {
+    for (daemon, cpu_seconds_before) in daemons.into_iter().zip(initial_cpu_seconds) {
         let pid = cluster.pid(daemon);
         let cpu_percent =
             100.0 * (cpu_seconds(pid) - cpu_seconds_before) / MEASUREMENT_PERIOD.as_secs_f64();

@@ -27,15 +27,21 @@ const fn status_answer(phase: Phase, is_held: bool) -> Answer {
 const WRONG_STATE: Answer = Answer::Refused(Refusal::WrongState);
 
 impl Scenario {
-    /// Records a call that is answered, at log index `index`, before the next call starts.
-    /// `request` is the request id. A read ignores `request`, and a refusal ignores `index`.
-    fn record_call(&self, request: u128, call: Call, answer: Answer, index: u64) -> &Scenario {
-        let request = (!call.is_read()).then_some(request);
+    /// Records a call that is answered before the next call starts. A read ignores `request_id`,
+    /// and a refusal ignores `log_index`.
+    fn record_call(
+        &self,
+        request_id: u128,
+        call: Call,
+        answer: Answer,
+        log_index: u64,
+    ) -> &Scenario {
+        let request_id = (!call.is_read()).then_some(request_id);
         let client = 1;
         let at_ms = 0;
-        let pending = self.recorder.begin(client, request, call, at_ms);
-        let index = (!matches!(answer, Answer::Refused(_))).then_some(index);
-        self.recorder.end(pending, Outcome::Answered { answer, log_index: index }, at_ms);
+        let pending = self.recorder.begin(client, request_id, call, at_ms);
+        let log_index = (!matches!(answer, Answer::Refused(_))).then_some(log_index);
+        self.recorder.end(pending, Outcome::Answered { answer, log_index }, at_ms);
         self
     }
 
@@ -43,11 +49,14 @@ impl Scenario {
     fn append_to_log(
         &mut self,
         index: u64,
-        request: u128,
+        request_id: u128,
         call: Call,
         answer: Answer,
     ) -> &mut Scenario {
-        self.log.push(LogRecord { index, event: LogEvent::Request { request, call, answer } });
+        self.log.push(LogRecord {
+            index,
+            event: LogEvent::Request { request: request_id, call, answer },
+        });
         self
     }
 
@@ -316,6 +325,7 @@ fn search_that_exceeds_its_limits_does_not_pass() {
     ));
     let result = linearizability::check(&job, &calls, SearchLimits::default());
     assert!(matches!(result, Err(CheckError::Violation { call_index: 13, .. })), "{result:?}");
+    // The search supports at most 64 calls that are open, that is, started but not ended.
     let open_call =
         CallInterval { step: step(Call::Hold(0), None), start_sequence: 0, end_sequence: None };
     let open_calls: Vec<_> =
@@ -401,7 +411,8 @@ fn replay_detects_every_injected_violation() {
     for (name, inject) in INJECTORS {
         let mut injected_count = 0;
         for seed in 0..100 {
-            let mut trace = generate_trace(seed, 200, true);
+            let are_jobs_schedulable = true;
+            let mut trace = generate_trace(seed, 200, are_jobs_schedulable);
             let mut rng = SplitMix64::new(seed);
             if !inject(&mut trace, &mut rng) {
                 continue;

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 /// Creates, unless it exists, the directory for the jobs' checkpoints and for the files that they
 /// exchange with the test. Scripts get it as `$SHARED_DIR`.
 fn ensure_shared_dir(cluster: &Cluster) -> PathBuf {
-    let shared_dir = cluster.home.path("at");
+    let shared_dir = cluster.home.path("ckpt");
     fs::create_dir_all(&shared_dir).expect("the disk has free space");
     shared_dir
 }
@@ -30,7 +30,8 @@ fn submit(cluster: &Cluster, job_file: &str, overrides: &[&str]) -> u64 {
     cluster.submit(&args.collect::<Vec<_>>())
 }
 
-/// A job file that runs this shell script, with `checkpoint.mode: published`.
+/// A job file that runs this shell script with `checkpoint.mode: published`, in which each attempt
+/// resumes from the last reported checkpoint. `submit` overrides its `checkpoint.dir`.
 fn published_mode_job_file(script: &str) -> String {
     let script: String = script.lines().map(|line| format!("  {}\n", line.trim())).collect();
     format!("checkpoint: {{ dir: /c, mode: published }}\ncommand: |\n{script}")
@@ -60,7 +61,8 @@ fn await_steps(cluster: &Cluster, job: u64, attempt: u32) -> Vec<u64> {
     })
 }
 
-/// Asserts that the second attempt continues exactly after the first attempt's last step.
+/// Waits until the second attempt logs steps, and asserts that it continues exactly after the first
+/// attempt's last step.
 fn assert_no_step_lost(cluster: &Cluster, job: u64) {
     let second_attempt_steps = await_steps(cluster, job, 2);
     let first_attempt_steps = logged_steps(cluster, job, 1);
@@ -115,15 +117,15 @@ fn jobs_that_are_drained_or_reach_their_time_limit_lose_no_step() {
             "{stdout}"
         );
         let stdout = cluster.yard(&["show", &job.to_string()]).run_ok().stdout;
-        assert!(stdout.contains(&format!("/at/{job}/attempt-1/step-{last_step}")), "{stdout}");
+        assert!(stdout.contains(&format!("/ckpt/{job}/attempt-1/step-{last_step}")), "{stdout}");
     }
     cluster.yard(&["node", "undrain", "n1"]).run_ok();
     drained_jobs.iter().for_each(|job| assert_no_step_lost(&cluster, *job));
 }
 
 /// Rank 0 takes longer to save than `checkpoint.notice` allows, and extends that deadline with
-/// `yard report --progress`. On `SIGTERM`, each rank records the contents of the checkpoint
-/// directory and exits.
+/// `yard report --progress`. It saves after 5 seconds, and not before the test has created the file
+/// `go`. On `SIGTERM`, each rank records the contents of the checkpoint directory and exits.
 const SLOW_SAVE_SCRIPT: &str = r#"
     if [ $YARD_ATTEMPT = 2 ]; then echo $YARD_RESUME_STEP $(cat $YARD_RESUME_FROM); exit; fi
     trap 'ls $YARD_CHECKPOINT_DIR > $SHARED_DIR/listing$YARD_RANK; exit 0' TERM
@@ -222,7 +224,8 @@ fn reports_outlive_agent_and_coordinator() {
     assert_eq!(cluster.yard(&["logs", &job.to_string()]).run_ok().stdout, "21 s3://b/21\n");
 }
 
-/// Each task saves its index on a periodic request, makes three invalid reports, and fails once.
+/// Each task waits for a periodic checkpoint request, and saves the request's reason (`every`) and
+/// its own index. It then makes three invalid reports, and fails once.
 const ARRAY_TASK_SCRIPT: &str = r#"
     if [ $YARD_ATTEMPT = 2 ]; then echo $(cat $YARD_RESUME_FROM) $YARD_RESUME_STEP; exit; fi
     until [ -e $YARD_CHECKPOINT_REQUEST ]; do sleep 0.1; done
@@ -246,7 +249,7 @@ fn each_task_resumes_from_its_own_checkpoint_and_invalid_reports_are_rejected() 
             format!("every {index} 1{index}\n")
         );
         let uri = cluster.json(&["why", &task])["checkpoint"]["uri"].to_string();
-        assert!(uri.contains(&format!("/at/{job}/task-{index}/attempt-1/a")), "{uri}");
+        assert!(uri.contains(&format!("/ckpt/{job}/task-{index}/attempt-1/a")), "{uri}");
         let first_attempt_logs = cluster.yard(&["logs", &task, "--attempt", "1"]).run_ok();
         // These are the exit codes of the three invalid reports.
         assert_eq!(first_attempt_logs.stdout, "1\n1\n66\n");
@@ -265,12 +268,12 @@ fn each_task_resumes_from_its_own_checkpoint_and_invalid_reports_are_rejected() 
         .yard(&["report", "--progress"])
         .exits(exit_code::USAGE)
         .assert_stderr_has(&["checkpoint: { dir: /path }"]);
-    let has_shared_dir_warning = |mode: &str| {
+    let warns_that_attempts_share_a_dir = |mode: &str| {
         let args = ["submit", "--hold", "--set", "checkpoint.dir=/c", "--set", mode, "--", "true"];
         cluster.yard(&args).run_ok().stderr.contains("all attempts write to /c")
     };
-    assert!(has_shared_dir_warning("checkpoint.mode=simple"));
-    assert!(!has_shared_dir_warning("checkpoint.mode=published"));
+    assert!(warns_that_attempts_share_a_dir("checkpoint.mode=simple"));
+    assert!(!warns_that_attempts_share_a_dir("checkpoint.mode=published"));
 }
 
 /// The first attempt publishes one checkpoint, and reports another once the file `go` exists.

@@ -12,6 +12,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use yard_fake_nvml::{Gpu, Script};
 
+/// The rank of a job that has only one.
+const ONLY_RANK: u32 = 0;
 /// Resource flags small enough for all jobs of a test to run concurrently.
 const SMALL_JOB_FLAGS: [&str; 5] = ["--cpus", "0.1", "--memory", "32MiB", "--"];
 /// Frequent checks keep the tests fast. The timeout is so long that only a hanging call reaches it.
@@ -35,6 +37,8 @@ fn fake_nvml_path() -> PathBuf {
 }
 
 impl GpuCluster {
+    /// Starts a cluster with `gpu_count` healthy GPUs. `health_settings` are additional lines for
+    /// the `[health]` section of the agent's configuration.
     fn new(gpu_count: u32, health_settings: &str) -> GpuCluster {
         GpuCluster::with_modified_gpus(gpu_count, health_settings, |_| {})
     }
@@ -175,7 +179,7 @@ fn a_job_sees_its_gpus_and_no_others() {
     // parts.
     let gate = Gate::new(&fixture.cluster, "gate");
     let jobs: Vec<u64> = (0..4).map(|_| gate.submit(&fixture.cluster, &["--gpus", "1"])).collect();
-    gate.await_starts(0, 4);
+    gate.await_starts(ONLY_RANK, 4);
     assert!(fixture.gpus().iter().all(|gpu| gpu["parts_used"] == 10_000));
     let fifth_job = gate.submit(&fixture.cluster, &["--gpus", "1"]);
     assert_eq!(fixture.cluster.job(fifth_job)["state"], "Queued");
@@ -187,7 +191,7 @@ fn a_job_sees_its_gpus_and_no_others() {
     // Two half-GPU jobs share one GPU. Fractions are only accounted, not isolated.
     let gate = Gate::new(&fixture.cluster, "halves");
     let half_gpu_jobs = [0, 1].map(|_| gate.submit(&fixture.cluster, &["--gpus", "0.5"]));
-    gate.await_starts(0, 2);
+    gate.await_starts(ONLY_RANK, 2);
     let parts_used: Vec<u64> =
         fixture.gpus().iter().map(|gpu| gpu["parts_used"].as_u64().unwrap_or(0)).collect();
     assert_eq!(parts_used, [10_000, 0, 0, 0]);
@@ -208,8 +212,9 @@ fn mig_instances_are_listed_and_allocated() {
     let small_instance = ("1g.10gb".to_string(), 10 << 30);
     let large_instance = ("2g.20gb".to_string(), 20 << 30);
     assert_eq!(listed_gpus, [(String::new(), 80 << 30), small_instance, large_instance]);
-    let inventory_gpus = fixture.node_json()["facts"]["gpus"].clone();
-    assert_eq!(inventory_gpus[2]["parent_uuid"], gpu_uuid(1), "{inventory_gpus}");
+    // The node's `facts` are its detailed hardware report.
+    let probed_gpus = fixture.node_json()["facts"]["gpus"].clone();
+    assert_eq!(probed_gpus[2]["parent_uuid"], gpu_uuid(1), "{probed_gpus}");
     // A job that requests a whole GPU gets no MIG instance.
     assert_eq!(
         fixture.run_job(&["--gpus", "1"], "echo $CUDA_VISIBLE_DEVICES"),
@@ -242,9 +247,9 @@ fn gpu_that_falls_off_the_bus_fails_only_the_attempt_that_uses_it() {
     let neighbor_gate = Gate::new(&fixture.cluster, "other");
     let affected_job =
         affected_gate.submit(&fixture.cluster, &["--gpus", "1", "--set", "retry.backoff=1s..2s"]);
-    let affected_rank = affected_gate.await_sole_process(0);
+    let affected_rank = affected_gate.await_sole_process(ONLY_RANK);
     let neighbor_job = neighbor_gate.submit(&fixture.cluster, &["--gpus", "1"]);
-    let neighbor_rank = neighbor_gate.await_sole_process(0);
+    let neighbor_rank = neighbor_gate.await_sole_process(ONLY_RANK);
     // XID 13 is an application error, and has no effect. XID 79 means that the GPU fell off the
     // bus.
     fixture.fake_nvml.raise_xid(0, 13).expect("a file can be written");
@@ -266,7 +271,7 @@ fn gpu_that_falls_off_the_bus_fails_only_the_attempt_that_uses_it() {
     fixture.restart_agent();
     neighbor_gate.open(0);
     assert_eq!(fixture.cluster.wait(neighbor_job), 0);
-    affected_gate.await_starts(0, 2);
+    affected_gate.await_starts(ONLY_RANK, 2);
     affected_gate.open(0);
     assert_eq!(fixture.cluster.wait(affected_job), 0);
     assert_eq!(fixture.conditions(), [("GpuFault".to_string(), Some(0))].into());
@@ -281,7 +286,7 @@ fn contained_ecc_error_is_blamed_on_the_node_and_undrain_clears_a_fault() {
     let mut fixture = GpuCluster::new(1, "");
     let gate = Gate::new(&fixture.cluster, "gate");
     let job = gate.submit(&fixture.cluster, &["--gpus", "1", "--set", "retry.infra=0"]);
-    gate.await_sole_process(0);
+    gate.await_sole_process(ONLY_RANK);
     // XID 94 is a contained ECC error.
     fixture.fake_nvml.raise_xid(0, 94).expect("a file can be written");
     fixture.await_condition("GpuResetDue", Some(0));
@@ -349,6 +354,7 @@ fn xids_are_also_read_from_the_kernel_log_and_counted_once() {
         &fixture.cluster.dev_path("n1.toml"),
         &format!("kmsg = {:?}\n", kmsg.display().to_string()),
     );
+    // Remove the marker with which the fake library shows that an agent has listened for XIDs.
     fs::remove_file(fixture.library_dir.join("gpus.listening"))
         .expect("the previous agent was listening");
     fixture.restart_agent();
@@ -514,7 +520,7 @@ fn gpu_with_a_foreign_process_is_not_allocated_and_ranks_are_not_foreign() {
     let mut fixture = GpuCluster::new(1, "");
     let gate = Gate::new(&fixture.cluster, "gate");
     let job = gate.submit(&fixture.cluster, &["--gpus", "1"]);
-    let rank_pid = gate.await_starts(0, 1)[0];
+    let rank_pid = gate.await_starts(ONLY_RANK, 1)[0];
     fixture.update_gpus(|gpus| {
         gpus[0].pids = vec![u32::try_from(rank_pid).expect("a pid is positive")]
     });
@@ -629,7 +635,8 @@ fn busy_gpu_prevents_a_stall_warning() {
     assert_eq!(fixture.cluster.wait(job), exit_code::NO_STATUS);
 }
 
-/// A mock `libcuda` whose GPUs are those of `CUDA_VISIBLE_DEVICES`.
+/// A mock `libcuda` whose GPUs are those of `CUDA_VISIBLE_DEVICES`. There, each UUID takes 41
+/// characters with its comma, and has its last two digits at offset 38.
 const MOCK_CUDA: &str = r#"
 #include <stdio.h>
 #include <stdlib.h>
@@ -728,13 +735,13 @@ fn a_job_with_idle_gpus_is_warned_and_then_held() {
     cluster.yard(&["queue", "set", "default", "--idle-gpu-warn=1s"]).run_ok();
     await_stdout_has("why", "GPU utilization has been below 5%");
     await_stdout_has("show", "0% of 1 GPU");
-    gate.await_sole_process(0);
+    gate.await_sole_process(ONLY_RANK);
 
     cluster.yard(&["queue", "set", "default", "--idle-gpu-stop=2s"]).run_ok();
     await_stdout_has("why", "its GPUs were idle");
     cluster.yard(&["queue", "set", "default", "--idle-gpu-stop=none"]).run_ok();
     cluster.yard(&["release", &job]).run_ok();
-    gate.await_starts(0, 2);
+    gate.await_starts(ONLY_RANK, 2);
 }
 
 #[test]

@@ -49,8 +49,8 @@ fn start_head_node() -> HeadNode {
 
 #[test]
 fn node_joins_runs_jobs_is_drained_and_moves_to_another_pool() {
-    let head = start_head_node();
-    let home = &head.home;
+    let host = start_head_node();
+    let home = &host.home;
     let config_file = home.path("data/agent.toml");
     // Use no cgroup, because the agent's cgroup would outlive the test.
     let config = format!(
@@ -60,7 +60,8 @@ fn node_joins_runs_jobs_is_drained_and_moves_to_another_pool() {
     );
     fs::write(&config_file, config).expect("a file can be written");
     let config_file = config_file.display().to_string();
-    let address = head.port.address();
+    let address = host.port.address();
+    // With `-` in place of the token, the command reads the token from stdin.
     let join_args = ["agent", "join", &address, "-", "--name", "n1", "--config", &config_file];
 
     let token = home.yard(&["node", "invite"]).run_ok().stdout;
@@ -81,9 +82,9 @@ fn node_joins_runs_jobs_is_drained_and_moves_to_another_pool() {
     });
     let nodes = home.yard(&["node", "ls", "-o", "name"]).run_ok();
     assert_eq!(nodes.stdout, "n1\n");
-    let run_id_command =
+    let print_account_args =
         ["run", "--workdir", "/", "--set", "place.labels={rack: 7}", "--", "id", "-un"];
-    assert_eq!(home.yard(&run_id_command).run_ok().stdout, format!("{}\n", head.job_account));
+    assert_eq!(home.yard(&print_account_args).run_ok().stdout, format!("{}\n", host.job_account));
 
     home.yard(&["node", "drain", "n1", "--reason", "new disk"]).run_ok();
     let node = home.yard(&["node", "show", "n1", "-o", "json"]).run_ok().json();

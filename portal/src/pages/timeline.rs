@@ -15,13 +15,15 @@ const NODES_SHOWN_MAX: usize = 128;
 pub(super) fn render(frame: &JobFrame, attempts: &[v1::Attempt]) -> Markup {
     let to_cluster_ms = |stamp: Option<v1::Stamp>| stamp.map(|stamp| stamp.cluster_ms);
     let job_end_at_ms = to_cluster_ms(frame.job.ended).unwrap_or(frame.now().cluster_ms);
-    let has_first_attempt = attempts.last().is_some_and(|oldest| oldest.attempt <= 1);
+    let includes_first_attempt = attempts.last().is_some_and(|oldest| oldest.attempt <= 1);
     // An attempt waits from the end of the previous one, or from the job's submission.
-    let mut wait_started_at_ms = to_cluster_ms(frame.job.submitted).filter(|_| has_first_attempt);
+    let mut wait_started_at_ms =
+        to_cluster_ms(frame.job.submitted).filter(|_| includes_first_attempt);
     // For each attempt, oldest first: when each of the `PHASES` starts, and when the last one ends.
     let mut bounds_by_attempt: Vec<[u64; 4]> = Vec::new();
     for attempt in attempts.iter().rev() {
         let ended_at_ms = to_cluster_ms(attempt.ended).unwrap_or(job_end_at_ms);
+        // Not every coordinator has the `granted` stamp, so fall back to the plain time.
         let granted_at_ms =
             to_cluster_ms(attempt.granted).or(attempt.granted_cluster_ms).unwrap_or(ended_at_ms);
         let queued_at_ms = wait_started_at_ms.unwrap_or(granted_at_ms);
@@ -58,12 +60,15 @@ pub(super) fn render(frame: &JobFrame, attempts: &[v1::Attempt]) -> Markup {
             }
         }
     };
+    // A title that starts with `>` is right-aligned.
     let titles = ["Attempt", "Time", ">Waiting", ">Preparing", ">Running", "Result"];
     html! {
         (html::table("Attempts", &titles, rows))
         div.legend {
             @for phase in PHASES { span.(phase) { (phase) } }
-            @if !has_first_attempt { "Earlier attempts: yard show " (frame.job.id) " --attempts" }
+            @if !includes_first_attempt {
+                "Earlier attempts: yard show " (frame.job.id) " --attempts"
+            }
         }
     }
 }
@@ -105,6 +110,7 @@ pub(super) fn render_ranks(frame: &JobFrame, attempt: &v1::Attempt) -> Markup {
             }
         }
     };
+    // A title that starts with `>` is right-aligned.
     let detail_titles: &[&str] =
         if has_node_details { &["State", ">GPUs", ">CPUs", ">Memory"] } else { &[] };
     let titles = [&["Node", "Ranks"], detail_titles, &["Log"]].concat();

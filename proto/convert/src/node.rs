@@ -54,8 +54,8 @@ pub fn node_to_proto(
     }
     // A gang under repair reserves its surviving nodes, but only those that accept work.
     let repairs = state.repairs.iter().filter(|_| node.accepts_work(state.now_ms()));
-    // `surviving_nodes` pairs each node with a group index. Only the nodes are used here, so the
-    // index given for spares is arbitrary.
+    // `surviving_nodes` needs a group index to report for the spares. Any value will do, since the
+    // group indexes are ignored here.
     let spare_group_index = 0;
     let repairs = repairs.filter(|(_, repair)| {
         repair.surviving_nodes(spare_group_index).any(|(survivor, _)| survivor == id)
@@ -102,7 +102,7 @@ pub fn node_summary_to_proto(
         deadline_cluster_ms: drain.deadline_at_ms,
         reason: drain.reason.to_string(),
     });
-    let derived_conditions = missing_requirement_conditions(state, id, node);
+    let requirement_conditions = missing_requirement_conditions(state, id, node);
     let mut message = v1::Node {
         id: id.0,
         name: node.name.to_string(),
@@ -130,7 +130,7 @@ pub fn node_summary_to_proto(
         health: inventory
             .conditions
             .iter()
-            .chain(&derived_conditions)
+            .chain(&requirement_conditions)
             .map(|condition| health_condition_to_proto(node, condition))
             .collect(),
         cordon: node.cordon_details.as_ref().map(cordon_to_proto),
@@ -146,7 +146,8 @@ pub fn node_summary_to_proto(
     for condition in scheduling_conditions(node, state.now_ms()) {
         message.push_conditions(condition);
     }
-    if derived_conditions.iter().any(|condition| condition.kind == ConditionKind::Missing) {
+    // `Missing` means that the node lacks a path that other nodes have.
+    if requirement_conditions.iter().any(|condition| condition.kind == ConditionKind::Missing) {
         message.push_conditions(NodeCondition::Missing);
     }
     message
@@ -189,7 +190,8 @@ fn missing_requirement_conditions(state: &State, id: NodeId, node: &Node) -> Vec
                 format!("the pool has volumes, and the agent ({version}) has no {name}: upgrade it")
             }
         };
-        // The state does not record when the capability went missing; the time 0 means unknown.
+        // A missing capability has no kind of its own, and is reported as `NotMounted`. The state
+        // does not record when it went missing; the time 0 means unknown.
         new_condition(ConditionKind::NotMounted, 0, reason)
     });
     let missing_paths = state.common_paths_missing_on(id).map(|(absent_path, since_wall_ms, _)| {

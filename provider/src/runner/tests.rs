@@ -5,7 +5,8 @@ use crate::command::tests::script_driver;
 use yard_autoscaler::reconcile::CallId;
 use yard_common::id::ClusterId;
 
-/// Makes a `boot_log` call to a `command` driver whose program is the shell script `script`.
+/// Makes a `boot_log` call to a driver of the kind `command`, which runs a program for each call.
+/// The program is the shell script `script`.
 async fn call_boot_log(script: &str, timeout_ms: u64) -> Result<Reply, ProviderError> {
     let first_boot = first_boot::Settings::default();
     let call_timeout = Duration::from_millis(timeout_ms);

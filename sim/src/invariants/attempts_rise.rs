@@ -17,7 +17,7 @@ pub struct AttemptsRise {
 /// The number of a task's latest attempt, and whether that attempt has ended.
 type LatestAttempt = (u32, bool);
 
-/// The values of the flag in a `LatestAttempt`.
+/// The values of the second field of a `LatestAttempt`.
 const ENDED: bool = true;
 const RUNNING: bool = false;
 
@@ -56,6 +56,8 @@ impl Invariant for AttemptsRise {
                             self.latest_attempts.insert((*job, task), (attempt.0, RUNNING));
                         let (previous_number, has_ended) = previous.unwrap_or((0, ENDED));
                         let mut executions = truth.executions_of(*job, task);
+                        // A number is reusable if its attempt has not ended, and never started any
+                        // ranks.
                         let is_number_reusable = !has_ended
                             && executions.all(|execution| execution.attempt.0 < previous_number);
                         if attempt.0 != previous_number + 1

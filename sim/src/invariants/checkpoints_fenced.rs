@@ -1,6 +1,6 @@
-//! Only the current attempt of a task publishes checkpoints, so a superseded attempt never
-//! determines the checkpoint from which a later one resumes. Part of guarantee P2 (see the parent
-//! module).
+//! Only the current attempt of a task gets its checkpoints recorded in the state (*publishes*
+//! them), so a superseded attempt never determines the checkpoint from which a later one resumes.
+//! Part of guarantee P2 (see the parent module).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
@@ -20,8 +20,8 @@ impl Invariant for CheckpointsFenced {
     }
 
     fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
-        let Observation::CommandApplied(step) = observation else { return Ok(()) };
-        for event in &step.applied.events {
+        let Observation::CommandApplied(apply_step) = observation else { return Ok(()) };
+        for event in &apply_step.applied.events {
             match event {
                 Event::Granted { job, tasks, attempt, .. } => {
                     self.current_attempts

@@ -76,8 +76,9 @@ fn check_no_assignment_lost(step: &ApplyStep<'_>, id: NodeId) -> Result<(), Stri
     let is_loss_on_node =
         |event: &Event| matches!(event, Event::AssignmentsLost { node, .. } if *node == id);
     // On a `Lost` node, assignments may expire during the same command for unrelated reasons.
-    let is_not_lost = step.state.nodes.get(id).is_some_and(|node| node.state != NodeState::Lost);
-    if is_not_lost && step.applied.events.iter().any(is_loss_on_node) {
+    let is_node_not_lost =
+        step.state.nodes.get(id).is_some_and(|node| node.state != NodeState::Lost);
+    if is_node_not_lost && step.applied.events.iter().any(is_loss_on_node) {
         return Err(format!("attempts on node {id} ended because of an inventory update"));
     }
     Ok(())

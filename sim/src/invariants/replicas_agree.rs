@@ -18,7 +18,9 @@ pub struct ReplicasAgree {
 #[derive(Clone, Copy, Debug)]
 struct ReplicaHashes {
     member_index: usize,
+    /// The hash of all replies and events so far.
     history_hash: u64,
+    /// The hash of the state's contents.
     digest: u64,
 }
 
@@ -39,9 +41,9 @@ impl Invariant for ReplicasAgree {
                 if first_replica.history_hash != replica.history_hash
                     || first_replica.digest != replica.digest
                 {
-                    let first_index = first_replica.member_index;
+                    let first_member = first_replica.member_index;
                     return Err(format!(
-                        "coordinators {first_index} and {member_index} differ at entry {log_index}"
+                        "coordinators {first_member} and {member_index} differ at entry {log_index}"
                     ));
                 }
             }

@@ -3,8 +3,9 @@
 //! A restored cluster has only the checkpoints in its backup, and the nodes that reported later
 //! ones may be gone. The next attempt finds those later checkpoints in these files (docs/adr/0068).
 //!
-//! **Invariant:** `yard report` writes the record before it returns. So if a job deletes old
-//! checkpoints only after reporting a new one, the record's newest checkpoint always exists.
+//! **Invariant:** `yard report` writes the record before it returns. So the newest checkpoint in a
+//! record has never been deleted, provided that the job deletes old checkpoints only after it has
+//! reported a new one.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
@@ -99,8 +100,8 @@ pub fn record_checkpoint(
 ) -> io::Result<()> {
     let path_and_writer_id = || -> Option<(PathBuf, String)> {
         // The value has the form `DATA_DIRECTORY/ALLOCATION-GROUP`.
-        let assignment = read_env("YARD_ASSIGNMENT")?;
-        let (allocation, _group) = assignment.rsplit('/').next()?.split_once('-')?;
+        let assignment_path = read_env("YARD_ASSIGNMENT")?;
+        let (allocation, _group) = assignment_path.rsplit('/').next()?.split_once('-')?;
         let task = format!("{}.{}", read_env("YARD_JOB_ID")?, read_env("YARD_TASK_INDEX")?);
         let directory = records_directory(checkpoint_dir, &read_env("YARD_ATTEMPT")?);
         let writer_id = format!("{allocation}-{}", read_env("YARD_NODE_RANK")?);

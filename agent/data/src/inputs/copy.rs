@@ -25,8 +25,8 @@ use yard_runtime::digest::Sha256;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// How many bytes of a file are copied between two progress updates.
 const CHUNK_BYTES: u64 = 64 << 20;
-/// How long to wait for the lock of a public copy. Other jobs hold the lock of a complete copy only
-/// until they have recorded that they use it.
+/// How long to wait for the lock of a *public* copy, one that the jobs of all users share. Other
+/// jobs hold the lock of a complete copy only until they have recorded that they use it.
 const PUBLIC_LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// A timeout that is long enough to mean "none".
 const NO_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3_600);
@@ -134,8 +134,8 @@ pub(super) fn find_or_create_copy(
             fingerprint.add(path, metadata)
         }
     })?;
-    let (total_bytes, hash_before_copy) = fingerprint.finish();
-    let key = compute_key([input.origin.as_bytes(), &hash_before_copy]);
+    let (total_bytes, source_hash_before_copy) = fingerprint.finish();
+    let key = compute_key([input.origin.as_bytes(), &source_hash_before_copy]);
     let id = &input.spec.id;
     // The lock of a public copy may be held by another user's job that is slow or suspended, so do
     // not wait long for it.
@@ -177,9 +177,9 @@ pub(super) fn find_or_create_copy(
     entry.clear()?;
     let target = entry.path().join(cached_file_name(source));
     let progress = CopyProgress::new(id, &target, total_bytes, deadline);
-    let copy_result = copy_tree(source, &target, &progress).and_then(|hash_after_copy| {
+    let copy_result = copy_tree(source, &target, &progress).and_then(|source_hash_after_copy| {
         // A source that changed during the copy no longer matches the key.
-        if hash_after_copy != hash_before_copy {
+        if source_hash_after_copy != source_hash_before_copy {
             Err(io::Error::other("the input changed while it was being copied"))
         } else {
             Ok(())

@@ -66,6 +66,7 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
 /// Collects the outputs of one assignment.
 struct Collector {
     plan: CollectionPlan,
+    /// Distinguishes the files that the job wrote from those that existed before it started.
     baseline: Baseline,
     /// The open base directories. Each is `None` if it could not be opened.
     scratch_directory: Option<OwnedFd>,
@@ -153,7 +154,8 @@ impl Collector {
     /// a warning for the user.
     fn resolve_path<'a>(&self, output: &'a PathOutput) -> Result<Option<ResolvedPath<'a>>, String> {
         let declared_path = &output.declared_path;
-        // The inner error is the target of a symlink that leaves the base directory.
+        // The outer error is an I/O error. The inner one is the target of a symlink that leaves the
+        // base directory.
         let resolve_result = match &output.source {
             OutputSource::Volume => {
                 return Err(format!("{declared_path} is on a volume, so it is not collected"));
@@ -250,19 +252,21 @@ impl Collector {
 
     /// Whether the job created or changed any file of an output.
     fn has_new_files(&self, resolved_path: &ResolvedPath<'_>) -> io::Result<bool> {
+        // The baseline identifies files by their paths relative to the root of the undeclared
+        // files.
         let undeclared_files_root =
             self.plan.undeclared_files_root.as_ref().map(|root| Path::new(".").join(&root.path));
-        let prefix =
+        let baseline_path =
             undeclared_files_root.and_then(|root| resolved_path.path.strip_prefix(root).ok());
-        let prefix = prefix.unwrap_or(&resolved_path.path);
+        let baseline_path = baseline_path.unwrap_or(&resolved_path.path);
         let root = WalkRoot::open(&resolved_path.path)?;
         if !resolved_path.path.is_dir() {
-            return Ok(self.baseline.is_new(root.entry(), prefix));
+            return Ok(self.baseline.is_new(root.entry(), baseline_path));
         }
         let stop_at_first = &mut |_: &Path| ControlFlow::Break(());
         Ok(self
             .baseline
-            .for_each_new_file(root.entry().open_directory()?, prefix, &[], stop_at_first)
+            .for_each_new_file(root.entry().open_directory()?, baseline_path, &[], stop_at_first)
             .is_break())
     }
 

@@ -80,17 +80,19 @@ impl NetworkDevices {
             prefixes.filter(|prefix| !self.non_bridges.iter().any(|name| name.starts_with(prefix)));
         // Setting `if_exclude` replaces Open MPI's default exclusions, so repeat them.
         let default_exclusions = ["127.0.0.1/8", "sppp"];
-        let transport_exclusions =
+        let rank_exclusions =
             comma_separated(default_exclusions.into_iter().chain(prefixes).chain(bridges.clone()));
         let daemon_exclusions = comma_separated(bridges);
-        for (setting, value) in
-            [("OMPI_MCA_btl_tcp", &transport_exclusions), ("OMPI_MCA_oob_tcp", &daemon_exclusions)]
+        // In Open MPI, `btl_tcp` carries the traffic between ranks, and `oob_tcp` that between its
+        // daemons.
+        for (variable_prefix, value) in
+            [("OMPI_MCA_btl_tcp", &rank_exclusions), ("OMPI_MCA_oob_tcp", &daemon_exclusions)]
         {
             // Open MPI refuses to start if both `if_include` and `if_exclude` are set.
-            if !env.contains_key(&format!("{setting}_if_include"))
+            if !env.contains_key(&format!("{variable_prefix}_if_include"))
                 && !command.contains("if_include")
             {
-                env.entry(format!("{setting}_if_exclude")).or_insert_with(|| value.clone());
+                env.entry(format!("{variable_prefix}_if_exclude")).or_insert_with(|| value.clone());
             }
         }
         // Older versions of UCX cannot exclude a device, so list the usable ones. Include those of

@@ -32,9 +32,10 @@ impl Step for SetUpCheckpoints {
 
     fn build_program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
         let (task, attempt) = sandbox.first_task()?;
-        // The directory must exist beforehand if yard reads or writes it, or if the job has an
-        // image: a directory that is created inside the image is deleted with the attempt. In all
-        // other cases the job creates it.
+        // The directory must exist beforehand if yard reads or writes it, as it does in `published`
+        // mode and with `checkpoint.format`. It must also exist if the job has an image: a
+        // directory that is created inside the image is deleted with the attempt. In all other
+        // cases the job creates it.
         let needs_directory = |checkpoint: &&CheckpointSettings| {
             checkpoint.is_published_mode
                 || checkpoint.format.is_some()
@@ -69,6 +70,7 @@ impl Step for ChooseResumeCheckpoint {
                 "scanning checkpoint.dir timed out after {}",
                 format_duration(timeout_ms)
             ),
+            // A failure to read the checkpoint directory is reported like a failed mount.
             failure_kind: PrepareStep::Mount,
             prints_own_error: true,
         }))

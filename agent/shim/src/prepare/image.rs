@@ -1,6 +1,6 @@
-//! Mounts the job's image. A helper builds a mount namespace from the layers, and bind-mounts the
-//! directories of the earlier steps at the same paths as on the node. From then on, the job's own
-//! programs start in that namespace.
+//! Mounts the job's image. A helper builds a mount namespace from the layers. The directories that
+//! earlier prepare steps created are bind-mounted into it, at the same paths as on the node. From
+//! then on, the job's own programs start in that namespace.
 
 use super::{Step, StepProgram, scratch, scripts};
 use crate::launch::{Container, Sandbox, c_string};
@@ -26,7 +26,8 @@ use yard_core::launch::{ImageSpec, SHARED_TEMP_VARIABLE};
 /// The timeout of the mount helper. It is long, since a bind-mounted path may be on a slow network
 /// file system, and GPU hooks take time.
 const MOUNT_TIMEOUT_MS: u64 = 120_000;
-/// The file in the shim's directory that contains the mount helper's input, a `RootRequest`.
+/// The file in the shim's directory that contains the mount helper's input, a `RootRequest`. Its
+/// name on disk is unrelated to orders of machines.
 const ROOT_REQUEST_FILE: &str = "image-order";
 /// The prefixes of the variables that hold the paths of the job's inputs and outputs.
 const PATH_VARIABLE_PREFIXES: [&str; 2] = ["YARD_INPUT_", "YARD_OUTPUT_"];

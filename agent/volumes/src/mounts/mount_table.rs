@@ -6,7 +6,7 @@ use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
-/// An entry of `/proc/self/mountinfo`.
+/// An entry of the mount table, which is the file `mountinfo` in `/proc`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MountEntry {
     /// The unique id of the mount.
@@ -59,7 +59,7 @@ pub(super) fn is_mounted_in_other_namespace(entry: &MountEntry, mount_point: &Pa
         list_entries("/proc".into()).flat_map(|process| list_entries(process.path().join("task")));
     let mut seen_namespaces: BTreeSet<PathBuf> =
         fs::read_link("/proc/self/ns/mnt").into_iter().collect();
-    threads.map(|entry| entry.path()).any(|thread_dir| {
+    threads.map(|thread| thread.path()).any(|thread_dir| {
         let Ok(namespace) = fs::read_link(thread_dir.join("ns/mnt")) else { return false };
         if seen_namespaces.contains(&namespace) {
             return false;

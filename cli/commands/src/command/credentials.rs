@@ -1,4 +1,5 @@
-//! Creates, rotates and revokes the credentials of service accounts.
+//! Creates, rotates and revokes the credentials of service accounts: users that stand for programs,
+//! such as CI.
 
 use crate::args::CredentialArgs;
 use crate::failure::{Failure, exit};

@@ -22,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The longest time between two polls of the clouds. Polls back off, since clouds throttle them.
 const CLOUD_POLL_INTERVAL_MAX: Duration = Duration::from_secs(5);
 /// How long to keep waiting if the remaining VMs need an operator ([`Outlook::Blocked`]). The
-/// autoscaler may not have seen the change yet.
+/// autoscaler may not have seen the pools' new size yet.
 const BLOCKED_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long to keep waiting if the obstacle may be transient ([`Outlook::Doubtful`]): a leader
 /// election, a provider's reconnection or a cloud's failed response.
@@ -58,10 +58,10 @@ pub(super) async fn stop(session: &Session, args: &StopPoolsArgs) -> Result<u8, 
             }
         }
     }
-    let (survey, exit_code) = wait_until_empty(session, args).await?;
-    session.print_item(&survey.report(&previous_sizes))?;
+    let (obstacles, exit_code) = wait_until_empty(session, args).await?;
+    session.print_item(&obstacles.report(&previous_sizes))?;
     if exit_code == exit::TIMED_OUT {
-        let message = format!("timed out after {}: {}", args.timeout, survey.summary());
+        let message = format!("timed out after {}: {}", args.timeout, obstacles.summary());
         return Err(Failure::new(exit_code, message, "repeat the command to keep waiting"));
     }
     Ok(exit_code)
@@ -75,9 +75,9 @@ async fn fetch_selected_pools(
     let mut pools = pools::list_pools(&session.client).await?;
     pools.retain(|pool| pool.managed.is_some() && (args.all || args.pools.contains(&pool.name)));
     let include_deleted = false;
-    let all_pools = "";
+    let no_pool_filter = "";
     let mut machines =
-        scale::list_machines(&session.client, all_pools, include_deleted).await?.rows;
+        scale::list_machines(&session.client, no_pool_filter, include_deleted).await?.rows;
     machines.retain(|machine| pools.iter().any(|pool| pool.name == machine.pool));
     Ok((pools, machines))
 }
@@ -167,8 +167,8 @@ async fn scale_to_zero(
     Ok(previous_size)
 }
 
-/// Waits until no VM remains, the deletion stalls, or `--timeout` expires. Returns the last
-/// [`TeardownObstacles`], which lists the remaining VMs and other obstacles, and the exit code.
+/// Waits until no VM remains, the deletion stalls, or `--timeout` expires. Returns the remaining
+/// VMs and other obstacles, and the exit code.
 async fn wait_until_empty(
     session: &Session,
     args: &StopPoolsArgs,
@@ -185,14 +185,14 @@ async fn wait_until_empty(
             force_delete_machines(session, args).await?;
         }
         let (pools, machines) = fetch_selected_pools(session, args).await?;
-        let mut survey = TeardownObstacles::of_pools(&pools, &machines);
+        let mut obstacles = TeardownObstacles::of_pools(&pools, &machines);
         // Query the clouds only at the timeout, or when the cluster has no deletion in progress.
-        if is_timed_out || survey.outlook() != Some(Outlook::InProgress) {
+        if is_timed_out || obstacles.outlook() != Some(Outlook::InProgress) {
             // With `--all`, the list of providers stays empty, which selects all of them.
             let providers = pools.iter().filter_map(provisioning_settings).filter(|_| !args.all);
             let providers = providers.map(|settings| settings.provider.clone()).collect();
             let vm_lists = unknown_vms::list_vms(session, providers).await?;
-            survey.add_listed(&vm_lists, |vm| is_selected(args, vm));
+            obstacles.add_listed(&vm_lists, |vm| is_selected(args, vm));
             if vm_lists.is_empty() {
                 print_message(
                     "warning: the cluster has no provider, so no cloud was checked for VMs",
@@ -212,17 +212,17 @@ async fn wait_until_empty(
             poll_interval = POLL_INTERVAL;
         }
         let stall_duration = last_progress_at.elapsed();
-        match survey.outlook() {
-            None => return Ok((survey, 0)),
+        match obstacles.outlook() {
+            None => return Ok((obstacles, 0)),
             Some(Outlook::InProgress) => last_progress_at = Instant::now(),
             Some(Outlook::Doubtful) if stall_duration < TRANSIENT_OBSTACLE_TIMEOUT => {}
             Some(Outlook::Blocked) if stall_duration < BLOCKED_TIMEOUT => {}
-            Some(Outlook::Doubtful | Outlook::Blocked) => return Ok((survey, exit::REFUSED)),
+            Some(Outlook::Doubtful | Outlook::Blocked) => return Ok((obstacles, exit::REFUSED)),
         }
         if is_timed_out {
-            return Ok((survey, exit::TIMED_OUT));
+            return Ok((obstacles, exit::TIMED_OUT));
         }
-        let line = survey.progress();
+        let line = obstacles.progress();
         if line != last_line {
             print_message(&line);
             last_line = line;

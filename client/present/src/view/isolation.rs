@@ -8,9 +8,9 @@ use serde_json::Value;
 use yard_common::egress::Policy;
 use yard_proto::v1;
 
-/// Describes an isolation class with its time limit. `partition_time_limit_ms` is how long ranks
-/// may keep running on a partitioned node. Returns `None` if that is 0, which means that the
-/// cluster did not report a limit.
+/// Describes an isolation class, given as its number in the API, with its time limit.
+/// `partition_time_limit_ms` is how long ranks may keep running on a partitioned node. Returns
+/// `None` if that is 0, which means that the cluster did not report a limit.
 pub fn describe_class(class: i32, partition_time_limit_ms: u64) -> Option<String> {
     let class_name = text::isolation(class).to_lowercase();
     let time_limit = text::duration(partition_time_limit_ms);
@@ -23,7 +23,8 @@ pub fn describe_class(class: i32, partition_time_limit_ms: u64) -> Option<String
 /// network restrictions.
 pub fn pool_lines(pool: &v1::Pool) -> String {
     let Some(settings) = &pool.settings else { return String::new() };
-    let class_name = (settings.isolation != 0).then(|| text::isolation(settings.isolation));
+    let has_default_class = settings.isolation != 0;
+    let class_name = has_default_class.then(|| text::isolation(settings.isolation));
     let class_line = class_name
         .map(|name| format!("jobs that do not set isolation are {}\n", name.to_lowercase()));
     let fence_line = settings.fence_ms.map(text::duration).map(|fence_time| {

@@ -107,7 +107,7 @@ pub fn add_json_keys(value: &mut Value, task: Option<&TaskMetrics>) {
     json::add_fields(value, json::LatestMetrics::from(task));
 }
 
-/// Adds the columns of `ls -o wide`. `tasks` has an entry per row.
+/// Adds the columns `PROGRESS` and `METRICS` of `ls -o wide`. `tasks` has an entry per row.
 pub fn add_brief_columns(listing: &mut Listing, tasks: &[Option<&TaskMetrics>]) {
     listing.columns.extend(["PROGRESS", "METRICS"].map(|title| column(title).wide()));
     for (row, task) in listing.rows.iter_mut().zip(tasks) {
@@ -138,8 +138,8 @@ fn latest_value(task: Option<&TaskMetrics>, name: &str) -> Option<f64> {
     Some(values[index].value)
 }
 
-/// Inserts a column for each metric in `names`, starting at `column_index`. `tasks` has an entry
-/// per row.
+/// Inserts a column for each metric in `names`, starting at `column_index`, and adds the metrics to
+/// the JSON of each row. `tasks` has an entry per row.
 pub fn add_columns(
     listing: &mut Listing,
     column_index: usize,

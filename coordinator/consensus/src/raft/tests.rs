@@ -21,7 +21,9 @@ struct DirectoryLock(#[allow(dead_code)] Box<dyn crate::env::FileLockGuard>);
 
 impl StoreBuilder<Config, LogStore, StateMachine, DirectoryLock> for TestStoreBuilder {
     async fn build(&self) -> Result<(DirectoryLock, LogStore, StateMachine), StorageError<Config>> {
-        let env: Arc<dyn Env> = Arc::new(TestEnv::new(MemoryDisk::default(), 1, 1));
+        let seed = 1;
+        let start_wall_ms = 1;
+        let env: Arc<dyn Env> = Arc::new(TestEnv::new(MemoryDisk::default(), seed, start_wall_ms));
         let cluster = ClusterId::from_u128(7);
         let incarnation = Incarnation(1);
         let identity = Identity { cluster, incarnation, member: MemberId(0) };
@@ -158,8 +160,8 @@ async fn rule_violation_rejects_only_the_offending_command() {
     let (index, state) = state_machine.shared_state.state();
     let names: Vec<_> = state.workspaces.iter().map(|(_, workspace)| &*workspace.name).collect();
     assert_eq!((index, names.join(" ")), (LogIndex(3), "default c d e".into()));
-    let (index, rule) = state_machine.shared_state.last_rule_violation().unwrap();
-    assert_eq!((index, &*rule), (LogIndex(3), "name c did not belong to 1"));
+    let (index, invariant) = state_machine.shared_state.last_rule_violation().unwrap();
+    assert_eq!((index, &*invariant), (LogIndex(3), "name c did not belong to 1"));
 }
 
 #[tokio::test]

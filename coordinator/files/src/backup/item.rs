@@ -66,11 +66,11 @@ pub struct Summary {
     /// Data that was left out on request, or that the coordinators were free to evict.
     #[n(4)]
     pub omitted: Losses,
-    /// The keys of the items in `missing`, as far as they are known.
+    /// The keys of the items in `unreadable`, as far as they are known.
     #[n(5)]
     pub missing_items: BTreeSet<ItemKey>,
-    /// Whether a coordinator ran a version that cannot list all of its copies, so that some may be
-    /// absent.
+    /// Whether copies may be absent from the backup, because a coordinator ran a version that
+    /// cannot list all of them.
     #[n(6)]
     #[cbor(default)]
     pub has_incomplete_inventory: bool,
@@ -97,7 +97,7 @@ pub(super) struct BundleHeader {
     pub(super) pin: Option<EvacuationPin>,
 }
 
-/// The replica of one log stream.
+/// A part of a backup that holds the replica of one log stream.
 #[derive(Clone, Debug, Encode, Decode)]
 pub(super) struct LogPart {
     /// The stream's id, as text.

@@ -18,7 +18,7 @@ use yard_runtime::identity::{Authority, Trust};
 use yard_runtime::seal::{SealingKey, sealing_key_id_of};
 use zeroize::Zeroizing;
 
-/// The contents of a cluster that is about to be restored. The head, keys and state are verified.
+/// The data from which a cluster is restored. The head, keys and state are verified.
 pub struct RestoreContents {
     /// Describes the backup.
     pub head: BackupHead,
@@ -118,16 +118,9 @@ pub fn open(path: &Path, level_max: FeatureLevel) -> Result<RestoreContents, Bac
         return Err(BackupError::UnsupportedLevel { level: backup_level, level_max });
     }
     let (authority, state) = preamble.decode(&item_reader.lookahead)?;
-    let Preamble { head, encrypted_sealing_keys: sealed_keys, state_bytes, .. } = preamble;
+    let Preamble { head, encrypted_sealing_keys, state_bytes, .. } = preamble;
     let source = RestoreSource::File(Box::new(item_reader));
-    Ok(RestoreContents {
-        head,
-        authority,
-        state,
-        state_bytes,
-        encrypted_sealing_keys: sealed_keys,
-        source,
-    })
+    Ok(RestoreContents { head, authority, state, state_bytes, encrypted_sealing_keys, source })
 }
 
 /// Reads a whole backup, and verifies every hash in it. `on_progress` receives the number of bytes
@@ -149,9 +142,9 @@ pub async fn verify(
         .transpose()?
         .map(|(_, state)| state);
     let mut receiver = ItemReceiver::default();
-    let allows_truncated = false;
+    let allows_damaged_end = false;
     let source_read_result =
-        item_reader.read_into(&mut receiver, allows_truncated, on_progress).await?;
+        item_reader.read_into(&mut receiver, allows_damaged_end, on_progress).await?;
     Ok((preamble.head, Report::new(state.as_ref(), &source_read_result, &receiver.outcomes)))
 }
 
@@ -216,12 +209,12 @@ impl<R: Read> ItemReader<R> {
     /// Passes all items to a receiver, and continues after damage.
     ///
     /// # Errors
-    /// If the file cannot be read, or its SHA-256 does not match. Unless `allows_truncated` is set,
-    /// also if the end of the file is not intact.
+    /// If the file cannot be read, or its SHA-256 does not match. Unless `allows_damaged_end` is
+    /// set, also if the file is truncated or has trailing bytes.
     pub async fn read_into(
         self,
         receiver: &mut ItemReceiver,
-        allows_truncated: bool,
+        allows_damaged_end: bool,
         on_progress: &mut dyn FnMut(u64),
     ) -> Result<SourceReadResult, BackupError> {
         let ItemReader { path, mut reader, lookahead: mut outcome } = self;
@@ -244,10 +237,11 @@ impl<R: Read> ItemReader<R> {
                     receiver.abandon_bundle();
                 }
                 ReadOutcome::End => {
+                    // A complete backup has a summary, except in older formats.
                     break reader.format() < FORMAT_CURRENT || receiver.outcomes.summary.is_some();
                 }
                 ReadOutcome::Truncated => break false,
-                ReadOutcome::TrailingBytes if allows_truncated => break true,
+                ReadOutcome::TrailingBytes if allows_damaged_end => break true,
                 ReadOutcome::TrailingBytes => {
                     return Err(damage_error(&outcome, "the data after the end marker"));
                 }
@@ -264,7 +258,7 @@ impl<R: Read> ItemReader<R> {
         receiver.abandon_bundle();
         source_read_result.is_truncated = !is_complete;
         match source_read_result.first_damage_offset {
-            _ if is_complete || allows_truncated => Ok(source_read_result),
+            _ if is_complete || allows_damaged_end => Ok(source_read_result),
             Some(_) => Err(BackupError::Damaged { part: AFTER_STATE_PART_NAME.into() }),
             None => Err(BackupError::Truncated { part: AFTER_STATE_PART_NAME.into() }),
         }

@@ -1,5 +1,6 @@
 //! Decides whether a new bundle fits, and which bundles are evicted for it (docs/adr/0066). A
-//! *content* is the data of one file in a bundle.
+//! *content* is the data of one file in a bundle. It is *live*, or in use, if it was used at or
+//! after the cutoff time for eviction.
 
 use super::format::{ByteRange, TABLE_ENTRY_BYTES, TableOfContents};
 use super::index::{Bundle, Index};
@@ -244,10 +245,9 @@ impl Index {
     /// Two rules adjust the grace period:
     ///
     /// - The cutoff is not before the directory was scanned. A bundle's file records only one time
-    ///   of
-    ///   use, which would otherwise protect all of its contents after a restart.
-    /// - For code, and with priority, the cutoff is not after the code of unfinished jobs was last
-    ///   marked as used, so that this code is always protected.
+    ///   of use, which would otherwise protect all of its contents after a restart.
+    /// - For code, the cutoff is not after the code of unfinished jobs was last marked as used, so
+    ///   that this code is always protected. This rule overrides the first.
     pub(super) fn protected_since_wall_ms(&self, now_wall_ms: u64) -> u64 {
         let cutoff_wall_ms = now_wall_ms
             .saturating_sub(self.settings.eviction_grace_ms)
@@ -272,14 +272,14 @@ impl Index {
         let mut candidates_by_owner = BTreeMap::new();
         let mut compacting_owners = BTreeSet::new();
         while let Some(shortage) = find_shortage(&self.settings, &usage_by_owner, &request) {
-            let should_merge = matches!(
+            let has_too_many_bundles = matches!(
                 shortage,
                 Shortage::Owner { limit: Limit::Bundles(_), .. }
                     | Shortage::Total { limit: Limit::Bundles(_), .. }
             );
             let next_candidate = |owner: PrincipalId| {
                 let candidates = candidates_by_owner.entry(owner).or_insert_with(|| {
-                    self.eviction_candidates(owner, cutoff_wall_ms, should_merge)
+                    self.eviction_candidates(owner, cutoff_wall_ms, has_too_many_bundles)
                 });
                 Some((owner, candidates.next()?))
             };

@@ -132,6 +132,7 @@ impl AgentService for Api {
         Ok(Response::new(self.receive_metrics(node, request.into_inner()).await?))
     }
 
+    /// Streams the uploaded code of a job.
     async fn fetch_tree(
         &self,
         request: Request<internal::FetchTreeRequest>,
@@ -140,6 +141,7 @@ impl AgentService for Api {
         Ok(Response::new(self.fetch_job_code(node, request.into_inner()).await?))
     }
 
+    /// Locates another job's output that is an input of a job on the caller's node.
     async fn describe_input(
         &self,
         request: Request<internal::InputPlace>,
@@ -213,8 +215,9 @@ impl AgentService for Api {
                 "the request's metadata does not identify a gang link",
             )
         };
-        let call = GangLinkEnds::from_metadata(request.metadata()).ok_or_else(invalid_metadata)?;
-        let relay_result = relay_gang_link(self, node, &call, request.into_inner()).await;
+        let link_ends =
+            GangLinkEnds::from_metadata(request.metadata()).ok_or_else(invalid_metadata)?;
+        let relay_result = relay_gang_link(self, node, &link_ends, request.into_inner()).await;
         let to_refusal = |error: GangRelayError| {
             let code = match error {
                 GangRelayError::NotInGang | GangRelayError::NoShim(_) => Code::NotFound,
@@ -237,8 +240,8 @@ impl Api {
         let (_, state) = self.raft.state();
         let request_id = key_bound_request_id(&state, &request.request_id, &request.csr_der)?;
         let PresentedToken { id: token_id, secret_sha256 } = presented_token;
-        // `check_token` does not know the token of a managed pool's machine, which is stored in the
-        // machine's record.
+        // The token of a managed pool's machine is stored in the machine's record, where
+        // `check_token` does not search. So a token that it refuses may still be valid.
         let is_machine_token = |state: &State| {
             state.machine_to_join(&request.name, token_id, &secret_sha256).is_some()
         };

@@ -81,19 +81,24 @@ impl Api {
             state.membership.new_voters.is_none() && state.membership.voters.contains(&id)
         };
         let deadline = Instant::now() + MEMBERSHIP_CHANGE_TIMEOUT;
-        let (missing_data, problems, listing_error) = loop {
+        let (missing_data, fetch_errors, listing_error) = loop {
             let promotion_result =
                 timeout(PROMOTION_CHECK_INTERVAL, self.wait_for_applied_state(is_voter)).await;
             if promotion_result.unwrap_or(false) {
                 return Ok(self.current_members_response());
             }
-            let storages = replication::replication_status(self).await?.members;
-            let storage = storages.into_iter().find(|storage| storage.member_id == id.0);
-            let v1::MemberStorage { lacks_required, problems, unreachable, .. } =
-                storage.unwrap_or_default();
-            let missing_data = lacks_required.filter(|missing_data| missing_data.items > 0);
-            if (missing_data.is_some() && !problems.is_empty()) || Instant::now() >= deadline {
-                break (missing_data, problems, unreachable);
+            let storage_statuses = replication::replication_status(self).await?.members;
+            let learner_status =
+                storage_statuses.into_iter().find(|status| status.member_id == id.0);
+            let v1::MemberStorage {
+                lacks_required: missing_data,
+                problems: fetch_errors,
+                unreachable: listing_error,
+                ..
+            } = learner_status.unwrap_or_default();
+            let missing_data = missing_data.filter(|data| data.items > 0);
+            if (missing_data.is_some() && !fetch_errors.is_empty()) || Instant::now() >= deadline {
+                break (missing_data, fetch_errors, listing_error);
             }
         };
         let lag = self.raft.leader_view().and_then(|view| {
@@ -107,7 +112,7 @@ impl Api {
                     "it lacks the keys and code of: {}",
                     describe_affected_secrets_and_jobs(&missing_data)
                 );
-                [vec![summary], problems].concat().join("; ")
+                [vec![summary], fetch_errors].concat().join("; ")
             }
             (None, Some(0)) if !listing_error.is_empty() => {
                 format!("its stored data cannot be listed: {listing_error}")
@@ -287,7 +292,7 @@ impl Api {
             })?;
         }
         let mut leadership = self.raft.watch_leadership();
-        let is_target_leader = |leadership_now: &Leadership| match leadership_now {
+        let is_target_leader = |role: &Leadership| match role {
             Leadership::Leader { id, .. } => id.member == target,
             Leadership::Follower { leader } => *leader == Some(target),
         };

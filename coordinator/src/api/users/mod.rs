@@ -36,6 +36,7 @@ serve!(UserService [] {
     revoke: v1::RevokeRequest => v1::Changed = revoke;
     create_session_token: v1::CreateSessionTokenRequest => v1::SessionToken =
         create_own_session_token;
+    // The portal signs users in with single sign-on; `login` above redeems a token.
     sign_in: v1::SignInRequest => v1::SessionToken = sign_in_user;
     set_sso: v1::SetSsoRequest => v1::Changed = set_user_sso;
     link_sso: v1::LinkSsoRequest => v1::LinkSsoResponse = link_user;
@@ -144,8 +145,9 @@ impl Api {
         request: v1::CreateLoginTokenRequest,
     ) -> Result<v1::CreateLoginTokenResponse, Refusal> {
         let user = self.resolve_non_service_user(caller, &request.user).await?;
-        let purpose = (TokenKind::Login, TokenScope::Login(user));
-        let token = self.mint_token(caller, &request.request_id, purpose, request.life_ms).await?;
+        let kind_and_scope = (TokenKind::Login, TokenScope::Login(user));
+        let token =
+            self.mint_token(caller, &request.request_id, kind_and_scope, request.life_ms).await?;
         Ok(v1::CreateLoginTokenResponse {
             token: Some(token.text),
             token_id: convert::token_id_bytes(token.id),
@@ -166,9 +168,9 @@ impl Api {
         let id = self.resolve_non_service_user(caller, &request.user).await?;
         // Commit a login token that is never revealed. Applying that command authorizes the caller,
         // rejects a disabled user, and writes an audit record of who issued the credential.
-        let purpose = (TokenKind::Login, TokenScope::Login(id));
+        let kind_and_scope = (TokenKind::Login, TokenScope::Login(id));
         let token_lifetime_ms = 1;
-        self.mint_token(caller, &request.request_id, purpose, token_lifetime_ms).await?;
+        self.mint_token(caller, &request.request_id, kind_and_scope, token_lifetime_ms).await?;
         let (_, state) = self.raft.state();
         // Check the caller again: if the caller's certificate was revoked meanwhile, the new
         // credential would outlive that revocation.
@@ -176,9 +178,9 @@ impl Api {
         let user = &state.principals[id];
         let authority = self.authority()?;
         let issued_wall_ms = state.certificate_issue_wall_ms(user);
-        let issuance =
+        let certificate =
             authority.issue_credential(&request.csr_der, id, issued_wall_ms, request.life_ms)?;
-        self.user_certificate_response(issuance, user.name.to_string())
+        self.user_certificate_response(certificate, user.name.to_string())
     }
 
     /// Resolves the user for whom a token or a credential is requested. Refuses a service.
@@ -254,8 +256,8 @@ impl Api {
         }
         // Catch up first: a lagging coordinator may not know that the old certificate is revoked.
         // The new one would be dated after the revocation, and so be valid.
-        let min_index = LogIndex(0);
-        self.fresh_state(min_index).await?;
+        let no_min_index = LogIndex(0);
+        self.fresh_state(no_min_index).await?;
         caller.reauthorize(self)?;
         let session_lifetime_ms = None;
         self.issue_user_certificate(caller.user()?, &request.csr_der, session_lifetime_ms)
@@ -277,13 +279,13 @@ impl Api {
             Refusal::new(Code::PermissionDenied, ErrorCode::Revoked, message)
         })?;
         let issued_wall_ms = state.certificate_issue_wall_ms(user);
-        let issuance = match session_lifetime_ms {
+        let certificate = match session_lifetime_ms {
             None => self.issue_certificate_at(csr, Principal::User(id), &[], issued_wall_ms)?,
             Some(lifetime_ms) => {
                 self.authority()?.issue_credential(csr, id, issued_wall_ms, lifetime_ms)?
             }
         };
-        self.user_certificate_response(issuance, user.name.to_string())
+        self.user_certificate_response(certificate, user.name.to_string())
     }
 
     async fn revoke(

@@ -1,5 +1,6 @@
-//! An in-memory disk for tests. It loses unflushed writes in a crash, and can fail at any step. A
-//! *step* is one operation that modifies or syncs a file or the directory.
+//! An in-memory disk for tests. It loses unflushed writes, those that no sync has made durable, in
+//! a crash, and can fail at any step. A *step* is one operation that modifies or syncs a file or
+//! the directory.
 //!
 //! The disk gives only the guarantees that POSIX requires: a file's contents are durable after the
 //! file is synced, and its name after the directory is synced. A crash may keep or lose each sector
@@ -46,7 +47,7 @@ struct DiskState {
     durable_names: BTreeMap<String, u64>,
     /// Changes to `names` since the directory was last synced, in order.
     unsynced_name_changes: Vec<NameChange>,
-    /// For each locked file name, the `boot_id` under which the lock was taken.
+    /// For each locked file name, the epoch in which the lock was taken.
     lock_owners: BTreeMap<String, u64>,
     /// Increases with every crash, which invalidates all handles that were opened before it.
     boot_id: u64,
@@ -247,11 +248,11 @@ impl MemoryDisk {
         MemoryDisk(Arc::new(Mutex::new(copy)))
     }
 
-    /// Locks the disk for a handle that was opened under `boot_id`. Fails if the handle predates a
-    /// crash or the disk is broken.
-    fn lock_for_handle(&self, boot_id: u64) -> io::Result<MutexGuard<'_, DiskState>> {
+    /// Locks the disk's state for a handle that was opened in `epoch`. Fails if the handle predates
+    /// a crash or the disk is broken.
+    fn lock_for_handle(&self, epoch: u64) -> io::Result<MutexGuard<'_, DiskState>> {
         let disk = self.lock();
-        if disk.boot_id != boot_id || disk.is_broken {
+        if disk.boot_id != epoch || disk.is_broken {
             return Err(io::Error::other("the disk is gone"));
         }
         Ok(disk)
@@ -259,8 +260,8 @@ impl MemoryDisk {
 
     /// Like `lock_for_handle`, but counts a step, and fails if a failure was injected for that
     /// step.
-    fn begin_step(&self, boot_id: u64) -> io::Result<MutexGuard<'_, DiskState>> {
-        let mut disk = self.lock_for_handle(boot_id)?;
+    fn begin_step(&self, epoch: u64) -> io::Result<MutexGuard<'_, DiskState>> {
+        let mut disk = self.lock_for_handle(epoch)?;
         disk.step_count += 1;
         if disk.failing_step.is_some_and(|step| step <= disk.step_count) {
             disk.is_broken = disk.is_failure_permanent;
@@ -386,9 +387,9 @@ impl DirectoryHandle for MemoryDirectory {
         if disk.lock_owners.contains_key(name) {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        let boot_id = self.boot_id;
-        disk.lock_owners.insert(name.into(), boot_id);
-        Ok(Box::new(MemoryLockGuard { disk: self.disk.clone(), boot_id, name: name.into() }))
+        let epoch = self.boot_id;
+        disk.lock_owners.insert(name.into(), epoch);
+        Ok(Box::new(MemoryLockGuard { disk: self.disk.clone(), boot_id: epoch, name: name.into() }))
     }
 }
 

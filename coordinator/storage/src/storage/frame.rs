@@ -15,8 +15,9 @@
 //! invalid frame that is followed by a valid one. Damaged data has been acknowledged, so it must
 //! never be dropped.
 //!
-//! The first or last byte of a frame may be the only byte of the frame in its sector. Losing that
-//! sector loses no data: the checksums still match, and the frame counts as complete.
+//! A frame's first or last sector may contain only one byte of the frame: the first byte of the
+//! magic, or the end mark. Losing such a sector loses no data: the checksums still match, and the
+//! frame counts as complete.
 
 use super::StorageError;
 use std::ops::Range;
@@ -85,15 +86,16 @@ pub(super) fn finish(buffer: &mut Vec<u8>, start: usize, previous_crc: u32) -> u
     body_crc
 }
 
-/// Whether `byte` is the expected marker byte, or zero because its sector was never written.
-fn is_mark_or_zero(byte: u8, mark: u8) -> bool {
-    byte == mark || byte == 0
+/// Whether `byte` is the expected byte of the magic or the end mark, or zero because its sector was
+/// never written.
+fn is_mark_or_zero(byte: u8, expected: u8) -> bool {
+    byte == expected || byte == 0
 }
 
 /// Parses the header at the start of `bytes`. Returns `None` if it is truncated or invalid.
 fn parse_header(bytes: &[u8]) -> Option<Header> {
     let mut header_bytes: [u8; HEADER_BYTES] = bytes.get(..HEADER_BYTES)?.try_into().ok()?;
-    if !header_bytes.iter().zip(MAGIC).all(|(byte, mark)| is_mark_or_zero(*byte, mark)) {
+    if !header_bytes.iter().zip(MAGIC).all(|(byte, expected)| is_mark_or_zero(*byte, expected)) {
         return None;
     }
     header_bytes[..4].copy_from_slice(&MAGIC);
@@ -121,9 +123,9 @@ fn verify_frame(bytes: &[u8]) -> Option<Header> {
 
 /// Whether an interrupted write can explain the invalid frame at `start`.
 fn is_torn(bytes: &[u8], start: usize) -> bool {
-    // Without a valid header the frame's length is unknown, so only the header's sectors are
-    // checked. A sector then counts as lost only if it is zero up to its end, even beyond the
-    // header.
+    // The frame is torn if one of its sectors was lost, so that the frame's part of it is all
+    // zeros. Without a valid header the frame's length is unknown. Then only the header's sectors
+    // are checked, and each must be zero up to the end of the sector, even beyond the header.
     let (checked_len, is_header_invalid) = match parse_header(&bytes[start..]) {
         Some(header) => (HEADER_BYTES + header.body_len + 1, false),
         None => (HEADER_BYTES, true),

@@ -20,16 +20,17 @@ impl Linter<'_> {
         let ([group], [assignment]) = (&task_shape.groups[..], &placement.assignments[..]) else {
             return;
         };
-        let view = self.view;
+        let state = self.view;
         let locality = &self.inputs.locality;
-        let Some(chosen_node) = view.nodes.get(assignment.node) else { return };
+        let Some(chosen_node) = state.nodes.get(assignment.node) else { return };
         if locality.is_empty() || group.nodes_max > 1 || task_shape.is_exclusive {
             return;
         }
         // Each data item that the job reads, with its size in bytes.
         let mut cached_items: Vec<(LocalityKey, u64)> = Vec::new();
         for key in job.compiled.locality_keys() {
-            let nodes_with_item: Vec<_> = locality.nodes_with(key, NodeId(0)).collect();
+            let first_node = NodeId(0);
+            let nodes_with_item: Vec<_> = locality.nodes_with(key, first_node).collect();
             if nodes_with_item.len() > LOCALITY_CANDIDATES_MAX {
                 // The scheduler examines only a sample of these nodes.
                 return;
@@ -57,22 +58,24 @@ impl Linter<'_> {
             .flat_map(FailuresByNode::records)
             .map(|failure| failure.node)
             .collect();
-        let nodes_lacking_paths = view.nodes_lacking_paths(job);
+        let nodes_lacking_paths = state.nodes_lacking_paths(job);
         let wastes_gpus = |node_id: NodeId| {
-            let is_cpu_only =
+            let is_cpu_task_on_cpu_node =
                 group.gpus.count == GpuCount::None && chosen_node.grantable_devices().count() == 0;
-            is_cpu_only && view.nodes[node_id].grantable_devices().count() > 0
+            is_cpu_task_on_cpu_node && state.nodes[node_id].grantable_devices().count() > 0
         };
+        let is_in_use =
+            |node_id: NodeId| !self.node_usage(node_id, &state.nodes[node_id]).free.is_idle;
         let is_better = |node_id: &NodeId| {
             saved_bytes_on(*node_id) > saved_bytes_on(assignment.node)
-                && !self.node_usage(*node_id, &view.nodes[*node_id]).free.is_idle
+                && is_in_use(*node_id)
                 && !wastes_gpus(*node_id)
                 && !avoided_nodes.contains(node_id)
                 && !nodes_lacking_paths.iter().any(|(lacking_id, _)| lacking_id == node_id)
-                && self.could_fit(job, &demand, &domain, &view.nodes[*node_id])
+                && self.could_fit(job, &demand, &domain, &state.nodes[*node_id])
                 && self.fits_now(job, &demand, &domain, *node_id)
         };
-        let better_node = view.nodes.iter().map(|(node_id, _)| node_id).find(is_better);
+        let better_node = state.nodes.iter().map(|(node_id, _)| node_id).find(is_better);
         if let Some(better_node) = better_node {
             self.report(placement.job, ViolationKind::AvoidableCopy(better_node));
         }

@@ -1,7 +1,8 @@
 //! Applies the commands that divide a cluster among workspaces: scheduler settings, entitlements (a
 //! workspace's fair-share weight and guaranteed quota), and the stop of attempts with idle GPUs.
-//! Also keeps the fair-share accounts, and switches a job between its alternative resource requests
-//! (`any_of`), which this file calls **shapes**.
+//!
+//! Also keeps the fair-share accounts, and switches a job among its alternative task shapes
+//! (`any_of` in a job file).
 
 mod preemption;
 mod reservation;
@@ -171,8 +172,8 @@ impl State {
         }
     }
 
-    /// Records that a job has started ahead of others because it had waited long (aging). This
-    /// restarts the aging period of its owner.
+    /// Records that a job was *promoted*: its long wait moved it ahead of other jobs (aging), and
+    /// it has started. This restarts the aging period of its owner.
     pub(super) fn record_aging_promotion(&mut self, id: JobId) {
         let job = &self.jobs[id];
         let now_ms = self.now_ms();
@@ -189,8 +190,9 @@ impl State {
     #[must_use]
     pub fn may_switch_shape(&self, id: JobId) -> bool {
         let job = &self.jobs[id];
+        let has_spares_or_elastic_size = job.compiled.sizing.is_some();
         !job.compiled.other_shapes.is_empty()
-            && job.compiled.sizing.is_none()
+            && !has_spares_or_elastic_size
             && job.allocation_count == 0
             && job.finished_at.is_none()
             && self.feature_level >= feature::SHARING

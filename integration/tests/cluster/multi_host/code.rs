@@ -62,6 +62,7 @@ fn nodes_fetch_code_from_each_other_even_if_a_serving_agent_dies() {
     let checksum = write_random_file(&hosts, 1);
     let result = hosts.yard_run_command(CHECKSUM_JOB_YAML).run_ok();
     assert_eq!(result.stdout.matches(&checksum).count(), usize::from(HOST_COUNT), "{result}");
+    // The coordinator serves two nodes, and the other four download from nodes.
     assert_eq!(download_counts(&hosts), [2, 4]);
 
     let checksum = write_random_file(&hosts, 2);
@@ -77,7 +78,7 @@ fn nodes_fetch_code_from_each_other_even_if_a_serving_agent_dies() {
         "{result}"
     );
     let [from_coordinator, from_nodes] = download_counts(&hosts);
-    // The number of nodes that fall back to the coordinator depends on how many had begun to
-    // download when the serving agent died.
+    // The counts include the first job's downloads. The number of nodes that fall back to the
+    // coordinator depends on how many had begun to download when the serving agent died.
     assert!(from_coordinator > 4 && from_nodes > 4, "{from_coordinator} {from_nodes}");
 }

@@ -11,7 +11,7 @@ use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-/// An object store's server, on the user's machine.
+/// An object store's server. It runs on `USER_MACHINE`, like the test itself.
 struct ObjectStoreServer {
     process: Child,
     port: u16,
@@ -50,7 +50,7 @@ struct DirectClient {
 
 impl DirectClient {
     fn new(hosts: &Hosts, config_lines: &[&str]) -> DirectClient {
-        let config_file = hosts.home.path("outside.conf");
+        let config_file = hosts.home.path("direct-client.conf");
         fs::write(&config_file, format!("[store]\n{}\n", config_lines.join("\n")))
             .expect("a file can be written");
         DirectClient { config_file }
@@ -138,13 +138,15 @@ fn start_s3(port: u16) -> (Hosts, ObjectStoreServer, DirectClient) {
         ],
     );
     direct_client.create_bucket();
-    for (secret, value) in [("key", "AKIAX:y/z+1="), ("wrong", "AKIAX:y"), ("odd", "one\ntwo")] {
+    for (secret, value) in
+        [("key", "AKIAX:y/z+1="), ("wrong", "AKIAX:y"), ("multiline", "one\ntwo")]
+    {
         hosts.yard(&["secret", "set", secret]).input(value).run_ok();
     }
     create_volume(&hosts, "data", &["s3", "sets", "--secret", "key", "-O", &endpoint]);
     create_volume(&hosts, "wrong", &["s3", "sets", "--secret", "wrong", "-O", &endpoint]);
-    create_volume(&hosts, "gone", &["s3", "missing", "--secret", "key", "-O", &endpoint]);
-    create_volume(&hosts, "odd", &["s3", "sets", "--secret", "odd", "-O", &endpoint]);
+    create_volume(&hosts, "no-bucket", &["s3", "missing", "--secret", "key", "-O", &endpoint]);
+    create_volume(&hosts, "multiline", &["s3", "sets", "--secret", "multiline", "-O", &endpoint]);
     (hosts, server, direct_client)
 }
 
@@ -161,15 +163,18 @@ fn two_nodes_read_and_write_s3_through_rclone() {
     hosts.replace_file(2, "/usr/bin/rclone", &installed_path("stores/conda/bin/rclone"));
     run_workload(&hosts);
     direct_client.assert_has_rank_files();
+    // `Setup` is the prepare step under which a misconfigured volume is reported.
     assert!(
         run_job_with_failing_mount(&hosts, "wrong", "Setup")
             .contains("the key in the secret is wrong")
     );
     assert!(
-        run_job_with_failing_mount(&hosts, "gone", "Setup").contains("there is no such bucket")
+        run_job_with_failing_mount(&hosts, "no-bucket", "Setup")
+            .contains("there is no such bucket")
     );
     assert!(
-        run_job_with_failing_mount(&hosts, "odd", "Setup").contains("must hold one line of text")
+        run_job_with_failing_mount(&hosts, "multiline", "Setup")
+            .contains("must hold one line of text")
     );
     await_volume_cleanup(&hosts, 2, &["s3fs", "rclone"]);
 }
@@ -186,7 +191,8 @@ fn two_nodes_read_and_write_s3_through_s3fs() {
             .contains("rejected the key in the secret")
     );
     assert!(
-        run_job_with_failing_mount(&hosts, "gone", "Setup").contains("there is no such bucket")
+        run_job_with_failing_mount(&hosts, "no-bucket", "Setup")
+            .contains("there is no such bucket")
     );
     await_volume_cleanup(&hosts, 2, &["s3fs", "rclone"]);
 }
@@ -241,21 +247,21 @@ fn two_nodes_read_and_write_azure_blobs() {
         run_job_with_failing_mount(&hosts, "wrong", "Setup")
             .contains("the key or token in the secret")
     );
-    hosts.yard(&["secret", "set", "other"]).input("d3Jvbmc=").run_ok();
+    hosts.yard(&["secret", "set", "wrong-key"]).input("d3Jvbmc=").run_ok();
     create_volume(
         &hosts,
-        "other",
-        &["azure-blob", source, "--secret", "other", "-O", &endpoint_option],
+        "wrong-key",
+        &["azure-blob", source, "--secret", "wrong-key", "-O", &endpoint_option],
     );
-    assert!(run_job_with_failing_mount(&hosts, "other", "Mount").contains("needs a SAS token"));
+    assert!(run_job_with_failing_mount(&hosts, "wrong-key", "Mount").contains("needs a SAS token"));
     let missing_source = "devstoreaccount1/missing";
     create_volume(
         &hosts,
-        "gone",
+        "no-bucket",
         &["azure-blob", missing_source, "--secret", "key", "-O", &endpoint_option],
     );
     assert!(
-        run_job_with_failing_mount(&hosts, "gone", "Setup")
+        run_job_with_failing_mount(&hosts, "no-bucket", "Setup")
             .contains("there is no such bucket or container")
     );
 }
@@ -285,9 +291,10 @@ fn two_nodes_read_and_write_a_google_bucket() {
     run_workload(&hosts);
     direct_client.assert_has_rank_files();
     await_volume_cleanup(&hosts, 2, &["rclone"]);
-    create_volume(&hosts, "gone", &["gcs", "missing", "-O", &endpoint_option]);
+    create_volume(&hosts, "no-bucket", &["gcs", "missing", "-O", &endpoint_option]);
     assert!(
-        run_job_with_failing_mount(&hosts, "gone", "Setup").contains("there is no such bucket")
+        run_job_with_failing_mount(&hosts, "no-bucket", "Setup")
+            .contains("there is no such bucket")
     );
     drop(server);
     assert!(run_job_with_failing_mount(&hosts, "data", "Mount").contains("no server is listening"));

@@ -7,7 +7,7 @@ use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-/// An SSH server for the account that runs the tests. It is killed when this is dropped.
+/// An SSH server for the account that runs the tests. Dropping the value kills the server.
 pub(crate) struct SshServer {
     /// Holds the configuration, and the key pairs `host` and `user`.
     directory: PathBuf,
@@ -71,9 +71,9 @@ impl SshServer {
     pub(crate) fn create_volume(&self, cluster: &Cluster, name: &str, path: &Path, flags: &[&str]) {
         let public_key =
             fs::read_to_string(self.directory.join("host.pub")).expect("ssh-keygen wrote the key");
-        let type_and_value: Vec<&str> = public_key.split(' ').take(2).collect();
+        let key_without_comment: Vec<&str> = public_key.split(' ').take(2).collect();
         let source = format!("root@127.0.0.1:{}", path.display());
-        let host_key_option = format!("host_key={}", type_and_value.join(" "));
+        let host_key_option = format!("host_key={}", key_without_comment.join(" "));
         let port_option = format!("port={}", self.port.number);
         let args = ["mount", "create", name, "ssh", &source, "--secret", "ssh-key"];
         let options = ["-O", &host_key_option, "-O", &port_option];

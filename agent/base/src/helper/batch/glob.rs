@@ -23,18 +23,18 @@ pub(super) struct Glob<'a> {
 }
 
 impl Glob<'_> {
-    /// Scans a directory and its subdirectories. `positions` are the indexes of the pattern
-    /// components that the directory's entries may match; with `**` there can be several. Each
-    /// directory is read once, so no file is found twice.
+    /// Scans a directory and its subdirectories. `component_indexes` selects the pattern components
+    /// that the directory's entries may match; with `**` there can be several. Each directory is
+    /// read once, so no file is found twice.
     pub(super) fn scan_directory(
         &mut self,
         directory: &Path,
-        mut positions: BTreeSet<usize>,
+        mut component_indexes: BTreeSet<usize>,
     ) -> io::Result<()> {
         // `**` may match no directory at all, so the component after it applies here too.
-        for (position, component) in self.components.iter().enumerate() {
-            if *component == "**" && positions.contains(&position) {
-                positions.insert(position + 1);
+        for (index, component) in self.components.iter().enumerate() {
+            if *component == "**" && component_indexes.contains(&index) {
+                component_indexes.insert(index + 1);
             }
         }
         let mut entries = list_directory(directory).map_err(error_context("list", directory))?;
@@ -43,36 +43,36 @@ impl Glob<'_> {
             let path = directory.join(&name);
             let name = name.to_string_lossy();
             let is_directory = file_type.is_dir() || (file_type.is_symlink() && path.is_dir());
-            let mut next_positions = BTreeSet::new();
+            let mut next_indexes = BTreeSet::new();
             let mut is_skipped = false;
-            for &position in &positions {
-                let Some(&component) = self.components.get(position) else { continue };
+            for &index in &component_indexes {
+                let Some(&component) = self.components.get(index) else { continue };
                 if !matches_component(component, &name) {
                     continue;
                 }
                 let is_recursive = component == "**";
-                let next_position = if is_recursive { position } else { position + 1 };
+                let next_index = if is_recursive { index } else { index + 1 };
                 let is_hidden = name.starts_with('.') && !component.starts_with('.');
                 let is_allowed_type = file_type.is_file()
                     || file_type.is_dir()
                     || (file_type.is_symlink() && !is_recursive);
                 // A file must match the last component, and a directory an earlier one.
-                let needs_directory = next_position < self.components.len();
+                let needs_directory = next_index < self.components.len();
                 if is_directory != needs_directory {
                     continue;
                 }
                 if is_allowed_type && !is_hidden {
-                    next_positions.insert(next_position);
+                    next_indexes.insert(next_index);
                 } else {
                     is_skipped = true;
                 }
             }
-            if next_positions.is_empty() {
+            if next_indexes.is_empty() {
                 self.skipped_count += u64::from(is_skipped);
             } else if !is_directory {
                 (self.on_match)(&path)?;
             } else if fs::canonicalize(&path)? != self.excluded_dir {
-                self.scan_directory(&path, next_positions)?;
+                self.scan_directory(&path, next_indexes)?;
             }
         }
         Ok(())

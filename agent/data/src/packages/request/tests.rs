@@ -108,6 +108,7 @@ fn an_unknown_extra_or_group_is_refused_and_the_known_ones_are_listed() {
     );
 }
 
+/// `preinstall` lists the requirements that are installed before those of the package file.
 #[test]
 fn preinstall_inherits_the_pins_and_indexes_of_the_package_file() {
     let read_preinstall = |line: &str| {
@@ -132,7 +133,7 @@ fn preinstall_inherits_the_pins_and_indexes_of_the_package_file() {
 
 #[test]
 fn replaced_and_additional_indexes_are_detected() {
-    for (section, replaces_index, names_index) in [
+    for (section, replaces_index, specifies_index) in [
         ("[tool.uv.sources]\nb = { path = \"libs/b\" }", false, false),
         ("[[tool.uv.index]]\nurl = \"https://b\"", false, true),
         ("[[tool.uv.index]]\nurl = \"https://b\"\ndefault = true", true, true),
@@ -140,9 +141,10 @@ fn replaced_and_additional_indexes_are_detected() {
         let packages = read_pyproject(&format!("{PROJECT_SECTION}{section}\n"));
         let actual =
             (packages.uv_required_by.is_some(), packages.replaces_index, packages.names_index);
-        assert_eq!(actual, (true, replaces_index, names_index), "{section}");
+        // Each of these sections requires uv.
+        assert_eq!(actual, (true, replaces_index, specifies_index), "{section}");
     }
-    for (requirements, uv_toml, replaces_index, names_index) in [
+    for (requirements, uv_toml, replaces_index, specifies_index) in [
         ("--no-index\n-f wheels", "", false, false),
         ("--extra-index-url=https://a", "", false, true),
         ("-i https://a", "", true, true),
@@ -151,7 +153,7 @@ fn replaced_and_additional_indexes_are_detected() {
         let packages = read_packages(&[("r.txt", requirements), ("uv.toml", uv_toml)]).unwrap();
         assert_eq!(
             (packages.replaces_index, packages.names_index),
-            (replaces_index, names_index),
+            (replaces_index, specifies_index),
             "{requirements}"
         );
     }
@@ -159,12 +161,13 @@ fn replaced_and_additional_indexes_are_detected() {
 
 #[test]
 fn changing_a_library_on_the_node_changes_the_cache_key() {
-    let home = tempfile::tempdir().unwrap();
-    let library = home.path().display();
+    let library_dir = tempfile::tempdir().unwrap();
+    let library_path = library_dir.path().display();
     let pyproject =
-        format!("{PROJECT_SECTION}[tool.uv.sources]\nsix = {{ path = \"{library}\" }}\n");
-    let lock = format!("[[package]]\nname = \"six\"\nsource = {{ directory = \"{library}\" }}\n");
-    let requirements = format!("six @ file://{library}\n");
+        format!("{PROJECT_SECTION}[tool.uv.sources]\nsix = {{ path = \"{library_path}\" }}\n");
+    let lock =
+        format!("[[package]]\nname = \"six\"\nsource = {{ directory = \"{library_path}\" }}\n");
+    let requirements = format!("six @ file://{library_path}\n");
     let pyproject_file = ("pyproject.toml", &*pyproject);
     let files = [pyproject_file, ("uv.lock", &*lock), ("r.txt", &*requirements)];
     for (content_len, package_file) in (1..).zip(files) {
@@ -172,7 +175,7 @@ fn changing_a_library_on_the_node_changes_the_cache_key() {
             read_packages(&[package_file, pyproject_file]).unwrap().cache_key_parts;
         // Write a different length each time, so that the fingerprint changes even within one mtime
         // tick.
-        fs::write(home.path().join("a.py"), "1".repeat(content_len)).unwrap();
+        fs::write(library_dir.path().join("a.py"), "1".repeat(content_len)).unwrap();
         assert_ne!(
             read_packages(&[package_file, pyproject_file]).unwrap().cache_key_parts,
             original_key_parts,

@@ -1,6 +1,6 @@
-//! Detects jobs that neither the current nodes nor those of managed pools could ever run. A *shape*
-//! here is a task shape: the resources that one task requests. [`yard_present`] has the text of
-//! most warnings.
+//! Detects jobs that could never run, either on the current nodes or on the machines that managed
+//! pools can order. A *shape* here is a task shape: the resources that one task requests.
+//! [`yard_present`] has the text of most warnings.
 
 use crate::api::jobs::explain::{message, pool_waits::pool_waits_to_proto};
 use std::collections::BTreeMap;
@@ -94,6 +94,7 @@ pub(super) fn capacity_warning(state: &State, submission: &JobSubmission) -> Opt
     if submission.compiled.other_shapes.iter().any(can_run) {
         return None;
     }
+    // There is no warning if a managed pool can provide the nodes.
     let waits = check_pools_can_provide(state, shape, &queue.settings.pools).err()?;
     if let Some(warning) = pool_wait::submission_warning(&pool_waits_to_proto(state, &waits)) {
         return Some(warning);
@@ -144,10 +145,9 @@ pub(super) fn capacity_warning(state: &State, submission: &JobSubmission) -> Opt
             current_nodes().filter(|node| !node.inventory.devices.is_empty()),
         ),
     };
-    let incapable_nodes = find_incapable_node(state, queue, shape, group);
-    let missing_capability = incapable_nodes
-        .as_ref()
-        .map(|incapable_set| message::missing_capability(state, incapable_set));
+    let incapable_node = find_incapable_node(state, queue, shape, group);
+    let missing_capability =
+        incapable_node.as_ref().map(|node| message::missing_capability(state, node));
     let node_counts = message::group_node_counts_to_proto(&node_counts);
     Some(too_few_nodes_warning(
         &node_counts,
@@ -170,7 +170,9 @@ pub(super) fn alternative_warnings(
     let shapes = submission.compiled.alternatives().enumerate();
     let impossible_warnings = shapes.filter_map(|(position, shape)| {
         let (group, fitting_node_count) = find_group_with_too_few_nodes(state, queue, shape)?;
+        // There is no warning if a managed pool can provide the nodes.
         check_pools_can_provide(state, shape, &queue.settings.pools).err()?;
+        // Position 0 is the job's own request, which the entries of `any_of` follow.
         let choice = match position {
             0 => "the first choice".into(),
             _ => format!("entry {position} of any_of"),
@@ -215,8 +217,8 @@ pub(super) fn elastic_warning(state: &State, submission: &JobSubmission) -> Opti
     Some(Warning { field: "nodes".into(), message, fix })
 }
 
-/// The first group of a shape for which too few nodes could ever be suitable, and the number of
-/// suitable nodes. Counting stops at the group's minimum, so this is cheap for jobs that fit.
+/// The first group of a shape that could ever fit on too few nodes, and the number of those nodes.
+/// Counting stops at the group's minimum, so this is cheap for jobs that fit.
 pub(crate) fn find_group_with_too_few_nodes<'a>(
     state: &State,
     queue: &Queue,
@@ -228,10 +230,9 @@ pub(crate) fn find_group_with_too_few_nodes<'a>(
             let pool = state.pools.get(node.pool).ok_or(Unfit::Pool)?;
             fit::check_fits_when_empty(&Demand::for_group(shape, group, pool), None, node)
         };
-        let matching_nodes =
-            state.nodes.iter().filter(|(_, node)| could_ever_pass(check_fit(node)));
+        let fitting_nodes = state.nodes.iter().filter(|(_, node)| could_ever_pass(check_fit(node)));
         let fitting_node_count = saturating_count(
-            matching_nodes.take(usize::try_from(group.nodes_min).unwrap_or(usize::MAX)),
+            fitting_nodes.take(usize::try_from(group.nodes_min).unwrap_or(usize::MAX)),
         );
         (fitting_node_count < group.nodes_min).then_some((group, fitting_node_count))
     })
@@ -246,7 +247,8 @@ fn saturating_count(items: impl Iterator) -> u32 {
     u32::try_from(items.count()).unwrap_or(u32::MAX)
 }
 
-/// A node that is large enough for a group, but lacks a capability.
+/// A node that is large enough for a group, but lacks a capability. It is returned as a set of one
+/// node.
 fn find_incapable_node(
     state: &State,
     queue: &Queue,
