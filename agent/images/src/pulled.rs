@@ -26,8 +26,9 @@ pub struct PulledImage {
     /// The cache key of its largest layer.
     #[n(5)]
     pub largest_layer_key: String,
-    /// The cache keys of the entries to mount, the lowest first: the layers that higher ones do not
-    /// hide entirely, and their patch layers. If `None`, the entries of `layer_keys` are mounted.
+    /// The cache keys of the entries to mount, the lowest first: the layers and their patch layers,
+    /// except those below a layer with an opaque root. If `None`, the entries of `layer_keys` are
+    /// mounted.
     #[n(6)]
     pub(crate) patched_mount_keys: Option<Vec<String>>,
 }
