@@ -68,11 +68,11 @@ pub struct BackupSummary {
     /// Data that was left out on request, or that the coordinators were free to evict.
     #[n(4)]
     pub omitted: Losses,
-    /// The keys of the items in `missing`, as far as they are known.
+    /// The keys of the items in `unreadable`, as far as they are known.
     #[n(5)]
     pub unreadable_items: BTreeSet<ItemKey>,
-    /// Whether a coordinator ran a version that cannot list all of its copies, so that some may be
-    /// absent.
+    /// Whether copies may be absent from the backup, because a coordinator ran a version that
+    /// cannot list all of them.
     #[n(6)]
     #[cbor(default)]
     pub has_incomplete_inventory: bool,
@@ -99,7 +99,7 @@ pub(super) struct BundleHeader {
     pub(super) retention: Option<EvacuationRetention>,
 }
 
-/// The replica of one log stream.
+/// A part of a backup that holds the replica of one log stream.
 #[derive(Clone, Debug, Encode, Decode)]
 pub(super) struct LogReplicaPart {
     /// The stream's id, as text.
