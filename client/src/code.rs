@@ -117,10 +117,6 @@ impl Upload {
 
 // Former names, which released programs use.
 #[doc(hidden)]
-pub use self::UploadSender as UploadInputs;
-
-// Former names, which released programs use.
-#[doc(hidden)]
 impl Upload {
     #[must_use]
     pub fn inputs(&self) -> UploadInputs {

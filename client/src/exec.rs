@@ -238,7 +238,3 @@ impl Forward {
         }
     }
 }
-
-// Former names, which released programs use.
-#[doc(hidden)]
-pub use self::InputSender as Inputs;

@@ -104,7 +104,3 @@ impl FileStream {
         self.client.call_with_retries(open_stream).await
     }
 }
-
-// Former names, which released programs use.
-#[doc(hidden)]
-pub use self::FileStream as FileBytes;

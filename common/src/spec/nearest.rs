@@ -100,10 +100,6 @@ fn edit_distance(a: &str, b: &str) -> usize {
     previous_row[b.len()]
 }
 
-// Former names, which released programs use.
-#[doc(hidden)]
-pub use self::closest_match as nearest;
-
 #[cfg(test)]
 mod tests {
     use super::*;

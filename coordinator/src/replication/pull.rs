@@ -72,7 +72,8 @@ pub(super) async fn pull_item(
                 pull_code(member, holder, (*owner, *manifest_hash), last_used_wall_ms).await
             }
             Item::Output(label) => {
-                pull_output(member, holder, survey, (surveyed, label), &mut sources.retentions).await
+                pull_output(member, holder, survey, (surveyed, label), &mut sources.retentions)
+                    .await
             }
             Item::Log(stream) => {
                 pull_log(member, holder, (surveyed, *stream), survey.local_version(surveyed)).await

@@ -14,7 +14,7 @@ pub(super) const ACCELERATE: Launcher = Launcher {
     success_rule: SuccessRule::EveryRank,
     required_capabilities: &[capability::FRAMEWORKS],
     starter_program: None,
-    build_settings: build_wiring,
+    build_settings,
 };
 
 /// The script that wraps `accelerate`. [`super::Wrapper::new`] defines `$next` as the real program,

@@ -13,7 +13,7 @@ pub(super) const DEEPSPEED: Launcher = Launcher {
     success_rule: SuccessRule::EveryRank,
     required_capabilities: &[capability::FRAMEWORKS],
     starter_program: None,
-    build_settings: build_wiring,
+    build_settings,
 };
 
 /// The script that wraps `deepspeed`. The host names only have to be distinct, since they are never

@@ -15,7 +15,7 @@ pub(super) const JAX: Launcher = Launcher {
     success_rule: SuccessRule::EveryRank,
     required_capabilities: &[capability::LAUNCH],
     starter_program: None,
-    build_settings: build_wiring,
+    build_settings,
 };
 
 /// Describes how the ranks are started and find each other. Each `${...}` is a placeholder, which

@@ -11,7 +11,7 @@ pub(super) const RAY: Launcher = Launcher {
     success_rule: SuccessRule::FirstRank,
     required_capabilities: &[capability::LAUNCH],
     starter_program: None,
-    build_settings: build_wiring,
+    build_settings,
 };
 
 /// Flags for every node. By default, Ray claims the whole machine and sends usage statistics.

@@ -17,7 +17,7 @@ pub(super) const TENSORFLOW: Launcher = Launcher {
     success_rule: SuccessRule::EveryRank,
     required_capabilities: &[capability::FRAMEWORKS],
     starter_program: None,
-    build_settings: build_wiring,
+    build_settings,
 };
 
 /// The task types that lead the training. Scripts for Azure Batch AI count them as workers.

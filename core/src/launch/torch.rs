@@ -9,7 +9,7 @@ pub(super) const TORCH: Launcher = Launcher {
     success_rule: SuccessRule::EveryRank,
     required_capabilities: &[],
     starter_program: None,
-    build_settings: build_wiring,
+    build_settings,
 };
 
 fn build_settings(spec: &JobSpec, gang: &Gang<'_>) -> LauncherSettings {

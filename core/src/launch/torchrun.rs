@@ -15,7 +15,7 @@ pub(super) const TORCHRUN: Launcher = Launcher {
     required_capabilities: &[capability::LAUNCH],
     // Each node runs the job's command directly.
     starter_program: None,
-    build_settings: build_wiring,
+    build_settings,
 };
 
 fn build_settings(spec: &JobSpec, gang: &Gang<'_>) -> LauncherSettings {

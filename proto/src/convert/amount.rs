@@ -54,7 +54,3 @@ pub fn estimate_wall_ms(cluster_ms: u64, now: &v1::Stamp) -> u64 {
         now.wall_ms.saturating_sub(now.cluster_ms - cluster_ms)
     }
 }
-
-// Former names, which released programs use.
-#[doc(hidden)]
-pub use self::{estimate_wall_ms as wall_ms, task_range_from_proto as range};

@@ -99,7 +99,3 @@ where
 {
     numbers.iter().map(|number| decode_enum::<Proto, Domain>(field, *number)).collect()
 }
-
-// Former names, which released programs use.
-#[doc(hidden)]
-pub use self::{decode_enum as known, decode_enums as known_all};

@@ -63,12 +63,3 @@ fn decode_u128(field: &'static str, bytes: &[u8]) -> Result<u128, ConvertError> 
 fn encode_u128(value: u128) -> Bytes {
     Bytes::copy_from_slice(&value.to_be_bytes())
 }
-
-// Former names, which released programs use.
-#[doc(hidden)]
-pub use self::{
-    boot_id_to_bytes as boot_id_bytes, cluster_id_from_bytes as cluster_id,
-    cluster_id_to_bytes as cluster_id_bytes, request_id_from_bytes as request_id,
-    request_id_to_bytes as request_id_bytes, token_id_from_bytes as token_id,
-    token_id_to_bytes as token_id_bytes,
-};

@@ -208,7 +208,3 @@ pub(super) async fn query_entry_kind<R: RemoteDirectory>(
         }
     }
 }
-
-// Former names, which released programs use.
-#[doc(hidden)]
-pub use self::LocatedEntry as Located;

@@ -160,13 +160,9 @@ fn split_parent(path: &str) -> (&str, &str) {
 // Former names, kept as aliases because they are part of a released API.
 #[doc(hidden)]
 pub use self::{
-    DownloadReport as Report, ListingPage as Page, RemoteDirectory as Remote,
-    RemoteEntryKind as Kind,
+    DownloadReport as Report, ListingPage as Page, LocatedEntry as Located,
+    RemoteDirectory as Remote, RemoteEntryKind as Kind,
 };
-
-// Former names, which released programs use.
-#[doc(hidden)]
-pub use self::LocatedEntry as Located;
 
 #[cfg(test)]
 mod tests;

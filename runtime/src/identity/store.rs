@@ -193,10 +193,6 @@ impl fmt::Debug for Identity {
 
 // Former names, which released programs use.
 #[doc(hidden)]
-pub use self::KeyWithCsr as KeyRequest;
-
-// Former names, which released programs use.
-#[doc(hidden)]
 impl Identity {
     #[must_use]
     pub fn peer(&self) -> &Peer {

@@ -333,10 +333,6 @@ fn split_root(path: &str) -> Result<(v1::FileRoot, &str), Error> {
 
 // Former names, which released programs use.
 #[doc(hidden)]
-pub use self::FileLocation as Place;
-
-// Former names, which released programs use.
-#[doc(hidden)]
 impl Place {
     pub fn read(arguments: &[String]) -> Result<(Place, &[String]), Error> {
         Self::parse_prefix(arguments)

@@ -43,7 +43,7 @@ fn group_description_has_request_node_counts_and_free_resources() {
 
 #[test]
 fn request_above_the_whole_quota_shows_the_command_to_raise_it() {
-    let workspace = Some(v1::limit_scope::What::Workspace("vision".into()));
+    let workspace = Some(v1::limit_scope::Kind::Workspace("vision".into()));
     let scope = Some(v1::LimitScope { what: workspace });
     let mut exceeded_quota =
         v1::LimitPassed { scope, what: "tasks".into(), limit: 2, held: 2, asked: 2 };
@@ -78,13 +78,13 @@ fn coordinator_text_is_preferred_except_for_queue_positions() {
         display_text(&v1::Constraint { what: kind, text: coordinator_text.into() }, now_cluster_ms)
     };
     let position = |jobs_ahead| {
-        Some(What::Position(v1::QueuePosition { queue: "gpu".into(), ahead: jobs_ahead }))
+        Some(Kind::Position(v1::QueuePosition { queue: "gpu".into(), ahead: jobs_ahead }))
     };
     assert_eq!(text_of(position(0), "coordinator's text"), "the job is next in queue gpu");
     assert_eq!(text_of(position(7), "coordinator's text"), "7 jobs are ahead of it in queue gpu");
-    assert_eq!(text_of(Some(What::Held("x".into())), "coordinator's text"), "coordinator's text");
-    assert_eq!(text_of(Some(What::NotBeforeClusterMs(7_200_001)), ""), "not before: in 2h");
-    assert_eq!(text_of(Some(What::BackoffClusterMs(now_cluster_ms)), ""), "next attempt: now");
+    assert_eq!(text_of(Some(Kind::Held("x".into())), "coordinator's text"), "coordinator's text");
+    assert_eq!(text_of(Some(Kind::NotBeforeClusterMs(7_200_001)), ""), "not before: in 2h");
+    assert_eq!(text_of(Some(Kind::BackoffClusterMs(now_cluster_ms)), ""), "next attempt: now");
     assert_eq!(text_of(None, ""), "a constraint unknown to this version");
 }
 
@@ -95,10 +95,10 @@ fn hidden_jobs_are_counted() {
         hidden: Some(v1::HiddenJobs { jobs: 2, nodes: 3, gpu_parts: 15_000 }),
     };
     assert_eq!(
-        describe(&What::HeldBy(occupants), 0),
+        describe(&Kind::HeldBy(occupants), 0),
         "held by job 3 (2 nodes) and 2 other jobs that you may not see (3 nodes, 1.5 GPUs)"
     );
-    let dependency = What::Dependency(v1::JobIds { job_ids: Vec::new(), hidden: 1 });
+    let dependency = Kind::Dependency(v1::JobIds { job_ids: Vec::new(), hidden: 1 });
     assert_eq!(describe(&dependency, 0), "waits for 1 job that you may not see");
 }
 
@@ -136,7 +136,7 @@ fn nodes_that_lack_the_same_capability_share_a_line() {
 
 #[test]
 fn cordoned_and_avoided_nodes_are_named() {
-    let cordon_constraint = What::Cordoned(v1::CordonedNodes { nodes: vec!["n1".into()] });
+    let cordon_constraint = Kind::Cordoned(v1::CordonedNodes { nodes: vec!["n1".into()] });
     assert!(describe(&cordon_constraint, 0).ends_with("yard node undrain n1"));
     let avoided_nodes = [v1::AvoidedNode { node: "n3".into(), attempt: Some(1) }];
     let expected = "avoids n3, where attempt 1 failed, unless no other node is free";
