@@ -119,7 +119,7 @@ impl Upload {
 #[doc(hidden)]
 impl Upload {
     #[must_use]
-    pub fn inputs(&self) -> UploadInputs {
+    pub fn inputs(&self) -> UploadSender {
         self.sender()
     }
 }

@@ -14,7 +14,7 @@ use yard_common::Bytes;
 use yard_common::gpu::GpuDevice;
 use yard_common::id::{BootId, Sequence};
 use yard_core::agent::{AssignmentId, Fence, Input, LeaseDeadlines, PersistentState, StateChange};
-use yard_core::command::capability::{CHECKPOINT, FENCING, GANG, LAUNCH, SAVE};
+use yard_core::command::capability::{CHECKPOINT, FENCING, GANG_CONNECTIONS, LAUNCH, SAVE};
 use yard_core::command::{Capability, Inventory};
 use yard_core::lease::ArbiterTerms;
 use yard_core::locality::CacheEntry;
@@ -140,10 +140,10 @@ impl Machine {
             healthy: true,
         };
         // `SAVE` is the capability for outputs and volumes.
-        let capabilities = [CHECKPOINT, FENCING, GANG, LAUNCH, SAVE];
+        let capabilities = [CHECKPOINT, FENCING, GANG_CONNECTIONS, LAUNCH, SAVE];
         let capabilities = capabilities.map(|name| Capability {
             name: name.into(),
-            details: if name == GANG { PEER_PORT } else { "" }.into(),
+            details: if name == GANG_CONNECTIONS { PEER_PORT } else { "" }.into(),
             unavailable_reason: None,
         });
         let original_inventory = Inventory {

@@ -97,7 +97,7 @@ impl AgentDaemon {
             tasks: TokioTasks::new(CancellationToken::new()),
             certificate_generation: watch::Sender::new(0),
             fatal_tx,
-            identity_file: node_file: identity_file,
+            identity_file,
             node_files,
             cgroups,
             driver: Arc::new(driver),
@@ -214,7 +214,7 @@ impl AgentDaemon {
 
         Ok(RunningAgent {
             identity_file: startup.identity_file,
-            session: shared: session,
+            session,
             driver: startup.driver,
             tasks: startup.tasks,
             maintenance_task,

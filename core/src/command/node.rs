@@ -272,7 +272,7 @@ impl Inventory {
     /// The port on which the agent listens for other agents; `None` if it does not listen.
     #[must_use]
     pub fn peer_port(&self) -> Option<u16> {
-        // The details of the `GANG` capability are the port number.
+        // The details of the `GANG_CONNECTIONS` capability are the port number.
         self.capability(capability::GANG_CONNECTIONS)?.details.parse().ok()
     }
 

@@ -49,7 +49,7 @@ impl Fleet {
         for _ in 0..node_count {
             let node =
                 self.cluster.join_node(&format!("n{}", self.cluster.state.nodes.len()), 4, &[]);
-            // The `details` of `GANG` hold the port on which the agent accepts its peers.
+            // The `details` of `GANG_CONNECTIONS` hold the port on which the agent accepts its peers.
             let capabilities = [(capability::FENCING, ""), (capability::GANG_CONNECTIONS, "7101")];
             let to_capability = |(name, details): (&str, &str)| Capability {
                 name: name.into(),

@@ -202,7 +202,7 @@ impl Identity {
 
 // Former names, which released programs use.
 #[doc(hidden)]
-impl KeyRequest {
+impl KeyWithCsr {
     pub fn complete(self, certificate: &[u8], trust: Trust) -> Result<Identity, IdentityError> {
         self.into_identity(certificate, trust)
     }

@@ -333,12 +333,12 @@ fn split_root(path: &str) -> Result<(v1::FileRoot, &str), Error> {
 
 // Former names, which released programs use.
 #[doc(hidden)]
-impl Place {
-    pub fn read(arguments: &[String]) -> Result<(Place, &[String]), Error> {
+impl FileLocation {
+    pub fn read(arguments: &[String]) -> Result<(FileLocation, &[String]), Error> {
         Self::parse_prefix(arguments)
     }
 
-    pub fn read_all(arguments: &[String]) -> Result<Place, Error> {
+    pub fn read_all(arguments: &[String]) -> Result<FileLocation, Error> {
         Self::parse(arguments)
     }
 

@@ -389,7 +389,7 @@ impl DirectoryHandle for MemoryDirectory {
         }
         let epoch = self.epoch;
         disk.lock_epochs.insert(name.into(), epoch);
-        Ok(Box::new(MemoryLockGuard { disk: self.disk.clone(), epoch: boot_id: epoch, name: name.into() }))
+        Ok(Box::new(MemoryLockGuard { disk: self.disk.clone(), epoch, name: name.into() }))
     }
 }
 

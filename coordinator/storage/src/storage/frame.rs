@@ -95,7 +95,8 @@ fn is_expected_or_zero(byte: u8, expected: u8) -> bool {
 /// Parses the header at the start of `bytes`. Returns `None` if it is truncated or invalid.
 fn parse_header(bytes: &[u8]) -> Option<Header> {
     let mut header_bytes: [u8; HEADER_BYTES] = bytes.get(..HEADER_BYTES)?.try_into().ok()?;
-    if !header_bytes.iter().zip(MAGIC).all(|(byte, expected)| is_expected_or_zero(*byte, expected)) {
+    if !header_bytes.iter().zip(MAGIC).all(|(byte, expected)| is_expected_or_zero(*byte, expected))
+    {
         return None;
     }
     header_bytes[..4].copy_from_slice(&MAGIC);

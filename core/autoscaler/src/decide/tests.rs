@@ -246,11 +246,8 @@ fn shrinking_a_pool_loses_the_least_unsaved_work_including_that_of_whole_gangs()
         let mut pool = new_busy_pool();
         pool.set_fixed_size(size);
         pool.apply_next_commands();
-        let active_machines = pool
-            .cluster
-            .state
-            .machines_of(pool.pool_id)
-            .filter(|(_, machine)| machine.counts_toward_min());
+        let active_machines =
+            pool.cluster.state.machines_of(pool.pool_id).filter(|(_, machine)| machine.is_active());
         assert_eq!(
             active_machines.map(|(id, _)| id.to_string()).collect::<String>(),
             expected_remaining_ids

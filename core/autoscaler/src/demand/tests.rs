@@ -591,7 +591,7 @@ proptest! {
         cpu_quota in prop::option::of(4..=40u64),
     ) {
         let mut fixture = Fixture::with_max_machines(machines_max.unwrap_or(100));
-        fixture.cluster.should_audit = false;
+        fixture.cluster.should_check_invariants = false;
         if idle_count > 0 {
             fixture.add_idle_machines(FIRST_OFFERING, idle_count);
         }

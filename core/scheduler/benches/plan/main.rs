@@ -109,7 +109,7 @@ fn commit_plan(cluster: &mut TestCluster, result: RoundResult) {
 /// A cluster with nodes of three kinds: with eight H100, four A100, or no GPU.
 fn new_cluster() -> TestCluster {
     let mut cluster = TestCluster::new();
-    cluster.should_audit = false;
+    cluster.should_check_invariants = false;
     for index in 0..NODE_COUNT {
         let gpus: &[&str] = match index % 5 {
             0..=2 => &["h100"; 8],

@@ -93,7 +93,7 @@ impl Simulation {
     fn new(should_report_caches: bool) -> Simulation {
         let mut script = ScriptRunner::new();
         // Skip the consistency check of the whole state after each command.
-        script.cluster.should_audit = false;
+        script.cluster.should_check_invariants = false;
         for index in 0..NODE_COUNT {
             script.run(&format!("join n{index} cpus=64 gpus=h100:8"));
         }

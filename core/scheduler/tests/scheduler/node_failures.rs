@@ -102,7 +102,7 @@ fn a_gang_avoids_the_node_of_the_rank_that_failed_first() {
     let (allocation, _) = schedule(&mut cluster)[0];
     let assignments = &cluster.state.allocations[allocation].assignments;
     let used_nodes: Vec<_> = assignments.iter().map(|assignment| assignment.node).collect();
-    assert_eq!(used_nodes, [nodes[0], nodes[2]], "{:?}", cluster.state.jobs[job].failures);
+    assert_eq!(used_nodes, [nodes[0], nodes[2]], "{:?}", cluster.state.jobs[job].failures_by_node);
 }
 
 #[test]
@@ -132,7 +132,7 @@ fn the_failure_record_of_a_job_is_limited_to_a_few_nodes() {
         cluster.run_to_end(node, allocation, EXIT_FAILURE);
     }
     let recorded_nodes = |cluster: &TestCluster| {
-        let failures = cluster.state.jobs[job].failures.clone().unwrap_or_default();
+        let failures = cluster.state.jobs[job].failures_by_node.clone().unwrap_or_default();
         failures.records().iter().map(|failure| failure.node).collect::<Vec<_>>()
     };
     assert_eq!(recorded_nodes(&cluster).len(), AVOIDED_NODES_MAX);
@@ -152,7 +152,7 @@ fn a_requeue_or_an_expired_lease_blames_no_node() {
         let job = cluster.submit(single_task_job());
         let allocation = cluster.place(job, TaskRange::one(0), &[node]);
         cluster.run_to_end(node, allocation, cause);
-        assert_eq!(cluster.state.jobs[job].failures, None, "{cause}");
+        assert_eq!(cluster.state.jobs[job].failures_by_node, None, "{cause}");
     }
 }
 

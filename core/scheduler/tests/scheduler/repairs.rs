@@ -80,7 +80,7 @@ fn ranks_that_fail_because_a_peer_was_lost_cost_no_user_retry_or_backoff() {
     assert_eq!((status.phase, status.cause), (TaskPhase::Queued, Some(ExitCause::NodeLost)));
     assert_eq!((status.retry_counts.user, status.retry_counts.infra), (0, 1));
     let blamed_nodes = job_record
-        .failures
+        .failures_by_node
         .iter()
         .flat_map(|failures| failures.records())
         .map(|failure| failure.node);
@@ -171,7 +171,7 @@ fn holding_or_cancelling_a_job_ends_its_repair() {
 #[test]
 fn concurrent_repairs_are_limited() {
     let mut cluster = TestCluster::new();
-    cluster.should_audit = false;
+    cluster.should_check_invariants = false;
     let mut gangs = Vec::new();
     for index in 0..=REPAIRS_MAX {
         let nodes = ["a", "b"].map(|name| cluster.join_node(&format!("{name}{index}"), 1, &[]));
@@ -195,7 +195,7 @@ fn a_spare_has_no_assignment_and_is_billed_until_it_is_lost() {
     let (mut cluster, [.., c, _, _], job, allocation_id) =
         start_on_three_nodes(TestCluster::new(), job_with_spare());
     let used_cpu_milli = |cluster: &TestCluster| {
-        cluster.state.quota_table.get(QuotaKey::Owner(cluster.admin)).amounts.cpu_milli
+        cluster.state.quota_table.usage(QuotaKey::Owner(cluster.admin)).amounts.cpu_milli
     };
     assert!(cluster.state.desired_set(c).expect("the node has joined").assignments.is_empty());
     assert_eq!(used_cpu_milli(&cluster), 12_000);
@@ -204,7 +204,7 @@ fn a_spare_has_no_assignment_and_is_billed_until_it_is_lost() {
     assert_eq!((used_cpu_milli(&cluster), cluster.task_states(job)), (8_000, "0:Running".into()));
     assert!(cluster.state.allocations[allocation_id].spares().is_empty());
     let billed_cpu_milli_ms: u128 =
-        cluster.state.usage.iter().map(|(_, row)| row.cpu_milli_ms.get()).sum();
+        cluster.state.usage.iter().map(|(_, row)| row.cpu_milli_ms.to_u128()).sum();
     // The spare had four CPUs for one second.
     assert_eq!(billed_cpu_milli_ms, 4_000 * 1_000);
 }

@@ -20,14 +20,14 @@ macro_rules! assert_enums_round_trip {
     ($(($domain:ty, $proto:ty, $count:literal)),+ $(,)?) => {$(
         let mut variant_count = 0;
         for number in 1..100 {
-            let Ok(value) = known::<$proto, $domain>("field", number) else { continue };
+            let Ok(value) = decode_enum::<$proto, $domain>("field", number) else { continue };
             assert_eq!(<$proto>::from(value) as i32, number, stringify!($domain));
             variant_count += 1;
         }
         assert_eq!(variant_count, $count, stringify!($domain));
-        let unspecified = known::<$proto, $domain>("field", 0);
+        let unspecified = decode_enum::<$proto, $domain>("field", 0);
         assert_eq!(unspecified, Err(ConvertError::Unknown { field: "field", found: 0 }));
-        assert!(known::<$proto, $domain>("field", UNKNOWN_NUMBER).is_err());
+        assert!(decode_enum::<$proto, $domain>("field", UNKNOWN_NUMBER).is_err());
     )+};
 }
 

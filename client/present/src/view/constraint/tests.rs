@@ -43,7 +43,7 @@ fn group_description_has_request_node_counts_and_free_resources() {
 
 #[test]
 fn request_above_the_whole_quota_shows_the_command_to_raise_it() {
-    let workspace = Some(v1::limit_scope::Kind::Workspace("vision".into()));
+    let workspace = Some(v1::limit_scope::What::Workspace("vision".into()));
     let scope = Some(v1::LimitScope { what: workspace });
     let mut exceeded_quota =
         v1::LimitPassed { scope, what: "tasks".into(), limit: 2, held: 2, asked: 2 };
