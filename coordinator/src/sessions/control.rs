@@ -36,7 +36,7 @@ use yard_core::lease::{ArbiterTermsAck, MembershipId};
 use yard_core::locality::CacheEntry;
 use yard_core::state::{Node, State};
 use yard_proto::internal::agent_message::Payload as AgentBody;
-use yard_proto::internal::coordinator_message::Payload;
+use yard_proto::internal::coordinator_message::Payload as CoordinatorBody;
 use yard_proto::internal::{
     AgentMessage, ArbiterTerms, AssignmentDetail, CoordinatorMessage, FileServerConfig, Goodbye,
     Hello, MemberAddress, Pong, PoolSetup, ReportAck, Welcome,
@@ -58,8 +58,11 @@ pub(crate) fn serve_control_stream(
     let Some(handle) = handle else {
         let leader = other_leader_address(&member);
         let reason = "this coordinator is not the leader".to_string();
-        let goodbye =
-            wrap_message(Payload::Goodbye(Goodbye { leader, reason, is_node_removed: false }));
+        let goodbye = wrap_message(CoordinatorBody::Goodbye(Goodbye {
+            leader,
+            reason,
+            is_node_removed: false,
+        }));
         return Box::pin(stream::iter([Ok(goodbye)]));
     };
     let control_stream = ControlStream {
@@ -99,7 +102,7 @@ pub(crate) fn serve_control_stream(
     }))
 }
 
-fn wrap_message(body: Payload) -> CoordinatorMessage {
+fn wrap_message(body: CoordinatorBody) -> CoordinatorMessage {
     CoordinatorMessage { payload: Some(body) }
 }
 
@@ -199,7 +202,7 @@ impl ControlStream {
                 let leader = other_leader_address(&self.member);
                 let (_, state) = self.member.raft.state();
                 let is_node_removed = state.nodes.get(self.node).is_none();
-                self.send_queue.push_back(wrap_message(Payload::Goodbye(Goodbye {
+                self.send_queue.push_back(wrap_message(CoordinatorBody::Goodbye(Goodbye {
                     leader,
                     reason,
                     is_node_removed,
@@ -234,7 +237,7 @@ impl ControlStream {
                     // Send the desired set before the acknowledgment, because the set shows the
                     // agent which of its reported checkpoints were refused.
                     self.send_desired_set()?;
-                    self.enqueue(Payload::ReportAck(ReportAck { sequence: committed_sequence.0 }));
+                    self.enqueue(CoordinatorBody::ReportAck(ReportAck { sequence: committed_sequence.0 }));
                 }
                 Ok(())
             }
@@ -244,7 +247,7 @@ impl ControlStream {
             }
             () = self.handle.wake.notified() => self.on_wake(),
             Some(call) = self.handle.data_calls_rx.recv() => {
-                self.enqueue(Payload::DataCall(call));
+                self.enqueue(CoordinatorBody::DataCall(call));
                 Ok(())
             }
             received = self.inbound.message() => {
@@ -272,7 +275,7 @@ impl ControlStream {
         pool_lease_ms.min(self.member.leases.longest_lease().lease_ms())
     }
 
-    fn enqueue(&mut self, body: Payload) {
+    fn enqueue(&mut self, body: CoordinatorBody) {
         self.send_queue.push_back(wrap_message(body));
     }
 
@@ -318,7 +321,7 @@ impl ControlStream {
                 let fence = Fence::from_payload(&ping.fence).map_err(|error| error.to_string())?;
                 self.on_hello_or_ping(ping.held_lease_id, ping.sent_batch_count, fence)?;
                 let (_, state) = self.member.raft.state();
-                self.enqueue(Payload::Pong(Pong { lease_ms: self.lease_ms(&state) }));
+                self.enqueue(CoordinatorBody::Pong(Pong { lease_ms: self.lease_ms(&state) }));
                 self.send_evacuation(&state);
                 self.send_arbiter_terms(&state)
             }
@@ -378,7 +381,7 @@ impl ControlStream {
                      longest_lease_ms on all coordinators"
                 );
             }
-            self.enqueue(Payload::Welcome(Welcome {
+            self.enqueue(CoordinatorBody::Welcome(Welcome {
                 term: self.handle.leader.term,
                 member_id: self.handle.leader.member.0,
                 members: Some(members),
@@ -486,7 +489,7 @@ impl ControlStream {
         if self.sent_membership != Some(state.membership.id) {
             self.sent_membership = Some(state.membership.id);
             let members = self.member.member_addresses();
-            self.enqueue(Payload::Members(members));
+            self.enqueue(CoordinatorBody::Members(members));
         }
         if let Some(node) = state.nodes.get(self.node) {
             let is_new_stream = false;
@@ -534,7 +537,7 @@ impl ControlStream {
                 feature_level,
                 ..setup_message_for_agent(pool, agent_setup_id)
             };
-            self.enqueue(Payload::Setup(setup));
+            self.enqueue(CoordinatorBody::Setup(setup));
         }
         self.agent_setup_id = pool_setup_id;
         self.sent_path_checks = path_checks;
@@ -545,7 +548,7 @@ impl ControlStream {
             .is_some_and(|sent_images| is_new_stream || sent_images != image_references)
         {
             self.sent_preload_images = Some(image_references.to_vec());
-            self.enqueue(Payload::PreloadImages(PoolImages {
+            self.enqueue(CoordinatorBody::PreloadImages(PoolImages {
                 references: image_references.to_vec(),
             }));
         }
@@ -588,7 +591,7 @@ impl ControlStream {
         self.file_server.next_update_allowed_at = Some(Instant::now() + CLIENT_LIST_INTERVAL);
         if self.file_server.sent_config.as_ref() != Some(&config) {
             self.file_server.sent_config = Some(config.clone());
-            self.enqueue(Payload::FileServer(config));
+            self.enqueue(CoordinatorBody::FileServer(config));
         }
     }
 
@@ -603,7 +606,7 @@ impl ControlStream {
             .and_then(|sent| sent.next_terms_if_due(state, self.node, arbiters))
         {
             let payload = terms.to_payload().map_err(|error| error.to_string())?;
-            self.enqueue(Payload::ArbiterTerms(ArbiterTerms { payload }));
+            self.enqueue(CoordinatorBody::ArbiterTerms(ArbiterTerms { payload }));
         }
         Ok(())
     }
@@ -614,7 +617,7 @@ impl ControlStream {
             .agent_boot_id
             .and_then(|_| self.sent_evacuation.next_request_to_send(state, self.node))
         {
-            self.enqueue(Payload::Evacuate(request));
+            self.enqueue(CoordinatorBody::Evacuate(request));
         }
     }
 
@@ -638,7 +641,8 @@ impl ControlStream {
         let new_ids = ids.difference(&self.sent_assignments);
         let details = new_ids.filter_map(|id| self.assignment_detail(&state, *id)).collect();
         let parts = desired_set_messages(&desired, details).map_err(|error| error.to_string())?;
-        self.send_queue.extend(parts.into_iter().map(|part| wrap_message(Payload::Desired(part))));
+        self.send_queue
+            .extend(parts.into_iter().map(|part| wrap_message(CoordinatorBody::Desired(part))));
         self.sent_assignments = ids;
         self.highest_fence = fence;
         Ok(())
