@@ -15,7 +15,8 @@ const LAYERS: [(&str, &[&str]); 19] = [
     ("core/scheduler", &["common", "core"]),
     ("core/autoscaler", &["common", "core", "core/scheduler"]),
     ("proto", &["common"]),
-    // Only the tests of this crate may use the scheduler, because the agent links the crate.
+    // The agent links this crate and must not depend on the scheduler, so only this crate's tests
+    // may use the scheduler.
     ("proto/convert", &["common", "core", "core/scheduler", "proto"]),
     ("runtime", &["common"]),
     ("runtime/allocator", &[]),

@@ -14,7 +14,8 @@ use std::path::{Path, PathBuf};
 /// The file with the list, in which each path ends with a NUL byte.
 const FILE_NAME: &str = ".result-paths";
 
-/// Adds a path to the list in an attempt's directory, unless a listed directory contains it.
+/// Adds a path to the list in an attempt's directory. Does nothing if the path is not absolute, a
+/// listed directory contains it, or the list is full.
 pub fn add(attempt_dir: &Path, path: &Path) -> io::Result<()> {
     let listed_paths = read(attempt_dir)?;
     let is_covered = listed_paths.iter().any(|directory| path.starts_with(directory));

@@ -11,7 +11,7 @@ pub(crate) const IMAGE_DOCUMENT_BYTES_MAX: usize = 8 << 20;
 /// attributes.
 pub(crate) const IMAGE_HEADER_BYTES_MAX: u64 = 1 << 20;
 /// How many image records (see the `records` module) a node keeps. Each is for one reference and
-/// one set of credentials.
+/// one party that was granted access to the image.
 pub(crate) const IMAGE_RECORDS_MAX: usize = 512;
 
 // --- Credential helpers ----------------------------------------------------------------------

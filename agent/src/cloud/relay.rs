@@ -20,8 +20,8 @@ const REEVALUATE_INTERVAL: Duration = Duration::from_secs(1);
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the maintenance window (a period in which the node is not marked `Lost`) lasts beyond a
 /// freeze. The margin is short, because a node that dies within the window is marked `Lost` only
-/// afterwards. The window is renewed once it would outlast a freeze that starts now by only half of
-/// this margin.
+/// afterwards. The window is renewed when half of the margin is used up. The window that announces
+/// a shutdown lasts just this margin.
 const MAINTENANCE_MARGIN_MS: u64 = 30_000;
 
 /// The notice that was last sent to the cluster.
@@ -45,7 +45,7 @@ pub(super) struct NoticeRelay<'a> {
     lease_extended_until_ms: u64,
     /// When the announced shutdown expires in the cluster, on the boot clock.
     shutdown_expires_at_ms: u64,
-    /// The ids of the current events that have been approved.
+    /// The ids of the current events that the agent has approved, that is, allowed to start early.
     approved_ids: Vec<String>,
 }
 

@@ -1,10 +1,10 @@
 //! Renews the node's lease with every coordinator.
 //!
-//! One Tokio task owns the lease holder and creates the renewals. For each coordinator, a further
-//! Tokio task with its own connection sends the newest renewal once the previous call has finished.
-//! So an unresponsive coordinator delays no other, and misses renewals instead of queuing them.
-//! While no majority responds, the node polls its arbiters. A poll is **won** if enough arbiters
-//! confirm that the cluster has no leader.
+//! One Tokio task owns the [`LeaseHolder`], the node's lease state, and creates the renewals. For
+//! each coordinator, a further Tokio task with its own connection sends the newest renewal once the
+//! previous call has finished. So an unresponsive coordinator delays no other, and misses renewals
+//! instead of queuing them. While no majority responds, the node polls its arbiters. A poll is
+//! **won** if enough of them vouch that they have no lease either.
 //!
 //! **Invariants:** a response counts only for the coordinator that the connection belongs to, and
 //! is ignored if it names another one. Deadlines are published to the driver as soon as they
@@ -133,7 +133,8 @@ impl LeaseRenewer {
                 biased;
                 () = stop.cancelled() => break,
                 () = sleep_until(next_renewal_at) => {
-                    self.holder.set_times(self.effective_lease_times(&renewal_tasks), boot_clock_ms());
+                    let times = self.effective_lease_times(&renewal_tasks);
+                    self.holder.set_times(times, boot_clock_ms());
                     next_renewal_at =
                         Instant::now() + self.publish_heartbeat_interval(&renewal_tasks);
                     renewal_tx.send_replace(self.holder.create_renewal(boot_clock_ms()));
@@ -301,7 +302,7 @@ impl LeaseRenewer {
     /// Begins a poll of the arbiters, if the node has no valid lease and a poll is due.
     fn poll_arbiters_if_due(&self, polls: &mut ArbiterPolls) {
         let now_ms = boot_clock_ms();
-        // Ranks may start exactly while the lease is valid.
+        // `may_start` is true if and only if the lease is valid.
         let has_valid_lease = self.holder.may_start(now_ms);
         if has_valid_lease {
             *polls = ArbiterPolls::default();

@@ -270,7 +270,8 @@ impl OutputPath<'_> {
     }
 }
 
-/// Creates the parent directory of all inputs. After an agent restart, it may already exist.
+/// Creates a directory that only the agent can enter. After an agent restart it may already exist,
+/// which is an error if it has been given to the job's user.
 fn create_private_directory(path: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)?;
     if path.symlink_metadata()?.uid() == geteuid().as_raw() {

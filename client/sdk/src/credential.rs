@@ -35,10 +35,10 @@ pub fn options(address: Option<&str>, on_wait: fn(&str)) -> Result<Option<Option
     else {
         return Ok(None);
     };
-    let peer = credential.identity.certificate_info();
-    if !peer.is_unexpired(now_wall_ms()) {
+    let certificate = credential.identity.certificate_info();
+    if !certificate.is_unexpired(now_wall_ms()) {
         let message =
-            format!("the credential expired at {}", text::timestamp(peer.not_after_wall_ms));
+            format!("the credential expired at {}", text::timestamp(certificate.not_after_wall_ms));
         return Err(Error::new(ErrorKind::Denied, message, EXPIRY_FIX));
     }
     let addresses = address.map_or(credential.addresses, split_addresses);
@@ -54,9 +54,9 @@ pub(crate) fn is_set() -> bool {
 
 /// A note about the upcoming expiry, if the credential is both in the last quarter of its lifetime
 /// and within its last 14 days.
-pub(crate) fn expiry_note(peer: &Peer, now_wall_ms: u64) -> Option<String> {
-    let lifetime_ms = peer.not_after_wall_ms.saturating_sub(peer.issued_wall_ms());
-    let remaining_ms = peer.not_after_wall_ms.saturating_sub(now_wall_ms);
+pub(crate) fn expiry_note(certificate: &Peer, now_wall_ms: u64) -> Option<String> {
+    let lifetime_ms = certificate.not_after_wall_ms.saturating_sub(certificate.issued_wall_ms());
+    let remaining_ms = certificate.not_after_wall_ms.saturating_sub(now_wall_ms);
     (remaining_ms < EXPIRY_NOTE_PERIOD_MAX_MS.min(lifetime_ms / 4)).then(|| {
         format!("the credential expires in {}; {EXPIRY_FIX}", text::duration(remaining_ms))
     })
@@ -133,14 +133,14 @@ mod tests {
     fn expiry_note_appears_only_shortly_before_expiry() {
         const DAY_MS: u64 = 24 * 3_600_000;
         let has_note = |lifetime_days: u64, age_days: u64| {
-            let peer = Peer {
+            let certificate = Peer {
                 principal: Principal::User(PrincipalId(1)),
                 cluster: ClusterId::from_u128(1),
                 serial: Vec::new(),
                 not_before_wall_ms: 0,
                 not_after_wall_ms: lifetime_days * DAY_MS,
             };
-            expiry_note(&peer, age_days * DAY_MS).is_some()
+            expiry_note(&certificate, age_days * DAY_MS).is_some()
         };
         assert!(!has_note(90, 75) && has_note(90, 77));
         assert!(!has_note(8, 5) && has_note(8, 7));

@@ -30,7 +30,8 @@ pub struct Draft {
     directive_warnings: Vec<Warning>,
     /// Notes on how ambiguous content of the parameter file (`array.each`) was interpreted.
     notes: Vec<String>,
-    /// Whether the last of `notes` names the parameter that each task gets.
+    /// Whether the last of `notes` is the one for a parameter file with a single column. That note
+    /// shows the column's name, in case the file has no header and the name is really a value.
     has_parameter_note: bool,
     /// The name of the job file or script, if there is one.
     file: Option<String>,
@@ -281,9 +282,9 @@ impl Draft {
         // no indices select rows.
         let has_indices =
             self.root.get("array").is_some_and(|array| array.get("indices").is_some());
-        let parameter_note = single_column_note.filter(|_| !has_indices);
-        self.has_parameter_note = parameter_note.is_some();
-        self.notes.extend(parameter_note);
+        let single_column_note = single_column_note.filter(|_| !has_indices);
+        self.has_parameter_note = single_column_note.is_some();
+        self.notes.extend(single_column_note);
     }
 
     /// Notes for the user on how ambiguous input was interpreted.
@@ -292,7 +293,8 @@ impl Draft {
         &self.notes
     }
 
-    /// Like [`Draft::notes`], but without the note that names the parameter of each task.
+    /// Like [`Draft::notes`], but without the note that shows the column's name in a parameter file
+    /// with a single column.
     #[must_use]
     pub fn notes_without_parameters(&self) -> &[String] {
         &self.notes[..self.notes.len() - usize::from(self.has_parameter_note)]
@@ -508,13 +510,13 @@ fn parse_job_file(text: &str, problems: &mut Problems) -> Option<Node> {
 /// The most descriptive word of a command: the script if the program is an interpreter, and
 /// otherwise the program.
 fn find_script_or_program<'a>(words: &mut dyn Iterator<Item = &'a str>) -> Option<&'a str> {
-    let is_assignment = |word: &str| word.contains('=') && !word.starts_with('/');
-    let mut words = words.skip_while(|word| is_assignment(word));
+    let sets_variable = |word: &str| word.contains('=') && !word.starts_with('/');
+    let mut words = words.skip_while(|word| sets_variable(word));
     let program = words.next()?;
     let program_name = program.rsplit('/').next().unwrap_or(program);
     let interpreters = ["python", "bash", "sh", "perl", "ruby", "julia", "Rscript", "torchrun"];
     if interpreters.iter().any(|name| program_name.starts_with(name)) {
-        let is_script = |word: &&str| !word.starts_with('-') && !is_assignment(word);
+        let is_script = |word: &&str| !word.starts_with('-') && !sets_variable(word);
         return words.find(is_script).or(Some(program));
     }
     Some(program)

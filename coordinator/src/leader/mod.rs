@@ -30,12 +30,12 @@ const STOP_GRACE: Duration = Duration::from_secs(5);
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// Performs the leader's duties whenever this coordinator leads, until `stop` is cancelled.
-pub(crate) async fn run(member: Arc<LocalCoordinator>, stop: CancellationToken) {
-    let mut leadership_rx = member.raft.watch_leadership();
+pub(crate) async fn run(coordinator: Arc<LocalCoordinator>, stop: CancellationToken) {
+    let mut leadership_rx = coordinator.raft.watch_leadership();
     loop {
         let current_leadership = *leadership_rx.borrow_and_update();
         if let Leadership::Leader { id, .. } = current_leadership {
-            lead(&member, id, &stop).await;
+            lead(&coordinator, id, &stop).await;
         }
         tokio::select! {
             () = stop.cancelled() => return,
@@ -49,25 +49,25 @@ pub(crate) async fn run(member: Arc<LocalCoordinator>, stop: CancellationToken) 
 }
 
 /// Runs the leader's Tokio tasks for as long as this coordinator leads under `leader_id`.
-async fn lead(member: &Arc<LocalCoordinator>, leader_id: LeaderId, stop: &CancellationToken) {
-    let mut leadership_rx = member.raft.watch_leadership();
+async fn lead(coordinator: &Arc<LocalCoordinator>, leader_id: LeaderId, stop: &CancellationToken) {
+    let mut leadership_rx = coordinator.raft.watch_leadership();
     // Accept the control streams of agents, and the streams of services.
-    member.sessions.start_accepting(leader_id);
-    member.service_instances.set_accepting(true);
+    coordinator.sessions.start_accepting(leader_id);
+    coordinator.service_instances.set_accepting(true);
     loop {
         let stop_token = stop.child_token();
         let mut tasks = TokioTasks::new(stop_token.clone());
-        tasks.spawn("planner", planner::run(Arc::clone(member), stop_token.clone()));
-        tasks.spawn("clock", clock::run(Arc::clone(member), stop_token.clone()));
-        tasks.spawn("members", membership::run(Arc::clone(member), stop_token.clone()));
+        tasks.spawn("planner", planner::run(Arc::clone(coordinator), stop_token.clone()));
+        tasks.spawn("clock", clock::run(Arc::clone(coordinator), stop_token.clone()));
+        tasks.spawn("members", membership::run(Arc::clone(coordinator), stop_token.clone()));
         tasks.spawn(
             "failure detector",
-            failure_detection::run(Arc::clone(member), leader_id, stop_token.clone()),
+            failure_detection::run(Arc::clone(coordinator), leader_id, stop_token.clone()),
         );
-        tasks.spawn("services", services::run(Arc::clone(member), stop_token.clone()));
-        tasks.spawn("autoscaler", autoscaling::run(Arc::clone(member), stop_token.clone()));
-        tasks.spawn("idle GPUs", idle_gpus::run(Arc::clone(member), stop_token.clone()));
-        tasks.spawn("searches", search::run(Arc::clone(member), stop_token.clone()));
+        tasks.spawn("services", services::run(Arc::clone(coordinator), stop_token.clone()));
+        tasks.spawn("autoscaler", autoscaling::run(Arc::clone(coordinator), stop_token.clone()));
+        tasks.spawn("idle GPUs", idle_gpus::run(Arc::clone(coordinator), stop_token.clone()));
+        tasks.spawn("searches", search::run(Arc::clone(coordinator), stop_token.clone()));
         let has_task_failed = tokio::select! {
             // Check this first: `stop` also ends the Tokio tasks, and that is not a failure.
             biased;
@@ -96,8 +96,8 @@ async fn lead(member: &Arc<LocalCoordinator>, leader_id: LeaderId, stop: &Cancel
         }
         // Close the streams first, so that agents find the new leader immediately, however long the
         // Tokio tasks take to stop.
-        member.sessions.close_all();
-        member.service_instances.set_accepting(false);
+        coordinator.sessions.close_all();
+        coordinator.service_instances.set_accepting(false);
         return stop_tasks.await;
     }
 }

@@ -14,11 +14,11 @@ use yard_proto::v1;
 /// workspace.
 pub(crate) fn alarms(state: &State, now: Stamp, user_id: Option<PrincipalId>) -> Vec<v1::Alarm> {
     let mut alarms = Vec::new();
-    let no_coordinator = 0;
+    let whole_cluster = 0;
     // A `Finding` is a problem and its fix, as `yard doctor` shows them.
     let mut add_alarms = |code: ErrorCode, message_prefix: &str, findings: Vec<Finding>| {
         alarms.extend(findings.into_iter().map(|Finding { problem, fix }| v1::Alarm {
-            member_id: no_coordinator,
+            member_id: whole_cluster,
             code: code.to_string(),
             message: format!("{message_prefix}{problem}; {fix}"),
         }));

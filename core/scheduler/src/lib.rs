@@ -3,7 +3,7 @@
 //! [`plan`] is a pure function of a **view**: a read-only copy of the state. Its result takes
 //! effect only when the plan is committed, and apply checks each placement again. A job's **task
 //! shape** lists the groups of its gang, with their node counts and per-node resources. In this
-//! crate, an **assignment** is the part that one group has, or would get, on one node.
+//! crate, an **assignment** is the resources that one group has, or would get, on one node.
 //!
 //! - **A round** (`round`) is one call of [`plan`]. It gives each job a **turn** (`turn`), a chance
 //!   to be placed, in order of precedence (`order`). Node selection (`select`) finds where a task

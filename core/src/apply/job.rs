@@ -241,9 +241,9 @@ impl State {
         copy
     }
 
-    /// Re-evaluates a job's dependencies on entire jobs, as opposed to those in which each task of
-    /// an array waits for the task with the same index in another. The job's tasks are unblocked,
-    /// keep waiting, or fail.
+    /// Re-evaluates a job's dependencies on whole jobs: its tasks are unblocked, keep waiting, or
+    /// fail. Per-index dependencies, in which a task waits for the task with the same index in
+    /// another array, are not handled here.
     pub(super) fn resolve_dependencies(&mut self, context: &mut Context, id: JobId) {
         let Some(job) = self.jobs.get(id).filter(|job| !job.state.is_terminal()) else { return };
         let dependencies = job.compiled.dependencies.whole_jobs();

@@ -100,7 +100,8 @@ pub const LAUNCHERS: &[Launcher] = &[
     custom::CUSTOM,
 ];
 
-/// The launcher with this name. `None` if this version lacks it, and so rejects jobs that use it.
+/// The launcher for a job's `launch` field. `None` if this version lacks it, and so rejects jobs
+/// that use it.
 #[must_use]
 pub fn find_launcher(launch: Launch) -> Option<&'static Launcher> {
     LAUNCHERS.iter().find(|launcher| launcher.launch == launch)
@@ -118,7 +119,7 @@ pub struct Launcher {
     /// The program that starts the ranks, such as `mpirun`; it may be missing on a node. `None` if
     /// nodes start the job's command directly.
     pub starter_program: Option<&'static str>,
-    /// Builds the launcher's part of the launch spec, its *wiring*, for one node of a gang.
+    /// Builds the launcher's part of the launch spec for one node of a gang.
     build_settings: fn(&JobSpec, &Gang<'_>) -> LauncherSettings,
 }
 

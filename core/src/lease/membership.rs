@@ -63,31 +63,31 @@ impl Membership {
         })
     }
 
-    /// The latest time that a majority of the voters has reached, where `time_of` gives the time
-    /// that each voter has reached. For the times 10, 20 and 30, this is 20. During a change,
-    /// returns the earlier of the results for the two sets. `None` while no majority has a time.
+    /// The greatest value, such as a time or a log index, that a majority of the voters has
+    /// reached: of 10, 20 and 30, that is 20. `value_of` gives each voter's value. During a change,
+    /// returns the lower of the results for the two sets. `None` while no majority has a value.
     #[must_use]
     pub fn value_reached_by_majority(
         &self,
-        time_of: impl Fn(MemberId) -> Option<u64>,
+        value_of: impl Fn(MemberId) -> Option<u64>,
     ) -> Option<u64> {
-        let mut reached_at_ms = u64::MAX;
+        let mut majority_value = u64::MAX;
         for voters in self.voter_sets() {
             // Use an array to avoid a heap allocation, since this runs for every renewal of every
             // node. A set that overflows the array yields `None`; apply rejects such a membership
             // anyway.
-            let mut times_ms = [0; VOTERS_MAX];
+            let mut values = [0; VOTERS_MAX];
             let mut len = 0;
-            for at_ms in voters.iter().filter_map(|&member| time_of(member)) {
-                *times_ms.get_mut(len)? = at_ms;
+            for value in voters.iter().filter_map(|&member| value_of(member)) {
+                *values.get_mut(len)? = value;
                 len += 1;
             }
-            let times_ms = &mut times_ms[..len];
-            times_ms.sort_unstable_by(|left, right| right.cmp(left));
+            let values = &mut values[..len];
+            values.sort_unstable_by(|left, right| right.cmp(left));
             // In this descending order, the voter in the middle completes a majority.
-            reached_at_ms = reached_at_ms.min(*times_ms.get(voters.len() / 2)?);
+            majority_value = majority_value.min(*values.get(voters.len() / 2)?);
         }
-        Some(reached_at_ms)
+        Some(majority_value)
     }
 
     fn voter_sets(&self) -> impl Iterator<Item = &BTreeSet<MemberId>> {

@@ -15,7 +15,7 @@ use yard_common::state::{NodeState, TaskState};
 /// Indexes into [`State::machines`]. `State::apply` keeps them consistent with the records.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct MachineIndex {
-    /// All records, by name.
+    /// All machines, including the deleted ones, by name.
     #[n(0)]
     pub by_name: OrderedMap<Box<str>, MachineId>,
     /// The machines that are not deleted, by pool.
@@ -131,8 +131,9 @@ impl State {
         self.jobs.get(job).is_some_and(|job| job.tasks.counts().in_state(TaskState::Queued) > 0)
     }
 
-    /// Evidence that the VMs of a shape have fewer GPUs than expected. It names the machine on
-    /// which the shape was measured, or else a ready machine of that shape that has no GPUs at all.
+    /// Evidence that the VMs of a shape have fewer GPUs than expected: the machine on which the
+    /// shape was measured, if it had too few, or else a ready machine of that shape that has no
+    /// GPUs at all.
     #[must_use]
     pub fn missing_gpus(&self, pool: PoolId, shape: &str) -> Option<MissingGpus> {
         let managed_pool = self.managed_pools.get(&pool)?;
@@ -171,8 +172,8 @@ impl State {
     ///
     /// - the machine never joined;
     /// - its node is lost;
-    /// - it has drained, has evacuated its outputs and logs, and has left the arbiter set or timed
-    ///   out waiting for that.
+    /// - it has drained, has evacuated its outputs and logs, and is no longer an arbiter (or
+    ///   the wait for that has timed out).
     #[must_use]
     pub fn may_delete(&self, machine: &Machine) -> bool {
         if machine.phase >= MachinePhase::Deleting {

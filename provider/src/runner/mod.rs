@@ -135,8 +135,8 @@ async fn reconcile(
                 reconciler.disconnect();
             }
             if let Some(latest) = &latest_work {
-                let work = IntentList::from_payload(&latest.payload).map_err(payload_error)?;
-                reconciler.set_intents(work, now_ms());
+                let intents = IntentList::from_payload(&latest.payload).map_err(payload_error)?;
+                reconciler.set_intents(intents, now_ms());
             }
             active_work = latest_work;
         }
@@ -224,15 +224,20 @@ impl CallExecutor {
             Action::Create(create) => {
                 let name = &create.vm.name;
                 let token = &create.join_token;
-                let bootstrap = &create.first_boot_inputs;
+                let first_boot_inputs = &create.first_boot_inputs;
                 let vm = NewVm {
                     key: key_of(&create.vm),
                     pool: create.pool.clone(),
                     offering: create.offering.clone(),
                     capacity_type: create.capacity_type,
-                    first_boot_inputs: bootstrap.clone(),
+                    first_boot_inputs: first_boot_inputs.clone(),
                     token: Zeroizing::new(token.to_string()),
-                    user_data: first_boot::user_data(name, token, bootstrap, &self.first_boot)?,
+                    user_data: first_boot::user_data(
+                        name,
+                        token,
+                        first_boot_inputs,
+                        &self.first_boot,
+                    )?,
                 };
                 driver.create(&vm).await.map(|()| Reply::Accepted)
             }

@@ -1,10 +1,11 @@
-//! An attempt starts at most once on each of its nodes, despite any crashes. Part of guarantee P2
-//! (see the parent module).
+//! Each assignment of an attempt starts at most once on its node, despite any crashes. Part of
+//! guarantee P2 (see the parent module).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
 
-/// Checks, whenever ranks start, that their attempt has not started on that machine before.
+/// Checks, whenever ranks start, that it is the first start of their attempt and assignment on that
+/// machine.
 #[derive(Debug, Default)]
 pub struct StartOnce;
 

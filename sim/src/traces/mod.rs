@@ -43,7 +43,6 @@ pub struct Options {
     preempt: Option<VictimOrder>,
     /// Measure packing: jobs arrive in random order and never leave, until they have requested this
     /// percentage of the GPUs.
-    // `pct` is short for percent.
     #[arg(long, requires = "trace", value_parser = value_parser!(u64).range(1..=1_000))]
     arrive_pct: Option<u64>,
     /// Seed of that order.

@@ -25,7 +25,7 @@ pub(super) struct LocalProject {
     #[n(0)]
     pub(super) path: String,
     /// The line of the job's requirements file that names the project; `None` if the project comes
-    /// from a project file or was discovered by the installer.
+    /// from a file such as `pyproject.toml`, or was discovered by the installer.
     #[n(1)]
     pub(super) requirements_file_line: Option<String>,
     #[n(2)]

@@ -89,7 +89,7 @@ impl Step for ActivateEnvironment {
     }
 }
 
-/// Returns the directory of the account's package cache, and creates it if necessary.
+/// Returns the package cache directory of the job's Unix account, and creates it if necessary.
 fn ensure_cache_directory(sandbox: &Sandbox) -> Result<PathBuf, PrepareError> {
     let paths = Paths::new(&sandbox.shim_input.settings.data_directory);
     create_account_directory(&paths, CacheKind::Packages, &sandbox.account)

@@ -9,8 +9,8 @@ use yard_agent_sys as sys;
 use yard_common::ExitCause;
 use yard_common::cause::LostReason;
 
-/// How far the kill deadline must advance before the journal records it again. The entry is only
-/// for diagnosis, and the journal's file must stay small even if a job runs for weeks.
+/// How far the kill deadline must advance before the shim's journal records it again. The entry is
+/// only for diagnosis, and the journal's file must stay small even if a job runs for weeks.
 const DEADLINE_RECORD_STEP_MS: u64 = 600_000;
 
 /// The fencing deadlines, as last read from the lease file. All times are by the boot clock.

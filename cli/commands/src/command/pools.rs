@@ -278,7 +278,8 @@ async fn update(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
         pool: pool.clone(),
         provisioning: Some(new_provisioning.clone()),
         initial: args.provisioning.initial.unwrap_or(remaining_initial_count),
-        // Also discard the measured resources of the shapes, which may stem from a faulty image.
+        // `--reset-backoff` also discards the measured resources of the shapes, which may stem from
+        // a faulty image.
         remeasure: args.provisioning.reset_backoff,
         ..v1::ConfigurePoolRequest::default()
     };
@@ -308,10 +309,12 @@ async fn update(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
     report_provisioning(session, args).await
 }
 
-/// Prints the size and the shapes of a managed pool that was just configured.
+/// Prints the size and the shapes of a managed pool that was just configured, and warnings about
+/// its settings.
 ///
 /// # Errors
-/// If the provider rejects a shape that the command line named.
+/// If the provider rejects a shape that the command line named, or the cluster has ignored
+/// `--keep-at-most`.
 async fn report_provisioning(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
     let name = &args.pool;
     let pool = wait_for_shape_descriptions(session, &args.pool).await?;

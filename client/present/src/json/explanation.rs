@@ -1,9 +1,9 @@
 //! Why a task is waiting, running or has failed: `yard why` and `yard plan`.
 //!
 //! The released keys use `shares` for assignments, `granted` for scheduled, `silent` for stalled,
-//! `unheard` for unreachable, and `late` for logs whose export is delayed. `Plan` is the output of
-//! `yard plan`, not the scheduler's plan, and `progress` is the status of an unfinished attempt. A
-//! field "for people" holds human-readable text.
+//! `unheard` for unreachable, `progress` for the status of an unfinished attempt, and `late` for
+//! logs whose export to `logs.dir` is delayed. `Plan` is the output of `yard plan`, not the
+//! scheduler's plan. A field "for people" holds human-readable text.
 
 use super::{
     Cause, Checkpoint, LateOutput, Mount, PreparingStep, Stamp, StuckProcesses, convert_all,

@@ -24,8 +24,8 @@ pub fn volume_note(text: &str) -> v1::Remark {
     v1::Remark { kind: RemarkKind::VolumeNote.into(), text: format!("{VOLUME_NOTE_PREFIX}{text}") }
 }
 
-/// Converts a message from a node's log to a remark. A log has only text, so the message's label
-/// gives the kind.
+/// Converts a message from a node's log to a remark. A log has only text, so the kind comes from
+/// the message's label: a prefix such as `warning: `.
 pub fn from_labeled_text(text: &str) -> v1::Remark {
     match Remark::decode(text) {
         Remark::Warning(text) => warning(text),
@@ -35,7 +35,7 @@ pub fn from_labeled_text(text: &str) -> v1::Remark {
     }
 }
 
-/// The messages that the node has written to the stderr that a failure report quotes.
+/// The node's own messages in the `stderr_tail` of a failure report, as remarks.
 pub fn from_failure_report(failure: &v1::FailureReport) -> Vec<v1::Remark> {
     let stderr_tail = String::from_utf8_lossy(&failure.stderr_tail);
     let messages = stderr_tail.lines().filter_map(|line| line.strip_prefix(NODE_LINE_PREFIX));

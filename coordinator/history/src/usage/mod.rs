@@ -1,4 +1,5 @@
-//! Resource usage: one record per allocation, and the daily sums from which reports are computed.
+//! Resource usage: records of allocations and of idle GPU time, and the daily sums from which
+//! reports are computed.
 //!
 //! A record has a *line* of amounts for each day, pool and GPU model. Its *scope* identifies its
 //! workspace, by id and name.

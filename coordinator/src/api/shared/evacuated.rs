@@ -61,11 +61,16 @@ impl Api {
         };
         drop(state);
         let owner = self.validate_label_and_get_owner(&label)?;
-        let pin = retention_pin(&header, self.env.wall_ms())?;
+        let retention = retention_pin(&header, self.env.wall_ms())?;
         if header.is_probe {
             let probe_result = self
                 .output_copies
-                .check_evacuated_upload(owner, (label, pin.version), header.size_bytes, user_quota)
+                .check_evacuated_upload(
+                    owner,
+                    (label, retention.version),
+                    header.size_bytes,
+                    user_quota,
+                )
                 .await;
             return Ok(PutOutputResponse {
                 is_stored: probe_result.map_err(storage_refusal)?,
@@ -74,6 +79,7 @@ impl Api {
         }
         let (file_list_bytes, initial_data) =
             read_file_list(&mut messages, EVACUATED_LIST_BYTES_MAX).await?;
+        // The file list is an encoded `Manifest`.
         let manifest_bytes = file_list_bytes.clone();
         let parse = move || Manifest::from_bytes(&manifest_bytes).map_err(io::Error::other);
         let manifest = run_blocking(&*self.env, parse).await;
@@ -86,7 +92,7 @@ impl Api {
             owner,
             file_list_bytes,
             manifest.contents(),
-            (label, pin),
+            (label, retention),
             user_quota,
         );
         let mut upload = upload_start.await.map_err(storage_refusal)?;
@@ -109,10 +115,10 @@ fn has_several_submitters(state: &State) -> bool {
     second_submitter.is_some()
 }
 
-/// Builds the `EvacuationRetention` that protects a copy from eviction. The copy is kept until the later
-/// of two times: the expiry date that the node has shown to users, and the end of the remaining
-/// retention time by this coordinator's clock, in case the node's clock is behind. It is never kept
-/// for more than `FINISHED_JOB_RETENTION_MS`.
+/// Builds the retention that protects a copy from eviction. The copy is kept until the later of two
+/// times: the expiry date that the node has shown to users, and the end of the remaining retention
+/// time by this coordinator's clock, in case the node's clock is behind. It is never kept for more
+/// than `FINISHED_JOB_RETENTION_MS`.
 fn retention_pin(
     header: &EvacuatedCopyHeader,
     now_wall_ms: u64,
@@ -166,7 +172,7 @@ mod tests {
             let version = vec![0; 32].into();
             let header =
                 EvacuatedCopyHeader { until_wall_ms, remaining_ms, version, ..Default::default() };
-            retention_pin(&header, now_wall_ms).ok().map(|pin| pin.expires_wall_ms)
+            retention_pin(&header, now_wall_ms).ok().map(|retention| retention.expires_wall_ms)
         };
         assert_eq!(expiry(9_000, 1_000), Some(9_000), "the node's clock is ahead");
         assert_eq!(expiry(2_000, 1_000), Some(6_000), "the node's clock is behind");

@@ -1,9 +1,9 @@
 //! Chooses latent nodes for one task: the fewest with which the scheduler can place it.
 //!
 //! The latent nodes for machines that could still be ordered from an offering are its *stock*; see
-//! `world`. A latent node is *opened* to placements while they are tried out, and is *admitted* to
-//! the round once it is chosen. A `shape` variable is a machine type, while `request.shape` is the
-//! task shape.
+//! `world`. A latent node is *opened* while a placement on it is tried out, and is *admitted* to
+//! the round once it is chosen. An *option* is a pool, zone and GPU model that the task may use. A
+//! `shape` variable is a machine type, while `request.shape` is the task shape.
 
 use super::supply::{self, SuitableShape};
 use super::turns::Forecaster;
@@ -237,8 +237,9 @@ impl Forecaster<'_> {
         if managed_pool.waste.as_ref().is_some_and(|waste| waste.early_losses <= 1) {
             avoided_offerings.retain(|offering| {
                 !view.machines_of(pool).any(|(_, machine)| {
-                    let is_staying = machine.is_active();
-                    machine.gang_job == Some(job_id) && is_staying && machine.offering == *offering
+                    machine.gang_job == Some(job_id)
+                        && machine.is_active()
+                        && machine.offering == *offering
                 })
             });
         }
@@ -364,8 +365,8 @@ impl Forecaster<'_> {
                 {
                     continue;
                 }
-                let mut nodes =
-                    self.existing_machine_nodes(task, option_index, MachineTier::Draining);
+                let last_tier = MachineTier::Draining;
+                let mut nodes = self.existing_machine_nodes(task, option_index, last_tier);
                 let existing_count = nodes.len();
                 nodes.extend(self.next_stock_nodes(
                     pool,
@@ -390,8 +391,8 @@ impl Forecaster<'_> {
         }))
     }
 
-    /// Orders one machine of a shape that the task might not fit, to measure the shape's real
-    /// resources. Orders nothing if such a machine is already starting or ordered.
+    /// Orders one machine to measure the real resources of a shape, since the estimated ones barely
+    /// suffice for the task. Orders nothing if such a machine is already starting or ordered.
     fn order_machine_to_measure(
         &mut self,
         task: UnplacedTask<'_>,
@@ -402,8 +403,7 @@ impl Forecaster<'_> {
         let has_shape = |other: &Offering| *other.shape == *shape.name;
         let view = self.round.view;
         let will_be_measured = |(id, machine): (MachineId, &Machine)| {
-            let is_staying = machine.is_active();
-            is_staying
+            machine.is_active()
                 && has_shape(&machine.offering)
                 && view.managed_pools[pool].is_representative(id, machine)
         };

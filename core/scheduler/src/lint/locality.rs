@@ -1,6 +1,6 @@
-//! Checks that a task does not copy data which is cached on another node, if that node is in use
-//! anyway and the task fits there. Only single-node tasks are checked: for a gang, the choice
-//! depends on its other nodes.
+//! Checks that a task is not placed where it must copy its data, if it also fits on a node that has
+//! more of that data cached and is not idle. Only single-node tasks are checked: for a gang, the
+//! choice depends on its other nodes.
 
 use super::waiting::PlacementDomain;
 use super::{Linter, ViolationKind};
@@ -26,22 +26,22 @@ impl Linter<'_> {
         if locality.is_empty() || group.nodes_max > 1 || task_shape.is_exclusive {
             return;
         }
-        // Each data item that the job reads, with its size in bytes.
-        let mut cached_items: Vec<(LocalityKey, u64)> = Vec::new();
+        // Each cache entry that the job can use, with its size in bytes; 0 if no node has it.
+        let mut entry_sizes: Vec<(LocalityKey, u64)> = Vec::new();
         for key in job.compiled.locality_keys() {
             let first_node = NodeId(0);
-            let nodes_with_item: Vec<_> = locality.nodes_with(key, first_node).collect();
-            if nodes_with_item.len() > LOCALITY_CANDIDATES_MAX {
+            let nodes_with_entry: Vec<_> = locality.nodes_with(key, first_node).collect();
+            if nodes_with_entry.len() > LOCALITY_CANDIDATES_MAX {
                 // The scheduler examines only a sample of these nodes.
                 return;
             }
-            cached_items
-                .push((key, nodes_with_item.iter().map(|(_, bytes)| *bytes).max().unwrap_or(0)));
+            entry_sizes
+                .push((key, nodes_with_entry.iter().map(|(_, bytes)| *bytes).max().unwrap_or(0)));
         }
         let saved_bytes_on = |node_id: NodeId| -> u64 {
-            let items_on_node =
-                cached_items.iter().filter(|(key, _)| locality.is_cached_on(*key, node_id));
-            items_on_node.map(|(_, bytes)| bytes).sum()
+            let entries_on_node =
+                entry_sizes.iter().filter(|(key, _)| locality.is_cached_on(*key, node_id));
+            entries_on_node.map(|(_, bytes)| bytes).sum()
         };
         let demand = self.demand(task_shape, FIRST_GROUP, chosen_node.pool);
         let gpu_model = fit::granted_gpu_model(chosen_node, &assignment.gpus);

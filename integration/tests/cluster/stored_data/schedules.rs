@@ -298,6 +298,7 @@ impl Schedule {
     fn corrupt_random_file(&mut self) {
         let id = self.choose_victim();
         let coordinator = &self.fixture.coordinators[&id];
+        // Job code, output copies, sealing keys, log replicas and attempt records, in this order.
         let mut files = [
             coordinator.bundle_files("packs"),
             coordinator.bundle_files("outputs"),
