@@ -1,10 +1,11 @@
-//! Rules for all text files: length, width, white space, and no paths from a developer's machine.
+//! Rules for text files: the length and width of code, white space, and no paths from a developer's
+//! machine.
 
 use crate::repo::{self, File, Finding};
 
 /// The most lines in a source file. Above 500, consider splitting it.
 const FILE_LINES_MAX: usize = 800;
-/// The most columns in a line of code.
+/// The most columns in a line of a Rust file or a script.
 const LINE_COLUMNS_MAX: usize = 100;
 /// Top-level directories under which developers keep their checkouts.
 const DEVELOPER_ROOT_DIRS: [&str; 4] = ["home", "root", "work", "Users"];
@@ -29,7 +30,8 @@ fn excessive_file_length(file: &File) -> Vec<Finding> {
     vec![Finding::new(&file.path, line_count, message)]
 }
 
-/// Finds lines that are too wide. A line with a URL is exempt, because that cannot be wrapped.
+/// Finds lines of Rust files and scripts that are too wide. A line with a URL is exempt, because a
+/// URL cannot be wrapped.
 fn overlong_lines(file: &File) -> Vec<Finding> {
     if !file.has_extension("rs") && !file.text.starts_with("#!") {
         return Vec::new();

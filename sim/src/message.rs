@@ -24,9 +24,9 @@ pub enum Party {
 
 /// An entry of the event queue.
 ///
-/// The fields `start_count`, `boot_count`, `shim_generation` and `timer_generation` record a
-/// counter's value when the event was scheduled. If the counter has changed since, the event is
-/// stale.
+/// The fields `start_count`, `boot_count`, `shim_generation` and `timer_generation` hold the value
+/// that this counter of the coordinator, agent, machine, shim or client had when the event was
+/// scheduled. If the counter has changed since, the event is stale.
 #[derive(Debug)]
 pub enum Event {
     /// A message arrives.
@@ -94,7 +94,8 @@ pub enum ShimWork {
     RanksFinished,
     /// The ranks exit because of the stop signal.
     RanksStopped,
-    /// The ranks save and exit with 0, because the cluster stopped a peer in their gang.
+    /// The ranks save a checkpoint and exit with 0, because the cluster stopped a peer in their
+    /// gang.
     RanksExitedAfterPeer,
     /// The current task may have reached its time limit.
     TimeLimitCheck,
@@ -136,8 +137,8 @@ pub enum FaultEvent {
     RestoreDiskSpeed(usize),
     /// Ends the random loss, duplication and extra delay of messages.
     EndLossyNetwork,
-    /// An agent's maintenance window ends. The event only triggers the update of the machines'
-    /// faults that follows every fault event.
+    /// An agent's maintenance window ends. The event has no effect of its own: it makes the
+    /// simulator update its record of each machine's current faults, as every fault event does.
     MaintenanceExpired,
 }
 
@@ -168,9 +169,10 @@ pub enum Message {
     /// A coordinator refuses a renewal.
     LeaseRefusal(RenewalRefusal),
     /// The leader asks a coordinator for the nodes' heartbeat ages, and for promises not to renew
-    /// these leases.
+    /// the leases in `promise_requests`.
     LivenessQuery { leader: LeaderId, promise_requests: Vec<(NodeId, LeaseId)> },
-    /// A coordinator's response to a liveness query.
+    /// A coordinator's response to a liveness query. `votes` answers the requests for promises, and
+    /// is unrelated to Raft's votes.
     LivenessResponse {
         leader: LeaderId,
         member: MemberId,

@@ -15,7 +15,7 @@
 //!   trees/         downloaded code bundles
 //!   cache/         packages and copies of inputs, see `cache`
 //!   locality/      the locality keys of the cache entries
-//!   images/        resolved image references, and the pool's images, see `yard_agent_images`
+//!   images/        resolved image references and the list to preload, see `yard_agent_images`
 //!   setup/         files written by runs of the pool's setup
 //!   volumes/       data that volume clients have not uploaded yet
 //!   file-server/   the file server's configuration, log and record of client locks
@@ -182,7 +182,8 @@ impl Paths {
         self.logs_root().join(job.to_string()).join(format!("{task}.{attempt}"))
     }
 
-    /// The outputs of one attempt on this node, by name. They are kept as long as its logs.
+    /// The directory of one attempt's outputs on this node, with an entry for each output's name.
+    /// They are kept as long as the attempt's logs.
     #[must_use]
     pub fn outputs(&self, job: JobId, task: TaskIndex, attempt: AttemptNumber) -> PathBuf {
         self.attempt_logs(job, task, attempt).join(OUTPUTS_DIR)

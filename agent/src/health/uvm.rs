@@ -2,8 +2,8 @@
 //! "unknown error".
 //!
 //! NVML does not need the device, so it may not have been created since the boot. CUDA would create
-//! it with the setuid program `nvidia-modprobe`, but ranks have `no_new_privs`. So the agent runs
-//! that program.
+//! it with the setuid program `nvidia-modprobe`, but ranks run with Linux's `no_new_privs` flag,
+//! which disables setuid. So the agent runs that program.
 
 use super::Options;
 use std::fs::File;
@@ -51,7 +51,8 @@ impl UvmDevice {
         Some(format!("CUDA needs {}, which cannot be opened: {error}; {fix}", device.display()))
     }
 
-    /// Runs `nvidia-modprobe`, which loads the module and creates the device.
+    /// Starts `nvidia-modprobe`, which loads the kernel module and creates the device, and waits
+    /// briefly for its exit. Does nothing if an earlier run has not exited.
     fn run_modprobe(&mut self, options: &Options) -> io::Result<()> {
         if self.modprobe.is_some() {
             return Ok(());

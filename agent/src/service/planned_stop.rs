@@ -62,7 +62,7 @@ impl RunningAgent {
             cloud::report_shutdown_notice(&self.session.cluster, cloud_settings).await;
         }
         let action = MaintenanceAction::AnnounceShutdown { window_ms: self.maintenance_window_ms };
-        let drain_result = match request_maintenance(
+        let wait_result = match request_maintenance(
             &self.session.cluster,
             action,
             WINDOW_REQUEST_TIMEOUT,
@@ -80,7 +80,7 @@ impl RunningAgent {
             }
         };
         let stop_result = self.stop_tasks_and_driver().await;
-        drain_result.and(stop_result)
+        wait_result.and(stop_result)
     }
 
     /// Waits until the node has no assignments and the cluster has acknowledged their exits.
@@ -143,21 +143,22 @@ impl RunningAgent {
     }
 }
 
-/// Ends the maintenance window of the last stop, and only then handles cloud notices. Otherwise a
-/// window that was granted for a notice, such as a pause of the VM, could be ended by mistake.
+/// Announces the agent's return from a planned stop, if there was one, and only then handles cloud
+/// notices. Otherwise the announcement could end a window that was granted for a notice, such as a
+/// pause of the VM.
 pub(super) async fn manage_maintenance(
-    shared: Arc<SessionState>,
+    session: Arc<SessionState>,
     stop: CancellationToken,
 ) -> Result<(), FatalError> {
-    if shared.node_files.has_pending_maintenance_return() {
-        announce_return(&shared, &stop).await?;
+    if session.node_files.has_pending_maintenance_return() {
+        announce_return(&session, &stop).await?;
     }
-    if let Some(cloud_settings) = &shared.cloud {
+    if let Some(cloud_settings) = &session.cloud {
         let context = cloud::NoticeContext {
-            cluster: &shared.cluster,
-            driver: &shared.driver,
-            file_server: &shared.file_server,
-            lease: &shared.lease,
+            cluster: &session.cluster,
+            driver: &session.driver,
+            file_server: &session.file_server,
+            lease: &session.lease,
         };
         cloud::watch_notices(context, cloud_settings, stop).await;
     }
@@ -170,10 +171,10 @@ pub(super) async fn manage_maintenance(
 /// renew its lease. After the report the node gets jobs immediately, and without a lease the node
 /// would be marked `Lost`.
 async fn announce_return(
-    shared: &SessionState,
+    session: &SessionState,
     stop: &CancellationToken,
 ) -> Result<(), FatalError> {
-    let mut lease_rx = shared.lease.clone();
+    let mut lease_rx = session.lease.clone();
     tokio::select! {
         () = stop.cancelled() => return Ok(()),
         // An error means that the agent is stopping.
@@ -183,7 +184,7 @@ async fn announce_return(
             }
         }
     }
-    let do_ranks_need_window = shared.driver.recovered_maintenance_until_ms() > boot_clock_ms();
+    let do_ranks_need_window = session.driver.recovered_maintenance_until_ms() > boot_clock_ms();
     let action = if do_ranks_need_window {
         MaintenanceAction::ResumeAndKeepWindow
     } else {
@@ -191,7 +192,7 @@ async fn announce_return(
     };
     let request_result = tokio::select! {
         () = stop.cancelled() => return Ok(()),
-        result = request_maintenance(&shared.cluster, action, WINDOW_END_TIMEOUT) => result,
+        result = request_maintenance(&session.cluster, action, WINDOW_END_TIMEOUT) => result,
     };
     if let Err(error) = request_result {
         tracing::warn!(
@@ -200,5 +201,5 @@ async fn announce_return(
             "cannot end maintenance; it continues until it expires"
         );
     }
-    Ok(shared.node_files.clear_pending_maintenance_return()?)
+    Ok(session.node_files.clear_pending_maintenance_return()?)
 }

@@ -120,7 +120,8 @@ pub(super) async fn run(session: Arc<SessionState>, options: Options, stop: Canc
 
 async fn monitor(session: &SessionState, options: &Options) {
     let stored_expiry_at_ms = stored_lease_expiry_at_ms(session);
-    // Unlike the boot clock, `Instant` does not advance while the VM is suspended.
+    // Time in which the VM was suspended must not count as observed. So this is an `Instant`, which
+    // does not advance then, unlike the boot clock.
     let mut observed_since = Instant::now();
     let mut latest_expiry_at_ms = 0;
     let mut last_decision = Decision::Wait;

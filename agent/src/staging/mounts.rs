@@ -1,7 +1,8 @@
-//! The stage that mounts a job's volumes on the node, once for all jobs that use them. The prepare
-//! step of the same name then binds them into the job's mount namespace.
+//! The stage that mounts a job's volumes on the node, where jobs share a mount if its kind allows
+//! that. The prepare step `mounts` then binds the volumes into the job's mount namespace.
 //!
-//! A volume's *client* is the program that mounts it, such as `rclone`.
+//! A volume's *client* is the program that mounts it, such as `rclone`. A mounted volume is
+//! identified by its *volume directory* on the node, the parent of its mount point.
 
 use super::{Stage, StageFuture, StagedAssignment, secrets};
 use crate::driver::StartFailure;
@@ -81,17 +82,17 @@ impl Stage for MountsStage {
         Box::pin(async move {
             let mut all_losses = Vec::new();
             let job_log = last_task_log(staged);
-            for (bind, directory) in volume_binds(staged) {
+            for (bind, volume_dir) in volume_binds(staged) {
                 let losses = if bind.is_read_only {
                     Vec::new()
                 } else {
-                    flush_and_describe_losses(staged, &directory).await
+                    flush_and_describe_losses(staged, &volume_dir).await
                 };
                 let target_path = display_path(&bind);
                 let losses: Vec<_> =
                     losses.iter().map(|loss| format!("mounts: {target_path}: {loss}")).collect();
                 if let Some(job_log) = &job_log {
-                    if let Some(note) = known_client_defect(&directory)
+                    if let Some(note) = known_client_defect(&volume_dir)
                         && job_log.tail_contains("Input/output error")
                     {
                         job_log.append(&format!("mounts: {target_path}: note: {note}"));
@@ -106,12 +107,12 @@ impl Stage for MountsStage {
 
     fn on_save_timeout(&self, staged: &StagedAssignment) {
         let Some(job_log) = last_task_log(staged) else { return };
-        for (bind, directory) in volume_binds(staged).filter(|(bind, _)| !bind.is_read_only) {
+        for (bind, volume_dir) in volume_binds(staged).filter(|(bind, _)| !bind.is_read_only) {
             let target_path = display_path(&bind);
             job_log.append(&format!(
                 "mounts: {target_path}: the flush timed out; recent writes may be lost"
             ));
-            if let Some(message) = describe_lost_files(&directory) {
+            if let Some(message) = describe_lost_files(&volume_dir) {
                 job_log.append(&format!("mounts: {target_path}: {message}"));
             }
         }
@@ -124,11 +125,11 @@ impl Stage for MountsStage {
             let Some(binds) = read_binds(&staged.shim_dir) else { return };
             let consumer = assignment_tag(staged.shim_input.id);
             for bind in binds.bind_mounts.iter().rev() {
-                if let BindSource::Volume(directory) = &bind.source {
-                    let is_unresponsive = staged.context.volumes.is_unresponsive(directory);
+                if let BindSource::Volume(volume_dir) = &bind.source {
+                    let is_unresponsive = staged.context.volumes.is_unresponsive(volume_dir);
                     release_volume(
                         &staged.context.agent_executable,
-                        directory,
+                        volume_dir,
                         &consumer,
                         is_unresponsive,
                     )
@@ -141,20 +142,20 @@ impl Stage for MountsStage {
 
 /// Flushes a volume. Returns the reasons why some of the job's writes may not have reached the
 /// server.
-async fn flush_and_describe_losses(staged: &StagedAssignment, directory: &str) -> Vec<String> {
-    let flush_result = flush_volume(&staged.context.agent_executable, directory).await;
-    let mut errors = client_errors(directory, &assignment_tag(staged.shim_input.id));
+async fn flush_and_describe_losses(staged: &StagedAssignment, volume_dir: &str) -> Vec<String> {
+    let flush_result = flush_volume(&staged.context.agent_executable, volume_dir).await;
+    let mut errors = client_errors(volume_dir, &assignment_tag(staged.shim_input.id));
     errors.retain(|error| !error.is_retried || flush_result.is_err());
     let mut losses: Vec<String> = errors.iter().map(describe_write_error).collect();
     let Err(reason) = flush_result else { return losses };
     losses.push(format!("{reason}; the most recent writes may be lost"));
-    losses.extend(describe_lost_files(directory));
+    losses.extend(describe_lost_files(volume_dir));
     losses
 }
 
 /// A message that names the files of a volume that were not uploaded, if there are any.
-fn describe_lost_files(directory: &str) -> Option<String> {
-    let pending_names = files_pending_upload(directory);
+fn describe_lost_files(volume_dir: &str) -> Option<String> {
+    let pending_names = files_pending_upload(volume_dir);
     let names =
         pending_names.iter().take(LISTED_FILES_MAX).map(|name| name.escape_debug().to_string());
     let names = names.collect::<Vec<String>>().join(", ");
@@ -163,13 +164,14 @@ fn describe_lost_files(directory: &str) -> Option<String> {
     (count > 0).then(|| format!("files that were not uploaded ({count}): {names}{suffix}"))
 }
 
-/// The assignment's bind mounts of node-wide volumes, each with its volume's directory.
+/// The assignment's bind mounts of volumes that are mounted on the node, each with its volume
+/// directory.
 fn volume_binds(staged: &StagedAssignment) -> impl Iterator<Item = (BindMount, String)> + use<> {
     let binds = read_binds(&staged.shim_dir).into_iter().flat_map(|binds| binds.bind_mounts);
     binds.filter_map(|bind| match &bind.source {
-        BindSource::Volume(directory) => {
-            let directory = directory.clone();
-            Some((bind, directory))
+        BindSource::Volume(volume_dir) => {
+            let volume_dir = volume_dir.clone();
+            Some((bind, volume_dir))
         }
         BindSource::Local(_) | BindSource::Tmpfs(_) => None,
     })
@@ -227,7 +229,7 @@ async fn mount_volumes(staged: &StagedAssignment, secrets: Secrets) -> Result<()
                 .map_err(with_target)?;
         }
         mount_requests.extend(request.map(|request| (&mount_spec.target, request)));
-        // A mount that the job did not request comes from its pool, and is not required.
+        // A mount that the job did not request comes from its pool, and the job may not need it.
         let is_required = requested_paths.contains(&&*mount_spec.target);
         binds.bind_mounts.push(build_bind(mount_spec, source, is_required));
     }
@@ -268,37 +270,37 @@ fn source_and_request(
         kind.is_write_back(spec).then(|| assignment_tag(staged.shim_input.id));
     let key = mount_key(spec, credentials.as_deref(), (exclusive_owner, exclusive_assignment));
     let paths = &staged.context.paths;
-    let directory = paths.volume_mounts().join(&key).to_string_lossy().into_owned();
+    let volume_dir = paths.volume_mounts().join(&key).to_string_lossy().into_owned();
     let cache_prefix = paths.volume_caches().join(&key).to_string_lossy().into_owned();
     let mut programs = staged.shim_input.settings.volume_programs.iter();
     let custom_program = programs.find(|(name, _)| spec.kind.strip_prefix("custom.") == Some(name));
     let custom_program = custom_program.map(|(_, path)| path.clone());
-    let client_cgroups = staged
+    let cgroup_result = staged
         .shim_input
         .settings
         .cgroups()
         .create_cgroup(MOUNT_CLIENT_CGROUP, &CgroupLimits::default());
-    let client_cgroups = client_cgroups.map_err(|error| error.to_string())?;
-    let client_cgroups =
-        client_cgroups.v2_directory().into_iter().chain(client_cgroups.v1_directories());
-    let client_cgroups = client_cgroups.map(|path| path.to_string_lossy().into_owned()).collect();
+    let client_cgroup = cgroup_result.map_err(|error| error.to_string())?;
+    let cgroup_paths =
+        client_cgroup.v2_directory().into_iter().chain(client_cgroup.v1_directories());
+    let cgroup_dirs = cgroup_paths.map(|path| path.to_string_lossy().into_owned()).collect();
     let spec = spec.clone();
     let mount_request = MountRequest {
         spec,
         owner,
         credentials,
-        cgroup_dirs: client_cgroups,
+        cgroup_dirs,
         cache_prefix,
         custom_program,
         proxy: None,
     };
     let operation = VolumeOperation::Mount(Box::new(mount_request));
     let request = HelperRequest {
-        directory: directory.clone(),
+        directory: volume_dir.clone(),
         consumer: assignment_tag(staged.shim_input.id),
         operation,
     };
-    Ok((BindSource::Volume(directory), Some(request)))
+    Ok((BindSource::Volume(volume_dir), Some(request)))
 }
 
 /// The credentials in a volume's secret, if it has one.
@@ -330,8 +332,8 @@ pub(super) fn volume_of(staged: &StagedAssignment, path: &str) -> Option<ImageVo
         binds.rfind(|bind| Path::new(path).starts_with(&bind.target))?;
     let subdirectory = subdirectory.as_deref().unwrap_or(".");
     let (mount_point, source_path) = match source {
-        // A volume is mounted on the subdirectory `at` of its directory.
-        BindSource::Volume(directory) => (Some(format!("{directory}/at")), subdirectory.into()),
+        // A volume's mount point is the subdirectory named `at` in its volume directory.
+        BindSource::Volume(volume_dir) => (Some(format!("{volume_dir}/at")), subdirectory.into()),
         BindSource::Local(directory) => (None, format!("{directory}/{subdirectory}")),
         BindSource::Tmpfs(_) => return None,
     };

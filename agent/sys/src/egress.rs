@@ -138,7 +138,8 @@ pub struct EgressFilter {
 
 impl EgressFilter {
     /// Loads a filter. Each rule is a network, the length of its prefix, and whether it is allowed.
-    /// IPv4 networks are IPv4-mapped. An address that matches no rule is denied.
+    /// An IPv4 network is given as an IPv4-mapped IPv6 network. An address that matches no rule is
+    /// denied.
     pub fn new(rules: &[(Ipv6Addr, u8, bool)]) -> io::Result<EgressFilter> {
         let map = bpf::create_prefix_map(rules)?;
         let load =

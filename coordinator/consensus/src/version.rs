@@ -1,5 +1,5 @@
-//! The program's version, and the commands that it supports. `main` passes them down as a [`BuildInfo`]
-//! value, so that one test can run an older and a newer version together.
+//! The program's version, and the commands that it supports. `main` passes them down as a
+//! [`BuildInfo`] value, so that one test can run an older and a newer version together.
 
 use minicbor::decode::Error as DecodeError;
 use yard_common::id::FeatureLevel;

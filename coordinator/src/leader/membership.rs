@@ -21,11 +21,11 @@ const RECONCILE_INTERVAL: Duration = Duration::from_millis(100);
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs until `stop` is cancelled.
-pub(super) async fn run(member: Arc<LocalCoordinator>, stop: CancellationToken) {
+pub(super) async fn run(coordinator: Arc<LocalCoordinator>, stop: CancellationToken) {
     let mut ticker = Ticker::every(RECONCILE_INTERVAL, stop);
     let mut promotion_checks = PromotionChecks::default();
     while ticker.tick().await {
-        let step = execute_next_step(&member, &mut promotion_checks);
+        let step = execute_next_step(&coordinator, &mut promotion_checks);
         let is_completed = ticker.run_unless_stopped(step).await;
         if !is_completed {
             break;
@@ -35,11 +35,11 @@ pub(super) async fn run(member: Arc<LocalCoordinator>, stop: CancellationToken) 
 
 /// Deletes the record of a coordinator that has left the Raft membership.
 async fn commit_coordinator_left(
-    member: &LocalCoordinator,
+    coordinator: &LocalCoordinator,
     departed_id: MemberId,
 ) -> Result<(), MembershipError> {
     let command = Command::Cluster(ClusterCommand::CoordinatorLeft(departed_id));
-    match member.raft.propose(Actor::Leader, None, &command).await {
+    match coordinator.raft.propose(Actor::Leader, None, &command).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(rejection)) => Err(MembershipError::Refused(rejection.to_string())),
         Err(error) => Err(MembershipError::Refused(error.to_string())),
@@ -47,15 +47,18 @@ async fn commit_coordinator_left(
 }
 
 /// Executes the next step, if there is one.
-async fn execute_next_step(member: &Arc<LocalCoordinator>, promotion_checks: &mut PromotionChecks) {
-    let (_, state) = member.raft.state();
-    let Some(leader_view) = member.raft.leader_view() else { return };
+async fn execute_next_step(
+    coordinator: &Arc<LocalCoordinator>,
+    promotion_checks: &mut PromotionChecks,
+) {
+    let (_, state) = coordinator.raft.state();
+    let Some(leader_view) = coordinator.raft.leader_view() else { return };
     let mut membership = leader_view.membership;
     let mut next_step = membership.next_step(&state.members);
     while let MembershipStep::ChangeVoters(voters) = &next_step {
-        let new_voters = voters.difference(&membership.voters).copied();
+        let added_voters = voters.difference(&membership.voters).copied();
         let unready_learners: Vec<MemberId> =
-            new_voters.filter(|id| !promotion_checks.poll_may_vote(member, *id)).collect();
+            added_voters.filter(|id| !promotion_checks.poll_may_vote(coordinator, *id)).collect();
         if unready_learners.is_empty() {
             break;
         }
@@ -75,14 +78,19 @@ async fn execute_next_step(member: &Arc<LocalCoordinator>, promotion_checks: &mu
         match &next_step {
             MembershipStep::NoChange => Ok(()),
             MembershipStep::AddLearner(id) => {
-                member.raft.add_learner_without_waiting(*id, Peer { address: address_of(id) }).await
+                coordinator
+                    .raft
+                    .add_learner_without_waiting(*id, Peer { address: address_of(id) })
+                    .await
             }
-            MembershipStep::RemoveLearner(id) => member.raft.remove_learner(*id).await,
-            MembershipStep::ChangeVoters(voters) => member.raft.change_voters(voters.clone()).await,
+            MembershipStep::RemoveLearner(id) => coordinator.raft.remove_learner(*id).await,
+            MembershipStep::ChangeVoters(voters) => {
+                coordinator.raft.change_voters(voters.clone()).await
+            }
             MembershipStep::TransferLeadership(successor) => {
-                member.raft.transfer_leadership(*successor).await
+                coordinator.raft.transfer_leadership(*successor).await
             }
-            MembershipStep::DeleteRecord(id) => commit_coordinator_left(member, *id).await,
+            MembershipStep::DeleteRecord(id) => commit_coordinator_left(coordinator, *id).await,
         }
     };
     match timeout(STEP_TIMEOUT, execute_step).await {

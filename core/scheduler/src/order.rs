@@ -121,14 +121,14 @@ impl FamilyRemainder {
     }
 }
 
-/// Yields the turns of the pending jobs of all queues that start tasks.
+/// Yields the turns of the pending jobs. Queues that are set not to start tasks are skipped.
 pub(crate) struct TurnOrder<'a> {
     state: &'a State,
     classes: &'a JobClasses,
     lanes: Vec<Lane<'a>>,
-    /// Lane indexes by precedence. Placements can only lower a lane's precedence, so an outdated
-    /// entry ranks too high, never too low. Each entry is therefore checked again when it reaches
-    /// the top.
+    /// Lane indexes by precedence. Placements can only move a lane back in the order, so an
+    /// outdated entry comes too early, never too late. Each entry is therefore checked again when
+    /// it reaches the top of the heap.
     ranking: BinaryHeap<Reverse<(Precedence, usize)>>,
     /// The index of the last turn's lane, which is not in the ranking; `None` after a promoted or
     /// deferred turn.
@@ -149,8 +149,8 @@ pub(crate) struct TurnOrder<'a> {
 }
 
 impl<'a> TurnOrder<'a> {
-    /// Creates the sequence of a round. In a dry run, `explained_job` gets a turn even if the rest
-    /// of its class is skipped.
+    /// Creates the order of turns for one round. In a dry run, `explained_job` gets a turn even if
+    /// the rest of its class is skipped.
     pub(crate) fn new(
         classes: &'a JobClasses,
         state: &'a State,

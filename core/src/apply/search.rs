@@ -17,9 +17,9 @@ use yard_common::id::{JobId, TaskIndex, TaskRange, WorkspaceId};
 use yard_common::state::TaskState;
 
 impl State {
-    /// Validates a new search. If it extends an earlier search, numbers its tasks after the earlier
-    /// one's, and adds the coordinator memory that the earlier trials occupy to that of the new
-    /// search.
+    /// Validates a new search. It may extend an earlier search, its *base*, and inherit that one's
+    /// trials. Its tasks are then numbered after those of the base, and its `memory_bytes` includes
+    /// that of the base.
     pub(super) fn validate_and_link_to_base_search(
         &self,
         workspace: WorkspaceId,
@@ -29,20 +29,19 @@ impl State {
             return Ok(());
         };
         if let Some(id) = policy.base_search {
-            let earlier_job = self.jobs.get(id).filter(|job| job.workspace == workspace);
-            let earlier_job = earlier_job.ok_or(Rejection::NotFound(Object::Job(id)))?;
-            let compatible_earlier_policy =
-                earlier_job.compiled.search.as_ref().filter(|earlier_policy| {
-                    earlier_job.state.is_terminal()
-                        && (&earlier_policy.parameter_names, &earlier_policy.objective)
-                            == (&policy.parameter_names, &policy.objective)
-                });
+            let base_job = self.jobs.get(id).filter(|job| job.workspace == workspace);
+            let base_job = base_job.ok_or(Rejection::NotFound(Object::Job(id)))?;
+            let compatible_base_policy = base_job.compiled.search.as_ref().filter(|base_policy| {
+                base_job.state.is_terminal()
+                    && (&base_policy.parameter_names, &base_policy.objective)
+                        == (&policy.parameter_names, &policy.objective)
+            });
             let mismatch_rejection =
                 || Rejection::invalid("search.extends", detail::search_differs(id));
             policy.memory_bytes = policy.memory_bytes.saturating_add(
-                compatible_earlier_policy.ok_or_else(mismatch_rejection)?.memory_bytes,
+                compatible_base_policy.ok_or_else(mismatch_rejection)?.memory_bytes,
             );
-            array.tasks.first = earlier_job.tasks.range().end();
+            array.tasks.first = base_job.tasks.range().end();
         }
         check_range("search.samples", array.tasks.end(), 1, SEARCH_TRIALS_MAX)?;
         check_range("search.params", policy.memory_bytes, 0, SEARCH_BYTES_MAX)
@@ -50,9 +49,9 @@ impl State {
 
     /// The initial state of a job's search.
     pub(super) fn new_search(&self, compiled: &CompiledJob) -> Option<Box<Search>> {
-        let earlier_search =
+        let base_search =
             compiled.search.as_ref()?.base_search.and_then(|id| self.jobs.get(id)?.search.as_ref());
-        let trials = earlier_search.map(|search| search.trials.clone()).unwrap_or_default();
+        let trials = base_search.map(|search| search.trials.clone()).unwrap_or_default();
         Some(Box::new(Search { trials, ..Search::default() }))
     }
 
@@ -66,7 +65,7 @@ impl State {
         trial_parameters: &[SampledParameters],
     ) -> Result<Reply, Rejection> {
         let job = self.jobs.get(id).ok_or(Rejection::NotFound(Object::Job(id)))?;
-        // `draws` is the former name of this field. Rejections are hashed, so it must stay.
+        // Rejections are hashed, so this one must keep `draws` as its name for `trial_parameters`.
         check_range("draws", trial_parameters.len() as u64, 0, SEARCH_SAMPLES_MAX as u64)?;
         if job.revision != revision {
             return Err(Rejection::Changed(Object::Job(id)));
@@ -138,8 +137,8 @@ impl State {
         }
     }
 
-    /// Promotes trials to the next rung where failed ones have freed a slot. Cancels the remaining
-    /// trials if the search is aborted or exhausted.
+    /// Promotes paused trials into the slots at the next rung that disqualified trials, such as
+    /// failed ones, have freed. Cancels the remaining trials if the search is aborted or exhausted.
     pub(super) fn update_search(&mut self, context: &mut Context, id: JobId) {
         let Job { compiled, search, .. } = &mut self.jobs[id];
         let (Some(policy), Some(search)) = (&compiled.search, search) else { return };

@@ -1,7 +1,7 @@
 //! Detects stalled attempts, and stops those that stall for too long.
 //!
 //! An assignment is stalled while its node reports its ranks as inactive; without such a report it
-//! counts as active. An attempt is stalled while all of its running assignments are. Its stall
+//! counts as active. An attempt is stalled while all of its unfinished assignments are. Its stall
 //! begins when the last of them stalled.
 
 use super::Context;

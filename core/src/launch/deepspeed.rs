@@ -16,8 +16,9 @@ pub(super) const DEEPSPEED: Launcher = Launcher {
     build_settings,
 };
 
-/// The script that wraps `deepspeed`. The host names only have to be distinct, since they are never
-/// resolved. [`super::Wrapper::new`] defines two shell variables for it:
+/// The script that wraps `deepspeed`. It writes a hostfile with placeholder host names, which only
+/// have to be distinct, since they are never resolved. [`super::Wrapper::new`] defines two shell
+/// variables for the script:
 ///
 /// - `$next`: the real `deepspeed` program
 /// - `$each`: the number of processes to start on this node

@@ -18,8 +18,8 @@ pub const STALL_THRESHOLD_MS: u64 = 1_000;
 ///
 /// Invariants: from the instant at which a promise for a lease is created, that lease is never
 /// acknowledged again. Only a node's committed lease is acknowledged, and only while the latest
-/// membership in this coordinator's log is applied. An acknowledgment under a membership therefore
-/// reflects every loss of a node that was committed before that membership.
+/// membership in this coordinator's log is applied. So when a coordinator acknowledges under a
+/// membership, it has applied every loss of a node that was committed before that membership.
 #[derive(Clone, Debug)]
 pub struct LeaseGrantor {
     member: MemberId,
@@ -44,7 +44,8 @@ pub struct LeaseGrantor {
 /// A coordinator's record of one node.
 #[derive(Clone, Copy, Debug, Default)]
 struct NodeRecord {
-    /// The committed lease, as applied; `None` before the node is applied after a restart.
+    /// The node's lease in this coordinator's applied state. After a restart, it is `None` until
+    /// [`LeaseGrantor::on_lease_applied`] is called for the node.
     committed_lease: Option<LeaseId>,
     /// When the last renewal arrived. Even a refused one shows that the node was alive.
     last_renewal_at_ms: Option<u64>,
@@ -117,9 +118,9 @@ impl LeaseGrantor {
     /// acknowledges renewals immediately, but promises nothing until the longest lease that it may
     /// have forgotten has expired.
     ///
-    /// `longest_times` is the longest lease of any pool, and is the same on all coordinators. To
-    /// shorten it safely, first shorten all nodes' leases to the new value, and then wait for the
-    /// duration of the old one.
+    /// `longest_times` has the durations for the longest lease of any pool, and is the same on all
+    /// coordinators. To shorten that lease safely, first shorten all nodes' leases to the new
+    /// value, and then wait for the duration of the old one.
     #[must_use]
     pub fn new(
         member: MemberId,
@@ -205,7 +206,8 @@ impl LeaseGrantor {
 
     /// Records the committed lease of a node, from a snapshot or from an applied command.
     pub fn on_lease_applied(&mut self, node: NodeId, lease: LeaseId) {
-        // A node that has just joined needs time for its first heartbeat.
+        // A node that has just joined needs time for its first heartbeat. The last call of
+        // `record_liveness` stands for the time of the join.
         let new_record_at = |joined_at_ms| NodeRecord {
             monitored_since_ms: joined_at_ms,
             no_promise_until_ms: joined_at_ms + self.longest_times.lease_ms(),
@@ -363,7 +365,8 @@ impl LeaseGrantor {
         self.heartbeat_age_ms(node, now_ms).saturating_sub(allowance_ms)
     }
 
-    /// The heartbeat interval for a fleet of the current size.
+    /// The heartbeat interval that this coordinator proposes to nodes, for a fleet of the current
+    /// size.
     #[must_use]
     pub fn proposed_interval_ms(&self) -> u64 {
         heartbeat::proposed_interval_ms(self.nodes.len())

@@ -83,8 +83,9 @@ impl FailuresByNode {
             .map(|record| record.node)
     }
 
-    /// Records that tasks failed on a node; `failure` describes the last of them. If the list is
-    /// full, the node with the oldest failure is dropped.
+    /// Records that tasks failed on a node. `failure` describes the last of them, and its
+    /// `consecutive_failure_count` is added to the node's. If the list is full, the node with the
+    /// oldest failure is dropped.
     pub(crate) fn record_failure(&mut self, failure: FailureOnNode) {
         let position = self.0.iter().position(|record| record.node == failure.node);
         let previous_record = position.map(|index| self.0.remove(index));

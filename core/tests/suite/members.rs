@@ -20,16 +20,12 @@ fn member_ids(numbers: &[u64]) -> BTreeSet<MemberId> {
     numbers.iter().copied().map(MemberId).collect()
 }
 
-/// Commits a Raft membership. With `next_voters`, it is a joint membership (Raft's joint
-/// consensus).
-fn commit_membership(cluster: &mut TestCluster, voters: &[u64], next_voters: Option<&[u64]>) {
-    let next_voters = next_voters.map(member_ids);
+/// Commits a Raft membership. With `new_voters`, it is a joint membership (Raft's joint consensus).
+fn commit_membership(cluster: &mut TestCluster, voters: &[u64], new_voters: Option<&[u64]>) {
+    let new_voters = new_voters.map(member_ids);
     cluster.apply_ok(
         Actor::Leader,
-        Command::Cluster(ClusterCommand::SetVoters {
-            voters: member_ids(voters),
-            new_voters: next_voters,
-        }),
+        Command::Cluster(ClusterCommand::SetVoters { voters: member_ids(voters), new_voters }),
     );
 }
 

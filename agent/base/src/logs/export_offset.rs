@@ -1,4 +1,5 @@
-//! The position of a stream's log export, stored in a sidecar file next to the stream's file.
+//! Maps offsets in an exported log to offsets in its stream. The mapping is stored in a sidecar
+//! file next to the stream's file.
 //!
 //! The length of the exported file shows how much has been exported, and the sidecar maps that
 //! length to a stream offset. The mapping changes at each gap, where a marker line replaces the

@@ -46,8 +46,8 @@ impl Sandbox {
         config.env.iter().chain(&root.info.env).for_each(|(name, value)| set_variable(name, value));
         set_variable("USER", user_name);
         set_variable("LOGNAME", user_name);
-        // Override the image's `HOME`, which belongs to its `USER` and is not writable by other
-        // users.
+        // Override the image's `HOME`: it belongs to the user that the image was built for, and is
+        // not writable by other users.
         set_variable("HOME", if image.mounts_home { &self.account.home } else { user_home });
     }
 

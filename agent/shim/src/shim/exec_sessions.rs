@@ -129,7 +129,7 @@ impl ExecSessions {
 }
 
 impl Shim {
-    /// Serves exec sessions.
+    /// Accepts new connections, and does the pending I/O of every exec session.
     pub(super) fn serve_exec_sessions(&mut self) {
         self.exec_sessions.accept_connections();
         for session in std::mem::take(&mut self.exec_sessions.sessions) {
@@ -198,10 +198,13 @@ impl Shim {
                 Ok(pid) => (ExecReply::Started, Some(pid)),
                 Err(problem) => (ExecReply::Refused(problem), None),
             },
-            ExecRequest::Checkpoint(tasks) => match self.request_checkpoint(*tasks, "user") {
-                Ok(process_count) => (ExecReply::CheckpointRequested(process_count), None),
-                Err(problem) => (ExecReply::Refused(problem), None),
-            },
+            ExecRequest::Checkpoint(tasks) => {
+                let reason = "user";
+                match self.request_checkpoint(*tasks, reason) {
+                    Ok(process_count) => (ExecReply::CheckpointRequested(process_count), None),
+                    Err(problem) => (ExecReply::Refused(problem), None),
+                }
+            }
         };
         // The next poll detects a disconnected client.
         let _ = connection.send(&reply);

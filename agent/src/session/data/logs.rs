@@ -28,13 +28,13 @@ const UNKNOWN_ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves a request for logs.
 pub(super) async fn handle_request(
-    shared: &Arc<SessionState>,
+    session: &Arc<SessionState>,
     request: ReadLogsRequest,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
-    let attempt_ref = AttemptRef::new(shared, request.assignment)?;
+    let attempt_ref = AttemptRef::new(session, request.assignment)?;
     let logs =
-        AttemptLogs::new(&shared.paths, attempt_ref.job, attempt_ref.task, attempt_ref.attempt);
+        AttemptLogs::new(&session.paths, attempt_ref.job, attempt_ref.task, attempt_ref.attempt);
     let cursors = cursors_for_sources(&request.sources)?;
     let start_filter =
         StartFilter { tail_lines: request.tail_lines, since_wall_ms: request.since_wall_ms };
@@ -209,7 +209,8 @@ impl LogFollower {
         let has_opened_existing_files = self.has_opened_existing_files;
         let open_reader = run_blocking(move || {
             let requested_log = match first_rank {
-                // In a request for the prepare log, this special rank selects the findings file.
+                // In a request for the prepare log, this special rank selects the file of findings:
+                // problems that the node observed, and that did not fail the task.
                 _ if is_prepare_log && local_rank == Finding::FINDINGS_FILE_LOCAL_RANK => {
                     logs.open_findings()
                 }
@@ -260,7 +261,7 @@ fn open_if_exists(
     }
 }
 
-/// Opens the launcher's log or the preparation log as a substitute for the log of the node's first
+/// Opens the launcher's log or the prepare log as a substitute for the log of the node's first
 /// rank, if that rank finished without writing anything. Such a log explains why the job failed to
 /// start.
 fn open_fallback_log(
@@ -318,8 +319,8 @@ fn stream_to_proto(kind: StreamKind) -> i32 {
     .into()
 }
 
-/// The offset at which the last `line_count` lines start. The result is at most `TAIL_BYTES_MAX`
-/// before the end, and no gap follows it.
+/// The offset at which the last `line_count` lines start. The result is at most
+/// [`LOG_TAIL_SCAN_BYTES_MAX`] before the end, and no gap follows it.
 fn tail_offset(reader: &LogStreamReader, line_count: u32) -> Result<u64, DataError> {
     let size = reader.size().map_err(log_error_to_data_error)?;
     let mut min_offset = size.saturating_sub(LOG_TAIL_SCAN_BYTES_MAX);
@@ -360,9 +361,10 @@ fn read_after_last_gap(
             return Ok((start, bytes));
         }
         match reader.read(offset, len).map_err(log_error_to_data_error)? {
+            // A file that was just truncated yields no bytes.
             LogPiece::Bytes(chunk) if chunk.is_empty() => return Ok((start, bytes)),
             LogPiece::Bytes(chunk) => bytes.extend_from_slice(&chunk),
-            // Restart after the gap. A file that was just truncated yields no bytes.
+            // Restart after the gap.
             LogPiece::Gap { resume_offset, .. } => {
                 start = resume_offset.max(offset + 1);
                 bytes = Vec::new();

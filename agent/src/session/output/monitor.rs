@@ -19,7 +19,8 @@ use yard_common::spec::storage::Logs;
 use yard_core::agent::{AssignmentId, Chain};
 use yard_runtime::files;
 
-/// The `tracing` target of this module, by which filters of the agent's own log select it.
+/// The `tracing` target. It differs from the module path so that existing log filters keep
+/// matching.
 const LOG_TARGET: &str = "yard_agent::session::output::limits";
 
 /// One attempt of a task that has logs on this node.
@@ -50,7 +51,7 @@ pub(super) struct LogScan {
     pub(super) running_attempts: Vec<TaskAttempt>,
     /// Attempts that have finished since the last scan.
     pub(super) finished_attempts: Vec<TaskAttempt>,
-    /// The running and finished attempts that have a pending export.
+    /// The pending exports of the running and finished attempts.
     pub(super) pending_exports: Vec<PendingExport>,
 }
 
@@ -142,8 +143,8 @@ impl LogMonitor {
         }
         for ReleasedAssignment { id, job, chain } in released_assignments {
             let state = self.assignments.remove(&id);
-            // The settings of an assignment that was never scanned are unknown, so check for an
-            // export.
+            // The settings of an assignment that was never scanned are unknown, so assume that it
+            // may have an export.
             let is_exported = state.as_ref().is_none_or(|state| state.is_exported);
             let first_unfinished_position =
                 state.as_ref().map_or(0, |state| state.finished_task_count);

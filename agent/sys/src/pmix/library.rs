@@ -1,7 +1,8 @@
 //! Bindings to the PMIx library, following its headers `pmix.h` and `pmix_server.h`.
 //!
 //! **Invariant:** only interfaces that are identical from version 4.1 to 5 are declared here. The
-//! library builds the attribute arrays itself, so this code need not know the size of an attribute.
+//! library builds the arrays of *attributes* (key-value pairs, `pmix_info_t`) itself, so this code
+//! need not know the size of an attribute.
 
 use nix::libc::{self, c_char, c_int, c_void};
 use std::ffi::{CStr, CString};
@@ -89,7 +90,8 @@ pub(super) struct ServerCallbacks {
     pub(super) abort: AbortCallback,
     /// A PMIx fence: a barrier among ranks, with an exchange of data.
     pub(super) fence: FenceCallback,
-    /// `direct_modex`: a request for the data that a rank of another node has published.
+    /// A request for the data that a rank of another node has published. PMIx calls this a direct
+    /// modex (module exchange).
     pub(super) modex: ModexCallback,
     pub(super) unused_before_job_control: [Unimplemented; 14],
     pub(super) job_control: JobControlCallback,
@@ -202,11 +204,11 @@ functions! {
     release, c"PMIx_Info_list_release", (*mut c_void);
     /// Encodes a list of node names as a node map.
     map_nodes, c"PMIx_generate_regex", (*const c_char, *mut *mut c_char) -> Status;
-    /// Encodes the ranks of each node as a process map.
+    /// Encodes the ranks of each node as a rank map.
     map_ranks, c"PMIx_generate_ppn", (*const c_char, *mut *mut c_char) -> Status;
     /// Initializes the server with its callbacks and attributes.
     init, c"PMIx_server_init", (*const ServerCallbacks, *const c_void, usize) -> Status;
-    /// Registers a namespace. This function, `register_rank` and `deregister` block until
+    /// Registers a namespace. This function, `register_rank` and `deregister_namespace` block until
     /// completion if no callback is given.
     register, c"PMIx_server_register_nspace",
         (*const c_char, c_int, *const c_void, usize, DoneCallback, *mut c_void) -> Status;

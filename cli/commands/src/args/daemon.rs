@@ -322,6 +322,7 @@ pub struct ProviderInstallArgs {
     pub service: ServiceInstallArgs,
 }
 
+// Shared by the provider and the portal.
 /// The installation of any service.
 #[derive(Debug, Args)]
 pub struct ServiceInstallArgs {

@@ -1,7 +1,7 @@
 //! Translates the job and cluster files of Azure Batch AI. The module does no I/O.
 //!
 //! - `source`: the input, and which of its settings were used
-//! - `job`: the job file; `toolkit`: its launcher and command
+//! - `job`: the resulting job file; `toolkit`: its launcher and command
 //! - `cluster`, `volumes`: the commands that create the pool and the volumes
 //!
 //! **Invariants.** Every setting is either translated or named in a note. The values of credential
@@ -55,8 +55,8 @@ struct ImportedJob {
     notes: Vec<String>,
 }
 
-/// Translates a job file, and optionally the file of its cluster. `provider` is the name of the
-/// service that will create the pool's VMs.
+/// Translates the JSON of a Batch AI job, and optionally that of its cluster, into a job file and
+/// setup commands. `provider` is the name of the service that will create the pool's VMs.
 ///
 /// # Errors
 /// Returns a message that names the missing or invalid setting.

@@ -89,7 +89,7 @@ impl Exclusion {
         match self {
             Exclusion::Always => "always excluded",
             Exclusion::SpecialFile => "not a regular file",
-            Exclusion::Yardignore(source) | Exclusion::Gitignore(source) => source,
+            Exclusion::Yardignore(location) | Exclusion::Gitignore(location) => location,
         }
     }
 }
@@ -104,7 +104,7 @@ struct Walk<'a> {
     unlisted_repositories: Vec<PathBuf>,
     /// Whether git's ignore files have excluded an entry.
     has_gitignore_exclusions: bool,
-    /// The sources (`FILE:LINE`) of the `!` lines that need no further warning: each has either
+    /// The locations (`FILE:LINE`) of the `!` lines that need no further warning: each has either
     /// included an entry, or been warned about already.
     used_or_reported_includes: BTreeSet<String>,
     /// The excluded directories that `warn_of_ineffective_includes` examines, each with the
@@ -232,6 +232,7 @@ impl Walk<'_> {
     }
 
     /// Switches `rules` to the tracked files and exclude files of the repository at `work_tree`.
+    /// The walk enters that repository at `directory`, which is `work_tree` or below it.
     fn enter_repository(
         &mut self,
         work_tree: &Path,
@@ -244,7 +245,7 @@ impl Walk<'_> {
             self.unlisted_repositories.push(work_tree.to_path_buf());
         }
         rules.tracked = Rc::new(tracked.unwrap_or_default());
-        // The ignore rules of a repository do not apply inside its submodules.
+        // The ignore rules of an enclosing repository do not apply inside its submodules.
         if self.is_in_repository {
             rules.gitignore_files.clear();
         }
@@ -449,15 +450,15 @@ impl Walk<'_> {
                     .rev()
                     .find_map(|file| file.matching_rule(&path, is_dir, has_excluded_ancestor));
                 match rule.filter(|rule| rule.is_include) {
-                    Some(Rule { location: source, .. })
-                        if !self.used_or_reported_includes.contains(&source) =>
+                    Some(Rule { location, .. })
+                        if !self.used_or_reported_includes.contains(&location) =>
                     {
                         let name = self.display_path(&path);
                         self.selection.warnings.push(format!(
-                            "{source}: the line does not include {name}, because its directory \
+                            "{location}: the line does not include {name}, because its directory \
                              is excluded\n  fix: write the path, as in !{name}"
                         ));
-                        self.used_or_reported_includes.insert(source);
+                        self.used_or_reported_includes.insert(location);
                     }
                     _ if is_dir => {
                         self.directories_to_examine.push_back((path, yardignore_files.clone()));

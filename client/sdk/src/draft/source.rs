@@ -94,7 +94,7 @@ impl JobSource {
     }
 
     /// Declares an output: `NAME` for the directory `$YARD_OUTPUT_<NAME>`, or `./PATH` or
-    /// `NAME=PATH` for a path below the working directory.
+    /// `NAME=PATH` for a path that the job writes. A relative path starts at the working directory.
     #[must_use]
     pub fn output(mut self, output: impl Into<String>) -> JobSource {
         self.fields.outputs.push(output.into());

@@ -12,8 +12,8 @@ fn job_source(file: Option<&str>, words: &[&str]) -> JobSource {
     }
 }
 
-/// The loader of the parameter file, for jobs that must not have one. That file (`--each`) has one
-/// row of parameters per task.
+/// A `load_rows` function for tests whose job has no parameter file (`--each`, a file with one row
+/// of parameters per task).
 fn panic_on_parameter_file(path: &Path) -> Result<Vec<u8>, Error> {
     panic!("unexpected read of {}", path.display())
 }
@@ -330,7 +330,7 @@ fn python_script_inside_the_code_runs_from_its_uploaded_path() {
         "{}",
         json_for_script("src/a.py")
     );
-    // A script outside the code is not uploaded, so its text becomes the command.
+    // A script outside the code directory is not uploaded, so its text becomes the command.
     let text = json_for_script("/elsewhere/a.py");
     assert!(text.contains(r#""command":"print(__file__)"#), "{text}");
 }

@@ -13,7 +13,8 @@ const NODE: NodeId = NodeId(7);
 /// Matches any attempt in `find_attempt`.
 const ANY_ATTEMPT: AttemptNumber = AttemptNumber(0);
 
-/// Records an applied command. Where only the events matter, tests pass an empty plan.
+/// Records an applied command with its reply and events. Tests that need only the events pass an
+/// empty plan as the command.
 fn apply(history: &AttemptHistory, command: Command, reply: Reply, events: Vec<Event>) {
     apply_at(history, Stamp { cluster_ms: 5, wall_ms: 6 }, command, reply, events);
 }

@@ -16,7 +16,7 @@ use yard_core::state::State;
 use yard_proto::v1::AuditRecord;
 
 /// Builds the audit record of a command, given the state before it was applied. Returns `None` for
-/// commands that the cluster issues on its own.
+/// commands that are not audited, mainly those that the cluster issues on its own.
 #[must_use]
 pub fn build_audit_record(
     state: &State,
@@ -28,8 +28,7 @@ pub fn build_audit_record(
         matches!(command, Command::Cluster(ClusterCommand::RaiseFeatureLevel(_)));
     let user_name = match (envelope.actor, reply) {
         (Actor::User(_), _) => state.name_of_actor(envelope.actor),
-        // A bearer is a caller that has only a token. If the token signed a user in, name that
-        // user.
+        // The caller has only a token. If the token signed a user in, name that user.
         (Actor::TokenBearer, Ok(Reply::LoggedIn(user) | Reply::SessionRedeemed { user, .. })) => {
             state.name_of_actor(Actor::User(*user))
         }

@@ -66,7 +66,8 @@ fn oldest_jobs_of_the_user_with_the_most_data_are_evicted_first() {
             .unwrap()
             .is_some()
     };
-    assert_eq!(["", "u'1", "u'0"].map(has_evicted_jobs), [true, true, false]);
+    let any_owner = "";
+    assert_eq!([any_owner, "u'1", "u'0"].map(has_evicted_jobs), [true, true, false]);
 }
 
 #[test]
@@ -121,7 +122,7 @@ fn a_database_of_an_earlier_version_is_extended_and_keeps_its_schema_number() {
     let legacy_connection =
         rusqlite::Connection::open(directory.path().join("history.db")).unwrap();
     legacy_connection.execute_batch(include_str!("../schema.sql")).unwrap();
-    // Give the database the id 7.
+    // Give the database the id 7: the row of member 0 in `cursors` holds the database's own id.
     legacy_connection.execute_batch("INSERT INTO cursors VALUES (0, 7, 0)").unwrap();
     // Inserts a job with the SQL statements of earlier versions. After a downgrade, these
     // statements also run on the extended schema.

@@ -167,10 +167,10 @@ impl Api {
 
 /// Binds the request id of a token-authenticated call to the public key in its CSR.
 ///
-/// A retry gets the original reply, and with it a certificate. With this binding, a retry with
-/// another key is a new request, which fails because the token is consumed. Older agents generate a
-/// new key for each try. So the id is returned unchanged until the cluster reaches the feature
-/// level that introduced the binding, `USER_QUOTAS`.
+/// A retry gets the original reply, and with it a certificate for the key in the retry's CSR. With
+/// this binding, a retry with another key is a new request, which fails because the token is
+/// consumed. Older agents generate a new key for each try. So the id is returned unchanged until
+/// the cluster reaches the feature level that introduced the binding, `USER_QUOTAS`.
 pub(crate) fn key_bound_request_id(
     state: &State,
     request_id: &bytes::Bytes,

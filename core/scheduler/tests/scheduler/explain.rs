@@ -11,9 +11,9 @@ use yard_scheduler::{Constraint, Explanation, SchedulerInputs, SuggestedChange, 
 
 const FIRST_TASK_INDEX: u32 = 0;
 
-/// Submits two arrays, the second of which depends on the first index by index, and explains the
-/// second one's first task. `before_submit` modifies the second job, and `after_submit` acts on the
-/// cluster.
+/// Submits two array jobs, where each task of the second depends on the task with the same index in
+/// the first. Returns the explanation for the second job's first task. `before_submit` modifies the
+/// second job, and `after_submit` acts on the cluster.
 fn explain_dependent_task(
     before_submit: impl FnOnce(&mut CompiledJob),
     after_submit: impl FnOnce(&mut TestCluster, JobId),

@@ -140,9 +140,9 @@ fn a_job_that_crashes_spot_machines_runs_out_of_retries() {
         let mut cloud = cloud_with_spot_pool();
         let retry = RetryPolicy { infra: 1, ..RetryPolicy::default() };
         let job = cloud.cluster.submit(CompiledJob { retry, ..single_task_job() });
-        // A lost spot machine may have been reclaimed, so the task is queued again first, and is
-        // charged a retry later. The second loss exceeds the limit only once the task is already
-        // queued, so the task fails at the third.
+        // A lost spot machine may have been reclaimed, so the task is queued again immediately. The
+        // retry is charged only afterwards, when the node returns or is deleted as unreachable. So
+        // the task runs a third time, although its second loss exceeded the limit of one retry.
         for expected_states in ["0:Queued", "0:Queued", "0:Failed"] {
             let (id, node, _) = start_on_new_machine(&mut cloud, job);
             cloud.cluster.mark_lost(node);

@@ -35,7 +35,8 @@ touch "$brick.ready"
 wait
 "#;
 
-/// A Gluster server on the user's machine, with one volume named `sets`.
+/// A Gluster server with one volume named `sets`. It runs on [`USER_MACHINE`], the simulated
+/// machine of the test itself.
 struct GlusterServer {
     process: Child,
     brick: PathBuf,

@@ -62,14 +62,14 @@ impl HungFilesystem {
         let directory = directory.expect("a directory can be created");
         let guard = CleanupGuard::for_mounts(directory.path().as_os_str());
         let mount_point = directory.path().join(HUNG_MOUNT_NAME);
-        let control_dir = directory.path().join(FUSECTL_MOUNT_NAME);
-        [&mount_point, &control_dir].into_iter().for_each(|path| create_private_dir(path));
+        let fusectl_dir = directory.path().join(FUSECTL_MOUNT_NAME);
+        [&mount_point, &fusectl_dir].into_iter().for_each(|path| create_private_dir(path));
         let options = "fd=0,rootmode=40000,user_id=0,group_id=0";
         assert!(
             run_mount("fuse", options, &mount_point, Some(&device)),
             "this test needs to mount FUSE"
         );
-        let abort_file = control_dir.join(minor_device_number(&mount_point)).join("abort");
+        let abort_file = fusectl_dir.join(minor_device_number(&mount_point)).join("abort");
         let has_pending_request = Arc::new(AtomicBool::new(false));
         let server = {
             let has_pending_request = Arc::clone(&has_pending_request);
@@ -82,9 +82,9 @@ impl HungFilesystem {
             server: Some(server),
             _guard: guard,
         };
-        let is_control_mounted = run_mount("fusectl", "rw", &control_dir, None);
+        let is_fusectl_mounted = run_mount("fusectl", "rw", &fusectl_dir, None);
         assert!(
-            is_control_mounted && filesystem.abort_file.exists(),
+            is_fusectl_mounted && filesystem.abort_file.exists(),
             "fusectl must provide the abort file"
         );
         filesystem

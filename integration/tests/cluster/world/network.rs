@@ -87,7 +87,7 @@ impl Network {
         format!("10.77.0.{machine}")
     }
 
-    /// Gives a machine an additional address: the one that `other_machine` would have.
+    /// Gives `machine` the address of the machine number `other_machine`, in addition to its own.
     pub(crate) fn add_address(&self, machine: u8, other_machine: u8) {
         let netns = self.namespace(machine);
         let address = Network::address(other_machine);

@@ -74,9 +74,9 @@ const S3FS_CACHE_TIME_S: u32 = 10;
 const KEY_FILE: &str = "key";
 /// The environment variable that holds the path of [`KEY_FILE`].
 const KEY_FILE_VARIABLE: &str = "VOLUME_KEY_FILE";
-/// The `credential_process` of rclone's AWS SDK. It prints credentials as a JSON object, with an
-/// expiry in 5 seconds, so the SDK runs it again and finds a new key quickly. The script prints the
-/// start of that object, and [`KEY_FILE`] has the rest.
+/// The script that the AWS setting `credential_process` makes rclone run. It prints credentials as
+/// a JSON object, with an expiry in 5 seconds, so rclone runs it again and finds a new key quickly.
+/// The script prints the start of that object, and [`KEY_FILE`] has the rest.
 const CREDENTIAL_PROCESS_SCRIPT: &str = r#"printf '{"Version": 1, "Expiration": "%s", ' \
     "$(date -u -d '+5 seconds' +%Y-%m-%dT%H:%M:%SZ)"
 cat "$VOLUME_KEY_FILE"
@@ -215,7 +215,8 @@ fn rclone_invocation(
     Ok(invocation)
 }
 
-/// Passes a new key to rclone, unless the server rejects it: a typo must not break running jobs.
+/// Passes a new key to the running rclone, unless the server rejects the key: a typo must not break
+/// running jobs.
 pub(super) fn update_rclone_key(
     record: &ClientRecord,
     request: &MountRequest,
@@ -227,7 +228,7 @@ pub(super) fn update_rclone_key(
         return Ok(());
     };
     // Check the new key first, from a separate file. The appended `KEY_FILE_VARIABLE` overrides the
-    // recorded one, so that the credential script reads that file.
+    // one in `record.variables`, so that the credential script reads that file.
     let mut variables = record.variables.clone();
     variables.push((
         KEY_FILE_VARIABLE.into(),

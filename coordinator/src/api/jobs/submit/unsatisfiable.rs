@@ -33,7 +33,7 @@ pub(super) fn dry_run_warning(state: &State, explanation: &Explanation) -> Optio
         return pool_wait::submission_warning(&pool_waits_to_proto(state, waits));
     }
     if state.jobs[job].compiled.shape.selector.spot == Some(true) {
-        // `capacity_warning` already reports this cause.
+        // `capacity_warning` already warns about a job that requires spot VMs and cannot get any.
         return None;
     }
     let missing_capabilities =
@@ -43,7 +43,7 @@ pub(super) fn dry_run_warning(state: &State, explanation: &Explanation) -> Optio
             }
             _ => None,
         });
-    // The warning names no jobs.
+    // The warning must name no other jobs, so none counts as visible.
     let is_visible = |_: JobId| false;
     let explanation_message =
         message::explanation_to_proto(state, explanation, state.now_ms(), &is_visible);
@@ -80,7 +80,8 @@ fn budget_warning(state: &State, queue: &Queue, submission: &JobSubmission) -> O
     pool_wait::submission_warning(&pool_waits_to_proto(state, &[wait]))
 }
 
-/// A warning if too few nodes match each of the job's shapes. Does not run the scheduler.
+/// A warning if none of the job's shapes can get enough nodes, existing or ordered, or if an
+/// exhausted budget blocks the job. Does not run the scheduler.
 pub(super) fn capacity_warning(state: &State, submission: &JobSubmission) -> Option<Warning> {
     let queue = state.queues.get(submission.queue)?;
     if let Some(warning) = budget_warning(state, queue, submission) {
@@ -121,8 +122,8 @@ pub(super) fn capacity_warning(state: &State, submission: &JobSubmission) -> Opt
     let pool: Option<PoolId> = allowed_nodes().map(|node| node.pool).next().or(shape.pool);
     let pool = pool.and_then(|pool| state.pools.get(pool));
     let mut amounts = pool.map_or(Amounts::ZERO, |pool| pool.per_node_amounts(group));
-    // Default amounts that follow from another requested resource are not the cause, so the warning
-    // omits them.
+    // The warning omits default amounts that are derived from another requested resource, since the
+    // user did not request them.
     if group.memory == RequestedAmount::Auto {
         amounts.memory_bytes = 0;
     }
@@ -217,8 +218,8 @@ pub(super) fn elastic_warning(state: &State, submission: &JobSubmission) -> Opti
     Some(Warning { field: "nodes".into(), message, fix })
 }
 
-/// The first group of a shape that could ever fit on too few nodes, and the number of those nodes.
-/// Counting stops at the group's minimum, so this is cheap for jobs that fit.
+/// The first group of a shape for which too few nodes are suitable even when empty, and the number
+/// of suitable nodes. Counting stops at the group's minimum, so this is cheap for jobs that fit.
 pub(crate) fn find_group_with_too_few_nodes<'a>(
     state: &State,
     queue: &Queue,
