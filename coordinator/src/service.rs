@@ -81,7 +81,7 @@ pub struct Options {
     pub inline_mounts: Vec<InlineMountRule>,
     /// The limits on free disk space.
     pub disk: DiskOptions,
-    /// The limit on the space for the outputs and logs of deleted machines, in bytes.
+    /// The disk space that the outputs and logs of deleted machines may take, in bytes.
     pub evacuated_bytes_max: u64,
     /// The settings of the history database.
     pub history: HistoryOptions,
@@ -114,10 +114,10 @@ impl Options {
         }
     }
 
-    /// Replaces the data directory. If `keys_dir` was the default for the old data directory, it
-    /// becomes the default for the new one. But if the new data directory exists and only the old
-    /// key directory does too, `keys_dir` is kept: clusters from before feature level 6 have their
-    /// keys there.
+    /// Replaces the data directory. A `keys_dir` that was the default for the old data directory
+    /// becomes the default for the new one. The exception is an existing data directory whose
+    /// default key directory is missing, while the old `keys_dir` exists: clusters from before
+    /// feature level 6 have their keys there.
     #[must_use]
     pub fn with_data_dir(self, data_dir: PathBuf) -> Options {
         let is_default = self.keys_dir == sealing_keys::default_keys_dir(&self.data_dir);
@@ -158,7 +158,7 @@ pub enum ServeError {
     /// The Raft log cannot be opened, or Raft cannot start.
     #[error("cannot start the coordinator")]
     Start(#[from] proposer::StartError),
-    /// A disk failure or a broken invariant: the process must exit with [`EXIT_FATAL`].
+    /// A disk failure, a broken invariant or a similar error, after which the process must exit.
     #[error("the coordinator stopped after a fatal error")]
     Fatal(#[source] Arc<FatalError>),
     /// One of the coordinator's Tokio tasks exited or panicked.
@@ -317,7 +317,7 @@ fn load_credentials(dir: &DataDir, env: &dyn Env) -> Result<Credentials, ServeEr
     Ok(Credentials { identity, authority })
 }
 
-/// Loads the attempt history from its journal, and the saved address changes into `peers`.
+/// Loads the saved address changes into `peers`. Returns the attempt journal and its history.
 fn load_attempts_and_addresses(
     dir: &DataDir,
     env: &Arc<dyn Env>,
@@ -515,7 +515,7 @@ impl Service {
     /// first transfers leadership. All files and sockets are closed when this returns.
     ///
     /// # Errors
-    /// The failure that stopped it. The process must then exit with [`EXIT_FATAL`].
+    /// The failure that stopped it. The process must then exit, usually with [`EXIT_FATAL`].
     pub async fn wait(self) -> Result<(), ServeError> {
         let Service { handle, member, raft, mut tasks } = self;
         let raft_exit = raft.wait();

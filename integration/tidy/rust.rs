@@ -1,5 +1,5 @@
 //! Rules for Rust sources: no unfinished work, no test that skips itself silently, and no
-//! unexplained `unsafe`.
+//! unjustified `unsafe`.
 
 use crate::lexer::{SplitSource, split_source};
 use crate::repo::{self, File, Finding};
@@ -13,7 +13,7 @@ const BANNED_CODE: [(&str, &str); 6] = [
     ("#[ignore]", "say what the test needs, as in #[ignore = \"slow: needs JAX\"]"),
     ("allow(warnings", "name the one lint, and why"),
 ];
-/// Markers of unfinished work in comments. Each needs an owner.
+/// Markers of unfinished work in comments. A marker must be followed by its owner, in parentheses.
 const WORK_MARKERS: [&str; 3] = ["TODO", "FIXME", "XXX"];
 /// The crates that may use `unsafe`: system calls, the allocator, and a C interface for tests.
 const UNSAFE_CRATES: [&str; 3] = ["agent/sys/", "runtime/allocator/", "fake-nvml/"];

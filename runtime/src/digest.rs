@@ -3,7 +3,7 @@
 use ring::digest::{Context, SHA256};
 use std::fmt;
 
-/// A SHA-256 digest.
+/// A SHA-256 hash.
 pub type Hash = [u8; 32];
 
 /// Formats a hash as lowercase hexadecimal.
@@ -37,10 +37,10 @@ impl Sha256 {
     /// Returns the hash of all bytes that were added.
     #[must_use]
     pub fn finish(self) -> Hash {
-        let mut digest = [0; 32];
-        // A SHA-256 digest always has 32 bytes, so the lengths match.
-        digest.copy_from_slice(self.0.finish().as_ref());
-        digest
+        let mut hash = [0; 32];
+        // A SHA-256 hash always has 32 bytes, so the lengths match.
+        hash.copy_from_slice(self.0.finish().as_ref());
+        hash
     }
 }
 

@@ -35,8 +35,8 @@ const RELAY_CHOICE_DELAY: Duration = Duration::from_millis(50);
 /// be dead, and all nodes would then load the other coordinators with relay requests.
 const RELAY_RETRY_DELAY_MS_MIN: u64 = 1_000;
 const RELAY_RETRY_DELAY_MS_MAX: u64 = 30_000;
-/// How long a coordinator must be unreachable before its renewals are relayed, while a majority
-/// responds without it. This leaves it time to restart.
+/// If a majority responds without a coordinator, relaying its renewals is optional. It then starts
+/// only after a random delay of half to all of this, which leaves the coordinator time to restart.
 const RELAY_DELAY_MS: u64 = 20_000;
 /// The number of consecutive failed calls between two tries of a seed address (see
 /// `MemberAddresses::seeds`). Trying seeds more often would disturb the other coordinators, since a
@@ -46,7 +46,7 @@ const FAILURES_PER_SEED_TRY: usize = 4;
 /// The addresses at which a coordinator is tried.
 #[derive(Debug)]
 pub(super) struct MemberAddresses {
-    /// The address in the roster of coordinators.
+    /// The address in the *roster*, the cluster's list of its coordinators.
     roster_address: String,
     /// The addresses from the agent's configuration that are not in the roster.
     seeds: Vec<String>,
@@ -109,8 +109,8 @@ struct RelayFallback {
     /// route.
     relay_address: Option<String>,
     backoff: Backoff,
-    /// The earliest times for trying a relay, as (if a majority needs this coordinator, if a
-    /// majority responds without it).
+    /// The earliest times for trying a relay. The first applies if this coordinator is needed for a
+    /// majority, and the second otherwise.
     earliest_relay_times: Option<(Instant, Instant)>,
 }
 
@@ -443,7 +443,7 @@ mod tests {
             ("old:1", "old:1", "new:1", "old:1")
         );
         assert_eq!((address_after(8), address_after(12)), ("new:2", "new:1"));
-        // The address stays the same while the failure count does.
+        // The address depends only on the failure count.
         addresses.failure_count = 4;
         assert_eq!(addresses.address_to_try(), "new:1");
         let addresses_without_seeds = MemberAddresses {

@@ -69,14 +69,14 @@ pub(super) async fn fetch_all(
 ) -> Result<Secrets, StartFailure> {
     let id = staged.shim_input.id;
     let allocation_id = id.allocation.0;
-    let group = id.group_index.into();
-    let request = SecretsRequest { allocation_id, group_index: group, volumes_only: false };
+    let group_index = id.group_index.into();
+    let request = SecretsRequest { allocation_id, group_index, volumes_only: false };
     let call = |mut client: link::Client| async move { client.secrets(request).await };
     let response = link::call_any_coordinator_with_status(&staged.context.cluster, call)
         .await
         .map_err(|status| {
-            // Below this feature level, agents cannot decode `PrepareStep::SecretKey`, so the
-            // failure is attributed to the caller's `step`.
+            // Below the feature level `OPERATIONS`, agents cannot decode `PrepareStep::SecretKey`,
+            // so the failure is attributed to `step`.
             let supports_secret_key_step =
                 staged.shim_input.assignment.feature_level >= feature::OPERATIONS;
             let is_key_lost = supports_secret_key_step && status.code() == tonic::Code::DataLoss;

@@ -48,8 +48,9 @@ impl Series {
         }
     }
 
-    /// Keeps at most `points_max` points: the first, the last, and the extremes of each bucket.
-    /// Buckets are index ranges of equal width.
+    /// Keeps at most `points_max` points; a limit below `SERIES_POINTS_MIN` is raised to that.
+    /// The points kept are the first, the last, and the extremes and the first non-finite point of
+    /// each *bucket*. Buckets are index ranges of equal width.
     pub fn downsample(&mut self, points_max: usize) {
         let points_max = points_max.max(SERIES_POINTS_MIN);
         let [first, .., last] = self.points[..] else { return };

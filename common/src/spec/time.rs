@@ -148,8 +148,11 @@ impl std::str::FromStr for DurationMs {
 impl Scalar for DurationMs {
     const EXPECTED: &'static str = "a duration such as 90m";
 
-    /// Reads `90m`, `1h30m`, `1.5h`, `2 days`, `500ms`; `1-12:00:00`, `12:00:00` and `1-12` (days,
-    /// hours, minutes, seconds); `P7D`, `PT1H30M` (ISO 8601 without years and months).
+    /// Parses one of three forms:
+    ///
+    /// - With units: `90m`, `1h30m`, `1.5h`, `2 days`, `500ms`.
+    /// - Slurm's: `1-12:00:00` and `1-12` (both a day and 12 hours), `12:00:00`.
+    /// - ISO 8601 without years and months: `P7D`, `PT1H30M`.
     fn parse(text: &str) -> Result<DurationMs, Issue> {
         let is_days_and_hours = |(days, hours): (&str, &str)| {
             [days, hours]
@@ -404,8 +407,8 @@ impl Scalar for NotBefore {
             Time::At(wall_ms) => Ok(NotBefore::At(wall_ms)),
             Time::After(delay) => Ok(NotBefore::After(delay)),
             // A date without an offset (`Civil`) or a time of day needs a time zone, which a job
-            // file lacks. A time in the past is not accepted either. Parsing the text as RFC 3339
-            // yields an error that names the missing part.
+            // file lacks. A relative time in the past (`Ago`) is not accepted either. Parsing the
+            // text as RFC 3339 yields the error, which names any missing part.
             Time::Civil(_) | Time::OfDay { .. } | Time::Ago(_) => {
                 parse_rfc3339(text).map(NotBefore::At)
             }
@@ -470,16 +473,15 @@ fn parse_rfc3339(text: &str) -> Result<u64, Issue> {
         Issue::new(ErrorCode::WrongType, message, fix)
     };
     let bytes = text.as_bytes();
-    let number_at = |offset: usize, len: usize| -> Option<i64> {
-        let digits = text.get(offset..offset + len)?;
+    let number_at = |start: usize, len: usize| -> Option<i64> {
+        let digits = text.get(start..start + len)?;
         digits.bytes().all(|byte| byte.is_ascii_digit()).then(|| digits.parse().ok()).flatten()
     };
-    let has_separator_at = |offset: usize, allowed: &[u8]| {
-        bytes.get(offset).is_some_and(|byte| allowed.contains(byte))
-    };
-    // The numbers below are byte offsets and lengths in `YYYY-MM-DDTHH:MM:SS`.
+    let has_separator_at =
+        |start: usize, allowed: &[u8]| bytes.get(start).is_some_and(|byte| allowed.contains(byte));
+    // The numbers below are byte positions and lengths in `YYYY-MM-DDTHH:MM:SS`.
     let has_date_separators = has_separator_at(4, b"-") && has_separator_at(7, b"-");
-    let date = [(0, 4), (5, 2), (8, 2)].map(|(offset, len)| number_at(offset, len));
+    let date = [(0, 4), (5, 2), (8, 2)].map(|(start, len)| number_at(start, len));
     let ([Some(year), Some(month), Some(day)], true) = (date, has_date_separators) else {
         return Err(malformed_issue("this is not an RFC 3339 time"));
     };

@@ -1,8 +1,8 @@
 //! Classes of pending jobs that the scheduler treats alike. A multi-node job in backoff counts as
 //! pending too, since the scheduler plans for retries of gangs that are due soon.
 //!
-//! Whatever blocks the first job of a class, its **head**, blocks all its jobs, so the round skips
-//! the whole class. A hundred thousand pending jobs are usually a few hundred classes.
+//! The first job of a class is its **head**. Whatever blocks the head blocks all jobs of the class,
+//! so the round skips them. A hundred thousand pending jobs are usually a few hundred classes.
 //!
 //! Classes that differ only in their duration form a **family**. Once one class of a family does
 //! not fit, a round skips the longer ones without examining them. Families belong to a **lane**;

@@ -7,7 +7,7 @@ pub(crate) use yard_common::limits::*;
 /// If attempts without a time limit block the first waiting job, its hold extends to one more node
 /// each time this interval passes.
 pub(crate) const HOLD_EXTENSION_INTERVAL_MS: u64 = 30_000;
-/// The maximum number of nodes that such an extension adds.
+/// The maximum number of nodes by which a hold is extended in total.
 pub(crate) const HOLD_EXTENSION_NODES_MAX: u64 = 256;
 /// How many of the best-fitting nodes are compared for a task. The task gets the node where it
 /// strands the fewest GPUs. A free GPU is stranded if its node lacks the CPUs or memory to use it.
@@ -23,8 +23,8 @@ pub(crate) const RESTART_COST_MS: u64 = 60_000;
 
 // --- Locality --------------------------------------------------------------------------------
 
-/// Copying at least this much data takes minutes. To avoid such a copy, a job may occupy an idle
-/// node.
+/// Copying at least this much data takes minutes. To avoid such a copy, a job may get a node that
+/// packing would otherwise keep free: an idle one, or one whose GPUs the job does not need.
 pub(crate) const SLOW_COPY_BYTES_MIN: u64 = 16 << 30;
 /// How many nodes with a cached item are examined for a job that needs it. If more nodes have the
 /// item, different jobs examine different nodes.

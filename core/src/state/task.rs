@@ -54,7 +54,7 @@ pub enum TaskPhase {
     /// Failed, with no further attempt.
     #[n(7)]
     Failed,
-    /// Cancelled.
+    /// Was cancelled, and gets no further attempt.
     #[n(8)]
     Cancelled,
 }

@@ -1,8 +1,8 @@
 //! Single sign-on, session tokens and the outbox of notifications.
 //!
 //! A *subject* identifies an account at an identity provider, and has the form `ISSUER ID`, such as
-//! `i 1`. Tests in which the issuer does not matter give only the id. `Actor::TokenBearer` is a caller
-//! that has only a token.
+//! `i 1`. Tests in which the issuer does not matter give only the id. `Actor::TokenBearer` is a
+//! caller that has only a token.
 
 use crate::support::{TestCluster, feature_level_raise, single_task_job};
 use yard_common::id::{JobId, PrincipalId, TaskRange, TokenId};
@@ -156,6 +156,8 @@ fn the_subject_identifies_a_user_and_each_sign_in_sets_their_roles() {
         cluster.admin_actor(),
         Command::Access(AccessCommand::SetUser { user, unix_login: None, grants: Vec::new() }),
     );
+    // The subject identifies the user, even under a new name. They lose their role, so their job is
+    // held.
     assert_eq!(
         cluster.apply_ok(portal, sign_in_command("1", "renamed", None)),
         Reply::LoggedIn(user)
@@ -209,7 +211,7 @@ fn the_portal_acts_as_an_existing_user_only_after_an_admin_has_linked_them() {
 
 #[test]
 fn sign_ins_match_users_by_name_only_at_old_feature_levels() {
-    // The last level before `BUDGETS`, which introduced links by subject.
+    // The feature level `BUDGETS` introduced links by subject. This is the level before it.
     let mut cluster = TestCluster::at_level(feature::TASK_DEADLINES);
     let Reply::Created(Object::Service(portal_id)) =
         cluster.apply_ok(cluster.admin_actor(), add_portal_command("web"))
@@ -353,6 +355,7 @@ fn run_job_that_fails_three_times(cluster: &mut TestCluster) -> JobId {
     let yaml = "command: a\nnotify: [{on: [started, retried, failed, ended], webhook: a}]";
     let mut compiled = single_task_job();
     compiled.subscriptions = subscriptions(&JobSpec::from_yaml(yaml).expect("valid").notify);
+    // Two retries after faults of the user's code.
     compiled.retry.user = 2;
     let node = cluster.join_node("n", 4, &[]);
     let job = cluster.submit(compiled);

@@ -151,8 +151,8 @@ impl Fleet {
             }
             _ => panic!("there is no scenario {name:?}"),
         }
-        // Waits until the leases could have expired, so that a false loss is counted for the
-        // scenario that caused it.
+        // Wait until the leases could have expired. A healthy node that is marked `Lost` then
+        // counts for the scenario that caused it.
         match name {
             "idle" | "gang" | "mixed" => {}
             "grow" => sleep(self.lease_duration + Duration::from_secs(2)).await,
@@ -299,7 +299,8 @@ impl Fleet {
 /// Waits until the coordinator process `pid` has exited and released its file locks.
 pub(crate) async fn await_exit(pid: u32) {
     wait_until("the coordinator exits", async || {
-        // A zombie's last thread holds the file locks until all memory is released.
+        // A process is a zombie once its main thread has exited. Another thread may still hold the
+        // file locks until it has released all memory.
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok();
         status.is_none_or(|text| text.contains("(zombie)") && text.contains("Threads:\t1\n"))
     })

@@ -25,7 +25,7 @@ const PARAMETER_AXES_MAX: usize = 8;
 const HIGHER_IS_BETTER_KEYWORDS: [&str; 7] =
     ["acc", "auc", "bleu", "f1", "recall", "reward", "score"];
 
-/// The query of the page of a job or an experiment.
+/// The URL query parameters of a job's page or an experiment's page.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct RunQuery {
@@ -58,6 +58,7 @@ impl Run {
     }
 }
 
+/// Renders the runs of an array job: the trials of a search, or else its tasks.
 pub(super) async fn render_array(
     viewer: &AuthenticatedUser,
     frame: &JobFrame,
@@ -82,6 +83,7 @@ pub(super) async fn render_array(
     render_runs(viewer, search.trials.iter().map(to_run).collect(), Some(search), query).await
 }
 
+/// Renders the runs of `jobs`, up to `RUNS_MAX` of them.
 pub(super) async fn render_jobs(
     viewer: &AuthenticatedUser,
     jobs: &[v1::Job],
@@ -171,6 +173,7 @@ fn sort_best_first(runs: &mut [Run], metric: &str, is_higher_better: bool) {
     runs.sort_by(|a, b| sort_key(a).total_cmp(&sort_key(b)));
 }
 
+/// Renders the charts and the leaderboard.
 async fn render_runs(
     viewer: &AuthenticatedUser,
     mut runs: Vec<Run>,
@@ -317,11 +320,12 @@ fn leaderboard(runs: &[Run], offset: usize, metrics: &[&str]) -> Markup {
         let run_selector = job_selector(run.job_id, run.task);
         crate::input::with_query("compare", &[("a", &best_selector), ("b", &run_selector)])
     };
+    let no_tab = "";
     let rows = html! {
         @for (index, run) in shown_runs() {
             tr id={ "run-" (run.job_id) "-" (run.task.unwrap_or(0)) } {
                 td.muted { (index + 1) }
-                td { a href=(job_url(run.job_id, "", run.task)) { (run.label) } }
+                td { a href=(job_url(run.job_id, no_tab, run.task)) { (run.label) } }
                 td { (html::badge(&run.state)) }
                 @for name in metrics {
                     @let value = run.metric_values.get(*name).copied();

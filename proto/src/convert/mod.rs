@@ -1,8 +1,8 @@
 //! Conversions between messages and the types of `yard-common`. Those that need `yard-core` are in
 //! the crate `yard-convert`.
 //!
-//! A conversion to a message cannot fail. A conversion from a message returns a [`ConvertError`],
-//! which names the field and the valid values.
+//! A conversion to a message cannot fail. A conversion from a message may fail with a
+//! [`ConvertError`], which says what is wrong.
 
 mod amount;
 mod cause;

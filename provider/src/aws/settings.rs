@@ -61,7 +61,7 @@ pub(super) struct VmSettings {
 }
 
 impl Settings {
-    /// Reads the table. Each call of `describe` documents the key that is read next.
+    /// Reads the table `[aws]`.
     pub(super) fn read(section: &mut Section<'_>) -> Option<Settings> {
         section.describe_next_key("EC2 API of the region");
         let endpoint = section.required("endpoint", "\"https://ec2.REGION.amazonaws.com\"");

@@ -36,11 +36,11 @@ fn identity_issued_at(
     principal: Principal,
     issued_wall_ms: u64,
 ) -> Identity {
-    let key_request = KeyWithCsr::new().unwrap();
+    let key_with_csr = KeyWithCsr::new().unwrap();
     let lifetime_ms = CERTIFICATE_LIFETIME_MS;
     let issued =
-        authority.issue(key_request.der(), principal, &[], issued_wall_ms, lifetime_ms).unwrap();
-    key_request.into_identity(&issued.certificate, authority.trust().clone()).unwrap()
+        authority.issue(key_with_csr.der(), principal, &[], issued_wall_ms, lifetime_ms).unwrap();
+    key_with_csr.into_identity(&issued.certificate, authority.trust().clone()).unwrap()
 }
 
 type Listener = Incoming<TcpConnections, TcpStream>;
@@ -227,7 +227,7 @@ async fn an_unauthenticated_connection_times_out() {
     let anonymous_tls = ClientTls::pinned(authority.trust().fingerprint());
     let mut stream =
         connect(address, &anonymous_tls, ExpectedServer::Any(PrincipalKind::Member)).await.unwrap();
-    // The line with the caller's name may or may not arrive before the server closes the
+    // The line with the client's principal may or may not arrive before the server closes the
     // connection.
     while read_line(&mut stream).await.is_some() {}
 }

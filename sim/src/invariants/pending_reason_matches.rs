@@ -22,13 +22,13 @@ use yard_scheduler::{Cache, Outlook, RoundResult, SchedulerInputs, WorkBudget, e
 mod limits;
 mod nodes;
 
-/// An audit is a periodic inspection of the state. Audits are sampled at this interval, because an
-/// explanation costs as much as several plans.
+/// Only one in this many periodic checks is sampled, because an explanation costs as much as
+/// several plans.
 const AUDIT_SAMPLING_INTERVAL: u64 = 40;
-/// Plans are sampled at this interval, for the same reason.
+/// Only one in this many plans is sampled, for the same reason.
 const PLAN_SAMPLING_INTERVAL: u64 = 400;
 
-/// Samples audits and plans, and checks the explanations of up to two tasks in each.
+/// Samples periodic checks and plans, and verifies the explanations of up to two tasks in each.
 #[derive(Debug, Default)]
 pub struct PendingReasonMatches {
     audit_count: u64,
@@ -211,8 +211,8 @@ impl Oracle<'_> {
         }
     }
 
-    /// The first reason that keeps a task out of its queue, or keeps the queue from starting it.
-    /// The reasons are tested in the sequence in which users see them.
+    /// The reason that keeps a task out of its queue, or keeps the queue from starting it. If
+    /// several apply, users see the first one that is tested here.
     fn direct_pending_reason(
         &self,
         job: &Job,

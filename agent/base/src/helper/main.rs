@@ -1,5 +1,5 @@
-//! The standalone `yard` that jobs run inside an image. `build.rs` compiles this file; it is not a
-//! module of the crate.
+//! A small, standalone substitute for `yard`, which jobs run inside an image. `build.rs` compiles
+//! this file; it is not a module of the crate.
 
 mod batch;
 mod call;

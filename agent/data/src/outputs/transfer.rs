@@ -18,7 +18,7 @@ pub(super) enum TransferMode {
 /// completes an interrupted transfer.
 ///
 /// # Errors
-/// The first path that failed, with the cause. All other paths were transferred.
+/// The first path that failed, with the cause. A failure does not stop the other transfers.
 pub(super) fn transfer(from: &Path, to: &Path, mode: TransferMode) -> Result<(), String> {
     let mut pending_entries = vec![(from.to_path_buf(), to.to_path_buf())];
     let mut outcome = Ok(());

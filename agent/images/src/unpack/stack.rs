@@ -45,16 +45,16 @@ impl LayerStack {
             prefix.push(name);
             visible_file = None;
             for layer in std::mem::take(&mut layers) {
-                let path = layer.join(&prefix);
-                let metadata = match path.symlink_metadata() {
+                let path_in_layer = layer.join(&prefix);
+                let metadata = match path_in_layer.symlink_metadata() {
                     Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                     metadata => metadata?,
                 };
-                let hides_lower = !metadata.is_dir() || is_opaque(&path);
+                let hides_lower = !metadata.is_dir() || is_opaque(&path_in_layer);
                 layers.extend(metadata.is_dir().then_some(layer));
                 // A character device in a layer is always a whiteout: the marker of a deleted file.
                 if visible_file.is_none() && !metadata.file_type().is_char_device() {
-                    visible_file = Some((path, metadata));
+                    visible_file = Some((path_in_layer, metadata));
                 }
                 if hides_lower {
                     break;

@@ -100,8 +100,8 @@ impl RankTracker {
             rank_state.is_reported_missing = true;
             PmixAction::ExitedWithoutFinalize(rank)
         });
-        let missing_rank_action = unfinalized_exit_action.or_else(|| self.report_missing_rank());
-        missing_rank_action.into_iter().chain(self.contribute_if_ready()).collect()
+        let exit_action = unfinalized_exit_action.or_else(|| self.report_missing_rank());
+        exit_action.into_iter().chain(self.contribute_if_ready()).collect()
     }
 
     /// Completes the current round with the parts of all nodes.

@@ -89,8 +89,8 @@ impl Shim {
             return false;
         }
         self.checkpoint_reports.checkpoint_watcher = ScannerState::Done;
-        // These exit codes fail the attempt as if a prepare step had failed. The step assigns the
-        // blame: `Setup` is the job's fault, while after `Mount` another attempt may succeed.
+        // These exit codes fail the attempt as if a prepare step had failed. The step decides whose
+        // fault it is: `Setup` is the job's, while after `Mount` another attempt may succeed.
         let fatal_exit_codes =
             [(EXIT_JOB_ERROR, PrepareStep::Setup), (EXIT_NODES_DISAGREE, PrepareStep::Mount)];
         for (exit_code, step) in fatal_exit_codes {
@@ -111,7 +111,7 @@ fn start_watcher_process(
     let Some(watcher) = sandbox.checkpoint_watcher_process().map_err(io::Error::other)? else {
         return Ok(None);
     };
-    let [_, watcher_log_path] = &watcher.log_files;
+    let [_stdout_path, watcher_log_path] = &watcher.log_files;
     let watcher_log = open_for_appending_with_owner(watcher_log_path, sandbox.owner_ids())?;
     // The watcher's warnings go to the first rank's stderr. They are discarded if the file system
     // cannot punch holes in files: logs are then split into segment files, which allow only one

@@ -1,5 +1,5 @@
 //! Remote commands: programs that a job's launcher starts on the nodes of its gang, in place of
-//! `ssh`.
+//! `ssh`. They are unrelated to the exec sessions of `yard exec`.
 //!
 //! A process of the job sends a request to its own shim through `job.sock`. The shim runs the
 //! program locally, or forwards the request to the other node's shim ([`super::gang`]). The
@@ -30,8 +30,8 @@ const EXIT_NOT_RUN: i32 = 255;
 /// The maximum total size of unanswered requests to other nodes. Every shim on the route buffers
 /// them for a while, even if the requester has exited.
 const FORWARDED_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// How many requests from other nodes may wait for the task to start on this node. A launcher sends
-/// one per node.
+/// A request from another node is refused if this many requests are already buffered, typically
+/// because the task has not started on this node. A launcher sends one per node.
 const QUEUED_NODE_REQUESTS_MAX: usize = 64;
 
 /// The remote commands that the job's processes, on this or other nodes, have requested.
@@ -79,7 +79,7 @@ enum ClientState {
 }
 
 impl RemoteExec {
-    /// Creates a server for the connections to `listener`, and for requests from other nodes.
+    /// Starts without any request. The job's processes on this node connect through `listener`.
     pub(super) fn new(listener: Option<UnixListener>) -> RemoteExec {
         RemoteExec { listener, ..RemoteExec::default() }
     }

@@ -128,6 +128,7 @@ async fn send_reply(replies: &ReplySender, output: Output) -> Result<(), Disconn
     replies.send(Reply::Forward(ForwardOutput { what: Some(output) })).await
 }
 
+/// Relays the process's output to the client, until the process closes the connection.
 async fn send_output(
     mut port_reader: OwnedReadHalf,
     replies: &ReplySender,

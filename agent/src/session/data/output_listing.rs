@@ -22,8 +22,8 @@ pub(crate) fn list_for_attempt(
     (task, attempt): (TaskIndex, AttemptNumber),
 ) -> OutputListing {
     let retention = Retention::new(paths);
-    // Check for an assignment before reading the record: once the job has none on this node, the
-    // record is final.
+    // Check for an assignment before reading the `OutputRecord`: once the job has no assignment on
+    // this node, that record is final.
     let has_assignment = retention.has_assignment(job);
     let record = OutputRecord::read(&paths.attempt_logs(job, task, attempt));
     let mut listing = build_rows(paths, job, (task, attempt), record.as_ref(), RowFilter::All);
@@ -32,8 +32,9 @@ pub(crate) fn list_for_attempt(
     listing
 }
 
-/// Lists the warnings for all finished attempts of a job: undeclared files, and outputs that are
-/// empty or have a collection error.
+/// Lists what a user should be warned about in the finished attempts of a job: undeclared files,
+/// and outputs that are empty or have a collection error. Adds no further attempt once the listing
+/// has `OUTPUT_ROWS_MAX` rows.
 pub(crate) fn list_warnings_for_job(paths: &Paths, job: JobId) -> OutputListing {
     let retention = Retention::new(paths);
     let mut listing =

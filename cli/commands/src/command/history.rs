@@ -131,8 +131,8 @@ pub(super) async fn collect_pages<T>(
     let mut warnings = BTreeSet::new();
     let mut page_info = v1::PageInfo::default();
     loop {
-        // Request one extra row, to detect whether more than `limit` rows match.
-        // A size of 0 requests the coordinator's default page size.
+        // Request one extra row, to detect whether more than `limit` rows match. If that size
+        // overflows, 0 requests the coordinator's default page size.
         let page_size = u32::try_from(limit + 1 - rows.len()).unwrap_or(0);
         let page = fetch_page(v1::Page {
             size: page_size,

@@ -101,12 +101,12 @@ async fn remove(session: &Session, name: &str, force: bool) -> Result<(), Failur
             && service.kind() == v1::ServiceKind::Provider
             && service.pools.is_empty()
     });
-    let LeftoverVms { has_vms, findings: vm_warnings } = if is_unused_provider {
+    let LeftoverVms { has_vms, findings } = if is_unused_provider {
         unknown_vms::find_leftover_vms(session, name).await?
     } else {
         LeftoverVms::default()
     };
-    unknown_vms::print_findings(&vm_warnings);
+    unknown_vms::print_findings(&findings);
     if has_vms && !force {
         return Err(Failure::new(
             exit::FAILED,
@@ -120,7 +120,7 @@ async fn remove(session: &Session, name: &str, force: bool) -> Result<(), Failur
     let request = v1::RemoveServiceRequest { service: name.into(), force, ..Default::default() };
     session.client.remove_service(request).await?;
     print_message(&format!("service {name} removed"));
-    if !vm_warnings.is_empty() {
+    if !findings.is_empty() {
         print_message(
             "warning: the cluster no longer reports or deletes its VMs; use the cloud's tools",
         );

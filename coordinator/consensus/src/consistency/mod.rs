@@ -1,9 +1,9 @@
 //! Consistency checks between members, so that no member diverges from the others unnoticed.
 //!
 //! In each round, once a second, every member requests two kinds of hashes from every other member.
-//! One covers the replies and events up to a log entry that both members have applied. The other
-//! covers slices (fixed parts) of the state ([`scan`]). A member whose hashes are in the minority
-//! stops ([`verdict`]).
+//! The *state hashes* cover the replies, the events and a rolling sample of the records, up to a
+//! log entry that both members have applied. A *scan* hashes a few slices (fixed parts) of the
+//! state ([`scan`]). A member whose hashes are in the minority stops ([`verdict`]).
 //!
 //! The same messages also carry:
 //!
@@ -435,8 +435,9 @@ impl ConsistencyChecker {
     }
 }
 
-/// The leader according to the highest committed vote that any member reported. Each member's own
-/// view is not used: during a leader change, two members might each take the other for the leader.
+/// The leader according to the highest committed vote that any member reported. A member must not
+/// rely on its own view alone: during a leader change, two members might each take the other for
+/// the leader.
 fn elected_leader(votes: impl Iterator<Item = Vote>) -> Option<MemberId> {
     let elected_leaders = votes.filter(|vote| vote.is_committed).map(|vote| vote.leader);
     elected_leaders.max().map(|leader| leader.member)

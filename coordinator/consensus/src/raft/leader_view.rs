@@ -51,15 +51,15 @@ impl Consensus {
         };
         let caught_up_members =
             member_ids.iter().filter(is_caught_up).copied().map(MemberId).collect();
-        let config = members_from_raft(metrics.membership_config.membership());
-        let is_changing_voters = config.new_voters.is_some()
+        let members = members_from_raft(metrics.membership_config.membership());
+        let is_changing_voters = members.new_voters.is_some()
             || metrics.membership_config != metrics.committed_membership_config;
         // During a membership change, the old voters still vote, even those that the change
         // removes.
-        let old_voters = config.voters.clone();
-        let voters = config.new_voters.unwrap_or(config.voters);
+        let old_voters = members.voters.clone();
+        let voters = members.new_voters.unwrap_or(members.voters);
         let is_learner = |id: &MemberId| !voters.contains(id) && !old_voters.contains(id);
-        let learners = config.peers.into_keys().filter(is_learner).collect();
+        let learners = members.peers.into_keys().filter(is_learner).collect();
         let membership = MembershipView {
             leader: self.own_id,
             voters,

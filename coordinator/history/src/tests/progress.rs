@@ -1,5 +1,5 @@
-//! The recorder's checkpoint (the last Raft log entry whose records are stored), and the gaps
-//! before it.
+//! The recorder's *checkpoint* (`last_processed_index`: the last Raft log entry that it has
+//! processed), and the gaps before it.
 
 use super::*;
 use crate::progress::Gap;

@@ -21,8 +21,8 @@ pub(crate) struct View {
     pub(crate) state: Arc<State>,
     /// The caller, whose roles determine which objects are visible.
     pub(crate) user: PrincipalId,
-    /// The current time, which advances even while no entry is applied. It is for display only: no
-    /// decision depends on it.
+    /// The time at which the view was created. Unlike the state's time, it advances even while no
+    /// entry is applied. It is only shown to users: no decision depends on it.
     now: Stamp,
 }
 

@@ -1,8 +1,10 @@
 //! Scale-in: idle machines, announced reclaims, and the steps from a drain to a deletion.
 //!
-//! **Invariant:** a reachable machine is deleted only after it has saved its *results* (evacuated
-//! its outputs and logs), or after its deletion has been postponed for the pool's
-//! `unsaved_data_timeout_ms`.
+//! A machine's *results* are its outputs and logs. It saves them by an evacuation; what it could
+//! not save is its `unsaved_data`.
+//!
+//! **Invariant:** a reachable machine is deleted only after it has saved its results, or after its
+//! deletion has been postponed for the pool's `unsaved_data_timeout_ms`.
 
 use super::{PoolMachine, PoolRound};
 use std::collections::BTreeSet;

@@ -126,7 +126,7 @@ impl fmt::Display for Action {
 }
 
 impl fmt::Debug for CreateVm {
-    /// Leaves out the token.
+    /// Shows only the VM and its offering, so that the join token stays out of logs.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut fields = f.debug_struct("CreateVm");
         fields.field("vm", &self.vm).field("offering", &self.offering).finish_non_exhaustive()

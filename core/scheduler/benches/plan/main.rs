@@ -202,7 +202,7 @@ fn finish_first_allocation(cluster: &mut TestCluster) {
     cluster.run_to_end(node, allocation_id, yard_common::ExitCause::Exited(0));
 }
 
-/// An empty cluster, so one round places jobs until the plan reaches its size limit.
+/// Measures a round on an idle cluster, which places jobs until the plan reaches its size limit.
 fn measure_full_plan() {
     let mut cluster = new_cluster();
     let owners = add_users(&mut cluster, 20);
@@ -212,7 +212,7 @@ fn measure_full_plan() {
     measure_cold("plan_fill_cold", &cluster);
 }
 
-/// Every node is busy, so all pending jobs wait.
+/// Measures rounds in which every node is busy, so that all pending jobs wait.
 fn measure_busy_cluster(time_limits: TimeLimits) {
     let prefix = match time_limits {
         TimeLimits::None => "plan_busy",
@@ -260,8 +260,8 @@ fn measure_busy_cluster(time_limits: TimeLimits) {
     }
 }
 
-/// All owners have reached their quotas, so the scheduler creates no hold, and examines every job
-/// class.
+/// Measures rounds in which all owners have reached their quotas. The scheduler then creates no
+/// hold, and examines every job class.
 fn measure_exhausted_quotas() {
     let mut cluster = new_cluster();
     let owners = add_users(&mut cluster, 20);
@@ -283,7 +283,8 @@ fn measure_exhausted_quotas() {
     );
 }
 
-/// One array of a hundred thousand tasks, placed on an empty cluster and then as nodes become free.
+/// Measures the placement of one array of a hundred thousand tasks: on an idle cluster, and then as
+/// nodes become free.
 fn measure_large_array() {
     let mut cluster = new_cluster();
     cluster.submit(array_of(JOB_COUNT));

@@ -34,10 +34,10 @@ fn slow_links_keep_their_leader() {
         .set_link_state(&links_between(&COORDINATOR_IDS), LinkState::slow(delay_ms, jitter_ms));
     await_recovery(&load);
     let initial_term = current_term(&cluster);
-    let healthy_start_at_ms = load.now_ms();
+    let steady_start_at_ms = load.now_ms();
     let_load_run_for(Duration::from_secs(3));
     assert_eq!(current_term(&cluster), initial_term, "slow links must not cause an election");
-    let healthy_duration_ms = load.now_ms() - healthy_start_at_ms;
+    let steady_duration_ms = load.now_ms() - steady_start_at_ms;
     let leader = cluster.await_leader();
     let killed_at_ms = load.now_ms();
     cluster.kill(leader);
@@ -50,19 +50,16 @@ fn slow_links_keep_their_leader() {
         &cluster,
         HistoryRequirements { answered_calls_min: 60, ..HISTORY_REQUIREMENTS },
     );
-    let healthy_gap_ms = longest_write_gap_ms(
-        &history,
-        healthy_start_at_ms,
-        healthy_start_at_ms + healthy_duration_ms,
-    );
+    let steady_gap_ms =
+        longest_write_gap_ms(&history, steady_start_at_ms, steady_start_at_ms + steady_duration_ms);
     let failover_gap_ms = longest_write_gap_ms(&history, killed_at_ms, killed_at_ms + recovery_ms);
     println!(
-        "no write was answered for {healthy_gap_ms} ms while nothing failed, \
+        "no write was answered for {steady_gap_ms} ms while nothing failed, \
          {failover_gap_ms} ms after the leader was killed"
     );
     assert!(
-        healthy_gap_ms < 8_000 && failover_gap_ms < 15_000,
-        "{healthy_gap_ms} ms, {failover_gap_ms} ms"
+        steady_gap_ms < 8_000 && failover_gap_ms < 15_000,
+        "{steady_gap_ms} ms, {failover_gap_ms} ms"
     );
 }
 
@@ -79,7 +76,7 @@ fn cluster_recovers_from_stalled_lossy_and_reset_links() {
             let follower = leader % 3 + 1;
             let member = if should_fail_leader { leader } else { follower };
             cluster.proxy().set_link_state(&links_of(member), LinkState::with_mode(link_fault));
-            let failover_time = await_recovery(&load);
+            let recovery_time = await_recovery(&load);
             let_load_run_for(FAULT_DURATION);
             cluster.proxy().set_link_state(&all_links, LinkState::default());
             let healed_at = Instant::now();
@@ -88,10 +85,10 @@ fn cluster_recovers_from_stalled_lossy_and_reset_links() {
             let catch_up_time = healed_at.elapsed();
             println!(
                 "{link_fault:?} at {member} under leader {leader}: \
-                 failover in {failover_time:?}, caught up in {catch_up_time:?}"
+                 recovered in {recovery_time:?}, caught up in {catch_up_time:?}"
             );
             assert!(
-                failover_time < RECOVERY_TIME_MAX && catch_up_time < RECOVERY_TIME_MAX,
+                recovery_time < RECOVERY_TIME_MAX && catch_up_time < RECOVERY_TIME_MAX,
                 "{link_fault:?} at {member}"
             );
         }

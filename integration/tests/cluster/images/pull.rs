@@ -27,7 +27,7 @@ fn image_is_fetched_once_and_each_job_resolves_its_tag_once() {
     assert_eq!(jobs.show_json(&job)["image_digests"][0]["digest"], digest);
     assert_eq!(registry.take_request_summaries(), requests_of_one_pull(&first_image, "1"));
 
-    // The same reference in enroot's syntax.
+    // The same reference in the syntax of NVIDIA's enroot, which has `#` after the registry.
     let enroot_style_field = private_image_field(&reference.replacen('/', "#", 1));
     assert_eq!(jobs.run(&enroot_style_field, "cat /name"), "first\n");
     let requests = registry.take_requests();
@@ -127,17 +127,17 @@ fn plain_http_registry_is_used_only_on_loopback_or_if_allowed() {
     let remote_address = Network::address(hosts::USER_MACHINE);
     let [mut allowed_registry, mut forbidden_registry, mut loopback_registry] =
         [&*remote_address, &remote_address, "127.0.0.1"].map(Registry::new_insecure);
-    let hosts = MultiHostCluster::start_with_settings(
+    let cluster = MultiHostCluster::start_with_settings(
         1,
         &format!("[images]\nplain_http = [{:?}]\n", allowed_registry.host_and_port),
     );
     allowed_registry.start();
     forbidden_registry.start();
     // Start this registry in the node's network namespace, where its address is on loopback.
-    hosts.network.enter(hosts.host_machine(1));
+    cluster.network.enter(cluster.host_machine(1));
     loopback_registry.start();
-    hosts.network.enter(hosts::USER_MACHINE);
-    let jobs = JobRunner(&hosts.home);
+    cluster.network.enter(hosts::USER_MACHINE);
+    let jobs = JobRunner(&cluster.home);
     let image = Image::busybox_with_name("open");
     let image_field_after_push =
         |registry: &Registry| format!("image: {}", registry.put_image("app:1", &image));

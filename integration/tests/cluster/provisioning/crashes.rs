@@ -57,7 +57,7 @@ impl CrashSpec {
             call,
             victim,
             dies_before_effect,
-            // Only every second cycle of 18 seeds delays effects.
+            // Only seeds 0 to 17, 36 to 53 and so on delay effects.
             is_effect_delayed: victim == Victim::Provider && dies_before_effect && seed % 36 < 18,
             delay_ms: rng.in_range(0, 600),
             machine_count: if call == "reboot" { 1 } else { rng.in_range(1, 3) as usize },
@@ -239,7 +239,8 @@ impl TestCluster {
         lines.map(|line| serde_json::from_str(line).expect("the ledger is JSON")).collect()
     }
 
-    /// The VMs that the cluster has created and that still exist.
+    /// The VMs that the cluster has created and that still exist. Only their directories contain a
+    /// join token.
     fn live_vms(&self) -> Vec<String> {
         let vms = subdirectories(self.cloud_path("")).into_iter().flat_map(subdirectories);
         vms.filter(|vm| vm.join("token").exists()).map(|vm| vm.display().to_string()).collect()
@@ -264,9 +265,9 @@ impl TestCluster {
 }
 
 fn run_crashes(seeds: Range<u64>) {
-    let mut fixture = TestCluster::start();
-    seeds.map(CrashSpec::new).for_each(|crash| fixture.run_crash(crash));
-    fixture.check_foreign_vms();
+    let mut cluster = TestCluster::start();
+    seeds.map(CrashSpec::new).for_each(|crash| cluster.run_crash(crash));
+    cluster.check_foreign_vms();
 }
 
 #[test]

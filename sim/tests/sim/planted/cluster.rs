@@ -29,7 +29,7 @@ fn detects_accepted_command_of_a_stale_leader() -> DetectedViolation {
     let new_leader = LeaderId { term: 1, member: MemberId(2) };
     let leader_started = (new_leader, Command::Cluster(ClusterCommand::LeaderStarted));
     assert_eq!(checkers.observe_command(leader_started, Ok(Reply::Done), vec![], &state), None);
-    // The previous leader, `LEADER`, still has a command accepted.
+    // The cluster still accepts a command from the previous leader, `LEADER`.
     checkers.observe_events(vec![], &state)
 }
 
@@ -299,7 +299,7 @@ fn detects_wrong_allocation_count() -> DetectedViolation {
     let mut checkers = Checkers::with_leader();
     assert_eq!(checkers.observe_audit(&cluster.state), None);
     cluster.state.jobs.get_mut(job).expect("the job was submitted").allocation_count = 1;
-    // The checker skips audits that follow each other too closely.
+    // The checker skips periodic checks that follow each other too closely.
     checkers.truth.now_us += 60 * yard_sim::clock::SECOND;
     checkers.observe_audit(&cluster.state)
 }

@@ -38,8 +38,8 @@ const READER_FINISH_TIMEOUT_MS: u64 = 30_000;
 const UPLOAD_TIMEOUT_MS: u64 = 5_000;
 /// How often the upload is checked during that wait.
 const UPLOAD_POLL_INTERVAL_MS: u64 = 2;
-/// The most times that the socket is polled after the job's processes have exited: enough to drain
-/// it.
+/// How many times, at most, the socket is polled after the job's processes have exited. This
+/// suffices to drain it.
 const FINAL_POLLS_MAX: usize = 4_096;
 
 /// The metrics of an assignment.
@@ -139,8 +139,9 @@ impl TaskMetrics {
 
     /// Records a warning, and writes it to the stderr of the node's first rank.
     fn warn(&mut self, sandbox: &Sandbox, text: &str) {
-        // Do not write to the log if secrets must be masked in it, or if the file system cannot
-        // punch holes: the log is then split into segment files, which allow only one writer.
+        // Do not write to the log if secrets must be masked in it. Nor if the file system cannot
+        // punch holes in files: there, logs are split into segment files, which allow only one
+        // writer.
         let may_write =
             !sandbox.shim_input.settings.lacks_hole_punching && sandbox.masker.is_none();
         if self.recorder.add_warning(text) && may_write {

@@ -9,7 +9,7 @@
 //! - `contrast`: the ranks whose activity differs from the others'
 //! - `late`: delayed log exports
 //! - `unheard`: unreachable nodes
-//! - `NodeFacts`: a node's report
+//! - `NodeFacts`: a node's last report, which `node_details` returns
 
 mod failure_report;
 mod findings;
@@ -58,6 +58,7 @@ impl Api {
     ) -> Result<v1::ExplainResponse, Refusal> {
         self.check_not_archived(&view, request.job_id).await?;
         let (id, job) = view.job(request.job_id)?;
+        // Convert the array index that the user gave to the task's position in the job.
         let task = match request.task_index {
             Some(user_index) => {
                 let range = v1::TaskRange { first: user_index, len: 1 };
@@ -148,8 +149,8 @@ impl Api {
         attempt_status.unheard = unreachable_nodes_of(state, status, now_ms);
     }
 
-    /// All remarks about a task. A checkpoint note or a warning that is also in the job's stderr is
-    /// listed only once.
+    /// All remarks about a task. If the job's stderr repeats a checkpoint note or the warning about
+    /// a finding, it is listed only once.
     async fn task_remarks(
         &self,
         view: &View,
@@ -269,7 +270,7 @@ impl Api {
         delayed_exports
     }
 
-    /// How the last attempt of a task ended, unless it succeeded or is still running.
+    /// How the last finished attempt of a task ended. `None` if there is none, or if it succeeded.
     fn failure_report(
         &self,
         view: &View,

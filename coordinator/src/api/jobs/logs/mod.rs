@@ -29,6 +29,7 @@ impl Api {
         let view = self.view(caller, None).await?;
         self.check_not_archived(&view, request.job_id).await?;
         let (id, job) = view.job(request.job_id)?;
+        // Convert the array index that the user gave to the task's position in the job.
         // `task_index` is the older form of `task`, and applies only if `task` is absent.
         let task = task_position(job, request.task, request.task_index)?;
         let location = self.locate_attempt(&view, id, job, task, AttemptNumber(request.attempt))?;
@@ -100,7 +101,8 @@ fn node_requests<'a>(
         let is_selected = selected_ranks.is_empty()
             || assignment_ranks.clone().any(|rank| selected_ranks.contains(&rank));
         let reads_prepare_log = wants_prepare_logs && is_selected;
-        // An assignment has one prepare log, which is addressed as its first rank.
+        // An assignment has one *prepare log*, the output of its prepare steps. A request addresses
+        // that log as the assignment's first rank.
         let local_ranks = if wants_prepare_logs {
             0..u32::from(reads_prepare_log)
         } else {
