@@ -3,7 +3,8 @@
 //! A *login* is the name of an account. The uid is derived from the login, so all nodes agree on it
 //! and files on shared volumes keep their owner.
 //!
-//! **Invariant:** no existing account, group or home directory is changed.
+//! **Invariant:** no existing account, group or home directory is changed. The one exception is an
+//! empty home directory that root owns, which is given to the new account.
 
 use crate::limits::ACCOUNT_IDS_MAX;
 use nix::unistd::{Uid, User};

@@ -88,7 +88,7 @@ impl From<NodeIdentityFile> for JoinedNode {
 /// The node that an agent's data directory belongs to, or `None` if the machine has not joined.
 ///
 /// # Errors
-/// If the node file cannot be read.
+/// If the node's identity file cannot be read.
 pub fn read_joined_node(data_dir: &Path) -> Result<Option<JoinedNode>, JoinError> {
     Ok(NodeFiles::new(data_dir).read_node_identity()?.map(JoinedNode::from))
 }
@@ -143,7 +143,7 @@ pub enum JoinError {
         /// The last error.
         last_error: String,
     },
-    /// The cluster refused the request. The refusal's `reason` is its error code.
+    /// The cluster refused the request. The status has the error code in its field `reason`.
     #[error("the cluster refused the join request: {}{}", .0.message, code_suffix(&.0.reason))]
     Refused(Box<ErrorStatus>),
     /// The certificate in the response is unusable.

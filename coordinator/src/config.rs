@@ -169,7 +169,7 @@ mod tests {
             .into_iter()
             .filter(|setting| setting.description.is_empty())
             .collect();
-        assert_eq!(undescribed, [], "describe each setting with Section::describe");
+        assert_eq!(undescribed, [], "describe each setting with Section::describe_next_key");
     }
 
     #[test]

@@ -11,7 +11,6 @@
 //!
 //! The tests of this package:
 //!
-//! - `tidy`: static checks of the sources and the documentation
 //! - `checkers`: the checkers above, on valid histories and on injected violations
 //! - `turmoil`: three coordinators with clients and agents in one thread. A seed determines the
 //!   faults of the network, disks and clocks. Both checkers verify every run.
@@ -21,7 +20,8 @@
 //!
 //! `yard-under-test` is the program that the tests run, and can also act as its next version
 //! (docs/adr/0014). `yard-echo` is a server for test jobs, and `yard-witness` is a job that records
-//! when it runs. The benchmarks are in `integration/benches`.
+//! when it runs. The benchmarks are in `integration/benches`. Static checks of the sources and the
+//! documentation are a separate package, in `integration/tidy`.
 //!
 //! **Invariant:** this library uses none of the code that it checks, so a bug goes unnoticed only
 //! if both the product and this library have it.

@@ -1,11 +1,12 @@
-//! `yard ui`: the portal on loopback, with one user's own certificate.
+//! `yard ui`: the portal on loopback, with one user's own certificate. A browser signs in with a
+//! random *token*, which is part of the URL that `yard ui` prints.
 //!
 //! A browser sends a host's cookies to every port of that host, and a job may serve one of those
 //! ports through `yard forward`. So the pages for signed-in users, the *signed-in site*, are below
 //! a secret random path, and the cookie is limited to that path.
 //!
 //! **Invariant.** The secret path is revealed only to a request that has the token or already uses
-//! the path. All other requests go to the *public site*, which accepts no cookie.
+//! the path. Requests outside that path go to the *public site*, which accepts no cookie.
 
 use crate::app::{App, Mode};
 use crate::server::ConnectionLimits;
@@ -27,7 +28,7 @@ const SECRET_SEGMENT_PREFIX: &str = "ui-";
 const DEFAULT_PORT: u16 = 7180;
 
 /// Binds the port. Returns the sign-in URL, which includes the token, and the future that serves
-/// requests.
+/// requests. `url` is the URL that users open, if it is not the loopback address.
 ///
 /// # Errors
 /// If the port is in use.

@@ -43,7 +43,8 @@ impl LeaseFile {
         Ok(LeaseFile { file: options.open(path)?, boot_id })
     }
 
-    /// Reads the deadlines; `None` after a reboot, or before the first renewal.
+    /// Reads the deadlines. Returns `None` if the node's current lease has not been granted during
+    /// this boot, or if the file cannot be read.
     #[must_use]
     pub fn read(&self) -> Option<LeaseDeadlines> {
         for _ in 0..READ_TRIES_MAX {
@@ -123,7 +124,7 @@ pub fn lease_id_if_unexpired(lease: &LeaseDeadlines) -> Option<LeaseId> {
     (boot_clock_ms() < lease.strict_until_ms).then_some(lease.id)
 }
 
-/// The deadlines of a lease that no majority has granted yet.
+/// The deadlines of a lease that the coordinators have not granted yet.
 pub fn ungranted_lease(id: LeaseId) -> LeaseDeadlines {
     LeaseDeadlines {
         id,

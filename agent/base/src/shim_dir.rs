@@ -35,7 +35,7 @@ pub const LOG_FILE: &str = "shim.log";
 /// The file that lists the job's exclusive CPUs, as the agent has chosen them.
 pub const CPUS_FILE: &str = "cpus";
 
-/// The job's code bundle.
+/// The job's uploaded code in one file, which the agent fetches and the shim unpacks.
 pub const CODE_BUNDLE_FILE: &str = "code";
 
 /// The description of the image that was staged for the job.

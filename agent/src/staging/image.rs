@@ -59,8 +59,9 @@ impl Stage for ImageStage {
 }
 
 /// Converts a pull failure into a start failure. If a job had access to its image earlier, but its
-/// credentials are now rejected, the failure makes the job wait for renewed credentials. Jobs may
-/// run for days, while the passwords of cloud registries expire within hours.
+/// credentials are now rejected, the result is a failure that makes the job wait for renewed
+/// credentials. The reason is that jobs may run for days, while the passwords of cloud registries
+/// expire within hours.
 fn to_start_failure(
     image_name: &str,
     failure: &ImageFailure,
@@ -165,7 +166,7 @@ async fn pull_image(
         pull_policy: image.pull_policy,
         peer,
     };
-    // This file lists the cache entries that the assignment uses.
+    // The claims file lists the image cache entries that the assignment uses.
     let claims_file = staged.shim_dir.join(CacheKind::Images.name());
     let mut pull = ImagePull::new(&staged.context.images, reference, requester)
         .for_assignment(id, claims_file);
@@ -210,8 +211,8 @@ async fn agree_on_digest(
     };
     if let Some(digest) = known_digest.filter(|_| !is_image_file) {
         if let Some(spec_digest) = image.digest {
-            // Pull by digest if the node's cache has another digest for the tag, so that this pull
-            // does not overwrite the newer one.
+            // The node's cache may map the tag to a newer digest. In that case, pull by digest, so
+            // that this pull does not overwrite that mapping.
             pull.pin_digest_if_tag_moved(spec_digest);
         }
         return Ok(digest);

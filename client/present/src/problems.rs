@@ -17,8 +17,8 @@ pub struct Problem {
     pub line: usize,
     /// The column in that line, from 1.
     pub column: usize,
-    /// The source of the value if it is not the job file: a command-line flag, or else a location
-    /// in a parameter file, such as `params.csv:3`.
+    /// Where the value comes from, if not from the job file: a command-line flag, or a location in
+    /// a parameter file, such as `params.csv:3`.
     pub flag: Option<String>,
     /// The path of the field, such as `resources.memory`.
     pub field: String,

@@ -4,6 +4,9 @@
 //! reported together, with their source lines. It then sends the canonical form of the spec.
 //! Reading and checking are separate steps, because an invalid job is checked a second time against
 //! the features that the cluster supports.
+//!
+//! A value's *origin* is where messages say that it came from, such as a flag. A *parameter file*
+//! has one *row* of parameters for each task of an array.
 
 use crate::code::GeneratedFiles;
 use crate::error::Error;
@@ -147,8 +150,8 @@ pub fn read_with(
         .apply_submit_context(SubmitContext::of_process())
 }
 
-/// Formats a warning, which begins with the flag that set the value. For a command from the command
-/// line, that "flag" is `--`, which would confuse the user, so it is omitted.
+/// Formats a warning. Its text normally begins with the flag that set the value. But a command from
+/// the command line has the origin `--`, which would confuse the user, so that is omitted.
 fn format_warning(warning: &Warning) -> String {
     if matches!(&warning.at.origin, Origin::Flag(flag) if &**flag == "--") {
         let no_location = Location { line: 0, column: 0, origin: Origin::File };
@@ -358,7 +361,8 @@ impl UncheckedJob {
         };
         let mut variables = inherited.variables.clone();
         if has_image {
-            // These variables refer to programs on this machine, and would hide those of the image.
+            // Paths on the submitter's machine would hide the programs of the image, so drop them
+            // unless the job lists them by name.
             let is_explicit_list = spec.inherit_env != InheritEnv::All;
             variables.retain(|(name, _)| {
                 is_explicit_list || !HOST_PATH_VARIABLES.contains(&name.as_str())

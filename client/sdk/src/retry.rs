@@ -81,18 +81,19 @@ pub async fn retry(
             fix,
         ));
     }
-    // A spec may list only a limited number of ranges, and scattered failures may need more.
-    let mut task_batches: Vec<&[TaskRange]> = tasks.chunks(SPEC_ENTRIES_MAX).collect();
-    if task_batches.is_empty() {
-        task_batches.push(&[]);
+    // A spec may list only a limited number of ranges, and scattered failures may need more. So
+    // each chunk of ranges becomes one job. An empty chunk stands for all tasks.
+    let mut range_chunks: Vec<&[TaskRange]> = tasks.chunks(SPEC_ENTRIES_MAX).collect();
+    if range_chunks.is_empty() {
+        range_chunks.push(&[]);
     }
     let spec = with_explicit_isolation(&response.spec, &job);
     let spec = options
         .trials
         .map_or(Ok(spec.clone()), |count| extended_search_spec(&spec, job_id, count))?;
-    let specs: Result<Vec<String>, Error> = task_batches
+    let specs: Result<Vec<String>, Error> = range_chunks
         .iter()
-        .map(|task_batch| retry_spec(&spec, task_batch, &dependency_ids))
+        .map(|range_chunk| retry_spec(&spec, range_chunk, &dependency_ids))
         .collect();
     let new_bundle = options
         .code
@@ -113,9 +114,9 @@ pub async fn retry(
             job.name
         ));
     }
-    for (spec, task_batch) in specs?.into_iter().zip(task_batches) {
+    for (spec, range_chunk) in specs?.into_iter().zip(range_chunks) {
         let code = response.code.clone();
-        let submission = submit_retry(cluster, spec, code, new_bundle.as_ref(), &job, task_batch);
+        let submission = submit_retry(cluster, spec, code, new_bundle.as_ref(), &job, range_chunk);
         on_submitted(submission.await?);
     }
     Ok(())

@@ -37,8 +37,8 @@ struct FileContent {
 }
 
 impl CoordinatorList {
-    /// Reads the coordinator list from the identity directory. Unless `configured_addresses` is
-    /// empty, it replaces the addresses that were configured earlier.
+    /// Reads the coordinator list from the service's identity directory. A non-empty
+    /// `configured_addresses` replaces the addresses that were configured earlier.
     pub(super) fn load(
         directory: &Path,
         configured_addresses: &[String],
@@ -91,21 +91,21 @@ impl CoordinatorList {
         incarnation: u32,
         reported_list: Option<Members>,
     ) -> Result<(), ServiceError> {
-        let state = &mut self.current;
-        if incarnation > state.incarnation {
+        let current = &mut self.current;
+        if incarnation > current.incarnation {
             // Log indexes of different incarnations cannot be compared.
-            state.incarnation = incarnation;
-            state.list_log_index = 0;
+            current.incarnation = incarnation;
+            current.list_log_index = 0;
         }
         let is_up_to_date = |reported_list: &Members| {
-            incarnation == state.incarnation
-                && reported_list.log_index >= state.list_log_index
+            incarnation == current.incarnation
+                && reported_list.log_index >= current.list_log_index
                 && !reported_list.members.is_empty()
         };
         if let Some(reported_list) = reported_list.filter(is_up_to_date) {
             let addresses = reported_list.members.into_iter().map(|member| member.address);
-            state.list_log_index = reported_list.log_index;
-            state.reported_addresses = addresses.take(MEMBERS_MAX).collect();
+            current.list_log_index = reported_list.log_index;
+            current.reported_addresses = addresses.take(MEMBERS_MAX).collect();
         }
         self.save()
     }

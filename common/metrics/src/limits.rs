@@ -1,20 +1,21 @@
-//! The limits of reports and series.
+//! The limits of metrics. A *report* is one line of values that a job writes, a *series* is the
+//! points of one metric, and a *recording* is all series of one attempt on one node.
 
 /// The maximum size of one report. A longer report is rejected.
 pub const REPORT_BYTES_MAX: usize = 16 * 1024;
 /// The maximum length of a metric's name. A value with a longer name is rejected.
 pub const METRIC_NAME_BYTES_MAX: usize = 128;
-/// The maximum number of series per attempt and node. Values of further series are rejected.
+/// The maximum number of series in a recording. Values of further series are rejected.
 pub const SERIES_MAX: usize = 1_000;
 /// The maximum number of points in one series. A longer series is downsampled.
 pub const SERIES_POINTS_MAX: usize = 4_096;
 /// The fewest points to which a series is downsampled: the first point, the last, the minimum, the
 /// maximum, and one non-finite value.
 pub const SERIES_POINTS_MIN: usize = 5;
-/// The maximum number of points in a recording (the metrics of one attempt on one node). Above this
-/// limit, the longest series are downsampled further.
+/// The maximum number of points in a recording. Above this limit, the longest series are
+/// downsampled further.
 pub const RECORDING_POINTS_MAX: usize = 65_536;
-/// The maximum number of warnings per attempt and node. Further warnings are dropped.
+/// The maximum number of warnings in a recording. Further warnings are dropped.
 pub const WARNINGS_MAX: usize = 8;
 /// The maximum length of a warning. A longer warning is truncated.
 pub const WARNING_BYTES_MAX: usize = 400;

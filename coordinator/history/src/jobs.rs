@@ -13,8 +13,8 @@ use yard_proto::internal::history_record::Payload;
 use yard_proto::internal::{HistoryRecord, JobRecord};
 use yard_proto::v1;
 
-/// The version of a removal record. It is the highest possible version, so a removal replaces any
-/// other record of its job.
+/// The version of a [`removal_record`], which deletes a job. It is the highest possible version, so
+/// a removal replaces any other record of its job.
 pub(crate) const REMOVAL_VERSION: i64 = i64::MAX;
 
 /// The workspaces that a query covers, each identified by its [`workspace_scope`]. `None` covers
@@ -144,8 +144,8 @@ impl ReadTransaction<'_> {
         Ok(job_record.filter(|job_record| scopes.contains(&job_record.scope)))
     }
 
-    /// Why [`ReadTransaction::job`] found no record. Returns `None` if the job is unknown, was removed, or
-    /// is in another workspace.
+    /// Why [`ReadTransaction::job`] found no record. Returns `None` if the job is unknown, was
+    /// removed, or is in another workspace.
     pub fn absence_reason(
         &self,
         id: JobId,
@@ -228,9 +228,9 @@ impl ReadTransaction<'_> {
 
 /// Builds the SQL of a query from constant fragments, and appends the filters' values to `values`.
 ///
-/// The query uses the database index of the first filter that has a single value, so the filters
-/// that are usually most selective come first. Each index is ordered by job id within a value, so a
-/// page needs no sorting.
+/// The query uses the database index of the first filter that has a single value. That is why
+/// `filters` begins with those that are usually most selective. Each index is ordered by job id
+/// within a value, so a page needs no sorting.
 fn build_query_sql(JobQuery { request, scopes, .. }: &JobQuery, values: &mut Vec<Value>) -> String {
     let text_filter = |text: &String| (!text.is_empty()).then(|| vec![Value::from(text.clone())]);
     let states: BTreeSet<i32> = request.states.iter().copied().collect();

@@ -63,7 +63,8 @@ fn status_label(code: tonic::Code) -> &'static str {
     }
 }
 
-/// Registers the counters. Their exported names are released, so some differ from the field names.
+/// Registers the counters. Their Prometheus names cannot change between releases, so some differ
+/// from the field names.
 pub(crate) fn register_counters(counters: &Counters, registry: &mut Registry) {
     registry.register("calls", "RPC calls by status code", counters.calls.clone());
     registry.register("plans", "Scheduler rounds", counters.scheduler_rounds.clone());

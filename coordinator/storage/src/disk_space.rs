@@ -23,8 +23,9 @@ struct Inner {
 }
 
 impl DiskSpace {
-    /// Space counts as low when less than `free_bytes_min` plus the size of a snapshot is free.
-    /// `reserve_file_bytes` is the intended size of the reserve file.
+    /// Space counts as low when less than `free_bytes_min` plus the size of a snapshot is free, or
+    /// when the reserve file is missing. `reserve_file_bytes` is the intended size of that file;
+    /// with 0, none is needed.
     pub fn new(
         log: LogView,
         reserve_file: ReserveFile,
@@ -57,10 +58,10 @@ impl DiskSpace {
     /// while space is not low. When it is low, the bytes must fit in the log's preallocated space,
     /// or in the space that the reserve file holds.
     pub fn log_has_space_for(&self, bytes: u64) -> bool {
-        let Inner { log, reserve_file: reserve, .. } = &*self.0;
+        let Inner { log, reserve_file, .. } = &*self.0;
         let needed_bytes =
             bytes.saturating_add(log.queued_bytes()).saturating_add(LOG_VOTE_HEADROOM_BYTES);
-        !self.is_low() || needed_bytes <= log.preallocated_bytes().max(reserve.size_bytes())
+        !self.is_low() || needed_bytes <= log.preallocated_bytes().max(reserve_file.size_bytes())
     }
 
     /// Measures the free space, and creates the reserve file if it is missing and fits.
@@ -71,21 +72,16 @@ impl DiskSpace {
     /// # Errors
     /// File system errors, except for a full disk.
     pub fn refresh(&self, snapshot_bytes: u64) -> Result<Option<bool>, StorageError> {
-        let Inner {
-            reserve_file: reserve,
-            free_bytes_min: floor_bytes,
-            reserve_file_bytes: reserve_bytes,
-            ..
-        } = &*self.0;
-        let mut free_bytes = reserve.disk_free_bytes()?;
-        let is_reserve_ready = reserve.size_bytes() > 0 || *reserve_bytes == 0;
-        let needed_bytes = floor_bytes.saturating_add(snapshot_bytes);
-        if !is_reserve_ready && free_bytes > needed_bytes.saturating_add(*reserve_bytes) {
-            match reserve.create_if_missing(*reserve_bytes) {
+        let Inner { reserve_file, free_bytes_min, reserve_file_bytes, .. } = &*self.0;
+        let mut free_bytes = reserve_file.disk_free_bytes()?;
+        let is_reserve_ready = reserve_file.size_bytes() > 0 || *reserve_file_bytes == 0;
+        let needed_bytes = free_bytes_min.saturating_add(snapshot_bytes);
+        if !is_reserve_ready && free_bytes > needed_bytes.saturating_add(*reserve_file_bytes) {
+            match reserve_file.create_if_missing(*reserve_file_bytes) {
                 Err(error) if error.is_disk_full() => {}
                 result => result?,
             }
-            free_bytes = reserve.disk_free_bytes()?;
+            free_bytes = reserve_file.disk_free_bytes()?;
         }
         self.0.free_bytes.store(free_bytes, Ordering::Release);
         // Hysteresis: leaving the low state takes a little more free space, so that it does not
@@ -93,7 +89,7 @@ impl DiskSpace {
         let was_low = self.is_low();
         let margin_bytes = if was_low { needed_bytes / 8 } else { 0 };
         let is_low = free_bytes < needed_bytes.saturating_add(margin_bytes)
-            || (reserve.size_bytes() == 0 && *reserve_bytes > 0);
+            || (reserve_file.size_bytes() == 0 && *reserve_file_bytes > 0);
         self.0.is_low.store(is_low, Ordering::Release);
         Ok((was_low != is_low).then_some(is_low))
     }

@@ -4,7 +4,9 @@
 //! may run.
 //!
 //! A node *kind* is a set of nodes with the same pool, zone and GPUs. An *open* node accepts tasks
-//! now; it leaves [`NodeKind::open_nodes`] if holds need all of its free CPUs.
+//! now; it leaves [`NodeKind::open_nodes`] if holds need all of its free CPUs. The *view* is the
+//! state at the start of the round. A [`Release`] is the resources that an allocation is expected
+//! to free on a node, and a [`Moment`] is an expected time, which may be unknown.
 
 use crate::cache::Cache;
 use crate::candidates::MinimumFree;
@@ -62,8 +64,8 @@ pub(crate) struct Ledger<'a> {
     pub(crate) node_kinds: Vec<NodeKind>,
     /// All holds, indexed by [`HoldId`]. A removed hold keeps its slot, without assignments.
     pub(crate) holds: Vec<Hold>,
-    /// For each topology domain, by index: the GPU parts and the thousandths of a CPU that this
-    /// round's placements took.
+    /// For each topology domain, by index: the GPU parts (fractions of a GPU) and the thousandths
+    /// of a CPU that this round's placements took.
     pub(crate) placed_by_domain: Vec<(u64, u64)>,
     entries: Vec<NodeEntry>,
     entry_indexes: NodeMap<usize>,
@@ -243,8 +245,8 @@ impl<'a> Ledger<'a> {
         self.available_assuming(node_id, is_released, |hold| hold.starts_at_ms < ends_at_ms)
     }
 
-    /// A node's total resources, less the allocations that are not released and the holds that
-    /// apply.
+    /// A node's total resources, less the allocations for which `is_released` is false, and less
+    /// the holds for which `hold_applies` is true.
     fn available_assuming(
         &self,
         node_id: NodeId,
@@ -397,8 +399,9 @@ impl<'a> Ledger<'a> {
         index
     }
 
-    /// Computes [`NodeEntry::available_by_hold_start`]. No entry exceeds the previous one, since an
-    /// attempt that starts now needs its resources at all earlier times too.
+    /// Computes [`NodeEntry::available_by_hold_start`]. The available resources never grow from one
+    /// start time to the next, since an attempt that starts now needs its resources at all earlier
+    /// times too.
     fn compute_available_by_hold_start(
         &self,
         node_id: NodeId,

@@ -25,8 +25,9 @@ impl Round<'_> {
         })
     }
 
-    /// Adds a waiting task's usage to `quota_projected`, and claims that amount from all quotas
-    /// that apply to the task.
+    /// Adds a waiting task's usage to `quota_projected`, the usage after all holds have started.
+    /// Also claims that amount from each quota that applies to the task and that no job ahead has
+    /// claimed.
     pub(crate) fn claim_task_quota(
         &mut self,
         job_id: JobId,

@@ -29,7 +29,7 @@ pub enum Permit {
     /// The trial has been promoted past this many rungs.
     #[n(0)]
     Rungs(#[n(0)] u8),
-    /// The items that a batch worker may process.
+    /// The work that a batch worker may do next, such as the batches to score.
     #[n(1)]
     Work(#[n(0)] WorkGrant),
 }

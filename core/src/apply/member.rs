@@ -2,6 +2,9 @@
 //!
 //! Apply only records the intent. The Raft membership changes through separate log entries, which
 //! the leader proposes.
+//!
+//! A coordinator's *record* is its entry in `State::members`. The *founding* coordinator, which
+//! created the cluster, never joined, so it has no record until it leaves.
 
 use super::Context;
 use super::validation::{check_capacity, check_range, limit_reached};

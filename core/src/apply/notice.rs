@@ -1,5 +1,6 @@
-//! Cloud notices. A node is drained before the announced event. If the cloud reclaims the machine,
-//! the resources of its `Lost` node are freed without a confirmation that it is dead.
+//! Cloud notices. Depending on the kind of notice, a node is drained before the announced event. If
+//! the cloud reclaims the machine, the resources of its `Lost` node are freed without a
+//! confirmation that it is dead.
 
 use super::Context;
 use super::validation::check_max_bytes;
@@ -25,7 +26,7 @@ const ASSUMED_EVENT_DELAY_MS: u64 = 30_000;
 const KEEP_AT_RISK_MACHINES_LEVEL: FeatureLevel = feature::BUDGETS;
 
 impl State {
-    /// Replaces a node's notice with the cloud's current announcement, if any.
+    /// Replaces a node's notice with the cloud's current announcement. `None` removes the notice.
     pub(super) fn set_notice(
         &mut self,
         context: &mut Context,
@@ -53,7 +54,7 @@ impl State {
         let is_repeat = |old_notice: &&Notice| {
             old_notice.kind == NoticeKind::Gone && *old_notice.name == *announcement.name
         };
-        let repeated_notice = previous_notice
+        let same_earlier_notice = previous_notice
             .as_deref()
             .filter(is_repeat)
             .filter(|_| announcement.starts_in_ms <= ASSUMED_EVENT_DELAY_MS);
@@ -66,7 +67,7 @@ impl State {
         let notice = Notice {
             kind: announcement.kind,
             name: announcement.name.as_str().into(),
-            starts_at_ms: repeated_notice
+            starts_at_ms: same_earlier_notice
                 .map_or(event_at_ms, |old_notice| old_notice.starts_at_ms.min(event_at_ms)),
             drain_at_ms: drain_delay_ms.map(|delay_ms| context.now_plus_ms(delay_ms)),
             expires_at_ms: event_at_ms.saturating_add(NOTICE_RETENTION_MS),

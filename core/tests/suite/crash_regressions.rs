@@ -23,10 +23,10 @@ fn a_disk_that_shrinks_below_its_allocations_blocks_only_jobs_that_need_disk() {
     for level in 0..=FEATURE_LEVEL_MAX.0 {
         let mut cluster = TestCluster::at_level(FeatureLevel(level));
         let node = cluster.join_node("n1", 4, &[]);
-        let mut disk_heavy_definition = single_task_job();
-        disk_heavy_definition.shape.groups[0].disk = Bytes(60 * GIB);
-        let first_job = cluster.submit(disk_heavy_definition.clone());
-        let second_job = cluster.submit(disk_heavy_definition);
+        let mut compiled = single_task_job();
+        compiled.shape.groups[0].disk = Bytes(60 * GIB);
+        let first_job = cluster.submit(compiled.clone());
+        let second_job = cluster.submit(compiled);
         let disk_allocation = cluster.place(first_job, TaskRange::one(0), &[node]);
         update_inventory(&mut cluster, node, |inventory| inventory.amounts.disk_bytes = 30 * GIB);
         let ordinary_job = cluster.submit(single_task_job());
@@ -68,6 +68,7 @@ fn an_array_can_shrink_while_the_rolling_digest_scans_its_tasks() {
     }
 }
 
+/// A task is *recalled* if its node reports that it will never start there, so it is queued again.
 #[test]
 fn a_node_cannot_start_or_finish_tasks_that_were_recalled_from_it() {
     let mut cluster = TestCluster::new();

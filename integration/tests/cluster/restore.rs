@@ -44,7 +44,7 @@ fn cluster_is_restored_from_its_backup() {
     cluster.yard(&["user", "add", "bob"]).run_ok();
     let gate = Gate::new(&cluster, "known");
     let running_job = gate.submit(&cluster, &[]);
-    let first_rank = gate.await_process_of_rank(0);
+    let first_attempt_rank = gate.await_process_of_rank(0);
     let backup = home_path(&cluster, "backup");
     save_and_check_backup(&cluster, &backup);
     let index_at_backup = cluster.json(&["cluster", "status"])["applied_index"].clone();
@@ -85,7 +85,7 @@ fn cluster_is_restored_from_its_backup() {
     // The agent reconnects automatically. Jobs that are in the backup get a new attempt, and
     // unknown jobs are killed.
     gate.await_rank_starts(0, 2);
-    assert!(!first_rank.is_alive(), "the former attempt overlaps with the new one");
+    assert!(!first_attempt_rank.is_alive(), "the former attempt overlaps with the new one");
     await_true("the unknown job is killed", || !unknown_job_rank.is_alive());
     let new_job = cluster.submit(&["--", "true"]);
     assert_eq!(cluster.wait(new_job), 0);
@@ -149,6 +149,8 @@ fn check_interrupted_save_leaves_no_file(cluster: &Cluster) {
     assert!(leftovers.is_empty(), "{leftovers:?}");
 }
 
+/// Checks that a restore is refused without `--yes` and with a damaged backup. Then restores the
+/// cluster, and checks that a second restore is refused.
 fn check_refusals_and_restore(cluster: &Cluster, backup: &str) {
     let address = cluster.port.address();
     let data_directory = cluster.dev_path(COORDINATOR);
@@ -364,7 +366,7 @@ fn stored_files_survive_a_restore_or_are_reported_missing() {
     ]);
     check_format_2_backup(&cluster);
 
-    // The only coordinator has a damaged copy.
+    // Damage the only copy of one job's code.
     corrupt_stored_code(&cluster, "alpha");
     let lost_code_message = format!("code of job {alpha_job}: ");
     snapshot_command(&["save", &incomplete_backup])
@@ -481,7 +483,8 @@ fn cluster_is_restored_from_one_of_three_data_directories() {
     await_true("coordinator 2 is up to date", || {
         coordinator_status(cluster, 2).is_some_and(|member| member["lag_entries"] == 0)
     });
-    // The attempt journal, which locates a job's logs and outputs, is written once a second.
+    // The attempt journal stores the attempt history, which locates a job's logs and outputs. It is
+    // written once a second.
     let attempt_journal = cluster.dev_path("coordinator-2/attempts/attempts.book");
     let journal_header = "ydbook01";
     await_true("the journal has more than its header", || {

@@ -32,7 +32,7 @@ struct Inner {
     jobs: Vec<u64>,
     /// The allocations and releases of GPUs that the agents have observed.
     gpu_observations: Vec<GpuObservation>,
-    /// The coordinators with an injected disk failure, which are expected to exit.
+    /// The coordinators that may exit on their own, because a disk failure was injected.
     coordinators_allowed_to_exit: BTreeSet<u64>,
     is_formed: bool,
     /// The first safety violation.
@@ -56,7 +56,7 @@ impl SharedState {
         self.lock().running_coordinators.insert(member, handle);
     }
 
-    /// Allows a coordinator to exit on its own, until it is killed.
+    /// Allows a coordinator to exit on its own. Killing the coordinator withdraws this permission.
     pub(crate) fn allow_exit(&self, member: u64) {
         self.lock().coordinators_allowed_to_exit.insert(member);
     }
@@ -117,14 +117,14 @@ impl SharedState {
     }
 
     /// Records that an agent has allocated or released a GPU.
-    pub(crate) fn record_gpu_observation(&self, gpu: Gpu, step: GpuEvent, at_ms: u64) {
+    pub(crate) fn record_gpu_observation(&self, gpu: Gpu, event: GpuEvent, at_ms: u64) {
         // The checker treats an observation as an operation with a start and an end. So the
         // observation gets two consecutive positions (*moments*) in the history.
         let start = self.recorder.allocate_moment(at_ms);
         let end = self.recorder.allocate_moment(at_ms);
         let observation = GpuObservation {
             gpu,
-            event: step,
+            event,
             start_sequence: start.sequence,
             end_sequence: Some(end.sequence),
         };

@@ -20,8 +20,8 @@ const TAGS_MAX: usize = 40;
 /// The most pools that can have their own table in the configuration file.
 const POOLS_MAX: usize = 256;
 
-/// The URL of a service. It must use HTTPS, unless its host is a loopback address or it is a
-/// metadata service (`IS_METADATA`).
+/// The URL of a cloud API. It must use HTTPS, unless its host is a loopback address or it is the
+/// URL of a metadata service (`IS_METADATA`).
 #[derive(Clone, Debug)]
 pub(crate) struct Endpoint<const IS_METADATA: bool = false>(Url);
 
@@ -234,8 +234,8 @@ impl CommonVmSettings {
     }
 }
 
-/// A driver's default settings, and the settings of each pool that overrides them in a table
-/// `[DRIVER.pools.NAME]` of the configuration file.
+/// A driver's default settings, and the settings of individual pools. A pool overrides the defaults
+/// in a table `[DRIVER.pools.NAME]` of the configuration file.
 #[derive(Clone, Debug)]
 pub(crate) struct PerPool<T> {
     default: T,

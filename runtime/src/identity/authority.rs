@@ -1,4 +1,5 @@
-//! The certificate authorities (CAs) of a cluster. They are created once, with the cluster, and the
+//! The certificate authorities (CAs) of a cluster: one for each kind of *principal* (identity),
+//! that is, for coordinators, nodes and users. They are created once, with the cluster, and the
 //! coordinators store them outside the replicated state.
 //!
 //! A certificate signing request (CSR) supplies a public key and proves possession of the private
@@ -46,7 +47,8 @@ pub struct Authority {
     trust: Trust,
     /// In the order of [`PrincipalKind::ALL`].
     issuers: [Issuer<'static, KeyPair>; 3],
-    /// The key from which tokens are derived. All coordinators of a cluster have the same one.
+    /// The key from which tokens, such as those for joins and logins, are derived. All coordinators
+    /// of a cluster have the same one.
     token_key: hmac::Key,
 }
 
@@ -91,7 +93,7 @@ impl Authority {
         }
         let Ok(issuers) = issuers.try_into() else { unreachable!("one issuer for each kind") };
         let issuers: [Issuer<'static, KeyPair>; 3] = issuers;
-        // Tokens are derived from the key of the coordinators' CA.
+        // Tokens are derived from the key of the CA for coordinators (Raft members).
         let token_key = derive_token_key(issuers[PrincipalKind::Member as usize].key());
         Ok(Authority { trust, issuers, token_key })
     }

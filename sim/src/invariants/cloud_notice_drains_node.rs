@@ -1,6 +1,6 @@
-//! A cloud's notice sets a time at which its node is drained. From that time on, every attempt on
-//! the node must be stopping, until the notice is withdrawn or expires. The parent module lists
-//! this invariant under guarantee P7, on planned stops of agents.
+//! If a cloud's notice is of a kind that stops jobs, it sets a time at which its node is drained.
+//! From that time on, every attempt on the node must be stopping, until the notice is withdrawn or
+//! expires. [`crate::invariants`] lists this rule under the guarantee P7.
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;

@@ -1,8 +1,12 @@
 //! `yard collect-outputs SHIM_DIRECTORY`: collects a [`CollectionPlan`]'s files as the job's user.
 //!
-//! The program opens the node's directories first and then drops its privileges. It prints
-//! [`CollectionWarnings`] as JSON. The destination directories exist already and belong to the
-//! user.
+//! The program first opens the *base directories*, which are deleted with the assignment: its
+//! scratch directory and its image's writable layer. It then drops its privileges, collects the
+//! files, and prints [`CollectionWarnings`] as JSON. The destination directories exist already and
+//! belong to the user.
+//!
+//! Outputs in a base directory are normally moved, and those in the user's own directories are
+//! copied. *Undeclared files* are new files that belong to none of the job's declared outputs.
 
 use super::new_files::{Baseline, skipped_directories};
 use super::plan::{BaseDirectory, CollectionPlan, OutputSource, PathInBase, PathOutput};
@@ -68,8 +72,9 @@ struct Collector {
     plan: CollectionPlan,
     /// Distinguishes the files that the job wrote from those that existed before it started.
     baseline: Baseline,
-    /// The open base directories. Each is `None` if it could not be opened.
+    /// `None` if it could not be opened.
     scratch_directory: Option<OwnedFd>,
+    /// `None` if it could not be opened.
     writable_layer: Option<OwnedFd>,
 }
 
@@ -276,7 +281,8 @@ impl Collector {
         let directory = self
             .change_directory(undeclared_files_root.base)
             .and_then(|base| undeclared_files_root.open_below(base.try_clone()?));
-        // The job removed the directory, or wrote nothing to that part of its image.
+        // The directory is missing: the job removed it, or, in an image's writable layer, never
+        // wrote to it.
         let Ok(directory) = directory else { return Ok(()) };
         fchdir(&directory).map_err(|errno| errno.to_string())?;
         let destination = Path::new(&self.plan.destination).join(&self.plan.undeclared_output_name);

@@ -88,7 +88,8 @@ fn is_complete_json(file: &File, len: u64) -> io::Result<bool> {
     let mut is_escaped = false;
     for byte in BufReader::new(file.take(len)).bytes() {
         match byte? {
-            // A NUL byte is never valid JSON, so this part of the file was not written.
+            // A NUL byte is never valid JSON. It marks a part of the file that was never written,
+            // and therefore reads as zeros.
             0 => return Ok(false),
             _ if is_escaped => is_escaped = false,
             b'\\' => is_escaped = true,

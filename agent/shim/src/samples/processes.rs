@@ -31,9 +31,9 @@ struct KnownProcess {
 pub(super) struct ProcessSample {
     /// The id of each process, with its rank.
     pub(super) pids_with_ranks: Vec<(i32, Option<u32>)>,
-    /// The activity of all processes, excluding logs and network traffic.
+    /// The CPU time and I/O of all processes. The other counters stay at their defaults.
     pub(super) total_activity: ActivityCounters,
-    /// The activity of each rank that has a process.
+    /// The CPU time and I/O of each rank that has a process.
     pub(super) activity_by_rank: BTreeMap<u32, ActivityCounters>,
     /// Bytes read from disks.
     pub(super) read_bytes: u64,

@@ -33,7 +33,7 @@ pub(super) enum RankServer {
 /// An action that the server needs the shim to perform.
 #[derive(Debug)]
 pub(super) enum ShimAction {
-    /// Contribute this node's data to the gang's all-gather round with this number.
+    /// Contribute this node's data, its *part*, to the gang's all-gather round with this number.
     Contribute(u32, Vec<u8>),
     /// Write a message to the stderr of this local rank.
     Warn(u32, String),
@@ -50,9 +50,9 @@ pub(super) enum ShimAction {
 }
 
 impl RankServer {
-    /// Replaces the previous task's server in `server_slot` with the one that this task needs.
-    /// Returns `task_launch`, with the environment variables added by which the ranks find the
-    /// server.
+    /// Sets `server_slot` to the server that a task needs: a new PMI server, the PMIx server that
+    /// was already started for the task, or none. For PMIx, adds the variables by which the ranks
+    /// find the server to `task_launch`. Returns `task_launch`.
     pub(super) fn install(
         mut task_launch: TaskLaunch,
         server_slot: &mut Option<RankServer>,
@@ -103,7 +103,7 @@ impl RankServer {
         }
     }
 
-    /// Whether the server is a process with this id.
+    /// Whether the server runs as a separate process that has this id.
     pub(super) fn has_pid(&self, pid: i32) -> bool {
         matches!(self, RankServer::Pmix(pmix) if pmix.has_pid(pid))
     }
@@ -245,8 +245,8 @@ impl Shim {
     /// - If a rank has failed, they are killed.
     /// - If a rank has exited without `MPI_Finalize` and others still run, that is recorded as the
     ///   task's failure, and they are killed.
-    /// - If all ranks have exited since then, or a stop has begun, the deadline is cancelled
-    ///   instead.
+    /// - If a rank has exited without `MPI_Finalize`, but all others have exited too or a stop has
+    ///   begun, the deadline is cancelled instead.
     pub(super) fn handle_kill_deadline(&mut self) -> bool {
         let has_running_remote_ranks =
             self.rank_server.as_ref().is_some_and(RankServer::has_running_remote_ranks);

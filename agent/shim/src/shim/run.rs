@@ -83,7 +83,9 @@ pub(super) struct Shim {
     pub(super) stop_signal_at_ms: Option<u64>,
     pub(super) checkpoint_reports: CheckpointReports,
     pub(super) metrics: MetricsCollector,
+    /// The job's results so far, if it is a trial of a search.
     pub(super) trial: Trial,
+    /// The socket through which a batch worker receives work and reports progress.
     pub(super) work_socket: WorkSocket,
     /// The cluster's permission for a trial or a batch worker to continue.
     pub(super) permit: Option<Permit>,
@@ -259,9 +261,9 @@ impl Shim {
             if self.answer_rank_requests() {
                 break;
             }
-            // A rank may have entered a barrier, whose timeout must wake the loop. The wakeup time
-            // only moves earlier, because ranks that write constantly would otherwise postpone it
-            // forever.
+            // A rank may have entered an MPI barrier, whose timeout must wake the loop. The wakeup
+            // time only moves earlier, because ranks that write constantly would otherwise postpone
+            // it forever.
             let server_due_at_ms = self.rank_server.as_ref().and_then(RankServer::due_at_ms);
             due_at_ms =
                 due_at_ms.into_iter().chain(server_due_at_ms).chain(self.metrics.due_at_ms()).min();
@@ -372,8 +374,8 @@ impl Shim {
             }
             self.receive_agent_commands()?;
             let Ok(connection) = FramedConnection::new(stream) else { continue };
-            // Forget the time limit. A current agent sends it again, but an agent of an earlier
-            // version would not report changes to it.
+            // Forget the time limit. A current agent sends it again. An agent of an earlier version
+            // would never update it, so it could become stale.
             self.time_limit_ms = None;
             self.journal.attach_agent(connection);
             self.shutdown_detector.on_agent_connected();

@@ -80,6 +80,7 @@ pub(super) async fn report_restrictions(session: &Session, args: &PoolArgs) -> R
     });
     let nodes = nodes.await?.rows;
     let is_unhealthy = |node: &&v1::Node| {
+        // `Unwell` is the public API's name for unhealthy.
         node.conditions().any(|condition| condition == v1::NodeCondition::Unwell)
     };
     let mut unhealthy_nodes = nodes.iter().filter(is_unhealthy);

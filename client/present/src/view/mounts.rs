@@ -31,8 +31,8 @@ pub(super) fn volume_lines(mounts: &[v1::MountFacts], now_wall_ms: u64) -> Strin
     out
 }
 
-/// A one-line report block for each unavailable volume that a job waits for, with its mount points,
-/// its problem and the duration of that problem.
+/// A one-line report block for each of `mounts`, with its mount points, its problem and the
+/// duration of that problem. `mounts` must be the unavailable volumes that a job waits for.
 pub(super) fn unavailable_volume_blocks(mounts: &[v1::MountFacts], now_wall_ms: u64) -> Vec<Block> {
     let mut blocks = Vec::new();
     for mount in mounts {

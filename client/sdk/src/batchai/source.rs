@@ -1,4 +1,5 @@
-//! A parsed Batch AI file that records which settings were read, so that none is dropped silently.
+//! A parsed file of Azure Batch AI. It records which settings were read, so that the translation to
+//! a job file drops none silently.
 
 use serde_json::Value;
 use std::cell::RefCell;

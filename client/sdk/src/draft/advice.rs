@@ -50,14 +50,16 @@ pub(super) fn command_warnings(spec: &JobSpec, is_script: bool) -> Result<Vec<St
     Ok(warnings)
 }
 
-/// The program that runs the job's shell command: the last known one in `shell`, other than `env`.
+/// The program that runs the job's shell command: the last known interpreter among the words of
+/// `spec.shell`, other than `env`.
 fn interpreter_of(spec: &JobSpec) -> Option<&'static Interpreter> {
     let interpreters = spec.shell.iter().filter_map(|word| Interpreter::of(word.as_str()));
     interpreters.rev().find(|interpreter| interpreter.name() != "env")
 }
 
-/// A warning if `${YARD_...}` occurs in inline code that no local shell runs. Placeholders are not
-/// replaced in inline code, so only a shell would expand them, from its environment.
+/// A warning if a placeholder, `${YARD_...}`, occurs in inline code that no local shell runs, such
+/// as the argument of `python -c`. The agent does not replace placeholders in inline code, so only
+/// a shell would expand them, from its environment.
 fn unexpanded_placeholder_warning(words: &[&str]) -> Option<String> {
     let code_arguments = interpreter::find_inline_code(words);
     // `code.at` is the index of the argument, and `code.by` the interpreter that runs it.

@@ -1,6 +1,7 @@
 //! Lints of the commands, arguments and secrets of a job. They run only at submission.
 //!
-//! A *hidden failure* is a script's failing step that does not fail the job, as in `train; date`.
+//! A *hidden failure* is a script's failing step that does not fail the job, as in `train; date`. A
+//! *placeholder* is a `${NAME}` in an argument list, which the agent replaces without a shell.
 //!
 //! Each `Node` is a value in the job file's syntax tree, and its field `at` is its location.
 
@@ -22,7 +23,8 @@ const SECRET_VALUE_SUFFIXES: [&str; 6] =
 const PATH_VARIABLES: [&str; 3] = ["GOOGLE_APPLICATION_CREDENTIALS", "SSH_KEY", "PGSSLKEY"];
 
 /// Runs the lints of this module and of [`super::launchers`]. `root` is the tree from which `job`
-/// was read. `read_script` returns the text of a script file that a command names.
+/// was read. `read_script` returns the text of a script file that a command names. `walk` collects
+/// the warnings, each with the path of its field.
 pub(in crate::spec) fn lint_at_submission(
     job: &JobFields,
     root: &Node,

@@ -15,8 +15,9 @@ pub(super) const EXTENSION: &str = "damaged";
 /// table of contents, and `used_at_ms` the time of the bundle's last use.
 type DamageRecord = (TableOfContents, u64, bool);
 
-/// Encodes a record, followed by its CRC-32. The record's table has only two entries: the file
-/// list, and one placeholder that spans all files of the copy.
+/// Encodes a record, followed by its CRC-32. The record's table of contents has only two entries:
+/// one for the list of the copy's files, and one placeholder that spans the data of all those
+/// files.
 pub(super) fn encode(bundle: &Bundle, copy: &CopyInfo) -> io::Result<Vec<u8>> {
     let total_file_bytes =
         bundle.file.data_end_offset.saturating_sub(DATA_OFFSET + copy.file_list.len);

@@ -1,4 +1,5 @@
-//! Delivers each applied entry to the recorder once and in order, however slow the recorder is.
+//! Delivers each applied Raft log entry to the recorder, which derives the history records from it.
+//! Entries arrive once and in order, however slow the recorder is.
 //!
 //! Entries normally come from a subscription, each with the states before and after it. If the
 //! subscription has overflowed, they come from a replay of the log. Only entries that a snapshot

@@ -146,6 +146,7 @@ async fn errors_name_the_feature_level_that_a_request_needs() {
     // The restart upgrades to the current version, but the cluster stays at level 0.
     let cluster = TestCluster::start_with_build(level_zero_build).await.restart().await;
     let mut admin = cluster.admin();
+    // An underscore in a job's name needs feature level 1.
     let error = admin.submit("name: train_v2\ncommand: a").await.unwrap_err();
     assert!(error.message().contains("needs feature level 1"), "{error}");
     let request = v1::CreateVolumeRequest {

@@ -8,7 +8,7 @@ use crate::limits::{
 
 /// The delay after the first failure of a call.
 const FIRST_RETRY_DELAY_MS: u64 = 250;
-/// How long all calls of a kind pause when the provider first throttles one of them.
+/// How long all calls of a kind pause when the cloud first throttles one of them.
 const FIRST_THROTTLE_PAUSE_MS: u64 = 1_000;
 /// The delay before an observation is first sent again.
 const FIRST_RESEND_DELAY_MS: u64 = 2_000;
@@ -28,9 +28,9 @@ pub(super) fn retry_delay_ms(failure_count: u32) -> u64 {
     )
 }
 
-/// The concurrency limit for the calls of one kind. When the provider throttles a call, all calls
-/// of its kind pause. They resume one at a time, and each call that is not throttled allows one
-/// more concurrent call, as in TCP's slow start.
+/// The concurrency limit for the calls of one kind. When the cloud throttles a call, all calls of
+/// its kind pause. They resume one at a time, and each call that is not throttled allows one more
+/// concurrent call, as in TCP's slow start.
 #[derive(Clone, Debug)]
 pub(super) struct CallLimiter {
     running_count: u32,
@@ -83,7 +83,7 @@ impl CallLimiter {
     }
 }
 
-/// A token bucket for the `get` calls of one VM, stored as the time at which it is full again.
+/// A token bucket for the calls that poll one VM, stored as the time at which it is full again.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct PollTokenBucket {
     full_at_ms: u64,

@@ -1,4 +1,4 @@
-//! Metrics that are extracted from the logs and files of programs without Trainyard support.
+//! Metrics that are extracted from the logs and files of unmodified programs.
 
 use super::{metric_points, run_script_job, submit_script_job};
 use crate::exit_code;
@@ -11,7 +11,8 @@ use yard_metrics::tfevents::{file_header, scalar_record};
 fn stale_lines_of_a_metrics_file_are_ignored() {
     let cluster = Cluster::start(1);
     fs::write(cluster.home.work_dir().join("m.jsonl"), "{\"stale\": 1}\n").unwrap();
-    // The third job writes the very same bytes as the second.
+    // The third job overwrites the file with the bytes that the second left there. They must still
+    // count as new.
     for redirect in [">>", ">", ">"] {
         let script = format!(r#"printf '{{"iter": 5, "val": {{"a": NaN}}}}' {redirect} m.jsonl"#);
         let job = run_script_job(&cluster, "metrics: {file: $NAME.jsonl}\nenv: {NAME: m}", &script);
@@ -60,9 +61,9 @@ fn event_files_of_other_writers_are_ignored_with_a_warning() {
     fs::write(workdir.join("data"), [file_header(), scalar_record("a", 3, 0, 1.0)].concat())
         .unwrap();
     fs::write(workdir.join("events.out.tfevents.1.old"), "").unwrap();
-    // An event file's name ends in its writer's host and process id. The script appends to five
-    // files: one that existed before the job, one named after another host, one named after the
-    // other job's process, and two that match this job's host and process.
+    // The name of a TensorBoard event file includes its writer's host and process id. The script
+    // appends to five files: one that existed before the job, one named after another host, one
+    // named after the other job's process, and two that match this job's host and process.
     let script = "h=$(uname -n); for suffix in old far.1.0 $h.$(cat pid).0 $h.$$.0 $h.$$.1; do
                     cat data >> events.out.tfevents.1.$suffix
                   done";

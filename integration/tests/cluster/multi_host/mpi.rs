@@ -65,6 +65,8 @@ fn ranks_avoid_docker0_and_need_no_dns_on_nodes_that_share_no_subnet() {
         let machine = hosts.host_machine(host);
         let namespace = hosts.network.namespace(machine);
         let address = Network::address(machine);
+        // Narrow the host's address to a /32, so that no two hosts share a subnet. Add a `docker0`
+        // bridge, which has the same address on every host.
         for ip_arguments in [
             format!("addr add {address}/32 dev eth0"),
             format!("addr del {address}/24 dev eth0"),
@@ -175,7 +177,7 @@ fn drain_queried_names(server: &UdpSocket) -> BTreeSet<String> {
 fn killed_rank_ends_the_gang_and_yard_why_names_it() {
     let hosts = MultiHostCluster::start(4);
     for (job_id, library) in [(0, "mpich"), (1, "openmpi")] {
-        // Rank 5 is killed, so the exit code is 128 + SIGKILL.
+        // The arguments `5 kill` make rank 5 kill itself, so the exit code is 128 + SIGKILL.
         hosts
             .yard_run_command(&format!(
                 "{JOB_WITHOUT_COMMAND}{} 5 kill",

@@ -1,5 +1,6 @@
-//! A node that boots from a stock VM image lacks the users' accounts, a GPU driver and the jobs'
-//! code. These tests check how it gets them, without starting a VM.
+//! A node that boots from a stock VM image lacks the users' accounts, a GPU driver and the
+//! submitter's files. These tests check, without starting a VM, that it gets accounts and GPUs, and
+//! that `yard submit` warns about the files.
 
 use crate::world::{Cluster, SMALL_JOB, await_true, require_root};
 use std::fs;
@@ -52,9 +53,9 @@ fn a_fresh_node_gets_gpus_from_its_setup_and_creates_accounts() {
     let nvml_library = path("libnvidia-ml.so.1");
     let overlay_directory = path("layers");
     fs::create_dir(&overlay_directory).expect("a directory can be created");
-    let fake_gpus = node_directory.path().join("gpus");
+    let fake_gpus_path = node_directory.path().join("gpus");
     // Configures the fake NVML library with two GPUs.
-    FakeGpuScript::new(&fake_gpus, 2).expect("a file can be written");
+    FakeGpuScript::new(&fake_gpus_path, 2).expect("a file can be written");
     // The pool's setup command installs the NVML library. Make the health interval so long that
     // only the GPU probe that follows this command can find the GPUs.
     let config = format!(
@@ -74,8 +75,9 @@ fn a_fresh_node_gets_gpus_from_its_setup_and_creates_accounts() {
     let address = cluster.port.address();
     let join = ["agent", "join", &address, "-", "--name", "fresh", "--config", &config_file];
     cluster.yard(&join).input(&token).run_ok();
-    let agent =
-        cluster.yard(&["agent", "run", "--config", &config_file]).env("YARD_FAKE_NVML", &fake_gpus);
+    let agent = cluster
+        .yard(&["agent", "run", "--config", &config_file])
+        .env("YARD_FAKE_NVML", &fake_gpus_path);
     let _agent = agent
         .wrapped_in(&[
             "unshare",

@@ -1,6 +1,6 @@
-//! Tests of gRPC errors, which the code calls refusals (`Refused`). Each rejection becomes a
-//! refusal with a gRPC status code (`code`) and a stable error code (`reason`), and a client
-//! decodes the refusal that the server sent.
+//! Tests of gRPC errors. Each `Rejection` of a command becomes an `ErrorStatus`, with a gRPC status
+//! code (`code`) and a stable error code (`reason`). A client decodes the same `ErrorStatus` that
+//! the server sent.
 
 use prost::Message;
 use std::collections::BTreeSet;
@@ -51,14 +51,14 @@ fn rejection_cases() -> Vec<(Rejection, Code)> {
 fn every_rejection_reaches_the_client() {
     let mut error_codes = BTreeSet::new();
     for (rejection, status_code) in rejection_cases() {
-        let refusal = rejection.to_proto();
-        assert_eq!(refusal.code, status_code, "{rejection:?}");
-        assert_eq!(refusal.reason, rejection.code().to_string());
-        assert_eq!(refusal.message, rejection.to_string());
+        let error_status = rejection.to_proto();
+        assert_eq!(error_status.code, status_code, "{rejection:?}");
+        assert_eq!(error_status.reason, rejection.code().to_string());
+        assert_eq!(error_status.message, rejection.to_string());
         error_codes.insert(rejection.code());
-        let status = Status::from(refusal.clone());
-        assert_eq!((status.code(), status.message()), (status_code, &*refusal.message));
-        assert_eq!(ErrorStatus::from_status(&status), refusal);
+        let status = Status::from(error_status.clone());
+        assert_eq!((status.code(), status.message()), (status_code, &*error_status.message));
+        assert_eq!(ErrorStatus::from_status(&status), error_status);
     }
     assert_eq!(error_codes.len(), rejection_cases().len(), "each rejection has its own error code");
     assert!(error_codes.contains(&ErrorCode::Revoked));
@@ -66,8 +66,9 @@ fn every_rejection_reaches_the_client() {
 
 #[test]
 fn metadata_and_retry_delay_reach_the_client() {
-    let refusal = Rejection::LimitReached { detail: Detail::from_key("jobs"), limit: 7 }.to_proto();
-    let received = ErrorStatus::from_status(&Status::from(refusal.retry_after(1_500)));
+    let error_status =
+        Rejection::LimitReached { detail: Detail::from_key("jobs"), limit: 7 }.to_proto();
+    let received = ErrorStatus::from_status(&Status::from(error_status.retry_after(1_500)));
     assert_eq!(received.metadata["what"], "jobs");
     assert_eq!(received.metadata["limit"], "7");
     assert_eq!(received.retry_after_ms, Some(1_500));
@@ -76,13 +77,13 @@ fn metadata_and_retry_delay_reach_the_client() {
 #[test]
 fn a_conversion_error_names_the_field_or_object() {
     let error = ConvertError::Missing { field: "scope" };
-    let refusal = ErrorStatus::from(&error);
-    assert_eq!((refusal.code, &*refusal.reason), (Code::InvalidArgument, "Y2006"));
-    assert_eq!(refusal.metadata["field"], "scope");
+    let error_status = ErrorStatus::from(&error);
+    assert_eq!((error_status.code, &*error_status.reason), (Code::InvalidArgument, "Y2006"));
+    assert_eq!(error_status.metadata["field"], "scope");
     let error = ConvertError::NoSuch { what: "queue", name: "fast".into() };
-    let refusal = ErrorStatus::from(&error);
-    assert_eq!((refusal.code, &*refusal.reason), (Code::NotFound, "Y2001"));
-    assert_eq!(refusal.message, "there is no queue \"fast\"");
+    let error_status = ErrorStatus::from(&error);
+    assert_eq!((error_status.code, &*error_status.reason), (Code::NotFound, "Y2001"));
+    assert_eq!(error_status.message, "there is no queue \"fast\"");
 }
 
 #[test]
@@ -144,10 +145,11 @@ fn no_refusal_is_too_long_for_a_client() {
     problems.insert(0, v1::Problem { value: "v".repeat(9_000), ..new_problem("Y1003", 90) });
     problems.push(new_problem("Y1002", 91));
     for error_message in ["short", &"Überlänge ".repeat(2_000)] {
-        let refusal =
+        let error_status =
             ErrorStatus::new(Code::InvalidArgument, ErrorCode::InvalidArgument, error_message);
         let list = v1::ProblemList { problems: problems.clone(), left_out: 3 };
-        let status = Status::from(ErrorStatus { problems: Some(list), ..refusal.retry_after(5) });
+        let status =
+            Status::from(ErrorStatus { problems: Some(list), ..error_status.retry_after(5) });
         assert!(header_bytes(&status) <= CLIENT_HEADER_BYTES_MAX, "{}", header_bytes(&status));
         let received = ErrorStatus::from_status(&status);
         assert_eq!((&*received.reason, received.retry_after_ms), ("Y2006", Some(5)));

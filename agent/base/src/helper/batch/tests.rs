@@ -1,4 +1,5 @@
-//! Tests of the batch worker: JSON, item lists, bisection, replies and the merge.
+//! Tests of the batch worker: JSON, item lists, the isolation of bad items, the replies of the
+//! user's program, and the merge of all results.
 
 use super::scorer::ItemOutcome;
 use super::*;
@@ -26,7 +27,8 @@ fn list_items(root: &Path, source: &str) -> Result<String, String> {
 fn json_validation_agrees_with_serde() {
     let tokens =
         ["{", "}", "[", "]", ",", "\"é\":", "\"", "\\", "0", "1", "-", ".", "e", "null", " "];
-    // Every seventh sequence of five tokens. Each digit of its number selects a token.
+    // Try every seventh sequence of five tokens. Write the sequence's number in base
+    // `tokens.len()`: each digit then selects a token.
     for sample in 0..tokens.len().pow(5) / 7 {
         let sequence_number = sample * 7;
         let token_at =
@@ -69,6 +71,7 @@ fn directories_and_patterns_list_each_file_once() {
     assert!(!glob::matches_component(&"*a".repeat(50), &("a".repeat(200) + "b")));
 }
 
+/// A manifest is a file that lists the items, one per line.
 #[test]
 fn manifests_accept_common_encodings_and_reject_invalid_lines() {
     let root = tempfile::tempdir().unwrap();
@@ -154,6 +157,7 @@ fn a_merge_scores_lost_batches_again_and_can_be_repeated() {
     let mut store = BatchStore::new(&output_dir, job_id, list_id, batch_size);
     let mut other_job_store = BatchStore::new(&output_dir, job_id + 1, list_id, batch_size);
     for job_store in [&mut store, &mut other_job_store] {
+        // Do not wait for files from other nodes to appear.
         job_store.visibility_deadline = Instant::now();
         assert_eq!(job_store.write_item_list(source.to_str().unwrap()).unwrap(), 5);
     }
@@ -166,7 +170,8 @@ fn a_merge_scores_lost_batches_again_and_can_be_repeated() {
         store.save_batch(batch, &Vec::from_iter(store.batch_items(batch)?.into_iter().map(outcome)))
     };
     score(&store, 0).unwrap();
-    // Write half of batch 1, at `.yard-JOB/LIST/0/BATCH`. Batch 2 is missing.
+    // Write half of batch 1, at `.yard-JOB/LIST/K/BATCH`, where K is BATCH / 1000. Batch 2 is
+    // missing.
     fs::write(output_dir.join(".yard-7/1/0/1"), "{\"item\":2,\"result\":9}\n{").unwrap();
     let mut rescored_batches = Vec::new();
     for _ in 0..2 {

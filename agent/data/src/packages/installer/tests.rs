@@ -155,7 +155,8 @@ fn the_cache_key_covers_packages_and_build_settings_but_not_credentials() {
         fixture.installer(&variables).cache_key_parts()
     };
     let baseline_key_parts = key_parts(UNRELATED_VARIABLE, "1");
-    // Credentials, and a version that replaces the one from git, are not part of the key.
+    // Credentials are not part of the key. Neither is a variable that overrides the version which a
+    // project would derive from git.
     assert_eq!(key_parts("TOKEN", "t1"), baseline_key_parts);
     assert_eq!(key_parts("UV_INDEX_OWN_PASSWORD", "t1"), baseline_key_parts);
     assert_eq!(key_parts("UV_DYNAMIC_VERSIONING_BYPASS", "1.2"), baseline_key_parts);

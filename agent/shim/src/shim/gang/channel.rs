@@ -1,4 +1,5 @@
-//! A reliable, ordered stream of frames between two neighbours in a gang's tree, across reconnects.
+//! A *channel*: a reliable, ordered stream of frames between two shims, across reconnects. The
+//! shims of a gang form a tree, and each has a channel to its parent and to each of its children.
 //!
 //! Each side counts the bytes that it has received, and starts every connection with that count.
 //! The other side keeps unacknowledged frames, and resumes from that offset. So no byte is lost or
@@ -131,6 +132,7 @@ impl Channel {
     }
 
     /// Handles a message from the peer. Returns the bodies of the frames that it completes.
+    /// `frame_bytes_max` limits the size of each body.
     ///
     /// # Errors
     /// If the message violates the protocol. The connection must then be closed.

@@ -19,13 +19,13 @@ const LOCAL_FILE_SYSTEMS: [&str; 9] =
 /// Finds the local data that prevents the machine's deletion: served volumes, and checkpoints on
 /// its disks.
 pub(super) async fn find_problems(
-    shared: &SessionState,
+    session: &SessionState,
     checkpoints: &[NeededCheckpoint],
 ) -> Vec<EvacuationProblem> {
     // The size of this data is not measured, and 0 means unknown.
     let unsaved_bytes = 0;
     let served_volume_count =
-        shared.file_server.desired_tx.borrow().as_ref().map(|desired| desired.exports.len());
+        session.file_server.desired_tx.borrow().as_ref().map(|desired| desired.exports.len());
     let served_volume_problem = served_volume_count.filter(|count| *count > 0).map(|_| {
         let reason = "the node serves a volume to other nodes; see yard fileserver ls";
         EvacuationProblem::permanent(None, unsaved_bytes, reason.into())
@@ -85,7 +85,8 @@ mod tests {
         std::fs::write(root.join("step-5.pt"), "weights").unwrap();
         std::os::unix::fs::symlink("/proc", root.join("elsewhere")).unwrap();
         assert!(is_on_local_disk(&root.join("step-5.pt")));
-        assert!(!is_on_local_disk(&root.join("on-a-volume-of-the-job")));
+        // A path that the agent cannot see, such as one on a volume of the job, is not local.
+        assert!(!is_on_local_disk(&root.join("missing")));
         assert!(!is_on_local_disk(&root.join("elsewhere/version")));
         assert!(!is_on_local_disk(Path::new("/proc/version")));
     }
