@@ -1,4 +1,4 @@
-//! Connects the image store to the cluster: registry credentials, and blobs from other nodes.
+//! Connects the image manager to the cluster: registry credentials, and blobs from other nodes.
 
 use crate::cluster::{Cluster, link};
 use crate::peers;
@@ -15,7 +15,7 @@ use yard_runtime::tls::ClientTls;
 /// Pulls an image that all workspaces may use. `report_progress` receives the number of bytes
 /// pulled so far, and the total.
 pub(crate) async fn pull_shared_image(
-    image_store: &Arc<ImageManager>,
+    image_manager: &Arc<ImageManager>,
     cluster: &Cluster,
     reference: &str,
     report_progress: impl Fn(u64, u64),
@@ -23,20 +23,25 @@ pub(crate) async fn pull_shared_image(
     let Ok(Reference::Registry(registry_image)) = reference.parse() else {
         return Err(ImageFailure::job_error("not a registry image reference"));
     };
-    let credentials = shared_credentials(image_store, cluster, &registry_image).await?;
-    yard_agent_images::pull_for_all_jobs(image_store, registry_image, credentials, report_progress)
-        .await
+    let credentials = shared_credentials(image_manager, cluster, &registry_image).await?;
+    yard_agent_images::pull_for_all_jobs(
+        image_manager,
+        registry_image,
+        credentials,
+        report_progress,
+    )
+    .await
 }
 
 /// The registry credentials for an image that all workspaces may use: those of the node's
 /// credential helper, or else the cluster's. `None` if there are none.
 pub(crate) async fn shared_credentials(
-    image_store: &ImageManager,
+    image_manager: &ImageManager,
     cluster: &Cluster,
     image: &RegistryImage,
 ) -> Result<Option<RegistryCredentials>, ImageFailure> {
     let any_workspace = None;
-    match image_store.settings.helper_for(image, any_workspace) {
+    match image_manager.settings.helper_for(image, any_workspace) {
         Some(helper) => helper.fetch_credentials().await.map(Some),
         None => fetch_cluster_credentials(cluster, &image.host).await,
     }
@@ -63,17 +68,17 @@ pub(crate) async fn fetch_cluster_credentials(
     })
 }
 
-/// Returns a function that reads image blobs from another node, which pulls the same image for
-/// `assignment`. `source` is that node's address; despite its type's name, it serves blobs too.
+/// Returns a function that reads image blobs from the node `source`, which pulls the same image for
+/// `assignment`.
 pub(crate) fn peer_blob_source(
     tls: Arc<ClientTls>,
     source: ContentSource,
     assignment: AssignmentId,
 ) -> PeerSource {
     let allocation_id = assignment.allocation.0;
-    let group = u32::from(assignment.group_index);
+    let group_index = u32::from(assignment.group_index);
     Box::new(move |blob_key, offset| {
-        let request = FetchBlobRequest { allocation_id, group_index: group, key: blob_key, offset };
+        let request = FetchBlobRequest { allocation_id, group_index, key: blob_key, offset };
         Box::pin(open_blob_stream(tls.clone(), source.clone(), request))
     })
 }

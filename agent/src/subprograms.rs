@@ -1,6 +1,6 @@
-//! The hidden sub-programs of the `yard` executable, which are run by the agent, its shims and MPI
-//! launchers. Running shims and stored shim inputs refer to the sub-programs by name, so the names
-//! must not change. Where a name does not say what its sub-program does, a comment does.
+//! The hidden sub-programs of the `yard` executable. The agent, its shims and MPI launchers run
+//! them. Running shims and stored shim inputs refer to the sub-programs by name, so the names must
+//! not change; a comment explains each unclear one.
 
 use crate::session;
 use std::ffi::{OsStr, OsString};

@@ -1,5 +1,5 @@
-//! This coordinator's own executable, which new machines download, and the limits on concurrent
-//! downloads. `provisioning/program.rs` serves it.
+//! This coordinator's own executable, the `yard` program that new machines download, and the limits
+//! on concurrent downloads. The downloads are served by `provisioning/program.rs`.
 
 use crate::env::{Env, run_blocking};
 use crate::limits::{PROGRAM_DOWNLOADS_MAX, PROGRAM_DOWNLOADS_PER_MACHINE_MAX};

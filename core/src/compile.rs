@@ -39,7 +39,8 @@ pub struct CompileContext<'a> {
     /// The hash of the file that lists the job's Python packages; `None` if there is none, or the
     /// caller does not know the hash.
     pub packages_sha256: Option<[u8; 32]>,
-    /// The feature level of the cluster, which determines the capabilities that it can enforce.
+    /// The cluster's feature level, which determines the capabilities that a job can require of
+    /// nodes.
     pub level: FeatureLevel,
 }
 
@@ -176,10 +177,9 @@ fn required_paths(spec: &JobSpec) -> Option<RequiredPaths> {
         path.filter(|path| path.starts_with('/') && is_checkable(path)).unwrap_or_default().into()
     });
     let inputs: Vec<Box<str>> = inputs.collect();
-    // The program is not required on the node if the job has an image, which supplies it. The
-    // working directory is not required either if the ranks start in the image's `WORKDIR`
-    // (`use_workdir`). The exception is a job that mounts the user's home directory, which may
-    // contain the working directory.
+    // A job with an image needs no program on the node, since the image supplies it. If its ranks
+    // also start in the image's `WORKDIR` (`use_workdir`), it needs no working directory either,
+    // unless it mounts the user's home directory, which may contain the working directory.
     let image = spec.container_image();
     let needs_workdir = image.is_none_or(|image| image.use_workdir != Some(true) || image.home);
     let required_paths = RequiredPaths {
@@ -307,7 +307,7 @@ fn required_capabilities(spec: &JobSpec, context: &CompileContext<'_>) -> Option
     let for_shared_directory = needs_shared_directory(spec).then_some(capability::SHARED_DIRECTORY);
     // Only agents that support fencing honor a job's own lease duration.
     let for_lease = spec.isolation.lease.map(|_| capability::FENCING);
-    let for_other_fields = for_launcher
+    let for_execution = for_launcher
         .iter()
         .copied()
         .chain(for_preflight)
@@ -319,7 +319,7 @@ fn required_capabilities(spec: &JobSpec, context: &CompileContext<'_>) -> Option
         .into_iter()
         .chain(launch::reachability_capabilities(spec, sources));
     let mut capabilities: Vec<Box<str>> =
-        for_other_fields.map(Into::into).chain(for_data_fields).collect();
+        for_execution.map(Into::into).chain(for_data_fields).collect();
     capabilities.sort_unstable();
     capabilities.dedup();
     (!capabilities.is_empty()).then_some(capabilities)

@@ -3,8 +3,8 @@
 //!
 //! `YARD_FAKE_NVML=FILE` names the *script*, a text file that describes the fake GPUs. Every call
 //! reads the script again, so a test can change it while an agent runs. Without the variable there
-//! are no GPUs. [`FakeGpuScript`] writes such files. [`copy_library_without_functions`] imitates an older
-//! library that lacks some functions.
+//! are no GPUs. [`FakeGpuScript`] writes such files. [`copy_library_without_functions`] imitates an
+//! older library that lacks some functions.
 //!
 //! **Invariant:** only the module `exports` has `unsafe` code, which it needs because the C API
 //! passes pointers. Only tests link or load this crate.

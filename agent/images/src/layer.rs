@@ -50,7 +50,7 @@ pub(crate) struct FetchState {
     pub(crate) fetch_lock: tokio::sync::Mutex<()>,
     /// For a squashfs image file: its digest, once a pull has hashed the file.
     pub(crate) digest: tokio::sync::OnceCell<Digest>,
-    /// How many bytes of the blob the unpacker has read.
+    /// How many bytes of the blob have been read for unpacking.
     consumed_bytes: AtomicU64,
     /// The blob while it is being downloaded.
     download: Mutex<Option<SharedDownload>>,
@@ -116,8 +116,8 @@ impl PullProgress {
 }
 
 impl ImageManager {
-    /// Opens the blob with this cache key, to serve it to another node. Returns `None` if its
-    /// download has not started.
+    /// Opens the blob with this cache key, to serve it to another node. Returns `None` if the blob
+    /// is neither being downloaded nor in the store.
     pub fn open_blob(&self, key: &str) -> Option<SharedDownload> {
         let fetch_state = lock(&self.fetch_states.states_by_key).get(key).and_then(Weak::upgrade);
         let download = fetch_state.and_then(|fetch_state| lock(&fetch_state.download).clone());
@@ -204,8 +204,8 @@ async fn download_and_unpack(
 ) -> Result<LayerOutcome, ImageFailure> {
     let blocking_entry = Arc::clone(entry);
     let prepare = move || {
-        let keeps_partial_blob = should_resume;
-        blocking_entry.clear(keeps_partial_blob)?;
+        let should_keep_blob = should_resume;
+        blocking_entry.clear(should_keep_blob)?;
         let file = blocking_entry.open_blob()?;
         Ok((file.metadata()?.len(), Arc::new(file), blocking_entry.create_unpack_directory()?))
     };

@@ -100,15 +100,15 @@ pub(crate) fn relayed_client(
         let mut relay_client = relay_client.clone();
         async move {
             let (outbound_tx, outbound_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
-            let pieces = ReceiverStream::new(outbound_rx).map(|data| TunnelChunk { data });
-            let mut request = tonic::Request::new(pieces);
+            let chunks = ReceiverStream::new(outbound_rx).map(|data| TunnelChunk { data });
+            let mut request = tonic::Request::new(chunks);
             if let Some(MemberId(destination)) = destination {
                 request.metadata_mut().insert(RELAY_TO_HEADER, destination.into());
             }
             let response = relay_client.relay(request).await;
             let inbound =
                 response.map_err(|status| io::Error::other(describe_status(&status)))?.into_inner();
-            Ok(Tunnel::new(inbound.map(|piece| piece.map(|piece| piece.data)), outbound_tx))
+            Ok(Tunnel::new(inbound.map(|chunk| chunk.map(|chunk| chunk.data)), outbound_tx))
         }
     };
     Ok(client_with_limits(channel_over(destination_address, tls, expected_server, dial_relay)?))
@@ -133,9 +133,9 @@ pub(crate) fn client_for_member(
     }
 }
 
-/// Calls the coordinators in turn until one responds. There is no retry limit, because this is
-/// called only while a job's assignment is being prepared. If that takes too long, the cluster
-/// stops the attempt, without blaming the job or the node.
+/// Calls the coordinators in turn until one responds, without a retry limit. If this delays the
+/// preparation of an assignment for too long, the cluster stops the attempt, without blaming the
+/// job or the node.
 ///
 /// Returns an error only for a rejection that every coordinator would give.
 pub(crate) async fn call_any_coordinator<T, F>(

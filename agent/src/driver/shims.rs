@@ -39,10 +39,11 @@ pub(super) struct ShimHandle {
     is_stop_requested: bool,
     is_kill_requested: bool,
     time_limit_ms: Option<u64>,
-    /// The cause of a stop that waits for a checkpoint, and the time of the boot clock at which the
-    /// stop signal is sent even without one.
+    /// For a stop that waits for a checkpoint: its cause, and when the stop signal is sent even
+    /// without a checkpoint, by the boot clock.
     checkpoint_before_stop: Option<(ExitCause, u64)>,
-    /// The number of the last checkpoint whose report the cluster has acknowledged.
+    /// The number of the last *published* checkpoint: one whose report the cluster has committed
+    /// and accepted.
     published_checkpoint_number: Option<u64>,
     permit: Option<Permit>,
     /// The kill that the shim is carrying out; `None` if none was requested, or it is complete.

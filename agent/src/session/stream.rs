@@ -48,14 +48,15 @@ use yard_proto::convert::error::ErrorStatus;
 use yard_proto::internal::agent_message::Payload as Outbound;
 use yard_proto::internal::coordinator_message::Payload as Inbound;
 use yard_proto::internal::{
-    self, AgentMessage, CoordinatorMessage, Goodbye, Hello, Ping, ReportBatch, Welcome,
+    self, AgentMessage, CacheContents, CoordinatorMessage, Goodbye, Hello, Ping, ReportBatch,
+    Welcome,
 };
 use yard_proto::v1;
 use yard_runtime::identity::PrincipalKind;
 use yard_runtime::tls::ExpectedServer;
 
 /// The minimum interval between two messages with the node details (`NodeFacts`): information about
-/// the node that is only shown to users. They are unrelated to assignment details.
+/// the node that is only shown to users.
 pub(crate) const NODE_DETAILS_INTERVAL: Duration = Duration::from_secs(5);
 /// After this many heartbeat intervals without a message, the leader counts as unreachable.
 pub(crate) const LEADER_TIMEOUT_HEARTBEATS: u32 = 3;
@@ -161,9 +162,9 @@ struct ControlStream<'a> {
     feature_level: FeatureLevel,
     /// When the node details were last sent.
     node_details_sent_at: Option<Instant>,
-    /// The assignments whose details, such as the launch spec, arrived ahead of their desired set.
+    /// The assignment details, such as launch specs, that arrived ahead of their desired set.
     buffered_assignments: BTreeMap<AssignmentId, AssignmentDetails>,
-    /// The encoded size of the details in `buffered_assignments`.
+    /// The encoded size of `buffered_details`.
     buffered_details_bytes: usize,
 }
 
@@ -288,9 +289,9 @@ impl ControlStream<'_> {
                 }
                 message = inbound.message(), if pending_apply.is_none() => {
                     let message = message.map_err(Box::new).map_err(StreamError::Status)?;
-                    let content = message.ok_or(StreamError::Closed)?.payload;
-                    let content = content.ok_or(StreamError::Protocol("empty message"))?;
-                    pending_apply = self.on_message(content, welcomed_at).await?;
+                    let payload = message.ok_or(StreamError::Closed)?.payload;
+                    let payload = payload.ok_or(StreamError::Protocol("empty message"))?;
+                    pending_apply = self.on_message(payload, welcomed_at).await?;
                     // Take the time after the message is handled, so that a slow local disk is not
                     // mistaken for an unreachable leader.
                     last_received_at = Instant::now();
@@ -319,15 +320,15 @@ impl ControlStream<'_> {
                 {
                     self.node_details_sent_at = Some(Instant::now());
                     changed.map_err(|_| StreamError::Closed)?;
-                    let node_details = Some(subscriptions.node_details.borrow_and_update().clone());
-                    let content = Outbound::NodeDetails(internal::NodeDetailsReport { details: node_details });
+                    let details = Some(subscriptions.node_details.borrow_and_update().clone());
+                    let payload = Outbound::NodeDetails(internal::NodeDetailsReport { details });
                     // If the queue is full, drop these details: later ones supersede them.
-                    let _ = outbound_tx.try_send(agent_message(content));
+                    let _ = outbound_tx.try_send(agent_message(payload));
                 }
                 changed = subscriptions.cache_contents.changed(), if welcomed_at.is_some() => {
                     changed.map_err(|_| StreamError::Closed)?;
                     let payload = subscriptions.cache_contents.borrow_and_update().to_payload()?;
-                    let message = agent_message(Outbound::CacheContents(internal::CacheContents { payload }));
+                    let message = agent_message(Outbound::CacheContents(CacheContents { payload }));
                     outbound_tx.send(message).await.map_err(|_| StreamError::Closed)?;
                 }
                 changed = subscriptions.certificate_generation.changed() => {
@@ -400,11 +401,11 @@ impl ControlStream<'_> {
             }
             Inbound::ArbiterTerms(terms) => {
                 let terms = ArbiterTerms::from_payload(&terms.payload)?;
-                let receipt =
+                let ack =
                     self.shared.arbiter.accept_terms(&terms).await.map_err(FatalError::from)?;
-                let receipt = internal::ArbiterTermsAck { payload: receipt.to_payload()? };
+                let ack = internal::ArbiterTermsAck { payload: ack.to_payload()? };
                 self.outbound_tx
-                    .send(agent_message(Outbound::ArbiterTermsAck(receipt)))
+                    .send(agent_message(Outbound::ArbiterTermsAck(ack)))
                     .await
                     .map_err(|_| StreamError::Closed)?;
             }
@@ -479,8 +480,8 @@ impl ControlStream<'_> {
         );
     }
 
-    /// Publishes the pool's setup, path checks and default image. The message includes the setup
-    /// script only if the agent does not have it.
+    /// Passes the pool's setup, path checks and default image to the parts of the agent that use
+    /// them. The message includes the setup script only if the agent does not have it.
     fn on_setup(&self, message: internal::PoolSetup) -> Result<(), StreamError> {
         // A coordinator of an earlier version sends no path checks.
         let path_checks = if message.path_checks.is_empty() {
@@ -621,7 +622,7 @@ pub(crate) async fn open(
     outbound_rx: mpsc::Receiver<AgentMessage>,
 ) -> Result<Result<Streaming<CoordinatorMessage>, tonic::Status>, StreamError> {
     let connections = &cluster.connections;
-    let expected_peer = ExpectedServer::Any(PrincipalKind::Member);
+    let expected_server = ExpectedServer::Any(PrincipalKind::Member);
     let open_timeout = LEADER_TIMEOUT_HEARTBEATS * connections.heartbeat_interval();
     let (mut client, open_timeout) = match &route.relay_address {
         None => (connections.client_for_address(&route.address)?, open_timeout),
@@ -633,7 +634,7 @@ pub(crate) async fn open(
                     relay_client,
                     None,
                     &cluster.tls,
-                    expected_peer,
+                    expected_server,
                 )?,
                 2 * open_timeout,
             )
@@ -645,8 +646,8 @@ pub(crate) async fn open(
     Ok(response.map(tonic::Response::into_inner))
 }
 
-fn agent_message(content: Outbound) -> AgentMessage {
-    AgentMessage { payload: Some(content) }
+fn agent_message(payload: Outbound) -> AgentMessage {
+    AgentMessage { payload: Some(payload) }
 }
 
 /// Waits until one of two values changes.

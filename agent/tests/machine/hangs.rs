@@ -1,5 +1,5 @@
 //! Unkillable processes, which wait in the kernel for an unresponsive file system, and shims that
-//! are hung or stopped. Tests whose names end in `_as_root` must be run as root.
+//! are hung, or *frozen* by SIGSTOP. Tests whose names end in `_as_root` must be run as root.
 
 use crate::machine::adoption::find_shim_pid;
 use crate::machine::harness::{
@@ -180,8 +180,7 @@ async fn an_unkillable_process_is_reported_and_keeps_its_resources_as_root() {
     node.driver.shutdown().await.unwrap();
 }
 
-/// A frozen shim is one that SIGSTOP has stopped. The test covers each reason to kill ranks: a
-/// cancellation, a time limit and an expired lease.
+/// Covers each reason to kill ranks: a cancellation, a time limit and an expired lease.
 #[tokio::test]
 async fn ranks_of_a_frozen_shim_are_still_killed() {
     const ALLOCATIONS: [u64; 3] = [1, 2, 3];
@@ -194,9 +193,9 @@ async fn ranks_of_a_frozen_shim_are_still_killed() {
             .collect()
     };
     let assignment_for = |allocation| {
-        let mut job_assignment = assignment_from_yaml("command: exec sleep 1000");
-        job_assignment.job = JobId(allocation);
-        (assignment_id(allocation), job_assignment)
+        let mut assignment = assignment_from_yaml("command: exec sleep 1000");
+        assignment.job = JobId(allocation);
+        (assignment_id(allocation), assignment)
     };
     let run_phase = DesiredPhase::Run;
     node.send_desired_set(
@@ -249,10 +248,10 @@ fn ranks_of_a_frozen_shim_of_an_earlier_agent_are_killed() {
     let mut reports = ReportLog::default();
     let mut agent = AgentProcess::start(data_dir.path());
     agent.grant_lease(ONE_HOUR_MS);
-    let job_assignment = assignment_from_yaml("command: exec sleep 1000");
+    let assignment = assignment_from_yaml("command: exec sleep 1000");
     agent.send_desired_set(
         &desired_set(Generation(1), vec![desired_entry(1, single_task_chain(), DesiredPhase::Run)]),
-        &[(assignment_id(1), job_assignment)],
+        &[(assignment_id(1), assignment)],
     );
     agent.wait_until(&mut reports, |reports| reports.started_count(assignment_id(1)) == 1);
     let shim_pid = find_shim_pid(data_dir.path(), 1);
@@ -273,9 +272,9 @@ fn ranks_of_a_frozen_shim_of_an_earlier_agent_are_killed() {
 async fn a_hung_shim_is_killed_when_its_job_is_cancelled_as_root() {
     let hung_fs = HungFileSystem::mount(HangKind::Killable);
     let mut node = TestNode::start().await;
-    let mut job_assignment = assignment_from_yaml("command: 'true'");
-    job_assignment.submit_dir = Some(hung_fs.path().display().to_string());
-    node.start_assignment(1, job_assignment).await;
+    let mut assignment = assignment_from_yaml("command: 'true'");
+    assignment.submit_dir = Some(hung_fs.path().display().to_string());
+    node.start_assignment(1, assignment).await;
     let stop = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 0 };
     node.send_desired_set(vec![desired_entry(1, single_task_chain(), stop)], Vec::new()).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
@@ -329,12 +328,12 @@ fn assert_cleanup_after_cgroup_change(data_dir: &DataDirectory, old_cgroup: &str
     let mut reports = ReportLog::default();
     let mut agent = AgentProcess::start_with_cgroup(data_dir.path(), old_cgroup);
     agent.grant_lease(ONE_HOUR_MS);
-    let mut job_assignment = assignment_from_yaml("command: sleep 1000 & echo $!; wait");
-    job_assignment.job = JobId(1);
+    let mut assignment = assignment_from_yaml("command: sleep 1000 & echo $!; wait");
+    assignment.job = JobId(1);
     let run_entries = || vec![desired_entry(1, single_task_chain(), DesiredPhase::Run)];
     agent.send_desired_set(
         &desired_set(Generation(1), run_entries()),
-        &[(assignment_id(1), job_assignment)],
+        &[(assignment_id(1), assignment)],
     );
     agent.wait_until(&mut reports, |reports| reports.started_count(assignment_id(1)) == 1);
     // This is the stdout of job 1, task 0, attempt 1, rank 0.

@@ -49,12 +49,12 @@ async fn a_job_runs_in_a_private_home_as_root() {
         (4, 1, "gone", ExitCause::PrepareFailed(PrepareStep::Workdir)),
     ] {
         let chain = Chain::of_one_task(task, AttemptNumber(1));
-        let mut job_assignment = assignment_from_yaml("command: pwd");
-        job_assignment.login = Some("nobody".into());
-        job_assignment.submit_dir = Some(home.join(submit_dir_name).display().to_string());
+        let mut assignment = assignment_from_yaml("command: pwd");
+        assignment.login = Some("nobody".into());
+        assignment.submit_dir = Some(home.join(submit_dir_name).display().to_string());
         node.send_desired_set(
             vec![desired_entry(allocation, chain, DesiredPhase::Run)],
-            vec![(assignment_id(allocation), job_assignment)],
+            vec![(assignment_id(allocation), assignment)],
         )
         .await;
         node.wait_until(|reports| reports.is_reaped(assignment_id(allocation))).await;

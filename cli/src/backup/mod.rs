@@ -33,8 +33,8 @@ pub(crate) async fn run(global: &GlobalArgs, command: &SnapshotCommand) -> Resul
     }
 }
 
-/// Verifies a backup, and prints its description. Afterwards, fails if the backup is damaged or
-/// incomplete.
+/// Verifies a backup, and prints its description. Returns an error if the backup is damaged or
+/// incomplete, after printing the description if it is readable.
 async fn show(global: &GlobalArgs, path: &Path) -> Result<u8, Failure> {
     let open_failure =
         |error| unusable_backup_failure(&BackupError::Io(path.into(), "open", error));

@@ -62,14 +62,14 @@ impl SessionContext<'_> {
         let incarnation = self.coordinators.borrow().incarnation();
         let hello = InstanceHello { payload: self.hello.clone(), incarnation };
         send_or_drop(&sender, instance_message::Payload::Hello(hello));
-        let replies =
+        let inbound =
             match timeout(IDLE_TIMEOUT, client.attach(ReceiverStream::new(receiver))).await {
                 Ok(Ok(response)) => response.into_inner(),
                 Ok(Err(status)) => return close_reason_for(&status),
                 Err(_) => return timeout_close_reason(),
             };
         tokio::select! {
-            Err(reason) = self.receive(address, replies, &sender, was_accepted) => reason,
+            Err(reason) = self.receive(address, inbound, &sender, was_accepted) => reason,
             never = send_heartbeats(&sender) => match never {},
         }
     }
@@ -77,21 +77,21 @@ impl SessionContext<'_> {
     async fn receive(
         &self,
         address: &str,
-        mut replies: Streaming<MessageToInstance>,
+        mut inbound: Streaming<MessageToInstance>,
         sender: &mpsc::Sender<InstanceMessage>,
         was_accepted: &mut bool,
     ) -> Result<Infallible, CloseReason> {
         use message_to_instance::Payload;
         loop {
-            let reply = timeout(IDLE_TIMEOUT, replies.message())
+            let message = timeout(IDLE_TIMEOUT, inbound.message())
                 .await
                 .map_err(|_| timeout_close_reason())?;
-            let reply = reply.map_err(|status| close_reason_for(&status))?;
-            let reply = reply.ok_or_else(|| {
+            let message = message.map_err(|status| close_reason_for(&status))?;
+            let message = message.ok_or_else(|| {
                 CloseReason::ConnectionLost("the coordinator closed the stream".into())
             })?;
             let known_incarnation = self.coordinators.borrow().incarnation();
-            match reply.payload {
+            match message.payload {
                 Some(Payload::Welcome(welcome)) if welcome.incarnation < known_incarnation => {
                     return Err(CloseReason::ConnectionLost(format!(
                         "the coordinator belongs to incarnation {} of the cluster, which has since \
@@ -142,7 +142,8 @@ impl SessionContext<'_> {
                     let message = format!("the cluster refuses this instance: {}", refusal.reason);
                     return Err(CloseReason::Fatal(ServiceError::Refused(message)));
                 }
-                // `None` is a message type that this version does not know.
+                // Ignore heartbeats, messages that arrive before the welcome, and message types
+                // that this version does not know (`None`).
                 Some(Payload::Heartbeat(_) | Payload::Members(_) | Payload::Work(_)) | None => {}
             }
         }

@@ -33,7 +33,6 @@ pub(crate) enum BatchError {
 /// The uncommitted reports of one control stream.
 pub(crate) struct ReportBatcher {
     node: NodeId,
-    /// The handle through which commands are proposed.
     raft: RaftHandle,
     queued: Vec<Report>,
     in_flight: FuturesOrdered<BoxFuture<'static, ProposalResult>>,
@@ -55,8 +54,8 @@ impl ReportBatcher {
     /// Queues received reports. They are proposed as soon as fewer than [`REPORT_BATCHES_MAX`]
     /// batches are in flight.
     pub(crate) async fn enqueue(&mut self, reports: Vec<Report>) -> Result<(), BatchError> {
-        let in_flight_count: usize = self.in_flight_sizes.iter().sum();
-        let unacknowledged_count = in_flight_count + self.queued.len() + reports.len();
+        let in_flight_report_count: usize = self.in_flight_sizes.iter().sum();
+        let unacknowledged_count = in_flight_report_count + self.queued.len() + reports.len();
         if unacknowledged_count as u64 > UNACKNOWLEDGED_REPORTS_MAX {
             return Err(BatchError::TooManyUnacknowledged);
         }

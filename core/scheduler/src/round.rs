@@ -1,9 +1,10 @@
-//! A scheduling round: one run of the scheduler. Preempting jobs, repairs, and then all pending
-//! jobs get a **turn**, a chance to place tasks or to get holds.
+//! A scheduling round: one run of the scheduler. Each job gets a **turn**, a chance to place tasks
+//! or to get holds. The jobs that are preempting others come first, then the gangs under repair,
+//! and then all pending jobs.
 //!
 //! A *shape* here is a task shape: the groups of a gang, with their node counts and per-node
-//! resources. A job class's *lane* is the set of jobs that fair share treats like it, and gives its
-//! queue and workspace.
+//! resources. A *lane* is a set of jobs that fair share treats alike; they have the same queue,
+//! workspace and owner.
 
 use crate::cache::Cache;
 use crate::job_classes::{ClassKey, JobDuration};
@@ -110,8 +111,8 @@ pub(crate) struct Round<'a> {
     /// The jobs that start because aging promoted them.
     promoted_jobs: Vec<JobId>,
     remaining_work_budget: Cell<u64>,
-    /// The job classes whose turn decided nothing. If the work budget is exhausted, the next round
-    /// skips them.
+    /// The job classes whose turn decided nothing: it produced no placement, hold, preemption or
+    /// quota claim. If the work budget is exhausted, the next round skips them.
     classes_without_decision: Vec<ClassKey>,
     /// For each eligibility key, the duration of a job that was **stuck**: it neither fit nor got a
     /// hold. A job with the same key and at least that duration is stuck too.
@@ -216,7 +217,7 @@ impl<'a> Round<'a> {
             WaitReason::ArrayThrottle | WaitReason::NeverFits | WaitReason::QuotaExceeded(_),
         ) = turn_end
         {
-            // The promotion cannot help this job, so leave it unused for its owner's next job.
+            // The promotion cannot help this job, so save it for the owner's next job.
             return;
         }
         self.turn_order.use_up_promotion(turn);
@@ -324,15 +325,15 @@ impl<'a> Round<'a> {
     }
 
     /// Whether the plan is full, or the work budget is exhausted. The budget stops a round only
-    /// once it has placed a task or ruled out a class; otherwise the next round would stop at the
-    /// same point.
+    /// once it has placed a task, or found a class that the next round can skip; otherwise the next
+    /// round would stop at the same point.
     pub(crate) fn must_stop(&self) -> bool {
         let has_advanced = !self.placements.is_empty() || !self.classes_without_decision.is_empty();
         self.placements.len() >= PLAN_PLACEMENTS_MAX
             || self.remaining_work_budget.get() == 0 && has_advanced
     }
 
-    /// The options that the remaining quotas allow a task.
+    /// The pools in which the remaining quotas allow a task to run.
     pub(crate) fn pool_options<'r>(&self, request: &PlacementRequest<'r>) -> PoolOptions<'r> {
         request.pool_options(self.view, &self.ledger.node_kinds, &self.quota_used_or_claimed)
     }

@@ -49,12 +49,12 @@ impl AgentAutomaton {
         }
     }
 
-    /// The checkpoints to report again on a new control stream, whose leader has received the
-    /// reports up to `last_received`: the latest checkpoint of each assignment, if its report is
-    /// among those and is still in the outbox.
+    /// The checkpoints to report again on a new control stream. The leader has received the reports
+    /// up to `last_received`. If one of those is still in the outbox, and carries the latest
+    /// checkpoint of its assignment, that checkpoint is reported again.
     ///
-    /// A new stream acknowledges these reports before it delivers a desired set, so the agent
-    /// cannot know whether the cluster accepted them.
+    /// This is needed because a new stream acknowledges the received reports before it delivers a
+    /// desired set, so the agent cannot know whether the cluster accepted them.
     pub(super) fn checkpoints_to_resend(
         &self,
         last_received: Sequence,

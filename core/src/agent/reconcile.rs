@@ -66,7 +66,8 @@ impl AgentAutomaton {
     }
 
     /// The assignments with a task that another assignment runs in a higher attempt. This is only a
-    /// safeguard: once the higher attempt exists, desired sets no longer run the lower one.
+    /// safeguard: a desired set that has the higher attempt should already stop or omit the lower
+    /// one.
     fn superseded_assignments(&self) -> BTreeSet<AssignmentId> {
         let active_records = self
             .persistent
@@ -129,7 +130,8 @@ fn update_record(
     let may_await_checkpoint = record.state == AssignmentState::Running && is_signal_unsent;
     match record.assignment.checkpoint_timeout_ms.filter(|_| may_await_checkpoint) {
         Some(timeout_ms) => {
-            // A later set never postpones the signal.
+            // Delay the stop signal, so that the job can save a checkpoint. A later set never
+            // extends the delay.
             let signal_at_ms =
                 now_ms.saturating_add(timeout_ms).min(record.stop_signal_at_ms.unwrap_or(u64::MAX));
             record.stop_signal_at_ms = Some(signal_at_ms);
@@ -140,7 +142,7 @@ fn update_record(
 }
 
 /// Stops an assignment that is no longer desired, without a grace period. Its attempt has already
-/// finished in the cluster's state, so the exit cause that is passed here is arbitrary.
+/// finished in the cluster's state, so the exit cause, `StoppedWithGang`, is arbitrary.
 fn stop_undesired(record: &mut AssignmentRecord, now_ms: u64, effects: &mut Effects) {
     let grace_ms = 0;
     stop_with_grace(record, ExitCause::StoppedWithGang, grace_ms, now_ms, effects);

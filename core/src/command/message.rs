@@ -13,8 +13,8 @@ impl Rejection {
 
     fn message(&self, name_of: impl Fn(Object) -> String) -> String {
         let display_name = |object: &Object| match object {
-            // `ConfigEntry` stands for any object without an id. Where it may be something other
-            // than a secret, the match below has a separate message for it.
+            // `ConfigEntry` stands for any object without an id. Here it is a secret: the
+            // rejections in which it may be something else have their own messages below.
             Object::ConfigEntry => "the secret".into(),
             Object::Member(id) => format!("coordinator {id}"),
             other_object => name_of(*other_object),

@@ -52,9 +52,9 @@ pub enum ProvisionCommand {
     /// The leader orders machines: all of them, or none.
     #[n(4)]
     Order(#[n(0)] Box<Order>),
-    /// The leader or an operator starts to drain a machine that has joined. With
-    /// `RebootOrRemovalReason::Idle`, the command is rejected if the node is busy. Repeating the command
-    /// changes the drain policy.
+    /// The leader or an operator starts to drain a machine that has joined. If the reason is
+    /// `Idle`, the command is rejected while the node is busy. Repeating the command changes the
+    /// drain policy.
     #[n(5)]
     Drain {
         /// The machine.

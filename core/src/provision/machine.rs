@@ -35,7 +35,8 @@ pub struct Machine {
     /// The hourly price when it was ordered, in millionths of the operator's currency.
     #[n(7)]
     pub hourly_price_micros: Option<u64>,
-    /// The inputs of its create call, fixed so that a repeated call is identical.
+    /// The inputs of its first-boot data. They are fixed, so that a repeated create call is
+    /// identical.
     #[n(8)]
     pub first_boot_inputs: FirstBootInputs,
     /// The public part of its join token.
@@ -125,7 +126,7 @@ impl Machine {
         self.phase != MachinePhase::Deleted
     }
 
-    /// Whether it counts toward the pool's minimum size: it is neither draining nor being deleted.
+    /// Whether it counts toward the pool's minimum size: its phase is earlier than `Draining`.
     #[must_use]
     pub fn is_active(&self) -> bool {
         self.phase <= MachinePhase::Joined
@@ -160,7 +161,7 @@ impl Machine {
             && (is_refused || self.phase_since_ms + DELETION_TIMEOUT_MS <= now_ms)
     }
 
-    /// Whether it never held a job, and so has no results.
+    /// Whether its node has never been busy with a job, and so has no outputs or logs.
     #[must_use]
     pub fn has_never_run_jobs(&self) -> bool {
         self.past_busy_ms == 0 && self.busy_since_ms.is_none()
@@ -328,7 +329,8 @@ impl RebootOrRemovalReason {
     }
 }
 
-/// An agent's result of an evacuation: the copying of its outputs and logs to the coordinators.
+/// The result that an agent reports for an evacuation, the copying of its outputs and logs to the
+/// coordinators.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Evacuation {
     /// The [`Machine::evacuation_number`] of the request.

@@ -1,5 +1,5 @@
-//! Counts the disk flushes (`fsync`, `fdatasync`) of running processes with ftrace. Unlike
-//! `strace`, ftrace does not slow the processes down.
+//! Records when running processes flush to disk (`fsync`, `fdatasync`), so that benchmarks can
+//! count the flushes. It uses ftrace, which, unlike `strace`, does not slow the processes down.
 
 use crate::latency::wall_time;
 use std::fs;

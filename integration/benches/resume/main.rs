@@ -49,7 +49,7 @@ const PARTITION_FAULTS: [Fault; 4] = [
     Fault::OutboundPartition,
     Fault::CoordinatorPartition,
 ];
-/// The number of hosts that are partitioned together, each with its own job. They must be a
+/// The number of hosts that are partitioned together, each with its own job. These hosts must be a
 /// minority of the fleet, and must not trigger the eviction limit: that limit would delay the new
 /// attempts until the old ones have exited, and so hide any overlap.
 const PARTITIONED_HOST_COUNT: usize = 2;

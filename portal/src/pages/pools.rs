@@ -28,31 +28,31 @@ pub(super) fn pool_link(name: &str) -> Markup {
     html::link(&format!("pools/{}", encode_segment(name)), name)
 }
 
-pub(super) async fn list_page(viewer: AuthenticatedUser) -> Result<Response> {
+pub(super) async fn list_page(user: AuthenticatedUser) -> Result<Response> {
     let include_deleted = true;
     let (mut pools, machines) =
-        tokio::try_join!(queries::pools(&viewer), queries::machines(&viewer, include_deleted))?;
+        tokio::try_join!(queries::pools(&user), queries::machines(&user, include_deleted))?;
     // Managed pools come first.
     pools.sort_by_key(|pool| pool.managed.is_none());
     let body = html! {
         @for pool in &pools {
             section.stack id={ "pool-" (pool.name) } {
-                div.row { h2.grow { (pool_link(&pool.name)) } (resize_button(&viewer, pool)) }
+                div.row { h2.grow { (pool_link(&pool.name)) } (resize_button(&user, pool)) }
                 (render_summary(pool, &machines))
             }
         }
     };
-    Ok(Page::new("Pools", body).respond(&viewer))
+    Ok(Page::new("Pools", body).respond(&user))
 }
 
 pub(super) async fn detail_page(
-    viewer: AuthenticatedUser,
+    user: AuthenticatedUser,
     Path(name): Path<String>,
 ) -> Result<Response> {
-    let response = viewer.client.pool(v1::GetPoolRequest { pool: name.clone() }).await?;
+    let response = user.client.pool(v1::GetPoolRequest { pool: name.clone() }).await?;
     let pool = response.pool.unwrap_or_default();
     let include_deleted = true;
-    let machines = queries::machines(&viewer, include_deleted).await?;
+    let machines = queries::machines(&user, include_deleted).await?;
     let mut existing_machines: Vec<_> = machines
         .rows
         .iter()
@@ -80,14 +80,14 @@ pub(super) async fn detail_page(
         @if !existing_machines.is_empty() { (card(&title, table)) }
     };
     let subtitle = html! { span.muted { "Pool" } };
-    Ok(Page { subtitle, actions: resize_button(&viewer, &pool), ..Page::new(name, body) }
-        .respond(&viewer))
+    Ok(Page { subtitle, actions: resize_button(&user, &pool), ..Page::new(name, body) }
+        .respond(&user))
 }
 
 /// Empty unless the pool is managed and the user is an operator.
-fn resize_button(viewer: &AuthenticatedUser, pool: &v1::Pool) -> Markup {
+fn resize_button(user: &AuthenticatedUser, pool: &v1::Pool) -> Markup {
     let settings = pool.managed.as_ref().and_then(|managed| managed.settings.as_ref());
-    let Some(settings) = settings.filter(|_| viewer.is_operator()) else { return html! {} };
+    let Some(settings) = settings.filter(|_| user.is_operator()) else { return html! {} };
     let selected =
         settings.running().as_str_name().trim_start_matches("RUNNING_JOBS_").to_lowercase();
     let fields = html! {

@@ -124,8 +124,8 @@ fn os_profile(vm: &NewVm, settings: &VmSettings) -> Result<Value, ProviderError>
     Ok(json!({
         "computerName": vm.key.name,
         "adminUsername": "azureuser",
-        // The first-boot data contains the join token, so send it as `customData`. Azure's
-        // alternative, `userData`, is served by the metadata service.
+        // The first-boot data contains the join token, so send it as `customData`. Any process on
+        // the VM could read Azure's alternative, `userData`, from the metadata service.
         "customData": data_encoding::BASE64.encode(vm.user_data.as_bytes()),
         "linuxConfiguration": {
             "disablePasswordAuthentication": true,

@@ -112,9 +112,9 @@ impl fmt::Display for Principal {
     }
 }
 
-/// The identity in a certificate. The certificate may be that of the other end of a connection, or
-/// this process's own. The identity can be trusted only if the certificate was verified.
-/// Connections of `crate::tls` provide only verified identities.
+/// The identity in the certificate of either end of a connection, including this process's own. It
+/// can be trusted only if the certificate was verified, as it is for all connections of
+/// `crate::tls`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
     /// The subject of the certificate.

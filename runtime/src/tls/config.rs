@@ -17,7 +17,7 @@ use std::sync::{Arc, OnceLock};
 pub enum TlsError {
     /// The certificate has expired. The string names its principal.
     ///
-    /// The message also says "not valid yet", but such a certificate is accepted.
+    /// Despite the message, a certificate that is not valid yet does not cause this error.
     #[error("the certificate of {0} has expired or is not valid yet; check the system clock")]
     NotCurrent(String),
     /// rustls rejects the certificate or key.
@@ -134,7 +134,8 @@ impl fmt::Debug for ClientTls {
 
 /// Fails if the certificate has expired, since peers would reject it.
 fn check_unexpired(identity: &Identity) -> Result<(), TlsError> {
-    // This checks a server's identity too: its certificate is also valid for client authentication.
+    // `verify_client` works for a server's certificate too, since that is also valid for client
+    // authentication.
     let verification = identity.trust().verify_client(identity.certificate(), UnixTime::now());
     verification
         .map(drop)

@@ -1,6 +1,6 @@
-//! The first job in line, which is the waiting job with the highest precedence, does not starve.
-//! Once it is first, new attempts without a time limit must leave capacity for it on enough of its
-//! eligible nodes. Part of guarantee P3 (see the parent module).
+//! The *queue head*, which is the waiting job with the highest precedence in any queue, does not
+//! starve. Once a job is the head, new attempts without a time limit must leave capacity for it on
+//! enough of its eligible nodes. Part of guarantee P3 (see the parent module).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
@@ -46,7 +46,7 @@ impl NodeStatus {
     }
 }
 
-/// The first job in line, and its circumstances. The check restarts when any of them changes.
+/// The queue head, and its circumstances. The check restarts when any of them changes.
 #[derive(Debug, PartialEq, Eq)]
 struct FirstInLine {
     job: JobId,
@@ -54,10 +54,10 @@ struct FirstInLine {
     eligible_nodes: Vec<NodeStatus>,
 }
 
-/// Tracks the first job in line.
+/// Tracks the queue head.
 #[derive(Debug, Default)]
 pub struct QueueHeadNotOvertaken {
-    /// The first job in line, and the lowest id of the allocations granted since it became first.
+    /// The queue head, and the lowest id of the allocations granted since it became the head.
     first_in_line: Option<(FirstInLine, AllocationId)>,
     /// The log index of the newest state that was planned on. A deposed leader plans on older
     /// states, which are ignored.
@@ -97,9 +97,9 @@ impl Invariant for QueueHeadNotOvertaken {
             self.first_in_line = None;
             return Ok(());
         };
-        // The check restarts in three cases:
+        // The check is suspended in three cases, and restarts afterwards:
         // - A gang is being repaired. For some minutes, it takes precedence over the job.
-        // - A limit may block the job, which then gets no holds until the limit is lifted.
+        // - The job is exempt; see `is_exempt`.
         // - A drain is planned. If the job would finish before the drain, its hold may be on that
         //   node, which leaves the other nodes to later jobs.
         let mut drain_times_ms = state.nodes.iter().filter_map(|(_, node)| node.drain_at_ms());
@@ -113,22 +113,21 @@ impl Invariant for QueueHeadNotOvertaken {
         let eligible_nodes = state.nodes.iter().filter(|(_, node)| is_eligible(state, job, node));
         let node_statuses =
             eligible_nodes.map(|(id, node)| NodeStatus::from_node(id, node, *now_ms));
-        let first_in_line = FirstInLine {
+        let queue_head = FirstInLine {
             job: id,
             queued_task_count: queued_count(job),
             eligible_nodes: node_statuses.collect(),
         };
         let next_allocation = state.allocations.next_id();
         let first_new_allocation = match &self.first_in_line {
-            Some((previous, first_new_allocation)) if *previous == first_in_line => {
+            Some((previous, first_new_allocation)) if *previous == queue_head => {
                 *first_new_allocation
             }
             Some(_) | None => next_allocation,
         };
-        self.first_in_line = Some((first_in_line, first_new_allocation));
+        self.first_in_line = Some((queue_head, first_new_allocation));
         if round_result.plan.placements.iter().any(|placement| placement.job == id) {
-            // The job's next task is now first in line, even if the number of queued tasks is
-            // unchanged.
+            // The job's next task is now the head, even if the number of queued tasks is unchanged.
             self.first_in_line = None;
             return Ok(());
         }
@@ -174,10 +173,10 @@ fn is_in_service(node: &Node) -> bool {
         && !(node.is_cordoned || node.is_unhealthy || node.is_setup_incomplete)
 }
 
-/// Whether a job is exempt from the check: an array throttle or a quota may block it, or it has
-/// several groups (roles), which may use the same nodes.
+/// Whether a job is exempt from the check, for one of two reasons. An array throttle or a quota may
+/// block it, and it then gets no holds. Or it has several groups, which may use the same nodes.
 fn is_exempt(state: &State, job: &Job) -> bool {
-    let has_limit = |scope| state.quota_table.quota(scope).is_some();
+    let has_quota = |scope| state.quota_table.quota(scope).is_some();
     let is_throttled = job.compiled.array.as_ref().is_some_and(|array| array.running_max.is_some());
     let shape = state.task_shapes.get(job.task_shape_id);
     is_throttled
@@ -185,7 +184,7 @@ fn is_exempt(state: &State, job: &Job) -> bool {
         || State::quota_subjects(job)
             .keys_scopes_and_reasons()
             .iter()
-            .any(|(_, scope, _)| has_limit(*scope))
+            .any(|(_, scope, _)| has_quota(*scope))
 }
 
 /// Two node counts for each combination of pool and GPU model: the nodes that are eligible for the

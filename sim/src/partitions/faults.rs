@@ -168,7 +168,8 @@ fn draw_coordinator_isolation(rng: &mut Rng, node_count: usize) -> Vec<Episode> 
 fn draw_partition(rng: &mut Rng, node_mask: u64) -> Partition {
     Partition {
         node_mask,
-        // Half of the partitions cover all coordinators, a third cover two, and the rest one.
+        // Half of the partitions cut the nodes off from all coordinators, a third from two, and the
+        // rest from one.
         member_mask: rng.pick(&[0b111, 0b111, 0b111, 0b011, 0b110, 0b001]),
         separates_other_nodes: rng.chance_permille(500),
         blocked_directions: rng.pick(&[

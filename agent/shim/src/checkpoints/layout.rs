@@ -159,8 +159,8 @@ pub(super) fn list_files(checkpoint: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// Checks that a candidate is complete. Returns `None` if it is intact but holds only weights, so
-/// that training cannot resume from it.
+/// Checks that a candidate is complete. Returns `None` for a Lightning checkpoint that is intact
+/// but holds only weights, since training cannot resume from it.
 ///
 /// # Errors
 /// A description of the defect that makes the candidate incomplete.

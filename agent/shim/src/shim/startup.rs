@@ -126,10 +126,10 @@ fn create_shim(startup: Startup) -> Result<Shim, ShimError> {
     let resources = input.and_then(|input| {
         create_resources_or_log_error(input, directory, &directory_fd, standby.cgroup_entry_result)
     });
-    let agent_wire = FramedConnection::new(standby.agent_stream)
+    let agent_connection = FramedConnection::new(standby.agent_stream)
         .map_err(wrap_io_error("set up the agent connection"))?;
     // The journal owns the record and the connection to the agent from here on.
-    let journal = Journal::new(record, recorded_state, agent_wire);
+    let journal = Journal::new(record, recorded_state, agent_connection);
     let mut shim = Shim::new(lock, signal_fd, agent_listener, journal, lease_file);
     shim.entered_cgroups = standby.cgroups;
     match resources {
@@ -142,7 +142,8 @@ fn create_shim(startup: Startup) -> Result<Shim, ShimError> {
 /// The sandbox and the sockets of an assignment whose input is valid.
 pub(super) struct AssignmentResources {
     pub(super) sandbox: Sandbox,
-    /// The job socket, for remote commands and reports.
+    /// Listens for the job's processes, which report checkpoints or start commands on other nodes;
+    /// `None` if the job does neither.
     pub(super) job_listener: Option<UnixListener>,
     pub(super) gang: Option<GangNetwork>,
     pub(super) exec_listener: UnixListener,
@@ -153,7 +154,7 @@ pub(super) struct AssignmentResources {
 fn read_input(directory: &Path) -> Result<ShimInput, PrepareError> {
     let bytes = std::fs::read(directory.join(SHIM_INPUT_FILE))
         .map_err(|error| PrepareError::UnreadableShimInput(error.to_string()))?;
-    // The file holds more than the assignment's description, so its limit is higher.
+    // The file holds the assignment details and more, so it may be twice as large as their limit.
     if bytes.len() > 2 * ASSIGNMENT_DETAIL_BYTES_MAX {
         return Err(PrepareError::UnreadableShimInput(format!("{} bytes", bytes.len())));
     }
@@ -161,7 +162,7 @@ fn read_input(directory: &Path) -> Result<ShimInput, PrepareError> {
 }
 
 /// Creates the assignment's resources, unless the shim could not enter its cgroups. Writes any
-/// error to the logs of the first task.
+/// error to the logs of the assignment's first task.
 fn create_resources_or_log_error(
     input: ShimInput,
     directory: &Path,

@@ -1,7 +1,7 @@
 //! Arguments for managed pools and their machines.
 //!
-//! Field names are the released flags: `running` is the action for running jobs, and `dedicated`
-//! selects on-demand VMs.
+//! Each field is named after its flag, which cannot be renamed: `--running` is the action for
+//! running jobs, and `--dedicated` selects on-demand VMs.
 
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use std::str::FromStr;

@@ -1,5 +1,4 @@
-//! Arguments of `yard user`, which manages users, their roles and their credentials. The flag
-//! `--life` sets a lifetime.
+//! Arguments of `yard user`, which manages users, their roles and their credentials.
 
 use super::QuotaArgs;
 use clap::builder::NonEmptyStringValueParser;

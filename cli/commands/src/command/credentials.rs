@@ -107,10 +107,10 @@ fn validate_args(args: &CredentialArgs) -> Result<(), Failure> {
 async fn issue(session: &Session, user: &str, lifetime_ms: u64) -> Result<Credential, Failure> {
     let status = session.client.status(v1::StatusRequest { brief: true }).await?;
     let addresses = status.members.into_iter().map(|coordinator| coordinator.address).collect();
-    let key_request = KeyWithCsr::new().map_err(ClientError::from)?;
+    let key_with_csr = KeyWithCsr::new().map_err(ClientError::from)?;
     let request = v1::CreateCredentialRequest {
         user: user.into(),
-        csr_der: key_request.der().to_vec().into(),
+        csr_der: key_with_csr.der().to_vec().into(),
         life_ms: lifetime_ms,
         ..Default::default()
     };
@@ -119,7 +119,7 @@ async fn issue(session: &Session, user: &str, lifetime_ms: u64) -> Result<Creden
         response.trust_der.iter().map(|der| der.to_vec().into()).collect();
     let trust = Trust::from_certificates(&ca_certificates).map_err(ClientError::from)?;
     let certificate = response.chain_der.first().ok_or(ClientError::Incomplete("certificate"))?;
-    let identity = key_request.into_identity(certificate, trust).map_err(ClientError::from)?;
+    let identity = key_with_csr.into_identity(certificate, trust).map_err(ClientError::from)?;
     Ok(Credential { addresses, identity })
 }
 

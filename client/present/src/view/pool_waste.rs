@@ -1,13 +1,13 @@
-//! Describes a managed pool's waste, which is spending on machines that did no work, and its faulty
-//! VM images.
+//! Describes two problems of a managed pool: *waste*, which is spending on machines that did no
+//! work, and faulty VM images.
 
 use super::doctor::{Finding, finding};
 use super::vm;
 use crate::text;
 use yard_proto::v1::{self, BreakerCause};
 
-/// The causes of waste in pool `pool_name`: a tripped circuit breaker, gangs whose orders keep
-/// failing, and VMs that cannot be deleted. Each finding needs an operator's attention.
+/// The findings about waste in pool `pool_name`: an open or half-open circuit breaker, gangs whose
+/// orders keep failing, and VMs that cannot be deleted. Each needs an operator's attention.
 pub fn findings(pool_name: &str, pool: &v1::ManagedPool) -> Vec<Finding> {
     let repeatedly_failed_gangs = pool.failed_gangs.iter().filter(|gang| gang.pauses > 0);
     let gang_findings = repeatedly_failed_gangs.map(|gang| {

@@ -16,9 +16,9 @@ const WRITE_SCRIPT_SHELL_CODE: &str =
     "f=\"$YARD_JOB_TEMP/$0\"; printf %s \"$1\" > \"$f\" || exit 1; shift; ";
 
 impl UncheckedJob {
-    /// Makes the job run `keepalive_command`, whose only purpose is to keep the job running, so
-    /// that its original command can run on a terminal. That command moves to
-    /// [`super::PreparedJob::on_terminal`].
+    /// Makes the job run `keepalive_command`, whose only purpose is to keep the job running. The
+    /// job's original command moves to [`super::PreparedJob::on_terminal`], to be run on a
+    /// terminal.
     pub fn set_keepalive_command(&mut self, keepalive_command: &[&str]) {
         self.keepalive_command =
             Some(keepalive_command.iter().map(|word| (*word).to_string()).collect());

@@ -56,7 +56,7 @@ struct Reader {
     source_node: Option<NodeId>,
     /// The number of nodes that read from this one.
     child_count: usize,
-    /// When the call ended, by the boot clock; `None` while it is open.
+    /// When the call ended, by the monotonic clock; `None` while it is open.
     ended_at_ms: Option<u64>,
 }
 
@@ -67,7 +67,7 @@ struct DownloadTree {
     readers: Vec<Reader>,
     /// The number of nodes that currently read from this coordinator.
     direct_reader_count: usize,
-    /// When a direct download last ended, by the boot clock.
+    /// When a direct download last ended, by the monotonic clock.
     direct_ended_at_ms: u64,
 }
 
@@ -106,7 +106,7 @@ impl DownloadTree {
             .iter_mut()
             .find(is_usable_source)
             .filter(|_| is_coordinator_busy && can_read_from_peers);
-        let (source_node, source) = match source {
+        let (source_node, source_address) = match source {
             Some(source) => {
                 source.child_count += 1;
                 (Some(source.node), source.peer_address.clone())
@@ -125,7 +125,7 @@ impl DownloadTree {
             child_count,
             ended_at_ms: None,
         });
-        source
+        source_address
     }
 
     /// Switches a redirected download to this coordinator if possible, and returns whether it did.

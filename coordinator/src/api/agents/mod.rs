@@ -141,7 +141,7 @@ impl AgentService for Api {
         Ok(Response::new(self.fetch_job_code(node, request.into_inner()).await?))
     }
 
-    /// Locates another job's output that is an input of a job on the caller's node.
+    /// Lists the sources of a job's input, when that input is an output of another job.
     async fn describe_input(
         &self,
         request: Request<internal::InputLocation>,
@@ -243,8 +243,8 @@ impl Api {
         let (_, state) = self.raft.state();
         let request_id = key_bound_request_id(&state, &request.request_id, &request.csr_der)?;
         let PresentedToken { id: token_id, secret_sha256 } = presented_token;
-        // The token of a managed pool's machine is stored in the machine's record, where
-        // `check_token` does not search. So a token that it refuses may still be valid.
+        // The token of a managed pool's machine is stored in the machine's record, which
+        // `check_token` does not search. So a refused token may still be valid.
         let is_machine_token = |state: &State| {
             state.machine_to_join(&request.name, token_id, &secret_sha256).is_some()
         };

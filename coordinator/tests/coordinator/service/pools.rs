@@ -1,5 +1,5 @@
-//! A pool's setup command, which each of its nodes runs before it gets work, and the live status
-//! (`NodeFacts`) that nodes report.
+//! A pool's setup command, which each of its nodes runs before it gets work, and the *node details*
+//! (`NodeFacts`): the current status that a node reports outside Raft.
 
 use crate::service::agent::FakeAgent;
 use crate::service::cluster::{TestCluster, request_id};
@@ -133,29 +133,28 @@ async fn stuck_processes_and_delayed_logs_are_shown_for_the_node_and_the_job() {
         why: "trash/1: something is mounted in it".into(),
         ..v1::HealthCondition::default()
     };
-    let node_status = v1::NodeFacts {
+    let node_details = v1::NodeFacts {
         conditions: vec![leftover_files_condition.clone()],
         stuck: vec![stuck_processes.clone()],
         late: vec![delayed_logs(1), delayed_logs(2)],
         ..v1::NodeFacts::default()
     };
-    stream.send(ToCoordinator::NodeDetails(NodeDetailsReport { details: Some(node_status) })).await;
-    // A repeated `Hello` does not clear the status.
+    stream
+        .send(ToCoordinator::NodeDetails(NodeDetailsReport { details: Some(node_details) }))
+        .await;
+    // A repeated `Hello` does not clear the node details.
     stream.send(agent.hello(SetupId::default())).await;
-    // Messages are processed in order, so the pong shows that the status above has been stored.
+    // Messages are processed in order, so the pong shows that the node details have been stored.
     stream.ping(&agent).await;
     let get_request = v1::GetNodeRequest { node: "n1".into() };
     let response = admin.nodes.get(get_request).await.unwrap().into_inner();
     assert_eq!(response.node.unwrap().health, [leftover_files_condition]);
-    let shown_status = response.facts.unwrap();
-    assert_eq!(shown_status.stuck, std::slice::from_ref(&stuck_processes));
-    assert_eq!(shown_status.late, [delayed_logs(1), delayed_logs(2)]);
+    let shown_details = response.facts.unwrap();
+    assert_eq!(shown_details.stuck, std::slice::from_ref(&stuck_processes));
+    assert_eq!(shown_details.late, [delayed_logs(1), delayed_logs(2)]);
     let request = v1::ExplainRequest { job_id: job.job_id, task_index: None };
     let explanation = admin.jobs.explain(request).await.unwrap().into_inner().explanation.unwrap();
-    let attempt_status = explanation.progress.unwrap();
-    assert_eq!(
-        (attempt_status.stuck, attempt_status.late),
-        (vec![stuck_processes], vec![delayed_logs(1)])
-    );
+    let progress = explanation.progress.unwrap();
+    assert_eq!((progress.stuck, progress.late), (vec![stuck_processes], vec![delayed_logs(1)]));
     cluster.stop().await;
 }

@@ -1,5 +1,5 @@
-//! Tests of an assignment's lifecycle without crashes: prepare, start, stop, deadlines, and the
-//! recall of tasks that have not started.
+//! Tests of an assignment's lifecycle without crashes: prepare, start, stop, deadlines and recalls.
+//! A *recall* takes a chain's unstarted tasks back from the node.
 //!
 //! The expected report `0: started 2-3#1` means that assignment 0 has started attempt 1 of tasks 2
 //! and 3.
@@ -128,8 +128,8 @@ fn a_failed_prepare_step_fails_the_first_task_and_recalls_the_others() {
     assert_eq!(take_reports(&mut world), ["0: reaped"]);
 }
 
-/// Regression test from a random schedule: the shim answers a recall after its failure has already
-/// ended the chain.
+/// Regression test for a case that a randomized test found: the shim answers a recall after its
+/// failure has already ended the chain.
 #[test]
 fn a_recall_may_race_with_a_failure() {
     let mut world = world_with_assignment(DesiredPhase::Run, Isolation::Fenced, 1);

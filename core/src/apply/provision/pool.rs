@@ -32,12 +32,13 @@ impl State {
             return Err(Rejection::NotFound(Object::Service(settings.provider)));
         }
         let existing_id = self.pools.find(name);
-        // `initial_count` may exceed `machines_max` in one case. A command that only lowers
-        // `machines_max` passes the pool's remaining initial count unchanged, and must be accepted.
-        let pending_initial_count = existing_id
+        // `initial_count` may exceed `machines_max` only if it is the pool's remaining initial
+        // count: a command that only lowers `machines_max` repeats that count, and must be
+        // accepted.
+        let remaining_initial_count = existing_id
             .and_then(|id| self.managed_pools.get(&id))
             .map(|old_pool| old_pool.initial_machines_remaining);
-        if initial_count > settings.machines_max && pending_initial_count != Some(initial_count) {
+        if initial_count > settings.machines_max && remaining_initial_count != Some(initial_count) {
             return Err(Rejection::invalid(
                 "initial",
                 detail::above_max(initial_count, settings.machines_max),
@@ -167,8 +168,8 @@ impl State {
             self.machine_index.not_deleted.insert((order.pool, id), ());
             context.emit_changed(Object::Machine(id));
         }
-        // `waste` counts spending that gets no work done. Below the feature level `BUDGETS` it is
-        // `None`.
+        // Pools track their waste, the spending that gets no work done, only from the feature level
+        // `BUDGETS` on.
         if let Some(waste) = &mut self.managed_pools[order.pool].waste {
             // At least 1, because 0 means that the pool has had no activity.
             waste.last_spending_at_ms = context.now_ms.max(1);
@@ -214,7 +215,6 @@ fn new_machine(
     let now_ms = context.now_ms;
     let new_meter = || Meter {
         metered_until_ms: now_ms,
-        // The workspaces whose budgets are charged for the machine.
         payers: order
             .workspace
             .map(|workspace| Payer { workspace, weight: 1 })

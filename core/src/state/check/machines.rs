@@ -21,7 +21,7 @@ pub(super) fn check(state: &State, checker: &mut Checker) {
             let describe = || format!("machine {id}, provider");
             checker.require_eq(Rule::Machines, describe, &Some(machine.provider), &provider);
         } else if machine.node.is_none() {
-            // A deleted machine enters this index only once it has no node.
+            // A deleted machine is indexed in `deleted` only once it has no node.
             recomputed_index.deleted.insert((machine.phase_since_ms, id), ());
         }
         check_node(state, id, machine, checker);

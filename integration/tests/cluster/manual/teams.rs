@@ -17,9 +17,12 @@ use std::path::Path;
 /// The script of a job that writes an output, and keeps running.
 const WRITE_OUTPUT_AND_SLEEP: &str = "echo weights > $YARD_OUTPUT_MODEL/file; sleep 3600";
 
-/// Builds a `yard` command that uses the file `{user}.credential`, which an earlier step created.
-fn yard_as_user(cluster: &Cluster, user: &str, arguments: &[&str]) -> YardCommand {
-    cluster.yard(arguments).env("YARD_CREDENTIAL_FILE", Path::new(&format!("{user}.credential")))
+/// Builds a `yard` command that uses the file `{credential_name}.credential`, which an earlier step
+/// created. A credential is usually named after its user.
+fn yard_as_user(cluster: &Cluster, credential_name: &str, arguments: &[&str]) -> YardCommand {
+    cluster
+        .yard(arguments)
+        .env("YARD_CREDENTIAL_FILE", Path::new(&format!("{credential_name}.credential")))
 }
 
 fn submit_as(cluster: &Cluster, user: &str, arguments: &[&str]) -> u64 {
@@ -51,7 +54,8 @@ fn two_teams_are_isolated_and_can_be_administered() {
     check_removals_list_affected_objects(cluster, running_job);
 }
 
-/// The stream must end even though the guest's role in `vision` would still permit this RPC.
+/// `guest` follows a file of a job in `speech`, and then loses the role that permits this. The
+/// stream must end, although `guest` may still follow files in `vision`.
 fn check_stream_ends_when_role_is_revoked(cluster: &Cluster, job: u64) {
     let set_guest_role =
         |role| cluster.yard(&["user", "set", "guest", "--workspace", "speech", "--role", role]);

@@ -58,7 +58,7 @@ fn every_invariant_has_a_planted_violation() {
     .concat();
     let planted_invariants: BTreeSet<&str> = planted_invariants.into_iter().collect();
     let invariants = all_invariants();
-    // `all_jobs_finish` has no checker: the world checks it directly.
+    // `all_jobs_finish` has no checker: the simulation checks it directly.
     let invariant_names: BTreeSet<&str> = invariants.names().chain(["all_jobs_finish"]).collect();
     assert_eq!(
         invariant_names, planted_invariants,
@@ -138,13 +138,13 @@ impl Checkers {
             category: "job".into(),
             outcome: reply.clone(),
         };
-        let applied = ApplyResult { reply, events, audit };
+        let result = ApplyResult { reply, events, audit };
         let step = ApplyStep {
             log_index: 1,
             command_index: 0,
             envelope: &envelope,
             command: &command,
-            result: &applied,
+            result: &result,
             state,
         };
         self.observe(&Observation::CommandApplied(step))
@@ -155,7 +155,7 @@ impl Checkers {
         self.observe_command(tick_command(), Ok(Reply::Done), events, state)
     }
 
-    /// Observes a periodic audit of the state.
+    /// Observes one of the simulator's periodic checks of the whole state.
     fn observe_audit(&mut self, state: &State) -> DetectedViolation {
         self.observe(&Observation::PeriodicCheck { state, machines: &[] })
     }
@@ -181,12 +181,12 @@ fn granted_event_for_job(job: JobId, attempt: u32) -> Event {
     Event::Granted { allocation, job, tasks, attempt: AttemptNumber(attempt) }
 }
 
-/// The grant of an attempt of job 1.
+/// The event that an attempt of job 1 was granted an allocation.
 fn granted_event(attempt: u32) -> Event {
     granted_event_for_job(JobId(1), attempt)
 }
 
-/// The end of an attempt of job 1.
+/// The event that an attempt of job 1 has ended.
 fn attempt_ended_event(attempt: u32, cause: ExitCause) -> Event {
     let allocation = AllocationId(1);
     let job = JobId(1);
@@ -242,9 +242,9 @@ impl TestCluster {
         let stamp = Stamp { cluster_ms, wall_ms: 1_800_000_000_000 + cluster_ms };
         let envelope = Envelope { actor, leader: LEADER, stamp, request_id };
         let index = LogIndex(self.state.applied_index.0 + 1);
-        let applied = self.state.apply(index, &envelope, &command);
-        match applied.reply {
-            Ok(reply) => (reply, applied.events),
+        let result = self.state.apply(index, &envelope, &command);
+        match result.reply {
+            Ok(reply) => (reply, result.events),
             Err(rejection) => panic!("{command:?} was rejected: {rejection}"),
         }
     }

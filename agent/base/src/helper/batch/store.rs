@@ -26,8 +26,8 @@ const ITEMS_MAX: u32 = 10_000_000;
 /// Limits the cost of a job: each batch takes a file, and an entry in the cluster's Raft log.
 const BATCHES_MAX: u32 = 1_000_000;
 const BATCH_BYTES_MAX: u64 = 256 << 20;
-/// The most items in the sample that tests the scoring program. The program counts as broken only
-/// if they all fail.
+/// The maximum size of the sample of items on which the scoring program is tested. The program
+/// counts as broken only if it fails on the whole sample.
 const SAMPLE_ITEMS_MAX: u32 = 8;
 /// How long a file that another node wrote may take to appear. NFS caches directories for up to a
 /// minute.

@@ -55,6 +55,8 @@ fn request_above_the_whole_quota_shows_the_command_to_raise_it() {
     assert!(description.ends_with(": yard workspace set vision --tasks-max N"), "{description}");
 }
 
+/// Without nodes, a default request is the smallest valid amount: a thousandth of a CPU and no
+/// memory. The user did not request these amounts.
 #[test]
 fn placeholder_amounts_are_omitted() {
     let group_numbers = v1::GroupNumbers {

@@ -100,12 +100,11 @@ fn shape_mismatch_to_proto(
     let managed_pool = &state.managed_pools[pool];
     let shape_info =
         managed_pool.shape_index(&mismatch.shape).map(|index| &managed_pool.shape_infos[index]);
-    let measurement_source = shape_info
+    let measured_machine = shape_info
         .and_then(|shape_info| shape_info.measured_machine.as_ref())
         .filter(|_| mismatch.is_measured);
-    let mut missing_capabilities = measurement_source
-        .into_iter()
-        .flat_map(|measurement_source| &measurement_source.missing_capabilities);
+    let mut missing_capabilities =
+        measured_machine.into_iter().flat_map(|machine| &machine.missing_capabilities);
     let advice = missing_capabilities
         .find(|(name, _)| *name == mismatch.missing_requirement)
         .map(|(_, advice)| advice);
@@ -125,12 +124,11 @@ fn shape_mismatch_to_proto(
         requested: Some((&mismatch.requested_amounts).into()),
         requested_gpu_parts: mismatch.requested_gpu_parts,
         missing: mismatch.missing_requirement.to_string(),
-        measured_machine: measurement_source
-            .map(|measurement_source| measurement_source.name.to_string())
+        measured_machine: measured_machine
+            .map(|machine| machine.name.to_string())
             .unwrap_or_default(),
-        measured_age_ms: measurement_source.map_or(0, |measurement_source| {
-            state.clock.wall_ms.saturating_sub(measurement_source.wall_ms)
-        }),
+        measured_age_ms: measured_machine
+            .map_or(0, |machine| state.clock.wall_ms.saturating_sub(machine.wall_ms)),
         advice: advice.map(ToString::to_string).unwrap_or_default(),
         missing_gpus: missing_gpus.as_ref().map(ToProto::to_proto),
     }

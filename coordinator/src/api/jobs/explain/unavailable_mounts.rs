@@ -1,33 +1,36 @@
-//! Finds the volumes of an attempt that its nodes report as unavailable.
+//! Finds the volume mounts of an attempt that its nodes report as unavailable.
 
 use crate::api::Api;
 use yard_core::state::{State, TaskStatus};
 use yard_proto::v1::{MountFacts, MountUse};
 
-/// The most unavailable volumes that are reported for an attempt. It reuses the limit of a similar
-/// list in a node's report.
+/// The maximum number of unavailable mounts that are reported for an attempt. It equals the limit
+/// on the stuck assignments that a node reports.
 const REPORTED_MOUNTS_MAX: usize = yard_common::limits::REPORTED_STUCK_ASSIGNMENTS_MAX;
 
 impl Api {
-    /// The unavailable volumes of a task's current attempt. Only the leader has the nodes' reports.
+    /// The unavailable mounts of a task's current attempt. They come from the details that nodes
+    /// report, which only the leader has.
     pub(crate) fn unavailable_mounts(&self, state: &State, status: &TaskStatus) -> Vec<MountFacts> {
         let Some(allocation_id) = status.phase.allocation() else { return Vec::new() };
         let assignments =
             state.allocations.get(allocation_id).map(|allocation| &allocation.assignments);
-        let reports = assignments
+        let node_details = assignments
             .into_iter()
             .flatten()
             .filter_map(|assignment| self.sessions.node_details(assignment.node));
-        let mut problem_mounts: Vec<MountFacts> = Vec::new();
-        for mount in reports
-            .flat_map(|report| unavailable_mounts_of_allocation(report.mounts, allocation_id.0))
+        let mut unavailable_mounts: Vec<MountFacts> = Vec::new();
+        for mount in node_details
+            .flat_map(|details| unavailable_mounts_of_allocation(details.mounts, allocation_id.0))
         {
             // Several groups of one gang may be on the same node, which yields duplicates.
-            if problem_mounts.len() < REPORTED_MOUNTS_MAX && !problem_mounts.contains(&mount) {
-                problem_mounts.push(mount);
+            if unavailable_mounts.len() < REPORTED_MOUNTS_MAX
+                && !unavailable_mounts.contains(&mount)
+            {
+                unavailable_mounts.push(mount);
             }
         }
-        problem_mounts
+        unavailable_mounts
     }
 }
 
@@ -64,7 +67,8 @@ mod tests {
             mount("b", "", vec![used_by(7)]),
             mount("c", "does not answer", vec![used_by(8)]),
         ];
-        let problem_mounts: Vec<MountFacts> = unavailable_mounts_of_allocation(mounts, 7).collect();
-        assert_eq!(problem_mounts, [mount("a", "does not answer", vec![used_by(7)])]);
+        let unavailable_mounts: Vec<MountFacts> =
+            unavailable_mounts_of_allocation(mounts, 7).collect();
+        assert_eq!(unavailable_mounts, [mount("a", "does not answer", vec![used_by(7)])]);
     }
 }

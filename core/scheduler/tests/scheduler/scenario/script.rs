@@ -310,8 +310,8 @@ impl ScriptRunner {
         assert_eq!(result, without_cache, "a plan with the cache equals a plan without it");
         let violations = yard_scheduler::lint(state, now_ms, &self.inputs, &result);
         assert!(violations.is_empty(), "{}\n{result:#?}\n{violations:#?}", self.history.join("\n"));
-        // Compare only the first placement: it is the only one that sees the same free nodes with
-        // and without locality.
+        // Locality may change where a job runs, but must not delay it. Check this only for the
+        // first placement: no other sees the same free nodes with and without locality.
         if budget == WorkBudget::UNLIMITED && !self.inputs.locality.is_empty() {
             let inputs =
                 SchedulerInputs { locality: LocalityIndex::default(), ..self.inputs.clone() };
@@ -325,7 +325,8 @@ impl ScriptRunner {
         result
     }
 
-    /// Plans and commits, and asserts that apply added all spares and stopped all victims.
+    /// Plans, and commits the plan. Asserts that every node that the plan adds to a running gang
+    /// has become a spare, and that every preemption victim is being stopped.
     fn commit(&mut self) -> String {
         let result = self.plan();
         match self.cluster.apply_ok(Actor::Leader, Command::Plan(result.plan.clone())) {
