@@ -28,8 +28,7 @@ use yard_present::output::Tone;
 use yard_proto::v1;
 use yard_runtime::identity::{Token, TokenError, TokenKind};
 
-/// The cookie that stores the state of a single sign-on flow while the user is at the identity
-/// provider.
+/// The cookie that identifies a single sign-on flow while the user is at the identity provider.
 const FLOW_COOKIE: &str = "sign-in";
 const FLOW_LIFETIME_MS: u64 = 900_000;
 const BODY_BYTES_MAX: usize = 16 << 10;
@@ -42,7 +41,9 @@ struct SignInParameters {
     /// The relative URL to open after the sign-in.
     #[serde(rename = "next")]
     next_url: String,
+    /// OAuth's `state`, which ties the callback to the browser that started the flow.
     state: String,
+    /// The authorization code.
     code: String,
     error: Option<String>,
     error_description: Option<String>,
@@ -127,21 +128,21 @@ pub(crate) async fn sign_in_with_token(
 ) -> Result<Response> {
     let (session, lifetime_ms) = match &app.mode {
         Mode::Local { .. } => (app.session_for_token(token)?, *SESSION_LIFETIME_RANGE_MS.end()),
-        Mode::MultiUser(shared) => {
+        Mode::MultiUser(portal) => {
             let login =
-                yard_client::login_at_any(&(shared.service_options)()?.addresses, token).await;
+                yard_client::login_at_any(&(portal.service_options)()?.addresses, token).await;
             let message = "this link is incomplete, has expired or was already used";
             let login = login.map_err(|error| match error {
                 ClientError::Unreachable(_) | ClientError::TimedOut(_) => error.into(),
                 _ => WebError::unauthenticated(message, "create a new one with `yard portal link`"),
             })?;
             tracing::info!(user = login.name, "user signed in");
-            let mut session = shared.new_session(login.identity)?;
+            let mut session = portal.new_session(login.identity)?;
             let new_session = Arc::get_mut(&mut session).expect("the session is new");
             new_session.expires_wall_ms = new_session
                 .expires_wall_ms
-                .min(yard_sdk::now_wall_ms() + shared.session_lifetime_ms);
-            (session, shared.session_lifetime_ms)
+                .min(yard_sdk::now_wall_ms() + portal.session_lifetime_ms);
+            (session, portal.session_lifetime_ms)
         }
     };
     lock(&session.flash_messages).extend(warnings.into_iter().map(|text| (Tone::Plain, text)));
@@ -169,7 +170,8 @@ async fn start_sso(
 
 /// Starts a single sign-on. Returns the `Set-Cookie` value and the identity provider's
 /// authorization URL. The cookie's value is the *seed* from which the flow's secrets are derived.
-/// It has three parts: a random value, `next_url` and `link_token`. The last two may be empty.
+/// It has three parts: a random value, `next_url`, and `link_token`, which is a token from `yard
+/// user sso`. The last two may be empty.
 async fn begin_flow(app: &App, next_url: &str, link_token: &str) -> Result<(String, String)> {
     let seed =
         format!("{}.{}.{link_token}", new_secret(), BASE64URL_NOPAD.encode(next_url.as_bytes()));
@@ -184,7 +186,7 @@ async fn finish_sso(
     headers: HeaderMap,
     Query(parameters): Query<SignInParameters>,
 ) -> Result<Response> {
-    let (shared, oidc) = require_sso(&app)?;
+    let (portal, oidc) = require_sso(&app)?;
     let seed = app
         .site
         .cookie_value(&headers, FLOW_COOKIE)
@@ -207,7 +209,7 @@ async fn finish_sso(
         parts.next().filter(|text| !text.is_empty()).map(|text| v1::Secret { text: text.into() });
     let request = v1::SignInRequest { link_token, ..request };
     let Approval { token, warnings, .. } =
-        issue_token(shared, request, shared.session_lifetime_ms).await?;
+        issue_token(portal, request, portal.session_lifetime_ms).await?;
     sign_in_with_token(
         &app,
         &token,
@@ -223,7 +225,7 @@ async fn start_device_flow(State(app): State<Arc<App>>) -> Result<Response> {
 }
 
 async fn poll_device_flow(State(app): State<Arc<App>>, device_code: String) -> Result<Response> {
-    let (shared, oidc) = require_sso(&app)?;
+    let (portal, oidc) = require_sso(&app)?;
     let poll_response = match oidc.poll_device_flow(&device_code).await? {
         ProviderResponse::Refused { error, .. } if error == "authorization_pending" => {
             PollResponse::Pending
@@ -232,7 +234,7 @@ async fn poll_device_flow(State(app): State<Arc<App>>, device_code: String) -> R
         response => {
             let request = oidc.identify_user(response.into_result()?, None).await?;
             PollResponse::Approved(
-                issue_token(shared, request, oidc.config.login_lifetime_ms).await?,
+                issue_token(portal, request, oidc.config.login_lifetime_ms).await?,
             )
         }
     };
@@ -241,11 +243,11 @@ async fn poll_device_flow(State(app): State<Arc<App>>, device_code: String) -> R
 
 /// Asks the cluster to find or create the user, and to issue a token for their certificate.
 async fn issue_token(
-    shared: &MultiUserPortal,
+    portal: &MultiUserPortal,
     request: v1::SignInRequest,
     lifetime_ms: u64,
 ) -> Result<Approval> {
-    let service_options = (shared.service_options)()?;
+    let service_options = (portal.service_options)()?;
     let request = v1::SignInRequest { life_ms: lifetime_ms, ..request };
     let result = Client::connect(&service_options)?.sign_in(request.clone()).await;
     let response = result.map_err(|error| sign_in_refused(explain_refusal(&request, &error)))?;
@@ -272,13 +274,13 @@ fn explain_refusal(request: &v1::SignInRequest, error: &ClientError) -> String {
     }
 }
 
-/// The state of the multi-user portal (`yard portal`), and its OIDC client. Fails if this portal
-/// has no single sign-on.
+/// The multi-user portal (`yard portal`), and its OIDC client. Fails if this portal has no single
+/// sign-on.
 fn require_sso(app: &App) -> Result<(&MultiUserPortal, &OidcClient)> {
-    if let Mode::MultiUser(shared) = &app.mode
-        && let Some(oidc) = &shared.oidc
+    if let Mode::MultiUser(portal) = &app.mode
+        && let Some(oidc) = &portal.oidc
     {
-        return Ok((shared, oidc));
+        return Ok((portal, oidc));
     }
     let fix = "ask an admin for a token from `yard user invite`";
     Err(WebError::new(StatusCode::NOT_FOUND, "this portal has no single sign-on", fix))

@@ -36,8 +36,9 @@ pub struct Scenario {
     pub snapshot_interval_entries: u64,
     /// The most tasks in one chain.
     pub chain_len_max: u32,
-    /// The number of commands that the run should apply. Clients submit jobs until those jobs are
-    /// likely to produce this many commands. Faults continue until this many have been applied.
+    /// The number of commands that the run should apply. Clients stop submitting once the submitted
+    /// jobs are expected to produce this many commands. Faults continue until this many have been
+    /// applied.
     pub commands_target: u64,
 }
 

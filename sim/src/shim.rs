@@ -31,7 +31,7 @@ pub struct Shim {
     pub chain: Chain,
     /// Selects which of the lease's deadlines applies.
     pub isolation: Isolation,
-    /// The time by which the job's own lease setting extends that deadline.
+    /// How much longer the job's lease is than the node's. It extends that deadline.
     lease_extra_ms: u64,
     /// Whether the shim's process has exited. Its record remains.
     pub is_dead: bool,
@@ -64,8 +64,8 @@ pub struct Shim {
     pub is_kill_requested: bool,
     /// Whether all processes are reaped, and the shim has reported that.
     pub is_reaped: bool,
-    /// The shim's generation. It increases whenever ranks start or exit, so that timers that were
-    /// set for earlier ranks are ignored.
+    /// Increases whenever ranks start or exit, so that timers that were set for earlier ranks are
+    /// ignored.
     pub generation: u64,
 }
 
@@ -489,7 +489,8 @@ impl World {
         self.observe_ranks_ended(machine_index, id, job, task, exit);
     }
 
-    /// Ends all processes of an assignment immediately, as a power failure does.
+    /// Ends all processes of an assignment immediately, as a power failure does. `exit` is the
+    /// status of the running ranks, or `None` if the shim could not record it.
     pub fn end_processes(
         &mut self,
         machine_index: usize,
@@ -503,8 +504,8 @@ impl World {
         }
     }
 
-    /// Sends a shim's event to the agent, if one is running in the same boot. Events arrive in
-    /// order, a millisecond later.
+    /// Sends a shim's event to the agent, unless the agent is down or the machine has rebooted
+    /// since `boot_count`. Events arrive in order, a millisecond later.
     fn send_shim_event(
         &mut self,
         machine_index: usize,
@@ -516,10 +517,10 @@ impl World {
         if machine.boot_count != boot_count || machine.agent.is_none() {
             return;
         }
-        let start_count = machine.agent_start_count;
+        let agent_start_count = machine.agent_start_count;
         self.schedule_after(
             US_PER_MS,
-            Event::ShimEventArrived { machine_index, start_count, id, event },
+            Event::ShimEventArrived { machine_index, start_count: agent_start_count, id, event },
         );
     }
 }

@@ -30,7 +30,7 @@ pub struct ImageSettings {
     pub cdi_dirs: Vec<String>,
     /// Additional devices that containers get if the node has them.
     device_patterns: Vec<DevicePattern>,
-    /// The credential helpers.
+    /// The programs that supply registry credentials.
     helpers: Vec<CredentialHelper>,
 }
 
@@ -113,8 +113,8 @@ impl ImageSettings {
     /// The paths of the additional devices that a container gets, among those that the node has
     /// now.
     #[must_use]
-    pub fn matching_devices(&self, has_gpus: bool) -> Vec<String> {
-        devices::matching_devices(&self.device_patterns, Path::new("/dev"), has_gpus)
+    pub fn matching_devices(&self, job_has_gpus: bool) -> Vec<String> {
+        devices::matching_devices(&self.device_patterns, Path::new("/dev"), job_has_gpus)
     }
 
     /// Reads the additional CA certificates for a registry, as PEM texts. Does blocking I/O.

@@ -33,9 +33,9 @@ impl CpuAllocator {
         }
     }
 
-    /// Allocates `cpu_milli` thousandths of a CPU, and records the result in `shim_dir`. Allocates
-    /// nothing for a fractional request, or if too few CPUs are free, as can happen on a host with
-    /// two agents.
+    /// Allocates `cpu_milli / 1000` whole CPUs, and records them in `shim_dir`. Allocates nothing
+    /// if `cpu_milli` is not a whole number of CPUs, or if too few CPUs are free, as can happen on
+    /// a host with two agents.
     ///
     /// # Errors
     /// If the allocation cannot be written.

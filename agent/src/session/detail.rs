@@ -1,6 +1,6 @@
-//! Converts assignment details into an [`AssignmentDetails`] for the shim. The details (`Detail`) are the
-//! message in which a coordinator sends an assignment's launch spec, gang and tasks. Only this
-//! module validates them: any input yields an assignment or an error, never a panic.
+//! Converts an [`AssignmentDetailsMessage`], in which a coordinator sends an assignment's launch
+//! spec, gang and tasks, into the [`AssignmentDetails`] for the shim. Only this module validates
+//! the message: any input yields the details or an error, never a panic.
 
 use thiserror::Error;
 use yard_agent_base::cgroup::GrantedGpu;
@@ -53,60 +53,60 @@ pub(crate) enum DetailError {
 
 type Result<T> = std::result::Result<T, DetailError>;
 
-/// The id of the assignment that the details describe.
-pub(crate) fn assignment_id(detail: &AssignmentDetail) -> Result<AssignmentId> {
+/// The id of the assignment that a message describes.
+pub(crate) fn assignment_id(message: &AssignmentDetail) -> Result<AssignmentId> {
     Ok(AssignmentId {
-        allocation: AllocationId(detail.allocation_id),
-        group_index: parse_group(detail.group_index)?,
+        allocation: AllocationId(message.allocation_id),
+        group_index: parse_group(message.group_index)?,
     })
 }
 
-/// Validates and converts the details. GPUs get their index from the node's inventory.
+/// Validates and converts a message. GPUs get their index from the node's inventory.
 pub(crate) fn to_assignment(
-    detail: AssignmentDetail,
+    message: AssignmentDetail,
     inventory: &Inventory,
 ) -> Result<AssignmentDetails> {
-    let group = parse_group(detail.group_index)?;
-    check_limit("spec", detail.spec.len(), SPEC_BYTES_MAX)?;
-    check_limit("task_count", detail.task_count as usize, ARRAY_TASKS_MAX as usize)?;
-    check_limit("tasks", detail.tasks.len(), CHAIN_TASKS_MAX as usize)?;
-    let nodes = parse_gang_nodes(&detail)?;
-    let this_node = nodes.get(detail.node_rank as usize);
+    let group = parse_group(message.group_index)?;
+    check_limit("spec", message.spec.len(), SPEC_BYTES_MAX)?;
+    check_limit("task_count", message.task_count as usize, ARRAY_TASKS_MAX as usize)?;
+    check_limit("tasks", message.tasks.len(), CHAIN_TASKS_MAX as usize)?;
+    let nodes = parse_gang_nodes(&message)?;
+    let this_node = nodes.get(message.node_rank as usize);
     if this_node.is_none_or(|node| node.group_index != group) {
-        let node_rank = detail.node_rank;
+        let node_rank = message.node_rank;
         return Err(DetailError::InvalidNodeRank { node_rank, node_count: nodes.len(), group });
     }
-    let payload = Some(&detail.launch_spec).filter(|payload| !payload.is_empty());
+    let payload = Some(&message.launch_spec).filter(|payload| !payload.is_empty());
     let launch = payload.map(|payload| LaunchSpec::from_payload(payload)).transpose()?;
-    let amounts = detail.amounts.as_ref().ok_or(DetailError::Missing("amounts"))?;
+    let amounts = message.amounts.as_ref().ok_or(DetailError::Missing("amounts"))?;
     Ok(AssignmentDetails {
-        job: JobId(detail.job_id),
+        job: JobId(message.job_id),
         amounts: amounts.into(),
-        last_exit_cause: common_last_exit_cause(&detail.tasks)?,
-        display_indexes: display_index_ranges(&detail.tasks)?,
-        params: parse_task_params(detail.tasks)?,
-        gpus: resolve_gpus(detail.gpu_uuids, inventory)?,
+        last_exit_cause: common_last_exit_cause(&message.tasks)?,
+        display_indexes: display_index_ranges(&message.tasks)?,
+        params: parse_task_params(message.tasks)?,
+        gpus: resolve_gpus(message.gpu_uuids, inventory)?,
         group_index: group,
-        node_rank: detail.node_rank,
+        node_rank: message.node_rank,
         nodes,
-        task_count: detail.task_count,
-        time_limit_ms: detail.time_limit_ms,
-        egress_policy_and_gang_addresses: detail.egress.map(|egress| {
+        task_count: message.task_count,
+        time_limit_ms: message.time_limit_ms,
+        egress_policy_and_gang_addresses: message.egress.map(|egress| {
             (EgressPolicy { allow: egress.allow, deny: egress.deny }, egress.gang_addresses)
         }),
-        gpu_parts: u16::try_from(detail.gpu_parts_each).unwrap_or(GPU_PARTS).min(GPU_PARTS),
-        job_name: check_name_length("job_name", detail.job_name)?,
-        workspace: check_name_length("workspace", detail.workspace)?,
-        experiment: Some(check_name_length("experiment", detail.experiment)?)
+        gpu_parts: u16::try_from(message.gpu_parts_each).unwrap_or(GPU_PARTS).min(GPU_PARTS),
+        job_name: check_name_length("job_name", message.job_name)?,
+        workspace: check_name_length("workspace", message.workspace)?,
+        experiment: Some(check_name_length("experiment", message.experiment)?)
             .filter(|name| !name.is_empty()),
-        owner: check_text_length("owner", detail.owner)?,
-        login: Some(check_text_length("unix_login", detail.unix_login)?)
+        owner: check_text_length("owner", message.owner)?,
+        login: Some(check_text_length("unix_login", message.unix_login)?)
             .filter(|login| !login.is_empty()),
-        group_name: check_name_length("group_name", detail.group_name)?,
-        job_file_json: detail.spec,
+        group_name: check_name_length("group_name", message.group_name)?,
+        job_file_json: message.spec,
         launch,
         legacy_inherited_variables: Vec::new(),
-        // The details do not set these directories.
+        // The message does not set these directories.
         legacy_code_dir: None,
         submit_dir: None,
         // The caller sets the feature level that the leader sent on the control stream.
@@ -144,10 +144,10 @@ fn parse_group(group: u32) -> Result<u8> {
     })
 }
 
-fn parse_gang_nodes(detail: &AssignmentDetail) -> Result<Vec<GangNode>> {
+fn parse_gang_nodes(message: &AssignmentDetail) -> Result<Vec<GangNode>> {
     // The nodes arrive either as a separately encoded message, or as a plain list.
-    let packed: wire::PackedGang = prost::Message::decode(&*detail.packed_gang)?;
-    let wire_nodes = if packed.nodes.is_empty() { &detail.gang } else { &packed.nodes };
+    let packed: wire::PackedGang = prost::Message::decode(&*message.packed_gang)?;
+    let wire_nodes = if packed.nodes.is_empty() { &message.gang } else { &packed.nodes };
     check_limit("gang", wire_nodes.len(), GANG_NODES_MAX as usize)?;
     let mut nodes = Vec::with_capacity(wire_nodes.len());
     let mut next_rank = 0u32;
@@ -193,11 +193,12 @@ fn resolve_gpus(uuids: Vec<String>, inventory: &Inventory) -> Result<Vec<Granted
 /// The exit cause of the tasks' previous attempts, if it is the same for all tasks. An assignment
 /// can pass only one cause to its ranks.
 fn common_last_exit_cause(tasks: &[ChainTaskRange]) -> Result<Option<ExitCause>> {
-    let parse_cause =
-        |task: &ChainTaskRange| task.last_cause.as_ref().map(ExitCause::try_from).transpose();
+    let parse_cause = |chain_range: &ChainTaskRange| {
+        chain_range.last_cause.as_ref().map(ExitCause::try_from).transpose()
+    };
     let mut causes = Vec::new();
-    for task in tasks {
-        causes.push(parse_cause(task)?);
+    for chain_range in tasks {
+        causes.push(parse_cause(chain_range)?);
     }
     causes.dedup();
     Ok(if causes.len() == 1 { causes[0] } else { None })
@@ -207,33 +208,34 @@ fn common_last_exit_cause(tasks: &[ChainTaskRange]) -> Result<Option<ExitCause>>
 /// difference is constant within a range.
 fn display_index_ranges(tasks: &[ChainTaskRange]) -> Result<Vec<DisplayIndexRange>> {
     let mut display_ranges = Vec::new();
-    for task in tasks {
-        let range = parse_task_range(task)?;
+    for chain_range in tasks {
+        let range = parse_task_range(chain_range)?;
         // `first_user_index` is the user-visible index of the range's first task.
-        if task.first_user_index != range.first {
+        if chain_range.first_user_index != range.first {
             display_ranges.push(DisplayIndexRange {
                 positions: range,
-                first_display_index: task.first_user_index,
+                first_display_index: chain_range.first_user_index,
             });
         }
     }
     Ok(display_ranges)
 }
 
-fn parse_task_range(task: &ChainTaskRange) -> Result<TaskRange> {
-    let range = yard_proto::convert::task_range_from_proto(task.tasks.as_ref())?;
+fn parse_task_range(chain_range: &ChainTaskRange) -> Result<TaskRange> {
+    let range = yard_proto::convert::task_range_from_proto(chain_range.tasks.as_ref())?;
     range.ok_or(DetailError::Missing("tasks.tasks"))
 }
 
 fn parse_task_params(tasks: Vec<ChainTaskRange>) -> Result<Vec<TaskParams>> {
     let mut task_params = Vec::new();
-    for task in tasks {
-        if task.parameters.is_empty() {
+    for chain_range in tasks {
+        if chain_range.parameters.is_empty() {
             continue;
         }
-        check_limit("parameters", task.parameters.len(), SPEC_ENTRIES_MAX)?;
-        let range = parse_task_range(&task)?;
-        let pairs = task.parameters.into_iter().map(|param| (param.key, param.value)).collect();
+        check_limit("parameters", chain_range.parameters.len(), SPEC_ENTRIES_MAX)?;
+        let range = parse_task_range(&chain_range)?;
+        let pairs =
+            chain_range.parameters.into_iter().map(|param| (param.key, param.value)).collect();
         // A range that has parameters consists of a single task.
         task_params.push(TaskParams { task: range.first, params: pairs });
     }
@@ -283,7 +285,7 @@ mod tests {
     }
 
     fn sample_detail() -> AssignmentDetail {
-        let task = |first, kind: v1::ExitKind| ChainTaskRange {
+        let chain_range = |first, kind: v1::ExitKind| ChainTaskRange {
             tasks: Some(v1::TaskRange { first, len: 1 }),
             last_cause: Some(v1::ExitCause { kind: kind.into(), ..Default::default() }),
             parameters: vec![wire::TaskParameter { key: "lr".into(), value: "1".into() }],
@@ -301,24 +303,27 @@ mod tests {
             amounts: Some(v1::ResourceAmounts::default()),
             task_count: 9,
             time_limit_ms: Some(7_000),
-            tasks: vec![task(3, v1::ExitKind::NodeLost), task(5, v1::ExitKind::NodeLost)],
+            tasks: vec![
+                chain_range(3, v1::ExitKind::NodeLost),
+                chain_range(5, v1::ExitKind::NodeLost),
+            ],
             ..Default::default()
         }
     }
 
     #[test]
     fn details_become_an_assignment() {
-        let detail = sample_detail();
+        let message = sample_detail();
         let inventory = sample_inventory();
-        assert_eq!(assignment_id(&detail).unwrap().to_string(), "57/1");
-        let assignment = to_assignment(detail, &inventory).unwrap();
-        assert_eq!((assignment.first_rank(), assignment.world_size()), (2, 5));
-        let gpus: Vec<_> = assignment.gpus.iter().map(|gpu| (gpu.index, &*gpu.uuid)).collect();
+        assert_eq!(assignment_id(&message).unwrap().to_string(), "57/1");
+        let details = to_assignment(message, &inventory).unwrap();
+        assert_eq!((details.first_rank(), details.world_size()), (2, 5));
+        let gpus: Vec<_> = details.gpus.iter().map(|gpu| (gpu.index, &*gpu.uuid)).collect();
         assert_eq!(gpus, [(1, "g1"), (2, "g2")]);
-        assert_eq!((assignment.login, assignment.experiment), (None, None));
-        assert_eq!(assignment.time_limit_ms, Some(7_000));
-        assert_eq!(assignment.last_exit_cause, Some(ExitCause::NodeLost));
-        let tasks_with_params: Vec<_> = assignment.params.iter().map(|param| param.task).collect();
+        assert_eq!((details.login, details.experiment), (None, None));
+        assert_eq!(details.time_limit_ms, Some(7_000));
+        assert_eq!(details.last_exit_cause, Some(ExitCause::NodeLost));
+        let tasks_with_params: Vec<_> = details.params.iter().map(|param| param.task).collect();
         assert_eq!(tasks_with_params, [3, 5]);
     }
 
@@ -336,18 +341,18 @@ mod tests {
     #[test]
     fn tasks_of_an_array_with_gaps_keep_their_index() {
         // The tasks of `array: 0-3,8-9,12`, starting at position 3.
-        let mut detail = sample_detail();
-        let task = |first, len, first_display_index| ChainTaskRange {
+        let mut message = sample_detail();
+        let chain_range = |first, len, first_display_index| ChainTaskRange {
             tasks: Some(v1::TaskRange { first, len }),
             first_user_index: first_display_index,
             ..Default::default()
         };
-        detail.tasks = vec![task(3, 1, 3), task(4, 2, 8), task(6, 1, 12)];
-        let assignment = to_assignment(detail, &sample_inventory()).unwrap();
-        let display_indexes: Vec<u32> = (3..7).map(|task| assignment.display_index(task)).collect();
+        message.tasks = vec![chain_range(3, 1, 3), chain_range(4, 2, 8), chain_range(6, 1, 12)];
+        let details = to_assignment(message, &sample_inventory()).unwrap();
+        let display_indexes: Vec<u32> = (3..7).map(|task| details.display_index(task)).collect();
         assert_eq!(display_indexes, [3, 8, 9, 12]);
         assert_eq!(
-            assignment.display_indexes.len(),
+            details.display_indexes.len(),
             2,
             "indexes that equal their position are not stored"
         );
@@ -355,32 +360,41 @@ mod tests {
 
     #[test]
     fn differing_causes_yield_no_last_cause() {
-        let mut detail = sample_detail();
-        detail.tasks[1].last_cause = None;
-        assert_eq!(to_assignment(detail, &sample_inventory()).unwrap().last_exit_cause, None);
+        let mut message = sample_detail();
+        message.tasks[1].last_cause = None;
+        assert_eq!(to_assignment(message, &sample_inventory()).unwrap().last_exit_cause, None);
     }
 
     #[test]
     fn invalid_details_are_rejected_with_the_field_name() {
         type Corrupt = fn(&mut AssignmentDetail);
         let cases: [(Corrupt, &str); 12] = [
-            (|detail| detail.group_index = 256, "group: 256 exceeds the limit of 255"),
-            (|detail| detail.spec = "x".repeat(SPEC_BYTES_MAX + 1), "spec: "),
-            (|detail| detail.node_rank = 2, "node_rank: 2 of 2 nodes is not a position in group 1"),
-            (|detail| detail.node_rank = 0, "node_rank: 0 of 2 nodes is not a position in group 1"),
-            (|detail| detail.node_rank = u32::MAX, "node_rank: "),
-            (|detail| detail.gang[1].first_rank = 1, "gang[1].first_rank: expected 2, found 1"),
-            (|detail| detail.gang[0].rank_count = u32::MAX, "gang.ranks: "),
-            (|detail| detail.gpu_uuids[0] = "g9".into(), "gpu_uuids: this node has no GPU \"g9\""),
-            (|detail| detail.amounts = None, "amounts is missing"),
-            (|detail| detail.tasks[0].tasks = None, "tasks.tasks is missing"),
-            (|detail| detail.tasks[0].last_cause = Some(Default::default()), "kind: "),
-            (|detail| detail.job_name = "x".repeat(NAME_BYTES_MAX + 1), "job_name: "),
+            (|message| message.group_index = 256, "group: 256 exceeds the limit of 255"),
+            (|message| message.spec = "x".repeat(SPEC_BYTES_MAX + 1), "spec: "),
+            (
+                |message| message.node_rank = 2,
+                "node_rank: 2 of 2 nodes is not a position in group 1",
+            ),
+            (
+                |message| message.node_rank = 0,
+                "node_rank: 0 of 2 nodes is not a position in group 1",
+            ),
+            (|message| message.node_rank = u32::MAX, "node_rank: "),
+            (|message| message.gang[1].first_rank = 1, "gang[1].first_rank: expected 2, found 1"),
+            (|message| message.gang[0].rank_count = u32::MAX, "gang.ranks: "),
+            (
+                |message| message.gpu_uuids[0] = "g9".into(),
+                "gpu_uuids: this node has no GPU \"g9\"",
+            ),
+            (|message| message.amounts = None, "amounts is missing"),
+            (|message| message.tasks[0].tasks = None, "tasks.tasks is missing"),
+            (|message| message.tasks[0].last_cause = Some(Default::default()), "kind: "),
+            (|message| message.job_name = "x".repeat(NAME_BYTES_MAX + 1), "job_name: "),
         ];
         for (corrupt, expected_prefix) in cases {
-            let mut detail = sample_detail();
-            corrupt(&mut detail);
-            let error = to_assignment(detail, &sample_inventory()).unwrap_err().to_string();
+            let mut message = sample_detail();
+            corrupt(&mut message);
+            let error = to_assignment(message, &sample_inventory()).unwrap_err().to_string();
             assert!(error.starts_with(expected_prefix), "{error} is not {expected_prefix}");
         }
     }

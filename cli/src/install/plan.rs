@@ -117,8 +117,8 @@ impl InstallPlan {
                 Step::CreateDirectory { path, mode } => {
                     writeln!(text, "directory {}, mode {mode:04o}", path.display())
                 }
-                Step::Chown { path, owner: name } => {
-                    writeln!(text, "owner of {}, if it exists: {name}", path.display())
+                Step::Chown { path, owner } => {
+                    writeln!(text, "owner of {}, if it exists: {owner}", path.display())
                 }
                 Step::CopyExecutable(path) => {
                     writeln!(text, "program {}: a copy of this one", path.display())
@@ -157,8 +157,8 @@ impl InstallPlan {
             Step::CreateDirectory { path, mode } => {
                 (ensure_directory(&self.local_path(path), *mode)?, path.display().to_string())
             }
-            Step::Chown { path, owner: name } => {
-                (self.ensure_owner(path, name)?, format!("owner of {}", path.display()))
+            Step::Chown { path, owner } => {
+                (self.ensure_owner(path, owner)?, format!("owner of {}", path.display()))
             }
             Step::CopyExecutable(path) => {
                 (install_executable(&self.local_path(path))?, path.display().to_string())
@@ -321,12 +321,13 @@ fn matches_running_executable(source: &File, path: &Path) -> io::Result<bool> {
     if source_metadata.len() != installed_metadata.len() {
         return Ok(false);
     }
-    // Open it again, so that the read position of `source` stays at the start for the copy.
-    let mut source = File::open("/proc/self/exe")?;
+    // Open the executable again, so that the read position of `source` stays at the start for the
+    // copy.
+    let mut source_reader = File::open("/proc/self/exe")?;
     let mut source_chunk = vec![0; CHUNK_BYTES];
     let mut installed_chunk = vec![0; CHUNK_BYTES];
     loop {
-        let read_len = source.read(&mut source_chunk)?;
+        let read_len = source_reader.read(&mut source_chunk)?;
         if read_len == 0 {
             return Ok(true);
         }

@@ -7,7 +7,7 @@ use tokio::time::timeout;
 use yard_client::{LogItem, Logs, Watch, WatchItem};
 use yard_proto::v1;
 
-/// How long a wait for a job lasts before the user gets a note that explains it.
+/// How long to wait for a job before the user gets a note that explains the wait.
 pub const WAIT_NOTE_DELAY: Duration = Duration::from_secs(1);
 
 /// The note for a job whose ranks have exited, but which has not finished yet.
@@ -38,8 +38,8 @@ pub async fn next_attempt(
             v1::TaskState::Succeeded | v1::TaskState::Failed | v1::TaskState::Cancelled => {
                 return Ok(None);
             }
-            // The caller passes `after_attempt` only once that attempt's logs have ended. So its
-            // ranks have exited, and the task can only be saving its outputs.
+            // The caller has already read the logs of `after_attempt` to their end. So that
+            // attempt's ranks have exited, and the task can only be saving its outputs.
             v1::TaskState::Running | v1::TaskState::Stopping => {
                 is_saving_outputs = after_attempt > 0
             }
@@ -75,8 +75,8 @@ pub async fn next_attempt(
 /// The state of a task as of one Raft log index.
 #[derive(Clone, Debug)]
 pub struct TaskStatus {
-    /// The task's state and its last attempt. In the API, a `TaskRun` is a range of consecutive
-    /// tasks that have these in common, and not an execution. This one has a single task.
+    /// The task's state and its last attempt. In the API, a `TaskRun` is not an execution, but a
+    /// range of consecutive tasks with the same state and attempt. This range has a single task.
     pub run: v1::TaskRun,
     /// The Raft log index at which the state was read.
     pub applied_index: u64,
@@ -128,7 +128,8 @@ impl LogFollower {
     }
 
     /// The next log chunk of any rank, or `None` once the task has finished. Waits while the task
-    /// is queued. Bytes that are no longer stored are reported as a [`crate::Notice`].
+    /// is queued. Bytes that are no longer stored are reported to the user in a
+    /// [`crate::Notice::Note`].
     ///
     /// # Errors
     /// If the call fails.

@@ -76,7 +76,7 @@ fn deciding_roles_issue(job: &JobFields) -> Option<Issue> {
     )
 }
 
-/// Warns if the job would wait for a server role, which may never exit.
+/// Warns if all roles are deciding roles and one of them is a server, which may never exit.
 fn warn_if_waiting_for_server(job: &JobFields, roles_yaml: &Node, walk: &mut Walk<'_>) {
     let is_server = |name: &str| SERVER_ROLE_NAMES.contains(&name);
     let server = job.roles.iter().find(|role| role.decides && is_server(role.name.as_str()));

@@ -116,7 +116,8 @@ fn resolve_budget_key(view: &View, key: &v1::BudgetKey) -> Result<BudgetKey, Ref
     Ok(BudgetKey { scope, period: yard_convert::budget_period(key)? })
 }
 
-/// Converts the settings of a budget, and refuses those that would have no effect.
+/// Converts the settings of a budget. Refuses a budget for a pool that has no price, and an unknown
+/// webhook.
 fn budget_settings(
     state: &State,
     key: BudgetKey,

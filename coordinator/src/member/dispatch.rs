@@ -1,5 +1,5 @@
 //! Dispatches applied log entries to their consumers: the lease grantor, watches, the attempt
-//! history, and the control streams of agents.
+//! history, and the control streams of agents. Also wakes the autoscaler and the sampler of trials.
 //!
 //! A single Tokio task does this, so that all consumers get the entries in the same order. If that
 //! Tokio task falls too far behind, it rebuilds the consumers from the current state.
@@ -18,7 +18,7 @@ use yard_core::state::State;
 
 /// Dispatches entries until `stop` is cancelled or Raft has stopped.
 pub(crate) async fn run(
-    member: Arc<LocalCoordinator>,
+    coordinator: Arc<LocalCoordinator>,
     mut updates: Subscription,
     stop: CancellationToken,
 ) {
@@ -28,12 +28,12 @@ pub(crate) async fn run(
             update = updates.next() => update,
         };
         match update {
-            Ok(Update::Entry(entry)) => dispatch_entry(&member, &entry),
+            Ok(Update::Entry(entry)) => dispatch_entry(&coordinator, &entry),
             // A snapshot has replaced the state.
-            Ok(Update::SnapshotInstalled(_)) => reload_from_state(&member),
+            Ok(Update::SnapshotInstalled(_)) => reload_from_state(&coordinator),
             Err(SubscriptionError::Lagged(missed)) => {
                 tracing::warn!(missed, "missed applied log entries; reloading the state");
-                reload_from_state(&member);
+                reload_from_state(&coordinator);
             }
             Err(SubscriptionError::Stopped) => return,
         }
@@ -41,66 +41,66 @@ pub(crate) async fn run(
 }
 
 /// Rebuilds all consumers from the current state, after log entries were missed.
-fn reload_from_state(member: &LocalCoordinator) {
-    let (index, state) = member.raft.state();
-    member.leases.update_from_state(&state, state.nodes.iter().map(|(id, _)| id));
-    member.attempts.resync_with_state(&state);
-    member.recent_events.reset(index);
-    member.sessions.file_servers.recompute(&state);
-    member.sessions.wake_all();
-    member.autoscaler_wakeup.notify_one();
-    member.sampler_wakeup.notify_one();
+fn reload_from_state(coordinator: &LocalCoordinator) {
+    let (index, state) = coordinator.raft.state();
+    coordinator.leases.update_from_state(&state, state.nodes.iter().map(|(id, _)| id));
+    coordinator.attempts.resync_with_state(&state);
+    coordinator.recent_events.reset(index);
+    coordinator.sessions.file_servers.recompute(&state);
+    coordinator.sessions.wake_all();
+    coordinator.autoscaler_wakeup.notify_one();
+    coordinator.sampler_wakeup.notify_one();
 }
 
 /// Records the nodes and the network of each new allocation in the attempt history. Also marks each
 /// allocation whose job saves result files, so that its record is retained longer.
-fn record_new_allocations(member: &LocalCoordinator, entry: &AppliedEntry) {
+fn record_new_allocations(coordinator: &LocalCoordinator, entry: &AppliedEntry) {
     let mut cached_state = None;
-    for event in entry.commands.iter().flat_map(|(_, _, applied)| &applied.events) {
+    for event in entry.commands.iter().flat_map(|(_, _, result)| &result.events) {
         let Event::Granted { allocation, job, .. } = event else { continue };
         let state: &State = cached_state.get_or_insert_with(|| {
-            let (_, state) = member.raft.state();
+            let (_, state) = coordinator.raft.state();
             state
         });
         if state.jobs.get(*job).is_some_and(|job| job.compiled.saves_results()) {
-            member.attempts.mark_saves_files(*allocation);
+            coordinator.attempts.mark_saves_files(*allocation);
         }
-        member.attempts.record_node_names(*allocation, state);
-        member.attempts.record_network(*allocation, state);
+        coordinator.attempts.record_node_names(*allocation, state);
+        coordinator.attempts.record_network(*allocation, state);
     }
 }
 
-fn dispatch_entry(member: &LocalCoordinator, entry: &AppliedEntry) {
+fn dispatch_entry(coordinator: &LocalCoordinator, entry: &AppliedEntry) {
     let mut effects = EntryEffects::default();
     let mut entry_events =
         EntryEvents { index: entry.index, stamp: Stamp::default(), events: Vec::new() };
-    for (envelope, command, applied) in &entry.commands {
+    for (envelope, command, result) in &entry.commands {
         entry_events.stamp = envelope.stamp;
         entry_events
             .events
-            .extend(applied.events.iter().filter(|event| is_sent_to_watches(event)).cloned());
-        member.attempts.record_applied(envelope, command, applied);
-        effects.add_command(command, applied);
+            .extend(result.events.iter().filter(|event| is_sent_to_watches(event)).cloned());
+        coordinator.attempts.record_applied(envelope, command, result);
+        effects.add_command(command, result);
         if let Command::Job(job_command) = command
             && let JobCommand::Submit(new_job) | JobCommand::Replace { replacement: new_job, .. } =
                 job_command
             && new_job.compiled.search.is_some()
         {
-            member.sampler_wakeup.notify_one();
+            coordinator.sampler_wakeup.notify_one();
         }
         if matches!(command, Command::Provision(_)) {
-            member.autoscaler_wakeup.notify_one();
+            coordinator.autoscaler_wakeup.notify_one();
         }
     }
-    record_new_allocations(member, entry);
+    record_new_allocations(coordinator, entry);
     if effects.affects_leases() {
         // The current state may be newer than the entry. That is safe: everything applied is
         // committed.
-        let (_, state) = member.raft.state();
+        let (_, state) = coordinator.raft.state();
         if effects.affects_all_leases {
-            member.leases.update_from_state(&state, state.nodes.iter().map(|(id, _)| id))
+            coordinator.leases.update_from_state(&state, state.nodes.iter().map(|(id, _)| id))
         } else {
-            member
+            coordinator
                 .leases
                 .update_from_state(&state, effects.nodes_with_changed_lease.iter().copied())
         }
@@ -110,39 +110,39 @@ fn dispatch_entry(member: &LocalCoordinator, entry: &AppliedEntry) {
             .nodes_with_changed_lease
             .iter()
             .filter(|node| state.nodes.get(**node).is_none());
-        // `None` deletes the record, so its time is irrelevant.
-        let reported_at_ms = 0;
-        removed_nodes.for_each(|node| member.sessions.set_held_lease(*node, None, reported_at_ms));
+        for node in removed_nodes {
+            coordinator.sessions.set_held_lease(*node, None, /* now_ms */ 0);
+        }
     }
-    member.recent_events.push(entry_events);
+    coordinator.recent_events.push(entry_events);
     if effects.removes_jobs {
-        member.job_removed.notify_one();
+        coordinator.job_removed.notify_one();
     }
     if effects.affects_exports || effects.affects_node_addresses {
-        let (_, state) = member.raft.state();
+        let (_, state) = coordinator.raft.state();
         let file_server_nodes = if effects.affects_exports {
-            member.sessions.file_servers.recompute(&state)
+            coordinator.sessions.file_servers.recompute(&state)
         } else {
-            member.sessions.file_servers.on_address_change()
+            coordinator.sessions.file_servers.on_address_change()
         };
         effects.nodes_to_wake.extend(file_server_nodes);
     }
     if !effects.changed_machines.is_empty() {
-        let (_, state) = member.raft.state();
+        let (_, state) = coordinator.raft.state();
         effects
             .nodes_to_wake
             .extend(effects.changed_machines.iter().filter_map(|id| state.machines.get(id)?.node));
     }
     if effects.wakes_all_nodes {
-        member.sessions.wake_all()
+        coordinator.sessions.wake_all()
     } else {
-        effects.nodes_to_wake.iter().for_each(|node| member.sessions.wake(*node))
+        effects.nodes_to_wake.iter().for_each(|node| coordinator.sessions.wake(*node))
     }
 }
 
-/// Whether watches receive the event. They do not receive three kinds: a change of spares; a change
-/// of a desired set, which concerns only its node; and a lost assignment, which is reported when
-/// its attempt finishes.
+/// Whether watches receive the event. They do not receive a change of a desired set, which concerns
+/// only its node; a lost assignment, which is reported when its attempt finishes; or a change of
+/// spares.
 fn is_sent_to_watches(event: &Event) -> bool {
     !matches!(
         event,
@@ -152,7 +152,7 @@ fn is_sent_to_watches(event: &Event) -> bool {
     )
 }
 
-/// The consumers that a log entry affects.
+/// What a log entry may have changed, and so which consumers must be updated.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct EntryEffects {
     /// Nodes whose lease may have changed.
@@ -180,8 +180,8 @@ impl EntryEffects {
         self.affects_all_leases || !self.nodes_with_changed_lease.is_empty()
     }
 
-    fn add_command(&mut self, command: &Command, applied: &ApplyResult) {
-        if let Ok(reply) = &applied.reply {
+    fn add_command(&mut self, command: &Command, result: &ApplyResult) {
+        if let Ok(reply) = &result.reply {
             match command {
                 Command::Cluster(
                     ClusterCommand::SetVoters { .. } | ClusterCommand::Restored { .. },
@@ -200,7 +200,7 @@ impl EntryEffects {
                 }
                 // When a machine is stopped or deleted, its node is marked `Lost` or is removed.
                 Command::Provision(_) => {
-                    for event in &applied.events {
+                    for event in &result.events {
                         if let Event::Node { node, .. } = event {
                             self.nodes_with_changed_lease.insert(*node);
                             self.affects_exports = true;
@@ -217,12 +217,12 @@ impl EntryEffects {
                 | Command::Report(_) => {}
             }
         }
-        for event in &applied.events {
+        for event in &result.events {
             match event {
                 Event::DesiredSetChanged { node, .. } | Event::Node { node, .. } => {
                     self.nodes_to_wake.insert(*node);
                 }
-                // After a change of a pool, its nodes may have to run a new setup.
+                // After a change of a pool, its nodes may have to run a new setup script.
                 Event::ObjectChanged(Object::Cluster | Object::ConfigEntry | Object::Pool(_)) => {
                     self.wakes_all_nodes = true;
                 }

@@ -47,8 +47,8 @@ pub(crate) async fn build_order(
         let token = join_token(authority, &name);
         NewMachine { name, token_id: token.id, secret_sha256: token.secret.sha256() }
     };
-    // List this coordinator, the leader, first: during an upgrade, it may be the only one that
-    // serves this version of the program.
+    // List this coordinator, the leader, first. A new machine downloads the `yard` program from a
+    // coordinator, and during an upgrade only this one may have the version with `program_sha256`.
     let mut coordinators = this_coordinator.member_addresses().members;
     coordinators.sort_by_key(|coordinator| coordinator.member_id != this_coordinator.id.0);
     let first_boot_inputs = FirstBootInputs {

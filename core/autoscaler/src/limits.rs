@@ -2,15 +2,15 @@
 
 /// The most calls of one kind that a provider's driver makes concurrently. Further calls wait.
 pub(crate) const CONCURRENT_CALLS_MAX: u32 = 16;
-/// One VM is polled (by a `get` call) at most once per this interval, on average. This matches
-/// Azure's rate limit.
+/// The state of one VM is polled at most once per this interval, on average. This matches Azure's
+/// rate limit.
 pub(crate) const POLL_INTERVAL_MS: u64 = 5_000;
-/// The most `get` calls for one VM in a burst that ignores [`POLL_INTERVAL_MS`]. Azure allows 36.
+/// The most polls of one VM in a burst that ignores [`POLL_INTERVAL_MS`]. Azure allows 36.
 pub(crate) const POLL_BURST_MAX: u64 = 24;
 /// The longest delay before a failed call is retried.
 pub(crate) const CALL_RETRY_DELAY_MS_MAX: u64 = 30_000;
-/// The longest delay before the provider sends an observation, its report about a VM, to the leader
-/// again.
+/// The longest delay before the provider resends an observation (a report about a VM) to the
+/// leader.
 pub(crate) const OBSERVATION_RESEND_DELAY_MS_MAX: u64 = 60_000;
 /// The most unknown VMs that are tracked and reported. An unknown VM has the cluster's tag, but
 /// belongs to none of its machines. Further ones are reported once these are deleted.

@@ -11,8 +11,9 @@ use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_common::id::{FeatureLevel, Sequence};
 
-/// One event of an assignment. The agent keeps it until the leader has acknowledged it, and resends
-/// it in order after each reconnect. Applying a sequence number a second time has no effect.
+/// One event of an assignment. The agent keeps each report until the leader has acknowledged it,
+/// and resends the kept reports in order after each reconnect. Applying a sequence number a second
+/// time has no effect.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Report {
     /// The position in the node's sequence of reports.
@@ -158,7 +159,8 @@ pub struct Exit {
     /// Why they exited. A task that exits after a stop signal has the cause of the stop.
     #[n(1)]
     pub cause: ExitCause,
-    /// The wait status, if `cause` overrides it. It is only for diagnosis, and affects no decision.
+    /// How the ranks actually exited, if `cause` overrides that. It does not affect the task's
+    /// outcome, but a failure ends a stop's wait for a checkpoint.
     #[n(2)]
     pub overridden_status: Option<ExitCause>,
     /// The first local rank that failed, if the failure is attributed to one.

@@ -59,7 +59,7 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Adds a notification for each event of this command that its job has subscribed to.
+    /// Queues notifications for the events of this command, if their jobs have subscribed to them.
     pub(super) fn queue_notifications(&mut self, context: &Context) {
         for event in &context.events {
             if let Some(job) = self.newly_started_job(event) {
@@ -102,8 +102,8 @@ impl State {
         else {
             return None;
         };
-        self.jobs.get(*job)?.compiled.subscriptions.as_ref()?;
-        (!self.outbox.started_jobs.contains(job)).then_some(*job)
+        let has_subscriptions = self.jobs.get(*job)?.compiled.subscriptions.is_some();
+        (has_subscriptions && !self.outbox.started_jobs.contains(job)).then_some(*job)
     }
 
     /// The job that an event concerns, and the notification trigger that the event matches.

@@ -8,7 +8,7 @@ use minicbor::{Decode, Encode};
 use std::fmt;
 use yard_common::limits::{PATH_CHECK_PATH_BYTES_MAX, PATH_CHECKS_MAX};
 
-/// A request to check that a path exists.
+/// A request to check that a path exists, and optionally that a file system is mounted there.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct PathCheck {
     /// An absolute path, or a program name without a slash. A program is searched for in the same
@@ -35,7 +35,7 @@ pub struct PathResult {
     /// The check that was requested.
     #[n(0)]
     pub check: PathCheck,
-    /// The path that is absent; `None` if the checked path exists.
+    /// The path that is absent; `None` if the check passed.
     #[n(1)]
     pub absent_path: Option<AbsentPath>,
     /// When the check first had this result, by the node's clock, in milliseconds since 1970. For

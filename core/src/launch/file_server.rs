@@ -1,8 +1,10 @@
 //! File servers: nodes that serve a directory to the others, as a volume of the kind `node`. This
-//! module computes how each node mounts such a volume, and the exports and clients of its server.
+//! module computes how each node mounts such a volume, which directories a server exports, and
+//! which clients it admits.
 //!
-//! **Invariant:** the number of an export, by which NFS clients identify its files, never refers to
-//! another directory. For that reason it is derived from the volume's id.
+//! **Invariant:** the number of an export, by which NFS clients identify its files, is not reused
+//! for another directory. For that reason it is derived from the volume's id, and repeats only
+//! after 65,535 further volumes.
 
 use super::data::MountSpec;
 use super::network::{Interface, Network, NodeNetworkInfo, is_loopback};
@@ -119,7 +121,7 @@ pub fn resolve_mount_on_node(state: &State, mount: MountSpec, node: NodeId) -> M
 /// The address at which `client` reaches `server`, in the syntax of an NFS source.
 fn server_address(client: &Node, server: &Node) -> Box<str> {
     let network = Network::choose(&[endpoint(client), endpoint(server)], None);
-    // The routes are in the order of the endpoints, so the server's is the second.
+    // The routes are in the order of the nodes above, so the server's is the second.
     let server_route = network.routes.into_iter().nth(1);
     let address = server_route.map(|route| route.address);
     let address = address.unwrap_or_else(|| server.inventory.address.as_str().into());

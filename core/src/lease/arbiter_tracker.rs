@@ -1,5 +1,6 @@
-//! The leader's side of the [arbiter protocol](crate::lease::arbiter): the promises that the
-//! leader needs to mark a node `Lost`, and when it may start the next arbiter set.
+//! The leader's side of the [arbiter protocol](crate::lease::arbiter): the promises that the leader
+//! needs to mark a node `Lost`, and when it may *rotate*, that is, start the next arbiter set. An
+//! arbiter set is the list of nodes that are arbiters for each other.
 
 use crate::command::ClusterCommand;
 use crate::feature;
@@ -11,8 +12,8 @@ use std::collections::BTreeMap;
 use yard_common::id::NodeId;
 use yard_common::state::NodeState;
 
-/// The minimum interval between arbiter sets, per node of the fleet, in milliseconds. It grows with
-/// the fleet because every node writes each new set to its disk.
+/// The minimum interval between two rotations is this many milliseconds for each node of the fleet.
+/// It grows with the fleet because every node writes each new arbiter set to its disk.
 const ROTATION_INTERVAL_MS_PER_NODE: u64 = 5;
 
 /// The promises and arbiter sets that arbiters have reported to this leader as persisted.
@@ -22,7 +23,7 @@ pub(crate) struct ArbiterTracker {
     /// lease's node is marked `Lost`, so the latest acknowledgment has all promises that are still
     /// needed.
     acks: BTreeMap<NodeId, ArbiterTermsAck>,
-    /// The earliest time of the next arbiter set, by the leader's boot clock.
+    /// The earliest time of the next rotation, by the leader's boot clock.
     next_rotation_at_ms: u64,
 }
 
@@ -36,7 +37,8 @@ impl ArbiterTracker {
         self.acks.insert(arbiter, ack);
     }
 
-    /// Adds a lease to the promises that are requested from each arbiter of its node.
+    /// Requests a promise to refuse `lease` from each arbiter of its node. `requests` lists the
+    /// leases by arbiter.
     pub(crate) fn add_promise_requests(
         state: &State,
         lease: NodeLease,
@@ -51,8 +53,8 @@ impl ArbiterTracker {
         }
     }
 
-    /// Whether so many of a node's arbiters have promised to refuse this lease that too few can
-    /// still vouch for the node, whichever arbiter set it uses.
+    /// Whether so many of a node's arbiters have promised to refuse this lease that the remaining
+    /// ones are too few to vouch for the node, whichever arbiter set it uses.
     pub(crate) fn is_outvoted(&self, state: &State, lease: NodeLease) -> bool {
         let (node, _) = lease;
         state.arbiter_sets.is_outvoted(node, |arbiter| {

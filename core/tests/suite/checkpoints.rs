@@ -44,14 +44,14 @@ const SIGNALS_IMMEDIATELY: StopTiming = StopTiming::without_wait(GRACE_MS);
 
 /// The report of a checkpoint that the job began on its own.
 fn periodic_checkpoint(step: u64) -> ReportKind {
-    let answers_stop = false;
-    checkpoint_report(step, answers_stop)
+    let is_for_planned_stop = false;
+    checkpoint_report(step, is_for_planned_stop)
 }
 
 /// The report of a checkpoint that the job wrote because a stop requested it.
 fn requested_checkpoint(step: u64) -> ReportKind {
-    let answers_stop = true;
-    checkpoint_report(step, answers_stop)
+    let is_for_planned_stop = true;
+    checkpoint_report(step, is_for_planned_stop)
 }
 
 /// Gives a job the checkpoint policy of these tests.
@@ -391,7 +391,7 @@ fn checkpoints_of_a_replaced_attempt_are_ignored() {
     let event =
         Event::CheckpointRecorded { job: gang.job, task: 0, attempt: AttemptNumber(2), step: 3 };
     assert_eq!(gang.cluster.last_events(), [event]);
-    // A report whose location is too long is ignored.
+    // A report whose URI is too long is ignored.
     for (uri_len, expected_step) in
         [(CHECKPOINT_URI_BYTES_MAX + 1, 3), (CHECKPOINT_URI_BYTES_MAX, 4)]
     {
@@ -454,6 +454,7 @@ fn recording_the_fallback_checkpoint_and_the_node_requires_the_results_feature_l
             gang.cluster.report(gang.nodes[1], gang.allocation, periodic_checkpoint(step));
         }
         let last_checkpoint = gang.cluster.state.jobs[gang.job].checkpoint_of(0).unwrap();
+        // The fallback is the URI and step of an earlier checkpoint, in case the last is unusable.
         let step_of = |fallback: Option<(Box<str>, u64)>| fallback.map(|(_, step)| step);
         let node_and_fallback_step =
             (last_checkpoint.node, step_of(last_checkpoint.fallback.clone()));

@@ -1,7 +1,7 @@
 //! Nothing that a job produces is lost silently: outputs below the working directory, undeclared
 //! files, and copies on coordinators.
 //!
-//! Tests whose names end in `_as_root` must be run by root.
+//! The suffix `_as_root` is not part of what a test asserts: it marks a test that root must run.
 
 use crate::multi_host::hosts::MultiHostCluster;
 use crate::world::gate::Gate;
@@ -53,6 +53,7 @@ fn paths_below_the_working_directory_are_outputs() {
         "{result}"
     );
     let paths = ["model/best/w", "best/w", "score/score.txt", "last/w"];
+    // `last:` selects the last job. The job also has an output named `last`.
     let contents = paths.map(|path| read_job_file(&cluster, &format!("last:{path}")));
     assert_eq!(contents, ["w\n", "w\n", "9\n", "7\n"]);
 

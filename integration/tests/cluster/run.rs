@@ -110,7 +110,7 @@ fn signals_timeouts_and_cancellation_have_their_own_exit_codes() {
     assert_eq!(result.exit_code, exit_code::TIMED_OUT, "{result}");
     result.assert_stderr_has(&["is Failed (TimedOut)", "try: raise time_limit"]);
 
-    // The ranks of a gate's job wait until the test opens the gate, with an exit code for them.
+    // A job that is submitted through a gate keeps running until the test opens the gate.
     let gate = Gate::new(&cluster, "cancelled");
     let job = gate.submit(&cluster, &[]);
     let rank = 0;
@@ -126,8 +126,7 @@ fn signals_timeouts_and_cancellation_have_their_own_exit_codes() {
     let gate = Gate::new(&cluster, "waited");
     let job_id = gate.submit(&cluster, &[]).to_string();
     cluster.yard(&["wait", &job_id, "--timeout", "100ms"]).run_expecting(exit_code::TIMED_OUT);
-    let job_exit_code = 0;
-    gate.open_with_exit_code(job_exit_code);
+    gate.open_with_exit_code(0);
     cluster.yard(&["wait", &job_id]).run_ok();
 }
 
@@ -162,8 +161,7 @@ fn job_and_yard_run_survive_a_coordinator_restart() {
     crate::world::await_true("`yard run` reports that the job keeps running", || {
         read_stderr().contains("job 0 is not affected")
     });
-    let job_exit_code = 5;
-    gate.open_with_exit_code(job_exit_code);
+    gate.open_with_exit_code(5);
     cluster.start_stopped_daemons();
     let result = run_command.wait();
     assert_eq!(

@@ -19,8 +19,7 @@ fn killed_shim_counts_as_an_infrastructure_failure() {
     for rank in [0, 1] {
         assert_eq!(gate.await_rank_starts(rank, 2).len(), 2, "rank {rank} was started once more");
     }
-    let exit_code = 0;
-    gate.open_with_exit_code(exit_code);
+    gate.open_with_exit_code(0);
     assert_eq!(cluster.wait(job), 0);
     assert_eq!(cluster.job(job)["attempt"], 2);
     let attempts = cluster.json(&["show", &job.to_string(), "--attempts"]);

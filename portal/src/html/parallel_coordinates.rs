@@ -10,8 +10,7 @@ const TICKS_MAX: usize = 8;
 const LABEL_CHARS_MAX: usize = 16;
 /// The height in the plot's `viewBox` attribute.
 const VIEW_BOX_HEIGHT: f64 = 300.0;
-/// The best few runs are drawn in color, and all others in gray. The gray runs share at most this
-/// many SVG elements.
+/// The most SVG elements that the gray runs share. All runs are gray but the best few.
 const GRAY_ELEMENTS_MAX: usize = 50;
 /// A plot with more runs than this gets the CSS class `dense`.
 const SPARSE_RUNS_MAX: usize = 200;

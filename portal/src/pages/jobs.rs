@@ -80,8 +80,8 @@ pub(super) fn job_link(job: &v1::Job) -> Markup {
 /// A job's nodes and GPUs, such as `2 nodes, 16 GPUs`.
 pub(super) fn size_text(job: &v1::Job) -> String {
     let nodes = text::count(job.nodes.into(), "node");
-    // `gpu_parts` counts ten-thousandths of a GPU.
-    match text::gpus(job.gpu_parts).as_str() {
+    let gpu_count_text = text::gpus(job.gpu_parts);
+    match gpu_count_text.as_str() {
         "0" => nodes,
         "1" => format!("{nodes}, 1 GPU"),
         gpus => format!("{nodes}, {gpus} GPUs"),

@@ -1,4 +1,4 @@
-//! The `gcp` driver: Compute Engine instances in one project.
+//! The `gcp` driver: Compute Engine VMs, which Google calls instances, in one project.
 //!
 //! - `settings`, `credentials`: the configuration, and access tokens
 //! - `request`, `response`: building requests, and parsing responses
@@ -28,7 +28,7 @@ use yard_core::limits::BOOT_LOG_BYTES_MAX;
 use yard_core::provision::{MachineResources, PoolCheck, ProviderError};
 use yard_runtime::config::Section;
 
-/// Reads the table `[gcp]`.
+/// Reads the table `[gcp]` of the provider's configuration.
 pub(crate) fn read_settings(section: &mut Section<'_>) -> Option<Box<dyn DriverSettings>> {
     Some(Box::new(Settings::read(section)?))
 }
@@ -83,17 +83,17 @@ impl GcpDriver {
     }
 
     /// Fetches the entries of all pages of a list. An aggregated list, which groups its entries by
-    /// zone, is flattened.
+    /// zone, is flattened. `description` names the call in error messages.
     async fn list_all_pages(
         &self,
-        operation: &'static str,
+        description: &'static str,
         path: &str,
         filter: &str,
     ) -> Result<Vec<Value>, ProviderError> {
         let mut entries = Vec::new();
         let mut url = self.url(path, &[("filter", filter)]);
         for _ in 0..PAGES_MAX {
-            let page = self.api.get(operation, url).await?;
+            let page = self.api.get(description, url).await?;
             let zones = page["items"].as_object().into_iter().flatten();
             // Each zone lists its entries under the last segment of the path, such as `instances`.
             let aggregated_entries =
@@ -106,7 +106,7 @@ impl GcpDriver {
                 }
             }
         }
-        Err(transient_error(format!("{operation}: more than {PAGES_MAX} pages")))
+        Err(transient_error(format!("{description}: more than {PAGES_MAX} pages")))
     }
 
     async fn fetch_machine_type(&self, vm: &NewVm) -> Result<Value, ProviderError> {
@@ -122,7 +122,7 @@ impl GcpDriver {
         })
     }
 
-    /// The instance with this name, even if it does not belong to the cluster.
+    /// The VM with this name, even if it does not belong to the cluster.
     async fn find_vm_by_name(&self, key: &VmKey) -> Result<Option<Value>, ProviderError> {
         match self.api.get_optional("getting an instance", self.vm_url(key, "", &[])).await {
             Err(error) if is_unknown_zone(&error) => Ok(None),
@@ -130,7 +130,7 @@ impl GcpDriver {
         }
     }
 
-    /// The instance with this name, if it has the cluster's label.
+    /// The VM with this name, if it has the cluster's label.
     async fn find_cluster_vm(&self, key: &VmKey) -> Result<Option<Value>, ProviderError> {
         Ok(self.find_vm_by_name(key).await?.filter(|vm| belongs_to_cluster(vm, key.cluster)))
     }
@@ -197,8 +197,8 @@ impl Driver for GcpDriver {
         if state == VmState::Running {
             return Ok(state);
         }
-        // The instance is not running. Fetch the operation that created it, because only that
-        // reports whether the creation is still in progress, or why it failed.
+        // The VM is not running. Fetch the operation that created it, because only that reports
+        // whether the creation is still in progress, or why it failed.
         let path = format!("{}/operations", self.settings.zone_path(key));
         let filter = format!("clientOperationId = {:?}", request::request_id(key));
         match self.list_all_pages("listing operations", &path, &filter).await.as_deref() {

@@ -1,6 +1,6 @@
 //! The `qemu` driver: real VMs on this host.
 //!
-//! - `settings`: the table `[qemu]`
+//! - `settings`: the table `[qemu]` of the provider's configuration
 //! - `disk`: a VM's copy-on-write disk
 //! - `network`: its interfaces and addresses
 //!
@@ -43,8 +43,8 @@ const SEED_DIRECTORY: &str = "seed";
 const ADDRESS_FILE: &str = "address";
 const COMMAND_FILE: &str = "command";
 const CONSOLE_FILE: &str = "console.log";
-/// A reserved machine name, used only for its lock, which is held while an address is chosen. No
-/// real machine has this name.
+/// A reserved machine name. Its lock is held while an address is chosen for a new VM. No real
+/// machine has this name.
 const ADDRESS_LOCK_NAME: &str = "-addresses";
 /// The size limit of a console log. A larger one is truncated to its tail when the VM's state is
 /// read.
@@ -53,7 +53,7 @@ const CONSOLE_BYTES_MAX: u64 = 16 << 20;
 /// with QEMU's error message.
 const STARTUP_WAIT: Duration = Duration::from_millis(300);
 
-/// Reads the table `[qemu]`.
+/// Reads the table `[qemu]` of the provider's configuration.
 pub fn read_settings(section: &mut Section<'_>) -> Option<Box<dyn DriverSettings>> {
     Some(Box::new(Settings::read(section)))
 }

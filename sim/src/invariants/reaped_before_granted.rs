@@ -41,8 +41,8 @@ impl Invariant for ReapedBeforeGranted {
                     ));
                     let Some(grant) = grant else { continue };
                     let shares_a_gpu = grant.devices.intersects(assignment.gpus.devices);
-                    // Attempts may share a GPU if their fractions fit into a whole one, which is
-                    // `GPU_PARTS`.
+                    // Attempts may share a GPU if their fractions fit into it. A whole GPU has
+                    // `GPU_PARTS` parts.
                     let combined_parts = u32::from(grant.parts) + u32::from(assignment.gpus.parts);
                     if shares_a_gpu && combined_parts > u32::from(GPU_PARTS) {
                         return Err(format!(

@@ -4,7 +4,7 @@
 //! and which of its paths are outputs. After the last process has exited, a helper process
 //! ([`collect_main`]) moves these paths next to the attempt's logs, together with all other files
 //! that the job wrote (see `new_files`). The `output_record` module of `yard-agent-base` records
-//! when they expire and which coordinators have copies.
+//! when the outputs expire and which coordinators have copies.
 //!
 //! **Invariant:** in a working directory, a process that runs as root reads nothing but names,
 //! sizes and hashes, and follows no link. Files are moved and copied by a process of the job's

@@ -3,9 +3,9 @@
 //! A step may run a program. That program is a *probe* if it only tests for something: its failure
 //! is recorded as a result, and the preparation continues.
 //!
-//! The shim does not list these programs in its record, its file of state changes. If the shim
-//! dies, the agent finds their processes by their cgroup or by an environment variable that marks
-//! them, like the leftover processes of ranks.
+//! The shim does not write these programs to its record (the file in which it logs its state
+//! changes). If the shim dies, the agent finds their processes as it finds the leftover processes
+//! of ranks: by their cgroup, or by an environment variable that marks them.
 
 use super::ShimError;
 use super::message::FromShim;
@@ -26,7 +26,8 @@ use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_common::format_duration;
 
-/// Steps that take longer than this are reported to the agent and logged.
+/// A step that takes longer than this is logged. If its program is still running, it is also
+/// reported to the agent.
 pub(super) const SLOW_STEP_THRESHOLD_MS: u64 = 500;
 
 /// The program of a prepare step, which is about to start or is running.
@@ -80,7 +81,8 @@ impl StepExecution {
         self.started_at_ms.saturating_add(self.program.timeout_ms)
     }
 
-    /// When the program times out, or must be reported as slow.
+    /// When the shim must next check the program: at its timeout, or earlier to report it as slow.
+    /// `None` unless it is running and has not timed out.
     pub(super) fn due_at_ms(&self) -> Option<u64> {
         let is_running = self.pid.is_some() && self.exit_status.is_none() && !self.has_timed_out;
         let report_at_ms = if self.is_reported_slow {
@@ -96,7 +98,7 @@ impl StepExecution {
         self.is_reported_slow = false;
     }
 
-    /// Appends an explanation of the failure to the program's stderr.
+    /// Appends an explanation of the failure to the log file of the program's stderr.
     fn write_to_stderr(&self, text: &str) {
         let [_, stderr_path] = &self.program.process.log_files;
         // The cause is reported to the agent even if this write fails.
@@ -220,7 +222,8 @@ impl Shim {
 
     fn start_step_program(&mut self) -> Result<(), ShimError> {
         let lease = self.lease_file.as_ref().and_then(LeaseFile::read);
-        // Starting a process needs an unexpired lease, by the deadline of `strict` isolation.
+        // A process may start only before the lease expires, which is the deadline of `strict`
+        // isolation.
         let lease_expires_at_ms = lease.map_or(0, |lease| lease.strict_until_ms);
         let (Some(sandbox), Some(execution)) = (&mut self.sandbox, &mut self.step_execution) else {
             return Ok(());

@@ -56,7 +56,8 @@ pub(crate) struct TemporaryMounts {
 /// The temporary mount of one volume.
 #[derive(Clone, Debug)]
 struct TemporaryMount {
-    /// The name under which the temporary mount is registered as a consumer of the volume.
+    /// The name under which the temporary mount is registered as a consumer of the volume: the
+    /// prefix `visit-`, which marks temporary mounts, and a random number.
     consumer_name: String,
     /// The number of requests in progress.
     request_count: usize,
@@ -130,23 +131,23 @@ impl Drop for MountGuard {
     }
 }
 
-/// Mounts a volume for a user, and runs a file operation on it. `volume` has the mount spec, the
-/// user's login and the credentials.
+/// Mounts a volume for a user, and runs a file operation on it. `client_messages` carries the files
+/// of an upload.
 pub(super) async fn run_on_volume(
     session: &Arc<SessionState>,
-    volume: TemporaryMountRequest,
+    request: TemporaryMountRequest,
     operation: Operation,
     replies: &ReplySender,
-    inputs: Option<&mut Streaming<CoordinatorDataMessage>>,
+    client_messages: Option<&mut Streaming<CoordinatorDataMessage>>,
 ) -> Result<(), ServeError> {
-    let spec: MountSpec = minicbor::decode(&volume.spec).map_err(|_| {
+    let spec: MountSpec = minicbor::decode(&request.spec).map_err(|_| {
         DataError::not_allowed("the volume needs a newer agent version: upgrade the agent")
     })?;
     if spec.read_only && matches!(operation, Operation::Write(_)) {
         return Err(DataError::not_allowed("the volume is read-only").into());
     }
     let policy = session.temporary_mounts.account_policy.clone();
-    let login = Some(volume.unix_login).filter(|login| !login.is_empty());
+    let login = Some(request.unix_login).filter(|login| !login.is_empty());
     if let (Some(accounts), Some(login)) = (&session.accounts, &login) {
         accounts.ensure_account(login).await.map_err(DataError::not_allowed)?;
     }
@@ -156,7 +157,7 @@ pub(super) async fn run_on_volume(
         account.map_err(|error| DataError::not_allowed(error.to_string()))
     };
     let account: Account = run_blocking(look_up_account).await?;
-    let credentials = volume.credentials.map(|secret| String::from_utf8(secret.data.into()));
+    let credentials = request.credentials.map(|secret| String::from_utf8(secret.data.into()));
     let credentials = credentials.transpose();
     let credentials = credentials
         .map_err(|_| DataError::not_allowed("the volume's secret is not valid UTF-8"))?;
@@ -197,7 +198,7 @@ pub(super) async fn run_on_volume(
         &FileRequest { base, identity, operation },
         flush_dir,
         replies,
-        inputs,
+        client_messages,
     )
     .await
 }
@@ -243,15 +244,15 @@ impl HelperTimer {
     }
 }
 
-/// Runs the helper process, and forwards its replies and the client's input. `flush_dir` is set for
-/// a write-back volume, and is its directory. Such a volume uploads files in the background after
-/// they are closed, so it must be flushed.
+/// Runs the helper process, and forwards its replies and the client's messages. `flush_dir` is the
+/// volume's directory if it is a write-back volume, and otherwise `None`. Such a volume uploads
+/// files in the background after they are closed, so it must be flushed.
 pub(super) async fn run_helper(
     agent_executable: &Path,
     request: &FileRequest,
     flush_dir: Option<&str>,
     replies: &ReplySender,
-    inputs: Option<&mut Streaming<CoordinatorDataMessage>>,
+    client_messages: Option<&mut Streaming<CoordinatorDataMessage>>,
 ) -> Result<(), ServeError> {
     let mut command = Command::new(agent_executable);
     command.arg("file-access").env_clear().current_dir("/").process_group(0).kill_on_drop(true);
@@ -267,10 +268,10 @@ pub(super) async fn run_helper(
     let timer = HelperTimer(Mutex::new(Some((Instant::now(), RESPONSE_TIMEOUT))));
     let flush_target = flush_dir.map(|directory| (agent_executable, directory));
     let reply_forwarding = forward_replies(stdout, replies, &timer, flush_target);
-    let Some(inputs) = inputs else { return reply_forwarding.await };
+    let Some(client_messages) = client_messages else { return reply_forwarding.await };
     tokio::select! {
         result = reply_forwarding => result,
-        error = forward_input(stdin, inputs, &timer) => Err(error.into()),
+        error = forward_input(stdin, client_messages, &timer) => Err(error.into()),
     }
 }
 
@@ -353,11 +354,11 @@ async fn read_frame(stdout: &mut ChildStdout) -> io::Result<Option<Vec<u8>>> {
 /// only if a write times out.
 async fn forward_input(
     mut stdin: ChildStdin,
-    inputs: &mut Streaming<CoordinatorDataMessage>,
+    client_messages: &mut Streaming<CoordinatorDataMessage>,
     timer: &HelperTimer,
 ) -> DataError {
     timer.set(None);
-    while let Ok(Some(message)) = inputs.message().await {
+    while let Ok(Some(message)) = client_messages.message().await {
         let Some(Request::FileInput(input)) = message.payload else { continue };
         if matches!(input.what, Some(Input::Begin(_) | Input::End(_))) {
             timer.set(Some((Instant::now(), STORE_TIMEOUT)));

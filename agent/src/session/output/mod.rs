@@ -69,7 +69,9 @@ pub(crate) async fn run(
 
 /// The result of a Tokio task that runs concurrently with the scans.
 enum MaintenanceResult {
+    /// A round of replication has finished, and returns the replicator for the next round.
     Replicated(LogReplicator),
+    /// A round of one export has finished.
     Exported(Box<ExportRoundResult>),
     /// Old logs were removed. Holds the pending exports of the logs that remain.
     OldLogsRemoved(Vec<(TaskAttempt, LogExport)>),
@@ -126,7 +128,7 @@ async fn maintain_logs(
                 spawn_old_log_removal(session, tokio_tasks);
             }
             Some(result) = tokio_tasks.join_next(), if !tokio_tasks.is_empty() => match result {
-                Ok(MaintenanceResult::Replicated(returned)) => replicator = Some(returned),
+                Ok(MaintenanceResult::Replicated(idle)) => replicator = Some(idle),
                 Ok(MaintenanceResult::Exported(round)) => {
                     let problems = exporter.on_round_finished(*round);
                     warn_users(session, problems, tokio_tasks);
@@ -154,7 +156,8 @@ async fn maintain_logs(
     Ok(())
 }
 
-/// Returns the replicator once it is idle. `replicator` is `None` while it runs a round.
+/// Returns the replicator once it is idle, or a new one if a Tokio task has failed. `replicator` is
+/// `None` while it runs a round.
 async fn idle_replicator(
     session: &Arc<SessionState>,
     tokio_tasks: &mut JoinSet<MaintenanceResult>,
@@ -182,7 +185,8 @@ async fn scan_logs(
     spawn_blocking(run_scan).await.map_err(|_| FatalError::DriverStopped)
 }
 
-/// Waits for the round of replication that is in progress.
+/// Waits for the round of replication that is in progress, and returns its replicator. `None` if
+/// any Tokio task fails first, or no round is in progress.
 async fn wait_for_replication_round(
     tokio_tasks: &mut JoinSet<MaintenanceResult>,
 ) -> Option<LogReplicator> {

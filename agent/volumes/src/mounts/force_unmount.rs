@@ -66,8 +66,8 @@ pub(super) fn detach(mount_point: &Path, entry: &MountEntry, is_used: bool) -> R
 /// the mount is detached, since it is impossible afterwards.
 fn unblock_killed_processes(mount_point: &Path, entry: &MountEntry) {
     let deadline = Instant::now() + UNBLOCK_TIMEOUT;
-    // If processes are still blocked at the deadline, or a round fails, the caller detaches the
-    // mount anyway.
+    // The job's mount namespace exists until its last process has exited. If processes are still
+    // blocked at the deadline, or a round fails, the caller detaches the mount anyway.
     while mount_table::is_mounted_in_other_namespace(entry, mount_point)
         && Instant::now() < deadline
         && fail_pending_io(mount_point).is_ok()

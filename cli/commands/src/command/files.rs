@@ -57,7 +57,7 @@ async fn ls(session: &Session, args: &FilesLsArgs) -> Result<u8, Failure> {
     Ok(report_missing(&missing_notes))
 }
 
-/// Lists the top-level directories of a job: its outputs and its code.
+/// Lists the top-level directories of a job: the outputs of its first selected task, and its code.
 async fn ls_top_level(session: &Session, job: &str, args: &FilesLsArgs) -> Result<u8, Failure> {
     // Every task that has run has the path `logs`, so resolving it yields the task's nodes.
     let logs_path = FileLocation::Job { job: job.into(), path: "logs".into() };
@@ -98,16 +98,16 @@ async fn list_merged(
     session: &Session,
     files: &RemoteFiles<'_>,
 ) -> Result<(Vec<v1::FileEntry>, Vec<String>), Failure> {
-    let location = files.locate().await?;
+    let located_entry = files.locate().await?;
     let mut entries_by_name = BTreeMap::new();
-    for node_index in &location.nodes {
+    for node_index in &located_entry.nodes {
         for entry in
-            list_on_node(session, &files.location_on_node(*node_index, &location.path)).await?
+            list_on_node(session, &files.location_on_node(*node_index, &located_entry.path)).await?
         {
             entries_by_name.entry(entry.name.clone()).or_insert(entry);
         }
     }
-    Ok((entries_by_name.into_values().collect(), location.missing))
+    Ok((entries_by_name.into_values().collect(), located_entry.missing))
 }
 
 /// Lists a directory on one node.
@@ -161,11 +161,11 @@ async fn print_file(
     args: &FilesCatArgs,
     writer: &mut OutputWriter,
 ) -> Result<(), Failure> {
-    let location = files.locate().await?;
-    if location.kind != RemoteEntryKind::Directory {
-        files.note_other_versions(&location);
+    let located_entry = files.locate().await?;
+    if located_entry.kind != RemoteEntryKind::Directory {
+        files.note_other_versions(&located_entry);
     }
-    let remote_file = Some(files.location_on_node(location.nodes[0], &location.path));
+    let remote_file = Some(files.location_on_node(located_entry.nodes[0], &located_entry.path));
     let offset = args.offset;
     // A length of 0 reads to the end of the file.
     let len = args.len.unwrap_or(0);

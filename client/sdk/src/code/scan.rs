@@ -215,8 +215,8 @@ fn check_limits(root: &Path, selected: &[SelectedEntry]) -> Result<(), Error> {
     Err(Error::invalid(message, fix))
 }
 
-/// Resolves `raw_target`, the path stored in a symlink, relative to the uploaded directory. `None`
-/// if it is absolute or leads outside of that directory.
+/// Converts `raw_target`, the path stored in a symlink, to a path that is relative to the uploaded
+/// directory. `None` if `raw_target` is absolute or leads outside of that directory.
 fn resolve_link_target(link_path: &Path, raw_target: &Path) -> Option<PathBuf> {
     let mut target = link_path.parent()?.to_path_buf();
     for component in raw_target.components() {

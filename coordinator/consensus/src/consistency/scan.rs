@@ -1,6 +1,6 @@
-//! The rolling scan, which hashes the state a few slices (fixed parts) at a time. The leader
-//! chooses the slices and the log index, and every member hashes them in its own state at that
-//! index.
+//! The rolling scan of the consistency check. The state is divided into a fixed number of *slices*,
+//! and each scan hashes a few of them. The leader chooses the slices and the log index, and every
+//! member hashes these slices of its own state at that index.
 
 use super::wire::{ScanRequest, ScanResult};
 use crate::env::{Env, run_blocking};

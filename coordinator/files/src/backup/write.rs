@@ -1,4 +1,4 @@
-//! Writes a backup as a stream of parts, each with a header and a checksum.
+//! Writes a backup as a stream of checksummed parts.
 
 use super::database::{self, DatabasePage, DatabasePages};
 use super::frame::{FORMAT_CURRENT, PartKind, Writer};
@@ -20,7 +20,7 @@ use zeroize::Zeroizing;
 pub struct BackupPlan {
     /// The format of the file.
     pub format: u8,
-    /// Whether missing items are recorded, instead of failing the backup.
+    /// Whether items that cannot be read are recorded as missing, instead of failing the backup.
     pub allows_incomplete: bool,
     /// The pages of the attempt history: where attempts ran and how they ended.
     pub attempt_pages: Vec<AttemptPage>,
@@ -38,7 +38,7 @@ pub struct BackupPlan {
 
 /// The contents of a backup that is about to be written.
 pub struct Backup<'a> {
-    /// Describes the backup.
+    /// Describes the backup as a whole.
     pub head: &'a BackupHeader,
     /// The CAs.
     pub authority: &'a Authority,
@@ -65,9 +65,9 @@ impl Backup<'_> {
         sink: &mut dyn FnMut(Vec<u8>) -> io::Result<()>,
         on_item_done: &dyn Fn(),
     ) -> io::Result<Result<(), Losses>> {
-        let Backup { head, authority, encrypted_sealing_keys, state, plan } = self;
+        let Backup { head: header, authority, encrypted_sealing_keys, state, plan } = self;
         let mut writer = Writer::new(plan.format, sink)?;
-        writer.write_part(PartKind::Head, &to_bytes(head))?;
+        writer.write_part(PartKind::Head, &to_bytes(header))?;
         let trust_pem = authority.trust().to_pem();
         let ca_keys = CaKeys { certificates_pem: trust_pem, keys_pem: authority.keys_pem().into() };
         writer.write_part(PartKind::CaKeys, &Zeroizing::new(to_bytes(&ca_keys)))?;
@@ -78,14 +78,14 @@ impl Backup<'_> {
             return Err(error.into_write().expect("encoding fails only on write errors"));
         }
         let mut item_writer = ItemWriter::new(fetch, plan.summary);
-        // Both kinds of history share one kind of part. Each page follows a *mark*, at which a
-        // reader can resume after damage.
+        // The attempt history and the history database both use `PartKind::History`. Each page
+        // follows a *mark*, at which a reader can resume after damage.
         for page in &plan.attempt_pages {
             writer.write_marked_part(PartKind::History, page)?;
             item_writer.summary.attempt_page_count += 1;
         }
-        // A lost page of the history database belongs to no particular job, so `[]` lists no
-        // affected jobs.
+        // A lost page of the history database belongs to no particular job.
+        let no_affected_jobs = [];
         for page in plan.history_database_pages.into_iter().flatten() {
             match page {
                 DatabasePage::Records(page) => {
@@ -96,14 +96,14 @@ impl Backup<'_> {
                     item_writer.summary.omitted.add(
                         DataKind::Other,
                         &database::describe_loss(&cause),
-                        [],
+                        no_affected_jobs,
                     );
                 }
                 DatabasePage::Unreadable(cause) => {
                     item_writer.summary.unreadable.add(
                         DataKind::Other,
                         &database::describe_loss(&cause),
-                        [],
+                        no_affected_jobs,
                     );
                 }
             }

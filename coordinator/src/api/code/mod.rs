@@ -81,8 +81,8 @@ impl UploadManifest {
     }
 }
 
-fn contents_at(contents: &[ContentId], positions: &[u32]) -> Vec<ContentId> {
-    positions.iter().filter_map(|position| contents.get(*position as usize).copied()).collect()
+fn contents_at(contents: &[ContentId], indexes: &[u32]) -> Vec<ContentId> {
+    indexes.iter().filter_map(|index| contents.get(*index as usize).copied()).collect()
 }
 
 impl Api {
@@ -144,9 +144,14 @@ impl Api {
         let bytes = bytes.freeze();
         let manifest = self.parse_manifest(bytes.clone()).await?;
         let contents = manifest.contents();
-        let missing_positions =
+        let missing_indexes =
             self.code_bundles.verify_and_find_missing(user, contents.clone()).await?;
-        Ok(UploadManifest { encoded: bytes, manifest, contents, missing_positions })
+        Ok(UploadManifest {
+            encoded: bytes,
+            manifest,
+            contents,
+            missing_positions: missing_indexes,
+        })
     }
 
     /// Parses a manifest and checks its limits. Parsing a long manifest is slow, so it runs on a
@@ -201,8 +206,8 @@ impl Api {
     }
 
     /// Starts to store an upload. If the store is full, runs its garbage collection and tries
-    /// again. The store cannot free space automatically before a garbage collection has listed the
-    /// code that is still needed, which is that of unfinished jobs.
+    /// again. The store evicts nothing until a garbage collection has given it the list of code
+    /// that is still needed: the code of unfinished jobs.
     async fn begin_upload(
         &self,
         user: PrincipalId,
@@ -245,7 +250,8 @@ impl Api {
         }
     }
 
-    /// Reports to another coordinator whether this one has a tree, or which file contents it lacks.
+    /// Reports to another coordinator whether this one has a tree. If it does not, and the request
+    /// includes the manifest, also reports which file contents it lacks.
     pub(crate) async fn report_tree_presence(
         &self,
         request: internal::MissingCodeRequest,
@@ -258,16 +264,13 @@ impl Api {
                 missing_indexes: Vec::new(),
             });
         }
-        let missing_positions = if request.manifest.is_empty() {
+        let missing_indexes = if request.manifest.is_empty() {
             Vec::new()
         } else {
             let contents = self.parse_manifest(request.manifest).await?.contents();
             self.code_bundles.verify_and_find_missing(owner, contents).await?
         };
-        Ok(internal::MissingCodeResponse {
-            has_all_files: false,
-            missing_indexes: missing_positions,
-        })
+        Ok(internal::MissingCodeResponse { has_all_files: false, missing_indexes })
     }
 
     /// Stores a code bundle that another coordinator pushes.
@@ -377,9 +380,12 @@ impl Api {
         registration: DownloadGuard,
     ) -> ResponseStream<ContentPiece> {
         let redirect = ContentPiece { source: Some(source), ..ContentPiece::default() };
-        let reader_slots = self.code_bundles.read_permits();
-        let stop = self.stop.clone();
-        let redirected = RedirectedTransfer { reader_slots, slot: None, stop, registration };
+        let redirected = RedirectedTransfer {
+            reader_slots: self.code_bundles.read_permits(),
+            slot: None,
+            stop: self.stop.clone(),
+            registration,
+        };
         let takeover_offer = stream::unfold(redirected, |mut redirected| async move {
             let piece = redirected.wait_for_takeover_offer().await?;
             Some((Ok(piece), redirected))
@@ -395,25 +401,26 @@ struct RedirectedTransfer {
     /// Reserved for the agent once this coordinator has offered to serve it.
     slot: Option<OwnedSemaphorePermit>,
     stop: CancellationToken,
-    /// Registers the node as a reader of the tree, until it is dropped.
+    /// Registers the node's download of the tree, until it is dropped.
     registration: DownloadGuard,
 }
 
 impl RedirectedTransfer {
-    /// Waits until this coordinator can serve the agent, and yields one empty piece as the offer.
+    /// Waits until this coordinator can serve the agent, and returns an empty piece as the offer to
+    /// do so. The next call returns `None`, which ends the stream.
     async fn wait_for_takeover_offer(&mut self) -> Option<ContentPiece> {
         while self.slot.is_none() {
             tokio::select! {
                 () = self.stop.cancelled() => return None,
                 () = sleep(TAKEOVER_POLL_INTERVAL) => {}
             }
-            let slot = Arc::clone(&self.reader_slots).try_acquire_owned().ok();
-            self.slot = slot.filter(|_| self.registration.try_take_over());
+            let permit = Arc::clone(&self.reader_slots).try_acquire_owned().ok();
+            self.slot = permit.filter(|_| self.registration.try_take_over());
             if self.slot.is_some() {
                 return Some(ContentPiece::default());
             }
         }
-        // Keep the slot a little longer: the agent closes the call when it receives the offer.
+        // Keep the permit a little longer: the agent closes the call when it receives the offer.
         sleep(TAKEOVER_POLL_INTERVAL).await;
         None
     }
@@ -427,7 +434,7 @@ struct CodeTransfer {
     slot: Option<OwnedSemaphorePermit>,
     reader: Arc<ContentReader>,
     offset: u64,
-    /// Registers the node as a reader of the tree, until it is dropped.
+    /// Registers the node's download of the tree, until it is dropped.
     _registration: DownloadGuard,
 }
 

@@ -24,8 +24,9 @@ use yard_proto::internal::{NodeImagesRequest, coordinator_data_message, node_ima
 use yard_proto::v1::image_service_server::ImageService;
 use yard_proto::{internal, v1};
 
-/// How long a request for an attempt's pinned digest waits for the *resolver*: the one node of the
-/// attempt that queries the registry for the image's digest.
+/// How long a request for an attempt's pinned digest waits for the *resolver*: the one assignment
+/// of the attempt, identified by its allocation and node, that queries the registry for the image's
+/// digest.
 const RESOLVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The first interval for polling whether the resolver has pinned a digest. It doubles each time.
 const PIN_POLL_INTERVAL_MIN: Duration = Duration::from_millis(2);
@@ -53,7 +54,8 @@ impl Api {
         let allocation = AllocationId(request.allocation_id);
         let (_, mut state) = self.raft.state();
         if !has_assignment_on(&state, allocation, node) {
-            // The local state may be behind, so catch up before refusing.
+            // The local state may be behind, so catch up with all acknowledged writes before
+            // refusing.
             let min_index = LogIndex(0);
             state = self.fresh_state(min_index).await?;
         }
@@ -133,16 +135,16 @@ impl Api {
         statuses
     }
 
-    /// Returns the cluster's *login* for a registry, which is its stored credentials, to a node.
+    /// Returns the cluster's *login* (its stored credentials) for a registry to a node.
     pub(crate) async fn read_registry_login(
         &self,
         request: &internal::RegistryLoginRequest,
     ) -> Result<internal::RegistryLoginResponse, Refusal> {
         let min_index = LogIndex(0);
         let state = self.fresh_state(min_index).await?;
-        let key = SecretName::of_registry(&request.host);
-        let login = match state.secrets.get(&key) {
-            Some(secret) => Some(secrets::unseal(self, &key, secret).await?),
+        let secret_name = SecretName::of_registry(&request.host);
+        let login = match state.secrets.get(&secret_name) {
+            Some(secret) => Some(secrets::unseal(self, &secret_name, secret).await?),
             None => None,
         };
         let login = login.map(|login| v1::SecretValue { data: login.to_vec().into() });
@@ -157,7 +159,7 @@ impl Api {
         let view = self.view(caller, None).await?;
         let host = registry_host(&request.host);
         let host = host.map_err(|error| Refusal::invalid("host", &error.to_string()))?;
-        let key = SecretName::of_registry(&host);
+        let secret_name = SecretName::of_registry(&host);
         let Some(login) = request.login else {
             let command = Command::Access(AccessCommand::DropRegistryLogin(host));
             return self.write_and_acknowledge(caller, &request.request_id, command).await;
@@ -168,7 +170,7 @@ impl Api {
             caller,
             &view,
             &request.request_id,
-            (&key, &login.data),
+            (&secret_name, &login.data),
             build_command,
         )
         .await

@@ -228,14 +228,14 @@ impl Watch {
             for event in &entry.events {
                 // Count filtered events too, so that an event has the same position in every watch.
                 let is_selected = self.is_selected(&view, event);
-                for mut message in yard_convert::event_to_proto(&view.state, event) {
+                for mut payload in yard_convert::event_to_proto(&view.state, event) {
                     if is_selected {
-                        self.add_node_names(&view, &mut message);
+                        self.add_node_names(&view, &mut payload);
                         let event = yard_convert::event_message(
                             entry.index,
                             position,
                             entry.stamp,
-                            message,
+                            payload,
                         );
                         self.push_message(WatchMessage::Event(event));
                     }
@@ -246,8 +246,8 @@ impl Watch {
     }
 
     /// Adds the node names to a `Granted` event whose allocation has already left the state.
-    fn add_node_names(&self, view: &View, message: &mut v1::event::What) {
-        if let v1::event::What::Granted(granted) = message
+    fn add_node_names(&self, view: &View, payload: &mut v1::event::What) {
+        if let v1::event::What::Granted(granted) = payload
             && granted.nodes.is_empty()
         {
             let allocation = AllocationId(granted.allocation_id);
@@ -265,7 +265,7 @@ impl Watch {
             | Event::AttemptEnded { job, .. }
             | Event::CheckpointRecorded { job, .. }
             | Event::StallChanged { job, .. } => Some(*job),
-            // The allocation may have left the state, so use the attempt journal.
+            // The allocation may have left the state, so use the attempt history.
             Event::AllocationReleased(allocation)
             | Event::AssignmentsLost { allocation, .. }
             | Event::SparesAllocated { allocation, .. } => self.api.attempts.job_of(*allocation),

@@ -110,7 +110,8 @@ fn a_node_is_lost_only_once_a_majority_has_promised() {
     detector.sync_with_state(&cluster.state);
     cluster.send_promise(&mut detector, 1, 4_000);
     assert_eq!(derive_commands(&mut detector, &cluster), []);
-    // One coordinator has a recent heartbeat, so the node is alive and gets the next lease.
+    // One coordinator has a recent heartbeat, so the node is alive. The promise is lifted by giving
+    // the node the next lease, which the promise does not cover.
     send_no_promise(&mut detector, 3, 100);
     let lift_promises =
         NodeCommand::LiftLeasePromises(LiftPromises { node: NODE, lease: FIRST_LEASE });
@@ -241,14 +242,13 @@ fn a_lost_node_returns_when_its_agent_reports_the_current_lease() {
     detector.sync_with_state(&cluster.state);
     send_no_promise(&mut detector, 1, 0);
     assert_eq!(detector.promise_requests(MemberId(1)), [], "a lost node needs no promise");
-    let now_ms = 10_000;
-    let old_lease_report = |_| Some((FIRST_LEASE, now_ms));
-    assert_eq!(detector.evaluate(&cluster.state, old_lease_report, now_ms).commands, []);
-    let stale_report = |_| Some((next_lease, now_ms - LEASE_REPORT_VALIDITY_MS - 1));
-    assert_eq!(detector.evaluate(&cluster.state, stale_report, now_ms).commands, []);
-    let fresh_report = |_| Some((next_lease, now_ms - 100));
+    let old_lease_report = |_| Some((FIRST_LEASE, NOW_MS));
+    assert_eq!(detector.evaluate(&cluster.state, old_lease_report, NOW_MS).commands, []);
+    let stale_report = |_| Some((next_lease, NOW_MS - LEASE_REPORT_VALIDITY_MS - 1));
+    assert_eq!(detector.evaluate(&cluster.state, stale_report, NOW_MS).commands, []);
+    let fresh_report = |_| Some((next_lease, NOW_MS - 100));
     let reachable_again = NodeCommand::MarkReachable { node: NODE, lease: next_lease };
-    assert_eq!(detector.evaluate(&cluster.state, fresh_report, now_ms).commands, [reachable_again]);
+    assert_eq!(detector.evaluate(&cluster.state, fresh_report, NOW_MS).commands, [reachable_again]);
 }
 
 #[test]

@@ -30,8 +30,8 @@ fn await_empty_pool(cluster: &Cluster) {
     assert!(local_vms(cluster).is_empty());
 }
 
-/// Lists the files of a coordinator's output store with this extension: `pack` for complete
-/// bundles, `new` for partial ones.
+/// Lists the bundles of outputs and logs on a coordinator that have this extension: `pack` for
+/// complete ones, `new` for partial ones.
 fn stored_copies(cluster: &Cluster, coordinator: &str, extension: &str) -> Vec<PathBuf> {
     let files = fs::read_dir(cluster.dev_path(coordinator).join("outputs")).into_iter().flatten();
     let files = files.flatten().map(|file| file.path());
@@ -95,6 +95,7 @@ fn results_outlive_their_machines() {
         "{download}\n{notes}"
     );
     let show_result = cluster.yard(&["show", &job]).run_ok();
+    // The names of the pool's machines start with `p-`.
     assert_prints(
         &show_result,
         &["61 files, on 1 coordinator until", "moved from p-", "empty on p-", "notes.txt"],
@@ -222,7 +223,7 @@ fn evacuated_copies_outlive_the_coordinator_that_received_them() {
     assert_prints(&cluster.yard(&["show", &job]).run_ok(), &["moved from p-"]);
 }
 
-/// Downloads a job's output, and compares it with the checksum that the job printed.
+/// Downloads a job's output, and compares its checksum with the one in the job's log.
 fn assert_download_has_printed_checksum(cluster: &Cluster, job: &str) {
     let download = cluster.yard(&["files", "get", &format!("{job}:model")]);
     download.timeout(Duration::from_secs(600)).run_ok();

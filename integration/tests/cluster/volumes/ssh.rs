@@ -126,6 +126,7 @@ fn two_nodes_read_and_write_an_ssh_volume() {
         run_job_with_failing_mount(&hosts, "data", MOUNT_STEP)
             .contains("no SSH server is listening")
     );
+    // These are prefixes of command lines. The trailing space keeps `ssh ` from matching `sshd`.
     let mount_programs = ["sshfs", "ssh "];
     await_volume_cleanup(&hosts, node_count, &mount_programs);
 }

@@ -98,15 +98,15 @@ pub(crate) fn to_model_records(log: &RaftLog, last_index: u64) -> Vec<LogRecord>
             let leader = entry.position.leader;
             let envelope = Envelope { actor: Actor::Leader, leader, stamp, request_id: None };
             let voters = members.voters.clone();
-            let next_voters = members.new_voters.clone();
+            let new_voters = members.new_voters.clone();
             commands.push((
                 envelope,
-                Command::Cluster(ClusterCommand::SetVoters { voters, new_voters: next_voters }),
+                Command::Cluster(ClusterCommand::SetVoters { voters, new_voters }),
             ));
         }
         for (envelope, command) in &commands {
-            let applied = state.apply(LogIndex(*index), envelope, command);
-            converter.add_command(*index, envelope, command, &applied);
+            let result = state.apply(LogIndex(*index), envelope, command);
+            converter.add_command(*index, envelope, command, &result);
         }
     }
     assert_eq!(state.check(), []);
