@@ -1,7 +1,7 @@
 //! `yard provider test`: checks a driver against the provider contract, with one real VM.
 //!
-//! The VM is tagged with a random cluster id, so it joins no cluster, and the test touches no VM of
-//! a real cluster.
+//! The VM is tagged with a random cluster id. So the VM joins no cluster, and the test touches no
+//! VM of a real cluster.
 
 use crate::config::Config;
 use crate::driver::{Driver, DriverContext, NewVm, VmKey, VmState};
@@ -84,8 +84,8 @@ pub struct ConformanceTest {
     /// Prints a line about a step.
     print_progress: fn(&str),
     should_check_boot: bool,
-    /// A fake coordinator that never responds. The agent of a `local` machine connects to it, which
-    /// proves that the machine has booted.
+    /// A fake coordinator that never responds. With the `local` driver, the machine's agent
+    /// connects to it, which proves that the machine has booted.
     fake_coordinator: TcpListener,
     /// The connection of that agent. It is kept open, because the agent would otherwise exit.
     agent_connection: OnceLock<TcpStream>,
@@ -126,8 +126,8 @@ impl ConformanceTest {
             },
             // A dummy that has the format of a join token.
             token: Zeroizing::new(format!("yard-join-{0:032}.{0:064}.{0:064}", 1)),
-            // Drivers return only the end of the console output, so `final_message` prints the
-            // marker again at the end of the boot.
+            // Drivers return only the end of the console output, so cloud-init's `final_message`
+            // prints the marker again at the end of the boot.
             user_data: Zeroizing::new(format!(
                 "#cloud-config\nbootcmd: [echo {BOOT_MARKER}]\nfinal_message: {BOOT_MARKER}\n"
             )),
@@ -274,7 +274,8 @@ impl ConformanceTest {
     /// long before it boots, and even if it never does.
     async fn expect_booted(&self) -> Result<(), ProviderError> {
         self.expect_running().await?;
-        // A `local` machine has no cloud-init and prints no marker, but its agent connects.
+        // A machine of the `local` driver has no cloud-init and prints no marker, but its agent
+        // connects.
         if let Ok((stream, _)) = self.fake_coordinator.accept() {
             self.agent_connection.get_or_init(|| stream);
             return Ok(());

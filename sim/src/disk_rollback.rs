@@ -21,7 +21,8 @@ impl World {
         }
     }
 
-    /// Replaces an agent's disk with its earlier copy. Does nothing in two cases:
+    /// Replaces an agent's disk with its earlier copy, if it has one and the machine is on. Does
+    /// nothing in two cases:
     ///
     /// - The agent has unreported information. A rollback would destroy it, and no code could
     ///   detect that.
@@ -51,7 +52,7 @@ impl World {
     /// Restarts an agent with an empty state, after it has detected that its disk was rolled back.
     pub fn reset_agent_state(&mut self, machine_index: usize, last_committed_report: Sequence) {
         self.record_coverage("agent detected a rolled-back disk");
-        // The replaced agent's hello may still be in the network, and arrive late.
+        // A hello from before the reset may still be in the network, and arrive late.
         self.maybe_delay_hello(machine_index);
         self.machines[machine_index].agent = None;
         self.destroy_all_shims(machine_index);

@@ -104,7 +104,7 @@ impl GroundTruth {
 impl World {
     /// Updates the faults that each machine has now. Call it whenever they may have changed.
     pub fn update_machine_faults(&mut self) {
-        let Some(most_up_to_date_member) = self.most_advanced_member_index() else {
+        let Some(most_advanced_index) = self.most_advanced_member_index() else {
             for machine_index in 0..self.machines.len() {
                 let is_unreachable = true;
                 self.ground_truth.set_fault_active(
@@ -118,7 +118,7 @@ impl World {
         // Without a leader, no node can be given its next lease.
         let has_leader =
             self.members.iter().any(|member| member.is_up && member.is_active_leader());
-        let membership = self.members[most_up_to_date_member].disk.membership().clone();
+        let membership = self.members[most_advanced_index].disk.membership().clone();
         for machine_index in 0..self.machines.len() {
             for member_index in 0..self.members.len() {
                 if !self.probe_reachability(machine_index, member_index) {
@@ -142,8 +142,8 @@ impl World {
                 MachineFaultKind::Unreachable,
                 !is_reachable,
             );
-            // An agent that does not return in time is marked `Lost` as soon as its maintenance
-            // window ends, so the window counts toward the fault.
+            // If an agent does not return in time, its node is marked `Lost` as soon as the
+            // maintenance window ends. So the window counts toward the fault.
             if !is_reachable && self.machines[machine_index].is_in_maintenance {
                 self.ground_truth.backdate_unreachable_series(
                     machine_index,
@@ -185,10 +185,9 @@ impl World {
                 .any(|relay_index| self.can_relay(relay_index, machine_index, member_index))
     }
 
-    /// Whether a machine counts as able to reach a coordinator. It does if its agent's current
-    /// route works. It also does if another route has been available for `REROUTE_TIMEOUT_US`,
-    /// since the agent is then to blame for not using it. Also records when the current route
-    /// failed.
+    /// Whether a machine counts as able to reach a coordinator: either its agent's current route
+    /// works, or another route has been available for `REROUTE_TIMEOUT_US`, so that the agent is to
+    /// blame for not using it. As a side effect, records when the current route failed.
     fn probe_reachability(&mut self, machine_index: usize, member_index: usize) -> bool {
         let machine = &self.machines[machine_index];
         // During its maintenance window, a stopped agent counts as running.

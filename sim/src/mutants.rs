@@ -361,8 +361,9 @@ pub fn try_mutant(program: &Path, mutant: &Mutant, threads: usize) -> std::io::R
             stdout.lines().find(|line| line.starts_with("broken ")).map(String::from),
         )
     };
-    if partitions::RULES.contains(&mutant.caught_by) {
-        // A control run without the mutant is not needed, since `scripts/test` does one.
+    let needs_partition_simulation = partitions::RULES.contains(&mutant.caught_by);
+    if needs_partition_simulation {
+        // No control run (one without the mutant) is needed, since `scripts/test` does one.
         let partitions_subcommand = "cuts";
         let violation = find_violation(&[partitions_subcommand], Some(mutant.name))?;
         return Ok(violation.map_or(Verdict::Missed, Verdict::Caught));
@@ -377,11 +378,11 @@ pub fn try_mutant(program: &Path, mutant: &Mutant, threads: usize) -> std::io::R
     };
     let last_catching_seed = recorded_seed(mutant.name);
     let replay_arguments = last_catching_seed.map(|seed| vec![subcommand, "--seed", seed]);
-    // Some mutants need searches or batch scoring jobs, which occur only from `FIRST_SEARCH_SEED`
-    // on.
-    let needs_search_seeds =
+    // Some mutants need hyperparameter searches or batch scoring jobs, which only the seeds from
+    // `FIRST_SEARCH_SEED` on generate. Assume so if such a seed last caught the mutant.
+    let needs_search_jobs =
         last_catching_seed.and_then(|seed| seed.parse().ok()) >= Some(FIRST_SEARCH_SEED);
-    let first_seed = if needs_search_seeds { FIRST_SEARCH_SEED } else { 1 }.to_string();
+    let first_seed = if needs_search_jobs { FIRST_SEARCH_SEED } else { 1 }.to_string();
     let scan_arguments =
         vec![subcommand, "--from", &first_seed, "--seeds", seed_count, "--threads", &threads];
     for arguments in replay_arguments.into_iter().chain([scan_arguments]) {
@@ -399,7 +400,7 @@ fn recorded_seed(name: &str) -> Option<&'static str> {
     RECORDED_SEEDS.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))
 }
 
-/// The seed in a line of the form `broken RULE seed SEED: ...`.
+/// The seed in a line of the form `broken INVARIANT seed SEED: ...`.
 #[must_use]
 pub fn seed_of(line: &str) -> &str {
     line.split(' ').nth(3).unwrap_or_default().trim_end_matches(':')

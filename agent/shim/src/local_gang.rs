@@ -33,7 +33,7 @@ impl LocalGang {
         format!("{}.{node_rank}", self.allocation)
     }
 
-    /// Connects to the shim of another node.
+    /// Connects to the shim of another node. `node_rank` is that node's index in the gang.
     ///
     /// # Errors
     /// If that shim is not listening.

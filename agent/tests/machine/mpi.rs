@@ -64,7 +64,8 @@ async fn the_first_failing_rank_stops_the_others_and_is_blamed() {
             ("kill", ExitCause::Signaled(9)),
             ("abort", ExitCause::Exited(7)),
         ] {
-            // The shell execs its only command, so a signal is reported as a signal.
+            // The command runs in a shell, which execs it. So a signal is reported as `Signaled`,
+            // and not as the shell's exit code.
             let (cause, blamed_rank, _) =
                 run_three_ranks(&program, &format!("1 {failure_mode}")).await;
             assert_eq!((cause, blamed_rank), (expected_cause, Some(1)), "{mpi}: {failure_mode}");

@@ -52,8 +52,8 @@ pub(super) async fn save(
     let has_temp_name = temp_file.has_temporary_name();
     let (header, report, size_bytes) = tokio::select! {
             biased;
-            // The temporary file contains keys, so a signal must not leave it behind. A file
-            // without a name needs no cleanup: it disappears with the process.
+            // The temporary file contains keys, so a signal must not leave it behind. An unnamed
+            // file (`O_TMPFILE`) needs no cleanup: it disappears with the process.
     failure = wait_for_stop_signal(), if has_temp_name => return Err(failure),
             result = download_and_verify(session, (temp_file.file(), path), request) => result?,
         };

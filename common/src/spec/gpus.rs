@@ -17,7 +17,8 @@ use crate::limits::{GPU_MODELS_MAX, NODE_DEVICES_MAX};
 use crate::name::is_name;
 use crate::{Bytes, ErrorCode};
 
-// `keyword_enum!` declares an enum of keywords. The string in parentheses describes it in error messages.
+// `keyword_enum!` declares an enum of keywords. Error messages use the string in parentheses to say
+// what was expected.
 keyword_enum! {
     /// Which GPUs a rank sees.
     pub enum Visible("node or rank") {
@@ -249,6 +250,7 @@ impl SpecValue for Gpus {
             (_, None) => Gpus::read_record(node, walk),
         }?;
         gpus.normalize_models();
+        // In the long form, reading the field `count` has already checked the feature.
         if matches!(gpus.count, GpuQuantity::Part(_)) && !matches!(node.value, Value::Map(_)) {
             walk.require_feature(Feature::GpuShares, &node.at);
         }
@@ -307,10 +309,10 @@ fn parse_short_form_item(text: &str) -> Result<(Option<Model>, Option<GpuQuantit
         (None, Some(number))
             if number.len() == 4 && number.bytes().all(|byte| byte.is_ascii_digit()) =>
         {
-            let nearest = format!("{}:1", model_name_from_number(number));
-            let fix = format!("write {nearest}");
+            let suggestion = format!("{}:1", model_name_from_number(number));
+            let fix = format!("write {suggestion}");
             let issue = Issue::new(ErrorCode::OutOfRange, "no node has that many GPUs", fix);
-            Err(issue.with_suggestion(Some(nearest)))
+            Err(issue.with_suggestion(Some(suggestion)))
         }
         (_, Some(count)) => Ok((model, Some(GpuQuantity::parse(count)?))),
         (Some(name), None) if !is_model_or_generic_word(name) => {
@@ -324,8 +326,8 @@ fn parse_short_form_item(text: &str) -> Result<(Option<Model>, Option<GpuQuantit
 /// Whether a word without a count is certainly a GPU model, or a generic word such as `gpu`. Any
 /// other word is rejected, so that a typo does not request a GPU.
 fn is_model_or_generic_word(model: &Model) -> bool {
-    let is_generic_word = true;
-    normalize_model(model.clone()).map_or(is_generic_word, |(Model(name), _memory)| {
+    // `normalize_model` returns `None` for a generic word.
+    normalize_model(model.clone()).is_none_or(|(Model(name), _memory)| {
         !name.contains('-') && name.bytes().any(|byte| byte.is_ascii_digit())
     })
 }

@@ -123,8 +123,8 @@ pub struct InlineCode {
     pub by: &'static Interpreter,
 }
 
-/// Finds all arguments that are run as inline code. Programs before the interpreter, such as `env`
-/// or `timeout`, are skipped.
+/// Finds all arguments that are run as inline code. The interpreter need not be the command's
+/// program: it may follow a wrapper such as `env` or `timeout`.
 #[must_use]
 pub fn find_inline_code(words: &[&str]) -> Vec<InlineCode> {
     let mut code_arguments: Vec<InlineCode> = Vec::new();

@@ -2,8 +2,8 @@
 //!
 //! Scalars are strings, never numbers or booleans: the field that reads a scalar decides its type.
 //! The file size, the depth and the number of tree nodes are limited, and the tree is built without
-//! recursion. Anchors, aliases, tags, merge keys and further documents are rejected, because they
-//! would hide the meaning of a file from a person who reads it.
+//! recursion. Anchors, aliases, tags, merge keys and a second YAML document are rejected, because
+//! they would hide the meaning of a file from a person who reads it.
 
 use super::problem::{Issue, Problem, Problems, escaped_excerpt};
 use super::syntax;

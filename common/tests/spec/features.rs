@@ -115,7 +115,6 @@ fn every_missing_feature_suggests_a_workaround() {
         let text = job_file_for(feature);
         let draft = Draft::read(text.as_bytes(), None);
         let problems = draft.validate(&Features::all().without(feature)).unwrap_err();
-        // `meanwhile` returns what to do until the feature is available.
         let workaround = feature.meanwhile();
         assert_eq!(problems.list()[0].fix, workaround);
         assert!(!workaround.contains("version"), "{}", feature.name());

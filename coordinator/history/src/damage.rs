@@ -75,7 +75,7 @@ impl ReadTransaction<'_> {
             let inspect_row =
                 |row: &Row<'_>| Ok((self.verify_row(row)?, row.get::<_, String>(2).ok()));
             match self.query_rows(sql, [seq], inspect_row)?.pop() {
-                Some((is_valid, key)) if !is_valid => match key {
+                Some((is_intact, key)) if !is_intact => match key {
                     Some(key) => request.keys.push(key),
                     // A batch of metrics has no key, so request its whole recording.
                     None => request.recordings.extend(self.recording_identity(seq)?),
@@ -132,7 +132,6 @@ impl ReadTransaction<'_> {
     fn verify_row(&self, row: &Row<'_>) -> Result<bool> {
         let Some(record) = self.decode_or_mark_damaged(row)? else { return Ok(false) };
         let seq: i64 = row.get(1)?;
-        // `record.what` is the record's payload.
         let is_indexed = match &record.payload {
             Some(Payload::Metrics(_)) => return Ok(true),
             Some(Payload::Audit(audit_record)) => self.exists(
@@ -184,8 +183,8 @@ impl WriteTransaction<'_> {
         })
     }
 
-    /// Stores the [`ReadTransaction::misindexed_records`] again, which rebuilds their columns and index
-    /// entries.
+    /// Stores the [`ReadTransaction::misindexed_records`] again, which rebuilds their columns and
+    /// index entries.
     pub fn reindex(&self) -> Result<()> {
         self.misindexed_records()?.iter().try_for_each(|(seq, record)| {
             self.delete_damaged(*seq, record.version, record)?;

@@ -1,4 +1,5 @@
-//! A ring buffer of the latest events, for watches that resume from a log index.
+//! A ring buffer of the latest events, for *watches*: the event streams of clients, which can
+//! resume from a log index.
 //!
 //! Its size is limited. A watch that requests evicted events gets [`Page::Compacted`].
 
@@ -38,8 +39,8 @@ struct Ring {
 /// The result of reading from a log index.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Page {
-    /// The entries, oldest first, and the log index from which to continue. This page and the
-    /// earlier ones contain all requested events before that index.
+    /// The entries, oldest first, and the log index from which to continue. No event between the
+    /// requested index and that one is missing.
     Entries(Vec<EntryEvents>, u64),
     /// The requested events were evicted. The value is the first index that is still available.
     Compacted(u64),

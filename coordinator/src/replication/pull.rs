@@ -1,4 +1,5 @@
-//! Copies one item from another coordinator to this one.
+//! Copies one item of stored data from another coordinator to this one: a sealing key, job code, an
+//! output copy, a log replica or an attempt record.
 //!
 //! Several *repairs*, the passes that fetch the items that this coordinator lacks, may run
 //! concurrently. So a pull first takes the lock of its item kind, and only then checks what is
@@ -23,7 +24,8 @@ use yard_common::id::{AllocationId, MemberId};
 /// The coordinators that one repair pulls from: their failures, and data fetched from them.
 #[derive(Default)]
 pub(super) struct PullSources {
-    /// The retention records of the sources' evacuated copies, which protect them from eviction.
+    /// The retention records of the sources' evacuated copies. Such a record protects its copy from
+    /// eviction.
     retentions: RetentionCache,
     /// The coordinators whose attempt records were merged.
     merged_sources: BTreeSet<MemberId>,
@@ -66,10 +68,10 @@ pub(super) async fn pull_item(
             Item::Attempt(_, id) => {
                 pull_attempt(member, holder, (*id, surveyed.version), sources).await
             }
-            Item::Code(owner, manifest_hash) => {
+            Item::Code(owner, file_list_hash) => {
                 let last_used_wall_ms =
                     (!surveyed.usage.is_required).then_some(surveyed.last_used_wall_ms);
-                pull_code(member, holder, (*owner, *manifest_hash), last_used_wall_ms).await
+                pull_code(member, holder, (*owner, *file_list_hash), last_used_wall_ms).await
             }
             Item::Output(label) => {
                 pull_output(member, holder, survey, (surveyed, label), &mut sources.retentions)
@@ -110,14 +112,14 @@ pub(super) async fn pull_required_code(
 async fn pull_code(
     member: &LocalCoordinator,
     from: MemberId,
-    (owner, manifest_hash): TreeId,
+    (owner, file_list_hash): TreeId,
     last_used_wall_ms: Option<u64>,
 ) -> Result<(), ReplicationError> {
     let bundles = &member.code_bundles;
-    if !bundles.find_complete_trees([(owner, manifest_hash)].into()).await?.is_empty() {
+    if !bundles.find_complete_trees([(owner, file_list_hash)].into()).await?.is_empty() {
         return Ok(());
     }
-    let item = Item::Code(owner, manifest_hash);
+    let item = Item::Code(owner, file_list_hash);
     let mut archive = ArchiveReader::new(member, from, &item);
     let ArchiveHeader { manifest_bytes: file_list, contents, ranges } =
         archive.read_header().await?;
@@ -254,7 +256,8 @@ async fn pull_attempt(
 pub(super) async fn pull_node_names(member: &LocalCoordinator, survey: &Survey) {
     let Some(last_unnamed_allocation) = member.attempts.latest_with_missing_names() else { return };
     let mut are_all_merged = true;
-    for (id, status) in survey.sites.iter().filter(|(id, _)| **id != member.id) {
+    let other_coordinators = survey.sites.iter().filter(|(id, _)| **id != member.id);
+    for (id, status) in other_coordinators {
         let is_reachable = !matches!(status.inventory_status, InventoryStatus::Unreachable { .. });
         are_all_merged &= is_reachable && merge_attempts(member, *id).await.is_ok();
     }

@@ -296,8 +296,8 @@ fn condition_to_report(
     Condition { kind, device_index, since_wall_ms, reason, persists_until_reboot }
 }
 
-/// Whether a reported condition of this kind is treated as sticky: a restarted agent restores it,
-/// and debouncing does not delay its clearing.
+/// Whether a reported condition of this kind is treated as sticky, even if a poll raised it rather
+/// than an XID: a restarted agent restores it, and debouncing does not delay its clearing.
 fn is_sticky(kind: ConditionKind) -> bool {
     matches!(kind, ConditionKind::GpuFault)
 }

@@ -94,7 +94,8 @@ fn job_list(jobs: &[JobId]) -> String {
 }
 
 /// The text of an exit cause in a key. It does not use the cause's `Display`, which may be
-/// reworded. It uses `Debug` for most causes, whose variant names are a released format.
+/// reworded. Most causes use `Debug`, which is stable because the variant names of `ExitCause` are
+/// a released format.
 fn cause_key(cause: ExitCause) -> String {
     match cause {
         ExitCause::GpuFault(xid) => format!("GpuFault(xid {xid})"),

@@ -13,8 +13,9 @@ pub(super) const CAFFE: Launcher = mpi_alias(Launch::Caffe);
 
 /// The `mpi` launcher under another name.
 const fn mpi_alias(launch: Launch) -> Launcher {
-    // These launchers need an agent that understands launch specs. Any capability that `mpi`
-    // requires implies that. If `mpi` requires none, require `LAUNCH` explicitly.
+    // These launchers need an agent that understands launch specs, which is the capability
+    // `LAUNCH`. An agent with a capability that `mpi` requires understands them too, so `LAUNCH` is
+    // listed only if `mpi` requires none.
     let required_capabilities: &[&str] = if MPI.required_capabilities.is_empty() {
         &[capability::LAUNCH]
     } else {

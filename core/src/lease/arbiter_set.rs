@@ -1,5 +1,6 @@
-//! The arbiter set: the nodes that are arbiters for each other. It is replicated, since a node and
-//! the leader must count votes among the same arbiters.
+//! The arbiter set: the nodes that are arbiters for each other. A node without a lease *polls* its
+//! arbiters, and its ranks keep running while enough of them vouch. The set is replicated, since a
+//! node and the leader must count votes among the same arbiters.
 //!
 //! **Invariant:** a node that may run jobs uses either the current arbiter set or the previous one.
 //! The leader starts the next set only when all such nodes have persisted the current one
@@ -41,7 +42,7 @@ pub struct ArbiterSets {
     #[n(2)]
     pub previous: Shared<Vec<NodeId>>,
     /// The nodes in either set whose VMs are deleted, sorted; `None` instead of an empty list. They
-    /// can never vouch again, so they count as having promised not to.
+    /// can never vouch again, so they count as refusing to vouch.
     #[n(3)]
     pub deleted_nodes: Option<Vec<NodeId>>,
 }

@@ -27,7 +27,7 @@ fn oversized_job_stays_queued_with_an_explanation() {
         assert!(why.stdout.contains(part), "{part:?} is not in {why}");
     }
 
-    // One node has enough CPUs for the job, but the job needs more nodes than the cluster has.
+    // Each node has enough CPUs for this job, but the job needs more nodes than the cluster has.
     let result =
         cluster.yard(&["submit", "--nodes", "3", "--cpus", "0.1", "--", "hostname"]).run_ok();
     result.assert_stderr_has(&["it needs 3 nodes with 0.1 CPUs", "only 2 nodes could ever run it"]);

@@ -121,8 +121,8 @@ impl Guest {
         ScriptResult { exit_code, lines, console: String::from_utf8_lossy(&console).into_owned() }
     }
 
-    /// Starts QEMU. The guest reads `files_archive` as its second disk. Its first serial port is
-    /// the console, and its second is QEMU's stdout.
+    /// Starts QEMU. The guest reads `files_archive` as its second disk. It has two serial ports:
+    /// the console goes to `console_file`, and the script's output to QEMU's stdout.
     fn spawn_qemu(&self, files_archive: &Path, console_file: &Path) -> Child {
         let image = self.image;
         // Emulate the CPU by default, because that works on every host.

@@ -33,8 +33,7 @@ pub fn after_number<T: FromStr>(page: Option<&v1::Page>) -> Result<Option<T>, Co
     }
 }
 
-/// The key after which the page starts, for lists that are sorted by name; empty for the first
-/// page.
+/// The key after which the page starts, as unparsed text such as a name; empty for the first page.
 #[must_use]
 pub fn after_key(page: Option<&v1::Page>) -> &str {
     page.map_or("", |page| page.after_key.as_str())

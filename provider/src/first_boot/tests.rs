@@ -38,8 +38,8 @@ fn parse_settings(text: &str) -> Result<Settings, config::ConfigError> {
 struct FakeVm(TempDir);
 
 impl FakeVm {
-    /// A VM that expects to download `program`. A local HTTP server answers its downloads with each
-    /// of `responses` in turn, and then exits.
+    /// A VM that expects to download `program`. A local HTTP server answers the VM's downloads with
+    /// each of `responses` in turn, and exits after the last one.
     fn new(program: &[u8], responses: &[&[u8]]) -> FakeVm {
         FakeVm::with_agent_toml(program, responses, "labels = [\"site=Köln\"]\n")
     }
@@ -57,13 +57,10 @@ impl FakeVm {
         });
         let mut sha256 = Sha256::default();
         sha256.update(program);
-        let program = ProgramDownload { url, sha256: hex(&sha256.finish()) };
-        let programs = [(std::env::consts::ARCH.to_string(), program)].into();
-        let settings = Settings {
-            cloud: None,
-            builds_by_architecture: programs,
-            agent_toml: agent_toml.into(),
-        };
+        let download = ProgramDownload { url, sha256: hex(&sha256.finish()) };
+        let builds_by_architecture = [(std::env::consts::ARCH.to_string(), download)].into();
+        let settings =
+            Settings { cloud: None, builds_by_architecture, agent_toml: agent_toml.into() };
         let vm = FakeVm(tempfile::tempdir().unwrap());
         let settings_json = script_settings_json("gpu-a", TOKEN, &first_boot_inputs(), &settings);
         vm.write("run/yard-first-boot/settings.json", &settings_json);

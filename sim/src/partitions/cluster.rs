@@ -43,9 +43,9 @@ pub(super) struct Leadership {
     pub(super) detector: FailureDetector,
     /// The lease that each node last reported as valid, and when, by the leader's boot clock.
     pub(super) reported_leases: BTreeMap<NodeId, (LeaseId, u64)>,
-    /// For each arbiter, the leases for which it must promise not to vouch. An arbiter vouches by
-    /// answering a node without a lease that it has none either, so that the node's ranks may keep
-    /// running.
+    /// For each arbiter, the leases for which it must promise not to vouch. An arbiter *vouches*
+    /// when a node without a lease polls it, and it replies that it has no lease either. That lets
+    /// the node's ranks keep running.
     pub(super) requested_promises: BTreeMap<NodeId, Vec<NodeLease>>,
 }
 

@@ -171,8 +171,8 @@ impl ReplayCluster {
         self.instant_cluster.apply(Actor::Leader, &Command::Provision(set_instance));
     }
 
-    /// Runs the scheduler and the autoscaler until neither has more to do. Returns when the
-    /// autoscaler must run again.
+    /// Runs the scheduler and the autoscaler until neither has more to do. Returns the time at
+    /// which the autoscaler must run again.
     fn run_until_settled(&mut self) -> Option<u64> {
         let scheduler_inputs = SchedulerInputs { chain_len_max: 1, ..SchedulerInputs::default() };
         loop {

@@ -81,9 +81,10 @@ impl Cgroup {
         // Cgroup v1 does not count limit hits (`memory.failcnt` stays 0 on newer kernels), so use
         // the peak usage. If in doubt, blame the cgroup's own limit: a peak that comes within 1/64
         // of the limit counts as a hit.
-        let no_field_name = "";
-        let read_bytes =
-            |file: &str| parse_field(&read(path.join(file)), no_field_name).unwrap_or(0);
+        let read_bytes = |file: &str| {
+            // The file contains only a number, with no field name before it.
+            parse_field(&read(path.join(file)), "").unwrap_or(0)
+        };
         let peak_bytes = read_bytes("memory.max_usage_in_bytes");
         let limit_bytes = read_bytes("memory.limit_in_bytes");
         let was_at_limit = peak_bytes.saturating_add(limit_bytes / 64) >= limit_bytes;

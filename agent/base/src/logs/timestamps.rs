@@ -2,7 +2,7 @@
 //! a sidecar file, so ranks are not slowed down.
 //!
 //! A *mark* gives the time by which the stream had reached a length. When there are more than
-//! `LOG_MARKS_MAX`, every second mark of the older half is dropped. So the last half hour of a busy
+//! `LOG_MARKS_MAX`, every other mark of the older half is dropped. So the last half hour of a busy
 //! stream is accurate to the second, and data that is weeks old is accurate to minutes.
 
 use super::{StreamKind, WriteOrder, WriterId};
@@ -50,7 +50,8 @@ impl StreamTimestamps {
         StreamTimestamps(marks)
     }
 
-    /// Refines the marks with the write order of all streams of the attempt.
+    /// Adds finer marks from `write_order`, the record of when the attempt's writes switched from
+    /// one stream to another.
     pub(super) fn refined_by_write_order(
         self,
         write_order: &WriteOrder,
@@ -100,7 +101,7 @@ impl StreamTimestamps {
         std::fs::rename(temporary, sidecar_path(stream_path))
     }
 
-    /// Drops every second mark of the older half.
+    /// Drops every other mark of the older half.
     fn thin_out(&mut self) {
         let older_count = self.0.len() / 2;
         let mut position = 0;

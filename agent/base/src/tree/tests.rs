@@ -16,8 +16,8 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::os::unix::net::UnixListener;
 use std::path::Path;
 
-/// Creates a job's leftover files in the first directory. The second is a sibling directory that
-/// must survive.
+/// Creates a job's leftover files. The arguments are the directory to fill, and a sibling directory
+/// that must survive the removal.
 type BuildTree = fn(&Path, &Path);
 
 const UNUSUAL_TREES: [(&str, BuildTree); 17] = [

@@ -92,8 +92,8 @@ pub(super) fn diagnose(packages: &RequestedPackages, output: &str) -> PackageFai
 /// Whether an environment variable supplies the version that a project would otherwise take from
 /// git.
 pub(super) fn is_version_variable(name: &str) -> bool {
-    // Variables count by their prefix, since some also have per-project forms. The last prefix is
-    // that of `vcs-versioning`, for which no error phrase is listed.
+    // Match by prefix, since some variables also have per-project forms. The last prefix is that of
+    // the plugin `vcs-versioning`, for which no error phrase is listed.
     let mut prefixes =
         GIT_VERSION_PLUGINS.iter().map(|(_, name)| *name).chain(["VCS_VERSIONING_PRETEND"]);
     prefixes.any(|prefix| name.starts_with(prefix))
@@ -258,8 +258,8 @@ fn extract_cause(lines: &[&str]) -> String {
     parts.take(UV_ERROR_LINES_MAX).collect::<Vec<_>>().join(": ")
 }
 
-/// The output of a build that failed. pip prints it between two marker lines, and uv below a
-/// heading.
+/// The output of a build that failed. pip prints it between two marker lines, and uv below the
+/// heading `[stderr]` or `[stdout]`.
 fn failed_build_output<'a, 'b>(lines: &'b [&'a str]) -> Option<&'b [&'a str]> {
     let ends_with = |suffix: &'static str| move |line: &&str| line.trim().ends_with(suffix);
     if let Some(end) = lines.iter().position(ends_with("[end of output]")) {

@@ -1,9 +1,9 @@
 //! CUDA forward compatibility: whether ranks use the `libcuda` of their image instead of the
 //! node's.
 //!
-//! The image's library is used only if it is newer than the node's driver, and lists the driver's
-//! branch in its ELF note. The `enable-cuda-compat` hook of NVIDIA's container toolkit has the same
-//! rule.
+//! The image's library is used only if it is newer than the node's driver, and its ELF note, if it
+//! has one, lists the driver's branch (major version). The `enable-cuda-compat` hook of NVIDIA's
+//! container toolkit has the same rule. On consumer GPUs, the image's library is never used.
 
 use super::tree::ImageTree;
 use serde::Deserialize;

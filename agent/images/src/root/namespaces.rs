@@ -14,8 +14,9 @@ use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
 use std::process::{Command, ExitCode, Stdio};
 
-/// Enters a new mount namespace, and returns it. Also returns a user namespace for the ranks if the
-/// agent is not root, or if the ranks of an ordinary user run as root in the container.
+/// Enters a new mount namespace, and returns it. Also returns a user namespace for the ranks in two
+/// cases: the agent is not root, or the ranks run as root in the container although the job's user
+/// is not root.
 pub(super) fn enter_new_namespaces(
     request: &RootFsRequest,
 ) -> Result<(OwnedFd, Option<OwnedFd>), ImageFailure> {
@@ -78,8 +79,8 @@ fn swapping_id_map(id_a: u32, id_b: u32) -> String {
 ///
 /// If the agent is not root, this process has the capabilities only within its own user namespace,
 /// and would lose them at `exec` unless its uid there is 0. NVIDIA's `update-ldcache` hook needs
-/// them to create namespaces and to mount. Ranks do not inherit them, since they are not children
-/// of this process.
+/// the capabilities to create namespaces and to mount. Ranks do not inherit them, since ranks are
+/// not children of this process.
 pub(super) fn make_capabilities_ambient() -> Result<(), Errno> {
     let current_sets = capabilities(None)?;
     set_capabilities(None, CapabilitySets { inheritable: current_sets.permitted, ..current_sets })?;
@@ -124,12 +125,12 @@ fn create_user_namespace(id_maps: (String, String)) -> io::Result<OwnedFd> {
     user_namespace
 }
 
-/// The child process of [`create_user_namespace`]: creates a user namespace, signals that on
-/// standard output, and exits when its standard input closes.
+/// The child process of [`create_user_namespace`]: creates a user namespace, writes one byte to
+/// standard output to show that it is ready, and exits when its standard input closes.
 pub(super) fn run_user_namespace_child() -> ExitCode {
     let unshare_result = unshare(CloneFlags::CLONE_NEWUSER).map_err(io::Error::from);
-    let signal_result = unshare_result.and_then(|()| io::stdout().write_all(b"\n"));
-    match signal_result.and_then(|()| io::stdin().read(&mut [0])) {
+    let write_result = unshare_result.and_then(|()| io::stdout().write_all(b"\n"));
+    match write_result.and_then(|()| io::stdin().read(&mut [0])) {
         Ok(_) => ExitCode::SUCCESS,
         Err(_) => ExitCode::FAILURE,
     }

@@ -91,10 +91,12 @@ fn probe_node(data_directory: &Path, agent_executable: &Path) -> ProbeResult {
     };
     // Running ranks as root requires everything that running them as the user does. So if the probe
     // as root succeeds, the other probe is unnecessary.
-    let as_root = true;
-    let as_root_error = run_and_get_error(as_root);
-    let as_root = false;
-    let image_error = if as_root_error.is_some() { run_and_get_error(as_root) } else { None };
+    let as_root_error = run_and_get_error(/* as_root */ true);
+    let image_error = if as_root_error.is_some() {
+        run_and_get_error(/* as_root */ false)
+    } else {
+        None
+    };
     ProbeResult { probed_at: Instant::now(), image_error, as_root_error }
 }
 

@@ -1,4 +1,5 @@
-//! Records the sizes of the job's metric files before its ranks write to them.
+//! The prepare step that records the *baseline* of the job's metric files: their sizes before the
+//! ranks write to them.
 
 use super::{Step, StepProgram};
 use crate::launch::Sandbox;

@@ -113,8 +113,8 @@ async fn get_node(session: &Session, node: &str) -> Result<v1::GetNodeResponse, 
     Ok(session.client.node(v1::GetNodeRequest { node: node.into() }).await?)
 }
 
-/// Returns the milliseconds from the cluster's time `now` until `start_wall_ms`. Fails if the start
-/// is in the past.
+/// Returns the milliseconds from `now`, by the coordinator's wall clock, until `start_wall_ms`.
+/// Fails if the start is in the past.
 fn delay_until_ms(start_wall_ms: u64, now: &v1::Stamp) -> Result<u64, Failure> {
     start_wall_ms.checked_sub(now.wall_ms).ok_or_else(|| {
         let start_text = text::timestamp(start_wall_ms);

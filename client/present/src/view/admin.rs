@@ -2,7 +2,7 @@
 //! the output of a new token.
 //!
 //! In the API's types, `held` is the usage that counts toward a quota, and a pool's `floor` is the
-//! minimum over its nodes.
+//! smallest amount of each resource on any of its nodes.
 
 use super::{managed_pool, quota};
 use crate::json::{self, to_value};
@@ -273,7 +273,7 @@ pub fn context_listing(contexts: &[ContextSummary<'_>]) -> Listing {
     Listing { kind: "Context", columns, rows: rows.collect() }
 }
 
-/// The output of a command that creates an invitation token.
+/// The output of a command that creates a token with an expiry time, such as a login token.
 pub fn expiring_token_item(token: &str, expires_wall_ms: u64) -> Item {
     let value = to_value(json::Invitation { token: token.into(), expires_wall_ms });
     Item::new("Token", token.into(), value, format!("{token}\n"))

@@ -46,8 +46,8 @@ pub fn sort_largest_first(rows: &[v1::UsageReportRow]) -> Vec<&v1::UsageReportRo
     rows
 }
 
-/// The listing of a usage report, with the largest rows first. `group_title` is the title of the
-/// first column. Except in CSV, the last column is a bar that compares the rows.
+/// The listing of a usage report, sorted by [`sort_largest_first`]. `group_title` is the title of
+/// the first column. Except in CSV, the last column is a bar that compares the rows' hours.
 #[must_use]
 pub fn usage_listing(group_title: &str, rows: &[v1::UsageReportRow], format: Format) -> Listing {
     const BAR_COLUMN_INDEX: usize = 7;

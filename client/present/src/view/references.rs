@@ -4,7 +4,8 @@ use super::access::abbreviated_list;
 use yard_proto::v1;
 
 /// One warning for each kind of dependent: volumes, waiting jobs and running jobs. `removed_object`
-/// is a phrase such as `secret hub`, and `restore_command` creates the object again.
+/// is the object's kind and name, such as `secret api-key`, and `restore_command` creates the
+/// object again.
 pub fn warnings(
     removed_object: &str,
     restore_command: &str,

@@ -63,7 +63,8 @@ pub(super) struct LockedState {
     pub(super) membership_position: Option<Position>,
     /// The state hashes after each of the latest entries, oldest first.
     recent_hashes: VecDeque<StateHashes>,
-    /// A consistency scan whose entry has not been applied yet.
+    /// A consistency scan whose entry has not been applied yet. A *scan* hashes a part of the state
+    /// as it is after one particular entry.
     pending_scan: Option<ScanRequest>,
     /// A consistency scan that is ready to run, with a clone of the state at its entry.
     ready_scan: Option<(ScanRequest, State)>,
@@ -176,7 +177,8 @@ impl SharedState {
         self.clock.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The cluster time at the moment when this member's boot clock reads `boot_ms`.
+    /// The cluster time at the moment when this member's boot clock (its time since boot) reads
+    /// `boot_ms`.
     pub(crate) fn cluster_ms(&self, boot_ms: u64) -> u64 {
         self.lock_clock().now_ms(boot_ms)
     }
@@ -206,7 +208,7 @@ impl SharedState {
         )
     }
 
-    /// Watches the index of the last applied entry.
+    /// Watches the index of the last entry that was applied and published.
     pub(crate) fn watch_applied_index(&self) -> watch::Receiver<LogIndex> {
         self.applied_index_tx.subscribe()
     }
@@ -292,8 +294,8 @@ impl SharedState {
         }
     }
 
-    /// Makes the state visible to readers, and notifies subscribers. The caller holds the lock of
-    /// `locked`, so that updates arrive in order.
+    /// Makes the state visible to readers, and notifies subscribers. Updates arrive in order,
+    /// because the caller holds the state's lock.
     fn publish<U: IntoIterator<Item = Update>>(
         &self,
         locked: &LockedState,

@@ -1,5 +1,5 @@
-//! Reads a backup in one pass: first its head (the description of the backup), keys and state, then
-//! its items (code, output copies, logs and history).
+//! Reads a backup in one pass: first its header, keys and state, then its items (code, output
+//! copies, logs and history).
 
 use super::frame::{FORMAT_CURRENT, OpenError, PartKind, ReadOutcome, Reader};
 use super::header::{BackupError, BackupHeader, CaKeys, EncryptedSealingKeys};
@@ -18,7 +18,7 @@ use yard_runtime::identity::{Authority, Trust};
 use yard_runtime::seal::{SealingKey, sealing_key_id_of};
 use zeroize::Zeroizing;
 
-/// The data from which a cluster is restored. The head, keys and state are verified.
+/// The data from which a cluster is restored. The header, keys and state are verified.
 pub struct RestoreContents {
     /// Describes the backup.
     pub head: BackupHeader,
@@ -118,9 +118,16 @@ pub fn open(path: &Path, level_max: FeatureLevel) -> Result<RestoreContents, Bac
         return Err(BackupError::UnsupportedLevel { level: backup_level, level_max });
     }
     let (authority, state) = preamble.decode(&item_reader.lookahead)?;
-    let Preamble { head, encrypted_sealing_keys, state_bytes, .. } = preamble;
+    let Preamble { head: header, encrypted_sealing_keys, state_bytes, .. } = preamble;
     let source = RestoreSource::File(Box::new(item_reader));
-    Ok(RestoreContents { head, authority, state, state_bytes, encrypted_sealing_keys, source })
+    Ok(RestoreContents {
+        head: header,
+        authority,
+        state,
+        state_bytes,
+        encrypted_sealing_keys,
+        source,
+    })
 }
 
 /// Reads a whole backup, and verifies every hash in it. `on_progress` receives the number of bytes
@@ -149,11 +156,11 @@ pub async fn verify(
 }
 
 impl Preamble {
-    /// Decodes the CAs and the state, and checks that they match the head. `after_state` is the
+    /// Decodes the CAs and the state, and checks that they match the header. `after_state` is the
     /// result of the first read after the state. If that read found damage or truncation, part of
     /// the state may be missing, so a decoding error is reported as damage or truncation.
     fn decode(&self, after_state: &ReadOutcome) -> Result<(Authority, State), BackupError> {
-        let Preamble { head, ca_keys, .. } = self;
+        let Preamble { head: header, ca_keys, .. } = self;
         let state = State::from_bytes(&self.state_bytes).map_err(|error| match after_state {
             ReadOutcome::Part(..) | ReadOutcome::End => BackupError::InvalidState(error),
             _ => damage_error(
@@ -166,10 +173,10 @@ impl Preamble {
         let key_pems: Vec<&str> = ca_keys.keys_pem.iter().map(|key| key.as_str()).collect();
         let authority =
             Authority::from_keys(&trust, &key_pems).map_err(BackupError::InvalidCaKeys)?;
-        let is_consistent = state.cluster == Some(head.cluster)
-            && trust.cluster() == head.cluster
-            && state.incarnation == head.incarnation
-            && state.feature_level == head.feature_level;
+        let is_consistent = state.cluster == Some(header.cluster)
+            && trust.cluster() == header.cluster
+            && state.incarnation == header.incarnation
+            && state.feature_level == header.feature_level;
         if is_consistent { Ok((authority, state)) } else { Err(BackupError::ClusterMismatch) }
     }
 }
@@ -184,10 +191,10 @@ impl<R: Read> ItemReader<R> {
             OpenError::UnknownFormat(format) => BackupError::UnsupportedFormat { format },
         })?;
         let mut next_part = || reader.next_part().map_err(to_read_error);
-        let head = decode_part(next_part()?, PartKind::Head, "the head")?;
+        let header = decode_part(next_part()?, PartKind::Head, "the head")?;
         let ca_keys = decode_part(next_part()?, PartKind::CaKeys, "the keys")?;
         let mut preamble = Preamble {
-            head,
+            head: header,
             ca_keys,
             encrypted_sealing_keys: None,
             state_bytes: Vec::new(),

@@ -33,8 +33,8 @@ enum VerifyMode {
 }
 
 impl BundleStore {
-    /// Verifies `contents`, and returns the positions of those that are damaged or not stored for
-    /// this owner. The stored ones are marked as used, which protects them from eviction for an
+    /// Verifies `contents`, and returns the positions in it of those that are damaged or not stored
+    /// for this owner. The stored ones are marked as used, which protects them from eviction for an
     /// hour.
     pub async fn verify_and_find_missing(
         &self,
@@ -127,9 +127,9 @@ impl BundleStore {
     pub async fn open_tree(&self, tree: TreeId) -> Result<Option<ContentReader>, BundleError> {
         self.on_blocking_thread(move |store| {
             let (owner, _) = tree;
-            let bundle_filter = None;
-            let mut stream_layout =
-                store.with_index(|index, _| index.cached_layout(tree, bundle_filter))?;
+            // A layout maps the stream to byte ranges of bundles.
+            let mut stream_layout = store
+                .with_index(|index, _| index.cached_layout(tree, /* bundle_number */ None))?;
             if stream_layout.is_none()
                 && let Some((file_list, contents)) = store.read_file_list_of_tree(tree)?
             {
@@ -244,7 +244,8 @@ impl BundleStore {
         })
     }
 
-    /// Verifies the stored ones among `contents`, and discards any that are damaged.
+    /// Verifies the stored ones among `contents`, and discards any that are damaged. After a
+    /// discard it starts over, since another bundle may have the same content.
     fn verify_contents(
         &self,
         owner: PrincipalId,

@@ -1,5 +1,5 @@
-//! The file format of a bundle, which stores all files of one upload. The data of each file is
-//! called a *content*.
+//! The file format of a bundle, which stores all files of one upload. The bytes of one uploaded
+//! file are called a *content*.
 //!
 //! ```text
 //!   0     the time of last use, with a checksum; overwritten in place
@@ -10,7 +10,8 @@
 //!   ...   the trailer: the table's length and checksum, and the magic number
 //! ```
 //!
-//! Bundles from before data format 13 have no block checksums: their table follows the data.
+//! Bundles that were written before format 13 of the coordinator's data directory have no block
+//! checksums: their table follows the data.
 //!
 //! A bundle gets its final name once all of it is on the disk. Later updates of the time of last
 //! use are not flushed, so a crash may lose the latest one.
@@ -95,7 +96,7 @@ pub struct CopyLabel {
     /// The node that wrote the files.
     #[n(3)]
     pub node: NodeId,
-    /// The name of the output, or `EVACUATED_LOGS` for logs.
+    /// The name of the output, or `EVACUATED_LOGS_OUTPUT_NAME` for logs.
     #[n(4)]
     pub name: String,
 }

@@ -53,8 +53,8 @@ impl BundleStore {
         Ok(())
     }
 
-    /// Begins or continues the scan of a bundle. Returns `None` once the scan is complete, has
-    /// found damage, or the bundle is gone.
+    /// Begins or continues the scan of a bundle. Returns `None` if the scan is complete, if it has
+    /// found damage, or if the bundle is gone.
     fn scrub_step(
         &self,
         bundle_number: u64,

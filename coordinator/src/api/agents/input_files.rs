@@ -1,9 +1,9 @@
 //! Serves job inputs to agents, where the input is another job's output. In the public API's types,
 //! a *place* is the location of a file.
 //!
-//! **Invariant.** An agent names only a job that is assigned to its node (the consumer) and one of
-//! that job's inputs, never the job that wrote the output (the producer). The agent reads with the
-//! current permissions of the consumer's owner, and only within that output.
+//! **Invariant.** An agent names only a *consumer*, a job that is assigned to its node, and one of
+//! that job's inputs. It never names the *producer*, the job that wrote the output. The agent reads
+//! with the current permissions of the consumer's owner, and only within that output.
 
 use crate::api::Api;
 use crate::api::jobs::task_position;
@@ -120,6 +120,7 @@ impl Api {
             if !producer.is_best {
                 return Some((producer.id()?, producer.task, output));
             }
+            // The producer is a search, and the input is the output of its best trial.
             let (task, best_trial) = state.jobs.get(producer.id()?)?.best_trial()?;
             Some((best_trial.job, Some(task), output))
         });

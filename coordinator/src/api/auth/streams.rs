@@ -31,9 +31,9 @@ impl Api {
         })
     }
 
-    /// Like [`Api::while_authorized`], but also ends the stream when the caller loses a role in one
-    /// particular workspace. The RPC's own permission check is weaker: it accepts the role in any
-    /// workspace.
+    /// Like [`Api::while_authorized`], but also ends the stream when the caller no longer has the
+    /// given role in the given workspace. The RPC's own permission check is weaker: it accepts that
+    /// role in any workspace.
     pub(crate) fn while_role_held<T: Send + 'static>(
         &self,
         caller: &ApiCaller,

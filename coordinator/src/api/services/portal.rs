@@ -14,7 +14,7 @@ use yard_core::command::{Actor, Command};
 use yard_core::portal::{NotificationId, PortalCommand, Webhook};
 use yard_core::provision::{BudgetLevel, ProviderHello, ProvisionCommand, ServiceInstance};
 use yard_core::state::State;
-use yard_proto::internal::portal_report::Payload as ReportKind;
+use yard_proto::internal::portal_report::Payload as ReportPayload;
 use yard_proto::internal::{
     ConfiguredWorkspace, Delivery, Notification, NotificationKey, PortalHello, PortalReport,
     PortalWork,
@@ -58,8 +58,8 @@ fn missing_workspace_warning(state: &State, workspace: &ConfiguredWorkspace) -> 
     })
 }
 
-/// Encodes the portal's work: the oldest notification of each webhook, so that an unreachable
-/// webhook delays no other.
+/// Encodes the portal's work: the oldest job notification and the oldest budget alert of each
+/// webhook, so that an unreachable webhook delays no other.
 pub(super) fn encode_work(state: &State) -> Bytes {
     let mut oldest_by_webhook = BTreeMap::new();
     for (id, notification) in state.outbox.pending.iter() {
@@ -119,27 +119,22 @@ pub(super) async fn commit_report(
 ) -> Result<(), CloseReason> {
     let command = match PortalReport::decode(report).map_err(decode_error_to_close_reason)?.payload
     {
-        Some(ReportKind::Webhooks(list)) => {
+        Some(ReportPayload::Webhooks(list)) => {
             let webhooks = list
                 .webhooks
                 .into_iter()
                 .map(|webhook| Webhook { name: webhook.name, workspaces: webhook.workspaces });
             Command::Portal(PortalCommand::SetWebhooks(webhooks.collect()))
         }
-        Some(ReportKind::Delivery(Delivery { key, failure })) => match key.unwrap_or_default() {
+        Some(ReportPayload::Delivery(Delivery { key, failure })) => match key.unwrap_or_default() {
             NotificationKey { alert_id: Some(alert_id), .. } => {
                 Command::Provision(ProvisionCommand::AcknowledgeAlert(alert_id, failure))
             }
-            NotificationKey {
-                job_id,
-                log_index: index,
-                subscription_index: position,
-                alert_id: None,
-            } => {
+            NotificationKey { job_id, log_index, subscription_index, alert_id: None } => {
                 let id = NotificationId {
                     job: JobId(job_id),
-                    log_index: LogIndex(index),
-                    subscription_index: position,
+                    log_index: LogIndex(log_index),
+                    subscription_index,
                 };
                 Command::Portal(PortalCommand::AcknowledgeNotification(id, failure))
             }
@@ -186,15 +181,17 @@ pub(crate) fn check_webhooks(state: &State, spec: &JobSpec) -> Result<(), Refusa
     Err(Refusal::invalid(&format!("notify[{index}].webhook"), &problem))
 }
 
-/// Warnings about a job's failed or overdue notifications.
+/// Up to two warnings about a job's notifications: one for a failed delivery, and one for the first
+/// overdue notification.
 pub(crate) fn notification_warnings(state: &State, job: JobId, now_wall_ms: u64) -> Vec<String> {
-    let is_connected = state.portal().is_some_and(|(_, portal)| portal.active_instance.is_some());
+    let is_portal_connected =
+        state.portal().is_some_and(|(_, portal)| portal.active_instance.is_some());
     let mut pending_notifications = state.outbox.pending.range(NotificationId::range_of_job(job));
     let overdue_notification = pending_notifications.find(|(_, notification)| {
-        !is_connected || notification.wall_ms.saturating_add(OVERDUE_AGE_MS) < now_wall_ms
+        !is_portal_connected || notification.wall_ms.saturating_add(OVERDUE_AGE_MS) < now_wall_ms
     });
     let overdue_warning = overdue_notification.map(|(_, notification)| {
-        let cause = if is_connected {
+        let cause = if is_portal_connected {
             "the webhook is failing or rate-limited; see the portal's log"
         } else {
             "the portal service is not connected"

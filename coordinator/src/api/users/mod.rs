@@ -208,7 +208,8 @@ impl Api {
         self.write_and_acknowledge(caller, &request.request_id, Command::Access(command)).await
     }
 
-    /// Redeems a login token for a certificate. The caller has no certificate yet.
+    /// Redeems a login token for a renewable certificate, or a session token for a short-lived one.
+    /// The caller has no certificate yet.
     async fn log_in(
         &self,
         _: &ApiCaller,
@@ -224,7 +225,6 @@ impl Api {
         let placeholder_user = Principal::User(PrincipalId(u32::MAX));
         self.issue_certificate(&request.csr_der, placeholder_user, &[])?;
         let redeem_command = Command::Access(AccessCommand::RedeemLogin { token, secret_sha256 });
-        // `Actor::TokenBearer` is a caller whose only proof of identity is the token.
         let outcome = self.write(Actor::TokenBearer, &request_id, redeem_command).await?;
         match outcome.reply {
             Reply::LoggedIn(user) => {

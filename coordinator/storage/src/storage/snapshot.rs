@@ -1,9 +1,10 @@
 //! Snapshots: the complete state in one file, in chunks that can be verified individually.
 //!
-//! The first frame is a header with the snapshot's metadata, and the last is a trailer that marks
-//! the file as complete. A snapshot is written under a temporary name, and *committed* by renaming
-//! it, once it is durable and no newer one exists. So an incomplete file with a final name is
-//! damaged. A file that is never renamed is removed when its last handle is dropped.
+//! The file consists of checksummed *frames*: a header with the snapshot's metadata, the chunks,
+//! and a trailer that marks the file as complete. A snapshot is written under a temporary name, and
+//! *committed* by renaming it, once it is durable and no newer one exists. So a crash cannot leave
+//! an incomplete file under a final name, and such a file counts as damaged. A file that is never
+//! renamed is removed when its last handle is dropped.
 
 use super::StorageError;
 use super::frame::{self, FRAME_OVERHEAD_BYTES};
@@ -176,7 +177,7 @@ impl SnapshotStore {
         let [header_range, chunk_ranges @ .., trailer_range] = &scan.body_ranges[..] else {
             return Err(damage_error("the file is truncated"));
         };
-        // The header's body is followed by its one-byte end mark.
+        // A frame ends with one marker byte after its body.
         let first_chunk_offset = header_range.end as u64 + 1;
         let header: SnapshotHeader = minicbor::decode(&bytes[header_range.clone()])
             .map_err(|_| damage_error("the file has an unknown format"))?;

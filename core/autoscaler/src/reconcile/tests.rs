@@ -276,8 +276,8 @@ fn nothing_starts_while_disconnected_and_a_reboot_is_not_repeated() {
 
 #[test]
 fn a_vm_without_an_intent_is_reported_as_unknown_but_not_deleted() {
-    // `a` gets an intent within the grace period, `late` belongs to a deleted machine, and `old`
-    // remains unknown.
+    // The cloud lists three VMs without an intent. `a` gets one before it would be reported as
+    // unknown, `late` belongs to a machine that was already deleted, and `old` remains unknown.
     let listed_names = ["a", "late", "old"];
     let mut harness = Harness::new(
         NO_VISIBILITY_DELAY_MS,

@@ -1,5 +1,5 @@
-//! What-if copies of the state. Each differs in one respect from the `view`, the state that the
-//! scheduler reads, and is never committed.
+//! What-if copies of the state, on which dry runs test a hypothetical change. They are never
+//! committed. `view` is the actual state, as the scheduler reads it.
 
 use super::DryRun;
 use crate::check_pools_can_provide;
@@ -16,7 +16,8 @@ fn node_ids(view: &State) -> Vec<NodeId> {
     view.nodes.iter().map(|(id, _)| id).collect()
 }
 
-/// The state in which unreachable nodes are up again, and all leftover processes are reaped.
+/// The state in which unreachable nodes are up again, and all processes that finished attempts have
+/// left behind are reaped.
 pub(super) fn with_nodes_recovered(view: &State) -> State {
     let mut copy = view.clone();
     for id in node_ids(view) {
@@ -158,8 +159,8 @@ pub(super) fn with_quota(view: &State, scope: QuotaScope, resource: &str, limit:
     copy
 }
 
-/// The state after the job has switched to the alternative at `shape_index`; `None` if it already
-/// has that task shape.
+/// The state after the job has switched to the task shape at `shape_index` among its alternatives
+/// (`any_of`); `None` if it already has that task shape.
 pub(super) fn with_alternative(dry_run: &DryRun<'_>, shape_index: u8) -> Option<State> {
     let compiled = &dry_run.job().compiled;
     if compiled.shape_index.unwrap_or(0) == shape_index {

@@ -15,7 +15,8 @@ const FREEZE_DURATION: Duration = Duration::from_millis(3_500);
 /// election on a busy machine.
 const OUTAGE_MAX_MS: u64 = 15_000;
 
-/// The leader according to the coordinator `member`; `None` if another coordinator answered.
+/// The leader according to the coordinator `member`; `None` if that coordinator knows no leader, or
+/// was not the one that answered.
 fn leader_according_to(cluster: &Trio, member: u8) -> Option<u64> {
     let response = cluster.runtime().block_on(async {
         let client = cluster.client_preferring(usize::from(member) - 1);
@@ -101,8 +102,8 @@ fn coordinators_are_frozen_under_load() {
 }
 
 /// Opens `gate`, which lets the job exit, and stops the load. Checks that the job kept its original
-/// process, that the history is valid, and that no outage in `fault_periods` was too long. Each
-/// period is a start and an end time in milliseconds.
+/// process, that the history of the clients' calls is consistent, and that no outage in
+/// `fault_periods` was too long. Each period is a start and an end time in milliseconds.
 fn finish_and_verify(
     cluster: &Trio,
     load: ClientLoad,

@@ -43,6 +43,7 @@ pub(super) struct Job {
     pub(super) code_text: String,
     /// The line that the job prints and saves.
     expected_line: String,
+    /// Whether the job was submitted with `--hold`, and has not been released yet.
     pub(super) is_held: bool,
 }
 
@@ -250,8 +251,8 @@ impl Fixture {
         });
     }
 
-    /// Submits a job with `--hold`. Its code includes a file of `shared_file_len` bytes, which is
-    /// identical in all jobs.
+    /// Submits a job with `--hold`. Its code includes a file of `shared_file_len` bytes, whose
+    /// content does not depend on the job.
     pub(super) fn submit_held_job(&mut self, shared_file_len: usize) -> u64 {
         let is_held = true;
         self.submit(is_held, shared_file_len)

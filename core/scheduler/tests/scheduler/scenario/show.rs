@@ -59,7 +59,8 @@ fn format_node_names(state: &State, nodes: impl Iterator<Item = NodeId>) -> Stri
     nodes.map(|id| &*state.nodes[id].name).collect::<Vec<_>>().join(" ")
 }
 
-/// One line for each preemption, and for each addition of nodes to a running attempt.
+/// The plan's decisions other than placements: one line for each preemption, and for each addition
+/// of nodes to a running attempt.
 fn format_other_decisions(state: &State, result: &RoundResult) -> impl Iterator<Item = String> {
     let preemptions = result.plan.preemptions().iter().map(|preemption| {
         let victims = preemption

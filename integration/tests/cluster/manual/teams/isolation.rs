@@ -16,8 +16,9 @@ const FOREIGN_NAMES: [&str; 2] = ["speech", "ben"];
 ///
 /// `job` is a running job of Ben in `speech`, with code and outputs.
 pub(super) fn check_isolation(cluster: &Cluster, job: u64) {
-    // The user `guest` serves as a cross-check. As a viewer of `speech`, the guest gets different
-    // answers than Ann does, which proves that a request names an existing object.
+    // The user `guest` serves as a cross-check: it has Ann's role, and is also a viewer of
+    // `speech`. If the guest gets a different answer than Ann does, the request names an existing
+    // object.
     cluster.yard(&["user", "add", "guest", "--workspace", "vision", "--role", "admin"]).run_ok();
     cluster.yard(&["user", "set", "guest", "--workspace", "speech", "--role", "viewer"]).run_ok();
     cluster.yard(&["user", "credential", "guest", "--file", "guest.credential"]).run_ok();
@@ -135,8 +136,8 @@ async fn job_id_visibility(client: &RawClient, job: u64, blocked_job: u64) -> [b
     ]
 }
 
-/// Returns all job events that the coordinator retains. It may lack events from before its last
-/// restart.
+/// Returns all job events that the coordinator retains. Those from before its last restart may be
+/// missing.
 async fn retained_events(client: &RawClient) -> Vec<v1::Event> {
     let watch_from = |from_index| v1::WatchJobsRequest { from_index, ..Default::default() };
     let first_response: v1::WatchResponse =
