@@ -64,8 +64,7 @@ fn format_last_errors(last_errors: &[(String, String)]) -> String {
     lines.join("; ")
 }
 
-/// A server's refusal of a request: the parts of the full wire form, [`Refused`], that callers
-/// need.
+/// A server's refusal of a request: the parts of the decoded [`ErrorStatus`] that callers need.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
     /// The gRPC status code.
@@ -109,9 +108,9 @@ pub(crate) fn decide_retry(status: &Status) -> RetryDecision {
         {
             RetryDecision::Retry
         }
-        // The try timed out in tonic's channel or on the server. Both use the same timeout as the
-        // client's own timer, so treat their timeouts like that timer's. An empty `reason` means
-        // that the status has no stable error code.
+        // The try timed out in tonic's channel or on the server. Both have the same timeout as the
+        // client's own timer, so retry as if that timer had fired. An empty `reason` means that the
+        // status has no stable error code.
         Code::Cancelled | Code::DeadlineExceeded if decoded_status.reason.is_empty() => {
             RetryDecision::Retry
         }
@@ -159,14 +158,15 @@ mod tests {
 
     #[test]
     fn only_transient_errors_are_retried() {
-        let refused = |code, error| Status::from(ErrorStatus::new(code, error, "no"));
-        let hint = ErrorStatus::new(Code::Unavailable, ErrorCode::StaleLeader, "not the leader");
-        let hint = Status::from(hint.with_metadata(LEADER_METADATA_KEY, "10.0.0.2:7100"));
-        assert_eq!(decide_retry(&hint), RetryDecision::Redirect("10.0.0.2:7100".into()));
+        let status_with_code = |code, error| Status::from(ErrorStatus::new(code, error, "no"));
+        let redirect =
+            ErrorStatus::new(Code::Unavailable, ErrorCode::StaleLeader, "not the leader");
+        let redirect = Status::from(redirect.with_metadata(LEADER_METADATA_KEY, "10.0.0.2:7100"));
+        assert_eq!(decide_retry(&redirect), RetryDecision::Redirect("10.0.0.2:7100".into()));
         assert_eq!(decide_retry(&Status::unavailable("no leader")), RetryDecision::Retry);
-        let stale = refused(Code::Unavailable, ErrorCode::StaleLeader);
+        let stale = status_with_code(Code::Unavailable, ErrorCode::StaleLeader);
         assert_eq!(decide_retry(&stale), RetryDecision::Retry);
-        let conflict = refused(Code::Aborted, ErrorCode::Changed);
+        let conflict = status_with_code(Code::Aborted, ErrorCode::Changed);
         assert_eq!(decide_retry(&conflict), RetryDecision::Fail, "the caller must read again");
         assert_eq!(decide_retry(&Status::internal("bug")), RetryDecision::Fail);
         assert_eq!(decide_retry(&Status::not_found("no such job")), RetryDecision::Fail);

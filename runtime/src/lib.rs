@@ -14,7 +14,7 @@
 //! | [`digest`] | incremental SHA-256 |
 //! | [`config`] | configuration files, with all problems reported together |
 //! | [`fd_limit`] | the limit on open file descriptors |
-//! | [`logging`] | logging |
+//! | [`logging`] | the setup of a process's own log |
 //! | [`backoff`] | delays between retries |
 //! | [`sd_notify`] | notifications to systemd |
 //! | [`passphrase`] | key derivation from a passphrase |

@@ -62,7 +62,7 @@ pub struct ProcessStat {
     pub thread_count: u32,
 }
 
-/// Reads the status of a process; `None` if it does not exist.
+/// Reads `/proc/PID/stat`; `None` if the process does not exist.
 #[must_use]
 pub fn stat(pid: i32) -> Option<ProcessStat> {
     let text = read_kernel_file(format!("/proc/{pid}/stat")).ok()?;
@@ -139,7 +139,7 @@ pub fn environment_variable(pid: i32, names: &[&str]) -> Option<String> {
     names.iter().find_map(value_of)
 }
 
-/// The status of every process on the machine, by PID.
+/// The [`ProcessStat`] of every process on the machine, by PID.
 pub fn all_processes() -> BTreeMap<i32, ProcessStat> {
     let Ok(entries) = std::fs::read_dir("/proc") else { return BTreeMap::new() };
     let pids = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());

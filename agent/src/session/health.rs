@@ -1,5 +1,5 @@
 //! Monitors the node's health: publishes its inventory and conditions, stops jobs on failing GPUs,
-//! and runs preflight checks.
+//! and runs the *preflight check* that precedes an assignment.
 //!
 //! **Invariants:** the inventory is published only when its content changes. No GPU probe or health
 //! check delays the handling of the next Xid error.
@@ -72,11 +72,11 @@ pub(crate) struct HealthMonitor {
     pub(crate) assignment_delays: watch::Receiver<AssignmentDelays>,
     /// Log exports that are stalled or failing.
     pub(crate) log_export_problems: watch::Receiver<Vec<v1::LateOutput>>,
-    /// The current status of the pool's setup.
+    /// The current status of the pool's setup script on this node.
     pub(crate) setup_status: watch::Receiver<SetupStatus>,
-    /// The published status of the setup. A success is published only after a new scan of the node:
-    /// the script may have installed drivers and tools, and the cluster uses a ready node's
-    /// inventory to describe all machines of the same machine type.
+    /// The published status of the setup script. A success is published only after a new scan of
+    /// the node: the script may have installed drivers and tools, and the cluster uses a ready
+    /// node's inventory to describe all machines of the same machine type.
     pub(crate) published_setup_status: SetupStatus,
     /// The results of the path checks.
     pub(crate) path_results: watch::Receiver<Vec<PathResult>>,
@@ -124,12 +124,13 @@ impl HealthMonitor {
         let mut rescans = interval(RESCAN_INTERVAL);
         rescans.set_missed_tick_behavior(MissedTickBehavior::Delay);
         rescans.tick().await;
-        let mut health_problems = self.health_problems.subscribe();
-        let mut cleanup_failure = self.agent_driver.watch_cleanup_failure();
+        let mut health_problems_rx = self.health_problems.subscribe();
+        let mut cleanup_failure_rx = self.agent_driver.watch_cleanup_failure();
         self.start_requested_check();
         loop {
-            // Every branch that does not continue or return leads to a new publication. `changed()`
-            // fails once its sender is dropped. For most channels, that stops the monitor.
+            // After a branch that neither continues nor returns, the node's inventory and details
+            // are published. `changed()` fails once its sender is dropped. For most channels, that
+            // stops the monitor.
             let result = tokio::select! {
                 () = stop.cancelled() => return Ok(()),
                 xid = self.xid_events.next() => self.on_xid(&xid).await,
@@ -155,8 +156,8 @@ impl HealthMonitor {
                     self.start_requested_check();
                     continue;
                 }
-                _ = health_problems.changed() => Ok(()),
-                Ok(()) = cleanup_failure.changed() => Ok(()),
+                _ = health_problems_rx.changed() => Ok(()),
+                Ok(()) = cleanup_failure_rx.changed() => Ok(()),
                 changed = self.assignment_delays.changed() => match changed {
                     Ok(()) => Ok(()),
                     Err(_) => return Ok(()),
@@ -204,10 +205,10 @@ impl HealthMonitor {
         let gpu_numa_nodes = self.probe.latest_result().scan.gpu_numa_nodes();
         match scan_node(&self.inventory_options, &self.cgroups, Vec::new(), gpu_numa_nodes).await {
             Ok(node_scan) => {
-                let last_check_number = self.base_inventory.completed_health_check_number;
+                let completed_check_number = self.base_inventory.completed_health_check_number;
                 let previous_disk_bytes = self.base_inventory.amounts.disk_bytes;
                 self.base_inventory = Inventory {
-                    completed_health_check_number: last_check_number,
+                    completed_health_check_number: completed_check_number,
                     ..node_scan.inventory
                 };
                 let scanned_disk_bytes = &mut self.base_inventory.amounts.disk_bytes;
@@ -365,8 +366,9 @@ impl HealthMonitor {
                 }
                 self.base_inventory.completed_health_check_number =
                     self.base_inventory.completed_health_check_number.max(check_number);
-                // Publish the check first: retrying the deletion of quarantined job files may raise
-                // a condition that blocks the node again.
+                // A self-check also retries the removal of leftover job files. Publish the check's
+                // result first, since a failure of that retry may raise a new condition that blocks
+                // the node.
                 self.publish();
                 self.agent_driver.retry_cleanup().await?;
             }
@@ -386,7 +388,7 @@ impl HealthMonitor {
         );
     }
 
-    /// Handles an Xid error from the GPU driver.
+    /// Handles an Xid, an error event from the GPU driver. Fails if the agent's driver has exited.
     async fn on_xid(&mut self, xid: &XidEvent) -> Result<(), DriverError> {
         let probe_result = self.probe.latest_result();
         let mig_uuids = probe_result
@@ -456,7 +458,7 @@ impl HealthMonitor {
             ..node_details::build_node_details(&self.host_info, probe_result)
         };
         self.node_details.send_if_modified(|published| {
-            // A new timestamp alone is not a change.
+            // A change of only `told_wall_ms`, the time of the report, does not count.
             let new_timestamp_ms = details.told_wall_ms;
             let is_unchanged =
                 v1::NodeFacts { told_wall_ms: new_timestamp_ms, ..published.clone() } == details;
@@ -487,6 +489,7 @@ impl HealthMonitor {
             probe_result,
             &health_problems,
         );
+        // A GPU cannot be reset while NVML, NVIDIA's management library, is loaded.
         self.probe.set_nvml_unloading(has_idle_gpu_awaiting_reset(
             &new_inventory,
             &probe_result.scan.readings,
@@ -586,7 +589,7 @@ pub(crate) fn evaluate_health(
     }
     let mut inventory =
         merge_devices(Some(previous_inventory), probed_inventory, &probe_result.detection);
-    let driver_error = match &probe_result.detection {
+    let gpu_driver_error = match &probe_result.detection {
         GpuDetection::Nvml | GpuDetection::Fake => None,
         // A node without a GPU driver is healthy if it never had GPUs.
         detection if detection.has_no_driver() && inventory.devices.is_empty() => None,
@@ -606,8 +609,12 @@ pub(crate) fn evaluate_health(
     }
     let observation = HealthObservation {
         devices: &inventory.devices,
-        readings: if driver_error.is_some() { &[] } else { probe_result.scan.readings.as_slice() },
-        driver_error: driver_error.as_deref(),
+        readings: if gpu_driver_error.is_some() {
+            &[]
+        } else {
+            probe_result.scan.readings.as_slice()
+        },
+        driver_error: gpu_driver_error.as_deref(),
         node_problems: &node_problems,
         previous_conditions: conditions_if_same_boot(previous_inventory, inventory.boot_id),
         wall_ms: wall_ms(),

@@ -39,7 +39,7 @@ const JOIN_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// How often running jobs are sampled.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Why a simulated agent has stopped.
+/// Why a simulated agent could not join, or has stopped.
 pub type Error = Box<dyn std::error::Error + Send + Sync>;
 
 /// A simulated node with 64 CPUs and 8 GPUs. If a job's name ends with a number, as in
@@ -123,7 +123,8 @@ impl SimulatedAgent {
             new_lease_tx,
             arbiter_terms: None,
         };
-        // A simulated node has no arbiters and uses no relay, so these values never change.
+        // A simulated node has no arbiters, and always connects to the leader directly instead of
+        // through a relay. So these values never change.
         let (_, arbiter_terms) = watch::channel(None);
         let (_, leader_relay) = watch::channel(None);
         let renewer = LeaseRenewer {

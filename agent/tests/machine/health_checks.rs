@@ -1,5 +1,5 @@
-//! The health checks that the driver requests: before an assignment is prepared, and after one has
-//! failed.
+//! The health checks that the agent's driver (`yard_agent::driver`) requests: before an assignment
+//! is prepared, and after one has failed.
 
 use crate::machine::harness::{
     DataDirectory, TestNode, WAIT_TIMEOUT, assignment_id, desired_entry, shim_directory,

@@ -17,7 +17,7 @@ const REOPEN_STREAMS_SCRIPT: &str = "echo a; echo b > /dev/stdout; echo c | tee 
 #[tokio::test]
 async fn reopening_stdout_or_stderr_appends_to_the_log_as_root() {
     let mut node = TestNode::start().await;
-    // Let other users traverse the directory.
+    // Let other users traverse the data directory.
     let mode = std::os::unix::fs::PermissionsExt::from_mode(0o711);
     std::fs::set_permissions(node.data_dir.path(), mode).unwrap();
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
@@ -59,9 +59,9 @@ async fn logs_are_complete_when_the_job_exits() {
 }
 
 /// The shim watches log files with `inotify`. Closing an inotify instance is slow, since the kernel
-/// waits for all CPUs, so all tasks share one. Watch descriptors keep increasing within an
-/// instance, while a new instance would restart at 1. So distinct descriptors prove that it is
-/// shared.
+/// waits for all CPUs, so a shim uses one instance for all its tasks. Watch descriptors keep
+/// increasing within an instance, while a new instance would restart at 1. So distinct watch
+/// descriptors prove that the tasks share the instance.
 #[tokio::test]
 async fn a_shim_uses_one_inotify_instance_for_all_its_tasks() {
     const TASK_COUNT: u32 = 5;

@@ -56,19 +56,19 @@ pub(crate) async fn run_conformance_test(args: &ProviderTestArgs) -> Result<u8, 
         should_check_boot: !args.no_boot_check,
         step_timeout: std::time::Duration::from_millis(args.timeout.ms()),
     };
-    let refused_failure = |message: &str| Failure::new(exit::FAILED, message, "");
+    let to_failure = |message: &str| Failure::new(exit::FAILED, message, "");
     yard_runtime::files::ensure_private_directory(&config.directory)
-        .map_err(|error| refused_failure(&format_error_chain(&error)))?;
+        .map_err(|error| to_failure(&format_error_chain(&error)))?;
     let test = conformance::ConformanceTest::new(
         &config,
         &driver_context(&config.directory)?,
         options,
         print_message,
     );
-    let test = test.map_err(|error| refused_failure(&error.message))?;
-    test.run_preflight().await.map_err(|error| refused_failure(&error.message))?;
+    let test = test.map_err(|error| to_failure(&error.message))?;
+    test.run_preflight().await.map_err(|error| to_failure(&error.message))?;
     let mut signals =
-        Signals::install().map_err(|error| refused_failure(&format_error_chain(&error)))?;
+        Signals::install().map_err(|error| to_failure(&format_error_chain(&error)))?;
     let result = run_until_signal(&mut signals, test.run_vm_steps()).await;
     if let Err(error) = &result {
         print_message(&format!("error: {}\ncleaning up", error.message));
@@ -78,7 +78,7 @@ pub(crate) async fn run_conformance_test(args: &ProviderTestArgs) -> Result<u8, 
         let fix = format!("the VM {} may still exist; delete it by hand", test.vm_name());
         return Err(Failure::new(exit::FAILED, &*error.message, fix));
     }
-    result.map(|()| 0).map_err(|_| refused_failure("the test failed; no VM is left"))
+    result.map(|()| 0).map_err(|_| to_failure("the test failed; no VM is left"))
 }
 
 /// Runs `steps`, and aborts them with an error if a signal arrives.

@@ -39,7 +39,6 @@ pub(super) struct ServiceDescription {
 /// unit's name.
 pub(super) fn account_name(args: &ServiceInstallArgs, daemon: Daemon) -> Result<String, Failure> {
     let explicit_path = None;
-    // `local` is the path below `--root`.
     let installed_unit_path =
         super::install_paths(&args.install.root, explicit_path, &unit_path_string(daemon))
             .below_root;
@@ -62,7 +61,7 @@ pub(super) fn install(
         config_path,
         is_config_complete,
         directory,
-        runs_machines_on_this_host: runs_machines,
+        runs_machines_on_this_host,
         ..
     } = service;
     let user = account_name(args, daemon)?;
@@ -79,7 +78,8 @@ pub(super) fn install(
     let program = Path::new(PROGRAM_PATH);
     let paths =
         UnitPaths { program, config_path: &config_path, data_dir: &directory, keys_dir: None };
-    let unit = unit::service_unit(paths, daemon.unit_name(), &user, runs_machines);
+    let unit_text =
+        unit::service_unit(paths, daemon.unit_name(), &user, runs_machines_on_this_host);
     let mut steps = vec![
         Step::CreateAccount { name: user.clone(), home: directory.clone() },
         Step::CopyExecutable(program.into()),
@@ -98,7 +98,7 @@ pub(super) fn install(
         steps.push(Step::WriteSecret { path: token_path, text: token_text, owner: user });
     }
     steps.extend([
-        Step::WriteFile { path: daemon.unit_file(), text: unit, keep_existing: false },
+        Step::WriteFile { path: daemon.unit_file(), text: unit_text, keep_existing: false },
         enable_step(daemon),
     ]);
     steps.extend(extra_steps);
@@ -129,9 +129,9 @@ fn configuration_step(
         });
     }
     let unused_default_path = "";
-    let local_path =
+    let path_below_root =
         super::install_paths(&args.install.root, Some(&path), unused_default_path).below_root;
-    let bytes = std::fs::read(local_path).map_err(|error| Failure::local(&error, ""))?;
+    let bytes = std::fs::read(path_below_root).map_err(|error| Failure::local(&error, ""))?;
     let text = yard_common::decode::to_text(&bytes)
         .map_err(|error| Failure::usage(format!("{}: {}", path.display(), error.message), ""))?;
     if servers.iter().all(|server| service.coordinators.contains(server)) {
@@ -184,7 +184,7 @@ fn unit_path_string(daemon: Daemon) -> String {
 
 /// Reads a service token from a private file, and validates it.
 fn read_token(args: &InstallArgs, file: &Path) -> Result<Zeroizing<String>, Failure> {
-    // With another `--root`, the installation goes into a machine image.
+    // With a `--root` other than `/`, the installation goes into a machine image.
     if args.root != Path::new("/") {
         let message = "cannot put a token into an image: a token works for only one instance";
         return Err(Failure::usage(

@@ -42,11 +42,11 @@ pub(super) fn check_path(path: &Path) -> Result<(), Failure> {
 /// The unit of an agent. The agent runs as root, because it starts processes for all users. The
 /// unit has no sandbox options, because jobs would inherit them.
 pub(super) fn agent_unit(paths: UnitPaths<'_>) -> String {
-    let UnitPaths { program, config_path, data_dir: directory, .. } = paths;
+    let UnitPaths { program, config_path, data_dir, .. } = paths;
     let program = program.display();
     let config_path = config_path.display();
-    let node_file = directory.join("identity/node");
-    let node_file = node_file.display();
+    let node_identity_file = data_dir.join("identity/node");
+    let node_identity_file = node_identity_file.display();
     format!(
         "\
 {HEADER}yard-agent
@@ -57,7 +57,7 @@ After=network-online.target nss-user-lookup.target time-sync.target remote-fs.ta
 # If there is one here: it must learn of a shutdown, and of the final state of the jobs.
 After=yard-coordinator.service
 # A machine that is no node yet has nothing to run: yard agent join.
-ConditionPathExists={node_file}
+ConditionPathExists={node_identity_file}
 StartLimitIntervalSec=0
 
 [Service]
@@ -93,15 +93,15 @@ WantedBy=multi-user.target
 
 /// The unit of a coordinator, which is sandboxed to its directories and the network.
 pub(super) fn coordinator_unit(paths: UnitPaths<'_>, user: &str, port: u16) -> String {
-    let UnitPaths { program, config_path, data_dir: directory, keys_dir } = paths;
+    let UnitPaths { program, config_path, data_dir, keys_dir } = paths;
     let program = program.display();
     let config_path = config_path.display();
-    let data_dir = directory.display();
+    let data_dir_entry = data_dir.display();
     // The `-` prefix makes systemd ignore a path that does not exist.
     let keys_entry = keys_dir.map_or(String::new(), |keys_dir| format!(" -{}", keys_dir.display()));
-    let replicated_state_dir = directory.join("data");
+    let replicated_state_dir = data_dir.join("data");
     let replicated_state_dir = replicated_state_dir.display();
-    let capabilities = if port < UNPRIVILEGED_PORT_MIN {
+    let capability_settings = if port < UNPRIVILEGED_PORT_MIN {
         "AmbientCapabilities=CAP_NET_BIND_SERVICE\n\
                  CapabilityBoundingSet=CAP_NET_BIND_SERVICE"
     } else {
@@ -109,7 +109,7 @@ pub(super) fn coordinator_unit(paths: UnitPaths<'_>, user: &str, port: u16) -> S
     };
     let home_roots = ["/home", "/root", "/run/user"];
     let protect_home =
-        if home_roots.iter().any(|home| directory.starts_with(home)) { "read-only" } else { "yes" };
+        if home_roots.iter().any(|home| data_dir.starts_with(home)) { "read-only" } else { "yes" };
     format!(
         "\
 {HEADER}yard-coordinator
@@ -140,8 +140,8 @@ UMask=0077
 LimitNOFILE=1048576
 # A core dump would contain the cluster's keys.
 LimitCORE=0
-ReadWritePaths={data_dir}{keys_entry}
-{capabilities}
+ReadWritePaths={data_dir_entry}{keys_entry}
+{capability_settings}
 NoNewPrivileges=yes
 ProtectSystem=strict
 ProtectHome={protect_home}
@@ -167,28 +167,28 @@ WantedBy=multi-user.target
     )
 }
 
-/// The unit of a service. The unit `yard-COMMAND` runs `yard COMMAND`. `hosts_machines` means that
-/// the service is a provider whose machines are its own child processes, as with QEMU.
+/// The unit of a service (a provider or a portal). The unit `yard-COMMAND` runs `yard COMMAND`.
+/// `runs_machines_on_this_host` is true for a provider whose machines are its own child processes,
+/// as with QEMU.
 pub(super) fn service_unit(
     paths: UnitPaths<'_>,
     unit_name: &str,
     user: &str,
-    hosts_machines: bool,
+    runs_machines_on_this_host: bool,
 ) -> String {
-    let UnitPaths { program, config_path, data_dir: directory, .. } = paths;
+    let UnitPaths { program, config_path, data_dir, .. } = paths;
     let command = unit_name.trim_start_matches("yard-");
     // `StateDirectory=` makes systemd set the directory's owner when the service starts. An install
     // into an image cannot set the owner itself.
-    let state_settings =
-        directory.strip_prefix("/var/lib").map_or(String::new(), |relative_path| {
-            format!("StateDirectory={}\nStateDirectoryMode=0700\n", relative_path.display())
-        });
-    let is_in_home = ["/home", "/root", "/run/user"].iter().any(|home| directory.starts_with(home));
-    let protect_home = if is_in_home || hosts_machines { "read-only" } else { "yes" };
+    let state_settings = data_dir.strip_prefix("/var/lib").map_or(String::new(), |relative_path| {
+        format!("StateDirectory={}\nStateDirectoryMode=0700\n", relative_path.display())
+    });
+    let is_in_home = ["/home", "/root", "/run/user"].iter().any(|home| data_dir.starts_with(home));
+    let protect_home = if is_in_home || runs_machines_on_this_host { "read-only" } else { "yes" };
     let program = program.display();
     let config_path = config_path.display();
-    let directory = directory.display();
-    let sandbox = if hosts_machines { MACHINE_HOST_SANDBOX } else { SERVICE_SANDBOX };
+    let data_dir = data_dir.display();
+    let sandbox = if runs_machines_on_this_host { MACHINE_HOST_SANDBOX } else { SERVICE_SANDBOX };
     let usage_exit_code = exit::USAGE;
     let refused_exit_code = yard_service::EXIT_REFUSED;
     format!(
@@ -215,7 +215,7 @@ WatchdogSec=2min
 UMask=0077
 # A core dump would contain credentials.
 LimitCORE=0
-{state_settings}ReadWritePaths={directory}
+{state_settings}ReadWritePaths={data_dir}
 ProtectHome={protect_home}
 {sandbox}
 [Install]
@@ -292,8 +292,8 @@ mod tests {
         assert_eq!(setting_values(&unit, "LimitMEMLOCK"), ["infinity"]);
         let command = "/usr/local/bin/yard agent run --config /etc/yard/x.toml";
         assert_eq!(setting_values(&unit, "ExecStart"), [command]);
-        let node_file = "/var/lib/yard/x/identity/node";
-        assert_eq!(setting_values(&unit, "ConditionPathExists"), [node_file]);
+        let node_identity_file = "/var/lib/yard/x/identity/node";
+        assert_eq!(setting_values(&unit, "ConditionPathExists"), [node_identity_file]);
         // Jobs would inherit the agent's mount namespace and system call filter.
         let restricting_prefixes =
             ["Private", "Protect", "Restrict", "SystemCall", "NoNewPrivileges", "User="];

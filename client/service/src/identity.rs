@@ -31,7 +31,7 @@ const CLOCK_CHECK_INTERVAL_MS: u64 = 600_000;
 pub(super) async fn load_or_redeem(
     options: &Options,
     identity_directory: &Path,
-    roster: &RefCell<CoordinatorList>,
+    coordinators: &RefCell<CoordinatorList>,
 ) -> Result<Identity, ServiceError> {
     let to_refusal = ServiceError::Refused;
     let stored_identity =
@@ -68,10 +68,10 @@ pub(super) async fn load_or_redeem(
             )));
         }
         Some(stored_identity) if is_redeemed => stored_identity,
-        stored_identity => match (log_in(token_text.trim(), roster).await, stored_identity) {
+        stored_identity => match (log_in(token_text.trim(), coordinators).await, stored_identity) {
             (Ok(identity), _) => {
                 save_identity(&identity, identity_directory)?;
-                roster.borrow_mut().save()?;
+                coordinators.borrow_mut().save()?;
                 files::write_durably(&token_id_file, token_id.as_bytes(), files::PRIVATE_MODE)?;
                 identity
             }
@@ -95,8 +95,8 @@ fn remove_token_file(token_file: &Path) {
 }
 
 /// Redeems a token, retrying until a coordinator accepts or rejects it.
-async fn log_in(token: &str, roster: &RefCell<CoordinatorList>) -> Result<Identity, String> {
-    let addresses = roster.borrow().addresses();
+async fn log_in(token: &str, coordinators: &RefCell<CoordinatorList>) -> Result<Identity, String> {
+    let addresses = coordinators.borrow().addresses();
     let mut backoff = Backoff::new(100, 10_000);
     loop {
         for address in &addresses {
@@ -130,7 +130,7 @@ fn is_temporary(error: &ClientError) -> bool {
 pub(super) async fn renew_when_due(
     identity: &Identity,
     directory: &Path,
-    roster: &RefCell<CoordinatorList>,
+    coordinators: &RefCell<CoordinatorList>,
 ) -> Result<Identity, ServiceError> {
     let renew_at_wall_ms = identity.certificate_info().renew_at_wall_ms(rand::random());
     while current_wall_ms() < renew_at_wall_ms {
@@ -139,7 +139,7 @@ pub(super) async fn renew_when_due(
     }
     let mut backoff = Backoff::new(1_000, 300_000);
     loop {
-        let options = roster.borrow().client_options(identity.clone());
+        let options = coordinators.borrow().client_options(identity.clone());
         let reason = match renew(&options).await {
             Ok(renewed) if is_valid_successor(&renewed, identity) => {
                 save_identity(&renewed, directory)?;

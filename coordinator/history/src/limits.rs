@@ -25,14 +25,15 @@ pub const HISTORY_TASK_RANGES_MAX: usize = 100_000;
 pub const JOB_METRIC_BYTES_MAX: u64 = 256 << 20;
 /// The default quota for the metrics of all jobs of one user, in bytes.
 pub const DEFAULT_USER_METRIC_BYTES_MAX: u64 = 4 << 30;
-/// Bytes of records in one page of changes that is sent to another coordinator or a backup. The
-/// last record may exceed this.
+/// Bytes of records in one page of changes that is sent to another coordinator or a backup. A page
+/// may exceed this by part of its last record.
 pub const CHANGE_PAGE_BYTES_MAX: usize = 512 << 10;
 /// Expired records that one transaction deletes.
 pub const EXPIRED_RECORDS_PER_TRANSACTION_MAX: usize = 500;
 /// Points in one page of metric series. A single task with more points is downsampled to this.
 pub const PAGE_POINTS_MAX: usize = 100_000;
-/// Values in one page of latest metric values. The last task of a page may exceed this.
+/// Values in one page of latest metric values. A page may exceed this by the values of its last
+/// task.
 pub const PAGE_VALUES_MAX: usize = 20_000;
 /// Rows of a usage report. Further rows are omitted, with a warning.
 pub const USAGE_REPORT_ROWS_MAX: usize = 50_000;
@@ -43,8 +44,8 @@ pub const IDLE_READERS_MAX: usize = 4;
 /// Evictions in one transaction; each evicts one job's record or metrics. Later transactions evict
 /// the rest.
 pub const EVICTIONS_PER_TRANSACTION_MAX: usize = 500;
-/// Damaged records that are remembered for replacement. A later scrub (background verification)
-/// finds further ones again.
+/// Damaged records that are remembered until they are replaced. Those beyond this limit are found
+/// again by a later scrub (background verification).
 pub const DAMAGED_RECORDS_MAX: usize = 10_000;
 /// Bytes of records that one step of the background scrub verifies.
 pub const SCRUB_STEP_BYTES_MAX: usize = 4 << 20;

@@ -53,51 +53,52 @@ struct Delay {
 }
 
 /// Runs until `stop` is cancelled.
-pub(super) async fn run(member: Arc<LocalCoordinator>, stop: CancellationToken) {
-    stop.run_until_cancelled(autoscale(&member)).await;
+pub(super) async fn run(coordinator: Arc<LocalCoordinator>, stop: CancellationToken) {
+    stop.run_until_cancelled(autoscale(&coordinator)).await;
 }
 
-async fn autoscale(member: &LocalCoordinator) {
-    let mut applied_index_rx = member.raft.watch_applied_index();
+async fn autoscale(coordinator: &LocalCoordinator) {
+    let mut applied_index_rx = coordinator.raft.watch_applied_index();
     let mut delays = Delays::default();
     let mut panic_backoff = PANIC_BACKOFF;
     loop {
         let has_managed_pools = {
-            let (_, state) = member.raft.state();
+            let (_, state) = coordinator.raft.state();
             !state.managed_pools.is_empty()
         };
         if !has_managed_pools {
-            member.autoscaler_wakeup.notified().await;
+            coordinator.autoscaler_wakeup.notified().await;
             continue;
         }
         // Hash the `yard` binary that machines download, before the first order needs the hash. An
         // error is ignored here: only orders need the hash, and building an order logs the error.
-        let _ = member.executable.open(&*member.env).await;
+        let _ = coordinator.executable.open(&*coordinator.env).await;
         applied_index_rx.borrow_and_update();
-        let (_, state) = member.raft.state();
-        let now_ms = member.raft.local_cluster_ms().max(state.now_ms());
+        let (_, state) = coordinator.raft.state();
+        let now_ms = coordinator.raft.local_cluster_ms().max(state.now_ms());
         let started_at = Instant::now();
         let state_snapshot = state.clone();
         let run_autoscaler = move || io::Result::Ok(decide(&state_snapshot, now_ms));
-        let decisions = match run_blocking(&*member.env, run_autoscaler).await {
+        let decisions = match run_blocking(&*coordinator.env, run_autoscaler).await {
             Ok(decisions) => decisions,
+            // The autoscaler has panicked.
             Err(error) => {
                 tracing::error!(%error, "the autoscaler failed");
-                member.counters.provisioning.panics.inc();
-                sleep(panic_backoff.next_delay(member.env.random())).await;
+                coordinator.counters.provisioning.panics.inc();
+                sleep(panic_backoff.next_delay(coordinator.env.random())).await;
                 continue;
             }
         };
         panic_backoff.reset();
         let run_time = started_at.elapsed();
-        member.counters.provisioning.count_round(run_time);
+        coordinator.counters.provisioning.count_round(run_time);
         // Add a millisecond, since the cluster time is rounded down.
         let time_until =
             |wake_at_ms: u64| Duration::from_millis(wake_at_ms.saturating_sub(now_ms) + 1);
         let autoscaler_wake_at = decisions
             .wake_at_ms
             .and_then(|wake_at_ms| started_at.checked_add(time_until(wake_at_ms)));
-        propose_due_decisions(member, &state, decisions, &mut delays).await;
+        propose_due_decisions(coordinator, &state, decisions, &mut delays).await;
         let wake_at = autoscaler_wake_at.into_iter().chain(delays.earliest_expiry()).min();
         sleep_until(started_at + run_time + PAUSE_MIN.max(run_time * PAUSE_FACTOR)).await;
         tokio::select! {
@@ -111,7 +112,7 @@ async fn autoscale(member: &LocalCoordinator) {
 
 /// Proposes the decisions that `delays` does not postpone, and updates `delays`.
 async fn propose_due_decisions(
-    member: &LocalCoordinator,
+    coordinator: &LocalCoordinator,
     state: &State,
     decisions: Decisions,
     delays: &mut Delays,
@@ -131,18 +132,18 @@ async fn propose_due_decisions(
         match &decision {
             Decision::Request(request) => requests.push(request.clone()),
             Decision::Command(command) => {
-                proposals.push(propose(member, command.clone()));
+                proposals.push(propose(coordinator, command.clone()));
                 // Delay a repetition even if the command is accepted: if the autoscaler makes the
                 // same decision again, the command had no effect.
-                delays.postpone(decision, Instant::now(), member.env.random());
+                delays.postpone(decision, Instant::now(), coordinator.env.random());
             }
         }
     }
     join_all(proposals).await;
     let mut last_machine_id = MachineId(state.last_machine_id);
     for request in requests {
-        let is_accepted = match build_order(member, state, &request, last_machine_id).await {
-            Ok(order) => propose(member, ProvisionCommand::Order(Box::new(order))).await,
+        let is_accepted = match build_order(coordinator, state, &request, last_machine_id).await {
+            Ok(order) => propose(coordinator, ProvisionCommand::Order(Box::new(order))).await,
             Err(error) => {
                 tracing::error!(%error, "cannot order machines");
                 false
@@ -154,28 +155,28 @@ async fn propose_due_decisions(
             let count = request.count;
             let shape = &*request.offering.shape;
             tracing::info!(pool, count, shape, "machines ordered");
-            member.counters.provisioning.count_order(count);
+            coordinator.counters.provisioning.count_order(count);
             last_machine_id = MachineId(last_machine_id.0 + u64::from(count));
             delays.entries.retain(|delay| delay.decision != decision);
         } else {
-            delays.postpone(decision, Instant::now(), member.env.random());
+            delays.postpone(decision, Instant::now(), coordinator.env.random());
         }
     }
 }
 
 /// Proposes a command, and returns whether it was accepted.
-async fn propose(member: &LocalCoordinator, command: ProvisionCommand) -> bool {
-    match member.raft.propose(Actor::Leader, None, &Command::Provision(command)).await {
+async fn propose(coordinator: &LocalCoordinator, command: ProvisionCommand) -> bool {
+    match coordinator.raft.propose(Actor::Leader, None, &Command::Provision(command)).await {
         Ok(Ok(_)) => return true,
         // Usually the state has changed since the decision.
         Ok(Err(rejection)) => {
-            let (_, state) = member.raft.state();
+            let (_, state) = coordinator.raft.state();
             let reason = rejection.describe(&state);
             tracing::info!(why = reason, "autoscaling decision rejected");
         }
         Err(error) => tracing::info!(%error, "autoscaling decision not committed"),
     }
-    member.counters.provisioning.rejections.inc();
+    coordinator.counters.provisioning.rejections.inc();
     false
 }
 

@@ -19,13 +19,13 @@ const POLL_INTERVAL_MS_MIN: u64 = 1_000;
 const POLL_INTERVAL_MS_MAX: u64 = 30_000;
 
 /// Runs until `stop` is cancelled.
-pub(super) async fn run(member: Arc<LocalCoordinator>, stop: CancellationToken) {
+pub(super) async fn run(coordinator: Arc<LocalCoordinator>, stop: CancellationToken) {
     let mut ticker = Ticker::every(Duration::from_millis(POLL_INTERVAL_MS_MIN), stop);
     let mut idle_since_by_attempt = BTreeMap::new();
     let mut polled_at_ms = 0;
     while ticker.tick().await {
-        let (_, state) = member.raft.state();
-        let Some(now_ms) = member.raft.leader_cluster_ms() else { continue };
+        let (_, state) = coordinator.raft.state();
+        let Some(now_ms) = coordinator.raft.leader_cluster_ms() else { continue };
         let policies = state.queues.iter().filter_map(|(_, queue)| queue.settings.policy);
         let intervals_ms = policies.map(|policy| {
             policy
@@ -39,7 +39,7 @@ pub(super) async fn run(member: Arc<LocalCoordinator>, stop: CancellationToken) 
             polled_at_ms = now_ms;
             ticker
                 .run_unless_stopped(enforce_idle_policies(
-                    &member,
+                    &coordinator,
                     &state,
                     now_ms,
                     &mut idle_since_by_attempt,
@@ -53,7 +53,7 @@ pub(super) async fn run(member: Arc<LocalCoordinator>, stop: CancellationToken) 
 /// due. Also updates `idle_since_by_attempt`: the cluster time at which each attempt became idle,
 /// by the id of its allocation.
 async fn enforce_idle_policies(
-    member: &Arc<LocalCoordinator>,
+    coordinator: &Arc<LocalCoordinator>,
     state: &State,
     now_ms: u64,
     idle_since_by_attempt: &mut BTreeMap<AllocationId, u64>,
@@ -62,6 +62,7 @@ async fn enforce_idle_policies(
         state.queues[state.jobs[allocation.job].queue].settings.policy().idle_gpus
     };
     let monitored_allocations = state.allocations.iter().filter(|(_, allocation)| {
+        // `gpus_idle_since_ms` is set only while the attempt has a warning.
         let has_policy_or_warning = policy_of(allocation).effective_warn_timeout_ms().is_some()
             || allocation.gpus_idle_since_ms.is_some();
         let is_running = allocation.stop_cause.is_none()
@@ -69,7 +70,7 @@ async fn enforce_idle_policies(
         has_policy_or_warning && is_running
     });
     let monitored_ids: Vec<AllocationId> = monitored_allocations.map(|(id, _)| id).collect();
-    let utilization_percent = fetch_gpu_utilization(member, state, &monitored_ids).await;
+    let utilization_percent = fetch_gpu_utilization(coordinator, state, &monitored_ids).await;
     let previous_idle_since = std::mem::take(idle_since_by_attempt);
     for id in monitored_ids {
         let allocation = &state.allocations[id];
@@ -90,7 +91,7 @@ async fn enforce_idle_policies(
             continue;
         };
         if let Err(error) =
-            member.raft.propose(Actor::Leader, None, &Command::Sharing(command)).await
+            coordinator.raft.propose(Actor::Leader, None, &Command::Sharing(command)).await
         {
             tracing::debug!(%error, job = %allocation.job, "cannot commit the state of idle GPUs");
         }

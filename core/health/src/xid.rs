@@ -14,7 +14,7 @@ use yard_common::limits::XID_RULES_MAX;
 /// The agent's response to an XID, from the least to the most severe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum XidAction {
-    /// The XID is only logged. The action is called `note` in the agent's configuration.
+    /// The XID is logged. No attempt is killed, and the GPU stays in service.
     Note,
     /// The job is restarted, not the GPU: an attempt that fails because of the XID is retried. If
     /// the XID recurs on the same GPU within a day, the GPU is taken out of service.
@@ -250,6 +250,7 @@ pub fn xid_rule(xid: u32, overrides: &XidOverrides) -> XidRule {
 pub fn evaluate_xid(xid: u32, earlier_count: usize, overrides: &XidOverrides) -> XidVerdict {
     let rule = xid_rule(xid, overrides);
     let (is_fatal, condition) = match rule.action {
+        // Repaired memory and a contained memory error need a reset eventually, but are no fault.
         XidAction::Note if xid == XID_MEMORY_REPAIRED => (false, Some(ConditionKind::GpuResetDue)),
         XidAction::Note => (false, None),
         XidAction::Restart if earlier_count > 0 => (false, Some(ConditionKind::GpuFault)),

@@ -137,6 +137,7 @@ catalog! {
              them a letter or _"
         message "not a valid Unix login; use 1 to {max} letters, digits, '_', '-', '.', '@', '+' \
                  and '\\', starting with a letter or '_'";
+    // The rule for logins below the feature level `NODE_FAULTS`.
     invalid_plain_login()
         key "not a legal login: 1 to 32 of a-z, 0-9, _ and -, the first of them a-z or _"
         message "not a valid Unix login; use 1 to 32 lowercase letters, digits, '_' and '-', \
@@ -281,11 +282,11 @@ catalog! {
     paths_unsorted()
         key "sorted, each once"
         message "paths must be sorted and unique";
-    // The reference is `host`, the keyword for running without an image.
+    // `image` is `host`, the keyword for running without an image.
     image_is_host(image)
         key "{image}: this is no image; '' takes it away"
         message "{image} is not an image; use '' to remove the pool's image";
-    // `key` and `message` are those of the error from parsing the reference.
+    // `key` and `message` are those of the error from parsing `image`.
     invalid_image(image, key, message)
         key "{image}: {key}"
         message "{image}: {message}";

@@ -1,8 +1,8 @@
 //! Gangs that have spare nodes, or whose size may change.
 //!
-//! The node counts of such a job's groups include the spares. So placement, queueing and quotas
-//! treat the gang like any other, and only `State::apply` distinguishes spares from nodes that run
-//! ranks.
+//! A gang has one *group* of nodes for each role of its job, and a group's node count includes its
+//! spares. So placement, queueing and quotas treat such a gang like any other, and only
+//! `State::apply` distinguishes spares from nodes that run ranks.
 
 use super::CompiledJob;
 use minicbor::{Decode, Encode};

@@ -1,9 +1,10 @@
-//! `YARD_SHARED_TEMP`: a directory that all nodes of a gang share, and that is removed with the
-//! attempt.
+//! `YARD_SHARED_TEMP`: a temporary directory that all nodes of a gang share, and that is removed
+//! with the attempt. It is created below the nodes' *shared directory*, which not all nodes have.
 //!
-//! The directory is created for jobs whose commands mention the variable. A shell line can supply a
-//! default if the variable is unset, as in `${YARD_SHARED_TEMP:-/tmp}`. An argument list cannot, so
-//! a job with the variable in an argument list runs only on nodes that have a shared directory.
+//! The temporary directory is created for jobs whose commands mention the variable. A shell line
+//! can supply a default if the variable is unset, as in `${YARD_SHARED_TEMP:-/tmp}`. An argument
+//! list cannot, so a job with the variable in an argument list runs only on nodes that have a
+//! shared directory.
 
 use super::{Gang, Variable};
 use yard_common::spec::JobSpec;
@@ -14,7 +15,7 @@ pub const SHARED_TEMP_VARIABLE: &str = "YARD_SHARED_TEMP";
 /// The name of the variable in scripts that were written for Azure Batch AI.
 const BATCH_AI_SHARED_TEMP_VARIABLE: &str = "AZ_BATCHAI_SHARED_JOB_TEMP";
 
-/// Whether the job cannot run without the directory.
+/// Whether the job can run only on nodes that have a shared directory.
 pub(crate) fn needs_shared_directory(spec: &JobSpec) -> bool {
     let placeholder = format!("${{{SHARED_TEMP_VARIABLE}}}");
     let mut arguments = all_commands(spec).flat_map(|command| match command {
@@ -24,7 +25,8 @@ pub(crate) fn needs_shared_directory(spec: &JobSpec) -> bool {
     arguments.any(|argument| argument.as_str().contains(&placeholder))
 }
 
-/// The variables that hold the directory's path, if the job mentions it and the gang has one.
+/// The variables that hold the temporary directory's path. Empty unless the job mentions one of
+/// them and the gang's nodes have a shared directory.
 pub(super) fn variables(spec: &JobSpec, gang: &Gang<'_>) -> Vec<Variable> {
     let has_mention = |text: &str| {
         text.contains(SHARED_TEMP_VARIABLE) || text.contains(BATCH_AI_SHARED_TEMP_VARIABLE)

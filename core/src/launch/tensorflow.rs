@@ -24,9 +24,9 @@ pub(super) const TENSORFLOW: Launcher = Launcher {
 const CHIEF_TASK_TYPES: [&str; 2] = ["chief", "master"];
 /// All task types that train.
 const TRAINING_TASK_TYPES: [&str; 3] = ["chief", "master", "worker"];
-/// The distance between the ports of ranks at one address. A small distance would collide with the
-/// ports of other jobs: consecutive allocations have consecutive ports, and often run on the same
-/// node.
+/// The distance between the ports of ranks at one address, if the job sets no port. A small
+/// distance would collide with the ports of other jobs: consecutive allocations have consecutive
+/// ports, and often run on the same node.
 const PORT_STRIDE: u64 = 1_009;
 
 /// A rank, which TensorFlow calls a task of its cluster.
@@ -62,6 +62,8 @@ fn tensorflow_tasks<'a>(spec: &'a JobSpec, gang: &Gang<'a>) -> Vec<TensorflowTas
                     port.saturating_add(earlier_rank_count).to_string()
                 }
                 (earlier_rank_count, None) => {
+                    // The default port is derived from the allocation id, so shifting the id shifts
+                    // the port.
                     let offset = PORT_STRIDE * u64::from(earlier_rank_count);
                     let shifted_allocation = AllocationId(gang.allocation.0.wrapping_add(offset));
                     default_port(shifted_allocation).to_string()

@@ -142,6 +142,7 @@ fn an_attempt_is_stopped_after_the_stall_timeout_of_its_job() {
     assert_eq!(status.phase.state(), TaskState::Backoff, "a stall uses a user retry");
 }
 
+/// Maintenance is a planned stop of the agent, during which it cannot report activity.
 #[test]
 fn the_stall_timeout_is_deferred_while_the_agent_is_in_maintenance() {
     let mut cluster = TestCluster::new();

@@ -1,5 +1,6 @@
-//! Histories of a correct cluster must pass both checkers: the replay of the log (`replay`), and
-//! the linearizability check of each job and GPU (`objects`).
+//! A *history* is the record of the clients' calls and their replies. The histories of a correct
+//! cluster must pass both checkers: the replay of the Raft log (`replay`), and the linearizability
+//! check of each job and GPU (`objects`).
 
 use super::reference::generate_trace;
 use yard_integration::linearizability::SearchLimits;

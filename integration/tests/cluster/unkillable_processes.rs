@@ -20,7 +20,7 @@ fn unkillable_process_is_reported_and_keeps_its_resources_as_root() {
     fs::write(&job_file, job_yaml).expect("a file can be written");
     let submission = cluster.yard(&["submit", &job_file.display().to_string()]).run_ok();
     let hung_job = submission.stdout.trim().to_string();
-    // The process becomes unkillable only once the file system has read its request.
+    // The process becomes unkillable only once the FUSE server has received the process's request.
     await_true("the job is blocked on the file system", || filesystem.has_pending_request());
     cluster.yard(&["cancel", &hung_job]).run_ok();
     let node_details = await_some("the node reports the unkillable process", || {

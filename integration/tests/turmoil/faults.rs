@@ -50,18 +50,20 @@ pub(crate) enum FaultEvent {
 pub(crate) const FAULT_PERIOD_MS: u64 = 10_000;
 /// The maximum latency of messages without a fault.
 pub(crate) const NORMAL_LATENCY_MAX_MS: u64 = 4;
+/// The length of an array that is indexed by coordinator ids, which start at 1.
+const MEMBER_ARRAY_LEN: usize = MEMBER_COUNT as usize + 1;
 
-/// The faults of a seed, each with its time in milliseconds since the cluster formed, in order.
-/// Every fault ends within [`FAULT_PERIOD_MS`].
+/// The fault events of the run with this seed, in order, each with its time in milliseconds since
+/// the cluster formed. Every crash, partition and other outage ends within [`FAULT_PERIOD_MS`].
 pub(crate) fn random_schedule(seed: u64) -> Vec<(u64, FaultEvent)> {
     let mut rng = SeededRng::new(seed, "faults");
     let mut schedule = Vec::new();
     let mut at_ms = 1_000;
     // When the current fault of each coordinator, node and link ends. None of them gets a new fault
     // before then.
-    let mut member_healthy_at_ms = [0; MEMBER_COUNT as usize + 1];
+    let mut member_healthy_at_ms = [0; MEMBER_ARRAY_LEN];
     let mut node_healthy_at_ms = [0; NODE_COUNT as usize];
-    let mut link_healthy_at_ms = [[0; MEMBER_COUNT as usize + 1]; MEMBER_COUNT as usize + 1];
+    let mut link_healthy_at_ms = [[0; MEMBER_ARRAY_LEN]; MEMBER_ARRAY_LEN];
     loop {
         at_ms += rng.in_range(50, 1_500);
         if at_ms + 50 > FAULT_PERIOD_MS {
@@ -99,8 +101,7 @@ pub(crate) fn random_schedule(seed: u64) -> Vec<(u64, FaultEvent)> {
             ),
             7 if link_healthy_at_ms.iter().flatten().all(|healthy_ms| *healthy_ms <= at_ms) => {
                 add_outage(FaultEvent::Isolate(member), FaultEvent::Rejoin(member));
-                link_healthy_at_ms =
-                    [[end_at_ms + 1; MEMBER_COUNT as usize + 1]; MEMBER_COUNT as usize + 1];
+                link_healthy_at_ms = [[end_at_ms + 1; MEMBER_ARRAY_LEN]; MEMBER_ARRAY_LEN];
             }
             8 => add_outage(
                 FaultEvent::SetMaxLatency(rng.in_range(10, 60)),
@@ -115,10 +116,8 @@ pub(crate) fn random_schedule(seed: u64) -> Vec<(u64, FaultEvent)> {
             12 => schedule.extend(random_node_outage(&mut rng, at_ms, &mut node_healthy_at_ms)),
             13 if member_healthy_at_ms[member as usize] <= at_ms => {
                 schedule.push((at_ms, FaultEvent::FailDisk(member, rng.in_range(1, 40))));
-                schedule.push((
-                    end_at_ms,
-                    FaultEvent::Kill(member, Crash::LoseRandomly(rng.next_u64())),
-                ));
+                let crash = Crash::LoseRandomly(rng.next_u64());
+                schedule.push((end_at_ms, FaultEvent::Kill(member, crash)));
                 schedule.push((end_at_ms, FaultEvent::Restart(member)));
                 member_healthy_at_ms[member as usize] = end_at_ms + 1;
             }
@@ -126,14 +125,12 @@ pub(crate) fn random_schedule(seed: u64) -> Vec<(u64, FaultEvent)> {
         }
         // If the last event ends a fault of a link, that link is unavailable for new faults until
         // then.
-        if matches!(
-            schedule.last(),
-            Some((_, FaultEvent::ReleaseMessages(..) | FaultEvent::Heal(..)))
-        ) {
+        let last_event = schedule.last().map(|(_, event)| *event);
+        if matches!(last_event, Some(FaultEvent::ReleaseMessages(..) | FaultEvent::Heal(..))) {
             link_healthy_at_ms[lower_id][higher_id] = end_at_ms + 1;
         }
     }
-    // The sort is stable, so faults with the same time keep their order.
+    // The sort is stable, so events with the same time keep their order.
     schedule.sort_by_key(|(at_ms, _)| *at_ms);
     schedule
 }

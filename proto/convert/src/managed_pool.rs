@@ -14,8 +14,8 @@ use yard_core::state::State;
 use yard_proto::convert::ConvertError;
 use yard_proto::v1;
 
-/// Converts a managed pool at the cluster time `now_ms`, for a list of pools. Fields that such a
-/// list does not include keep their defaults. Returns `None` if the pool is not managed.
+/// Converts a managed pool at the cluster time `now_ms`. Sets only the fields that are shown when
+/// pools are listed; the others keep their defaults. Returns `None` if the pool is not managed.
 #[must_use]
 pub fn managed_pool_to_proto(state: &State, id: PoolId, now_ms: u64) -> Option<v1::ManagedPool> {
     let pool = state.managed_pools.get(&id)?;
@@ -75,7 +75,7 @@ pub fn managed_pool_to_proto(state: &State, id: PoolId, now_ms: u64) -> Option<v
             .filter(|remaining_ms| *remaining_ms > 0),
         time: Some(state.machine_time(id, now_ms).to_proto()),
         hourly_micros: hourly_price_micros,
-        // The number of initial machines that have yet to be ordered.
+        // The number of machines that have yet to be ordered for the pool's initial size.
         initial: pool.initial_machines_remaining,
         waste: Some(pool_waste_to_proto(pool, now_ms)),
         failed_gangs: state
@@ -95,15 +95,17 @@ fn shape_status(
     choice: &ShapeChoice,
     info: &ShapeInfo,
 ) -> v1::ShapeStatus {
-    let source = info.measured_machine.as_ref();
+    let measured_machine = info.measured_machine.as_ref();
     let description = info.described_resources.as_ref();
     v1::ShapeStatus {
         name: choice.name.to_string(),
         described: description.and_then(|result| result.as_ref().ok()).map(ToProto::to_proto),
         error: description.and_then(|result| result.as_ref().err()).map(ToProto::to_proto),
         measured: info.measured_resources.as_ref().map(ToProto::to_proto),
-        measured_machine: source.map(|source| source.name.to_string()).unwrap_or_default(),
-        measured_wall_ms: source.map(|source| source.wall_ms),
+        measured_machine: measured_machine
+            .map(|machine| machine.name.to_string())
+            .unwrap_or_default(),
+        measured_wall_ms: measured_machine.map(|machine| machine.wall_ms),
         missing_gpus: state.missing_gpus(pool, &choice.name).as_ref().map(ToProto::to_proto),
     }
 }

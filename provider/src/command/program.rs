@@ -13,7 +13,7 @@ use tokio::process::{Child, Command};
 use tokio::time::timeout;
 use yard_core::provision::ProviderError;
 
-/// The size limit of a response. A program that writes more is killed.
+/// The size limit of stdout, which is the program's response. A program that writes more is killed.
 pub(super) const STDOUT_BYTES_MAX: usize = 4 << 20;
 /// How much of the end of stderr is kept.
 const STDERR_BYTES_MAX: usize = 16 * 1024;
@@ -39,7 +39,8 @@ pub(super) struct Output {
     status: ExitStatus,
 }
 
-/// A running program. If its call is cancelled, dropping this guard kills its process group.
+/// A running program. Dropping this guard kills the program's process group, as happens when
+/// [`Program::run`] is cancelled.
 struct ChildGuard(Child);
 
 impl Drop for ChildGuard {

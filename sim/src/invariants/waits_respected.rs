@@ -3,8 +3,9 @@
 //! tasks. No job gets a node that is drained or not up.
 //!
 //! An allocation that was granted before such a change is *recalled*: its tasks that have not
-//! started are withdrawn. None of them starts once the node's agent has put the desired set with
-//! the recall into effect, or *obeys* it. Part of guarantee P3 (see the parent module).
+//! started are withdrawn. A node *obeys* a desired set once its agent has put that set into effect.
+//! No withdrawn task starts after its node obeys the desired set with the recall. Part of guarantee
+//! P3 (see the parent module).
 
 use super::{ApplyStep, Invariant, Observation};
 use crate::clock::Micros;
@@ -55,6 +56,7 @@ impl WaitsRespected {
             Command::Node(NodeCommand::Drain { node, schedule }) if schedule.delay_ms == 0 => {
                 self.drained_nodes.insert(*node);
             }
+            // A drain with a delay replaces any earlier drain, and is not in effect yet.
             Command::Node(NodeCommand::Drain { node, .. } | NodeCommand::Undrain(node)) => {
                 self.drained_nodes.remove(node);
             }
@@ -70,7 +72,7 @@ impl WaitsRespected {
     }
 
     /// Records the allocations that a command must recall: those of a held or suspended job, of a
-    /// closed queue, or on a node that accepts no more work.
+    /// closed queue, on a node that accepts no more work, or above a new limit.
     fn record_recalls(&mut self, step: &ApplyStep<'_>) {
         let state = step.state;
         let is_out_of_service = |id: &NodeId| {
@@ -94,7 +96,8 @@ impl WaitsRespected {
             _ => (None, None),
         };
         // For a new limit, the state machine chooses which allocations to recall, and only its
-        // choices are recorded here. The invariant `quotas_respected` checks that it recalls enough.
+        // choices are recorded here. The invariant `quotas_respected` checks that enough are
+        // recalled.
         let changes_limit = match step.command {
             Command::Config(ConfigCommand::SetQuota(..)) => true,
             Command::Job(JobCommand::Adjust { adjustment, .. }) => adjustment.running_max.is_some(),

@@ -13,8 +13,8 @@ use yard_core::provision::{GangFailures, ManagedPool, VmState};
 /// The operator fixes the fault once no VM has been created for this long. It is longer than any
 /// timed pause of a pool's circuit breaker.
 const QUIET_PERIOD_MS: u64 = 120 * MINUTE_MS;
-/// The cloud's quota under [`PersistentFault::SmallQuota`]: one VM less than the largest gang
-/// needs.
+/// The cloud's quota under [`PersistentFault::SmallQuota`]: one VM less than the four that the
+/// largest simulated gang needs.
 const SMALL_QUOTA_VMS: usize = 3;
 
 /// A fault of the cloud that does not end without an operator.
@@ -30,7 +30,7 @@ pub(super) enum PersistentFault {
     AtRisk,
     /// VMs are stopped a few seconds after their boot.
     EarlyStops,
-    /// The account's quota is too small for the largest gang.
+    /// The cloud's quota is too small for the largest gang.
     SmallQuota,
     /// The VM image lacks the GPU driver.
     MissingGpuDriver,
@@ -50,7 +50,7 @@ impl PersistentFault {
         PersistentFault::DeletionIgnored,
     ];
 
-    /// The fault's coverage point.
+    /// The name under which the simulator's coverage report counts this fault.
     pub(super) fn coverage_point(self) -> &'static str {
         match self {
             PersistentFault::SomeVmsHang => "trouble_some_hang",

@@ -8,7 +8,7 @@ use yard_autoscaler::decide;
 const POOL_SIZE_MAX: u32 = 1_000;
 const BOOT_DURATION_MS: u64 = 180_000;
 const DAY_MS: u64 = 24 * 3_600_000;
-/// How often each decision is timed. The fastest time counts.
+/// How many times each decision is timed. The fastest time counts.
 const REPETITIONS: u32 = 10;
 
 /// Times [`decide`] on several states. Returns each state's name, and the duration of a decision on

@@ -1,5 +1,5 @@
 //! Locks an entry of the node's cache. Programs that run as the job's user hold the lock while they
-//! fill or use the entry.
+//! fill the entry or start to use it.
 
 use crate::tree::{RemoveOutcome, remove};
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
@@ -9,8 +9,8 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
-/// The name of the marker file that a complete ("whole") entry contains. The file's modification
-/// time is the entry's last use.
+/// The name of the marker file that a complete entry contains. The file's modification time is the
+/// entry's last use.
 pub const COMPLETE_MARKER: &str = "whole";
 
 /// How often a lock is polled while waiting for it with a deadline.
@@ -30,16 +30,16 @@ pub struct LockedEntry {
 }
 
 impl LockedEntry {
-    /// Locks an entry exclusively, and creates it if it is missing. `on_wait` is called if another
-    /// process holds the lock.
-    pub fn lock(directory: &Path, key: &str, on_wait: impl FnMut()) -> io::Result<LockedEntry> {
-        LockedEntry::create_and_lock(directory, key, (File::try_lock, &File::lock), on_wait)
+    /// Locks the entry `key` in `cache_dir` exclusively, and creates it if it is missing. `on_wait`
+    /// is called if another process holds the lock.
+    pub fn lock(cache_dir: &Path, key: &str, on_wait: impl FnMut()) -> io::Result<LockedEntry> {
+        LockedEntry::create_and_lock(cache_dir, key, (File::try_lock, &File::lock), on_wait)
     }
 
     /// Like [`LockedEntry::lock`], but fails with `TimedOut` if the lock is still held at
     /// `deadline`.
     pub fn lock_until(
-        directory: &Path,
+        cache_dir: &Path,
         key: &str,
         deadline: Instant,
         on_wait: impl FnMut(),
@@ -56,14 +56,14 @@ impl LockedEntry {
                 }
             }
         };
-        LockedEntry::create_and_lock(directory, key, (File::try_lock, &poll_lock), on_wait)
+        LockedEntry::create_and_lock(cache_dir, key, (File::try_lock, &poll_lock), on_wait)
     }
 
     /// Like [`LockedEntry::lock`], but with a shared lock, for entries that several processes may
     /// fill concurrently.
-    pub fn lock_shared(directory: &Path, key: &str) -> io::Result<LockedEntry> {
+    pub fn lock_shared(cache_dir: &Path, key: &str) -> io::Result<LockedEntry> {
         LockedEntry::create_and_lock(
-            directory,
+            cache_dir,
             key,
             (File::try_lock_shared, &File::lock_shared),
             || {},
@@ -71,12 +71,12 @@ impl LockedEntry {
     }
 
     fn create_and_lock(
-        directory: &Path,
+        cache_dir: &Path,
         key: &str,
         (try_lock, blocking_lock): LockFunctions<'_>,
         mut on_wait: impl FnMut(),
     ) -> io::Result<LockedEntry> {
-        let path = directory.join(key);
+        let path = cache_dir.join(key);
         loop {
             match DirBuilder::new().mode(0o700).create(&path) {
                 Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),

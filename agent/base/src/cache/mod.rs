@@ -19,9 +19,9 @@
 //! It is not the same as a locality key.
 //!
 //! **Invariants:** before an assignment uses an entry, it records the key in its shim's directory
-//! while holding the entry's lock. So no entry in use is evicted, and no incomplete entry is
-//! treated as complete. In an account's directory, a process that runs as root opens nothing but
-//! the entries, each by its name, and follows no symlinks.
+//! while holding the entry's lock, so no entry in use is evicted. No incomplete entry is treated as
+//! complete. In an account's directory, a process that runs as root opens nothing but the entries,
+//! each by its name, and follows no symlinks.
 
 mod entry;
 mod eviction;

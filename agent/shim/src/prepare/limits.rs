@@ -1,4 +1,5 @@
-//! Creates the assignment's cgroup, and computes the per-process limits that this node allows.
+//! Creates the assignment's cgroup, computes the per-process limits that this node allows, and
+//! restricts outgoing connections if the pool requires it.
 
 use super::Step;
 use crate::launch::{Sandbox, ShimInput};
@@ -52,6 +53,8 @@ fn create_assignment_cgroup(sandbox: &Sandbox) -> Result<Cgroup, PrepareError> {
         },
     };
     let cgroup = settings.cgroups().create_cgroup(&assignment_tag(*id), &limits)?;
+    // For a worker of a batch scoring job, the OOM killer must kill single processes, not the whole
+    // cgroup.
     if sandbox.launch.worker.is_some() {
         cgroup.disable_oom_group()?;
     }

@@ -35,8 +35,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// message.
 const PAGE_LINK_BYTES_MAX: usize = 256 * 1024;
 
-/// Resolves a requested root and path. Returns the base directory, the creator of its entries, and
-/// the path relative to the base directory.
+/// Resolves a requested root and path. Returns the base directory, who creates the entries in it
+/// (the agent or the job), and the path relative to the base directory.
 fn resolve_root(
     attempt_ref: &AttemptRef,
     root: FileRoot,
@@ -84,7 +84,7 @@ fn resolve_root(
 
 /// Lists a directory, sorted by name.
 pub(super) async fn handle_list(
-    shared: &Arc<SessionState>,
+    session: &Arc<SessionState>,
     request: ListDirectoryRequest,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
@@ -93,9 +93,9 @@ pub(super) async fn handle_list(
         let after_name = request.after_name;
         let count_max = request.entries_max;
         let operation = Operation::List { path, after_name, count_max };
-        return run_on_volume(shared, volume, operation, replies, None).await;
+        return run_on_volume(session, volume, operation, replies, None).await;
     }
-    let attempt_ref = AttemptRef::new(shared, request.assignment)?;
+    let attempt_ref = AttemptRef::new(session, request.assignment)?;
     let (base_path, creator, path) = resolve_root(&attempt_ref, request.root(), &request.path)?;
     let read_directory = run_blocking(move || {
         let directory = SafeRoot::open(&base_path, creator)?.open_directory(&path)?;
@@ -114,8 +114,8 @@ pub(super) async fn handle_list(
     Ok(replies.send(Reply::Files(list)).await?)
 }
 
-/// Lists up to `count_max` entries whose names sort after `after_name`; 0 selects the default
-/// limit. Names that are not UTF-8 are escaped.
+/// Lists up to `count_max` entries whose names sort after `after_name`. A `count_max` of 0 means
+/// [`FILE_ENTRIES_MAX`]. Names that are not UTF-8 are escaped.
 pub(super) fn list_entries(
     directory: &File,
     after_name: &str,
@@ -235,16 +235,16 @@ impl FileReader {
 
 /// Sends the bytes of a file. With `follow`, also sends appended data until the attempt finishes.
 pub(super) async fn handle_read(
-    shared: &Arc<SessionState>,
+    session: &Arc<SessionState>,
     request: FileContentsRequest,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
     let FileContentsRequest { offset, len, follow: should_follow, .. } = request;
     if let Some(volume) = request.volume {
         let operation = Operation::Read { path: request.path, offset, len, should_follow };
-        return run_on_volume(shared, volume, operation, replies, None).await;
+        return run_on_volume(session, volume, operation, replies, None).await;
     }
-    let mut attempt_ref = AttemptRef::new(shared, request.assignment)?;
+    let mut attempt_ref = AttemptRef::new(session, request.assignment)?;
     let (base_path, creator, path) = resolve_root(&attempt_ref, request.root(), &request.path)?;
     let open_reader = move || FileReader::open(SafeRoot::open(&base_path, creator)?, path, offset);
     let mut reader = run_blocking(open_reader).await?;
@@ -287,14 +287,14 @@ pub(super) async fn handle_read(
 
 /// Receives files for a running attempt or a volume.
 pub(super) async fn handle_write(
-    shared: &Arc<SessionState>,
+    session: &Arc<SessionState>,
     request: StartUploadRequest,
     replies: &ReplySender,
     upload_stream: &mut Streaming<CoordinatorDataMessage>,
 ) -> Result<(), ServeError> {
     if let Some(volume) = request.volume {
         return run_on_volume(
-            shared,
+            session,
             volume,
             Operation::Write(request.path),
             replies,
@@ -302,7 +302,7 @@ pub(super) async fn handle_write(
         )
         .await;
     }
-    let attempt_ref = AttemptRef::new(shared, request.assignment)?;
+    let attempt_ref = AttemptRef::new(session, request.assignment)?;
     if request.root() == FileRoot::Logs {
         return Err(
             DataError::not_allowed("only the job's ranks can write to the log directory").into()
@@ -334,7 +334,7 @@ pub(super) async fn handle_write(
         .map(|identity| (identity.uid, identity.gid, identity.groups));
     let base = BaseDir::Attempt(base_path.to_string_lossy().into_owned());
     let file_request = FileRequest { base, identity, operation: Operation::Write(path) };
-    run_helper(&shared.agent_executable, &file_request, None, replies, Some(upload_stream)).await
+    run_helper(&session.agent_executable, &file_request, None, replies, Some(upload_stream)).await
 }
 
 #[cfg(test)]

@@ -210,7 +210,8 @@ pub fn warnings<'a>(tasks: impl IntoIterator<Item = &'a TaskMetrics>) -> Vec<Str
     tasks_by_warning.into_iter().take(WARNINGS_SHOWN_MAX).map(warning_line).collect()
 }
 
-/// The warnings of a task from a coordinator of any version.
+/// A task's warnings, each with whether it is about batch scoring. If the coordinator did not send
+/// that flag, it is derived from the text.
 fn classified_warnings(task: &TaskMetrics) -> Vec<MetricsWarning> {
     if task.classified_warnings.is_empty() {
         task.warnings.iter().map(|text| parse_warning_of_older_coordinator(text)).collect()

@@ -1,6 +1,7 @@
 //! Formats API messages as table rows, JSON and text. The functions do no I/O.
 //!
-//! The module names are public API and cannot change. These do not show their subject:
+//! The module names are public API and cannot change. The following modules have names that do not
+//! make their subject clear:
 //!
 //! - [`lease`]: findings about pools whose lease is too long.
 //! - [`lines`]: merges the logs of several ranks.

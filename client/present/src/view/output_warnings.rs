@@ -79,6 +79,8 @@ pub(super) fn output_problems(
         _ => format!("$YARD_OUTPUT_{}", name.to_ascii_uppercase()),
     };
     let are_all_nodes_known = job_rows.iter().all(|row| !row.name.is_empty());
+    // For an array, the response has only the rows that deserve a warning. So an output whose row
+    // has no note is empty.
     if job.is_array && !rows_without_note.is_empty() {
         let tasks: BTreeSet<u32> = rows_without_note.iter().map(|row| row.task).collect();
         let tasks = abbreviated_list(tasks.iter().map(u32::to_string).collect(), job_rows.len());

@@ -1,4 +1,5 @@
-//! Explains why a job waits in managed pools: its VMs are not ready, or none can be ordered.
+//! Explains why a job waits in managed pools: its VMs are not ready, or none can be ordered. A
+//! *wait* (`PoolWait`) is the reason for one pool.
 //!
 //! `PoolWait::machines` is a count whose meaning depends on the kind of wait: the VMs that the job
 //! waits for or needs, those that the pool has, or those that failed in a row.
@@ -244,7 +245,7 @@ fn compare_request_with_shape(misfit: &v1::ShapeMisfit) -> String {
         v1::Unfit::GpuKind | v1::Unfit::GpusEver => compare(requested_gpus, offered_gpus),
         v1::Unfit::Label => format!("its VMs lack the label {}", misfit.missing),
         v1::Unfit::Incapable => format!("its VMs lack the capability {}", misfit.missing),
-        // In a new VM, `Lacks` stands for an unreachable volume.
+        // For a VM that does not exist yet, `Lacks` can only mean an unavailable volume.
         v1::Unfit::Lacks => "a volume of the job is unavailable on its VMs".into(),
         v1::Unfit::NotNamed => "the job names other nodes in place.only_nodes".into(),
         _ => "its VMs do not match the job's constraints".into(),

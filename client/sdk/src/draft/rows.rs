@@ -1,4 +1,5 @@
-//! `--rows-per-task`: groups the rows of `--each`, and uploads each task's rows as a file.
+//! `--rows-per-task`: gives each task several rows of the `--each` table instead of one, and
+//! uploads each task's rows as a file.
 //!
 //! The files are added to the job's code, and the job gets their directory as an input. So the rows
 //! do not count towards the size limit of the spec, and the cluster needs no support for this flag.

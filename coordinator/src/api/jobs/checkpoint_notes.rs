@@ -1,5 +1,8 @@
 //! Warnings at submission about a job's checkpoints, outputs and arguments, and the notes about
 //! checkpoints in `yard why`.
+//!
+//! In the checkpoint mode `simple`, all attempts write to one directory. In the mode `published`,
+//! each attempt has its own, and reports its complete checkpoints.
 
 use crate::api::Api;
 use crate::api::shared::log_replicas::{is_lost_or_removed, may_be_evacuated};
@@ -83,7 +86,8 @@ impl Api {
 }
 
 /// A note for a task that has never reported a checkpoint. `None` unless the missing checkpoint
-/// matters now: a stop is waiting for one, or the next attempt will have none to resume from.
+/// matters now: a stop is waiting for one, or the next attempt will have none to resume from. Also
+/// `None` with `checkpoint.format`, since the shim then finds the checkpoints itself.
 fn no_checkpoint_note(
     state: &State,
     job: &Job,
@@ -203,6 +207,7 @@ fn overlapping_attempts_warning(
     })
 }
 
+/// The warning that the tasks of an array would all use one checkpoint directory.
 fn shared_directory_warning(
     checkpoint: &Checkpoint,
     compiled: &CompiledJob,
@@ -229,6 +234,8 @@ fn shared_directory_warning(
     Some(warning("checkpoint.dir", message, fix))
 }
 
+/// The warning for a resume option whose value is `$YARD_RESUME_FROM`, which is empty in the first
+/// attempt.
 fn empty_resume_path_warning(command: &str) -> Option<Warning> {
     let words: Vec<&str> = command.split([' ', '=']).filter(|word| !word.is_empty()).collect();
     let option = words.windows(2).find_map(|pair| {
@@ -312,6 +319,7 @@ fn script_may_drop_arguments(script: &str) -> bool {
         || !earlier_commands.iter().all(is_setup)
 }
 
+/// A warning for each output with an absolute path, to which all tasks of an array would write.
 fn shared_output_warnings(spec: &JobSpec, compiled: &CompiledJob) -> Vec<Warning> {
     if compiled.array.is_none() || command_text(spec).contains("YARD_TASK_INDEX") {
         return Vec::new();

@@ -39,25 +39,26 @@ impl View {
         node
     }
 
-    /// Removes the jobs, mounts and NFS exports of other workspaces from a node's inventory.
-    pub(crate) fn redact_inventory(&self, inventory: &mut v1::NodeFacts) {
+    /// Removes the jobs, mounts and NFS exports of other workspaces from a node's status report.
+    pub(crate) fn redact_inventory(&self, facts: &mut v1::NodeFacts) {
         let is_visible = |job| self.can_see_job(JobId(job));
-        inventory.stuck.retain(|stuck_processes| is_visible(stuck_processes.job_id));
-        inventory.preparing.retain(|prepare_step| is_visible(prepare_step.job_id));
-        inventory.late.retain(|late_log_export| is_visible(late_log_export.job_id));
+        facts.stuck.retain(|stuck_processes| is_visible(stuck_processes.job_id));
+        facts.preparing.retain(|prepare_step| is_visible(prepare_step.job_id));
+        facts.late.retain(|late_log_export| is_visible(late_log_export.job_id));
         let is_operator = self.has_cluster_role(Role::Operator);
-        for mount in &mut inventory.mounts {
+        for mount in &mut facts.mounts {
             mount.uses.retain(|mount_use| is_visible(mount_use.job_id));
         }
-        inventory.mounts.retain(|mount| is_operator || !mount.uses.is_empty());
+        facts.mounts.retain(|mount| is_operator || !mount.uses.is_empty());
         if !self.has_cluster_role(Role::Viewer) {
-            inventory.conditions.iter_mut().for_each(redact_condition);
+            facts.conditions.iter_mut().for_each(redact_condition);
             let export_names = self.visible_export_names();
-            inventory.served.retain(|directory| export_names.contains(directory.name.as_str()));
+            facts.served.retain(|directory| export_names.contains(directory.name.as_str()));
         }
     }
 
-    /// Removes the paths and job ids from the reason why a machine's evacuation is incomplete.
+    /// For a user without a cluster-wide role, replaces the reason why a machine's evacuation is
+    /// incomplete with a generic one, since the reason may name paths and job ids.
     pub(crate) fn redact_machine(&self, mut machine: v1::Machine) -> v1::Machine {
         if let Some(unsaved) = &mut machine.unsaved
             && !self.has_cluster_role(Role::Viewer)
@@ -67,9 +68,9 @@ impl View {
         machine
     }
 
-    /// A pool without its setup and provisioning settings, and without the names of other
-    /// workspaces' volumes. The mount points of those volumes remain, because every job in the pool
-    /// can see them.
+    /// Converts a pool to a message that omits its setup and provisioning settings, and the names
+    /// of other workspaces' volumes. The mount points of those volumes remain, because every job in
+    /// the pool can see them.
     pub(crate) fn redacted_pool(&self, id: PoolId, pool: &Pool) -> v1::Pool {
         let mut message = yard_convert::pool_to_proto(&self.state, id, pool);
         let mounts = message.settings.as_mut().and_then(|settings| settings.mounts.as_mut());
@@ -100,6 +101,7 @@ impl View {
     }
 }
 
+/// Replaces a condition's reason with a generic one, if it may name a job's path or a volume.
 fn redact_condition(condition: &mut v1::HealthCondition) {
     use v1::ConditionKind as Kind;
     let summary = match condition.kind() {

@@ -2,8 +2,9 @@
 //! read when the node no longer has them. The uploaded code of a job is read in the same way. Each
 //! is stored as a directory tree, whose file list is also called its *manifest*.
 //!
-//! **Invariant.** An agent can only upload outputs of attempts that ran on its own node, so an
-//! earlier attempt cannot overwrite the files of a later one.
+//! **Invariant.** A copy is stored under a *label*: its job, task, attempt, node and output name.
+//! An agent can upload only under the labels of attempts that ran on its own node, so an earlier
+//! attempt cannot overwrite the files of a later one.
 
 use super::log_replicas::{is_removed, may_be_evacuated, ranks_on_node};
 use super::read::View;
@@ -193,8 +194,8 @@ impl Api {
             ..AssignmentRef::default()
         };
         let label = copy_label(NodeId(request.node_id), &assignment, &request.name);
-        let code_tree_hash = Hash::try_from(&request.code_manifest_hash[..]).ok();
-        if label.name.is_empty() && code_tree_hash.is_none() {
+        let code_manifest_hash = Hash::try_from(&request.code_manifest_hash[..]).ok();
+        if label.name.is_empty() && code_manifest_hash.is_none() {
             let listing =
                 self.output_copies.evacuated_listing(label.clone()).await.unwrap_or_default();
             let copies =
@@ -207,23 +208,23 @@ impl Api {
                 ..ReadOutputResponse::default()
             };
         }
-        let hash_and_reader = match code_tree_hash {
-            Some(tree_hash) => {
+        let hash_and_reader = match code_manifest_hash {
+            Some(manifest_hash) => {
                 let reader = self
                     .code_bundles
-                    .open_tree((PrincipalId(request.code_owner_id), tree_hash))
+                    .open_tree((PrincipalId(request.code_owner_id), manifest_hash))
                     .await;
-                reader.unwrap_or_default().map(|reader| (tree_hash, Arc::new(reader)))
+                reader.unwrap_or_default().map(|reader| (manifest_hash, Arc::new(reader)))
             }
             None => self.output_copies.open_copy(label).await.unwrap_or_default(),
         };
-        let Some((tree_hash, reader)) = hash_and_reader else {
+        let Some((manifest_hash, reader)) = hash_and_reader else {
             return ReadOutputResponse::default();
         };
         let data = reader.read_piece(&*self.env, request.offset).await.unwrap_or_default();
         ReadOutputResponse {
             data,
-            manifest_hash: tree_hash.to_vec().into(),
+            manifest_hash: manifest_hash.to_vec().into(),
             ..ReadOutputResponse::default()
         }
     }
@@ -359,8 +360,8 @@ pub(super) struct StoredTreeReader {
     /// The coordinator that served the last chunk. It is tried first, so that reads do not query
     /// all coordinators.
     last_source: Option<MemberId>,
-    /// The hash of the version that is being read; empty until it is known. Chunks of another
-    /// version are ignored.
+    /// The manifest hash of the version of the tree that is being read; empty until it is known.
+    /// Chunks of another version are ignored.
     tree_hash: Bytes,
 }
 
@@ -372,11 +373,11 @@ impl StoredTreeReader {
     /// The chunk at `offset`. Its data is empty if no coordinator has it.
     pub(super) async fn read_chunk(&mut self, offset: u64) -> ReadOutputResponse {
         let request = ReadOutputRequest { offset, ..self.request.clone() };
-        let tree_hash = self.tree_hash.clone();
+        let expected_hash = self.tree_hash.clone();
         let is_usable = |response: &ReadOutputResponse| {
-            let is_same_version = tree_hash.is_empty()
+            let is_same_version = expected_hash.is_empty()
                 || response.manifest_hash.is_empty()
-                || response.manifest_hash == tree_hash;
+                || response.manifest_hash == expected_hash;
             is_same_version && !response.data.is_empty()
         };
         if let Some(last_source) = self.last_source {

@@ -1,5 +1,8 @@
 //! The resource constraints of an explanation: requested and free resources, the jobs that use or
 //! reserve them, and the changes that would let the task start.
+//!
+//! A *group* is the nodes of a gang that have the same role and resources. A node is *eligible* if
+//! some group could use it when it is empty.
 
 use super::what_if;
 use super::{
@@ -115,7 +118,7 @@ impl DryRun<'_> {
                 free_node_count_in_one_domain: None,
                 gpu_node_count: 0,
             };
-            let mut free_by_domain: BTreeMap<&str, u32> = BTreeMap::new();
+            let mut free_count_by_domain: BTreeMap<&str, u32> = BTreeMap::new();
             for (node_id, node) in self.view.nodes.iter() {
                 if node.state == NodeState::Removed {
                     continue;
@@ -132,9 +135,10 @@ impl DryRun<'_> {
                 let topology_level = self.task_shape().selector.required_topology_level.as_ref();
                 if let Some(domain) = topology_level.and_then(|level| fit::label_value(node, level))
                 {
-                    *free_by_domain.entry(domain).or_default() +=
+                    *free_count_by_domain.entry(domain).or_default() +=
                         counts.free_node_count - free_count_before;
-                    counts.free_node_count_in_one_domain = free_by_domain.values().copied().max();
+                    counts.free_node_count_in_one_domain =
+                        free_count_by_domain.values().copied().max();
                 }
             }
             counts
@@ -184,7 +188,8 @@ impl DryRun<'_> {
         counts.max_free_gpu_count = counts.max_free_gpu_count.max(free_gpus.count() as u32);
     }
 
-    /// The jobs that use resources of the nodes that the task could use.
+    /// The jobs that use resources of the eligible nodes, starting with those that use the most
+    /// GPUs. At most [`LISTED_JOBS_OR_RESERVATIONS_MAX`] are returned.
     pub(super) fn occupying_jobs(&self, result: &DryRunResult) -> Vec<OccupyingJob> {
         let eligible_nodes: BTreeSet<NodeId> =
             self.eligible_nodes().map(|(node_id, _)| node_id).collect();

@@ -85,7 +85,7 @@ impl<'a> Linter<'a> {
                 self.report(job_id, ViolationKind::WaitsAlthoughItFits);
             }
             // Later jobs cannot take nodes that accept no tasks, so those need no hold.
-            let is_open = |id: &NodeId| {
+            let accepts_tasks = |id: &NodeId| {
                 self.check_accepts_allocation(*id, &self.view.nodes[*id], job).is_ok()
             };
             let unheld_nodes: Vec<_> =
@@ -93,7 +93,7 @@ impl<'a> Linter<'a> {
             if held_assignment_count == 0
                 && self.active_holds.len() < backfill_depth
                 && unheld_nodes.len() >= needed_node_count
-                && unheld_nodes.iter().any(is_open)
+                && unheld_nodes.iter().any(accepts_tasks)
             {
                 self.report(job_id, ViolationKind::WrongHoldSize(held_assignment_count));
             }
@@ -156,6 +156,8 @@ impl<'a> Linter<'a> {
             let is_capable = |(_, node): &(NodeId, &Node)| {
                 self.could_fit_eventually(job, &demands[FIRST_GROUP], &domain, node)
             };
+            // A claim applies only if the job could start once other jobs finish: it has enough
+            // nodes, and would fit its quotas if they were unused.
             let has_enough_nodes =
                 self.view.nodes.iter().filter(is_capable).count() >= group.nodes_min as usize;
             if has_enough_nodes
@@ -191,7 +193,7 @@ impl<'a> Linter<'a> {
                 && quota_keys.iter().any(|(other_key, ..)| *other_key == key)
         };
         let overtaking_jobs: Vec<_> =
-            self.placements.iter().filter(takes_quota).map(|overtaker| overtaker.job).collect();
+            self.placements.iter().filter(takes_quota).map(|placement| placement.job).collect();
         for overtaker in overtaking_jobs {
             self.report(overtaker, ViolationKind::TakesClaimedQuota(key, job_id));
         }
@@ -254,7 +256,7 @@ impl<'a> Linter<'a> {
     ) -> bool {
         let shape = self.task_shape(job);
         let pools = &self.view.queues[job.queue].settings.pools;
-        let is_in_domain = shape
+        let is_in_topology_domain = shape
             .selector
             .required_topology_level
             .as_ref()
@@ -271,7 +273,7 @@ impl<'a> Linter<'a> {
         });
         node.pool == domain.pool
             && domain.zone.as_ref().is_none_or(|zone| *zone == zone_of(self.view, node))
-            && is_in_domain
+            && is_in_topology_domain
             && has_model
             && ends_before_drain
             && is_schedulable_soon(node, self.now_ms)

@@ -1,5 +1,7 @@
-//! Preemption: stops running attempts (the victims), and holds the freed resources until the
-//! preempting job starts. Each [`Preemption`] in the state is such a hold, for one task.
+//! Preemption: stops running attempts (the victims), and holds the freed resources for the
+//! preempting job until it starts. Each [`Preemption`] in the state is such a *preemption hold*,
+//! for one task. In this file, "hold" always means a preemption hold, not one in the scheduler's
+//! ledger.
 
 use crate::apply::Context;
 use crate::command::{Object, Placement};
@@ -83,8 +85,8 @@ impl State {
 
     /// Whether a job has a task that can use this hold. Each hold needs a queued task of its own,
     /// and `hold_index` is the number of the job's holds that precede this one. The job must also
-    /// still have the revision for which the preemption was planned, and its queue must start
-    /// tasks.
+    /// still have the revision for which the preemption was planned, and its queue must be allowed
+    /// to start tasks.
     fn has_task_for_hold(&self, preemption: &Preemption, hold_index: usize) -> bool {
         self.jobs.get(preemption.job).is_some_and(|job| {
             job.revision == preemption.revision
@@ -149,6 +151,7 @@ impl State {
                 self.sharing.preemptions.remove(key);
             } else if hold.hold_expires_at_ms.is_none() && !has_stopping_victims() {
                 let expires_at_ms = context.now_plus_ms(PREEMPTION_HOLD_MS);
+                // Holds share this timer with reservations.
                 self.timers.set(expires_at_ms, Timer::ReservationReview);
                 let hold = Preemption { hold_expires_at_ms: Some(expires_at_ms), ..hold.clone() };
                 self.sharing.preemptions.insert(*key, hold);

@@ -219,7 +219,7 @@ fn check_dependents(state: &State, checker: &mut Checker) {
     }
 }
 
-/// The index by end time holds exactly the finished jobs.
+/// `State::finished_jobs`, an index by end time, holds exactly the finished jobs.
 fn check_finished_jobs(state: &State, checker: &mut Checker) {
     let index_key = |(id, job): (JobId, &Job)| Some((job.finished_at?.cluster_ms, id));
     let recomputed: BTreeSet<(u64, JobId)> = state.jobs.iter().filter_map(index_key).collect();
@@ -253,8 +253,8 @@ fn check_evictable_jobs(state: &State, checker: &mut Checker) {
     });
 }
 
-/// Each job's request id maps to that job. The indexes by age and by actor list exactly the
-/// requests that created no job.
+/// Checks the table that deduplicates requests. Each job's request id maps to that job. The table's
+/// two indexes, by age and by actor, contain exactly the requests that created no job.
 fn check_dedup(state: &State, checker: &mut Checker) {
     for (id, job) in state.jobs.iter() {
         let record = state.dedup.get(Actor::User(job.owner), job.request_id);

@@ -1,7 +1,8 @@
 //! A state of the lease model, and its transitions.
 //!
-//! An *age* is the number of time steps since an event. The leader *lifts* the members' promises by
-//! giving a live node its next lease, which those promises do not cover.
+//! An *age* is the number of time steps since an event. The *holder* is the node that holds the
+//! lease, and a [`World`] has the parameters of one exploration. The leader *lifts* the members'
+//! promises by giving a live node its next lease, which those promises do not cover.
 
 use super::decision_cache::{DecisionCache, PromiseReply};
 use super::world::{
@@ -53,7 +54,8 @@ pub(crate) enum Transition {
 }
 
 impl ModelState {
-    /// The initial state: the log is empty, and all waits and leases have expired.
+    /// The initial state: the log is empty, and every age is so high that all timeouts and leases
+    /// have expired.
     pub(crate) fn initial(world: &World) -> ModelState {
         let expired_age = world.expired_age();
         let member_state = MemberState {
@@ -176,8 +178,9 @@ impl ModelState {
         bits
     }
 
-    /// Whether the state violates the safety property. Also adds to `coverage_points` the names of
-    /// the noteworthy situations that hold in this state.
+    /// Whether the state violates the safety property: once the node's loss is committed, its lease
+    /// is not held, and its processes are dead. Also adds to `coverage_points` the names of the
+    /// noteworthy situations that hold in this state.
     pub(crate) fn violates_safety(
         &self,
         world: &World,

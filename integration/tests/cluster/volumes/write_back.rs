@@ -1,4 +1,4 @@
-//! Checkpoints on a volume that uploads files after they are closed.
+//! Checkpoints on a write-back volume, which uploads a file only after the file is closed.
 
 use crate::multi_host::hosts::{MultiHostCluster, USER_MACHINE};
 use crate::world::await_true;
@@ -46,18 +46,18 @@ impl Drop for MockServer {
 
 #[test]
 fn a_checkpoint_is_published_only_after_the_volume_has_uploaded_it() {
-    let hosts = MultiHostCluster::start(1);
+    let cluster = MultiHostCluster::start(1);
     let address = Network::address(USER_MACHINE);
-    let received_dir = hosts.home.path("received");
+    let received_dir = cluster.home.path("received");
     fs::create_dir(&received_dir).expect("a directory can be created");
     let mut command = Command::new("python3");
     command.args(["-c", MOCK_SERVER_SCRIPT, &address]).arg(&received_dir);
     let _server = MockServer(command.spawn().expect("Python is installed"));
     await_true("the server listens", || received_dir.join("listening").exists());
     let endpoint = format!("endpoint=http://{address}:9024");
-    hosts.yard(&["mount", "create", "bucket", "gcs", "runs", "-O", &endpoint]).run_ok();
-    // After each of the first two reports, the job lists the objects that the server has received.
-    // The third report must fail, because its checkpoint is still open.
+    cluster.yard(&["mount", "create", "bucket", "gcs", "runs", "-O", &endpoint]).run_ok();
+    // After each of its first two `yard report` calls, the job lists the objects that the server
+    // has received. The third call must fail, because its checkpoint file is still open.
     let job_yaml = format!(
         "resources: {{cpus: 0.1, memory: 64MiB}}
 retry: none
@@ -72,7 +72,7 @@ command: |
 ",
         received_dir.display()
     );
-    let result = hosts.yard_run_command(&job_yaml).run_ok();
+    let result = cluster.yard_run_command(&job_yaml).run_ok();
     assert_eq!(result.stdout, "s1\ns2\n1\n", "{result}");
     result.assert_stderr_has(&["s3 is still open"]);
 }

@@ -1,5 +1,5 @@
-//! The oracle's check of quotas ("limits"), with the usage computed from the allocations. The
-//! oracle computes a task's expected pending reason without the scheduler.
+//! The oracle's check of the limits that quotas set, with the usage computed from the allocations.
+//! The oracle computes a task's expected pending reason without the scheduler.
 
 use super::Oracle;
 use std::collections::BTreeSet;
@@ -146,11 +146,12 @@ impl Oracle<'_> {
         keys.iter().all(|(_, scope, _)| self.state.quota_table.quota(*scope).is_none())
     }
 
-    /// Checks that one more task would exceed the claimed limit in some pool.
+    /// Checks that, in some pool, one more task would exceed the limit that `reported_reason`
+    /// names.
     pub(super) fn check_limit_reason(
         &self,
         job: &Job,
-        claimed_reason: PendingReason,
+        reported_reason: PendingReason,
     ) -> Result<(), String> {
         let pools = self.allowed_pools(job);
         let exceeded_in_pool = |pool: &PoolId| {
@@ -164,7 +165,7 @@ impl Oracle<'_> {
         // The usage of an exclusive job is known only once its nodes are chosen.
         let is_size_unknown =
             self.state.task_shapes.get(job.task_shape_id).is_exclusive && !self.has_no_quota(job);
-        if exceeded_reasons.contains(&claimed_reason) || is_size_unknown {
+        if exceeded_reasons.contains(&reported_reason) || is_size_unknown {
             Ok(())
         } else {
             Err(format!("the limits that it would exceed are {exceeded_reasons:?}"))

@@ -7,17 +7,18 @@ const EXTRAS_AND_GROUPS: &str = "[project.optional-dependencies]\nGPU_x = [\"tor
     all = [\"A[gpu-x,all]\", \"wandb\"]\n\
     [dependency-groups]\ntest = [\"pytest\"]\ndev = [\"ruff\", {include-group = \"test\"}]\n";
 
-/// Writes these files, given as names and contents, and reads the first as the package file.
+/// Writes these files, given as names and contents, and reads the first as the *package file*: the
+/// file that lists a job's Python packages.
 fn read_with_options(
     files: &[(&str, &str)],
     options: &PythonOptions,
 ) -> Result<RequestedPackages, PackageFailure> {
-    let code = tempfile::tempdir().unwrap();
+    let code_dir = tempfile::tempdir().unwrap();
     for (name, text) in files {
-        fs::write(code.path().join(name), text).unwrap();
+        fs::write(code_dir.path().join(name), text).unwrap();
     }
     let (package_file, _) = files[0];
-    RequestedPackages::read(code.path(), package_file, options, &Variables::new())
+    RequestedPackages::read(code_dir.path(), package_file, options, &Variables::new())
 }
 
 /// Like `read_with_options`, with the default options.
@@ -108,7 +109,8 @@ fn an_unknown_extra_or_group_is_refused_and_the_known_ones_are_listed() {
     );
 }
 
-/// `preinstall` lists the requirements that are installed before those of the package file.
+/// `preinstall` lists the requirements that are installed before those of the package file. It
+/// inherits that file's pinned versions and package indexes.
 #[test]
 fn preinstall_inherits_the_pins_and_indexes_of_the_package_file() {
     let read_preinstall = |line: &str| {
@@ -131,6 +133,8 @@ fn preinstall_inherits_the_pins_and_indexes_of_the_package_file() {
     );
 }
 
+/// A file `specifies_index` if it names any package index, and `replaces_index` if that index is
+/// used instead of the default one.
 #[test]
 fn replaced_and_additional_indexes_are_detected() {
     for (section, replaces_index, specifies_index) in [
@@ -186,17 +190,19 @@ fn changing_a_library_on_the_node_changes_the_cache_key() {
 
 #[test]
 fn a_lock_file_that_lacks_a_dependency_is_refused() {
-    let read_lock = |dependencies: &str| {
+    let read_with_dependencies = |dependencies: &str| {
         let pyproject = format!("[project]\nname = \"a\"\ndependencies = [{dependencies}]\n");
-        let lock = "[[package]]\nname = \"ruamel-yaml\"\nversion = \"1\"\nsource.registry = \"a\"";
-        read_packages(&[("uv.lock", lock), ("pyproject.toml", &pyproject)])
+        let lock_text =
+            "[[package]]\nname = \"ruamel-yaml\"\nversion = \"1\"\nsource.registry = \"a\"";
+        read_packages(&[("uv.lock", lock_text), ("pyproject.toml", &pyproject)])
     };
     let packages =
-        read_lock("'Ruamel.YAML[jinja2] >=1', 'pywin32; sys_platform == \"win32\"'").unwrap();
+        read_with_dependencies("'Ruamel.YAML[jinja2] >=1', 'pywin32; sys_platform == \"win32\"'")
+            .unwrap();
     assert_eq!(packages.pins, ["ruamel-yaml==1"]);
     let message = "uv.lock is out of date with pyproject.toml: it has no six; run: uv lock";
     assert_eq!(
-        read_lock("'ruamel_yaml', 'six>=1'").unwrap_err(),
+        read_with_dependencies("'ruamel_yaml', 'six>=1'").unwrap_err(),
         PackageFailure::job_error(message)
     );
 }

@@ -1,5 +1,6 @@
-//! The expected outcome of every public RPC when an admin of one workspace targets another.
-//! `HolderService` is the API for queues, pools and workspaces.
+//! The expected outcome of every public RPC when the caller, an admin of one team's workspace,
+//! targets the workspace of *the other team*. `HolderService` is the API for queues, pools and
+//! workspaces.
 
 use bytes::Bytes;
 use prost::Message;
@@ -25,7 +26,7 @@ pub(super) struct Target {
 /// The expected outcome of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ExpectedOutcome {
-    /// The call is denied, because it needs a cluster-wide role.
+    /// The call is denied, usually because it needs a cluster-wide role.
     Denied,
     /// The call fails exactly as if the target did not exist. A viewer of the target's workspace
     /// gets a different answer.
