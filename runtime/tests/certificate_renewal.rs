@@ -137,12 +137,12 @@ struct Simulation {
 
 fn issue_certificate(
     authority: &Authority,
-    key_request: &KeyWithCsr,
+    key_with_csr: &KeyWithCsr,
     principal: Principal,
     clock_ms: u64,
 ) -> IssuedCertificate {
     authority
-        .issue(key_request.der(), principal, &[], clock_ms, CERTIFICATE_LIFETIME_MS)
+        .issue(key_with_csr.der(), principal, &[], clock_ms, CERTIFICATE_LIFETIME_MS)
         .expect("the CSR is valid")
 }
 
@@ -165,11 +165,11 @@ impl Simulation {
         let mut rng = Rng(seed);
         let authority =
             Authority::create(ClusterId::from_u128(7), START_WALL_MS).expect("the CAs are created");
-        let key_request = KeyWithCsr::new().expect("a key is generated");
+        let key_with_csr = KeyWithCsr::new().expect("a key is generated");
         let mut new_participant = |principal, steps_between_actions| Participant {
             principal,
             machine: Machine::default(),
-            certificate: issue_certificate(&authority, &key_request, principal, START_WALL_MS),
+            certificate: issue_certificate(&authority, &key_with_csr, principal, START_WALL_MS),
             renewal_jitter_seed: rng.next_u64(),
             steps_between_actions,
             last_contact_at_ms: START_WALL_MS,
@@ -190,7 +190,14 @@ impl Simulation {
                 new_participant(principal, steps_between_actions)
             })
             .collect();
-        Simulation { rng, authority, key_request, coordinators, clients, token_recovery_count: 0 }
+        Simulation {
+            rng,
+            authority,
+            key_request: key_with_csr,
+            coordinators,
+            clients,
+            token_recovery_count: 0,
+        }
     }
 
     fn step(&mut self, step_number: u64) {
@@ -230,7 +237,7 @@ impl Simulation {
     /// Lets a coordinator renew its certificate if that is due, and checks that the root user on
     /// its machine can log in.
     fn step_coordinator(&mut self, index: usize, now_ms: u64) {
-        let Simulation { rng, authority, key_request, coordinators, .. } = self;
+        let Simulation { rng, authority, key_request: key_with_csr, coordinators, .. } = self;
         let coordinator = &mut coordinators[index];
         if !coordinator.machine.is_on(now_ms) {
             return;
@@ -238,14 +245,14 @@ impl Simulation {
         let clock_ms = coordinator.machine.clock_ms(now_ms);
         if coordinator.certificate.peer.should_reissue(clock_ms, coordinator.renewal_jitter_seed) {
             coordinator.certificate =
-                issue_certificate(authority, key_request, coordinator.principal, clock_ms);
+                issue_certificate(authority, key_with_csr, coordinator.principal, clock_ms);
         } else if coordinator.machine.has_correct_clock(now_ms) && !rng.one_in(10) {
             // The certificate is unchanged and the clock is correct, so check the login only in one
             // step out of ten.
             return;
         }
         let root_certificate =
-            issue_certificate(authority, key_request, Principal::User(PrincipalId(0)), clock_ms);
+            issue_certificate(authority, key_with_csr, Principal::User(PrincipalId(0)), clock_ms);
         let can_log_in = can_connect(
             authority.trust(),
             (&root_certificate, clock_ms),
@@ -257,7 +264,7 @@ impl Simulation {
     /// Simulates one action of a client: an agent checks its certificate, or a user runs a command.
     /// A client that cannot connect must have been absent for longer than `SAFE_ABSENCE_MS_MAX`.
     fn step_client(&mut self, index: usize, now_ms: u64) {
-        let Simulation { authority, key_request, coordinators, clients, .. } = self;
+        let Simulation { authority, key_request: key_with_csr, coordinators, clients, .. } = self;
         let client = &mut clients[index];
         let clock_ms = client.machine.clock_ms(now_ms);
         let mut has_connected = false;
@@ -281,7 +288,7 @@ impl Simulation {
             has_connected = true;
             if should_renew {
                 let renewed_certificate =
-                    issue_certificate(authority, key_request, client.principal, server_clock_ms);
+                    issue_certificate(authority, key_with_csr, client.principal, server_clock_ms);
                 if renewed_certificate.peer.may_replace(&client.certificate.peer, clock_ms) {
                     client.certificate = renewed_certificate;
                 }
@@ -302,7 +309,7 @@ impl Simulation {
             // Recover with a token from a user who still has access. The root user on a coordinator
             // always has access.
             client.certificate =
-                issue_certificate(authority, key_request, client.principal, now_ms);
+                issue_certificate(authority, key_with_csr, client.principal, now_ms);
             self.token_recovery_count += 1;
         }
     }

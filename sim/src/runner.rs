@@ -59,7 +59,7 @@ pub fn run_seed(seed: u64, should_trace: bool) -> Outcome {
         let message = format!(
             "{commands_applied} commands, {tasks_finished} tasks, {faults_injected} faults"
         );
-        world.record_violation("run_is_full", message);
+        world.record_violation("enough_activity", message);
     }
     Outcome {
         seed,

@@ -1,11 +1,13 @@
 //! The logs of ranks: lists an attempt's streams on this node, and reads them by offset. A *stream*
 //! is the stdout or stderr of one writer, such as a rank. The shim, which receives the ranks'
 //! writes, only appends to the files. So an offset stays valid for the lifetime of the file, even
-//! across agent restarts.
+//! across agent restarts. If the job truncates a file, later bytes continue at the last known
+//! offset.
 //!
 //! A file's size is limited by punching a hole in its middle (`size_limit`), and a sidecar file
-//! records the missing range (`stream_layout`). On file systems without holes, a stream is split
-//! into segments (`segments`). Offsets always refer to the stream, not to the file.
+//! records the missing range (`stream_layout`). On file systems without holes, a stream starts in
+//! its *main file* and continues in segment files (`segments`). Offsets refer to the stream, not to
+//! a file, unless they are named `file_offset`.
 //!
 //! **Invariant:** a file is opened only by a valid stream name, in a directory that jobs cannot
 //! write, and without following symlinks.
@@ -44,9 +46,9 @@ use yard_agent_sys as sys;
 use yard_common::id::{AttemptNumber, JobId, TaskIndex};
 use yard_common::limits::{LOG_READ_BYTES_MAX, LOG_STREAMS_MAX};
 
-/// The name of the file with an attempt's findings ([`yard_core::launch::Finding`]). One node's
-/// finding alone may not justify a warning. So the file is not listed as a stream, and users do not
-/// see it in the logs.
+/// The name of the file with an attempt's findings ([`yard_core::launch::Finding`]). A single
+/// node's finding is not always worth a warning. So the file is not listed as a stream, and users
+/// do not see it in the logs.
 pub const FINDINGS_FILE: &str = "findings";
 
 /// Identifies the writer of a stream.
@@ -323,9 +325,9 @@ impl LogStreamReader {
     }
 }
 
-/// Opens a regular file, and rejects a symlink or special file in its place. Hard links need no
-/// check: only the agent can change this directory entry, and a job may create further links to the
-/// log files that it owns.
+/// Opens a regular file, and rejects a symlink or special file in its place. The number of hard
+/// links is not checked: only the agent can change this directory entry, and it is harmless if a
+/// job creates further links to a log file, which it owns.
 fn open_regular_file(path: &Path, options: &mut OpenOptions) -> io::Result<File> {
     // Opening a FIFO must not block.
     let flags = nix::libc::O_NOFOLLOW | nix::libc::O_NONBLOCK | nix::libc::O_NOCTTY;

@@ -71,7 +71,8 @@ impl EventLoop {
         }
     }
 
-    /// Starts the assignment's shim, unless its stages or its preflight check must run first.
+    /// Starts the assignment's shim, unless the assignment must first wait for its stages (data
+    /// transfers) or its preflight check (a health check of the node).
     fn prepare_assignment(&mut self, id: AssignmentId) {
         if self.shims.contains_key(&id) {
             return;
@@ -188,7 +189,8 @@ impl EventLoop {
             });
             self.record_released(shim_input);
         }
-        // The shim directory is removed last: while it exists, the next agent repeats this cleanup.
+        // The shim directory is removed last: while it exists, a restarted agent repeats this
+        // cleanup.
         let is_releasing_stages = self.request_stage_release(id, shim_input.as_ref());
         if !is_releasing_stages {
             self.cleaner.remove(&self.paths.shim_dir(id));
@@ -236,14 +238,11 @@ impl EventLoop {
             FromShim::Started(started_task_count) => {
                 self.on_shim_event(id, ShimEvent::Started(started_task_count));
             }
-            FromShim::Exited(first_chain_position, task_exits) => {
+            FromShim::Exited(first_position, task_exits) => {
                 let exits: Vec<ObservedExit> =
                     task_exits.into_iter().map(ObservedExit::from).collect();
                 self.request_check_after_failure(id, &exits);
-                self.on_shim_event(
-                    id,
-                    ShimEvent::Exited { first_position: first_chain_position, exits },
-                );
+                self.on_shim_event(id, ShimEvent::Exited { first_position, exits });
             }
             FromShim::Checkpoint(report) => self.inputs.push_back(Input::Checkpoint(id, report)),
             FromShim::CheckpointProgress => self.inputs.push_back(Input::CheckpointProgress(id)),

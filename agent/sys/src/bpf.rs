@@ -11,7 +11,7 @@ pub(crate) type Instruction = [u8; 8];
 
 // Opcodes.
 const LOAD_WORD: u8 = 0x61;
-/// Compares 32 bits, since the 64-bit comparison would sign-extend the value.
+/// Compares 32 bits, since the 64-bit comparison would sign-extend the instruction's constant.
 const SKIP_UNLESS_EQUAL: u8 = 0x56;
 const MOVE_IMMEDIATE: u8 = 0xb7;
 const EXIT: u8 = 0x95;
@@ -216,7 +216,7 @@ fn attached_programs(cgroup: BorrowedFd<'_>, hook: Hook) -> io::Result<Vec<Owned
         flags: [u32; 2],
         ids_ptr: u64,
         program_count: u32,
-        /// Newer kernels write further fields, even if the call passes a smaller size.
+        /// Space for the further fields that newer kernels write, whatever size the caller passes.
         reserved: [u32; 9],
     }
     let mut ids = [0_u32; PROGRAMS_MAX];

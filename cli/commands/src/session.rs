@@ -78,7 +78,8 @@ pub(crate) async fn connect(global_args: &GlobalArgs) -> Result<Cluster, Error> 
     Cluster::connect_with(options).await
 }
 
-/// Prints the SDK's message for the user on standard error. Omits the message about a small upload.
+/// Prints the SDK's message for the user (which the SDK calls a `Notice`) on standard error. Omits
+/// the message about a small upload.
 pub(crate) fn print_sdk_message(message: SdkMessage) {
     if !matches!(message, SdkMessage::Uploading { bytes, .. } if bytes < UPLOAD_NOTE_BYTES_MIN) {
         print_message(&message.to_string());

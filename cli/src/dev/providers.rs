@@ -219,7 +219,8 @@ async fn write_token(client: &Client, name: &str, directory: &Path) -> Result<()
         .map_err(|error| Failure::local(&error, ""))
 }
 
-/// Opens the VM store of a provider, and lists its keys; `None` if the provider was never used.
+/// Opens a provider's store of VMs, and lists the key of each VM; `None` if the provider was never
+/// used.
 fn open_vm_store(layout: &Layout, name: &str) -> Result<Option<(VmStore, Vec<VmKey>)>, Failure> {
     let directory = layout.data_dir(&component_name(name));
     let open = || {

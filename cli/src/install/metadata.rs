@@ -1,7 +1,8 @@
 //! `yard provider install --restrict-metadata`: a firewall rule that lets only root and the
 //! provider reach the metadata service, which gives the VM's cloud identity to any process.
 //!
-//! The rule has a unit of its own, because the identity exists even while the provider is stopped.
+//! The rule has a systemd unit of its own, because the identity exists even while the provider is
+//! stopped.
 
 use super::plan::Step;
 use super::{UNITS_DIR, WANTS_DIR_NAME, systemd};

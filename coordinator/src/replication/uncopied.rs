@@ -34,23 +34,24 @@ pub(crate) struct UncopiedJobs {
 
 /// The jobs whose files would be lost with a node.
 pub(crate) async fn uncopied_on_node(
-    member: &Arc<LocalCoordinator>,
+    coordinator: &Arc<LocalCoordinator>,
     node: NodeId,
 ) -> Result<UncopiedJobs, ReplicationError> {
-    let survey = survey(member).await?;
+    let survey = survey(coordinator).await?;
     let scope = UncopiedScope { node: Some(node), includes_logs: true };
-    let items = find_candidates(member, &survey, scope).await?.remove(&node).unwrap_or_default();
-    Ok(confirm_with_node(member, node, items, UncopiedData::is_expected_on_node).await)
+    let items =
+        find_candidates(coordinator, &survey, scope).await?.remove(&node).unwrap_or_default();
+    Ok(confirm_with_node(coordinator, node, items, UncopiedData::is_expected_on_node).await)
 }
 
 /// For each node, the jobs whose outputs a backup would lack because no coordinator has a copy.
 /// Damaged copies are reported separately.
 pub(crate) async fn uncopied_outputs(
-    member: &Arc<LocalCoordinator>,
+    coordinator: &Arc<LocalCoordinator>,
     survey: &Survey,
 ) -> Result<Vec<UncopiedJobs>, ReplicationError> {
     let mut confirmations = Vec::new();
-    for (node, mut items) in find_candidates(member, survey, UncopiedScope::default()).await? {
+    for (node, mut items) in find_candidates(coordinator, survey, UncopiedScope::default()).await? {
         items.retain(|item| !item.is_damaged);
         // If the node does not respond, guess. A node that still exists may hold its own part of an
         // output, such as a shard, so include every output for which it may have files. For a
@@ -62,18 +63,20 @@ pub(crate) async fn uncopied_outputs(
         } else {
             UncopiedData::is_expected_assuming_one_writer
         };
-        confirmations.push(confirm_with_node(member, node, items, fallback_filter));
+        confirmations.push(confirm_with_node(coordinator, node, items, fallback_filter));
     }
     Ok(stream::iter(confirmations).buffer_unordered(QUERIED_NODES_MAX).collect().await)
 }
 
 /// The jobs that probably have outputs without a copy. This queries no node.
 pub(super) async fn jobs_likely_uncopied(
-    member: &Arc<LocalCoordinator>,
+    coordinator: &Arc<LocalCoordinator>,
     survey: &Survey,
 ) -> Result<BTreeSet<JobId>, ReplicationError> {
-    let candidates =
-        find_candidates(member, survey, UncopiedScope::default()).await?.into_values().flatten();
+    let candidates = find_candidates(coordinator, survey, UncopiedScope::default())
+        .await?
+        .into_values()
+        .flatten();
     Ok(candidates
         .filter(|item| item.is_expected_assuming_one_writer() && !item.is_damaged)
         .map(|item| item.label.job)
@@ -83,7 +86,7 @@ pub(super) async fn jobs_likely_uncopied(
 /// Finds, for each node, the outputs and logs in the attempt history for which a survey has no
 /// intact copy.
 pub(super) async fn find_candidates(
-    member: &Arc<LocalCoordinator>,
+    coordinator: &Arc<LocalCoordinator>,
     survey: &Survey,
     scope: UncopiedScope,
 ) -> Result<BTreeMap<NodeId, Vec<UncopiedData>>, ReplicationError> {
@@ -99,27 +102,27 @@ pub(super) async fn find_candidates(
             Item::Key(_) | Item::Attempt(..) | Item::Code(..) => continue,
         };
     }
-    let member_for_thread = Arc::clone(member);
+    let coordinator_for_thread = Arc::clone(coordinator);
     let state = survey.state.clone();
-    let wall_ms = member.env.wall_ms();
+    let wall_ms = coordinator.env.wall_ms();
     let scan_history = move || {
         Ok::<_, ReplicationError>(
-            member_for_thread.attempts.find_uncopied(&state, &copies, scope, wall_ms),
+            coordinator_for_thread.attempts.find_uncopied(&state, &copies, scope, wall_ms),
         )
     };
-    run_blocking(&*member.env, scan_history).await
+    run_blocking(&*coordinator.env, scan_history).await
 }
 
 /// Returns the jobs of those `items` that the node has. If it does not respond, `fallback_filter`
 /// selects the items instead.
 async fn confirm_with_node(
-    member: &LocalCoordinator,
+    coordinator: &LocalCoordinator,
     node: NodeId,
     items: Vec<UncopiedData>,
     fallback_filter: fn(&UncopiedData) -> bool,
 ) -> UncopiedJobs {
     let should_copy_again = false;
-    let present_positions = query_node(member, node, &items, should_copy_again).await;
+    let present_positions = query_node(coordinator, node, &items, should_copy_again).await;
     let mut uncopied =
         UncopiedJobs { is_confirmed: present_positions.is_some(), ..UncopiedJobs::default() };
     for (position, item) in items.iter().enumerate() {
@@ -143,13 +146,13 @@ async fn confirm_with_node(
 /// `should_copy_again`, the node also sends the files to the coordinators. Returns `None` if the
 /// node is down, does not respond, or has an agent that is too old.
 pub(super) async fn query_node(
-    member: &LocalCoordinator,
+    coordinator: &LocalCoordinator,
     node: NodeId,
     items: &[UncopiedData],
     should_copy_again: bool,
 ) -> Option<BTreeSet<usize>> {
     let is_up = {
-        let (_, state) = member.raft.state();
+        let (_, state) = coordinator.raft.state();
         state.nodes.get(node).is_some_and(|record| record.state == NodeState::Up)
     };
     if !is_up {
@@ -164,7 +167,7 @@ pub(super) async fn query_node(
         };
         let call = async {
             let result = call_agent(
-                member,
+                coordinator,
                 node,
                 None,
                 coordinator_data_message::Payload::FindUncopied(request),

@@ -42,8 +42,8 @@ struct PendingRequest {
     user: Option<PrincipalId>,
     expires_at_ms: u64,
     request: coordinator_data_message::Payload,
-    /// The messages to the agent that follow the request: the rest of the response stream of the
-    /// agent's RPC. The end of this stream cancels the request.
+    /// The messages that are sent to the agent after the request. The end of this stream cancels
+    /// the request.
     follow_up: ResponseStream<CoordinatorDataMessage>,
     response_tx: oneshot::Sender<AgentResponseStream>,
 }
@@ -286,7 +286,7 @@ pub(crate) async fn serve_data_stream(
             () = stop.cancelled() => (),
         }
     };
-    // The end of this stream signals to the agent that the request is cancelled.
+    // When this stream ends, the agent treats the request as cancelled.
     let follow_up = pending_request.follow_up.take_until(Box::pin(cancelled_or_stopped));
     Ok(Box::pin(stream::iter([Ok(request_message)]).chain(follow_up)))
 }

@@ -16,8 +16,8 @@ use yard_scheduler::{NewMachines, forecast};
 pub struct Demand {
     /// The machines to order, most urgent first. Together they stay within each pool's maximum.
     pub order_requests: Vec<OrderRequest>,
-    /// Machines that waiting jobs rely on, including those in `drains_to_cancel`. None of them may
-    /// be removed as idle.
+    /// Machines that waiting jobs rely on, including `machines_to_undrain`. None of them may be
+    /// removed as idle.
     pub needed_machines: BTreeSet<MachineId>,
     /// Machines that are draining because they were idle, and that waiting jobs can use.
     pub drains_to_cancel: Vec<MachineId>,

@@ -1,8 +1,8 @@
 //! Paths that a job did not find on a node. Other nodes are asked to check the path: if they have
 //! it, the node is at fault and the task is retried elsewhere; otherwise the job is at fault.
 //!
-//! Path checks are part of a node's desired set, so a check is sent by incrementing that set's
-//! generation.
+//! A node receives its path checks whenever its desired set gets a new generation. So this module
+//! sends a check by incrementing the node's generation.
 
 use super::Context;
 use crate::feature;
@@ -17,8 +17,9 @@ use yard_common::id::{AllocationId, JobId, NodeId, TaskRange};
 use yard_common::state::NodeState;
 
 impl State {
-    /// Records that tasks failed on a missing path, requests checks of it, and decides whether they
-    /// are retried on another node. Returns `None` if the ordinary retry rules apply.
+    /// Records that tasks failed on a missing path, requests checks of that path, and decides
+    /// whether the tasks are retried on another node. Returns `None` if the ordinary retry rules
+    /// apply.
     pub(super) fn handle_missing_path(
         &mut self,
         context: &mut Context,
@@ -44,8 +45,8 @@ impl State {
             self.resend_path_check(context, path_index);
         }
         self.set_missing_path_timer(context.now_ms);
-        // Ask further nodes if too few were asked so far. Also ask each time that another node is
-        // blamed, because it may turn out that most nodes lack the path.
+        // Ask further nodes if too few were asked so far. Also ask whenever a node is blamed for
+        // the first time, because it may turn out that most nodes lack the path.
         let is_node_fault =
             self.missing_path_blame(path_index, job_id, context.now_ms) == PathBlame::Node;
         if is_first_miss_on_node && is_node_fault

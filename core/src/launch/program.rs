@@ -56,7 +56,8 @@ fn compile_shell_text(spec: &JobSpec, source: &str, args: &[&str]) -> Program {
         .iter()
         .any(|argument| Interpreter::of(argument).is_some_and(Interpreter::is_shell));
     let trimmed_source = source.trim();
-    // Append the arguments to a single line as `"$@"`, so that the shell does not parse them.
+    // If the text is a single line, append `"$@"` to it. The command then receives the arguments
+    // without the shell parsing them.
     let text: Box<str> = if is_unix_shell && !args.is_empty() && !trimmed_source.contains('\n') {
         format!("{trimmed_source} \"$@\"").into()
     } else {

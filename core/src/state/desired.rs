@@ -83,13 +83,14 @@ impl State {
             startable_task_count: allocation.startable_task_count,
             phase,
             isolation: compiled.isolation.class,
-            // Below `feature::NODE_FAULTS`, the limit is not sent: a change of it produces no new
-            // desired set at those levels, so a node would enforce an outdated limit.
+            // Below the feature level `NODE_FAULTS`, changing the time limit produces no new
+            // desired set, so a node would enforce an outdated limit. The limit is therefore not
+            // sent.
             time_limit_ms: compiled.time_limit_ms.filter(|_| {
                 self.feature_level >= feature::NODE_FAULTS && !mutant!("time_limit_not_sent")
             }),
             lease_excess_ms: Some(compiled.isolation.lease_excess_ms(lease_ms))
-                .filter(|extra_ms| *extra_ms > 0),
+                .filter(|excess_ms| *excess_ms > 0),
             // While the stop signal is delayed, the ranks have time to save a checkpoint.
             checkpoint_timeout_ms: stop_times
                 .and_then(|stop_times| stop_times.signal_delay_ms_max()),

@@ -96,7 +96,7 @@ fn jobs_prefer_the_node_with_a_cached_input_while_it_has_capacity() {
     // The nodes are identical, and a job without inputs is placed on the first one.
     assert_eq!(run_job_file(&cluster, "command: echo $YARD_NODE_NAME\n").stdout, "n1\n");
     assert_eq!([run_and_get_node(""), run_and_get_node("")], ["n3\n", "n3\n"]);
-    // Occupy n3 with an exclusive job, which runs until its gate is opened.
+    // Occupy n3 with an exclusive job, which runs until the test opens `gate`.
     let gate = Gate::new(&cluster, "exclusive");
     gate.submit(&cluster, &["--set", "exclusive=true", "--set", "place.only_nodes=n3"]);
     let (rank, start_count) = (0, 1);
@@ -182,7 +182,7 @@ fn accounts_share_one_cached_copy_of_a_public_volume_as_root() {
             "{small_job_fields}outputs: [m]\ncommand: echo 3 > $YARD_OUTPUT_M/w\n"
         ))
         .run_ok();
-    let consumer_yaml =
+    let downstream_job_yaml =
         format!("{small_job_fields}inputs: {{m: 'last:m'}}\ncommand: cat $YARD_INPUT_M/w\n");
-    assert_eq!(hosts.yard_run_command(&consumer_yaml).run_ok().stdout, "3\n");
+    assert_eq!(hosts.yard_run_command(&downstream_job_yaml).run_ok().stdout, "3\n");
 }

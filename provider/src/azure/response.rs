@@ -5,8 +5,8 @@ use crate::driver::VmState;
 use serde_json::Value;
 use yard_core::provision::{MachineResources, ProviderError, ProviderFailureKind};
 
-/// Classifies an Azure error object by its code. Unknown codes get `default_kind`. If that is
-/// `Throttled`, it applies whatever the code.
+/// Classifies an Azure error object by its code. Unknown codes get `default_kind`. If
+/// `default_kind` is `Throttled`, the code does not affect the result's kind.
 pub(super) fn classify_error(error: &Value, default_kind: ProviderFailureKind) -> ProviderError {
     // In a VM's `instanceView`, the code has the form `ProvisioningState/failed/CODE`.
     let code = cloud::last_path_segment(error["code"].str_or_empty());

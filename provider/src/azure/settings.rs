@@ -104,7 +104,7 @@ impl Settings {
             endpoint: endpoint?,
             subscription: subscription?,
             resource_group: resource_group?,
-            // The Azure portal shows a location as `East US`.
+            // Also accept the spelling in the Azure portal: `East US` becomes `eastus`.
             location: location?.to_lowercase().replace(' ', ""),
             credentials: credentials?,
             boot_log_domains,

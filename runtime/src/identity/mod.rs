@@ -8,7 +8,7 @@
 //! whatever it contains.
 //!
 //! - An [`Identity`] is a private key with its certificate.
-//! - A [`KeyRequest`] is a private key with its certificate signing request.
+//! - A [`KeyWithCsr`] is a private key with its certificate signing request.
 //! - A [`Peer`] is the information in a certificate, such as its principal.
 //! - A [`Trust`] is the CA certificates of a cluster.
 //!

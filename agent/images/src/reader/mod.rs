@@ -103,8 +103,8 @@ pub(crate) struct RegistryAccess {
     /// Additional CA certificates, as PEM texts.
     #[n(2)]
     pub(crate) ca_certificates: Vec<String>,
-    /// The values of `HTTPS_PROXY` and `NO_PROXY`, in effect: the proxy's URL, and the hosts that
-    /// bypass the proxy.
+    /// The proxy's URL, and the hosts that bypass the proxy, in the formats of `HTTPS_PROXY` and
+    /// `NO_PROXY`.
     #[n(3)]
     pub(crate) proxy_and_no_proxy: (Option<String>, Option<String>),
     /// Whether to use plain HTTP.

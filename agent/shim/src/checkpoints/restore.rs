@@ -1,6 +1,6 @@
-//! Finds the checkpoints that a task reported after the backup from which the cluster was restored
-//! (docs/adr/0068). To make this possible, each checkpoint report also writes a checkpoint record,
-//! a small file next to the checkpoints.
+//! Finds a task's newest checkpoints after the cluster was restored from a backup, which lacks
+//! those that were reported later (docs/adr/0068). To make this possible, each checkpoint report
+//! also writes a checkpoint record, a small file next to the checkpoints.
 
 use super::{CheckpointFilesInput, CheckpointLocation, ResumeChoice, checkpoint_may_exist};
 use std::fs;
@@ -74,8 +74,8 @@ fn newest_recorded_checkpoints(
 
 /// Infers the newest checkpoints from file names, since agents before 0.5.0 write no records.
 ///
-/// If the last checkpoint in the cluster's state no longer exists, the job has replaced it, and the
-/// later ones have the same name with a higher step. The highest is skipped because it may be
+/// If the last checkpoint in the cluster's state no longer exists, the job has replaced it. Its
+/// successors have the same name, but with a higher step. The highest is skipped because it may be
 /// incomplete, unless it is the only one: a job deletes a checkpoint only after it has completed
 /// the next.
 fn infer_successors(

@@ -18,7 +18,7 @@ pub struct ShimInput {
     /// The tasks to run.
     #[n(1)]
     pub chain: Chain,
-    /// The isolation mode, which selects the lease deadline that the shim enforces.
+    /// The isolation class, which selects the lease deadline that the shim enforces.
     #[n(2)]
     pub isolation: Isolation,
     /// The assignment's details.
@@ -27,8 +27,8 @@ pub struct ShimInput {
     /// The node's settings.
     #[n(4)]
     pub settings: NodeSettings,
-    /// The extra time that is added to the node's lease deadline for this assignment, in
-    /// milliseconds.
+    /// How much longer this assignment's lease is than the node's, in milliseconds. It is added to
+    /// the node's lease deadline.
     #[n(5)]
     #[cbor(default)]
     pub lease_extra_ms: u64,
@@ -84,7 +84,7 @@ pub struct NodeSettings {
     #[n(13)]
     #[cbor(default)]
     pub gpu_device_files: GpuDeviceFiles,
-    /// Whether the file system cannot punch holes in files.
+    /// Whether the file system lacks support for punching holes in files.
     #[n(14)]
     #[cbor(default)]
     pub lacks_hole_punching: bool,
@@ -137,8 +137,8 @@ impl NodeSettings {
                 .map(|(controller, path)| (controller.clone(), path.into()))
                 .collect(),
             has_device_bpf: self.has_device_bpf,
-            // The agent enforces the address blocklist for all jobs, so the shim has no use for
-            // this flag.
+            // Not stored in the settings: the agent, not the shim, blocks the addresses that jobs
+            // must not reach.
             blocks_addresses: false,
         }
     }

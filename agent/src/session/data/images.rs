@@ -47,10 +47,10 @@ pub(super) async fn handle_request(
             Reply::ImagePulled(v1::PullImageResponse { digest, ..Default::default() })
         }
         Some(ImageRequest::Remove(v1::RemoveImageRequest { reference, .. })) => {
-            let image_store = session.images.clone();
+            let image_manager = session.images.clone();
             let cache = session.cache.clone();
             let remove_result =
-                remove_image(image_store, cache, session.node_name.clone(), reference.clone())
+                remove_image(image_manager, cache, session.node_name.clone(), reference.clone())
                     .await;
             let freed_bytes =
                 remove_result.map_err(|failure| to_data_error(&reference, failure))?;

@@ -10,18 +10,20 @@
 //!     uses/57-0                one file per consumer, which holds the volume's path in that job
 //!     what                     the volume's spec, without its credentials
 //!     said                     the log of its client
-//!     running                  the record of its client, with its credentials
+//!     running                  describes its running client, including the credentials
 //! ```
 //!
+//! The submodules:
+//!
 //! - `kind` has the clients of each kind of volume, and their command lines.
-//! - `volume` mounts and unmounts: the helper program `yard mount-volume`.
+//! - `volume` is the helper program `yard mount-volume`, which mounts and unmounts volumes.
 //! - `force_unmount` unmounts a volume whose server does not respond.
 //! - `client_log` finds the errors of a client, and `rotation` passes a new secret to a client.
-//! - `bind` mounts volumes and other directories into a job: the program `yard bind-volumes`.
+//! - `bind` is the program `yard bind-volumes`, which mounts volumes and directories into a job.
 //!
 //! **Invariants:** any access to a mount may block forever, so the agent never accesses one itself:
-//! a helper process with a deadline does. These directories and the kernel's mount table are the
-//! only record of mounts and their consumers, so that record survives agent restarts.
+//! a helper process with a deadline does. Mounts and their consumers are tracked only in these
+//! directories and in the kernel's mount table, both of which survive agent restarts.
 
 mod bind;
 mod client_log;
@@ -302,8 +304,8 @@ pub fn mount_key(
 ) -> String {
     let MountSpec { kind, source, options, secret, read_only, reachability_capability, .. } = spec;
     // Two workspaces must not share a mount even if their secrets are equal now: one of them may
-    // rotate its secret. So the hash includes `reachability_capability`, which differs with the
-    // workspace of the secret.
+    // rotate its secret. So the hash includes `reachability_capability`, whose value depends on the
+    // secret's workspace.
     let settings = (
         kind,
         source,

@@ -117,7 +117,7 @@ pub(super) async fn print_log(
         let mut stdout = io::stdout().lock();
         match stdout.write_all(&chunk.data).and_then(|()| stdout.flush()) {
             Ok(()) => {}
-            // The reader has exited, as `head` does.
+            // The program that reads our output, such as `head`, has exited.
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
             Err(error) => return Err(Failure::local(&error, "is the disk full?")),
         }

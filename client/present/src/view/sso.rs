@@ -1,6 +1,6 @@
-//! Single sign-on. An account at the identity provider must be *linked* to a user of the cluster,
-//! who does that by opening a single-use URL. This module presents linked accounts, those URLs, and
-//! the users who need one.
+//! Single sign-on. A user of the cluster must first *link* their account at the identity provider,
+//! by opening a single-use URL. This module presents linked accounts, those URLs, and the users who
+//! need such a URL.
 
 use super::access::abbreviated_list;
 use super::doctor::{Finding, finding};

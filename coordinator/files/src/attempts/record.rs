@@ -34,8 +34,8 @@ pub struct AllocationRecord {
     /// How each attempt finished, oldest first.
     #[n(5)]
     pub attempt_ends: Vec<AttemptEnd>,
-    /// The unsuccessful exits that nodes reported, oldest first. There is one per assignment and
-    /// attempt.
+    /// The unsuccessful exits that nodes reported, and the losses of nodes, oldest first. Each
+    /// concerns one assignment in one attempt.
     #[n(6)]
     pub failures: Vec<AssignmentFailure>,
     /// Whether the job saves files, such as outputs. They can be downloaded only while this record
@@ -218,8 +218,8 @@ impl AllocationRecord {
     pub(super) fn merge_into(self, mut their_record: AllocationRecord) -> AllocationRecord {
         let AllocationRecord {
             links,
-            attempt_starts: starts,
-            attempt_ends: ends,
+            attempt_starts,
+            attempt_ends,
             failures,
             saves_files,
             node_names,
@@ -237,10 +237,10 @@ impl AllocationRecord {
                 .any(|their_start| their_start.link.tasks.contains(first_task))
         };
         let new_starts: Vec<AttemptStart> =
-            starts.into_iter().filter(|start| !is_in_their_record(start)).collect();
+            attempt_starts.into_iter().filter(|start| !is_in_their_record(start)).collect();
         their_record.attempt_starts.extend(new_starts);
         extend_unique(&mut their_record.links, links, |their_link, link| their_link == link);
-        extend_unique(&mut their_record.attempt_ends, ends, AttemptEnd::is_same_attempt);
+        extend_unique(&mut their_record.attempt_ends, attempt_ends, AttemptEnd::is_same_attempt);
         extend_unique(
             &mut their_record.failures,
             failures,
@@ -294,7 +294,7 @@ impl AllocationRecord {
 
     /// The failure that ended the task's attempt: the first one whose cause is the attempt's exit
     /// cause. This skips ranks that were only stopped as a consequence, such as after a node loss
-    /// or a time limit.
+    /// or a time limit. If the attempt has not ended, returns its first failure.
     pub fn root_failure_of(&self, task: TaskIndex) -> Option<&AssignmentFailure> {
         let attempt_cause = self.end_of(task).map(|end| end.cause);
         let mut failures = self.failures.iter().filter(|failure| failure.link.tasks.contains(task));

@@ -24,7 +24,7 @@ pub struct ScannedDirectory {
     /// Where each code file is stored, by owner and hash: an index into `code_bundle_paths`, an
     /// offset and a length.
     code_locations: BTreeMap<(PrincipalId, Hash), (usize, u64, u64)>,
-    /// Each output copy, with the path and the table of contents of its bundle file.
+    /// Each output copy, with the path and the summary of its bundle file.
     pub(super) copies: Vec<(CopyLabel, PathBuf, BundleSummary)>,
     /// Each log replica, with the path of its file.
     pub(super) log_replicas: Vec<(StreamId, PathBuf)>,
@@ -38,23 +38,23 @@ impl ScannedDirectory {
     #[must_use]
     pub fn scan(code_dir: &Path, outputs_dir: &Path, logs_dir: &Path) -> ScannedDirectory {
         let mut scanned = ScannedDirectory::default();
-        for (path, table) in scanned.scan_bundles(code_dir) {
+        for (path, summary) in scanned.scan_bundles(code_dir) {
             let path_index = scanned.code_bundle_paths.len();
-            for (content, offset) in &table.content_offsets {
+            for (content, offset) in &summary.content_offsets {
                 scanned
                     .code_locations
-                    .insert((table.owner, content.sha256), (path_index, *offset, content.len));
+                    .insert((summary.owner, content.sha256), (path_index, *offset, content.len));
             }
             scanned.code_bundle_paths.push(path);
         }
-        for (path, table) in scanned.scan_bundles(outputs_dir) {
-            scanned.copies.extend(table.label.clone().map(|label| (label, path, table)));
+        for (path, summary) in scanned.scan_bundles(outputs_dir) {
+            scanned.copies.extend(summary.label.clone().map(|label| (label, path, summary)));
         }
         // A restore may run out of space, so the most important copies come first: evacuated ones,
         // whose nodes are gone, and then those of the latest jobs. Only evacuated copies have a
         // `retention`.
-        scanned.copies.sort_by_key(|(label, _, table)| {
-            (table.retention.is_none(), std::cmp::Reverse(label.job.0))
+        scanned.copies.sort_by_key(|(label, _, summary)| {
+            (summary.retention.is_none(), std::cmp::Reverse(label.job.0))
         });
         for path in scanned.scan_files(logs_dir) {
             let stream = path.file_name().and_then(|name| name.to_str()?.parse().ok());
@@ -70,13 +70,13 @@ impl ScannedDirectory {
         self.copies.iter().map(|(label, ..)| label.job).chain(jobs_with_logs).collect()
     }
 
-    /// Sends each of these code trees to `receiver`, unless it already has the tree. A tree is the
-    /// files of one upload, identified by their owner and the hash of their file list.
+    /// Sends `receiver` those of `trees` that it lacks. A code *tree* is the files of one upload,
+    /// identified by their owner and the hash of their manifest.
     pub async fn send_code(&self, receiver: &mut ItemReceiver, trees: &[TreeId]) {
-        for (owner, list_hash) in trees.iter().copied() {
-            let key = ItemKey::Code(owner, list_hash);
+        for (owner, manifest_hash) in trees.iter().copied() {
+            let key = ItemKey::Code(owner, manifest_hash);
             if !receiver.outcomes.intact_items.contains(&key)
-                && let Err(error) = self.send_tree(receiver, (owner, list_hash)).await
+                && let Err(error) = self.send_tree(receiver, (owner, manifest_hash)).await
             {
                 receiver.outcomes.failed_items.insert(key, error.to_string());
             }
@@ -91,24 +91,25 @@ impl ScannedDirectory {
         is_wanted: impl Fn(JobId) -> bool,
     ) {
         receiver.outcomes.unidentified_losses.extend_from_slice(&self.read_errors);
-        for (label, path, table) in self.copies.iter().filter(|(label, ..)| is_wanted(label.job)) {
+        for (label, path, summary) in self.copies.iter().filter(|(label, ..)| is_wanted(label.job))
+        {
             let key = ItemKey::Copy(label.clone());
             // Skip a copy that the receiver has, unless this one is evacuated and the receiver's is
             // not.
             let is_new = !receiver.outcomes.intact_items.contains(&key);
-            if !is_new && (table.retention.is_none() || receiver.has_evacuated_copy(label)) {
+            if !is_new && (summary.retention.is_none() || receiver.has_evacuated_copy(label)) {
                 continue;
             }
-            let contents = table.content_offsets.iter().map(|(content, _)| *content).collect();
+            let contents = summary.content_offsets.iter().map(|(content, _)| *content).collect();
             let label = Some(label.clone());
-            let pin = table.retention.clone();
+            let retention = summary.retention.clone();
             receiver.begin_bundle(BundleHeader {
-                owner: table.owner,
+                owner: summary.owner,
                 contents,
                 label,
-                retention: pin,
+                retention,
             });
-            let ranges = table
+            let ranges = summary
                 .content_offsets
                 .iter()
                 .map(|(content, offset)| (&**path, *offset, content.len));
@@ -134,17 +135,19 @@ impl ScannedDirectory {
     async fn send_tree(
         &self,
         receiver: &mut ItemReceiver,
-        (owner, list_hash): TreeId,
+        (owner, manifest_hash): TreeId,
     ) -> io::Result<()> {
         let locate = |hash: Hash| {
             let (path_index, offset, len) = *self.code_locations.get(&(owner, hash))?;
             Some((&*self.code_bundle_paths[path_index], offset, len))
         };
-        let Some((path, offset, len)) = locate(list_hash) else { return Ok(()) };
-        let file_list = read_file_list(path, offset, ContentId { sha256: list_hash, len })?;
-        let mut contents = Manifest::from_bytes(&file_list).map_err(io::Error::other)?.contents();
+        let Some((path, offset, len)) = locate(manifest_hash) else { return Ok(()) };
+        let manifest_bytes =
+            read_file_list(path, offset, ContentId { sha256: manifest_hash, len })?;
+        let mut contents =
+            Manifest::from_bytes(&manifest_bytes).map_err(io::Error::other)?.contents();
         contents.retain(|content| !receiver.has_code_file(owner, content));
-        contents.insert(0, ContentId { sha256: list_hash, len });
+        contents.insert(0, ContentId { sha256: manifest_hash, len });
         let non_empty_contents = contents.iter().filter(|content| content.len > 0);
         let ranges: Option<Vec<_>> =
             non_empty_contents.map(|content| locate(content.sha256)).collect();
@@ -153,7 +156,7 @@ impl ScannedDirectory {
         send_ranges(receiver, ranges).await
     }
 
-    /// Reads the table of each bundle file in a directory, and records the unreadable ones.
+    /// Reads the summary of each bundle file in a directory, and records the unreadable ones.
     fn scan_bundles(&mut self, directory: &Path) -> Vec<(PathBuf, BundleSummary)> {
         let mut bundles = Vec::new();
         for path in self.scan_files(directory) {
@@ -161,7 +164,7 @@ impl ScannedDirectory {
                 continue;
             }
             match ReadOnlyFile::open(&path).and_then(|file| BundleSummary::read(&file)) {
-                Ok(Some(table)) => bundles.push((path, table)),
+                Ok(Some(summary)) => bundles.push((path, summary)),
                 Ok(None) => self.read_errors.push(format!("{} is damaged", path.display())),
                 Err(error) => self.read_errors.push(read_error_at(&path, &error).to_string()),
             }
@@ -216,15 +219,15 @@ async fn send_ranges(
     Ok(())
 }
 
-/// Reads the file list at `offset` of a bundle file, and verifies its hash.
+/// Reads the encoded manifest at `offset` of a bundle file, and verifies its hash.
 pub(super) fn read_file_list(path: &Path, offset: u64, content: ContentId) -> io::Result<Vec<u8>> {
     let len = usize::try_from(content.len).ok().filter(|len| *len <= BACKUP_FILE_LIST_BYTES_MAX);
-    let mut file_list = vec![0; len.ok_or_else(|| io::Error::other(HASH_MISMATCH_CAUSE))?];
+    let mut manifest_bytes = vec![0; len.ok_or_else(|| io::Error::other(HASH_MISMATCH_CAUSE))?];
     let read_result =
-        fs::File::open(path).and_then(|file| file.read_exact_at(&mut file_list, offset));
+        fs::File::open(path).and_then(|file| file.read_exact_at(&mut manifest_bytes, offset));
     read_result.map_err(|error| read_error_at(path, &error))?;
-    if Manifest::hash_of(&file_list) == content.sha256 {
-        Ok(file_list)
+    if Manifest::hash_of(&manifest_bytes) == content.sha256 {
+        Ok(manifest_bytes)
     } else {
         Err(io::Error::other(HASH_MISMATCH_CAUSE))
     }

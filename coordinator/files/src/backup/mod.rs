@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! prefix    the magic (7 bytes) and the format number (1 byte)
-//! head      the cluster, its incarnation, the log position, the time and the version
+//! header    the cluster, its incarnation, the log position, the time and the `yard` version
 //! CA keys   the CA certificates and their private keys
 //! keys      optional: the sealing keys, encrypted with a passphrase
 //! state     the encoded state, in chunks

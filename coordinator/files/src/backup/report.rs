@@ -93,7 +93,7 @@ impl Report {
     }
 
     /// Builds the report. `state` is `None` if it could not be decoded because a newer version
-    /// wrote it; code and history are then not checked.
+    /// wrote it; code and the attempt history are then not checked.
     pub fn new(
         state: Option<&State>,
         read_result: &SourceReadResult,
@@ -180,8 +180,8 @@ impl Report {
         let has_no_code = self.code_count == 0 && outcomes.failed_items.is_empty();
         let is_omitted = match read_result.format {
             Some(FORMAT_WITHOUT_CODE) => true,
-            // This format does not record whether code was requested. If an intact backup has none,
-            // assume that it was left out.
+            // This format may include code, but does not record whether code was requested. If an
+            // intact backup has none, assume that it was left out.
             Some(FORMAT_WITH_KEYS) => has_no_code && self.is_intact(),
             _ => summary.omits_code,
         };

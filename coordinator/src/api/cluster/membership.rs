@@ -25,7 +25,8 @@ const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a call waits for a membership change before it reports that the change is still
 /// pending.
 const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
-/// While a promotion is pending, how often the learner is checked for data that it cannot store.
+/// While a promotion is pending, how often to check whether the learner has failed to fetch the
+/// data that it needs.
 const PROMOTION_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a new leader waits for the first responses of its followers.
 const FOLLOWER_CONTACT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -42,10 +43,10 @@ impl Api {
 
     fn redirect_to_leader(&self, leader: Option<MemberId>) -> Refusal {
         let message = "this coordinator is not the leader";
-        let refused = ErrorStatus::new(Code::Unavailable, ErrorCode::StaleLeader, message);
+        let error_status = ErrorStatus::new(Code::Unavailable, ErrorCode::StaleLeader, message);
         match leader.and_then(|leader| self.address_of(leader)) {
-            Some(leader) => refused.with_metadata("leader", leader.address).into(),
-            None => refused.retry_after(NO_LEADER_RETRY_DELAY_MS).into(),
+            Some(leader) => error_status.with_metadata("leader", leader.address).into(),
+            None => error_status.retry_after(NO_LEADER_RETRY_DELAY_MS).into(),
         }
     }
 
@@ -292,7 +293,7 @@ impl Api {
             })?;
         }
         let mut leadership = self.raft.watch_leadership();
-        let is_target_leader = |role: &Leadership| match role {
+        let is_target_leader = |leadership: &Leadership| match leadership {
             Leadership::Leader { id, .. } => id.member == target,
             Leadership::Follower { leader } => *leader == Some(target),
         };

@@ -117,7 +117,7 @@ impl Api {
     }
 
     /// This coordinator's alarms: a failed consistency check, and a log entry that broke an
-    /// invariant, which messages call a rule.
+    /// invariant. Messages for users say "rule" for invariant.
     fn local_alarms(&self) -> Vec<v1::Alarm> {
         let divergence_alarm =
             self.raft.recent_consistency_difference().map(|difference| v1::Alarm {

@@ -123,7 +123,8 @@ impl MemberService for Api {
         Ok(Response::new(internal::LeaseSweepResponse { payload }))
     }
 
-    /// Asks the leader to pass a data request to an agent, over the agent's control stream.
+    /// Relays a follower's *data call*, which asks an agent to open a data stream, over that
+    /// agent's control stream. Only the leader can do this.
     async fn call_agent(
         &self,
         request: Request<internal::CallAgentRequest>,

@@ -5,8 +5,8 @@
 //! body
 //! end mark (1)
 //! ```
-//! Integers are little-endian. The header CRC covers the 16 bytes before it. The body CRC also
-//! covers the previous frame's CRC, so frames form a chain.
+//! Integers are little-endian. The header CRC covers the 16 bytes before it. "A frame's CRC" means
+//! its body CRC. That CRC also covers the previous frame's CRC, so frames form a chain.
 //!
 //! Each frame is durable before the next is written, and a file is extended with zeros before a
 //! frame is written to it. A crash can therefore *tear* (partly write) only the last frame. A torn
@@ -124,9 +124,9 @@ fn verify_frame(bytes: &[u8]) -> Option<Header> {
 
 /// Whether an interrupted write can explain the invalid frame at `start`.
 fn is_torn(bytes: &[u8], start: usize) -> bool {
-    // The frame is torn if one of its sectors was lost, so that the frame's part of it is all
-    // zeros. Without a valid header the frame's length is unknown. Then only the header's sectors
-    // are checked, and each must be zero up to the end of the sector, even beyond the header.
+    // The frame is torn if its part of some sector is all zeros, as after a lost write. Without a
+    // valid header the frame's length is unknown. Then only the header's sectors are checked, and a
+    // sector counts as lost only if it is zero up to its end, even beyond the header.
     let (checked_len, is_header_invalid) = match parse_header(&bytes[start..]) {
         Some(header) => (HEADER_BYTES + header.body_len + 1, false),
         None => (HEADER_BYTES, true),

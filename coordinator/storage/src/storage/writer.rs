@@ -1,5 +1,5 @@
-//! The log writer. It writes all queued operations as one frame, with a single flush (group
-//! commit).
+//! The writer of the Raft log, which is stored in a sequence of *segment* files. It writes all
+//! queued operations as one *frame*, a checksummed unit, with a single flush (group commit).
 
 use super::frame;
 use super::index::{EntryLocation, Index};
@@ -30,7 +30,9 @@ pub(super) enum LogOperation {
     /// Entries to append, each with the append id that [`Index::push`] returned.
     Append(Vec<(u64, Entry)>),
     Vote(Vote),
+    /// Removes the entries after this index.
     Truncate(LogIndex),
+    /// Removes the entries up to and including this position.
     Purge(Position),
 }
 
@@ -41,7 +43,7 @@ pub(super) struct ClosedSegment {
     pub(super) highest_entry_index: u64,
 }
 
-/// The log's state on disk, which lags behind the [`Index`].
+/// The log's state on disk, which lags behind the in-memory [`Index`].
 pub(super) struct DurableState {
     pub(super) vote: Option<Vote>,
     pub(super) last_purged: Option<Position>,
@@ -55,8 +57,7 @@ pub(super) struct Writer {
     pub(super) identity: StorageIdentity,
     pub(super) sizes: SegmentSizes,
     pub(super) index: Arc<Mutex<Index>>,
-    /// When the current flush started, in milliseconds since the host booted. 0 if no flush is
-    /// running.
+    /// When the current flush started, by [`Env::monotonic_ms`]. 0 if no flush is running.
     pub(super) flush_started_at_ms: Arc<AtomicU64>,
     /// Disk space that is reserved for the log in case the disk fills up.
     pub(super) reserve: ReserveFile,
@@ -185,7 +186,8 @@ impl Writer {
             last_index: self.durable_state.last_index,
             length_bytes,
         };
-        // CRCs are chained across segments: the new one continues from the old one's end frame.
+        // CRCs are chained across segments: the new one continues from the frame that ends the old
+        // one.
         let previous_crc = end_frame_crc(self.current_segment.last_crc);
         let growth_step_bytes = self.sizes.growth_step_bytes;
         let next_segment = match reserve_bytes {

@@ -1,4 +1,6 @@
-//! The automaton of one VM: its next call, and what each result means.
+//! The automaton of one VM: its next call to the cloud, and what each result means. The leader
+//! sends an *intent*, the action that it wants for the VM, and gets *observations* back. The
+//! provider's *visibility delay* is how long a new VM may take to appear in the cloud's API.
 //!
 //! **Invariant:** `Deleted` and `Stopped` are reported only after a `get`. A `NotFound` counts only
 //! if the call started after the provider's visibility delay for a new VM had passed.
@@ -289,8 +291,7 @@ impl TrackedVm {
 
     fn create_arguments(&self) -> Option<CreateVm> {
         let Goal::Intent(intent) = &self.goal else { return None };
-        let DesiredAction::Create { first_boot_inputs: bootstrap, join_token } = &intent.action
-        else {
+        let DesiredAction::Create { first_boot_inputs, join_token } = &intent.action else {
             return None;
         };
         let mut vm = self.vm_ref.clone();
@@ -302,7 +303,7 @@ impl TrackedVm {
             pool: intent.pool.clone(),
             offering: intent.offering.clone(),
             capacity_type: intent.capacity_type,
-            first_boot_inputs: bootstrap.clone(),
+            first_boot_inputs: first_boot_inputs.clone(),
             join_token: join_token.clone(),
         })
     }
@@ -409,7 +410,10 @@ impl TrackedVm {
         let name = || self.vm_ref.name.clone();
         let stopped_observation =
             |was_reclaimed| Observation::Stopped { machine: name(), was_reclaimed };
-        let is_spot = matches!(&self.goal, Goal::Intent(intent) if intent.capacity_type == CapacityType::Spot);
+        let is_spot = matches!(
+            &self.goal,
+            Goal::Intent(intent) if intent.capacity_type == CapacityType::Spot
+        );
         match state {
             // A VM that is being deleted may still run.
             VmState::Running | VmState::Deleting => Vec::new(),
@@ -430,13 +434,13 @@ impl TrackedVm {
     /// recently, and otherwise deletes it. Delete calls are repeated because they have no effect on
     /// a VM that is not visible yet.
     fn poll_or_delete(&mut self, state: &VmState, now_ms: u64) {
-        let retry_delay_ms = if *state == VmState::Deleting {
+        let delete_retry_delay_ms = if *state == VmState::Deleting {
             STUCK_DELETE_RETRY_DELAY_MS
         } else {
             DELETE_RETRY_DELAY_MS
         };
         match self.delete_accepted_at_ms {
-            Some(accepted_at_ms) if now_ms < accepted_at_ms + retry_delay_ms => {
+            Some(accepted_at_ms) if now_ms < accepted_at_ms + delete_retry_delay_ms => {
                 self.schedule_poll(now_ms)
             }
             Some(_) | None => self.planned_call = Some((CallKind::Delete, now_ms)),

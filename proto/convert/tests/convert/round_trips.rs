@@ -144,9 +144,11 @@ proptest! {
         let request_id_bytes = convert::request_id_to_bytes(request_id);
         prop_assert_eq!(convert::request_id_from_bytes(&request_id_bytes), Ok(request_id));
         let token = TokenId::from_u128(value);
-        prop_assert_eq!(convert::token_id_from_bytes(&convert::token_id_to_bytes(token)), Ok(token));
+        let token_bytes = convert::token_id_to_bytes(token);
+        prop_assert_eq!(convert::token_id_from_bytes(&token_bytes), Ok(token));
         let cluster = ClusterId::from_u128(value);
-        prop_assert_eq!(convert::cluster_id_from_bytes(&convert::cluster_id_to_bytes(cluster)), Ok(cluster));
+        let cluster_bytes = convert::cluster_id_to_bytes(cluster);
+        prop_assert_eq!(convert::cluster_id_from_bytes(&cluster_bytes), Ok(cluster));
     }
 
     #[test]
@@ -195,7 +197,8 @@ proptest! {
         let context = yard_core::compile::CompileContext::EMPTY;
         let compiled = yard_core::compile::compile(&spec, &context);
         let indices = TaskIndices::for_job(&compiled);
-        // Without gaps, positions equal user indices, and so need not start at 0.
+        // The first position is not always 0: in an array without gaps, each task's position equals
+        // its user index.
         let first_position = compiled.tasks().first;
         for (position, index) in (first_position..).zip(&user_indices) {
             prop_assert_eq!(indices.to_user_index(position), *index);

@@ -5,6 +5,7 @@ use crate::mounts::MountRequest;
 use crate::mounts::bind::MountFailure;
 use crate::mounts::volume::VolumeDirectory;
 
+/// The driver for volumes of the kind `nfs`.
 pub(super) static KIND: VolumeDriver = VolumeDriver {
     name: "nfs",
     needs_mount_per_user: false,

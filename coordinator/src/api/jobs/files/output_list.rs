@@ -99,17 +99,17 @@ impl Api {
         response
     }
 
-    /// Lists a job's undeclared files, and its outputs that are empty or have a note. Queries each
-    /// node once, for all attempts that ran there.
+    /// Lists a job's undeclared files, and its outputs that are empty or have a `note` about a
+    /// problem in collecting them. Queries each node once, for all attempts that ran there.
     async fn list_output_warnings(
         &self,
         view: &View,
         id: JobId,
         job: &Job,
     ) -> v1::ListOutputsResponse {
-        let journal_entries = self.attempts.entries_of_job(id);
+        let allocation_entries = self.attempts.entries_of_job(id);
         let mut nodes: BTreeMap<NodeId, String> = BTreeMap::new();
-        for (_, record) in &journal_entries {
+        for (_, record) in &allocation_entries {
             for (node, _) in &record.assignments {
                 nodes.entry(*node).or_insert_with(|| record.node_names.name_of(&view.state, *node));
             }
@@ -125,9 +125,9 @@ impl Api {
             append_rows(&mut response, rows);
         }
         let output_key = |row: &v1::JobOutput| (row.task, row.attempt, row.name.clone());
-        let mut empty_node_counts: BTreeMap<_, usize> = BTreeMap::new();
+        let mut node_counts_by_empty_output: BTreeMap<_, usize> = BTreeMap::new();
         for row in response.outputs.iter().filter(|row| row.files == 0) {
-            *empty_node_counts.entry(output_key(row)).or_default() += 1;
+            *node_counts_by_empty_output.entry(output_key(row)).or_default() += 1;
         }
         // Keep only the rows of each task's last attempt, and treat an output as empty only if it
         // is empty on all nodes. A row without a name reports a node that did not respond, and is
@@ -143,7 +143,7 @@ impl Api {
                     .map(|(_, record)| record.assignments);
                 let nodes: BTreeSet<_> =
                     assignments.iter().flatten().map(|(node, _)| *node).collect();
-                empty_node_counts.get(&output_key(row)) == Some(&nodes.len())
+                node_counts_by_empty_output.get(&output_key(row)) == Some(&nodes.len())
             };
             row.name.is_empty()
                 || is_last_attempt && (!row.note.is_empty() || is_empty_everywhere())
@@ -183,9 +183,10 @@ impl Api {
                 output_request(node, &sizes_request.assignment.unwrap_or_default(), no_name_filter);
             let responses = self.query_all_coordinators(&request).await.into_iter();
             let listings = responses.filter_map(|response| response.evacuated_listing);
-            let row_count = |sizes: &OutputListing| sizes.outputs.len() + sizes.undeclared.len();
-            if let Some(sizes) = listings.max_by_key(row_count) {
-                return evacuated_rows(node_name, sizes, self.env.wall_ms());
+            let row_count =
+                |listing: &OutputListing| listing.outputs.len() + listing.undeclared.len();
+            if let Some(listing) = listings.max_by_key(row_count) {
+                return evacuated_rows(node_name, listing, self.env.wall_ms());
             }
         }
         let reason =
@@ -206,7 +207,7 @@ impl Api {
             )
             .await?
         {
-            AgentPayload::OutputSizes(sizes) => Ok(sizes),
+            AgentPayload::OutputSizes(listing) => Ok(listing),
             AgentPayload::Error(error) => Err(agent_error(&error)),
             _ => Err(unexpected_reply()),
         }
@@ -224,11 +225,11 @@ impl Api {
 /// Converts one node's response to rows. A node that did not respond gets one row without a name.
 fn rows_from_sizes(
     node_name: &str,
-    sizes: Result<OutputListing, Refusal>,
+    listing: Result<OutputListing, Refusal>,
 ) -> v1::ListOutputsResponse {
     let template = v1::JobOutput { node: node_name.into(), ..v1::JobOutput::default() };
-    let sizes = match sizes {
-        Ok(sizes) => sizes,
+    let listing = match listing {
+        Ok(listing) => listing,
         Err(refusal) => {
             let outputs = vec![v1::JobOutput { problem: refusal.message().into(), ..template }];
             return v1::ListOutputsResponse { outputs, ..v1::ListOutputsResponse::default() };
@@ -238,7 +239,7 @@ fn rows_from_sizes(
         name: output.name,
         size_bytes: output.size_bytes,
         files: output.file_count,
-        node_until_wall_ms: [output.expires_wall_ms, sizes.expires_wall_ms]
+        node_until_wall_ms: [output.expires_wall_ms, listing.expires_wall_ms]
             .into_iter()
             .find(|wall_ms| *wall_ms > 0),
         task: output.task_index,
@@ -249,9 +250,9 @@ fn rows_from_sizes(
         ..template.clone()
     };
     v1::ListOutputsResponse {
-        outputs: sizes.outputs.into_iter().map(to_row).collect(),
-        undeclared: sizes.undeclared.into_iter().map(to_row).collect(),
-        busy_nodes: sizes.has_assignment.then(|| node_name.into()).into_iter().collect(),
+        outputs: listing.outputs.into_iter().map(to_row).collect(),
+        undeclared: listing.undeclared.into_iter().map(to_row).collect(),
+        busy_nodes: listing.has_assignment.then(|| node_name.into()).into_iter().collect(),
     }
 }
 
@@ -259,10 +260,10 @@ fn rows_from_sizes(
 /// could not copy.
 fn evacuated_rows(
     node_name: &str,
-    sizes: OutputListing,
+    listing: OutputListing,
     now_wall_ms: u64,
 ) -> v1::ListOutputsResponse {
-    let mut rows = rows_from_sizes(node_name, Ok(sizes));
+    let mut rows = rows_from_sizes(node_name, Ok(listing));
     for row in &mut rows.outputs {
         row.evacuated = true;
         row.node_until_wall_ms = None;
@@ -287,8 +288,7 @@ fn evacuated_rows(
 fn add_copies(rows: &mut Vec<v1::JobOutput>, node_name: &str, copies: Vec<OutputCopy>) {
     let node_error_row = rows.iter().find(|row| row.name.is_empty());
     let problem = node_error_row.map(|row| row.problem.clone()).unwrap_or_default();
-    for OutputCopy { name, size_bytes, file_count: files, expires_wall_ms: until_wall_ms } in copies
-    {
+    for OutputCopy { name, size_bytes, file_count, expires_wall_ms } in copies {
         let position = rows.iter().position(|row| row.name == name).unwrap_or_else(|| {
             let node_name = node_name.into();
             let problem = problem.clone();
@@ -296,7 +296,7 @@ fn add_copies(rows: &mut Vec<v1::JobOutput>, node_name: &str, copies: Vec<Output
                 name,
                 node: node_name,
                 size_bytes,
-                files,
+                files: file_count,
                 problem,
                 ..Default::default()
             });
@@ -304,7 +304,7 @@ fn add_copies(rows: &mut Vec<v1::JobOutput>, node_name: &str, copies: Vec<Output
         });
         let row = &mut rows[position];
         row.copies += 1;
-        row.copies_until_wall_ms = row.copies_until_wall_ms.max(Some(until_wall_ms));
+        row.copies_until_wall_ms = row.copies_until_wall_ms.max(Some(expires_wall_ms));
     }
     rows.sort_by(|a, b| a.name.cmp(&b.name));
 }

@@ -15,7 +15,7 @@ use yard_core::command::Interaction;
 use yard_proto::internal::agent_data_message::Payload as AgentPayload;
 use yard_proto::internal::{CoordinatorDataMessage, StartUploadRequest, coordinator_data_message};
 use yard_proto::v1;
-use yard_proto::v1::write_files_request::What as Input;
+use yard_proto::v1::write_files_request::What as UploadMessage;
 
 impl Api {
     /// Writes files to an attempt or a volume. An attempt's files are written as the job's owner,
@@ -23,10 +23,10 @@ impl Api {
     pub(crate) async fn upload_files(
         &self,
         caller: &ApiCaller,
-        mut inputs: Streaming<v1::WriteFilesRequest>,
+        mut client_messages: Streaming<v1::WriteFilesRequest>,
     ) -> Result<ResponseStream<v1::WriteFilesResponse>, Refusal> {
-        let Some(Input::Directory(target_directory)) =
-            receive_first_message(&mut inputs).await?.what
+        let Some(UploadMessage::Directory(target_directory)) =
+            receive_first_message(&mut client_messages).await?.what
         else {
             return Err(Refusal::invalid("directory", "must be the first message"));
         };
@@ -46,22 +46,23 @@ impl Api {
             path: target_directory.path,
             volume,
         };
-        let agent_inputs = inputs.scan((), |(), input| ready(wrap_upload_input(input)));
-        let agent_inputs: ResponseStream<CoordinatorDataMessage> = match job {
+        let messages_for_agent =
+            client_messages.scan((), |(), message| ready(wrap_upload_input(message)));
+        let messages_for_agent: ResponseStream<CoordinatorDataMessage> = match job {
             // The response stream rechecks authorization only while the client reads it, and a
-            // client might send without reading. So the inputs need their own check.
+            // client might send without reading. So the client's messages need their own check.
             Some(job_id) => {
                 let revocation = self.clone().until_session_revoked(caller.clone(), job_id);
-                Box::pin(agent_inputs.take_until(Box::pin(revocation)))
+                Box::pin(messages_for_agent.take_until(Box::pin(revocation)))
             }
             None => {
                 let revocation = self.clone().until_role_lost(caller.clone(), required_role);
-                Box::pin(agent_inputs.take_until(Box::pin(revocation)))
+                Box::pin(messages_for_agent.take_until(Box::pin(revocation)))
             }
         };
         let request = coordinator_data_message::Payload::WriteFiles(write_request);
         let agent_stream =
-            self.send_streaming_file_request(caller, &target, request, agent_inputs).await?;
+            self.send_streaming_file_request(caller, &target, request, messages_for_agent).await?;
         let idle_timeout = None;
         let responses = response_stream(agent_stream, idle_timeout, |message| match message {
             AgentPayload::FileWritten(write_response) => Some(write_response),
@@ -74,17 +75,17 @@ impl Api {
     }
 }
 
-/// Wraps a client's input for the agent. Returns `None`, which ends the stream, for an error or an
-/// oversized chunk.
+/// Wraps a client's message for the agent. Returns `None`, which ends the stream, for an error or
+/// an oversized chunk.
 fn wrap_upload_input(
-    input: Result<v1::WriteFilesRequest, Status>,
+    message: Result<v1::WriteFilesRequest, Status>,
 ) -> Option<Result<CoordinatorDataMessage, Status>> {
-    let input = input.ok()?;
-    let len = match &input.what {
-        Some(Input::Data(data)) => data.len(),
+    let message = message.ok()?;
+    let len = match &message.what {
+        Some(UploadMessage::Data(data)) => data.len(),
         _ => 0,
     };
-    let payload = Some(coordinator_data_message::Payload::FileInput(input));
+    let payload = Some(coordinator_data_message::Payload::FileInput(message));
     // File chunks have the same size limit as log chunks.
     (len <= LOG_READ_BYTES_MAX).then_some(Ok(CoordinatorDataMessage { payload }))
 }

@@ -1,4 +1,5 @@
-//! The language of scenario scripts.
+//! Scenario scripts: a small language in which tests build a cluster, submit jobs and run the
+//! scheduler. The module `script` lists its commands.
 
 mod args;
 mod explanation;
