@@ -282,8 +282,9 @@ impl Client {
         index.is_some_and(|index| index > self.lock_coordinators().roster_index)
     }
 
-    /// Fetches the list of coordinators through `channel`. Its coordinator has just responded, so
-    /// fetch the list now: later, no known coordinator may be reachable. Errors are ignored.
+    /// Fetches the list of coordinators through `channel`, whose coordinator has just responded.
+    /// This cannot wait: later, all coordinators that this client knows might be unreachable.
+    /// Errors are ignored.
     async fn refresh_roster(&self, channel: Channel) {
         let mut client = ClusterServiceClient::new(channel);
         let status_call = client.status(StatusRequest { brief: true });

@@ -278,9 +278,9 @@ fn is_line_break(byte: &u8) -> bool {
     b"\n\r".contains(byte)
 }
 
-/// Reads the window that `query` selects, with the permissions of `viewer`, the signed-in user.
+/// Reads the window that `query` selects, with the permissions of `user`.
 pub(crate) async fn read_window(
-    viewer: &AuthenticatedUser,
+    user: &AuthenticatedUser,
     job_id: u64,
     query: &LogQuery,
 ) -> Result<Window> {
@@ -291,15 +291,14 @@ pub(crate) async fn read_window(
         let source = RankStream { rank: start.rank, stream: start.stream() };
         window.buffers.insert(source, StreamBuffer { offset: start.offset, bytes: Vec::new() });
     }
-    let mut logs = viewer.client.logs(request);
+    let mut logs = user.client.logs(request);
     let deadline = Instant::now() + READ_TIMEOUT;
     while !window.has_more {
         // `timeout_at` returns a ready item even after the deadline, so check the deadline
         // explicitly.
         let item = timeout_at(deadline, logs.next()).await.ok();
         let Some(item) = item.filter(|_| Instant::now() < deadline) else {
-            viewer
-                .add_warnings(["reading the log stopped after 10 seconds, before its end".into()]);
+            user.add_warnings(["reading the log stopped after 10 seconds, before its end".into()]);
             window.has_more = true;
             break;
         };
@@ -353,15 +352,15 @@ pub(crate) struct LogDownloadQuery {
 
 /// Downloads the log of one rank as it was written, with a message in place of any missing bytes.
 pub(crate) async fn download(
-    viewer: AuthenticatedUser,
+    user: AuthenticatedUser,
     job_id: u64,
     query: LogDownloadQuery,
 ) -> Result<Response> {
     let LogDownloadQuery { task, attempt, rank, stream, tail, follow } = query;
-    crate::queries::require_task_if_array(&viewer, job_id, task).await?;
+    crate::queries::require_task_if_array(&user, job_id, task).await?;
     let request = LogQuery { task, attempt, rank: rank.to_string(), stream, ..Default::default() }
         .to_request(job_id)?;
-    let mut logs = viewer.client.logs(v1::LogsRequest { tail_lines: tail, follow, ..request });
+    let mut logs = user.client.logs(v1::LogsRequest { tail_lines: tail, follow, ..request });
     // Read the first item, which has only metadata, before responding: an error at this point can
     // still set the HTTP status.
     logs.next().await?;

@@ -81,14 +81,14 @@ pub(crate) struct JobPage {
 /// Reads pages until one has matching jobs. Returns an empty page at the end of the list, or after
 /// [`LIST_CALLS_MAX`] calls.
 pub(crate) async fn first_nonempty_job_page(
-    viewer: &AuthenticatedUser,
+    user: &AuthenticatedUser,
     mut request: v1::ListJobsRequest,
 ) -> Result<JobPage> {
     let mut job_page = JobPage::default();
     let search_text = request.search.to_ascii_lowercase();
     for _ in 0..LIST_CALLS_MAX {
-        let response = viewer.client.jobs(request.clone()).await?;
-        viewer.add_warnings(response.warnings);
+        let response = user.client.jobs(request.clone()).await?;
+        user.add_warnings(response.warnings);
         let page = response.page.unwrap_or_default();
         job_page = JobPage {
             jobs: response.jobs,
@@ -116,56 +116,56 @@ pub(crate) fn jobs_in_states_request(states: &str, limit: u32) -> Result<v1::Lis
 
 /// Explains the state of a job or a task. For a failure, adds the SDK's hints.
 pub(crate) async fn explain(
-    viewer: &AuthenticatedUser,
+    user: &AuthenticatedUser,
     job_id: u64,
     task_index: Option<u32>,
 ) -> Result<v1::ExplainResponse> {
-    let mut response = viewer.client.explain(v1::ExplainRequest { job_id, task_index }).await?;
+    let mut response = user.client.explain(v1::ExplainRequest { job_id, task_index }).await?;
     if response.explanation.as_ref().is_some_and(|explanation| explanation.failure.is_some()) {
-        yard_sdk::hints::add_failure_hint(viewer, &mut response).await;
+        yard_sdk::hints::add_failure_hint(user, &mut response).await;
     }
     Ok(response)
 }
 
 /// A callback that adds a message of the SDK (a `Notice`) to the response's warnings.
-fn warning_callback(viewer: &AuthenticatedUser) -> impl FnOnce(Notice) {
-    |notice| viewer.add_warnings([notice.to_string()])
+fn warning_callback(user: &AuthenticatedUser) -> impl FnOnce(Notice) {
+    |notice| user.add_warnings([notice.to_string()])
 }
 
-pub(crate) async fn nodes(viewer: &AuthenticatedUser) -> Result<Vec<v1::Node>> {
+pub(crate) async fn nodes(user: &AuthenticatedUser) -> Result<Vec<v1::Node>> {
     let fetch_page = |page| async move {
         let request = v1::ListNodesRequest { page: Some(page), ..Default::default() };
-        viewer.client.nodes(request).await.map(|response| (response.nodes, response.page))
+        user.client.nodes(request).await.map(|response| (response.nodes, response.page))
     };
-    Ok(all_pages(warning_callback(viewer), fetch_page).await?.rows)
+    Ok(all_pages(warning_callback(user), fetch_page).await?.rows)
 }
 
-pub(crate) async fn pools(viewer: &AuthenticatedUser) -> Result<Vec<v1::Pool>> {
+pub(crate) async fn pools(user: &AuthenticatedUser) -> Result<Vec<v1::Pool>> {
     let fetch_page = |page| async move {
         let request = v1::ListPoolsRequest { page: Some(page) };
-        viewer.client.pools(request).await.map(|response| (response.pools, response.page))
+        user.client.pools(request).await.map(|response| (response.pools, response.page))
     };
-    Ok(all_pages(warning_callback(viewer), fetch_page).await?.rows)
+    Ok(all_pages(warning_callback(user), fetch_page).await?.rows)
 }
 
-pub(crate) async fn queues(viewer: &AuthenticatedUser) -> Result<Vec<v1::Queue>> {
+pub(crate) async fn queues(user: &AuthenticatedUser) -> Result<Vec<v1::Queue>> {
     let fetch_page = |page| async move {
         let request = v1::ListQueuesRequest { page: Some(page) };
-        viewer.client.queues(request).await.map(|response| (response.queues, response.page))
+        user.client.queues(request).await.map(|response| (response.queues, response.page))
     };
-    Ok(all_pages(warning_callback(viewer), fetch_page).await?.rows)
+    Ok(all_pages(warning_callback(user), fetch_page).await?.rows)
 }
 
-pub(crate) async fn workspaces(viewer: &AuthenticatedUser) -> Result<Vec<v1::Workspace>> {
+pub(crate) async fn workspaces(user: &AuthenticatedUser) -> Result<Vec<v1::Workspace>> {
     let fetch_page = |page| async move {
         let request = v1::ListWorkspacesRequest { page: Some(page) };
-        viewer.client.workspaces(request).await.map(|response| (response.workspaces, response.page))
+        user.client.workspaces(request).await.map(|response| (response.workspaces, response.page))
     };
-    Ok(all_pages(warning_callback(viewer), fetch_page).await?.rows)
+    Ok(all_pages(warning_callback(user), fetch_page).await?.rows)
 }
 
 pub(crate) async fn machines(
-    viewer: &AuthenticatedUser,
+    user: &AuthenticatedUser,
     include_deleted: bool,
 ) -> Result<Rows<v1::Machine>> {
     let fetch_page = |page| async move {
@@ -174,9 +174,9 @@ pub(crate) async fn machines(
             pool: String::new(),
             deleted: include_deleted,
         };
-        viewer.client.machines(request).await.map(|response| (response.machines, response.page))
+        user.client.machines(request).await.map(|response| (response.machines, response.page))
     };
-    Ok(all_pages(warning_callback(viewer), fetch_page).await?)
+    Ok(all_pages(warning_callback(user), fetch_page).await?)
 }
 
 #[derive(Default, Deserialize, JsonSchema)]
@@ -187,16 +187,16 @@ pub(crate) struct PageQuery {
 }
 
 pub(crate) async fn experiments(
-    viewer: &AuthenticatedUser,
+    user: &AuthenticatedUser,
     page_query: PageQuery,
 ) -> Result<v1::ExperimentsResponse> {
     let page =
         Some(v1::Page { size: DEFAULT_PAGE_SIZE, after_key: page_query.after, applied_index: 0 });
-    let response = viewer
+    let response = user
         .client
         .experiment_summaries(v1::ExperimentsRequest { page, workspace: String::new() })
         .await?;
-    viewer.add_warnings(response.warnings.clone());
+    user.add_warnings(response.warnings.clone());
     Ok(response)
 }
 
@@ -220,7 +220,7 @@ impl Default for UsageFilter {
 }
 
 pub(crate) async fn usage(
-    viewer: &AuthenticatedUser,
+    user: &AuthenticatedUser,
     UsageFilter { group_by, days }: &UsageFilter,
 ) -> Result<v1::UsageReportResponse> {
     let group = v1::UsageGroup::from_str_name(&format!("USAGE_GROUP_{}", group_by.to_uppercase()));
@@ -237,14 +237,14 @@ pub(crate) async fn usage(
         since_wall_ms,
         ..Default::default()
     };
-    let response = viewer.client.usage_report(request).await?;
-    viewer.add_warnings(response.warnings.clone());
+    let response = user.client.usage_report(request).await?;
+    user.add_warnings(response.warnings.clone());
     Ok(response)
 }
 
 /// The metric series of one task. Each of `names` is a metric name, or a prefix followed by `*`.
 pub(crate) async fn metric_series(
-    viewer: &AuthenticatedUser,
+    user: &AuthenticatedUser,
     job_id: u64,
     task: u32,
     names: &[&str],
@@ -252,24 +252,24 @@ pub(crate) async fn metric_series(
 ) -> Result<Vec<v1::MetricSeries>> {
     let tasks = Some(v1::TaskRange { first: task, len: 1 });
     let names = names.iter().map(ToString::to_string).collect();
-    let response = viewer
+    let response = user
         .client
         .metrics(v1::ReadMetricsRequest { job_id, tasks, names, points_max, ..Default::default() })
         .await?;
-    viewer.add_warnings(response.warnings);
+    user.add_warnings(response.warnings);
     Ok(response.series)
 }
 
 /// Fails if the job is an array and no task is given, instead of choosing a task silently.
 pub(crate) async fn require_task_if_array(
-    viewer: &AuthenticatedUser,
+    user: &AuthenticatedUser,
     job_id: u64,
     task: Option<u32>,
 ) -> Result<()> {
     if task.is_some() {
         return Ok(());
     }
-    let response = viewer.client.job(v1::GetJobRequest { job_id }).await?;
+    let response = user.client.job(v1::GetJobRequest { job_id }).await?;
     if response.job.is_some_and(|job| job.is_array) {
         return Err(WebError::invalid(
             format!("job {job_id} is an array"),

@@ -137,7 +137,7 @@ impl Member {
         self.cluster_clock.observe_entry(cluster_ms, self.clock.boot_ms(now_us));
     }
 
-    /// The current reading of the boot clock.
+    /// The coordinator's local time: the current reading of its boot clock.
     #[must_use]
     pub fn local_now_ms(&self, now_us: Micros) -> u64 {
         self.clock.boot_ms(now_us)

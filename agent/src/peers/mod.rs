@@ -2,7 +2,7 @@
 //!
 //! - *Gang links* carry the messages between the shims of a gang.
 //! - Code bundles and image blobs that many nodes need pass from node to node ([`mod@fetch`]).
-//! - Nodes without a lease ask each other whether the cluster has a leader ([`arbiters`]).
+//! - A node without a lease asks other nodes whether they have none either ([`arbiters`]).
 //!
 //! Every agent listens on one TLS port. The nodes of a gang form a tree
 //! (`yard_agent_shim::shim::gang`). For each assignment that needs a link, the agent connects to

@@ -230,25 +230,7 @@ impl Options {
         options.volume_programs = read_volume_programs(root);
         root.describe_next_key("The cgroup that the agent creates; default: named after the node");
         options.cgroup_name_override = root.optional("cgroup", "a cgroup name, or \"none\"");
-        root.describe_next_key(
-            "Whether jobs whose owner has no login run under the agent's account",
-        );
-        options.runs_jobs_as_agent = root.flag("jobs_as_agent", false);
-        root.describe_next_key(
-            "Whether jobs get exclusive use of the whole CPUs that they request",
-        );
-        options.enforces_cpu_limits = root.flag("cpus_bound", true);
-        root.describe_next_key("Accounts with root privileges that may run jobs on this node");
-        options.root_logins = root.list("root_logins", ROOT_LOGINS_MAX, "\"root\"");
-        root.describe_next_key(
-            "Addresses that jobs may not reach, such as cloud metadata services",
-        );
-        options.blocked_addresses = root.list_or(
-            "refused_addresses",
-            options.blocked_addresses,
-            REFUSED_ADDRESSES_MAX,
-            "\"169.254.169.254\"",
-        );
+        options.read_job_restrictions(root);
         root.describe_next_key("How long the agent may be down after a planned stop");
         let window_range_ms = 1_000..=MAINTENANCE_MS_MAX;
         options.maintenance_window_ms =
@@ -268,6 +250,29 @@ impl Options {
         options.images = root.section("images", images::ImageSettings::read);
         options.volume_proxy = root.section("volumes", Proxy::read);
         options
+    }
+
+    /// Reads the settings that restrict the accounts, CPUs and addresses that jobs may use.
+    fn read_job_restrictions(&mut self, root: &mut Section<'_>) {
+        root.describe_next_key(
+            "Whether jobs whose owner has no login run under the agent's account",
+        );
+        self.runs_jobs_as_agent = root.flag("jobs_as_agent", false);
+        root.describe_next_key(
+            "Whether jobs get exclusive use of the whole CPUs that they request",
+        );
+        self.enforces_cpu_limits = root.flag("cpus_bound", true);
+        root.describe_next_key("Accounts with root privileges that may run jobs on this node");
+        self.root_logins = root.list("root_logins", ROOT_LOGINS_MAX, "\"root\"");
+        root.describe_next_key(
+            "Addresses that jobs may not reach, such as cloud metadata services",
+        );
+        self.blocked_addresses = root.list_or(
+            "refused_addresses",
+            std::mem::take(&mut self.blocked_addresses),
+            REFUSED_ADDRESSES_MAX,
+            "\"169.254.169.254\"",
+        );
     }
 
     /// Binds the listener for other agents. A failure is not fatal: it only excludes the node from
@@ -347,10 +352,8 @@ impl Options {
 
     /// Creates the manager of the node's cache.
     pub(super) fn create_cache_manager(&self) -> cache::CacheManager {
-        cache::CacheManager::new(
-            &Paths::new(&self.data_dir),
-            self.cache_size.map(|Bytes(bytes)| bytes),
-        )
+        let cache_bytes = self.cache_size.map(|Bytes(bytes)| bytes);
+        cache::CacheManager::new(&Paths::new(&self.data_dir), cache_bytes)
     }
 
     pub(super) fn create_image_manager(&self, cgroups: &CgroupSupport) -> Arc<ImageManager> {
@@ -430,10 +433,8 @@ impl Options {
         &self,
         node_identity: &NodeIdentityFile,
     ) -> JobProcessMatcher {
-        JobProcessMatcher::new(
-            self.cgroup_name(Some(&node_identity.name)),
-            self.yard_executable.clone(),
-        )
+        let cgroup_name = self.cgroup_name(Some(&node_identity.name));
+        JobProcessMatcher::new(cgroup_name, self.yard_executable.clone())
     }
 }
 
@@ -781,7 +782,7 @@ mod tests {
             .into_iter()
             .filter(|setting| setting.description.is_empty())
             .collect();
-        assert_eq!(undocumented, [], "describe them with Section::describe");
+        assert_eq!(undocumented, [], "describe them with Section::describe_next_key");
     }
 
     #[test]

@@ -1,8 +1,5 @@
 //! The test harness: a node that runs only the agent's driver (the part that starts and supervises
 //! shims), and the messages that a coordinator would send it.
-//!
-//! The *details* of an assignment are its full description, an [`AssignmentDetails`], which is sent along
-//! with the desired set.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -43,7 +40,7 @@ pub(crate) fn assignment_id(allocation: u64) -> AssignmentId {
     AssignmentId { allocation: AllocationId(allocation), group_index: 0 }
 }
 
-/// The assignment of a single-node job with this job file.
+/// The details of the assignment of a single-node job with this job file.
 pub(crate) fn assignment_from_yaml(yaml: &str) -> AssignmentDetails {
     let spec = JobSpec::from_yaml(yaml).unwrap_or_else(|problems| panic!("{problems}"));
     let rank_count = spec.ranks_per_node.fixed().map_or(1, |rank_count| rank_count.get());
@@ -95,8 +92,8 @@ pub(crate) fn assignment_from_yaml(yaml: &str) -> AssignmentDetails {
 }
 
 /// Replaces the job file with a launch spec, as a current coordinator does.
-fn with_launch_spec(assignment: AssignmentDetails) -> AssignmentDetails {
-    let nodes = assignment.nodes.iter();
+fn with_launch_spec(details: AssignmentDetails) -> AssignmentDetails {
+    let nodes = details.nodes.iter();
     let nodes: Vec<_> = nodes
         .map(|node| launch::GangNode {
             group_index: node.group_index,
@@ -104,12 +101,12 @@ fn with_launch_spec(assignment: AssignmentDetails) -> AssignmentDetails {
             rank_count: node.rank_count,
         })
         .collect();
-    let node_rank = assignment.node_rank as usize;
-    let gang = launch::Gang::new(&nodes, node_rank, assignment.amounts);
-    let spec = JobSpec::from_json(&assignment.job_file_json)
-        .unwrap_or_else(|problems| panic!("{problems}"));
+    let node_rank = details.node_rank as usize;
+    let gang = launch::Gang::new(&nodes, node_rank, details.amounts);
+    let spec =
+        JobSpec::from_json(&details.job_file_json).unwrap_or_else(|problems| panic!("{problems}"));
     let launch = Some(launch::compile(&spec, &gang, &launch::DataSources::NONE).unwrap());
-    AssignmentDetails { launch, job_file_json: String::new(), ..assignment }
+    AssignmentDetails { launch, job_file_json: String::new(), ..details }
 }
 
 /// The desired set's entry for one assignment.
@@ -414,13 +411,9 @@ impl TestNode {
     }
 
     /// Starts one task of an assignment, as the only assignment of the desired set.
-    pub(crate) async fn start_assignment(
-        &mut self,
-        allocation: u64,
-        assignment: AssignmentDetails,
-    ) {
+    pub(crate) async fn start_assignment(&mut self, allocation: u64, details: AssignmentDetails) {
         let entry = desired_entry(allocation, single_task_chain(), DesiredPhase::Run);
-        self.send_desired_set(vec![entry], vec![(assignment_id(allocation), assignment)]).await;
+        self.send_desired_set(vec![entry], vec![(assignment_id(allocation), details)]).await;
     }
 
     /// Receives and acknowledges reports until the condition holds.

@@ -30,7 +30,6 @@ impl fmt::Debug for Proxy {
 impl Proxy {
     /// Reads the settings from the section `[volumes]`.
     pub fn read(section: &mut Section<'_>) -> Proxy {
-        // Each call of `describe` documents the key that is read next.
         section.describe_next_key(
             "Proxy for buckets; defaults to the agent's HTTPS_PROXY, and \"\" uses none",
         );

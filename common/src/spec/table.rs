@@ -140,9 +140,9 @@ fn validate_columns(
         // The number of fields up to the last one that is not blank.
         let used_len =
             fields.iter().rposition(|field| !field.is_blank()).map_or(0, |last| last + 1);
+        let required_len = named_indexes.last().map_or(0, |last| last + 1);
         // Spreadsheets pad rows with empty fields, so a row may be longer than the header if the
         // extra fields are blank.
-        let required_len = named_indexes.last().map_or(0, |last| last + 1);
         if used_len > header.len() || fields.len() < required_len {
             let message =
                 format!("the row has {} values, but the header has {required_len}", fields.len());

@@ -72,8 +72,8 @@ impl ReadTransaction<'_> {
     /// The cursor after the last change in this database.
     pub fn head_cursor(&self) -> Result<HistoryCursor> {
         let sequence = self.query_value("SELECT seq FROM sqlite_sequence", [])?.unwrap_or(0);
-        // No coordinator has the id 0. That row of the `cursors` table holds the `database_id` of
-        // this database.
+        // No coordinator has the id 0, so the `cursors` table uses the row with that id for this
+        // database's own `database_id`.
         Ok(HistoryCursor { sequence, ..self.peer_cursor(MemberId(0))? })
     }
 
@@ -130,7 +130,7 @@ impl WriteTransaction<'_> {
     }
 
     pub(crate) fn put_one(&self, record: &HistoryRecord) -> Result<()> {
-        // Skip a record whose kind only a later version knows. Coordinators of that version store
+        // Skip a record whose kind only a later release knows. Coordinators of that release store
         // it.
         let HistoryRecord { key, version, cluster_ms, payload: Some(payload) } = record else {
             return Ok(());

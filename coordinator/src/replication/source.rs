@@ -36,24 +36,24 @@ pub(crate) struct Chunk {
 
 /// The address of a coordinator.
 pub(super) fn coordinator_address(
-    member: &LocalCoordinator,
+    local: &LocalCoordinator,
     id: MemberId,
 ) -> Result<String, ReplicationError> {
-    member.address_of(id).map(|entry| entry.address).ok_or(ReplicationError::Removed(id))
+    local.address_of(id).map(|entry| entry.address).ok_or(ReplicationError::Removed(id))
 }
 
 /// Reads one chunk of a log, or of the archive stream (see [`ArchiveReader`]) of code or of an
 /// output. For other kinds of items, returns an empty chunk.
 pub(crate) async fn read_chunk(
-    member: &LocalCoordinator,
+    local: &LocalCoordinator,
     from: MemberId,
     item: &Item,
     offset: u64,
 ) -> Result<Chunk, ReplicationError> {
-    if from == member.id {
-        return read_local_chunk(member, item, offset).await;
+    if from == local.id {
+        return read_local_chunk(local, item, offset).await;
     }
-    let address = coordinator_address(member, from)?;
+    let address = coordinator_address(local, from)?;
     let peer_error = |error| ReplicationError::Peer(from, error);
     let mut request = ReadOutputRequest { offset, ..ReadOutputRequest::default() };
     match item {
@@ -80,7 +80,7 @@ pub(crate) async fn read_chunk(
                 offset,
             };
             let response =
-                member.peers.read_log_replica(from, &address, request).await.map_err(peer_error)?;
+                local.peers.read_log_replica(from, &address, request).await.map_err(peer_error)?;
             let end = StreamEnd {
                 size: response.final_size,
                 is_other_stream_empty: response.is_other_stream_empty,
@@ -94,7 +94,7 @@ pub(crate) async fn read_chunk(
         }
     }
     // This call reads code as well as outputs.
-    let response = member.peers.pull_output(from, &address, request).await.map_err(peer_error)?;
+    let response = local.peers.pull_output(from, &address, request).await.map_err(peer_error)?;
     let is_found = !response.data.is_empty() || !response.manifest_hash.is_empty();
     Ok(Chunk {
         is_found,
@@ -106,29 +106,29 @@ pub(crate) async fn read_chunk(
 }
 
 async fn read_local_chunk(
-    member: &LocalCoordinator,
+    local: &LocalCoordinator,
     item: &Item,
     offset: u64,
 ) -> Result<Chunk, ReplicationError> {
     let archive = match item {
         Item::Key(_) | Item::Attempt(..) => None,
-        Item::Code(owner, manifest_hash) => member
+        Item::Code(owner, manifest_hash) => local
             .code_bundles
             .open_tree((*owner, *manifest_hash))
             .await?
             .map(|reader| (*manifest_hash, Arc::new(reader))),
-        Item::Output(label) => member.output_copies.open_copy(label.clone()).await?,
+        Item::Output(label) => local.output_copies.open_copy(label.clone()).await?,
         Item::Log(stream) => {
-            let piece = member.log_replicas.read(*stream, offset).await;
+            let piece = local.log_replicas.read(*stream, offset).await;
             let is_found = piece.is_some();
             let (offset, data) = piece.unwrap_or_default();
             let end =
-                if data.is_empty() { member.log_replicas.stream_end(*stream).await } else { None };
+                if data.is_empty() { local.log_replicas.stream_end(*stream).await } else { None };
             return Ok(Chunk { is_found, offset, data, manifest_hash: Bytes::new(), end });
         }
     };
     let Some((manifest_hash, reader)) = archive else { return Ok(Chunk::default()) };
-    let data = reader.read_piece(&*member.env, offset).await?;
+    let data = reader.read_piece(&*local.env, offset).await?;
     Ok(Chunk {
         is_found: true,
         offset,
@@ -160,11 +160,11 @@ pub(super) struct ArchiveHeader {
 
 impl<'a> ArchiveReader<'a> {
     pub(super) fn new(
-        member: &'a LocalCoordinator,
+        local: &'a LocalCoordinator,
         from: MemberId,
         item: &'a Item,
     ) -> ArchiveReader<'a> {
-        ArchiveReader { member, from, item, buffered_chunk: Chunk::default() }
+        ArchiveReader { member: local, from, item, buffered_chunk: Chunk::default() }
     }
 
     /// Reads the manifest, and checks its hash.
@@ -259,7 +259,7 @@ impl RetentionCache {
     /// label.
     pub(crate) async fn get_or_fetch(
         &mut self,
-        member: &LocalCoordinator,
+        local: &LocalCoordinator,
         from: MemberId,
         label: &CopyLabel,
     ) -> Result<Option<EvacuationRetention>, ReplicationError> {
@@ -274,7 +274,7 @@ impl RetentionCache {
             if cursor >= *label {
                 return Ok(None);
             }
-            *page = fetch_evacuated_page(member, from, Some(cursor.clone())).await?;
+            *page = fetch_evacuated_page(local, from, Some(cursor.clone())).await?;
             match page.last() {
                 Some(last) if last.label > cursor => cursor = last.label.clone(),
                 Some(_) | None => return Ok(None),
@@ -286,20 +286,17 @@ impl RetentionCache {
 /// Fetches the page of a coordinator's evacuated copies that follows `after_label`. An empty page
 /// marks the end.
 pub(super) async fn fetch_evacuated_page(
-    member: &LocalCoordinator,
+    local: &LocalCoordinator,
     from: MemberId,
     after_label: Option<CopyLabel>,
 ) -> Result<Vec<EvacuatedCopy>, ReplicationError> {
-    if from == member.id {
-        return Ok(member.output_copies.list_evacuated(after_label).await?);
+    if from == local.id {
+        return Ok(local.output_copies.list_evacuated(after_label).await?);
     }
-    let evacuated_after = minicbor::to_vec(after_label).map_err(io::Error::other)?.into();
-    let request = ReadOutputRequest {
-        evacuated_page_cursor: evacuated_after,
-        ..ReadOutputRequest::default()
-    };
-    let response =
-        member.peers.pull_output(from, &coordinator_address(member, from)?, request).await;
+    let evacuated_page_cursor = minicbor::to_vec(after_label).map_err(io::Error::other)?.into();
+    // With this cursor, the call lists evacuated copies instead of reading an output.
+    let request = ReadOutputRequest { evacuated_page_cursor, ..ReadOutputRequest::default() };
+    let response = local.peers.pull_output(from, &coordinator_address(local, from)?, request).await;
     let page = response.and_then(|response| {
         minicbor::decode::<Vec<EvacuatedCopy>>(&response.data)
             .map_err(|_| PeerError::UnknownResponse)

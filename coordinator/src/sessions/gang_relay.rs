@@ -53,33 +53,32 @@ fn is_within_gang(state: &State, caller_node: NodeId, ends: &GangLinkEnds) -> bo
 
 /// Connects a shim on `caller_node` with a shim on the target node, until either side closes.
 pub(crate) async fn relay_gang_link(
-    member: &LocalCoordinator,
+    coordinator: &LocalCoordinator,
     caller_node: NodeId,
     ends: &GangLinkEnds,
     inbound: Streaming<TunnelChunk>,
 ) -> Result<ResponseStream<TunnelChunk>, GangRelayError> {
     let is_allowed = {
-        let (_, state) = member.raft.state();
+        let (_, state) = coordinator.raft.state();
         is_within_gang(&state, caller_node, ends)
     };
     if !is_allowed {
         return Err(GangRelayError::NotInGang);
     }
-    let permit = member.relays.try_acquire(caller_node).ok_or(RelayError::TooMany)?;
+    let permit = coordinator.relays.try_acquire(caller_node).ok_or(RelayError::TooMany)?;
     let gang_request = GangLinkRequest {
         allocation_id: ends.target_assignment.allocation.0,
         group_index: ends.target_assignment.group_index.into(),
         node_rank: ends.caller_node_rank,
     };
-    let to_request_body =
-        |piece: TunnelChunk| coordinator_data_message::Payload::GangPiece(piece.data);
-    let relayed_messages = inbound.map(move |piece| {
-        piece.map(|piece| CoordinatorDataMessage { payload: Some(to_request_body(piece)) })
+    let to_payload = |chunk: TunnelChunk| coordinator_data_message::Payload::GangPiece(chunk.data);
+    let relayed_messages = inbound.map(move |chunk| {
+        chunk.map(|chunk| CoordinatorDataMessage { payload: Some(to_payload(chunk)) })
     });
     let request = coordinator_data_message::Payload::Gang(gang_request);
     let requesting_user = None;
     let mut response = call_agent_streaming(
-        member,
+        coordinator,
         ends.target_node,
         requesting_user,
         request,

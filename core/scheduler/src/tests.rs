@@ -119,7 +119,7 @@ fn gpu_fraction_uses_the_fullest_gpu_that_fits() {
     assert_eq!(choose_fraction(5_001), Some(GpuGrant::fraction(0, 5_001)));
 }
 
-/// A slot is the capacity for one allocation of the array.
+/// The slot count is the number of the array's tasks that run, or could run, concurrently.
 #[test]
 fn chain_length_is_half_the_queued_tasks_per_slot() {
     for (queued_count, slot_count, len_max, expected_len) in [
@@ -229,7 +229,8 @@ proptest! {
         half_gpu_count in 0..4u64,
         cpu_count in 0..6u64,
     ) {
-        let without_gpus = without_gpus.into_iter().map(|key| FreeResourcesKey { gpu_parts: 0, ..key });
+        let without_gpus =
+            without_gpus.into_iter().map(|key| FreeResourcesKey { gpu_parts: 0, ..key });
         let kinds = [node_kind(2, with_gpus), node_kind(0, without_gpus)];
         let minimum =
             MinimumFree { gpu_parts: half_gpu_count * 5_000, cpu_milli: cpu_count * 1_000 };

@@ -1,8 +1,8 @@
 //! `custom`: the job's program runs once, as the first rank, and starts the others itself.
 //!
 //! The program may call the `mpirun` or `mpiexec` of any MPI implementation. As with the `mpi`
-//! launcher, environment variables point these commands to the hostfile, and to `$YARD_RSH`, which
-//! they run instead of `ssh` to start processes on other nodes.
+//! launcher, environment variables tell these commands where the hostfile is, and make them start
+//! processes on other nodes with `$YARD_RSH` instead of `ssh`.
 
 use super::mpi::open_mpi_variables;
 use super::{Launcher, LauncherSettings, StartMode, SuccessRule};
@@ -14,15 +14,15 @@ pub(super) const CUSTOM: Launcher = Launcher {
     required_capabilities: &[],
     starter_program: None,
     build_settings: |spec, gang| {
-        let wiring = LauncherSettings {
+        let settings = LauncherSettings {
             variables: open_mpi_variables(spec, gang),
             ..LauncherSettings::new(StartMode::FirstRank)
         };
         if gang.nodes.len() < 2 {
             // Without a hostfile, the program may start any number of ranks, as outside a job.
-            return wiring;
+            return settings;
         }
-        wiring
+        settings
             .with_variable("OMPI_MCA_orte_default_hostfile", "${YARD_HOSTFILE}")
             .with_variable("PRTE_MCA_prte_default_hostfile", "${YARD_HOSTFILE}")
             // The hostfile has one slot per node, and the program may start more processes.

@@ -1,8 +1,21 @@
-//! The leader's decisions are in the crate `yard-autoscaler`, in `core/autoscaler/`.
+//! Managed pools: pools whose machines a provider creates and deletes (docs/adr/0061).
 //!
-//! Three enums share their names with the gRPC API. [`CapacityType`] is a purchase option, such as
-//! spot, and [`CapacityOrder`] is a preference among those options. [`DrainPolicy`] is the policy
-//! for the jobs of a machine that is drained.
+//! A **machine** is a VM from the moment it is ordered until it is deleted. It becomes a node when
+//! its agent joins. The state holds the *intent*, the desired state of each VM, and a provider
+//! service carries it out.
+//!
+//! - `pool`: the settings and status of a managed pool
+//! - `machine`: the record of a machine
+//! - `waste`: spending that produced no work, and the circuit breaker that limits it
+//! - `cost`, `budget`: what machines cost, and the limits on that
+//! - `service`: services, which run next to the coordinators with their own identities
+//! - `command`: the commands that change these records
+//! - `protocol`: the messages between the leader and a provider service
+//! - `intent_list`: derives the intents of a provider service from the state
+//! - `name`: the names of machines
+//! - `vm`: the VM states that a provider reports
+//!
+//! The leader's decisions are in the crate `yard-autoscaler`, in `core/autoscaler/`.
 
 mod budget;
 mod command;

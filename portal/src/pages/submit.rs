@@ -72,7 +72,7 @@ impl Form {
         Ok(submit::validate(&draft)?.to_json())
     }
 
-    async fn submit_job(&self, viewer: &AuthenticatedUser) -> Result<Outcome> {
+    async fn submit_job(&self, user: &AuthenticatedUser) -> Result<Outcome> {
         let spec = self.spec()?;
         let workspace = self.input_value("workspace").trim().to_string();
         // The request id consists of the rendered form's nonce and the entered values. So a double
@@ -80,11 +80,8 @@ impl Form {
         let form_nonce = self.0.get("request");
         let request_id = form_nonce.map(|nonce| format!("{nonce} {workspace} {spec}"));
         let dry_run = self.input_value("action") == "check";
-        submit::submit(
-            viewer,
-            Submission { spec: Spec::Text(spec), workspace, dry_run, request_id },
-        )
-        .await
+        submit::submit(user, Submission { spec: Spec::Text(spec), workspace, dry_run, request_id })
+            .await
     }
 
     fn convert_to_yaml(&mut self) -> Result<Outcome> {
@@ -100,33 +97,32 @@ impl Form {
     }
 }
 
-pub(super) async fn page(viewer: AuthenticatedUser, Query(form): Query<Form>) -> Response {
+pub(super) async fn page(user: AuthenticatedUser, Query(form): Query<Form>) -> Response {
     // Only the mode is taken from the query: a link must not be able to fill in a command.
     let form = Form(
         [("mode".into(), form.input_value("mode")), ("spec".into(), EXAMPLE_JOB_FILE.into())]
             .into(),
     );
-    render(&viewer, &form, Ok(Outcome::default())).await
+    render(&user, &form, Ok(Outcome::default())).await
 }
 
-pub(super) async fn handle_post(viewer: AuthenticatedUser, body: Bytes) -> Result<Response> {
+pub(super) async fn handle_post(user: AuthenticatedUser, body: Bytes) -> Result<Response> {
     let mut form: Form = input::parse_form(&body)?;
     let should_convert = form.input_value("action") == "yaml" && !form.is_yaml();
-    let result =
-        if should_convert { form.convert_to_yaml() } else { form.submit_job(&viewer).await };
+    let result = if should_convert { form.convert_to_yaml() } else { form.submit_job(&user).await };
     Ok(match result {
         Ok(outcome) if !outcome.job_ids.is_empty() => {
-            let job_url = outcome.flash_and_get_job_url(&viewer.session).unwrap_or_default();
-            viewer.app.site.redirect(&job_url)
+            let job_url = outcome.flash_and_get_job_url(&user.session).unwrap_or_default();
+            user.app.site.redirect(&job_url)
         }
-        result => render(&viewer, &form, result).await,
+        result => render(&user, &form, result).await,
     })
 }
 
-async fn render(viewer: &AuthenticatedUser, form: &Form, result: Result<Outcome>) -> Response {
+async fn render(user: &AuthenticatedUser, form: &Form, result: Result<Outcome>) -> Response {
     // Errors are ignored: without suggestions, the form still works and keeps the user's input.
     let (workspaces, queues, pools) =
-        tokio::join!(queries::workspaces(viewer), queries::queues(viewer), queries::pools(viewer));
+        tokio::join!(queries::workspaces(user), queries::queues(user), queries::pools(user));
     let suggestions: [(&str, Vec<String>); 4] = [
         ("workspace", workspaces.into_iter().flatten().map(|workspace| workspace.name).collect()),
         ("queue", queues.into_iter().flatten().map(|queue| queue.name).collect()),
@@ -165,7 +161,7 @@ async fn render(viewer: &AuthenticatedUser, form: &Form, result: Result<Outcome>
             datalist id={ "list-" (path) } { @for name in names { option value=(name) {} } }
         }
     };
-    Page { refresh_interval: RefreshInterval::Never, ..Page::new("New job", body) }.respond(viewer)
+    Page { refresh_interval: RefreshInterval::Never, ..Page::new("New job", body) }.respond(user)
 }
 
 fn render_problem(Problem { field, message, fix, .. }: &Problem) -> Markup {

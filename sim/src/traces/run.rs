@@ -18,8 +18,8 @@ use yard_core::sharing::{Backfill, Entitlement, QueuePolicy, SharingCommand};
 use yard_scheduler::{Cache, SchedulerInputs, VictimChoice, WorkBudget, plan};
 
 const CHECKPOINT_INTERVAL_MS: u64 = 30 * 60_000;
-/// A job with at least this many GPU parts (32 GPUs) is "large", and counts for the metric
-/// `large_wait_p99`.
+/// A job with at least 32 GPUs is "large", and counts for the metric `large_wait_p99`. GPUs are
+/// counted in *parts*, ten-thousandths of a GPU.
 const LARGE_GPU_PARTS: u64 = 32 * PARTS_PER_GPU;
 
 /// A submitted job, and how much of its work remains.
@@ -44,6 +44,7 @@ struct Replay {
     submitted_jobs: Vec<SubmittedJob>,
     /// When each attempt next checkpoints or exits.
     events: BTreeSet<(u64, AllocationId)>,
+    /// When the scheduler has asked to run again, even if nothing else happens.
     wake_at_ms: Option<u64>,
     /// The real time that each scheduling round took.
     plan_durations_ms: Vec<f64>,
@@ -284,8 +285,8 @@ impl Replay {
     }
 
     /// The metrics of a finished replay; `None` if no job ran. JCT is the job completion time, from
-    /// submission to exit. `bsld` is the bounded slowdown: the JCT divided by the run time, which
-    /// is rounded up to at least 10 s.
+    /// submission to exit. `bsld` is the bounded slowdown: the JCT divided by the run time, where a
+    /// run time below 10 s counts as 10 s.
     fn metrics(&self, trace_job_count: usize) -> Option<Vec<Metric>> {
         let finished_jobs = || {
             self.submitted_jobs

@@ -104,7 +104,7 @@ fn copy_and_respond(
     if !input.spec.should_cache {
         return response.write_line(RESPONSE_READ_AT_SOURCE);
     }
-    // The entry stays locked until the response has recorded its use.
+    // The entry stays locked until its key is in the response, which protects it from eviction.
     let mut locked_entry = None;
     match find_or_create_copy(request, input, deadline, &mut locked_entry) {
         Ok(key) => response.write_line(&key),
@@ -410,13 +410,13 @@ mod tests {
             is_optional: false,
             producer_job: None,
         };
-        let origin = path.clone();
+        let source_id = path.clone();
         let input = Input {
             spec,
             path,
             location: Location::OnNode,
             alternative_path: None,
-            source_id: origin,
+            source_id,
             public_path: None,
         };
         let request = InputsRequest {

@@ -8,7 +8,7 @@
 //!   processes.
 //! - `offer` defines `GangOffer`, the data that a gang's nodes exchange before their first task.
 //! - `port` and `interface` handle ports and the network interface. `all_reduce` tests the network.
-//! - `mpi`, `mpi_kind`, `open_mpi` and `cpus` set up MPI, and `bridges` excludes network bridges.
+//! - `mpi`, `mpi_kind`, `open_mpi` and `cpus` set up MPI, and `bridges` keeps it off Linux bridges.
 //! - `checkpoint`, `result_paths` and `metrics` set up the job's checkpoints, results and metrics.
 //! - `tracker` configures an external experiment tracker, such as MLflow.
 //! - `worker` wraps the command of a batch scoring job.

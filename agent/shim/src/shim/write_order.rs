@@ -13,7 +13,7 @@ const CLOCK_LEAD_MS_MAX: u64 = 1_000;
 pub(super) struct WriteOrderRecorder {
     directory: PathBuf,
     recorded_order: WriteOrder,
-    /// Finished turns that have not been written yet.
+    /// Finished turns that have not been stored in `directory` yet.
     finished_turns: Vec<WriteTurn>,
     /// The latest turn, which may continue.
     current_turn: Option<WriteTurn>,
@@ -63,7 +63,7 @@ impl WriteOrderRecorder {
         self.current_turn = Some(WriteTurn { stream, stream_len, end_wall_ms: wall_ms });
     }
 
-    /// Writes the finished turns.
+    /// Stores the finished turns.
     pub(super) fn flush(&mut self) {
         if !self.finished_turns.is_empty() {
             // Errors are ignored, because the logs are complete without the write order.
@@ -72,7 +72,7 @@ impl WriteOrderRecorder {
         }
     }
 
-    /// Writes all remaining turns, after the last write.
+    /// Stores all remaining turns, after the last write to a stream.
     pub(super) fn finish(mut self) {
         // A single stream needs no order.
         let is_single_stream = self.recorded_order.is_empty() && self.finished_turns.is_empty();

@@ -47,7 +47,7 @@ pub async fn rotate_secret(
         return RotationOutcome::NotApplied(format!("{} cannot reload it", record.program));
     };
     let operation = VolumeOperation::ReloadSecret(secret.into());
-    // Only mounts and releases name a consumer.
+    // This operation needs no consumer, unlike `Mount` and `Release`.
     let request = HelperRequest { directory: directory.into(), consumer: String::new(), operation };
     match run_helper(yard_executable, &request, RELOAD_TIMEOUT).await {
         Some(Ok(_)) => RotationOutcome::Applied(reload_method.effect_message),

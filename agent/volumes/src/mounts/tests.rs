@@ -147,7 +147,7 @@ fn a_volume_is_mounted_once_and_unmounted_with_its_last_consumer_as_root() {
         node.execute(volume, consumer, mount_operation(&sshd, path, host_key))
     };
     let host_key = sshd.host_key();
-    // Two assignments, named by their tags, mount the volume `a`.
+    // Two assignments, each named `ALLOCATION-GROUP`, mount the volume `a`.
     for consumer in ["57-0", "58-0"] {
         mount("a", consumer, remote_dir.path(), &host_key).unwrap();
     }

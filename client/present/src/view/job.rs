@@ -1,8 +1,8 @@
 //! The listings and descriptions of jobs, tasks and attempts.
 //!
 //! The API uses `silent` for stalled, `granted` for scheduled, `shares` for assignments, and the
-//! suffix `_held` for allocated. `Job.held` alone is the reason of a `yard hold`. A `TaskRun` is a
-//! range of consecutive tasks in the same state.
+//! suffix `_held` for allocated. The field `Job.held` is unrelated: it is the reason of a
+//! `yard hold`. A `TaskRun` is a range of consecutive tasks in the same state.
 
 use super::format_fields;
 use crate::json::{self, to_value};
@@ -87,8 +87,8 @@ fn is_stalled(job: &v1::Job) -> bool {
     job.state == v1::JobState::Running as i32 && job.silent_attempts > 0
 }
 
-/// The `REASON/CAUSE` cell: the job's stall, its pending reason, or its exit cause. The duration of
-/// a stall is included only if `now` is given.
+/// The `REASON/CAUSE` cell: the job's stall, why it waits for a managed pool, its pending reason,
+/// or its exit cause. The duration of a stall is included only if `now` is given.
 pub fn reason_cell(job: &v1::Job, now: Option<&v1::Stamp>) -> String {
     if is_stalled(job) {
         let count_prefix = match job.silent_attempts {

@@ -160,7 +160,8 @@ impl BundleStore {
 impl Upload {
     /// Writes the next bytes of the concatenated contents.
     pub async fn write(&mut self, data: Bytes) -> Result<(), BundleError> {
-        // An earlier write has failed, so the upload can no longer reach its announced length.
+        // The writer is missing if an earlier write has failed. The upload can then no longer reach
+        // its announced length.
         let Some(mut writer) = self.writer.take() else { return Err(BundleError::LengthMismatch) };
         let _write_permit = if self.is_evacuated {
             self.store.evacuation_write_permits.acquire().await.ok()

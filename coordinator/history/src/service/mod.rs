@@ -1,7 +1,7 @@
 //! Runs the history database in a coordinator.
 //!
 //! - `recorder` derives records from the applied log entries, which `feed` delivers in order.
-//! - `sync` copies the changes of the other coordinators, and their copies of damaged records.
+//! - `sync` copies the changes of the other coordinators, and fetches damaged records again.
 //! - `maintenance` expires, evicts and verifies records.
 //! - `health` describes missing records and other problems.
 //! - `backup` connects the database to backups and restores.

@@ -1,4 +1,5 @@
-//! `MachineService`: lists, shows and removes the machines of managed pools.
+//! `MachineService`: lists, shows and removes the machines of managed pools. It also checks a
+//! pool's settings, and lists a provider's VMs.
 
 mod check;
 mod vms;
@@ -30,8 +31,9 @@ serve!(MachineService [] {
 });
 
 impl View {
-    /// A machine's message, without the jobs that the user may not see. Operators also see the jobs
-    /// that were lost in a restore, because the machine may have the only copy of their results.
+    /// A machine as an API message, without the jobs that the user may not see. Operators also see
+    /// the jobs that were lost in a restore, because the machine may have the only copy of their
+    /// results.
     pub(crate) fn machine_message(&self, machine: &Machine) -> v1::Machine {
         let now = self.now_proto().unwrap_or_default();
         let is_visible_lost_job =
@@ -136,7 +138,8 @@ impl Api {
         request: v1::RemoveMachineRequest,
     ) -> Result<v1::Changed, Refusal> {
         let view = self.view(caller, None).await?;
-        // `--forget` declares that the VM no longer exists, if the provider cannot confirm that.
+        // With `--forget`, the operator declares that the VM no longer exists. This is for
+        // deletions that the provider cannot confirm.
         let is_declared_deleted = request.forget;
         if request.force
             && !is_declared_deleted

@@ -281,7 +281,7 @@ pub(crate) fn checkpoint_warnings(
     affected_paths.map(to_warning).collect()
 }
 
-/// Looks up a volume by name. The id type of volumes is named after the command `yard mount`.
+/// Looks up a volume by name.
 fn resolve_volume_id(view: &View, workspace: &str, name: &str) -> Result<VolumeId, Refusal> {
     let key = (view.workspace(workspace)?, Box::from(name));
     let id = view.state.volume_names.get(&key).copied();

@@ -67,10 +67,11 @@ async fn create_volume(
     let call = wait_for_data_call(stream).await;
     let (frame_tx, data_request, _open_inbound_stream) =
         open_data_stream(cluster, agent, call.ticket).await.unwrap();
-    let coordinator_data_message::Payload::ListExports(serve_request) = data_request else {
+    // A `ListExports` request that names a directory also asks the agent to prepare it.
+    let coordinator_data_message::Payload::ListExports(exports_request) = data_request else {
         panic!("{data_request:?}")
     };
-    assert_eq!(serve_request.directory, "/srv/data");
+    assert_eq!(exports_request.directory, "/srv/data");
     frame_tx.send(data_message(agent_reply)).await.unwrap();
     create_call.await.unwrap().map(drop)
 }

@@ -20,7 +20,7 @@ fn script_paths() -> Vec<PathBuf> {
 
 /// Runs a script, and returns its text with the actual output in place of the expected one.
 fn run_script(text: &str) -> String {
-    let mut script = ScriptRunner::new();
+    let mut runner = ScriptRunner::new();
     let mut actual_text = String::new();
     let mut commands: Vec<&str> = Vec::new();
     let mut lines = text.lines();
@@ -32,7 +32,7 @@ fn run_script(text: &str) -> String {
             commands.extend(is_command.then_some(line));
             continue;
         }
-        let outputs = commands.drain(..).map(|command| script.run(command));
+        let outputs = commands.drain(..).map(|command| runner.run(command));
         let output: String = outputs.collect();
         actual_text.push_str(if output.is_empty() { "ok\n" } else { &output });
         // Skip the expected output: the caller compares the whole text.

@@ -88,7 +88,7 @@ impl State {
                 lost_spot_machine = lost_spot_machine.or(Some(id));
             }
         }
-        // `infra` is the number of retries after infrastructure faults: used, and allowed.
+        // Losses count against the retries for infrastructure faults.
         let has_exceeded_retries = retry_counts.infra > self.jobs[job].compiled.retry.infra;
         let Some(id) = lost_spot_machine.filter(|_| !is_planned && !has_exceeded_retries) else {
             return false;

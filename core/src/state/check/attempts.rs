@@ -103,14 +103,14 @@ fn check_task_phase(
     });
 }
 
-/// An allocation's task counts satisfy `ended <= started <= effective length` (the chain's length
-/// without its recalled tasks), and at least one task has not ended. No task occurs twice in the
-/// chain. Only a single-node allocation has several tasks. An allocation has a stop cause exactly
-/// if it is stopping.
+/// An allocation's task counts satisfy `ended <= started <= length`, where the length of the chain
+/// excludes recalled tasks, and at least one task has not ended. No task occurs twice in the chain.
+/// Only a single-node allocation has several tasks. An allocation has a stop cause exactly if it is
+/// stopping.
 fn check_chain(id: AllocationId, allocation: &Allocation, checker: &mut Checker) {
     let Allocation {
         chain,
-        unrecalled_chain_len: effective_len,
+        unrecalled_chain_len,
         started_task_count: started_count,
         ended_task_count: ended_count,
         startable_task_count: startable_count,
@@ -118,14 +118,15 @@ fn check_chain(id: AllocationId, allocation: &Allocation, checker: &mut Checker)
         stop_cause,
         ..
     } = allocation;
-    let are_counts_ascending = ended_count < effective_len
+    let are_counts_ascending = ended_count < unrecalled_chain_len
         && ended_count <= started_count
-        && started_count <= effective_len
-        && *effective_len <= chain.len();
-    checker.require(Rule::Chain, are_counts_ascending && startable_count <= effective_len, || {
+        && started_count <= unrecalled_chain_len
+        && *unrecalled_chain_len <= chain.len();
+    let are_counts_valid = are_counts_ascending && startable_count <= unrecalled_chain_len;
+    checker.require(Rule::Chain, are_counts_valid, || {
         format!(
             "allocation {id}: ended {ended_count}, started {started_count}, \
-             startable {startable_count}, length {effective_len}"
+             startable {startable_count}, length {unrecalled_chain_len}"
         )
     });
     let distinct_tasks: BTreeSet<_> = chain.tasks().map(|(index, _)| index).collect();

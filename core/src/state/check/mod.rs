@@ -60,8 +60,8 @@ pub enum Rule {
     Pools,
     /// Quota usage matches the allocations and the unfinished jobs.
     QuotaUsage,
-    /// The reference count of each interned resource request (`TaskShape`) matches the jobs and
-    /// allocations that use it.
+    /// The reference count of each interned task shape matches the jobs and allocations that use
+    /// it.
     TaskShapes,
     /// Request deduplication: each job's request id maps to that job, and no stored reply refers to
     /// a missing job.

@@ -126,7 +126,7 @@ fn check_used_resources(state: &State, id: NodeId, node: &Node, checker: &mut Ch
 }
 
 /// Each pool's node count, smallest node and node sizes match its nodes and, if it is managed, its
-/// shapes. Each node's pool exists.
+/// machine shapes. Each node's pool exists.
 fn check_pools(state: &State, checker: &mut Checker) {
     for (id, pool) in state.pools.iter() {
         let nodes: Vec<_> = state.nodes.iter().filter(|(_, node)| node.pool == id).collect();
@@ -137,14 +137,14 @@ fn check_pools(state: &State, checker: &mut Checker) {
             &(pool.node_count as usize),
             &nodes.len(),
         );
-        let known_shapes = state
+        let known_machine_resources = state
             .managed_pools
             .get(&id)
             .into_iter()
             .flat_map(|managed_pool| managed_pool.known_resources());
         let node_resources =
             nodes.iter().map(|(_, node)| (node.inventory.amounts, node.inventory.devices.clone()));
-        let shape_resources = known_shapes.map(|shape| (shape.amounts, shape.devices()));
+        let shape_resources = known_machine_resources.map(|shape| (shape.amounts, shape.devices()));
         let resources: Vec<_> = node_resources.chain(shape_resources).collect();
         let smallest_node = resources.iter().fold(None, |smallest_node, (amounts, devices)| {
             Some(SmallestNode::including_node(smallest_node, amounts, devices.len() as u32))
