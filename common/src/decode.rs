@@ -64,7 +64,8 @@ fn decode_utf8(bytes: &[u8]) -> Result<Cow<'_, str>, TextDecodeError> {
         return if archive_contains(b"xl/") || archive_contains(b"opendocument.spreadsheet") {
             file_error("this is a workbook (.xlsx or .ods), not a text file", SAVE_AS_CSV_FIX)
         } else {
-            // The entry names are at the end of an archive, which may have been truncated.
+            // This may still be a workbook: the entry names are at the end of an archive, and these
+            // bytes may be only its beginning.
             file_error(
                 "this is a ZIP archive or a workbook, not a text file",
                 "unpack it, or save the sheet as CSV",
@@ -101,7 +102,7 @@ fn one_based(index: usize) -> u32 {
 
 /// Formats a word with its invalid bytes escaped, as in `\xf6`.
 fn escape_invalid_bytes(word: &[u8]) -> String {
-    /// The longest word that is quoted. A word can be a whole line if the line has no delimiters.
+    /// A longer word is truncated. A word can be a whole line if the line has no delimiters.
     const WORD_BYTES_MAX: usize = 60;
     let mut escaped_word = String::new();
     for chunk in word[..word.len().min(WORD_BYTES_MAX)].utf8_chunks() {

@@ -1,5 +1,6 @@
 //! Applies log entries, and passes them and all other observations of a run to the invariants. Also
-//! records coverage points, and builds the commands that initialize the cluster.
+//! records *coverage points*, the notable situations that a run has reached, and builds the
+//! commands that initialize the cluster.
 
 use crate::ground_truth::Execution;
 use crate::invariants::{ApplyStep, InvariantSet, InvariantViolation, Observation};
@@ -78,7 +79,7 @@ impl World {
     /// Notifies the invariants that a leader has given a log entry the timestamp `cluster_ms`.
     pub fn observe_stamp(&mut self, cluster_ms: u64) {
         let now_us = self.now_us;
-        let enrolled_count = self.members.iter().filter(|member| member.is_in_cluster).count();
+        let cluster_size = self.members.iter().filter(|member| member.is_in_cluster).count();
         // A coordinator that restarted after the others does not count until it has received the
         // cluster time, since it could not pass that time on to a new leader.
         let knows_time = |member: &Member| {
@@ -98,7 +99,7 @@ impl World {
                 member.is_in_cluster && **current_count > 0 && current_count == previous_count
             })
             .count();
-        let majority_stayed_up = uninterrupted_count > enrolled_count / 2;
+        let majority_stayed_up = uninterrupted_count > cluster_size / 2;
         self.start_counts_at_last_stamp = start_counts;
         self.check_invariants(|world, invariants| {
             invariants.observe(
@@ -520,7 +521,6 @@ fn report_coverage_points(
                 points.push("gang stopped by one failure");
             }
             ReportKind::Reaped if !allocation_exists && !applied.events.is_empty() => {
-                // "Share" is the API's word for an assignment.
                 points.push("in-doubt assignment reaped");
             }
             _ => {}

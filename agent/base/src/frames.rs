@@ -41,7 +41,7 @@ pub enum FrameError {
 pub enum FileIntegrity {
     /// The file ends with a complete frame.
     Clean,
-    /// The file ends in the middle of a frame: the writer or the machine crashed.
+    /// The file ends with an incomplete or invalid frame: the writer or the machine crashed.
     Torn,
     /// Parsing stopped at an invalid frame that is followed by a valid one.
     Damaged,

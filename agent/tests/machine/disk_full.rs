@@ -150,8 +150,8 @@ fn running_jobs_survive_a_disk_without_free_inodes_as_root() {
     assert_running_jobs_survive_full_disk(DiskResource::Inodes);
 }
 
-/// Some file systems need free space even to overwrite a file, so a full disk can make this write
-/// fail.
+/// Some file systems need free space even to overwrite a file, so on a full disk the agent may fail
+/// to update its lease file.
 #[test]
 fn an_agent_survives_a_failed_write_of_its_lease_file() {
     let data_dir = DataDirectory::new();

@@ -1,5 +1,5 @@
 //! Temporary mounts, through which a user accesses a volume without running a job on this node. A
-//! temporary mount reuses a job's mount if the settings allow that.
+//! temporary mount reuses a job's mount if both have the same `mount_key`.
 
 use crate::mounts::{
     HelperRequest, MOUNT_CLIENT_CGROUP, MountRequest, VolumeOperation, find_kind, mount_key,
@@ -9,7 +9,7 @@ use yard_agent_base::paths::Paths;
 use yard_core::launch::MountSpec;
 
 /// The consumer name that stands for all temporary mounts in the key of a write-back volume's
-/// mount. The value, an earlier term for them, is hashed into directory names.
+/// mount. The value must not change, because it is hashed into directory names.
 const TEMPORARY_MOUNTS_CONSUMER: &str = "visits";
 
 /// Where the files of a volume are on this node.
@@ -21,9 +21,9 @@ pub enum VolumeSource {
     NeedsMount(HelperRequest),
 }
 
-/// Determines how the user with the uid and gid `owner` can access a volume on this node, and
-/// creates the cgroup for its mount client if it needs one. `custom_programs` has the name and path
-/// of each program that may mount custom volumes.
+/// Determines how the user with the uid and gid `owner` can access a volume on this node. If the
+/// volume must be mounted, also creates the cgroup of the *mount clients*, the processes that serve
+/// mounts. `custom_programs` has the name and path of each program that may mount custom volumes.
 ///
 /// # Errors
 /// Why this node cannot provide the volume.

@@ -38,6 +38,7 @@ struct RuleChecker<'job, 'walk, 'tree> {
     job: &'job JobFields,
     /// The top-level mapping from which `job` was read.
     map: &'job MapView<'tree>,
+    /// The traversal of the job file, which tracks the current field and collects the problems.
     walk: &'job mut Walk<'walk>,
 }
 
@@ -604,6 +605,7 @@ impl<'tree> RuleChecker<'_, '_, 'tree> {
         let job = self.job;
         check_not_zero("time_limit", job.time_limit, self.map, self.walk);
         check_not_zero("prepare_timeout", Some(job.prepare_timeout), self.map, self.walk);
+        // `checkpoint.notice` is how long before the time limit a checkpoint is requested.
         let checkpoint_with_notice =
             job.checkpoint.as_ref().filter(|checkpoint| checkpoint.wait_ms() > 0);
         let notice = checkpoint_with_notice.map(|checkpoint| checkpoint.notice);

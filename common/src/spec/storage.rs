@@ -1,9 +1,9 @@
 //! The storage fields of a job: mounts, inputs, outputs and logs.
 //!
 //! The mappings are declared with `record!` (see `declare.rs`). After a struct's name, `check f`
-//! names a function that validates the whole mapping. `short "x"` accepts a scalar in place of the
-//! mapping, as the value of its field `x`. `reads "x"` does too, but never writes that form. A
-//! `Node` here is a node of the parsed file, and `at` is its location.
+//! names a function that validates the whole mapping. With `short "x"`, a scalar may replace the
+//! mapping, as the value of its field `x`. With `reads "x"`, such a scalar is accepted, but never
+//! written. A `Node` here is a node of the parsed file, and `at` is its location.
 
 use super::declare::{keyword_enum, record};
 use super::json::Json;

@@ -161,6 +161,7 @@ proptest! {
             (any::<prop::sample::Index>(), 0..3u8, "[ -~\n]"), 1..6,
         ),
     ) {
+        // The recipes are the example job files in `recipes/`.
         let recipes = recipes();
         let (_, original) = recipe_index.get(&recipes);
         let mut chars: Vec<char> = original.chars().collect();

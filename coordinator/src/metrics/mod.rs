@@ -20,11 +20,11 @@ use yard_common::state::NodeState;
 use yard_core::state::State;
 
 /// Renders the response to a scrape.
-pub(crate) fn render(member: &LocalCoordinator, format: Format) -> String {
-    let counters = &member.counters;
+pub(crate) fn render(coordinator: &LocalCoordinator, format: Format) -> String {
+    let LocalCoordinator { counters, raft, .. } = coordinator;
     let mut registry = Registry::with_prefix("yard");
     register_counters(counters, &mut registry);
-    let (applied_index, state) = member.raft.state();
+    let (applied_index, state) = raft.state();
     let to_i64 = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
     let mut add_gauge = |name: &str, help: &str, value: u64| {
         let gauge: Gauge = Gauge::default();
@@ -32,15 +32,15 @@ pub(crate) fn render(member: &LocalCoordinator, format: Format) -> String {
         registry.register(name, help, gauge);
     };
     add_gauge("applied_index", "Index of the last applied Raft log entry", applied_index.0);
-    add_gauge("leads", "Whether this coordinator is the leader", u64::from(member.is_leader()));
     add_gauge(
-        "members",
-        "Coordinators that replicate the Raft log",
-        member.raft.peers().len() as u64,
+        "leads",
+        "Whether this coordinator is the leader",
+        u64::from(coordinator.is_leader()),
     );
+    add_gauge("members", "Coordinators that replicate the Raft log", raft.peers().len() as u64);
     let flush_help = "99th percentile of recent Raft log flush latency";
-    add_gauge("log_flush_p99_microseconds", flush_help, member.raft.flush_p99_us().unwrap_or(0));
-    let disk = member.raft.disk_reports().get(&member.id).copied();
+    add_gauge("log_flush_p99_microseconds", flush_help, raft.flush_p99_us().unwrap_or(0));
+    let disk = raft.disk_reports().get(&coordinator.id).copied();
     let (is_full, free_bytes) = disk.map_or((false, 0), |disk| (disk.is_full, disk.free_bytes));
     add_gauge(
         "disk_full",
@@ -49,13 +49,13 @@ pub(crate) fn render(member: &LocalCoordinator, format: Format) -> String {
     );
     add_gauge("disk_free_bytes", "Free disk space in bytes", free_bytes);
     // The consistency check compares the state in parts, which it calls slices.
-    let (match_count, mismatch_count) = member.raft.consistency_match_and_difference_counts();
+    let (match_count, mismatch_count) = raft.consistency_match_and_difference_counts();
     add_gauge("slices_equal", "State slices that matched another coordinator's", match_count);
     add_gauge("members_differ", "Differences from other coordinators", mismatch_count);
-    for (name, help, value) in member.history.health().gauges() {
+    for (name, help, value) in coordinator.history.health().gauges() {
         add_gauge(name, help, value);
     }
-    add_gauge("sessions", "Control streams of agents", member.sessions.stream_count() as u64);
+    add_gauge("sessions", "Control streams of agents", coordinator.sessions.stream_count() as u64);
     add_gauge("jobs", "Jobs in the state, ended ones included", state.jobs.len() as u64);
     add_gauge(
         "jobs_pending",
@@ -79,7 +79,7 @@ pub(crate) fn render(member: &LocalCoordinator, format: Format) -> String {
         nodes.get_or_create(&[("state", label)]).inc();
     }
     registry.register("nodes", "Nodes by their state", nodes);
-    register_health_gauges(member, &state, &mut registry);
+    register_health_gauges(coordinator, &state, &mut registry);
     counters.provisioning.register(&mut registry);
     crate::provisioning::metrics::register_gauges(&state, &mut registry);
     let mut text = String::new();
@@ -102,7 +102,7 @@ fn zeroed_gauges(
 
 /// Registers the health gauges. Series are per kind, never per node: there may be thousands of
 /// nodes.
-fn register_health_gauges(member: &LocalCoordinator, state: &State, registry: &mut Registry) {
+fn register_health_gauges(coordinator: &LocalCoordinator, state: &State, registry: &mut Registry) {
     let conditions = zeroed_gauges("kind", ConditionKind::ALL.into_iter().map(|kind| kind.name()));
     let gpus = zeroed_gauges("state", ["free", "used", "bad", "held_back"]);
     let mut cordoned_count = 0;
@@ -150,7 +150,7 @@ fn register_health_gauges(member: &LocalCoordinator, state: &State, registry: &m
     let mut power_mw_sum = 0_u64;
     let mut used_bytes_sum = 0_u64;
     let mut reported_gpu_count = 0;
-    member.sessions.for_each_node_details(|_, details| {
+    coordinator.sessions.for_each_node_details(|_, details| {
         for gpu in &details.gpus {
             reported_gpu_count += 1;
             busy_percent_sum += u64::from(gpu.busy_percent);

@@ -1,5 +1,6 @@
 //! Lists the stored items of one coordinator (its *inventory*), and exchanges inventories between
-//! coordinators.
+//! coordinators. The items are sealing keys, code, attempt records, output copies and log replicas.
+//! A *survey* merges the inventories of all coordinators.
 
 use super::item::{self, EVACUATED_COPY_VERSION, Item, ItemUsage};
 use super::keys;
@@ -95,9 +96,13 @@ impl InventoryEntry {
     /// total length serves as the version. The store evicts the records with the lowest ids first,
     /// so the id stands in for the time of last use.
     pub(super) fn for_attempt(id: AllocationId, record: &AllocationRecord) -> InventoryEntry {
-        let list_entry_count =
-            record.links.len() + record.attempt_starts.len() + record.attempt_ends.len();
-        let version = (list_entry_count + record.failures.len()) as u64;
+        let list_lens = [
+            record.links.len(),
+            record.attempt_starts.len(),
+            record.attempt_ends.len(),
+            record.failures.len(),
+        ];
+        let version = list_lens.iter().sum::<usize>() as u64;
         InventoryEntry {
             version,
             last_used_wall_ms: id.0,
@@ -133,26 +138,30 @@ impl LogExtent {
 
 /// Fetches the inventory of coordinator `id`, which may be this one.
 pub(super) async fn fetch_inventory(
-    member: &Arc<LocalCoordinator>,
+    coordinator: &Arc<LocalCoordinator>,
     id: MemberId,
     query: &InventoryQuery<'_>,
 ) -> Result<Inventory, ReplicationError> {
-    if id == member.id {
-        return list_local(member, query.referenced_items.keys().cloned().collect(), query.scope)
-            .await;
+    if id == coordinator.id {
+        return list_local(
+            coordinator,
+            query.referenced_items.keys().cloned().collect(),
+            query.scope,
+        )
+        .await;
     }
     let required_only = query.scope == Scope::Required;
     let request = InventoryRequest { applied_index: query.applied_index.0, required_only };
-    let inventory = match member
+    let inventory = match coordinator
         .peers
-        .open_inventory(id, &coordinator_address(member, id)?, request, query.response_timeout)
+        .open_inventory(id, &coordinator_address(coordinator, id)?, request, query.response_timeout)
         .await
     {
-        Ok(pages) => timeout(LIST_TIMEOUT, receive_pages(member, pages))
+        Ok(pages) => timeout(LIST_TIMEOUT, receive_pages(coordinator, pages))
             .await
             .unwrap_or(Err(PeerError::Timeout)),
         Err(error) if error.is_unimplemented() => {
-            return legacy::assemble_inventory(member, id, query).await;
+            return legacy::assemble_inventory(coordinator, id, query).await;
         }
         Err(error) => Err(error),
     };
@@ -160,7 +169,7 @@ pub(super) async fn fetch_inventory(
 }
 
 async fn receive_pages(
-    member: &LocalCoordinator,
+    coordinator: &LocalCoordinator,
     mut pages: Streaming<InventoryPage>,
 ) -> Result<Inventory, PeerError> {
     let mut inventory = Inventory::default();
@@ -168,7 +177,7 @@ async fn receive_pages(
         inventory
             .problems
             .extend(page.problems.into_iter().map(|problem| (problem.kind, problem.message)));
-        let entries = run_blocking(&*member.env, move || decode_entries(&page.entries)).await;
+        let entries = run_blocking(&*coordinator.env, move || decode_entries(&page.entries)).await;
         inventory.entries.extend(entries.map_err(|_| PeerError::UnknownResponse)?);
         if inventory.entries.len() > INVENTORY_ITEMS_MAX {
             return Err(PeerError::UnknownResponse);
@@ -179,31 +188,31 @@ async fn receive_pages(
 
 /// Serves another coordinator's inventory request. The response starts before the items are listed.
 pub(crate) fn serve_inventory(
-    member: &Arc<LocalCoordinator>,
+    coordinator: &Arc<LocalCoordinator>,
     request: InventoryRequest,
 ) -> ResponseStream<InventoryPage> {
-    let member = Arc::clone(member);
+    let coordinator = Arc::clone(coordinator);
     let page_stream = async move {
-        let results: Vec<Result<InventoryPage, Status>> = match build_pages(&member, request).await
-        {
-            Ok(pages) => pages.into_iter().map(Ok).collect(),
-            Err(error) => vec![Err(Status::unavailable(error.to_string()))],
-        };
+        let results: Vec<Result<InventoryPage, Status>> =
+            match build_pages(&coordinator, request).await {
+                Ok(pages) => pages.into_iter().map(Ok).collect(),
+                Err(error) => vec![Err(Status::unavailable(error.to_string()))],
+            };
         stream::iter(results)
     };
     Box::pin(stream::once(page_stream).flatten())
 }
 
 async fn build_pages(
-    member: &Arc<LocalCoordinator>,
+    coordinator: &Arc<LocalCoordinator>,
     request: InventoryRequest,
 ) -> Result<Vec<InventoryPage>, ReplicationError> {
-    wait_for_applied_index(member, LogIndex(request.applied_index)).await?;
+    wait_for_applied_index(coordinator, LogIndex(request.applied_index)).await?;
     let scope = if request.required_only { Scope::Required } else { Scope::All };
-    let (_, state) = member.raft.state();
-    let referenced_items = item::scan_referenced_items(member, state, scope).await?;
+    let (_, state) = coordinator.raft.state();
+    let referenced_items = item::scan_referenced_items(coordinator, state, scope).await?;
     let Inventory { entries, problems, .. } =
-        list_local(member, referenced_items.into_keys().collect(), scope).await?;
+        list_local(coordinator, referenced_items.into_keys().collect(), scope).await?;
     let problems = problems.into_iter().map(|(kind, message)| RepairProblem { kind, message });
     let first_page =
         InventoryPage { entries: encode_entries(&[])?.into(), problems: problems.collect() };
@@ -217,24 +226,26 @@ async fn build_pages(
         }
         Ok::<_, io::Error>(pages)
     };
-    Ok(run_blocking(&*member.env, paginate).await?)
+    Ok(run_blocking(&*coordinator.env, paginate).await?)
 }
 
 /// Waits briefly until this coordinator has applied `index`, the position of the caller's state.
 pub(super) async fn wait_for_applied_index(
-    member: &LocalCoordinator,
+    coordinator: &LocalCoordinator,
     index: LogIndex,
 ) -> Result<(), ReplicationError> {
-    match timeout(member.timeouts.leader_request(), member.wait_until_applied(index)).await {
+    match timeout(coordinator.timeouts.leader_request(), coordinator.wait_until_applied(index))
+        .await
+    {
         Ok(true) => Ok(()),
-        Ok(false) | Err(_) => Err(ReplicationError::NotCaughtUp(member.id)),
+        Ok(false) | Err(_) => Err(ReplicationError::NotCaughtUp(coordinator.id)),
     }
 }
 
 /// Lists the local copies, sorted by item. Keys and code are listed only if they are in
 /// `referenced_items`.
 async fn list_local(
-    member: &Arc<LocalCoordinator>,
+    coordinator: &Arc<LocalCoordinator>,
     referenced_items: Vec<Item>,
     scope: Scope,
 ) -> Result<Inventory, ReplicationError> {
@@ -243,26 +254,25 @@ async fn list_local(
     for item in referenced_items {
         match item {
             Item::Key(id) => {
-                let is_stored = keys::ensure_key_stored(member, id).await;
+                let is_stored = keys::ensure_key_stored(coordinator, id).await;
                 entries.extend(is_stored.then(|| InventoryEntry::new(Item::Key(id))));
             }
             Item::Code(owner, manifest_hash) => drop(code_trees.insert((owner, manifest_hash))),
             Item::Attempt(..) | Item::Output(_) | Item::Log(_) => {}
         }
     }
-    let complete_code_trees = member.code_bundles.find_complete_trees(code_trees).await?;
+    let complete_code_trees = coordinator.code_bundles.find_complete_trees(code_trees).await?;
+    let LocalCoordinator { output_copies, log_replicas, .. } = &**coordinator;
     let (outputs, logs) = match scope {
-        Scope::All => {
-            (member.output_copies.inventory().await?, member.log_replicas.inventory().await?)
-        }
+        Scope::All => (output_copies.inventory().await?, log_replicas.inventory().await?),
         Scope::Required => (Vec::new(), Vec::new()),
     };
     let damaged_copies =
-        if scope == Scope::All { member.output_copies.damaged_copies().await? } else { Vec::new() };
-    let member_for_thread = Arc::clone(member);
+        if scope == Scope::All { output_copies.damaged_copies().await? } else { Vec::new() };
+    let shared_coordinator = Arc::clone(coordinator);
     let build_entries = move || {
         if scope == Scope::All {
-            entries.extend(member_for_thread.attempts.map_records(InventoryEntry::for_attempt));
+            entries.extend(shared_coordinator.attempts.map_records(InventoryEntry::for_attempt));
         }
         entries.extend(complete_code_trees.into_iter().map(
             |((owner, manifest_hash), last_used_wall_ms)| InventoryEntry {
@@ -293,11 +303,11 @@ async fn list_local(
         entries.sort_by(|a, b| a.item.cmp(&b.item));
         Ok::<_, io::Error>(entries)
     };
-    let entries = run_blocking(&*member.env, build_entries).await?;
-    let problems = lock(&member.replication.repair_errors).clone();
+    let entries = run_blocking(&*coordinator.env, build_entries).await?;
+    let problems = lock(&coordinator.replication.repair_errors).clone();
     let problems = problems.into_iter().map(|(kind, message)| (kind.name().to_string(), message));
     let history_problems =
-        member.history.health().problems(member.raft.local_cluster_ms()).into_iter();
+        coordinator.history.health().problems(coordinator.raft.local_cluster_ms()).into_iter();
     let history_problems = history_problems
         .enumerate()
         .map(|(position, message)| (format!("{HISTORY_PROBLEM_PREFIX}.{position}"), message));

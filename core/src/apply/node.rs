@@ -341,9 +341,9 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Cancels the `Tolerance` timers of a node's earlier losses. Such a timer ends the `tolerant`
-    /// jobs on a `Lost` node, and would fire too early: the node's ranks rely on the full grace
-    /// period from the latest loss.
+    /// Cancels the `TolerantIsolationLimit` timers of a node's earlier losses. Such a timer ends
+    /// the `tolerant` jobs on a `Lost` node, and would fire too early: the node's ranks rely on the
+    /// full grace period from the latest loss.
     fn cancel_tolerance_timers(&mut self, id: NodeId) {
         let earlier_timers =
             self.timers.iter().filter(|(_, timer)| *timer == Timer::TolerantIsolationLimit(id));
@@ -498,6 +498,7 @@ impl State {
     /// Returns a node to service: removes its drain and its cordon or, if it has neither, its cloud
     /// notice.
     fn undrain_node(&mut self, context: &mut Context, id: NodeId) -> Result<Reply, Rejection> {
+        // Unlike a drain, an undrain cannot be scheduled for later.
         let is_immediate = true;
         self.check_drain_change(id, is_immediate)?;
         let node = &self.nodes[id];

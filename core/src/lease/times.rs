@@ -1,9 +1,10 @@
 //! How long a lease lasts, and how long a coordinator waits before it promises not to renew it.
 //!
 //! Invariant of [`LeaseTimes`]: even if a coordinator's clock runs fast by [`DRIFT_PPM`] (`e`) and
-//! the holder's runs slow by as much, the coordinator's wait outlasts the lease and the time to
-//! kill the ranks: `wait / (1 + e) >= lease / (1 - e) + kill`. The constructor checks this in exact
-//! integers. The wait is `lease + kill` plus the *clock slack*, which is `3e * lease`.
+//! that of the node which holds the lease runs slow by as much, the coordinator's wait outlasts the
+//! lease and the time to kill the ranks: `wait / (1 + e) >= lease / (1 - e) + kill`. The
+//! constructor checks this in exact integers. The wait is `lease + kill` plus the *clock slack*,
+//! which is `3e * lease`.
 
 use super::membership::Membership;
 use crate::limits::{

@@ -1,5 +1,6 @@
 //! When the leader marks unreachable nodes `Lost`, depending on their jobs' isolation and on their
-//! arbiters. Also tests `LossWait`, the reason that users see while that decision is pending.
+//! arbiters. Also tests `RescheduleBlocker`, the reason that users see while that decision is
+//! pending.
 
 use crate::support::*;
 use std::collections::BTreeSet;
@@ -49,7 +50,8 @@ impl Fleet {
         for _ in 0..node_count {
             let node =
                 self.cluster.join_node(&format!("n{}", self.cluster.state.nodes.len()), 4, &[]);
-            // The `details` of `GANG_CONNECTIONS` hold the port on which the agent accepts its peers.
+            // The `details` of `GANG_CONNECTIONS` hold the port on which the agent accepts its
+            // peers.
             let capabilities = [(capability::FENCING, ""), (capability::GANG_CONNECTIONS, "7101")];
             let to_capability = |(name, details): (&str, &str)| Capability {
                 name: name.into(),
@@ -160,7 +162,7 @@ impl Fleet {
         nodes.filter(|(_, node)| node.state == NodeState::Lost).map(|(id, _)| id.0).collect()
     }
 
-    /// The reason why a node's loss is not final yet, as users see it.
+    /// The condition that the jobs of an unreachable node wait for.
     fn loss_wait(&self, node: u32) -> Option<RescheduleBlocker> {
         self.cluster.state.reschedule_blocker(NodeId(node))
     }
@@ -312,6 +314,7 @@ fn the_tolerance_period_restarts_at_each_loss() {
 #[test]
 fn a_pool_sets_the_fence_time_and_the_default_isolation() {
     let mut fleet = Fleet::with_nodes(1);
+    // How long a job's ranks keep running on a partitioned node.
     let partition_survival_ms = |fleet: &Fleet, isolation| {
         fleet.cluster.state.partition_survival_ms(
             &CompiledJob { isolation, ..single_task_job() },
@@ -328,7 +331,8 @@ fn a_pool_sets_the_fence_time_and_the_default_isolation() {
         isolation: strict_class,
         ..Default::default()
     });
-    // A client that predates both settings omits them from its change, which keeps them.
+    // A client that predates both settings omits them from its change. The pool then keeps their
+    // values.
     fleet.set_pool_settings(PoolConfig::default());
     assert_eq!(partition_survival_ms(&fleet, FENCED), 10_000);
     let state = &fleet.cluster.state;
@@ -357,7 +361,7 @@ fn a_pool_sets_the_fence_time_and_the_default_isolation() {
     assert_eq!(
         cluster.state.fence_ms(PoolId(1), has_single_coordinator),
         90_000,
-        "arbiters come from every pool"
+        "arbiters come from every pool, so the longest lease of any pool sets the minimum"
     );
     for fence_ms in [FENCE_MS_MIN - 1, FENCE_MS_MAX + 1].map(Some) {
         let set_pool =
@@ -383,6 +387,7 @@ fn a_repeated_arbiter_set_proposal_is_stale() {
 
 #[test]
 fn a_drained_node_that_is_shut_down_does_not_delay_failover() {
+    // Only from the level `PROVISIONING` on is a drained, idle node left out of the arbiter sets.
     for (level, expected_lost_nodes) in [(feature::RESULTS, &[][..]), (feature::PROVISIONING, &[2])]
     {
         let mut fleet = Fleet::in_cluster(TestCluster::at_level(level), 3);

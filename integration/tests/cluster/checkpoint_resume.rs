@@ -71,6 +71,7 @@ fn a_program_that_reports_nothing_resumes_from_its_last_complete_checkpoint() {
 fn a_retry_gets_the_previous_checkpoint_or_the_reason_why_it_has_none() {
     let cluster = Cluster::start(1);
     let dir = cluster.home.path("ck");
+    // With `mode: published`, the job reports each complete checkpoint itself.
     let submit_published =
         |script: &str| submit(&cluster, &job_file(&dir, "mode: published", "", script));
     let bad_checkpoint_job = submit_published(

@@ -1,5 +1,7 @@
 //! GPUs through a fake NVML library, which the agent loads like the real one: which GPUs a job
 //! sees, and what happens when GPUs fail, hang, disappear, or are used by foreign processes.
+//!
+//! A `Gate` keeps a job running until the test opens it.
 
 use crate::exit_code;
 use crate::world::gate::Gate;
@@ -50,8 +52,9 @@ impl GpuCluster {
         configure: impl FnOnce(&mut Vec<Gpu>),
     ) -> GpuCluster {
         let device_count_of = |gpu: &Gpu| gpu.mig_profiles.len().max(1);
-        let fixture =
-            GpuCluster::with_nvml(gpu_count, health_settings, |script| configure(&mut script.gpus));
+        let fixture = GpuCluster::with_nvml(gpu_count, health_settings, |fake_nvml| {
+            configure(&mut fake_nvml.gpus)
+        });
         let device_count: usize = fixture.fake_nvml.gpus.iter().map(device_count_of).sum();
         await_true("the node has its GPUs", || fixture.gpus().len() == device_count);
         await_true("the agent listens for GPU errors", || fixture.fake_nvml.has_had_xid_listener());
@@ -70,16 +73,16 @@ impl GpuCluster {
         fs::create_dir(&library_dir).expect("a directory can be created");
         std::os::unix::fs::symlink(fake_nvml_path(), library_dir.join("libnvidia-ml.so.1"))
             .expect("a link can be created");
-        let mut script = FakeGpuScript::new(&library_dir.join("gpus"), gpu_count)
+        let mut fake_nvml = FakeGpuScript::new(&library_dir.join("gpus"), gpu_count)
             .expect("a file can be written");
-        configure(&mut script);
-        script.write().expect("a file can be written");
+        configure(&mut fake_nvml);
+        fake_nvml.write().expect("a file can be written");
         let config_file = cluster.dev_path("n1.toml");
         let mut text = fs::read_to_string(&config_file).expect("the configuration file exists");
         text.push_str(HEALTH_CONFIG);
         text.push_str(health_settings);
         fs::write(&config_file, text).expect("a file can be written");
-        let fixture = GpuCluster { cluster, fake_nvml: script, library_dir };
+        let fixture = GpuCluster { cluster, fake_nvml, library_dir };
         fixture.restart_agent();
         fixture
     }
@@ -446,7 +449,7 @@ fn gpu_jobs_wait_until_the_agent_has_created_the_unified_memory_device() {
 
 #[test]
 fn node_with_nvml_but_no_driver_has_no_gpus() {
-    let fixture = GpuCluster::with_nvml(0, "", |script| script.has_driver = false);
+    let fixture = GpuCluster::with_nvml(0, "", |fake_nvml| fake_nvml.has_driver = false);
     let expected_gpu_source = "NVML without a driver: no GPUs";
     await_true("the agent has probed for GPUs", || {
         fixture.node_json()["facts"]["gpu_source"] == expected_gpu_source
@@ -663,7 +666,7 @@ fn the_hardware_check_reports_what_passes_fails_and_is_skipped() {
     std::os::unix::fs::symlink(fake_nvml_path(), home.path("libnvidia-ml.so.1"))
         .expect("a link can be created");
     FakeGpuScript::new(&home.path("gpus"), 2)
-        .and_then(|script| script.write())
+        .and_then(|fake_nvml| fake_nvml.write())
         .expect("the file can be written");
     fs::write(home.path("cuda.c"), MOCK_CUDA).expect("a file can be written");
     let mut cc = Command::new("cc");

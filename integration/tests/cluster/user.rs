@@ -1,7 +1,6 @@
 //! Users: login, roles, quotas, and revoking access.
 //!
-//! A `Gate` keeps a job running until `open` gives it an exit code. `await_process_of_rank(0)` returns
-//! the process of its rank 0.
+//! A `Gate` keeps a job running until the test opens it.
 
 use crate::exit_code::{DENIED, JOB_WITHOUT_EXIT_CODE, NOT_FOUND, REJECTED, UNREACHABLE, USAGE};
 use crate::world::gate::Gate;

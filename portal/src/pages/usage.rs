@@ -17,10 +17,10 @@ const PERIOD_OPTIONS: [(&str, &str); 5] =
 const ROWS_SHOWN_MAX: usize = 200;
 
 pub(super) async fn page(
-    viewer: AuthenticatedUser,
+    user: AuthenticatedUser,
     Query(filter): Query<UsageFilter>,
 ) -> Result<Response> {
-    let report = queries::usage(&viewer, &filter).await?;
+    let report = queries::usage(&user, &filter).await?;
     let sum_rows = |amount_of: fn(UsageAmounts) -> f64| {
         report
             .rows
@@ -39,7 +39,7 @@ pub(super) async fn page(
     };
     let mut listing = history::usage_listing(&filter.group_by, &report.rows, Format::Table);
     if listing.rows.len() > ROWS_SHOWN_MAX {
-        viewer.add_warnings([format!("only the {ROWS_SHOWN_MAX} largest rows are shown")]);
+        user.add_warnings([format!("only the {ROWS_SHOWN_MAX} largest rows are shown")]);
     }
     listing.rows.truncate(ROWS_SHOWN_MAX);
     let table = html::listing_table(&listing, |row| {
@@ -71,6 +71,5 @@ pub(super) async fn page(
             }
         }
     };
-    Ok(Page { refresh_interval: RefreshInterval::Slow, ..Page::new("Usage", body) }
-        .respond(&viewer))
+    Ok(Page { refresh_interval: RefreshInterval::Slow, ..Page::new("Usage", body) }.respond(&user))
 }

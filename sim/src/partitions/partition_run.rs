@@ -60,6 +60,7 @@ type Packet = (Party, Party, Message);
 pub(super) struct PartitionRun<'a> {
     rng: Rng,
     fault_profile: FaultProfile,
+    /// All faults of the run, each with the period in which it is active.
     episodes: Vec<Episode>,
     /// The faults that are active in the current step.
     active_faults: Vec<Fault>,
@@ -406,7 +407,8 @@ impl PartitionRun<'_> {
         }
     }
 
-    /// Checks the rules for one node, and updates the longest overlap in the totals.
+    /// Checks the parent module's rules for one node. Also updates the totals with the longest
+    /// *overlap*: how long ranks keep running after their node was marked `Lost`.
     fn check_node(&mut self, node_index: usize) -> Result<(), Violation> {
         let node = &self.nodes[node_index];
         let now_us = self.now_us;
@@ -430,8 +432,9 @@ impl PartitionRun<'_> {
             _ => None,
         });
         for ranks in node.running_ranks(now_us) {
-            let lease_extra_us = ranks.lease_excess_ms() * US_PER_MS;
-            let limit_us = FENCE_TIME_MS * US_PER_MS + lease_extra_us + FENCE_SLACK_US;
+            let lease_excess_us = ranks.lease_excess_ms() * US_PER_MS;
+            let limit_us = FENCE_TIME_MS * US_PER_MS + lease_excess_us + FENCE_SLACK_US;
+            // The rule `lone_cut` applies to a node that is the only one to be partitioned.
             if isolated_for_us.is_some_and(|isolated_for_us| isolated_for_us > limit_us) {
                 return violation("lone_cut", "runs ranks beyond its fence time");
             }
@@ -446,7 +449,7 @@ impl PartitionRun<'_> {
                     "runs fenced ranks a fence time after its loss",
                 );
             }
-            let overlap_ms = overlap_us.saturating_sub(lease_extra_us) / US_PER_MS;
+            let overlap_ms = overlap_us.saturating_sub(lease_excess_us) / US_PER_MS;
             self.totals.overlap_ms_max = self.totals.overlap_ms_max.max(overlap_ms);
         }
         let lease_ms = node.job_ranks.iter().filter_map(|ranks| ranks.isolation.lease_ms).max();

@@ -56,6 +56,7 @@ pub(super) struct Vm {
     pub(super) is_spot: bool,
     /// `Running`, `Failed`, `Stopped` or `Terminated`.
     pub(super) state: VmState,
+    /// The system that runs in the VM: its agent, its ranks and its disk.
     pub(super) guest: Guest,
     /// Whether the cluster has recorded the VM's creation.
     pub(super) is_acknowledged: bool,
@@ -294,6 +295,8 @@ impl World {
         let same_shape_vms =
             self.cloud.vms.iter().filter(|vm| vm.exists() && vm.shape == request.offering.shape);
         let same_shape_count = same_shape_vms.count();
+        // There are two quotas: the scenario's, which ends with the other faults, and that of the
+        // persistent fault `SmallQuota`, which lasts until the operator fixes it.
         if now_ms < FAULTS_END_AT_MS && same_shape_count >= self.scenario.vms_per_shape_max
             || self.exceeds_small_quota(same_shape_count)
         {

@@ -79,6 +79,7 @@ pub fn replay(jobs: &[TraceJob], settings: Settings) -> Outcome {
     );
     // Let the machines of a fixed pool boot.
     cluster.run_until(u64::MAX);
+    // `instant_cluster` has the state and the clock. Its commands commit instantly, without Raft.
     let trace_starts_at_ms = cluster.instant_cluster.now_ms;
     let initial_machine_time_ms = cluster.machine_time_ms();
     for job in jobs {

@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 const ATTACHMENT_DIRECTORY: &str = ".yard-attached";
 /// The size limit of one attached file, which is held in memory.
 const ATTACHMENT_BYTES_MAX: usize = 512 << 20;
-/// The value of `code` that uploads only in-memory files, and no local directory.
+/// The value of `code` that uploads only in-memory files, and no local directory. An array job
+/// whose only uploads are its parameter rows has the same value.
 const NO_CODE_DIRECTORY: &str = ROWS_DIRECTORY;
 
 impl UncheckedJob {

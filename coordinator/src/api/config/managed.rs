@@ -60,6 +60,7 @@ impl Api {
             settings: Box::new(provisioning_settings),
             pool: request.pool,
             initial_count: request.initial,
+            // To remeasure is to discard the resources that were measured for the pool's shapes.
             should_remeasure: (request.remeasure && level >= BUDGETS).then_some(true),
         };
         self.write_and_acknowledge(caller, &request.request_id, Command::Provision(command)).await
@@ -117,22 +118,22 @@ impl Api {
         })
     }
 
-    /// The pool's target size: the machines that count toward its minimum, plus those that the
-    /// autoscaler would order now. Returns `None` rather than an error if too many dry runs are in
-    /// progress, since the rest of the status is still useful.
+    /// The pool's target size: its machines that are neither draining nor being deleted, plus those
+    /// that the autoscaler would order now. Returns `None` rather than an error if too many dry
+    /// runs are in progress, since the rest of the status is still useful.
     async fn pool_target_size(&self, view: &View, id: PoolId) -> Option<u32> {
         let state = view.state.clone();
         let now_ms = view.now_ms();
         let permit = self.dry_runs.acquire().await.ok()?;
         let compute_target = move || -> std::io::Result<u32> {
             let _permit = permit;
-            let existing_count =
+            let active_count =
                 state.machines_of(id).filter(|(_, machine)| machine.is_active()).count();
             let requests = yard_autoscaler::decide(&state, now_ms).order_requests;
             let order_counts =
                 requests.iter().filter(|request| request.pool == id).map(|request| request.count);
             Ok(order_counts
-                .fold(u32::try_from(existing_count).unwrap_or(u32::MAX), u32::saturating_add))
+                .fold(u32::try_from(active_count).unwrap_or(u32::MAX), u32::saturating_add))
         };
         run_blocking(&*self.env, compute_target).await.ok()
     }

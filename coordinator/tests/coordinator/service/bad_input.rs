@@ -8,7 +8,7 @@ use tonic::body::Body;
 use tonic::codegen::{Service as _, http};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
-use yard_proto::convert::error::ErrorStatus as RefusalDetails;
+use yard_proto::convert::error::ErrorStatus;
 use yard_proto::v1;
 use yard_proto::v1::holder_service_client::HolderServiceClient;
 
@@ -19,7 +19,7 @@ async fn all_problems_of_a_job_file_are_reported_together() {
     let spec = "name: 'a b'\ncommnd: x\nresources: { gpus: many }\nnodes: -1\n";
     let error = admin.submit(spec).await.unwrap_err();
     assert_eq!(error.code(), Code::InvalidArgument);
-    let problems = RefusalDetails::from_status(&error).problems.unwrap().problems;
+    let problems = ErrorStatus::from_status(&error).problems.unwrap().problems;
     let fields: Vec<&str> = problems.iter().map(|problem| problem.field.as_str()).collect();
     for field in ["name", "commnd", "nodes"] {
         assert!(fields.contains(&field), "{field} is not among {fields:?}");
@@ -30,7 +30,7 @@ async fn all_problems_of_a_job_file_are_reported_together() {
 
     let error = admin.submit("name: a\nqueue: nihgt\npool: x\ncommand: x\n").await.unwrap_err();
     assert_eq!(error.code(), Code::NotFound);
-    let problems = RefusalDetails::from_status(&error).problems.unwrap().problems;
+    let problems = ErrorStatus::from_status(&error).problems.unwrap().problems;
     assert_eq!(problems.len(), 2, "both names are unknown: {problems:?}");
 
     let response = admin.jobs.list(v1::ListJobsRequest::default()).await.unwrap().into_inner();

@@ -44,14 +44,13 @@ impl State {
     pub(super) fn has_ready_peers(&self, machine: &Machine) -> bool {
         let Some(job) = self.waiting_gang_job(machine) else { return false };
         self.machines_of(machine.pool).any(|(_, peer)| {
-            // A machine counts toward the pool's minimum unless it is draining or being deleted.
             peer.gang_job == Some(job) && peer.is_active() && peer.ready_at_ms.is_some()
         })
     }
 
     /// Resumes the gangs that were paused for exceeding the cloud's quota, since deleting the
-    /// machine `id` frees quota. Does nothing if that machine had never done work. A pause that is
-    /// cut short does not count toward a gang's maximum number of pauses.
+    /// machine `id` frees quota. Does nothing unless that machine has passed its probation. A pause
+    /// that is cut short does not count toward a gang's maximum number of pauses.
     pub(super) fn resume_gangs_paused_by_quota(&mut self, context: &Context, id: MachineId) {
         if self.machines[id].meter.as_ref().is_none_or(|meter| !meter.has_passed_probation) {
             return;
@@ -113,7 +112,8 @@ impl State {
     }
 
     /// Counts one release of a gang's healthy machines, which happens when the rest of their order
-    /// fails. Each order counts once. Pauses the gang's orders after too many releases.
+    /// fails. After that, only a machine of a newer order counts again. Pauses the gang's orders
+    /// after too many releases.
     fn count_gang_release(&mut self, context: &mut Context, id: MachineId, job: JobId) {
         let machine = self.machines[id].clone();
         // An order's id is that of its first machine, so no existing order has a higher id.
@@ -122,8 +122,9 @@ impl State {
         let mut gangs = pool.waste.iter_mut().flat_map(|waste| &mut waste.failed_gangs);
         let Some(gang) = gangs.find(|gang| gang.job == job) else { return };
         let failure_kind = provider_failure_kind(&gang.reason);
-        // Do not count a cloud's lack of capacity: it may fail all VMs of an order one by one, but
-        // that costs nothing, and users may wait for capacity for days.
+        // Do not count a machine that never joined, if the provider failed for a reason other than
+        // quota. A cloud that lacks capacity may fail all VMs of an order one by one, but that
+        // costs nothing, and users may wait for capacity for days.
         let was_never_billed = failure_kind.is_some_and(|kind| kind != ProviderFailureKind::Quota)
             && machine.node.is_none();
         let is_already_counted =

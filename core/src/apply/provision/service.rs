@@ -19,6 +19,7 @@ impl State {
         kind: ServiceKind,
     ) -> Result<Reply, Rejection> {
         check_name(self.feature_level, "name", name)?;
+        // A cluster has at most one portal.
         let existing_portal =
             self.portal().filter(|_| kind == ServiceKind::Portal).map(|(id, _)| *id);
         if let Some(existing_id) = self.service_named(name).or(existing_portal) {

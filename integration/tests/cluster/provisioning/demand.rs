@@ -24,7 +24,8 @@ fn assert_prints(cluster: &Cluster, line: &str, parts: &[&str]) {
 #[test]
 fn submit_why_and_ls_explain_pending_jobs_in_a_managed_pool() {
     let cluster = Cluster::start(1);
-    // The setup script keeps the machine from accepting jobs until the file `ready` exists.
+    // The setup script keeps the machine from accepting jobs until the file `ready` exists. The
+    // gate only supplies a directory for both files.
     let gate = Gate::new(&cluster, "setup");
     let script_dir = gate.directory();
     let setup_file = script_dir.join("setup.sh");

@@ -23,29 +23,28 @@ pub(crate) fn unreachable_nodes_of(
     let active_assignments =
         allocation.assignments.iter().filter(|assignment| !assignment.is_over());
     let nodes: BTreeSet<NodeId> = active_assignments.map(|assignment| assignment.node).collect();
-    // A `LossWait` is the condition that must be met before the jobs of an unreachable node are
-    // rescheduled or continue.
-    let waits: Vec<(NodeId, RescheduleBlocker)> = nodes
+    let blockers: Vec<(NodeId, RescheduleBlocker)> = nodes
         .into_iter()
         .filter_map(|node| Some((node, state.reschedule_blocker(node)?)))
         .collect();
     let needs_confirmation =
-        |wait: &RescheduleBlocker| *wait == RescheduleBlocker::PowerOffConfirmation;
-    // Prefer to report a wait for a power-off confirmation: that wait has no timeout, so an
-    // operator must act.
-    let (_, wait) = waits.iter().find(|(_, wait)| needs_confirmation(wait)).or(waits.first())?;
-    let unreachable_nodes = waits.iter().filter_map(|(node, _)| state.nodes.get(*node));
+        |blocker: &RescheduleBlocker| *blocker == RescheduleBlocker::PowerOffConfirmation;
+    // Prefer to report a missing power-off confirmation: it has no timeout, so an operator must
+    // act.
+    let (_, blocker) =
+        blockers.iter().find(|(_, blocker)| needs_confirmation(blocker)).or(blockers.first())?;
+    let unreachable_nodes = blockers.iter().filter_map(|(node, _)| state.nodes.get(*node));
     let names: Vec<String> =
         unreachable_nodes.take(LISTED_NODES_MAX).map(|node| node.name.to_string()).collect();
-    let (waits_for, text) = wait_description(state, wait, now_ms);
-    let count = u32::try_from(waits.len()).unwrap_or(u32::MAX);
+    let (waits_for, text) = wait_description(state, blocker, now_ms);
+    let count = u32::try_from(blockers.len()).unwrap_or(u32::MAX);
     Some(v1::UnheardNodes { nodes: names, count, waits_for: waits_for.into(), text })
 }
 
 /// The API value for the condition that the task waits for, and a text that explains it to users.
 fn wait_description(
     state: &State,
-    wait: &RescheduleBlocker,
+    blocker: &RescheduleBlocker,
     now_ms: u64,
 ) -> (v1::LossWait, String) {
     let format_duration = |ms: u64| {
@@ -59,7 +58,7 @@ fn wait_description(
             state.nodes.len()
         )
     };
-    match *wait {
+    match *blocker {
         RescheduleBlocker::Lease { lease_ms } => {
             let text = format!(
                 "the job restarts on other nodes after a lease of {} expires and the other nodes \
