@@ -214,9 +214,9 @@ impl ExitCause {
     }
 
     /// Whether the cause is blamed on the node where it occurred. Users then see the node named as
-    /// the culprit, and the failure counts against that node. A node is not blamed for problems
-    /// with the job's own requests. Nor is it blamed for events that may be intentional, such as
-    /// stopping the agent, the node or the coordinators.
+    /// the culprit, and the failure counts against that node. A node is not blamed for a problem
+    /// with something that the job asks for, such as its image. Nor is it blamed for events that
+    /// may be intentional, such as stopping the agent, the node or the coordinators.
     #[must_use]
     pub fn blames_node(self) -> bool {
         match self {

@@ -105,7 +105,7 @@ pub enum GpuQuantity {
     /// Whole devices, at least 1.
     #[n(1)]
     Whole(#[n(0)] u16),
-    /// A fraction of one device. The value is its size in ten-thousandths: 1 to 9,999.
+    /// A fraction of one device. The value is its size in parts (see [`GPU_PARTS`]): 1 to 9,999.
     #[n(2)]
     Part(#[n(0)] u16),
     /// MIG instances: their profile, and their number, which is at least 1.

@@ -1,6 +1,6 @@
-//! Searches and batch scoring jobs: their submission, the leader's sampling, and their progress
-//! reports. Only seeds from [`FIRST_SEARCH_SEED`] on have such jobs, so that lower seeds still
-//! reproduce the same runs, with ordinary arrays.
+//! Searches and batch scoring jobs: their submission, the leader's sampling of trial parameters,
+//! and their progress reports. Only seeds from [`FIRST_SEARCH_SEED`] on have such jobs, so that
+//! lower seeds still reproduce the same runs, with ordinary arrays.
 
 use crate::ground_truth::JobBehavior;
 use crate::world::World;
@@ -121,11 +121,12 @@ impl World {
                 }
                 Some(Permit::Work(grant)) => {
                     // A unit of work is the listing of the items, or the scoring of one batch.
-                    let newly_completed_units =
+                    let newly_completed_count =
                         self.rng.between(1, 2).min(grant.units.len() as u64);
-                    let completed_units = grant.completed_unit_count + newly_completed_units as u32;
+                    let completed_unit_count =
+                        grant.completed_unit_count + newly_completed_count as u32;
                     Progress::Work(WorkReport {
-                        completed_unit_count: completed_units,
+                        completed_unit_count,
                         listed_item_count: 20,
                         failed_item_count: 0,
                     })

@@ -106,9 +106,9 @@ pub struct World {
     pub violation: Option<Violation>,
     /// The highest log index that any coordinator has applied.
     pub highest_applied_index: u64,
-    /// How often each coordinator had started when a leader last gave an entry its timestamp; 0 if
-    /// the coordinator was down then, or its cluster time was far behind. An unchanged count shows
-    /// that the coordinator has stayed up since.
+    /// Each coordinator's start count when a leader last gave an entry its timestamp; 0 if the
+    /// coordinator was down then, or its cluster time was far behind. An unchanged count shows that
+    /// the coordinator has stayed up since.
     pub start_counts_at_last_stamp: Vec<u32>,
     /// The number of control streams that agents have opened, and so the id of the latest.
     pub opened_stream_count: u64,
@@ -490,7 +490,8 @@ impl World {
                 }
             }
             Phase::Recovering => {
-                // Faults that were scheduled during the `InjectingFaults` phase may have occurred since.
+                // A fault that was scheduled in the `InjectingFaults` phase may take effect after
+                // it.
                 self.heal_all_faults();
                 match self.describe_unfinished_job_from_fault_phase() {
                     Some(unfinished_work) => self.check_finish_timeout(unfinished_work),
@@ -589,7 +590,8 @@ fn create_members(scenario: &Scenario, rng: &mut Rng) -> Vec<Member> {
     members.collect()
 }
 
-/// Machines with different GPUs and agent versions. Records those with an older agent in `truth`.
+/// Creates machines that differ in their GPUs and agent versions. Records those with an older agent
+/// in `truth`.
 fn create_machines(scenario: &Scenario, rng: &mut Rng, truth: &mut GroundTruth) -> Vec<Machine> {
     let cpu_count = 8;
     let mut machines = Vec::new();

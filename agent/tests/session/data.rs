@@ -2,7 +2,7 @@
 //! session.
 //!
 //! In paths, 812 is [`JOB_ID`], `57-0` is [`ALLOCATION`] with group 0, and `57.1` is task 57 with
-//! attempt 1.
+//! attempt 1: these tests use the allocation's number as the task index too.
 
 use crate::session::cluster::FakeCluster;
 use crate::session::fake_coordinator::Event;

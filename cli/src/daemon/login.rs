@@ -121,14 +121,13 @@ async fn call_who_am_i(
     Client::connect(&options)?.who_am_i(v1::WhoAmIRequest {}).await
 }
 
-/// Fetches the earliest issue time that the cluster accepts for this user's certificates. Returns
-/// `None` unless the cluster rejects `identity` for being older than that.
+/// Fetches the earliest start of validity that the cluster accepts for this user's certificates.
+/// Returns `None` unless the cluster rejects `identity` because its validity starts before that.
 async fn fetch_valid_from_wall_ms(address: &str, identity: &Identity) -> Option<u64> {
     let tls = ClientTls::new(identity).ok()?;
     let any_coordinator = ExpectedServer::Any(PrincipalKind::Member);
     let channel = channel(address, &tls, any_coordinator).ok()?;
     let status = UserServiceClient::new(channel).who_am_i(v1::WhoAmIRequest {}).await.err()?;
-    // The error's metadata has that time under the key `VALID_FROM`.
     ErrorStatus::from_status(&status).metadata.get(VALID_FROM_KEY)?.parse().ok()
 }
 

@@ -2,7 +2,7 @@
 //! enum of keywords.
 //!
 //! One line gives a field's name, type and default. Reading, writing, the check for unknown keys
-//! and the output of `Draft::print_resolved` are all derived from it. The doc comment of a field is
+//! and the output of `Draft::resolved_yaml` are all derived from it. The doc comment of a field is
 //! its description in `yard schema` and in `docs/reference/job-file.md`, so write it for users.
 
 /// Declares a mapping of a job file. Its fields have a name, a type and a default, and are written

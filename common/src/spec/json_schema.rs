@@ -33,8 +33,9 @@ pub fn json_schema() -> String {
     let only_known_keys = Schema::default()
         .with_keyword("properties", Json::Map(known_keys))
         .with_keyword("additionalProperties", Json::Bool(false));
-    // With `patternProperties`, validators report that a mistyped field does not match a regular
-    // expression. So it applies only to the few files that have an extension key.
+    // `patternProperties` gives a confusing message for a mistyped field: validators report that it
+    // does not match a regular expression. So use it only for the few files that have an extension
+    // key.
     let extension_keys = Json::Map(vec![(EXTENSION_KEY_PATTERN.into(), Json::Bool(true))]);
     let known_or_extension_keys =
         only_known_keys.clone().with_keyword("patternProperties", extension_keys);
@@ -70,7 +71,8 @@ impl Schema {
     /// A size or a duration: a string that matches `pattern`, or the number 0, which needs no unit.
     pub(crate) fn quantity(pattern: String) -> Schema {
         let zero = Schema::default().with_keyword("const", Json::Int(0));
-        // With a condition rather than `anyOf`, validators report that `90` is not a string.
+        // A condition gives a clearer message than `anyOf`: validators report that `90` is not a
+        // string.
         let other_values = Schema::from_types(&["string", "null"]);
         Schema { text_patterns: vec![pattern], ..Schema::from_types(&["string", "number"]) }
             .with_keyword("if", zero.into_json())
@@ -153,8 +155,8 @@ impl Schema {
             let unset_values = Json::List(vec![Json::Null, json_string("none")]);
             return Schema::any_of([self, Schema::default().with_keyword("enum", unset_values)]);
         }
-        // Avoid `anyOf`: validators would report only that no choice fits, and not which field of a
-        // mapping is wrong.
+        // Avoid `anyOf`: validators would report only that no alternative matches, and not which
+        // field of a mapping is wrong.
         if !self.types.contains(&"string") {
             self.types.push("string");
             self.text_patterns.push("none".into());

@@ -3,8 +3,8 @@
 //!
 //! A `record!` declares a mapping of the job file. After its name, `short "x"` lets a plain scalar
 //! stand for the field `x`, and `check f` validates the mapping with `f`. A [`Word`] is any
-//! non-blank text, a `Node` is a node of the parsed YAML tree, and a `Walk` collects the problems
-//! while that tree is read.
+//! non-blank text. A `Node` is an element of the parsed YAML tree, and a `Walk` collects the
+//! problems while that tree is read.
 
 use super::declare::{keyword_enum, record};
 use super::job::JobFields;
@@ -302,7 +302,7 @@ record! {
 }
 
 record! {
-    /// Resource limits of each rank's process.
+    /// Resource limits of the ranks' processes.
     pub struct Limits {
         /// Maximum number of open files. `max` is 1,048,576, or the node's limit if that is lower.
         nofile: Limit<Count<64, { u32::MAX }>> = Limit::Max,

@@ -3,7 +3,7 @@
 //! `bad.yaml` has a mistake on nearly every line, and `bad.txt` is the expected report. `recipes/`
 //! has typical job files, each with its expected stored form in `<recipe>.json`. `YARD_BLESS=1`
 //! rewrites the expected files; review the diff before you commit it.
-#![allow(clippy::unwrap_used)] // Helpers are not `#[test]`s, and a test may panic.
+#![allow(clippy::unwrap_used)] // Clippy exempts only `#[test]` functions, not their helpers.
 
 mod advice; // The fixes that errors suggest.
 mod each; // The job field `array.each`.

@@ -153,9 +153,9 @@ impl Database {
         let mut connection =
             idle_connection.map_or_else(|| connect(path, OpenFlags::default()), Ok)?;
         let value = work(&self.read_transaction(&*connection.transaction()?))?;
-        let mut idle_readers = lock(&self.idle_read_connections);
-        if idle_readers.len() < IDLE_READERS_MAX {
-            idle_readers.push(connection);
+        let mut idle_connections = lock(&self.idle_read_connections);
+        if idle_connections.len() < IDLE_READERS_MAX {
+            idle_connections.push(connection);
         }
         Ok(value)
     }

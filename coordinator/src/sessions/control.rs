@@ -22,7 +22,7 @@ use tonic::{Status, Streaming};
 use yard_common::format_duration;
 use yard_common::id::{BootId, FeatureLevel, LeaseId, MemberId, NodeId};
 use yard_convert::detail::desired_set_messages;
-use yard_convert::wire::Payload;
+use yard_convert::wire::Payload as _;
 use yard_convert::{
     FromProto, ToProto, image_to_check, node_details_encoded_len, setup_message_for_agent,
 };
@@ -35,7 +35,7 @@ use yard_core::launch;
 use yard_core::lease::{ArbiterTermsAck, MembershipId};
 use yard_core::locality::CacheEntry;
 use yard_core::state::{Node, State};
-use yard_proto::internal::agent_message::Payload as AgentBody;
+use yard_proto::internal::agent_message::Payload as AgentPayload;
 use yard_proto::internal::coordinator_message::Payload;
 use yard_proto::internal::{
     AgentMessage, ArbiterTerms, AssignmentDetail, CoordinatorMessage, FileServerConfig, Goodbye,
@@ -44,7 +44,7 @@ use yard_proto::internal::{
 use yard_proto::v1::PoolImages;
 use yard_runtime::identity::Peer;
 
-/// The shortest time between two updates of a file server's client list.
+/// The shortest time between two updates of a file server's configuration.
 const CLIENT_LIST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Serves the control stream of a node whose agent is authenticated.
@@ -99,8 +99,8 @@ pub(crate) fn serve_control_stream(
     }))
 }
 
-fn wrap_message(body: Payload) -> CoordinatorMessage {
-    CoordinatorMessage { payload: Some(body) }
+fn wrap_message(payload: Payload) -> CoordinatorMessage {
+    CoordinatorMessage { payload: Some(payload) }
 }
 
 /// The address of the leader, unless that is this coordinator.
@@ -145,7 +145,7 @@ struct ControlStream {
     handle: StreamHandle,
     inbound: Streaming<AgentMessage>,
     send_queue: VecDeque<CoordinatorMessage>,
-    /// The boot id that the agent has reported; `None` before its hello (its first message).
+    /// The boot id that the agent has reported; `None` before its hello.
     agent_boot_id: Option<BootId>,
     /// Whether the agent has sent any message after its first hello. That proves that the agent is
     /// still connected, and that the hello was not a delayed message of an earlier agent.
@@ -214,7 +214,7 @@ impl ControlStream {
         let idle_deadline =
             self.last_received_at + Duration::from_millis(CONTROL_STREAM_IDLE_TIMEOUT_MS);
         let has_batch_in_flight = self.report_batcher.has_in_flight();
-        let update_finished = async {
+        let inventory_proposal_finished = async {
             match &mut self.inventory_proposal {
                 Some(proposal) => proposal.await,
                 None => std::future::pending().await,
@@ -238,7 +238,7 @@ impl ControlStream {
                 }
                 Ok(())
             }
-            outcome = update_finished => {
+            outcome = inventory_proposal_finished => {
                 self.inventory_proposal = None;
                 self.on_inventory_updated(outcome)
             }
@@ -272,8 +272,8 @@ impl ControlStream {
         pool_lease_ms.min(self.member.leases.longest_lease().lease_ms())
     }
 
-    fn enqueue(&mut self, body: Payload) {
-        self.send_queue.push_back(wrap_message(body));
+    fn enqueue(&mut self, payload: Payload) {
+        self.send_queue.push_back(wrap_message(payload));
     }
 
     /// Marks the stream as confirmed. If the first hello had a new boot id, commits that reboot
@@ -296,8 +296,8 @@ impl ControlStream {
             self.confirm().await?;
         }
         match message.payload {
-            Some(AgentBody::Hello(hello)) => self.on_hello(&hello).await,
-            Some(AgentBody::Reports(reports)) => {
+            Some(AgentPayload::Hello(hello)) => self.on_hello(&hello).await,
+            Some(AgentPayload::Reports(reports)) => {
                 if self.agent_boot_id.is_none() {
                     return Err("the agent sent reports before its hello".into());
                 }
@@ -314,7 +314,7 @@ impl ControlStream {
                 let reports = reports.map_err(|error| error.to_string())?;
                 self.report_batcher.enqueue(reports).await.map_err(|error| error.to_string())
             }
-            Some(AgentBody::Ping(ping)) => {
+            Some(AgentPayload::Ping(ping)) => {
                 let fence = Fence::from_payload(&ping.fence).map_err(|error| error.to_string())?;
                 self.on_hello_or_ping(ping.held_lease_id, ping.sent_batch_count, fence)?;
                 let (_, state) = self.member.raft.state();
@@ -322,13 +322,13 @@ impl ControlStream {
                 self.send_evacuation(&state);
                 self.send_arbiter_terms(&state)
             }
-            Some(AgentBody::ArbiterTermsAck(encoded)) => {
+            Some(AgentPayload::ArbiterTermsAck(encoded)) => {
                 let ack = ArbiterTermsAck::from_payload(&encoded.payload);
                 let ack = ack.map_err(|error| error.to_string())?;
                 self.member.sessions.arbiters.record_ack(self.node, ack);
                 Ok(())
             }
-            Some(AgentBody::NodeDetails(report)) => {
+            Some(AgentPayload::NodeDetails(report)) => {
                 let details = report.details.unwrap_or_default();
                 // Node details are informational, so oversized ones are ignored rather than fatal.
                 if node_details_encoded_len(&details) <= NODE_DETAILS_BYTES_MAX {
@@ -336,9 +336,8 @@ impl ControlStream {
                 }
                 Ok(())
             }
-            Some(AgentBody::CacheContents(encoded)) => {
-                // The contents of the node's cache. They are only a hint for the scheduler, so an
-                // invalid message is ignored.
+            Some(AgentPayload::CacheContents(encoded)) => {
+                // The contents are only a hint for the scheduler, so an invalid message is ignored.
                 if let Ok(cache_entries) = Vec::<CacheEntry>::from_payload(&encoded.payload) {
                     self.member.sessions.set_cached_data(self.node, cache_entries);
                 }

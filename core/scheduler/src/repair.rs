@@ -24,8 +24,8 @@ use yard_core::fit::Demand;
 use yard_core::job::TaskShape;
 use yard_core::state::{Job, QuotaTable, Repair, State, TaskPhase};
 
-/// The group index that `Repair::surviving_nodes` assigns to spares, in calls that use only the
-/// node ids. Its value does not matter.
+/// The argument of `Repair::surviving_nodes` where only the node ids are used, so that the group
+/// index of spares does not matter.
 const UNUSED_SPARE_GROUP_INDEX: u8 = 0;
 
 /// Why a repair has to wait, and which nodes it has and needs.
@@ -152,7 +152,7 @@ impl Round<'_> {
         &mut self,
         task: TaskId,
         repair: &Repair,
-        repair_survivors: &BTreeSet<NodeId>,
+        survivors_of_all_repairs: &BTreeSet<NodeId>,
     ) -> Option<RepairShortage> {
         self.spend_work_budget(repair.assignments.len() as u64);
         let view = self.view;
@@ -174,7 +174,7 @@ impl Round<'_> {
         let mut request = PlacementRequest {
             shape: &needed_shape,
             preferred_nodes,
-            repair_survivors: Some(repair_survivors),
+            repair_survivors: Some(survivors_of_all_repairs),
             ..base_request
         };
         // Also avoid nodes that the cloud may reclaim soon, but never a surviving node.
@@ -273,12 +273,12 @@ impl Round<'_> {
     ) -> (RepairShortage, TaskShape) {
         let view = self.view;
         let kinds = &self.ledger.node_kinds;
-        let resizable_group_index = job.compiled.sizing().group_index;
+        let resizable_group = job.compiled.sizing().group_index;
         let options = request.pool_options(view, kinds, &QuotaTable::default()).allowed;
         let mut usable_survivors = Vec::new();
         let mut full_survivors = Vec::new();
-        let mut reaping_count = 0;
-        for (node_id, group_index) in repair.surviving_nodes(resizable_group_index) {
+        let mut unreaped_node_count = 0;
+        for (node_id, group_index) in repair.surviving_nodes(resizable_group) {
             let is_usable =
                 |option: &&PoolOption<'_>| self.is_eligible(node_id, group_index, request, option);
             let Some(option) = options.iter().find(is_usable) else { continue };
@@ -287,7 +287,7 @@ impl Round<'_> {
             let is_reaping = !fits_now
                 && leftovers
                     .any(|(assignment_id, _)| assignment_id.allocation == repair.allocation);
-            reaping_count += u32::from(is_reaping);
+            unreaped_node_count += u32::from(is_reaping);
             if fits_now || is_reaping {
                 usable_survivors.push((node_id, group_index));
             } else {
@@ -296,19 +296,19 @@ impl Round<'_> {
         }
         let survivor_count = usable_survivors
             .iter()
-            .filter(|(_, group_index)| *group_index == resizable_group_index)
+            .filter(|(_, group_index)| *group_index == resizable_group)
             .count();
         let survivor_count = u32::try_from(survivor_count).unwrap_or(u32::MAX);
-        let resizable_index = usize::from(resizable_group_index);
+        let resizable_group = usize::from(resizable_group);
         let mut shape = request.shape.clone();
-        let nodes_min = *job.compiled.running_node_range(resizable_index).start();
-        let group = &mut shape.groups[resizable_index];
+        let nodes_min = *job.compiled.running_node_range(resizable_group).start();
+        let group = &mut shape.groups[resizable_group];
         group.nodes_max = repair.target_size.max(survivor_count).min(group.nodes_max);
         // The gang waits for its full size until `may_shrink_at_ms`, unless no pool option could
         // restore that size. Nodes that are still reaping the last attempt count as survivors, and
         // so do not shrink the gang.
         let could_restore_size = |option: &PoolOption<'_>| {
-            self.could_reach_size(request, option, resizable_index, repair.target_size as usize)
+            self.could_reach_size(request, option, resizable_group, repair.target_size as usize)
         };
         let may_shrink =
             self.now_ms >= repair.may_shrink_at_ms || !options.iter().any(could_restore_size);
@@ -322,7 +322,7 @@ impl Round<'_> {
         if resized_request.pool_options(view, kinds, &self.quota_used_or_claimed).allowed.is_empty()
         {
             // A quota would block the gang at this size, so allow its minimum size.
-            shape.groups[resizable_index].nodes_min = nodes_min;
+            shape.groups[resizable_group].nodes_min = nodes_min;
         }
         let needed_counts = shape.groups.iter().map(|group| group.nodes_min).collect();
         let shortage = RepairShortage {
@@ -330,7 +330,7 @@ impl Round<'_> {
             needed_counts,
             usable_survivors,
             full_survivors,
-            unreaped_node_count: reaping_count,
+            unreaped_node_count,
             survivor_location: None,
         };
         (shortage, shape)
@@ -370,7 +370,7 @@ impl Round<'_> {
             choice.as_ref().map_or(0, |(gang, _)| gang.assignments.len())
         };
         let mut best_choice = choose_with_demands(self, request);
-        // If the gang is not full, try again without avoiding any node.
+        // If the gang is below its maximum size, try again without avoiding any node.
         if gang_size(&best_choice) < nodes_max
             && !std::mem::take(&mut request.avoided_nodes).is_empty()
         {

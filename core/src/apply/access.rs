@@ -21,8 +21,8 @@ use yard_common::id::{FeatureLevel, JobId, PrincipalId, TokenId, WorkspaceId};
 use yard_common::image::registry_host;
 use yard_common::name::is_user_name;
 
-/// The maximum length of a Unix login, as in `useradd`, until the feature level `NODE_FAULTS`
-/// relaxed the rules for logins.
+/// The maximum length of a Unix login below the feature level `NODE_FAULTS`. It is that of
+/// `useradd`.
 const LEGACY_LOGIN_BYTES_MAX: usize = 32;
 /// The reason shown for jobs that are put on hold because their owner was disabled. This text is
 /// part of the state's hash, so it must never change.
@@ -92,8 +92,8 @@ impl State {
         }
     }
 
-    /// Adds a user. The name must be unused, and valid at the feature level `level`. That is the
-    /// cluster's level, except for the first admin of a new cluster.
+    /// Adds a user. The name must be unused, and valid at the feature level `level`. Callers pass
+    /// the cluster's level, except for the first admin of a new cluster.
     pub(super) fn add_user(
         &mut self,
         context: &mut Context,
@@ -159,8 +159,9 @@ impl State {
         is_disabled: bool,
     ) -> Result<Reply, Rejection> {
         let old_user = self.user(id)?;
-        // The feature level `USER_QUOTAS` also introduced the revocation of a user's certificates.
-        // Enabling a user who is already enabled must not invalidate their certificates.
+        // Besides quotas, the feature level `USER_QUOTAS` introduced the revocation of a user's
+        // certificates. Enabling a user who is already enabled must not invalidate their
+        // certificates.
         let valid_from_wall_ms = if self.feature_level >= feature::USER_QUOTAS
             && (is_disabled || old_user.is_disabled)
         {
@@ -224,7 +225,7 @@ impl State {
         }
         self.principals[id] = new_user;
         context.emit_changed(Object::User(id));
-        // The feature level `OPERATIONS` also introduced this part of access control.
+        // Below this feature level, a user's jobs were not put on hold.
         if self.feature_level >= feature::OPERATIONS {
             self.hold_unauthorized_jobs(context, id);
         }
@@ -545,8 +546,8 @@ fn next_certificate_cutoff_wall_ms(user: &Principal, now_wall_ms: u64) -> u64 {
     })
 }
 
-/// Checks that a user name is valid at a feature level. The level `NODE_FAULTS` also relaxed the
-/// rules for names and logins.
+/// Checks that a user name is valid at a feature level. The rules for names and logins are stricter
+/// below the level `NODE_FAULTS`.
 fn check_user_name(level: FeatureLevel, name: &str) -> Result<(), Rejection> {
     if level < feature::NODE_FAULTS {
         return check_legacy_name("name", name);

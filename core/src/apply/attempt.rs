@@ -27,7 +27,7 @@ use yard_common::{Amounts, ExitCause};
 
 impl State {
     /// Stops the tasks in `range` that hold resources. If `cause` is `Cancelled`, also cancels the
-    /// pending ones. Returns the number of affected tasks.
+    /// pending tasks in `range`. Returns the number of affected tasks.
     pub(super) fn stop_tasks(
         &mut self,
         context: &mut Context,
@@ -59,19 +59,20 @@ impl State {
         affected_count
     }
 
-    /// Sets a back-off timer for `first_task`, the task after a cancelled range, if it is in
-    /// back-off. Tasks that entered back-off together share one timer, which is keyed by the first
-    /// of them, and that task may just have been cancelled.
-    fn rearm_backoff_timer(&mut self, job_id: JobId, first_task: TaskIndex) {
+    /// Sets a back-off timer for the task that follows a cancelled range, if that task is in
+    /// back-off. Tasks that entered back-off together share one timer. It is keyed by the first of
+    /// them, which may just have been cancelled.
+    fn rearm_backoff_timer(&mut self, job_id: JobId, following_task: TaskIndex) {
         if let Some(TaskStatus { phase: TaskPhase::Backoff(until_ms), .. }) =
-            self.jobs[job_id].tasks.get(first_task)
+            self.jobs[job_id].tasks.get(following_task)
         {
-            self.timers.set(*until_ms, Timer::Backoff(job_id, first_task));
+            self.timers.set(*until_ms, Timer::Backoff(job_id, following_task));
         }
     }
 
-    /// Stops a range of tasks of one chain. The current task is stopped if it is in the range.
-    /// Otherwise the tasks that wait behind it are recalled, unless the cause is a requeue.
+    /// Stops a range of tasks of one chain. If the chain's current task is in the range, it is
+    /// stopped. Otherwise the tasks that follow the current one are recalled, unless the cause is a
+    /// requeue.
     fn stop_tasks_in_chain(
         &mut self,
         context: &mut Context,
@@ -105,8 +106,8 @@ impl State {
         if allocation.state == AttemptState::Stopping {
             if cause == ExitCause::Cancelled && allocation.stop_cause.replace(cause) != Some(cause)
             {
-                // From this feature level on, nodes are notified when a stopping attempt is
-                // cancelled, and then spend less time saving its results.
+                // Besides pool volumes, this feature level introduced that nodes are notified when
+                // a stopping attempt is cancelled. They then spend less time saving its results.
                 let notifies_nodes_of_cancel = self.feature_level >= feature::POOL_VOLUMES;
                 if notifies_nodes_of_cancel {
                     self.bump_gang_generations(context, id);

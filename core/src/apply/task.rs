@@ -1,5 +1,5 @@
-//! Task transitions, and their effects on a job's queue position, state and completion, and on
-//! arrays that depend on it per index.
+//! Task transitions, and their effects: on the job's queue position, state and completion, and on
+//! the arrays with a per-index dependency on that job.
 
 use super::Context;
 use crate::event::Event;

@@ -75,9 +75,9 @@ fn measure(copy_count: u32) {
     }
 }
 
-/// Writes one output copy per task directly to disk, and returns the last one's file name. Real
-/// tasks would take longer, and could not create that many: a user's quota allows only 10,000
-/// copies. Only the copies from evacuated nodes can exceed that quota.
+/// Writes one output copy per task directly to disk, and returns the last one's file name. Running
+/// real tasks would take longer, and could not create 40,000 copies: a user's quota allows only
+/// 10,000. Only the copies from evacuated nodes can exceed that quota.
 fn write_output_copies(directory: &Path, job: JobId, copy_count: u32) -> String {
     std::fs::create_dir_all(directory).expect("the directory can be created");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();

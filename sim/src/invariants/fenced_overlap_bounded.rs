@@ -16,7 +16,7 @@ const OVERLAP_US_MAX: u64 = 60 * SECOND + 61 * US_PER_MS + 200 * US_PER_MS;
 /// The same limit for the one-hour fence time of a single coordinator.
 const SINGLE_COORDINATOR_OVERLAP_US_MAX: u64 = 60 * OVERLAP_US_MAX;
 
-/// Checks the rule above. Needs no data of its own.
+/// Checks this module's invariant. Needs no data of its own.
 #[derive(Debug, Default)]
 pub struct FencedOverlapBounded;
 
@@ -38,14 +38,14 @@ impl Invariant for FencedOverlapBounded {
         let successor = truth.executions_of(execution.job, execution.task).find(is_newer);
         let overlap_us =
             successor.map_or(0, |other| truth.now_us.saturating_sub(other.started_at_us));
-        // A renewal is *replicated* if the cluster had more than one coordinator, and a majority
-        // acknowledged it.
-        let first_replicated_renewal_at_us =
+        // The shorter limit applies only from the machine's first renewal by a majority of several
+        // voters.
+        let multi_voter_renewal_at_us =
             truth.first_multi_voter_renewal_at_us.get(&execution.machine_index);
-        let since_replicated_renewal_us =
-            first_replicated_renewal_at_us.map_or(0, |renewed_at_us| truth.now_us - renewed_at_us);
+        let since_multi_voter_renewal_us =
+            multi_voter_renewal_at_us.map_or(0, |renewed_at_us| truth.now_us - renewed_at_us);
         if overlap_us > SINGLE_COORDINATOR_OVERLAP_US_MAX
-            || overlap_us.min(since_replicated_renewal_us) > OVERLAP_US_MAX
+            || overlap_us.min(since_multi_voter_renewal_us) > OVERLAP_US_MAX
         {
             return Err(format!(
                 "{}[{}]#{} overlapped with its successor for {} ms",

@@ -119,8 +119,8 @@ struct Watcher<'a> {
 }
 
 impl Watcher<'_> {
-    /// Scans the directory, and returns the best complete checkpoint that is newer than the one
-    /// reported last.
+    /// Scans the directory for complete checkpoints that are newer than the one reported last.
+    /// Returns the one that ranks highest by `CompleteCheckpoint::preference_key`.
     fn scan_for_new_checkpoint(&mut self) -> Option<CompleteCheckpoint> {
         let is_new = |step: u64| self.last_reported_step.is_none_or(|last_step| step > last_step);
         let candidates = layout::list_candidates(&self.format, self.input.directory()).ok()?;

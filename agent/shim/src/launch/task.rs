@@ -1,4 +1,6 @@
 //! Builds the processes of a task on this node from the launch spec.
+//!
+//! A *launcher* here is a program, such as `mpirun`, that starts ranks in place of the shim.
 
 use super::command::expand_arguments;
 use super::environment::{self, Variables};
@@ -56,7 +58,7 @@ pub(crate) struct Process {
     pub(crate) workdir: Option<CString>,
     /// Whether it keeps the agent's user and privileges, instead of running as the job's user.
     pub(crate) is_privileged: bool,
-    /// Whether the executable is on the node, so that it runs outside the job's image.
+    /// Whether it runs outside the job's image, because its executable is a file of the node.
     pub(crate) runs_outside_image: bool,
     /// Whether it gets the root directory of the job's image as the file descriptor `EXTRA_FD`.
     pub(crate) gets_image_root: bool,
@@ -322,7 +324,8 @@ impl Sandbox {
         Ok(log_files.filter_map(to_pipe).collect())
     }
 
-    /// The pipes on which the ranks that a launcher starts report their exit, by local rank.
+    /// The pipes on which the ranks that a launcher starts report their exit, each with its local
+    /// rank.
     fn exit_pipes(&self) -> Vec<(u32, PathBuf)> {
         let directory = self.shim_dir.join(RANK_PIPES_DIR);
         let pipe_path =
@@ -501,7 +504,7 @@ impl Sandbox {
 }
 
 impl TaskLaunch {
-    /// The port on which the first rank listens, if the job's launcher uses a rendezvous.
+    /// The port on which the first rank listens, if the ranks use a rendezvous.
     pub(crate) fn rendezvous_port(&self) -> u16 {
         self.context.rendezvous_port
     }

@@ -3,8 +3,8 @@
 //!
 //! The agent cannot distinguish such a shutdown from its own restart, and the ranks exit before any
 //! stop is requested. But a restart of the agent never signals a shim. So a task that exits soon
-//! after the shim has received SIGTERM counts as interrupted, even with exit code 0: it may only
-//! have saved its work.
+//! after the shim has received SIGTERM counts as interrupted, even with exit code 0: it may have
+//! saved its work and exited without finishing.
 
 use super::run::Shim;
 use nix::libc::SIGTERM;

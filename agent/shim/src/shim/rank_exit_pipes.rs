@@ -21,15 +21,15 @@ pub(super) struct RankExitPipes {
 }
 
 impl RankExitPipes {
-    /// Creates the exit code pipes that the task's launch description lists.
+    /// Creates the exit code pipes that `task_launch` lists.
     pub(super) fn new(task_launch: &TaskLaunch, sandbox: &Sandbox) -> RankExitPipes {
-        let pipes = task_launch.exit_pipes.iter().filter_map(|(rank, path)| {
+        let pipes = task_launch.exit_pipes.iter().filter_map(|(local_rank, path)| {
             let pipe = create_named_pipe(path, sandbox);
             // Without the pipe, only the launcher's exit code is known.
             let log_error = |error| {
                 log(format_args!("cannot create the exit status pipe {}: {error}", path.display()))
             };
-            Some((*rank, pipe.map_err(log_error).ok()?))
+            Some((*local_rank, pipe.map_err(log_error).ok()?))
         });
         RankExitPipes { pipes: pipes.collect() }
     }
@@ -41,11 +41,11 @@ impl RankExitPipes {
 
     /// Reads the local rank and exit code of a failed rank, if there is one.
     fn take_failure(&mut self) -> Option<(u32, i32)> {
-        self.pipes.iter_mut().find_map(|(rank, pipe)| {
+        self.pipes.iter_mut().find_map(|(local_rank, pipe)| {
             let mut buffer = [0; 64];
             let len = pipe.read(&mut buffer).ok()?;
             let exit_code = std::str::from_utf8(&buffer[..len]).ok()?.trim().parse::<u8>().ok()?;
-            (exit_code != 0).then_some((*rank, exit_code.into()))
+            (exit_code != 0).then_some((*local_rank, exit_code.into()))
         })
     }
 }
@@ -57,8 +57,8 @@ impl Shim {
             .running_task
             .as_mut()
             .and_then(|running_task| running_task.rank_exit_pipes.take_failure());
-        if let Some((rank, exit_code)) = failure {
-            self.on_rank_failed(ExitCause::Exited(exit_code), Some(rank));
+        if let Some((local_rank, exit_code)) = failure {
+            self.on_rank_failed(ExitCause::Exited(exit_code), Some(local_rank));
         }
     }
 }

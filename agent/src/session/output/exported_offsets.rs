@@ -14,7 +14,7 @@ pub(super) type StreamId = (TaskAttempt, WriterId, StreamKind);
 pub(super) struct ExportedOffsets(Arc<Mutex<BTreeMap<StreamId, u64>>>);
 
 impl ExportedOffsets {
-    /// Returns 0 for an unknown stream.
+    /// The offset of the stream's first unexported byte; 0 for an unknown stream.
     pub(super) fn exported_offset(&self, stream: StreamId) -> u64 {
         let offsets = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         offsets.get(&stream).copied().unwrap_or(0)

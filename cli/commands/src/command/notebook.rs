@@ -22,7 +22,7 @@ use yard_proto::v1::{self, exec_output};
 const NOTEBOOK_LABEL: &str = "yard-notebook";
 /// How long to wait for JupyterLab to listen on its port.
 const PORT_TIMEOUT: Duration = Duration::from_secs(60);
-/// The most bytes that are read of Jupyter's server info file.
+/// The size at which reading Jupyter's server info file stops.
 const SERVER_INFO_BYTES_MAX: usize = 64 * 1024;
 /// How long to wait for the job to finish after the connection has failed.
 const JOB_END_GRACE: Duration = Duration::from_secs(3);

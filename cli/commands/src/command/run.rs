@@ -34,8 +34,9 @@ use yard_sdk::{inspect, submit};
 /// How long to wait for the remaining logs of a finished attempt before its end is reported. Its
 /// node may be unreachable.
 const LOG_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
-/// The *live files note* says that a job without uploaded code runs the files of its working
-/// directory as they are when it starts. It is printed if the job is not placed after this time.
+/// How long a job may wait for its placement before the *live files note* is printed. That note
+/// says that a job without uploaded code runs the files of its working directory as they are when
+/// it starts.
 const LIVE_FILES_NOTE_DELAY: Duration = Duration::from_secs(2);
 /// How long a job may be `Preparing` before its current prepare step is shown.
 const PREPARE_STEP_DISPLAY_DELAY: Duration = Duration::from_secs(3);
@@ -120,7 +121,7 @@ struct JobFollower<'a> {
     shown_ranks: Vec<u32>,
     /// Whether the logs of those ranks were received to their end.
     are_logs_complete: bool,
-    /// Whether those logs included the [`image_notes`], so that they need not be fetched.
+    /// Whether those logs included the [`image_notes`], which then need no separate fetch.
     has_shown_image_notes: bool,
     /// Whether the user was notified that no coordinator is reachable, and none has answered since.
     is_disconnected: bool,
@@ -271,9 +272,9 @@ impl<'a> JobFollower<'a> {
     }
 
     /// Returns the exit code for a job that succeeded, but whose logs are incomplete. The code is 0
-    /// on a terminal, where the user has seen the gaps, and if the reader has closed the pipe.
-    /// Otherwise this prints an error, so that a script does not mistake a partial file for a
-    /// complete one.
+    /// if standard output is a terminal, where the user has seen the gaps, or a pipe that its
+    /// reader has closed. Otherwise this prints an error, so that a script does not mistake a
+    /// partial file for a complete one.
     fn report_incomplete_logs(&mut self) -> u8 {
         if io::stdout().is_terminal() || self.printer.is_closed(StdStream::Out) {
             return 0;
@@ -525,8 +526,8 @@ impl<'a> JobFollower<'a> {
 
     /// Skips the logs of an attempt whose ranks never started: its node may have no record of it.
     async fn skip_logs_if_unstarted(&mut self, attempt: u32) -> Result<(), StopReason> {
-        // Only a record with a placement time (`granted`) proves that the ranks never started:
-        // without it, the coordinator may have lost both times.
+        // A missing start time proves that the ranks never started only if the record has its
+        // placement time (`granted`). Otherwise the coordinator may have lost both timestamps.
         let is_unstarted =
             |record: v1::Attempt| record.granted.is_some() && record.started.is_none();
         if attempt > self.last_logs_attempt

@@ -22,8 +22,7 @@ pub(crate) struct StateHashes {
     /// The hash over the replies and events of all commands applied so far.
     #[n(2)]
     pub(crate) history_hash: u64,
-    /// The rolling hash of the state's records themselves, which covers a few more of them with
-    /// each command.
+    /// A rolling hash of the state's records. Each command adds a few more records to it.
     #[n(3)]
     pub(crate) digest: u64,
     /// The number of the hash schema, which changes only with the feature level.

@@ -73,8 +73,8 @@ pub trait Transport: Send + Sync + 'static {
     /// Sends a request, and returns the encoded reply.
     fn send_rpc(&self, request: OutboundRpc) -> BoxFuture<'static, Result<Bytes, TransportError>>;
 
-    /// Whether this follower has client calls that cannot finish until it learns that an entry is
-    /// committed. If so, the leader sends it each new commit index without delay.
+    /// Whether the given follower has client calls that cannot finish until it learns that an entry
+    /// is committed. If so, the leader sends it each new commit index without delay.
     fn is_awaiting_commits(&self, _follower: MemberId) -> bool {
         true
     }

@@ -249,9 +249,9 @@ impl LogReplicas {
     pub async fn read(&self, stream: StreamId, offset: u64) -> Option<(u64, Bytes)> {
         let damage_signal = self.damage_signal();
         let pending_read = self.with_index(move |index, directory| {
-            let Some((extent, _)) = index.streams.get(&stream).copied() else { return Ok(None) };
+            let Some((ranges, _)) = index.streams.get(&stream).copied() else { return Ok(None) };
             let file = directory.open(&stream.to_string());
-            match file.and_then(|file| extent.read_piece(&*file, offset, LOG_READ_BYTES_MAX)) {
+            match file.and_then(|file| ranges.read_piece(&*file, offset, LOG_READ_BYTES_MAX)) {
                 Ok((offset, bytes)) => Ok(Some((offset, Bytes::from(bytes)))),
                 Err(error) if is_damage(&error) => {
                     tracing::error!(%stream, %error, "discarding a damaged log replica");
@@ -306,7 +306,7 @@ impl LogReplicas {
                 index
                     .streams
                     .get(&stream)
-                    .is_some_and(|(extent, _)| extent.end_offset() == end.size)
+                    .is_some_and(|(ranges, _)| ranges.end_offset() == end.size)
                     && directory
                         .open(&stream.to_string())
                         .and_then(|file| end.write(&*file))
@@ -321,8 +321,8 @@ impl LogReplicas {
     pub async fn stream_end(&self, stream: StreamId) -> Option<StreamEnd> {
         let pending_read =
             self.with_index(move |index, directory| match index.streams.get(&stream) {
-                Some((extent, _)) => {
-                    StreamEnd::read(&*directory.open(&stream.to_string())?, extent.end_offset())
+                Some((ranges, _)) => {
+                    StreamEnd::read(&*directory.open(&stream.to_string())?, ranges.end_offset())
                 }
                 None => Ok(None),
             });
@@ -332,12 +332,12 @@ impl LogReplicas {
     /// Describes all replicas, ordered by stream id.
     pub async fn inventory(&self) -> io::Result<Vec<ReplicaSummary>> {
         let describe =
-            |(stream, (extent, _)): (&StreamId, &(StoredRanges, Owner))| ReplicaSummary {
+            |(stream, (ranges, _)): (&StreamId, &(StoredRanges, Owner))| ReplicaSummary {
                 stream: *stream,
-                head_len: extent.head_len,
-                end_offset: extent.end_offset(),
-                disk_bytes: extent.disk_bytes(),
-                written_wall_ms: extent.written_wall_ms,
+                head_len: ranges.head_len,
+                end_offset: ranges.end_offset(),
+                disk_bytes: ranges.disk_bytes(),
+                written_wall_ms: ranges.written_wall_ms,
             };
         self.with_index(move |index, _| Ok(index.streams.iter().map(describe).collect())).await
     }
@@ -383,7 +383,7 @@ impl ReplicaIndex {
             let Ok(stream) = name.parse() else { continue };
             let file = directory.open(&name)?;
             match StoredRanges::read(&*file)? {
-                Some(extent) => self.insert_entry(stream, extent, None),
+                Some(ranges) => self.insert_entry(stream, ranges, None),
                 None => {
                     tracing::warn!(name, "discarding an incomplete or damaged log replica");
                     directory.remove(&name)?;
@@ -399,30 +399,30 @@ impl ReplicaIndex {
         let unassigned_streams =
             self.usage_by_owner.get(&None).into_iter().flat_map(|usage| &usage.streams_by_age);
         for stream in unassigned_streams.map(|(_, stream)| *stream).collect::<Vec<StreamId>>() {
-            let Some((extent, _)) = self.streams.get(&stream).copied() else { continue };
+            let Some((ranges, _)) = self.streams.get(&stream).copied() else { continue };
             self.insert_entry(
                 stream,
-                extent,
+                ranges,
                 Some(owner_of(stream.job).unwrap_or(REMOVED_JOB_OWNER)),
             );
         }
     }
 
-    fn insert_entry(&mut self, stream: StreamId, extent: StoredRanges, owner: Owner) {
+    fn insert_entry(&mut self, stream: StreamId, ranges: StoredRanges, owner: Owner) {
         self.remove_entry(stream);
-        self.total_bytes += extent.disk_bytes();
+        self.total_bytes += ranges.disk_bytes();
         let usage = self.usage_by_owner.entry(owner).or_default();
-        usage.bytes += extent.disk_bytes();
-        usage.streams_by_age.insert((extent.written_wall_ms, stream));
-        self.streams.insert(stream, (extent, owner));
+        usage.bytes += ranges.disk_bytes();
+        usage.streams_by_age.insert((ranges.written_wall_ms, stream));
+        self.streams.insert(stream, (ranges, owner));
     }
 
     fn remove_entry(&mut self, stream: StreamId) {
-        if let Some((extent, owner)) = self.streams.remove(&stream) {
-            self.total_bytes -= extent.disk_bytes();
+        if let Some((ranges, owner)) = self.streams.remove(&stream) {
+            self.total_bytes -= ranges.disk_bytes();
             let usage = self.usage_by_owner.entry(owner).or_default();
-            usage.bytes -= extent.disk_bytes();
-            usage.streams_by_age.remove(&(extent.written_wall_ms, stream));
+            usage.bytes -= ranges.disk_bytes();
+            usage.streams_by_age.remove(&(ranges.written_wall_ms, stream));
         }
     }
 
@@ -433,13 +433,13 @@ impl ReplicaIndex {
         written_wall_ms: u64,
     ) -> io::Result<()> {
         let name = piece.stream.to_string();
-        let (file, extent, owner) = match self.streams.get(&piece.stream) {
-            Some((extent, owner)) => (directory.open(&name)?, *extent, *owner),
+        let (file, ranges, owner) = match self.streams.get(&piece.stream) {
+            Some((ranges, owner)) => (directory.open(&name)?, *ranges, *owner),
             None => (directory.create(&name)?, StoredRanges::default(), None),
         };
-        match extent.write_piece(&*file, piece.offset, &piece.data, written_wall_ms) {
-            Ok(extent) => {
-                self.insert_entry(piece.stream, extent, owner);
+        match ranges.write_piece(&*file, piece.offset, &piece.data, written_wall_ms) {
+            Ok(ranges) => {
+                self.insert_entry(piece.stream, ranges, owner);
                 Ok(())
             }
             Err(error) => {

@@ -296,7 +296,8 @@ impl TaskOverview {
             ));
         }
         let warnings: Vec<String> = self.warnings.into_iter().collect();
-        // Recordings store only a warning's text, in which the batch worker names its field first.
+        // Recordings store only a warning's text. The warnings of batch scoring start with the name
+        // of the job field that they concern, such as `batch.items`.
         let classify = |text: &String| v1::MetricsWarning {
             text: text.clone(),
             is_about_batch: text.starts_with("batch"),

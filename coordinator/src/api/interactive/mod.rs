@@ -255,10 +255,10 @@ pub(crate) async fn receive_first_message<T>(inputs: &mut Streaming<T>) -> Resul
 
 fn check_exec_start(start: &v1::ExecStart) -> Result<(), Refusal> {
     let arguments = &start.words;
-    let args_bytes: usize = arguments.iter().map(String::len).sum();
-    if arguments.len() > EXEC_ARGUMENTS_MAX || args_bytes > EXEC_COMMAND_BYTES_MAX {
+    let command_bytes: usize = arguments.iter().map(String::len).sum();
+    if arguments.len() > EXEC_ARGUMENTS_MAX || command_bytes > EXEC_COMMAND_BYTES_MAX {
         let problem = format!(
-            "the command has {} arguments and {args_bytes} bytes; the limits are \
+            "the command has {} arguments and {command_bytes} bytes; the limits are \
              {EXEC_ARGUMENTS_MAX} arguments and {EXEC_COMMAND_BYTES_MAX} bytes",
             arguments.len()
         );

@@ -17,7 +17,7 @@ use yard_proto::v1;
 use yard_proto::v1::job_service_client::JobServiceClient;
 use yard_runtime::identity::KeyWithCsr;
 
-// Error codes, as they appear in `Refused::reason`. Each has a page in docs/errors.
+// Error codes, as they appear in `ErrorStatus::reason`. Each has a page in docs/errors.
 const PERMISSION_DENIED: &str = "Y2003";
 const WRONG_STATE: &str = "Y2004";
 const INVALID_TOKEN: &str = "Y2012";
@@ -304,7 +304,8 @@ async fn health_probes_and_metrics_are_served_on_the_api_port() {
     for line in ["yard_nodes{state=\"lost\"} 0", "yard_gpus{state=\"bad\"} 0"] {
         assert!(text.contains(line), "{line}: {text}");
     }
-    // Without the deprecated metrics, the output passes these rules of `promtool check metrics`.
+    // Without the deprecated metrics, the output follows the rules of `promtool check metrics` on
+    // help texts, reserved suffixes and base units.
     let (_, text) = http_get(cluster.admin().channel, "/metrics?deprecated=false").await;
     let samples = text.lines().filter(|line| !line.starts_with('#'));
     for name in samples.filter_map(|line| line.split(['{', ' ']).next()) {

@@ -286,8 +286,9 @@ async fn add_users(handle: &Handle, numbers: std::ops::RangeInclusive<u64>) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn joiner_accepts_a_leader_that_is_not_in_the_initial_membership() {
     let cluster = TestCluster::start().await;
-    // Write more entries than the leader sends in one batch. A joiner's first batch then names only
-    // the founding coordinator, which will no longer be the leader.
+    // Write more entries than the leader sends in one batch. The first batch that a joiner receives
+    // then has only the initial membership: the founding coordinator, which will no longer be the
+    // leader.
     add_users(&cluster.handle, 0..=700).await;
     let followers =
         [JoinedCoordinator::join(&cluster).await, JoinedCoordinator::join(&cluster).await];
@@ -353,7 +354,7 @@ async fn late_joiner_receives_a_snapshot_and_the_attempt_journal() {
         user.jobs.attempts(request).await.ok().map(|response| response.into_inner().attempts)
     };
     let expected_attempts = list_attempts(cluster.admin()).await.unwrap();
-    // The API calls an assignment a share.
+    // `shares` is the API's name for assignments.
     assert_eq!(expected_attempts[0].shares[0].node, "n1");
     poll_until("the attempt journal", || async {
         list_attempts(joiner.admin(&cluster))

@@ -8,7 +8,7 @@ use super::helpers::*;
 use crate::agent::*;
 use yard_common::ExitCause;
 
-/// `xid` is the error code of NVIDIA's driver.
+/// A fatal GPU fault of the first assignment. `xid` is the error code of NVIDIA's driver.
 fn fatal_gpu_fault(xid: u32) -> Input {
     Input::GpuFault { id: FIRST_ASSIGNMENT, xid, is_fatal: true }
 }
@@ -63,12 +63,12 @@ fn a_gpu_fault_does_not_override_a_success() {
     assert_eq!(take_reports(&mut world), ["0: reaped"]);
 }
 
-/// The exit that a shim reports if its ranks are killed before it receives the kill request.
+/// The exit that a shim reports if the agent kills the ranks before the shim learns of the stop.
 const KILLED_EXIT: ObservedExit =
     ObservedExit { status: ExitCause::Signaled(9), was_stopped: false, rank: None };
 
 /// The cause and the overridden status of the first exit in each `Exited` report of the agent's
-/// outbox, its queue of unacknowledged reports.
+/// outbox. The outbox is the queue of unacknowledged reports.
 fn exits_in_outbox(agent: &AgentAutomaton) -> Vec<(ExitCause, Option<ExitCause>)> {
     let first_exits =
         agent.persistent_state().outbox.iter().filter_map(|report| match &report.kind {

@@ -24,7 +24,8 @@ fn assert_safe(seeds: std::ops::Range<u64>) {
             assert!(100 * count >= percent_min * summaries.len(), "{situation}: only {count}");
         };
     // If nodes lost their leases early in most schedules, even unsafe rules would pass. So each
-    // situation must occur in a minimum percentage of the schedules, given by the last argument.
+    // situation must occur in a minimum percentage of the schedules: the last argument of each call
+    // below.
     assert_coverage("lease held", |summary| summary.was_lease_held, 60);
     assert_coverage("held after a restart or a change", |summary| summary.was_held_after_fault, 50);
     assert_coverage("lost", |summary| summary.was_lost, 50);

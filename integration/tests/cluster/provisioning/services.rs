@@ -13,7 +13,7 @@ use std::fs;
 use std::path::Path;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
-use yard_proto::internal::instance_message::Payload as MessageBody;
+use yard_proto::internal::instance_message::Payload as InstancePayload;
 use yard_proto::internal::instance_service_client::InstanceServiceClient;
 use yard_proto::internal::message_to_instance::Payload as Reply;
 use yard_proto::internal::{InstanceHello, InstanceMessage};
@@ -56,7 +56,7 @@ const CREATE_POOL_ARGS: [&str; 11] =
     ["pool", "create", "gpu", "--provider", "cloud", "--shape", "big", "--min", "1", "--max", "1"];
 
 /// Starts an instance of the service `cloud`, with a new token. `instance_name` is the stem of its
-/// files' names, and `account` is the cloud account that it reports.
+/// files' names. The instance tells the cluster that it uses the cloud account `account`.
 fn start_instance(home: &Home, server: &str, instance_name: &str, account: &str) -> RunningCommand {
     let path = |suffix: &str| home.path(&format!("{instance_name}.{suffix}")).display().to_string();
     let config_file = path("toml");
@@ -163,11 +163,12 @@ fn connect_as(server: &str, identity: &Identity) -> Channel {
         .expect("the address is valid")
 }
 
-/// Opens the stream of a service instance (the `Attach` call), and claims a later cluster
-/// incarnation. Returns the first reply.
+/// Opens the stream of a service instance (the `Attach` call), and claims to have seen a later
+/// incarnation than the cluster's own. Returns the first reply.
 async fn attach_from_later_incarnation(channel: Channel) -> Result<Option<Reply>, Status> {
     let hello = InstanceHello { incarnation: 2, ..InstanceHello::default() };
-    let requests = tokio_stream::once(InstanceMessage { payload: Some(MessageBody::Hello(hello)) });
+    let requests =
+        tokio_stream::once(InstanceMessage { payload: Some(InstancePayload::Hello(hello)) });
     let mut replies = InstanceServiceClient::new(channel).attach(requests).await?.into_inner();
     Ok(replies.message().await?.and_then(|reply| reply.payload))
 }

@@ -107,8 +107,9 @@ impl Process {
         }
     }
 
-    /// Waits until all threads have exited. A killed process is shown as a zombie while other
-    /// threads still hold its files and listening ports.
+    /// Waits until all threads of the process have exited. A killed process is shown as a zombie
+    /// once its main thread has exited, while its other threads may still hold its files and
+    /// listening ports.
     pub(crate) fn await_exit(self) {
         await_true(&format!("process {} has ended", self.pid), || {
             yard_agent_base::process::stat(self.pid).is_none_or(|status| {
