@@ -9,8 +9,8 @@
 pub struct CapabilityInfo {
     /// The name of the capability.
     pub name: &'static str,
-    /// The version that introduced the capability. For capabilities from 0.3.0 on, a job can use
-    /// the capability only once the cluster has reached that version's feature level.
+    /// The version that introduced the capability. If that is 0.3.0 or later, a job can use the
+    /// capability only once the cluster has reached that version's feature level.
     pub since_version: &'static str,
     /// Whether the capability is always available, or depends on the node.
     pub support: Support,
@@ -47,10 +47,10 @@ macro_rules! capabilities {
 
 // The columns are: the constant, and then the fields of `CapabilityInfo` in their order.
 capabilities! {
-    /// The agent executes launch specs. Earlier agents parse the job's text.
+    /// The agent executes launch specs. Older agents parse the job spec themselves.
     LAUNCH "launch" "0.2.0" Always "launchers and job fields added after 0.1.0",
-    /// The agent puts wrappers for framework launchers first on the `PATH`, and numbers the ranks
-    /// of each role.
+    /// The agent puts wrapper scripts for the launchers of these frameworks at the front of the
+    /// `PATH`, and numbers the ranks of each role.
     FRAMEWORKS "launch.frameworks" "0.2.0" Always "Accelerate, DeepSpeed and TensorFlow",
     /// The agent starts MPI ranks, and connects the ranks of several nodes.
     PMI "launch.pmi" "0.2.0" Always "multi-node MPI and MPICH",
@@ -85,9 +85,8 @@ capabilities! {
     MASK_SECRETS "secrets.mask" "0.3.0" Always "logs.mask_secrets",
     /// The agent also checks that the nodes of a gang share `checkpoint.dir`.
     CHECKPOINT_RESUME "checkpoint.resume" "0.3.0" Always "checkpoint.format and resume_flag",
-    /// A job gets per-task checkpoint directories only if it was compiled to require this
-    /// capability. A job that was submitted below feature level 10 was not, and so keeps its single
-    /// directory.
+    /// A job gets per-task checkpoint directories only if it requires this capability. A job that
+    /// was submitted below feature level 10 does not require it, and so keeps its single directory.
     CHECKPOINT_TASKS "checkpoint.tasks" "0.3.0" Always "per-task checkpoint directories",
 
     /// This capability is informational: no job requires it.

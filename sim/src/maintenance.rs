@@ -1,4 +1,5 @@
-//! Agent maintenance: an agent requests a maintenance window, stops, and later reports its return.
+//! Agent maintenance: an agent requests a *maintenance window*, during which its node is not marked
+//! `Lost`. It then stops, and later reports its return.
 
 use crate::agent_host::{AgentHost, PendingMaintenance};
 use crate::clock::US_PER_MS;
@@ -45,7 +46,8 @@ impl World {
                 && (acts_like_old_agent || agent.lease_holder.may_start(now_ms))
         };
         let Some(agent) = machine.agent.as_ref().filter(should_report) else { return };
-        // The window can end now if no running rank relies on the rest of it.
+        // The window can end now unless running ranks rely on the rest of it. If they do, the
+        // machine's lease deadlines have a `maintenance_until_ms` in the future.
         let ends_window = machine
             .lease_deadlines
             .is_none_or(|lease_deadlines| lease_deadlines.maintenance_until_ms <= now_ms);
@@ -110,12 +112,12 @@ impl World {
         else {
             return;
         };
-        let window_ends_at_ms = maintenance_until_ms(request.requested_at_ms, duration_ms);
+        let ranks_may_run_until_ms = maintenance_until_ms(request.requested_at_ms, duration_ms);
         let lease_deadlines = agent.lease_holder.deadlines();
         if machine.shims.values().any(|shim| shim.is_active()) {
             self.publish_lease_deadlines(
                 machine_index,
-                LeaseDeadlines { maintenance_until_ms: window_ends_at_ms, ..lease_deadlines },
+                LeaseDeadlines { maintenance_until_ms: ranks_may_run_until_ms, ..lease_deadlines },
             );
         }
         self.write_trace(|_| {

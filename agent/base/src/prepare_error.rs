@@ -1,5 +1,5 @@
-//! The reasons why an assignment cannot be prepared on this node. Each message names the value and
-//! the fix.
+//! The reasons why an assignment cannot be prepared on this node. Where a user or an operator can
+//! fix the cause, the message says how.
 
 use std::path::PathBuf;
 use thiserror::Error;
@@ -16,7 +16,7 @@ pub enum PrepareError {
     /// This release cannot parse the job spec, probably because a newer one accepted it.
     #[error("this agent version cannot run the job: {0}; upgrade the agent on this node")]
     UnsupportedSpec(String),
-    /// The assignment's node or group does not match the job spec.
+    /// The assignment's node or node group does not match the job spec.
     #[error(
         "the assignment (node {node_rank} of {node_count}, group {group}) does not match the job \
          spec"
@@ -26,7 +26,7 @@ pub enum PrepareError {
         node_rank: u32,
         /// The number of nodes in the gang.
         node_count: usize,
-        /// The index of the assignment's group in the job spec.
+        /// The index of the assignment's node group. A job has one group for each of its roles.
         group: u8,
     },
     /// The job's owner has no Unix login.
@@ -214,8 +214,8 @@ impl PrepareError {
             PrepareError::PortInUse { .. }
             | PrepareError::PeerUnreachable(_)
             | PrepareError::OpenMpiServer { .. } => PrepareStep::Barrier,
-            // A retry would fail in the same way on any node. `MissingInput` is the exception, and
-            // has its own exit cause.
+            // A retry would fail in the same way on any node, except for `MissingInput`, which
+            // `exit_cause` therefore reports separately.
             PrepareError::Mpi(_)
             | PrepareError::UnusableInterface { .. }
             | PrepareError::PeerNotListening { .. }

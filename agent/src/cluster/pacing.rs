@@ -1,5 +1,5 @@
 //! Spreads a large fleet's reconnections to a coordinator over time. Thousands of simultaneous TLS
-//! handshakes would delay its Raft heartbeats, and would time out and be repeated.
+//! handshakes would delay the coordinator's Raft heartbeats, and would time out and be repeated.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,8 +18,8 @@ pub(crate) struct ReconnectPacing {
 
 impl ReconnectPacing {
     /// Waits for `delay` before the next connection attempt to `address`. Returns early if the
-    /// pause is ended, or if no majority of `member_addresses` is reachable without this
-    /// coordinator.
+    /// pause is ended, or if the other reachable coordinators are no majority of
+    /// `member_addresses`.
     pub(crate) async fn pause(&self, address: &str, member_addresses: &[String], delay: Duration) {
         let is_needed_for_majority = |unreachable: &BTreeSet<String>| {
             let reachable_others = member_addresses
@@ -86,7 +86,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_pause_ends_early_if_it_is_resumed_or_a_majority_needs_the_coordinator() {
-        for (address, seconds_when_unreachable, seconds_when_resumed) in
+        for (address, seconds_when_unreachable, seconds_when_ended) in
             [("a", 20, 3), ("b", 3, 20), ("removed", 20, 20)]
         {
             let mark_unreachable = async |pacing: &ReconnectPacing| {
@@ -99,10 +99,10 @@ mod tests {
                 seconds_when_unreachable,
                 "{address}"
             );
-            let resume = async |pacing: &ReconnectPacing| {
+            let end_pause = async |pacing: &ReconnectPacing| {
                 pacing.end_pause_and_wait(address, Duration::from_secs(60)).await
             };
-            assert_eq!(measure_pause_seconds(resume).await, seconds_when_resumed, "{address}");
+            assert_eq!(measure_pause_seconds(end_pause).await, seconds_when_ended, "{address}");
         }
     }
 }

@@ -24,8 +24,8 @@ use yard_common::limits::{LABEL_BYTES_MAX, NODE_CAPACITY_BYTES_MAX, NODE_CPU_MIL
 use yard_common::{Amounts, Bytes, Cpus};
 use yard_core::command::Inventory;
 
-/// Resources that a node reports instead of those that it detects. They are for nodes that share a
-/// machine.
+/// Resources that a node reports instead of the detected ones. Overrides let several nodes share
+/// one machine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ResourceOverrides {
     /// The CPUs; `None` reports the detected ones.
@@ -81,7 +81,7 @@ pub struct NodeScan {
     pub cgroup_description: String,
     /// Memory reserved for the system.
     pub(crate) memory_reserved_bytes: u64,
-    /// Hardware that is only displayed.
+    /// Details of the hardware, which are displayed but not used for scheduling.
     pub(crate) hardware: Hardware,
 }
 

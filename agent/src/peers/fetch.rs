@@ -1,5 +1,6 @@
-//! Transfers *content*, a code bundle or an image blob, between nodes. An agent fetches content
-//! from other agents, and serves content to them, even content that it is still downloading.
+//! Transfers *content*, a code bundle or an image blob, between nodes, as a stream of *pieces*. An
+//! agent fetches content from other agents, and serves content to them, even content that it is
+//! still downloading.
 
 use super::link::host_and_port;
 use crate::cluster::link::describe_status;
@@ -33,7 +34,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The size limit of a piece, which is the same as that of one read of a log.
 const PIECE_BYTES_MAX: usize = LOG_READ_BYTES_MAX;
-/// How many pieces are read ahead of the receiver.
+/// How many pieces may be queued for the fetching node.
 pub(super) const READ_AHEAD_PIECES: usize = 2;
 /// How often an empty piece is sent while no new data is available.
 pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -44,7 +45,8 @@ pub(crate) enum FetchError {
     /// No connection could be opened, perhaps because of a firewall.
     #[error("the node is unreachable")]
     Unreachable,
-    /// The node is busy, lacks the content, or denies access.
+    /// The call failed for any other reason: for example, the node is busy, lacks the content,
+    /// denies access or does not respond.
     #[error("{0}")]
     Refused(String),
 }
@@ -106,7 +108,7 @@ async fn open_stream<F: Future<Output = Result<Response<Streaming<ContentPiece>>
 pub(super) struct ContentSender {
     pub(super) content: SharedDownload,
     pub(super) offset: u64,
-    /// Counts against the limit of concurrent readers.
+    /// Counts against the limit on concurrent transfers to other nodes.
     pub(super) _permit: OwnedSemaphorePermit,
 }
 
@@ -120,7 +122,7 @@ impl ContentSender {
         let send_pieces = async move {
             while let Some(piece) = self.next_piece().await {
                 let is_error = piece.is_err();
-                // The reader may have disconnected.
+                // The fetching node may have disconnected.
                 if piece_tx.send(piece).await.is_err() || is_error {
                     return;
                 }

@@ -50,28 +50,24 @@ impl ParentNode {
         allocation: AllocationId,
         assignment: &AssignmentDetails,
     ) -> Option<ParentNode> {
-        // Decide as for a gang that spans several hosts, the case for which links between agents
-        // exist.
+        // Assume that the gang spans several hosts, because that is what links between agents are
+        // for.
         let is_single_host = false;
         let node_rank = parent_node_rank(assignment.node_rank)
             .filter(|_| assignment.needs_gang_link(is_single_host))?;
-        let parent_node = assignment.nodes.get(node_rank as usize)?;
-        let parent_assignment_id =
-            AssignmentId { allocation, group_index: parent_node.group_index };
+        let parent = assignment.nodes.get(node_rank as usize)?;
+        let parent_assignment_id = AssignmentId { allocation, group_index: parent.group_index };
         // Older coordinators send no agent address.
-        let agent_address = Some(&parent_node.agent_address).filter(|address| !address.is_empty());
+        let agent_address = Some(&parent.agent_address).filter(|address| !address.is_empty());
         Some(ParentNode {
             link_ends: GangLinkEnds {
                 target_assignment: parent_assignment_id,
-                target_node: parent_node.node_id?,
+                target_node: parent.node_id?,
                 caller_node_rank: assignment.node_rank,
             },
             node_rank,
-            name: parent_node.name.clone(),
-            address: host_and_port(
-                agent_address.unwrap_or(&parent_node.address),
-                parent_node.agent_port,
-            )?,
+            name: parent.name.clone(),
+            address: host_and_port(agent_address.unwrap_or(&parent.address), parent.agent_port)?,
         })
     }
 }
@@ -160,7 +156,7 @@ async fn open_link(
         }
         result => result?,
     };
-    Ok(Tunnel::new(inbound.map(|result| result.map(|piece| piece.data)), outbound_tx))
+    Ok(Tunnel::new(inbound.map(|result| result.map(|chunk| chunk.data)), outbound_tx))
 }
 
 /// Builds a link request, and the queue that feeds its stream.

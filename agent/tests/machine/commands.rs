@@ -45,7 +45,8 @@ async fn a_sweep_parameter_value_is_never_executed() {
     );
 }
 
-/// A script whose `multiprocessing` workers re-import it, and import a module from the workdir.
+/// A job whose Python script imports a module from the working directory. Its `multiprocessing`
+/// workers import the script again.
 const MULTIPROCESSING_JOB_YAML: &str = r#"shell: [/usr/bin/env, python3, -c]
 command: |
   #!/usr/bin/env python3

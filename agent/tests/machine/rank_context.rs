@@ -81,7 +81,8 @@ async fn a_virtual_environment_comes_first_on_the_path_or_causes_a_warning() {
         format!("{venv_path}\n")
     );
     assert_eq!(node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stderr), "");
-    // The warning is repeated at the end, since a failure report shows only the last lines.
+    // A missing virtual environment causes a warning. It is repeated at the end of stderr, since a
+    // failure report shows only the last lines.
     let yaml = "command: seq 1000 >&2; exit 3\nenv: { VIRTUAL_ENV: /nowhere/venv }";
     assert_eq!(node.run_to_exit(2, yaml).await, ExitCause::Exited(3));
     let stderr = node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stderr);

@@ -14,7 +14,8 @@ use yard_core::command::Inventory;
 use yard_proto::internal::Hello;
 use yard_runtime::identity::{Identity, Principal, Token, TokenKind};
 
-/// Removes and returns the events that have arrived so far, which are all join requests.
+/// Removes and returns the events that have arrived so far. Until an agent starts, the only events
+/// are join requests.
 fn take_join_requests(cluster: &mut FakeCluster) -> Vec<Event> {
     let mut events = Vec::new();
     while let Ok(event) = cluster.event_rx.try_recv() {
@@ -166,7 +167,7 @@ async fn an_agent_that_lost_its_report_history_restarts_with_a_new_boot_id() {
     assert_ne!(
         boot_id_of(first_hello),
         boot_id_of(second_hello),
-        "a new boot id makes the cluster end its old attempts"
+        "a new boot id makes the cluster end the node's old attempts"
     );
     // The agent numbers its reports after the last one that the cluster received.
     start_job(&cluster, leader_id, "true").await;

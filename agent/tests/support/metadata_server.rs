@@ -39,8 +39,8 @@ impl MetadataServer {
         let listener = TcpListener::bind("127.0.0.1:0").expect("loopback has a port");
         let address = listener.local_addr().expect("the listener is bound");
         let server = MetadataServer { address, state: Arc::default() };
-        for (path, text) in responses {
-            server.set_response(path, text);
+        for (path, body) in responses {
+            server.set_response(path, body);
         }
         let state = server.state.clone();
         std::thread::spawn(move || {
@@ -52,12 +52,12 @@ impl MetadataServer {
         server
     }
 
-    pub(crate) fn set_response(&self, path: &str, text: &str) {
+    pub(crate) fn set_response(&self, path: &str, body: &str) {
         self.state
             .lock()
             .expect("the lock is not poisoned")
             .responses
-            .insert(path.into(), text.into());
+            .insert(path.into(), body.into());
     }
 
     /// The requests so far that start with `prefix`. Each has the form `METHOD PATH BODY`.
@@ -118,11 +118,11 @@ fn serve_request(mut stream: TcpStream, state: &Mutex<ServerState>) -> std::io::
     stream.write_all(response.as_bytes())
 }
 
-/// An Azure scheduled event of the type `kind` for these VMs. `start_time` is `HH:MM:SS` on the day
-/// of [`SERVER_DATE`], or empty if the event has started.
+/// An Azure scheduled event of the type `kind` for the named VMs. `start_time` is `HH:MM:SS` on the
+/// day of [`SERVER_DATE`], or empty if the event has started.
 pub(crate) fn azure_event(
     kind: &str,
-    machines: &[&str],
+    vm_names: &[&str],
     start_time: &str,
     duration_s: i64,
 ) -> String {
@@ -132,7 +132,7 @@ pub(crate) fn azure_event(
     };
     format!(
         r#"{{"EventId": "id-{kind}", "EventType": "{kind}", "ResourceType": "VirtualMachine",
-        "Resources": {machines:?}, "EventStatus": "{status}", "NotBefore": "{not_before}",
+        "Resources": {vm_names:?}, "EventStatus": "{status}", "NotBefore": "{not_before}",
         "EventSource": "Platform", "DurationInSeconds": {duration_s}}}"#
     )
 }

@@ -1,7 +1,7 @@
 //! Contexts: the clusters that the user has logged in to, and the user's identity in each.
 //!
-//! Contexts are stored in `~/.config/yard/config.toml`. The keys of a context are stored in the
-//! private directory `contexts/NAME` next to that file.
+//! Contexts are stored in `~/.config/yard/config.toml`. A context's certificates and private key
+//! are stored in the private directory `contexts/NAME` next to that file.
 
 use crate::error::{Error, ErrorKind};
 use serde::Serialize;
@@ -82,21 +82,22 @@ impl Context {
     }
 
     /// The options for a client of this cluster. Cached coordinator addresses are tried before the
-    /// context's addresses. If `addresses_only` is set, the cached ones are not tried. For
-    /// `on_wait`, see [`Options::on_wait`].
+    /// context's addresses, unless `skips_cached_addresses` is set. For `on_wait`, see
+    /// [`Options::on_wait`].
     pub fn client_options(
         &self,
         identity: Identity,
-        addresses_only: bool,
+        skips_cached_addresses: bool,
         on_wait: fn(&str),
     ) -> Options {
         let cached_coordinators = self.identity.parent().and_then(crate::coordinator_cache::load);
-        // The cached incarnation applies even with `addresses_only`, because an address that the
-        // user gave may belong to a coordinator that is left over from before a restore.
+        // The cached incarnation (the field `life`) applies even if the cached addresses are
+        // skipped, because an address that the user gave may belong to a coordinator that is left
+        // over from before a restore.
         let incarnation = cached_coordinators.as_ref().map_or(0, |cached| cached.life);
         // The log index of the membership that was cached.
         let members_index = cached_coordinators.as_ref().map_or(0, |cached| cached.index);
-        let cached_coordinators = cached_coordinators.filter(|_| !addresses_only);
+        let cached_coordinators = cached_coordinators.filter(|_| !skips_cached_addresses);
         let addresses = crate::coordinator_cache::merge_addresses(
             cached_coordinators.as_ref(),
             &self.addresses,

@@ -3,8 +3,8 @@
 /// Longer words get no suggestion, which limits the time to compute edit distances.
 const WORD_BYTES_MAX: usize = 64;
 
-/// Terms of other systems, each with the Trainyard term to suggest for it. A term may occur twice,
-/// for different sets of candidates.
+/// Pairs of another system's term and the Trainyard term to suggest for it. The same foreign term
+/// may occur in two pairs, for different sets of candidates.
 const SYNONYMS: [(&str, &str); 38] = [
     ("oom", "out_of_memory"),
     ("timeout", "timed_out"),
@@ -46,7 +46,8 @@ const SYNONYMS: [(&str, &str); 38] = [
     ("spot_policy", "spot"),
 ];
 
-/// The candidate that is nearest to `word`, if one is near enough to be a likely match.
+/// The candidate that `word` most likely means: one for which it is a known synonym, or else the
+/// nearest one that it misspells or abbreviates. `None` if no candidate is near enough.
 #[must_use]
 pub fn closest_match<'a>(word: &str, candidates: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     if word.is_empty() || word.len() > WORD_BYTES_MAX {

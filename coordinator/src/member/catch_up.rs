@@ -2,9 +2,9 @@
 //!
 //! **Invariant.** A coordinator starts with the state of its last snapshot, or with none, and
 //! already accepts calls while it applies its log. Until it has applied every write that was
-//! acknowledged before its start, it never rejects a caller as unknown, since its state may just
-//! lack that caller's record. Once it has caught up, it counts as caught up forever: even if it
-//! lags later, its state keeps the records of all callers that existed at its start.
+//! acknowledged before its start, its state may lack a valid caller's record, so it never rejects a
+//! caller as unknown. Once it has caught up, it counts as caught up forever: even if it lags later,
+//! its state keeps the records of all callers that existed at its start.
 
 use super::LocalCoordinator;
 use std::sync::Arc;
@@ -37,17 +37,19 @@ impl CatchUp {
 
 /// Waits until the coordinator has caught up, records that, and then idles until `stop` is
 /// cancelled.
-pub(crate) async fn run(member: Arc<LocalCoordinator>, stop: CancellationToken) {
+pub(crate) async fn run(coordinator: Arc<LocalCoordinator>, stop: CancellationToken) {
     let catch_up = async {
         let delay_ms_min = 10;
         let delay_ms_max = 500;
         let mut backoff = Backoff::new(delay_ms_min, delay_ms_max);
         loop {
-            match member.read_index.fetch().await {
+            match coordinator.read_index.fetch().await {
                 Ok(read_index) => {
-                    // Wait until the index is not only applied, but also dispatched to the
-                    // consumers of the state, such as the lease grantor.
-                    let mut dispatched_index_rx = member.recent_events.subscribe_to_last_index();
+                    // Wait until the entry at the read index is not only applied, but also
+                    // dispatched to the consumers of the state, such as the lease grantor.
+                    // `recent_events` gets each entry after them.
+                    let mut dispatched_index_rx =
+                        coordinator.recent_events.subscribe_to_last_index();
                     let result =
                         dispatched_index_rx.wait_for(|dispatched| *dispatched >= read_index).await;
                     return result.is_ok();
@@ -56,7 +58,7 @@ pub(crate) async fn run(member: Arc<LocalCoordinator>, stop: CancellationToken) 
                     tracing::debug!(%error, "cannot determine the cluster's commit index yet")
                 }
             }
-            tokio::time::sleep(backoff.next_delay(member.env.random())).await;
+            tokio::time::sleep(backoff.next_delay(coordinator.env.random())).await;
         }
     };
     let is_caught_up = tokio::select! {
@@ -64,8 +66,8 @@ pub(crate) async fn run(member: Arc<LocalCoordinator>, stop: CancellationToken) 
         is_caught_up = catch_up => is_caught_up,
     };
     if is_caught_up {
-        tracing::info!(member = %member.id, "coordinator is up to date");
-        member.catch_up.done_tx.send_replace(true);
+        tracing::info!(member = %coordinator.id, "coordinator is up to date");
+        coordinator.catch_up.done_tx.send_replace(true);
     }
     // Returning early would stop the coordinator, which treats a finished Tokio task as a failure.
     stop.cancelled().await;

@@ -28,8 +28,9 @@ use yard_core::lease::{
 };
 use yard_core::state::State;
 
-/// How often the grantor records that this process is running, even without requests. Well below
-/// `STALL_THRESHOLD_MS`, the gap from which the grantor concludes that the process was paused.
+/// How often the grantor records that this process is running, even without requests. It is well
+/// below `STALL_THRESHOLD_MS`: after that long without a record, the grantor concludes that the
+/// process was paused.
 const LIVENESS_INTERVAL: Duration = Duration::from_millis(STALL_THRESHOLD_MS / 4);
 /// The delay before a promise is written again after the disk was full.
 const DISK_FULL_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -109,8 +110,9 @@ impl LeaseService {
         // membership, it must get all leases that were applied before that membership, not only
         // those of `nodes`.
         let is_new_membership = grantor.membership().id != state.membership.id;
-        let additional_nodes = state.nodes.iter().map(|(id, _)| id).filter(|_| is_new_membership);
-        for id in nodes.chain(additional_nodes) {
+        let all_nodes_if_new_membership =
+            state.nodes.iter().map(|(id, _)| id).filter(|_| is_new_membership);
+        for id in nodes.chain(all_nodes_if_new_membership) {
             match state.nodes.get(id) {
                 Some(node) => grantor.on_lease_applied(id, node.lease),
                 None => grantor.forget_node(id),
@@ -119,8 +121,9 @@ impl LeaseService {
         grantor.on_membership_applied(state.membership.clone(), self.env.monotonic_ms());
     }
 
-    /// Answers a node's lease renewal, which has announced the node's heartbeat interval. Also
-    /// returns the interval that this coordinator proposes, in milliseconds.
+    /// Answers a node's lease renewal. `announced_interval_ms` is the heartbeat interval that the
+    /// node has announced. Also returns the interval that this coordinator proposes, in
+    /// milliseconds.
     pub(crate) fn renew(
         &self,
         renewal: &Renewal,
@@ -141,15 +144,15 @@ impl LeaseService {
     /// makes the requested promises that the grantor allows, and reports them once they are on
     /// disk.
     pub(crate) async fn answer_sweep(&self, state: &State, sweep: &LeaseSweep) -> LeaseSweepReply {
-        let mut response = LeaseSweepReply {
+        let mut reply = LeaseSweepReply {
             leader: sweep.leader,
             member: self.member_id,
             heartbeat_ages_ms: Vec::new(),
             lease_votes: Vec::new(),
         };
-        // Answer a deposed leader with an empty response.
+        // Send a deposed leader an empty reply.
         if state.leader.is_some_and(|leader| leader > sweep.leader) {
-            return response;
+            return reply;
         }
         // Reserve the queue slot first: once the grantor has issued a pending promise, nothing may
         // keep that promise from reaching the disk, not even the cancellation of this request.
@@ -162,8 +165,7 @@ impl LeaseService {
         {
             let (mut grantor, now_ms) = self.lock_and_mark_alive();
             let heartbeat_age = |id| (id, grantor.adjusted_heartbeat_age_ms(id, now_ms));
-            response.heartbeat_ages_ms =
-                state.nodes.iter().map(|(id, _)| heartbeat_age(id)).collect();
+            reply.heartbeat_ages_ms = state.nodes.iter().map(|(id, _)| heartbeat_age(id)).collect();
             // If promises were requested and there is no slot, the coordinator is stopping, so it
             // makes none.
             let requested_promises = sweep.promise_requests.iter().filter(|_| queue_slot.is_some());
@@ -173,10 +175,10 @@ impl LeaseService {
                         pending_promises.push(pending_promise)
                     }
                     PromiseResponse::Promised(promise) => {
-                        response.lease_votes.push(LeaseVote::Promised(promise))
+                        reply.lease_votes.push(LeaseVote::Promised(promise))
                     }
                     PromiseResponse::Waiting { heartbeat_age_ms, .. } => {
-                        response
+                        reply
                             .lease_votes
                             .push(LeaseVote::NotPromised { node: *node, heartbeat_age_ms });
                     }
@@ -187,23 +189,26 @@ impl LeaseService {
         if let Some(queue_slot) = queue_slot.filter(|_| !pending_promises.is_empty()) {
             let (promises_tx, promises_rx) = oneshot::channel();
             queue_slot.send(PromiseBatch { pending_promises, promises_tx });
-            // This fails only if the coordinator is stopping, and then the response is not needed.
+            // This fails only if the coordinator is stopping, and then the reply is not needed.
             if let Ok(promises) = promises_rx.await {
-                response.lease_votes.extend(promises.into_iter().map(LeaseVote::Promised));
+                reply.lease_votes.extend(promises.into_iter().map(LeaseVote::Promised));
             }
         }
-        response
+        reply
     }
 }
 
 /// Periodically records in the grantor that this process is running, until `stop` is cancelled.
-pub(crate) async fn run_liveness_ticker(member: Arc<LocalCoordinator>, stop: CancellationToken) {
+pub(crate) async fn run_liveness_ticker(
+    coordinator: Arc<LocalCoordinator>,
+    stop: CancellationToken,
+) {
     let mut ticks = interval(LIVENESS_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
-            _ = ticks.tick() => drop(member.leases.lock_and_mark_alive()),
+            _ = ticks.tick() => drop(coordinator.leases.lock_and_mark_alive()),
         }
     }
 }

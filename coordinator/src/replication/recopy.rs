@@ -22,11 +22,11 @@ use yard_common::state::NodeState;
 use yard_core::state::State;
 
 /// Requests copies after a start, after damage, and periodically. Never returns.
-pub(super) async fn run(member: &Arc<LocalCoordinator>) {
-    let mut nodes_unqueried_since_restore = nodes_to_query_after_restore(member);
+pub(super) async fn run(coordinator: &Arc<LocalCoordinator>) {
+    let mut nodes_unqueried_since_restore = nodes_to_query_after_restore(coordinator);
     let mut backoff = RETRY_BACKOFF;
     loop {
-        let has_queried_all_nodes = request_copies(member, &mut nodes_unqueried_since_restore)
+        let has_queried_all_nodes = request_copies(coordinator, &mut nodes_unqueried_since_restore)
             .await
             .unwrap_or_else(|error| {
                 tracing::debug!(%error, "cannot determine the copies that nodes must send again");
@@ -35,10 +35,10 @@ pub(super) async fn run(member: &Arc<LocalCoordinator>) {
         let delay = if has_queried_all_nodes {
             Duration::from_millis(REPAIR_INTERVAL_MS)
         } else {
-            backoff.next_delay(member.env.random())
+            backoff.next_delay(coordinator.env.random())
         };
         let was_damage_found =
-            timeout(delay, member.replication.damage_found.notified()).await.is_ok();
+            timeout(delay, coordinator.replication.damage_found.notified()).await.is_ok();
         if was_damage_found || has_queried_all_nodes {
             backoff = RETRY_BACKOFF;
         }
@@ -47,12 +47,12 @@ pub(super) async fn run(member: &Arc<LocalCoordinator>) {
 
 /// All nodes, if the cluster was restored so recently that jobs from before the restore can still
 /// exist. Otherwise no node.
-fn nodes_to_query_after_restore(member: &LocalCoordinator) -> BTreeSet<NodeId> {
-    let (_, state) = member.raft.state();
+fn nodes_to_query_after_restore(coordinator: &LocalCoordinator) -> BTreeSet<NodeId> {
+    let (_, state) = coordinator.raft.state();
     // Every incarnation after the first is the Unix time of its restore, in seconds.
     let restored_wall_ms = u64::from(state.incarnation.0) * 1_000;
     let was_recently_restored = state.incarnation.0 > 1
-        && member.env.wall_ms() < restored_wall_ms + FINISHED_JOB_RETENTION_MS;
+        && coordinator.env.wall_ms() < restored_wall_ms + FINISHED_JOB_RETENTION_MS;
     state.nodes.iter().filter(|_| was_recently_restored).map(|(id, _)| id).collect()
 }
 
@@ -60,16 +60,17 @@ fn node_exists(state: &State, node: NodeId) -> bool {
     state.nodes.get(node).is_some_and(|node| node.state != NodeState::Removed)
 }
 
-/// Requests lost copies from the nodes that are up, and removes those nodes from
-/// `nodes_unqueried_since_restore`. Returns false if some nodes still have to be queried.
+/// Requests lost copies from the nodes that are up. Removes a node from
+/// `nodes_unqueried_since_restore` once it has been asked for all copies that the restore lost.
+/// Returns false if some nodes still have to be queried.
 async fn request_copies(
-    member: &Arc<LocalCoordinator>,
+    coordinator: &Arc<LocalCoordinator>,
     nodes_unqueried_since_restore: &mut BTreeSet<NodeId>,
 ) -> Result<bool, ReplicationError> {
-    let (_, state) = member.raft.state();
+    let (_, state) = coordinator.raft.state();
     nodes_unqueried_since_restore.retain(|node| node_exists(&state, *node));
     let nodes_of_damaged_copies =
-        member.output_copies.damaged_copies().await?.into_iter().map(|label| label.node);
+        coordinator.output_copies.damaged_copies().await?.into_iter().map(|label| label.node);
     let mut nodes_to_query: BTreeSet<NodeId> =
         nodes_of_damaged_copies.filter(|node| node_exists(&state, *node)).collect();
     nodes_to_query.extend(nodes_unqueried_since_restore.iter().copied());
@@ -81,13 +82,14 @@ async fn request_copies(
     if up_nodes.is_empty() {
         return Ok(has_queried_all_nodes);
     }
-    let survey = survey(member).await?;
-    // If the survey is incomplete, a coordinator may have the copies that seem to be missing.
+    let survey = survey(coordinator).await?;
+    // The survey combines the inventories of all coordinators. If it is incomplete, a coordinator
+    // may have the copies that seem to be missing.
     let is_survey_complete = survey.unreachable_coordinators().next().is_none()
         && survey.legacy_coordinators().next().is_none();
     let scope =
         UncopiedScope { node: None, includes_logs: !nodes_unqueried_since_restore.is_empty() };
-    let mut uncopied_by_node = find_candidates(member, &survey, scope).await?;
+    let mut uncopied_by_node = find_candidates(coordinator, &survey, scope).await?;
     drop(survey);
     for node in up_nodes {
         let needs_restore_query =
@@ -96,7 +98,8 @@ async fn request_copies(
         items.retain(|item| item.is_damaged || (needs_restore_query && item.predates_restore));
         // The query makes the node send again those items whose files it still has.
         let should_copy_again = true;
-        let Some(resent_item_indexes) = query_node(member, node, &items, should_copy_again).await
+        let Some(resent_item_indexes) =
+            query_node(coordinator, node, &items, should_copy_again).await
         else {
             has_queried_all_nodes = false;
             continue;

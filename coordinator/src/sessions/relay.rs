@@ -90,34 +90,34 @@ impl Drop for RelayPermit {
     }
 }
 
-/// The host and port of coordinator `target`, or of the leader if `target` is `None`. `member` is
-/// this coordinator.
+/// The host and port of the coordinator `target`, or of the leader if `target` is `None`.
 fn target_address(
-    member: &LocalCoordinator,
+    local_coordinator: &LocalCoordinator,
     target: Option<MemberId>,
 ) -> Result<(String, u16), RelayError> {
-    let id = target.or_else(|| member.leader()).ok_or(RelayError::NoLeader)?;
-    if id == member.id {
+    let id = target.or_else(|| local_coordinator.leader()).ok_or(RelayError::NoLeader)?;
+    if id == local_coordinator.id {
         return Err(RelayError::TargetIsSelf);
     }
-    let address = member.address_of(id).and_then(|peer| host_and_port(&peer.address));
+    let address = local_coordinator.address_of(id).and_then(|peer| host_and_port(&peer.address));
     address.ok_or(RelayError::UnknownMember(id))
 }
 
 /// Opens a connection to another coordinator for a node's agent, and relays it until it closes.
 pub(crate) async fn relay_connection(
-    member: &Arc<LocalCoordinator>,
+    local_coordinator: &Arc<LocalCoordinator>,
     node: NodeId,
     target: Option<MemberId>,
     inbound: Streaming<TunnelChunk>,
 ) -> Result<ResponseStream<TunnelChunk>, RelayError> {
-    let (host, port) = target_address(member, target)?;
-    let permit = member.relays.try_acquire(node).ok_or(RelayError::TooMany)?;
+    let (host, port) = target_address(local_coordinator, target)?;
+    let permit = local_coordinator.relays.try_acquire(node).ok_or(RelayError::TooMany)?;
     tracing::debug!(%node, host, port, "relaying a connection to another coordinator");
-    let coordinator_side = member.env.dial(host, port).await.map_err(RelayError::Unreachable)?;
+    let coordinator_side =
+        local_coordinator.env.dial(host, port).await.map_err(RelayError::Unreachable)?;
     let (outbound_tx, outbound_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
-    let agent_side = Tunnel::new(inbound.map(|piece| piece.map(|piece| piece.data)), outbound_tx);
-    let stop = member.stop.clone();
+    let agent_side = Tunnel::new(inbound.map(|result| result.map(|chunk| chunk.data)), outbound_tx);
+    let stop = local_coordinator.stop.clone();
     let mut copy_tasks = JoinSet::new();
     // Copy in a separate Tokio task, so that data from the agent keeps flowing even while the
     // response stream is not polled. Dropping the response stream aborts that task.

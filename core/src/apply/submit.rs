@@ -158,15 +158,15 @@ impl State {
         context.emit_changed(Object::Job(id));
         self.register_blockers(context, id);
         if self.feature_level >= feature::OPERATIONS {
-            // The replacement has cleared any hold on the job, so put it on hold again if its owner
-            // has lost access.
+            // The replacement has cleared the job's `hold_reason`, so set it again if the job's
+            // owner has lost access.
             self.hold_if_unauthorized(context, id);
         }
         Ok(Reply::Job(id))
     }
 
-    /// The conditions that a new or replaced job must wait for before it may start. An
-    /// `earliest_start_at_ms` of 0 means that it does not wait for a time.
+    /// The conditions that a new or replaced job must wait for before it may start.
+    /// `earliest_start_at_ms` is 0 if the job does not wait for a start time.
     fn initial_blockers(
         &self,
         context: &Context,

@@ -79,8 +79,8 @@ const FEATURE_LEVEL_VERSION_FIELD: u32 = 36;
 
 /// The state that all coordinators agree on.
 ///
-/// The consistency check hashes the state in parts (*slices*), and reports a mismatch under the
-/// field's fixed label from `slices.rs`.
+/// The consistency check hashes the state in parts (*slices*). It reports a mismatch under the
+/// fixed name that `slices.rs` gives the affected field.
 #[derive(Clone, Debug, Encode, Decode)]
 pub struct State {
     /// The cluster's id; `None` before initialization.
@@ -107,7 +107,7 @@ pub struct State {
     /// A running hash over the replies and events of all commands so far.
     #[n(7)]
     pub history_hash: u64,
-    /// Rolling digest of the records.
+    /// A digest of the records in the main tables, to which each command adds the next few records.
     #[n(8)]
     pub digest: RollingDigest,
 
@@ -317,8 +317,8 @@ impl State {
     }
 
     /// The issue time for a user's new certificate, in milliseconds since 1970 (UTC). It is taken
-    /// from the leader's clock, like the times of revocations. If a coordinator used its own clock
-    /// and that was ahead, the certificate would survive the next revocation.
+    /// from the leader's clock, like the times of revocations. If it came from a coordinator whose
+    /// clock is ahead, the certificate would survive the next revocation.
     #[must_use]
     pub fn certificate_issue_wall_ms(&self, user: &Principal) -> u64 {
         self.clock.wall_ms.max(user.valid_from_wall_ms.unwrap_or(0))

@@ -37,16 +37,14 @@ fn is_zero(bytes: &u64) -> bool {
 }
 
 impl QuotaUsage {
-    /// Adds the amounts and GPUs of `added`, saturating. The counts of tasks and jobs are
-    /// unchanged.
+    /// Adds the amounts and GPUs of `added`, saturating. The other fields are unchanged.
     #[must_use]
     pub fn plus_resources(&self, added: &QuotaUsage) -> QuotaUsage {
         let amounts = self.amounts.saturating_add(&added.amounts);
         QuotaUsage { amounts, gpu_parts: self.gpu_parts.saturating_add(added.gpu_parts), ..*self }
     }
 
-    /// Subtracts the amounts and GPUs of `removed`, saturating. The counts of tasks and jobs are
-    /// unchanged.
+    /// Subtracts the amounts and GPUs of `removed`, saturating. The other fields are unchanged.
     #[must_use]
     pub fn minus_resources(&self, removed: &QuotaUsage) -> QuotaUsage {
         let amounts = self.amounts.saturating_sub(&removed.amounts);
@@ -183,10 +181,11 @@ impl QuotaTable {
         subjects
             .keys_scopes_and_reasons()
             .into_iter()
-            .find_map(|scoped_key| self.excess_of(scoped_key, requested))
+            .find_map(|key_scope_and_reason| self.excess_of(key_scope_and_reason, requested))
     }
 
-    /// Like [`QuotaTable::first_excess`], for a single item of [`QuotaSubjects::keys_scopes_and_reasons`].
+    /// Like [`QuotaTable::first_excess`], for a single item of
+    /// [`QuotaSubjects::keys_scopes_and_reasons`].
     pub(crate) fn excess_of(
         &self,
         (key, scope, reason): (QuotaKey, QuotaScope, PendingReason),
@@ -266,19 +265,20 @@ impl QuotaTable {
         )
     }
 
-    /// The keys of the totals in which the scheduler sets quota aside for a request that exceeds a
-    /// quota. Empty if it exceeds none.
+    /// The keys of the totals in which the scheduler *claims* quota (sets it aside) for a request
+    /// that exceeds a quota. Empty if the request exceeds none.
     ///
-    /// The keys run from the narrowest total up to the first one whose quota is exceeded. The
-    /// narrower totals are included because the request needs their quota too. Wider ones are
-    /// omitted: their quota would not help a job that a narrower quota blocks.
+    /// The keys go from narrow to wide (owner in queue, owner, workspace, queue), and end with the
+    /// first total whose quota is exceeded. The narrower totals are included because the request
+    /// needs their quota too. Wider ones are omitted: their quota would not help a job that a
+    /// narrower quota blocks.
     #[must_use]
     pub fn keys_to_claim(&self, subjects: &QuotaSubjects, requested: &QuotaUsage) -> Vec<QuotaKey> {
         let [queue, owner_in_queue, owner, workspace] = subjects.keys_scopes_and_reasons();
         let mut keys = Vec::new();
-        for scoped_key @ (key, _, _) in [owner_in_queue, owner, workspace, queue] {
+        for key_scope_and_reason @ (key, _, _) in [owner_in_queue, owner, workspace, queue] {
             keys.push(key);
-            if self.excess_of(scoped_key, requested).is_some() {
+            if self.excess_of(key_scope_and_reason, requested).is_some() {
                 return keys;
             }
         }

@@ -37,10 +37,10 @@ pub enum Timer {
     /// their attempts stop waiting for it.
     #[n(7)]
     TolerantIsolationLimit(#[n(0)] NodeId),
-    /// A health check is requested from a cordoned node.
+    /// A cordoned node is asked to run a health check.
     #[n(8)]
     HealthCheck(#[n(0)] NodeId),
-    /// An attempt has been stalled for longer than its job allows.
+    /// An attempt has been stalled (has shown no progress) for longer than its job allows.
     #[n(9)]
     Stall(#[n(0)] AllocationId),
     /// One task has been at the front of a chain for too long, while others wait behind it.
@@ -63,12 +63,12 @@ pub enum Timer {
     /// deleted anyway.
     #[n(15)]
     ArbiterRemovalTimeout(#[n(0)] MachineId),
-    /// A measurement of the resources of a pool's machine shape expires, because no second machine
-    /// has confirmed it.
+    /// The resources that one machine of a pool has reported for its shape are discarded, because
+    /// no second machine has confirmed them.
     #[n(16)]
     ShapeMeasurement(#[n(0)] PoolId),
-    /// A deadline of cluster sharing passes: a reservation starts or expires, or the resources that
-    /// were freed for a preempting job are no longer held for it.
+    /// A reservation starts or expires, or the resources that were freed for a preempting job are
+    /// no longer held for it.
     #[n(17)]
     ReservationReview,
     /// The costs of machines are recorded, and each pool's budgets and wasted machine time are

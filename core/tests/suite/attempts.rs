@@ -131,7 +131,7 @@ fn the_next_attempt_waits_until_all_nodes_have_saved_their_results() {
     assert_eq!(
         cluster.task_states(job),
         "0:Stopping",
-        "a node is still saving, and the time limit does not stop it"
+        "the time limit does not stop an attempt whose node is still saving"
     );
     cluster.report_reaped(nodes[0], failed_allocation);
     assert_eq!(cluster.task_states(job), "0:Queued");
@@ -179,8 +179,7 @@ fn cluster_with_pool_volume() -> (TestCluster, NodeId) {
     (cluster, node)
 }
 
-/// Unlike in the previous test, the jobs do not request the capability to save their files. The
-/// pool's volume implies it.
+/// The jobs do not request the capability to save their files: the pool's volume implies it.
 #[test]
 fn writes_to_pool_volumes_are_saved_too() {
     let (mut cluster, node) = cluster_with_pool_volume();
@@ -425,17 +424,17 @@ fn a_time_limit_set_later_also_counts_from_the_start() {
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
     cluster.report_started(node, allocation, ONE_TASK);
     cluster.advance_time(40_000);
-    let set_limit =
+    let with_limit =
         |limit_ms| JobAdjustment { time_limit_ms: Some(limit_ms), ..JobAdjustment::default() };
-    cluster.apply_job_command(JobCommand::Adjust { job, adjustment: set_limit(60_000) });
+    cluster.apply_job_command(JobCommand::Adjust { job, adjustment: with_limit(60_000) });
     cluster.advance_time(15_000);
     assert_eq!(cluster.state.jobs[job].state, JobState::Running);
     // A limit of 0 removes the limit.
-    cluster.apply_job_command(JobCommand::Adjust { job, adjustment: set_limit(0) });
+    cluster.apply_job_command(JobCommand::Adjust { job, adjustment: with_limit(0) });
     cluster.advance_time(40_000);
     assert_eq!(cluster.state.jobs[job].state, JobState::Running);
     // The attempt has already run for longer than the new limit.
-    cluster.apply_job_command(JobCommand::Adjust { job, adjustment: set_limit(60_000) });
+    cluster.apply_job_command(JobCommand::Adjust { job, adjustment: with_limit(60_000) });
     cluster.advance_time(1);
     assert_eq!(cluster.state.allocations[allocation].stop_cause, Some(ExitCause::TimedOut));
 }

@@ -23,7 +23,7 @@ fn run_job_and_read_logs(trio: &Trio, coordinator: u8) {
     println!("a job and its output took {:?}", started_at.elapsed());
 }
 
-/// Starts a job that runs until its gate opens. Returns its id and the gate.
+/// Starts a job that runs until the test opens its [`Gate`]. Returns the job's id and the gate.
 fn start_gated_job(trio: &Trio) -> (String, Gate) {
     let gate = Gate::in_home(&trio.home, "partition");
     let script = gate.script();
@@ -78,12 +78,13 @@ fn node_that_reaches_any_coordinator_keeps_its_lease_and_gets_jobs_as_root() {
     partition_node_from(&trio, leader);
     run_job_and_read_logs(&trio, leader);
     finish_and_assert_one_attempt(&trio, &gated_job);
-    // The node now reaches only one follower directly. That follower relays to the leader, and
-    // these two are a majority.
+    // The node now reaches only one follower directly. That follower relays its traffic to the
+    // leader, and forms a majority with the leader.
     partition_node_from(&trio, followers[0]);
     run_job_and_read_logs(&trio, leader);
     assert_eq!(trio.await_leader(), leader, "partitioning the node must cause no election");
-    // Heal the other two links, and partition the node from the follower that was relaying.
+    // Reconnect the node to the other two coordinators, and partition it from the follower that was
+    // relaying.
     for coordinator in [leader, followers[0]] {
         trio.network.unblock_one_way(NODE_MACHINE, coordinator);
         trio.network.unblock_one_way(coordinator, NODE_MACHINE);

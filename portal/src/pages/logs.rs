@@ -30,12 +30,12 @@ pub(super) async fn page(
         Ok(window) => render_window(&viewer, job_id, &query, &window),
         Err(error) => html::empty_state(&error.message_with_fix()),
     };
-    let default_rank = if query.is_all_ranks() { "all" } else { "0" };
+    let rank_placeholder = if query.is_all_ranks() { "all" } else { "0" };
     let body = html! {
         form #filters .filters action={ "jobs/" (job_id) "/logs" } role="search" {
             (input("Search the whole log", "q", &query.search_text, "Text"))
             (frame.task_and_attempt_fields(query.attempt))
-            (input("Rank, or all", "rank", &query.rank, default_rank))
+            (input("Rank, or all", "rank", &query.rank, rank_placeholder))
             (select("Stream", "stream", &query.stream, &STREAM_OPTIONS))
             button { "Show" }
         }
@@ -52,6 +52,7 @@ fn stream_name(line: &Line) -> &'static str {
     if line.source.stream == LogStream::Stderr { "stderr" } else { "stdout" }
 }
 
+/// Renders a *window*, the part of the log that one page shows, below a bar of navigation links.
 fn render_window(
     viewer: &AuthenticatedUser,
     job_id: u64,
@@ -62,9 +63,11 @@ fn render_window(
     let is_search = !query.search_text.is_empty();
     let shows_several_ranks = query.is_all_ranks() && window.metadata.ranks > 1;
     let tail_url = with_query(&viewer.relative_url, &[("q", ""), ("from", ""), ("before", "")]);
-    // Positions are valid only within one attempt, so links with a position name the attempt.
+    // A position is a byte offset in one stream of one rank. It is valid only within one attempt,
+    // so links with a position name the attempt.
     let attempt_url = with_query(&tail_url, &[("attempt", &attempt)]);
-    // The URL of the log of a line's own rank and stream, with one more query parameter.
+    // The URL that shows only the rank and stream of `line`, with the query parameter `key` set to
+    // `value`.
     let line_url = |line: &Line, key, value: String| {
         let stream = if query.stream == "prepare" { "prepare" } else { stream_name(line) };
         with_query(
@@ -99,7 +102,8 @@ fn render_window(
     html! {
         div #log-bar .row {
             span.muted.grow {
-                "Attempt " (attempt) " with " (text::count(window.metadata.ranks.into(), "rank")) " · "
+                "Attempt " (attempt) " with "
+                (text::count(window.metadata.ranks.into(), "rank")) " · "
                 @if query.is_tail() { "last " } (line_count)
                 @if !query.is_tail() { " up to " (text::bytes(window.consumed_bytes())) }
                 span.paused { " · paused while you scroll or select" }

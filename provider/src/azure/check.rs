@@ -221,7 +221,7 @@ fn check_size(vm: &NewVm, size: &Value, settings: &VmSettings, report: &mut Chec
     let zone = vm.key.zone.as_deref();
     let has_zone =
         |info: &Value| info["zones"].array_items().any(|listed_zone| listed_zone.as_str() == zone);
-    let location = zone.map_or("this region".into(), |zone| format!("zone {zone}"));
+    let zone_or_region = zone.map_or("this region".into(), |zone| format!("zone {zone}"));
     let applies_to_vm = |restriction: &&Value| {
         restriction["type"] == "Location" || has_zone(&restriction["restrictionInfo"])
     };
@@ -229,7 +229,7 @@ fn check_size(vm: &NewVm, size: &Value, settings: &VmSettings, report: &mut Chec
         report.add_failure(
             "shape",
             format!(
-                "{shape} is restricted in {location}: {}",
+                "{shape} is restricted in {zone_or_region}: {}",
                 restriction["reasonCode"].str_or_empty()
             ),
         );
@@ -237,7 +237,7 @@ fn check_size(vm: &NewVm, size: &Value, settings: &VmSettings, report: &mut Chec
         let zones = &size["locationInfo"][0]["zones"];
         report.add_failure(
             "shape",
-            format!("{shape} is not offered in {location}; its zones are {zones}"),
+            format!("{shape} is not offered in {zone_or_region}; its zones are {zones}"),
         );
     }
     if vm.capacity_type == CapacityType::Spot
@@ -273,8 +273,8 @@ mod tests {
     #[test]
     fn role_matching_honors_wildcards_and_excluded_actions() {
         let role = serde_json::json!({"actions": ["*/read", "A/*"], "notActions": ["a/*/delete"]});
-        let is_allowed_by_action = ["b/x/read", "a/x/write", "a/x/Delete", "b/x/write"]
+        let verdicts = ["b/x/read", "a/x/write", "a/x/Delete", "b/x/write"]
             .map(|action| super::role_allows(&role, action));
-        assert_eq!(is_allowed_by_action, [true, true, false, false]);
+        assert_eq!(verdicts, [true, true, false, false]);
     }
 }

@@ -83,12 +83,12 @@ mod tests {
         let path = root.describe_next_key("The location").path("path", Path::new("/var/x"));
         let number = root.describe_next_key("How many").number("number", 7, 1..=9);
         let flag = root.describe_next_key("Whether it is enabled").flag("flag", true);
-        let optional_name =
+        let owner =
             root.describe_next_key("The owner; none by default").optional("owner", "a name");
-        let nested_size = root.section("part", |part| {
+        let part_size = root.section("part", |part| {
             part.describe_next_key("The size of a part").number("size", 3, 0..=5)
         });
-        Some((name, path, number, flag, optional_name, nested_size))
+        Some((name, path, number, flag, owner, part_size))
     }
 
     #[test]
@@ -133,8 +133,8 @@ mod tests {
     fn an_override_is_written_uncommented() {
         let text = render_template("x", &list_settings(read_values), &[("owner", "ann")]);
         assert!(text.contains("\nowner = \"ann\"\n"), "{text}");
-        let (_, _, _, _, optional_name, _) = parse(&text, "x", read_values).unwrap();
-        assert_eq!(optional_name.as_deref(), Some("ann"));
+        let (_, _, _, _, owner, _) = parse(&text, "x", read_values).unwrap();
+        assert_eq!(owner.as_deref(), Some("ann"));
     }
 
     #[test]

@@ -1,6 +1,6 @@
-//! Only the current attempt of a task gets its checkpoints recorded in the state (*publishes*
-//! them), so a superseded attempt never determines the checkpoint from which a later one resumes.
-//! Part of guarantee P2 (see the parent module).
+//! Only the current attempt of a task can *publish* a checkpoint, that is, have it recorded in the
+//! state. So a superseded attempt never determines the checkpoint from which a later one resumes.
+//! Part of the guarantee that only one attempt of a task has any effect (P2 in the parent module).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 use yard_common::id::{AttemptNumber, JobId, TaskIndex};
 use yard_core::event::Event;
 
-/// Tracks each task's current attempt: the one that has been granted and has not ended.
+/// Tracks each task's current attempt: the one that has been granted its allocation and has not
+/// ended.
 #[derive(Debug, Default)]
 pub struct CheckpointsFenced {
     current_attempts: BTreeMap<(JobId, TaskIndex), AttemptNumber>,

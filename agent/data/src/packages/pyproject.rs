@@ -10,7 +10,7 @@ use yard_common::decode;
 use yard_common::spec::python::PythonOptions;
 
 pub(super) const PYPROJECT_FILE: &str = "pyproject.toml";
-// The settings in the file, as dotted TOML keys that are split at the dots.
+// The key paths of settings in the file: `["project", "name"]` stands for `project.name`.
 const NAME_KEY: [&str; 2] = ["project", "name"];
 const DEPENDENCIES_KEY: [&str; 2] = ["project", "dependencies"];
 const EXTRAS_KEY: [&str; 2] = ["project", EXTRAS_FIELD];

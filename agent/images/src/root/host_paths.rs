@@ -23,13 +23,14 @@ const MOUNT_PARENT_DIRECTORIES: [&str; 8] =
 
 /// The node's paths, opened as the job's user.
 pub(super) struct HostPaths {
+    /// The bind mounts that make the paths visible in the container.
     pub(super) binds: Vec<Bind>,
     pub(super) workdir: WorkdirMount,
 }
 
 /// Whether the job's working directory on the node is mounted in the container.
 pub(super) enum WorkdirMount {
-    /// The directory is among the binds.
+    /// The directory is among the bind mounts.
     Mounted,
     /// The directory is not mounted, because it would hide a part of the image or expose the home
     /// directory.
@@ -97,9 +98,11 @@ impl WorkdirMount {
     }
 
     /// Chooses the directory in which ranks start, and creates it if it is the image's `WORKDIR`.
+    /// Adds any explanation of the choice for the user to `notes`.
     ///
-    /// Call this before the job's home directory is created in the image: otherwise that empty
-    /// directory could be mistaken for a working directory that the node lacks.
+    /// Call this before the job's home directory is created in the image. Otherwise, if the working
+    /// directory is the home directory and the node lacks it, ranks would start in that new, empty
+    /// directory.
     pub(super) fn prepare_start_directory(
         &self,
         tree: &ImageTree,
@@ -201,8 +204,8 @@ fn cannot_mount_message(path: &Path, error: &io::Error) -> String {
 }
 
 /// Whether a private directory of another account keeps the user from reaching `path`. `EACCES` has
-/// two other causes, which are the node's fault: a file server that rejects the node, and an
-/// unmounted mount point with mode 0.
+/// two other causes, which are the node's fault: a file server that rejects the node, and a mount
+/// point with mode 0 on which nothing is mounted.
 fn is_in_private_directory(path: &Path, user_ids: (u32, u32)) -> bool {
     let (user_uid, _) = user_ids;
     let fs_identity = FsIdentityGuard::switch_to(user_ids);

@@ -1,6 +1,7 @@
 //! Recognizes event files that other jobs write to a shared TensorBoard directory.
 //!
-//! Writers name their files `events.out.tfevents.TIME.HOST`, and most append `.PID.COUNTER`.
+//! An event file is named `events.out.tfevents.TIME.HOST`, and most libraries append
+//! `.PID.COUNTER`.
 
 use std::{env, fs};
 
@@ -17,8 +18,8 @@ enum EventFileWriter {
     LocalProcess(u32),
 }
 
-/// Describes the writer of an event file if it is another host or another job. Returns `None` if
-/// the writer may be this job.
+/// Returns "another host" or "another job" if that is what wrote an event file, and `None` if this
+/// job may have written it.
 pub(super) fn describe_other_writer(path: &str) -> Option<&'static str> {
     match writer_from_path(path, nix::unistd::gethostname().ok()?.to_str()?) {
         EventFileWriter::Unknown => None,

@@ -1,6 +1,6 @@
-//! Creates the directory `batch.output` before the job's image is mounted. Only paths that already
-//! exist on the node are bind-mounted into the image, and results in the image's writable layer
-//! would be deleted with the attempt.
+//! Creates the output directory of a batch scoring job (the field `batch.output`) before the job's
+//! image is mounted. Only paths that already exist on the node are bind-mounted into the image, and
+//! results in the image's writable layer would be deleted with the attempt.
 
 use super::{Step, StepProgram, mkdir_program};
 use crate::launch::Sandbox;

@@ -1,5 +1,6 @@
 //! Supervises the PMIx server process for Open MPI ranks, see [`crate::pmix`]. The server starts
-//! before the ranks, and exits after them. If it exits early, the ranks detect that themselves.
+//! before the ranks, and exits after them. If it exits early, the shim only warns: the ranks detect
+//! that themselves.
 
 use super::rank_server::{RankServer, ShimAction};
 use super::run::Shim;
@@ -42,6 +43,7 @@ pub(super) struct PmixServer {
     pid: Option<i32>,
     /// `None` once the connection is closed.
     connection: Option<FramedConnection>,
+    /// The nodes and ranks of the gang, as PMIx describes them.
     namespace: PmixNamespace,
     state: ServerState,
     /// When the server is killed for not becoming ready or not exiting. `None` if no timeout
@@ -50,7 +52,8 @@ pub(super) struct PmixServer {
     /// Whether the shim has closed the connection to make the server exit.
     is_exit_requested: bool,
     rank_tracker: RankTracker,
-    /// The number of the gang's next all-gather round. Round 0 is the barrier before the start.
+    /// The number of the gang's next all-gather round, in which each node contributes one *part*
+    /// and receives the parts of all nodes. Round 0 is the barrier before the ranks start.
     next_round: u32,
     /// Whether the ranks of all nodes have exited.
     have_all_ranks_exited: bool,
@@ -277,7 +280,8 @@ impl PmixServer {
         true
     }
 
-    /// Requests the server's exit. Returns its process id until its time to exit has expired.
+    /// Requests the server's exit. Returns its process id if it is still running and
+    /// `EXIT_TIMEOUT_MS` has not expired.
     pub(super) fn request_exit_and_get_pid(&mut self) -> Option<i32> {
         self.request_exit();
         self.pid.filter(|_| self.kill_at_ms.is_some())
@@ -305,7 +309,7 @@ impl Shim {
     /// Starts the server for the first task early, before the agent sends the command to start that
     /// task. An error is ignored here, and reported when the task starts.
     pub(super) fn prestart_pmix_server(&mut self) {
-        // `strict_until_ms` is the expiry of the lease itself, after which nothing may start.
+        // `strict_until_ms` is when the node's lease expires. No process may start after that.
         let lease_expires_at_ms = self
             .lease_file
             .as_ref()

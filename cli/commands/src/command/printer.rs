@@ -41,12 +41,12 @@ pub(crate) struct LogPrinter {
     cursor: CursorState,
     /// The progress text that is currently shown at the bottom of the terminal.
     progress_text: String,
-    /// The texts of `print_message_once` and the phases of `show_progress` that have been printed,
-    /// and must not be printed again.
+    /// The texts that `print_message_once` has printed, and the keys of those that `show_progress`
+    /// has printed.
     printed_messages_and_phases: BTreeSet<String>,
     /// Whether bytes of stdout are missing from the logs of the latest attempt.
     has_stdout_gap: bool,
-    /// Whether the note about a split line has been printed.
+    /// Whether the note that a long line was split has been printed.
     has_noted_long_line: bool,
     /// The gaps of unknown length that have been reported.
     reported_interruptions: BTreeSet<Interruption>,
@@ -91,14 +91,13 @@ impl LogPrinter {
         let writer = OutputWriter::open()?;
         let cursor = CursorState::default();
         let progress_text = String::new();
-        let printed_messages_and_phases = BTreeSet::new();
         Ok(LogPrinter {
             options,
             writer,
             formats,
             cursor,
             progress_text,
-            printed_messages_and_phases,
+            printed_messages_and_phases: BTreeSet::new(),
             has_stdout_gap: false,
             has_noted_long_line: false,
             reported_interruptions: BTreeSet::new(),
@@ -272,9 +271,9 @@ impl LogPrinter {
         }
     }
 
-    /// Shows a progress text. On a terminal, it replaces the previous one. Otherwise it is printed
-    /// only the first time that this `phase` is passed.
-    pub(crate) fn show_progress(&mut self, text: &str, phase: &str) {
+    /// Shows a progress text. On a terminal, it replaces the previous one. Otherwise only the first
+    /// text for each `dedup_key` is printed.
+    pub(crate) fn show_progress(&mut self, text: &str, dedup_key: &str) {
         if is_terminal(StdStream::Err) {
             // Text that wraps or scrolls would be erased only in part.
             let size = terminal::size();
@@ -286,7 +285,7 @@ impl LogPrinter {
             self.erase_progress();
             self.progress_text = lines.join("\n");
             self.writer.push(StdStream::Err, format!("{CLEAR_LINE}{}", self.progress_text));
-        } else if self.printed_messages_and_phases.insert(phase.into()) {
+        } else if self.printed_messages_and_phases.insert(dedup_key.into()) {
             self.print_message(text);
         }
     }

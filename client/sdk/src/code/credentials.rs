@@ -1,6 +1,6 @@
 //! Finds uploaded files that appear to contain credentials.
 //!
-//! A file's name makes it a candidate, and only a candidate's content can cause a warning. So a
+//! A file's path makes it a *candidate*, and only a candidate's content can cause a warning. So a
 //! `.env` with only settings gets no warning, and a submission reads only a few small files.
 
 use super::ignore_file::YARDIGNORE;
@@ -137,8 +137,8 @@ fn assigns_secret(line: &str) -> bool {
     (is_confidential(&name) || name == "KEY" || is_long_generic_key) && could_be_secret_value(value)
 }
 
-/// Whether a value could be a real secret: it is not empty, a boolean, a placeholder or a reference
-/// to a variable.
+/// Whether a value could be a real secret. Empty values, booleans, placeholders and references to
+/// variables cannot.
 fn could_be_secret_value(value: &str) -> bool {
     let lower = value.to_lowercase();
     let is_placeholder = ["your", "xxx", "...", "changeme"].iter().any(|part| lower.contains(part));

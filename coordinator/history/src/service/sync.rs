@@ -1,5 +1,5 @@
-//! Pulls new changes from the other coordinators' databases, and replaces damaged local records
-//! with their intact copies.
+//! Pulls new changes from the other coordinators' history databases, and replaces damaged local
+//! records with intact copies from there.
 
 use super::health::Concern;
 use super::{History, HostCoordinator, lock, maintenance};
@@ -17,7 +17,8 @@ const SYNC_PERIOD: Duration = Duration::from_secs(5);
 /// A coordinator that is this many pages behind warns that its query results are incomplete.
 const BACKLOG_WARNING_PAGES: usize = 64;
 
-/// Pulls from every other coordinator, periodically and on request.
+/// Pulls changes from every other coordinator into `host`, which is this one, periodically and on
+/// request.
 pub(super) async fn run(host: &dyn HostCoordinator) {
     let history = host.history();
     // Pull concurrently, so that a coordinator that hangs does not delay the others.
@@ -44,8 +45,8 @@ pub(super) async fn run(host: &dyn HostCoordinator) {
             tracing::warn!(records = damaged_count, "the job history has damaged records");
         }
         previous_damaged_count = damaged_count;
-        // The peers include this coordinator. It does not pull from itself, and repairs its own
-        // indexes instead.
+        // The peers include this coordinator. It does not pull from itself, and repairs its
+        // database's indexes instead.
         for id in history.store.raft.peers().into_keys() {
             let is_new_pull = peers_being_pulled.insert(id);
             if !is_new_pull {
@@ -87,6 +88,7 @@ pub async fn pull(host: &dyn HostCoordinator, peer: MemberId) -> Result<(), Stri
         else {
             return Ok(());
         };
+        // The sequence number is 0 before the first page from this peer.
         if page.has_more && (cursor.sequence == 0 || pages_copied >= BACKLOG_WARNING_PAGES) {
             let problem = "the job history is still being copied here";
             lock(&history.store.health).set_concern(Concern::CopyInProgress, Some(problem.into()));
@@ -123,7 +125,7 @@ async fn fill_gaps(history: &History, copied_ranges: Vec<LogRange>) -> Result<()
     Ok(())
 }
 
-/// Replaces damaged records with the copies of `peer`, until a round repairs no record.
+/// Replaces damaged records with the copies that `peer` has, until a fetch repairs no record.
 async fn repair_from_peer(host: &dyn HostCoordinator, peer: MemberId) -> Result<(), String> {
     let history = host.history();
     let mut previous_request = None;
@@ -155,8 +157,7 @@ async fn reindex(history: &History) -> Result<(), String> {
     if !history.read(|db| db.misindexed_records()).await.map_err(describe_copy_error)?.is_empty() {
         history.write(|db| db.reindex()).await?;
     }
-    // Building a repair request has a side effect: it removes repaired records from the set of
-    // damaged ones. Only that effect is needed here.
+    // Only the pruning is needed here, which removes repaired records from the set of damaged ones.
     history
         .read(|db| db.prune_damaged_and_build_fetch_request())
         .await

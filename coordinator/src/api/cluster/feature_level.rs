@@ -32,14 +32,14 @@ impl Api {
         if level <= state.feature_level {
             return Ok(v1::Changed { applied_index: index.0 });
         }
-        let should_skip_peers = false;
-        let mut statuses = self.fetch_member_statuses(should_skip_peers).await;
+        let is_local_only = false;
+        let mut statuses = self.fetch_member_statuses(is_local_only).await;
         // A busy coordinator may miss the deadline of a single request.
         for _ in 1..STATUS_ROUNDS_MAX {
             if statuses.values().all(Result::is_ok) {
                 break;
             }
-            statuses = self.fetch_member_statuses(should_skip_peers).await;
+            statuses = self.fetch_member_statuses(is_local_only).await;
         }
         let known_members = statuses.keys().copied().chain(state.coordinators_required_for_level());
         let is_leaving =
@@ -83,7 +83,7 @@ impl Api {
     }
 
     /// Refuses a joining coordinator that does not support the cluster's feature level, and so
-    /// could not apply the log. Called before the join consumes the token.
+    /// could not apply the log. Called before its join token is used up.
     pub(crate) fn check_supports_feature_level(
         &self,
         version: &str,

@@ -1,5 +1,5 @@
 //! Implements [`HostCoordinator`], through which the history service accesses this coordinator:
-//! builds job records from API messages, and calls the other coordinators.
+//! builds the records of finished jobs from the state, and calls the other coordinators.
 
 use crate::api::jobs::{ended_attempts, job_details, job_labels};
 use crate::member::LocalCoordinator;
@@ -29,7 +29,7 @@ impl HostCoordinator for LocalCoordinator {
     }
 
     fn watch_journal_index(&self) -> watch::Receiver<LogIndex> {
-        // An entry reaches `recent_events` only after the attempt journal has recorded it.
+        // A log entry reaches `recent_events` only after the attempt journal has recorded it.
         self.recent_events.subscribe_to_last_index()
     }
 

@@ -29,15 +29,15 @@ serve!(MetricService [] {
 });
 
 impl Api {
-    /// Stores the metric batches and idle-GPU reports of a node. The response has the positions of
-    /// the batches that were refused.
+    /// Stores the metric batches and idle-GPU reports of a node. The response has the indexes of
+    /// the batches that were rejected.
     pub(crate) async fn receive_metrics(
         &self,
         node: NodeId,
         request: PutMetricsRequest,
     ) -> Result<PutMetricsResponse, Refusal> {
-        // An agent eventually drops a refused batch, so a coordinator with a stale state must not
-        // refuse any. It fails the whole call instead.
+        // An agent eventually drops a rejected batch, so a coordinator with a stale state must not
+        // reject any. It fails the whole call instead.
         if !self.is_ready() {
             return Err(Refusal::unavailable("this coordinator has no current state"));
         }
@@ -50,12 +50,12 @@ impl Api {
         // would then discard this batch too.
         let cluster_ms = self.now(&state).cluster_ms;
         let mut records = Vec::new();
-        let mut refused_positions = Vec::new();
-        for (position, batch) in (0..).zip(request.batches) {
+        let mut rejected_indexes = Vec::new();
+        for (index, batch) in (0..).zip(request.batches) {
             let is_valid = batch.recording.len() <= METRIC_BATCH_BYTES_MAX
                 && ran_on_node(batch.job_id, batch.task, batch.attempt, batch.first_rank);
             let Some(job) = state.jobs.get(JobId(batch.job_id)).filter(|_| is_valid) else {
-                refused_positions.push(position);
+                rejected_indexes.push(index);
                 continue;
             };
             let task = TaskIndices::for_job(&job.compiled).to_user_index(batch.task);
@@ -68,7 +68,7 @@ impl Api {
         });
         records.extend(idle_reports.filter_map(|report| usage::idle_record(&state, node, report)));
         self.history.put(records.into()).await.map_err(Refusal::unavailable)?;
-        Ok(PutMetricsResponse { rejected_batch_indexes: refused_positions })
+        Ok(PutMetricsResponse { rejected_batch_indexes: rejected_indexes })
     }
 
     async fn read_metrics(
@@ -106,12 +106,12 @@ impl Api {
         let first_task = TaskKey { job: (page_key >> 32) as u64, task: page_key as u32 };
         let tasks_max = page::rows_max(request.page.as_ref());
         let visible_workspaces = view.history_scopes(ALL_WORKSPACES)?;
-        let (mut visible_jobs, jobs_not_in_state): (BTreeSet<u64>, _) =
+        let (mut visible_jobs, jobs_to_check_in_history): (BTreeSet<u64>, _) =
             request.job_ids.into_iter().partition(|id| view.job(*id).is_ok());
         let read_future = self.history.read(move |db| {
-            for id in jobs_not_in_state {
+            for id in jobs_to_check_in_history {
                 let job = JobId(id);
-                // A job whose record is absent for a known reason is visible too.
+                // A job of a visible workspace counts even if its record was evicted or is damaged.
                 if db.job(job, &visible_workspaces)?.is_some()
                     || db.absence_reason(job, &visible_workspaces)?.is_some()
                 {

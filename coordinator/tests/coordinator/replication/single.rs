@@ -37,6 +37,7 @@ async fn the_state_is_the_same_after_a_restart() {
         "{duplicate_outcome:?}"
     );
     let (index, state_before_restart) = member.handle.state();
+    // Apply the member's entries to the test's own copy of the state. Both must end up equal.
     replay_updates(&mut state_copy, &mut updates, index).await;
     assert_eq!(state_copy.state.history_hash, state_before_restart.history_hash);
     member.stop().await.unwrap();
@@ -92,7 +93,8 @@ async fn acknowledged_writes_survive_a_crash_at_any_disk_step() {
         let mut proposal_count = 0;
         if let Ok(member) = Member::try_start(&net, 1, &disk).await {
             let mut leadership = member.handle.watch_leadership();
-            // The wait fails if the disk stops the member first. The proposals below then fail too.
+            // The wait fails if a disk error stops the member first. The proposals below then fail
+            // too.
             let wait_result =
                 leadership.wait_for(|role| matches!(role, Leadership::Leader { .. })).await;
             drop(wait_result);
@@ -155,9 +157,9 @@ async fn cluster_can_be_initialized_only_once() {
     let (index, state) = member.handle.state();
     assert_eq!(state.cluster, Some(ClusterId::from_u128(7)));
     assert_eq!(member.handle.read_barrier().await, Ok(index));
-    // A membership's id is the index of its log entry. The test requires only that it is not 0,
-    // because the first entries (a blank one, the membership and `LeaderStarted`) may come in any
-    // order.
+    // A membership's id is the index of its log entry. The test does not rely on the order of the
+    // first entries (a blank one, the membership and `LeaderStarted`), so it checks only that this
+    // index is not 0.
     let membership_index = state.membership.id.0;
     assert!(state.membership.has_single_voter() && membership_index > LogIndex(0));
 }

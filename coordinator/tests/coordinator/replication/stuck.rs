@@ -17,7 +17,7 @@ use yard_coordinator::env::{
 use yard_coordinator::proposer::ProposeError;
 use yard_coordinator::raft::FatalError;
 
-/// A switch that blocks all flushes while it is closed.
+/// A gate at which file flushes block while it is closed.
 #[derive(Clone, Default)]
 struct FlushGate(Arc<GateState>);
 

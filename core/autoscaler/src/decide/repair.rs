@@ -1,9 +1,10 @@
 //! Machine repair: a broken machine is rebooted once, and then replaced. This is unrelated to the
 //! repair of a gang that has lost nodes.
 //!
-//! A machine that never became ready stores no results (outputs and logs), so only its boot timeout
-//! and the circuit breaker limit its repair. Repairs of the other machines are also rate-limited,
-//! so that a common cause such as a network partition does not destroy the pool.
+//! A machine that never became ready stores no results (outputs and logs). So its repair is limited
+//! only by its boot timeout, and by the pool's circuit breaker, which pauses orders after repeated
+//! failures. Repairs of the other machines are also rate-limited, so that a common cause such as a
+//! network partition does not destroy the pool.
 
 use super::{PoolMachine, PoolRound};
 use crate::limits::{
@@ -16,19 +17,21 @@ use yard_core::mutant;
 use yard_core::provision::{DrainPolicy, MachinePhase, ProvisionCommand, RebootOrRemovalReason};
 use yard_core::state::Node;
 
-/// How long after its join a node may retry a failed setup. Capped at the pool's boot timeout.
+/// How long after its join a node may keep retrying its pool's setup, if that fails. Capped at the
+/// pool's boot timeout.
 const SETUP_RETRY_TIMEOUT_MS: u64 = 2 * 60_000;
 /// How long a node may be unreachable before it is repaired. Capped at the pool's boot timeout.
 const UNREACHABLE_TIMEOUT_MS: u64 = 5 * 60_000;
 /// How long a node may be unhealthy or cordoned before it is repaired. A node that passes its
 /// health check in this time is uncordoned instead. Capped at the pool's boot timeout.
 const UNHEALTHY_TIMEOUT_MS: u64 = 15 * 60_000;
-/// How long each step of a repair waits while many nodes are unreachable.
+/// While many nodes are unreachable, how long an unreachable one is given before its reboot, and
+/// again before its replacement.
 const PARTITION_TIMEOUT_MS: u64 = 3_600_000;
 /// A node that is unhealthy again within this time after a reboot is replaced.
 const RELAPSE_WINDOW_MS: u64 = 3_600_000;
 
-/// The repairs that the limits still allow in this round.
+/// The repairs that the limits still allow in this round of the autoscaler.
 struct RepairAllowance {
     /// The number of reboots and replacements that the rate limit still allows.
     remaining_repairs: usize,
@@ -91,8 +94,8 @@ impl PoolRound<'_> {
         let machine = pool_machine.machine;
         let boot_timeout_ms = self.pool.settings.boot_timeout_ms;
         let reason = repair_reason(pool_machine);
-        // A reboot does not restart the timeout of a waiting gang's machine, since the gang's other
-        // machines cost money while they wait.
+        // For a machine that was ordered for a gang which is still queued, a reboot does not
+        // restart the timeout, since the gang's other machines cost money while they wait.
         let is_gang_waiting = self.state.waiting_gang_job(machine).is_some();
         let boot_started_at_ms = machine
             .reboot_requested_at_ms

@@ -6,7 +6,7 @@ use crate::agent::*;
 
 const CHECKPOINT_TIMEOUT_MS: u64 = 1_000;
 
-/// Whether a shim was instructed to send the stop signal, and to kill its ranks.
+/// Which commands a shim has received: to send its ranks the stop signal, and to kill them.
 #[derive(Debug, PartialEq, Eq)]
 struct ReceivedSignals {
     is_signalled: bool,
@@ -33,7 +33,8 @@ fn received_signals(world: &World) -> ReceivedSignals {
     ReceivedSignals { is_signalled: shim.has_received_stop, is_killed: shim.has_received_kill }
 }
 
-/// Advances the clock, fires the agent's timer if it is due, and returns the shim's signals.
+/// Advances the clock, fires the agent's timer if it is due, and returns the commands that the shim
+/// has received.
 fn signals_after(world: &mut World, duration_ms: u64) -> ReceivedSignals {
     world.advance_time(duration_ms);
     world.tick();

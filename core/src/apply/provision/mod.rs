@@ -4,7 +4,7 @@
 //! - `pool`: the settings of a managed pool, and its orders
 //! - `machine`: drains, reboots and deletions
 //! - `observe`: providers' reports about VMs and shapes
-//! - `node_sync`: updates of a machine's record and its shape from its node
+//! - `node_sync`: keeping a machine's record in sync with its node, and measuring shapes
 //! - `failures`: errors, back-offs and the circuit breaker
 //! - `waste`, `gang_failures`: the limits on spending that gets no work done
 //! - `metering`, `budget`: costs, and the limits that operators set
@@ -90,7 +90,7 @@ impl State {
         }
     }
 
-    /// The machine that a command names.
+    /// Looks up the machine that a command names, and rejects the command if there is none.
     fn machine(&self, id: MachineId) -> Result<&Machine, Rejection> {
         self.machines.get(&id).ok_or(Rejection::NotFound(Object::Machine(id)))
     }

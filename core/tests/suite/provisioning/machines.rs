@@ -84,6 +84,7 @@ fn a_join_token_is_valid_only_for_its_machine_and_until_the_agent_connects() {
             Rejection::BadToken
         );
     }
+    // The token remains valid after a restore from a backup.
     commit_restore(&mut cloud.cluster);
     let join = cloud.cluster.join_command(id);
     let first_reply = cloud.cluster.apply_ok(Actor::TokenBearer, join.clone());
@@ -135,8 +136,8 @@ fn only_the_evacuation_report_for_the_current_drain_allows_a_deletion() {
     assert_eq!(cloud.machine(id).unsaved_data, Some(unsaved_data));
     assert!(cloud.cluster.state.nodes[node].accepts_work(cloud.cluster.now_ms));
 
-    // Each drain needs a new evacuation report.
     let backup_state = cloud.cluster.state.clone();
+    // Each drain needs a new evacuation report.
     cloud.drain(id, DrainPolicy::Wait);
     cloud.cluster.report_evacuation(id, /* unsaved_data */ None);
     assert!(may_delete(&cloud));
@@ -145,6 +146,8 @@ fn only_the_evacuation_report_for_the_current_drain_allows_a_deletion() {
     cloud.drain(id, DrainPolicy::Wait);
     assert!(!may_delete(&cloud));
 
+    // Restore the state from before those drains. An evacuation report that was made for one of
+    // them must not count for a drain after the restore.
     cloud.cluster.state = backup_state;
     cloud.cluster.apply_provision_command(ProvisionCommand::SetInstance(
         cloud.provider,

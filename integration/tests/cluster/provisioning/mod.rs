@@ -38,9 +38,9 @@ fn await_machines(cluster: &Cluster, pool: &str, count: usize, state: &str) -> V
         let pool_machines = machines(cluster, pool);
         let name_of =
             |machine: &Value| machine["name"].as_str().expect("a machine has a name").to_string();
-        let is_ready = pool_machines.len() == count
+        let is_as_expected = pool_machines.len() == count
             && pool_machines.iter().all(|machine| machine["state"] == state);
-        is_ready.then(|| pool_machines.iter().map(name_of).collect())
+        is_as_expected.then(|| pool_machines.iter().map(name_of).collect())
     })
 }
 

@@ -47,7 +47,7 @@ pub(super) fn observe_start(checkers: &mut Checkers, execution: Execution) -> De
         &Observation::RanksStarted(&checkers.truth.executions[execution_index]),
         &checkers.truth,
     );
-    violation.map(|(rule, _)| rule)
+    violation.map(|(invariant, _)| invariant)
 }
 
 fn detects_repeated_attempt_number() -> DetectedViolation {
@@ -160,8 +160,8 @@ fn accepts_outcomes_that_match_the_retry_budget() {
     );
 }
 
-/// A task without retries grows from node 0 onto node 1, fails on `failing_nodes` in that order,
-/// and is queued again.
+/// An elastic gang without retries grows from node 0 onto node 1. It then fails on `failing_nodes`
+/// in that order, and is queued again. That is a *free* retry: one that uses up no retry budget.
 fn observe_retry_after_growth(failing_nodes: [u32; 2]) -> DetectedViolation {
     let mut cluster = TestCluster::new();
     let job = cluster.submit(/* node_count */ 1, |compiled| compiled.retry.user = 0);
@@ -298,7 +298,7 @@ fn observe_fenced_overlap(overlap_s: u64, multi_voter_renewal_at_s: u64) -> Dete
         &Observation::RanksEnded(&checkers.truth.executions[older_index]),
         &checkers.truth,
     );
-    violation.map(|(rule, _)| rule)
+    violation.map(|(invariant, _)| invariant)
 }
 
 fn detects_overlap_beyond_the_fence_time() -> DetectedViolation {

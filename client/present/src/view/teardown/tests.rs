@@ -1,4 +1,4 @@
-//! Tests of the obstacles to a teardown, which stops or removes pools. An obstacle's `Outlook` says
+//! Tests of the obstacles to a *teardown*: stopping or removing pools. An obstacle's `Outlook` says
 //! whether waiting can resolve it.
 
 use super::*;

@@ -52,7 +52,7 @@ impl FailedAttempt<'_> {
                 None => self.job_id.to_string(),
             },
             earlier_attempt: is_earlier_attempt.then_some(self.attempt),
-            // `NAME` is a placeholder for the report's text, if the owner is unknown.
+            // If the owner is unknown, the report shows the placeholder `NAME`.
             owner: owner.map_or_else(|| "NAME".to_string(), |owner| owner.name.to_string()),
             next: if self.is_relocated_for_missing_path() {
                 NextAction::Move
@@ -144,6 +144,7 @@ impl FailedAttempt<'_> {
         }
     }
 
+    /// Why the task was cancelled: on request, or because too many tasks of its array failed.
     fn cancellation(&self) -> Option<Cancellation> {
         if let Some(cancel_request) = self.job.cancellation_of(self.task) {
             let cancelled_by = self.view.state.name_of_actor(cancel_request.cancelled_by);

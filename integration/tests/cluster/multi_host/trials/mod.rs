@@ -1,8 +1,8 @@
 //! Repeatable experiments (*fault trials*) that inject faults under running jobs, in a cluster with
 //! three coordinators.
 //!
-//! The jobs run `yard-witness`, which records when each rank ran. Tests assert the order and the
-//! outcome; `scripts/bench resume` repeats the trials and times them.
+//! The jobs run `yard-witness`, which records when each rank ran. Tests assert the order of those
+//! times and the job's outcome; `scripts/bench resume` repeats the trials and times them.
 
 pub(crate) mod fault;
 pub(crate) mod resilience;
@@ -95,14 +95,15 @@ impl Fleet {
         self.json(&["show", &job.to_string()])
     }
 
-    /// Makes an attempt exit with `code`, waits for the job, and returns the job's exit code.
+    /// Makes an attempt exit with `code`, waits for the job, and returns the exit code of `yard
+    /// wait`.
     pub(crate) fn finish_job(&self, job: u64, attempt: u32, code: i32) -> i32 {
         self.witness.send_instruction(job, attempt, &format!("exit {code}"));
         self.hosts.yard(&["wait", &job.to_string()]).run().exit_code
     }
 
-    /// Undrains all hosts, and waits until they are free and all coordinators are up to date.
-    /// Returns the leader's id.
+    /// Calls [`Fleet::undrain_and_await_free`] for all hosts, and waits until all coordinators are
+    /// up to date. Returns the leader's id.
     pub(crate) fn undrain_and_await_healthy(&self) -> u8 {
         self.undrain_and_await_free(&self.hosts.host_numbers().collect::<Vec<u8>>());
         self.hosts.await_coordinators()
@@ -112,8 +113,8 @@ impl Fleet {
     /// is freed only once its node has reported the attempt's end.
     ///
     /// A node that was cordoned for being lost repeatedly is undrained, as an operator would do.
-    pub(crate) fn undrain_and_await_free(&self, hosts: &[u8]) {
-        let names: Vec<String> = hosts.iter().map(|host| format!("n{host}")).collect();
+    pub(crate) fn undrain_and_await_free(&self, host_numbers: &[u8]) {
+        let names: Vec<String> = host_numbers.iter().map(|host| format!("n{host}")).collect();
         await_true(&format!("{names:?} are up and free"), || {
             let node_list = self.json(&["node", "ls"]);
             let undrain_and_check_free = |name: &String| {
