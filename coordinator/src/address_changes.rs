@@ -5,10 +5,11 @@
 //! sets the new addresses on one coordinator (`yard coordinator address`), the coordinators pass
 //! them on to each other, and the next leader commits them to the log.
 //!
-//! **Invariants.** A new address is used only after the coordinator has been reached there. Even a
-//! coordinator's own new address is used only after a peer has called it there. A change is valid
-//! only while the log still has the address that the change replaces. So a stale change, reported
-//! by a coordinator that was down for a long time, cannot make any coordinator unreachable.
+//! **Invariants.** A new address is used only after the coordinator that moved has been reached
+//! there. Even a coordinator's own new address is used only after a peer has called it there. A
+//! change is valid only while the log still has the address that the change replaces. So a stale
+//! change, reported by a coordinator that was down for a long time, cannot make any coordinator
+//! unreachable.
 
 use crate::storage::Peer;
 use std::collections::BTreeMap;
@@ -37,7 +38,7 @@ pub(crate) struct TrackedChange {
     pub(crate) change: AddressChange,
     /// Whether an operator set the address on this coordinator, rather than a peer reporting it.
     is_set_locally: bool,
-    /// Whether the coordinator has been reached at the new address.
+    /// Whether the coordinator that moved has been reached at the new address.
     pub(crate) is_verified: bool,
     /// Whether the new address has been committed to the log. Any later address in the log
     /// supersedes this change, even if it is the old address again.
@@ -218,7 +219,7 @@ impl AddressChanges {
         });
     }
 
-    /// Deletes the file of locally set changes. Called once all changes are committed.
+    /// Deletes the file of locally set changes. Call it after all changes are committed.
     pub(crate) fn remove_local_changes_file(&self) {
         let file = self.file.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(file) = file

@@ -117,7 +117,7 @@ pub enum JoinError {
     },
 }
 
-/// Formats a stable error code, which `Refused` calls `reason`, for the end of a message.
+/// Formats a stable error code, such as `Y2001`, for the end of a message.
 fn error_code_suffix(code: &str) -> String {
     if code.is_empty() { String::new() } else { format!(" ({code})") }
 }
@@ -126,8 +126,9 @@ fn error_code_suffix(code: &str) -> String {
 ///
 /// # Errors
 /// If the join did not complete. It can be retried with the same token, unless all coordinators
-/// refused. That includes errors from a server of another cluster or of an earlier incarnation,
-/// because a coordinator that was tried before that server may have accepted the request.
+/// refused. A retry is possible even after an error from a server of another cluster or of an
+/// earlier incarnation, because a coordinator that was tried before that server may have accepted
+/// the request.
 pub async fn join(options: JoinOptions) -> Result<JoinOutcome, JoinError> {
     validate_options(&options)?;
     let atomic_dir = AtomicDir::new(&options.data_dir, "join")?;
@@ -181,10 +182,10 @@ fn validate_options(options: &JoinOptions) -> Result<(), JoinError> {
 fn previous_join(options: &JoinOptions) -> Option<JoinOutcome> {
     let (token_id, _) = read_join_ids(&options.data_dir)?;
     let identity = Identity::load(&DataDir::new(&options.data_dir).identity_dir).ok()?;
-    let peer = identity.certificate_info();
-    match peer.principal {
+    let certificate_info = identity.certificate_info();
+    match certificate_info.principal {
         Principal::Member(member) if token_id == options.token.id => {
-            Some(JoinOutcome { cluster: peer.cluster, member })
+            Some(JoinOutcome { cluster: certificate_info.cluster, member })
         }
         Principal::Member(_) | Principal::Node(_) | Principal::User(_) => None,
     }
@@ -192,8 +193,8 @@ fn previous_join(options: &JoinOptions) -> Option<JoinOutcome> {
 
 fn read_join_ids(directory: &Path) -> Option<(TokenId, RequestId)> {
     let text = files::read_text(&directory.join(JOIN_IDS_FILE), CONFIG_FILE_BYTES_MAX).ok()?;
-    let (token, request) = text.trim().split_once(' ')?;
-    Some((token.parse().ok()?, request.parse().ok()?))
+    let (token_id, request_id) = text.trim().split_once(' ')?;
+    Some((token_id.parse().ok()?, request_id.parse().ok()?))
 }
 
 /// The id and the private key of a join request, which stay the same across retries.
@@ -205,9 +206,10 @@ struct PendingJoin {
 }
 
 /// Loads the request of an earlier run with this token, or creates one and writes it to disk.
-fn load_or_create_request(directory: &Path, token: TokenId) -> Result<PendingJoin, JoinError> {
+fn load_or_create_request(directory: &Path, token_id: TokenId) -> Result<PendingJoin, JoinError> {
     let key_file = directory.join(KEY_FILE);
-    let saved_ids = read_join_ids(directory).filter(|(saved_token, _)| *saved_token == token);
+    let saved_ids =
+        read_join_ids(directory).filter(|(saved_token_id, _)| *saved_token_id == token_id);
     if let Some((_, id)) = saved_ids
         && let Ok(key) = KeyWithCsr::load(&key_file)
     {
@@ -216,7 +218,7 @@ fn load_or_create_request(directory: &Path, token: TokenId) -> Result<PendingJoi
     let id = RequestId::from_u128(rand::random());
     let key = KeyWithCsr::new()?;
     key.save(&key_file)?;
-    let text = format!("{token} {id}\n");
+    let text = format!("{token_id} {id}\n");
     // Written last, since this file marks the request as complete.
     files::write_durably(&directory.join(JOIN_IDS_FILE), text.as_bytes(), files::PRIVATE_MODE)?;
     Ok(PendingJoin { id, key_request: key, is_new: true })
@@ -251,8 +253,8 @@ impl From<JoinError> for AllCoordinatorsFailed {
     }
 }
 
-/// Tries all coordinators in rounds. Stops when one accepts, after a round in which any refused, or
-/// when the timeout expires.
+/// Tries all coordinators in rounds. Stops when one accepts, at a permanent error, after a round in
+/// which any refused, or when the timeout expires.
 async fn try_all_coordinators(
     options: &JoinOptions,
     pending_join: &PendingJoin,
@@ -346,7 +348,7 @@ fn classify_status(address: &str, status: &Status) -> ContactError {
 /// Validates the response, and saves the coordinator's identity, the CA keys and the incarnation.
 fn save_credentials(
     directory: &Path,
-    key_request: KeyWithCsr,
+    key_with_csr: KeyWithCsr,
     verified_response: VerifiedResponse,
 ) -> Result<JoinOutcome, JoinError> {
     let VerifiedResponse { response, tls } = verified_response;
@@ -354,7 +356,7 @@ fn save_credentials(
     let certificate =
         response.certificate.as_ref().ok_or(JoinError::MissingField("certificate"))?;
     let leaf = certificate.chain_der.first().ok_or(JoinError::MissingField("certificate"))?;
-    let identity = key_request.into_identity(leaf, trust.clone())?;
+    let identity = key_with_csr.into_identity(leaf, trust.clone())?;
     let member = MemberId(response.member_id);
     let in_response = Principal::Member(member);
     let in_certificate = identity.certificate_info().principal;

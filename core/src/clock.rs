@@ -6,7 +6,7 @@
 //! (docs/adr/0006).
 //!
 //! **Invariant.** The clock never runs backwards. It is never ahead of the leader's clock either,
-//! since every time that it receives was read in the past.
+//! since each timestamp that it receives was read in the past.
 
 use crate::mutant;
 

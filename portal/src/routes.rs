@@ -86,8 +86,8 @@ async fn handle_request(State(app): State<Arc<App>>, request: Request, next: Nex
     response
 }
 
-/// Checks the host and the origin, and then passes the request to its route without the path
-/// prefix.
+/// Checks the host and the origin. Then passes the request to its route, without the path prefix
+/// and with a timeout. In local mode, a `?token=` URL signs the user in instead.
 async fn check_and_route(
     app: &App,
     relative_url: &str,

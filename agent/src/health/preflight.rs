@@ -70,8 +70,9 @@ async fn check_gpus(
     }
 }
 
-/// Returns the first problem with the GPUs of a job. If the job needs them exclusively, they must
-/// also have no processes, and must not be *dirty*: have much memory in use without any process.
+/// Returns the first problem with the GPUs of a job. They must be present, healthy, and free of
+/// processes that belong to no job. If the job needs them exclusively, they must have no processes
+/// at all, and must not be dirty. A *dirty* GPU has much memory in use, but no process.
 fn first_problem(readings: &[GpuReading], request: &PreflightRequest) -> Option<GpuProblem> {
     request.gpu_uuids.iter().find_map(|uuid| {
         let reading = readings.iter().find(|reading| reading.uuid == *uuid);

@@ -61,8 +61,8 @@ impl GpuDetection {
     /// Classifies an error from loading NVML. A missing driver is not a failure.
     pub(crate) fn from_load_error(error: &NvmlError) -> GpuDetection {
         match error {
-            // NVML itself returns both errors, even `LibraryNotFound`, so it is installed. For a
-            // missing NVML, `load_nvml` returns `None` instead.
+            // Despite its name, `LibraryNotFound` comes from NVML itself, so NVML is installed. If
+            // NVML is missing, `load_nvml` returns `None` instead of an error.
             NvmlError::DriverNotLoaded | NvmlError::LibraryNotFound => GpuDetection::NoDriver,
             error => GpuDetection::Failed(error.to_string()),
         }

@@ -65,7 +65,8 @@ impl Scalar for Indices {
     }
 }
 
-/// Parses one comma-separated part, `first[-last][:step]`, and appends its ranges.
+/// Parses one comma-separated part, `index` or `first-last[:step]`, and appends its ranges. `..`
+/// may replace the hyphen, and `/` the colon.
 fn parse_index_part(part: &str, ranges: &mut Vec<TaskRange>) -> Result<(), Issue> {
     let parse_index = |text: &str| match parse_integer(text, 0, i64::from(ARRAY_TASKS_MAX) - 1) {
         Ok(index) => Ok(index as TaskIndex),

@@ -1,6 +1,6 @@
 //! Recognizes *confidential* variables: `env` variables whose names suggest a secret. Secrets do
-//! not belong in a job file: every user who may see the job can read it, and it is stored in logs
-//! and backups. If a job has such values anyway, they are hidden when the job is shown.
+//! not belong in a job file: every user who may see the job can read it, and it is stored in the
+//! Raft log and in backups. If a job has such values anyway, they are hidden when the job is shown.
 
 use super::JobSpec;
 use super::text::Text;

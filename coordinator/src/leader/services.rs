@@ -18,27 +18,27 @@ use yard_core::command::{Actor, Command, Rejection};
 use yard_core::provision::{ProvisionCommand, Service, ServiceInstance};
 use yard_core::state::State;
 
-/// Pause after a change that was not committed.
+/// The delay before retrying a change that was not committed.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Runs until `stop` is cancelled.
-pub(super) async fn run(member: Arc<LocalCoordinator>, stop: CancellationToken) {
-    stop.run_until_cancelled(supervise(&member)).await;
+pub(super) async fn run(coordinator: Arc<LocalCoordinator>, stop: CancellationToken) {
+    stop.run_until_cancelled(supervise(&coordinator)).await;
 }
 
-async fn supervise(member: &LocalCoordinator) {
+async fn supervise(coordinator: &LocalCoordinator) {
     loop {
-        let next_timeout_at = member.service_instances.remove_timed_out();
+        let next_timeout_at = coordinator.service_instances.remove_timed_out();
         let mut wake_at = next_timeout_at;
-        let (_, state) = member.raft.state();
+        let (_, state) = coordinator.raft.state();
         for (id, service) in state.services.iter() {
-            if let Err(error) = reconcile_active_instance(member, &state, *id, service).await {
+            if let Err(error) = reconcile_active_instance(coordinator, &state, *id, service).await {
                 tracing::debug!(%error, "the active instance of a service was not committed");
                 wake_at = Some(Instant::now() + RETRY_DELAY);
             }
         }
         tokio::select! {
-            () = member.service_instances.changed.notified() => {}
+            () = coordinator.service_instances.changed.notified() => {}
             () = sleep_until(wake_at.unwrap_or_else(Instant::now)), if wake_at.is_some() => {}
         }
     }
@@ -47,18 +47,18 @@ async fn supervise(member: &LocalCoordinator) {
 /// Commits the oldest connected instance of a service as the active one, and then activates it. If
 /// no instance is connected, clears the active instance in the state.
 async fn reconcile_active_instance(
-    member: &LocalCoordinator,
+    coordinator: &LocalCoordinator,
     state: &State,
     id: PrincipalId,
     service: &Service,
 ) -> Result<(), ProposeError> {
     let name = &*state.principals[id].name;
     let Some(OldestInstance { serial: instance_serial, instance, activation_signal }) =
-        member.service_instances.oldest(id)
+        coordinator.service_instances.oldest(id)
     else {
         // `is_ok` is false for a rejection, which occurs only if the service was removed meanwhile.
         if service.active_instance.is_some()
-            && commit_active_instance(member, id, None).await?.is_ok()
+            && commit_active_instance(coordinator, id, None).await?.is_ok()
         {
             tracing::warn!(service = name, "a service has no instance");
         }
@@ -73,7 +73,7 @@ async fn reconcile_active_instance(
     // have created machines in another account.
     let mut activation_result = check_cloud_account(state, id, &instance);
     if activation_result.is_ok() && service.active_instance.as_ref() != Some(&instance) {
-        let outcome = commit_active_instance(member, id, Some(instance.clone())).await?;
+        let outcome = commit_active_instance(coordinator, id, Some(instance.clone())).await?;
         activation_result =
             outcome.map_err(|rejection| CloseReason::Refuse(rejection.describe(state)));
     }
@@ -83,18 +83,18 @@ async fn reconcile_active_instance(
             // Send the signal.
             activation_signal.cancel();
         }
-        Err(reason) => member.service_instances.detach(id, instance_serial, reason),
+        Err(reason) => coordinator.service_instances.detach(id, instance_serial, reason),
     }
     Ok(())
 }
 
 async fn commit_active_instance(
-    member: &LocalCoordinator,
+    coordinator: &LocalCoordinator,
     service: PrincipalId,
     instance: Option<ServiceInstance>,
 ) -> Result<Result<(), Rejection>, ProposeError> {
     let command = Command::Provision(ProvisionCommand::SetInstance(service, instance));
-    match member.raft.propose(Actor::Leader, None, &command).await? {
+    match coordinator.raft.propose(Actor::Leader, None, &command).await? {
         // The instance is not at fault, so report a retryable error instead of a rejection, which
         // would refuse the instance. The next leader will accept it.
         Err(rejection) if rejection.code() == ErrorCode::StaleLeader => {

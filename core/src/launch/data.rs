@@ -65,7 +65,7 @@ pub struct InputSpec {
     pub producer_job: Option<JobId>,
 }
 
-/// A directory that the job writes, and that outlives it.
+/// A directory or file that the job writes, and that outlives it.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct OutputSpec {
     /// The output's id. Ranks find its path in `YARD_OUTPUT_<ID>`.
@@ -125,8 +125,8 @@ pub struct SecretSpec {
 pub struct DataSources<'a> {
     /// The job's uploaded code.
     pub code: Option<&'a CodeRef>,
-    /// Looks up a workspace volume by name. The caller then sets the mount point, the subdirectory
-    /// and the access mode from the job file.
+    /// Looks up a workspace volume by name. `compile_mount` then sets the mount point, the
+    /// subdirectory and the access mode from the job file.
     pub find_volume: &'a dyn Fn(&str) -> Option<MountSpec>,
 }
 

@@ -1,8 +1,9 @@
 //! Findings: problems that a node observes while a task runs, and that do not fail the task.
 //!
-//! The shim appends a line to a file next to the logs of the attempt when it raises or clears a
-//! finding. A coordinator reads the end of that file for `yard run`, `yard show` and `yard why`. So
-//! the prefixes of these lines are an interface between versions, and must not be reworded.
+//! When the shim raises or clears a finding, it appends a line to the *findings file*, next to the
+//! logs of the attempt. A coordinator reads the end of that file for `yard run`, `yard show` and
+//! `yard why`. So the prefixes of these lines are an interface between versions, and must not be
+//! reworded.
 
 /// A kind of finding, identified by the prefixes of its lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,7 +21,7 @@ impl Finding {
     pub const FINDINGS_FILE_LOCAL_RANK: u32 = 1;
 
     /// The checkpoint signal was not sent: no process of the job has a handler for it, so it would
-    /// terminate them.
+    /// terminate the job's processes.
     pub const UNHANDLED_SIGNAL: Finding = Finding {
         raised_prefix: "no process of the job handles checkpoint.signal",
         cleared_prefix: "the pending checkpoint.signal was delivered",

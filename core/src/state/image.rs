@@ -27,6 +27,7 @@ impl Job {
     pub fn image_digest(&self, attempt: AttemptNumber) -> Option<Digest> {
         let pins = self.image_pins.as_deref().filter(|pins| attempt <= pins.last_attempt)?;
         let pin = pins.digests.iter().rev().find(|(first_attempt, _)| *first_attempt <= attempt);
+        // Only the last `IMAGE_PINS_MAX` pins are kept. An earlier attempt gets the oldest of them.
         pin.or(pins.digests.first()).map(|(_, digest)| *digest)
     }
 

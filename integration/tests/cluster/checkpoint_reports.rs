@@ -1,5 +1,6 @@
 //! Jobs that report their checkpoints: planned stops wait for a report, and the next attempt
-//! resumes from the reported checkpoint.
+//! resumes from the reported checkpoint. A checkpoint is *published* once the cluster has committed
+//! its report; `yard report --wait` waits for that.
 
 use crate::documents::{repository_root, yaml_blocks};
 use crate::exit_code;

@@ -127,6 +127,7 @@ fn runbook_commands_work() {
     let cluster = &replicated.cluster;
     let ports = [(); 3].map(|()| Port::reserve());
     let runbook = Runbook::new(cluster, &ports);
+    // The job's rank waits at the gate until the test opens it with an exit code.
     let gate = Gate::new(cluster, "bad-day");
     let job = gate.submit(cluster, &[]);
     let rank = gate.await_process_of_rank(0);

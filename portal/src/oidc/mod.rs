@@ -21,7 +21,8 @@ use serde_json::Value;
 use tokio::sync::{OnceCell, Semaphore};
 use yard_proto::v1;
 
-/// The limit on concurrent requests to the provider, which even anonymous users can trigger.
+/// The limit on concurrent requests to the provider. Even anonymous users can trigger such
+/// requests.
 const CONCURRENT_REQUESTS_MAX: usize = 4;
 
 pub(crate) struct OidcClient {

@@ -3,9 +3,9 @@
 //! - `settings`: the operator's additions
 //! - `join.py`: the program that runs in the VM
 //!
-//! All work starts from `bootcmd`, which cloud-init runs at every boot. Its other modules are
-//! unsuitable: they run only once per VM, even if a reboot interrupts them. The `bootcmd` only
-//! writes files to `/run` and starts a service, so it does not delay the boot.
+//! All work starts from `bootcmd`, which cloud-init runs at every boot. The other modules of
+//! cloud-init are unsuitable: they run only once per VM, even if a reboot interrupts them. The
+//! `bootcmd` only writes files to `/run` and starts a service, so it does not delay the boot.
 
 mod settings;
 #[cfg(test)]
@@ -29,8 +29,8 @@ const JOIN_SCRIPT: &str = include_str!("join.py");
 ///
 /// - The service waits for cloud-init, so that the image's own provisioning finishes before the
 ///   pool's setup script runs.
-/// - The join script's arguments are the root directory, `/`, and the 10 seconds to wait before it
-///   copies the agent's log to the console. Its exit code 78 means that a retry cannot help.
+/// - The join script has two arguments: the root directory (`/`), and the seconds to wait before it
+///   copies the agent's log to the console (10). Its exit code 78 means that a retry cannot help.
 /// - The `chmod` protects the join token: before version 25.2, cloud-init leaves Google's user data
 ///   unredacted in `instance-data.json`, which every user can read.
 const START_SERVICE_COMMANDS: &str = "\

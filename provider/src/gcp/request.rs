@@ -1,4 +1,4 @@
-//! The request that creates an instance.
+//! The request that creates a VM on Google Cloud. An operator can change its JSON with a *patch*.
 
 use super::credentials::OAUTH_SCOPE;
 use super::settings::Settings;
@@ -20,7 +20,8 @@ pub(super) fn request_id(key: &VmKey) -> String {
     format!("{}-{}-4{}-8{}-{}", &hex[..8], &hex[8..12], &hex[12..15], &hex[15..18], &hex[18..30])
 }
 
-/// Builds the body of the request that creates `vm`.
+/// Builds the body of the request that creates `vm`. `machine_type` is Google's description of the
+/// VM's shape.
 pub(super) fn create_vm_body(
     vm: &NewVm,
     settings: &Settings,
@@ -77,7 +78,7 @@ pub(super) fn create_vm_body(
         patch.apply(&mut body, PROTECTED_POINTERS)?;
     }
     // Unless the operator enables them, turn off project SSH keys and OS Login: Google's guest
-    // agent would create accounts for them in privileged groups such as `docker`.
+    // agent would create accounts for their users in privileged groups such as `docker`.
     set_default_metadata(&mut body, "block-project-ssh-keys", !vm_settings.allows_project_ssh_keys);
     set_default_metadata(&mut body, "enable-oslogin", vm_settings.uses_os_login);
     // New disks, including those that a patch adds, are deleted with the VM.
@@ -96,7 +97,7 @@ pub(super) fn create_vm_body(
     Ok(body)
 }
 
-/// Sets a flag in the instance's metadata, unless the operator's patch has set it.
+/// Sets a flag in the VM's metadata, unless the operator's patch has set it.
 fn set_default_metadata(body: &mut Value, key: &str, is_enabled: bool) {
     if let Some(Value::Array(items)) = body.pointer_mut("/metadata/items")
         && items.iter().all(|item| item["key"] != key)

@@ -58,8 +58,8 @@ pub struct VmStore {
     account: String,
 }
 
-/// The lock on one machine, which need not exist. Other calls for the machine wait until this value
-/// is dropped.
+/// The lock on one machine. The machine need not exist. Other calls for it wait until this value is
+/// dropped.
 #[derive(Debug)]
 pub struct LockedVm {
     directory: PathBuf,
@@ -195,9 +195,9 @@ impl LockedVm {
             return Ok(false);
         }
         create_directory(&self.directory)?;
-        // An interrupted call may have left a process, which cannot be reused. A new process waits
-        // for a go-ahead from its parent, and exits without running its program if the parent dies
-        // first.
+        // An interrupted call may have left a process. It cannot be reused, because it may never
+        // run its program: a new process waits for a go-ahead from its parent, and exits if the
+        // parent dies first.
         self.kill().await?;
         Ok(true)
     }

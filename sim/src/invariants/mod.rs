@@ -21,9 +21,11 @@
 //! - **P6**: any minority of the coordinators may fail, and no acknowledged command is undone:
 //!   [`leader_fenced`]
 //! - **P7**: agents stop, restart and are upgraded without harming running jobs:
-//!   [`maintenance_not_penalized`], [`time_limits_enforced`], [`capabilities_respected`], [`cloud_notice_drains_node`]
+//!   [`maintenance_not_penalized`], [`time_limits_enforced`], [`capabilities_respected`],
+//!   [`cloud_notice_drains_node`]
 //! - **P8**: the coordinators' states never diverge undetected, despite faulty disks and clocks:
-//!   [`replicas_agree`], [`state_check`], [`cluster_time_monotonic`], [`cluster_time_advances`], [`start_dates_respected`]
+//!   [`replicas_agree`], [`state_check`], [`cluster_time_monotonic`], [`cluster_time_advances`],
+//!   [`start_dates_respected`]
 //! - **P9**: a machine's fault is never charged to a job, nor a job's to a machine:
 //!   [`losses_explained`], [`retries_within_budget`], [`cordons_explained`], [`gangs_repaired`],
 //!   [`boots_in_order`]
@@ -138,8 +140,8 @@ pub enum Observation<'a> {
     RanksStarted(&'a Execution),
     /// Ranks ran their last instruction.
     RanksEnded(&'a Execution),
-    /// The periodic inspection of the state of the coordinator that has applied the most entries,
-    /// about once a second.
+    /// The periodic inspection of the state of the coordinator that has applied the most entries.
+    /// It occurs about once a second, and less often while no entries are applied.
     PeriodicCheck { state: &'a State, machines: &'a [Machine] },
     /// The cluster has settled, and the run is over.
     RunFinished {
@@ -149,7 +151,7 @@ pub enum Observation<'a> {
     },
 }
 
-/// The name of a violated invariant, and the details of the violation.
+/// The fields of a [`Violation`]: the invariant's name, and the details.
 pub type InvariantViolation = (&'static str, String);
 
 /// A rule that must hold in every run.
@@ -189,7 +191,8 @@ impl InvariantSet {
     }
 }
 
-/// Every invariant, in its initial state.
+/// Every invariant in its initial state, except [`all_jobs_finish`], which the simulator polls
+/// instead.
 #[must_use]
 pub fn all_invariants() -> InvariantSet {
     InvariantSet(vec![

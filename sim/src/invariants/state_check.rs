@@ -26,7 +26,6 @@ impl Invariant for StateCheck {
         truth: &GroundTruth,
     ) -> Result<(), String> {
         let state = match observation {
-            // `Audit` is the simulator's periodic inspection of the state.
             Observation::PeriodicCheck { state, .. } if truth.now_us >= self.next_check_at_us => {
                 state
             }

@@ -32,8 +32,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use world::World;
 
-/// The coverage points: faults and events that a simulation of at least `COVERAGE_SEEDS_MIN` seeds
-/// must each reach at least once. The prefix `trouble_` marks persistent faults, and `removed_` the
+/// The coverage points: faults and events. A simulation of at least `COVERAGE_SEEDS_MIN` seeds must
+/// reach every one of them. The prefix `trouble_` marks persistent faults, and `removed_` the
 /// reasons for removing a machine.
 pub const COVERAGE_POINTS: &[&str] = &[
     "azure",
@@ -144,8 +144,8 @@ pub fn run_seed(seed: u64, should_trace: bool) -> Outcome {
     }
 }
 
-/// Calls `run_one_seed` for `seed_count` consecutive seeds in parallel, and stops early after
-/// `violations_max` violations.
+/// Calls `run_one_seed(seed, should_trace)` for `seed_count` consecutive seeds in parallel, without
+/// tracing, and stops early after `violations_max` violations.
 #[must_use]
 pub fn run_seeds(
     run_one_seed: fn(u64, bool) -> Outcome,

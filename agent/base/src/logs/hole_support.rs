@@ -8,10 +8,10 @@ use std::path::Path;
 
 /// The name of the probe file.
 const PROBE_FILE: &str = ".holes";
-/// The minimum size of a hole, in bytes.
+/// The size of a file system block, and of the hole that is punched in the probe file.
 const BLOCK_BYTES: usize = 4_096;
 
-/// Whether the file system of a directory supports holes. Tests this on a temporary file.
+/// Whether the file system of a directory can punch holes in files. Tests this on a temporary file.
 ///
 /// # Errors
 /// If the probe file cannot be created, written or removed.

@@ -69,7 +69,8 @@ pub enum OutputSource {
     /// In a directory that is deleted with the assignment: the files are moved.
     #[n(0)]
     Temporary(#[n(0)] PathInBase),
-    /// In one of the user's own directories, at the same path: the files are copied.
+    /// In one of the user's own directories, where the agent sees the same path as the job: the
+    /// files are copied.
     #[n(1)]
     Permanent,
     /// On a volume, which only the job's processes see.
@@ -88,8 +89,8 @@ pub struct PathInBase {
     pub path: String,
 }
 
-/// A directory that is deleted with the assignment. The job cannot redirect the path to it: only
-/// the agent can change that path's components.
+/// A directory that is deleted with the assignment. The job cannot make the directory's path lead
+/// elsewhere: only the agent can change that path's components.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum BaseDirectory {
     /// The scratch directory of the assignment.

@@ -1,6 +1,5 @@
 //! Builds and runs the commands that install packages: uv if the node has it, otherwise pip, and
-//! conda for conda environment files. Comments call these programs *installers*; the type
-//! [`Installer`] drives one of them.
+//! conda for conda environment files. These programs are the *installers*.
 
 use super::index::{self, Variables};
 use super::overlay::{self, LocalProject};
@@ -69,7 +68,7 @@ pub(super) enum Tool {
     Conda(PathBuf),
 }
 
-/// Installs one set of [`RequestedPackages`].
+/// Installs one set of [`RequestedPackages`], by running an [`InstallerProgram`].
 pub(super) struct Installer<'a> {
     tool: &'a Tool,
     pub(super) packages: &'a RequestedPackages,
@@ -99,7 +98,7 @@ impl InstallDirs<'_> {
 
 impl<'a> Installer<'a> {
     pub(super) fn new(
-        tool: &'a Tool,
+        program: &'a Tool,
         packages: &'a RequestedPackages,
         request: &'a EnvironmentRequest,
         mut variables: Variables,
@@ -107,14 +106,21 @@ impl<'a> Installer<'a> {
         let has_wheel_fallback =
             index::apply_node_settings(&request.settings, packages, &mut variables);
         let pip_config = index::read_pip_config(&home_directory(&variables));
-        let is_index_disabled = match tool {
+        let is_index_disabled = match program {
             Tool::Uv(..) => index::configure_uv(packages, &pip_config, &mut variables),
             Tool::Pip(_) | Tool::Conda(_) => {
                 index::configure_pip(&request.settings, &mut variables);
                 false
             }
         };
-        Installer { tool, packages, request, variables, is_index_disabled, has_wheel_fallback }
+        Installer {
+            tool: program,
+            packages,
+            request,
+            variables,
+            is_index_disabled,
+            has_wheel_fallback,
+        }
     }
 
     /// The inputs of the environment's cache key: everything that the environment depends on.
@@ -133,7 +139,7 @@ impl<'a> Installer<'a> {
         let listed_paths = path_lists.flat_map(|path_list| path_list.split_whitespace());
         let mut files: Vec<PathBuf> =
             listed_paths.map(|path| self.packages.working_directory.join(path)).collect();
-        let tool_description = match self.tool {
+        let program_description = match self.tool {
             Tool::Uv(_, python) => format!("uv {python:?}"),
             Tool::Pip(python) => format!("pip {python:?}"),
             Tool::Conda(conda) => {
@@ -145,7 +151,7 @@ impl<'a> Installer<'a> {
             |path| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
         let texts =
             index::read_config_texts(&home).chain(self.packages.cache_key_parts.iter().cloned());
-        let parts = [tool_description]
+        let parts = [program_description]
             .into_iter()
             .chain(variables)
             .chain(files.iter().map(read_text))
@@ -228,7 +234,8 @@ impl<'a> Installer<'a> {
         }
     }
 
-    /// Installs the job's own projects into a prefix, without their dependencies.
+    /// Installs the job's own projects into a prefix, without their dependencies. May return a
+    /// warning.
     pub(super) fn install_projects(
         &self,
         dirs: InstallDirs<'_>,
@@ -297,7 +304,7 @@ impl<'a> Installer<'a> {
                 command.args(["-r", REQUIREMENTS_FILE, "-c", CONSTRAINTS_FILE])
             }
             DependencyFormat::UvLock => command.args(extras).args(groups),
-            // uv reads the project itself, to apply its sources.
+            // uv reads the project itself, so that its `[tool.uv.sources]` apply.
             DependencyFormat::PackageProject if self.is_uv() => {
                 command.args(["-e", &project_requirement(&options.extras)]).args(groups)
             }
@@ -309,8 +316,8 @@ impl<'a> Installer<'a> {
             | DependencyFormat::CondaPipList => command.args(["-r", REQUIREMENTS_FILE]),
         };
         command.args(self.builds_without_isolation().then_some("--no-build-isolation"));
-        // `node_files` are packages on the node, outside the job's code. Without `--refresh`, uv
-        // would reuse its earlier build of such a directory.
+        // `external_files` are packages on the node, outside the job's code. Without `--refresh`,
+        // uv would reuse its earlier build of such a directory.
         command.args((self.is_uv() && !packages.external_files.is_empty()).then_some("--refresh"));
         command
     }

@@ -1,5 +1,6 @@
-//! Handles requests for image files in the *reader*, a child process of the agent that has already
-//! switched to the job's user.
+//! Handles requests for *image files*: images that are stored as an archive, an OCI layout or a
+//! squashfs file. This code runs in the *reader*, a child process of the agent that switches to the
+//! job's user before it handles any request.
 
 use super::program::ReplyWriter;
 use super::{ImageVolume, PIECE_BYTES_MAX, ReaderRequest};
@@ -239,8 +240,8 @@ impl<R: Read> Read for KeepaliveReader<R> {
     }
 }
 
-/// Sends the entry called `name` of the archive at `path`. If the entry is a link, returns its
-/// target instead.
+/// Sends the member called `name`, one of the `entries` of the archive at `path`. If the member is
+/// a link, returns its target instead.
 fn send_entry<R: Read>(
     entries: io::Result<tar::Entries<'_, R>>,
     path: &Path,

@@ -56,7 +56,8 @@ impl ImageUser {
     }
 }
 
-/// Mounts the image with the file ownership that the job should see.
+/// Mounts the image with the file ownership that the job should see, and adds messages for the user
+/// to `notes`. `is_rootless` is whether the agent runs without root.
 pub(super) fn mount_image(
     request: &RootFsRequest,
     image_user: Option<&ImageUser>,
@@ -80,7 +81,7 @@ pub(super) fn mount_image(
     };
     let is_for_other_user = non_root_user(request).is_some_and(|name| name != request.user.name);
     let (tree, note_suffix) = match image_user {
-        // In a rootless or squashfs image, all files already belong to the job's user.
+        // Without root, or with a squashfs image, all files already belong to the job's user.
         _ if is_rootless || request.is_squashfs => (mount_unmapped()?, ""),
         _ if request.runs_as_root => {
             let tree = if job_uid == 0 { mount_unmapped()? } else { mount_swapped((0, 0))? };

@@ -2,6 +2,9 @@
 //!
 //! Every node chooses by the same rules. The first node also cleans up the directory, so that a
 //! program that searches the directory itself finds the same checkpoint. No other node moves files.
+//!
+//! In `published` mode (`checkpoint.mode`), each attempt has its own directory. In `simple` mode,
+//! all attempts use the same one.
 
 use super::layout::{self, CompleteCheckpoint, LAST_CKPT, ScanResult, file_name};
 use super::{
@@ -11,6 +14,7 @@ use crate::limits::CHECKPOINT_NOTES_MAX;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+// Like a failed mount, a failure to resume has a reason, and may be the job's fault.
 use yard_agent_volumes::mounts::MountFailure as ResumeFailure;
 use yard_common::spec::policy::CheckpointFormat;
 
@@ -175,11 +179,12 @@ fn choose_from_directory(
         wait_for_directory_cleanup(&scan);
     }
     let to_location = |path: &Path, step| (path.to_string_lossy().into(), step);
-    let best = scan.complete_checkpoints.first();
-    let resume_from = best
-        .map(|best| to_location(stale_last_ckpt_path.as_deref().unwrap_or(&best.path), best.step));
+    let newest = scan.complete_checkpoints.first();
+    let resume_from = newest.map(|newest| {
+        to_location(stale_last_ckpt_path.as_deref().unwrap_or(&newest.path), newest.step)
+    });
     let is_older = |checkpoint: &&CompleteCheckpoint| {
-        best.is_some_and(|best| checkpoint.step < best.step)
+        newest.is_some_and(|newest| checkpoint.step < newest.step)
             && stale_last_ckpt_path.as_ref() != Some(&checkpoint.path)
     };
     let previous = scan
@@ -223,19 +228,19 @@ fn start_note(
     Some(format!("attempt {attempt} resumes from {path} (step {step}){remark}"))
 }
 
-/// The path of the `last.ckpt` next to the best checkpoint, if that file is incomplete or older
-/// than the best. Training scripts load `last.ckpt` by name, so it has to become a copy of the best
-/// checkpoint.
+/// The path of the `last.ckpt` next to the newest complete checkpoint, if that file is incomplete
+/// or older than that checkpoint. Training scripts load `last.ckpt` by name, so it has to become a
+/// copy of the newest checkpoint.
 fn stale_last_ckpt(format: &CheckpointFormat, scan: &ScanResult) -> Option<PathBuf> {
-    let best =
+    let newest =
         scan.complete_checkpoints.first().filter(|_| *format == CheckpointFormat::Lightning)?;
-    let last_ckpt = best.path.with_file_name(LAST_CKPT);
+    let last_ckpt = newest.path.with_file_name(LAST_CKPT);
     let is_incomplete = scan.incomplete_checkpoints.iter().any(|(path, _)| *path == last_ckpt);
     let is_older = scan
         .complete_checkpoints
         .iter()
-        .any(|checkpoint| checkpoint.path == last_ckpt && checkpoint.step < best.step);
-    ((is_incomplete || is_older) && best.path.is_file()).then_some(last_ckpt)
+        .any(|checkpoint| checkpoint.path == last_ckpt && checkpoint.step < newest.step);
+    ((is_incomplete || is_older) && newest.path.is_file()).then_some(last_ckpt)
 }
 
 /// Moves incomplete checkpoints to [`SET_ASIDE_DIRECTORY`], and replaces a stale `last.ckpt`.
@@ -246,20 +251,20 @@ fn clean_up_directory(
     stale_last_ckpt_path: Option<&Path>,
 ) -> Result<Vec<String>, String> {
     let mut notes = Vec::new();
-    if let Some((last_ckpt, best)) = stale_last_ckpt_path.zip(scan.complete_checkpoints.first()) {
+    if let Some((last_ckpt, newest)) = stale_last_ckpt_path.zip(scan.complete_checkpoints.first()) {
         // Copy rather than link: Lightning overwrites `last.ckpt` in place when `$TMPDIR` is on
         // another file system. Copy before moving the old file, so that after a crash during the
         // copy the next attempt still finds the stale `last.ckpt`, and replaces it.
         let temporary_copy = last_ckpt.with_file_name(".last.ckpt.part");
         let to_message = |error| format!("cannot restore {}: {error}", last_ckpt.display());
-        fs::copy(&best.path, &temporary_copy)
+        fs::copy(&newest.path, &temporary_copy)
             .and_then(|_| fs::File::open(&temporary_copy)?.sync_all())
             .map_err(to_message)?;
         let set_aside_path = set_aside(input, last_ckpt)?;
         fs::rename(&temporary_copy, last_ckpt).map_err(to_message)?;
         notes.push(format!(
             "{LAST_CKPT} was incomplete or outdated, and is now a copy of {}; the old file is {}",
-            file_name(&best.path),
+            file_name(&newest.path),
             set_aside_path.display()
         ));
     }

@@ -81,8 +81,8 @@ fn set_up_mounts(sandbox: &mut Sandbox, private_tmp: Option<PathBuf>) {
     match create_mount_namespace(private_tmp.as_deref()) {
         Ok(mount_namespace) => {
             if let Some(private_tmp) = private_tmp {
-                // `bind_mounts` lets the shim translate the job's paths. If the shim stayed inside
-                // the namespace (`None`), no translation is needed.
+                // `temp_dir_mounts` lets the shim translate the job's paths. If the shim stayed
+                // inside the namespace (`None`), no translation is needed.
                 if mount_namespace.is_some() {
                     sandbox.temp_dir_mounts = TEMP_DIRECTORIES
                         .map(|temp_directory| (temp_directory, private_tmp.clone()))

@@ -165,14 +165,14 @@ impl Shim {
             .map_err(|error| format!("cannot write the checkpoint request file: {error}"))?;
         let main_process_count = running_task.main_processes.len() as u32;
         let has_signal = requester.signal.is_some();
-        let root_pids = match running_task.task_launch.role {
+        let top_level_pids = match running_task.task_launch.role {
             NodeRole::StartsRanks | NodeRole::StartsLauncher => running_task.live_main_pids(),
             NodeRole::RunsRemoteCommands => self.remote_command_pids(),
         };
         if let Some(running_task) =
-            self.running_task.as_mut().filter(|_| has_signal && !root_pids.is_empty())
+            self.running_task.as_mut().filter(|_| has_signal && !top_level_pids.is_empty())
         {
-            running_task.checkpoint_signal.request(&root_pids);
+            running_task.checkpoint_signal.request(&top_level_pids);
             self.deliver_checkpoint_signal();
         }
         Ok(main_process_count)

@@ -1,5 +1,5 @@
-//! Uploads the metrics that shims leave in the spool directory, and the agent's own resource usage
-//! samples (docs/adr/0072).
+//! Uploads the metrics that shims leave in the spool directory, and the `system/` series, which
+//! come from the agent's samples of the jobs' resource usage (docs/adr/0072).
 //!
 //! **Invariant:** a file is deleted only after a coordinator has stored it, or if the coordinators
 //! still refuse it after `REFUSED_FILE_AGE_MAX`, which means that its job was removed.
@@ -96,8 +96,8 @@ pub(crate) async fn run(
     stop.run_until_cancelled(upload_loop).await;
 }
 
-/// How long resource samples wait for their upload. The random stagger delay is zero in a small
-/// fleet. A large fleet waits a multiple of it, and so sends several rounds in one request.
+/// How long resource samples wait for their upload. In a large fleet, a random delay is added, so
+/// that an agent sends several rounds in one request.
 pub(crate) fn sample_upload_delay(cluster: &Cluster) -> Duration {
     BATCH_DELAY + 16 * cluster.connections.random_stagger_delay()
 }

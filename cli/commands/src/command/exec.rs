@@ -24,8 +24,8 @@ const CHUNK_BYTES: usize = 32 * 1024;
 const SIGPIPE: u8 = 13;
 /// As in a shell, a process that a signal killed has this exit code plus the signal's number.
 const SIGNAL_EXIT_BASE: u8 = 128;
-/// `forward` prints why a port is not available yet after it has waited for each of these
-/// durations. The reason may name other ports that the job has opened.
+/// When `forward` has waited this long for a port, it prints why the port is still unavailable. The
+/// reason may name other ports that the job has opened.
 const PORT_NOTE_DELAYS: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(10)];
 /// How long `run --pty` waits for its job to finish after the terminal session is over.
 const JOB_END_TIMEOUT: Duration = Duration::from_secs(30);
@@ -33,8 +33,8 @@ const JOB_END_TIMEOUT: Duration = Duration::from_secs(30);
 /// The command of a `run --pty` job: a placeholder that keeps the allocation while the user's
 /// program runs in an exec session. The script reads the program's exit code from a FIFO, and exits
 /// with that code. If the session is killed, the FIFO closes, and the script exits with 129
-/// (SIGHUP). A session that attaches creates the marker file `$f.on`. The script also exits if none
-/// does so within 5 minutes, for example because the terminal was closed.
+/// (SIGHUP). A session that attaches creates the marker file `$f.on`. The script also exits if no
+/// session attaches within 5 minutes, for example because the terminal was closed.
 const PLACEHOLDER_SCRIPT: &str = "f=\"$YARD_JOB_TEMP/.terminal-$YARD_ATTEMPT\"; \
     mkfifo -m 600 \"$f\" || exit 1; \
     (sleep 300; [ -e \"$f.on\" ] || : > \"$f\") & \
@@ -489,7 +489,7 @@ pub(super) async fn serve_connections(
 }
 
 /// Returns whether a later connection may succeed after a failure with this exit code. The job's
-/// server may be restarting (`REFUSED`, `NOT_FOUND`), or the coordinators may be electing a new
+/// server may be restarting (`FAILED`, `NOT_FOUND`), or the coordinators may be electing a new
 /// leader (`UNREACHABLE`).
 fn is_transient(exit_code: u8) -> bool {
     matches!(exit_code, exit::FAILED | exit::NOT_FOUND | exit::UNREACHABLE)

@@ -8,8 +8,8 @@ const SESSION_VARIABLES: [&str; 14] = [
     "PATH", "HOME", "USER", "LOGNAME", "SHELL", "PWD", "OLDPWD", "SHLVL", "_", "TERM", "TMPDIR",
     "HOSTNAME", "DISPLAY", "MAIL",
 ];
-/// Variables that a launcher or scheduler sets for each rank, including its temporary directory. If
-/// one job submits another, the new job must get its own values.
+/// Variables that a launcher or scheduler sets for each rank, including the rank's temporary
+/// directory. If one job submits another, the new job must get its own values.
 const RANK_VARIABLES: [&str; 11] = [
     "RANK",
     "LOCAL_RANK",
@@ -89,9 +89,9 @@ fn matches_pattern(pattern: &str, name: &str) -> bool {
     unmatched_tail.is_some()
 }
 
-/// Whether `all` or a pattern may select this variable. Excluded are session variables, rank
-/// variables, and invalid names, such as those of shell functions and those that begin with
-/// `YARD_`.
+/// Whether `all` or a pattern may select this variable. That excludes session variables, rank
+/// variables, those that name an active Python environment, and those with an invalid name or
+/// value. The names of shell functions and those that begin with `YARD_` are invalid.
 fn is_selectable_by_pattern(name: &str, value: &str) -> bool {
     let is_excluded = SESSION_VARIABLES.contains(&name)
         || RANK_VARIABLES.contains(&name)

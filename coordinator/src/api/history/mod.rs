@@ -50,7 +50,8 @@ fn eviction_warning(last_ended_wall_ms: u64) -> String {
 
 impl View {
     /// The workspaces that a history query covers: the one named `workspace`, or all that the
-    /// caller can see if the name is empty. `WorkspaceScopes(None)` is unrestricted.
+    /// caller can see if the name is empty. The database identifies a workspace by its *scope*, a
+    /// string of its id and name. `WorkspaceScopes(None)` is unrestricted.
     fn history_scopes(&self, workspace: &str) -> Result<WorkspaceScopes, Refusal> {
         let ids = match workspace {
             ALL_WORKSPACES if self.has_cluster_role(Role::Viewer) => {
@@ -213,7 +214,7 @@ impl Api {
             workspace: workspace_name(&scope).into(),
             ..counts
         };
-        let (summaries, last_evicted_wall_ms) = query.await?;
+        let (summaries, last_evicted_job_end_wall_ms) = query.await?;
         let mut experiments: Vec<_> = summaries.into_iter().map(to_summary).collect();
         // The page key is a name, so experiments of the same name in several workspaces stay on one
         // page.
@@ -228,7 +229,9 @@ impl Api {
             experiments,
             page: Some(view.page_info(last_name_on_page)),
             warnings: self.history_warnings(
-                backlog_warning.into_iter().chain(last_evicted_wall_ms.map(eviction_warning)),
+                backlog_warning
+                    .into_iter()
+                    .chain(last_evicted_job_end_wall_ms.map(eviction_warning)),
             ),
         })
     }

@@ -25,7 +25,7 @@ use yard_common::id::LogIndex;
 
 /// The file that the process using the directory keeps locked.
 const LOCK_FILE: &str = "lock";
-/// The file that records the identity of the directory's owner.
+/// The file that records which coordinator the directory belongs to.
 const META_FILE: &str = "meta";
 /// The suffix of files that are still being written.
 pub(super) const TEMPORARY_SUFFIX: &str = ".tmp";

@@ -60,7 +60,8 @@ pub struct NewMachines {
     pub count: u32,
     /// The job whose gang needs all of these machines. `None` if each machine is useful alone.
     pub gang_job: Option<JobId>,
-    /// The workspace of the jobs that need the machines. `None` below `feature::BUDGETS`.
+    /// The workspace of the jobs that need the machines. `None` if the cluster's feature level is
+    /// below `feature::BUDGETS`.
     pub workspace: Option<WorkspaceId>,
 }
 
@@ -133,7 +134,7 @@ pub struct ShapeMismatch {
     pub gpu_model: Box<str>,
     /// The per-node request of the first group that does not fit.
     pub requested_amounts: Amounts,
-    /// That group's per-node GPU request, in ten-thousandths.
+    /// That group's per-node GPU request, in ten-thousandths of a GPU.
     pub requested_gpu_parts: u64,
     /// The label (`KEY=VALUE` or `KEY`) or capability that is missing; empty for other checks.
     pub missing_requirement: Box<str>,

@@ -79,6 +79,7 @@ impl<'a> Forecaster<'a> {
         }
         while let Some(turn) = self.round.turn_order.next_turn() {
             let should_continue_class = self.place_job(turn)?;
+            // A job that has waited too long is promoted: it gets an extra turn, for one task.
             if turn.tier == Tier::Promoted {
                 self.round.turn_order.use_up_promotion(turn);
             } else if should_continue_class {

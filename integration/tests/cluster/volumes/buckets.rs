@@ -71,8 +71,9 @@ impl BucketFixture {
         log.matches(text).count()
     }
 
-    /// Submits a job that runs `first_script` in the volume, waits at a gate, and then runs
-    /// `second_script`. Returns its id and the gate, once the job has reached the gate.
+    /// Submits a job that runs `first_script` in the volume, waits at a gate until the test opens
+    /// it, and then runs `second_script`. Returns the job's id and the gate, once the job has
+    /// reached the gate.
     fn submit(
         &self,
         name: &str,
@@ -160,8 +161,8 @@ fn rclone_mounts_through_a_proxy_and_switches_to_a_rotated_key() {
         bucket.await_log(job, "the mount uses the new key");
     }
     bucket.revoke_old_key();
-    // By now, a writable mount's cache of directory listings would have expired, and the node has
-    // probed the mount. Even so, each directory must have been listed only once.
+    // The reader's mount is read-only, so it must list each directory only once, although the node
+    // has probed the mount by now, and the cached listings of a writable mount would have expired.
     reader_gate.open_with_exit_code(EXIT_SUCCESS);
     hosts.yard(&["wait", &reader_job]).run_ok();
     // Count the listings of the bucket's root, and those of `set/`.

@@ -1,7 +1,6 @@
 //! Planted violations about jobs: lost or duplicated jobs, wrong pending reasons, and grants that
 //! ignore a cancellation, a held job or a drain. A planted violation is a fabricated history that
-//! an invariant must detect. A *grant* gives a task its allocation. An *audit* is the simulator's
-//! periodic check of the whole state.
+//! an invariant must detect. A *grant* gives a task its allocation.
 
 use super::*;
 use yard_common::state::{JobState, TaskState};
@@ -198,7 +197,7 @@ fn accepts_correct_pending_reasons() {
     cluster.submit(ONE_NODE, |compiled| compiled.starts_held = true);
     cluster.commit_plan();
     let mut checkers = Checkers::with_leader();
-    // The checker examines two tasks at every 40th audit, so this covers all of them.
+    // The checker examines two tasks at every 40th periodic check, so this covers all of them.
     for _ in 0..800 {
         assert_eq!(checkers.observe_audit(&cluster.state), None);
     }

@@ -1,4 +1,4 @@
-//! Scores a batch, and isolates its bad items by bisection.
+//! Scores a batch with the user's scoring program, and isolates its bad items by bisection.
 //!
 //! **Invariant:** an item is recorded as failed only if the program afterwards scores another item
 //! successfully. So a broken program or node fails the worker, instead of marking all items as

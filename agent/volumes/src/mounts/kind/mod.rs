@@ -1,8 +1,8 @@
 //! The kinds of volumes, one per file: the client programs that mount each, their command lines,
 //! and the meaning of their errors.
 //!
-//! To add a kind, add a file to this directory and an entry to [`VOLUME_KINDS`]. Its valid settings are
-//! defined in `yard_common::spec::volume`.
+//! To add a kind, add a file to this directory and an entry to [`VOLUME_KINDS`]. The valid settings
+//! of each kind are defined in `yard_common::spec::volume`.
 //!
 //! No argument passes through a shell, and options come from a fixed list. A value cannot inject
 //! another option, since `yard_common::spec` rejects values with a comma. Credentials are passed in
@@ -52,7 +52,7 @@ pub(super) const SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/
 /// throttles after the last retry, the mount fails.
 const THROTTLE_RETRY_DELAYS_S: [u64; 4] = [1, 2, 4, 8];
 
-/// A kind of volume.
+/// A kind of volume, with the clients that mount it.
 pub struct VolumeDriver {
     /// The name of the kind in job files.
     pub name: &'static str,

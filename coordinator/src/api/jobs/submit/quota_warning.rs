@@ -1,4 +1,4 @@
-//! Warns about a job that exceeds a quota even if no other job runs.
+//! Warns about a job that would exceed a quota even on an otherwise empty cluster.
 
 use yard_common::id::PrincipalId;
 use yard_core::command::JobSubmission;
