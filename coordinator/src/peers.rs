@@ -4,7 +4,9 @@
 //! sent. Every call has a deadline. Each kind of traffic has its own connection, so a heartbeat
 //! never waits behind a snapshot chunk.
 //!
-//! Some RPCs keep older names, such as `about`, `recall` and `hold_tree`; see `member.proto`.
+//! The names of released RPCs cannot change, so some differ from the methods that call them. For
+//! example, `about` fetches a status, `recall` reads the attempt journal, and `hold_tree` queries
+//! missing code. `member.proto` describes each RPC.
 
 mod connections;
 mod stream_pool;
@@ -62,8 +64,9 @@ const FORWARDED_READ_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a background transfer, such as a chunk of a stored file, may take. The coordinator may
 /// have to read a large file first, to verify it.
 const BACKGROUND_TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a coordinator may take to pull all its missing items. The timeout can be this long
-/// because HTTP/2 pings detect a dead coordinator sooner.
+/// How long a coordinator may take to pull all the stored items that it lacks, such as code and
+/// output copies. The timeout can be this long because HTTP/2 pings detect a dead coordinator
+/// sooner.
 const PULL_MISSING_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 
 /// The reply to a call that only the leader can serve.
@@ -218,7 +221,7 @@ impl Peers {
         let pending_call = self.connections.begin_call((to, Purpose::ShortCalls));
         let result = self.await_call(to, call_timeout, call).await;
         match &result {
-            // A call that is never marked as answered counts as timed out.
+            // Dropping the call without `finish_in_time` records a timeout.
             Err(PeerError::Timeout) => drop(pending_call),
             Ok(_) | Err(_) => pending_call.finish_in_time(),
         }
@@ -326,11 +329,11 @@ impl Peers {
         &self,
         to: MemberId,
         address: &str,
-        moves: Vec<MemberAddressChange>,
+        address_changes: Vec<MemberAddressChange>,
     ) -> Result<(), PeerError> {
         let mut client = self.client(to, address, Purpose::AddressProbes)?;
-        let call = client
-            .about(self.request_with_incarnation(MemberStatusRequest { address_changes: moves }));
+        let call =
+            client.about(self.request_with_incarnation(MemberStatusRequest { address_changes }));
         self.await_call(to, self.timeouts.leader_request(), call).await.map(drop)
     }
 
@@ -504,7 +507,7 @@ impl Peers {
     }
 
     /// Asks the leader to relay `call`, which makes the node's agent open a data stream to this
-    /// coordinator. The reply says whether the leader has sent it on the node's control stream.
+    /// coordinator. The reply says whether the leader has sent `call` on the node's control stream.
     pub(crate) async fn relay_data_call(
         &self,
         to: MemberId,
@@ -581,7 +584,7 @@ impl Transport for Peers {
     fn send_rpc(&self, rpc: OutboundRpc) -> BoxFuture<'static, Result<Bytes, TransportError>> {
         let OutboundRpc {
             recipient: to,
-            recipient_address: peer,
+            recipient_address: endpoint,
             lane,
             kind,
             body,
@@ -592,9 +595,8 @@ impl Transport for Peers {
             Lane::Log => Purpose::RaftLog,
             Lane::Snapshot => Purpose::Snapshot,
         };
-        let connection = self.connection(to, &peer.address, purpose);
+        let connection = self.connection(to, &endpoint.address, purpose);
         let connections = self.connections.clone();
-        let connection_key = (to, purpose);
         let incarnation = self.incarnation;
         let removal_signal = self.removal_signal.clone();
         let message = RaftMessage { payload: body };
@@ -622,7 +624,7 @@ impl Transport for Peers {
                     RpcKind::ConsistencyCheck => client.compare(message).await,
                 }
             };
-            let pending_call = connections.begin_call(connection_key);
+            let pending_call = connections.begin_call((to, purpose));
             let result = timeout(call_timeout, call).await;
             let has_timed_out = result.is_err();
             if !has_timed_out {

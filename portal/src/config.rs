@@ -213,7 +213,7 @@ fn parse_certificate_paths(root: &mut Section<'_>) -> Option<[PathBuf; 2]> {
 
 fn parse_connection_limits(root: &mut Section<'_>, serves_tls: bool) -> ConnectionLimits {
     root.describe_next_key("Most connections from one IPv4 address or IPv6 /64");
-    // No address may get a higher limit than a reverse proxy has.
+    // The limit per address must not exceed the limit for a reverse proxy.
     let valid_range = 1..=CONNECTIONS_PER_PROXY_MAX as u64;
     let per_address =
         root.number("connections_per_address", DEFAULT_CONNECTIONS_PER_ADDRESS as u64, valid_range);

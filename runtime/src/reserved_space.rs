@@ -53,7 +53,7 @@ fn claim_spare(directory: &Path, needed_len: u64, temporary_path: &Path) -> Opti
     let mut candidates: Vec<(u64, PathBuf)> = spare_paths_and_lens(directory)
         .filter_map(|(spare_path, _)| {
             let metadata = fs::metadata(&spare_path).ok()?;
-            // `st_blocks` counts units of 512 bytes.
+            // `blocks()` counts units of 512 bytes.
             let capacity = metadata.len().max(metadata.blocks() * 512);
             Some((capacity, spare_path))
         })
@@ -84,8 +84,8 @@ pub fn refill_spare_files(directory: &Path) -> io::Result<()> {
         if fs::metadata(&spare_path).is_ok_and(|metadata| metadata.len() >= len as u64) {
             continue;
         }
-        // Rename the spare while it is being written, so that it cannot be claimed under its usual
-        // name.
+        // Give the spare another name while it is being written, so that `claim_spare` cannot take
+        // it.
         let refill_path = spare_path.with_extension("new");
         match fs::rename(&spare_path, &refill_path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),

@@ -1,9 +1,9 @@
 //! Fault injection: which component fails, when, and for how long. Each seed enables a random
 //! subset of the fault kinds, so that rare combinations occur (swarm testing: Groce et al. 2012).
 //!
-//! Faults that affect a machine are recorded in `truth`, the simulator's ground truth, for the
-//! invariants to check against. This file also grows the cluster, and delivers messages to the
-//! parties that are up.
+//! Faults that affect a machine are recorded in `ground_truth`, for the invariants to check
+//! against. This file also grows the cluster, and delivers messages to the *parties* (coordinators,
+//! machines and clients) that are up.
 
 use crate::clock::{Micros, US_PER_MS};
 use crate::inventory_changes::InventoryChange;
@@ -136,8 +136,8 @@ impl World {
             FaultEvent::RestoreDiskSpeed(member_index) => {
                 self.members[member_index].disk_slowdown_factor = 1
             }
-            // This event exists only to trigger the update of the machines' faults, which follows
-            // every fault event.
+            // Nothing is left to do here. The simulator updates its record of the machines' faults
+            // after every fault event, and this event exists only to trigger that update.
             FaultEvent::MaintenanceExpired => {}
             FaultEvent::EndLossyNetwork => {
                 self.net.loss_permille = 0;
@@ -496,8 +496,8 @@ impl World {
         }
     }
 
-    /// Starts replacing a random coordinator with an unused one, unless a membership change is in
-    /// progress.
+    /// Starts replacing a random coordinator with an *unused* one, which has never run. Does
+    /// nothing while a membership change is in progress.
     fn replace_member(&mut self) {
         let unused_index =
             self.members.iter().position(|member| !member.is_in_cluster && member.start_count == 0);

@@ -37,16 +37,16 @@ impl EventLoop {
     pub(super) fn admit(
         &mut self,
         id: AssignmentId,
-        directory: &Path,
+        shim_dir: &Path,
     ) -> Result<ShimHandle, Refusal> {
         if let Some(refusal) = self.input_write_failures.remove(&id) {
             return Err(refusal);
         }
-        let shim_input = match read_shim_input(directory) {
+        let shim_input = match read_shim_input(shim_dir) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 // The agent writes no shim input if the leader's assignment details are in a format
-                // that is too new for it. That is not a fault of the node, so the failure is
-                // attributed to the `Code` step.
+                // that is too new for it. The node is not faulty, so this is reported as a failure
+                // of the `Code` step, which does not count against the node.
                 let reason = "this agent cannot read the assignment details from the coordinator: \
                      upgrade the agent";
                 return Err(Refusal { step: PrepareStep::Code, reason: reason.into() });
@@ -61,10 +61,10 @@ impl EventLoop {
                 && cpu_milli > 0
                 && self.options.cgroups.has_cpusets()
             {
-                self.cpu_allocator.allocate(id, cpu_milli, directory)?;
+                self.cpu_allocator.allocate(id, cpu_milli, shim_dir)?;
             }
         }
-        let shim = ShimHandle::launch(directory.to_path_buf(), id, &mut self.standby_shims)?;
+        let shim = ShimHandle::launch(shim_dir.to_path_buf(), id, &mut self.standby_shims)?;
         if let Some(shim_input) = &shim_input {
             self.watch_disk_quota(id, shim_input);
         }
@@ -91,9 +91,9 @@ impl EventLoop {
     pub(super) fn restore_adopted_assignments(&mut self) {
         let adopted_shims: Vec<_> =
             self.shims.iter().map(|(id, shim)| (*id, shim.directory().to_path_buf())).collect();
-        for (id, directory) in adopted_shims {
-            self.cpu_allocator.restore(id, &directory);
-            if let Ok(shim_input) = read_shim_input(&directory) {
+        for (id, shim_dir) in adopted_shims {
+            self.cpu_allocator.restore(id, &shim_dir);
+            if let Ok(shim_input) = read_shim_input(&shim_dir) {
                 self.watch_disk_quota(id, &shim_input);
                 self.track_stages(id, &shim_input);
             }
@@ -163,7 +163,7 @@ impl EventLoop {
     }
 }
 
-fn read_shim_input(directory: &Path) -> io::Result<ShimInput> {
-    let bytes = std::fs::read(directory.join(SHIM_INPUT_FILE))?;
+fn read_shim_input(shim_dir: &Path) -> io::Result<ShimInput> {
+    let bytes = std::fs::read(shim_dir.join(SHIM_INPUT_FILE))?;
     ShimInput::from_bytes(&bytes).map_err(io::Error::other)
 }

@@ -1,4 +1,4 @@
-//! Distinguishes the processes of jobs from *foreign* ones, which this agent did not start.
+//! Distinguishes the processes of this agent's jobs from all others, which are called *foreign*.
 
 use std::path::{Path, PathBuf};
 use yard_agent_base::process::command_line_start;

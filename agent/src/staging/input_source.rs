@@ -52,8 +52,9 @@ impl<'a> FailoverClient<'a> {
         FailoverClient { context, coordinator_index, client: RefCell::new(None) }
     }
 
-    /// Asks where an input is stored. For an array job, the response lists the producing tasks. If
-    /// `location` names a task, or the job is not an array, it lists the nodes.
+    /// Asks where an input is stored. The response lists the nodes that ran the producing task. If
+    /// the producing job is an array and `location` names no task, it lists the array's tasks
+    /// instead.
     pub(super) async fn describe_input(
         &self,
         location: &InputLocation,

@@ -3,7 +3,7 @@
 //!
 //! Stages run in the agent, because they call coordinators, may take a long time, and outlive the
 //! shim. Work that is quick, or runs as the job's user, is instead a step of
-//! `yard_agent_shim::prepare`, which uses the data that the stage has fetched.
+//! `yard_agent_shim::prepare`. Those steps use the data that stages have fetched.
 //!
 //! To add a stage, add a file to this directory and an entry to [`STAGES`].
 
@@ -36,7 +36,7 @@ use yard_agent_shim::launch::{AssignmentDetails, ShimInput};
 use yard_core::launch::LaunchSpec;
 
 /// All stages. They fetch in this sequence, and save and release in reverse. The first and the last
-/// are here for their place in saving.
+/// stage fetch nothing, so their positions matter only for saving.
 ///
 /// Secrets are fetched before volumes, which need them. Volumes come before the image, code and
 /// inputs, which may be read from them. Of those three, the image is first, since other nodes wait

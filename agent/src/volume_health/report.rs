@@ -23,7 +23,7 @@ pub(crate) struct VolumeStatus {
     pub(crate) details: v1::MountFacts,
     /// The volume's directory on this node, which identifies the mount.
     pub(super) directory: String,
-    /// The name of the capability that the node lacks while the volume's server blocks jobs.
+    /// The name of the capability that the node lacks while `blocks_jobs` is true.
     pub(super) capability_name: Option<Box<str>>,
     pub(super) is_unresponsive: bool,
     /// Whether the server has been unresponsive for so long that jobs that need it must be placed
@@ -105,8 +105,8 @@ pub(crate) fn health_conditions(
     })
 }
 
-/// Adds an entry for each volume whose unresponsive server blocks jobs, which marks that volume's
-/// capability as unavailable. Returns `None` if `capabilities` is `None`.
+/// Adds an unavailable capability for each volume that blocks jobs because its server is
+/// unresponsive. Returns `None` if `capabilities` is `None`.
 pub(crate) fn with_unavailable_volumes(
     capabilities: Option<Box<[Capability]>>,
     volumes: &[VolumeStatus],

@@ -8,8 +8,9 @@ use yard_agent_base::logs::{StreamKind, WriterId};
 use yard_common::ExitCause;
 use yard_core::launch::RENDEZVOUS_PORTS;
 
-/// Runs a gang of two nodes, and returns the first node's preflight log. `fake_python_script` is a
-/// shell script that is installed as `python3`; with `None`, there is no `python3`.
+/// Runs a gang of two nodes, and returns the first node's prepare log, to which the preflight check
+/// writes. `fake_python_script` is a shell script that is installed as `python3`; with `None`,
+/// there is no `python3`.
 async fn run_preflight(fake_python_script: Option<&str>) -> String {
     let bin_dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     if let Some(script) = fake_python_script {

@@ -24,8 +24,8 @@ fn fence_of_generation(generation: u64) -> Fence {
     Fence { incarnation: Incarnation(1), generation: Generation(generation) }
 }
 
-/// Sets the leader to which a coordinator redirects agents (`None` if it leads), and the cluster
-/// incarnation that it reports.
+/// Configures a fake coordinator: `leader_id` is the leader to which it redirects agents, or `None`
+/// if it is the leader itself, and `incarnation` is the cluster incarnation that it reports.
 fn set_leader_and_incarnation(
     cluster: &FakeCluster,
     coordinator_id: u64,
@@ -47,7 +47,7 @@ async fn a_desired_set_starts_a_process_and_its_exit_is_reported() {
     let inventory = Inventory::from_payload(&hello.inventory).unwrap();
     assert_eq!((inventory.devices.len(), &*inventory.address), (2, "127.0.0.1"));
     assert_eq!(Fence::from_payload(&hello.fence).unwrap(), fence_of_generation(1));
-    // The details (full descriptions) of both assignments arrive before their desired set. The
+    // The details of both assignments arrive in a message of their own, before the desired set. The
     // second assignment is invalid: it names a GPU that the node does not have.
     let mut invalid_detail = assignment_detail(OTHER_ALLOCATION, "exit 0");
     invalid_detail.gpu_uuids = vec!["none of ours".into()];
@@ -102,8 +102,7 @@ async fn unacknowledged_reports_are_resent_in_order() {
     let unacknowledged_reports = cluster.receive_reports_until(should_acknowledge, is_reaped).await;
     cluster.break_control_stream(leader_id).await;
     let (_, hello) = cluster.wait_for_hello().await;
-    let sent_batch_count = hello.sent_batch_count;
-    assert_eq!(sent_batch_count, 0, "the new stream has had no batch yet");
+    assert_eq!(hello.sent_batch_count, 0, "the new stream has had no batch yet");
     assert_eq!(Fence::from_payload(&hello.fence).unwrap(), fence_of_generation(2));
     let should_acknowledge = true;
     let resent_reports = cluster.receive_reports_until(should_acknowledge, is_reaped).await;

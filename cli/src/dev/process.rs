@@ -22,7 +22,7 @@ const PID_FILE_BYTES_MAX: usize = 256;
 const LOG_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// The time between two checks of whether a process has exited.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// The suggested fix of a failure that has none.
+/// Passed to `Failure::local` if there is no fix to suggest.
 const NO_FIX: &str = "";
 
 /// The identity of a daemon's process. The process may have exited since it was started or found.
@@ -33,8 +33,9 @@ pub(super) struct DaemonProcess {
     start_ticks: u64,
 }
 
-/// Starts `yard` with `arguments` as a component's daemon, in the background, and writes its PID
-/// file.
+/// Starts `yard` with `arguments` as a daemon in the background, and writes its PID file.
+/// `component` is the name of the daemon, from which its configuration, log and PID files get
+/// theirs.
 pub(super) fn start(
     layout: &Layout,
     component: &str,

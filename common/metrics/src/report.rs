@@ -15,7 +15,8 @@ const FORMAT_HINT: &str = r#"write one JSON object per line, such as {"step": 40
 pub struct Report {
     /// The name and value of each metric.
     pub values: Vec<(String, f64)>,
-    /// The training step. `None` means one more than the previous step of each metric.
+    /// The training step. With `None`, each metric's step is one more than that metric's previous
+    /// step.
     pub step: Option<u64>,
     /// The step at which the training will finish.
     pub total_steps: Option<u64>,
@@ -23,7 +24,7 @@ pub struct Report {
     pub rank: Option<u32>,
     /// The time of the report. `None` means the time at which it is recorded.
     pub wall_ms: Option<u64>,
-    /// Explanations of values that could not be parsed.
+    /// Warnings for the user: about input that could not be parsed, or from the field `_warning`.
     pub problems: Vec<String>,
 }
 

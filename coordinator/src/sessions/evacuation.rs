@@ -26,9 +26,9 @@ impl SentEvacuation {
         let node = state.nodes.get(node_id)?;
         let machine = state.machine_of(node)?;
         let has_unsaved_data = machine.unsaved_data.is_some();
+        // The number is `None` if the node must not evacuate now.
         let evacuation_number = must_evacuate(machine.phase, has_unsaved_data, node.is_idle())
             .then_some(machine.evacuation_number);
-        // `None` means that the node must not evacuate.
         if let Some((sent_request, computed_at)) = &self.0
             && sent_request.evacuation_number == evacuation_number
             && (sent_request.checkpoints.is_empty() || computed_at.elapsed() < RESCAN_INTERVAL)
@@ -38,12 +38,8 @@ impl SentEvacuation {
         let checkpoints = evacuation_number
             .map(|_| needed_checkpoints(state, node_id, machine))
             .unwrap_or_default();
-        let evacuates_after_each_attempt = machine.capacity_type == CapacityType::Spot;
-        let request = Evacuate {
-            evacuation_number,
-            copy_after_each_attempt: evacuates_after_each_attempt,
-            checkpoints,
-        };
+        let is_spot = machine.capacity_type == CapacityType::Spot;
+        let request = Evacuate { evacuation_number, copy_after_each_attempt: is_spot, checkpoints };
         let previous = self.0.replace((request.clone(), Instant::now()));
         previous.is_none_or(|(sent_request, _)| sent_request != request).then_some(request)
     }
@@ -62,7 +58,8 @@ fn must_evacuate(phase: MachinePhase, has_unsaved_data: bool, is_idle: bool) -> 
     }
 }
 
-/// The checkpoints in local paths that a node reported, and that waiting tasks would resume from.
+/// The checkpoints from which waiting tasks would resume, if `node` reported them and their
+/// location is a file path.
 fn needed_checkpoints(state: &State, node: NodeId, machine: &Machine) -> Vec<NeededCheckpoint> {
     // The `local` driver's machines are processes on one host, whose disk outlives them.
     let provider_instance =

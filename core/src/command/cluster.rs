@@ -54,8 +54,8 @@ pub enum ClusterCommand {
         #[n(1)]
         new_voters: Option<BTreeSet<MemberId>>,
     },
-    /// Requests that a coordinator that has joined becomes a voter. The request may result in an
-    /// even number of voters.
+    /// Requests to make a coordinator a voter. The coordinator must have joined. The request may
+    /// result in an even number of voters.
     #[n(6)]
     PromoteToVoter(#[n(0)] MemberId),
     /// Marks a coordinator for permanent removal, which the leader carries out. The last voter
@@ -70,7 +70,7 @@ pub enum ClusterCommand {
     #[n(9)]
     RotateArbiters {
         /// The sequence number of the arbiter set that all nodes have persisted. The command is
-        /// rejected if that is not the current set.
+        /// rejected unless this is the number of the current set.
         #[n(0)]
         persisted_set_number: u64,
     },

@@ -21,8 +21,8 @@ use yard_common::gpu::GPU_PARTS;
 use yard_common::id::{JobId, TaskIndex};
 use yard_common::spec::search::{self, Goal};
 
-/// One GPU-hour as a GPU time. GPU times are measured in parts of a GPU ([`GPU_PARTS`] per GPU)
-/// multiplied by milliseconds.
+/// One GPU-hour in the unit of all GPU times: parts of a GPU ([`GPU_PARTS`] per GPU) multiplied by
+/// milliseconds.
 pub const GPU_PART_MS_PER_GPU_HOUR: u64 = GPU_PARTS as u64 * 3_600_000;
 
 /// The settings of a search, compiled from the job file for use in decisions.
@@ -89,7 +89,8 @@ pub struct Trial {
     /// Its score at each rung that it has reached. Later attempts do not change these.
     #[n(3)]
     pub rung_scores: Vec<Score>,
-    /// The number of rungs from which it was promoted.
+    /// The number of rungs that it has passed. A trial is *promoted* when it may continue after a
+    /// rung.
     #[n(4)]
     pub rungs_passed: u8,
     /// Its latest metric value: at its last rung, or at the end of its last attempt.
@@ -180,8 +181,8 @@ impl Trial {
             && self.last_observation.is_some_and(|observation| observation.score.is_finite())
     }
 
-    /// A key that sorts the best trial first. Trials with a result come first, and then the others
-    /// by the number of rungs reached; the score breaks ties. Trials that failed or have no finite
+    /// A key that sorts the best trial first. Trials with a result come first, and then the others,
+    /// those with the most rungs first; the score breaks ties. Trials that failed or have no finite
     /// score come last.
     fn sort_key(&self, objective: &Objective) -> impl Ord + use<> {
         let is_usable = |observation: &MetricObservation| {

@@ -8,7 +8,7 @@ use yard_common::id::{PrincipalId, WorkspaceId};
 
 /// The [`fair_share_cost`] of one GPU, or of 16 CPUs.
 pub const FAIR_SHARE_COST_PER_GPU: u64 = 80_000;
-/// The number of CPUs, in thousandths, that cost as much as one GPU.
+/// One GPU costs as much as this many thousandths of a CPU.
 const CPU_MILLI_PER_GPU: u64 = 16_000;
 /// Fractional bits of an average, so that an update after a millisecond is not lost to rounding.
 const AVERAGE_FRACTION_BITS: u32 = 26;
@@ -40,8 +40,8 @@ pub struct UsageAccount {
     average_fixed_point: u64,
     #[n(2)]
     updated_at_ms: u64,
-    /// For a user's account: when one of the user's jobs last started because its long wait had
-    /// moved it ahead in the queue (aging), in cluster time.
+    /// For a user's account: when a job of the user last started through aging, which moves a job
+    /// ahead in its queue after a long wait. In cluster time.
     #[n(3)]
     pub promoted_at_ms: u64,
 }

@@ -86,6 +86,7 @@ impl ReservationWindow {
 impl State {
     /// How long a node must stay free of other workspaces' reservations for the job to start on it.
     /// This is the job's longest possible duration, or less if the job can be preempted sooner.
+    /// Without a time limit, the duration is taken to be `ASSUMED_JOB_DURATION_MS`.
     #[must_use]
     pub fn required_free_time_ms(&self, job: &Job) -> u64 {
         let duration_ms_max = job.compiled.occupancy_ms_max().unwrap_or(ASSUMED_JOB_DURATION_MS);

@@ -40,8 +40,8 @@ pub struct StopTimes {
     /// The latest time at which the attempt is killed; `None` if it gets its whole grace period.
     #[n(1)]
     pub kill_at_ms: Option<u64>,
-    /// When these times were last sent to the nodes. Nodes receive durations relative to this
-    /// instant, and measure them with their own clocks.
+    /// When the timing of this stop was last sent to the nodes. Nodes receive durations relative to
+    /// this instant, and measure them with their own clocks.
     #[n(2)]
     pub sent_at_ms: u64,
 }

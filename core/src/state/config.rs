@@ -73,8 +73,8 @@ pub struct Pool {
 }
 
 impl Pool {
-    /// The CPU, memory and disk that a group (role) of a job gets per node in this pool, with its
-    /// automatic amounts resolved. Does not apply to a job that takes whole nodes.
+    /// The CPU, memory and disk that one of a job's node groups gets per node in this pool, with
+    /// the `auto` amounts resolved. Does not apply to a job that takes whole nodes.
     #[must_use]
     pub fn per_node_amounts(&self, group: &Group) -> Amounts {
         match &self.node_sizes {
@@ -136,8 +136,8 @@ impl Pool {
             .filter_map(|name| Some((&**name, inventory.missing_capability_reason(name)?)))
     }
 
-    /// Whether jobs write to the pool's volumes, so that their attempts end only once the data is
-    /// saved.
+    /// Whether jobs write to the pool's volumes. An attempt in such a pool ends only once the
+    /// written data is saved.
     #[must_use]
     pub fn has_writable_volumes(&self) -> bool {
         self.required_capabilities.iter().flatten().any(|name| **name == *capability::SAVE)

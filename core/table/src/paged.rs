@@ -132,7 +132,7 @@ impl<K: DenseId, T: Clone> Table<K, T> {
         Arc::make_mut(leaf)[slot_index].as_mut()
     }
 
-    /// Whether there is such a record.
+    /// Whether there is a record with this id.
     #[must_use]
     pub fn contains(&self, id: K) -> bool {
         self.get(id).is_some()
@@ -261,7 +261,7 @@ impl<K: DenseId, T: Clone> Table<K, T> {
     }
 
     /// Calls `on_changed` with each id whose record may differ from that in `old_table`, an earlier
-    /// version of this table. These are the ids on the pages that the two versions do not share.
+    /// version of this table: the id of every record on a page that the two versions do not share.
     /// Costs one pointer comparison per page.
     pub fn for_each_changed_id(&self, old_table: &Table<K, T>, mut on_changed: impl FnMut(K)) {
         let mut new_position = 0;
@@ -318,7 +318,8 @@ impl<K: DenseId, T: Clone> std::ops::Index<K> for Table<K, T> {
     /// The record with this id.
     ///
     /// # Panics
-    /// If there is none. The caller took the id from another table, which must agree with this one.
+    /// If there is none. Callers index only with ids that other tables refer to, so a missing
+    /// record means that the tables are inconsistent.
     fn index(&self, id: K) -> &T {
         self.get(id).unwrap_or_else(|| panic!("no record {id}: tables disagree"))
     }

@@ -114,7 +114,8 @@ impl Scenario {
                 })
             }
             _ => {
-                // Advance the clock. Seeds above 251 would move it close to `u64::MAX`.
+                // Advance the clock. The seed is capped, since the highest seeds would move the
+                // clock close to `u64::MAX`.
                 let elapsed_ms = ordinary_or_extreme(variant_seed.min(251));
                 self.cluster.now_ms = self.cluster.now_ms.saturating_add(elapsed_ms);
                 Command::Cluster(ClusterCommand::Tick)
@@ -172,8 +173,8 @@ impl Scenario {
         let _ = self.cluster.apply(self.cluster.admin_actor(), Some(request_id), submit);
     }
 
-    /// A scheduler plan with one placement and one hold (`SchedulerHold`), and sometimes a stop
-    /// or added nodes.
+    /// A plan with one placement and one hold. Sometimes it also stops an attempt, or adds nodes to
+    /// one.
     fn plan_command(&self, seeds: [u8; 5]) -> Command {
         let [job_seed, node_seed, task_seed, gpu_seed, variant_seed] = seeds;
         let job = self.pick_job(job_seed);
@@ -233,7 +234,7 @@ impl Scenario {
         })
     }
 
-    /// Sends a report about an assignment, which the node may not hold.
+    /// Sends a report about an assignment. The assignment's group or tasks may not exist.
     fn send_report(&mut self, seeds: [u8; 6]) {
         let [allocation_seed, assignment_seed, start_seed, len_seed, kind_seed, detail_seed] =
             seeds;
@@ -462,10 +463,10 @@ fn compiled_job_from(kind_seed: u8, size_seed: u8) -> CompiledJob {
     };
     compiled.sizing = (kind_seed % 8 < 3 && size_seed > 128).then(|| {
         let group_index = size_seed % 16 / 14;
-        let spares = u32::from(size_seed % 3);
+        let spare_count = u32::from(size_seed % 3);
         yard_core::job::GangSizing {
             group_index,
-            spare_count: spares,
+            spare_count,
             regrow_after_ms: ordinary_or_extreme(size_seed / 2),
         }
     });

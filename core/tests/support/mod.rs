@@ -28,7 +28,7 @@ pub const ONE_TASK: u32 = 1;
 const WALL_OFFSET_MS: u64 = 1_800_000_000_000;
 
 /// A request to raise the feature level to `level`. It lists no supporting coordinators, so it is
-/// accepted only if the state has no coordinators.
+/// accepted only as long as the test has added no coordinator to the state.
 pub fn feature_level_raise(level: u32) -> FeatureLevelRaise {
     let level = FeatureLevel(level);
     FeatureLevelRaise { level, version: "0.1.0".into(), supported_by: Default::default() }
@@ -136,7 +136,8 @@ impl TestCluster {
         self.last_result.clone().expect("a command was applied")
     }
 
-    /// Stamps, applies and logs a command, audits the state, and stores the result.
+    /// Stamps and applies a command, appends it to `command_log`, audits the state, and stores the
+    /// result.
     fn apply_to_state(
         &mut self,
         actor: Actor,
@@ -322,8 +323,8 @@ impl TestCluster {
         Sequence(*sequence)
     }
 
-    /// Reports that the next `task_count` tasks of a chain have started. For a gang, reports that
-    /// the node's assignment has started; `task_count` is then 1.
+    /// Reports that the next `task_count` tasks of a chain have started. For a gang of several
+    /// nodes, pass [`ONE_TASK`]: the report then says that this node's assignment has started.
     #[track_caller]
     pub fn report_started(&mut self, node: NodeId, allocation: AllocationId, task_count: u32) {
         let record = &self.state.allocations[allocation];

@@ -1,6 +1,6 @@
 //! The cost of uploading a code directory of 2,000 files and 50 MB, from `yard run` to the exit of
-//! a no-op job, compared with a local `rsync` of the same files. Also the duration of the first and
-//! of later jobs that install Python packages or cache an input.
+//! a no-op job, compared with a local `rsync` of the same files. Also times jobs that need Python
+//! packages or a cached input: the first job, which fills the node's cache, and later ones.
 //!
 //! Prints one measurement per line: `name value unit`.
 

@@ -5,7 +5,8 @@
 use crate::world::{Cluster, await_some, await_true};
 use std::fs;
 
-/// A rank that is asked to stop notifies the others through a file, and all exit with 0.
+/// A rank that gets `SIGTERM` or a checkpoint request creates a stop file. All ranks then exit with
+/// 0.
 const RANK_SCRIPT: &str = r#"stop=$SHARED_DIR/stop.$YARD_ATTEMPT
 trap 'touch $stop' TERM
 echo $YARD_NODE_NAME > $SHARED_DIR/$YARD_ROLE.$YARD_ATTEMPT.$YARD_NODE_NAME
@@ -18,6 +19,7 @@ touch $SHARED_DIR/exited.$YARD_ROLE.$YARD_ATTEMPT
 
 #[test]
 fn a_gang_that_saves_and_exits_because_a_worker_was_drained_runs_again() {
+    // `scripts/test --all` sets this variable.
     let is_slow_test_tier = std::env::var_os("YARD_ALL_MOMENTS").is_some();
     let drain_count = if is_slow_test_tier { 200 } else { 4 };
     let cluster = Cluster::start(2);

@@ -33,8 +33,8 @@ struct Example {
     steps_per_save: u64,
     /// Maps the number of a save, from 1, to the file or directory that the save creates first.
     checkpoint_name: fn(u64) -> String,
-    /// The files of a checkpoint during whose writing a host may be powered off. `{}` stands for
-    /// the checkpoint's name.
+    /// Files of a checkpoint. A run may power a host off while one of them is being written. `{}`
+    /// stands for the checkpoint's name.
     files_to_interrupt: &'static [&'static str],
 }
 

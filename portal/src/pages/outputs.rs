@@ -41,7 +41,8 @@ pub(super) async fn page(
     Ok(frame.wrap_in_page(&viewer, "/outputs", body).respond(&viewer))
 }
 
-/// Adds warnings about the empty or lost outputs and the undeclared files of a finished job.
+/// For a finished job, adds warnings about outputs that are empty or lost, and about files that
+/// belong to no declared output.
 pub(super) async fn add_output_warnings(
     viewer: &AuthenticatedUser,
     JobFrame { job, details, .. }: &JobFrame,

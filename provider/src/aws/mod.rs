@@ -335,10 +335,10 @@ impl Driver for AwsDriver {
 
     async fn boot_log(&self, key: &VmKey) -> Result<String, ProviderError> {
         let instance_id = self.find_instance_id(key).await?;
-        let get_console_output = |is_latest_requested| {
+        let get_console_output = |latest_parameter| {
             self.call(
                 "GetConsoleOutput",
-                Form::from_pairs(&[("InstanceId", &instance_id), ("Latest", is_latest_requested)]),
+                Form::from_pairs(&[("InstanceId", &instance_id), ("Latest", latest_parameter)]),
             )
         };
         let mut base64_output = match get_console_output("true").await {

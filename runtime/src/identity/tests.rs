@@ -23,26 +23,26 @@ fn unix_time(wall_ms: u64) -> UnixTime {
 }
 
 fn issue_certificate(authority: &Authority, principal: Principal) -> CertificateDer<'static> {
-    let key_request = KeyWithCsr::new().unwrap();
+    let key_with_csr = KeyWithCsr::new().unwrap();
     let issued =
-        authority.issue(key_request.der(), principal, &[], NOW_WALL_MS, CERTIFICATE_LIFETIME_MS);
+        authority.issue(key_with_csr.der(), principal, &[], NOW_WALL_MS, CERTIFICATE_LIFETIME_MS);
     CertificateDer::from(issued.unwrap().certificate)
 }
 
 #[test]
 fn the_issuer_chooses_the_contents_of_a_certificate() {
     let authority = new_authority();
-    let key_request = KeyWithCsr::new().unwrap();
+    let key_with_csr = KeyWithCsr::new().unwrap();
     let server_names = ["node7.example.org".to_string(), "10.0.0.7".into(), "::1".into()];
     let issued =
-        authority.issue(key_request.der(), NODE, &server_names, NOW_WALL_MS, 60_000).unwrap();
+        authority.issue(key_with_csr.der(), NODE, &server_names, NOW_WALL_MS, 60_000).unwrap();
     assert_eq!(issued.peer.principal, NODE);
     assert_eq!(issued.peer.cluster, cluster_id(1));
     assert_eq!(issued.peer.not_after_wall_ms, NOW_WALL_MS + 60_000);
     assert!(issued.peer.not_before_wall_ms < NOW_WALL_MS, "the certificate is backdated");
     assert_eq!(issued.peer.serial.len(), 16, "the serial number has 16 bytes");
     let identity =
-        key_request.into_identity(&issued.certificate, authority.trust().clone()).unwrap();
+        key_with_csr.into_identity(&issued.certificate, authority.trust().clone()).unwrap();
     assert_eq!(*identity.certificate_info(), issued.peer);
 }
 
@@ -89,10 +89,10 @@ fn an_invalid_csr_is_refused() {
     let p384_key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).unwrap();
     let p384_csr = rcgen::CertificateParams::default().serialize_request(&p384_key).unwrap();
     assert!(matches!(issue_error(p384_csr.der()), IdentityError::WeakKey));
-    let valid_key_request = KeyWithCsr::new().unwrap();
+    let valid_key_with_csr = KeyWithCsr::new().unwrap();
     let non_ascii_names = ["näme".to_string()];
     let error = authority
-        .issue(valid_key_request.der(), NODE, &non_ascii_names, NOW_WALL_MS, 60_000)
+        .issue(valid_key_with_csr.der(), NODE, &non_ascii_names, NOW_WALL_MS, 60_000)
         .unwrap_err();
     assert!(matches!(error, IdentityError::BadName(..)), "{error}");
 }
@@ -136,8 +136,8 @@ fn a_certificate_is_trusted_only_from_its_ca_and_until_it_expires() {
 
 #[test]
 fn a_ca_cannot_issue_for_another_principal_kind() {
-    // A stolen key of the user CA cannot create coordinator certificates: the URI in a certificate
-    // selects the CA that must have signed it.
+    // A stolen key of the user CA cannot create coordinator certificates: a certificate names its
+    // principal in a URI, and the principal's kind selects the CA that must have signed it.
     let directory = tempfile::tempdir().unwrap();
     let authority = new_authority();
     authority.save(directory.path().join("ca").as_path()).unwrap();
@@ -209,35 +209,36 @@ fn an_identity_round_trips_and_rejects_mismatched_parts() {
     let path = directory.path().join("me");
     let authority = new_authority();
     let issue_for_new_key = || {
-        let key_request = KeyWithCsr::new().unwrap();
-        let issued = authority.issue(key_request.der(), NODE, &[], NOW_WALL_MS, 60_000).unwrap();
-        (key_request, issued)
+        let key_with_csr = KeyWithCsr::new().unwrap();
+        let issued = authority.issue(key_with_csr.der(), NODE, &[], NOW_WALL_MS, 60_000).unwrap();
+        (key_with_csr, issued)
     };
-    let (key_request, issued) = issue_for_new_key();
+    let (key_with_csr, issued) = issue_for_new_key();
     let identity =
-        key_request.into_identity(&issued.certificate, authority.trust().clone()).unwrap();
+        key_with_csr.into_identity(&issued.certificate, authority.trust().clone()).unwrap();
     identity.save(&path).unwrap();
     assert_eq!(Identity::load(&path).unwrap().certificate_info(), identity.certificate_info());
     // The certificate belongs to another key.
-    let (key_request, _) = issue_for_new_key();
-    let mismatch_result = key_request.into_identity(&issued.certificate, authority.trust().clone());
+    let (key_with_csr, _) = issue_for_new_key();
+    let mismatch_result =
+        key_with_csr.into_identity(&issued.certificate, authority.trust().clone());
     assert!(matches!(mismatch_result, Err(IdentityError::KeyMismatch(_))));
     // The trusted CAs did not issue the certificate.
-    let (key_request, issued) = issue_for_new_key();
+    let (key_with_csr, issued) = issue_for_new_key();
     let forged_ca = Authority::create(cluster_id(1), NOW_WALL_MS).unwrap();
     let untrusted_result =
-        key_request.into_identity(&issued.certificate, forged_ca.trust().clone());
+        key_with_csr.into_identity(&issued.certificate, forged_ca.trust().clone());
     assert!(matches!(untrusted_result, Err(IdentityError::Peer(PeerError::NotIssued))));
 }
 
 #[test]
 fn debug_output_shows_no_keys() {
     let authority = new_authority();
-    let key_request = KeyWithCsr::new().unwrap();
-    assert_eq!(format!("{key_request:?}"), "KeyRequest(...)");
-    let issued = authority.issue(key_request.der(), NODE, &[], NOW_WALL_MS, 60_000).unwrap();
+    let key_with_csr = KeyWithCsr::new().unwrap();
+    assert_eq!(format!("{key_with_csr:?}"), "KeyRequest(...)");
+    let issued = authority.issue(key_with_csr.der(), NODE, &[], NOW_WALL_MS, 60_000).unwrap();
     let identity =
-        key_request.into_identity(&issued.certificate, authority.trust().clone()).unwrap();
+        key_with_csr.into_identity(&issued.certificate, authority.trust().clone()).unwrap();
     let debug_text = format!("{identity:?} {authority:?}");
     assert!(debug_text.starts_with("Identity(node/7 of Trust("), "{debug_text}");
     assert!(debug_text.len() < 300, "{debug_text}");
@@ -246,9 +247,9 @@ fn debug_output_shows_no_keys() {
 #[test]
 fn extreme_clock_values_do_not_break_issuing() {
     let authority = new_authority();
-    let key_request = KeyWithCsr::new().unwrap();
+    let key_with_csr = KeyWithCsr::new().unwrap();
     for now_wall_ms in [0, u64::MAX] {
-        let issued = authority.issue(key_request.der(), NODE, &[], now_wall_ms, u64::MAX).unwrap();
+        let issued = authority.issue(key_with_csr.der(), NODE, &[], now_wall_ms, u64::MAX).unwrap();
         assert!(issued.peer.not_after_wall_ms >= issued.peer.not_before_wall_ms);
     }
 }
@@ -312,10 +313,10 @@ fn clusters_of_the_first_release_keep_their_identities() {
     // The token that is derived for a request is the same as in the first release.
     let token = released_authority.derive_token(TokenKind::Join, b"ada.1");
     assert_eq!(token.reveal().as_str(), include_str!("released/token").trim_end());
-    // A key in the old format loads as a `KeyRequest`, and the old CA issues a certificate for it.
-    let key_request = KeyWithCsr::load(&directory.join("authority/user-ca.key")).unwrap();
+    // A key in the old format loads as a `KeyWithCsr`, and the old CA issues a certificate for it.
+    let key_with_csr = KeyWithCsr::load(&directory.join("authority/user-ca.key")).unwrap();
     let issued = released_authority
-        .issue(key_request.der(), USER, &[], NOW_WALL_MS, CERTIFICATE_LIFETIME_MS)
+        .issue(key_with_csr.der(), USER, &[], NOW_WALL_MS, CERTIFICATE_LIFETIME_MS)
         .unwrap();
-    assert!(key_request.into_identity(&issued.certificate, node_identity.trust().clone()).is_ok());
+    assert!(key_with_csr.into_identity(&issued.certificate, node_identity.trust().clone()).is_ok());
 }

@@ -15,18 +15,18 @@ use yard_core::feature;
 
 /// A machine that is unreachable for less than this keeps its lease.
 const HARMLESS_OUTAGE_US: Micros = 1_500 * 1_000;
-/// The cluster detects faults late. So an attempt that is granted up to this long after a fault has
-/// ended may still be lost to that fault.
+/// The cluster detects faults late. So an attempt that gets its nodes up to this long after a fault
+/// has ended may still be lost to that fault.
 const DETECTION_DELAY_US_MAX: Micros = 10 * SECOND;
 
 /// The cause of ranks that were killed because their node's lease expired.
 const LEASE_EXPIRED: ExitCause = ExitCause::Lost(LostReason::LeaseExpired);
 
-/// Tracks when attempts were granted, and the faults to which their losses were attributed.
+/// Tracks when attempts got their nodes, and the faults to which their losses were attributed.
 #[derive(Debug, Default)]
 pub struct LossesExplained {
     granted_at_us: BTreeMap<AllocationId, Micros>,
-    /// For each task, the fault behind each of its lost attempts: its machine index and start time.
+    /// For each task, the faults behind its lost attempts, each as (machine index, start time).
     attributed_faults: BTreeMap<(JobId, TaskIndex), Vec<(usize, Micros)>>,
 }
 
@@ -85,9 +85,10 @@ impl Invariant for LossesExplained {
                 Event::AttemptEnded {
                     cause: ExitCause::PrepareFailed(PrepareStep::Mount), ..
                 } => {}
-                // Below the feature level `TASK_DEADLINES`, recalling an array's queued tasks from
-                // a node replaces the current task's preparation deadline by its time limit. The
-                // preparation may then time out without any fault of a machine.
+                // When the leader takes an array's unstarted tasks back from a node below the
+                // feature level `TASK_DEADLINES`, the current task's preparation deadline is
+                // replaced by its time limit. The preparation may then time out without any fault
+                // of a machine.
                 Event::AttemptEnded {
                     job,
                     cause: ExitCause::PrepareFailed(PrepareStep::Barrier),

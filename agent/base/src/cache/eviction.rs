@@ -1,5 +1,8 @@
 //! Cache eviction by the agent. The least recently used entries are removed when the cache exceeds
 //! its budget, or when the disk is low on space for jobs.
+//!
+//! Each Unix account has a directory for each kind of entry, so an entry's path in the cache is
+//! `KIND/UID/KEY`.
 
 use super::entry::COMPLETE_MARKER;
 use super::request::keys_in_use;
@@ -160,8 +163,8 @@ impl CacheManager {
         self.evict_while(evictable_entries, &must_evict, should_continue);
     }
 
-    /// Publishes the locality keys of the largest cache entries and, up to the limit on keys, those
-    /// of large code bundles.
+    /// Publishes the locality keys of the largest cache entries. If that leaves fewer than
+    /// `LOCALITY_KEYS_MAX` keys, adds those of large code bundles.
     fn publish_locality(&self, locality_keys: locality::RecordedKeys, entries: &[ScannedEntry]) {
         let complete_entries = entries.iter().filter(|entry| entry.last_used_at_s > 0);
         let bytes_by_path = complete_entries.map(|entry| (&*entry.path, entry.bytes)).collect();

@@ -4,7 +4,7 @@ use super::{Cgroup, CgroupError, CpuList};
 use std::fs;
 use std::path::PathBuf;
 
-/// The limits of one cgroup. `None` means unlimited.
+/// The limits of one cgroup. A field that is `None` leaves the kernel's default in place.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CgroupLimits {
     /// The memory limit in bytes. Swap cannot be used to exceed it.
@@ -129,7 +129,8 @@ impl Cgroup {
         self.v2_file("memory.oom.group").is_some()
     }
 
-    /// The path of a cgroup v2 control file; `None` if its controller is not enabled.
+    /// The path of a cgroup v2 control file; `None` if cgroup v2 is not used, or the file's
+    /// controller is not enabled.
     fn v2_file(&self, name: &str) -> Option<PathBuf> {
         self.v2_path.as_ref().map(|directory| directory.join(name)).filter(|path| path.exists())
     }

@@ -1,6 +1,9 @@
 //! Finds the cached environment that has a job's dependencies, or creates it.
 //!
-//! The dependencies of a local project are known only after it was built, since `setup.py` may
+//! A *local project* is a Python project in the job's code. It is installed in the job's own
+//! *overlay*, on top of the cached environment.
+//!
+//! The requirements of a local project are known only after it was built, since `setup.py` may
 //! compute them. So the first cache key ignores the job's code, and each environment records the
 //! requirements of its projects. If the job's projects now have other requirements, these are
 //! hashed into the next key to try.
@@ -45,7 +48,8 @@ struct EnvironmentRecord {
     /// The local projects that the installer selected.
     #[n(0)]
     projects: Vec<LocalProject>,
-    /// The requirements that these projects had when the environment was created.
+    /// The requirements that these projects had when the environment was created, as the text of
+    /// `Overlay::dependencies_fingerprint`.
     #[n(1)]
     requirements: String,
     #[n(2)]
@@ -253,8 +257,8 @@ fn lock_downloads(cache: &Path) -> Result<LockedEntry, PackageFailure> {
     Ok(downloads)
 }
 
-/// Returns a warning if the main installation replaced a preinstalled package, which other packages
-/// were built against.
+/// Returns a warning if the main installation replaced a preinstalled package, because other
+/// packages were built against the replaced version.
 fn replacement_warning(preinstalled: &[String], installed: &[String]) -> Option<String> {
     let replaced_names =
         preinstalled.iter().filter(|name| !installed.contains(name)).map(String::as_str);

@@ -241,8 +241,8 @@ impl Hook {
     /// Runs the hook for the container at `root`. The OCI configuration and state that the hook
     /// reads are written to the directory `oci_bundle`.
     ///
-    /// The hook gets only the variables from its spec, and starts outside the image: otherwise an
-    /// image's `LD_PRELOAD` would run as root (CVE-2025-23266).
+    /// The hook gets only the variables from the CDI spec, and its working directory is outside the
+    /// image: otherwise an image's `LD_PRELOAD` would run as root (CVE-2025-23266).
     pub(super) fn run(&self, oci_bundle: &Path, root: &Path) -> Result<(), ImageFailure> {
         let action = format!("run the CDI hook {}", self.path);
         let oci_version = "1.0.2";
@@ -277,7 +277,7 @@ impl Hook {
 mod tests {
     use super::*;
 
-    /// In the form that `nvidia-ctk cdi generate` writes.
+    /// A spec in the form that `nvidia-ctk cdi generate` writes.
     const SPEC: &str = "---
 cdiVersion: 0.5.0
 kind: nvidia.com/gpu

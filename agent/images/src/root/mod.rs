@@ -84,8 +84,8 @@ pub struct RootFsRequest {
     /// The layers' directories, relative to `store_directory`, the lowest first.
     #[n(1)]
     pub layers: Vec<String>,
-    /// Whether the image is a squashfs: its files belong to the user, and its variables are in
-    /// `/etc/environment`.
+    /// Whether the image is a squashfs. Its files then belong to the job's user, and its variables
+    /// are in `/etc/environment`.
     #[n(2)]
     pub is_squashfs: bool,
     /// The directory to create for the writable layer.
@@ -110,8 +110,8 @@ pub struct RootFsRequest {
     /// one at that path, and otherwise to the directory in the image.
     #[n(9)]
     pub workdir: String,
-    /// The image's `WORKDIR` setting, which takes precedence over a default `workdir`. `None` if
-    /// the job set its working directory explicitly.
+    /// If the job has not set its working directory: the image's `WORKDIR` setting, which then
+    /// takes precedence over `workdir`. Otherwise `None`.
     #[n(10)]
     pub image_workdir_if_default: Option<ImageWorkdir>,
     /// The GPUs of the assignment, if it has any.
@@ -333,16 +333,16 @@ fn build_root(request: &RootFsRequest) -> Result<ContainerRoot, SetupError> {
         request.gpus.as_ref().map(|gpus| gpus.container_edits(&tree, &mut info)).transpose()?;
     let mut device_edits = device_edits.unwrap_or_default();
     gpus::add_devices(&mut device_edits, &request.devices);
-    let gpu_binds = device_edits.open_binds()?;
+    let device_binds = device_edits.open_binds()?;
     let hooks = device_edits.hooks;
     info.env.extend(device_edits.env);
     let system_binds = tree.create_mount_points(system_binds)?;
     let job_binds = tree.create_mount_points(job_binds)?;
-    let gpu_binds = tree.create_mount_points(gpu_binds)?;
+    let device_binds = tree.create_mount_points(device_binds)?;
     let (proc_binds, system_binds) =
         system_binds.into_iter().partition(|(bind, _)| bind.target == Path::new("/proc"));
     tree::attach_binds(system_binds)?;
-    tree::attach_binds(gpu_binds)?;
+    tree::attach_binds(device_binds)?;
     if is_rootless && !hooks.is_empty() {
         namespaces::make_capabilities_ambient()
             .map_err(to_node_error("pass capabilities to the CDI hooks"))?;

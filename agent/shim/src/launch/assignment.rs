@@ -70,7 +70,7 @@ pub struct AssignmentDetails {
     /// How the task's previous attempt ended.
     #[n(18)]
     pub last_exit_cause: Option<ExitCause>,
-    /// The user-visible indexes of the chain's tasks, by each task's position within the job. Tasks
+    /// Maps the positions of the chain's tasks within the job to their user-visible indexes. Tasks
     /// whose index equals their position are omitted.
     #[n(19)]
     #[cbor(default)]
@@ -82,8 +82,8 @@ pub struct AssignmentDetails {
     #[n(21)]
     #[cbor(default)]
     pub gpu_parts: u16,
-    /// The cluster's feature level. Until that level is raised, the agent may be downgraded, so the
-    /// shim records only exit causes that an agent of that level can read.
+    /// The cluster's feature level. The agent may still be downgraded to any version that supports
+    /// this level, so the shim records only exit causes that all those versions can read.
     #[n(22)]
     #[cbor(default)]
     pub feature_level: FeatureLevel,

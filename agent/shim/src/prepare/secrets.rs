@@ -50,8 +50,8 @@ impl Step for PassSecrets {
             })?;
             sandbox.set_variable(&secret.variable, text);
         }
-        // Create the directory for the secret files here: the job's user has no permission to
-        // create it on the node's own tmpfs.
+        // The shim creates the directory for the secret files, since the job's user has no
+        // permission to create it on the node's tmpfs.
         create_directories(&directory.files_dir(), 0o700)?;
         sandbox.account.chown(&directory.files_dir())
     }

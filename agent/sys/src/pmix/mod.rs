@@ -32,7 +32,7 @@ pub enum PmixEvent {
     /// All ranks of this node have entered a PMIx fence (a barrier), with this data for the other
     /// nodes.
     FenceEntered(Vec<u8>, PmixReply),
-    /// A local rank requests the data that the given rank, on another node, has published.
+    /// A local rank requests the data published by a rank of another node, whose number is given.
     DataRequested(u32, PmixReply),
     /// The result of [`PmixLibraryServer::request_data`]: the request's id, and the data unless the
     /// request failed.
@@ -130,27 +130,21 @@ impl PmixLibraryServer {
 
     /// Registers the job's nodes and this node's ranks with the library.
     fn register(&self, namespace: &PmixNamespace) -> Result<(), PmixError> {
-        let Library {
-            map_nodes: encode_node_map,
-            map_ranks: encode_rank_map,
-            register: register_namespace,
-            register_rank,
-            ..
-        } = self.library;
+        let library = &self.library;
         let node_names: Vec<&str> = namespace.nodes.iter().map(|(name, _)| name.as_str()).collect();
         let node_list = to_c_string(&node_names.join(","));
         let rank_list = to_c_string(&format_ranks_by_node(namespace));
         let mut node_map = ptr::null_mut();
         let mut rank_map = ptr::null_mut();
         // SAFETY: the input is a valid C string, and the library allocates the map.
-        let node_map_status = unsafe { encode_node_map(node_list.as_ptr(), &mut node_map) };
+        let node_map_status = unsafe { (library.map_nodes)(node_list.as_ptr(), &mut node_map) };
         // SAFETY: as above.
-        let rank_map_status = unsafe { encode_rank_map(rank_list.as_ptr(), &mut rank_map) };
+        let rank_map_status = unsafe { (library.map_ranks)(rank_list.as_ptr(), &mut rank_map) };
         check_status("PMIx_generate_regex", node_map_status)?;
         check_status("PMIx_generate_ppn", rank_map_status)?;
         let world_size = namespace.nodes.iter().map(|(_, rank_count)| *rank_count).sum();
         let directory = to_c_string(&namespace.ranks_directory());
-        let job_attributes = self.library.build_attributes(&[
+        let job_attributes = library.build_attributes(&[
             (c"pmix.jobid", AttributeValue::Text(&self.namespace_name)),
             (c"pmix.nmap", AttributeValue::Map(node_map)),
             (c"pmix.pmap", AttributeValue::Map(rank_map)),
@@ -166,7 +160,7 @@ impl PmixLibraryServer {
         check_status("PMIx_server_register_nspace", unsafe {
             let name = self.namespace_name.as_ptr();
             let local_rank_count = local_ranks.len() as i32;
-            register_namespace(
+            (library.register)(
                 name,
                 local_rank_count,
                 job_attributes.elements,
@@ -182,7 +176,7 @@ impl PmixLibraryServer {
             check_status("PMIx_server_register_client", unsafe {
                 let process_id = self.process_id(rank);
                 let null = ptr::null_mut();
-                register_rank(&process_id, uid, gid, null, None, null)
+                (library.register_rank)(&process_id, uid, gid, null, None, null)
             })?;
         }
         Ok(())
@@ -203,11 +197,10 @@ impl PmixLibraryServer {
     /// # Errors
     /// If the library call fails.
     pub fn rank_variables(&self, rank: u32) -> Result<Vec<(String, String)>, PmixError> {
-        let get_rank_variables = self.library.variables;
         let mut cursor = ptr::null_mut();
         // SAFETY: the library allocates the list, and terminates it with a null pointer.
         check_status("PMIx_server_setup_fork", unsafe {
-            get_rank_variables(&self.process_id(rank), &mut cursor)
+            (self.library.variables)(&self.process_id(rank), &mut cursor)
         })?;
         let mut variables = Vec::new();
         // SAFETY: the list ends with a null pointer, and each string with a NUL.
@@ -236,9 +229,8 @@ impl PmixLibraryServer {
             emit(PmixEvent::DataReady(context as u64, bytes));
         }
         let context = request_id as *mut c_void;
-        let request_rank_data = self.library.find;
         // SAFETY: the context is an integer, and is never dereferenced.
-        let status = unsafe { request_rank_data(&self.process_id(rank), on_rank_data, context) };
+        let status = unsafe { (self.library.find)(&self.process_id(rank), on_rank_data, context) };
         if status != SUCCESS {
             emit(PmixEvent::DataReady(request_id, None));
         }
@@ -266,18 +258,11 @@ impl Library {
         &self,
         attributes: &[(&CStr, AttributeValue<'_>)],
     ) -> Result<AttributeArray, PmixError> {
-        let Library {
-            list: create_list,
-            add: add_to_list,
-            convert: list_to_array,
-            release: free_list,
-            ..
-        } = *self;
         let mut array = AttributeArray { element_type: 0, len: 0, elements: ptr::null_mut() };
         // SAFETY: the list is created and released here. Each value has the declared type, and is
         // copied.
         unsafe {
-            let list = create_list();
+            let list = (self.list)();
             for (name, value) in attributes {
                 let (data_type, value): (u16, *const c_void) = match value {
                     AttributeValue::Flag(flag) => (TYPE_BOOL, ptr::from_ref(flag).cast()),
@@ -287,11 +272,11 @@ impl Library {
                 };
                 check_status(
                     "PMIx_Info_list_add",
-                    add_to_list(list, name.as_ptr(), value, data_type),
+                    (self.add)(list, name.as_ptr(), value, data_type),
                 )?;
             }
-            let convert_status = list_to_array(list, &mut array);
-            free_list(list);
+            let convert_status = (self.convert)(list, &mut array);
+            (self.release)(list);
             check_status("PMIx_Info_list_convert", convert_status)?;
         }
         Ok(array)
@@ -352,7 +337,7 @@ static CALLBACKS: ServerCallbacks = ServerCallbacks {
 };
 
 fn rank_of(process: *const ProcessId) -> u32 {
-    // SAFETY: the library passes a process that stays valid until the callback returns.
+    // SAFETY: the library passes a pointer that stays valid until the callback returns.
     unsafe { process.as_ref() }.map_or(0, |process| process.rank)
 }
 

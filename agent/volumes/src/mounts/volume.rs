@@ -29,12 +29,12 @@ use yard_core::launch::MountSpec;
 
 /// The limit on mounts stacked on one mount point. Dead clients may leave such stacks behind.
 const STACKED_MOUNTS_MAX: usize = 8;
-/// The name of the mount point in a volume's directory. This name and the next two are stored on
-/// disk, and cannot change.
+/// The mount point in a volume's directory. Its name is stored on disk, and cannot change.
 pub const MOUNT_POINT_DIR: &str = "at";
-/// The subdirectory of a volume's directory that has one file for each consumer.
+/// The subdirectory of a volume's directory that has one file for each consumer. Its name cannot
+/// change.
 pub const CONSUMERS_DIR: &str = "uses";
-/// The file in a volume's directory that holds the volume's spec.
+/// The file in a volume's directory that holds the volume's spec. Its name cannot change.
 pub const SPEC_FILE: &str = "what";
 /// The phrase that describes a volume whose server does not respond.
 pub const PROBLEM_UNRESPONSIVE: &str = "does not answer";
@@ -498,7 +498,8 @@ impl<'a> VolumeDirectory<'a> {
             // Detach lazily, since this process still has its lock file open there.
             umount2(self.base_dir(), MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW)?;
             fs::remove_dir(self.base_dir())?;
-            // A helper that waits for this lock notices the removal, and creates everything again.
+            // A helper that waits for the base directory's lock notices the removal of the lock
+            // file, and creates everything again.
             fs::remove_file(self.base_dir().with_extension("lock"))?;
             let _ = self.base_dir().parent().map(fs::remove_dir);
         }
@@ -537,7 +538,7 @@ impl<'a> VolumeDirectory<'a> {
     }
 
     /// Takes the volume's lock; returns `None` if it is not free within [`FORCED_LOCK_TIMEOUT`].
-    /// Even a forced unmount tries to take it, since without the lock it might remove a mount that
+    /// Even a forced unmount tries to take the lock, since it might otherwise remove a mount that
     /// another helper has just decided to use.
     fn lock_with_timeout(self) -> Option<File> {
         let path = self.directory.join("lock");

@@ -64,8 +64,9 @@ async fn fetch_warnings(session: &Session, job_id: u64) -> Vec<String> {
     lines
 }
 
-/// Extracts the warnings from a job's explanation: from its remarks, and from the lines that `yard`
-/// itself wrote to the failed rank's stderr. Every remark about a volume counts as a warning.
+/// Extracts the warnings from a job's explanation: from its *remarks*, the notes that `yard why`
+/// shows, and from the lines that `yard` itself wrote to the failed rank's stderr. Every remark
+/// about a volume counts as a warning.
 fn extract_warnings(explanation: &v1::Explanation) -> Vec<String> {
     let v1::ClassifiedRemarks { task, failure } = remark::classified(explanation);
     let is_warning = |remark: &&v1::Remark| {

@@ -1,6 +1,6 @@
 //! The idle limit of `yard notebook`, which keeps a forgotten notebook from holding a paid VM.
 //!
-//! The job enforces the limit itself, with `notebook_idle.py`, so it needs no client.
+//! The job enforces the limit itself, with `notebook_idle.py`, so no client has to stay connected.
 
 use crate::args::IdleLimit;
 use yard_common::spec::time::DurationMs;
@@ -71,7 +71,8 @@ mod tests {
     use super::*;
 
     /// Returns two of the script's arguments, joined by a space: the limit in seconds, and the
-    /// nodes on which it applies. `pool_is_managed` has one entry for each pool of the cluster.
+    /// nodes on which it applies. `pool_is_managed` has one entry for each pool in which the job
+    /// may run.
     fn limit_and_scope(flag: Option<&str>, pool_is_managed: &[bool]) -> Option<String> {
         let flag = flag.map(|text| text.parse().unwrap());
         let pool = |is_managed: &bool| v1::Pool {

@@ -6,7 +6,9 @@
 //!
 //! - `what`: the kind of a constraint, a change or a quota scope; or the resource of a quota.
 //! - `LimitPassed`: an exceeded quota.
-//! - `Held`: the job is on hold. `HeldBy`: other jobs (`Holder`s) occupy the nodes.
+//! - `Held`: the job is on hold.
+//! - `HeldBy`: other jobs, each a `Holder`, occupy the nodes.
+//! - `Claimed`: jobs ahead in the queue wait for the same nodes.
 //! - `GroupNumbers`: the request and the node counts of one role of a gang.
 
 use crate::text;

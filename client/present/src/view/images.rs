@@ -51,7 +51,7 @@ pub fn listing(images: &[(String, v1::NodeImage)], now_wall_ms: u64) -> Listing 
     Listing { kind: "Image", columns, rows: images.iter().map(to_row).collect() }
 }
 
-/// A warning for each image of a pool that some of its nodes cannot use.
+/// A warning for each of a pool's images that is unusable on some of the pool's nodes.
 pub fn pool_warnings(pool: &v1::Pool) -> Vec<String> {
     let to_warning = |status: &v1::PoolImageStatus| {
         text::sanitize(&format!(

@@ -81,7 +81,8 @@ pub fn fair_share_listing(fair_shares: &[v1::FairShare]) -> Listing {
         column("AVERAGE").right(),
         column("USAGE/WEIGHT"),
     ];
-    // The current and the average usage are both given in thousandths.
+    // The current and the average usage are given in thousandths of a GPU, with CPUs converted to
+    // GPUs.
     let usage_per_weight = |fair_share: &v1::FairShare| {
         (fair_share.running_milli + fair_share.average_milli).checked_div(fair_share.weight.into())
     };

@@ -27,7 +27,7 @@ pub fn listing(services: &[v1::Service], now_wall_ms: u64) -> Listing {
     Listing { kind: "Service", columns, rows }
 }
 
-/// A warning about the VMs of a service that the cluster has no record of, if there are any.
+/// A warning if the service has found VMs of which the cluster has no record.
 pub fn unknown_vms_warning(service: &v1::Service) -> Option<String> {
     let names = text::sanitize(&service.unknown_machines.join(", "));
     let name = &service.name;

@@ -1,9 +1,9 @@
-//! The entries that followers have acknowledged to this member as their leader.
+//! The log entries that followers have acknowledged while this member was their leader.
 //!
-//! A member that lacks an entry that it has acknowledged was restarted from an older copy of its
-//! data directory. It may have lost a vote as well, so it must not count toward a majority. A reply
-//! that reveals such a loss is withheld from openraft, which would treat the loss as an internal
-//! bug.
+//! If a follower lacks an entry that it has acknowledged, it was restarted from an older copy of
+//! its data directory. It may have lost a vote as well, so it must not count toward a majority. A
+//! reply that reveals such a loss is withheld from openraft, which would treat the loss as an
+//! internal bug.
 
 use crate::storage::{Position, Vote};
 use std::collections::BTreeMap;
@@ -38,7 +38,7 @@ impl Acks {
 
     /// Records that `member` has acknowledged the entries up to `last_position`. Under one leader,
     /// the position only rises. Under another leader it may fall, since that leader may truncate
-    /// the log.
+    /// the follower's log.
     pub(super) fn record(&self, member: MemberId, vote: Vote, last_position: Position) {
         let mut acks = self.lock();
         let new_ack = Ack { vote, last_position };

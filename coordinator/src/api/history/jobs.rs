@@ -36,7 +36,7 @@ impl Api {
             });
         match record_or_absence_reason.await? {
             Ok(record) => Ok(Some(record)),
-            // The history has no trace of the job that the caller may see.
+            // The history has no trace of the job, or the caller may not see it.
             Err(None) => Ok(None),
             Err(Some(AbsenceReason::Evicted)) => {
                 let message = format!(
@@ -119,9 +119,9 @@ impl Api {
         response.warnings = self.history_warnings(backlog_warning.into_iter().chain(loss_warning));
         let page_info = response.page.get_or_insert_default();
 
-        // The state and the database each supply one page. If a source has further jobs, the merged
-        // page must end at the last job that this source supplied, or the next page would skip some
-        // jobs. The merged page also ends after `rows_max` jobs.
+        // The state and the database are two sources that each supply one page. If a source has
+        // further jobs, the merged page must not go beyond that source's page, or the next merged
+        // page would skip some jobs. The merged page also ends after `rows_max` jobs.
         let sort_key = |id: u64| if newest_first { u64::MAX - id } else { id };
         let source_last_ids =
             [page_info.next_key.parse().ok(), archived_jobs.get(rows_max - 1).map(|job| job.id)];

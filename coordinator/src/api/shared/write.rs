@@ -2,7 +2,7 @@
 //! and retries until the outcome is known.
 //!
 //! A `Rejection` is the state machine's error for a command. A `Refusal` is the error of an API
-//! call, and boxes a `Refused`, the decoded form of a gRPC error status.
+//! call.
 
 use super::refusal::Refusal;
 use crate::api::Api;
@@ -138,7 +138,7 @@ impl Api {
                     result = timeout_at(deadline, self.forward_to_leader(leader, &forwarded)) => {
                         result.unwrap_or(TryOutcome::Unknown)
                     }
-                    _ = leadership_changes.wait_for(|updated| updated.has_replaced_leader(leader)) => {
+                    _ = leadership_changes.wait_for(|new| new.has_replaced_leader(leader)) => {
                         TryOutcome::Unknown
                     }
                 },
@@ -240,8 +240,8 @@ fn too_large_error(error: &ProposeError) -> Refusal {
 /// The error for a full disk. A retry succeeds once space has been freed.
 pub(crate) fn disk_full_error(error: &ProposeError) -> Refusal {
     let message = format!("{error}; `yard cluster status` shows on which coordinator");
-    let refused = ErrorStatus::new(Code::ResourceExhausted, ErrorCode::DiskFull, message);
-    refused.retry_after(DISK_FULL_RETRY_AFTER_MS).into()
+    let error_status = ErrorStatus::new(Code::ResourceExhausted, ErrorCode::DiskFull, message);
+    error_status.retry_after(DISK_FULL_RETRY_AFTER_MS).into()
 }
 
 fn is_disk_full(status: &tonic::Status) -> bool {

@@ -1,5 +1,5 @@
-//! An in-memory disk for tests. It loses unflushed writes, those that no sync has made durable, in
-//! a crash, and can fail at any step. A *step* is one operation that modifies or syncs a file or
+//! An in-memory disk for tests. It can fail at any step, and a crash can lose its unflushed writes:
+//! those that no sync has made durable. A *step* is one operation that modifies or syncs a file or
 //! the directory.
 //!
 //! The disk gives only the guarantees that POSIX requires: a file's contents are durable after the

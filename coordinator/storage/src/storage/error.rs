@@ -76,8 +76,8 @@ pub enum StorageError {
 impl StorageError {
     /// Whether the operation failed cleanly because the disk is full, so that no data was lost.
     ///
-    /// This holds only for the operations `create` and `write`, which create or extend a file. If
-    /// any other operation runs out of space, such as an overwrite of existing bytes, the file's
+    /// Only the operations `create` and `write`, which create or extend a file, can fail cleanly.
+    /// If any other operation runs out of space, such as an overwrite of existing bytes, the file's
     /// state is unknown, and this returns `false`.
     #[must_use]
     pub fn is_disk_full(&self) -> bool {

@@ -3,15 +3,15 @@
 //! Each pool gets one round of decisions, in which a machine receives at most one command:
 //!
 //! 1. `scale_in`: drains are finished or cancelled, and machines with a reclaim notice are drained.
-//! 2. `gang_orders`: the machines of a gang that will not be complete are removed.
+//! 2. `gang_orders`: if a gang cannot get all its machines, its unused ones are removed.
 //! 3. `resize`: machines above the maximum are removed.
 //! 4. `repair`: broken machines are rebooted or replaced.
 //! 5. `scale_in`: idle machines are drained.
 //! 6. `orders`: machines are ordered for waiting jobs, and up to the minimum.
 //!
-//! **Invariant:** every deadline is checked with `PoolRound::is_due_or_schedule_round`, which schedules
-//! another round if the deadline is in the future. So [`Decisions::wake_at_ms`] is no later than
-//! the first deadline that could change a decision.
+//! **Invariant:** every deadline is checked with `PoolRound::is_due_or_schedule_round`, which
+//! schedules another round if the deadline is in the future. So [`Decisions::wake_at_ms`] is no
+//! later than the first deadline that could change a decision.
 
 mod gang_orders;
 mod orders;
@@ -132,8 +132,8 @@ struct PoolRound<'a> {
     min_machines: u32,
     /// Whether the pool's own budget is exhausted.
     is_over_budget: bool,
-    /// The jobs whose gangs have healthy machines that wait for the replacement of a failed
-    /// machine.
+    /// The jobs whose gangs wait for the replacement of a failed machine, while their other
+    /// machines are healthy.
     incomplete_gangs: BTreeSet<JobId>,
     demand: &'a Demand,
     /// The nodes of the cluster that serve a directory to other nodes.

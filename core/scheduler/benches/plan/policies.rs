@@ -1,6 +1,6 @@
 //! Measures rounds with every policy enabled: 200 task shapes, 20 workspaces with guarantees, 100
-//! users, racks and blocks, fair share, aging, preemption and a reservation. Prints the median and
-//! the maximum of each measurement.
+//! users, two topology levels (racks, and blocks of racks), fair share, aging, preemption and a
+//! reservation. Prints the median and the maximum of each measurement.
 //!
 //! A *cold* round starts with an empty cache. `fill_cold` measures such a round on an idle cluster,
 //! and `busy_cold` on a full one.

@@ -22,7 +22,8 @@ impl Linter<'_> {
         let is_default_policy = |policy: &QueuePolicy| {
             *policy == QueuePolicy { backfill_depth: policy.backfill_depth, ..QueuePolicy::DEFAULT }
         };
-        // Spares are optional after the first attempt, which gives the job a second task shape.
+        // Spare nodes are optional after the first attempt, which gives the job a second task
+        // shape.
         let has_one_task_shape = |job: &Job| {
             let has_run = job.tasks.iter().any(|(_, status)| status.attempt.0 > 0);
             job.compiled.other_shapes.is_empty()
@@ -38,8 +39,8 @@ impl Linter<'_> {
             })
     }
 
-    /// Checks a plan whose order of jobs depends on policies, taking the placements in the plan's
-    /// own order. That order is not checked here; the simulator checks it.
+    /// Checks the placements in the order in which the plan lists them. This is for rounds in which
+    /// policies decide the order of jobs. That order is not checked here; the simulator checks it.
     pub(super) fn check_in_plan_order(&mut self, result: &RoundResult, pending_jobs: &[JobId]) {
         let view = self.view;
         let placements = &result.plan.placements;

@@ -52,7 +52,7 @@ impl JobInfo {
     }
 }
 
-/// How long the jobs of one size have waited in the queue.
+/// The total time that a set of jobs has waited in the queue.
 #[derive(Debug, Default)]
 struct QueueWaits {
     total_minutes: u64,
@@ -92,7 +92,7 @@ struct Simulation {
 impl Simulation {
     fn new(should_report_caches: bool) -> Simulation {
         let mut script = ScriptRunner::new();
-        // Skip the consistency check of the whole state after each command.
+        // Skip the audit of the whole state after each command.
         script.cluster.should_check_invariants = false;
         for index in 0..NODE_COUNT {
             script.run(&format!("join n{index} cpus=64 gpus=h100:8"));

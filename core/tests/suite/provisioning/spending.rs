@@ -10,7 +10,7 @@ const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
 /// The cost of one machine of the test's shape for one minute, in millionths of the currency.
 const MICROS_PER_MINUTE: u64 = 60_000;
-/// The earliest day in the cost table, so that the rows since this day are all rows.
+/// With this day, `rows_since` returns all rows of the cost table.
 const EARLIEST_DAY: u32 = UNDATED_DAY;
 
 /// The minutes of machine time in each row of the cost table, formatted as `pool/workspace
@@ -105,8 +105,8 @@ fn a_workspace_pays_for_the_boot_and_the_idle_time_that_it_causes() {
     let allocation = cloud.start_job(node);
     cloud.cluster.advance_time(20 * MINUTE_MS);
     cloud.finish_job(node, allocation);
-    // The workspace pays for the pool's idle timeout of 10 minutes. Further idle time is charged to
-    // the pool.
+    // The workspace pays for the first 10 idle minutes, which is the pool's idle timeout. Further
+    // idle time is charged to the pool.
     cloud.cluster.advance_time(10 * MINUTE_MS);
     cloud.cluster.advance_time(7 * MINUTE_MS);
     assert_eq!(cost_rows(&cloud), ["gpu/ 7=0+7+0", "gpu/default 33=20+10+3"]);

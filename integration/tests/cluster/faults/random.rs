@@ -36,29 +36,30 @@ enum FaultEvent {
 }
 
 /// The fault events in order, each with its time in milliseconds from the start. Two faults
-/// sometimes overlap, which can take down a majority. Every fault ends within the schedule.
+/// sometimes overlap, which can take down a majority. The schedule includes the end of every fault,
+/// even if that is after `duration_ms`.
 fn fault_schedule(seed: u64, duration_ms: u64) -> Vec<(u64, FaultEvent)> {
     let mut rng = SeededRng::new(seed, "faults");
     let mut schedule = Vec::new();
     let mut at_ms = 300;
     while at_ms < duration_ms {
-        let member = rng.choose(&COORDINATOR_IDS).expect("there are coordinators");
+        let coordinator = rng.choose(&COORDINATOR_IDS).expect("there are coordinators");
         let end_at_ms = at_ms + rng.in_range(100, 2_000);
-        let link = links_of(member)[rng.in_range(0, 4) as usize];
-        let links = if rng.in_range(0, 2) == 0 { links_of(member) } else { vec![link] };
+        let link = links_of(coordinator)[rng.in_range(0, 4) as usize];
+        let links = if rng.in_range(0, 2) == 0 { links_of(coordinator) } else { vec![link] };
         let link_state = match rng.in_range(0, 4) {
             0 => LinkState::slow(rng.in_range(1, 40), rng.in_range(1, 60)),
             1 => LinkState::with_mode(LinkMode::Buffer),
             2 => LinkState::with_mode(LinkMode::Discard),
             _ => LinkState::with_mode(LinkMode::StopReading),
         };
-        let victim = (rng.in_range(0, 2) == 0).then_some(member);
+        let victim = (rng.in_range(0, 2) == 0).then_some(coordinator);
         match rng.in_range(0, 10) {
             0..3 => schedule
                 .extend([(at_ms, FaultEvent::Kill(victim)), (end_at_ms, FaultEvent::RestartAll)]),
             3..5 => schedule.extend([
-                (at_ms, FaultEvent::Freeze(member)),
-                (end_at_ms, FaultEvent::Thaw(member)),
+                (at_ms, FaultEvent::Freeze(coordinator)),
+                (end_at_ms, FaultEvent::Thaw(coordinator)),
             ]),
             5..8 => {
                 schedule.push((at_ms, FaultEvent::SetLinks(links.clone(), link_state)));
@@ -112,7 +113,7 @@ fn random_faults_lose_no_acknowledged_write() {
     let load = ClientLoad::start(&cluster, seed);
     load.await_more_answers(ANSWERS_WITHOUT_FAULTS_MIN);
     let answer_count_before = load.answered_count();
-    let mut killed_members = Vec::new();
+    let mut killed_coordinators = Vec::new();
     // The schedule is repeated if needed, because a busy machine answers too few calls in one pass.
     for _ in (0..SCHEDULE_PASSES_MAX)
         .take_while(|_| load.answered_count() - answer_count_before < ANSWERS_DURING_FAULTS_MIN)
@@ -122,7 +123,7 @@ fn random_faults_lose_no_acknowledged_write() {
             let due_at = started_at + Duration::from_millis(at_ms);
             std::thread::sleep(due_at.saturating_duration_since(Instant::now()));
             println!("at {} ms: {fault:?}", load.now_ms());
-            apply_fault_event(&mut cluster, &mut killed_members, fault);
+            apply_fault_event(&mut cluster, &mut killed_coordinators, fault);
         }
     }
     let answered_during_faults = load.answered_count() - answer_count_before;
@@ -145,23 +146,25 @@ fn random_faults_lose_no_acknowledged_write() {
     load.stop_and_check(&cluster, HISTORY_REQUIREMENTS);
 }
 
-fn apply_fault_event(cluster: &mut Trio, killed_members: &mut Vec<u8>, event: FaultEvent) {
+fn apply_fault_event(cluster: &mut Trio, killed_coordinators: &mut Vec<u8>, event: FaultEvent) {
     match event {
         FaultEvent::Kill(victim) => {
             let victim = victim.or_else(|| cluster.current_leader());
-            if let Some(member) = victim.filter(|member| !killed_members.contains(member)) {
-                cluster.kill(member);
-                killed_members.push(member);
+            if let Some(coordinator) =
+                victim.filter(|coordinator| !killed_coordinators.contains(coordinator))
+            {
+                cluster.kill(coordinator);
+                killed_coordinators.push(coordinator);
             }
         }
         FaultEvent::RestartAll => {
-            killed_members.drain(..).for_each(|member| cluster.restart(member))
+            killed_coordinators.drain(..).for_each(|coordinator| cluster.restart(coordinator))
         }
-        FaultEvent::Freeze(member) if !killed_members.contains(&member) => {
-            cluster.process(member).freeze()
+        FaultEvent::Freeze(coordinator) if !killed_coordinators.contains(&coordinator) => {
+            cluster.process(coordinator).freeze()
         }
-        FaultEvent::Thaw(member) if !killed_members.contains(&member) => {
-            cluster.process(member).thaw()
+        FaultEvent::Thaw(coordinator) if !killed_coordinators.contains(&coordinator) => {
+            cluster.process(coordinator).thaw()
         }
         FaultEvent::Freeze(_) | FaultEvent::Thaw(_) => {}
         FaultEvent::SetLinks(links, link_state) => {

@@ -41,6 +41,7 @@ fn followed_lines_arrive_exactly_once_while_agents_and_leaders_are_killed() {
 #[test]
 fn the_next_attempt_is_announced_and_followed() {
     let cluster = Cluster::start(1);
+    // The first attempt fails, and the second waits until the test opens this gate.
     let gate = Gate::new(&cluster, "second");
     let script = format!(
         "echo out $YARD_ATTEMPT; echo err $YARD_ATTEMPT >&2; [ $YARD_ATTEMPT = 2 ] || exit 3; {}",
@@ -69,7 +70,8 @@ fn the_next_attempt_is_announced_and_followed() {
 fn logs_support_timestamps_since_and_raw() {
     let cluster = Cluster::start(1);
     let gate = Gate::new(&cluster, "later");
-    // Make the gate's script print a second line between its wait and its exit.
+    // The gate's script waits until the test opens the gate, and then exits. Make it print a second
+    // line in between.
     let wait_then_print = gate.script().replace("exit $(cat", "echo new; exit $(cat");
     let script = format!(r"printf '\033]0;old\007\n'; {wait_then_print}");
     let job = cluster.submit(&["--", "bash", "-c", &script]).to_string();

@@ -9,7 +9,7 @@ use std::path::Path;
 
 const ITEM_BYTES_MAX: u64 = 1 << 20;
 
-/// Receives each item.
+/// A callback that receives each item as JSON text.
 type ItemSink<'a> = dyn FnMut(&str) -> io::Result<()> + 'a;
 
 /// Passes each item of `source` to `on_item`. Files in the job's own `output_dir` are not items.

@@ -16,7 +16,7 @@ pub(super) static KIND: VolumeDriver = VolumeDriver {
         // Empty, since each volume selects its own program.
         program: "",
         package: "",
-        // The client depends on no other program or file.
+        // No other program or file is required.
         dependency_alternatives: &[],
         supports_writes: true,
         stays_in_foreground: true,
