@@ -97,7 +97,8 @@ fn kill_untracked(
         let untracked_pids = if cgroups.is_available() {
             cgroups.pids()
         } else {
-            // Any process can forge the environment marker, so it is used only without cgroups.
+            // Any process can forge its environment, so ranks are identified by that only if there
+            // are no cgroups.
             marked_ranks_and_their_shims(data_dir)
         };
         if untracked_pids.is_empty() {
@@ -146,9 +147,9 @@ fn list_assignments(data_dir: &Path) -> Result<Vec<(AssignmentId, PathBuf)>, Kil
     Ok(shim_dirs.collect())
 }
 
-/// Removes the lease file. It also records the node's maintenance window, which keeps the node from
-/// being marked `Lost` while ranks run without an agent. With all ranks killed, the next agent may
-/// end that window.
+/// Removes the lease file. That file also records the node's maintenance window, which keeps the
+/// node from being marked `Lost` while ranks run without an agent. All ranks are dead now, so the
+/// next agent need not keep the window open.
 fn remove_lease_file(data_dir: &Path) -> Result<(), KillAllError> {
     let lease_path = Paths::new(data_dir).lease_file();
     match std::fs::remove_file(&lease_path) {
@@ -203,7 +204,8 @@ impl RemainingAssignment {
         if self.orphans.is_none() {
             self.orphans = load_orphans(self.id, &self.shim_dir);
         }
-        // A shim that could not read its input started nothing.
+        // `None` means that the shim's input is unreadable, so the shim cannot have started
+        // anything.
         self.orphans.as_mut().is_none_or(Orphans::kill_remaining)
     }
 }

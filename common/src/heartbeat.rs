@@ -41,8 +41,8 @@ pub fn clamp_interval_ms(interval_ms: u64, lease_ms: u64) -> u64 {
 }
 
 /// How much longer the failure detector waits for a node's heartbeat than it would with the
-/// shortest interval. With this addition, it suspects any node of having failed after two of that
-/// node's intervals without a heartbeat.
+/// shortest interval. With this addition, a node becomes suspect once it has sent no heartbeat for
+/// two of its own intervals.
 #[must_use]
 pub fn extra_detection_delay_ms(interval_ms: u64, lease_ms: u64) -> u64 {
     2 * (clamp_interval_ms(interval_ms, lease_ms) - INTERVAL_MS_MIN)

@@ -1,4 +1,4 @@
-//! Every decision of Trainyard, as pure functions over plain data.
+//! The decisions of Trainyard, as pure functions over plain data.
 //!
 //! No clock, no randomness, no I/O, no threads: same inputs, same outputs, byte for byte. Times
 //! come in as milliseconds; actions are returned as plain values.

@@ -3,6 +3,8 @@
 //!
 //! The leader sends each node its *terms*: the arbiter set, and the leases for which the node must
 //! promise not to vouch.
+//!
+//! A *machine* is the simulated host of a node. Its index equals the node's id.
 
 use crate::message::{Message, Party};
 use crate::world::World;
@@ -11,8 +13,8 @@ use yard_common::id::NodeId;
 use yard_core::lease::{ArbiterPoll, ArbiterTerms, VouchQuery};
 
 impl World {
-    /// The terms that a leader must send to a machine. `None` if the machine has already
-    /// acknowledged them, has no session, or does not support arbiters.
+    /// The terms that a leader must send to a node. `None` if the node has already acknowledged
+    /// them, has no control stream to this leader, or does not support arbiters.
     pub fn terms_to_send(
         &mut self,
         member_index: usize,

@@ -6,7 +6,8 @@
 //! failed leader's uncommitted entries are later committed or truncated, a deposed leader keeps
 //! running, and a member loses its unflushed writes.
 //!
-//! `member_index`, `follower_index` and the like are indexes into [`World::members`].
+//! An index that is named after a party, such as `member_index` or `follower_index`, is an index
+//! into [`World::members`]. The others, such as `commit_index` and `match_index`, are log indexes.
 
 use crate::clock::US_PER_MS;
 use crate::leader::Leadership;
@@ -156,7 +157,8 @@ impl World {
         self.start_flush(member_index, PendingWrite::Vote { vote, reply: None });
     }
 
-    /// Starts a flush of the member's disk. `on_disk_flushed` gets `write` when it has finished.
+    /// Starts a flush of the member's disk. When the flush has finished, `on_disk_flushed` is
+    /// called with `write`.
     pub fn start_flush(&mut self, member_index: usize, write: PendingWrite) {
         let flush_duration_us =
             self.rng.log_uniform(200, 6_000) * self.members[member_index].disk_slowdown_factor;
@@ -220,8 +222,8 @@ impl World {
         }
     }
 
-    /// Acknowledges entries to the leader: up to `index`, but only those that match and are
-    /// durable.
+    /// Acknowledges entries to the leader: up to `index`, but only those that are durable and known
+    /// to match the leader's log.
     fn acknowledge_entries(&mut self, member_index: usize, index: u64) {
         let member = &self.members[member_index];
         // A follower can apply committed entries before its own disk has them, so `index` may be
@@ -377,14 +379,14 @@ impl World {
         &mut self,
         member_index: usize,
         commands: Vec<(Envelope, Command)>,
-        new_voters: Option<VoterSets>,
+        voter_sets: Option<VoterSets>,
     ) -> u64 {
         let Role::Leader(leadership) = &self.members[member_index].role else {
             unreachable!("only leaders append")
         };
         let leader_id = leadership.id;
-        // A deposed leader's timestamps are not checked: it commits none, and forwards only old
-        // ones.
+        // The invariants check only the timestamps that the newest leader assigns. A deposed leader
+        // commits none of its own, and forwarded commands keep their old ones.
         let is_deposed = self
             .members
             .iter()
@@ -398,10 +400,10 @@ impl World {
         let member = &mut self.members[member_index];
         let index = member.disk.last_position().index + 1;
         let membership_id = MembershipId(LogIndex(index));
-        let membership = new_voters.map(|(voters, next_voters)| Membership {
+        let membership = voter_sets.map(|(voters, new_voters)| Membership {
             id: membership_id,
             voters,
-            new_voters: next_voters,
+            new_voters,
         });
         let position = LogPosition { leader: leader_id, index };
         let changes_membership = membership.is_some();
@@ -658,14 +660,14 @@ impl World {
                 self.advance_replacement(member_index, &membership)
             }
         };
-        if let Some((voters, next_voters)) = voter_sets {
+        if let Some((voters, new_voters)) = voter_sets {
             let set_voters = ClusterCommand::SetVoters {
                 voters: voters.clone(),
-                new_voters: next_voters.clone(),
+                new_voters: new_voters.clone(),
             };
             let envelope = self.build_envelope(member_index, leader_id, Actor::Leader, None);
             let command = Command::Cluster(set_voters);
-            self.append_entry(member_index, vec![(envelope, command)], Some((voters, next_voters)));
+            self.append_entry(member_index, vec![(envelope, command)], Some((voters, new_voters)));
         }
     }
 
@@ -676,26 +678,26 @@ impl World {
         member_index: usize,
         membership: &Membership,
     ) -> Option<VoterSets> {
-        let (new_member, old_member) = self.pending_member_change?;
-        let new_id = self.members[new_member].id;
-        let old_id = old_member.map(|old_member| self.members[old_member].id);
+        let (new_member_index, old_member_index) = self.pending_member_change?;
+        let new_id = self.members[new_member_index].id;
+        let old_id = old_member_index.map(|old_member_index| self.members[old_member_index].id);
         if membership.is_voter(new_id) && old_id.is_none_or(|old_id| !membership.is_voter(old_id)) {
             self.pending_member_change = None;
-            let Some(old_member) = old_member else {
+            let Some(old_member_index) = old_member_index else {
                 self.record_coverage("cluster grew");
                 return None;
             };
-            self.stop_member(old_member, StopCause::Crash);
-            self.members[old_member].is_in_cluster = false;
+            self.stop_member(old_member_index, StopCause::Crash);
+            self.members[old_member_index].is_in_cluster = false;
             self.record_coverage("coordinator replaced");
             return None;
         }
         let member = &self.members[member_index];
         let Role::Leader(leadership) = &member.role else { return None };
-        let is_caught_up = leadership.follower_progress[new_member].match_index
+        let is_caught_up = leadership.follower_progress[new_member_index].match_index
             + CATCH_UP_LAG_ENTRIES
             > member.commit_index;
-        if !is_caught_up || old_member == Some(member_index) {
+        if !is_caught_up || old_member_index == Some(member_index) {
             return None;
         }
         let mut new_voters = membership.voters.clone();

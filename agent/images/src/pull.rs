@@ -1,5 +1,9 @@
 //! Pulls an image: resolves its reference to a digest, and then fetches its layers and its
 //! documents (indexes, manifest and configuration).
+//!
+//! A *reader* is the helper process that accesses a registry or an image file. A *peer* is another
+//! node of the gang. A *record* stores the image that a reference resolved to on this node. It is
+//! also a *grant*: it shows that the registry gave one party, the *grantee*, access to that image.
 
 use crate::layer::{self, FetchState, PullProgress};
 use crate::limits::IMAGE_DOCUMENT_BYTES_MAX;
@@ -39,8 +43,8 @@ pub struct ImagePull<'a> {
     pub(crate) progress: Arc<PullProgress>,
     /// For an image file: its size, inode and timestamps, by which changes are detected.
     file_fingerprint: String,
-    /// For a squashfs file: keeps the shared state with the file's digest alive, so that concurrent
-    /// pulls need not hash the file again before the digest is recorded.
+    /// For a squashfs file: the file's digest, which concurrent pulls share. Holding it spares them
+    /// from hashing the file again before the digest is recorded.
     file_hash_state: Option<Arc<FetchState>>,
     /// Whether peers must be bypassed: they are waiting for this node to resolve the image, so they
     /// have nothing to serve yet.
@@ -80,9 +84,8 @@ impl ImageManager {
 }
 
 impl<'a> ImagePull<'a> {
-    /// The grantees whose access to an image applies to all jobs: anonymous pulls (the empty name),
-    /// and the cluster's credentials. A grantee is the party to which a registry granted access, as
-    /// image records name it.
+    /// The grantees whose access to an image applies to all jobs: the anonymous requester (the
+    /// empty name), and the cluster's credentials.
     pub const SHARED_GRANTEE_NAMES: [&'static str; 2] = ["", "cluster"];
 
     /// Prepares a pull; nothing is fetched yet.
@@ -160,6 +163,7 @@ impl<'a> ImagePull<'a> {
             .clone()
     }
 
+    /// Sends a request to the reader, and returns the reply as text.
     async fn request_text(&self, request: &ReaderRequest) -> Result<String, ImageFailure> {
         let bytes = self
             .source
@@ -185,7 +189,7 @@ impl<'a> ImagePull<'a> {
     }
 
     /// The digest for a later attempt of a job whose previous attempt ran `previous_digest`. The
-    /// access that the registry granted then remains valid, so the registry is contacted only if
+    /// previous attempt's access to the image remains valid, so the registry is contacted only if
     /// the node lacks the image.
     pub async fn resolve_for_later_attempt(
         &mut self,
@@ -219,8 +223,8 @@ impl<'a> ImagePull<'a> {
         Ok(previous_digest)
     }
 
-    /// Prepares to fetch the digest of a previous attempt. If the image is cached, the registry
-    /// does not confirm the access, so no grant is recorded for other jobs.
+    /// Prepares to fetch the image that a previous attempt ran. If the image is cached, the
+    /// registry does not confirm the access, so no grant is recorded for other jobs.
     pub async fn reuse_previous_digest(&mut self, digest: Digest) {
         self.is_access_unconfirmed = self.is_cached(digest).await;
         self.pin_digest_if_tag_moved(digest);
@@ -341,8 +345,8 @@ impl<'a> ImagePull<'a> {
         Ok(digest)
     }
 
-    /// The digest of a fully cached image that the registry last granted to this requester, or to
-    /// credentials that all jobs may use.
+    /// The digest of a fully cached image for this reference, to which the registry has granted
+    /// access: either to this requester, or to credentials that all jobs may use.
     async fn previously_granted_digest(
         &self,
         registry_image: &RegistryImage,
@@ -389,7 +393,7 @@ impl<'a> ImagePull<'a> {
         }
         match file.format {
             Format::Squashfs => {
-                // The tasks of an array start concurrently, and the file is hashed only once.
+                // Hash the file only once for all tasks of an array, which start concurrently.
                 let hash_key = format!(
                     "{} {} {}",
                     self.source.cache_scope(),
@@ -545,11 +549,11 @@ impl<'a> ImagePull<'a> {
         let store = images.store.clone();
         run_blocking(move || {
             let entry = store.lock_entry(&key)?;
-            let keeps_old_blob = false;
-            entry.clear(keeps_old_blob)?;
+            let should_keep_old_blob = false;
+            entry.clear(should_keep_old_blob)?;
             entry.open_blob()?.write_all(&bytes)?;
-            let keeps_new_blob = true;
-            Ok(entry.mark_complete(None, keeps_new_blob).map(|()| bytes)?)
+            let should_keep_new_blob = true;
+            Ok(entry.mark_complete(None, should_keep_new_blob).map(|()| bytes)?)
         })
         .await
     }
@@ -614,8 +618,8 @@ impl<'a> ImagePull<'a> {
         let fetch_state_of =
             |blob: &Blob| source.images().fetch_states.get_or_create(&key_of(blob));
         let fetch_states: Vec<_> = blobs.iter().map(fetch_state_of).collect();
-        // An archive does not list the sizes of its layers. The archive's own size, the first field
-        // of `file_fingerprint`, is a close estimate of their sum.
+        // A `docker save` archive does not list the sizes of its layers. The archive's own size,
+        // the first field of `file_fingerprint`, is a close estimate of their sum.
         let file_size = self.file_fingerprint.split(' ').next().and_then(|size| size.parse().ok());
         let cached_bytes = total_bytes.saturating_sub(sum_sizes(&blobs));
         self.progress.start_tracking(
@@ -665,7 +669,7 @@ impl<'a> ImagePull<'a> {
             .as_ref()
             .map(|identity| (identity.uid, identity.gid))
             .unzip();
-        let keeps_blob = false;
+        let should_keep_blob = false;
         let prepare = move || {
             // Check under the lock before clearing the entry: running jobs may have it mounted.
             let entry = store.lock_entry(&entry_key)?;
@@ -673,14 +677,14 @@ impl<'a> ImagePull<'a> {
                 return Ok(None);
             }
             let unpack_directory =
-                entry.clear(keeps_blob).and_then(|()| entry.create_unpack_directory())?;
+                entry.clear(should_keep_blob).and_then(|()| entry.create_unpack_directory())?;
             std::os::unix::fs::chown(&unpack_directory, uid, gid)?;
             Ok(Some((entry, unpack_directory)))
         };
         if let Some((entry, unpack_directory)) = run_blocking(prepare).await? {
             let unpack_result = self.unsquash_into(file, &unpack_directory).await;
             let finish = move || match unpack_result {
-                Ok(()) => Ok(entry.mark_complete(Some(&unpack_directory), keeps_blob)?),
+                Ok(()) => Ok(entry.mark_complete(Some(&unpack_directory), should_keep_blob)?),
                 Err(failure) => {
                     entry.discard();
                     Err(failure)
@@ -768,9 +772,9 @@ mod tests {
         ] {
             let entry = source.images().store.lock_entry(&source.cache_key(role, digest)).unwrap();
             entry.open_blob().unwrap().write_all(content.to_string().as_bytes()).unwrap();
-            let keeps_blob = true;
+            let should_keep_blob = true;
             entry
-                .mark_complete(Some(&entry.create_unpack_directory().unwrap()), keeps_blob)
+                .mark_complete(Some(&entry.create_unpack_directory().unwrap()), should_keep_blob)
                 .unwrap();
         }
     }

@@ -2,10 +2,10 @@
 //! starts, saved before the assignment is reported as reaped, and released afterwards.
 //!
 //! Stages are slow, so a separate Tokio task, the staging task, runs them. During a fetch, the
-//! assignment has no shim process, only a placeholder handle that buffers the shim's commands. So a
-//! stop or a kill has no process to signal. Rank exits are reported immediately; consumers of the
-//! saved data wait for `Reaped`. None of this state is persisted: the shims replay their events to
-//! the next agent.
+//! assignment has no shim process, only a placeholder handle that buffers the commands for the
+//! shim. So a stop or a kill has no process to signal. Rank exits are reported immediately; code
+//! that needs the saved data waits for the event `Reaped`. None of this state is persisted: the
+//! shims replay their events to the next agent.
 
 use super::event_loop::EventLoop;
 use super::health_checks::StartFailure;
@@ -77,7 +77,7 @@ impl StagingState {
         was_fetching
     }
 
-    /// Forgets a released assignment.
+    /// Forgets an assignment that is being removed from the node.
     pub(super) fn forget(&mut self, id: AssignmentId) {
         self.unsaved.remove(&id);
         self.saving.remove(&id);

@@ -90,7 +90,7 @@ pub fn block_addresses(cgroup: BorrowedFd<'_>, addresses: &[IpAddr]) -> io::Resu
 mod tests {
     use super::*;
 
-    /// Whether the interpreted programs allow an address and port.
+    /// Whether the programs for `blocklist` allow an address and port. Runs them in an interpreter.
     fn is_reachable(blocklist: &[IpAddr], address: &str, port: u16) -> bool {
         let address: IpAddr = address.parse().unwrap();
         let word_index = |offset: i16| offset as usize / 4;

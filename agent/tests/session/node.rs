@@ -23,7 +23,7 @@ use yard_runtime::identity::Token;
 const TEST_YARD_EXECUTABLE: &str = env!("CARGO_BIN_EXE_yard-agent-host");
 pub(crate) const NODE_NAME: &str = "n1";
 pub(crate) const JOB_ID: u64 = 812;
-/// The allocation number of a test's first job. It also serves as that job's task index. So the
+/// The allocation id of a test's first job. It also serves as that job's task index. So the
 /// assignment's directories are named `57-0` (`ALLOCATION-GROUP`), and its logs are in
 /// `logs/812/57.1` (`logs/JOB/TASK.ATTEMPT`).
 pub(crate) const ALLOCATION: u64 = 57;

@@ -118,8 +118,8 @@ impl State {
         let Some(cordon) = node.cordon_details.as_ref().filter(|_| node.is_cordoned) else {
             return;
         };
-        // Only a check that has just completed can lift the cordon. Its sequence number must be
-        // that of the latest request, and the cordon's check must be due.
+        // Only a check that has just completed can lift the cordon. Its number must be that of the
+        // latest request, and the cordon's check must be due.
         let is_due = cordon.check_at_ms <= context.now_ms;
         let has_just_completed = node.inventory.completed_health_check_number
             == node.requested_health_check_number

@@ -142,8 +142,8 @@ impl State {
         let is_failing =
             |node: &Node| node.failure_streak_times_ms.is_some_and(has_failed_recently);
         if has_enough_failures && !self.is_widespread(failure.node, is_failing) {
-            let reason = cordon::jobs_failed_only_here_key(&jobs, failure.cause);
-            self.cordon_node(context, failure.node, reason);
+            let reason_key = cordon::jobs_failed_only_here_key(&jobs, failure.cause);
+            self.cordon_node(context, failure.node, reason_key);
         }
     }
 
@@ -190,8 +190,8 @@ impl State {
         };
         if loss_count >= NODE_LOSSES_MAX && !self.is_widespread(id, was_lost_recently) {
             let window_minutes = NODE_FAILURE_WINDOW_MS / 60_000;
-            let reason = cordon::lost_repeatedly_key(loss_count, window_minutes);
-            self.cordon_node(context, id, reason);
+            let reason_key = cordon::lost_repeatedly_key(loss_count, window_minutes);
+            self.cordon_node(context, id, reason_key);
         }
     }
 
@@ -216,13 +216,13 @@ impl State {
         let addresses: [Box<str>; 2] =
             [inventory.address.as_str().into(), old_inventory.address.as_str().into()];
         let [new_address, old_address] = &addresses;
-        let reason = cordon::cloned_identity_key(new_address, old_address);
-        self.cordon_node(context, id, reason.clone());
+        let reason_key = cordon::cloned_identity_key(new_address, old_address);
+        self.cordon_node(context, id, reason_key.clone());
         // Even if the node was already cordoned for another reason, show the cloning as the reason,
         // and postpone the health check: the cordon must last as long as the two machines keep
         // alternating.
         if let Some(cordon) = &mut self.nodes[id].cordon_details {
-            cordon.reason_key = reason.into();
+            cordon.reason_key = reason_key.into();
             cordon.duplicate_addresses = Some(addresses);
         }
         self.schedule_cordon_health_check(context, id);
@@ -269,7 +269,8 @@ impl State {
         };
         let is_self_reported = is_reported_by_node(self.feature_level, cause)
             && self.nodes[id].has_reported_or_may_report_disk_pressure(now_ms);
-        // Mutant: a misspelled program name counts against the nodes that were to run it.
+        // The mutant also counts users' errors, such as a misspelled program name, against the
+        // node.
         if (!blames_node || is_self_reported) && !mutant!("user_error_blames_node") {
             return;
         }
@@ -281,8 +282,8 @@ impl State {
             return;
         }
         let jobs: Vec<JobId> = node.recent_faults.iter().map(|(job, _)| *job).collect();
-        let reason = cordon::jobs_failed_key(&jobs, cause);
-        self.cordon_node(context, id, reason);
+        let reason_key = cordon::jobs_failed_key(&jobs, cause);
+        self.cordon_node(context, id, reason_key);
     }
 
     /// Cordons a node until it passes a health check. Does nothing if it is already cordoned.
@@ -350,8 +351,8 @@ fn is_reported_by_node(feature_level: FeatureLevel, cause: ExitCause) -> bool {
 }
 
 /// Whether the cause could be the fault of either the node or the job, so that only a success
-/// elsewhere can decide. Neither is at fault if an agent or a node was stopped, and losses are
-/// counted separately.
+/// elsewhere can decide. This excludes the stop of an agent or a node, which is the fault of
+/// neither, and the loss of a node, which `record_node_loss` counts.
 fn is_fault_ambiguous(cause: ExitCause) -> bool {
     cause.fault() == Fault::User || matches!(cause, ExitCause::PrepareFailed(_))
 }

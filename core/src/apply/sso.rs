@@ -1,11 +1,12 @@
 //! Single sign-on: maps an account of the identity provider to a user of the cluster.
 //!
 //! An account is identified by its OpenID Connect issuer and subject. A `subject` in this file
-//! holds both, separated by a space.
+//! holds both, separated by a space. A *link token* is a single-use token that an admin creates for
+//! a user: it links that user to the account that signs in with it.
 //!
 //! **Invariants.** The portal can act only as users that it created or that an admin has linked,
 //! and cannot grant the admin role of the cluster. An existing user is linked only by issuer and
-//! subject, or by a single-use token, and never by a name that the identity provider supplies
+//! subject, or by a link token, and never by a name that the identity provider supplies
 //! (docs/adr/0083).
 
 use super::Context;
@@ -25,8 +26,6 @@ impl State {
     #[must_use]
     pub fn sso_issuer(&self) -> Option<&str> {
         let (_, portal) = self.portal()?;
-        // A portal reports its issuer in `driver`, the field in which a provider service reports
-        // its cloud driver.
         let issuer = portal.active_instance.as_ref()?.driver_or_issuer.trim_end_matches('/');
         (!issuer.is_empty()).then_some(issuer)
     }

@@ -61,6 +61,7 @@ impl State {
         let wall_elapsed_ms = elapsed_ms(self.clock.wall_ms, previous_stamp.wall_ms);
         let shift_ms =
             wall_elapsed_ms - elapsed_ms(self.clock.cluster_ms, previous_stamp.cluster_ms);
+        // The feature level `NODE_FAULTS` also introduced this realignment.
         if self.feature_level < feature::NODE_FAULTS
             || shift_ms.unsigned_abs() < u128::from(CLOCK_SHIFT_MIN_MS)
             || mutant!("wall_clock_jump_ignored")
@@ -201,7 +202,8 @@ impl State {
         }
     }
 
-    /// Abandons the assignments of `tolerant` jobs on a node that has stayed `Lost` for too long.
+    /// Stops waiting for the assignments of `tolerant` jobs on a node that has stayed `Lost` for
+    /// too long.
     fn on_tolerant_isolation_timer(&mut self, context: &mut Context, id: NodeId) {
         let is_lost = self.nodes.get(id).is_some_and(|node| node.state == NodeState::Lost);
         if is_lost {

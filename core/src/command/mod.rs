@@ -62,7 +62,8 @@ pub struct Envelope {
 /// The originator of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum Actor {
-    /// The leader itself, which proposes plans, ticks and changes in the liveness of nodes.
+    /// The leader itself. Its commands include plans, clock ticks, and changes in the liveness of
+    /// nodes.
     #[n(0)]
     Leader,
     /// A user, or a service.

@@ -294,8 +294,8 @@ fn counters_with_limits(counts: RetryCounts, policy: &RetryPolicy) -> Vec<(u16, 
 }
 
 proptest! {
-    /// No sequence of causes exceeds a budget, each retry is charged to at most one budget, and the
-    /// backoff of each budget rises from the minimum to the maximum.
+    /// No sequence of causes exceeds a budget, and each retry is charged to at most one budget. The
+    /// backoff of each budget stays between the minimum and the maximum, and never shrinks.
     #[test]
     fn budgets_are_never_exceeded_and_backoffs_never_shrink(
         policy in any_policy(),

@@ -47,8 +47,8 @@ pub struct Job {
     /// The id of the submit request that created the job.
     #[n(7)]
     pub request_id: RequestId,
-    /// Incremented by each change, so that a request to replace the job can detect a concurrent
-    /// change.
+    /// Incremented by each change of the job's definition, so that a request to replace the job can
+    /// detect a concurrent change.
     #[n(8)]
     pub revision: u32,
     /// When the job was submitted.
@@ -78,8 +78,9 @@ pub struct Job {
     /// The nodes on which attempts have failed.
     #[n(17)]
     pub failures_by_node: Option<FailuresByNode>,
-    /// The bytes that count against the owner's quota until the job finishes. `None` for a job that
-    /// was submitted while the feature level was below `feature::USER_QUOTAS`.
+    /// The memory that counts against the owner's quota until the job finishes: its own, and that
+    /// of the jobs that it depends on. `None` for a job that was submitted while the feature level
+    /// was below `feature::USER_QUOTAS`.
     #[n(18)]
     pub quota_bytes: Option<u64>,
     /// The last checkpoint of each task that has reported one.
@@ -133,7 +134,7 @@ pub struct JobBlockers {
     /// The reason, if the job is suspended.
     #[n(1)]
     pub suspend_reason: Option<Box<str>>,
-    /// The earliest start, in cluster time; 0 if the job may start at any time.
+    /// The earliest start, in cluster time; 0 if the job has none, or that time has come.
     #[n(2)]
     pub earliest_start_at_ms: u64,
     /// The number of unfinished jobs that this job depends on as a whole. Dependencies between the
@@ -185,7 +186,7 @@ impl Job {
 
     /// Whether the job mounts the volume with this name in its workspace. Matches the canonical
     /// text of the spec instead of parsing it, so that every program version gets the same result.
-    /// A role of the job with the same name gives a false positive.
+    /// An entry of the spec's `roles` that has the volume's name gives a false positive.
     #[must_use]
     pub fn mounts_volume(&self, name: &str) -> bool {
         let mut required_capabilities =
@@ -311,7 +312,7 @@ pub struct PendingKey {
     pub job: JobId,
 }
 
-/// Jobs with at least one queued task, in the order of their queues.
+/// The jobs with at least one queued task, sorted by queue, and then by position in the queue.
 pub type PendingIndex = OrderedMap<PendingKey, ()>;
 
 /// The jobs of one queue that have a queued task, in order.

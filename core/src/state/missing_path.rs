@@ -1,7 +1,7 @@
 //! Missing paths: paths that a job did not find on some node, and which nodes have them.
 //!
 //! If another node has the path, the node that lacks it is at fault, and gets no job that needs the
-//! path until the path appears there. If no node has the path, the user is at fault. To decide, the
+//! path until the path appears there. If no node has the path, the job is at fault. To decide, the
 //! leader requests a path check from a few other nodes; a check needs no free resources.
 
 use super::{Job, State};
@@ -232,8 +232,9 @@ impl State {
         }
     }
 
-    /// Whether the job could run on nodes that have the path. At least one usable node must be
-    /// known to have it, and a gang needs enough usable nodes that are not known to lack it.
+    /// Whether the job could run on nodes that have the path. Of the nodes that the job may use, at
+    /// least one must be known to have the path, and a gang needs enough that are not known to lack
+    /// it.
     fn can_run_on_nodes_with_path(&self, record: &MissingPathRecord, job: &Job) -> bool {
         let has_path = |(id, status): &(NodeId, PathStatus)| {
             *status == PathStatus::Present && self.job_allows_node(job, *id)
@@ -280,7 +281,7 @@ impl State {
         })
     }
 
-    /// Whether a job's pools and node selector allow it to use a node.
+    /// Whether a job's node selector and the pools of its queue allow the job to use a node.
     pub(crate) fn job_allows_node(&self, job: &Job, id: NodeId) -> bool {
         let pools = &self.queues[job.queue].settings.pools;
         let task_shape = self.task_shapes.get(job.task_shape_id);

@@ -1,5 +1,7 @@
 //! Agents that restart: after a graceful stop, after a power-off, and from an old backup of their
 //! data directory.
+//!
+//! The ranks of a job that is submitted through a [`Gate`] wait until the test opens that gate.
 
 use crate::world::gate::Gate;
 use crate::world::{Cluster, await_true};

@@ -90,7 +90,7 @@ pub(crate) struct FakeAgent {
     fence: Fence,
     assignments: BTreeMap<AssignmentId, AssignmentState>,
     /// The UUIDs of each assignment's GPUs, as the leader sent them. The key is the allocation id
-    /// and the assignment's `group`, which together identify it.
+    /// and the assignment's `group_index`, which together identify it.
     gpu_uuids: BTreeMap<(u64, u32), Vec<String>>,
     /// The reports that no leader has acknowledged yet.
     unacked_reports: Vec<Report>,
@@ -230,7 +230,8 @@ impl FakeAgent {
                     }
                     let held_lease_id = Some(self.lease_id.load(Ordering::Relaxed));
                     let fence = self.fence.to_payload().unwrap();
-                    let ping = internal::Ping { held_lease_id, sent_batch_count: stream.batches_sent, fence };
+                    let sent_batch_count = stream.batches_sent;
+                    let ping = internal::Ping { held_lease_id, sent_batch_count, fence };
                     stream.send(AgentMessageKind::Ping(ping))?;
                 }
                 () = sleep_until(wake_at) => (),

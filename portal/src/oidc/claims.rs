@@ -10,7 +10,7 @@ use yard_proto::v1;
 
 const EMAIL_CLAIM: &str = "email";
 const EMAIL_VERIFIED_CLAIM: &str = "email_verified";
-/// Standard claims that many providers let their users edit.
+/// Standard claims that many identity providers let their users edit.
 const USER_EDITABLE_CLAIMS: [&str; 6] =
     ["preferred_username", "name", "nickname", "given_name", "family_name", EMAIL_CLAIM];
 
@@ -31,8 +31,8 @@ pub(super) fn settings_with_editable_claims(
     config: &OidcConfig,
 ) -> impl Iterator<Item = (&'static str, &str)> {
     let unix_setting = config.unix_account_claim.as_deref().map(|name| ("oidc.unix_claim", name));
-    // `email` is exempt as the groups claim. By default, a sign-in then requires a verified
-    // address.
+    // Do not yield the groups claim if it is `email`, because by default a sign-in then requires a
+    // verified address.
     let groups_setting =
         Some(("oidc.groups_claim", &*config.groups_claim)).filter(|(_, name)| *name != EMAIL_CLAIM);
     unix_setting
@@ -127,12 +127,12 @@ fn lacks_email_verification(config: &OidcConfig, sources: &[Value]) -> bool {
         && !sources.iter().any(confirms_email)
 }
 
-/// Whether a claim has this boolean value. Some providers send booleans as strings.
+/// Whether a claim has this boolean value. Some identity providers send booleans as strings.
 fn equals_bool(value: &Value, expected: bool) -> bool {
     *value == expected || value.as_str().is_some_and(|text| text.parse() == Ok(expected))
 }
 
-/// A claim by its name, or by a path such as `realm_access.roles`.
+/// A claim by its name, or by a dotted path such as Keycloak's `realm_access.roles`.
 fn find_claim<'a>(sources: &'a [Value], name: &str) -> Option<&'a Value> {
     sources.iter().find_map(|source| {
         source.get(name).or_else(|| name.split('.').try_fold(source, Value::get))

@@ -67,8 +67,8 @@ impl TaskIndices {
     }
 
     /// Converts a range of user indices to positions. Returns `None` if none of the job's user
-    /// indices is in the range. If they equal the positions, returns the range unchanged and
-    /// unchecked.
+    /// indices is in the range. If the job's user indices equal its positions, returns the range
+    /// unchanged and unchecked.
     #[must_use]
     pub fn to_positions(&self, user_range: TaskRange) -> Option<TaskRange> {
         if self.user_ranges.is_empty() {
@@ -105,9 +105,9 @@ pub fn task_parameters(job: &Job, spec: &JobSpec, user_index: TaskIndex) -> Vec<
     pairs.map(|(key, value)| v1::Parameter { key: key.to_string(), value }).collect()
 }
 
-/// Lists the runs within `positions` for whose status `include_status` returns true, and stops once
-/// it has `runs_max` rows. Also returns the position at which the next page starts, or `None` if
-/// this is the last page.
+/// Lists the runs within `positions` whose status `include_status` accepts. Each run yields one row
+/// per range of user indices, and no further run is added once there are `runs_max` rows. Also
+/// returns the position at which the next page starts, or `None` if this is the last page.
 #[must_use]
 pub fn task_runs(
     state: &State,
@@ -163,7 +163,7 @@ fn task_run_to_proto(state: &State, user_range: TaskRange, status: &TaskStatus) 
             .iter()
             .map(|assignment| crate::node_name(state, assignment.node))
             .collect(),
-        // The API calls a stall "silence".
+        // Since when all ranks have been stalled, that is, have shown no activity.
         silent_cluster_ms: match status.phase {
             TaskPhase::Running(_) => allocation.and_then(Allocation::stalled_since_ms),
             TaskPhase::Backoff(_)

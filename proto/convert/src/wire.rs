@@ -128,16 +128,15 @@ macro_rules! payloads {
     };
 }
 
-// Each line gives a type, its name in error messages, and its size limit. Some of those names
-// differ from the type's: "arbiter request" for a vouch query, and "looks" for path checks.
+// Each line gives a type, its name in error messages, and its size limit.
 payloads! {
     Renewal = "renewal", SMALL_PAYLOAD_BYTES_MAX;
     RenewalAck = "ack", SMALL_PAYLOAD_BYTES_MAX;
     RenewalRefusal = "refusal", SMALL_PAYLOAD_BYTES_MAX;
-    VouchQuery = "arbiter request", SMALL_PAYLOAD_BYTES_MAX;
+    VouchQuery = "vouch query", SMALL_PAYLOAD_BYTES_MAX;
     Fence = "fence", SMALL_PAYLOAD_BYTES_MAX;
     Inventory = "inventory", SMALL_PAYLOAD_BYTES_MAX;
-    Vec<PathCheck> = "looks", SMALL_PAYLOAD_BYTES_MAX;
+    Vec<PathCheck> = "path checks", SMALL_PAYLOAD_BYTES_MAX;
     LaunchSpec = "launch spec", LAUNCH_BYTES_MAX;
     ForwardedCommand = "forwarded command", PAYLOAD_BYTES_MAX;
     ForwardedCommandReply = "reply to a forwarded command", PAYLOAD_BYTES_MAX;
@@ -153,7 +152,7 @@ impl Payload for DesiredSet {
 }
 
 // The "terms" are the arbiter and fencing settings that the leader sends to a node, and are
-// unrelated to Raft's terms. The "receipt" below is the node's acknowledgment of them.
+// unrelated to Raft's terms.
 impl Payload for ArbiterTerms {
     const NAME: &'static str = "terms of an arbiter";
     const BYTES_MAX: usize = SMALL_PAYLOAD_BYTES_MAX;
@@ -164,7 +163,7 @@ impl Payload for ArbiterTerms {
 }
 
 impl Payload for ArbiterTermsAck {
-    const NAME: &'static str = "receipt of an arbiter";
+    const NAME: &'static str = "ack of arbiter terms";
     const BYTES_MAX: usize = SMALL_PAYLOAD_BYTES_MAX;
 
     fn validate(&self) -> Result<(), String> {
@@ -177,8 +176,7 @@ impl Payload for Vec<CacheEntry> {
     const BYTES_MAX: usize = SMALL_PAYLOAD_BYTES_MAX;
 
     fn validate(&self) -> Result<(), String> {
-        // Error messages call cache entries "things".
-        check_count("things", self.len(), LOCALITY_KEYS_MAX)
+        check_count("cache entries", self.len(), LOCALITY_KEYS_MAX)
     }
 }
 
@@ -303,7 +301,6 @@ impl Payload for LeaseSweepReply {
 
     fn validate(&self) -> Result<(), String> {
         check_count("nodes", self.heartbeat_ages_ms.len(), NODES_MAX)?;
-        // Error messages call votes "answers".
-        check_count("answers", self.lease_votes.len(), NODES_MAX)
+        check_count("votes", self.lease_votes.len(), NODES_MAX)
     }
 }

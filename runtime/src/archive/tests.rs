@@ -1,4 +1,5 @@
-//! Tests of building, verifying and unpacking archives.
+//! Tests of building, verifying and unpacking archives. An archive is a directory encoded as one
+//! byte *stream*: a manifest that lists the entries, followed by the contents of the files.
 
 use super::*;
 use std::fs::Permissions;
@@ -109,7 +110,7 @@ fn a_stream_is_verified_incrementally() {
             "changed at {offset}"
         );
     }
-    // `TooMuch` here means more data than the manifest lists.
+    // The stream has more data than its manifest lists.
     let with_trailing_byte = [&bytes[..], b"x"].concat();
     assert!(matches!(
         verify_in_chunks(&with_trailing_byte, chunk_len),
@@ -124,7 +125,7 @@ fn a_changed_file_or_too_many_entries_is_an_error() {
     std::fs::write(source.path().join("lib-2"), "longer than it was").unwrap();
     let error = write_contents(source.path(), &manifest, |_| true, &mut io::sink()).unwrap_err();
     assert!(error.to_string().contains("lib-2"), "{error}");
-    // `TooMuch` here means more entries than the limit.
+    // The directory has more entries than the limit.
     let entries_max = 3;
     assert!(matches!(
         build_manifest(source.path(), entries_max, hash_file),

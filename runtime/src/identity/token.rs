@@ -1,9 +1,9 @@
-//! Tokens, with which a machine or a user obtains a first certificate.
+//! Tokens, with which a machine or a user that has no valid certificate authenticates.
 //!
-//! The format is `yard-join-<id>.<secret>.<fingerprint>`. The id is public, the cluster stores only
-//! the SHA-256 of the secret, and the fingerprint identifies the cluster's CAs. The client verifies
-//! the server against the fingerprint before it sends the secret, so a man in the middle learns
-//! nothing.
+//! The format is `yard-<kind>-<id>.<secret>.<fingerprint>`. The id is public, the cluster stores
+//! only the SHA-256 of the secret, and the fingerprint identifies the cluster's CAs. The client
+//! verifies the server against the fingerprint before it sends the secret, so a man in the middle
+//! learns nothing.
 
 use super::trust::{Fingerprint, sha256};
 use data_encoding::HEXLOWER;
@@ -122,8 +122,9 @@ impl Token {
     }
 
     /// Derives a token from the secret `token_key` and from `request_bytes`, which identify a
-    /// request. Without `token_key`, the result is indistinguishable from a random token. A retried
-    /// request gets the same token, although the cluster stores no secret.
+    /// request. To anyone who lacks `token_key`, the result is indistinguishable from a random
+    /// token. A retried request gets the same token, although the cluster does not store the
+    /// token's secret.
     #[must_use]
     pub(super) fn derive(
         kind: TokenKind,

@@ -26,7 +26,7 @@ pub(super) const HOURLY_PRICE_MICROS: u64 = 3_600_000;
 /// The parameters that are drawn at the start of a run.
 pub(super) struct Scenario {
     pub(super) cloud_kind: CloudKind,
-    /// Whether the leader sends work to both provider instances.
+    /// Whether the leader sends work to both of the provider's two instances, rather than to one.
     pub(super) has_two_active_providers: bool,
     /// The base probability of each kind of fault in a call or message, in thousandths.
     pub(super) call_fault_permille: u64,

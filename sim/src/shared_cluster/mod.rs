@@ -20,7 +20,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 pub const INVARIANTS: &[&str] = &[
     // Job order and preemption follow the priorities.
     "priority_respected",
-    // The account with the least usage goes first.
+    // The workspace or user with the least usage goes first.
     "fair_share_respected",
     // No job waits forever.
     "no_starvation",

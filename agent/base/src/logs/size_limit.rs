@@ -1,7 +1,8 @@
 //! Limits the size of log files: the head and the tail are kept, and a hole is punched in the
 //! middle. Offsets do not change, and the writer is unaffected.
 //!
-//! Bytes are *exported* once they have been copied to the user's `logs.dir`.
+//! A file's *layout* records its hole, and the file's position in its log stream. Bytes are
+//! *exported* once they have been copied to the user's `logs.dir`.
 
 use super::stream_layout::StreamLayout;
 use super::{AttemptLogs, StreamInfo, open_regular_file};
@@ -20,14 +21,14 @@ const ALL_EXPORTED: u64 = u64::MAX;
 /// Punches a hole in a file that exceeds its size limit. Returns whether it did.
 ///
 /// # Errors
-/// If a file operation fails; `Unsupported` if the file system has no holes. The file is then
+/// If a file operation fails; `Unsupported` if the file system cannot punch holes. The file is then
 /// unchanged.
 pub fn enforce_size_limit(stream_path: &Path, bytes_max: u64) -> io::Result<bool> {
     punch_hole_if_over_limit(stream_path, bytes_max, ALL_EXPORTED)
 }
 
-/// Like [`enforce_size_limit`], but keeps the bytes after `exported_offset` in the stream, unless
-/// the file then exceeds its limit by more than `LOG_EXPORT_LAG_BYTES_MAX`.
+/// Like [`enforce_size_limit`], but keeps the bytes after the stream offset `exported_offset`,
+/// unless the file then exceeds its limit by more than `LOG_EXPORT_LAG_BYTES_MAX`.
 ///
 /// # Errors
 /// As for [`enforce_size_limit`].
@@ -70,7 +71,7 @@ fn punch_hole_if_over_limit(
         to_off_t(new_layout.hole_end - new_layout.hole_start)?,
     );
     if let Err(errno) = punch_result {
-        // Undo the record, since the bytes are still there.
+        // Restore the previous layout, since the bytes are still there.
         StreamLayout::update(stream_path, |current| (current == new_layout).then_some(layout))?;
         let is_unsupported = errno == Errno::EOPNOTSUPP || errno == Errno::ENOSYS;
         return Err(if is_unsupported { io::ErrorKind::Unsupported.into() } else { errno.into() });
@@ -102,9 +103,9 @@ pub fn enforce_attempt_size_limits(logs: &AttemptLogs, bytes_max: u64) {
 }
 
 /// The layout with a larger hole, for a file of `file_bytes` bytes. `None` if the file is within
-/// its limit, or if the hole would have to cover bytes that are not exported yet. The head keeps a
-/// quarter of the limit, and the tail keeps half of the limit, so that the hole need not grow again
-/// immediately.
+/// its limit, or if the hole cannot grow without covering bytes that are not exported yet. The head
+/// keeps a quarter of the limit, and the tail keeps half of the limit, so that the hole need not
+/// grow again immediately.
 fn layout_with_larger_hole(
     layout: StreamLayout,
     file_bytes: u64,

@@ -1,6 +1,6 @@
 //! Conda environment files. Conda installs the conda packages of such a file. The file's `pip:`
-//! list is installed like a requirements file, so that the node's index and local projects work in
-//! the same way.
+//! list is installed like a requirements file, so that the node's package index and the job's own
+//! Python projects are handled the same way in both.
 
 use super::index::Variables;
 use super::{Activation, PackageFailure};
@@ -18,7 +18,8 @@ exec env -0"#;
 /// Variables that the shell sets for itself.
 const SHELL_VARIABLES: [&str; 4] = ["_", "SHLVL", "PWD", "OLDPWD"];
 
-/// A parsed conda environment file. Its `name` and `prefix` do not apply to a job.
+/// A parsed conda environment file. The file's keys `name` and `prefix` are ignored, since they do
+/// not apply to a job.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct CondaFile {
     channels: Vec<String>,

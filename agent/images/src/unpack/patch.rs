@@ -7,7 +7,7 @@
 //! layers up to that one.
 //!
 //! **Invariant:** a path in the patch is used only after `Patch::ensure_directory` has made each of
-//! its parents a real directory, so no symlink of an image can redirect a write outside.
+//! its parents a real directory, so no symlink of an image can redirect a write out of the patch.
 
 use super::gaps::LayerGaps;
 use super::stack::{LayerStack, VisibleFile, is_opaque, make_opaque};
@@ -65,9 +65,9 @@ pub(crate) fn create_patches(
         }
         let store_entry = store.lock_entry(&patch_key)?;
         if !store_entry.is_complete() {
-            let should_keep_download = false;
+            let should_keep_blob = false;
             let patch_directory = store_entry
-                .clear(should_keep_download)
+                .clear(should_keep_blob)
                 .and_then(|()| store_entry.create_unpack_directory())?;
             let has_content = write_patch(&lower, &layer, &gaps, &patch_directory)
                 .inspect_err(|_| store_entry.discard())?;
@@ -75,7 +75,7 @@ pub(crate) fn create_patches(
                 store_entry.discard();
                 continue;
             }
-            store_entry.mark_complete(Some(&patch_directory), should_keep_download)?;
+            store_entry.mark_complete(Some(&patch_directory), should_keep_blob)?;
         }
         mount_keys.push(patch_key);
     }
@@ -220,9 +220,9 @@ impl Patch<'_> {
         self.hard_link(&file.path, &path)
     }
 
-    /// Adds a directory with whiteouts to the patch if only one layer has that directory. overlayfs
-    /// hides whiteouts only in directories that it merges from several layers, and would otherwise
-    /// list them as files.
+    /// Hides the whiteouts in a directory that only one layer has, by creating the same directory
+    /// in the patch. overlayfs hides whiteouts only in directories that it merges from several
+    /// layers, and would otherwise list them as files.
     fn hide_whiteouts(&mut self, path: &Path) -> io::Result<()> {
         if self.merged_layers.find(path)?.is_some_and(|file| file.layer_count == 1) {
             self.ensure_directory(path)?;

@@ -9,7 +9,7 @@
 //! They use these modules:
 //!
 //! - `restore` finds the checkpoints that a restored cluster has no record of.
-//! - `sharing` checks that all nodes see the same directory.
+//! - `sharing` checks that all nodes see the same directory, with a marker file for each node.
 //! - `layout` checks the files that make up a checkpoint, and `integrity` checks each file.
 //!
 //! **Invariants:** the program runs as the job's user, so neither root nor the shim touches storage
@@ -52,8 +52,8 @@ pub(crate) struct CheckpointFilesInput {
     /// other mode is `simple`.
     #[n(3)]
     pub(crate) is_published_mode: bool,
-    /// Identifies the task among all that may use `configured_directory`: the job's id, a dot, and the
-    /// task's position in the job.
+    /// Identifies the task among all that may use `configured_directory`: the job's id, a dot, and
+    /// the task's position in the job.
     #[n(4)]
     pub(crate) task_id: String,
     #[n(5)]
@@ -119,7 +119,8 @@ impl CheckpointFilesInput {
     }
 }
 
-/// Whether a checkpoint may exist. A URI cannot be checked, and is assumed to exist.
+/// Whether a checkpoint may exist. Only a local path can be checked; any other URI is assumed to
+/// exist.
 fn checkpoint_may_exist((uri, _): &CheckpointLocation) -> bool {
     !uri.starts_with('/')
         || !std::fs::metadata(&**uri).is_err_and(|error| error.kind() == ErrorKind::NotFound)
@@ -142,6 +143,7 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
             let Err(failure) = result else { return ExitCode::SUCCESS };
             failure
         }
+        // `ORDER` stands for the encoded `CheckpointFilesInput`.
         _ => "usage: checkpoint-files resume|watch <ORDER".to_string().into(),
     };
     eprintln!("{CHECKPOINT_NOTE_PREFIX}{}", failure.reason);

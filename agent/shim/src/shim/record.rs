@@ -1,9 +1,10 @@
 //! The *record* of a shim: an append-only file of its state changes, which the agent reads if the
 //! shim has died.
 //!
-//! The file uses version 1 of the format in `yard_agent_base::frames`. The magic is `yardshim`, and
-//! a frame's kind is the number of its [`Entry`]. Numbers are never reused, and older readers skip
-//! new ones.
+//! The file uses version 1 of the format in `yard_agent_base::frames`. The magic is `yardshim`.
+//! Each frame holds one [`Entry`], and its kind is the CBOR number of that entry's variant. Numbers
+//! are never reused, and older readers skip new ones. Times are by the *boot clock*,
+//! `CLOCK_BOOTTIME`.
 //!
 //! **Write order:** `Starting` is written before the fork, and `Started` after it. `RankExited` and
 //! `TaskExited` are written before any of their processes is reaped.
@@ -327,9 +328,9 @@ impl RecordedState {
     /// # Errors
     /// If the file cannot be read, is too large, or has an invalid header.
     pub fn read(path: &Path) -> Result<RecordedState, RecordError> {
-        let file_bytes = std::fs::metadata(path)?.len();
-        if file_bytes > SHIM_RECORD_FILE_BYTES_MAX {
-            return Err(RecordError::TooLarge(file_bytes));
+        let file_len = std::fs::metadata(path)?.len();
+        if file_len > SHIM_RECORD_FILE_BYTES_MAX {
+            return Err(RecordError::TooLarge(file_len));
         }
         let bytes = std::fs::read(path)?;
         let parsed_file = frames::parse_file(&bytes, MAGIC, FORMAT_VERSION)?;

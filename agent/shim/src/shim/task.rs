@@ -1,4 +1,8 @@
 //! The running task of a chain: how it starts, and how its exit cause is determined and reported.
+//!
+//! A *remote command* is a command that the launcher on the gang's first node runs on another node,
+//! as it would through `ssh`. The shim's *journal* writes its record file, and sends its events to
+//! the agent.
 
 use super::ShimError;
 use super::background_processes::BackgroundProcesses;
@@ -62,7 +66,7 @@ pub(super) struct RunningTask {
     pub(super) has_run_remote_command: bool,
     /// Whether every process got the stop signal (`stop.to: all`).
     pub(super) has_signalled_all_processes: bool,
-    /// Tracks the descendants of the main processes that got the stop signal.
+    /// Tracks the processes that the stop waits for, such as those that got the stop signal.
     pub(super) graceful_stop: GracefulStop,
     /// Whether the task was stopped because the node lost its lease. It is killed at the fencing
     /// deadline.
@@ -73,20 +77,20 @@ pub(super) struct RunningTask {
     pub(super) daemon_pids: BTreeSet<i32>,
     /// The first local rank that exited without `MPI_Finalize`.
     pub(super) unfinalized_rank: Option<u32>,
-    /// The exit code pipes of ranks that a launcher starts.
+    /// The pipes to which the ranks that a launcher starts write their exit codes.
     pub(super) rank_exit_pipes: RankExitPipes,
     /// Checks that the ranks load the expected MPI library.
     pub(super) mpi_watch: MpiWatch,
     /// The cgroup's out-of-memory counters before the task started.
     oom_counters_at_start: OomCounters,
-    /// The timed checkpoint requests that the task has received.
+    /// The state of the task's periodic checkpoint requests, and of the one before its time limit.
     pub(super) timed_requests: TimedRequests,
     pub(super) checkpoint_signal: CheckpointSignal,
     /// Checks that the gang's nodes connect to each other; `None` once they have.
     pub(super) connection_watch: Option<ConnectionWatch>,
 }
 
-/// A process that the shim itself started for the task: a rank or a launcher.
+/// The state of a *main process*, which the shim itself started for the task: a rank or a launcher.
 #[derive(Debug)]
 pub(super) struct TaskProcess {
     /// Its local rank; `None` for a launcher.
@@ -166,7 +170,8 @@ impl RunningTask {
 }
 
 impl Shim {
-    /// Advances the assignment: stops, kills, prepare steps and the start of the next task.
+    /// Advances any stop, kill or preparation that is in progress, and starts the next task if
+    /// possible.
     pub(super) fn advance_assignment(&mut self) -> Result<(), ShimError> {
         let kill_at_ms =
             self.running_task.as_ref().and_then(|running_task| running_task.kill_at_ms);
@@ -181,7 +186,7 @@ impl Shim {
         self.finish_task_if_done()?;
         self.advance_preparation()?;
         self.advance_kill()?;
-        // The kill may just have removed the leftover processes of a step's program.
+        // The kill may just have removed the processes that a prepare step's program left behind.
         self.advance_preparation()?;
         // If a task fails to start, try the next one.
         while self.may_start_task() {
@@ -339,7 +344,8 @@ impl Shim {
             .for_each(|sandbox| running_task.warn_of_checkpoint_signal_problem(sandbox));
         self.send_unsent_checkpoint();
         self.report_trial();
-        // A task that saves its state for a stop, and exits with 0, has not finished its work.
+        // Remember a stop, because a task that then saves its state and exits with 0 has not
+        // finished its work.
         let was_stopped = self.journal.is_stopping() || self.stop_signal_at_ms.is_some();
         if let Some(sandbox) = &self.sandbox {
             if !was_stopped {
@@ -517,7 +523,7 @@ fn start_all_processes(
 }
 
 /// Explains to the user why a process did not start: problems with its program go to its stderr,
-/// and problems with its environment to `prepare.err`.
+/// and problems with its working directory, user, cgroup or mounts go to `prepare.err`.
 fn explain_start_error(sandbox: &Sandbox, process: &Process, error: StartError) {
     let os_error = || std::io::Error::from_raw_os_error(error.errno).to_string();
     let stderr_path = &process.log_files[STDERR];

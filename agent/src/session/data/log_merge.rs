@@ -2,7 +2,7 @@
 //!
 //! A **mark** records the size of a stream at a point in time. It *covers* the bytes up to that
 //! size. Each periodic scan of the logs adds a mark to every stream that has grown, so the bytes
-//! that no mark covers yet are the newest.
+//! that no mark covers yet are the newest. [`StreamTimestamps`] holds the marks of one stream.
 //!
 //! The merge yields **pieces**: consecutive bytes of one stream, or a gap, where bytes were
 //! deleted. A piece ends before the first byte that is newer than another stream's next byte, but

@@ -13,7 +13,8 @@ const UPLOAD_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long to wait for the other coordinators once the first has responded. A coordinator that
 /// misses an upload later copies the data from the others.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(500);
-/// Larger uploads have connections of their own, so that they do not delay lease renewals.
+/// The largest upload that uses the agent's shared connections. Larger uploads have connections of
+/// their own, so that they do not delay lease renewals.
 const SMALL_UPLOAD_BYTES_MAX: usize = 16 << 10;
 
 /// Uploads metrics to the coordinators.
@@ -24,8 +25,8 @@ pub(crate) struct Uploader {
 }
 
 impl Uploader {
-    /// Sends the request to all coordinators. Returns the positions of the batches that none of
-    /// them accepted.
+    /// Sends the request to all coordinators. Returns the indexes of the batches that every
+    /// responding coordinator rejected, or an error if no call succeeded.
     pub(crate) async fn send(
         &mut self,
         cluster: &Cluster,
@@ -41,7 +42,7 @@ impl Uploader {
             let client = if is_small {
                 cluster.connections.client_for_address(address)
             } else {
-                // The client returns to the cache only if the coordinator responds.
+                // Take the client out of `self.clients`. It is put back only if the call succeeds.
                 match self.clients.remove(&member) {
                     Some(cached_client) => Ok(cached_client),
                     None => link::client_for_member(None, *member_id, address, &cluster.tls),
@@ -55,13 +56,13 @@ impl Uploader {
         while let Ok(Some((response, member, client))) = timeout_at(deadline, calls.next()).await {
             match response {
                 Ok(response) => {
-                    let refused_positions: BTreeSet<u32> =
+                    let rejected_indexes: BTreeSet<u32> =
                         response.into_inner().rejected_batch_indexes.into_iter().collect();
                     outcome = Ok(match outcome {
-                        Ok(refused_by_others) => {
-                            refused_by_others.intersection(&refused_positions).copied().collect()
+                        Ok(rejected_by_others) => {
+                            rejected_by_others.intersection(&rejected_indexes).copied().collect()
                         }
-                        Err(_) => refused_positions,
+                        Err(_) => rejected_indexes,
                     });
                     deadline = deadline.min(Instant::now() + STRAGGLER_TIMEOUT);
                     if !is_small {

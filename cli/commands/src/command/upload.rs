@@ -27,8 +27,8 @@ const CHUNK_BYTES_MAX: usize = LOG_READ_BYTES_MAX;
 /// destination itself even if it exists, so that repeating the command resumes an interrupted
 /// upload. A trailing slash always means "into this directory".
 pub(super) async fn put(session: &Session, args: &FilesPutArgs) -> Result<u8, Failure> {
-    let remote_path = FileLocation::parse(std::slice::from_ref(&args.to))?;
-    if remote_path.is_whole_job() {
+    let location = FileLocation::parse(std::slice::from_ref(&args.to))?;
+    if location.is_whole_job() {
         let hint = format!("give one of the job's directories: {}scratch/", args.to);
         return Err(Failure::usage("cannot upload to the top level of a job", hint));
     }
@@ -43,7 +43,7 @@ pub(super) async fn put(session: &Session, args: &FilesPutArgs) -> Result<u8, Fa
     let source_name = args.from.file_name().or(source.file_name()).unwrap_or_default();
     let source_name = source_name.to_string_lossy().into_owned();
     let scope = args.scope.to_file_scope();
-    let destination = remote_path.resolve(session, &scope).await?;
+    let destination = location.resolve(session, &scope).await?;
     let has_trailing_slash = args.to.ends_with('/') || args.to.ends_with("/.");
     let (directory, name) = if has_trailing_slash
         || (!is_source_directory && is_directory(session, &destination).await?)

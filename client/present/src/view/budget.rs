@@ -1,5 +1,6 @@
-//! Formats budgets as table rows, JSON and messages, and describes their problems. An *alert* is
-//! the notification that is sent to a budget's webhook when the budget's level changes.
+//! Formats budgets as table rows, JSON and messages, and describes their problems. A budget's
+//! *level* is `Ok`, `Warning` or `Exhausted`, depending on how much is spent. An *alert* is the
+//! notification that is sent to a budget's webhook when the level changes.
 
 use super::doctor::{Finding, finding};
 use super::proportional_bar;

@@ -139,9 +139,9 @@ impl Api {
     ) -> Result<internal::SecretsResponse, Refusal> {
         let state = self.fresh_state(LogIndex(0)).await?;
         let allocation = state.allocations.get(AllocationId(request.allocation_id));
-        let group = u8::try_from(request.group_index).ok();
+        let group_index = u8::try_from(request.group_index).ok();
         let allocation = allocation.filter(|allocation| {
-            group.is_some_and(|group| allocation.assignment_index(node, group).is_some())
+            group_index.is_some_and(|index| allocation.assignment_index(node, index).is_some())
         });
         let job = allocation.and_then(|allocation| state.jobs.get(allocation.job));
         let job = job.ok_or_else(|| Refusal::not_found("assignment", request.allocation_id))?;
@@ -192,8 +192,8 @@ impl Api {
                 .ok_or_else(|| missing_secret_error(&state, &qualified_name))?;
             let unseal_result = secrets::unseal(self, &qualified_name, secret).await;
             let value = unseal_result.map_err(|error| match error {
-                // Override the default code of `NoKey`, `NotFound`, so that the agent can
-                // distinguish a lost sealing key from a removed secret.
+                // By default, `NoKey` gets the code `NotFound`. Use another code, so that the agent
+                // can distinguish a lost sealing key from a removed secret.
                 SecretError::NoKey => {
                     Refusal::without_error_code(Code::DataLoss, format!("secret {name}: {error}"))
                 }

@@ -46,8 +46,8 @@ pub(super) struct Segment {
     pub(super) end_offset: u64,
     /// The file's durable length. All bytes after `end_offset` are zero.
     allocated_bytes: u64,
-    /// Whether the current value of `allocated_bytes` is stored in the file, in its header or in a
-    /// `Record::FileLength`.
+    /// Whether the current value of `allocated_bytes` is stored in the file, in its `SegmentHeader`
+    /// or in a `Record::FileLength`.
     is_length_recorded: bool,
     growth_step_bytes: u64,
     /// The CRC that the next frame chains from.

@@ -10,8 +10,8 @@ use yard_common::id::NodeId;
 pub struct RepairStatus {
     /// Why the last attempt ended.
     pub cause: ExitCause,
-    /// How many nodes the gang needs to start now. A node counts once for each of the job's roles
-    /// that it runs.
+    /// How many nodes the gang needs to start now. A job may have several `roles`, each with its
+    /// own group of nodes, and a node counts once for each role that it runs.
     pub needed_node_count: u32,
     /// The surviving nodes. A node is listed once for each of the job's roles that it runs.
     pub surviving_nodes: Vec<NodeId>,

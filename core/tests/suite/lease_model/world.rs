@@ -92,7 +92,7 @@ pub(crate) struct MemberState {
 /// An entry of the replicated log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Entry {
-    /// A change to the next entry of `World::memberships`.
+    /// Switches to the next membership in `World::memberships`.
     MembershipChange,
     /// Replaces the current lease with a new one. The members' promises not to renew apply only to
     /// the old lease, so this ends them.
@@ -183,7 +183,7 @@ impl World {
             return self.holder_times();
         }
         let wait_ms = self.lease_steps * STEP_MS * 98 / 100;
-        // Find a lease that is short enough for the real rule to yield exactly this wait.
+        // Find a shorter lease duration for which the real rule yields exactly this wait.
         let kill_duration_ms = 1;
         let shortened_times = (1..wait_ms).rev().find_map(|lease_ms| {
             let times = LeaseTimes::new(lease_ms, lease_ms / 6, kill_duration_ms).ok()?;

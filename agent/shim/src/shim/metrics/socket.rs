@@ -23,7 +23,8 @@ pub(super) struct MetricsSocket {
     /// The `first_rankless_metric` of the client that set it most recently during the current task.
     /// It is kept after that client has disconnected, to compare successive clients.
     pub(super) previous_client_rankless_metric: Option<String>,
-    /// Clients that have sent everything, and wait for the shim to close their connection.
+    /// The connections of clients that have finished sending. Such a client may be waiting for the
+    /// shim to close its connection.
     pub(super) finished_clients: Vec<UnixStream>,
 }
 
@@ -89,7 +90,8 @@ impl MetricsSocket {
             let (bytes, is_open) = match client.stream.read(&mut buffer) {
                 Ok(len @ 1..) => (&buffer[..len], true),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => (&[][..], true),
-                // The client has disconnected. Its last line may lack a newline.
+                // The client has finished sending, or has disconnected. Its last line may lack a
+                // newline.
                 Ok(0) | Err(_) => (&b"\n"[..], false),
             };
             for line in client.line_splitter.push(bytes) {

@@ -87,8 +87,8 @@ pub(super) fn list_names(directory: &Path) -> io::Result<Vec<String>> {
 }
 
 /// Whether an attempt has an output that is too large for `crate::staging` to copy when the attempt
-/// finishes. Such a copy is a bundle, and has the same limits as a job's code. Returns `None` if
-/// the attempt may still be running.
+/// finishes. That module stores each copy as a bundle, with the same size limits as a job's code.
+/// Returns `None` if the attempt may still be running.
 pub(super) fn has_large_output(paths: &Paths, attempt: TaskAttempt) -> Option<bool> {
     let Some(record) = OutputRecord::read(&attempt.directory(paths)) else {
         let has_assignment =
@@ -151,6 +151,7 @@ pub(super) async fn copy_attempt(
     if let Some(content_summary) =
         content_summary.filter(|_| problems.is_empty() && session.evacuation.may_power_off)
     {
+        // The receipt records on the node that the coordinators have this version of the files.
         let paths = session.paths.clone();
         let save_receipt = run_blocking(move || {
             uncopied_data::save_receipt(&paths, attempt, &content_summary.version)
@@ -174,8 +175,8 @@ fn required_copies(
     if !fs::exists(&directory)? || expires_at_wall_ms < now_wall_ms {
         return Ok(None);
     }
-    // The stored listing must not depend on the node's current state. So clear the assignment flag
-    // and the earlier copy errors.
+    // The stored listing must not depend on the node's current state. So clear the fields that
+    // describe it: whether the job still has an assignment here, and the errors of earlier copies.
     listing.has_assignment = false;
     listing.outputs.iter_mut().for_each(|row| row.copy_problem.clear());
     let record = OutputRecord::read(&directory);
