@@ -1,9 +1,10 @@
 //! `yard agent run`: starts and stops the daemon of a node.
 //!
-//! At startup, the driver adopts the running shims. Lease renewals begin next, because ranks may be
-//! in the last seconds of their lease; all other Tokio tasks follow. At a planned stop, the agent
-//! asks the coordinators for a *maintenance window*, a period in which the node is not marked
-//! `Lost`. It passes the window to the shims, which keep running.
+//! At startup, the *driver*, the thread that runs the node's assignments, adopts the running shims.
+//! Lease renewals begin next, because ranks may be in the last seconds of their lease; all other
+//! Tokio tasks follow. At a planned stop, the agent asks the coordinators for a *maintenance
+//! window*, a period in which the node is not marked `Lost`. It passes the window to the shims,
+//! which keep running.
 //!
 //! **Invariant:** a storage error stops the agent only. Its shims and their ranks keep running.
 
@@ -58,8 +59,8 @@ pub enum ServiceError {
     /// Another agent uses the data directory.
     #[error("the agent's directory is in use")]
     DirectoryInUse(#[source] FileError),
-    /// The data directory was restored to an earlier state, and the reset that follows cannot kill
-    /// the jobs on this node.
+    /// The jobs on this node cannot be killed. The agent must kill them when it finds that its data
+    /// directory was restored to an earlier state.
     #[error("cannot kill the untracked jobs on this node")]
     KillJobs(#[from] KillAllError),
     /// The boot id cannot be read.
@@ -138,8 +139,8 @@ pub struct RunningAgent {
     driver: Arc<driver::DriverHandle>,
     /// All Tokio tasks except `maintenance_task`.
     tasks: TokioTasks,
-    /// The Tokio task that manages maintenance windows, as a set of one. A planned stop must stop
-    /// this task before the others, or the task could end the window that the stop requests.
+    /// Contains only the Tokio task that manages maintenance windows. A planned stop must stop this
+    /// task before the others, or the task could end the window that the stop requests.
     maintenance_task: TokioTasks,
     fatal_rx: mpsc::Receiver<FatalError>,
     /// Incremented with each new certificate.
@@ -184,7 +185,8 @@ impl RunningAgent {
         lease_id_if_unexpired(&self.session.lease.borrow()).is_some()
     }
 
-    /// Whether the driver responds. All Tokio tasks depend on it.
+    /// Whether the driver responds. This checks the whole agent, since all of its Tokio tasks
+    /// depend on the driver.
     pub async fn is_driver_responsive(&self) -> bool {
         let response = tokio::time::timeout(LIVENESS_TIMEOUT, self.driver.statuses()).await;
         matches!(response, Ok(Ok(_)))

@@ -19,8 +19,8 @@ pub struct Cidr {
 }
 
 impl Cidr {
-    /// The network that contains `address`, and whose lowest `host_bits` bits vary. With 0 bits,
-    /// the network is a single host.
+    /// The network of all addresses that differ from `address` only in their lowest `host_bits`
+    /// bits. With 0 bits, the network is a single host.
     fn new(address: impl Into<IpAddr>, host_bits: u8) -> Cidr {
         let address = match address.into() {
             IpAddr::V4(address) => address.to_ipv6_mapped(),

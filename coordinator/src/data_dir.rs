@@ -11,7 +11,7 @@
 //! | `attempts/` | the attempt journal; may be missing |
 //! | `history/` | the history database |
 //! | `life` | the cluster's incarnation; a missing file means the first incarnation |
-//! | `moved` | new addresses of coordinators that are not in the Raft log yet |
+//! | `moved` | changes of coordinators' addresses that the Raft log does not have yet |
 //!
 //! **Invariant.** The directory is either complete or absent. [`init`] and [`crate::join`] build it
 //! in a staging directory next to its final path. They rename the staging directory once the new
@@ -181,18 +181,18 @@ async fn bootstrap_cluster(
     build: BuildInfo,
     env: &Arc<dyn Env>,
 ) -> Result<(ClusterId, Identity), InitError> {
-    let dir = DataDir::new(directory);
+    let data_dir = DataDir::new(directory);
     let random_bits = u128::from(env.random()) << 64 | u128::from(env.random());
     let cluster = ClusterId::from_u128(random_bits);
     let authority = Authority::create(cluster, env.wall_ms())?;
-    authority.save(&dir.authority)?;
+    authority.save(&data_dir.authority)?;
     let identity = issue_identity(
         &authority,
         Principal::Member(FIRST_COORDINATOR_ID),
         address,
         env.wall_ms(),
     )?;
-    identity.save(&dir.identity_dir)?;
+    identity.save(&data_dir.identity_dir)?;
     let storage_identity = storage::StorageIdentity {
         cluster,
         incarnation: FIRST_INCARNATION,
@@ -206,7 +206,7 @@ async fn bootstrap_cluster(
     let round_trip_ms = proposer::DEFAULT_ROUND_TRIP_MS;
     let options = proposer::Options {
         identity: storage_identity,
-        directory: dir.raft_storage,
+        directory: data_dir.raft_storage,
         disk,
         round_trip_ms,
         build,
@@ -282,8 +282,8 @@ pub(crate) fn host_of(address: &str) -> Option<String> {
     (!host.is_empty()).then(|| host.to_string())
 }
 
-/// The storage identity of the coordinator with this certificate. Returns `None` if the certificate
-/// is not a coordinator's.
+/// The cluster, incarnation and id that the storage files of the coordinator with this certificate
+/// record as their owner. Returns `None` if the certificate is not a coordinator's.
 pub(crate) fn storage_identity_of(
     identity: &Identity,
     incarnation: Incarnation,

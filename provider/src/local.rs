@@ -156,8 +156,8 @@ impl Driver for LocalDriver {
 
     async fn list(&self, cluster: ClusterId) -> Result<Vec<ListedVm>, ProviderError> {
         let listed_vms = self.vms.list(cluster)?;
-        // Call `get` for its side effect: it kills the jobs of a stopped machine. This also covers
-        // machines that the cluster does not know, and whose agent an operator has killed.
+        // Call `get_state` for its side effect: it kills the jobs of a stopped machine. This also
+        // covers machines that the cluster does not know, and whose agent an operator has killed.
         for vm in listed_vms.iter().filter(|vm| matches!(vm.state, VmState::Stopped { .. })) {
             self.get_state(&VmKey { cluster, name: vm.name.clone(), zone: None }).await?;
         }

@@ -77,6 +77,7 @@ impl World {
             client.request_count += 1;
             let high_bits =
                 hash_words(&[self.scenario.seed, client_index as u64, client.request_count]);
+            // The arbitrary salt makes the two halves of the id independent.
             let salt = 9;
             let low_bits = hash_words(&[client.request_count, client_index as u64, salt]);
             let request_id =
@@ -360,7 +361,8 @@ impl World {
         let behavior = pending.and_then(|pending| pending.behavior);
         let behavior = behavior.unwrap_or(JobBehavior {
             run_time_range_ms: (20, 200),
-            // No task of this job fails.
+            // The probabilities of an error, of running out of memory and of a failed preparation
+            // are all 0.
             error_oom_prepare_permille: (0, 0, 0),
             is_program_missing: false,
         });

@@ -19,9 +19,9 @@ impl World {
         self.propose_detector_commands(member_index);
         for peer_index in 0..self.members.len() {
             let peer_id = self.members[peer_index].id;
-            let is_enrolled = self.members[peer_index].is_in_cluster;
+            let is_in_cluster = self.members[peer_index].is_in_cluster;
             let Some(leadership) = self.members[member_index].leadership_mut() else { return };
-            if is_enrolled || peer_index == member_index {
+            if is_in_cluster || peer_index == member_index {
                 let query = Message::LivenessQuery {
                     leader: leadership.id,
                     promise_requests: leadership.detector.promise_requests(peer_id),
@@ -104,24 +104,26 @@ impl World {
         let member = &mut self.members[member_index];
         let Role::Leader(leadership) = &mut member.role else { return };
         leadership.detector.sync_with_state(&member.state);
-        let held_lease = |node| leadership.reported_leases.get(&node).copied();
+        let reported_lease = |node| leadership.reported_leases.get(&node).copied();
         let DetectorVerdict {
             commands,
             nodes_deferred_by_eviction_limit,
             nodes_awaiting_arbiters,
-            arbiter_requests: promises_requested_of_arbiters,
-            next_arbiter_set_command: arbiter_set_command,
+            arbiter_requests,
+            next_arbiter_set_command,
             is_loss_imminent: _,
-        } = leadership.detector.evaluate(&member.state, held_lease, local_now_ms);
-        leadership.requested_promises = promises_requested_of_arbiters;
+        } = leadership.detector.evaluate(&member.state, reported_lease, local_now_ms);
+        leadership.requested_promises = arbiter_requests;
         if !nodes_awaiting_arbiters.is_empty() {
             self.record_coverage("node loss waited for arbiters");
         }
         if !nodes_deferred_by_eviction_limit.is_empty() {
             self.record_coverage("eviction limit delayed a node loss");
         }
-        for command in
-            commands.into_iter().map(Command::Node).chain(arbiter_set_command.map(Command::Cluster))
+        for command in commands
+            .into_iter()
+            .map(Command::Node)
+            .chain(next_arbiter_set_command.map(Command::Cluster))
         {
             self.propose_as_leader(member_index, command);
         }

@@ -2,14 +2,16 @@
 //! (docs/adr/0049).
 //!
 //! ```text
-//!   metadata service <--polls-- azure | ec2 | gcp --events--> relay --notice, lease--> cluster
+//!   metadata service <--polls-- azure | ec2 | gcp --events--> relay --notices--> cluster
 //! ```
 //!
 //! - `azure`, `ec2` and `gcp` each read one cloud's events; `metadata` is their HTTP client.
-//! - `relay` acts on the events, as `yard_core::notice` decides.
+//! - `relay` acts on the events, as `yard_core::notice` decides: it reports notices, and extends
+//!   the node's lease to outlast a short pause of the VM.
 //!
-//! **Invariants:** no request is sent unless `cloud` is configured. Only a valid response changes
-//! the known events; a failed request does not. Nothing else in the agent waits for the service.
+//! **Invariants:** no request is sent unless the agent's configuration names a `cloud`. Only a
+//! valid response changes the known events; a failed request does not. Nothing else in the agent
+//! waits for the metadata service.
 
 mod azure;
 mod ec2;
@@ -60,7 +62,7 @@ struct EventSnapshot {
     polled_at_ms: u64,
 }
 
-/// A cloud provider, with the state that is kept between polls.
+/// The reader of one cloud's events, with the state that it keeps between polls.
 #[derive(Debug)]
 enum EventSource {
     Azure(azure::Azure),

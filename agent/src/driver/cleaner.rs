@@ -20,7 +20,7 @@ use yard_agent_base::tree::{RemoveOutcome, remove};
 
 /// The interval between tries to remove the cgroup of an exiting shim.
 const CGROUP_RETRY_INTERVAL: Duration = Duration::from_millis(5);
-/// The limit on tries to remove that cgroup.
+/// The maximum number of tries to remove the cgroup of an exiting shim.
 const CGROUP_REMOVAL_TRIES_MAX: u32 = 200;
 
 /// A request to the cleanup thread.
@@ -96,7 +96,8 @@ impl Cleaner {
     }
 
     fn send_request(&self, request: CleanupRequest) {
-        // A full queue is harmless: the next agent finds the leftovers when it starts.
+        // If the queue is full, the request is dropped. That is harmless: the next agent finds the
+        // leftovers when it starts.
         if let Some(request_tx) = &self.request_tx {
             let _ = request_tx.try_send(request);
         }
@@ -211,7 +212,7 @@ fn remove_cgroup_with_retries(cgroup: &Cgroup) {
 mod tests {
     use super::*;
 
-    /// A scratch directory on a separate file system cannot be moved to the trash.
+    /// Such a directory cannot be renamed into the trash, so it is removed in place.
     #[test]
     fn a_directory_on_another_file_system_is_removed_in_batches() {
         let tmpfs = Path::new("/dev/shm");

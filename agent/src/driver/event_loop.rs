@@ -24,11 +24,12 @@ use std::process::Child;
 use std::time::Duration;
 use tokio::sync::mpsc::{self, Receiver};
 use tokio::sync::watch;
-use yard_agent_base::cgroup::Cgroup;
+use yard_agent_base::cgroup::{Cgroup, CgroupLimits};
 use yard_agent_base::lease_file::LeaseFile;
 use yard_agent_base::paths::{Paths, parse_assignment_tag};
 use yard_agent_base::store::Store;
 use yard_agent_shim::launch::NodeSettings;
+use yard_agent_shim::shim::SHIMS_CGROUP;
 use yard_agent_sys as sys;
 use yard_common::id::Sequence;
 use yard_core::agent::{
@@ -55,8 +56,8 @@ pub(super) struct EventLoop {
     store: Store,
     pub(super) lease_file: LeaseFile,
     pub(super) shims: BTreeMap<AssignmentId, ShimHandle>,
-    /// Assignments whose shim input could not be written. They fail when the automaton asks to
-    /// prepare them.
+    /// Assignments for which the shim's input file could not be written. They fail when the
+    /// automaton asks to prepare them.
     pub(super) input_write_failures: BTreeMap<AssignmentId, Refusal>,
     /// Which assignments are fetching their data, or still have to save it.
     pub(super) staging: StagingState,
@@ -134,10 +135,7 @@ impl EventLoop {
             Cleaner::start(options.yard_executable.clone(), paths.trash(), cleanup_status_tx);
         let cleaner = cleaner.map_err(io_error("start the cleanup thread"))?;
         // Create the cgroup that the shims join.
-        let _ = options.cgroups.create_cgroup(
-            yard_agent_shim::shim::SHIMS_CGROUP,
-            &yard_agent_base::cgroup::CgroupLimits::default(),
-        );
+        let _ = options.cgroups.create_cgroup(SHIMS_CGROUP, &CgroupLimits::default());
         let standby_shims = StandbyShims::new(&options.yard_executable, &options.cgroups);
         let adopted = adopt::scan_shim_directories(&paths, &persistent_state, boot_id)
             .map_err(io_error("scan for running shims"))?;
@@ -187,8 +185,8 @@ impl EventLoop {
         };
         event_loop.restore_adopted_assignments();
         adopted.assignments_to_release.into_iter().for_each(|id| event_loop.release_assignment(id));
-        // The releases above have queued their cgroups for background removal, but
-        // `remove_empty_cgroups` has already removed those cgroups. Clear the queue: the
+        // Releasing those assignments has queued their cgroups for background removal, but
+        // `remove_empty_cgroups` has already removed these cgroups. Clear the queue: the
         // coordinator may send the same assignment again, and the background removal would then
         // delete the cgroup of its new shim.
         event_loop.exiting_shims.clear();
@@ -445,7 +443,7 @@ impl EventLoop {
             Err(source) => return Err(DriverError::Io { step: "write the lease file", source }),
         };
         // Shims reread the file only when the last deadline that they read expires. Notify them if
-        // a deadline moved earlier, or if the old lease had already expired, which it does at
+        // a deadline moved earlier, or if the old lease had already expired. A lease expires at
         // `strict_until_ms`.
         let must_notify = old_lease.is_none_or(|old_lease| {
             shortens_deadline(lease, old_lease) || old_lease.strict_until_ms <= sys::boot_clock_ms()

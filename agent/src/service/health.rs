@@ -32,7 +32,7 @@ impl std::str::FromStr for XidRule {
     }
 }
 
-/// Reads the `[health]` section. Each call of `describe` documents the key that is read next.
+/// Reads the `[health]` section.
 pub(super) fn read(section: &mut Section<'_>) -> health::Options {
     let mut options = health::Options::default();
     let expected_nvml_value = "the path of libnvidia-ml.so.1";
@@ -72,9 +72,9 @@ pub(super) fn read(section: &mut Section<'_>) -> health::Options {
     options
 }
 
-/// Creates the channel on which `crate::driver`, which runs the node's assignments, requests health
-/// checks. Returns the settings for that module, which contain the sender, and the receiver. The
-/// settings are `None` if no assignment needs a check.
+/// Creates the channel on which the driver, which runs the node's assignments, requests health
+/// checks. The sender is in the returned options for the driver. Those are `None` if no assignment
+/// needs a check.
 pub(super) fn create_check_channel(
     options: &health::Options,
     has_fake_gpus: bool,

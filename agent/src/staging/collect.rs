@@ -36,7 +36,8 @@ impl Stage for CollectStage {
     fn save<'a>(&'a self, staged: &'a StagedAssignment) -> StageFuture<'a, Vec<String>> {
         Box::pin(async move {
             collect_outputs(staged).await;
-            // No messages about lost data: collection errors go into the output record instead.
+            // `save` returns messages about lost data. There are none, since collection errors go
+            // into the output record.
             Vec::new()
         })
     }
@@ -78,12 +79,12 @@ async fn collect_outputs(staged: &StagedAssignment) {
         if has_no_files(&undeclared_dir) && undeclared_warning.is_empty() {
             let _ = fs::remove_dir(&undeclared_dir);
         } else {
-            let expiry_wall_ms =
+            let expires_at_wall_ms =
                 record.guaranteed_until_wall_ms.min(wall_ms() + UNDECLARED_OUTPUT_RETENTION_MS);
             record.undeclared_files = Some(UndeclaredFiles {
                 name: collection_plan.undeclared_output_name,
                 collection_error: undeclared_warning,
-                expires_at_wall_ms: expiry_wall_ms,
+                expires_at_wall_ms,
             });
         }
     }
@@ -130,8 +131,9 @@ pub(super) fn new_record(staged: &StagedAssignment) -> OutputRecord {
 }
 
 /// Adds the collection errors and undeclared files of the stored record to `record`. An earlier
-/// agent process, or another assignment of the gang, wrote the stored record. Its list of copies is
-/// dropped, since those copies may lack files that were added later.
+/// agent process, or another assignment of the gang, wrote the stored record. Its
+/// `coordinators_with_copy` are not carried over, since their copies may lack files that were added
+/// later.
 fn merge_with_stored(mut record: OutputRecord, stored: Option<OutputRecord>) -> OutputRecord {
     let Some(stored) = stored else { return record };
     for output in record.outputs.iter_mut().filter(|output| output.collection_error.is_empty()) {
@@ -156,9 +158,9 @@ async fn run_collector(
     collection_plan: &CollectionPlan,
     undeclared_dir: &Path,
 ) -> io::Result<CollectionWarnings> {
-    // Only the agent can create entries in the destination. If `undeclared_dir` cannot be created,
-    // declared outputs are still collected, and the collector reports the files that it could not
-    // keep.
+    // Create `undeclared_dir` here, since the job's user cannot create entries in the destination.
+    // If that fails, declared outputs are still collected, and the collector reports the files that
+    // it could not keep.
     let create_result = create_directories(undeclared_dir, 0o700);
     let _ = fs::set_permissions(&collection_plan.destination, fs::Permissions::from_mode(0o711));
     if let (Ok(()), Some((uid, gid, _))) = (create_result, &collection_plan.identity) {

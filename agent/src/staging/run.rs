@@ -146,7 +146,8 @@ async fn fetch(context: &Arc<StageContext>, id: AssignmentId) -> Result<(), Star
     Ok(())
 }
 
-/// Calls `save` on each stage of an assignment. Returns messages that describe any lost data.
+/// Calls `save` on each stage of an assignment, in reverse order. Returns messages that describe
+/// any lost data.
 async fn save(
     context: &Arc<StageContext>,
     id: AssignmentId,

@@ -50,12 +50,13 @@ pub(crate) struct PlacementRequest<'a> {
     /// How many tasks the request counts as in quotas: 1, or 0 for additional nodes of a running
     /// attempt.
     pub(crate) quota_task_count: u64,
-    /// Nodes that a group already has or holds, each with the index of that group. The group cannot
-    /// get such a node a second time.
+    /// Nodes that a group already runs on or that are set aside for it, each with the index of that
+    /// group. The group cannot get such a node a second time.
     pub(crate) excluded_nodes: BTreeSet<(NodeId, u8)>,
     /// The queue, workspace and owner whose quotas apply.
     pub(crate) quota_subjects: QuotaSubjects,
-    /// Whether labels, names or capabilities of nodes matter.
+    /// Whether the job restricts its nodes: by labels, names, capabilities, topology or spot
+    /// capacity.
     pub(crate) has_node_selector: bool,
     /// The indexes of the groups, the hardest to place first: most GPUs, then most CPUs.
     pub(crate) groups_hardest_first: Vec<usize>,
@@ -121,9 +122,9 @@ impl<'a> PlacementRequest<'a> {
         shape: &'a TaskShape,
         now_ms: u64,
     ) -> PlacementRequest<'a> {
-        let mut group_order: Vec<usize> = (0..shape.groups.len()).collect();
+        let mut groups_hardest_first: Vec<usize> = (0..shape.groups.len()).collect();
         let cpu_milli_of = |group: &yard_core::job::Group| group.auto_amounts(&[]).cpu_milli;
-        group_order.sort_by_key(|index| {
+        groups_hardest_first.sort_by_key(|index| {
             let group = &shape.groups[*index];
             (Reverse(group.gpus.parts()), Reverse(cpu_milli_of(group)), *index)
         });
@@ -151,7 +152,7 @@ impl<'a> PlacementRequest<'a> {
                 && selector.required_topology_level.is_none()
                 && selector.required_capabilities.is_none()
                 && selector.spot.is_none()),
-            groups_hardest_first: group_order,
+            groups_hardest_first,
             avoided_nodes: Vec::new(),
             failing_node_name: None,
             nodes_lacking_paths: Vec::new(),
@@ -187,10 +188,11 @@ impl<'a> PlacementRequest<'a> {
         let lacking_nodes = view.nodes_lacking_paths(job);
         let node_names =
             lacking_nodes.iter().filter_map(|(id, _)| Some(&*view.nodes.get(*id)?.name));
-        let has_missed_path = !view.managed_pools.is_empty() && recently_missed_a_path(job);
+        let recent_attempt_lacked_path =
+            !view.managed_pools.is_empty() && recently_missed_a_path(job);
         PlacementRequest {
             nodes_lacking_paths: node_names.collect(),
-            recent_attempt_lacked_path: has_missed_path,
+            recent_attempt_lacked_path,
             ..self
         }
     }
@@ -307,7 +309,7 @@ impl<'a> PlacementRequest<'a> {
             .map(|resources| &*resources.gpu_model);
         let models: BTreeSet<&str> = present_models.chain(orderable_models).collect();
         // The list begins with `None` in two cases:
-        // - An exclusive job requests no GPUs, and so prefers nodes without them.
+        // - The job takes whole nodes and requests no GPUs, so it prefers nodes without them.
         // - No GPU model is available, but some option is needed. A repair needs one to hold the
         //   nodes of its groups without GPUs, and a forecast needs one to explain what a managed
         //   pool lacks.

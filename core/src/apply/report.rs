@@ -188,7 +188,7 @@ impl State {
     /// Records that the first `started_count` tasks of a chain have started. A task that started
     /// while it was being recalled stays in the allocation.
     fn record_started_tasks(&mut self, id: AllocationId, started_count: u32) {
-        // The feature level `NODE_FAULTS` also introduced the recall of unstarted tasks.
+        // The feature level `NODE_FAULTS` introduced the recall of unstarted tasks.
         let supports_recall = self.feature_level >= feature::NODE_FAULTS;
         let allocation = &mut self.allocations[id];
         allocation.started_task_count = allocation.started_task_count.max(started_count);
@@ -198,7 +198,7 @@ impl State {
         }
     }
 
-    /// Restarts the clock of the time limit: it counts from the start of each attempt.
+    /// Makes the time limit count from `now_ms`. Each attempt of a chain gets the whole limit.
     fn restart_time_limit(&mut self, now_ms: u64, id: AllocationId) {
         let allocation = &mut self.allocations[id];
         if allocation.state == AttemptState::Stopping {
@@ -267,10 +267,10 @@ impl State {
         if decides_outcome || !exit.cause.is_success() {
             self.begin_stop(context, id, exit.cause);
         }
-        // During a stop, `exit.cause` is the stop's cause, so check the actual exit status, which
-        // `overridden_status` keeps. Keep waiting for the checkpoint after a successful exit: those
-        // ranks may have saved their part of it. But no checkpoint can follow once a rank has
-        // failed, or the rank that decides the outcome has exited.
+        // No checkpoint can follow once a rank has failed, or the rank that decides the outcome has
+        // exited. After any other successful exit, keep waiting for the checkpoint: those ranks may
+        // have saved their part of it. During a stop, `exit.cause` is the stop's cause, and the
+        // actual exit status is in `overridden_status`.
         if decides_outcome || !exit.overridden_status.unwrap_or(exit.cause).is_success() {
             self.end_checkpoint_wait(context, id);
         }
@@ -399,14 +399,14 @@ impl State {
         // cluster took its resources back, as in a preemption, it counts as never placed.
         let stop_cause = allocation.stop_cause.filter(|cause| cause.fault() != Fault::Reclaim);
         let job = allocation.job;
-        // The stop ends only the current task, and only if that task was still startable: one that
-        // had already been recalled was not going to start.
+        // The stop ends only the current task. From the feature level `NODE_FAULTS` on, that task
+        // must also still be startable: one that had already been recalled was not going to start.
         let is_below_node_faults_level = self.feature_level < feature::NODE_FAULTS;
         let stop_cause = stop_cause.filter(|_| {
             new_len == allocation.ended_task_count
                 && (is_below_node_faults_level || new_len < allocation.startable_task_count)
         });
-        let ended_count = u32::from(stop_cause.is_some());
+        let stopped_task_count = u32::from(stop_cause.is_some());
         if let (Some(cause), Some((index, attempt))) = (stop_cause, recalled_tasks.tasks().next()) {
             let cause = self.allocations[id].task_exit_cause(index, cause);
             self.end_attempts_and_decide_retries(
@@ -419,7 +419,7 @@ impl State {
             );
         }
         let never_started = true;
-        let returned_tasks = recalled_tasks.slice(ended_count, recalled_count);
+        let returned_tasks = recalled_tasks.slice(stopped_task_count, recalled_count);
         self.return_unstarted_tasks(context, id, &returned_tasks, never_started);
         let allocation = &mut self.allocations[id];
         allocation.unrecalled_chain_len = new_len;

@@ -2,9 +2,9 @@
 //! ranks directly. If a node lacks something that Open MPI needs for a direct start, `mpirun` on
 //! the first node starts all ranks instead.
 //!
-//! `mpirun` starts its daemon on each other node through a command that replaces `ssh`. So every
-//! process of the gang runs in its own node's assignment, and no key or `sshd` is needed. Known to
-//! work with Open MPI 4.1 and 5.0.
+//! `mpirun` starts its daemon on each other node through the command in `YARD_RSH`, which replaces
+//! `ssh`. So every process of the gang runs in its own node's assignment, and no key or `sshd` is
+//! needed. Known to work with Open MPI 4.1 and 5.0.
 
 use super::network::is_loopback;
 use super::old_agents::command_texts;
@@ -30,11 +30,11 @@ pub(super) const MPI: Launcher = Launcher {
 
 const MPIRUN: &str = "mpirun";
 
-/// Wraps each rank: sets its rank variables, redirects its logs ([`super::RANK_PIPES_DIR`]), and
-/// runs the command unchanged. If the command fails, the script reports its exit code. It does not
-/// report 143 (SIGTERM), since that is how the other ranks exit when `mpirun` terminates them after
-/// a failure. The script need not forward signals, since `mpirun` sends them to both the script and
-/// the command.
+/// Wraps each rank: sets its rank variables, redirects its output to the pipes in
+/// [`super::RANK_PIPES_DIR`], and runs the command unchanged. If the command fails, the script
+/// writes the exit code to the pipe `RANK.end`. It does not write 143 (SIGTERM), since that is how
+/// the other ranks exit when `mpirun` terminates them after a failure. The script need not forward
+/// signals, since `mpirun` sends them to both the script and the command.
 const RANK_SCRIPT: &str = "f=\"${YARD_HOSTFILE%/*}/output/$OMPI_COMM_WORLD_RANK\"; \
     if [ -w \"$f.out\" ]; then exec >\"$f.out\" 2>\"$f.err\"; fi; \
     export YARD_RANK=\"$OMPI_COMM_WORLD_RANK\" YARD_LOCAL_RANK=\"$OMPI_COMM_WORLD_LOCAL_RANK\"; \
@@ -74,10 +74,10 @@ fn mpirun_arguments(spec: &JobSpec) -> Vec<Argument> {
     arguments
 }
 
-/// The commands with which Open MPI may reach other nodes; it uses the first that exists.
-/// `YARD_RSH` is a path on the first node. Open MPI's daemons on the other nodes inherit this list.
-/// They never run a remote shell, but they crash if no listed command exists on their node, so the
-/// list also has `/bin/sh`.
+/// The commands with which Open MPI may reach other nodes; it uses the first that exists. The
+/// command in `YARD_RSH` has a path that exists on the first node, but Open MPI's daemons on the
+/// other nodes inherit this list too. They never run a remote shell, but they crash if no listed
+/// command exists on their node, so the list also has `/bin/sh`.
 const REMOTE_SHELLS: &str = "${YARD_RSH}:/bin/sh";
 
 /// The environment variables that configure Open MPI.
@@ -97,13 +97,13 @@ pub(super) fn open_mpi_variables(spec: &JobSpec, gang: &Gang<'_>) -> Vec<Variabl
     ];
     let mut set_variable = |name: &str, value: &str| variables.push(Variable::new(name, value));
     let rank_count = gang.nodes.get(gang.node_index).map_or(1, |node| node.rank_count);
-    let is_one_machine = gang.nodes.iter().all(|node| is_loopback(node.address));
+    let is_on_one_machine = gang.nodes.iter().all(|node| is_loopback(node.address));
     let has_more_ranks_than_cpus = u64::from(rank_count) * 1_000 > gang.amounts.cpu_milli;
-    if is_one_machine || has_more_ranks_than_cpus {
+    if is_on_one_machine || has_more_ranks_than_cpus {
         // Ranks that share CPUs must not busy-wait.
         set_variable("OMPI_MCA_mpi_yield_when_idle", "1");
     }
-    if is_one_machine && gang.nodes.len() > 1 {
+    if is_on_one_machine && gang.nodes.len() > 1 {
         // Open MPI names its shared-memory files after the host. With several nodes on one machine,
         // ranks would open each other's files, and crash or hang.
         set_variable("OMPI_MCA_btl", "self,tcp");
@@ -122,7 +122,8 @@ pub(super) fn open_mpi_variables(spec: &JobSpec, gang: &Gang<'_>) -> Vec<Variabl
         spec.command.iter().flat_map(command_texts).chain(spec.args.iter().map(|arg| arg.as_str()));
     let has_exclude_list =
         variable_names.chain(command_words).any(|text| text.contains("_tcp_if_exclude"));
-    let default_interface = is_one_machine.then_some("lo").or(subnet).filter(|_| !has_exclude_list);
+    let default_interface =
+        is_on_one_machine.then_some("lo").or(subnet).filter(|_| !has_exclude_list);
     if let Some(interface) = requested_interface.or(default_interface) {
         set_variable("OMPI_MCA_btl_tcp_if_include", interface);
         set_variable("OMPI_MCA_oob_tcp_if_include", interface);

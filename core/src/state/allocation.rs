@@ -96,8 +96,8 @@ pub struct Allocation {
     /// The nodes of the gang that have failed; `None` if none has.
     #[n(23)]
     pub lost_nodes: Option<Vec<NodeId>>,
-    /// Until when an elastic attempt may be stopped to restart on more nodes, in cluster time.
-    /// After that, its last checkpoint is too old.
+    /// Until when an elastic attempt, one whose number of nodes may vary, may be stopped to restart
+    /// on more nodes, in cluster time. After that, its last checkpoint is too old.
     #[n(24)]
     pub may_grow_until_ms: Option<u64>,
     /// When the attempt last reported a checkpoint, in cluster time. Always `None` below

@@ -11,8 +11,8 @@ use std::collections::BTreeMap;
 use yard_common::id::{PoolId, WorkspaceId};
 
 impl State {
-    /// The costs up to `now`. A machine's *meter* records its cost periodically; the result
-    /// includes the cost that each machine has accrued since then.
+    /// The costs up to `now`. A machine's *meter* records its cost periodically; the result also
+    /// includes the cost that each machine has accrued since its meter was last advanced.
     #[must_use]
     pub fn costs_at(&self, now: Stamp) -> Costs {
         let mut costs = self.spending.costs.clone();

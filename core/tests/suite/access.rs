@@ -115,19 +115,18 @@ fn membership_is_recorded_before_the_cluster_is_initialized() {
     let mut cluster = TestCluster::new();
     cluster.state = State::default();
     let voters: BTreeSet<_> = (1..=3).map(MemberId).collect();
-    let set_voters = |voters, next_voters| {
-        Command::Cluster(ClusterCommand::SetVoters { voters, new_voters: next_voters })
-    };
+    let set_voters =
+        |voters, new_voters| Command::Cluster(ClusterCommand::SetVoters { voters, new_voters });
     cluster.apply_ok(Actor::Leader, set_voters(voters.clone(), None));
     assert_eq!(cluster.state.membership.id.0, cluster.state.applied_index);
     let new_voters: BTreeSet<_> = (3..=5).map(MemberId).collect();
     cluster.apply_ok(Actor::Leader, set_voters(voters.clone(), Some(new_voters)));
     assert!(cluster.state.membership.is_voter(MemberId(5)));
     let too_many_voters = (0..10).map(MemberId).collect();
-    for (voters, next_voters) in
+    for (voters, new_voters) in
         [(too_many_voters, None), (BTreeSet::new(), None), (voters, Some(BTreeSet::new()))]
     {
-        let rejection = cluster.apply_refused(Actor::Leader, set_voters(voters, next_voters));
+        let rejection = cluster.apply_refused(Actor::Leader, set_voters(voters, new_voters));
         assert_eq!(rejection.code(), ErrorCode::InvalidArgument);
     }
     assert!(cluster.state.membership.is_voter(MemberId(5)), "the membership is unchanged");

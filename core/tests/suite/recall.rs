@@ -442,7 +442,8 @@ fn the_initial_feature_level_recalls_nothing() {
 
 #[test]
 fn quotas_recall_nothing_below_their_feature_level() {
-    // `NODE_FAULTS` is the last level at which quotas do not count unstarted tasks.
+    // Quotas recall tasks from the level `REQUIRED_PATHS` on, and `NODE_FAULTS` is the level before
+    // it.
     let mut cluster = TestCluster::at_level(feature::NODE_FAULTS);
     let (node, ..) = start_chain_of_six(&mut cluster);
     let quota = QuotaLimits { tasks: Some(0), ..QuotaLimits::default() };

@@ -219,7 +219,8 @@ async fn measure_many_ranks(rank_count: usize) {
     let all_ranks_run = || {
         let attempt_dir = std::fs::read_dir(&job_dir).into_iter().flatten().flatten().next();
         let entries = attempt_dir.and_then(|entry| std::fs::read_dir(entry.path()).ok());
-        // Each rank creates one file. The directory for temporary files is an additional entry.
+        // Each rank creates one file. The comparison is strict because there is one more entry, the
+        // directory for temporary files.
         entries.into_iter().flatten().count() > rank_count
     };
     wait_until("all ranks run", all_ranks_run).await;

@@ -72,7 +72,8 @@ impl ReferenceCluster {
         self.log.push(LogRecord { index: self.last_index, event });
     }
 
-    /// Answers a call, deduplicating writes by request id and logging them.
+    /// Answers a call. A write has a request id, `request`: it is deduplicated by that id, and
+    /// appended to the log.
     fn handle_call(&mut self, rng: &mut SplitMix64, request: Option<u128>, call: Call) -> Answer {
         let Some(request) = request else { return self.execute(call) };
         let earlier_request = self.applied_requests.iter().find(|(id, ..)| *id == request);
@@ -201,9 +202,9 @@ pub(crate) fn generate_trace(seed: u64, step_count: u64, are_jobs_schedulable: b
             let gpu_event = cluster.advance_random_job(&mut rng);
             // GPUs are checked separately, so these sequence numbers only need to be increasing.
             let start = step * 1_000_000;
-            observations.extend(gpu_event.map(|(gpu, gpu_step)| GpuObservation {
+            observations.extend(gpu_event.map(|(gpu, event)| GpuObservation {
                 gpu,
-                event: gpu_step,
+                event,
                 start_sequence: start,
                 end_sequence: Some(start + 1),
             }));

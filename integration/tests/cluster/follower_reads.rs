@@ -5,8 +5,8 @@ use crate::world::await_true;
 use crate::world::trio::{COORDINATOR_IDS, Trio, TrioOptions};
 use serde_json::Value;
 
-/// Runs on a `Trio`: three coordinators, whose ids are `MEMBERS`. `yard_at` sends a command to one
-/// of them. The suffix `_as_root` marks a test that needs root.
+/// Runs on a `Trio`, a cluster of three coordinators. `yard_at` sends a command to one of them. The
+/// suffix `_as_root` marks a test that needs root.
 #[test]
 fn agent_reports_are_visible_on_every_coordinator_as_root() {
     let cluster = Trio::start(TrioOptions { has_node: true, ..TrioOptions::default() });

@@ -33,7 +33,7 @@ name_resolvers! {
     node_id -> NodeId, nodes, "node";
 }
 
-/// Converts a job's number in a request to a [`JobId`].
+/// Converts the job id of a request, a plain number, to a [`JobId`].
 ///
 /// # Errors
 /// If the state has no such job. That includes every number that does not fit into a `usize`.

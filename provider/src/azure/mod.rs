@@ -143,7 +143,8 @@ impl AzureDriver {
         Err(transient_error(format!("{operation}: more than {PAGES_MAX} pages")))
     }
 
-    /// The catalog entry of a VM size, which is Azure's word for a shape.
+    /// Fetches the description of one of the region's VM sizes. A *size* is Azure's word for a
+    /// shape.
     async fn fetch_vm_size(&self, name: &str) -> Result<Value, ProviderError> {
         let location = &self.settings.location;
         let fetch = async {
@@ -166,14 +167,14 @@ impl AzureDriver {
         })
     }
 
-    /// The VM with this name, even if it does not belong to the cluster.
+    /// The VM that has the name in `key`, even if it does not belong to the cluster.
     async fn find_vm_by_name(&self, key: &VmKey) -> Result<Option<Value>, ProviderError> {
         self.api
             .get_optional("getting a VM", self.vm_url(&key.name, &[("$expand", "instanceView")]))
             .await
     }
 
-    /// The VM with this name, if it has the cluster's tag.
+    /// The VM that has the name in `key`, if it has the cluster's tag.
     async fn find_cluster_vm(&self, key: &VmKey) -> Result<Option<Value>, ProviderError> {
         Ok(self.find_vm_by_name(key).await?.filter(|vm| belongs_to_cluster(vm, key.cluster)))
     }

@@ -11,7 +11,7 @@ use futures_util::{StreamExt, stream};
 const LINKS_FOLLOWED_MAX: usize = 40;
 /// The most nodes that are queried concurrently.
 pub(super) const CONCURRENT_NODES_MAX: usize = 16;
-/// The most entries that one listing call returns.
+/// The most entries that one listing call requests.
 pub(super) const PAGE_ENTRIES_MAX: u32 = 1_000;
 
 /// A file or directory, and the nodes that have it.
@@ -19,9 +19,9 @@ pub(super) const PAGE_ENTRIES_MAX: u32 = 1_000;
 pub struct LocatedEntry {
     /// The path, without symlinks.
     pub path: String,
-    /// The type of the entry on the first node that has it: a file or a directory.
+    /// The kind of the entry on the first node that has it: a file or a directory.
     pub kind: RemoteEntryKind,
-    /// The indexes in [`RemoteDirectory::nodes`] of the nodes on which the path has that type,
+    /// The indexes in [`RemoteDirectory::nodes`] of the nodes on which the entry is of that kind,
     /// in rank order. There is at least one.
     pub nodes: Vec<usize>,
     /// Describes the missing data: one message for each node whose files cannot be downloaded, with
@@ -57,7 +57,7 @@ pub async fn locate<R: RemoteDirectory>(
             resolved_path = parent.to_string();
             continue;
         }
-        // The first node that has the entry decides its type.
+        // The first node that has the entry decides its kind.
         let (_, first_kind) =
             lookup.query_kinds(&join_relative(&resolved_path, &name)).await?.swap_remove(0);
         match first_kind {
@@ -128,7 +128,7 @@ impl<R: RemoteDirectory> PathLookup<'_, R> {
         Ok(())
     }
 
-    /// Returns the type of `path` on each node that has it. Fails if no node has it.
+    /// Returns the kind of the entry at `path` on each node that has it. Fails if no node has it.
     async fn query_kinds(
         &mut self,
         path: &str,
@@ -177,8 +177,8 @@ impl<R: RemoteDirectory> PathLookup<'_, R> {
     }
 }
 
-/// Returns the type of `path` on one node, from the listing of its parent directory, or `None` if
-/// the path does not exist.
+/// Returns the kind of the entry at `path` on one node, from the listing of its parent directory,
+/// or `None` if the path does not exist.
 pub(super) async fn query_entry_kind<R: RemoteDirectory>(
     remote: &R,
     node: usize,

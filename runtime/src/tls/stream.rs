@@ -12,7 +12,7 @@ use tokio::time::{Instant, Sleep};
 use tokio_rustls::server::TlsStream;
 use tonic::transport::server::Connected;
 
-/// The client of a connection. tonic adds it to the extensions of every request.
+/// Information about the client of a connection. tonic adds it to the extensions of every request.
 #[derive(Clone, Debug)]
 pub struct ConnectionInfo {
     /// The identity in the client's verified certificate. `None` if the client presented no
@@ -29,8 +29,9 @@ impl ConnectionInfo {
         ConnectionInfo { authenticated_peer: peer, address, extended_deadline: Arc::default() }
     }
 
-    /// Keeps a connection without a certificate open until `deadline`, even beyond its usual time
-    /// limit. Use this for a caller that has authenticated in another way, such as with a token.
+    /// If the client has presented no certificate, keeps its connection open until `deadline`, even
+    /// beyond the usual time limit. Use this for a client that has authenticated in another way,
+    /// such as with a token.
     pub fn extend_deadline(&self, deadline: Instant) {
         let mut extended_deadline =
             self.extended_deadline.lock().unwrap_or_else(PoisonError::into_inner);
@@ -43,7 +44,7 @@ impl ConnectionInfo {
 pub struct AcceptedConnection<IO> {
     tls_stream: TlsStream<IO>,
     caller: ConnectionInfo,
-    /// The timer that closes a connection without a certificate.
+    /// The timer that closes the connection, if the client has presented no certificate.
     expiry_timer: Option<Pin<Box<Sleep>>>,
     /// Counts the connection towards the listener's limits until it is dropped.
     _permit: ConnectionPermit,
@@ -59,7 +60,7 @@ impl<IO> AcceptedConnection<IO> {
         AcceptedConnection { tls_stream, caller, expiry_timer, _permit: permit }
     }
 
-    /// The client of this connection.
+    /// Information about the client, which is the caller of every request on this connection.
     #[must_use]
     pub fn caller(&self) -> &ConnectionInfo {
         &self.caller

@@ -38,7 +38,7 @@ fn sum_usage(state: &State, key: QuotaKey, filter: impl Fn(&Allocation) -> bool)
     usage
 }
 
-/// Whether an allocation's nodes may still start another of its tasks.
+/// Whether an allocation has a task that has not started, and that its nodes may still start.
 fn can_start_task(allocation: &Allocation) -> bool {
     allocation.startable_task_count > allocation.started_task_count
         && allocation.stop_cause.is_none()
@@ -135,8 +135,8 @@ impl Invariant for QuotasRespected {
                 }
             }
         }
-        // A repeated request has no events, and changes nothing.
         match step.command {
+            // A rejected command changes nothing. Nor does a repeated request, which has no events.
             _ if step.result.reply.is_err() || step.result.events.is_empty() => Ok(()),
             Command::Config(ConfigCommand::SetQuota(scope, _)) => check_quota(state, *scope),
             Command::Job(JobCommand::Adjust { job, adjustment })

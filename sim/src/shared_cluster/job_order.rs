@@ -12,7 +12,8 @@ use yard_common::id::{AllocationId, JobId};
 use yard_core::sharing::AccountKey;
 use yard_core::state::{Allocation, Job, State};
 
-/// The documented interval at which a waiting job's hold extends to one more node.
+/// The interval at which a waiting job's hold extends to one more node, according to the user
+/// documentation.
 const HOLD_EXTENSION_INTERVAL_MS: u64 = 30_000;
 /// Fair-share accounts whose usage differs by less than this may be ranked either way, because of
 /// rounding.
@@ -194,8 +195,8 @@ fn check_first_job_waiting(
         format!("job {id} moved from {deadline_at_ms:?} to {starts_at_ms:?}")
     })?;
     let waited_ms = round.now_ms - job.submitted_at.cluster_ms;
-    // Without time limits, the job's hold has by now extended to every node. So no other job may
-    // start on a node that lacks the free GPUs for it.
+    // No time limit frees enough resources for the job, and its hold has by now extended to every
+    // node. So no other job may start on a node where the job does not fit yet.
     if starts_at_ms.is_none() && waited_ms >= HOLD_EXTENSION_INTERVAL_MS * state.nodes.len() as u64
     {
         let mut assignments =

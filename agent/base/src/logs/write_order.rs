@@ -2,9 +2,9 @@
 //! one stream. Each attempt has one file of turns, to which the shim appends a record whenever the
 //! writes switch to another stream.
 //!
-//! A record gives the stream's length at the end of its turn. When there are more than
-//! `LOG_TURNS_MAX`, every second record of the older half is dropped. The bytes of a dropped turn
-//! are then attributed to the stream's next turn.
+//! A record gives the stream's length at the end of its turn. When the file has more than
+//! `LOG_TURNS_MAX` records, every second record of the older half is dropped. The bytes of a
+//! dropped turn are then attributed to the stream's next turn.
 
 use super::timestamps::Mark;
 use super::{StreamKind, WriterId, parse_stream_file_name};
@@ -19,8 +19,8 @@ use yard_runtime::files;
 const FILE_NAME: &str = "turns";
 /// The size of an encoded turn: three `u64` values.
 const TURN_BYTES: usize = 24;
-/// The number that encodes `WriterId::Launcher`; the next one encodes `WriterId::Prepare`. Both are
-/// above all rank numbers.
+/// The number that encodes `WriterId::Launcher`; this number plus one encodes `WriterId::Prepare`.
+/// Both are above all rank numbers.
 const LAUNCHER_WRITER_NUMBER: u64 = 1 << 32;
 
 /// A run of consecutive writes to one stream.

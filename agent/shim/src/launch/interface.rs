@@ -30,7 +30,7 @@ struct InterfaceRequirement<'a> {
     may_use_mpi: bool,
     /// Whether the gang has a node on another host.
     is_distributed: bool,
-    /// This node's address in the gang.
+    /// The address at which the other nodes of the gang reach this one.
     gang_address: Option<IpAddr>,
 }
 
@@ -38,7 +38,8 @@ impl Sandbox {
     /// Checks `launch_options.interface` against the interfaces of this node.
     pub(crate) fn check_network_interface(&mut self) -> Result<(), PrepareError> {
         let Some(name) = self.launch.interface.as_deref() else { return Ok(()) };
-        // In the other modes, one process starts the ranks of all nodes, as `mpirun` does.
+        // Except with `StartMode::Ranks`, one process starts the ranks of all nodes, as `mpirun`
+        // does.
         let may_use_mpi = self.launch.start_mode != StartMode::Ranks;
         // UCX, a transport of MPI, also accepts the name of an RDMA port.
         if may_use_mpi
@@ -48,13 +49,13 @@ impl Sandbox {
         }
         let Some(addresses) = list_interface_addresses() else { return Ok(()) };
         let assignment = &self.shim_input.assignment;
-        let gang_address = assignment.this_node().map_or("", |node| node.address.as_str());
-        let is_distributed = assignment.nodes.iter().any(|node| node.address != gang_address);
+        let own_address = assignment.this_node().map_or("", |node| node.address.as_str());
+        let is_distributed = assignment.nodes.iter().any(|node| node.address != own_address);
         let requirement = InterfaceRequirement {
             name,
             may_use_mpi,
             is_distributed,
-            gang_address: gang_address.parse().ok(),
+            gang_address: own_address.parse().ok(),
         };
         let Some(reason) = unusable_reason(requirement, &addresses) else { return Ok(()) };
         let node = self.shim_input.settings.node_name.clone();
@@ -81,8 +82,8 @@ pub(crate) fn list_interface_addresses() -> Option<Vec<InterfaceAddress>> {
     Some(interface_addresses.collect())
 }
 
-/// Why ranks cannot use the interface, followed by the interfaces that they can use; `None` if the
-/// interface is usable.
+/// Why ranks cannot use the interface; `None` if they can. The text ends with a list of the usable
+/// interfaces.
 fn unusable_reason(
     requirement: InterfaceRequirement<'_>,
     addresses: &[InterfaceAddress],
@@ -127,12 +128,12 @@ mod tests {
         let addresses = [("lo", "127.0.0.1"), ("eth0", "10.0.0.1"), ("docker0", "172.17.0.1")].map(
             |(name, ip)| InterfaceAddress { interface_name: name.into(), ip: ip.parse().unwrap() },
         );
-        let gang_address = "10.0.0.1".parse().ok();
+        let node_address = "10.0.0.1".parse().ok();
         let mpi_requirement = |name: &'static str| InterfaceRequirement {
             name,
             may_use_mpi: true,
             is_distributed: true,
-            gang_address,
+            gang_address: node_address,
         };
         let reason_for = |requirement: InterfaceRequirement<'_>| {
             unusable_reason(requirement, &addresses).unwrap_or_default()

@@ -1,9 +1,9 @@
 //! The helper `read-metrics`: follows the logs and files that a job's `metrics` field names, and
 //! writes their values to the job's metrics socket. It runs as the job's user, next to the ranks.
 //!
-//! In the mode `baseline`, it runs before the ranks, and records the length of each file. In the
-//! mode `follow`, it then reads only newer data: older data is from another job, or from an earlier
-//! attempt that has already reported it.
+//! The helper runs twice. In the mode `baseline`, it runs before the ranks, and records the length
+//! of each file. In the mode `follow`, it reads only the data beyond those lengths: older data is
+//! from another job, or from an earlier attempt that has already reported its values.
 
 mod event_writer;
 mod files;
@@ -68,7 +68,7 @@ pub(crate) struct MetricReaderConfig {
     /// Errors in the job's settings, to be reported as warnings.
     #[n(7)]
     pub(crate) problems: Vec<String>,
-    /// The end positions of the files before the ranks started.
+    /// Where each file ended before the ranks started.
     #[n(8)]
     pub(crate) baseline_positions: BTreeMap<String, ReadPosition>,
 }

@@ -26,8 +26,8 @@ use yard_core::launch::{ImageSpec, SHARED_TEMP_VARIABLE};
 /// The timeout of the mount helper. It is long, since a bind-mounted path may be on a slow network
 /// file system, and GPU hooks take time.
 const MOUNT_TIMEOUT_MS: u64 = 120_000;
-/// The file in the shim's directory that contains the mount helper's input, a `RootFsRequest`. Its
-/// name on disk is unrelated to orders of machines.
+/// The file in the shim's directory that contains the mount helper's input, a `RootFsRequest`. In
+/// the file's name, "order" means a request.
 const ROOT_REQUEST_FILE: &str = "image-order";
 /// The prefixes of the variables that hold the paths of the job's inputs and outputs.
 const PATH_VARIABLE_PREFIXES: [&str; 2] = ["YARD_INPUT_", "YARD_OUTPUT_"];

@@ -1,5 +1,6 @@
-//! The directory that all nodes of a gang share, `YARD_SHARED_TEMP`. It is on network storage,
-//! which may hang or deny root access, so programs that run as the job's user create and remove it.
+//! The directory that all nodes of a gang share, `YARD_SHARED_TEMP`. It is below the agent's
+//! setting `shared_dir`, on network storage that may hang or deny root access. So programs that run
+//! as the job's user create and remove it.
 
 use super::{FinishedAssignment, Step, StepProgram};
 use crate::launch::Sandbox;
@@ -11,7 +12,7 @@ use yard_common::cause::PrepareStep;
 use yard_common::format_duration;
 use yard_core::launch::SHARED_TEMP_VARIABLE;
 
-/// The name by which log filters select this module.
+/// The name by which log filters select this module. It differs from the module's path.
 const LOG_TARGET: &str = "yard_agent::prepare::shared";
 
 /// How long creating the directory may take. The directory of a log export, which may hang in the
@@ -22,9 +23,9 @@ const CREATE_TIMEOUT_MS: u64 = crate::limits::LOG_EXPORT_DIR_TIMEOUT_MS;
 /// the path of the shared directory.
 const UNDO_FILE: &str = "shared";
 
-/// A shell script that creates the directory `$1`, and in it a marker file for the node rank `$2`.
-/// It checks the directory's type and owner, since the parent may be world-writable. It retries,
-/// since a node that finishes may remove the directory concurrently.
+/// A shell script that creates the directory `$1`, and in it a marker file named `$2`, the node's
+/// index in the gang. It checks the directory's type and owner, since the parent may be
+/// world-writable. It retries, since a node that finishes may remove the directory concurrently.
 const CREATE_SCRIPT: &str = "for try in 1 2 3; do mkdir -m 700 \"$1\" 2>/dev/null; \
     [ -d \"$1\" ] && [ ! -L \"$1\" ] && [ -O \"$1\" ] || continue; \
     mkdir \"$1/.nodes\" 2>/dev/null; : 2>/dev/null >\"$1/.nodes/$2\" && exit; done; \

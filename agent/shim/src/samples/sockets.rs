@@ -35,7 +35,7 @@ const INODE_OFFSET: usize = 68;
 const BYTES_ACKED_OFFSET: usize = 120;
 const BYTES_RECEIVED_OFFSET: usize = 128;
 
-/// The bytes sent and received by every TCP connection of this node, by socket inode.
+/// The sum of the bytes sent and received, for every TCP connection of this node, by socket inode.
 ///
 /// # Errors
 /// If the kernel does not answer.
@@ -175,7 +175,7 @@ impl TrafficCounter {
         let mut connections = BTreeMap::new();
         let mut remaining_socket_count = SAMPLED_SOCKETS_MAX;
         for (pid, rank) in pids_with_ranks {
-            // A process's scan is limited to as many open files as there may still be sockets.
+            // To limit the work, check at most `remaining_socket_count` open files of the process.
             let inodes = socket_inodes(*pid, remaining_socket_count);
             remaining_socket_count = remaining_socket_count.saturating_sub(inodes.len());
             // A connection that several processes share counts once, for the first of them.

@@ -26,7 +26,8 @@ pub fn read_progress(shim_dir: &Path) -> Option<Progress> {
 }
 
 impl Shim {
-    /// Saves the progress of a trial or a batch worker, and sends it to the agent.
+    /// Saves the progress of a trial or a batch worker and sends it to the agent, unless it is
+    /// unchanged.
     pub(super) fn report_progress(&mut self, progress: Progress) {
         let is_new = self.journal.last_progress.as_ref() != Some(&progress);
         let Some(sandbox) = self.sandbox.as_ref().filter(|_| is_new) else { return };

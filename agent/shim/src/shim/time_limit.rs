@@ -16,15 +16,17 @@ impl Shim {
     /// When the shim must next act on the running task's time limit: send the stop signal or, if
     /// that was already sent, kill the ranks.
     pub(super) fn time_limit_due_at_ms(&self) -> Option<u64> {
-        let is_killing = self.journal.recorded_state.kill_reason.is_some() || self.is_killing;
+        let has_kill_begun = self.journal.recorded_state.kill_reason.is_some() || self.is_killing;
         let is_active = |running_task: &&RunningTask| {
             running_task.failure.is_none()
                 && running_task.kill_at_ms.is_none()
                 && !running_task.have_main_processes_exited()
         };
-        let running_task = self.running_task.as_ref().filter(is_active).filter(|_| !is_killing)?;
-        // If the stop signal was already sent, wait for the grace period too. Normally the agent
-        // then has the ranks killed; the shim kills them in case the agent has died.
+        let running_task =
+            self.running_task.as_ref().filter(is_active).filter(|_| !has_kill_begun)?;
+        // If the stop signal was already sent, wait for the grace period too. After that period,
+        // the agent normally orders the kill. The shim does not wait for the order, since the agent
+        // may have died.
         let grace_ms = match (self.journal.recorded_state.has_sent_stop_signal, &self.sandbox) {
             (true, Some(sandbox)) => sandbox.launch.stop.grace_ms,
             (true, None) | (false, _) => 0,

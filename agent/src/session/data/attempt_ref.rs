@@ -54,13 +54,13 @@ impl AttemptRef {
     ) -> Result<AttemptRef, DataError> {
         let reference = reference
             .ok_or_else(|| DataError::not_found("the request does not specify an assignment"))?;
-        let group = u8::try_from(reference.group_index).map_err(|_| {
+        let group_index = u8::try_from(reference.group_index).map_err(|_| {
             DataError::not_found(format!("group {} does not exist", reference.group_index))
         })?;
         let allocation = AllocationId(reference.allocation_id);
         Ok(AttemptRef {
             session: session.clone(),
-            assignment_id: AssignmentId { allocation, group_index: group },
+            assignment_id: AssignmentId { allocation, group_index },
             job: JobId(reference.job_id),
             task: reference.task_index,
             attempt: AttemptNumber(reference.attempt),
@@ -90,9 +90,9 @@ impl AttemptRef {
         ShimInput::from_bytes(&bytes).ok()
     }
 
-    /// The uid of the job's user, who owns the scratch directory; `None` if it is unknown. A file
-    /// system that the ranks have mounted over that directory is never accessed, because the access
-    /// could hang.
+    /// The uid of the job's user, who owns the scratch directory; `None` if it is unknown. It is
+    /// also `None` if the ranks have mounted a file system over that directory, because accessing
+    /// that file system could hang.
     pub(super) fn owner_uid(&self) -> Option<u32> {
         let scratch_fd = WalkRoot::open(&self.scratch_dir())
             .and_then(|root| root.entry().open_directory())

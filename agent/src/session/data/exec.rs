@@ -111,6 +111,7 @@ async fn relay_stdio(
     replies: &ReplySender,
     inputs: &mut Streaming<CoordinatorDataMessage>,
 ) -> Result<i32, ServeError> {
+    // Cancelled when the program has exited.
     let exit_token = CancellationToken::new();
     let AsyncStdio { stdin, stdout, stderr, terminal_master } = stdio;
     let send_streams = async {
@@ -146,8 +147,9 @@ async fn relay_stdio(
     }
 }
 
-/// Sends the program's stdout or stderr, until the program has exited and its remaining data has
-/// been read. Does not wait for background processes, which may keep the stream open forever.
+/// Sends the program's stdout or stderr, until the program has exited, which cancels `exit_token`,
+/// and its remaining data has been read. Does not wait for background processes, which may keep the
+/// stream open forever.
 async fn send_output(
     stream: &AsyncFd<File>,
     exit_token: &CancellationToken,
@@ -217,8 +219,8 @@ fn classify_input_or_resize(
     }
 }
 
-/// The flow-control reply that allows the client to send this many more bytes. The public API calls
-/// an exec stream a *visit*.
+/// The flow-control reply that allows the client to send this many more bytes. In the name
+/// `VisitGrant` of the public API, a *visit* is an exec or port-forward stream.
 fn grant_reply(granted_bytes: u64) -> Reply {
     Reply::Exec(ExecOutput { what: Some(Output::Grant(VisitGrant { bytes: granted_bytes })) })
 }

@@ -152,7 +152,7 @@ impl From<Disconnected> for ServeError {
 pub(super) struct DataRequests {
     shared: Arc<SessionState>,
     request_limits: RequestLimiter,
-    /// Limits how many rejections of excess requests are being sent at the same time.
+    /// Limits how many refusals of excess requests are being sent at the same time.
     rejection_limits: RequestLimiter,
     /// Limits `exec` and `forward` sessions, which also count as requests.
     interactive_limits: RequestLimiter,
@@ -160,9 +160,9 @@ pub(super) struct DataRequests {
 }
 
 impl DataRequests {
-    pub(super) fn new(shared: Arc<SessionState>) -> DataRequests {
+    pub(super) fn new(session_state: Arc<SessionState>) -> DataRequests {
         DataRequests {
-            shared,
+            shared: session_state,
             request_limits: RequestLimiter::new(RequestLimits::REQUESTS),
             rejection_limits: RequestLimiter::new(RequestLimits::REFUSALS),
             interactive_limits: RequestLimiter::new(RequestLimits::INTERACTIVE_SESSIONS),
@@ -189,12 +189,13 @@ impl DataRequests {
                 }
             },
         };
-        let shared = self.shared.clone();
-        let interactive_limits = self.interactive_limits.clone();
+        let session = self.shared.clone();
+        let interactive_limiter = self.interactive_limits.clone();
         self.handlers.spawn(async move {
             let member = call.member_id;
             if let Err(error) =
-                connect_and_serve(&shared, call, (permit, reached_limit), &interactive_limits).await
+                connect_and_serve(&session, call, (permit, reached_limit), &interactive_limiter)
+                    .await
             {
                 tracing::warn!(member, error, "cannot serve a data request");
             }
@@ -218,15 +219,15 @@ fn log_panic(result: Result<(), tokio::task::JoinError>) {
     }
 }
 
-/// Connects to the coordinator and serves its request. If `reached_limit` is set, sends a rejection
+/// Connects to the coordinator and serves its request. If `reached_limit` is set, sends a refusal
 /// instead.
 async fn connect_and_serve(
-    shared: &Arc<SessionState>,
+    session: &Arc<SessionState>,
     call: DataCall,
     (permit, reached_limit): (RequestPermit, Option<LimitReached>),
-    interactive_limits: &RequestLimiter,
+    interactive_limiter: &RequestLimiter,
 ) -> Result<(), String> {
-    let mut client = client_for(shared, &call)?;
+    let mut client = client_for(session, &call)?;
     let (reply_tx, reply_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
     let replies = ReplySender { queue: reply_tx };
     let timeout_error = |_| "the coordinator does not respond".to_string();
@@ -247,7 +248,7 @@ async fn connect_and_serve(
     // job: it releases the permit immediately. The coordinator limits the number of such
     // connections.
     let _permit = Some(permit).filter(|_| !matches!(request, Request::Gang(_)));
-    let node_name = &shared.node_name;
+    let node_name = &session.node_name;
     let handle_request = async {
         if let Some(reached_limit) = reached_limit {
             sleep(LIMIT_ERROR_DELAY).await;
@@ -255,27 +256,27 @@ async fn connect_and_serve(
             return Err(limit_reached_error(node_name, "questions", reached_limit));
         }
         let acquire_interactive_permit = |requester: Requester| {
-            interactive_limits
+            interactive_limiter
                 .try_acquire(requester)
                 .map_err(|limit| limit_reached_error(node_name, "sessions", limit))
         };
         match request {
             Request::Exec(request) => {
                 let _permit = acquire_interactive_permit(call.user_id)?;
-                exec::handle_request(shared, request, &replies, &mut inputs).await
+                exec::handle_request(session, request, &replies, &mut inputs).await
             }
             Request::Forward(request) => {
                 let _permit = acquire_interactive_permit(call.user_id)?;
-                forward::handle_request(shared, request, &replies, &mut inputs).await
+                forward::handle_request(session, request, &replies, &mut inputs).await
             }
             Request::Gang(request) => {
-                gang::handle_request(shared, request, &replies, &mut inputs).await
+                gang::handle_request(session, request, &replies, &mut inputs).await
             }
             Request::WriteFiles(request) => {
-                files::handle_write(shared, request, &replies, &mut inputs).await
+                files::handle_write(session, request, &replies, &mut inputs).await
             }
             request => tokio::select! {
-                result = dispatch_without_input(shared, request, &replies) => result,
+                result = dispatch_without_input(session, request, &replies) => result,
                 () = wait_for_cancel(&mut inputs) => Err(ServeError::Disconnected),
             },
         }
@@ -304,17 +305,18 @@ async fn connect_and_serve(
 }
 
 /// A client for the coordinator that is waiting for the replies to a request.
-fn client_for(shared: &SessionState, call: &DataCall) -> Result<link::Client, String> {
-    let address = shared.cluster.roster_store.effective_address(&call.address);
+fn client_for(session: &SessionState, call: &DataCall) -> Result<link::Client, String> {
+    let address = session.cluster.roster_store.effective_address(&call.address);
     let member = MemberId(call.member_id);
-    let relay_address = shared.cluster.relay_address_for(&address);
-    let connections = &shared.cluster.connections;
-    let client =
-        if call.has_small_response && connections.reachable_member_at(&address) == Some(member) {
-            connections.persistent_client(member, &address)
-        } else {
-            link::client_for_member(relay_address.as_deref(), member, &address, &shared.cluster.tls)
-        };
+    let relay_address = session.cluster.relay_address_for(&address);
+    let connections = &session.cluster.connections;
+    let client = if call.has_small_response
+        && connections.reachable_member_at(&address) == Some(member)
+    {
+        connections.persistent_client(member, &address)
+    } else {
+        link::client_for_member(relay_address.as_deref(), member, &address, &session.cluster.tls)
+    };
     client.map_err(|error| error.to_string())
 }
 
@@ -337,28 +339,28 @@ async fn wait_for_cancel(inputs: &mut Streaming<CoordinatorDataMessage>) {
 
 /// Serves a request that needs no further input from the client.
 async fn dispatch_without_input(
-    shared: &Arc<SessionState>,
+    session: &Arc<SessionState>,
     request: Request,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
     match request {
-        Request::Log(request) => logs::handle_request(shared, request, replies).await,
-        Request::Files(request) => files::handle_list(shared, request, replies).await,
-        Request::File(request) => files::handle_read(shared, request, replies).await,
-        Request::Samples(request) => samples::handle_request(shared, request, replies).await,
-        Request::Checkpoint(request) => checkpoint::handle_request(shared, request, replies).await,
-        Request::SetupLog(request) => setup::handle_request(shared, request, replies).await,
+        Request::Log(request) => logs::handle_request(session, request, replies).await,
+        Request::Files(request) => files::handle_list(session, request, replies).await,
+        Request::File(request) => files::handle_read(session, request, replies).await,
+        Request::Samples(request) => samples::handle_request(session, request, replies).await,
+        Request::Checkpoint(request) => checkpoint::handle_request(session, request, replies).await,
+        Request::SetupLog(request) => setup::handle_request(session, request, replies).await,
         Request::RemoveOutput(request) => {
-            retained_output::handle_remove(shared, request, replies).await
+            retained_output::handle_remove(session, request, replies).await
         }
         Request::OutputSizes(request) => {
-            retained_output::handle_list_sizes(shared, request, replies).await
+            retained_output::handle_list_sizes(session, request, replies).await
         }
-        Request::FindUncopied(request) => uncopied::handle_request(shared, request, replies).await,
+        Request::FindUncopied(request) => uncopied::handle_request(session, request, replies).await,
         Request::ListExports(request) => {
-            file_server_exports::handle_request(shared, request, replies).await
+            file_server_exports::handle_request(session, request, replies).await
         }
-        Request::Image(request) => images::handle_request(shared, request, replies).await,
+        Request::Image(request) => images::handle_request(session, request, replies).await,
         Request::Exec(_)
         | Request::Forward(_)
         | Request::Gang(_)

@@ -55,7 +55,8 @@ impl SystemSeries {
             let is_within_recording_limit = self.unsent_recordings.len()
                 < USAGE_RECORDINGS_UNSENT_MAX
                 || self.unsent_recordings.contains_key(&key);
-            // A sample is not recorded beyond the limit, or if the wall clock has not advanced.
+            // A sample is recorded only if it is within the limit on recordings, and the wall clock
+            // has advanced.
             let previous_sample = previous_round.remove(&key).filter(|last_sample| {
                 is_within_recording_limit && last_sample.sampled_wall_ms < sampled_wall_ms
             });
@@ -74,10 +75,11 @@ impl SystemSeries {
         previous_sample: LastSample,
         wall_ms: u64,
     ) -> Option<GpuIdleTime> {
-        let RecordingKey { job_id, task, attempt, first_rank: rank } = key;
+        let RecordingKey { job_id, task, attempt, first_rank } = key;
         let recording = self.unsent_recordings.entry(key).or_default();
-        // Use the milliseconds that this sample covers as its batch numbers. A counter would not be
-        // unique, since it would restart with the agent.
+        // A recording lists the numbers of the batches that it contains. Here these numbers are the
+        // milliseconds that the sample covers. A counter would not be unique, since it would
+        // restart with the agent.
         recording.add_batch_numbers(Some(previous_sample.sampled_wall_ms..wall_ms));
         for (name, value) in [
             ("cpus", sample.rates.map(|rates| rates.cpu_milli as f64 / 1e3)),
@@ -86,7 +88,7 @@ impl SystemSeries {
             ("gpu_memory_bytes", sample.gpu_usage.map(|gpu| gpu.used_bytes as f64)),
         ] {
             let Some(value) = value else { continue };
-            let series_key = SeriesKey { name: format!("{SYSTEM_PREFIX}{name}"), rank };
+            let series_key = SeriesKey { name: format!("{SYSTEM_PREFIX}{name}"), rank: first_rank };
             let unix_seconds = wall_ms / 1_000;
             recording.series.entry(series_key).or_default().points.push(Point {
                 index: unix_seconds,
@@ -106,7 +108,7 @@ impl SystemSeries {
             job_id,
             task,
             attempt,
-            first_rank: rank,
+            first_rank,
             since_wall_ms: wall_ms,
             idle_ms: 0,
             gpu_uuid,
@@ -120,7 +122,7 @@ impl SystemSeries {
 
     /// Adds all unsent samples and idle times to a request.
     pub(crate) fn add_unsent_to(&self, request: &mut PutMetricsRequest) {
-        for (&RecordingKey { job_id, task, attempt, first_rank: rank }, recording) in
+        for (&RecordingKey { job_id, task, attempt, first_rank }, recording) in
             &self.unsent_recordings
         {
             let recording = recording.to_bytes().into();
@@ -128,7 +130,7 @@ impl SystemSeries {
                 job_id,
                 task,
                 attempt,
-                first_rank: rank,
+                first_rank,
                 is_system: true,
                 recording,
                 owner: String::new(),

@@ -1,5 +1,6 @@
-//! Runs `exec` without a pseudo-terminal as two processes. The parent has the user's standard
-//! streams and receives the terminal's signals. The child holds the connection to the cluster.
+//! Splits an `exec` that has no pseudo-terminal into two processes. The parent has the user's
+//! standard streams and receives the terminal's signals. The child holds the connection to the
+//! cluster.
 //!
 //! Ctrl-Z can suspend the parent indefinitely, as in `yard exec 8 -- cat big | less`. A suspended
 //! process would not answer keepalive pings, and would lose its connection. The child is in its own

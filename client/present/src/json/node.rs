@@ -1,6 +1,6 @@
 //! Nodes with their GPUs, health conditions and cached images.
 //!
-//! The keys are released, and some use older terms:
+//! The JSON keys are stable, so some of them still use older terms:
 //!
 //! - `facts`: the inventory
 //! - `told`: reported

@@ -10,6 +10,7 @@ const RESULT_COLUMN: usize = 1;
 /// The table of findings, grouped by subject in the order in which the subjects first appear.
 pub fn listing(findings: &[PoolFinding]) -> Listing {
     let mut rows: Vec<Row> = findings.iter().map(row).collect();
+    // The name of a row is its finding's subject.
     rows.sort_by_key(|row| findings.iter().position(|finding| finding.subject == row.name));
     Listing {
         kind: "PoolFinding",
@@ -21,7 +22,7 @@ pub fn listing(findings: &[PoolFinding]) -> Listing {
 fn row(finding: &PoolFinding) -> Row {
     let (outcome, tone) = match finding.outcome() {
         FindingOutcome::Ok => ("Ok", Tone::Good),
-        // `Busy` also serves as the warning color.
+        // There is no tone for warnings, so they use the color of `Tone::Busy`.
         FindingOutcome::Warning | FindingOutcome::Unspecified => ("Warning", Tone::Busy),
         FindingOutcome::Failed => ("Failed", Tone::Bad),
     };

@@ -110,7 +110,7 @@ fn row(
         let less_than = if duration.is_upper_bound { "<" } else { "" };
         format!("{less_than}{}", text::precise_duration(duration.duration_ms))
     });
-    // The `OUTPUT` column has the command that prints the logs, rather than their path on a node.
+    // The `OUTPUT` column shows the command that prints the task's logs.
     let logs_command = match task_run.attempt {
         0 => NONE.to_string(),
         _ => format!("yard logs {task_reference}"),

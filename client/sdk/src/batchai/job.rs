@@ -30,7 +30,7 @@ pub(super) fn translate(
         job.get("experimentName").read_text().map(|text| to_valid_name(&text)),
     );
     import.set_field("pool", pool);
-    // Each priority level translates to the same word.
+    // The priority levels have the same names in a job file.
     let priority_translations = ["low", "normal", "high"].map(|level| (level, level));
     let priority = job.get("schedulingPriority").read_choice(&priority_translations)?;
     import.set_field(
@@ -295,8 +295,9 @@ fn translate_docker_size(text: &str) -> Option<String> {
 /// Parses a duration: `P1DT2H` (ISO 8601), `1.02:00:00` (.NET) or `1 day, 2:00:00` (Azure's CLI).
 pub(super) fn parse_duration_s(text: &str) -> Option<u64> {
     // The job file's parser rejects a `.` after the days, and limits each field of `HH:MM:SS`. Its
-    // ISO 8601 syntax has neither restriction, so the .NET and CLI formats are converted to that.
-    // A `.` after the first `:` starts a fraction of a second. `None` is less than any position.
+    // ISO 8601 syntax has neither restriction, so the .NET and CLI formats are converted to that. A
+    // `.` after the first `:` starts a fraction of a second. Without any `.`, `rfind` returns
+    // `None`, which compares as less than the position of the `:`.
     let has_whole_seconds = text.rfind('.') < text.find(':');
     let fields: Vec<&str> =
         text.split([':', '.', ' ']).filter(|field| !field.starts_with("day")).collect();

@@ -33,7 +33,7 @@ const QUERY_SUBCOMMANDS: &str =
 /// Programs that run the rest of their command line.
 const WRAPPERS: &str = "exec env nohup command builtin";
 
-/// Reads a script that a command names, relative to the job's working directory.
+/// Reads a script that a command names. The path is relative to the job's working directory.
 pub(in crate::spec) type ReadScript<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// A step whose failure can be hidden.

@@ -61,8 +61,8 @@ impl Replay {
 
     /// Applies the next entry, or loads the snapshot that has replaced it. Blocks.
     ///
-    /// `applied_index` limits the read-ahead. It must be after the cursor, and name an entry that
-    /// this member has applied.
+    /// No entry after `applied_index` is read. That index must be after the cursor, and name an
+    /// entry that this member has applied.
     ///
     /// # Errors
     /// If the log or the snapshot cannot be read.

@@ -82,7 +82,7 @@ pub struct BackupSummary {
     pub database_page_count: u32,
 }
 
-/// The header of a code bundle or an output copy. The contents follow in later parts.
+/// The header of a code bundle or an output copy. The data of its files follows it in the backup.
 #[derive(Clone, Debug, Encode, Decode)]
 pub(super) struct BundleHeader {
     #[n(0)]
@@ -99,7 +99,7 @@ pub(super) struct BundleHeader {
     pub(super) retention: Option<EvacuationRetention>,
 }
 
-/// A part of a backup that holds the replica of one log stream.
+/// The replica of one log stream, as it is stored in a backup.
 #[derive(Clone, Debug, Encode, Decode)]
 pub(super) struct LogReplicaPart {
     /// The stream's id, as text.

@@ -47,6 +47,8 @@ pub(super) struct BundleFile {
     directory: Arc<dyn DirectoryHandle>,
     /// The file offset after the last content.
     pub(super) data_end_offset: u64,
+    /// Whether the file has a checksum for each block of its data. Bundles in an older format have
+    /// none, and are verified by the hashes of their contents.
     pub(super) has_block_checksums: bool,
     /// For a bundle without block checksums: the contents that have not been hashed yet, by their
     /// end offset. `None` until the table of contents is read.
@@ -126,8 +128,8 @@ impl BundleFile {
     }
 
     /// Like [`BundleFile::verify`], but for a large bundle, skips the contents that were verified
-    /// recently, unless the file has changed since. Otherwise each submission of a parameter sweep
-    /// would read all of its code again.
+    /// recently, unless the file has changed since. Otherwise, when many jobs with the same code
+    /// are submitted in a row, each submission would read all of that code again.
     pub(super) fn verify_unless_recent(
         &self,
         contents: &[(Hash, ByteRange)],

@@ -9,10 +9,10 @@ pub(crate) type ResponseFuture<'a, T> = BoxFuture<'a, Result<tonic::Response<T>,
 /// Response = handler;`, where `handler` is a method of `Api`. The square brackets list the
 /// service's associated stream types, each with the type of its items.
 ///
-/// The methods have the signature that `async_trait` generates, but box their future in an inner
-/// function, to save compile time. The lifetime bounds of that signature keep rustc from caching
-/// trait proofs. Without the inner function, rustc would prove again for every `await` that the
-/// coordinator's whole state is `Send`.
+/// The methods have the signature that `async_trait` generates, but each creates its boxed future
+/// in an inner function, to save compile time. Under the lifetime bounds of that signature, rustc
+/// does not cache the results of trait checks. So if the method itself contained the future, rustc
+/// would check again for every `await` that the coordinator's whole state is `Send`.
 macro_rules! serve {
     ($service:ident [$($stream:ident = $item:ty),*] {
         $($rpc:ident: $request:ty => $response:ty = $handler:ident;)+

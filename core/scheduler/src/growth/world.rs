@@ -21,7 +21,8 @@ const STOCK_GROWTH: usize = 8;
 /// A copy of the state, and its latent nodes.
 pub(super) struct ForecastWorld {
     pub(super) state: State,
-    /// The latent nodes of existing machines, by pool, sorted like the pool's offerings.
+    /// The latent nodes of existing machines, by pool. Each list is in the order of the pool's
+    /// offerings.
     pub(super) latent_nodes_of_machines: BTreeMap<PoolId, Vec<LatentNode>>,
     /// The latent nodes of machines that could be ordered.
     pub(super) stock: BTreeMap<(PoolId, Offering), Vec<NodeId>>,
@@ -147,8 +148,8 @@ impl ForecastWorld {
             let can_undrain = machine.phase == MachinePhase::Draining
                 && machine.reason == Some(RebootOrRemovalReason::Idle)
                 && node.state == NodeState::Up;
-            // Cancel the drain in the copy. If the real drain cannot be cancelled, cordon the node
-            // instead, so that the forecast does not use it.
+            // Cancel the drain in the copy. If the real drain cannot be cancelled, also cordon the
+            // node, so that the forecast does not use it.
             let node = &mut self.state.nodes[node_id];
             node.drain = None;
             node.is_cordoned |= !can_undrain;
@@ -225,11 +226,12 @@ fn assume_recovered(node: &mut Node) {
 
 /// Whether a machine that has joined is still starting, rebooting or running its pool's setup.
 fn is_starting(managed_pool: &ManagedPool, machine: &Machine, node: &Node, now_ms: u64) -> bool {
-    let boot_deadline_at_ms =
-        |rebooted_at_ms: u64| rebooted_at_ms.saturating_add(managed_pool.settings.boot_timeout_ms);
+    let boot_deadline_at_ms = |requested_at_ms: u64| {
+        requested_at_ms.saturating_add(managed_pool.settings.boot_timeout_ms)
+    };
     let is_rebooting = machine
         .reboot_requested_at_ms
-        .is_some_and(|rebooted_at_ms| now_ms < boot_deadline_at_ms(rebooted_at_ms));
+        .is_some_and(|requested_at_ms| now_ms < boot_deadline_at_ms(requested_at_ms));
     let is_in_setup =
         node.is_setup_incomplete && node.state != NodeState::Lost && !node.is_cordoned;
     machine.ready_at_ms.is_none() || is_in_setup || is_rebooting && !node.accepts_work(now_ms)

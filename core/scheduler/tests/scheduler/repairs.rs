@@ -46,7 +46,7 @@ fn job_with_spare() -> CompiledJob {
     }
 }
 
-/// The grace period in the stop of a node's first desired assignment.
+/// The grace period with which a node is instructed to stop its first assignment.
 fn stop_grace_ms(cluster: &TestCluster, node: NodeId) -> u64 {
     match cluster.state.desired_set(node).expect("the node has joined").assignments[0].phase {
         DesiredPhase::Stop { grace_ms, .. } => grace_ms,
@@ -213,7 +213,8 @@ fn a_spare_has_no_assignment_and_is_billed_until_it_is_lost() {
 fn apply_rejects_invalid_or_unneeded_spares() {
     let (mut cluster, [a, _, c, d, e], job, allocation_id) =
         start_on_three_nodes(TestCluster::new(), job_with_spare());
-    // Commits a plan that adds `nodes` to the attempt, and returns its spares afterwards.
+    // Commits a plan that adds `nodes` to the attempt as spares. Returns all spares that the
+    // attempt then has.
     let propose_spares = |cluster: &mut TestCluster, nodes: &[NodeId]| {
         let assignment_on =
             |node: &NodeId| AssignmentChoice { node: *node, group_index: 0, gpus: GpuGrant::NONE };

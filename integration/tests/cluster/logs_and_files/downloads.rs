@@ -151,7 +151,7 @@ fn one_command_reads_all_tasks_of_a_sweep() {
     assert_eq!(cluster.yard(&["files", "cat", "trials[1-2]:run/lr"]).run_ok().stdout, "6\n7\n");
     let logs = cluster.yard(&["logs", "trials[0-1]"]).run_ok();
     assert_eq!(logs.stdout, "5\n6\n");
-    // Each task's log has a heading that ends like this.
+    // Each task's log has a heading, which ends with the task's index and `<==`.
     logs.assert_stderr_has(&["[1] <=="]);
 
     let inputs = "inputs: {all: 'trials:run', one: 'trials[1]:run/lr'}\n";

@@ -1,5 +1,5 @@
-//! The nodes of a gang communicate through their agents while it starts. These tests check that
-//! start under network and process faults.
+//! The nodes of a gang communicate through their agents while it starts. These tests start gangs
+//! under network and process faults.
 
 use super::hosts::MultiHostCluster;
 use crate::exit_code;

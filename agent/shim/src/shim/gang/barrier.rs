@@ -13,11 +13,12 @@ use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_sys as sys;
 use yard_core::launch::StartMode;
 
-/// The nodes of a gang are connected as a tree. The preparation fails if the agent of this node's
-/// parent is unreachable for this long.
+/// The preparation fails if the agent of this node's parent is unreachable for this long. The
+/// parent is the node above this one in the tree that connects the gang's nodes.
 const UNREACHABLE_TIMEOUT_MS: u64 = 10_000;
-/// The number of the all-gather round that implements the barrier: the gang's first. The PMI and
-/// PMIx servers use the later rounds.
+/// The number of the round that implements the barrier: the gang's first. In a *round*, every node
+/// contributes one *part*, and receives the parts of all nodes. The PMI and PMIx servers use the
+/// later rounds.
 const BARRIER_ROUND: u32 = 0;
 
 /// The state of a node that is prepared and waits for the others.
@@ -139,7 +140,6 @@ impl Shim {
         // An offer that cannot be decoded is replaced by the default offer.
         let decode_part = |part: &Vec<u8>| minicbor::decode::<GangOffer>(part).unwrap_or_default();
         sandbox.gang_offers = parts.iter().map(decode_part).collect();
-        // If the next step has a program, the main loop starts it.
         self.prepare_from(barrier.next_step_index)
     }
 }
