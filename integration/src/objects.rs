@@ -63,9 +63,9 @@ impl fmt::Display for ObjectFailure {
     }
 }
 
-/// Checks each job, request and GPU separately. `is_schedulable` receives the job file's number
-/// from a [`Call::Submit`], and returns whether the scheduler can run that job, whose status then
-/// also changes between calls.
+/// Checks each job, request and GPU separately. `is_schedulable` receives the number by which a
+/// [`Call::Submit`] identifies its job file. It returns whether the scheduler can run that job,
+/// whose status then also changes between calls.
 ///
 /// # Errors
 /// The first object that fails the check.
@@ -91,11 +91,9 @@ pub fn check_linearizability(
         })?;
     }
     let mut steps_by_gpu: BTreeMap<Gpu, Vec<CallInterval<GpuEvent>>> = BTreeMap::new();
-    for GpuObservation { gpu, event: step, start_sequence: start, end_sequence: end } in
-        observations
-    {
-        let interval = CallInterval { step: *step, start_sequence: *start, end_sequence: *end };
-        steps_by_gpu.entry(*gpu).or_default().push(interval);
+    for &GpuObservation { gpu, event, start_sequence, end_sequence } in observations {
+        let interval = CallInterval { step: event, start_sequence, end_sequence };
+        steps_by_gpu.entry(gpu).or_default().push(interval);
     }
     for (gpu, steps) in steps_by_gpu {
         counts.gpu_count += 1;

@@ -51,16 +51,16 @@ pub struct Leadership {
     is_plan_scheduled: bool,
     /// Whether a plan has been proposed and is not applied yet.
     is_plan_in_flight: bool,
-    /// When the next tick, the command that fires the state's timers, is due. `Micros::MAX` if none
-    /// is scheduled.
+    /// When to check next for a due timer of the state, and to propose the `Tick` that fires it.
+    /// `Micros::MAX` if no check is scheduled.
     next_tick_at_us: Micros,
     /// The agents' sessions, by machine index.
     pub sessions: BTreeMap<usize, Session>,
     /// Decides which nodes to mark `Lost`.
     pub detector: FailureDetector,
     /// The lease that each agent last reported as valid in a hello, and when, by the leader's boot
-    /// clock. This is the only way for a `Lost` node to return: its assignment reports are
-    /// rejected, and each rejection closes its stream.
+    /// clock. A `Lost` node can return only by reporting its lease in a hello: its assignment
+    /// reports are rejected, and each rejection closes its stream.
     pub reported_leases: BTreeMap<NodeId, (LeaseId, u64)>,
     /// For each arbiter, the leases for which it must promise not to vouch. To vouch is to confirm
     /// to a node without a lease that the coordinators are unavailable, so that its ranks may keep
@@ -597,12 +597,8 @@ impl World {
         // Committing a reboot ends all attempts of the node. The first hello of a session may be a
         // delayed message from an earlier boot, so the agent must confirm the session first.
         if has_rebooted && !session.is_confirmed && !mutant!("delayed_hello_trusted") {
-            let session_opened = Message::SessionOpened { stream_id, session_id: session.id };
-            return self.send(
-                Party::Member(member_index),
-                Party::Machine(machine_index),
-                session_opened,
-            );
+            let message = Message::SessionOpened { stream_id, session_id: session.id };
+            return self.send(Party::Member(member_index), Party::Machine(machine_index), message);
         }
         if has_inventory_changed {
             let inventory = (*hello.inventory).clone();

@@ -97,7 +97,7 @@ pub struct AccountPolicy {
     pub dropped_groups: Vec<String>,
 }
 
-/// Like [`resolve`], but takes the owned form of the policy.
+/// Like [`resolve_with_policy_ref`], but takes the owned form of the policy.
 ///
 /// # Errors
 /// If the account does not exist, or jobs may not run as it.

@@ -423,7 +423,8 @@ mod tests {
         let layer_hex = test_digest(2).hex();
         let config = json_bytes(&json!({"rootfs": {"diff_ids": [test_digest(9).to_string()]}}));
         for (config_name, layer, digest_byte) in [
-            // In old archives, a layer's directory is not its digest, so `diff_ids` supplies that.
+            // In old archives, a layer is not named after its digest, so `diff_ids` supplies the
+            // digest.
             (format!("{config_hex}.json"), format!("{layer_hex}/layer.tar"), 9),
             (format!("blobs/sha256/{config_hex}"), format!("blobs/sha256/{layer_hex}"), 2),
             (format!("sha256:{config_hex}"), format!("{layer_hex}.tar.gz"), 2),

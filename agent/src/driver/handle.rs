@@ -54,7 +54,7 @@ pub struct DriverOptions {
     pub root_logins: Vec<String>,
     /// Names or GIDs of the Unix groups that are removed from the processes of jobs.
     pub dropped_groups: Vec<String>,
-    /// Whether a managed pool has created the machine.
+    /// Whether the machine belongs to a managed pool.
     pub is_managed: bool,
     /// Where to look up the device files of GPUs.
     pub gpu_device_files: GpuDeviceFiles,
@@ -151,8 +151,7 @@ pub struct ReleasedAssignment {
     pub chain: Chain,
 }
 
-/// A request to the driver's thread. Each is described at the method of [`DriverHandle`] that sends
-/// it.
+/// A request to the driver's thread. The method of [`DriverHandle`] that sends it has the details.
 pub(super) enum Request {
     ApplyDesiredSet(DesiredSet, Vec<(AssignmentId, AssignmentDetails)>, oneshot::Sender<()>),
     ApplyLease(LeaseDeadlines),
@@ -169,7 +168,7 @@ pub(super) enum Request {
     },
     /// The ranks of the task at this chain position have stalled, or are active again.
     Stall(AssignmentId, u32, StallReport),
-    /// The result of a preflight check.
+    /// The result of the health check before an assignment starts.
     PreflightResult(AssignmentId, Result<(), StartFailure>),
     /// The named stage is slow; it started at this time, in UTC milliseconds.
     SlowStage(AssignmentId, &'static str, u64),
@@ -400,7 +399,8 @@ impl DriverHandle {
         self.send(Request::StagesReleased(id)).await
     }
 
-    /// Reports the result of a preflight check. The assignment is then prepared, or fails.
+    /// Reports the result of a preflight check, the health check before an assignment starts. The
+    /// assignment is then prepared, or fails.
     ///
     /// # Errors
     /// If the driver has stopped.

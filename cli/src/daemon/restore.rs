@@ -19,7 +19,7 @@ use yard_runtime::seal::SealingKey;
 use yard_sdk::error::format_error_chain;
 use yard_sdk::now_wall_ms;
 
-/// The most running jobs that are listed by name.
+/// The maximum number of running jobs that are listed by name.
 const LISTED_JOBS_MAX: usize = 10;
 
 /// Creates the data directory of a coordinator from a backup.

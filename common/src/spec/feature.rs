@@ -85,7 +85,8 @@ features! {
     /// Alternative node counts and resources.
     Alternatives = "alternatives" ["any_of"],
         "leave the field out, and ask for the shape that you want most";
-    /// Fractions of one GPU.
+    /// Fractions of one GPU. No field is listed, because the parser of GPU quantities checks for
+    /// it.
     GpuShares = "fractional GPUs" [],
         "write a whole GPU: 1";
     /// MIG instances.

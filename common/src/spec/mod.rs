@@ -18,7 +18,7 @@
 //! - [`producer`] parses inputs that name the output of another job.
 //! - A field is declared in one place, with its name, type and default (`declare`). Reading,
 //!   writing and the check for unknown keys are all derived from that. So are the commented job
-//!   file that `yard schema` prints (`schema`) and the JSON Schema for editors (`json_schema`).
+//!   file that `yard schema` prints (`print`) and the JSON Schema for editors (`json_schema`).
 //!
 //! Invariants: only validation creates a [`JobSpec`]; `from_json(to_json(spec)) == spec`; no input
 //! causes a panic; and the size limits of a job file also limit the time to validate it.

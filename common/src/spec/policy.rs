@@ -1,10 +1,10 @@
 //! The fields that control a job's lifecycle: priority, dependencies, checkpoints, isolation,
 //! stopping, stall detection and notifications.
 //!
-//! `keyword_enum!` declares an enum of keywords, and `record!` a mapping of the job file. In `record!`,
-//! `short "x"` and `reads "x"` accept a scalar as the field `x`, `manual` omits the `SpecValue`
-//! implementation, and `check f` validates with the function `f`. A `Node` is a YAML node, and a
-//! `Walk` is a traversal of those nodes that collects problems.
+//! `keyword_enum!` declares an enum of keywords, and `record!` a mapping of the job file. In
+//! `record!`, `reads "x"` accepts a scalar as the field `x`, and `short "x"` also writes that short
+//! form. `manual` omits the `SpecValue` implementation, and `check f` validates with the function
+//! `f`. A `Node` is a YAML node, and a `Walk` is a traversal of those nodes that collects problems.
 
 mod checkpoint_format;
 
@@ -261,8 +261,8 @@ impl Checkpoint {
         }
     }
 
-    /// Whether a field is set that requires feature level 10. Earlier agents and coordinators do
-    /// not know these fields.
+    /// Whether `format`, `resume_flag` or `per_task` is set. Agents and coordinators that predate
+    /// feature level 10 do not know these fields.
     #[must_use]
     pub fn needs_resume_support(&self) -> bool {
         self.format.is_some() || self.resume_flag.is_some() || self.per_task.is_some()

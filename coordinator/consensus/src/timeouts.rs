@@ -30,8 +30,8 @@ impl Timeouts {
         (self.round_trip_ms * 5 / 4).max(HEARTBEAT_INTERVAL_MS_MIN)
     }
 
-    /// The timeout for a request that is cheap to handle. It allows for opening a connection first,
-    /// which together with the request takes three round trips.
+    /// The timeout for a request that is cheap to handle. Opening a connection and making the
+    /// request take three round trips; the fourth is a margin.
     pub fn quick_request(self) -> Duration {
         self.round_trips_with_minimum(400, 4)
     }

@@ -24,8 +24,8 @@ pub struct Gap {
 }
 
 impl ReadTransaction<'_> {
-    /// The last log entry that the recorder has processed. Each incarnation has its own log, so the
-    /// checkpoint is 0 after a restore.
+    /// The checkpoint: the last log entry that the recorder has processed. Each incarnation has its
+    /// own log, so the checkpoint is 0 after a restore.
     pub fn last_processed_index(&self, incarnation: Incarnation) -> Result<LogIndex> {
         // The `cursors` table normally has a row per coordinator. The reserved `member` id -1 marks
         // the checkpoint's row, whose `database_id` column holds the incarnation.
@@ -95,8 +95,8 @@ impl WriteTransaction<'_> {
         let gaps = self.gaps(incarnation)?;
         self.execute("DELETE FROM gaps WHERE incarnation = ?", [incarnation.0])?;
         for gap in gaps {
-            for entries in subtract_ranges(gap.log_range, recorded) {
-                self.insert_gap(incarnation, Gap { log_range: entries, ..gap })?;
+            for log_range in subtract_ranges(gap.log_range, recorded) {
+                self.insert_gap(incarnation, Gap { log_range, ..gap })?;
             }
         }
         Ok(())
@@ -105,12 +105,12 @@ impl WriteTransaction<'_> {
     fn insert_gap(
         &self,
         incarnation: Incarnation,
-        Gap { log_range: entries, last_entry_at }: Gap,
+        Gap { log_range, last_entry_at }: Gap,
     ) -> Result<()> {
         let values = [
             incarnation.0.into(),
-            entries.after,
-            entries.through,
+            log_range.after,
+            log_range.through,
             last_entry_at.cluster_ms,
             last_entry_at.wall_ms,
         ];

@@ -42,19 +42,19 @@ fn state_with_settings(setting_count: usize) -> State {
     state
 }
 
-fn encode_backup(head: &BackupHeader, state: &State) -> Vec<u8> {
-    encode_backup_in_format(FORMAT_CURRENT, head, state, None)
+fn encode_backup(header: &BackupHeader, state: &State) -> Vec<u8> {
+    encode_backup_in_format(FORMAT_CURRENT, header, state, None)
 }
 
 fn encode_backup_in_format(
     format: u8,
-    head: &BackupHeader,
+    header: &BackupHeader,
     state: &State,
     encrypted_keys: Option<&EncryptedSealingKeys>,
 ) -> Vec<u8> {
     let authority = &Authority::create(cluster_id(), 1_795_000_000_000).unwrap();
     let backup = Backup {
-        head,
+        head: header,
         authority,
         encrypted_sealing_keys: encrypted_keys,
         state,
@@ -84,12 +84,12 @@ fn verify_checksums(bytes: &[u8]) -> Result<BackupHeader, BackupError> {
     let mut verification =
         Box::pin(verify((bytes, Path::new("backup")), feature_level_max, &mut on_progress));
     // The future never waits for I/O, so it can be polled in a loop.
-    let (head, report) = std::iter::repeat_with(|| verification.as_mut().now_or_never())
+    let (header, report) = std::iter::repeat_with(|| verification.as_mut().now_or_never())
         .find_map(|outcome| outcome)
         .unwrap()?;
     match report.first_damage_offset {
         Some(offset) => Err(BackupError::Damaged { part: format!("byte {offset}") }),
-        None => Ok(head),
+        None => Ok(header),
     }
 }
 

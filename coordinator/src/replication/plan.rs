@@ -29,38 +29,40 @@ pub(super) enum ReplicationHealth {
 ///
 /// - A candidate that is restarting, or whose software is too old to list the item (`Legacy`),
 ///   probably has a copy, so it counts as having one. That does not apply while a coordinator is
-///   being removed.
+///   being removed. A `Legacy` candidate becomes a target only for a required item.
 /// - A candidate whose last repair failed becomes a target, but may fail again. So the next
 ///   candidate becomes a target too.
 pub(super) fn pull_targets(
-    row: &SurveyedItem,
+    surveyed: &SurveyedItem,
     sites: &Sites,
     leaving: Option<MemberId>,
 ) -> Vec<MemberId> {
     // An outdated log replica of a running attempt needs no repair: the node is still sending data
     // to that replica.
-    let is_being_written =
-        row.item.kind() == ItemKind::Log && row.usage.is_attempt_running && leaving.is_none();
-    if row.holders.is_empty() || (is_being_written && !row.outdated_holders.is_empty()) {
+    let is_being_written = surveyed.item.kind() == ItemKind::Log
+        && surveyed.usage.is_attempt_running
+        && leaving.is_none();
+    if surveyed.holders.is_empty() || (is_being_written && !surveyed.outdated_holders.is_empty()) {
         return Vec::new();
     }
     let is_staying =
         |id: &MemberId| Some(*id) != leaving && sites.get(id).is_some_and(|site| !site.is_leaving);
-    let kind = row.item.kind();
-    let target_count = target_copy_count(kind, &row.usage).unwrap_or(usize::MAX);
+    let kind = surveyed.item.kind();
+    let target_count = target_copy_count(kind, &surveyed.usage).unwrap_or(usize::MAX);
     let mut missing_count =
-        target_count.saturating_sub(row.holders.iter().filter(|id| is_staying(id)).count());
+        target_count.saturating_sub(surveyed.holders.iter().filter(|id| is_staying(id)).count());
     if missing_count == 0 {
         return Vec::new();
     }
-    let candidates = sites.keys().copied().filter(|id| is_staying(id) && !row.holders.contains(id));
-    let job = row.usage.jobs.first().copied().unwrap_or(JobId(0));
+    let candidates =
+        sites.keys().copied().filter(|id| is_staying(id) && !surveyed.holders.contains(id));
+    let job = surveyed.usage.jobs.first().copied().unwrap_or(JobId(0));
     let mut targets = Vec::new();
     for id in coordinators_by_log_replica_preference(job, candidates) {
         let Some(site) = sites.get(&id).filter(|_| missing_count > 0) else { break };
         let (should_pull, counts_as_copy) = match site.inventory_status {
             InventoryStatus::Listed => (true, !site.problems.contains_key(kind.name())),
-            InventoryStatus::Legacy => (row.usage.is_required, leaving.is_none()),
+            InventoryStatus::Legacy => (surveyed.usage.is_required, leaving.is_none()),
             InventoryStatus::Unreachable { is_overdue, .. } => {
                 (false, leaving.is_none() && !is_overdue)
             }
@@ -76,8 +78,8 @@ pub(super) fn pull_targets(
 }
 
 /// How well an item is replicated on the reachable coordinators.
-pub(super) fn replication_health(row: &SurveyedItem, sites: &Sites) -> ReplicationHealth {
-    if row.holders.is_empty() {
+pub(super) fn replication_health(surveyed: &SurveyedItem, sites: &Sites) -> ReplicationHealth {
+    if surveyed.holders.is_empty() {
         let are_all_reachable = sites.values().all(Site::is_reachable);
         return if are_all_reachable {
             ReplicationHealth::Lost
@@ -86,9 +88,11 @@ pub(super) fn replication_health(row: &SurveyedItem, sites: &Sites) -> Replicati
         };
     }
     let is_staying = |id: &&MemberId| sites.get(*id).is_some_and(|site| !site.is_leaving);
-    let target_count = target_copy_count(row.item.kind(), &row.usage).unwrap_or(usize::MAX);
+    let target_count =
+        target_copy_count(surveyed.item.kind(), &surveyed.usage).unwrap_or(usize::MAX);
     let target_count = target_count.min(sites.keys().filter(is_staying).count());
-    if row.usage.is_attempt_running || row.holders.iter().filter(is_staying).count() >= target_count
+    if surveyed.usage.is_attempt_running
+        || surveyed.holders.iter().filter(is_staying).count() >= target_count
     {
         ReplicationHealth::Replicated
     } else {
@@ -108,14 +112,15 @@ pub(super) struct Departure {
 }
 
 /// Whether removing the departing coordinator would lose the last copy of an item.
-pub(super) fn is_last_copy(row: &SurveyedItem, departure: &Departure) -> bool {
-    let may_have_copy = row.holders.contains(&departure.id)
-        || row.unreachable_holders.contains(&departure.id)
-        || (departure.may_have_required_items && row.usage.is_required);
+pub(super) fn is_last_copy(surveyed: &SurveyedItem, departure: &Departure) -> bool {
+    let may_have_copy = surveyed.holders.contains(&departure.id)
+        || surveyed.unreachable_holders.contains(&departure.id)
+        || (departure.may_have_required_items && surveyed.usage.is_required);
     // A damaged copy counts if there is no other, because parts of it are readable.
-    let has_only_damaged_copy = row.holders.is_empty() && row.damaged_holders == [departure.id];
+    let has_only_damaged_copy =
+        surveyed.holders.is_empty() && surveyed.damaged_holders == [departure.id];
     (may_have_copy || has_only_damaged_copy)
-        && !row.holders.iter().any(|id| departure.trusted_holders.contains(id))
+        && !surveyed.holders.iter().any(|id| departure.trusted_holders.contains(id))
 }
 
 #[cfg(test)]
@@ -172,19 +177,21 @@ mod tests {
                 .map(|bit| member_ids[bit])
                 .collect();
             for leaving in [None, Some(MemberId(3))] {
-                let mut row = code_row(job, &holders);
+                let mut code = code_row(job, &holders);
                 let staying_holder_count =
-                    row.holders.iter().filter(|id| Some(**id) != leaving).count();
-                let targets = pull_targets(&row, &sites, leaving);
+                    code.holders.iter().filter(|id| Some(**id) != leaving).count();
+                let targets = pull_targets(&code, &sites, leaving);
                 assert_eq!(
                     targets.len(),
                     2usize.saturating_sub(staying_holder_count),
                     "{holders:?} {leaving:?}"
                 );
-                assert!(targets.iter().all(|id| Some(*id) != leaving && !row.holders.contains(id)));
-                row.holders.extend(targets);
-                assert_eq!(pull_targets(&row, &sites, leaving), []);
-                assert_eq!(replication_health(&row, &sites), ReplicationHealth::Replicated);
+                assert!(
+                    targets.iter().all(|id| Some(*id) != leaving && !code.holders.contains(id))
+                );
+                code.holders.extend(targets);
+                assert_eq!(pull_targets(&code, &sites, leaving), []);
+                assert_eq!(replication_health(&code, &sites), ReplicationHealth::Replicated);
             }
         }
     }
@@ -203,9 +210,9 @@ mod tests {
 
     #[test]
     fn a_restart_moves_no_data_but_a_long_outage_and_a_removal_do() {
-        let row = code_row(5, &[1]);
+        let code = code_row(5, &[1]);
         let mut sites = sites(&[1, 2, 3]);
-        let first_target = pull_targets(&row, &sites, None)[0];
+        let first_target = pull_targets(&code, &sites, None)[0];
         // Whichever of the coordinators 2 and 3 is not the first target.
         let second_target = if first_target == MemberId(2) { MemberId(3) } else { MemberId(2) };
         for site in [
@@ -213,26 +220,26 @@ mod tests {
             Site { inventory_status: InventoryStatus::Legacy, ..Site::default() },
         ] {
             sites.insert(first_target, site);
-            assert_eq!(pull_targets(&row, &sites, None), []);
-            assert_eq!(pull_targets(&row, &sites, Some(MemberId(1))), [second_target]);
+            assert_eq!(pull_targets(&code, &sites, None), []);
+            assert_eq!(pull_targets(&code, &sites, Some(MemberId(1))), [second_target]);
         }
         sites.insert(first_target, unreachable_site(OVERDUE));
-        assert_eq!(pull_targets(&row, &sites, None), [second_target]);
+        assert_eq!(pull_targets(&code, &sites, None), [second_target]);
     }
 
     #[test]
     fn next_coordinator_becomes_a_target_if_the_first_cannot_store() {
-        let row = code_row(5, &[1]);
+        let code = code_row(5, &[1]);
         let mut sites = sites(&[1, 2, 3]);
-        let first_target = pull_targets(&row, &sites, None)[0];
+        let first_target = pull_targets(&code, &sites, None)[0];
         let site_with_full_store = |kind: &str| Site {
             problems: [(kind.to_string(), "full".to_string())].into(),
             ..Site::default()
         };
         sites.insert(first_target, site_with_full_store("logs"));
-        assert_eq!(pull_targets(&row, &sites, None), [first_target]);
+        assert_eq!(pull_targets(&code, &sites, None), [first_target]);
         sites.insert(first_target, site_with_full_store("code"));
-        assert_eq!(sorted(pull_targets(&row, &sites, None)), ids(&[2, 3]));
+        assert_eq!(sorted(pull_targets(&code, &sites, None)), ids(&[2, 3]));
     }
 
     #[test]

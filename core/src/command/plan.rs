@@ -11,10 +11,10 @@ use yard_common::id::{AllocationId, JobId, NodeId, TaskIndex, TaskRange};
 #[must_use]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Plan {
-    /// Attempts to start.
+    /// The attempts to start.
     #[n(0)]
     pub placements: Vec<Placement>,
-    /// Attempts to stop, so that others can start.
+    /// The attempts to stop, so that others can start.
     #[n(1)]
     pub stops: Vec<AttemptStop>,
     /// The scheduler's holds for waiting tasks. They replace those of all earlier plans.

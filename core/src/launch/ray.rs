@@ -41,16 +41,19 @@ fn build_settings(spec: &JobSpec, gang: &Gang<'_>) -> LauncherSettings {
         );
         ["/bin/sh", "-c", &script].map(|argument| Argument::Text(argument.into())).to_vec()
     };
-    let wiring = LauncherSettings::new(StartMode::Ranks)
+    let common_settings = LauncherSettings::new(StartMode::Ranks)
         .with_rendezvous_port()
         .with_variable("RAY_ADDRESS", gang.first_rank_address())
         .with_network_variables(spec, gang);
     let is_head = gang.node_index == 0;
     if is_head {
-        LauncherSettings { command_prefix: start_command(HEAD_FLAGS_THEN_COMMAND), ..wiring }
+        LauncherSettings {
+            command_prefix: start_command(HEAD_FLAGS_THEN_COMMAND),
+            ..common_settings
+        }
     } else {
         let worker = Program { arguments: start_command(WORKER_FLAGS), script: None };
-        LauncherSettings { replacement_program: Some(worker), ..wiring }
+        LauncherSettings { replacement_program: Some(worker), ..common_settings }
     }
 }
 
@@ -61,8 +64,8 @@ fn memory_settings(spec: &JobSpec, memory_bytes: u64) -> (String, String) {
     if memory_bytes == 0 {
         return (String::new(), String::new());
     }
-    // Our flag `--object-store-memory` overrides Ray's own environment variables for the store
-    // size. So read them from the job, and include them in the flag's value.
+    // The flag `--object-store-memory` overrides Ray's environment variables for the store size. So
+    // read those variables from the job's `env`, and apply them when computing the flag's value.
     let store_setting = |suffix: &str| {
         let name = format!("RAY_DEFAULT_OBJECT_STORE_{suffix}");
         spec.env.iter().find(|(key, _)| key.as_str() == name).map(|(_, value)| value.as_str())

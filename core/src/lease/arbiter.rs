@@ -1,8 +1,8 @@
 //! Arbiters: how a node without a lease distinguishes a cluster without a leader from a network
 //! partition that isolates the node.
 //!
-//! A node that cannot renew its lease polls its arbiters. An arbiter *vouches* for the node if it
-//! has no lease either, and has not *promised* the leader to refuse that node's lease.
+//! A node that cannot renew its lease polls its arbiters. An arbiter *vouches* for the node if the
+//! arbiter has no lease either, unless it has *promised* the leader never to vouch for that lease.
 //!
 //! ```text
 //!   node without a lease              its arbiters                       leader
@@ -12,16 +12,16 @@
 //!        |       no lease either           |<-- ArbiterTerms: promises ------|  lease expired
 //!   more than half vouch: its fence        |  persists each promise, and     |
 //!   time restarts from the query           |  never vouches for that lease   |
-//!        |                                 |------- TermsAck --------------->|  half promised:
+//!        |                                 |------- ArbiterTermsAck -------->|  half promised:
 //!        |                                 |                                 |  commits Lost
 //! ```
 //!
-//! A poll is a vote among the node and its arbiters, in which the node votes for itself. It needs
-//! more than half of the votes to win ([`wins_poll`]). It is marked `Lost` only after half of the
-//! voters have promised not to vouch ([`is_outvoted`](super::ArbiterSets::is_outvoted)). Those
-//! promises rule out a majority, so the node wins no poll that begins after its loss is committed.
-//! The ranks of a lost node are therefore killed within a fence time of that commit, whichever
-//! links and nodes have failed. No clocks are compared.
+//! A poll is a vote among the node and its arbiters, in which the node votes for itself. The node
+//! needs more than half of the votes to win ([`wins_poll`]), and is marked `Lost` only after half
+//! of the voters have promised not to vouch ([`is_outvoted`](super::ArbiterSets::is_outvoted)).
+//! Those promises rule out a majority, so the node wins no poll that begins after its loss is
+//! committed. The ranks of a lost node are therefore killed within a fence time of that commit,
+//! whichever links and nodes have failed. No clocks are compared.
 
 use super::arbiter_set::{ArbiterSetId, choose_arbiters, wins_poll};
 use crate::limits::{ARBITER_PROMISES_MAX, ARBITERS_MAX, LABEL_BYTES_MAX};
@@ -38,7 +38,7 @@ pub type NodeLease = (NodeId, LeaseId);
 /// node persists them before it persists any message that it receives later.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ArbiterTerms {
-    /// The arbiter set from which the node's arbiters were chosen.
+    /// The *arbiter set*, the replicated list of nodes from which this node's arbiters were chosen.
     #[n(0)]
     pub arbiter_set: ArbiterSetId,
     /// The arbiters that the node polls.

@@ -210,7 +210,7 @@ fn a_passed_health_check_ends_a_cordon_and_each_cordon_lasts_longer() {
     let mut cluster = TestCluster::new();
     let node = cluster.join_node("a", 4, &[]);
     let job_ids = cordon_by_failures(&mut cluster, node).join(", ");
-    // The key is a sentence whose wording is frozen, so that all versions store the same text.
+    // `reason_key` is a sentence whose wording is frozen, so that all versions store the same text.
     let reason_key =
         cluster.state.nodes[node].cordon_details.as_ref().unwrap().reason_key.to_string();
     assert_eq!(

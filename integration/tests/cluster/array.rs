@@ -145,7 +145,7 @@ fn sweep_results_show_the_parameters() {
     let job = cluster.submit(&["--set", sweep, "--", "bash", "-c", script]);
     assert_eq!(cluster.wait(job), 1);
     let csv = cluster.yard(&["results", &job.to_string(), "-o", "csv"]).run_ok();
-    // The remaining columns have each task's duration and its logs command.
+    // Omit the last columns, which hold each task's duration and its logs command.
     let stable_columns = |line: &str| line.split(',').take(6).collect::<Vec<_>>().join(",");
     let lines: Vec<String> = csv.stdout.lines().map(stable_columns).collect();
     assert_eq!(
@@ -166,7 +166,7 @@ fn sweep_results_show_the_parameters() {
 #[test]
 fn dependencies_delay_or_fail_jobs() {
     let cluster = Cluster::start(1);
-    // An unrelated job, on which no other job depends.
+    // An unrelated job, whose success must not satisfy the dependencies below.
     cluster.submit(&["--", "true"]);
     let gate = Gate::new(&cluster, "first");
     let first_job = gate.submit(&cluster, &[]);

@@ -80,25 +80,25 @@ impl RequestedPackages {
         options: &PythonOptions,
         variables: &Variables,
     ) -> Result<RequestedPackages, PackageFailure> {
-        let file_kind = PackageFileFormat::of(file);
+        let file_format = PackageFileFormat::of(file);
         // Users run pip in the root of their code, but run uv and conda next to the package file.
         let relative_directory =
-            Path::new(file).parent().filter(|_| file_kind != PackageFileFormat::Requirements);
+            Path::new(file).parent().filter(|_| file_format != PackageFileFormat::Requirements);
         let relative_directory = relative_directory.unwrap_or(Path::new(""));
         let working_directory = code_directory.join(relative_directory);
         let reader =
             RequirementsReader { code_directory, working_directory: relative_directory, variables };
-        let empty_request = || RequestedPackages {
+        let no_packages = || RequestedPackages {
             code_directory: code_directory.into(),
             package_file: file.into(),
             working_directory: working_directory.clone(),
             ..RequestedPackages::default()
         };
-        let mut packages = empty_request();
-        match file_kind {
+        let mut packages = no_packages();
+        match file_format {
             PackageFileFormat::Requirements => packages.set_requirements(reader.read_file(file)?),
             PackageFileFormat::Project | PackageFileFormat::Lock => {
-                packages.read_project(file_kind, options)?
+                packages.read_project(file_format, options)?
             }
             PackageFileFormat::Conda => {
                 let needs_pip = !options.preinstall.is_empty();
@@ -120,7 +120,7 @@ impl RequestedPackages {
             let mut preinstall = RequestedPackages {
                 format: DependencyFormat::Preinstall,
                 package_file: PREINSTALL_FIELD_NAME.into(),
-                ..empty_request()
+                ..no_packages()
             };
             preinstall
                 .set_requirements(reader.read_list(PREINSTALL_FIELD_NAME, &options.preinstall)?);
@@ -141,7 +141,7 @@ impl RequestedPackages {
     /// Reads the `pyproject.toml`, and the `uv.lock` if that is the package file.
     fn read_project(
         &mut self,
-        file_kind: PackageFileFormat,
+        file_format: PackageFileFormat,
         options: &PythonOptions,
     ) -> Result<(), PackageFailure> {
         let pyproject_path =
@@ -153,7 +153,7 @@ impl RequestedPackages {
             [project.dependencies(&options.extras)?, group_requirements.clone()].concat();
         self.requires_python = project.requires_python();
         let mut local_paths = pyproject::uv_source_paths(&self.working_directory);
-        if file_kind == PackageFileFormat::Lock {
+        if file_format == PackageFileFormat::Lock {
             let text = read_and_convert_to_utf8(&self.code_directory, &self.package_file)?;
             let lock = UvLock::parse(&self.package_file, &text)?;
             if let Some(missing_package) = lock.first_unlocked_requirement(&dependencies) {
@@ -176,7 +176,7 @@ impl RequestedPackages {
             self.format = DependencyFormat::ProjectDependencies;
             self.requirement_lines = dependencies;
         }
-        if file_kind == PackageFileFormat::Project && project.is_package {
+        if file_format == PackageFileFormat::Project && project.is_package {
             let editable = format!("-e {}", project_requirement(&options.extras));
             self.format = DependencyFormat::PackageProject;
             self.requirement_lines = [vec![editable], group_requirements].concat();
@@ -208,12 +208,12 @@ impl RequestedPackages {
             .extend(self.external_files.iter().map(|path| local::fingerprint(path)));
     }
 
-    /// Makes this request install `lines` before `main_request`, with that request's indexes and
-    /// pins. Without the pins, it could install a version that `main_request` then replaces, after
-    /// other packages were built against it.
+    /// Makes `self` install `lines` before `main_packages`, with the same indexes and version pins.
+    /// Without the pins, it could install a version that `main_packages` then replaces, after other
+    /// packages were built against it.
     fn configure_as_preinstall(
         &mut self,
-        main_request: &RequestedPackages,
+        main_packages: &RequestedPackages,
         lines: &[String],
     ) -> Result<(), PackageFailure> {
         if let Some(project) = self.projects.iter().find(|project| project.is_editable) {
@@ -222,17 +222,19 @@ impl RequestedPackages {
                 format!("{PREINSTALL_FIELD_NAME} cannot contain the editable install {line}");
             return Err(PackageFailure::job_error(format!(
                 "{reason}; move it to {}",
-                main_request.package_file
+                main_packages.package_file
             )));
         }
         let replaces_index = |line: &String| requirements::replaces_index(line);
         let has_own_index = self.index_lines.iter().any(replaces_index);
-        let inherited_lines =
-            main_request.index_lines.iter().filter(|line| !(has_own_index && replaces_index(line)));
+        let inherited_lines = main_packages
+            .index_lines
+            .iter()
+            .filter(|line| !(has_own_index && replaces_index(line)));
         let inherited_lines: Vec<String> = inherited_lines.cloned().collect();
         self.requirement_lines = [&inherited_lines[..], lines].concat();
         self.index_lines.extend(inherited_lines);
-        self.pins.clone_from(&main_request.pins);
+        self.pins.clone_from(&main_packages.pins);
         self.add_external_inputs();
         Ok(())
     }

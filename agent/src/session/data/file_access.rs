@@ -1,10 +1,10 @@
 //! `yard file-access`: a helper process that reads and writes files as another user. It reads its
 //! request from the first frame of stdin, and writes replies to stdout for the agent to forward.
 //!
-//! **Invariants:** the process has one thread, and switches to the files' owner before it accesses
-//! any path that is not the agent's own. An upload gets its final name only when it is complete and
-//! its hash matches. Until then it is a partial file in the same directory, from which an
-//! interrupted upload resumes.
+//! **Invariants:** the process has one thread, and switches to that user before it accesses any
+//! path that is not the agent's own. An upload gets its final name only when it is complete and its
+//! hash matches. Until then it is a partial file in the same directory, from which an interrupted
+//! upload resumes.
 
 use super::DataError;
 use super::files::{FileReader, list_entries};
@@ -288,7 +288,7 @@ struct UploadWriter {
     base_dir: SafeRoot,
     /// The destination directory, relative to `base_dir`.
     destination_dir: String,
-    /// Whether the destination is a volume, which may be on a file server.
+    /// Whether the destination is a volume, which may be a network file system.
     is_volume: bool,
     current_upload: Option<PartialFile>,
 }
@@ -377,7 +377,8 @@ impl UploadWriter {
         if !file.metadata().is_ok_and(|metadata| metadata.is_file()) {
             return Err(DataError::not_allowed(format!("{temporary_name} is not a regular file")));
         }
-        // Other errors are ignored: some file servers do not support locks.
+        // Only a lock that is already held is an error: some network file systems do not support
+        // locks.
         if let Err(std::fs::TryLockError::WouldBlock) = file.try_lock() {
             return Err(DataError::busy(format!("{display_path} is already being written")));
         }
@@ -440,12 +441,12 @@ impl UploadWriter {
         }
         let mode = Mode::from_bits_truncate(mode & !UMASK);
         fchmod(file.as_fd(), mode).or_else(|errno| match errno {
-            // Some file servers do not support permission modes.
+            // Some network file systems do not support permission modes.
             Errno::EPERM | Errno::EOPNOTSUPP | Errno::ENOSYS => Ok(()),
             errno => Err(write_error_from_errno(&display_path, errno)),
         })?;
         if self.is_volume {
-            // A file server may report a write error only on a flush.
+            // A network file system may report a write error only on a flush.
             file.sync_all().map_err(|error| write_error_from_io(&display_path, &error))?;
         }
         drop(file);

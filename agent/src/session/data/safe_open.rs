@@ -1,10 +1,10 @@
-//! Opens files below a directory of an attempt, without following links out of it.
+//! Opens files below a directory of an attempt or a volume, without following links out of it.
 //!
-//! **Invariant:** the agent may be root while the job controls the directory. So the kernel
-//! resolves every path beneath an open directory, without following symlinks, magic links or
-//! mounts. Only regular files are read. In a directory where the job can create hard links, the
+//! **Invariant:** the agent may be root while the job controls an attempt's directory. So the
+//! kernel resolves every path beneath that open directory, without following symlinks, magic links
+//! or mounts. Only regular files are read. In a directory where the job can create hard links, the
 //! agent opens a file with the identity of the directory's owner, and the file must belong to that
-//! user.
+//! user. For volumes, see `SafeRoot::open_volume`.
 
 use super::DataError;
 use nix::errno::Errno;

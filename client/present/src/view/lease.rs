@@ -11,16 +11,16 @@ use yard_proto::v1;
 pub fn excessive_lease_finding(
     pool_name: &str,
     lease_ms: u64,
-    members: &[v1::Member],
+    coordinators: &[v1::Member],
 ) -> Option<Finding> {
-    let (member_id, lease_ms_max) =
-        lease_limits(members).min_by_key(|(_, lease_ms_max)| *lease_ms_max)?;
+    let (coordinator_id, lease_ms_max) =
+        lease_limits(coordinators).min_by_key(|(_, lease_ms_max)| *lease_ms_max)?;
     if lease_ms <= lease_ms_max {
         return None;
     }
     let lease_max = text::duration(lease_ms_max);
     let problem = format!(
-        "pool {pool_name} has a lease of {}, but coordinator {member_id} grants at most \
+        "pool {pool_name} has a lease of {}, but coordinator {coordinator_id} grants at most \
          {lease_max}, so its nodes may be marked Lost sooner",
         text::duration(lease_ms)
     );
@@ -35,15 +35,16 @@ pub fn excessive_lease_finding(
 /// The findings of `yard doctor`: one for each pool whose lease is too long. If no lease is too
 /// long, but the coordinators' `longest_lease_ms` settings differ, that difference is the only
 /// finding.
-pub fn findings(pools: &[v1::Pool], members: &[v1::Member]) -> Vec<Finding> {
+pub fn findings(pools: &[v1::Pool], coordinators: &[v1::Member]) -> Vec<Finding> {
     let check_pool = |pool: &v1::Pool| {
-        excessive_lease_finding(&pool.name, pool.settings.as_ref()?.lease_ms, members)
+        excessive_lease_finding(&pool.name, pool.settings.as_ref()?.lease_ms, coordinators)
     };
     let mut findings: Vec<Finding> = pools.iter().filter_map(check_pool).collect();
-    let limits_ms = || lease_limits(members).map(|(_, longest_ms)| longest_ms);
+    let limits_ms = || lease_limits(coordinators).map(|(_, longest_ms)| longest_ms);
     if findings.is_empty() && limits_ms().min() != limits_ms().max() {
-        let descriptions = lease_limits(members)
-            .map(|(member_id, longest_ms)| format!("{longest_ms} on coordinator {member_id}"));
+        let descriptions = lease_limits(coordinators).map(|(coordinator_id, longest_ms)| {
+            format!("{longest_ms} on coordinator {coordinator_id}")
+        });
         findings.push(finding(
             format!("longest_lease_ms differs: {}", descriptions.collect::<Vec<_>>().join(", ")),
             "set the same value on every coordinator, and restart them in turn",
@@ -53,8 +54,10 @@ pub fn findings(pools: &[v1::Pool], members: &[v1::Member]) -> Vec<Finding> {
 }
 
 /// The id and the `longest_lease_ms` of each coordinator that has reported it.
-fn lease_limits(members: &[v1::Member]) -> impl Iterator<Item = (u64, u64)> {
-    members.iter().filter_map(|member| Some((member.id, member.longest_lease_ms?)))
+fn lease_limits(coordinators: &[v1::Member]) -> impl Iterator<Item = (u64, u64)> {
+    coordinators
+        .iter()
+        .filter_map(|coordinator| Some((coordinator.id, coordinator.longest_lease_ms?)))
 }
 
 // Former names, which released programs use.
@@ -67,16 +70,17 @@ mod tests {
 
     #[test]
     fn pool_lease_is_checked_against_the_lowest_coordinator_limit() {
-        let member =
+        let coordinator =
             |id, longest_lease_ms| v1::Member { id, longest_lease_ms, ..Default::default() };
-        let members = [member(1, Some(20_000)), member(2, Some(3_000)), member(3, None)];
+        let coordinators =
+            [coordinator(1, Some(20_000)), coordinator(2, Some(3_000)), coordinator(3, None)];
         let pool_with_lease_ms = |lease_ms| v1::Pool {
             name: "cloud".into(),
             settings: Some(v1::PoolSettings { lease_ms, ..Default::default() }),
             ..Default::default()
         };
         let pool_findings =
-            findings(&[pool_with_lease_ms(0), pool_with_lease_ms(10_000)], &members);
+            findings(&[pool_with_lease_ms(0), pool_with_lease_ms(10_000)], &coordinators);
         let [pool_finding] = &pool_findings[..] else { panic!("{pool_findings:?}") };
         assert!(
             pool_finding.problem.contains("10s, but coordinator 2 grants at most 3s"),
@@ -84,7 +88,10 @@ mod tests {
         );
         let mismatch_problem =
             "longest_lease_ms differs: 20000 on coordinator 1, 3000 on coordinator 2";
-        assert_eq!(findings(&[pool_with_lease_ms(3_000)], &members)[0].problem, mismatch_problem);
-        assert_eq!(findings(&[pool_with_lease_ms(3_000)], &members[1..]), []);
+        assert_eq!(
+            findings(&[pool_with_lease_ms(3_000)], &coordinators)[0].problem,
+            mismatch_problem
+        );
+        assert_eq!(findings(&[pool_with_lease_ms(3_000)], &coordinators[1..]), []);
     }
 }

@@ -113,9 +113,10 @@ impl FakeCluster {
             let jobs = vec![JobId(job)];
             let sources = COORDINATORS.into();
             let key = key.clone();
-            let pin = (job == 2).then(evacuation_pin);
+            let retention = (job == 2).then(evacuation_pin);
             let is_required = job < 3;
-            let item = PlannedItem { key, owner: OWNER, pin, jobs, sources, is_required };
+            let item =
+                PlannedItem { key, owner: OWNER, pin: retention, jobs, sources, is_required };
             item_writer.write_item(&mut writer, &item).unwrap();
         }
         let summary = item_writer.summary;
@@ -305,8 +306,8 @@ async fn directory_is_restored_and_extracted_despite_damaged_files() {
         open_stores(&new_dir).code.touch_and_read_file_list(code_ids[1]).await.unwrap().is_some()
     );
     let copy = open_stores(&new_dir).outputs.describe_copy(copy_label(2, "model")).await.unwrap();
-    let (_, stored_pin, _) = copy.unwrap();
-    assert_eq!(stored_pin, Some(evacuation_pin()));
+    let (_, stored_retention, _) = copy.unwrap();
+    assert_eq!(stored_retention, Some(evacuation_pin()));
     assert_eq!(std::fs::read(&bundle_path).unwrap(), bytes, "the source is only read");
 
     let target = root.path().join("files");

@@ -2,10 +2,10 @@
 //! (docs/adr/0061).
 //!
 //! The leader sends the service its [`IntentList`]: the desired action for each of the provider's
-//! machines, and the names of deleted machines, unknown VMs and shapes to describe. The service
-//! passes new intent lists, lost connections and call results to the [`Reconciler`]. After each of
-//! these, and at [`Step::wake_at_ms`], it calls [`Reconciler::step`]. Times are milliseconds of any
-//! monotonic clock.
+//! machines, the shapes to describe, and the names of deleted machines and of unknown VMs. The
+//! service passes new intent lists, lost connections and call results to the [`Reconciler`]. After
+//! each of these, and at [`Step::wake_at_ms`], it calls [`Reconciler::step`]. Times are
+//! milliseconds of any monotonic clock.
 //!
 //! An *unknown* VM has the cluster's tag, but belongs to none of its machines.
 //!
@@ -179,7 +179,8 @@ impl Reconciler {
     }
 
     /// Drops the intent list, because the connection to the leader is lost or this instance is no
-    /// longer the active one. The results of running calls must still be passed in.
+    /// longer the active one. Only VMs whose reboot has begun stay tracked. The results of running
+    /// calls must still be passed in.
     ///
     /// Pending observations are discarded, since the next intent list may come from a restored
     /// cluster.

@@ -117,7 +117,7 @@ fn tokens_are_fetched_through_a_proxy_and_an_outage_falls_back_to_the_cache() {
     // Discards the requests recorded so far.
     registry.take_requests();
     jobs.await_success(&jobs.submit(&format!("{image_field}\narray: 0-1"), "true"));
-    // The summary stands for a `HEAD` request for the tag `1`.
+    // `HEAD 1` is a `HEAD` request for the tag `1`.
     assert_eq!(registry.take_request_summaries(), ["HEAD 1"], "one request serves both tasks");
 
     set_fault(ServerFault::RateLimited);

@@ -32,19 +32,19 @@ fn files_written_by_rank(rank: u8) -> [(String, String); 2] {
 
 /// Runs [`WORKLOAD_SCRIPT`] on the volume `data`. Also checks the visibility delay and the locking
 /// that `yard mount show` promises for that volume.
-fn run_workload(hosts: &MultiHostCluster) {
+fn run_workload(cluster: &MultiHostCluster) {
     // Run as an unprivileged account, because root would bypass the volume's permissions.
-    let users = hosts.yard(&["user", "ls", "-o", "json"]).run_ok().json();
+    let users = cluster.yard(&["user", "ls", "-o", "json"]).run_ok().json();
     let user = users["items"][0]["name"].as_str().expect("the user has a name").to_string();
-    hosts.yard(&["user", "set", &user, "--unix", "nobody"]).run_ok();
+    cluster.yard(&["user", "set", &user, "--unix", "nobody"]).run_ok();
     let set_mode = |path: &Path, mode| {
         fs::set_permissions(path, Permissions::from_mode(mode)).expect("the test owns the path");
     };
     for subdirectory in ["", "n1", "n2"] {
-        set_mode(&hosts.home.path(subdirectory), 0o711);
+        set_mode(&cluster.home.path(subdirectory), 0o711);
     }
-    let script = hosts.home.path("volume_work.sh");
-    let rendezvous_dir = hosts.home.path("meet");
+    let script = cluster.home.path("volume_work.sh");
+    let rendezvous_dir = cluster.home.path("meet");
     fs::write(&script, WORKLOAD_SCRIPT).expect("a file can be written");
     fs::create_dir_all(&rendezvous_dir).expect("a directory can be created");
     set_mode(&rendezvous_dir, 0o1777);
@@ -55,10 +55,10 @@ fn run_workload(hosts: &MultiHostCluster) {
         rendezvous_dir.display(),
         script.display()
     );
-    let result = hosts.yard_run_command(&job_yaml).run_ok();
+    let result = cluster.yard_run_command(&job_yaml).run_ok();
     // The JSON key `can` holds the volume's guarantees.
     let guarantees =
-        hosts.yard(&["mount", "show", "data", "-o", "json"]).run_ok().json()["can"].clone();
+        cluster.yard(&["mount", "show", "data", "-o", "json"]).run_ok().json()["can"].clone();
     let delay_s = result.stdout.lines().find_map(|line| {
         let (_, seconds) = line.split_once("seen after ")?;
         seconds.parse().ok()
@@ -79,13 +79,13 @@ fn run_workload(hosts: &MultiHostCluster) {
 /// Runs a job whose volume cannot be mounted, checks that it fails in the prepare step `step`, and
 /// returns the error text. The step `Setup` means that the volume is misconfigured, so the job is
 /// not retried on another node.
-fn run_job_with_failing_mount(hosts: &MultiHostCluster, volume: &str, step: &str) -> String {
+fn run_job_with_failing_mount(cluster: &MultiHostCluster, volume: &str, step: &str) -> String {
     let retry_field = if step == "Setup" { "" } else { "retry: none\n" };
     let job_yaml = format!(
         "resources: {{cpus: 0.1, memory: 64MiB}}\ncommand: echo ran\n{retry_field}\
          mounts: [{{name: {volume}, path: data}}]\n"
     );
-    let result = hosts.yard_run_command(&job_yaml).run();
+    let result = cluster.yard_run_command(&job_yaml).run();
     assert!(result.exit_code != 0 && !result.stdout.contains("ran"), "{result}");
     assert!(result.stderr.contains(&format!("PrepareFailed({step})")), "{result}");
     result.stderr
@@ -93,27 +93,27 @@ fn run_job_with_failing_mount(hosts: &MultiHostCluster, volume: &str, step: &str
 
 /// The directory in which a node mounts its volumes. Its name includes a hash of the agent's data
 /// directory, because several agents share this machine's `/run`.
-fn mounts_dir(hosts: &MultiHostCluster, node_number: u8) -> String {
+fn mounts_dir(cluster: &MultiHostCluster, node_number: u8) -> String {
     let mut hash = Sha256::default();
-    hash.update(hosts.home.path(&format!("n{node_number}/agent")).as_os_str().as_bytes());
+    hash.update(cluster.home.path(&format!("n{node_number}/agent")).as_os_str().as_bytes());
     let hash_hex: String = hash.finish()[..8].iter().map(|byte| format!("{byte:02x}")).collect();
     format!("/run/yard/{hash_hex}/volumes")
 }
 
 /// Waits until the nodes have unmounted all volumes, and none of the `mount_programs` is running.
 /// Also checks that no volume cache remains. An agent unmounts only after the job has finished.
-fn await_volume_cleanup(hosts: &MultiHostCluster, node_count: u8, mount_programs: &[&str]) {
+fn await_volume_cleanup(cluster: &MultiHostCluster, node_count: u8, mount_programs: &[&str]) {
     for node_number in 1..=node_count {
-        let mountinfo_path = format!("/proc/{}/mountinfo", hosts.agent(node_number).pid);
-        let directory = mounts_dir(hosts, node_number);
+        let mountinfo_path = format!("/proc/{}/mountinfo", cluster.agent(node_number).pid);
+        let directory = mounts_dir(cluster, node_number);
         await_true(&format!("n{node_number} has unmounted {directory}"), || {
             !fs::read_to_string(&mountinfo_path).expect("the agent runs").contains(&directory)
         });
-        let cache_dir = hosts.home.path(&format!("n{node_number}/agent/volumes"));
+        let cache_dir = cluster.home.path(&format!("n{node_number}/agent/volumes"));
         assert_eq!(fs::read_dir(cache_dir).into_iter().flatten().count(), 0, "n{node_number}");
     }
     await_true(&format!("{mount_programs:?} have exited"), || {
-        let processes = crate::world::process::processes_mentioning_path(&hosts.home.path(""));
+        let processes = crate::world::process::processes_mentioning_path(&cluster.home.path(""));
         let mut commands = processes.iter().map(|process| process.command_line());
         !commands.any(|command| mount_programs.iter().any(|program| command.starts_with(program)))
     });

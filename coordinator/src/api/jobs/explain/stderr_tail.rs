@@ -68,10 +68,10 @@ impl Api {
         let attempt_key = (job, task, attempt);
         let local_rank = 0;
         let is_prepare_log = false;
-        let lines = self
+        let tail = self
             .read_stderr_tail(attempt_key, allocation, node_and_group, local_rank, is_prepare_log)
             .await;
-        let text = String::from_utf8_lossy(&lines);
+        let text = String::from_utf8_lossy(&tail);
         let messages = text.lines().rev().map_while(|line| line.strip_prefix("yard: "));
         let mut messages: Vec<String> = messages.map(str::to_string).collect();
         messages.reverse();
@@ -84,13 +84,13 @@ impl Api {
         &self,
         (job, task, attempt): (JobId, TaskIndex, AttemptNumber),
         allocation: AllocationId,
-        (node, group): (NodeId, u8),
+        (node, group_index): (NodeId, u8),
         local_rank: u32,
         is_prepare_log: bool,
     ) -> Bytes {
         let assignment = AssignmentRef {
             allocation_id: allocation.0,
-            group_index: group.into(),
+            group_index: group_index.into(),
             job_id: job.0,
             task_index: task,
             attempt: attempt.0,
@@ -107,7 +107,11 @@ impl Api {
         let read_tail = async {
             if is_lost_or_removed(self, node) {
                 tail = self
-                    .read_stderr_tail_from_copies((job, task, attempt), (node, group), &request)
+                    .read_stderr_tail_from_copies(
+                        (job, task, attempt),
+                        (node, group_index),
+                        &request,
+                    )
                     .await?;
                 return Some(());
             }
