@@ -37,7 +37,7 @@ pub struct Approval {
     pub token: String,
     /// The addresses of the coordinators that redeem the token.
     pub coordinators: Vec<String>,
-    /// Warnings about parts of the sign-in that the cluster did not apply.
+    /// Warnings from the cluster about parts of the sign-in request that had no effect.
     #[serde(default)]
     pub warnings: Vec<String>,
 }
@@ -61,15 +61,15 @@ pub async fn authorize(
     show_prompt: impl FnOnce(&DeviceAuthorization),
 ) -> Result<Approval, Error> {
     let http = outbound::new_client().map_err(|reason| Error::new(ErrorKind::Local, reason, ""))?;
-    let prompt: DeviceAuthorization =
+    let authorization: DeviceAuthorization =
         call_portal(portal, http.post(format!("{portal}auth/device"))).await?;
-    show_prompt(&prompt);
+    show_prompt(&authorization);
     let started_at = Instant::now();
-    let mut interval_s = prompt.interval.unwrap_or(POLL_INTERVAL_S).clamp(1, 60);
-    while started_at.elapsed().as_secs() < prompt.expires_in {
+    let mut interval_s = authorization.interval.unwrap_or(POLL_INTERVAL_S).clamp(1, 60);
+    while started_at.elapsed().as_secs() < authorization.expires_in {
         tokio::time::sleep(Duration::from_secs(interval_s)).await;
         let poll_request =
-            http.post(format!("{portal}auth/device/token")).body(prompt.device_code.clone());
+            http.post(format!("{portal}auth/device/token")).body(authorization.device_code.clone());
         match call_portal(portal, poll_request).await? {
             PollResponse::Pending => {}
             PollResponse::SlowDown => interval_s += POLL_INTERVAL_S,

@@ -5,10 +5,6 @@ use std::collections::BTreeMap;
 
 /// The names of all coverage points. [`Coverage::missing_points`] decides which ones a set of seeds
 /// must reach.
-///
-/// The names are stable labels. In them, "X met what had not started" means that the command X
-/// affected a placed task before its ranks started, "share" is an assignment, "member" is a
-/// coordinator, "silence" is a stall, and "the truth" is the state that the cluster has committed.
 pub const ALL_POINTS: &[&str] = &[
     "agent returned from maintenance",
     "agent died between writing and starting",
@@ -117,8 +113,8 @@ impl Coverage {
     #[must_use]
     pub fn missing_points(&self, seeds: &[u64]) -> Vec<&'static str> {
         let seed_count = seeds.len() as u64;
-        // Fewer seeds may miss a point by chance, so they are checked only if they include the CI
-        // seeds.
+        // A smaller set of seeds may miss a point by chance, so it is checked only if it includes
+        // the CI seeds.
         let has_ci_seeds = (1..=CI_SEED_COUNT).all(|seed| seeds.contains(&seed));
         let is_required = |point: &str| {
             seed_count >= FULL_COVERAGE_SEED_COUNT || has_ci_seeds && !RARE_POINTS.contains(&point)

@@ -23,7 +23,9 @@ pub(crate) struct Connections {
     pub(crate) tls: Arc<ClientTls>,
     /// Increases each time that the node's certificate is replaced.
     pub(crate) certificate_generation: watch::Receiver<u64>,
+    /// The ids and addresses of the coordinators.
     pub(crate) roster: watch::Receiver<Roster>,
+    /// Which coordinators are unreachable, and which must not be reconnected to yet.
     pub(crate) pacing: ReconnectPacing,
     /// The heartbeat interval. Each lease renewal sets it again, which wakes the control stream, so
     /// that the stream's ping can be sent in the same packet as the renewal.

@@ -91,7 +91,8 @@ fn read_numa_cpu_lists(sysfs_root: &Path) -> Vec<String> {
     numa_nodes.iter().take(NETWORK_INTERFACES_MAX).map(read_cpu_list).collect()
 }
 
-/// Lists the physical interfaces. Virtual ones have no `device` entry.
+/// Lists the physical network interfaces and the RDMA devices. A virtual interface has no `device`
+/// entry, and is omitted.
 fn read_interfaces(sysfs_root: &Path) -> Vec<NetworkInterface> {
     let directory = sysfs_root.join("class/net");
     let describe_interface = |name: &String| {
@@ -148,8 +149,8 @@ fn describe_rdma_device(sysfs_root: &Path, device: &str) -> String {
     }
 }
 
-/// Lists the file systems on local disks, and the root file system. Network file systems may
-/// hang, so they are never accessed.
+/// Lists the file systems on local disks, and the root file system. Other mounts are never
+/// accessed, since a network file system may hang.
 fn read_disks() -> Vec<Disk> {
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     let mut disks: Vec<Disk> =
@@ -169,7 +170,7 @@ fn read_disk((mount_point, file_system_type): (String, String)) -> Option<Disk> 
     })
 }
 
-/// Returns the mount point and type of each local file system, once per device.
+/// Returns the mount point and type of the root and of each local file system, once per device.
 fn parse_local_mounts(mounts: &str) -> Vec<(String, String)> {
     const LOCAL_FILE_SYSTEMS: [&str; 7] = ["ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs"];
     let mut seen_devices = Vec::new();
@@ -181,9 +182,8 @@ fn parse_local_mounts(mounts: &str) -> Vec<(String, String)> {
         else {
             continue;
         };
-        // Always include the root, whatever its type.
-        let is_local = LOCAL_FILE_SYSTEMS.contains(&file_system_type) || mount_point == "/";
-        if is_local && !seen_devices.contains(&device) {
+        let is_local_or_root = LOCAL_FILE_SYSTEMS.contains(&file_system_type) || mount_point == "/";
+        if is_local_or_root && !seen_devices.contains(&device) {
             seen_devices.push(device);
             // The kernel escapes a space as `\040`.
             local_mounts.push((mount_point.replace("\\040", " "), file_system_type.to_string()));

@@ -81,13 +81,13 @@ impl AgentDaemon {
             [options.coordinators.clone(), identity_file.addresses.clone()].concat();
         let roster_store = RosterStore::load(node_files.clone(), seed_addresses)?;
         let cgroups = options.configure_cgroups(&identity_file);
-        let (check_options, check_requests) =
+        let (health_check_options, health_check_requests) =
             health::create_check_channel(&options.health, options.fake_gpu_count.is_some());
         let (stage_tx, stage_rx) = mpsc::channel(STAGE_QUEUE_LEN_MAX);
         let driver = Driver::start(options.driver_options(
             &identity_file,
             &cgroups,
-            check_options,
+            health_check_options,
             stage_tx,
         ))
         .await?;
@@ -118,14 +118,14 @@ impl AgentDaemon {
         // An operator can request a health check; the requests are numbered.
         let requested_check_number_tx =
             watch::Sender::new(startup.node_files.read_requested_check_number()?);
-        let setup_file = SetupState::load(&startup.node_files)?;
+        let setup_state = SetupState::load(&startup.node_files)?;
         let status_channels = StatusChannels::default();
         let HealthMonitorParts { monitor, setup_status_tx } = startup
             .create_health_monitor(
                 &options,
-                &setup_file,
+                &setup_state,
                 &status_channels,
-                check_requests,
+                health_check_requests,
                 requested_check_number_tx.subscribe(),
             )
             .await?;
@@ -158,7 +158,7 @@ impl AgentDaemon {
             leader_relay,
             fence: watch::Sender::new(startup.driver.recovered_fence()),
             setup_request: watch::Sender::new(SetupTarget {
-                desired: setup_file.desired.clone(),
+                desired: setup_state.desired.clone(),
                 is_confirmed: false,
             }),
             assignment_delays: status_channels.assignment_delays,
@@ -181,7 +181,7 @@ impl AgentDaemon {
 
         startup.spawn_file_server(&session, status_channels.served_directories);
         startup.spawn_path_checks(&session, &options, status_channels.path_results);
-        startup.spawn_setup(&session, &options, setup_file, setup_status_tx);
+        startup.spawn_setup(&session, &options, setup_state, setup_status_tx);
         startup.spawn_peers(&session, code_cache.clone(), gang_assignment_rx);
         startup.spawn_staging(&session, code_cache, stage_rx);
         startup.spawn_volume_watcher(&session);
@@ -325,7 +325,7 @@ impl Startup {
     async fn create_health_monitor(
         &self,
         options: &Options,
-        setup_file: &SetupState,
+        setup_state: &SetupState,
         status_channels: &StatusChannels,
         check_requests: mpsc::Receiver<HealthCheckRequest>,
         requested_check_number_rx: watch::Receiver<u32>,
@@ -383,7 +383,7 @@ impl Startup {
         let mut condition_tracker =
             ConditionTracker::new(options.health.xid_overrides.clone(), conditions);
         let health_problems = HealthProblems::new();
-        let setup_status_tx = watch::Sender::new(setup_file.stored_status(base_inventory.boot_id));
+        let setup_status_tx = watch::Sender::new(setup_state.stored_status(base_inventory.boot_id));
         // This changes only the inventory: the copy of the health problems is discarded.
         add_setup_status(
             &mut base_inventory,
@@ -487,7 +487,7 @@ impl Startup {
         &mut self,
         session: &SessionState,
         options: &Options,
-        setup_file: SetupState,
+        setup_state: SetupState,
         status_tx: watch::Sender<SetupStatus>,
     ) {
         let context = setup::SetupContext {
@@ -500,7 +500,7 @@ impl Startup {
         let runner = setup::SetupRunner {
             context,
             node_files: self.node_files.clone(),
-            state: setup_file,
+            state: setup_state,
             target_rx: session.setup_request.subscribe(),
             health_check_rx: session.requested_check_number.subscribe(),
             status_tx,

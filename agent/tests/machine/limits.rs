@@ -12,7 +12,7 @@ use yard_common::ExitCause;
 use yard_common::id::JobId;
 use yard_core::agent::{DesiredAssignment, DesiredPhase};
 
-/// Reads a controller file in the cgroup of allocation 1, which is named `1-0`. `v2_file` and
+/// Reads a controller file in the cgroup `1-0`, which belongs to allocation 1. `v2_file` and
 /// `v1_file` are the file's names in the two cgroup versions.
 fn read_cgroup_file(
     cgroups: &CgroupSupport,
@@ -138,7 +138,7 @@ async fn a_fork_bomb_is_limited_and_killed_with_its_job_as_root() {
         read_cgroup_file(&cgroups, "pids", "pids.current", "pids.current").parse::<u32>().unwrap()
     };
     eventually("the job has forked many processes", || process_count() > 40);
-    // In cgroup v1, the shim counts as one more process than the job's limit of 64.
+    // In cgroup v1, the shim is counted too, so the limit is the job's 64 plus one.
     assert!(process_count() <= 65);
     // Another job still starts.
     node.send_desired_set(

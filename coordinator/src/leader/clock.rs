@@ -20,21 +20,21 @@ const IDLE_TICK_INTERVAL_MS: u64 = 10_000;
 const SLEEP_MAX: Duration = Duration::from_secs(1);
 
 /// Runs until `stop` is cancelled.
-pub(super) async fn run(member: Arc<LocalCoordinator>, stop: CancellationToken) {
+pub(super) async fn run(coordinator: Arc<LocalCoordinator>, stop: CancellationToken) {
     let tick = Command::Cluster(ClusterCommand::Tick);
-    let mut applied_index_rx = member.raft.watch_applied_index();
+    let mut applied_index_rx = coordinator.raft.watch_applied_index();
     loop {
         applied_index_rx.borrow_and_update();
-        let (_, state) = member.raft.state();
+        let (_, state) = coordinator.raft.state();
         let idle_tick_at_ms = state.now_ms().saturating_add(IDLE_TICK_INTERVAL_MS);
         let tick_at_ms = state
             .timers
             .next_due_at_ms()
             .map_or(idle_tick_at_ms, |timer_at_ms| timer_at_ms.min(idle_tick_at_ms));
-        let delay = match member.raft.leader_cluster_ms() {
+        let delay = match coordinator.raft.leader_cluster_ms() {
             Some(now_ms) if tick_at_ms <= now_ms => {
                 let request_id = None;
-                match member.raft.propose(Actor::Leader, request_id, &tick).await {
+                match coordinator.raft.propose(Actor::Leader, request_id, &tick).await {
                     Ok(_) => continue,
                     Err(ProposeError::Stopped) => return,
                     Err(_) => RETRY_DELAY,

@@ -89,7 +89,6 @@ pub fn needs_reset(condition: &Condition, wall_ms: u64) -> bool {
     match condition.kind {
         ConditionKind::GpuResetDue => condition.since_wall_ms + RESET_DELAY_MS <= wall_ms,
         ConditionKind::GpuFault => !condition.persists_until_reboot,
-        // No other condition calls for a reset. See `ConditionKind` for their meanings.
         ConditionKind::GpuGone
         | ConditionKind::GpuUnresponsive
         | ConditionKind::GpuMemory

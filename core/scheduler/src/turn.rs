@@ -78,8 +78,8 @@ impl<'a> Round<'a> {
         let mut startable_count = self.backlog(job_id).startable_count();
         while startable_count > 0 {
             let Some(gang) = self.choose_gang(&request, &mut options) else {
-                // Retry with the avoided nodes: a node where the job has failed, or that the cloud
-                // may reclaim, is better than none.
+                // Allow the avoided nodes, and try again: a node where the job has failed, or that
+                // the cloud may reclaim, is better than none.
                 if std::mem::take(&mut request.avoided_nodes).is_empty() {
                     return TurnEnd::Waiting(self.preempt_or_hold(turn, &request, &options));
                 }
@@ -144,8 +144,9 @@ impl<'a> Round<'a> {
         let backlog = self.backlog(turn.job);
         let startable_count = backlog.startable_count().min(tasks_max);
         let mut waiting_count = backlog.waiting_count().min(tasks_max);
-        let min_usage = QuotaUsage::default();
-        if self.has_preemption_victims(turn.class.preemption_profile(), &min_usage) {
+        // A quick check, for a task that uses no quota: can the job preempt anything at all?
+        let zero_usage = QuotaUsage::default();
+        if self.has_preemption_victims(turn.class.preemption_profile(), &zero_usage) {
             let awaiting_machines_count =
                 self.claim_future_machines(request, &options.allowed, startable_count);
             let try_preempt = |_: &u32| self.try_preempt(turn.job, request, &options.allowed);
@@ -200,19 +201,19 @@ impl<'a> Round<'a> {
             .job_decisions
             .get(&job_id)
             .map_or(0, |decisions| decisions.placed_gangs.len() as u32 + decisions.held_task_count);
-        let placed_or_held_count = placed_or_held_count + repairs.queued_tasks.len() as u32;
+        let excluded_count = placed_or_held_count + repairs.queued_tasks.len() as u32;
         let queued_count = job.tasks.counts().in_state(TaskState::Queued);
         let retrying_count =
             self.count_tasks_retrying_soon(job).saturating_sub(repairs.backoff_count);
         // A repair counts toward the array's throttle, even while it waits.
         let active_count =
-            job.allocation_count.saturating_add(placed_or_held_count + repairs.backoff_count);
+            job.allocation_count.saturating_add(excluded_count + repairs.backoff_count);
         let running_max = job.compiled.array.as_ref().and_then(|array| array.running_max);
         let running_max = running_max.filter(|_| !mutant!("throttle_ignored"));
         Backlog {
-            queued_count: queued_count.saturating_sub(placed_or_held_count),
+            queued_count: queued_count.saturating_sub(excluded_count),
             retrying_count: retrying_count
-                .saturating_sub(placed_or_held_count.saturating_sub(queued_count)),
+                .saturating_sub(excluded_count.saturating_sub(queued_count)),
             throttle_headroom: running_max.unwrap_or(u32::MAX).saturating_sub(active_count),
         }
     }

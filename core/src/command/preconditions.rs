@@ -304,7 +304,8 @@ fn config_preconditions(command: &ConfigCommand) -> Preconditions {
     }
 }
 
-/// The feature level that a volume needs, because a leader below it could not read the definition.
+/// The feature level that a volume needs: a leader from before that level could not read its
+/// definition.
 fn required_level_of_volume(definition: &str) -> FeatureLevel {
     match Volume::read(definition) {
         Ok(volume) if volume.has_tuning_options() => feature::OPERATIONS,
@@ -461,8 +462,8 @@ fn required_level_of_job(compiled: &CompiledJob) -> FeatureLevel {
     if compiled.code.is_some() || capabilities().any(capability::is_for_job_data) {
         return feature::JOB_DATA;
     }
-    // All alternative resource requests (`other_shapes`) have the same node selector, so checking
-    // the first is enough.
+    // The alternative task shapes (`other_shapes`) have the same node selector as `shape`, so
+    // checking `shape` is enough.
     if compiled.shape.selector.required_capabilities.is_some() {
         feature::CAPABILITIES
     } else if compiled.required_paths.is_some() {

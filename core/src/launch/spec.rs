@@ -417,7 +417,8 @@ pub struct CheckpointSettings {
     /// The name of the node that reported the last checkpoint.
     #[n(8)]
     pub reporting_node: Option<Box<str>>,
-    /// `checkpoint.format`; `None` if the job reports its checkpoints itself.
+    /// The format by which the node finds and verifies checkpoints (`checkpoint.format`); `None` if
+    /// the job reports its checkpoints itself.
     #[n(9)]
     pub format: Option<Box<str>>,
     /// A flag that is appended to the ranks' command, with the checkpoint to resume from as its
@@ -433,7 +434,7 @@ pub struct CheckpointSettings {
     #[n(12)]
     #[cbor(default)]
     pub should_check_dir_is_shared: bool,
-    /// Whether the cluster was restored from a backup, and the task has published no checkpoint
+    /// Whether the cluster was restored from a backup, and has recorded no checkpoint of the task
     /// since. `dir` may then hold a newer checkpoint than `last_checkpoint`.
     #[n(13)]
     #[cbor(default)]

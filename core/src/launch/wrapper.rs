@@ -12,7 +12,7 @@ use super::spec::Wrapper;
 ///
 /// - `$next`: the real program, which is the next one of that name on `PATH`. The search tries each
 ///   directory, `$at`, except the wrapper's own.
-/// - `$each`: the number of processes that the program must start on this node, one per GPU.
+/// - `$each`: how many processes the program must start on this node: one per GPU, at least one.
 ///
 /// Outside a rank, as in `prepare`, it runs the real program with no added arguments.
 const PREAMBLE: &str = r#"#!/bin/sh

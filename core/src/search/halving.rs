@@ -36,7 +36,8 @@ impl Halving {
 }
 
 impl Trial {
-    /// Whether the trial has failed, was canceled, or has diverged to a score that is not finite.
+    /// Whether the trial has failed, was cancelled, has completed without a finite score, or was
+    /// stopped with a score that is not finite.
     fn is_disqualified(&self) -> bool {
         match self.status {
             TrialStatus::Failed | TrialStatus::Cancelled => true,

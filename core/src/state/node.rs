@@ -168,8 +168,8 @@ impl Cordon {
 }
 
 /// An assignment of an ended attempt whose processes are not yet known to be reaped. Its resources
-/// are not granted again until then. The assignment stays in the desired set, so that even an agent
-/// that never received it reports it as reaped.
+/// are not granted again until they are. The assignment stays in the desired set, so that even an
+/// agent that never received it reports it as reaped.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Leftover {
     /// The CPU, memory and disk that are still held.
@@ -193,7 +193,8 @@ pub struct Leftover {
 /// A current or planned drain of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Drain {
-    /// The cluster time from which nothing may run on the node.
+    /// The cluster time from which the node gets no new work. Before then, it gets only attempts
+    /// that will finish in time.
     #[n(0)]
     pub starts_at_ms: u64,
     /// When running attempts are stopped, in cluster time; `None` if they may finish.
@@ -216,7 +217,7 @@ pub struct Notice {
     /// The earliest start of the event.
     #[n(2)]
     pub starts_at_ms: u64,
-    /// The time from which nothing may run on the node; `None` if the event needs no drain.
+    /// When the node's drain for this event starts; `None` if the event needs no drain.
     #[n(3)]
     pub drain_at_ms: Option<u64>,
     /// When the notice expires, unless it is reported again.
@@ -232,7 +233,7 @@ impl Notice {
 }
 
 impl Node {
-    /// The time from which nothing may run on the node, because of a drain or a notice.
+    /// When the node starts to drain: the earlier of the times that its drain and its notice set.
     #[must_use]
     pub fn drain_at_ms(&self) -> Option<u64> {
         let notice_drain_at_ms = self.notice.as_ref().and_then(|notice| notice.drain_at_ms);

@@ -1,5 +1,6 @@
 //! The overhead of a task and of an idle node, counted in system calls and bytes. A busy machine
-//! adds wakeups, so each test checks the cheapest of many repetitions.
+//! adds wakeups, so these tests check the cheapest of many repetitions. The last test checks the
+//! simulated agents, with which benchmarks load the coordinators.
 
 use crate::world::{Cluster, await_some, await_true, require_root};
 use std::collections::BTreeSet;
@@ -63,6 +64,7 @@ fn return_value(call: &str) -> Option<usize> {
 struct TaskCost {
     flush_count: usize,
     system_call_count: usize,
+    /// The bytes written to the file in which the shim records starts and exits.
     journal_bytes: usize,
 }
 

@@ -173,6 +173,7 @@ fn object_changed(state: &State, object: Object) -> v1::ObjectChanged {
         }
         Object::Volume(id) => {
             let name = state.volumes.get(id).map(|volume| &*volume.name);
+            // The API calls a volume a "mount".
             (Kind::Mount, id.to_string(), or_empty(name))
         }
         Object::Node(id) => {

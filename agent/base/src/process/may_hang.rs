@@ -1,5 +1,5 @@
 //! Reads that may hang because the kernel serves them from another process's memory, such as reads
-//! of its environment.
+//! of `/proc/PID/environ`.
 //!
 //! Such a read waits for the process's memory lock. A process that maps a file on an unresponsive
 //! network file system holds that lock indefinitely, and blocks all readers, including `ps`. So
@@ -34,7 +34,8 @@ pub fn simulate_hang(pid: i32, is_hanging: bool) {
     with_hanging_pids(|pids| if is_hanging { pids.insert(pid) } else { pids.remove(&pid) });
 }
 
-/// Calls `read` for each process. Processes whose read times out are omitted from the result.
+/// Calls `read` for each process. The result omits a process whose read times out, or still hangs
+/// from an earlier call. It omits all remaining processes if no further thread can be started.
 pub(super) fn read_each_with_timeout<T: Send + 'static>(
     pids: &[i32],
     read: impl Fn(i32) -> T + Clone + Send + 'static,

@@ -46,7 +46,7 @@ pub struct PathChecker {
 /// The state of one path check.
 #[derive(Debug)]
 struct CheckState {
-    /// The latest result: `None` until there is one, and then as in [`PathPresence`].
+    /// The latest result; `None` until the first check has finished or timed out.
     result: Option<PathPresence>,
     /// When the result last changed.
     changed_wall_ms: u64,
@@ -55,7 +55,8 @@ struct CheckState {
     is_running: bool,
 }
 
-/// `None` if the checked path exists. Otherwise, the path that is absent, and why.
+/// The result of a check: `None` if the path exists. Otherwise, what is absent (the path or an
+/// ancestor), and why.
 type PathPresence = Option<AbsentPath>;
 
 /// A check and its result, which is `None` if the check process failed.

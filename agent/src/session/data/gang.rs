@@ -36,6 +36,7 @@ pub(super) async fn handle_request(
     // An empty message confirms that the shim is connected.
     send_reply(Bytes::new()).await?;
     let relay_from_shim = async {
+        // A relayed gang link uses the same chunk size as an exec session.
         let mut buffer = vec![0; EXEC_CHUNK_BYTES_MAX];
         while let Ok(read_len @ 1..) = shim_reader.read(&mut buffer).await {
             send_reply(Bytes::copy_from_slice(&buffer[..read_len])).await?;

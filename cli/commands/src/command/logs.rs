@@ -202,7 +202,7 @@ fn create_printer(args: &LogsArgs, ranks: Option<&[u32]>) -> Result<LogPrinter, 
     })
 }
 
-/// Prints a note if the job is an array, because only its first task is shown.
+/// If the job has several tasks, prints a note that only the first one's logs are shown.
 async fn note_first_task_only(session: &Session, job_id: u64) -> Result<(), Failure> {
     let response = session.client.job(v1::GetJobRequest { job_id }).await?;
     let job = response.job.unwrap_or_default();

@@ -57,8 +57,8 @@ pub(super) async fn validate_job(
     Ok(prepared)
 }
 
-/// Prints the job with all defaults filled in. If a coordinator is reachable, it validates the job
-/// too.
+/// Prints the job with all defaults filled in. Also asks a coordinator to validate the job, if one
+/// is reachable.
 pub(crate) async fn dry_run(global: &GlobalArgs, args: &JobSourceArgs) -> Result<u8, Failure> {
     let mut prepared = prepare(global, args).await?;
     let bundle_result = yard_sdk::submit::scan(&prepared);
@@ -67,8 +67,8 @@ pub(crate) async fn dry_run(global: &GlobalArgs, args: &JobSourceArgs) -> Result
         let is_dry_run = true;
         send_request(&cluster, &prepared, bundle_result.clone()?.as_ref(), is_dry_run).await
     };
-    let result = remote_check.await;
-    let warnings = match result {
+    let remote_result = remote_check.await;
+    let warnings = match remote_result {
         Ok(response) => {
             print_isolation(&response);
             report_prices(print_sdk_message, &response);
@@ -110,9 +110,9 @@ pub(crate) async fn dry_run(global: &GlobalArgs, args: &JobSourceArgs) -> Result
         Format::Yaml => Format::Table,
         other_format => other_format,
     };
-    let listing = bundle.as_deref().map(CodeBundle::listing).unwrap_or_default();
+    let code_listing = bundle.as_deref().map(CodeBundle::listing).unwrap_or_default();
     let annotated_spec = &prepared.resolved;
-    let text = format!("{annotated_spec}{listing}");
+    let text = format!("{annotated_spec}{code_listing}");
     let item = view::submission::dry_run_item(
         &prepared.spec,
         bundle.as_deref().map(CodeBundle::listing_json),

@@ -1,5 +1,5 @@
-//! Formats a node's inventory (`NodeFacts`) as text and JSON. The inventory is informational: its
-//! hardware details and problems do not affect placement.
+//! Formats the *facts* that a node reports about itself (`NodeFacts`), as text and JSON: details of
+//! its hardware, and current problems. They are informational, and do not affect placement.
 //!
 //! Despite its released name, this module is not about the machines of managed pools; for those,
 //! see [`super::vm`].
@@ -13,9 +13,9 @@ use yard_proto::v1;
 /// With more GPUs than this, the topology table would be wider than a screen, and is omitted.
 const TOPOLOGY_GPUS_MAX: usize = 16;
 
-/// A node's inventory, as JSON.
-pub fn json_value(inventory: &v1::NodeFacts) -> Value {
-    to_value(json::NodeFacts::from(inventory))
+/// A node's facts, as JSON.
+pub fn json_value(facts: &v1::NodeFacts) -> Value {
+    to_value(json::NodeFacts::from(facts))
 }
 
 /// Killed processes that have not exited, as JSON.
@@ -33,30 +33,30 @@ pub fn delayed_export_value(delayed_export: &v1::LateOutput) -> Value {
     to_value(json::LateOutput::from(delayed_export))
 }
 
-/// A node's inventory, as the lines of `yard node show`.
-pub fn describe(inventory: &v1::NodeFacts) -> String {
-    let versions = [("driver", &inventory.driver_version), ("CUDA", &inventory.cuda_version)];
+/// A node's facts, as the lines of `yard node show`.
+pub fn describe(facts: &v1::NodeFacts) -> String {
+    let versions = [("driver", &facts.driver_version), ("CUDA", &facts.cuda_version)];
     let versions = versions.iter().filter(|(_, version)| !version.is_empty());
     let versions: Vec<String> =
         versions.map(|(name, version)| format!("{name} {version}")).collect();
     let gpu_source = if versions.is_empty() {
-        inventory.gpu_source.clone()
+        facts.gpu_source.clone()
     } else {
-        format!("{} ({})", inventory.gpu_source, versions.join(", "))
+        format!("{} ({})", facts.gpu_source, versions.join(", "))
     };
-    let reserved_memory = match inventory.memory_reserved_bytes {
+    let reserved_memory = match facts.memory_reserved_bytes {
         0 => String::new(),
         bytes => format!("{} of memory, for the system", text::bytes(bytes)),
     };
     let mut out = format_fields(&[
-        ("kernel", inventory.kernel.clone()),
+        ("kernel", facts.kernel.clone()),
         ("keeps", reserved_memory),
-        ("limits", inventory.cgroups.clone()),
-        ("cpu", inventory.cpu_model.clone()),
-        ("numa", inventory.numa_cpus.join(" | ")),
+        ("limits", facts.cgroups.clone()),
+        ("cpu", facts.cpu_model.clone()),
+        ("numa", facts.numa_cpus.join(" | ")),
         ("gpus by", gpu_source),
     ]);
-    for network in &inventory.networks {
+    for network in &facts.networks {
         let speed = match network.speed_mbit {
             0 => String::new(),
             mbit if mbit % 1_000 == 0 => format!(", {} Gbit/s", mbit / 1_000),
@@ -71,7 +71,7 @@ pub fn describe(inventory: &v1::NodeFacts) -> String {
         out.push_str(&sanitize(&format!("network  {}, {state}{speed}{rdma}", network.name)));
         out.push('\n');
     }
-    for disk in &inventory.disks {
+    for disk in &facts.disks {
         let free = text::bytes(disk.free_bytes);
         let total = text::bytes(disk.bytes);
         out.push_str(&sanitize(&format!(
@@ -80,23 +80,23 @@ pub fn describe(inventory: &v1::NodeFacts) -> String {
         )));
         out.push('\n');
     }
-    let reported_wall_ms = inventory.told_wall_ms;
-    out.push_str(&super::mounts::volume_lines(&inventory.mounts, reported_wall_ms));
-    out.push_str(&super::file_servers::served_directory_lines(&inventory.served));
-    for gpu in &inventory.gpus {
+    let reported_wall_ms = facts.told_wall_ms;
+    out.push_str(&super::mounts::volume_lines(&facts.mounts, reported_wall_ms));
+    out.push_str(&super::file_servers::served_directory_lines(&facts.served));
+    for gpu in &facts.gpus {
         // The label `now` marks current measurements.
         out.push_str(&sanitize(&format!("now  {}", gpu_line(gpu))));
         out.push('\n');
     }
-    out.push_str(&topology_table(&inventory.gpus));
-    let stuck_processes = &inventory.stuck;
+    out.push_str(&topology_table(&facts.gpus));
+    let stuck_processes = &facts.stuck;
     for processes in stuck_processes {
         let line =
             format!("killed but has not exited: job {}, {}", processes.job_id, processes.text);
         out.push_str(&sanitize(&line));
         out.push('\n');
     }
-    let delayed_exports = &inventory.late;
+    let delayed_exports = &facts.late;
     for delayed_export in delayed_exports {
         let line = format!(
             "logs are not being delivered: job {}, {}",

@@ -114,8 +114,8 @@ fn missing_output_reason(job: &v1::Job, spec: &JobSpec, now_wall_ms: u64) -> Str
     }
 }
 
-/// The job's directory below `prefix`, the output's `under` setting, with the layout that its nodes
-/// use.
+/// The job's directory below `prefix`, as the nodes name it. `prefix` is the output's `under`
+/// setting.
 fn job_directory(job: &v1::Job, prefix: &str) -> String {
     let experiment = if job.experiment.is_empty() { "_" } else { &job.experiment };
     let task = if job.is_array && job.task_count > 1 { "/TASK" } else { "" };
@@ -144,27 +144,29 @@ pub(super) fn location_line(row: &v1::JobOutput, has_ended: bool) -> String {
     };
     let node = &row.node;
     let node_until_wall_ms = row.node_until_wall_ms;
-    let node_until = until_date_suffix(node_until_wall_ms);
-    let copies_until = until_date_suffix(row.copies_until_wall_ms);
+    let node_suffix = until_date_suffix(node_until_wall_ms);
+    let copies_suffix = until_date_suffix(row.copies_until_wall_ms);
     let location = match (node_until_wall_ms, row.copies) {
         (Some(_), 0) if !has_ended => format!("on {node}; copied when the attempt finishes"),
-        (Some(_), 0) => format!("only on {node}{node_until}: {}", no_copy_reason(row)),
+        (Some(_), 0) => format!("only on {node}{node_suffix}: {}", no_copy_reason(row)),
         // The dates are in ISO format, so their texts compare in chronological order.
-        (Some(_), _) if copies_until < node_until => {
-            format!("on {node}{node_until}, and on {coordinators}{copies_until}")
+        (Some(_), _) if copies_suffix < node_suffix => {
+            format!("on {node}{node_suffix}, and on {coordinators}{copies_suffix}")
         }
         // Only the node's expiry date is shown, because only that one is guaranteed: while the node
         // is up, the coordinators may evict their copies to store newer ones.
-        (Some(_), _) => format!("on {node} and {coordinators}{node_until}"),
+        (Some(_), _) => format!("on {node} and {coordinators}{node_suffix}"),
         (None, 0) if row.evacuated && row.copy_problem.is_empty() => {
             format!("moved from {node}, but no coordinator that is up has it")
         }
         (None, 0) if row.evacuated => format!("lost with {node}: {}", row.copy_problem),
-        (None, _) if row.evacuated => format!("on {coordinators}{copies_until}, moved from {node}"),
-        (None, _) if row.problem.is_empty() => {
-            format!("deleted from {node}; on {coordinators}{copies_until} at the latest")
+        (None, _) if row.evacuated => {
+            format!("on {coordinators}{copies_suffix}, moved from {node}")
         }
-        (None, _) => format!("on {coordinators}{copies_until}; {node}: {}", row.problem),
+        (None, _) if row.problem.is_empty() => {
+            format!("deleted from {node}; on {coordinators}{copies_suffix} at the latest")
+        }
+        (None, _) => format!("on {coordinators}{copies_suffix}; {node}: {}", row.problem),
     };
     format!("{} in {files}, {location}", text::bytes(row.size_bytes))
 }

@@ -148,8 +148,8 @@ fn setup_flag(setup_task: &Field<'_>, import: &mut Import) -> Result<Option<Stri
 
 /// The number of GPUs of a VM size that Batch AI supported; `None` if the size is not known.
 ///
-/// Only the N series has GPUs: one for every six CPUs, except for the ND40 with eight. NVv3 sizes
-/// have another ratio, and are treated as unknown.
+/// Only the N series has GPUs: one for every six CPUs, except that the ND40 has eight GPUs. NVv3
+/// sizes have another ratio, and are treated as unknown.
 fn gpus_of_vm_size(size: &str) -> Option<u32> {
     let size = size.to_lowercase();
     let Some(suffixed_model) = size.strip_prefix("standard_")?.strip_prefix('n') else {

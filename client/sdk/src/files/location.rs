@@ -148,8 +148,8 @@ impl FileLocation {
         })
     }
 
-    /// The files of each selected task, on all of its nodes. If the selector names an array without
-    /// indices, `select_all_by_default` selects every task instead of only the first.
+    /// The files of each selected task, on all of its nodes. A selector that names an array without
+    /// indices means every task if `select_all_by_default` is set, and otherwise the first.
     ///
     /// # Errors
     /// If the path is invalid, the tasks do not exist, or a call fails.
@@ -280,8 +280,9 @@ async fn fetch_spec(cluster: &Cluster, job_id: u64) -> Result<Option<JobSpec>, E
     Ok(JobSpec::from_json(&response.spec).ok())
 }
 
-/// Whether a job declares the output `name`. Fails if that output has a user-chosen path, where the
-/// cluster does not store it.
+/// Whether a job declares the output `name`. Fails if the cluster does not store that output, since
+/// it has a path of the user's choice. Also fails if `name` is no output but `best`, the selector
+/// of a search's best trial.
 async fn declares_output(cluster: &Cluster, job_id: u64, name: &str) -> Result<bool, Error> {
     let Some(spec) = fetch_spec(cluster, job_id).await? else { return Ok(false) };
     match spec.outputs.0.iter().find(|(output_name, _)| output_name.as_str() == name) {

@@ -37,8 +37,8 @@ impl Draft {
         };
         self.expand_outputs_short_form();
         let existing_output = self.root.get("outputs").and_then(|outputs| outputs.get(&name));
-        // A flag may replace an output that the file declares, but must not silently replace one
-        // that an earlier flag added.
+        // A flag may replace an output that the file declares, but must not silently replace one to
+        // which an earlier flag gave a path.
         if existing_output.is_some_and(|existing| {
             existing.at.origin == location.origin && existing.get("path").is_some()
         }) {
@@ -83,18 +83,18 @@ impl Draft {
     }
 
     /// Adds an entry to `secrets` that passes a secret's value to the job in an environment
-    /// variable. `assignment` is `VARIABLE=SECRET`.
-    pub fn add_secret(&mut self, assignment: &str, flag: &str) {
-        self.add_secret_with_location(assignment, flag_location(flag));
+    /// variable. `flag_value` is `VARIABLE=SECRET`.
+    pub fn add_secret(&mut self, flag_value: &str, flag: &str) {
+        self.add_secret_with_location(flag_value, flag_location(flag));
     }
 
-    pub(super) fn add_secret_with_location(&mut self, assignment: &str, location: Location) {
-        let Some((variable, secret)) = assignment.split_once('=') else {
+    pub(super) fn add_secret_with_location(&mut self, flag_value: &str, location: Location) {
+        let Some((variable, secret)) = flag_value.split_once('=') else {
             let fix = "write --secret VARIABLE=SECRET, such as --secret HF_TOKEN=hub, after you \
                        have stored the value with `yard secret set hub`";
             let message = "the flag needs a variable and the name of a secret";
             let issue = Issue::new(ErrorCode::Syntax, message, fix);
-            // The error does not quote `assignment`, which may be the secret's value.
+            // The error does not quote `flag_value`, which may be the secret's value.
             return self.problems.push(issue_to_problem(
                 issue,
                 location,

@@ -163,10 +163,10 @@ impl RaftHandle {
         let size_kib = u32::try_from(command_bytes / 1024 + 1).unwrap_or(u32::MAX);
         let acquire_result =
             Arc::clone(&self.0.queue_capacity_kib).try_acquire_many_owned(size_kib);
-        let permit = Some(acquire_result.map_err(|_| ProposeError::Overloaded)?);
+        let queue_bytes_permit = Some(acquire_result.map_err(|_| ProposeError::Overloaded)?);
         let (result_tx, result_rx) = oneshot::channel();
         let proposal =
-            Proposal { actor, request_id, encoded_command, result_tx, queue_bytes_permit: permit };
+            Proposal { actor, request_id, encoded_command, result_tx, queue_bytes_permit };
         self.0.proposal_tx.try_send(proposal).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => ProposeError::Overloaded,
             mpsc::error::TrySendError::Closed(_) => ProposeError::Stopped,
@@ -447,7 +447,7 @@ impl RaftHandle {
         self.0.consensus.change_voters(voters).await
     }
 
-    /// Asks another voter to become the leader. `Handle::watch_leadership` shows whether it does.
+    /// Asks another voter to become the leader. [`Self::watch_leadership`] shows whether it does.
     ///
     /// # Errors
     /// If that voter lags too far behind, or this member has stopped.

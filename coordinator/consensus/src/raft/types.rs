@@ -6,7 +6,7 @@
 use super::runtime::Runtime;
 use crate::storage::{Entry, MembershipConfig, Payload, Peer, Position, Vote};
 use bytes::Bytes;
-use openraft::impls::leader_id_adv::LeaderId as RaftLeader;
+use openraft::impls::leader_id_adv::LeaderId as OpenraftLeaderId;
 use openraft::type_config::alias::{LogIdOf, StoredMembershipOf, VoteOf};
 use openraft::vote::RaftLeaderId;
 use openraft::{EntryPayload, LogId, Membership, RaftTypeConfig};
@@ -63,12 +63,12 @@ pub(super) fn membership_entry_index(membership: &StoredMembershipOf<Config>) ->
     membership.log_id().as_ref().map_or(LogIndex(0), |log_id| index_from_raft(log_id.index))
 }
 
-pub(super) fn leader_from_raft(leader: &RaftLeader<u64, u64>) -> LeaderId {
+pub(super) fn leader_from_raft(leader: &OpenraftLeaderId<u64, u64>) -> LeaderId {
     LeaderId { term: leader.term, member: MemberId(leader.node_id) }
 }
 
-pub(super) fn leader_to_raft(leader: LeaderId) -> RaftLeader<u64, u64> {
-    RaftLeader::new(leader.term, leader.member.0)
+pub(super) fn leader_to_raft(leader: LeaderId) -> OpenraftLeaderId<u64, u64> {
+    OpenraftLeaderId::new(leader.term, leader.member.0)
 }
 
 pub(super) fn position_from_raft(log_id: &LogIdOf<Config>) -> Position {
@@ -103,37 +103,37 @@ pub(super) fn members_from_raft(membership: &Membership<u64, Peer>) -> Membershi
 ///
 /// # Panics
 /// If a voter has no address. No member writes such an entry.
-pub(super) fn members_to_raft(members: &MembershipConfig) -> Membership<u64, Peer> {
+pub(super) fn members_to_raft(membership: &MembershipConfig) -> Membership<u64, Peer> {
     let to_raft_ids =
         |ids: &BTreeSet<MemberId>| ids.iter().map(|id| id.0).collect::<BTreeSet<u64>>();
     let mut voter_sets = Vec::new();
-    if !members.voters.is_empty() {
-        voter_sets.push(to_raft_ids(&members.voters));
-        voter_sets.extend(members.new_voters.as_ref().map(to_raft_ids));
+    if !membership.voters.is_empty() {
+        voter_sets.push(to_raft_ids(&membership.voters));
+        voter_sets.extend(membership.new_voters.as_ref().map(to_raft_ids));
     }
     let peers: std::collections::BTreeMap<u64, Peer> =
-        members.peers.iter().map(|(id, peer)| (id.0, peer.clone())).collect();
+        membership.peers.iter().map(|(id, peer)| (id.0, peer.clone())).collect();
     Membership::new(voter_sets, peers).expect("every voter has an address")
 }
 
-/// Whether [`members_to_raft`] accepts this membership. A membership from the network must pass
+/// Whether [`membership_to_raft`] accepts this membership. A membership from the network must pass
 /// this check before it is converted.
-pub(super) fn is_valid_membership(members: &MembershipConfig) -> bool {
+pub(super) fn is_valid_membership(membership: &MembershipConfig) -> bool {
     let all_have_addresses =
-        |ids: &BTreeSet<MemberId>| ids.iter().all(|id| members.peers.contains_key(id));
+        |ids: &BTreeSet<MemberId>| ids.iter().all(|id| membership.peers.contains_key(id));
     let are_new_voters_valid =
-        members.new_voters.as_ref().is_none_or(|ids| !ids.is_empty() && all_have_addresses(ids));
-    all_have_addresses(&members.voters)
+        membership.new_voters.as_ref().is_none_or(|ids| !ids.is_empty() && all_have_addresses(ids));
+    all_have_addresses(&membership.voters)
         && are_new_voters_valid
-        && (!members.voters.is_empty() || members.new_voters.is_none())
+        && (!membership.voters.is_empty() || membership.new_voters.is_none())
 }
 
 /// Converts a membership together with the position of the entry that defined it.
 pub(super) fn stored_membership_to_raft(
-    members: &MembershipConfig,
+    membership: &MembershipConfig,
     position: Option<Position>,
 ) -> StoredMembershipOf<Config> {
-    openraft::StoredMembership::new(position.map(position_to_raft), members_to_raft(members))
+    openraft::StoredMembership::new(position.map(position_to_raft), members_to_raft(membership))
 }
 
 pub(super) fn entry_from_raft(entry: RaftEntry) -> Entry {
@@ -149,7 +149,7 @@ pub(super) fn entry_to_raft(entry: Entry) -> RaftEntry {
     let payload = match entry.payload {
         Payload::Blank => EntryPayload::Blank,
         Payload::Commands(bytes) => EntryPayload::Normal(EncodedCommands(bytes)),
-        Payload::Membership(members) => EntryPayload::Membership(members_to_raft(&members)),
+        Payload::Membership(membership) => EntryPayload::Membership(members_to_raft(&membership)),
     };
     openraft::Entry { log_id: position_to_raft(entry.position), payload }
 }

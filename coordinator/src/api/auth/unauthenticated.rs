@@ -2,8 +2,8 @@
 //! and present only a token.
 //!
 //! **Invariant.** Before a token is checked, one connection can make a coordinator buffer at most
-//! `UNAUTHENTICATED_CALLS_MAX` calls of `UNAUTHENTICATED_REQUEST_BYTES_MAX` each. A message whose header
-//! declares a greater length is refused before any memory is allocated for it.
+//! `UNAUTHENTICATED_CALLS_MAX` calls of `UNAUTHENTICATED_REQUEST_BYTES_MAX` bytes each. A message
+//! whose header declares a greater length is refused before any memory is allocated for it.
 
 use crate::limits::{UNAUTHENTICATED_CALLS_MAX, UNAUTHENTICATED_REQUEST_BYTES_MAX};
 use bytes::{Buf, Bytes};
@@ -109,8 +109,8 @@ impl SizeLimitedBody {
 
 fn size_limit_error() -> Status {
     let message = format!(
-        "the request exceeds the limit of {UNAUTHENTICATED_REQUEST_BYTES_MAX} bytes for calls with a \
-         token"
+        "the request exceeds the limit of {UNAUTHENTICATED_REQUEST_BYTES_MAX} bytes for calls \
+         with a token"
     );
     Status::out_of_range(message)
 }

@@ -1,8 +1,8 @@
 //! Reads the logs that a node has evacuated, and answers a request as its agent would have.
 //!
-//! A node evacuates an attempt's logs as a copy of an output with the reserved name
-//! `EVACUATED_LOGS`. That copy has one file per stream, and an index file (`LogIndex`, unrelated to
-//! Raft's). For each stream, the index lists:
+//! A node evacuates an attempt's logs as a copy of an output with a reserved name,
+//! [`EVACUATED_LOGS_OUTPUT_NAME`]. That copy has one file per stream, and an index file
+//! ([`EvacuatedLogIndex`]). For each stream, the index lists:
 //!
 //! - the *gaps*: ranges that the node dropped, and that the stream's file omits;
 //! - the *marks*: the stream's size at known times.
@@ -41,7 +41,8 @@ struct Cursor {
 }
 
 impl EvacuatedLogs {
-    /// Returns `None` if no reachable coordinator has the logs of this attempt and node.
+    /// Opens the logs of the requested attempt on `node`, whose lowest rank is `first_rank`.
+    /// Returns `None` if no reachable coordinator has them.
     pub(crate) async fn open(
         api: &Api,
         node: NodeId,

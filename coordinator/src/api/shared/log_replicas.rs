@@ -35,14 +35,14 @@ impl Api {
         node: NodeId,
         request: internal::CopyLogsRequest,
     ) -> Result<internal::CopyLogsResponse, Refusal> {
-        let replicas = request.copies;
-        let total_bytes = replicas.iter().map(|replica| replica.data.len()).sum::<usize>();
-        if replicas.len() > LOG_REPLICA_CHUNKS_MAX
+        let chunks = request.copies;
+        let total_bytes = chunks.iter().map(|chunk| chunk.data.len()).sum::<usize>();
+        if chunks.len() > LOG_REPLICA_CHUNKS_MAX
             || total_bytes > LOG_REPLICA_MESSAGE_BYTES_MAX + LOG_READ_BYTES_MAX
         {
             let problem = format!(
                 "{} log replicas with {total_bytes} bytes exceed the limit of one request",
-                replicas.len()
+                chunks.len()
             );
             return Err(Refusal::invalid("copies", &problem));
         }
@@ -52,19 +52,19 @@ impl Api {
         let mut refused_indexes = Vec::new();
         let mut ends = Vec::new();
         let mut end_indexes = Vec::new();
-        for (index, replica) in (0u32..).zip(replicas) {
-            let job = JobId(replica.job_id);
-            let task = replica.task_index;
-            let attempt = AttemptNumber(replica.attempt);
+        for (index, chunk) in (0u32..).zip(chunks) {
+            let job = JobId(chunk.job_id);
+            let task = chunk.task_index;
+            let attempt = AttemptNumber(chunk.attempt);
             let ranks = ranks_by_attempt
                 .entry((job, task, attempt))
                 .or_insert_with(|| ranks_on_node(self, node, (job, task, attempt)));
-            if replica.offset > OFFSET_MAX || !ranks.contains(&replica.rank) {
+            if chunk.offset > OFFSET_MAX || !ranks.contains(&chunk.rank) {
                 refused_indexes.push(index);
                 continue;
             }
-            let stream = stream_id((job, task, attempt), replica.rank, replica.stream());
-            let LogReplicaChunk { offset, data, is_end, other_is_empty, .. } = replica;
+            let stream = stream_id((job, task, attempt), chunk.rank, chunk.stream());
+            let LogReplicaChunk { offset, data, is_end, other_is_empty, .. } = chunk;
             if is_end {
                 end_indexes.push(index);
                 ends.push((

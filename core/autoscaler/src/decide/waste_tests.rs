@@ -1,5 +1,6 @@
 //! Tests that cloud failures cannot make a pool spend without limit. Each test simulates the leader
-//! and the cloud. A pool's *alarm* records why its circuit breaker opened.
+//! and the cloud. A pool's *waste* is its failures and spending since one of its new machines last
+//! did work.
 
 use crate::support::machines::{configure_pool_command, default_provisioning_settings};
 use crate::support::{TestCluster, gang_of};
@@ -369,8 +370,8 @@ fn a_pool_that_loses_every_vm_raises_its_alarm_and_stops_ordering_until_reset() 
         } else {
             RebootOrRemovalReason::Stopped
         };
-        let alarm = simulation.managed_pool().waste.as_ref().unwrap().breaker_cause.clone();
-        assert_eq!(alarm, Some(BreakerTripCause::EarlyLosses(reason)));
+        let breaker_cause = simulation.managed_pool().waste.as_ref().unwrap().breaker_cause.clone();
+        assert_eq!(breaker_cause, Some(BreakerTripCause::EarlyLosses(reason)));
         let ordered_before = simulation.ordered_machine_count();
         assert!(ordered_before <= 10, "{ordered_before}");
         simulation.run(DAY_MS / 2, |_, _, _| VmBehavior::PoweredOff { is_reclaimed });
@@ -419,8 +420,8 @@ fn short_tasks_that_finish_do_not_hide_early_losses() {
         simulation.finish_jobs();
         simulation.run(10 * SECOND_MS, |_, _, _| VmBehavior::Healthy);
     }
-    let alarm = simulation.managed_pool().waste.as_ref().unwrap().breaker_cause.clone();
-    assert_eq!(alarm, Some(BreakerTripCause::EarlyLosses(RebootOrRemovalReason::Stopped)));
+    let breaker_cause = simulation.managed_pool().waste.as_ref().unwrap().breaker_cause.clone();
+    assert_eq!(breaker_cause, Some(BreakerTripCause::EarlyLosses(RebootOrRemovalReason::Stopped)));
 }
 
 #[test]

@@ -249,6 +249,7 @@ fn a_failing_setup_causes_a_reboot_a_replacement_and_an_open_circuit_breaker() {
         "circuit breaker is open",
         "--reset-backoff",
     ]);
+    // An open circuit breaker pauses the pool's orders for machines.
     let paused_pool = pool_status(&cluster);
     assert!(paused_pool["paused_for_ms"].as_u64() > Some(0), "{paused_pool}");
     assert!(yard_line(&cluster, "pool ls").run_ok().stdout.contains("circuit breaker open"));

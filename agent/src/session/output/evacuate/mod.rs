@@ -44,7 +44,7 @@ use yard_runtime::backoff::Backoff;
 
 /// The number of attempts that are copied concurrently.
 const CONCURRENT_ATTEMPTS_MAX: usize = 4;
-/// The delay between two rounds of copies grows from this value to the maximum.
+/// The shortest and the longest delay between two rounds of copies.
 const RETRY_DELAY_MS_MIN: u64 = 1_000;
 const RETRY_DELAY_MS_MAX: u64 = 10_000;
 /// The number of rounds that must fail before a possibly temporary problem is reported to the
@@ -149,7 +149,8 @@ async fn evacuate(
         if problems.is_empty() && unsent_metrics.values().all(is_lost) {
             let mut newly_reported_attempts: Vec<TaskAttempt> =
                 unsent_metrics.into_keys().collect();
-            // Keep the attempts whose loss of metrics had not been reported before.
+            // Report each loss of metrics in the attempt's log, and drop the attempts whose loss
+            // was reported earlier.
             newly_reported_attempts.retain(|attempt| {
                 metrics::report_loss_once(&session.paths, *attempt, attempts_with_lost_metrics)
             });

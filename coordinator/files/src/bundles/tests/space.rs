@@ -4,8 +4,8 @@ use super::*;
 
 const CAROL: PrincipalId = PrincipalId(3);
 
-/// Opens an output store in which copies with a [`copy_label`] are evictable, because their node
-/// (node 2) still serves the originals.
+/// Opens an output store in which the copies from node 2 are evictable, because that node still
+/// serves the originals. [`copy_label`] creates labels for node 2.
 async fn open_evictable_store(disk: &MemoryDisk) -> BundleStore {
     let store = open_output_store(disk, 1 << 20);
     store.set_serving_nodes([NodeId(2)].into()).await.unwrap();
@@ -34,7 +34,7 @@ fn label_on_lost_node(job: u64) -> CopyLabel {
 #[tokio::test(start_paused = true)]
 async fn oldest_copies_of_the_user_who_stores_the_most_are_evicted() {
     let store = open_evictable_store(&MemoryDisk::default()).await;
-    change_settings(&store, |limits| limits.total_max.bundle_count = 4);
+    change_settings(&store, |settings| settings.total_max.bundle_count = 4);
     store_small_copy(&store, OWNER, copy_label(1)).await.unwrap();
     for job in 10..20 {
         store_small_copy(&store, BEN, copy_label(job)).await.unwrap();
@@ -51,7 +51,7 @@ async fn oldest_copies_of_the_user_who_stores_the_most_are_evicted() {
 #[tokio::test(start_paused = true)]
 async fn upload_evicts_neither_copies_from_a_lost_node_nor_copies_of_a_user_who_stores_less() {
     let store = open_evictable_store(&MemoryDisk::default()).await;
-    change_settings(&store, |limits| limits.total_max.bundle_count = 3);
+    change_settings(&store, |settings| settings.total_max.bundle_count = 3);
     store_small_copy(&store, OWNER, copy_label(1)).await.unwrap();
     for job in [10, 11] {
         store_small_copy(&store, BEN, label_on_lost_node(job)).await.unwrap();
@@ -64,7 +64,7 @@ async fn upload_evicts_neither_copies_from_a_lost_node_nor_copies_of_a_user_who_
 #[tokio::test(start_paused = true)]
 async fn running_upload_is_not_evicted() {
     let store = open_evictable_store(&MemoryDisk::default()).await;
-    change_settings(&store, |limits| limits.total_max.bundle_count = 1);
+    change_settings(&store, |settings| settings.total_max.bundle_count = 1);
     let file_list = manifest_of(&["a"]).to_bytes().into();
     let contents = vec![content_of("a")];
     let mut running_upload =
@@ -108,8 +108,8 @@ async fn full_disk_causes_eviction_only_if_that_frees_enough_space() {
 #[tokio::test(start_paused = true)]
 async fn old_versions_of_a_large_file_do_not_exhaust_the_quota() {
     let limit_setters: [fn(&mut StoreSettings); 2] = [
-        |limits| limits.per_owner_max.bytes = 50_000,
-        |limits| limits.per_owner_max.bundle_count = 4,
+        |settings| settings.per_owner_max.bytes = 50_000,
+        |settings| settings.per_owner_max.bundle_count = 4,
     ];
     for set_limit in limit_setters {
         let disk = MemoryDisk::default();
@@ -141,7 +141,7 @@ async fn needed_code_survives_a_crash_at_any_step_of_a_compaction() {
         let (needed_tree, _) = upload_texts(&store, &["small"]).await.unwrap();
         advance_clock(BUNDLE_EVICTION_GRACE_MS + 1).await;
         store.collect_garbage([needed_tree].into()).await.unwrap();
-        change_settings(&store, |limits| limits.per_owner_max.bytes = 2_000);
+        change_settings(&store, |settings| settings.per_owner_max.bytes = 2_000);
         disk.fail_from_step(disk.step_count() + step);
         let upload_result = upload_texts(&store, &["other"]).await;
         disk.crash(Crash::LoseUnflushed);
@@ -165,7 +165,7 @@ async fn after_a_restart_no_code_is_evicted_until_the_unfinished_jobs_are_known(
     }
     advance_clock(2 * BUNDLE_EVICTION_GRACE_MS).await;
     let store = open_store();
-    change_settings(&store, |limits| limits.per_owner_max.content_count = 4);
+    change_settings(&store, |settings| settings.per_owner_max.content_count = 4);
     upload_files(&store, OWNER, &["c"]).await.unwrap_err();
     store.collect_garbage([tree_id(OWNER, &["b"])].into()).await.unwrap();
     upload_files(&store, OWNER, &["c"]).await.unwrap();
@@ -178,7 +178,7 @@ async fn after_a_restart_no_code_is_evicted_until_the_unfinished_jobs_are_known(
 #[tokio::test(start_paused = true)]
 async fn replica_keeps_its_age_and_evicts_nothing() {
     let store = open_evictable_store(&MemoryDisk::default()).await;
-    change_settings(&store, |limits| limits.total_max.bundle_count = 1);
+    change_settings(&store, |settings| settings.total_max.bundle_count = 1);
     let inherited_used_at_ms = 5;
     let begin_replica = |job| {
         let no_retention = None;

@@ -26,7 +26,7 @@ impl Api {
         Ok(access::default_workspace(&grants).map(String::from))
     }
 
-    /// The workspace of a job that is being replaced. A replacement must stay in that workspace.
+    /// The workspace of an existing job. A submission that replaces this job must use the same one.
     pub(super) async fn workspace_of_job(
         &self,
         caller: &ApiCaller,

@@ -1,5 +1,5 @@
-//! Reads the timestamps that the ranks of `yard-witness` write. They show when each rank ran,
-//! independently of what the cluster reports.
+//! Reads the timestamps that the ranks of `yard-witness` write. That test program imitates a
+//! training job. The timestamps show when each rank ran, independently of what the cluster reports.
 
 use crate::world::{await_some, create_private_dir};
 use rustix::time::{ClockId, clock_gettime};
@@ -26,7 +26,9 @@ pub(crate) struct RankRecord {
     pub(crate) pause_ms_max: f64,
     /// The training step from which the rank resumed, or 0.
     pub(crate) resumed_step: u64,
+    /// The latest training step.
     pub(crate) last_step: u64,
+    /// The training step of the last checkpoint that the rank saved.
     pub(crate) saved_step: u64,
     pub(crate) is_alive: bool,
 }
