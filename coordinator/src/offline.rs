@@ -119,10 +119,11 @@ pub async fn read_offline_contents(
     let authority = Authority::load(&DataDir::new(data_dir).authority);
     let authority =
         authority.map_err(|error| OfflineError::Identity(data_dir.to_path_buf(), error))?;
-    let OfflineState { state, membership: members, .. } = offline_state;
-    let member_addresses = members.peers.into_iter().map(|(id, peer)| (id, peer.address)).collect();
+    let OfflineState { state, membership, .. } = offline_state;
+    let member_addresses =
+        membership.peers.into_iter().map(|(id, peer)| (id, peer.address)).collect();
     let wall_ms = state.clock.wall_ms;
-    let head = BackupHeader::from_state(
+    let header = BackupHeader::from_state(
         storage_identity.cluster,
         &state,
         last_position,
@@ -133,7 +134,7 @@ pub async fn read_offline_contents(
     let state_bytes = minicbor::to_vec(&state).expect("writing to memory does not fail");
     let source = RestoreSource::Directory(data_dir.to_path_buf());
     Ok(RestoreContents {
-        head,
+        head: header,
         authority,
         state,
         state_bytes,
@@ -154,8 +155,8 @@ pub struct CoordinatorAddresses {
 }
 
 /// Saves `new_addresses`, in addition to earlier overrides, and returns all addresses. In
-/// `new_addresses`, `None` stands for the coordinator that owns the directory. The changes take
-/// effect at its next start.
+/// `new_addresses`, the key `None` stands for the coordinator that owns the directory. The changes
+/// take effect at that coordinator's next start.
 ///
 /// # Errors
 /// If the coordinator is running, an id is unknown, or an address is invalid or used twice.

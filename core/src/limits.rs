@@ -1,4 +1,7 @@
 //! The limits that only this crate enforces, and a re-export of the shared ones of `yard-common`.
+//!
+//! Where the comment of a `_MAX` constant only names some things, the constant is their maximum
+//! number.
 
 pub use yard_common::limits::*;
 
@@ -42,15 +45,15 @@ pub const REASON_BYTES_MAX: usize = 512;
 
 /// Jobs that may wait for one job.
 pub const DEPENDENTS_MAX: usize = 10_000;
-/// Arrays whose tasks each wait for the task with the same index in one other array. Each such
-/// dependent adds work whenever a task of that array finishes.
+/// Arrays that may wait for one array index by index: each of their tasks waits for the task with
+/// the same index. Each such dependent adds work whenever a task of the awaited array finishes.
 pub const PER_INDEX_DEPENDENTS_MAX: usize = 16;
 /// Unfinished jobs of one user, unless an operator set another limit for that user. Further jobs
 /// are rejected.
 pub const OWNER_JOBS_MAX: u64 = 200_000;
 /// Bytes of coordinator memory for one user's unfinished jobs, unless an operator set another limit
-/// for that user. It counts their job files, and those of their dependencies. Further jobs are
-/// rejected.
+/// for that user. The total includes the job files of these jobs, and of the jobs that they depend
+/// on. Further jobs are rejected.
 pub const OWNER_JOB_BYTES_MAX: u64 = 512 << 20;
 /// Bytes that each job counts toward [`OWNER_JOB_BYTES_MAX`] in addition to its job file.
 pub const JOB_RECORD_BYTES: u64 = 1_024;
@@ -67,8 +70,7 @@ pub const CONSECUTIVE_FAILURES_TO_AVOID_NODE: u32 = 3;
 /// A node is cordoned after it is marked `Lost` with running attempts this many times within
 /// [`NODE_FAILURE_WINDOW_MS`].
 pub const NODE_LOSSES_MAX: usize = 3;
-/// A problem that affects more than one node in N, where N is this value, is not blamed on any
-/// single node.
+/// A problem that affects more than one in this many nodes is not blamed on any single node.
 pub const WIDESPREAD_PROBLEM_ONE_IN: usize = 5;
 /// Unacknowledged reports of one agent. At this limit, the agent prepares no new assignments. Its
 /// existing assignments continue, and add a limited number of reports.
@@ -97,7 +99,7 @@ pub const TIMERS_PER_APPLY_MAX: usize = 1_024;
 /// Expired records, of finished jobs or of deleted machines, that one command removes from the
 /// state.
 pub const REMOVALS_PER_APPLY_MAX: usize = 256;
-/// Records that one command adds to the rolling hash of the state, for the consistency check.
+/// How many records each command adds to the rolling hash of the state, for the consistency check.
 pub const DIGEST_RECORDS_PER_APPLY: usize = 1;
 
 // --- Memory and time -------------------------------------------------------------------------
@@ -133,7 +135,7 @@ pub const MISSING_PATH_RETENTION_MS: u64 = 10 * 60 * 1_000;
 /// that did not find it. Once the path is forgotten, it takes another failed attempt to record it
 /// again.
 pub const PARTLY_MISSING_PATH_RETENTION_MS: u64 = 24 * 60 * 60 * 1_000;
-/// Nodes that are asked to check a path that another node lacks.
+/// How many other nodes are asked to check a path that one node lacks.
 pub const MISSING_PATH_CHECK_NODE_COUNT: usize = 2;
 /// The timeout for the answers of those nodes. The path then counts as missing everywhere.
 pub const MISSING_PATH_CHECK_TIMEOUT_MS: u64 = 1_500;
@@ -192,8 +194,8 @@ pub const CANCEL_RECORDS_MAX: usize = 8;
 
 // --- Checkpoints -----------------------------------------------------------------------------
 
-/// Checkpoint records that a job keeps even for finished tasks. While the job has more records in
-/// total, a task's record is removed when the task finishes.
+/// While a job has more checkpoint records than this, a task's record is removed when the task
+/// finishes.
 pub const FINISHED_TASK_CHECKPOINTS_MAX: usize = 16;
 
 // --- Fencing ---------------------------------------------------------------------------------
@@ -209,8 +211,9 @@ pub const ARBITER_PROMISES_MAX: usize = 256;
 pub const SINGLE_VOTER_FENCE_MS: u64 = 3_600_000;
 /// The longest fence time.
 pub const FENCE_MS_MAX: u64 = SINGLE_VOTER_FENCE_MS;
-/// The longest time by which the stop signal precedes the kill of fenced ranks. A longer grace
-/// period leaves the network less time to recover before the signal.
+/// The longest grace period of fenced ranks, from their stop signal to their kill. The kill's
+/// deadline is fixed, so a longer period would send the signal earlier, and leave the network less
+/// time to recover.
 pub const FENCE_GRACE_MS_MAX: u64 = 10_000;
 
 // --- Health ----------------------------------------------------------------------------------
@@ -273,7 +276,7 @@ pub const VM_IMAGE_BYTES_MAX: usize = 1_024;
 pub const BOOT_TIMEOUT_MS_MIN: u64 = 1_000;
 /// The longest boot timeout: 24 hours.
 pub const BOOT_TIMEOUT_MS_MAX: u64 = 24 * 3_600_000;
-/// A provider's observations in one command. A longer list is rejected.
+/// A provider's observations of its VMs in one command. A longer list is rejected.
 pub const OBSERVATIONS_MAX: usize = 256;
 /// Bytes of a boot log; the start of a longer one is dropped.
 pub const BOOT_LOG_BYTES_MAX: usize = 8 * 1_024;
@@ -301,7 +304,7 @@ pub const FAILURES_TO_OPEN_BREAKER: u32 = 3;
 pub const BREAKER_PAUSE_MS: u64 = 5 * 60_000;
 /// How long the circuit breaker stays open at most: an hour.
 pub const BREAKER_PAUSE_MS_MAX: u64 = 3_600_000;
-/// How many times in a row the circuit breaker may pause the orders of a pool, or of one gang, with
+/// How many times in a row the circuit breaker may pause ordering for a pool, or for one gang, with
 /// no machine doing work in between. The last pause lasts until an operator resets the pool.
 pub const BREAKER_PAUSES_MAX: u32 = 6;
 /// How long a new machine must run jobs to count as having done work. The loss of a machine within
@@ -334,11 +337,11 @@ pub const COST_DAYS_MAX: u32 = 400;
 pub const COST_ROWS_MAX: usize = 50_000;
 /// Budget alerts that await delivery; the oldest is dropped first.
 pub const BUDGET_ALERTS_MAX: usize = 256;
-/// How long the measured resources of a shape stay valid if they have fewer GPUs than expected, and
-/// no second machine confirms that: 24 hours.
+/// How long the measured resources of a shape stay valid if one machine had fewer GPUs than
+/// expected, and no second machine has confirmed that count: 24 hours.
 pub const UNCONFIRMED_SHAPE_RETENTION_MS: u64 = 24 * 3_600_000;
-/// How long a drained machine waits to leave the arbiter set before it is deleted anyway: 3
-/// minutes.
+/// How long the deletion of a drained machine waits for its node to stop being an arbiter of other
+/// nodes: 3 minutes.
 pub const ARBITER_SET_EXIT_TIMEOUT_MS: u64 = 3 * 60_000;
 
 // --- Searches --------------------------------------------------------------------------------

@@ -1,7 +1,7 @@
 //! Cloud notices: what a node does when its cloud announces that the machine will be paused,
 //! restarted or reclaimed (docs/adr/0049).
 //!
-//! An agent converts the cloud's announcements into [`PlannedEvent`]s, and [`decide_reaction`]
+//! An agent converts the cloud's announcements into [`PlannedEvent`]s, and [`decide_response`]
 //! derives one response from all of them. The most urgent event is reported to the cluster as a
 //! [`NoticeReport`].
 //!
@@ -14,8 +14,8 @@ use minicbor::{Decode, Encode};
 #[cfg(test)]
 mod tests;
 
-/// A *freeze* is a pause of the VM by its cloud. Ranks keep running through a freeze of up to this
-/// duration. During a longer one, their peers would time out.
+/// The longest *freeze*, a pause of the VM by its cloud, through which ranks keep running. During a
+/// longer one, their peers would time out.
 pub const FREEZE_MS_MAX: u64 = 60_000;
 /// The assumed duration of a freeze if the cloud gives none.
 const FREEZE_DEFAULT_DURATION_MS: u64 = 30_000;
@@ -32,7 +32,7 @@ pub const NOTICE_RETENTION_MS: u64 = 3 * REPORT_INTERVAL_MS;
 /// delays in reading the clocks.
 const JITTER_TOLERANCE_MS: u64 = 5_000;
 
-/// The effect that an event will have on a machine. The variants have the names of the released
+/// The effect that an event will have on a machine. The variants are named as in the released
 /// protobuf enum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum NoticeKind {

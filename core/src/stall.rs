@@ -1,10 +1,9 @@
 //! Stall detection: whether ranks are active, judged by their logs, computation and I/O.
 //!
-//! A rank is *idle* while it shows none of these: log output, CPU time, file I/O, network traffic
-//! and GPU work. It is *stalled* once it has been idle for the stall threshold. CPU, I/O and
-//! traffic are noisy, since even a hung program sends heartbeats and polls. So each of them fills a
-//! leaky bucket that drains at the rate of the noise, and counts as activity only when the bucket
-//! overflows.
+//! A rank is *idle* while it shows no log output, CPU time, file I/O, network traffic or GPU work.
+//! It is *stalled* once it has been idle for the stall threshold. CPU, I/O and traffic are noisy,
+//! since even a hung program sends heartbeats and polls. So each of them fills a leaky bucket that
+//! drains at the rate of the noise, and counts as activity only when the bucket overflows.
 //!
 //! Of the time between two samples, at most `STALL_SAMPLE_GAP_MS_MAX` counts as idle. A longer gap
 //! means that the node was suspended or its agent was down, and such unobserved time must not
@@ -32,9 +31,9 @@ pub struct ActivityCounters {
     pub cpu_us: u64,
     /// Bytes read and written, on any kind of file.
     pub io_bytes: u64,
-    /// Bytes of network traffic, counted from the first sample of its connections.
+    /// Bytes of network traffic, counted since the connections were first sampled.
     pub net_bytes: u64,
-    /// Whether one of its GPUs was busy at this sample.
+    /// Whether one of the GPUs was busy at this sample.
     pub is_gpu_busy: bool,
 }
 
@@ -224,7 +223,7 @@ pub enum Outliers {
     /// These ranks are stalled, while at least half are active. Lists only the few that have been
     /// idle longest.
     Stalled(Vec<u32>),
-    /// These ranks are active, while most are stalled. Lists only the first few.
+    /// These ranks are active, while most are stalled. Lists only a few of them.
     Active(Vec<u32>),
 }
 

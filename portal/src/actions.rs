@@ -165,8 +165,8 @@ pub(crate) async fn undrain_node(
 ) -> Result<Outcome> {
     viewer.client.undrain(v1::UndrainRequest { node: node.clone(), ..Default::default() }).await?;
     let node_details = viewer.client.node(v1::GetNodeRequest { node: node.clone() }).await?;
-    // The node may still be about to leave service, for example because of a cloud's notice.
-    // `leaving` describes such reasons.
+    // The node may still be about to leave service, for example because of a cloud's notice. If so,
+    // `leaving` says why.
     viewer.add_warnings(node_details.leaving);
     Ok(success_outcome(&viewer, format!("node {node} undrained")))
 }

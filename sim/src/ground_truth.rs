@@ -34,7 +34,7 @@ pub struct JobBehavior {
 /// A job as its client submitted it.
 #[derive(Clone, Debug)]
 pub struct JobTruth {
-    /// The compiled job of the submission, or of its latest replacement.
+    /// The job as it was submitted, or as the latest `Replace` command has changed it.
     pub compiled: CompiledJob,
     /// How the job's tasks behave.
     pub behavior: JobBehavior,
@@ -80,7 +80,8 @@ pub struct GroundTruth {
     /// Allocations with a shim that was created after its kill deadline had passed, and so was
     /// killed immediately.
     pub created_after_kill_deadline: BTreeSet<AllocationId>,
-    /// Allocations whose ranks exited early, because the cluster stopped one of their peers.
+    /// Allocations whose ranks exited early on one node, because the cluster had stopped the gang's
+    /// ranks on another.
     pub exited_after_peer_stopped: BTreeSet<AllocationId>,
     /// Jobs by id.
     pub jobs: BTreeMap<JobId, JobTruth>,
@@ -170,8 +171,8 @@ impl GroundTruth {
         (run_ms * US_PER_MS, cause)
     }
 
-    /// The prepare step at which an assignment fails, if any: always `Limits` on a broken machine,
-    /// and otherwise `Mount` with the job's own failure probability.
+    /// The prepare step at which an assignment fails, if any. On a broken machine, `Limits` always
+    /// fails. Elsewhere `Mount` fails, with the probability in the job's [`JobBehavior`].
     #[must_use]
     pub fn failing_prepare_step(
         &self,

@@ -10,7 +10,7 @@
 //!   whole                 the completion marker, written last; its mtime is the last use
 //! ```
 //!
-//! The cache has a directory for each uid, and images are stored under `0`, that of root.
+//! The cache has a directory for each uid. Images belong to root, so they are stored under `0`.
 //!
 //! No job waits for an entry to be flushed to disk. Until the flush, the entry's marker contains
 //! the boot id, and is valid only during that boot.
@@ -40,7 +40,7 @@ const FLUSHED_MARKER_TEXT: &str = "flushed";
 pub(crate) struct Store {
     directory: PathBuf,
     boot_id: String,
-    /// Held while a flush rewrites completion markers.
+    /// Held while `flush` rewrites completion markers, to record that their entries are durable.
     marker_rewrite_lock: Arc<Mutex<()>>,
 }
 
@@ -242,7 +242,8 @@ impl Store {
         nix::unistd::syncfs(first_entry)?;
         let _rewrite_guard = self.lock_marker_rewrites();
         for (key, entry) in unflushed {
-            // Skip an entry that was removed and re-created in the meantime.
+            // Skip an entry that is locked exclusively, or that was removed and re-created in the
+            // meantime.
             let path = self.entry_path(key);
             let flushed_inode = entry.metadata()?.ino();
             if entry.try_lock_shared().is_ok()

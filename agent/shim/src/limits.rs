@@ -71,14 +71,16 @@ pub(crate) const CHECKPOINT_INTERVAL_MS_MIN: u64 = 1_000;
 /// How many processes of a job on one node may wait for the reply to a checkpoint report. Further
 /// ones are rejected.
 pub(crate) const CHECKPOINT_WAITERS_MAX: usize = 256;
-/// How long creating the directory of an attempt's checkpoints may take, in milliseconds.
+/// How long creating a directory that the job file names, such as `checkpoint.dir`, may take, in
+/// milliseconds. This is also the shortest timeout for choosing the checkpoint to resume from.
 pub(crate) const JOB_DIRECTORY_TIMEOUT_MS: u64 = 60_000;
 /// How many levels of subdirectories are searched for checkpoints, or for the files of one
 /// checkpoint.
 pub(crate) const CHECKPOINT_DEPTH_MAX: usize = 4;
 /// The number of directory entries after which a scan for checkpoints lists no more subdirectories.
 pub(crate) const CHECKPOINT_ENTRIES_MAX: usize = 100_000;
-/// How many notes about checkpoints are shown at the start of an attempt. Further ones are dropped.
+/// How many messages about the choice of the checkpoint to resume from, such as about incomplete
+/// ones, the user gets at the start of an attempt. Further ones are dropped.
 pub(crate) const CHECKPOINT_NOTES_MAX: usize = 8;
 
 // --- Metrics ---------------------------------------------------------------------------------

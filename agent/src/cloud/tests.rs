@@ -20,7 +20,7 @@ async fn poll_and_summarize(
         .await
         .map_err(|error| error.to_string())?;
     let summarize = |event: PlannedEvent| {
-        // Round up to ten seconds, in case the test machine is slow.
+        // Round up to a multiple of ten seconds, in case the test machine is slow.
         let starts_in_s = event.starts_at_ms.saturating_sub(boot_clock_ms()).div_ceil(10_000) * 10;
         let duration_suffix =
             event.duration_ms.map_or(String::new(), |duration_ms| format!(" for {duration_ms}"));

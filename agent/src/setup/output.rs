@@ -16,9 +16,9 @@ use yard_agent_base::paths::Paths;
 /// The size at which the log is rotated: half of the limit per run.
 const ROTATION_BYTES: u64 = SETUP_LOG_BYTES_MAX / 2;
 const READ_BUFFER_BYTES: usize = 16 * 1024;
-/// How many trailing bytes are kept in memory for failure reports.
+/// How many trailing bytes of the log are kept in memory, to describe a failed run.
 const TAIL_BYTES: usize = 1_024;
-/// The length limit of the last line in a failure report.
+/// The length to which [`SetupLog::last_line`] truncates the line.
 const LINE_CHARS_MAX: usize = 150;
 /// How many entries of the log directory are examined.
 const DIRECTORY_ENTRIES_MAX: usize = 1_000;

@@ -16,8 +16,8 @@ pub struct DeviceRule {
     pub major: u32,
     /// The minor numbers that may be opened.
     pub allowed_minors: Vec<u32>,
-    /// All minor numbers that exist on the node. Only cgroup v1, which has no BPF filter, needs
-    /// them to deny each of the other devices.
+    /// All minor numbers that exist on the node. They are needed only for cgroup v1, which has no
+    /// BPF filter: there, each device that is not allowed must be denied individually.
     pub present_minors: Vec<u32>,
 }
 

@@ -102,9 +102,9 @@ fn the_shim_kills_its_ranks_at_the_lease_deadline() {
     );
     let mut reports = ReportLog::default();
     agent.wait_until(&mut reports, |reports| reports.started_count(assignment_id(1)) == 1);
-    let short_fence_ms = 3_000;
+    let short_fence_time_ms = 3_000;
     // This lease's duration is also its fence time.
-    agent.grant_lease(short_fence_ms);
+    agent.grant_lease(short_fence_time_ms);
     // Once a second job has started, the agent has processed that lease.
     let entries = vec![
         desired_entry(1, single_task_chain(), DesiredPhase::Run),
@@ -130,7 +130,7 @@ fn the_shim_kills_its_ranks_at_the_lease_deadline() {
     eventually("the rank is dead", || !is_alive(pid));
     let elapsed_ms = yard_agent_sys::boot_clock_ms() - agent_killed_at_ms;
     let tolerance_ms = 1_000;
-    assert!(elapsed_ms <= short_fence_ms + tolerance_ms, "the kill came too late");
+    assert!(elapsed_ms <= short_fence_time_ms + tolerance_ms, "the kill came too late");
     let mut agent = AgentProcess::start(data_dir.path());
     agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(1)));
     assert_eq!(reports.exit_causes(assignment_id(1)), [ExitCause::Lost(LostReason::LeaseExpired)]);
@@ -243,8 +243,9 @@ async fn an_extended_time_limit_applies_to_a_running_task() {
     };
     // After the time limit, the node briefly waits for a coordinator to act. The job runs longer
     // than that wait, so it would be stopped without the extension.
-    let details = vec![(assignment_id(1), assignment_from_yaml("command: sleep 3; exit 7"))];
-    node.send_desired_set(entries_with_limit(1), details).await;
+    let new_assignments =
+        vec![(assignment_id(1), assignment_from_yaml("command: sleep 3; exit 7"))];
+    node.send_desired_set(entries_with_limit(1), new_assignments).await;
     node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
     node.send_desired_set(entries_with_limit(ONE_HOUR_MS), Vec::new()).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;

@@ -16,7 +16,8 @@ const EXCERPT_CHARS_MAX: usize = 60;
 pub struct Problem {
     /// The error code. Its page in `docs/errors` explains the cause and the fix.
     pub code: ErrorCode,
-    /// Where the value was given: file, directive or flag.
+    /// Where the value was given: in the job file, in a script's `#YARD` directive, in a flag, or
+    /// in a parameter file.
     pub at: Location,
     /// The field, such as `resources.gpus` or `roles[1].command`. Empty if the problem concerns the
     /// whole file.

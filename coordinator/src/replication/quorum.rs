@@ -54,16 +54,18 @@ struct MajorityNotReached {
 }
 
 /// Sends code to all coordinators that lack it, and waits for a majority of the voters. `tree_id`
-/// identifies the code bundle by its owner and the hash of its file list (its manifest).
+/// identifies the code, a tree of files, by its owner and the hash of its file list. That list is
+/// also called its *manifest*.
 pub(crate) async fn replicate_code(
-    member: &Arc<LocalCoordinator>,
+    coordinator: &Arc<LocalCoordinator>,
     tree_id: TreeId,
 ) -> Result<QuorumOutcome, BundleError> {
     let (owner, manifest_hash) = tree_id;
     let item = Item::Code(owner, manifest_hash);
-    let is_stored_locally = member.code_bundles.touch_and_read_file_list(tree_id).await?.is_some();
+    let is_stored_locally =
+        coordinator.code_bundles.touch_and_read_file_list(tree_id).await?.is_some();
     let Err(MajorityNotReached { holders, last_error }) =
-        push_to_all(member, &item, is_stored_locally).await
+        push_to_all(coordinator, &item, is_stored_locally).await
     else {
         return Ok(QuorumOutcome::OnMajority);
     };
@@ -76,11 +78,11 @@ pub(crate) async fn replicate_code(
     // This happens when a finished job is retried: its code may be on a minority only. Pull it from
     // there, and push again.
     let holders: Vec<MemberId> = holders.into_iter().collect();
-    if let Err(error) = pull::pull_required_code(member, tree_id, &holders).await {
+    if let Err(error) = pull::pull_required_code(coordinator, tree_id, &holders).await {
         return Ok(QuorumOutcome::OnMinority(error.to_string()));
     }
     let is_stored_locally = true;
-    let push_result = push_to_all(member, &item, is_stored_locally).await;
+    let push_result = push_to_all(coordinator, &item, is_stored_locally).await;
     Ok(push_result.map_or_else(
         |failure| QuorumOutcome::OnMinority(failure.last_error),
         |()| QuorumOutcome::OnMajority,
@@ -89,32 +91,32 @@ pub(crate) async fn replicate_code(
 
 /// Sends a key to all coordinators, and waits for a majority of the current voters.
 pub(crate) async fn replicate_key(
-    member: &Arc<LocalCoordinator>,
+    coordinator: &Arc<LocalCoordinator>,
     id: u64,
 ) -> Result<(), SecretError> {
-    let is_stored_locally = keys::ensure_key_stored(member, id).await;
-    let push_result = push_to_all(member, &Item::Key(id), is_stored_locally).await;
+    let is_stored_locally = keys::ensure_key_stored(coordinator, id).await;
+    let push_result = push_to_all(coordinator, &Item::Key(id), is_stored_locally).await;
     push_result.map_err(|failure| SecretError::NoQuorum(failure.last_error))
 }
 
 /// Pushes an item to all other coordinators, and returns as soon as a majority of the voters has
 /// it.
 async fn push_to_all(
-    member: &Arc<LocalCoordinator>,
+    coordinator: &Arc<LocalCoordinator>,
     item: &Item,
     is_stored_locally: bool,
 ) -> Result<(), MajorityNotReached> {
-    let (_, state) = member.raft.state();
+    let (_, state) = coordinator.raft.state();
     let mut holders: BTreeSet<MemberId> =
-        is_stored_locally.then_some(member.id).into_iter().collect();
+        is_stored_locally.then_some(coordinator.id).into_iter().collect();
     let start_push = |id: MemberId| {
-        let member = Arc::clone(member);
+        let coordinator = Arc::clone(coordinator);
         let item = item.clone();
-        async move { (id, push(&member, id, &item).await) }
+        async move { (id, push(&coordinator, id, &item).await) }
     };
-    let others = member.raft.peers().into_keys().filter(|id| *id != member.id);
+    let others = coordinator.raft.peers().into_keys().filter(|id| *id != coordinator.id);
     let mut pushes: FuturesUnordered<_> = others.map(start_push).collect();
-    let mut last_error = format!("coordinator {} cannot store it; see its log", member.id);
+    let mut last_error = format!("coordinator {} cannot store it; see its log", coordinator.id);
     while !state.membership.is_majority(|id| holders.contains(&id)) {
         match pushes.next().await {
             Some((id, Ok(true))) => drop(holders.insert(id)),
@@ -126,30 +128,32 @@ async fn push_to_all(
     // Do not wait for the remaining pushes. If one fails, that coordinator pulls its copy later, in
     // the background.
     let remaining_pushes = async move { while pushes.next().await.is_some() {} };
-    tokio::spawn(member.stop.clone().run_until_cancelled_owned(remaining_pushes));
+    tokio::spawn(coordinator.stop.clone().run_until_cancelled_owned(remaining_pushes));
     Ok(())
 }
 
 /// Sends a key or code to coordinator `to`, if it is stored locally. Returns whether `to` has it
 /// now.
 pub(super) async fn push(
-    member: &LocalCoordinator,
+    coordinator: &LocalCoordinator,
     to: MemberId,
     item: &Item,
 ) -> Result<bool, ReplicationError> {
     match item {
         Item::Key(id) => {
-            let Some(key) = member.sealing_keys.get(*id) else { return Ok(false) };
+            let Some(key) = coordinator.sealing_keys.get(*id) else { return Ok(false) };
             let key = Some(yard_proto::v1::Secret::from(key.to_text().to_string()));
             let request = SealingKeyRequest { id: *id, key };
             // The request contains the key, so this call sends it.
-            let response = member
+            let response = coordinator
                 .peers
-                .fetch_or_send_sealing_key(to, &coordinator_address(member, to)?, request)
+                .fetch_or_send_sealing_key(to, &coordinator_address(coordinator, to)?, request)
                 .await;
             response.map(|_| true).map_err(|error| ReplicationError::Peer(to, error))
         }
-        Item::Code(owner, manifest_hash) => push_code(member, to, (*owner, *manifest_hash)).await,
+        Item::Code(owner, manifest_hash) => {
+            push_code(coordinator, to, (*owner, *manifest_hash)).await
+        }
         Item::Attempt(..) | Item::Output(_) | Item::Log(_) => Ok(false),
     }
 }
@@ -157,14 +161,16 @@ pub(super) async fn push(
 /// Whether coordinator `id` has all files of a code bundle. If so, the call also protects them from
 /// eviction there for at least an hour.
 pub(super) async fn has_complete_code(
-    member: &LocalCoordinator,
+    coordinator: &LocalCoordinator,
     id: MemberId,
     tree_id: TreeId,
 ) -> Result<bool, ReplicationError> {
     let no_file_list = Bytes::new();
     let request = missing_files_request(tree_id, no_file_list);
-    let response =
-        member.peers.query_missing_code(id, &coordinator_address(member, id)?, request).await;
+    let response = coordinator
+        .peers
+        .query_missing_code(id, &coordinator_address(coordinator, id)?, request)
+        .await;
     Ok(response.map_err(|error| ReplicationError::Peer(id, error))?.has_all_files)
 }
 
@@ -179,23 +185,23 @@ fn missing_files_request((owner, manifest_hash): TreeId, file_list: Bytes) -> Mi
 }
 
 async fn push_code(
-    member: &LocalCoordinator,
+    coordinator: &LocalCoordinator,
     to: MemberId,
     tree_id: TreeId,
 ) -> Result<bool, ReplicationError> {
     // Check before taking the lock, so that pushes to an unreachable coordinator do not queue up.
-    if has_complete_code(member, to, tree_id).await? {
+    if has_complete_code(coordinator, to, tree_id).await? {
         return Ok(true);
     }
     let (owner, _) = tree_id;
-    let push_lock = member.replication.push_locks.get_or_create(to, owner);
+    let push_lock = coordinator.replication.push_locks.get_or_create(to, owner);
     let _guard = push_lock.lock().await;
-    let Some(file_list) = member.code_bundles.touch_and_read_file_list(tree_id).await? else {
+    let Some(file_list) = coordinator.code_bundles.touch_and_read_file_list(tree_id).await? else {
         return Ok(false);
     };
-    let address = coordinator_address(member, to)?;
+    let address = coordinator_address(coordinator, to)?;
     let peer_error = |error| ReplicationError::Peer(to, error);
-    let response = member
+    let response = coordinator
         .peers
         .query_missing_code(to, &address, missing_files_request(tree_id, file_list.clone()))
         .await;
@@ -203,25 +209,25 @@ async fn push_code(
     if response.has_all_files {
         return Ok(true);
     }
-    let no_local_copy = || ReplicationError::NoCopy(member.id);
+    let no_local_copy = || ReplicationError::NoCopy(coordinator.id);
     let contents = Manifest::from_bytes(&file_list).map_err(|_| no_local_copy())?.contents();
     let missing_contents = response
         .missing_indexes
         .iter()
         .filter_map(|position| contents.get(*position as usize).copied());
     let missing_contents: Vec<ContentId> = missing_contents.collect();
-    let reader = member
+    let reader = coordinator
         .code_bundles
         .open_contents(owner, missing_contents)
         .await?
         .ok_or_else(no_local_copy)?;
-    let head = BundleHeader {
+    let header = BundleHeader {
         owner_id: owner.0,
         manifest: file_list,
         content_indexes: response.missing_indexes,
     };
-    let messages = push_messages(Arc::clone(&member.env), reader, head);
-    member.peers.put_bundle(to, &address, messages).await.map_err(peer_error)?;
+    let messages = push_messages(Arc::clone(&coordinator.env), reader, header);
+    coordinator.peers.put_bundle(to, &address, messages).await.map_err(peer_error)?;
     Ok(true)
 }
 
@@ -230,14 +236,14 @@ async fn push_code(
 fn push_messages(
     env: Arc<dyn Env>,
     reader: ContentReader,
-    head: BundleHeader,
+    header: BundleHeader,
 ) -> impl Stream<Item = PutBundleRequest> + Send + 'static {
-    let head = PutBundleRequest { payload: Some(Payload::Head(head)) };
+    let header_message = PutBundleRequest { payload: Some(Payload::Head(header)) };
     let data = stream::unfold((env, Arc::new(reader), 0), |(env, reader, offset)| async move {
         let data = reader.read_piece(&*env, offset).await.unwrap_or_default();
         let next_offset = offset + data.len() as u64;
         let message = PutBundleRequest { payload: Some(Payload::Data(data)) };
         (next_offset > offset).then_some((message, (env, reader, next_offset)))
     });
-    stream::iter([head]).chain(data)
+    stream::iter([header_message]).chain(data)
 }

@@ -2,8 +2,9 @@
 //! their own copies and pull the missing ones. The leader then determines which items the removal
 //! would still lose.
 //!
-//! A [`Survey`] collects the inventories of all coordinators. It has one [`SurveyedItem`] per item, with the
-//! coordinators that store it, and one *site* per coordinator, with that coordinator's status.
+//! A [`Survey`] collects the inventories of all coordinators. It has a *row* for each item: a
+//! [`SurveyedItem`], which lists the item's *holders*, the coordinators that store it. It also has
+//! a *site* for each coordinator, with that coordinator's status.
 
 use super::item::ItemKind;
 use super::plan::{Departure, is_last_copy, pull_targets};
@@ -86,7 +87,7 @@ impl DrainSlot {
     /// Starts or continues the drain of a coordinator, and waits briefly for its outcome.
     pub(crate) async fn advance_drain(
         &mut self,
-        member: &Arc<LocalCoordinator>,
+        coordinator: &Arc<LocalCoordinator>,
         leaving: MemberId,
     ) -> Result<DrainStatus, ReplicationError> {
         if let Some(other_drain) = self.drain.as_ref().filter(|drain| drain.leaving != leaving) {
@@ -96,7 +97,7 @@ impl DrainSlot {
             self.drain = None;
         }
         loop {
-            let drain = self.drain.get_or_insert_with(|| Drain::start(member, leaving));
+            let drain = self.drain.get_or_insert_with(|| Drain::start(coordinator, leaving));
             let Ok(outcome) = timeout(PROGRESS_INTERVAL, &mut drain.outcome_rx).await else {
                 drain.last_polled_at = Instant::now();
                 let remaining = *lock(&drain.remaining_copies);
@@ -122,14 +123,14 @@ impl DrainSlot {
 }
 
 impl Drain {
-    fn start(member: &Arc<LocalCoordinator>, leaving: MemberId) -> Drain {
-        let cancel = member.stop.child_token();
+    fn start(coordinator: &Arc<LocalCoordinator>, leaving: MemberId) -> Drain {
+        let cancel = coordinator.stop.child_token();
         let remaining = Arc::<Mutex<RemainingCopies>>::default();
         let (outcome_tx, outcome_rx) = oneshot::channel();
-        let member = Arc::clone(member);
+        let coordinator = Arc::clone(coordinator);
         let shared_remaining = Arc::clone(&remaining);
         tokio::spawn(cancel.clone().run_until_cancelled_owned(async move {
-            let outcome = run_drain(&member, leaving, &shared_remaining).await;
+            let outcome = run_drain(&coordinator, leaving, &shared_remaining).await;
             let _ = outcome_tx.send((outcome, Instant::now()));
         }));
         Drain {
@@ -143,11 +144,11 @@ impl Drain {
 }
 
 async fn run_drain(
-    member: &Arc<LocalCoordinator>,
+    coordinator: &Arc<LocalCoordinator>,
     leaving: MemberId,
     remaining: &Mutex<RemainingCopies>,
 ) -> Result<DrainOutcome, ReplicationError> {
-    let mut current_survey = survey_including_leaving(member, leaving).await?;
+    let mut current_survey = survey_including_leaving(coordinator, leaving).await?;
     if !has_answered_survey(&current_survey, leaving) {
         // Nothing can be moved from an unreachable coordinator, so skip the rounds: they would only
         // delay its replacement.
@@ -158,20 +159,26 @@ async fn run_drain(
         );
         let lost_rows: Vec<&SurveyedItem> =
             current_survey.rows.iter().filter(|row| is_last_copy(row, &departure)).collect();
-        return Ok(build_outcome(member, &current_survey, leaving, &lost_rows, BTreeMap::new()));
+        return Ok(build_outcome(
+            coordinator,
+            &current_survey,
+            leaving,
+            &lost_rows,
+            BTreeMap::new(),
+        ));
     }
     let mut verified_coordinators = BTreeSet::new();
     let mut round = 1;
     loop {
         *lock(remaining) = remaining_copies(&current_survey, leaving);
-        let repairs = repair_all(member, &current_survey, leaving, &mut verified_coordinators);
+        let repairs = repair_all(coordinator, &current_survey, leaving, &mut verified_coordinators);
         let problems = tokio::select! {
             problems = repairs => problems,
-            () = track_remaining_copies(member, leaving, remaining) => BTreeMap::new(),
+            () = track_remaining_copies(coordinator, leaving, remaining) => BTreeMap::new(),
         };
         let previous_survey = std::mem::replace(
             &mut current_survey,
-            survey_including_leaving(member, leaving).await?,
+            survey_including_leaving(coordinator, leaving).await?,
         );
         let trusted_holders = staying_coordinators(&current_survey, leaving)
             .intersection(&verified_coordinators)
@@ -192,7 +199,7 @@ async fn run_drain(
                         || !previous_row.unreachable_holders.is_empty()
                 })
             });
-            return Ok(build_outcome(member, &current_survey, leaving, &lost_rows, problems));
+            return Ok(build_outcome(coordinator, &current_survey, leaving, &lost_rows, problems));
         }
         round += 1;
     }
@@ -201,14 +208,14 @@ async fn run_drain(
 /// Runs a survey, and repeats it while the leaving coordinator is alive but has not listed its
 /// items.
 async fn survey_including_leaving(
-    member: &Arc<LocalCoordinator>,
+    coordinator: &Arc<LocalCoordinator>,
     leaving: MemberId,
 ) -> Result<Survey, ReplicationError> {
     let deadline = Instant::now() + INVENTORY_TIMEOUT;
     loop {
-        let survey = survey(member).await?;
+        let survey = survey(coordinator).await?;
         if has_answered_survey(&survey, leaving)
-            || !answers_heartbeats(member, leaving)
+            || !answers_heartbeats(coordinator, leaving)
             || Instant::now() >= deadline
         {
             return Ok(survey);
@@ -220,7 +227,7 @@ async fn survey_including_leaving(
 /// Runs a repair (a pull of all missing items) on all staying coordinators, and returns their
 /// errors. Adds those that have verified their copies to `verified_coordinators`.
 async fn repair_all(
-    member: &Arc<LocalCoordinator>,
+    coordinator: &Arc<LocalCoordinator>,
     survey: &Survey,
     leaving: MemberId,
     verified_coordinators: &mut BTreeSet<MemberId>,
@@ -232,7 +239,7 @@ async fn repair_all(
         let should_verify = !verified_coordinators.contains(id);
         let request =
             RepairRequest { leaving_member_id, verify: should_verify, ..RepairRequest::default() };
-        repairs.push(request_repair(member, *id, request));
+        repairs.push(request_repair(coordinator, *id, request));
     }
     let mut problems = BTreeMap::new();
     for (id, response) in ids.into_iter().zip(join_all(repairs).await) {
@@ -249,7 +256,7 @@ async fn repair_all(
 
 /// Updates `remaining` periodically. Never returns; drop the future to stop it.
 async fn track_remaining_copies(
-    member: &Arc<LocalCoordinator>,
+    coordinator: &Arc<LocalCoordinator>,
     leaving: MemberId,
     remaining: &Mutex<RemainingCopies>,
 ) {
@@ -257,7 +264,7 @@ async fn track_remaining_copies(
     loop {
         sleep(delay).await;
         let started_at = Instant::now();
-        if let Ok(survey) = survey(member).await {
+        if let Ok(survey) = survey(coordinator).await {
             *lock(remaining) = remaining_copies(&survey, leaving);
         }
         delay = PROGRESS_INTERVAL.max(started_at.elapsed() * SURVEY_PAUSE_FACTOR);
@@ -275,8 +282,11 @@ fn remaining_copies(survey: &Survey, leaving: MemberId) -> RemainingCopies {
 }
 
 /// Whether a coordinator answers the leader's heartbeats.
-fn answers_heartbeats(member: &LocalCoordinator, id: MemberId) -> bool {
-    member.raft.leader_view().is_some_and(|view| view.membership.responsive_members.contains(&id))
+fn answers_heartbeats(coordinator: &LocalCoordinator, id: MemberId) -> bool {
+    coordinator
+        .raft
+        .leader_view()
+        .is_some_and(|view| view.membership.responsive_members.contains(&id))
 }
 
 /// Whether a coordinator has responded to the survey.
@@ -301,7 +311,7 @@ fn build_departure(
 }
 
 fn build_outcome(
-    member: &LocalCoordinator,
+    coordinator: &LocalCoordinator,
     survey: &Survey,
     leaving: MemberId,
     lost_rows: &[&SurveyedItem],
@@ -346,7 +356,7 @@ fn build_outcome(
     for (id, reason) in survey.unreachable_coordinators() {
         if id != leaving {
             warnings.push(format!("coordinator {id} is unreachable"));
-        } else if answers_heartbeats(member, id) {
+        } else if answers_heartbeats(coordinator, id) {
             outcome.losses.push(format!("any data that only coordinator {id} has: {reason}"));
         } else {
             warnings.push(format!(

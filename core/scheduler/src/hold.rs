@@ -1,4 +1,5 @@
-//! Holds: resources that a round sets aside for a waiting task, starting at a given time.
+//! Holds: resources that a scheduling round sets aside for a waiting task, starting at a given
+//! time.
 
 use yard_common::Amounts;
 use yard_common::gpu::GpuGrant;
@@ -45,7 +46,7 @@ pub enum HoldKind {
 pub struct HeldAssignment {
     /// The node.
     pub node: NodeId,
-    /// The index of the group in the job's task shape.
+    /// The index of the assignment's group of nodes (its role in the job file) in the task shape.
     pub group_index: u8,
     /// CPU, memory and disk.
     pub amounts: Amounts,

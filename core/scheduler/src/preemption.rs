@@ -1,8 +1,12 @@
 //! Preemption: when a task may stop running attempts, its **victims**, and how it holds the freed
-//! resources across rounds. A workspace's **guarantee** is the amount of resources that it may
-//! reclaim from other workspaces; its `entitlement` *covers* a usage that is within the guarantee.
+//! resources across scheduling rounds.
 //!
-//! An *option* is a pool, zone and GPU model that a gang could use.
+//! - A workspace's **guarantee** is the amount of resources that it may reclaim from other
+//!   workspaces. It is part of the workspace's `Entitlement`, which *covers* any usage up to that
+//!   amount.
+//! - A job's **profile** is the properties on which the preemption rules depend: its queue,
+//!   workspace and priority, and whether it uses GPUs.
+//! - An **option** is a pool, zone and GPU model that a gang could use.
 
 use crate::gpus::NodeAvailability;
 use crate::hold::{HeldAssignment, Hold, HoldKind};
@@ -23,7 +27,7 @@ use yard_core::state::{QuotaKey, QuotaUsage, State};
 /// divisible by every number up to 16, so that common fractions are exact.
 const PARTS_PER_MACHINE: usize = 720_720;
 
-/// The running attempts of preemptible jobs. Part of the cache.
+/// The running attempts of preemptible jobs. Part of the scheduler's cache, which outlives a round.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct VictimIndex {
     /// The attempts with each preemption profile, as `(unsaved_since_ms, allocation,
@@ -74,7 +78,7 @@ impl VictimIndex {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PreemptionRights {
     profile: PreemptionProfile,
-    /// Whether the task fits within its workspace's guaranteed quota.
+    /// Whether the task fits within its workspace's guarantee.
     is_guaranteed: bool,
     /// Whether attempts of the task's own workspace must not be preempted.
     exempts_own_workspace: bool,
@@ -295,8 +299,8 @@ impl Round<'_> {
         let usage_after =
             usage_without_victims.plus_resources(&quota_usage_of(&victim_set.assignments));
         let entitlement = view.sharing.entitlement(profile.workspace);
-        // A lane is a set of waiting jobs that guarantees treat alike, so its first job represents
-        // it.
+        // A lane is a set of waiting jobs with the same queue, workspace and owner, which all use
+        // GPUs or all use none. Guarantees treat them alike, so one job represents its lane.
         let lanes = self.cache.job_classes.family_heads_by_lane.values();
         let waiting_profiles =
             lanes.filter_map(|heads| Some(heads.values().next()?.class.preemption_profile()));
@@ -315,8 +319,9 @@ impl Round<'_> {
             })
     }
 
-    /// Returns how many of `task_count` tasks will get machines that the managed pools are about to
-    /// provide, and sets those machines aside so that later tasks do not count on them.
+    /// Lets tasks wait for machines that the managed pools can still add, instead of preempting.
+    /// Returns how many of `task_count` tasks will get such machines, and sets those machines aside
+    /// so that later tasks do not count on them.
     pub(crate) fn claim_future_machines(
         &mut self,
         request: &PlacementRequest<'_>,

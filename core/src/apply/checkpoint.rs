@@ -30,6 +30,7 @@ impl State {
         {
             return;
         }
+        // Remember that this attempt reports checkpoints, so that a stop can wait for one.
         self.allocations[id].checkpoint_report_marker = Some(true);
         // Ignore an older step of the same attempt: reports from two nodes of a gang may arrive out
         // of order. A new attempt may begin at any step.
@@ -82,6 +83,7 @@ impl State {
         id: AssignmentId,
         report: &CheckpointReport,
     ) {
+        // A node's `leftovers` are its assignments of ended attempts that are not yet reaped.
         let unreaped_assignment = self.nodes[node].leftovers.get(&id);
         let unreaped_assignment = unreaped_assignment
             .filter(|unreaped_assignment| self.jobs.get(unreaped_assignment.job).is_some());
@@ -124,7 +126,7 @@ impl State {
         }
     }
 
-    /// Drops the checkpoints of these finished tasks, as long as the job has more than
+    /// Drops checkpoints of these finished tasks, until the job has at most
     /// `FINISHED_TASK_CHECKPOINTS_MAX` checkpoints. No attempt resumes from them, and a large array
     /// must not keep one per task.
     pub(super) fn prune_checkpoints(&mut self, job: JobId, tasks: TaskRange) {

@@ -1,7 +1,7 @@
 //! Random membership histories: coordinators (*members*, in Raft's terms) join, crash, recover and
-//! are removed, while the leader takes the steps that `yard_core::voters` chooses. No step may
-//! select voters without a live majority, or promote a member whose log is behind. Once all members
-//! are healthy, the membership must converge.
+//! are removed, while the leader takes the steps that `yard_core::voters` chooses. In every voter
+//! set that a step chooses, a majority must be alive. No step may promote a member whose log is
+//! behind. Once all members are healthy, the membership must converge.
 
 use crate::support::*;
 use proptest::collection::vec;
@@ -79,9 +79,9 @@ impl RaftModel {
     }
 
     fn members(&self) -> Vec<MemberId> {
-        let next_voters = self.next_voters.iter().flatten();
+        let new_voters = self.next_voters.iter().flatten();
         let members: BTreeSet<_> =
-            self.voters.iter().chain(next_voters).chain(&self.learners).collect();
+            self.voters.iter().chain(new_voters).chain(&self.learners).collect();
         members.into_iter().copied().collect()
     }
 
@@ -117,8 +117,8 @@ impl RaftModel {
     /// Commits the current membership.
     fn commit_membership(&mut self) {
         let voters = self.voters.clone();
-        let next_voters = self.next_voters.clone();
-        let set_voters = ClusterCommand::SetVoters { voters, new_voters: next_voters };
+        let new_voters = self.next_voters.clone();
+        let set_voters = ClusterCommand::SetVoters { voters, new_voters };
         self.cluster.apply_ok(Actor::Leader, Command::Cluster(set_voters));
     }
 

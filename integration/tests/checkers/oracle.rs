@@ -8,23 +8,23 @@ use yard_integration::linearizability::{
 };
 use yard_integration::objects::{GpuEvent, GpuModel, JobModel, JobStep};
 
-/// Whether the calls can be put in a sequence in which `spec` gives the recorded answers. The
-/// sequence must contain every call that ended, and may contain the others. No call may precede one
-/// that ended before it started.
-fn is_linearizable_by_brute_force<O: SequentialSpec>(
-    spec: &O,
-    calls: &[CallInterval<O::Step>],
+/// Whether the calls can be put in an order in which `spec` gives the recorded answers. The order
+/// must include every call that ended, and may include the others. No call may precede one that
+/// ended before it started.
+fn is_linearizable_by_brute_force<Spec: SequentialSpec>(
+    spec: &Spec,
+    calls: &[CallInterval<Spec::Step>],
 ) -> bool {
     can_complete_order(spec, calls, &mut Vec::new(), &spec.initial_state())
 }
 
-/// Whether the sequence `ordered_indexes`, which leads to `state`, can be extended to a valid order
+/// Whether the calls at `ordered_indexes`, which lead to `state`, can be extended to a valid order
 /// of the calls.
-fn can_complete_order<O: SequentialSpec>(
-    spec: &O,
-    calls: &[CallInterval<O::Step>],
+fn can_complete_order<Spec: SequentialSpec>(
+    spec: &Spec,
+    calls: &[CallInterval<Spec::Step>],
     ordered_indexes: &mut Vec<usize>,
-    state: &O::State,
+    state: &Spec::State,
 ) -> bool {
     let remaining_indexes: Vec<usize> =
         (0..calls.len()).filter(|index| !ordered_indexes.contains(index)).collect();
@@ -115,9 +115,9 @@ struct CaseCounts {
 }
 
 /// Asserts that both searches agree, and counts the case.
-fn check_searches_agree<O: SequentialSpec>(
-    spec: &O,
-    calls: &[CallInterval<O::Step>],
+fn check_searches_agree<Spec: SequentialSpec>(
+    spec: &Spec,
+    calls: &[CallInterval<Spec::Step>],
     counts: &CaseCounts,
 ) -> Result<(), TestCaseError> {
     let is_linearizable = is_linearizable_by_brute_force(spec, calls);

@@ -1,4 +1,7 @@
 //! Violations that a buggy cluster could produce. The checkers must detect each of them.
+//!
+//! The number in `Call::Submit` stands for a job file. In the other calls, and in `Answer::Job`, it
+//! identifies a job.
 
 use super::reference::{SplitMix64, Trace, generate_trace};
 use yard_integration::history::{
@@ -27,8 +30,8 @@ const fn status_answer(phase: Phase, is_held: bool) -> Answer {
 const WRONG_STATE: Answer = Answer::Refused(Refusal::WrongState);
 
 impl Scenario {
-    /// Records a call that is answered before the next call starts. A read ignores `request_id`,
-    /// and a refusal ignores `log_index`.
+    /// Records a call that is answered before the next call starts. `request_id` is ignored if the
+    /// call is a read, and `log_index` is ignored if the answer is a refusal.
     fn record_call(
         &self,
         request_id: u128,
@@ -228,11 +231,11 @@ fn gpu_that_is_allocated_twice_is_detected() {
         }
         scenario.log.push(allocation_record(6, 1, 2));
         assert_eq!(scenario.check_by_replay().is_ok(), is_reaped);
-        let observation = |start, step| GpuObservation {
+        let observation = |start_sequence, event| GpuObservation {
             gpu,
-            event: step,
-            start_sequence: start,
-            end_sequence: Some(start + 1),
+            event,
+            start_sequence,
+            end_sequence: Some(start_sequence + 1),
         };
         let mut observations =
             vec![observation(10, GpuEvent::Allocated(1)), observation(30, GpuEvent::Allocated(2))];

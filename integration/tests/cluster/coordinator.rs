@@ -16,7 +16,8 @@ use std::time::{Duration, SystemTime};
 const KILL_COUNT: u8 = 6;
 /// The maximum delay from an acknowledged submission to the next kill.
 const KILL_DELAY_MAX_US: u64 = 200_000;
-/// The job that exits during outage `n` uses this exit code plus `n`.
+/// One job exits during each outage of the coordinator. Its exit code is this number plus the index
+/// of the outage.
 const OUTAGE_EXIT_CODE_BASE: u8 = 40;
 
 /// The seed of the kill delays. Set `YARD_TEST_SEED` to repeat a run.
@@ -43,7 +44,7 @@ fn expected_exit_code(sequence_number: usize) -> i64 {
 }
 
 /// Submits jobs one after another, and records the id and the sequence number of each that is
-/// acknowledged.
+/// acknowledged. Whenever a job starts, it appends a line to its own file in `starts_dir`.
 fn submit_until_stopped(
     cluster: &Cluster,
     starts_dir: &Path,

@@ -160,7 +160,7 @@ fn unread_input_uses_limited_memory_and_does_not_block_a_disconnect() {
     let (gate, job, rank) = start_gated_job(&cluster, "never-reads");
     // Warm-up: the first exec session makes allocations that are never freed.
     cluster.yard(&["exec", &job, "--", "cat"]).input("x").run_ok();
-    let daemons = ["coordinator", "n1"].map(|daemon| cluster.daemon(daemon));
+    let daemons = ["coordinator", "n1"].map(|name| cluster.daemon(name));
     let memory_before = daemons.map(anonymous_memory_bytes);
     let pid_file = cluster.home.path("never-reads");
     let script = format!("echo $$ > {}; exec sleep 1000", pid_file.display());
@@ -269,7 +269,7 @@ fn forward_reaches_only_the_ports_of_the_job() {
     let write_timeout = Some(std::time::Duration::from_secs(2));
     stalled_connection.set_write_timeout(write_timeout).expect("a timeout can be set");
     let mut sent_bytes = 0;
-    // Writes until all buffers on the path are full.
+    // Write until all buffers between the test and the server are full.
     while let Ok(written_bytes) = stalled_connection.write(&payload) {
         sent_bytes += written_bytes;
         assert!(sent_bytes < 100_000_000, "{sent_bytes} unread bytes were accepted");
@@ -299,7 +299,8 @@ fn forward_reaches_only_the_ports_of_the_job() {
 fn exec_survives_a_reader_that_pauses_like_a_pager() {
     let cluster = Cluster::start(1);
     let (gate, job, _) = start_gated_job(&cluster, "page");
-    // These sizes are below and above the capacity of the buffers on the path.
+    // These sizes are below and above the capacity of the buffers between the program and the
+    // reader.
     let sizes = [1_000_000, 4_000_000, 16_000_000];
     let readers = sizes.map(|size| {
         let output_file = cluster.home.path(&format!("read-{size}"));

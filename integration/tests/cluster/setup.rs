@@ -39,8 +39,8 @@ impl Fixture {
         self.cluster.json(&["node", "show", "n1"])["setup"].clone()
     }
 
-    /// Waits until the node has received this revision of the setup (`told_revision` in the JSON),
-    /// and its run has reached `stage`.
+    /// Waits until the node reports that this revision of the setup (`told_revision` in the JSON)
+    /// has reached `stage`.
     fn await_stage(&self, revision: u32, stage: &str) {
         await_true(&format!("revision {revision}: {stage}"), || {
             let setup = self.setup_status();

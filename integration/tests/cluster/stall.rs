@@ -1,5 +1,5 @@
-//! Stall detection: an inactive job is flagged, a rank that differs from the others is named, and a
-//! job with `stall.kill` is killed when it stalls.
+//! Stall detection: an inactive job is flagged as stalled, a rank that differs from the others is
+//! named, and a job with `stall.kill` is killed when it stalls.
 
 use crate::exit_code;
 use crate::world::process::await_pids;
@@ -58,7 +58,7 @@ fn stall_transitions(cluster: &Cluster, job: u64) -> Vec<bool> {
     let attempt_prefix = format!("{job}[0] attempt 1 ");
     let stall_events = events.filter(|event| event["event"] == "silence");
     let texts = stall_events.filter_map(|event| event["text"].as_str().map(str::to_string));
-    // The text of an event that starts a stall contains "has done nothing".
+    // Only the text of an event that starts a stall contains "nothing", in "has done nothing".
     texts
         .filter(|text| text.starts_with(&attempt_prefix))
         .map(|text| text.contains("nothing"))
@@ -109,7 +109,8 @@ fn stalled_gang_is_flagged_and_its_outlier_rank_is_named() {
     assert_prints(&["ls"], "  silent ");
     assert_prints(&["why", &job.to_string()], "no rank wrote, computed or moved anything for");
 
-    // The flag survives restarts of the coordinator and an agent, and its event is not repeated.
+    // The job stays flagged across restarts of the coordinator and an agent, and the stall event is
+    // not repeated.
     for process_name in ["coordinator", "n1"] {
         cluster.kill(process_name);
         cluster.start_stopped_daemons();

@@ -1,7 +1,7 @@
 //! Delivers the notifications in the cluster's outbox, one at a time per webhook.
 //!
-//! A notification stays in the replicated state until its delivery is reported, so a restart can
-//! repeat a notification but cannot lose one.
+//! A notification stays in the replicated state until the portal reports its delivery to the
+//! leader, so a restart can repeat a notification but cannot lose one.
 
 pub(crate) mod payload;
 mod webhook;
@@ -130,6 +130,6 @@ async fn deliver_and_report(
     report_to_leader(&active_work, ReportPayload::Delivery(Delivery { key, failure }));
 }
 
-fn report_to_leader(active_work: &ActiveWork, content: ReportPayload) {
-    active_work.report(PortalReport { payload: Some(content) }.encode_to_vec().into());
+fn report_to_leader(active_work: &ActiveWork, report_payload: ReportPayload) {
+    active_work.report(PortalReport { payload: Some(report_payload) }.encode_to_vec().into());
 }

@@ -56,8 +56,8 @@ impl Webhook {
     pub(super) async fn deliver(&mut self, notification: &Notification) -> Result<(), String> {
         let allowed_workspaces = &self.config.workspaces;
         let job = notification.job.as_ref();
-        // A budget alert has no job, and so no workspace to check. Only operators can choose its
-        // webhook.
+        // A budget alert has no job, and so no workspace to check. That is safe, because only
+        // operators can choose a budget's webhook.
         let is_workspace_denied = !allowed_workspaces.is_empty()
             && job.is_some_and(|job| !allowed_workspaces.contains(&job.workspace));
         if is_workspace_denied {
@@ -101,7 +101,7 @@ impl Webhook {
         // The id includes the time, because log indexes can repeat after a restore from a backup.
         let wall_ms = notification.wall_ms;
         let message_id = match key.alert_id {
-            Some(alert_number) => format!("msg_budget_{wall_ms}_{alert_number}"),
+            Some(alert_id) => format!("msg_budget_{wall_ms}_{alert_id}"),
             None => {
                 format!("msg_{}_{wall_ms}_{}_{}", key.job_id, key.log_index, key.subscription_index)
             }

@@ -49,7 +49,8 @@ pub(super) async fn list_page(
             .any(|field| field.to_lowercase().contains(&search_text))
     });
     let page_end = filter.offset.saturating_add(NODES_PER_PAGE);
-    let next_key = if page_end < nodes.len() { page_end.to_string() } else { String::new() };
+    let next_page_offset =
+        if page_end < nodes.len() { page_end.to_string() } else { String::new() };
     let nodes: Vec<_> = nodes.into_iter().skip(filter.offset).take(NODES_PER_PAGE).collect();
     let requests: Vec<_> = nodes
         .iter()
@@ -75,7 +76,7 @@ pub(super) async fn list_page(
                 }
             }
         }
-        (html::pager(&viewer.relative_url, &next_key))
+        (html::pager(&viewer.relative_url, &next_page_offset))
     };
     Ok(Page::new("Nodes", body).respond(&viewer))
 }
@@ -166,20 +167,22 @@ fn job_ids_on_gpu<'a>(node: &'a v1::Node, gpu: &'a v1::GpuDevice) -> impl Iterat
         .map(|assignment| assignment.job_id)
 }
 
-/// The CSS class of a GPU's square: its job's color, or else a class for its state.
+/// The CSS class of a GPU's square. A healthy GPU with a job gets the job's color; any other GPU
+/// gets a class for its state.
 fn gpu_class(node: &v1::Node, gpu: &v1::GpuDevice) -> String {
     match job_ids_on_gpu(node, gpu).next() {
         _ if !gpu.healthy => "broken".into(),
         Some(job_id) => html::color_class(job_id as usize),
-        // `parts_used` is the allocated fraction of the GPU, and `held_back` means that it is
-        // drained.
+        // `parts_used` is how much of the GPU is allocated, and `held_back` means that an operator
+        // has drained it.
         None if gpu.parts_used > 0 => "taken".into(),
         None if gpu.held_back || !node.conditions.is_empty() => "closed".into(),
         None => "free".into(),
     }
 }
 
-/// A node's tile in the overview: a square per GPU in the color of its job, or else a CPU meter.
+/// A node's tile in the overview: a square for each GPU, in the color of its job. A node without
+/// GPUs gets a CPU meter instead.
 pub(super) fn overview_tile(node: &v1::Node, jobs: &[v1::Job]) -> Markup {
     let used = node.used.unwrap_or_default();
     let capacity = node.amounts.unwrap_or_default();

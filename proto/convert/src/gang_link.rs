@@ -4,8 +4,8 @@ use tonic::metadata::MetadataMap;
 use yard_common::id::{AllocationId, NodeId};
 use yard_core::agent::AssignmentId;
 
-/// The metadata keys, in this order: the assignment's allocation and group, its node, and the
-/// caller's position in the gang.
+/// The metadata keys, in this order: the two parts of the target assignment's id (its allocation
+/// and its group index), the target node, and the caller's node rank.
 const METADATA_KEYS: [&str; 4] = ["yard-allocation", "yard-group", "yard-node", "yard-node-rank"];
 
 /// Identifies both ends of a gang link, in the call that opens it.
@@ -15,7 +15,7 @@ pub struct GangLinkEnds {
     pub target_assignment: AssignmentId,
     /// The node of that assignment.
     pub target_node: NodeId,
-    /// The position of the caller in the gang.
+    /// The caller's node rank: the index of its node in the gang.
     pub caller_node_rank: u32,
 }
 

@@ -20,12 +20,13 @@ pub(super) struct TraceJob {
     pub(super) duration_ms: Option<u64>,
     pub(super) time_limit_ms: Option<u64>,
     pub(super) user: String,
-    /// The job's nodes, and its resources on each.
+    /// The job's node count, and the resources that it requests on each node.
     pub(super) group: Group,
     /// The job's total GPU parts (fractions of a GPU) over all its nodes, before they are divided
     /// among the nodes and rounded up.
     pub(super) gpu_parts: u64,
-    /// The job's total CPUs in thousandths, likewise before that division.
+    /// The job's total CPUs over all its nodes, in thousandths, before they are divided among the
+    /// nodes and rounded up.
     pub(super) cpu_milli: u64,
 }
 
@@ -67,7 +68,7 @@ pub(super) fn cluster_nodes(options: &Options) -> Result<Vec<MachineResources>, 
 pub(super) fn parse_job(
     row: &Row<'_>,
     cluster_nodes: &[MachineResources],
-    estimates: TimeLimitSource,
+    time_limit_source: TimeLimitSource,
 ) -> Result<TraceJob, String> {
     let gpu_parts = row.scaled_number("gpus_total", GPU_PARTS.into())?.unwrap_or(0);
     let cpu_milli = match row.scaled_number("cpus", 1_000)? {
@@ -86,7 +87,7 @@ pub(super) fn parse_job(
             "the job needs {node_count} nodes; at most {GANG_NODES_MAX} are allowed"
         ));
     }
-    let gpu_count = match gpu_parts.div_ceil(node_count) {
+    let gpus_per_node = match gpu_parts.div_ceil(node_count) {
         0 => GpuQuantity::None,
         parts @ ..PARTS_PER_GPU => GpuQuantity::Part(parts as u16),
         parts => GpuQuantity::Whole(parts.div_ceil(PARTS_PER_GPU) as u16),
@@ -102,10 +103,10 @@ pub(super) fn parse_job(
             memory_bytes.div_ceil(node_count).max(BYTES_PER_MIB.into()),
         ),
         disk: Bytes(0),
-        gpus: GpuRequest { count: gpu_count, ..GpuRequest::NONE },
+        gpus: GpuRequest { count: gpus_per_node, ..GpuRequest::NONE },
     };
     let duration_ms = row.scaled_number("duration_s", 1_000)?;
-    let time_limit_ms = match estimates {
+    let time_limit_ms = match time_limit_source {
         TimeLimitSource::Perfect => duration_ms,
         TimeLimitSource::User => row
             .scaled_number("limit_s", 1_000)?

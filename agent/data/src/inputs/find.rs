@@ -1,4 +1,5 @@
-//! `yard find-inputs`: checks that the inputs of a job exist and are readable, as the job's user.
+//! `yard find-inputs`: runs as the job's user, and checks that the job's inputs exist and are
+//! readable.
 
 use super::{
     Input, InputsRequest, Location, RESPONSE_ABSENT, RESPONSE_MISSING_ON_NODE,
@@ -37,9 +38,9 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Checks the inputs in order, and passes a response line for each to `respond`. Stops at the first
-/// error that is the job's fault, and returns its message. Also stops at the first required input
-/// that is missing on this node but may exist on others.
+/// Checks the inputs in order, and passes a response line for each to `respond`. Stops early in two
+/// cases: at an error that is the job's fault, whose message it returns instead of responding; and
+/// after responding that a required input is missing on this node, though it may exist on others.
 fn check_inputs(
     request: &InputsRequest,
     respond: &mut dyn FnMut(&str) -> io::Result<()>,
@@ -80,8 +81,8 @@ fn check_inputs(
 /// Why an input is unusable.
 struct InputProblem {
     reason: String,
-    /// Whether the job fails even if the input is `optional`, and no other node would help: the job
-    /// itself must be fixed.
+    /// Whether the job must be fixed: it fails even if the input is `optional`, and is not tried on
+    /// another node.
     is_always_fatal: bool,
 }
 

@@ -1,4 +1,4 @@
-//! Batches the starts and exits of tasks for the agent.
+//! Batches the starts and exits of a chain's tasks for the agent.
 //!
 //! Events are delayed briefly while more may follow: however many tasks a batch covers, it costs
 //! one disk flush in the agent and one Raft log entry. If a task exits and no further task starts,

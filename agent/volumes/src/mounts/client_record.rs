@@ -22,7 +22,7 @@ pub(super) struct ClientRecord {
     /// The client's program; empty for a custom volume.
     #[n(1)]
     pub(super) program: String,
-    /// The pid with which the client was started.
+    /// The pid of the process that was started as the client.
     #[n(2)]
     pub(super) pid: u32,
     /// The arguments with which the client checks the server without using the mount.

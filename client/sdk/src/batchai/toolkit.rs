@@ -37,8 +37,7 @@ pub(super) fn translate(
         ));
     };
     let toolkit = job.get(key);
-    // `nodeCount` must be at least 1, and defaults to 1.
-    let node_count = job.get("nodeCount").read_count(1, 1)?;
+    let node_count = job.get("nodeCount").read_count(/* min */ 1, /* default */ 1)?;
     let program = base_command(&toolkit, launcher)?;
     // The arguments are taken from the first of these keys that is set.
     let build_command = |argument_keys: &[&str]| {
@@ -57,11 +56,11 @@ pub(super) fn translate(
     let process_count = if matches!(launcher, "custom" | "caffe2") {
         node_count
     } else {
-        count_field.read_count(1, node_count)?
+        count_field.read_count(/* min */ 1, /* default */ node_count)?
     };
     if launcher == "tensorflow" {
-        let parameter_server_count =
-            toolkit.get("parameterServerCount").read_count(0, u32::from(process_count > 1))?;
+        let default = u32::from(process_count > 1);
+        let parameter_server_count = toolkit.get("parameterServerCount").read_count(0, default)?;
         if process_count + parameter_server_count > 1 {
             let roles = tensorflow_roles(
                 node_count,
@@ -123,8 +122,8 @@ fn base_command(toolkit: &Field<'_>, launcher: &str) -> Result<String, String> {
     })
 }
 
-/// The roles of a distributed TensorFlow job. `worker_count` includes the master, and the job ends
-/// when the master exits.
+/// The roles of a distributed TensorFlow job: a master, workers and parameter servers.
+/// `worker_count` includes the master.
 fn tensorflow_roles(
     node_count: u32,
     worker_count: u32,
@@ -163,7 +162,7 @@ fn tensorflow_roles(
             "nodes": node_count,
             "ranks_per_node": ranks_per_node,
             "resources": resources,
-            // The job waits only for the master.
+            // The master's exit ends the job, and decides its outcome.
             "decides": name == "master",
             "command": build_command(&[arguments_key, "masterCommandLineArgs"]),
         })

@@ -61,12 +61,12 @@ fn translate_file_share(entry: &Field<'_>, import: &mut Import) -> Result<String
     let invalid_url_message =
         || format!("{} must be like https://ACCOUNT.file.core.windows.net/SHARE", url_field.path);
     let (host, account, domain, share) = parse_url().ok_or_else(invalid_url_message)?;
-    let options = if domain == "file.core.windows.net" {
+    let host_flag = if domain == "file.core.windows.net" {
         String::new()
     } else {
         format!(" -O host={}", quote_with_account_variable(host))
     };
-    Ok(add_storage_volume(entry, "files", (account, share), &options, import))
+    Ok(add_storage_volume(entry, "files", (account, share), &host_flag, import))
 }
 
 /// Quotes a text for the shell, with the account placeholder replaced by its environment variable.
@@ -75,25 +75,25 @@ fn quote_with_account_variable(text: &str) -> String {
 }
 
 /// Adds the commands for a file share or blob container of a storage account, and returns the
-/// volume's name. `kind` is `files` or `blob`.
+/// volume's name. `kind` is `files` or `blob`. `host_flag` is empty, or begins with a space.
 fn add_storage_volume(
     entry: &Field<'_>,
     kind: &str,
     (account, share_or_container): (&str, &str),
-    options: &str,
+    host_flag: &str,
     import: &mut Import,
 ) -> String {
     // The credentials are not imported, but replaced by a secret. Only mark the field as read.
     entry.get("credentials").mark_read_and_check_exists();
-    let options =
-        format!("{options}{}", translate_mount_options(&entry.get("mountOptions"), import));
+    let flags =
+        format!("{host_flag}{}", translate_mount_options(&entry.get("mountOptions"), import));
     let account_name = account.replace(ACCOUNT_PLACEHOLDER, "account");
     let secret =
         import.add_secret(&format!("{account_name}-key"), "the key of the storage account");
     let volume = to_valid_name(&format!("{account_name}-{kind}-{share_or_container}"));
     let source = quote_with_account_variable(&format!("{account}/{share_or_container}"));
     import.add_command(format!(
-        "yard mount create {volume} azure-{kind} {source}{options} --secret {secret}"
+        "yard mount create {volume} azure-{kind} {source}{flags} --secret {secret}"
     ));
     volume
 }
@@ -108,9 +108,9 @@ fn translate_file_server(entry: &Field<'_>, import: &mut Import) -> Result<Strin
         .unwrap_or_default();
     let volume = to_valid_name(&format!("{server}{subdirectory}"));
     let variable = format!("NFS_{}", server.replace('-', "_").to_uppercase());
-    let flag = translate_mount_options(&entry.get("mountOptions"), import);
+    let read_only_flag = translate_mount_options(&entry.get("mountOptions"), import);
     import.add_command(format!(
-        "yard mount create {volume} nfs {}{flag}",
+        "yard mount create {volume} nfs {}{read_only_flag}",
         quote_with_expansion(&format!("${{{variable}:?}}{subdirectory}"))
     ));
     import.add_note(
@@ -133,9 +133,9 @@ fn translate_mount_command(
     let is_nfs = words.windows(2).any(|pair| pair[0] == "-t" && pair[1].starts_with("nfs"));
     match words.iter().find(|word| is_nfs && word.contains(":/")) {
         Some(export) => {
-            let flag = translate_mount_options(command_field, import);
+            let read_only_flag = translate_mount_options(command_field, import);
             import.add_command(format!(
-                "yard mount create {volume} nfs {}{flag}",
+                "yard mount create {volume} nfs {}{read_only_flag}",
                 shell_quote(export)
             ));
         }

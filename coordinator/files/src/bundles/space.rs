@@ -242,7 +242,7 @@ impl Index {
 
     /// Returns the cutoff for eviction: contents used at or after this time are protected.
     ///
-    /// Two rules adjust the grace period:
+    /// The cutoff is normally `eviction_grace_ms` before now. Two rules adjust it:
     ///
     /// - The cutoff is not before the directory was scanned. A bundle's file records only one time
     ///   of use, which would otherwise protect all of its contents after a restart.
@@ -327,6 +327,8 @@ impl Index {
             eviction_order.filter_map(move |(_, Reverse(number))| self.bundles.get(number))
         };
         let is_unused = move |bundle: &&Bundle| match &bundle.copy {
+            // An output copy counts as unused only while its node still serves the output.
+            // Otherwise it may be the last copy.
             Some(copy) => {
                 bundle.used_at_ms < cutoff_wall_ms && self.serving_nodes.contains(&copy.label.node)
             }

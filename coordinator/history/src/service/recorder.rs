@@ -94,11 +94,11 @@ pub(super) async fn run(
         return;
     };
     // The entries up to the checkpoint are already recorded, so Raft may replay them in bulk,
-    // without their states.
+    // without a copy of the state before and after each.
     history.store.raft.batch_updates_through(checkpoint);
-    // This lock keeps Raft from compacting entries that are not recorded yet.
-    let compaction_hold = history.store.raft.compaction_delay();
-    compaction_hold.release_through(checkpoint);
+    // Keep Raft from compacting entries that are not recorded yet.
+    let compaction_delay = history.store.raft.compaction_delay();
+    compaction_delay.release_through(checkpoint);
     let feed = Feed::new(history.store.raft.clone(), history.incarnation, updates, checkpoint);
     let mut recorder = Recorder {
         host: Arc::clone(host),
@@ -131,7 +131,7 @@ pub(super) async fn run(
             () = stop.cancelled() => {}
             () = history.flush_requested.notified() => {}
             () = collect_entries => {}
-            () = compaction_hold.wait_for_blocked_snapshot(), if outcome.is_ok() => {}
+            () = compaction_delay.wait_for_blocked_snapshot(), if outcome.is_ok() => {}
         }
     }
 }
@@ -171,8 +171,8 @@ async fn read_checkpoint_with_retries(history: &History) -> LogIndex {
     }
 }
 
-/// Publishes the result of a step: sets or clears the health concern, and wakes waiting flushes
-/// after a failure.
+/// Publishes the result of a step: records the failure in the history's health, or clears an
+/// earlier one. After a failure, also wakes waiting flushes.
 fn publish_outcome(history: &History, failure: Option<&String>) {
     lock(&history.store.health).set_concern(Concern::RecorderFailure, failure.cloned());
     if failure.is_some() {
@@ -222,10 +222,10 @@ impl Recorder {
 
     async fn store_batch(&mut self, batch: &Arc<Batch>) -> Result<(), String> {
         let history = self.host.history();
-        let compaction_hold = history.store.raft.compaction_delay();
+        let compaction_delay = history.store.raft.compaction_delay();
         let is_checkpoint_due = batch.last_index.0
             >= self.checkpoint.0 + CHECKPOINT_INTERVAL_ENTRIES
-            || compaction_hold
+            || compaction_delay
                 .blocked_snapshot_index()
                 .is_some_and(|index| index <= batch.last_index);
         if batch.records.is_empty() && batch.gap.is_none() && !is_checkpoint_due {
@@ -247,7 +247,7 @@ impl Recorder {
             history.sync_requested.notify_one();
         }
         self.checkpoint = batch.last_index;
-        compaction_hold.release_through(batch.last_index);
+        compaction_delay.release_through(batch.last_index);
         Ok(())
     }
 }
@@ -262,7 +262,7 @@ fn next_batch(
     let mut records = Vec::new();
     let mut gap = None;
     let mut batch_bytes = 0;
-    for item_index in 0..HISTORY_BATCH_ENTRIES_MAX {
+    for step_index in 0..HISTORY_BATCH_ENTRIES_MAX {
         if feed.delivered_index() >= applied_index
             || batch_bytes >= HISTORY_BATCH_BYTES_MAX
             || gap.is_some()
@@ -277,7 +277,7 @@ fn next_batch(
             }
             Ok(Some(FeedStep::Gap(new_gap))) => gap = Some(new_gap),
             Ok(Some(FeedStep::Empty)) => {}
-            Err(error) if item_index == 0 => return Err(io::Error::other(error.to_string())),
+            Err(error) if step_index == 0 => return Err(io::Error::other(error.to_string())),
             // After an error, store the records so far. The next batch reports the error.
             Ok(None) | Err(_) => break,
         }
@@ -286,8 +286,8 @@ fn next_batch(
     Ok(Batch { records, gap, last_index, has_more: last_index < applied_index })
 }
 
-/// Stores a record for each finished job in the state that has no intact one. Handles one batch of
-/// jobs, and returns the job at which to continue.
+/// Stores a record for each finished job in the state that has no intact record. Scans a limited
+/// number of jobs from `first_job` on, and returns the job at which to continue.
 async fn backfill_job_records(
     host: &Arc<dyn HostCoordinator>,
     first_job: JobId,

@@ -154,7 +154,8 @@ impl From<TooManyDryRuns> for Refusal {
 
 impl From<AgentRequestError> for Refusal {
     fn from(error: AgentRequestError) -> Refusal {
-        // All of these errors are transient, so a client that follows a job should retry.
+        // All of these errors are transient, so the client should retry, for example while it
+        // streams a job's logs.
         Refusal::unavailable(error.to_string())
     }
 }

@@ -34,9 +34,9 @@ async fn start_diverged_cluster(
     let members = start_three_members(&net).await;
     members[0].wait_until_leader().await;
     commit_user(&members[0], "first").await;
-    // Two mechanisms compare records: a rolling digest, which hashes the next record of the state
-    // with each log entry, and a background scan. These two rejected commands advance the digest so
-    // that it skips the corrupted record. Then only the scan can find it.
+    // Two mechanisms compare the records of the state: a background scan, and a rolling digest to
+    // which each applied command adds the next record. These two rejected commands advance the
+    // digest so that it skips the corrupted record. Then only the scan can find it.
     for _ in 0..2 {
         members[0]
             .handle
@@ -185,8 +185,7 @@ async fn assert_stale_disk_is_rejected(should_change_leader: bool) {
     let third_member = Member::start(&net, 3, &stale_disk).await;
     let (error, _) = wait_for_fatal_error(third_member, Duration::from_secs(2)).await;
     assert!(matches!(*error, FatalError::RolledBack { .. }), "{error}");
-    let outdated_directory_code = ErrorCode::FolderOutdated;
-    assert!(error.is_data_directory_unusable() && error.code() == Some(outdated_directory_code));
+    assert!(error.is_data_directory_unusable() && error.code() == Some(ErrorCode::FolderOutdated));
     let leader_id = leader.wait_until_leader().await.member;
     commit_user(members.iter().find(|member| member.id == leader_id).unwrap(), "after").await;
     assert!(members.iter().all(|member| member.handle.fatal_error().is_none()));

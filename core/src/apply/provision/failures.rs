@@ -16,8 +16,8 @@ use crate::provision::{
 use crate::state::State;
 use yard_common::id::MachineId;
 
-/// The most entries that a pool keeps for similar faults of machines, each with its own boot log.
-/// Errors are similar if they have the same offering and kind.
+/// The most entries in a pool's error list for similar machine faults, each with its own boot log.
+/// Two errors are *similar* if they have the same offering and the same kind of reason.
 const SIMILAR_MACHINE_FAULTS_MAX: usize = 3;
 /// Extra doublings of a primary offering's back-off, if the pool has a fallback capacity type. The
 /// fallback is used only while all primary offerings are in back-off together, and a cloud may take
@@ -69,14 +69,16 @@ impl State {
         let machine = &self.machines[id];
         let now_ms = context.now_ms;
         let RebootOrRemovalReason::CreateFailed(error) = reason else {
-            // A machine that worked until it was switched off is no sign that the next one will
-            // fail.
-            let was_switched_off =
+            // A machine that worked until it was stopped from outside the cluster is no sign that
+            // the next one will fail.
+            let was_stopped_externally =
                 *reason == RebootOrRemovalReason::Stopped && machine.ready_at_ms.is_some();
-            let is_isolated_failure = self.feature_level >= feature::BUDGETS
+            // If other machines for the same gang became ready, the pool's settings are not at
+            // fault.
+            let is_specific_to_this_vm = self.feature_level >= feature::BUDGETS
                 && machine.ready_at_ms.is_none()
                 && self.has_ready_peers(machine);
-            if reason.is_machine_fault() && !was_switched_off && !is_isolated_failure {
+            if reason.is_machine_fault() && !was_stopped_externally && !is_specific_to_this_vm {
                 self.pool_of_machine_mut(id).count_failure(reason, now_ms);
             }
             return;
@@ -120,11 +122,12 @@ impl State {
     /// after the back-off began.
     pub(super) fn end_offering_backoff(&mut self, id: MachineId) {
         let machine = &self.machines[id];
-        let is_outdated = |backoff: &OfferingBackoff| {
+        let is_ended_by_join = |backoff: &OfferingBackoff| {
             backoff.offering == machine.offering
                 && backoff.last_order_before_backoff < machine.order
         };
-        if let Some(index) = self.managed_pools[machine.pool].backoffs.iter().position(is_outdated)
+        if let Some(index) =
+            self.managed_pools[machine.pool].backoffs.iter().position(is_ended_by_join)
         {
             self.pool_of_machine_mut(id).backoffs.remove(index);
         }
@@ -240,7 +243,7 @@ impl ManagedPool {
     }
 
     /// Resets the count of consecutive failures, since a new machine is ready. If the circuit
-    /// breaker is open for another cause, it stays open.
+    /// breaker was opened for a cause other than such failures, it stays open.
     pub(super) fn reset_failures(&mut self) {
         self.consecutive_failures = 0;
         if let Some(waste) = &mut self.waste {

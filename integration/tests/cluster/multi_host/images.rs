@@ -15,7 +15,8 @@ use std::path::Path;
 /// Optional Open MPI components that are left out of the image, because they need many libraries.
 const OMITTED_MPI_COMPONENTS: [&str; 6] = ["ofi", "psm", "ucx", "openib", "romio", "netlink"];
 
-/// Starts a registry on the user's machine, and hosts that trust it.
+/// Starts a registry on `USER_MACHINE`, where the test itself runs, and starts hosts that trust the
+/// registry.
 fn start_hosts_and_registry(host_count: u8) -> (MultiHostCluster, Registry) {
     let mut registry = Registry::new(&Network::address(USER_MACHINE));
     let hosts = MultiHostCluster::start_with_settings(host_count, &registry.trust_settings());
@@ -24,7 +25,7 @@ fn start_hosts_and_registry(host_count: u8) -> (MultiHostCluster, Registry) {
     (hosts, registry)
 }
 
-/// Builds a layer with these files of the test machine, and the shared libraries that they need.
+/// Builds a layer with these local files, and the shared libraries that they need.
 fn layer_with_libraries(paths: &[String]) -> Layer {
     let ldd_output = run_tool("ldd", &paths.iter().map(String::as_str).collect::<Vec<_>>());
     let is_library_path = |token: &&str| token.starts_with('/') && !token.ends_with(':');

@@ -1,7 +1,8 @@
 //! The data that coordinators store outside of the Raft log survives membership changes.
 //!
-//! In a coordinator's data directory, `packs` holds code bundles, `outputs` holds output copies,
-//! and `copies` holds log replicas.
+//! In a coordinator's data directory, each kind of data has a *store* with its own subdirectory:
+//! `packs` for code bundles, `outputs` for output copies, and `copies` for log replicas. Messages
+//! for users call a sealing key an "encryption key".
 #![allow(clippy::unwrap_used)]
 
 mod fixture;
@@ -40,6 +41,7 @@ fn data_moves_to_a_replacement_coordinator_and_last_copies_are_kept() {
         let status = fixture.yard(&["cluster", "status"]).run_ok().stdout;
         expected_lines.iter().all(|line| status.contains(line))
     });
+    // Remove the regular file with which `block_key_dir` has replaced the directory.
     fs::remove_file(fixture.coordinators[&second_id].key_dir()).unwrap();
     await_true("the new coordinator votes", || {
         fixture.coordinator_status(second_id).is_some_and(|member| member["role"] == "Follower")
@@ -61,8 +63,8 @@ fn data_moves_to_a_replacement_coordinator_and_last_copies_are_kept() {
     ]);
     fs::remove_file(fixture.coordinators[&second_id].key_dir()).unwrap();
 
-    // A removal also detects and repairs damage in the remaining copies, while the intact ones
-    // still exist.
+    // Before a coordinator is removed, the remaining one verifies its copies, and replaces damaged
+    // ones with those of the leaving coordinator.
     let text_in_job_1_output_and_logs = "CODE-OF-1";
     let text_in_job_2_code = "code-of-2";
     let remaining_coordinator = &fixture.coordinators[&second_id];

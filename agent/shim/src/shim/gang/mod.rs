@@ -13,8 +13,8 @@
 //! A *channel* is the reliable byte stream between two neighbours in the tree. It outlives its
 //! connections: when one breaks, the channel resumes on the next.
 //!
-//! **Invariant:** the identity of a peer comes from this node's agent, which has verified the
-//! certificate, and never from the peer.
+//! **Invariant:** the identity of a peer on another host comes from this node's agent, which has
+//! verified the certificate, and never from the peer.
 
 mod barrier;
 mod channel;
@@ -38,8 +38,8 @@ use yard_agent_sys as sys;
 
 /// The maximum size of one message: a chunk of a channel's stream, plus encoding overhead.
 const MESSAGE_BYTES_MAX: usize = 128 * 1024;
-/// The most connections whose peer has not been identified yet. Only root and the agent can open
-/// them.
+/// The most connections whose peer has not been identified yet. Only root and the shim's own user
+/// can open them.
 const UNIDENTIFIED_CONNECTIONS_MAX: usize = 64;
 /// The initial and the maximum backoff between dials of a parent on the same host.
 const DIAL_BACKOFF_MS_MIN: u64 = 10;
@@ -80,7 +80,7 @@ pub enum GangEvent {
 pub struct GangNetwork {
     own_node_rank: u32,
     protocol: GangProtocol,
-    /// Accepts the connections of neighbours, if there are any.
+    /// Accepts the connections of neighbours; `None` if this node expects none.
     listener: Option<UnixListener>,
     /// The connections to the parent and the children, by node rank.
     neighbour_connections: BTreeMap<u32, FramedConnection>,
@@ -96,7 +96,8 @@ pub struct GangNetwork {
 }
 
 impl GangNetwork {
-    /// Creates the state of the node with `own_node_rank` in a gang of `node_count` nodes.
+    /// Creates the network of the node with `own_node_rank` in a gang of `node_count` nodes.
+    /// Nothing is connected yet.
     pub fn new(
         (own_node_rank, node_count): (u32, u32),
         listener: Option<UnixListener>,
@@ -243,7 +244,8 @@ impl GangNetwork {
         }
     }
 
-    /// Reads the first message of each new connection, which identifies its peer.
+    /// Reads the first message of each new connection. It either identifies a neighbour, or is the
+    /// agent's report on whether the parent is reachable.
     fn identify_connections(&mut self) {
         for mut connection in std::mem::take(&mut self.unidentified_connections) {
             let Ok(messages) = connection.receive::<ChannelMessage>() else { continue };

@@ -3,7 +3,8 @@
 //! all parts.
 //!
 //! A node has its state in the tree, and a channel to each neighbour (its parent and its children).
-//! This module does no I/O.
+//! Neighbours exchange *frames*. A channel carries them as a byte stream, which it splits into
+//! *messages*. This module does no I/O.
 
 use super::GangEvent;
 use super::channel::{Channel, ChannelError, ChannelMessage, encode_frame};
@@ -58,8 +59,8 @@ impl GangProtocol {
         events
     }
 
-    /// Starts a new connection to a neighbour. Returns its first message, or `None` if that node is
-    /// not a neighbour.
+    /// Starts a new connection to a neighbour. Returns the first message to send on it, or `None`
+    /// if that node is not a neighbour.
     pub(super) fn begin_connection(&mut self, neighbour: u32) -> Option<ChannelMessage> {
         self.channels.get_mut(&neighbour).map(Channel::begin_connection)
     }

@@ -39,7 +39,7 @@ pub(in crate::shim) struct CheckpointSignal {
     has_warned: bool,
 }
 
-/// A request whose signal has not reached all its targets.
+/// A request whose signal has not reached all its targets, the processes that handle the signal.
 #[derive(Debug)]
 struct PendingRequest {
     /// When the signal was requested. If this request has replaced one that had reached no process,
@@ -61,12 +61,12 @@ impl CheckpointSignal {
         let undelivered_request =
             self.pending_request.take().filter(|request| request.first_sent_at_ms.is_none());
         let requested_at_ms = undelivered_request.map_or(now_ms, |request| request.requested_at_ms);
-        let signalled_targets_by_main_pid =
+        let signalled_targets_by_rank =
             main_pids.iter().map(|pid| (*pid, BTreeSet::new())).collect();
         self.pending_request = Some(PendingRequest {
             requested_at_ms,
             retry_at_ms: now_ms,
-            signalled_targets_by_rank: signalled_targets_by_main_pid,
+            signalled_targets_by_rank,
             first_sent_at_ms: None,
         });
     }
@@ -110,8 +110,9 @@ impl CheckpointSignal {
             .then(|| format!("{resolved_message} after {}", format_rounded_duration(age_ms)))
     }
 
-    /// Drops the pending request after the task has exited with `exit_cause`. Returns a warning for
-    /// the user if the signal probably terminated the task, or never reached a process.
+    /// Called when the task has exited with `exit_cause`. If the signal probably terminated the
+    /// task, returns a warning for the user. Otherwise drops the pending request, and warns if its
+    /// signal never reached a process.
     pub(in crate::shim) fn on_task_exit(
         &mut self,
         signal: i32,

@@ -1,5 +1,6 @@
 //! Metrics that no coordinator has stored. They delay the deletion of a machine only for a limited
-//! time, and their loss is noted in the preparation log of their attempt.
+//! time. Their loss is noted in their attempt's preparation log, `prepare.err`, the file in which
+//! the node leaves errors and notes for the user.
 
 use super::TaskAttempt;
 use super::unsaved::EvacuationProblem;

@@ -91,10 +91,11 @@ fn pool_with_path_on_vm_disk<'a>(
 ) -> Option<&'a Pool> {
     let queue_pools = &state.queues.get(submission.queue)?.settings.pools;
     state.managed_pools.iter().find_map(|(pool_id, _)| {
-        let mut shapes =
+        let mut task_shapes =
             std::iter::once(&submission.compiled.shape).chain(&submission.compiled.other_shapes);
         let may_run = (queue_pools.is_empty() || queue_pools.contains(pool_id))
-            && shapes.any(|shape| shape.pool.is_none_or(|job_pool| job_pool == *pool_id));
+            && task_shapes
+                .any(|task_shape| task_shape.pool.is_none_or(|job_pool| job_pool == *pool_id));
         state.pools.get(*pool_id).filter(|_| may_run && is_on_vm_disk(state, *pool_id, path))
     })
 }
@@ -113,8 +114,8 @@ pub(crate) fn is_on_vm_disk(state: &State, pool_id: PoolId, path: &str) -> bool 
         && !shared_paths.any(|directory| Path::new(path).starts_with(&**directory))
 }
 
-/// Whether a pool uses the local driver. Until an instance of its provider has connected, the
-/// driver is guessed from the service's name.
+/// Whether a pool uses the local driver. While its provider has no active instance, the driver is
+/// guessed from the service's name.
 fn uses_local_driver(state: &State, pool: &ManagedPool) -> bool {
     let provider = pool.settings.provider;
     match state.services.get(&provider).and_then(|service| service.active_instance.as_ref()) {
