@@ -56,7 +56,8 @@ pub enum ResetError {
 /// Inspects a data directory without changing it.
 ///
 /// # Errors
-/// If the directory does not exist, is not a coordinator's, or is or contains a symlink.
+/// If the directory does not exist or is not a coordinator's. Also if it is a symlink, or if its
+/// subdirectory for the CAs, the certificate or the Raft log is one.
 pub fn inspect_data_dir(data_dir: &Path) -> Result<DataDirSummary, ResetError> {
     let data_dir = &without_trailing_slash(data_dir);
     refuse_symlink(data_dir)?;
@@ -106,7 +107,7 @@ pub fn reset(data_dir: &Path, keys_dir: &Path) -> Result<DataDirSummary, ResetEr
     let keys_dir = &without_trailing_slash(keys_dir);
     let summary = inspect_data_dir(data_dir)?;
     refuse_symlink(keys_dir)?;
-    let DataDir { authority, identity_dir: identity, raft_storage, .. } = DataDir::new(data_dir);
+    let DataDir { authority: ca_dir, identity_dir, raft_storage, .. } = DataDir::new(data_dir);
     let _lock = if raft_storage.is_dir() {
         Some(DirectoryLock::try_acquire(&raft_storage).map_err(ResetError::Running)?)
     } else {
@@ -116,7 +117,7 @@ pub fn reset(data_dir: &Path, keys_dir: &Path) -> Result<DataDirSummary, ResetEr
     // cannot be decrypted. Then delete the certificates, so that no coordinator can start from
     // those files.
     remove_keys(keys_dir).map_err(|error| ResetError::Remove(keys_dir.clone(), error))?;
-    for subdirectory in [authority, identity] {
+    for subdirectory in [ca_dir, identity_dir] {
         remove_dir_if_exists(&subdirectory)?;
         let flush_result = files::flush_directory(data_dir);
         flush_result.map_err(|error| ResetError::Remove(subdirectory, io::Error::other(error)))?;

@@ -40,9 +40,10 @@ impl Write for VecWriter<'_> {
     }
 }
 
-/// Decodes a list into a vector without unused capacity. minicbor's default decoder allocates at
-/// least four elements, while most jobs have a list of one group. So a million jobs would use more
-/// memory after a restart than before it.
+/// Decodes a list, and leaves no unused capacity in the vector if the list is short. minicbor's
+/// default decoder allocates at least four elements, while most jobs have only one group of nodes
+/// in their list. With that decoder, a million jobs would use more memory after a restart than
+/// before it.
 pub(crate) fn decode_list_with_exact_capacity<'b, C, T: Decode<'b, C>>(
     decoder: &mut Decoder<'b>,
     context: &mut C,

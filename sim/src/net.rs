@@ -12,6 +12,7 @@ pub const NORMAL_DELAY_RANGE_US: (Micros, Micros) = (200, 2 * US_PER_MS);
 #[derive(Debug)]
 pub struct Network {
     party_count: usize,
+    /// The number of coordinators.
     member_count: usize,
     machine_count: usize,
     /// The number of partitions that block each directed link: a matrix with a row for each sender.

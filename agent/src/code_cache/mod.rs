@@ -31,7 +31,7 @@ const SHARING_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// firewall between nodes, every job would otherwise wait for the connection timeout.
 const PEER_AVOIDANCE_PERIOD: Duration = Duration::from_secs(600);
 
-/// A bundle's secret name. It is random, and only has the size of a hash.
+/// A bundle's secret name: a random value of the same size as a hash.
 type SecretName = Hash;
 
 /// The cache of code bundles.

@@ -1,5 +1,6 @@
 //! Requests health checks before an assignment starts (a *preflight check*) and after it has
-//! failed, and handles faults of its GPUs.
+//! failed, and handles faults of its GPUs. Also writes to the job's log why an assignment could not
+//! start, or what it was waiting for when its prepare timeout expired.
 //!
 //! Checks are slow, so a Tokio task runs them, outside the driver's thread. Until the result of a
 //! preflight check arrives, the assignment has no shim process, only a placeholder handle that

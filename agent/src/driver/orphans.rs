@@ -25,7 +25,7 @@ pub(crate) struct Orphans {
     main_processes: Vec<MainProcess>,
     /// The uid of the job's processes, unless it is unknown or root.
     job_uid: Option<u32>,
-    /// When the first kill was attempted, by the boot clock.
+    /// When the killing began, by the boot clock.
     first_kill_at_ms: u64,
     /// When the next scan is due, by the boot clock.
     next_scan_at_ms: u64,

@@ -16,7 +16,8 @@ use yard_core::stall::StallReport;
 use yard_proto::v1;
 use yard_runtime::shutdown::CancellationToken;
 
-/// The delay before the first sample, and after a failed one.
+/// The delay before the first round of samples, and after a failed one. A successful round chooses
+/// the next delay.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Samples all running assignments repeatedly until `stop` is cancelled, and sends each round of
@@ -55,7 +56,7 @@ pub(super) async fn run(
                 sampler.latest_reports(&gpu_usage),
             )
         });
-        let (outcome, usage_reports) = match sampling_task.await {
+        let (sampling_result, usage_reports) = match sampling_task.await {
             Ok(results) => results,
             Err(error) => {
                 tracing::error!(%error, "cannot sample resource usage");
@@ -68,7 +69,7 @@ pub(super) async fn run(
             reports: usage_reports,
             sampled_wall_ms: yard_agent_sys::wall_ms(),
         });
-        for (id, chain_position, report) in outcome.stall_reports {
+        for (id, chain_position, report) in sampling_result.stall_reports {
             match report {
                 StallReport::Stalled(inactive_ms) => {
                     tracing::info!(
@@ -88,7 +89,7 @@ pub(super) async fn run(
                 return;
             }
         }
-        next_sample_delay = outcome.next_delay;
+        next_sample_delay = sampling_result.next_delay;
     }
 }
 

@@ -1,5 +1,6 @@
-//! Kills agents and shims between any two system calls of a job's start and exit. `strace` kills
-//! them right before a chosen call, and the test cases cover each call in turn.
+//! Kills agents and shims at many points of a job's start and exit. `strace` kills the process
+//! right before the nth use of a system call. Each test lists some system calls, and tries each of
+//! their uses in turn.
 
 use crate::machine::harness::{
     AgentProcess, DataDirectory, ONE_HOUR_MS, ReportLog, assignment_from_yaml, assignment_id,
@@ -85,11 +86,12 @@ fn shim_pids(agent_pid: u32) -> Vec<i32> {
         .collect()
 }
 
-/// Runs a job, and kills the process of `traced_threads` right before the `nth` use of `syscall`.
-/// Restarts the agent if it dies. Returns the exit cause, and how many times the command ran.
+/// Runs a job, and kills the process whose threads `select_threads` returns, right before the `nth`
+/// use of `syscall`. Restarts the agent if it dies. Returns the exit cause, and how many times the
+/// command ran.
 fn run_with_injected_kill(
     command: &str,
-    traced_threads: impl Fn(&AgentProcess) -> Vec<i32>,
+    select_threads: impl Fn(&AgentProcess) -> Vec<i32>,
     syscall: &str,
     nth: u32,
 ) -> (ExitCause, usize) {
@@ -111,7 +113,7 @@ fn run_with_injected_kill(
             && standby_shims.len() >= STANDBY_SHIM_COUNT
     });
     {
-        let _kill_injector = KillInjector::attach(&traced_threads(&agent), syscall, nth);
+        let _kill_injector = KillInjector::attach(&select_threads(&agent), syscall, nth);
         agent.grant_lease(ONE_HOUR_MS);
         agent.send_desired_set(&desired, &assignment_details);
         if !agent

@@ -79,8 +79,8 @@ impl Sweeper {
         }
         let coordinator = &self.coordinator;
         let sessions = &self.coordinator.sessions;
-        // Arbiters acknowledge the "terms" that the leader has sent them: the arbiter set, and the
-        // requested promises.
+        // Each arbiter acknowledges its `ArbiterTerms`, which have the arbiter set and the promises
+        // that the leader requests of it.
         for (arbiter_id, ack) in sessions.arbiters.take_acks() {
             self.detector.on_arbiter_terms_ack(arbiter_id, ack);
         }

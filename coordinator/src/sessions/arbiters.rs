@@ -3,7 +3,8 @@
 //! An arbiter *vouches* for a node without a lease by answering that it has no lease either, so
 //! that the node's ranks may keep running. The detector asks arbiters to promise never to vouch for
 //! certain leases again. The streams send these requests in each node's [`ArbiterTerms`] (*terms*
-//! as in a contract, not Raft terms), and collect a [`ArbiterTermsAck`] once the node has persisted them.
+//! as in a contract, not Raft terms), and collect an [`ArbiterTermsAck`] once the node has
+//! persisted them.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -76,8 +77,7 @@ pub(super) struct SentTerms(Option<(TermsSummary, Instant)>);
 #[derive(PartialEq, Eq)]
 struct TermsSummary {
     arbiter_set: ArbiterSetId,
-    /// The pool's fence time in a cluster with several coordinators, and in one with a single
-    /// coordinator.
+    /// The pool's fence time with several voting coordinators, and with a single one.
     fence_times_ms: [u64; 2],
     requested_promises: Vec<NodeLease>,
 }
@@ -94,8 +94,8 @@ impl SentTerms {
         let node = state.nodes.get(node_id).filter(|_| state.feature_level >= feature::RECOVERY)?;
         let requested_promises =
             exchange.lock().requested_promises.get(&node_id).cloned().unwrap_or_default();
-        let fence_times_ms = [false, true]
-            .map(|is_single_coordinator| state.fence_ms(node.pool, is_single_coordinator));
+        let fence_times_ms =
+            [false, true].map(|has_single_voter| state.fence_ms(node.pool, has_single_voter));
         let summary = TermsSummary {
             arbiter_set: state.arbiter_set_id(),
             fence_times_ms,

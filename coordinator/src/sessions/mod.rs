@@ -47,8 +47,8 @@ pub(crate) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>>
 #[derive(Default)]
 pub(crate) struct Sessions {
     registry: Arc<Mutex<StreamRegistry>>,
-    /// Caches parts of the per-assignment data, such as launch specs, that was sent to agents
-    /// recently.
+    /// Caches the parsed job specs and gang layouts from which the launch specs and other details
+    /// of assignments are built.
     assignment_details: DetailCache,
     /// The directories that nodes export to each other.
     pub(crate) file_servers: FileServerExports,

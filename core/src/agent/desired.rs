@@ -66,7 +66,8 @@ pub struct DesiredSet {
 /// 57, and as `57/1` for the second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct AssignmentId {
-    /// The allocation that it belongs to. The id is never reused, even after a restore.
+    /// The allocation that the assignment belongs to. Allocation ids are never reused, even after a
+    /// restore.
     #[n(0)]
     pub allocation: AllocationId,
     /// The index of the group in the job.
@@ -112,8 +113,8 @@ pub struct DesiredAssignment {
     /// enforce it.
     #[n(6)]
     pub time_limit_ms: Option<u64>,
-    /// How much the lease duration that the job requests (`isolation.lease`) exceeds the node's;
-    /// `None` if it does not.
+    /// The job's lease duration (`isolation.lease`) minus the node's; `None` if the job's is not
+    /// longer.
     #[n(7)]
     pub lease_excess_ms: Option<u64>,
     /// Set during a stop to request a checkpoint from the ranks. The stop signal is then delayed
@@ -126,8 +127,8 @@ pub struct DesiredAssignment {
     pub permit: Option<Box<Permit>>,
 }
 
-/// How long an attempt keeps running while its node is partitioned. The agent's lease holder, which
-/// renews the node's lease, computes the deadlines; see [`LeaseDeadlines`](super::LeaseDeadlines).
+/// How long an attempt keeps running while its node is partitioned. The agent computes the
+/// deadlines when it renews the node's lease; see [`LeaseDeadlines`](super::LeaseDeadlines).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Isolation {
@@ -137,7 +138,7 @@ pub enum Isolation {
     /// Beyond the lease, so that an outage of the whole control plane affects no job.
     #[n(1)]
     Fenced,
-    /// For hours. This class is meant for jobs that cannot be restarted elsewhere.
+    /// For hours. This is meant for jobs that cannot be restarted elsewhere.
     #[n(2)]
     Tolerant,
 }

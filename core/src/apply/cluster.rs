@@ -50,8 +50,8 @@ impl State {
                 self.begin_incarnation(context, *incarnation, *backup_age_ms)
             }
             ClusterCommand::RaiseFeatureLevel(raise) => self.raise_feature_level(context, raise),
-            ClusterCommand::SetVoters { voters, new_voters: next_voters } => {
-                self.set_membership(context, voters, next_voters.as_ref())
+            ClusterCommand::SetVoters { voters, new_voters } => {
+                self.set_membership(context, voters, new_voters.as_ref())
             }
             ClusterCommand::PromoteToVoter(member) => {
                 self.request_voter_promotion(context, *member)
@@ -68,10 +68,11 @@ impl State {
         }
     }
 
-    /// Replaces the current arbiter set, which becomes the previous one. `persisted_set_number` is
-    /// the sequence number of the set that all nodes have persisted, and must be that of the
-    /// current set. This keeps a proposal from applying twice: after two rotations, nodes that
-    /// missed the first would rely on a set that the cluster has forgotten.
+    /// Replaces the current arbiter set (the nodes that serve as arbiters), which becomes the
+    /// previous one. `persisted_set_number` is the sequence number of the set that all nodes have
+    /// persisted, and must be that of the current set. This keeps a proposal from applying twice:
+    /// after two rotations, nodes that missed the first would rely on a set that the cluster has
+    /// forgotten.
     fn rotate_arbiters(
         &mut self,
         context: &mut Context,
@@ -172,8 +173,9 @@ impl State {
             .saturating_add(backup_age_s.saturating_mul(RESTORE_SKIPPED_JOBS_PER_S));
         let next_job_id =
             self.jobs.next_id().0.saturating_add(skipped_job_count).min(JOB_ID_SKIP_MAX);
-        // Round up, so that the first job id of a new incarnation is a round number, and no two
-        // incarnations share one. `RESTORE_SKIPPED_JOBS_PER_S` also serves as the rounding unit.
+        // Round up, so that a new incarnation's job ids are easy to recognize: they begin at a
+        // round number that differs from that of every earlier incarnation.
+        // `RESTORE_SKIPPED_JOBS_PER_S` also serves as the rounding unit.
         self.jobs.skip_to(JobId(next_job_id.next_multiple_of(RESTORE_SKIPPED_JOBS_PER_S)));
         let skipped_id_count = RESTORE_SKIPPED_IDS_MIN
             .saturating_add(backup_age_s.saturating_mul(RESTORE_SKIPPED_IDS_PER_S));
@@ -244,20 +246,20 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Records the Raft membership. During a joint-consensus change, `voters` are the old voters
-    /// and `next_voters` the new ones.
+    /// Records the Raft membership. During a joint-consensus change, `voters` are the old voters;
+    /// at other times, `new_voters` is `None`.
     fn set_membership(
         &mut self,
         context: &mut Context,
         voters: &BTreeSet<MemberId>,
-        next_voters: Option<&BTreeSet<MemberId>>,
+        new_voters: Option<&BTreeSet<MemberId>>,
     ) -> Result<Reply, Rejection> {
         check_range("voters", voters.len(), 1, VOTERS_MAX)?;
-        // Rejections call `next_voters` "joint".
-        check_range("joint", next_voters.map_or(1, BTreeSet::len), 1, VOTERS_MAX)?;
+        // "joint" is the name of `new_voters` in rejections.
+        check_range("joint", new_voters.map_or(1, BTreeSet::len), 1, VOTERS_MAX)?;
         let id = MembershipId(context.log_index);
         self.membership =
-            Membership { id, voters: voters.clone(), new_voters: next_voters.cloned() };
+            Membership { id, voters: voters.clone(), new_voters: new_voters.cloned() };
         self.last_member_id = self.last_member_id.max(self.highest_voter_id());
         context.emit_changed(Object::Cluster);
         Ok(Reply::Done)

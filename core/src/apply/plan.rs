@@ -59,8 +59,10 @@ impl State {
                 self.begin_stop(context, stop.allocation, stop.cause);
             }
         }
-        let decisions = plan.policy_decisions.as_deref();
-        for (job, shape_index) in decisions.iter().flat_map(|decisions| &decisions.alternatives) {
+        let policy_decisions = plan.policy_decisions.as_deref();
+        for (job, shape_index) in
+            policy_decisions.iter().flat_map(|decisions| &decisions.alternatives)
+        {
             self.switch_shape(*job, *shape_index);
         }
         // Check preemptions before placing anything: this plan's placements may use up the
@@ -75,7 +77,7 @@ impl State {
             .iter()
             .map(|placement| self.apply_placement(context, placement))
             .collect();
-        for job in decisions.iter().flat_map(|decisions| &decisions.promoted_jobs) {
+        for job in policy_decisions.iter().flat_map(|decisions| &decisions.promoted_jobs) {
             let mut results = plan.placements.iter().zip(&placement_results);
             if results.any(|(placement, result)| placement.job == *job && result.is_ok()) {
                 self.record_aging_promotion(*job);
@@ -120,8 +122,9 @@ impl State {
         let prepare_timeout_ms =
             job.compiled.prepare_timeout_ms.saturating_add(READY_TIMEOUT_SLACK_MS);
         let pool = self.nodes[validated_placement.assignments[0].node].pool;
-        // A job may write to its pool's volumes without requesting them. For other pools, `None`
-        // leaves it to the job's spec whether results are saved.
+        // A job's *results* are its outputs and its writes to remote volumes. It may write to its
+        // pool's volumes without requesting them, so results are always saved in a pool that has
+        // writable ones. In other pools, `None` leaves the decision to the job's spec.
         let saves_results_override = self.pools[pool].has_writable_volumes().then_some(true);
         // An attempt that saves results must not end before they are saved, which the node confirms
         // by reporting the assignment as reaped.
@@ -264,8 +267,9 @@ impl State {
         let mut amounts = yard_common::Amounts::ZERO;
         for assignment in assignments {
             let sum = amounts.checked_add(&assignment.amounts);
-            // A sum that overflows is rejected as if a node had too few CPUs even when empty
-            // (`CpusEver`). The word "amounts" takes the place of that node's name.
+            // An overflowing sum is rejected with `CpusEver`, which means that a node has too few
+            // CPUs even when it is empty. The rejection shows "amounts" in place of the node's
+            // name.
             amounts = sum.ok_or_else(|| unfit_rejection("amounts", Unfit::CpusEver))?;
         }
         let quota_usage = QuotaUsage {

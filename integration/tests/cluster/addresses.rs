@@ -79,8 +79,8 @@ fn coordinators_find_each_other_after_all_addresses_change() {
         set_config_value(cluster, &coordinator_process_name(id), "listen", &format!("{address:?}"));
     }
     // Only one coordinator is given the new addresses, and it sends them to the others. Invalid
-    // arguments are rejected. A valid but wrong address is accepted, and the last run must override
-    // it.
+    // arguments are rejected. A well-formed but wrong address is accepted, and repeating the
+    // command with the right one must override it.
     address_command(&["4=127.0.0.1:1"])
         .run_expecting(1)
         .assert_stderr_has(&["there is no coordinator 4; the coordinators are 1 at"]);

@@ -52,10 +52,10 @@ impl ReplicatedCluster {
 
 /// Returns the name that `yard dev` gives to a coordinator's process. It assumes that the
 /// coordinators joined in the order of those names.
-pub(crate) fn coordinator_process_name(member: u64) -> String {
-    match member {
+pub(crate) fn coordinator_process_name(id: u64) -> String {
+    match id {
         1 => COORDINATOR.into(),
-        member => format!("{COORDINATOR}-{member}"),
+        id => format!("{COORDINATOR}-{id}"),
     }
 }
 

@@ -195,7 +195,7 @@ impl SmallDiskCluster {
 impl Drop for SmallDiskCluster {
     fn drop(&mut self) {
         self.kill_agent();
-        run_and_check_success(&["umount", "-l", &self.mount_point().display().to_string()]);
+        let _ = run_and_check_success(&["umount", "-l", &self.mount_point().display().to_string()]);
     }
 }
 

@@ -104,11 +104,11 @@ fn a_promoted_trial_repeats_no_step() {
     );
     assert_eq!(cluster.json(&["show", &job])["attempt"], 2);
     // With `notice: 0s`, a trial gets no time to save a checkpoint before it is paused.
-    let checkpoint_without_request = "checkpoint: {dir: saved, notice: 0s}";
+    let checkpoint_without_lead_time = "checkpoint: {dir: saved, notice: 0s}";
     let job = submit_search(
         &cluster,
         &format!("x: 1..2, max_running: 1, {EARLY_STOP_WITH_PAUSE_FIELD}"),
-        checkpoint_without_request,
+        checkpoint_without_lead_time,
         "yard report loss=$X --step 2",
     );
     cluster

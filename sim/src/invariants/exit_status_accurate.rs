@@ -39,6 +39,7 @@ impl Invariant for ExitStatusAccurate {
                 let is_truthful = match cause {
                     ExitCause::Exited(0) => {
                         let successes: Vec<_> = executions.filter(matches_cause).collect();
+                        // There is one execution for each node that ran ranks.
                         let node_count_min = compiled.running_nodes_min();
                         let required_count = if compiled.success_rule == SuccessRule::FirstRank {
                             1

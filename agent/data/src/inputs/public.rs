@@ -44,8 +44,8 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Copies an input of a public volume if the job asks for caching, and adds the input's line to the
-/// response.
+/// Adds the input's line to the response. First copies the input, if it is on a public volume and
+/// the job asks for caching.
 fn copy_and_respond(
     request: &InputsRequest,
     input: &Input,
@@ -95,8 +95,9 @@ fn copy_from_volume(
     Ok((key, locked_entry))
 }
 
-/// Chroots this thread into the volume, and switches it to the unprivileged user `PUBLIC_CACHE_OWNER_ID`.
-/// The thread's working directory becomes the cache, which is outside the new root.
+/// Chroots this thread into the volume, and switches it to the unprivileged user
+/// `PUBLIC_CACHE_OWNER_ID`. The thread's working directory becomes the cache, which is outside the
+/// new root.
 fn enter_volume(
     volume_directory: &Path,
     cache_directory: &Path,

@@ -49,8 +49,7 @@ pub(super) struct LogPipes {
     watches: Vec<i32>,
     /// Records the order in which the streams were written.
     order_recorder: Option<WriteOrderRecorder>,
-    /// The directory of the logs. When the first byte arrives, it is moved into the newly created
-    /// `order_recorder`.
+    /// The directory of the logs. Taken to create `order_recorder` when the first byte arrives.
     log_directory: Option<PathBuf>,
     /// The write ends of the most recently started process's pipes; see [`LogPipes::keep_open`].
     write_ends: Option<[OwnedFd; 2]>,
@@ -254,12 +253,12 @@ impl LogPipes {
         let mut write_order = Vec::new();
         self.read_write_order(&mut write_order);
         self.read_pipes();
-        let active_pipe_count =
+        let pipes_with_data_count =
             self.pipes.iter().filter(|pipe| !pipe.buffered_bytes.is_empty()).count();
-        if active_pipe_count > 0 && self.order_recorder.is_none() {
+        if pipes_with_data_count > 0 && self.order_recorder.is_none() {
             self.order_recorder = self.log_directory.take().map(WriteOrderRecorder::new);
         }
-        if active_pipe_count > 1 {
+        if pipes_with_data_count > 1 {
             // Also collect the writes that happened during the read.
             self.read_write_order(&mut write_order);
             for (index, watch) in write_order.iter().enumerate() {
@@ -278,7 +277,7 @@ impl LogPipes {
         if let Some(order_recorder) = &mut self.order_recorder {
             order_recorder.flush();
         }
-        active_pipe_count > 0
+        pipes_with_data_count > 0
     }
 
     /// Copies all remaining data from the pipes to the logs.

@@ -58,8 +58,9 @@ pub(super) async fn handle_remove(
     Ok(replies.send(Reply::OutputRemoved(RemoveOutputsResponse {})).await?)
 }
 
-/// Lists the files that an attempt or a job has left on this node, both its declared outputs and
-/// any others, and until when they are kept.
+/// Lists the declared outputs and undeclared files that an attempt has left on this node, with
+/// their sizes, and until when they are kept. With `warnings_only`, covers all finished attempts of
+/// the job, but lists only the entries that need a warning.
 pub(super) async fn handle_list_sizes(
     session: &Arc<SessionState>,
     request: OutputSizesRequest,

@@ -1,4 +1,4 @@
-//! `yard queue` and `yard workspace`: list, create, change and remove queues and workspaces.
+//! `yard queue` and `yard workspace`: list, show, create, change and remove queues and workspaces.
 
 use super::quotas;
 use crate::args::{QueueArgs, QueueCommand, QuotaArgs, WorkspaceCommand};

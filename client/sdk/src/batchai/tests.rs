@@ -1,4 +1,4 @@
-//! Tests of the translation of Batch AI job and cluster files.
+//! Tests of `yard import batchai`, which translates the job and cluster files of Azure Batch AI.
 
 use super::*;
 
@@ -14,7 +14,8 @@ fn python_job(toolkit: &str, mut settings: Value) -> Value {
 
 /// The job fields that result from importing `job` with a cluster of this VM size.
 fn import_job_fields(job: Value, vm_size: &str) -> Value {
-    import(job, Some(json!({"vmSize": vm_size})), PROVIDER).unwrap().to_output_item().to_json()["job"].take()
+    let imported = import(job, Some(json!({"vmSize": vm_size})), PROVIDER).unwrap();
+    imported.to_output_item().to_json()["job"].take()
 }
 
 #[test]
@@ -73,8 +74,11 @@ fn every_setting_is_translated_or_noted_and_no_secret_is_printed() {
     }});
     let cluster =
         json!({"vmSize": "Standard_D2", "userAccountSettings": {"adminUserPassword": "HIDDEN"}});
-    let file = import(job, Some(cluster), PROVIDER).unwrap().job_file();
-    assert!(!file.contains("HIDDEN") && !JobSpec::from_yaml(&file).unwrap().hold, "{file}");
+    let job_file = import(job, Some(cluster), PROVIDER).unwrap().job_file();
+    assert!(
+        !job_file.contains("HIDDEN") && !JobSpec::from_yaml(&job_file).unwrap().hold,
+        "{job_file}"
+    );
     for expected_text in [
         "mount create lab-files-code azure-files lab/code --secret lab-key",
         "secret set api-key",
@@ -85,7 +89,7 @@ fn every_setting_is_translated_or_noted_and_no_secret_is_printed() {
         "r.example/x",
         "16GiB",
     ] {
-        assert!(file.contains(expected_text), "{expected_text}: {file}");
+        assert!(job_file.contains(expected_text), "{expected_text}: {job_file}");
     }
 }
 

@@ -99,7 +99,8 @@ impl HashCache {
     }
 }
 
-/// Replaces a file in the cache directory atomically. On an error, the file is left unchanged.
+/// Replaces a file atomically, and creates its directory if necessary. Errors are ignored, and
+/// leave the file unchanged.
 pub(super) fn replace_file(path: &Path, bytes: &[u8]) {
     let temporary_path = path.with_extension(format!("{}", std::process::id()));
     let create_result = path.parent().map_or(Ok(()), std::fs::create_dir_all);

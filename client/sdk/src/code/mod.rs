@@ -1,4 +1,4 @@
-//! Uploads the code of a job. A [`Notice`] here is a message for the user.
+//! Uploads the code of a job.
 //!
 //! - `select` chooses the files, using `ignore_file` and `git`.
 //! - `scan` builds their manifest, with hashes from `hash_cache`; `credentials` finds secrets.

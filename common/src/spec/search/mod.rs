@@ -1,8 +1,9 @@
 //! The `search` field: a hyperparameter search.
 //!
-//! The types are declared with `record!` and `keyword_enum!` from `declare.rs`. After a struct's name,
-//! `manual` means that the type implements `SpecValue` itself, and `check f` makes `f` validate its
-//! fields together. `Count<MIN, MAX>` is an integer in that range, and `Count::SMALLEST` is `MIN`.
+//! The types are declared with the macros `record!` and `keyword_enum!` from `declare.rs`. In the
+//! declaration of `Search`, `manual` means that the type implements `SpecValue` itself, and `check`
+//! names the function that validates its fields together. `Count<MIN, MAX>` is an integer in that
+//! range, and `Count::SMALLEST` is `MIN`.
 
 mod space;
 

@@ -1,8 +1,8 @@
 //! Finds and reads copies of job outputs. Each copy is one bundle, which shares no data with other
 //! bundles. A copy is identified by its *label*: job, task, attempt, node and output name.
 //!
-//! An *evacuated* copy comes from a node that is deleted or about to be. Its `pin` protects it from
-//! eviction, and holds its version and expiry.
+//! An *evacuated* copy comes from a node that is deleted or about to be. Its
+//! [`EvacuationRetention`] protects it from eviction, and holds its version and expiry.
 
 use super::bundle_file::BundleFile;
 use super::format::{ByteRange, DATA_OFFSET};
@@ -145,10 +145,10 @@ impl BundleStore {
     ) -> Result<bool, BundleError> {
         self.on_blocking_thread(move |store| {
             store.with_index(|index, directory| {
-                let pin = index
+                let retention = index
                     .find_intact_copy(&label)
                     .and_then(|(bundle, _)| bundle.evacuation_retention());
-                if pin.is_some_and(|pin| pin.version == version) {
+                if retention.is_some_and(|retention| retention.version == version) {
                     return Ok(true);
                 }
                 index.remove_expired(store.env.wall_ms());
@@ -186,8 +186,8 @@ impl BundleStore {
         .await
     }
 
-    /// Returns an intact copy's owner, its `pin` if it is evacuated, and the wall-clock time at
-    /// which it was first stored. A copy's `used_at_ms` is that time.
+    /// Returns an intact copy's owner, its retention if it is evacuated, and the wall-clock time at
+    /// which it was first stored.
     pub async fn describe_copy(
         &self,
         label: CopyLabel,
@@ -195,6 +195,8 @@ impl BundleStore {
         self.on_blocking_thread(move |store| {
             Ok(store.with_index(|index, _| {
                 let (bundle, copy) = index.find_intact_copy(&label)?;
+                // For a copy, the bundle's time of last use is the time at which it was first
+                // stored.
                 Some((bundle.owner, copy.retention.clone(), bundle.used_at_ms))
             })?)
         })
@@ -227,12 +229,16 @@ impl BundleStore {
             for (bundle, copy) in
                 index.copies_from(after_label.map_or(Bound::Unbounded, Bound::Excluded))
             {
-                let Some(pin) = copy.retention.clone().filter(|_| !copy.is_damaged) else {
+                let Some(retention) = copy.retention.clone().filter(|_| !copy.is_damaged) else {
                     continue;
                 };
                 let other_fields_bytes_max = 256;
-                page_bytes += other_fields_bytes_max + pin.output_listing.len();
-                page.push(EvacuatedCopy { label: copy.label.clone(), owner: bundle.owner, pin });
+                page_bytes += other_fields_bytes_max + retention.output_listing.len();
+                page.push(EvacuatedCopy {
+                    label: copy.label.clone(),
+                    owner: bundle.owner,
+                    pin: retention,
+                });
                 if page_bytes >= EVACUATED_PAGE_BYTES {
                     break;
                 }
@@ -262,11 +268,11 @@ impl BundleStore {
             let copies = index.copies_from(Bound::Included(first_label)).map(|(_, copy)| copy);
             let copies = copies.take_while(|copy| is_requested(&copy.label));
             let node_copies = copies.filter(|copy| copy.label.node == label.node);
-            let pins = node_copies.filter_map(|copy| {
-                copy.retention.as_ref().filter(|pin| !pin.output_listing.is_empty())
+            let retentions = node_copies.filter_map(|copy| {
+                copy.retention.as_ref().filter(|retention| !retention.output_listing.is_empty())
             });
-            let mut listings =
-                pins.filter_map(|pin| OutputListing::decode(&pin.output_listing[..]).ok());
+            let mut listings = retentions
+                .filter_map(|retention| OutputListing::decode(&retention.output_listing[..]).ok());
             if is_whole_job { collect_warnings(listings) } else { listings.next() }
         };
         self.on_blocking_thread(move |store| Ok(store.with_index(|index, _| find_listing(index))?))
@@ -374,7 +380,8 @@ impl BundleStore {
 }
 
 fn inventory_entry(bundle: &Bundle, copy: &CopyInfo) -> StoredCopy {
-    let evacuated_expires_wall_ms = copy.retention.as_ref().map(|pin| pin.expires_wall_ms);
+    let evacuated_expires_wall_ms =
+        copy.retention.as_ref().map(|retention| retention.expires_wall_ms);
     StoredCopy {
         label: copy.label.clone(),
         owner: bundle.owner,
@@ -388,7 +395,7 @@ fn inventory_entry(bundle: &Bundle, copy: &CopyInfo) -> StoredCopy {
 }
 
 /// Collects the rows that need a warning: undeclared files, and outputs that are empty or have a
-/// note. Returns `None` if there is no listing.
+/// collection error. Returns `None` if there is no listing.
 fn collect_warnings(listings: impl Iterator<Item = OutputListing>) -> Option<OutputListing> {
     let mut warnings: Option<OutputListing> = None;
     for OutputListing { outputs, undeclared, .. } in listings {

@@ -155,8 +155,7 @@ impl Api {
         let (_, job) = view.job(request.job_id)?;
         let all_tasks = job.tasks.range();
         let selected_tasks = task_positions(job, request.tasks.as_ref())?.unwrap_or(all_tasks);
-        // Despite the name `after_number`, this page key is inclusive: it is the position of the
-        // page's first task.
+        // This call's page key is inclusive: it is the position of the page's first task.
         let page_start = page::after_number::<u32>(request.page.as_ref())?.unwrap_or(0);
         let first = selected_tasks.first.max(page_start).max(all_tasks.first);
         let end = selected_tasks.end().min(all_tasks.end());
@@ -424,7 +423,9 @@ struct JobFilter {
     states: Vec<JobState>,
     /// Jobs that finished before this cluster time are excluded.
     ended_since_cluster_ms: Option<u64>,
+    /// Jobs that finished before this wall-clock time are excluded.
     ended_since_wall_ms: u64,
+    /// If set, only jobs that finished before this wall-clock time match.
     ended_until_wall_ms: Option<u64>,
     labels: Vec<String>,
     /// Text that the name of the job or of its experiment must contain, ignoring ASCII case.
@@ -523,7 +524,8 @@ pub(crate) fn job_labels(job: &Job) -> Vec<String> {
     labels.iter().map(|(key, value)| format!("{key}={value}")).collect()
 }
 
-/// The parts of a job's details that depend on neither the caller nor the time.
+/// A job's details as of the state's own time, for no particular caller: nothing in the spec is
+/// hidden, and the pending reason and the drains of its nodes are omitted.
 pub(crate) fn job_details(state: &State, id: JobId, job: &Job) -> v1::GetJobResponse {
     v1::GetJobResponse {
         job: Some(yard_convert::job_to_proto(state, id, job)),

@@ -1,4 +1,5 @@
-//! The warning of `yard suspend` for a job whose checkpoint is on the disk of a pool's VM.
+//! The warning of `yard suspend` for a job whose checkpoint is on the local disk of a VM in a
+//! managed pool.
 
 use super::submit::vm_paths::is_on_vm_disk;
 use yard_common::id::JobId;
@@ -11,7 +12,7 @@ use yard_proto::v1::Warning;
 pub(super) fn local_checkpoint_warning(state: &State, id: JobId) -> Option<Warning> {
     let job = state.jobs.get(id)?;
     let spec = JobSpec::from_json(&job.spec).ok()?;
-    let directory = spec.checkpoint.as_ref()?.dir.as_str();
+    let configured_dir = spec.checkpoint.as_ref()?.dir.as_str();
     let checkpoints = job.checkpoints.iter().flat_map(|by_task| by_task.iter());
     let mut reported_checkpoints = checkpoints
         .filter_map(|(_, checkpoint)| Some((checkpoint.node?, &*checkpoint.uri)))
@@ -21,10 +22,10 @@ pub(super) fn local_checkpoint_warning(state: &State, id: JobId) -> Option<Warni
     // A job that has reported a checkpoint resumes from that one, so `checkpoint.dir` then does not
     // matter.
     let has_reported_checkpoint = reported_checkpoints.peek().is_some();
-    let checkpoint_dirs = assignments
+    let configured_locations = assignments
         .filter(|_| !has_reported_checkpoint)
-        .map(|assignment| (assignment.node, directory));
-    reported_checkpoints.chain(checkpoint_dirs).find_map(|(node, path)| {
+        .map(|assignment| (assignment.node, configured_dir));
+    reported_checkpoints.chain(configured_locations).find_map(|(node, path)| {
         let node = state.nodes.get(node)?;
         let machine_name = &state.machine_of(node)?.name;
         let is_mounted = spec.mounts.iter().any(|mount| mount.covers(path));

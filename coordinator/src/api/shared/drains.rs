@@ -1,4 +1,5 @@
-//! Describes the drains and notices of nodes, for `yard node show`, `yard show` and `yard why`.
+//! Describes the drains of nodes, and the notices from their clouds. The text is printed by `yard
+//! node show`, `yard show` and `yard why`.
 
 use super::read::View;
 use crate::api::Api;
@@ -15,7 +16,8 @@ use yard_proto::v1;
 
 impl Api {
     /// Describes the drains and notices that affect a task: those of the nodes on which the task
-    /// runs, of the nodes that it had to leave, and of the nodes that it waits for.
+    /// runs, of the nodes that it had to leave, and of the nodes that it waits for. If undraining a
+    /// node would help, the last line says how.
     pub(crate) fn describe_task_drains(
         &self,
         view: &View,
@@ -82,7 +84,8 @@ fn allocation_nodes(
         .flat_map(|allocation| allocation.assignments.iter().map(|assignment| assignment.node))
 }
 
-/// Describes the drains and notices of these nodes, in the given order.
+/// Describes the drains and notices of these nodes, in the given order. Beyond
+/// [`DESCRIBED_DRAINS_MAX`] affected nodes, the rest are only counted.
 pub(crate) fn describe_for_nodes(
     view: &View,
     nodes: impl IntoIterator<Item = NodeId>,

@@ -23,12 +23,13 @@ pub(super) fn add_pool_waits(
         return;
     }
     let job = &view.jobs[job_id];
-    let can_provide_result =
+    let pool_check_result =
         check_pools_can_provide(view, &job.compiled.shape, &view.queues[job.queue].settings.pools);
     let mut pool_waits = forecast(view, now_ms).waits(view, job_id);
     if pool_waits.is_empty() && *outlook == Outlook::Waits(PendingReason::Unsatisfiable) {
-        pool_waits = can_provide_result.clone().err().unwrap_or_default();
+        pool_waits = pool_check_result.clone().err().unwrap_or_default();
     }
+    // Permanent causes are reported only if no pool has a temporary one.
     if pool_waits.iter().any(|wait| !wait.cause.is_permanent()) {
         pool_waits.retain(|wait| !wait.cause.is_permanent());
     }
@@ -47,7 +48,7 @@ pub(super) fn add_pool_waits(
         let Constraint::TooFewNodes(groups) = constraint else { return false };
         groups.iter().any(|group| {
             group.total_node_count == 0
-                || can_provide_result.is_ok() && group.capable_node_count < group.needed_node_count
+                || pool_check_result.is_ok() && group.capable_node_count < group.needed_node_count
         })
     };
     constraints.retain(|constraint| !is_misleading(constraint));

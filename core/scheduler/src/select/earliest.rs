@@ -1,8 +1,9 @@
 //! Where and when a task will fit first, given time limits and the holds ahead of it.
 //!
 //! An *option* is a pool, zone and GPU model that a gang could use. A node *kind* is a set of nodes
-//! with the same pool, zone and GPUs. A *reservation*, unlike a hold, sets nodes aside for one
-//! workspace during a fixed time window.
+//! with the same pool, zone and GPUs. A *topology domain* is a set of nodes, such as a rack, within
+//! which a gang must stay. A *reservation*, unlike a hold, sets nodes aside for one workspace
+//! during a fixed time window. A [`Moment`] is an expected time, which may be unknown.
 
 use crate::candidates::MinimumFree;
 use crate::gpus::NodeAvailability;

@@ -56,7 +56,8 @@ impl Step {
         // `submit_command` selects the node count by `size_choice % 7`; 3 to 6 select gangs.
         let size_choice = &mut self.choices[0];
         let gang_remainder = 3 + *size_choice % 4;
-        // This varies only the other options. Dividing by 8 prevents an overflow.
+        // The multiple of 7 selects the submission's other options. Dividing by 8 keeps the sum
+        // from overflowing.
         let multiple_of_7 = *size_choice / 8 / 7 * 7;
         *size_choice = multiple_of_7 + gang_remainder;
         Step { kind, ..self }
@@ -189,7 +190,7 @@ fn command_for(step: Step, script: &ScriptRunner) -> Option<String> {
 /// A command that causes or advances a repair.
 fn repair_command(step: Step, state: &State) -> Option<String> {
     let Step { kind, choices: [choice, other_choice, _] } = step;
-    // This leaves out single-node tasks that can run in a chain.
+    // Only allocations of jobs that cannot run their tasks in a chain count as gangs here.
     let gangs = state
         .allocations
         .iter()
@@ -404,6 +405,8 @@ impl ReasonOracle<'_> {
             let (placed_repairs, other_placements): (Vec<_>, Vec<_>) = placements
                 .map(|placement| placement.tasks[0].first)
                 .partition(|index| repairs.contains(index));
+            // A repair comes after the placed repairs with lower indexes. Any other task comes
+            // after all repairs, placed or not, and after the job's other placements.
             let gangs_ahead_count = if repairs.contains(&task) {
                 placed_repairs.iter().filter(|index| **index < task).count()
             } else {

@@ -5,7 +5,7 @@ use crate::world::gate::Gate;
 use crate::world::{Cluster, await_true};
 use std::os::unix::fs::MetadataExt;
 
-/// The value of `logs.max_per_rank` in the test.
+/// The value of `logs.max_per_rank` for the job with an oversized log.
 const LOG_BYTES_MAX: u64 = 1 << 20;
 
 #[test]

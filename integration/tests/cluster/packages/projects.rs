@@ -198,7 +198,7 @@ fn submit_warns_if_no_node_has_the_needed_installer_as_root() {
     }
 }
 
-/// A package index without TLS, in the network of [`MultiHostCluster`]. It stops when it is dropped.
+/// A package index without TLS, in the network of [`MultiHostCluster`]. Dropping it stops it.
 struct PackageIndex {
     server: Child,
 }

@@ -7,10 +7,10 @@ use crate::bundles::format::{self, DATA_OFFSET};
 
 /// The id of the job whose output is copied.
 const JOB: u64 = 1;
-// An output store's limit on the size of evacuated copies.
+// Values for the last argument of `open_output_store`: the space for evacuated copies.
 const NO_EVACUATION_SPACE: u64 = 0;
 const EVACUATION_SPACE_BYTES: u64 = 1 << 20;
-// The last argument of `store_copy`: an evacuated copy has an expiry time.
+// Values for the last argument of `store_copy`: only an evacuated copy is given an expiry time.
 const ORDINARY_COPY: Option<u64> = None;
 const EVACUATED_COPY: Option<u64> = Some(u64::MAX);
 
@@ -256,7 +256,7 @@ async fn submission_verifies_a_large_bundle_again_only_if_its_file_has_changed()
         let path = directory.path().join("packs");
         let store =
             BundleStore::new(path.clone(), Arc::new(crate::env::SystemEnv), CODE_STORE_SETTINGS);
-        change_settings(&store, |limits| limits.free_bytes_min = 0);
+        change_settings(&store, |settings| settings.free_bytes_min = 0);
         let (tree, _) = upload_texts(&store, &[&text]).await.unwrap();
         assert!(store.verify_tree_unless_recent(tree).await.unwrap());
         let file = std::fs::File::options().write(true).open(path.join("code-1.pack")).unwrap();
