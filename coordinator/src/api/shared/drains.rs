@@ -1,5 +1,5 @@
-//! Describes the drains of nodes, and the notices from their clouds. The text is printed by `yard
-//! node show`, `yard show` and `yard why`.
+//! Describes the drains of nodes, and the notices from their clouds, for `yard node show`,
+//! `yard show` and `yard why`.
 
 use super::read::View;
 use crate::api::Api;
