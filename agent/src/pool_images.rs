@@ -115,8 +115,8 @@ impl PoolImagePreloader {
         };
         let credentials = shared_credentials(&self.images, &self.cluster, registry_image).await?;
         match images::check_registry_has_image(&self.images, registry_image, credentials).await {
-            // The node's shared credentials were refused, but the workspaces that use the pool may
-            // have access through their own credential helpers.
+            // The credentials that all workspaces share were refused, but the workspaces that use
+            // the pool may have access through their own credential helpers.
             Err(ImageFailure { blame: Blame::Credentials, .. })
                 if self.images.settings.has_helper(registry_image) =>
             {

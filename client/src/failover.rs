@@ -1,5 +1,5 @@
-//! Chooses the coordinator for the next try of a call, from the known addresses, leader hints and
-//! failures. This module does no I/O.
+//! Chooses the coordinator for the next try of a call, from the known addresses, failures and
+//! *leader hints*: responses in which a coordinator names the leader. This module does no I/O.
 
 use std::collections::BTreeMap;
 use yard_common::limits::VOTERS_MAX;
@@ -60,8 +60,8 @@ impl AddressRotation {
         self.addresses = merged_addresses;
     }
 
-    /// Makes the leader's `address` the current one. An unknown address is added; if the list is
-    /// full, it is ignored.
+    /// Makes the leader's `address` the current one. An unknown address is added, or ignored if the
+    /// rotation is full.
     pub(crate) fn prefer(&mut self, address: &str) {
         match self.addresses.iter().position(|known_address| known_address == address) {
             Some(index) => self.current_index = index,

@@ -23,8 +23,8 @@ pub(crate) struct ReopenPacer {
 }
 
 impl ReopenPacer {
-    pub(crate) fn new(on_wait: fn(&str)) -> ReopenPacer {
-        ReopenPacer { on_repeated_failure: on_wait, consecutive_failures: 0, reopen_at: None }
+    pub(crate) fn new(on_repeated_failure: fn(&str)) -> ReopenPacer {
+        ReopenPacer { on_repeated_failure, consecutive_failures: 0, reopen_at: None }
     }
 
     /// Records that the stream has delivered data.

@@ -13,7 +13,7 @@ pub const DOCKER_HUB: &str = "docker.io";
 /// The reference that makes a job run without an image, even if its pool has a default image.
 pub const NO_IMAGE: &str = "host";
 const EXAMPLE_REFERENCE_FIX: &str = "write for example nvcr.io/nvidia/pytorch:25.01-py3";
-/// Length of a tag, according to the OCI distribution specification.
+/// The maximum length of a tag, according to the OCI distribution specification.
 const TAG_BYTES_MAX: usize = 128;
 
 /// A SHA-256 digest.
@@ -157,6 +157,7 @@ impl FromStr for Reference {
 
 /// Parses a reference to a file or directory. Returns `None` if the text is not such a reference.
 fn parse_file_image(text: &str) -> Result<Option<FileImage>, BadReference> {
+    // A *transport* is skopeo's term for the prefix that names the format.
     let transports = [
         ("docker-archive:", Format::DockerArchive),
         ("oci-archive:", Format::Oci),
@@ -214,10 +215,10 @@ fn parse_file_image(text: &str) -> Result<Option<FileImage>, BadReference> {
     Ok(Some(FileImage { format, path: text.into(), name: None }))
 }
 
-/// Whether a word ends in a common top-level domain, and so names a host rather than an image or a
-/// directory.
-fn is_domain(word: &str) -> bool {
-    let name = word.split(':').next().unwrap_or_default();
+/// Whether a component of a reference ends in a common top-level domain, and so names a host rather
+/// than an image or a directory.
+fn is_domain(component: &str) -> bool {
+    let name = component.split(':').next().unwrap_or_default();
     [".io", ".com", ".org", ".net", ".dev", ".aws"].iter().any(|suffix| name.ends_with(suffix))
 }
 

@@ -1,9 +1,9 @@
 //! The limits that several crates share. A limit that only one crate uses is in that crate's
 //! `limits.rs`.
 //!
-//! A name has its unit at the end, before `MAX`, `MIN` or `DEFAULT`. The compiler checks the
-//! relations between limits. Input that exceeds a limit is rejected, unless the limit's comment
-//! says otherwise.
+//! A limit's comment names what is counted or measured. Its name ends with the unit, if any, and
+//! then `MAX`, `MIN` or `DEFAULT`. The compiler checks the relations between limits. Input that
+//! exceeds a limit is rejected, unless the limit's comment says otherwise.
 
 // --- Names and text -------------------------------------------------------------------------
 
@@ -64,7 +64,8 @@ pub const JOBS_MAX: u64 = 10_000_000;
 pub const NODES_MAX: usize = 20_000;
 /// Assignments on one node at a time, including those that are stopping.
 pub const NODE_ASSIGNMENTS_MAX: usize = 1_024;
-/// A node is cordoned once it is blamed for consecutive failures of this many different jobs.
+/// A node is cordoned (gets no new jobs) once it is blamed for consecutive failures of this many
+/// different jobs.
 pub const NODE_FAILED_JOBS_MAX: usize = 2;
 /// How long a failure counts toward [`NODE_FAILED_JOBS_MAX`]: 10 minutes.
 pub const NODE_FAILURE_WINDOW_MS: u64 = 10 * 60 * 1_000;
@@ -78,7 +79,7 @@ pub const LEASE_MS_DEFAULT: u64 = 3_000;
 pub const UNACKNOWLEDGED_REPORTS_MAX: u64 = 256;
 /// CPUs of one node, in thousandths.
 pub const NODE_CPU_MILLI_MAX: u64 = 4_096_000;
-/// Memory of one node, and also its disk size: 16 PiB.
+/// Size of the memory of one node, and size of its disk: 16 PiB each.
 pub const NODE_CAPACITY_BYTES_MAX: u64 = 16 << 50;
 /// Length of a label, address, version, UUID or model that a node reports.
 pub const LABEL_BYTES_MAX: usize = 253;
@@ -141,10 +142,10 @@ pub const LOG_REPLICA_CHUNKS_MAX: usize = 1_024;
 /// Bytes by which a rank's log may exceed its size limit on the node while the export lags. Further
 /// bytes are omitted from the export, and a line in the log marks the gap.
 pub const LOG_EXPORT_LAG_BYTES_MAX: u64 = 256 << 20;
-/// Bytes that the export process writes at a time. Each chunk is flushed before the next is sent,
-/// so a hung file system ties up at most this much of the node's memory.
+/// Bytes that the export's writer process writes at a time. Each chunk is flushed before the next
+/// is sent, so a hung file system ties up at most this much of the node's memory.
 pub const LOG_EXPORT_CHUNK_BYTES_MAX: usize = 4 * LOG_READ_BYTES_MAX;
-/// Size of one message to the export process.
+/// Size of one message to or from the writer process.
 pub const LOG_EXPORT_MESSAGE_BYTES_MAX: usize = LOG_EXPORT_CHUNK_BYTES_MAX + 16 * 1024;
 /// Size of a file on the node that records the destination of a log export, or how much has been
 /// exported.
@@ -172,7 +173,7 @@ pub const SETUP_TIMEOUT_MS_DEFAULT: u64 = 15 * 60 * 1_000;
 
 // --- An agent and its coordinator -----------------------------------------------------------
 
-/// Coordinators in an agent's list of them, including learners; an agent rejects a longer list.
+/// Coordinators, including learners, that an agent knows of; an agent rejects a longer list.
 pub const MEMBERS_MAX: usize = 32;
 /// Queued outgoing messages of one stream; a sender waits while the queue is full.
 pub const STREAM_QUEUE_LEN_MAX: usize = 8;
@@ -250,7 +251,8 @@ pub const RELAYS_PER_NODE_MAX: usize = 128;
 
 // --- Stalled attempts -----------------------------------------------------------------------
 
-/// Ranks or nodes that a stall report names because they differ from the others.
+/// Ranks or nodes that the report of a stalled (inactive) attempt names because they behave
+/// differently from the others.
 pub const STALL_OUTLIERS_MAX: usize = 8;
 
 // --- Cache ----------------------------------------------------------------------------------
@@ -266,7 +268,7 @@ pub const LOCALITY_KEYS_MAX: usize = 256;
 
 // --- Checkpoints ----------------------------------------------------------------------------
 
-/// Length of the checkpoint location that a job reports. A longer location is rejected.
+/// Length of the checkpoint location that a job reports.
 pub const CHECKPOINT_URI_BYTES_MAX: usize = 1_024;
 /// How long a stop waits for a checkpoint, even if the job requests a longer wait: one hour.
 pub const CHECKPOINT_WAIT_MS_MAX: u64 = 3_600 * 1_000;
@@ -301,8 +303,8 @@ pub const FENCE_MS_MIN: u64 = 10_000;
 pub const CONDITION_BYTES_MAX: usize = 253;
 /// Custom rules for XIDs (GPU driver errors) in an agent's configuration.
 pub const XID_RULES_MAX: usize = 256;
-/// Size of a node's status details, which it reports outside Raft, in addition to its inventory;
-/// larger details are dropped.
+/// Size of the status details that a node reports in addition to its inventory, and that do not go
+/// through Raft; larger details are dropped.
 pub const NODE_DETAILS_BYTES_MAX: usize = 256 * 1024;
 /// Assignments with stuck processes that a node reports; further assignments are omitted.
 pub const REPORTED_STUCK_ASSIGNMENTS_MAX: usize = 32;
@@ -330,8 +332,8 @@ pub const OUTPUT_ROWS_MAX: usize = 256;
 
 // --- Repairs --------------------------------------------------------------------------------
 
-/// A multi-node task in back-off starts to claim nodes this long before its retry, so that tasks
-/// with lower precedence do not take them.
+/// The scheduler starts to hold nodes for a multi-node task in back-off this long before its retry,
+/// so that tasks with lower precedence do not take them.
 pub const RETRY_CLAIM_LEAD_TIME_MS: u64 = 5 * 60 * 1_000;
 /// How long a gang in repair keeps its surviving nodes, and is scheduled ahead of the queues. For
 /// an elastic gang, the time starts when it may run with fewer nodes.
@@ -399,13 +401,13 @@ const NODE_GPU_PARTS_FIT_U32: bool =
 
 // --- Searches and batch scoring -------------------------------------------------------------
 
-/// Trials of a search, including those of the searches that it extends. More are rejected.
+/// Trials of a search, including those of the searches that it extends.
 pub const SEARCH_TRIALS_MAX: u32 = 2_000;
-/// Parameters of a search. More are rejected.
+/// Parameters of a search.
 pub const SEARCH_PARAMS_MAX: usize = 32;
-/// The size of all trials of a search in the state. A larger search is rejected.
+/// Size of all trials of a search in the state.
 pub const SEARCH_BYTES_MAX: u64 = 1 << 20;
-/// Workers of a batch scoring job. More are rejected.
+/// Workers of a batch scoring job.
 pub const BATCH_WORKERS_MAX: u32 = 1_000;
-/// Items per batch. More are rejected.
+/// Items per batch.
 pub const BATCH_SIZE_MAX: u32 = 100_000;

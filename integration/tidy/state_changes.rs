@@ -3,8 +3,8 @@
 use crate::lexer::split_source;
 use crate::repo::{self, File, Finding};
 
-/// The paths whose code may change a `State`. The scheduler's forecast changes only its private
-/// copy.
+/// The paths whose code may change a `State`. The last one is the scheduler's forecast, which
+/// changes only its private copy.
 const STATE_CHANGING_PATHS: [&str; 3] =
     ["core/src/apply/", "core/src/state/", "core/scheduler/src/growth/world.rs"];
 /// The methods that change a table of the state.
@@ -56,9 +56,9 @@ fn changes_a_table(line: &str) -> bool {
 
 #[test]
 fn only_apply_changes_the_state() {
-    let remedy = "State changes only in State::apply (ARCHITECTURE.md, invariant 2):";
+    let rule = "State changes only in State::apply (ARCHITECTURE.md, invariant 2):";
     let findings: Vec<Finding> = repo::rust_files().flat_map(forbidden_state_changes).collect();
-    repo::assert_no_findings(remedy, &findings);
+    repo::assert_no_findings(rule, &findings);
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! HTTP requests to the identity provider, to webhooks, and from the CLI to a portal.
+//! Outgoing HTTP requests. The portal sends them to the identity provider and to webhooks, and the
+//! CLI sends them to a portal.
 
 use reqwest::{Client, RequestBuilder};
 use serde::de::DeserializeOwned;

@@ -11,8 +11,8 @@ use std::collections::BTreeSet;
 
 const PUBLISHED_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/published.txt");
 
-/// RPCs that have no request id, although their names start with none of the `READ_ONLY_PREFIXES`.
-/// The comment above each group gives the reason why it needs none.
+/// The RPCs that need no request id, apart from those that match the `READ_ONLY_PREFIXES`. The
+/// comment above each group gives the reason.
 const RPCS_WITHOUT_REQUEST_ID: [&str; 14] = [
     // The nested `SubmitRequest` has the id.
     "/yard.v1.JobService/Replace",

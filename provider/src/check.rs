@@ -77,7 +77,7 @@ impl CheckReport {
         }
     }
 
-    /// Reports whether a quota lets the pool reach its maximum with VMs like this one.
+    /// Reports whether a quota lets the pool reach its maximum size with VMs like `vm`.
     pub(crate) fn check_quota(&mut self, pool_check: &PoolCheck, vm: &NewVm, quota: Quota<'_>) {
         let Quota { name, limit, used, per_vm } = quota;
         let fitting_vm_count = ((limit - used.unwrap_or(0.0)) / per_vm) as u32;

@@ -2,10 +2,12 @@
 //! is useless without the sealing key, which is stored separately.
 //!
 //! Each value has its own key, derived by HKDF from the sealing key and a random salt of 16 bytes,
-//! and is encrypted with AES-256-GCM. The value's context, the object that it belongs to, is
-//! authenticated as associated data, so that one value cannot be substituted for another. No
+//! and is encrypted with AES-256-GCM. A *context* identifies the object that the value belongs to.
+//! It is authenticated as associated data, so that one value cannot be substituted for another. No
 //! derived key is used twice, even after a restore from a backup, because the salt is random and
 //! not a counter that a restore would reset.
+//!
+//! The layout of sealed data, with sizes in bytes:
 //!
 //! ```text
 //! format (1) | id of the sealing key (8) | salt (16) | ciphertext and tag

@@ -1,7 +1,7 @@
 //! Generates the configuration file of the NFS server, `ganesha.nfsd`.
 //!
-//! Strings need no escaping: they were validated to contain only letters, digits, `.`, `-`, `_` and
-//! `/`.
+//! The names and directories of exports need no escaping: they were validated to contain only
+//! letters, digits, `.`, `-`, `_` and `/`.
 
 use std::fmt::Write;
 use std::path::Path;

@@ -95,16 +95,16 @@ impl PeerListener {
         stop: CancellationToken,
     ) {
         let PeerListener { incoming, tls } = self;
-        let code_reader_permits = Arc::new(Semaphore::new(PEER_DOWNLOADS_MAX));
-        let blob_reader_permits =
+        let code_download_permits = Arc::new(Semaphore::new(PEER_DOWNLOADS_MAX));
+        let blob_download_permits =
             Arc::new(Semaphore::new(PEER_DOWNLOADS_MAX * CONCURRENT_IMAGE_LAYERS_MAX));
         let service = PeerServer {
             paths,
             code_cache,
             images,
             arbiter,
-            code_reader_permits,
-            blob_reader_permits,
+            code_reader_permits: code_download_permits,
+            blob_reader_permits: blob_download_permits,
             stop: stop.clone(),
         };
         let server = Server::builder()
@@ -149,9 +149,10 @@ struct PeerServer {
     code_cache: Arc<CodeCache>,
     images: Arc<ImageManager>,
     arbiter: Arbiter,
-    /// Limits the concurrent readers of code bundles.
+    /// Limits the concurrent downloads of code bundles from this node.
     code_reader_permits: Arc<Semaphore>,
-    /// Limits the concurrent readers of image blobs. Each node reads several blobs at a time.
+    /// Limits the concurrent downloads of image blobs from this node. Each other node downloads
+    /// several blobs at a time.
     blob_reader_permits: Arc<Semaphore>,
     stop: CancellationToken,
 }
@@ -186,7 +187,7 @@ impl PeerServer {
     }
 }
 
-/// Acquires a permit for one reader, or fails if all are in use.
+/// Acquires a permit for one download, or fails if all are in use.
 fn acquire_permit(permits: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Status> {
     let busy_error =
         |_| Status::resource_exhausted("too many nodes are already downloading from this node");
@@ -221,17 +222,18 @@ impl PeerService for PeerServer {
         request: Request<FetchRequest>,
     ) -> Result<Response<Self::FetchStream>, Status> {
         let caller_id = authenticate_request(&request)?;
-        // The caller names the bundle by a random secret that has the size of a hash.
-        let FetchRequest { serving_name: secret_name_bytes, offset } = request.into_inner();
-        let secret_name = Hash::try_from(secret_name_bytes.as_ref())
+        // The caller identifies the bundle by its *serving name*: a random secret that has the size
+        // of a hash.
+        let FetchRequest { serving_name, offset } = request.into_inner();
+        let serving_name = Hash::try_from(serving_name.as_ref())
             .map_err(|_| Status::invalid_argument("a content hash must be 32 bytes long"))?;
         let content = self
             .code_cache
-            .open_for_peer(secret_name)
+            .open_for_peer(serving_name)
             .ok_or_else(|| Status::not_found("the content is not on this node"))?;
         let sender =
             ContentSender { content, offset, _permit: acquire_permit(&self.code_reader_permits)? };
-        // Do not log the secret name: any node that knows it can read the code bundle.
+        // Do not log the serving name: any node that knows it can read the code bundle.
         tracing::debug!(node = %caller_id, offset, "serving content to another node");
         Ok(Response::new(sender.into_stream(self.stop.clone())))
     }
@@ -241,12 +243,12 @@ impl PeerService for PeerServer {
         request: Request<FetchBlobRequest>,
     ) -> Result<Response<Self::FetchBlobStream>, Status> {
         let caller = authenticate_request(&request)?;
-        let FetchBlobRequest { allocation_id, group_index: group, key, offset } =
-            request.into_inner();
-        let group = u8::try_from(group).map_err(|_| Status::invalid_argument("no such group"))?;
+        let FetchBlobRequest { allocation_id, group_index, key, offset } = request.into_inner();
+        let group_index =
+            u8::try_from(group_index).map_err(|_| Status::invalid_argument("no such group"))?;
         let shim_dir = self
             .paths
-            .shim_dir(AssignmentId { allocation: AllocationId(allocation_id), group_index: group });
+            .shim_dir(AssignmentId { allocation: AllocationId(allocation_id), group_index });
         let blob_request = BlobRequest {
             images: Arc::clone(&self.images),
             caller,
@@ -280,12 +282,13 @@ impl PeerService for PeerServer {
         })?;
         let mut shim_socket = self.connect_to_shim(&link_ends, &caller).await?;
         let unavailable_error = |error: io::Error| Status::unavailable(error.to_string());
-        // Report to the shim which child node is at the other end of the link.
+        // The nodes of a gang form a tree. Tell the shim which of its children is at the other end
+        // of the link.
         send_to_shim(&mut shim_socket, &ChannelMessage::Neighbour(link_ends.caller_node_rank))
             .await
             .map_err(unavailable_error)?;
         let (outbound_tx, outbound_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
-        let inbound = request.into_inner().map(|result| result.map(|piece| piece.data));
+        let inbound = request.into_inner().map(|result| result.map(|chunk| chunk.data));
         let mut tunnel = Tunnel::new(inbound, outbound_tx);
         let stop = self.stop.clone();
         // The link closes when either side does.
@@ -295,8 +298,8 @@ impl PeerService for PeerServer {
                 _ = copy_bidirectional(&mut shim_socket, &mut tunnel) => {}
             }
         });
-        let pieces = ReceiverStream::new(outbound_rx).map(|data| Ok(TunnelChunk { data }));
-        let pieces: Self::LinkStream = Box::pin(pieces);
-        Ok(Response::new(pieces))
+        let chunks = ReceiverStream::new(outbound_rx).map(|data| Ok(TunnelChunk { data }));
+        let chunks: Self::LinkStream = Box::pin(chunks);
+        Ok(Response::new(chunks))
     }
 }

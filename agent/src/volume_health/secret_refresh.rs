@@ -1,4 +1,5 @@
-//! Fetches the current secrets of mounted volumes, and passes changed ones to their mount clients.
+//! Fetches the current secrets of mounted volumes, and passes changed ones to the programs that
+//! serve those mounts.
 
 use crate::cluster::{Cluster, link};
 use std::collections::BTreeMap;
@@ -56,8 +57,8 @@ pub(super) async fn refresh_secrets(
 /// assignment has finished.
 async fn fetch_secrets(cluster: &Cluster, id: AssignmentId) -> Option<Vec<NamedSecret>> {
     let allocation_id = id.allocation.0;
-    let group = id.group_index.into();
-    let request = SecretsRequest { allocation_id, group_index: group, volumes_only: true };
+    let group_index = id.group_index.into();
+    let request = SecretsRequest { allocation_id, group_index, volumes_only: true };
     let call = |mut client: link::Client| async move { client.secrets(request).await };
     link::call_on_control_connection(cluster, call).await.ok().map(|response| response.secrets)
 }

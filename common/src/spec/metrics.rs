@@ -1,8 +1,7 @@
 //! The `metrics` and `tracker` fields: the sources and the destination of a job's training metrics.
 //!
-//! The types are declared with `record!` and `keyword_enum!` from `declare.rs`. `reads "format"` makes
-//! `metrics: X` short for `metrics: {format: X}`. A `Word` is any text that is not blank, and
-//! `Count::SMALLEST` is the lower limit of its `Count`.
+//! The types are declared with the macros of `declare.rs`. The option `reads "format"` makes
+//! `metrics: X` short for `metrics: {format: X}`.
 
 use super::declare::{keyword_enum, record};
 use super::json::Json;

@@ -206,7 +206,7 @@ impl RetryRules {
     }
 
     /// Adds a rule for each entry of a mapping from exit codes, signals or XIDs to retry counts,
-    /// such as `{75: 5}`. `walk` tracks the path of the current field, and collects the problems.
+    /// such as `{75: 5}`.
     fn read_numbered_rules(
         &mut self,
         cause: RetryCause,

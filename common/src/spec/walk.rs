@@ -9,6 +9,9 @@
 //! A parser returns an [`Issue`], which becomes a *problem* once the walk has added the field and
 //! its location. A value that is valid but probably unintended causes a [`Warning`], whether it
 //! comes from a file, a script or a flag.
+//!
+//! A field or a value may require a [`Feature`]: an optional part of the job file format, which not
+//! every version supports.
 
 use super::feature::{Feature, Features};
 use super::json::Json;
@@ -34,8 +37,8 @@ pub(crate) trait SpecValue: Sized + Clone + PartialEq {
     /// Converts the value to JSON, from which `read` returns the same value.
     fn write(&self, detail: JsonDetail) -> Json;
 
-    /// Splits a scalar into items, where a list of this type is expected. On failure, returns a
-    /// suggested fix.
+    /// Splits a scalar into items, if the user wrote one in place of a list of this type. On
+    /// failure, returns a suggested fix.
     fn split(_: &str) -> Result<Vec<String>, String> {
         Err("start each item with a dash".into())
     }
@@ -430,7 +433,8 @@ impl<'n> MapView<'n> {
                 if let Some(missing_feature) =
                     walk.features.missing_for_field(&walk.feature_path(), &value_as_json)
                 {
-                    // Discard the field's other problems: fixing them would not make it usable.
+                    // Report only the missing feature: fixing the value's other problems would not
+                    // make the field usable.
                     walk.problems.rewind(savepoint);
                     walk.require_feature(missing_feature, &node.at);
                     return default;

@@ -1,8 +1,8 @@
 //! The scheduling loop. Whenever the state changes, it runs the scheduler over a clone of the
 //! state, on a blocking thread. At most one plan is in flight.
 //!
-//! **Invariant.** A panic of the scheduler is harmless: it works on a clone, apply checks each plan
-//! again, and the cache is dropped after a panic.
+//! **Invariant.** A panic of the scheduler is harmless: the scheduler works on a clone, apply
+//! checks each plan again, and the scheduler's cache is dropped after a panic.
 
 use crate::env::run_blocking;
 use crate::limits::PLAN_WORK_MAX;
@@ -18,15 +18,17 @@ use yard_core::state::State;
 use yard_runtime::backoff::Backoff;
 use yard_scheduler::{Cache, Cursor, RoundResult, SchedulerInputs, WorkBudget, plan};
 
-/// The minimum pause after a round, as a multiple of the round's duration. Changes during the pause
-/// are planned together, and the leader of a busy cluster has time for other work.
+/// The minimum pause after a round whose outcome is `Idle`, as a multiple of the round's duration.
+/// Changes during the pause are planned together, and the leader of a busy cluster has time for
+/// other work.
 const PAUSE_FACTOR: u32 = 2;
-/// The pause after a plan that was not committed, or whose placements were all rejected.
+/// The delay after a round whose outcome is `RetryLater`.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// The longest pause while jobs wait, since fair share changes their precedence over time.
+/// The longest time between rounds while jobs wait, since fair share changes their precedence over
+/// time.
 const REORDER_INTERVAL: Duration = Duration::from_secs(30);
-/// The longest pause after a resumed round. A round that uses up its work budget leaves a cursor.
-/// The next round resumes there, and so skips the jobs before the cursor.
+/// The longest time between a resumed round and the next. A round that uses up its work budget
+/// leaves a cursor. The following round *resumes* there, and so skips the jobs before the cursor.
 const REVISIT_INTERVAL: Duration = Duration::from_secs(5);
 /// Delays before the next round after a panic of the scheduler: from a second to a minute.
 const PANIC_BACKOFF: Backoff = Backoff::new(1_000, 60_000);
@@ -35,9 +37,10 @@ const PANIC_BACKOFF: Backoff = Backoff::new(1_000, 60_000);
 enum RoundOutcome {
     /// There is nothing to do until the state changes, or until this much time has passed.
     Idle(Option<Duration>),
-    /// A plan was committed, and another round may place more.
+    /// A plan has started or stopped attempts, and another round may place more.
     PlanCommitted,
-    /// The round could not run, or its plan may have had no effect. It is repeated after a delay.
+    /// The round could not run, did not finish, or its plan may have had no effect. The next one
+    /// follows after a delay.
     RetryLater,
     /// The scheduler panicked.
     Panicked,
@@ -46,17 +49,17 @@ enum RoundOutcome {
 }
 
 /// Runs until `stop` is cancelled.
-pub(super) async fn run(member: Arc<LocalCoordinator>, stop: CancellationToken) {
+pub(super) async fn run(coordinator: Arc<LocalCoordinator>, stop: CancellationToken) {
     let mut cache = Cache::default();
     let mut cursor = Cursor::default();
-    let mut applied_index_rx = member.raft.watch_applied_index();
+    let mut applied_index_rx = coordinator.raft.watch_applied_index();
     let mut panic_backoff = PANIC_BACKOFF;
     loop {
         applied_index_rx.borrow_and_update();
         let started_at = Instant::now();
         let outcome = tokio::select! {
             () = stop.cancelled() => return,
-            outcome = run_round(&member, &mut cache, &mut cursor) => outcome,
+            outcome = run_round(&coordinator, &mut cache, &mut cursor) => outcome,
         };
         let paused_until = Instant::now() + started_at.elapsed() * PAUSE_FACTOR;
         let mut idle_timeout = None;
@@ -72,7 +75,7 @@ pub(super) async fn run(member: Arc<LocalCoordinator>, stop: CancellationToken) 
                 None
             }
             RoundOutcome::RetryLater => Some(RETRY_DELAY),
-            RoundOutcome::Panicked => Some(panic_backoff.next_delay(member.env.random())),
+            RoundOutcome::Panicked => Some(panic_backoff.next_delay(coordinator.env.random())),
         };
         if let Some(retry_delay) = retry_delay {
             tokio::select! {
@@ -98,16 +101,18 @@ pub(super) async fn run(member: Arc<LocalCoordinator>, stop: CancellationToken) 
 }
 
 async fn run_round(
-    member: &LocalCoordinator,
+    coordinator: &LocalCoordinator,
     cache: &mut Cache,
     cursor: &mut Cursor,
 ) -> RoundOutcome {
-    let (_, state) = member.raft.state();
+    let (_, state) = coordinator.raft.state();
     if !state.has_scheduling_work(state.now_ms()) {
         return RoundOutcome::Idle(None);
     }
-    let Some(now_ms) = member.raft.leader_cluster_ms() else { return RoundOutcome::RetryLater };
-    if !member.raft.has_space_for_new_work() {
+    let Some(now_ms) = coordinator.raft.leader_cluster_ms() else {
+        return RoundOutcome::RetryLater;
+    };
+    if !coordinator.raft.has_space_for_new_work() {
         // Start nothing while disk space is low: an attempt causes log writes for as long as it
         // runs.
         return RoundOutcome::RetryLater;
@@ -116,14 +121,14 @@ async fn run_round(
     let started_at = Instant::now();
     let is_resumed_round = *cursor != Cursor::default();
     let Some(round_result) =
-        run_scheduler(member, cache, std::mem::take(cursor), state, now_ms).await
+        run_scheduler(coordinator, cache, std::mem::take(cursor), state, now_ms).await
     else {
-        member.counters.scheduler_panics.inc();
+        coordinator.counters.scheduler_panics.inc();
         return RoundOutcome::Panicked;
     };
-    member.counters.scheduler_rounds.inc();
+    coordinator.counters.scheduler_rounds.inc();
     let run_time_us = u64::try_from(started_at.elapsed().as_micros()).unwrap_or(u64::MAX);
-    member.counters.scheduler_time_us.inc_by(run_time_us);
+    coordinator.counters.scheduler_time_us.inc_by(run_time_us);
     let RoundResult { plan, is_complete, wake_at_ms, .. } = round_result;
     *cursor = round_result.cursor;
     // A resumed round skips the jobs before its cursor, and the state may have changed for them. So
@@ -143,7 +148,7 @@ async fn run_round(
     let changes_attempts = !plan.placements.is_empty() || !plan.stops.is_empty();
     // The reply has a result for each placement, but none for these parts of the plan.
     let has_parts_without_result = plan.node_additions.is_some() || plan.policy_decisions.is_some();
-    match member.raft.propose(Actor::Leader, None, &Command::Plan(plan)).await {
+    match coordinator.raft.propose(Actor::Leader, None, &Command::Plan(plan)).await {
         Ok(Ok(Reply::PlanApplied { placements })) => {
             // If apply disagrees with the scheduler, do not retry in a tight loop.
             let are_all_rejected = !placements.is_empty() && placements.iter().all(Result::is_err);
@@ -173,21 +178,21 @@ async fn run_round(
 
 /// Runs the scheduler on a blocking thread. Returns `None` if it panicked.
 async fn run_scheduler(
-    member: &LocalCoordinator,
+    coordinator: &LocalCoordinator,
     cache: &mut Cache,
     cursor: Cursor,
     state: Arc<State>,
     now_ms: u64,
 ) -> Option<RoundResult> {
     let mut owned_cache = std::mem::take(cache);
-    let locality = member.sessions.locality();
+    let locality = coordinator.sessions.locality();
     let run_plan = move || -> io::Result<(Cache, RoundResult)> {
         let inputs = SchedulerInputs { locality, cursor, ..SchedulerInputs::default() };
         let budget = WorkBudget(PLAN_WORK_MAX);
         let round_result = plan(&mut owned_cache, &state, now_ms, &inputs, budget);
         Ok((owned_cache, round_result))
     };
-    match run_blocking(&*member.env, run_plan).await {
+    match run_blocking(&*coordinator.env, run_plan).await {
         Ok((owned_cache, round_result)) => {
             *cache = owned_cache;
             Some(round_result)

@@ -1,6 +1,7 @@
 //! Iterates over the open nodes (those that accept tasks now) of the given [`NodeKind`]s, best fit
-//! first. A kind is a set of nodes that differ only in their amounts and labels. Its nodes are
-//! sorted by [`FreeResourcesKey`]: their free GPUs, their free CPUs and their id.
+//! first. A kind is a set of nodes that differ only in their labels and their amounts of CPU,
+//! memory and disk. Its nodes are sorted by [`FreeResourcesKey`]: their free GPUs, their free CPUs
+//! and their id.
 
 use crate::node_index::{FreeResourcesKey, NodeKind};
 use std::cmp::Reverse;
@@ -8,8 +9,8 @@ use std::collections::BinaryHeap;
 use yard_common::id::NodeId;
 use yard_core::fit::Demand;
 
-/// Yields open nodes from the fullest to the emptiest. Range queries skip the nodes that are too
-/// full.
+/// Yields open nodes from the fullest to the emptiest; for a job without GPUs, the nodes with GPUs
+/// come last. Range queries skip the nodes that are too full.
 pub(crate) struct Candidates<'s> {
     kinds: &'s [NodeKind],
     minimum_free: MinimumFree,
@@ -21,7 +22,7 @@ pub(crate) struct Candidates<'s> {
 /// smallest head is preferred.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct KindHead {
-    /// Whether the node has GPUs that the job would not use.
+    /// Whether the node has GPUs, and the job needs none.
     wastes_gpus: bool,
     free_key: FreeResourcesKey,
     kind_index: usize,

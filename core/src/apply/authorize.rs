@@ -2,7 +2,8 @@
 //! preconditions. Any other actor is refused.
 //!
 //! Roles are read from the state when the command is applied, so a revoked role has no effect from
-//! the next command on. To a user without a role in a workspace, its jobs appear not to exist.
+//! the next command on. The jobs of a workspace appear not to exist to a user who has no role
+//! there.
 
 use crate::command::{Actor, Object, Rejection, RequiredActor, Role};
 use crate::detail::{self, Detail};
@@ -17,7 +18,8 @@ impl State {
         actor: Actor,
         required_actor: RequiredActor,
     ) -> Result<(), Rejection> {
-        // `TokenCreator` is the requirement for revoking a token. It depends on the token's scope.
+        // Revoking a token requires `TokenCreator`. Which actor that is depends on the token's
+        // scope.
         let required_actor = if let RequiredActor::TokenCreator(token) = required_actor {
             self.required_actor_for_revocation(token)
         } else {

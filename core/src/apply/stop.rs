@@ -15,8 +15,8 @@ use yard_common::id::AllocationId;
 use yard_common::limits::CHECKPOINT_WAIT_MS_MAX;
 use yard_common::state::AssignmentState;
 
-/// If a job reports checkpoints, its grace period is at most the time until the kill deadline
-/// divided by this number. The rest of that time is left for the checkpoint.
+/// When a job that reports checkpoints must stop by a deadline, its grace period gets at most a
+/// quarter of the remaining time. The rest is left for the checkpoint.
 const GRACE_FRACTION_DIVISOR: u64 = 4;
 
 /// Whether a stop is planned: the ranks are healthy, and the work resumes later.
@@ -27,8 +27,9 @@ fn is_planned_stop(cause: ExitCause) -> bool {
 
 impl State {
     /// Stops an attempt so that it is killed within `within_ms`, shortening the checkpoint wait and
-    /// the grace period to fit. A stop in progress keeps its cause, and the earlier deadline
-    /// applies.
+    /// the grace period to fit. If the attempt is already stopping, it keeps its cause, and the
+    /// earlier of the two deadlines applies. Below the feature level `RECOVERY`, the stop has no
+    /// deadline.
     pub(super) fn begin_stop_within(
         &mut self,
         context: &mut Context,
@@ -67,7 +68,8 @@ impl State {
         self.bump_gang_generations(context, id);
     }
 
-    /// Makes a new stop wait for a checkpoint, if the attempt can be expected to save one.
+    /// Adds a checkpoint wait to a stop that has just begun, if the attempt can be expected to save
+    /// a checkpoint.
     pub(super) fn begin_checkpoint_wait(
         &mut self,
         context: &Context,
@@ -76,12 +78,12 @@ impl State {
     ) {
         let allocation = &self.allocations[id];
         let Some(policy) = self.jobs[allocation.job].compiled.checkpoint else { return };
-        // The job has already received a checkpoint request before its time limit. So an attempt
-        // that timed out without ever reporting a checkpoint gets no extra time.
-        let is_unresponsive =
+        // A job receives a checkpoint request ahead of its time limit. So an attempt that timed out
+        // without ever reporting a checkpoint gets no extra time.
+        let has_ignored_request =
             cause == ExitCause::TimedOut && allocation.checkpoint_report_marker.is_none();
         if !is_planned_stop(cause)
-            || is_unresponsive
+            || has_ignored_request
             || policy.wait_ms == 0
             || !self.can_request_checkpoint(allocation)
         {
@@ -124,8 +126,8 @@ impl State {
         }
     }
 
-    /// Restarts the checkpoint wait, up to its maximum, after the job has reported that it is still
-    /// writing the checkpoint.
+    /// Restarts the checkpoint wait after the job has reported that it is still writing the
+    /// checkpoint. The wait never lasts beyond `latest_expiry_at_ms`.
     pub(super) fn extend_checkpoint_wait(&mut self, context: &Context, id: AllocationId) {
         let allocation = &self.allocations[id];
         let policy = self.jobs[allocation.job].compiled.checkpoint;

@@ -15,7 +15,7 @@ use yard_common::spec::JobSpec;
 use yard_common::spec::volume::bucket::is_tuning_option;
 
 impl MountSpec {
-    /// Whether the volume is remote, and neither a local directory nor a tmpfs.
+    /// Whether the volume is remote, as all are except local directories and tmpfs.
     #[must_use]
     pub fn has_server(&self) -> bool {
         !["local", "tmpfs"].contains(&&*self.kind)
@@ -62,8 +62,8 @@ pub fn pool_volumes(
     let pool_mounts = state.pools.get(pool).and_then(|pool| pool.settings.volumes.as_ref());
     let volumes = pool_mounts.into_iter().flatten().filter_map(|mount| {
         let mount_spec = workspace_volume(state, mount.workspace, &mount.name)?;
-        // Two workspaces may have secrets with the same name, so prefix the secret of another
-        // workspace with its id. That is unambiguous, since no name contains a slash.
+        // Two workspaces may have secrets with the same name. So if another workspace owns the
+        // secret, name it `WORKSPACE_ID/NAME`. That is unambiguous, since no name contains a slash.
         let secret = mount_spec.secret.map(|name| {
             if mount.workspace == workspace {
                 name

@@ -21,23 +21,23 @@ pub struct LossVote {
     votes: BTreeMap<MemberId, Vote>,
 }
 
-/// A coordinator's latest vote. A promise is never withdrawn for this lease.
+/// A coordinator's latest answer in a vote. A promise for this lease is final.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Vote {
     Promised,
     NotPromised { heartbeat_age_ms: u64 },
 }
 
-/// The command that the leader may commit after a vote.
+/// The result of a vote so far, with the command that the leader may commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub enum VoteOutcome {
-    /// Neither command is justified yet: keep polling.
+    /// No command is justified yet: keep polling.
     Undecided,
     /// The node is lost.
     Lost(MarkLost),
-    /// Some coordinators have promised, but the node is alive. It gets a new lease, which their
-    /// promises do not cover, so that it can renew with all coordinators again.
+    /// Some coordinators have promised, but the node is alive. Their promises remain, but the node
+    /// gets a new lease, which they do not cover. So it can renew with all coordinators again.
     LiftPromises(LiftPromises),
 }
 
@@ -75,21 +75,22 @@ impl LossVote {
         }
     }
 
-    /// Whether a majority has promised. The lease has then expired by every clock.
+    /// Whether a majority has promised. The lease has then expired, by the node's clock as well as
+    /// by the coordinators'.
     #[must_use]
     pub fn has_majority_promised(&self) -> bool {
         self.membership.is_majority(|member| self.votes.get(&member) == Some(&Vote::Promised))
     }
 
-    /// The outcome of the votes so far.
+    /// The outcome of the ballots so far.
     pub fn outcome(&self) -> VoteOutcome {
         let node = self.node;
         let lease = self.lease;
         if self.has_majority_promised() {
             return VoteOutcome::Lost(MarkLost { node, lease, membership: self.membership.id });
         }
-        let has_promise = self.votes.values().any(|vote| *vote == Vote::Promised);
-        let is_alive = self.votes.values().any(|vote| match vote {
+        let has_promise = self.votes.values().any(|ballot| *ballot == Vote::Promised);
+        let is_alive = self.votes.values().any(|ballot| match ballot {
             Vote::Promised => false,
             Vote::NotPromised { heartbeat_age_ms } => *heartbeat_age_ms <= SUSPECT_AFTER_MS,
         });

@@ -6,9 +6,9 @@ use crate::world::{Cluster, await_true};
 use serde_json::Value;
 use std::fs;
 
-/// Submits a job that doubles the numbers below 100, and returns its id. Workers run the Python
-/// code `hook` before they reply to each batch. They append a line to the file `starts` whenever
-/// they start, and the first item of each batch to the file `requests`.
+/// Writes `job.yaml` for a job that doubles the numbers below 100, submits it, and returns its id.
+/// Workers run the Python code `hook` before they reply to each batch. Each start of a worker adds
+/// a line to the file `starts`. Each batch adds its first item to the file `requests`.
 fn submit_doubling_job(cluster: &Cluster, batch_fields: &str, hook: &str) -> String {
     let program = format!(
         "import json, os, sys, time

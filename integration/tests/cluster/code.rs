@@ -123,10 +123,12 @@ fn excluded_files_are_listed_and_explain_a_failure() {
     let why = cluster.yard(&["why", "last"]).run_ok().stdout;
     assert!(why.contains(cause) && why.contains("add the line !/data/a.csv"), "{why}");
 
+    // A negated pattern in `.yardignore` includes the file after all.
     write_files(&cluster, &[(".yardignore", "!/data/a.csv\n")]);
     let retry_result = cluster.yard(&["retry", "last", "--failed", "--code", "."]).run_ok();
     assert_eq!(cluster.wait(retry_result.stdout.trim().parse().expect("an id")), 0);
 
+    // For a held job, `yard why` says which version of the files it will run.
     let why_of_new_held_job = |args: &[&str]| {
         let job = cluster.submit(&[args, &["--hold", "--", "true"]].concat());
         cluster.yard(&["why", &job.to_string()]).run_ok().stdout
@@ -188,12 +190,13 @@ fn damaged_code_is_repaired_by_an_upload_or_fails_its_job_immediately() {
     for expected in ["PrepareFailed(CodeLost)", "the cluster's", "submit the job again"] {
         assert!(why.contains(expected), "{expected}: {why}");
     }
+    // The job was not retried.
     cluster
         .yard(&["logs", &failing_job.to_string(), "--attempt", "2"])
         .run()
         .assert_stderr_has(&["no attempt"]);
 
-    // Downloading an empty output prints a note.
+    // A separate check on the same cluster: downloading an empty output prints a note.
     let empty_output_job = cluster.submit(&["--set", "outputs=[model]", "--", "true"]);
     assert_eq!(cluster.wait(empty_output_job), 0);
     let download = cluster.yard(&["files", "get", &format!("{empty_output_job}:model")]).run_ok();

@@ -7,8 +7,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The script of each rank. It writes its process id and the world size into the control directory
-/// `$DIR`, and ignores SIGTERM. Rank 0 fails once the file `fail` exists there, like a rank that
-/// has lost a peer, and reports checkpoints while the file `save` exists. The other ranks hang.
+/// `$DIR`, ignores SIGTERM, and runs until it is killed. Rank 0 also reports checkpoints while the
+/// file `save` exists there, and fails once the file `fail` exists, like a rank that has lost a
+/// peer.
 const RANK_SCRIPT: &str = r#"trap '' TERM
 echo $WORLD_SIZE > $DIR/world.$YARD_ATTEMPT.$RANK; echo $$ > $DIR/pid.$YARD_ATTEMPT.$RANK
 while sleep 0.05; do
@@ -80,6 +81,7 @@ fn gang_that_loses_two_of_four_nodes_restarts_on_the_survivors_a_spare_and_a_fre
     let spare = first_attempt["spares"][0].as_str().expect("the attempt has a spare");
     assert_prints(&cluster, &["node", "show", spare], &format!("spare of job {job}"));
     assert_prints(&cluster, &["why", &job], &format!("spares: {spare}"));
+    // A waiting job with a higher priority must not get the nodes that the repair needs.
     let urgent_args = ["--nodes", "2", "--priority", "5", "--set", "exclusive=true", "--", "true"];
     let urgent_job = cluster.submit(&urgent_args);
     let old_nodes = node_names(&first_attempt);

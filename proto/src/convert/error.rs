@@ -17,9 +17,9 @@ use yard_common::spec::Problems;
 /// The `ErrorInfo` domain of Trainyard's error codes.
 pub const DOMAIN: &str = "trainyard";
 
-/// A key in [`Refused::metadata`], set when a revoked certificate is refused. Its value is a Unix
-/// time in milliseconds: the user's certificates are accepted only if they were issued from then
-/// on.
+/// A key in [`ErrorStatus::metadata`], set when a revoked certificate is refused. Its value is a
+/// Unix time in milliseconds: the user's certificates are accepted only if they were issued from
+/// then on.
 pub const VALID_FROM_KEY: &str = "valid_from_wall_ms";
 
 const ERROR_INFO_TYPE_URL: &str = "type.googleapis.com/google.rpc.ErrorInfo";
@@ -54,7 +54,7 @@ pub struct ErrorStatus {
 }
 
 impl ErrorStatus {
-    /// Creates a refusal with a stable error code.
+    /// Creates an error that has a stable error code.
     #[must_use]
     pub fn new(code: Code, error_code: ErrorCode, message: impl Into<String>) -> ErrorStatus {
         ErrorStatus {
@@ -63,7 +63,7 @@ impl ErrorStatus {
         }
     }
 
-    /// Creates a refusal without a stable error code.
+    /// Creates an error that has no stable error code.
     #[must_use]
     pub fn without_error_code(code: Code, message: impl Into<String>) -> ErrorStatus {
         ErrorStatus {
@@ -90,59 +90,59 @@ impl ErrorStatus {
         self
     }
 
-    /// Decodes a refusal from a gRPC status. Details that are malformed, or of another type or
+    /// Decodes the error from a gRPC status. Details that are malformed, or of another type or
     /// domain, are ignored.
     #[must_use]
     pub fn from_status(status: &Status) -> ErrorStatus {
-        let mut refused = ErrorStatus::without_error_code(status.code(), status.message());
+        let mut error = ErrorStatus::without_error_code(status.code(), status.message());
         let details = pb::Status::decode(status.details()).unwrap_or_default().details;
         for detail in &details {
             match detail.type_url.as_str() {
                 ERROR_INFO_TYPE_URL => {
                     let info = pb::ErrorInfo::decode(&*detail.value).unwrap_or_default();
                     if info.domain == DOMAIN {
-                        refused.reason = info.reason;
-                        refused.metadata = info.metadata.into_iter().collect();
+                        error.reason = info.reason;
+                        error.metadata = info.metadata.into_iter().collect();
                     }
                 }
                 RETRY_INFO_TYPE_URL => {
                     let info = pb::RetryInfo::decode(&*detail.value).unwrap_or_default();
-                    refused.retry_after_ms = info.retry_delay.map(|delay| duration_to_ms(&delay));
+                    error.retry_after_ms = info.retry_delay.map(|delay| duration_to_ms(&delay));
                 }
                 PROBLEM_LIST_TYPE_URL => {
-                    refused.problems = v1::ProblemList::decode(&*detail.value).ok();
+                    error.problems = v1::ProblemList::decode(&*detail.value).ok();
                 }
                 _ => (),
             }
         }
-        refused
+        error
     }
 }
 
 impl From<ErrorStatus> for Status {
     /// Includes every detail that fits, the most useful ones first.
-    fn from(refused: ErrorStatus) -> Status {
-        let message = truncate_message(refused.message);
+    fn from(error: ErrorStatus) -> Status {
+        let message = truncate_message(error.message);
         // The details are sent in Base64, which takes 4 bytes for every 3.
         let binary_bytes_max = (STATUS_BYTES_MAX - percent_encoded_len(&message)) * 3 / 4;
         let free_bytes = binary_bytes_max.saturating_sub(message.len() + FRAMING_BYTES);
         let mut details = DetailsBuilder { free_bytes, entries: Vec::new() };
-        if !refused.reason.is_empty() {
+        if !error.reason.is_empty() {
             let info = pb::ErrorInfo {
-                reason: refused.reason,
+                reason: error.reason,
                 domain: DOMAIN.to_string(),
-                metadata: refused.metadata.into_iter().collect(),
+                metadata: error.metadata.into_iter().collect(),
             };
             details.add_if_fits(ERROR_INFO_TYPE_URL, info.encode_to_vec());
         }
-        if let Some(retry_after_ms) = refused.retry_after_ms {
+        if let Some(retry_after_ms) = error.retry_after_ms {
             let delay = duration_from_ms(retry_after_ms);
             details.add_if_fits(
                 RETRY_INFO_TYPE_URL,
                 pb::RetryInfo { retry_delay: Some(delay) }.encode_to_vec(),
             );
         }
-        if let Some(problems) = refused.problems {
+        if let Some(problems) = error.problems {
             let problem_bytes_max =
                 details.free_bytes.saturating_sub(PROBLEM_LIST_TYPE_URL.len() + 2 * FRAMING_BYTES);
             details.add_if_fits(
@@ -150,10 +150,10 @@ impl From<ErrorStatus> for Status {
                 truncate_problems(problems, problem_bytes_max).encode_to_vec(),
             );
         }
-        let code = refused.code as i32;
+        let code = error.code as i32;
         let details = details.entries;
         let bytes = pb::Status { code, message: message.clone(), details }.encode_to_vec();
-        Status::with_details(refused.code, message, bytes.into())
+        Status::with_details(error.code, message, bytes.into())
     }
 }
 
@@ -231,19 +231,19 @@ fn duration_to_ms(delay: &prost_types::Duration) -> u64 {
 
 impl From<&ConvertError> for ErrorStatus {
     fn from(error: &ConvertError) -> ErrorStatus {
-        let refusal_with = |code| ErrorStatus::new(code, error.code(), error.to_string());
+        let with_grpc_code = |code| ErrorStatus::new(code, error.code(), error.to_string());
         match error {
             ConvertError::NoSuch { what: kind, name } => {
-                refusal_with(Code::NotFound).with_metadata("object", format!("{kind} {name}"))
+                with_grpc_code(Code::NotFound).with_metadata("object", format!("{kind} {name}"))
             }
             ConvertError::Length { field, .. }
             | ConvertError::Missing { field }
             | ConvertError::Unknown { field, .. }
             | ConvertError::OutOfRange { field, .. } => {
-                refusal_with(Code::InvalidArgument).with_metadata("field", field)
+                with_grpc_code(Code::InvalidArgument).with_metadata("field", field)
             }
             ConvertError::BadKey => {
-                refusal_with(Code::InvalidArgument).with_metadata("field", "page.after_key")
+                with_grpc_code(Code::InvalidArgument).with_metadata("field", "page.after_key")
             }
         }
     }
@@ -256,8 +256,8 @@ impl From<&Problems> for ErrorStatus {
             problems.list().first().map_or(ErrorCode::InvalidArgument, |problem| problem.code);
         let text = problems.to_string();
         let message = text.lines().next().unwrap_or_default();
-        let refused = ErrorStatus::new(Code::InvalidArgument, code, message);
-        ErrorStatus { problems: Some(problems.into()), ..refused }
+        let error = ErrorStatus::new(Code::InvalidArgument, code, message);
+        ErrorStatus { problems: Some(problems.into()), ..error }
     }
 }
 

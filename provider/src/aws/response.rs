@@ -94,11 +94,12 @@ struct ErrorElement {
     message: String,
 }
 
-/// Parses the response to an action, or returns the error that it reports.
+/// Parses the response to an action, as EC2 calls an API call, or returns the error that it
+/// reports.
 pub(super) fn parse(action: &str, response: &Response) -> Result<ResponseBody, ProviderError> {
     let unexpected_error = || response.unexpected_error(action);
-    // Check the root element, because any other page, such as a proxy's, would parse as an empty
-    // instance list.
+    // Check the name of the root element: since all fields are optional, any other page, such as a
+    // proxy's, would parse as an empty list of instances.
     if response.status.is_success() && response.body.contains(&format!("<{action}Response")) {
         return quick_xml::de::from_str(&response.body).map_err(|_| unexpected_error());
     }
@@ -132,6 +133,7 @@ fn classify_error(code: &str, message: &str, default_kind: ProviderFailureKind) 
         _ => default_kind,
     };
     let message = message.strip_prefix(code).map_or(message, |rest| rest.trim_start_matches(": "));
+    // Drop the long, encoded details that EC2 appends to an authorization error.
     let message = message.split(" Encoded authorization failure").next().unwrap_or(message);
     ProviderError { kind, message: format!("{code}: {message}").into() }
 }

@@ -39,7 +39,8 @@ const SYSTEM_DIRECTORIES: [&str; 10] =
 
 /// The state of the working directory before the ranks started.
 pub(super) struct Baseline {
-    /// When the collection plan was written, by the file system's clock: seconds and nanoseconds.
+    /// The ctime of the collection plan, in seconds and nanoseconds. That file lists what to
+    /// collect, and is written just before the ranks start.
     collection_plan_ctime: (i64, i64),
     /// The job's code bundle, if it has one.
     code_bundle: Option<File>,
@@ -60,9 +61,10 @@ impl Baseline {
         })
     }
 
-    /// Calls `on_new_file` with each new file or symlink below an open directory, until the
-    /// callback breaks. The reported paths start with `prefix`, the directory's path relative to
-    /// the root of the uploaded code. The top-level directories in `skipped_names` are ignored.
+    /// Calls `on_new_file` with each new file or symlink below an open directory, until it returns
+    /// `Break`. The reported paths start with `prefix`, the directory's path relative to the root
+    /// of the uploaded code. Generated directories, and the top-level directories in
+    /// `skipped_names`, are ignored.
     pub(super) fn for_each_new_file(
         &self,
         directory: OwnedFd,

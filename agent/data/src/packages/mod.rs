@@ -1,6 +1,7 @@
-//! Python environments of jobs. Dependencies are installed once for an account and cached for its
-//! next jobs (`yard_agent_base::cache`). Projects that are part of the job's code are installed for
-//! each job, into an *overlay*: an installation prefix in its scratch directory (docs/adr/0056).
+//! Python environments of jobs. Dependencies are installed once for a Unix account and cached for
+//! its next jobs (`yard_agent_base::cache`). Projects that are part of the job's code are installed
+//! for each job, into an *overlay*: an installation prefix in its scratch directory
+//! (docs/adr/0056).
 //!
 //! The program `yard python-packages` does this as the job's user and in the ranks' sandbox,
 //! because installing a package runs its code.
@@ -11,6 +12,7 @@
 //! - `environment` finds or creates the cached environment, and `overlay` holds the job's projects.
 //! - `snapshot` saves an overlay for the next job with the same code.
 //! - `installer` builds the commands of uv, pip and conda, and `process` runs them.
+//! - `activation` describes how the job's processes enter the prepared environment.
 //! - `diagnosis` summarizes an installer's failure in one line, and blames the job or the node.
 //!
 //! **Invariant:** the key of an environment covers all that it depends on: the requirements, the
@@ -72,7 +74,7 @@ pub struct PackageSettings {
 /// The request to `yard python-packages`.
 #[derive(Debug, Encode, Decode)]
 pub struct EnvironmentRequest {
-    /// The account's cache directory.
+    /// The cache directory of the job's Unix account.
     #[n(0)]
     pub cache_directory: String,
     /// The directory with the job's uploaded code.
@@ -116,8 +118,7 @@ enum FailureCause {
 }
 
 impl PackageFailure {
-    /// Returns a function that converts an I/O error at `path` into a failure of the node, with the
-    /// message `cannot write PATH`.
+    /// Returns a function that converts an I/O error at `path` into a failure of the node.
     fn io_error_at(path: &Path) -> impl Fn(io::Error) -> PackageFailure {
         move |error| PackageFailure::node_error(format!("cannot write {}: {error}", path.display()))
     }
@@ -243,8 +244,8 @@ fn find_program(name: &str, search_path: &str) -> Option<PathBuf> {
         .find(|candidate| nix::unistd::access(candidate, nix::unistd::AccessFlags::X_OK).is_ok())
 }
 
-/// The node's capabilities for Python packages. `locate` returns the path of each of the
-/// [`ENVIRONMENT_PROGRAMS`] that is installed.
+/// The node's capabilities for Python packages. Given the name of one of the
+/// [`ENVIRONMENT_PROGRAMS`], `locate` returns its path, or `None` if it is not installed.
 pub fn capabilities(locate: impl Fn(&str) -> Option<String>) -> [Capability; 4] {
     let uv = locate("uv");
     let python = locate("python3");

@@ -77,12 +77,14 @@ impl ContainerGpus {
         Ok(edits)
     }
 
+    /// Decides whether the ranks use the image's `libcuda` or the node's, and records that in
+    /// `root_info`.
     fn choose_libcuda(&self, tree: &ImageTree, root_info: &mut RootFsInfo) {
         let Some(library) = compat::CompatLibrary::find(tree) else { return };
         let version_text =
             std::fs::read_to_string(Path::new(&self.device_files.directory).join("../version"));
-        // `list_gpus` omits MIG instances. That is harmless, since only consumer models matter
-        // here, and none of them supports MIG.
+        // `list_gpus` omits MIG instances. That is harmless: the models are needed only to
+        // recognize consumer GPUs, and none of those supports MIG.
         let node_gpus = self.device_files.list_gpus();
         let granted_gpus = node_gpus.iter().filter(|gpu| self.uuids.contains(&gpu.uuid));
         let models: Vec<&str> = granted_gpus.map(|gpu| gpu.model.as_str()).collect();
@@ -125,7 +127,8 @@ impl ContainerGpus {
             ));
             return Ok(MergedEdits::default());
         }
-        // A MIG instance has no minor number of its own.
+        // A GPU's device file is `/dev/nvidiaN`, where N is its minor number. A MIG instance has
+        // none of its own.
         let minors = uuids_and_minors.iter().map(|(_, minor)| *minor).collect::<Option<Vec<u32>>>();
         let mig_failure = || {
             ImageFailure::node_error(format!(
@@ -232,8 +235,8 @@ fn parse_driver_libraries(listing: &str) -> Vec<(&str, PathBuf)> {
     for (description, path) in listing.lines().filter_map(|line| line.trim().split_once(" => ")) {
         let (name, abi) = description.split_once(' ').unwrap_or_default();
         let is_64_bit = abi.contains("64");
-        // The CUDA toolkit's stubs are only for linking, and its compat libraries are not the
-        // driver's.
+        // The CUDA toolkit's stubs are only for linking, and its forward compatibility libraries
+        // are not those of the installed driver.
         let is_driver_file = is_64_bit && !path.contains("/stubs/") && !path.contains("/compat/");
         let is_new = driver_libraries.iter().all(|(listed_name, _)| *listed_name != name);
         if is_driver_file

@@ -1,8 +1,9 @@
 //! Checks that all nodes of an attempt see the same `checkpoint.dir`, and resume from the same
 //! step.
 //!
-//! Each node writes a marker file while it prepares. Ranks start only when all nodes are prepared,
-//! so from then on the first node must find every marker.
+//! While it prepares, each node writes a *marker*: a file that holds the step from which it
+//! resumes. Ranks start only when all nodes are prepared, so from then on the first node must find
+//! every marker.
 
 use super::{CheckpointFilesInput, CheckpointLocation};
 use nix::sys::statfs::{FUSE_SUPER_MAGIC, statfs};
@@ -35,8 +36,8 @@ pub(super) fn is_on_fuse(path: &Path) -> bool {
     statfs(path).is_ok_and(|stats| stats.filesystem_type() == FUSE_SUPER_MAGIC)
 }
 
-fn marker_file_name(input: &CheckpointFilesInput, attempt: u32, node_rank: usize) -> String {
-    format!(".yard-node-{}-{attempt}-{node_rank}", input.task_id)
+fn marker_file_name(input: &CheckpointFilesInput, attempt: u32, node_index: usize) -> String {
+    format!(".yard-node-{}-{attempt}-{node_index}", input.task_id)
 }
 
 /// The text of a marker: the step from which the node resumes, or 0 without a checkpoint.
@@ -65,8 +66,8 @@ pub(super) fn write_node_marker(
 }
 
 /// Reads a node's marker, and removes it.
-fn take_marker(input: &CheckpointFilesInput, node_rank: usize) -> Option<String> {
-    let name = marker_file_name(input, input.attempt, node_rank);
+fn take_marker(input: &CheckpointFilesInput, node_index: usize) -> Option<String> {
+    let name = marker_file_name(input, input.attempt, node_index);
     let read_and_remove = |path: PathBuf| -> io::Result<String> {
         let text =
             io::read_to_string(super::integrity::open_nonblocking(&path)?.take(MARKER_BYTES_MAX))?;
@@ -86,10 +87,10 @@ pub(super) fn check_markers(input: &CheckpointFilesInput) -> Option<SharingProbl
     let mut differing_nodes = vec![];
     let deadline = Instant::now() + VISIBILITY_TIMEOUT;
     loop {
-        missing_nodes.retain(|node_rank| {
-            let marker_text = take_marker(input, *node_rank);
+        missing_nodes.retain(|node_index| {
+            let marker_text = take_marker(input, *node_index);
             if marker_text.as_ref().is_some_and(|text| *text != first_node_marker) {
-                differing_nodes.push(*node_rank);
+                differing_nodes.push(*node_index);
             }
             marker_text.is_none()
         });
@@ -98,13 +99,13 @@ pub(super) fn check_markers(input: &CheckpointFilesInput) -> Option<SharingProbl
         }
         std::thread::sleep(MARKER_POLL_INTERVAL);
     }
-    let list_names = |node_ranks: &[usize]| {
-        let node_names: Vec<&str> = node_ranks
+    let list_names = |node_indexes: &[usize]| {
+        let node_names: Vec<&str> = node_indexes
             .iter()
             .take(MESSAGE_NODES_MAX)
-            .map(|node_rank| &*input.node_names[*node_rank])
+            .map(|node_index| &*input.node_names[*node_index])
             .collect();
-        let suffix = if node_ranks.len() > MESSAGE_NODES_MAX { " and others" } else { "" };
+        let suffix = if node_indexes.len() > MESSAGE_NODES_MAX { " and others" } else { "" };
         format!("{}{suffix}", node_names.join(", "))
     };
     if !missing_nodes.is_empty() {

@@ -1,7 +1,8 @@
 //! MPI jobs on this node: which process starts their ranks, and the ranks' environment.
 //!
 //! The shim starts MPI ranks like any others, and serves the protocol by which they find each
-//! other. `mpirun` is used only for Open MPI, and only if some node lacks a usable PMIx library.
+//! other. `mpirun` is used only for Open MPI, and only if some node cannot run a PMIx server: it
+//! lacks a usable PMIx library, or the job runs in an image.
 //!
 //! Before any rank starts, the nodes of a gang exchange *offers* (`GangOffer`). An offer names the
 //! MPI that the node has detected, and says whether the node can run a PMIx server.
@@ -98,8 +99,8 @@ impl Sandbox {
             .ok()?
     }
 
-    /// Decides for all tasks whether the shims or `mpirun` start Open MPI ranks. Each node has the
-    /// `GangOffer` of every node, so all reach the same decision.
+    /// Decides whether the shims or `mpirun` start Open MPI ranks, once for all tasks of the
+    /// assignment. Each node has the `GangOffer` of every node, so all reach the same decision.
     pub(crate) fn choose_mpi_launcher(&mut self) {
         if self.mpi_options().is_none() {
             return;
@@ -168,7 +169,7 @@ impl Sandbox {
             name: namespace_name.clone(),
             nodes: nodes.collect(),
             node_index,
-            // Include the node rank, since several nodes may share the directory.
+            // Include the node's index, since several nodes may share `tmp_directory`.
             directory: format!("{tmp_directory}/{namespace_name}-{node_index}"),
         };
         // Start in `/`: in the job's working directory, the server would keep a volume busy.

@@ -11,8 +11,9 @@ use yard_common::id::{AttemptNumber, TaskIndex};
 use yard_core::launch::{OutputDestination, OutputSpec};
 
 impl Sandbox {
-    /// The directory of an output. Unless the cluster stores the output, the path does not contain
-    /// the attempt number, so that the next attempt finds the files of the previous one.
+    /// The directory of an output. If the cluster stores the output, each attempt has its own.
+    /// Otherwise all attempts share one, so that the next attempt finds the files of the previous
+    /// one.
     pub(crate) fn output_directory(&self, output: &OutputSpec) -> Result<PathBuf, PrepareError> {
         let (task, attempt) = self.first_task()?;
         let assignment = &self.shim_input.assignment;

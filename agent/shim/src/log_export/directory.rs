@@ -46,7 +46,8 @@ impl ExportDirectory {
         Ok(dir_fd)
     }
 
-    /// Opens a file below the directory for writing, and creates it if necessary.
+    /// Opens a file for writing, and creates it if necessary. `path` must name a file in a
+    /// subdirectory.
     pub(super) fn open_file(&self, path: &str) -> io::Result<File> {
         let (parent, name) = path.rsplit_once('/').ok_or(Errno::EINVAL)?;
         let parent = self.open_subdirectory(parent)?;

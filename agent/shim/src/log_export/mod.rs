@@ -94,9 +94,9 @@ impl LogExport {
         }
     }
 
-    /// The path of a log file, relative to the target directory. Rank numbers are unique in the
-    /// gang. The launcher and the prepare steps write logs on every node, so their paths include
-    /// the node's name.
+    /// The path of the file for a stream that `source` has produced, relative to the target
+    /// directory. Rank numbers are unique in the gang. The launcher and the prepare steps produce
+    /// logs on every node, so their paths include the node's name.
     pub fn relative_path(&self, source: WriterId, kind: StreamKind) -> String {
         let LogExport { subdirectory, node, .. } = self;
         let extension = match kind {
@@ -146,12 +146,12 @@ mod tests {
         let subdirectory = "8/attempt-1".into();
         let node = "n1".into();
         let export = LogExport { target, subdirectory, node, local_copy_bytes_max: 1 << 20 };
-        for (writer, kind, path) in [
+        for (source, kind, path) in [
             (WriterId::Rank(12), StreamKind::Stdout, "8/attempt-1/12.out"),
             (WriterId::Launcher, StreamKind::Stderr, "8/attempt-1/launcher-n1.err"),
             (WriterId::Prepare, StreamKind::Stdout, "8/attempt-1/prepare-n1.out"),
         ] {
-            assert_eq!(export.relative_path(writer, kind), path);
+            assert_eq!(export.relative_path(source, kind), path);
             assert!(is_safe_relative_path(path));
         }
         for path in ["", "/a", "a//b", "../a", "a/..", "./a", "a\0b"] {

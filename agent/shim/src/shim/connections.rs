@@ -4,7 +4,8 @@
 //! The first two nodes sample the kernel's TCP table until they see a connection. A connection that
 //! closes between two samples stays in the table for a minute (`TIME_WAIT`), but only on the node
 //! that closed it first. So each node reports [`Finding::NODES_NOT_CONNECTED`] for itself, and a
-//! coordinator warns if both do.
+//! coordinator warns if both do. If the first rank starts all other processes, only the first node
+//! samples.
 
 use super::run::Shim;
 use crate::launch::{Sandbox, TaskLaunch};
@@ -59,7 +60,7 @@ struct Connection {
 }
 
 impl ConnectionWatch {
-    /// Creates the watch for a task that is about to start; `None` if this node does not watch it.
+    /// Creates the watch for a task that is about to start; `None` if this node takes no samples.
     pub(super) fn new(task_launch: &TaskLaunch, sandbox: &Sandbox) -> Option<ConnectionWatch> {
         let assignment = &sandbox.shim_input.assignment;
         let rendezvous_port = sandbox.launch.rendezvous_port.map(|_| task_launch.rendezvous_port());
@@ -141,7 +142,8 @@ impl Shim {
         // Back off as the task gets older.
         watch.next_sample_at_ms =
             now_ms + (age_ms / 8).clamp(SAMPLE_INTERVAL_MS_MIN, SAMPLE_INTERVAL_MS_MAX);
-        // The line that raises or clears the finding is just its prefix, since it has no details.
+        // A finding is raised or cleared by a log line that starts with a fixed prefix. This
+        // finding has no details, so the prefix is the whole line.
         let finding_line = if self.remote_exec.has_used_other_nodes || watch.has_connected() {
             let was_finding_raised = watch.is_finding_raised;
             running_task.connection_watch = None;
@@ -175,7 +177,8 @@ fn read_tcp_table() -> Option<Vec<(Connection, u64)>> {
     )
 }
 
-/// Parses a line of the table, see `proc_net(5)`; `None` for the heading or an unconnected socket.
+/// Parses a line of `/proc/net/tcp` or `/proc/net/tcp6`; `None` for the heading or an unconnected
+/// socket. The man page `proc_net(5)` describes the format.
 fn parse_table_line(line: &str) -> Option<(Connection, u64)> {
     let fields: Vec<&str> = line.split_whitespace().collect();
     let &[_, local, remote, state, _, _, _, _, _, inode, ..] = fields.as_slice() else {

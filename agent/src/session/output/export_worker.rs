@@ -120,44 +120,44 @@ impl ExportWorker {
     }
 
     /// Exports new data until none remains or `ROUND_DURATION_MAX` has passed.
-    pub(super) async fn run_round(mut self, items: Vec<PendingExport>) -> ExportRoundResult {
+    pub(super) async fn run_round(mut self, exports: Vec<PendingExport>) -> ExportRoundResult {
         let deadline = Instant::now() + ROUND_DURATION_MAX;
         let mut failures: BTreeMap<TaskAttempt, String> = BTreeMap::new();
         let mut attempts_with_more_data: BTreeSet<TaskAttempt> =
-            items.iter().map(|item| item.attempt).collect();
+            exports.iter().map(|pending| pending.attempt).collect();
         while !attempts_with_more_data.is_empty() && Instant::now() < deadline {
-            for item in &items {
-                if !attempts_with_more_data.contains(&item.attempt) {
+            for pending in &exports {
+                if !attempts_with_more_data.contains(&pending.attempt) {
                     continue;
                 }
-                match self.export_pieces(item).await {
+                match self.export_pieces(pending).await {
                     Ok(has_sent_data) => {
                         if !has_sent_data {
-                            attempts_with_more_data.remove(&item.attempt);
+                            attempts_with_more_data.remove(&pending.attempt);
                         }
                     }
                     Err(error) => {
-                        attempts_with_more_data.remove(&item.attempt);
-                        failures.insert(item.attempt, self.describe_error(&error));
+                        attempts_with_more_data.remove(&pending.attempt);
+                        failures.insert(pending.attempt, self.describe_error(&error));
                     }
                 }
             }
         }
         let mut completed_attempts = Vec::new();
-        let is_fully_exported = |item: &&PendingExport| {
-            item.is_finished
-                && !attempts_with_more_data.contains(&item.attempt)
-                && !failures.contains_key(&item.attempt)
+        let is_fully_exported = |pending: &&PendingExport| {
+            pending.is_finished
+                && !attempts_with_more_data.contains(&pending.attempt)
+                && !failures.contains_key(&pending.attempt)
         };
-        let fully_exported_items: Vec<&PendingExport> =
-            items.iter().filter(is_fully_exported).collect();
-        for item in fully_exported_items {
-            match self.finish_export(item).await {
-                Ok(()) => completed_attempts.push(item.attempt),
-                Err(error) => drop(failures.insert(item.attempt, self.describe_error(&error))),
+        let finished_exports: Vec<&PendingExport> =
+            exports.iter().filter(is_fully_exported).collect();
+        for pending in finished_exports {
+            match self.finish_export(pending).await {
+                Ok(()) => completed_attempts.push(pending.attempt),
+                Err(error) => drop(failures.insert(pending.attempt, self.describe_error(&error))),
             }
         }
-        let error_free_attempts = items.iter().map(|item| item.attempt);
+        let error_free_attempts = exports.iter().map(|pending| pending.attempt);
         let error_free_attempts =
             error_free_attempts.filter(|attempt| !failures.contains_key(attempt)).collect();
         ExportRoundResult {
@@ -169,8 +169,8 @@ impl ExportWorker {
     }
 
     /// Exports a few pieces of each stream of an attempt. Returns whether there was new data.
-    async fn export_pieces(&mut self, item: &PendingExport) -> Result<bool, ExportError> {
-        let attempt = item.attempt;
+    async fn export_pieces(&mut self, pending: &PendingExport) -> Result<bool, ExportError> {
+        let attempt = pending.attempt;
         let logs = AttemptLogs::new(&self.paths, attempt.job, attempt.task, attempt.number);
         let logs_to_list = logs.clone();
         let streams = run_blocking(move || Ok(logs_to_list.streams().unwrap_or_default())).await?;
@@ -182,7 +182,7 @@ impl ExportWorker {
                 continue;
             }
             for _ in 0..PIECES_PER_TURN {
-                match self.export_piece(item, stream_id, &logs, stream).await {
+                match self.export_piece(pending, stream_id, &logs, stream).await {
                     Ok(true) => has_sent_data = true,
                     Ok(false) => break,
                     // The files of other streams may still be writable.
@@ -200,7 +200,7 @@ impl ExportWorker {
     /// Exports the next piece of a stream. Returns whether there was one.
     async fn export_piece(
         &mut self,
-        item: &PendingExport,
+        pending: &PendingExport,
         stream_id: StreamId,
         logs: &AttemptLogs,
         stream: StreamInfo,
@@ -209,7 +209,7 @@ impl ExportWorker {
         let position = self.positions.get(&stream_id);
         if position.is_none_or(|position| position.needs_reopen) {
             let acknowledged_len = position.map(|position| position.file_len);
-            let path = item.export.relative_path(stream.writer, stream.kind);
+            let path = pending.export.relative_path(stream.writer, stream.kind);
             let position =
                 self.open_destination(path, acknowledged_len, stream_path.clone()).await?;
             self.positions.insert(stream_id, position);
@@ -227,34 +227,34 @@ impl ExportWorker {
         let file_offset = position.file_len;
         let logs = logs.clone();
         let piece = run_blocking(move || read_next_piece(&logs, stream, stream_offset)).await?;
-        let (new_export_offset, data) = match piece {
+        let (new_mapping, data) = match piece {
             LogPiece::Bytes(data) if data.is_empty() => return Ok(false),
             LogPiece::Bytes(data) => (None, data),
             LogPiece::Gap { resume_offset, reason } => {
                 let marker = gap_marker(resume_offset - stream_offset, reason);
-                let new_export_offset = ExportOffset {
+                let new_mapping = ExportOffset {
                     stream_offset: resume_offset,
                     exported_file_offset: file_offset + marker.len() as u64,
                     gap_marker: marker.clone(),
                 };
-                // Record the offset first, so that a restarted agent can account for the marker.
-                let offset_to_save = new_export_offset.clone();
-                run_blocking(move || offset_to_save.save(&stream_path)).await?;
-                (Some(new_export_offset), marker.into_bytes())
+                // Save the mapping first, so that a restarted agent can account for the marker.
+                let mapping_to_save = new_mapping.clone();
+                run_blocking(move || mapping_to_save.save(&stream_path)).await?;
+                (Some(new_mapping), marker.into_bytes())
             }
         };
         let len = data.len() as u64;
-        let response = self
+        let reply = self
             .request_from_writer(&WriterRequest::Write { path, offset: file_offset, data })
             .await;
         let Some(position) = self.positions.get_mut(&stream_id) else {
-            return response.map(|_| false);
+            return reply.map(|_| false);
         };
-        match response {
+        match reply {
             Ok(_) => {
                 position.file_len = file_offset + len;
                 position.export_offset =
-                    new_export_offset.unwrap_or_else(|| position.export_offset.clone());
+                    new_mapping.unwrap_or_else(|| position.export_offset.clone());
                 if let Some(next_stream_offset) =
                     position.export_offset.next_stream_offset(position.file_len)
                 {
@@ -269,8 +269,9 @@ impl ExportWorker {
         }
     }
 
-    /// Opens a destination file and recovers the stream's position. A file that is longer than
-    /// `acknowledged_len` is truncated to it. `stream_path` is the stream's log file on this node.
+    /// Opens a destination file and recovers the stream's position. `acknowledged_len` is the size
+    /// up to which the writer process has confirmed its writes, if known; a longer file is
+    /// truncated to it. `stream_path` is the stream's log file on this node.
     async fn open_destination(
         &mut self,
         path: String,
@@ -283,17 +284,17 @@ impl ExportWorker {
         };
         let needs_reopen = false;
         let stream_path_to_read = stream_path.clone();
-        let saved_offset =
+        let saved_mapping =
             run_blocking(move || Ok(ExportOffset::read(&stream_path_to_read))).await?;
-        if let Some(export_offset) = saved_offset {
-            if export_offset.next_stream_offset(file_len).is_some() {
-                return Ok(StreamPosition { path, export_offset, file_len, needs_reopen });
+        if let Some(mapping) = saved_mapping {
+            if mapping.next_stream_offset(file_len).is_some() {
+                return Ok(StreamPosition { path, export_offset: mapping, file_len, needs_reopen });
             }
-            let marker_start = export_offset.exported_file_offset
-                - (export_offset.gap_marker.len() as u64).min(export_offset.exported_file_offset);
-            if file_len >= marker_start && !export_offset.gap_marker.is_empty() {
+            let marker_start = mapping.exported_file_offset
+                - (mapping.gap_marker.len() as u64).min(mapping.exported_file_offset);
+            if file_len >= marker_start && !mapping.gap_marker.is_empty() {
                 // The marker line was written only in part.
-                let data = export_offset.gap_marker.clone().into_bytes();
+                let data = mapping.gap_marker.clone().into_bytes();
                 let offset = marker_start;
                 self.request_from_writer(&WriterRequest::Write {
                     path: path.clone(),
@@ -303,28 +304,28 @@ impl ExportWorker {
                 .await?;
                 return Ok(StreamPosition {
                     path,
-                    file_len: export_offset.exported_file_offset,
-                    export_offset,
+                    file_len: mapping.exported_file_offset,
+                    export_offset: mapping,
                     needs_reopen,
                 });
             }
             // Otherwise the file was removed or truncated: export the stream from its start.
         }
         // Append, to preserve existing content of the file.
-        let export_offset = ExportOffset {
+        let mapping = ExportOffset {
             stream_offset: 0,
             exported_file_offset: file_len,
             gap_marker: String::new(),
         };
-        let offset_to_save = export_offset.clone();
-        run_blocking(move || offset_to_save.save(&stream_path)).await?;
-        Ok(StreamPosition { path, export_offset, file_len, needs_reopen })
+        let mapping_to_save = mapping.clone();
+        run_blocking(move || mapping_to_save.save(&stream_path)).await?;
+        Ok(StreamPosition { path, export_offset: mapping, file_len, needs_reopen })
     }
 
     /// Closes the files of a completely exported attempt, and removes the record of its pending
     /// export.
-    async fn finish_export(&mut self, item: &PendingExport) -> Result<(), ExportError> {
-        let belongs_to_attempt = |(attempt, ..): &StreamId| *attempt == item.attempt;
+    async fn finish_export(&mut self, pending: &PendingExport) -> Result<(), ExportError> {
+        let belongs_to_attempt = |(attempt, ..): &StreamId| *attempt == pending.attempt;
         let paths: Vec<String> = self
             .positions
             .iter()
@@ -335,9 +336,9 @@ impl ExportWorker {
             self.request_from_writer(&WriterRequest::Close(path)).await?;
         }
         self.positions.retain(|id, _| !belongs_to_attempt(id));
-        self.exported_offsets.remove_attempt(item.attempt);
-        let attempt = item.attempt;
-        let bytes_max = item.export.local_copy_bytes_max;
+        self.exported_offsets.remove_attempt(pending.attempt);
+        let attempt = pending.attempt;
+        let bytes_max = pending.export.local_copy_bytes_max;
         let directory = attempt.directory(&self.paths);
         let logs = AttemptLogs::new(&self.paths, attempt.job, attempt.task, attempt.number);
         let mark_finished = move || {
@@ -351,7 +352,7 @@ impl ExportWorker {
 
     async fn request_from_writer(
         &mut self,
-        message: &WriterRequest,
+        request: &WriterRequest,
     ) -> Result<WriterReply, ExportError> {
         let mut writer = match self.writer.take() {
             Some(writer) => writer,
@@ -360,13 +361,13 @@ impl ExportWorker {
                 WriterProcess::start(&self.agent_executable, &self.target).await?
             }
         };
-        let response = writer.request(message).await?;
+        let reply = writer.request(request).await?;
         self.writer = Some(writer);
-        match response {
+        match reply {
             WriterReply::Failed(errno) => {
-                Err(ExportError::Destination(Errno::from_raw(errno), message.path().to_string()))
+                Err(ExportError::Destination(Errno::from_raw(errno), request.path().to_string()))
             }
-            response @ (WriterReply::Size(_) | WriterReply::Done) => Ok(response),
+            reply @ (WriterReply::Size(_) | WriterReply::Done) => Ok(reply),
         }
     }
 
@@ -411,20 +412,20 @@ impl WriterProcess {
         Ok(process)
     }
 
-    async fn request(&mut self, message: &WriterRequest) -> io::Result<WriterReply> {
+    async fn request(&mut self, request: &WriterRequest) -> io::Result<WriterReply> {
         let mut frame = Vec::new();
-        write_frame(&mut frame, message)?;
+        write_frame(&mut frame, request)?;
         self.stdin.write_all(&frame).await?;
-        let mut response = vec![0; FRAME_PREFIX_BYTES];
-        self.stdout.read_exact(&mut response).await?;
-        let prefix = response.first_chunk::<FRAME_PREFIX_BYTES>().copied().unwrap_or_default();
+        let mut reply_frame = vec![0; FRAME_PREFIX_BYTES];
+        self.stdout.read_exact(&mut reply_frame).await?;
+        let prefix = reply_frame.first_chunk::<FRAME_PREFIX_BYTES>().copied().unwrap_or_default();
         let len = u32::from_le_bytes(prefix) as usize;
         if len > LOG_EXPORT_MESSAGE_BYTES_MAX {
             return Err(io::ErrorKind::InvalidData.into());
         }
-        response.resize(FRAME_PREFIX_BYTES + len, 0);
-        self.stdout.read_exact(&mut response[FRAME_PREFIX_BYTES..]).await?;
-        read_frame(&mut response.as_slice())?.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+        reply_frame.resize(FRAME_PREFIX_BYTES + len, 0);
+        self.stdout.read_exact(&mut reply_frame[FRAME_PREFIX_BYTES..]).await?;
+        read_frame(&mut reply_frame.as_slice())?.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
     }
 }
 

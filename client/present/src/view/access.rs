@@ -18,9 +18,9 @@ pub fn role_in(grants: &[Grant], workspace: &str) -> Role {
     grants.iter().filter(applies).map(Grant::role).max().unwrap_or(Role::Unspecified)
 }
 
-/// The workspace that a command uses without `--workspace`: `default` if the user can submit to it,
-/// and otherwise the only workspace to which the user can submit. For a user who can submit
-/// nowhere, the same rule applies to viewing. `None` if there is no such workspace, or several.
+/// The workspace that a command uses without `--workspace`. The candidates are the workspaces to
+/// which the user can submit or, if there are none, those that the user can view. The result is
+/// `default` if it is a candidate, or else the only candidate; otherwise `None`.
 pub fn default_workspace(grants: &[Grant]) -> Option<&str> {
     let can_submit = grants.iter().any(|grant| grant.role() >= Role::User);
     let required_role = if can_submit { Role::User } else { Role::Viewer };

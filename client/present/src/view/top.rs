@@ -9,7 +9,8 @@ use crate::output::{Listing, Row, Tone, column};
 use crate::text::{self, NONE};
 use yard_proto::v1::Sample;
 
-/// A task that has been inactive for this long is highlighted. It is the default of `stall.warn`.
+/// A task that has been inactive for this long is highlighted. The value equals the default of the
+/// job field `stall.warn`.
 const STALL_WARNING_MS: u64 = 10 * 60 * 1_000;
 /// The percentage of its allocated memory at which a task's memory use is highlighted.
 const MEMORY_WARNING_PERCENT: u64 = 90;

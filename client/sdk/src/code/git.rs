@@ -81,7 +81,8 @@ struct Query {
 impl Query {
     fn start(directory: &Path, arguments: &[&str]) -> Option<Query> {
         let mut git = Command::new("git");
-        // Prevent git from writing to the repository, as `git status` does to refresh the index.
+        // Prevent git from writing to the repository: otherwise `git status` would refresh the
+        // index.
         git.args(arguments).current_dir(directory).env("GIT_OPTIONAL_LOCKS", "0");
         // Git sets these variables when it runs a hook. If `yard` runs in a hook, they could select
         // another repository.

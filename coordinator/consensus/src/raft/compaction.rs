@@ -1,10 +1,10 @@
-//! Delays log compaction until the history recorder has processed the entries. The recorder derives
-//! the records of finished jobs, usage and audit from them.
+//! Delays the compaction of Raft log entries until the history recorder has processed them. The
+//! recorder derives the records of finished jobs, usage and audit from those entries.
 //!
-//! A snapshot is written as usual, but replaces the previous one only when the recorder has
-//! processed its last entry. Until then, the entries can be replayed, even after a crash. The delay
-//! never blocks appending or applying entries. The disk watchdog ends the delay before the log can
-//! fill the disk.
+//! A snapshot is written as usual, but it is *blocked*: it replaces the previous one only when the
+//! recorder has processed all entries that the snapshot covers. Until then, the entries can be
+//! replayed, even after a crash. Appending and applying entries never wait. The disk watchdog
+//! (`proposer/watchdog.rs`) ends the delay before the log can fill the disk.
 
 use tokio::sync::watch;
 use yard_common::id::LogIndex;
@@ -28,14 +28,14 @@ impl DelayState {
 }
 
 impl CompactionDelay {
-    /// Creates a delay that blocks nothing until `block_all_entries` is called.
+    /// Creates a delay that has no effect until `block_all_entries` is called.
     pub(super) fn new() -> CompactionDelay {
         let state =
             DelayState { released_through: LogIndex(u64::MAX), newest_snapshot_index: LogIndex(0) };
         CompactionDelay(watch::Sender::new(state))
     }
 
-    /// Blocks the compaction of all entries, until they are released.
+    /// Blocks the compaction of all entries, until [`Self::release_through`] allows it.
     pub(crate) fn block_all_entries(&self) {
         self.0.send_modify(|state| state.released_through = LogIndex(0));
     }

@@ -11,11 +11,11 @@ use zeroize::Zeroizing;
 
 /// The first bytes of every backup.
 pub const MAGIC: [u8; 7] = *b"YARDBAK";
-/// The format without code and without sealing keys.
+/// The oldest format, which contains neither job code nor sealing keys.
 pub const FORMAT_WITHOUT_CODE: u8 = 1;
-/// The format with code.
+/// The format that adds job code.
 pub const FORMAT_WITH_CODE: u8 = 2;
-/// The format with sealing keys, and possibly code.
+/// The format that adds sealing keys.
 pub const FORMAT_WITH_KEYS: u8 = 3;
 /// The current format, which adds marks, a summary, output copies, logs, the attempt history and
 /// the history database.
@@ -35,13 +35,13 @@ const READ_BYTES_MIN: usize = 64 * 1024;
 /// The kinds of parts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PartKind {
-    /// Describes the backup as a whole. Not to be confused with the header that every part has.
+    /// Describes the backup as a whole.
     Head = 1,
     /// The CA certificates and their private keys.
     CaKeys = 2,
     /// A chunk of the encoded state.
     State = 3,
-    /// The end marker, which is the last part.
+    /// The last part, whose body is the `Trailer`.
     End = 4,
     /// Lists the files of a code bundle or of an output copy.
     BundleHeader = 6,
@@ -97,6 +97,7 @@ impl PartKind {
 /// The body of the last part. Its hash covers all preceding bytes of the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 struct EndMarker {
+    /// The size of the encoded state, summed over all `State` parts.
     #[n(0)]
     state_bytes: u64,
     #[cbor(n(1), with = "minicbor::bytes")]
@@ -175,14 +176,14 @@ impl<'a> Writer<'a> {
         self.write_part_without_flush(kind, &minicbor::to_vec(value).map_err(io::Error::other)?)
     }
 
-    /// Writes the end marker.
+    /// Writes the `End` part.
     pub(super) fn finish(mut self) -> io::Result<()> {
         self.flush_state()?;
-        let end_marker =
+        let trailer =
             EndMarker { state_bytes: self.state_bytes, sha256: self.file_hasher.clone().finish() };
         self.write_part_without_flush(
             PartKind::End,
-            &minicbor::to_vec(end_marker).map_err(io::Error::other)?,
+            &minicbor::to_vec(trailer).map_err(io::Error::other)?,
         )
     }
 
@@ -252,13 +253,13 @@ pub(super) enum ReadOutcome {
     Part(PartKind, Vec<u8>),
     /// The bytes from this offset on were damaged, and were skipped.
     Damaged(u64),
-    /// The file ends before its end marker.
+    /// The file has no `End` part.
     Truncated,
-    /// The end marker is valid, and nothing follows it.
+    /// The `End` part is valid, and nothing follows it.
     End,
-    /// The end marker does not match the file, although all parts were valid.
+    /// The trailer does not match the file, although all parts were valid.
     WrongHash,
-    /// Bytes follow the end marker.
+    /// Bytes follow the `End` part.
     TrailingBytes,
 }
 
@@ -369,10 +370,10 @@ impl<R: Read> Reader<R> {
     }
 
     fn verify_end_marker(&mut self, body: &[u8], part_len: usize) -> io::Result<ReadOutcome> {
-        let expected_marker =
+        let expected_trailer =
             EndMarker { state_bytes: self.state_bytes, sha256: self.file_hasher.clone().finish() };
         self.consume(part_len);
-        if !self.is_damaged && minicbor::decode::<EndMarker>(body).ok() != Some(expected_marker) {
+        if !self.is_damaged && minicbor::decode::<EndMarker>(body).ok() != Some(expected_trailer) {
             return Ok(ReadOutcome::WrongHash);
         }
         Ok(if self.fill_buffer(1)? { ReadOutcome::TrailingBytes } else { ReadOutcome::End })

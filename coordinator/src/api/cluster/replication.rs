@@ -1,5 +1,5 @@
-//! Reports the replication status of stored data, and moves a coordinator's data away before its
-//! removal.
+//! Reports the replication status of stored data, and *drains* a coordinator before its removal:
+//! moves its stored data to the others.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -56,8 +56,8 @@ impl Api {
         let must_move_data = self.prepare_removal(id).await?;
         if must_move_data {
             match removal_guard.advance_drain(self, id).await? {
-                DrainStatus::InProgress { copy_count: items, bytes } => {
-                    response.copies_left = items;
+                DrainStatus::InProgress { copy_count, bytes } => {
+                    response.copies_left = copy_count;
                     response.bytes_left = bytes;
                     return Ok(response);
                 }
@@ -72,8 +72,8 @@ impl Api {
                     return Err(data_loss_error(id, &outcome));
                 }
                 DrainStatus::Done(DrainOutcome { losses, warnings }) => {
-                    // Moving the data took time, and a voter may have failed meanwhile: check the
-                    // quorum again.
+                    // Moving the data took time, and a voter may have failed meanwhile. So check
+                    // again that the cluster keeps a quorum without this coordinator.
                     self.prepare_removal(id).await?;
                     if !losses.is_empty() {
                         let lost = losses.join("; ");

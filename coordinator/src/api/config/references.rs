@@ -1,4 +1,4 @@
-//! Finds the volumes and unfinished jobs that use a secret or a volume.
+//! Finds the unfinished jobs that use a secret or a volume, and the volumes that use a secret.
 
 use crate::api::auth::ApiCaller;
 use crate::api::shared::refusal::Refusal;
@@ -13,7 +13,8 @@ use yard_core::state::State;
 use yard_proto::v1;
 use yard_proto::v1::get_references_request::Target;
 
-/// The maximum number of job ids in one [`v1::JobSample`]. Further jobs are only counted.
+/// The maximum number of job ids in a [`v1::JobSample`], which is a count of jobs with a few of
+/// their ids.
 const SAMPLE_IDS_MAX: usize = 20;
 
 impl Api {
@@ -26,9 +27,9 @@ impl Api {
         let workspace = view.workspace(&request.workspace)?;
         let missing_target = || Refusal::invalid("target", "required; name a secret or a volume");
         let target = request.target.ok_or_else(missing_target)?;
+        let state = view.state;
         // Parsing the specs of many jobs is as expensive as a dry run, so it counts toward the same
         // concurrency limit.
-        let state = view.state;
         let permit = self.dry_runs.acquire().await?;
         let find_all_references = move || -> io::Result<v1::GetReferencesResponse> {
             let _permit = permit;

@@ -62,7 +62,8 @@ fn resolve_actor_and_node(
 }
 
 impl Api {
-    /// A page of nodes. Only the leader has the agents' reports, so only its answer is complete.
+    /// A page of nodes. Agents send their status details only to the leader, so only its answer is
+    /// complete.
     pub(crate) fn node_page(
         &self,
         view: &View,
@@ -99,8 +100,7 @@ impl Api {
         })
     }
 
-    /// The details of one node. Only the leader has the agents' reports, so only its answer is
-    /// complete.
+    /// The details of one node. As for [`Self::node_page`], only the leader's answer is complete.
     pub(crate) fn node_details(
         &self,
         view: &View,
@@ -112,9 +112,9 @@ impl Api {
             let node = yard_convert::node_to_proto(&view.state, id, node, heartbeat_age_ms);
             view.redact_node(self.with_session_status(node))
         });
-        let mut inventory = node.as_ref().and_then(|_| self.sessions.node_details(id));
-        if let Some(inventory) = &mut inventory {
-            view.redact_inventory(inventory);
+        let mut details = node.as_ref().and_then(|_| self.sessions.node_details(id));
+        if let Some(details) = &mut details {
+            view.redact_inventory(details);
         }
         let applied_index = view.applied_index();
         let now = view.now_proto();
@@ -122,7 +122,7 @@ impl Api {
         let drain_descriptions = drains::describe_for_nodes(view, [id]);
         let machine = view.state.nodes.get(id).and_then(|node| view.state.machine_of(node));
         let machine = machine.map(|machine| view.machine_message(machine));
-        let warnings = Vec::from_iter(inventory.is_none().then(|| {
+        let warnings = Vec::from_iter(details.is_none().then(|| {
             format!(
                 "the inventory of {} is unknown: its agent is not connected to the leader, or has \
                  not reported yet",
@@ -133,7 +133,7 @@ impl Api {
             node,
             applied_index,
             now,
-            facts: inventory,
+            facts: details,
             kept_bytes: cached_bytes,
             leaving: drain_descriptions,
             machine,
@@ -141,8 +141,8 @@ impl Api {
         })
     }
 
-    /// Adds details from the node's control stream: the coordinator that relays the
-    /// stream, if any, and further health conditions.
+    /// Adds what the node's control stream reveals: the coordinator that relays the stream, if any,
+    /// and further health conditions.
     fn with_session_status(&self, node: v1::Node) -> v1::Node {
         let id = NodeId(node.id);
         let through_member_id = self.sessions.relaying_coordinator(id).map(|member| member.0);
@@ -241,7 +241,8 @@ impl Api {
                 if required_level(&Command::Node(command.clone())) <= state.feature_level {
                     command
                 } else {
-                    // After this window, the node can be marked `Lost`, which ends its attempts.
+                    // Keep the window short: only after it can the node be marked `Lost`, which
+                    // ends its attempts.
                     NodeCommand::SetMaintenance {
                         node,
                         duration_ms: duration_ms.min(SHUTDOWN_MAINTENANCE_DURATION_MS_MAX),

@@ -1,5 +1,9 @@
 //! Single sign-on: sign-ins through the portal, and links between users and accounts of the
 //! identity provider.
+//!
+//! The state identifies such an account by its *SSO subject*: the OIDC issuer and `sub` claim,
+//! separated by a space. A user's *role source* says whether their roles come from the identity
+//! provider's groups, or are set in the cluster.
 
 use super::sessions::portal_url;
 use crate::api::Api;
@@ -23,7 +27,7 @@ const RESERVED_ACCOUNTS: &str = "root yard yard-portal yard-provider adm backup 
     nobody operator sshd sync sys syslog www-data admin azureuser centos cloud-user debian \
     ec2-user rocky ubuntu";
 
-/// The feature level from which users are linked to accounts by OIDC subject, and not by name.
+/// The feature level from which users are linked to accounts by SSO subject, and not by name.
 /// Budgets were introduced at the same level.
 const SUBJECT_LINKS_LEVEL: FeatureLevel = feature::BUDGETS;
 
@@ -97,7 +101,7 @@ impl Api {
             return Ok(v1::LinkSsoResponse { sso_subject, ..response });
         }
         let user = &state.principals[id];
-        // Below `SUBJECT_LINKS_LEVEL`, set the role source only for a user with a subject.
+        // Below `SUBJECT_LINKS_LEVEL`, set the role source only for a user with an SSO subject.
         // Otherwise an older coordinator would let any account with the same name sign in as that
         // user.
         let may_set_role_source =
@@ -135,7 +139,7 @@ fn role_source_from_proto(sso: v1::Sso) -> Option<RoleSource> {
     }
 }
 
-/// The issuer and the subject of a request, separated by a space, as the portal sends them.
+/// The SSO subject of the account that a request names, in the form in which the portal sends it.
 fn issuer_and_subject(state: &State, request: &v1::LinkSsoRequest) -> Result<String, Refusal> {
     let subject = request.subject.trim();
     if subject.is_empty() || subject.contains(char::is_control) {
@@ -157,7 +161,8 @@ fn issuer_and_subject(state: &State, request: &v1::LinkSsoRequest) -> Result<Str
 }
 
 /// Builds the sign-in command. Omits grants for unknown workspaces, and a Unix account that is
-/// reserved or taken, and returns warnings about these omissions.
+/// reserved or taken, and returns warnings about these omissions. If the sign-in would create a
+/// user, such a Unix account is an error instead.
 fn sanitize_sign_in(
     state: &State,
     request: &v1::SignInRequest,

@@ -2,7 +2,9 @@
 //! estimator (Bergstra et al., "Algorithms for Hyper-Parameter Optimization", 2011). Random
 //! sampling is reproducible: a value depends only on the seed, the trial's index and the parameter.
 //!
-//! A value's *position* is a number from 0 to 1 that says where it lies in its parameter's range.
+//! A parameter's *sampling interval* is its range, on a logarithmic scale for a `log` range, or the
+//! indexes of its choices. A value's *position* is a number from 0 to 1 that says where it lies in
+//! that interval.
 
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{Rng, SeedableRng};
@@ -100,8 +102,8 @@ fn sample_parameters(
     search.params.iter().enumerate().map(sample_parameter).collect()
 }
 
-/// The most promising position from 0 to 1 in the sampling interval, given the positions of earlier
-/// trials from best to worst. Returns `None` if there are none.
+/// The most promising position, given the positions of earlier trials from best to worst. Returns
+/// `None` if there are none.
 fn best_position(
     distribution: &Distribution,
     earlier_positions: &[f64],
@@ -125,8 +127,8 @@ fn best_position(
     Some((optimizer.ask(rng).ok()? + offset) / width)
 }
 
-/// The ends of the interval that is sampled uniformly. Each integer or choice gets a cell of width
-/// 1.
+/// The ends of the sampling interval. Each integer or choice gets a cell of width 1, before any
+/// logarithm is taken.
 fn sampling_interval(distribution: &Distribution) -> [f64; 2] {
     match *distribution {
         Distribution::Choice(ref values) => [0.0, values.len() as f64],
@@ -137,7 +139,7 @@ fn sampling_interval(distribution: &Distribution) -> [f64; 2] {
     }
 }
 
-/// The parameter value at a position from 0 to 1 in the sampling interval.
+/// The parameter value at a position.
 fn value_at(distribution: &Distribution, position: f64) -> Box<str> {
     let [start, end] = sampling_interval(distribution);
     let point = start + position * (end - start);
@@ -152,8 +154,8 @@ fn value_at(distribution: &Distribution, position: f64) -> Box<str> {
             if is_integer {
                 return (point.round().clamp(low, high) as i64).to_string().into();
             }
-            // Four significant digits are readable, and hide platform differences in the last bits
-            // of `exp`. A narrow range needs more.
+            // Four significant digits (three decimals in scientific notation) are readable, and
+            // hide platform differences in the last bits of `exp`. A narrow range needs more.
             let decimals = 3 + (high.abs().max(low.abs()) / (high - low)).log10() as usize;
             let rounded: f64 = format!("{point:.decimals$e}").parse().unwrap_or(point);
             format!("{:?}", rounded.clamp(low, high)).into()
@@ -161,7 +163,7 @@ fn value_at(distribution: &Distribution, position: f64) -> Box<str> {
     }
 }
 
-/// The position from 0 to 1 of a parameter value: the inverse of `value_at`.
+/// The position of a parameter value: the inverse of `value_at`.
 fn position_of(distribution: &Distribution, value: &str) -> Option<f64> {
     let point = match distribution {
         Distribution::Choice(values) => {

@@ -1,5 +1,7 @@
 //! The file of lease promises. Before a node is marked `Lost`, coordinators *promise* the leader
 //! not to renew its lease. A promise must be durable before it is sent.
+//!
+//! The file is a sequence of checksummed frames: a header, and then lists of promises.
 
 use super::StorageError;
 use super::frame;
@@ -31,11 +33,12 @@ struct PromisesFile {
     length_bytes: u64,
     /// The offset at which the next frame will be written.
     end_offset: u64,
-    /// The CRC that the next frame chains from.
+    /// The CRC of the last frame, which the CRC of the next frame continues.
     last_crc: u32,
     /// For each node, the highest lease id in any promise.
     highest_promised_leases: BTreeMap<NodeId, LeaseId>,
-    /// The error of a failed write. Once it is set, all further writes fail with it.
+    /// The error of a write that failed for another reason than a full disk. Once it is set, all
+    /// further writes fail with it.
     write_error: Option<StorageError>,
 }
 

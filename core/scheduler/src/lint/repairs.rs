@@ -1,5 +1,6 @@
-//! Checks that repairs come first, use or hold their surviving nodes, and do not enlarge their
-//! gangs. Also checks that running attempts get only nodes that no job waits for.
+//! Checks that a plan places gangs in repair before all others, uses or holds their surviving
+//! nodes, and does not enlarge them. Also checks the nodes that a plan adds to running attempts: no
+//! waiting job may need them.
 
 use super::{Linter, ViolationKind};
 use crate::repair::repair_precedence;
@@ -22,7 +23,8 @@ impl<'a> Linter<'a> {
         Some((task, self.view.repairs.get(&task)?))
     }
 
-    /// Checks the placements of repairs, and the repairs that still wait.
+    /// Checks all repairs in order of precedence, whether they are placed or still wait.
+    /// `placements` are those at the start of the plan that complete a repair.
     pub(super) fn check_repairs(&mut self, placements: &[Placement], is_round_complete: bool) {
         let view = self.view;
         let mut repairs: Vec<_> = view.repairs.iter().collect();
@@ -57,8 +59,8 @@ impl<'a> Linter<'a> {
         }
     }
 
-    /// Whether an assignment of a repair's group fits on a node now; `None` if the node is not
-    /// eligible.
+    /// Whether a node has room now for an assignment of the task's node group `group_index`; `None`
+    /// if the node is not eligible for it.
     fn fits_if_eligible(&self, task: TaskId, (node_id, group_index): (NodeId, u8)) -> Option<bool> {
         let job = &self.view.jobs[task.job];
         let node = self.view.nodes.get(node_id)?;
@@ -118,8 +120,8 @@ impl<'a> Linter<'a> {
         }
     }
 
-    /// Checks that a waiting repair holds its surviving nodes, and really lacks nodes. Skips jobs
-    /// to which a quota applies.
+    /// Checks that a waiting repair holds its surviving nodes, and that too few nodes are free for
+    /// it to start. Skips jobs to which a quota applies.
     fn check_waiting_repair(&mut self, task: TaskId, job: &Job, repair: &Repair) {
         let quota_keys = State::quota_subjects(job).keys_scopes_and_reasons();
         if quota_keys.iter().any(|(_, scope, _)| self.quotas.quota(*scope).is_some()) {

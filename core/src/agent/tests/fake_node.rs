@@ -15,8 +15,8 @@ pub(super) struct FakeShim {
     /// Why the preparation failed, if it did.
     pub(super) failure: Option<ExitCause>,
     pub(super) has_received_start: bool,
-    /// The number of tasks that the chain may run: its length, minus the unstarted tasks that were
-    /// taken back.
+    /// The number of tasks that the chain may run: its length at the start, or less after it was
+    /// truncated.
     pub(super) effective_len: u32,
     /// The number of tasks of the chain that have started.
     pub(super) started_count: u32,
@@ -57,8 +57,8 @@ pub(super) struct FakeNode {
     pub(super) destroyed_shims: BTreeSet<AssignmentId>,
     /// Assignments that have no shim, and whose requested kill has not completed yet.
     kills_without_shim: BTreeSet<AssignmentId>,
-    /// The time until which tasks may start: the lease's `strict` deadline, which the agent gives
-    /// to real shims through shared memory.
+    /// The time until which tasks may start: the lease's deadline under `strict` isolation, which
+    /// the agent gives to real shims through shared memory.
     pub(super) start_deadline_ms: u64,
 }
 
@@ -124,7 +124,8 @@ impl FakeNode {
         self.events.push_back((id, ShimEvent::Truncated(len)));
     }
 
-    /// Makes a shim take a step. Returns whether the step was possible.
+    /// Makes a shim take a step. Returns whether the step was possible. If the assignment has no
+    /// shim and a kill is pending, that kill completes instead, whatever the step.
     pub(super) fn step_shim(&mut self, id: AssignmentId, step: ShimStep, now_ms: u64) -> bool {
         if self.kills_without_shim.remove(&id) {
             self.events.push_back((id, ShimEvent::Reaped));

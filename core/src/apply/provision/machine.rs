@@ -1,4 +1,7 @@
-//! Drains, reboots and deletions of machines.
+//! Changes of a machine's phase: its join, drains, reboots and deletion.
+//!
+//! Each drain requests an evacuation. The machine's *evacuation number* identifies the latest
+//! request, and the agent reports that number with its result.
 
 use super::validation::truncated_reason;
 use crate::apply::Context;
@@ -68,7 +71,7 @@ impl State {
         self.begin_drain(context, node, &DrainSchedule { delay_ms: 0, grace_ms, reason });
     }
 
-    /// Cancels a machine's drain, and records any data that it could not evacuate.
+    /// Cancels a machine's drain, and records any data that its node could not evacuate.
     pub(in crate::apply) fn cancel_machine_drain(
         &mut self,
         context: &mut Context,
@@ -261,12 +264,13 @@ impl State {
     /// result of an evacuation that began after the backup. That result must not be mistaken for
     /// the result of a later evacuation: the node may have new outputs by then.
     pub(in crate::apply) fn skip_evacuation_numbers(&mut self) {
-        let live_machines: Vec<_> =
+        let undeleted_machines: Vec<_> =
             self.machine_index.not_deleted.iter().map(|((_, id), ())| *id).collect();
-        for id in live_machines {
+        for id in undeleted_machines {
             let evacuation_number = &mut self.machines[id].evacuation_number;
-            // An incarnation derives from the wall time of its restore, so a later restore of the
-            // same backup gets still higher numbers.
+            // An incarnation is not a plain counter: it derives from the wall time of its restore.
+            // With it as a lower bound, a later restore of the same backup gets still higher
+            // numbers.
             *evacuation_number = evacuation_number
                 .saturating_add(RESTORE_EVACUATION_NUMBER_GAP_MIN)
                 .max(self.incarnation.0);
@@ -287,8 +291,9 @@ impl State {
         machine
     }
 
-    /// Updates the pool's early losses and gang failures for a machine that stops counting toward
-    /// its size. This must happen before a replacement is ordered.
+    /// Records a possible early loss, and a possible failure of the gang that waits for the
+    /// machine, when the machine stops counting toward its pool's size. This must happen before a
+    /// replacement is ordered.
     fn record_machine_departure(
         &mut self,
         context: &mut Context,

@@ -1,9 +1,10 @@
 //! Meters the time and cost of machines, and runs the periodic review of spending.
 //!
 //! A machine's **meter** holds its cost so far, its activity, and its **payers**: the workspaces
-//! that are charged for it. Reading a meter adds the time since the last reading to the cost table.
-//! That happens whenever the activity or the payers change, and at each review. A machine is
-//! metered as long as it may exist: until the provider confirms its deletion.
+//! that are charged for it. *Reading* a meter charges the time since the last reading to the cost
+//! table, which has an entry per day, pool and workspace. That happens whenever the activity or the
+//! payers change, and at each review. A machine is metered as long as it may exist: until the
+//! provider confirms its deletion.
 
 use crate::apply::Context;
 use crate::command::Stamp;
@@ -53,8 +54,8 @@ impl State {
         self.schedule_spending_review(context);
     }
 
-    /// Reads and updates a machine's meter, if its activity or payers have changed, or it was
-    /// deleted.
+    /// If a machine's activity or payers have changed, or the machine was deleted, reads its meter
+    /// and then records the change there.
     pub(super) fn update_meter(&mut self, context: &Context, id: MachineId) {
         let machine = &self.machines[id];
         let Some(meter) = machine.meter.as_ref().filter(|meter| meter.deleted_wall_ms.is_none())
@@ -113,7 +114,8 @@ impl State {
             context.now_plus_ms(interval_ms.max(machine_count * REVIEW_INTERVAL_MS_PER_MACHINE));
         self.timers.set(review_at_ms, Timer::SpendingReview);
         self.spending.next_review_at_ms = Some(review_at_ms);
-        // The interval until that review starts now, whether or not a review has just run.
+        // The next review measures the elapsed time from `reviewed_at`, so set it even if no review
+        // has just run.
         self.spending.reviewed_at = Stamp { cluster_ms: context.now_ms, wall_ms: context.wall_ms };
     }
 
@@ -187,6 +189,8 @@ impl State {
             return current_payers;
         }
         let settings = &self.managed_pools[machine.pool].settings;
+        // A pool of a fixed size would keep the machine anyway, so no workspace pays for its idle
+        // time.
         let idle_timeout_ms = if settings.machines_min == settings.machines_max {
             0
         } else {

@@ -6,11 +6,13 @@
 //! - It runs jobs for [`PROBATION_MS`].
 //! - It stays ready for that long as one of the pool's minimum machines.
 //!
-//! The pool's waste is cleared when a probation ends. Healthy machines that only wait, and old
-//! machines that work, do not clear it: they would hide a loop of failing orders.
+//! The end of a probation clears the pool's waste, unless the pool has early losses. Healthy
+//! machines that only wait, and old machines that work, do not clear it: they would hide a loop of
+//! failing orders.
 //!
-//! Early losses are cleared only by a **survivor**: a newer machine that has done work, and that
-//! lasts for [`PROBATION_MS`] or until the pool no longer needs it.
+//! The waste of a pool with early losses is cleared by a **survivor**: a machine that was ordered
+//! after the last of them, has done work, and lasts for [`PROBATION_MS`] or until the pool no
+//! longer needs it.
 
 use super::failures::exponential_backoff_ms;
 use crate::apply::Context;
@@ -94,7 +96,8 @@ impl State {
         let pool = self.pool_of_machine_mut(id);
         let losses_max = pool.settings.early_losses_max();
         let Some(waste) = &mut pool.waste else { return };
-        // Machines that the cloud reclaims together count as one loss.
+        // Machines that the cloud reclaims together count as one loss: a loss counts only if its
+        // machine was ordered after the last loss that counted.
         let is_new_loss =
             waste.last_counted_order.is_none_or(|counted_order| counted_order < order);
         if is_new_loss {
@@ -251,8 +254,9 @@ impl State {
         }
     }
 
-    /// Clears the waste of a pool that has neither ordered machines, wasted money nor been paused
-    /// for `WASTE_RETENTION_MS`. Does nothing if the pool is paused until an operator resets it.
+    /// Clears a pool's waste once `WASTE_RETENTION_MS` has passed since its last order, its last
+    /// wasted spending and the end of its last pause. Does nothing if the pool is paused until an
+    /// operator resets it.
     fn forget_old_waste(&mut self, context: &mut Context, id: PoolId) {
         let pool = &self.managed_pools[id];
         let Some(waste) = pool.waste.as_ref().filter(|waste| waste.last_spending_at_ms > 0) else {
@@ -268,7 +272,8 @@ impl State {
         }
     }
 
-    /// Records that a pool runs a job, which clears a `NoJobs` alarm.
+    /// Records that a pool runs a job, which resets its time without jobs. If that time had tripped
+    /// the circuit breaker, clears the pool's waste.
     fn record_running_job(&mut self, context: &mut Context, id: PoolId) {
         let Some(waste) = &self.managed_pools[id].waste else { return };
         if waste.breaker_cause == Some(BreakerTripCause::NoJobs) {
@@ -325,8 +330,8 @@ impl State {
 }
 
 impl ManagedPool {
-    /// Opens the circuit breaker: pauses all orders, for twice as long as the previous pause. Does
-    /// nothing if they are already paused.
+    /// Opens the circuit breaker: pauses all orders. Each pause is twice as long as the previous
+    /// one, up to a limit. Does nothing if orders are already paused.
     fn open_breaker(&mut self, cause: BreakerTripCause, now_ms: u64) {
         let is_open = self.is_paused(now_ms);
         let Some(waste) = self.waste.as_mut().filter(|_| !is_open) else { return };
@@ -349,7 +354,7 @@ impl ManagedPool {
 }
 
 /// Whether a machine was reclaimed, was stopped or broke soon after its boot. A machine that broke
-/// before it became ready counts as a failure instead.
+/// before it became ready is no early loss: `failures.rs` counts it as a failed machine.
 fn is_early_loss(machine: &Machine, reason: &RebootOrRemovalReason, now_ms: u64) -> bool {
     let is_lost = match reason {
         RebootOrRemovalReason::Reclaimed | RebootOrRemovalReason::Stopped => true,

@@ -11,16 +11,16 @@ use crate::world::trio::{COORDINATOR_IDS, COORDINATOR_PORT, NODE_MACHINE, Trio, 
 use crate::world::{Cluster, SMALL_JOB, await_true};
 use std::path::Path;
 
-/// A replica file's header records the size of the finished stream. This is the offset of that
-/// size's low byte.
+/// A replica file's header records the final size of its log stream, once that has ended. This is
+/// the offset of the size's low byte in the file.
 const FINAL_SIZE_OFFSET: usize = 64;
 
-/// Waits until a coordinator's replica of the stdout of a job's first rank contains `tail`.
-fn await_replica_containing(data_directory: &Path, job: u64, tail: &[u8]) {
+/// Waits until a coordinator's replica of the stdout of a job's first rank contains `expected`.
+fn await_replica_containing(data_directory: &Path, job: u64, expected: &[u8]) {
     let replica = data_directory.join(format!("copies/{job}.0.1.0.out"));
     await_true("the coordinator has a replica", || {
         let bytes = std::fs::read(&replica).unwrap_or_default();
-        bytes.windows(tail.len()).any(|window| window == tail)
+        bytes.windows(expected.len()).any(|window| window == expected)
     });
 }
 
@@ -52,6 +52,7 @@ fn logs_of_a_task_range_skip_the_tasks_whose_logs_were_lost() {
 #[test]
 fn head_and_tail_of_a_log_survive_the_loss_of_its_node() {
     let cluster = Cluster::start_with_short_lease(2);
+    // The job runs until the test opens this gate.
     let gate = Gate::new(&cluster, "moved");
     // The 900,000 lines take 6.2 MB, which is more than the replicated head and tail together.
     let script = format!("[ $YARD_ATTEMPT = 1 ] && seq 900000; echo ready; {}", gate.script());

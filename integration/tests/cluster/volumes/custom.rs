@@ -8,7 +8,8 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 
 /// Mounts a tmpfs whose file `settings` lists the settings that the program received. The list is
-/// complete before the mount appears, because jobs start as soon as it does.
+/// complete before the mount appears, because jobs start as soon as it does. For the source `slow`,
+/// the program first sleeps; for `broken`, it fails.
 const MOUNT_PROGRAM: &str = r#"#!/bin/sh
 [ "$YARD_VOLUME_SOURCE" != slow ] || sleep 15
 [ "$YARD_VOLUME_SOURCE" != broken ] || { echo "no such thing: $YARD_VOLUME_SOURCE" >&2; exit 1; }

@@ -1,7 +1,7 @@
-//! Reads the part of an attempt's logs that the ranks on one node wrote. A *gap* here is a range of
-//! a rank's log that is missing.
+//! Reads the part of an attempt's logs that the ranks on one node wrote. A *log stream* is the
+//! stdout or stderr of one rank, and a *gap* is a range of it that is missing.
 //!
-//! **Invariant.** An unreachable node does not affect the logs of the others: its streams are
+//! **Invariant.** An unreachable node does not affect the logs of the others: its log streams are
 //! reported as incomplete, with the reason. With `follow`, they resume at their offsets as soon as
 //! the node is back. For a lost or removed node, the coordinators' copies are served: the full logs
 //! if the node evacuated them, or else the replicas.
@@ -28,7 +28,7 @@ use yard_proto::internal::agent_data_message::Payload as AgentPayload;
 use yard_proto::internal::{ReadLogsRequest, coordinator_data_message};
 use yard_proto::v1::{self, LogsResponse, logs_response};
 
-/// The maximum number of a node's streams that are probed to find out whether replicas exist.
+/// The maximum number of a node's log streams that are probed to find out whether replicas exist.
 const REPLICA_PROBES_MAX: usize = 16;
 /// The reason for the gap in the middle of an unreachable node's replica.
 const UNREACHABLE_MIDDLE_GAP_REASON: &str =
@@ -56,9 +56,10 @@ pub(crate) struct NodeLogs {
     /// The user who reads the logs.
     user: Option<PrincipalId>,
     node: NodeId,
+    /// The number of the node's first rank in the gang.
     first_rank: u32,
-    /// The request to the agent. It always lists the unfinished streams at their current offsets,
-    /// so that it can be sent again.
+    /// The request to the agent. Its `sources` are always the unfinished log streams at their
+    /// current offsets, so that it can be sent again.
     request: ReadLogsRequest,
     /// Whether this is the only node that the client reads from. Errors then fail the whole call.
     is_only_node: bool,
@@ -102,7 +103,7 @@ impl NodeLogs {
         }
     }
 
-    /// The stream of this node's log messages.
+    /// Turns this reader into the gRPC stream of the node's log messages.
     pub(crate) fn into_stream(self) -> ResponseStream<LogsResponse> {
         Box::pin(stream::unfold(Some(self), |reader| async move {
             let mut reader = reader?;
@@ -202,7 +203,7 @@ impl NodeLogs {
         }
         self.evacuated_logs =
             EvacuatedLogs::open(&self.api, self.node, self.first_rank, &self.request).await;
-        // The prepare log has no replicas.
+        // The log of the prepare steps has no replicas.
         if self.evacuated_logs.is_none() && !self.request.read_prepare_log {
             self.open_replicas().await;
         }
@@ -221,7 +222,7 @@ impl NodeLogs {
         let attempt = AttemptNumber(assignment.attempt);
         let mut reader =
             ReplicaReader::new(JobId(assignment.job_id), assignment.task_index, attempt);
-        // A replica of any one stream is enough.
+        // A replica of any one log stream is enough.
         for source in self.request.sources.iter().take(REPLICA_PROBES_MAX) {
             let rank = self.first_rank.saturating_add(source.local_rank);
             let stream = source.stream();
@@ -241,8 +242,8 @@ impl NodeLogs {
         self.replica_reader.is_some() || self.evacuated_logs.is_some() || self.is_finished
     }
 
-    /// Queues the next chunk of the first unfinished stream from its replica, or the end of that
-    /// stream.
+    /// Queues the next chunk of the first unfinished log stream from its replica, or the stream's
+    /// end if no data remains. A request for the last lines gets the chunk and the end at once.
     async fn queue_next_replica_chunk(&mut self) {
         let (middle_gap_reason, end_gap_reason) = if self.is_node_removed() {
             (REMOVED_MIDDLE_GAP_REASON, REMOVED_END_GAP_REASON)
@@ -309,7 +310,7 @@ impl NodeLogs {
     }
 
     /// Stops reading from this node. Fails the call if it is the only node, and otherwise ends the
-    /// node's streams as incomplete.
+    /// node's log streams as incomplete.
     fn abandon_node(&mut self, refusal: Refusal) -> Result<(), Refusal> {
         if self.is_only_node {
             return Err(refusal);
@@ -318,7 +319,7 @@ impl NodeLogs {
         Ok(())
     }
 
-    /// Reports a gap with `reason` for all streams, and ends them.
+    /// Reports a gap with `reason` for all unfinished log streams, and ends them.
     fn end_streams_as_incomplete(&mut self, reason: &str) {
         self.is_finished = true;
         self.report_gap(reason);
@@ -333,7 +334,7 @@ impl NodeLogs {
         self.outgoing_messages.extend(ends);
     }
 
-    /// Queues a gap of unknown length (0) for each unfinished stream.
+    /// Queues a gap of unknown length (0) for each unfinished log stream.
     fn report_gap(&mut self, reason: &str) {
         let gaps = self.request.sources.iter().map(|source| {
             logs_response::What::Gap(v1::LogGap {
@@ -347,7 +348,8 @@ impl NodeLogs {
         self.outgoing_messages.extend(gaps);
     }
 
-    /// Queues a message of the agent for the client, and updates its stream's offset in `request`.
+    /// Queues a message of the agent for the client, and updates the offset of its log stream in
+    /// `request`.
     fn handle_agent_message(&mut self, message: AgentPayload) -> Result<(), Refusal> {
         let global_rank = |local_rank: u32| self.first_rank.saturating_add(local_rank);
         let (source_key, next_offset, response) = match message {
