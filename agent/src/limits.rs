@@ -14,7 +14,7 @@ pub fn standby_shim_count() -> usize {
 pub const DRIVER_QUEUE_LEN_MAX: usize = 64;
 /// Entries of the setting `root_logins`: privileged accounts that jobs may run as.
 pub const ROOT_LOGINS_MAX: usize = 16;
-/// Entries of the setting `dropped_groups`; a longer list is refused.
+/// Entries of the setting `dropped_groups`: Unix groups that jobs lose. A longer list is refused.
 pub const DROPPED_GROUPS_MAX: usize = 64;
 /// Entries of the setting `refused_addresses`. The BPF programs that block these addresses grow
 /// with each entry.
@@ -63,15 +63,18 @@ pub const LOG_EXPORT_STALL_TIMEOUT_MS: u64 = 30 * 1_000;
 pub const SETUP_LOG_BYTES_MAX: u64 = 1024 * 1024;
 /// The number of setup runs whose logs a node keeps.
 pub const SETUP_LOGS_MAX: u32 = 4;
-/// The delay after a first failed setup run, in milliseconds; it doubles with each further one.
+/// The delay after the first failed setup run, in milliseconds; it doubles with each further
+/// failure.
 pub const SETUP_RETRY_DELAY_MS: u64 = 60_000;
 /// The maximum delay after a failed setup run: 16 minutes.
 pub const SETUP_RETRY_DELAY_MS_MAX: u64 = 16 * 60_000;
 /// How long to wait for the killed processes of a failed setup run to exit, in milliseconds.
 pub const SETUP_KILL_TIMEOUT_MS: u64 = 10_000;
-/// Reboots that a setup may cause before it succeeds; one more is a failure that is not retried.
+/// Reboots that the setup script may request before it succeeds; one more is a failure that is not
+/// retried.
 pub const SETUP_REBOOTS_MAX: u32 = 3;
-/// How long a setup waits for its reboot before it fails, in milliseconds.
+/// How long the agent waits for a reboot that the setup script has requested, in milliseconds. Then
+/// the setup fails.
 pub const SETUP_REBOOT_TIMEOUT_MS: u64 = 5 * 60_000;
 /// Arguments of `reboot_command` and of `power_off_command`; a longer list is refused.
 pub const POWER_COMMAND_ARGUMENTS_MAX: usize = 16;
@@ -80,7 +83,7 @@ pub const POWER_OFF_AFTER_MS_MAX: u64 = 30 * 24 * 3_600_000;
 /// How long metrics that no coordinator has stored can delay a machine's deletion, in milliseconds.
 /// After that, their loss is noted in the job's log.
 pub const UNSENT_METRICS_TIMEOUT_MS: u64 = 10 * 60_000;
-/// Entries of the setting `account_ids`; a longer list is refused.
+/// Entries of the setting `account_ids`, each a login and its uid; a longer list is refused.
 pub const ACCOUNT_IDS_MAX: usize = 4_096;
 
 // --- An agent and its coordinator ------------------------------------------------------------
@@ -165,7 +168,8 @@ const _: () = assert!(
 );
 const _: () =
     assert!(LOG_REPLICA_HEAD_BYTES + LOG_REPLICA_TAIL_BYTES <= LOG_REPLICA_ROUND_BYTES_MAX);
-// Unreachable volumes share the capability list with the agent's other capabilities.
+// A node reports each unreachable volume in its list of capabilities, which must keep enough space
+// for the other entries.
 const _: () = assert!(2 * VOLUMES_UNREACHABLE_MAX < CAPABILITIES_MAX);
 
 // --- Metrics ---------------------------------------------------------------------------------

@@ -155,8 +155,8 @@ impl BootId {
         self.low_bits() == other.low_bits()
     }
 
-    /// The lower 64 bits, which all aliases of a boot share. The kernel generates 62 of them
-    /// randomly.
+    /// The lower 64 bits, which all aliases of a boot share. They suffice to tell boots apart,
+    /// since 62 of them are random.
     fn low_bits(self) -> u64 {
         self.to_u128() as u64
     }

@@ -12,8 +12,8 @@ pub const UNREACHABLE_NODES_LISTED_MAX: usize = 100;
 
 // --- An agent and its coordinator ------------------------------------------------------------
 
-/// Nodes that are queried concurrently: for resource usage samples, or for outputs that have no
-/// copy. A request for samples covers no further nodes.
+/// Nodes that one request for resource usage samples covers. Also the number of nodes that are
+/// asked concurrently about outputs that have no copy.
 pub const QUERIED_NODES_MAX: usize = 256;
 /// Jobs that one request for resource usage samples may name.
 pub const SAMPLE_JOBS_MAX: usize = 1_000;
@@ -35,12 +35,11 @@ pub const UNAUTHENTICATED_CALLS_MAX: usize = 2;
 
 // --- Job lists -------------------------------------------------------------------------------
 
-/// Distinct resource requests (`TaskShape`s) of pending jobs that are checked against the nodes for
-/// one page of a list. Further ones are not reported as unsatisfiable.
+/// Distinct task shapes of pending jobs that are checked against the nodes for one page of a job
+/// list. Jobs with further task shapes are not checked, and so are not shown as unsatisfiable.
 pub const CHECKED_TASK_SHAPES_MAX: usize = 64;
-/// Pending jobs up to which a job list runs a forecast, to show why jobs wait for a managed pool.
-/// With more pending jobs, only `yard why` shows the reason, since it runs the forecast on a
-/// blocking thread.
+/// A job list runs a forecast, to show why jobs wait for a managed pool, only if at most this many
+/// jobs are pending. `yard why` has no such limit, because its forecast runs on a blocking thread.
 pub const LIST_FORECAST_JOBS_MAX: usize = 2_000;
 
 // --- Coordinators ----------------------------------------------------------------------------
@@ -82,7 +81,7 @@ pub const USER_BUFFERED_BYTES_MAX: usize = 64 << 20;
 /// Bytes that each waiting call counts toward [`USER_BUFFERED_BYTES_MAX`], in addition to its
 /// request.
 pub const WAITING_CALL_OVERHEAD_BYTES: usize = 4 * 1024;
-/// Watches of one user on one coordinator; further ones are refused.
+/// Watches (streams of job events) of one user on one coordinator; further ones are refused.
 pub const USER_WATCHES_MAX: usize = 512;
 /// Large job files that a coordinator parses concurrently, on blocking threads.
 pub const JOB_FILE_PARSES_MAX: usize = 2;
@@ -136,8 +135,8 @@ pub const EVACUATED_BYTES_DEFAULT: u64 = 256 << 30;
 pub const LOG_INDEX_BYTES_MAX: u64 = 160 << 20;
 /// How far back from its end an evacuated log is searched for its last lines, in bytes.
 pub const EVACUATED_TAIL_SCAN_BYTES_MAX: u64 = 16 << 20;
-/// Checkpoints that waiting tasks still need, and that a draining node is asked to locate; further
-/// ones are not checked.
+/// Checkpoints on a draining node that the node is asked to locate, because waiting tasks still
+/// need them; further ones are not checked.
 pub const NEEDED_CHECKPOINTS_MAX: usize = 256;
 
 // --- Replication of stored data --------------------------------------------------------------

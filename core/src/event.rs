@@ -1,5 +1,5 @@
-//! Events: facts that apply produces. They are read by the API's watch streams, by the history
-//! database and by the leader.
+//! Events: the facts that `State::apply` produces. They are read by the API's watch streams, by the
+//! history database and by the leader.
 //!
 //! Only the leader acts on events, for example by sending a desired set. All coordinators hash
 //! them, so that they detect a divergence.
@@ -62,7 +62,7 @@ pub enum Event {
         #[n(3)]
         attempt: AttemptNumber,
     },
-    /// Attempts have ended. The history keeps a record of them.
+    /// Attempts have ended. The attempt journal keeps a record of them.
     #[n(4)]
     AttemptEnded {
         /// The job of the attempts.
@@ -180,7 +180,7 @@ pub struct AuditRecord {
     /// The request id.
     #[n(2)]
     pub request_id: Option<RequestId>,
-    /// When the command was proposed, in milliseconds UTC since 1970.
+    /// When the command was proposed, as Unix time in milliseconds.
     #[n(3)]
     pub wall_ms: u64,
     /// The category of the command; see [`crate::command::Command::audit_category`]. The command

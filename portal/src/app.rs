@@ -62,7 +62,7 @@ impl App {
         }
     }
 
-    /// The session cookie of a request, if this site accepts one.
+    /// The session cookie of a request. It is accepted only on the [`Self::signed_in_site`].
     pub(crate) fn session_cookie<'a>(&self, headers: &'a HeaderMap) -> Option<SessionSecret<'a>> {
         let is_signed_in_site = self.site.base_path() == self.signed_in_site().base_path();
         self.site
@@ -79,11 +79,11 @@ impl App {
                 Ok(Arc::clone(session))
             }
             Mode::Local { .. } => Err(invalid_token_error("use the one that `yard ui` printed")),
-            Mode::MultiUser(shared) => {
+            Mode::MultiUser(portal) => {
                 // The addresses in a credential are ignored: they could name any host.
                 let credential = Credential::parse(secret)
                     .map_err(|_| invalid_token_error("create one with `yard portal token`"))?;
-                shared.new_session(credential.identity)
+                portal.new_session(credential.identity)
             }
         }
     }
@@ -93,7 +93,7 @@ impl MultiUserPortal {
     /// Creates a session that calls the coordinators with a user's certificate.
     pub(crate) fn new_session(&self, identity: Identity) -> Result<Arc<Session>> {
         let service_options = (self.service_options)()?;
-        let peer = identity.certificate_info().clone();
+        let certificate = identity.certificate_info().clone();
         let is_same_cluster =
             identity.trust().fingerprint() == service_options.identity.trust().fingerprint();
         // The service sets `members_index` to the maximum, so that its client never fetches the
@@ -104,7 +104,7 @@ impl MultiUserPortal {
         let message = "the token has expired, or belongs to another cluster";
         let client =
             client.ok_or_else(|| WebError::unauthenticated(message, "create a new one"))?;
-        Ok(Session::new(client, peer.principal.numeric_id(), peer.not_after_wall_ms))
+        Ok(Session::new(client, certificate.principal.numeric_id(), certificate.not_after_wall_ms))
     }
 }
 

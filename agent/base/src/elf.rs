@@ -1,4 +1,5 @@
-//! Reads the names of the libraries that an ELF program is linked against, and their search path.
+//! Reads from an ELF program the names of the libraries that it is linked against, their search
+//! path, or a section.
 //!
 //! Unlike `ldd`, this runs none of the program's code. Only 64-bit little-endian files are
 //! supported, which covers all machines that agents run on.
@@ -31,8 +32,8 @@ pub fn needed_libraries(path: &Path) -> Vec<String> {
     dynamic_strings(path, &[DT_NEEDED])
 }
 
-/// The directories in a program's `RPATH` and `RUNPATH`. `$ORIGIN` expands to the directory of
-/// `program`; `readable_path` is where this process can read the program.
+/// The absolute directories in a program's `RPATH` and `RUNPATH`. `$ORIGIN` expands to the
+/// directory of `program`; `readable_path` is where this process can read the program.
 pub fn run_path_directories(program: &Path, readable_path: &Path) -> Vec<PathBuf> {
     let origin = program.parent().unwrap_or(Path::new("/")).to_string_lossy().into_owned();
     let run_paths = dynamic_strings(readable_path, &RUN_PATH_TAGS);

@@ -6,9 +6,11 @@
 //!                               files/    owned by the job's user: one file per secret, 0400
 //! ```
 //!
+//! `<agent>` is a hash of the agent's data directory, and `57-0` identifies the assignment.
+//!
 //! The agent writes `values`, and the shim passes that file to a program that writes the files as
 //! the job's user. If the secrets are stored in the node's `/dev/shm`, a job with a private
-//! `/dev/shm` cannot see them. The program then creates the same path in the job's private
+//! `/dev/shm` cannot see them. In that case, the program creates the same path in the job's private
 //! `/dev/shm`, which disappears with the job's last process.
 //!
 //! **Invariant:** no secret is written before `statfs` has confirmed an in-memory file system.
@@ -146,8 +148,8 @@ impl SecretDirectory {
     }
 }
 
-/// Creates a directory that all users may traverse and only this account may change. Rejects one
-/// that another user created, since `/dev/shm` is world-writable.
+/// Creates a directory that all users may traverse and only the agent's user may change. Rejects
+/// one that another user created, since `/dev/shm` is world-writable.
 fn create_protected_directory(path: &Path) -> io::Result<()> {
     match DirBuilder::new().mode(0o711).create(path) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
@@ -162,7 +164,7 @@ fn create_protected_directory(path: &Path) -> io::Result<()> {
     )))
 }
 
-/// Whether a path is a directory that only this account may change.
+/// Whether a path is a directory that only the agent's user may change.
 fn is_protected_directory(path: &Path) -> io::Result<bool> {
     let metadata = fs::symlink_metadata(path)?;
     let is_owned = metadata.is_dir() && metadata.uid() == rustix::process::geteuid().as_raw();

@@ -16,7 +16,8 @@ const SPOT_INTERRUPTION_PATH: &str = "/latest/meta-data/spot/instance-action";
 const REBALANCE_PATH: &str = "/latest/meta-data/events/recommendations/rebalance";
 const SCHEDULED_EVENTS_PATH: &str = "/latest/meta-data/events/maintenance/scheduled";
 /// How long an interruption or a recommendation stays in effect after its timestamp. EC2 may keep
-/// reporting one even if the VM is never stopped, and a billed VM must not stay idle forever.
+/// reporting one even if the VM is never stopped. Without an expiry, that VM would be billed
+/// forever, and get no jobs.
 const NOTICE_TTL_MS: u64 = 30 * 60_000;
 
 #[derive(Debug, Default)]

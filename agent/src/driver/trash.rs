@@ -54,8 +54,7 @@ pub(super) struct Sweeper {
     external_failures: ExternalFailures,
 }
 
-/// The *external failures*: paths outside the trash that could be neither moved to the trash nor
-/// removed, each with the reason.
+/// The paths that could be neither moved to the trash nor removed, each with the reason.
 type ExternalFailures = Arc<Mutex<BTreeMap<String, String>>>;
 
 impl Sweeper {
@@ -68,9 +67,9 @@ impl Sweeper {
     ) -> io::Result<Sweeper> {
         let (command_tx, command_rx) = UnixStream::pair()?;
         command_tx.set_nonblocking(true)?;
-        let external_failures = ExternalFailures::default();
+        let failures_outside_trash = ExternalFailures::default();
         let supervisor = Supervisor {
-            external_failures: external_failures.clone(),
+            external_failures: failures_outside_trash.clone(),
             program,
             trash_directory,
             status_tx,
@@ -83,7 +82,11 @@ impl Sweeper {
         };
         let builder = std::thread::Builder::new().name("yard-sweep".into());
         let thread = builder.spawn(move || supervisor.run())?;
-        Ok(Sweeper { command_tx: Some(command_tx), thread: Some(thread), external_failures })
+        Ok(Sweeper {
+            command_tx: Some(command_tx),
+            thread: Some(thread),
+            external_failures: failures_outside_trash,
+        })
     }
 
     pub(super) fn notify_new_entry(&self) {
@@ -100,11 +103,11 @@ impl Sweeper {
         let with_text_path =
             |(path, reason): (&PathBuf, &String)| (path.display().to_string(), reason.clone());
         let failures: BTreeMap<String, String> = failures.iter().map(with_text_path).collect();
-        let mut external_failures =
+        let mut current_failures =
             self.external_failures.lock().unwrap_or_else(PoisonError::into_inner);
-        if *external_failures != failures {
-            *external_failures = failures;
-            drop(external_failures);
+        if *current_failures != failures {
+            *current_failures = failures;
+            drop(current_failures);
             self.send_command(SWEEP_COMMAND);
         }
     }
@@ -400,16 +403,18 @@ impl Supervisor {
 
     /// Publishes the failed removals, if the report has changed.
     fn publish_status(&self) {
-        let external_failures =
+        let failures_outside_trash =
             self.external_failures.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let failures =
-            external_failures.iter().chain(&self.quarantined_entries).chain(&self.failed_entries);
+        let failures = failures_outside_trash
+            .iter()
+            .chain(&self.quarantined_entries)
+            .chain(&self.failed_entries);
         let summary = failures.clone().next().map(|(name, reason)| {
             let others_note = match failures.count() {
                 1 => String::new(),
                 count => format!("; and {} more in that directory", count - 1),
             };
-            // `join` leaves the absolute path of an external failure unchanged.
+            // A path outside the trash is absolute, so `join` leaves it unchanged.
             let path = self.trash_directory.join(name);
             let message = format!(
                 "cannot remove leftover job files in {}: {reason}{others_note}",

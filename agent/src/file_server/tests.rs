@@ -31,7 +31,7 @@ struct TestAgent {
 
 impl TestNode {
     fn new() -> TestNode {
-        // Fail with the packages to install if the server is missing.
+        // If the NFS server is not installed, this fails with a message that names its packages.
         assert_eq!(find_program().err(), None, "this test serves files");
         // The socket stays bound without listening, so the kernel assigns the port to no other
         // test.
@@ -55,7 +55,7 @@ impl TestNode {
     fn start_agent(&mut self) {
         let (desired_tx, desired_rx) = watch::channel(None);
         let (status_tx, status_rx) = watch::channel(Vec::new());
-        // The supervisor serves NFS on the port after the agent's peer port.
+        // The supervisor serves NFS on `peer_port + 1`.
         let peer_port = Ok(self.port - 1);
         let supervisor = Supervisor::new(
             &self.paths(),
@@ -75,9 +75,9 @@ impl TestNode {
         agent.supervisor_task.await.unwrap();
     }
 
-    fn export(&self, export_id: u16, name: &str) -> Export {
+    fn export(&self, number: u16, name: &str) -> Export {
         let directory = self.temp_dir.path().join(name).to_string_lossy().into_owned().into();
-        Export { number: export_id, name: name.into(), directory, read_only: false }
+        Export { number, name: name.into(), directory, read_only: false }
     }
 
     /// Sends the desired exports, as the leader would.

@@ -21,8 +21,8 @@ struct LocalAddress {
 }
 
 /// Returns a capability per subnet, which names one interface and address, and up to two more
-/// capabilities that list the remaining addresses and interfaces. Among equally fast interfaces,
-/// the one with `agent_address` is preferred, since that address is known to work.
+/// capabilities that list the *extra* addresses and interfaces. Among equally fast interfaces, the
+/// one with `agent_address` is preferred, since that address is known to work.
 pub(super) fn detect(agent_address: Option<&str>) -> Vec<Capability> {
     let agent_address = agent_address.and_then(|text| text.parse().ok());
     let entries = getifaddrs().into_iter().flatten();
@@ -31,11 +31,11 @@ pub(super) fn detect(agent_address: Option<&str>) -> Vec<Capability> {
     let ips: BTreeSet<IpAddr> = addresses.iter().map(|address| address.ip).collect();
     let mut capabilities =
         subnet_capabilities(addresses.iter().cloned(), agent_address, Path::new("/sys"));
-    let remainder_capabilities = [
+    let extra_capabilities = [
         remaining_addresses_capability(ips, &capabilities),
         remaining_interfaces_capability(&addresses, &capabilities),
     ];
-    capabilities.extend(remainder_capabilities.into_iter().flatten());
+    capabilities.extend(extra_capabilities.into_iter().flatten());
     capabilities
 }
 

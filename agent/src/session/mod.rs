@@ -13,8 +13,8 @@
 //! are reported with the inventory.
 //!
 //! `yard_core::agent` decides what to do next, and [`crate::driver`] (the **driver**) carries that
-//! out. `yard_core::lease` decides how long ranks may run. This module only transports their
-//! messages.
+//! out. `yard_core::lease` decides how long ranks may run. This module only carries messages
+//! between them and the coordinators.
 //!
 //! **Invariants:** no Tokio task waits for another one's connection. External input is validated on
 //! arrival, and never causes a panic. A broken stream loses nothing: unacknowledged reports are
@@ -91,11 +91,11 @@ pub(crate) struct SessionState {
     pub(crate) node_files: NodeFiles,
     /// The node's resources and health conditions.
     pub(crate) inventory: watch::Receiver<Inventory>,
-    /// The node's current status for display, which does not affect placement.
+    /// Details of the node that are only displayed, and do not affect placement.
     pub(crate) node_details: watch::Receiver<v1::NodeFacts>,
     /// The current lease and its deadlines.
     pub(crate) lease: watch::Receiver<LeaseDeadlines>,
-    /// Sends the lease renewer each new lease id that the leader assigns.
+    /// Passes each new lease id from the leader to the Tokio task that renews leases.
     pub(crate) new_leases: mpsc::Sender<LeaseId>,
     /// This node's role as an arbiter for other nodes, with the promises that it has made.
     pub(crate) arbiter: Arbiter,
@@ -122,7 +122,7 @@ pub(crate) struct SessionState {
     pub(crate) requested_check_number: watch::Sender<u32>,
     /// The paths to check; `None` until the leader has sent the list.
     pub(crate) path_checks: watch::Sender<Option<Vec<PathCheck>>>,
-    /// Mounts volumes for jobs, and has their health statuses.
+    /// Mounts volumes for jobs, and tracks the health of each volume.
     pub(crate) volume_mounter: Arc<VolumeMounter>,
     /// Exports this node's directories to other nodes.
     pub(crate) file_server: Arc<FileServer>,

@@ -1,4 +1,5 @@
-//! Starts a development cluster: creates its missing components, and starts the stopped ones.
+//! Starts a development cluster: creates its missing *components* (daemons, such as coordinators
+//! and agents), and starts the stopped ones.
 
 use super::layout::{FIRST_COORDINATOR, Layout, coordinator_name, write_config};
 use super::{CONTEXT_NAME, process, providers};
@@ -206,8 +207,9 @@ async fn add_coordinators(
     Ok(())
 }
 
-/// Removes the coordinators at `address`. Such a record remains if the cluster accepted an earlier
-/// join whose response was lost. That coordinator has no data directory, so it can never run.
+/// Removes every coordinator that the cluster lists at `address`. One is listed if the cluster
+/// accepted an earlier join whose response was lost. That coordinator has no data directory, so it
+/// can never run.
 async fn remove_incomplete_joins(client: &Client, address: &str) -> Result<(), Failure> {
     let status = client.status(v1::StatusRequest { brief: true }).await?;
     for stale_coordinator in
@@ -384,10 +386,10 @@ pub(super) fn fail_if_exited_or_timed_out(
     ))
 }
 
-/// Finds a free loopback port that is not in `reserved_addresses`. The scan starts at an offset
-/// given by `seed`, so that different clusters rarely choose the same port, even while one is
-/// stopped.
-fn reserve_free_port(seed: u64, reserved_addresses: &[String]) -> Result<SocketAddr, Failure> {
+/// Finds a free loopback port that is not in `assigned_addresses`, and reserves it against other
+/// `yard dev` processes. The scan starts at an offset given by `seed`, so that different clusters
+/// rarely choose the same port, even while one is stopped.
+fn reserve_free_port(seed: u64, assigned_addresses: &[String]) -> Result<SocketAddr, Failure> {
     const PORTS: std::ops::Range<u16> = 7_100..8_100;
     let port_count = u64::from(PORTS.end - PORTS.start);
     let nth_port = |step: u64| PORTS.start + (seed.wrapping_add(step) % port_count) as u16;
@@ -396,8 +398,8 @@ fn reserve_free_port(seed: u64, reserved_addresses: &[String]) -> Result<SocketA
         .map(nth_port)
         .chain(ephemeral_port)
         .filter_map(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok()?.local_addr().ok())
-        // The coordinator that has a reserved address may not be listening yet.
-        .filter(|address| !reserved_addresses.contains(&address.to_string()))
+        // A coordinator may not be listening on its assigned address yet.
+        .filter(|address| !assigned_addresses.contains(&address.to_string()))
         // Binding the same UDP port locks it against a concurrent `yard dev`, until this process
         // exits.
         .find(|address| UdpSocket::bind(address).map(std::mem::forget).is_ok());

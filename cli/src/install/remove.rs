@@ -89,14 +89,14 @@ pub(crate) fn uninstall_coordinator(args: &UninstallArgs) -> Result<u8, Failure>
     let unit_path = Daemon::Coordinator.unit_file();
     print_message(&format!("{} will be stopped and removed", unit_path.display()));
     if let Ok(summary) = yard_coordinator::inspect_data_dir(data_dir)
-        && let (Some(member), Some(cluster)) = (summary.member, summary.cluster)
+        && let (Some(coordinator_id), Some(cluster)) = (summary.member, summary.cluster)
     {
         print_message(&format!(
-            "this machine is coordinator {member} of cluster {cluster}; unless you plan to"
+            "this machine is coordinator {coordinator_id} of cluster {cluster}; unless you plan to"
         ));
         print_message(&format!(
             "reinstall it or delete the cluster, remove it first: yard cluster remove \
-             {member}"
+             {coordinator_id}"
         ));
     }
     let keys_dir = options.keys_dir.display();

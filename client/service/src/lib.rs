@@ -3,7 +3,7 @@
 //! reports its status to systemd (docs/adr/0062).
 //!
 //! - `identity`: redeems the token at the first start, and renews the certificate
-//! - `roster`: the known coordinators
+//! - `coordinator_list`: the known coordinators
 //! - `session`: one stream to a coordinator
 //!
 //! The leader sends *work*, such as a provider's intents, to the active instance, which sends
@@ -67,10 +67,10 @@ impl Options {
     /// # Errors
     /// If the service has not redeemed its token yet.
     pub fn client_options(&self) -> Result<yard_client::Options, ServiceError> {
-        let directory = self.directory.join(IDENTITY_DIRECTORY);
-        let identity = Identity::load(&directory)
+        let identity_directory = self.directory.join(IDENTITY_DIRECTORY);
+        let identity = Identity::load(&identity_directory)
             .map_err(|error| ServiceError::Failed(format_error_chain(&error)))?;
-        Ok(CoordinatorList::load(&directory, &self.coordinators)?.client_options(identity))
+        Ok(CoordinatorList::load(&identity_directory, &self.coordinators)?.client_options(identity))
     }
 }
 
@@ -212,9 +212,11 @@ impl Service {
         active_work_tx: &watch::Sender<Option<ActiveWork>>,
         systemd: &ServiceManager,
     ) -> Result<(), ServiceError> {
-        let directory = self.options.directory.join(IDENTITY_DIRECTORY);
-        let roster = RefCell::new(CoordinatorList::load(&directory, &self.options.coordinators)?);
-        let mut identity = identity::load_or_redeem(&self.options, &directory, &roster).await?;
+        let identity_directory = self.options.directory.join(IDENTITY_DIRECTORY);
+        let coordinator_list =
+            RefCell::new(CoordinatorList::load(&identity_directory, &self.options.coordinators)?);
+        let mut identity =
+            identity::load_or_redeem(&self.options, &identity_directory, &coordinator_list).await?;
         systemd.notify_ready();
         loop {
             let tls: Arc<ClientTls> = ClientTls::new(&identity).map_err(|error| {
@@ -227,13 +229,15 @@ impl Service {
             let session = SessionContext {
                 tls,
                 hello: hello.clone(),
-                coordinators: &roster,
+                coordinators: &coordinator_list,
                 active_work_tx,
                 query_tx: &self.query_tx,
             };
             identity = tokio::select! {
                 error = stay_connected_to_leader(&session) => return Err(error),
-                renewed = identity::renew_when_due(&identity, &directory, &roster) => renewed?,
+                renewed = identity::renew_when_due(
+                    &identity, &identity_directory, &coordinator_list,
+                ) => renewed?,
             };
             // The dropped stream used the old certificate. Withdraw its work until a new stream is
             // open.
@@ -244,8 +248,8 @@ impl Service {
 
 /// Whether a token has been redeemed in this data directory.
 #[must_use]
-pub fn has_identity(directory: &std::path::Path) -> bool {
-    directory.join(IDENTITY_DIRECTORY).join(IDENTITY_FILE).exists()
+pub fn has_identity(data_dir: &std::path::Path) -> bool {
+    data_dir.join(IDENTITY_DIRECTORY).join(IDENTITY_FILE).exists()
 }
 
 /// Keeps a stream to the leader open, trying one coordinator after another. Returns only if the

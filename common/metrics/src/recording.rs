@@ -99,7 +99,7 @@ impl Recording {
     }
 
     /// Marks these batch numbers as included. Beyond `BATCH_RANGES_MAX` ranges, the oldest ranges
-    /// are joined.
+    /// are joined, so the batches between them also count as included.
     pub fn add_batch_numbers(&mut self, ranges: impl IntoIterator<Item = Range<u64>>) {
         self.batch_numbers.extend(ranges);
         self.batch_numbers.sort_by_key(|range| range.start);

@@ -28,8 +28,8 @@ use std::collections::BTreeMap;
 /// The default of `regrow_after`.
 pub(crate) const REGROW_AFTER_DEFAULT: DurationMs = DurationMs::minutes(10);
 
-// Options of `record!`: `manual` means that `SpecValue` is implemented by hand, and `check
-// check_job` validates the rules that involve several fields. `Count<MIN, MAX>` is an integer in
+// Options of `record!`: with `manual`, `SpecValue` is implemented by hand. `check` names the
+// function that validates the rules that involve several fields. `Count<MIN, MAX>` is an integer in
 // that range.
 record! {
     /// The fields of a job. Plain data: only a [`super::JobSpec`] is known to be valid.

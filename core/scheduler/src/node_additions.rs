@@ -1,6 +1,6 @@
-//! Additional nodes for running attempts: replacements for used spares, and the growth of elastic
-//! gangs. These attempts get only the resources that remain after all waiting jobs were considered,
-//! and get no holds.
+//! Additional nodes for running attempts: new spares after the old ones have replaced lost nodes,
+//! and the growth of elastic gangs. These attempts get only the resources that remain after all
+//! waiting jobs were considered, and get no holds.
 
 use crate::order::Precedence;
 use crate::placement_request::{PlacementRequest, PoolOption};
@@ -40,7 +40,7 @@ impl Round<'_> {
         allocation: &Allocation,
         option: &PoolOption<'_>,
     ) -> bool {
-        let group_index = self.view.jobs[allocation.job].compiled.sizing().group_index;
+        let growing_group_index = self.view.jobs[allocation.job].compiled.sizing().group_index;
         let mut assignments = allocation.assignments.iter();
         let model = assignments.find_map(|assignment| {
             fit::granted_gpu_model(self.view.nodes.get(assignment.node)?, &assignment.gpus)
@@ -51,12 +51,12 @@ impl Round<'_> {
         let mut group_assignments = allocation
             .assignments
             .iter()
-            .filter(|assignment| assignment.group_index == group_index);
+            .filter(|assignment| assignment.group_index == growing_group_index);
         group_assignments
             .find_map(|assignment| self.cache.node_index.get(assignment.node))
             .is_some_and(|indexed_node| {
                 let node_kind = &self.ledger.node_kinds[indexed_node.kind_index];
-                let demand = &option.demands[usize::from(group_index)];
+                let demand = &option.demands[usize::from(growing_group_index)];
                 option.includes(node_kind)
                     && node_kind.has_gpus(demand, option.gpu_model.as_deref())
             })
@@ -68,6 +68,7 @@ impl Round<'_> {
         let view = self.view;
         let allocation = &self.view.allocations[allocation_id];
         let job = &view.jobs[allocation.job];
+        // The group that has the spares, and whose size may change.
         let group_index = job.compiled.sizing().group_index;
         // A task shape that requests only the additional nodes.
         let mut additional_shape = job.compiled.shape.clone();

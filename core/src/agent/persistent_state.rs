@@ -17,10 +17,11 @@ pub struct PersistentState {
     /// The fence of the last desired set that the agent accepted.
     #[n(1)]
     pub fence: Fence,
-    /// The lease of that set.
+    /// The lease id that came with that desired set.
     #[n(2)]
     pub lease: LeaseId,
-    /// A record for each assignment that is in that set, or has left it and is not reaped yet.
+    /// A record for each assignment that is in that desired set, or has left it and is not reaped
+    /// yet.
     #[n(3)]
     pub records: BTreeMap<AssignmentId, AssignmentRecord>,
     /// The queue of reports that the leader has not acknowledged, oldest first.
@@ -104,7 +105,6 @@ impl PersistentState {
     /// Whether this state is stale: the leader has received reports, up to `last_received`, that
     /// the state lacks. That happens if the disk was rolled back, or has lost flushed writes.
     pub(super) fn is_stale(&self, last_received: Sequence) -> bool {
-        // The mutant is a deliberate bug that trusts a stale state.
         last_received > self.last_sequence_before_start.unwrap_or(self.last_sequence)
             && !mutant!("rolled_back_disk_trusted")
     }

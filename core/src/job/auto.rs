@@ -15,7 +15,8 @@ pub struct NodeSize {
     /// The number of GPUs per node, healthy or not.
     #[n(0)]
     pub gpu_count: u32,
-    /// The node's first GPU, with its UUID and health reset. It represents all GPUs of the node.
+    /// The node's first GPU, which represents all of its GPUs. Its UUID is empty and it is marked
+    /// healthy, so that similar nodes compare equal.
     #[n(1)]
     pub first_gpu: Option<GpuDevice>,
     /// The CPUs per node, and the smallest memory and disk of any node in the class.
@@ -39,7 +40,8 @@ impl NodeSize {
         (self.gpu_count, self.amounts.cpu_milli, &self.first_gpu)
     }
 
-    /// Adds a node to the sorted sizes of its pool: to its class, or as a new one.
+    /// Adds a node to `sizes`, the sorted list of its pool's node sizes. The node joins an existing
+    /// class, or starts a new one.
     pub fn add_node(sizes: &mut Vec<NodeSize>, amounts: &Amounts, devices: &[GpuDevice]) {
         let new_size = NodeSize::from_node(amounts, devices);
         match sizes.binary_search_by(|size| size.class_key().cmp(&new_size.class_key())) {
@@ -118,9 +120,9 @@ impl Group {
     ///
     /// With GPUs, a group that requests a fraction of a node's GPUs gets the same fraction of its
     /// CPUs and memory. The result is the smallest such amount among the nodes that could run the
-    /// group. An amount of at least one CPU is rounded down to whole CPUs, since a fraction of a
-    /// CPU is a time slice on shared CPUs. Without GPUs, `auto` is one CPU per rank, and the same
-    /// fraction of the node's memory as of its CPUs.
+    /// group. The CPUs are rounded down to a whole number unless they are below one, since a
+    /// fraction of a CPU is a time slice on shared CPUs. Without GPUs, `auto` is one CPU per rank,
+    /// and the same fraction of the node's memory as of its CPUs.
     #[must_use]
     pub fn auto_amounts(&self, sizes: &[NodeSize]) -> Amounts {
         let eligible_sizes = sizes.iter().filter(|size| size.could_run(self));

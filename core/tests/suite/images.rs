@@ -21,7 +21,7 @@ fn join_with_image_support(cluster: &mut TestCluster, name: &str) -> NodeId {
     node
 }
 
-/// A node's command to pin a digest in which every byte is `digest_byte`.
+/// The command with which a node pins a digest. Every byte of the digest is `digest_byte`.
 fn pin_command(node: NodeId, allocation: AllocationId, digest_byte: u8) -> Command {
     Command::Node(NodeCommand::PinImage { node, allocation, digest: Digest([digest_byte; 32]) })
 }
@@ -33,6 +33,7 @@ fn all_nodes_of_a_gang_run_the_first_pinned_digest() {
         ["a", "b", "c"].map(|name| join_with_image_support(&mut cluster, name));
     let job = cluster.submit(with_image(gang_of(2, 1)));
     let allocation = cluster.place(job, TaskRange::one(0), &[node_a, node_b]);
+    // No digest is pinned yet. The resolver, which looks the digest up, is the gang's first node.
     assert_eq!(
         (cluster.state.image_digest(allocation), cluster.state.image_resolver(allocation)),
         (None, Some((allocation, node_a)))

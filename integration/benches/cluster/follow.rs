@@ -2,8 +2,8 @@
 //! of one job flood their stdout with 50 MB/s each. The baseline is the same program writing to
 //! files without a cluster. A slowed rank shows a lower write rate, or a long single write.
 //!
-//! Also the time to read 3,000,000 stored lines with `yard logs`, with `yard logs --raw`, and with
-//! `cat` on the node's log files.
+//! Also measures the time to read 3,000,000 stored lines with `yard logs`, with `yard logs --raw`,
+//! and with `cat` on the node's log files.
 //!
 //! Prints one measurement per line: `name value unit`.
 
@@ -24,7 +24,8 @@ const BLOCK_BYTES: usize = 50_000;
 const BLOCKS_PER_SECOND: u32 = 1_000;
 /// The total number of lines that the job of `measure_stored_logs` prints, over all its ranks.
 const LINE_COUNT: u32 = 3_000_000;
-/// Less than a rank writes, so that the node discards parts of the log while it is followed.
+/// The log size limit of each rank. It is less than a rank writes, so that the node discards parts
+/// of the log while it is followed.
 const LOG_SIZE_LIMIT: &str = "128MiB";
 
 /// Runs the benchmark and prints its results.
@@ -59,10 +60,11 @@ pub(crate) fn run() {
 
 /// Times the ways to read the logs of a finished job.
 fn measure_stored_logs(cluster: &BenchCluster, client: &Client, runtime: &tokio::runtime::Runtime) {
-    for ranks in [1, 2] {
-        let lines = (LINE_COUNT / ranks).to_string();
+    for rank_count in [1, 2] {
+        let lines_per_rank = (LINE_COUNT / rank_count).to_string();
         let spec = format!(
-            r#"{{"command":["seq","{lines}"],"ranks_per_node":{ranks},"resources":{{"cpus":1}}}}"#
+            r#"{{"command":["seq","{lines_per_rank}"],"ranks_per_node":{rank_count},
+                "resources":{{"cpus":1}}}}"#
         );
         let job_id = runtime.block_on(async {
             let response = client.submit(submit_request(spec, &cluster.scratch_dir())).await;
@@ -78,7 +80,7 @@ fn measure_stored_logs(cluster: &BenchCluster, client: &Client, runtime: &tokio:
         });
         // `0.1` is task 0, attempt 1.
         let directory = cluster.dev_dir().join(format!("n1/logs/{job_id}/0.1"));
-        let files = (0..ranks).map(|rank| directory.join(format!("{rank}.out")));
+        let files = (0..rank_count).map(|rank| directory.join(format!("{rank}.out")));
         let mut cat = Command::new("cat");
         let readers = [
             ("cat", cat.args(files)),
@@ -94,7 +96,7 @@ fn measure_stored_logs(cluster: &BenchCluster, client: &Client, runtime: &tokio:
                 started_at.elapsed()
             });
             let fastest = durations.min().unwrap_or_default();
-            println!("read_{name}_{ranks} {:.0} ms", fastest.as_secs_f64() * 1e3);
+            println!("read_{name}_{rank_count} {:.0} ms", fastest.as_secs_f64() * 1e3);
         }
     }
 }

@@ -4,14 +4,14 @@ use crate::world::process::await_pids;
 use crate::world::{Cluster, await_true};
 use std::fs;
 
-/// A shell script with two commands. The first is an inner shell that handles the signal and exits.
-/// The outer shell must survive to run the second.
+/// A shell script with two commands. The first is an inner shell that handles the checkpoint signal
+/// and exits. The outer shell must survive to run the second.
 const NESTED_SHELL_SCRIPT: &str = "sh -c 'trap \"echo worker; exit\" USR1; \
     echo $$ > $SHARED_DIR/shell.pid; while :; do sleep 0.05; done'\n\
                      echo after";
 
-/// A program that forks two child processes, which the signal would kill. On each of two requests,
-/// it saves the request file's contents.
+/// A program that waits for two checkpoint requests, and saves the contents of the request file
+/// each time. Its two child processes do not handle the signal, and would die if they received it.
 const PYTHON_SCRIPT_WITH_CHILDREN: &str = r#"
 import os, signal, sys
 shared_dir, request = os.environ["SHARED_DIR"], os.environ["YARD_CHECKPOINT_REQUEST"]

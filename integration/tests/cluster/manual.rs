@@ -19,7 +19,7 @@ use std::time::Duration;
 /// examples the same system Python that jobs use.
 const SYSTEM_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 
-/// The deadline for one block, which may run several training jobs.
+/// The time limit for one code block of a page, which may run several training jobs.
 const BLOCK_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// The pages whose `yard` commands the argument parser must accept.
@@ -96,7 +96,7 @@ impl ManualReader {
         fs::create_dir_all(home.override_programs_dir()).expect("a directory can be created");
         symlink(yard::program(), home.override_programs_dir().join("yard"))
             .expect("a symlink can be created");
-        // Pages name the default location of the development cluster.
+        // Pages refer to the development cluster by its default path, below `~/.local/share`.
         fs::create_dir_all(home.path(".local")).expect("a directory can be created");
         symlink(home.path("data"), home.path(".local/share")).expect("a symlink can be created");
         ManualReader { cluster, python_environment: None }
@@ -125,7 +125,8 @@ impl ManualReader {
         self.follow_markdown(page, &read_page(page));
     }
 
-    /// Like [`Self::run_page_examples`], for the Markdown `text`. `page` only labels failure messages.
+    /// Like [`Self::run_page_examples`], for the Markdown `text`. `page` only labels failure
+    /// messages.
     fn follow_markdown(&self, page: &str, text: &str) {
         let steps = page::parse_steps(text);
         assert!(steps.iter().any(|step| matches!(step, Step::RunScript(_))), "{page} runs nothing");
@@ -161,7 +162,8 @@ impl ManualReader {
             None => shell.with_argv(&["bash", &script_file]),
         };
         let location = format!("{page}:{}", script.line_number);
-        // Names the block in advance, because a timeout panics without naming it.
+        // Print the block's location in advance, because the panic of a timeout does not include
+        // it.
         eprintln!("running {location}");
         let result = shell.timeout(BLOCK_TIMEOUT).run();
         assert!(result.exit_code == 0, "{location} failed:\n{}{result}", script.text);

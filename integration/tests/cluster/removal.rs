@@ -16,8 +16,8 @@ fn stored_copy_names(cluster: &Cluster) -> Vec<String> {
     names.map(|name| name.to_string_lossy().into_owned()).collect()
 }
 
-/// Runs a job that writes a log and two outputs: `model`, which the node stores, and `own`, which
-/// is in `user_directory`.
+/// Runs a job that writes a log and two outputs: one named `model`, which the node stores, and one
+/// named `own`, which is in `user_directory`.
 fn run_job_with_outputs(cluster: &Cluster, user_directory: &Path) -> u64 {
     let job_yaml = format!(
         "outputs: {{model: , own: {{path: {}}}}}\nresources: {{cpus: 0.1, memory: 32MiB}}\n\
@@ -38,7 +38,7 @@ fn removing_a_finished_job_deletes_its_logs_outputs_and_copies() {
     let second_job = run_job_with_outputs(&cluster, &user_directory);
     let log_directory = |job: u64| cluster.dev_path("n1").join(format!("logs/{job}"));
     assert!(log_directory(first_job).join("0.1/outputs/model/w").exists());
-    await_true("its output is copied", || {
+    await_true("the coordinator has a copy for the first job", || {
         stored_copy_names(&cluster).iter().any(|name| name.starts_with(&format!("{first_job}.")))
     });
     let show_result = cluster.yard(&["show", &first_job.to_string()]).run_ok();
@@ -63,7 +63,7 @@ fn removing_a_finished_job_deletes_its_logs_outputs_and_copies() {
     );
     cluster.yard(&["show", &first_job_id]).run_expecting(exit_code::NOT_FOUND);
     cluster.yard(&["rm", &first_job_id, "--yes"]).run_expecting(exit_code::NOT_FOUND);
-    await_true("its copies are gone", || {
+    await_true("the first job's copies are gone", || {
         let remaining_copies = stored_copy_names(&cluster);
         let has_copies_of =
             |job: u64| remaining_copies.iter().any(|name| name.starts_with(&format!("{job}.")));

@@ -1,5 +1,5 @@
-//! Generates the random calls of test clients, and converts API responses to the answers of a
-//! recorded history.
+//! Generates the random calls of test clients, and converts API responses to the [`Answer`]s of a
+//! *history*: the record of all calls of a test, with their outcomes.
 
 use crate::seeded_rng::SeededRng;
 use yard_common::ErrorCode;
@@ -15,8 +15,8 @@ pub(crate) fn can_job_start(file_number: u64) -> bool {
 /// Generates the calls and request ids of one client.
 pub(crate) struct CallGenerator {
     client_number: ClientNumber,
-    /// The number of clients. Adding it to `client_number` gives a client number that no other
-    /// client uses.
+    /// The number of clients, and so the step between the successive numbers of one client. No two
+    /// clients ever get the same number.
     client_count: ClientNumber,
     write_count: u64,
     /// The last write with its request id, which the client may repeat.
@@ -73,8 +73,8 @@ enum NextCall {
     Read(Call),
 }
 
-/// Chooses a call at random. Each kind of call gets as many of the 20 random values as its weight.
-/// If `jobs` is empty, the call is a submit.
+/// Chooses a call at random. The width of each range below is the weight of that kind of call. If
+/// `jobs` is empty, the call is a submit.
 fn choose_call(rng: &mut SeededRng, jobs: &[JobNumber], can_repeat: bool) -> NextCall {
     let job = rng.choose(jobs);
     NextCall::Write(match (rng.in_range(0, 20), job) {

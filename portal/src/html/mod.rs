@@ -159,6 +159,7 @@ pub(crate) fn listing_table(
 /// Links to the first and the next page of the list at `url`. `next_key` is empty on the last page.
 pub(crate) fn pager(url: &str, next_key: &str) -> Markup {
     let page_url = |after_key| with_query(url, &[("after", after_key)]);
+    // This is the first page if clearing the `after` parameter leaves `url` unchanged.
     let is_first_page = with_query(url, &[]) == page_url("");
     html! {
         @if !is_first_page || !next_key.is_empty() {

@@ -22,8 +22,8 @@ const EXTRA_INDEX_OPTIONS: [&str; 1] = ["--extra-index-url"];
 /// The information that is collected from requirements files.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Requirements {
-    /// Inputs of the cache key: each line without its comment, and the hashes of the job's files
-    /// that are installed.
+    /// Inputs of the cache key: each line without its comment, and the hash of each package file
+    /// that is installed from the job's code.
     pub(super) cache_key_parts: Vec<String>,
     /// The requirements that restrict a version, in the form of pip constraints.
     pub(super) version_constraints: Vec<String>,
@@ -43,7 +43,7 @@ pub(super) struct RequirementsReader<'a> {
     pub(super) variables: &'a Variables,
 }
 
-/// A requirements file or list to read.
+/// A requirements file, or a list of requirements that has no file of its own.
 #[derive(Clone, PartialEq, Eq)]
 struct RequirementsSource {
     /// The file's path relative to the code directory, or the list's name in messages.
@@ -63,7 +63,7 @@ impl RequirementsReader<'_> {
         )
     }
 
-    /// Reads requirements that are not in a file of their own. `name` identifies them in messages.
+    /// Reads a list of requirements that has no file of its own. `name` identifies it in messages.
     pub(super) fn read_list(
         &self,
         name: &str,
@@ -190,7 +190,7 @@ impl RequirementsReader<'_> {
         if path.contains('\\') {
             return Err(format!("this is a Windows path; write {}", path.replace('\\', "/")));
         }
-        let node_path = Path::new(&path);
+        let path_as_written = Path::new(&path);
         match self.path_in_code(self.working_directory, &path) {
             Some(file) if self.code_directory.join(&file).is_file() => {
                 requirements
@@ -205,17 +205,21 @@ impl RequirementsReader<'_> {
                     is_editable,
                 });
             }
-            None if node_path.is_absolute() && node_path.exists() => {
+            None if path_as_written.is_absolute() && path_as_written.exists() => {
                 if is_editable {
                     // Its code is imported in place, so only its metadata affects the environment.
-                    requirements.external_files.extend(local::editable_metadata_files(node_path));
+                    requirements
+                        .external_files
+                        .extend(local::editable_metadata_files(path_as_written));
                 } else {
-                    requirements.external_files.push(node_path.into());
+                    requirements.external_files.push(path_as_written.into());
                 }
             }
             // An environment marker may exclude the package on this node.
             None if target.contains(';') => {}
-            None if node_path.is_absolute() => return Err(not_on_node_message(target, &path)),
+            None if path_as_written.is_absolute() => {
+                return Err(not_on_node_message(target, &path));
+            }
             None => return Err(not_uploaded_message(&path)),
         }
         Ok(())

@@ -14,7 +14,7 @@ use yard_agent_base::elf;
 
 /// The directory in a cache entry that holds the saved files.
 const SAVED_FILES_SUBDIRECTORY: &str = "files";
-/// The file in a cache entry that records the original scratch directory.
+/// The file in a cache entry that holds the path of the scratch directory in which the build ran.
 const ORIGINAL_SCRATCH_PATH_FILE: &str = "origin";
 /// The size limit of files in which the scratch directory's path is replaced.
 const RELOCATED_FILE_BYTES_MAX: u64 = 8 << 20;
@@ -53,14 +53,14 @@ impl CodeSnapshot {
         });
         built_files.extend(list_files(overlay));
         // A binary whose `RUNPATH` names the scratch directory cannot be relocated. Entries that
-        // start with `$ORIGIN` are relative to the binary, and so are harmless. To exclude them,
-        // expand `$ORIGIN` to a directory outside the scratch directory.
-        let path_outside_scratch = Path::new("/program");
+        // start with `$ORIGIN` are relative to the binary, and so are harmless. Pretending that the
+        // binary is stored outside the scratch directory keeps them from matching.
+        let pretended_binary_path = Path::new("/program");
         let has_scratch_run_path = |(path, metadata): &(PathBuf, Metadata)| {
             let is_in_scratch =
                 |library_directory: &PathBuf| library_directory.starts_with(scratch);
             metadata.is_file()
-                && elf::run_path_directories(path_outside_scratch, path).iter().any(is_in_scratch)
+                && elf::run_path_directories(pretended_binary_path, path).iter().any(is_in_scratch)
         };
         if built_files.iter().any(has_scratch_run_path) {
             return Ok(false);

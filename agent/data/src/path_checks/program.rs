@@ -1,13 +1,15 @@
 //! The process that checks one path. It is the internal subcommand `yard look LOGIN MOUNTED
 //! DIRECTORIES PATH`.
 //!
-//! `LOGIN` encodes the requesting user's account, and the groups to drop. `MOUNTED` is a flag: if
-//! it is not empty, `PATH` must be a mount point. Without the flag, a relative `PATH` is a program
-//! name, which is looked up in the search path `DIRECTORIES`.
+//! `LOGIN` encodes the account of the user for whom the path is checked, and the groups to drop.
+//! `MOUNTED` is a flag: if it is not empty, `PATH` must be a mount point. Without the flag, a
+//! relative `PATH` is a program name, which is looked up in the search path `DIRECTORIES`.
 //!
-//! The process first switches to the requesting user, since root may be unable to read a home
-//! directory on a network share. If the file system hangs, only this process blocks. It prints the
-//! missing path and the reason, separated by a NUL byte, or nothing if the path exists.
+//! The process first switches to that account, since root may be unable to read a home directory on
+//! a network share. If the file system hangs, only this process blocks.
+//!
+//! The output is the missing path and the reason, separated by a NUL byte, or nothing if the path
+//! exists.
 
 use nix::errno::Errno;
 use std::fs;
@@ -76,8 +78,9 @@ fn run_check(
     })
 }
 
-/// Finds the first missing component of a path. If that component's parent is empty, the parent is
-/// reported instead: it is usually the mount point of an unmounted network share.
+/// Finds the first component of a path that is missing, or has an I/O error. If a missing
+/// component's parent is empty, the parent is reported instead: it is usually the mount point of an
+/// unmounted network share.
 fn find_missing_component(path: &Path) -> Option<AbsentPath> {
     let mut ancestors: Vec<&Path> = path.ancestors().collect();
     ancestors.reverse();

@@ -15,19 +15,20 @@ use yard_agent_base::{cgroup, wire};
 use yard_agent_sys as sys;
 use yard_agent_sys::UnixIdentity;
 
-/// The memory limit of a registry reader. `oci-client` reads whole documents, of any size.
+/// The memory limit of a reader that accesses a registry. It is needed because `oci-client` reads
+/// whole documents, of any size.
 const MEMORY_BYTES_MAX: u64 = 512 << 20;
 
-/// The socket to the agent, on which replies are sent.
+/// The socket to the agent, on which responses are sent.
 pub(super) struct ReplyWriter {
     socket: UnixStream,
 }
 
 impl ReplyWriter {
-    fn send(&mut self, reply: &ResponseMessage) -> Result<(), ImageFailure> {
+    fn send(&mut self, message: &ResponseMessage) -> Result<(), ImageFailure> {
         // The returned failure cannot be sent to the agent; it only aborts the current request.
         self.socket
-            .write_all(&wire::encode_frame(reply))
+            .write_all(&wire::encode_frame(message))
             .map_err(|_| ImageFailure::node_error("lost the connection to the agent"))
     }
 
@@ -67,9 +68,9 @@ pub fn main(cgroup_paths: impl Iterator<Item = String>) -> ExitCode {
 }
 
 fn serve(mut cgroup_paths: impl Iterator<Item = String>) -> io::Result<()> {
-    let mut replies = ReplyWriter { socket: sys::take_stdin()?.into() };
-    let ReaderSetup { run_as: identity, registry: registry_access, volume } =
-        wire::read_message(&mut replies.socket, MESSAGE_BYTES_MAX)?;
+    let mut writer = ReplyWriter { socket: sys::take_stdin()?.into() };
+    let ReaderSetup { run_as, registry: registry_access, volume } =
+        wire::read_message(&mut writer.socket, MESSAGE_BYTES_MAX)?;
     cgroup_paths
         .try_for_each(|cgroup_path| cgroup::enter(Path::new(&cgroup_path)))
         .map_err(io::Error::other)?;
@@ -79,7 +80,7 @@ fn serve(mut cgroup_paths: impl Iterator<Item = String>) -> io::Result<()> {
         setrlimit(Resource::RLIMIT_DATA, MEMORY_BYTES_MAX, MEMORY_BYTES_MAX)?;
     }
     let volume = volume.map(files::OpenVolume::open).transpose()?;
-    if let Some((uid, gid, groups)) = identity {
+    if let Some((uid, gid, groups)) = run_as {
         sys::become_user(&UnixIdentity { uid, gid, groups })?;
     }
     // Prevent other processes of the same Unix user from reading the registry credentials in this
@@ -87,16 +88,16 @@ fn serve(mut cgroup_paths: impl Iterator<Item = String>) -> io::Result<()> {
     nix::sys::prctl::set_dumpable(false)?;
     let mut registry = registry_access.map(Registry::new);
     loop {
-        let request: ReaderRequest = wire::read_message(&mut replies.socket, MESSAGE_BYTES_MAX)?;
+        let request: ReaderRequest = wire::read_message(&mut writer.socket, MESSAGE_BYTES_MAX)?;
         let result = match &mut registry {
-            Some(Ok(registry)) => registry.handle_request(&request, &mut replies),
+            Some(Ok(registry)) => registry.handle_request(&request, &mut writer),
             Some(Err(failure)) => Err(failure.clone()),
             None => match &volume {
-                Some(volume) => volume.handle_request(request, &mut replies),
-                None => files::handle_request(&request, &mut replies),
+                Some(volume) => volume.handle_request(request, &mut writer),
+                None => files::handle_request(&request, &mut writer),
             },
         };
-        if replies
+        if writer
             .send(&result.map_or_else(ResponseMessage::Failed, |()| ResponseMessage::End))
             .is_err()
         {

@@ -12,8 +12,8 @@ use std::collections::BTreeMap;
 
 /// The name of the only key-value space.
 const KEY_VALUE_SPACE_NAME: &str = "yard";
-/// The size limits of the key-value space's name, of a key and of a value. Clients fit all three in
-/// a line of 1,024 bytes.
+/// The size limit of the key-value space's name. This limit and the two below must together fit a
+/// client's line buffer of 1,024 bytes.
 const SPACE_NAME_BYTES_MAX: usize = 256;
 const KEY_BYTES_MAX: usize = 64;
 const VALUE_BYTES_MAX: usize = 640;

@@ -20,7 +20,7 @@ const READ_CHUNK_BYTES: usize = 16 * 1024;
 /// How long a rank waits in a barrier before it is released early: see
 /// [`PmiServer::release_barrier_early`].
 const BARRIER_TIMEOUT_MS: u64 = 1_000;
-/// A rank with this many bytes of unread replies is not served until it reads them.
+/// A rank with this many bytes of unsent replies is not served until it has read some.
 const REPLY_BACKLOG_BYTES_MAX: usize = 64 * 1024;
 
 /// The I/O side of a node's PMI server: the connections to the ranks, around the protocol's state
@@ -35,7 +35,7 @@ pub(super) struct PmiService {
     next_round: u32,
     /// Whether the ranks of all nodes have exited.
     have_all_ranks_exited: bool,
-    /// When the ranks that wait in a barrier are released.
+    /// When the ranks that wait in a barrier are released early.
     barrier_release_at_ms: Option<u64>,
     /// Actions for the shim to perform.
     pub(super) pending_actions: VecDeque<ShimAction>,
@@ -103,12 +103,13 @@ impl PmiService {
         }
     }
 
-    /// When the barrier times out.
+    /// When [`Self::release_barrier_if_due`] must be called next.
     pub(super) fn due_at_ms(&self) -> Option<u64> {
         self.barrier_release_at_ms
     }
 
-    /// Releases the ranks whose barrier has timed out.
+    /// Releases the ranks from their barrier early, once they have waited for
+    /// `EARLY_RELEASE_DELAY_MS`.
     pub(super) fn release_expired_barrier(&mut self) {
         if self
             .barrier_release_at_ms
@@ -124,7 +125,7 @@ impl PmiService {
         !self.is_single_node && !self.have_all_ranks_exited
     }
 
-    /// Whether every rank of this node has connected to the server.
+    /// Whether every rank of this node has connected to the server, by sending `init`.
     pub(super) fn have_all_ranks_connected(&self) -> bool {
         self.server.have_all_ranks_initialized()
     }
@@ -210,7 +211,7 @@ impl PmiService {
 }
 
 impl RankConnection {
-    /// Whether the backlog of unread replies is small enough to read further requests.
+    /// Whether the backlog of unsent replies is small enough to read further requests.
     fn accepts_requests(&self) -> bool {
         self.unsent_replies.len() < REPLY_BACKLOG_BYTES_MAX
     }

@@ -171,13 +171,13 @@ impl LogReplicator {
         let mut transfers = Vec::new();
         for (member, address) in roster.members {
             if let Some(attempts) = attempts_by_member.remove(&member) {
-                let replica = self.progress_by_coordinator.remove(&member).unwrap_or_default();
+                let progress = self.progress_by_coordinator.remove(&member).unwrap_or_default();
                 let finished_attempts = finished_attempts.clone();
                 let up_to_date_attempts = BTreeSet::new();
                 transfers.push(Transfer {
                     member,
                     address,
-                    progress: replica,
+                    progress,
                     attempts,
                     finished_attempts,
                     up_to_date_attempts,
@@ -204,15 +204,16 @@ impl Transfer {
         let mut incomplete_attempts = BTreeSet::new();
         let mut messages = unsent_logs.messages.into_iter();
         for message in messages.by_ref() {
-            let chunks: Vec<(RankStreamId, u64)> = message.iter().map(stream_and_end).collect();
+            let chunk_ends: Vec<(RankStreamId, u64)> = message.iter().map(stream_and_end).collect();
             match self.send_message(&tls, message.clone()).await {
                 Ok(refused_indexes) => {
-                    for (index, (stream, end_offset)) in chunks.into_iter().enumerate() {
+                    for (index, (stream, end_offset)) in chunk_ends.into_iter().enumerate() {
                         if refused_indexes.contains(&(index as u32)) {
                             let (attempt, ..) = stream;
                             incomplete_attempts.insert(attempt);
                         } else {
-                            // An earlier chunk that was refused becomes a gap in the replica.
+                            // If an earlier chunk of this stream was refused, the offset skips it,
+                            // which leaves a gap in the replica.
                             self.progress.sent_offsets.insert(stream, end_offset);
                         }
                     }
@@ -225,7 +226,7 @@ impl Transfer {
                     );
                     self.progress.client = None;
                     incomplete_attempts
-                        .extend(chunks.into_iter().map(|((attempt, ..), _)| attempt));
+                        .extend(chunk_ends.into_iter().map(|((attempt, ..), _)| attempt));
                     break;
                 }
             }
@@ -361,8 +362,8 @@ fn empty_chunk((attempt, rank, kind): RankStreamId, offset: u64) -> LogReplicaCh
     }
 }
 
-/// The byte ranges of a stream to send: all new data if the budget allows, or else the new parts of
-/// its head and its tail.
+/// The byte ranges of a stream to send: the unsent parts of its head and of its tail, as far as the
+/// budget allows. Any data between the two is skipped.
 fn ranges_to_send(sent_offset: u64, size: u64, budget_bytes: u64) -> Vec<(u64, u64)> {
     let head_end = LOG_REPLICA_HEAD_BYTES.min(sent_offset.saturating_add(budget_bytes)).min(size);
     let head_len = head_end.saturating_sub(sent_offset);

@@ -8,7 +8,8 @@ use yard_client::{ClientError, UNIMPLEMENTED};
 use yard_present::{text, view};
 use yard_proto::v1;
 
-/// The API's role source for a user without single sign-on.
+/// The value that turns single sign-on off for a user. The other values of [`v1::Sso`] turn it on,
+/// and say where the user's roles come from.
 const SSO_OFF: v1::Sso = v1::Sso::Unspecified;
 
 /// Runs `yard user sso`.

@@ -1,5 +1,8 @@
 //! Writes items (code bundles, output copies and log replicas) into a backup. Each item is fetched
 //! from a coordinator whose copy is intact.
+//!
+//! A bundle is read as an *archive stream*: its file list (an encoded `Manifest`), followed by the
+//! contents of its files.
 
 use super::frame::{FORMAT_CURRENT, PartKind, Writer};
 use super::item::{BackupSummary, BundleHeader, ContentVerifier, ItemKey, LogReplicaPart};
@@ -127,9 +130,9 @@ impl<'a> ItemWriter<'a> {
     ) -> io::Result<Option<Vec<(MemberId, FetchError)>>> {
         let mut failures = Vec::new();
         for source in &item.sources {
-            // Readers of the earlier formats cannot skip a partly written item. So for those
-            // formats, the copy is verified first, and no other coordinator is tried once writing
-            // has begun.
+            // Readers of the earlier backup formats cannot skip a partly written item. So for those
+            // formats, the bundle is verified before it is written, and no other coordinator is
+            // tried once writing has begun.
             let is_legacy_format = writer.format() < FORMAT_CURRENT;
             if is_legacy_format && let Err(error) = self.copy_bundle(None, item, *source)? {
                 failures.push((*source, error));

@@ -7,6 +7,7 @@ use yard_common::id::{Incarnation, LogIndex};
 /// The job and the task to which all metrics of these tests belong.
 const JOB: u64 = 1;
 const TASK: u32 = 0;
+/// The continuation key that selects the first page of a read.
 const FIRST_PAGE: &str = "";
 
 /// Scrubs (verifies) the whole database, and returns the number of records that are still damaged.
@@ -14,7 +15,7 @@ fn scrub_and_count_damaged(database: &Database) -> usize {
     let after_seq = 0;
     let continuation = database.read(|db| db.scrub_batch(after_seq)).unwrap();
     assert_eq!(continuation, None, "one batch covers all records");
-    // Building a repair request removes repaired records from the set of damaged ones.
+    // Building a fetch request also removes repaired records from the set of damaged ones.
     database.read(|db| db.prune_damaged_and_build_fetch_request()).unwrap();
     database.damaged_record_count()
 }
@@ -35,23 +36,26 @@ fn metric_steps(database: &Database) -> Vec<u64> {
 
 #[test]
 fn each_kind_of_record_is_skipped_and_then_fetched_from_a_peer() {
-    let damaged_records = [audit_record(3), job_record(1), usage_record("usage/1", 0, 2.0)];
+    let records_to_damage = [audit_record(3), job_record(1), usage_record("usage/1", 0, 2.0)];
     let records = [
-        &damaged_records[..],
+        &records_to_damage[..],
         &metric_batches(JOB, TASK, 3),
         &[audit_record(1), audit_record(2), job_record(2)],
     ]
     .concat();
     let local_db = database_with(1, &records);
     local_db.write(|db| db.set_last_processed_index(Incarnation(1), LogIndex(9))).unwrap();
-    // Damage the first four records: `damaged_records` and the first metric batch.
+    // Damage the first four records: `records_to_damage` and the first metric batch.
     execute_sql(&local_db, "UPDATE records SET body = substr(body, 3) WHERE seq <= 4");
-    // While any record is damaged, no range of the log counts as completely recorded.
     let recorded_range_count =
         || local_db.read(|db| db.recorded_ranges(Incarnation(1))).unwrap().len();
     let read_job = || local_db.read(|db| db.job(JobId(1), &ALL_WORKSPACES)).unwrap();
 
-    assert_eq!(audit_numbers(&local_db, 2), [2, 1], "a damaged row must not shorten the page");
+    assert_eq!(
+        audit_numbers(&local_db, /* rows_max */ 2),
+        [2, 1],
+        "a damaged row must not shorten the page"
+    );
     assert_eq!(read_job(), None);
     let absence = local_db.read(|db| db.absence_reason(JobId(1), &ALL_WORKSPACES)).unwrap();
     assert_eq!(absence, Some(AbsenceReason::Damaged));
@@ -59,6 +63,7 @@ fn each_kind_of_record_is_skipped_and_then_fetched_from_a_peer() {
     assert_eq!(local_db.damaged_record_count(), 3, "the usage record has not been read yet");
     let page = local_db.read(|db| db.changes(Default::default())).unwrap();
     assert_eq!((page.records.len(), page.damaged_count), (5, 4));
+    // While any record is damaged, no range of the log counts as completely recorded.
     assert_eq!(recorded_range_count(), 0);
 
     // This peer has none of the four damaged records.

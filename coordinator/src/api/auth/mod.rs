@@ -58,7 +58,8 @@ impl ApiCaller {
         })
     }
 
-    /// The calling user. Fails for any other kind of caller.
+    /// The calling user or service; both have a `Principal::User`. Fails for any other kind of
+    /// caller.
     pub(crate) fn user(&self) -> Result<PrincipalId, Refusal> {
         match self.principal() {
             Some(Principal::User(id)) => Ok(id),
@@ -89,8 +90,8 @@ impl ApiCaller {
     }
 
     /// Checks the caller's certificate and permission again, for a long-running call.
-    pub(crate) fn reauthorize(&self, member: &LocalCoordinator) -> Result<(), Refusal> {
-        check_permission(member, self.required_permission, self.peer.as_deref())
+    pub(crate) fn reauthorize(&self, coordinator: &LocalCoordinator) -> Result<(), Refusal> {
+        check_permission(coordinator, self.required_permission, self.peer.as_deref())
     }
 
     /// The identity from the caller's certificate. Fails if the caller has no certificate.
@@ -120,8 +121,8 @@ pub(crate) struct AuthLayer {
 
 impl AuthLayer {
     /// Creates the layer for this coordinator.
-    pub(crate) fn new(member: Arc<LocalCoordinator>) -> AuthLayer {
-        AuthLayer { member, limits: UnauthenticatedCallLimiter::default() }
+    pub(crate) fn new(coordinator: Arc<LocalCoordinator>) -> AuthLayer {
+        AuthLayer { member: coordinator, limits: UnauthenticatedCallLimiter::default() }
     }
 }
 
@@ -137,9 +138,9 @@ impl<S> Layer<S> for AuthLayer {
     type Service = AuthService<S>;
 
     fn layer(&self, inner: S) -> AuthService<S> {
-        let member = Arc::clone(&self.member);
-        let limits = self.limits.clone();
-        AuthService { member, limits, inner }
+        let coordinator = Arc::clone(&self.member);
+        let unauthenticated_limiter = self.limits.clone();
+        AuthService { member: coordinator, limits: unauthenticated_limiter, inner }
     }
 }
 
@@ -158,15 +159,15 @@ where
     }
 
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
-        let member = &self.member;
+        let coordinator = &self.member;
         let connection = request.extensions().get::<ConnectionInfo>().cloned();
         let peer = connection.as_ref().and_then(|connection| connection.authenticated_peer.clone());
         if request.method() == http::Method::GET || request.version() != http::Version::HTTP_2 {
             return self.serve_non_grpc(&request, connection).map(Ok).boxed();
         }
-        let admission = authorize_rpc(member, request.uri().path(), peer.as_deref())
+        let admission = authorize_rpc(coordinator, request.uri().path(), peer.as_deref())
             .and_then(|required| {
-                check_incarnation(member, required, request.headers()).map(|()| required)
+                check_incarnation(coordinator, required, request.headers()).map(|()| required)
             })
             .and_then(|required| {
                 Ok((required, self.acquire_unauthenticated_permit(connection.as_ref())?))
@@ -174,7 +175,7 @@ where
         let (required, unauthenticated_permit) = match admission {
             Ok(admission) => admission,
             Err(refusal) => {
-                return std::future::ready(Ok(refusal_response(member, refusal))).boxed();
+                return std::future::ready(Ok(refusal_response(coordinator, refusal))).boxed();
             }
         };
         // Calls that need no certificate have tight limits on their size and duration.
@@ -190,7 +191,7 @@ where
         });
         let api_caller = ApiCaller { peer, required_permission: required };
         request.extensions_mut().insert(api_caller.clone());
-        let member = Arc::clone(member);
+        let coordinator = Arc::clone(coordinator);
         // Use the service that `poll_ready` was called on, and leave its clone for the next call.
         let replacement = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, replacement);
@@ -198,9 +199,9 @@ where
             let _unauthenticated_permit = unauthenticated_permit;
             let _user_permit = match limited_user {
                 Some(user) => {
-                    match acquire_user_permit(&member, &api_caller, user, &mut request).await {
+                    match acquire_user_permit(&coordinator, &api_caller, user, &mut request).await {
                         Ok(user_permit) => Some(user_permit),
-                        Err(refusal) => return Ok(refusal_response(&member, refusal)),
+                        Err(refusal) => return Ok(refusal_response(&coordinator, refusal)),
                     }
                 }
                 None => None,
@@ -216,8 +217,8 @@ where
             let status = Status::from_header_map(response.headers());
             // If the headers have no status, the call has started successfully, though it may fail
             // later.
-            member.counters.count_call(status.map_or(Code::Ok, |status| status.code()));
-            add_membership_headers(&member, &mut response);
+            coordinator.counters.count_call(status.map_or(Code::Ok, |status| status.code()));
+            add_membership_headers(&coordinator, &mut response);
             Ok(response)
         };
         respond.boxed()
@@ -232,7 +233,7 @@ impl<S> AuthService<S> {
         request: &http::Request<Body>,
         connection: Option<ConnectionInfo>,
     ) -> BoxFuture<'static, http::Response<Body>> {
-        let member = Arc::clone(&self.member);
+        let coordinator = Arc::clone(&self.member);
         let path = request.uri().path().to_string();
         let format = metrics::Format::from_request(request);
         let is_http2 = request.version() == http::Version::HTTP_2;
@@ -249,11 +250,11 @@ impl<S> AuthService<S> {
                     text_response(503, PLAIN_TEXT, format!("{}\n", refusal.message()))
                 }
                 (Some(connection), Ok(_permit)) if is_download => {
-                    program::serve(member, path, connection).await
+                    program::serve(coordinator, path, connection).await
                 }
                 (connection, Ok(_)) if is_http2 => {
                     let peer = connection.and_then(|connection| connection.authenticated_peer);
-                    serve_plain_http(&member, &path, peer.as_deref(), format)
+                    serve_plain_http(&coordinator, &path, peer.as_deref(), format)
                 }
                 (_, Ok(_)) => text_response(505, PLAIN_TEXT, "use HTTP/2\n".into()),
             };
@@ -288,76 +289,76 @@ impl<S> AuthService<S> {
 
 /// Buffers a user's request, and waits for a permit from the user's limit on concurrent calls.
 async fn acquire_user_permit(
-    member: &LocalCoordinator,
+    coordinator: &LocalCoordinator,
     caller: &ApiCaller,
     user: PrincipalId,
     request: &mut http::Request<Body>,
 ) -> Result<UserPermit, Refusal> {
-    let buffer_permit = member
+    let buffer_permit = coordinator
         .user_limits
         .try_reserve_buffer(user)
         .ok_or_else(request_buffer::buffer_limit_refusal)?;
     let body = std::mem::take(request.body_mut());
     *request.body_mut() = request_buffer::buffer_request(body, buffer_permit).await?;
-    let call_permit = member.user_limits.calls.acquire(user).await;
+    let call_permit = coordinator.user_limits.calls.acquire(user).await;
     // Check again: the caller's access may have been revoked during a long wait.
-    caller.reauthorize(member)?;
+    caller.reauthorize(coordinator)?;
     Ok(call_permit)
 }
 
-fn refusal_response(member: &LocalCoordinator, refusal: Refusal) -> http::Response<Body> {
+fn refusal_response(coordinator: &LocalCoordinator, refusal: Refusal) -> http::Response<Body> {
     let status = Status::from(refusal);
-    member.counters.count_call(status.code());
+    coordinator.counters.count_call(status.code());
     let mut response = status.into_http();
-    add_membership_headers(member, &mut response);
+    add_membership_headers(coordinator, &mut response);
     response
 }
 
 /// Adds two headers. From the first, the log index of the current coordinator list, a client learns
 /// whether its own list is outdated. The second, the incarnation, lets a client ignore this
 /// coordinator if the cluster has since been restored elsewhere.
-fn add_membership_headers(member: &LocalCoordinator, response: &mut http::Response<Body>) {
+fn add_membership_headers(coordinator: &LocalCoordinator, response: &mut http::Response<Body>) {
     let headers = response.headers_mut();
-    headers.insert(MEMBERSHIP_INDEX_HEADER, member.raft.membership_index().0.into());
-    headers.insert(INCARNATION_HEADER, member.incarnation.0.into());
+    headers.insert(MEMBERSHIP_INDEX_HEADER, coordinator.raft.membership_index().0.into());
+    headers.insert(INCARNATION_HEADER, coordinator.incarnation.0.into());
 }
 
 /// Refuses a coordinator from another incarnation of the cluster, even if its certificate is valid:
 /// it must take no part in Raft or in anything else. A caller without the header is treated as
 /// being from the first incarnation.
 fn check_incarnation(
-    member: &LocalCoordinator,
+    coordinator: &LocalCoordinator,
     required: Permission,
     headers: &http::HeaderMap,
 ) -> Result<(), Refusal> {
     let reported_incarnation =
         headers.get(INCARNATION_HEADER).and_then(|value| value.to_str().ok()?.parse::<u32>().ok());
     let incarnation = reported_incarnation.map_or(FIRST_INCARNATION, Incarnation);
-    if required != Permission::Coordinator || incarnation == member.incarnation {
+    if required != Permission::Coordinator || incarnation == coordinator.incarnation {
         return Ok(());
     }
     let message = format!(
         "coordinator {} belongs to cluster incarnation {}, and rejects callers from \
          incarnation {incarnation}",
-        member.id, member.incarnation
+        coordinator.id, coordinator.incarnation
     );
     Err(Refusal::new(Code::FailedPrecondition, ErrorCode::NotAMember, message))
 }
 
 /// Checks that `peer` may call the RPC at `path`, and returns the permission that it requires.
 fn authorize_rpc(
-    member: &LocalCoordinator,
+    coordinator: &LocalCoordinator,
     path: &str,
     peer: Option<&Peer>,
 ) -> Result<Permission, Refusal> {
     let Some(required) = required_permission(path) else {
         return Err(Refusal::without_error_code(Code::Unimplemented, "unknown RPC method"));
     };
-    check_permission(member, required, peer).map(|()| required)
+    check_permission(coordinator, required, peer).map(|()| required)
 }
 
 fn check_permission(
-    member: &LocalCoordinator,
+    coordinator: &LocalCoordinator,
     required: Permission,
     peer: Option<&Peer>,
 ) -> Result<(), Refusal> {
@@ -368,8 +369,8 @@ fn check_permission(
         let message = "this call needs a certificate: log in or join with a token first";
         return Err(Refusal::without_error_code(Code::Unauthenticated, message));
     };
-    let (_, state) = member.raft.state();
-    check_certificate(member, &state, peer)?;
+    let (_, state) = coordinator.raft.state();
+    check_certificate(coordinator, &state, peer)?;
     if matches!(peer.principal, Principal::User(id) if state.services.contains(&id)) {
         let is_allowed = matches!(required, Permission::Service | Permission::UserOrService);
         let message = "a service may only receive its work and renew its certificate";
@@ -426,12 +427,16 @@ fn has_role_in_any_workspace(state: &State, id: PrincipalId, role: Role) -> bool
 
 /// Checks that a certificate is neither expired nor revoked, and that its principal is still
 /// active.
-fn check_certificate(member: &LocalCoordinator, state: &State, peer: &Peer) -> Result<(), Refusal> {
+fn check_certificate(
+    coordinator: &LocalCoordinator,
+    state: &State,
+    peer: &Peer,
+) -> Result<(), Refusal> {
     let revoked_refusal = |subject: &str| {
         let message = format!("{subject} is disabled or revoked");
         Refusal::new(Code::Unauthenticated, ErrorCode::Revoked, message)
     };
-    if !peer.is_unexpired(member.env.wall_ms()) {
+    if !peer.is_unexpired(coordinator.env.wall_ms()) {
         let message = "the certificate has expired; log in or join again";
         return Err(ErrorStatus::without_error_code(Code::Unauthenticated, message)
             .with_metadata("expired", true)
@@ -440,7 +445,7 @@ fn check_certificate(member: &LocalCoordinator, state: &State, peer: &Peer) -> R
     // Until this coordinator has caught up, its state may lack principals that were added after the
     // last snapshot, and include some that were revoked since. Other coordinators are admitted,
     // because this one cannot catch up without them.
-    if !member.catch_up.is_done() && !matches!(peer.principal, Principal::Member(_)) {
+    if !coordinator.catch_up.is_done() && !matches!(peer.principal, Principal::Member(_)) {
         return Err(Refusal::unavailable(
             "this coordinator has just started, and has not caught up yet; try again",
         ));
@@ -463,7 +468,7 @@ fn check_certificate(member: &LocalCoordinator, state: &State, peer: &Peer) -> R
             user => user.is_some_and(|user| !user.is_disabled),
         },
         Principal::Node(id) => state.nodes.get(id).is_some(),
-        Principal::Member(id) => return check_membership(member, state, id),
+        Principal::Member(id) => return check_membership(coordinator, state, id),
     };
     let principal_name = || match peer.principal {
         Principal::User(id) => state.name_of(Object::User(id)),
@@ -476,9 +481,13 @@ fn check_certificate(member: &LocalCoordinator, state: &State, peer: &Peer) -> R
 /// Checks that a calling coordinator belongs to the cluster. A coordinator stops when it receives
 /// the "was removed" error, so that error is returned only if the applied state confirms the
 /// removal.
-fn check_membership(member: &LocalCoordinator, state: &State, id: MemberId) -> Result<(), Refusal> {
-    let peers = member.raft.peers();
-    if peers.contains_key(&id) {
+fn check_membership(
+    coordinator: &LocalCoordinator,
+    state: &State,
+    id: MemberId,
+) -> Result<(), Refusal> {
+    let known_coordinators = coordinator.raft.peers();
+    if known_coordinators.contains_key(&id) {
         return Ok(());
     }
     if state.has_left(id) {
@@ -487,33 +496,35 @@ fn check_membership(member: &LocalCoordinator, state: &State, id: MemberId) -> R
     }
     // If this coordinator is behind, it does not know the coordinators that joined since, and the
     // leader may be one of them. Ids only increase, so admit any id above the highest known one.
-    if peers.last_key_value().is_none_or(|(highest_id, _)| id > *highest_id) {
+    if known_coordinators.last_key_value().is_none_or(|(highest_id, _)| id > *highest_id) {
         Ok(())
     } else {
         Err(Refusal::unavailable(format!("coordinator {id} is not known to this coordinator yet")))
     }
 }
 
-/// Serves the plain HTTP endpoints: liveness, readiness and Prometheus metrics.
+/// Serves the HTTP endpoints for liveness, readiness and Prometheus metrics.
 fn serve_plain_http(
-    member: &LocalCoordinator,
+    coordinator: &LocalCoordinator,
     path: &str,
     peer: Option<&Peer>,
     format: metrics::Format,
 ) -> http::Response<Body> {
     let (status, content_type, text) = match path {
         "/healthz" => (200, PLAIN_TEXT, "ok\n".to_string()),
-        "/readyz" if member.is_ready() => (200, PLAIN_TEXT, "ready\n".to_string()),
-        "/readyz" if member.leader().is_none() => {
+        "/readyz" if coordinator.is_ready() => (200, PLAIN_TEXT, "ready\n".to_string()),
+        "/readyz" if coordinator.leader().is_none() => {
             (503, PLAIN_TEXT, "no leader is known\n".to_string())
         }
-        "/readyz" | "/metrics" if !member.catch_up.is_done() => {
+        "/readyz" | "/metrics" if !coordinator.catch_up.is_done() => {
             (503, PLAIN_TEXT, "not up to date yet\n".to_string())
         }
-        "/metrics" => match check_permission(member, Permission::AuthenticatedNonService, peer) {
-            Ok(()) => (200, format.content_type(), metrics::render(member, format)),
-            Err(_) => (403, PLAIN_TEXT, "a client certificate is required\n".to_string()),
-        },
+        "/metrics" => {
+            match check_permission(coordinator, Permission::AuthenticatedNonService, peer) {
+                Ok(()) => (200, format.content_type(), metrics::render(coordinator, format)),
+                Err(_) => (403, PLAIN_TEXT, "a client certificate is required\n".to_string()),
+            }
+        }
         _ => (
             404,
             PLAIN_TEXT,

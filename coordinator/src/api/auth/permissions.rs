@@ -1,7 +1,7 @@
 //! The permission table, which has one row per RPC. An RPC without a row is refused.
 //!
-//! This check comes first. Access to a specific object (which job, whose, in which workspace) is
-//! checked later: by the handler for reads, and by `State::apply` for writes.
+//! The table is checked first. Access to a specific object (which job, whose, in which workspace)
+//! is checked later: by the handler for reads, and by `State::apply` for writes.
 
 use yard_core::command::Role;
 
@@ -229,8 +229,8 @@ pub(crate) fn required_permission(path: &str) -> Option<Permission> {
     Some(required)
 }
 
-/// RPCs that are exempt from the per-user limit on concurrent calls. They either wait for a node,
-/// and so may hang, or stream their request while the response is sent.
+/// RPCs that are exempt from the per-user limit on concurrent calls. They either wait for a node or
+/// a provider, and so may hang, or stream their request while the response is sent.
 const USER_LIMIT_EXEMPT_RPCS: &[&str] = &[
     "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
     "/yard.internal.v1.InstanceService/Attach",

@@ -95,12 +95,13 @@ impl Api {
         wrapping_key: Option<v1::Secret>,
         kdf_params: String,
     ) -> Result<ResponseStream<v1::BackupPiece>, Refusal> {
-        // Fail early without the certificate authority, whose keys are part of every backup.
+        // Every backup contains the keys of the certificate authority, so fail early if this
+        // coordinator lacks them.
         self.authority()?;
         let permit = Arc::clone(&self.backup_permits).try_acquire_owned().map_err(|_| {
             let message = format!(
-                "this coordinator is already writing a backup (limit: {CONCURRENT_BACKUPS_MAX}); try \
-                 again later"
+                "this coordinator is already writing a backup (limit: {CONCURRENT_BACKUPS_MAX}); \
+                 try again later"
             );
             Refusal::unavailable(message)
         })?;
@@ -113,12 +114,13 @@ impl Api {
             encrypted_sealing_keys = Some(keys);
             scope.key_ids = Some(key_ids);
         }
-        let head = self.backup_head(index, &state);
-        let head = BackupHeader { has_sealing_keys: encrypted_sealing_keys.is_some(), ..head };
+        let header = self.backup_head(index, &state);
+        let header = BackupHeader { has_sealing_keys: encrypted_sealing_keys.is_some(), ..header };
         tracing::info!(user = %caller.user()?, %index, "sending a cluster backup");
         let (piece_tx, mut piece_rx) = mpsc::channel(BACKUP_BUFFERED_CHUNKS_MAX);
         let api = self.clone();
-        let prepared = PreparedBackup { head, encrypted_sealing_keys, state, scope, permit };
+        let prepared =
+            PreparedBackup { head: header, encrypted_sealing_keys, state, scope, permit };
         // Write in a separate Tokio task. Otherwise a slow client would stall the fetches from
         // other coordinators until they time out.
         tokio::spawn(async move {
@@ -145,7 +147,8 @@ impl Api {
         prepared: PreparedBackup,
         piece_tx: PieceSender,
     ) -> Result<(), Refusal> {
-        let PreparedBackup { head, encrypted_sealing_keys, state, scope, permit } = prepared;
+        let PreparedBackup { head: header, encrypted_sealing_keys, state, scope, permit } =
+            prepared;
         let backup_failed =
             |error: String| Refusal::unavailable(format!("the backup failed: {error}"));
         let backup_plan = backup::plan_backup(self, &state, &scope).await;
@@ -180,11 +183,16 @@ impl Api {
                     .ok_or(FetchError::Cancelled)?
             };
             let authority = api.authority.as_ref().ok_or(io::ErrorKind::NotFound)?;
-            let head = &head;
+            let header = &header;
             let encrypted_sealing_keys = encrypted_sealing_keys.as_ref();
             let state = &state;
-            let backup =
-                Backup { head, authority, encrypted_sealing_keys, state, plan: backup_plan };
+            let backup = Backup {
+                head: header,
+                authority,
+                encrypted_sealing_keys,
+                state,
+                plan: backup_plan,
+            };
             let on_item_done = || done_count.set(done_count.get() + 1);
             backup.write(&mut fetch, &mut sink, &on_item_done)
         };

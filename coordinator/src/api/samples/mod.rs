@@ -96,8 +96,8 @@ impl Api {
         Ok(v1::LatestSamplesResponse { samples, missing_nodes, more: is_truncated })
     }
 
-    /// How long each rank of an attempt has been stalled (*silent*, in the API). Omits the ranks of
-    /// nodes that do not answer within a short timeout.
+    /// How long each rank of an attempt has been inactive (*silent*, in the API), to explain a
+    /// stall. Omits the ranks of nodes that do not answer within a short timeout.
     pub(crate) async fn fetch_rank_stall_times(
         &self,
         state: &State,
@@ -150,7 +150,7 @@ impl Api {
 /// For each allocation, the highest of its nodes' mean GPU utilizations, in percent. An allocation
 /// is omitted unless all of its nodes with GPUs report their utilization.
 pub(crate) async fn fetch_gpu_utilization(
-    member: &Arc<LocalCoordinator>,
+    coordinator: &Arc<LocalCoordinator>,
     state: &State,
     allocation_ids: &[AllocationId],
 ) -> BTreeMap<AllocationId, u32> {
@@ -170,7 +170,7 @@ pub(crate) async fn fetch_gpu_utilization(
             ));
         }
     }
-    let api = &Api(Arc::clone(member));
+    let api = &Api(Arc::clone(coordinator));
     let answers = stream::iter(assignments_by_node).map(|(node, assignments)| {
         api.fetch_samples(
             node,

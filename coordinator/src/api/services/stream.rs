@@ -4,7 +4,7 @@
 //!
 //! **Invariants.** Work comes from the applied state, and is sent only after a majority has
 //! confirmed that this coordinator still leads. The caller's certificate is checked again before
-//! every message.
+//! work or a query is sent, and whenever a message arrives.
 
 use super::portal;
 use crate::api::Api;
@@ -46,8 +46,8 @@ struct Session {
     kind: ServiceKind,
     /// Identifies the instance in the leader's registry of instances.
     instance_serial: u64,
-    /// Fires once, when the instance becomes active. Nothing is aborted: the token's cancellation
-    /// is only the signal.
+    /// Is cancelled when the instance becomes active. The cancellation is only a signal, and aborts
+    /// nothing.
     activation_signal: CancellationToken,
     inbound: Streaming<InstanceMessage>,
     applied_index: watch::Receiver<LogIndex>,
@@ -141,7 +141,7 @@ impl Session {
             ServiceKind::Portal => portal::parse_hello(&state, &hello.payload)?,
         };
         provider::check_cloud_account(&state, service, &instance)?;
-        let Attachment { serial, activation_signal: activated, closed: close_rx, queries } =
+        let Attachment { serial, activation_signal, closed: close_rx, queries } =
             api.service_instances.attach(service, instance)?;
         let members = api.member_addresses();
         let sent_membership_index = members.log_index;
@@ -168,7 +168,7 @@ impl Session {
             service,
             kind,
             instance_serial: serial,
-            activation_signal: activated,
+            activation_signal,
             inbound,
             applied_index,
             last_work: None,
@@ -263,6 +263,7 @@ impl Session {
                 self.api.confirm_leadership().await?;
                 return Ok(Some(Reply::Heartbeat(Heartbeat {})));
             }
+            // A report is accepted only from an instance that has received work.
             Some(InboundMessage::Report(report)) if self.last_work.is_some() => match self.kind {
                 ServiceKind::Provider => {
                     provider::commit_observations(&self.api, self.service, &report).await?

@@ -181,7 +181,8 @@ pub(crate) fn agent_error(error: &internal::DataError) -> Refusal {
         DataErrorKind::Limit => {
             Refusal::without_error_code(tonic::Code::ResourceExhausted, message)
         }
-        // A client that follows a job retries until the agent has capacity.
+        // A client that follows a job's logs retries on `Unavailable`, until the agent has
+        // capacity.
         DataErrorKind::Busy => Refusal::unavailable(message),
         DataErrorKind::Io | DataErrorKind::Unspecified => {
             Refusal::without_error_code(tonic::Code::Internal, message)
@@ -196,7 +197,8 @@ pub(crate) fn assignment_on_node<'a>(
     location: &'a AttemptLocation,
     node_name: &str,
 ) -> Result<&'a AssignmentLocation, Refusal> {
-    // Match the name that listings show, since a removed node still has copies of its outputs.
+    // Compare with the names that listings show, which include removed nodes: the copies of their
+    // outputs can still be read.
     let is_on_node = |assignment: &&AssignmentLocation| {
         node_name.is_empty()
             || location.node_names.name_of(&view.state, assignment.node) == node_name

@@ -1,5 +1,5 @@
-//! Initializes a coordinator's storage from an existing state instead of an empty log, for a
-//! restore.
+//! Initializes a coordinator's storage when a backup is restored: it starts from the backup's
+//! state, not from an empty log.
 
 use super::StorageError;
 use super::open::Store;
@@ -38,8 +38,8 @@ pub async fn initialize_from_state(
         snapshots.commit(&snapshot)
     });
     snapshot_write.await?;
-    // The new log starts in the term after the snapshot's. Save a vote for that term, because a
-    // Raft member's vote must never be for an earlier term than its snapshot's.
+    // The new log starts in the term after that of the snapshot. Save a vote for the new term,
+    // because the term of a Raft member's vote must never be lower than the term of its snapshot.
     let leader = LeaderId { term: last_included.leader.term + 1, member: identity.member };
     log.save_vote(Vote { leader, is_committed: false }).await?;
     log.purge(last_included).await?;

@@ -40,8 +40,8 @@ impl Round<'_> {
         node_domains.filter(move |domain| {
             let count = node_counts.entry(*domain).or_default();
             *count += 1;
-            // Yield each domain once: when its count reaches the number of nodes that the group
-            // needs.
+            // Yield each domain once: when it has enough capable nodes for the first group. With
+            // several groups, the whole gang must fit too.
             *count == groups[FIRST_GROUP].nodes_min.max(1)
                 && (groups.len() == 1 || self.fits_empty_domain(request, option, *domain))
         })
@@ -73,10 +73,11 @@ impl Round<'_> {
                 >= request.shape.nodes_min() as usize
     }
 
-    /// How many more nodes a managed pool may get: its maximum, less its current size. That size is
-    /// the number of machines that have become ready and are not being removed, or the number of
-    /// schedulable nodes if that is larger. In a forecast, those nodes include the latent ones in
-    /// use.
+    /// How many more machines a managed pool may get: its maximum, less its current size. That size
+    /// is the larger of two counts:
+    ///
+    /// - its machines that have become ready, and are not being removed;
+    /// - its schedulable nodes, which in a forecast include the latent nodes in use.
     pub(crate) fn addable_machine_count(&self, pool: PoolId) -> usize {
         let machines_max =
             self.view.managed_pools.get(&pool).map_or(0, |pool| pool.settings.machines_max);
@@ -137,7 +138,8 @@ impl Round<'_> {
         option: &PoolOption<'_>,
         domain: Option<&str>,
     ) -> bool {
-        // Sort by id, since the order of kinds depends on the cache's history.
+        // Sort by id: the scheduler's cache orders the node kinds by its own history, which must
+        // not affect the plan.
         let capable_nodes = (0..option.demands.len())
             .flat_map(|group_index| self.capable_nodes(request, option, group_index));
         let domain_nodes = capable_nodes

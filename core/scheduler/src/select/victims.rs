@@ -48,11 +48,12 @@ struct WorkspaceVictims {
 }
 
 impl WorkspaceVictims {
-    /// The total usage of the current victims and `next_victim`, minus that of the smallest among
-    /// them. If `next_victim` has GPUs, victims without GPUs are never chosen as the smallest.
+    /// The usage that the workspace would lose with its current victims and `next_victim`, not
+    /// counting the smallest of them. If `next_victim` has GPUs, only a victim with GPUs can be the
+    /// smallest.
     ///
-    /// The workspace must still exceed its guaranteed resources after losing this much. Otherwise
-    /// the smallest victim would fit the guarantee again, and could preempt in turn.
+    /// The workspace must still exceed its guarantee after losing this much. Otherwise the smallest
+    /// victim would fit the guarantee again once it is requeued, and could itself preempt.
     fn usage_without_smallest(&self, next_victim: &QuotaUsage) -> QuotaUsage {
         let key = |gpu_parts, cpu_milli| (gpu_parts, cpu_milli, AllocationId(0));
         let mut smaller_victims = self.usage_by_size.range(
@@ -71,6 +72,8 @@ struct VictimSelector<'t> {
     request: &'t PlacementRequest<'t>,
     option: &'t PoolOption<'t>,
     rights: PreemptionRights,
+    /// The *current victims*: those chosen for this task. The victims that the round has already
+    /// chosen for other tasks are in `round.preemptions.victims`.
     victims: BTreeSet<AllocationId>,
     /// The current victims, by workspace.
     victims_by_workspace: BTreeMap<WorkspaceId, WorkspaceVictims>,
@@ -168,6 +171,7 @@ impl<'t> VictimSelector<'t> {
         let view = self.round.view;
         node_costs.sort_unstable();
         for &NodeCost { loss, node: node_id, group_index } in &node_costs {
+            // A node without loss needs no new victims, so it is always taken.
             if loss == 0
                 || self.fitting_nodes[group_index].len() < self.needed_node_count(group_index)
             {

@@ -276,7 +276,6 @@ fn a_node_is_cordoned_if_jobs_of_two_users_fail_only_there() {
         assert!(!cluster.state.nodes[bad_node].is_cordoned, "one user alone: {cause}");
         fail_then_succeed_elsewhere(&mut cluster, bob, bad_node, good_node, cause);
         let cordon = cluster.state.nodes[bad_node].cordon_details.clone().expect("it is cordoned");
-        // The reason key is a fixed English phrase, which is the same in all versions.
         assert!(cordon.reason_key.contains("succeeded elsewhere"), "{}", cordon.reason_key);
         assert!(!cluster.state.nodes[good_node].is_cordoned);
     }
@@ -427,8 +426,8 @@ fn alternating_boot_ids_reveal_a_cloned_machine() {
     let node = cluster.join_node("n0", FOUR_CPUS, NO_GPUS);
     let [original_boot, clone_boot] = [1, 2].map(BootId::from_u128);
     report_boot(&mut cluster, node, clone_boot, "copy");
-    // An alias is a variant of a boot id, with which an agent reports a state reset without a
-    // reboot. It still identifies the same boot.
+    // An agent that resets its state without a reboot reports an alias of its boot id. The alias
+    // still identifies the same boot.
     report_boot(&mut cluster, node, clone_boot.with_alias(7), "copy");
     assert!(!cluster.state.nodes[node].is_cordoned, "so far this could be a reboot");
     report_boot(&mut cluster, node, original_boot.with_alias(8), "n0");
@@ -439,7 +438,7 @@ fn alternating_boot_ids_reveal_a_cloned_machine() {
         "{}",
         cordon.reason_key
     );
-    // The node stays cordoned as long as the boots alternate.
+    // The node stays cordoned as long as the boots alternate, so no health check is requested.
     for index in 0..200 {
         let (boot, address) =
             if index % 2 == 0 { (clone_boot, "copy") } else { (original_boot, "n0") };

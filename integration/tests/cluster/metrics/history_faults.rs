@@ -13,7 +13,8 @@ use std::fs;
 use std::path::Path;
 use yard_proto::v1::SubmitRequest;
 
-/// This many jobs, each with this much padding, make the log large enough for a snapshot.
+/// `LARGE_JOB_COUNT` jobs, each padded by `LARGE_JOB_PADDING_BYTES`, make the Raft log large enough
+/// for a snapshot.
 const LARGE_JOB_COUNT: usize = 350;
 const LARGE_JOB_PADDING_BYTES: usize = 220_000;
 
@@ -60,11 +61,11 @@ fn submit_held_jobs(trio: &Trio, count: usize, padding_bytes: usize) -> BTreeSet
     trio.runtime().block_on(join_all([0, 1].map(submit_half))).into_iter().flatten().collect()
 }
 
-/// Waits until a coordinator's audit log has no warning, and asserts that it lists each job in
-/// `submitted_jobs` exactly once, and no other.
-fn assert_audited(trio: &Trio, member: u8, submitted_jobs: &BTreeSet<String>) {
-    let read_audit_log = || trio.yard_at(member, "audit --limit 100000 -o json").run();
-    await_true("the audit log has no warning", || {
+/// Waits until `yard audit` prints no warning on a coordinator, and asserts that it lists each job
+/// in `submitted_jobs` exactly once, and no other.
+fn assert_audited(trio: &Trio, coordinator_id: u8, submitted_jobs: &BTreeSet<String>) {
+    let read_audit_log = || trio.yard_at(coordinator_id, "audit --limit 100000 -o json").run();
+    await_true("`yard audit` prints no warning", || {
         let result = read_audit_log();
         result.exit_code == 0 && !result.stderr.contains("warning")
     });
@@ -72,12 +73,12 @@ fn assert_audited(trio: &Trio, member: u8, submitted_jobs: &BTreeSet<String>) {
     let submissions = records["items"].as_array().unwrap().iter();
     let submissions = submissions.filter(|record| record["action"] == "submit");
     let objects: Vec<&str> = submissions.map(|record| record["object"].as_str().unwrap()).collect();
-    assert_eq!(objects.len(), submitted_jobs.len(), "coordinator {member}");
-    assert!(BTreeSet::from_iter(objects).iter().eq(submitted_jobs), "coordinator {member}");
+    assert_eq!(objects.len(), submitted_jobs.len(), "coordinator {coordinator_id}");
+    assert!(BTreeSet::from_iter(objects).iter().eq(submitted_jobs), "coordinator {coordinator_id}");
 }
 
-fn has_snapshot(trio: &Trio, member: u8) -> bool {
-    let files = fs::read_dir(trio.data_dir(member).join("data")).unwrap();
+fn has_snapshot(trio: &Trio, coordinator_id: u8) -> bool {
+    let files = fs::read_dir(trio.data_dir(coordinator_id).join("data")).unwrap();
     files.flatten().any(|file| file.file_name().to_string_lossy().starts_with("snapshot-00"))
 }
 
@@ -87,10 +88,10 @@ fn start_with_small_history() -> Trio {
 
 /// Stalls the history recorders of all coordinators until the connections are dropped.
 fn lock_all_databases(trio: &Trio) -> [Connection; 3] {
-    COORDINATOR_IDS.map(|member| {
+    COORDINATOR_IDS.map(|coordinator_id| {
         // Reading the audit log waits until the recorder has caught up, so it is idle afterwards.
-        trio.yard_at(member, "audit").run_ok();
-        lock_database(&trio.data_dir(member))
+        trio.yard_at(coordinator_id, "audit").run_ok();
+        lock_database(&trio.data_dir(coordinator_id))
     })
 }
 
@@ -103,7 +104,7 @@ fn a_stall_of_all_history_recorders_is_reported_and_loses_nothing_as_root() {
     trio.restart(3);
     trio.yard_at(1, "audit").run_ok().assert_stderr_has(&["lacks the latest changes"]);
     drop(locks);
-    COORDINATOR_IDS.into_iter().for_each(|member| assert_audited(&trio, member, &submitted_jobs));
+    COORDINATOR_IDS.into_iter().for_each(|id| assert_audited(&trio, id, &submitted_jobs));
 }
 
 #[test]
@@ -131,7 +132,7 @@ fn ten_thousand_submissions_survive_a_stall_crashes_and_compaction_as_root() {
     trio.restart(3);
     assert_audited(&trio, 3, &submitted_jobs);
     assert!(has_snapshot(&trio, 3));
-    await_true("the status reports the size", || {
+    await_true("the status reports that the history is over its size limit", || {
         trio.yard_at(1, "cluster status")
             .run_ok()
             .stdout
@@ -147,14 +148,15 @@ fn a_gap_stays_until_a_coordinator_with_its_records_returns_as_root() {
     await_true("the logs are compacted", || {
         COORDINATOR_IDS.iter().all(|id| has_snapshot(&trio, *id))
     });
-    COORDINATOR_IDS.into_iter().for_each(|member| trio.kill(member));
-    for member in [1, 2] {
-        fs::remove_dir_all(trio.data_dir(member).join("history")).unwrap();
-        trio.restart(member);
+    COORDINATOR_IDS.into_iter().for_each(|id| trio.kill(id));
+    for id in [1, 2] {
+        fs::remove_dir_all(trio.data_dir(id).join("history")).unwrap();
+        trio.restart(id);
     }
     let has_gap =
         |trio: &Trio| trio.yard_at(1, "audit").run().stderr.contains("lacks the audit and usage");
     await_true("the coordinators have copied from each other", || {
+        // A row in `cursors` shows that a database has copied from that coordinator.
         let sql = "SELECT count(*) FROM cursors WHERE member = 2";
         has_gap(&trio)
             && open_database(&trio.data_dir(1)).query_row(sql, [], |row| row.get(0)) == Ok(1)
@@ -162,6 +164,7 @@ fn a_gap_stays_until_a_coordinator_with_its_records_returns_as_root() {
     trio.kill(1);
     trio.restart(1);
     await_true("the gap is known after a restart", || has_gap(&trio));
+    // Only the third coordinator still has the records.
     trio.restart(3);
     assert_audited(&trio, 1, &submitted_jobs);
     assert_audited(&trio, 2, &submitted_jobs);
@@ -178,12 +181,12 @@ fn records_are_written_from_the_log_once_full_disks_have_space_as_root() {
     });
     let mut submitted_jobs = submit_held_jobs(&trio, 10, 0);
     assert_audited(&trio, 1, &submitted_jobs);
-    let filler_files = COORDINATOR_IDS.map(|member| trio.disk_path(member).join("filler"));
+    let filler_files = COORDINATOR_IDS.map(|id| trio.disk_path(id).join("filler"));
     filler_files.iter().for_each(|path| fs::write(path, vec![1; 64 << 20]).unwrap());
     submitted_jobs.extend(submit_held_jobs(&trio, 300, 0));
     trio.yard_at(1, "audit").run_ok().assert_stderr_has(&["MiB of the disk are free"]);
     filler_files.iter().for_each(|path| fs::remove_file(path).unwrap());
-    COORDINATOR_IDS.into_iter().for_each(|member| assert_audited(&trio, member, &submitted_jobs));
+    COORDINATOR_IDS.into_iter().for_each(|id| assert_audited(&trio, id, &submitted_jobs));
 }
 
 #[test]
@@ -213,6 +216,7 @@ fn damaged_records_are_fetched_from_another_coordinator_as_root() {
     let mut trio = Trio::start(TrioOptions { has_node: true, ..TrioOptions::default() });
     let command = [&["run"][..], &SMALL_JOB, &["--", "yard", "report", "loss=1"]].concat();
     trio.yard(&command).run_ok();
+    // The next coordinator after the leader; the ids are 1, 2 and 3.
     let follower = trio.await_leader() % 3 + 1;
     let run_history_queries = |trio: &Trio| -> [CommandResult; 3] {
         ["audit -o csv", "metrics last -o csv", "usage -o csv"]

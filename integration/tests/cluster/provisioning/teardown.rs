@@ -14,8 +14,9 @@ use std::fs;
 /// names.
 const UNKNOWN_VM: &str = "gpu-3f9k2m0c7tq1x";
 
-/// The example provider, changed to start with two unknown VMs, and to fail deletions while the
-/// file `locked` exists.
+/// The example provider with two changes. It starts with two VMs that the cluster does not know:
+/// `UNKNOWN_VM`, and `database`, whose name is not that of a machine. And its deletions fail while
+/// the file `locked` exists.
 const FAKE_CLOUD_SCRIPT: &str = r#"
 import sys
 sys.path.insert(0, EXAMPLE)
@@ -67,8 +68,8 @@ fn removing_a_pool_or_its_provider_does_not_hide_unknown_vms() {
     await_true("the provider is connected", || {
         cluster.json(&["service", "ls"])["items"][0]["state"] == "Active"
     });
-    // The provider's periodic report of unknown VMs takes a few seconds. So these commands show
-    // those VMs only if they query the provider themselves.
+    // The provider's first periodic report of unknown VMs is still a few seconds away. The
+    // following commands must show those VMs anyway, by querying the provider directly.
     let stop_report = yard_command(&cluster, "pool stop --all --yes -o json")
         .run_expecting(exit_code::REJECTED)
         .json();
@@ -119,6 +120,8 @@ fn removing_a_pool_or_its_provider_does_not_hide_unknown_vms() {
 #[test]
 fn stopping_all_pools_keeps_only_the_machine_with_unsaved_results() {
     let cluster = Cluster::start(1);
+    // With only 1 MiB for evacuated copies, the logs of the job in the pool `full` cannot be
+    // evacuated.
     let settings =
         fs::read_to_string(cluster.dev_path("coordinator.toml")).expect("the path exists");
     fs::write(cluster.dev_path("coordinator.toml"), settings + "evacuated_mib = 1\n")

@@ -4,8 +4,8 @@
 //! - A *detail* is the message that describes an assignment to its agent.
 //! - A task's *position* counts from 0. Its *user index* is the one in the job file, where an array
 //!   may have gaps.
-//! - The scheduler places half of an array's queued tasks as one chain, if only one task fits at a
-//!   time.
+//! - If only one task of an array fits at a time, the scheduler places half of the queued tasks as
+//!   one chain.
 
 use yard_common::gpu::{GPU_PARTS, GpuDevice};
 use yard_common::id::*;
@@ -140,8 +140,8 @@ impl TestCluster {
         let inputs = SchedulerInputs::default();
         let state_snapshot = self.state.clone();
         let cache = &mut Cache::default();
-        let round = plan(cache, &state_snapshot, self.now_ms, &inputs, WorkBudget::UNLIMITED);
-        match self.apply_ok(Actor::Leader, Command::Plan(round.plan)) {
+        let plan_result = plan(cache, &state_snapshot, self.now_ms, &inputs, WorkBudget::UNLIMITED);
+        match self.apply_ok(Actor::Leader, Command::Plan(plan_result.plan)) {
             Reply::PlanApplied { placements } => {
                 placements.into_iter().map(Result::unwrap).collect()
             }
@@ -443,8 +443,8 @@ fn an_array_task_gets_the_row_of_its_user_index() {
             let position = task.tasks.unwrap().first;
             (position, task.first_user_index, task.parameters[0].value.clone())
         }));
-        // The spec in a detail has the placeholder `rows` instead of the array's parameter rows, so
-        // that not every assignment receives all of them.
+        // In a detail's spec, the text `"rows"` replaces the array's table of parameters, so that
+        // not every assignment receives the whole table.
         assert!(detail.spec.contains(r#""each":"rows""#), "{}", detail.spec);
         let spec = yard_common::spec::JobSpec::from_json(&detail.spec).unwrap();
         assert_eq!(spec.task_count(), Some(2));

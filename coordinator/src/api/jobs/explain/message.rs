@@ -98,13 +98,13 @@ fn constraint_to_proto<'a>(
             ConstraintKind::InDoubt(v1::InDoubt { silent: *unreachable, unreaped: *unreaped })
         }
         Constraint::CordonedNodes(nodes) => cordoned_nodes_constraint(state, nodes),
-        Constraint::MissingCapabilities(incapable_sets) => {
-            let nodes_with_capability_name = |incapable: &'a IncapableNodes| {
-                incapable.nodes.iter().map(|id| (*id, &*incapable.capability))
+        Constraint::MissingCapabilities(lacking_sets) => {
+            let nodes_with_capability_name = |lacking_set: &'a IncapableNodes| {
+                lacking_set.nodes.iter().map(|id| (*id, &*lacking_set.capability))
             };
             lacking_nodes_constraint(
                 state,
-                incapable_sets.iter().flat_map(nodes_with_capability_name),
+                lacking_sets.iter().flat_map(nodes_with_capability_name),
             )
         }
         Constraint::MissingPaths(nodes) => {
@@ -132,7 +132,7 @@ fn constraint_to_proto<'a>(
     v1::Constraint { text: constraint_text(state, constraint, &kind, now_ms), what: Some(kind) }
 }
 
-/// The text of a constraint, including the details for which its message has no field.
+/// The text of a constraint. It includes details that the protobuf form, `kind`, has no field for.
 fn constraint_text(
     state: &State,
     constraint: &Constraint,
@@ -140,8 +140,8 @@ fn constraint_text(
     now_ms: u64,
 ) -> String {
     match (constraint, kind) {
-        (Constraint::MissingCapabilities(incapable_sets), _) => {
-            missing_capabilities_text(state, incapable_sets)
+        (Constraint::MissingCapabilities(lacking_sets), _) => {
+            missing_capabilities_text(state, lacking_sets)
         }
         (Constraint::MissingPaths(nodes), _) => wording::describe_missing_paths(
             nodes.iter().map(|(id, missing)| (node_name(state, *id), missing.to_string())),
@@ -162,30 +162,27 @@ fn constraint_text(
 }
 
 /// One line for each set of nodes that lack a capability.
-pub(crate) fn missing_capabilities_text(
-    state: &State,
-    incapable_sets: &[IncapableNodes],
-) -> String {
-    let to_line = |incapable: &IncapableNodes| {
-        wording::describe_missing_capability(&missing_capability(state, incapable))
+pub(crate) fn missing_capabilities_text(state: &State, lacking_sets: &[IncapableNodes]) -> String {
+    let to_line = |lacking_set: &IncapableNodes| {
+        wording::describe_missing_capability(&missing_capability(state, lacking_set))
     };
-    incapable_sets.iter().map(to_line).collect::<Vec<_>>().join("\n")
+    lacking_sets.iter().map(to_line).collect::<Vec<_>>().join("\n")
 }
 
 /// Converts a set of nodes that lack a capability to its presentation type, with the nodes' names.
 pub(crate) fn missing_capability<'a>(
     state: &State,
-    incapable: &'a IncapableNodes,
+    lacking_set: &'a IncapableNodes,
 ) -> MissingCapability<'a> {
     MissingCapability {
-        name: &incapable.capability,
-        nodes: incapable.nodes.iter().map(|id| node_name(state, *id)).collect(),
-        cause: match &incapable.reason {
+        name: &lacking_set.capability,
+        nodes: lacking_set.nodes.iter().map(|id| node_name(state, *id)).collect(),
+        cause: match &lacking_set.reason {
             MissingCapabilityReason::UnknownToAgent(version) => {
                 CapabilityCause::UnknownToAgent(version)
             }
             MissingCapabilityReason::MissingPrerequisite(reason)
-                if capability::is_volume_reachability(&incapable.capability) =>
+                if capability::is_volume_reachability(&lacking_set.capability) =>
             {
                 CapabilityCause::Volume(reason)
             }
@@ -193,7 +190,7 @@ pub(crate) fn missing_capability<'a>(
                 CapabilityCause::Prerequisite(reason)
             }
         },
-        is_everywhere: incapable.affects_all_nodes,
+        is_everywhere: lacking_set.affects_all_nodes,
     }
 }
 
@@ -206,6 +203,7 @@ fn jobs_ahead_constraint(
         jobs.iter().copied().partition(|(job, _)| is_visible(*job));
     let to_claim = |(job, node_count): (JobId, u32)| v1::Claim { job_id: job.0, nodes: node_count };
     let claims = visible_jobs.into_iter().map(to_claim).collect();
+    // Only the nodes of the jobs ahead are counted, not their GPUs.
     let gpu_parts = 0;
     let hidden_jobs =
         sum_hidden_jobs(hidden_jobs.into_iter().map(|(_, node_count)| (node_count, gpu_parts)));

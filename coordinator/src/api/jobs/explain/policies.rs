@@ -13,7 +13,7 @@ use yard_present::view::remark;
 use yard_proto::v1;
 use yard_scheduler::{EstimateBasis, StartEstimate};
 
-/// Converts the scheduler's estimate of a task's start. Jobs that are not visible are not named.
+/// Converts the scheduler's estimate of a task's start. It names only jobs that the user may see.
 pub(super) fn start_estimate(
     state: &State,
     start: &StartEstimate,
@@ -66,14 +66,16 @@ pub(super) fn reservation_constraint(
         let request = &state.sharing.reservations.get(name)?.request;
         let start = text::timestamp(request.start_wall_ms);
         let duration = text::precise_duration(request.duration_ms);
-        let node_count = text::count((*node_count).into(), "node");
-        Some(format!("another workspace has reserved {node_count} from {start} for {duration}"))
+        let node_count_text = text::count((*node_count).into(), "node");
+        Some(format!(
+            "another workspace has reserved {node_count_text} from {start} for {duration}"
+        ))
     });
     v1::Constraint { text: lines.collect::<Vec<_>>().join("\n"), what: None }
 }
 
-/// Remarks on a task's preemption, its choice from `any_of`, idle GPUs, reservations and fair
-/// share.
+/// The remarks about a task: its last preemption, the entry of `any_of` that it uses, idle GPUs,
+/// reservations and fair share.
 pub(super) fn policy_remarks(
     view: &View,
     job: &Job,
@@ -155,15 +157,15 @@ pub(super) fn policy_remarks(
 /// Why a waiting job cannot preempt running tasks, although its queue's policy or its workspace's
 /// guarantee suggests that it could.
 fn preemption_obstacles(state: &State, job: &Job, now_ms: u64) -> Option<String> {
-    let preemptor = job.preemption_profile();
+    let waiting_profile = job.preemption_profile();
     let queue = &state.queues[job.queue];
     let usage_of = |workspace| state.quota_table.usage(QuotaKey::Workspace(workspace));
     let is_within_guarantee = |profile: PreemptionProfile, usage: &QuotaUsage| {
         state.sharing.entitlement(profile.workspace).covers(usage, profile.uses_gpus)
     };
     let usage_with_job =
-        usage_of(preemptor.workspace).plus_resources(&minimum_resources(&job.compiled.shape));
-    let is_guaranteed = is_within_guarantee(preemptor, &usage_with_job);
+        usage_of(waiting_profile.workspace).plus_resources(&minimum_resources(&job.compiled.shape));
+    let is_guaranteed = is_within_guarantee(waiting_profile, &usage_with_job);
     if !queue.settings.policy().may_preempt {
         let name = &queue.name;
         return is_guaranteed.then(|| {
@@ -175,17 +177,19 @@ fn preemption_obstacles(state: &State, job: &Job, now_ms: u64) -> Option<String>
     let running_allocations =
         state.allocations.iter().filter(|(_, allocation)| allocation.stop_cause.is_none());
     for (_, allocation) in running_allocations {
-        let running_job = state.jobs[allocation.job].preemption_profile();
-        let usage = usage_of(running_job.workspace);
+        let running_profile = state.jobs[allocation.job].preemption_profile();
+        let usage = usage_of(running_profile.workspace);
         let obstacle = match state.preemptible_at_ms(allocation) {
             None => "not preemptible",
             Some(_)
-                if running_job.workspace != preemptor.workspace
-                    && is_within_guarantee(running_job, &usage) =>
+                if running_profile.workspace != waiting_profile.workspace
+                    && is_within_guarantee(running_profile, &usage) =>
             {
                 "within another workspace's guarantee"
             }
-            Some(_) if !state.may_preempt(preemptor, is_guaranteed, running_job, &usage) => {
+            Some(_)
+                if !state.may_preempt(waiting_profile, is_guaranteed, running_profile, &usage) =>
+            {
                 "of equal or higher priority"
             }
             Some(preemptible_at_ms) if preemptible_at_ms > now_ms => "within the minimum run time",

@@ -132,7 +132,7 @@ impl Api {
                            access its files";
             return Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message));
         }
-        // `task_index` is the older form of `task`, which is used only if `task` is absent.
+        // Older clients send only `task_index`. It is used if `task` is absent.
         let task = task_position(job, place.task, place.task_index)?;
         let attempt_location =
             self.locate_attempt(view, id, job, task, AttemptNumber(place.attempt))?;
@@ -178,7 +178,8 @@ impl Api {
         Ok(FileTarget { nodes, location: FileLocation::Volume(mount), node_name: String::new() })
     }
 
-    /// Sends a request to the target's first reachable node. Only a volume has more than one node.
+    /// Sends a request to the first node of the target that is reachable, trying at most
+    /// `NODE_TRIES_MAX`. Only a volume has more than one node.
     pub(crate) async fn send_file_request(
         &self,
         view: &View,
@@ -263,7 +264,7 @@ fn choose_volume_nodes(
     Ok((nodes, resolve_mount_on_node(state, spec, first_node)))
 }
 
-/// Whether a node is up, and its agent can serve file requests.
+/// Whether a node is up, and its agent supports file requests.
 fn can_serve_files(state: &State, id: NodeId) -> bool {
     let node = state.nodes.get(id);
     node.is_some_and(|node| {

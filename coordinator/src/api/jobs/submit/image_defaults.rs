@@ -19,8 +19,8 @@ pub(crate) fn with_image_defaults(
     host_env_names: &[String],
 ) -> Result<Option<JobSpec>, Refusal> {
     let pool_image = pool_image.and_then(|reference| reference.parse().ok()).map(Image::new);
-    // `container()` is the job's `image`, unless that field explicitly asks for no image. The
-    // pool's image applies only if the field is absent.
+    // `container_image()` is also `None` if the job explicitly asks for no image. The pool's image
+    // applies only if the field `image` is absent.
     let image = spec.container_image().cloned().or(pool_image.filter(|_| spec.image.is_none()));
     let Some(mut image) = image else { return Ok(None) };
     if let Ok(Reference::File(file)) = image.reference.as_str().parse()
@@ -32,7 +32,9 @@ pub(crate) fn with_image_defaults(
     }
     image.use_workdir = image.use_workdir.or((!has_explicit_workdir).then_some(true));
     let mut fields = JobFields { image: Some(image), ..(**spec).clone() };
-    fields.env.retain(|name, _| !host_env_names.iter().any(|host_name| host_name == name.as_str()));
+    fields.env.retain(|name, _| {
+        !host_env_names.iter().any(|host_env_name| host_env_name == name.as_str())
+    });
     JobSpec::from_fields(&fields).map(Some).map_err(|problems| Refusal::from(&problems))
 }
 
