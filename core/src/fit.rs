@@ -1,7 +1,7 @@
 //! Whether a node can take an assignment. The scheduler places gangs by these checks, apply repeats
 //! them, and the scheduler's explanations count their failures. A `shape` here is a [`TaskShape`],
-//! the resources that one task needs, and not a machine type. A [`Group`] is those nodes of a gang
-//! that run the same command with the same resources.
+//! the resources that one task needs, and not a machine type. A [`Group`] is a part of a gang whose
+//! nodes all run the same command with the same resources.
 //!
 //! - [`State::check_node_allowed`]: may the job use the node at all?
 //! - [`check_fits_when_empty`]: could the node run the assignment if it were empty?
@@ -32,7 +32,7 @@ pub enum Unfit {
     Excluded,
     /// The job lists the only nodes that it may use, and this one is not among them.
     NotNamed,
-    /// The node lacks a required label, or has another value for it.
+    /// The node lacks a required label or topology level, or has another value for the label.
     Label,
     /// The node is a spot machine and the job avoids those, or the reverse.
     Spot,
@@ -144,12 +144,9 @@ pub fn may_use_pool(shape: &TaskShape, queue_pools: &[PoolId], pool: PoolId) -> 
         && (queue_pools.is_empty() || queue_pools.contains(&pool))
 }
 
-/// Checks that the job accepts machines with this purchase option, such as spot or on-demand.
-///
-/// # Errors
-/// [`Unfit::Spot`].
-pub fn check_spot(shape: &TaskShape, purchase_option: CapacityType) -> Result<(), Unfit> {
-    let is_spot = purchase_option == CapacityType::Spot;
+/// Checks that the job accepts machines of this capacity type, such as spot or on-demand.
+pub fn check_spot(shape: &TaskShape, capacity_type: CapacityType) -> Result<(), Unfit> {
+    let is_spot = capacity_type == CapacityType::Spot;
     if shape.selector.spot.is_none_or(|wants_spot| wants_spot == is_spot) {
         Ok(())
     } else {

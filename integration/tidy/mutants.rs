@@ -14,9 +14,10 @@ type MutantLocations = BTreeMap<String, (String, usize)>;
 fn mutants_in_code(sources: &[File]) -> MutantLocations {
     let mut locations = MutantLocations::new();
     for source in sources.iter().filter(|source| source.path != MUTANT_LIST_FILE) {
-        // Comments may mention mutants, so count only the calls in code.
-        let code = split_source(&source.text).code;
-        for (line_index, (line, code)) in source.text.lines().zip(&code).enumerate() {
+        // Comments may mention mutants, so count only the calls in code. `code_lines` lacks
+        // comments and the contents of strings, so each name is read from the original line.
+        let code_lines = split_source(&source.text).code;
+        for (line_index, (line, code)) in source.text.lines().zip(&code_lines).enumerate() {
             let call_count = code.matches("mutant!(\"").count();
             for rest in line.split("mutant!(\"").skip(1).take(call_count) {
                 let name = rest.split('"').next().unwrap_or(rest);
@@ -30,9 +31,9 @@ fn mutants_in_code(sources: &[File]) -> MutantLocations {
 /// The mutants in the list: the first string literal of each `mutant("name", ..)`.
 fn mutants_in_list(list: &File) -> MutantLocations {
     let mut locations = MutantLocations::new();
-    let code = split_source(&list.text).code;
+    let code_lines = split_source(&list.text).code;
     let mut is_name_pending = false;
-    for (line_index, (line, code)) in list.text.lines().zip(&code).enumerate() {
+    for (line_index, (line, code)) in list.text.lines().zip(&code_lines).enumerate() {
         is_name_pending = is_name_pending || code.contains("mutant(") && !code.contains("fn ");
         if is_name_pending && code.contains('"') {
             let name = line.split('"').nth(1).unwrap_or_default();

@@ -54,8 +54,8 @@ fn find_banned_words(path: &str, line_number: usize, text: &str) -> Vec<Finding>
     BANNED_WORDS.iter().filter_map(to_finding).collect()
 }
 
-/// Finds banned words in the text that users read: pages, string literals, and the doc comments
-/// that become help.
+/// Finds banned words in the text that users read: Markdown files, string literals, and the doc
+/// comments that become command-line help.
 fn find_banned_words_in_file(file: &File) -> Vec<Finding> {
     let mut texts: Vec<(usize, String)> = Vec::new();
     if file.has_extension("md") {

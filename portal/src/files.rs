@@ -47,15 +47,15 @@ pub(crate) struct FileQuery {
 
 impl FileQuery {
     /// The location of the requested path. If the query names no node, finds the node that has it.
-    async fn locate(&self, viewer: &AuthenticatedUser, job_id: u64) -> Result<v1::FilePlace> {
+    async fn locate(&self, user: &AuthenticatedUser, job_id: u64) -> Result<v1::FilePlace> {
         let FileQuery { path, mut node, task, attempt, .. } = self.clone();
         let path = path.trim_matches('/').to_string();
-        crate::queries::require_task_if_array(viewer, job_id, task).await?;
+        crate::queries::require_task_if_array(user, job_id, task).await?;
         if node.is_empty() || path.is_empty() {
             let request = v1::ListOutputsRequest { job_id, task, attempt, warnings_only: false };
             let output_name = path.split('/').next().unwrap_or_default();
             node =
-                single_node_with_files(&viewer.client.outputs(request).await?, output_name, &node)?;
+                single_node_with_files(&user.client.outputs(request).await?, output_name, &node)?;
         }
         Ok(v1::FilePlace {
             job_id,
@@ -116,12 +116,12 @@ fn single_node_with_files(
 }
 
 pub(crate) async fn list(
-    viewer: &AuthenticatedUser,
+    user: &AuthenticatedUser,
     job_id: u64,
     query: &FileQuery,
 ) -> Result<v1::ListFilesResponse> {
-    let location = query.locate(viewer, job_id).await?;
-    Ok(viewer.client.list_files(list_request(location, query.after.clone())).await?)
+    let location = query.locate(user, job_id).await?;
+    Ok(user.client.list_files(list_request(location, query.after.clone())).await?)
 }
 
 fn list_request(location: v1::FilePlace, after_key: String) -> v1::ListFilesRequest {
@@ -133,12 +133,12 @@ fn list_request(location: v1::FilePlace, after_key: String) -> v1::ListFilesRequ
 
 /// Downloads a file, or a directory as a tar archive.
 pub(crate) async fn download(
-    viewer: AuthenticatedUser,
+    user: AuthenticatedUser,
     job_id: u64,
     query: FileQuery,
 ) -> Result<Response> {
-    let location = query.locate(&viewer, job_id).await?;
-    let client = viewer.client.clone();
+    let location = query.locate(&user, job_id).await?;
+    let client = user.client.clone();
     let name = location
         .path
         .rsplit('/')

@@ -1,5 +1,5 @@
-//! How an operator's changes, such as a new quota, a job hold or a drain, affect existing
-//! allocations.
+//! Detects when an operator's change, such as a new quota, a job hold or a drain, affects existing
+//! allocations, so that the simulator can count these situations.
 
 use yard_common::state::AttemptState;
 use yard_core::command::{
@@ -22,7 +22,7 @@ pub fn may_have_started(allocation: &Allocation) -> bool {
         }
 }
 
-/// The keys of the current usage totals to which a limit on this quota scope applies.
+/// The keys of the usage totals in the quota table that fall under this quota scope.
 pub fn usage_keys_in_scope(state: &State, scope: QuotaScope) -> impl Iterator<Item = QuotaKey> {
     let keys = state.quota_table.totals().map(|(key, _)| *key);
     keys.filter(move |key| match (*key, scope) {

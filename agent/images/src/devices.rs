@@ -6,7 +6,8 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-/// The default patterns, as in the `imex`, `gdrcopy` and `gds` modes of NVIDIA's container toolkit.
+/// The default patterns: the devices for multi-node NVLink (IMEX), `GDRCopy` and `GPUDirect`
+/// Storage (GDS), as in NVIDIA's container toolkit.
 pub(crate) const DEFAULT_GPU_DEVICE_PATTERNS: [&str; 3] =
     ["/dev/nvidia-caps-imex-channels", "/dev/gdrdrv", "/dev/nvidia-fs*"];
 /// The entries that every container already has in `/dev`.

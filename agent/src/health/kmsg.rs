@@ -49,7 +49,8 @@ impl KmsgCursor {
 #[derive(Debug)]
 pub(super) struct KmsgReader {
     file: File,
-    /// True for the kernel's character device, false for a regular file.
+    /// Whether messages have sequence numbers, as those of the kernel's character device do. In a
+    /// regular file, the position is a byte offset instead.
     has_sequence_numbers: bool,
     /// See [`KmsgCursor::position`].
     position: u64,

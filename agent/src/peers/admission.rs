@@ -3,7 +3,8 @@
 //! The nodes of a gang form a tree, and are numbered by their *node rank*. Each has a *gang link*,
 //! a connection to its parent. This node accepts a link only from one of its children.
 //!
-//! A code bundle is served under a random, unguessable name, to any node that knows that name.
+//! Nodes also fetch code bundles from each other. A bundle is served under a random, unguessable
+//! name, to any node that knows that name.
 
 use thiserror::Error;
 use yard_agent_shim::gang_tree::parent_node_rank;

@@ -27,8 +27,8 @@ pub(crate) fn to_cpu_set(numbers: &[u32]) -> libc::cpu_set_t {
 }
 
 /// Selects the CPUs of share `share_index`, and those of its group; see [`CpuShare`]. Returns
-/// `None` if there are fewer CPUs than shares and no groups; the process then keeps all CPUs. Does
-/// not allocate, since it runs in a child that uses the parent's memory.
+/// `None` if `groups` is empty and there are fewer CPUs than shares; the process then keeps all
+/// CPUs. Does not allocate, since it runs in a child that uses the parent's memory.
 pub(crate) fn select_cpus(
     allowed_set: &libc::cpu_set_t,
     (share_index, share_count): (usize, usize),

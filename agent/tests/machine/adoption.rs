@@ -1,6 +1,6 @@
 //! Adoption, in which a new agent takes over the shims of its predecessor. The tests kill agents
 //! and shims: ranks keep running, exit statuses stay exact, and a task whose status cannot be known
-//! is reported as lost.
+//! is reported as lost. The suffix `_as_root` marks tests that need root.
 
 use crate::machine::harness::{
     AgentProcess, DataDirectory, FIRST_TASK, JOB_ID, ONE_HOUR_MS, ReportLog, TEST_YARD_EXECUTABLE,
@@ -118,7 +118,7 @@ fn a_job_runs_exactly_once_if_its_agent_is_killed_during_the_start() {
         for _ in 0..round * 2_000 {
             std::hint::spin_loop();
         }
-        // Vary the point at which the agent is killed.
+        // Then kill the agent immediately, or after one of three stages of the start.
         let shim_dir = shim_directory(data_dir.path(), round);
         match round % 4 {
             0 => {}

@@ -61,7 +61,8 @@ fn is_json_error_format() -> bool {
     std::env::var_os("YARD_ERROR_FORMAT").is_some_and(|format| format == "json")
 }
 
-/// Writes a failure to the message file or to standard error, and returns its exit code.
+/// Writes a failure to the file that `YARD_MESSAGE_FILE` names, or else to standard error, and
+/// returns its exit code.
 fn report_failure(failure: &Failure) -> ExitCode {
     if message_file::append_json_lines(&failure.to_json()) {
         return failure.exit_code.into();

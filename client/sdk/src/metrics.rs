@@ -66,8 +66,8 @@ impl MetricReader {
     /// # Errors
     /// If the job is unknown, or no coordinator answers.
     pub async fn next_page(&mut self) -> Result<Option<Vec<v1::MetricSeries>>, Error> {
-        let was_last_page = self.request.page.is_none();
-        if let Some(first_response) = self.first_response_of_pass.take_if(|_| was_last_page) {
+        let has_no_next_page = self.request.page.is_none();
+        if let Some(first_response) = self.first_response_of_pass.take_if(|_| has_no_next_page) {
             self.request.cursor = first_response.cursor;
             self.has_job_finished = first_response.job_finished;
             return Ok(None);
@@ -143,6 +143,7 @@ fn next_page_request(page_info: Option<v1::PageInfo>) -> Option<v1::Page> {
     Some(v1::Page {
         after_key: page_info.next_key,
         applied_index: page_info.applied_index,
+        // 0 selects the server's default page size.
         size: 0,
     })
 }

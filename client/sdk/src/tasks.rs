@@ -19,7 +19,8 @@ pub struct Task {
     pub state: v1::TaskState,
 }
 
-/// The selected tasks in the order of their indices; all tasks if the selector names none.
+/// The tasks that `selected_job` names, in the order of their indices; all tasks of the job if it
+/// names none.
 ///
 /// # Errors
 /// If no such task exists, or a call fails.

@@ -118,7 +118,7 @@ impl<'a> Records<'a> {
         loop {
             let (part, after_quote) = rest.split_once('"').ok_or("the quote is not closed")?;
             value.push_str(part);
-            // A doubled quote is a literal quote; a single one closes the field.
+            // `""` stands for a literal `"`; any other `"` closes the field.
             let Some(after_doubled_quote) = after_quote.strip_prefix('"') else {
                 self.remaining = after_quote;
                 break;

@@ -1,5 +1,8 @@
 //! Lints: warnings about a valid job that may not do what its author expects. They never reject a
 //! job, because commands and values are the user's own free text.
+//!
+//! A [`Node`] here is a node of the job file's syntax tree. A [`Walk`] tracks the current field of
+//! that tree, and collects the warnings.
 
 pub(super) mod commands;
 mod launchers;
@@ -76,7 +79,8 @@ fn quote_for_shell(value: &str) -> String {
     }
 }
 
-/// Whether a value starts with `~/`, or refers to a shell variable such as `$PATH` or `${HOME}`.
+/// Whether a value is `~`, starts with `~/`, or refers to a shell variable such as `$PATH` or
+/// `${HOME}`.
 fn needs_shell_expansion(value: &str) -> bool {
     let is_variable = |after_dollar: &str| {
         let name = after_dollar.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').next();

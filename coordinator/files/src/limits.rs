@@ -28,7 +28,8 @@ pub const ATTEMPT_JOURNAL_BYTES_MAX: u64 = 64 << 20;
 pub const ATTEMPTS_PAGE_BYTES: usize = 1 << 20;
 /// Free disk space below which the attempt journal is not written.
 pub const ATTEMPT_JOURNAL_FREE_BYTES_MIN: u64 = 256 << 20;
-/// Number of attempts per node that are reported as lacking a log replica. Older ones are skipped.
+/// Number of attempts per node that are reported as lacking a log replica. Beyond this, the oldest
+/// attempts are not reported.
 pub const UNCOPIED_LOGS_MAX: usize = 10_000;
 /// How long after an attempt finishes its logs may still be uploading, in milliseconds. Within this
 /// time, a missing replica is not reported.
@@ -59,10 +60,10 @@ pub const BUNDLED_FILES_MAX: usize = 4_000_000;
 /// Number of files in one owner's bundles: a quarter of [`BUNDLED_FILES_MAX`].
 pub const BUNDLED_FILES_PER_OWNER_MAX: usize = BUNDLED_FILES_MAX / 4;
 /// Free disk space that eviction aims for if it cannot reach its normal target, such as
-/// [`BUNDLES_FREE_BYTES_MIN`]. This space is for the Raft log.
+/// [`BUNDLES_FREE_BYTES_MIN`], so that at least the Raft log can still grow.
 pub const FALLBACK_FREE_BYTES_MIN: u64 = 256 << 20;
-/// Size up to which a file without block checksums is hashed before any part of it is served. A
-/// larger file without them is verified only by the background scrub. Such files exist only in
+/// Size up to which a file that has no per-block checksums is hashed as a whole before any part of
+/// it is served. A larger one is verified only in the background. Such files exist only in
 /// evacuated copies from before data format 13.
 pub const HASHED_ON_READ_BYTES_MAX: u64 = CODE_BYTES_MAX;
 /// Size up to which a code bundle is verified at every submission. The verification of a larger

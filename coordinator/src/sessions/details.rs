@@ -1,6 +1,6 @@
-//! Builds the [`AssignmentDetail`] of an assignment: the data, such as the launch spec and the gang's nodes,
-//! that an agent needs in addition to the desired set. Caches the parts that many control streams
-//! need at the same time.
+//! Builds the [`AssignmentDetail`] of an assignment: the data, such as the launch spec and the
+//! gang's nodes, that an agent needs in addition to the desired set. Caches the parts that many
+//! control streams need at the same time.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -27,8 +27,8 @@ pub(super) struct DetailCache {
 }
 
 impl DetailCache {
-    /// Builds the detail of one assignment. `supports_packed_layout` is whether the agent
-    /// understands the compact encoding of the gang's layout.
+    /// Builds the detail of one assignment. `supports_packed_layout` is whether the agent reads the
+    /// gang's nodes from the pre-encoded field `packed_gang`; older agents read `gang`.
     pub(super) fn detail_for(
         &self,
         state: &State,
@@ -48,7 +48,6 @@ impl DetailCache {
             Arc::default()
         };
         let layout = layout.get_or_init(|| GangLayout::new(state, allocation, parsed_spec));
-        // "Packed" is the compact encoding of the layout.
         let packed_detail = build_detail(state, node, id, parsed_spec, layout)?;
         Some(if supports_packed_layout {
             packed_detail

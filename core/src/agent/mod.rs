@@ -2,9 +2,9 @@
 //! the node, and returns actions. The agent process and the simulator drive the same code.
 //!
 //! ```text
-//!   leader --DesiredSet--> +-------+ --Prepare, Start, Truncate, SignalStop, Kill--> shims
-//!   leader <----Report---- | Agent | <--Prepared, Started, Exited, Reaped----------- shims
-//!   lease renewals ------> +-------+ --Persist--> disk, before anything that follows from it
+//!   leader --DesiredSet--> +-----------+ --Prepare, Start, Truncate, SignalStop, Kill--> shims
+//!   leader <----Report---- | automaton | <--Prepared, Started, Exited, Reaped----------- shims
+//!   lease renewals ------> +-----------+ --Persist--> disk, before anything that follows from it
 //! ```
 //!
 //! `Truncate` shortens a chain, so that its later tasks do not start on this node.

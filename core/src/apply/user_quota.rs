@@ -26,9 +26,10 @@ impl State {
         }
     }
 
-    /// The bytes that a new job counts toward its owner's quota: its job file and trials, and the
-    /// jobs that it depends on, which cannot be evicted while it is unfinished. `None` below the
-    /// feature level `USER_QUOTAS`.
+    /// The bytes that a new job counts toward its owner's quota: its job file; for a search, its
+    /// trials and those of the earlier search that it extends; and the jobs that it depends on,
+    /// which cannot be evicted while it is unfinished. `None` below the feature level
+    /// `USER_QUOTAS`.
     pub(super) fn quota_bytes_of(&self, submission: &JobSubmission) -> Option<u64> {
         let dependencies = submission
             .compiled
@@ -159,8 +160,8 @@ impl State {
         let surplus_count = if self.feature_level < feature::USER_QUOTAS {
             self.finished_jobs.len().saturating_sub(FINISHED_JOBS_MAX)
         } else {
-            // From the feature level `USER_QUOTAS` on, the loop at the end of this function limits
-            // bytes instead of the count, and evicts from the owner whose jobs use the most.
+            // From this feature level on, the number of finished jobs is not limited. The last loop
+            // below limits their bytes instead.
             0
         };
         let oldest_jobs =

@@ -8,10 +8,10 @@ use yard_common::spec::batch::Batch;
 use yard_common::spec::placeholder::PARAM_PREFIX;
 use yard_common::spec::search::Pass;
 
-/// The metric that a node watches for a trial of a search.
+/// How a node scores a trial of a search.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct TrialSpec {
-    /// The metric, and the early-stopping rule.
+    /// The metric that is the score, and the early-stopping rule.
     #[n(0)]
     pub objective: Objective,
     /// The rank whose metric values are used.

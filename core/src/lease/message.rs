@@ -1,4 +1,7 @@
-//! The messages of the lease protocol, between lease holders, coordinators and the leader.
+//! The messages of the lease protocol, between lease holders (nodes), coordinators and the leader.
+//!
+//! A node's leases are numbered, and each new one has the next number. A *membership* is a Raft
+//! configuration: the set of voting coordinators.
 
 use super::membership::{Membership, MembershipId};
 use minicbor::{Decode, Encode};
@@ -62,7 +65,7 @@ pub enum RenewalRefusal {
     /// A membership change is in the log but not applied yet. Retry immediately.
     #[n(3)]
     MembershipChanging,
-    /// The requested duration is longer than the coordinators are configured to wait.
+    /// The requested duration exceeds the longest lease that the coordinator's settings allow.
     #[n(4)]
     TooLong {
         /// The longest allowed lease duration.

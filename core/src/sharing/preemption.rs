@@ -28,7 +28,8 @@ pub struct Preemption {
     pub hold_expires_at_ms: Option<u64>,
 }
 
-/// The record of the latest attempt of a job that was stopped for another job or a reservation.
+/// The latest preemption that a job has suffered: one of its attempts was stopped for another job
+/// or a reservation.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct PreemptionRecord {
     /// The task of that attempt.

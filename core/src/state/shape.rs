@@ -1,14 +1,12 @@
-//! The resource requests of tasks, interned by content: equal requests share one id.
-//!
-//! A request's type is `TaskShape`, so this file calls it a *shape*. It is unrelated to the shapes
-//! of managed pools, which are machine types.
+//! Task shapes (the nodes and resources that one task requests), interned by content: equal shapes
+//! share one id.
 
 use crate::job::TaskShape;
 use crate::table::{OrderedMap, Shared, Table};
 use minicbor::{Decode, Encode};
 use yard_common::id::TaskShapeId;
 
-/// The resource requests of all jobs and allocations in the state.
+/// The task shapes of all jobs and allocations in the state.
 #[derive(Clone, Debug, Default, Encode, Decode)]
 pub struct TaskShapeTable {
     #[n(0)]

@@ -1,4 +1,4 @@
-//! Changes of time limits, and start times that follow the wall clock.
+//! A job's time limit can be changed, and its start time follows the wall clock.
 
 use crate::support::*;
 use yard_common::id::{FeatureLevel, LogIndex, TaskRange};

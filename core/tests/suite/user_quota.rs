@@ -79,7 +79,8 @@ fn job_specs_count_toward_the_quota_until_the_jobs_finish() {
     try_submit(&mut cluster, ann, single_task_job(), 500).unwrap();
     let rejection = try_submit(&mut cluster, ann, single_task_job(), 25).unwrap_err();
     assert_eq!(rejection.code(), ErrorCode::LimitReached);
-    // The key is the frozen form of the rejection, which coordinators hash. Users see its message.
+    // Coordinators hash a rejection by a *key*, a text that never changes. Users see a separate
+    // message, which is checked next.
     let detail_key = "bytes of jobs of user ann that have not ended, and of those that they wait \
                       for (3KiB; an operator can raise it: yard user set ann --job-bytes-max)";
     assert_eq!(

@@ -1,5 +1,5 @@
-//! Builds the *detail* of an assignment (the protobuf message [`AssignmentDetail`]): the data that its agent
-//! needs in addition to the desired set, such as the launch spec and the gang's nodes.
+//! Builds the *detail* of an assignment (the protobuf message [`AssignmentDetail`]): the data that
+//! its agent needs in addition to the desired set, such as the launch spec and the gang's nodes.
 
 use crate::task::{RankRange, TaskIndices, rank_ranges};
 use crate::wire::{Payload, PayloadError};
@@ -245,7 +245,7 @@ pub fn describe_network(state: &State, job: JobId, nodes: &[NodeId]) -> Option<S
 
 /// Chooses the network over which the ranks of a gang communicate.
 fn choose_network(state: &State, nodes: &[NodeId], spec: Option<&JobSpec>) -> Network {
-    let to_endpoint = |node: &NodeId| {
+    let network_info_of = |node: &NodeId| {
         let inventory = state.nodes.get(*node).map(|node| &node.inventory);
         let capabilities = inventory.and_then(|inventory| inventory.capabilities.as_deref());
         NodeNetworkInfo {
@@ -253,9 +253,9 @@ fn choose_network(state: &State, nodes: &[NodeId], spec: Option<&JobSpec>) -> Ne
             capabilities: capabilities.unwrap_or_default(),
         }
     };
-    let endpoints: Vec<NodeNetworkInfo<'_>> = nodes.iter().map(to_endpoint).collect();
+    let network_infos: Vec<NodeNetworkInfo<'_>> = nodes.iter().map(network_info_of).collect();
     let requested_interface = spec.and_then(|spec| spec.launch_options.interface.as_ref());
-    Network::choose(&endpoints, requested_interface.map(|name| name.as_str()))
+    Network::choose(&network_infos, requested_interface.map(|name| name.as_str()))
 }
 
 /// The directory that a gang's nodes share; `None` unless all of them report the same shared
@@ -296,7 +296,6 @@ fn gang_node(
         address: route.address.to_string(),
         peer_port: inventory.and_then(|inventory| inventory.peer_port()).map_or(0, u32::from),
         agent_address: inventory.map_or(String::new(), |inventory| inventory.address.clone()),
-        // In the message, `ranks` and `gpus` are counts.
         rank_count: rank_range.rank_count,
         first_rank: rank_range.first_rank,
         gpu_count: u32::try_from(assignment.gpus.devices.positions().count()).unwrap_or(u32::MAX),
@@ -321,7 +320,6 @@ fn chain_tasks(job: &Job, spec: Option<&JobSpec>, chain: &Chain) -> Vec<ChainTas
                     tasks: Some(positions.into()),
                     last_cause: status.cause.map(Into::into),
                     parameters: Vec::new(),
-                    // The user index of the entry's first task.
                     first_user_index,
                 };
                 let Some(spec) = spec.filter(|spec| spec.has_parameters()) else {

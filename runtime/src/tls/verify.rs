@@ -112,8 +112,9 @@ impl ServerCertVerifier for ClusterServerVerifier {
     signature_methods!();
 }
 
-/// Verifies a server when only the fingerprint of the CAs is known. The server sends the CAs after
-/// its own certificate, and they are trusted if their fingerprint matches.
+/// Verifies a server when only one fingerprint, which covers all CAs of the cluster, is known. The
+/// server sends the CA certificates after its own, and they are trusted if their fingerprint
+/// matches.
 #[derive(Debug)]
 pub(super) struct PinnedServerVerifier {
     pub(super) fingerprint: Fingerprint,

@@ -25,10 +25,10 @@ pub(super) struct ProviderInstance {
     /// Whether the leader considers the instance connected, and so sends intents to it.
     is_active: bool,
     last_sent_intents: Option<IntentList>,
-    /// When the last message to the instance arrives. Later messages do not overtake it, since a
-    /// stream preserves order.
+    /// The arrival time of the intents that were sent last. Later ones do not overtake them, since
+    /// a stream preserves order.
     intents_arrive_at_ms: u64,
-    /// Likewise for the last message to the leader.
+    /// Likewise for the observations that were last sent to the leader.
     observations_arrive_at_ms: u64,
     wake_at_ms: Option<u64>,
 }

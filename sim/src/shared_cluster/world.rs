@@ -32,7 +32,7 @@ const ACTION_COUNT: u32 = 70;
 const STEPS_MAX: u32 = 5_000;
 
 pub(super) struct World {
-    /// How often each coverage point was reached.
+    /// How often each coverage point, a situation that the runs should exercise, was reached.
     pub(super) coverage_counts: BTreeMap<&'static str, u64>,
     pub(super) trace: Option<String>,
     cluster: InstantCluster,
@@ -112,7 +112,8 @@ impl World {
         );
         let settings = SchedulerSettings { half_life_ms: 60 * MINUTE_MS, ..Default::default() };
         commands.push(Command::Sharing(SharingCommand::Configure(settings)));
-        // Each workspace is guaranteed 0, 1 or 2 times this many GPU parts.
+        // Each workspace is guaranteed 0, 1 or 2 times this amount of GPUs. A *part* is a
+        // ten-thousandth of a GPU.
         let base_guarantee_parts = rng.pick(&[0, 2, 4]) * PARTS_PER_GPU;
         for (workspace, _) in &self.tenants {
             let weight = rng.pick(&[1, 1, 3]);
@@ -216,7 +217,7 @@ impl World {
                 self.scheduler_cache = Cache::default();
                 self.count_coverage("failover", 1);
             }
-            // Every second running attempt reports a checkpoint.
+            // Half of the running attempts report a checkpoint.
             7..=10 => self
                 .exits_at_ms
                 .keys()
@@ -308,6 +309,8 @@ impl World {
         let decisions = round_result.plan.policy_decisions.clone().unwrap_or_default();
         let state = &self.cluster.state;
         let round = Round {
+            // The plan may switch jobs to another of their `any_of` shapes; the checkers must see
+            // those shapes.
             state: &state.copy_with_switched_shapes(&decisions.alternatives),
             now_ms,
             result: &round_result,
@@ -315,7 +318,8 @@ impl World {
         self.order_checker.check(&round)?;
         self.preemption_checker.check(&round)?;
         // In a tenth of the rounds, also compare with a plan without the cache, and run the linter
-        // and the state's own check. The first two are reported as violations of the queue order.
+        // and the state's own check. A differing plan or a lint is reported as a violation of
+        // `queue_order`.
         if self.rng.chance_permille(100) {
             let uncached_result = plan(
                 &mut Cache::default(),

@@ -131,12 +131,14 @@ mod tests {
 
     fn fake_driver_with_two_gpus() -> (tempfile::TempDir, GpuDeviceFiles) {
         let directory = tempfile::tempdir().unwrap();
-        for (bus, uuid, minor) in [("0000:01:00.0", "GPU-a", 0), ("0000:02:00.0", "GPU-b", 1)] {
-            let gpu_directory = directory.path().join(bus);
+        for (pci_address, uuid, minor) in
+            [("0000:01:00.0", "GPU-a", 0), ("0000:02:00.0", "GPU-b", 1)]
+        {
+            let gpu_directory = directory.path().join(pci_address);
             fs::create_dir(&gpu_directory).unwrap();
             let text = format!(
                 "Model: \t\t NVIDIA A100\nIRQ:   \t\t 17\nGPU UUID: \t {uuid}\n\
-                 Bus Location: \t {bus}\nDevice Minor: \t {minor}\n"
+                 Bus Location: \t {pci_address}\nDevice Minor: \t {minor}\n"
             );
             fs::write(gpu_directory.join("information"), text).unwrap();
         }

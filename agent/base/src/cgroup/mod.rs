@@ -26,7 +26,7 @@ use yard_agent_sys::CgroupHandle;
 /// The target of this module's log lines. Log filters select it by this name.
 const LOG_TARGET: &str = "yard_agent::cgroup";
 
-/// The controllers that are used, from whichever cgroup version has them.
+/// The controllers that enforce resource limits, from whichever cgroup version has them.
 const CONTROLLERS: [&str; 4] = ["memory", "pids", "cpu", "cpuset"];
 /// The v1 controller that isolates GPUs where cgroup v2 cannot.
 const DEVICES_CONTROLLER: &str = "devices";
@@ -222,7 +222,8 @@ impl CgroupSupport {
         self.v2_root.iter().chain(self.v1_roots.iter().map(|(_, path)| path))
     }
 
-    /// The names of this agent's cgroups in its first hierarchy.
+    /// The names of this agent's cgroups, as listed in the v2 hierarchy, or else in the first v1
+    /// hierarchy.
     pub fn cgroup_names(&self) -> impl Iterator<Item = String> {
         let entries = self.roots().take(1).flat_map(fs::read_dir).flatten().filter_map(Result::ok);
         let cgroups = entries.filter(|entry| entry.path().is_dir());
@@ -268,8 +269,8 @@ impl CgroupSupport {
         }
     }
 
-    /// The cgroup with this name, whether or not it exists. An assignment's cgroup is named
-    /// `ALLOCATION-GROUP`, such as `57-0`.
+    /// The cgroup with this name, whether or not it exists. An assignment's cgroup is named after
+    /// its allocation id and the index of its node group, such as `57-0`.
     #[must_use]
     pub fn cgroup_named(&self, cgroup_name: &str) -> Cgroup {
         Cgroup {
@@ -426,8 +427,8 @@ impl Cgroup {
         }
     }
 
-    /// Whether the cgroup has a directory in any hierarchy. If not, its processes are found through
-    /// `/proc`.
+    /// Whether the cgroup belongs to any hierarchy; false on a node without cgroups, where its
+    /// processes are found through `/proc`.
     pub fn has_any_hierarchy(&self) -> bool {
         self.directories().next().is_some()
     }

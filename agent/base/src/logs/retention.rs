@@ -126,8 +126,8 @@ impl Retention {
     }
 
     /// Removes the oldest logs while more than `LOG_DISK_PERCENT_MAX` of the disk's space or inodes
-    /// is used. Stops once the logs use at most `LOG_GUARANTEED_DISK_PERCENT`, since removing the
-    /// rest would not help.
+    /// is used. Stops once the logs use at most `LOG_GUARANTEED_DISK_PERCENT` of the disk, since
+    /// removing the rest would not help.
     ///
     /// # Errors
     /// If the disk cannot be queried, or the log directory cannot be listed.
@@ -464,8 +464,8 @@ impl DiskSpace {
         })
     }
 
-    /// Whether the disk is too full, and the logs, which use `log_bytes` and `log_inodes`, exceed
-    /// their guaranteed part of it.
+    /// Whether the disk is too full, and the logs, which use `log_bytes` and `log_inodes`, take
+    /// more than `LOG_GUARANTEED_DISK_PERCENT` of it.
     fn needs_cleanup(self, log_bytes: u64, log_inodes: u64) -> bool {
         let is_over_limit = |total: u64, free: u64, used_by_logs: u64| {
             used_percent(total, free) > LOG_DISK_PERCENT_MAX
@@ -555,7 +555,8 @@ mod tests {
         let node = test_node();
         let path = node.create_logs(8, 1, 15 * DAY);
         let job_dir = path.parent().unwrap();
-        // A metadata file, which records an assignment's first rank, does not keep the directory.
+        // A metadata file does not prevent the removal. This one holds the first rank of assignment
+        // `7-0`.
         fs::write(job_dir.join("7-0.first"), "3").unwrap();
         // The directory changed recently, so an assignment may still be starting.
         node.retention.remove_expired(node.now).unwrap();

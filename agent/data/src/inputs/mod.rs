@@ -3,7 +3,7 @@
 //!
 //! - `find` is the program `yard find-inputs`.
 //! - `copy` is the program `yard copy-inputs`, and `tree` is its parallel directory walk.
-//! - `public` is the program `yard copy-public-inputs`, whose copies all accounts share.
+//! - `public` is the program `yard copy-public-inputs`, whose copies all Unix accounts share.
 
 mod copy;
 mod find;
@@ -40,8 +40,8 @@ pub struct Input {
     /// same path.
     #[n(4)]
     pub source_id: String,
-    /// The input's location on a public volume: one whose copies all accounts may share. If `None`,
-    /// a copy is private to the job's account.
+    /// The input's location, if it is on a public volume. All Unix accounts may share the cached
+    /// copies of such inputs. If `None`, a copy is private to the job's account.
     #[n(5)]
     pub public_path: Option<PublicVolumePath>,
 }
@@ -101,7 +101,8 @@ pub struct InputsRequest {
     pub copy_timeout_ms: Option<u64>,
 }
 
-// A helper program answers an `InputsRequest` with one response line for each input.
+// A helper program answers an `InputsRequest` with one response line for each input: the cache key
+// of its copy, or one of the following.
 
 /// The response line for an input that exists, and that the job reads at its source.
 pub(crate) const RESPONSE_READ_AT_SOURCE: &str = "-";

@@ -1,6 +1,7 @@
-//! The steps of the job's `preflight`. Once all nodes are prepared, these steps check that the
-//! nodes reach each other, and measure an all-reduce. Their failures are reported as
-//! `PrepareStep::Barrier`, which means that the gang did not become ready to start.
+//! The steps of the job's `preflight`. They look for PyTorch on this node, wait until all nodes are
+//! prepared, check that the nodes reach each other, and measure an all-reduce. A step that fails
+//! the assignment reports `PrepareStep::Barrier`, which means that the gang did not become ready to
+//! start.
 
 use super::{Step, StepProgram};
 use crate::launch::{GangNode, Sandbox};
@@ -80,8 +81,8 @@ impl Step for CheckNetwork {
     }
 
     fn build_program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
-        // `gang_offers` holds the data that each node has sent to all other nodes at the barrier,
-        // including the port that the node has reserved for the check.
+        // At the barrier, each node has sent all others an *offer*, which includes the port that it
+        // has reserved for the check.
         let ports = sandbox.gang_offers.iter().map(|offer| offer.preflight_ports.first().copied());
         // If a node has no port, its version of yard is too old for the check, so no node runs it.
         let Some(ports) = ports.collect::<Option<Vec<u16>>>() else { return Ok(None) };

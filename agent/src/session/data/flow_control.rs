@@ -1,5 +1,6 @@
-//! Flow control for the client's input to `exec` and `forward`. The program, or the process behind
-//! the port, may stop reading, so the client may send only as many bytes as the agent has granted.
+//! Flow control for the input that a user's client sends with `yard exec` and `yard forward`. The
+//! input goes to a *sink*: the executed program, or the forwarded port. The sink may stop reading,
+//! so the client may send only as many bytes as the agent has granted.
 //!
 //! **Invariants.** No more bytes are buffered than were granted: a client that sends more is
 //! disconnected. The agent keeps reading the gRPC stream even while the sink is blocked, so that it

@@ -1,5 +1,6 @@
 //! Exports logs to users' directories. Each pair of directory and user has its own worker, so that
-//! a hung file system blocks no other export. A worker runs in rounds of a few seconds.
+//! a hung file system blocks no other export. A worker runs in *rounds* of a few seconds, each of
+//! which copies the new log data.
 //!
 //! A pending export is recorded next to the logs until it completes, so that a restarted agent
 //! resumes it.
@@ -96,39 +97,39 @@ impl LogExporter {
         should_rescan
     }
 
-    /// Starts a round of each idle worker that has work. `scanned_items` are the pending exports
-    /// that the periodic scan of the logs has found. Returns the new problems to warn about.
+    /// Starts a round of each idle worker that has work. `scanned_exports` are those that the
+    /// periodic scan of the logs has found. Returns the new problems to warn about.
     pub(super) fn start_rounds(
         &mut self,
-        scanned_items: Vec<PendingExport>,
+        scanned_exports: Vec<PendingExport>,
         tokio_tasks: &mut JoinSet<MaintenanceResult>,
     ) -> Vec<(TaskAttempt, String)> {
         let now = Instant::now();
-        let mut items_by_target: BTreeMap<ExportTarget, Vec<PendingExport>> = BTreeMap::new();
-        let mut add_item = |item: PendingExport| {
-            items_by_target.entry(item.export.target.clone()).or_default().push(item);
+        let mut exports_by_target: BTreeMap<ExportTarget, Vec<PendingExport>> = BTreeMap::new();
+        let mut add_export = |pending: PendingExport| {
+            exports_by_target.entry(pending.export.target.clone()).or_default().push(pending);
         };
-        for item in scanned_items {
-            if item.is_finished {
-                self.add_export_of_finished_attempt(item.attempt, item.export);
+        for pending in scanned_exports {
+            if pending.is_finished {
+                self.add_export_of_finished_attempt(pending.attempt, pending.export);
             } else {
-                add_item(item);
+                add_export(pending);
             }
         }
         for (attempt, export) in &self.exports_of_finished_attempts {
-            add_item(PendingExport {
+            add_export(PendingExport {
                 attempt: *attempt,
                 export: export.clone(),
                 is_finished: true,
             });
         }
         let exporting_attempts: BTreeSet<TaskAttempt> =
-            items_by_target.values().flatten().map(|item| item.attempt).collect();
-        let problems = self.stall_problems(&items_by_target);
+            exports_by_target.values().flatten().map(|pending| pending.attempt).collect();
+        let problems = self.stall_problems(&exports_by_target);
         // Dropping a worker without work stops its process.
         self.workers
-            .retain(|target, slot| slot.worker.is_none() || items_by_target.contains_key(target));
-        for (target, items) in items_by_target {
+            .retain(|target, slot| slot.worker.is_none() || exports_by_target.contains_key(target));
+        for (target, exports) in exports_by_target {
             let slot = self.workers.entry(target).or_insert_with_key(|target| WorkerSlot {
                 worker: Some(ExportWorker::new(
                     target,
@@ -145,7 +146,7 @@ impl LogExporter {
             if let Some(worker) = slot.worker.take() {
                 slot.round_started_at = now;
                 tokio_tasks.spawn(async move {
-                    MaintenanceResult::Exported(Box::new(worker.run_round(items).await))
+                    MaintenanceResult::Exported(Box::new(worker.run_round(exports).await))
                 });
             }
         }
@@ -158,7 +159,7 @@ impl LogExporter {
     /// the worker's round began.
     fn stall_problems(
         &self,
-        items: &BTreeMap<ExportTarget, Vec<PendingExport>>,
+        exports_by_target: &BTreeMap<ExportTarget, Vec<PendingExport>>,
     ) -> Vec<(TaskAttempt, String)> {
         let is_stalled = |slot: &WorkerSlot| {
             slot.worker.is_none()
@@ -167,8 +168,8 @@ impl LogExporter {
         let stalled_workers = self.workers.iter().filter(|(_, slot)| is_stalled(slot));
         let problems = stalled_workers.flat_map(|(target, _)| {
             let reason = format!("{}: the file system does not respond", target.dir);
-            let items = items.get(target).into_iter().flatten();
-            items.map(move |item| (item.attempt, reason.clone()))
+            let exports = exports_by_target.get(target).into_iter().flatten();
+            exports.map(move |pending| (pending.attempt, reason.clone()))
         });
         problems.collect()
     }
@@ -226,7 +227,8 @@ pub(super) fn find_pending(paths: &Paths) -> Vec<(TaskAttempt, LogExport)> {
     pending_exports.take(FINISHED_ATTEMPT_EXPORTS_MAX + 1).collect()
 }
 
-/// Writes a warning about each failing export into the attempt's preparation log.
+/// Writes a warning about each failing export into the log of the attempt's prepare steps, which
+/// `yard logs --prepare` shows.
 pub(super) fn write_warnings(paths: &Paths, problems: Vec<(TaskAttempt, String)>) {
     for (attempt, reason) in problems {
         let TaskAttempt { job, task, .. } = attempt;

@@ -1,9 +1,9 @@
 //! Finds the directory on which a job's volume is mounted, and creates it if that is allowed.
 //!
 //! **Invariant:** the path is traversed as the job's user, without following symlinks. Root creates
-//! a directory only in the job's scratch directory, directly in `/mnt` or `/data`, or in a
-//! directory below those two that only root can write to. So a job can neither probe nor change the
-//! directories of other users.
+//! `/mnt` and `/data` if they are missing. Apart from those, it creates a directory only in the
+//! job's scratch directory, directly in `/mnt` or `/data`, or in a directory below those two that
+//! only root can write to. So a job can neither probe nor change the directories of other users.
 
 use super::bind::{DIRECTORY_OPEN_FLAGS, MountFailure, open_trusted_dir};
 use nix::errno::Errno;
@@ -45,7 +45,8 @@ impl MountPoint {
                 openat(parent, component, DIRECTORY_OPEN_FLAGS, Mode::empty())
             };
             if may_create && matches!(open_as_job_user(), Err(Errno::ENOENT)) {
-                // At depth 0 the parent is `/`, and at depth 1 it is one of `AUTO_CREATE_ROOTS`.
+                // In an absolute path, the parent is `/` at depth 0, and one of `AUTO_CREATE_ROOTS`
+                // at depth 1.
                 let should_create_as_root = !is_inside_volume
                     && (is_relative || depth <= 1 || is_writable_only_by_root(parent));
                 create_directory(parent, component, (!should_create_as_root).then_some(job_user))?;

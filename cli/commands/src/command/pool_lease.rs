@@ -12,9 +12,9 @@ pub(super) async fn warn_if_lease_not_allowed(session: &Session, args: &PoolArgs
     let Some(lease) = args.lease else { return };
     match session.client.status(v1::StatusRequest::default()).await {
         Ok(status) => {
-            if let Some(warning) = excessive_lease_finding(&args.pool, lease.ms(), &status.members)
+            if let Some(finding) = excessive_lease_finding(&args.pool, lease.ms(), &status.members)
             {
-                print_message(&format!("warning: {}\n  fix: {}", warning.problem, warning.fix));
+                print_message(&format!("warning: {}\n  fix: {}", finding.problem, finding.fix));
             }
         }
         Err(error) => {

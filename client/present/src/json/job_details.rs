@@ -1,6 +1,5 @@
-//! A job with its spec, timeline and outputs, and the files in those outputs.
-//!
-//! The released keys `files`, `copies` and `items` are counts.
+//! The JSON keys `files`, `copies` and `items` hold counts, not lists. They are released, and
+//! cannot be renamed.
 
 use super::{Attempt, Job, LatestMetrics, SearchSummary, Stamp, convert_all, none_if_empty};
 use crate::view;
@@ -165,7 +164,7 @@ impl From<&v1::JobOutput> for JobOutput {
 
 impl JobOutput {
     /// The outputs of the job's last attempt. Empty for an array, and for a job that declares no
-    /// stored output.
+    /// output that the cluster stores.
     pub(crate) fn from_job(
         job: &v1::Job,
         spec_json: &str,

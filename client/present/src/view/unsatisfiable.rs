@@ -5,6 +5,8 @@ use yard_proto::v1;
 use yard_proto::v1::constraint::What;
 
 const TOO_FEW_NODES_FIX: &str = "request fewer resources or nodes, or add nodes";
+/// The name of the only group of a job that defines no roles.
+const DEFAULT_GROUP_NAME: &str = "main";
 
 /// The warning that too few nodes match a group (one role of a gang). `largest_amounts` has the
 /// most CPUs, memory and disk of any node that the job may use. `missing_capability` is set if a
@@ -23,12 +25,16 @@ pub fn too_few_nodes_warning(
                 format!("its agent ({version}) does not offer that")
             }
         };
-        let node = missing.nodes.join(", ");
-        let name = missing.name;
-        format!("node {node} is large enough, but lacks {name}: {reason}")
+        let node_names = missing.nodes.join(", ");
+        let capability = missing.name;
+        format!("node {node_names} is large enough, but lacks {capability}: {reason}")
     });
     v1::Warning {
-        field: if group.name == "main" { String::new() } else { format!("roles.{}", group.name) },
+        field: if group.name == DEFAULT_GROUP_NAME {
+            String::new()
+        } else {
+            format!("roles.{}", group.name)
+        },
         message: shortage_message(group, largest_amounts),
         fix: fix.unwrap_or_else(|| format!("{TOO_FEW_NODES_FIX}; `yard why` shows the details")),
     }
@@ -73,8 +79,7 @@ fn shortage_message(
     largest_amounts: Option<v1::ResourceAmounts>,
 ) -> String {
     let requested = group.amounts.unwrap_or_default();
-    // Find the first resource that no node has enough of, and format the largest node's amount of
-    // it.
+    // Find the first resource of which no node has enough, and format the most that any node has.
     let largest_node_amount = largest_amounts.and_then(|largest_amounts| {
         if requested.cpu_milli > largest_amounts.cpu_milli {
             Some(constraint::format_cpus(largest_amounts.cpu_milli))
@@ -88,15 +93,17 @@ fn shortage_message(
     });
     // `ever` counts the nodes that could run the group if they were empty.
     let suitable_node_count = group.ever;
+    let cluster_node_count = group.nodes;
     let reason = match (suitable_node_count, largest_node_amount) {
-        _ if group.nodes == 0 => "the cluster has no nodes".into(),
+        _ if cluster_node_count == 0 => "the cluster has no nodes".into(),
         _ if group.lacks_gpus => "no node has a GPU".into(),
         (0, Some(amount)) => format!("the largest node has {amount}"),
         (0, None) if group.unfit.is_empty() => "no node matches".into(),
         (0, None) => format!("no node matches ({})", constraint::describe_unfit_nodes(group)),
         (count, _) => format!("only {} could ever run it", constraint::format_nodes(count)),
     };
-    let subject = if group.name == "main" { "it".into() } else { format!("role {}", group.name) };
+    let subject =
+        if group.name == DEFAULT_GROUP_NAME { "it".into() } else { format!("role {}", group.name) };
     format!(
         "the job will stay queued: {subject} needs {}, and {reason}",
         constraint::describe_request(group)
@@ -129,6 +136,7 @@ mod tests {
             "the job will stay queued: it needs 1 node with 1000 CPUs, and the largest node has \
              2 CPUs"
         );
+        // The gang needs 3 nodes, and only 2 could ever run it.
         let gang = v1::GroupNumbers { wanted: 3, ever: 2, ..group(1_000) };
         let message = too_few_nodes_warning(&gang, Some(cpus(2_000)), None).message;
         assert!(message.ends_with("3 nodes with 1 CPU each, and only 2 nodes could ever run it"));

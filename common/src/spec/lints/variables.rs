@@ -13,7 +13,8 @@ use crate::spec::placeholder::{
 };
 use crate::spec::problem::escaped_excerpt;
 
-/// Variables that configure the `yard` program, and that a job may read or set for it.
+/// Variables that configure the `yard` program. A job may use them without a warning, since it may
+/// run `yard` itself.
 const CLIENT_VARIABLES: [&str; 6] = [
     "YARD_ADDR",
     "YARD_CONTEXT",
@@ -68,8 +69,8 @@ fn assigned_variable(token: &Token) -> Option<&str> {
 }
 
 /// Warns if a simple command has a single-quoted argument that starts with a `YARD_` variable.
-/// There is no warning if the program only prints or configures, or if it runs inline code, which
-/// may expand the variable itself.
+/// There is no warning for shell builtins and common utilities, such as `export` or `sed`, nor for
+/// a program that runs inline code, which may expand the variable itself.
 fn lint_single_quotes(words: &[Token]) -> Option<LintWarning> {
     let (program, arguments) = strip_command_prefixes(words).split_first()?;
     let is_quoted_variable = |word: &&Token| {

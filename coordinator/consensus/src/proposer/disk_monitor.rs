@@ -2,10 +2,10 @@
 //!
 //! A Raft member (a coordinator) whose disk is nearly full rejects new work, such as job
 //! submissions. It uses the remaining space for commands that finish or cancel jobs, for membership
-//! changes and for leader changes. Part of that space is permanently reserved in a file
-//! (`storage::Reserve`), which becomes part of the log when the disk has no other space. Once the
-//! reserve is used up too, the member stores only Raft votes. It keeps running throughout, and
-//! recovers automatically when space is freed.
+//! changes and for leader changes. Part of that space is set aside in a `ReserveFile`, which
+//! becomes the Raft log's next segment when the disk is completely full. Once the reserve is used
+//! up too, the member stores only Raft votes. It keeps running throughout, and recovers
+//! automatically when space is freed.
 
 use crate::consistency::ConsistencyChecker;
 use crate::disk_space::DiskSpace;

@@ -37,7 +37,7 @@ fn file_text(name: &str) -> &str {
     if name == "empty" { "" } else { name }
 }
 
-/// The manifest (file list) of the test files with these names.
+/// The manifest that lists the test files with these names.
 fn manifest_of(names: &[&str]) -> Manifest {
     let entry = |name: &&str| Entry {
         path: name.as_bytes().to_vec(),
@@ -113,10 +113,10 @@ async fn second_upload_sends_only_new_files() {
     assert_eq!(upload_files(&store_before_restart, OWNER, &["a", "c", "d"]).await.unwrap(), 1);
     for store in [store_before_restart, open_code_store(&disk)] {
         for names in [&["a", "b", "empty", "c"][..], &["a", "c", "d"]] {
-            let (owner, list_hash) = tree_id(OWNER, names);
-            let bytes = read_tree_stream(&store, (owner, list_hash)).await.unwrap();
+            let (owner, manifest_hash) = tree_id(OWNER, names);
+            let bytes = read_tree_stream(&store, (owner, manifest_hash)).await.unwrap();
             let stream = StreamReader::open(&bytes[..], 1 << 20).unwrap();
-            assert_eq!(stream.manifest_hash(), list_hash);
+            assert_eq!(stream.manifest_hash(), manifest_hash);
             assert_eq!(stream.verify_remaining().unwrap(), manifest_of(names));
         }
         assert!(!touch_and_is_complete(&store, OWNER, &["a"]).await);
@@ -200,21 +200,21 @@ async fn unused_code_is_evicted_unless_a_job_needs_it() {
         "all bundles are within the grace period: {error}"
     );
     tokio::time::advance(Duration::from_millis(BUNDLE_EVICTION_GRACE_MS)).await;
-    store.collect_garbage([tree_id(OWNER, &["a"])].into()).await.unwrap();
+    let needed_trees = BTreeSet::from([tree_id(OWNER, &["a"])]);
+    store.collect_garbage(needed_trees.clone()).await.unwrap();
     upload_files(&store, OWNER, &["d"]).await.unwrap();
-    // Among bundles last used in the same hour, the newer one is evicted, since it may depend on
-    // the older one.
+    // `a` is needed. `b` and `c` were last used in the same hour, so the newer `c` is evicted,
+    // since a newer bundle may depend on an older one.
     assert!(
         touch_and_is_complete(&store, OWNER, &["a"]).await
             && !touch_and_is_complete(&store, OWNER, &["c"]).await
     );
-    // The older bundle and the new upload both remain.
     assert!(
         touch_and_is_complete(&store, OWNER, &["b"]).await
             && touch_and_is_complete(&store, OWNER, &["d"]).await
     );
     tokio::time::advance(Duration::from_millis(BUNDLE_RETENTION_MS + 1)).await;
-    store.collect_garbage([tree_id(OWNER, &["a"])].into()).await.unwrap();
+    store.collect_garbage(needed_trees).await.unwrap();
     assert!(
         touch_and_is_complete(&store, OWNER, &["a"]).await
             && !touch_and_is_complete(&store, OWNER, &["b"]).await
@@ -227,7 +227,8 @@ async fn uploads_respect_space_limits_and_a_damaged_bundle_is_discarded() {
     let store = open_code_store(&disk);
     upload_files(&store, OWNER, &["a"]).await.unwrap();
     tokio::time::advance(Duration::from_millis(BUNDLE_EVICTION_GRACE_MS + 1)).await;
-    store.collect_garbage([tree_id(OWNER, &["a"])].into()).await.unwrap();
+    let needed_trees = BTreeSet::from([tree_id(OWNER, &["a"])]);
+    store.collect_garbage(needed_trees).await.unwrap();
     change_settings(&store, |settings| settings.per_owner_max.bytes = 400);
     let error = upload_files(&store, OWNER, &["b"]).await.unwrap_err();
     assert!(matches!(error, BundleError::Full(Shortage::Owner { .. })), "{error}");
@@ -262,17 +263,17 @@ fn copy_label(job: u64) -> CopyLabel {
     CopyLabel { job: JobId(job), task: 0, attempt, node: NodeId(2), name: "model".into() }
 }
 
-/// Stores a copy of a job's output, which has one file. With `expires_wall_ms`, stores it as an
-/// evacuated copy.
+/// Stores a copy of a job's output, which consists of the test file `file_name`. With
+/// `expires_wall_ms`, stores it as an evacuated copy.
 async fn store_copy(
     store: &BundleStore,
     job: u64,
-    name: &str,
+    file_name: &str,
     expires_wall_ms: Option<u64>,
 ) -> Result<(), BundleError> {
-    let list = manifest_of(&[name]).to_bytes().into();
-    let contents = vec![content_of(name)];
-    let version = content_of(name).sha256;
+    let manifest_bytes = manifest_of(&[file_name]).to_bytes().into();
+    let contents = vec![content_of(file_name)];
+    let version = content_of(file_name).sha256;
     let retention = expires_wall_ms.map(|expires_wall_ms| EvacuationRetention {
         expires_wall_ms,
         version,
@@ -283,16 +284,16 @@ async fn store_copy(
             store
                 .begin_evacuated(
                     OWNER,
-                    list,
+                    manifest_bytes,
                     contents,
                     (copy_label(job), retention),
                     EvacuationQuota::All,
                 )
                 .await?
         }
-        None => store.begin_upload(OWNER, list, contents, Some(copy_label(job))).await?,
+        None => store.begin_upload(OWNER, manifest_bytes, contents, Some(copy_label(job))).await?,
     };
-    upload.write(name.to_string().into()).await?;
+    upload.write(file_name.to_string().into()).await?;
     upload.finish().await
 }
 
@@ -302,6 +303,7 @@ async fn evacuated_copy_is_kept_until_it_expires_and_excess_copies_are_refused()
     let evacuated_bytes_max = 500;
     let store = open_output_store(&disk, evacuated_bytes_max);
     let expires_wall_ms = START_WALL_MS + 2 * BUNDLE_RETENTION_MS;
+    // The node still serves its own outputs, so its ordinary copies may be evicted.
     store.set_serving_nodes([NodeId(2)].into()).await.unwrap();
     store_copy(&store, 1, "a", Some(expires_wall_ms)).await.unwrap();
     let error = store_copy(&store, 2, "b", Some(expires_wall_ms)).await.unwrap_err();
@@ -354,9 +356,9 @@ async fn evacuated_copy_is_replaced_only_by_another_evacuated_copy() {
         steps.into_iter().chain([("d", Some(u64::MAX), "d")])
     {
         store_copy(&store, 1, name, expires_wall_ms).await.unwrap();
-        let (list_hash, _) = store.open_copy(copy_label(1)).await.unwrap().unwrap();
+        let (manifest_hash, _) = store.open_copy(copy_label(1)).await.unwrap().unwrap();
         let (_, expected_hash) = tree_id(OWNER, &[expected_name]);
-        assert_eq!((list_hash, disk.file_names().len()), (expected_hash, 1), "after {name}");
+        assert_eq!((manifest_hash, disk.file_names().len()), (expected_hash, 1), "after {name}");
     }
     disk.set_capacity(Some(EVACUATED_FREE_BYTES_MIN));
     let error = store_copy(&store, 2, "e", Some(u64::MAX)).await.unwrap_err();
@@ -372,7 +374,7 @@ async fn advance_clock(duration_ms: u64) {
     tokio::time::advance(Duration::from_millis(duration_ms)).await;
 }
 
-/// The file list of numbered files with these texts.
+/// The manifest of numbered files with these texts.
 fn manifest_of_texts(texts: &[&str]) -> Manifest {
     let entry = |(index, text): (usize, &&str)| Entry {
         path: format!("{index:04}").into_bytes(),
@@ -384,12 +386,13 @@ fn manifest_of_texts(texts: &[&str]) -> Manifest {
 /// Uploads a file for each text, unless the store already has it. Unlike in `upload_files`, a file
 /// may be large. Returns the tree's id, and the number of uploaded files.
 async fn upload_texts(store: &BundleStore, texts: &[&str]) -> Result<(TreeId, usize), BundleError> {
-    let list = manifest_of_texts(texts).to_bytes();
+    let manifest_bytes = manifest_of_texts(texts).to_bytes();
     let contents = manifest_of_texts(texts).contents();
-    let tree = (OWNER, Manifest::hash_of(&list));
+    let tree = (OWNER, Manifest::hash_of(&manifest_bytes));
     let missing_indexes = store.verify_and_find_missing(OWNER, contents.clone()).await?;
     let missing_contents = missing_indexes.iter().map(|index| contents[*index as usize]).collect();
-    let mut upload = store.begin_upload(OWNER, list.into(), missing_contents, None).await?;
+    let mut upload =
+        store.begin_upload(OWNER, manifest_bytes.into(), missing_contents, None).await?;
     for index in &missing_indexes {
         upload.write(texts[*index as usize].to_string().into()).await?;
     }

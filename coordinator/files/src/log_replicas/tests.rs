@@ -33,6 +33,8 @@ fn change_limits(replicas: &LogReplicas, change: impl FnOnce(&mut ReplicaLimits)
     change(&mut replicas.index.lock().unwrap().limits);
 }
 
+/// Reads rank 0's stream of a job from `offset`. Returns the offset at which the text starts, and
+/// the text.
 async fn read_text(replicas: &LogReplicas, job: u64, offset: u64) -> Option<(u64, String)> {
     let (offset, bytes) = replicas.read(stream_id(job, 0), offset).await?;
     Some((offset, String::from_utf8(bytes.into()).unwrap()))
@@ -65,7 +67,8 @@ async fn stored_pieces_are_readable_after_a_restart() {
 
 #[tokio::test(start_paused = true)]
 async fn oldest_replica_is_evicted_beyond_the_byte_or_stream_limit() {
-    // Each limit allows exactly two of the replicas below, which take 4,099 bytes each.
+    // Each limit allows exactly two of the replicas below. Each takes 4,099 bytes: a header of
+    // 4,096, and the text.
     let limit_setters: [fn(&mut ReplicaLimits); 2] =
         [|limits| limits.streams_max = 2, |limits| limits.bytes_max = 2 * 4_100];
     for set_limit in limit_setters {
@@ -161,6 +164,7 @@ async fn scrub_discards_a_damaged_replica_and_signals_the_damage() {
     let mut bytes = disk.read_file(&name).unwrap();
     *bytes.last_mut().unwrap() ^= 1;
     disk.overwrite_file(&name, &bytes);
+    // The scrub never returns, so the timeout ends it.
     tokio::time::timeout(Duration::from_secs(120), replicas.scrub()).await.unwrap_err();
     assert_eq!(disk.file_names(), [stream_id(6, 0).to_string()]);
     assert!(!replicas.verify(stream_id(5, 0)).await && replicas.verify(stream_id(6, 0)).await);

@@ -1,6 +1,6 @@
 //! Stores metrics. A recording (the metrics of one attempt on one node) arrives in batches. Each
-//! batch is appended as a separate record, so that its cost does not depend on the length of its
-//! series. The batches since the last compaction are the recording's *tail*; once the tail is
+//! batch is appended as a separate record, so that the cost of storing it does not grow with the
+//! recording. The batches since the last compaction are the recording's *tail*; once the tail is
 //! large, all batches are compacted into one.
 
 mod read;
@@ -19,8 +19,8 @@ use yard_metrics::recording::Recording;
 use yard_proto::internal::history_record::Payload;
 use yard_proto::internal::{HistoryRecord, MetricBatch};
 
-/// The maximum points per series at each downsampling level. When a quota is exceeded, the level of
-/// the oldest recordings is raised.
+/// The maximum points per series at each downsampling level. A recording starts at level 0. When a
+/// quota is exceeded, the oldest recordings move to the next level.
 const POINTS_MAX_BY_LEVEL: [usize; 3] = [SERIES_POINTS_MAX, 256, SERIES_POINTS_MIN];
 /// A tail of this many batches is compacted if it is at least a quarter of the recording's size.
 const COMPACTION_TRIGGER_TAIL_BATCHES: u64 = 64;
@@ -66,8 +66,8 @@ impl ReadTransaction<'_> {
         Ok(merged)
     }
 
-    /// The latest point of each series of a recording. `row` must start with the columns `latest,
-    /// id` of the table `recordings`. If `latest` is damaged, recomputes the points from the
+    /// The latest point of each series of a recording. `row` must start with the columns `latest`
+    /// and `id` of the table `recordings`. If `latest` is damaged, recomputes the points from the
     /// batches.
     fn latest_points(&self, row: &Row<'_>) -> Result<Recording> {
         if let Some(latest_points) = verified_blob(row).and_then(Recording::from_bytes) {
@@ -148,7 +148,8 @@ impl WriteTransaction<'_> {
 
     pub(crate) fn delete_metrics(&self, job: JobId) -> Result<()> {
         self.execute("DELETE FROM recordings WHERE job = ?", [job.0])?;
-        // `quotas.holder` is a job's id or an owner's name.
+        // The table `quotas` has one row for each job and each owner. Its column `holder` is the
+        // job's id or the owner's name.
         self.execute("DELETE FROM quotas WHERE holder = ?", [job.0])
     }
 

@@ -11,12 +11,11 @@ use yard_core::state::{Job, State};
 use yard_proto::v1;
 use yard_scheduler::{Forecast, check_pools_can_provide, forecast};
 
-/// Determines whether a queued job can never run, or waits for a managed pool. Results are cached
-/// by task shape (the resources that a task requests) and queue, for at most
-/// [`CHECKED_TASK_SHAPES_MAX`] combinations.
+/// Determines whether a queued job can never run, or waits for a managed pool.
 pub(crate) struct PendingReasonFinder<'a> {
     state: &'a State,
-    /// For each task shape and queue that was checked, whether no node could ever run such a job.
+    /// For each task shape and queue that was checked, whether such a job can never run. Has at
+    /// most [`CHECKED_TASK_SHAPES_MAX`] entries.
     unsatisfiable_cache: BTreeMap<(TaskShapeId, QueueId), bool>,
     now_ms: u64,
     /// Computed on first use.
@@ -28,8 +27,9 @@ impl<'a> PendingReasonFinder<'a> {
         PendingReasonFinder { state, unsatisfiable_cache: BTreeMap::new(), now_ms, forecast: None }
     }
 
-    /// Sets the pending reason in a job's message. Other reasons, such as a job with higher
-    /// precedence or an exceeded quota, need a scheduling round, so only `explain` reports them.
+    /// Sets the pending reason in a job's message, if the job can never run or waits for a managed
+    /// pool. Other reasons, such as a job with higher precedence or an exceeded quota, need a dry
+    /// run of the scheduler for each job, so only `explain` reports them.
     pub(crate) fn set_reason(&mut self, id: JobId, job: &Job, message: &mut v1::Job) {
         let is_queued =
             job.state == JobState::Queued && job.tasks.counts().in_state(TaskState::Queued) > 0;

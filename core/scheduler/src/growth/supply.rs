@@ -51,11 +51,11 @@ const BUILT_IN_CAPABILITIES: &[&str] = &[
 pub(crate) struct SuitableShape<'a> {
     pub(crate) name: &'a str,
     pub(crate) resources: &'a MachineResources,
-    /// Whether the shape's resources are only estimated and the job barely fits them, so that one
-    /// machine must be measured first.
+    /// Whether the shape's resources are only estimated, and the job might not fit the real ones,
+    /// so that one machine must be measured first.
     pub(crate) needs_measurement: bool,
-    /// The capacity type of this entry's machines, if it is the pool's fallback; `None` if it is
-    /// the primary one.
+    /// Set if the machines would be ordered with the pool's fallback capacity type; `None` for the
+    /// pool's primary capacity type.
     pub(crate) fallback_capacity_type: Option<CapacityType>,
 }
 
@@ -95,8 +95,8 @@ pub fn check_pools_can_provide(
     Err(waits)
 }
 
-/// Checks each machine shape of a pool against a task shape, in order of preference. A cause that
-/// rules out the whole pool is the only entry.
+/// Checks each machine shape of a pool against a task shape, in order of preference. If the whole
+/// pool is ruled out, returns only one entry, with the cause.
 pub(crate) fn assess_shapes<'a>(
     state: &State,
     pool: PoolId,
@@ -204,7 +204,8 @@ fn paused_gang_failures<'a>(
     paused.find(|failures| state.jobs.get(failures.job).is_some_and(has_same_shape))
 }
 
-/// One wait for each pool that could run a task if a spending budget were not exhausted.
+/// A [`WaitCause::OverBudget`] for each pool that could run a task if a spending budget were not
+/// exhausted.
 pub(crate) fn budget_waits(state: &State, request: &PlacementRequest<'_>) -> Vec<PoolWait> {
     if state.spending.budgets.is_empty() {
         return Vec::new();
@@ -267,7 +268,8 @@ impl Requirements {
         let mut requirements = Requirements::default();
         for task_shape in task_shapes {
             requirements.labels.extend(task_shape.selector.labels.iter().cloned());
-            // Any value will do, as long as all nodes of the gang have it.
+            // A required topology level is a label key. Its value does not matter, as long as all
+            // nodes of the gang have the same one.
             let topology_level = task_shape.selector.required_topology_level.as_deref();
             requirements
                 .labels
@@ -358,8 +360,8 @@ fn expected_inventory(
     }
 }
 
-/// The node of the newest machine that has this shape and the pool's current VM image, has become
-/// ready, and is not being removed.
+/// The node of the newest ready machine of this shape that is not being removed, and that is
+/// representative of future machines: see [`ManagedPool::is_representative`].
 fn newest_node<'a>(
     state: &'a State,
     pool: PoolId,

@@ -21,6 +21,7 @@ pub(super) fn check(state: &State, checker: &mut Checker) {
             *running_cost = running_cost.wrapping_add(fair_share_cost(&allocation.quota_usage()));
         }
     }
+    // Below the feature level `SHARING`, the accounts record no costs.
     recomputed_costs
         .retain(|_, running_cost| *running_cost > 0 && state.feature_level >= feature::SHARING);
     let stored_costs = sharing.accounts.iter().map(|(key, account)| (*key, account.running_cost));

@@ -1,10 +1,12 @@
 //! One random schedule: a node, up to five members (coordinators), a leader, and the links between
 //! them.
 //!
-//! Links fail for whole phases, separately in each direction, since independent short failures
-//! rarely cause a violation. Unlike `lease_model`, which rebuilds the automata at each step, a run
-//! keeps each automaton for the lifetime of its process. The log and the leader are abstract: there
-//! is one log, which each member follows at its own pace.
+//! The node runs a `LeaseHolder`, and each member a `LeaseGrantor`. Unlike `lease_model`, which
+//! rebuilds these automata at each step, a run keeps each one for the lifetime of its process. The
+//! log and the leader are abstract: there is one log, which each member follows at its own pace.
+//!
+//! A link stays down for a whole `NetworkPhase`, separately in each direction, since independent
+//! short failures rarely cause a violation.
 //!
 //! The leader *lifts* the members' promises by giving a live node its next lease, which those
 //! promises do not cover.
@@ -63,7 +65,7 @@ enum Event {
     PromiseSynced { machine_index: usize, start_count: u32, pending_promise: PendingPromise },
     /// A promise reaches the leader.
     PromiseArrived(Promise),
-    /// A member's refusal to promise yet reaches the leader.
+    /// A member's answer that it cannot promise yet reaches the leader.
     RefusalArrived { machine_index: usize, heartbeat_age_ms: u64 },
     /// A crashed member starts again.
     ProcessRestarted { machine_index: usize },
@@ -102,7 +104,8 @@ pub(crate) struct Summary {
     pub(crate) has_violation: bool,
     /// The node's acks came from a single-member cluster, and later from a larger one.
     pub(crate) has_cluster_grown: bool,
-    /// The node's `fenced` ranks could outlive the fence time that its acks imply.
+    /// The node's deadline for killing `fenced` ranks was too late: more than the fence time ahead.
+    /// That time depends on whether its acks came from one voter or several.
     pub(crate) has_late_fence_deadline: bool,
 }
 
@@ -110,9 +113,9 @@ pub(crate) struct Summary {
 pub(crate) struct Run {
     random: Random,
     weakening: Option<Weakening>,
-    /// The real time, which no automaton can read.
+    /// The simulation's true time. Automata see only their own clocks, which differ from it.
     now_ms: u64,
-    /// Future events, by their real time and then by their sequence number.
+    /// Future events, by their true time and then by their sequence number.
     events: BTreeMap<(u64, u64), Event>,
     last_event_sequence: u64,
     node_clock: Clock,
@@ -128,7 +131,7 @@ pub(crate) struct Run {
     vote: LossVote,
     remaining_restarts: u64,
     remaining_membership_changes: u64,
-    /// The lease that was lost, and the real time at which the loss was committed.
+    /// The lease that was lost, and the true time at which the loss was committed.
     loss: Option<(LeaseId, u64)>,
     summary: Summary,
 }

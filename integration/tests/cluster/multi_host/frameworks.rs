@@ -27,9 +27,9 @@ if config:
     peers = [peer for role in config["cluster"].values() for peer in role if peer != own_address]
 else:
     master = "{MASTER_ADDR}:{MASTER_PORT}"
-    leader = os.environ.get("JAX_COORDINATOR_ADDRESS") or master.format(**os.environ)
+    rank0 = os.environ.get("JAX_COORDINATOR_ADDRESS") or master.format(**os.environ)
     is_first = os.environ["YARD_RANK"] == "0"
-    own_address, peers = (leader, []) if is_first else (None, [leader])
+    own_address, peers = (rank0, []) if is_first else (None, [rank0])
 
 server = socket.create_server(split_address(own_address)) if own_address else None
 # The shim detects closed connections by their TIME_WAIT entries. Linux occasionally keeps none for
@@ -46,11 +46,11 @@ for peer in peers * CONNECTIONS:
         sys.exit(f"{peer} does not listen")
 for _ in range((int(os.environ["YARD_WORLD_SIZE"]) - 1) * CONNECTIONS if server else 0):
     server.accept()
-print("met on", split_address(own_address or leader)[0].rsplit(".", 1)[0])
+print("met on", split_address(own_address or rank0)[0].rsplit(".", 1)[0])
 "#;
 
-/// Runs a job on two hosts, and returns the lines of its stdout, sorted. Further job fields may
-/// follow the name in `launcher`, on lines of their own.
+/// Runs a job on two hosts, and returns the lines of its stdout, sorted. `launcher` is inserted
+/// into the job's YAML after `launch:`, so a caller can append lines with other job fields to it.
 fn run_on_two_hosts(hosts: &MultiHostCluster, launcher: &str, command: &str) -> Vec<String> {
     let job_yaml = format!(
         "nodes: 2\nresources: {{cpus: 0.2, memory: 1GiB}}\nretry: none\nlaunch: {launcher}\n\

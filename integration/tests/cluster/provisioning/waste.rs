@@ -18,7 +18,8 @@ use yard_runtime::identity::Identity;
 /// an alarm.
 const VMS_MAX: usize = 10;
 
-/// A cluster with one pool, whose name selects the failure that `troubled_cloud.py` simulates.
+/// A cluster with a provider and one managed pool. The pool's name selects the failure that
+/// `troubled_cloud.py` simulates.
 struct TestCluster {
     _provider: RunningCommand,
     cluster: Cluster,

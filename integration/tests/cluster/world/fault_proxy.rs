@@ -1,5 +1,5 @@
-//! A TCP proxy in front of the coordinators that injects network faults. It can delay, buffer, drop
-//! or stop reading the data, and reset connections. It needs no kernel support such as netem.
+//! A TCP proxy in front of the coordinators that injects network faults. It can delay, buffer or
+//! drop the data, stop reading it, and reset connections. It needs no kernel support such as netem.
 //!
 //! Each coordinator has its own proxy address, and the source address of a connection identifies
 //! the sender. Jitter differs between connections, so data sent over two connections can be
@@ -148,7 +148,7 @@ impl Drop for FaultProxy {
     }
 }
 
-/// All links among these coordinators, in both directions.
+/// All links among these coordinators, in both directions. Coordinator N runs on machine N.
 pub(crate) fn links_between(coordinators: &[u8]) -> Vec<Link> {
     let pairs =
         coordinators.iter().flat_map(|from| coordinators.iter().map(move |to| (*from, *to)));
@@ -176,7 +176,7 @@ async fn accept_connections(
             accepted = listener.accept() => accepted,
             Some(_) = connections.join_next() => continue,
         };
-        // An accept only fails if the client has already disconnected.
+        // An accept fails only if the client has already disconnected.
         let Ok((client, client_address)) = accepted else { continue };
         if connections.len() >= CONNECTIONS_MAX {
             continue;

@@ -1,5 +1,5 @@
-//! One fault trial: jobs start, a fault hits their hosts, the jobs resume, and the fault is
-//! reverted.
+//! One fault trial, a fault-injection experiment (unrelated to the trials of a search): jobs start,
+//! a fault hits their hosts, the jobs resume, and the fault is reverted.
 //!
 //! The jobs run the *witness*, a program that records when each rank ran, and obeys the test's
 //! instructions. A *host* runs an agent, and a *machine* is a host or a coordinator; the two are
@@ -13,7 +13,7 @@ use std::time::Duration;
 
 /// The number of the attempt that the fault hits.
 const OLD_ATTEMPT: u32 = 1;
-/// The exit code of the current attempt. A replaced attempt exits with 0, so the job's exit code
+/// The exit code of the new attempt. The old one never exits with this code, so the job's exit code
 /// shows which attempt's result the cluster accepted.
 const CURRENT_ATTEMPT_EXIT_CODE: i32 = 7;
 
@@ -160,16 +160,15 @@ impl FaultTrial {
         self.let_old_attempts_interfere(fleet, &jobs);
         self.revert_fault(fleet, &failed_hosts, leader);
         // Once the failed hosts hold no allocation, they have sent all reports about the old
-        // attempts. A rebooted host may already run a new attempt, so the trial does not wait for
-        // it.
+        // attempts. The trial does not wait for a rebooted host that already runs a new attempt.
         let new_ranks = jobs
             .iter()
             .zip(&new_attempts)
             .flat_map(|(job, attempt)| fleet.witness.attempt_ranks(*job, *attempt));
-        let busy_hosts: Vec<u8> = new_ranks.map(|rank| rank.host).collect();
-        let idle_hosts: Vec<u8> =
-            failed_hosts.into_iter().filter(|host| !busy_hosts.contains(host)).collect();
-        fleet.undrain_and_await_free(&idle_hosts);
+        let new_attempt_hosts: Vec<u8> = new_ranks.map(|rank| rank.host).collect();
+        let hosts_to_await: Vec<u8> =
+            failed_hosts.into_iter().filter(|host| !new_attempt_hosts.contains(host)).collect();
+        fleet.undrain_and_await_free(&hosts_to_await);
 
         let finish_job = |job_index: usize| {
             let job = jobs[job_index];

@@ -95,11 +95,12 @@ fn unsatisfiable_job_is_explained_with_node_counts_and_queue_name() {
     assert!(round.plan.placements.is_empty());
     let task_index = 0;
     let explanation = explain(&state, NOW_MS, &inputs, id, task_index).unwrap();
-    let message = explanation_to_proto(&state, &explanation, NOW_MS, &|_| true);
+    let is_job_visible = |_: JobId| true;
+    let message = explanation_to_proto(&state, &explanation, NOW_MS, &is_job_visible);
     assert_eq!(message.outlook(), v1::Outlook::Waits);
     assert_eq!(message.reason(), PendingReason::Unsatisfiable.into());
     let groups = message.constraints.iter().find_map(|constraint| match &constraint.what {
-        Some(v1::constraint::What::Nodes(list)) => Some(&list.groups),
+        Some(ConstraintKind::Nodes(list)) => Some(&list.groups),
         _ => None,
     });
     let [group] = &groups.unwrap()[..] else { panic!("{message:?}") };
@@ -110,7 +111,7 @@ fn unsatisfiable_job_is_explained_with_node_counts_and_queue_name() {
     assert_eq!(group.unfit[0].why(), v1::Unfit::GpusEver);
     assert!(message.constraints.iter().all(|constraint| !constraint.text.is_empty()));
     let position = message.constraints.iter().find_map(|constraint| match &constraint.what {
-        Some(v1::constraint::What::Position(position)) => Some(position),
+        Some(ConstraintKind::Position(position)) => Some(position),
         _ => None,
     });
     assert_eq!(position.unwrap().queue, "default");
@@ -134,7 +135,8 @@ fn hidden_jobs_are_counted_but_not_named() {
     let task = TaskId { job: id, index: 0 };
     let explanation = explain(&state, NOW_MS, &SchedulerInputs::default(), id, task.index).unwrap();
     let explanation = Explanation { task, constraints, ..explanation };
-    let message = explanation_to_proto(&state, &explanation, NOW_MS, &|job| job == id);
+    let is_job_visible = |job: JobId| job == id;
+    let message = explanation_to_proto(&state, &explanation, NOW_MS, &is_job_visible);
     // In the API, the first two constraints are called `HeldBy` and `Claimed`.
     let [occupying_jobs, jobs_ahead, dependency] = &message.constraints[..] else {
         panic!("{message:?}")
