@@ -3,8 +3,8 @@
 //! - [`Client`] has a method for each call that `yard` makes. A call tries one coordinator after
 //!   another, and follows hints to the leader, until it gets a result or its retry timeout expires.
 //!   All tries of a mutating call carry the same request id, so it takes effect at most once.
-//! - [`Watch`], [`Logs`] and [`FileBytes`] are streams that resume after a failure, without gaps or
-//!   duplicates.
+//! - [`Watch`], [`Logs`] and [`FileStream`] are streams that resume after a failure, without gaps
+//!   or duplicates.
 //! - [`Exec`] and [`Forward`] are streams into a running job. They do not resume.
 //! - [`Upload`] uploads a job's code to the cluster. [`FileWriter`] writes files to a running job
 //!   or to a volume.

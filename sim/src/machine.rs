@@ -39,10 +39,10 @@ pub struct Machine {
     /// The node's name.
     pub name: String,
     pub power: PowerState,
-    /// How often the machine has booted.
+    /// How many times the machine has booted.
     pub boot_count: u64,
-    /// How often the agent has reset its state after a disk rollback. The cluster sees each reset
-    /// as another boot.
+    /// How many times the agent has reset its state after a disk rollback. The cluster sees each
+    /// reset as another boot.
     pub state_reset_count: u64,
     /// The boot clock and the wall clock.
     pub clock: Clock,
@@ -76,9 +76,10 @@ pub struct Machine {
     /// The first message of a control stream from an earlier boot, which is still in the network,
     /// and its recipient.
     pub delayed_hello: Option<(Party, Hello)>,
-    /// How often an agent has started here. Events for an earlier agent process are ignored.
+    /// How many times an agent has started here. Events for an earlier agent process are ignored.
     pub agent_start_count: u32,
-    /// Whether an agent has requested maintenance, and the leader has not yet confirmed its return.
+    /// Whether an agent has requested *maintenance*, a time window for its planned restart, and the
+    /// leader has not yet confirmed that the agent is back.
     pub is_in_maintenance: bool,
     /// When the granted maintenance window ends. 0 once an agent has started again.
     pub maintenance_ends_at_us: Micros,
@@ -139,7 +140,6 @@ impl Machine {
             mig: None,
             healthy: true,
         };
-        // `SAVE` is the capability for outputs and volumes.
         let capabilities = [CHECKPOINT, FENCING, GANG_CONNECTIONS, LAUNCH, SAVE];
         let capabilities = capabilities.map(|name| Capability {
             name: name.into(),
@@ -293,9 +293,9 @@ impl World {
         else {
             return;
         };
-        let enforcing_shims = machine.shims.values().filter(|shim| shim.is_active());
+        let active_shims = machine.shims.values().filter(|shim| shim.is_active());
         let Some(next_kill_at_ms) =
-            enforcing_shims.map(|shim| shim.kill_deadline_ms(&lease_deadlines)).min()
+            active_shims.map(|shim| shim.kill_deadline_ms(&lease_deadlines)).min()
         else {
             return;
         };

@@ -30,7 +30,7 @@ use yard_common::id::Sequence;
 use yard_core::agent::{PersistentState, StateChange};
 use yard_runtime::reserved_space::{exchange_or_rename, is_disk_full, overwrite_in_place};
 
-/// The target of this module's log lines. Log filters select it by this name.
+/// The `tracing` target of this module's messages. Log filters select it by this name.
 const LOG_TARGET: &str = "yard_agent::store";
 
 const MAGIC: [u8; 8] = *b"yardkept";
@@ -253,7 +253,8 @@ impl Store {
     }
 }
 
-/// Encodes a complete log file for a state. Also returns the checksum state for the next frame.
+/// Encodes a complete log file for a state. Also returns the checksum chain, which the next frame
+/// continues.
 fn encode_snapshot(state: &PersistentState) -> (Vec<u8>, ChecksumChain) {
     let (header, mut checksum_chain) = frames::encode_header(MAGIC, VERSION);
     let mut bytes = header.to_vec();
@@ -344,7 +345,7 @@ fn spare_path(path: &Path) -> PathBuf {
 }
 
 /// The space to reserve for changes after a snapshot of `snapshot_bytes`: enough for the state to
-/// more than double.
+/// more than double, but at most `STATE_LOG_GROWTH_BYTES_MAX`.
 fn growth_reserve_bytes(snapshot_bytes: u64) -> u64 {
     (snapshot_bytes + STATE_LOG_RESERVE_BYTES).min(STATE_LOG_GROWTH_BYTES_MAX)
 }

@@ -86,7 +86,7 @@ impl<'a> PartialBundle<'a> {
         self.checker.is_complete()
     }
 
-    /// Appends the next chunk of the bundle. If verification fails, all data is discarded and the
+    /// Appends the next piece of the bundle. If verification fails, all data is discarded and the
     /// download restarts from the beginning.
     pub(crate) async fn append(&mut self, piece: ContentPiece) -> Result<(), String> {
         let file = Arc::clone(&self.file);

@@ -37,7 +37,7 @@ use yard_health::XidOverrides;
 pub(crate) struct NvmlUnloadFlag(Arc<AtomicBool>);
 
 impl NvmlUnloadFlag {
-    /// Sets the flag. Returns whether it changed.
+    /// Sets the flag to `should_unload`. Returns whether it changed.
     fn set(&self, should_unload: bool) -> bool {
         self.0.swap(should_unload, Ordering::Relaxed) != should_unload
     }
@@ -52,7 +52,7 @@ impl NvmlUnloadFlag {
 pub struct Options {
     /// The path of the NVML library; `None` uses the system's.
     pub nvml_path: Option<PathBuf>,
-    /// The interval between GPU probes.
+    /// The interval between two rounds of the GPU probe.
     pub probe_interval: Duration,
     /// How long NVML may take for one GPU before it counts as hung.
     pub hang_timeout: Duration,

@@ -104,8 +104,9 @@ impl GpuProbe {
     /// If the thread cannot be spawned.
     pub(crate) fn start(
         options: &Options,
-        job_processes: JobProcessMatcher,
+        job_process_matcher: JobProcessMatcher,
     ) -> std::io::Result<GpuProbe> {
+        // Until the first round has finished, NVML counts as not having answered in time.
         let initial_result = ProbeResult {
             round_number: 0,
             detection: GpuDetection::TimedOut,
@@ -124,7 +125,7 @@ impl GpuProbe {
         std::thread::Builder::new().name("yard-nvml".into()).spawn(move || {
             run_probe_loop(
                 &thread_options,
-                &job_processes,
+                &job_process_matcher,
                 &thread_step_tracker,
                 &request_rx,
                 &result_tx,
@@ -271,7 +272,7 @@ struct LoadedLibrary {
 /// The loop of the probe thread.
 fn run_probe_loop(
     options: &Options,
-    job_processes: &JobProcessMatcher,
+    job_process_matcher: &JobProcessMatcher,
     step_tracker: &StepTracker,
     request_rx: &mpsc::Receiver<()>,
     result_tx: &watch::Sender<Arc<ProbeResult>>,
@@ -280,15 +281,15 @@ fn run_probe_loop(
 ) {
     let mut library: Option<LoadedLibrary> = None;
     let mut scan_cache = ScanCache::default();
-    let mut unified_memory_device = UvmDevice::default();
+    let mut uvm_device = UvmDevice::default();
     let mut round_number = 0;
     while !stop_flag.load(Ordering::Relaxed) {
         step_tracker.begin_step(None);
         let (detection, mut scan) =
-            run_round(options, job_processes, &mut library, &mut scan_cache, step_tracker);
+            run_round(options, job_process_matcher, &mut library, &mut scan_cache, step_tracker);
         if !scan.devices.is_empty() {
             step_tracker.begin_step(None);
-            scan.unusable_reason = unified_memory_device.create_or_describe_problem(options);
+            scan.unusable_reason = uvm_device.create_or_describe_problem(options);
         }
         if scan.unusable_reason.is_some() {
             scan.devices.iter_mut().for_each(|device| device.healthy = false);
@@ -317,7 +318,7 @@ fn run_probe_loop(
 /// Runs one round. Reuses the loaded library until it fails or is due for a reload.
 fn run_round(
     options: &Options,
-    job_processes: &JobProcessMatcher,
+    job_process_matcher: &JobProcessMatcher,
     library: &mut Option<LoadedLibrary>,
     scan_cache: &mut ScanCache,
     step_tracker: &StepTracker,
@@ -337,7 +338,7 @@ fn run_round(
         return (GpuDetection::NoLibrary, GpuScan::default());
     };
     *rounds_since_load += 1;
-    match nvml::scan_gpus(nvml, job_processes, scan_cache, step_tracker) {
+    match nvml::scan_gpus(nvml, job_process_matcher, scan_cache, step_tracker) {
         Ok(scan) => (GpuDetection::Nvml, scan),
         Err(error) => {
             *library = None;

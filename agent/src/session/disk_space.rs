@@ -58,7 +58,7 @@ pub(crate) async fn run(session: Arc<SessionState>, stop: CancellationToken) {
 /// The last removal of old logs.
 struct Cleanup {
     finished_at: Instant,
-    /// Advice for users on how to free more space.
+    /// Advice for users on how to free more space, as a suffix for the message about the shortage.
     advice: String,
 }
 
@@ -96,8 +96,8 @@ fn reclaim_space(paths: &Paths, last_cleanup: &mut Option<Cleanup>) -> Option<St
     ))
 }
 
-/// Advises users how to free the space that outputs take. `output_bytes_by_job` is sorted largest
-/// first.
+/// Advises users how to free the space that outputs take. The text is empty, or starts with `; `.
+/// `output_bytes_by_job` is sorted largest first.
 fn cleanup_advice(output_bytes_by_job: &[(JobId, u64)]) -> String {
     if output_bytes_by_job.is_empty() {
         return String::new();
@@ -233,12 +233,12 @@ mod tests {
         let variables =
             (0..SETUP_VARIABLES_MAX).map(|index| (variable_name(index), value.clone())).collect();
         let script = "x".repeat(SETUP_SCRIPT_BYTES_MAX);
-        let mut setup_file = SetupState::default();
-        setup_file.desired.setup = Some(PoolSetupScript { script, variables, timeout_ms: 1 });
+        let mut setup_state = SetupState::default();
+        setup_state.desired.setup = Some(PoolSetupScript { script, variables, timeout_ms: 1 });
         for run_number in 1..20 {
-            setup_file.last_run_number = run_number;
-            setup_file.save(&node_files).unwrap();
-            assert_eq!(SetupState::load(&node_files).unwrap(), setup_file);
+            setup_state.last_run_number = run_number;
+            setup_state.save(&node_files).unwrap();
+            assert_eq!(SetupState::load(&node_files).unwrap(), setup_state);
             node_files.save_requested_check_number(run_number).unwrap();
         }
     }

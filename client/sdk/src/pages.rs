@@ -23,7 +23,7 @@ pub struct Rows<T> {
 /// about the truncation to `notify`.
 ///
 /// # Errors
-/// If the call fails.
+/// If a call of `fetch_page` fails.
 pub async fn all_pages<T, F>(
     notify: impl FnOnce(Notice),
     mut fetch_page: impl FnMut(v1::Page) -> F,

@@ -36,6 +36,7 @@ pub async fn prepare<F>(
 where
     F: Future<Output = Result<Cluster, Error>>,
 {
+    // A *selector* is the text by which a user refers to a job, such as its id or its name.
     let is_id_list = |selector: &str| {
         selector.bytes().all(|byte| byte.is_ascii_digit() || b", ".contains(&byte))
     };

@@ -81,13 +81,15 @@ impl ReadTransaction<'_> {
     }
 
     /// The latest finish time, in milliseconds since 1970, among the evicted jobs that a query with
-    /// these filters might have matched. An empty `owner` matches all owners.
+    /// these filters might have matched. A *scope* identifies a workspace. An empty `owner` matches
+    /// all owners.
     pub fn last_evicted_job_end_wall_ms(
         &self,
         scopes: &WorkspaceScopes,
         owner: &str,
         ended_wall_ms_range: Range<u64>,
     ) -> Result<Option<u64>> {
+        // A row has the range of finish times of the evicted jobs of one owner in one workspace.
         let sql = "SELECT scope, last_ended_ms FROM evicted_periods
                    WHERE ? IN ('', owner) AND last_ended_ms >= ? AND first_ended_ms < ?";
         let values = params![
@@ -136,8 +138,8 @@ impl ReadTransaction<'_> {
 }
 
 impl WriteTransaction<'_> {
-    /// Evicts job records and metrics until the database fits in `bytes_max`, or [`EVICTIONS_PER_TRANSACTION_MAX`]
-    /// evictions are done. Returns the eviction counts by owner.
+    /// Evicts job records and metrics until the database fits in `bytes_max`, or
+    /// [`EVICTIONS_PER_TRANSACTION_MAX`] evictions are done. Returns the eviction counts by owner.
     pub fn evict(&self, bytes_max: u64, now_ms: u64) -> Result<BTreeMap<String, EvictionCounts>> {
         let largest_owner_sql =
             format!("SELECT owner FROM {EVICTABLE_BYTES_SQL} GROUP BY 1 ORDER BY sum(bytes) DESC");
@@ -204,8 +206,8 @@ impl WriteTransaction<'_> {
         let Some((scope, ended_wall_ms, ended_cluster_ms, seq)) = job_row else { return Ok(None) };
         self.execute("DELETE FROM records WHERE seq = ?", [seq])?;
         let evicted_job = EvictedJob { job_id: job.0, scope, owner: owner.into(), ended_wall_ms };
-        // Extend the period explicitly: `put_one` would skip that if another coordinator's
-        // tombstone is already stored.
+        // Extend the owner's evicted period explicitly: `put_one` would skip that if another
+        // coordinator's tombstone is already stored.
         self.extend_evicted_period(&evicted_job, now_ms)?;
         self.put_one(&tombstone(
             job_tombstone_key(job),
@@ -215,8 +217,8 @@ impl WriteTransaction<'_> {
         Ok(Some(EvictionCounts { job_record_count: 1, job_metrics_count: 0 }))
     }
 
-    /// Extends the owner's *evicted period*, the range of finish times of their evicted jobs, to
-    /// include this job. Does nothing if this database still has the job's record.
+    /// Extends an *evicted period*, the range of finish times of one owner's evicted jobs in one
+    /// workspace, to include this job. Does nothing if this database still has the job's record.
     pub(crate) fn extend_evicted_period(&self, job: &EvictedJob, cluster_ms: u64) -> Result<()> {
         if self.record_version(&jobs::record_key(JobId(job.job_id)))?.is_some() {
             return Ok(());

@@ -1,8 +1,11 @@
 //! Decides which stored items go into a backup, and reads them from any coordinator. "Plan" here
 //! means that list of items, not the scheduler's plan.
 //!
-//! The backup's summary distinguishes *missing* data, which should be in the backup but cannot be
-//! read, from *omitted* data, which is left out on request or need not be kept.
+//! The backup's summary distinguishes *unreadable* data, which should be in the backup, from
+//! *omitted* data, which is left out on request or need not be kept.
+//!
+//! A *survey* collects the inventories of all coordinators. Each of its *rows* is one stored item,
+//! with the coordinators that have it.
 
 use super::{BackupPlan, code_bundles_by_priority, undecryptable_secrets};
 use crate::attempts::AttemptPage;
@@ -44,22 +47,22 @@ pub(crate) struct BackupScope {
 /// Plans a backup of `state`: finds the coordinators that store each item, and brings the local
 /// history up to date.
 pub(crate) async fn plan_backup(
-    member: &Arc<LocalCoordinator>,
+    coordinator: &Arc<LocalCoordinator>,
     state: &State,
     scope: &BackupScope,
 ) -> Result<BackupPlan, ReplicationError> {
-    let survey = replication::survey(member).await?;
+    let survey = replication::survey(coordinator).await?;
     let unreachable_coordinators = survey.unreachable_coordinators().map(|(id, _)| id).collect();
-    let mut coordinators: Vec<MemberId> = member.raft.peers().into_keys().collect();
+    let mut coordinator_ids: Vec<MemberId> = coordinator.raft.peers().into_keys().collect();
     // Put this coordinator first.
-    coordinators.sort_by_key(|id| *id != member.id);
+    coordinator_ids.sort_by_key(|id| *id != coordinator.id);
     let mut plan = BackupPlan {
         allows_incomplete: scope.allows_incomplete,
         unreachable_coordinators,
         ..BackupPlan::default()
     };
     if scope.includes_code {
-        plan.code = code_items(state, &survey.rows, &coordinators, scope.is_legacy);
+        plan.code = code_items(state, &survey.rows, &coordinator_ids, scope.is_legacy);
     }
     plan.format = if !scope.is_legacy {
         FORMAT_CURRENT
@@ -81,16 +84,15 @@ pub(crate) async fn plan_backup(
             plan.summary.unreadable.add(DataKind::SealingKeys, &reason, []);
         }
     }
-    for id in coordinators
-        .iter()
-        .filter(|id| **id != member.id && !plan.unreachable_coordinators.contains(id))
-    {
-        fetch_histories(member, *id).await;
+    let is_reachable = |id: &&MemberId| !plan.unreachable_coordinators.contains(id);
+    for id in coordinator_ids.iter().filter(|id| **id != coordinator.id).filter(is_reachable) {
+        fetch_histories(coordinator, *id).await;
     }
-    plan.attempt_pages = attempt_pages(member, state);
-    let backlog_warning = member.history.flush().await;
-    plan.history_database_pages = Some(crate::history::backup::database_pages(&member.history));
-    let health = member.history.health();
+    plan.attempt_pages = attempt_pages(coordinator, state);
+    let history = &coordinator.history;
+    let backlog_warning = history.flush().await;
+    plan.history_database_pages = Some(crate::history::backup::database_pages(history));
+    let health = history.health();
     // Report the history's gaps from all time.
     let since_wall_ms = 0;
     for reason in health
@@ -101,46 +103,46 @@ pub(crate) async fn plan_backup(
         plan.summary.omitted.add(DataKind::Other, &reason, []);
     }
     if scope.includes_copies {
-        add_copies(&mut plan, member, state, &survey).await?
+        add_copies(&mut plan, coordinator, state, &survey).await?
     } else {
         record_omitted_copies(&mut plan.summary, state, &survey.rows)
     }
-    for mut uncopied_group in replication::uncopied_outputs(member, &survey).await? {
-        let reason = if uncopied_group.is_confirmed {
+    for mut uncopied in replication::uncopied_outputs(coordinator, &survey).await? {
+        let reason = if uncopied.is_confirmed {
             "no coordinator has one, so only the nodes have these outputs"
         } else {
             "no coordinator has one. Unless they are empty, the outputs are lost, or only on \
                  nodes that cannot be queried"
         };
-        uncopied_group.jobs_with_outputs.retain(|job| state.jobs.contains(*job));
-        if !uncopied_group.jobs_with_outputs.is_empty() {
-            plan.summary.omitted.add(DataKind::Outputs, reason, uncopied_group.jobs_with_outputs);
+        uncopied.jobs_with_outputs.retain(|job| state.jobs.contains(*job));
+        if !uncopied.jobs_with_outputs.is_empty() {
+            plan.summary.omitted.add(DataKind::Outputs, reason, uncopied.jobs_with_outputs);
         }
     }
     Ok(plan)
 }
 
 /// Copies the attempt history and the job history of another coordinator to this one.
-async fn fetch_histories(member: &Arc<LocalCoordinator>, id: MemberId) {
+async fn fetch_histories(coordinator: &Arc<LocalCoordinator>, id: MemberId) {
     // A failure is harmless: this coordinator normally has the whole history already, and lacks
     // parts only just after its start.
-    if let Err(error) = replication::merge_attempts(member, id).await {
+    if let Err(error) = replication::merge_attempts(coordinator, id).await {
         tracing::debug!(%id, %error, "cannot fetch the attempt history for a backup");
     }
-    if let Err(error) = crate::history::pull(member.as_ref(), id).await {
+    if let Err(error) = crate::history::pull(coordinator.as_ref(), id).await {
         tracing::debug!(%id, error, "cannot fetch the job history for a backup");
     }
 }
 
-/// The code bundles to back up. `coordinators` lists every coordinator, this one first.
+/// The code bundles to back up. `coordinator_ids` lists every coordinator, this one first.
 fn code_items(
     state: &State,
     rows: &[SurveyedItem],
-    coordinators: &[MemberId],
+    coordinator_ids: &[MemberId],
     is_legacy: bool,
 ) -> Vec<PlannedItem> {
     let rows: BTreeMap<&Item, &SurveyedItem> = rows.iter().map(|row| (&row.item, row)).collect();
-    let own_id = coordinators.first().copied().unwrap_or(MemberId(0));
+    let own_id = coordinator_ids.first().copied().unwrap_or(MemberId(0));
     let mut items = Vec::new();
     for ((owner, manifest_hash), jobs_using_code) in code_bundles_by_priority(state) {
         let row = rows.get(&Item::Code(owner, manifest_hash));
@@ -155,7 +157,7 @@ fn code_items(
             // The survey is newer than the state, so it may omit the code of a job that was removed
             // since. Try the other coordinators too.
             let other_coordinators: Vec<_> =
-                coordinators.iter().filter(|id| !sources.contains(id)).collect();
+                coordinator_ids.iter().filter(|id| !sources.contains(id)).collect();
             sources.extend(other_coordinators);
         }
         let key = ItemKey::Code(owner, manifest_hash);
@@ -176,11 +178,12 @@ fn sources_of(row: &SurveyedItem, own_id: MemberId) -> Vec<MemberId> {
 
 /// The pages of the attempt history, without the records that are newer than `state` or whose job
 /// is not in `state`.
-fn attempt_pages(member: &LocalCoordinator, state: &State) -> Vec<AttemptPage> {
+fn attempt_pages(coordinator: &LocalCoordinator, state: &State) -> Vec<AttemptPage> {
     let mut pages = Vec::new();
     let mut next_id = AllocationId(0);
     loop {
-        let AttemptPage { entries: mut records, has_more } = member.attempts.page_from(next_id);
+        let AttemptPage { entries: mut records, has_more } =
+            coordinator.attempts.page_from(next_id);
         let last_id = records.last().map(|(id, _)| *id).filter(|_| has_more);
         records.retain(|(id, record)| {
             *id < state.allocations.next_id() && state.jobs.contains(record.job)
@@ -213,23 +216,23 @@ fn is_only_on_coordinators(row: &SurveyedItem, state: &State) -> bool {
         || node.is_none_or(|node| node.state != yard_common::state::NodeState::Up)
 }
 
-/// Adds the copies of outputs and logs to the plan, and records in its summary which are missing.
+/// Adds the copies of outputs and logs to the plan, and records in its summary which are unreadable
+/// or omitted.
 async fn add_copies(
     plan: &mut BackupPlan,
-    member: &LocalCoordinator,
+    coordinator: &LocalCoordinator,
     state: &State,
     survey: &Survey,
 ) -> Result<(), ReplicationError> {
-    // A pin is the record that protects an evacuated copy from eviction; it is unrelated to an
-    // image's pin.
-    let mut pins = RetentionCache::default();
+    // An evacuated copy is backed up with its retention record, which protects it from eviction.
+    let mut retention_cache = RetentionCache::default();
     for row in &survey.rows {
         let Some(key) = backup_key(&row.item) else { continue };
         let Some((id, job)) = key.job().and_then(|id| Some((id, state.jobs.get(id)?))) else {
             continue;
         };
-        let sources = sources_of(row, member.id);
-        let mut pin = None;
+        let sources = sources_of(row, coordinator.id);
+        let mut retention = None;
         if let Some(damaged_on) = row.damaged_holders.first().filter(|_| sources.is_empty()) {
             plan.summary.unreadable.add(
                 key.data_kind(),
@@ -243,8 +246,8 @@ async fn add_copies(
             && row.version == EVACUATED_COPY_VERSION
         {
             for source in sources.iter().filter(|id| row.holders.contains(id)) {
-                if pin.is_none() {
-                    pin = pins.get_or_fetch(member, *source, label).await?;
+                if retention.is_none() {
+                    retention = retention_cache.get_or_fetch(coordinator, *source, label).await?;
                 }
             }
         }
@@ -253,7 +256,7 @@ async fn add_copies(
         plan.outputs_and_logs.push(PlannedItem {
             key,
             owner,
-            pin,
+            pin: retention,
             jobs: vec![id],
             sources,
             is_required,
@@ -272,7 +275,7 @@ async fn add_copies(
     match &unreachable_ids[..] {
         [] => {}
         // One unreachable coordinator is tolerated, since every item is normally stored on two.
-        [only_id] if !plan.unreachable_coordinators.contains(&member.id) => {
+        [only_id] if !plan.unreachable_coordinators.contains(&coordinator.id) => {
             let reason =
                 format!("those that only the unreachable coordinator {only_id} has, if any");
             plan.summary.omitted.add(DataKind::Other, &reason, []);
@@ -308,7 +311,7 @@ fn record_omitted_copies(summary: &mut BackupSummary, state: &State, rows: &[Sur
 /// Reads a chunk of an item from one coordinator. A coordinator that fails repeatedly is added to
 /// `unreachable`, and is not tried again.
 pub(crate) async fn fetch_chunk(
-    member: &LocalCoordinator,
+    coordinator: &LocalCoordinator,
     key: &ItemKey,
     source: MemberId,
     offset: u64,
@@ -321,7 +324,7 @@ pub(crate) async fn fetch_chunk(
     };
     let tries_max = if unreachable.contains(&source) { 0 } else { READ_TRIES_MAX };
     for _ in 0..tries_max {
-        match replication::read_chunk(member, source, &item, offset).await {
+        match replication::read_chunk(coordinator, source, &item, offset).await {
             Ok(chunk) if !chunk.is_found => return Err(FetchError::Absent),
             Ok(Chunk { offset, data, end, .. }) => return Ok(FetchedChunk { offset, data, end }),
             Err(ReplicationError::Disk(error)) if error.kind() == io::ErrorKind::NotFound => {
@@ -329,7 +332,7 @@ pub(crate) async fn fetch_chunk(
             }
             Err(error) => {
                 tracing::warn!(from = %source, %error, "cannot read a stored item for a backup");
-                if source == member.id {
+                if source == coordinator.id {
                     return Err(FetchError::Damaged);
                 }
             }

@@ -131,8 +131,8 @@ pub(crate) fn releases_of(state: &State, node_id: NodeId) -> Vec<Release> {
             .spares_on(node_id)
             .map(|(allocation_id, spare)| to_release(allocation_id, spare.amounts, spare.gpus)),
     );
-    // Leftovers are the assignments of finished attempts that are not reaped yet. One is in doubt
-    // if its node was marked `Lost`, so that its processes may still run.
+    // Leftovers are the assignments of finished attempts that are not reaped yet. One may still run
+    // if its node was marked `Lost`, and its end is then unknown.
     releases.extend(node.leftovers.iter().map(|(assignment_id, leftover)| Release {
         moment: if leftover.may_still_run { Moment::LAST } else { Moment::SOON },
         allocation: assignment_id.allocation,
@@ -155,6 +155,7 @@ struct Timeline {
 type ThresholdKey = (usize, Moment, NodeId);
 
 impl Timeline {
+    /// The node's key in the list of nodes sorted by when they reach this threshold.
     fn threshold_key(&self, threshold_index: usize) -> ThresholdKey {
         let mut free_resources = self.index_entry.free_key;
         let mut moment = Moment::NOW;
@@ -210,11 +211,14 @@ pub(crate) struct Timelines {
 
 impl Timelines {
     /// Updates a node's timeline, or removes it if the node is not in the node index.
-    pub(crate) fn update(&mut self, state: &State, node_id: NodeId, indexed: Option<IndexedNode>) {
-        let new_timeline = indexed.map(|indexed| Timeline {
-            index_entry: indexed,
-            releases: releases_of(state, node_id),
-        });
+    pub(crate) fn update(
+        &mut self,
+        state: &State,
+        node_id: NodeId,
+        index_entry: Option<IndexedNode>,
+    ) {
+        let new_timeline = index_entry
+            .map(|index_entry| Timeline { index_entry, releases: releases_of(state, node_id) });
         let old_timeline = self.timelines_by_node.get(node_id);
         if old_timeline == new_timeline.as_ref() {
             return;

@@ -2,11 +2,12 @@
 //!
 //! An assignment runs a chain of tasks in turn; a task's **position** is its index in that chain. A
 //! task is **recalled** if it returns to the queue without starting, which shortens the chain to
-//! `effective_len`.
+//! `unrecalled_task_count`.
 //!
-//! **Invariants:** `exited_count <= started_count <= effective_len <= chain.len()`. The two counts
-//! only increase, and `effective_len` only decreases. Positions below `exited_count` were reported
-//! as exited, and those from `effective_len` on as recalled, so each is reported once.
+//! **Invariants:** `exited_count <= started_count <= unrecalled_task_count <= chain.len()`. The
+//! first two counts only increase, and the third only decreases. Positions below `exited_count`
+//! were reported as exited, and those from `unrecalled_task_count` on as recalled, so each is
+//! reported once.
 
 use super::chain::{Chain, ChainLink};
 use super::desired::{AssignmentId, DesiredAssignment, DesiredPhase};
@@ -66,7 +67,7 @@ pub struct AssignmentRecord {
     /// The observed state.
     #[n(2)]
     pub state: AssignmentState,
-    /// The furthest instruction that was given to the shim.
+    /// The latest instruction that was given to the shim.
     #[n(3)]
     pub instruction: ShimInstruction,
     /// The number of tasks that have started or may still start: the length of the chain without
@@ -82,8 +83,7 @@ pub struct AssignmentRecord {
     /// Set once the assignment must stop early.
     #[n(7)]
     pub stop: Option<ScheduledStop>,
-    /// Whether the agent has asked for the assignment's processes to be killed, since the agent's
-    /// own start.
+    /// Whether the current agent process has asked for the assignment's processes to be killed.
     #[n(8)]
     pub is_kill_requested: bool,
     /// The XID of the first GPU fault during the current task.
@@ -97,8 +97,8 @@ pub struct AssignmentRecord {
     /// When the stop signal is due, by the boot clock, while it is delayed for a checkpoint.
     #[n(11)]
     pub stop_signal_at_ms: Option<u64>,
-    /// The last reported checkpoint: its own number, and the sequence number of the report that
-    /// carried it.
+    /// The last reported checkpoint: its number among the assignment's checkpoints, and the
+    /// sequence number of the report that carried it.
     #[n(12)]
     pub last_checkpoint: Option<(u64, Sequence)>,
 }
@@ -214,10 +214,10 @@ impl AssignmentRecord {
             return None;
         }
         let id = self.id();
-        let effective_len = self.unrecalled_task_count;
+        let unrecalled_count = self.unrecalled_task_count;
         assert!(
-            started_count <= effective_len,
-            "assignment {id} started {started_count} tasks, but only {effective_len} may start"
+            started_count <= unrecalled_count,
+            "assignment {id} started {started_count} tasks, but only {unrecalled_count} may start"
         );
         assert!(
             self.instruction == ShimInstruction::Start,

@@ -74,8 +74,8 @@ pub struct CompiledJob {
     /// current one, `shape`, is not among them.
     #[n(14)]
     pub other_shapes: Vec<TaskShape>,
-    /// How long all ranks may be stalled before the attempt is stopped, in milliseconds; `None` for
-    /// no limit.
+    /// How long all ranks may be stalled (show no activity) before the attempt is stopped, in
+    /// milliseconds; `None` for no limit.
     #[n(15)]
     pub stall_timeout_ms: Option<u64>,
     /// The paths that must exist on the job's nodes, as far as they are known at submission.
@@ -213,7 +213,6 @@ impl CompiledJob {
     #[must_use]
     pub fn saves_results(&self) -> bool {
         let mut required_capabilities = self.shape.selector.required_capabilities.iter().flatten();
-        // `SAVE` means that the agent saves a job's files before it reports the job as finished.
         required_capabilities.any(|name| **name == *capability::SAVE)
     }
 
@@ -241,7 +240,8 @@ impl CompiledJob {
             .any(|name| **name == *capability::IMAGE)
     }
 
-    /// Adds a capability that the job's nodes must have. Returns whether it is new.
+    /// Adds a capability that the job's nodes must have. Returns whether the job did not require it
+    /// yet.
     pub fn require_capability(&mut self, name: &str) -> bool {
         let mut is_new = false;
         for shape in std::iter::once(&mut self.shape).chain(&mut self.other_shapes) {

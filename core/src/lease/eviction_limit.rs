@@ -1,5 +1,5 @@
-//! The eviction limit. When many nodes become unreachable together, a network failure is likelier
-//! than so many simultaneous crashes. The nodes are then *evicted*, that is, marked `Lost`, one at
+//! The eviction limit. When many nodes become unreachable together, the likelier cause is a network
+//! failure, not simultaneous crashes. The nodes are then *evicted*, that is, marked `Lost`, one at
 //! a time, so that most of their `fenced` jobs are still running when the network recovers.
 //! `strict` jobs are rescheduled as soon as their lease expires.
 
@@ -64,7 +64,7 @@ impl EvictionLimitRule {
         EvictionLimitStatus::On { next_eviction_at_ms }
     }
 
-    /// Whether so many simultaneous failures in a cluster of this size are a mass failure.
+    /// Whether `failure_count` simultaneous failures among `node_count` nodes are a mass failure.
     #[must_use]
     pub fn exceeds_threshold(&self, failure_count: u64, node_count: u64) -> bool {
         failure_count >= self.nodes_min

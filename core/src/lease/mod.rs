@@ -7,8 +7,9 @@
 //! Below, L is the lease duration, K the time to kill a node's ranks, and e the clock drift. The
 //! *holder* is the node's side of the protocol. A *promise* is a coordinator's durable commitment
 //! never again to acknowledge a renewal of one particular lease. `strict` and `fenced` are
-//! isolation classes of jobs. The *terms* of arbiters are their settings, and are unrelated to
-//! Raft's terms.
+//! isolation classes of jobs. The leader ends a lease with one of two commands, [`MarkLost`] or
+//! [`LiftPromises`]. ([`ArbiterTerms`] are a node's arbiter settings, and are unrelated to Raft's
+//! terms.)
 //!
 //! ```text
 //!   node: LeaseHolder         each coordinator: LeaseGrantor       leader: FailureDetector
@@ -62,7 +63,7 @@
 //!    *later* memberships come from coordinators that, by rule 2, have applied the command, and
 //!    these acknowledge only the next lease.
 //!
-//! *A promise without a loss* occurs if the other coordinators still received the node's renewals.
+//! *A promise without `MarkLost`* occurs if the other coordinators still got the node's renewals.
 //! The promise never expires, since a leader may still count it toward a majority. As such promises
 //! accumulate, the node could lose its lease without the leader ever seeing a majority of them. So
 //! the leader commits a new lease ([`LiftPromises`]); nothing else undoes a promise. After the
@@ -88,8 +89,8 @@
 //! was granted an hour, and no coordinator can reach it to shorten that. Both sides therefore use
 //! the membership of the node's last renewal.
 //!
-//! A coordinator outage would kill every rank after F. So a node without a lease polls other nodes,
-//! its arbiters. If most of them have no lease either, F restarts: see [`arbiter`].
+//! An outage of the coordinators would kill every rank after F. So a node without a lease polls
+//! other nodes, its arbiters. If most of them have no lease either, F restarts: see [`arbiter`].
 //!
 //! # What callers must do
 //!

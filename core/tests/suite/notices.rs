@@ -110,8 +110,8 @@ fn a_lost_node_counts_as_dead_after_its_announced_reclaim() {
             cluster.mark_lost(node);
         }
         cluster.advance_time(20_000);
-        // A restarted agent reports the notice again with the same delay. That does not postpone a
-        // reclaim.
+        // Agents report a delay of 30 s if the cloud announces no time. A restarted agent reports
+        // that delay again, which does not postpone a reclaim.
         report_notice(&mut cluster, node, Some(new_notice(kind, 30_000)));
         assert_eq!(cluster.task_states(job), "0:Stopping", "the job may still be running");
         cluster.advance_time(10_000);

@@ -16,6 +16,8 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use yard_proto::v1;
 
+/// The number of nodes in each cluster.
+const NODE_COUNT: u16 = 1;
 /// The number of jobs in the state when the coordinators restart or a new one joins.
 const JOB_COUNT: usize = 100_000;
 /// Enough jobs for the Raft log to trigger several snapshots.
@@ -65,7 +67,7 @@ async fn submit_many(cluster: &Arc<BenchCluster>, count: usize) -> Vec<Instant> 
 }
 
 async fn measure_cold_start(coordinator_count: u16) {
-    let cluster = Arc::new(BenchCluster::start_with_coordinators(1, coordinator_count));
+    let cluster = Arc::new(BenchCluster::start_with_coordinators(NODE_COUNT, coordinator_count));
     submit_many(&cluster, JOB_COUNT).await;
     let pids: Vec<u32> = cluster.coordinator_names().iter().map(|name| cluster.pid(name)).collect();
     for pid in &pids {
@@ -91,12 +93,13 @@ async fn measure_cold_start(coordinator_count: u16) {
 
 /// Submits enough jobs to trigger snapshots, and prints the stalls that they cause.
 async fn measure_snapshot_stalls() {
-    let cluster = Arc::new(BenchCluster::start_with_coordinators(1, 3));
+    let cluster = Arc::new(BenchCluster::start_with_coordinators(NODE_COUNT, 3));
     cluster.raise_job_quota().await;
     let should_poll = Arc::new(AtomicBool::new(true));
     let poller_should_poll = Arc::clone(&should_poll);
-    let dev_dir = cluster.dev_dir();
-    let poller = std::thread::spawn(move || poll_snapshot_periods(&dev_dir, &poller_should_poll));
+    let cluster_dir = cluster.dev_dir();
+    let poller =
+        std::thread::spawn(move || poll_snapshot_periods(&cluster_dir, &poller_should_poll));
     let ack_times = submit_many(&cluster, SNAPSHOT_RUN_JOB_COUNT).await;
     should_poll.store(false, Ordering::Relaxed);
     print_stalls(&ack_times, &poller.join().expect("the poller does not panic"));
@@ -109,11 +112,11 @@ fn is_alive(pid: u32) -> bool {
 }
 
 /// Polls for temporary snapshot files, and returns when each was first and last seen.
-fn poll_snapshot_periods(dev_dir: &Path, should_poll: &AtomicBool) -> Vec<(Instant, Instant)> {
+fn poll_snapshot_periods(cluster_dir: &Path, should_poll: &AtomicBool) -> Vec<(Instant, Instant)> {
     let mut periods: BTreeMap<PathBuf, (Instant, Instant)> = BTreeMap::new();
     while should_poll.load(Ordering::Relaxed) {
         let now = Instant::now();
-        for file in unfinished_snapshots(dev_dir) {
+        for file in unfinished_snapshots(cluster_dir) {
             let (_, last_seen_at) = periods.entry(file).or_insert((now, now));
             *last_seen_at = now;
         }
@@ -122,9 +125,9 @@ fn poll_snapshot_periods(dev_dir: &Path, should_poll: &AtomicBool) -> Vec<(Insta
     periods.into_values().collect()
 }
 
-fn unfinished_snapshots(dev_dir: &Path) -> Vec<PathBuf> {
+fn unfinished_snapshots(cluster_dir: &Path) -> Vec<PathBuf> {
     let list_dir = |path: PathBuf| std::fs::read_dir(path).into_iter().flatten().flatten();
-    let coordinator_dirs = list_dir(dev_dir.into()).filter(|entry| {
+    let coordinator_dirs = list_dir(cluster_dir.into()).filter(|entry| {
         let name = entry.file_name();
         name.to_string_lossy().starts_with("coordinator") && entry.path().is_dir()
     });
@@ -164,7 +167,7 @@ fn print_stalls(ack_times: &[Instant], snapshot_periods: &[(Instant, Instant)]) 
 }
 
 async fn measure_catch_up() {
-    let cluster = Arc::new(BenchCluster::start_with_coordinators(1, 3));
+    let cluster = Arc::new(BenchCluster::start_with_coordinators(NODE_COUNT, 3));
     submit_many(&cluster, JOB_COUNT).await;
     let client = cluster.client();
     let array_field = format!(r#","array":"0-{}""#, TASKS_PER_ARRAY - 1);

@@ -44,67 +44,69 @@ fn main() {
         return;
     }
     measure("nodes", "", &GANG_SIZES);
-    // `nodes_alone`: the agents do not listen, so they cannot serve the code to each other.
+    // In this run the agents do not listen, so they cannot serve the code to each other.
     measure("nodes_alone", "listen = \"none\"\n", &GANG_SIZES[..2]);
 }
 
-/// Measures each gang size on a new cluster, and prints the results.
+/// Starts a cluster, and prints four results for each gang size: the time without code
+/// (`_without_code`), with new code (no suffix) and with cached code (`_again`), and the number of
+/// transfers from the coordinator (`_sent`).
 fn measure(result_prefix: &str, agent_settings: &str, gang_sizes: &[u8]) {
     let host_count = gang_sizes.iter().max().copied().unwrap_or(1);
-    let hosts = MultiHostCluster::start_with_coordinators(1, host_count, agent_settings);
-    // Each agent's host and the coordinator is a machine of the virtual network.
+    let cluster = MultiHostCluster::start_with_coordinators(1, host_count, agent_settings);
+    // The virtual network has one machine for each agent, and one for the coordinator.
     for machine in
-        (1..=host_count).map(|number| hosts.host_machine(number)).chain([COORDINATOR_MACHINE])
+        (1..=host_count).map(|number| cluster.host_machine(number)).chain([COORDINATOR_MACHINE])
     {
-        hosts.network.limit_bandwidth(machine, LINK_MBIT_PER_SECOND);
+        cluster.network.limit_bandwidth(machine, LINK_MBIT_PER_SECOND);
     }
     // The process id makes the code differ between runs.
     let mut seed = u64::from(std::process::id()) | 1;
     for node_count in gang_sizes {
         // Warm-up.
-        time_gang_ms(&hosts, *node_count, "");
+        time_gang_ms(&cluster, *node_count, "");
         println!(
             "{result_prefix}_{node_count}_without_code {:.0} ms",
-            time_gang_ms(&hosts, *node_count, "")
+            time_gang_ms(&cluster, *node_count, "")
         );
-        seed = write_random_code(&hosts, seed);
+        seed = write_random_code(&cluster, seed);
         // Upload the code first, with a job that never starts, so that the upload is not measured.
-        hosts.yard(&["submit", "--hold", "--code", ".", "--", "true"]).run_ok();
-        let transfers_before = hosts.metric(COORDINATOR_TRANSFERS_METRIC);
+        cluster.yard(&["submit", "--hold", "--code", ".", "--", "true"]).run_ok();
+        let transfers_before = cluster.metric(COORDINATOR_TRANSFERS_METRIC);
         println!(
             "{result_prefix}_{node_count} {:.0} ms",
-            time_gang_ms(&hosts, *node_count, "code: .\n")
+            time_gang_ms(&cluster, *node_count, "code: .\n")
         );
         println!(
             "{result_prefix}_{node_count}_sent {} copies",
-            hosts.metric(COORDINATOR_TRANSFERS_METRIC) - transfers_before
+            cluster.metric(COORDINATOR_TRANSFERS_METRIC) - transfers_before
         );
         println!(
             "{result_prefix}_{node_count}_again {:.0} ms",
-            time_gang_ms(&hosts, *node_count, "code: .\n")
+            time_gang_ms(&cluster, *node_count, "code: .\n")
         );
     }
 }
 
 /// Runs a gang to completion, and returns the duration in milliseconds. `code_field` is the job
 /// file's `code` line, or empty.
-fn time_gang_ms(hosts: &MultiHostCluster, node_count: u8, code_field: &str) -> f64 {
+fn time_gang_ms(cluster: &MultiHostCluster, node_count: u8, code_field: &str) -> f64 {
     let job_text = format!(
         "nodes: {node_count}\nresources: {{cpus: 0.01, memory: 16MiB}}\n\
          command: 'true'\n{code_field}"
     );
     // The job file must be outside the code directory.
-    let job_file = hosts.home.path("job.yaml");
-    let code_dir = hosts.home.work_dir().display().to_string();
+    let job_file = cluster.home.path("job.yaml");
+    let code_dir = cluster.home.work_dir().display().to_string();
     fs::write(&job_file, job_text.replace("code: .", &format!("code: {code_dir}")))
         .expect("the disk has free space");
     let started_at = Instant::now();
-    hosts.yard(&["run", &job_file.display().to_string()]).run_ok();
+    cluster.yard(&["run", &job_file.display().to_string()]).run_ok();
     started_at.elapsed().as_secs_f64() * 1e3
 }
 
 /// Writes a pseudo-random file that no node has cached. Returns the seed for the next call.
-fn write_random_code(hosts: &MultiHostCluster, seed: u64) -> u64 {
+fn write_random_code(cluster: &MultiHostCluster, seed: u64) -> u64 {
     let mut rng_state = seed;
     let next_byte = |_| {
         // A linear congruential generator, whose high bits are the most random.
@@ -112,6 +114,6 @@ fn write_random_code(hosts: &MultiHostCluster, seed: u64) -> u64 {
         (rng_state >> 56) as u8
     };
     let bytes: Vec<u8> = (0..CODE_BYTES).map(next_byte).collect();
-    fs::write(hosts.home.work_dir().join("data"), bytes).expect("the disk has free space");
+    fs::write(cluster.home.work_dir().join("data"), bytes).expect("the disk has free space");
     rng_state
 }

@@ -38,7 +38,8 @@ fn repository_root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("a crate is in the repository")
 }
 
-/// Builds the agent's tests. Returns their executable, and the helper program that they run.
+/// Builds the agent's tests. Returns their executable, and the helper program that they run as the
+/// agent and as its shims.
 fn build_agent_tests() -> (PathBuf, PathBuf) {
     let args = ["test", "--workspace", "--lib", "--bins", "--tests", "--no-run"];
     let output = Command::new(env!("CARGO"))
@@ -94,7 +95,7 @@ fn documented_installation_survives_faults_and_uninstalls_cleanly() {
 fn cgroup_v2_limits_are_enforced() {
     let (test_program, helper_program) = build_agent_tests();
     let mut guest = Guest::new(Image::get_or_build());
-    // The program is named after the module of the agent's tests that `limits.sh` runs.
+    // `limits.sh` starts the tests by this path, and runs those of their module `machine`.
     guest.add_program(&test_program, Path::new("/story/machine"));
     // The agent's tests have the host paths of the helper and of `CARGO_TARGET_TMPDIR` compiled in,
     // so both must exist in the guest.

@@ -40,10 +40,10 @@ impl DeleteErrors {
 }
 
 /// Lists the VMs that exist, including stopped ones, which may still cost money.
-pub(super) async fn list(driver_caller: &CallExecutor, cluster: ClusterId) -> v1::ProviderVms {
-    let result = timeout(QUERY_TIMEOUT, driver_caller.driver.list(cluster)).await;
+pub(super) async fn list(executor: &CallExecutor, cluster: ClusterId) -> v1::ProviderVms {
+    let result = timeout(QUERY_TIMEOUT, executor.driver.list(cluster)).await;
     match result.unwrap_or_else(|_| Err(transient_error("the call timed out"))) {
-        Ok(listed_vms) => build_answer(listed_vms, &driver_caller.delete_errors),
+        Ok(listed_vms) => build_answer(listed_vms, &executor.delete_errors),
         Err(error) => {
             let error = format!("its list call failed: {}", sanitize_error(error).message);
             v1::ProviderVms { error, ..Default::default() }

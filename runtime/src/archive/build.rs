@@ -51,9 +51,8 @@ pub fn build_manifest(
             };
             if entries.len() >= entries_max {
                 let root = root.display();
-                let too_many_entries_error =
-                    ArchiveError::TooMuch(format!("{root}: more than {entries_max} files"));
-                return Err(too_many_entries_error);
+                let message = format!("{root}: more than {entries_max} files");
+                return Err(ArchiveError::TooMuch(message));
             }
             let relative_path = path.strip_prefix(root).unwrap_or(&path);
             entries.push(Entry { path: relative_path.as_os_str().as_bytes().to_vec(), kind });
@@ -70,8 +69,8 @@ pub fn hash_file(path: &Path) -> io::Result<ContentId> {
     copy_hashed(&mut File::open(path)?, &mut io::sink())
 }
 
-/// Writes the file contents for which `should_write` is true to `writer`, in the order of the
-/// manifest. Does not write the header or the manifest.
+/// Writes each distinct file content for which `should_write` is true to `writer`, in the order of
+/// the manifest. Does not write the stream's header or the manifest.
 ///
 /// # Errors
 /// If a file cannot be read or has changed since the manifest was built, or a write fails.

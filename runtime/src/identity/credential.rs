@@ -91,11 +91,11 @@ mod tests {
 
     fn new_credential() -> Credential {
         let authority = Authority::create(ClusterId::from_u128(1), NOW_WALL_MS).unwrap();
-        let key_request = KeyWithCsr::new().unwrap();
+        let key_with_csr = KeyWithCsr::new().unwrap();
         let issued_certificate = authority
-            .issue_credential(key_request.der(), PrincipalId(3), NOW_WALL_MS, 60_000)
+            .issue_credential(key_with_csr.der(), PrincipalId(3), NOW_WALL_MS, 60_000)
             .unwrap();
-        let identity = key_request
+        let identity = key_with_csr
             .into_identity(&issued_certificate.certificate, authority.trust().clone())
             .unwrap();
         Credential { addresses: vec!["head.example:7100".into(), "[::1]:7100".into()], identity }
@@ -108,10 +108,10 @@ mod tests {
         assert!(text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)));
         let parsed = Credential::parse(&format!("\u{feff} {}\r\n", *text)).unwrap();
         assert_eq!(parsed.addresses, original.addresses);
-        let peer = parsed.identity.certificate_info();
-        assert_eq!(peer.principal, Principal::User(PrincipalId(3)));
-        assert_eq!(peer.not_after_wall_ms, NOW_WALL_MS + 60_000);
-        assert!(!peer.is_renewable());
+        let certificate_info = parsed.identity.certificate_info();
+        assert_eq!(certificate_info.principal, Principal::User(PrincipalId(3)));
+        assert_eq!(certificate_info.not_after_wall_ms, NOW_WALL_MS + 60_000);
+        assert!(!certificate_info.is_renewable());
     }
 
     #[test]

@@ -1,5 +1,8 @@
 //! The invariants about cost: wasted machine time, budgets, and cost accounting. They use the fake
 //! cloud, not the replicated state, to tell which VMs are billed and which run jobs.
+//!
+//! The cluster raises an *alarm* when its status reports why a pool wastes machine time. Costs are
+//! in *micros*, millionths of the currency unit.
 
 use super::scenario::{FAULTS_END_AT_MS, HOURLY_PRICE_MICROS, MINUTE_MS};
 use super::world::World;
@@ -33,7 +36,7 @@ struct PoolWaste {
     wasted_ms: u64,
     /// The largest number of idle VMs at one time.
     idle_vms_peak: u64,
-    /// Whether the cluster has raised an *alarm*: its status has reported why the pool wastes time.
+    /// Whether the cluster has raised an alarm for the pool.
     has_alarmed: bool,
 }
 
@@ -54,7 +57,8 @@ impl World {
             waste.wasted_ms += idle_vm_count * elapsed_ms;
             waste.idle_vms_peak = waste.idle_vms_peak.max(idle_vm_count);
             waste.has_alarmed |= has_alarm;
-            // A period lasts until the time without a job opens the pool's circuit breaker.
+            // A *period* is the time that a pool may go without a job before its circuit breaker
+            // opens.
             let waste_per_period_max_ms = waste.idle_vms_peak
                 * (self.scenario.pools[pool_index].jobless_ms_max() + DETECTION_SLACK_MS);
             // After an alarm, the pool may waste that much again after each pause of its circuit

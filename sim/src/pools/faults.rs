@@ -44,8 +44,9 @@ impl World {
                 self.disconnect_provider(instance_index, detection_delay_ms);
             }
             20..=22 => self.crash_leader(),
-            // This arm takes a backup, and the next one restores a backup.
+            // Take a backup.
             23..=26 => self.leader.backups.push(self.state.clone()),
+            // Restore a random backup.
             27 | 28 if !self.leader.backups.is_empty() && self.leader.is_up => {
                 let backup_index = self.rng.below(self.leader.backups.len() as u64) as usize;
                 self.leader.pending_restore = Some(self.leader.backups.swap_remove(backup_index));
@@ -63,6 +64,7 @@ impl World {
                     self.now_ms + self.draw_fault_duration_ms(5 * MINUTE_MS, 40 * MINUTE_MS);
                 self.cloud.shortage_ends_at_ms.insert(offering, ends_at_ms);
             }
+            // The coordinators have no disk space for evacuated outputs.
             33 | 34 => {
                 self.disk_full_ends_at_ms =
                     self.now_ms + self.draw_fault_duration_ms(5 * MINUTE_MS, 40 * MINUTE_MS)
@@ -148,9 +150,10 @@ impl World {
             return self.schedule_after(notice_period_ms, Event::ReclaimVm(vm_index));
         }
         self.record_vm_fault(vm_index);
-        if self.draw_fault("stopped_from_outside", 150) {
+        let external_change_permille = 150;
+        if self.draw_fault("stopped_from_outside", external_change_permille) {
             self.set_vm_state(vm_index, VmState::Stopped { was_reclaimed: false });
-        } else if self.draw_fault("deleted_from_outside", 150) {
+        } else if self.draw_fault("deleted_from_outside", external_change_permille) {
             self.start_deletion(vm_index);
         } else {
             self.count_coverage("node_failure");

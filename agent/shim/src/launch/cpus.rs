@@ -15,7 +15,9 @@ pub(super) fn rank_cpu_binding(
     local_rank: u32,
     rank_count: u32,
 ) -> Option<CpuShare> {
-    let groups = match (mpi.binding_level, mpi.binds_to_cores) {
+    // A *group* is the CPUs of one socket or NUMA node. Each rank gets an equal part of the allowed
+    // CPUs, and the whole group in which that part starts.
+    let cpu_groups = match (mpi.binding_level, mpi.binds_to_cores) {
         (Some(level), _) => {
             let detected_groups = read_cpu_groups(level, Path::new(SYSFS_TOPOLOGY_DIRECTORY));
             // If the kernel reports no topology, the rank is not bound.
@@ -24,12 +26,12 @@ pub(super) fn rank_cpu_binding(
             }
             detected_groups
         }
-        // Without groups, each rank is bound to an equal part of the allowed CPUs.
+        // Without groups, each rank gets only its part.
         (None, true) => Vec::new(),
         (None, false) => return None,
     };
-    let groups = groups.iter().map(|group| group.numbers().collect()).collect();
-    Some(CpuShare { index: local_rank, share_count: rank_count, cpu_groups: groups })
+    let cpu_groups = cpu_groups.iter().map(|group| group.numbers().collect()).collect();
+    Some(CpuShare { index: local_rank, share_count: rank_count, cpu_groups })
 }
 
 /// The CPUs of each socket, or of each NUMA node.

@@ -34,7 +34,7 @@ const SYMLINKS_MAX: usize = 40;
 /// or a digit.
 const PREPARE_SCRIPT_NAME: &str = "_prepare";
 
-/// A program of the job, and the name of its script without extension.
+/// A program of the job, and the name from which its script's file name is built.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct NamedProgram<'a> {
     pub(super) program: &'a Program,
@@ -239,11 +239,11 @@ impl Sandbox {
     /// sends to the rest of its gang before the start.
     pub(crate) fn build_offer(&mut self) -> GangOffer {
         self.preflight_port = self.launch.has_preflight_check.then(ReservedPort::reserve).flatten();
-        let (mpi_kind, servable_open_mpi) = self
+        let (mpi_kind, pmix_compatible_open_mpi) = self
             .detect_mpi_for_offer()
             .map(|detected| (detected.kind, detected.pmix_compatible_open_mpi))
             .unzip();
-        self.pmix_compatible_open_mpi = servable_open_mpi.flatten();
+        self.pmix_compatible_open_mpi = pmix_compatible_open_mpi.flatten();
         GangOffer {
             preflight_ports: self.preflight_port.iter().map(|port| port.number).collect(),
             mpi_kind,
@@ -323,7 +323,8 @@ impl Sandbox {
         })
     }
 
-    /// The attempt's own checkpoint directory; `None` if all attempts share one.
+    /// The attempt's own checkpoint directory, which exists with `checkpoint.mode: published`;
+    /// `None` if all attempts share one.
     pub(crate) fn attempt_checkpoint_directory(
         &self,
         task: TaskIndex,
@@ -418,10 +419,11 @@ fn resolve_and_translate(
     translate(&resolved)
 }
 
-/// A script's file name. Its stem is the job's name, which users recognize in tracebacks.
-fn script_file_name(job_name: &str, extension: &str) -> String {
+/// A script's file name. `name` is the job's name, which users recognize in tracebacks, or
+/// `PREPARE_SCRIPT_NAME`.
+fn script_file_name(name: &str, extension: &str) -> String {
     // Do not trust the name to be a single path component.
-    let stem = if job_name.is_empty() || job_name.contains('/') { "script" } else { job_name };
+    let stem = if name.is_empty() || name.contains('/') { "script" } else { name };
     match extension {
         "" => stem.to_string(),
         extension => format!("{stem}.{extension}"),

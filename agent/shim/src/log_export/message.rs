@@ -1,5 +1,6 @@
-//! Messages between the agent and the log export process, also called the writer. Each is a length
-//! followed by CBOR. Every message except the first, the [`super::ExportTarget`], gets one reply.
+//! Messages between the agent and the log export process, also called the writer. A *frame* is one
+//! message on the stream: its length, followed by its CBOR. Every message except the first, the
+//! [`super::ExportTarget`], gets one reply.
 
 use minicbor::{Decode, Encode};
 use std::io::{self, Read, Write};
@@ -33,7 +34,7 @@ pub enum WriterRequest {
         #[cbor(with = "minicbor::bytes")]
         data: Vec<u8>,
     },
-    /// Flushes and closes the finished file at this path, so that it survives a power loss.
+    /// Closes the finished file at this path, after flushing its data and metadata.
     #[n(2)]
     Close(#[n(0)] String),
 }

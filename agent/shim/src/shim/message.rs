@@ -137,7 +137,7 @@ pub struct TaskExit {
     /// The exit code or signal, or another cause of the exit.
     #[n(0)]
     pub status: ExitCause,
-    /// Whether a stop had been requested.
+    /// Whether the task exited after the stop signal or the kill.
     #[n(1)]
     pub was_stopped: bool,
     /// The local rank that caused the exit, if any.
@@ -157,7 +157,7 @@ impl From<TaskExit> for ObservedExit {
     }
 }
 
-/// A request on the exec socket, which the agent sends on behalf of a user.
+/// A request on the shim's socket for exec sessions. The agent sends it on behalf of a user.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum ExecRequest {
     /// Runs a program. Its stdin, stdout and stderr precede the request, as file descriptors.
@@ -198,10 +198,11 @@ pub struct ExecProgram {
 /// A reply to an [`ExecRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum ExecReply {
-    /// The program runs.
+    /// The program has started.
     #[n(0)]
     Started,
-    /// The program exited with this code, or with 128 plus the signal that killed it.
+    /// The program exited with this code. If a signal killed it, the code is 128 plus the signal's
+    /// number.
     #[n(1)]
     Exited(#[n(0)] i32),
     /// The request was rejected for this reason.

@@ -26,8 +26,8 @@ use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_core::launch::MpiKind;
 
-/// The delay before the watcher starts. It does not start if all ranks have connected to the MPI
-/// server by then.
+/// The delay before the watcher starts. It does not start if all ranks have connected to the shim's
+/// MPI server ([`RankServer`]) by then.
 const START_DELAY_MS: u64 = 500;
 /// The initial and the maximum interval between two checks.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(25);
@@ -63,7 +63,7 @@ impl MpiWatch {
         self.pid == Some(pid)
     }
 
-    /// Kills the watcher, once the ranks have exited.
+    /// Kills the watcher. Called after the ranks have exited.
     pub(super) fn kill(&self) {
         if let Some(pid) = self.pid {
             process::send_signal(pid, libc::SIGKILL);

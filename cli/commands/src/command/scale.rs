@@ -45,8 +45,8 @@ pub(super) async fn scale(session: &Session, args: &ScaleArgs) -> Result<(), Fai
         running: running_jobs_action,
         ..old_settings.clone()
     };
-    let initial_count = 0;
-    set_provisioning(session, name, &settings, initial_count).await?;
+    let machines_to_order_now = 0;
+    set_provisioning(session, name, &settings, machines_to_order_now).await?;
     // A pool that already had a fixed size has no range to return to.
     let (min, max) = if old_settings.min < old_settings.max {
         (old_settings.min, old_settings.max.to_string())
@@ -117,8 +117,8 @@ pub(super) async fn list_machines(
 }
 
 /// Prints how many machines a lower maximum removes, and what happens to their jobs.
-/// `machines_before` must be listed before the change, since a stopped job leaves its machine
-/// quickly.
+/// `machines_before` is the result of [`removal_candidates`]. It must be listed before the change,
+/// since a stopped job leaves its machine quickly.
 pub(super) async fn report_removals(
     session: &Session,
     pool: &str,
@@ -197,7 +197,7 @@ pub(super) fn describe_effect_on_jobs(
     format!("{} {effect}", vm::describe_jobs(job_ids))
 }
 
-/// Waits until the pool has exactly the requested machines, and all of them accept jobs.
+/// Waits until the pool has exactly the requested number of machines, and all of them accept jobs.
 async fn wait_for_size(
     session: &Session,
     args: &ScaleArgs,
@@ -271,7 +271,8 @@ fn blocking_problem(name: &str, pool: &v1::ManagedPool, count: u32) -> Option<(S
         return None;
     }
     let is_invalid = |error: &v1::ProviderError| error.kind() == v1::ProviderErrorKind::Invalid;
-    // A shape is rejected if its resources are unknown, or if it is invalid in every zone.
+    // A shape is rejected if the provider failed to describe it and no operator has declared its
+    // resources, or if it is invalid in every zone.
     let shape_rejections = settings.shapes.iter().zip(&pool.shapes).map(|(shape, status)| {
         let backoffs = pool.backoffs.iter().filter(|backoff| backoff.shape == shape.name);
         let errors = backoffs.filter_map(|backoff| backoff.error.as_ref());

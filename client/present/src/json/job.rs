@@ -2,8 +2,8 @@
 //!
 //! The released keys cannot change, and some use older terms:
 //!
-//! - `shares` are assignments, and a `group` is a role of the job.
-//! - `granted` means scheduled, `silent` means stalled, and `cut_off` means partitioned.
+//! - `shares` are assignments, and a `group` is the name of a role of the job.
+//! - `granted` means scheduled, `silent` means stalled, and `cut_off_ms` is about a partition.
 //! - `held` refers to `yard hold`, but `nodes_held` and `spares_held` are allocated to the job.
 //! - A `TaskRun` is a range of consecutive tasks, not an execution.
 

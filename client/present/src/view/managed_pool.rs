@@ -2,7 +2,7 @@
 //!
 //! A pool orders no machines while its circuit breaker is open. The breaker is open either for a
 //! limited time (`paused_for_ms`), or until the pool is reconfigured (`waste.stopped`). A `Finding`
-//! here is a problem with its fix, as `yard doctor` reports it.
+//! here is a pair of a problem and its fix, as `yard doctor` reports them.
 
 use super::doctor::{Finding, finding};
 use super::vm::{self, sanitize_to_one_line};
@@ -42,15 +42,19 @@ pub fn count_machines(
     pool: &v1::ManagedPool,
     is_counted: impl Fn(v1::MachineState) -> bool,
 ) -> u32 {
-    pool.machines.iter().filter(|group| is_counted(group.state())).map(|group| group.count).sum()
+    pool.machines
+        .iter()
+        .filter(|state_count| is_counted(state_count.state()))
+        .map(|state_count| state_count.count)
+        .sum()
 }
 
 /// The machines by state: `1 booting, 2 busy`, or `none`.
 pub fn describe_machines(pool: &v1::ManagedPool) -> String {
-    let describe_group = |group: &v1::MachineCount| {
-        format!("{} {}", group.count, text::machine_state(group.state).to_lowercase())
+    let describe_count = |state_count: &v1::MachineCount| {
+        format!("{} {}", state_count.count, text::machine_state(state_count.state).to_lowercase())
     };
-    let states: Vec<String> = pool.machines.iter().map(describe_group).collect();
+    let states: Vec<String> = pool.machines.iter().map(describe_count).collect();
     if states.is_empty() { "none".into() } else { states.join(", ") }
 }
 
@@ -331,7 +335,8 @@ pub use self::{
     problems_with_fixes as obstacles, shape_lines as shapes,
 };
 
-// Released programs use this function. Unlike `pause_problem`, it ignores the budget.
+// Released programs use this function. Unlike `pause_problem`, it reports only a circuit breaker
+// that is open for a limited time.
 #[doc(hidden)]
 pub fn circuit_breaker(pool_name: &str, pool: &v1::ManagedPool) -> Option<(String, String)> {
     pool.paused_for_ms?;

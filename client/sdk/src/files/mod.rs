@@ -1,4 +1,4 @@
-//! Names, finds and downloads the files of jobs and volumes.
+//! Locates and downloads the files of jobs and volumes.
 
 pub mod download;
 mod location;

@@ -1,5 +1,5 @@
 //! Warns when the command of a multi-node job does not use its launcher. Each node would then train
-//! alone, or wait forever for the others.
+//! alone, or wait forever for the others. Also warns about `INT` as the checkpoint signal.
 //!
 //! Only problems that are visible in the text of the command and of its shell scripts are reported.
 //! An unknown program may start the launcher itself, and gets no warning; for that case, the nodes
@@ -24,7 +24,7 @@ struct Launcher {
     invocation: &'static str,
     /// Other names of its program, and its Python modules.
     aliases: &'static [&'static str],
-    /// Whether Trainyard passes the job's nodes to the launcher through a wrapper script on `PATH`,
+    /// Whether the agent passes the job's nodes to the launcher through a wrapper script on `PATH`,
     /// rather than through environment variables.
     is_wrapped: bool,
     /// Flags, as `--name` or `--name=value`, that confine the launcher to one node.
@@ -68,7 +68,7 @@ const REMOTE_START_MARKERS: [&str; 8] =
     ["mpirun", "mpiexec", "orterun", "horovodrun", "ssh", "pdsh", "YARD_RSH", "YARD_HOST"];
 
 /// Warns about a multi-node command that does not use its launcher, and about `INT` as the
-/// checkpoint signal.
+/// checkpoint signal. `root` is the job file's YAML tree, and `walk` collects the warnings.
 pub(super) fn lint_launcher_and_signal(
     job: &JobFields,
     root: &Node,
@@ -211,8 +211,8 @@ impl Launcher {
     }
 }
 
-/// The flags before the training script. Each is returned twice: as `--name`, and as
-/// `--name=value`.
+/// The flags before the training script, with `_` for each `-` within a name. Each is returned
+/// twice: as `--name`, and as `--name=value`.
 fn launcher_flags(words: &[String]) -> Vec<String> {
     let words: Vec<&String> = words.iter().take_while(|word| !word.ends_with(".py")).collect();
     let mut flags = Vec::new();
@@ -273,7 +273,8 @@ fn simple_commands(text: &str) -> Vec<Vec<String>> {
     commands.map(|tokens| tokens.iter().map(|token| token.text.clone()).collect()).collect()
 }
 
-/// Whether a word may precede the program: a wrapper such as `exec`, or a variable assignment.
+/// Whether a word may precede the program: a command that runs another one, such as `exec`, or a
+/// variable assignment.
 fn is_command_prefix(word: &str) -> bool {
     WRAPPER_COMMANDS.contains(&word) || is_assignment(word)
 }

@@ -158,10 +158,11 @@ impl Volume {
 
     fn parse(text: &str) -> (Option<Volume>, Problems) {
         let mut problems = Problems::default();
-        let node = parse_yaml(text, &Origin::File, &mut problems);
+        let yaml_root = parse_yaml(text, &Origin::File, &mut problems);
         let features = Features::all();
         let mut walk = Walk::new(&features, problems);
-        let volume = node.and_then(|node| <Volume as SpecValue>::read(&node, &mut walk));
+        let volume =
+            yaml_root.and_then(|yaml_root| <Volume as SpecValue>::read(&yaml_root, &mut walk));
         (volume, walk.problems)
     }
 

@@ -30,6 +30,7 @@ pub(super) struct StateMachine {
     pub(super) snapshots: SnapshotStore,
     /// The latest durable snapshot.
     pub(super) current_snapshot: Arc<Mutex<Option<Snapshot>>>,
+    /// The version of this program, and the feature levels and commands that it understands.
     pub(super) build: BuildInfo,
     pub(super) fatal_error: FatalErrorSlot,
 }
@@ -72,10 +73,10 @@ pub(super) fn apply_commands(
     let mut replies = Vec::with_capacity(commands.len());
     let mut outcomes = Vec::new();
     for (envelope, command) in commands {
-        let applied = apply(&envelope, &command);
-        replies.push(applied.reply.clone());
+        let result = apply(&envelope, &command);
+        replies.push(result.reply.clone());
         if should_record_outcomes {
-            outcomes.push((envelope, command, applied));
+            outcomes.push((envelope, command, result));
         }
     }
     (replies, outcomes)
@@ -86,14 +87,14 @@ pub(super) fn apply_commands(
 fn set_voters_command(
     state: &State,
     position: Position,
-    members: &MembershipConfig,
+    membership: &MembershipConfig,
 ) -> (Envelope, Command) {
     let stamp = Stamp { cluster_ms: state.now_ms(), wall_ms: state.clock.wall_ms };
     let leader = position.leader;
     let envelope = Envelope { actor: Actor::Leader, leader, stamp, request_id: None };
-    let voters = members.voters.clone();
-    let next_voters = members.new_voters.clone();
-    (envelope, Command::Cluster(ClusterCommand::SetVoters { voters, new_voters: next_voters }))
+    let voters = membership.voters.clone();
+    let new_voters = membership.new_voters.clone();
+    (envelope, Command::Cluster(ClusterCommand::SetVoters { voters, new_voters }))
 }
 
 /// Fails if the state's feature level is above this program's, since the state and later entries
@@ -148,8 +149,8 @@ pub(super) fn commands_to_apply(
         };
         FatalError::UnknownEntry { index: entry.position.index, advice, source }
     })?;
-    if let Payload::Membership(members) = &entry.payload {
-        commands.push(set_voters_command(state, entry.position, members));
+    if let Payload::Membership(membership) = &entry.payload {
+        commands.push(set_voters_command(state, entry.position, membership));
     }
     Ok(commands)
 }
@@ -180,13 +181,13 @@ impl StateMachine {
         let decode_result = decode_commands(&self.build, entry);
         let commands = commands_to_apply(&self.build, &locked_state.state, entry, decode_result)?;
         let results = apply_commands(commands, should_record_outcomes, |envelope, command| {
-            let (applied, violated_rule) =
+            let (result, violated_rule) =
                 locked_state.state.apply_or_refuse(index, envelope, command);
             if let Some(rule) = violated_rule {
-                tracing::error!(%index, rule, reply = ?applied.reply, "a log entry breaks a rule");
+                tracing::error!(%index, rule, reply = ?result.reply, "a log entry breaks a rule");
                 locked_state.last_invariant_violation = Some((index, rule));
             }
-            applied
+            result
         });
         // A later rollback must not replay this entry, because a plain `apply` would not reject the
         // offending commands.
@@ -204,8 +205,8 @@ impl StateMachine {
         let has_subscribers = self.shared_state.has_subscribers();
         let mut locked_state = self.shared_state.lock();
         let commands = commands_to_apply(&self.build, &locked_state.state, &entry, decode_result)?;
-        if let Payload::Membership(members) = &entry.payload {
-            locked_state.membership = members.clone();
+        if let Payload::Membership(membership) = &entry.payload {
+            locked_state.membership = membership.clone();
             locked_state.membership_position = Some(position);
         }
         let state = &mut locked_state.state;
@@ -214,7 +215,8 @@ impl StateMachine {
                 state.apply(index, envelope, command)
             })
         });
-        // A violated invariant panics.
+        // A command that violates an invariant panics. Catch that, and apply the entry again
+        // without the offending commands.
         let (replies, outcomes) = match catch_unwind(apply) {
             Ok(results) => results,
             Err(_) => {
@@ -292,9 +294,9 @@ impl RaftStateMachine<Config> for StateMachine {
         &mut self,
     ) -> Result<(Option<LogIdOf<Config>>, StoredMembershipOf<Config>), io::Error> {
         let locked_state = self.shared_state.lock();
-        let members =
+        let membership =
             stored_membership_to_raft(&locked_state.membership, locked_state.membership_position);
-        Ok((locked_state.last_applied.map(position_to_raft), members))
+        Ok((locked_state.last_applied.map(position_to_raft), membership))
     }
 
     async fn apply<Strm>(&mut self, mut entries: Strm) -> Result<(), io::Error>
@@ -363,7 +365,8 @@ impl RaftSnapshotBuilder<Config> for SnapshotBuilder {
 
     async fn build_snapshot(&mut self) -> Result<SnapshotOf<Config, Snapshot>, io::Error> {
         let meta = self.meta.clone();
-        // Move the state into the closure, so that it is freed before the wait for the permit.
+        // Move the state into the closure, so that it is freed before the wait for the compaction
+        // to be allowed.
         let state = std::mem::take(&mut self.state);
         let snapshots = self.snapshots.clone();
         let write_snapshot = move || {

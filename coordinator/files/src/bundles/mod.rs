@@ -1,8 +1,12 @@
 //! Job code and copies of outputs on a coordinator's disk, outside of the Raft log.
 //!
 //! Each upload is stored as one file, a *bundle*, so that even thousands of files cost only one
-//! flush. A bundle holds a file list, and those *contents* (file data, identified by hash) that the
-//! coordinator did not have yet. A file list together with the contents that it names is a *tree*.
+//! flush. A bundle holds a file list (the upload's manifest), and those *contents* (file data,
+//! identified by hash) that the coordinator did not have yet. A file list together with the
+//! contents that it names is a *tree*.
+//!
+//! An output copy is *evacuated* if it comes from a node that is about to be deleted, and
+//! *ordinary* otherwise.
 //!
 //! **Invariants.**
 //! - A bundle gets its final name only after all of it is on the disk and each hash is verified.
@@ -108,8 +112,8 @@ pub const CODE_STORE_SETTINGS: StoreSettings = StoreSettings {
     evacuated_bytes_max: 0,
 };
 /// The settings of the store for output copies. Copies share no contents, so evicting one affects
-/// no other. The oldest copy is evicted to make space for a new one, unless its node no longer
-/// serves the output.
+/// no other. To make space for a new copy, the oldest ones are evicted, but only those whose
+/// original can still be read from its node.
 pub const OUTPUT_STORE_SETTINGS: StoreSettings = StoreSettings {
     file_prefix: "output",
     is_code: false,

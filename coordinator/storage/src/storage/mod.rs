@@ -2,10 +2,11 @@
 //!
 //! The directory contains:
 //! - `lock`: locked by the process that uses the directory;
-//! - `meta`: the owner's identity. It is created last, so a directory without it is uninitialized;
+//! - `meta`: the cluster, incarnation and coordinator that the directory belongs to. It is created
+//!   last, so a directory without it is uninitialized;
 //! - `log-<number>`: the log's segments, with votes and entries in the order in which they became
 //!   durable;
-//! - `snapshot-<index>-<term>-<member>`: the complete state, which allows purging the log up to it;
+//! - `snapshot-<index>-<term>-<member>`: the whole state, which replaces the log up to `<index>`;
 //! - `promises`: the node leases that this coordinator has promised not to renew;
 //! - `reserve`: a file of zeros, which becomes a log segment when the disk is full.
 //!

@@ -1,7 +1,12 @@
-//! Gang placement: the best fit in the best pool, whole or not at all.
+//! Chooses the nodes on which a gang can start now: the best fit in the best pool, whole or not at
+//! all.
 //!
-//! An *option* is a pool, zone and GPU model that a gang could use. A node *kind* is a set of nodes
-//! with the same pool, zone and GPUs.
+//! - An *option* is a pool, zone and GPU model that a gang could use.
+//! - A node *kind* is a set of nodes with the same pool, zone and GPUs.
+//! - A topology *level* is a label such as `rack`, and a *domain* is the nodes with one value of
+//!   it.
+//! - A gang's *hardest* group is the one that needs the most GPUs, and then the most CPUs.
+//! - A request's *preferred* nodes are tried first, such as the surviving nodes of a repair.
 
 use super::domains::DomainNodes;
 use super::packing::{self, NodeFit};
@@ -37,7 +42,8 @@ struct DraftGang {
     /// The remaining resources of nodes that groups of the gang share.
     remaining_by_node: BTreeMap<NodeId, FreeResources>,
     quota_usage: QuotaUsage,
-    /// The GPU parts that the gang would **strand**: leave free, but without CPUs or memory.
+    /// The GPU parts (ten-thousandths of a GPU) that the gang would **strand**: leave free, but
+    /// without CPUs or memory. Computed only for a single-node task, and otherwise 0.
     stranded_gpu_parts: u64,
 }
 

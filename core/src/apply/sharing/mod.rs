@@ -1,5 +1,6 @@
 //! Applies the commands that divide a cluster among workspaces: scheduler settings, entitlements (a
-//! workspace's fair-share weight and guaranteed quota), and the stop of attempts with idle GPUs.
+//! workspace's fair-share weight and guaranteed quota), reservations, and the stop of attempts with
+//! idle GPUs.
 //!
 //! Also keeps the fair-share accounts, and switches a job among its alternative task shapes
 //! (`any_of` in a job file).
@@ -22,8 +23,8 @@ use crate::{feature, mutant};
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, JobId, WorkspaceId};
 
-/// The reason that is stored when a job is put on hold for its idle GPUs. Coordinators hash it, so
-/// it cannot be reworded.
+/// The reason that is stored when a job is held (as by `yard hold`) for its idle GPUs. Coordinators
+/// hash it, so it cannot be reworded.
 const IDLE_HOLD_REASON: &str = "its GPUs were idle for longer than its queue allows";
 
 /// Validates a queue's scheduling settings.
@@ -101,8 +102,8 @@ impl State {
         Ok(())
     }
 
-    /// Stops an attempt whose GPUs are marked idle. Also puts its job on hold, since the next
-    /// attempt would be just as idle.
+    /// Stops an attempt whose GPUs are marked idle. Also holds its job, since the next attempt
+    /// would be just as idle.
     fn stop_idle_attempt(
         &mut self,
         context: &mut Context,
@@ -118,8 +119,8 @@ impl State {
         Ok(())
     }
 
-    /// Adds newly allocated resources to the quota totals and the fair-share accounts of a job's
-    /// queue, workspace and owner.
+    /// Adds newly allocated resources to the quota totals of a job's queue, workspace and owner,
+    /// and to the fair-share accounts of its workspace and owner.
     pub(super) fn charge_resources(
         &mut self,
         quota_subjects: &QuotaSubjects,

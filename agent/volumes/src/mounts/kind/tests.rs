@@ -84,24 +84,14 @@ fn build_invocations(request: &MountRequest) -> Vec<Invocation> {
     let temp_path = volume_dir.path().display().to_string();
     let normalize = |arg: String| arg.replace(&temp_path, "/home");
     let invocations = invocations.map(|invocation| {
-        let Invocation {
-            program,
-            server_check_args: check_args,
-            args,
-            variables,
-            has_azure_key_and_endpoint,
-        } = invocation.unwrap();
-        let check_args = check_args.map(|args| args.into_iter().map(normalize).collect());
+        let Invocation { program, server_check_args, args, variables, has_azure_key_and_endpoint } =
+            invocation.unwrap();
+        let server_check_args =
+            server_check_args.map(|args| args.into_iter().map(normalize).collect());
         let variables =
             variables.into_iter().map(|(name, value)| (name, normalize(value))).collect();
         let args = args.into_iter().map(normalize).collect();
-        Invocation {
-            program,
-            server_check_args: check_args,
-            args,
-            variables,
-            has_azure_key_and_endpoint,
-        }
+        Invocation { program, server_check_args, args, variables, has_azure_key_and_endpoint }
     });
     invocations.collect()
 }
@@ -143,13 +133,13 @@ fn find_client(kind: &str, program: &str) -> &'static MountClient {
 
 #[test]
 fn every_kind_with_a_client_has_a_valid_example() {
-    // A kind is node-wide if a mount client mounts it once for all jobs of a node.
-    let node_wide_kinds: Vec<&str> = VOLUME_KINDS
+    // The kinds with a client are those that are mounted once for all jobs of a node.
+    let kinds_with_client: Vec<&str> = VOLUME_KINDS
         .iter()
         .filter(|kind| kind.is_mounted_once_per_node())
         .map(|kind| kind.name)
         .collect();
-    assert_eq!(node_wide_kinds, VALID_VOLUMES.iter().map(|(kind, ..)| *kind).collect::<Vec<_>>());
+    assert_eq!(kinds_with_client, VALID_VOLUMES.iter().map(|(kind, ..)| *kind).collect::<Vec<_>>());
     for (kind, source, options) in VALID_VOLUMES {
         let yaml = volume_yaml(kind, source, &to_owned_options(options));
         volume::Volume::read(&yaml).unwrap_or_else(|problems| panic!("{yaml}: {problems}"));
@@ -201,8 +191,8 @@ proptest! {
                 let is_shell_safe = |c: char| c.is_ascii_alphanumeric() || "./-_:=,@".contains(c);
                 prop_assert!(injected.args.iter().all(|arg| arg.chars().all(is_shell_safe)));
             }
-            let check_args = injected.server_check_args.iter().flatten();
-            for text in injected.args.iter().chain(check_args).chain(variable_values) {
+            let server_check_args = injected.server_check_args.iter().flatten();
+            for text in injected.args.iter().chain(server_check_args).chain(variable_values) {
                 prop_assert!(!text.contains(char::is_control), "{text:?}");
                 prop_assert!(!text.split(['/', ':']).any(|part| part == ".."), "{text:?}");
                 for part in CANARY_SECRET.split(':') {
@@ -373,20 +363,22 @@ fn an_old_rclone_is_refused_for_an_azure_key_with_a_custom_endpoint() {
 #[test]
 fn only_clients_that_read_their_key_again_are_reloaded() {
     const SAS_TOKEN: &str = "sv=1&sig=AAAA";
-    let reloadable_clients = |old_key: &str, new_key: &str| {
+    let reloadable_clients = |old_secret: &str, new_secret: &str| {
         let mut clients = Vec::new();
         for (kind, source, options) in VALID_VOLUMES {
             for client in find_kind(kind).unwrap().clients {
                 let request = mount_request(kind, source, &to_owned_options(options));
-                let request = MountRequest { credentials: Some(old_key.into()), ..request };
+                let request = MountRequest { credentials: Some(old_secret.into()), ..request };
                 let prepared_client = PreparedClient {
                     client,
                     invocation: Invocation::default(),
                     known_defect: None,
                 };
                 let unused_pid = 0;
-                let reload_method =
-                    find_reload_method(&prepared_client.to_record(&request, unused_pid), new_key);
+                let reload_method = find_reload_method(
+                    &prepared_client.to_record(&request, unused_pid),
+                    new_secret,
+                );
                 clients.extend(reload_method.map(|_| format!("{kind}/{}", client.program)));
             }
         }

@@ -1,5 +1,6 @@
-//! Binds inputs such as `train:model` at submission: resolves the name of the producing job to its
-//! id, adds a dependency on that job, and rejects inputs that could never be provided.
+//! Binds inputs such as `train:model`, the output `model` of the job `train`, at submission:
+//! resolves the name of that job, the *producer*, to its id, adds a dependency on it, and rejects
+//! inputs that could never be provided.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -51,7 +52,7 @@ impl Api {
         let (view, submitted_job_id) =
             self.owner_view_and_job_id(self.view(caller, None).await?, submission)?;
         let workspace = view.workspace(spec.workspace.as_str())?;
-        let encoded_file_list = match code {
+        let encoded_manifest = match code {
             Some(code) => {
                 self.code_bundles
                     .touch_and_read_file_list((view.user, code.manifest_sha256))
@@ -59,7 +60,7 @@ impl Api {
             }
             None => None,
         };
-        let uploaded_file_list = match encoded_file_list {
+        let code_manifest = match encoded_manifest {
             Some(encoded) => self.parse_manifest(encoded).await?,
             None => Default::default(),
         };
@@ -69,7 +70,7 @@ impl Api {
         {
             let (first_component, _) = split_output_and_path(input.path.as_str());
             // An uploaded file with a colon in its name is not a reference to a job.
-            let is_uploaded = uploaded_file_list
+            let is_uploaded = code_manifest
                 .entries()
                 .iter()
                 .any(|entry| entry.path == first_component.as_bytes());
@@ -103,7 +104,7 @@ impl Api {
                 let request_id = convert::request_id_from_bytes(request_id).ok();
                 let first_try =
                     request_id.and_then(|id| view.state.dedup.get(Actor::User(view.user), id));
-                let id = match first_try.map(|response| &response.outcome) {
+                let id = match first_try.map(|entry| &entry.outcome) {
                     Some(RequestOutcome::Job(id) | RequestOutcome::NoJob(_, Reply::Job(id))) => {
                         Some(*id)
                     }
@@ -233,8 +234,9 @@ impl InputBinder<'_> {
         }
     }
 
-    /// Checks that the submitted job's owner may read the output `name`, and that the producer
-    /// `job` will store that output.
+    /// Checks that the submitted job's owner may read the output `name` of the producer `job`, that
+    /// the producer has `task` (or, without one, not too many tasks), and that the cluster stores
+    /// that output.
     fn check_output(
         &self,
         id: JobId,
@@ -249,6 +251,7 @@ impl InputBinder<'_> {
             );
             return Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message));
         }
+        // `task_position` uses its last argument only if no task is given.
         let unused_default_index = 0;
         if let Some(task) = task.filter(|_| task_position(job, task, unused_default_index).is_err())
         {

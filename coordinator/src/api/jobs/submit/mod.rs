@@ -185,7 +185,8 @@ impl Api {
         Ok(response)
     }
 
-    /// Binds the inputs that refer to other jobs, and updates the spec in `parsed`.
+    /// Resolves each input that is another job's output to that job's id, adds a dependency on that
+    /// job, and updates the spec in `parsed`.
     async fn bind_job_inputs(
         &self,
         caller: &ApiCaller,
@@ -398,8 +399,8 @@ impl Api {
         parsed: &ParsedJob,
     ) -> Result<(), Refusal> {
         match &parsed.code {
-            // At this feature level, older coordinators may be unable to store code. `State::apply`
-            // rejects the job anyway.
+            // Below this feature level, some coordinators may be unable to store code.
+            // `State::apply` rejects the job anyway.
             Some(_) if state.feature_level < feature::JOB_DATA => Ok(()),
             Some(code) => self.ensure_code_replicated(owner, code).await,
             None if parsed.spec.code.is_none() => Ok(()),
@@ -489,9 +490,9 @@ impl Api {
         })
     }
 
-    /// Submits a job to a copy of the state, and adds the scheduler's explanation to `response`.
-    /// Fails if `State::apply` would reject the job, and adds a warning if the job could never
-    /// start.
+    /// Submits a job to a copy of the state, and adds the scheduler's explanation to `response`, in
+    /// its field `plan`. Fails if `State::apply` would reject the job, and adds a warning if the
+    /// job could never start.
     async fn simulate_submission(
         &self,
         view: View,
@@ -569,7 +570,7 @@ fn resolve_workspace_queue_and_pool(
 ) -> Result<(WorkspaceId, QueueId, Option<PoolId>), Refusal> {
     let state = &view.state;
     let spec = &parsed.spec;
-    let mut problems = UnknownNameCollector::default();
+    let mut unknown_names = UnknownNameCollector::default();
     let workspace_name = spec.workspace.as_str();
     let queue_name = spec.queue.as_str();
     // If the job names no workspace and the user can only view `default`, report that workspace as
@@ -578,31 +579,31 @@ fn resolve_workspace_queue_and_pool(
     let is_usable = |id: &WorkspaceId| view.has_role(role, *id);
     let names = state.workspaces.names().filter(|(_, id)| is_usable(id)).map(|(name, _)| name);
     let id = state.workspaces.find(workspace_name).filter(is_usable);
-    let workspace = problems.record_if_unknown("workspace", workspace_name, id, names);
+    let workspace = unknown_names.record_if_unknown("workspace", workspace_name, id, names);
     if workspace.is_none() {
-        problems.replace_last_fix(default_workspace::unknown_workspace_fix(view));
+        unknown_names.replace_last_fix(default_workspace::unknown_workspace_fix(view));
     }
     let names = state.queues.names().map(|(name, _)| name);
     let queue: Option<QueueId> =
-        problems.record_if_unknown("queue", queue_name, state.queues.find(queue_name), names);
+        unknown_names.record_if_unknown("queue", queue_name, state.queues.find(queue_name), names);
     // `Some(None)`: the job names no pool. `None`: it names one that does not exist.
     let pool: Option<Option<PoolId>> = match &spec.pool {
         None => Some(None),
         Some(pool_name) => {
             let names = state.pools.names().map(|(name, _)| name);
             let id = state.pools.find(pool_name.as_str());
-            problems.record_if_unknown("pool", pool_name.as_str(), id, names).map(Some)
+            unknown_names.record_if_unknown("pool", pool_name.as_str(), id, names).map(Some)
         }
     };
     let (Some(workspace), Some(queue), Some(pool)) = (workspace, queue, pool) else {
-        problems.into_result()?;
+        unknown_names.into_result()?;
         return Err(Refusal::invalid("spec", "the workspace, queue or pool does not exist"));
     };
     Ok((workspace, queue, pool))
 }
 
 /// Refuses a `strict` job in a cluster with one coordinator, since any restart of that coordinator
-/// would kill the job.
+/// would kill the job. A job that sets its own lease duration is accepted.
 fn check_strict_with_one_coordinator(isolation: IsolationPolicy) -> Result<(), Refusal> {
     if isolation.class != IsolationClass::Strict || isolation.lease_ms.is_some() {
         return Ok(());
