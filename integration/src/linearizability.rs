@@ -7,8 +7,9 @@
 //! effect) is visited once. Callers should first split a history by object, which is sound (Herlihy
 //! and Wing 1990) and makes the search far cheaper.
 //!
-//! A call that never ended may take effect at any later moment, or never. The search has limits on
-//! time and memory; exceeding them is a separate error, never a pass.
+//! A call is *open* from its start to its end. A call that never ended may take effect at any later
+//! moment, or never. The search has limits on time and memory; exceeding them is a separate error,
+//! never a pass.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;

@@ -65,7 +65,7 @@ pub(crate) struct DesiredSetup {
     /// The revision and hash of the setup.
     #[n(1)]
     pub(crate) id: SetupId,
-    /// The script; `None` if the pool has no setup.
+    /// The script with its variables and timeout; `None` if the pool has no setup.
     #[n(2)]
     pub(crate) setup: Option<PoolSetupScript>,
     /// Name of the pool.
@@ -189,7 +189,7 @@ pub(crate) struct SetupRunner {
     pub(crate) context: SetupContext,
     pub(crate) node_files: NodeFiles,
     pub(crate) state: SetupState,
-    /// Receives the desired setup.
+    /// Receives the desired setup, and whether it is confirmed.
     pub(crate) target_rx: watch::Receiver<SetupTarget>,
     /// The sequence number of the last requested health check. Each new check retries a failed
     /// setup.
@@ -296,8 +296,8 @@ impl SetupRunner {
         self.save().await
     }
 
-    /// Stores the latest target. If the target needs no run, or setups are not allowed, also
-    /// publishes the status. Returns whether the desired setup has changed.
+    /// Stores the latest desired setup. If it is confirmed, but needs no run or setups are not
+    /// allowed, also publishes the status. Returns whether the desired setup has changed.
     async fn apply_target(&mut self) -> Result<bool, FatalError> {
         let target = self.target_rx.borrow_and_update().clone();
         let has_setup_changed = target.desired.id != self.state.desired.id;
@@ -480,7 +480,7 @@ impl SetupRunner {
     }
 }
 
-/// Waits until the agent stops, or the desired revision is no longer `id`.
+/// Waits until the agent stops, or the id of the desired setup is no longer `id`.
 async fn wait_for_interruption(
     mut target_rx: watch::Receiver<SetupTarget>,
     id: SetupId,

@@ -35,9 +35,9 @@ struct OutboundStream {
 }
 
 impl OutboundStream {
-    async fn send(&self, content: Outbound) -> Result<(), StreamError> {
+    async fn send(&self, payload: Outbound) -> Result<(), StreamError> {
         self.outbound_tx
-            .send(AgentMessage { payload: Some(content) })
+            .send(AgentMessage { payload: Some(payload) })
             .await
             .map_err(|_| StreamError::Closed)
     }
@@ -84,8 +84,8 @@ impl SimulatedStreamHandler<'_> {
                 }
                 message = inbound.message() => {
                     let message = message.map_err(to_stream_error)?;
-                    let content = message.and_then(|message| message.payload);
-                    self.on_message(content.ok_or(StreamError::Closed)?, &outbound).await?;
+                    let payload = message.and_then(|message| message.payload);
+                    self.on_message(payload.ok_or(StreamError::Closed)?, &outbound).await?;
                     last_received_at = Instant::now();
                     welcomed_at.get_or_insert(last_received_at);
                 }
@@ -135,10 +135,10 @@ impl SimulatedStreamHandler<'_> {
 
     async fn on_message(
         &mut self,
-        content: Inbound,
+        inbound: Inbound,
         outbound: &OutboundStream,
     ) -> Result<(), StreamError> {
-        match content {
+        match inbound {
             Inbound::Welcome(welcome) => {
                 self.cluster.record_lease_duration(welcome.lease_ms);
                 self.machine.unsent_reports.clear();

@@ -15,6 +15,7 @@ use yard_core::agent::{Chain, ChainLink, DesiredPhase};
 
 /// The allocation of a test's first job.
 const ALLOCATION: u64 = 1;
+/// `PrepareStep::Setup` is the job's `prepare` command, and unrelated to a pool's setup script.
 const PREPARE_COMMAND_FAILED: ExitCause = ExitCause::PrepareFailed(PrepareStep::Setup);
 /// The cause with which the coordinator stops a gang that is not ready in time.
 const GANG_NOT_READY: ExitCause = ExitCause::PrepareFailed(PrepareStep::Barrier);
@@ -48,10 +49,10 @@ async fn prepare_runs_once_before_all_tasks_of_a_chain() {
     let yaml = "command: echo $SEED; cat \"$YARD_JOB_TEMP/made\"\nargs: []\n\
                 prepare: 'echo made for ${YARD_RANK-nobody} in $PWD by $SEED | tee -a \
                           \"$YARD_JOB_TEMP/made\"'\nenv: {SEED: \"7\"}\narray: 0-2";
-    let job_assignment = assignment_from_yaml(yaml);
+    let assignment_details = assignment_from_yaml(yaml);
     node.send_desired_set(
         vec![desired_entry(ALLOCATION, chain, DesiredPhase::Run)],
-        vec![(assignment_id(ALLOCATION), job_assignment)],
+        vec![(assignment_id(ALLOCATION), assignment_details)],
     )
     .await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(ALLOCATION))).await;
@@ -79,10 +80,10 @@ async fn a_gang_is_ready_once_prepare_has_succeeded() {
         "command: echo ran\nprepare: 'echo $$; while [ ! -e {} ]; do sleep 0.1; done'",
         gate_file.display()
     );
-    let job_assignment = assignment_from_yaml(&yaml);
+    let assignment_details = assignment_from_yaml(&yaml);
     node.send_desired_set(
         vec![desired_entry(ALLOCATION, single_task_chain(), DesiredPhase::Prepare)],
-        vec![(assignment_id(ALLOCATION), job_assignment)],
+        vec![(assignment_id(ALLOCATION), assignment_details)],
     )
     .await;
     eventually("prepare has printed its pid", || read_prepare_stdout(&node).ends_with('\n'));
@@ -207,9 +208,9 @@ async fn the_job_user_creates_the_log_export_directory_when_the_agent_runs_as_ro
         let mode = std::fs::Permissions::from_mode(mode);
         std::fs::set_permissions(export_dir.path(), mode).unwrap();
         let yaml = format!("command: echo ran\nlogs: {{dir: {}}}", export_dir.path().display());
-        let mut job_assignment = assignment_from_yaml(&yaml);
-        job_assignment.login = Some("nobody".into());
-        node.start_assignment(allocation, job_assignment).await;
+        let mut assignment_details = assignment_from_yaml(&yaml);
+        assignment_details.login = Some("nobody".into());
+        node.start_assignment(allocation, assignment_details).await;
         node.wait_until(|reports| reports.is_reaped(assignment_id(allocation))).await;
         assert_eq!(node.report_log.exit_causes(assignment_id(allocation)), [expected_cause]);
     }
@@ -247,14 +248,14 @@ fn prepare_steps_are_cleaned_up_after_an_agent_restart_as_root() {
     let data_dir = DataDirectory::new();
     let mut agent = AgentProcess::start(data_dir.path());
     agent.grant_lease(ONE_HOUR_MS);
-    let job_assignment =
+    let assignment_details =
         assignment_from_yaml("command: 'true'\nprepare: touch $YARD_JOB_TEMP/begun; sleep 1000");
     agent.send_desired_set(
         &desired_set(
             Generation(1),
             vec![desired_entry(ALLOCATION, single_task_chain(), DesiredPhase::Run)],
         ),
-        &[(assignment_id(ALLOCATION), job_assignment)],
+        &[(assignment_id(ALLOCATION), assignment_details)],
     );
     let job_dir = data_dir.path().join(format!("jobs/{JOB_ID}"));
     // `1-0` identifies the assignment (allocation 1, node group 0). It names its scratch directory

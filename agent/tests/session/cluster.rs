@@ -195,9 +195,9 @@ impl FakeCluster {
         }
     }
 
-    /// Makes a data call (a request for logs, files or an exec session) through a coordinator.
-    /// Returns the agent's messages. The first is the ticket, with which the agent identifies the
-    /// call that it answers.
+    /// Makes a data call (a request for logs, files or an exec session) through a coordinator, and
+    /// returns the agent's messages. The first one echoes the call's ticket, a token that
+    /// identifies the call.
     pub(crate) async fn request_data(
         &mut self,
         coordinator_id: u64,

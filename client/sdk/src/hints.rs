@@ -47,8 +47,8 @@ struct FailedJob<'a> {
 
 /// Adds a hint to the response's failure report, if the job has failed and a hint applies.
 ///
-/// A job that is waiting or running gets a note instead, which is returned: it says which version
-/// of its files the job will run, or how to edit them.
+/// Returns a note if the job is waiting or running: which version of its files it will run, or how
+/// to edit them.
 pub async fn add_failure_hint(
     cluster: &Cluster,
     response: &mut v1::ExplainResponse,
@@ -332,7 +332,8 @@ mod tests {
     #[test]
     fn a_missing_program_gets_the_same_fix_with_older_and_newer_coordinators() {
         let spec = JobSpec::from_yaml("command: a\ncode: .").unwrap();
-        for (program, part) in [("python", "python3"), ("LR=3", "--env LR=3"), ("./a.sh", "--dry")]
+        for (program, expected_text) in
+            [("python", "python3"), ("LR=3", "--env LR=3"), ("./a.sh", "--dry")]
         {
             let newer = v1::FailureReport { missing_program: program.into(), ..Default::default() };
             let facts = vec![format!("the program {program}: not found")];
@@ -340,7 +341,7 @@ mod tests {
             for report in [newer, older] {
                 let missing_program = missing_program(&report);
                 let job = FailedJob { missing_program, ..FailedJob::new(&spec, None, "") };
-                assert!(job.find_hint().unwrap().fix.contains(part), "{report:?}");
+                assert!(job.find_hint().unwrap().fix.contains(expected_text), "{report:?}");
             }
         }
     }

@@ -3,7 +3,10 @@
 //! have no way to find each other.
 //!
 //! A combination that can never work is rejected, except in a stored job, which may predate this
-//! rule. Other combinations get a warning.
+//! rule. Other conflicts get a warning.
+//!
+//! A `Node` is a node of the job file's syntax tree, and a `Walk` tracks the position in that tree
+//! and collects the problems.
 
 use super::feature::Feature;
 use super::gang::ranks_per_node;
@@ -90,11 +93,11 @@ pub(super) fn check_nested_launchers(job: &JobFields, map: &MapView<'_>, walk: &
     if job.launch == Launch::Custom {
         return;
     }
-    if let (Some(command), Some(command_node)) = (&job.command, map.get("command")) {
+    if let (Some(command), Some(command_source)) = (&job.command, map.get("command")) {
         let copies_per_node = ranks_per_node(job.ranks_per_node, &job.resources, job.launch);
         let copies = CommandCopies { command, copies_per_node, node_count: job.nodes.max() };
         walk.within("command", |walk| {
-            let launcher_program = check_launcher_program(job, copies, command_node, walk);
+            let launcher_program = check_launcher_program(job, copies, command_source, walk);
             let is_plain_multi_node = copies.node_count != 1 && job.launch == Launch::Plain;
             if launcher_program.is_none()
                 && is_plain_multi_node
@@ -103,20 +106,20 @@ pub(super) fn check_nested_launchers(job: &JobFields, map: &MapView<'_>, walk: &
                 let node_count = copies.node_count;
                 let message =
                     format!("each of {node_count} nodes runs an independent copy of this command");
-                walk.warn(&command_node.at, message, INDEPENDENT_COPIES_FIX);
+                walk.warn(&command_source.at, message, INDEPENDENT_COPIES_FIX);
             }
         });
     }
     for (index, role) in job.roles.iter().enumerate() {
-        let role_node = map.get("roles").and_then(|roles| roles.item(index));
-        let Some(command_node) = role_node.and_then(|role| role.get("command")) else {
+        let role_source = map.get("roles").and_then(|roles| roles.item(index));
+        let Some(command_source) = role_source.and_then(|role| role.get("command")) else {
             continue;
         };
         let copies_per_node = ranks_per_node(role.ranks_per_node, &role.resources, job.launch);
         let copies =
             CommandCopies { command: &role.command, copies_per_node, node_count: role.nodes.max() };
         let field = format!("roles[{index}].command");
-        walk.within(&field, |walk| check_launcher_program(job, copies, command_node, walk));
+        walk.within(&field, |walk| check_launcher_program(job, copies, command_source, walk));
     }
 }
 
@@ -125,7 +128,7 @@ pub(super) fn check_nested_launchers(job: &JobFields, map: &MapView<'_>, walk: &
 fn check_launcher_program(
     job: &JobFields,
     CommandCopies { command, copies_per_node, node_count }: CommandCopies<'_>,
-    command_node: &Node,
+    command_source: &Node,
     walk: &mut Walk<'_>,
 ) -> Option<&'static LauncherProgram> {
     let program = find_launcher_program(command)?;
@@ -155,9 +158,9 @@ fn check_launcher_program(
     // The ranks of `plain` are independent, so several copies of the program may be intended, and
     // only cause a warning.
     if copies_per_node > 1 && launch != Launch::Plain && !walk.is_stored_job {
-        walk.reject(command_node, Issue::new(ErrorCode::Conflict, message, fix));
+        walk.reject(command_source, Issue::new(ErrorCode::Conflict, message, fix));
     } else {
-        walk.warn(&command_node.at, message, fix);
+        walk.warn(&command_source.at, message, fix);
     }
     Some(program)
 }

@@ -18,7 +18,7 @@ const LINE_CHARS_MAX: usize = 100;
 const ONE_LINE_LIST_CHARS_MAX: usize = 70;
 
 /// Prints every field of `spec`, each with a comment that says where its value came from. `source`
-/// is the tree from which `spec` was read.
+/// is the syntax tree from which `spec` was read.
 pub(crate) fn resolved_yaml(spec: &JobSpec, source: &Node) -> String {
     let mut out = String::new();
     if let Json::Map(fields) = spec.fields.write_record(JsonDetail::AllFields) {

@@ -12,25 +12,25 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use yard_proto::internal::MemberAddressChange;
 
-/// The interval between probes of the coordinators that have moved.
+/// The interval between probes of the coordinators whose address has changed.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long to wait for new addresses to be committed before probing them again.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Until `stop` is cancelled: probes the coordinators that have moved, reports the changes to all
-/// others, and commits them when this coordinator is the leader.
-pub(crate) async fn run(member: Arc<LocalCoordinator>, stop: CancellationToken) {
-    let mut changes_rx = member.peers.address_changes().subscribe();
-    let mut previous_address = member.own_address();
+/// Until `stop` is cancelled: probes the changed addresses, reports the changes to all other
+/// coordinators, and commits them when this coordinator is the leader.
+pub(crate) async fn run(coordinator: Arc<LocalCoordinator>, stop: CancellationToken) {
+    let mut changes_rx = coordinator.peers.address_changes().subscribe();
+    let mut previous_address = coordinator.own_address();
     let probe_loop = async {
         while changes_rx.wait_for(|changes| !changes.is_empty()).await.is_ok() {
-            probe_and_commit(&member).await;
-            let current_address = member.own_address();
+            probe_and_commit(&coordinator).await;
+            let current_address = coordinator.own_address();
             if current_address != previous_address {
                 // The certificate must list the new address, for third-party clients that verify
                 // host names.
-                let renewal_outcome = certificate_renewal::renew(&member);
+                let renewal_outcome = certificate_renewal::renew(&coordinator);
                 tracing::info!(
                     from = previous_address,
                     to = current_address,
@@ -48,16 +48,16 @@ pub(crate) async fn run(member: Arc<LocalCoordinator>, stop: CancellationToken) 
     }
 }
 
-/// Runs one round: probes the coordinators, and commits the verified changes if this coordinator is
-/// the leader.
-async fn probe_and_commit(member: &LocalCoordinator) {
-    let changes = member.peers.address_changes();
-    let peers = member.raft.peers();
+/// Runs one round: probes the coordinators, which also tells them of the changes, and commits the
+/// verified changes if this coordinator is the leader.
+async fn probe_and_commit(coordinator: &LocalCoordinator) {
+    let changes = coordinator.peers.address_changes();
+    let peers = coordinator.raft.peers();
     let pending_changes = changes.prune_and_list_pending(&peers);
     if pending_changes.is_empty() {
         return changes.remove_local_changes_file();
     }
-    let moves: Vec<MemberAddressChange> = pending_changes
+    let change_messages: Vec<MemberAddressChange> = pending_changes
         .iter()
         .map(|(id, TrackedChange { change, .. })| MemberAddressChange {
             member_id: id.0,
@@ -68,12 +68,13 @@ async fn probe_and_commit(member: &LocalCoordinator) {
     // Each probe also carries the changes, so all other coordinators are probed. This coordinator
     // probes itself only to verify its own new address, since no other coordinator may be running
     // to do so.
-    let should_skip =
-        |id| id == member.id && pending_changes.get(&id).is_none_or(|tracked| tracked.is_verified);
+    let should_skip = |id| {
+        id == coordinator.id && pending_changes.get(&id).is_none_or(|tracked| tracked.is_verified)
+    };
     let targets = peers.iter().filter(|(id, _)| !should_skip(**id));
     join_all(targets.map(async |(id, peer)| {
         let address = pending_changes.get(id).map_or(&peer.address, |tracked| &tracked.change.to);
-        match member.peers.probe_address(*id, address, moves.clone()).await {
+        match coordinator.peers.probe_address(*id, address, change_messages.clone()).await {
             Ok(()) => changes.mark_verified(*id, address),
             Err(error) => {
                 tracing::debug!(member = %id, address, %error, "address probe failed")
@@ -81,7 +82,7 @@ async fn probe_and_commit(member: &LocalCoordinator) {
         }
     }))
     .await;
-    if !member.is_leader() {
+    if !coordinator.is_leader() {
         return;
     }
     let verified_changes = changes
@@ -94,7 +95,7 @@ async fn probe_and_commit(member: &LocalCoordinator) {
         return;
     }
     tracing::info!(addresses = ?verified_peers, "recording new coordinator addresses");
-    match timeout(COMMIT_TIMEOUT, member.raft.update_addresses(verified_peers)).await {
+    match timeout(COMMIT_TIMEOUT, coordinator.raft.update_addresses(verified_peers)).await {
         Ok(Ok(())) => {}
         // This coordinator or the next leader retries in a later round.
         Ok(Err(error)) => tracing::debug!(%error, "cannot commit the new addresses yet; retrying"),

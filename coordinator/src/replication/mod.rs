@@ -93,7 +93,8 @@ pub(crate) enum ReplicationError {
     /// The coordinators that may have a required item cannot be queried.
     #[error("a majority of the voting coordinators is unreachable")]
     NoQuorum,
-    /// An earlier step, or the repair on another coordinator, failed with this message.
+    /// A failure that is known only by its message, such as that of a repair on another
+    /// coordinator.
     #[error("{0}")]
     Message(String),
 }

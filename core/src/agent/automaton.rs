@@ -1,8 +1,9 @@
 //! The state machine of an agent: one input in, a list of actions out.
 //!
-//! An input only updates the agent's state. [`AgentAutomaton::advance`] then makes whichever transition is
-//! due for each assignment in its current state, so the order of the inputs does not matter. Times
-//! are on the **boot clock**, which counts from the node's boot and includes suspensions.
+//! An input only updates the agent's state. [`AgentAutomaton::advance`] then makes whichever
+//! transition is due for each assignment in its current state, so the order of the inputs does not
+//! matter. Times are on the **boot clock**, which counts from the node's boot and includes
+//! suspensions.
 
 use super::desired::{AssignmentId, DesiredPhase};
 use super::interface::{Action, Input, LeaseDeadlines, ShimEvent};
@@ -259,8 +260,8 @@ impl AgentAutomaton {
     fn on_shim_event(&mut self, id: AssignmentId, event: &ShimEvent, effects: &mut Effects) {
         let now_ms = self.now_ms;
         let Some(record) = self.persistent.records.get_mut(&id) else {
-            // The agent has no record of this shim: `Agent::restore` found it at startup, and
-            // requested its kill.
+            // The agent has no record of this shim: `AgentAutomaton::recover` found it at startup,
+            // and requested its kill.
             if *event == ShimEvent::Reaped {
                 effects.actions.push(Action::Release(id));
             }
@@ -339,8 +340,8 @@ impl AgentAutomaton {
         }
     }
 
-    /// Reports that ranks have stalled or resumed. The report is dropped if many reports are
-    /// unacknowledged, since the condition is detected again.
+    /// Reports that the ranks of the task at `position` in the chain have stalled or resumed. The
+    /// report is dropped if many reports are unacknowledged, since the condition is detected again.
     fn on_stall_report(
         &mut self,
         id: AssignmentId,
@@ -384,8 +385,8 @@ impl AgentAutomaton {
 
     /// Handles a new control stream, whose leader has received reports up to `last_received`.
     fn on_connected(&mut self, last_received: Sequence, effects: &mut Effects) {
-        let is_marked_unconfirmed = self.persistent.last_sequence_before_start.is_some();
-        if is_marked_unconfirmed || last_received > self.last_acknowledged_sequence() {
+        let is_unconfirmed_on_disk = self.persistent.last_sequence_before_start.is_some();
+        if is_unconfirmed_on_disk || last_received > self.last_acknowledged_sequence() {
             let checkpoints_to_resend = self.checkpoints_to_resend(last_received);
             effects.apply_change(&mut self.persistent, StateChange::Acknowledged(last_received));
             checkpoints_to_resend

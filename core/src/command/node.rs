@@ -24,7 +24,7 @@ pub enum NodeCommand {
         /// SHA-256 of the secret that was presented.
         #[n(1)]
         secret_sha256: [u8; 32],
-        /// Unique name.
+        /// The node's name, which must be unique.
         #[n(2)]
         name: String,
         /// The node's inventory.
@@ -78,8 +78,8 @@ pub enum NodeCommand {
         /// The node. The actor is its agent or an operator.
         #[n(0)]
         node: NodeId,
-        /// The duration in milliseconds, at most `MAINTENANCE_MS_MAX`. A duration of 0 from the
-        /// agent ends the window. From an operator, it has the effect of
+        /// The duration in milliseconds, at most `MAINTENANCE_MS_MAX`. If the agent sends 0, the
+        /// window ends. If an operator sends 0, the effect is that of
         /// [`NodeCommand::AgentReconnected`].
         #[n(1)]
         duration_ms: u64,

@@ -193,6 +193,7 @@ async fn measure_failovers(kill_count: usize) {
     }
     print_outages("leader_killed", &mut results.kill_outages);
     print_outages("leader_stopped", &mut results.stop_outages);
+    // Despite its name, this measurement covers only the leadership transfers.
     print_outages("leader_handed_over", &mut results.transfer_outages);
     println!("submits_asked {} count", results.submits_sent);
     println!("submits_acknowledged {} count", results.submits_acked);

@@ -97,11 +97,11 @@ impl InitialCluster {
 }
 
 fn issue_identity(authority: &Authority, principal: Principal, host_names: &[String]) -> Identity {
-    let request = KeyWithCsr::new().unwrap();
+    let key_with_csr = KeyWithCsr::new().unwrap();
     let issued_certificate = authority
-        .issue(request.der(), principal, host_names, START_WALL_MS, CERTIFICATE_LIFETIME_MS)
+        .issue(key_with_csr.der(), principal, host_names, START_WALL_MS, CERTIFICATE_LIFETIME_MS)
         .unwrap();
-    request.into_identity(&issued_certificate.certificate, authority.trust().clone()).unwrap()
+    key_with_csr.into_identity(&issued_certificate.certificate, authority.trust().clone()).unwrap()
 }
 
 /// A transport that reaches no peer, for the time in which the first coordinator is alone.

@@ -1,4 +1,4 @@
-//! Converts the rejection of a command to a gRPC error, a [`ErrorStatus`].
+//! Converts the rejection of a command to a gRPC error, an [`ErrorStatus`].
 
 use crate::ToProto;
 use tonic::Code;
@@ -31,7 +31,7 @@ impl ToProto for Rejection {
     type Proto = ErrorStatus;
 
     fn to_proto(&self) -> ErrorStatus {
-        let refusal = ErrorStatus::new(grpc_code(self), self.code(), self.to_string());
+        let status = ErrorStatus::new(grpc_code(self), self.code(), self.to_string());
         match self {
             Rejection::NotFound(object)
             | Rejection::AlreadyExists(object)
@@ -40,23 +40,23 @@ impl ToProto for Rejection {
             | Rejection::QueueClosed(object)
             | Rejection::Revoked(object)
             | Rejection::WrongState(object, _)
-            | Rejection::InUse(object, _) => refusal.with_metadata("object", object),
+            | Rejection::InUse(object, _) => status.with_metadata("object", object),
             Rejection::LimitReached { detail, limit } => {
                 // `what` names the limit, by the frozen key of its message.
-                refusal.with_metadata("what", detail.key()).with_metadata("limit", limit)
+                status.with_metadata("what", detail.key()).with_metadata("limit", limit)
             }
-            Rejection::InvalidArgument { field, .. } => refusal.with_metadata("field", field),
+            Rejection::InvalidArgument { field, .. } => status.with_metadata("field", field),
             Rejection::FeatureLevelTooLow { required, current } => {
-                refusal.with_metadata("needed", required).with_metadata("have", current)
+                status.with_metadata("needed", required).with_metadata("have", current)
             }
             Rejection::StaleLeader => {
                 let delay_ms = 0;
-                refusal.retry_after(delay_ms)
+                status.retry_after(delay_ms)
             }
             Rejection::NotAllowed(_)
             | Rejection::DoesNotFit(_)
             | Rejection::BadToken
-            | Rejection::BreaksInvariant => refusal,
+            | Rejection::BreaksInvariant => status,
         }
     }
 }

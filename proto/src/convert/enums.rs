@@ -58,14 +58,11 @@ same_variants! {
         Account, Workdir, Code, Mount, Image, Secret, Setup, GpuCheck, Limits, Barrier, Disk,
         NodeCheck, LogDir, Login, ImageRefused, ImageCredentials, CodeLost, SecretKey,
     }
-    // `GpuForeign`: a process outside any job uses the GPU. `GpuDirty`: GPU memory is in use
-    // without an owning process. `Litter`: leftover files.
     ConditionKind = v1::ConditionKind {
         GpuGone, GpuUnresponsive, GpuFault, GpuMemory, GpuResetDue, GpuForeign, GpuDirty, GpuSlow,
         Driver, DiskPressure, CheckFailed, ClockOff, Setup, NotMounted, Missing, Litter,
         Volume,
     }
-    // Where a health condition blocks ("bars") new work.
     BlockScope = v1::Bars { Nothing, Gpu, Node }
     LostReason = v1::LostReason { Shim, Reboot, Record, Unknown, LeaseExpired }
     Fault = v1::Fault { None, User, Infra, Reclaim, Request }

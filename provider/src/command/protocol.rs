@@ -171,7 +171,7 @@ impl DescribeResult {
     pub(super) fn into_resources(self, shape: &str) -> Result<MachineResources, ProviderError> {
         let mib_max = NODE_CAPACITY_BYTES_MAX / MIB;
         let gpu_model_len_min = u64::from(self.gpus > 0);
-        for (key, value, range) in [
+        for (label, value, range) in [
             ("`cpus`", self.cpus, 1..=NODE_CPU_MILLI_MAX / 1_000),
             ("`memory_mib`", self.memory_mib, 1..=mib_max),
             ("`disk_mib`", self.disk_mib, 0..=mib_max),
@@ -186,7 +186,7 @@ impl DescribeResult {
             if !range.contains(&value) {
                 let (min, max) = range.into_inner();
                 return Err(invalid_request_error(format!(
-                    "invalid description of {shape}: {key} is {value}, and must be {min} to {max}"
+                    "invalid description of {shape}: {label} is {value}, and must be {min} to {max}"
                 )));
             }
         }

@@ -169,9 +169,9 @@ impl<R: RemoteDirectory> TreeWriter<'_, R> {
             let is_equal = match (first_version, other_version) {
                 (DownloadItem::Directory, DownloadItem::Directory) => true,
                 (
-                    DownloadItem::Link { resolved_path: first_target, .. },
-                    DownloadItem::Link { resolved_path: other_target, .. },
-                ) => first_target == other_target,
+                    DownloadItem::Link { resolved_path: first_resolved, .. },
+                    DownloadItem::Link { resolved_path: other_resolved, .. },
+                ) => first_resolved == other_resolved,
                 (DownloadItem::File(first_file), DownloadItem::File(other_file)) => {
                     let local_path = self.local_tree.local_path(path);
                     first_file.len == other_file.len

@@ -1,6 +1,6 @@
-//! A maintenance window does not count as missed heartbeats. Once a leader has seen a node's window
-//! end, it must wait a whole lease duration before it marks the node `Lost`. Part of guarantee P7
-//! (see the parent module).
+//! A maintenance window does not count as missed heartbeats. Once a node's agent has returned
+//! during a window that the leader has seen, that leader must wait a whole lease duration before it
+//! marks the node `Lost`. Part of guarantee P7 (see the parent module).
 
 use super::{Invariant, Observation};
 use crate::clock::{Micros, US_PER_MS};
@@ -16,7 +16,7 @@ const LEASE_US: Micros = 2_997 * US_PER_MS;
 /// only twice a second, and a slow disk delays changes to that state.
 const VISIBLE_WINDOW_US_MIN: Micros = 2_500 * US_PER_MS;
 
-/// Tracks the maintenance windows, and their ends.
+/// Tracks the maintenance windows, and the agents' returns from them.
 #[derive(Debug, Default)]
 pub struct MaintenanceNotPenalized {
     /// Each node's maintenance window: its end in cluster time, and its start by the simulator's

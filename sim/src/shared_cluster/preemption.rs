@@ -20,7 +20,8 @@ impl PreemptionChecker {
     pub(super) fn check(&mut self, round: &Round<'_>) -> Result<(), Violation> {
         let state = round.state;
         let plan = &round.result.plan;
-        // A preempting job may not get the freed resources: in the meantime, a reservation can take
+        // Pending preemptions are tracked only without reservations and quotas. With them, a
+        // preempting job might not get the freed resources: in the meantime, a reservation can take
         // the nodes, or a gang that is being repaired can use up the job's quota.
         let is_start_certain =
             state.sharing.reservations.is_empty() && state.quota_table.quotas().next().is_none();
@@ -104,9 +105,9 @@ fn check_victims(round: &Round<'_>, preemption: &Preemption) -> Result<(), Viola
     Ok(())
 }
 
-/// Checks the round's first hold: a job within its guarantee preempts if it can, and no victim is
-/// unnecessary. Later holds also depend on the round's earlier decisions, so only the first can be
-/// checked exactly.
+/// Checks the round's first hold. If its job fits within its workspace's guarantee, the job must
+/// preempt when that lets it start; and a preemption must have no unnecessary victim. Later holds
+/// also depend on the round's earlier decisions, so only the first can be checked exactly.
 fn check_first_hold(round: &Round<'_>) -> Result<(), Violation> {
     let first_hold =
         round.result.withheld.holds.first().filter(|hold| hold.earlier_placement_count == 0);

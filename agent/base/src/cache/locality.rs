@@ -5,8 +5,8 @@
 //! locality/<16 hex digits>   one key; contains the entry's path relative to the cache
 //! ```
 //!
-//! A shim records a locality key once its job has created or found the entry. Before each report,
-//! the agent deletes the keys whose entry no longer exists.
+//! A shim records a locality key once its job has created or found the entry. The agent reports
+//! only the keys of the largest existing entries, and deletes all other keys.
 
 use crate::paths::Paths;
 use std::collections::BTreeMap;

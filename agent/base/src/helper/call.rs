@@ -98,8 +98,8 @@ pub fn dial(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     }
 }
 
-/// Sends a report to the shim. If the shim accepts a checkpoint, also records it on the job's
-/// storage.
+/// Sends a report to the shim. If the shim accepts a checkpoint, also records it in the job's
+/// checkpoint directory.
 ///
 /// # Errors
 /// If the report is invalid or rejected, or the shim is unreachable.

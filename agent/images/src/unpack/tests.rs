@@ -1,6 +1,6 @@
 //! Tests of unpacking, with both ordinary and malicious archives. In a layer's archive, the file
-//! `.wh.NAME` (a whiteout) deletes `NAME` of the lower layers, and `.wh..wh..opq` makes its
-//! directory opaque, which hides all their contents of that directory.
+//! `.wh.NAME` (a whiteout) deletes `NAME` of the lower layers. The file `.wh..wh..opq` makes its
+//! directory opaque, which hides everything that the lower layers have in that directory.
 
 use super::*;
 use crate::Blame;

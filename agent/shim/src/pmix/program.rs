@@ -1,7 +1,8 @@
 //! The PMIx server process of one node: `yard pmix-server LIBRARY`. Its stdin is a socket to the
 //! shim.
 //!
-//! In PMIx, a *fence* is a barrier at which ranks exchange data.
+//! In PMIx, a *fence* is a barrier at which ranks exchange data. A *lookup* is a request for the
+//! data that a rank on another node has published: the server both sends and answers lookups.
 
 use super::{FromServer, ToServer};
 use crate::limits::PMI_BYTES_MAX;

@@ -97,9 +97,9 @@ impl PendingUploads {
         uploads
     }
 
-    /// Removes uploaded files from the list, and returns whether it is now empty. Files that the
-    /// job has deleted or rewritten meanwhile are removed too, since a file that changes every
-    /// second would never be uploaded.
+    /// Returns whether all files are uploaded, and drops those that it finds uploaded from the
+    /// list. A file that the job has deleted or rewritten meanwhile counts as uploaded, since a
+    /// file that changes every second would otherwise be awaited forever.
     pub fn poll_all_uploaded(&mut self) -> bool {
         while let Some(DirtyFile { state_path, modified_at }) = self.files.last() {
             let is_unchanged = |current_modified_at: Value| {

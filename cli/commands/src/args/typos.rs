@@ -388,9 +388,9 @@ mod tests {
     use super::*;
     use crate::args::Cli;
 
-    /// Returns the hint for a command line. Returns `"valid"` instead if there is no error, and
-    /// `"clap error"` if there is no better suggestion than clap's. Only `job.yaml` and `train.py`
-    /// exist as files.
+    /// Returns the suggested fix for a command line. Returns `"valid"` instead if there is no
+    /// error, and `"clap error"` if there is no better suggestion than clap's. Only `job.yaml` and
+    /// `train.py` exist as files.
     fn hint_for(line: &str) -> String {
         let arguments: Vec<String> = line.split(' ').map(String::from).collect();
         if let Err(failure) = check_dashes(&arguments) {
@@ -410,8 +410,8 @@ mod tests {
     #[test]
     fn a_typo_gets_the_corrected_command_line() {
         let failed_logs_mistake = COMMON_MISTAKES.iter().find(|(parent, ..)| *parent == "logs");
-        let (_, _, failed_logs_hint) = *failed_logs_mistake.unwrap();
-        for (command_line, expected_hint) in [
+        let (_, _, failed_logs_fix) = *failed_logs_mistake.unwrap();
+        for (command_line, expected_fix) in [
             ("yard run python3 train.py", "yard run -- python3 train.py"),
             ("yard run --gpus 1 python3 a.py --lr 3", "yard run --gpus 1 -- python3 a.py --lr 3"),
             ("yard run python3 -c print(1)", "yard run -- python3 -c 'print(1)'"),
@@ -441,7 +441,7 @@ mod tests {
             ("yard run --output m -- x", "write --outputs m, or put the program's flags after --"),
             ("yard node resume n1", "yard node undrain NODE"),
             ("yard cluster backup", "yard cluster snapshot save FILE"),
-            ("yard logs 8 --failed", failed_logs_hint),
+            ("yard logs 8 --failed", failed_logs_fix),
             ("yard pool resume", "clap error"),
             ("yard run --frobnicate A x", "clap error"),
             // Clap itself suggests similar flags.
@@ -449,7 +449,7 @@ mod tests {
             ("yard ls --al-users", "clap error"),
             ("yard cancel 8 --reason –later", "valid"),
         ] {
-            assert_eq!(hint_for(command_line), expected_hint, "{command_line}");
+            assert_eq!(hint_for(command_line), expected_fix, "{command_line}");
         }
     }
 

@@ -140,8 +140,8 @@ async fn call_each_node<T>(
     overall_result
 }
 
-/// Pulls an image to a node, and returns its digest. `shows_progress` draws a progress line on
-/// stderr.
+/// Pulls an image to a node, and returns its digest. With `shows_progress`, it draws a progress
+/// line on stderr.
 async fn pull(
     session: &Session,
     node: &str,

@@ -45,8 +45,8 @@ struct HistoryTables {
     records: BTreeMap<AllocationId, AllocationRecord>,
     /// Each job's allocations, in ascending order.
     allocations_by_job: BTreeMap<JobId, Vec<AllocationId>>,
-    /// Allocations of jobs that save no files. Their records are evicted first, as long as they
-    /// number more than half of `ATTEMPT_RECORDS_MAX`.
+    /// Allocations of jobs that save no files. While there are more than `ATTEMPT_RECORDS_MAX / 2`
+    /// of them, their records are evicted before all others.
     expendable_ids: BTreeSet<AllocationId>,
     /// Allocations whose records have changed since they were last taken for the journal.
     changed_ids: BTreeSet<AllocationId>,
@@ -153,8 +153,8 @@ impl AttemptHistory {
         {
             tables.record_new_allocations(plan, placements, envelope.stamp);
         }
-        if let (Command::Report(report), Ok(_)) = (command, &applied.reply) {
-            tables.record_reports(report, envelope.stamp);
+        if let (Command::Report(report_batch), Ok(_)) = (command, &applied.reply) {
+            tables.record_reports(report_batch, envelope.stamp);
         }
         for event in &applied.events {
             tables.record_event(event, envelope.stamp);
@@ -187,7 +187,8 @@ impl AttemptHistory {
         self.lock().latest_with_missing_names
     }
 
-    /// Clears the report of missing names, unless a later allocation than `id` now lacks names.
+    /// Notes that the missing node names up to allocation `id` were fetched. Has no effect if a
+    /// later allocation now lacks names.
     pub fn mark_names_fetched(&self, id: AllocationId) {
         self.lock().latest_with_missing_names.take_if(|latest| *latest == id);
     }

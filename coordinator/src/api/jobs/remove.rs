@@ -36,8 +36,8 @@ impl Api {
     ) -> Result<v1::RemoveJobResponse, Refusal> {
         let view = self.view(caller, None).await?;
         let id = JobId(request.job_id);
-        if let Some(record) = self.find_archived_job(&view, request.job_id).await? {
-            return self.remove_archived_job(&view, id, &record).await;
+        if let Some(archived_job) = self.find_archived_job(&view, request.job_id).await? {
+            return self.remove_archived_job(&view, id, &archived_job).await;
         }
         // Read the journal first: its entries are deleted with the job.
         let journal_entries = self.attempts.entries_of_job(id);
@@ -56,7 +56,8 @@ impl Api {
         Ok(response)
     }
 
-    /// Deletes a job's files on all its nodes. The response names the nodes on which that failed.
+    /// Deletes a job's files on all its nodes. The response's `missing_nodes` are those on which
+    /// that failed.
     async fn remove_files_on_nodes(
         &self,
         view: &View,
@@ -105,9 +106,9 @@ impl Api {
 }
 
 impl View {
-    /// Whether `journal_entries` cover all attempts of a job, judging by its first
-    /// `SUMMARY_TASK_RUNS_MAX` task ranges. False if the job is no longer in the state, as when a
-    /// removal is retried.
+    /// Whether `journal_entries` cover all attempts of a job. As a sample, it checks the first task
+    /// of each range of tasks with the same status, up to a limit. False if the job is no longer in
+    /// the state, as when a removal is retried.
     fn is_journal_complete(&self, id: JobId, journal_entries: &[AllocationEntry]) -> bool {
         let Some(job) = self.state.jobs.get(id) else { return false };
         let is_recorded = |task, attempt| {

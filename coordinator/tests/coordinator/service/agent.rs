@@ -273,8 +273,8 @@ impl ControlStream {
         }
     }
 
-    /// Waits for the next non-empty desired set. Returns it with one `Detail` per assignment, which
-    /// has the launch spec and the job's name and owner.
+    /// Waits for the next non-empty desired set. Returns it with the details (launch spec, job name
+    /// and owner) of the assignments that are new on this stream.
     pub(crate) async fn wait_for_assignments(&mut self) -> (DesiredSet, Vec<AssignmentDetail>) {
         loop {
             match self.receive().await {

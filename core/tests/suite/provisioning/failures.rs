@@ -129,7 +129,7 @@ fn a_reboot_is_requested_once_and_dropped_if_the_machine_recovers() {
         cloud.provider_work().intents[0].action,
         DesiredAction::Watch { is_reachable: true }
     );
-    // The pool has recorded the times of both reboots.
+    // Each of the two reboots counts as a repair of a machine.
     assert_eq!(
         (cloud.machine(id).unhealthy_since_ms, cloud.managed_pool().repair_times_ms.len()),
         (None, 2)

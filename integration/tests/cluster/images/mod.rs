@@ -70,8 +70,9 @@ impl JobRunner<'_> {
         self.0.yard(&["logs", job, "--prepare"]).run().stderr
     }
 
-    /// Asserts that the job fails with `cause`, that the failure is blamed on the user only for
-    /// [`IMAGE_USER_FAULT`], and that the prepare log is one line that contains `message`.
+    /// Asserts that the job fails with `cause`, and that the prepare log is one line that contains
+    /// `message`. The failure must be blamed on the user if and only if `cause` is
+    /// [`IMAGE_USER_FAULT`].
     pub(crate) fn assert_fails(self, job: &str, cause: &str, message: &str) {
         let wait_result = self.wait(job);
         let job_json = self.show_json(job);

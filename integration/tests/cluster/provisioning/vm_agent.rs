@@ -1,5 +1,5 @@
-//! The agent on a managed pool's VM: dropping privileged groups, powering off, keeping unsaved
-//! data, and shutdown.
+//! The agent on a managed pool's VM: dropping privileged groups, powering off, shutdown, and
+//! keeping the VM while it has *unsaved data*, of which no other copy exists.
 
 use super::providers::{add_script_provider, start_script_provider};
 use super::{await_machines, create_local_pool, local_vms, machines};

@@ -16,7 +16,8 @@ use yard_client::{Client, Options};
 use yard_proto::v1;
 use yard_runtime::identity::Identity;
 
-/// The member ids of the coordinators, which are also the numbers of their machines.
+/// The ids of the coordinators (their `member` ids in Raft), which are also the numbers of their
+/// machines.
 pub(crate) const COORDINATOR_IDS: [u8; 3] = [1, 2, 3];
 /// The machine of the user, on which the test itself runs. It is never partitioned.
 pub(crate) const USER_MACHINE: u8 = 4;
@@ -83,17 +84,9 @@ impl Trio {
         let runtime = runtime.expect("a runtime can be created");
         let client = runtime.block_on(async { connect(builder.addresses(), &context_dir) });
         let agent = options.has_node.then(|| builder.start_node());
-        let TrioBuilder { network, home, proxy, disks, coordinators: members } = builder;
-        let trio = Trio {
-            proxy,
-            coordinators: members,
-            disks,
-            _agent: agent,
-            runtime,
-            client,
-            home,
-            network,
-        };
+        let TrioBuilder { network, home, proxy, disks, coordinators } = builder;
+        let trio =
+            Trio { proxy, coordinators, disks, _agent: agent, runtime, client, home, network };
         trio.await_caught_up();
         trio
     }
