@@ -1,5 +1,5 @@
-//! Links the tested programs at a fixed address. Tests start them thousands of times, and
-//! relocating an unoptimised binary takes longer than most commands do.
+//! Links `yard-under-test`, the program that the tests run, at a fixed address. Tests start it
+//! thousands of times, and relocating an unoptimised binary takes longer than most commands do.
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");

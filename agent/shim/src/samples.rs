@@ -88,7 +88,7 @@ pub struct GpuSample {
 pub struct SamplingOutcome {
     /// Stall reports for the coordinator, each with its assignment and chain position.
     pub stall_reports: Vec<(AssignmentId, u32, StallReport)>,
-    /// The delay until the next round.
+    /// The delay until the assignments are to be sampled again.
     pub next_delay: Duration,
 }
 
@@ -206,7 +206,7 @@ impl UsageSampler {
         let mut new_histories = BTreeMap::new();
         let was_queried_recently = self.was_queried_recently(boot_clock_ms());
         let mut node_sample = NodeSample { gpus, bytes_by_socket_inode: None };
-        let mut round = SamplingOutcome {
+        let mut outcome = SamplingOutcome {
             stall_reports: Vec::new(),
             next_delay: Duration::from_millis(SAMPLE_INTERVAL_MS),
         };
@@ -236,17 +236,17 @@ impl UsageSampler {
                 stall_threshold_ms,
                 assignment.is_reported_stalled,
             );
-            round.stall_reports.extend(
+            outcome.stall_reports.extend(
                 stall_report.map(|report| (assignment.id, assignment.chain_position, report)),
             );
             if stall_threshold_ms.is_some_and(|threshold_ms| threshold_ms < 2 * SAMPLE_INTERVAL_MS)
             {
-                round.next_delay = Duration::from_millis(SHORT_SAMPLE_INTERVAL_MS);
+                outcome.next_delay = Duration::from_millis(SHORT_SAMPLE_INTERVAL_MS);
             }
             new_histories.insert(assignment.id, history);
         }
         *self.lock_histories() = new_histories;
-        round
+        outcome
     }
 
     /// Returns the latest usage of an assignment. The query also enables the sampling of TCP
@@ -287,7 +287,7 @@ impl UsageSampler {
     }
 }
 
-/// Node-wide data that all samples of one round share.
+/// Node-wide data that is shared by the samples of one call of [`UsageSampler::sample_all`].
 struct NodeSample<'a> {
     gpus: &'a GpuSamples,
     /// The bytes that each TCP connection has transferred, by socket inode. Read on first use.

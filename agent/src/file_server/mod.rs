@@ -52,7 +52,7 @@ const ADOPTED_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const IDLE_INTERVAL: Duration = Duration::from_secs(3_600);
 /// How long the server may take to start before a problem is reported.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
-/// The first backoff step before an exited server is restarted. Jitter may halve the delay.
+/// The first delay before an exited server is restarted. Jitter may halve it.
 const SERVER_RESTART_FIRST_STEP_MS: u64 = 500;
 /// The longest delay before an exited server is restarted.
 const SERVER_RESTART_DELAY_MS_MAX: u64 = 60_000;
@@ -126,8 +126,8 @@ struct DiskSpace {
 }
 
 /// Returns the NFS port, which is `peer_port + 1`. The peer port is the one on which the agent
-/// listens for other agents. Port 0 means that no server is needed, because all nodes are on this
-/// machine.
+/// listens for other agents. If it is 0, so is the NFS port: all nodes are then on this machine,
+/// and no server is needed.
 fn nfs_port(peer_port: &Result<u16, String>) -> Result<u16, String> {
     match peer_port {
         Ok(0) => Ok(0),

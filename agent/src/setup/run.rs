@@ -217,7 +217,8 @@ impl SetupRun<'_> {
         Ok((child, receiver))
     }
 
-    /// Moves the waiting process into the run's cgroup, where all its descendants can be found.
+    /// Moves the waiting wrapper into the run's cgroup, where all its descendants can be found.
+    /// Also resets its OOM score, and removes the empty cgroups of earlier runs.
     fn move_to_cgroup(&self, pid: u32) {
         // Reset the low OOM score that the process inherits from the agent.
         let _ = fs::write(format!("/proc/{pid}/oom_score_adj"), "0");

@@ -66,8 +66,8 @@ const WATCHER_CONSUMER: &str = "watcher";
 struct LastMountRequest {
     request: HelperRequest,
     requested_at: Instant,
-    /// Whether any mount of this volume has succeeded or timed out. Until then, the volume's first
-    /// mount counts as in progress.
+    /// Whether an attempt to mount this volume has ever succeeded or timed out. Until then, the
+    /// first mount counts as in progress.
     has_first_mount_finished: bool,
     /// Whether the mount timed out, and the watcher has not processed that yet.
     has_unprocessed_timeout: bool,
@@ -388,7 +388,8 @@ impl Watcher {
         }
     }
 
-    /// Writes new faults and secret rotations to the logs of the jobs that they affect.
+    /// Writes new faults and secret rotations to the logs of the jobs that they affect. A *fault*
+    /// is a problem that may make reads and writes fail.
     fn notify_jobs(&mut self, assignments: &[AssignmentStatus]) {
         for (directory, volume) in &mut self.volumes {
             let WatchedVolume { spec, uses, server, job_messages, .. } = volume;
@@ -426,9 +427,9 @@ impl Watcher {
     fn abort_mounts_of_killed_jobs(&mut self, assignments: &[AssignmentStatus]) {
         let now = Instant::now();
         for (directory, volume) in &self.volumes {
-            // A read-only mount may be aborted even if its server responds, which counts as
-            // unresponsive for zero time. Its client may retry a throttled read for a minute, and
-            // aborting a read loses nothing.
+            // A read-only mount may be aborted even if its server responds: the mount client may
+            // retry a throttled read for a minute, and aborting a read loses nothing. So it is
+            // treated as if its server had just become unresponsive.
             let read_only_fallback = volume.spec.read_only.then_some(Duration::ZERO);
             let Some(unresponsive_duration) =
                 volume.server.unresponsive_duration(now).or(read_only_fallback)
@@ -605,8 +606,8 @@ fn read_volumes(volumes_dir: &Path) -> BTreeMap<String, (MountSpec, VolumeUses)>
     volumes.collect()
 }
 
-/// Reads which assignments use a volume. Each has a file in `CONSUMERS_DIR`, which is removed before the
-/// volume is unmounted.
+/// Reads which assignments use a volume. Each has a file in `CONSUMERS_DIR`, and that file is
+/// removed before the volume is unmounted.
 fn read_uses(directory: &Path) -> VolumeUses {
     let entries = fs::read_dir(directory.join(CONSUMERS_DIR)).into_iter().flatten().flatten();
     let uses = entries.filter_map(|entry| {

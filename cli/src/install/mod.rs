@@ -96,9 +96,11 @@ struct InstallPaths {
 
 /// The paths of `explicit_path`, or else of `default_path`, in an installation below `root`.
 fn install_paths(root: &Path, explicit_path: Option<&PathBuf>, default_path: &str) -> InstallPaths {
-    let target = explicit_path.map_or(Path::new(default_path), PathBuf::as_path).to_path_buf();
-    let local = root.join(target.strip_prefix("/").unwrap_or(&target));
-    InstallPaths { on_installed_machine: target, below_root: local }
+    let on_installed_machine =
+        explicit_path.map_or(Path::new(default_path), PathBuf::as_path).to_path_buf();
+    let below_root =
+        root.join(on_installed_machine.strip_prefix("/").unwrap_or(&on_installed_machine));
+    InstallPaths { on_installed_machine, below_root }
 }
 
 /// Requires root privileges to change this machine. Any user may install into an image.
@@ -116,9 +118,9 @@ fn check_privileges(root: &Path) -> Result<(), Failure> {
 
 /// Installs an agent.
 pub(crate) fn install_agent(args: &InstallArgs) -> Result<u8, Failure> {
-    let InstallPaths { on_installed_machine: config_path, below_root: local_config_path } =
+    let InstallPaths { on_installed_machine: config_path, below_root: config_path_below_root } =
         install_paths(&args.root, args.config.as_ref(), agent::DEFAULT_CONFIG_PATH);
-    let options = agent::load_options_or_defaults(&local_config_path)?;
+    let options = agent::load_options_or_defaults(&config_path_below_root)?;
     let program = Path::new(PROGRAM_PATH);
     let paths = UnitPaths {
         program,
@@ -153,10 +155,10 @@ pub(crate) fn install_agent(args: &InstallArgs) -> Result<u8, Failure> {
 
 /// Installs a coordinator.
 pub(crate) fn install_coordinator(args: &InstallArgs, user: Option<&str>) -> Result<u8, Failure> {
-    let InstallPaths { on_installed_machine: config_path, below_root: local_config_path } =
+    let InstallPaths { on_installed_machine: config_path, below_root: config_path_below_root } =
         install_paths(&args.root, args.config.as_ref(), coordinator::DEFAULT_CONFIG_PATH);
-    let is_new_config = !local_config_path.exists();
-    let options = coordinator::load_options_or_defaults(&local_config_path)?;
+    let is_new_config = !config_path_below_root.exists();
+    let options = coordinator::load_options_or_defaults(&config_path_below_root)?;
     let user = match (user, &options.user) {
         (Some(flag_user), Some(configured_user)) if flag_user != configured_user => {
             let message = format!(

@@ -12,14 +12,11 @@ use yard_runtime::config::render_template;
 /// Installs the portal as a service.
 pub(crate) fn install_portal(args: &PortalInstallArgs) -> Result<u8, Failure> {
     let install_args = &args.service.install;
-    // With `--root`, the files are installed below another root directory, such as a mounted disk
-    // image: `target` is the path as the installed machine will see it, and `local` is the same
-    // path below `--root`.
-    let InstallPaths { on_installed_machine: config_path, below_root: local_config_path } =
+    let InstallPaths { on_installed_machine: config_path, below_root: config_path_below_root } =
         install_paths(&install_args.root, install_args.config.as_ref(), DEFAULT_CONFIG_PATH);
     let url = args.url.as_ref().map(ToString::to_string);
-    let (new_config_text, coordinators, directory) = if local_config_path.exists() {
-        let config = read_config(&local_config_path)?;
+    let (new_config_text, coordinators, directory) = if config_path_below_root.exists() {
+        let config = read_config(&config_path_below_root)?;
         if url.is_some_and(|url| url != config.url.to_string()) {
             let message = format!("--url conflicts with {}", config_path.display());
             return Err(Failure::usage(message, "omit --url, or change that file"));

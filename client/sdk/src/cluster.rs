@@ -65,9 +65,9 @@ pub struct Cluster {
     /// The client, with a method for each call of the API.
     pub client: Client,
     pub(crate) options: ConnectOptions,
-    /// The directory in which the list of coordinators is cached. Coordinators that were discovered
-    /// through an address override are cached too, so a context keeps working after all its own
-    /// addresses have become obsolete.
+    /// The directory in which the list of coordinators is cached. It is set even if the addresses
+    /// were overridden: one such connection then repairs a context whose own addresses have all
+    /// become obsolete.
     coordinator_cache_dir: Option<PathBuf>,
     /// The Tokio task that renews the certificate. It is aborted when the last clone is dropped.
     _renewal_task: Arc<JoinSet<()>>,

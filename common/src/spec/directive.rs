@@ -94,13 +94,13 @@ fn parse_assignment(after_prefix: &str) -> Result<(String, Cow<'_, str>), Issue>
     if path.is_empty() {
         return Err(invalid_directive());
     }
-    let is_another_assignment = |word: &str| {
+    let sets_another_field = |word: &str| {
         let name = word.split(['=', ':']).next().unwrap_or_default();
         word.starts_with("--")
             || (word.contains('=') && !name.is_empty() && name.chars().all(is_key_char))
     };
     let may_contain_spaces = is_free_text_field(&path) || value.starts_with(['"', '\'', '[', '{']);
-    if !may_contain_spaces && value.split_whitespace().skip(1).any(is_another_assignment) {
+    if !may_contain_spaces && value.split_whitespace().skip(1).any(sets_another_field) {
         let fix = "write a #YARD line for each field";
         return Err(Issue::new(ErrorCode::Syntax, "this line sets two fields", fix));
     }
@@ -109,8 +109,8 @@ fn parse_assignment(after_prefix: &str) -> Result<(String, Cow<'_, str>), Issue>
 }
 
 /// Parses `NAME=VALUE` into the field path `{prefix}NAME` and the unquoted value.
-fn parse_name_and_value<'a>(prefix: &str, assignment: &'a str) -> Option<(String, Cow<'a, str>)> {
-    let (name, value) = assignment.split_once('=')?;
+fn parse_name_and_value<'a>(prefix: &str, text: &'a str) -> Option<(String, Cow<'a, str>)> {
+    let (name, value) = text.split_once('=')?;
     Some((format!("{prefix}{}", normalize_typography(name)), without_quotes(value.trim())))
 }
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use yard_common::{environment, spec};
 
-/// The top-level directories with product code.
+/// The top-level directories whose product code is searched for variables.
 const PRODUCT_DIRECTORIES: [&str; 8] =
     ["agent", "cli", "client", "common", "coordinator", "core", "proto", "runtime"];
 
@@ -83,8 +83,8 @@ fn every_variable_in_the_code_is_documented() {
     for directory in PRODUCT_DIRECTORIES {
         collect_product_sources(&repository_root().join(directory), &mut paths);
     }
-    // Skip the table of variables, which would match itself. Also skip `lints/launchers.rs`: it
-    // searches users' scripts for prefixes of variable names, which are not documented.
+    // Skip the table of variables, which would match itself. Also skip `lints/launchers.rs`: its
+    // strings are not variables, but prefixes that it searches for in users' scripts.
     paths.retain(|path| {
         !path.ends_with("common/src/environment.rs") && !path.ends_with("lints/launchers.rs")
     });

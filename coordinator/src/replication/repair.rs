@@ -1,8 +1,9 @@
 //! Runs *repairs*, in the background and on request. In a repair, this coordinator pulls the stored
 //! items that the replication plan assigns to it. This is unrelated to the repair of a gang.
 //!
-//! A repair starts with a *survey*, which lists each stored item with the coordinators that have a
-//! copy, and the status of each coordinator.
+//! A repair starts with a *survey*. Its `rows` list each stored item with the coordinators that
+//! have a copy, and its `sites` give the status of each coordinator. An item is *required* if jobs
+//! cannot start without it.
 
 use super::inventory::wait_for_applied_index;
 use super::item::{Item, ItemKind, code_of_unfinished_jobs, scan_referenced_items, serving_nodes};
@@ -58,8 +59,8 @@ pub(crate) async fn run(member: Arc<LocalCoordinator>, stop: CancellationToken) 
     }
 }
 
-/// Tells the stores which code and nodes are still in use, and lets them delete their expired
-/// items.
+/// Tells the stores which code is still needed and which nodes still serve their own outputs, and
+/// lets them delete their expired items.
 async fn apply_retention(member: &LocalCoordinator) -> Result<(), ReplicationError> {
     let (_, state) = member.raft.state();
     let find_in_use =
@@ -67,8 +68,8 @@ async fn apply_retention(member: &LocalCoordinator) -> Result<(), ReplicationErr
     let (needed_code, serving_node_ids) = run_blocking(&*member.env, find_in_use).await?;
     member.code_bundles.collect_garbage(needed_code).await?;
     member.output_copies.set_serving_nodes(serving_node_ids).await?;
-    let protected_trees = BTreeSet::new();
-    Ok(member.output_copies.collect_garbage(protected_trees).await?)
+    let no_needed_code = BTreeSet::new();
+    Ok(member.output_copies.collect_garbage(no_needed_code).await?)
 }
 
 async fn repair_on_changes(member: &Arc<LocalCoordinator>) {

@@ -28,17 +28,18 @@ impl State {
     ) -> (ApplyResult, Option<String>) {
         let violation_message = match self.try_change(|state| state.apply(index, envelope, command))
         {
-            Ok(applied) => return (applied, None),
+            Ok(apply_result) => return (apply_result, None),
             Err(violation_message) => violation_message,
         };
         // Retry without the due timers. Every command fires the timers that are due, so a faulty
         // timer would cause all later commands to be refused.
-        let applied = self.try_change(|state| {
+        let apply_result = self.try_change(|state| {
             state.postpone_due_work(envelope.stamp.cluster_ms);
             state.apply(index, envelope, command)
         });
-        let applied = applied.unwrap_or_else(|_| self.refuse_command(index, envelope, command));
-        (applied, Some(violation_message))
+        let apply_result =
+            apply_result.unwrap_or_else(|_| self.refuse_command(index, envelope, command));
+        (apply_result, Some(violation_message))
     }
 
     /// Runs `change` on a copy, and keeps the copy unless `change` panics.
@@ -48,14 +49,14 @@ impl State {
     ) -> Result<ApplyResult, String> {
         let mut copy = self.clone();
         let result = catch_unwind(AssertUnwindSafe(|| change(&mut copy)));
-        let applied = result.map_err(|panic| panic_message(&*panic))?;
+        let apply_result = result.map_err(|panic| panic_message(&*panic))?;
         *self = copy;
-        Ok(applied)
+        Ok(apply_result)
     }
 
     /// Postpones the two kinds of work that run with every command. The due timers are delayed. The
-    /// consistency check's digest, which hashes the state's tables bit by bit, skips to the next
-    /// table.
+    /// consistency check's digest, which hashes a few more records with each command, skips the
+    /// rest of its current table.
     fn postpone_due_work(&mut self, now_ms: u64) {
         let now_ms = now_ms.max(self.now_ms());
         let due_timers: Vec<_> = std::iter::from_fn(|| self.timers.pop_due(now_ms)).collect();

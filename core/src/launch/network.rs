@@ -92,7 +92,7 @@ impl Interface {
 pub struct NodeNetworkInfo<'a> {
     /// The address at which other nodes reach its agent.
     pub address: &'a str,
-    /// Its capabilities, sorted by name.
+    /// The node's capabilities, sorted by name.
     pub capabilities: &'a [Capability],
 }
 
@@ -207,7 +207,8 @@ impl Network {
 }
 
 impl fmt::Display for Network {
-    /// Formats as `10.0.0.0/24 (eth0)`; empty for a single node, or if no interface is known.
+    /// Formats as `10.0.0.0/24 (eth0)`, or as `routed (eth0)` without a shared subnet. The text is
+    /// empty for a single node, or if no interface is known.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let names = self.routes.iter().filter_map(|route| route.interface.as_deref());
         let names: BTreeSet<&str> = names.collect();
@@ -416,7 +417,7 @@ mod tests {
                 None,
                 "10.9.0.0/24 (e): 10.9.0.1 10.9.0.2",
             ),
-            // Two groups of a gang may be on one machine.
+            // Two assignments of a gang may be on one machine.
             (
                 &["10.0.0.1: e 10.0.0.1/24", "10.0.0.1: e 10.0.0.1/24", "10.0.0.2: e 10.0.0.2/24"],
                 None,

@@ -114,7 +114,7 @@ fn unknown_package_fails_the_job_and_is_named() {
     assert_ne!(result.exit_code, 0);
     let why = cluster.yard(&["why", "last"]).run_ok().stdout;
     let expected_error = "python: requirements.txt: No matching distribution found for gret==1.0";
-    // `Setup` is the prepare step to which failures that the job itself causes are attributed.
+    // `Setup` is the category of the preparation failures that the job itself causes.
     assert!(why.contains(expected_error) && why.contains("PrepareFailed(Setup)"), "{why}");
     let installer_logs = cluster.yard(&["logs", "last", "--prepare"]).run_ok();
     assert!(installer_logs.stdout.contains("Looking in links: "), "{installer_logs}");
@@ -148,7 +148,6 @@ dependencies = ["greet"]
 greet = { path = "wheels/greet-1.0-py3-none-any.whl" }
 "#;
 
-/// This test needs root, as its suffix `_as_root` says.
 #[test]
 fn lock_file_is_installed_once_and_must_be_current_as_root() {
     let uv = uv_path();

@@ -49,7 +49,7 @@ fn start_job_on_n1(cluster: &Cluster, gate: &Gate, script_prefix: &str, flags: &
     let script = format!("{script_prefix}{}", gate.script());
     let job =
         cluster.submit(&[flags, &["--set", "retry.infra=0", "--", "bash", "-c", &script]].concat());
-    gate.await_rank_starts(0, 1);
+    gate.await_rank_starts(/* rank */ 0, /* count */ 1);
     cluster.yard(&["node", "undrain", "n2"]).run_ok();
     job
 }
@@ -99,13 +99,13 @@ fn jobs_are_suspended_requeued_and_moved_off_a_node() {
     // Asserts that the planned drain has not restarted the job yet.
     gate.await_process_of_rank(0);
     drain(&["--evict", "--wait"]).run_ok().assert_stderr_has(&["n1: empty"]);
-    gate.await_rank_starts(0, 2);
+    gate.await_rank_starts(/* rank */ 0, /* count */ 2);
     assert_eq!(cluster.job(job)["nodes_held"][0], "n2");
     cluster.yard(&["node", "undrain", "n1"]).run_ok();
     assert_eq!(cluster.wait(long_job), 0);
 
     cluster.yard(&["requeue", job_id]).run_ok().assert_stderr_has(&["1 task stopped and requeued"]);
-    gate.await_rank_starts(0, 3);
+    gate.await_rank_starts(/* rank */ 0, /* count */ 3);
     cluster
         .yard(&["resume", job_id])
         .run_expecting(exit_code::REJECTED)
@@ -142,7 +142,7 @@ fn azure_node_is_drained_and_approves_only_events_that_affect_no_other_vm() {
         server.set_response(AZURE_EVENTS_PATH, &azure_events_response(&[event]));
     };
     announce_event("Reboot", &["vm", "other"]);
-    gate.await_rank_starts(0, 2);
+    gate.await_rank_starts(/* rank */ 0, /* count */ 2);
     assert_eq!(cluster.job(job)["nodes_held"][0], "n2");
     for args in [&["node", "show", "n1"][..], &["why", &job.to_string()]] {
         assert_prints(&cluster, args, &["n1 goes down in ", "(Azure Reboot id-Reboot)"]);
@@ -201,7 +201,7 @@ fn job_that_ignores_sigterm_is_killed_before_its_spot_instance_is_reclaimed() {
     let job = start_job_on_n1(&cluster, &gate, "trap '' TERM; ", &["--set", "stop.grace=10m"]);
     server
         .set_response(EC2_SPOT_PATH, r#"{"action": "terminate", "time": "2022-04-11T22:00:04Z"}"#);
-    gate.await_rank_starts(0, 2);
+    gate.await_rank_starts(/* rank */ 0, /* count */ 2);
     // The metadata service may stop responding before the VM is terminated.
     server.set_response(EC2_SPOT_PATH, NEVER_RESPOND);
     assert_prints(&cluster, &["node", "ls"], &["Notice: EC2 spot terminate"]);

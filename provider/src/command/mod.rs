@@ -39,7 +39,6 @@ struct CommandDriver {
 
 /// Reads the table `[command]`.
 pub fn read_settings(section: &mut Section<'_>) -> Option<Box<dyn DriverSettings>> {
-    // Each `describe` call documents the key that is read next.
     section.describe_next_key("The program that carries out each call");
     let path = section.required::<PathBuf>("program", "\"/absolute/path\"");
     if let Some(path) = path.as_ref().filter(|path| !path.is_absolute()) {

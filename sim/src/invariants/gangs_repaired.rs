@@ -153,9 +153,9 @@ impl GangsRepaired {
     }
 }
 
-/// Checks that a plan either starts a task that waits for its repair, or gives the task's resources
-/// on its surviving nodes only to other repairs. A task that its queue, a throttle or a quota may
-/// block is exempt.
+/// Checks a plan against a task that waits for its repair. Unless the plan starts the task, only
+/// other repairs may take the resources that the task needs on its surviving nodes. A task that may
+/// be blocked by its queue, its array's throttle or a quota is exempt.
 fn check_survivors_are_reserved(
     state: &State,
     plan: &Plan,

@@ -25,8 +25,8 @@ impl Invariant for OneTerminalState {
 
     fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
         match observation {
-            Observation::CommandApplied(command_outcome) => {
-                for event in &command_outcome.result.events {
+            Observation::CommandApplied(step) => {
+                for event in &step.result.events {
                     self.observe_event(event)?;
                 }
             }

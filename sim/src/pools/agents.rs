@@ -187,8 +187,9 @@ impl World {
         }
     }
 
-    /// Sends a reachable agent's next command, which reports one of these: that the node is
-    /// reachable again, a changed inventory, a cloud's notice, or the status of its assignments.
+    /// Applies the next command for a reachable agent. It records the first of these that is due:
+    /// that the node is reachable again, a changed inventory, a cloud's notice, or the status of
+    /// its assignments.
     fn step_agent(&mut self, vm_index: usize, node_id: NodeId) {
         let node = &self.state.nodes[node_id];
         let machine = self.state.machine_of(node);
@@ -257,8 +258,8 @@ impl World {
         }
     }
 
-    /// Evacuates the outputs of a drained node. When that has finished, stores the result for the
-    /// node's next inventory.
+    /// Advances the evacuation of a node's outputs. When it has finished, stores the result for the
+    /// node's next inventory. `evacuation_number` is `None` unless the node is draining and idle.
     fn evacuate(&mut self, vm_index: usize, evacuation_number: Option<u32>) {
         let guest = &mut self.cloud.vms[vm_index].guest;
         let is_evacuated = |evacuation_number: &u32| {

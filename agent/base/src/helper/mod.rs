@@ -1,6 +1,7 @@
 //! The three commands with which a job's processes call their shim: `yard report`; `shim-dial`,
-//! which replaces `ssh`; and the batch worker. [`message`] has the shim's side of these calls, and
-//! [`record`] keeps a file of the checkpoints that an attempt has reported.
+//! which replaces `ssh`; and `run-batches`, the worker of a batch scoring job. [`message`] has the
+//! shim's side of these calls, and [`record`] keeps a file of the checkpoints that an attempt has
+//! reported.
 //!
 //! On a node, these are subcommands of `yard` itself. Inside an image, a small statically linked
 //! program provides them. `build.rs` compiles that program from `main.rs`, [`batch`], [`call`],

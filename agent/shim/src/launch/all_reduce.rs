@@ -1,5 +1,8 @@
 //! The all-reduce across all nodes that is part of a job's `preflight` check. It uses the PyTorch
 //! of the job's own `python3`.
+//!
+//! Beforehand, the nodes exchange *offers*: each says whether it has PyTorch, and which ports it
+//! has reserved for the check.
 
 use super::sandbox::Sandbox;
 use super::task::{Process, new_process};

@@ -1,6 +1,6 @@
-//! Creates a directory for each output, which outlives the attempt. Outputs that the cluster keeps
-//! are stored next to the attempt's logs. An output that the job writes below its working directory
-//! is moved to its output directory after the ranks have exited.
+//! Creates a directory for each output. These directories outlive the attempt. Outputs that the
+//! cluster keeps are stored next to the attempt's logs. An output that the job writes below its
+//! working directory is moved to its output directory after the ranks have exited.
 
 use super::{Step, StepProgram};
 use crate::launch::Sandbox;
@@ -17,9 +17,10 @@ const MKDIR_TIMEOUT_MS: u64 = 60_000;
 /// replace. `$1` is the exit code for the job's own errors. The name, path and location (`volume`,
 /// `image` or `node`) of each output follow.
 ///
-/// If `mkdir` refuses a path, that is the job's error, unless the path is below an empty directory.
-/// An empty directory is probably the mount point of a network file system that this node lacks.
-/// `/home`, `/opt` and `/srv` are not treated as mount points, since they are often empty.
+/// If `mkdir` refuses a path, that is the job's error, unless the path is outside the job's volumes
+/// and below an empty directory. Such a directory is probably the mount point of a network file
+/// system that this node lacks. `/home`, `/opt` and `/srv` are not treated as mount points, since
+/// they are often empty.
 const MKDIR_SCRIPT: &str = r#"
 job_error=$1
 shift

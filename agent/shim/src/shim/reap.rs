@@ -174,8 +174,8 @@ impl Shim {
                     running_task.has_run_remote_command && !is_launched_by_script;
                 (expects_no_more_commands || is_stopping) && !self.has_remote_command_processes()
             }
-            // The attempt finishes when its first node does, so wait for ranks on other nodes,
-            // which may still be writing.
+            // The whole attempt finishes when the node of rank 0 does, so wait for ranks on other
+            // nodes, which may still be writing.
             NodeRole::StartsRanks | NodeRole::StartsLauncher => {
                 running_task.have_main_processes_exited()
                     && (is_stopping || !self.waits_for_remote_ranks(running_task))
@@ -196,7 +196,7 @@ impl Shim {
             }
         }
         if self.rank_server.as_mut().is_some_and(RankServer::request_exit) {
-            // The server is cleaning up the ranks' files, and exits shortly.
+            // The PMIx server is cleaning up the ranks' files, and exits shortly.
             return Ok(());
         }
         if self.has_no_processes() {
@@ -306,11 +306,11 @@ impl Shim {
     pub(super) fn reap_durable_exits(&mut self) -> Result<(), ShimError> {
         let durable_exit_count = self.journal.durable_exit_count;
         let mut remaining_zombies = Vec::new();
-        for (position, pid) in std::mem::take(&mut self.zombies) {
-            if position < durable_exit_count {
+        for (chain_position, pid) in std::mem::take(&mut self.zombies) {
+            if chain_position < durable_exit_count {
                 sys::poll_child(Some(pid), REAP).map_err(ShimError::Wait)?;
             } else {
-                remaining_zombies.push((position, pid));
+                remaining_zombies.push((chain_position, pid));
             }
         }
         self.zombies = remaining_zombies;

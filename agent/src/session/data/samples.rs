@@ -41,9 +41,7 @@ pub(super) async fn handle_request(
             read_bytes_per_s: usage.read_bytes.and(rates).map(|rates| rates.read_bytes_per_s),
             write_bytes_per_s: usage.written_bytes.and(rates).map(|rates| rates.write_bytes_per_s),
             log_bytes_per_s: rates.map(|rates| rates.log_bytes_per_s),
-            // Despite their names, `processes` and `gpus` are counts, not lists.
             process_count: usage.process_count,
-            // The protocol calls the time without any activity `silent_ms`.
             inactive_ms: usage_report.idle_ms,
             gpu_busy_percent: usage_report.gpu_usage.and_then(|gpu| gpu.busy_percent),
             gpu_memory_bytes: usage_report.gpu_usage.map(|gpu| gpu.used_bytes),

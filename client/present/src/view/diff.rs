@@ -53,7 +53,7 @@ impl Difference {
     }
 }
 
-/// Compares all fields of the two sides. The caller compares the files of their code, with
+/// Compares the two sides, except for the files of their code. The caller compares those, with
 /// [`Difference::of_file`].
 #[must_use]
 pub fn compare(sides: &[ComparisonSide; 2]) -> Vec<Difference> {

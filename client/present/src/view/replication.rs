@@ -83,8 +83,8 @@ pub fn findings(status: &v1::ReplicationStatusResponse) -> Vec<Finding> {
     findings
 }
 
-/// A sentence that names the files which would be lost with a node; `None` if there are no such
-/// files.
+/// A sentence that names the jobs whose outputs or logs would be lost with a node; `None` if there
+/// are no such jobs.
 pub fn sole_copy_warning(node: &str, status: &v1::ReplicationStatusResponse) -> Option<String> {
     let kinds = [("outputs", &status.uncopied), ("logs", &status.uncopied_logs)];
     let descriptions = kinds.into_iter().filter_map(|(kind, affected)| {

@@ -71,8 +71,8 @@ use std::time::Duration;
 use thiserror::Error;
 use yard_common::id::{LeaderId, LogIndex, MemberId};
 
-/// openraft's node. `Config` selects the types that it works with; the settings are in
-/// `openraft::Config`.
+/// One instance of openraft. Our `Config` only selects the types that it works with. Its settings
+/// are a separate type, `openraft::Config`.
 type RaftNode = openraft::Raft<Config, StateMachine>;
 
 /// One member's instance of Raft. Clones share one instance.

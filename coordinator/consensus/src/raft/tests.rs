@@ -75,6 +75,7 @@ fn raft_config_is_valid_for_all_round_trip_times() {
 fn conversions_to_openraft_types_round_trip() {
     let leader = LeaderId { term: 3, member: MemberId(2) };
     let position = Position { leader, index: LogIndex(1) };
+    // `LogIndex` counts entries from 1, and openraft from 0.
     assert_eq!(types::position_to_raft(position).index, 0);
     let vote = Vote { leader, is_committed: true };
     assert_eq!(types::vote_from_raft(&types::vote_to_raft(vote)), vote);

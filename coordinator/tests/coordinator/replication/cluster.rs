@@ -246,7 +246,8 @@ async fn leadership_is_not_transferred_to_a_lagging_member() {
     }
     assert_eq!(leader.handle.successor_candidates(), [members[2].id]);
     let transfer_result = leader.handle.transfer_leadership(lagging_member.id).await;
-    // The refusal advises to retry once the member is "0 behind".
+    // The refusal advises to retry once `yard cluster status` shows the member as "0 behind", that
+    // is, as lacking no log entries.
     let is_refused_for_lag = matches!(
         &transfer_result,
         Err(MembershipError::Refused(reason)) if reason.contains("0 behind")

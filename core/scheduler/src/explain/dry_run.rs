@@ -1,4 +1,5 @@
-//! A scheduling round up to the turn of one task.
+//! A dry run for one task: a scheduling round that stops after the *turn* of the task's job, which
+//! is that job's chance to place its tasks.
 
 use super::{DryRun, DryRunResult, PlacedAssignment};
 use crate::WorkBudget;

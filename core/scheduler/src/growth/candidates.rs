@@ -92,7 +92,7 @@ fn possibly_fitting_shape_names(
     names.collect()
 }
 
-/// The maximum number of nodes of a gang, over all its groups.
+/// The maximum number of nodes of a gang: the sum of the maximums of its node groups.
 fn nodes_max(task_shape: &TaskShape) -> u32 {
     task_shape.groups.iter().fold(0, |sum, group| sum.saturating_add(group.nodes_max))
 }

@@ -1,5 +1,5 @@
-//! A pool's network restrictions. All servers run on `USER_MACHINE`, the host of the test's own
-//! network from which `yard` commands are sent.
+//! A pool's network restrictions. The servers that jobs try to reach all run on `USER_MACHINE`, the
+//! simulated machine on which the test itself and its `yard` commands run.
 
 use super::frameworks::train_digits_on;
 use super::hosts::{MultiHostCluster, USER_MACHINE};
@@ -48,7 +48,7 @@ fn a_gang_trains_while_it_cannot_reach_a_denied_subnet() {
     let cgroup_cleanup =
         CgroupCleanup { name_prefix: format!("yard-egress-{}", std::process::id()) };
     let mut registry = Registry::new(&Network::address(USER_MACHINE));
-    // `Hosts` replaces `NODE` by each node's name.
+    // `MultiHostCluster` replaces `NODE` by each node's name.
     let hosts = MultiHostCluster::start_with_settings(
         2,
         &format!("cgroup = \"{}-NODE\"\n{}", cgroup_cleanup.name_prefix, registry.trust_settings()),

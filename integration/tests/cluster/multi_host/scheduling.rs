@@ -37,7 +37,8 @@ fn small_jobs_are_backfilled_and_do_not_delay_a_gang() {
     }
     let why = hosts.yard(&["why", &gang_job]).run_ok().stdout;
     assert!(why.contains("by the time limits of the jobs ahead"), "{why}");
-    // The long jobs never end, so the gang runs only if it waits for nothing but the blocker.
+    // The long jobs outlast the test, so the gang runs only if they were not backfilled onto the
+    // nodes that it needs.
     let exit_code = 0;
     blocker_gate.open_with_exit_code(exit_code);
     hosts.yard(&["wait", &gang_job]).run_ok();

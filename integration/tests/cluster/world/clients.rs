@@ -110,12 +110,8 @@ impl ClientLoad {
                 ))
                 .await
         });
-        let (answer, index) = answer_to_submit(response.expect("the cluster is healthy"));
-        self.shared.recorder.end(
-            pending_call,
-            Outcome::Answered { answer, log_index: index },
-            now_ms(),
-        );
+        let (answer, log_index) = answer_to_submit(response.expect("the cluster is healthy"));
+        self.shared.recorder.end(pending_call, Outcome::Answered { answer, log_index }, now_ms());
         let Answer::Job(job) = answer else { panic!("a submit is answered with a job") };
         job
     }
@@ -255,7 +251,7 @@ impl RandomClient {
         let client_number = self.call_generator.client_number();
         let pending_call = shared.recorder.begin(client_number, request_id, call, shared.now_ms());
         let retry_deadline = Instant::now() + DISK_FULL_TIMEOUT;
-        let (answer, index) = loop {
+        let (answer, log_index) = loop {
             let error = match self.send_call(call, request_id).await {
                 Ok(response) => break response,
                 Err(error) => error,
@@ -287,11 +283,7 @@ impl RandomClient {
                 jobs.push(job);
             }
         }
-        shared.recorder.end(
-            pending_call,
-            Outcome::Answered { answer, log_index: index },
-            shared.now_ms(),
-        );
+        shared.recorder.end(pending_call, Outcome::Answered { answer, log_index }, shared.now_ms());
     }
 
     /// Sends a call. Returns the answer, and the log index at which the state reflects it.

@@ -102,7 +102,8 @@ impl Target {
 }
 
 impl GracefulStop {
-    /// Sends the stop signal to the task with these main processes.
+    /// Sends the stop signal to a task. `main_pids` are its *main processes*: the ranks or the
+    /// launcher that the shim has started for it.
     pub(in crate::shim) fn begin(
         &mut self,
         sandbox: &Sandbox,
