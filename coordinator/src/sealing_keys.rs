@@ -61,7 +61,8 @@ pub(crate) fn default_keys_dir(data_dir: &Path) -> PathBuf {
     data_dir.with_file_name(name)
 }
 
-/// Deletes the key files in a directory. A missing directory is not an error.
+/// Deletes the key files in a directory, and then the directory if it is empty. A missing directory
+/// is not an error.
 ///
 /// # Errors
 /// If the directory cannot be read, or a key file cannot be deleted.

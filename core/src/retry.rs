@@ -140,9 +140,9 @@ impl From<RetryCause> for CausePattern {
 /// tasks with the same status.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct RetryCounts {
-    /// The retries spent from [`RetryPolicy::infra`]. The count can exceed that limit by one: if
-    /// the loss of a spot machine was first counted as a preemption and is later reclassified, its
-    /// retry moves to this budget even if the budget is already spent.
+    /// The retries spent from [`RetryPolicy::infra`]. The count can exceed that limit by one: when
+    /// the loss of a spot machine turns out not to be a preemption, its retry moves from
+    /// `preempted` to this budget, even if this budget is already spent.
     #[n(0)]
     pub infra: u16,
     /// The retries spent from [`RetryPolicy::user`].
@@ -183,7 +183,7 @@ pub enum TaskOutcome {
     Succeeded,
     /// The task's retry budget is spent, or its exit cause rules out a retry.
     Failed,
-    /// The task's owner or an operator canceled it.
+    /// The task's owner or an operator cancelled it.
     Cancelled,
 }
 
@@ -231,9 +231,9 @@ pub fn decide(
         // Any other stop that the owner or an operator requested, such as a requeue, costs no
         // retry.
         (_, Fault::Request) => return RetryVerdict::Retry { delay_ms: 0, counts },
-        // This includes `StoppedWithGang`, which is never the cause of a gang's first failure. If
-        // it is passed anyway, it spends the `infra` budget: the user is not to blame, and a free
-        // retry could repeat forever.
+        // This arm also matches `StoppedWithGang`, which is never the cause of a gang's first
+        // failure. If it is passed anyway, it spends the `infra` budget: the user is not to blame,
+        // and a free retry could repeat forever.
         (_, fault @ (Fault::User | Fault::Infra | Fault::Reclaim)) => fault,
     };
     let mut new_counts = counts;
@@ -243,8 +243,9 @@ pub fn decide(
         }
         (None, Fault::User) => (&mut new_counts.user, Some(policy.user)),
         (None, Fault::Reclaim) => (&mut new_counts.preempted, policy.preempted),
-        // The task waits for a person to act, which may take longer than the `infra` budget lasts.
-        // So it spends the `preempted` budget, which is unlimited by default (docs/adr/0071).
+        // With expired credentials or a lost key, the task waits for a person to act, which may
+        // take longer than the `infra` budget lasts. So it spends the `preempted` budget, which is
+        // unlimited by default (docs/adr/0071).
         (None, Fault::Infra) if cause == IMAGE_CREDENTIALS_EXPIRED || cause == SECRET_KEY_LOST => {
             (&mut new_counts.preempted, policy.preempted)
         }
@@ -308,7 +309,8 @@ pub fn reset_infra_after_long_run(
     if should_reset { RetryCounts { infra: 0, ..counts } } else { counts }
 }
 
-/// The index of the rule for a cause: an exact match if there is one, else the first of its kind.
+/// The index of the rule for a cause: a matching `Exactly` rule if there is one, else the first
+/// matching `Kind` rule.
 fn matching_rule_index(cause: ExitCause, policy: &RetryPolicy) -> Option<usize> {
     let matching_rules = || {
         let rules = policy.rules.iter().enumerate();

@@ -66,9 +66,8 @@ const PCIE_GENERATION: c_uint = 5;
 struct LibraryState {
     /// The UUID of each handle; handle 1 is at index 0.
     uuids: Vec<String>,
-    /// XID events (NVIDIA driver errors) that must not be delivered again or at all, as (GPU UUID,
-    /// sequence number): those already delivered, and those raised before the GPU was registered
-    /// for events.
+    /// The XID events (NVIDIA driver errors) to skip, as (GPU UUID, sequence number): those already
+    /// delivered, and those raised before the GPU was registered for events.
     consumed_xids: BTreeSet<(String, u32)>,
     /// The GPUs that are registered for events.
     registered_uuids: BTreeSet<String>,

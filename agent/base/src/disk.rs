@@ -1,6 +1,7 @@
 //! Disk usage of directories, and free disk space.
 //!
-//! The measured directories belong to jobs, so they are traversed safely with `crate::tree`.
+//! The measured directories belong to jobs, so they are traversed with `crate::tree`, which follows
+//! no symlinks.
 
 use crate::limits::{DIRECTORY_DEPTH_MAX, DISK_ENTRY_BYTES_MIN, DISK_RESERVE_PERCENT};
 use crate::tree::{TreeEntry, WalkEvent, WalkRoot, stat_at, walk};
@@ -41,7 +42,7 @@ pub(crate) fn has_less_free_than(path: &Path, percent: u32) -> bool {
     shortage_at_threshold(path, percent).is_some()
 }
 
-/// The number of bytes in `percent` of a disk's capacity.
+/// Converts a percentage of a disk's capacity to bytes.
 pub fn capacity_percent_to_bytes(path: &Path, percent: u64) -> u64 {
     let bytes = statvfs(path).map_or(0, |stat| stat.f_blocks.saturating_mul(stat.f_frsize));
     bytes / 100 * percent
@@ -98,7 +99,7 @@ pub fn usage_bytes(path: &Path, bytes_max: u64) -> u64 {
     total_bytes
 }
 
-/// The disk usage of one directory entry.
+/// The disk usage of one directory entry, counted as at least `DISK_ENTRY_BYTES_MIN`.
 fn entry_bytes(stat: &Statx) -> u64 {
     stat.stx_blocks.saturating_mul(STAT_BLOCK_BYTES).max(DISK_ENTRY_BYTES_MIN)
 }

@@ -52,8 +52,9 @@ pub fn directory_size(path: &Path) -> DirectorySize {
     DirectorySize { bytes, file_count }
 }
 
-/// Calls `visit(top_level_name, kind, size_bytes)` for each entry below a directory, depth first.
-/// `top_level_name` is the entry's name, or `None` if the entry is in a subdirectory.
+/// Calls `visit(top_level_name, kind, size_bytes)` for each entry below a directory, depth first,
+/// up to `FILE_ENTRIES_SCAN_MAX` entries. `top_level_name` is the entry's name, or `None` if the
+/// entry is in a subdirectory.
 pub fn visit_entry_sizes(path: &Path, visit: &mut dyn FnMut(Option<String>, EntryKind, u64)) {
     let Ok(directory) = WalkRoot::open(path).and_then(|root| root.entry().open_directory()) else {
         return;
@@ -83,8 +84,7 @@ pub fn visit_entry_sizes(path: &Path, visit: &mut dyn FnMut(Option<String>, Entr
             // The name `.` means that the current directory could not be listed completely. Its
             // `DirectoryEnd` still follows.
             WalkEvent::Unreadable(_) if name == c"." => {}
-            // Each of these events ends a directory for which a `Directory` event increased the
-            // depth.
+            // Every `Directory` event is later matched by one of these events.
             WalkEvent::DirectoryEnd | WalkEvent::TooDeep | WalkEvent::Unreadable(_) => depth -= 1,
         }
         if entry_count < FILE_ENTRIES_SCAN_MAX {

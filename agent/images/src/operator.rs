@@ -67,6 +67,7 @@ pub async fn pull_for_all_jobs(
             }
         }
     };
+    // A locality key refers to a single cache entry, so the largest layer represents the image.
     let largest_layer_path = images.store.entry_path(&image.largest_layer_key);
     // A locality key includes an account only for an image file, and this image is from a registry.
     let no_account = "";
@@ -97,8 +98,8 @@ pub async fn check_registry_has_image(
     replies.read_to_end(IMAGE_DOCUMENT_BYTES_MAX).await.map(drop)
 }
 
-/// Checks that an image file exists. The check runs in a reader process, because the file's storage
-/// may hang.
+/// Checks that an image file exists. The check runs in a helper process (a *reader*), because the
+/// file's storage may hang.
 ///
 /// # Errors
 /// If the file is missing, or its storage fails.
@@ -126,8 +127,8 @@ impl ImageManager {
     /// The cache entries that must not be evicted, since they would be fetched again immediately:
     /// those of preloaded images, and of running pulls without an assignment. Does blocking I/O.
     pub fn protected_entries(&self) -> Vec<PathBuf> {
-        // Read the pulls' keys before the records: a pull that finishes in between has written its
-        // record.
+        // Read the keys of the running pulls first, and then the records. If a pull finishes in
+        // between, its record is already written, so its entries are not missed.
         let keys_by_pull: Vec<_> =
             lock(&self.unassigned_pull_keys).iter().filter_map(Weak::upgrade).collect();
         let mut keys: Vec<String> =
@@ -226,8 +227,8 @@ pub async fn remove_image(
             .for_each(|record| images.records.remove(&record.reference, &record.grantee));
         let mut freed_bytes = 0;
         let should_continue = || true;
-        // Keep flushes from rewriting the entries' marker files: such an entry would appear to be
-        // in use, and would not be removed.
+        // The store's background flush rewrites the completion markers of entries. Block that:
+        // during a rewrite, an entry appears to be in use, and would not be removed.
         let _marker_guard = images.store.lock_marker_rewrites();
         for key in keys_of(&selected_records).difference(&keys_of(&other_records)) {
             let path = images.store.entry_path(key);

@@ -5,10 +5,11 @@ use std::fmt;
 use std::net::SocketAddr;
 use yard_runtime::config::Section;
 
-/// All three providers use this address for their metadata service.
+/// All three clouds use this address for their metadata service.
 const DEFAULT_ENDPOINT: ([u8; 4], u16) = ([169, 254, 169, 254], 80);
-/// The default for `cloud_lead_ms`: how long before an event the node is drained. It equals Azure's
-/// notice period for a reboot, so such a notice, or a shorter one, stops jobs immediately.
+/// The default for `cloud_lead_ms`: how long before an event the node is drained. Azure announces a
+/// reboot exactly this long in advance. So that announcement, or one of an earlier event, stops
+/// jobs immediately.
 const DEFAULT_DRAIN_LEAD_MS: u64 = 15 * 60_000;
 /// The valid values of `cloud_lead_ms`. Jobs cannot stop in less time than the minimum. For jobs
 /// that need more time than the maximum, an operator should drain the node.

@@ -34,7 +34,7 @@ const DRIVER_VERSION_MIN: &str = "450";
 pub(crate) struct GpuScan {
     /// The GPUs, in NVML's order. A GPU in MIG mode is replaced by its instances.
     pub(crate) devices: Vec<GpuDevice>,
-    /// Information that is only displayed; one entry per device, in the same order.
+    /// The details of each device, in the same order.
     pub(crate) details: Vec<GpuDisplayInfo>,
     /// The measurements from which health conditions are derived. May include GPUs that are no
     /// longer in `devices`.
@@ -67,8 +67,8 @@ pub(crate) struct DriverVersions {
     pub(crate) cuda: String,
 }
 
-/// Information about a device that is only displayed. Values that NVML does not report are 0 or
-/// empty.
+/// Information about a device that does not affect its health; most of it is only displayed. Values
+/// that NVML does not report are 0 or empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct GpuDisplayInfo {
     pub(crate) uuid: String,
@@ -128,13 +128,13 @@ pub(super) fn scan_gpus(
     nvml: &Nvml,
     job_processes: &JobProcessMatcher,
     cache: &mut ScanCache,
-    hang_tracker: &StepTracker,
+    step_tracker: &StepTracker,
 ) -> Result<GpuScan, NvmlError> {
     let uuids_by_index = &mut cache.uuids_by_index;
     let mut scan = GpuScan { versions: read_versions(nvml), ..GpuScan::default() };
     let mut responsive_gpus = Vec::new();
     for index in 0..nvml.device_count()?.min(NODE_DEVICES_MAX as u32) {
-        hang_tracker.begin_step(uuids_by_index.get(&index));
+        step_tracker.begin_step(uuids_by_index.get(&index));
         let result = nvml.device_by_index(index).and_then(|device| {
             scan_gpu(&device, job_processes, &mut scan)?;
             Ok(device)
@@ -161,15 +161,15 @@ pub(super) fn scan_gpus(
             },
         }
     }
-    hang_tracker.begin_step(None);
+    step_tracker.begin_step(None);
     scan.nvlink_domain =
         responsive_gpus.first().and_then(|(_, gpu)| yard_agent_sys::nvlink_domain(gpu));
     if !responsive_gpus.iter().all(|(uuid, _)| cache.connections_by_uuid.contains_key(uuid)) {
         cache.connections_by_uuid = read_topology(nvml, &responsive_gpus);
     }
-    for detail in &mut scan.details {
-        detail.connections =
-            cache.connections_by_uuid.get(&detail.uuid).cloned().unwrap_or_default();
+    for details in &mut scan.details {
+        details.connections =
+            cache.connections_by_uuid.get(&details.uuid).cloned().unwrap_or_default();
     }
     scan.devices.truncate(NODE_DEVICES_MAX);
     scan.details.truncate(NODE_DEVICES_MAX);
@@ -216,15 +216,15 @@ fn scan_gpu(
     let name = device.name()?;
     let uuid = device.uuid()?;
     let is_mig_enabled = device.mig_mode().is_ok_and(|mode| mode.current != 0);
-    let detail = read_detail(device, uuid.clone(), &name);
+    let details = read_detail(device, uuid.clone(), &name);
     if !is_mig_enabled {
         let (total_bytes, _) = read_memory_bytes(device)?;
         let gpu_reading = take_reading(device, &uuid, job_processes)?;
-        scan.readings.push(GpuReading { busy_percent: detail.gpu_busy_percent, ..gpu_reading });
+        scan.readings.push(GpuReading { busy_percent: details.gpu_busy_percent, ..gpu_reading });
         let memory = Bytes(total_bytes);
         let model = model_name(&name);
         scan.devices.push(GpuDevice { uuid, model, memory, mig: None, healthy: true });
-        scan.details.push(detail);
+        scan.details.push(details);
         return Ok(());
     }
     let initial_device_count = scan.devices.len();
@@ -249,8 +249,8 @@ fn scan_gpu(
         scan.details.push(GpuDisplayInfo {
             uuid: instance_uuid.clone(),
             parent_uuid: uuid.clone(),
-            numa_node: instance.numa_node_id().ok().or(detail.numa_node),
-            ..detail.clone()
+            numa_node: instance.numa_node_id().ok().or(details.numa_node),
+            ..details.clone()
         });
         let model = model_name(&name);
         // An instance whose profile cannot be parsed is not usable.
@@ -316,8 +316,7 @@ fn take_reading(
         device.total_ecc_errors(MemoryError::Uncorrected, EccCounter::Volatile);
     reading.uncorrected_error_count =
         ignore_error_unless_lost(uncorrected_count_result)?.unwrap_or(0);
-    // A GPU repairs faulty memory by retiring pages (before Ampere) or by remapping rows. This
-    // repair is unrelated to that of a gang.
+    // A GPU repairs faulty memory by retiring pages (before Ampere) or by remapping rows.
     let has_pending_retirement =
         ignore_error_unless_lost(device.are_pages_pending_retired())?.unwrap_or(false);
     let [pending_remap_count, failed_remap_count, recovery_action] = read_field_values(

@@ -1,5 +1,5 @@
 //! Finds the leader, keeps one control stream open to it, and reconnects when the stream ends. If
-//! the leader is unreachable, the coordinator that named it relays the stream.
+//! the leader is unreachable, the coordinator that reported the leader's address relays the stream.
 
 use super::SessionState;
 use super::data::DataRequests;
@@ -27,7 +27,7 @@ const LEADER_HINTS_MAX: u32 = 3;
 /// Chooses the coordinator to try next.
 #[derive(Debug, Default)]
 struct LeaderCandidates {
-    /// The index in the address list from which the next candidate is chosen.
+    /// The index in the address list at which the search for the next candidate starts.
     next_index: usize,
     /// The route to the presumed leader, which is tried before the address list.
     leader_hint: Option<Route>,
@@ -147,18 +147,18 @@ fn reset_backoff_if_stable(backoff: &mut Backoff, stream_duration: Duration) {
 /// # Errors
 /// If the agent must exit.
 pub(crate) async fn run(
-    shared: Arc<SessionState>,
+    session: Arc<SessionState>,
     stop: CancellationToken,
 ) -> Result<(), FatalError> {
     let mut handler =
-        AgentStreamHandler { data_requests: DataRequests::new(shared.clone()), shared: &shared };
+        AgentStreamHandler { data_requests: DataRequests::new(session.clone()), shared: &session };
     let result = tokio::select! {
         () = stop.cancelled() => Ok(()),
-        fatal = maintain_stream(&shared.cluster, &mut handler) => Err(fatal),
+        fatal = maintain_stream(&session.cluster, &mut handler) => Err(fatal),
     };
     handler.data_requests.stop().await;
     // The driver may already have exited.
-    let _ = shared.driver.notify_disconnected().await;
+    let _ = session.driver.notify_disconnected().await;
     result
 }
 
@@ -206,8 +206,8 @@ pub(crate) async fn maintain_stream(
         let error = handler.serve(&route, &mut welcomed_at).await;
         if let Some(stream_opened_at) = welcomed_at {
             reset_backoff_if_stable(&mut backoff, stream_opened_at.elapsed());
-            // In a large fleet, try the other coordinators first, since the leader may be
-            // restarting.
+            // Try the other coordinators first after a timeout, and always in a large fleet, since
+            // the leader may be restarting.
             let should_try_last =
                 matches!(error, StreamError::TimedOut) || cluster.connections.is_large_fleet();
             candidates.on_welcome(&route, &addresses, should_try_last);
@@ -226,8 +226,8 @@ pub(crate) async fn maintain_stream(
                 if let Some(leader) = goodbye.leader {
                     let leader_address = roster_store.effective_address(&leader.address);
                     let wait_timeout = 2 * cluster.connections.heartbeat_interval();
-                    // If reconnecting to the leader was postponed, reconnect now, to learn whether
-                    // it is reachable.
+                    // If connection attempts to the leader are paused, make one now, to learn
+                    // whether it is reachable.
                     reconnect_pacing.end_pause_and_wait(&leader_address, wait_timeout).await;
                     let unreachable = reconnect_pacing.unreachable_addresses.borrow().clone();
                     if candidates.follow_hint(leader_address, route, &unreachable) {

@@ -41,8 +41,8 @@ pub(crate) fn read_rows(bytes: &[u8], file: &str, problems: &mut Problems) -> Ro
     rows
 }
 
-/// Whether a parameter file is JSON. It is if it starts with `{` or `[`, which cannot start a
-/// column name, or if it has a JSON file extension.
+/// Whether a parameter file is JSON: it has a JSON file extension, or it starts with `{` or `[`,
+/// which cannot start a column name.
 fn is_json(file: &str, text: &str) -> bool {
     let extension = file.rsplit_once('.').map(|(_, extension)| extension);
     skip_leading_comments(text).starts_with(['{', '['])

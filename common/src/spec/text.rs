@@ -1,5 +1,5 @@
-//! Validated strings: names, environment variables, labels and paths. Each has its own type, which
-//! only its validation can construct.
+//! Validated strings: names, environment variables, labels and paths. Each has its own type, so
+//! that input can become such a value only by passing its validation.
 
 use super::json::Json;
 use super::problem::Issue;
@@ -153,8 +153,8 @@ impl Word {
 }
 
 impl LocalPath {
-    /// A dummy path for `array.each`. It replaces the array's parameter rows in a copy of the spec
-    /// that omits them.
+    /// A dummy path that stands for the parameter rows of `array.each`, in a copy of the spec
+    /// without those rows.
     pub(super) fn rows_placeholder() -> LocalPath {
         LocalPath("rows".into())
     }

@@ -33,7 +33,8 @@ fn each_page_has_an_invalid_and_a_fixed_example() {
         assert!(page.starts_with(&format!("# {code}: {}\n", code.title())), "{code}");
         let [invalid_example, fixed_example] = yaml_examples(&page).try_into().unwrap();
         let features = match code {
-            // This page's example uses `any_of`, so pretend that it is not implemented.
+            // This page's example uses `any_of`, so disable `Alternatives`, the feature that
+            // provides that field.
             ErrorCode::NotInThisVersion => Features::all().without(Feature::Alternatives),
             _ => Features::all(),
         };

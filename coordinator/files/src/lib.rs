@@ -15,5 +15,5 @@ pub mod bundles;
 pub mod limits;
 pub mod log_replicas;
 
-// The modules access clocks and files through this seam, as `crate::env`.
+// The modules access clocks and files only through `crate::env`, so that tests can replace them.
 use yard_coordinator_storage::env;

@@ -15,7 +15,7 @@ const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Writes changed records until `stop` is cancelled, and then one last time.
 pub(crate) async fn run(
-    member: Arc<LocalCoordinator>,
+    coordinator: Arc<LocalCoordinator>,
     mut journal: AttemptJournal,
     stop: CancellationToken,
 ) {
@@ -24,16 +24,17 @@ pub(crate) async fn run(
             () = stop.cancelled() => true,
             () = sleep(WRITE_INTERVAL) => false,
         };
-        let changed_records = member.attempts.take_changed();
+        let changed_records = coordinator.attempts.take_changed();
         if !changed_records.is_empty() {
-            let member_for_thread = Arc::clone(&member);
+            let coordinator_for_thread = Arc::clone(&coordinator);
             // The journal moves to the blocking thread, which returns it with the result.
             let write_records = move || {
-                let all_records = || member_for_thread.attempts.all_entries();
+                let all_records = || coordinator_for_thread.attempts.all_entries();
                 let result = journal.write_changes(&changed_records, all_records);
                 Ok::<_, io::Error>((journal, result))
             };
-            let Ok((returned_journal, result)) = run_blocking(&*member.env, write_records).await
+            let Ok((returned_journal, result)) =
+                run_blocking(&*coordinator.env, write_records).await
             else {
                 return;
             };

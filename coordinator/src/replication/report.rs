@@ -1,5 +1,6 @@
 //! Summarizes a survey for `yard cluster status`. A survey is a table of which coordinator has
-//! which stored item: it has a `Row` for each item, and a `Site` for each coordinator.
+//! which stored item: it has a row ([`SurveyedItem`]) for each item, and a [`Site`] with the status
+//! of each coordinator.
 
 use super::inventory::HISTORY_PROBLEM_PREFIX;
 use super::item::ItemKind;
@@ -30,21 +31,22 @@ pub(super) struct StatusCache(tokio::sync::Mutex<Option<(Instant, v1::Replicatio
 
 /// Reports how well the stored data is replicated.
 pub(crate) async fn replication_status(
-    member: &Arc<LocalCoordinator>,
+    coordinator: &Arc<LocalCoordinator>,
 ) -> Result<v1::ReplicationStatusResponse, ReplicationError> {
     let requested_at = Instant::now();
-    let mut cache = member.replication.status_cache.0.lock().await;
+    let mut cache = coordinator.replication.status_cache.0.lock().await;
     if let Some((_, status)) = cache.as_ref().filter(|(expires_at, _)| requested_at < *expires_at) {
         return Ok(status.clone());
     }
     let started_at = Instant::now();
-    let survey = survey_with_timeout(member, Scope::All, member.timeouts.quick_request()).await?;
+    let survey =
+        survey_with_timeout(coordinator, Scope::All, coordinator.timeouts.quick_request()).await?;
     let is_large = survey.rows.len() >= CACHED_ROWS_MIN;
     // The jobs that probably have outputs of which no coordinator has a copy.
-    let uncopied_jobs = uncopied::jobs_likely_uncopied(member, &survey).await?;
+    let uncopied_jobs = uncopied::jobs_likely_uncopied(coordinator, &survey).await?;
     let summarize = move || Ok::<_, ReplicationError>(summarize_survey(&survey, &uncopied_jobs));
-    let status = run_blocking(&*member.env, summarize).await?;
-    // Cache the summary for a multiple of the time that the survey took.
+    let status = run_blocking(&*coordinator.env, summarize).await?;
+    // Cache the summary of a large survey, for a multiple of the time that the survey took.
     let cache_lifetime =
         if is_large { started_at.elapsed() * SURVEY_PAUSE_FACTOR } else { Duration::ZERO };
     *cache = Some((Instant::now() + cache_lifetime.min(CACHE_LIFETIME_MAX), status.clone()));

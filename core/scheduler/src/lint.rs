@@ -51,14 +51,15 @@ pub enum ViolationKind {
     OutOfOrder,
     /// A task is not queued, or placed twice.
     InvalidTask(TaskIndex),
-    /// A chain is empty or too long, belongs to a gang, or contains a retried task.
+    /// A chain is empty or too long, belongs to a job that cannot chain its tasks, or contains a
+    /// retried task.
     InvalidChain,
     /// The plan exceeds an array's limit of concurrent tasks. The value is the number of tasks that
     /// were running before the plan.
     ThrottleExceeded(u32),
     /// A quota is exceeded.
     QuotaExceeded(QuotaExcess),
-    /// The group at this index has too few or too many nodes, or one of them twice. `u8::MAX`: the
+    /// The group at this index has too few or too many nodes, or uses a node twice. `u8::MAX`: the
     /// assignments are not sorted by group, or name an unknown group.
     InvalidGroup(u8),
     /// The gang spans two pools, zones, topology domains or GPU models.
@@ -145,16 +146,16 @@ pub fn lint(
             |task: &_| job.tasks.get(*task).is_some_and(|status| status.phase == TaskPhase::Queued);
         let mut placed_tasks: BTreeSet<_> =
             view.repairs_of(*job_id).map(|(task, _)| task).filter(is_queued).collect();
-        let mut gang_count = view.repairs_of(*job_id).count();
+        let mut placement_count = view.repairs_of(*job_id).count();
         for placement in placements.iter().filter(|placement| placement.job == *job_id) {
-            linter.check_placement(job, placement, gang_count, &mut placed_tasks);
-            gang_count += 1;
+            linter.check_placement(job, placement, placement_count, &mut placed_tasks);
+            placement_count += 1;
         }
         let unplaced_count =
             job.tasks.counts().in_state(TaskState::Queued) as usize - placed_tasks.len();
         if position < considered_count
             && unplaced_count > 0
-            && !linter.is_throttled(job, gang_count)
+            && !linter.is_throttled(job, placement_count)
         {
             linter.check_waiting(*job_id, job);
         }
@@ -207,8 +208,8 @@ struct NodeUsage {
 /// A waiting job that holds nodes.
 struct JobWithHold {
     job: JobId,
-    /// The quota usage of one task, for each [`PlacementDomain`](waiting::PlacementDomain) in which
-    /// quotas let the task start.
+    /// The quota usage of the job's smallest gang, for each
+    /// [`PlacementDomain`](waiting::PlacementDomain) in which quotas let that gang start.
     min_usage_by_domain: Vec<QuotaUsage>,
 }
 
@@ -238,7 +239,8 @@ impl<'a> Linter<'a> {
         self.violations.push(Violation { job, kind });
     }
 
-    /// All jobs of open queues that have tasks to place, in order of precedence.
+    /// The jobs that have queued tasks, or multi-node tasks in backoff, in order of precedence.
+    /// Omits queues that start no tasks.
     fn pending_jobs_in_order(&self) -> Vec<JobId> {
         let jobs = self.view.jobs.iter().filter(|(_, job)| {
             let task_count =
@@ -255,12 +257,12 @@ impl<'a> Linter<'a> {
         jobs.into_iter().map(|(_, _, id)| id).collect()
     }
 
-    /// Whether an array has reached its limit of concurrent tasks after `gang_count` placements in
-    /// this plan.
-    fn is_throttled(&self, job: &Job, gang_count: usize) -> bool {
+    /// Whether an array has reached its limit of concurrent tasks after `placement_count`
+    /// placements in this plan.
+    fn is_throttled(&self, job: &Job, placement_count: usize) -> bool {
         let running_max = job.compiled.array.as_ref().and_then(|array| array.running_max);
         running_max.is_some_and(|running_max| {
-            job.allocation_count as usize + gang_count >= running_max as usize
+            job.allocation_count as usize + placement_count >= running_max as usize
         })
     }
 
@@ -300,18 +302,18 @@ impl<'a> Linter<'a> {
         fit::check_accepts_work(node, self.now_ms, job.compiled.time_limit_ms)
     }
 
-    /// Checks a placement, and subtracts its resources. The job has `earlier_gang_count` earlier
-    /// placements in the plan, which run `placed_tasks`.
+    /// Checks a placement, and subtracts its resources. `earlier_placement_count` and
+    /// `placed_tasks` describe the job's earlier placements in the plan.
     fn check_placement(
         &mut self,
         job: &Job,
         placement: &Placement,
-        earlier_gang_count: usize,
+        earlier_placement_count: usize,
         placed_tasks: &mut BTreeSet<TaskIndex>,
     ) {
         let job_id = placement.job;
         let shape = self.task_shape(job);
-        if self.is_throttled(job, earlier_gang_count) {
+        if self.is_throttled(job, earlier_placement_count) {
             self.report(job_id, ViolationKind::ThrottleExceeded(job.allocation_count));
         }
         self.check_tasks(job, placement, placed_tasks);

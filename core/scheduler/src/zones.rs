@@ -22,9 +22,9 @@ fn zones_matter(state: &State, pool: PoolId, task_shape: &TaskShape) -> bool {
         && state.managed_pools.get(&pool).is_some_and(|pool| pool.settings.zones.len() > 1)
 }
 
-/// Whether a gang must be placed in one zone. That is so if the pool's fullest zone can grow to the
-/// gang's size without deleting machines in other zones. Otherwise the gang may span zones, or a
-/// pool of fixed size would never run it.
+/// Whether a gang must be placed in one zone. That is so if the zone with the most machines can
+/// grow to the gang's size without deleting machines in other zones. If it cannot, the gang may
+/// span zones, since a pool of fixed size would otherwise never run it.
 pub(crate) fn needs_one_zone(state: &State, pool: PoolId, task_shape: &TaskShape) -> bool {
     let managed = state.managed_pools.get(&pool).filter(|_| zones_matter(state, pool, task_shape));
     let Some(managed) = managed else { return false };

@@ -3,8 +3,8 @@
 //! thus apply to them as they do to queued tasks.
 //!
 //! **Invariant.** Only a node knows which tasks it has started. A recalled task stays with its node
-//! until the node has answered or is marked `Lost`: a task that starts just then keeps running, and
-//! no other node gets it.
+//! until the node has answered or is marked `Lost`. So a task that starts before the recall arrives
+//! keeps running, and no other node gets it.
 
 use super::Context;
 use crate::agent::Chain;

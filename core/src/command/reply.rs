@@ -93,7 +93,7 @@ pub enum Object {
     /// A queue.
     #[n(5)]
     Queue(#[n(0)] QueueId),
-    /// A volume. `VolumeId` is the id of a volume, which the command line calls a mount.
+    /// A volume, which the command line calls a mount.
     #[n(6)]
     Volume(#[n(0)] VolumeId),
     /// A node.

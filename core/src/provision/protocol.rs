@@ -32,7 +32,8 @@ pub struct IntentList {
     /// The names of the shapes that the service must describe.
     #[n(3)]
     pub shapes_to_describe: Vec<Box<str>>,
-    /// The unknown VMs that the cluster has on record: those with its tag but no intent.
+    /// The unknown VMs that the service has reported so far. A VM is *unknown* if it has the
+    /// cluster's tag but no intent.
     #[n(4)]
     pub unknown_vms: Vec<Box<str>>,
     /// The unknown VMs whose deletion an operator has requested.
@@ -65,7 +66,7 @@ pub struct PoolCheck {
     /// The number of the pool's machines that have joined.
     #[n(3)]
     pub joined_machine_count: u32,
-    /// The names of all pools of the provider.
+    /// The names of all pools that this provider service manages.
     #[n(4)]
     pub provider_pool_names: Vec<String>,
 }

@@ -23,7 +23,7 @@ pub struct DedupTable {
     /// Keyed by actor and request id, so equal ids of two actors do not collide.
     #[n(0)]
     records: OrderedMap<(Actor, RequestId), RequestRecord>,
-    /// The requests that created no job, by age.
+    /// The requests that created no job, ordered by the cluster time at which they were applied.
     #[n(1)]
     by_age: OrderedMap<(u64, Actor, RequestId), ()>,
     /// The same requests, by actor. `None` until the cluster reaches the feature level

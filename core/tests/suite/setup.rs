@@ -75,7 +75,7 @@ fn a_node_accepts_work_only_after_the_current_setup_of_its_pool() {
         inventory.setup = setup_report(first_setup_id, SetupStage::Done)
     });
     assert!(try_running_job(&mut cluster, node_a) && !try_running_job(&mut cluster, node_b));
-    // Setting the same setup keeps the revision; a different one raises it.
+    // Setting the same setup keeps its id. A different setup raises the id's revision number.
     assert_eq!(set_setup(&mut cluster, setup_with_script("one")), first_setup_id);
     assert!(try_running_job(&mut cluster, node_a));
     let second_setup_id = set_setup(&mut cluster, setup_with_script("two"));

@@ -61,12 +61,11 @@ pub(crate) fn run() {
     println!("coordinator_memory {} MiB", harness::resident_kib(cluster.pid("coordinator")) >> 10);
 }
 
-/// The job record and the usage record of one generated job. All jobs together have 199 owners, 3
-/// GPU models, 5 pools, 23 values of a label, and 10,000 experiments.
+/// The job record and the usage record of one generated job. The jobs are spread over 199 owners, 3
+/// GPU models, 5 pools, 23 values of the label `model`, and 10,000 experiments.
 fn job_and_usage_records(id: u64, now_wall_ms: u64) -> [HistoryRecord; 2] {
     let ended_wall_ms = now_wall_ms - (JOB_COUNT - id) * 365 * DAY_MS / JOB_COUNT;
-    // The workspace's id and name.
-    let workspace_scope = String::from("0/default");
+    let workspace_id_and_name = String::from("0/default");
     let owner = format!("u{}", id % 199);
     let queue = String::from("default");
     let experiment = format!("e{}", id / 100);
@@ -83,7 +82,7 @@ fn job_and_usage_records(id: u64, now_wall_ms: u64) -> [HistoryRecord; 2] {
     };
     let spec = format!("{{\"command\":\"{}\"}}", "x".repeat(500));
     let job_record = JobRecord {
-        scope: workspace_scope.clone(),
+        scope: workspace_id_and_name.clone(),
         details: Some(v1::GetJobResponse { job: Some(job), spec, ..Default::default() }.into()),
         labels: vec![format!("model=m{}", id % 23)],
         ..Default::default()
@@ -95,7 +94,7 @@ fn job_and_usage_records(id: u64, now_wall_ms: u64) -> [HistoryRecord; 2] {
         amounts: Some(v1::UsageAmounts { gpu_hours: 1.5, cpu_hours: 12.0, ..Default::default() }),
     };
     let usage = Some(Payload::Usage(UsageRecord {
-        scope: workspace_scope,
+        scope: workspace_id_and_name,
         owner,
         queue,
         experiment,

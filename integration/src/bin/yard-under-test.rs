@@ -2,8 +2,8 @@
 //! tests cannot run a stale program.
 //!
 //! A copy of this binary with [`NEXT_VERSION_MARK`] appended acts as a later version, for upgrade
-//! tests: it supports one more feature level and one more command. One binary serves as both
-//! versions because linking the program is slow.
+//! tests: it supports one more feature level, and one more [`Command`] of the state machine. One
+//! binary serves as both versions because linking the program is slow.
 //!
 //! The additional command sets the cluster setting `next`. Its encoding in the Raft log is one that
 //! only the later version can decode.

@@ -55,9 +55,10 @@ async fn read_series(
     viewer: &AuthenticatedUser,
     side: &ComparisonSide,
 ) -> Result<Vec<v1::MetricSeries>> {
-    let task_range = side.task.as_ref().and_then(|task_run| task_run.tasks);
+    let task_range = side.task.as_ref().and_then(|selected_task| selected_task.tasks);
     let task = task_range.map_or(0, |range| range.first);
-    // `values` has the latest value of each metric. If it is empty, there are no series to read.
+    // `side.values` has the latest value of each metric. If it is empty, there are no series to
+    // read.
     let Some(job) = side.details.job.as_ref().filter(|_| !side.values.is_empty()) else {
         return Ok(Vec::new());
     };

@@ -18,8 +18,8 @@ pub fn pool_waste_to_proto(pool: &ManagedPool, now_ms: u64) -> v1::PoolWaste {
             (BreakerCause::EarlyLosses, Some(last_reason))
         }
         Some(BreakerTripCause::NoJobs) => (BreakerCause::NoJobs, None),
-        // Below feature level 18, no cause is recorded, so take the reason from the pool's last
-        // error.
+        // Below the feature level `BUDGETS`, no cause is recorded, so take the reason from the
+        // pool's last error.
         None if pool.is_breaker_tripped() => {
             (BreakerCause::Failures, pool.errors.last().map(|error| &error.reason))
         }

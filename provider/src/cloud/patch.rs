@@ -26,7 +26,8 @@ impl FromStr for Patch {
 }
 
 impl Patch {
-    /// Patches a request body. Fails if that changes the value at one of the `protected_pointers`.
+    /// Patches a request body. Fails if that changes the value at one of the JSON pointers in
+    /// `protected_pointers`.
     pub(crate) fn apply(
         &self,
         body: &mut Value,

@@ -1,6 +1,6 @@
 //! Archives: a directory encoded as one byte stream. They transfer the code and the outputs of a
-//! job. The manifest lists the entries. A "content" is the bytes of a file; identical files share
-//! one content.
+//! job. An archive's *manifest* lists the directory's entries. A *content* is the bytes of a file;
+//! identical files share one content.
 //!
 //! ```text
 //!   magic | length of the manifest | manifest | each content once, in the order of the manifest
@@ -47,7 +47,7 @@ pub enum ArchiveError {
     /// The manifest is invalid.
     #[error(transparent)]
     Manifest(#[from] ManifestError),
-    /// The SHA-256 of a file's content, or of the manifest, is not this expected one.
+    /// A file's content, or the manifest, has the wrong SHA-256. The value is the expected hash.
     #[error("a received file is corrupt: its SHA-256 is not {}", crate::digest::hex(.0))]
     Damaged(Hash),
     /// A file has changed since the manifest was built.

@@ -2,9 +2,9 @@
 //! user or infrastructure, and fails only when it has none. The faults are counted from the ends of
 //! the task's attempts. Part of guarantee P9 (see the parent module).
 //!
-//! One kind of user fault is excusable, so the cluster need not charge it to the budget: it ends
-//! the first attempt after an elastic gang has grown, and the first node to fail had a new
-//! assignment.
+//! A *growth fault* is a user fault in the first attempt after an elastic gang has grown, if the
+//! first node to fail had a new assignment. It is excusable: the cluster need not charge it to the
+//! budget.
 
 use super::{ApplyStep, Invariant, Observation};
 use crate::ground_truth::GroundTruth;
@@ -21,7 +21,7 @@ use yard_core::event::Event;
 #[derive(Debug, Default)]
 struct TaskHistory {
     user_fault_count: u32,
-    /// How many of the user faults occurred on a node onto which the gang had just grown.
+    /// How many of the user faults were growth faults.
     growth_fault_count: u32,
     infra_fault_count: u32,
     last_fault: Option<Fault>,
@@ -136,7 +136,8 @@ impl RetriesWithinBudget {
         };
         let is_retried = matches!(state, TaskState::Queued | TaskState::Backoff);
         let last_cause = job.tasks.get(task.index).and_then(|status| status.cause);
-        // A dependency may fail a task that waits for a retry.
+        // Ignore the failures of jobs with dependencies: a failed dependency also fails a task that
+        // has retries remaining.
         let has_failed = state == TaskState::Failed
             && last_cause.map(ExitCause::fault) == last_fault
             && job.compiled.dependencies.job_ids().next().is_none();

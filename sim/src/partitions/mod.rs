@@ -3,14 +3,14 @@
 //! never finish. Each seed is one run. The subcommand's output and the rule names call a partition
 //! a "cut", and a run a "trial".
 //!
-//! The full simulator takes a thousand times as long per partition, and rarely produces an outage
-//! right after one. This one has no Raft: there is a single state, which can change while a
-//! majority of the coordinators is up.
+//! The full simulator needs a thousand times as long to simulate a partition, and rarely lets an
+//! outage follow one immediately. This simulation has no Raft: there is a single state, which can
+//! change while a majority of the coordinators is up.
 //!
 //! | rule | what must hold |
 //! |---|---|
 //! | `strict_partition` | `strict` ranks are dead when their node is marked `Lost` |
-//! | `fenced_partition` | `fenced` ranks are dead one fence time after their node is marked `Lost` |
+//! | `fenced_partition` | `fenced` ranks are dead one fence time after their node became `Lost` |
 //! | `outage` | `fenced` ranks keep running while the coordinators are unreachable for all nodes |
 //! | `lone_cut` | a single partitioned node is soon `Lost`, and kills its ranks in time |
 
@@ -36,8 +36,8 @@ pub struct RunTotals {
     /// Outages of a majority of the coordinators.
     pub outage_count: u64,
     pub lost_node_count: u64,
-    /// The longest time that `fenced` ranks kept running after their node was marked `Lost`, minus
-    /// the time by which their job had extended the lease.
+    /// The longest time that `fenced` ranks kept running after their node was marked `Lost`. If
+    /// their job has a longer lease than the default, the difference is subtracted.
     pub overlap_ms_max: u64,
 }
 

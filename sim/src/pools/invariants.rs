@@ -16,7 +16,7 @@ use yard_core::provision::{
 };
 use yard_core::state::State;
 
-/// The names of the invariants.
+/// The names of the invariants that are specific to managed pools.
 pub const INVARIANTS: &[&str] = &[
     // At the end, each VM belongs to a machine. If restoring a backup has removed that machine from
     // the state, the VM must be reported as unknown instead.
@@ -25,7 +25,7 @@ pub const INVARIANTS: &[&str] = &[
     "vm_unique",
     // Only a VM whose deletion was committed is deleted, and no VM of another cluster.
     "only_own_vms_deleted",
-    // No order takes a pool above its maximum, and a pool above it is shrunk.
+    // Ordering machines never takes a pool above its maximum, and a pool above it is shrunk.
     "max_respected",
     // A machine is recorded as stopped or deleted only when its VM no longer runs.
     "dead_machine_powered_off",

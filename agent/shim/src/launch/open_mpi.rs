@@ -3,8 +3,8 @@
 //!
 //! Open MPI 5 works with any PMIx library. Version 4.1 does so only if it was built against the
 //! system's PMIx, as in Linux distributions. Such a build is recognized by two of its plugins (MCA
-//! components). Other builds must use `mpirun`, or each rank would assume a world size of 1 and
-//! train alone.
+//! components). Other builds must use `mpirun`: without it, each rank would assume a world size of
+//! 1 and train alone.
 
 use super::mpi_kind::PathLookupContext;
 use std::env::consts::ARCH;
@@ -31,7 +31,8 @@ pub(crate) struct PmixCompatibleOpenMpi {
     pub(crate) pmix_library: PathBuf,
 }
 
-/// Finds the job's Open MPI and PMIx libraries. `program`, if given, is linked against Open MPI.
+/// Finds the job's Open MPI and PMIx libraries. `program` is the job's executable, if that links
+/// Open MPI; its run path is then searched too.
 ///
 /// Returns `None` if the installation needs `mpirun`. Also returns `None` if the lookup reaches a
 /// directory on a volume, which only the job can see.
@@ -75,13 +76,14 @@ pub(super) fn find_pmix_compatible_open_mpi(
         .then(|| PmixCompatibleOpenMpi { mpi_library: directory.join(MPI_LIBRARY), pmix_library })
 }
 
-/// The installation prefix of the first `mpirun` on the job's `PATH`, or `/usr` without one.
+/// The installation prefix of the first `mpirun` on the job's `PATH`, or `/usr` if there is no
+/// `mpirun`. `None` if the search reaches a directory on a volume.
 fn installation_prefix(context: PathLookupContext<'_>) -> Option<PathBuf> {
     for path in candidate_paths("mpirun", context.search_path) {
         let resolved_path = (context.to_shim_path)(Path::new(&path))?;
         if resolved_path.is_file() {
-            // `/usr/bin/mpirun` is a symlink to the selected installation, so use its resolved
-            // path. Elsewhere, keep the path as the job sees it.
+            // `/usr/bin/mpirun` is a symlink to the selected installation, so use the path in which
+            // `to_shim_path` has resolved it. Elsewhere, keep the path as the job sees it.
             let mpirun = if path.starts_with("/usr/bin/") { resolved_path } else { path.into() };
             return Some(mpirun.parent()?.parent()?.to_path_buf());
         }

@@ -11,11 +11,11 @@ use yard_proto::internal::{ReadSetupLogRequest, SetupLog};
 
 /// Sends the log of one run of the script.
 pub(super) async fn handle_request(
-    shared: &Arc<SessionState>,
+    session: &Arc<SessionState>,
     request: ReadSetupLogRequest,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
-    let paths = shared.paths.clone();
+    let paths = session.paths.clone();
     // 0 selects the last run, and 1 the run before it.
     let runs_ago = request.runs_ago;
     let read_log = move || output::read(&paths, runs_ago).map_err(|error| read_error(&error));

@@ -121,7 +121,8 @@ impl<'a> MetricsExporter<'a> {
         });
     }
 
-    /// Exports new points periodically. Repeats of the same error are printed only once.
+    /// Exports new points periodically. An error is printed only if it differs from the previous
+    /// export's.
     async fn export_forever(&mut self) -> Infallible {
         let mut last_problem = None;
         loop {

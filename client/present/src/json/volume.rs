@@ -1,7 +1,7 @@
 //! The JSON output for volumes and file servers.
 //!
-//! Its keys and states cannot be renamed, so two need explaining. The key `can` lists the file
-//! operations that a volume supports. The state `Away` means that a file server is unavailable.
+//! The key `can` lists the file operations that a volume supports. The state `Away` means that a
+//! file server is unavailable. Both are released names, and cannot change.
 
 use crate::view;
 use schemars::JsonSchema;

@@ -1,5 +1,5 @@
-//! Describes isolation, which decides what happens to ranks on a partitioned node, and an attempt's
-//! unreachable nodes (`UnheardNodes` in the API).
+//! Describes the isolation of jobs and pools: what happens to ranks on a partitioned node. Also
+//! describes an attempt's unreachable nodes (`UnheardNodes` in the API).
 
 use super::report::{self, Block};
 use crate::json::{self, to_value};
@@ -8,9 +8,10 @@ use serde_json::Value;
 use yard_common::egress::Policy;
 use yard_proto::v1;
 
-/// Describes an isolation class, given as its number in the API, with its time limit.
-/// `partition_time_limit_ms` is how long ranks may keep running on a partitioned node. Returns
-/// `None` if that is 0, which means that the cluster did not report a limit.
+/// Describes an isolation class (`fenced`, `strict` or `tolerant`) with its time limit. `class` is
+/// its number in the API. `partition_time_limit_ms` is how long ranks may keep running on a
+/// partitioned node. Returns `None` if that is 0, which means that the cluster did not report a
+/// limit.
 pub fn describe_class(class: i32, partition_time_limit_ms: u64) -> Option<String> {
     let class_name = text::isolation(class).to_lowercase();
     let time_limit = text::duration(partition_time_limit_ms);

@@ -68,7 +68,7 @@ fn row(node: &v1::Node) -> Row {
     ];
     let tone = match v1::NodeState::try_from(node.state) {
         Ok(v1::NodeState::Up) if node.conditions.is_empty() => Tone::Good,
-        // `Busy` also serves as the warning color.
+        // There is no tone for warnings, so use the color of `Busy`.
         Ok(v1::NodeState::Up | v1::NodeState::Suspect) => Tone::Busy,
         Ok(v1::NodeState::Lost) => Tone::Bad,
         Ok(v1::NodeState::Removed | v1::NodeState::Unspecified) | Err(_) => Tone::Dim,
@@ -215,8 +215,7 @@ pub fn describe(node: &v1::Node) -> String {
     for job_id in &node.reserved_for_job_ids {
         out.push_str(&format!("reserved for job {job_id}, which lost nodes: yard why {job_id}\n"));
     }
-    // A leftover is an assignment of a finished attempt whose processes are not known to have
-    // exited.
+    // A leftover is an allocation of a finished attempt that has not released its resources yet.
     for leftover in &node.leftovers {
         let status = if leftover.in_doubt {
             "in doubt: its processes may still be running"

@@ -92,8 +92,8 @@ impl VolumeKind {
         }
     }
 
-    /// Whether this is one of the first kinds, which every feature level supports. Feature level 6
-    /// added the others.
+    /// Whether every feature level supports this kind. The other kinds need the feature level
+    /// `POOL_VOLUMES`.
     pub(super) const fn is_original_kind(self) -> bool {
         use VolumeKind::{Local, Nfs, S3, Smb, Ssh, Tmpfs};
         matches!(self, Local | Nfs | S3 | Smb | Ssh | Tmpfs)

@@ -111,8 +111,8 @@ pub enum FatalError {
 pub struct UpgradeAdvice {
     /// The running version.
     pub running_version: &'static str,
-    /// The version that raised the cluster to its feature level, or empty if that is unknown. It is
-    /// not recommended if it equals `running_version`, which has just proved too old.
+    /// The version that raised the cluster to its feature level, or empty if that is unknown. If it
+    /// equals `running_version`, which has just proved too old, the advice does not name it.
     pub required_version: String,
 }
 

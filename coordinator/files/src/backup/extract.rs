@@ -24,7 +24,7 @@ pub struct ExtractionReport {
 
 impl ScannedDirectory {
     /// Writes the outputs and logs of the jobs that `is_wanted` selects into `target_dir`, which
-    /// must be empty. Blocks.
+    /// must be empty. Does blocking I/O.
     ///
     /// Below `JOB/TASK.ATTEMPT/`, the paths are `node-ID/outputs/NAME/`, `node-ID/logs/` for
     /// evacuated logs, and `RANK.out` and `RANK.err` for log replicas.
@@ -46,12 +46,13 @@ impl ScannedDirectory {
                 }
             };
         let mut written_paths = BTreeSet::new();
-        for (label, path, table) in self.copies.iter().filter(|(label, ..)| is_wanted(label.job)) {
+        for (label, path, summary) in self.copies.iter().filter(|(label, ..)| is_wanted(label.job))
+        {
             let destination = target_dir.join(relative_path_of(label));
             if written_paths.contains(&destination) {
                 continue;
             }
-            let outcome = extract_copy(path, table, &destination);
+            let outcome = extract_copy(path, summary, &destination);
             if outcome.is_ok() {
                 written_paths.insert(destination);
             } else {
@@ -82,23 +83,23 @@ fn relative_path_of(CopyLabel { job, task, attempt, node, name }: &CopyLabel) ->
     format!("{}/{task}.{}/node-{}/{name}", job.0, attempt.0, node.0).into()
 }
 
-/// Unpacks a copy from its bundle file. That file has the file list, followed by the files' data in
-/// archive order. So the archive stream can be rebuilt by putting a header in front of that data.
+/// Unpacks a copy from its bundle file. That file has the copy's file list (an archive manifest),
+/// followed by the files' data in archive order. So the archive stream can be rebuilt by putting a
+/// header in front of them.
 fn extract_copy(
     path: &Path,
-    table: &BundleSummary,
+    summary: &BundleSummary,
     destination: &Path,
 ) -> Result<(), Box<dyn Error>> {
-    // The first entry of the table is the file list.
-    let (list_descriptor, list_offset) =
-        *table.content_offsets.first().ok_or("the copy has no file list")?;
-    let archive_header =
-        Manifest::stream_prefix(&read_file_list(path, list_offset, list_descriptor)?);
+    // The bundle's first content is the file list.
+    let (list_content, list_offset) =
+        *summary.content_offsets.first().ok_or("the copy has no file list")?;
+    let archive_header = Manifest::stream_prefix(&read_file_list(path, list_offset, list_content)?);
     let mut file = fs::File::open(path)?;
-    file.seek(SeekFrom::Start(list_offset + list_descriptor.len))?;
-    let file_entries = &table.content_offsets[1..];
+    file.seek(SeekFrom::Start(list_offset + list_content.len))?;
+    let file_contents = &summary.content_offsets[1..];
     let data_len =
-        file_entries.iter().fold(0, |sum: u64, (descriptor, _)| sum.saturating_add(descriptor.len));
+        file_contents.iter().fold(0, |sum: u64, (content, _)| sum.saturating_add(content.len));
     unpack(
         archive_header.as_slice().chain(BufReader::new(file).take(data_len)),
         destination,

@@ -1,7 +1,8 @@
 //! Reads that need the agents' reports, which only the leader has.
 //!
-//! **Invariant:** a follower returns the leader's answer. If it cannot get one, it answers from its
-//! own state, with a warning that the agents' reports are missing.
+//! **Invariant:** a follower returns the leader's answer to such a read. If it cannot get one, it
+//! answers from its own state. An answer about nodes or a job then has a warning that the agents'
+//! reports are missing.
 
 use super::read::View;
 use super::refusal::Refusal;

@@ -55,9 +55,9 @@ pub(super) struct Index {
     /// The estimated total size of all entries pushed so far.
     appended_bytes: u64,
     cached_bytes: usize,
-    /// Entries up to this index have been evicted from the cache.
+    /// Entries up to this log index have been evicted from the cache.
     last_evicted_index: u64,
-    /// Entries up to this index were in segment files that no longer exist.
+    /// Entries up to this log index were in segment files that no longer exist.
     last_deleted_index: u64,
 }
 
@@ -94,7 +94,8 @@ impl Index {
         self.slots.back().map(|slot| slot.position).or(self.last_purged)
     }
 
-    /// The index of the last entry; 0 if there never was one.
+    /// The log index of the last entry, even if it was purged or its segment file deleted; 0 if
+    /// there never was one.
     pub(super) fn last_index(&self) -> LogIndex {
         let last_index = self.last_position().map_or(LogIndex(0), |position| position.index);
         if self.slots.is_empty() {
@@ -104,9 +105,9 @@ impl Index {
         }
     }
 
-    /// Records, at the start of a replay, that entries up to `index` were in segment files that no
-    /// longer exist. [`Index::has_lost_entries`] is then true until the replay finds a purge that
-    /// covers all of those entries.
+    /// Records that entries up to `index` were in segment files that no longer exist. Called at
+    /// startup, before the remaining files are replayed. [`Index::has_lost_entries`] is then true
+    /// until the replay finds a purge that covers all of those entries.
     pub(super) fn set_last_deleted_index(&mut self, index: LogIndex) {
         self.last_deleted_index = index.0;
     }

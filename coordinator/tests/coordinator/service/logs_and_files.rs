@@ -264,8 +264,8 @@ async fn coordinator_restarted_from_a_snapshot_knows_the_running_attempts() {
     assert!(matches!(first_item, Some(v1::watch_response::What::Compacted(_))), "{first_item:?}");
     let get_request = v1::GetJobRequest { job_id: job.job_id };
     let applied_index = admin.jobs.get(get_request).await.unwrap().into_inner().applied_index;
-    // `wait_for_job_state` watches from the `applied_index` of a submit response, so raise that
-    // index to one after the snapshot.
+    // `wait_for_job_state` watches events from the `applied_index` of a submit response, so replace
+    // that index with one that is later than the snapshot.
     let job_after_snapshot = v1::SubmitResponse { applied_index: applied_index + 1, ..job.clone() };
     let reports = agent.reports_of_complete_run(&desired.assignments[0], ExitCause::Exited(3));
     stream.send_reports(&reports).await;
@@ -277,7 +277,8 @@ async fn coordinator_restarted_from_a_snapshot_knows_the_running_attempts() {
     assert_eq!((failure.attempt, failure.rank, failure.node.as_str()), (1, Some(0), "n1"));
     let request = v1::LogsRequest { job_id: job.job_id, ..Default::default() };
     let logs_call = tokio::spawn(async move { admin.jobs.logs(request).await });
-    // The `explain` call above sent a data call for the log's tail, which has timed out. Skip it.
+    // Skip the data call that `explain` sent above, to read the log's tail. That data call has
+    // timed out.
     wait_for_data_call(&mut stream).await;
     let call = wait_for_data_call(&mut stream).await;
     let (_frame_tx, data_request, _inbound_stream) =
@@ -328,8 +329,7 @@ async fn disconnected_node_does_not_block_the_logs_of_other_nodes() {
     frame_tx.send(data_message(DataFrame::Log(log))).await.unwrap();
     frame_tx.send(data_message(DataFrame::End(internal::DataEnd {}))).await.unwrap();
     let mut responses = logs_call.await.unwrap().unwrap().into_inner();
-    // A gap marks log bytes that could not be read, and an end marks the end of one stream of a
-    // rank.
+    // A `Gap` marks log bytes that could not be read. An `End` closes a rank's stdout or stderr.
     let mut chunks = Vec::new();
     let mut gaps = Vec::new();
     let mut ends = Vec::new();

@@ -33,7 +33,8 @@ pub enum EstimateBasis {
     TimeLimits,
     /// The task waits for attempts that are being stopped.
     Preemption,
-    /// The task is behind other jobs and has no hold yet, so the estimate ignores some of them.
+    /// The task has no hold yet: it waits behind other jobs, or for a reservation to end. The
+    /// estimate ignores some of the jobs ahead.
     Behind,
     /// The task has a hold, and waits for these jobs without a time limit.
     NoTimeLimit(Vec<JobId>),
@@ -79,8 +80,8 @@ impl DryRun<'_> {
         if !waits_for_resources || view.repairs.contains(&self.task) {
             return None;
         }
-        // Even an idle cluster would not do, so only the end of a reservation can let the task
-        // start.
+        // If the task could not start even on an idle cluster, only the end of a reservation can
+        // let it start.
         if !options.iter().any(|option| round.could_start_on_idle_cluster(request, option)) {
             let earliest_at_ms =
                 self.estimate_start_after_reservations(round, request, &options)?;
@@ -125,9 +126,9 @@ impl DryRun<'_> {
         victims.filter(|allocation_id| self.view.allocations.contains(*allocation_id)).collect()
     }
 
-    /// The cluster time at which a task that needs reserved nodes could start. `None` if it could
-    /// not start after any reservation's end. Removes the job's holds from the ledger, since they
-    /// must not delay its own start.
+    /// The cluster time at which a task could start that needs nodes of another workspace's
+    /// reservation. `None` if it could not start after any reservation's end. Removes the job's
+    /// holds from the ledger, since they must not delay its own start.
     fn estimate_start_after_reservations(
         &self,
         round: &mut Round<'_>,

@@ -32,8 +32,8 @@ pub(super) fn strands_less(stranded_parts: u64, other_parts: u64) -> bool {
 
 impl Round<'_> {
     /// Chooses among `node_fits`, which are sorted by best fit. A single-node task compares the
-    /// first few, and takes the one that strands the fewest GPUs. A gang, an exclusive task, and a
-    /// task with preferred or reserved nodes take the first.
+    /// first few, and takes the one that strands the fewest GPUs. A multi-node task, an exclusive
+    /// task, and a task with preferred or reserved nodes take the first.
     pub(super) fn least_stranding_fit(
         &self,
         request: &PlacementRequest<'_>,
@@ -70,14 +70,15 @@ impl Round<'_> {
     /// How many more GPU parts would be stranded on a node after placing `demand` there; `None` if
     /// it has no free GPUs, or if fewer would be stranded.
     fn newly_stranded_parts(&self, node_id: NodeId, demand: &Demand<'_>) -> Option<u64> {
-        let (node_kind_index, free_summary) = self
+        let (node_kind_index, free_key) = self
             .ledger
             .kind_and_free_key(node_id)
-            .filter(|(_, free_summary)| free_summary.gpu_parts > 0)?;
+            .filter(|(_, free_key)| free_key.gpu_parts > 0)?;
         let node = &self.view.nodes[node_id];
         let total_gpu_parts =
             self.ledger.node_kinds[node_kind_index].gpus.len() as u64 * u64::from(GPU_PARTS);
-        // The same fraction of the node's GPU parts as is free of another resource.
+        // The GPU parts that a free amount of CPUs or memory can serve: if half of it is free, half
+        // of the node's GPU parts.
         let proportional_gpu_parts = |free_amount: u64, total_amount: u64| {
             free_amount.saturating_mul(total_gpu_parts) / total_amount.max(1)
         };
@@ -95,9 +96,9 @@ impl Round<'_> {
             .get(node_id)
             .map_or_else(|| node.free_amounts(), |entry| entry.free_resources.amounts);
         let stranded_after = stranded_parts(
-            free_summary.gpu_parts - demand.gpus.parts(),
+            free_key.gpu_parts - demand.gpus.parts(),
             free_amounts.checked_sub(&demand.amounts)?,
         );
-        stranded_after.checked_sub(stranded_parts(free_summary.gpu_parts, free_amounts))
+        stranded_after.checked_sub(stranded_parts(free_key.gpu_parts, free_amounts))
     }
 }

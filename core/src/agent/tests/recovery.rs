@@ -149,7 +149,8 @@ fn the_ranks_of_a_dead_shim_are_reported_lost_only_once_killed() {
 
 #[test]
 fn after_a_reboot_recorded_exits_are_reported_and_the_running_task_is_lost() {
-    // The fixture extends a chain of more than two tasks by task 9, in attempt 2.
+    // To a chain of more than two tasks, the fixture appends task 9, which is in its second
+    // attempt.
     let mut world = world_with_running_task(Isolation::Fenced, 3);
     world.crash_agent();
     world.node.step_shim(FIRST_ASSIGNMENT, EXIT_SUCCESSFULLY, STEP_TIME_MS);
@@ -308,7 +309,8 @@ fn a_running_task_survives_the_recall_of_its_whole_chain() {
     update_desired(&mut world, FIRST_ASSIGNMENT, |assignment| assignment.startable_task_count = 0);
     world.deliver_all_events();
     assert_eq!(take_reports(&mut world), ["0: recalled 1#1"]);
-    // After a disk rollback, the record shows the start, and the node has no trace of it.
+    // Simulate a rollback of the shim's files: the agent's record shows that the task has started,
+    // but the shim has no trace of it.
     world.crash_agent();
     world.node.shims.insert(FIRST_ASSIGNMENT, FakeShim::default());
     restart_and_reconnect(&mut world);

@@ -7,10 +7,10 @@
 //!
 //! Each test explores a few *worlds*: sets of parameters that allow different events. In all of
 //! them, members (coordinators) acknowledge, refuse and promise at any time, and renewals are lost,
-//! delayed, duplicated and reordered. Time is unlimited, since all ages beyond the longest wait are
-//! treated as equal. The model is limited to three members, one membership change (through its
-//! joint phase), one loss, and one *lift*: the commit of a new lease, which voids the promises
-//! about the old one.
+//! delayed, duplicated and reordered. Time advances in *steps* of `STEP_MS`. It is unlimited, since
+//! all ages beyond the longest wait are treated as equal. The model is limited to three members,
+//! one membership change (through its joint phase), one loss, and one *lift* of the promises: the
+//! commit of a new lease, which voids the promises about the old one.
 //!
 //! The check takes about ten seconds without optimization. The automata run only once per distinct
 //! member state, so most of that time is spent on exploring states.

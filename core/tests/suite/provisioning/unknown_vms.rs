@@ -3,7 +3,7 @@
 use super::*;
 use yard_core::feature;
 
-/// Reports, as the provider, all VMs that the cluster has no record of.
+/// Acts as the provider, and reports `names` as the complete list of unknown VMs.
 fn report_unknown_vms(cloud: &mut CloudFixture, names: &[&str]) {
     let names = names.iter().map(|name| (*name).into()).collect();
     let command = ProvisionCommand::RecordObservations(vec![Observation::UnknownVms(names)]);

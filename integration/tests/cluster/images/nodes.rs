@@ -93,7 +93,7 @@ fn an_agent_that_is_not_root_runs_images_and_their_cdi_hooks() {
             format!("{uid}\n{NO_PRIVILEGES_OUTPUT}\n/a/new\n/a/readonly/kept\nran\n")
         );
     }
-    // A shim keeps the writable layer in its directory `top`.
+    // The writable layer of an image is `top`, in the shim's directory.
     await_true("the writable layers are removed", || {
         directory_entries(&node_dir.join("agent/shims"))
             .iter()
@@ -187,8 +187,8 @@ fn write_cdi_files(directory: &Path, node_name: &str) {
     fs::write(directory.join("nvidia.json"), spec.to_string()).expect("a file can be written");
 }
 
-/// The setting for additional devices to show in images. `/dev/fuse` stands for real ones, such
-/// as that of GPUDirect Storage.
+/// The agent setting that gives jobs in images access to additional host devices. `/dev/fuse` takes
+/// the place of devices such as that of GPUDirect Storage.
 const EXTRA_DEVICES_SETTING: &str = "devices = ['/dev/fus*', '/dev/absent']\n";
 
 /// A cluster whose node has three fake GPUs and a CDI file, and the `image` field for its jobs.

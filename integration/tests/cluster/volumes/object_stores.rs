@@ -150,7 +150,7 @@ fn start_s3(port: u16) -> (MultiHostCluster, ObjectStoreServer, DirectClient) {
     (hosts, server, direct_client)
 }
 
-/// The path of s3fs. If it is installed, nodes prefer it to rclone.
+/// The path of s3fs, which nodes prefer to rclone if it is installed.
 const S3FS_PATH: &str = "/usr/bin/s3fs";
 
 /// One host has Debian's rclone, and the other has a recent release.
@@ -163,7 +163,7 @@ fn two_nodes_read_and_write_s3_through_rclone() {
     hosts.replace_file(2, "/usr/bin/rclone", &installed_path("stores/conda/bin/rclone"));
     run_workload(&hosts);
     direct_client.assert_has_rank_files();
-    // `Setup` is the prepare step under which a misconfigured volume is reported.
+    // A misconfigured volume fails in the prepare step `Setup`.
     assert!(
         run_job_with_failing_mount(&hosts, "wrong", "Setup")
             .contains("the key in the secret is wrong")

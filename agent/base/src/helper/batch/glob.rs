@@ -56,7 +56,7 @@ impl GlobScan<'_> {
                 let is_allowed_type = file_type.is_file()
                     || file_type.is_dir()
                     || (file_type.is_symlink() && !is_recursive);
-                // A file must match the last component, and a directory an earlier one.
+                // Only a directory can match if components remain, and only a file if none do.
                 let needs_directory = next_index < self.components.len();
                 if is_directory != needs_directory {
                     continue;
