@@ -2,7 +2,8 @@
 //! [`Model`], a small reference implementation of the cluster.
 //!
 //! Each call in the history is an [`Operation`]: its arguments ([`Call`]), its timing and its
-//! outcome. A *request* is all calls with one request id: a write and its retries.
+//! outcome. A *request* is all calls with one request id: a write and its retries. A call's *floor*
+//! is the highest log index that any client had observed before the call started.
 //!
 //! The log gives the order of the calls, so this check is cheap. It verifies that:
 //!
@@ -90,7 +91,6 @@ pub fn check(
     let logged_requests = group_by_request(log);
     check_requests_were_sent(history, &logged_requests)?;
     let first_call_by_request = first_call_positions(history);
-    // A call's floor is the highest log index that any client had observed before the call started.
     let index_floors = compute_floors(history, log, &logged_requests);
     let expected_answers = expected_read_answers(history, log, &index_floors);
     for (position, operation) in history.operations.iter().enumerate() {

@@ -1,4 +1,5 @@
-//! Lists the crates of the workspace and their sources, and checks modules for import cycles.
+//! Lists the crates of the workspace and their sources, and checks the modules of the agent's
+//! crates for import cycles.
 
 use crate::lexer::split_source;
 use crate::repo::{self, File, Finding};

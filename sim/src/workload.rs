@@ -120,14 +120,14 @@ impl Workload {
         let error_exit_permille = self.rng.pick(&[0, 0, 50, 400, 1_000]);
         let out_of_memory_permille = self.rng.pick(&[0, 0, 30]);
         let prepare_failure_permille = self.rng.pick(&[0, 10, 100]);
-        let failure_permille =
+        let error_oom_prepare_permille =
             (error_exit_permille, out_of_memory_permille, prepare_failure_permille);
         let is_program_missing = self.rng.chance_permille(50);
         let (run_min_ms, longest_run_ms) = self.run_time_range_ms;
         let run_max_ms = self.rng.log_uniform(200, longest_run_ms).max(run_min_ms);
         let behavior = JobBehavior {
             run_time_range_ms: (run_min_ms, run_max_ms),
-            error_oom_prepare_permille: failure_permille,
+            error_oom_prepare_permille,
             is_program_missing,
         };
         let queue = QueueId(self.rng.pick(&[0, 0, 0, 1, 2]));

@@ -16,6 +16,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 struct TestNode {
     directory: TempDir,
     request_tx: watch::Sender<SetupTarget>,
+    /// The number of the last requested health check. Each new check retries a failed setup.
     health_check_tx: watch::Sender<u32>,
     options: SetupOptions,
     boot_number: u128,
@@ -63,15 +64,15 @@ impl TestNode {
     fn start_agent(&mut self) {
         let node_files = self.node_files();
         let context = self.context();
-        let setup_file = SetupState::load(&node_files).unwrap();
-        let request = SetupTarget { desired: setup_file.desired.clone(), is_confirmed: false };
-        self.request_tx.send_replace(request);
-        let status_tx = watch::Sender::new(setup_file.stored_status(context.boot));
+        let setup_state = SetupState::load(&node_files).unwrap();
+        let target = SetupTarget { desired: setup_state.desired.clone(), is_confirmed: false };
+        self.request_tx.send_replace(target);
+        let status_tx = watch::Sender::new(setup_state.stored_status(context.boot));
         let status_rx = status_tx.subscribe();
         let runner = SetupRunner {
             context,
             node_files,
-            state: setup_file,
+            state: setup_state,
             target_rx: self.request_tx.subscribe(),
             health_check_rx: self.health_check_tx.subscribe(),
             status_tx,
@@ -273,15 +274,16 @@ async fn a_run_of_a_crashed_agent_is_killed_and_repeated() {
     node.start_agent();
     node.set_setup(1, &script);
     wait_until("the script runs", || has_complete_line(&pid_file)).await;
-    // Simulate an agent crash: the file records an active run, and one of its processes survives.
-    let setup_file = SetupState::load(&node.node_files()).unwrap();
-    assert!(setup_file.is_running && setup_file.last_success.is_none());
+    // Simulate an agent crash: the stored state records an active run, and one of its processes
+    // survives.
+    let setup_state = SetupState::load(&node.node_files()).unwrap();
+    assert!(setup_state.is_running && setup_state.last_success.is_none());
     let agent = node.agent.take().unwrap();
     let orphan = std::process::Command::new("sleep")
         .arg("1000")
         .env(
             "YARD_SETUP_RUN",
-            format!("{}:{}", node.path("agent").display(), setup_file.last_run_number),
+            format!("{}:{}", node.path("agent").display(), setup_state.last_run_number),
         )
         .spawn();
     let mut orphan = orphan.unwrap();

@@ -38,7 +38,7 @@ async fn a_missing_or_non_executable_program_fails_to_start() {
     assert_eq!(cause, ExitCause::StartFailed(nix::libc::ENOENT));
     let cause = node.run_to_exit(2, "command: [/etc/passwd]").await;
     assert_eq!(cause, ExitCause::StartFailed(nix::libc::EACCES));
-    // Both jobs ran as the first attempt of the same task, so they share a log.
+    // Both commands ran as the first attempt of the same task, so they share a log.
     assert_eq!(
         node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stderr),
         "yard: no-such-program did not start: not found\nyard: /etc/passwd did not start: not \
@@ -54,13 +54,13 @@ async fn each_task_of_a_chain_has_its_own_index_attempt_and_exit_code() {
         ChainLink { tasks: TaskRange { first: 0, len: 15 }, attempt: AttemptNumber(1) },
         ChainLink { tasks: TaskRange { first: 40, len: 5 }, attempt: AttemptNumber(3) },
     ]);
-    let job_assignment = assignment_from_yaml(
+    let details = assignment_from_yaml(
         "command: echo $YARD_TASK_INDEX $YARD_ATTEMPT; exit $((YARD_TASK_INDEX % 3))\n\
          array: 0-99",
     );
     node.send_desired_set(
         vec![desired_entry(1, chain.clone(), DesiredPhase::Run)],
-        vec![(assignment_id(1), job_assignment)],
+        vec![(assignment_id(1), details)],
     )
     .await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
@@ -152,11 +152,11 @@ async fn orphans_of_a_task_do_not_affect_the_next_task() {
     let mut node = TestNode::start().await;
     let chain =
         Chain(vec![ChainLink { tasks: TaskRange { first: 0, len: 4 }, attempt: AttemptNumber(1) }]);
-    let job_assignment =
+    let details =
         assignment_from_yaml("command: setsid sleep 1000 & exit $YARD_TASK_INDEX\narray: 0-3");
     node.send_desired_set(
         vec![desired_entry(1, chain, DesiredPhase::Run)],
-        vec![(assignment_id(1), job_assignment)],
+        vec![(assignment_id(1), details)],
     )
     .await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
@@ -167,9 +167,9 @@ async fn orphans_of_a_task_do_not_affect_the_next_task() {
 #[tokio::test]
 async fn a_missing_working_directory_is_named_in_the_log() {
     let mut node = TestNode::start().await;
-    let mut job_assignment = assignment_from_yaml("command: 'true'");
-    job_assignment.submit_dir = Some("/no/such/directory".into());
-    node.start_assignment(1, job_assignment).await;
+    let mut details = assignment_from_yaml("command: 'true'");
+    details.submit_dir = Some("/no/such/directory".into());
+    node.start_assignment(1, details).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     let cause = ExitCause::PrepareFailed(PrepareStep::Workdir);
     assert_eq!(node.report_log.exit_causes(assignment_id(1)), [cause]);
@@ -183,18 +183,17 @@ async fn a_missing_working_directory_is_named_in_the_log() {
 async fn an_oom_kill_is_distinguished_from_sigkill_as_root() {
     let mut node = TestNode::start().await;
     require_cgroups(node.data_dir.path(), &["memory"]);
-    let mut job_assignment =
+    let mut details =
         assignment_from_yaml("command: 'head -c 200m /dev/zero | tail; kill -KILL $$'");
-    job_assignment.amounts.memory_bytes = 32 << 20;
-    node.start_assignment(1, job_assignment).await;
+    details.amounts.memory_bytes = 32 << 20;
+    node.start_assignment(1, details).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     assert_eq!(node.report_log.exit_causes(assignment_id(1)), [ExitCause::OutOfMemory]);
     assert_eq!(node.run_to_exit(2, "command: kill -KILL $$").await, ExitCause::Signaled(9));
     // As with PyTorch's data loaders: the worker is killed, and its parent exits with an error.
-    let mut job_assignment =
-        assignment_from_yaml("command: 'head -c 200m /dev/zero | tail || exit 1'");
-    job_assignment.amounts.memory_bytes = 32 << 20;
-    node.start_assignment(3, job_assignment).await;
+    let mut details = assignment_from_yaml("command: 'head -c 200m /dev/zero | tail || exit 1'");
+    details.amounts.memory_bytes = 32 << 20;
+    node.start_assignment(3, details).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(3))).await;
     assert_eq!(node.report_log.exit_causes(assignment_id(3)), [ExitCause::OutOfMemory]);
 }
@@ -210,10 +209,9 @@ async fn node_memory_exhaustion_is_not_blamed_on_the_job_as_root() {
         None => cgroups.v2_root.as_ref().unwrap().join("memory.max"),
     };
     std::fs::write(&limit_file, (48 << 20).to_string()).unwrap();
-    let mut job_assignment =
-        assignment_from_yaml("command: head -c 200m /dev/zero | tail; kill -KILL $$");
-    job_assignment.amounts.memory_bytes = 1 << 30;
-    node.start_assignment(1, job_assignment).await;
+    let mut details = assignment_from_yaml("command: head -c 200m /dev/zero | tail; kill -KILL $$");
+    details.amounts.memory_bytes = 1 << 30;
+    node.start_assignment(1, details).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     assert_eq!(node.report_log.exit_causes(assignment_id(1)), [ExitCause::NodeOutOfMemory]);
 }

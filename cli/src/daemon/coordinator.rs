@@ -70,8 +70,8 @@ pub(crate) async fn init(args: &CoordinatorInitArgs) -> Result<u8, Failure> {
     let mut contexts = Contexts::load(&config_dir)?;
     if contexts.contexts.contains_key(&args.name) {
         let message = format!("context {:?} already exists", args.name);
-        let hint = "give the cluster another name: --name NAME";
-        return Err(Failure::new(exit::FAILED, message, hint));
+        let fix = "give the cluster another name: --name NAME";
+        return Err(Failure::new(exit::FAILED, message, fix));
     }
     let owner = owner_for_new_files(&options)?;
     let unix_login = &args.unix;
@@ -101,7 +101,8 @@ pub(crate) async fn init(args: &CoordinatorInitArgs) -> Result<u8, Failure> {
     Ok(0)
 }
 
-/// Creates a cluster in `data_dir`, and passes its administrator's identity to `on_created`.
+/// Creates a cluster in `data_dir`. Then calls `on_created` with the new cluster's address and its
+/// administrator's identity.
 pub(crate) async fn create_cluster(
     data_dir: &Path,
     address: &str,
@@ -163,10 +164,9 @@ pub(crate) async fn join_cluster(
     retry_timeout: Duration,
     build: BuildInfo,
 ) -> Result<JoinOutcome, Failure> {
-    let new_token_hint = "ask an administrator for a new token: yard cluster token";
+    let new_token_fix = "ask an administrator for a new token: yard cluster token";
     let token = Token::parse_for(TokenKind::Member, token);
-    let token =
-        token.map_err(|error| Failure::usage(format_error_chain(&error), new_token_hint))?;
+    let token = token.map_err(|error| Failure::usage(format_error_chain(&error), new_token_fix))?;
     create_parent_directory(data_dir)?;
     let address = address.to_string();
     let data_dir = data_dir.to_path_buf();
@@ -180,7 +180,7 @@ pub(crate) async fn join_cluster(
     };
     let result = yard_coordinator::join(options).await;
     result.map_err(|error| {
-        let (exit_code, hint) = match &error {
+        let (exit_code, fix) = match &error {
             JoinError::Refused(refusal)
                 if refusal.reason == ErrorCode::VersionTooOld.to_string() =>
             {
@@ -191,7 +191,7 @@ pub(crate) async fn join_cluster(
             {
                 (exit::DENIED, "then join again; the token is still valid")
             }
-            JoinError::Refused(_) => (exit::DENIED, new_token_hint),
+            JoinError::Refused(_) => (exit::DENIED, new_token_fix),
             JoinError::WrongCluster(_) => (
                 exit::DENIED,
                 "check the address: a token is valid only for the cluster that issued it",
@@ -203,7 +203,7 @@ pub(crate) async fn join_cluster(
             ),
             _ => (exit::FAILED, ""),
         };
-        Failure::new(exit_code, format_error_chain(&error), hint)
+        Failure::new(exit_code, format_error_chain(&error), fix)
     })
 }
 
@@ -268,20 +268,22 @@ pub(super) fn owner_for_new_files(options: &Options) -> Result<Option<Account>, 
     owner.ok_or_else(missing_account_failure).map(Some)
 }
 
-/// Changes the owner of a directory and its contents to `owner`, if there is one.
+/// Changes the owner of a directory and its contents to `owner`, if there is one. Does nothing if
+/// `owner` already owns the directory.
 pub(super) fn chown_directory(directory: &Path, owner: Option<Account>) -> Result<(), Failure> {
     let Some(account) = owner else { return Ok(()) };
-    let hint = format!("run: chown -R {}:{} {}", account.uid, account.gid, directory.display());
+    let fix = format!("run: chown -R {}:{} {}", account.uid, account.gid, directory.display());
     account::chown_private_directory(directory, account)
-        .map_err(|error| Failure::local(&error, hint))
+        .map_err(|error| Failure::local(&error, fix))
 }
 
-/// Changes the owner of the key directory, and of the sealing keys that root restored into it.
+/// Changes the owner of the key directory, and of the sealing keys that root restored into it, even
+/// if `owner` already owned the directory.
 pub(super) fn chown_keys(keys_dir: &Path, owner: Option<Account>) -> Result<(), Failure> {
     let Some(account) = owner.filter(|_| keys_dir.exists()) else { return Ok(()) };
     chown_directory(keys_dir, owner)?;
-    let hint = format!("run: chown {}:{} {}/*.key", account.uid, account.gid, keys_dir.display());
-    account::chown_files_in(keys_dir, account).map_err(|error| Failure::local(&error, hint))
+    let fix = format!("run: chown {}:{} {}/*.key", account.uid, account.gid, keys_dir.display());
+    account::chown_files_in(keys_dir, account).map_err(|error| Failure::local(&error, fix))
 }
 
 /// Refuses to run under any account except the configured one, because the service could not read
@@ -294,9 +296,9 @@ fn check_running_account(user: Option<&str>) -> Result<(), Failure> {
             if configured_account.is_none_or(|account| account.uid != own_uid) =>
         {
             let message = format!("the coordinator is configured to run as {name}");
-            let hint =
+            let fix =
                 format!("systemctl start {UNIT_NAME}; or sudo -u {name} yard coordinator run");
-            Err(Failure::new(exit::FAILED, message, hint))
+            Err(Failure::new(exit::FAILED, message, fix))
         }
         // A failed account lookup must not keep the coordinator from starting.
         Ok(_) | Err(_) => Ok(()),
@@ -305,10 +307,10 @@ fn check_running_account(user: Option<&str>) -> Result<(), Failure> {
 
 /// Creates the parent directory of `directory`.
 pub(super) fn create_parent_directory(directory: &Path) -> Result<(), Failure> {
-    let hint = "create the parent directory, or run as root";
+    let fix = "create the parent directory, or run as root";
     match directory.parent() {
         Some(parent) => {
-            std::fs::create_dir_all(parent).map_err(|error| Failure::local(&error, hint))
+            std::fs::create_dir_all(parent).map_err(|error| Failure::local(&error, fix))
         }
         None => Ok(()),
     }
@@ -321,8 +323,8 @@ pub(crate) fn save_admin_context(
     name: &str,
     cluster: &yard_coordinator::NewCluster,
 ) -> Result<(), Failure> {
-    let identity_path = contexts.add(config_dir, name, vec![cluster.address.clone()]);
-    cluster.admin_identity.save(&identity_path).map_err(|error| Failure::local(&error, ""))?;
+    let context_directory = contexts.add(config_dir, name, vec![cluster.address.clone()]);
+    cluster.admin_identity.save(&context_directory).map_err(|error| Failure::local(&error, ""))?;
     Ok(contexts.save(config_dir)?)
 }
 
@@ -378,7 +380,7 @@ fn fatal_error_to_failure(error: &ServeError) -> Failure {
         ServeError::Fatal(_) | ServeError::TaskExited(_) => EXIT_FATAL,
         _ => exit::FAILED,
     };
-    let hint = match error {
+    let fix = match error {
         ServeError::Identity(_) => {
             "create the cluster first: yard coordinator init HOST:PORT; or join one: yard \
              coordinator join"
@@ -397,7 +399,7 @@ fn fatal_error_to_failure(error: &ServeError) -> Failure {
         }
         _ => "",
     };
-    let mut failure = Failure::new(exit_code, format_error_chain(error), hint);
+    let mut failure = Failure::new(exit_code, format_error_chain(error), fix);
     failure.error_code = error.code().map(|code| code.to_string());
     failure
 }

@@ -1,4 +1,4 @@
-//! Finds reports in the log lines of programs that were not written for Trainyard.
+//! Extracts metrics from the log lines of programs that were not written for Trainyard.
 
 use crate::limits::UNPAIRED_LINES_MAX;
 use crate::report::Report;
@@ -59,7 +59,8 @@ impl PatternParser {
 pub struct HuggingFaceParser {
     /// Evaluations before the first step.
     initial_evaluations: Vec<Report>,
-    /// The bar's last position. It is set once the Trainer has printed its end-of-training summary.
+    /// The bar's position at the end of the training. It is set once the Trainer has printed its
+    /// summary.
     final_position: Option<BarPosition>,
     /// Metrics lines that wait for the step of their redrawn bar, oldest first.
     unpaired_reports: VecDeque<Report>,

@@ -67,8 +67,8 @@ impl Deref for Api {
 }
 
 /// The routes of all gRPC services of a coordinator.
-pub(crate) fn routes(member: &Arc<LocalCoordinator>) -> Routes {
-    let api = Api(Arc::clone(member));
+pub(crate) fn routes(coordinator: &Arc<LocalCoordinator>) -> Routes {
+    let api = Api(Arc::clone(coordinator));
     // The largest public request is a job file with its envelope. Responses are paginated, so they
     // need no limit here.
     macro_rules! public_service {

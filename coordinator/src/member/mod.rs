@@ -1,5 +1,5 @@
-//! The components that every coordinator runs, leader or not, and the [`LocalCoordinator`] that holds them.
-//! In identifiers, "member" means a coordinator.
+//! The components that every coordinator runs, leader or not, and the [`LocalCoordinator`] that
+//! holds them. *Member* is Raft's term for a coordinator.
 
 pub(crate) mod address_propagation;
 pub(crate) mod attempt_journal;
@@ -57,7 +57,8 @@ pub(crate) struct LocalCoordinator {
     pub(crate) timeouts: Timeouts,
     /// The job-file features that this coordinator accepts.
     pub(crate) features: Features,
-    /// Servers from which jobs may mount volumes that are defined inline in the job file.
+    /// Patterns for the servers from which jobs may mount volumes that are defined inline in the
+    /// job file.
     pub(crate) inline_mount_servers: Vec<InlineMountRule>,
     /// The version and feature level of this program.
     pub(crate) build: BuildInfo,

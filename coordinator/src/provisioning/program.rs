@@ -2,8 +2,8 @@
 //! the first boot of machines.
 //!
 //! A new VM has no certificate and cannot verify the coordinator, so it sends no secret. It
-//! presents the public part of its join token, and checks the executable against the digest in its
-//! first-boot data.
+//! presents only the id of its join token, which is public, and checks the executable against the
+//! digest in its first-boot data.
 //!
 //! **Invariant.** Only a machine that has been ordered and has not yet joined gets the executable.
 //! No other request causes the coordinator to read the file, or to extend the deadline of the
@@ -48,12 +48,12 @@ type DownloadRefusal = (StatusCode, &'static str);
 
 /// Answers a `GET` whose path begins with [`PATH_PREFIX`].
 pub(crate) async fn serve(
-    member: Arc<LocalCoordinator>,
+    coordinator: Arc<LocalCoordinator>,
     path: String,
     caller: ConnectionInfo,
 ) -> Response<Body> {
     let response = Response::builder();
-    let response = match admit_download(member, &path, caller).await {
+    let response = match admit_download(coordinator, &path, caller).await {
         Ok(download) => response
             .header(header::CONTENT_TYPE, "application/octet-stream")
             .header(header::CONTENT_LENGTH, download.executable.size_bytes)
@@ -68,7 +68,7 @@ pub(crate) async fn serve(
 }
 
 async fn admit_download(
-    member: Arc<LocalCoordinator>,
+    coordinator: Arc<LocalCoordinator>,
     path: &str,
     caller: ConnectionInfo,
 ) -> Result<Download, DownloadRefusal> {
@@ -77,35 +77,36 @@ async fn admit_download(
         // An authenticated connection has no time limit, so it could hold a download slot forever.
         return Err((StatusCode::FORBIDDEN, "download the program without a client certificate"));
     }
-    if !member.catch_up.is_done() {
+    if !coordinator.catch_up.is_done() {
         return Err(unavailable("this coordinator has not caught up yet"));
     }
-    let (machine, expected_sha256) = find_booting_machine(&member, path)
+    let (machine, expected_sha256) = find_booting_machine(&coordinator, path)
         .ok_or((StatusCode::NOT_FOUND, "no such machine is expected to boot"))?;
-    let executable = member.executable.open(&*member.env).await.cloned().map_err(|error| {
-        tracing::error!(%error, "cannot read this coordinator's program");
-        unavailable("this coordinator cannot read its program")
-    })?;
+    let executable =
+        coordinator.executable.open(&*coordinator.env).await.cloned().map_err(|error| {
+            tracing::error!(%error, "cannot read this coordinator's program");
+            unavailable("this coordinator cannot read its program")
+        })?;
     if executable.sha256 != expected_sha256 {
         let text = "this coordinator runs another program than the one that the machine expects";
         return Err((StatusCode::CONFLICT, text));
     }
-    if !member.executable.try_begin_download(machine) {
+    if !coordinator.executable.try_begin_download(machine) {
         return Err(unavailable("too many downloads are in progress"));
     }
-    member.counters.provisioning.program_downloads.inc();
+    coordinator.counters.provisioning.program_downloads.inc();
     let download_deadline = Instant::now() + Duration::from_millis(PROGRAM_DOWNLOAD_TIMEOUT_MS);
-    Ok(Download { member, machine, caller, executable, offset: 0, download_deadline })
+    Ok(Download { member: coordinator, machine, caller, executable, offset: 0, download_deadline })
 }
 
 /// The machine that a URL path identifies, and the SHA-256 digest that the machine expects the
 /// executable to have. Returns `None` if there is no such machine, the token id is wrong, or the
 /// machine has already joined.
-fn find_booting_machine(member: &LocalCoordinator, path: &str) -> Option<(MachineId, Hash)> {
+fn find_booting_machine(coordinator: &LocalCoordinator, path: &str) -> Option<(MachineId, Hash)> {
     let (name, token_id) =
         path.strip_prefix(PATH_PREFIX)?.strip_suffix("/yard")?.split_once('/')?;
     let token_id = token_id.parse::<TokenId>().ok()?;
-    let (_, state) = member.raft.state();
+    let (_, state) = coordinator.raft.state();
     let (id, machine) = state.machine_named(name)?;
     let is_expected = machine.token_id == token_id && machine.phase <= MachinePhase::Booting;
     is_expected.then_some((id, machine.first_boot_inputs.program_sha256))

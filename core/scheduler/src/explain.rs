@@ -4,6 +4,8 @@
 //! on copies of the state that differ in one respect, to find out whether the task would start if
 //! all nodes were reachable, if no drain were planned, or if the cluster were empty. So an
 //! explanation cannot disagree with [`plan`](crate::plan).
+//!
+//! A node is *eligible* if it could run an assignment of the task when it is empty.
 
 use crate::repair::RepairShortage;
 use crate::round::WaitReason;
@@ -518,9 +520,9 @@ impl DryRun<'_> {
         for job_id in result.held_nodes.values() {
             *held_counts.entry(*job_id).or_default() += 1;
         }
-        let held_counts_by_job: Vec<_> = held_counts.into_iter().collect();
-        let jobs_ahead =
-            (!held_counts_by_job.is_empty()).then_some(Constraint::JobsAhead(held_counts_by_job));
+        let jobs_with_held_counts: Vec<_> = held_counts.into_iter().collect();
+        let jobs_ahead = (!jobs_with_held_counts.is_empty())
+            .then_some(Constraint::JobsAhead(jobs_with_held_counts));
         let occupying_jobs = self.occupying_jobs(result);
         let occupying_jobs_constraint =
             (!occupying_jobs.is_empty()).then_some(Constraint::OccupyingJobs(occupying_jobs));

@@ -139,7 +139,8 @@ pub(crate) struct IndexedNode {
 /// All node kinds, and the kind and free resources of each node.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NodeIndex {
-    /// The kinds of all nodes that accept tasks now or within minutes.
+    /// The kinds of all schedulable nodes. A kind that has lost all of its nodes stays until its
+    /// index is reused.
     pub(crate) kinds: Vec<NodeKind>,
     entries: NodeMap<IndexedNode>,
 }
@@ -219,8 +220,8 @@ impl NodeIndex {
 
 /// Whether a node accepts tasks now, regardless of its free resources.
 pub(crate) fn accepts_tasks(node: &Node, now_ms: u64) -> bool {
-    node.accepts_work(now_ms)
-        && node.allocations.len() + node.leftovers.len() < NODE_ASSIGNMENTS_MAX
+    let unreaped_count = node.leftovers.len();
+    node.accepts_work(now_ms) && node.allocations.len() + unreaped_count < NODE_ASSIGNMENTS_MAX
 }
 
 /// Whether a node accepts tasks now, or is expected to within minutes without an operator's help: a

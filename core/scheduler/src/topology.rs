@@ -1,5 +1,5 @@
 //! Topology domains: the nodes that have the same value for the label of a topology level, such as
-//! `rack`. Part of the cache.
+//! `rack`. They are part of the scheduler's cache.
 
 use crate::node_index::IndexedNode;
 use crate::node_map::NodeMap;
@@ -9,7 +9,7 @@ use yard_core::fit;
 use yard_core::limits::TOPOLOGY_LEVELS_MAX;
 use yard_core::state::State;
 
-/// The index of a node's domain on each level, smallest level first.
+/// The index of a node's domain on each level, starting with the level of the smallest domains.
 type DomainIndexes = [Option<usize>; TOPOLOGY_LEVELS_MAX];
 
 /// A topology domain, such as a rack.
@@ -22,7 +22,7 @@ pub(crate) struct Domain {
     pub(crate) nodes: BTreeSet<NodeId>,
     /// The union of the [`kind_bit`]s of all nodes that have ever been in the domain.
     pub(crate) kind_mask: u64,
-    /// The total free GPU parts of the nodes.
+    /// The total free GPUs of the nodes, in ten-thousandths of a GPU.
     pub(crate) free_gpu_parts: u64,
     /// The total free CPUs of the nodes, in thousandths. The sum wraps on overflow.
     pub(crate) free_cpu_milli: u64,
@@ -48,8 +48,8 @@ impl Topology {
         self.indexes_by_node.get(node_id).copied().unwrap_or_default()
     }
 
-    /// The names of a node's domains, largest level first. A gang's nodes are sorted by these names
-    /// before their ranks are numbered.
+    /// The names of a node's domains, the largest domain first. A gang's nodes are sorted by these
+    /// names before their ranks are numbered.
     pub(crate) fn domain_path(&self, node_id: NodeId) -> [Option<&str>; TOPOLOGY_LEVELS_MAX] {
         let mut path =
             self.domain_indexes_of(node_id).map(|index| Some(&*self.domains[index?].name));

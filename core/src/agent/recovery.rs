@@ -161,7 +161,8 @@ fn repeat_instructions(
             }
         }
         (ShimInstruction::Start, Some(stop)) => {
-            if now_ms < stop.kill_at_ms && record.stop_signal_at_ms.is_none() {
+            let is_delayed_for_checkpoint = record.stop_signal_at_ms.is_some();
+            if now_ms < stop.kill_at_ms && !is_delayed_for_checkpoint {
                 effects.actions.push(Action::SignalStop(id));
             }
         }

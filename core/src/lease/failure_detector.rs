@@ -42,6 +42,7 @@ const RECONNECT_GRACE_MS: u64 = 10_000;
 #[derive(Debug, Default)]
 pub struct FailureDetector {
     /// The time since each node's last heartbeat, as each coordinator reported it, in milliseconds.
+    /// Coordinators subtract an allowance for a long heartbeat interval: see [`unadjusted_age_ms`].
     heartbeat_ages_ms: BTreeMap<NodeId, BTreeMap<MemberId, u64>>,
     /// When each voter last replied, or was first polled, by the leader's boot clock.
     replied_at_ms: BTreeMap<MemberId, u64>,
@@ -181,11 +182,9 @@ impl FailureDetector {
         reported_lease: impl Fn(NodeId) -> Option<(LeaseId, u64)>,
         now_ms: u64,
     ) -> DetectorVerdict {
-        let next_arbiter_set = self.arbiter_tracker.rotation_command_if_due(state, now_ms);
-        let mut verdict = DetectorVerdict {
-            next_arbiter_set_command: next_arbiter_set,
-            ..DetectorVerdict::default()
-        };
+        let next_arbiter_set_command = self.arbiter_tracker.rotation_command_if_due(state, now_ms);
+        let mut verdict =
+            DetectorVerdict { next_arbiter_set_command, ..DetectorVerdict::default() };
         let unresponsive_voters = self.update_unresponsive_voters(&state.membership, now_ms);
         for (id, node) in monitored_nodes(state) {
             let lease = node.lease;
@@ -314,9 +313,9 @@ impl FailureDetector {
         // The eviction limit protects running ranks. They are dead one fence time after the last
         // renewal or won poll, so the limit no longer applies then.
         let fence_ms = state.fence_ms(node.pool, state.membership.has_single_voter());
-        let is_rate_limited =
+        let is_eviction_limited =
             state.is_subject_to_eviction_limit(node) && now_ms < fence_started_at_ms + fence_ms;
-        if is_rate_limited && !self.try_admit_eviction(state, id, now_ms) {
+        if is_eviction_limited && !self.try_admit_eviction(state, id, now_ms) {
             verdict.nodes_deferred_by_eviction_limit.push(id);
         } else {
             verdict.commands.push(NodeCommand::MarkLost(mark_lost));

@@ -41,7 +41,7 @@ fn first_report(objective: &Objective, step: u64, value: f64) -> TrialReport {
 }
 
 /// The oracle: records that the trial at `reporter_index` has reported `loss`, and applies the
-/// documented promotion rule. It counts the better trials, where the real code sorts them.
+/// documented promotion rule. It counts the better trials, whereas the real code sorts them.
 fn record_report_in_model(
     trials: &mut [ModelTrial],
     reporter_index: usize,

@@ -10,10 +10,11 @@ use yard_common::id::TokenId;
 /// A coordinator that has joined, or is marked for removal.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Member {
-    /// The host and port at which the coordinator is reachable; empty for a founder of the cluster.
+    /// The host and port at which the coordinator is reachable; empty if `join_record` is `None`.
     #[n(0)]
     pub address: Box<str>,
-    /// The credentials with which the coordinator joined; `None` for a founder of the cluster.
+    /// The credentials with which the coordinator joined; `None` if it never joined, because the
+    /// cluster started with it.
     #[n(1)]
     pub join_record: Option<JoinRecord>,
     /// Whether an operator requested the coordinator's promotion to a voter, even if that makes the

@@ -295,13 +295,13 @@ fn a_quota_applies_to_later_submissions() {
     let one_job_quota = QuotaLimits { jobs: Some(1), ..QuotaLimits::default() };
     let scope = QuotaScope::Owner(cluster.admin);
     apply_as_admin(&mut cluster, ConfigCommand::SetQuota(scope, Some(one_job_quota)));
-    let request = cluster.next_request_id();
+    let request_id = cluster.next_request_id();
     let submit = Command::Job(JobCommand::Submit(Box::new(cluster.submission(single_task_job()))));
     let over_quota_reply =
-        cluster.apply(cluster.admin_actor(), Some(request), submit.clone()).reply;
+        cluster.apply(cluster.admin_actor(), Some(request_id), submit.clone()).reply;
     assert_eq!(over_quota_reply.unwrap_err().code(), ErrorCode::LimitReached);
     apply_as_admin(&mut cluster, ConfigCommand::SetQuota(scope, None));
-    assert!(cluster.apply(cluster.admin_actor(), Some(request), submit).reply.is_ok());
+    assert!(cluster.apply(cluster.admin_actor(), Some(request_id), submit).reply.is_ok());
 }
 
 #[test]
@@ -606,6 +606,7 @@ fn bucket_options_require_their_feature_level_and_an_agent_capability() {
         apply_refused_as_admin(&mut old_cluster, add_volume(definition_with_bucket_options)).code(),
         ErrorCode::FeatureLevelTooLow
     );
+    // A custom volume is no bucket, so its option of the same name needs no newer feature level.
     let custom_volume =
         r#"{"kind":"custom","source":"x","options":{"part_size":"1","program":"p"}}"#;
     create_object(&mut old_cluster, add_volume(custom_volume));
@@ -633,6 +634,8 @@ fn changing_a_volume_updates_the_capabilities_that_unfinished_jobs_require() {
     const S3_VOLUME: &str = r#"{"kind":"s3","source":"sets"}"#;
     const S3_VOLUME_WITH_OPTIONS: &str =
         r#"{"kind":"s3","source":"sets","options":{"part_size":"64MiB"}}"#;
+    // The requirements of jobs are updated from the level `OPERATIONS` on. `PROVISIONING` is the
+    // level before it.
     for (level, definition, expected_capabilities) in [
         (feature::OPERATIONS, S3_VOLUME_WITH_OPTIONS, "buckets.options mount.nfs mount.s3"),
         (feature::OPERATIONS, S3_VOLUME, "mount.nfs mount.s3"),
@@ -655,9 +658,12 @@ fn changing_a_volume_updates_the_capabilities_that_unfinished_jobs_require() {
             let mut submission = cluster.submission(array_of(2));
             submission.spec = JobSpec::from_yaml(&yaml).unwrap().to_json().into();
             submission.compiled.require_capability("mount.nfs");
-            let request = cluster.next_request_id();
+            let request_id = cluster.next_request_id();
             let command = JobCommand::Submit(Box::new(submission));
-            match cluster.apply(cluster.admin_actor(), Some(request), Command::Job(command)).reply {
+            match cluster
+                .apply(cluster.admin_actor(), Some(request_id), Command::Job(command))
+                .reply
+            {
                 Ok(Reply::Job(job)) => job,
                 reply => panic!("{reply:?}"),
             }

@@ -200,9 +200,8 @@ fn any_cluster_command() -> impl Strategy<Value = Command> {
                 ..feature_level_raise(level)
             })
         }),
-        (members(), option::of(members())).prop_map(|(voters, next_voters)| {
-            ClusterCommand::SetVoters { voters, new_voters: next_voters }
-        }),
+        (members(), option::of(members()))
+            .prop_map(|(voters, new_voters)| { ClusterCommand::SetVoters { voters, new_voters } }),
         (0..12u64).prop_map(|id| ClusterCommand::CoordinatorLeft(MemberId(id))),
         (0..2u64).prop_map(|persisted_set_number| {
             ClusterCommand::RotateArbiters { persisted_set_number }

@@ -197,7 +197,8 @@ fn a_request_id_is_deduplicated_and_bound_to_one_command() {
         "a retry gets the same reply"
     );
     let other_command_reply = cluster.apply(admin, request_id, add_workspace("speech")).reply;
-    // A request id that is reused for another command is rejected with a generic object.
+    // Reusing a request id for another command is rejected. Requests have no `Object` variant, so
+    // the rejection names `ConfigEntry` as a placeholder.
     assert_eq!(other_command_reply, Err(Rejection::AlreadyExists(Object::ConfigEntry)));
     let bob = cluster.add_user("bob", vec![RoleGrant { workspace: None, role: Role::Admin }]);
     assert!(
@@ -243,8 +244,8 @@ fn an_arrays_indices_cannot_change_while_another_array_depends_on_them() {
         let command = Command::Job(JobCommand::Replace { job: dependency, revision, replacement });
         cluster.apply(cluster.admin_actor(), None, command).reply
     };
-    let expected_text = format!("job {dependent} waits for it index by index; keep its indices");
-    let reason = Detail::from_key(&expected_text);
+    let detail_key = format!("job {dependent} waits for it index by index; keep its indices");
+    let reason = Detail::from_key(&detail_key);
     assert_eq!(
         replace_dependency(0, single_task_job()),
         Err(Rejection::InUse(Object::Job(dependency), reason))

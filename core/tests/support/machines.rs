@@ -7,7 +7,7 @@ use yard_common::{Amounts, Bytes};
 use yard_core::command::*;
 use yard_core::provision::*;
 
-/// The hash of every machine's secret.
+/// The hash of the secret of every machine's join token.
 pub const MACHINE_SECRET_SHA256: [u8; 32] = [3; 32];
 /// The number of CPUs that every machine reports.
 const CPU_COUNT: u64 = 4;
@@ -120,10 +120,10 @@ impl TestCluster {
     /// applying it.
     pub fn build_order(&self, pool: PoolId, offering_index: usize, count: u64) -> Order {
         let last_id = self.state.last_machine_id;
-        let new_machine = |number: u64| NewMachine {
-            name: generate_machine_name(&self.state.pools[pool].name, number),
+        let new_machine = |machine_id: u64| NewMachine {
+            name: generate_machine_name(&self.state.pools[pool].name, machine_id),
             // The shift keeps these ids apart from the small token ids that tests choose.
-            token_id: TokenId::from_u128(u128::from(number) << 64),
+            token_id: TokenId::from_u128(u128::from(machine_id) << 64),
             secret_sha256: MACHINE_SECRET_SHA256,
         };
         Order {

@@ -138,7 +138,7 @@ impl<R: Read> Read for LimitedReader<'_, R> {
 pub(crate) fn unpack(archive: impl Read, destination: &Path) -> Result<(), ImageFailure> {
     let corrupt_layer =
         |error| ImageFailure::job_error(format!("a layer is corrupt ({error}); rebuild the image"));
-    let mut layer = LayerUnpacker {
+    let mut unpacker = LayerUnpacker {
         path: destination,
         root_fd: open(destination, DIRECTORY_FLAGS, Mode::empty()).map_err(io::Error::from)?,
         is_agent_root: rustix::process::geteuid().is_root(),
@@ -157,11 +157,11 @@ pub(crate) fn unpack(archive: impl Read, destination: &Path) -> Result<(), Image
         // Only headers are limited, not the contents of a file.
         read_limit.set(u64::MAX);
         let path = confine_path(OsStr::from_bytes(&entry.path_bytes()).as_ref());
-        layer.extract_entry(&path, &mut entry).map_err(|extract_error| match extract_error {
+        unpacker.extract_entry(&path, &mut entry).map_err(|extract_error| match extract_error {
             ExtractError::Read(error) => corrupt_layer(error),
             ExtractError::Write(error) => extraction_failure(&path, error),
         })?;
-        if layer.path_memory_bytes > PATH_MEMORY_BYTES_MAX {
+        if unpacker.path_memory_bytes > PATH_MEMORY_BYTES_MAX {
             return Err(ImageFailure::job_error(format!(
                 "the directory names of a layer exceed {} MiB; split it into several layers",
                 PATH_MEMORY_BYTES_MAX >> 20
@@ -170,7 +170,7 @@ pub(crate) fn unpack(archive: impl Read, destination: &Path) -> Result<(), Image
         io::copy(&mut entry, &mut io::sink()).map_err(corrupt_layer)?;
         read_limit.set(IMAGE_HEADER_BYTES_MAX);
     }
-    Ok(layer.finish()?)
+    Ok(unpacker.finish()?)
 }
 
 /// Converts an error in extracting `path` into a failure of the image or of the node.

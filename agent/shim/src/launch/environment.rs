@@ -75,7 +75,8 @@ impl Sandbox {
         if let Some(path) = env.get_mut("PATH") {
             path.push_str(&format!(":{}", self.yard_program_directory().display()));
         }
-        // The wrapper programs come first, so that they run instead of the programs that they wrap.
+        // The wrappers, scripts that shadow programs of the same name, must come first on the
+        // `PATH`.
         if let Some(wrapper_directory) = self.wrapper_directory() {
             let existing_path = env.get("PATH").map_or("", String::as_str);
             let path = format!("{}:{existing_path}", wrapper_directory.display());

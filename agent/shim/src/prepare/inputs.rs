@@ -40,8 +40,8 @@ impl Step for CheckInputs {
         "inputs"
     }
 
-    /// Makes the job's user the owner of the inputs that are other jobs' outputs. Staging has
-    /// already downloaded those.
+    /// Makes the job's user the owner of the inputs that are other jobs' outputs, which the agent
+    /// has already downloaded. Also passes the agent's notes about them on to the preparation log.
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         if sandbox.launch.inputs.iter().all(|input| input.producer_job.is_none()) {
             return Ok(());
@@ -124,7 +124,8 @@ impl Step for CopyToAccountCache {
 
     fn build_program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
         let mut inputs = resolve_inputs(sandbox);
-        // Copy only the inputs that the previous step has marked as private to the account.
+        // If the helper for the shared cache has run, copy only the inputs that it has left to the
+        // account's own cache.
         let responses = cache::read_response(&sandbox.shim_dir, CacheKind::PublicInputs);
         for (input, response) in inputs.iter_mut().zip(responses) {
             input.spec.should_cache &= response == RESPONSE_PRIVATE;
@@ -278,7 +279,7 @@ fn resolve_input(sandbox: &Sandbox, spec: &InputSpec) -> Input {
     } else {
         (mounted_path, Location::OnVolume, None)
     };
-    let origin = match location {
+    let source_id = match location {
         Location::OnVolume => origin_on_volume(sandbox, &path),
         Location::OnNode | Location::InTempDirectory | Location::InStagedFiles => {
             spec.path.to_string()
@@ -286,17 +287,17 @@ fn resolve_input(sandbox: &Sandbox, spec: &InputSpec) -> Input {
     };
     // The job's code and other jobs' outputs are already on the node's disk, so they are not
     // cached.
-    let is_cached = spec.should_cache && location != Location::InStagedFiles;
-    let public_path = (location == Location::OnVolume && is_cached)
+    let should_cache = spec.should_cache && location != Location::InStagedFiles;
+    let public_path = (location == Location::OnVolume && should_cache)
         .then(|| public_volume_path(sandbox, &path))
         .flatten();
     Input {
-        spec: InputSpec { should_cache: is_cached, ..spec.clone() },
+        spec: InputSpec { should_cache, ..spec.clone() },
         path: path.to_string_lossy().into_owned(),
         location,
         public_path,
         alternative_path: alternative_path.map(|path| path.to_string_lossy().into_owned()),
-        source_id: origin,
+        source_id,
     }
 }
 

@@ -282,6 +282,7 @@ fn proc_fd_path(directory: &OwnedFd) -> String {
     format!("/proc/self/fd/{}", directory.as_raw_fd())
 }
 
+// The suffix `_as_root` marks a test that must run as root.
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -56,9 +56,9 @@ fn check_name(name: &str, valid_names: &[&str]) -> Result<(), Failure> {
     if valid_names.contains(&name) {
         return Ok(());
     }
-    let hint = "use `yard pool set`, `yard queue set`, `yard workspace set`, or the configuration \
-                file of the daemon";
-    Err(Failure::usage(format!("cannot set {name:?}: {NO_EFFECT_MESSAGE}"), hint))
+    let fix = "use `yard pool set`, `yard queue set`, `yard workspace set`, or the configuration \
+               file of the daemon";
+    Err(Failure::usage(format!("cannot set {name:?}: {NO_EFFECT_MESSAGE}"), fix))
 }
 
 #[cfg(test)]

@@ -274,8 +274,8 @@ fn ok_or_add_finding<T>(
         Err(Failure { exit_code: exit::DENIED, message, .. }) => {
             print_message(&format!("note: did not check {subject}: {message}"));
         }
-        Err(Failure { message, fix: hint, .. }) => {
-            findings.push(finding(format!("cannot check {subject}: {message}"), hint));
+        Err(Failure { message, fix, .. }) => {
+            findings.push(finding(format!("cannot check {subject}: {message}"), fix));
         }
     }
     None

@@ -1,4 +1,5 @@
-//! Lists and deletes unknown VMs: those that have the cluster's tag, but no record in its state.
+//! Lists and deletes *unknown* VMs: those that have the cluster's tag, but no record in its state.
+//! Also warns about *leftover* VMs: those that belong to no existing pool.
 
 use super::scale::WaitStatusPrinter;
 use crate::failure::{Failure, exit};
@@ -25,8 +26,8 @@ pub(super) struct UnknownVm {
     pub(super) provider: String,
 }
 
-/// Lists all VMs of `providers`, or of every provider if that is empty. With coordinators that lack
-/// this call, returns only the unknown VMs that were reported earlier.
+/// Lists all VMs of `providers`, or of every provider if that is empty. If the coordinators are too
+/// old for the `ListVms` RPC, returns only the unknown VMs that were reported earlier.
 pub(super) async fn list_vms(
     session: &Session,
     providers: Vec<String>,
@@ -100,11 +101,12 @@ pub(super) fn print_findings(findings: &[Finding]) {
     }
 }
 
-/// Finds the unknown VM with this name. Waits up to [`UNKNOWN_VM_REPORT_TIMEOUT`] for its provider
-/// to report it to the cluster, because only a reported VM can be deleted.
+/// Finds the unknown VM with this name; `None` if no provider lists one. Waits up to
+/// [`UNKNOWN_VM_REPORT_TIMEOUT`] for its provider to report it to the cluster, because only a
+/// reported VM can be deleted.
 ///
 /// # Errors
-/// If the VM's name shows that the cluster did not create it.
+/// If a call fails, or the VM is foreign: its name shows that the cluster did not create it.
 pub(super) async fn find_and_await_report(
     session: &Session,
     name: &str,

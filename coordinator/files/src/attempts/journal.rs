@@ -1,10 +1,11 @@
 //! The attempt journal, which stores the attempt history on disk. From it, a restarted coordinator
 //! learns where attempts ran, and thus which nodes have their logs and outputs.
 //!
-//! The journal is one append-only file of records, each an [`AllocationEntry`]. The last record of
-//! an allocation supersedes earlier ones. Writes are not flushed, except during a restore from a
-//! backup, so a power loss can drop the latest records. The records are not in the replicated
-//! state, where each finished task would enlarge every snapshot with data that is rarely read.
+//! The journal is one append-only file of records. Each holds an [`AllocationEntry`]: an
+//! allocation's id and its [`AllocationRecord`]. The last record of an allocation supersedes
+//! earlier ones. Writes are not flushed, except during a restore from a backup, so a power loss can
+//! drop the latest records. The records are not in the replicated state, where each finished task
+//! would enlarge every snapshot with data that is rarely read.
 //!
 //! **Invariants.** The journal never uses disk space that the Raft log needs. A journal error is
 //! never fatal: the file is rewritten with the next change.
@@ -176,8 +177,8 @@ impl OpenFile {
     }
 }
 
-/// Reads the records of another coordinator's journal, up to any damage. Does not modify the
-/// directory.
+/// Reads the journal in the directory of a stopped coordinator, up to any damage. Does not modify
+/// the directory.
 pub fn read_offline(directory: &Path) -> io::Result<Vec<AllocationEntry>> {
     let file = match std::fs::File::open(directory.join(FILE_NAME)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),

@@ -229,15 +229,21 @@ impl IncomingBundle {
         let mut upload = match self.upload.take() {
             Some(upload) => upload,
             None => {
-                let BundleHeader { owner, mut contents, label, retention: pin } =
-                    self.header.clone();
+                let BundleHeader { owner, mut contents, label, retention } = self.header.clone();
                 let store = if label.is_some() { &stores.outputs } else { &stores.code };
                 let file_list = Bytes::copy_from_slice(&self.file_list);
                 // The first entry is the file list itself.
                 let contents = contents.split_off(1);
                 // `begin_replica` evicts nothing, so the items that were restored earlier stay.
                 store
-                    .begin_replica(owner, file_list, contents, label, pin, stores.restored_wall_ms)
+                    .begin_replica(
+                        owner,
+                        file_list,
+                        contents,
+                        label,
+                        retention,
+                        stores.restored_wall_ms,
+                    )
                     .await?
             }
         };

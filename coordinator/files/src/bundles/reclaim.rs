@@ -29,8 +29,8 @@ struct RewriteSource {
 }
 
 impl BundleStore {
-    /// Protects `needed_trees`, the code of unfinished jobs, from eviction. Then removes expired
-    /// bundles, and evicts others if the disk is nearly full.
+    /// Protects `needed_trees`, the file trees that unfinished jobs have as their code, from
+    /// eviction. Then removes expired bundles, and evicts others if the disk is nearly full.
     pub async fn collect_garbage(&self, needed_trees: BTreeSet<TreeId>) -> Result<(), BundleError> {
         self.on_blocking_thread(move |store| {
             store.refresh_needed_trees(needed_trees)?;
@@ -215,14 +215,14 @@ impl BundleStore {
 
     /// Handles a failed read: discards damaged data, and returns the error for the caller. Performs
     /// blocking I/O.
-    pub(super) fn handle_read_fault(&self, bundle: &BundleFile, fault: ReadFault) -> io::Error {
+    pub(super) fn handle_read_fault(&self, file: &BundleFile, fault: ReadFault) -> io::Error {
         let cause = match fault {
             ReadFault::Damaged(cause) => cause,
             ReadFault::Transient(error) => return error,
         };
-        match self.handle_damage(bundle, &cause) {
+        match self.handle_damage(file, &cause) {
             Ok(was_stored) if was_stored => {
-                let message = format!("{} is damaged: {cause}", bundle.name);
+                let message = format!("{} is damaged: {cause}", file.name);
                 io::Error::new(io::ErrorKind::InvalidData, message)
             }
             Ok(_) => io::Error::new(io::ErrorKind::NotFound, "the files were just removed"),

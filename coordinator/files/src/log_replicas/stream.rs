@@ -3,8 +3,8 @@
 //!
 //! ```text
 //!   0      the range record: which ranges of the stream are stored, with a checksum
-//!   44     the bitwise inverse of that checksum, if the text has checksums
-//!   64     the final size of the stream, once the replica has reached it, with a checksum
+//!   44     the format marker: the bitwise inverse of that checksum, if the text has checksums
+//!   64     the end record: the stream's final size, once it is reached, with a checksum
 //!   1024   the checksums of the text
 //!   4096   the head: the first 256 KiB of the stream
 //!   ...    the ring, 4 MiB: each byte is stored at its stream offset modulo the ring size

@@ -56,7 +56,7 @@ impl Api {
     ) -> Result<(), Refusal> {
         let file_server = workspace_volume(&view.state, workspace, name)
             .filter(|spec| serving_node_and_directory(spec).is_some());
-        // The first option of a file server is its export name.
+        // The first mount option of a file server holds the name under which its node exports it.
         let first_option = file_server.and_then(|spec| spec.options.into_iter().next());
         let Some((_, export_name)) = first_option else { return Ok(()) };
         if !self.is_leader() {
@@ -190,7 +190,7 @@ impl FileServer {
         let state = &view.state;
         let (node_name, directory) =
             serving_node_and_directory(&self.mount_spec).unwrap_or_default();
-        // The first option of a file server is its export name.
+        // The first mount option of a file server holds the name under which its node exports it.
         let export_name =
             self.mount_spec.options.first().map_or("", |(_, export_name)| export_name);
         let node_id = state.nodes.find(node_name);

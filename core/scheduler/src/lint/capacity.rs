@@ -25,6 +25,7 @@ impl Linter<'_> {
             return;
         };
         let capacity_order = state.queues[job.queue].settings.capacity_order.unwrap_or_default();
+        // A pool with a lower index is preferred.
         let preference_index_of = |pool| capacity_preference_index(state, capacity_order, pool);
         let nodes_lacking_paths = state.nodes_lacking_paths(job);
         // A domain is a combination of pool, zone, GPU model and topology domain that the task

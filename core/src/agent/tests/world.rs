@@ -117,10 +117,11 @@ impl World {
 
     // --- The coordinator --------------------------------------------------------------------
 
-    /// Adds a desired assignment with a chain of `task_count` tasks, all in attempt 1.
+    /// Adds a desired assignment with a chain of tasks.
     ///
-    /// - The `n`th assignment, counted from 0, uses the task indexes from `10 * n` on.
-    /// - If `task_count` is above two, the chain also has task `10 * n + 9`, in attempt 2.
+    /// - The `n`th assignment, counted from 0, has `task_count` tasks from index `10 * n` on, in
+    ///   attempt 1.
+    /// - If `task_count` is above two, the chain has one more task: `10 * n + 9`, in attempt 2.
     /// - Assignments 0 and 1 belong to one allocation, 2 and 3 to the next, and so on.
     pub(super) fn add_assignment(
         &mut self,

@@ -48,7 +48,8 @@ impl State {
         self.prune_machines(context.now_ms);
     }
 
-    /// Updates a machine's ready time and health from its node.
+    /// Updates a machine's ready time and health from its node. When the machine becomes healthy,
+    /// also measures its shape and, if it was never ready before, resets its pool's failure count.
     fn sync_machine_health(&mut self, context: &mut Context, id: MachineId, node: NodeId) {
         if self.nodes[node].state == NodeState::Up {
             // The node is reachable, so the cloud has not reclaimed it. If it was lost earlier, the
@@ -171,21 +172,21 @@ impl State {
                 .then(|| (id, context.now_plus_ms(UNCONFIRMED_SHAPE_RETENTION_MS)))
         };
         let is_unchanged = old_info.measured_resources.as_ref() == Some(&new_resources);
-        // Keep the recorded source of the measurement, unless the resources changed or this machine
-        // is newer.
-        let old_source =
-            old_info.measured_machine.clone().filter(|source| is_unchanged && source.id >= id);
-        // Measurement sources were added at the same feature level as budgets.
-        let should_record_source = self.feature_level >= feature::BUDGETS;
-        let source = old_source.or_else(|| {
-            should_record_source.then(|| measurement_source(id, node, context.wall_ms))
+        // Keep the machine that is recorded as measured, unless the resources changed or this
+        // machine is newer.
+        let kept_machine =
+            old_info.measured_machine.clone().filter(|measured| is_unchanged && measured.id >= id);
+        // The field `measured_machine` was added at the same feature level as budgets.
+        let should_record_machine = self.feature_level >= feature::BUDGETS;
+        let measured_machine = kept_machine.or_else(|| {
+            should_record_machine.then(|| measurement_source(id, node, context.wall_ms))
         });
         let described_resources = old_info.described_resources.clone();
         let new_info = ShapeInfo {
             described_resources,
             measured_resources: Some(new_resources),
             unconfirmed_measurement,
-            measured_machine: source,
+            measured_machine,
         };
         if new_info == *old_info {
             return;
@@ -195,8 +196,8 @@ impl State {
         }
         self.managed_pools[pool_id].shape_infos[shape_index] = new_info;
         // Recompute the pool's node sizes only if the resources changed. That visits every node of
-        // the pool, and this line is reached for every new machine, since each becomes the
-        // measurement's source.
+        // the pool, and this line is reached for every new machine, since each becomes the measured
+        // machine.
         if !is_unchanged || self.feature_level < feature::BUDGETS {
             self.recompute_pool_node_sizes(pool_id);
         }

@@ -96,6 +96,7 @@ impl State {
                 machine.last_retried_error = None;
             }
             Observation::BootLog(name, log) if !log.is_empty() => {
+                // Attach the log to the pool's most recent error about this machine.
                 let errors = &mut self.pool_of_machine_mut(id).errors;
                 if let Some(error) = errors.iter_mut().rfind(|error| error.machine == *name) {
                     error.boot_log = Some(truncate_to_tail(log, BOOT_LOG_BYTES_MAX).into());

@@ -1,4 +1,5 @@
-//! Checks that every deadline has a timer. A superfluous timer is harmless.
+//! Checks that every deadline has a timer, and is consistent with the record that it belongs to. A
+//! superfluous timer is harmless.
 
 use super::{Checker, Rule};
 use crate::limits::CHAIN_DURATION_MS;
@@ -47,7 +48,8 @@ pub(super) fn check(state: &State, checker: &mut Checker) {
     }
 }
 
-/// An allocation has a stall deadline exactly if it is stalled and its job has a stall timeout.
+/// An allocation has a stall deadline, with a timer, exactly if it is stalled and its job has a
+/// stall timeout. Only a running assignment of an attempt that is not stopping can be stalled.
 fn check_stall(state: &State, id: AllocationId, allocation: &Allocation, checker: &mut Checker) {
     let stall_timeout_ms =
         state.jobs.get(allocation.job).and_then(|job| job.compiled.stall_timeout_ms);
@@ -70,8 +72,9 @@ fn check_stall(state: &State, id: AllocationId, allocation: &Allocation, checker
     });
 }
 
-/// A stop that waits for a checkpoint has a timer. Its deadlines are in this order: the current
-/// expiry of the wait, the limit up to which the wait can be extended, and the kill.
+/// Only a stopping allocation has stop times. If it waits for a checkpoint, it has a timer, all of
+/// its nodes, and no cancelled task. Its deadlines are in this order: the current expiry of the
+/// wait, the limit up to which the wait can be extended, and the kill.
 fn check_stop(state: &State, id: AllocationId, allocation: &Allocation, checker: &mut Checker) {
     let Some(stop_times) = allocation.stop_times() else { return };
     let are_deadlines_ascending = stop_times.checkpoint_wait.is_none_or(|wait| {
@@ -149,8 +152,9 @@ fn has_backoff_timer(
     })
 }
 
-/// A node's maintenance window, drain, notice and cordon have their timers. A lost node with
-/// unfinished assignments also has the timer at which `tolerant` jobs stop waiting for it.
+/// A node's maintenance window, drain, notice and cordon have their timers. A node is marked as
+/// returned from maintenance only while it has a window. A lost node with unfinished assignments
+/// also has the timer at which `tolerant` jobs stop waiting for it.
 fn check_node(state: &State, id: NodeId, checker: &mut Checker) {
     let node = &state.nodes[id];
     if node.maintenance_until_ms > 0 {

@@ -9,9 +9,9 @@ use yard_agent_sys as sys;
 use yard_common::spec::interpreter::Interpreter;
 use yard_core::launch::{Argument, Program};
 
-/// The maximum number of processes that are examined, breadth-first from the main processes.
+/// The maximum number of processes that are examined, breadth-first from the roots of the trees.
 const PROCESSES_MAX: usize = 1_024;
-/// The maximum number of levels that are examined below a main process.
+/// The maximum number of levels that are examined below a root.
 const DEPTH_MAX: usize = 32;
 
 /// Scripts and Python modules that start worker processes, and kill them 30 s after receiving any
@@ -82,7 +82,8 @@ struct SignalMasks {
 }
 
 /// Reads the process tree of each of `root_pids`, which are children of the shim. Children that
-/// have exited are skipped.
+/// have exited are skipped. Each process gets its disposition for `signal`. `program` is the job's
+/// command, which is searched for a shell trap of that signal.
 pub(super) fn read_trees(root_pids: &[i32], signal: i32, program: &Program) -> Vec<ProcessTree> {
     let mut stats = process::all_processes();
     stats.retain(|_, stat| !stat.is_zombie);

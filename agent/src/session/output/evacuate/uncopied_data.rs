@@ -43,17 +43,18 @@ fn describe_uncopied_files(paths: &Paths) -> io::Result<Option<String>> {
         {
             return Ok(Some(format!("outputs or logs of job {}", attempt_id.job)));
         }
-        let result_locations = result_paths::read(&attempt_id.directory(paths))?;
-        if let Some(path) = result_locations.iter().find(|path| local_data::has_local_files(path)) {
+        // The cluster does not store checkpoints, or outputs at absolute paths.
+        let unstored_paths = result_paths::read(&attempt_id.directory(paths))?;
+        if let Some(path) = unstored_paths.iter().find(|path| local_data::has_local_files(path)) {
             return Ok(Some(format!("the files of job {} in {}", attempt_id.job, path.display())));
         }
     }
     Ok(None)
 }
 
-/// Copies the attempts whose outputs and logs are small, while the node is idle. `retry_times` has
-/// the time of the next try for each attempt that was already checked; `None` means that no retry
-/// is needed.
+/// Copies the attempts whose outputs and logs are small, while the node is idle and has a lease.
+/// Stops once `evacuation_requests` has a new request. `retry_times` has the time of the next try
+/// for each attempt that was already checked; `None` means that no retry is needed.
 pub(super) async fn copy_while_idle(
     session: &SessionState,
     retry_times: &mut BTreeMap<TaskAttempt, Option<Instant>>,
