@@ -33,12 +33,12 @@ pub async fn login(address: &str, token: &str) -> Result<LoggedIn, ClientError> 
     let tls = ClientTls::pinned(token.fingerprint);
     let channel = tls::channel(address, &tls, ExpectedServer::Any(PrincipalKind::Member));
     let mut client = UserServiceClient::new(channel.map_err(ClientError::Address)?);
-    let key = KeyWithCsr::new()?;
+    let key_with_csr = KeyWithCsr::new()?;
     let mut request = Request::new(LoginRequest {
         request_id: convert::request_id_to_bytes(new_request_id()),
         token_id: convert::token_id_to_bytes(token.id),
         token_secret: Some(Secret { text: token.secret.reveal().to_string() }),
-        csr_der: key.der().to_vec().into(),
+        csr_der: key_with_csr.der().to_vec().into(),
     });
     request.set_timeout(LOGIN_TIMEOUT);
     // A status has a source only if it was created locally, from a connection error.
@@ -58,7 +58,10 @@ pub async fn login(address: &str, token: &str) -> Result<LoggedIn, ClientError> 
     let certificate_der = response.chain_der.first().ok_or(missing_part_error("certificate"))?;
     // Trust the CAs from the handshake, whose fingerprint was checked, not those in the response.
     let trust = tls.pinned_trust().ok_or(missing_part_error("CAs"))?;
-    Ok(LoggedIn { identity: key.into_identity(certificate_der, trust)?, name: response.name })
+    Ok(LoggedIn {
+        identity: key_with_csr.into_identity(certificate_der, trust)?,
+        name: response.name,
+    })
 }
 
 /// Logs in at the first of these coordinators that is available.

@@ -15,8 +15,9 @@
 //! assert_eq!(settings.unwrap(), ("127.0.0.1:7100".parse().unwrap(), 4));
 //! ```
 //!
-//! The same `build` function also yields the list of available settings ([`settings`]), from which
-//! [`template`] generates a commented file. So there is no separate list of settings to maintain.
+//! The same `build` function also yields the list of available settings ([`list_settings`]), from
+//! which [`render_template`] generates a commented file. So there is no separate list of settings
+//! to maintain.
 
 mod template;
 
@@ -251,7 +252,7 @@ impl<'a> Section<'a> {
         self
     }
 
-    /// Records a setting for [`settings`]. `default` is in TOML syntax.
+    /// Records a setting for [`list_settings`]. `default` is in TOML syntax.
     fn record_setting(&mut self, key: &str, expected: &str, default: Option<String>) {
         let description = std::mem::take(&mut self.next_description);
         let key = format!("{}{key}", self.key_prefix);

@@ -83,9 +83,10 @@ impl World {
                 continue;
             }
             let usable_relay = |(relay_index, relay_route): (usize, &Route)| {
-                let is_direct = relay_route.relay_index.is_none() && relay_index != member_index;
+                let is_other_coordinator = relay_index != member_index;
+                let is_direct = relay_route.relay_index.is_none();
                 let is_responsive = now_us <= relay_route.last_response_at_us + RESPONSE_TIMEOUT_US;
-                (is_direct && is_responsive).then_some(relay_index)
+                (is_direct && is_other_coordinator && is_responsive).then_some(relay_index)
             };
             let relay_indexes: Vec<usize> =
                 agent.routes.iter().enumerate().filter_map(usable_relay).collect();

@@ -67,8 +67,8 @@ pub struct UndeclaredFiles {
 }
 
 impl OutputRecord {
-    /// Reads the record in an attempt's directory; `None` if the attempt is still running, or has
-    /// left no files.
+    /// Reads the record in an attempt's directory. Returns `None` if the attempt is still running
+    /// or has left no files, or if the record is unreadable.
     pub fn read(attempt_dir: &Path) -> Option<OutputRecord> {
         minicbor::decode(
             &files::read(&attempt_dir.join(FILE_NAME), ASSIGNMENT_DETAIL_BYTES_MAX).ok()?,

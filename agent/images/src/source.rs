@@ -35,8 +35,8 @@ const BACKOFF_MAX_MS: u64 = 3_000;
 
 /// The requester of an image: its identity, credentials and pull policy.
 pub struct Requester<'a> {
-    /// The node records who has proved access to each cached image, by *grantee name*. This is the
-    /// requester's: the name of its registry credentials or, for an image file, of its account.
+    /// The name under which the node records that this requester has proved access to a cached
+    /// image: the name of its registry credentials or, for an image file, of its account.
     pub grantee_name: String,
     /// The grantee name of the job's workspace, if the job has no credentials of its own. It is
     /// recorded when a peer, rather than this node, proved access to the image: the peer may have
@@ -153,8 +153,8 @@ impl RetryBudget {
 
 /// The setup of a reader process that reads files as this user.
 pub(crate) fn file_reader_setup(identity: Option<&UnixIdentity>) -> ReaderSetup {
-    let identity = identity.map(|user| (user.uid, user.gid, user.groups.clone()));
-    ReaderSetup { run_as: identity, registry: None, volume: None }
+    let run_as = identity.map(|user| (user.uid, user.gid, user.groups.clone()));
+    ReaderSetup { run_as, registry: None, volume: None }
 }
 
 impl<'a> Source<'a> {
@@ -181,14 +181,14 @@ impl<'a> Source<'a> {
     /// the account that reads the file.
     pub(crate) fn cache_scope(&self) -> &str {
         match &self.reference {
-            Reference::Registry(remote) => &remote.host,
+            Reference::Registry(registry_image) => &registry_image.host,
             Reference::File(_) => &self.requester.grantee_name,
         }
     }
 
-    /// The cache key of a blob. Manifests and configurations use a different scope than layers,
-    /// which is formed by appending a newline. Otherwise an image that names a layer as its
-    /// configuration would mark that layer complete, without its files.
+    /// The cache key of a blob. Manifests and configurations have a scope of their own: that of the
+    /// layers, with a newline appended. Otherwise an image that names a layer as its configuration
+    /// would mark that layer complete, without its files.
     pub(crate) fn cache_key(&self, role: BlobRole, digest: Digest) -> String {
         match role {
             BlobRole::Layer => store::cache_key(self.cache_scope(), digest),
@@ -201,7 +201,7 @@ impl<'a> Source<'a> {
     /// The setup of this source's reader processes, computed on first use.
     pub(crate) async fn reader_setup(&self) -> Result<&ReaderSetup, ImageFailure> {
         let create_setup = async || {
-            let Reference::Registry(remote) = &self.reference else {
+            let Reference::Registry(registry_image) = &self.reference else {
                 let volume = self.requester.volume.clone();
                 return Ok(ReaderSetup {
                     volume,
@@ -215,7 +215,7 @@ impl<'a> Source<'a> {
             }
             let credentials = (self.requester.fetch_credentials)().await?;
             let settings = self.images().settings.clone();
-            let host = remote.host.clone();
+            let host = registry_image.host.clone();
             let load_registry_access = move || {
                 let ca_certificates =
                     settings.read_ca_certificates(&host).map_err(ImageFailure::node_error)?;
@@ -229,11 +229,11 @@ impl<'a> Source<'a> {
                     is_plain_http,
                 })
             };
-            let identity = nix::unistd::geteuid()
+            let run_as = nix::unistd::geteuid()
                 .is_root()
                 .then(|| (NOBODY_UID_AND_GID, NOBODY_UID_AND_GID, Vec::new()));
             Ok(ReaderSetup {
-                run_as: identity,
+                run_as,
                 registry: Some(run_blocking(load_registry_access).await?),
                 volume: None,
             })
@@ -275,11 +275,11 @@ impl<'a> Source<'a> {
     ) -> Result<OpenBlob, ImageFailure> {
         let digest = blob.digest.to_string();
         let request = match &self.reference {
-            Reference::Registry(remote) if role == BlobRole::Manifest => {
-                ReaderRequest::ReadManifest(remote.repository.clone(), digest)
+            Reference::Registry(registry_image) if role == BlobRole::Manifest => {
+                ReaderRequest::ReadManifest(registry_image.repository.clone(), digest)
             }
-            Reference::Registry(remote) => {
-                ReaderRequest::ReadBlob(remote.repository.clone(), digest, offset)
+            Reference::Registry(registry_image) => {
+                ReaderRequest::ReadBlob(registry_image.repository.clone(), digest, offset)
             }
             Reference::File(file) => {
                 let layout_path = || format!("blobs/sha256/{}", blob.digest.hex());
@@ -310,11 +310,11 @@ impl<'a> Source<'a> {
     /// Reads the next bytes of a blob, which are empty for a keepalive. Returns `None` at its end.
     pub(crate) async fn read_next(
         &self,
-        stream: &mut OpenBlob,
+        blob: &mut OpenBlob,
     ) -> Result<Option<Bytes>, ImageFailure> {
-        match stream {
-            OpenBlob::Reader(replies) => Ok(replies.next_bytes().await?.map(Bytes::from)),
-            OpenBlob::Peer(pieces, total_size) => {
+        match blob {
+            OpenBlob::Reader(responses) => Ok(responses.next_bytes().await?.map(Bytes::from)),
+            OpenBlob::Peer(pieces, total_bytes) => {
                 let received = match timeout(PEER_TIMEOUT, pieces.next()).await {
                     Ok(message) => message.transpose(),
                     Err(_) => Err("timed out waiting for data from the peer node".to_string()),
@@ -324,7 +324,7 @@ impl<'a> Source<'a> {
                     return Ok(None);
                 };
                 if piece.total_bytes > 0 {
-                    *total_size = Some(piece.total_bytes);
+                    *total_bytes = Some(piece.total_bytes);
                 }
                 Ok(Some(piece.data))
             }
@@ -337,8 +337,8 @@ impl OpenBlob {
     /// first bytes.
     pub(crate) fn total_bytes(&self) -> Option<u64> {
         match self {
-            OpenBlob::Peer(_, size) => *size,
-            OpenBlob::Reader(replies) => replies.total_bytes,
+            OpenBlob::Peer(_, total_bytes) => *total_bytes,
+            OpenBlob::Reader(responses) => responses.total_bytes,
         }
     }
 }

@@ -32,7 +32,7 @@ use yard_agent_data::outputs::cluster_stored_outputs;
 use yard_common::id::MemberId;
 use yard_core::agent::coordinators_by_log_replica_preference;
 use yard_core::launch::LaunchSpec;
-use yard_proto::internal::put_output_request::Payload as Part;
+use yard_proto::internal::put_output_request::Payload;
 use yard_proto::internal::{AssignmentRef, OutputHead, PutOutputRequest};
 use yard_runtime::backoff::Backoff;
 
@@ -81,7 +81,7 @@ impl Stage for OutputCopyStage {
             let mut catch_up_started_at = Instant::now();
             loop {
                 match make_missing_copies(&staged.context, key, &mut record).await {
-                    // A coordinator can begin to catch up only once it is reachable again.
+                    // A coordinator cannot begin to catch up until it is reachable again.
                     CopyOutcome::Unreachable => catch_up_started_at = Instant::now(),
                     // The coordinator may not have applied the attempt yet, so retry.
                     CopyOutcome::AttemptUnknown
@@ -103,10 +103,10 @@ pub(super) async fn make_missing_copies(
     record: &mut OutputRecord,
 ) -> CopyOutcome {
     let mut outcome = CopyOutcome::Done;
-    for position in 0..record.outputs.len() {
-        let mut output = record.outputs[position].clone();
+    for index in 0..record.outputs.len() {
+        let mut output = record.outputs[index].clone();
         outcome = outcome.max(copy_output(context, key, record, &mut output).await);
-        record.outputs[position] = output;
+        record.outputs[index] = output;
     }
     let paths = context.paths.clone();
     let updated_record = record.clone();
@@ -260,11 +260,11 @@ async fn write_archive(
         .stdout(file.try_clone().map_err(describe_error)?)
         .stderr(Stdio::piped());
     let child = command.kill_on_drop(true).spawn().map_err(describe_error)?;
-    let output = child.wait_with_output().await.map_err(describe_error)?;
-    if output.status.success() {
+    let pack_result = child.wait_with_output().await.map_err(describe_error)?;
+    if pack_result.status.success() {
         Ok(file)
     } else {
-        Err(String::from_utf8_lossy(&output.stderr).trim().into())
+        Err(String::from_utf8_lossy(&pack_result.stderr).trim().into())
     }
 }
 
@@ -282,7 +282,7 @@ async fn upload_archive(
     let archive = Arc::clone(archive);
     let (request_tx, request_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
     let reader_task = spawn_blocking(move || {
-        let mut next_message = Some(Part::Head(header));
+        let mut next_message = Some(Payload::Head(header));
         let mut offset = 0;
         while let Some(message) = next_message {
             // If the coordinator stops reading, its response gives the reason.
@@ -294,7 +294,7 @@ async fn upload_archive(
             let read_bytes = archive.read_at(&mut data, offset).unwrap_or(0);
             data.truncate(read_bytes);
             offset += data.len() as u64;
-            next_message = (!data.is_empty()).then(|| Part::Data(data.into()));
+            next_message = (!data.is_empty()).then(|| Payload::Data(data.into()));
         }
     });
     let upload_result = client.put_output(ReceiverStream::new(request_rx)).await;

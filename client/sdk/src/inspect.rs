@@ -15,7 +15,7 @@ use yard_present::output::Item;
 use yard_present::view::{self, diff::ComparisonSide, history::Run, state::has_ended};
 use yard_proto::v1;
 
-/// How long [`details`] waits for nodes that are still collecting the files of a finished job.
+/// How long [`read_job`] waits for nodes that are still collecting the files of a finished job.
 const COLLECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The details of a job as a printable [`Item`], for `yard show`.
@@ -134,7 +134,8 @@ pub fn parse_job_state(state_name: &str) -> Result<i32, Error> {
     parsed_state.map(i32::from).ok_or_else(unknown_state_error)
 }
 
-/// The warnings of a job's last attempt. Makes no API call if the spec rules out any warning.
+/// The warnings of a job's last attempt. Makes no API call if the spec shows that the job cannot
+/// have warnings.
 pub async fn warnings(cluster: &Cluster, job_id: u64, spec: &JobSpec) -> Vec<String> {
     let is_gang = spec.nodes.max() > 1 || !spec.roles.is_empty();
     let is_search_or_batch = spec.search.is_some() || spec.batch.is_some();
@@ -190,7 +191,7 @@ pub async fn list_task_ranges(
     states: &[i32],
 ) -> Result<Vec<v1::TaskRun>, Error> {
     let request = v1::ListTasksRequest { job_id, states: states.to_vec(), ..Default::default() };
-    let Rows { rows: runs, .. } = all_pages(
+    let Rows { rows: task_ranges, .. } = all_pages(
         |notice| cluster.notify(notice),
         |page| {
             let request = v1::ListTasksRequest { page: Some(page), ..request.clone() };
@@ -201,7 +202,7 @@ pub async fn list_task_ranges(
         },
     )
     .await?;
-    Ok(runs)
+    Ok(task_ranges)
 }
 
 /// Reads a job or a task as one side of a `yard diff` comparison.
@@ -255,8 +256,8 @@ pub async fn runs_with_parameters<'a>(
     if !job.is_array {
         return Ok(vec![Run { job, task: None, parameters: BTreeMap::new() }]);
     }
-    let details = cluster.client.job(v1::GetJobRequest { job_id: job.id }).await?;
-    let spec = JobSpec::from_json(&details.spec).ok();
+    let job_response = cluster.client.job(v1::GetJobRequest { job_id: job.id }).await?;
+    let spec = JobSpec::from_json(&job_response.spec).ok();
     let mut runs = Vec::new();
     if spec.is_none() {
         cluster.emit_note(format!(
@@ -269,7 +270,7 @@ pub async fn runs_with_parameters<'a>(
         for task_index in
             (range.first..range.first.saturating_add(range.len)).take(count_max - runs.len())
         {
-            let parameters = view::results::parameters(&details, spec.as_ref(), task_index);
+            let parameters = view::results::parameters(&job_response, spec.as_ref(), task_index);
             runs.push(Run { job, task: Some((task_index, same_state_tasks.state)), parameters });
         }
     }

@@ -1,8 +1,8 @@
 //! The fields that describe a job's gang: nodes, ranks, per-node resources, the node selector, and
 //! roles. A *group* is the set of nodes of one role, or all nodes of a job without roles.
 //!
-//! The type `Node` is a node of the job file's syntax tree, not of the cluster. The `record!` macro
-//! documents its options, such as `check` and `manual`.
+//! The type `Node` is a node of the job file's syntax tree, not of the cluster. For the meaning of
+//! `check` and `manual` after a struct's name, see the `record!` macro.
 
 use super::declare::record;
 use super::feature::Feature;

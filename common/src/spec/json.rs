@@ -1,8 +1,8 @@
 //! JSON: a parser that produces the syntax tree of [`super::tree`], and the value type that is used
 //! to write a job's canonical form.
 //!
-//! YAML parsers accept most JSON, but not surrogate escapes or tabs. The stored form of a job must
-//! always be readable, so JSON has its own parser.
+//! YAML parsers accept most JSON, but not surrogate escapes or tabs. A job is stored in its
+//! canonical form, which must always be readable, so JSON has its own parser.
 
 use super::problem::{Issue, Problems};
 use super::tree::{
@@ -197,7 +197,7 @@ impl Parser<'_> {
     /// no comment starts there.
     fn comment_end(&self) -> usize {
         let rest = &self.text[self.position..];
-        // Also accept `#` comments, because a job file may be YAML, a superset of JSON.
+        // Also accept YAML's `#` comments, since users know them from job files.
         let yaml_comment_length =
             || rest.starts_with('#').then(|| rest.find('\n').unwrap_or(rest.len()));
         self.position + comment_length(rest).or_else(yaml_comment_length).unwrap_or(0)

@@ -43,12 +43,12 @@ enum Check {
 }
 
 impl PromotionChecks {
-    /// Returns whether a learner may vote now. `member` is this coordinator, the leader. If the
-    /// learner has no unexpired check result, starts a check, in which the learner pulls the items
-    /// that it lacks, and returns false. Call this again for the result.
+    /// Returns whether a learner may vote now. Without an unexpired check result, starts a check,
+    /// in which the learner pulls the items that it lacks, and returns false. Call this again for
+    /// the result. No check is needed if the cluster has no required items.
     pub(crate) fn poll_may_vote(
         &mut self,
-        member: &Arc<LocalCoordinator>,
+        leader: &Arc<LocalCoordinator>,
         learner_id: MemberId,
     ) -> bool {
         if let Some(Check::Running { result_rx, .. }) = self.checks.get_mut(&learner_id) {
@@ -75,17 +75,17 @@ impl PromotionChecks {
         {
             return *has_passed;
         }
-        let (_, state) = member.raft.state();
+        let (_, state) = leader.raft.state();
         if state.secrets.is_empty() && code_of_unfinished_jobs(&state).is_empty() {
             return true;
         }
         self.checks.retain(|id, _| state.members.contains(id));
         self.logged_problems.retain(|id, _| state.members.contains(id));
-        let member = Arc::clone(member);
+        let leader = Arc::clone(leader);
         let cancel = CancellationToken::new();
         let (result_tx, result_rx) = oneshot::channel();
         tokio::spawn(cancel.clone().run_until_cancelled_owned(async move {
-            let result = make_learner_pull_required_items(&member, learner_id)
+            let result = make_learner_pull_required_items(&leader, learner_id)
                 .await
                 .map_err(|error| error.to_string());
             let _ = result_tx.send((result, Instant::now()));
@@ -96,10 +96,10 @@ impl PromotionChecks {
 }
 
 async fn make_learner_pull_required_items(
-    member: &Arc<LocalCoordinator>,
+    leader: &Arc<LocalCoordinator>,
     learner_id: MemberId,
 ) -> Result<(), ReplicationError> {
     let request = RepairRequest { required_only: true, ..RepairRequest::default() };
-    let problem = request_repair(member, learner_id, request).await?.problem;
+    let problem = request_repair(leader, learner_id, request).await?.problem;
     if problem.is_empty() { Ok(()) } else { Err(ReplicationError::Message(problem)) }
 }

@@ -2,18 +2,19 @@
 //! need not copy that data. This module decides when that saving outweighs best fit.
 //!
 //! The best-fitting node is found first, as for any other job. A node with a larger saving is used
-//! instead, except in two cases, which protect the nodes that gangs wait hours for:
+//! instead, with two exceptions. They keep idle nodes and GPU nodes free for gangs, which may wait
+//! hours for such nodes:
 //!
 //! - The job would move to an idle node.
 //! - A job without GPUs would move to a GPU node.
 //!
 //! Both exceptions are waived if the copy would take minutes. Even then, an idle node is used only
-//! if another equally free node remains. So locality never makes a job wait, and costs only a few
-//! lookups.
+//! if another node remains that is at least as free. Locality never makes a job wait, and costs
+//! only a few lookups.
 //!
 //! An *option* is a pool, zone and GPU model that a gang could use. A node *kind* is a set of nodes
-//! with the same pool, zone and GPUs. A [`FreeResourcesKey`] sorts nodes by their free resources, least
-//! first.
+//! with the same pool, zone and GPUs. A [`FreeResourcesKey`] sorts nodes by their free resources,
+//! least first.
 
 use crate::limits::{LOCALITY_CANDIDATES_MAX, SLOW_COPY_BYTES_MIN};
 use crate::node_index::FreeResourcesKey;
@@ -30,8 +31,8 @@ use yard_core::state::Job;
 /// The nodes that have cached some of a job's data, and on which the job fits.
 #[derive(Debug, Default)]
 pub(crate) struct LocalitySavings {
-    /// The job's data items (inputs, packages, image) that nodes may have cached, each with its
-    /// size in bytes.
+    /// The locality keys of the job's data (inputs, packages, image), each with the size of that
+    /// data in bytes.
     cached_items: Vec<(LocalityKey, u64)>,
     /// The nodes with their savings, largest saving first. Among equal savings, the node with the
     /// least free resources comes first.
@@ -52,9 +53,9 @@ impl LocalitySavings {
 
     /// The bytes that need not be copied to a node.
     fn saved_bytes_on(&self, node_id: NodeId, locality: &LocalityIndex) -> u64 {
-        let items_on_node =
+        let cached_on_node =
             self.cached_items.iter().filter(|(key, _)| locality.is_cached_on(*key, node_id));
-        items_on_node.fold(0, |sum: u64, (_, bytes)| sum.saturating_add(*bytes))
+        cached_on_node.fold(0, |sum: u64, (_, bytes)| sum.saturating_add(*bytes))
     }
 }
 
@@ -72,7 +73,8 @@ impl Round<'_> {
         if locality.is_empty() || mutant!("locality_ignored") {
             return savings;
         }
-        // If many nodes have an item, different jobs sample different nodes.
+        // If many nodes have the data, only a sample is examined. Different jobs sample different
+        // nodes.
         let sample_start = job_id.0 % u64::from(self.view.nodes.next_id().0.max(1));
         let sample_start = NodeId(u32::try_from(sample_start).unwrap_or(0));
         let mut nodes = BTreeSet::new();
@@ -82,7 +84,7 @@ impl Round<'_> {
             for (node_id, bytes) in
                 locality.nodes_with(key, sample_start).take(LOCALITY_CANDIDATES_MAX)
             {
-                // The size of an item varies slightly between file systems.
+                // The size of the same data varies slightly between file systems.
                 bytes_max = bytes.max(bytes_max);
                 nodes.insert(node_id);
                 examined_count += 1;
@@ -175,13 +177,12 @@ impl Round<'_> {
         if !wastes_gpus && !wastes_idle_node {
             return true;
         }
-        let equally_free_nodes = || {
+        let nodes_at_least_as_free = || {
             kinds[kind_index].open_nodes.range(FreeResourcesKey { node: NodeId(0), ..free_key }..)
         };
-        // At least one equally free node must remain after this one and the gang's other nodes are
-        // taken.
+        // One such node must remain after this one and the gang's other nodes are taken.
         saved_bytes >= SLOW_COPY_BYTES_MIN
-            && (!wastes_idle_node || equally_free_nodes().nth(chosen_node_count + 1).is_some())
+            && (!wastes_idle_node || nodes_at_least_as_free().nth(chosen_node_count + 1).is_some())
     }
 
     /// Whether an assignment of some group fits on a node now, given the holds of jobs ahead.

@@ -3,15 +3,16 @@
 //!
 //! The contract of the driver:
 //! 1. It performs the actions of a list in order. A `Persist` is on disk before any later action is
-//!    performed. The driver may crash between any two actions, and then calls `Agent::restore`.
+//!    performed. The driver may crash between any two actions; when it restarts, it calls
+//!    `Agent::restore`.
 //! 2. Actions on shims are idempotent.
 //! 3. A shim durably records each task before it starts it, and each wait status before it reaps
 //!    the process. It starts the next task of its chain only before the lease expires
 //!    (`strict_until_ms`). At the deadline for the assignment's [`Isolation`], the shim itself
 //!    kills any ranks that still run.
 //! 4. The events of one shim arrive in the order in which they happened. Duplicates are allowed.
-//! 5. When the driver starts, it inspects the existing shims ([`ObservedShim`]). It inspects a shim
-//!    only once no action of an earlier agent process can still reach that shim.
+//! 5. When the driver starts, it inspects the existing shims ([`ObservedShim`]). Before it inspects
+//!    a shim, it waits until no action of an earlier agent process can still reach that shim.
 
 use super::checkpoint::CheckpointReport;
 use super::desired::{AssignmentId, DesiredSet, Isolation};
@@ -33,8 +34,8 @@ pub enum Input {
     /// window was committed.
     Lease(LeaseDeadlines),
     /// A control stream to the leader has opened. The field is the sequence number of the last
-    /// report that the leader has received; later reports are resent. The agent prepares and starts
-    /// nothing until it has connected once.
+    /// report that the leader has received; later reports are resent. Before its first connection,
+    /// the agent neither prepares nor starts anything.
     Connected(Sequence),
     /// The leader has committed every report up to this sequence number.
     Acknowledged(Sequence),

@@ -14,7 +14,7 @@ use yard_common::id::{AllocationId, JobId, NodeId, TaskId, TaskIndex, TaskRange}
 
 impl State {
     /// Whether the loss of `node` may explain why an attempt is stopping. Ranks that lose a peer
-    /// fail or hang seconds before its node can be marked `Lost`.
+    /// fail or hang seconds before the peer's node can be marked `Lost`.
     pub(super) fn may_be_caused_by_node(&self, allocation: &Allocation, node: NodeId) -> bool {
         let is_active_on_node =
             |assignment: &Assignment| assignment.node == node && !assignment.is_over();
@@ -43,8 +43,8 @@ impl State {
         }
         let explains_stop = self.may_be_caused_by_node(allocation, node);
         let ends_attempt = was_running || explains_stop;
-        // A node is recorded as lost only in these two cases. In any other, it was instructed to
-        // stop, and may merely be reporting the cause of that stop.
+        // A node is recorded as lost only if its failure ends the attempt, or if it is unreachable.
+        // Otherwise it was instructed to stop, and may merely be reporting the cause of that stop.
         if ends_attempt || cause == ExitCause::NodeLost {
             let lost_nodes = self.allocations[id].lost_nodes.get_or_insert_default();
             if !lost_nodes.contains(&node) {
@@ -54,7 +54,8 @@ impl State {
         if explains_stop {
             self.allocations[id].stop_cause = Some(cause);
             self.clear_peer_failures(id, node);
-            // The new cause gives the ranks less time to exit.
+            // Send the nodes new desired sets, since the new cause gives the ranks less time to
+            // exit.
             self.bump_gang_generations(context, id);
         }
         ends_attempt
@@ -145,7 +146,7 @@ impl State {
             let surviving_node = Some(assignment.node).filter(has_survived).filter(was_prepared);
             (assignment.group_index, surviving_node)
         };
-        // `regrow_after_ms` is also how long a gang waits for replacements before it shrinks.
+        // A gang waits `regrow_after_ms` for replacement nodes before it shrinks.
         let shrink_delay_ms = if waits_for_full_size { sizing.regrow_after_ms } else { 0 };
         let repair = Repair {
             allocation: id,
@@ -186,8 +187,8 @@ impl State {
             })
     }
 
-    /// Handles a repair's timer. The last one ends the repair; the others only trigger a scheduling
-    /// round.
+    /// Handles one of a repair's timers. The last one ends the repair; the others only trigger a
+    /// scheduling round.
     pub(super) fn on_repair_timer(&mut self, context: &mut Context, task: TaskId) {
         if self.repairs.get(&task).is_some_and(|repair| repair.expires_at_ms() <= context.now_ms) {
             self.end_repairs(task.job, TaskRange::one(task.index));
@@ -228,8 +229,8 @@ impl Repair {
     }
 }
 
-/// Whether an exit cause means that the reporting node itself failed. A node that reports
-/// `NodeLost` only repeats the cause of the stop that it received.
+/// Whether an exit cause means that the reporting node itself failed. `NodeLost` does not: a node
+/// that reports it only repeats the cause of the stop that it received.
 pub(super) fn is_node_failure(cause: ExitCause) -> bool {
     matches!(cause, ExitCause::GpuFault(_) | ExitCause::NodeOutOfMemory | ExitCause::Lost(_))
 }

@@ -25,7 +25,8 @@ use yard_runtime::tls::{ClientTls, ExpectedServer, channel_over};
 const PER_COORDINATOR_TIMEOUT: Duration = Duration::from_millis(400);
 /// How long a call is retried before its outcome counts as unknown.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
-/// Replaces [`CALL_TIMEOUT`] for one call in four, so that histories contain unknown outcomes.
+/// Replaces [`CALL_TIMEOUT`] for one call in four, so that some recorded calls have an unknown
+/// outcome.
 const SHORT_CALL_TIMEOUT: Duration = Duration::from_millis(300);
 /// The number of answers that each client must get after the last fault.
 const REQUIRED_ANSWERS_AFTER_FAULTS: usize = 5;
@@ -116,13 +117,15 @@ impl Client {
             self.fail_over(call, status.as_ref());
             sleep(Duration::from_millis(self.rng.in_range(5, 100))).await;
         }
-        // The call may still take effect, and a history allows one open call per client number.
+        // The call may still take effect, so it stays open in the recorded call history. That
+        // allows only one open call per client number.
         self.call_generator.switch_client_number();
         false
     }
 
     /// Switches to the next coordinator after a failed try; `status` is `None` after a timeout.
     /// After a timeout or a transport error, it also drops the connection, which may be broken.
+    /// Panics on an error that is not retryable.
     fn fail_over(&mut self, call: Call, status: Option<&Status>) {
         let is_transport_failure =
             status.is_none_or(|status| std::error::Error::source(status).is_some());
@@ -171,10 +174,10 @@ impl Client {
         let mut client = self.get_or_connect_job_client();
         let id_bytes = || bytes::Bytes::from(request_id.unwrap_or(0).to_be_bytes().to_vec());
         let result = match call {
-            Call::Submit(file_number) => {
-                let gpus = if can_job_start(file_number) { 1 } else { GPU_COUNT + 1 };
+            Call::Submit(job_file_number) => {
+                let gpus = if can_job_start(job_file_number) { 1 } else { GPU_COUNT + 1 };
                 let resources = format!("resources: {{ gpus: {gpus} }}");
-                let spec = format!("name: job-{file_number}\ncommand: 'true'\n{resources}\n");
+                let spec = format!("name: job-{job_file_number}\ncommand: 'true'\n{resources}\n");
                 let submit_dir = "/srv".to_string();
                 let request = v1::SubmitRequest {
                     request_id: id_bytes(),

@@ -89,11 +89,11 @@ fn navigation(viewer: &AuthenticatedUser) -> Markup {
         aside {
             a.brand href="./" { img src=(assets::versioned_url("icon.svg")) alt=""; "Trainyard" }
             nav aria-label="Main" {
-                @for [url, name, icon] in NAVIGATION_LINKS {
+                @for [url, label, icon] in NAVIGATION_LINKS {
                     @let aria_current = (current_section == Some(url)).then_some("page");
                     a href={ "./" (url) } aria-current=[aria_current] {
                         svg viewBox="0 0 20 20" aria-hidden="true" { path d=(icon) {} }
-                        (name)
+                        (label)
                     }
                 }
             }

@@ -1,9 +1,9 @@
 //! The accept loop, which runs TLS handshakes concurrently and limits their number and duration.
 //!
-//! A connection is passed to the server only after its handshake, so the server gets no unverified
-//! connections. When too many handshakes are in progress, the loop aborts the oldest one from the
-//! address with the most handshakes: a legitimate handshake takes milliseconds, so an old one has
-//! stalled. No error terminates the loop.
+//! A connection is passed to the server only after its handshake, which verifies the client's
+//! certificate if it has one. When too many handshakes are in progress, the loop aborts the oldest
+//! one from the address with the most handshakes: a legitimate handshake takes milliseconds, so an
+//! old one has stalled. No error terminates the loop.
 
 use super::connection_limits::{ConnectionLimiter, ConnectionPermit, LimitReached};
 use super::stream::{AcceptedConnection, ConnectionInfo};
@@ -364,18 +364,14 @@ mod tests {
     #[test]
     fn connection_limits_leave_descriptors_for_files() {
         for descriptor_limit in [64, 1_024, 1 << 20] {
-            let ListenerLimits {
-                handshakes_max,
-                authenticated_max: connections_max,
-                unauthenticated_max,
-                ..
-            } = ListenerLimits::for_descriptor_limit(descriptor_limit);
-            let sockets_max = handshakes_max + connections_max + unauthenticated_max;
+            let ListenerLimits { handshakes_max, authenticated_max, unauthenticated_max, .. } =
+                ListenerLimits::for_descriptor_limit(descriptor_limit);
+            let sockets_max = handshakes_max + authenticated_max + unauthenticated_max;
             assert!(
                 sockets_max <= descriptor_limit - descriptor_limit / 4,
                 "{sockets_max} of {descriptor_limit}"
             );
-            assert!(handshakes_max > 0 && connections_max > 0 && unauthenticated_max > 0);
+            assert!(handshakes_max > 0 && authenticated_max > 0 && unauthenticated_max > 0);
         }
         assert_eq!(
             ListenerLimits::for_descriptor_limit(1 << 20).authenticated_max,

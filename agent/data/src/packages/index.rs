@@ -1,6 +1,6 @@
 //! Package index configuration. The job's `PIP_*` and `UV_*` variables take precedence over the
-//! agent's settings, which take precedence over the node's pip configuration. uv reads none of
-//! pip's settings, so they are translated for it.
+//! node's settings ([`PackageSettings`]), which take precedence over pip's configuration files. uv
+//! reads none of pip's settings, so they are translated for it.
 
 use super::request::{DependencyFormat, RequestedPackages};
 use super::{PackageSettings, local};
@@ -116,14 +116,14 @@ pub(super) fn configure_uv(
     pip_config: &Variables,
     variables: &mut Variables,
 ) -> bool {
-    let job_replaces_index =
+    let job_replaces_uv_index =
         UV_INDEX_OVERRIDE_VARIABLES.iter().any(|name| variables.contains_key(*name));
     for (config_key, pip_variable, uv_variable) in EQUIVALENT_SETTINGS {
         let is_index_setting = config_key.ends_with("index-url");
-        // If the package file sets the index, pip prefers that to its variables. uv prefers its
-        // variables, so they must stay unset.
+        // If the job's package file, such as `requirements.txt`, sets the index, pip prefers that
+        // to its variables. uv prefers its variables, so they must stay unset.
         if variables.contains_key(uv_variable)
-            || is_index_setting && (job_replaces_index || packages.replaces_index)
+            || is_index_setting && (job_replaces_uv_index || packages.replaces_index)
         {
             continue;
         }
@@ -149,7 +149,7 @@ pub(super) fn configure_uv(
     }
     let no_index_setting = variables
         .get(PIP_NO_INDEX)
-        .or_else(|| pip_config.get("no-index").filter(|_| !job_replaces_index));
+        .or_else(|| pip_config.get("no-index").filter(|_| !job_replaces_uv_index));
     no_index_setting
         .is_some_and(|value| matches!(&*value.to_lowercase(), "1" | "true" | "yes" | "on"))
 }

@@ -26,7 +26,7 @@ pub(crate) struct ReadPosition {
     /// The CRC-32 of the bytes just before `offset`.
     #[n(1)]
     tail_checksum: u32,
-    /// The modification time of a file that existed before the ranks started. `None` for other
+    /// The modification time of a file in the baseline (see [`end_positions`]). `None` for other
     /// files, and once the job has written to the file.
     #[n(2)]
     baseline_modified_at_ns: Option<i64>,
@@ -61,7 +61,8 @@ struct MetricFile {
     metric_name_prefix: Option<String>,
 }
 
-/// Returns the current end position of every metric file, by path.
+/// Returns the current end position of every metric file, by path. The positions from before the
+/// ranks start are the *baseline*, from which the files are followed.
 pub(super) fn end_positions(config: &MetricReaderConfig) -> BTreeMap<String, ReadPosition> {
     let end_position = |metric_file: MetricFile| {
         let file = open_metric_file(config, &metric_file).ok()?;
@@ -106,17 +107,18 @@ impl MetricFileFollower<'_> {
     ) -> io::Result<()> {
         let mut problems = Vec::new();
         for metric_file in list_metric_files(self.config, &mut problems) {
-            let MetricFile { path, metric_name_prefix: event_prefix } = &metric_file;
-            let field = if event_prefix.is_some() { "tensorboard" } else { "file" };
+            let MetricFile { path, metric_name_prefix } = &metric_file;
+            let is_event_file = metric_name_prefix.is_some();
+            let field = if is_event_file { "tensorboard" } else { "file" };
             let mut send = |mut report: Report| {
                 for (name, _) in &mut report.values {
-                    name.insert_str(0, event_prefix.as_deref().unwrap_or_default());
+                    name.insert_str(0, metric_name_prefix.as_deref().unwrap_or_default());
                     self.fields_with_values.insert(field);
                 }
                 for problem in &mut report.problems {
                     *problem = format!("{path}: {problem}");
                 }
-                if event_prefix.is_some()
+                if is_event_file
                     && record_step_and_detect_overlap(&mut self.last_events, path, &report)
                 {
                     report.problems.push(OVERLAPPING_STEPS_WARNING.into());
@@ -125,7 +127,9 @@ impl MetricFileFollower<'_> {
             };
             let followed_file =
                 self.followed_files.entry(path.clone()).or_insert_with(|| FollowedFile {
-                    other_writer: event_prefix.as_ref().and_then(|_| describe_other_writer(path)),
+                    other_writer: metric_name_prefix
+                        .as_ref()
+                        .and_then(|_| describe_other_writer(path)),
                     ..FollowedFile::default()
                 });
             let read_result = open_metric_file(self.config, &metric_file)

@@ -45,11 +45,11 @@ impl WorkSocket {
                 return None;
             }
         };
-        let (listed_items, failed_items) = line.split_once(' ')?;
+        let (listed_count, failed_count) = line.split_once(' ')?;
         let report = WorkReport {
             completed_unit_count: self.sent_unit_count,
-            listed_item_count: listed_items.parse().ok()?,
-            failed_item_count: failed_items.parse().ok()?,
+            listed_item_count: listed_count.parse().ok()?,
+            failed_item_count: failed_count.parse().ok()?,
         };
         let was_waiting = std::mem::replace(&mut self.is_worker_waiting, true);
         (!was_waiting).then_some(report)

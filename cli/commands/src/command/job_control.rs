@@ -257,8 +257,8 @@ pub(crate) async fn set(session: &Session, args: &SetArgs) -> Result<u8, Failure
     Ok(0)
 }
 
-/// Parses `--time-limit`, which is absolute (`2d`) or relative to `current_limit_ms` (`+12h`,
-/// `-1h`). Returns the new limit in milliseconds; 0 means no limit.
+/// Parses `--time-limit`, which is absolute (`2d`), relative to `current_limit_ms` (`+12h`, `-1h`),
+/// or `none`. Returns the new limit in milliseconds; 0 means no limit.
 fn resolve_time_limit_ms(argument: &str, current_limit_ms: Option<u64>) -> Result<u64, Failure> {
     if argument == "none" {
         return Ok(0);

@@ -37,6 +37,7 @@ pub(super) async fn ui(session: &Session, args: &UiArgs) -> Result<u8, Failure> 
         user.name
     ));
     print_to_stdout(&format!("{url}\n"))?;
+    // The browser opens a temporary file that redirects to `url`. Dropping this value deletes it.
     let _redirect_page = (!args.no_browser).then(|| super::notebook::open_in_browser(&url));
     let mut interrupts = super::run::listen_for_interrupts()?;
     tokio::select! {

@@ -294,7 +294,7 @@ fn push_failure(
     blocks: &mut Vec<Block>,
     failure: &v1::FailureReport,
     now: v1::Stamp,
-    task_name: &str,
+    task_label: &str,
 ) {
     let cause = failure.cause.unwrap_or_default();
     let has_never_started =
@@ -355,10 +355,10 @@ fn push_failure(
     match failure.hint.as_str() {
         "" if has_never_started => {}
         "" => {
-            let task_name = text::shell_quote(task_name);
+            let task_label = text::shell_quote(task_label);
             let attempt = failure.attempt;
             blocks.push(Block::Detail(format!(
-                "try: yard logs {task_name} --stderr --attempt {attempt}"
+                "try: yard logs {task_label} --stderr --attempt {attempt}"
             )));
         }
         hint => {
@@ -555,9 +555,9 @@ mod tests {
                 contrast: Some(contrast),
                 ..v1::ProgressReport::default()
             };
-            let mut out = Vec::new();
-            push_stall_details(&mut out, &progress, sample_now());
-            report::render(&out)
+            let mut blocks = Vec::new();
+            push_stall_details(&mut blocks, &progress, sample_now());
+            report::render(&blocks)
         };
         let stalled_at = text::timestamp(sample_now().wall_ms - 90_000);
         let rendered = render_stall(v1::RankContrastKind::FellSilentFirst);

@@ -43,10 +43,11 @@ pub(super) struct Rule {
 #[derive(Debug)]
 pub(super) struct IgnoreFile {
     all_patterns: Gitignore,
-    /// The patterns that apply inside an excluded directory. A `!` line applies there only if it
-    /// contains a `/`. Otherwise `!*.json` would upload parts of every ignored virtual environment.
+    /// The patterns that apply inside an excluded directory; empty unless the file is a
+    /// `.yardignore`. A `!` line applies there only if it contains a `/`. Otherwise `!*.json` would
+    /// upload parts of every ignored virtual environment.
     patterns_in_excluded_dirs: Gitignore,
-    /// The ancestor directories of the paths that `!` lines name.
+    /// The ancestor directories of the paths that the `!` lines of a `.yardignore` name.
     parents_of_included_paths: Gitignore,
     pub(super) warnings: Vec<String>,
 }
@@ -144,7 +145,8 @@ impl IgnoreFile {
         !self.parents_of_included_paths.matched(directory, is_dir).is_none()
     }
 
-    /// Whether the file has `!` lines without a `/`, such as `!*.json`.
+    /// Whether this file, which must be a `.yardignore`, has `!` lines without a `/`, such as
+    /// `!*.json`.
     pub(super) fn has_includes_without_slash(&self) -> bool {
         self.all_patterns.num_whitelists() > self.patterns_in_excluded_dirs.num_whitelists()
     }
@@ -224,7 +226,8 @@ fn to_glob_syntax(line: &str) -> String {
     pattern
 }
 
-/// Patterns for the parent directories of a pattern: `a/b/c` yields `/a/` and `/a/b/`.
+/// Patterns for the parent directories of a pattern: `a/b/c` yields `/a/` and `/a/b/`. A pattern
+/// that ends in `/**` also yields one for all directories that it matches.
 fn parent_patterns(pattern: &str) -> Vec<String> {
     let pattern = pattern.trim_start_matches('/');
     let parents = pattern.match_indices('/').map(|(index, _)| format!("/{}/", &pattern[..index]));

@@ -33,7 +33,8 @@ pub struct UncopiedScope {
 /// Only the node knows whether the files exist.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UncopiedData {
-    /// Identifies the output or the logs. For logs, the label's name is [`EVACUATED_LOGS_OUTPUT_NAME`].
+    /// Identifies the output or the logs. For logs, the label's name is
+    /// [`EVACUATED_LOGS_OUTPUT_NAME`].
     pub label: CopyLabel,
     /// Whether the data has copies, all of which are damaged.
     pub is_damaged: bool,
@@ -102,6 +103,7 @@ impl AttemptHistory {
             let is_in_scope =
                 (record.saves_files || scope.includes_logs) && scope.node.is_none_or(is_on_node);
             is_in_scope.then(|| {
+                // Each incarnation numbers its allocations from its own `first_number`.
                 let predates_restore = id.0 < state.incarnation.first_number();
                 (record.clone(), predates_restore)
             })
@@ -291,8 +293,8 @@ mod tests {
             attempts_with_log_replica: [(JobId(7), 2, ATTEMPT)].into(),
             ..CopyInventory::default()
         };
-        let log_row = |task, expects_files| {
-            (label(task, 1, EVACUATED_LOGS_OUTPUT_NAME), expects_files, expects_files)
+        let log_row = |task, is_expected| {
+            (label(task, 1, EVACUATED_LOGS_OUTPUT_NAME), is_expected, is_expected)
         };
         assert_eq!(uncopied_on_node_1(&candidates, &copies, 0), [log_row(1, true)]);
         assert_eq!(

@@ -13,13 +13,15 @@ use yard_proto::internal::{HistoryCursor, HistoryPage};
 /// The pages of a running coordinator's database. The iterator does blocking I/O.
 pub fn database_pages(history: &History) -> DatabasePages {
     let store = Arc::clone(&history.store);
-    paginate(move |cursor| store.database()?.read(|db| db.changes(cursor)))
+    paginate(move |cursor| store.database()?.read(|transaction| transaction.changes(cursor)))
 }
 
 /// The pages of a stopped coordinator's database.
 pub fn offline_database_pages(directory: &Path) -> DatabasePages {
     match Database::open_read_only(directory) {
-        Ok(Some(database)) => paginate(move |cursor| database.read(|db| db.changes(cursor))),
+        Ok(Some(database)) => {
+            paginate(move |cursor| database.read(|transaction| transaction.changes(cursor)))
+        }
         Ok(None) => Box::new(std::iter::empty()),
         Err(error) => Box::new(std::iter::once(DatabasePage::Unreadable(error.to_string()))),
     }
@@ -60,6 +62,8 @@ pub fn database_sink(directory: PathBuf, env: &dyn Env) -> DatabaseSink {
     Box::new(move |bytes| {
         let page = HistoryPage::decode(bytes).map_err(|error| error.to_string())?;
         let database = database.as_ref().map_err(ToString::to_string)?;
-        database.write(|db| db.put(&page.records)).map_err(|error| error.to_string())
+        database
+            .write(|transaction| transaction.put(&page.records))
+            .map_err(|error| error.to_string())
     })
 }

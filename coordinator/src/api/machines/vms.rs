@@ -78,6 +78,7 @@ impl Api {
             }
             return error_listing("no instance is connected".into());
         };
+        // The query goes to the active instance, which is the one that has been connected longest.
         if let Some(problem) = version_problem(&oldest_instance.instance) {
             return error_listing(problem);
         }

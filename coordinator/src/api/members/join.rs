@@ -117,8 +117,10 @@ impl Api {
         member: MemberId,
         csr: &[u8],
     ) -> Result<internal::MemberCertificate, Refusal> {
-        let entry = self.address_of(member).ok_or_else(|| Refusal::not_found("member", member))?;
-        let host_names = crate::data_dir::host_of(&entry.address).into_iter().collect::<Vec<_>>();
+        let member_address =
+            self.address_of(member).ok_or_else(|| Refusal::not_found("member", member))?;
+        let host_names =
+            crate::data_dir::host_of(&member_address.address).into_iter().collect::<Vec<_>>();
         let issued_certificate =
             self.issue_certificate(csr, Principal::Member(member), &host_names)?;
         self.member_certificate_response(issued_certificate)

@@ -60,7 +60,7 @@ impl TestNetwork {
     }
 
     /// Drops a member's outgoing messages, and also its incoming log entries. It still receives
-    /// heartbeats, because those use connections that are already open.
+    /// heartbeats, which use a separate connection.
     pub(crate) fn mute(&self, member: MemberId) {
         self.0.lock().unwrap().muted_members.insert(member);
     }
@@ -314,19 +314,19 @@ pub(crate) fn has_user(state: &State, name: &str) -> bool {
     state.principals.iter().any(|(_, user)| &*user.name == name)
 }
 
-/// Applies a subscription's entries to `replica` up to `last_index`, and checks that each command
-/// has the same outcome as on the member.
+/// Applies a subscription's entries to `state_copy` up to `last_index`, and checks that each
+/// command has the same outcome as on the member.
 pub(crate) async fn replay_updates(
-    replica: &mut StateCopy,
+    state_copy: &mut StateCopy,
     updates: &mut Subscription,
     last_index: LogIndex,
 ) {
-    while replica.state.applied_index < last_index {
+    while state_copy.state.applied_index < last_index {
         match updates.next().await.unwrap() {
             Update::Entry(entry) => {
                 for (envelope, command, member_outcome) in &entry.commands {
-                    let replica_outcome = replica.state.apply(entry.index, envelope, command);
-                    assert_eq!(replica_outcome, *member_outcome);
+                    let copy_outcome = state_copy.state.apply(entry.index, envelope, command);
+                    assert_eq!(copy_outcome, *member_outcome);
                 }
             }
             Update::SnapshotInstalled(index) => panic!("the state was replaced at {index}"),

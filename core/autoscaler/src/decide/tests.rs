@@ -238,8 +238,9 @@ fn shrinking_a_pool_loses_the_least_unsaved_work_including_that_of_whole_gangs()
         pool.cluster.order_machines(pool.pool_id, 1);
         pool
     };
-    // Unsaved work: 1 minute on machine 1, 10 on machine 2, and 6 on each of the gang's machines 3
-    // to 5. Machine 6 is idle, and machine 7 is still starting.
+    // The unsaved work, since the last checkpoint or the start, is 1 minute on machine 1, 10 on
+    // machine 2, and 6 on each of the gang's machines 3 to 5. Machine 6 is idle, and machine 7 is
+    // still starting.
     for (size, expected_remaining_ids) in
         [(6, "123456"), (5, "12345"), (4, "2345"), (3, "345"), (1, "2")]
     {
@@ -286,6 +287,8 @@ fn boots_time_out_only_while_the_provider_is_connected_and_then_one_probe_machin
         pool.apply_next_commands(),
         "15: Delete 1 NotJoined, Delete 2 NotJoined, Delete 3 NotJoined"
     );
+    // The failures have opened the pool's circuit breaker. After five minutes, the pool orders a
+    // single machine as a probe, and the others once that one has booted.
     assert_eq!(
         (pool.requested_orders(), pool.decide().wake_at_ms),
         (vec![], Some(pool.cluster.now_ms + 5 * MINUTE_MS))

@@ -1,4 +1,4 @@
-//! Creates, starts and expires reservations: nodes on which only one workspace runs for a period.
+//! Creates, starts and expires reservations: nodes that run only one workspace's jobs for a period.
 
 use crate::apply::Context;
 use crate::apply::validation::{check_capacity, check_duration_range, check_name, check_range};
@@ -82,8 +82,8 @@ impl State {
         Ok(())
     }
 
-    /// The allocations of other workspaces on a node that may still run when a reservation's window
-    /// starts.
+    /// The allocations on `node` that belong to other workspaces, and may still be running when a
+    /// reservation's window starts.
     pub fn reservation_conflicts(
         &self,
         window: ReservationWindow,

@@ -36,7 +36,7 @@ fn export_is_complete_despite_the_size_limit_and_an_agent_crash() {
     await_true("the rank keeps writing", || size_on_node() > size_at_crash + 100_000);
     cluster.start_stopped_daemons();
 
-    // The 3,000,000 lines take 23 MB.
+    // A second job floods its log with 3,000,000 lines. They take 23 MB, far more than its limit.
     let size_limit = "logs.max_per_rank=1MiB";
     let script = "seq 3000000; echo warning >&2";
     let flood_job = cluster.submit(&[

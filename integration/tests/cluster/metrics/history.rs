@@ -28,13 +28,13 @@ fn add_and_log_in_user<'a>(cluster: &'a Cluster, name: &str, role_flags: &str) -
     user
 }
 
-/// Calls `run_jobs`, and archives the jobs that it ran.
+/// Calls `run_jobs`, archives the jobs that it ran, and returns its result.
 ///
 /// A job normally leaves the state after 30 days. Restoring a backup from before the jobs removes
 /// them from the state immediately, while the history database keeps them.
 fn run_and_archive<T>(cluster: &Cluster, run_jobs: impl FnOnce() -> T) -> T {
     yard_from_line(cluster, "cluster snapshot save backup").run_ok();
-    let jobs = run_jobs();
+    let result = run_jobs();
     yard_from_line(cluster, "dev stop").run_ok();
     fs::rename(cluster.dev_path("coordinator"), cluster.home.work_dir().join("old")).unwrap();
     let config = cluster.dev_path("coordinator.toml");
@@ -46,7 +46,7 @@ fn run_and_archive<T>(cluster: &Cluster, run_jobs: impl FnOnce() -> T) -> T {
     )
     .run_ok();
     cluster.start_stopped_daemons();
-    jobs
+    result
 }
 
 /// Asserts that `outsider` can neither read `job` nor find a trace of it in any list.

@@ -28,8 +28,8 @@ use std::time::{Duration, Instant};
 use yard::{CommandResult, YardCommand};
 use yard_integration::NEXT_VERSION_MARK;
 
-/// How long a test waits for a condition or a command. It only catches hangs: with five tests on
-/// two cores, a `pip install` alone can take a minute.
+/// How long a test waits for a condition or a command. It is long, since it only has to catch
+/// hangs: with five tests on two cores, a `pip install` alone can take a minute.
 pub(crate) const HANG_TIMEOUT: Duration = Duration::from_secs(240);
 /// The shortest pause between two checks of a condition.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);

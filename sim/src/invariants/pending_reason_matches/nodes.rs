@@ -134,10 +134,10 @@ impl<'a> Oracle<'a> {
             drain_at_ms > self.now_ms
                 && (assumption == Assumption::NoPlannedDrains || ends_before_drain)
         });
-        let is_healthy = !(node.is_cordoned || node.is_unhealthy || node.is_setup_incomplete);
+        let is_in_service = !(node.is_cordoned || node.is_unhealthy || node.is_setup_incomplete);
         let is_in_maintenance =
             !node.has_returned_from_maintenance && node.maintenance_until_ms > self.now_ms;
-        is_up && is_clear_of_drain && is_healthy && !is_in_maintenance
+        is_up && is_clear_of_drain && is_in_service && !is_in_maintenance
     }
 
     /// Whether one assignment of a group fits on a node.
@@ -227,10 +227,10 @@ impl<'a> Oracle<'a> {
     /// Whether one more task certainly fits on the nodes and within the limits. Always `false` for
     /// a job with several groups.
     pub(super) fn certainly_fits(&self, job: &Job, assumption: Assumption) -> bool {
-        let explained_task_shape = &self.shape;
-        let [group] = &explained_task_shape.groups[..] else { return false };
+        let required_shape = &self.shape;
+        let [group] = &required_shape.groups[..] else { return false };
         let avoids_node = job.node_to_avoid(self.now_ms).is_some();
-        if avoids_node || explained_task_shape.is_exclusive && !self.has_no_quota(job) {
+        if avoids_node || required_shape.is_exclusive && !self.has_no_quota(job) {
             return false;
         }
         self.placement_domains(job).into_iter().any(|domain| {
@@ -240,7 +240,7 @@ impl<'a> Oracle<'a> {
         })
     }
 
-    /// Whether the empty cluster could run the job's gang. `None` if its groups might have to use
+    /// Whether the empty cluster could run the job's gang. `None` if its groups might compete for
     /// the same nodes, since deciding that requires trying many placements.
     pub(super) fn could_ever_fit(&self, job: &Job) -> Option<bool> {
         let groups = &self.shape.groups;

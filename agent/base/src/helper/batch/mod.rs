@@ -1,5 +1,6 @@
 //! `run-batches`: the main process of a batch worker (docs/adr/0074). It receives units of work
-//! from its shim, runs the job's command as its child, and stores the results.
+//! from its shim, runs the job's command as a child process (the *program*), and stores the
+//! results.
 //!
 //! It runs as the job's user and in the job's image, so it uses only the standard library.
 
@@ -31,7 +32,7 @@ struct Settings {
     items_source: String,
     output_dir: PathBuf,
     batch_size: u32,
-    /// How many times an item is retried if it fails when sent alone.
+    /// How many times an item is retried if it fails as the only item of a request to the program.
     item_retries: u32,
     /// How long the program may take to reply to one request.
     reply_timeout: Duration,
@@ -61,8 +62,9 @@ fn parse_settings(arguments: &mut impl Iterator<Item = String>) -> io::Result<Se
 /// The worker's main loop. In each iteration, the worker and the shim exchange one line each:
 ///
 /// - The worker sends the number of listed items, and the number of failed items.
-/// - The shim replies with the id of the item list, and the next unit of work: `list`, `merge`, the
-///   number of a batch, or `exit`, which ends the loop.
+/// - The shim replies with the id of the item list, and the next unit of work: `list` (list the
+///   items), the number of a batch to score, `merge` (merge the results of all batches), or `exit`,
+///   which ends the loop.
 fn run_worker(settings: &Settings, command: Vec<String>) -> io::Result<()> {
     let shim = connect(&settings.shim_socket)?;
     let mut shim_lines = BufReader::new(&shim).lines();

@@ -7,6 +7,7 @@ use crate::mounts::MountRequest;
 use crate::mounts::bind::MountFailure;
 use crate::mounts::volume::VolumeDirectory;
 
+/// How the agent mounts volumes of the kind `cephfs`.
 pub(super) static KIND: VolumeDriver = VolumeDriver {
     name: "cephfs",
     needs_mount_per_user: false,
@@ -28,7 +29,8 @@ pub(super) static KIND: VolumeDriver = VolumeDriver {
     }],
 };
 
-/// Builds the invocation of `mount.ceph`. Without a secret, the key comes from the node's keyring.
+/// Builds the invocation of `mount.ceph`. If the request has no credentials, the key comes from the
+/// node's keyring.
 fn cephfs_invocation(
     request: &MountRequest,
     volume: VolumeDirectory<'_>,

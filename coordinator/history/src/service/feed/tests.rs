@@ -71,8 +71,8 @@ async fn commit_entries(raft: &RaftHandle, count: usize) -> Vec<u64> {
 fn read_to_end(feed: &mut Feed) -> (Vec<u64>, Vec<LogRange>) {
     let mut indexes = Vec::new();
     let mut gaps = Vec::new();
-    while let Some(item) = feed.advance().unwrap() {
-        match item {
+    while let Some(step) = feed.advance().unwrap() {
+        match step {
             FeedStep::Entry(entry) => {
                 assert_eq!(entry.states.as_ref().unwrap().after.applied_index, entry.index);
                 indexes.push(entry.index.0);
@@ -90,8 +90,7 @@ async fn missed_entries_are_replayed_and_delay_the_snapshot() {
     let raft = service.handle();
     let mut expected_indexes = commit_entries(&raft, 50).await;
     raft.trigger_snapshot().await.unwrap();
-    // The compaction hold blocks a snapshot until the recorder has released the entries that the
-    // snapshot would replace.
+    // A snapshot is blocked until the recorder has released the entries that it would replace.
     raft.compaction_delay().wait_for_blocked_snapshot().await;
     expected_indexes.extend(commit_entries(&raft, SUBSCRIBER_LAG_ENTRIES_MAX + 50).await);
     assert_eq!(raft.latest_snapshot(), None);
