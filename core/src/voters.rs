@@ -71,8 +71,9 @@ impl MembershipView {
 
     /// The leader's next step toward the membership that the records in `members` describe.
     pub fn next_step(&self, members: &OrderedMap<MemberId, Member>) -> MembershipStep {
-        // Remove only learners that are marked as leaving. A learner without a record stays: it
-        // founded the cluster, or was added directly to Raft.
+        // Remove only learners that are marked as leaving. A learner without a record stays,
+        // because some members never had one: the cluster's founder, and those added directly to
+        // Raft.
         if let Some(id) = self.learners.iter().find(|id| is_leaving(members, **id)) {
             return MembershipStep::RemoveLearner(*id);
         }
@@ -112,8 +113,8 @@ impl MembershipView {
     fn desired_voters(&self, members: &OrderedMap<MemberId, Member>) -> BTreeSet<MemberId> {
         let mut desired_voters: BTreeSet<MemberId> =
             self.voters.iter().filter(|id| !is_leaving(members, **id)).copied().collect();
-        // A learner without a record was added directly to Raft, by a caller that also promotes it.
-        // So it is not promoted here.
+        // A learner without a record is not promoted here: whoever added it directly to Raft also
+        // promotes it.
         let has_active_record =
             |id: &MemberId| members.get(id).is_some_and(|member| !member.is_leaving);
         let is_ready = |id: &&MemberId| {

@@ -37,8 +37,8 @@ pub(crate) enum Spec {
     Fields(Map<String, Value>),
 }
 
-/// Validates and submits a job as `viewer`: the signed-in user, who may have any role.
-pub(crate) async fn submit(viewer: &AuthenticatedUser, submission: Submission) -> Result<Outcome> {
+/// Validates a job, and submits it as `user`.
+pub(crate) async fn submit(user: &AuthenticatedUser, submission: Submission) -> Result<Outcome> {
     let Submission { spec, workspace, dry_run, request_id } = submission;
     let spec = match spec {
         Spec::Text(text) => text,
@@ -58,18 +58,18 @@ pub(crate) async fn submit(viewer: &AuthenticatedUser, submission: Submission) -
     }
     let request_id =
         request_id.map(|text| sha256(text)[..REQUEST_ID_BYTES].to_vec()).unwrap_or_default().into();
-    let response = viewer
+    let response = user
         .client
         .submit(v1::SubmitRequest { request_id, workspace, spec, dry_run, ..Default::default() })
         .await?;
-    viewer.add_warnings(view::price::notes(&response.prices));
-    viewer.add_warnings(response.warnings.iter().map(view::submission::format_warning));
+    user.add_warnings(view::price::notes(&response.prices));
+    user.add_warnings(response.warnings.iter().map(view::submission::format_warning));
     Ok(if dry_run {
-        success_outcome(viewer, "the job is valid; it was not submitted".into())
+        success_outcome(user, "the job is valid; it was not submitted".into())
     } else {
         Outcome {
             job_ids: vec![response.job_id],
-            ..success_outcome(viewer, format!("job {} submitted", response.job_id))
+            ..success_outcome(user, format!("job {} submitted", response.job_id))
         }
     })
 }

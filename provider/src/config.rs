@@ -81,7 +81,6 @@ impl Config {
     /// file.
     fn build(root: &mut Section<'_>, default_driver: Option<&str>) -> Option<Config> {
         let expected_drivers = format!("one of {}", driver_names().collect::<Vec<_>>().join(", "));
-        // Each `describe` call documents the key that is read next.
         root.describe_next_key("How machines are created");
         let requested_driver = root
             .required::<String>("driver", &expected_drivers)

@@ -17,8 +17,8 @@ use yard_common::id::NodeId;
 use yard_proto::internal::ContentPiece;
 use yard_runtime::shutdown::CancellationToken;
 
-/// How long a request waits for this node to start the download. The download may never start: with
-/// a different CPU architecture, this node needs other blobs.
+/// How long a request waits for the blob to be listed for the gang's image. That may never happen:
+/// with a different CPU architecture, this node needs other blobs.
 const DOWNLOAD_START_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often to check whether the download has started.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -80,8 +80,8 @@ impl BlobRequest {
                     return Err(Status::permission_denied("the caller is not part of this gang"));
                 }
             }
-            // Only the blobs of the assignment's image may be served to this gang. The agent lists
-            // their keys in the image cache's response file, in the shim directory.
+            // Only the blobs of the assignment's image may be served to this gang. The pull of that
+            // image lists their keys in a file in the shim directory.
             let image_blob_keys = || cache::read_response(&self.shim_dir, CacheKind::Images);
             let is_gang_blob = is_caller_in_gang && image_blob_keys().contains(&self.blob_key);
             if is_gang_blob {

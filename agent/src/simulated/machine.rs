@@ -66,8 +66,8 @@ struct SimulatedShim {
 }
 
 impl SimulatedShim {
-    /// Finishes the running task. Starts the next one, if there is one, unless `should_stop`.
-    /// Returns the events that a real shim would report.
+    /// Finishes the running task, if any. Then starts the next task, unless `should_stop` is set or
+    /// none is left. Returns the events that a real shim would report.
     fn advance(&mut self, should_stop: bool) -> Vec<ShimEvent> {
         let exits = vec![ObservedExit {
             status: ExitCause::Exited(0),
@@ -105,7 +105,7 @@ pub(super) struct SimulatedMachine {
 impl SimulatedMachine {
     pub(super) fn new(inventory: Inventory) -> SimulatedMachine {
         let persistent_state = PersistentState::new(inventory.boot_id, Fence::NONE, Sequence(0));
-        let (agent, _) = AgentAutomaton::recover(
+        let (automaton, _) = AgentAutomaton::recover(
             persistent_state,
             inventory.boot_id,
             Vec::new(),
@@ -114,7 +114,7 @@ impl SimulatedMachine {
         );
         SimulatedMachine {
             inventory,
-            automaton: agent,
+            automaton,
             unsent_reports: Vec::new(),
             usage_tx: watch::Sender::default(),
             shims: BTreeMap::new(),
@@ -122,8 +122,8 @@ impl SimulatedMachine {
         }
     }
 
-    /// The node details. A real node's GPU readings differ in every report; here only the timestamp
-    /// does.
+    /// The details that an agent reports about its node. A real node's GPU readings differ in every
+    /// report; here only the timestamp does.
     pub(super) fn node_details(&self) -> v1::NodeFacts {
         let gpus = self.inventory.devices.iter().map(|device| v1::GpuFacts {
             uuid: device.uuid.clone(),
@@ -145,7 +145,8 @@ impl SimulatedMachine {
         detail: &internal::AssignmentDetail,
     ) {
         let Some(first_chain_link) = assignment.chain.0.first() else { return };
-        // A numeric suffix of the job's name is the duration of its tasks.
+        // A numeric suffix of the job's name is the duration of its tasks, in milliseconds. Without
+        // one, they run practically forever.
         let task_duration_ms = detail
             .job_name
             .rsplit('-')

@@ -181,7 +181,8 @@ impl Download<'_> {
                 why = reason,
                 "stopped downloading the job's code from a node; using a coordinator instead"
             );
-            // Closing the stream frees this node's download slot at the coordinator.
+            // Close the redirected request first. That frees any download slot that the coordinator
+            // has given to it.
             drop(pieces);
             (piece, pieces) = self.open_stream(coordinator, address).await?;
         }

@@ -38,7 +38,7 @@ pub(crate) const FIRST_NODE_ID: u32 = 7;
 /// The lease duration that the coordinators announce.
 pub(crate) const LEASE_MS: u64 = 3_000;
 
-/// Something that an agent did, as a coordinator observed it: usually a message that it received.
+/// Something that a coordinator has observed of an agent, usually a message from that agent.
 #[derive(Debug)]
 pub(crate) enum Event {
     Join {
@@ -232,6 +232,7 @@ fn authenticate_node<T>(request: &Request<T>) -> Result<(u32, Vec<u8>), Status> 
 
 type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
+// Calls that no test needs fail as unimplemented, as they would on an older coordinator.
 #[tonic::async_trait]
 impl AgentService for FakeCoordinator {
     type RelayStream = ResponseStream<TunnelChunk>;
@@ -377,7 +378,7 @@ impl AgentService for FakeCoordinator {
             control_tx.send(Ok(coordinator_message(ToAgent::Goodbye(goodbye)))).await.unwrap();
             return Ok(Response::new(Box::pin(ReceiverStream::new(control_rx))));
         }
-        let (reported_sequence, incarnation) = {
+        let (last_report_sequence, incarnation) = {
             let behavior = self.behavior.lock().unwrap();
             (behavior.reported_sequence, behavior.incarnation)
         };
@@ -388,7 +389,7 @@ impl AgentService for FakeCoordinator {
             member_id: self.id,
             members: Some(self.members(usize::MAX, membership_log_index)),
             lease_ms: LEASE_MS,
-            last_report_sequence: reported_sequence,
+            last_report_sequence,
             incarnation,
             wall_ms: 0,
         };

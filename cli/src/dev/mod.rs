@@ -63,11 +63,12 @@ pub(crate) async fn run_command(
 /// Locks the cluster's directory, so that only one command at a time starts or stops daemons.
 fn lock_cluster(layout: &Layout) -> Result<DirectoryLock, Failure> {
     files::ensure_private_directory(layout.root()).map_err(|error| Failure::local(&error, ""))?;
-    let hint = "wait until the other `yard dev` has started or stopped the cluster";
-    DirectoryLock::try_acquire(layout.root()).map_err(|error| Failure::local(&error, hint))
+    let fix = "wait until the other `yard dev` has started or stopped the cluster";
+    DirectoryLock::try_acquire(layout.root()).map_err(|error| Failure::local(&error, fix))
 }
 
-/// Starts the cluster. Without `--detach`, then monitors it until Ctrl-C, and stops it.
+/// Starts the cluster. Unless `--detach` is given, this then monitors the cluster until Ctrl-C, and
+/// stops it.
 async fn run(layout: &Layout, args: &DevArgs, build: BuildInfo) -> Result<u8, Failure> {
     let startup_lock = lock_cluster(layout)?;
     let start_result = up::start(layout, args, build).await;
@@ -146,16 +147,16 @@ struct DevProcess {
 /// Prints the state of each daemon. The exit code is 1 if any of them is stopped.
 fn status(layout: &Layout, global: &GlobalArgs) -> Result<u8, Failure> {
     if !layout.exists() {
-        let hint = "start one: yard dev";
-        return Err(Failure::new(exit::NOT_FOUND, "there is no development cluster", hint));
+        let fix = "start one: yard dev";
+        return Err(Failure::new(exit::NOT_FOUND, "there is no development cluster", fix));
     }
     let daemons = list_daemons(layout);
     let rows = daemons.iter().map(|(name, running_process)| {
         let state = if running_process.is_some() { "running" } else { "stopped" };
         let pid = running_process.as_ref().map(|running_process| running_process.pid);
         let log_path = layout.log_file(name).display().to_string();
-        // The names of all coordinators start with that of the first: `coordinator-2`, and so on.
-        // Only coordinators have an address. An unreadable configuration must not hide the process.
+        // The coordinators are named `coordinator`, `coordinator-2`, and so on. Only they have an
+        // address. An unreadable configuration must not hide the process.
         let is_coordinator = name.starts_with(FIRST_COORDINATOR);
         let address = if is_coordinator {
             layout.coordinator_address(name).unwrap_or_default()

@@ -26,8 +26,8 @@ pub(super) fn check_name(name: &str) -> Result<(), Failure> {
     if has_valid_start && name.len() <= NAME_BYTES_MAX && name.chars().all(is_valid_char) {
         Ok(())
     } else {
-        let hint = "use lower-case letters, digits, - and _, and begin with a letter";
-        Err(Failure::usage(format!("invalid account name {name:?}"), hint))
+        let fix = "use lower-case letters, digits, - and _, and begin with a letter";
+        Err(Failure::usage(format!("invalid account name {name:?}"), fix))
     }
 }
 
@@ -74,13 +74,13 @@ pub(super) fn create(root: &Path, name: &str, home: &Path) -> Result<StepOutcome
         return Ok(StepOutcome::Changed);
     }
     let stderr = String::from_utf8_lossy(&output.stderr).trim().to_string();
-    let hint = "create the account manually, and pass it with --user NAME";
-    Err(Failure::new(exit::FAILED, format!("cannot create the account {name}: {stderr}"), hint))
+    let fix = "create the account manually, and pass it with --user NAME";
+    Err(Failure::new(exit::FAILED, format!("cannot create the account {name}: {stderr}"), fix))
 }
 
 fn spawn_failure(program: &str, error: &io::Error) -> Failure {
-    let hint = "install the program, or add its directory to PATH";
-    Failure::new(exit::FAILED, format!("cannot run {program}: {error}"), hint)
+    let fix = "install the program, or add its directory to PATH";
+    Failure::new(exit::FAILED, format!("cannot run {program}: {error}"), fix)
 }
 
 /// Makes `owner` the owner of a private directory that this process created, and of its contents.
@@ -100,7 +100,8 @@ pub(crate) fn chown_private_directory(directory: &Path, owner: Account) -> io::R
     chown_recursively(directory, owner)
 }
 
-/// Makes `owner` the owner of the files that root has put into a directory of that account.
+/// Makes `owner` the owner of the regular files in a directory of that account, such as those that
+/// root has put there.
 ///
 /// The account can change the directory concurrently. So each file is checked and changed through
 /// its open descriptor. A file with a second hard link is skipped: it could be any file that root

@@ -85,12 +85,12 @@ pub(crate) fn uninstall_provider(args: &UninstallArgs) -> Result<u8, Failure> {
     if machine_count > 0 {
         let message =
             format!("cannot uninstall the provider: this host has {machine_count} machines");
-        let hint = format!(
+        let fix = format!(
             "run `yard pool scale POOL 0 --wait` for their pools; if the cluster no longer exists, \
              kill their processes and remove {}",
             data_dir.join("vms").display()
         );
-        return Err(Failure::new(exit::FAILED, message, hint));
+        return Err(Failure::new(exit::FAILED, message, fix));
     }
     if metadata::is_rule_installed(Path::new("/")) {
         print_message(metadata::RULE_KEPT_NOTE);
@@ -104,10 +104,10 @@ fn configured_data_dir(config_path: &Path) -> Result<PathBuf, Failure> {
     if !config_path.exists() {
         return Ok(DEFAULT_DIRECTORY.into());
     }
-    let hint = format!("fix {}", config_path.display());
+    let fix = format!("fix {}", config_path.display());
     let text =
-        std::fs::read_to_string(config_path).map_err(|error| Failure::local(&error, &hint))?;
-    let table: toml::Table = text.parse().map_err(|error| Failure::local(&error, &hint))?;
+        std::fs::read_to_string(config_path).map_err(|error| Failure::local(&error, &fix))?;
+    let table: toml::Table = text.parse().map_err(|error| Failure::local(&error, &fix))?;
     if table.contains_key("directory") {
         // `--purge` deletes this directory, so trust the path only if the whole file is valid.
         Ok(read_config(config_path)?.directory)

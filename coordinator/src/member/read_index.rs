@@ -106,6 +106,7 @@ impl ReadIndexFetcher {
             let leadership = *leadership_rx.borrow_and_update();
             let mut leader_change_rx = leadership_rx.clone();
             let read_index = match leadership {
+                // The leader obtains the index itself.
                 Leadership::Leader { .. } => match self.raft.read_barrier().await {
                     Ok(index) => Some(index),
                     Err(ReadError::NotLeader { .. } | ReadError::Overloaded) => None,
@@ -114,7 +115,9 @@ impl ReadIndexFetcher {
                 // Stop waiting for the old leader as soon as there is a new one.
                 Leadership::Follower { leader: Some(leader) } => tokio::select! {
                     read_index = self.request_from_leader(leader) => read_index,
-                    _ = leader_change_rx.wait_for(|current| current.has_replaced_leader(leader)) => None,
+                    _ = leader_change_rx.wait_for(|latest| latest.has_replaced_leader(leader)) => {
+                        None
+                    }
                 },
                 Leadership::Follower { leader: None } => None,
             };

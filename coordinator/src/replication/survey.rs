@@ -1,4 +1,5 @@
-//! Combines the inventories of all coordinators into one table.
+//! Combines the inventories of all coordinators into one table, with a row for each stored *item*:
+//! a sealing key, a job's code, an output copy, a log replica or an attempt record.
 
 use super::inventory::{self, Inventory, InventoryEntry};
 use super::item::{self, Item, ItemKind, ItemUsage};
@@ -18,7 +19,7 @@ use yard_core::state::State;
 
 /// The stored items of the cluster, and the coordinators that have each.
 pub(crate) struct Survey {
-    /// The state from which the usage of each item was derived.
+    /// The state that determined what each item is needed for (its [`ItemUsage`]).
     pub(crate) state: Arc<State>,
     /// One row for each required item (one without which jobs cannot start), and for each other
     /// item that some coordinator has. Sorted by item.
@@ -170,22 +171,24 @@ impl SurveyedItem {
 }
 
 /// Surveys all items on all coordinators.
-pub(crate) async fn survey(member: &Arc<LocalCoordinator>) -> Result<Survey, ReplicationError> {
-    // Despite its name, this timeout applies to all slow calls between coordinators.
-    let response_timeout = member.timeouts.leader_request();
-    survey_with_timeout(member, Scope::All, response_timeout).await
+pub(crate) async fn survey(
+    coordinator: &Arc<LocalCoordinator>,
+) -> Result<Survey, ReplicationError> {
+    // The timeout of requests to the leader also applies to other slow calls between coordinators.
+    let response_timeout = coordinator.timeouts.leader_request();
+    survey_with_timeout(coordinator, Scope::All, response_timeout).await
 }
 
 /// Surveys the items in `scope`. A coordinator that does not begin to respond within
 /// `response_timeout` counts as unreachable.
 pub(super) async fn survey_with_timeout(
-    member: &Arc<LocalCoordinator>,
+    coordinator: &Arc<LocalCoordinator>,
     scope: Scope,
     response_timeout: Duration,
 ) -> Result<Survey, ReplicationError> {
-    let (applied_index, state) = member.raft.state();
-    let referenced_items = item::scan_referenced_items(member, state.clone(), scope).await?;
-    let ids: Vec<MemberId> = member.raft.peers().into_keys().collect();
+    let (applied_index, state) = coordinator.raft.state();
+    let referenced_items = item::scan_referenced_items(coordinator, state.clone(), scope).await?;
+    let ids: Vec<MemberId> = coordinator.raft.peers().into_keys().collect();
     let query = inventory::InventoryQuery {
         applied_index,
         scope,
@@ -193,27 +196,28 @@ pub(super) async fn survey_with_timeout(
         referenced_items: &referenced_items,
     };
     let inventories =
-        join_all(ids.iter().map(|id| inventory::fetch_inventory(member, *id, &query))).await;
+        join_all(ids.iter().map(|id| inventory::fetch_inventory(coordinator, *id, &query))).await;
     let inventories = ids.into_iter().zip(inventories).collect();
-    let monotonic_now_ms = member.env.monotonic_ms();
+    let monotonic_now_ms = coordinator.env.monotonic_ms();
     let (mut sites, entries) =
-        lock(&member.replication.survey_cache).update(inventories, scope, monotonic_now_ms);
+        lock(&coordinator.replication.survey_cache).update(inventories, scope, monotonic_now_ms);
     for (id, site) in &mut sites {
         site.is_leaving = state.members.get(id).is_some_and(|record| record.is_leaving);
     }
-    let wall_ms = member.env.wall_ms();
-    let local_entries = entries.get(&member.id).cloned();
+    let now_wall_ms = coordinator.env.wall_ms();
+    let local_entries = entries.get(&coordinator.id).cloned();
     let combine = move || {
         let mut rows = build_rows(
             referenced_items,
             |item| item::derive_usage(&state, item),
             &sites,
             &entries,
-            wall_ms,
+            now_wall_ms,
         );
         // Stores evict old attempt records and logs. Replicating more than a store can hold would
-        // never finish, so leave those out. Only half of the attempt journal's limit is used, since
-        // a full journal first evicts the records of jobs without saved files, down to that number.
+        // never finish, so leave those out. The attempt journal can be relied on to keep only half
+        // of its limit: when full, it first evicts the records of jobs without saved files, until
+        // those are down to that half.
         remove_excess_rows(&mut rows, ItemKind::Attempt, ATTEMPT_RECORDS_MAX / 2, u64::MAX);
         let excess_logs = remove_excess_rows(
             &mut rows,
@@ -224,7 +228,7 @@ pub(super) async fn survey_with_timeout(
         let local_entries = local_entries.unwrap_or_default();
         Ok::<_, ReplicationError>(Survey { state, rows, excess_logs, sites, local_entries })
     };
-    run_blocking(&*member.env, combine).await
+    run_blocking(&*coordinator.env, combine).await
 }
 
 type EntriesByCoordinator = BTreeMap<MemberId, Arc<Vec<InventoryEntry>>>;
@@ -277,7 +281,7 @@ fn build_rows(
     derive_usage: impl Fn(&Item) -> Option<ItemUsage>,
     sites: &Sites,
     entries: &EntriesByCoordinator,
-    wall_ms: u64,
+    now_wall_ms: u64,
 ) -> Vec<SurveyedItem> {
     let keyed_row =
         |(item, usage): (Item, ItemUsage)| (item.clone(), SurveyedItem::new(item, usage));
@@ -292,7 +296,7 @@ fn build_rows(
                 );
             }
             if let Some(row) = rows.get_mut(&entry.item)
-                && (row.usage.is_required || entry.expires_wall_ms >= wall_ms)
+                && (row.usage.is_required || entry.expires_wall_ms >= now_wall_ms)
             {
                 row.add_copy(*id, is_reachable, entry);
             }

@@ -137,21 +137,21 @@ struct RestoreParams {
 }
 
 fn choose_params(
-    head: &BackupHeader,
+    header: &BackupHeader,
     state: &State,
     now_wall_ms: u64,
 ) -> Result<RestoreParams, RestoreError> {
-    let behind_ms = head.created_wall_ms.saturating_sub(now_wall_ms);
+    let behind_ms = header.created_wall_ms.saturating_sub(now_wall_ms);
     if behind_ms > CLOCK_BEHIND_MS_MAX {
         return Err(RestoreError::ClockBehind { behind_s: behind_ms / 1_000 });
     }
     let now_s = u32::try_from(now_wall_ms / 1_000).map_err(|_| RestoreError::ClockTooFarAhead)?;
-    let backup_incarnation = head.incarnation.0;
+    let backup_incarnation = header.incarnation.0;
     // If the backup's incarnation comes from an earlier restore, it is a Unix time, and the clock
     // must be past that time. Simply adding one to that incarnation would be unsafe: the new
     // coordinator's id is derived from the incarnation, and could equal the id of a coordinator
     // that joined after the earlier restore.
-    if head.incarnation > FIRST_INCARNATION && now_s <= backup_incarnation {
+    if header.incarnation > FIRST_INCARNATION && now_s <= backup_incarnation {
         return Err(RestoreError::ClockBehind {
             behind_s: u64::from(backup_incarnation - now_s) + 1,
         });
@@ -160,16 +160,16 @@ fn choose_params(
         backup_incarnation.checked_add(1).ok_or(RestoreError::ClockTooFarAhead)?;
     let incarnation = Incarnation(now_s.max(min_incarnation));
     let first_index = incarnation.first_number();
-    if head.last_applied.index.0 >= first_index {
+    if header.last_applied.index.0 >= first_index {
         return Err(RestoreError::ClockTooFarAhead);
     }
-    let used_ids = head.coordinators.iter().map(|(id, _)| id.0);
+    let used_ids = header.coordinators.iter().map(|(id, _)| id.0);
     let voters = state.membership.voters.iter().chain(state.membership.new_voters.iter().flatten());
     let used_ids = used_ids.chain(voters.map(|id| id.0)).chain([state.last_member_id]);
     let highest_id = used_ids.max().unwrap_or(0);
     let member = MemberId(u64::from(incarnation.0).max(highest_id.saturating_add(1)));
-    let snapshot_position = Position { index: LogIndex(first_index), ..head.last_applied };
-    let backup_age_ms = now_wall_ms.saturating_sub(head.created_wall_ms);
+    let snapshot_position = Position { index: LogIndex(first_index), ..header.last_applied };
+    let backup_age_ms = now_wall_ms.saturating_sub(header.created_wall_ms);
     Ok(RestoreParams { incarnation, member, snapshot_position, backup_age_ms })
 }
 
@@ -188,14 +188,14 @@ pub async fn restore(
     tls::endpoint(&options.address).map_err(RestoreError::Address)?;
     let params = choose_params(&backup.head, &backup.state, env.wall_ms())?;
     let cluster = backup.head.cluster;
-    for source_dir in &options.previous_data_dirs {
-        let identity = Identity::load(&DataDir::new(source_dir).identity_dir);
+    for previous_dir in &options.previous_data_dirs {
+        let identity = Identity::load(&DataDir::new(previous_dir).identity_dir);
         // A damaged certificate is no reason to reject the directory's files.
-        let is_of_this_cluster = identity.map_or(is_data_directory(source_dir), |identity| {
+        let is_of_this_cluster = identity.map_or(is_data_directory(previous_dir), |identity| {
             identity.certificate_info().cluster == cluster
         });
         if !is_of_this_cluster {
-            return Err(RestoreError::OtherCluster(source_dir.clone(), cluster));
+            return Err(RestoreError::OtherCluster(previous_dir.clone(), cluster));
         }
     }
     let atomic_dir = AtomicDir::new(&options.data_dir, "restore")?;
@@ -205,9 +205,9 @@ pub async fn restore(
         populate_data_dir(atomic_dir.staging_dir(), &options, params, backup, &env, on_progress)
             .await;
     // Ignore a cleanup error: the original error is more useful.
-    let restored = result.inspect_err(|_| drop(atomic_dir.remove_staging_dir()))?;
+    let outcome = result.inspect_err(|_| drop(atomic_dir.remove_staging_dir()))?;
     atomic_dir.commit()?;
-    Ok(restored)
+    Ok(outcome)
 }
 
 /// Whether a directory has any of the subdirectories in which a coordinator stores files.
@@ -227,13 +227,14 @@ async fn populate_data_dir(
     env: &Arc<dyn Env>,
     on_progress: &mut dyn FnMut(u64),
 ) -> Result<RestoreOutcome, RestoreError> {
-    let RestoreContents { head, authority, state, state_bytes, source, .. } = backup;
+    let cluster = backup.head.cluster;
+    let RestoreContents { authority, state, state_bytes, source, .. } = backup;
     let dir = &DataDir::new(staging_dir);
-    let cluster = head.cluster;
     let first_new_job_id = bootstrap(dir, options, params, (&authority, state_bytes), env).await?;
     let source_dir =
         if let RestoreSource::Directory(source_dir) = &source { Some(source_dir) } else { None };
     let sources = source_dir.into_iter().chain(&options.previous_data_dirs);
+    // The restore skips job ids. Any job that was submitted after the backup has one of them.
     let lost_jobs = LostJobs::after_restore(state.jobs.next_id()..first_new_job_id, sources);
     lost_jobs.write(staging_dir)?;
     // Restore the stored files last, so that they cannot take the disk space that the log needs.
@@ -333,37 +334,38 @@ mod tests {
 
     #[test]
     fn restoring_one_backup_twice_gives_incarnations_that_share_no_ids() {
-        let head = backup_head(NOW_MS - 3_600_000);
+        let header = backup_head(NOW_MS - 3_600_000);
         let state = State::default();
-        let first_restore = choose_params(&head, &state, NOW_MS).unwrap();
+        let first_restore = choose_params(&header, &state, NOW_MS).unwrap();
         assert_eq!(
             (first_restore.incarnation, first_restore.backup_age_ms),
             (Incarnation(1_795_000_000), 3_600_000)
         );
         assert_eq!(first_restore.member, MemberId(1_795_000_000));
-        assert_eq!(first_restore.snapshot_position.leader, head.last_applied.leader);
-        let second_restore = choose_params(&head, &state, NOW_MS + 1_000).unwrap();
+        assert_eq!(first_restore.snapshot_position.leader, header.last_applied.leader);
+        let second_restore = choose_params(&header, &state, NOW_MS + 1_000).unwrap();
         assert!(
             second_restore.incarnation > first_restore.incarnation
                 && second_restore.member > first_restore.member
         );
+        // Each second between two restores leaves room for 2^20 log entries.
         assert_eq!(
             second_restore.snapshot_position.index.0 - first_restore.snapshot_position.index.0,
             1 << 20
         );
-        let later_head = BackupHeader {
+        let later_header = BackupHeader {
             incarnation: second_restore.incarnation,
             last_applied: second_restore.snapshot_position,
-            ..head
+            ..header
         };
-        let third_restore = choose_params(&later_head, &state, NOW_MS + 2_000).unwrap();
+        let third_restore = choose_params(&later_header, &state, NOW_MS + 2_000).unwrap();
         assert!(
             third_restore.incarnation > second_restore.incarnation
                 && third_restore.snapshot_position > second_restore.snapshot_position
         );
         // The clock is behind the backup's incarnation. Adding one to that incarnation could reuse
         // the id of a coordinator, so the restore is refused.
-        let result = choose_params(&later_head, &state, NOW_MS - 60_000);
+        let result = choose_params(&later_header, &state, NOW_MS - 60_000);
         assert!(matches!(result, Err(RestoreError::ClockBehind { behind_s: 62 })), "{result:?}");
     }
 

@@ -6,7 +6,8 @@
 //! nodes that run attempts without a time limit, and so might become free sooner. The longer the
 //! task waits, the more nodes the extension covers.
 //!
-//! An *option* ([`PoolOption`]) is one choice of pool, GPU model and zone for a task.
+//! An *option* ([`PoolOption`]) is one choice of pool, GPU model and zone for a task. A task's
+//! *earliest fit* ([`EarliestFit`]) is when and where it could first start.
 
 use crate::hold::{HeldAssignment, Hold, HoldKind};
 use crate::limits::RESERVATION_END_TRIES_MAX;
@@ -29,12 +30,13 @@ pub(crate) enum HoldOutcome {
     /// Every task has a hold.
     AllHeld,
     /// Some tasks have no complete hold: the queue's backfill depth (its limit on holds) is
-    /// reached, or the holds of jobs ahead leave too few resources.
+    /// reached, the holds of jobs ahead leave too few resources, or the job waits for new machines
+    /// or for the end of a reservation.
     PartlyHeld,
     /// The remaining tasks get no hold, since they would exceed a quota once the tasks with holds
     /// have started.
     HeldUpToQuota,
-    /// The job would not start even if all other jobs finished.
+    /// The job would not start even if all other jobs finished, and gets no hold.
     NeverFits,
 }
 
@@ -202,9 +204,10 @@ impl Round<'_> {
         (!extension.assignments.is_empty()).then_some(extension)
     }
 
-    /// The nodes that are free before `start_moment`, followed by `node_count` or more nodes that
-    /// are occupied by attempts without a time limit. Empty unless the exit of those attempts could
-    /// let the task start before `start_moment`.
+    /// Nodes that are free before `start_moment`, followed by nodes that are occupied by attempts
+    /// without a time limit. It takes up to `node_count` of the latter, or up to the group's
+    /// minimum if that is larger. Empty unless the exit of those attempts could let the task start
+    /// before `start_moment`.
     fn nodes_possibly_free_sooner(
         &self,
         request: &PlacementRequest<'_>,
@@ -239,7 +242,7 @@ impl Round<'_> {
     }
 
     /// Chooses the resources to hold on a node where an assignment of the group fits from `moment`
-    /// on. The hold is open-ended: its start time is treated as unknown.
+    /// on, for a hold whose start time is unknown.
     pub(crate) fn choose_open_ended_assignment(
         &self,
         option: &PoolOption<'_>,

@@ -37,7 +37,7 @@ pub struct SetupId {
     pub hash: u64,
 }
 
-/// How far a node has got with its setup.
+/// The status of a setup on one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 #[cbor(index_only)]
 pub enum SetupStage {

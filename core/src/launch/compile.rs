@@ -53,6 +53,7 @@ pub fn compile(
     let no_group_error =
         || CompileError::NoSuchGroup { node_index: gang.node_index, node_count: gang.nodes.len() };
     let node = gang.nodes.get(gang.node_index).ok_or_else(no_group_error)?;
+    // Each of the job file's `roles` describes one group of the gang.
     let role_command = spec.roles.get(usize::from(node.group_index)).map(|role| &role.command);
     let command = role_command.or(spec.command.as_ref()).ok_or_else(no_group_error)?;
     let LauncherSettings {
@@ -113,7 +114,7 @@ pub fn compile(
         image: spec.container_image().map(|image| Box::new(image.into())),
         interface: spec.launch_options.interface.as_ref().map(|name| name.as_str().into()),
         gang_devices: network_for_command.map(Network::devices),
-        metrics: spec.metrics.as_ref().map(|sources| Box::new(sources.into())),
+        metrics: spec.metrics.as_ref().map(|metric_sources| Box::new(metric_sources.into())),
         tracker: spec.tracker.map(compile_tracker),
         trial: search_and_batch::trial_spec(spec),
         worker: spec.batch.as_ref().map(search_and_batch::worker_spec),

@@ -1,4 +1,8 @@
 //! The lease holder of a node: computes until when the node may rely on its lease.
+//!
+//! There is one deadline for each kind of isolation ([`DeadlineKind`]). The *strict* deadline is
+//! the expiry of the lease itself. The `fenced` and `tolerant` deadlines are when the node kills
+//! ranks with that isolation.
 
 use crate::agent::LeaseDeadlines;
 use crate::lease::arbiter::{ArbiterPoll, ArbiterTerms};
@@ -139,17 +143,16 @@ impl LeaseHolder {
     /// coordinators. Such a deadline is never before the expiry of the lease.
     #[must_use]
     pub fn deadline_ms(&self, kind: DeadlineKind) -> Option<u64> {
-        let inherited_deadline_ms = self.inherited_deadlines_ms[kind as usize];
+        let saved_deadline_ms = self.inherited_deadlines_ms[kind as usize];
         let times = self.times();
         let mut tallied_deadlines_ms = self.tallies.iter().filter_map(|tally| {
             let timeout_ms = times.timeout_after_renewal_ms(kind, &tally.membership);
             Some(tally.majority_sent_at_ms?.saturating_add(timeout_ms))
         });
         match kind {
-            DeadlineKind::Strict => tallied_deadlines_ms.max().max(inherited_deadline_ms),
+            DeadlineKind::Strict => tallied_deadlines_ms.max().max(saved_deadline_ms),
             DeadlineKind::Fenced | DeadlineKind::Tolerant => {
-                let renewal_deadline_ms =
-                    tallied_deadlines_ms.next_back().or(inherited_deadline_ms);
+                let renewal_deadline_ms = tallied_deadlines_ms.next_back().or(saved_deadline_ms);
                 let won_poll = self.won_poll_sent_at_ms.zip(times.timeout_after_poll_ms(kind));
                 let poll_deadline_ms =
                     won_poll.map(|(sent_at_ms, timeout_ms)| sent_at_ms.saturating_add(timeout_ms));
@@ -187,8 +190,8 @@ impl LeaseHolder {
         self.fence_times_ms = Some((terms.fence_ms, terms.single_voter_fence_ms));
     }
 
-    /// Records that the node has won an arbiter poll: the cluster has no leader, so `fenced` and
-    /// `tolerant` ranks keep running.
+    /// Records that the node has *won* an arbiter poll: most of its arbiters have no lease either.
+    /// The cluster then has no leader, so `fenced` and `tolerant` ranks keep running.
     pub fn on_poll_won(&mut self, poll: &ArbiterPoll) {
         if !mutant!("outage_kills_fenced_ranks") {
             self.won_poll_sent_at_ms = self.won_poll_sent_at_ms.max(Some(poll.sent_at_ms));
@@ -204,8 +207,8 @@ impl LeaseHolder {
         }
     }
 
-    /// Whether a rank may start now. Every isolation class needs a valid lease for that. A pause of
-    /// the caller between this check and the start is safe, since the shim checks the deadline
+    /// Whether a rank may start now. Every kind of isolation needs a valid lease for that. A pause
+    /// of the caller between this check and the start is safe, since the shim checks the deadline
     /// again before it lets the rank run.
     #[must_use]
     pub fn may_start(&self, now_ms: u64) -> bool {

@@ -1,4 +1,7 @@
 //! The settings and status of a managed pool.
+//!
+//! The resources of a shape are first *estimated*, by the operator or the provider. They are then
+//! *measured*: taken from the inventory of a machine of that shape.
 
 use super::{DrainPolicy, Machine, OrderId, RebootOrRemovalReason, Waste};
 use crate::command::Inventory;
@@ -29,8 +32,8 @@ pub struct ManagedPool {
     /// closed.
     #[n(5)]
     pub paused_until_ms: u64,
-    /// The recent cluster times at which machines were rebooted or replaced, to limit the rate of
-    /// these machine repairs. They are unrelated to the repair of a gang.
+    /// The recent cluster times at which machines were repaired (rebooted or replaced), to limit
+    /// the rate of such repairs.
     #[n(6)]
     pub repair_times_ms: Vec<u64>,
     /// The most recent errors, oldest first.
@@ -131,7 +134,8 @@ impl ProvisioningSettings {
     }
 }
 
-/// How a pool gets its machines. A change replaces all settings, and affects only new machines.
+/// How a pool gets its machines. A change replaces all settings. Those that describe a machine,
+/// such as its shape, zone and VM image, affect only new machines.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ProvisioningSettings {
     /// The provider service.

@@ -28,8 +28,8 @@ pub struct Waste {
     /// The number of early losses. Machines that existed at the same time count as one loss.
     #[n(2)]
     pub early_losses: u32,
-    /// The newest order at the time of the last early loss. Machines of this order or an older one
-    /// existed at that time, so their losses do not count again.
+    /// The newest order at the time of the last counted early loss. Machines of this order or an
+    /// older one existed at that time, so their losses belong to that same loss.
     #[n(3)]
     pub last_counted_order: Option<OrderId>,
     /// How long the pool has paid for machines while it ran no job.
@@ -184,8 +184,8 @@ impl ProvisioningSettings {
         offering_count.saturating_add(FAILURES_TO_OPEN_BREAKER - 1).min(EARLY_LOSSES_MAX)
     }
 
-    /// How long the healthy machines of a gang wait for replacements, counted from when they were
-    /// ordered.
+    /// How long the healthy machines of a gang wait for replacements of its failed ones, counted
+    /// from the order of the gang's oldest machine.
     #[must_use]
     pub fn gang_wait_ms_max(&self) -> u64 {
         GANG_WAIT_IN_BOOT_TIMEOUTS * self.boot_timeout_ms

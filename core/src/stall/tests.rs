@@ -115,8 +115,8 @@ fn a_stall_and_its_end_are_each_reported_once() {
             &mut is_reported_stalled,
         );
     }
-    // The second stall reaches the threshold at 75 s, but its report is delayed, because the first
-    // stall was reported at 20 s.
+    // The second stall reaches the threshold at 75 s. Its report is delayed until 80 s, which is
+    // `STALL_REPORT_INTERVAL_MS` after the report of the first stall.
     let second_stall = (80_000, StallReport::Stalled(25_000));
     assert_eq!(
         reports,

@@ -3,8 +3,8 @@
 use crate::limits::{CHAIN_DURATION_MS, CHAIN_TASKS_MAX};
 use minicbor::{Decode, Encode};
 
-/// Once the average covers more than this many tasks, the weight of the earlier ones is halved,
-/// because an array's tasks may become faster or slower.
+/// Whenever the average would cover more than this many tasks, the weight of the earlier ones is
+/// halved, because an array's tasks may become faster or slower.
 const WINDOW_TASK_COUNT: u32 = 64;
 
 /// The average duration of an array's recently finished tasks, as a count and a sum.

@@ -57,11 +57,17 @@ impl Etcd {
         let authority = Authority::create(ClusterId::from_u128(1), now_wall_ms);
         let authority = authority.map_err(io::Error::other)?;
         let issue_identity = |principal, server_names: &[String]| -> Result<Identity, _> {
-            let key_request = KeyWithCsr::new()?;
-            let issued =
-                authority.issue(key_request.der(), principal, server_names, now_wall_ms, DAY_MS)?;
-            key_request.into_identity(&issued.certificate, authority.trust().clone())
+            let key_with_csr = KeyWithCsr::new()?;
+            let issued = authority.issue(
+                key_with_csr.der(),
+                principal,
+                server_names,
+                now_wall_ms,
+                DAY_MS,
+            )?;
+            key_with_csr.into_identity(&issued.certificate, authority.trust().clone())
         };
+        // All etcd members share one server certificate.
         let identity_dir = root_dir.path().join("server");
         let server_names = ["127.0.0.1".to_string(), "localhost".to_string()];
         let server_identity = issue_identity(Principal::Member(MemberId(1)), &server_names)

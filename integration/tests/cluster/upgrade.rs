@@ -268,6 +268,8 @@ fn coordinators_are_upgraded_one_by_one_and_back_until_the_level_is_raised() {
     assert_eq!(cluster.job(job)["attempt"], 1);
 }
 
+/// Requests the next level a second time. Checks that this command and `yard doctor` both warn of
+/// the agent that still runs the current version.
 fn check_old_agent_is_reported(cluster: &Cluster) {
     let next_version = program_version(&cluster.home.next_version_program(), cluster);
     let warning = format!("is older than {next_version}, on 1 node: n1");

@@ -61,8 +61,8 @@ impl LogConverter {
         }
     }
 
-    /// Records the attempts that a command places, ends or cleans up. The model derives the use of
-    /// GPUs from these records.
+    /// Records the attempts that a command places, ends or reports as reaped. The model identifies
+    /// an attempt by its allocation id, and derives the use of GPUs from these records.
     fn record_attempt_events(&mut self, index: u64, command: &Command, apply_result: &ApplyResult) {
         if let (Command::Plan(plan), Ok(Reply::PlanApplied { placements })) =
             (command, &apply_result.reply)
@@ -130,8 +130,8 @@ fn attempt_result_for(cause: ExitCause) -> AttemptResult {
     match cause {
         ExitCause::Exited(0) => AttemptResult::Succeeded,
         ExitCause::Exited(_) => AttemptResult::Failed,
-        // The model learns of a cancellation from the client's call. No other cause is the job's
-        // fault, so the job is requeued.
+        // In these tests, any other cause is either a cancellation, which the model learns from the
+        // client's call, or a fault of the cluster, after which the job is requeued.
         _ => AttemptResult::Requeued,
     }
 }

@@ -142,7 +142,7 @@ fn build_image(image_dir: &Path) {
             .arg(staging_dir.join("disk"))
             .arg(format!("{disk_mib}M")),
     );
-    fs::rename(&staging_dir, image_dir).expect("both are in one directory");
+    fs::rename(&staging_dir, image_dir).expect("both are on one file system");
 }
 
 fn kernel_version(rootfs: &Path) -> String {

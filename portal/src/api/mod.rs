@@ -51,8 +51,8 @@ fn register_operations() -> ApiBuilder {
         "Download an output file or directory",
         files::download,
     );
-    api.register_post("/jobs", "Submit a job", |viewer, (), job| async move {
-        submit::submit(&viewer, job).await
+    api.register_post("/jobs", "Submit a job", |user, (), job| async move {
+        submit::submit(&user, job).await
     });
     api.register_post_and_form("/jobs/{id}/cancel", "Cancel a job", actions::cancel_job);
     api.register_post_and_form("/jobs/{id}/hold", "Hold a job", actions::hold_job);
@@ -88,8 +88,8 @@ impl ApiBuilder {
         R: Serialize + JsonSchema + 'static,
         F: Future<Output = Result<R>> + Send + 'static,
     {
-        let handler = move |viewer, Path(id), Query(query)| async move {
-            operation(viewer, id, query).await.map(|response| json_response(&to_value(response)))
+        let handler = move |user, Path(id), Query(query)| async move {
+            operation(user, id, query).await.map(|response| json_response(&to_value(response)))
         };
         self.add_route(&format!("{PATH_PREFIX}{path}"), get(handler));
         let content = self.openapi.json_content::<R>();
@@ -105,7 +105,7 @@ impl ApiBuilder {
     ) where
         F: Future<Output = Result<Response>> + Send + 'static,
     {
-        let handler = move |viewer, Path(id), Query(query)| operation(viewer, id, query);
+        let handler = move |user, Path(id), Query(query)| operation(user, id, query);
         self.add_route(&format!("{PATH_PREFIX}{path}"), get(handler));
         self.openapi.describe_get::<P, Q>(path, summary, json!({"application/octet-stream": {}}));
     }
@@ -121,8 +121,8 @@ impl ApiBuilder {
     {
         // Any query is rejected, so that a parameter such as `?dry_run=true` is not silently
         // ignored.
-        let handler = move |viewer, Path(id), _: Query<NoParameters>, body: Bytes| async move {
-            operation(viewer, id, input::parse_json(&body)?)
+        let handler = move |user, Path(id), _: Query<NoParameters>, body: Bytes| async move {
+            operation(user, id, input::parse_json(&body)?)
                 .await
                 .map(|outcome| json_response(&outcome))
         };
@@ -142,12 +142,12 @@ impl ApiBuilder {
         F: Future<Output = Result<Outcome>> + Send + 'static,
     {
         self.register_post(path, summary, operation);
-        let handler = move |viewer: AuthenticatedUser, Path(id), body: Bytes| async move {
-            let app = Arc::clone(&viewer.app);
-            let session = Arc::clone(&viewer.session);
-            let (object_url, _action) = viewer.relative_url.rsplit_once('/').unwrap_or_default();
+        let handler = move |user: AuthenticatedUser, Path(id), body: Bytes| async move {
+            let app = Arc::clone(&user.app);
+            let session = Arc::clone(&user.session);
+            let (object_url, _action) = user.relative_url.rsplit_once('/').unwrap_or_default();
             let object_url = object_url.to_string();
-            let result = async { operation(viewer, id, input::parse_form(&body)?).await }.await;
+            let result = async { operation(user, id, input::parse_form(&body)?).await }.await;
             match result {
                 Ok(outcome) => {
                     let new_job_url = outcome.flash_and_get_job_url(&session);

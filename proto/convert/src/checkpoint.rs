@@ -8,7 +8,8 @@ use yard_core::launch::LaunchSpec;
 use yard_core::state::{Allocation, Assignment, Job, State};
 use yard_proto::v1;
 
-/// The most checkpoints that are scanned for a job's summary: as many as ranges of tasks.
+/// The most checkpoints that are scanned for a job's summary. The summary's scan of the job's tasks
+/// has the same limit.
 const SCANNED_CHECKPOINTS_MAX: usize = yard_common::limits::SUMMARY_TASK_RUNS_MAX;
 
 /// Returns the last checkpoint that a task reported. `task` is the task's position in the job.
@@ -67,6 +68,8 @@ pub(super) fn with_checkpoint_and_tracker(
     // of its restore, in seconds.
     let restored_at_s = u64::from(state.incarnation.0);
     let was_cluster_restored = restored_at_s > 1;
+    // After a restore, the state may lack the latest checkpoint, until the task reports another
+    // one.
     settings.is_after_restore =
         was_cluster_restored && last_recorded_at.wall_ms / 1_000 <= restored_at_s;
     if let Some(checkpoint) = last_checkpoint {

@@ -61,11 +61,11 @@ impl World {
         }
         let decisions = decide(&self.state, now_ms);
         self.check_decisions(&decisions);
-        let Decisions { commands, order_requests: requests, wake_at_ms: next_decision_at_ms } =
-            decisions;
+        let Decisions { commands, order_requests, wake_at_ms: next_decision_at_ms } = decisions;
         let mut last_machine_id = self.state.last_machine_id;
-        let orders =
-            requests.into_iter().map(|request| self.build_order(request, &mut last_machine_id));
+        let orders = order_requests
+            .into_iter()
+            .map(|request| self.build_order(request, &mut last_machine_id));
         let mut commands: Vec<_> =
             commands.into_iter().chain(orders).map(Command::Provision).collect();
         let scheduler_inputs = SchedulerInputs { chain_len_max: 1, ..SchedulerInputs::default() };

@@ -1,5 +1,5 @@
 //! The mounts of a container: an overlay of the image's layers, the standard Linux file systems,
-//! and bind mounts from the node.
+//! and bind mounts from the node. *The user* is the job's user.
 
 use super::{ImageFailure, RootFsRequest, TMP_DIRECTORIES, to_node_error};
 use crate::unpack::open_in_root;
@@ -174,7 +174,8 @@ impl ImageTree {
         is_rootless: bool,
     ) -> Result<ImageTree, ImageFailure> {
         let writable_layer = Path::new(&request.writable_layer_directory);
-        // A failed mount leaves a marker in `work` that would make the next mount fail.
+        // After a failed mount, overlayfs leaves a marker in its directory `work` that would make
+        // the next mount fail.
         let _ = fs::remove_dir_all(writable_layer.join("work"));
         let mut builder = DirBuilder::new();
         let create_result =
@@ -365,8 +366,8 @@ impl ImageTree {
             let mount_point = if FileType::from_raw_mode(stat.st_mode) == FileType::Directory {
                 self.make_directory(path)?
             } else {
-                // Replace a symlink rather than follow it: its target may be another version of the
-                // same library.
+                // Replace a symlink rather than follow it. If the bound file is a library of the
+                // node, the symlink's target may be another version of that library.
                 self.write_file(path, b"")?;
                 open_in_root(&self.root_fd, path, PATH_FLAGS | OFlags::NOFOLLOW)
                     .map_err(creation_failure(path))?
@@ -379,7 +380,7 @@ impl ImageTree {
 
     /// Mounts the attempt's private `/dev`, `/dev/shm` and temporary directories. Returns the binds
     /// that the caller still has to attach: those of the node's standard devices, `/proc` and
-    /// `/sys`.
+    /// `/sys`, and where needed its RDMA devices and `/dev/pts`.
     pub(super) fn set_up_system_directories(
         &self,
         request: &RootFsRequest,

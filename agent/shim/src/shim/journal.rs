@@ -126,7 +126,7 @@ impl Journal {
     }
 
     /// Flushes the record when that is due. `has_zombies` means that exited processes have yet to
-    /// be reaped, which is allowed only once their exits are durable.
+    /// be reaped. A process may be reaped only once its exit is durable.
     pub(super) fn flush_if_due(&mut self, has_zombies: bool) -> Result<(), ShimError> {
         let exit_count = self.exit_count();
         if self.durable_exit_count < exit_count {
@@ -134,8 +134,8 @@ impl Journal {
             let flush_at_ms = *self.flush_at_ms.get_or_insert(now_ms + SHIM_FLUSH_DELAY_MS);
             // Without an agent, only the shim can make the exits durable.
             let has_no_agent = self.agent_connection.is_none();
-            let is_final_flush = self.recorded_state.kill_reason.is_some() && has_zombies;
-            if has_no_agent || is_final_flush || now_ms >= flush_at_ms {
+            let is_kill_waiting_to_reap = self.recorded_state.kill_reason.is_some() && has_zombies;
+            if has_no_agent || is_kill_waiting_to_reap || now_ms >= flush_at_ms {
                 let is_flushed = self.record.try_flush().map_err(ShimError::Record)?;
                 if is_flushed {
                     self.durable_exit_count = exit_count;
@@ -155,8 +155,8 @@ impl Journal {
     pub(super) fn on_exits_saved(&mut self, saved_exit_count: u32) {
         let durable_exit_count = saved_exit_count.min(self.exit_count());
         if durable_exit_count > self.durable_exit_count {
-            // Later exits get a new flush deadline.
             self.durable_exit_count = durable_exit_count;
+            // Later exits get a new flush deadline.
             self.flush_at_ms = None;
         }
     }

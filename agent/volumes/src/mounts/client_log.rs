@@ -1,4 +1,5 @@
-//! The log of a volume's mount client, and the errors in it that a job's owner must see.
+//! The log of a volume's *mount client* (the program that mounts it, such as rclone or s3fs), and
+//! the errors in that log that a job's owner must see.
 //!
 //! A failed upload is often invisible to a job: rclone uploads after `close`, and shells and many
 //! programs ignore the error of `close`. The log is on a tmpfs, so reading it cannot hang.
@@ -137,7 +138,7 @@ pub(super) fn read_from_offset(directory: &Path, start_offset: u64) -> String {
 }
 
 /// A line without its timestamp, and without the source location and the response body that s3fs
-/// adds. The body of a rejected request repeats its signature.
+/// adds. The response to a rejected request repeats the request's signature.
 fn extract_message(line: &str) -> &str {
     let line = line.split(" Body Text:").next().unwrap_or_default().trim();
     if let Some((_, message)) =

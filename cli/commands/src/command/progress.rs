@@ -48,7 +48,7 @@ impl LiveProgress {
         };
         self.result_line = view::progress::result_line(details);
         let summary = self.summary.insert(format!("{state}: {counts_text}"));
-        let mut text = format!("job {} is {summary}", job.id);
+        let mut progress_text = format!("job {} is {summary}", job.id);
         if job.ended.is_some() {
             self.refresh_at = None;
             return;
@@ -70,8 +70,9 @@ impl LiveProgress {
         let reprint_key = format!("{:?}", (tenths_done, &self.result_line, job.attempt > 0));
         if let Some(search) = details.search.as_mut().filter(|search| !search.trials.is_empty()) {
             view::search::update_running_trials(search, &self.latest_metrics);
-            text = format!("{text}\n{}", view::search::leaderboard(search).trim_end());
+            progress_text =
+                format!("{progress_text}\n{}", view::search::leaderboard(search).trim_end());
         }
-        printer.show_progress(&text, &reprint_key);
+        printer.show_progress(&progress_text, &reprint_key);
     }
 }

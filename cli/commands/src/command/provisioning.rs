@@ -11,7 +11,7 @@ use yard_common::{Bytes, Cpus};
 use yard_present::text::shell_quote;
 use yard_proto::v1;
 
-/// The maximum size of a new pool, unless `--min` or `--initial` is larger.
+/// The default of `--max` for a new pool, unless `--min` or `--initial` is larger.
 const POOL_SIZE_MAX_DEFAULT: u32 = 4;
 /// The idle time after which a new pool removes a machine.
 const IDLE_TIMEOUT_MS_DEFAULT: u64 = 10 * 60_000;
@@ -326,7 +326,7 @@ fn parse_hourly_price_micros(flag: &str, text: &str) -> Result<u64, Failure> {
             "not a price",
             "write one price with a decimal point, such as 3.06, or SHAPE=PRICE for each shape",
         ),
-        // An unquoted `$3.06` arrives as `.06`, and `$0.50` as `bash.50`.
+        // The shell expands an unquoted `$3.06` to `.06`, and `$0.50` to `bash.50`.
         money::ParseAmountError::Malformed => invalid_price(
             "not a price",
             "write a price such as 3.06 or 0.50; omit the $, which your shell expands",

@@ -195,9 +195,9 @@ impl ProposerLoop {
     }
 
     /// Runs one quorum check. If no majority has responded recently, fails the waiting callers, so
-    /// that they retry on another member. Otherwise they could wait indefinitely: a partitioned
-    /// leader still considers itself the leader, and a deposed one may never learn the outcome of
-    /// its entries.
+    /// that they retry on another member. Without this check, they could wait indefinitely: a
+    /// partitioned leader still considers itself the leader, and a deposed one may never learn the
+    /// outcome of its entries.
     ///
     /// Queued proposals are refused as soon as they are blocked behind uncommitted entries. Callers
     /// whose commands are in flight are failed only after `FAILED_QUORUM_CHECKS_MAX` failed checks,
@@ -386,15 +386,15 @@ fn send_error_to_all(result_senders: ResultSenders, error: ProposeError) {
     }
 }
 
-/// Converts the state machine's outcome into the caller's result.
+/// Converts the state machine's reply to a command into the caller's result.
 fn to_proposal_result(
-    outcome: Result<yard_core::command::Reply, Rejection>,
+    reply: Result<yard_core::command::Reply, Rejection>,
     leader_hint: Option<MemberId>,
 ) -> ProposalResult {
-    match outcome {
+    match reply {
         // The command was committed after another leader's barrier, so it had no effect.
         Err(Rejection::StaleLeader) => Err(ProposeError::NotLeader { leader_hint }),
-        outcome => Ok(outcome),
+        reply => Ok(reply),
     }
 }
 

@@ -1,5 +1,5 @@
-//! The disk watchdog. It triggers a snapshot when the log has grown, and makes a leader with a
-//! stuck disk transfer its leadership or exit.
+//! The disk watchdog. It triggers a snapshot when the log has grown, limits how long the log's
+//! compaction is delayed, and makes a leader with a stuck disk transfer its leadership or exit.
 
 use crate::disk_space::DiskSpace;
 use crate::limits::{COMPACTION_DELAY_LOG_BYTES_MAX, SNAPSHOT_TRIGGER_LOG_BYTES};
@@ -70,8 +70,8 @@ impl Watchdog {
         let mut ticks = interval(Duration::from_millis(CHECK_INTERVAL_MS));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut appended_bytes_at_snapshot = 0;
-        // No snapshot is taken until the entries found at startup are applied: an earlier snapshot
-        // would free too little of the log.
+        // No snapshot is taken until the entries found at startup are applied. Before that, a
+        // snapshot would free too little of the log.
         let (_, last_position) = self.log.purged_and_last_positions();
         let startup_last_index = last_position.map_or(LogIndex(0), |position| position.index);
         let applied_index_rx = self.shared_state.watch_applied_index();
@@ -87,8 +87,8 @@ impl Watchdog {
             appended_bytes_when_blocked = self.limit_compaction_delay(appended_bytes_when_blocked);
             let snapshot_bytes = self.consensus.latest_snapshot().map_or(0, |(_, bytes)| bytes);
             let has_replayed_log = *applied_index_rx.borrow() >= startup_last_index;
-            // Take no snapshot on a nearly full disk: one that runs out of space can stop the
-            // member. The log can still grow there, into the disk space that is reserved for it.
+            // Take no snapshot on a nearly full disk: running out of space during a snapshot can
+            // stop the member. The log can still grow, into the disk space that is reserved for it.
             if has_replayed_log
                 && !self.disk_space.is_low()
                 && self.log.appended_bytes() - appended_bytes_at_snapshot

@@ -8,14 +8,15 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
+/// The pause after all expired records have been deleted.
 const EXPIRY_PERIOD: Duration = Duration::from_secs(3_600);
 /// How often the size limit is checked. Also the delay before a failed expiry is retried.
 const SIZE_CHECK_PERIOD: Duration = Duration::from_secs(5);
 /// A full database evicts with every write, so evictions are summed and logged once per period.
 const EVICTION_LOG_PERIOD: Duration = Duration::from_secs(60);
-/// The pause after each step of a scrub.
+/// The pause after each batch of records that a scrub verifies.
 const SCRUB_STEP_PAUSE: Duration = Duration::from_secs(1);
-/// The pause after a whole scrub is this duration times the number of its steps, so a larger
+/// The pause after a whole scrub is this duration times the number of its batches, so a larger
 /// database is scrubbed less often.
 const SCRUB_RESTART_DELAY_PER_STEP: Duration = Duration::from_secs(30);
 
@@ -69,10 +70,10 @@ async fn expire_records(history: &History) {
 async fn enforce_size_limit(history: &History) {
     let mut next_log_at = Instant::now();
     loop {
-        // Every write transaction also evicts, so an empty one is enough. If it succeeds, it also
-        // clears an earlier write failure.
         let needs_eviction = refresh_health(history).await;
         let needs_write = needs_eviction || history.health().needs_write_probe();
+        // Every write transaction also evicts, so an empty one is enough. If it succeeds, it also
+        // clears an earlier write failure.
         let has_write_succeeded = needs_write && history.write(|_| Ok(())).await.is_ok();
         if Instant::now() >= next_log_at {
             let unlogged_evictions =
@@ -100,12 +101,12 @@ async fn enforce_size_limit(history: &History) {
 async fn scrub(history: &History) {
     loop {
         let mut last_sequence = 0;
-        let mut step_count = 1;
+        let mut batch_count = 1;
         while let Ok(Some(sequence)) = history.read(move |db| db.scrub_batch(last_sequence)).await {
             last_sequence = sequence;
-            step_count += 1;
+            batch_count += 1;
             sleep(SCRUB_STEP_PAUSE).await;
         }
-        sleep(SCRUB_RESTART_DELAY_PER_STEP * step_count).await;
+        sleep(SCRUB_RESTART_DELAY_PER_STEP * batch_count).await;
     }
 }

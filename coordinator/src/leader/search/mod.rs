@@ -1,4 +1,6 @@
-//! Advances hyperparameter searches: samples the parameters of their trials, and proposes them.
+//! Advances hyperparameter searches: samples the parameters of their trials, and proposes them. A
+//! *round* is one such pass over the unfinished searches.
+//!
 //! Sampling uses floating-point functions whose results differ between machines, so it never runs
 //! in `apply` (docs/adr/0073).
 
@@ -26,29 +28,30 @@ const PAUSE_FACTOR: u32 = 4;
 const ROUND_SEARCHES_MAX: usize = 64;
 
 /// Runs until `stop` is cancelled.
-pub(super) async fn run(member: Arc<LocalCoordinator>, stop: CancellationToken) {
-    stop.run_until_cancelled(advance_searches(&member)).await;
+pub(super) async fn run(coordinator: Arc<LocalCoordinator>, stop: CancellationToken) {
+    stop.run_until_cancelled(advance_searches(&coordinator)).await;
 }
 
-async fn advance_searches(member: &LocalCoordinator) {
-    let mut applied_index_rx = member.raft.watch_applied_index();
+async fn advance_searches(coordinator: &LocalCoordinator) {
+    let mut applied_index_rx = coordinator.raft.watch_applied_index();
     // The ids of the unfinished searches; `None` if all jobs must be scanned for them.
     let mut cached_search_ids = None;
     loop {
         applied_index_rx.borrow_and_update();
         let started_at = Instant::now();
-        let (_, state) = member.raft.state();
-        let now_ms = member.raft.local_cluster_ms().max(state.now_ms());
+        let (_, state) = coordinator.raft.state();
+        let now_ms = coordinator.raft.local_cluster_ms().max(state.now_ms());
         let known_search_ids = cached_search_ids.take();
         let sample_round = move || io::Result::Ok(compute_round(&state, known_search_ids, now_ms));
-        let Ok((unfinished_ids, commands)) = run_blocking(&*member.env, sample_round).await else {
+        let Ok((unfinished_ids, commands)) = run_blocking(&*coordinator.env, sample_round).await
+        else {
             tracing::error!("cannot sample the trials of a search");
             sleep(CHECK_INTERVAL).await;
             continue;
         };
         let pause = started_at.elapsed() * PAUSE_FACTOR;
         let replies = join_all(
-            commands.iter().map(|command| member.raft.propose(Actor::Leader, None, command)),
+            commands.iter().map(|command| coordinator.raft.propose(Actor::Leader, None, command)),
         )
         .await;
         let are_all_accepted = replies.iter().all(|reply| matches!(reply, Ok(Ok(_))));
@@ -56,7 +59,7 @@ async fn advance_searches(member: &LocalCoordinator) {
         let has_searches = !unfinished_ids.is_empty();
         cached_search_ids = tokio::select! {
             biased;
-            () = member.sampler_wakeup.notified() => None,
+            () = coordinator.sampler_wakeup.notified() => None,
             Ok(()) = applied_index_rx.changed(), if has_searches => Some(unfinished_ids),
             () = sleep(CHECK_INTERVAL), if has_searches => Some(unfinished_ids),
         };

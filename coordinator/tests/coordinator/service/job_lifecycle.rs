@@ -214,8 +214,8 @@ async fn rebooted_node_gets_no_assignment_from_before_its_reboot() {
     agent.inventory.boot_id = BootId::from_u128(2);
     let mut stream = agent.connect(&cluster).await;
     stream.expect_welcome().await;
-    // The coordinator trusts a new boot id only after a second message, which proves that the first
-    // `Hello` was not delayed.
+    // A single `Hello` with another boot id could be a delayed one from an earlier boot. So the
+    // coordinator trusts the new boot id only after a second message on the same stream.
     stream.send(agent.hello(Default::default())).await;
     let (desired_after_reboot, _) = stream.wait_for_assignments().await;
     assert!(desired_after_reboot.fence > desired_before_reboot.fence);
@@ -404,6 +404,7 @@ async fn report_batch_with_many_task_ranges_is_committed_in_parts() {
         assignment,
         kind: ReportKind::Exited(exits.clone()),
     };
+    // Together, these reports have more task ranges than fit in one command (`REPORT_RANGES_MAX`).
     let reports: Vec<Report> = (1..=11).map(report).collect();
     stream.send_reports(&reports).await;
     stream.wait_for_ack(11).await;

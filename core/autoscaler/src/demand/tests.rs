@@ -1,4 +1,5 @@
 //! Tests of the demand, with the real state machine and scheduler. Machines have 4 CPUs and 2 GPUs.
+//! The arguments of `gang_of` are the number of nodes, and the CPUs on each.
 
 use super::*;
 use crate::support::machines::{configure_pool_command, default_provisioning_settings};
@@ -126,9 +127,10 @@ impl Fixture {
         let state = &self.cluster.state;
         let now_ms = self.cluster.now_ms;
         let inputs = SchedulerInputs { chain_len_max: 1, ..SchedulerInputs::default() };
-        let outcome = plan(&mut Cache::default(), state, now_ms, &inputs, WorkBudget::UNLIMITED);
-        assert_eq!(lint(state, now_ms, &inputs, &outcome), []);
-        self.cluster.apply_ok(Actor::Leader, Command::Plan(outcome.plan));
+        let round_result =
+            plan(&mut Cache::default(), state, now_ms, &inputs, WorkBudget::UNLIMITED);
+        assert_eq!(lint(state, now_ms, &inputs, &round_result), []);
+        self.cluster.apply_ok(Actor::Leader, Command::Plan(round_result.plan));
     }
 
     fn is_placed(&self, job: JobId) -> bool {
@@ -474,10 +476,10 @@ fn no_machine_is_ordered_until_the_provider_describes_its_shape() {
     let mut settings = fixture.settings.clone();
     let resources = settings.shapes[0].resources.take().unwrap();
     let should_create = false;
-    let initial_size = 0;
+    let initial_count = 0;
     fixture.cluster.apply_ok(
         fixture.cluster.admin_actor(),
-        configure_pool_command("gpu", should_create, settings, initial_size),
+        configure_pool_command("gpu", should_create, settings, initial_count),
     );
     let job = fixture.cluster.submit(job_with_gpus(1));
     let causes = vec![WaitCause::UnknownResources("small".into(), None)];
@@ -557,6 +559,7 @@ fn no_machine_is_ordered_if_a_node_is_about_to_be_free() {
     fixture.cluster.submit(gang_of(1, 4));
     assert_eq!(fixture.requested_machine_count(), 1);
     fixture.cluster.report_exited(node, allocation, ExitCause::Exited(0));
+    // The attempt has ended, but still holds its resources until its processes are reaped.
     assert!(!fixture.cluster.state.nodes[node].leftovers.is_empty());
     assert_eq!(fixture.requested_machine_count(), 0);
 }

@@ -1,7 +1,8 @@
 //! Tests with random sequences of operations, faults included. The invariants must hold in every
-//! generated sequence. Once the faults stop, every task must be reported as exited or recalled, and
-//! no record, report or shim may remain. Each operation selects its target by a number, so that
-//! proptest can shrink a failing sequence.
+//! generated sequence. Once the faults stop, every task must be reported as exited or recalled
+//! (taken back before its start). No record on the agent's disk, no unacknowledged report and no
+//! shim may remain. Each operation selects its target by a number, so that proptest can shrink a
+//! failing sequence.
 
 use super::fake_node::ShimStep;
 use super::world::World;
@@ -47,11 +48,14 @@ enum Operation {
         position: u32,
         is_stalled: bool,
     },
+    /// Makes the target's shim send its events again.
     ResendEvents(u8),
     RenewLease,
     /// Advances the clock by this many milliseconds.
     AdvanceTime(u64),
+    /// Fires the agent's timer if it is due.
     Tick,
+    /// Opens a new control stream, which loses the reports in flight.
     Connect,
     DeliverReport,
     LoseReports,

@@ -17,9 +17,9 @@ pub(crate) fn add_pools(cluster: &mut TestCluster) {
     }
 }
 
-/// Derives a command about services, pools or machines, and its actor, from random bytes.
-/// `kind_seed` selects the kind of command, `target_seed` its service, pool or machine, and the
-/// other two seeds its remaining fields.
+/// Derives a command about services, pools, machines, budgets or arbiters, and its actor, from
+/// random bytes. `kind_seed` selects the kind of command, `target_seed` its service, pool or
+/// machine, and the other two seeds its remaining fields.
 pub(crate) fn provisioning_command(
     cluster: &TestCluster,
     [kind_seed, target_seed, first_seed, second_seed]: [u8; 4],
@@ -86,6 +86,7 @@ pub(crate) fn provisioning_command(
         }
         (21, ..) if first_seed > 128 => as_admin(ProvisionCommand::ConfirmDeleted(machine_id)),
         (21, ..) => {
+            // Claim that all nodes have persisted the current set of arbiters.
             let persisted_set_number = state.arbiter_sets.number;
             let rotate = ClusterCommand::RotateArbiters { persisted_set_number };
             (Actor::Leader, Command::Cluster(rotate))

@@ -16,14 +16,14 @@ const CHECKSUM_JOB_YAML: &str = "nodes: 6\nranks_per_node: 1\n\
                    command: sha256sum data\n";
 
 /// Writes a file of pseudo-random bytes into the job's code, and returns its SHA-256 hash.
-fn write_random_file(hosts: &MultiHostCluster, seed: u64) -> String {
+fn write_random_file(cluster: &MultiHostCluster, seed: u64) -> String {
     let mut rng_state = seed;
     let next_byte = |_| {
         // A linear congruential generator, whose high bits are the most random.
         rng_state = rng_state.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
         (rng_state >> 56) as u8
     };
-    let path = hosts.home.work_dir().join("data");
+    let path = cluster.home.work_dir().join("data");
     fs::write(&path, (0..3_000_000).map(next_byte).collect::<Vec<u8>>())
         .expect("the disk has space");
     hex(&hash_file(&path).expect("the file can be read").sha256)
@@ -31,14 +31,14 @@ fn write_random_file(hosts: &MultiHostCluster, seed: u64) -> String {
 
 /// Returns how many code downloads the coordinator has served, and how many the nodes have served
 /// to each other.
-fn download_counts(hosts: &MultiHostCluster) -> [u64; 2] {
+fn download_counts(cluster: &MultiHostCluster) -> [u64; 2] {
     ["coordinator", "node"]
-        .map(|source| hosts.metric(&format!("yard_code_reads_total{{from=\"{source}\"}}")))
+        .map(|source| cluster.metric(&format!("yard_code_reads_total{{from=\"{source}\"}}")))
 }
 
 /// Waits until a host serves code to another, and returns the number of the serving host.
-fn await_serving_host(hosts: &MultiHostCluster) -> u8 {
-    let agent_pids: Vec<i32> = hosts.host_numbers().map(|host| hosts.agent(host).pid).collect();
+fn await_serving_host(cluster: &MultiHostCluster) -> u8 {
+    let agent_pids: Vec<i32> = cluster.host_numbers().map(|host| cluster.agent(host).pid).collect();
     await_some("a node reads from another one", || {
         (1..=HOST_COUNT).find(|host| {
             let pid = agent_pids[usize::from(*host) - 1];
@@ -56,20 +56,20 @@ fn await_serving_host(hosts: &MultiHostCluster) -> u8 {
 
 #[test]
 fn nodes_fetch_code_from_each_other_even_if_a_serving_agent_dies() {
-    let hosts = MultiHostCluster::start(HOST_COUNT);
+    let cluster = MultiHostCluster::start(HOST_COUNT);
     // Throttle the coordinator to 24 Mbit/s, so that all nodes request the code before any has it.
-    hosts.network.limit_bandwidth(COORDINATOR_MACHINE, 24);
-    let checksum = write_random_file(&hosts, 1);
-    let result = hosts.yard_run_command(CHECKSUM_JOB_YAML).run_ok();
+    cluster.network.limit_bandwidth(COORDINATOR_MACHINE, 24);
+    let checksum = write_random_file(&cluster, 1);
+    let result = cluster.yard_run_command(CHECKSUM_JOB_YAML).run_ok();
     assert_eq!(result.stdout.matches(&checksum).count(), usize::from(HOST_COUNT), "{result}");
     // The coordinator serves two nodes, and the other four download from nodes.
-    assert_eq!(download_counts(&hosts), [2, 4]);
+    assert_eq!(download_counts(&cluster), [2, 4]);
 
-    let checksum = write_random_file(&hosts, 2);
-    fs::write(hosts.home.work_dir().join("job.yaml"), CHECKSUM_JOB_YAML)
+    let checksum = write_random_file(&cluster, 2);
+    fs::write(cluster.home.work_dir().join("job.yaml"), CHECKSUM_JOB_YAML)
         .expect("a file can be written");
-    let yard_run_process = hosts.yard(&["run", "job.yaml"]).spawn();
-    let agent = hosts.agent(await_serving_host(&hosts));
+    let yard_run_process = cluster.yard(&["run", "job.yaml"]).spawn();
+    let agent = cluster.agent(await_serving_host(&cluster));
     agent.kill();
     let result = yard_run_process.wait();
     assert_eq!(
@@ -77,7 +77,7 @@ fn nodes_fetch_code_from_each_other_even_if_a_serving_agent_dies() {
         (0, usize::from(HOST_COUNT)),
         "{result}"
     );
-    let [from_coordinator, from_nodes] = download_counts(&hosts);
+    let [from_coordinator, from_nodes] = download_counts(&cluster);
     // The counts include the first job's downloads. The number of nodes that fall back to the
     // coordinator depends on how many had begun to download when the serving agent died.
     assert!(from_coordinator > 4 && from_nodes > 4, "{from_coordinator} {from_nodes}");

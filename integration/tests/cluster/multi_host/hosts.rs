@@ -31,8 +31,7 @@ pub(crate) const COORDINATOR_MACHINE: u8 = 1;
 pub(crate) const USER_MACHINE: u8 = 2;
 const FIRST_HOST_MACHINE: u8 = 3;
 /// The line that disables cgroups in an agent's configuration. It is added unless the test's agent
-/// settings begin with their own `cgroup` line. In such settings, `NODE` stands for the host's
-/// name.
+/// settings begin with their own `cgroup` line.
 const NO_CGROUP_SETTING: &str = "cgroup = \"none\"";
 const COORDINATOR_PORT: u16 = 7100;
 
@@ -70,14 +69,14 @@ impl MultiHostCluster {
 
     /// Like [`MultiHostCluster::start`], with extra lines in each agent's configuration.
     pub(crate) fn start_with_settings(host_count: u8, agent_settings: &str) -> MultiHostCluster {
-        let hosts = MultiHostCluster::start_cluster(
+        let cluster = MultiHostCluster::start_cluster(
             1,
             "longest_lease_ms = 60000\n",
             host_count,
             agent_settings,
         );
-        hosts.yard(&["pool", "set", "default", "--lease", "1m"]).run_ok();
-        hosts
+        cluster.yard(&["pool", "set", "default", "--lease", "1m"]).run_ok();
+        cluster
     }
 
     /// Starts a cluster with the default lease of 3 seconds, for tests in which hosts are lost.
@@ -101,35 +100,37 @@ impl MultiHostCluster {
         host_count: u8,
         agent_settings: &str,
     ) -> MultiHostCluster {
-        let machine_count = USER_MACHINE + host_count + coordinator_count - 1;
+        let first_coordinator_and_user_count = 2;
+        let other_coordinator_count = coordinator_count - 1;
+        let machine_count = first_coordinator_and_user_count + host_count + other_coordinator_count;
         let network = Network::new(machine_count);
         let home = Home::new();
         network.enter(USER_MACHINE);
         create_private_dir(&home.path("config"));
         let empty_slots = |count| (0..count).map(|_| None).collect();
-        let mut hosts = MultiHostCluster {
+        let mut cluster = MultiHostCluster {
             host_processes: empty_slots(host_count),
             coordinator_processes: empty_slots(coordinator_count),
             home,
             network,
         };
-        for coordinator in hosts.coordinator_ids() {
-            hosts.add_coordinator(coordinator, coordinator_settings);
+        for coordinator in cluster.coordinator_ids() {
+            cluster.add_coordinator(coordinator, coordinator_settings);
         }
-        hosts.await_coordinators();
-        for host in hosts.host_numbers() {
-            hosts.join_host(host, agent_settings);
+        cluster.await_coordinators();
+        for host in cluster.host_numbers() {
+            cluster.join_host(host, agent_settings);
         }
-        for host in hosts.host_numbers() {
+        for host in cluster.host_numbers() {
             // A node is `Up` as soon as it joins, but the join reports the test machine's boot id
             // and no capabilities. A job that is placed before the agent reports the host's own
             // boot id would be lost, so wait for the capabilities.
             await_true(&format!("the agent of n{host} has connected"), || {
-                let node = hosts.node_details(host);
+                let node = cluster.node_details(host);
                 node["state"] == "Up" && node["capabilities"].get(0).is_some()
             });
         }
-        hosts
+        cluster
     }
 
     pub(crate) fn host_numbers(&self) -> RangeInclusive<u8> {
@@ -195,8 +196,8 @@ impl MultiHostCluster {
         self.coordinator_processes[usize::from(coordinator) - 1] = process;
     }
 
-    /// Kills a coordinator. Its machine stays on, so the kernel closes the connections to its
-    /// peers.
+    /// Kills a coordinator. Its machine stays on, so its kernel notifies the peers by closing the
+    /// connections.
     pub(crate) fn kill_coordinator(&mut self, coordinator: u8) {
         // Dropping the process kills it.
         self.coordinator_processes[usize::from(coordinator) - 1] = None;
@@ -234,7 +235,8 @@ impl MultiHostCluster {
         self.home.path(&format!("n{host}.toml"))
     }
 
-    /// Joins a host to the cluster as a node, and boots it.
+    /// Joins a host to the cluster as a node, and boots it. If `settings` begin with a `cgroup`
+    /// line, the placeholder `NODE` in them is replaced by the host's name.
     fn join_host(&mut self, host: u8, settings: &str) {
         let name = format!("n{host}");
         let machine = self.host_machine(host);

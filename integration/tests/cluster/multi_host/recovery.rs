@@ -2,8 +2,9 @@
 //! *fault trials*: experiments that inject a fault under running jobs; see [`super::trials`]. The
 //! ranks run `yard-witness`, which records when each of them ran.
 //!
-//! These tests assert order and outcome; `scripts/bench resume` measures durations. The ignored
-//! tests combine each host fault with each simultaneous failure, for `strict` and `fenced` jobs.
+//! These tests assert order and outcome; `scripts/bench resume` measures durations. The slow,
+//! ignored tests combine a host's fault with an *extra failure*, a second one at the same time, for
+//! `strict` and `fenced` jobs.
 
 use super::trials::fault::{ExtraFailure, Fault, FaultTrial, OldAttemptFate, TrialOutcome};
 use super::trials::stop::{StopReason, measure_lost_steps};

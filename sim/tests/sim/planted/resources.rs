@@ -1,7 +1,8 @@
 //! Planted violations about resources: allocations, GPUs, quotas, queue order and usage accounting.
 //! A planted violation is a fabricated history that an invariant must detect.
 //!
-//! The first argument of `cluster.submit` is the job's number of nodes, each with one GPU.
+//! A *grant* is the creation of an allocation. The first argument of `cluster.submit` is the job's
+//! number of nodes, each with one GPU.
 
 use super::attempts::{new_execution, observe_start};
 use super::*;
@@ -29,7 +30,8 @@ planted! {
 }
 
 /// A quota of one task is set while two jobs have allocations but have not started. The state then
-/// withdraws ("recalls") the excess allocation. Unless `keeps_recall` is set, the test undoes that.
+/// *recalls* the excess task: its node may no longer start it. Unless `keeps_recall` is set, the
+/// test undoes that.
 fn observe_quota_set_after_grants(keeps_recall: bool) -> DetectedViolation {
     let mut cluster = TestCluster::new();
     cluster.state.feature_level = FEATURE_LEVEL_MAX;

@@ -1,10 +1,11 @@
 //! Decides which processes of a rank get a signal, with pure functions over a [`ProcessTree`].
 //!
-//! Here a *worker* is a child process of a launcher such as `torchrun`.
+//! A *main process* is one that the shim has started itself. Here a *worker* is a child process of
+//! a launcher such as `torchrun`.
 
 use super::tree::{Disposition, ProcessKind, ProcessTree};
 
-/// A process, distinguished from a later one with the same id by its start time.
+/// A process. Its start time distinguishes it from a later process that reuses its id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Target {
     pub(super) pid: i32,
@@ -74,13 +75,13 @@ impl ProcessTree {
     }
 }
 
-/// Selects the topmost processes that handle the checkpoint signal, other than launchers. A
-/// program's children get no signal: forked `DataLoader` workers inherit the handler, and would
-/// each write a checkpoint.
+/// Selects the topmost programs that handle the checkpoint signal, and the shells above them that
+/// trap it. Launchers get no signal. Neither do the children of a selected program: forked
+/// `DataLoader` workers inherit the handler, and would each write a checkpoint.
 ///
-/// `is_usr1_or_usr2` is whether the signal is one of those two. For other signals, the children of
-/// a `ProcessKind::Program` are not examined unless a launcher is among its descendants: libraries
-/// catch those signals only to exit.
+/// `is_usr1_or_usr2` is whether the signal is `SIGUSR1` or `SIGUSR2`. Libraries catch any other
+/// signal only to exit. So for another signal, the children of a `ProcessKind::Program` are not
+/// examined unless a launcher is among its descendants.
 pub(super) fn select_for_checkpoint(
     tree: &ProcessTree,
     is_usr1_or_usr2: bool,

@@ -154,7 +154,8 @@ pub(super) fn check_version(
     let minor_version = version.strip_prefix("v1.").and_then(|rest| rest.split('.').next());
     let minor_version: Option<u32> =
         minor_version.and_then(|minor_version| minor_version.parse().ok());
-    // Versions up to 1.60 append the endpoint to the account name, as if it were a domain.
+    // For Azure, versions up to 1.60 append a custom endpoint to the storage account's name, as if
+    // it were a domain.
     if invocation.has_azure_key_and_endpoint
         && minor_version.is_some_and(|minor_version| minor_version <= 60)
     {
@@ -180,7 +181,7 @@ pub(super) fn is_throttled(output: &str) -> bool {
     THROTTLE_PATTERNS.iter().any(|pattern| output.contains(pattern))
 }
 
-/// Checks, with one request, that the object store behind a mounted volume responds. The probe
+/// Checks, with one request, that the object store behind a mounted volume responds. The check
 /// bypasses the mount, where a lookup would either list the whole root directory, or be answered
 /// from the cache. The error is a phrase from [`describe_check_failure`].
 pub(in crate::mounts) fn probe_server(record: &ClientRecord) -> Result<(), String> {
@@ -191,8 +192,8 @@ pub(in crate::mounts) fn probe_server(record: &ClientRecord) -> Result<(), Strin
     }
 }
 
-/// Clears rclone's directory cache when another job begins to use a read-only mount, so that this
-/// job sees the files that earlier jobs wrote. Does nothing if the volume sets `cache_time`.
+/// Clears rclone's directory cache when another job begins to use a read-only mount, so that the
+/// new job sees the files that earlier jobs wrote. Does nothing if the volume sets `cache_time`.
 pub(in crate::mounts) fn clear_directory_cache(volume: VolumeDirectory<'_>) {
     let Some(ClientRecord { request, program, pid, .. }) = volume.client_record() else {
         return;

@@ -33,7 +33,7 @@ pub(crate) const AGENT_MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// volume first.
 const FILE_MESSAGE_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// The location of the coordinators' copy of an attempt's files. The copy need not exist.
+/// The coordinators' copy of an attempt's files. The copy need not exist.
 struct StoredCopy {
     path: StoredPath,
     /// Whether the attempt's node is lost or removed, so that only the copy can be read.
@@ -184,8 +184,7 @@ impl Api {
         Ok(Box::pin(stream::iter(first_chunk).chain(chunks)))
     }
 
-    /// Where the coordinators would store their copy of the files at `location`. `None` if such
-    /// files are never copied.
+    /// The coordinators' copy of the files at `location`. `None` if such files are never copied.
     fn stored_copy_location(
         &self,
         view: &View,
