@@ -43,7 +43,8 @@ fn issue_identity(authority: &Authority, principal: Principal) -> Identity {
 /// The scripted behavior of a fake coordinator, and the requests that it has received.
 #[derive(Default)]
 struct Script {
-    /// Errors that `Add` returns, in reverse order. Once they are used up, `Add` succeeds.
+    /// Errors that the RPC `Add` (add a user) returns, the last one first. Once they are used up,
+    /// `Add` succeeds.
     add_errors: Vec<Status>,
     /// If set, `WhoAmI` fails with a hint that this address is the leader.
     leader_hint: Option<String>,
@@ -162,6 +163,7 @@ async fn start_coordinator(
 fn new_client(authority: &Authority, addresses: &[SocketAddr], retry_timeout: Duration) -> Client {
     let addresses = addresses.iter().map(ToString::to_string).collect();
     let options = Options::new(addresses, issue_identity(authority, USER));
+    // `patience` is the released name of the retry timeout.
     Client::connect(&Options { patience: retry_timeout, ..options }).unwrap()
 }
 
@@ -219,6 +221,7 @@ async fn permission_denial_is_not_retried() {
     let (address, script) = start_coordinator(&mut tasks, &authority, script).await;
     let client = new_client(&authority, &[address], LONG_RETRY_TIMEOUT);
     let error = client.add_user(AddUserRequest::default()).await.unwrap_err();
+    // Y2003 is the code of `ErrorCode::NotAllowed`.
     assert!(
         matches!(&error, ClientError::Denied(denial) if denial.code.as_deref() == Some("Y2003"))
     );
@@ -302,7 +305,8 @@ async fn cycle_of_leader_hints_times_out() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let dead_address = listener.local_addr().unwrap();
     drop(listener);
-    // The third address, to which no hint leads, is also tried before the call fails.
+    // No hint leads to the third address, which is dead. It must not turn the timeout into
+    // `ClientError::Unreachable`.
     let client = new_client(
         &authority,
         &[first_address, second_address, dead_address],

@@ -20,7 +20,7 @@ use yard_proto::instance::{IDLE_TIMEOUT as HEARTBEAT_TIMEOUT, QUERIES_MAX};
 #[derive(Default)]
 pub(crate) struct Instances {
     registry: Mutex<Registry>,
-    /// Notified when an instance connects or disconnects.
+    /// Notified when an instance is attached or detached.
     pub(crate) changed: Notify,
 }
 
@@ -36,7 +36,7 @@ pub(crate) enum CloseReason {
 /// The payload of a query, and the channel for its answer.
 pub(crate) type Query = (Bytes, oneshot::Sender<Bytes>);
 
-/// The handle that an instance's stream gets when the instance is registered.
+/// The handle that [`Instances::attach`] returns to an instance's stream.
 pub(crate) struct Attachment {
     /// Identifies the instance in the registry.
     pub(crate) serial: u64,
@@ -60,7 +60,7 @@ pub(crate) struct OldestInstance {
 #[derive(Default)]
 struct Registry {
     is_accepting: bool,
-    /// The serial number of the instance that was registered last.
+    /// The serial number of the instance that was attached last.
     last_serial: u64,
     /// The instances of each service, in order of arrival.
     services: BTreeMap<PrincipalId, Vec<Entry>>,
@@ -94,7 +94,8 @@ impl Instances {
         registry.services.clear();
     }
 
-    /// Registers an instance. Of its service's instances, it is the last in line to become active.
+    /// Adds an instance to the registry. Of its service's instances, it is the last in line to
+    /// become active.
     pub(crate) fn attach(
         &self,
         service: PrincipalId,
@@ -180,8 +181,9 @@ impl Instances {
         })
     }
 
-    /// Queries the active instance of a service. Returns `None` if there is none, or if it
-    /// disconnects or has too many pending queries.
+    /// Queries the oldest instance of a service, which is active or is about to be activated.
+    /// Returns `None` if there is no instance, or if it disconnects or has too many pending
+    /// queries.
     pub(crate) async fn query_active(&self, service: PrincipalId, payload: Bytes) -> Option<Bytes> {
         let (answer_tx, answer_rx) = oneshot::channel();
         self.lock()

@@ -1,5 +1,7 @@
 //! The simulated agent daemon around the real automaton: its lease, its control stream to the
 //! leader, its disk, and its calls to shims.
+//!
+//! In the simulator, a *machine* is the host of any node, and a *member* is a coordinator.
 
 use crate::clock::{Micros, US_PER_MS};
 use crate::machine::PowerState;
@@ -20,7 +22,8 @@ use yard_core::stall::StallReport;
 
 /// The interval between lease renewals.
 const RENEWAL_INTERVAL_US: Micros = 750 * US_PER_MS;
-/// The interval between hellos, which are the heartbeats of the control stream.
+/// The interval between hellos. A simulated agent repeats its hello, as the heartbeat of the
+/// control stream.
 const HELLO_INTERVAL_US: Micros = 800 * US_PER_MS;
 /// How long an agent waits for a message from the leader before it tries the next coordinator.
 const STREAM_TIMEOUT_US: Micros = 2_500 * US_PER_MS;
@@ -47,7 +50,7 @@ pub struct AgentHost {
     is_connected: bool,
     /// The start of the stream's timeout: normally, when the leader's last message arrived.
     timeout_started_at_us: Micros,
-    /// The route to each coordinator, by its index.
+    /// The route to each coordinator, by its index: direct, or relayed by another coordinator.
     pub routes: Vec<Route>,
     /// The number of the next batch of reports on the current stream.
     next_batch_number: u64,
@@ -109,7 +112,8 @@ impl World {
         let boot_id = BootId::from_u128(u128::from(machine.boot_count));
         let mut observed_shims: Vec<_> =
             machine.shims.iter().map(|(id, shim)| shim.to_observed(*id)).collect();
-        // An assignment whose shim was about to be created has a directory, but no shim record.
+        // The previous agent may have died just before it started a shim. As the real agent does,
+        // use a placeholder for each such shim.
         observed_shims.extend(persistent_state.records.values().filter_map(|record| {
             let should_have_shim = persistent_state.boot == boot_id
                 && record.instruction > ShimInstruction::Nothing
@@ -469,7 +473,7 @@ impl World {
     }
 
     /// Writes changes to the agent's disk and flushes them. Returns `false` if the flush failed,
-    /// and so stopped the agent.
+    /// which crashes the agent.
     fn persist_changes(&mut self, machine_index: usize, changes: Vec<StateChange>) -> bool {
         let should_fail_flush =
             self.machines[machine_index].agent.as_ref().is_some_and(|host| host.should_fail_flush);
@@ -499,7 +503,7 @@ impl World {
         !should_fail_flush
     }
 
-    /// Stops an agent whose flush has failed, before it acts on the changes.
+    /// Crashes an agent whose flush has failed, before it acts on the changes.
     fn crash_after_failed_flush(&mut self, machine_index: usize) {
         self.record_coverage("agent flush failed");
         self.crash_agent(machine_index);

@@ -3,7 +3,7 @@
 //!
 //! Two kinds of record are compared: the *shim record*, a file in which a shim logs the starts and
 //! exits of its ranks, and the *agent record*, the assignment's entry in the agent's persistent
-//! state.
+//! state. A shim holds a file lock for as long as it is alive.
 
 use super::shims::ShimHandle;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -55,14 +55,14 @@ pub(super) fn scan_shim_directories(
         let shim_record_path = entry.path().join(RECORD_FILE);
         let agent_record = agent_state.records.get(&id);
         if !is_alive && !shim_record_path.exists() {
-            // The shim never started, so it received no command.
+            // The shim never started, so it received no instruction.
             if agent_record.is_none_or(|record| record.state == AssignmentState::Reaped) {
                 adopted.assignments_to_release.push(id);
             } else if agent_state.boot == boot_id && agent_record.is_some_and(needs_shim) {
                 // The agent died after it persisted the decision to prepare the assignment and
-                // before it started the shim, perhaps during the preflight check. The free lock and
-                // the missing shim record prove that nothing ran, so the assignment is prepared
-                // again from the beginning.
+                // before it started the shim, perhaps during the health check that comes first. The
+                // free lock and the missing shim record prove that nothing ran, so the assignment
+                // is prepared again from the beginning.
                 adopted.shim_states.push(unprepared_shim_state(id, boot_id));
             }
             continue;
@@ -79,9 +79,9 @@ pub(super) fn scan_shim_directories(
             boot_id: Some(boot_id),
             ..RecordedState::default()
         });
-        // Read the checkpoint after the shim record, so that no exit is reported without the
-        // checkpoint that preceded it. On a full disk, only the live shim has the latest
-        // checkpoint.
+        // Read the checkpoint report after the shim record, so that no exit is reported without the
+        // checkpoint that preceded it. On a full disk, only the live shim has the latest checkpoint
+        // report.
         let checkpoints = read_checkpoint(&entry.path()).into_iter().chain(live_state.checkpoint);
         let checkpoint = checkpoints.max_by_key(|report| report.number);
         let observed_shim = recorded_state.to_observed_shim(
@@ -131,8 +131,8 @@ pub(super) fn unrecorded_cgroups(
     names.map(|name| cgroups.cgroup_named(&name)).collect()
 }
 
-/// Whether a job's process is in the cgroup. Shims do not count, because a released one may still
-/// be exiting.
+/// Whether a job's process is in the cgroup. Shims do not count, because the shim of a finished
+/// assignment may still be exiting.
 pub(super) fn has_job_process(cgroup: &Cgroup) -> bool {
     cgroup.pids().into_iter().any(|pid| !process::has_subcommand(pid, "shim"))
 }
@@ -144,7 +144,7 @@ fn needs_shim(record: &AssignmentRecord) -> bool {
 }
 
 /// Returns whether the shim is alive, and stores its state in `live_state` if it responds in time.
-/// The shim sends its state only after it has processed all commands of the previous agent.
+/// The shim sends its state only after it has processed all instructions of the previous agent.
 fn probe_shim(shim: &mut ShimHandle, live_state: &mut ShimState) -> bool {
     let deadline = Instant::now() + RESPONSE_TIMEOUT;
     while Instant::now() < deadline {

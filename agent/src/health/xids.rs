@@ -1,6 +1,6 @@
-//! The thread that collects XID errors, the numbered errors of NVIDIA's driver. NVML delivers only
-//! the errors that occur while a listener is registered. The kernel log has all of them, but may
-//! not be readable.
+//! The thread that collects XID errors, the numbered errors of NVIDIA's driver. NVIDIA's management
+//! library, NVML, delivers only the errors that occur while a listener is registered. The kernel
+//! log has all of them, but may not be readable.
 
 use super::kmsg::{KmsgCursor, KmsgReader, is_same_device};
 use super::{NvmlUnloadFlag, Options};
@@ -24,9 +24,9 @@ use yard_common::id::BootId;
 const EVENT_TIMEOUT_MS: u32 = 500;
 /// How often the kernel log is polled.
 const KMSG_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How often the library is reloaded, since it lists only the GPUs present at load time.
+/// How often NVML is reloaded, since it lists only the GPUs present at load time.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(300);
-/// The delay before another attempt to load the library.
+/// The delay before another attempt to load NVML.
 const LOAD_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Identical errors within this time may be duplicates, because both NVML and the kernel log report
 /// each error.
@@ -54,8 +54,8 @@ impl XidStream {
         XidStream { xid_rx, stop_flag: Arc::default() }
     }
 
-    /// Starts the thread. While `nvml_unload_flag` is set, it unloads NVML and reads only the
-    /// kernel log. Its position in that log is saved in `node_files`, together with `boot_id`.
+    /// Starts the thread. While `nvml_unload_flag` is set, the thread unloads NVML and reads only
+    /// the kernel log. It saves its position in that log to `node_files`, together with `boot_id`.
     ///
     /// # Errors
     /// If the thread cannot be spawned.
@@ -75,7 +75,7 @@ impl XidStream {
             xid_tx,
             stop_flag: stop_flag.clone(),
         };
-        // Like the probe thread, this one may hang in the GPU driver, so it is never joined.
+        // The thread may hang in the GPU driver, so it is never joined.
         std::thread::Builder::new().name("yard-xids".into()).spawn(move || listener.run())?;
         Ok(XidStream { xid_rx, stop_flag })
     }
@@ -106,7 +106,7 @@ struct XidListener {
     stop_flag: Arc<AtomicBool>,
 }
 
-/// The listener's state that survives reloads of the library.
+/// The listener's state that survives reloads of NVML.
 struct ListenerState {
     /// `None` if the kernel log is not readable.
     kmsg: Option<KmsgReader>,
@@ -118,7 +118,7 @@ struct ListenerState {
 
 impl XidListener {
     fn run(&self) {
-        // Open the log first, so that no error is missed while the library loads.
+        // Open the log first, so that no error is missed while NVML loads.
         let kmsg = KmsgReader::open(&self.options.kmsg_path, self.saved_position()).ok();
         let mut state = ListenerState {
             kmsg,
@@ -172,7 +172,7 @@ impl XidListener {
         self.stop_flag.load(Ordering::Relaxed) || self.xid_tx.is_closed()
     }
 
-    /// Listens for NVML events until the library must be reloaded or unloaded.
+    /// Listens for NVML events until NVML must be reloaded or unloaded.
     fn listen_for_nvml_events(
         &self,
         nvml: &Nvml,

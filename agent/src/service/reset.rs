@@ -2,9 +2,8 @@
 //!
 //! Such a directory may list assignments that finished long ago, and lack some that are running. So
 //! all jobs are killed, and the agent reports a new boot id, as if the node had rebooted. The
-//! cluster then finishes every attempt that it has on this node, and assigns new work. Every step
-//! is idempotent: until the last one completes, the next agent detects the same problem and repeats
-//! the reset.
+//! cluster then ends every attempt on this node, and assigns new work. Every step is idempotent:
+//! until the last one completes, a restarted agent detects the same problem and repeats the reset.
 
 use super::{Options, ServiceError};
 use crate::kill_all::kill_all;
@@ -16,7 +15,7 @@ use yard_common::id::Sequence;
 use yard_core::agent::PersistentState;
 
 /// Kills all jobs and replaces the stored state. `last_received` is the sequence number of the last
-/// report that the cluster has received; the next agent continues from there.
+/// report that the cluster has received; the restarted agent continues from there.
 pub(super) async fn run(options: &Options, last_received: Sequence) -> Result<(), ServiceError> {
     let options = options.clone();
     let data_dir = options.data_dir.clone();
@@ -39,7 +38,7 @@ pub(super) async fn run(options: &Options, last_received: Sequence) -> Result<()
             kernel_boot: boot_id,
             reported_boot: boot_id.with_alias(rand::random()),
         })?;
-        // The agent may have requested a maintenance window after the backup. So make the next
+        // The agent may have requested a maintenance window after the backup. So make the restarted
         // agent announce its return from maintenance, which ends any such window.
         node_files.save_pending_maintenance_return()?;
         let store_path = Paths::new(&data_dir).state_log();

@@ -55,8 +55,8 @@ pub(crate) enum CertificateError {
         /// This node.
         expected: Principal,
     },
-    /// The new certificate cannot replace the current one: it is not valid by this node's clock, or
-    /// it expires earlier.
+    /// The new certificate cannot replace the current one. Either it expires earlier, or only the
+    /// current one is valid by this node's clock.
     #[error(
         "the new certificate is not valid at this time, but the current one is: check the \
          clocks of this node and the coordinator"
@@ -67,23 +67,23 @@ pub(crate) enum CertificateError {
     Tls(#[from] TlsError),
 }
 
-/// Combines a private key and the certificate that was issued for it into an identity. Any CA
-/// certificates in the message must belong to the same cluster as the current ones, `trust`.
+/// Combines a private key and the certificate that was issued for it into an identity. If the
+/// message has CA certificates, they replace `current_trust`, and must belong to the same cluster.
 pub(crate) fn build_identity(
     key_and_csr: KeyWithCsr,
     message: &AgentCertificate,
-    trust: &Trust,
+    current_trust: &Trust,
 ) -> Result<Identity, CertificateError> {
     let leaf_der =
         message.chain_der.first().ok_or(CertificateError::MissingField("certificate"))?;
     let new_trust = if message.trust_der.is_empty() {
-        trust.clone()
+        current_trust.clone()
     } else {
         let trusted_certificates: Vec<_> =
             message.trust_der.iter().map(|der| der.to_vec().into()).collect();
         Trust::from_certificates(&trusted_certificates)?
     };
-    if new_trust.cluster() != trust.cluster() {
+    if new_trust.cluster() != current_trust.cluster() {
         return Err(IdentityError::BadBundle("it belongs to another cluster").into());
     }
     Ok(key_and_csr.into_identity(leaf_der, new_trust)?)

@@ -26,11 +26,11 @@ pub(crate) struct HostInfo {
 /// lists that are left empty.
 pub(crate) fn build_node_details(host: &HostInfo, probe_result: &ProbeResult) -> v1::NodeFacts {
     let hardware = &host.hardware;
-    let networks = hardware.interfaces.iter().map(|network| v1::NetworkFacts {
-        name: network.name.clone(),
-        speed_mbit: network.speed_mbit,
-        up: network.is_up,
-        rdma: network.rdma_description.clone(),
+    let networks = hardware.interfaces.iter().map(|interface| v1::NetworkFacts {
+        name: interface.name.clone(),
+        speed_mbit: interface.speed_mbit,
+        up: interface.is_up,
+        rdma: interface.rdma_description.clone(),
     });
     let disks = hardware.disks.iter().map(|disk| v1::DiskFacts {
         mounted_at: disk.mount_point.clone(),
@@ -111,11 +111,11 @@ fn build_gpu_details(probed_gpu: &GpuDisplayInfo, probe_result: &ProbeResult) ->
         peers: probed_gpu
             .connections
             .iter()
-            .map(|peer| v1::GpuPeer {
-                uuid: peer.peer_uuid.clone(),
+            .map(|connection| v1::GpuPeer {
+                uuid: connection.peer_uuid.clone(),
                 // The PCI path to the peer, given as the closest common ancestor of the two GPUs.
-                path: peer.pci_ancestor.to_string(),
-                links: peer.nvlink_count,
+                path: connection.pci_ancestor.to_string(),
+                links: connection.nvlink_count,
             })
             .collect(),
         ..v1::GpuFacts::default()

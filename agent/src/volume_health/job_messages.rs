@@ -1,4 +1,7 @@
-//! Messages about a volume in the logs of the jobs that use it.
+//! Writes messages about a volume to the logs of the jobs that use it.
+//!
+//! A *mount client* is the program that mounts a volume, such as `s3fs`. A *rotation* is a change
+//! of the secret with which it authenticates.
 
 use crate::driver::AssignmentStatus;
 use std::collections::BTreeMap;
@@ -31,8 +34,8 @@ type MessagesByTopic = BTreeMap<&'static str, String>;
 pub(super) struct JobMessageTracker {
     /// Why the mount could not switch to the new value of its secret.
     rotation_failure: Option<String>,
-    /// The message that says when the last rotated secret takes effect, and the assignments that
-    /// have not received it yet.
+    /// For the last rotation that was applied: a text that says when the new secret takes effect,
+    /// and the assignments that have not received that text yet.
     last_rotation: Option<(&'static str, Vec<AssignmentId>)>,
     /// The topics that each assignment has been notified of, and whose causes persist.
     notified_topics: BTreeMap<AssignmentId, Vec<&'static str>>,
@@ -106,13 +109,13 @@ impl JobMessageTracker {
     }
 }
 
-/// Describes a mount client's error for the job's owner.
+/// Words a failed write, which a mount client has logged, for the job's owner.
 pub(crate) fn describe_write_error(error: &ClientError) -> String {
     format!("writes may be lost: {} ({})", error.cause, error.log_line)
 }
 
-/// Appends a message about the volume that is mounted at `mount_path` to the stderr of the task
-/// that an assignment started last.
+/// Appends a message to the stderr of the task that an assignment started last. The message is
+/// about the volume at `mount_path`.
 pub(super) fn append_to_job_log(
     paths: &Paths,
     assignment: &AssignmentStatus,
@@ -178,8 +181,10 @@ mod tests {
     use super::*;
     use yard_common::id::AllocationId;
 
+    /// An assignment that uses the mount when its secret is rotated.
     const EXISTING_ASSIGNMENT: AssignmentId =
         AssignmentId { allocation: AllocationId(1), group_index: 0 };
+    /// An assignment that starts after the rotation.
     const NEW_ASSIGNMENT: AssignmentId =
         AssignmentId { allocation: AllocationId(2), group_index: 0 };
 

@@ -1,4 +1,6 @@
 //! Gangs of several nodes, all on this machine.
+//!
+//! Unless a test names another allocation, its gang is allocation 1, as in `assignment_id(1)`.
 
 use crate::machine::harness::{
     DataDirectory, FIRST_TASK, TestNode, assignment_from_yaml, assignment_id, desired_entry,
@@ -19,7 +21,8 @@ pub(crate) async fn start_nodes(count: u32) -> (tempfile::TempDir, Vec<TestNode>
     start_nodes_with(count, |_, _| ()).await
 }
 
-/// Starts nodes with an `mpirun` that has no PMIx library, so that it must start the ranks itself.
+/// Starts nodes on which `mpirun`, not the shim, starts the ranks. The `mpirun` on their `PATH` is
+/// a wrapper script in the shared directory, so the shim finds no PMIx library next to it.
 async fn start_nodes_with_mpirun(count: u32) -> (tempfile::TempDir, Vec<TestNode>) {
     require_mpi();
     start_nodes_with(count, |shared_dir, options| {
@@ -292,7 +295,8 @@ async fn mpi_reaches_the_other_nodes_through_their_shims() {
 }
 
 /// Mimics an old MPICH, in which one rank enters the final PMI barrier alone, while the others wait
-/// for that rank. The shim must answer it, although no other event wakes the shim.
+/// for that rank. The shim must release the rank from the barrier, although no other event wakes
+/// the shim.
 #[tokio::test]
 async fn a_rank_is_released_from_a_barrier_even_if_its_shim_is_idle() {
     let (shared_dir, mut nodes) = start_nodes(2).await;
@@ -319,6 +323,7 @@ async fn a_rank_is_released_from_a_barrier_even_if_its_shim_is_idle() {
 
 #[tokio::test]
 async fn mpi_fails_as_a_user_fault_if_shims_cannot_reach_each_other() {
+    // This node has no `gang_dir`, in which its shim could find the other shims.
     let mut node = TestNode::start().await;
     let job_assignment = first_node_assignment("nodes: 2\nlaunch: mpi\ncommand: 'true'");
     node.send_desired_set(
@@ -327,7 +332,7 @@ async fn mpi_fails_as_a_user_fault_if_shims_cannot_reach_each_other() {
     )
     .await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
-    // `Setup` stands for any prepare step that fails through the job's fault.
+    // A prepare step that fails through the job's fault is reported as `Setup`.
     let cause = ExitCause::PrepareFailed(PrepareStep::Setup);
     assert_eq!(node.report_log.exit_causes(assignment_id(1)), [cause]);
     // A retry would fail again, so this must not count as a node fault, which is retried many

@@ -1,4 +1,4 @@
-//! Lease renewals, certificate rotation and planned agent restarts.
+//! Lease renewals, certificate renewals and planned agent restarts.
 
 use crate::session::cluster::{FakeCluster, WAIT_TIMEOUT};
 use crate::session::fake_coordinator::{Event, FIRST_NODE_ID, LEASE_MS, MaintenanceCall};
@@ -21,9 +21,11 @@ use yard_runtime::identity::Identity;
 /// The request of an agent that stops for a planned restart. It opens a *maintenance window*,
 /// during which the node's ranks keep running without lease renewals.
 const OPEN_WINDOW: MaintenanceCall = MaintenanceCall { window_ms: 120_000, keeps_window: false };
-/// The request of a restarted agent whose ranks still rely on the window.
+/// The request of a restarted agent whose shims have received the window's deadline, and may rely
+/// on it.
 const KEEP_WINDOW: MaintenanceCall = MaintenanceCall { window_ms: 0, keeps_window: true };
-/// The request of a restarted agent that no longer needs the window.
+/// The request of a restarted agent whose shims cannot rely on the window, for example because no
+/// rank has run.
 const END_WINDOW: MaintenanceCall = MaintenanceCall { window_ms: 0, keeps_window: false };
 
 /// The lease renewal in an event, with the id of the coordinator that received it.
@@ -149,6 +151,7 @@ async fn a_certificate_that_is_not_yet_valid_is_discarded() {
         Identity::load(&data_dir.path().join("identity")).unwrap().certificate_info().serial.clone()
     };
     let old_serial = stored_serial();
+    // The coordinator's clock is ten days ahead, so its certificates are not yet valid on the node.
     cluster.shared_state.lock().unwrap().clock_ahead_ms = 10 * 24 * 3_600_000;
     let agent = start_agent(&data_dir).await;
     let match_certificate_renewal =
@@ -217,8 +220,8 @@ async fn jobs_keep_running_during_a_planned_agent_restart() {
     // it is running again.
     assert_eq!(wait_for_maintenance_call(&cluster, 1).await, KEEP_WINDOW);
     remove_job(&cluster, leader_id).await;
-    // The window is kept even without a job: shims that start from now on also read its deadline
-    // from the lease file.
+    // The window is now kept even without a job, because its deadline is in the lease file, which
+    // future shims read too.
     agent.stop_for_maintenance().await.unwrap();
     assert_eq!(wait_for_maintenance_call(&cluster, 2).await, OPEN_WINDOW);
     let agent = start_agent(&data_dir).await;

@@ -78,14 +78,14 @@ pub fn gpus(gpu_parts: u64) -> String {
     format_fixed_point(gpu_parts, PARTS_PER_GPU, 4)
 }
 
-/// Formats a price in millionths of the currency, with at least two decimal places: `3.06`,
-/// `0.0052`.
+/// Formats a price, given in millionths of a currency unit, with at least two decimal places:
+/// `3.06`, `0.0052`.
 pub fn price(micros: u64) -> String {
     let fraction_digits = format!("{:06}", micros % 1_000_000);
     format!("{}.{:0<2}", micros / 1_000_000, fraction_digits.trim_end_matches('0'))
 }
 
-/// Formats a cost in millionths of the currency, rounded to two decimal places.
+/// Formats a cost, given in millionths of a currency unit, rounded to two decimal places.
 pub fn cost(micros: u64) -> String {
     const MICROS_PER_CENT: u64 = 10_000;
     price(micros.saturating_add(MICROS_PER_CENT / 2) / MICROS_PER_CENT * MICROS_PER_CENT)
@@ -150,7 +150,7 @@ enum_name_functions! {
     bars(Bars, "BARS_");
     /// Why a task is pending.
     reason(PendingReason, "PENDING_REASON_");
-    /// The party that is responsible for an attempt's failure, which selects the retry budget.
+    /// Who is responsible for an attempt's failure. This selects the retry budget.
     fault(Fault, "FAULT_");
     /// A user's role.
     role(Role, "ROLE_");
@@ -180,7 +180,7 @@ enum_name_functions! {
     capacity(Capacity, "CAPACITY_");
     /// The sequence in which a queue's jobs try spot, reserved and dedicated pools.
     capacity_order(CapacityOrder, "CAPACITY_ORDER_");
-    /// The basis of a start estimate.
+    /// What the estimate of a task's start time is based on, such as the time limits of other jobs.
     start_basis(StartBasis, "START_BASIS_");
     /// The policy for the running jobs of a machine that is removed.
     running_jobs(RunningJobs, "RUNNING_JOBS_");
@@ -207,8 +207,8 @@ pub fn signal_name(number: u8) -> Option<String> {
 }
 
 /// Replaces the signal number by its name in a text that ends with a [`cause_code`]: `Signaled(11)`
-/// becomes `Signaled(SIGSEGV)`. CSV and JSON keep the number. Tables and event lines are built from
-/// the same strings, so they apply this function afterwards.
+/// becomes `Signaled(SIGSEGV)`. All output formats are built from the same texts. Tables and event
+/// lines pass them through this function, while CSV and JSON keep the number.
 pub(crate) fn with_signal_name(text: &str) -> String {
     let text_with_name = text.rsplit_once("Signaled(").and_then(|(head, tail)| {
         let name = signal_name(tail.strip_suffix(')')?.parse().ok()?)?;

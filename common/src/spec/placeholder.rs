@@ -1,7 +1,8 @@
-//! Placeholders: `${NAME}` in the arguments of a command that is a list.
+//! Placeholders: `${NAME}` in the arguments of a job's command, if that is given as a list.
 //!
-//! The agent replaces them in a single pass, and only names from a fixed list are allowed. A
-//! substituted value is never expanded again, and no shell parses it.
+//! The agent replaces them in a single pass. The only names allowed are those in a fixed list, and
+//! those of the job's parameters, inputs and outputs. A substituted value is never expanded again,
+//! and no shell parses it.
 
 use super::nearest::closest_match;
 use super::problem::Issue;
@@ -146,8 +147,8 @@ fn unknown_placeholder_issue(name: &str) -> Issue {
         if is_declarable { None } else { closest_match(name, PLACEHOLDERS.iter().copied()) };
     let fix = match suggestion {
         Some(suggestion) => format!("write ${{{suggestion}}}"),
-        // Hydra's `${now:%H}` and `${model.name}` are meant for the program, so the fix explains
-        // how to escape them.
+        // The name is probably meant for the program, like `${now:%H}` or `${model.name}` for the
+        // configuration library Hydra. So explain how to escape it.
         None if !name.starts_with("YARD_") && name.contains(|c: char| c.is_lowercase()) => format!(
             "to pass it unchanged, write the command as one shell line and escape the $ with a \
              backslash: -- 'python3 train.py name=\\${{{shown_name}}}'"

@@ -23,8 +23,7 @@ fn parameter_file_problems(file_name: &str, bytes: &[u8]) -> Vec<Problem> {
     draft_with_rows(None, file_name, bytes).validate(&Features::all()).unwrap_err().list().to_vec()
 }
 
-/// Formats each problem as `LOCATION FIELD`. If a problem names no field, its text ends with the
-/// space.
+/// Formats each problem as `LOCATION FIELD`. The space remains even if the problem names no field.
 fn locations_and_fields(problems: &[Problem]) -> Vec<String> {
     problems.iter().map(|problem| format!("{} {}", problem.at, problem.field)).collect()
 }
@@ -34,6 +33,7 @@ fn row_values_are_kept_verbatim() {
     let json_lines =
         "{\"lr\": 1e-4, \"ok\": true, \"s\": \"a b\"}\r\n\n{\"s\":\"\",\"ok\":false,\"lr\":2}\n";
     let csv = "lr,ok,s\r\n1e-4,true,a b\r\n\r\n2,false,\r\n";
+    // The file name `-` stands for stdin, whose format is detected from the contents.
     for (file_name, text) in
         [("p.jsonl", json_lines), ("-", json_lines), ("p.csv", csv), ("-", csv)]
     {
@@ -100,6 +100,7 @@ fn array_flag_selects_rows_and_keeps_its_concurrency_limit() {
     let csv = b"lr\n1\n2\n3\n";
     let validate_with_array_flag =
         |array_flag| draft_with_rows(Some(array_flag), "p.csv", csv).validate(&Features::all());
+    // As in Slurm, `%N` limits the number of tasks that run concurrently.
     let two_row_spec = validate_with_array_flag("1-2%1").unwrap();
     assert_eq!(two_row_spec.task_count(), Some(2));
     assert_eq!(two_row_spec.array.as_ref().unwrap().max_running.unwrap().get(), 1);

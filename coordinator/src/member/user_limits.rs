@@ -1,5 +1,5 @@
-//! Per-user concurrency and rate limits on one coordinator, so that no user waits for another
-//! user's work.
+//! Per-user concurrency and rate limits on one coordinator, so that one user's backlog does not
+//! delay other users.
 //!
 //! A user over the limit waits for their own earlier calls to finish. A request's body is read
 //! completely before the request waits. Otherwise, unread bodies could fill the connection's
@@ -109,10 +109,11 @@ impl RateLimit {
 
     /// Charges `cost` to the user, and returns the instant at which the operation may start.
     fn reserve(&self, user: PrincipalId, cost: Duration, now: Instant) -> Instant {
-        let mut busy_until = self.busy_until.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut paid_off_at_by_user =
+            self.busy_until.lock().unwrap_or_else(PoisonError::into_inner);
         // Drop the entries of idle users.
-        busy_until.retain(|_, paid_off_at| *paid_off_at > now);
-        let paid_off_at = busy_until.entry(user).or_insert(now);
+        paid_off_at_by_user.retain(|_, paid_off_at| *paid_off_at > now);
+        let paid_off_at = paid_off_at_by_user.entry(user).or_insert(now);
         let start_at = paid_off_at.checked_sub(self.burst).unwrap_or(now).max(now);
         *paid_off_at += cost;
         start_at

@@ -1,6 +1,6 @@
 //! The messages between the coordinator and a provider service. The provider opens its stream with
-//! a *hello*. It receives its *work*, the VMs to create and delete, and reports *observations*
-//! about VMs and shapes.
+//! a *hello*. It receives its *work*, a list of intents that say which VMs to create and delete,
+//! and reports *observations* about VMs and shapes.
 
 use super::order::join_token;
 use crate::instances::CloseReason;
@@ -57,15 +57,17 @@ pub(crate) fn check_cloud_account(
     )))
 }
 
-/// Encodes the work of a service: its machines, with their join tokens.
+/// Encodes the work of a service: the intents for its machines, with their join tokens.
 pub(crate) fn encode_work(
-    member: &LocalCoordinator,
+    coordinator: &LocalCoordinator,
     state: &State,
     service: PrincipalId,
 ) -> Result<Bytes, CloseReason> {
     let no_keys_message = "this coordinator does not have the certificate authority's keys";
-    let authority =
-        member.authority.as_ref().ok_or_else(|| CloseReason::Redirect(no_keys_message.into()))?;
+    let authority = coordinator
+        .authority
+        .as_ref()
+        .ok_or_else(|| CloseReason::Redirect(no_keys_message.into()))?;
     let join_token_for =
         |machine: &Machine| join_token(authority, &machine.name).reveal().as_str().into();
     build_intent_list(state, service, join_token_for).to_payload().map_err(|error| {
@@ -76,7 +78,7 @@ pub(crate) fn encode_work(
 
 /// Commits the observations in a provider's report, in the order in which they were made.
 pub(crate) async fn commit_observations(
-    member: &LocalCoordinator,
+    coordinator: &LocalCoordinator,
     service: PrincipalId,
     report: &[u8],
 ) -> Result<(), CloseReason> {
@@ -84,19 +86,20 @@ pub(crate) async fn commit_observations(
         Vec::<Observation>::from_payload(report).map_err(decode_error_to_close_reason)?;
     for chunk in observations.chunks(OBSERVATIONS_MAX) {
         let command = Command::Provision(ProvisionCommand::RecordObservations(chunk.to_vec()));
-        let failure_reason = match member.raft.propose(Actor::User(service), None, &command).await {
-            Ok(Ok(_)) => {
-                chunk.iter().for_each(|observation| {
-                    member.counters.provisioning.count_provider_error(observation)
-                });
-                continue;
-            }
-            Ok(Err(rejection)) => {
-                let (_, state) = member.raft.state();
-                rejection.describe(&state)
-            }
-            Err(error) => error.to_string(),
-        };
+        let failure_reason =
+            match coordinator.raft.propose(Actor::User(service), None, &command).await {
+                Ok(Ok(_)) => {
+                    chunk.iter().for_each(|observation| {
+                        coordinator.counters.provisioning.count_provider_error(observation)
+                    });
+                    continue;
+                }
+                Ok(Err(rejection)) => {
+                    let (_, state) = coordinator.raft.state();
+                    rejection.describe(&state)
+                }
+                Err(error) => error.to_string(),
+            };
         // Nothing is lost: on its next stream, the instance reports all observations again.
         return Err(CloseReason::Redirect(format!(
             "observations were not committed: {failure_reason}"

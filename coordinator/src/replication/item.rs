@@ -116,10 +116,10 @@ pub(super) fn target_copy_count(kind: ItemKind, usage: &ItemUsage) -> Option<usi
     }
 }
 
-/// The items that the state references directly: keys and code. This scans all jobs, on a blocking
-/// thread.
+/// The items that the state references directly: keys and code. With `Scope::Required`, only the
+/// required ones. This scans all jobs, on a blocking thread.
 pub(super) async fn scan_referenced_items(
-    member: &LocalCoordinator,
+    coordinator: &LocalCoordinator,
     state: Arc<State>,
     scope: Scope,
 ) -> io::Result<BTreeMap<Item, ItemUsage>> {
@@ -128,7 +128,7 @@ pub(super) async fn scan_referenced_items(
         items.retain(|_, usage| scope == Scope::All || usage.is_required);
         Ok::<_, io::Error>(items)
     };
-    run_blocking(&*member.env, scan_state).await
+    run_blocking(&*coordinator.env, scan_state).await
 }
 
 fn referenced_items(state: &State) -> BTreeMap<Item, ItemUsage> {
@@ -153,7 +153,7 @@ fn referenced_items(state: &State) -> BTreeMap<Item, ItemUsage> {
 /// The usage of an item that [`scan_referenced_items`] does not list, derived from the item's job.
 /// Returns `None` if the state has no use for the item.
 pub(super) fn derive_usage(state: &State, item: &Item) -> Option<ItemUsage> {
-    let (job, is_changing) = match item {
+    let (job, is_attempt_running) = match item {
         Item::Key(_) | Item::Code(..) => return None,
         Item::Attempt(job, id) => {
             // An id that this state has not issued yet belongs to an attempt that has only just
@@ -166,12 +166,7 @@ pub(super) fn derive_usage(state: &State, item: &Item) -> Option<ItemUsage> {
         }
     };
     let owner = Some(state.jobs.get(job)?.owner).filter(|_| item.kind() != ItemKind::Attempt);
-    Some(ItemUsage {
-        owner,
-        jobs: vec![job],
-        is_attempt_running: is_changing,
-        ..ItemUsage::default()
-    })
+    Some(ItemUsage { owner, jobs: vec![job], is_attempt_running, ..ItemUsage::default() })
 }
 
 fn is_running(state: &State, job: JobId, task: TaskIndex, attempt: AttemptNumber) -> bool {

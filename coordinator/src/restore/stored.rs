@@ -1,4 +1,5 @@
-//! Restores the data outside the Raft log: code, output copies, log replicas and the history.
+//! Restores the data outside the Raft log: code, output copies, log replicas, the history database,
+//! and the attempt journal, which backups call the *attempt history*.
 //!
 //! **Invariant.** If an item cannot be restored, the restore continues, and its report lists the
 //! item.
@@ -40,7 +41,8 @@ pub(super) struct Target<'a> {
 }
 
 /// Fills the stores from `source`, and then from the directories in `options.previous_data_dirs`.
-/// Returns the report, and the jobs that are newer than the backup and whose copies were recovered.
+/// Returns the report, and the jobs that were submitted after the backup but for which outputs or
+/// logs were recovered.
 pub(super) async fn restore_stored_data(
     target: &Target<'_>,
     source: RestoreSource,

@@ -1,5 +1,6 @@
-//! The health of nodes and GPUs, derived from an agent's observations: the meaning of each GPU
-//! driver error (XID), and the conditions that follow.
+//! The health of nodes and GPUs, derived from an agent's observations: GPU driver errors (XIDs),
+//! and *readings*, the values that it polls from each GPU. This crate defines what each XID means,
+//! and which health conditions follow.
 //!
 //! ```text
 //!   XIDs, readings --> ConditionTracker --> conditions, reported to the leader when they change
@@ -7,9 +8,10 @@
 //!                                           blamed on a GPU
 //! ```
 //!
-//! **Invariants:** an unknown XID takes the GPU out of service once it is idle, and never kills an
-//! attempt. Conditions that tend to flap are debounced. Each condition that keeps new work off a
-//! GPU has a defined way to clear: automatically, by a health check, or at the next boot.
+//! **Invariants:** after an unknown XID, a GPU is taken out of service once the GPU is idle; no
+//! attempt is killed. Conditions that tend to flap are debounced. Each condition that keeps new
+//! work off a GPU has a defined way to clear: automatically, by a health check, or at the next
+//! boot.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::unwrap_used))]
 

@@ -1,7 +1,10 @@
 //! The cluster's configuration: workspaces, pools, queues, quotas, settings and volumes.
 //!
 //! An object cannot be removed while another one refers to it, and those named `default` can never
-//! be removed. Removing an object also removes its quotas and the roles in it.
+//! be removed. Removing an object also removes its quotas and, for a workspace, the roles that
+//! users have in it.
+//!
+//! Some changes *recall* tasks: they take back tasks that are placed on nodes but have not started.
 
 use super::cluster::DEFAULT_NAME;
 use super::image::check_pool_images;
@@ -152,8 +155,8 @@ impl State {
         self.pools[id].required_capabilities =
             self.capabilities_required_by(&self.pools[id].settings);
         let pool = self.pools[id].clone();
-        // A node counts as unhealthy until it has confirmed that each of the pool's required mounts
-        // exists.
+        // A node counts as unhealthy until it has confirmed that each path in the pool's
+        // `required_mounts` exists.
         let pool_nodes = self.nodes.iter().filter(|(_, node)| node.pool == id);
         let health_changes: Vec<_> = pool_nodes
             .filter_map(|(node_id, node)| {
@@ -206,8 +209,7 @@ impl State {
         parse_stored_volume(mount.workspace, &self.volumes.get(*id)?.definition)
     }
 
-    /// Checks that the secret that a pool's volume uses exists: without it, no job in the pool
-    /// could start.
+    /// Rejects a pool's volume whose secret does not exist: no job in the pool could start.
     fn check_volume_secret(
         &self,
         workspace: WorkspaceId,
@@ -242,12 +244,12 @@ impl State {
         if let Some(Err(problem)) =
             settings.required_mounts.as_deref().map(validate_required_mounts)
         {
-            // `needs` is the name of this setting in the API.
+            // `needs` is the API's name for `required_mounts`, the paths that each node must have.
             return Err(Rejection::invalid("needs", problem));
         }
         let mounts = settings.volumes.as_deref().unwrap_or_default();
         let paths: Vec<String> = mounts.iter().map(|mount| mount.path.clone()).collect();
-        // The mount points of volumes follow the same rules as the paths of required mounts.
+        // The mount points of volumes follow the same rules as the paths in `required_mounts`.
         validate_required_mounts(&paths)
             .map_err(|problem| Rejection::invalid("mounts", problem))?;
         let volume_key = |mount: &PoolMount| (mount.workspace, mount.name.as_str().into());
@@ -299,8 +301,8 @@ impl State {
     }
 
     /// Sets the setup script that each node of a pool must run before it takes work. From this
-    /// command on, nodes that have not run it take no new work, even before they receive it. An
-    /// identical script is no change, and does not run again.
+    /// command on, nodes that have not run the script take no new work, even if they have not
+    /// received it yet. An identical script is no change, and does not run again.
     fn set_pool_setup(
         &mut self,
         context: &mut Context,
@@ -575,8 +577,9 @@ fn check_not_default(object: Object, name: &str) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// A pool's settings after a change. Fields that the change omits keep their values, so an older
-/// client cannot remove fields that it does not know. An empty value, or 0, removes a field.
+/// A pool's settings after a change. Optional fields that the change omits keep their values, so an
+/// older client cannot remove fields that it does not know. An empty value, or 0, removes such a
+/// field.
 fn merge_pool_settings(change: &PoolConfig, old_settings: PoolConfig) -> PoolConfig {
     let required_mounts = change
         .required_mounts

@@ -1,9 +1,9 @@
 //! Spare nodes: allocated with a gang or later, billed while they are held, and released when they
 //! become unusable.
 //!
-//! An elastic gang also grows through spares. When an attempt holds more spares than its job
-//! requested, the attempt is stopped, and the repair that follows runs ranks on the extra nodes in
-//! the next attempt (docs/adr/0048).
+//! An *elastic* gang, whose size is a range, also grows through spares. When an attempt holds more
+//! spares than its job requested, the attempt is stopped, and the repair that follows runs ranks on
+//! the extra nodes in the next attempt (docs/adr/0048).
 
 use super::Context;
 use crate::command::{NodeAddition, Object, Rejection};
@@ -65,8 +65,9 @@ impl State {
         }
     }
 
-    /// Adds spare nodes to an attempt, if it still needs them and they are still free. If the
-    /// attempt then has more spares than its job requested, stops it so that the gang can grow.
+    /// Adds spare nodes to an attempt. Rejects them unless it still needs them and they are still
+    /// free. If the attempt then has more spares than its job requested, stops it so that the gang
+    /// can grow.
     pub(super) fn add_spare_nodes(
         &mut self,
         context: &mut Context,
@@ -117,7 +118,8 @@ impl State {
         let size_max = *compiled.running_node_range(sizing.group_index.into()).end();
         let has_run_long_enough =
             allocation.granted_at_ms.saturating_add(sizing.regrow_after_ms) <= now_ms;
-        // A node that accepts no new work would be missing from the next attempt.
+        // A node that accepts no new work would be missing from the next attempt. Its limit on
+        // assignments (`Unfit::Full`) is only temporary.
         let stays_available = |assignment: &Assignment| {
             let availability = fit::check_accepts_work(
                 &self.nodes[assignment.node],
@@ -200,7 +202,8 @@ impl State {
         let node = &self.nodes[spare.node];
         let compiled = &self.jobs[self.allocations[id].job].compiled;
         let is_node_usable = match fit::check_accepts_work(node, now_ms, compiled.time_limit_ms) {
-            // Maintenance, the limit on assignments and the state `Suspect` are all temporary.
+            // Maintenance, the limit on assignments (`Full`) and the state `Suspect` are all
+            // temporary.
             Ok(()) | Err(Unfit::Maintenance | Unfit::Full) => true,
             Err(unfit) => unfit == Unfit::NotUp && node.state == NodeState::Suspect,
         };

@@ -22,8 +22,9 @@ impl IsolationPolicy {
 }
 
 impl State {
-    /// How long a pool's `fenced` ranks outlive their node's last lease renewal. The default
-    /// depends on whether the cluster has a single voting coordinator.
+    /// How long a pool's `fenced` ranks outlive their node's last lease renewal: the pool's setting
+    /// or the default, but at least `LEASES_PER_FENCE_MIN` times the longest lease of any pool. The
+    /// default depends on whether the cluster has a single voting coordinator.
     #[must_use]
     pub fn fence_ms(&self, pool: PoolId, has_single_voter: bool) -> u64 {
         self.configured_fence_ms(pool, has_single_voter).max(self.fence_ms_min())
@@ -74,7 +75,7 @@ impl State {
         self.eligible_pools(compiled.shape.pool, queue).map(survival_ms).max().unwrap_or(0)
     }
 
-    /// The isolation of each job that has an allocation on a node.
+    /// The isolation policy of each job that has an allocation on a node.
     pub(super) fn isolations_on(&self, node: &Node) -> impl Iterator<Item = IsolationPolicy> {
         let jobs =
             node.allocations.iter().map(|(allocation, ())| self.allocations[*allocation].job);
@@ -98,9 +99,9 @@ impl State {
     /// The additional time that the leader waits after a node's lease has expired, because jobs on
     /// the node have longer leases of their own.
     ///
-    /// The excess is measured against the shortest valid lease, since the pool's lease may have
-    /// been different when the jobs started. It includes slack for a fast clock on the leader and a
-    /// slow one on the node.
+    /// The excess is measured against the shortest lease that any pool can have, since this pool's
+    /// lease may have been different when the jobs started. The result includes slack for a fast
+    /// clock on the leader and a slow one on the node.
     #[must_use]
     pub fn job_lease_excess_ms(&self, node: &Node) -> u64 {
         let excesses_ms =

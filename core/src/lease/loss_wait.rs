@@ -1,4 +1,5 @@
-//! Explains to users why the jobs of an unreachable node have not been rescheduled yet.
+//! Explains to users why the jobs of an unreachable node have not been rescheduled yet. The API
+//! calls this explanation a `LossWait`.
 //!
 //! The explanation is derived from the state alone, so that every coordinator can give it. The
 //! leader's actual decision depends on heartbeats.
@@ -12,7 +13,7 @@ use yard_common::state::NodeState;
 /// continue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RescheduleBlocker {
-    /// The expiry of a lease: that of the node's pool, or the longest lease of a job on the node.
+    /// The expiry of a lease: the longest among that of the node's pool and those of its jobs.
     Lease {
         /// The duration of the lease, in milliseconds.
         lease_ms: u64,
@@ -45,8 +46,9 @@ impl State {
             NodeState::Suspect => {}
         }
         let now_ms = self.now_ms();
-        let is_up = |node: &Node| node.state == NodeState::Up && !node.is_in_maintenance(now_ms);
-        let is_reachable = |arbiter| self.nodes.get(arbiter).is_some_and(is_up);
+        let is_up_and_in_service =
+            |node: &Node| node.state == NodeState::Up && !node.is_in_maintenance(now_ms);
+        let is_reachable = |arbiter| self.nodes.get(arbiter).is_some_and(is_up_and_in_service);
         let eviction_rule = EvictionLimitRule::default();
         let node_count = self.nodes.len() as u64;
         let job_lease_ms =

@@ -17,7 +17,7 @@ pub const UNDATED_DAY: u32 = 0;
 /// The running total of one machine's time and cost.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Meter {
-    /// The time up to which the machine is accounted for in [`Costs`], in cluster time.
+    /// The time up to which the machine is accounted for in [`CostTable`], in cluster time.
     #[n(0)]
     pub metered_until_ms: u64,
     /// The machine's time and cost up to `metered_until_ms`.
@@ -77,8 +77,8 @@ pub struct Payer {
     pub weight: u64,
 }
 
-/// Identifies a row of [`Costs`]. It uses names instead of ids, so that the row outlives its pool
-/// and its workspace.
+/// Identifies a row of [`CostTable`]. It uses names instead of ids, so that the row outlives its
+/// pool and its workspace.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct CostKey {
     /// Days since 1970 in UTC, or [`UNDATED_DAY`].
@@ -92,7 +92,7 @@ pub struct CostKey {
     pub workspace: Box<str>,
 }
 
-/// The cost of one workspace in one pool on one day: a row of [`Costs`].
+/// The cost of one workspace in one pool on one day: a row of [`CostTable`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Cost {
     /// The machine time, and its cost.
@@ -104,7 +104,7 @@ pub struct Cost {
     pub outage_ms: u64,
 }
 
-/// The cost table, with a row per day, pool and workspace.
+/// The costs of all machines, with a row per day, pool and workspace.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Costs {
     #[n(0)]
@@ -112,8 +112,8 @@ pub struct Costs {
 }
 
 impl Meter {
-    /// Adds `duration_ms` to the machine's current activity, and its cost at this hourly price.
-    /// Returns the increase.
+    /// Adds `duration_ms` of the current activity to the machine's total, with its cost at this
+    /// hourly price. Returns the increase.
     pub(crate) fn advance(
         &mut self,
         hourly_price_micros: Option<u64>,
@@ -195,8 +195,9 @@ impl Costs {
         }
     }
 
-    /// Merges old rows into the undated ones. The rows of the last 31 days are never merged, since
-    /// monthly budgets need them.
+    /// Merges the oldest rows into the undated ones, while they are older than `COST_DAYS_MAX` or
+    /// the table has more than `COST_ROWS_MAX` rows. The rows of the last 31 days are never merged,
+    /// since monthly budgets need them.
     pub(crate) fn compact(&mut self, today: u32) {
         loop {
             let Some((oldest_key, _)) = self.rows_since(UNDATED_DAY + 1).next() else { return };

@@ -31,10 +31,10 @@ use yard_core::state::{HashSchema, State, slice_name};
 fn sample_state(level: FeatureLevel) -> State {
     let mut cluster = TestCluster::at_level(level);
     let voters = [MemberId(1), MemberId(2)].into();
-    let next_voters = Some([MemberId(1)].into());
+    let new_voters = Some([MemberId(1)].into());
     cluster.apply_ok(
         Actor::Leader,
-        Command::Cluster(ClusterCommand::SetVoters { voters, new_voters: next_voters }),
+        Command::Cluster(ClusterCommand::SetVoters { voters, new_voters }),
     );
     add_pools_and_queues(&mut cluster);
     if level >= feature::POOL_VOLUMES {
@@ -84,8 +84,8 @@ fn sample_state(level: FeatureLevel) -> State {
     if level >= feature::SHARING {
         crate::sharing::add_sample_records(&mut cluster);
     }
-    // Each tick hashes a part of the state into its rolling digest. Tick until the digest has
-    // covered all of it.
+    // The state contains a digest of its own records, to which each tick adds a few. Tick until the
+    // digest has covered all of them.
     for _ in 0..50 {
         cluster.advance_time(100);
     }
@@ -163,7 +163,7 @@ fn add_managed_pools(cluster: &mut TestCluster) {
 /// The scheduler's holds for pending tasks. Each plan replaces all holds, so a test that places a
 /// job reads them first, and restores them with another plan afterwards.
 fn current_holds(cluster: &TestCluster) -> Vec<SchedulerHold> {
-    cluster.state.scheduler_holds.iter().map(|(_, promise)| promise.clone()).collect()
+    cluster.state.scheduler_holds.iter().map(|(_, hold)| hold.clone()).collect()
 }
 
 /// Adds two gangs with a spare each on the same three nodes, and marks one node `Lost`. Only the
@@ -223,7 +223,8 @@ fn add_pool_volumes(cluster: &mut TestCluster) {
     else {
         panic!("no pool")
     };
-    // The pool's volumes, with their options, require 8 capabilities of its nodes.
+    // The pool's volumes require 8 capabilities: the 5 that the node reports below, and for each of
+    // the 3 volumes with a server, one that says that the server is reachable.
     assert_eq!(cluster.state.pools[pool].required_capabilities.as_ref().map(Vec::len), Some(8));
     // Start an attempt in the pool. It must flush its writes to the volumes before it finishes
     // (`saves_results`). `join_node` adds its node to `cluster.pool`, so swap that temporarily.
@@ -403,6 +404,7 @@ fn add_checkpoints(cluster: &mut TestCluster) {
     cluster.report_started(node, allocation, ONE_TASK);
     let answers_stop = false;
     cluster.report(node, allocation, checkpoint_report(9, answers_stop));
+    // The node's shutdown begins the planned stop.
     cluster.apply_ok(
         Actor::Node(node),
         Command::Node(NodeCommand::ShuttingDown { node, duration_ms: 200_000 }),

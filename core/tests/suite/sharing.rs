@@ -39,8 +39,8 @@ fn apply_as_admin(cluster: &mut TestCluster, command: SharingCommand) -> Result<
         .map_err(|rejection| rejection.to_string())
 }
 
-/// Places a job (the victim) on a new node, and commits a plan that preempts it for a job with the
-/// priority `preemptor_priority`. Returns the node and the victim's allocation.
+/// Places a job (the victim) on a new node, and commits a plan that proposes to preempt it for a
+/// job with the priority `preemptor_priority`. Returns the node and the victim's allocation.
 fn commit_preemption(
     cluster: &mut TestCluster,
     victim_kind: VictimKind,
@@ -52,8 +52,8 @@ fn commit_preemption(
         cluster.admin_actor(),
         Command::Config(ConfigCommand::SetQueue(cluster.queue, queue_config)),
     );
-    // Each plan replaces all of the scheduler's holds, so keep the current ones for the
-    // preemption's plan.
+    // Each plan replaces all of the scheduler's holds, so placing the victim drops them. Save them
+    // here, and restore them with the preemption's plan.
     let holds = cluster.state.scheduler_holds.iter().map(|(_, hold)| hold.clone()).collect();
     let node = cluster.join_node("contested", 1, &[]);
     let preemptible = Some(victim_kind == VictimKind::Preemptible);

@@ -30,7 +30,7 @@ const CALLS_PER_CLIENT: usize = 100;
 /// The number of arguments of a large job. Together they nearly reach the size limit of a job file.
 const ARGUMENT_COUNT: usize = 4;
 const ARGUMENT_BYTES: usize = 60_000;
-/// The delay before a refused call or a poll is repeated.
+/// The delay before a watch or a log stream is reopened, and between two polls of a job's state.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// How long the greedy user runs before the measurement starts.
 const RAMP_UP_TIME: Duration = Duration::from_secs(20);
@@ -237,7 +237,7 @@ impl GreedyUser {
             submits_refused,
             watches_opened,
             followed_bytes,
-            invalid_jobs_sent: bad_files_sent,
+            invalid_jobs_sent,
             ..
         } = &*self.state;
         let print_count = |name: &str, count: &AtomicUsize, unit: &str| {
@@ -247,7 +247,7 @@ impl GreedyUser {
         print_count("submits_refused", submits_refused, "count");
         print_count("watches", watches_opened, "count");
         print_count("followed", followed_bytes, "bytes");
-        print_count("invalid_jobs", bad_files_sent, "count");
+        print_count("invalid_jobs", invalid_jobs_sent, "count");
         let cancel = v1::CancelRequest { job_id: self.logging_job_id, ..Default::default() };
         self.admin_client.cancel(cancel).await.expect("the job is running");
         while !is_finished(job_state(&self.admin_client, self.logging_job_id).await) {

@@ -1,8 +1,9 @@
 //! End-to-end tests with the real `yard`, real processes and real disks, in one module per topic.
 //!
 //! Every test has its own cluster in its own directory, usually started by `yard dev`, and uses it
-//! through the command line, as users do. [`world`] has the fixtures. Tests do not sleep for a
-//! fixed time: they poll for a condition, with a timeout that a passing run never reaches.
+//! through the command line, as users do. [`world`] has the fixtures. To wait for something, tests
+//! do not sleep for a fixed time: they poll for a condition, with a timeout that a passing run
+//! never reaches.
 //!
 //! A missing prerequisite fails a test. Tests that need root end in `_as_root`, or are in the
 //! modules [`faults`], [`images`], [`multi_host`], [`training`] and [`volumes`].

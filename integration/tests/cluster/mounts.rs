@@ -91,7 +91,8 @@ impl Node<'_> {
     }
 
     /// Kills a process that a job needs, and returns its description. `victim_choice` is a random
-    /// number that selects the kind of process; kinds with more numbers are killed more often.
+    /// number that selects the kind of process. The choice is weighted: ranks are killed most
+    /// often.
     fn kill_random_process(
         &self,
         victim_choice: u64,
@@ -205,6 +206,8 @@ fn a_hung_server_is_reported_and_blocks_only_its_own_jobs_as_root() {
     server.create_volume(&cluster, "share", &share_dir, &[]);
     let hanging_job =
         submit_with_share(&cluster, "touch started; while ls >/dev/null; do sleep 0.05; done", &[]);
+    // The neighbor is a job on the same node that does not use the share. It runs until the test
+    // opens its gate.
     let neighbor_gate = Gate::new(&cluster, "neighbour");
     let neighbor_job = neighbor_gate.submit(&cluster, &[]);
     await_true("the job uses the share", || share_dir.join("started").exists());
@@ -213,6 +216,7 @@ fn a_hung_server_is_reported_and_blocks_only_its_own_jobs_as_root() {
     let mut heartbeat_age_ms_max = 0;
     let node_details = await_some("the node reports the unresponsive server", || {
         let node_details = cluster.json(&["node", "show", "n1"]);
+        // `silent_ms` is the time since the node's last heartbeat.
         heartbeat_age_ms_max =
             heartbeat_age_ms_max.max(node_details["silent_ms"].as_u64().unwrap_or(u64::MAX));
         (node_details["facts"]["mounts"][0]["problem"] == "does not answer").then_some(node_details)
@@ -272,6 +276,7 @@ fn every_job_gets_the_volumes_of_its_pool_as_root() {
         cluster.yard(&args).run_ok().stdout
     };
     assert_eq!(read_name_file(&[]), format!("{}\n", tools_dir.display()));
+    // A job's own volume takes precedence over the pool's volume at the same path.
     cluster
         .yard(&["mount", "create", "own", "local", &job_volume_dir.display().to_string()])
         .run_ok();
@@ -290,6 +295,7 @@ fn every_job_gets_the_volumes_of_its_pool_as_root() {
     assert_eq!(read_name_file(&[]), format!("{}\n", tools_dir.display()));
     neighbor_gate.open_with_exit_code(0);
     assert_eq!(cluster.wait(neighbor_job), 0);
+    // Neither the volume nor its secret can be removed while the pool mounts it.
     let rejection = cluster.yard(&["secret", "rm", "ssh-key", "--workspace", "team"]).run();
     assert!(
         rejection.exit_code != 0 && rejection.stderr.contains("a volume of pool default"),

@@ -18,6 +18,7 @@ const LATE_DATA_GRACE_MS: u64 = 10_000;
 /// The job that a page shows, from which the shared title, actions and tabs are rendered.
 pub(super) struct JobFrame {
     pub(super) job: v1::Job,
+    /// The coordinator's whole response, from which `job` is copied.
     pub(super) details: v1::GetJobResponse,
     /// The selected task of an array.
     pub(super) task: Option<u32>,
@@ -60,6 +61,7 @@ impl JobFrame {
             // The call fails for an archived job. Ignore the error: the page's own request fails
             // too, and reports it.
             let response = viewer.client.tasks(request).await.ok();
+            // Each of `runs` describes a range of consecutive tasks.
             *task = response.and_then(|response| Some(response.runs.first()?.tasks?.first));
         }
         Ok(JobFrame { task: *task, ..frame })
@@ -122,15 +124,15 @@ impl JobFrame {
 
     fn action_buttons(&self, viewer: &AuthenticatedUser) -> Markup {
         let job = &self.job;
-        let target_prefix = if job.is_array { "all of " } else { "" };
+        let array_prefix = if job.is_array { "all of " } else { "" };
         let url = format!("jobs/{}", job.id);
-        let target = format!("{target_prefix}job {}", job.id);
+        let target_text = format!("{array_prefix}job {}", job.id);
         let action_without_fields =
-            |action, effect| action_button(&url, &target, action, effect, html! {});
+            |action, effect| action_button(&url, &target_text, action, effect, html! {});
         let action_with_reason = |action, effect| {
             action_button(
                 &url,
-                &target,
+                &target_text,
                 action,
                 effect,
                 html::input("Reason", "reason", "", "Optional"),

@@ -43,9 +43,9 @@ pub fn task_range_from_proto(
     Ok(Some(TaskRange { first, len }))
 }
 
-/// Estimates the wall time that corresponds to `cluster_ms`, an instant in cluster time. `now` is
-/// the current time on both clocks, which are assumed to advance at the same rate. Use the result
-/// only for display, never for decisions.
+/// Estimates the wall time that corresponds to `cluster_ms`, an instant on the cluster's own clock,
+/// which never jumps back. `now` is the current time on both clocks, which are assumed to advance
+/// at the same rate. Use the result only for display, never for decisions.
 #[must_use]
 pub fn estimate_wall_ms(cluster_ms: u64, now: &v1::Stamp) -> u64 {
     if cluster_ms >= now.cluster_ms {

@@ -54,6 +54,7 @@ async fn invalid_create_call_explains_the_problem_and_leaves_a_deletable_vm() {
         ("", "1cpu-1gb", Some("/no/such.img"), "/no/such.img"),
         ("image = \"/\"", "1cpu-1gb", None, "not a regular file"),
         ("", "1cpu-1gb-1gpu", Some("/a.img"), "have no GPUs"),
+        // A VM on a bridge cannot reach the coordinator's loopback address.
         ("bridge = \"br0\"", "1cpu-1gb", Some("/a.img"), "cannot reach the coordinator"),
     ] {
         let qemu = qemu_driver(directory.path(), settings_text);
@@ -96,6 +97,7 @@ async fn a_long_console_log_keeps_its_end() {
     let path = vm.directory().join(CONSOLE_FILE);
     fs::write(&path, "x".repeat(CONSOLE_BYTES_MAX as usize) + "last\r\n").unwrap();
     drop(vm);
+    // Reading the VM's state also shortens its console log.
     qemu.get_state(&key).await.unwrap();
     assert!(path.metadata().unwrap().len() < CONSOLE_BYTES_MAX);
     assert!(qemu.boot_log(&key).await.unwrap().ends_with("xlast\n"));

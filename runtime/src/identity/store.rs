@@ -65,7 +65,7 @@ impl KeyWithCsr {
         Ok(KeyWithCsr { csr_der: csr.der().to_vec(), key })
     }
 
-    /// The CSR in DER. It has no names, since the issuer chooses them.
+    /// The CSR in DER. It has no subject or host names, since the issuer chooses them.
     #[must_use]
     pub fn der(&self) -> &[u8] {
         &self.csr_der
@@ -73,6 +73,7 @@ impl KeyWithCsr {
 
     /// Builds the identity from this key and `certificate`, which is in DER and was issued for this
     /// key.
+    ///
     /// # Errors
     /// If the certificate does not match this key, or the CAs did not issue it.
     pub fn into_identity(
@@ -88,6 +89,7 @@ impl KeyWithCsr {
 
 impl fmt::Debug for KeyWithCsr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // The type's former name is kept here, since released programs print it.
         f.write_str("KeyRequest(...)")
     }
 }
@@ -122,12 +124,13 @@ impl Identity {
     /// Loads an identity from a directory.
     ///
     /// # Errors
-    /// If a file is missing, corrupt or accessible to others, or the files do not match.
+    /// If a file is missing or corrupt, others can access the file with the key, or the files do
+    /// not match.
     pub fn load(directory: &Path) -> Result<Identity, IdentityError> {
         Identity::load_files(&directory.join(TRUST_FILE), &directory.join(IDENTITY_FILE))
     }
 
-    /// Reads an identity from its two files.
+    /// Loads an identity from its two files.
     ///
     /// # Errors
     /// As [`Identity::load`].

@@ -1,6 +1,7 @@
 //! Every plan follows the scheduler's own rules: no job overtakes one with higher precedence,
-//! limits and throttles hold, and gangs are complete. A plan made with the cache equals one made
-//! without it. This is part of the scheduling guarantee, P3 in the parent module's list.
+//! quotas and an array's limit on running tasks hold, and gangs are complete. A plan made with the
+//! scheduler's cache equals one made without it. This is part of the scheduling guarantee, P3 in
+//! the parent module's list.
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
@@ -9,8 +10,8 @@ use yard_scheduler::{Cache, WorkBudget, lint, plan};
 /// Only one in this many plans is checked, because the check costs more than the plan.
 const PLANS_PER_CHECK: u64 = 5;
 
-/// Checks a sample of the plans: repeats each without the cache, and runs the scheduler's linter on
-/// it.
+/// Checks a sample of the plans: computes each again without the cache, and runs the scheduler's
+/// linter on it.
 #[derive(Debug, Default)]
 pub struct QueueOrder {
     plan_count: u64,

@@ -1,7 +1,9 @@
-//! The record of the checkpoints that an attempt has reported, on the job's own storage.
+//! The *checkpoint record*: a file on the job's own storage that names the last checkpoints that an
+//! attempt has reported.
 //!
-//! A restored cluster has only the checkpoints in its backup, and the nodes that reported later
-//! ones may be gone. The next attempt finds those later checkpoints in these files (docs/adr/0068).
+//! A restored cluster knows only the checkpoints that were reported before its backup, and the
+//! nodes that reported later ones may be gone. The next attempt finds those later checkpoints
+//! through these records (docs/adr/0068).
 //!
 //! **Invariant:** `yard report` writes the record before it returns. So the newest checkpoint in a
 //! record has never been deleted, provided that the job deletes old checkpoints only after it has
@@ -99,16 +101,16 @@ pub fn record_checkpoint(
     read_env: impl Fn(&str) -> Option<String>,
 ) -> io::Result<()> {
     let path_and_writer_id = || -> Option<(PathBuf, String)> {
-        // The value has the form `DATA_DIRECTORY/ALLOCATION-GROUP`.
+        // The value has the form `DATA_DIRECTORY/ALLOCATION_ID-GROUP_INDEX`.
         let assignment_path = read_env("YARD_ASSIGNMENT")?;
-        let (allocation, _group) = assignment_path.rsplit('/').next()?.split_once('-')?;
+        let (allocation, _group_index) = assignment_path.rsplit('/').next()?.split_once('-')?;
         let task = format!("{}.{}", read_env("YARD_JOB_ID")?, read_env("YARD_TASK_INDEX")?);
         let directory = records_directory(checkpoint_dir, &read_env("YARD_ATTEMPT")?);
         let writer_id = format!("{allocation}-{}", read_env("YARD_NODE_RANK")?);
         Some((directory.join(file_name_prefix(&task) + allocation), writer_id))
     };
-    // The process that reports for `checkpoint.format` is not a rank and lacks these variables. Its
-    // checkpoints need no record.
+    // The checkpoint watcher, which reports for a job with `checkpoint.format`, is not a rank and
+    // lacks some of these variables. Its checkpoints need no record.
     let Some((path, writer_id)) = path_and_writer_id() else { return Ok(()) };
     let (uri, step) = &checkpoint;
     let previous = match CheckpointRecord::read(&path) {

@@ -1,5 +1,5 @@
-//! Runs an installer: prints its output with credentials redacted, keeps the tail of that output,
-//! and monitors free disk space.
+//! Runs a package installer: prints its output with credentials redacted, keeps the tail of that
+//! output, and monitors free disk space.
 
 use super::{PackageFailure, diagnosis};
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -16,19 +16,21 @@ const OUTPUT_TAIL_BYTES_MAX: usize = 64 * 1024;
 const LINE_BYTES_MAX: u64 = 8 * 1024;
 /// The time between two checks of the process and the disk.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long output is still read after the exit, if a leftover process keeps the pipe open.
+/// How long output is still read after the installer's exit, if a leftover process keeps the pipe
+/// open.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the disk may be nearly full before the installer is killed. The agent evicts unused
 /// cache entries in the meantime.
 const DISK_LOW_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How a program exited, and the tail of its output.
+/// How an installer exited, and the tail of its output.
 pub(super) struct ProcessOutput {
     pub(super) status: ExitStatus,
     pub(super) output_tail: String,
 }
 
-/// Runs a program until it exits. Kills it if the disk that holds `install_dir` stays nearly full.
+/// Runs an installer until it exits. Kills it if the disk that holds `install_dir` stays nearly
+/// full.
 pub(super) fn run(
     mut command: Command,
     install_dir: &Path,

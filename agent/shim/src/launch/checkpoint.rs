@@ -22,8 +22,8 @@ use yard_core::launch::CheckpointSettings;
 const REQUEST_FILE: &str = "checkpoint-request";
 /// The subcommand of `yard checkpoint-files` that chooses a checkpoint.
 const RESUME_SUBCOMMAND: &str = "resume";
-/// That subcommand's input file in the shim's directory, which it overwrites with its result. Each
-/// subcommand's input file is named after the subcommand.
+/// The file in the shim's directory that holds the input of `RESUME_SUBCOMMAND`, which overwrites
+/// it with the result. Each subcommand's input file is named after the subcommand.
 const RESUME_FILE: &str = RESUME_SUBCOMMAND;
 /// How many bytes of the result in `RESUME_FILE` are read.
 const RESUME_RESULT_BYTES_MAX: u64 = 64 * 1024;
@@ -39,13 +39,13 @@ impl Sandbox {
     /// share.
     pub(crate) fn checkpoint_directory(
         &self,
-        checkpoint: &CheckpointSettings,
+        settings: &CheckpointSettings,
         task: TaskIndex,
         attempt: AttemptNumber,
     ) -> PathBuf {
-        let root = Path::new(&*checkpoint.dir);
+        let root = Path::new(&*settings.dir);
         self.attempt_checkpoint_directory(task, attempt).unwrap_or_else(|| {
-            if !checkpoint.has_task_directories {
+            if !settings.has_task_directories {
                 root.into()
             } else if self.launch.trial.is_some() {
                 // A hyperparameter search: include the job's id, since the same trial index has
@@ -82,7 +82,7 @@ impl Sandbox {
             file => file.and_then(|file| io::read_to_string(file.take(RESUME_RESULT_BYTES_MAX))),
         };
         let result = result.and_then(|text| Ok(serde_json::from_str::<ResumeChoice>(&text)?));
-        // Despite its name, `CreatePath` also reports this failure to read the file.
+        // There is no separate error for a failed read, so `CreatePath` is used.
         let choice = result.map_err(|source| PrepareError::CreatePath { path, source })?;
         checkpoint.last_checkpoint = choice.resume_from;
         checkpoint.previous_checkpoint = choice.previous_checkpoint;
@@ -102,7 +102,8 @@ impl Sandbox {
         checkpoint.map(|settings| self.checkpoint_files_process(settings, "watch")).transpose()
     }
 
-    /// Writes the input file for a subcommand of `yard checkpoint-files`, and returns its process.
+    /// Writes the input file for a subcommand of `yard checkpoint-files`, and describes the process
+    /// that will run it.
     fn checkpoint_files_process(
         &self,
         checkpoint_settings: &CheckpointSettings,
@@ -137,7 +138,8 @@ impl Sandbox {
             options.read(true).write(true).create(true).truncate(true).mode(0o600).open(&path);
         let file = file.and_then(|mut file| file.write_all(&bytes).map(|()| file));
         let stdin = Some(file.map_err(|source| PrepareError::CreatePath { path, source })?);
-        // The watcher reports checkpoints as `yard report` does, and needs the same variables.
+        // The watcher needs these variables to report checkpoints, which it does in the same way as
+        // `yard report`.
         let variables = vec![
             c_string(&format!(
                 "YARD_SOCKET={}",

@@ -1,9 +1,9 @@
 //! Detects a job's kind of MPI, Open MPI or MPICH with its derivatives, without running anything.
 //! The launcher must match the kind, or each rank would run as a separate job of size 1.
 //!
-//! The job's setting takes precedence, then the library that its program is linked against. The
-//! fallback is the `mpirun` on its `PATH`, which usually belongs to the MPI that a Python binding
-//! was built for.
+//! The kind comes from the job's setting, or from the library that its program is linked against;
+//! if both exist, they must agree. The fallback is the `mpirun` on the job's `PATH`, which usually
+//! belongs to the MPI that a Python binding was built for.
 
 use super::open_mpi::{self, PmixCompatibleOpenMpi};
 use std::path::{Path, PathBuf};
@@ -84,15 +84,11 @@ pub(super) fn detect(
             (required_kind.or_else(|| mpirun_kind(context)).unwrap_or(MpiKind::Openmpi), None)
         }
     };
-    let servable_open_mpi = match kind {
+    let pmix_compatible_open_mpi = match kind {
         MpiKind::Openmpi => open_mpi::find_pmix_compatible_open_mpi(program.as_deref(), context),
         MpiKind::Mpich => None,
     };
-    Ok(DetectedMpi {
-        kind,
-        is_certain: program.is_some(),
-        pmix_compatible_open_mpi: servable_open_mpi,
-    })
+    Ok(DetectedMpi { kind, is_certain: program.is_some(), pmix_compatible_open_mpi })
 }
 
 /// The kind of an MPI library, by its soname version. All MPICH derivatives share one version.

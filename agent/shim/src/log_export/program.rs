@@ -1,11 +1,12 @@
-//! `yard deliver`, the internal subprogram of the log export. Without arguments, it writes exported
-//! logs for the agent. With arguments, it only creates an attempt's subdirectory.
+//! `yard deliver`, the internal subcommand of the log export. Without arguments, it is the
+//! *writer*: it writes the exported logs that the agent sends to it. With arguments, it only
+//! creates an attempt's subdirectory.
 //!
-//! **Invariant:** acknowledged bytes are on the network file system, not only in this node's page
-//! cache. Such a file system may accept writes and fail them later, and may lose one write but
-//! store the next. So every write is flushed, and a file's size never covers lost data. Flushing
-//! also means that a hung file system ties up at most one chunk of the node's memory per export
-//! directory.
+//! **Invariant:** the bytes that the writer has acknowledged to the agent are on the network file
+//! system, not only in this node's page cache. Such a file system may accept writes and fail them
+//! later, and may lose one write but store the next. So every write is flushed, and a file never
+//! extends past data that was lost. Flushing also means that a hung file system ties up the node's
+//! memory for at most one write per export directory.
 
 use super::ExportTarget;
 use super::directory::ExportDirectory;

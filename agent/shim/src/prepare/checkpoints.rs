@@ -32,10 +32,10 @@ impl Step for SetUpCheckpoints {
 
     fn build_program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
         let (task, attempt) = sandbox.first_task()?;
-        // The directory must exist beforehand if yard reads or writes it, as it does in `published`
-        // mode and with `checkpoint.format`. It must also exist if the job has an image: a
-        // directory that is created inside the image is deleted with the attempt. In all other
-        // cases the job creates it.
+        // Usually the job creates the directory. It must exist beforehand in two cases. First, if
+        // yard itself reads or writes it, as with `checkpoint.mode: published` or
+        // `checkpoint.format`. Second, if the job has an image: the job would create the directory
+        // inside the image, where it is deleted with the attempt.
         let needs_directory = |checkpoint: &&CheckpointSettings| {
             checkpoint.is_published_mode
                 || checkpoint.format.is_some()

@@ -1,5 +1,6 @@
-//! Prepare steps for outputs below the working directory, and for the *collection plan*. That is a
-//! file which lists the paths that the agent collects after the ranks have exited.
+//! Two prepare steps. One is for the outputs that are paths below the working directory. The other
+//! writes the *collection plan*, a file that lists the paths that the agent collects after the
+//! ranks have exited.
 //!
 //! Nothing is created for these outputs: scripts may expect to create, replace or rename the path.
 //! Both steps come after the image is mounted, since the image may set the working directory.
@@ -76,8 +77,8 @@ fn build_collection_plan(sandbox: &Sandbox) -> Result<CollectionPlan, PrepareErr
         })
     });
     let outputs = outputs.collect();
-    // The agent scans the code directory, or else the working directory, for undeclared files, but
-    // only if that directory is deleted with the attempt.
+    // The agent looks for undeclared files in the code directory or, if the job has none, in the
+    // working directory. It does so only if that directory is deleted with the assignment.
     let scanned_directory = code::code_directory(sandbox)
         .map_or(workdir_source, |directory| locate_directory(sandbox, &directory));
     let undeclared_files_root = match scanned_directory {
@@ -101,8 +102,8 @@ fn build_collection_plan(sandbox: &Sandbox) -> Result<CollectionPlan, PrepareErr
     })
 }
 
-/// Converts a path relative to the working directory to an absolute one, as the job sees it,
-/// without `.` and trailing slashes.
+/// Converts a path relative to the working directory to an absolute one, as the job sees it. The
+/// result has no `.` components and no trailing slash.
 fn absolute_job_path(sandbox: &Sandbox, relative_path: &str) -> PathBuf {
     Path::new(&*sandbox.workdir.to_string_lossy()).join(relative_path).components().collect()
 }

@@ -2,12 +2,13 @@
 //!
 //! **Invariants.** However often a job reports, only one checkpoint at a time is in flight to the
 //! Raft log. The exception is a checkpoint that answers a stop's checkpoint request, which is sent
-//! immediately. A task's last checkpoint is reported before its exit. That checkpoint is also saved
-//! in a file, for an agent that finds this shim dead.
+//! immediately. A task's last checkpoint is reported before its exit. The report is also saved in a
+//! file, where the agent finds it if this shim dies.
 //!
-//! A checkpoint is *published* once the coordinators have committed it to the log. A *stop* is a
-//! planned stop of the attempt, which first requests a checkpoint. In this file, *progress* means a
-//! job's report that it is still writing a checkpoint, which extends the stop's wait.
+//! The shim numbers the accepted checkpoints 1, 2, 3, ... A checkpoint is *published* once the
+//! coordinators have committed it to the log. A *stop* is a planned stop of the attempt, which
+//! first requests a checkpoint. In this file, *progress* means a job's report that it is still
+//! writing a checkpoint, which extends the stop's wait.
 
 use super::CHECKPOINT_REPORT_FILE;
 use super::checkpoint_watcher::ScannerState;
@@ -52,7 +53,8 @@ pub(super) struct CheckpointReports {
     waiters: Vec<Waiter>,
     /// Reports that wait for a write-back volume to upload their files, in order of arrival.
     reports_awaiting_upload: Vec<ReportAwaitingUpload>,
-    /// The process that finds and reports checkpoints for a job with `checkpoint.format`.
+    /// The state of the *checkpoint watcher*, the process that finds and reports checkpoints for a
+    /// job with `checkpoint.format`.
     pub(super) checkpoint_watcher: ScannerState,
 }
 
@@ -80,7 +82,8 @@ struct Waiter {
 }
 
 impl CheckpointReports {
-    /// When to send the latest checkpoint; `None` if it was sent, or the previous one is in flight.
+    /// When to send the latest checkpoint: `Some(0)` for immediately; `None` if it was sent, or the
+    /// previous one is in flight.
     fn checkpoint_due_at_ms(&self, latest_checkpoint: &CheckpointReport) -> Option<u64> {
         let Some((sent_number, sent_at_ms)) = self.last_sent_number_and_time else {
             return Some(0);
@@ -171,6 +174,8 @@ impl Shim {
             .waiters
             .retain_mut(|waiter| is_still_waiting(&mut waiter.connection));
         let checkpoint_path = report.checkpoint.as_ref().map(|(uri, _)| Path::new(&**uri));
+        // Only an absolute path can be on a volume. A report without a checkpoint waits for uploads
+        // only if it has `wait_for_publish`.
         let may_need_upload = checkpoint_path.map_or(report.wait_for_publish, Path::is_absolute);
         let sandbox = self.sandbox.as_ref().filter(|_| may_need_upload);
         let job_pids = || process::descendants(std::process::id() as i32);
@@ -210,6 +215,8 @@ impl Shim {
         });
     }
 
+    /// Handles a report that waits for no upload. Refuses it if it is invalid. Otherwise records
+    /// it, and replies immediately or adds its process to the waiters.
     fn accept_report(&mut self, connection: Option<FramedConnection>, report: &JobReport) {
         match (self.record_report(report), connection) {
             (Ok(Some(checkpoint)), Some(connection)) => {
@@ -228,8 +235,8 @@ impl Shim {
         }
     }
 
-    /// Accepts the reports whose files have been uploaded, and refuses those whose uploads have
-    /// timed out.
+    /// Passes on the reports whose files have been uploaded, or whose task no longer runs. Refuses
+    /// those whose uploads have timed out.
     fn poll_uploads(&mut self, now_ms: u64) {
         for mut pending_report in
             std::mem::take(&mut self.checkpoint_reports.reports_awaiting_upload)
@@ -259,12 +266,12 @@ impl Shim {
                  job's command"
                 .into());
         };
-        let Some(checkpoint_spec) = sandbox.launch.checkpoint.as_ref() else {
+        let Some(checkpoint_settings) = sandbox.launch.checkpoint.as_ref() else {
             return Err(
                 "the job has no checkpoints configured: add checkpoint: { dir: /path }".into()
             );
         };
-        if !checkpoint_spec.are_reports_accepted {
+        if !checkpoint_settings.are_reports_accepted {
             return Err(
                 "the job was submitted while the cluster was below feature level 8, which \
                  reports require; run `yard cluster raise-level`, then submit the job again"
@@ -282,8 +289,10 @@ impl Shim {
         let attempt_directory =
             task.and_then(|(task, attempt)| sandbox.attempt_checkpoint_directory(task, attempt));
         // A job that has saved no new checkpoint may report the one that it resumed from.
-        let mut inherited_checkpoints =
-            checkpoint_spec.last_checkpoint.iter().chain(&checkpoint_spec.previous_checkpoint);
+        let mut inherited_checkpoints = checkpoint_settings
+            .last_checkpoint
+            .iter()
+            .chain(&checkpoint_settings.previous_checkpoint);
         let is_inherited = inherited_checkpoints.any(|(inherited_uri, _)| *inherited_uri == uri);
         check_uri(&uri, attempt_directory.as_deref().filter(|_| !is_inherited))?;
         let last_reported = self.journal.last_checkpoint.as_ref();
@@ -333,8 +342,8 @@ impl Shim {
         self.checkpoint_reports.progress_due_at_ms(notice_ms, is_stop_waiting)
     }
 
-    /// The earliest time at which a report must be sent, uploads must be polled, or the process
-    /// that scans for checkpoints must be signaled.
+    /// The earliest time at which a report must be sent, uploads must be polled, or the checkpoint
+    /// watcher must be signaled.
     pub(super) fn checkpoint_reports_due_at_ms(&self) -> Option<u64> {
         let upload_poll_at_ms = self
             .checkpoint_reports

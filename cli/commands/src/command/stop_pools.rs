@@ -1,4 +1,5 @@
-//! `yard pool stop`: empties managed pools, and reports every VM that remains.
+//! `yard pool stop`: empties managed pools, and reports every VM that remains. That includes
+//! *unknown VMs*, which a provider lists but the cluster has no record of.
 //!
 //! **Invariant:** the command succeeds only if, after the last machine was deleted, no provider
 //! lists a VM of these pools.
@@ -135,8 +136,8 @@ fn print_planned_changes(
     true
 }
 
-/// Sets a pool's size to zero. Prints the undo command immediately, in case this process is
-/// interrupted.
+/// Sets a pool's minimum and maximum size to zero. Prints the undo command immediately, in case
+/// this process is interrupted.
 async fn scale_to_zero(
     session: &Session,
     args: &StopPoolsArgs,
@@ -209,6 +210,7 @@ async fn wait_until_empty(
         }
         let stall_duration = last_progress_at.elapsed();
         match obstacles.outlook() {
+            // No obstacle remains.
             None => return Ok((obstacles, 0)),
             Some(Outlook::InProgress) => last_progress_at = Instant::now(),
             Some(Outlook::Doubtful) if stall_duration < TRANSIENT_OBSTACLE_TIMEOUT => {}

@@ -62,6 +62,7 @@ fn mounting_jobs_and_pools(server: &v1::FileServer) -> String {
     let mut out: String =
         server.job_ids.iter().map(u64::to_string).collect::<Vec<String>>().join(", ");
     let job_count = server.jobs as usize;
+    // `job_ids` has only the first few jobs that the caller may see.
     let unlisted_count = job_count.saturating_sub(server.job_ids.len());
     // Writing to a String never fails.
     if unlisted_count > 0 {

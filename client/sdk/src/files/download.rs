@@ -37,14 +37,16 @@ impl Summary {
 /// How a download is laid out on the local disk.
 #[derive(Clone, Copy, Debug, Default)]
 struct LocalLayout {
-    /// Whether to create one directory for each node that has files, instead of a merged tree.
+    /// Whether to create a directory for each node, instead of a merged tree, if several nodes have
+    /// files.
     per_node: bool,
     /// Whether to create no directory for an empty output.
     skips_empty_outputs: bool,
 }
 
 /// Downloads a file, a directory, or all outputs of a job to the local path `to`, by default into
-/// the current directory. With `per_node`, each node that has files gets a directory of its own.
+/// the current directory. With `per_node`, if several nodes have files, each gets a directory of
+/// its own.
 ///
 /// # Errors
 /// If nothing can be downloaded. Files that are missing are listed in the summary.
@@ -99,7 +101,8 @@ pub async fn get_outputs(
     Ok(total)
 }
 
-/// The local path of a download: either `requested_path` itself, or `name` inside it.
+/// The local path of a download: either `requested_path` itself, or `name` inside it. The default
+/// is `name` in the current directory.
 fn destination(requested_path: Option<&Path>, name: &str, is_directory: bool) -> PathBuf {
     match requested_path {
         // Use the path itself even if it exists, since it may hold an interrupted download to

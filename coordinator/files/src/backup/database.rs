@@ -1,8 +1,8 @@
 //! The history database in a backup. The database is read in *pages*: batches of encoded records,
 //! which this crate treats as opaque bytes.
 //!
-//! In the backup file, a page is a byte string in a part of the kind `History`. Clients of version
-//! 0.5.0 skip such a part, so they can still save and verify backups.
+//! A backup file is a sequence of *parts*, and a page is a byte string in a part of the kind
+//! `History`. Clients of version 0.5.0 skip such a part, so they can still save and verify backups.
 
 /// An iterator over the pages of the history database.
 pub type DatabasePages = Box<dyn Iterator<Item = DatabasePage> + Send + Sync>;

@@ -2,7 +2,8 @@
 //! the affected bundle.
 //!
 //! Bundles are identified by number. A *content* is the data of one file, identified by its hash. A
-//! *tree* is a file list with the contents that it names.
+//! *tree* is a file list with the contents that it names. A *label* says which output a copy is of.
+//! A *store* is a directory of bundles, either of code or of output copies.
 
 use super::bundle_file::{BundleFile, ReadFault};
 use super::format::{
@@ -98,11 +99,13 @@ pub(super) struct Index {
     /// A cache of the trees whose contents were all found, with the numbers of the bundles that
     /// store them.
     pub(super) complete_trees: BTreeMap<TreeId, BTreeSet<u64>>,
-    /// The stream layouts of recently read trees, each with the numbers of the bundles that it
-    /// refers to. They are cached because a download requests each piece of a stream separately.
+    /// For recently read trees, the *layout*: where each part of the tree's download stream is
+    /// stored. Each comes with the numbers of the bundles that it refers to. Layouts are cached
+    /// because a download requests each piece of a stream separately.
     cached_layouts: VecDeque<(TreeId, BTreeSet<u64>, Arc<StreamLayout>)>,
     next_bundle_number: u64,
-    /// The files of removed bundles, which are deleted once the lock is released.
+    /// The files of removed bundles, which are deleted once the mutex around this index is
+    /// released.
     pub(super) files_to_delete: Vec<String>,
     /// The files of copies that are too damaged to be identified, each with its time of expiry.
     unidentified_copies: BTreeMap<String, u64>,
@@ -160,7 +163,8 @@ impl Index {
         [format!("{prefix}-{number}.pack"), format!("{prefix}-{number}.new")]
     }
 
-    /// The file name of a bundle's [`damage_record`].
+    /// The file name of a bundle's [`damage_record`], which identifies a damaged copy after a
+    /// restart.
     pub(super) fn damage_record_name(&self, number: u64) -> String {
         format!("{}-{number}.{}", self.settings.file_prefix, damage_record::EXTENSION)
     }
@@ -187,8 +191,8 @@ impl Index {
                 self.files_to_delete.push(name);
                 continue;
             }
-            // The bundle may already be loaded: through its damage record, or by an earlier scan
-            // that failed partway.
+            // The bundle may already be loaded: because its damage record was listed first, or by
+            // an earlier scan that failed partway.
             if !self.bundles.contains_key(&number) {
                 self.load_bundle(&directory, number)?;
             }
@@ -306,15 +310,10 @@ impl Index {
         number: u64,
         metadata: Metadata,
     ) {
-        let Metadata {
-            table,
-            last_use_wall_ms: used_at_ms,
-            has_block_checksums,
-            is_marked_damaged,
-        } = metadata;
+        let Metadata { table, last_use_wall_ms, has_block_checksums, is_marked_damaged } = metadata;
         let owner = table.owner;
         let usage = SpaceUsage::from_table(&table);
-        let used_at_ms = used_at_ms.unwrap_or(self.opened_at_ms);
+        let used_at_ms = last_use_wall_ms.unwrap_or(self.opened_at_ms);
         let [name, _] = self.file_names(number);
         let file = BundleFile::new(
             Arc::clone(directory),

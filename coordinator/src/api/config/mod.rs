@@ -1,6 +1,7 @@
 //! The cluster's configuration: queues, pools, workspaces, quotas, settings and experiments.
 //!
-//! The API keeps its released names: the gRPC service is `HolderService`, and a quota is a "limit".
+//! The API keeps its released names: the gRPC service is `HolderService`, a quota is a "limit", and
+//! a workspace's fair share is a "share".
 
 mod managed;
 mod pool_setup;
@@ -22,6 +23,8 @@ use yard_proto::convert::page;
 use yard_proto::v1;
 use yard_proto::v1::holder_service_server::HolderService;
 
+// Each line has the form `rpc: Request => Response = handler`, where the handler is a method of
+// `Api`.
 serve!(HolderService [] {
     list_queues: v1::ListQueuesRequest => v1::ListQueuesResponse = list_queues;
     get_queue: v1::GetQueueRequest => v1::GetQueueResponse = get_queue;
@@ -328,8 +331,7 @@ impl Api {
         request: v1::ListLimitsRequest,
     ) -> Result<v1::ListLimitsResponse, Refusal> {
         let view = self.view(caller, request.page.as_ref()).await?;
-        // Quotas have no id, so the page key is a position in the sorted list of quota scopes. That
-        // list is taken from the state from which the page is read.
+        // Quotas have no id, so the page key is a position in the sorted list of quota scopes.
         let after_position = page::after_number::<usize>(request.page.as_ref())?;
         let first_position = after_position.map_or(0, |position| position.saturating_add(1));
         let quotas = view.state.quota_table.quotas().enumerate().skip(first_position);

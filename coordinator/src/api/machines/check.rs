@@ -70,8 +70,8 @@ impl Api {
                 .collect(),
         };
         let query = self.service_instances.query_active(provider_id, check.to_payload()?);
-        // The provider times out after `QUERY_TIMEOUT`; allow one more heartbeat interval for its
-        // reply.
+        // The provider abandons the check after `QUERY_TIMEOUT`; allow one more heartbeat interval
+        // for its reply.
         let reply = timeout(QUERY_TIMEOUT + HEARTBEAT_INTERVAL, query).await;
         let response = reply.ok().flatten().and_then(|bytes| Message::decode(bytes).ok());
         response.ok_or_else(|| {

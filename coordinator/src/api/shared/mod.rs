@@ -1,4 +1,5 @@
-//! Code that several services use: reads, writes, errors, certificates, and requests to agents.
+//! Code that several gRPC services use: reads, writes, refusals, certificates, requests to agents,
+//! descriptions of drains, and the logs and files that coordinators store.
 
 pub(super) mod attempt_location;
 pub(super) mod certificates;

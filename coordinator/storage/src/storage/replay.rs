@@ -1,5 +1,8 @@
 //! Rebuilds the in-memory index of the log (`Index`) at startup, by replaying the records of all
 //! segments in order.
+//!
+//! A *segment* is one file of the log. It is a sequence of *frames*, which hold the records. The
+//! CRC of each frame also covers the CRC of the frame before it.
 
 use super::StorageError;
 use super::index::{EntryLocation, Index};
@@ -50,9 +53,9 @@ pub(super) fn replay(
             let file = super::segment::segment_file_name(previous_segment.number + 1);
             return Err(StorageError::Missing { file });
         }
-        // This segment's first frame chains from the CRC of the previous segment's end frame. A
-        // crash may have left that end frame unwritten or torn, and its CRC is then computed. A
-        // match still proves that no other frame is missing.
+        // The CRC of this segment's first frame covers the CRC of the previous segment's end frame.
+        // If a crash left that end frame unwritten or torn, compute the CRC that it would have had.
+        // If the first frame matches that CRC, this still proves that no other frame is missing.
         let previous_crc = current_segment.as_ref().map(|segment| {
             if state.is_segment_closed { segment.last_crc } else { end_frame_crc(segment.last_crc) }
         });
@@ -182,6 +185,7 @@ impl ReplayState {
             if let Some(last_purged) = header.last_purged {
                 self.index.purge(last_purged);
             }
+            // The entries that precede the oldest segment were in segments that are now deleted.
             self.index.set_last_deleted_index(header.last_index);
         }
         let matches_replayed_state = header.vote == self.index.vote()

@@ -83,12 +83,12 @@ async fn first_release_agent_receives_only_jobs_that_it_can_run() {
     };
     let inventory_payload: Bytes = minicbor::to_vec(&inventory).unwrap().into();
     let token = admin.create_join_token().await;
-    let key_request = KeyWithCsr::new().unwrap();
+    let key_and_csr = KeyWithCsr::new().unwrap();
     let join_call = join_with_inventory(
         &cluster,
         &token,
         "old",
-        (key_request, request_id()),
+        (key_and_csr, request_id()),
         inventory_payload.clone(),
     );
     let mut agent = join_call.await.unwrap();
@@ -101,7 +101,8 @@ async fn first_release_agent_receives_only_jobs_that_it_can_run() {
 
     let unsupported_job_id = submit_job_needing_launch_capability(&cluster).await;
     // The first release accepts neither `_` in a job's name nor the field `retry.healthy`. So the
-    // coordinator must remove both from the job file that it sends to this agent.
+    // coordinator must remove this name and that field from the job file that it sends to this
+    // agent.
     let spec = "name: train_v2\nretry: {healthy: 5m}\ncommand: echo hi\n";
     let supported_job = admin.submit(spec).await.unwrap();
     let (desired_set, assignment_details) = stream.wait_for_assignments().await;

@@ -10,7 +10,7 @@ use yard_core::command::Capability;
 use yard_core::command::capability::{IMAGE, IMAGE_USER};
 use yard_proto::v1;
 
-/// Connects an agent, and waits until the state has its capabilities.
+/// Connects an agent, and waits until the state has its capabilities, which must include `IMAGE`.
 async fn connect_agent(
     cluster: &TestCluster,
     name: &str,
@@ -47,6 +47,8 @@ async fn job_with_an_image_runs_on_an_old_agent_only_if_no_other_node_could_run_
     let (mut old_agent, mut stream) = connect_agent(&cluster, "old", "0.4.0", &[IMAGE]).await;
     let job = admin.submit("command: a\nimage: app\nretry: none").await.unwrap();
     let (desired, _) = stream.wait_for_assignments().await;
+    // The job fails with a shell's code for "cannot execute". Its failure report must name the old
+    // agent as a possible cause.
     let reports =
         old_agent.reports_of_complete_run(&desired.assignments[0], ExitCause::Exited(126));
     stream.send_reports(&reports).await;
@@ -63,6 +65,7 @@ async fn job_with_an_image_runs_on_an_old_agent_only_if_no_other_node_could_run_
     );
 
     let (_new_agent, stream) = connect_agent(&cluster, "new", "0.5.0", &[IMAGE, IMAGE_USER]).await;
+    // The second job needs both nodes, the third asks for the old one, and the fourth has no image.
     for (fields, should_avoid_old_agent) in [
         ("image: app", true),
         ("image: app\nnodes: 2", false),

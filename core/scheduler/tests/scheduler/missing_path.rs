@@ -112,7 +112,7 @@ fn a_path_missing_on_one_node_moves_the_job_without_using_a_retry() {
     let status = cluster.state.jobs[job].tasks.get(0).copied().unwrap();
     assert_eq!((status.retry_counts.user, status.retry_counts.infra), (0, 0));
 
-    // A job of any user avoids the node without the file share if it needs that share. Other jobs
+    // Any other job that needs the file share avoids the node without it. Jobs that do not need it
     // still run there.
     let second_job = cluster.submit(job_in_directory("/share/bob"));
     assert_eq!(schedule(&mut cluster), []);
@@ -169,6 +169,7 @@ fn a_job_moves_to_a_node_that_has_its_inputs() {
     let mut cluster = TestCluster::new();
     let [node_without_input, node_with_input] =
         ["n1", "n2"].map(|name| cluster.join_node(name, ONE_CPU, NO_GPUS));
+    // An optional input is not checked, so its path is empty.
     let optional_input = "";
     let inputs = Some(["/tmp/a", optional_input, "/sets/b"].map(Into::into).into());
     let required_paths = Some(RequiredPaths { workdir: None, program: None, inputs });
@@ -300,6 +301,8 @@ fn a_path_missing_everywhere_uses_a_user_retry() {
     assert_eq!(status.retry_counts.relocation_count, None, "the node is not blamed");
 }
 
+/// A *relocation* is the move of a task to another node because of a missing path. Here every path
+/// check succeeds, but the program never starts.
 #[test]
 fn job_fails_at_the_relocation_limit_if_path_checks_find_a_program_that_cannot_start() {
     let mut cluster = TestCluster::new();
@@ -331,6 +334,8 @@ fn missing_path_fails_the_job_below_the_required_paths_feature_level() {
     assert_eq!(task_state(&cluster, job), "Failed");
 }
 
+/// The second attempt runs long enough to reset the count of infrastructure retries. But it
+/// finishes the task, which therefore keeps its previous counts.
 #[test]
 fn finished_task_keeps_its_retry_counts_at_an_older_feature_level() {
     let mut cluster = TestCluster::at_level(LEVEL_BEFORE_REQUIRED_PATHS);

@@ -1,8 +1,9 @@
 //! Limits on the fields of provisioning commands. User input beyond a limit is rejected. Text from
 //! a provider is truncated instead, so that the command that reports it still takes effect.
 //!
-//! The field names in rejections are hashed, so they never change. Some differ from the Rust
-//! fields: `keep_ms_max` is `unsaved_data_timeout_ms`, and `servers` is `coordinator_addresses`.
+//! The field names in rejections never change, because they enter the hashes that coordinators
+//! compare. So some differ from the Rust fields: `keep_ms_max` stands for
+//! `unsaved_data_timeout_ms`, and `servers` for `coordinator_addresses`.
 
 use crate::apply::QUOTED_CHARS_MAX;
 use crate::apply::validation::{check_duration_range, check_max_bytes, check_range};
@@ -19,8 +20,8 @@ use crate::provision::{
     ServiceInstance, is_valid_machine_name,
 };
 
-/// The maximum length of each field of a service instance. It is this large because the `account`
-/// field, which identifies the provider's cloud account, may be a path.
+/// The maximum length of each field of a service instance. It is this large because
+/// `account_or_url`, which identifies a provider's cloud account, may be a path.
 const INSTANCE_FIELD_BYTES_MAX: usize = 4_608;
 /// The maximum number of capabilities in a shape's description.
 const SHAPE_CAPABILITIES_MAX: usize = 256;
@@ -124,13 +125,15 @@ pub(super) fn check_order(order: &Order) -> Result<(), Rejection> {
 }
 
 pub(super) fn check_instance(instance: &ServiceInstance) -> Result<(), Rejection> {
-    let ServiceInstance { host, version, driver_or_issuer: driver, account_or_url: account } =
-        instance;
-    [("host", host), ("version", version), ("driver", driver), ("account", account)]
-        .into_iter()
-        .try_for_each(|(field, text)| {
-            check_max_bytes(field, text.as_bytes(), INSTANCE_FIELD_BYTES_MAX)
-        })
+    let ServiceInstance { host, version, driver_or_issuer, account_or_url } = instance;
+    [
+        ("host", host),
+        ("version", version),
+        ("driver", driver_or_issuer),
+        ("account", account_or_url),
+    ]
+    .into_iter()
+    .try_for_each(|(field, text)| check_max_bytes(field, text.as_bytes(), INSTANCE_FIELD_BYTES_MAX))
 }
 
 pub(super) fn truncated_error(error: &ProviderError) -> ProviderError {

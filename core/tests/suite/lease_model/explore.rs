@@ -10,14 +10,15 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) struct Exploration {
     pub(crate) state_count: usize,
     pub(crate) transition_count: usize,
-    /// The transitions to the first violation.
+    /// The transitions to the first state that violates the safety property, if there is one.
     pub(crate) violation_path: Option<Vec<Transition>>,
     /// The names of the noteworthy situations that occurred in some state. Tests check them to show
     /// that the exploration covered the relevant cases.
     pub(crate) coverage_points: BTreeSet<&'static str>,
 }
 
-/// Explores all states of the model whose parameters are in `world`. Stops at the first violation.
+/// Explores all states of the model whose parameters are in `world`. Stops at the first state that
+/// violates the safety property.
 pub(crate) fn explore(world: &World) -> Exploration {
     let mut decision_cache = DecisionCache::default();
     let initial_state = ModelState::initial(world);

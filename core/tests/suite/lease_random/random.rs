@@ -1,8 +1,8 @@
 //! The random inputs of one simulated run of the lease protocol, with a single node and its
 //! coordinators: numbers, clocks and network phases.
 
-/// The number of machines that can run a coordinator (a *member*, in Raft's terms). Any nonempty
-/// subset of them may be the voters.
+/// The number of machines that can run a coordinator. Any nonempty subset of them may be Raft's
+/// voters.
 pub(crate) const MACHINE_COUNT: usize = 5;
 /// The minimum initial value of a boot clock. Each clock adds a random offset.
 pub(crate) const CLOCK_OFFSET_MS_MIN: u64 = 10_000_000;
@@ -55,7 +55,8 @@ impl Clock {
     }
 }
 
-/// A period of constant network conditions. The arrays have one entry per machine.
+/// A period of constant network conditions. The arrays have one entry per machine, for its
+/// coordinator (a *member*, in Raft's terms).
 #[derive(Default)]
 pub(crate) struct NetworkPhase {
     pub(crate) ends_at_ms: u64,
@@ -81,15 +82,21 @@ impl NetworkPhase {
         for machine_index in 0..MACHINE_COUNT {
             let mut chance_percent = |percent| rng.chance_percent(percent);
             match failure_pattern {
+                // All links are up.
                 0 => {}
+                // The node can only receive.
                 1 => phase.is_node_to_member_down[machine_index] = true,
+                // The node can only send.
                 2 => phase.is_member_to_node_down[machine_index] = true,
+                // Some members cannot reach the leader.
                 3 => phase.is_leader_link_down[machine_index] = chance_percent(50),
+                // Some of the node's links are down in both directions.
                 4 => {
                     phase.is_node_to_member_down[machine_index] = chance_percent(50);
                     phase.is_member_to_node_down[machine_index] =
                         phase.is_node_to_member_down[machine_index];
                 }
+                // Links of all kinds fail independently.
                 _ => {
                     phase.is_node_to_member_down[machine_index] = chance_percent(40);
                     phase.is_member_to_node_down[machine_index] = chance_percent(40);

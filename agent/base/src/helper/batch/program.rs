@@ -1,5 +1,6 @@
-//! Runs the job's command, called the *program* here. The program receives one line per batch on
-//! stdin, and replies with one line on stdout. It is restarted after a crash or a timeout.
+//! Runs the command of a batch scoring job, called the *program* here. The program receives one
+//! line per batch on stdin, and replies with one line on stdout. It is restarted after a crash or a
+//! timeout.
 
 use super::{error_context, excerpt, io_error, json, log, warn};
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -17,6 +18,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 const FIRST_REPLY_HINT_DELAY: Duration = Duration::from_secs(30);
 /// How long the program may take to exit after the end of its input.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The advice about the format of a reply, which warnings and errors include.
 const FORMAT_HINT: &str =
     r#"print {"id": ID, "results": [...]} as one line of JSON, and flush stdout"#;
 
@@ -210,6 +212,7 @@ fn parse_reply(line: &[u8]) -> Option<io::Result<(String, Reply)>> {
             .find(|member| member.key == key && member.value != "null")
             .map(|member| member.value)
     };
+    // The keys are raw JSON, so they include their quotes.
     Some(match (value_of("\"id\""), value_of("\"error\""), value_of("\"results\"")) {
         (Some(id), Some(reason), _) => Ok((id.into(), Err(reason.into()))),
         (Some(id), None, Some(results)) if results.starts_with('[') => {

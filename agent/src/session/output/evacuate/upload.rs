@@ -25,7 +25,7 @@ use yard_agent_base::logs::AttemptLogs;
 use yard_agent_sys::wall_ms;
 use yard_common::id::MemberId;
 use yard_core::agent::coordinators_by_log_replica_preference;
-use yard_proto::internal::put_output_request::Payload as Part;
+use yard_proto::internal::put_output_request::Payload;
 use yard_proto::internal::{
     AssignmentRef, EvacuatedCopyHeader, OutputHead, OutputListing, PutOutputRequest,
     PutOutputResponse,
@@ -95,11 +95,15 @@ struct ResponseTally {
 }
 
 impl ResponseTally {
-    /// The number of copies that are still needed.
+    /// The number of coordinators that must still store the copy.
     fn missing_copy_count(&self) -> usize {
-        let required_copy_count =
+        let required_replica_count =
             REPLICA_COUNT.min(self.coordinator_count.saturating_sub(self.not_found_count).max(1));
-        if self.is_job_removed { 0 } else { required_copy_count.saturating_sub(self.stored_count) }
+        if self.is_job_removed {
+            0
+        } else {
+            required_replica_count.saturating_sub(self.stored_count)
+        }
     }
 
     /// Whether no coordinator has a record of the attempt, as after a restore.
@@ -114,7 +118,7 @@ impl ResponseTally {
         id: MemberId,
         response: Result<PutOutputResponse, Status>,
     ) -> bool {
-        // The problems have no job (`None`) and no size, which are not known here.
+        // The problems name no job (`None`) and no size, since neither is known here.
         let problem = match response {
             Ok(PutOutputResponse { is_stored, is_forgotten: is_job_removed }) => {
                 self.stored_count += usize::from(is_stored);
@@ -149,8 +153,9 @@ impl<'a> Uploader<'a> {
         Uploader { session, clients: Mutex::default() }
     }
 
-    /// Stores a copy. Succeeds when enough coordinators have it on their disks, or its job was
-    /// removed. `listing`, the attempt's list of outputs, is stored with the copy.
+    /// Stores a copy. Succeeds when enough coordinators have it on their disks, or when it is not
+    /// needed: its job was removed, or it is empty and no coordinator knows its attempt. `listing`,
+    /// the attempt's list of outputs, is stored with the copy.
     pub(super) async fn store(
         &self,
         attempt: TaskAttempt,
@@ -270,7 +275,7 @@ fn build_head(
         attempt: attempt.number.0,
     });
     let head = OutputHead { assignment, name: item.name.clone(), evacuated: Some(evacuated) };
-    PutOutputRequest { payload: Some(Part::Head(head)) }
+    PutOutputRequest { payload: Some(Payload::Head(head)) }
 }
 
 fn timeout_status() -> Status {
@@ -297,6 +302,7 @@ async fn send_to_all(
     // Start the calls only once the first piece is ready: a coordinator would time out while the
     // files are being hashed.
     let Some(first_piece) = pieces.recv().await else { return Vec::new() };
+    // The token serves as a one-time event: it is cancelled once there is nothing more to send.
     let all_sent_token = &CancellationToken::new();
     let mut queues = Vec::new();
     let mut calls = Vec::new();
@@ -321,7 +327,7 @@ async fn send_to_all(
         let mut next_piece = Some(first_piece);
         while let Some(data) = next_piece.filter(|_| !queues.is_empty()) {
             for queue in std::mem::take(&mut queues) {
-                let request = PutOutputRequest { payload: Some(Part::Data(data.clone())) };
+                let request = PutOutputRequest { payload: Some(Payload::Data(data.clone())) };
                 if queue.send_timeout(request, STALL_TIMEOUT).await.is_ok() {
                     queues.push(queue);
                 }
@@ -422,7 +428,8 @@ impl Write for ChannelWriter {
 mod tests {
     use super::*;
 
-    /// The number of copies that are missing after these responses, and the reason.
+    /// How many coordinators must still store the copy after these responses, and the first
+    /// problem's reason.
     fn missing_and_reason_after(coordinator_count: usize, responses: &[&str]) -> (usize, String) {
         let mut tally = ResponseTally { coordinator_count, ..ResponseTally::default() };
         for (id, response) in (1..).zip(responses) {

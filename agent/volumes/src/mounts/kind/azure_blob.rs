@@ -78,8 +78,8 @@ fn parse_container_access(request: &MountRequest) -> Result<ContainerAccess<'_>,
     })
 }
 
-/// Whether a secret is a shared access signature (SAS) token rather than an account key. `sig=`
-/// alone does not prove that: a Base64 account key may end with it.
+/// Whether a secret is a shared access signature (SAS) token rather than an account key. Finding
+/// `sig=` is not enough, since a Base64 account key may end with those characters.
 pub(super) fn is_sas_token(secret: &str) -> bool {
     secret.contains("sig=") && secret.contains('&')
 }
@@ -171,7 +171,7 @@ fn rclone_invocation(
     remote_config.extend(custom_endpoint.map(|url| ("endpoint", url)));
     let invocation = rclone::build_rclone_invocation(request, volume, &remote_config, container)?;
     Ok(Invocation {
-        // Old versions of rclone do not support an account key with a custom endpoint.
+        // The rclone version is checked for this combination, which old versions do not support.
         has_azure_key_and_endpoint: custom_endpoint.is_some() && !is_emulated,
         ..invocation
     })

@@ -26,12 +26,15 @@ impl Api {
         (task, status): (TaskIndex, &TaskStatus),
     ) -> Vec<v1::Remark> {
         let mut remarks = Vec::new();
-        // Choose the assignments whose logs are scanned for lost writes, each as its node and group
-        // index.
-        let (allocation_id, mut assignments) = if let Some(current_id) = status.phase.allocation() {
-            let Some(current_allocation) = state.allocations.get(current_id) else {
+        // Choose the assignments whose logs are scanned for lost writes. Each is identified by its
+        // node, and the index of its group in the job's resource request.
+        let (allocation_id, mut assignments) = if let Some(current_allocation_id) =
+            status.phase.allocation()
+        {
+            let Some(current_allocation) = state.allocations.get(current_allocation_id) else {
                 return remarks;
             };
+            // An attempt that saves no outputs and uploads no writes has nothing to lose.
             if !current_allocation.saves_results.unwrap_or_else(|| job.compiled.saves_results()) {
                 return remarks;
             }
@@ -43,31 +46,32 @@ impl Api {
                 .map(|assignment| node_name(state, assignment.node))
                 .collect();
             remarks.extend(still_saving_remark(&saving_node_names).map(remark::note));
-            let writing_assignments = other_assignments
-                .into_iter()
-                .filter(|assignment| self.has_volume_mounted_for(assignment.node, current_id));
+            let writing_assignments = other_assignments.into_iter().filter(|assignment| {
+                self.has_volume_mounted_for(assignment.node, current_allocation_id)
+            });
             let assignments: Vec<(NodeId, u8)> = saving_assignments
                 .into_iter()
                 .chain(writing_assignments)
                 .map(|assignment| (assignment.node, assignment.group_index))
                 .collect();
-            (current_id, assignments)
+            (current_allocation_id, assignments)
         } else {
-            // If the attempt has finished, scan its logs only if it succeeded, since a failure
-            // report already quotes them. Skip the first node, which `final_stderr_messages`
-            // covers.
+            // The attempt has finished. Scan its logs only if it succeeded: if it failed, its
+            // failure report already quotes them. Skip the first node, whose messages
+            // `final_stderr_messages` already returns.
             let journal_entry = self.attempts.find_attempt(id, task, status.attempt);
             let journal_entry = journal_entry.filter(|_| status.phase == TaskPhase::Succeeded);
-            let Some((ended_id, record)) = journal_entry else { return remarks };
-            let pool_uploads_writes = |node| {
+            let Some((ended_allocation_id, record)) = journal_entry else { return remarks };
+            let pool_has_writable_volumes = |node| {
                 let pool = state.nodes.get(node).and_then(|node| state.pools.get(node.pool));
                 pool.is_some_and(|pool| pool.has_writable_volumes())
             };
             let mut assignments: Vec<(NodeId, u8)> =
                 record.assignments.iter().skip(1).copied().collect();
-            assignments
-                .retain(|(node, _)| job.compiled.saves_results() || pool_uploads_writes(*node));
-            (ended_id, assignments)
+            assignments.retain(|(node, _)| {
+                job.compiled.saves_results() || pool_has_writable_volumes(*node)
+            });
+            (ended_allocation_id, assignments)
         };
         assignments.truncate(NODES_MAX);
         let attempt_key = (id, task, status.attempt);
@@ -114,7 +118,7 @@ fn still_saving_remark(nodes: &[String]) -> Option<String> {
     })
 }
 
-/// The messages about failing or lost writes in the tail of a node's log.
+/// A remark for each message about failing or lost writes in `log`, the tail of a node's log.
 fn write_loss_remarks(log: &str, node: &str) -> Vec<v1::Remark> {
     let messages = log
         .lines()

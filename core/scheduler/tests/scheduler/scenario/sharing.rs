@@ -1,5 +1,5 @@
-//! The script commands for queue policies, fair share and reservations. Also those that print a
-//! start estimate and that fail a node's preparation. `script.rs` lists their syntax.
+//! The commands of scenario scripts that set queue policies, fair shares and reservations, print a
+//! start estimate, or make a node's preparation fail. `script.rs` lists their syntax.
 
 use super::args::Args;
 use super::script::ScriptRunner;
@@ -32,11 +32,17 @@ impl ScriptRunner {
         );
     }
 
-    /// Runs the command `workspace`, which creates a workspace with a fair-share weight and
-    /// guaranteed GPUs, or `reserve`, which reserves nodes for a workspace.
-    pub(super) fn run_sharing_command(&mut self, action: &str, name: &str, args: &Args<'_>) {
+    /// Runs the script command `workspace`, which creates a workspace with a fair-share weight and
+    /// guaranteed GPUs, or `reserve`, which reserves nodes for a workspace. `name` is that of the
+    /// workspace.
+    pub(super) fn run_sharing_command(
+        &mut self,
+        script_command: &str,
+        name: &str,
+        args: &Args<'_>,
+    ) {
         let cluster = &mut self.cluster;
-        if action == "workspace" {
+        if script_command == "workspace" {
             cluster.apply_ok(
                 cluster.admin_actor(),
                 Command::Config(ConfigCommand::AddWorkspace(name.into())),
@@ -45,7 +51,7 @@ impl ScriptRunner {
         let workspace = cluster.state.workspaces.find(name).expect(name);
         let weight = args.number_or("weight", 1) as u32;
         let gpu_parts = args.number_or("gpus", 0) * u64::from(yard_common::gpu::GPU_PARTS);
-        let command = match action {
+        let sharing_command = match script_command {
             "workspace" => SharingCommand::SetEntitlement(
                 workspace,
                 Entitlement { weight, gpu_parts, cpu_milli: 0 },
@@ -60,7 +66,7 @@ impl ScriptRunner {
                 duration_ms: args.duration_ms("for").expect("the reservation has a duration"),
             })),
         };
-        cluster.apply_ok(cluster.admin_actor(), Command::Sharing(command));
+        cluster.apply_ok(cluster.admin_actor(), Command::Sharing(sharing_command));
     }
 
     /// The estimated start of a job's first task, as text.

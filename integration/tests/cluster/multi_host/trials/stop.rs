@@ -7,7 +7,7 @@ use std::time::Duration;
 /// The reason for the planned stop.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum StopReason {
-    /// The job's host is drained.
+    /// The job's node is drained.
     Drain,
     /// The job reaches its time limit, and is retried once.
     TimeLimit,
@@ -20,6 +20,8 @@ pub(crate) fn measure_lost_steps(fleet: &Fleet, reason: StopReason, run_time: Du
     let job_fields = match reason {
         StopReason::Drain => String::new(),
         StopReason::TimeLimit => {
+            // The stop begins `CHECKPOINT_NOTICE_S` before the limit, so add that time, and a
+            // margin of one second.
             let limit_ms = u128::from(CHECKPOINT_NOTICE_S + 1) * 1_000 + run_time.as_millis();
             format!("time_limit: {limit_ms}ms\nretry: {{on: {{timed_out: 1}}, backoff: 1s..1s}}\n")
         }
