@@ -356,12 +356,3 @@ fn retries_exhausted_error(retry_state: RetryState) -> ClientError {
         Some(_) | None => ClientError::Unreachable(last_errors),
     }
 }
-
-// Former names, which released programs use.
-#[doc(hidden)]
-impl Client {
-    #[must_use]
-    pub fn learnt(&self) -> Option<Roster> {
-        self.discovered_coordinators()
-    }
-}

@@ -114,12 +114,3 @@ impl Upload {
         }
     }
 }
-
-// Former names, which released programs use.
-#[doc(hidden)]
-impl Upload {
-    #[must_use]
-    pub fn inputs(&self) -> UploadSender {
-        self.sender()
-    }
-}

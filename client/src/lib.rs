@@ -20,6 +20,7 @@ mod error;
 mod exec;
 mod failover;
 mod files;
+mod former_names;
 mod login;
 mod logs;
 mod reopen;
@@ -44,6 +45,13 @@ pub use logs::{LogItem, Logs};
 pub use watch::{Watch, WatchItem};
 pub use write::{FileWriter, WriteError};
 
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{
+    FileStream as FileBytes, InputSender as Inputs, InteractiveStream as Visit,
+    StreamClosed as VisitOver, UploadSender as UploadInputs,
+};
+
 use std::time::UNIX_EPOCH;
 use yard_common::id::RequestId;
 
@@ -55,10 +63,3 @@ pub fn new_request_id() -> RequestId {
     let now_wall_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
     RequestId::from_u128(now_wall_ms << 80 | rand::random::<u128>() >> 48)
 }
-
-// Former names, which released programs use.
-#[doc(hidden)]
-pub use self::{
-    FileStream as FileBytes, InputSender as Inputs, InteractiveStream as Visit,
-    StreamClosed as VisitOver, UploadSender as UploadInputs,
-};

@@ -248,23 +248,6 @@ impl Amounts {
     }
 }
 
-// Former names, which released programs use.
-#[doc(hidden)]
-impl Cpus {
-    pub fn cores(count: u32) -> Result<Cpus, AmountError> {
-        Self::from_cores(count)
-    }
-}
-
-// Former names, which released programs use.
-#[doc(hidden)]
-impl Amounts {
-    #[must_use]
-    pub fn fits(&self, available: &Amounts) -> bool {
-        self.fits_in(available)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

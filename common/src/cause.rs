@@ -355,15 +355,6 @@ impl fmt::Display for ExitCause {
     }
 }
 
-// Former names, which released programs use.
-#[doc(hidden)]
-impl ExitCause {
-    #[must_use]
-    pub fn blames_machine(self) -> bool {
-        self.blames_node()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -274,24 +274,6 @@ impl GpuGrant {
 #[doc(hidden)]
 pub use self::GpuQuantity as GpuCount;
 
-// Former names, which released programs use.
-#[doc(hidden)]
-impl GpuGrant {
-    #[must_use]
-    pub fn part(position: usize, parts: u16) -> GpuGrant {
-        Self::fraction(position, parts)
-    }
-}
-
-// Former names, which released programs use.
-#[doc(hidden)]
-impl DeviceSet {
-    #[must_use]
-    pub fn one(position: usize) -> DeviceSet {
-        Self::single(position)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

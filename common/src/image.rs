@@ -379,18 +379,9 @@ impl fmt::Display for Reference {
     }
 }
 
-// Former names, kept as aliases for code that was written against earlier releases.
-#[doc(hidden)]
-pub use self::{FileImage as Local, NO_IMAGE as HOST, RegistryImage as Remote};
-
 // Former names, which released programs use.
 #[doc(hidden)]
-impl Digest {
-    #[must_use]
-    pub fn of_hex(digits: &str) -> Option<Digest> {
-        Self::from_hex(digits)
-    }
-}
+pub use self::{FileImage as Local, NO_IMAGE as HOST, RegistryImage as Remote};
 
 #[cfg(test)]
 mod tests {

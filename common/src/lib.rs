@@ -19,6 +19,7 @@
 //! - `heartbeat`: the heartbeat interval and the lease that suit the size of a cluster
 //! - `limits`: the limits that several crates share, with compile-time checks of their relations
 //! - `code`: error codes, not a job's code; each has a page in `docs/errors`
+//! - `former_names`: the former names of methods, which released programs use
 //!
 //! Types that are stored (in the log, in snapshots, by an agent) have numbered fields (`#[n(..)]`).
 //! A number is never reused for another field.
@@ -33,6 +34,7 @@ pub mod condition;
 pub mod decode;
 pub mod egress;
 pub mod environment;
+mod former_names;
 pub mod gpu;
 pub mod heartbeat;
 pub mod id;

@@ -8,6 +8,7 @@
 //! - [`instance`] has the timeouts and limits of the stream between the leader and a service.
 //! - [`unary`] is the shared implementation of all unary calls.
 //! - `limits` has the limits that this crate enforces.
+//! - `former_names` has the former names of methods, which released programs use.
 //!
 //! **Invariants:** no input causes a panic; a published field or call never changes
 //! (`compatibility` checks this against `published.txt`).
@@ -17,6 +18,7 @@
 mod compatibility;
 pub mod convert;
 mod descriptor;
+mod former_names;
 pub mod instance;
 mod limits;
 mod secret;

@@ -253,15 +253,6 @@ impl Drop for DirectoryLock {
     }
 }
 
-// Former names, which released programs use.
-#[doc(hidden)]
-impl FileError {
-    #[must_use]
-    pub fn is_full(&self) -> bool {
-        self.is_disk_full()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

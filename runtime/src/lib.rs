@@ -22,6 +22,7 @@
 //! | [`mask`] | masking of secret values in logs |
 //! | [`shutdown`] | signal handling and supervised Tokio tasks |
 //! | [`reserved_space`] | disk space set aside, so that small files can be written on a full disk |
+//! | `former_names` | the former names of methods, which released programs use |
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::unwrap_used))]
 
@@ -33,6 +34,7 @@ pub mod digest;
 pub mod download;
 pub mod fd_limit;
 pub mod files;
+mod former_names;
 pub mod identity;
 mod limits;
 pub mod logging;

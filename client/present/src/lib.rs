@@ -9,10 +9,12 @@
 //!   cells that a spreadsheet would evaluate as formulas.
 //! - [`problems`] formats the problems of a job file.
 //! - [`text`] formats amounts, times and enums.
+//! - `former_names` has the former names of methods, which released programs use.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::unwrap_used))]
 
 mod csv;
+mod former_names;
 pub mod json;
 pub mod output;
 pub mod problems;

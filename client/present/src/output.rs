@@ -383,22 +383,6 @@ pub(crate) fn strip_colors(text: &str) -> String {
 #[doc(hidden)]
 pub use self::{render_object as render_one, render_yaml as yaml};
 
-// Former names, which released programs use.
-#[doc(hidden)]
-impl Column {
-    pub fn cause(self) -> Column {
-        self.with_exit_causes()
-    }
-
-    pub fn is_wide(&self) -> bool {
-        self.is_wide_only()
-    }
-
-    pub fn is_right(&self) -> bool {
-        self.is_right_aligned()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -255,11 +255,3 @@ pub fn now_wall_ms() -> u64 {
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }
-
-// Former names, which released programs use.
-#[doc(hidden)]
-impl Cluster {
-    pub fn remember_members(&self) {
-        self.cache_coordinators()
-    }
-}

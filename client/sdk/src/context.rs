@@ -266,39 +266,6 @@ pub fn check_name(name: &str) -> Result<(), Error> {
     Err(Error::invalid(format!("invalid context name {name:?}"), fix))
 }
 
-// Former names, which released programs use.
-#[doc(hidden)]
-impl Contexts {
-    pub fn choose(
-        &self,
-        context_flag: Option<&str>,
-        address_flag: Option<&str>,
-        environment: &Environment,
-    ) -> Result<SelectedContext, Error> {
-        self.select(context_flag, address_flag, environment)
-    }
-}
-
-// Former names, which released programs use.
-#[doc(hidden)]
-impl Environment {
-    pub fn of_process() -> Environment {
-        Self::from_process()
-    }
-
-    pub fn folder(&self) -> Result<PathBuf, Error> {
-        self.config_directory()
-    }
-}
-
-// Former names, which released programs use.
-#[doc(hidden)]
-impl Context {
-    pub fn options(&self, identity: Identity, addresses_only: bool, on_wait: fn(&str)) -> Options {
-        self.client_options(identity, addresses_only, on_wait)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -537,13 +537,5 @@ fn invalid_job_error(parser_problems: &Problems, file: Option<&str>, text: Optio
     }
 }
 
-// Former names, which released programs use.
-#[doc(hidden)]
-impl PreparedJob {
-    pub fn text(&self) -> String {
-        self.canonical_json()
-    }
-}
-
 #[cfg(test)]
 mod tests;

@@ -160,7 +160,7 @@ impl From<ClientError> for Error {
     }
 }
 
-// The former name, which released programs use.
+// Former names, which released programs use.
 #[doc(hidden)]
 pub use self::format_error_chain as chain;
 

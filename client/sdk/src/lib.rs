@@ -28,6 +28,7 @@ pub mod draft;
 pub mod error;
 pub mod files;
 pub mod follow;
+mod former_names;
 pub mod hints;
 pub mod input;
 pub mod inspect;

@@ -151,12 +151,3 @@ fn next_page_request(page_info: Option<v1::PageInfo>) -> Option<v1::Page> {
 // Former names, which released programs use.
 #[doc(hidden)]
 pub use self::{latest_values as latest, latest_values_or_warn as latest_or_warn};
-
-// Former names, which released programs use.
-#[doc(hidden)]
-impl MetricReader {
-    #[must_use]
-    pub fn is_finished(&self) -> bool {
-        self.is_job_finished()
-    }
-}

@@ -286,14 +286,6 @@ async fn newest_job_id_by_name(cluster: &Cluster, name: &str) -> Result<u64, Err
     Err(Error::new(ErrorKind::NotFound, warnings.join("; "), "list the jobs: yard ls --all"))
 }
 
-// Former names, which released programs use.
-#[doc(hidden)]
-impl SelectedJob {
-    pub fn whole(&self, command: &str) -> Result<u64, Error> {
-        self.whole_job_id(command)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

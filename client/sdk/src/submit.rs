@@ -264,6 +264,6 @@ pub fn report_warnings(
     Ok(())
 }
 
-// A former name, kept as an alias because it is part of a released API.
+// Former names, which released programs use.
 #[doc(hidden)]
 pub use self::check_python_package_list as check_python;

@@ -388,24 +388,6 @@ impl SpecValue for Sweep {
     }
 }
 
-// Former names, which released programs use.
-#[doc(hidden)]
-impl Array {
-    #[must_use]
-    pub fn rows(&self) -> Option<u32> {
-        self.row_count()
-    }
-}
-
-// Former names, which released programs use.
-#[doc(hidden)]
-impl Sweep {
-    #[must_use]
-    pub fn task(&self, index: TaskIndex) -> Vec<(&Ident, String)> {
-        self.task_params(index)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -43,14 +43,6 @@ impl JobSpec {
     }
 }
 
-// Former names, which released programs use.
-#[doc(hidden)]
-impl JobSpec {
-    pub fn confidential(&self) -> impl Iterator<Item = &str> {
-        self.confidential_env_names()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

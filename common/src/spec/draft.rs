@@ -575,26 +575,3 @@ fn insert_at_path(root: &mut Node, segments: &[String], node: Node) -> Result<()
     *current_node = node;
     Ok(())
 }
-
-// Former names, which released programs use.
-#[doc(hidden)]
-impl Draft {
-    pub fn jobs_before(&mut self) -> Vec<&mut String> {
-        self.dependency_selectors_mut()
-    }
-
-    #[must_use]
-    pub fn each_file(&self) -> Option<&str> {
-        self.parameter_file()
-    }
-
-    #[must_use]
-    pub fn names_isolation(&self) -> bool {
-        self.has_explicit_isolation()
-    }
-
-    #[must_use]
-    pub fn print_resolved(&self, spec: &JobSpec) -> String {
-        self.resolved_yaml(spec)
-    }
-}

@@ -233,12 +233,3 @@ impl SpecValue for Each {
 pub(crate) const ROWS_TOO_LARGE_FIX: &str = "up to 20,000 rows can be uploaded as files with \
     --rows-per-task N; for more, put them into a file that every node can read, use array: 0-N, \
     and let each task pick its lines by YARD_TASK_INDEX";
-
-// Former names, which released programs use.
-#[doc(hidden)]
-impl Each {
-    #[must_use]
-    pub fn count(&self) -> Option<u32> {
-        self.row_count()
-    }
-}

@@ -364,21 +364,12 @@ pub fn script_file_command(command_prefix: &[&str]) -> Option<(&'static Interpre
     Some((interpreter, words))
 }
 
-// Former names, kept as aliases for code that was written against earlier releases.
+// Former names, which released programs use.
 #[doc(hidden)]
 pub use self::{
     InlineCode as Code, find_inline_code as code, normalize_script as plain_text,
     script_file_command as with_file,
 };
-
-// Former names, which released programs use.
-#[doc(hidden)]
-impl Interpreter {
-    #[must_use]
-    pub fn has_environment(&self) -> bool {
-        self.inherits_environment()
-    }
-}
 
 #[cfg(test)]
 mod tests {

@@ -76,6 +76,10 @@ pub use print::schema;
 pub use problem::{Problem, Problems, Warning};
 pub use reference::reference_page;
 
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::closest_match as nearest;
+
 use crate::id::TaskIndex;
 use array::Array;
 use each::Each;
@@ -230,18 +234,5 @@ impl JobSpec {
     pub fn has_parameters(&self) -> bool {
         let each = self.array.as_ref().and_then(|array| array.each.as_ref());
         self.sweep.is_some() || self.search.is_some() || each.is_some()
-    }
-}
-
-// Former names, which released programs use.
-#[doc(hidden)]
-pub use self::closest_match as nearest;
-
-// Former names, which released programs use.
-#[doc(hidden)]
-impl JobSpec {
-    #[must_use]
-    pub fn to_json_with_class(&self) -> String {
-        self.to_json_with_isolation()
     }
 }

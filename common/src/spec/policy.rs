@@ -440,12 +440,3 @@ record! {
 // Former names, which released programs use.
 #[doc(hidden)]
 pub use self::{NotifyEvent as NotifyOn, StopTarget as StopTo};
-
-// Former names, which released programs use.
-#[doc(hidden)]
-impl Checkpoint {
-    #[must_use]
-    pub fn notice_ms(&self) -> u64 {
-        self.wait_ms()
-    }
-}

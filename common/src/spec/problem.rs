@@ -215,18 +215,9 @@ pub fn escaped_excerpt(text: &str) -> String {
     excerpt
 }
 
-// A former name, kept as an alias for code that was written against earlier releases.
-#[doc(hidden)]
-pub use self::escaped_excerpt as shown;
-
 // Former names, which released programs use.
 #[doc(hidden)]
-impl Problems {
-    #[must_use]
-    pub fn left_out(&self) -> usize {
-        self.omitted_count()
-    }
-}
+pub use self::escaped_excerpt as shown;
 
 #[cfg(test)]
 mod tests {

@@ -153,7 +153,7 @@ pub(super) fn check_input(input: &Input, input_node: &MapView<'_>, walk: &mut Wa
     }
 }
 
-// Former names, kept as aliases for code that was written against earlier releases.
+// Former names, which released programs use.
 #[doc(hidden)]
 pub use self::{split_job_and_path as job_and_path, split_output_and_path as output_and_path};
 

@@ -408,26 +408,3 @@ fn check_image(image: &Image, map: &MapView<'_>, walk: &mut Walk<'_>) {
         walk.within("docker_config", |walk| walk.report(map.location, "true".into(), issue));
     }
 }
-
-// Former names, which released programs use.
-#[doc(hidden)]
-impl JobFields {
-    #[must_use]
-    pub fn container(&self) -> Option<&Image> {
-        self.container_image()
-    }
-}
-
-// Former names, which released programs use.
-#[doc(hidden)]
-impl Launch {
-    #[must_use]
-    pub fn is_per_gpu(self) -> bool {
-        self.starts_rank_per_gpu()
-    }
-
-    #[must_use]
-    pub fn is_over_mpi(self) -> bool {
-        self.uses_mpi()
-    }
-}

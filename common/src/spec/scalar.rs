@@ -448,12 +448,6 @@ macro_rules! keyword_or_value {
 keyword_or_value!(Auto, "auto", ["default"], Auto, Fixed);
 keyword_or_value!(Limit, "max", UNLIMITED_KEYWORDS, Max, At);
 
-// Former names, which released programs use.
-#[doc(hidden)]
-impl<const MIN: u32, const MAX: u32> Count<MIN, MAX> {
-    pub const LEAST: Self = Self::SMALLEST;
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

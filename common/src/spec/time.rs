@@ -580,13 +580,9 @@ pub fn format_rfc3339(wall_ms: u64) -> String {
     }
 }
 
-// A former name, kept for compatibility with programs that use it.
-#[doc(hidden)]
-pub use self::rfc3339_to_wall_ms as read_rfc3339;
-
 // Former names, which released programs use.
 #[doc(hidden)]
-pub use self::days_of_month_containing as month_of_day;
+pub use self::{days_of_month_containing as month_of_day, rfc3339_to_wall_ms as read_rfc3339};
 
 #[cfg(test)]
 #[path = "time_tests.rs"]

@@ -479,23 +479,9 @@ pub(crate) fn duplicate_key_problem(
     issue_to_problem(issue, location, field, second_value.short_description())
 }
 
-// A former name, kept for compatibility with programs that use it.
-#[doc(hidden)]
-pub use self::Location as At;
-
 // Former names, which released programs use.
 #[doc(hidden)]
-impl Node {
-    #[must_use]
-    pub fn shown(&self) -> String {
-        self.short_description()
-    }
-
-    #[must_use]
-    pub fn joined(&self) -> Option<String> {
-        self.comma_separated_items()
-    }
-}
+pub use self::Location as At;
 
 #[cfg(test)]
 mod tests {

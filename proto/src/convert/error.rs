@@ -264,22 +264,3 @@ impl From<&Problems> for ErrorStatus {
 // Former names, which released programs use.
 #[doc(hidden)]
 pub use self::{ErrorStatus as Refused, VALID_FROM_KEY as VALID_FROM};
-
-// Former names, which released programs use.
-#[doc(hidden)]
-impl Refused {
-    #[must_use]
-    pub fn with(self, key: &str, value: impl ToString) -> Refused {
-        self.with_metadata(key, value)
-    }
-
-    #[must_use]
-    pub fn plain(code: Code, message: impl Into<String>) -> Refused {
-        Self::without_error_code(code, message)
-    }
-
-    #[must_use]
-    pub fn read(status: &Status) -> Refused {
-        Self::from_status(status)
-    }
-}

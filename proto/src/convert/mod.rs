@@ -20,6 +20,16 @@ pub use id::{
     request_id_to_bytes, token_id_from_bytes, token_id_to_bytes,
 };
 
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{
+    boot_id_to_bytes as boot_id_bytes, cluster_id_from_bytes as cluster_id,
+    cluster_id_to_bytes as cluster_id_bytes, decode_enum as known, decode_enums as known_all,
+    estimate_wall_ms as wall_ms, request_id_from_bytes as request_id,
+    request_id_to_bytes as request_id_bytes, task_range_from_proto as range,
+    token_id_from_bytes as token_id, token_id_to_bytes as token_id_bytes,
+};
+
 use yard_common::ErrorCode;
 
 /// Why a message cannot be converted.
@@ -86,13 +96,3 @@ impl ConvertError {
         }
     }
 }
-
-// Former names, which released programs use.
-#[doc(hidden)]
-pub use self::{
-    boot_id_to_bytes as boot_id_bytes, cluster_id_from_bytes as cluster_id,
-    cluster_id_to_bytes as cluster_id_bytes, decode_enum as known, decode_enums as known_all,
-    estimate_wall_ms as wall_ms, request_id_from_bytes as request_id,
-    request_id_to_bytes as request_id_bytes, task_range_from_proto as range,
-    token_id_from_bytes as token_id, token_id_to_bytes as token_id_bytes,
-};

@@ -193,21 +193,3 @@ impl Manifest {
         Ok(())
     }
 }
-
-// Former names, which released programs use.
-#[doc(hidden)]
-impl Manifest {
-    #[must_use]
-    pub fn head_of(manifest_bytes: &[u8]) -> Vec<u8> {
-        Manifest::stream_prefix(manifest_bytes)
-    }
-}
-
-// Former names, which released programs use.
-#[doc(hidden)]
-impl Manifest {
-    #[must_use]
-    pub fn bytes(&self) -> u64 {
-        self.total_file_bytes()
-    }
-}

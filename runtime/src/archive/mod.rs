@@ -23,6 +23,10 @@ pub use manifest::{ContentId, Entry, EntryKind, Manifest, ManifestError};
 pub use read::{StreamReader, manifest_byte_range};
 pub use unpack::unpack;
 
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{ContentId as Content, EntryKind as Kind};
+
 use crate::digest::Hash;
 use std::io;
 use std::path::PathBuf;
@@ -58,10 +62,6 @@ pub enum ArchiveError {
     #[error("{}", .0)]
     TooMuch(String),
 }
-
-// Former names, kept as aliases because they are part of a released API.
-#[doc(hidden)]
-pub use self::{ContentId as Content, EntryKind as Kind};
 
 #[cfg(test)]
 mod tests;

@@ -20,6 +20,13 @@ pub use local_tree::download_file;
 pub use locate::{LocatedEntry, locate};
 pub use merge::download;
 
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{
+    DownloadReport as Report, ListingPage as Page, LocatedEntry as Located,
+    RemoteDirectory as Remote, RemoteEntryKind as Kind,
+};
+
 use bytes::Bytes;
 use futures_util::stream::LocalBoxStream;
 use std::io;
@@ -156,13 +163,6 @@ pub fn join_relative(directory: &str, path: &str) -> String {
 fn split_parent(path: &str) -> (&str, &str) {
     path.rsplit_once('/').unwrap_or(("", path))
 }
-
-// Former names, kept as aliases because they are part of a released API.
-#[doc(hidden)]
-pub use self::{
-    DownloadReport as Report, ListingPage as Page, LocatedEntry as Located,
-    RemoteDirectory as Remote, RemoteEntryKind as Kind,
-};
 
 #[cfg(test)]
 mod tests;

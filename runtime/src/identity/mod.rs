@@ -23,14 +23,6 @@ mod store;
 mod token;
 mod trust;
 
-// A former name, kept as an alias because it is part of a released API.
-#[doc(hidden)]
-pub use self::CREDENTIAL_LIFETIME_RANGE_MS as CREDENTIAL_LIFE_MS;
-
-// Former names, which released programs use.
-#[doc(hidden)]
-pub use self::KeyWithCsr as KeyRequest;
-
 #[cfg(test)]
 mod tests;
 
@@ -40,6 +32,10 @@ pub use peer::{Peer, PeerError, Principal, PrincipalKind};
 pub use store::{IDENTITY_FILE, Identity, KeyWithCsr, TRUST_FILE};
 pub use token::{Token, TokenError, TokenKind, TokenSecret};
 pub use trust::{Fingerprint, Trust};
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::{CREDENTIAL_LIFETIME_RANGE_MS as CREDENTIAL_LIFE_MS, KeyWithCsr as KeyRequest};
 
 use crate::files::FileError;
 

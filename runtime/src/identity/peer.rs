@@ -259,55 +259,6 @@ pub(super) fn subject_uri<'a>(certificate: &'a X509Certificate<'_>) -> Option<&'
     uris.next().is_none().then_some(uri)
 }
 
-// Former names, which released programs use.
-#[doc(hidden)]
-impl PrincipalKind {
-    #[must_use]
-    pub fn word(self) -> &'static str {
-        self.name()
-    }
-
-    #[must_use]
-    pub fn from_word(name: &str) -> Option<PrincipalKind> {
-        PrincipalKind::from_name(name)
-    }
-}
-
-#[doc(hidden)]
-impl Principal {
-    #[must_use]
-    pub fn number(self) -> u64 {
-        self.numeric_id()
-    }
-}
-
-#[doc(hidden)]
-impl Peer {
-    pub fn read(der: &[u8]) -> Result<Peer, PeerError> {
-        Peer::from_der(der)
-    }
-
-    #[must_use]
-    pub fn is_current(&self, now_wall_ms: u64) -> bool {
-        self.is_unexpired(now_wall_ms)
-    }
-
-    #[must_use]
-    pub fn may_follow(&self, old: &Peer, now_wall_ms: u64) -> bool {
-        self.may_replace(old, now_wall_ms)
-    }
-
-    #[must_use]
-    pub fn asks(&self, now_wall_ms: u64, random: u64) -> bool {
-        self.should_request_renewal(now_wall_ms, random)
-    }
-
-    #[must_use]
-    pub fn is_due(&self, now_wall_ms: u64, random: u64) -> bool {
-        self.should_reissue(now_wall_ms, random)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -190,20 +190,3 @@ impl fmt::Debug for Identity {
         write!(f, "Identity({} of {:?})", self.peer.principal, self.trust)
     }
 }
-
-// Former names, which released programs use.
-#[doc(hidden)]
-impl Identity {
-    #[must_use]
-    pub fn peer(&self) -> &Peer {
-        self.certificate_info()
-    }
-}
-
-// Former names, which released programs use.
-#[doc(hidden)]
-impl KeyWithCsr {
-    pub fn complete(self, certificate: &[u8], trust: Trust) -> Result<Identity, IdentityError> {
-        self.into_identity(certificate, trust)
-    }
-}

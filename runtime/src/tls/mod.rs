@@ -18,10 +18,6 @@ mod config;
 mod connect;
 mod connection_limits;
 mod stream;
-// Former names, which released programs use.
-#[doc(hidden)]
-pub use self::ExpectedServer as Expect;
-
 #[cfg(test)]
 mod tests;
 mod tunnel;
@@ -33,6 +29,10 @@ pub use config::{ClientPolicy, ClientTls, ServerTls, TlsError};
 pub use connect::{ConnectError, Connector, ExpectedServer, channel, channel_over, dial, endpoint};
 pub use stream::{AcceptedConnection, ConnectionInfo};
 pub use tunnel::Tunnel;
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::ExpectedServer as Expect;
 
 use rustls::crypto::CryptoProvider;
 use std::sync::{Arc, OnceLock};

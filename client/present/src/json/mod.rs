@@ -38,6 +38,10 @@ pub use pool::*;
 pub use queue::*;
 pub use volume::*;
 
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::convert_all as all;
+
 use serde::Serialize;
 use serde_json::Value;
 
@@ -68,10 +72,6 @@ pub fn convert_all<M, T: From<M>>(messages: impl IntoIterator<Item = M>) -> Vec<
 fn none_if_empty(text: &str) -> Option<String> {
     (!text.is_empty()).then(|| text.to_string())
 }
-
-// Former names, which released programs use.
-#[doc(hidden)]
-pub use self::convert_all as all;
 
 #[cfg(test)]
 mod tests;

@@ -184,7 +184,7 @@ fn draw_curve(cells: &mut [Vec<Cell>], dots: impl Iterator<Item = Option<[f64; 2
     }
 }
 
-// Aliases for the former names, so that programs that use this crate still compile.
+// Former names, which released programs use.
 #[doc(hidden)]
 pub use self::{CURVE_COLORS as COLORS, ChartSize as Size};
 

@@ -229,7 +229,7 @@ pub(crate) fn cluster_id_hex(status: &v1::StatusResponse) -> String {
     status.cluster_id.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-// Former names, kept as aliases because they are part of a released API.
+// Former names, which released programs use.
 #[doc(hidden)]
 pub use self::{
     coordinator_listing as members, highest_common_level as highest_level, status_item as cluster,

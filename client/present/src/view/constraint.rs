@@ -463,7 +463,7 @@ fn unfit_reason(unfit_count: &v1::UnfitCount) -> &'static str {
     }
 }
 
-// Former names, kept as aliases because they are part of a released API.
+// Former names, which released programs use.
 #[doc(hidden)]
 pub use self::{
     describe_avoided_nodes as avoided, describe_change as change,

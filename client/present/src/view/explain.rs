@@ -372,8 +372,7 @@ pub fn json_value(response: &v1::ExplainResponse) -> Value {
     to_value(json::Explanation::from(response))
 }
 
-// Aliases under the functions' former names, for programs that were written against earlier
-// releases.
+// Former names, which released programs use.
 #[doc(hidden)]
 pub use self::{
     describe_slow_step as step, json_value as value, render_without_headline as details,

@@ -350,14 +350,6 @@ fn crash_description(signal: i32) -> Option<&'static str> {
 #[doc(hidden)]
 pub use self::NextAction as Next;
 
-// Former names, which released programs use.
-#[doc(hidden)]
-impl Failure {
-    pub fn fact(&self) -> Option<String> {
-        self.what_happened()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

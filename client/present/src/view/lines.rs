@@ -193,26 +193,6 @@ fn drop_overwritten_text(line: &mut Vec<u8>) {
 #[doc(hidden)]
 pub use self::{LineMerger as Lines, LineStyle as Style};
 
-// Former names, which released programs use.
-#[doc(hidden)]
-impl LineMerger {
-    pub fn take(&mut self, rank: u32, wall_ms: u64, bytes: &[u8], out: &mut Vec<u8>) -> bool {
-        self.push(rank, wall_ms, bytes, out)
-    }
-
-    pub fn end(&mut self, rank: Option<u32>, out: &mut Vec<u8>) {
-        self.flush_unfinished_lines(rank, out)
-    }
-
-    pub fn hide(&self, out: &mut Vec<u8>) {
-        self.hide_progress_bar(out)
-    }
-
-    pub fn show(&mut self, out: &mut Vec<u8>) {
-        self.show_progress_bar(out)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

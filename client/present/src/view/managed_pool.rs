@@ -327,7 +327,7 @@ fn recent_error_lines(errors: &[v1::MachineError]) -> String {
     std::iter::once(title.to_string()).chain(lines).collect()
 }
 
-// The old names of these functions, for external code that was written for earlier releases.
+// Former names, which released programs use.
 #[doc(hidden)]
 pub use self::{
     count_machines as count, describe_error as error, describe_machines as machines,
@@ -335,8 +335,7 @@ pub use self::{
     problems_with_fixes as obstacles, shape_lines as shapes,
 };
 
-// Released programs use this function. Unlike `pause_problem`, it reports only a circuit breaker
-// that is open for a limited time.
+// Unlike `pause_problem`, this reports only a circuit breaker that is open for a limited time.
 #[doc(hidden)]
 pub fn circuit_breaker(pool_name: &str, pool: &v1::ManagedPool) -> Option<(String, String)> {
     pool.paused_for_ms?;

@@ -352,7 +352,7 @@ pub fn details(response: v1::GetNodeResponse) -> Item {
     Item::new("Node", node.name, value, text)
 }
 
-// Former names, kept as aliases because they are part of a released API.
+// Former names, which released programs use.
 #[doc(hidden)]
 pub use self::{describe_shortage as shortage, json_value as value};
 

@@ -166,7 +166,7 @@ pub fn reservation_warnings(reservation: &v1::Reservation) -> impl Iterator<Item
     shortage.into_iter().chain(preemption)
 }
 
-// Former names, kept as aliases because they are part of a released API.
+// Former names, which released programs use.
 #[doc(hidden)]
 pub use self::{
     fair_share_listing as shares, reservation_listing as reservations, settings_item as settings,

@@ -93,6 +93,6 @@ fn relink_command(user_name: &str, role_source: Sso) -> String {
     )
 }
 
-// Former names, kept so that programs written against earlier releases still compile.
+// Former names, which released programs use.
 #[doc(hidden)]
 pub use self::{describe_account as account, link_item as link, user_lines as details};

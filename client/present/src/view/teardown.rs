@@ -283,29 +283,5 @@ fn pending_deletion_finding(name: &str, error: &str) -> Finding {
 #[doc(hidden)]
 pub use self::TeardownObstacles as Survey;
 
-// Former names, which released programs use.
-#[doc(hidden)]
-impl TeardownObstacles {
-    pub fn add_listed(&mut self, lists: &[v1::ProviderVms], should_add: impl Fn(&v1::Vm) -> bool) {
-        self.add_listed_vms(lists, should_add)
-    }
-
-    pub fn of_pools(pools: &[v1::Pool], machines: &[v1::Machine]) -> TeardownObstacles {
-        Self::from_pools(pools, machines)
-    }
-
-    pub fn progress(&self) -> String {
-        self.progress_line()
-    }
-}
-
-// Former names, which released programs use.
-#[doc(hidden)]
-impl PreviousSize {
-    pub fn undo(&self) -> Option<String> {
-        self.undo_command()
-    }
-}
-
 #[cfg(test)]
 mod tests;

@@ -167,7 +167,7 @@ fn describe_abilities(abilities: &Abilities) -> String {
     )
 }
 
-// Former names, kept as aliases because they are part of a released API.
+// Former names, which released programs use.
 #[doc(hidden)]
 pub use self::{mounting_jobs_and_pools as users, secret_rotation_notes as rotation_notes};
 

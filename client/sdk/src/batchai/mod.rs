@@ -10,15 +10,6 @@
 mod cluster;
 mod job;
 mod source;
-// Former names, which released programs use.
-#[doc(hidden)]
-impl Import {
-    #[must_use]
-    pub fn item(&self) -> Item {
-        self.to_output_item()
-    }
-}
-
 #[cfg(test)]
 mod tests;
 mod toolkit;

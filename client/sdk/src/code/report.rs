@@ -99,11 +99,3 @@ impl CodeBundle {
 fn display_path(entry: &Entry) -> String {
     String::from_utf8_lossy(&entry.path).into_owned()
 }
-
-// Former names, which released programs use.
-#[doc(hidden)]
-impl CodeBundle {
-    pub fn value(&self) -> Value {
-        self.listing_json()
-    }
-}

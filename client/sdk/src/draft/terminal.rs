@@ -127,14 +127,6 @@ fn script_command(spec: &JobSpec, text: &str) -> Vec<String> {
     vec!["/bin/sh".into(), "-c".into(), line, file_name, text]
 }
 
-// Former names, which released programs use.
-#[doc(hidden)]
-impl UncheckedJob {
-    pub fn hold_terminal(&mut self, keepalive_command: &[&str]) {
-        self.set_keepalive_command(keepalive_command)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -332,35 +332,6 @@ fn split_root(path: &str) -> Result<(v1::FileRoot, &str), Error> {
     }
 }
 
-// Former names, which released programs use.
-#[doc(hidden)]
-impl FileLocation {
-    pub fn read(arguments: &[String]) -> Result<(FileLocation, &[String]), Error> {
-        Self::parse_prefix(arguments)
-    }
-
-    pub fn read_all(arguments: &[String]) -> Result<FileLocation, Error> {
-        Self::parse(arguments)
-    }
-
-    pub fn name(&self) -> &str {
-        self.local_name()
-    }
-
-    pub async fn find(&self, cluster: &Cluster, scope: &FileScope) -> Result<v1::FilePlace, Error> {
-        self.resolve(cluster, scope).await
-    }
-
-    pub async fn tasks<'a>(
-        &self,
-        cluster: &'a Cluster,
-        scope: &FileScope,
-        select_all_by_default: bool,
-    ) -> Result<Vec<TaskFiles<'a>>, Error> {
-        self.files_by_task(cluster, scope, select_all_by_default).await
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -241,11 +241,3 @@ impl From<DownloadError<Error>> for Error {
         }
     }
 }
-
-// Former names, which released programs use.
-#[doc(hidden)]
-impl<'a> RemoteFiles<'a> {
-    pub fn place(&self, node_index: usize, path: &str) -> v1::FilePlace {
-        self.location_on_node(node_index, path)
-    }
-}

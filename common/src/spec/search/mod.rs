@@ -276,22 +276,3 @@ impl SpecValue for Search {
         Schema::map(Schema::scalar().or_list()).with_fields(Search::fields())
     }
 }
-
-// Former names, which released programs use.
-#[doc(hidden)]
-impl Search {
-    #[must_use]
-    pub fn sampling(&self) -> Method {
-        self.sampling_method()
-    }
-
-    #[must_use]
-    pub fn count(&self) -> u32 {
-        self.trial_count()
-    }
-
-    #[must_use]
-    pub fn bytes(&self) -> u64 {
-        self.state_bytes()
-    }
-}

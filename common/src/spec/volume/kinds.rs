@@ -223,6 +223,6 @@ static TMPFS: KindRules = KindRules {
     abilities: Some(Abilities { locks: false, seen_after_s: None, ..SHARED_FILE_SYSTEM_ABILITIES }),
 };
 
-// A former name, kept for compatibility with programs that use it.
+// Former names, which released programs use.
 #[doc(hidden)]
 pub use self::KindRules as Rules;

@@ -10,22 +10,6 @@
 pub mod bucket;
 mod format;
 pub mod kinds;
-// A former name, kept for compatibility with programs that use it.
-#[doc(hidden)]
-pub use self::PROGRAM_OPTION as PROGRAM;
-
-// Former names, which released programs use.
-#[doc(hidden)]
-impl Volume {
-    #[must_use]
-    pub fn is_old(&self) -> bool {
-        self.is_supported_before_level_6()
-    }
-
-    pub fn plain_options(&self) -> impl Iterator<Item = (&str, String)> {
-        self.mount_program_options()
-    }
-}
 
 #[cfg(test)]
 mod tests;
@@ -298,3 +282,7 @@ impl VolumeKind {
         format.check(name, value)
     }
 }
+
+// Former names, which released programs use.
+#[doc(hidden)]
+pub use self::PROGRAM_OPTION as PROGRAM;

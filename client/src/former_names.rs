@@ -1,0 +1,24 @@
+//! The former names of this crate's methods and associated constants.
+//!
+//! They forward to the present names, so that released programs keep compiling. New code uses the
+//! present names. `client/sdk/tests/released_names` checks that no released name disappears.
+//!
+//! The former names of other items are part of a module's path, so they stay in their modules.
+
+use crate::{Client, Roster, Upload, UploadSender};
+
+#[doc(hidden)]
+impl Client {
+    #[must_use]
+    pub fn learnt(&self) -> Option<Roster> {
+        self.discovered_coordinators()
+    }
+}
+
+#[doc(hidden)]
+impl Upload {
+    #[must_use]
+    pub fn inputs(&self) -> UploadSender {
+        self.sender()
+    }
+}
